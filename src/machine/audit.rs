@@ -247,10 +247,12 @@ pub(super) fn add(
         && let Some(day) = day
     {
         shard.day = Some(day);
-        if day == day_at(tx.now_ms()) {
-            seal_before(tx, object.namespace, day)?;
-        }
         tx.rows.put(Table::Day, keys::day(object.namespace, day), object.id.0.to_vec());
+    }
+    // The log of today may have been created before today, by its name.
+    let today = day_at(tx.now_ms());
+    if shard.day == Some(today) && (shard.entries() == 0 || day_at(shard.last_ms) < today) {
+        seal_before(tx, object.namespace, today)?;
     }
     if record.name.is_none() {
         record.name.clone_from(&object.name);

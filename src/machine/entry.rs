@@ -64,8 +64,8 @@ fn day_name(day: u32) -> String {
     date.map_or_else(|| "out-of-range".to_owned(), |date| date.format("%Y-%m-%d").to_string())
 }
 
-/// Parses a name that [`day_name`] returned. Any other name results in `None`.
-pub(super) fn named_day(name: &str) -> Option<u32> {
+/// The day whose shard has this name, in days since the Unix epoch, if there is one.
+pub fn named_day(name: &str) -> Option<u32> {
     let date = chrono::NaiveDate::parse_from_str(name, "%Y-%m-%d").ok()?;
     let day = u32::try_from(date.signed_duration_since(chrono::NaiveDate::default()).num_days());
     day.ok().filter(|day| day_name(*day) == name)

@@ -57,7 +57,7 @@ pub use command::{
     Refund, Reserve, Reset, SetException, SetLegalHold, SetPolicy, Settle, Settlement, ShardRef,
     Terms,
 };
-pub use entry::{day_at, id_in, shard_of};
+pub use entry::{day_at, id_in, named_day, shard_of};
 pub use legal_hold::{LegalHold, LegalHolds};
 pub use object::{
     LimiterUsage, Namespace, NamespaceId, ObjectId, ObjectRecord, ObjectRef, ObjectState, Shard,

@@ -144,7 +144,8 @@ pub(super) fn set_exception(tx: &mut Transaction, set: &SetException) -> io::Res
     let current = before.as_ref().filter(|before| !before.is_over(now_ms));
     let existed = current.is_some();
     let stored = current.map(|current| (&current.exception, current.until_ms));
-    if existed && stored == exception.as_ref().map(|new| (new, *until_ms)) {
+    if stored == exception.as_ref().map(|new| (new, *until_ms)) {
+        // As for a policy, this change may have been sent before.
         return Ok(Outcome::Set { existed });
     }
     if revision.is_some_and(|wanted| current.map_or(0, |current| current.revision) != wanted) {
@@ -167,7 +168,6 @@ pub(super) fn set_exception(tx: &mut Transaction, set: &SetException) -> io::Res
             let record = ExceptionRecord { exception, until_ms, revision };
             tx.rows.write(Table::Register, key, &record);
         }
-        None if before.is_none() => return Ok(Outcome::Set { existed }),
         None => {
             (all.exceptions, policy.exceptions) = (all.exceptions - 1, policy.exceptions - 1);
             tx.rows.delete(Table::Register, key);

@@ -172,11 +172,11 @@ fn look_again(
     decisions: &mut [Decision],
 ) -> io::Result<()> {
     for (check, decision) in checks.iter().zip(decisions) {
-        if decision.ruling.allowed {
-            let look = Check { cost: Cost::new(0), ..check.clone() };
-            if let Ok((seen, _)) = limiter::check(tx, &look, count)? {
-                *decision = seen;
-            }
+        let next = limiter::refuse(tx, check, count)?;
+        if let Ok(next) = next
+            && decision.ruling.allowed
+        {
+            *decision = next;
         }
     }
     Ok(())

@@ -106,7 +106,7 @@ impl Proposer {
         let cell = self.refusals.hash_cell(&check);
         let deadline = deadline::current();
         if let Some(decision) = self.refusals.decide(cell, &check, key.as_ref(), deadline).await? {
-            observe::count_read(&decision);
+            observe::count_read(&check, &decision);
             self.count_refusal(&(check.object, check.identifier), &decision);
             return Ok(Answered { outcome: Outcome::Checked(decision), replayed: false });
         }

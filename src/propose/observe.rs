@@ -3,7 +3,9 @@
 use std::sync::LazyLock;
 
 use common::metrics::{IntCounter, counted, gauges};
-use machine::{Answered, Decision, Event, Outcome, Placed, Refusal, next_alarm, reservation};
+use machine::{
+    Answered, Check, Decision, Event, Outcome, Placed, Refusal, next_alarm, reservation,
+};
 use raft::{Leadership, Node};
 
 /// Counters that are looked up only once, because every check uses them.
@@ -73,11 +75,11 @@ fn count_refusal(refusal: Refusal) {
 }
 
 /// Counts a check that was decided by a read, unless it only looked.
-pub(super) fn count_read(decision: &Decision) {
-    match (decision.ruling.allowed, decision.would_refuse) {
-        (false, _) => CHECKS.refused_by_read.inc(),
-        (true, true) => CHECKS.admitted_by_shadow.inc(),
-        (true, false) => {}
+pub(super) fn count_read(check: &Check, decision: &Decision) {
+    match decision.ruling.allowed {
+        false => CHECKS.refused_by_read.inc(),
+        true if check.cost.is_zero() => {}
+        true => count_check(decision),
     }
 }
 

@@ -35,7 +35,7 @@ impl Refusals {
     }
 
     /// The decision on `check`, if it writes nothing. `None` if the check has to be proposed, which is always so if an
-    /// answer is stored under its idempotency `key`.
+    /// answer is stored under its idempotency `key`, or has to be.
     ///
     /// # Errors
     /// As [`raft::Reads::barrier`]: nothing was changed.
@@ -46,23 +46,24 @@ impl Refusals {
         key: Option<&IdempotencyKey>,
         deadline: Instant,
     ) -> Result<Option<Decision>> {
-        if !check.cost.is_zero() && !self.cache.is_refused(cell) {
+        // A node that does not get the log can still forward the check.
+        let is_read = || self.cache.is_refused(cell) && self.node.reads().check_recent().is_ok();
+        if !check.cost.is_zero() && !is_read() {
             return Ok(None);
         }
         let now_ms = trace::timed("read", self.node.reads().barrier(deadline)).await?;
         let state = self.node.state();
-        let decision = limiter::peek(state, now_ms, check).map_err(Error::unreadable)?;
-        if decision.is_none() {
+        let Some(decision) = limiter::peek(state, now_ms, check).map_err(Error::unreadable)? else {
             self.cache.forget(cell);
             return Ok(None);
-        }
+        };
         // This comes after the limiter, because a first attempt under this key may just have used up the limit.
-        if let Some(key) = key
-            && idempotency::is_kept(state, now_ms, key).map_err(Error::unreadable)?
-        {
-            return Ok(None);
-        }
-        Ok(decision)
+        let is_kept = |key| idempotency::is_kept(state, now_ms, key).map_err(Error::unreadable);
+        let has_to_be_kept = match key {
+            Some(key) => decision.ruling.allowed || is_kept(key)?,
+            None => false,
+        };
+        Ok((!has_to_be_kept).then_some(decision))
     }
 
     /// Caches the decision of a log entry.

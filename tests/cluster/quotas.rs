@@ -219,6 +219,12 @@ async fn a_shard_takes_its_quota_and_the_retention_makes_room() {
         let exported = get(api, node, &format!("{PATH}/export")).await;
         assert_eq!(exported["count"], taken);
     }
+    // Log shippers send an array, and get one status for all entries.
+    let array = json!(vec![entry.clone(); 20]).to_string();
+    let send = async || api.post(2, "/do/AUDIT_LOGGER/name/shipped/log/batch", array.clone()).await;
+    let detail = send().await.problem(503, "unknown_outcome");
+    assert!(detail.starts_with(&format!("{taken} of the entries are in the log")), "{detail}");
+    send().await.problem(507, "object_full");
     // A small entry still fits, and another shard has its own quota.
     let small = json!({"type": "t", "action": "small"}).to_string();
     api.log_at(2, &format!("{PATH}/log"), small.clone()).await;

@@ -46,6 +46,20 @@ impl Counter {
         }
     }
 
+    /// The limit by which the counter counts now, with the name of `limit`.
+    pub(super) fn limit(&self, limit: &Limit) -> Limit {
+        let (window_ms, requests) = match self {
+            Self::FixedWindow(window) => {
+                (window.ends_ms.saturating_sub(window.start_ms), limit.requests)
+            }
+            Self::SlidingWindow(window) => (window.window_ms, limit.requests),
+            Self::TokenBucket(bucket) => (bucket.window_ms, bucket.requests),
+            Self::Concurrency(_) => return limit.clone(),
+        };
+        let algorithm = self.algorithm();
+        Limit { requests, window_ms, algorithm, period: None, burst: None, ..limit.clone() }
+    }
+
     /// When the counter expires, in ms since the Unix epoch.
     pub fn ends_ms(&self) -> u64 {
         match self {

@@ -311,13 +311,32 @@ impl<'a> Rule<'a> {
     }
 }
 
-/// Decides a request, and counts it if all its limits admit it. A charge is always counted. Also returns what a
-/// reservation has counted.
-pub(super) fn check(
+/// The decision on a request, and what a reservation has counted; or why it cannot be decided.
+type Counted = Result<(Decision, Vec<Hold>), Refusal>;
+
+/// Decides a request, and counts it if all its limits admit it. A charge is always counted. A check with cost 0 changes
+/// nothing.
+pub(super) fn check(tx: &mut Transaction, check: &Check, count: Count) -> io::Result<Counted> {
+    decide(tx, check, count, count != Count::Checked || !check.cost.is_zero())
+}
+
+/// Decides the next request, and leaves what a refused `check` leaves: if its limits have changed, what counts goes on
+/// with the new ones.
+pub(super) fn refuse(
     tx: &mut Transaction,
     check: &Check,
     count: Count,
-) -> io::Result<Result<(Decision, Vec<Hold>), Refusal>> {
+) -> io::Result<Result<Decision, Refusal>> {
+    let next = Check { cost: Cost::new(0), ..check.clone() };
+    Ok(decide(tx, &next, count, true)?.map(|(decision, _)| decision))
+}
+
+fn decide(
+    tx: &mut Transaction,
+    check: &Check,
+    count: Count,
+    may_write: bool,
+) -> io::Result<Counted> {
     let now_ms = tx.now_ms();
     let Some(rule) = Rule::read(&tx.rows, check, now_ms)? else {
         return Ok(Err(Refusal::NoPolicy));
@@ -340,7 +359,10 @@ pub(super) fn check(
         }
         _ => Vec::new(),
     };
-    if is_changed && let Some(refusal) = place.write(tx)? {
+    if is_changed
+        && may_write
+        && let Some(refusal) = place.write(tx)?
+    {
         return Ok(Err(refusal));
     }
     Ok(Ok((rule.shown(decision), holds)))
@@ -371,7 +393,9 @@ pub(super) fn end_reservation(
         }
         if let Some(missing) = cost.checked_sub(*requests).filter(|missing| *missing > 0) {
             *requests = cost;
-            limits.push(limit.clone());
+            // If the limit has changed since, the requests are charged to what counts now.
+            let counter = place.cell.counters.get(limit);
+            limits.push(counter.map_or_else(|| limit.clone(), |counter| counter.limit(limit)));
             match &limit.name {
                 Some(name) => drop(more.by_name.insert(name.clone(), missing)),
                 None => more.requests = missing,
@@ -498,7 +522,8 @@ pub fn peek(view: &dyn View, now_ms: u64, check: &Check) -> io::Result<Option<De
     };
     let mut counters = cell.unwrap_or_default().counters;
     let taken = counters.take(rule.limits(), &check.cost, Count::Checked, now_ms);
-    let Some((decision, false)) = taken.ok() else { return Ok(None) };
+    let taken = taken.ok().filter(|(_, is_changed)| !is_changed || check.cost.is_zero());
+    let Some((decision, _)) = taken else { return Ok(None) };
     // If the policy has changed since the first read, the cell may not belong to those limits.
     Ok(is_current(view)?.then(|| rule.shown(decision)))
 }

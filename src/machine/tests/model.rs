@@ -650,8 +650,8 @@ impl Model {
             }
             for (check, decision) in all.checks.iter().zip(&mut decisions) {
                 let look = Check { cost: Cost::new(0), ..check.clone() };
-                if decision.ruling.allowed
-                    && let Outcome::Checked(seen) = self.check(&look, count)
+                if let Outcome::Checked(seen) = self.decide(&look, count)
+                    && decision.ruling.allowed
                 {
                     *decision = seen;
                 }
@@ -816,10 +816,8 @@ impl Model {
                 is_changed |= given > 0;
                 if cost > hold.requests {
                     let history = cell.limits.entry(limit_id(&hold.limit)).or_default();
-                    if !history.is_open(now_ms, &hold.limit) {
-                        *history = History::default();
-                    }
-                    history.rule(&hold.limit, cost - hold.requests, Count::Charged, now_ms);
+                    let limit = history.last().map_or(&hold.limit, |(_, limit)| limit).clone();
+                    history.rule(&limit, cost - hold.requests, Count::Charged, now_ms);
                     hold.requests = cost;
                     is_changed = true;
                 }
@@ -862,6 +860,14 @@ impl Model {
     }
 
     fn check(&mut self, check: &Check, count: Count) -> Outcome {
+        let is_look = check.cost.is_zero() && count == Count::Checked;
+        let before = is_look.then(|| self.cells.clone());
+        let outcome = self.decide(check, count);
+        self.cells = before.unwrap_or(std::mem::take(&mut self.cells));
+        outcome
+    }
+
+    fn decide(&mut self, check: &Check, count: Count) -> Outcome {
         let (mut is_shadow, mut names) = (false, Vec::new());
         let limits = match &check.limits {
             CheckLimits::Own(limits) => limits.clone(),
@@ -1024,9 +1030,11 @@ impl Model {
     /// The shard, to which an entry is added. The first one of today seals the days before.
     fn shard(&mut self, object: &ObjectRef, day: Option<u32>) -> &mut ModelShard {
         let today = (self.now_ms / 86_400_000) as u32;
-        let has_day = self.shards.get(&object.id).is_some_and(|shard| shard.day.is_some());
-        if day == Some(today) && !has_day {
-            let before = self.shards.values_mut().filter(|shard| shard.day < day);
+        let known = self.shards.get(&object.id);
+        let last_ms = known.and_then(|shard| Some(shard.entries.last()?.0)).unwrap_or(0);
+        let own = known.and_then(|shard| shard.day).or(day);
+        if own == Some(today) && last_ms / 86_400_000 < today.into() {
+            let before = self.shards.values_mut().filter(|shard| shard.day < own);
             for shard in before.filter(|shard| shard.day.is_some() && !shard.is_sealed) {
                 shard.is_sealed = true;
                 self.ledger += 1;
