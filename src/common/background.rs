@@ -2,6 +2,9 @@
 
 use std::thread;
 
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::task::block_in_place;
+
 /// How much lower their priority is.
 const NICE: i32 = 10;
 /// How much lower it is for work that others wait for: a third of a request's share of a busy processor.
@@ -16,6 +19,19 @@ pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) {
     });
     if let Err(error) = started {
         tracing::error!(%error, name, "cannot start a thread");
+    }
+}
+
+/// Runs `work`, which takes long, for a task of the runtime. The other tasks go on meanwhile.
+///
+/// On a single-threaded runtime, `work` runs in place, because the simulation relies on the order of events.
+///
+/// # Panics
+/// As [`wait_for`].
+pub fn giving_way<T: Send>(name: &str, work: impl FnOnce() -> T + Send) -> T {
+    match Handle::current().runtime_flavor() {
+        RuntimeFlavor::CurrentThread => work(),
+        _ => block_in_place(|| wait_for(name, work)),
     }
 }
 

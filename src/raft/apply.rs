@@ -11,13 +11,14 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::watch;
 
+use common::background::giving_way;
 use common::clock::Clock;
 use common::codec;
 use common::metrics::counted;
 use machine::{Batch, Effects, Event, Machine, check_version};
 use storage::{Snapshots, StateStorage};
 
-use super::blocking::{blocking, giving_way};
+use super::blocking::blocking;
 use super::read_ahead::ReadAhead;
 use super::snapshot::{self, Builder, Handle};
 use super::types::{Applied, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};

@@ -18,7 +18,9 @@
 //!
 //! - A peer remembers more than is on the disk: the node has lost data, and rejoins as above. Its old data is a prefix
 //!   of what the leader sends.
-//! - Otherwise it joins as soon as a leader, or a majority with itself, has answered, and the others have had time to.
+//! - Otherwise it joins as soon as a leader, or a majority with itself, has answered, and the others have had time to. By
+//!   an old copy from when the node was alone, it needs nobody. So then it needs a majority of the nodes in its
+//!   configuration, unless an operator has left it alone.
 //!
 //! **Restored from a backup** a node has data, but cannot continue alone. Other nodes may have been restored from
 //! another backup, or the backup's own cluster may still run. So it asks all its peers:
@@ -330,8 +332,14 @@ async fn resume(inner: &Inner) -> io::Result<()> {
         // The members may have changed since this node stopped. A ready leader has a majority of the current ones,
         // and knows everything that is committed.
         let is_led = answers.values().any(|status| status.role == Role::Leader && status.ready);
-        if is_heard && (is_led || members.has_quorum(is_silent)) {
-            if gate.claim(peers.starts_heard()) {
+        // A node that needs no other, by its log, may have got others since that log was copied.
+        let others = inner.settings.members.iter().chain(&named);
+        let others = Members::all(&others.map(|(id, node)| (*id, node.clone())).collect());
+        let is_alone = members.has_quorum(|other| other != id) && !gate.metadata().is_alone;
+        let has_quorum =
+            members.has_quorum(is_silent) && (!is_alone || others.has_quorum(is_silent));
+        if is_heard && (is_led || has_quorum) {
+            if gate.claim(peers.starts_heard()).await? {
                 // Another process may have run as this node until now. The peers disconnect it, and then remember that
                 // this node's data lacks what that process has acknowledged.
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -343,7 +351,10 @@ async fn resume(inner: &Inner) -> io::Result<()> {
             return gate.open().await;
         }
         if rounds == LOG_AFTER_ROUNDS {
-            tracing::info!(id, "waiting for a majority of the nodes");
+            tracing::info!(
+                id,
+                "waiting for a majority of the nodes, also of those that only the configuration lists"
+            );
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -369,12 +380,15 @@ async fn catch_up(inner: &Inner) -> io::Result<()> {
     // the first rejection for a mere conflict.
     let (mut asked, mut named) = (0, BTreeMap::new());
     let grant = loop {
-        let (_, answers) = ask_members(inner, &mut named).await;
+        let (members, answers) = ask_members(inner, &mut named).await;
         let is_led = answers.iter().flatten().any(|status| status.role == Role::Leader);
         // If the others follow another process that runs as this node, they disconnect it now, and elect a new leader.
-        if is_led || answers.iter().flatten().any(|status| status.leader == Some(id)) {
-            gate.claim(peers.starts_heard());
+        let follows_other = |status: &Status| status.leader == Some(id) && status.ready;
+        if is_led || answers.iter().flatten().any(follows_other) {
+            gate.claim(peers.starts_heard()).await?;
         }
+        // Meanwhile, `Peers::watch` may have forgotten the nodes that are not in this node's log.
+        peers.set_members(&members);
         if is_led && let Some(grant) = peers.rejoin(inner.settings.version_max).await {
             break grant;
         }

@@ -165,6 +165,9 @@ impl Inner {
         // An earlier attempt may have appended the step, but it may not be committed yet.
         timeout(STEP_TIMEOUT, self.members_committed()).await.map_err(|_| Refused::Unknown)?;
         let members = self.members();
+        if members.nodes.len() == 1 {
+            self.gate.stay_alone().await.map_err(|_| Refused::Unknown)?;
+        }
         let member = |(id, at): (&u64, &NodeAddress)| Member {
             id: *id,
             voter: members.is_voter(*id),

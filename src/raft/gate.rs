@@ -220,10 +220,31 @@ impl Gate {
 
     /// Makes the peers refuse any earlier process that runs as this node. `starts` is the greatest start count that
     /// they know. Returns false if this was done before.
-    pub(super) fn claim(&self, starts: u64) -> bool {
-        let is_new = self.identity.start().is_none();
-        self.identity.set_start(Start::new(self.metadata().starts.max(starts) + 1));
-        is_new
+    ///
+    /// # Errors
+    /// If the log cannot be written.
+    pub(super) async fn claim(&self, starts: u64) -> io::Result<bool> {
+        let _changing = self.going_on().await;
+        if self.identity.start().is_some() {
+            return Ok(false);
+        }
+        // Written before any peer can know it. A peer that is silent at the next start may remember this count, and would
+        // refuse a process that has the same one.
+        self.write(|metadata| {
+            metadata.starts_claimed = metadata.starts_claimed.max(metadata.starts).max(starts) + 1;
+        })
+        .await?;
+        self.identity.set_start(Start::new(self.metadata().starts_claimed));
+        Ok(true)
+    }
+
+    /// Notes that this node is the only one that is left in its cluster.
+    ///
+    /// # Errors
+    /// If the log cannot be written.
+    pub(super) async fn stay_alone(&self) -> io::Result<()> {
+        let _changing = self.going_on().await;
+        self.write(|metadata| metadata.is_alone = true).await
     }
 
     /// Opens the gate. This node must have everything that it has ever acknowledged, synced to disk.
@@ -315,7 +336,11 @@ mod tests {
         assert!(gate.check_may_vote().is_err());
         assert!(!start(&log).is_returning(), "it has not caught up");
 
-        assert!(gate.claim(7) && !gate.claim(7));
+        assert!(gate.claim(7).await.unwrap() && !gate.claim(7).await.unwrap());
+        let next = start(&log);
+        assert!(next.claim(0).await.unwrap());
+        assert_eq!(next.identity.start().unwrap().count, 9, "a peer may know of 8");
+        assert_eq!(next.metadata().starts, 0, "it has not joined");
         gate.open().await.unwrap();
         gate.check_may_vote().unwrap();
         let again = start(&log);

@@ -49,6 +49,11 @@ pub(super) struct Metadata {
     pub join_state: JoinState,
     /// How often the node has joined, see [`super::promises`].
     pub starts: u64,
+    /// The greatest start count that this node may have told its peers. It may have stopped before it had joined, so
+    /// this says nothing about what is on the disk.
+    pub starts_claimed: u64,
+    /// Whether an operator has made this node the only one of its cluster. Its configuration may still list others.
+    pub is_alone: bool,
     pub restored: Option<RestoredFrom>,
 }
 
@@ -62,6 +67,8 @@ impl Metadata {
             incarnation: None,
             join_state: JoinState::New,
             starts: 0,
+            starts_claimed: 0,
+            is_alone: false,
             restored: None,
         }
     }

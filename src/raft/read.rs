@@ -106,6 +106,14 @@ impl Reads {
         }
     }
 
+    /// Whether a read on this node has succeeded lately. If not, its state may be old.
+    ///
+    /// # Errors
+    /// The reason, if it has not.
+    pub fn check_recent(&self) -> std::result::Result<(), String> {
+        self.inner.check_last_read()
+    }
+
     /// The readiness probe: reads periodically, as a client would, and records the result. Shares the rounds of other
     /// readers. Runs until dropped.
     pub(super) async fn probe(&self) {

@@ -62,6 +62,7 @@ pub async fn force_new_cluster(
     let term = last.leader_id.term.max(vote.map_or(0, |vote| vote.leader_id.term)) + 1;
     // First, so that old nodes are refused even if a later step fails.
     metadata.incarnation = Some(Incarnation::random());
+    metadata.is_alone = true;
     metadata.write(&**log).await?;
     // Before the entry: the vote's term must not be less than an entry's.
     raft_log.save_vote(&Vote::new(term, id)).await?;

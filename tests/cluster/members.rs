@@ -300,6 +300,25 @@ async fn the_first_node_comes_back_without_its_disk_and_with_an_old_one() {
         // On a slow machine, one of the others may have been elected meanwhile.
         assert!(report["term"] == term || report["leader"] != 1, "it stood alone: {report}");
     }
+
+    // Nobody runs whom it could ask.
+    for id in 1..=3 {
+        cluster.kill(id);
+    }
+    cluster.wipe(1);
+    copy(&old, &data);
+    cluster.restart(1);
+    wait_until("node 1 waits for the others", async || {
+        let log = cluster.log(1);
+        if log.contains("waiting for a majority of the nodes") { Ok(()) } else { Err(log) }
+    })
+    .await;
+    api.check(1, "u", 9, 600_000).await.problem(503, "no_leader");
+    cluster.restart(2);
+    cluster.restart(3);
+    cluster.wait_ready().await;
+    api.check(1, "u", 9, 600_000).await.admitted(9, 5);
+    cluster.equal_state().await;
 }
 
 /// A node that was removed while it was down may not know it yet. Its list is not trusted.
