@@ -80,7 +80,8 @@ impl Archive {
         // The day has expired meanwhile.
         let Some(mut bundle) = bundle else { return Ok(()) };
         let (shard, signed) = (bundle.shard().clone(), bundle.signed().checkpoint.clone());
-        let path = format!("{}/{}-{}.ndjson.gz", self.prefix, signed.origin, signed.size);
+        // If the day is written again, because an entry was redacted, no file keeps the text.
+        let path = format!("{}/{}.ndjson.gz", self.prefix, signed.origin);
         let path = Path::parse(path.trim_start_matches('/')).map_err(io::Error::other)?;
         let mut file = GzipEncoder::new(BufWriter::new(self.store.clone(), path));
         loop {

@@ -38,6 +38,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let signed = std::str::from_utf8(&text).ok().and_then(SignedCheckpoint::parse);
     let signed = signed.ok_or_else(|| Error::Rejected("the checkpoint is malformed".to_owned()))?;
     let Checkpoint { origin, size, .. } = signed.checkpoint;
+    args.check_log(&origin)?;
     for tile in Tile::all(size) {
         let name = format!("tile/{}", tile.path());
         if !args.folder.join(&name).exists() {
@@ -58,6 +59,18 @@ impl Args {
             false => Request::get(["ledger"].into_iter().chain(segments)),
         };
         Ok(client.call(&request).await?.bytes().clone())
+    }
+
+    /// Checks that the folder is empty, or has an earlier copy of the log `origin`.
+    fn check_log(&self, origin: &str) -> Result<(), Error> {
+        let known = fs::read_to_string(self.folder.join("checkpoint")).unwrap_or_default();
+        match known.lines().next() {
+            Some(known) if known != origin => Err(Error::Rejected(format!(
+                "{} has a copy of the log {known}, and this one is {origin}: copy it to another folder",
+                self.folder.display()
+            ))),
+            _ => Ok(()),
+        }
     }
 
     fn save(&self, name: &str, bytes: &[u8]) -> Result<(), Error> {

@@ -15,28 +15,28 @@ use super::keys::Keys;
 use super::shards::{self, PerShard};
 use super::{Wanted, blocking, cosigner_name, origin, report};
 
-/// A node's root of a tree, and its signature.
+/// What a node has of a tree.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Cosigned {
-    #[serde(with = "serde_bytes")]
-    pub(super) root: Hash,
-    #[serde(with = "serde_bytes")]
-    signature: Vec<u8>,
+    /// `None` if it has fewer entries than it should.
+    pub(super) root: Option<Hash>,
+    /// `None` if it has signed a larger tree before.
+    signature: Option<Vec<u8>>,
 }
 
 impl Cosigned {
     /// The signature of the cosigner called `name`.
-    pub(super) fn signature(self, name: String) -> Signature {
-        Signature { name, bytes: self.signature }
+    pub(super) fn signature(self, name: String) -> Option<Signature> {
+        self.signature.map(|bytes| Signature { name, bytes })
     }
 }
 
 /// The last tree of a shard that this node has signed.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Signed {
     /// The name of the log. It is another one if this node's data were restored or recovered since.
     origin: String,
-    pub(super) size: u64,
+    size: u64,
     #[serde(with = "serde_bytes")]
     root: Hash,
 }
@@ -77,7 +77,7 @@ impl Cosigner {
     /// Signs the first `size` entries of a shard. Waits until this node has them.
     ///
     /// # Errors
-    /// If the tree does not begin with the one that this node has signed last, or if that one is larger.
+    /// If the tree does not begin with the one that this node has signed last.
     pub(super) async fn cosign(&self, wanted: Wanted) -> io::Result<Cosigned> {
         let Wanted { object, shard: number, size, since } = wanted;
         let node = &self.node;
@@ -86,26 +86,34 @@ impl Cosigner {
                 report(log, error);
             }
         };
-        let current = shards::read_with(node, &object, number, size, since).await;
-        let (snapshot, shard) = current.inspect_err(|error| altered(&object.title(), error))?;
+        let (snapshot, shard) = match shards::read_with(node, &object, number, size, since).await {
+            // Perhaps the caller has too many. The majority is right.
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                return Ok(Cosigned { root: None, signature: None });
+            }
+            read => read.inspect_err(|error| altered(&object.title(), error))?,
+        };
         let signing = self.signing.of(number);
         let _signing = signing.lock().await;
         let (meta, origin) = (Meta::Signed(number), origin(node, &shard));
         let (last, title) = (Signed::last(node, &shard)?, shard.title.clone());
-        if last.as_ref().is_some_and(|last| last.size > size) {
-            return Err(io::Error::other("this node has already signed a larger tree"));
-        }
+        let known = last.clone();
         let read = blocking(move || {
-            last.map_or(Ok(()), |last| last.check(&*snapshot, &shard))?;
+            known.map_or(Ok(()), |known| known.check(&*snapshot, &shard))?;
             tree::tree(&*snapshot, &shard, size).root()
         });
         let root = read.await.inspect_err(|error| altered(&title, error))?;
+        if last.as_ref().is_some_and(|last| last.size > size) {
+            return Ok(Cosigned { root: Some(root), signature: None });
+        }
         let signed = Signed { origin, size, root };
-        // On disk before the signature leaves this node.
-        node.store(meta, &signed).await?;
+        if last.as_ref() != Some(&signed) {
+            // On disk before the signature leaves this node.
+            node.store(meta, &signed).await?;
+        }
         let text = Checkpoint { origin: signed.origin, size, root }.text();
         let signature =
             self.keys.cosign(cosigner_name(node, node.id()), &text, node.now_ms() / 1000);
-        Ok(Cosigned { root, signature: signature.bytes })
+        Ok(Cosigned { root: Some(root), signature: Some(signature.bytes) })
     }
 }

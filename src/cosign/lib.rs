@@ -14,7 +14,7 @@
 //! - Each read compares an entry with its checksum. Once a day, each node compares all of them with their tree, and has
 //!   each log signed that has grown (`scrub.rs`).
 //! - When an entry was redacted, each node erases its text from its files (`erase.rs`).
-//! - A node whose tree differs from the leader's is reported in its log and in `/metrics`, and proves nothing.
+//! - A node whose tree differs from that of the majority is reported in the logs and in `/metrics`, and proves nothing.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 mod bundle;
@@ -270,50 +270,84 @@ impl Inner {
 
     /// Signs the shard's tree, and collects the signatures of all nodes that answer, at least those of a majority.
     async fn make(&self, wanted: &Wanted) -> io::Result<SignedCheckpoint> {
-        let (node, mut deadline) = (&self.node, Instant::now() + COSIGN_TIMEOUT);
+        let node = &self.node;
         let (_, shard) = shards::read(node, &wanted.object, wanted.shard)?;
-        // Read after the shard, so the entries are not newer.
-        let since = node.state().marks().index;
         let (size, root) = (shard.next_sequence, shard.tree.root());
+        if size < wanted.size {
+            return Err(io::Error::other("the leader has fewer entries"));
+        }
         let checkpoint = Checkpoint { origin: origin(node, &shard), size, root };
         let text = checkpoint.text();
         let record = self.signers()?;
         let log = record.log.and_then(|public| self.keys.of_log(public));
         let log =
             log.ok_or_else(|| io::Error::other("this node does not have the log's key yet"))?;
-        let wanted = Wanted { size, since, ..wanted.clone() };
-        let voters = node.voters();
-        let needed = voters.len() / 2 + 1;
-        let mut answers: FuturesUnordered<_> =
-            voters.into_iter().map(|id| self.ask(id, &wanted)).collect();
         let mut signatures = vec![log.sign(checkpoint.origin.clone(), &text)];
-        while let Ok(Some((id, answer))) = timeout_at(deadline, answers.next()).await {
-            match answer {
-                Ok(cosigned) if cosigned.root != root => {
-                    counted().audit_differences.inc();
-                    let log = &shard.title;
-                    tracing::error!(node = id, log, "a node's audit log differs from this one");
-                }
-                Ok(cosigned) => {
-                    let key = record.nodes.get(&id).map(|key| cosigner_key(node, id, *key));
-                    let signature = cosigned.signature(cosigner_name(node, id));
-                    if key.is_some_and(|key| key.has_signed(&text, &signature)) {
-                        signatures.push(signature);
-                    } else {
-                        tracing::warn!(node = id, "a node's signature is not by its announced key");
-                    }
-                    if signatures.len() > needed {
-                        // Somebody may know older keys of some nodes, so the others' signatures are worth a moment.
-                        deadline = deadline.min(Instant::now() + ALL_TIMEOUT);
-                    }
-                }
-                Err(error) => tracing::debug!(node = id, %error, "a node has not signed"),
+        for (id, cosigned) in self.compare(&wanted.object, &shard).await {
+            let key = record.nodes.get(&id).map(|key| cosigner_key(node, id, *key));
+            let Some(signature) = cosigned.signature(cosigner_name(node, id)) else { continue };
+            if key.is_some_and(|key| key.has_signed(&text, &signature)) {
+                signatures.push(signature);
+            } else {
+                tracing::warn!(node = id, "a node's signature is not by its announced key");
             }
         }
-        if signatures.len() <= needed {
+        if signatures.len() <= majority(node.voters().len()) {
             return Err(io::Error::other("too few nodes have signed"));
         }
         Ok(SignedCheckpoint { checkpoint, signatures })
+    }
+
+    /// Asks all nodes to sign their copies of a shard. Returns the answers of those that have the same entries as this one,
+    /// and reports whoever differs from the majority. `shard` is this node's current one.
+    async fn compare(&self, object: &ObjectRef, shard: &Shard) -> Vec<(u64, Cosigned)> {
+        // Read after the shard, so the entries are not newer.
+        let since = self.node.state().marks().index;
+        let wanted = Wanted {
+            object: object.clone(),
+            shard: shard.number,
+            size: shard.next_sequence,
+            since,
+        };
+        let (root, voters) = (shard.tree.root(), self.node.voters());
+        let needed = majority(voters.len());
+        let mut answers: FuturesUnordered<_> =
+            voters.into_iter().map(|id| self.ask(id, &wanted)).collect();
+        let mut deadline = Instant::now() + COSIGN_TIMEOUT;
+        let (mut same, mut others) = (Vec::new(), Vec::new());
+        while let Ok(Some((id, answer))) = timeout_at(deadline, answers.next()).await {
+            match answer {
+                Ok(cosigned) if cosigned.root == Some(root) => same.push((id, cosigned)),
+                Ok(_) => others.push(id),
+                Err(error) => tracing::debug!(node = id, %error, "a node has not signed"),
+            }
+            if same.len() >= needed {
+                // Somebody may know older keys of some nodes, so the others' signatures are worth a moment.
+                deadline = deadline.min(Instant::now() + ALL_TIMEOUT);
+            }
+        }
+        let log = &shard.title;
+        if others.len() >= needed {
+            report(log, &io::Error::other("most nodes have other entries"));
+            return same;
+        }
+        for id in others {
+            counted().audit_differences.inc();
+            if same.len() >= needed {
+                tracing::error!(
+                    node = id,
+                    log,
+                    "a node's audit log differs from that of the others"
+                );
+            } else {
+                tracing::error!(
+                    node = id,
+                    log,
+                    "a node's audit log differs from this one, and too few nodes answer to tell which is right"
+                );
+            }
+        }
+        same
     }
 
     async fn ask(&self, id: u64, wanted: &Wanted) -> (u64, io::Result<Cosigned>) {
@@ -323,6 +357,11 @@ impl Inner {
         let answer = self.node.call(id, RequestKind::Cosign, codec::encode(wanted)).await;
         (id, answer.and_then(|answer| codec::decode(&answer)))
     }
+}
+
+/// How many of the voters are a majority.
+fn majority(voters: usize) -> usize {
+    voters / 2 + 1
 }
 
 /// The name of a shard's log, such as `prod/5f1c…/2026-12-21/7`. Each new cluster has its own, also one that was restored from a backup, so that its logs

@@ -61,8 +61,13 @@ async fn all(cosign: &Cosign) -> io::Result<()> {
         }
         query::alterations(&*snapshot, state.now_ms() + CLOCK_DIFFERENCE_MS)
     };
-    for (log, what) in blocking(compare).await? {
-        report(&log, &io::Error::new(io::ErrorKind::InvalidData, what));
+    match blocking(compare).await {
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => report("ledger", &error),
+        compared => {
+            for (log, what) in compared? {
+                report(&log, &io::Error::new(io::ErrorKind::InvalidData, what));
+            }
+        }
     }
     verify(cosign, ledger::object()).await;
     // Each shard has an alarm.
@@ -93,26 +98,18 @@ async fn verify(cosign: &Cosign, object: ObjectRef) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => report(&shard.title, &error),
         Ok(entries) => {
-            sign(cosign, &object, &shard).await;
+            compare(cosign, &object, shard.number).await;
             counted().audit_verified.inc_by(entries);
         }
     }
 }
 
-/// Has a log signed that has grown since this node has signed it. If nobody ever asked for a signature, an entry could be
-/// changed together with all hashes.
-async fn sign(cosign: &Cosign, object: &ObjectRef, shard: &Shard) {
-    let (began, size) = (Instant::now(), shard.next_sequence);
-    if matches!(Signed::last(cosign.node(), shard), Ok(Some(signed)) if signed.size >= size) {
-        return;
-    }
-    let signed = async {
-        let signed = cosign.signed(object, shard.number, size).await?;
-        // The leader may have had a checkpoint already, which this node has not signed.
-        cosign.inclusion(object, shard.number, &signed.checkpoint, size - 1).await
-    };
-    if let Err(error) = signed.await {
-        tracing::debug!(log = shard.title, %error, "an audit log is not signed yet");
+/// Compares a log with the copies of the other nodes, and has them sign it. If nobody ever did, an entry could be changed
+/// together with all hashes.
+async fn compare(cosign: &Cosign, object: &ObjectRef, number: u64) {
+    let began = Instant::now();
+    if let Ok((_, shard)) = shards::read(cosign.node(), object, number) {
+        cosign.inner.compare(object, &shard).await;
     }
     sleep(began.elapsed() * PAUSES).await;
 }

@@ -27,7 +27,7 @@ pub(super) fn read(
 /// Raft's log, if it is given.
 ///
 /// # Errors
-/// `InvalidData` if this node should have these entries, and does not.
+/// `UnexpectedEof` if this node should have these entries, and does not.
 pub(super) async fn read_with(
     node: &Node,
     object: &ObjectRef,
@@ -42,8 +42,8 @@ pub(super) async fn read_with(
         match read(node, object, number) {
             Ok((snapshot, shard)) if shard.next_sequence >= size => return Ok((snapshot, shard)),
             Ok(_) if is_complete => {
-                let message = "the last entries of the audit log were removed";
-                return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+                let message = "the last entries of the audit log are missing";
+                return Err(io::Error::new(io::ErrorKind::UnexpectedEof, message));
             }
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => progress.changed().await.map_err(io::Error::other)?,

@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use machine::audit::EntryRecord;
 use machine::keys::{self, Alarm};
-use machine::{Shard, Table, ledger};
+use machine::{ObjectRef, Shard, Table, ledger, named_day};
 use tlog::time_in;
 
 use super::tree::{leaves, shard};
@@ -27,6 +27,7 @@ struct Event<'a> {
 struct Details<'a> {
     shard: Option<u64>,
     index: Option<u64>,
+    log: Option<&'a str>,
     object: Option<&'a str>,
     retention_ms: Option<u64>,
 }
@@ -74,31 +75,35 @@ pub(super) fn has(snapshot: &dyn Snapshot, sequence: u64, wanted: Redaction) -> 
 
 /// What the ledger says about the shards that exist.
 struct Known {
-    /// Where each shard is that was opened and has not expired, by its number. See [`ledger::place`].
-    open: BTreeMap<u64, String>,
+    /// The title and the place of each shard that was opened and has not expired, by its number. See [`ledger::place`].
+    open: BTreeMap<u64, (String, String)>,
     /// Each retention that was ever in force, in ms, and since when, in ms since the Unix epoch.
     retentions: Vec<(u64, u64)>,
 }
 
 impl Known {
-    fn read(snapshot: &dyn Snapshot) -> io::Result<Self> {
+    /// Also returns why events cannot be read.
+    fn read(snapshot: &dyn Snapshot) -> io::Result<(Self, Vec<io::Error>)> {
         // Entries do not expire until a leader has applied its settings.
         let mut known = Self { open: BTreeMap::new(), retentions: vec![(0, u64::MAX)] };
         let (from, to) = keys::entries(ledger::NUMBER);
-        let mut read = Ok(());
+        let mut errors = Vec::new();
         snapshot.each(Table::Entry, (&from, &to), false, &mut |_, value| {
-            read = known.add(value);
-            read.is_ok()
+            errors.extend(known.add(value).err());
+            true
         })?;
-        read.map(|()| known)
+        Ok((known, errors))
     }
 
     fn add(&mut self, value: &[u8]) -> io::Result<()> {
         let since_ms = EntryRecord::decode(value)?.at_ms;
         let Event { action, details } = Event::read(value)?;
         match (action, details) {
-            ("opened", Details { shard: Some(shard), object: Some(object), .. }) => {
-                self.open.insert(shard, object.to_owned());
+            (
+                "opened",
+                Details { shard: Some(shard), log: Some(log), object: Some(object), .. },
+            ) => {
+                self.open.insert(shard, (log.to_owned(), object.to_owned()));
             }
             ("expired", Details { shard: Some(shard), .. }) => {
                 self.open.remove(&shard);
@@ -123,9 +128,14 @@ impl Known {
 /// alteration the title of the log, and one sentence. `now_ms` is the cluster's time, in ms since the Unix epoch.
 ///
 /// # Errors
-/// If the state cannot be read or is damaged.
+/// If the state cannot be read. What is damaged is an alteration.
 pub fn alterations(snapshot: &dyn Snapshot, now_ms: u64) -> io::Result<Vec<(String, String)>> {
-    let mut known = Known::read(snapshot)?;
+    let (mut known, errors) = Known::read(snapshot)?;
+    let unreadable = |error: io::Error| ("ledger".to_owned(), error.to_string());
+    let mut found: Vec<_> = errors.into_iter().map(unreadable).collect();
+    if shard(snapshot, &ledger::object())?.is_some_and(|ledger| ledger.first_sequence > 0) {
+        found.push(("ledger".to_owned(), "events are hidden as if they had expired".to_owned()));
+    }
     // Each shard has an alarm.
     let (from, to) = keys::alarms_between(Alarm::Shard, 0, u64::MAX - 1);
     let mut objects = Vec::new();
@@ -134,28 +144,20 @@ pub fn alterations(snapshot: &dyn Snapshot, now_ms: u64) -> io::Result<Vec<(Stri
         objects.extend(object);
         true
     })?;
-    let mut found = Vec::new();
     for object in objects {
-        let Some(shard) = shard(snapshot, &object)? else { continue };
-        let Shard { number, day, first_sequence, .. } = shard;
-        let place = known.open.remove(&number);
-        let mut wrong = |what: &str| found.push((shard.title.clone(), what.to_owned()));
-        if place != Some(ledger::place(&object)) {
-            wrong("the ledger has not opened this log here");
-        }
-        if let Some(day) = day
-            && snapshot.get(Table::Day, &keys::day(object.namespace, day))?.as_deref()
-                != Some(&object.id.0[..])
-        {
-            wrong("the index of days lacks this log, so queries miss it");
-        }
-        if let Some(last) = first_sequence.checked_sub(1) {
-            let expired = leaves(snapshot, &shard, last, 1)?;
-            let at_ms = expired.first().and_then(|leaf| time_in(leaf));
-            if !at_ms.is_some_and(|at_ms| known.may_have_expired(at_ms, now_ms)) {
-                wrong("entries are hidden as if they had expired");
+        let shard = match shard(snapshot, &object) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                found.push((object.title(), error.to_string()));
+                continue;
             }
-        }
+            read => read?,
+        };
+        let Some(shard) = shard else { continue };
+        let wrong = match compare(snapshot, &object, &shard, &mut known, now_ms) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => vec![error.to_string()],
+            compared => compared?.into_iter().map(str::to_owned).collect(),
+        };
+        found.extend(wrong.into_iter().map(|what| (shard.title.clone(), what)));
     }
     if !known.open.is_empty() {
         let missing: Vec<_> = known.open.into_keys().collect();
@@ -163,4 +165,43 @@ pub fn alterations(snapshot: &dyn Snapshot, now_ms: u64) -> io::Result<Vec<(Stri
         found.push(("ledger".to_owned(), what));
     }
     Ok(found)
+}
+
+/// Returns what is wrong with a shard, and removes it from the open ones.
+fn compare(
+    snapshot: &dyn Snapshot,
+    object: &ObjectRef,
+    shard: &Shard,
+    known: &mut Known,
+    now_ms: u64,
+) -> io::Result<Vec<&'static str>> {
+    let mut wrong = Vec::new();
+    let mut day = shard.day;
+    match known.open.remove(&shard.number) {
+        Some((log, place)) if place == ledger::place(object) => day = named_day(&log).or(day),
+        _ => wrong.push("the ledger has not opened this log here"),
+    }
+    if let Some(day) = day
+        && (shard.day != Some(day)
+            || snapshot.get(Table::Day, &keys::day(object.namespace, day))?.as_deref()
+                != Some(&object.id.0[..]))
+    {
+        wrong.push("the index of days lacks this log, so queries miss it");
+    }
+    for (sequence, at_ms) in
+        [(shard.first_sequence, shard.first_ms), (shard.next_sequence - 1, shard.last_ms)]
+    {
+        let leaf = leaves(snapshot, shard, sequence, 1)?;
+        if leaf.first().and_then(|leaf| time_in(leaf)) != Some(at_ms) {
+            wrong.push("its time is not that of its entries, so queries miss some");
+        }
+    }
+    if let Some(last) = shard.first_sequence.checked_sub(1) {
+        let expired = leaves(snapshot, shard, last, 1)?;
+        let at_ms = expired.first().and_then(|leaf| time_in(leaf));
+        if !at_ms.is_some_and(|at_ms| known.may_have_expired(at_ms, now_ms)) {
+            wrong.push("entries are hidden as if they had expired");
+        }
+    }
+    Ok(wrong)
 }

@@ -116,7 +116,8 @@ fn behind(mut key: Vec<u8>) -> Vec<u8> {
     key
 }
 
-/// The shards of days that are over at `now_ms`, in ms since the Unix epoch, and have entries that are not archived.
+/// The shards of days that have entries which are not archived, and have got none since the day before `now_ms`, in ms
+/// since the Unix epoch. A client can log to any day by its name, so the name does not say whether a day is over.
 ///
 /// # Errors
 /// If the state cannot be read.
@@ -125,14 +126,13 @@ pub fn days_to_archive(snapshot: &dyn Snapshot, now_ms: u64) -> io::Result<Vec<O
     let today = day_at(now_ms.saturating_sub(limits::DAY_OVER_MS));
     let mut objects = Vec::new();
     snapshot.each(Table::Day, (&[], &[0xff; 13]), true, &mut |key, id| {
-        let over = keys::split_day(key, id).filter(|(day, _)| *day < today);
-        objects.extend(over.map(|(_, object)| object));
+        objects.extend(keys::split_day(key, id).map(|(_, object)| object));
         true
     })?;
     let mut wanted = Vec::new();
     for object in objects {
         let shard = shard(snapshot, &object)?;
-        if shard.is_some_and(|shard| !shard.is_archived()) {
+        if shard.is_some_and(|shard| !shard.is_archived() && day_at(shard.last_ms) < today) {
             wanted.push(object);
         }
     }

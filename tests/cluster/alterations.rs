@@ -20,8 +20,6 @@ use crate::support::{Api, CLUSTER, TestCluster, wait_until};
 enum By {
     /// The node itself, when it has started, with this error.
     Itself(&'static str),
-    /// The node itself, when the log is signed the next time, with this error.
-    ItselfSigning(&'static str),
     /// The leader, when the log is signed the next time.
     Leader,
 }
@@ -36,6 +34,7 @@ struct Alteration {
 const CHANGED: By = By::Itself("an audit entry was changed after it was logged");
 const OTHER_TREE: By = By::Itself("are not those of its tree");
 const SIGNED: By = By::Itself("the audit log was changed since this node signed it");
+const OTHERS: By = By::Itself("most nodes have other entries");
 
 const ALTERATIONS: &[Alteration] = &[
     Alteration {
@@ -114,6 +113,14 @@ const ALTERATIONS: &[Alteration] = &[
         by: By::Itself("entries are hidden as if they had expired"),
     },
     Alteration {
+        name: "entries-hidden-without-their-hashes",
+        alter: |log| {
+            log.shard_mut().first_sequence = 17;
+            vec![log.record()]
+        },
+        by: By::Itself("missing"),
+    },
+    Alteration {
         // As a day, it is in the index of days.
         name: "2026-01-15",
         alter: |log| {
@@ -121,6 +128,22 @@ const ALTERATIONS: &[Alteration] = &[
             vec![delete(Table::Day, &keys::day(log.object.namespace, day))]
         },
         by: By::Itself("so queries miss it"),
+    },
+    Alteration {
+        name: "2026-01-16",
+        alter: |log| {
+            let day = log.shard_mut().day.take().expect("a day");
+            vec![log.record(), delete(Table::Day, &keys::day(log.object.namespace, day))]
+        },
+        by: By::Itself("so queries miss it"),
+    },
+    Alteration {
+        name: "entries-hidden-from-later-times",
+        alter: |log| {
+            log.shard_mut().last_ms = 0;
+            vec![log.record()]
+        },
+        by: By::Itself("so queries miss some"),
     },
     Alteration {
         name: "a-log-in-another-place",
@@ -158,19 +181,19 @@ const ALTERATIONS: &[Alteration] = &[
         name: "an-entry-all-hashes-and-what-was-signed",
         alter: |log| {
             log.rewrite(17);
-            log.forget_signed = true;
+            log.is_signed = true;
             log.rebuild()
         },
-        by: By::Leader,
+        by: OTHERS,
     },
     Alteration {
         name: "the-last-entry-all-hashes-and-what-was-signed",
         alter: |log| {
             let (last, _) = log.entries.pop().unwrap();
-            log.forget_signed = true;
+            log.is_signed = true;
             [log.rebuild(), vec![delete(Table::Entry, &last)]].concat()
         },
-        by: By::ItselfSigning("the last entries of the audit log were removed"),
+        by: By::Leader,
     },
     Alteration {
         name: "an-entry-added-with-all-hashes",
@@ -180,7 +203,7 @@ const ALTERATIONS: &[Alteration] = &[
             log.entries.push(forged);
             log.rebuild()
         },
-        by: By::Leader,
+        by: OTHERS,
     },
     Alteration {
         name: "the-whole-log",
@@ -211,8 +234,8 @@ struct Log {
     object: ObjectRef,
     record: ObjectRecord,
     entries: Vec<Row>,
-    /// Whether to remove the node's note of what it has signed of this log.
-    forget_signed: bool,
+    /// Whether the node's note of what it has signed is altered alike.
+    is_signed: bool,
 }
 
 impl Log {
@@ -220,7 +243,7 @@ impl Log {
         let object = Namespace::new(&format!("{CLUSTER}-AuditLogger")).object(name);
         let record = state.get(Table::Object, &keys::object(&object)).unwrap().expect("the log");
         let record: ObjectRecord = codec::decode(&record).unwrap();
-        let mut log = Self { object, record, entries: Vec::new(), forget_signed: false };
+        let mut log = Self { object, record, entries: Vec::new(), is_signed: false };
         let (from, to) = keys::entries(log.shard().number);
         log.entries = state.whole().unwrap().scan(Table::Entry, &from, &to, usize::MAX).unwrap();
         log
@@ -304,9 +327,12 @@ fn alter_disk(data: &Path, alterations: &[&Alteration]) {
     for Alteration { name, alter, .. } in alterations {
         let mut log = Log::read(&state, name);
         writes.extend(alter(&mut log));
-        if log.forget_signed {
-            let nothing = codec::encode(&(String::new(), 0u64, vec![0u8; 32]));
-            log_store.put_meta(Meta::Signed(log.shard().number), &nothing).unwrap();
+        if log.is_signed {
+            let (meta, shard) = (Meta::Signed(log.shard().number), log.shard());
+            let known = log_store.get_meta(meta).unwrap().expect("the node has signed the log");
+            let (origin, ..): (String, u64, Vec<u8>) = codec::decode(&known).unwrap();
+            let signed = (origin, shard.next_sequence, shard.tree.root().to_vec());
+            log_store.put_meta(meta, &codec::encode(&signed)).unwrap();
         }
     }
     let marks = state.marks();
@@ -319,7 +345,7 @@ fn alter_disk(data: &Path, alterations: &[&Alteration]) {
 async fn each_alteration_of_a_nodes_disk_is_found() {
     let mut cluster = TestCluster::start().await;
     cluster.expect("an audit log on this node's disk was altered");
-    cluster.expect("a node's audit log differs from this one");
+    cluster.expect("a node's audit log differs from that of the others");
     let api = cluster.api().clone();
     let path = |name: &str, rest: &str| format!("/do/AUDIT_LOGGER/name/{name}/{rest}");
     let log = async |name: &str, entries: usize| {
@@ -351,13 +377,14 @@ async fn each_alteration_of_a_nodes_disk_is_found() {
     for Alteration { name, by, .. } in ALTERATIONS {
         let (finder, log_name, error) = match by {
             By::Itself("and this node does not") => (altered, "ledger", "and this node does not"),
-            By::Itself(error) | By::ItselfSigning(error) => (altered, *name, *error),
+            By::Itself(error) => (altered, *name, *error),
             By::Leader => {
-                (cluster.leader().await, *name, "a node's audit log differs from this one")
+                let error = "a node's audit log differs from that of the others";
+                (cluster.leader().await, *name, error)
             }
         };
         wait_until(&format!("node {finder} reports {name}"), async || {
-            if matches!(by, By::Leader | By::ItselfSigning(_)) {
+            if matches!(by, By::Leader) {
                 log(name, 1).await;
                 assert_eq!(api.get(finder, &path(name, "tlog/checkpoint")).await.status, 200);
             }
@@ -370,7 +397,8 @@ async fn each_alteration_of_a_nodes_disk_is_found() {
     assert!(metric(&api, altered, "tallykeep_audit_differences_total").await >= 13.0);
 }
 
-/// Its entries agree with its hashes, and nobody has asked for a signature. The nodes make some by themselves.
+/// Its entries agree with its hashes, and nobody has asked for a signature. The nodes compare their logs by themselves. If the
+/// altered node leads, it does not blame the others.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_alteration_of_a_log_that_nobody_has_verified_is_found() {
     let alterations: Vec<_> =
@@ -394,6 +422,17 @@ async fn an_alteration_of_a_log_that_nobody_has_verified_is_found() {
         if log.lines().any(is_found) { Ok(()) } else { Err("not found yet".to_owned()) }
     })
     .await;
+
+    cluster.wait_ready().await;
+    let lead = json!({"lead": {"id": altered}}).to_string();
+    assert_eq!(api.post(1, "/admin/members", lead).await.status, 200);
+    let checkpoint = format!("/do/AUDIT_LOGGER/name/{name}/tlog/checkpoint");
+    api.get(altered, &checkpoint).await.problem(503, "not_cosigned");
+    for node in cluster.ids() {
+        let log = cluster.log(node);
+        assert!(!log.contains("a node's audit log differs"), "{log}");
+        assert_eq!(log.contains("was altered"), node == altered, "{log}");
+    }
 }
 
 async fn metric(api: &Api, node: u64, name: &str) -> f64 {

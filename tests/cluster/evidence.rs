@@ -289,7 +289,7 @@ async fn a_finished_day_is_archived_with_its_proof() {
     let api = cluster.api();
     archive_a_day(api).await;
     let file = only_file(folder.path()).expect("a file");
-    assert!(file.to_str().unwrap().ends_with("-1.ndjson.gz"), "{file:?}");
+    assert!(file.to_str().unwrap().ends_with(".ndjson.gz"), "{file:?}");
     let mut bundle = String::new();
     MultiGzDecoder::new(File::open(&file).unwrap()).read_to_string(&mut bundle).unwrap();
     let [path, policy] = ["day", "policy"].map(|name| folder.path().join(name));

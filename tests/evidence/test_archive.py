@@ -56,12 +56,13 @@ def test_a_finished_day_is_in_the_bucket_with_its_proof(bucket, tmp_path: Path) 
             assert json.loads(answer.content)["results"][9]["imported"], answer.content
 
         def archived() -> object:
-            files = bucket.objects.all()
-            return next((one for one in files if one.key.endswith("-400.ndjson.gz")), None)
+            # It may have been written before the import was complete.
+            files = [(one.key, gzip.decompress(one.get()["Body"].read())) for one in bucket.objects.all()]
+            return next((file for file in files if b'"e399"' in file[1]), None)
 
-        file = wait_for("the whole day is archived", archived)
-        assert file.key.startswith("prod/python/")
-        (tmp_path / "day").write_bytes(gzip.decompress(file.get()["Body"].read()))
+        key, day = wait_for("the whole day is archived", archived)
+        assert key.startswith("prod/python/")
+        (tmp_path / "day").write_bytes(day)
         (tmp_path / "policy").write_bytes(get(f"{node}/ledger/tlog/policy").content)
     verify = [BINARY, "verify", "--policy", tmp_path / "policy", tmp_path / "day"]
     verified = subprocess.run(verify, capture_output=True, text=True)

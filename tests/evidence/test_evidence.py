@@ -108,7 +108,7 @@ def test_the_page(cluster: Cluster, run: Run, tmp_path: Path) -> None:
     assert receipt.startswith(f'{{"id":"{id}"')
     assert "as number 301 of 301" in receipt
     assert "had 301 entries" in output(KEEP_DAY)
-    assert output(f"cut -d+ -f3 policy >trusted-keys\n{COMPARE_KEYS}") == ""
+    assert output(f"cut -d+ -f3- policy >trusted-keys\n{COMPARE_KEYS}") == ""
     assert output(f"python3 - <<'END'\n{MAKE_LEAF}\nEND") == "300\n"
     assert '"ok": true' in output(FIND_LEAF)
 
