@@ -65,7 +65,7 @@ pub fn unreadable(error: impl Display) -> Error {
 fn check_object(body: &[u8]) -> Result<()> {
     match body.trim_ascii_start().first() {
         Some(b'{') => Ok(()),
-        Some(_) => Err(unreadable("it is a JSON value of another type")),
+        Some(_) => Err(unreadable("it does not begin with {")),
         None => Err(unreadable("it is empty")),
     }
 }

@@ -122,6 +122,10 @@ pub const BACKUPS_MAX: usize = 2;
 pub const BACKUP_PIECE_BYTES: usize = 256 * 1024;
 /// `backup.json` in a backup, which lists its files.
 pub const BACKUP_CONTENTS_BYTES_MAX: u64 = 32 * 1024 * 1024;
+/// A longer body with audit entries waits for its turn, and is parsed on a thread that gives way to other requests.
+pub const BODY_BYTES_SHORT: usize = 32 * 1024;
+/// Longer bodies with audit entries that one node parses at once; further ones wait.
+pub const LONG_BODIES_MAX: usize = 2;
 /// Pages of `/query` that one node reads at once; further ones wait.
 pub const QUERIES_MAX: usize = 16;
 /// Hashes of the whole state that one node makes at once; further ones wait.
@@ -641,7 +645,14 @@ const _: () = assert!(
     "a client must have room for more than one page"
 );
 const _: () = assert!(
-    QUERIES_MAX + INSPECTIONS_MAX + HASHES_MAX + METRICS_MAX + EXPORTS_MAX + BACKUPS_MAX < 256,
+    LONG_BODIES_MAX
+        + QUERIES_MAX
+        + INSPECTIONS_MAX
+        + HASHES_MAX
+        + METRICS_MAX
+        + EXPORTS_MAX
+        + BACKUPS_MAX
+        < 256,
     "the runtime's 512 threads for work that blocks must suffice for more than clients' work"
 );
 const _: () = assert!(WINDOW_MS_MAX < TIME_MS_MAX && REQUESTS_MAX < u64::MAX / 2);

@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer};
 
 use common::limit::{Limit, Limits};
 use common::limits;
-use http::bindings::{Bindings, Class};
+use http::bindings::{Binding, Bindings, Class};
 use machine::{NewPolicy, SetPolicy};
 
 use super::check;
@@ -61,22 +61,29 @@ pub(super) fn validate(policies: &[PolicySettings]) -> Result<(), String> {
     Ok(())
 }
 
-/// Resolves the policies' bindings to namespaces.
+/// Resolves the policies' bindings to namespaces. If nothing binds limiters, policies without a binding are left out.
 pub(super) fn resolve(
     policies: &[PolicySettings],
     bindings: &Bindings,
 ) -> Result<Vec<SetPolicy>, String> {
     let resolve = |PolicySettings { binding, r#type, limits }: &PolicySettings| {
         let found = match binding {
-            Some(name) => bindings.get(name).filter(|one| one.class == Class::RateLimiter),
+            Some(name) => {
+                let found = bindings.get(name).filter(|one| one.class == Class::RateLimiter);
+                Some(found.ok_or_else(|| {
+                    format!(
+                        "[[policies]] {type:?}: there is no binding {name} of the class RateLimiter"
+                    )
+                })?)
+            }
             None => bindings.limiter(),
         };
-        let namespace = found.map(|binding| binding.namespace.id()).ok_or_else(|| {
-            let which = binding.as_deref().map_or(String::new(), |name| format!(" {name}"));
-            format!("[[policies]] {type:?}: there is no binding{which} of the class RateLimiter")
-        })?;
         let policy = Some(NewPolicy { limits: limits.clone(), is_shadow: false });
-        Ok(SetPolicy { namespace, type_: r#type.clone(), policy, revision: None })
+        let set = |binding: &Binding| {
+            let namespace = binding.namespace.id();
+            SetPolicy { namespace, type_: r#type.clone(), policy, revision: None }
+        };
+        Ok(found.map(set))
     };
-    policies.iter().map(resolve).collect()
+    policies.iter().filter_map(|policy| resolve(policy).transpose()).collect()
 }

@@ -40,13 +40,16 @@ pub(super) async fn log(
     State(api): State<Arc<Api>>,
     place: Place,
     header: KeyHeader,
+    asker: Asker,
     uri: Uri,
     body: Payload,
 ) -> Result<Response, Problem> {
     api.guard.record.check_foreign(place.object.as_ref())?;
     let key = header.key(|| place.scope(), &body);
     let mapping = json::Mapping::of_one(uri.query().unwrap_or_default())?;
-    append(&api, key, entry(place.shard(), body.parse(|body| mapping.entry(body))?)).await
+    let read = |body: &[u8]| mapping.entry(body);
+    let logged = body.parse_entries(asker.client, &api.work.long_bodies, read).await?;
+    append(&api, key, entry(place.shard(), logged)).await
 }
 
 /// `POST /query`: reads the path's shard, or all shards in the time range.

@@ -76,7 +76,7 @@ pub(super) async fn log(
     let key = header.key(|| place.scope(), &body);
     let mapping = json::Mapping::of_batch(uri.query().unwrap_or_default())?;
     let shard = place.shard();
-    let (items, is_batch) = body.parse(|body| {
+    let parse = |body: &[u8]| {
         let json::Entries { items, is_batch } = json::entries(mapping.entries_of(body)?)?;
         if is_batch && body.len() > BODY_BYTES_MAX {
             return Err(too_large(BODY_BYTES_MAX));
@@ -89,7 +89,8 @@ pub(super) async fn log(
             Ok(entry)
         };
         Ok((items.into_iter().map(log).collect::<Result<Vec<_>>>()?, is_batch))
-    })?;
+    };
+    let (items, is_batch) = body.parse_entries(asker.client, &api.work.long_bodies, parse).await?;
     if !is_batch {
         check_all(&items)?;
         log_in_parts(&api, key, items.into_iter().flatten()).await?;
@@ -106,13 +107,14 @@ pub(super) async fn log(
 /// Logs entries, with as many commands as they need.
 ///
 /// # Errors
-/// If one of them could not be logged. Earlier ones are in the log then.
+/// If one of them could not be logged. [`Kind::Unknown`] if others are in the log then.
 async fn log_in_parts(
     api: &Api,
     key: Option<IdempotencyKey>,
     entries: impl Iterator<Item = NewEntry>,
 ) -> Result<()> {
     let mut entries = entries.peekable();
+    let mut logged_count = 0;
     for number in 0u32.. {
         let (mut part, mut bytes) = (Vec::new(), 0);
         while part.len() < BATCH_ITEMS_MAX
@@ -127,10 +129,25 @@ async fn log_in_parts(
             break;
         }
         let key = key.map(|key| key.of_part(number));
-        let results = carry_out(api, key, part).await?.into_iter().map(logged);
-        check_all(&results.collect::<Vec<_>>())?;
+        let answered = carry_out(api, key, part).await;
+        let done = answered.and_then(|answered| {
+            let results: Vec<_> = answered.into_iter().map(logged).collect();
+            logged_count += results.iter().flatten().count();
+            check_all(&results)
+        });
+        done.map_err(|error| if logged_count == 0 { error } else { partly(logged_count, &error) })?;
     }
     Ok(())
+}
+
+/// The error of a request of which only some entries were logged. All other codes would say that nothing was changed.
+fn partly(logged_count: usize, error: &Error) -> Error {
+    let message = format!(
+        "{logged_count} of the entries are in the log, and the others are not: {}; with an Idempotency-Key, the same \
+         request can be sent again without logging an entry twice",
+        error.message
+    );
+    Error { message, ..Error::unknown() }
 }
 
 /// Returns the first error, if there is one, and says how many items have one.

@@ -6,6 +6,7 @@
 use std::future::poll_fn;
 use std::io::Read;
 use std::pin::Pin;
+use std::sync::Arc;
 
 use axum::body::{Body, HttpBody};
 use axum::extract::{FromRequest, FromRequestParts, Request};
@@ -16,12 +17,13 @@ use flate2::read::MultiGzDecoder;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
+use common::background;
 use common::deadline;
 use common::error::{Error, Kind, Result};
 use common::limits;
 
 use super::asker::Asker;
-use super::budget::Claim;
+use super::budget::{Budget, Claim, Client};
 use crate::error::Problem;
 
 /// A request's body, of at most `MAX` bytes.
@@ -63,6 +65,24 @@ impl<const MAX: usize> Payload<MAX> {
     /// Those of `parse`.
     pub(super) fn parse<T>(self, parse: impl FnOnce(&[u8]) -> Result<T>) -> Result<T> {
         parse(&self.0)
+    }
+
+    /// The same for audit entries, which take long to parse if they have many members. A long body waits for the client's
+    /// turn in `long_bodies`, and is not parsed on this thread, which also serves Raft.
+    ///
+    /// # Errors
+    /// Those of `parse` and [`Budget::turn`].
+    pub(super) async fn parse_entries<T: Send>(
+        self,
+        client: Client,
+        long_bodies: &Arc<Budget>,
+        parse: impl FnOnce(&[u8]) -> Result<T> + Send,
+    ) -> Result<T> {
+        if self.0.len() <= limits::BODY_BYTES_SHORT {
+            return self.parse(parse);
+        }
+        let _turn = long_bodies.turn(client).await?;
+        background::giving_way("long-body", || self.parse(parse))
     }
 }
 

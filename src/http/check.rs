@@ -51,7 +51,7 @@ pub(super) async fn charge(
     body: Payload,
 ) -> Result<Response, Problem> {
     let key = header.key(|| place.scope(), &body);
-    let charge = command(&place, body.read()?)?;
+    let charge = command(&place, body.read_exactly()?)?;
     let charge = Check { cost: charge.cost.of_named_only(), ..charge };
     let subject = api.tail.subject(&charge.object, &charge.identifier);
     let type_ = policy_of(&charge);
@@ -67,7 +67,7 @@ pub(super) async fn refund(
     body: Payload,
 ) -> Result<Response, Problem> {
     let key = header.key(|| place.scope(), &body);
-    let api::Refund { identifier, r#type, amount } = body.read()?;
+    let api::Refund { identifier, r#type, amount } = body.read_exactly()?;
     let object = place.limiter(r#type.as_deref(), &identifier);
     let subject = api.tail.subject(&object, &identifier);
     let refund = Refund { object, identifier: identifier.into(), amount: amount.of_named_only() };

@@ -107,6 +107,8 @@ pub struct Api {
 
 /// Limits how much work this node does at once for all clients together. Each running task takes one unit.
 struct Work {
+    /// Long bodies with audit entries.
+    long_bodies: Arc<Budget>,
     /// Pages of `/query`.
     queries: Arc<Budget>,
     /// Pages of objects.
@@ -122,6 +124,7 @@ struct Work {
 impl Default for Work {
     fn default() -> Self {
         Self {
+            long_bodies: Budget::new("long bodies", limits::LONG_BODIES_MAX),
             queries: Budget::new("queries", limits::QUERIES_MAX),
             inspections: Budget::new("looks at objects", limits::INSPECTIONS_MAX),
             hashes: Budget::new("hashes of the state", limits::HASHES_MAX),

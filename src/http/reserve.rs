@@ -35,7 +35,7 @@ pub(super) async fn reserve(
 ) -> Result<Response, Problem> {
     let mut key = header.key(|| place.scope(), &body);
     let api::Reserve { identifier, r#type, config, cost, checks, ttl_ms, on_expiry } =
-        body.read()?;
+        body.read_exactly()?;
     let invalid = |why: &str| Problem(Error::invalid("invalid_field", why));
     let has_more = r#type.is_some() || config.is_some() || cost.is_some();
     let (checks, is_single) = match (identifier, checks) {
@@ -148,7 +148,8 @@ pub(super) async fn commit(
     // Nothing is required, so the body may be missing.
     let cost = match body.bytes() {
         [] => None,
-        _ => body.read::<api::Commit>()?.cost,
+        // A misspelt `cost` would charge what was reserved, for good.
+        _ => body.read_exactly::<api::Commit>()?.cost,
     };
     settle(&api, place, &uri, Settlement::Commit { cost }).await
 }
@@ -169,7 +170,7 @@ pub(super) async fn extend(
     uri: Uri,
     body: Payload,
 ) -> Result<Response, Problem> {
-    let api::Extend { ttl_ms } = body.read()?;
+    let api::Extend { ttl_ms } = body.read_exactly()?;
     settle(&api, place, &uri, Settlement::Extend { ttl_ms: ttl_ms.get() }).await
 }
 

@@ -66,22 +66,22 @@ fn table() -> Vec<Route> {
             .doc("checkBatch", "Count several requests, in order", operations::check_batch),
         post("/charge", CHECK, check::charge).on(RateLimiter).idempotent()
             .doc("charge", "Count a request, also beyond its limit",
-                |it| it.takes::<api::Check>().answers::<api::Decision>()),
+                |it| it.takes_exactly::<api::Check>().answers::<api::Decision>()),
         post("/refund", CHECK, check::refund).on(RateLimiter).idempotent()
             .doc("refund", "Give back counted requests",
-                |it| it.takes::<api::Refund>().answers::<api::Refunded>()),
+                |it| it.takes_exactly::<api::Refund>().answers::<api::Refunded>()),
         post("/reserve", CHECK, reserve::reserve).on(RateLimiter).idempotent()
             .doc("reserve", "Count a request now, and set its real cost later", operations::reserve),
         get("/reservations/{reservation}", CHECK, reserve::show).on(RateLimiter)
             .doc("reservation", "Show a reservation", operations::reservation),
         post("/reservations/{reservation}/commit", CHECK, reserve::commit).on(RateLimiter)
             .doc("commit", "Set what a reserved request has cost",
-                |it| operations::reservation(it).takes::<api::Commit>().optional_body()),
+                |it| operations::reservation(it).takes_exactly::<api::Commit>().optional_body()),
         post("/reservations/{reservation}/release", CHECK, reserve::release).on(RateLimiter)
             .doc("release", "Give back what a reservation has counted", operations::reservation),
         post("/reservations/{reservation}/extend", CHECK, reserve::extend).on(RateLimiter)
             .doc("extend", "Let a reservation expire later",
-                |it| operations::reservation(it).takes::<api::Extend>()),
+                |it| operations::reservation(it).takes_exactly::<api::Extend>()),
         post("/reset", CHECK, check::reset).on(RateLimiter).idempotent()
             .doc("reset", "Reset a count", |it| it.takes::<api::Reset>().answers::<api::Done>()),
         post("/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit", CHECK, envoy::should_rate_limit)
@@ -129,10 +129,10 @@ fn table() -> Vec<Route> {
             .doc("healthz", "Liveness", |it| it.answers::<api::Health>()),
         get("/readyz", Open, admin::readyz)
             .doc("readyz", "Readiness", |it| it.answers::<api::Health>()),
-        get("/openapi.json", AnyToken, openapi::serve)
+        get("/openapi.json", AnyToken, openapi::serve).of_node()
             .doc("openapi", "This API, as an OpenAPI 3.1 document",
                 |it| it.answers_object("This description.")),
-        get("/metrics", READ, metrics::metrics)
+        get("/metrics", READ, metrics::metrics).of_node()
             .doc("metrics", "This node's metrics, for Prometheus",
                 |it| it.answers_text(common::metrics::CONTENT_TYPE, "The metrics; see docs/metrics.md.")),
         get("/admin/bindings", READ_OR_ADMIN, inspect::bindings)
@@ -142,15 +142,15 @@ fn table() -> Vec<Route> {
             .doc("objects", "List the objects of a binding", operations::objects),
         get("/admin/objects/{object}", READ_OR_ADMIN, inspect::show).shows_entries()
             .doc("object", "Show the contents of an object", operations::object),
-        get("/admin/limiters/top", READ_OR_ADMIN, limiters::top)
+        get("/admin/limiters/top", READ_OR_ADMIN, limiters::top).of_node()
             .doc("topLimiters", "List the limiters that refuse the most requests on this node", operations::top),
         get("/admin/limiters/{object}", READ_OR_ADMIN, limiters::show).class(RateLimiter)
             .doc("limiter", "Show a limiter, without counting a request", operations::limiter),
-        get("/admin/tail", READ_OR_ADMIN, tail::tail)
+        get("/admin/tail", READ_OR_ADMIN, tail::tail).of_node()
             .doc("tail", "Stream this node's requests, as they are answered", operations::tail),
-        get("/admin/cluster", READ_OR_ADMIN, admin::cluster)
+        get("/admin/cluster", READ_OR_ADMIN, admin::cluster).of_node()
             .doc("cluster", "Show the cluster's status, as this node sees it", |it| it.answers::<api::Cluster>()),
-        get("/admin/hash", READ_OR_ADMIN, admin::hash)
+        get("/admin/hash", READ_OR_ADMIN, admin::hash).of_node()
             .doc("hash", "SHA-256 of this node's whole state", |it| it.answers::<api::StateHash>()),
         get("/admin/backup", ADMIN, backup::backup).recorded()
             .doc("backup", "Back up the cluster's state as one file",
@@ -226,6 +226,8 @@ pub(crate) struct Route {
     pub(crate) is_idempotent: bool,
     /// Whether the admin audit log records each request.
     pub(crate) is_recorded: bool,
+    /// Whether the answer is what this node knows by itself, and not from the cluster.
+    pub(crate) is_of_node: bool,
     /// Whether the route shows entries of audit logs. With `auth.record_reads`, it is recorded, too.
     pub(crate) shows_entries: bool,
     /// `None` if `/openapi.json` does not describe the route.
@@ -330,6 +332,7 @@ fn route<H: Handler<T, Arc<Api>>, T: 'static>(
         index: 0,
         is_of_objects: false,
         is_idempotent: false,
+        is_of_node: false,
         shows_entries: false,
         doc: None,
         handler: Box::new(move |request: Request, api: Arc<Api>| -> Answer {
@@ -359,6 +362,11 @@ impl Undescribed {
     /// The admin audit log records the route although it changes nothing.
     fn recorded(mut self) -> Self {
         self.0.is_recorded = true;
+        self
+    }
+
+    fn of_node(mut self) -> Self {
+        self.0.is_of_node = true;
         self
     }
 

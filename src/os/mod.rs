@@ -15,17 +15,17 @@ pub fn exit_at_once(code: u8) -> ! {
     unsafe { libc::_exit(code.into()) }
 }
 
-/// Checks that the data folder belongs to the user who runs this command. Otherwise the node, which runs as another user,
-/// could not open the files that the command writes.
+/// Checks that the node can open the files that this command writes to its data folder: the data belongs to the user who
+/// runs the command, or there is none yet.
 ///
 /// # Errors
 /// `PermissionDenied`, with what to do.
 pub fn check_owner(data: &Path) -> io::Result<()> {
-    let Ok(folder) = data.metadata() else { return Ok(()) };
-    let (owner, user) = (folder.uid(), rustix::process::geteuid().as_raw());
-    if owner == user {
-        return Ok(());
-    }
+    let user = rustix::process::geteuid().as_raw();
+    let owner = |path: &Path| path.metadata().ok().map(|found| found.uid());
+    // A volume of Kubernetes belongs to root, and its node runs as another user. So only the data says who that is.
+    let owner = owner(&data.join("log")).or_else(|| owner(data).filter(|_| user == 0));
+    let Some(owner) = owner.filter(|owner| *owner != user) else { return Ok(()) };
     let message = format!(
         "{} belongs to the user with the id {owner}, and the node could not read what this command writes as user {user}: \
          run it as that user, for example with `runuser -u tallykeep -- tallykeep …`",

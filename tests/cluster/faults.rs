@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use reqwest::Method;
 use serde_json::json;
+use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::{Answer, Api, Load, Setup, TestCluster, wait_until};
@@ -76,11 +78,7 @@ async fn all_nodes_are_killed_at_once_under_load() {
 /// again, without a restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disks_fill_up_and_have_space_again() {
-    let elsewhere = tempfile::tempdir().expect("a folder for temporary files");
-    let found = rustix::fs::statvfs(elsewhere.path()).expect("the folder's file system");
-    let free = found.f_bavail * found.f_frsize;
-    // Enough that other activity on this disk does not matter.
-    let much = (free / 4).min(1 << 30);
+    let (ballast, much, free) = Ballast::prepare();
     let reserve = free - much;
     let setup = Setup::with(&format!("storage = {{ disk_reserve_bytes = {reserve} }}"));
     let cluster = TestCluster::start_as(setup).await;
@@ -91,9 +89,7 @@ async fn disks_fill_up_and_have_space_again() {
         assert_eq!(api.check(id, "once", 1, 3_600_000).await.status, admitted);
     }
 
-    let ballast = File::create(elsewhere.path().join("ballast")).expect("a file");
-    rustix::fs::fallocate(&ballast, rustix::fs::FallocateFlags::empty(), 0, 2 * much)
-        .expect("there is as much space");
+    ballast.fill(2 * much);
     let mut acknowledged = vec![first];
     for id in cluster.ids() {
         wait_until("writes are refused for want of space", async || {
@@ -113,8 +109,7 @@ async fn disks_fill_up_and_have_space_again() {
         assert_eq!(api.get(id, "/admin/cluster").await.json()["nodes"][0]["disk"], "low");
     }
 
-    drop(ballast);
-    elsewhere.close().expect("the ballast goes");
+    ballast.remove();
     for id in cluster.ids() {
         wait_until("writes go on", async || {
             let answer = api.post(id, "/log", r#"{"type":"disk","action":"fill"}"#).await;
@@ -129,6 +124,74 @@ async fn disks_fill_up_and_have_space_again() {
         assert_eq!(entries(api, id).await, acknowledged);
     }
     cluster.equal_state().await;
+}
+
+/// A node with a full disk stores no more log entries, so it does not know what has been revoked. Checks still work.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_with_a_full_disk_forwards_checks_and_trusts_only_the_operator() {
+    let (ballast, much, free) = Ballast::prepare();
+    let mut cluster = TestCluster::start_as(Setup { tokens: true, ..Setup::default() }).await;
+    cluster.expect("the disk is full");
+    cluster.terminate(3).await;
+    // A disk is full if less than a quarter of the reserve is free.
+    let (data, reserve) = ("data = \"data3\"", (free - much) * 4);
+    cluster.reconfigure(3, data, &format!("{data}\nstorage.disk_reserve_bytes = {reserve}"));
+    cluster.restart(3);
+    cluster.wait_ready().await;
+    let operator = cluster.api();
+    let token = json!({"name": "app", "scopes": ["check", "read"]}).to_string();
+    let token = operator.post(3, "/admin/tokens", token).await.json();
+    let app = operator.with_token(token["token"].as_str());
+    app.check(3, "u", 1, 3_600_000).await.admitted(1, 0);
+    app.check(3, "u", 1, 3_600_000).await.refused(1);
+
+    ballast.fill(2 * much);
+    wait_until("node 3 has a full disk", async || {
+        let nodes = operator.get(3, "/admin/cluster").await.json()["nodes"].clone();
+        if nodes[2]["disk"] == "full" { Ok(()) } else { Err(nodes.to_string()) }
+    })
+    .await;
+    let revoked = format!("/admin/tokens/{}", token["id"].as_str().expect("an id"));
+    let revoked = Answer::of(operator.request(Method::DELETE, 1, &revoked)).await;
+    assert_eq!(revoked.expect("an answer").status, 200);
+    wait_until("node 3 knows that it is behind", async || {
+        let answer = operator.get(3, "/readyz").await;
+        if answer.status == 503 { Ok(()) } else { Err(answer.text()) }
+    })
+    .await;
+    app.check(1, "u", 1, 3_600_000).await.problem(401, "unauthenticated");
+    app.check(3, "u", 1, 3_600_000).await.problem(503, "no_leader");
+    assert_eq!(app.get(3, "/metrics").await.status, 200);
+    operator.check(3, "u", 1, 3_600_000).await.refused(1);
+    operator.check(3, "u", 1, 3_600_000).await.refused(1);
+}
+
+/// A file that takes the space of a disk.
+struct Ballast {
+    file: File,
+    folder: TempDir,
+}
+
+impl Ballast {
+    /// Also returns how much a test may take, and how much is free, in bytes.
+    fn prepare() -> (Self, u64, u64) {
+        let folder = tempfile::tempdir().expect("a folder for temporary files");
+        let found = rustix::fs::statvfs(folder.path()).expect("the folder's file system");
+        let free = found.f_bavail * found.f_frsize;
+        let file = File::create(folder.path().join("ballast")).expect("a file");
+        // Enough that other activity on this disk does not matter.
+        (Self { file, folder }, (free / 4).min(1 << 30), free)
+    }
+
+    fn fill(&self, bytes: u64) {
+        rustix::fs::fallocate(&self.file, rustix::fs::FallocateFlags::empty(), 0, bytes)
+            .expect("there is as much space");
+    }
+
+    fn remove(self) {
+        drop(self.file);
+        self.folder.close().expect("the ballast goes");
+    }
 }
 
 /// The ids of all entries of the type `disk`, oldest first.

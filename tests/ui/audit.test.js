@@ -136,9 +136,30 @@ test("a redacted entry is proven too", async () => {
   assert.equal(answer.status, 200);
   const page = await openPage(browser, endpoint, "#/audit?type=redacted");
   await found(page, 1);
-  await rows(page).getByRole("button").click();
-  await page.getByRole("button", { name: "Verify" }).click();
-  await page.getByRole("dialog").getByRole("heading", { name: "Proven" }).waitFor();
+  const dialog = page.getByRole("dialog");
+  const verify = async () => {
+    await rows(page).getByRole("button").click();
+    await page.getByRole("button", { name: "Verify" }).click();
+  };
+  await verify();
+  await dialog.getByRole("heading", { name: "Proven" }).waitFor();
+  await dialog.getByRole("button", { name: "Close" }).click();
+
+  // Nothing in its text is hashed, so a node could write anything there.
+  const forged = (text) => text.replace('"details":{', '"details":{"amount":900,');
+  const decoded = (text) => Buffer.from(text, "base64").toString("latin1");
+  const forgedProof = (text) =>
+    text.replace(/^extra (.*)$/m, (_, extra) => `extra ${Buffer.from(forged(decoded(extra)), "latin1").toString("base64")}`);
+  for (const [address, change] of [["**/query", forged], ["**/proof?*", forgedProof]]) {
+    await page.route(address, async (route) => {
+      const response = await route.fetch();
+      await route.fulfill({ response, body: change(await response.text()) });
+    });
+  }
+  await page.getByRole("button", { name: "Search" }).click();
+  await page.getByText('"amount":900').waitFor();
+  await verify();
+  await dialog.getByText("another text").waitFor();
   await page.context().close();
 });
 

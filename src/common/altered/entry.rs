@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::fmt;
 use std::ops::Range;
 
-use super::{Alteration, Changes, Key, Name, Names, Pointer, Source, Writer, json, shorten};
+use super::{Alteration, Changes, Key, Name, Names, Pointer, Source, Writer, cut, json, shorten};
 use crate::limits;
 
 /// Members with a fixed position: the name that clients use, and the name in the stored entry.
@@ -60,7 +60,9 @@ impl fmt::Display for EntryError {
 }
 
 impl<'a> Entry<'a> {
-    /// Converts an entry from a client. Members with a fixed position come first. The others follow in their own order.
+    /// Converts an entry from a client. Members with a fixed position come first. The others follow in their own order. Of
+    /// an entry that is longer than any body of `/log`, only `type`, `action`, `userId` and `ip` are members, and all of it
+    /// is one text, which is cut: to convert millions of members would take seconds.
     ///
     /// # Errors
     /// See [`EntryError`].
@@ -69,8 +71,12 @@ impl<'a> Entry<'a> {
         let mut places: [Option<Range<usize>>; KNOWN_MEMBERS.len()] =
             [const { None }; KNOWN_MEMBERS.len()];
         let mut further = Vec::new();
+        let is_huge = source.text().len() > limits::BODY_BYTES_MAX;
         for (name, value) in source.members().map_err(EntryError::Malformed)? {
             let key = Key::read(source, name);
+            if is_huge && !TEXTS.contains(&&*key.text) {
+                continue;
+            }
             let place = KNOWN_MEMBERS.iter().position(|(theirs, _)| *theirs == key.text);
             let Some(place) = place else {
                 further.push((key, value));
@@ -100,8 +106,12 @@ impl<'a> Entry<'a> {
                 None => {}
             }
         }
-        for (key, value) in further {
-            members.add(key, value)?;
+        if is_huge {
+            members.add_cut(source.text());
+        } else {
+            for (key, value) in further {
+                members.add(key, value)?;
+            }
         }
         members.finish()
     }
@@ -175,6 +185,16 @@ impl<'a> Members<'a> {
         self.writer.out.push(b',');
         self.writer.name(Key::named(DETAILS), &mut self.names, None);
         self.writer.out.extend_from_slice(b"{}");
+    }
+
+    /// Adds the member `value` with the beginning of a text.
+    fn add_cut(&mut self, text: &str) {
+        self.writer.out.push(b',');
+        let name = self.writer.name(Key::named("value"), &mut self.names, None);
+        let (short, original) = cut(text);
+        let place = Pointer::member(None, &name);
+        self.writer.changes.add(&place, Alteration::Cut, Some(original));
+        self.writer.out.extend_from_slice(json(&short).as_bytes());
     }
 
     /// Writes a text that filters can match, and returns it.

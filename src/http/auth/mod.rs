@@ -6,7 +6,8 @@
 //! do everything, except web pages of other sites (`same_origin.rs`).
 //!
 //! A node that has just started does not know which tokens were revoked while it was down. Until it has caught up with
-//! the cluster, it accepts the tokens of the configuration, and answers 503 to all others.
+//! the cluster, it accepts the tokens of the configuration, and answers 503 to all others. If it stops getting the log
+//! later, a stored token can only read what the node knows by itself, such as its metrics.
 
 mod action;
 mod lifetime;
@@ -21,7 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use axum::http::{HeaderMap, Request};
+use axum::http::Request;
 use axum::response::Response;
 use tokio::time::sleep;
 
@@ -170,8 +171,8 @@ impl Guard {
     /// Checks that a request for `target` is allowed. `id` is the request's id.
     ///
     /// # Errors
-    /// [`Kind::Unauthenticated`], [`Kind::TooOften`], [`Kind::Forbidden`]; [`Kind::Unavailable`] if the node has just
-    /// started.
+    /// [`Kind::Unauthenticated`], [`Kind::TooOften`], [`Kind::Forbidden`]; [`Kind::Unavailable`] if this node
+    /// may not know all tokens.
     pub(super) fn admit<B>(
         &self,
         request: &Request<B>,
@@ -185,7 +186,7 @@ impl Guard {
         let bearer = match &self.table {
             _ if access == Access::Open => None,
             None => self.hosts.check(uri, headers).map(|()| None)?,
-            Some(table) => Some(self.bearer(table, target, headers, source)?),
+            Some(table) => Some(self.bearer(table, request, target, source)?),
         };
         let is_recorded =
             |route: &&Route| route.is_recorded || (self.record_reads && route.shows_entries);
@@ -201,23 +202,21 @@ impl Guard {
         lifetime::bound(response, bearer, &self.node)
     }
 
-    fn bearer(
+    fn bearer<B>(
         &self,
         table: &Table,
+        request: &Request<B>,
         target: &Target,
-        headers: &HeaderMap,
         source: IpAddr,
     ) -> Result<Arc<Bearer>> {
-        let found = table.find(headers, || self.node.now_ms());
-        let is_current = self.is_current.load(Ordering::Acquire);
+        let found = table.find(request.headers(), || self.node.now_ms());
+        let has_started = || self.is_current.load(Ordering::Acquire);
+        let is_of_node = target.route().is_some_and(|route| route.is_of_node);
+        let is_current = || has_started() && self.node.reads().check_recent().is_ok();
         let bearer = match found {
             Ok(Found::Operator(bearer)) => bearer,
-            Ok(Found::Stored(bearer)) if is_current => bearer,
-            Err(table::Unknown::Missing) => {
-                self.refused.login(source, table::Unknown::Missing);
-                return Err(unauthenticated());
-            }
-            Err(why) if is_current => {
+            Ok(Found::Stored(bearer)) if is_current() || has_started() && is_of_node => bearer,
+            Err(why) if why == table::Unknown::Missing || is_current() => {
                 self.refused.login(source, why);
                 return Err(unauthenticated());
             }
@@ -278,7 +277,7 @@ impl Guard {
 }
 
 fn not_current() -> Error {
-    let message = "this node has just started, and does not know yet which tokens are in force";
+    let message = "this node is behind the cluster, and does not know which tokens are in force";
     Error::unavailable(message)
 }
 
@@ -303,6 +302,8 @@ mod tests {
     use axum::http::Method;
     use common::scopes::Scopes;
     use common::secret::{OPERATOR, Secret};
+    use machine::token::TokenRecord;
+    use machine::{StoredToken, TokenId};
 
     const SOURCE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
@@ -312,6 +313,19 @@ mod tests {
         let (bindings, hosts) = (Bindings::default_for("script"), HostNames::default());
         let auth = operators.map(|operators| Auth { operators, record_reads: true });
         Guard::new(node, proposals.proposer, bindings, auth, hosts)
+    }
+
+    fn token(scopes: Scopes, bindings: &[&str], prefixes: &[&str]) -> Token {
+        let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
+        Token {
+            name: "n".to_owned(),
+            scopes,
+            bindings: texts(bindings),
+            name_prefixes: texts(prefixes),
+            expires_ms: None,
+            requests_per_second: None,
+            sha256: [0; 32],
+        }
     }
 
     /// The error's code, if the request is refused.
@@ -351,13 +365,21 @@ mod tests {
         assert_eq!(admit(&guard, Method::GET, "/readyz", None), None);
         assert_eq!(admit(&guard, Method::GET, "/healthz", Some("anything")), None);
         assert_eq!(guard.ready().unwrap_err().code, "no_leader");
-        // Once the node has caught up, it knows that these tokens are invalid.
+        // It was ready, and has lost contact since.
         guard.is_current.store(true, Ordering::Relaxed);
-        for token in [some.text(), wrong.text(), ""] {
-            let refused = admit(&guard, Method::GET, "/check", Some(token));
-            assert_eq!(refused, Some("unauthenticated"));
-        }
         assert_eq!(guard.ready(), Ok(()));
+        let known = Secret::generate("8899aabbccddeeff").unwrap();
+        let id = TokenId(hex::decode("8899aabbccddeeff").unwrap().try_into().unwrap());
+        let token = Token { sha256: known.sha256(), ..token(Scopes::ALL, &[], &[]) };
+        let record = TokenRecord { token, created_ms: 0 };
+        let read = || Ok::<_, ()>(vec![StoredToken { id, record }]);
+        guard.table.as_ref().unwrap().replace(read).unwrap();
+        for (token, read, changed) in
+            [(&known, None, Some("no_leader")), (&some, Some("no_leader"), Some("no_leader"))]
+        {
+            assert_eq!(admit(&guard, Method::GET, "/metrics", Some(token.text())), read);
+            assert_eq!(admit(&guard, Method::POST, "/check", Some(token.text())), changed);
+        }
     }
 
     #[tokio::test]
@@ -378,18 +400,6 @@ mod tests {
     async fn a_token_is_good_for_its_places_alone() {
         let dir = tempfile::tempdir().unwrap();
         let guard = guard(dir.path(), Some(&[])).await;
-        let token = |scopes, bindings: &[&str], prefixes: &[&str]| {
-            let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
-            Token {
-                name: "n".to_owned(),
-                scopes,
-                bindings: texts(bindings),
-                name_prefixes: texts(prefixes),
-                expires_ms: None,
-                requests_per_second: None,
-                sha256: [0; 32],
-            }
-        };
         let check = |token: &Token, method: Method, path: &str| {
             let target = Target::of(&method, path);
             let route = target.route().unwrap();

@@ -38,7 +38,7 @@ pub(crate) fn check_batch(operation: Operation<'_>) -> Operation<'_> {
 }
 
 pub(crate) fn reserve(operation: Operation<'_>) -> Operation<'_> {
-    decided::<api::Together>(operation.takes::<api::Reserve>())
+    decided::<api::Together>(operation.takes_exactly::<api::Reserve>())
 }
 
 /// Adds the parameter and the answer of the routes for one reservation.

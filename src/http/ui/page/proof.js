@@ -25,9 +25,11 @@ export async function prove(entry) {
   const [origin, size, root] = checkpoint.split("\n");
 
   const payload = fromBase64(extra);
-  const logged = parseExact(new TextDecoder().decode(payload.slice(16)));
+  const written = new TextDecoder().decode(payload.slice(16));
+  const logged = parseExact(written);
   if (JSON.stringify(logged) !== JSON.stringify(entry)) throw unproven("The log has another text for this entry.");
   const isRedacted = payload.slice(0, 16).every((byte) => byte === 0);
+  if (isRedacted && written !== redacted(entry)) throw unproven("The log has another text for this entry.");
   const hash = isRedacted ? entry.details.payload : toBase64(await sha256(utf8("audit-payload/v1\n"), payload));
   const leaf = await sha256(Uint8Array.of(0), utf8(`audit-leaf/v1\n${id}\n${timestamp}\n${hash}\n`));
   if (toBase64(await rootOf(leaf, Number(index), Number(size), hashes.map(fromBase64))) !== root) {
@@ -38,6 +40,12 @@ export async function prove(entry) {
   const signers = (await Promise.all(keys.map((line) => signer(line.split(" ")[2], `${checkpoint}\n`, signatures)))).filter(Boolean);
   if (signers.length <= keys.length / 2) throw unproven("Too few nodes have signed the log.");
   return { origin, place: Number(index) + 1, size: Number(size), root, signers };
+}
+
+/** The text of a redacted entry. Nothing in it is hashed, so any other text may be forged. */
+function redacted({ id, timestamp, details }) {
+  const { ledger, payload } = details ?? {};
+  return JSON.stringify({ id, timestamp, type: "redacted", action: "redacted", details: { ledger, payload } });
 }
 
 async function text(path) {
