@@ -30,12 +30,18 @@ static_resources:
                               - { name: ":method", string_match: { exact: OPTIONS } }
                               - { name: access-control-request-method, present_match: true }
                           route: { cluster: application }
+                        # The header `:path` would have the query string, too, and `/login?x` another limit or none.
+                        - match: { path: /login }
+                          route:
+                            cluster: application
+                            rate_limits:
+                              - actions: [{ remote_address: {} }]
+                              - actions: [{ generic_key: { descriptor_key: path, descriptor_value: /login } }]
                         - match: { prefix: "/" }
                           route:
                             cluster: application
                             rate_limits:
                               - actions: [{ remote_address: {} }]
-                              - actions: [{ request_headers: { header_name: ":path", descriptor_key: path } }]
                 http_filters:
                   - name: envoy.filters.http.ratelimit
                     typed_config:

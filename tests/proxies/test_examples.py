@@ -141,3 +141,11 @@ def test_the_adapter_counts_the_last_address(
             assert (answer.status, answer.headers["X-RateLimit-Remaining"]) == (200, left)
         assert ask(ports[8079], headers={"X-Forwarded-For": "10.9.8.7"}).status == 429
         assert ask(ports[8079], headers={"X-Forwarded-For": "10.9.8.6"}).status == 200
+
+
+def test_a_query_string_does_not_evade_envoys_limit(
+    nodes: list[str], application: str, client: Client
+) -> None:
+    with running(EXAMPLES["envoy"], nodes, application) as ports:
+        asked = [client(ports[8088], f"/login?{number}").status for number in range(21)]
+    assert asked == [200] * 20 + [429]

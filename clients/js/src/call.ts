@@ -9,7 +9,7 @@
 
 import { type Attempt, attempt } from "./attempt.js";
 import type { Circuit } from "./circuit.js";
-import { TallykeepError } from "./error.js";
+import { NOT_TALLYKEEP, TallykeepError } from "./error.js";
 import type { Hedging } from "./hedging.js";
 import type { Settings } from "./options.js";
 import { later } from "./platform.js";
@@ -185,7 +185,8 @@ export class Call {
     }
     candidate.askedAtMs = undefined;
     const nowMs = performance.now();
-    if ("sort" in result && result.sort === "broken") {
+    const isStranger = "error" in result && result.error.code === NOT_TALLYKEEP;
+    if (isStranger || ("sort" in result && result.sort === "broken")) {
       // If all nodes have failed, attempts are too short to tell a slow node from a dead one.
       if (!this.#isHopeless) circuit.fail(beganMs, nowMs);
     } else {

@@ -280,7 +280,7 @@ impl Calls {
             Ok(Err(error)) if is_foreign(&error) => {
                 let why = reason(&error);
                 let message =
-                    format!("what answers at {} is no tallykeep node: {why}", node.endpoint);
+                    format!("no node that this client trusts answers at {}: {why}", node.endpoint);
                 let error = Error::new(ErrorKind::Protocol, message).with_source(error);
                 Failure { error, next: Next::Elsewhere }
             }
