@@ -235,6 +235,10 @@ async fn serve(settings: Settings) -> ExitCode {
     });
     let code = match server::run(settings, shutdown).await {
         Ok(()) => exit::DONE,
+        Err(ServeError::Untrusted(_)) => {
+            tracing::error!(error = %os::restart(), "cannot start this program again");
+            exit::FAILED
+        }
         Err(error) => {
             tracing::error!("{error}");
             let is_superseded = matches!(error, ServeError::Superseded(_));

@@ -1,8 +1,11 @@
 //! The composition root: opens the stores, starts Raft, the proposal pipeline and both listeners, and stops them
 //! gracefully, so that no request fails because of it.
 
+mod untrusted;
+
 use std::collections::BTreeMap;
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +19,7 @@ use tokio::time::{sleep, timeout};
 use archive::Archive;
 use common::clock::SystemClock;
 use common::codec;
+use common::damage::Finding;
 use common::limits;
 use cosign::Cosign;
 use http::bindings::Bindings;
@@ -23,7 +27,7 @@ use http::{self, Api, Auth, Connections, HostNames, Telemetry};
 use peer::{self, Dial, Handler, OrderedRequest, Reply, RequestKind, Tcp, TlsDial, TlsListener};
 use propose::{self, Desired, ForwardReply, LeaderQueue, SubmitError};
 use raft::{Node, NodeAddress, RaftSettings, Stores};
-use storage::{LogStore, Restoring, Snapshots, StateOptions, StateStore};
+use storage::{LogStore, Restoring, Snapshots, StateOptions, StateStorage, StateStore};
 use tls::{self, ClientTls, FileContents, PeerTls, Reloadable};
 use trace::{Exporter, Tracer};
 
@@ -93,6 +97,10 @@ pub enum ServeError {
     /// A newer process runs as this node, or has run as it since this process's data was copied.
     #[error("this process stopped: {0}")]
     Superseded(String),
+    /// The data cannot be trusted, and is marked so. A new process has to go on, because only the end of this one surely
+    /// closes all files: it waits until it may set the data aside.
+    #[error("{}", .0.describe())]
+    Untrusted(Finding),
 }
 
 /// Runs one node until `shutdown` resolves, then stops it gracefully.
@@ -107,29 +115,40 @@ pub fn run(
     Box::pin(serve(settings, shutdown))
 }
 
-async fn serve(settings: Settings, shutdown: BoxFuture<'static, ()>) -> Result<(), ServeError> {
+async fn serve(settings: Settings, mut shutdown: BoxFuture<'static, ()>) -> Result<(), ServeError> {
+    if !untrusted::until_set_aside(&settings, &mut shutdown).await? {
+        return Ok(());
+    }
+    let served = serve_data(&settings, &mut shutdown).await;
+    if let Err(ServeError::Untrusted(finding)) = &served
+        && (shutdown.as_mut().now_or_never().is_some()
+            || !untrusted::until_marked(&settings, finding, &mut shutdown).await?)
+    {
+        return Ok(());
+    }
+    served
+}
+
+/// Runs a node on data that is not marked as untrusted.
+async fn serve_data(
+    settings: &Settings,
+    shutdown: &mut BoxFuture<'static, ()>,
+) -> Result<(), ServeError> {
     let Checked { bindings, desired, certificates, archive, tracer, exporter } =
-        Checked::of(&settings)?;
-    let connections = Connections {
-        max: descriptors::raise(),
-        max_per_address: settings.connections_per_address_max,
-    };
+        Checked::of(settings)?;
+    let connections = connections(settings);
     // First, because a port in use is the likeliest mistake, and the cheapest to detect.
     let clients = listen("clients", settings.http()).await?;
     let peers = listen("peers", settings.peer()).await?;
 
     let clock = Arc::new(SystemClock::new());
-    let dial: Arc<dyn Dial> = match &certificates.peers {
-        Some(peers) => Arc::new(TlsDial(peers.clone())),
-        None => Arc::new(Tcp),
-    };
-    let node =
-        open(&settings, clock.clone(), dial).await.map_err(|source| data(&settings, source))?;
+    let node = open(settings, clock.clone(), certificates.dial()).await;
+    let node = node.map_err(|source| not_started(settings, source))?;
     let proposals = propose::start(&node, desired);
 
     let mut background = node.essential().tasks();
     let cosign = Cosign::start(&node, proposals.proposer.clone(), &mut background).await;
-    let cosign = cosign.map_err(|source| data(&settings, source))?;
+    let cosign = cosign.map_err(|source| not_started(settings, source))?;
     if let Some(archive) = archive {
         let (cosign, proposer) = (cosign.clone(), proposals.proposer.clone());
         background.spawn("archive", archive.run(cosign, proposer));
@@ -183,18 +202,25 @@ async fn serve(settings: Settings, shutdown: BoxFuture<'static, ()>) -> Result<(
     tracing::info!(id = node.id(), http = settings.http(), peer = settings.peer(), "serving");
 
     let mut is_joined = false;
-    let mut shutdown = shutdown;
+    let (mut is_announced, mut standing_down) = (false, pin!(node.stand_down()));
     let failure = loop {
         tokio::select! {
-            () = &mut shutdown => break None,
+            () = &mut *shutdown => break None,
+            finding = node.damage().found(), if !is_announced => {
+                is_announced = true;
+                untrusted::announce(settings, &finding);
+            }
+            () = &mut standing_down, if is_announced => {
+                break node.damage().finding().map(ServeError::Untrusted);
+            }
             reason = node.stopped() => break Some(ServeError::Stopped(reason)),
             reason = node.superseded() => {
-                break Some(reason.map_or_else(|error| data(&settings, error), ServeError::Superseded));
+                break Some(reason.map_or_else(|error| data(settings, error), ServeError::Superseded));
             }
             result = &mut joined, if !is_joined => {
                 is_joined = true;
                 if let Err(error) = result.map_err(io::Error::other).flatten() {
-                    break Some(data(&settings, error));
+                    break Some(data(settings, error));
                 }
             }
         }
@@ -218,10 +244,29 @@ async fn serve(settings: Settings, shutdown: BoxFuture<'static, ()>) -> Result<(
     joined.abort();
     background.shutdown().await;
     let flushed = node.shutdown().await;
-    match failure {
-        Some(failure) => Err(failure),
-        None => flushed.map_err(|source| data(&settings, source)),
+    let finding = node.damage().finding();
+    if let Some(finding) = finding.as_ref().filter(|_| !is_announced) {
+        untrusted::announce(settings, finding);
     }
+    match (failure, finding) {
+        (None, _) => flushed.map_err(|source| data(settings, source)),
+        // Whatever has stopped may have stopped because of the damage.
+        (Some(ServeError::Stopped(_) | ServeError::Data { .. }), Some(finding)) => {
+            Err(ServeError::Untrusted(finding))
+        }
+        (Some(failure), _) => Err(failure),
+    }
+}
+
+/// Why a node did not start: because its data is damaged, or because it cannot be used for another reason.
+fn not_started(settings: &Settings, source: io::Error) -> ServeError {
+    let Some(finding) = Finding::of(&source) else { return data(settings, source) };
+    untrusted::announce(settings, finding);
+    ServeError::Untrusted(finding.clone())
+}
+
+fn connections(settings: &Settings) -> Connections {
+    Connections { max: descriptors::raise(), max_per_address: settings.connections_per_address_max }
 }
 
 /// Checks the settings and the files that they name, as [`run`] does first. Binds no port, and does not open the data
@@ -308,6 +353,13 @@ impl Certificates {
         }
         Ok(certificates)
     }
+
+    fn dial(&self) -> Arc<dyn Dial> {
+        match &self.peers {
+            Some(peers) => Arc::new(TlsDial(peers.clone())),
+            None => Arc::new(Tcp),
+        }
+    }
 }
 
 async fn listen(listener: &'static str, address: &str) -> Result<TcpListener, ServeError> {
@@ -324,7 +376,14 @@ async fn open(
     dial: Arc<dyn Dial>,
 ) -> io::Result<Node> {
     let (log, state, snapshots) = open_stores(settings).await?;
-    let raft = RaftSettings {
+    let (raft, damage) = (raft_settings(settings), state.damage().clone());
+    let node = Node::start(raft, clock, dial, Arc::new(log), Arc::new(state), snapshots).await;
+    // openraft turns errors into text.
+    node.map_err(|error| damage.finding().map_or(error, io::Error::from))
+}
+
+fn raft_settings(settings: &Settings) -> RaftSettings {
+    RaftSettings {
         cluster: settings.cluster.clone(),
         id: settings.id,
         members: members(settings),
@@ -335,8 +394,7 @@ async fn open(
         snapshot_log_bytes: staggered(settings, settings.snapshot_log_bytes),
         disk_reserve_bytes: settings.storage.disk_reserve_bytes,
         version_max: settings.version_max,
-    };
-    Node::start(raft, clock, dial, Arc::new(log), Arc::new(state), snapshots).await
+    }
 }
 
 /// At most `bytes`, and at least half of them: each node has its own part. All nodes write the same rows. With equal
@@ -376,6 +434,7 @@ pub(crate) async fn open_any_stores(settings: &Settings) -> io::Result<Stores> {
         std::fs::create_dir_all(&dir)?;
         let state = StateStore::open(&dir.join("state"), options)?;
         let log = LogStore::open(&dir.join("log"), state.flushed(), purge_bytes)?;
+        log.report_to(state.damage());
         Ok((log, state, Snapshots::open(&dir)?))
     };
     tokio::task::spawn_blocking(open).await.map_err(io::Error::other)?

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use storage::LogStorage;
+use storage::{LogStorage, Quarantine};
 
 use crate::config::Settings;
 use crate::os;
@@ -16,6 +16,10 @@ use crate::server::{members, open_stores};
 pub async fn run(settings: Settings, forget: bool) -> io::Result<()> {
     if !settings.data.is_dir() {
         return Err(io::Error::other(format!("there is no folder {}", settings.data.display())));
+    }
+    if let Some(finding) = Quarantine::of(&settings.data).finding() {
+        let advice = "use another node, or see \"Damaged data\" in docs/operating.md";
+        return Err(io::Error::other(format!("{}; {advice}", finding.describe())));
     }
     os::check_owner(&settings.data)?;
     let (log, state, _) = open_stores(&settings).await?;

@@ -10,7 +10,7 @@ use indicatif::HumanBytes;
 use common::archive::{Contents, Reader};
 use machine::check_version;
 use raft::{self, Stores};
-use storage::{FileEntry, LogStorage, Manifest, Restoring, StateStorage, disk_space};
+use storage::{Crc32c, FileEntry, LogStorage, Manifest, Restoring, StateStorage, disk_space};
 
 use cli::bar;
 
@@ -116,16 +116,16 @@ fn check_fit(settings: &Settings, contents: &Contents, any_cluster: bool) -> io:
 fn unpack(reader: Reader<impl Read>, (_, state, snapshots): &Stores) -> io::Result<String> {
     let files = reader.contents().files.iter();
     let files =
-        files.map(|file| FileEntry { name: file.name.clone(), bytes: file.bytes, crc32: 0 });
+        files.map(|file| FileEntry { name: file.name.clone(), bytes: file.bytes, crc32c: 0 });
     let manifest = Manifest { meta: Vec::new(), files: files.collect() };
     let mut incoming = snapshots.receive(manifest)?;
-    let mut crc = crc32fast::Hasher::new();
+    let mut crc = Crc32c::default();
     let id = reader.read_all(|file, offset, piece| {
         incoming.write(&file.name, offset, piece)?;
         crc.update(piece);
         if offset + piece.len() as u64 == file.bytes {
             // What was read is about to be proven; this proves what was written.
-            incoming.set_checksum(&file.name, std::mem::take(&mut crc).finalize());
+            incoming.set_checksum(&file.name, std::mem::take(&mut crc).value());
         }
         Ok(())
     })?;

@@ -495,6 +495,8 @@ pub const LOG_CACHE_BYTES: usize = 8 * 1024 * 1024;
 pub const BACKGROUND_JOBS_MAX: usize = 64;
 /// Files of a snapshot.
 pub const SNAPSHOT_FILES_MAX: usize = 64 * 1024;
+/// Copies of untrusted data that a node keeps in its folder. A disk that damages more needs a person.
+pub const SET_ASIDE_COPIES_MAX: usize = 3;
 
 // --- the command line's client ----------------------------------------------------------------
 

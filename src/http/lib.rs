@@ -49,6 +49,7 @@ mod tests;
 mod tokens;
 mod traffic;
 mod ui;
+mod untrusted;
 
 use std::sync::Arc;
 
@@ -70,7 +71,7 @@ use crate::bindings::Bindings;
 
 pub use auth::{Auth, Guard, HostNames};
 use budget::Budget;
-pub use connection::{Connections, serve};
+pub use connection::{Connections, serve, serve_untrusted};
 use request::Answering;
 use routes::Answer;
 pub use standard_headers::StandardHeaders;

@@ -2,7 +2,9 @@
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
+use std::os::unix::process::CommandExt;
 use std::path::Path;
+use std::process::Command;
 
 pub mod descriptors;
 pub(crate) mod listener;
@@ -13,6 +15,15 @@ pub mod telemetry;
 pub fn exit_at_once(code: u8) -> ! {
     // SAFETY: it has no preconditions, and does not return.
     unsafe { libc::_exit(code.into()) }
+}
+
+/// Runs the same command again in this process, which ends all threads and closes all files. Returns only if that fails.
+pub fn restart() -> io::Error {
+    let mut arguments = std::env::args_os();
+    let called = arguments.next().unwrap_or_default();
+    // If an upgrade has replaced the file, only the name by which it was called leads to a program.
+    let program = std::env::current_exe().ok().filter(|program| program.exists());
+    Command::new(program.map_or(called.clone(), Into::into)).arg0(called).args(arguments).exec()
 }
 
 /// Checks that the node can open the files that this command writes to its data folder: the data belongs to the user who

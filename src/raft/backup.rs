@@ -1,13 +1,13 @@
 //! A backup: a checkpoint of this node's state, with a description.
 
-use std::fs::File;
 use std::io;
 
 use common::archive::{self, Contents};
 use common::codec;
+use common::damage::Damage;
 use common::deadline;
 use common::error::{Error, Kind, Result};
-use storage::TempCheckpoint;
+use storage::{FileEntry, TempCheckpoint, Verified};
 
 use super::blocking::blocking;
 use super::node::Node;
@@ -17,7 +17,10 @@ use api::Disk;
 /// A backup. Its files are deleted when this is dropped.
 pub struct Backup {
     contents: Contents,
-    files: TempCheckpoint,
+    checkpoint: TempCheckpoint,
+    /// Sorted by name.
+    files: Vec<FileEntry>,
+    damage: Damage,
 }
 
 impl Node {
@@ -33,13 +36,14 @@ impl Node {
         }
         self.reads().barrier(deadline::current()).await?;
         let made = blocking(move || {
-            let (files, (marks, machine)) = inner.snapshots.temporary(|path| {
+            let (checkpoint, (marks, machine)) = inner.snapshots.temporary(|path| {
                 let marks = inner.state.checkpoint(path)?;
                 Ok((marks, inner.state.machine_at(path)?))
             })?;
             let applied = marks.applied.ok_or_else(|| io::Error::other("an empty state"))?;
             let applied: LogId = codec::decode(&applied)?;
-            let listed = files.files()?.into_iter();
+            let files = checkpoint.files()?;
+            let listed = files.iter().cloned();
             let contents = Contents {
                 format: archive::FORMAT,
                 tallykeep: env!("CARGO_PKG_VERSION").to_owned(),
@@ -50,11 +54,14 @@ impl Node {
                 clock_ms: machine.now_ms(),
                 state_hash: hex::encode(machine.hash()),
                 version: machine.version(),
-                files: listed.map(|(name, bytes)| archive::File { name, bytes }).collect(),
+                files: listed
+                    .map(|FileEntry { name, bytes, .. }| archive::File { name, bytes })
+                    .collect(),
             };
-            Ok(Backup { contents, files })
+            Ok(Backup { contents, checkpoint, files, damage: inner.damage.clone() })
         });
-        let backup = made.await.map_err(|error| match error.kind() {
+        let made = made.await.map_err(|error| self.damage().note(error));
+        let backup = made.map_err(|error| match error.kind() {
             io::ErrorKind::StorageFull => no_space(),
             _ => Error::internal(error.to_string()),
         })?;
@@ -70,12 +77,14 @@ impl Backup {
         &self.contents
     }
 
-    /// Opens one of its files.
+    /// Opens one of its files. A read of it fails before its end if it is not as it was written.
     ///
     /// # Errors
     /// If it cannot be opened.
-    pub fn open(&self, file: &archive::File) -> io::Result<File> {
-        self.files.open(&file.name)
+    pub fn open(&self, file: &archive::File) -> io::Result<Verified> {
+        let at = self.files.binary_search_by(|entry| entry.name.cmp(&file.name));
+        let at = at.map_err(|_| io::ErrorKind::NotFound)?;
+        Verified::open(self.checkpoint.path(), &self.files[at], &self.damage)
     }
 }
 

@@ -88,7 +88,9 @@ impl Inner {
             });
             let is_fit = self.peers.clock_is_trusted() && self.disks.own().has_reserve();
             let yields = another && !is_fit;
-            self.raft.runtime_config().elect(!yields && self.gate.is_open());
+            self.raft
+                .runtime_config()
+                .elect(!yields && self.gate.is_open() && self.check_trusted().is_ok());
             if yields {
                 self.transfer_leadership(FITNESS_INTERVAL, true).await;
             }

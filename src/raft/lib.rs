@@ -24,6 +24,8 @@
 //! | `cluster.rs` | | the status of each peer |
 //! | `blocking.rs` | | blocking I/O |
 //! | `compact.rs` | | log compaction |
+//! | `damage.rs` | | what a node does once its data cannot be trusted |
+//! | `scrub.rs` | | verification of files at rest |
 //! | `disk.rs` | | free disk space |
 //! | `node.rs` | | the handle: propose, read, answer peers |
 //! | `observe.rs` | | metrics |
@@ -45,6 +47,7 @@ mod change;
 mod clock;
 mod cluster;
 mod compact;
+mod damage;
 mod disk;
 mod erase;
 #[doc(hidden)]
@@ -63,6 +66,7 @@ mod read_ahead;
 mod recover;
 mod restore;
 mod rpc;
+mod scrub;
 mod snapshot;
 mod status;
 mod succession;
@@ -79,6 +83,7 @@ pub use apply::{Progress, StateMachine};
 pub use backup::Backup;
 pub use change::check as check_change;
 pub use cluster::Status;
+pub use damage::{observe_damage, set_aside};
 pub use node::{Leadership, Node, ProposeError};
 pub use promises::Promises;
 pub use read::Reads;

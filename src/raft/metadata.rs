@@ -9,6 +9,7 @@ use std::io;
 use serde::{Deserialize, Serialize};
 
 use common::codec;
+use common::damage::Finding;
 use peer::Incarnation;
 use storage::{LogStorage, Meta, REBUILD, Snapshots, StateStorage};
 
@@ -122,12 +123,11 @@ impl Metadata {
             }
             // Both are new: the log is marked first.
             None if !has_log && applied.is_none() => state.set_folder_id(metadata.folder)?,
+            None if applied.is_some() => return Err(damaged("state/FOLDER_ID is missing")),
             None => return Err(missing("state")),
         }
         if log.purged_to() > applied {
-            return Err(refused(format!(
-                "state/ is older than the log begins, as if it came from an old copy: {REBUILD}"
-            )));
+            return Err(damaged("state/ is older than the log begins: it has lost its end"));
         }
         snapshots.keep_own(metadata.folder)?;
         Ok(metadata)
@@ -174,6 +174,10 @@ pub(super) fn read(log: &dyn LogStorage) -> io::Result<Option<Metadata>> {
 
 fn refused(why: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why.into())
+}
+
+fn damaged(what: &str) -> io::Error {
+    Finding::Damaged(what.to_owned()).into()
 }
 
 fn missing(part: &str) -> io::Error {

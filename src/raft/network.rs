@@ -27,6 +27,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use common::codec;
+use common::damage::Damage;
 use common::essential::Essential;
 use common::limits;
 use common::log_throttle::LogThrottle;
@@ -48,6 +49,7 @@ pub struct Network {
     dial: Arc<dyn Dial>,
     essential: Essential,
     progress: watch::Receiver<Progress>,
+    damage: Damage,
     snapshot_failures: Arc<LogThrottle>,
 }
 
@@ -58,9 +60,10 @@ impl Network {
         dial: Arc<dyn Dial>,
         essential: Essential,
         progress: watch::Receiver<Progress>,
+        damage: Damage,
     ) -> Self {
         let snapshot_failures = LogThrottle::new(1, limits::PEER_LINE_INTERVAL).into();
-        Self { identity, addresses, dial, essential, progress, snapshot_failures }
+        Self { identity, addresses, dial, essential, progress, damage, snapshot_failures }
     }
 
     fn connect(&self, target: u64, node: &NodeAddress, reply_timeout: Duration) -> Peer {
@@ -68,7 +71,7 @@ impl Network {
         let (dial, identity) = (self.dial.clone(), self.identity.clone());
         let link = Link::new(dial, identity, target, addresses, reply_timeout, &self.essential);
         let (progress, snapshot_failures) = (self.progress.clone(), self.snapshot_failures.clone());
-        Peer { link, id: target, progress, snapshot_failures }
+        Peer { link, id: target, progress, damage: self.damage.clone(), snapshot_failures }
     }
 }
 
@@ -93,6 +96,7 @@ pub struct Peer {
     link: Link,
     id: u64,
     progress: watch::Receiver<Progress>,
+    damage: Damage,
     snapshot_failures: Arc<LogThrottle>,
 }
 
@@ -288,8 +292,10 @@ impl NetSnapshot<TypeConfig> for Peer {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let reply = tokio::select! {
+            biased;
             closed = cancel => return Err(StreamingError::Closed(closed)),
-            sent = snapshot::send(&self.link, vote, &snapshot.snapshot, &mut self.progress) => sent,
+            finding = self.damage.found() => Err(finding.into()),
+            sent = snapshot::send(&self.link, vote, &snapshot.snapshot, &mut self.progress, &self.damage) => sent,
         };
         reply.and_then(|reply| codec::decode(&reply)).map_err(|error| {
             if let Some(left_out) = self.snapshot_failures.allow() {

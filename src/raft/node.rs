@@ -22,13 +22,14 @@ use tokio::time::{Instant, sleep};
 
 use common::clock::Clock;
 use common::codec;
+use common::damage::Damage;
 use common::deadline;
 use common::error::{Error, Result};
 use common::essential::Essential;
 use common::limits;
 use machine::{Event, GroupOutcome, View};
 use peer::{Dial, Identity, OrderedRequest, Reply, RequestKind};
-use storage::{LogStorage, Meta, Snapshots, StateStorage};
+use storage::{LogStorage, Meta, Quarantine, Snapshots, StateStorage};
 
 use super::addresses::AddressBook;
 use super::apply::{EventListener, Progress, StateMachine};
@@ -39,7 +40,7 @@ use super::disk::Disks;
 use super::gate::{Gate, RejoinGrant};
 use super::log::{Log, Synced, put_synced};
 use super::members::Members;
-use super::metadata::Metadata;
+use super::metadata::{JoinState, Metadata};
 use super::network::Network;
 use super::promises::{PeerPromises, Promises};
 use super::read::{LastRead, Reads};
@@ -86,6 +87,7 @@ pub struct Node {
 pub(crate) struct Inner {
     pub(super) settings: RaftSettings,
     pub(super) essential: Essential,
+    pub(super) damage: Damage,
     pub(super) raft: Raft,
     identity: Identity,
     pub(super) gate: Arc<Gate>,
@@ -134,7 +136,13 @@ impl Node {
         snapshots: Snapshots,
     ) -> io::Result<Self> {
         let (cluster, id) = (settings.cluster.as_str(), settings.id);
-        let metadata = Metadata::open(cluster, id, &*log, &*state, &snapshots).await?;
+        let damage = state.damage().clone();
+        let mut metadata = Metadata::open(cluster, id, &*log, &*state, &snapshots).await?;
+        // A node that has set data aside has belonged to a cluster, so it never helps to start an empty one.
+        if metadata.join_state == JoinState::New && Quarantine::of(&settings.dir).was_used() {
+            metadata.join_state = JoinState::Rejoining;
+            metadata.write(&*log).await?;
+        }
         let identity = Identity::new(cluster, id, metadata.incarnation);
         let gate = Arc::new(Gate::new(metadata, log.clone(), identity.clone()));
         let addresses = AddressBook::new(settings.members.clone());
@@ -150,6 +158,7 @@ impl Node {
             dial.clone(),
             essential.clone(),
             progress.clone(),
+            damage.clone(),
         );
         let config = Arc::new(config(&settings)?);
         let synced = raft_log.synced();
@@ -175,6 +184,7 @@ impl Node {
         let inner = Arc::new(Inner {
             settings,
             essential,
+            damage,
             raft,
             identity,
             gate,
@@ -221,6 +231,7 @@ impl Node {
                 self.inner.replace_dead_leaders(),
                 self.inner.keep_unfit_from_leading(),
                 self.inner.watch_disk(),
+                self.inner.scrub(),
                 self.inner.rpc.transfers.remove_idle(),
             );
         })
@@ -353,11 +364,12 @@ impl Node {
         self.inner.leadership_changed_from(was).await;
     }
 
-    /// Checks that a majority is reachable.
+    /// Checks that this node's data is trusted, and that a majority is reachable.
     ///
     /// # Errors
-    /// `Unavailable` if this node knows that it cannot reach a majority.
+    /// `Unavailable` if this node knows that one of them is not so.
     pub fn check_quorum(&self) -> Result<()> {
+        self.inner.check_trusted()?;
         self.inner.check_quorum()
     }
 
@@ -378,6 +390,7 @@ impl Node {
         term: u64,
         batch: Vec<u8>,
     ) -> std::result::Result<Vec<GroupOutcome>, ProposeError> {
+        self.inner.check_trusted().map_err(|_| ProposeError::NotLeader)?;
         let (responder, done) = ProgressResponder::complete_only();
         let batch = EncodedBatch(Bytes::from(batch));
         let write = self.inner.raft.write(batch).with_leader(term).responder(responder);

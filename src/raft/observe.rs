@@ -5,9 +5,10 @@ use openraft::async_runtime::watch::WatchReceiver;
 use api::Role;
 use common::error::{Error, Result};
 use common::metrics::gauges;
-use storage::disk_space;
+use storage::{Quarantine, disk_space};
 
 use super::blocking::blocking;
+use super::damage::observe_damage;
 use super::node::{Inner, Node};
 
 const ROLES: [Role; 5] =
@@ -23,7 +24,9 @@ impl Node {
         self.inner.observe_peers();
         let (dir, log, state) =
             (self.inner.settings.dir.clone(), self.inner.log.clone(), self.inner.state.clone());
+        let finding = self.inner.damage.finding();
         let space = blocking(move || {
+            observe_damage(&Quarantine::of(&dir), finding.as_ref())?;
             log.observe()?;
             state.observe()?;
             disk_space(&dir)

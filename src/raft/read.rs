@@ -87,6 +87,7 @@ impl Reads {
     /// # Errors
     /// As [`Reads::snapshot`], but with this `deadline`.
     pub async fn barrier(&self, deadline: Instant) -> Result<u64> {
+        self.inner.check_trusted()?;
         self.inner.check_quorum()?;
         let ReadIndex { index, now_ms } = self.read_index(deadline).await?;
         // A new leader's clock may be behind until it has applied its predecessors' entries. The time applied here is

@@ -1,7 +1,8 @@
 //! Snapshots: directories of hard links to a checkpoint's files.
 //!
 //! A transfer is a [`Begin`] with the list of files, any number of [`Chunk`]s, and an [`End`], which is answered once
-//! the snapshot is installed. The receiver verifies all checksums before it replaces its state.
+//! the snapshot is installed. The sender verifies each file while it reads it, and the receiver all of them before it
+//! replaces its state: both against the checksums from when the files were written.
 
 use std::future::Future;
 use std::io;
@@ -15,10 +16,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use common::codec;
+use common::damage::Damage;
 use common::limits;
 use common::metrics::counted;
 use peer::{Link, RequestKind};
-use storage::{Manifest, SnapshotDir, Snapshots, StateStorage};
+use storage::{Manifest, SnapshotDir, Snapshots, StateStorage, Verified};
 
 use super::apply::Progress;
 use super::blocking::blocking;
@@ -63,7 +65,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
                 }))
             })
         });
-        let handle = built.await?;
+        let handle = built.await.map_err(|error| self.store.damage().note(error))?;
         let (bytes, copied_bytes) = (handle.manifest().bytes(), handle.copied_bytes()?);
         let snapshot = describe(handle)?;
         let applied = snapshot.meta.last_log_id.map(|id| id.index);
@@ -120,23 +122,20 @@ pub(super) async fn send(
     vote: Vote,
     snapshot: &Handle,
     progress: &mut watch::Receiver<Progress>,
+    damage: &Damage,
 ) -> io::Result<Vec<u8>> {
     let manifest = snapshot.manifest().clone();
     let begin = codec::encode(&Begin { vote, manifest: manifest.clone() });
     within(CHUNK_TIMEOUT, link.call(RequestKind::SnapshotBegin, begin)).await?;
     for file in &manifest.files {
+        let (handle, entry, damage) = (snapshot.clone(), file.clone(), damage.clone());
+        let mut from = blocking(move || Verified::open(handle.path(), &entry, &damage)).await?;
         let mut offset = 0;
         while offset < file.bytes {
             let began = Instant::now();
-            let (handle, name) = (snapshot.clone(), file.name.clone());
-            let read = move || handle.read(&name, offset, limits::SNAPSHOT_CHUNK_BYTES);
-            let bytes = blocking(read).await?;
-            if bytes.is_empty() {
-                return Err(io::Error::new(
-                    io::ErrorKind::UnexpectedEof,
-                    format!("snapshot file {} is shorter than its manifest says", file.name),
-                ));
-            }
+            let bytes;
+            (bytes, from) =
+                blocking(move || Ok((from.piece(limits::SNAPSHOT_CHUNK_BYTES)?, from))).await?;
             let sent = bytes.len() as u64;
             let chunk = Chunk { file: file.name.clone(), offset, bytes };
             let call = link.call(RequestKind::SnapshotChunk, codec::encode(&chunk));

@@ -73,6 +73,7 @@ impl Inner {
     }
 
     pub(super) fn ready(&self) -> std::result::Result<(), String> {
+        self.check_trusted().map_err(|error| error.message)?;
         if self.draining.load(Ordering::Acquire) {
             return Err("this node is stopping".to_owned());
         }

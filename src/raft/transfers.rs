@@ -111,7 +111,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let snapshots = Snapshots::open(dir.path()).unwrap();
         let transfers = Transfers::new(snapshots.clone());
-        let file = FileEntry { name: "a".to_owned(), bytes: 2, crc32: 0 };
+        let file = FileEntry { name: "a".to_owned(), bytes: 2, crc32c: 0 };
         let manifest = Manifest { meta: Vec::new(), files: vec![file] };
         let chunk = |offset| Chunk { file: "a".to_owned(), offset, bytes: vec![0] };
         let has_files = || !snapshots.is_only_newest().unwrap();

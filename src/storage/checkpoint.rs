@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
@@ -10,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use common::codec;
 use common::limits;
 
-use super::files;
+use super::{files, verify};
 
 /// The manifest's file, beside the files that it lists.
 const MANIFEST: &str = "CHECKPOINT";
@@ -32,8 +31,8 @@ pub struct FileEntry {
     pub name: String,
     /// Its length.
     pub bytes: u64,
-    /// The CRC-32 of all its bytes.
-    pub crc32: u32,
+    /// The CRC-32C of all its bytes. For a table file it is the one from when the file was written.
+    pub crc32c: u32,
 }
 
 impl Manifest {
@@ -75,30 +74,30 @@ impl Manifest {
     }
 }
 
-/// Makes the manifest of the files in `dir`, and writes it beside them, durably.
-///
-/// Reads every file once for its checksum, except files that are the same file (a hard link) in the checkpoint
-/// `earlier`. Table files never change, so most of a large state was read before.
+/// Describes the files of the checkpoint in `dir`. Reads only the small ones: tables have their checksums already.
 ///
 /// # Errors
-/// If the files cannot be read or the manifest cannot be written.
-pub(super) fn write_manifest(
-    dir: &Path,
-    meta: Vec<u8>,
-    earlier: Option<(&Path, &Manifest)>,
-) -> io::Result<Manifest> {
-    let mut manifest = Manifest { meta, files: Vec::new() };
-    for name in files::names(dir)?.into_iter().filter(|name| name != MANIFEST) {
-        let known = earlier.and_then(|(earlier, known)| {
-            let known = known.file(&name)?;
-            same_file(&dir.join(&name), &earlier.join(&name)).then_some((known.bytes, known.crc32))
-        });
-        let (bytes, crc32) = match known {
-            Some(known) => known,
-            None => files::checksum(&dir.join(&name))?,
-        };
-        manifest.files.push(FileEntry { name, bytes, crc32 });
+/// If the files cannot be read. With a finding if the checkpoint's `MANIFEST` is damaged.
+pub(super) fn describe(dir: &Path) -> io::Result<Vec<FileEntry>> {
+    let mut found = Vec::new();
+    for name in files::names(dir)? {
+        if name != MANIFEST && !name.ends_with(".sst") {
+            let (bytes, crc32c) = files::checksum(&dir.join(&name))?;
+            found.push(FileEntry { name, bytes, crc32c });
+        }
     }
+    // This verifies the others, so it comes after their checksums.
+    found.extend(verify::tables_at(dir)?);
+    found.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+    Ok(found)
+}
+
+/// Makes the manifest of the files in `dir`, and writes it beside them, durably.
+///
+/// # Errors
+/// As [`describe`], or if the manifest cannot be written.
+pub(super) fn write_manifest(dir: &Path, meta: Vec<u8>) -> io::Result<Manifest> {
+    let manifest = Manifest { meta, files: describe(dir)? };
     manifest.check()?;
     store_manifest(dir, &manifest)?;
     Ok(manifest)
@@ -131,7 +130,7 @@ pub(super) fn read_manifest(dir: &Path) -> io::Result<Manifest> {
 }
 
 /// Checks that `dir` holds the files of `manifest`, complete and unchanged, and no others, because RocksDB might read
-/// those too.
+/// those too. The tables must also be as they were written, whoever has made the manifest.
 ///
 /// # Errors
 /// If a file cannot be read; `InvalidData`, naming the file, if it is not as listed.
@@ -145,22 +144,20 @@ pub(super) fn verify(dir: &Path, manifest: &Manifest) -> io::Result<()> {
     }
     for file in &manifest.files {
         let path = dir.join(&file.name);
-        let (bytes, crc32) = files::checksum(&path)?;
+        let (bytes, crc32c) = files::checksum(&path)?;
         if bytes != file.bytes {
             let message = format!("{bytes} bytes, the manifest says {}", file.bytes);
             return Err(files::damaged(&path, message));
         }
-        if crc32 != file.crc32 {
+        if crc32c != file.crc32c {
             return Err(files::damaged(&path, "a wrong checksum"));
         }
     }
-    Ok(())
-}
-
-/// Whether both paths lead to the same file.
-fn same_file(a: &Path, b: &Path) -> bool {
-    let identity = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
-    identity(a).is_some_and(|a| Some(a) == identity(b))
+    let tables = verify::tables_at(dir)?;
+    match tables.iter().find(|table| manifest.file(&table.name) != Some(table)) {
+        Some(table) => Err(files::damaged(&dir.join(&table.name), "it is not as it was written")),
+        None => Ok(()),
+    }
 }
 
 #[cfg(test)]
@@ -171,7 +168,7 @@ mod tests {
 
     fn folder() -> TempDir {
         let dir = TempDir::new().unwrap();
-        fs::write(dir.path().join("000012.sst"), vec![7; 300_000]).unwrap();
+        fs::write(dir.path().join("000012.dat"), vec![7; 300_000]).unwrap();
         fs::write(dir.path().join("CURRENT"), b"MANIFEST-000005\n").unwrap();
         dir
     }
@@ -186,7 +183,7 @@ mod tests {
     fn a_manifest_describes_its_folder() {
         let dir = folder();
         assert_eq!(read_manifest(dir.path()).unwrap_err().kind(), io::ErrorKind::NotFound);
-        let written = write_manifest(dir.path(), b"meta".to_vec(), None).unwrap();
+        let written = write_manifest(dir.path(), b"meta".to_vec()).unwrap();
         assert_eq!(read_manifest(dir.path()).unwrap(), written);
         assert_eq!((written.files.len(), written.bytes()), (2, 300_016));
         verify(dir.path(), &written).unwrap();
@@ -195,14 +192,14 @@ mod tests {
     #[test]
     fn every_alteration_is_found() {
         let dir = folder();
-        let manifest = write_manifest(dir.path(), Vec::new(), None).unwrap();
-        let table = dir.path().join("000012.sst");
+        let manifest = write_manifest(dir.path(), Vec::new()).unwrap();
+        let table = dir.path().join("000012.dat");
         let check = || refusal(verify(dir.path(), &manifest));
 
         let mut bytes = fs::read(&table).unwrap();
         bytes[299_999] ^= 1;
         fs::write(&table, &bytes).unwrap();
-        assert!(check().contains("000012.sst: a wrong checksum"));
+        assert!(check().contains("000012.dat: a wrong checksum"));
         fs::write(&table, &bytes[..299_999]).unwrap();
         assert!(check().contains("299999 bytes"));
         fs::remove_file(&table).unwrap();
@@ -223,25 +220,11 @@ mod tests {
     #[test]
     fn names_that_lead_elsewhere_are_refused() {
         for name in ["", "..", ".hidden", "a/b", "a\\b", "/etc/passwd", "a\0", MANIFEST] {
-            let file = FileEntry { name: name.to_owned(), bytes: 0, crc32: 0 };
+            let file = FileEntry { name: name.to_owned(), bytes: 0, crc32c: 0 };
             let manifest = Manifest { meta: Vec::new(), files: vec![file] };
             refusal(manifest.check());
         }
-        let file = FileEntry { name: "twice".to_owned(), bytes: 0, crc32: 0 };
+        let file = FileEntry { name: "twice".to_owned(), bytes: 0, crc32c: 0 };
         refusal(Manifest { meta: Vec::new(), files: vec![file.clone(), file] }.check());
-    }
-
-    #[test]
-    fn a_checksum_is_taken_over_only_from_the_same_file() {
-        let (earlier, dir) = (folder(), TempDir::new().unwrap());
-        let mut known = write_manifest(earlier.path(), Vec::new(), None).unwrap();
-        known.files.iter_mut().for_each(|file| file.crc32 = 42);
-        let table = "000012.sst";
-        fs::hard_link(earlier.path().join(table), dir.path().join(table)).unwrap();
-        fs::copy(earlier.path().join("CURRENT"), dir.path().join("CURRENT")).unwrap();
-        let earlier = Some((earlier.path(), &known));
-        let manifest = write_manifest(dir.path(), Vec::new(), earlier).unwrap();
-        assert_eq!(manifest.file(table).unwrap().crc32, 42);
-        assert_ne!(manifest.file("CURRENT").unwrap().crc32, 42);
     }
 }

@@ -4,18 +4,38 @@ use std::fs::{self, File, TryLockError};
 use std::io::{self, Read, Write};
 use std::path::Path;
 
+use rustix::io::Errno;
+
+use common::damage::Finding;
+
+use super::verify::Crc32c;
+
 /// Adds the attempted action and the path to `error`.
 pub(super) fn fault(attempt: &str, path: &Path, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("cannot {attempt} {}: {error}", path.display()))
 }
 
-/// What to do if a node's data is damaged.
+/// What to do if a part of a node's data is gone for good.
 pub const REBUILD: &str = "to rebuild this node from its peers end it, remove its data folder \
     and start it again, while a majority of the others runs";
 
 /// An `InvalidData` error about `path`.
-pub(super) fn damaged(path: &Path, message: impl std::fmt::Display) -> io::Error {
+pub(super) fn invalid(path: &Path, message: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{}: {message}", path.display()))
+}
+
+/// An `InvalidData` error with the finding that `path` is not as it was written.
+pub(super) fn damaged(path: &Path, message: impl std::fmt::Display) -> io::Error {
+    Finding::Damaged(format!("{}: {message}", path.display())).into()
+}
+
+/// The error of a read of `path`. An unreadable sector and a lost end are damage.
+pub(super) fn unreadable(path: &Path, error: io::Error) -> io::Error {
+    let is_lost = error.kind() == io::ErrorKind::UnexpectedEof;
+    match is_lost || Errno::from_io_error(&error) == Some(Errno::IO) {
+        true => damaged(path, error),
+        false => fault("read", path, error),
+    }
 }
 
 pub(super) fn create_dirs(path: &Path) -> io::Result<()> {
@@ -78,7 +98,7 @@ pub(super) fn read_if_there(path: &Path) -> io::Result<Option<Vec<u8>>> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(fault("read", path, error)),
+        Err(error) => Err(unreadable(path, error)),
     }
 }
 
@@ -98,21 +118,21 @@ pub(super) fn names(dir: &Path) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(dir).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name();
-        names.push(name.into_string().map_err(|name| damaged(dir, format!("a name {name:?}")))?);
+        names.push(name.into_string().map_err(|name| invalid(dir, format!("a name {name:?}")))?);
     }
     names.sort_unstable();
     Ok(names)
 }
 
-/// The length of a file and the CRC-32 of all its bytes.
+/// The length of a file and the CRC-32C of all its bytes.
 pub(super) fn checksum(path: &Path) -> io::Result<(u64, u32)> {
     let sum = || {
         let mut file = File::open(path)?;
         let mut buffer = vec![0; 256 * 1024];
-        let (mut bytes, mut crc) = (0, crc32fast::Hasher::new());
+        let (mut bytes, mut crc) = (0, Crc32c::default());
         loop {
             match file.read(&mut buffer)? {
-                0 => return Ok((bytes, crc.finalize())),
+                0 => return Ok((bytes, crc.value())),
                 read => {
                     crc.update(&buffer[..read]);
                     bytes += read as u64;
@@ -120,7 +140,7 @@ pub(super) fn checksum(path: &Path) -> io::Result<(u64, u32)> {
             }
         }
     };
-    sum().map_err(|error| fault("read", path, error))
+    sum().map_err(|error| unreadable(path, error))
 }
 
 /// Copies the files of a running node, as a restart would find them after a kill.

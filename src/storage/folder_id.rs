@@ -14,9 +14,10 @@ const NAME: &str = "FOLDER_ID";
 pub(super) fn read(dir: &Path) -> io::Result<Option<u128>> {
     let path = dir.join(NAME);
     let Some(bytes) = files::read_if_there(&path)? else { return Ok(None) };
-    let text = String::from_utf8_lossy(&bytes);
-    let id = u128::from_str_radix(text.trim_end(), 16);
-    id.map(Some).map_err(|_| files::damaged(&path, "not the id of a data folder"))
+    let id = std::str::from_utf8(&bytes).ok().and_then(|text| text.split(' ').next());
+    let id = id.and_then(|id| u128::from_str_radix(id, 16).ok());
+    let id = id.filter(|id| line(*id).as_bytes() == bytes);
+    id.map(Some).ok_or_else(|| files::damaged(&path, "not the id of a data folder"))
 }
 
 /// Durably writes the id into `dir`.
@@ -24,5 +25,10 @@ pub(super) fn read(dir: &Path) -> io::Result<Option<u128>> {
 /// # Errors
 /// If it cannot be written.
 pub(super) fn write(dir: &Path, id: u128) -> io::Result<()> {
-    files::replace(dir, NAME, format!("{id:032x}\n").as_bytes())
+    files::replace(dir, NAME, line(id).as_bytes())
+}
+
+/// The id and its checksum, which tells a damaged id from that of another folder.
+fn line(id: u128) -> String {
+    format!("{id:032x} {:08x}\n", crc32fast::hash(&id.to_be_bytes()))
 }

@@ -10,6 +10,8 @@
 //! incoming/             checkpoints being made or received; emptied at every start
 //! …/FOLDER_ID           the data folder's id, in state/ and snapshots/; the log has it too
 //! RESTORING             exists while a backup is being restored: all other files are invalid   (Restoring)
+//! DAMAGED, DIVERGED     the data cannot be trusted                                             (Quarantine)
+//! set-aside/<n>/        earlier data that could not be trusted                                 (Quarantine)
 //! ```
 //!
 //! This crate stores what Raft writes as opaque bytes. It knows log indexes, but not Raft. Raft uses the log and the
@@ -31,11 +33,13 @@
 //!    still holds, and a replay from the mark results in the same bytes.
 //! 6. A folder is a snapshot, or the current state, only once it is complete and synced. The last step is the rename of
 //!    one file or folder.
+//! 7. A table file in a snapshot or a backup has the checksum from when it was written (`verify.rs`). A read that finds
+//!    damage reports it ([`common::damage`]).
 //!
 //! # Deliberately absent
 //!
 //! A write-ahead log of the state (the Raft log replaces it), partial snapshots, and the repair of damaged entries: a
-//! damaged node is emptied and gets a snapshot from its peers.
+//! damaged node sets its data aside and gets a snapshot from its peers.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 mod background;
@@ -47,6 +51,7 @@ mod flushed;
 mod folder_id;
 mod log;
 mod observe;
+mod quarantine;
 mod resident;
 mod restoring;
 mod rocks;
@@ -59,12 +64,14 @@ mod state_snapshot;
 mod sync;
 mod synced;
 mod traits;
+mod verify;
 mod wal;
 
 pub use checkpoint::{FileEntry, Manifest};
 pub use files::REBUILD;
 pub use flushed::Flushed;
 pub use log::{LogStore, Meta};
+pub use quarantine::Quarantine;
 pub use restoring::Restoring;
 pub use snapshots::{Incoming, SnapshotDir, Snapshots, TempCheckpoint};
 pub use space::{DiskSpace, disk_space};
@@ -72,3 +79,4 @@ pub use state::{StateOptions, StateStore};
 pub use state_db::Marks;
 pub use sync::Done;
 pub use traits::{KeyRange, LogStorage, StateStorage};
+pub use verify::{Crc32c, TableFiles, Verified};

@@ -6,18 +6,19 @@
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamily, DB, DBCompressionType, DBRecoveryMode, FlushOptions,
     Options, ReadOptions, WriteBatch,
 };
 
+use common::damage::Damage;
 use common::limits;
 use common::metrics::counted;
 
 use super::background::Background;
-use super::files;
+use super::files::{self, damaged};
 use super::flushed::Flushed;
 use super::observe;
 use super::rocks;
@@ -25,6 +26,7 @@ use super::sizes::Sizes;
 use super::sync::{Done, Syncer};
 use super::synced::Synced;
 use super::traits::LogStorage;
+use super::verify::{self, TableFiles};
 use super::wal;
 
 const ENTRIES: &str = "entries";
@@ -81,6 +83,7 @@ struct Log {
     background: Background,
     bounds: Mutex<Bounds>,
     flushed: Flushed,
+    damage: OnceLock<Damage>,
     path: PathBuf,
     db: Arc<DB>,
 }
@@ -108,6 +111,11 @@ impl LogStore {
         Self::open_with(dir, flushed, purge_bytes, sync)
     }
 
+    /// Reports damage that is found from now on to `damage`.
+    pub fn report_to(&self, damage: &Damage) {
+        self.log.damage.get_or_init(|| damage.clone());
+    }
+
     fn open_with(
         dir: &Path,
         flushed: Flushed,
@@ -117,17 +125,13 @@ impl LogStore {
         files::create_dirs(dir)?;
         let most = limits::LOG_WRITE_BUFFER_BYTES_MAX / 2;
         let purge_bytes = usize::try_from(purge_bytes).map_or(most, |bytes| bytes.min(most));
+        rocks::check_current(dir)?;
+        refuse_lost_writes(dir)?;
         let (instance, families) = options(2 * purge_bytes);
         let db = DB::open_cf_with_opts(&instance, dir, families)
             .map_err(|error| rocks::fault("open the log in", dir, &error))?;
         let bounds = Bounds::read(&db, dir)?;
-        let synced = Synced::open(dir, db.latest_sequence_number()).map_err(|error| {
-            if error.kind() != io::ErrorKind::InvalidData {
-                return error;
-            }
-            let lost = format!("the write-ahead log is damaged from entry {} on", bounds.next);
-            damaged(dir, format!("{lost}: {error}"))
-        })?;
+        let synced = Synced::open(dir, db.latest_sequence_number())?;
         // Somewhat more, for entries that arrive during a purge.
         let families = [ENTRIES, META].map(|name| rocks::family(&db, name));
         wal::lengthen(&db, &families, purge_bytes + purge_bytes / 8)?;
@@ -149,6 +153,7 @@ impl LogStore {
             background: Background::start("log-space")?,
             bounds: Mutex::new(bounds),
             flushed,
+            damage: OnceLock::new(),
             path: dir.to_owned(),
             db,
         };
@@ -295,7 +300,8 @@ impl LogStorage for LogStore {
 
     fn get_meta(&self, meta: Meta) -> io::Result<Option<Vec<u8>>> {
         self.log.syncer.check()?;
-        let value = get_meta(&self.log.db, &self.log.path, meta)?;
+        let value = get_meta(&self.log.db, &self.log.path, meta);
+        let value = value.map_err(|error| self.log.noted(error))?;
         Ok(match meta {
             Meta::Purged => value.map(|mut purged| purged.split_off(size_of::<u64>())),
             _ => value,
@@ -326,6 +332,10 @@ impl LogStorage for LogStore {
 
     fn close(&self) -> io::Result<()> {
         self.log.syncer.stop()
+    }
+
+    fn table_files(&self) -> io::Result<TableFiles> {
+        verify::tables_of(&self.log.db)
     }
 
     fn observe(&self) -> io::Result<()> {
@@ -363,11 +373,18 @@ impl Log {
     }
 
     fn fault(&self, attempt: &str, error: &rocksdb::Error) -> io::Error {
-        rocks::fault(attempt, &self.path, error)
+        self.noted(rocks::fault(attempt, &self.path, error))
     }
 
     fn damaged(&self, message: String) -> io::Error {
-        damaged(&self.path, message)
+        self.noted(damaged(&self.path, message))
+    }
+
+    fn noted(&self, error: io::Error) -> io::Error {
+        match self.damage.get() {
+            Some(damage) => damage.note(error),
+            None => error,
+        }
     }
 
     fn misplaced(&self, index: u64, expected: u64) -> io::Error {
@@ -441,9 +458,19 @@ impl Bounds {
     }
 }
 
-/// An `InvalidData` error about the log in `path`, with what to do.
-fn damaged(path: &Path, message: impl std::fmt::Display) -> io::Error {
-    files::damaged(path, format!("{message}; {}", files::REBUILD))
+/// Refuses a log that has lost synced writes, and leaves it as it is. To open it for writing would delete all records after
+/// the first damaged one, of which this may be the only copy.
+fn refuse_lost_writes(dir: &Path) -> io::Result<()> {
+    let Some(synced) = Synced::read(dir)? else { return Ok(()) };
+    rocks::look_into(dir, |db| {
+        let left = db.latest_sequence_number();
+        if synced <= left {
+            return Ok(());
+        }
+        let next = Bounds::read(&db, dir)?.next;
+        let lost = format!("{synced} writes were on disk, and {left} are left");
+        Err(damaged(dir, format!("the write-ahead log is damaged from entry {next} on: {lost}")))
+    })
 }
 
 /// Makes all earlier writes durable.

@@ -245,7 +245,6 @@ fn damage_to_what_was_synced_is_not_taken_for_a_torn_end() {
         let message = error.to_string();
         assert!(message.contains("damaged from entry 4 on"), "{message}");
         assert!(message.contains(&damaged.path().display().to_string()), "{message}");
-        assert!(message.contains("to rebuild this node"), "{message}");
     }
     assert_eq!(open(&killed(dir.path())).last().unwrap(), Some(entry(6)));
 }

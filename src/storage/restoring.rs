@@ -76,7 +76,7 @@ impl Restoring {
     /// `InvalidData`, with what to do.
     pub fn refuse(dir: &Path) -> io::Result<()> {
         if dir.join(MARKER).exists() {
-            return Err(files::damaged(
+            return Err(files::invalid(
                 dir,
                 "a backup was being restored here and that did not come to its end: restore it again",
             ));

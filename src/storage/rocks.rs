@@ -12,6 +12,8 @@ use rocksdb::{
 };
 use rustix::process::{Pid, getpid, getpriority_process, setpriority_process};
 
+use common::damage::Finding;
+
 use super::files;
 
 /// How much lower the priority of RocksDB's threads is: a third of a request's share of a busy processor. With much less,
@@ -19,20 +21,46 @@ use super::files;
 const NICE: i32 = 5;
 /// How long [`erase`] waits for readers of older rows.
 const READERS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Files that [`look_into`] keeps open.
+const LOOK_FILES_MAX: i32 = 64;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// RocksDB's error as an I/O error that names the instance and the attempted action.
+/// RocksDB's error as an I/O error that names the instance and the attempted action. It has a finding if it shows damage.
 pub(super) fn fault(attempt: &str, path: &Path, error: &rocksdb::Error) -> io::Error {
-    let kind = match error.kind() {
-        ErrorKind::Corruption => io::ErrorKind::InvalidData,
-        _ if error.as_ref().contains("No space left") => io::ErrorKind::StorageFull,
-        _ => io::ErrorKind::Other,
-    };
-    let mut message = format!("cannot {attempt} {}: {error}", path.display());
-    if kind == io::ErrorKind::InvalidData {
-        message = format!("{message}; {}", files::REBUILD);
+    let message = format!("cannot {attempt} {}: {error}", path.display());
+    if error.kind() == ErrorKind::Corruption || is_unreadable(error.as_ref()) {
+        return Finding::Damaged(message).into();
     }
-    io::Error::new(kind, message)
+    let is_full = error.as_ref().contains("No space left");
+    io::Error::new(if is_full { io::ErrorKind::StorageFull } else { io::ErrorKind::Other }, message)
+}
+
+/// Whether RocksDB's message says that a file which it has written is missing, or has an unreadable sector. A failed write
+/// is not damage: nothing that was on disk is lost.
+fn is_unreadable(message: &str) -> bool {
+    let has = |texts: &[&str]| texts.iter().any(|text| message.contains(text));
+    has(&["While pread", "While reading", "for random read", "for sequentially read"])
+        && has(&["Input/output error", "No such file"])
+}
+
+/// Refuses an instance that has lost the file which names its `MANIFEST`. RocksDB would create a new one, and delete all
+/// tables.
+pub(super) fn check_current(dir: &Path) -> io::Result<()> {
+    if dir.exists() && !dir.join("CURRENT").exists() && !tables_in(dir)?.is_empty() {
+        return Err(files::damaged(&dir.join("CURRENT"), "it is missing"));
+    }
+    Ok(())
+}
+
+/// Opens the instance in `dir`, which no process writes to, and reads from it without changing it.
+pub(super) fn look_into<T>(dir: &Path, look: impl FnOnce(DB) -> io::Result<T>) -> io::Result<T> {
+    let failed = |error| fault("open", dir, &error);
+    let mut options = Options::default();
+    // Tables are opened when they are read.
+    options.set_max_open_files(LOOK_FILES_MAX);
+    options.set_skip_stats_update_on_db_open(true);
+    let families = DB::list_cf(&options, dir).map_err(failed)?;
+    look(DB::open_cf_for_read_only(&options, dir, families, false).map_err(failed)?)
 }
 
 /// A column family that was opened with the instance.
@@ -70,7 +98,7 @@ pub(super) fn erase(db: &DB, ranges: &[(&ColumnFamily, &[u8], &[u8])]) -> io::Re
 }
 
 /// The names of the instance's files with rows.
-fn tables_in(folder: &Path) -> io::Result<BTreeSet<String>> {
+pub(super) fn tables_in(folder: &Path) -> io::Result<BTreeSet<String>> {
     Ok(files::names(folder)?.into_iter().filter(|name| name.ends_with(".sst")).collect())
 }
 
@@ -112,7 +140,9 @@ pub(super) fn lower_priority() -> io::Result<()> {
 /// - A file that is closed gives back what was preallocated and not needed. On a disk that is mounted with `discard`,
 ///   that delays the syncs of other files.
 /// - Closing must not flush the state, see `current.rs`. The log has nothing to flush then.
-const OTHER_OPTIONS: &str = "allow_fallocate=false;avoid_flush_during_shutdown=true";
+/// - Each table file gets a checksum while it is written, see `verify.rs`.
+const OTHER_OPTIONS: &str = "allow_fallocate=false;avoid_flush_during_shutdown=true;\
+    file_checksum_gen_factory=FileChecksumGenCrc32cFactory";
 
 /// The options that both instances have in common.
 pub(super) fn options() -> Options {
@@ -135,4 +165,22 @@ pub(super) fn options() -> Options {
     options.set_max_log_file_size(1024 * 1024);
     options.set_stats_dump_period_sec(0);
     options
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unreadable_sector_is_damage_and_a_failed_write_or_a_refusal_is_not() {
+        for (message, is_damage) in [
+            ("IO error: While pread offset 0 len 9: 7.sst: Input/output error", true),
+            ("IO error: While reading file sequentially: 4.log: Input/output error", true),
+            ("IO error: While appending to file: 4.log: Input/output error", false),
+            ("IO error: While open a file for random read: 7.sst: Permission denied", false),
+            ("IO error: While open a file for random read: 7.sst: Too many open files", false),
+        ] {
+            assert_eq!(is_unreadable(message), is_damage, "{message}");
+        }
+    }
 }

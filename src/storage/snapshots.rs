@@ -11,7 +11,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use super::checkpoint::{self, Manifest};
+use common::damage::Finding;
+
+use super::checkpoint::{self, FileEntry, Manifest};
 use super::files;
 use super::folder_id;
 
@@ -115,7 +117,10 @@ impl Snapshots {
     /// If a folder cannot be read or written.
     pub fn keep_own(&self, id: u128) -> io::Result<()> {
         let folder = &self.shared.complete;
-        let known = folder_id::read(folder)?;
+        let known = match folder_id::read(folder) {
+            Err(error) if Finding::of(&error).is_some() => None,
+            known => known?,
+        };
         if known == Some(id) {
             return Ok(());
         }
@@ -156,9 +161,7 @@ impl Snapshots {
     ) -> io::Result<SnapshotDir> {
         let draft = self.draft();
         let meta = write(&draft.path)?;
-        let earlier = self.newest();
-        let earlier = earlier.as_ref().map(|earlier| (earlier.path(), earlier.manifest()));
-        let manifest = checkpoint::write_manifest(&draft.path, meta, earlier)?;
+        let manifest = checkpoint::write_manifest(&draft.path, meta)?;
         self.complete(draft, manifest)
     }
 
@@ -257,47 +260,20 @@ impl SnapshotDir {
         }
         Ok(copied)
     }
-
-    /// Reads at most `bytes` of the file `name` from `offset` on. Returns no bytes at its end.
-    ///
-    /// # Errors
-    /// `NotFound` if the manifest lists no such file; or if it cannot be read.
-    pub fn read(&self, name: &str, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
-        let path = self.path().join(name);
-        let failed = |error| files::fault("read", &path, error);
-        let file = self.manifest().file(name).ok_or_else(|| {
-            failed(io::Error::new(io::ErrorKind::NotFound, "not in the manifest"))
-        })?;
-        let left = file.bytes.saturating_sub(offset);
-        let mut piece = vec![0; usize::try_from(left).unwrap_or(usize::MAX).min(bytes)];
-        File::open(&path)
-            .and_then(|file| file.read_exact_at(&mut piece, offset))
-            .map_err(failed)?;
-        Ok(piece)
-    }
 }
 
 impl TempCheckpoint {
-    /// The names of its files, in order, and their lengths.
-    ///
-    /// # Errors
-    /// If the folder cannot be read.
-    pub fn files(&self) -> io::Result<Vec<(String, u64)>> {
-        let lengths = files::names(&self.draft.path)?.into_iter().map(|name| {
-            let path = self.draft.path.join(&name);
-            let found = fs::metadata(&path).map_err(|error| files::fault("read", &path, error))?;
-            Ok((name, found.len()))
-        });
-        lengths.collect()
+    /// Its folder.
+    pub fn path(&self) -> &Path {
+        &self.draft.path
     }
 
-    /// Opens one of its files, to be read.
+    /// Its files, in the order of their names.
     ///
     /// # Errors
-    /// If there is no such file, or it cannot be opened.
-    pub fn open(&self, name: &str) -> io::Result<File> {
-        let path = self.draft.path.join(name);
-        File::open(&path).map_err(|error| files::fault("read", &path, error))
+    /// If they cannot be read. With a finding if RocksDB's list of them is damaged.
+    pub fn files(&self) -> io::Result<Vec<FileEntry>> {
+        checkpoint::describe(&self.draft.path)
     }
 }
 
@@ -308,9 +284,9 @@ impl Incoming {
     }
 
     /// Sets the checksum of the file `name`, for callers that know it only after the whole file has arrived.
-    pub fn set_checksum(&mut self, name: &str, crc32: u32) {
+    pub fn set_checksum(&mut self, name: &str, crc32c: u32) {
         if let Some(file) = self.manifest.files.iter_mut().find(|file| file.name == name) {
-            file.crc32 = crc32;
+            file.crc32c = crc32c;
         }
     }
 
@@ -325,7 +301,7 @@ impl Incoming {
             self.manifest.file(name).is_some_and(|file| end.is_some_and(|end| end <= file.bytes));
         if !fits {
             let message = format!("{} bytes at {offset} are not of the manifest", piece.len());
-            return Err(files::damaged(&path, message));
+            return Err(files::invalid(&path, message));
         }
         let failed = |error| files::fault("write", &path, error);
         let file = match &mut self.open {
@@ -377,6 +353,12 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
+    use crate::Verified;
+
+    fn open(snapshot: &SnapshotDir, name: &str) -> Verified {
+        let file = snapshot.manifest().file(name).unwrap();
+        Verified::open(snapshot.path(), file, &Default::default()).unwrap()
+    }
 
     fn build(snapshots: &Snapshots, text: &str) -> SnapshotDir {
         let write = |path: &Path| {
@@ -398,7 +380,7 @@ mod tests {
         let second = build(&snapshots, "second");
         assert!(second.number() > first.number());
         drop(first);
-        assert_eq!(sending.read("text", 0, 100).unwrap(), b"first");
+        assert_eq!(open(&sending, "text").piece(100).unwrap(), b"first");
         let path = sending.path().to_owned();
         drop(sending);
         assert!(!path.exists());
@@ -418,13 +400,13 @@ mod tests {
         let newest = build(&snapshots, "first");
         let write = |path: &Path| {
             files::create_dirs(path)?;
-            files::write_synced(&path.join("text"), b"checkpoint")?;
+            files::write_synced(&path.join("text"), b"123456789")?;
             Ok(path.to_owned())
         };
         let (checkpoint, path) = snapshots.temporary(write).unwrap();
-        assert_eq!(checkpoint.files().unwrap(), [("text".to_owned(), 10)]);
-        assert_eq!(io::read_to_string(checkpoint.open("text").unwrap()).unwrap(), "checkpoint");
-        checkpoint.open("other").unwrap_err();
+        // The well-known check value of CRC-32C.
+        let text = FileEntry { name: "text".to_owned(), bytes: 9, crc32c: 0xe306_9283 };
+        assert_eq!(checkpoint.files().unwrap(), [text]);
         drop(checkpoint);
         assert!(!path.exists());
         assert_eq!(snapshots.newest().unwrap().path(), newest.path());
@@ -460,7 +442,7 @@ mod tests {
         fs::create_dir(data.path().join(COMPLETE).join("2")).unwrap();
         let second = data.path().join(COMPLETE).join("2");
         files::write_synced(&second.join("text"), b"second").unwrap();
-        checkpoint::write_manifest(&second, b"second".to_vec(), None).unwrap();
+        checkpoint::write_manifest(&second, b"second".to_vec()).unwrap();
 
         let snapshots = Snapshots::open(data.path()).unwrap();
         assert_eq!(snapshots.newest().unwrap().meta(), b"second");
@@ -476,9 +458,9 @@ mod tests {
         let snapshots = Snapshots::open(here.path()).unwrap();
         let mut incoming = snapshots.receive(sent.manifest().clone()).unwrap();
         for file in &sent.manifest().files {
-            let mut offset = 0;
+            let (mut offset, mut from) = (0, open(&sent, &file.name));
             loop {
-                let piece = sent.read(&file.name, offset, 5).unwrap();
+                let piece = from.piece(5).unwrap();
                 if piece.is_empty() {
                     break;
                 }
@@ -508,6 +490,5 @@ mod tests {
         assert!(error.to_string().contains("text: a wrong checksum"), "{error}");
         assert!(snapshots.newest().is_none());
         assert_eq!(files::names(&here.path().join(INCOMING)).unwrap(), [""; 0]);
-        sent.read("nothing", 0, 1).unwrap_err();
     }
 }

@@ -12,6 +12,7 @@ use std::time::Instant;
 
 use rocksdb::ReadOptions;
 
+use common::damage::Damage;
 use common::limits;
 use common::metrics::gauges;
 use machine::{Effects, Machine, Row, Snapshot, Source, Table, View, Write};
@@ -26,6 +27,7 @@ use super::rocks;
 use super::state_db::{self, Direction, Due, Marks, Memory, StateDb};
 use super::state_snapshot::StateSnapshot;
 use super::traits::{KeyRange, StateStorage};
+use super::verify::{self, TableFiles};
 
 /// The file that names the current state.
 const CURRENT: &str = "CURRENT_STATE";
@@ -65,6 +67,7 @@ struct Shared {
     /// The number of the current state. Locked while another state is installed.
     number: Mutex<u64>,
     flushed: Flushed,
+    damage: Damage,
     /// Whether a flush is queued or running.
     is_flushing: AtomicBool,
     /// Whether the last flush has failed. Locked during a flush.
@@ -101,13 +104,10 @@ impl StateStore {
             Some(bytes) => std::str::from_utf8(&bytes)
                 .ok()
                 .and_then(|text| text.trim_end().parse().ok())
-                .ok_or_else(|| {
-                    let message = format!("not the number of a state; {}", files::REBUILD);
-                    files::damaged(&dir.join(CURRENT), message)
-                })?,
+                .ok_or_else(|| files::damaged(&dir.join(CURRENT), "not the number of a state"))?,
             None => {
                 if !there.is_empty() {
-                    let message = format!("there are states and no {CURRENT}; {}", files::REBUILD);
+                    let message = format!("there are states and no {CURRENT}");
                     return Err(files::damaged(dir, message));
                 }
                 // Written before the state is created, so that a state that is not named is always a leftover.
@@ -116,15 +116,16 @@ impl StateStore {
             }
         };
         // Checked before anything is removed. Otherwise a wrong number in the file would delete the current state.
-        if !there.is_empty() && !there.contains(&number) {
-            let message = format!("names state {number}, which is not there; {}", files::REBUILD);
+        if (number != FIRST || !there.is_empty()) && !there.contains(&number) {
+            let message = format!("names state {number}, which is not there");
             return Err(files::damaged(&dir.join(CURRENT), message));
         }
         for other in there.into_iter().filter(|other| *other != number) {
             files::remove_dir(&folder(dir, other))?;
         }
         let memory = Memory::new(&options);
-        let db = StateDb::open(&folder(dir, number), number == FIRST, &memory)?;
+        let damage = Damage::default();
+        let db = StateDb::open(&folder(dir, number), number == FIRST, &memory, damage.clone())?;
         let current = Current::new(db, options.limiter_cache_bytes)?;
         if let Err(error) = rocks::lower_priority() {
             tracing::warn!(%error, "flushes and compactions have the priority of requests");
@@ -139,6 +140,7 @@ impl StateStore {
             current: RwLock::new(current),
             number: Mutex::new(number),
             flushed,
+            damage,
             is_flushing: AtomicBool::new(false),
             flush: Mutex::new(false),
             is_closing: AtomicBool::new(false),
@@ -222,6 +224,15 @@ impl StateStorage for StateStore {
         Ok(missed)
     }
 
+    fn damage(&self) -> &Damage {
+        &self.shared().damage
+    }
+
+    fn table_files(&self) -> io::Result<TableFiles> {
+        let db = self.shared().read().db().clone();
+        verify::tables_of(db.db())
+    }
+
     fn marks(&self) -> Marks {
         self.shared().read().marks().clone()
     }
@@ -246,6 +257,9 @@ impl StateStorage for StateStore {
     fn checkpoint(&self, into: &Path) -> io::Result<Marks> {
         let whole = self.shared().whole()?;
         let marks = whole.flushing(|db| db.checkpoint(into))?;
+        if marks.index < whole.marks.index {
+            return Err(files::damaged(into, "the state's MANIFEST has lost its end"));
+        }
         if let Some(index) = marks.index {
             self.shared().flushed.raise(index);
         }
@@ -448,7 +462,7 @@ impl Shared {
             }
         }
         files::sync_dir(path)?;
-        let db = StateDb::open(path, false, &self.memory)?;
+        let db = StateDb::open(path, false, &self.memory, self.damage.clone())?;
         let state = Current::new(db, self.limiter_cache_bytes)?;
         files::sync_dir(path)?;
         files::sync_dir(&self.dir)?;

@@ -13,6 +13,7 @@ use rocksdb::{
     WriteBufferManager, properties,
 };
 
+use common::damage::Damage;
 use common::limits;
 use common::metrics::gauges;
 use machine::{Machine, Row, Table, View};
@@ -57,6 +58,7 @@ pub(super) struct StateDb {
     /// Made once, because every check whose cell is not cached needs it.
     latest: ReadOptions,
     folder: Folder,
+    damage: Damage,
 }
 
 /// When a flush is due.
@@ -175,7 +177,13 @@ impl Memory {
 
 impl StateDb {
     /// Opens the state in `path`. With `create`, creates an empty one if there is none.
-    pub(super) fn open(path: &Path, create: bool, memory: &Memory) -> io::Result<Self> {
+    pub(super) fn open(
+        path: &Path,
+        create: bool,
+        memory: &Memory,
+        damage: Damage,
+    ) -> io::Result<Self> {
+        rocks::check_current(path)?;
         let mut options = rocks::options();
         options.create_if_missing(create);
         // There is only one writer.
@@ -184,7 +192,7 @@ impl StateDb {
         let db = DB::open_cf_with_opts(&options, path, memory.families())
             .map_err(|error| rocks::fault("open the state in", path, &error))?;
         let folder = Folder { path: path.to_owned(), superseded: AtomicBool::new(false) };
-        Ok(Self { db, latest: ReadOptions::default(), folder })
+        Ok(Self { db, latest: ReadOptions::default(), folder, damage })
     }
 
     pub(super) fn db(&self) -> &DB {
@@ -337,8 +345,7 @@ impl StateDb {
                 }
                 MEMBERSHIP => marks.membership = Some(value.to_vec()),
                 PARTIAL => {
-                    let message = format!("it is the state of no entry; {}", files::REBUILD);
-                    return Err(files::damaged(&self.folder.path, message));
+                    return Err(files::damaged(&self.folder.path, "it is the state of no entry"));
                 }
                 _ => return Err(files::damaged(&self.folder.path, "a mark of unknown name")),
             }
@@ -400,7 +407,7 @@ impl StateDb {
     pub(super) fn checkpoint(&self, into: &Path) -> io::Result<Marks> {
         let failed = |error| self.fault("make a checkpoint of the state in", &error);
         Checkpoint::new(&self.db).and_then(|of| of.create_checkpoint(into)).map_err(failed)?;
-        look_into(into, &[RAFT], |checkpoint| checkpoint.marks(ReadOptions::default()))
+        look_into(into, |checkpoint| checkpoint.marks(ReadOptions::default()))
     }
 
     /// Frees the disk space of a deleted range.
@@ -431,7 +438,7 @@ impl StateDb {
     }
 
     fn fault(&self, attempt: &str, error: &rocksdb::Error) -> io::Error {
-        rocks::fault(attempt, &self.folder.path, error)
+        self.damage.note(rocks::fault(attempt, &self.folder.path, error))
     }
 }
 
@@ -498,29 +505,18 @@ pub(super) fn machine_at(checkpoint: &Path) -> io::Result<Machine> {
         }
     }
 
-    // The tables from which a machine is loaded.
-    let tables = [Table::Register, Table::Session, Table::Answer].map(Table::name);
-    look_into(checkpoint, &tables, |checkpoint| Machine::load(&Tables(checkpoint)))
+    look_into(checkpoint, |checkpoint| Machine::load(&Tables(checkpoint)))
 }
 
 /// Reads from a checkpoint without changing it.
-fn look_into<T>(
+pub(super) fn look_into<T>(
     checkpoint: &Path,
-    families: &[&str],
     look: impl FnOnce(&StateDb) -> io::Result<T>,
 ) -> io::Result<T> {
-    let db = DB::open_cf_for_read_only(&Options::default(), checkpoint, families, false)
-        .map_err(|error| rocks::fault("open the checkpoint in", checkpoint, &error))?;
-    let folder = Folder { path: checkpoint.to_owned(), superseded: AtomicBool::new(false) };
-    let db = StateDb { db, latest: ReadOptions::default(), folder };
-    let seen = look(&db)?;
-    drop(db);
-    // Opening the checkpoint has created RocksDB's own log files, which are not part of it.
-    for name in files::names(checkpoint)?.iter().filter(|name| name.starts_with("LOG")) {
-        let path = checkpoint.join(name);
-        std::fs::remove_file(&path).map_err(|error| files::fault("remove", &path, error))?;
-    }
-    Ok(seen)
+    rocks::look_into(checkpoint, |db| {
+        let folder = Folder { path: checkpoint.to_owned(), superseded: AtomicBool::new(false) };
+        look(&StateDb { db, latest: ReadOptions::default(), folder, damage: Damage::default() })
+    })
 }
 
 impl Drop for Folder {

@@ -70,6 +70,49 @@ fn killed(state: &StateStore, dir: &Path) -> TempDir {
     files::killed(dir)
 }
 
+/// The table is in no earlier snapshot, so no checksum was computed for a copy while it was intact.
+#[test]
+fn a_table_that_was_damaged_before_its_snapshot_is_neither_sent_nor_accepted() {
+    use crate::Verified;
+
+    let (there, here) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let state = open(&there.path().join("state"));
+    let value = (0..100_000u32).flat_map(u32::to_le_bytes).collect();
+    let writes = vec![Write::Put { table: Table::Entry, key: vec![1], value }];
+    state.commit(Effects { writes, ..Effects::default() }, 1, Vec::new(), None).unwrap();
+    state.flush().unwrap();
+    let TableFiles { dir, files } = state.table_files().unwrap();
+    let table = files.iter().max_by_key(|table| table.bytes).unwrap();
+    let read =
+        |dir: &Path| io::copy(&mut Verified::open(dir, table, state.damage())?, &mut io::sink());
+    assert_eq!(read(&dir).unwrap(), table.bytes);
+    let mut bytes = fs::read(dir.join(&table.name)).unwrap();
+    bytes[1000] ^= 1;
+    fs::write(dir.join(&table.name), &bytes).unwrap();
+
+    let snapshots = Snapshots::open(there.path()).unwrap();
+    let sent = snapshots.build(|path| state.checkpoint(path).map(|_| Vec::new())).unwrap();
+    assert_eq!(sent.manifest().file(&table.name), Some(table));
+    assert_eq!(state.damage().finding(), None);
+    read(sent.path()).unwrap_err();
+    assert!(state.damage().finding().unwrap().what().contains("a wrong checksum"));
+
+    // Also if the manifest has a checksum of the damaged bytes, as that of a backup would.
+    for crc32c in [table.crc32c, files::checksum(&dir.join(&table.name)).unwrap().1] {
+        let snapshots = Snapshots::open(here.path()).unwrap();
+        let mut incoming = snapshots.receive(sent.manifest().clone()).unwrap();
+        for file in &sent.manifest().files {
+            incoming
+                .write(&file.name, 0, &fs::read(sent.path().join(&file.name)).unwrap())
+                .unwrap();
+        }
+        incoming.set_checksum(&table.name, crc32c);
+        let refused = incoming.finish().unwrap_err();
+        assert!(refused.to_string().contains(&table.name), "{refused}");
+        assert!(snapshots.newest().is_none());
+    }
+}
+
 #[test]
 fn a_kill_leaves_the_state_of_the_last_flush_and_a_close_flushes() {
     let dir = TempDir::new().unwrap();
@@ -389,7 +432,7 @@ fn a_flipped_byte_in_a_checkpoint_is_found() {
     (1..=20).for_each(|index| commit(&state, index));
     let checkpoint = dir.path().join("checkpoint");
     state.checkpoint(&checkpoint).unwrap();
-    let manifest = write_manifest(&checkpoint, Vec::new(), None).unwrap();
+    let manifest = write_manifest(&checkpoint, Vec::new()).unwrap();
     verify(&checkpoint, &manifest).unwrap();
     let table = manifest.files.iter().find(|file| file.name.ends_with(".sst")).unwrap();
     let path = checkpoint.join(&table.name);
@@ -421,7 +464,7 @@ fn checkpoints_are_whole_while_writes_go_on() {
             let into = dir.path().join(format!("checkpoint {number}"));
             let marks = state.checkpoint(&into).unwrap();
             assert!(marks.index >= least);
-            write_manifest(&into, Vec::new(), None).unwrap();
+            write_manifest(&into, Vec::new()).unwrap();
             let other = open(&dir.path().join(format!("other {number}")));
             other.install(&into).unwrap();
             assert_eq!(other.marks(), marks);
@@ -439,7 +482,7 @@ fn a_crash_during_an_installation_leaves_the_old_state_or_the_new() {
     (1..=20).for_each(|index| commit(&source, index));
     let checkpoint = there.path().join("checkpoint");
     source.checkpoint(&checkpoint).unwrap();
-    write_manifest(&checkpoint, Vec::new(), None).unwrap();
+    write_manifest(&checkpoint, Vec::new()).unwrap();
     let target = open(here.path());
     (1..=3).for_each(|index| commit(&target, index));
     target.flush().unwrap();
@@ -491,7 +534,7 @@ fn what_was_held_back_is_in_a_checkpoint_as_of_its_entry() {
         for number in 0..5 {
             let into = dir.path().join(format!("checkpoint {number}"));
             let marks = state.checkpoint(&into).unwrap();
-            write_manifest(&into, Vec::new(), None).unwrap();
+            write_manifest(&into, Vec::new()).unwrap();
             let other = open(&dir.path().join(format!("other {number}")));
             other.install(&into).unwrap();
             let last = marks.index.unwrap();

@@ -26,24 +26,25 @@ pub(super) struct Synced {
 }
 
 impl Synced {
+    /// The last write that the log in `dir` is known to have synced.
+    ///
+    /// # Errors
+    /// If the mark cannot be read.
+    pub(super) fn read(dir: &Path) -> io::Result<Option<u64>> {
+        // A mark that is torn or damaged says nothing about the log.
+        Ok(files::read_if_there(&dir.join(NAME))?.as_deref().and_then(number))
+    }
+
     /// Opens the mark of the log in `dir`, which was recovered up to write `sequence`.
     ///
     /// # Errors
-    /// `InvalidData` if more writes were on disk before. Also if the mark cannot be read or written.
+    /// With a finding if more writes were on disk before. Also if the mark cannot be read or written.
     pub(super) fn open(dir: &Path, sequence: u64) -> io::Result<Self> {
-        let path = dir.join(NAME);
-        match files::read_if_there(&path)?.as_deref().map(number) {
-            None => {}
-            Some(Some(synced)) if synced <= sequence => {}
-            Some(Some(synced)) => {
-                return Err(io::Error::new(
-                    io::ErrorKind::InvalidData,
-                    format!("{synced} writes were on disk, and {sequence} are left"),
-                ));
-            }
-            // The mark is torn or damaged, so it says nothing about the log.
-            Some(None) => tracing::warn!(path = %path.display(), "rewriting an unreadable file"),
+        if let Some(synced) = Self::read(dir)?.filter(|synced| *synced > sequence) {
+            let lost = format!("{synced} writes were on disk, and {sequence} are left");
+            return Err(files::damaged(dir, lost));
         }
+        let path = dir.join(NAME);
         let mut options = File::options();
         let file = options.write(true).create(true).truncate(false).open(&path);
         let file = file.map_err(|error| files::fault("open", &path, error))?;

@@ -8,11 +8,13 @@ use std::io;
 use std::ops::Range;
 use std::path::Path;
 
+use common::damage::Damage;
 use machine::{Effects, Machine, Source, Table, View};
 
 use super::log::Meta;
 use super::state_db::Marks;
 use super::sync::Done;
+use super::verify::TableFiles;
 
 /// A log whose writes are readable at once, and durable in order. Callbacks report when they are durable.
 pub trait LogStorage: Send + Sync + 'static {
@@ -96,6 +98,14 @@ pub trait LogStorage: Send + Sync + 'static {
     /// # Errors
     /// If the log has failed, now or before.
     fn close(&self) -> io::Result<()>;
+
+    /// The table files in use, as they were written. A log in memory has none.
+    ///
+    /// # Errors
+    /// If they cannot be listed.
+    fn table_files(&self) -> io::Result<TableFiles> {
+        Ok(TableFiles::default())
+    }
 
     /// Sets the metrics of the log. A log in memory has none.
     ///
@@ -203,6 +213,17 @@ pub trait StateStorage: View + Source {
     fn erase(&self, _: &[KeyRange]) -> io::Result<()> {
         Ok(())
     }
+
+    /// The table files in use, as they were written. A state in memory has none.
+    ///
+    /// # Errors
+    /// If they cannot be listed.
+    fn table_files(&self) -> io::Result<TableFiles> {
+        Ok(TableFiles::default())
+    }
+
+    /// Where this state, and everything else on its node, reports damage.
+    fn damage(&self) -> &Damage;
 
     /// Sets the metrics of the state. A state in memory has none.
     ///

@@ -367,7 +367,7 @@ fn messages() -> Vec<Seed> {
 }
 
 fn files() -> Manifest {
-    let file = |name: &str, bytes| FileEntry { name: name.to_owned(), bytes, crc32: 42 };
+    let file = |name: &str, bytes| FileEntry { name: name.to_owned(), bytes, crc32c: 42 };
     let meta = SnapshotMetaOf::<TypeConfig> {
         last_log_id: Some(log_id(9)),
         last_membership: StoredMembershipOf::<TypeConfig>::new(Some(log_id(0)), membership()),

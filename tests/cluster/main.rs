@@ -11,6 +11,7 @@ mod bindings;
 mod chaos;
 mod cli;
 mod crash_points;
+mod damage;
 mod evidence;
 mod examples;
 mod faults;

@@ -9,6 +9,7 @@ use memory::Memory;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tallykeep::common::codec;
+use tallykeep::common::damage::Damage;
 use tallykeep::machine::{Effects, Machine, Row, Snapshot, Source, Table, View};
 use tallykeep::storage::{Flushed, Marks, StateStorage};
 
@@ -21,6 +22,7 @@ pub struct ProcessState {
     disk: Disk,
     life: Arc<Life>,
     flushed: Flushed,
+    damage: Damage,
 }
 
 /// A checkpoint's one file.
@@ -41,7 +43,7 @@ impl ProcessState {
         if let Some(index) = lock(&disk.state).durable.marks.index {
             flushed.raise(index);
         }
-        Self { disk, life, flushed }
+        Self { disk, life, flushed, damage: Damage::default() }
     }
 
     /// Up to which index it is on disk.
@@ -98,6 +100,10 @@ impl StateStorage for ProcessState {
         state.read.make(&commit);
         state.written.push_back(commit);
         Ok(())
+    }
+
+    fn damage(&self) -> &Damage {
+        &self.damage
     }
 
     fn marks(&self) -> Marks {

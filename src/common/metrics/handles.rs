@@ -115,6 +115,8 @@ metrics! {
             "On the leader: seconds from the time at which data expired to the tick that removes it.");
         quota_refusals: IntCounterVec = counters("tallykeep_quota_refusals_total",
             "Writes of this node's clients that were refused, by quota: object_bytes or objects.", &["quota"]);
+        scrubbed_bytes: IntCounter = counter("tallykeep_scrubbed_bytes_total",
+            "Bytes of table files that were compared with their checksums in the background.");
         snapshot_seconds: Histogram = long_timer("tallykeep_snapshot_build_seconds",
             "Seconds to build a snapshot.");
         snapshots: IntCounterVec = counters("tallykeep_snapshots_total",
@@ -130,6 +132,10 @@ metrics! {
             "Always 1. The label is the version of this build.", &["version"]);
         ready: IntGauge = gauge("tallykeep_ready",
             "1 if this node can serve requests.");
+        data_untrusted: IntGaugeVec = gauge_vec("tallykeep_data_untrusted",
+            "1 while this node does not serve because of its data, by reason: damaged or diverged.", &["reason"]);
+        set_aside_copies: IntGaugeVec = gauge_vec("tallykeep_set_aside_copies",
+            "Copies of its data that this node has set aside, by reason: damaged or diverged.", &["reason"]);
         queue_requests: IntGauge = gauge("tallykeep_proposal_queue_requests",
             "Writes that wait on this node to be sent to the leader.");
         queue_bytes: IntGauge = gauge("tallykeep_proposal_queue_bytes",

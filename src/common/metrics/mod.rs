@@ -46,11 +46,21 @@ pub fn gauges() -> &'static Gauges {
 /// # Errors
 /// If the metrics cannot be encoded, which is a bug in this program.
 pub fn text() -> Result<Vec<u8>, Error> {
+    text_of(|_| true)
+}
+
+/// As [`text`], but only the metrics whose names are wanted.
+///
+/// # Errors
+/// As [`text`].
+pub fn text_of(is_wanted: impl Fn(&str) -> bool) -> Result<Vec<u8>, Error> {
     // Registers all metrics, so that unused ones appear with 0.
     let _ = (counted(), gauges());
+    let mut metrics = REGISTRY.gather();
+    metrics.retain(|metric| is_wanted(metric.name()));
     let mut text = Vec::new();
     TextEncoder::new()
-        .encode(&REGISTRY.gather(), &mut text)
+        .encode(&metrics, &mut text)
         .map_err(|error| Error::internal(format!("the metrics cannot be written: {error}")))?;
     Ok(text)
 }

@@ -45,8 +45,10 @@ use self::admission::Acceptor;
 use self::protocol::Server;
 use super::budget::Budget;
 use super::request::Requests;
+use super::tail::Tail;
 use super::traffic::{Telemetry, Traffic};
-use super::{Api, answering};
+use super::{Api, answering, untrusted};
+use crate::bindings::Bindings;
 
 /// How long to wait before accepting again when the system has no more sockets.
 const ACCEPT_RETRY: Duration = Duration::from_millis(50);
@@ -70,14 +72,6 @@ pub fn serve(
     telemetry: Telemetry,
     shutdown: BoxFuture<'static, ()>,
 ) -> BoxFuture<'static, ()> {
-    let bounds = Bounds {
-        connections,
-        shares: has_a_share,
-        handshake: limits::CLIENT_HANDSHAKE_TIMEOUT,
-        first_request: limits::CLIENT_FIRST_REQUEST_TIMEOUT,
-        idle: limits::CLIENT_IDLE_TIMEOUT,
-        stall: limits::CLIENT_STALL_TIMEOUT,
-    };
     let requests = Requests {
         traffic: Traffic::new(&api.bindings, api.tail.clone(), telemetry),
         guard: Some(api.guard.clone()),
@@ -85,7 +79,28 @@ pub fn serve(
         answering: answering(api),
     };
     // Boxed, so that axum and hyper are compiled in this crate only, and not in each crate that awaits this.
-    Box::pin(serve_within(bounds, listener, tls, requests, shutdown))
+    Box::pin(serve_within(Bounds::of(connections), listener, tls, requests, shutdown))
+}
+
+/// As [`serve`], for a node whose data cannot be trusted: answers `/healthz` and `/metrics`, and all other requests with a
+/// 503 that says `why`.
+pub fn serve_untrusted(
+    listener: TcpListener,
+    tls: Option<Arc<ClientTls>>,
+    connections: Connections,
+    bindings: &Bindings,
+    why: Arc<dyn Fn() -> String + Send + Sync>,
+    telemetry: Telemetry,
+    shutdown: BoxFuture<'static, ()>,
+) -> BoxFuture<'static, ()> {
+    let requests = Requests {
+        // No client can follow this tail.
+        traffic: Traffic::new(bindings, Tail::new(0, || 0), telemetry),
+        guard: None,
+        memory: Budget::new("requests", limits::CLIENTS_BYTES_MAX),
+        answering: untrusted::answering(why),
+    };
+    Box::pin(serve_within(Bounds::of(connections), listener, tls, requests, shutdown))
 }
 
 /// The limits for which tests have their own values.
@@ -98,6 +113,19 @@ struct Bounds {
     /// For HTTP/2. hyper has its own timeout for HTTP/1.1.
     idle: Duration,
     stall: Duration,
+}
+
+impl Bounds {
+    fn of(connections: Connections) -> Self {
+        Self {
+            connections,
+            shares: has_a_share,
+            handshake: limits::CLIENT_HANDSHAKE_TIMEOUT,
+            first_request: limits::CLIENT_FIRST_REQUEST_TIMEOUT,
+            idle: limits::CLIENT_IDLE_TIMEOUT,
+            stall: limits::CLIENT_STALL_TIMEOUT,
+        }
+    }
 }
 
 async fn serve_within(

@@ -1,0 +1,103 @@
+//! The one place to which everything reports that this node's data cannot be trusted.
+//!
+//! `raft/damage.rs` says what follows from a report.
+
+use std::io;
+use std::sync::Arc;
+use std::{error, fmt};
+
+use tokio::sync::watch;
+
+/// Why a node's data cannot be trusted, with one sentence that says what was found.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Finding {
+    /// A file is not as it was written: a wrong checksum, an unreadable sector, a lost end, or a lost file.
+    Damaged(String),
+    /// The files are intact, but their history is not the cluster's.
+    Diverged(String),
+}
+
+impl Finding {
+    /// All values of [`Finding::reason`].
+    pub const REASONS: [&str; 2] = ["damaged", "diverged"];
+
+    /// One word for logs and metrics.
+    pub fn reason(&self) -> &'static str {
+        match self {
+            Self::Damaged(_) => Self::REASONS[0],
+            Self::Diverged(_) => Self::REASONS[1],
+        }
+    }
+
+    /// What was found.
+    pub fn what(&self) -> &str {
+        let (Self::Damaged(what) | Self::Diverged(what)) = self;
+        what
+    }
+
+    /// The finding that `error` was made from. Other errors, such as a full disk or the wrong folder, have none.
+    pub fn of(error: &io::Error) -> Option<&Self> {
+        error.get_ref()?.downcast_ref()
+    }
+
+    /// One sentence for clients and operators.
+    pub fn describe(&self) -> String {
+        match self {
+            Self::Damaged(what) => format!("this node's data is damaged: {what}"),
+            Self::Diverged(what) => {
+                format!("this node's data has diverged from the cluster's: {what}")
+            }
+        }
+    }
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.what())
+    }
+}
+
+impl error::Error for Finding {}
+
+impl From<Finding> for io::Error {
+    fn from(finding: Finding) -> Self {
+        Self::new(io::ErrorKind::InvalidData, finding)
+    }
+}
+
+/// The first finding about one node's data. It is never taken back. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub struct Damage {
+    first: Arc<watch::Sender<Option<Finding>>>,
+}
+
+impl Damage {
+    /// Reports a finding. From now on the node answers no client, and sends no snapshot.
+    pub fn report(&self, finding: Finding) {
+        self.first.send_if_modified(|first| {
+            let is_first = first.is_none();
+            first.get_or_insert(finding);
+            is_first
+        });
+    }
+
+    /// Reports the finding in `error`, if it has one, and returns `error`.
+    pub fn note(&self, error: io::Error) -> io::Error {
+        if let Some(finding) = Finding::of(&error) {
+            self.report(finding.clone());
+        }
+        error
+    }
+
+    /// The first finding, if there is any.
+    pub fn finding(&self) -> Option<Finding> {
+        self.first.borrow().clone()
+    }
+
+    /// Returns the first finding, once there is one.
+    pub async fn found(&self) -> Finding {
+        let mut first = self.first.subscribe();
+        let found = first.wait_for(Option::is_some).await.map(|found| found.clone());
+        found.ok().flatten().expect("the sender lives as long as this, and the finding is there")
+    }
+}

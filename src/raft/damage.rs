@@ -1,0 +1,196 @@
+//! What a node does once its data cannot be trusted ([`common::damage`]).
+//!
+//! 1. At once it answers no client, proposes nothing, and sends no snapshot.
+//! 2. It hands its leadership over, and stops Raft ([`Node::stand_down`]).
+//! 3. It waits until a leader has confirmed a majority, which this node cannot be part of. Then it moves its data aside
+//!    ([`set_aside`]).
+//! 4. It rejoins like a node that has lost its disk.
+//!
+//! A node in step 3 confirms no leader, and one in step 4 none before it follows a leader again. So of a majority that
+//! has stopped, no node gives up its copy.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use common::codec;
+use common::damage::{Damage, Finding};
+use common::error::{Error, Result};
+use common::essential::Essential;
+use common::limits;
+use common::metrics::gauges;
+use peer::{Dial, Identity, Link, RequestKind};
+use storage::Quarantine;
+
+use super::RaftSettings;
+use super::blocking::blocking;
+use super::cluster::Status;
+use super::node::{Inner, Leadership, Node};
+use super::types::NodeAddress;
+
+/// How often the other nodes are asked.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a leader tries to hand over.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Node {
+    /// Where to report that this node's data cannot be trusted.
+    pub fn damage(&self) -> &Damage {
+        &self.inner.damage
+    }
+
+    /// After a finding: hands the leadership over, and returns when this node has to stop.
+    ///
+    /// A damaged follower goes on voting and storing entries for as long as the others are no majority without it. Damage
+    /// is often found while a snapshot is sent to a node that has no vote yet, and that node needs a leader to catch up.
+    pub async fn stand_down(&self) {
+        let inner = &self.inner;
+        inner.raft.runtime_config().elect(false);
+        let mut is_logged = false;
+        loop {
+            inner.transfer_leadership(HANDOVER_TIMEOUT, false).await;
+            let is_leader = matches!(inner.leadership(), Leadership::Local { .. });
+            // Entries or a snapshot of the cluster's history would overwrite a history that only this node has.
+            let is_diverged = matches!(inner.damage.finding(), Some(Finding::Diverged(_)));
+            if is_leader || is_diverged || !inner.gate.is_open() || inner.others_suffice().await {
+                return;
+            }
+            if !std::mem::replace(&mut is_logged, true) {
+                tracing::warn!(
+                    "this node goes on voting until the others are a majority without it"
+                );
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+impl Inner {
+    /// Fails once this node's data cannot be trusted.
+    pub(super) fn check_trusted(&self) -> Result<()> {
+        self.damage.finding().map_or(Ok(()), |finding| Err(Error::unavailable(finding.describe())))
+    }
+
+    async fn others_suffice(&self) -> bool {
+        let others = self.peers.ask_statuses().await;
+        self.members().has_quorum(|id| !others.iter().any(|other| other.id == id && other.ready))
+    }
+}
+
+/// Waits until the marked data of a stopped node may be set aside, and moves it. Meanwhile `waiting` says why it waits.
+/// Returns early if an operator removes the mark. The node must not listen for peers.
+pub async fn set_aside(
+    settings: &RaftSettings,
+    dial: Arc<dyn Dial>,
+    waiting: &watch::Sender<String>,
+) {
+    let quarantine = Quarantine::of(&settings.dir);
+    let mut others = Others::new(settings, dial);
+    while let Some(finding) = quarantine.finding() {
+        let (quarantine, reserve_bytes) = (quarantine.clone(), settings.disk_reserve_bytes);
+        let moved = match others.have_leader().await {
+            true => {
+                blocking(move || {
+                    quarantine.check_room(reserve_bytes)?;
+                    quarantine.set_aside()
+                })
+                .await
+            }
+            false => Err(io::Error::other(
+                "the other nodes have no leader without this one, so this may be the only copy",
+            )),
+        };
+        match moved {
+            Ok(copy) => {
+                let (reason, what, copy) = (finding.reason(), finding.what(), copy.display());
+                tracing::warn!(reason, what, %copy, "set this node's data aside: it gets a new copy from the others");
+                return;
+            }
+            Err(error) => {
+                let why = error.to_string();
+                // Numbers, such as the free space, change all the time.
+                let words = |why: &str| why.replace(|one: char| one.is_ascii_digit(), "");
+                if words(&waiting.send_replace(why.clone())) != words(&why) {
+                    tracing::warn!(why, "this node waits before it rebuilds itself");
+                }
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Sets the gauges of untrusted data in the folder of `quarantine`, and of the `finding` about its current data.
+///
+/// # Errors
+/// If the folder cannot be read.
+pub fn observe_damage(quarantine: &Quarantine, finding: Option<&Finding>) -> io::Result<()> {
+    for reason in Finding::REASONS {
+        let is_found = finding.is_some_and(|finding| finding.reason() == reason);
+        gauges().data_untrusted.with_label_values(&[reason]).set(is_found.into());
+    }
+    let copies = quarantine.copies()?;
+    for reason in Finding::REASONS {
+        let copies = copies.iter().map(|copy| i64::from(copy.reason() == reason)).sum();
+        gauges().set_aside_copies.with_label_values(&[reason]).set(copies);
+    }
+    Ok(())
+}
+
+/// The other nodes, for a node that cannot read its own log.
+struct Others {
+    identity: Identity,
+    dial: Arc<dyn Dial>,
+    configured: BTreeMap<u64, NodeAddress>,
+    /// The members as the others know them. The configuration may be out of date.
+    named: BTreeMap<u64, NodeAddress>,
+    links: BTreeMap<(u64, String), Link>,
+}
+
+impl Others {
+    fn new(settings: &RaftSettings, dial: Arc<dyn Dial>) -> Self {
+        let identity = Identity::new(&settings.cluster, settings.id, None);
+        let configured = settings.members.clone();
+        Self { identity, dial, configured, named: BTreeMap::new(), links: BTreeMap::new() }
+    }
+
+    /// Whether one of them leads, and a majority has confirmed that since this was called.
+    async fn have_leader(&mut self) -> bool {
+        self.connect();
+        let own = self.configured.get(&self.identity.id()).cloned().unwrap_or_default();
+        let own = &codec::encode(&own);
+        let asked = self.links.values().map(|link| async move {
+            let status = Status::from_wire(&link.call(RequestKind::Status, own.clone()).await?)?;
+            // Only a leader answers it, after a round of heartbeats.
+            let is_confirmed = link.call(RequestKind::ReadIndex, Vec::new()).await.is_ok();
+            io::Result::Ok((status, is_confirmed))
+        });
+        let answers = join_all(asked.map(|asked| timeout(limits::REQUEST_TIMEOUT, asked))).await;
+        let answers: Vec<_> = answers.into_iter().flatten().flatten().collect();
+        if let Some((newest, _)) = answers.iter().max_by_key(|(it, _)| (it.term, it.last_log)) {
+            self.named.clone_from(&newest.members);
+        }
+        answers.iter().any(|(_, is_confirmed)| *is_confirmed)
+    }
+
+    /// Keeps a link to each known address of each other node.
+    fn connect(&mut self) {
+        let mut before = std::mem::take(&mut self.links);
+        let nodes = self.configured.iter().chain(&self.named);
+        for (id, node) in nodes.filter(|(id, _)| **id != self.identity.id()) {
+            let key = (*id, node.peer.clone());
+            let link = before.remove(&key).unwrap_or_else(|| {
+                let (dial, identity) = (self.dial.clone(), self.identity.clone());
+                let address = node.peer.clone();
+                let addresses = Arc::new(move || vec![address.clone()]);
+                let timeout = limits::REQUEST_TIMEOUT;
+                Link::new(dial, identity, *id, addresses, timeout, &Essential::default())
+            });
+            self.links.entry(key).or_insert(link);
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! Compares files with the checksums from when they were written.
+//!
+//! RocksDB computes the CRC-32C of each table file while it writes it, and keeps it in its `MANIFEST`, whose records have
+//! checksums of their own. A checksum that was computed later, such as for a copy, would also fit damaged bytes.
+
+use std::ffi::{CStr, c_char};
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::ptr;
+
+use crc_fast::{CrcAlgorithm, Digest};
+use librocksdb_sys as ffi;
+use rocksdb::{AsRawPtr, DB};
+
+use common::damage::Damage;
+
+use super::checkpoint::FileEntry;
+use super::{files, rocks};
+
+/// The checksum of whole files.
+pub struct Crc32c(Digest);
+
+impl Default for Crc32c {
+    fn default() -> Self {
+        Self(Digest::new(CrcAlgorithm::Crc32Iscsi))
+    }
+}
+
+impl Crc32c {
+    /// Adds bytes.
+    pub fn update(&mut self, bytes: &[u8]) {
+        self.0.update(bytes);
+    }
+
+    /// The checksum of all bytes so far.
+    pub fn value(&self) -> u32 {
+        self.0.finalize() as u32
+    }
+}
+
+/// A file that is compared with its checksum while it is read. If it differs, its last bytes are never returned: the read
+/// fails with a finding, which is also reported.
+pub struct Verified {
+    path: PathBuf,
+    file: File,
+    left: u64,
+    expected: u32,
+    found: Crc32c,
+    damage: Damage,
+}
+
+impl Verified {
+    /// Opens the file in `dir` that `entry` describes.
+    ///
+    /// # Errors
+    /// If it cannot be opened. With a finding if it is missing, or has another length.
+    pub fn open(dir: &Path, entry: &FileEntry, damage: &Damage) -> io::Result<Self> {
+        let path = dir.join(&entry.name);
+        let opened = File::open(&path).and_then(|file| Ok((file.metadata()?.len(), file)));
+        let error = match opened {
+            Ok((bytes, file)) if bytes == entry.bytes => {
+                let (expected, found) = (entry.crc32c, Crc32c::default());
+                return Ok(Self {
+                    path,
+                    file,
+                    left: bytes,
+                    expected,
+                    found,
+                    damage: damage.clone(),
+                });
+            }
+            Ok((bytes, _)) => {
+                files::damaged(&path, format!("{bytes} bytes, and {} were written", entry.bytes))
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                files::damaged(&path, "it is missing")
+            }
+            Err(error) => files::unreadable(&path, error),
+        };
+        Err(damage.note(error))
+    }
+
+    /// Reads the next `bytes`, or fewer at the end. Returns no bytes after the end.
+    ///
+    /// # Errors
+    /// If the file cannot be read, or differs.
+    pub fn piece(&mut self, bytes: usize) -> io::Result<Vec<u8>> {
+        let mut piece = vec![0; self.at_most(bytes)];
+        self.read_exact(&mut piece)?;
+        Ok(piece)
+    }
+
+    fn at_most(&self, bytes: usize) -> usize {
+        usize::try_from(self.left).map_or(bytes, |left| left.min(bytes))
+    }
+}
+
+impl Read for Verified {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let bytes = self.at_most(buffer.len());
+        let piece = &mut buffer[..bytes];
+        let error = match self.file.read_exact(piece) {
+            Ok(()) => {
+                self.found.update(piece);
+                self.left -= bytes as u64;
+                if self.left > 0 || self.found.value() == self.expected {
+                    return Ok(bytes);
+                }
+                files::damaged(&self.path, "a wrong checksum")
+            }
+            Err(error) => files::unreadable(&self.path, error),
+        };
+        Err(self.damage.note(error))
+    }
+}
+
+/// The table files that an open instance uses, as they were written.
+#[derive(Debug, Default)]
+pub struct TableFiles {
+    /// Their folder.
+    pub dir: PathBuf,
+    /// The files.
+    pub files: Vec<FileEntry>,
+}
+
+/// The table files of the checkpoint in `dir`, as they were written. Verifies its `MANIFEST`, but reads no table.
+///
+/// # Errors
+/// If it cannot be opened. With a finding if its `MANIFEST` is damaged, or does not list exactly the tables in `dir`.
+pub(super) fn tables_at(dir: &Path) -> io::Result<Vec<FileEntry>> {
+    let there = rocks::tables_in(dir)?;
+    if there.is_empty() {
+        return Ok(Vec::new());
+    }
+    let listed = rocks::look_into(dir, |db| Ok(tables_of(&db)?.files))?;
+    // A `MANIFEST` that has lost its end is valid, and describes an earlier state.
+    if listed.len() != there.len() || listed.iter().any(|table| !there.contains(&table.name)) {
+        return Err(files::damaged(dir, "its MANIFEST does not list its table files"));
+    }
+    Ok(listed)
+}
+
+/// The table files of `db`. Flushes nothing.
+///
+/// # Errors
+/// If they cannot be listed, or one was written without a checksum.
+#[expect(unsafe_code, reason = "the rocksdb crate has no method for the checksums of files")]
+pub(super) fn tables_of(db: &DB) -> io::Result<TableFiles> {
+    let mut tables = Vec::new();
+    let mut error: *mut c_char = ptr::null_mut();
+    // SAFETY: `db` is open throughout. The options, the list and the error are each freed once, after their last use.
+    // Indexes are below the list's count. Its strings end with a zero, and are copied while it lives. A checksum is 4
+    // bytes, which may be zeros, if its function has this name.
+    let failure = unsafe {
+        let options = ffi::rocksdb_livefiles_storage_info_options_create();
+        ffi::rocksdb_livefiles_storage_info_options_set_include_checksum_info(options, 1);
+        ffi::rocksdb_livefiles_storage_info_options_set_wal_size_for_flush(options, u64::MAX);
+        let list = ffi::rocksdb_get_livefiles_storage_info(db.as_raw_ptr(), options, &mut error);
+        ffi::rocksdb_livefiles_storage_info_options_destroy(options);
+        let text = |text: *const c_char| CStr::from_ptr(text).to_string_lossy().into_owned();
+        if error.is_null() {
+            for at in 0..ffi::rocksdb_livefiles_storage_info_count(list) {
+                let name = text(ffi::rocksdb_livefiles_storage_info_relative_filename(list, at));
+                let function =
+                    ffi::rocksdb_livefiles_storage_info_file_checksum_func_name(list, at);
+                let checksum = ffi::rocksdb_livefiles_storage_info_file_checksum(list, at);
+                let crc32c = (text(function) == "FileChecksumCrc32c")
+                    .then(|| u32::from_be_bytes(checksum.cast::<[u8; 4]>().read()));
+                tables.push((name, ffi::rocksdb_livefiles_storage_info_size(list, at), crc32c));
+            }
+            ffi::rocksdb_livefiles_storage_info_destroy(list);
+            None
+        } else {
+            let failure = text(error);
+            ffi::rocksdb_free(error.cast());
+            Some(failure)
+        }
+    };
+    let dir = db.path().to_owned();
+    let failed = |why| files::fault("list the tables in", db.path(), io::Error::other(why));
+    if let Some(failure) = failure {
+        return Err(failed(failure));
+    }
+    let tables = tables.into_iter().filter(|(name, ..)| name.ends_with(".sst"));
+    let files = tables.map(|(name, bytes, crc32c)| match crc32c {
+        Some(crc32c) => Ok(FileEntry { name, bytes, crc32c }),
+        None => Err(failed(format!("{name} was written without a checksum"))),
+    });
+    Ok(TableFiles { dir, files: files.collect::<io::Result<_>>()? })
+}

@@ -1,0 +1,238 @@
+//! Damaged files: the damage reaches no other node, and the node rebuilds itself, or waits and says why.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde_json::json;
+
+use crate::support::{Setup, TestCluster, run, wait_until};
+
+const ENTRIES: usize = 500;
+const SET_ASIDE: &str = "tallykeep_set_aside_copies{reason=\"damaged\"} 1";
+
+async fn start(setup: Setup) -> TestCluster {
+    let mut cluster = TestCluster::start_as(setup).await;
+    cluster.expect("this node's data is damaged");
+    // Whoever reads the damaged file says so too.
+    for error in ["Corruption", "openraft", "cannot apply", "was altered", "cannot verify"] {
+        cluster.expect(error);
+    }
+    let entry = |_| json!({"type": "kept", "action": "a", "userId": uuid::Uuid::from_bytes(rand::random()).to_string()});
+    let body = json!({"entries": (0..ENTRIES).map(entry).collect::<Vec<_>>()});
+    assert_eq!(cluster.api().post(1, "/log/batch", body.to_string()).await.status, 200);
+    cluster
+}
+
+async fn export(cluster: &TestCluster, node: u64) -> String {
+    let export = cluster.api().get(node, "/export?format=ndjson&type=kept").await;
+    assert_eq!(export.status, 200, "{}", export.text());
+    export.text()
+}
+
+/// The largest file under `dir` whose name contains `part`.
+fn largest(dir: &Path, part: &str) -> PathBuf {
+    fn files(dir: &Path) -> Vec<PathBuf> {
+        let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+        paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
+    }
+    let is_named = |path: &PathBuf| path.file_name().unwrap().to_str().unwrap().contains(part);
+    let named = files(dir).into_iter().filter(is_named);
+    let largest = named.max_by_key(|path| path.metadata().map_or(0, |found| found.len()));
+    largest.unwrap_or_else(|| panic!("no {part} in {}", dir.display()))
+}
+
+/// Flips a bit in place, so that all hard links of the file have it.
+fn flip_at(path: &Path, at: u64) {
+    use std::os::unix::fs::FileExt;
+    let file = fs::File::options().read(true).write(true).open(path).unwrap();
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, at).unwrap();
+    file.write_all_at(&[byte[0] ^ 1], at).unwrap();
+}
+
+fn flip(path: &Path) {
+    flip_at(path, path.metadata().unwrap().len() / 3);
+}
+
+fn cut(path: &Path) {
+    let file = fs::File::options().write(true).open(path).unwrap();
+    file.set_len(file.metadata().unwrap().len() / 2).unwrap();
+}
+
+fn remove(path: &Path) {
+    fs::remove_file(path).unwrap();
+}
+
+/// Flips a bit in the write-ahead log that has this text.
+fn flip_in_wal(data: &Path, text: &str) {
+    let mut paths = fs::read_dir(data.join("log")).unwrap().map(|entry| entry.unwrap().path());
+    let found = paths.find_map(|path| {
+        path.extension().filter(|extension| *extension == "log")?;
+        let at =
+            fs::read(&path).unwrap().windows(text.len()).position(|it| it == text.as_bytes())?;
+        Some((path, at as u64))
+    });
+    let (path, at) = found.expect("a write-ahead log has the text");
+    flip_at(&path, at);
+}
+
+/// Waits until `path` of a node answers with `status` and all these texts.
+async fn says(cluster: &TestCluster, node: u64, path: &str, status: u16, texts: &[&str]) {
+    wait_until(&format!("{path} of node {node} says {texts:?}"), async || {
+        let answer = cluster.api().try_get(node, path).await.map_err(|error| error.to_string())?;
+        let text = answer.text();
+        let is_said = answer.status == status && texts.iter().all(|part| text.contains(part));
+        if is_said { Ok(()) } else { Err(format!("{}: {text:.300}", answer.status)) }
+    })
+    .await;
+}
+
+async fn is_rebuilt(cluster: &mut TestCluster, node: u64) {
+    says(cluster, node, "/metrics", 200, &[SET_ASIDE, "tallykeep_ready 1"]).await;
+    assert!(cluster.data(node).join("set-aside/1/DAMAGED").exists());
+    cluster.wait_ready().await;
+}
+
+/// The third node alone is no majority, so the damaged one has to vote until the new disk has caught up.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_with_a_damaged_snapshot_lets_another_node_send_one() {
+    let mut cluster = start(Setup::with("snapshot_log_bytes = 65536")).await;
+    let (kept, leader) = (export(&cluster, 1).await, cluster.leader().await);
+    for _ in 0..1600 {
+        cluster.api().check(leader, "filler", 1_000_000, 60_000).await;
+    }
+    for node in cluster.ids() {
+        cluster.wait_log_cut(node).await;
+    }
+    let (leader, emptied) = (cluster.leader().await, cluster.a_follower().await);
+    cluster.kill(emptied);
+    cluster.wipe(emptied);
+    wait_until("a table of the leader's snapshot is damaged", async || {
+        let table = largest(&cluster.data(leader).join("snapshots"), ".sst");
+        // A newer snapshot may have replaced it.
+        table.exists().then(|| flip(&table)).ok_or_else(String::new)
+    })
+    .await;
+    cluster.restart(emptied);
+
+    is_rebuilt(&mut cluster, leader).await;
+    for node in cluster.ids() {
+        assert_eq!(export(&cluster, node).await, kept);
+        assert_eq!(cluster.data(node).join("set-aside").exists(), node == leader);
+    }
+    cluster.equal_state().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_rebuilds_itself_after_damage_to_each_kind_of_file() {
+    type Harm = fn(&Path);
+    const HARMS: [(&str, &str, Harm); 10] = [
+        ("state", ".sst", flip),
+        ("state", ".sst", cut),
+        ("state", ".sst", remove),
+        ("state", "MANIFEST", flip),
+        ("state", "CURRENT_STATE", |path| flip_at(path, 0)),
+        ("state", "FOLDER_ID", flip),
+        ("log", "MANIFEST", flip),
+        ("log", "MANIFEST", remove),
+        ("log", "CURRENT", remove),
+        ("log", "LOCK", |lock| flip_in_wal(lock.ancestors().nth(2).unwrap(), "the newest")),
+    ];
+    let mut cluster = start(Setup::default()).await;
+    let (kept, node) = (export(&cluster, 1).await, cluster.a_follower().await);
+    for (part, name, harm) in HARMS {
+        println!("{name} of {part}");
+        cluster.api().log(node, json!({"type": "t", "action": "the newest"}).to_string()).await;
+        // Now the node has the entry.
+        export(&cluster, node).await;
+        cluster.terminate(node).await;
+        let _ = fs::remove_dir_all(cluster.data(node).join("set-aside"));
+        harm(&largest(&cluster.data(node).join(part), name));
+        cluster.restart(node);
+        is_rebuilt(&mut cluster, node).await;
+        assert_eq!(export(&cluster, node).await, kept);
+    }
+    cluster.equal_state().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_majority_keeps_its_data_until_an_operator_decides() {
+    let mut cluster = start(Setup::default()).await;
+    let kept = export(&cluster, 3).await;
+    for node in [1, 2] {
+        cluster.terminate(node).await;
+        flip(&largest(&cluster.data(node).join("state"), "MANIFEST"));
+    }
+    for node in [1, 2] {
+        cluster.restart(node);
+    }
+    for node in [1, 2] {
+        says(&cluster, node, "/readyz", 503, &["is damaged", "may be the only copy"]).await;
+        says(&cluster, node, "/healthz", 200, &[]).await;
+        let untrusted = "tallykeep_data_untrusted{reason=\"damaged\"} 1";
+        says(&cluster, node, "/metrics", 200, &[untrusted, "tallykeep_ready 0"]).await;
+        cluster.api().check(node, "alice", 1, 1000).await.problem(503, "no_leader");
+        assert!(!cluster.data(node).join("set-aside").exists());
+    }
+    let recover = async |cluster: &mut TestCluster, node| {
+        assert!(cluster.terminate(node).await.0.success());
+        let config = cluster.config(node).to_str().unwrap().to_owned();
+        let (code, _, complaint) =
+            run(&["recover", "--config", &config, "--unsafe-forget-others"]).output().await;
+        cluster.restart(node);
+        (code, complaint)
+    };
+    let (code, complaint) = recover(&mut cluster, 1).await;
+    assert!(code == Some(1) && complaint.contains("is damaged"), "{complaint}");
+    assert_eq!(recover(&mut cluster, 3).await.0, Some(0));
+    for node in [1, 2] {
+        says(&cluster, node, "/metrics", 200, &[SET_ASIDE]).await;
+        let (new, url) = (cluster.new_node(node), cluster.api().url(3).to_owned());
+        let mut add = vec!["members", "add", "--endpoint", &url];
+        add.extend(new.iter().map(String::as_str));
+        let (code, _, complaint) = run(&add).output().await;
+        assert_eq!(code, Some(0), "{complaint}");
+        cluster.wait_ready_one(node).await;
+        assert_eq!(export(&cluster, node).await, kept);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_folder_with_data_that_was_set_aside_starts_no_empty_cluster() {
+    let mut cluster = TestCluster::prepare(Setup { nodes: 1, ..Setup::default() });
+    fs::create_dir_all(cluster.data(1).join("set-aside/1")).unwrap();
+    cluster.restart(1);
+    wait_until("the node waits for its cluster", async || {
+        let log = cluster.log(1);
+        assert!(!log.contains("started a new cluster"), "{log}");
+        if log.contains("no leader has admitted this node yet") { Ok(()) } else { Err(log) }
+    })
+    .await;
+}
+
+/// The checksums of a backup are computed while it is sent, and would fit the damaged bytes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_table_does_not_get_into_a_backup() {
+    let mut cluster = start(Setup { nodes: 1, ..Setup::default() }).await;
+    // Flushes the entries to a table.
+    assert_eq!(cluster.api().get(1, "/admin/backup").await.status, 200);
+    let table = largest(&cluster.data(1).join("state"), ".sst");
+    flip(&table);
+    wait_until("the backup is cut off", async || {
+        let Ok(backup) = cluster.api().try_get(1, "/admin/backup").await else { return Ok(()) };
+        assert_ne!(backup.status, 200);
+        // The first one may not have ended yet.
+        if backup.text().contains("overloaded") { Err(backup.text()) } else { Ok(()) }
+    })
+    .await;
+    says(&cluster, 1, "/readyz", 503, &["is damaged", "may be the only copy"]).await;
+
+    // A restart does not forget it, even if the file is as before. Only an operator can.
+    cluster.kill(1);
+    flip(&table);
+    cluster.restart(1);
+    says(&cluster, 1, "/readyz", 503, &["is damaged", "may be the only copy"]).await;
+    remove(&cluster.data(1).join("DAMAGED"));
+    cluster.wait_ready().await;
+    assert_eq!(export(&cluster, 1).await.lines().count(), ENTRIES);
+}
