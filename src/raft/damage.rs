@@ -30,7 +30,7 @@ use storage::Quarantine;
 use super::RaftSettings;
 use super::blocking::blocking;
 use super::cluster::Status;
-use super::node::{Inner, Leadership, Node};
+use super::node::{Inner, Node};
 use super::types::NodeAddress;
 
 /// How often the other nodes are asked.
@@ -46,18 +46,18 @@ impl Node {
 
     /// After a finding: hands the leadership over, and returns when this node has to stop.
     ///
-    /// A damaged follower goes on voting and storing entries for as long as the others are no majority without it. Damage
-    /// is often found while a snapshot is sent to a node that has no vote yet, and that node needs a leader to catch up.
+    /// A damaged node goes on voting and storing entries for as long as the others are no majority without it. Damage is
+    /// often found while a snapshot is sent to a node that has no vote yet, and that node needs a leader to catch up.
     pub async fn stand_down(&self) {
         let inner = &self.inner;
-        inner.raft.runtime_config().elect(false);
         let mut is_logged = false;
         loop {
+            inner.raft.runtime_config().elect(false);
             inner.transfer_leadership(HANDOVER_TIMEOUT, false).await;
-            let is_leader = matches!(inner.leadership(), Leadership::Local { .. });
             // Entries or a snapshot of the cluster's history would overwrite a history that only this node has.
             let is_diverged = matches!(inner.damage.finding(), Some(Finding::Diverged(_)));
-            if is_leader || is_diverged || !inner.gate.is_open() || inner.others_suffice().await {
+            let is_alone = inner.members().nodes.keys().all(|id| *id == self.id());
+            if is_diverged || is_alone || inner.others_suffice().await {
                 return;
             }
             if !std::mem::replace(&mut is_logged, true) {
@@ -73,7 +73,9 @@ impl Node {
 impl Inner {
     /// Fails once this node's data cannot be trusted.
     pub(super) fn check_trusted(&self) -> Result<()> {
-        self.damage.finding().map_or(Ok(()), |finding| Err(Error::unavailable(finding.describe())))
+        let Some(finding) = self.damage.finding() else { return Ok(()) };
+        let why = "it waits to be rebuilt until the other nodes are a majority without it";
+        Err(Error::unavailable(format!("{}; {why}", finding.describe())))
     }
 
     async fn others_suffice(&self) -> bool {
