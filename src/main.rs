@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 use tallykeep::cli::{self, exit};
-use tallykeep::commands::{certs, check_config, manual, recover, restore, verify};
+use tallykeep::commands::{certs, check_config, manual, recover, restore, salvage, verify};
 use tallykeep::config::Settings;
 use tallykeep::os::{
     self,
@@ -129,6 +129,11 @@ enum Command {
         #[arg(long)]
         unsafe_forget_others: bool,
     },
+    /// Export the audit entries that a copy of a node's data has, and the running cluster lacks.
+    ///
+    /// The copy is not changed, and may be damaged: what cannot be read is reported and skipped, and the exit code is
+    /// then 1. Redacted and expired entries are left out. See docs/operating.md.
+    Salvage(Box<salvage::Args>),
     /// Verify proofs that the audit log has an entry, without a node.
     ///
     /// See docs/evidence.md.
@@ -209,6 +214,7 @@ async fn run(command: Command) -> ExitCode {
             };
             recovered.map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS)
         }
+        Command::Salvage(args) => cli::end(salvage::run(*args).await),
         Command::Verify(args) => verify::run(&args).map_or_else(|error| fail(&error), exit::of),
         Command::Completions { shell } => {
             let printed = manual::completions(Arguments::command(), shell);

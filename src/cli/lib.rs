@@ -11,6 +11,7 @@ pub mod exit;
 mod export;
 mod filters;
 mod hold;
+mod holdings;
 mod import;
 mod limiter;
 mod log;
@@ -38,6 +39,7 @@ use futures_util::future::BoxFuture;
 
 pub use backup::bar;
 pub use error::Error;
+pub use holdings::Holdings;
 pub use nodes::Endpoints;
 pub use summary::{Audit, Latencies, Latency, Percentiles, Summary};
 pub use terminal::{plain, print_summary};

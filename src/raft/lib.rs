@@ -26,6 +26,7 @@
 //! | `compact.rs` | | log compaction |
 //! | `damage.rs` | | what a node does once its data cannot be trusted |
 //! | `scrub.rs` | | verification of files at rest |
+//! | `salvage.rs` | | the audit entries of a data folder that may be damaged |
 //! | `disk.rs` | | free disk space |
 //! | `node.rs` | | the handle: propose, read, answer peers |
 //! | `observe.rs` | | metrics |
@@ -66,6 +67,7 @@ mod read_ahead;
 mod recover;
 mod restore;
 mod rpc;
+mod salvage;
 mod scrub;
 mod snapshot;
 mod status;
@@ -89,6 +91,7 @@ pub use promises::Promises;
 pub use read::Reads;
 pub use recover::{LastEntry, force_new_cluster, last_entry};
 pub use restore::{Stores, initialize_restored};
+pub use salvage::Salvage;
 pub use types::{Applied, EncodedBatch, NodeAddress, TypeConfig};
 
 use node::Inner;

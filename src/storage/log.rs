@@ -461,16 +461,45 @@ impl Bounds {
 /// Refuses a log that has lost synced writes, and leaves it as it is. To open it for writing would delete all records after
 /// the first damaged one, of which this may be the only copy.
 fn refuse_lost_writes(dir: &Path) -> io::Result<()> {
-    let Some(synced) = Synced::read(dir)? else { return Ok(()) };
-    rocks::look_into(dir, |db| {
-        let left = db.latest_sequence_number();
-        if synced <= left {
-            return Ok(());
+    match Synced::read(dir)? {
+        Some(_) => rocks::look_into(dir, |db| check_synced(&db, dir)),
+        None => Ok(()),
+    }
+}
+
+/// Checks that `db` has all writes that the log in `dir` has synced.
+pub(super) fn check_synced(db: &DB, dir: &Path) -> io::Result<()> {
+    if [ENTRIES, META].iter().any(|name| db.cf_handle(name).is_none()) {
+        return Err(damaged(dir, "its MANIFEST has lost its end"));
+    }
+    let left = db.latest_sequence_number();
+    let Some(synced) = Synced::read(dir)?.filter(|synced| *synced > left) else { return Ok(()) };
+    let next = Bounds::read(db, dir)?.next;
+    let lost = format!("{synced} writes were on disk, and {left} are left");
+    Err(damaged(dir, format!("the write-ahead log is damaged from entry {next} on: {lost}")))
+}
+
+/// The entries of a log that may be damaged, from `first` on. Each run of entries that cannot be read is one error.
+pub(super) fn remaining(db: &DB, first: u64) -> Vec<io::Result<Vec<u8>>> {
+    let Some(family) = db.cf_handle(ENTRIES) else { return Vec::new() };
+    let (mut entries, mut next) = (Vec::new(), first);
+    let mut rows = db.raw_iterator_cf(family);
+    rows.seek(first.to_be_bytes());
+    while let Some((key, value)) = rows.item() {
+        let index = key.try_into().map(u64::from_be_bytes).ok();
+        if let Some((index, entry)) = index.zip(unseal(key, value.to_vec())) {
+            if index > next {
+                entries.push(Err(io::Error::other(format!("log entries {next} to {}", index - 1))));
+            }
+            entries.push(Ok(entry));
+            next = index + 1;
         }
-        let next = Bounds::read(&db, dir)?.next;
-        let lost = format!("{synced} writes were on disk, and {left} are left");
-        Err(damaged(dir, format!("the write-ahead log is damaged from entry {next} on: {lost}")))
-    })
+        rows.next();
+    }
+    if let Err(error) = rows.status() {
+        entries.push(Err(io::Error::other(format!("log entries from {next} on: {error}"))));
+    }
+    entries
 }
 
 /// Makes all earlier writes durable.

@@ -54,13 +54,22 @@ pub(super) fn check_current(dir: &Path) -> io::Result<()> {
 
 /// Opens the instance in `dir`, which no process writes to, and reads from it without changing it.
 pub(super) fn look_into<T>(dir: &Path, look: impl FnOnce(DB) -> io::Result<T>) -> io::Result<T> {
-    let failed = |error| fault("open", dir, &error);
+    look(open_read_only(&looking_options(), dir)?)
+}
+
+/// Options with which tables are opened only when they are read.
+pub(super) fn looking_options() -> Options {
     let mut options = Options::default();
-    // Tables are opened when they are read.
     options.set_max_open_files(LOOK_FILES_MAX);
     options.set_skip_stats_update_on_db_open(true);
-    let families = DB::list_cf(&options, dir).map_err(failed)?;
-    look(DB::open_cf_for_read_only(&options, dir, families, false).map_err(failed)?)
+    options
+}
+
+/// Opens all column families of the instance in `dir`.
+pub(super) fn open_read_only(options: &Options, dir: &Path) -> io::Result<DB> {
+    let failed = |error| fault("open", dir, &error);
+    let families = DB::list_cf(options, dir).map_err(failed)?;
+    DB::open_cf_for_read_only(options, dir, families, false).map_err(failed)
 }
 
 /// A column family that was opened with the instance.

@@ -569,7 +569,7 @@ fn set_current(dir: &Path, number: u64) -> io::Result<()> {
 }
 
 /// The numbers of the states that have a folder.
-fn numbers(dir: &Path) -> io::Result<Vec<u64>> {
+pub(super) fn numbers(dir: &Path) -> io::Result<Vec<u64>> {
     Ok(files::names(dir)?.iter().filter_map(|name| name.parse().ok()).collect())
 }
 

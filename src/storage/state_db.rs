@@ -195,6 +195,20 @@ impl StateDb {
         Ok(Self { db, latest: ReadOptions::default(), folder, damage })
     }
 
+    /// The state in an instance that is open for reading.
+    pub(super) fn read_only(db: DB) -> io::Result<Self> {
+        if db.cf_handle(RAFT).is_none() {
+            return Err(files::damaged(db.path(), "it has no marks"));
+        }
+        let folder = Folder { path: db.path().to_owned(), superseded: AtomicBool::new(false) };
+        Ok(Self { db, latest: ReadOptions::default(), folder, damage: Damage::default() })
+    }
+
+    /// Whether it has this table. One whose `MANIFEST` was damaged may not.
+    fn has(&self, table: Table) -> bool {
+        self.db.cf_handle(table.name()).is_some()
+    }
+
     pub(super) fn db(&self) -> &DB {
         &self.db
     }
@@ -491,32 +505,27 @@ impl Batch<'_> {
     }
 }
 
-/// Loads the machine from a checkpoint.
-pub(super) fn machine_at(checkpoint: &Path) -> io::Result<Machine> {
-    struct Tables<'a>(&'a StateDb);
-
-    impl View for Tables<'_> {
-        fn get(&self, table: Table, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-            self.0.latest(table, key)
-        }
-
-        fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> io::Result<Vec<Row>> {
-            self.0.scan(table, (from, to), limit, Direction::Ascending, ReadOptions::default())
-        }
+impl View for StateDb {
+    fn get(&self, table: Table, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
+        if self.has(table) { self.latest(table, key) } else { Ok(None) }
     }
 
-    look_into(checkpoint, |checkpoint| Machine::load(&Tables(checkpoint)))
+    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> io::Result<Vec<Row>> {
+        if !self.has(table) {
+            return Ok(Vec::new());
+        }
+        self.scan(table, (from, to), limit, Direction::Ascending, ReadOptions::default())
+    }
+}
+
+/// Loads the machine from a checkpoint.
+pub(super) fn machine_at(checkpoint: &Path) -> io::Result<Machine> {
+    look_into(checkpoint, |checkpoint| Machine::load(checkpoint))
 }
 
 /// Reads from a checkpoint without changing it.
-pub(super) fn look_into<T>(
-    checkpoint: &Path,
-    look: impl FnOnce(&StateDb) -> io::Result<T>,
-) -> io::Result<T> {
-    rocks::look_into(checkpoint, |db| {
-        let folder = Folder { path: checkpoint.to_owned(), superseded: AtomicBool::new(false) };
-        look(&StateDb { db, latest: ReadOptions::default(), folder, damage: Damage::default() })
-    })
+fn look_into<T>(checkpoint: &Path, look: impl FnOnce(&StateDb) -> io::Result<T>) -> io::Result<T> {
+    rocks::look_into(checkpoint, |db| look(&StateDb::read_only(db)?))
 }
 
 impl Drop for Folder {

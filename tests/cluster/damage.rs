@@ -1,10 +1,12 @@
 //! Damaged files: the damage reaches no other node, and the node rebuilds itself, or waits and says why.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
+use crate::folders::copy;
 use crate::support::{Setup, TestCluster, run, wait_until};
 
 const ENTRIES: usize = 500;
@@ -87,7 +89,8 @@ async fn says(cluster: &TestCluster, node: u64, path: &str, status: u16, texts: 
     .await;
 }
 
-async fn is_rebuilt(cluster: &mut TestCluster, node: u64) {
+/// Waits until a node has set damaged data aside, and all nodes are ready.
+pub async fn is_rebuilt(cluster: &mut TestCluster, node: u64) {
     says(cluster, node, "/metrics", 200, &[SET_ASIDE, "tallykeep_ready 1"]).await;
     assert!(cluster.data(node).join("set-aside/1/DAMAGED").exists());
     cluster.wait_ready().await;
@@ -98,13 +101,16 @@ async fn is_rebuilt(cluster: &mut TestCluster, node: u64) {
 async fn a_leader_with_a_damaged_snapshot_lets_another_node_send_one() {
     let mut cluster = start(Setup::with("snapshot_log_bytes = 65536")).await;
     let (kept, leader) = (export(&cluster, 1).await, cluster.leader().await);
-    for _ in 0..1600 {
-        cluster.api().check(leader, "filler", 1_000_000, 60_000).await;
+    // Until the log has lost its beginning, so that a new disk needs a snapshot.
+    let filler = "filler".repeat(30);
+    while !cluster.api().get(leader, "/metrics").await.text().lines().any(|line| {
+        line.strip_prefix("tallykeep_raft_purged_index ").is_some_and(|purged| purged != "0")
+    }) {
+        for _ in 0..100 {
+            assert_eq!(cluster.api().check(leader, &filler, 1_000_000, 60_000).await.status, 200);
+        }
     }
-    for node in cluster.ids() {
-        cluster.wait_log_cut(node).await;
-    }
-    let (leader, emptied) = (cluster.leader().await, cluster.a_follower().await);
+    let emptied = cluster.a_follower().await;
     cluster.kill(emptied);
     cluster.wipe(emptied);
     wait_until("a table of the leader's snapshot is damaged", async || {
@@ -235,4 +241,124 @@ async fn a_damaged_table_does_not_get_into_a_backup() {
     remove(&cluster.data(1).join("DAMAGED"));
     cluster.wait_ready().await;
     assert_eq!(export(&cluster, 1).await.lines().count(), ENTRIES);
+}
+
+/// The names and contents of all files under `dir`.
+fn contents(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+    let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    let read = |path: PathBuf| match path.is_dir() {
+        true => contents(&path),
+        false => vec![(path.clone(), fs::read(path).unwrap())],
+    };
+    let mut files: Vec<_> = paths.flat_map(read).collect();
+    files.sort();
+    files
+}
+
+/// Runs `tallykeep salvage` against node 1. Returns the exit code, all that it printed, and its files by their logs.
+async fn salvage(cluster: &TestCluster, copy: &Path) -> (i32, String, BTreeMap<String, String>) {
+    let before = contents(copy);
+    let url = cluster.api().url(1);
+    let mut command = run(&["salvage", copy.to_str().unwrap(), "out", "--endpoint", url]);
+    let (code, printed, complaint) = command.output().await;
+    assert!(contents(copy) == before, "the copy was changed");
+    assert!(command.dir().join("out").exists(), "{complaint}");
+    let files = contents(&command.dir().join("out")).into_iter().map(|(path, bytes)| {
+        let name = path.file_name().unwrap().to_str().unwrap().split('.').next().unwrap();
+        (name.to_owned(), String::from_utf8(bytes).unwrap())
+    });
+    (code.unwrap(), printed + &complaint, files.collect())
+}
+
+/// The lines of the entries of the type `kept`, in the order of their ids.
+fn kept<'a>(texts: impl IntoIterator<Item = &'a String>) -> Vec<&'a str> {
+    let lines = texts.into_iter().flat_map(|text| text.lines());
+    let mut lines: Vec<_> = lines.filter(|line| line.contains(r#""type":"kept""#)).collect();
+    lines.sort_unstable();
+    lines
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn salvage_exports_what_only_a_copy_has_also_from_damaged_files() {
+    let mut cluster = start(Setup { nodes: 1, ..Setup::default() }).await;
+    let (api, data) = (cluster.api().clone(), cluster.data(1));
+    let entry = |action| json!({"type": "kept", "action": action}).to_string();
+    let secret = api.log_at(1, "/do/AUDIT_LOGGER/name/private/log", entry("secret")).await;
+    let (earlier, later) = (cluster.dir().join("earlier"), cluster.dir().join("later"));
+    cluster.terminate(1).await;
+    copy(&data, &earlier);
+    cluster.restart(1);
+    cluster.wait_ready().await;
+    // These are only in the Raft log.
+    let mut only = Vec::new();
+    for action in ["one", "two", "three"] {
+        only.push(api.log(1, entry(action)).await);
+    }
+    let named = api.log_at(1, "/do/AUDIT_LOGGER/name/tenant/log", entry("named")).await;
+    let all = export(&cluster, 1).await;
+    cluster.kill(1);
+    copy(&data, &later);
+
+    // The cluster goes on without them, and redacts an entry whose text the copy still has.
+    copy(&earlier, &data);
+    cluster.restart(1);
+    cluster.wait_ready().await;
+    let mut redact = vec!["redact", "--binding", "AUDIT_LOGGER", "private", "--entry", &secret];
+    redact.extend(["--reason", "asked", "--endpoint", api.url(1)]);
+    let (code, _, complaint) = run(&redact).output().await;
+    assert_eq!(code, Some(0), "{complaint}");
+    let (code, printed, files) = salvage(&cluster, &later).await;
+    assert_eq!(code, 0, "{printed}");
+    let found = kept(files.values());
+    assert_eq!(found.len(), 4, "{found:?}");
+    assert!(only.iter().zip(found).all(|(id, line)| line.contains(id)));
+    assert!(files["tenant"].contains(&named));
+
+    // The cluster lacks nothing of its own, also in the admin audit log.
+    let own = cluster.dir().join("own");
+    cluster.kill(1);
+    copy(&data, &own);
+    cluster.restart(1);
+    cluster.wait_ready().await;
+    let (code, printed, files) = salvage(&cluster, &own).await;
+    assert!(code == 0 && files.is_empty(), "{printed}");
+
+    // For a new cluster, whose retention is over at once, all entries have expired.
+    cluster.kill(1);
+    cluster.wipe(1);
+    cluster.reconfigure(1, "id = 1\ndata", "retention = \"1s\"\nid = 1\ndata");
+    cluster.restart(1);
+    cluster.wait_ready().await;
+    wait_until("nothing is exported", async || {
+        let (_, printed, files) = salvage(&cluster, &later).await;
+        let has_expired = files.is_empty() && printed.contains("older than its retention");
+        if has_expired { Ok(()) } else { Err(printed) }
+    })
+    .await;
+
+    // Another new cluster gets all that a damaged copy has left.
+    cluster.kill(1);
+    cluster.wipe(1);
+    cluster.reconfigure(1, "retention = \"1s\"\n", "");
+    cluster.restart(1);
+    cluster.wait_ready().await;
+    flip(&largest(&later.join("state"), "MANIFEST"));
+    let (code, printed, mut files) = salvage(&cluster, &later).await;
+    files.remove("tenant").and(files.remove("private")).expect(&printed);
+    assert_eq!((code, kept(files.values())), (1, kept([&all])), "{printed}");
+    copy(&earlier.join("state"), &later.join("state"));
+    flip(&largest(&later.join("state"), ".sst"));
+    flip_in_wal(&later, r#""two""#);
+    let (code, printed, mut files) = salvage(&cluster, &later).await;
+    files.retain(|log, _| !["tenant", "private"].contains(&log.as_str()));
+    let left = kept(files.values());
+    assert!(code == 1 && printed.contains("entries of the log"), "{printed}");
+    assert!((ENTRIES / 3..ENTRIES).contains(&left.len()), "{}: {printed}", left.len());
+    assert!(left.iter().any(|line| line.contains(&only[0])), "{printed}");
+    let file = cluster.dir().join("left.ndjson");
+    fs::write(&file, left.join("\n") + "\n").unwrap();
+    let import = ["import", file.to_str().unwrap(), "--endpoint", api.url(1)];
+    let (code, printed, complaint) = run(&import).output().await;
+    assert_eq!(code, Some(0), "{printed}{complaint}");
+    assert_eq!(kept([&export(&cluster, 1).await]), left);
 }

@@ -1,0 +1,114 @@
+//! Which audit entries a running cluster has, for `tallykeep salvage`.
+
+use std::collections::{BTreeMap, HashSet};
+use std::ops::RangeInclusive;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use client::{Client, Export, Filter, Format, Request};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+use common::limits::IMPORT_TIMEOUT;
+
+use super::{Endpoints, Error};
+
+/// The audit logs of a running cluster.
+pub struct Holdings {
+    client: Client,
+    /// The binding of each log, by the log's id.
+    logs: BTreeMap<String, String>,
+}
+
+#[derive(Deserialize)]
+struct Identified {
+    id: String,
+}
+
+/// An event of the ledger.
+#[derive(Deserialize)]
+struct Event {
+    timestamp: u64,
+    action: String,
+    details: serde_json::Value,
+}
+
+impl Holdings {
+    /// Those of the cluster at `endpoints`.
+    ///
+    /// # Errors
+    /// If no node answers, or the token is refused.
+    pub async fn of(endpoints: &Endpoints) -> Result<Self, Error> {
+        let client = endpoints.client(IMPORT_TIMEOUT)?;
+        let all: api::Bindings = client.call(&Request::get(["admin", "bindings"])).await?.json()?;
+        let mut logs = BTreeMap::new();
+        for binding in all.bindings.iter().filter(|binding| binding.class == "AuditLogger") {
+            let first = Request::get(["admin", "objects"]).parameter("binding", &binding.name);
+            let mut next = Some(first.clone());
+            while let Some(request) = next {
+                let page: api::Objects = client.call(&request).await?.json()?;
+                logs.extend(page.objects.into_iter().map(|log| (log.id, binding.name.clone())));
+                next = page.cursor.map(|cursor| first.clone().parameter("cursor", cursor));
+            }
+        }
+        Ok(Self { client, logs })
+    }
+
+    /// The time up to which entries may have expired, in ms since the Unix epoch. An earlier retention that was shorter
+    /// counts too.
+    ///
+    /// # Errors
+    /// If the ledger cannot be read.
+    pub async fn expired_until_ms(&self) -> Result<u64, Error> {
+        let (mut until_ms, mut retention_ms) = (0, u64::MAX);
+        let note = |event: Event| {
+            let next_ms = event.details["retentionMs"].as_u64();
+            if let Some(next_ms) = next_ms.filter(|_| event.action == "retention") {
+                until_ms = until_ms.max(event.timestamp.saturating_sub(retention_ms));
+                retention_ms = next_ms;
+            }
+        };
+        self.each(&Request::get(["ledger"]), note).await?;
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        Ok(until_ms.max((now.as_millis() as u64).saturating_sub(retention_ms)))
+    }
+
+    /// The ids of the entries of these times, in ms since the Unix epoch, in the log whose id begins with the 32 digits
+    /// `object`. Redacted entries have theirs.
+    ///
+    /// # Errors
+    /// If no node sends a complete export.
+    pub async fn ids(
+        &self,
+        object: &str,
+        times_ms: RangeInclusive<u64>,
+    ) -> Result<HashSet<String>, Error> {
+        let (start_time_ms, end_time_ms) = (Some(*times_ms.start()), Some(*times_ms.end()));
+        let filter = Filter { start_time_ms, end_time_ms, ..Filter::default() };
+        let mut ids = HashSet::new();
+        let log = self.logs.range(object.to_owned()..).next();
+        if let Some((id, binding)) = log.filter(|(id, _)| id.starts_with(object)) {
+            let request = Request::export(Format::Ndjson, &filter).to_object_id(binding, id);
+            self.each(&request, |Identified { id }| ids.extend([id])).await?;
+        }
+        Ok(ids)
+    }
+
+    /// Calls `show` with each line of an export.
+    async fn each<T: DeserializeOwned>(
+        &self,
+        request: &Request,
+        mut show: impl FnMut(T),
+    ) -> Result<(), Error> {
+        let mut export = Export::new(self.client.stream(request).await?, Format::Ndjson);
+        let mut text = Vec::new();
+        while let Some(piece) = export.next().await? {
+            text.extend_from_slice(&piece);
+            let whole = text.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
+            for line in serde_json::Deserializer::from_slice(&text[..whole]).into_iter() {
+                show(line.map_err(|error| Error::Cluster(format!("a malformed export: {error}")))?);
+            }
+            text.drain(..whole);
+        }
+        Ok(())
+    }
+}
