@@ -78,6 +78,14 @@ struct Newest {
     policy: Policy,
 }
 
+/// What the nodes say about this node's copy of a shard.
+struct Compared {
+    /// The answers of those that have the same entries.
+    same: Vec<(u64, Cosigned)>,
+    /// Whether a majority has other entries in their place.
+    is_outvoted: bool,
+}
+
 /// Proves what audit shards contain. Clones share it.
 #[derive(Clone)]
 pub struct Cosign {
@@ -283,7 +291,7 @@ impl Inner {
         let log =
             log.ok_or_else(|| io::Error::other("this node does not have the log's key yet"))?;
         let mut signatures = vec![log.sign(checkpoint.origin.clone(), &text)];
-        for (id, cosigned) in self.compare(&wanted.object, &shard).await {
+        for (id, cosigned) in self.compare(&wanted.object, &shard).await.same {
             let key = record.nodes.get(&id).map(|key| cosigner_key(node, id, *key));
             let Some(signature) = cosigned.signature(cosigner_name(node, id)) else { continue };
             if key.is_some_and(|key| key.has_signed(&text, &signature)) {
@@ -298,9 +306,9 @@ impl Inner {
         Ok(SignedCheckpoint { checkpoint, signatures })
     }
 
-    /// Asks all nodes to sign their copies of a shard. Returns the answers of those that have the same entries as this one,
-    /// and reports whoever differs from the majority. `shard` is this node's current one.
-    async fn compare(&self, object: &ObjectRef, shard: &Shard) -> Vec<(u64, Cosigned)> {
+    /// Asks all nodes to sign their copies of a shard. Reports whoever differs from the majority. `shard` is
+    /// this node's current one.
+    async fn compare(&self, object: &ObjectRef, shard: &Shard) -> Compared {
         // Read after the shard, so the entries are not newer.
         let since = self.node.state().marks().index;
         let wanted = Wanted {
@@ -318,7 +326,7 @@ impl Inner {
         while let Ok(Some((id, answer))) = timeout_at(deadline, answers.next()).await {
             match answer {
                 Ok(cosigned) if cosigned.root == Some(root) => same.push((id, cosigned)),
-                Ok(_) => others.push(id),
+                Ok(cosigned) => others.push((id, cosigned.root)),
                 Err(error) => tracing::debug!(node = id, %error, "a node has not signed"),
             }
             if same.len() >= needed {
@@ -329,9 +337,11 @@ impl Inner {
         let log = &shard.title;
         if others.len() >= needed {
             report(log, &io::Error::other("most nodes have other entries"));
-            return same;
+            // A log that the others lack may just have expired.
+            let is_outvoted = others.iter().filter(|(_, root)| root.is_some()).count() >= needed;
+            return Compared { same, is_outvoted };
         }
-        for id in others {
+        for (id, _) in others {
             counted().audit_differences.inc();
             if same.len() >= needed {
                 tracing::error!(
@@ -347,7 +357,7 @@ impl Inner {
                 );
             }
         }
-        same
+        Compared { same, is_outvoted: false }
     }
 
     async fn ask(&self, id: u64, wanted: &Wanted) -> (u64, io::Result<Cosigned>) {

@@ -1,5 +1,9 @@
 //! Compares the audit logs on this node's disk with their trees, with the index, with the ledger, and with what the nodes
 //! have signed: once a day, and when the node has started. So a change is found even if nobody reads the entry.
+//!
+//! A log that contradicts its own hashes, or a majority, is damage: a snapshot would spread it. The pass then hurries to its
+//! end, so that all altered logs are named, and reports it. What contradicts the ledger is only logged, because that
+//! comparison depends on the clock, and a wrong one must not stop all nodes.
 
 use std::io;
 use std::time::Duration;
@@ -8,6 +12,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use common::background;
+use common::damage::Finding;
 use common::limits::REQUEST_TIMEOUT;
 use common::metrics::counted;
 use machine::keys::{self, Alarm};
@@ -42,14 +47,19 @@ pub(super) async fn run(cosign: Cosign) {
         while node.reads().barrier(Instant::now() + REQUEST_TIMEOUT).await.is_err() {
             sleep(POLL_INTERVAL).await;
         }
-        if let Err(error) = all(&cosign).await {
+        let mut altered = None;
+        if let Err(error) = all(&cosign, &mut altered).await {
             tracing::error!(%error, "cannot verify the audit logs on this node's disk");
+        }
+        if let Some(log) = altered {
+            node.damage().report(Finding::Damaged(format!("the audit log {log} was changed")));
         }
         sleep_until(next).await;
     }
 }
 
-async fn all(cosign: &Cosign) -> io::Result<()> {
+/// Sets `altered` to the name of the first log that is damaged.
+async fn all(cosign: &Cosign, altered: &mut Option<String>) -> io::Result<()> {
     let node = cosign.node();
     // Both are written together. The snapshot is made later, so it has the ledger if there are settings.
     let is_configured = node.state().get(Table::Register, keys::SETTINGS)?.is_some();
@@ -69,7 +79,7 @@ async fn all(cosign: &Cosign) -> io::Result<()> {
             }
         }
     }
-    verify(cosign, ledger::object()).await;
+    verify(cosign, ledger::object(), altered).await;
     // Each shard has an alarm.
     let (mut from, to) = keys::alarms_between(Alarm::Shard, 0, u64::MAX - 1);
     loop {
@@ -80,42 +90,50 @@ async fn all(cosign: &Cosign) -> io::Result<()> {
             let object =
                 keys::split_alarm(alarm).and_then(|(_, object)| keys::split_object(object));
             if let Some(object) = object {
-                verify(cosign, object).await;
+                verify(cosign, object, altered).await;
             }
         }
     }
 }
 
-async fn verify(cosign: &Cosign, object: ObjectRef) {
+async fn verify(cosign: &Cosign, object: ObjectRef, altered: &mut Option<String>) {
+    let pauses = if altered.is_some() { 0 } else { PAUSES };
     let node = cosign.node();
     let shard = match tree::shard(&*node.state().with_cells(Vec::new()), &object) {
         Ok(Some(shard)) => shard,
         Ok(None) => return,
         Err(error) => return report(&object.title(), &error),
     };
-    match verified(node, &object, &shard).await {
+    let is_altered = match verified(node, &object, &shard, pauses).await {
         // The shard has expired meanwhile.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => report(&shard.title, &error),
-        Ok(entries) => {
-            compare(cosign, &object, shard.number).await;
-            counted().audit_verified.inc_by(entries);
+        Err(error) if error.kind() == io::ErrorKind::NotFound => false,
+        Err(error) => {
+            report(&shard.title, &error);
+            error.kind() == io::ErrorKind::InvalidData
         }
+        Ok(entries) => {
+            let is_outvoted = compare(cosign, &object, shard.number, pauses).await;
+            counted().audit_verified.inc_by(entries);
+            is_outvoted
+        }
+    };
+    if is_altered {
+        altered.get_or_insert(shard.title);
     }
 }
 
 /// Compares a log with the copies of the other nodes, and has them sign it. If nobody ever did, an entry could be changed
-/// together with all hashes.
-async fn compare(cosign: &Cosign, object: &ObjectRef, number: u64) {
+/// together with all hashes. Returns whether a majority has other entries.
+async fn compare(cosign: &Cosign, object: &ObjectRef, number: u64, pauses: u32) -> bool {
     let began = Instant::now();
-    if let Ok((_, shard)) = shards::read(cosign.node(), object, number) {
-        cosign.inner.compare(object, &shard).await;
-    }
-    sleep(began.elapsed() * PAUSES).await;
+    let Ok((_, shard)) = shards::read(cosign.node(), object, number) else { return false };
+    let compared = cosign.inner.compare(object, &shard).await;
+    sleep(began.elapsed() * pauses).await;
+    compared.is_outvoted
 }
 
 /// Returns the number of entries that were compared.
-async fn verified(node: &Node, object: &ObjectRef, shard: &Shard) -> io::Result<u64> {
+async fn verified(node: &Node, object: &ObjectRef, shard: &Shard, pauses: u32) -> io::Result<u64> {
     let (number, size) = (shard.number, shard.next_sequence);
     if let Some(signed) = Signed::last(node, shard)? {
         let (node, object) = (node.clone(), object.clone());
@@ -147,7 +165,7 @@ async fn verified(node: &Node, object: &ObjectRef, shard: &Shard) -> io::Result<
         // Nobody waits for it if the node is being stopped.
         background::spawn("audit-verify", move || drop(done.send(compare())));
         found = compared.await.map_err(io::Error::other)??;
-        sleep(began.elapsed() * PAUSES).await;
+        sleep(began.elapsed() * pauses).await;
     }
     if found != shard.tree {
         return Err(differs(number));

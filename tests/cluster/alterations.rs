@@ -13,7 +13,8 @@ use tallykeep::machine::{
 use tallykeep::storage::{LogStorage, LogStore, Meta, StateOptions, StateStorage, StateStore};
 use tallykeep::tlog::{Frontier, NO_SALT, SignedCheckpoint, leaf_hash, payload, redacted};
 
-use crate::support::{Api, CLUSTER, TestCluster, wait_until};
+use crate::damage::is_rebuilt;
+use crate::support::{CLUSTER, TestCluster, wait_until};
 
 /// Who finds an alteration, as its line in the log says.
 #[derive(Clone, Copy)]
@@ -345,6 +346,7 @@ fn alter_disk(data: &Path, alterations: &[&Alteration]) {
 async fn each_alteration_of_a_nodes_disk_is_found() {
     let mut cluster = TestCluster::start().await;
     cluster.expect("an audit log on this node's disk was altered");
+    cluster.expect("this node's data is damaged");
     cluster.expect("a node's audit log differs from that of the others");
     let api = cluster.api().clone();
     let path = |name: &str, rest: &str| format!("/do/AUDIT_LOGGER/name/{name}/{rest}");
@@ -369,36 +371,44 @@ async fn each_alteration_of_a_nodes_disk_is_found() {
     }
 
     let altered = cluster.a_follower().await;
-    cluster.terminate(altered).await;
-    alter_disk(&cluster.data(altered), &Vec::from_iter(ALTERATIONS));
-    cluster.restart(altered);
-    cluster.wait_ready_one(altered).await;
+    // A node that finds an alteration itself stops, so those come last.
+    let (by_leader, by_itself): (Vec<_>, Vec<_>) =
+        ALTERATIONS.iter().partition(|one| matches!(one.by, By::Leader));
+    for alterations in [by_leader, by_itself] {
+        cluster.terminate(altered).await;
+        alter_disk(&cluster.data(altered), &alterations);
+        cluster.restart(altered);
+        cluster.wait_ready_one(altered).await;
 
-    for Alteration { name, by, .. } in ALTERATIONS {
-        let (finder, log_name, error) = match by {
-            By::Itself("and this node does not") => (altered, "ledger", "and this node does not"),
-            By::Itself(error) => (altered, *name, *error),
-            By::Leader => {
-                let error = "a node's audit log differs from that of the others";
-                (cluster.leader().await, *name, error)
-            }
-        };
-        wait_until(&format!("node {finder} reports {name}"), async || {
-            if matches!(by, By::Leader) {
-                log(name, 1).await;
-                assert_eq!(api.get(finder, &path(name, "tlog/checkpoint")).await.status, 200);
-            }
-            let log = cluster.log(finder);
-            let is_found = |line: &str| line.contains(log_name) && line.contains(error);
-            if log.lines().any(is_found) { Ok(()) } else { Err("not found yet".to_owned()) }
-        })
-        .await;
+        for Alteration { name, by, .. } in alterations {
+            let (finder, log_name, error) = match by {
+                By::Itself("and this node does not") => {
+                    (altered, "ledger", "and this node does not")
+                }
+                By::Itself(error) => (altered, *name, *error),
+                By::Leader => {
+                    let error = "a node's audit log differs from that of the others";
+                    (cluster.leader().await, *name, error)
+                }
+            };
+            wait_until(&format!("node {finder} reports {name}"), async || {
+                if matches!(by, By::Leader) {
+                    log(name, 1).await;
+                    assert_eq!(api.get(finder, &path(name, "tlog/checkpoint")).await.status, 200);
+                }
+                let log = cluster.log(finder);
+                let is_found = |line: &str| line.contains(log_name) && line.contains(error);
+                if log.lines().any(is_found) { Ok(()) } else { Err("not found yet".to_owned()) }
+            })
+            .await;
+        }
     }
-    assert!(metric(&api, altered, "tallykeep_audit_differences_total").await >= 13.0);
+    is_rebuilt(&mut cluster, altered).await;
+    cluster.equal_state().await;
 }
 
-/// Its entries agree with its hashes, and nobody has asked for a signature. The nodes compare their logs by themselves. If the
-/// altered node leads, it does not blame the others.
+/// Its entries agree with its hashes, and nobody has asked for a signature. The nodes compare their logs by themselves. The
+/// altered node does not blame the others, and rebuilds itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_alteration_of_a_log_that_nobody_has_verified_is_found() {
     let alterations: Vec<_> =
@@ -406,6 +416,7 @@ async fn an_alteration_of_a_log_that_nobody_has_verified_is_found() {
     let name = alterations[0].name;
     let mut cluster = TestCluster::start().await;
     cluster.expect("an audit log on this node's disk was altered");
+    cluster.expect("this node's data is damaged");
     let api = cluster.api().clone();
     let entry = json!({"type": "t", "action": "a", "details": {"amount": 100}});
     let body = json!({"entries": vec![entry; 300]}).to_string();
@@ -423,20 +434,11 @@ async fn an_alteration_of_a_log_that_nobody_has_verified_is_found() {
     })
     .await;
 
-    cluster.wait_ready().await;
-    let lead = json!({"lead": {"id": altered}}).to_string();
-    assert_eq!(api.post(1, "/admin/members", lead).await.status, 200);
-    let checkpoint = format!("/do/AUDIT_LOGGER/name/{name}/tlog/checkpoint");
-    api.get(altered, &checkpoint).await.problem(503, "not_cosigned");
+    is_rebuilt(&mut cluster, altered).await;
+    cluster.equal_state().await;
     for node in cluster.ids() {
         let log = cluster.log(node);
         assert!(!log.contains("a node's audit log differs"), "{log}");
         assert_eq!(log.contains("was altered"), node == altered, "{log}");
     }
-}
-
-async fn metric(api: &Api, node: u64, name: &str) -> f64 {
-    let metrics = api.get(node, "/metrics").await.text();
-    let value = metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
-    value.unwrap_or_else(|| panic!("no {name} in {metrics}"))
 }
