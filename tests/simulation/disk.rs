@@ -24,6 +24,8 @@ pub struct Disk {
     pub(super) world: Arc<World>,
     pub(super) log: Arc<Mutex<LogDisk>>,
     pub(super) state: Arc<Mutex<StateDisk>>,
+    /// The part that cannot be read, see `rot.rs`.
+    pub(super) rotten: Arc<Mutex<Option<Part>>>,
     rng: Arc<Mutex<StdRng>>,
 }
 
@@ -147,7 +149,7 @@ pub struct DiskCopy {
 }
 
 /// A part of a data folder, which may be on a volume of its own.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
     Log,
     State,
@@ -156,7 +158,14 @@ pub enum Part {
 impl Disk {
     pub fn new(node: u64, world: Arc<World>) -> Self {
         let rng = Arc::new(Mutex::new(world.fork_rng()));
-        Self { node, world, log: Arc::default(), state: Arc::default(), rng }
+        Self {
+            node,
+            world,
+            log: Arc::default(),
+            state: Arc::default(),
+            rotten: Arc::default(),
+            rng,
+        }
     }
 
     /// Makes each sync slower by up to `ms`.

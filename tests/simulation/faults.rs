@@ -60,7 +60,8 @@ impl Faults {
         while self.world.now() < until {
             self.sleep(50, self.world.plan.calm_ms_max).await;
             match self.rng.random_range(0..100) {
-                0..20 => self.kill(),
+                0..4 => self.rot().await,
+                4..20 => self.kill(),
                 20..24 => self.kill_all(),
                 24..30 => self.restart(),
                 30..38 => self.isolate(),
@@ -324,6 +325,13 @@ impl Faults {
         let Some(operator) = self.operator().filter(|_| self.is_well()) else { return };
         let (position, another) = self.two_positions();
         operator.roll_back(position, another).await;
+    }
+
+    /// Damages a node's files. No other fault begins meanwhile, because this node loses its disk.
+    async fn rot(&mut self) {
+        let Some(operator) = self.operator().filter(|_| self.is_well()) else { return };
+        let (position, another) = self.two_positions();
+        operator.rot(position, another).await;
     }
 
     /// Runs two processes as the same node. No other fault happens meanwhile, so that the other nodes know of both.

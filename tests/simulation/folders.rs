@@ -211,11 +211,11 @@ impl Operator {
         }
     }
 
-    fn pause(&mut self) -> Duration {
+    pub fn pause(&mut self) -> Duration {
         Duration::from_millis(self.rng.random_range(0..=2_000))
     }
 
-    fn wipe(&self, host: &Host) {
+    pub fn wipe(&self, host: &Host) {
         if let Err(error) = host.wipe() {
             self.world.violate("the simulation has a disk", error.to_string());
         }
@@ -228,7 +228,7 @@ impl Operator {
     }
 
     /// Waits until all is well. Returns false if it takes too long.
-    async fn are_well(&self) -> bool {
+    pub async fn are_well(&self) -> bool {
         for _ in 0..LOOKS {
             if self.is_well() {
                 return true;

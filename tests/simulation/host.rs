@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -163,7 +163,7 @@ impl Host {
         fs::create_dir_all(&self.dir)?;
         let (life, world) = (Arc::new(Life::new()), &self.world);
         let state = ProcessState::open(self.disk.clone(), life.clone());
-        let log = ProcessLog::open(self.disk.clone(), life.clone(), state.flushed());
+        let log = ProcessLog::open(self.disk.clone(), life.clone(), &state);
         let snapshots = Snapshots::open(&self.dir)?;
         let dialer = Arc::new(self.network.dialer(self.machine, life.clone()));
         let listener = self.network.listen(self.machine, life.clone());
@@ -252,7 +252,7 @@ impl Host {
     pub fn stores(&self) -> (Arc<dyn LogStorage>, ProcessState) {
         let life = Arc::new(Life::new());
         let state = ProcessState::open(self.disk.clone(), life.clone());
-        let log = ProcessLog::open(self.disk.clone(), life, state.flushed());
+        let log = ProcessLog::open(self.disk.clone(), life, &state);
         (Arc::new(log), state)
     }
 
@@ -272,6 +272,21 @@ impl Host {
             }
         }
         self.disk.crash();
+    }
+
+    /// Its data folder, which has the files that are real.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Waits until its marked data may be set aside, and does that. Call this while the process is held.
+    pub async fn set_aside(&self) {
+        let life = Arc::new(Life::new());
+        let dialer = Arc::new(self.network.dialer(self.machine, life.clone()));
+        let waiting = tokio::sync::watch::Sender::default();
+        tallykeep::raft::set_aside(&self.settings(), dialer, &waiting).await;
+        life.end();
+        self.disk.wipe();
     }
 
     /// Deletes everything on its disk. Call this while the process is down.
@@ -311,7 +326,9 @@ async fn must_go_on(world: Arc<World>, node: Node, life: Arc<Life>) {
             life.supersede();
         }
         why = node.stopped() => {
-            world.violate("a node goes on", format!("node {}: {why}", node.id()));
+            if node.damage().finding().is_none() {
+                world.violate("a node goes on", format!("node {}: {why}", node.id()));
+            }
         }
     }
 }

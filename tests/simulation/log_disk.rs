@@ -4,10 +4,12 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use tallykeep::storage::{Done, Flushed, LogStorage, Meta};
+use tallykeep::common::damage::Damage;
+use tallykeep::storage::{Done, Flushed, LogStorage, Meta, StateStorage};
 
-use crate::disk::{Disk, LogDisk, LogWrite};
+use crate::disk::{Disk, LogDisk, LogWrite, Part};
 use crate::life::Life;
+use crate::state_disk::ProcessState;
 use crate::world::lock;
 
 /// See [`LogStorage`].
@@ -15,12 +17,13 @@ pub struct ProcessLog {
     disk: Disk,
     life: Arc<Life>,
     flushed: Flushed,
+    damage: Damage,
 }
 
 impl ProcessLog {
-    /// The log on `disk`. `flushed` limits how far it may be purged.
-    pub fn open(disk: Disk, life: Arc<Life>, flushed: Flushed) -> Self {
-        Self { disk, life, flushed }
+    /// The log on `disk`, beside `state`.
+    pub fn open(disk: Disk, life: Arc<Life>, state: &ProcessState) -> Self {
+        Self { disk, life, flushed: state.flushed(), damage: state.damage().clone() }
     }
 
     fn write(&self, write: LogWrite) -> io::Result<()> {
@@ -59,6 +62,7 @@ impl LogStorage for ProcessLog {
 
     fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<(u64, Vec<u8>)>> {
         self.life.check()?;
+        self.disk.check(Part::Log, &self.damage)?;
         let log = self.log();
         let (mut entries, mut bytes) = (Vec::new(), 0);
         if range.is_empty() {

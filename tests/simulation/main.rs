@@ -7,7 +7,7 @@
 //! | `network.rs`, `pipe.rs` | connections that are slow, cut, or break |
 //! | `disk.rs`, `log_disk.rs`, `state_disk.rs` | disks that lose what was not synced |
 //! | `host.rs` | a machine, and the node that runs on it |
-//! | `faults.rs`, `folders.rs`, `membership.rs` | faults, and machines that are added and removed |
+//! | `faults.rs`, `folders.rs`, `rot.rs`, `membership.rs` | faults, and machines that are added and removed |
 //! | `clients.rs`, `workload.rs`, `history.rs` | clients, their requests and the answers |
 //! | `limits.rs`, `once.rs`, `linearizable.rs`, `search.rs`, `replicas.rs`, `clocks.rs`, `leaders.rs`, `liveness.rs` | one invariant each |
 //! | `health.rs` | single faults, and what nodes report about themselves meanwhile |
@@ -41,6 +41,7 @@ mod pipe;
 mod planted;
 mod replicas;
 mod reserved;
+mod rot;
 mod run;
 mod search;
 mod state_disk;

@@ -13,7 +13,7 @@ use tallykeep::common::damage::Damage;
 use tallykeep::machine::{Effects, Machine, Row, Snapshot, Source, Table, View};
 use tallykeep::storage::{Flushed, Marks, StateStorage};
 
-use crate::disk::{Commit, Disk, StateImage};
+use crate::disk::{Commit, Disk, Part, StateImage};
 use crate::life::Life;
 use crate::world::lock;
 
@@ -63,11 +63,13 @@ impl ProcessState {
 impl View for ProcessState {
     fn get(&self, table: Table, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
         self.life.check()?;
+        self.disk.check(Part::State, &self.damage)?;
         self.rows().get(table, key)
     }
 
     fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> io::Result<Vec<Row>> {
         self.life.check()?;
+        self.disk.check(Part::State, &self.damage)?;
         self.rows().scan(table, from, to, limit)
     }
 }

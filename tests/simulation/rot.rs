@@ -1,0 +1,144 @@
+//! Damage to one kind of a node's files, while another node has to catch up. The node must keep its data while the others
+//! have no leader, and then rebuild itself, by the product's own decisions (`raft/damage.rs`).
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rand::Rng;
+use tallykeep::common::damage::{Damage, Finding};
+use tallykeep::raft::Leadership;
+use tallykeep::storage::Quarantine;
+use tokio::time::{sleep, timeout};
+
+use crate::disk::{Disk, Part};
+use crate::folders::Operator;
+use crate::host::Host;
+use crate::world::lock;
+
+/// How long damage has to be found. After that it is undone, as if a compaction had replaced the file.
+const FOUND_WITHIN: Duration = Duration::from_secs(6);
+/// How long a node may take to rebuild itself once the others run.
+const REBUILT_WITHIN: Duration = Duration::from_secs(120);
+
+/// What is damaged.
+#[derive(Clone, Copy, Debug)]
+enum Rot {
+    /// Reads of it fail.
+    Rows(Part),
+    /// A bit of the real file is flipped.
+    Snapshot,
+    /// What is read only at a start, such as the write-ahead log.
+    Unopenable,
+}
+
+impl Disk {
+    /// Fails, and reports it, if `part` is damaged.
+    pub(super) fn check(&self, part: Part, damage: &Damage) -> io::Result<()> {
+        match *lock(&self.rotten) == Some(part) {
+            true => Err(damage.note(Finding::Damaged(format!("{part:?}")).into())),
+            false => Ok(()),
+        }
+    }
+}
+
+impl Operator {
+    /// Damages the files of the node at `position`, while the one at `late` falls behind or loses its disk.
+    pub async fn rot(mut self, mut position: usize, mut late: usize) {
+        if !self.are_well().await {
+            return;
+        }
+        let hosts = self.hosts.clone();
+        let leads = |host: &Host| {
+            host.process()
+                .is_some_and(|it| matches!(it.node.leadership(), Leadership::Local { .. }))
+        };
+        if let Some(leader) = hosts.iter().position(leads).filter(|_| self.rng.random_bool(0.7)) {
+            late = if late == leader { position } else { late };
+            position = leader;
+        }
+        let (host, late) = (&hosts[position], &hosts[late]);
+        let kinds = [Rot::Rows(Part::Log), Rot::Rows(Part::State), Rot::Snapshot, Rot::Unopenable];
+        let rot = kinds[self.rng.random_range(0..kinds.len())];
+        self.world.fault("damaged file", format_args!("node {}: {rot:?}", host.id));
+        late.kill_and_hold(self.rng.random());
+        sleep(self.pause()).await;
+        let snapshot = newest_snapshot(host.dir());
+        match rot {
+            Rot::Rows(part) => *lock(&host.disk.rotten) = Some(part),
+            Rot::Snapshot => {
+                snapshot.iter().for_each(|file| flip(file));
+                // Only a node that can go on voting bears the loss of a second disk.
+                self.wipe(late);
+            }
+            Rot::Unopenable => {}
+        }
+        let pause = self.pause();
+        let returning = async {
+            sleep(pause).await;
+            if host.dir().join("set-aside/1").exists() {
+                let what = format!("node {}, while node {} is down", host.id, late.id);
+                self.world.violate("data is set aside only while a majority runs without it", what);
+            }
+            late.release().await;
+        };
+        let rebuilding = async {
+            let is_found = self.stand_down(host, rot).await;
+            *lock(&host.disk.rotten) = None;
+            if is_found {
+                host.set_aside().await;
+                host.release().await;
+            } else if let Rot::Snapshot = rot {
+                snapshot.iter().for_each(|file| flip(file));
+            }
+        };
+        if timeout(REBUILT_WITHIN, async { tokio::join!(returning, rebuilding) }).await.is_err() {
+            self.world.violate("a damaged node rebuilds itself", format!("node {}", host.id));
+        }
+        // As the alert asks.
+        let _ = fs::remove_dir_all(host.dir().join("set-aside/1"));
+    }
+
+    /// Does what `server.rs` does until its process ends. Returns false if the damage is not found.
+    async fn stand_down(&self, host: &Host, rot: Rot) -> bool {
+        let Some(process) = host.process() else { return false };
+        let (node, quarantine) = (&process.node, Quarantine::of(host.dir()));
+        let finding = match rot {
+            Rot::Unopenable => Finding::Damaged("it cannot be opened".to_owned()),
+            _ => match timeout(FOUND_WITHIN, node.damage().found()).await {
+                Ok(finding) => finding,
+                Err(_) => return false,
+            },
+        };
+        self.world.fault("damage found", format_args!("by node {}: {rot:?}", host.id));
+        if let Err(error) = quarantine.mark(&finding) {
+            self.world.violate("the simulation has a disk", error.to_string());
+        }
+        if !matches!(rot, Rot::Unopenable) {
+            tokio::select! {
+                biased;
+                _ = node.stopped() => {}
+                () = node.stand_down() => {}
+            }
+        }
+        host.kill_and_hold(false);
+        true
+    }
+}
+
+/// The file with the rows of the newest snapshot in a data folder.
+fn newest_snapshot(data: &Path) -> Option<PathBuf> {
+    let names = fs::read_dir(data.join("snapshots")).ok()?.flatten();
+    let newest = names.filter_map(|entry| entry.file_name().to_str()?.parse::<u64>().ok()).max()?;
+    Some(data.join(format!("snapshots/{newest}/rows")))
+}
+
+/// Does nothing if a newer snapshot has replaced the file.
+fn flip(file: &Path) {
+    if let Ok(mut bytes) = fs::read(file) {
+        let middle = bytes.len() / 2;
+        bytes[middle] ^= 1;
+        fs::write(file, bytes).expect("a file of ours");
+    }
+}
