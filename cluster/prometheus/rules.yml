@@ -196,6 +196,21 @@ groups:
           summary: "The disk of {{ $labels.instance }} fills up: less than a fifth is free, or its reserve is reached within a week."
           runbook_url: docs/operating.md#tallykeepdiskfilling
 
+      - alert: TallykeepDataUntrusted
+        expr: tallykeep_data_untrusted{job="tallykeep"} == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} does not serve, and cannot rebuild its {{ $labels.reason }} data."
+          runbook_url: docs/operating.md#tallykeepdatauntrusted
+
+      - alert: TallykeepDataSetAside
+        expr: tallykeep_set_aside_copies{job="tallykeep"} > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has set {{ $labels.reason }} data aside."
+          runbook_url: docs/operating.md#tallykeepdatasetaside
+
       - alert: TallykeepAuditDiffers
         expr: increase(tallykeep_audit_differences_total{job="tallykeep"}[1d]) > 0
         labels: { severity: critical }

@@ -35,6 +35,34 @@ tests:
               summary: '2 nodes do not answer Prometheus: no majority is left.'
               runbook_url: docs/operating.md#tallykeepquorumlost
 
+  - name: TallykeepDataUntrusted
+    interval: 15s
+    input_series:
+      - { series: 'tallykeep_data_untrusted{job="tallykeep", instance="a:7001", reason="damaged"}', values: '0x4 1x20' }
+      - { series: 'tallykeep_data_untrusted{job="tallykeep", instance="b:7001", reason="damaged"}', values: '0x4 1x2 0x18' }
+    alert_rule_test:
+      - alertname: TallykeepDataUntrusted
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: { severity: 'critical', job: 'tallykeep', instance: 'a:7001', reason: 'damaged' }
+            exp_annotations:
+              summary: 'a:7001 does not serve, and cannot rebuild its damaged data.'
+              runbook_url: docs/operating.md#tallykeepdatauntrusted
+
+  - name: TallykeepDataSetAside
+    interval: 15s
+    input_series:
+      - { series: 'tallykeep_set_aside_copies{job="tallykeep", instance="a:7001", reason="damaged"}', values: '0x4 1x20' }
+      - { series: 'tallykeep_set_aside_copies{job="tallykeep", instance="b:7001", reason="damaged"}', values: '0x4 1x2 0x18' }
+    alert_rule_test:
+      - alertname: TallykeepDataSetAside
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: { severity: 'warning', job: 'tallykeep', instance: 'a:7001', reason: 'damaged' }
+            exp_annotations:
+              summary: 'a:7001 has set damaged data aside.'
+              runbook_url: docs/operating.md#tallykeepdatasetaside
+
   - name: TallykeepAuditDiffers
     interval: 15s
     input_series:
@@ -543,6 +571,8 @@ tests:
       - { alertname: TallykeepDiskReserveReached, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepDiskFillsUp, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepDiskFilling, eval_time: 2h, exp_alerts: [] }
+      - { alertname: TallykeepDataUntrusted, eval_time: 2h, exp_alerts: [] }
+      - { alertname: TallykeepDataSetAside, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepAuditDiffers, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepArchiveFails, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepQuotaNear, eval_time: 2h, exp_alerts: [] }
