@@ -122,4 +122,5 @@ version=${version#* }
 for kind; do
   "make_$kind"
 done
-ls -sh "$(target_dir)"/debian/*.deb "$made"/*.t* 2>/dev/null
+shopt -s nullglob
+ls -sh "$(target_dir)"/debian/*.deb "$made"/*.t*
