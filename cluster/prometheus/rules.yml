@@ -119,9 +119,13 @@ groups:
 
       - alert: TallykeepExportsFail
         # Backups are among /admin. What breaks off after its head was sent is seen by the command alone.
+        # A series begins with the first such answer, at 1, which `increase` does not count.
         expr: >-
-          sum by (job, endpoint) (increase(tallykeep_http_requests_total{job="tallykeep",
-          endpoint=~"/export|/admin", status=~"5.."}[15m])) > 0
+          sum by (job, endpoint) (
+          (tallykeep_http_requests_total{job="tallykeep", endpoint=~"/export|/admin", status=~"5.."}
+          unless tallykeep_http_requests_total offset 15m)
+          or increase(tallykeep_http_requests_total{job="tallykeep", endpoint=~"/export|/admin", status=~"5.."}[15m])
+          ) > 0
         labels: { severity: warning }
         annotations:
           summary: "Requests for {{ $labels.endpoint }} got a 5xx."

@@ -231,8 +231,17 @@ tests:
   - name: TallykeepExportsFail
     interval: 15s
     input_series:
-      - { series: 'tallykeep_http_requests_total{job="tallykeep", instance="a:7001", status="503", endpoint="/admin"}', values: '0x8 1x60' }
+      - { series: 'tallykeep_http_requests_total{job="tallykeep", instance="a:7001", status="503", endpoint="/admin"}', values: '_x8 1x100 2x60' }
     alert_rule_test:
+      - { alertname: TallykeepExportsFail, eval_time: 20m, exp_alerts: [] }
+      - alertname: TallykeepExportsFail
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: { severity: 'warning', job: 'tallykeep', endpoint: '/admin' }
+            exp_annotations:
+              summary: 'Requests for /admin got a 5xx.'
+              runbook_url: docs/operating.md#tallykeepexportsfail
+      # The first failure, with which the series begins.
       - alertname: TallykeepExportsFail
         eval_time: 10m
         exp_alerts:
