@@ -5,3 +5,4 @@ mod conformance;
 mod monitoring;
 mod replay;
 mod tidy;
+mod unit;
