@@ -24,3 +24,21 @@ debian_program() {
   fi
   printf '%s\n' "$folder/$path"
 }
+
+# Unpacks packages $2… into the folder $1, with those that they need and this machine lacks. Does nothing if $1 is there.
+debian_unpack() {
+  local folder=$1 file packages
+  shift
+  [ ! -d "$folder" ] || return 0
+  packages=$(apt-get --simulate install --no-install-recommends "$@" | awk '$1 == "Inst" { print $2 }') || return 1
+  rm -rf "$folder.partial"
+  mkdir -p "$folder.partial"
+  (
+    cd "$folder.partial" || exit 1
+    # shellcheck disable=SC2086 # A word for each package.
+    apt-get download -qq "$@" $packages 2>/dev/null || exit 1
+    for file in *.deb; do
+      dpkg-deb -x "$file" . && rm "$file" || exit 1
+    done
+  ) && mv "$folder.partial" "$folder"
+}

@@ -1,0 +1,97 @@
+#!/usr/bin/env bash
+#
+# The Debian package under a real systemd, in a virtual machine: scripts/test-systemd.sh [PACKAGE]
+#
+# Boots a minimal Debian, in which tests/systemd/checks.sh installs the package and uses it as docs/operating.md says.
+# Without PACKAGE it is made first, from TALLYKEEP_BIN if that is set. The machine is emulated and has no network.
+#
+# Needs root, on Debian for amd64. Nothing is installed: qemu, the kernel and the machine's files are fetched from this
+# machine's apt sources into target/tools, once. The journal and the console of the last run are in target/systemd.
+
+set -euo pipefail
+
+package=${1:+$(realpath "$1")}
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+# shellcheck source=scripts/lib/toolchain.sh
+source scripts/lib/toolchain.sh
+# shellcheck source=scripts/lib/debian.sh
+source scripts/lib/debian.sh
+
+timeout_s=3600
+# What the package and the checks need. Not procps, which a minimal Debian lacks.
+packages=adduser,curl,iproute2,jq,systemd
+
+if [ "$(id -u)" != 0 ] || ! have apt-get || [ "$(dpkg --print-architecture)" != amd64 ]; then
+  say "error: this needs root, on Debian for amd64"
+  exit 69
+fi
+
+qemu=$(tools_dir)/qemu
+debian=$(tools_dir)/debian-${packages//,/-}
+run=$(target_dir)/systemd
+
+# The same release as this machine's, for which the package is built.
+make_debian() {
+  local release mirror mmdebstrap kernel
+  # shellcheck source=/dev/null
+  release=$(source /etc/os-release && echo "$VERSION_CODENAME")
+  # shellcheck disable=SC2016 # apt expands it.
+  mirror=$(apt-get indextargets --format '$(REPO_URI)' "Codename: $release" | sed -n 1p)
+  mmdebstrap=$(debian_program mmdebstrap usr/bin/mmdebstrap)
+  rm -rf "$debian.partial"
+  mkdir -p "$debian.partial"
+  "$mmdebstrap" --quiet --variant=essential --include="$packages" "$release" "$debian.partial/root" "deb $mirror $release main"
+  # This kernel has NVMe and ext4 built in, so it needs neither modules nor an initrd.
+  kernel=$(apt-cache depends linux-image-cloud-amd64 | awk '$1 == "Depends:" { print $2 }')
+  (
+    cd "$debian.partial"
+    apt-get download -qq "$kernel" 2>/dev/null
+    dpkg-deb --fsys-tarfile "$kernel"_*.deb | tar -xO --wildcards './boot/vmlinuz-*' >vmlinuz
+    rm "$kernel"_*.deb
+  )
+  mv "$debian.partial" "$debian"
+}
+
+make_disk() {
+  local root=$run/root
+  cp -a "$debian/root" "$root"
+  mkdir "$root/test"
+  cp tests/systemd/checks.sh "$root/test/"
+  cp "$package" "$root/test/tallykeep.deb"
+  cp "$(command -v "$prometheus")" "$root/usr/local/bin/"
+  # A program that was linked with libraries outside the system's, such as a prebuilt RocksDB, needs them there too.
+  dpkg-deb -x "$package" "$run/package"
+  ldd "$run/package/usr/bin/tallykeep" | awk '$3 ~ /^\// && $3 !~ /^(\/usr)?\/lib/ { print $3 }' |
+    xargs --no-run-if-empty cp -L -t "$root/usr/local/lib"
+  ldconfig -r "$root"
+  # Large enough for the nodes' reserve. Only what is written takes room.
+  mke2fs -q -t ext4 -d "$root" "$run/disk" 16G >/dev/null
+  rm -rf "$root" "$run/package"
+}
+
+[ -d "$qemu" ] && [ -d "$debian" ] || apt-get update -qq || say "apt-get update failed; trying with the lists at hand"
+debian_unpack "$qemu" qemu-system-x86 qemu-system-common qemu-system-data seabios
+[ -d "$debian" ] || make_debian
+prometheus=$(debian_program prometheus usr/bin/prometheus)
+if [ -z "$package" ]; then
+  scripts/package.sh deb
+  package=$(echo "$(target_dir)"/debian/tallykeep_*.deb)
+fi
+
+rm -rf "$run"
+mkdir -p "$run"
+trap 'rm -f "$run/disk"' EXIT
+make_disk
+
+options="root=/dev/nvme0n1 rw console=ttyS0 panic=-1 mitigations=off init=/lib/systemd/systemd systemd.firstboot=off"
+options+=" systemd.run=/test/checks.sh systemd.run_success_action=poweroff-force systemd.run_failure_action=poweroff-force"
+# Westmere is the oldest processor that the program runs on. With -icount, a second of the machine's time is 10^9
+# instructions, however slow or busy this one is: its nodes miss no deadline because of us.
+LD_LIBRARY_PATH=$qemu/usr/lib/x86_64-linux-gnu:$qemu/lib/x86_64-linux-gnu QEMU_MODULE_DIR=$qemu/usr/lib/x86_64-linux-gnu/qemu \
+  timeout --foreground "$timeout_s" "$qemu/usr/bin/qemu-system-x86_64" -L "$qemu/usr/share/qemu" -L "$qemu/usr/share/seabios" \
+  -nodefaults -display none -no-reboot -accel tcg -icount shift=0 -cpu Westmere -m 3G \
+  -kernel "$debian/vmlinuz" -append "$options" \
+  -drive "file=$run/disk,format=raw,if=none,id=root,cache=unsafe" -device nvme,drive=root,serial=root \
+  -serial "file:$run/console" -serial stdio -serial "file:$run/journal" </dev/null | tee "$run/checks"
+
+grep -q '^all checks hold' "$run/checks" || { say "error: a check failed; see $run/journal and $run/console"; exit 1; }
