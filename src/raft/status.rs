@@ -11,6 +11,11 @@ use super::cluster::Status;
 use super::node::{Inner, Node};
 
 impl Node {
+    /// This node's term.
+    pub fn term(&self) -> u64 {
+        self.inner.raft.metrics().borrow_watched().current_term
+    }
+
     /// The newest command version that all nodes of the cluster support. `None` if a node's version is not known.
     pub fn common_version(&self) -> Option<u8> {
         let inner = &self.inner;

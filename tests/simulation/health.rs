@@ -26,18 +26,28 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A cluster without random faults.
 #[derive(Clone)]
-struct Cluster {
-    hosts: Arc<Vec<Host>>,
-    network: Network,
+pub struct Cluster {
+    pub world: Arc<World>,
+    pub hosts: Arc<Vec<Host>>,
+    pub network: Network,
 }
 
 /// Starts a cluster and runs `scenario` on it.
-fn happen<F: Future<Output = ()>>(scenario: impl FnOnce(Cluster) -> F + Send + 'static) {
-    let violation = in_simulated_time(1, |dir| async move {
+pub fn happen<F: Future<Output = ()>>(scenario: impl FnOnce(Cluster) -> F + Send + 'static) {
+    happen_after(|_| (), scenario);
+}
+
+/// The same, on a network that `prepare` has changed before the first start.
+pub fn happen_after<F: Future<Output = ()>>(
+    prepare: fn(&Network),
+    scenario: impl FnOnce(Cluster) -> F + Send + 'static,
+) {
+    let violation = in_simulated_time(1, move |dir| async move {
         let world = Arc::new(World::new(1, Planted::default(), dir));
         let network = Network::new(world.clone());
+        prepare(&network);
         let hosts = (1..=NODES).map(|id| Host::new(id, world.clone(), network.clone()));
-        let cluster = Cluster { hosts: Arc::new(hosts.collect()), network };
+        let cluster = Cluster { world: world.clone(), hosts: Arc::new(hosts.collect()), network };
         for host in &*cluster.hosts {
             host.start().await;
         }
@@ -51,12 +61,12 @@ fn happen<F: Future<Output = ()>>(scenario: impl FnOnce(Cluster) -> F + Send + '
 }
 
 impl Cluster {
-    fn leader(&self) -> &Host {
+    pub fn leader(&self) -> &Host {
         let leads = |host: &&Host| matches!(leadership(host), Leadership::Local { .. });
         self.hosts.iter().find(leads).expect("the cluster is well")
     }
 
-    fn followers(&self) -> impl Iterator<Item = &Host> {
+    pub fn followers(&self) -> impl Iterator<Item = &Host> {
         let leader = self.leader().id;
         self.hosts.iter().filter(move |host| host.id != leader)
     }
@@ -66,12 +76,12 @@ fn leadership(host: &Host) -> Leadership {
     host.process().expect("the node runs").node.leadership()
 }
 
-fn ready(host: &Host) -> Result<(), String> {
+pub fn ready(host: &Host) -> Result<(), String> {
     host.process().expect("the node runs").node.ready()
 }
 
 /// Waits until `host` is ready or, if not `wanted`, until it is not.
-async fn becomes(host: &Host, wanted: bool) {
+pub async fn becomes(host: &Host, wanted: bool) {
     let began = Instant::now();
     while ready(host).is_ok() != wanted {
         assert!(began.elapsed() < 5 * SECOND, "ready: {:?}, wanted: {wanted}", ready(host));
@@ -224,7 +234,7 @@ fn late_replies_do_not_let_a_deposed_leader_answer_reads() {
 }
 
 /// How long nobody leads after the leader's end.
-async fn vacancy(cluster: &Cluster, without_power: bool) -> Duration {
+pub async fn vacancy(cluster: &Cluster, without_power: bool) -> Duration {
     let leader = cluster.leader();
     // Operators' pages ask for the cluster's status. The entry after that makes the answers old.
     for host in &*cluster.hosts {

@@ -18,7 +18,7 @@ use crate::world::World;
 pub const PATIENCE: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The client that sends the requests of this module.
-const OBSERVER: u64 = 0;
+pub const OBSERVER: u64 = 0;
 
 /// The final state of a cluster.
 pub struct End {

@@ -8,14 +8,16 @@
 //! | `disk.rs`, `log_disk.rs`, `state_disk.rs` | disks that lose what was not synced |
 //! | `host.rs` | a machine, and the node that runs on it |
 //! | `faults.rs`, `folders.rs`, `rot.rs`, `membership.rs` | faults, and machines that are added and removed |
+//! | `lasting.rs` | faults that last, and the invariant that a healthy majority serves meanwhile |
+//! | `majority.rs` | that invariant with chosen faults |
 //! | `clients.rs`, `workload.rs`, `history.rs` | clients, their requests and the answers |
 //! | `limits.rs`, `once.rs`, `linearizable.rs`, `search.rs`, `replicas.rs`, `clocks.rs`, `leaders.rs`, `liveness.rs` | one invariant each |
 //! | `health.rs` | single faults, and what nodes report about themselves meanwhile |
 //! | `planted.rs` | known bugs that the simulation must find |
 //! | `run.rs`, `many.rs` | one seed, and many |
 //!
-//! `SIMULATION_SEEDS=1000` sets the number of seeds, and `SIMULATION_FROM` the first one. A failure prints its seed;
-//! `SIMULATION_SEED` replays it, and `SIMULATION_LOG=tallykeep=debug` shows the nodes' logs.
+//! `SIMULATION_SEEDS=1000` sets the number of seeds, which then run on all cores, and `SIMULATION_FROM` the first one.
+//! A failure prints its seed; `SIMULATION_SEED` replays it, and `SIMULATION_LOG=tallykeep=debug` shows the nodes' logs.
 
 mod clients;
 mod clock;
@@ -27,12 +29,14 @@ mod folders;
 mod health;
 mod history;
 mod host;
+mod lasting;
 mod leaders;
 mod life;
 mod limits;
 mod linearizable;
 mod liveness;
 mod log_disk;
+mod majority;
 mod many;
 mod membership;
 mod network;
@@ -64,14 +68,14 @@ fn every_seed_holds_every_invariant() {
     }
     let began = Instant::now();
     let (mut sum, mut failures) = (many::Sum::default(), Vec::new());
-    for seed in many::wanted_seeds(SEEDS) {
-        let told = many::run_apart(seed, "");
+    many::run_each(many::wanted_seeds(SEEDS), |told| {
         sum.add(&told);
         if !told.passed {
             println!("{}\n", told.failure());
-            failures.push(seed);
+            failures.push(told.seed);
         }
-    }
+    });
+    failures.sort_unstable();
     println!("{}", sum.line(began.elapsed()));
     assert!(failures.is_empty(), "seeds that failed: {failures:?}");
 }

@@ -1,13 +1,18 @@
 //! Many seeds: each runs in a process of its own, so that earlier runs do not affect it.
 
 use std::collections::BTreeMap;
+use std::num::NonZero;
+use std::ops::Range;
 use std::process::Command;
+use std::sync::{Mutex, mpsc};
+use std::thread;
 
 use crate::planted::Planted;
 use crate::run::{self, Ran};
 
 /// The seed to run, in the environment of the process that runs it.
 const SEED: &str = "SIMULATION_SEED";
+const SEEDS: &str = "SIMULATION_SEEDS";
 const PLANTED: &str = "SIMULATION_PLANTED";
 /// The test that runs a seed.
 pub const TEST: &str = "every_seed_holds_every_invariant";
@@ -21,13 +26,13 @@ pub fn told_seed() -> Option<u64> {
 }
 
 /// The seeds to run, by default the first `otherwise`.
-pub fn wanted_seeds(otherwise: u64) -> std::ops::Range<u64> {
+pub fn wanted_seeds(otherwise: u64) -> Range<u64> {
     let number = |name: &str, otherwise| {
         let wanted = std::env::var(name).ok();
         wanted.map_or(otherwise, |wanted| wanted.parse().expect("a number of seeds"))
     };
     let from = number("SIMULATION_FROM", 0);
-    from..from + number("SIMULATION_SEEDS", otherwise)
+    from..from + number(SEEDS, otherwise)
 }
 
 /// Runs one seed in this process, and prints the result.
@@ -77,6 +82,25 @@ pub fn run_apart(seed: u64, planted: &str) -> Told {
     let values = line.split_whitespace().filter_map(|part| part.split_once('='));
     let values = values.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
     Told { seed, passed: ended.status.success(), values, output }
+}
+
+/// Runs each seed in a process of its own, and passes on the results as they come. Uses all cores if the number of
+/// seeds is set. Otherwise other tests need them.
+pub fn run_each(seeds: Range<u64>, on_told: impl FnMut(Told)) {
+    let cores = std::env::var_os(SEEDS).and_then(|_| thread::available_parallelism().ok());
+    let seeds = Mutex::new(seeds);
+    let next = || seeds.lock().expect("no thread panics with the lock").next();
+    let (results, told) = mpsc::channel();
+    thread::scope(|scope| {
+        for results in std::iter::repeat_n(results, cores.map_or(1, NonZero::get)) {
+            scope.spawn(move || {
+                while let Some(seed) = next() {
+                    results.send(run_apart(seed, "")).expect("the results are read");
+                }
+            });
+        }
+        told.into_iter().for_each(on_told);
+    });
 }
 
 impl Told {

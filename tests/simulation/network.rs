@@ -27,25 +27,44 @@ pub struct Network {
     pub(super) world: Arc<World>,
 }
 
-/// A connection's number, and one of its two directions.
+/// A connection's number, and whether the direction is back to the node that has made it.
 pub type PipeId = (u64, bool);
+
+/// The largest piece that passes where large packets are lost.
+const PACKET_BYTES_MAX: usize = 1_400;
+
+/// What a firewall does with connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rule {
+    /// Their packets are lost.
+    Drop,
+    /// They break, and new ones are refused at once.
+    Reject,
+    /// As `Drop`, but those that exist continue.
+    DropNew,
+    /// As `Reject`, but those that exist continue.
+    RejectNew,
+}
 
 pub(super) struct Wires {
     rng: StdRng,
     /// Both directions of every connection that still has an end.
     pub(super) pipes: BTreeMap<PipeId, Pipe>,
     connections: u64,
+    machines: BTreeSet<u64>,
     listeners: BTreeMap<u64, mpsc::UnboundedSender<End>>,
     /// How often a node has moved. Nothing listens at its earlier addresses.
     moves: BTreeMap<u64, u64>,
     /// Machines without power: nothing answers there, not even with a refusal.
     dark: BTreeSet<u64>,
-    /// Nodes to which no other can connect, although they can connect to others.
-    shut_off: BTreeSet<u64>,
-    /// Nodes whose machines refuse connections although the process runs, like a firewall that rejects.
-    rejecting: BTreeSet<u64>,
+    /// Rules against the connections that one node makes to another. Those in the other direction work.
+    firewall: BTreeMap<(u64, u64), Rule>,
     /// From one node to another: nothing arrives.
     pub(super) cut: BTreeSet<(u64, u64)>,
+    /// From one node to another: nothing arrives that is larger than [`PACKET_BYTES_MAX`].
+    narrow: BTreeSet<(u64, u64)>,
+    /// From one node to another: each piece takes this much longer.
+    latencies: BTreeMap<(u64, u64), Duration>,
     /// From one node to another: each piece takes up to this number of ms longer.
     slow_ms: BTreeMap<(u64, u64), u64>,
 }
@@ -55,28 +74,33 @@ impl Wires {
     pub(super) fn delay(&mut self, from: u64, to: u64) -> Duration {
         let usual = [0, 0, 0, 0, 1, 1, 1, 2, 3, 5][self.rng.random_range(0..10)];
         let slow = self.slow_ms.get(&(from, to)).copied().unwrap_or(0);
-        Duration::from_millis(usual + self.rng.random_range(0..=slow))
+        self.latency(from, to) + Duration::from_millis(usual + self.rng.random_range(0..=slow))
+    }
+
+    fn latency(&self, from: u64, to: u64) -> Duration {
+        self.latencies.get(&(from, to)).copied().unwrap_or_default()
     }
 
     fn is_dark(&self, from: u64, to: u64) -> bool {
         self.cut.contains(&(from, to))
             || self.cut.contains(&(to, from))
             || self.dark.contains(&to)
-            || self.shut_off.contains(&to)
             || self.dark.contains(&from)
+            || matches!(self.firewall.get(&(from, to)), Some(Rule::Drop | Rule::DropNew))
     }
 
-    /// Breaks the connections that others have made to this node.
-    fn break_those_to(&mut self, node: u64) {
-        let made_by_others: Vec<u64> = (self.pipes.iter())
-            .filter(|((_, is_back), pipe)| !is_back && pipe.to == node)
-            .map(|((connection, _), _)| *connection)
-            .collect();
-        for ((connection, _), pipe) in &mut self.pipes {
-            if made_by_others.contains(connection) {
-                pipe.break_off();
-            }
-        }
+    /// Whether what is next in a pipe is lost for now. It is sent again until it arrives, and all else waits behind it.
+    pub(super) fn holds_back(&self, id: PipeId) -> bool {
+        let Some(pipe) = self.pipes.get(&id) else { return false };
+        let way = (pipe.from, pipe.to);
+        self.cut.contains(&way)
+            || self.firewall.get(&pipe.made(id)) == Some(&Rule::Drop)
+            || (self.narrow.contains(&way) && pipe.next_bytes() > PACKET_BYTES_MAX)
+    }
+
+    /// Every machine that has listened.
+    fn machines(&self) -> Vec<u64> {
+        self.machines.iter().copied().collect()
     }
 
     fn wake(&mut self) {
@@ -102,11 +126,13 @@ impl Network {
             rng: world.fork_rng(),
             pipes: BTreeMap::new(),
             connections: 0,
+            machines: BTreeSet::new(),
             listeners: BTreeMap::new(),
             moves: BTreeMap::new(),
             dark: BTreeSet::new(),
-            shut_off: BTreeSet::new(),
-            rejecting: BTreeSet::new(),
+            firewall: BTreeMap::new(),
+            narrow: BTreeSet::new(),
+            latencies: BTreeMap::new(),
             cut: BTreeSet::new(),
             slow_ms: BTreeMap::new(),
         };
@@ -123,6 +149,7 @@ impl Network {
         let (connections, taken) = mpsc::unbounded_channel();
         let mut wires = lock(&self.wires);
         wires.listeners.insert(node, connections);
+        wires.machines.insert(node);
         wires.dark.remove(&node);
         for pipe in wires.pipes.values_mut().filter(|pipe| pipe.is_silent) {
             if pipe.from == node || pipe.to == node {
@@ -167,23 +194,47 @@ impl Network {
         lock(&self.wires).cut.insert((from, to));
     }
 
-    /// Prevents other nodes from connecting to this one, like a firewall or an unknown new address. Its own connections
-    /// to others continue.
-    pub fn shut_off(&self, node: u64) {
+    /// Sets a rule against the connections that one node makes to another.
+    pub fn block(&self, from: u64, to: u64, rule: Rule) {
         let mut wires = lock(&self.wires);
-        wires.shut_off.insert(node);
-        wires.break_those_to(node);
+        wires.firewall.insert((from, to), rule);
+        if rule == Rule::Reject {
+            let made = wires.pipes.iter_mut().filter(|(id, pipe)| pipe.made(**id) == (from, to));
+            made.for_each(|(_, pipe)| pipe.break_off());
+        }
+    }
+
+    fn block_all_to(&self, node: u64, rule: Rule) {
+        let machines = lock(&self.wires).machines();
+        machines.into_iter().for_each(|from| self.block(from, node, rule));
+    }
+
+    /// Prevents other nodes from reaching this one, like a firewall or an unknown new address. Its own connections to
+    /// others continue.
+    pub fn shut_off(&self, node: u64) {
+        self.block_all_to(node, Rule::Drop);
     }
 
     /// The same, but the others are refused at once, as if the process had ended. Until [`Self::accept`].
     pub fn reject(&self, node: u64) {
-        let mut wires = lock(&self.wires);
-        wires.rejecting.insert(node);
-        wires.break_those_to(node);
+        self.block_all_to(node, Rule::Reject);
     }
 
     pub fn accept(&self, node: u64) {
-        lock(&self.wires).rejecting.remove(&node);
+        let mut wires = lock(&self.wires);
+        wires.firewall.retain(|(_, to), _| *to != node);
+        wires.wake();
+    }
+
+    /// Loses large packets from one node to another, like a wrong MTU.
+    pub fn narrow(&self, from: u64, to: u64) {
+        lock(&self.wires).narrow.insert((from, to));
+    }
+
+    /// Makes a round trip between two nodes this much longer.
+    pub fn set_round_trip(&self, one: u64, other: u64, round_trip: Duration) {
+        let ways = [(one, other), (other, one)].map(|way| (way, round_trip / 2));
+        lock(&self.wires).latencies.extend(ways);
     }
 
     /// Delays everything from one node to another by up to `ms`.
@@ -201,8 +252,9 @@ impl Network {
     pub fn mend_all(&self) {
         let mut wires = lock(&self.wires);
         wires.cut.clear();
-        wires.shut_off.clear();
-        wires.rejecting.clear();
+        wires.firewall.clear();
+        wires.narrow.clear();
+        wires.latencies.clear();
         wires.slow_ms.clear();
         wires.wake();
     }
@@ -257,12 +309,19 @@ impl Dial for Dialer {
                 // There is neither a connection nor a refusal. The caller has a timeout.
                 return std::future::pending().await;
             }
-            if network.moves(to) != moves || lock(&network.wires).rejecting.contains(&to) {
-                return Err(io::ErrorKind::ConnectionRefused.into());
-            }
-            let connection = network.connect((from, &life), to)?;
-            let back = lock(&network.wires).delay(to, from);
+            let (rule, back) = {
+                let mut wires = lock(&network.wires);
+                (wires.firewall.get(&(from, to)).copied(), wires.delay(to, from))
+            };
+            let connection = match network.moves(to) == moves && rule.is_none() {
+                true => network.connect((from, &life), to),
+                false => Err(io::ErrorKind::ConnectionRefused.into()),
+            };
             sleep(back).await;
+            let connection = connection?;
+            // The handshake of TLS.
+            let round_trip = 2 * lock(&network.wires).latency(from, to);
+            sleep(round_trip).await;
             Ok(Box::new(connection) as Box<dyn Connection>)
         })
     }

@@ -56,6 +56,16 @@ impl Pipe {
         }
     }
 
+    /// Which node has made its connection, and to which.
+    pub fn made(&self, (_, is_back): PipeId) -> (u64, u64) {
+        if is_back { (self.to, self.from) } else { (self.from, self.to) }
+    }
+
+    /// The size of the piece that arrives next.
+    pub fn next_bytes(&self) -> usize {
+        self.pieces.front().map_or(0, |(_, piece)| piece.len())
+    }
+
     pub fn wake(&mut self) {
         self.reader.take().into_iter().chain(self.writer.take()).for_each(Waker::wake);
     }
@@ -118,12 +128,13 @@ impl AsyncRead for End {
         loop {
             let mut wires = lock(&network.wires);
             let wires = &mut *wires;
+            let is_held_back = wires.holds_back(*reads);
             let Some(pipe) = wires.pipes.get_mut(reads) else { return Poll::Ready(Ok(())) };
             if pipe.is_broken {
                 return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
             }
             pipe.reader = Some(context.waker().clone());
-            if wires.cut.contains(&(pipe.from, pipe.to)) {
+            if is_held_back {
                 return Poll::Pending;
             }
             let Some((at, piece)) = pipe.pieces.front_mut() else {

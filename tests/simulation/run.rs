@@ -17,7 +17,8 @@ use crate::network::Network;
 use crate::planted::Planted;
 use crate::world::{Violation, World, lock};
 use crate::{
-    clients, clocks, entropy, limits, linearizable, liveness, membership, once, reserved, search,
+    clients, clocks, entropy, lasting, limits, linearizable, liveness, membership, once, reserved,
+    search,
 };
 
 /// How long the cluster is watched after the last fault.
@@ -149,9 +150,14 @@ async fn go_through(world: &Arc<World>) -> Result<u64, (&'static str, String)> {
         let rng = world.fork_rng();
         asking.spawn(clients::run(world.clone(), hosts.clone(), client, rng, stop.clone()));
     }
-    let has_changed = Faults::new(world.clone(), hosts.clone(), network).run().await;
+    let has_changed = Faults::new(world.clone(), hosts.clone(), network.clone()).run().await;
     if has_changed {
         membership::settle(&hosts).await.map_err(of("the members come to rest"))?;
+    }
+
+    if world.plan.has_lasting_faults {
+        liveness::service(world, &hosts).await.map_err(of("service returns"))?;
+        lasting::run(world, &hosts, &network).await.map_err(of("a healthy majority serves"))?;
     }
 
     let first = liveness::service(world, &hosts).await.map_err(of("service returns"))?;

@@ -122,7 +122,10 @@ pub fn log(number: u64) -> Operation {
     let mut terms = Terms::default();
     terms[Field::Type as usize] = Some(audit::term("simulated"));
     terms[Field::Action as usize] = Some(audit::term(&action(number)));
-    let members = format!(r#""type":"simulated","action":"{}","details":{{}}"#, action(number));
+    // Some entries need more than one packet.
+    let text = "x".repeat(if number.is_multiple_of(8) { 2_000 } else { 0 });
+    let members =
+        format!(r#""type":"simulated","action":"{}","details":{{"x":"{text}"}}"#, action(number));
     let shard = ShardRef::Day { key: *namespace.key() };
     Operation::Log(NewEntry { shard, terms, members: Bytes::from(members) })
 }

@@ -48,6 +48,8 @@ pub struct Plan {
     pub think_ms_max: u64,
     /// The longest time that a sync of a disk takes.
     pub sync_ms_max: u64,
+    /// Whether faults that last follow the short ones.
+    pub has_lasting_faults: bool,
 }
 
 /// A violated invariant, with an explanation.
@@ -74,6 +76,7 @@ impl World {
             clients: rng.random_range(3..=8),
             think_ms_max: rng.random_range(30..=250),
             sync_ms_max: rng.random_range(1..=5),
+            has_lasting_faults: rng.random(),
         };
         let is_printed = std::env::var_os("SIMULATION_TRACE").is_some();
         Self {

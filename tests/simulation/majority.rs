@@ -1,0 +1,220 @@
+//! A connected majority serves: the invariant of `lasting.rs`, with one chosen fault in each test.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tallykeep::api::Change;
+use tokio::time::{Instant, sleep};
+
+use crate::health::{Cluster, becomes, happen, happen_after, ready, vacancy};
+use crate::host::{Host, NODES};
+use crate::lasting::{ROUND_TRIP_MAX, Watch, term};
+use crate::network::{Network, Rule};
+use crate::{liveness, workload};
+
+const SECOND: Duration = Duration::from_secs(1);
+const LASTS: Duration = Duration::from_secs(30);
+
+impl Cluster {
+    fn all(&self) -> Vec<&Host> {
+        self.hosts.iter().collect()
+    }
+
+    /// The leader and its followers, once all are ready.
+    async fn roles(&self) -> [&Host; 3] {
+        for host in &*self.hosts {
+            becomes(host, true).await;
+        }
+        let followers: Vec<&Host> = self.followers().collect();
+        [self.leader(), followers[0], followers[1]]
+    }
+
+    /// Checks the invariant during a `fault` that hits the nodes `faulty`.
+    async fn serves(&self, faulty: &[&Host], fault: impl FnOnce(&Network)) {
+        let hosts = self.all();
+        let watch = Watch::begin(&self.world, &hosts, faulty);
+        fault(&self.network);
+        assert_eq!(watch.keep(LASTS).await, Ok(()));
+    }
+
+    /// Mends the network, and waits until every node serves.
+    async fn mend(&self) {
+        self.network.mend_all();
+        assert_eq!(liveness::service(&self.world, &self.hosts).await.err(), None);
+    }
+}
+
+async fn write(host: &Host) -> bool {
+    let proposer = host.process().expect("the node runs").proposer.clone();
+    proposer.check(None, workload::count_check(0)).await.is_ok()
+}
+
+/// Each follower in turn, so that the guess of one cannot count later for the other.
+#[test]
+fn a_follower_whose_connections_are_rejected_causes_no_election() {
+    happen(async |cluster: Cluster| {
+        let [leader, one, other] = cluster.roles().await;
+        for (follower, to) in
+            [(one, vec![leader, other]), (one, vec![leader]), (other, vec![leader])]
+        {
+            let reject = |network: &Network| {
+                to.iter().for_each(|to| network.block(follower.id, to.id, Rule::Reject));
+            };
+            cluster.serves(&[follower], reject).await;
+            cluster.mend().await;
+        }
+    });
+}
+
+/// The followers take over. The old leader is not ready, and does not lead again.
+fn leader_is_replaced(fault: fn(&Network, &Host, &Host)) {
+    happen(async move |cluster: Cluster| {
+        let [leader, one, other] = cluster.roles().await;
+        let both = |network: &Network| {
+            fault(network, leader, one);
+            fault(network, leader, other);
+        };
+        cluster.serves(&[leader], both).await;
+        assert!(write(one).await && write(other).await);
+        assert_eq!((ready(one), ready(other)), (Ok(()), Ok(())));
+        let view = one.process().expect("the node runs").node.report().await;
+        assert_ne!(view.leader, Some(leader.id));
+        cluster.mend().await;
+    });
+}
+
+#[test]
+fn a_leader_whose_large_packets_are_lost_is_replaced() {
+    leader_is_replaced(|network, leader, follower| network.narrow(leader.id, follower.id));
+}
+
+#[test]
+fn a_leader_that_nobody_reaches_is_replaced() {
+    leader_is_replaced(|network, leader, other| network.block(other.id, leader.id, Rule::Drop));
+}
+
+#[test]
+fn a_leader_that_hears_nobody_is_replaced() {
+    leader_is_replaced(|network, leader, follower| network.cut(follower.id, leader.id));
+}
+
+#[test]
+fn a_leader_whose_heartbeats_are_answered_too_late_is_replaced() {
+    leader_is_replaced(|network, leader, follower| {
+        network.set_round_trip(leader.id, follower.id, Duration::from_millis(480));
+    });
+}
+
+#[test]
+fn a_leader_whose_disk_hangs_is_replaced() {
+    leader_is_replaced(|_, leader, _| leader.disk.stand_still(LASTS + 10 * SECOND));
+}
+
+/// One follower is down, and the other one gets heartbeats but no entries. No other node could do better.
+#[test]
+fn no_node_is_ready_while_nothing_can_be_committed() {
+    happen(async |cluster: Cluster| {
+        let [leader, follower, down] = cluster.roles().await;
+        let before = term(&cluster.all());
+        down.kill(true);
+        cluster.network.narrow(leader.id, follower.id);
+        let proposer = leader.process().expect("the node runs").proposer.clone();
+        assert!(proposer.execute(None, workload::log(0)).await.is_err(), "the entry is large");
+        for _ in 0..100 {
+            assert!(ready(leader).is_err() && ready(follower).is_err());
+            sleep(SECOND / 5).await;
+        }
+        cluster.network.mend_all();
+        becomes(leader, true).await;
+        becomes(follower, true).await;
+        assert!(write(follower).await);
+        assert_eq!(term(&cluster.all()), before);
+    });
+}
+
+/// Every sync takes up to a second, and requests always wait.
+#[test]
+fn a_slow_cluster_keeps_its_leader() {
+    happen(async |cluster: Cluster| {
+        let hosts = cluster.roles().await;
+        let (before, began) = (term(&hosts), Instant::now());
+        let load = (0..12).map(async |client| {
+            let host = hosts[client % hosts.len()];
+            host.disk.slow_down(1_000);
+            let mut written = 0;
+            while began.elapsed() < 4 * LASTS {
+                written += u64::from(write(host).await);
+                sleep(SECOND / 100).await;
+            }
+            written
+        });
+        let written = join_all(load).await;
+        assert!(written.iter().all(|written| *written > 10), "{written:?}");
+        assert_eq!(term(&hosts), before);
+    });
+}
+
+#[test]
+fn distant_nodes_start_fail_over_and_restart_with_the_default_settings() {
+    let far_apart = |network: &Network| {
+        for (one, other) in [(1, 2), (1, 3), (2, 3)] {
+            network.set_round_trip(one, other, ROUND_TRIP_MAX);
+        }
+    };
+    happen_after(far_apart, async |cluster: Cluster| {
+        cluster.roles().await;
+        cluster.serves(&[], |_| ()).await;
+        for without_power in [false, true].repeat(5) {
+            let elapsed = vacancy(&cluster, without_power).await;
+            assert!(elapsed < if without_power { 5 * SECOND } else { SECOND }, "{elapsed:?}");
+        }
+        for host in &*cluster.hosts {
+            host.kill(true);
+        }
+        for host in &*cluster.hosts {
+            host.start().await;
+        }
+        assert_eq!(liveness::service(&cluster.world, &cluster.hosts).await.err(), None);
+        for host in cluster.roles().await {
+            for _ in 0..20 {
+                let node = host.process().expect("the node runs").node.clone();
+                assert!(node.reads().snapshot().await.is_ok() && ready(host).is_ok());
+            }
+        }
+    });
+}
+
+/// From the end of the leader's process to the next acknowledged write.
+#[test]
+fn writes_resume_within_150_ms_after_a_kill_of_the_leader() {
+    happen(async |cluster: Cluster| {
+        let mut pauses = Vec::new();
+        for _ in 0..21 {
+            let [leader, follower, _] = cluster.roles().await;
+            leader.kill(false);
+            let began = Instant::now();
+            assert!(write(follower).await);
+            pauses.push(began.elapsed());
+            leader.start().await;
+        }
+        pauses.sort_unstable();
+        assert!(pauses[10] < Duration::from_millis(150), "{pauses:?}");
+    });
+}
+
+#[test]
+fn a_node_gets_the_leadership_as_soon_as_it_is_ready() {
+    happen(async |cluster: Cluster| {
+        for _ in 0..3 * NODES {
+            let [leader, follower, _] = cluster.roles().await;
+            follower.kill(false);
+            sleep(SECOND).await;
+            follower.start().await;
+            becomes(follower, true).await;
+            let node = leader.process().expect("the node runs").node.clone();
+            assert_eq!(node.change(Change::Lead { id: follower.id }).await.err(), None);
+            assert!(write(follower).await);
+            assert_eq!(cluster.leader().id, follower.id);
+        }
+    });
+}
