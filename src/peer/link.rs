@@ -184,7 +184,9 @@ impl Peer {
 /// The calls that wait for a reply, by request id.
 struct PendingReplies {
     replies: BTreeMap<u64, oneshot::Sender<io::Result<Bytes>>>,
-    last_frame_at: Instant,
+    /// Since when the peer owes a reply and has sent nothing. That callers give up meanwhile does not count as an
+    /// answer: impatient callers would keep a dead connection for ever.
+    silent_since: Option<Instant>,
 }
 
 /// Sends calls and hands out replies until the connection breaks or the link is dropped.
@@ -198,8 +200,7 @@ async fn run_connection(
     waiting: &mut mpsc::Receiver<Call>,
 ) {
     let (mut sink, mut stream) = connection.split();
-    let pending =
-        Mutex::new(PendingReplies { replies: BTreeMap::new(), last_frame_at: Instant::now() });
+    let pending = Mutex::new(PendingReplies { replies: BTreeMap::new(), silent_since: None });
     let write = async {
         let mut next_id = 0u64;
         let mut call = Some(first);
@@ -220,9 +221,7 @@ async fn run_connection(
             next_id += 1;
             {
                 let mut pending = lock(&pending);
-                if pending.replies.is_empty() {
-                    pending.last_frame_at = Instant::now();
-                }
+                pending.silent_since.get_or_insert_with(Instant::now);
                 pending.replies.insert(next_id, reply);
             }
             let mut frame = BytesMut::with_capacity(9 + payload.len());
@@ -246,11 +245,11 @@ async fn run_connection(
                 _ => Err(io::Error::other(String::from_utf8_lossy(&frame).into_owned())),
             };
             let mut pending = lock(&pending);
-            pending.last_frame_at = Instant::now();
             if let Some(reply) = pending.replies.remove(&id) {
                 // The caller may have given up.
                 let _ = reply.send(answer);
             }
+            pending.silent_since = (!pending.replies.is_empty()).then(Instant::now);
         }
         Err(broken("the peer closed the connection"))
     };
@@ -261,9 +260,9 @@ async fn run_connection(
             ticks.tick().await;
             let mut pending = lock(&pending);
             pending.replies.retain(|_, reply| !reply.is_closed());
-            if !pending.replies.is_empty() && pending.last_frame_at.elapsed() > reply_timeout {
-                let silent_ms = pending.last_frame_at.elapsed().as_millis();
-                return Err(broken(format!("the peer was silent for {silent_ms} ms")));
+            let silent = pending.silent_since.map_or(Duration::ZERO, |since| since.elapsed());
+            if silent > reply_timeout {
+                return Err(broken(format!("the peer was silent for {} ms", silent.as_millis())));
             }
         }
     };
