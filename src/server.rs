@@ -1,6 +1,7 @@
 //! The composition root: opens the stores, starts Raft, the proposal pipeline and both listeners, and stops them
 //! gracefully, so that no request fails because of it.
 
+mod addresses;
 mod untrusted;
 
 use std::collections::BTreeMap;
@@ -24,7 +25,10 @@ use common::limits;
 use cosign::Cosign;
 use http::bindings::Bindings;
 use http::{self, Api, Auth, Connections, HostNames, Telemetry};
-use peer::{self, Dial, Handler, OrderedRequest, Reply, RequestKind, Tcp, TlsDial, TlsListener};
+use peer::{
+    self, Dial, Handler, Names, OrderedRequest, Reply, RequestKind, Resolving, Tcp, TlsDial,
+    TlsListener,
+};
 use propose::{self, Desired, ForwardReply, LeaderQueue, SubmitError};
 use raft::{Node, NodeAddress, RaftSettings, Stores};
 use storage::{LogStore, Restoring, Snapshots, StateOptions, StateStorage, StateStore};
@@ -32,7 +36,7 @@ use tls::{self, ClientTls, FileContents, PeerTls, Reloadable};
 use trace::{Exporter, Tracer};
 
 use crate::config::{self, Settings};
-use crate::os::{descriptors, listener};
+use crate::os::descriptors;
 
 /// How long a stopping node tries to transfer leadership.
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_millis(1000);
@@ -137,16 +141,21 @@ async fn serve_data(
     let Checked { bindings, desired, certificates, archive, tracer, exporter } =
         Checked::of(settings)?;
     let connections = connections(settings);
+    let names = addresses::load(&settings.data).await;
     // First, because a port in use is the likeliest mistake, and the cheapest to detect.
-    let clients = listen("clients", settings.http()).await?;
-    let peers = listen("peers", settings.peer()).await?;
+    let (clients, peers) = tokio::join!(
+        listen("clients", &names, settings.http()),
+        listen("peers", &names, settings.peer())
+    );
+    let (clients, peers) = (clients?, peers?);
 
     let clock = Arc::new(SystemClock::new());
-    let node = open(settings, clock.clone(), certificates.dial()).await;
+    let node = open(settings, clock.clone(), certificates.dial(&names)).await;
     let node = node.map_err(|source| not_started(settings, source))?;
     let proposals = propose::start(&node, desired);
 
     let mut background = node.essential().tasks();
+    background.spawn("addresses", addresses::keep(names, settings.data.clone()));
     let cosign = Cosign::start(&node, proposals.proposer.clone(), &mut background).await;
     let cosign = cosign.map_err(|source| not_started(settings, source))?;
     if let Some(archive) = archive {
@@ -354,16 +363,21 @@ impl Certificates {
         Ok(certificates)
     }
 
-    fn dial(&self) -> Arc<dyn Dial> {
-        match &self.peers {
+    fn dial(&self, names: &Names) -> Arc<dyn Dial> {
+        let dial: Arc<dyn Dial> = match &self.peers {
             Some(peers) => Arc::new(TlsDial(peers.clone())),
             None => Arc::new(Tcp),
-        }
+        };
+        Arc::new(Resolving { names: names.clone(), dial })
     }
 }
 
-async fn listen(listener: &'static str, address: &str) -> Result<TcpListener, ServeError> {
-    listener::listen(address).await.map_err(|source| ServeError::Listen {
+async fn listen(
+    listener: &'static str,
+    names: &Names,
+    address: &str,
+) -> Result<TcpListener, ServeError> {
+    addresses::listen(names, address).await.map_err(|source| ServeError::Listen {
         listener,
         address: address.to_owned(),
         source,

@@ -396,6 +396,8 @@ pub const COMMIT_UPDATE_DELAY: Duration = Duration::from_millis(5);
 pub const LINK_QUEUE_MAX: usize = 1024;
 /// Open connections of peers.
 pub const PEER_CONNECTIONS_MAX: usize = 256;
+/// Host names whose addresses a node remembers. Each may have a thread that waits for a name server.
+pub const HOST_NAMES_MAX: usize = 64;
 /// Requests of one such connection that are handled concurrently.
 pub const PEER_REQUESTS_MAX: usize = 256;
 /// The least time between two log lines about refused connections between nodes.

@@ -3,7 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 
-use tokio::net::{TcpListener, TcpSocket, lookup_host};
+use tokio::net::{TcpListener, TcpSocket, ToSocketAddrs, lookup_host};
 
 use common::limits;
 
@@ -15,7 +15,7 @@ use common::limits;
 ///
 /// # Errors
 /// If `address` does not resolve, or this machine can listen on none of its addresses.
-pub(crate) async fn listen(address: &str) -> io::Result<TcpListener> {
+pub(crate) async fn listen(address: impl ToSocketAddrs) -> io::Result<TcpListener> {
     let mut error = None;
     for address in lookup_host(address).await? {
         match listen_at(address) {

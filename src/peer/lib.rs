@@ -11,6 +11,7 @@
 mod identity;
 mod link;
 mod listen;
+mod names;
 mod secure;
 mod transport;
 
@@ -19,6 +20,7 @@ use tokio_util::codec::{Framed, LengthDelimitedCodec};
 pub use identity::{Hello, Identity, Incarnation, Refusal, Start};
 pub use link::{Addresses, Link, may_have_arrived};
 pub use listen::{Handler, OrderedRequest, Reply, listen};
+pub use names::{Lookup, Names, Resolved, Resolving, SystemLookup};
 pub use secure::{TlsDial, TlsListener};
 pub use transport::{Accept, Caller, Connection, Dial, Tcp};
 
@@ -69,6 +71,8 @@ pub enum RequestKind {
     Erased = 18,
     /// Answered once the peer does not lead any more. So its followers learn from the connection when its process ends.
     Resigned = 19,
+    /// The peer's status, if the machine of its leader refuses its connections too.
+    LeaderGone = 20,
 }
 
 /// Checks that an address is `host:port`. Does not look the host up.
@@ -107,6 +111,7 @@ impl RequestKind {
             LogKey,
             Erased,
             Resigned,
+            LeaderGone,
         ]
         .into_iter()
         .find(|kind| *kind as u8 == byte)

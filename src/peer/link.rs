@@ -280,3 +280,30 @@ async fn run_connection(
 fn lock(pending: &Mutex<PendingReplies>) -> MutexGuard<'_, PendingReplies> {
     pending.lock().unwrap_or_else(PoisonError::into_inner)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_connection_is_closed_although_each_caller_gives_up_sooner() {
+        let reply_timeout = Duration::from_secs(2);
+        let (here, _there) = tokio::io::duplex(1 << 16);
+        let (calls, mut waiting) = mpsc::channel(1);
+        let calling = async {
+            for _ in 0..20 {
+                let call = Link { calls: calls.clone() }.call(RequestKind::Status, Vec::new());
+                let _ = timeout(reply_timeout / 10, call).await;
+                tokio::time::sleep(reply_timeout / 4).await;
+            }
+        };
+        let running = async {
+            let first = waiting.recv().await.unwrap();
+            run_connection(framed(Box::new(here) as _), reply_timeout, first, &mut waiting).await;
+        };
+        tokio::select! {
+            () = calling => panic!("the connection is still open"),
+            () = running => {}
+        }
+    }
+}

@@ -224,7 +224,7 @@ impl Inner {
             return Ok(());
         }
         self.must_be_member(id)?;
-        let behind = self.behind(id);
+        let behind = self.behind(id).await;
         if behind.is_none_or(|behind| behind > BEHIND_MAX) {
             let message = match behind {
                 Some(behind) => format!("node {id} is {behind} entries behind"),
@@ -275,7 +275,8 @@ impl Inner {
         if !self.members().is_voter(id) {
             return Err(conflict(Code::NotMember, format!("node {id} has no vote")));
         }
-        match self.peers.reachable().get(&id) {
+        // Asked now, because a node that has just become ready must not be refused.
+        match self.peers.ask_status(id).await {
             None => return Err(conflict(Code::NotReached, format!("node {id} does not answer"))),
             Some(status) if !status.is_fit() => {
                 // An unfit leader would transfer leadership away again.
@@ -326,13 +327,12 @@ impl Inner {
     }
 
     /// How many entries learner `id` is behind this leader. `None` if the learner is not ready.
-    fn behind(&self, id: u64) -> Option<u64> {
-        let reachable = self.peers.reachable();
-        let applied = reachable.get(&id)?.applied?;
+    async fn behind(&self, id: u64) -> Option<u64> {
+        let status = self.peers.ask_status(id).await?;
+        let applied = status.applied?;
         let last = self.raft.metrics().borrow_watched().last_log_index?;
         // A joining node has not stored everything yet that it needs before it may vote. A node that is not ready may
         // not get entries at all.
-        let status = reachable.get(&id)?;
         (status.role == Role::Learner && status.ready).then(|| last.saturating_sub(applied))
     }
 

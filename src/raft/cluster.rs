@@ -3,7 +3,7 @@
 //! A peer is lost when it has not answered for [`LOST_AFTER`], however often it was asked meanwhile. Reports for
 //! operators ([`Peers::statuses`]) ask the peers too, and have no effect on what this node does.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -32,6 +32,8 @@ use super::types::NodeAddress;
 const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a peer may take to answer.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
+/// The same for a node that this one has not called before: its name is looked up, and a connection is made.
+const FIRST_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// A peer is lost when a request fails this long after the first failure. This is less than [`STATUS_INTERVAL`], so
 /// that the second failure decides.
 const LOST_AFTER: Duration = Duration::from_millis(400);
@@ -63,6 +65,10 @@ pub struct Status {
     pub clock_trusted: bool,
     /// How much space its disk has left.
     pub disk: Disk,
+    /// Whether it leads, and its log has stood still for some time.
+    pub is_stalled: bool,
+    /// The peers that answer it, and that could vote for it and store its entries.
+    pub reaches: BTreeSet<u64>,
     /// The members of the cluster, according to its log.
     #[serde(default)]
     pub members: BTreeMap<u64, NodeAddress>,
@@ -111,6 +117,11 @@ impl Status {
     pub(super) fn is_fit(&self) -> bool {
         self.clock_trusted && self.disk.has_reserve()
     }
+
+    /// Whether this node votes, if it is a voter, and stores entries.
+    pub(super) fn takes_part(&self) -> bool {
+        self.role != Role::Joining && self.disk != Disk::Full
+    }
 }
 
 /// A link to a peer, and the peer's last status.
@@ -136,7 +147,8 @@ impl Peer {
     }
 }
 
-/// The other nodes, with a link to each for everything but entries and snapshots.
+/// The other nodes, with a link to each for everything but entries and snapshots. The requests for their statuses keep
+/// these links connected.
 pub(super) struct Peers {
     identity: Identity,
     /// Where this node listens. Sent with each request for a status.
@@ -194,7 +206,18 @@ impl Peers {
     pub(super) async fn status_at(&self, id: u64, node: &NodeAddress) -> io::Result<Status> {
         let address = node.peer.clone();
         let there: Addresses = Arc::new(move || vec![address.clone()]);
-        self.status_of(&self.link_to(id, there)).await
+        self.status_within(FIRST_STATUS_TIMEOUT, &self.link_to(id, there)).await
+    }
+
+    /// The status of one peer as it is now, if it answers.
+    pub(super) async fn ask_status(&self, peer: u64) -> Option<Status> {
+        self.status_of(&self.link(peer)?).await.ok()
+    }
+
+    /// Another link to member `id`, for what must not delay other requests.
+    pub(super) fn new_link(&self, id: u64, node: &NodeAddress, reply_timeout: Duration) -> Link {
+        let (dial, identity) = (self.dial.clone(), self.identity.clone());
+        Link::new(dial, identity, id, self.addresses.of(id, node), reply_timeout, &self.essential)
     }
 
     fn link_to(&self, id: u64, addresses: Addresses) -> Link {
@@ -363,6 +386,29 @@ impl Peers {
             .collect()
     }
 
+    /// See [`Status::reaches`]. A single request that fails does not count.
+    pub(super) fn reached(&self) -> BTreeSet<u64> {
+        let takes_part = |peer: &Peer| peer.status.as_ref().is_some_and(Status::takes_part);
+        let peers = self.peers();
+        let reached = peers.iter().filter(|(_, peer)| !peer.is_lost && takes_part(peer));
+        reached.map(|(id, _)| *id).collect()
+    }
+
+    /// The peers that answer, and report that `node` answers them.
+    pub(super) fn reaching(&self, node: u64) -> BTreeSet<u64> {
+        let reaches =
+            |peer: &Peer| peer.status.as_ref().is_some_and(|it| it.reaches.contains(&node));
+        let peers = self.peers();
+        let reaching = peers.iter().filter(|(_, peer)| !peer.is_lost && reaches(peer));
+        reaching.map(|(id, _)| *id).collect()
+    }
+
+    /// Whether the last status of `peer` says that it is stalled.
+    pub(super) fn is_stalled(&self, peer: u64) -> bool {
+        let peers = self.peers();
+        peers.get(&peer).and_then(|peer| peer.status.as_ref()).is_some_and(|it| it.is_stalled)
+    }
+
     /// Whether this node knows that it cannot reach a majority.
     pub(super) fn quorum_is_lost(&self) -> bool {
         self.quorum_lost.load(Ordering::Relaxed)
@@ -424,8 +470,12 @@ impl Peers {
     }
 
     async fn status_of(&self, link: &Link) -> io::Result<Status> {
+        self.status_within(STATUS_TIMEOUT, link).await
+    }
+
+    async fn status_within(&self, limit: Duration, link: &Link) -> io::Result<Status> {
         let call = link.call(RequestKind::Status, codec::encode(&self.own));
-        let reply = timeout(STATUS_TIMEOUT, call).await;
+        let reply = timeout(limit, call).await;
         Status::from_wire(&reply.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??)
     }
 
@@ -474,6 +524,8 @@ mod tests {
             wall_ms,
             clock_trusted: true,
             disk: Disk::Ample,
+            is_stalled: false,
+            reaches: BTreeSet::new(),
             members: BTreeMap::new(),
             reported_addresses: BTreeMap::new(),
             version_max: VERSION_MIN,

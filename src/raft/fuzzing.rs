@@ -60,7 +60,7 @@ pub fn request(kind: RequestKind, payload: &[u8]) -> io::Result<Vec<u8>> {
         RequestKind::Change => round_trip::<Change>(payload),
         RequestKind::Rejoin => round_trip::<u8>(payload),
         RequestKind::Status => round_trip::<NodeAddress>(payload),
-        RequestKind::ReadIndex | RequestKind::Resigned => empty(),
+        RequestKind::ReadIndex | RequestKind::Resigned | RequestKind::LeaderGone => empty(),
         RequestKind::Forward
         | RequestKind::Head
         | RequestKind::Cosign
@@ -89,6 +89,7 @@ pub fn reply(kind: RequestKind, payload: &[u8]) -> io::Result<Vec<u8>> {
         | RequestKind::Head
         | RequestKind::Cosign
         | RequestKind::LogKey
+        | RequestKind::LeaderGone
         | RequestKind::Erased => Err(io::Error::other("not a request of Raft")),
     }
 }

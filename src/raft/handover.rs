@@ -4,11 +4,12 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use api::Role;
 
 use super::blocking::blocking;
+use super::cluster::Status;
 use super::node::{Inner, Leadership, Node};
 
 /// How long one attempt to transfer leadership may take. The successor may be behind, or just have failed.
@@ -51,7 +52,13 @@ impl Inner {
         loop {
             let was = self.leadership();
             let Leadership::Local { .. } = was else { return };
-            let Some(to) = self.successor(to_fit) else { return };
+            let mut to = self.successor(self.peers.reachable().values(), to_fit);
+            if to.is_none() {
+                // A follower may have become ready since it was last asked.
+                let asked = timeout_at(deadline, self.peers.ask_statuses()).await;
+                to = self.successor(asked.iter().flatten(), to_fit);
+            }
+            let Some(to) = to else { return };
             tracing::info!(to, "handing leadership over");
             if self.raft.trigger().transfer_leader(to).await.is_err() {
                 return;
@@ -66,10 +73,9 @@ impl Inner {
 
     /// The follower with the longest log. Only a node that is stopping has one that is not ready: until that has caught up,
     /// nobody would lead, because a transfer cannot be taken back.
-    fn successor(&self, to_fit: bool) -> Option<u64> {
+    fn successor<'a>(&self, among: impl Iterator<Item = &'a Status>, to_fit: bool) -> Option<u64> {
         let is_stopping = self.draining.load(Ordering::Acquire);
-        let reachable = self.peers.reachable();
-        let able = reachable.values().filter(|status| {
+        let able = among.filter(|status| {
             status.role == Role::Follower
                 && (status.is_fit() || !to_fit)
                 && (status.ready || is_stopping)

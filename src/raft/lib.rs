@@ -31,6 +31,7 @@
 //! | `node.rs` | | the handle: propose, read, answer peers |
 //! | `observe.rs` | | metrics |
 //! | `status.rs` | | readiness, and the report for operators |
+//! | `leading.rs` | | heartbeats, and stepping down when the leader cannot serve |
 //! | `handover.rs` | | leadership transfer, and stopping |
 //! | `succession.rs` | | elections as soon as the leader's process has ended |
 //! | `erase.rs` | | erasure of redacted entries from all files |
@@ -55,6 +56,7 @@ mod erase;
 pub mod fuzzing;
 mod gate;
 mod handover;
+mod leading;
 pub mod log;
 mod members;
 mod metadata;
@@ -121,10 +123,20 @@ pub struct RaftSettings {
     pub version_max: u8,
 }
 
+impl RaftSettings {
+    /// How long the reply to a heartbeat may take, in ms. openraft requires less than the election timeout.
+    fn heartbeat_timeout_ms(&self) -> u64 {
+        self.election_min_ms * 4 / 5
+    }
+}
+
 fn config(settings: &RaftSettings) -> io::Result<Config> {
     let config = Config {
         cluster_name: settings.cluster.clone(),
-        heartbeat_interval: settings.heartbeat_ms,
+        // openraft also takes its interval as the timeout of a heartbeat, which has to be longer than a round trip.
+        // So `leading.rs` sends the heartbeats.
+        heartbeat_interval: settings.heartbeat_timeout_ms(),
+        enable_heartbeat: false,
         election_timeout_min: settings.election_min_ms,
         election_timeout_max: settings.election_max_ms,
         enable_pre_vote: Some(true),

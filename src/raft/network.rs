@@ -1,12 +1,13 @@
 //! openraft's calls to other nodes, over [`peer::Link`]s.
 //!
-//! Entries, heartbeats with votes, and snapshots have separate connections, so that a heartbeat never waits behind a
-//! large request.
+//! Entries and snapshots have connections of their own, so that nothing waits behind them. Heartbeats and votes use the
+//! link that is always connected (`cluster.rs`): a new connection takes three round trips, and an election cannot wait
+//! that long.
 
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt, stream};
@@ -28,50 +29,81 @@ use tokio::time::{Instant, timeout_at};
 
 use common::codec;
 use common::damage::Damage;
-use common::essential::Essential;
 use common::limits;
 use common::log_throttle::LogThrottle;
-use peer::{Dial, Identity, Link, RequestKind};
+use peer::{Link, RequestKind};
 
-use super::addresses::AddressBook;
 use super::apply::Progress;
+use super::cluster::Peers;
+use super::leading::Leading;
 use super::snapshot::{self, Handle};
 use super::types::{LogId, NodeAddress, Snapshot, TypeConfig, Vote};
 
 /// A connection is closed if a reply is pending and the peer has been silent for this long. For snapshots it is
 /// [`snapshot::INSTALL_TIMEOUT`].
-const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Makes the connections of one node to its peers.
+#[derive(Clone)]
 pub struct Network {
-    identity: Identity,
-    addresses: AddressBook,
-    dial: Arc<dyn Dial>,
-    essential: Essential,
+    peers: Arc<Peers>,
+    leading: Arc<Leading>,
+    rivals: Arc<Rivals>,
     progress: watch::Receiver<Progress>,
     damage: Damage,
     snapshot_failures: Arc<LogThrottle>,
+    late_votes: Arc<LogThrottle>,
 }
 
 impl Network {
     pub(super) fn new(
-        identity: Identity,
-        addresses: AddressBook,
-        dial: Arc<dyn Dial>,
-        essential: Essential,
+        peers: Arc<Peers>,
+        leading: Arc<Leading>,
+        rivals: Arc<Rivals>,
         progress: watch::Receiver<Progress>,
         damage: Damage,
     ) -> Self {
-        let snapshot_failures = LogThrottle::new(1, limits::PEER_LINE_INTERVAL).into();
-        Self { identity, addresses, dial, essential, progress, damage, snapshot_failures }
+        let throttle = || LogThrottle::new(1, limits::PEER_LINE_INTERVAL).into();
+        Self {
+            peers,
+            leading,
+            rivals,
+            progress,
+            damage,
+            snapshot_failures: throttle(),
+            late_votes: throttle(),
+        }
     }
 
     fn connect(&self, target: u64, node: &NodeAddress, reply_timeout: Duration) -> Peer {
-        let addresses = self.addresses.of(target, node);
-        let (dial, identity) = (self.dial.clone(), self.identity.clone());
-        let link = Link::new(dial, identity, target, addresses, reply_timeout, &self.essential);
-        let (progress, snapshot_failures) = (self.progress.clone(), self.snapshot_failures.clone());
-        Peer { link, id: target, progress, damage: self.damage.clone(), snapshot_failures }
+        let link = self.peers.new_link(target, node, reply_timeout);
+        Peer { link, id: target, is_for_heartbeats: false, network: self.clone() }
+    }
+}
+
+/// Breaks the tie between two nodes whose pre-votes cross: the one with the greater id gives its round up.
+///
+/// Otherwise both would stand, and neither would be elected. Random timeouts make that rare only if a round trip is much
+/// shorter than they are.
+pub(super) struct Rivals {
+    id: u64,
+    /// How many pre-votes this node has granted to nodes with smaller ids.
+    granted: AtomicU64,
+}
+
+impl Rivals {
+    /// For the node `id`.
+    pub(super) fn new(id: u64) -> Self {
+        Self { id, granted: AtomicU64::new(0) }
+    }
+
+    /// Records this node's answer to a pre-vote of node `from`.
+    pub(super) fn answered(&self, from: u64, answer: &VoteResponse<TypeConfig>) {
+        self.granted.fetch_add(u64::from(answer.vote_granted && from < self.id), Ordering::Relaxed);
+    }
+
+    fn count(&self) -> u64 {
+        self.granted.load(Ordering::Relaxed)
     }
 }
 
@@ -83,7 +115,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &NodeAddress) -> Peer {
-        self.connect(target, node, REPLY_TIMEOUT)
+        Peer { is_for_heartbeats: true, ..self.connect(target, node, REPLY_TIMEOUT) }
     }
 
     async fn new_snapshot_client(&mut self, target: u64, node: &NodeAddress) -> Peer {
@@ -91,13 +123,13 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     }
 }
 
-/// One connection to one peer.
+/// Makes calls to one peer.
 pub struct Peer {
+    /// Its own link, which connects when it is first used.
     link: Link,
     id: u64,
-    progress: watch::Receiver<Progress>,
-    damage: Damage,
-    snapshot_failures: Arc<LogThrottle>,
+    is_for_heartbeats: bool,
+    network: Network,
 }
 
 type RpcError = RPCError<TypeConfig>;
@@ -107,16 +139,41 @@ fn unreachable_peer(error: io::Error) -> RpcError {
 }
 
 impl Peer {
+    /// The link that is always connected. A member that was added or removed a moment ago has none.
+    fn shared_link(&self) -> Link {
+        self.network.peers.link(self.id).unwrap_or_else(|| self.link.clone())
+    }
+
+    /// Says why elections fail, if a peer is there but too slow for them.
+    fn log_late_vote(&self, limit: Duration) {
+        if self.network.peers.reachable().contains_key(&self.id)
+            && let Some(left_out) = self.network.late_votes.allow()
+        {
+            tracing::warn!(
+                peer = self.id,
+                timeout_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX),
+                left_out,
+                "a peer did not answer in time for an election. If this repeats, the round trip and a sync of its \
+                 disk take too long: raise raft.election_min_ms and raft.election_max_ms on all nodes"
+            );
+        }
+    }
+
     async fn rpc<Q: Serialize, A: DeserializeOwned>(
         &self,
         kind: RequestKind,
         request: &Q,
         option: &RPCOption,
     ) -> Result<A, RpcError> {
-        let call = self.link.call(kind, codec::encode(request));
-        let reply = match tokio::time::timeout(option.soft_ttl(), call).await {
+        let call = self.shared_link().call(kind, codec::encode(request));
+        // All of the election timeout, but for a moment: after it, openraft drops this future.
+        let limit = option.hard_ttl() * 19 / 20;
+        let reply = match tokio::time::timeout(limit, call).await {
             Ok(reply) => reply.map_err(unreachable_peer)?,
-            Err(_) => return Err(unreachable_peer(io::ErrorKind::TimedOut.into())),
+            Err(_) => {
+                self.log_late_vote(limit);
+                return Err(unreachable_peer(io::ErrorKind::TimedOut.into()));
+            }
         };
         codec::decode(&reply).map_err(|error| RPCError::Network(NetworkError::new(&error)))
     }
@@ -145,7 +202,8 @@ impl NetStreamAppend<TypeConfig> for Peer {
             + Unpin
             + 'static,
     {
-        let link = self.link.clone();
+        let link = if self.is_for_heartbeats { self.shared_link() } else { self.link.clone() };
+        let leading = self.network.leading.clone();
         let reply_timeout = option.soft_ttl().max(REPLY_TIMEOUT);
         let mut stall = Stall::default();
         let input = input.take_while(move |request| std::future::ready(!stall.is_reached(request)));
@@ -154,8 +212,10 @@ impl NetStreamAppend<TypeConfig> for Peer {
                 let previous = request.prev_log_id;
                 let last = request.entries.last().map(|entry| entry.log_id).or(previous);
                 // Called outside of the future, so that requests are sent in order.
-                let call = link.call(RequestKind::Append, codec::encode(&request));
+                let call = (!leading.has_stepped_down())
+                    .then(|| link.call(RequestKind::Append, codec::encode(&request)));
                 async move {
+                    let call = async { call.ok_or(io::ErrorKind::NotConnected)?.await };
                     let reply = tokio::time::timeout(reply_timeout, call)
                         .await
                         .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
@@ -277,7 +337,12 @@ impl NetVote<TypeConfig> for Peer {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        self.rpc(RequestKind::PreVote, &request, &option).await
+        let rivals = self.network.rivals.count();
+        let answer: VoteResponse<_> = self.rpc(RequestKind::PreVote, &request, &option).await?;
+        if answer.vote_granted && self.network.rivals.count() != rivals {
+            return Err(unreachable_peer(io::Error::other("another node stands first")));
+        }
+        Ok(answer)
     }
 }
 
@@ -291,14 +356,15 @@ impl NetSnapshot<TypeConfig> for Peer {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let Network { progress, damage, .. } = &mut self.network;
         let reply = tokio::select! {
             biased;
             closed = cancel => return Err(StreamingError::Closed(closed)),
-            finding = self.damage.found() => Err(finding.into()),
-            sent = snapshot::send(&self.link, vote, &snapshot.snapshot, &mut self.progress, &self.damage) => sent,
+            finding = damage.found() => Err(finding.into()),
+            sent = snapshot::send(&self.link, vote, &snapshot.snapshot, progress, damage) => sent,
         };
         reply.and_then(|reply| codec::decode(&reply)).map_err(|error| {
-            if let Some(left_out) = self.snapshot_failures.allow() {
+            if let Some(left_out) = self.network.snapshot_failures.allow() {
                 tracing::warn!(peer = self.id, %error, left_out, "a snapshot did not reach its follower");
             }
             StreamingError::Unreachable(Unreachable::new(&error))

@@ -38,10 +38,11 @@ use super::bootstrap;
 use super::cluster::{Peers, Status};
 use super::disk::Disks;
 use super::gate::{Gate, RejoinGrant};
+use super::leading::Leading;
 use super::log::{Log, Synced, put_synced};
 use super::members::Members;
 use super::metadata::{JoinState, Metadata};
-use super::network::Network;
+use super::network::{Network, Rivals};
 use super::promises::{PeerPromises, Promises};
 use super::read::{LastRead, Reads};
 use super::rpc::Rpc;
@@ -92,7 +93,8 @@ pub(crate) struct Inner {
     identity: Identity,
     pub(super) gate: Arc<Gate>,
     pub(super) addresses: AddressBook,
-    pub(super) peers: Peers,
+    pub(super) peers: Arc<Peers>,
+    pub(super) leading: Arc<Leading>,
     pub(super) disks: Arc<Disks>,
     pub(super) log: Arc<dyn LogStorage>,
     pub(super) synced: Arc<Synced>,
@@ -152,11 +154,24 @@ impl Node {
         let (token_changes, listener) = (machine.token_changes(), machine.listener());
         let raft_log = Log::new(log.clone()).reading_ahead(machine.read_ahead());
         let essential = Essential::default();
-        let network = Network::new(
+        // The membership in the log replaces this one before the first round.
+        let members = Members::all(&settings.members);
+        let remembered = PeerPromises::open(log.clone(), &identity)?;
+        let peers = Arc::new(Peers::new(
             identity.clone(),
+            &members,
             addresses.clone(),
-            dial.clone(),
+            remembered,
+            clock.clone(),
+            dial,
             essential.clone(),
+        ));
+        let leading = Arc::new(Leading::default());
+        let rivals = Arc::new(Rivals::new(id));
+        let network = Network::new(
+            peers.clone(),
+            leading.clone(),
+            rivals.clone(),
             progress.clone(),
             damage.clone(),
         );
@@ -165,20 +180,8 @@ impl Node {
         let raft = Raft::new(settings.id, config, network, raft_log, machine)
             .await
             .map_err(io::Error::other)?;
-        // The membership in the log replaces this one before the first round.
-        let members = Members::all(&settings.members);
-        let remembered = PeerPromises::open(log.clone(), &identity)?;
-        let peers = Peers::new(
-            identity.clone(),
-            &members,
-            addresses.clone(),
-            remembered,
-            clock.clone(),
-            dial,
-            essential.clone(),
-        );
         let disks = Arc::new(Disks::default());
-        let rpc = Rpc::new(raft.clone(), gate.clone(), disks.clone(), snapshots.clone());
+        let rpc = Rpc::new(raft.clone(), gate.clone(), disks.clone(), rivals, snapshots.clone());
         let draining = AtomicBool::new(false);
         let server = raft.server_metrics();
         let inner = Arc::new(Inner {
@@ -190,6 +193,7 @@ impl Node {
             gate,
             addresses,
             peers,
+            leading,
             disks,
             log,
             synced,
@@ -228,6 +232,8 @@ impl Node {
                 self.reads.probe(),
                 self.inner.watch_members(),
                 self.inner.compact_when_due(),
+                self.inner.send_heartbeats(),
+                self.inner.step_down_when_useless(),
                 self.inner.replace_dead_leaders(),
                 self.inner.keep_unfit_from_leading(),
                 self.inner.watch_disk(),
@@ -454,6 +460,7 @@ impl Node {
                 }
             }
             RequestKind::Resigned => inner.until_resigned().await,
+            RequestKind::LeaderGone => inner.confirm_leader_gone().await,
             RequestKind::Bootstrap => {
                 bootstrap::accept_bootstrap(inner, codec::decode(payload)?).await?;
                 Ok(Vec::new())

@@ -15,6 +15,7 @@ use storage::Snapshots;
 
 use super::disk::Disks;
 use super::gate::Gate;
+use super::network::Rivals;
 use super::snapshot::{Begin, End};
 use super::transfers::Transfers;
 use super::types::{Raft, Snapshot, TypeConfig};
@@ -25,6 +26,7 @@ pub(super) struct Rpc {
     raft: Raft,
     gate: Arc<Gate>,
     disks: Arc<Disks>,
+    rivals: Arc<Rivals>,
     pub(super) transfers: Transfers,
 }
 
@@ -33,9 +35,10 @@ impl Rpc {
         raft: Raft,
         gate: Arc<Gate>,
         disks: Arc<Disks>,
+        rivals: Arc<Rivals>,
         snapshots: Snapshots,
     ) -> Self {
-        Self { raft, gate, disks, transfers: Transfers::new(snapshots) }
+        Self { raft, gate, disks, rivals, transfers: Transfers::new(snapshots) }
     }
 
     /// Handles one request other than an append.
@@ -52,7 +55,8 @@ impl Rpc {
             }
             RequestKind::PreVote => {
                 self.gate.check_may_vote()?;
-                answer(self.raft.pre_vote(codec::decode(payload)?).await)
+                let voted = self.raft.pre_vote(codec::decode(payload)?).await;
+                answer(voted.inspect(|voted| self.rivals.answered(from, voted)))
             }
             RequestKind::TransferLeader => {
                 self.gate.check_may_vote()?;

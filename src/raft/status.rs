@@ -66,6 +66,8 @@ impl Inner {
             wall_ms: self.clock.wall_ms(),
             clock_trusted,
             disk: self.disks.own(),
+            is_stalled: self.leading.is_stalled(),
+            reaches: self.peers.reached(),
             members: self.members().nodes,
             reported_addresses: self.addresses.reported(),
             version_max: self.settings.version_max,
@@ -95,6 +97,7 @@ impl Inner {
             return Err("this node is not a member of its cluster any more".to_owned());
         }
         self.check_quorum().map_err(|error| error.message)?;
+        self.check_leader_commits()?;
         self.check_last_read()
     }
 

@@ -4,20 +4,26 @@
 //! closes the connection, and from then on refuses new ones. So the followers know within milliseconds that nobody leads
 //! any more.
 //!
-//! A wrong guess costs an election and nothing else. The lease is ignored, and no other rule by which nodes vote. Reads do
-//! not rely on leases (`read.rs`). If a whole machine is gone, or its network, nobody refuses connections, and the followers
-//! wait for the election timeout.
+//! One node may be wrong about that, for example behind a firewall that rejects its connections. So it asks the others
+//! to try too, and stands for election only if a majority is refused. This takes the place of the pre-vote. Only the
+//! lease is ignored, and no other rule by which nodes vote. Reads do not rely on leases (`read.rs`).
+//!
+//! If a whole machine is gone, or its network, nobody refuses connections, and the followers wait for the election
+//! timeout.
 
 use std::cmp::Reverse;
 use std::io;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
 use tokio::time::{sleep, timeout};
 
+use api::Role;
 use peer::RequestKind;
 
+use super::cluster::Status;
 use super::node::{Inner, Leadership};
 
 /// How long a follower waits before it asks again whether the leader's process has ended.
@@ -25,8 +31,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The same after many failures: the leader runs, but always closes the connection, for example because a certificate
 /// has expired.
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
-/// How long a follower waits for one with a longer log to be elected.
+/// How long a follower waits for another one to be elected, before it looks again.
 const TURN: Duration = Duration::from_millis(100);
+/// How long the others may take to confirm. After that, the election timeout is as fast.
+const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Inner {
     /// Answers a follower once this node does not lead any more.
@@ -37,13 +45,26 @@ impl Inner {
         Ok(Vec::new())
     }
 
+    /// Answers another follower with this node's status, if this node's connections to its leader are refused.
+    pub(super) async fn confirm_leader_gone(&self) -> io::Result<Vec<u8>> {
+        let was = self.leadership();
+        match was {
+            Leadership::Remote(leader)
+                if self.peers.refuses(leader).await && self.leadership() == was =>
+            {
+                Ok(self.status().to_wire())
+            }
+            _ => Err(io::Error::other("this node does not find its leader gone")),
+        }
+    }
+
     /// Replaces each leader that dies. Runs until dropped.
     pub(super) async fn replace_dead_leaders(&self) {
         loop {
             let was = self.leadership();
             if let Leadership::Remote(leader) = was {
                 tokio::select! {
-                    () = self.until_dead(leader) => self.succeed(leader, was).await,
+                    () = self.replace_when_dead(leader) => {}
                     () = self.leadership_changed_from(was) => continue,
                 }
             }
@@ -51,47 +72,56 @@ impl Inner {
         }
     }
 
-    async fn until_dead(&self, leader: u64) {
+    /// Returns once this node stands for election.
+    async fn replace_when_dead(&self, leader: u64) {
         let mut pause = POLL_INTERVAL;
         loop {
-            let Some(link) = self.peers.link(leader) else { return std::future::pending().await };
-            match link.call(RequestKind::Resigned, Vec::new()).await {
-                // Its successor is being elected.
-                Ok(_) => sleep(TURN).await,
-                Err(_) if self.peers.refuses(leader).await => return,
-                Err(_) => {
-                    sleep(pause).await;
-                    pause = POLL_INTERVAL_MAX.min(2 * pause);
+            // A new member has no link for a moment.
+            if let Some(link) = self.peers.link(leader) {
+                if link.call(RequestKind::Resigned, Vec::new()).await.is_ok() {
+                    // Its successor is being elected.
+                    sleep(TURN).await;
+                    continue;
+                }
+                if self.peers.refuses(leader).await && self.succeed(leader).await {
+                    return;
                 }
             }
+            sleep(pause).await;
+            pause = POLL_INTERVAL_MAX.min(2 * pause);
         }
     }
 
-    /// Lets the fittest of the other nodes take over, and the next one if that fails.
-    async fn succeed(&self, leader: u64, was: Leadership) {
-        let own = self.status();
-        if !self.gate.is_open() || !self.members().is_voter(own.id) {
-            return;
+    /// Stands for election, if a majority finds `leader` gone, and this node has the longest log among them. Returns
+    /// whether it does.
+    async fn succeed(&self, leader: u64) -> bool {
+        let (members, id) = (self.members(), self.settings.id);
+        let vote = self.raft.server_metrics().borrow_watched().vote;
+        if !self.gate.is_open() || !members.is_voter(id) {
+            return false;
         }
-        // Older answers would make both followers stand at once, and neither would be elected.
-        let others = self.peers.ask_statuses().await;
-        let fitness =
-            |status: &super::Status| (status.is_fit(), status.last_log, Reverse(status.id));
-        let fitter = others.iter().filter(|other| {
-            other.id != leader
-                && self.members().is_voter(other.id)
-                && fitness(other) > fitness(&own)
+        let others = members.nodes.keys().copied();
+        let others =
+            others.filter(|other| ![id, leader].contains(other) && members.is_voter(*other));
+        let answers = join_all(others.map(async |other| {
+            let call = self.peers.link(other)?.call(RequestKind::LeaderGone, Vec::new());
+            Status::from_wire(&timeout(CONFIRM_TIMEOUT, call).await.ok()?.ok()?).ok()
+        }));
+        // This node's status comes last. If it were older than the others', two nodes could leave it to each other.
+        let mut agreeing: Vec<Status> = answers.await.into_iter().flatten().collect();
+        agreeing.push(self.status());
+        agreeing.retain(|status| {
+            (status.leader, status.term) == (Some(leader), vote.leader_id.term)
+                && status.role != Role::Joining
         });
-        let turns = u32::try_from(fitter.count()).unwrap_or(u32::MAX);
-        // The others may have begun already.
-        if timeout(TURN * turns, self.leadership_changed_from(was)).await.is_ok() {
-            return;
+        let fitness = |status: &&Status| (status.last_log, status.is_fit(), Reverse(status.id));
+        let is_fittest = agreeing.iter().max_by_key(fitness).is_some_and(|status| status.id == id);
+        if !is_fittest || !members.has_quorum(|node| agreeing.iter().all(|it| it.id != node)) {
+            return false;
         }
         tracing::warn!(leader, "the leader's process has ended: this node stands for election");
-        let vote = self.raft.server_metrics().borrow_watched().vote;
-        let request = TransferLeaderRequest::new(vote, own.id, None);
-        if let Err(error) = self.raft.handle_transfer_leader(request).await {
-            tracing::debug!(%error, "Raft has stopped");
-        }
+        // openraft ignores this if the vote has changed meanwhile.
+        let request = TransferLeaderRequest::new(vote, id, None);
+        matches!(self.raft.handle_transfer_leader(request).await, Ok(Ok(())))
     }
 }

@@ -13,7 +13,7 @@ use http::Telemetry;
 use storage::Quarantine;
 use trace::Tracer;
 
-use super::{Checked, ServeError, connections, listen, raft_settings};
+use super::{Checked, ServeError, addresses, connections, listen, raft_settings};
 use crate::config::Settings;
 
 /// How often a mark that could not be written is tried again.
@@ -54,7 +54,8 @@ pub(super) async fn until_set_aside(
     let Some(finding) = Quarantine::of(&settings.data).finding() else { return Ok(true) };
     tracing::warn!(reason = finding.reason(), "{}", finding.describe());
     let moving = async |waiting: &watch::Sender<String>, checked: &Checked| {
-        raft::set_aside(&raft_settings(settings), checked.certificates.dial(), waiting).await;
+        let dial = checked.certificates.dial(&addresses::load(&settings.data).await);
+        raft::set_aside(&raft_settings(settings), dial, waiting).await;
     };
     refusing(settings, &finding, shutdown, moving).await
 }
@@ -75,7 +76,7 @@ async fn refusing(
     let why = Arc::new(move || format!("{found}; it waits to be rebuilt: {}", *why.borrow()));
     let (stop, stopping) = oneshot::channel::<()>();
     let serving = http::serve_untrusted(
-        listen("clients", settings.http()).await?,
+        listen("clients", &addresses::load(&settings.data).await, settings.http()).await?,
         checked.certificates.clients.clone(),
         connections(settings),
         &checked.bindings,

@@ -34,16 +34,17 @@ pub struct Cluster {
 
 /// Starts a cluster and runs `scenario` on it.
 pub fn happen<F: Future<Output = ()>>(scenario: impl FnOnce(Cluster) -> F + Send + 'static) {
-    happen_after(|_| (), scenario);
+    happen_after(Planted::default(), |_| (), scenario);
 }
 
-/// The same, on a network that `prepare` has changed before the first start.
+/// The same with `planted` bugs, on a network that `prepare` has changed before the first start.
 pub fn happen_after<F: Future<Output = ()>>(
+    planted: Planted,
     prepare: fn(&Network),
     scenario: impl FnOnce(Cluster) -> F + Send + 'static,
 ) {
     let violation = in_simulated_time(1, move |dir| async move {
-        let world = Arc::new(World::new(1, Planted::default(), dir));
+        let world = Arc::new(World::new(1, planted, dir));
         let network = Network::new(world.clone());
         prepare(&network);
         let hosts = (1..=NODES).map(|id| Host::new(id, world.clone(), network.clone()));

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tallykeep::common::essential::Tasks;
 use tallykeep::machine::{Settings, VERSION_MAX};
-use tallykeep::peer::{self, Handler};
+use tallykeep::peer::{self, Handler, Names, Resolved, Resolving};
 use tallykeep::propose::{self, Desired, Proposer};
 use tallykeep::raft::{Node, NodeAddress, RaftSettings};
 use tallykeep::server::PeerRequests;
@@ -52,6 +52,8 @@ pub struct Host {
     is_held: AtomicBool,
     /// Its configuration: how often each node had moved when it was written.
     listed: Mutex<BTreeMap<u64, u64>>,
+    /// The names of its last process. The program keeps their addresses in a file.
+    names: Mutex<Names>,
     state: Mutex<State>,
 }
 
@@ -89,8 +91,22 @@ impl Host {
         let (clock, state) = (Arc::new(NodeClock::new()), Mutex::new(State::Down));
         let is_enlisted = AtomicBool::new(id <= NODES);
         let listed = Mutex::default();
+        let names = Mutex::new(Names::new(network.clone(), Resolved::new()));
         let is_held = AtomicBool::new(false);
-        Self { id, machine, disk, clock, world, network, dir, is_enlisted, is_held, listed, state }
+        Self {
+            id,
+            machine,
+            disk,
+            clock,
+            world,
+            network,
+            dir,
+            is_enlisted,
+            is_held,
+            listed,
+            names,
+            state,
+        }
     }
 
     /// A node's address for clients, where nothing listens.
@@ -165,7 +181,7 @@ impl Host {
         let state = ProcessState::open(self.disk.clone(), life.clone());
         let log = ProcessLog::open(self.disk.clone(), life.clone(), &state);
         let snapshots = Snapshots::open(&self.dir)?;
-        let dialer = Arc::new(self.network.dialer(self.machine, life.clone()));
+        let dialer = self.dialer(life.clone());
         let listener = self.network.listen(self.machine, life.clone());
         let (clock, log, state) = (self.clock.clone(), Arc::new(log), Arc::new(state));
         let node = Node::start(self.settings(), clock, dialer, log, state, snapshots).await?;
@@ -184,6 +200,14 @@ impl Host {
         tasks.spawn(clocks::watch(world.clone(), node.clone()));
         let tasks = Mutex::new(Some((tasks, proposals.tasks)));
         Ok(Process { node, proposer: proposals.proposer, life, tasks })
+    }
+
+    /// The dialer of a new process, which knows the addresses that the last one had resolved.
+    fn dialer(&self, life: Arc<Life>) -> Arc<Resolving> {
+        let resolved = lock(&self.names).resolved().borrow().clone();
+        let names = Names::new(self.network.clone(), resolved);
+        *lock(&self.names) = names.clone();
+        Arc::new(Resolving { names, dial: Arc::new(self.network.dialer(self.machine, life)) })
     }
 
     fn settings(&self) -> RaftSettings {
@@ -282,7 +306,7 @@ impl Host {
     /// Waits until its marked data may be set aside, and does that. Call this while the process is held.
     pub async fn set_aside(&self) {
         let life = Arc::new(Life::new());
-        let dialer = Arc::new(self.network.dialer(self.machine, life.clone()));
+        let dialer = self.dialer(life.clone());
         let waiting = tokio::sync::watch::Sender::default();
         tallykeep::raft::set_aside(&self.settings(), dialer, &waiting).await;
         life.end();

@@ -20,7 +20,7 @@ use crate::clients::ask_of;
 use crate::history::{Ask, Told};
 use crate::host::Host;
 use crate::liveness::{OBSERVER, PATIENCE};
-use crate::network::{Network, Rule};
+use crate::network::{NameServers, Network, Rule};
 use crate::world::{World, lock};
 
 /// The longest time without a write at a majority of the nodes, for each faulty node: each may lead in turn.
@@ -91,6 +91,12 @@ struct Faults<'a> {
 impl Faults<'_> {
     /// Faults of what all nodes share. They stay healthy and connected.
     fn hit_all(&mut self) {
+        if self.rng.random_ratio(1, 3) {
+            let kinds = [NameServers::Slow, NameServers::Silent, NameServers::Failing];
+            let kind = *kinds.choose(&mut self.rng).expect("there are kinds");
+            self.world.fault("name servers", format_args!("{kind:?}"));
+            self.network.set_name_servers(kind);
+        }
         if self.rng.random_ratio(1, 4) {
             let round_trip = self.rng.random_range(ROUND_TRIP_MAX / 5..=ROUND_TRIP_MAX);
             self.world.fault("long round trips", format_args!("{round_trip:?}"));

@@ -9,11 +9,12 @@ use tokio::time::{Instant, sleep};
 use crate::health::{Cluster, becomes, happen, happen_after, ready, vacancy};
 use crate::host::{Host, NODES};
 use crate::lasting::{ROUND_TRIP_MAX, Watch, term};
-use crate::network::{Network, Rule};
+use crate::network::{NameServers, Network, Rule};
+use crate::planted::Planted;
 use crate::{liveness, workload};
 
 const SECOND: Duration = Duration::from_secs(1);
-const LASTS: Duration = Duration::from_secs(30);
+const LASTS: Duration = Duration::from_secs(20);
 
 impl Cluster {
     fn all(&self) -> Vec<&Host> {
@@ -31,10 +32,14 @@ impl Cluster {
 
     /// Checks the invariant during a `fault` that hits the nodes `faulty`.
     async fn serves(&self, faulty: &[&Host], fault: impl FnOnce(&Network)) {
+        assert_eq!(self.watch(faulty, fault).await, Ok(()));
+    }
+
+    async fn watch(&self, faulty: &[&Host], fault: impl FnOnce(&Network)) -> Result<(), String> {
         let hosts = self.all();
         let watch = Watch::begin(&self.world, &hosts, faulty);
         fault(&self.network);
-        assert_eq!(watch.keep(LASTS).await, Ok(()));
+        watch.keep(LASTS).await
     }
 
     /// Mends the network, and waits until every node serves.
@@ -64,6 +69,39 @@ fn a_follower_whose_connections_are_rejected_causes_no_election() {
             cluster.mend().await;
         }
     });
+}
+
+#[test]
+fn an_election_on_one_guess_is_found() {
+    happen_after(
+        Planted::named("one-guess"),
+        |_| (),
+        async |cluster: Cluster| {
+            let [leader, one, other] = cluster.roles().await;
+            // Of two equal followers, this one stands.
+            let follower = if one.id < other.id { one } else { other };
+            let reject = |network: &Network| network.block(follower.id, leader.id, Rule::Reject);
+            let found = cluster.watch(&[follower], reject).await;
+            assert!(found.as_ref().is_err_and(|what| what.contains("the term")), "{found:?}");
+        },
+    );
+}
+
+#[test]
+fn a_leader_that_stays_although_it_cannot_commit_is_found() {
+    happen_after(
+        Planted::named("no-step-down"),
+        |_| (),
+        async |cluster: Cluster| {
+            let [leader, one, other] = cluster.roles().await;
+            let narrow = |network: &Network| {
+                network.narrow(leader.id, one.id);
+                network.narrow(leader.id, other.id);
+            };
+            let found = cluster.watch(&[leader], narrow).await;
+            assert!(found.as_ref().is_err_and(|what| what.contains("had a write")), "{found:?}");
+        },
+    );
 }
 
 /// The followers take over. The old leader is not ready, and does not lead again.
@@ -161,12 +199,14 @@ fn distant_nodes_start_fail_over_and_restart_with_the_default_settings() {
             network.set_round_trip(one, other, ROUND_TRIP_MAX);
         }
     };
-    happen_after(far_apart, async |cluster: Cluster| {
+    happen_after(Planted::default(), far_apart, async |cluster: Cluster| {
         cluster.roles().await;
         cluster.serves(&[], |_| ()).await;
         for without_power in [false, true].repeat(5) {
+            let before = term(&cluster.all());
             let elapsed = vacancy(&cluster, without_power).await;
-            assert!(elapsed < if without_power { 5 * SECOND } else { SECOND }, "{elapsed:?}");
+            assert!(elapsed < if without_power { 2 * SECOND } else { SECOND }, "{elapsed:?}");
+            assert_eq!(term(&cluster.all()), before + 1, "no vote is split");
         }
         for host in &*cluster.hosts {
             host.kill(true);
@@ -179,6 +219,21 @@ fn distant_nodes_start_fail_over_and_restart_with_the_default_settings() {
             for _ in 0..20 {
                 let node = host.process().expect("the node runs").node.clone();
                 assert!(node.reads().snapshot().await.is_ok() && ready(host).is_ok());
+            }
+        }
+    });
+}
+
+#[test]
+fn nodes_restart_and_elect_without_name_servers() {
+    happen(async |cluster: Cluster| {
+        for kind in [NameServers::Slow, NameServers::Silent, NameServers::Failing] {
+            cluster.network.set_name_servers(kind);
+            for _ in 0..NODES {
+                let [leader, ..] = cluster.roles().await;
+                assert!(leader.stop().await);
+                leader.start().await;
+                assert!(write(leader).await, "{kind:?}");
             }
         }
     });

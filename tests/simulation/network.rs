@@ -6,13 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::{Ready, ready};
 use std::io;
+use std::net::{SocketAddr, SocketAddrV4};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use rand::Rng;
 use rand::rngs::StdRng;
-use tallykeep::peer::{Accept, Caller, Connection, Dial};
+use tallykeep::peer::{Accept, Caller, Connection, Dial, Lookup};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
@@ -52,6 +53,7 @@ pub(super) struct Wires {
     pub(super) pipes: BTreeMap<PipeId, Pipe>,
     connections: u64,
     machines: BTreeSet<u64>,
+    name_servers: NameServers,
     listeners: BTreeMap<u64, mpsc::UnboundedSender<End>>,
     /// How often a node has moved. Nothing listens at its earlier addresses.
     moves: BTreeMap<u64, u64>,
@@ -113,11 +115,44 @@ pub fn address(node: u64, moves: u64) -> String {
     format!("node-{node}.{moves}:1")
 }
 
-/// The node that has this address, and after how many moves.
-fn whose(address: &str) -> Option<(u64, u64)> {
+/// What an [`address`] resolves to: the node is in the IP address, and its moves are the port.
+fn resolve(address: &str) -> Option<SocketAddr> {
     let (name, _) = address.strip_prefix("node-")?.split_once(':')?;
     let (node, moves) = name.split_once('.')?;
-    Some((node.parse().ok()?, moves.parse().ok()?))
+    Some(([10, 0, 0, node.parse().ok()?], moves.parse().ok()?).into())
+}
+
+/// The node that has this resolved address, and after how many moves.
+fn whose(address: &str) -> Option<(u64, u64)> {
+    let address: SocketAddrV4 = address.parse().ok()?;
+    Some((address.ip().octets()[3].into(), address.port().into()))
+}
+
+/// How the name servers answer. All nodes share them.
+#[derive(Clone, Copy, Debug)]
+pub enum NameServers {
+    Well,
+    /// After 5 s, because the first of two is silent.
+    Slow,
+    /// Not at all: a lookup fails after 20 s.
+    Silent,
+    /// At once, that they do not know the name.
+    Failing,
+}
+
+impl Lookup for Network {
+    fn lookup(&self, name: &str) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
+        let (seconds, address) = match lock(&self.wires).name_servers {
+            NameServers::Well => (0, resolve(name)),
+            NameServers::Slow => (5, resolve(name)),
+            NameServers::Silent => (20, None),
+            NameServers::Failing => (0, None),
+        };
+        Box::pin(async move {
+            sleep(Duration::from_secs(seconds)).await;
+            Ok(vec![address.ok_or(io::ErrorKind::NotFound)?])
+        })
+    }
 }
 
 impl Network {
@@ -127,6 +162,7 @@ impl Network {
             pipes: BTreeMap::new(),
             connections: 0,
             machines: BTreeSet::new(),
+            name_servers: NameServers::Well,
             listeners: BTreeMap::new(),
             moves: BTreeMap::new(),
             dark: BTreeSet::new(),
@@ -226,6 +262,10 @@ impl Network {
         wires.wake();
     }
 
+    pub fn set_name_servers(&self, name_servers: NameServers) {
+        lock(&self.wires).name_servers = name_servers;
+    }
+
     /// Loses large packets from one node to another, like a wrong MTU.
     pub fn narrow(&self, from: u64, to: u64) {
         lock(&self.wires).narrow.insert((from, to));
@@ -254,6 +294,7 @@ impl Network {
         wires.cut.clear();
         wires.firewall.clear();
         wires.narrow.clear();
+        wires.name_servers = NameServers::Well;
         wires.latencies.clear();
         wires.slow_ms.clear();
         wires.wake();

@@ -10,6 +10,7 @@ use tallykeep::common::codec;
 use tallykeep::machine::{Command, Group, GroupOutcome, Outcome};
 use tallykeep::peer::{Handler, OrderedRequest, Reply, RequestKind};
 use tallykeep::propose::{ForwardReply, LeaderQueue, SubmitError};
+use tallykeep::raft::NodeAddress;
 use tallykeep::server::PeerRequests;
 use tokio::sync::mpsc;
 
@@ -25,20 +26,32 @@ pub struct Planted {
     /// No node remembers what another one has had. The same happens if a disk goes back in time and the only node that
     /// knew more is gone: nobody can notice, and entries are lost.
     pub remembers_nothing: bool,
+    /// Every node seems to confirm that the leader is gone: one node's guess is enough for an election.
+    pub trusts_one_guess: bool,
+    /// No node reports whom it reaches, so a leader finds no successors: it stays although it cannot serve.
+    pub never_steps_down: bool,
 }
 
 impl Planted {
-    pub const NAMES: [&str; 4] =
-        ["ack-before-sync", "no-sessions", "read-without-quorum", "no-memory-of-others"];
+    pub const NAMES: [&str; 6] = [
+        "ack-before-sync",
+        "no-sessions",
+        "read-without-quorum",
+        "no-memory-of-others",
+        "one-guess",
+        "no-step-down",
+    ];
 
     /// The bug of one of [`Planted::NAMES`], or none.
     pub fn named(name: &str) -> Self {
-        let [early, sessions, reads, memory] = Self::NAMES.map(|known| known == name);
+        let [early, sessions, reads, memory, guess, stays] = Self::NAMES.map(|known| known == name);
         Self {
             acknowledges_before_sync: early,
             forgets_sessions: sessions,
             reads_without_quorum: reads,
             remembers_nothing: memory,
+            trusts_one_guess: guess,
+            never_steps_down: stays,
         }
     }
 }
@@ -87,6 +100,18 @@ impl Handler for Faulty {
                     status["remembers"] = serde_json::Value::Null;
                     Ok(serde_json::to_vec(&status)?)
                 })
+            }
+            RequestKind::Status if self.planted.never_steps_down => {
+                let answer = self.requests.call(from, kind, payload);
+                Box::pin(async move {
+                    let mut status: serde_json::Value = serde_json::from_slice(&answer.await?)?;
+                    status["reaches"] = serde_json::json!([]);
+                    Ok(serde_json::to_vec(&status)?)
+                })
+            }
+            RequestKind::LeaderGone if self.planted.trusts_one_guess => {
+                let nowhere = codec::encode(&NodeAddress::default());
+                self.requests.call(from, RequestKind::Status, nowhere.into())
             }
             _ => self.requests.call(from, kind, payload),
         }

@@ -1,0 +1,267 @@
+//! Host names, and the addresses that they last resolved to.
+//!
+//! Name servers are shared by all nodes, and an election needs new connections. So a connection never waits for a name
+//! that has resolved before: it is made to the last addresses, while the name is looked up again for the next one. A
+//! lookup that fails changes nothing. An old address does no harm, because the hello shows which node answers there.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, Shared};
+use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
+
+use common::limits;
+use common::log_throttle::LogThrottle;
+
+use super::transport::{Connection, Dial};
+
+/// A name is not looked up more often than this.
+const LOOKUP_INTERVAL: Duration = Duration::from_millis(250);
+/// A lookup that takes longer than this is logged.
+const LOOKUP_SLOW: Duration = Duration::from_secs(1);
+
+/// For each `host:port`, the addresses that it last resolved to.
+pub type Resolved = BTreeMap<String, Vec<SocketAddr>>;
+
+/// Asks name servers.
+pub trait Lookup: Send + Sync + 'static {
+    /// The addresses of `host:port`. The future must end, but may take long.
+    ///
+    /// # Errors
+    /// (of the future) If the name is not known, or no name server answers.
+    fn lookup(&self, name: &str) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>>;
+}
+
+/// The system's resolver.
+#[derive(Clone, Copy, Debug)]
+pub struct SystemLookup;
+
+impl Lookup for SystemLookup {
+    fn lookup(&self, name: &str) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
+        let (name, (done, found)) = (name.to_owned(), oneshot::channel());
+        // Not one of tokio's threads: the disks need those, and the end of the process would wait for it.
+        let thread = std::thread::Builder::new().name("lookup".to_owned()).spawn(move || {
+            // The receiver is gone only if the node is being stopped.
+            let _ = done.send(name.to_socket_addrs().map(Iterator::collect));
+        });
+        Box::pin(async move {
+            thread?;
+            found.await.map_err(io::Error::other)?
+        })
+    }
+}
+
+/// The names that a node uses. Each has at most one lookup at a time. Clones share them.
+#[derive(Clone)]
+pub struct Names(Arc<Inner>);
+
+struct Inner {
+    lookup: Box<dyn Lookup>,
+    resolved: watch::Sender<Resolved>,
+    /// The last lookup of each name, and when it began.
+    lookups: Mutex<BTreeMap<String, (Instant, Answer)>>,
+    failure_lines: LogThrottle,
+}
+
+/// The result of a lookup, for all who wait for it.
+type Answer = Shared<BoxFuture<'static, Result<Vec<SocketAddr>, String>>>;
+
+impl Names {
+    /// Begins with what an earlier process had `resolved`.
+    pub fn new(lookup: impl Lookup, resolved: Resolved) -> Self {
+        Self(Arc::new(Inner {
+            lookup: Box::new(lookup),
+            resolved: watch::Sender::new(resolved),
+            lookups: Mutex::default(),
+            failure_lines: LogThrottle::new(1, limits::PEER_LINE_INTERVAL),
+        }))
+    }
+
+    /// What has been resolved, to be kept for the next process.
+    pub fn resolved(&self) -> watch::Receiver<Resolved> {
+        self.0.resolved.subscribe()
+    }
+
+    /// The last addresses of `host:port`, at once. Waits only for a name that has never resolved.
+    ///
+    /// # Errors
+    /// If such a name does not resolve.
+    pub async fn last(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
+        let current = self.current(name);
+        let last = self.0.resolved.borrow().get(name).cloned();
+        match last {
+            Some(last) => Ok(last),
+            None => current.await,
+        }
+    }
+
+    /// The addresses of `host:port` as the name servers have them now. The lookup continues if the future is dropped.
+    ///
+    /// # Errors
+    /// (of the future) If the name does not resolve.
+    pub fn current(
+        &self,
+        name: &str,
+    ) -> impl Future<Output = io::Result<Vec<SocketAddr>>> + Send + use<> {
+        let address = name.parse().map_err(|_| self.look_up(name));
+        async move {
+            match address {
+                Ok(address) => Ok(vec![address]),
+                Err(answer) => answer?.await.map_err(io::Error::other),
+            }
+        }
+    }
+
+    /// Begins a lookup, unless one is under way or has just begun.
+    fn look_up(&self, name: &str) -> io::Result<Answer> {
+        let mut lookups = self.lookups();
+        match lookups.get(name) {
+            Some((at, answer)) if answer.peek().is_none() || at.elapsed() < LOOKUP_INTERVAL => {
+                return Ok(answer.clone());
+            }
+            None if lookups.len() >= limits::HOST_NAMES_MAX => {
+                let ended = lookups.iter().filter(|(_, (_, answer))| answer.peek().is_some());
+                let oldest = ended.min_by_key(|(_, (at, _))| *at).map(|(name, _)| name.clone());
+                lookups.remove(&oldest.ok_or_else(|| io::Error::other("too many lookups wait"))?);
+            }
+            _ => {}
+        }
+        let answer = self.clone().ask(name.to_owned()).boxed().shared();
+        lookups.insert(name.to_owned(), (Instant::now(), answer.clone()));
+        drop(lookups);
+        tokio::spawn(answer.clone());
+        Ok(answer)
+    }
+
+    async fn ask(self, name: String) -> Result<Vec<SocketAddr>, String> {
+        let began = Instant::now();
+        let found = match self.0.lookup.lookup(&name).await {
+            Ok(found) if found.is_empty() => Err(format!("{name} has no address")),
+            found => found.map_err(|error| format!("{name} does not resolve: {error}")),
+        };
+        if (found.is_err() || began.elapsed() > LOOKUP_SLOW)
+            && let Some(left_out) = self.0.failure_lines.allow()
+        {
+            tracing::warn!(
+                name,
+                elapsed_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX),
+                error = found.as_ref().err(),
+                left_out,
+                "a name resolves slowly or not at all: its last addresses are used, if it had any"
+            );
+        }
+        if let Ok(found) = &found {
+            self.remember(name, found);
+        }
+        found
+    }
+
+    fn remember(&self, name: String, found: &[SocketAddr]) {
+        let lookups = self.lookups();
+        self.0.resolved.send_if_modified(|resolved| {
+            let before = resolved.insert(name, found.to_vec());
+            if resolved.len() > limits::HOST_NAMES_MAX {
+                resolved.retain(|name, _| lookups.contains_key(name));
+            }
+            before.as_deref() != Some(found)
+        });
+    }
+
+    fn lookups(&self) -> MutexGuard<'_, BTreeMap<String, (Instant, Answer)>> {
+        self.0.lookups.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Dials the last addresses of a name, one after the other.
+pub struct Resolving {
+    /// The names.
+    pub names: Names,
+    /// Gets addresses, and never a name.
+    pub dial: Arc<dyn Dial>,
+}
+
+impl Dial for Resolving {
+    fn dial(&self, to: u64, name: &str) -> BoxFuture<'static, io::Result<Box<dyn Connection>>> {
+        let (names, dial, name) = (self.names.clone(), self.dial.clone(), name.to_owned());
+        Box::pin(async move {
+            let mut failure = io::ErrorKind::AddrNotAvailable.into();
+            for address in names.last(&name).await? {
+                match dial.dial(to, &address.to_string()).await {
+                    Ok(connection) => return Ok(connection),
+                    // A node is there, with a wrong certificate. That says more than a later refusal.
+                    Err(error) if error.kind() == io::ErrorKind::InvalidData => return Err(error),
+                    Err(error) => failure = error,
+                }
+            }
+            Err(failure)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU16, AtomicUsize, Ordering};
+
+    use futures_util::future::join_all;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    const DELAY: Duration = Duration::from_secs(5);
+
+    /// Answers after [`DELAY`] with `port`, or fails if that is 0.
+    #[derive(Default)]
+    struct Server {
+        port: AtomicU16,
+        asked: AtomicUsize,
+    }
+
+    impl Lookup for Arc<Server> {
+        fn lookup(&self, _: &str) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
+            self.asked.fetch_add(1, Ordering::Relaxed);
+            let port = self.port.load(Ordering::Relaxed);
+            Box::pin(async move {
+                sleep(DELAY).await;
+                if port == 0 { Err(io::ErrorKind::TimedOut.into()) } else { Ok(at(port)) }
+            })
+        }
+    }
+
+    fn at(port: u16) -> Vec<SocketAddr> {
+        vec![([10, 0, 0, 1], port).into()]
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_name_keeps_its_last_addresses_until_it_has_others() {
+        let server = Arc::new(Server::default());
+        let names = Names::new(server.clone(), Resolved::new());
+        let last = || names.last("a:1").now_or_never().map(Result::unwrap);
+        assert_eq!(names.last("10.0.0.1:7").await.unwrap(), at(7));
+        assert!(names.last("a:1").await.is_err());
+        for (port, before, after) in [(1, None, 1), (0, Some(at(1)), 1), (2, Some(at(1)), 2)] {
+            server.port.store(port, Ordering::Relaxed);
+            // The lookup before is over, and has the port before.
+            sleep(2 * DELAY).await;
+            (0..100).for_each(|_| assert_eq!(last(), before));
+            sleep(2 * DELAY).await;
+            assert_eq!(names.resolved().borrow()["a:1"], at(after));
+        }
+        assert_eq!(server.asked.load(Ordering::Relaxed), 4, "callers share a lookup");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lookups_and_names_are_bounded() {
+        let server = Arc::new(Server { port: 1.into(), ..Server::default() });
+        let names = Names::new(server.clone(), Resolved::new());
+        for round in 1..=3 {
+            join_all((0..1000).map(|name| names.current(&format!("{round}-{name}:1")))).await;
+            assert_eq!(server.asked.load(Ordering::Relaxed), round * limits::HOST_NAMES_MAX);
+            assert_eq!(names.resolved().borrow().len(), limits::HOST_NAMES_MAX);
+        }
+    }
+}
