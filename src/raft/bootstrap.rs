@@ -444,6 +444,8 @@ mod tests {
             wall_ms: 0,
             clock_trusted: true,
             disk: Disk::Ample,
+            is_stalled: false,
+            reaches: [].into(),
             members: nodes(&[1, 2, 3]),
             reported_addresses: BTreeMap::new(),
             version_max: 3,
