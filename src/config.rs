@@ -2,6 +2,9 @@
 //!
 //! Each setting has its default here or is required. An unknown setting is an error, so that a misspelt one is not
 //! ignored. Paths in the file are relative to the file.
+//!
+//! Retention, archive, idempotency keys, quotas and policies belong to the cluster. The file only seeds them, and one
+//! that it omits is `None`: see [`machine::Seed`].
 
 mod archive;
 mod auth;
@@ -21,9 +24,9 @@ use serde::{Deserialize, Deserializer};
 use common::{limits, span};
 use http::StandardHeaders;
 use http::bindings::Bindings;
-use machine::{KeySettings, VERSION_MAX, VERSION_MIN};
+use machine::{FileSettings, Stated, VERSION_MAX, VERSION_MIN};
 use peer::check_address;
-use propose::Desired;
+use propose::NodeFile;
 
 pub use archive::ArchiveSettings;
 pub use auth::AuthSettings;
@@ -59,15 +62,15 @@ pub struct Settings {
     /// The policies of a new cluster.
     #[serde(default)]
     pub policies: Vec<PolicySettings>,
-    /// Limits on the size and number of objects that differ from the defaults. The leader's settings apply.
+    /// Limits on the size and number of objects that differ from the defaults.
     #[serde(default)]
     pub quotas: Vec<QuotaSettings>,
     /// The retention of audit entries, in ms: older ones are deleted. In the file a duration: `retention = "30d"`.
-    #[serde(default = "retention_default", rename = "retention", deserialize_with = "span_ms")]
-    pub retention_ms: u64,
+    #[serde(default, rename = "retention", deserialize_with = "some_span_ms")]
+    pub retention_ms: Option<u64>,
     /// Whether the retention can only be lengthened from now on.
     #[serde(default)]
-    pub retention_locked: bool,
+    pub retention_locked: Option<bool>,
     /// After this many bytes of log, the node takes a snapshot and purges the log before it.
     #[serde(default = "snapshot_log_bytes_default")]
     pub snapshot_log_bytes: u64,
@@ -90,7 +93,7 @@ pub struct Settings {
     /// The limit of connections from one client address. An address never gets more than half of what the others leave.
     #[serde(default)]
     pub connections_per_address_max: Option<usize>,
-    /// If present, a day of the audit log expires only when it is archived. The leader's settings apply.
+    /// If present, a day of the audit log expires only when it is archived.
     #[serde(default)]
     pub archive: Option<ArchiveSettings>,
     /// If present, clients need API tokens.
@@ -125,24 +128,15 @@ pub struct Node {
     pub peer: String,
 }
 
-/// How long, and how many, answers to requests with an `Idempotency-Key` are kept. The leader's settings apply.
-#[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
+/// How long, and how many, answers to requests with an `Idempotency-Key` are kept.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields, default)]
 pub struct IdempotencySettings {
     /// How long an answer is kept, in ms. In the file a duration: `retention = "24h"`.
-    #[serde(rename = "retention", deserialize_with = "span_ms")]
-    pub retention_ms: u64,
+    #[serde(rename = "retention", deserialize_with = "some_span_ms")]
+    pub retention_ms: Option<u64>,
     /// The limit of stored answers. Each item of a batch has its own. At the limit, new keys are refused.
-    pub answers_max: u64,
-}
-
-impl Default for IdempotencySettings {
-    fn default() -> Self {
-        Self {
-            retention_ms: limits::KEY_RETENTION_MS_DEFAULT,
-            answers_max: limits::KEY_ANSWERS_MAX_DEFAULT,
-        }
-    }
+    pub answers_max: Option<u64>,
 }
 
 /// Heartbeats and elections. All times are in ms.
@@ -212,7 +206,7 @@ impl Settings {
     /// A single node for developers, with its data in `data`. It listens for clients at `listen`.
     pub fn dev(data: PathBuf, listen: SocketAddr) -> Self {
         let port = listen.port();
-        let peer_port = port.checked_add(100).unwrap_or(port - 100);
+        let peer_port = port.checked_add(100).unwrap_or_else(|| port - 100);
         Self {
             cluster: "tallykeep".into(),
             id: 1,
@@ -223,8 +217,8 @@ impl Settings {
             environment: None,
             policies: PolicySettings::guide(),
             quotas: Vec::new(),
-            retention_ms: limits::RETENTION_MS_DEFAULT,
-            retention_locked: false,
+            retention_ms: None,
+            retention_locked: None,
             archive: None,
             snapshot_log_bytes: snapshot_log_bytes_default(),
             version_max: VERSION_MAX,
@@ -298,7 +292,7 @@ impl Settings {
         policies::validate(&self.policies)?;
         quotas::validate(&self.quotas)?;
         let retention = limits::RETENTION_MS_MIN..=limits::RETENTION_MS_MAX;
-        check(retention.contains(&self.retention_ms), || {
+        check(self.retention_ms.is_none_or(|ms| retention.contains(&ms)), || {
             "retention must be from 1s to 10years".into()
         })?;
         check(self.snapshot_log_bytes >= limits::SNAPSHOT_LOG_BYTES_MIN, || {
@@ -389,32 +383,36 @@ impl Settings {
             .map_err(|error| refused(error.to_string()))
     }
 
-    /// The settings and policies that this node applies when it leads.
+    /// What this node's files say of the cluster's settings and policies.
     ///
     /// # Errors
     /// If a policy or a quota names an unknown binding, or two quotas apply to the same objects.
-    pub fn desired(&self, bindings: &Bindings) -> Result<Desired, SettingsError> {
+    pub fn for_cluster(&self, bindings: &Bindings) -> Result<NodeFile, SettingsError> {
         let error = |message| {
             let path = self.wrangler.clone().unwrap_or_else(|| "configuration".into());
             SettingsError { path, message }
         };
-        let IdempotencySettings { retention_ms, answers_max } = self.idempotency;
-        let settings = machine::Settings {
+        let stated = Stated {
             retention_ms: self.retention_ms,
             retention_locked: self.retention_locked,
-            archive: self.archive.is_some(),
-            idempotency: KeySettings { retention_ms, answers_max },
+            archive: self.archive.as_ref().map(|archive| archive.url.clone()),
+            key_retention_ms: self.idempotency.retention_ms,
+            answers_max: self.idempotency.answers_max,
             quotas: quotas::resolve(&self.quotas, bindings).map_err(error)?,
         };
         let policies = policies::resolve(&self.policies, bindings).map_err(error)?;
-        Ok(Desired { settings, policies })
+        let settings =
+            FileSettings { stated, default_quotas: quotas::defaults(bindings), policies };
+        let named = self.quotas.iter().filter_map(|quota| bindings.get(&quota.binding));
+        let bindings = named.map(|one| (one.namespace.id(), one.name.clone())).collect();
+        Ok(NodeFile { settings, bindings })
     }
 }
 
 impl IdempotencySettings {
     fn validate(&self) -> Result<(), String> {
         let retention = limits::KEY_RETENTION_MS_MIN..=limits::KEY_RETENTION_MS_MAX;
-        check(retention.contains(&self.retention_ms), || {
+        check(self.retention_ms.is_none_or(|ms| retention.contains(&ms)), || {
             "idempotency.retention must be from 1s to 30d".into()
         })
     }
@@ -455,10 +453,6 @@ fn check(holds: bool, message: impl FnOnce() -> String) -> Result<(), String> {
     if holds { Ok(()) } else { Err(message()) }
 }
 
-fn retention_default() -> u64 {
-    limits::RETENTION_MS_DEFAULT
-}
-
 fn version_max_default() -> u8 {
     VERSION_MAX
 }
@@ -471,6 +465,10 @@ fn snapshot_log_bytes_default() -> u64 {
 fn span_ms<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
     let text = String::deserialize(deserializer)?;
     span::parse_ms(&text).map_err(serde::de::Error::custom)
+}
+
+fn some_span_ms<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+    span_ms(deserializer).map(Some)
 }
 
 #[cfg(test)]
@@ -508,15 +506,14 @@ mod tests {
         assert_eq!(settings.data, Path::new("/etc/tallykeep/data"));
         assert_eq!((settings.http(), settings.peer()), ("two.example:7002", "[::1]:7102"));
         assert!(settings.hosts().contains(&"two.example".to_owned()));
-        assert_eq!(settings.retention_ms, 30 * 24 * 60 * 60 * 1000);
         assert_eq!(settings.snapshot_log_bytes, 67_108_864);
         let raft = RaftSettings { heartbeat_ms: 50, election_min_ms: 250, election_max_ms: 450 };
         assert_eq!(settings.raft, raft);
-        let idempotency = IdempotencySettings { retention_ms: 86_400_000, answers_max: 10_000_000 };
-        assert_eq!(settings.idempotency, idempotency);
         assert_eq!(settings.storage, StorageSettings::default());
         let bindings = settings.bindings().unwrap();
         assert_eq!(bindings.limiter().unwrap().unique_key, "test-RateLimiter");
+        let stated = settings.for_cluster(&bindings).unwrap().settings.stated;
+        assert_eq!(stated, Stated::default(), "a default is not stated");
     }
 
     #[test]
@@ -544,18 +541,18 @@ mod tests {
             Path::new("/etc/tallykeep/../wrangler.toml")
         );
         assert_eq!(settings.environment.as_deref(), Some("production"));
-        assert_eq!(settings.retention_ms, 5_400_005);
+        assert_eq!(settings.retention_ms, Some(5_400_005));
         assert_eq!(settings.snapshot_log_bytes, 1_000_000);
         assert_eq!(settings.raft.heartbeat_ms, 100);
         let IdempotencySettings { retention_ms, answers_max } = settings.idempotency;
-        assert_eq!((retention_ms, answers_max), (172_800_000, 7));
+        assert_eq!((retention_ms, answers_max), (Some(172_800_000), Some(7)));
         assert_eq!(settings.storage.block_cache_bytes, 2_000_000);
         assert_eq!(settings.policies[0].limits.to_string(), "100/1m day=1000/1day");
         let PolicySettings { binding, r#type, limits } = &settings.policies[1];
         assert_eq!((binding.as_deref(), r#type.as_str()), (Some("OTHER"), "wix"));
         assert_eq!(*limits, Limit::new(5, 3_600_005).into());
         let bindings = Bindings::default_for("test");
-        let refusal = settings.desired(&bindings).unwrap_err().to_string();
+        let refusal = settings.for_cluster(&bindings).unwrap_err().to_string();
         assert!(refusal.contains("wrangler.toml: [[policies]] \"wix\""), "{refusal}");
         assert!(refusal.contains("no binding OTHER"), "{refusal}");
         let default = StorageSettings::default().write_buffer_bytes;
@@ -573,12 +570,13 @@ mod tests {
         let dev = |listen: &str| Settings::dev(".tallykeep".into(), listen.parse().unwrap());
         let last = dev("127.0.0.1:65535");
         assert_eq!((last.http(), last.peer()), ("127.0.0.1:65535", "127.0.0.1:65435"));
+        assert_eq!(dev("127.0.0.1:80").peer(), "127.0.0.1:180");
         let settings = dev("127.0.0.1:7001");
         settings.validate().unwrap();
         assert_eq!((settings.http(), settings.peer()), ("127.0.0.1:7001", "127.0.0.1:7101"));
         // Guide, `RATE_LIMITS`.
         let bindings = settings.bindings().unwrap();
-        let policies = settings.desired(&bindings).unwrap().policies.into_iter();
+        let policies = settings.for_cluster(&bindings).unwrap().settings.policies.into_iter();
         let policies: Vec<_> =
             policies.map(|set| (set.type_, set.policy.unwrap().limits)).collect();
         let policy = |requests| Limit::new(requests, 60_000).into();

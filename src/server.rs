@@ -29,7 +29,7 @@ use peer::{
     self, Dial, Handler, Names, OrderedRequest, Reply, RequestKind, Resolving, Tcp, TlsDial,
     TlsListener,
 };
-use propose::{self, Desired, ForwardReply, LeaderQueue, SubmitError};
+use propose::{self, ForwardReply, LeaderQueue, NodeFile, SubmitError};
 use raft::{Node, NodeAddress, RaftSettings, Stores};
 use storage::{LogStore, Restoring, Snapshots, StateOptions, StateStorage, StateStore};
 use tls::{self, ClientTls, FileContents, PeerTls, Reloadable};
@@ -138,8 +138,7 @@ async fn serve_data(
     settings: &Settings,
     shutdown: &mut BoxFuture<'static, ()>,
 ) -> Result<(), ServeError> {
-    let Checked { bindings, desired, certificates, archive, tracer, exporter } =
-        Checked::of(settings)?;
+    let Checked { bindings, file, certificates, tracer, exporter } = Checked::of(settings)?;
     let connections = connections(settings);
     let names = addresses::load(&settings.data).await;
     // First, because a port in use is the likeliest mistake, and the cheapest to detect.
@@ -152,16 +151,14 @@ async fn serve_data(
     let clock = Arc::new(SystemClock::new());
     let node = open(settings, clock.clone(), certificates.dial(&names)).await;
     let node = node.map_err(|source| not_started(settings, source))?;
-    let proposals = propose::start(&node, desired);
+    let proposals = propose::start(&node, file);
 
     let mut background = node.essential().tasks();
     background.spawn("addresses", addresses::keep(names, settings.data.clone()));
     let cosign = Cosign::start(&node, proposals.proposer.clone(), &mut background).await;
     let cosign = cosign.map_err(|source| not_started(settings, source))?;
-    if let Some(archive) = archive {
-        let (cosign, proposer) = (cosign.clone(), proposals.proposer.clone());
-        background.spawn("archive", archive.run(cosign, proposer));
-    }
+    let own_url = settings.archive.as_ref().map(|archive| archive.url.clone());
+    background.spawn("archive", archive::run(cosign.clone(), proposals.proposer.clone(), own_url));
     let answers = PeerRequests { node: node.clone(), leader: proposals.leader };
     let answers = Arc::new(AllRequests { cosign: cosign.clone(), others: answers });
     let identity = node.identity();
@@ -293,9 +290,8 @@ pub fn check(settings: &Settings) -> Result<Vec<Arc<dyn Reloadable>>, ServeError
 /// The checked settings, with the contents of the files that they name.
 struct Checked {
     bindings: Bindings,
-    desired: Desired,
+    file: NodeFile,
     certificates: Certificates,
-    archive: Option<Archive>,
     tracer: Tracer,
     exporter: Option<Exporter>,
 }
@@ -304,16 +300,17 @@ impl Checked {
     fn of(settings: &Settings) -> Result<Self, ServeError> {
         let bindings = settings.bindings()?;
         check_exposed(settings)?;
-        let desired = settings.desired(&bindings)?;
+        let file = settings.for_cluster(&bindings)?;
         let certificates = Certificates::load(settings)?;
-        let archive = settings.archive.as_ref().map(|archive| Archive::at(&archive.url));
-        let archive = archive.transpose().map_err(ServeError::Archive)?;
+        if let Some(archive) = &settings.archive {
+            Archive::at(&archive.url).map_err(ServeError::Archive)?;
+        }
         let traces = settings.traces().map_err(ServeError::Telemetry)?;
         let (tracer, exporter) = match traces {
             Some((tracer, exporter)) => (tracer, Some(exporter)),
             None => (Tracer::default(), None),
         };
-        Ok(Self { bindings, desired, certificates, archive, tracer, exporter })
+        Ok(Self { bindings, file, certificates, tracer, exporter })
     }
 }
 

@@ -230,6 +230,14 @@ groups:
           summary: "{{ $labels.instance }} cannot archive the audit log, so it does not expire."
           runbook_url: docs/operating.md#tallykeeparchivefails
 
+      - alert: TallykeepSettingsDiffer
+        expr: tallykeep_settings_warnings{job="tallykeep"} > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "The file of {{ $labels.instance }} differs from the cluster's settings, or expiry waits for a node's file."
+          runbook_url: docs/operating.md#tallykeepsettingsdiffer
+
       - alert: TallykeepQuotaNear
         expr: >-
           max by (job, binding) (tallykeep_quota_crowded_objects{job="tallykeep"}) > 0

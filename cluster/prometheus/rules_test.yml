@@ -356,6 +356,21 @@ tests:
               summary: 'The disk of b:7001 fills up: less than a fifth is free, or its reserve is reached within a week.'
               runbook_url: docs/operating.md#tallykeepdiskfilling
 
+  - name: TallykeepSettingsDiffer
+    interval: 1m
+    input_series:
+      # The second one's file is edited in time.
+      - { series: 'tallykeep_settings_warnings{job="tallykeep", instance="a:7001"}', values: '1x40' }
+      - { series: 'tallykeep_settings_warnings{job="tallykeep", instance="b:7001"}', values: '1x20 0x20' }
+    alert_rule_test:
+      - alertname: TallykeepSettingsDiffer
+        eval_time: 35m
+        exp_alerts:
+          - exp_labels: { severity: 'warning', job: 'tallykeep', instance: 'a:7001' }
+            exp_annotations:
+              summary: "The file of a:7001 differs from the cluster's settings, or expiry waits for a node's file."
+              runbook_url: docs/operating.md#tallykeepsettingsdiffer
+
   - name: TallykeepQuotaNear
     interval: 15s
     input_series:
@@ -584,6 +599,7 @@ tests:
       - { alertname: TallykeepDataSetAside, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepAuditDiffers, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepArchiveFails, eval_time: 2h, exp_alerts: [] }
+      - { alertname: TallykeepSettingsDiffer, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepQuotaNear, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepQuotaReached, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepSyncSlow, eval_time: 2h, exp_alerts: [] }

@@ -4,6 +4,7 @@ entries, and then measured."""
 import random
 import shutil
 import statistics
+import subprocess
 import sys
 import threading
 import time
@@ -377,9 +378,11 @@ class Decade:
         # At the start nothing is due, nor after the first jump; after the second the day is, and
         # not the next.
         retention_s = int(time.time()) - self.first_s + CONTROL_JUMP_S + HOUR_S
-        self.nodes.configure(**SETTINGS | {"retention": f'"{retention_s}s"'})
+        self.nodes.configure(**SETTINGS)
         self.clock.set(time.time())
         self._start(self.clock.environment())
+        shorten = ["settings", "set", "--retention", f"{retention_s}s", "--yes"]
+        subprocess.run([self.nodes.binary, *shorten], check=True, capture_output=True)
         day = {"startTime": self.first_s * 1000, "endTime": (self.first_s + DAY_S) * 1000 - 1}
         connection = Connection(NODES[self.nodes.leader()])
         if not query(connection, **day, limit=1)[1]:

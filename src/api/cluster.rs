@@ -10,13 +10,17 @@ use serde_json::json;
     "membership": {"term": 1, "index": 1, "committed": true},
     "nodes": [{"id": 1, "voter": true, "http": "10.0.0.1:7001", "peer": "10.0.0.1:7101", "role": "leader",
         "lastLog": 42, "applied": 42, "ready": true, "disk": "ample", "versionMax": 1, "starts": 3, "committed": 42}],
-    "stateHash": {"applied": 42, "hash": "9f86d081884c7d65"}, "certificates": []}))]
+    "stateHash": {"applied": 42, "hash": "9f86d081884c7d65"}, "certificates": [], "settingsWarnings": []}))]
 pub struct Cluster {
     /// The state of Raft.
     #[serde(flatten)]
     pub view: View,
     /// The answering node's own certificates; empty without TLS.
     pub certificates: Vec<Certificate>,
+    /// Where the answering node's file differs from the cluster's settings, and whether the expiry of audit entries
+    /// waits for a node's file. A sentence each.
+    #[serde(rename = "settingsWarnings")]
+    pub settings_warnings: Vec<String>,
 }
 
 /// The cluster, as Raft on the answering node sees it.

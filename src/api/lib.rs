@@ -16,6 +16,7 @@ mod log;
 mod objects;
 mod read;
 mod redactions;
+mod settings;
 mod tokens;
 
 pub use batch::{CheckBatch, ImportBatch, Items, LogBatch};
@@ -34,6 +35,10 @@ pub use log::{ImportResult, LogResult, LogResults, Logged, Order, Page, Query, T
 pub use objects::{Binding, Bindings, Object, Objects, Row, ShownObject};
 pub use read::{read, read_any, read_exactly, unreadable};
 pub use redactions::{NewRedaction, Redaction};
+pub use settings::{
+    AnswersMax, HOW_TO_CONFIRM, KeyRetentionMs, ObjectBytesMax, ObjectsMax, Quota, QuotaChange,
+    RetentionMs, Settings, SettingsChange,
+};
 pub use tokens::{CreatedToken, NewToken, RequestsPerSecond, Token, Tokens, TtlMs};
 
 use schemars::JsonSchema;

@@ -2,9 +2,12 @@
 //!
 //! The leader does it. Once a bundle is complete, a command notes that in the day's shard. A day does not expire before,
 //! see [`machine::audit`]. If entries are imported into the day later, or redacted, it is written again.
+//!
+//! The archive's URL is a setting of the cluster, so every leader writes to the same place, whatever its own file says.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +22,7 @@ use url::Url;
 
 use common::metrics::counted;
 use cosign::Cosign;
-use machine::{Archived, ObjectRef, Operation};
+use machine::{Archived, ObjectRef, Operation, Settings};
 use propose::Proposer;
 use raft::{Leadership, Node};
 
@@ -29,8 +32,11 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Where the bundles are written.
 #[derive(Clone)]
 pub struct Archive {
+    url: String,
     store: Arc<dyn ObjectStore>,
     prefix: Path,
+    /// `None` for a bucket.
+    folder: Option<PathBuf>,
 }
 
 impl Archive {
@@ -41,6 +47,12 @@ impl Archive {
     /// One sentence, if the URL or the environment cannot be used.
     pub fn at(url: &str) -> Result<Self, String> {
         let parsed = Url::parse(url).map_err(|error| format!("{url:?} is not a URL: {error}"))?;
+        // Others, such as `memory:`, would keep nothing. Whoever may read the settings sees the URL.
+        let is_known = url.starts_with("file:///") || url.starts_with("s3://");
+        let has_more = parsed.authority().contains('@') || url.contains(['?', '#']);
+        if !is_known || has_more {
+            return Err("expected file:///folder or s3://bucket/prefix, without credentials".into());
+        }
         tls::install_provider();
         let environment = std::env::vars().filter(|(name, _)| name.starts_with("AWS_"));
         let environment = environment.map(|(name, value)| (name.to_ascii_lowercase(), value));
@@ -51,22 +63,19 @@ impl Archive {
             "file" => Arc::new(LocalFileSystem::new().with_fsync(true)),
             _ => store.into(),
         };
-        Ok(Self { store, prefix })
+        let folder = parsed.to_file_path().ok().filter(|_| parsed.scheme() == "file");
+        Ok(Self { url: url.to_owned(), store, prefix, folder })
     }
 
-    /// Archives days while this node leads. Runs for ever.
-    pub async fn run(self, cosign: Cosign, proposer: Proposer) {
-        loop {
-            sleep(POLL_INTERVAL).await;
-            for object in finished(cosign.node()) {
-                match self.write(&cosign, &proposer, &object).await {
-                    Ok(()) => counted().audit_archived.inc(),
-                    Err(error) => {
-                        counted().archive_failures.inc();
-                        tracing::warn!(%error, "a day of the audit log is not archived yet");
-                    }
-                }
-            }
+    /// Checks that the archive's folder, if it is one, exists on this machine.
+    ///
+    /// # Errors
+    /// One sentence, if it does not.
+    pub async fn check_folder(&self) -> Result<(), String> {
+        let Some(folder) = self.folder.clone() else { return Ok(()) };
+        match tokio::task::spawn_blocking(move || folder.is_dir()).await {
+            Ok(true) => Ok(()),
+            _ => Err(format!("the folder {} does not exist on this node", self.url)),
         }
     }
 
@@ -97,21 +106,62 @@ impl Archive {
         // Without this, the file does not appear.
         file.shutdown().await?;
         let (object, size) = (object.clone(), signed.size);
-        let archived = Archived { object, shard: shard.number, size, redacted: shard.redacted };
+        let archived = Archived {
+            object,
+            shard: shard.number,
+            size,
+            redacted: shard.redacted,
+            url: self.url.clone(),
+        };
         proposer.execute(None, Operation::Archived(archived)).await.map_err(io::Error::other)?;
         Ok(())
     }
 }
 
-/// The days that are over and not archived; none unless this node leads.
-fn finished(node: &Node) -> Vec<ObjectRef> {
-    if !matches!(node.leadership(), Leadership::Local { .. }) {
-        return Vec::new();
+/// Archives days while this node leads. `own_url` is the archive in this node's file, if it has one. Runs for ever.
+pub async fn run(cosign: Cosign, proposer: Proposer, own_url: Option<String>) {
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let Some((url, days)) = finished(cosign.node()) else { continue };
+        let archive = open(&url, own_url.as_deref()).await;
+        for object in days {
+            let written = match &archive {
+                Ok(archive) => archive.write(&cosign, &proposer, &object).await,
+                Err(why) => Err(io::Error::other(why.clone())),
+            };
+            match written {
+                Ok(()) => counted().audit_archived.inc(),
+                Err(error) => {
+                    counted().archive_failures.inc();
+                    tracing::warn!(%error, "a day of the audit log is not archived yet");
+                }
+            }
+        }
     }
-    query::days_to_archive(&*node.state().with_cells(Vec::new()), node.now_ms()).unwrap_or_else(
-        |error| {
-            tracing::error!(%error, "the days of the audit log cannot be read");
-            Vec::new()
-        },
-    )
+}
+
+/// A node makes a folder only if its own file names it. Otherwise the shared folder may not be mounted here, and the days
+/// would go to this machine's disk.
+async fn open(url: &str, own_url: Option<&str>) -> Result<Archive, String> {
+    let archive = Archive::at(url)?;
+    if own_url != Some(url) {
+        archive.check_folder().await?;
+    }
+    Ok(archive)
+}
+
+/// The archive's URL, and the days that are over and not there; `None` unless there are some, and this node leads.
+fn finished(node: &Node) -> Option<(String, Vec<ObjectRef>)> {
+    if !matches!(node.leadership(), Leadership::Local { .. }) {
+        return None;
+    }
+    let read = || -> io::Result<_> {
+        let Some(url) = Settings::load(node.state())?.archive else { return Ok(None) };
+        let days = query::days_to_archive(&*node.state().with_cells(Vec::new()), node.now_ms())?;
+        Ok((!days.is_empty()).then_some((url, days)))
+    };
+    read().unwrap_or_else(|error| {
+        tracing::error!(%error, "the days of the audit log cannot be read");
+        None
+    })
 }

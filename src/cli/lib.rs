@@ -25,6 +25,7 @@ mod query;
 mod redact;
 pub mod replay;
 mod reservation;
+mod settings;
 mod status;
 mod summary;
 mod tail;
@@ -82,6 +83,8 @@ pub enum Command {
     Objects(objects::Args),
     /// Show or change policies, the limits of checks that do not specify one.
     Policy(policy::Args),
+    /// Show or change the cluster's settings: retention, archive, idempotency keys and quotas.
+    Settings(settings::Args),
     /// Show, put into force or end legal holds, which keep audit entries beyond their retention.
     Hold(hold::Args),
     /// Copy the Merkle tree of an audit log, so that `tallykeep verify` and other programs can check it without a node.
@@ -137,6 +140,7 @@ async fn carry_out(command: Command) -> Result<ExitCode, Error> {
         Command::Members(args) => members::run(args).await,
         Command::Objects(args) => objects::run(args).await,
         Command::Policy(args) => policy::run(args).await,
+        Command::Settings(args) => settings::run(args).await,
         Command::Hold(args) => hold::run(args).await,
         Command::Mirror(args) => mirror::run(args).await,
         Command::Redact(args) => redact::run(args).await,

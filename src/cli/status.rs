@@ -11,7 +11,7 @@ use api::{Cluster, Disk};
 use common::limits::{CLIENT_RETRY_INTERVAL, COMMAND_TIMEOUT};
 
 use super::error::message;
-use super::terminal::columns;
+use super::terminal::{columns, plain};
 use super::{Endpoints, Error, exit};
 
 /// Arguments of `tallykeep status`.
@@ -53,6 +53,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         sleep(CLIENT_RETRY_INTERVAL).await;
     };
     print!("{}", table(&rows));
+    warn(&rows);
     let are_ready = rows.iter().all(|row| row.ready);
     // Whoever only waits needs no token.
     if args.wait_ready.is_some() && are_ready {
@@ -65,6 +66,19 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         return Ok(ExitCode::from(exit::UNREACHABLE));
     }
     Ok(exit::of(args.wait_ready.is_none()))
+}
+
+/// Prints each node's warnings about settings to standard error.
+pub(super) async fn warn_of_settings(client: &Client) {
+    warn(&look(client).await);
+}
+
+fn warn(rows: &[Row]) {
+    for cluster in rows.iter().filter_map(|row| row.view.as_ref()) {
+        for warning in &cluster.settings_warnings {
+            eprintln!("warning: node {}: {}", cluster.view.id, plain(warning));
+        }
+    }
 }
 
 /// Asks all nodes for their status at the same time.
@@ -142,7 +156,7 @@ mod tests {
             ],
             state_hash: StateHash { applied: 40, hash: "00".into() },
         };
-        let view = Cluster { view, certificates: Vec::new() };
+        let view = Cluster { view, certificates: Vec::new(), settings_warnings: Vec::new() };
         let rows = [
             Row {
                 endpoint: "http://127.0.0.1:7001".into(),

@@ -13,9 +13,15 @@ pub fn parse_ms(text: &str) -> Result<u64, String> {
 
 /// Formats `ms` in the largest unit of which it is a whole number: `31days`, `90m`.
 pub fn format_ms(ms: u64) -> String {
-    const UNITS: [(&str, u64); 4] =
-        [("days", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)];
+    const UNITS: [(&str, u64); 5] = [
+        ("years", 31_557_600_000),
+        ("days", 86_400_000),
+        ("h", 3_600_000),
+        ("m", 60_000),
+        ("s", 1_000),
+    ];
     match UNITS.into_iter().find(|(_, unit_ms)| ms > 0 && ms.is_multiple_of(*unit_ms)) {
+        Some(("years", unit_ms)) if ms == unit_ms => "1year".to_owned(),
         Some(("days", unit_ms)) if ms == unit_ms => "1day".to_owned(),
         Some((unit, unit_ms)) => format!("{}{unit}", ms / unit_ms),
         None => format!("{ms}ms"),
@@ -28,7 +34,7 @@ mod tests {
 
     #[test]
     fn a_length_is_parsed_as_it_is_formatted() {
-        for ms in [1, 1_500, 60_000, 5_400_005, 34_560_000_000] {
+        for ms in [1, 1_500, 60_000, 5_400_005, 34_560_000_000, 31_557_600_000, 220_903_200_000] {
             assert_eq!(parse_ms(&format_ms(ms)), Ok(ms));
         }
         assert_eq!(parse_ms("1day 2h"), Ok(93_600_000));

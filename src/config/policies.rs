@@ -12,7 +12,7 @@ use machine::{NewPolicy, SetPolicy};
 
 use super::check;
 
-/// One policy. The leader stores its policies once, in a cluster that has never had one. After that
+/// One policy. The policies of a file are stored once, in a new cluster. After that
 /// only `tallykeep policy` changes them.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]

@@ -1,12 +1,12 @@
 //! `[[quotas]]`: limits on the size and number of a binding's objects.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 
 use common::limits;
 use http::bindings::{Binding, Bindings, Class};
-use machine::{Quota, Quotas};
+use machine::{NamespaceId, Quota, Quotas, StatedQuota};
 
 use super::check;
 
@@ -50,28 +50,34 @@ pub(super) fn validate(quotas: &[QuotaSettings]) -> Result<(), String> {
     Ok(())
 }
 
-/// The quotas of all bindings, by their namespaces.
-pub(super) fn resolve(quotas: &[QuotaSettings], bindings: &Bindings) -> Result<Quotas, String> {
+/// The default quotas of all bindings, by their namespaces.
+pub(super) fn defaults(bindings: &Bindings) -> Quotas {
     let record = bindings.record();
-    let quota = |binding: &Binding, object_bytes_max: Option<u64>, objects_max| {
+    let quota = |binding: &Binding| {
         let namespace = binding.namespace.id();
         let exempt = record.as_ref().filter(|record| record.namespace == namespace);
-        let object_bytes_max = object_bytes_max.or_else(|| object_bytes_max_default(binding.class));
         let exempt = exempt.map(|record| record.id);
-        (namespace, Quota { object_bytes_max, objects_max, exempt })
+        let object_bytes_max = object_bytes_max_default(binding.class);
+        (namespace, Quota { object_bytes_max, objects_max: None, exempt })
     };
-    let mut resolved: Quotas = bindings.iter().map(|binding| quota(binding, None, None)).collect();
-    let mut seen = BTreeSet::new();
+    bindings.iter().map(quota).collect()
+}
+
+/// The quotas in the file, by their namespaces.
+pub(super) fn resolve(
+    quotas: &[QuotaSettings],
+    bindings: &Bindings,
+) -> Result<BTreeMap<NamespaceId, StatedQuota>, String> {
+    let mut resolved = BTreeMap::new();
     for QuotaSettings { binding, object_bytes_max, objects_max } in quotas {
         let found = bindings
             .get(binding)
             .ok_or_else(|| format!("[[quotas]] {binding}: there is no such binding"))?;
-        let (namespace, quota) = quota(found, *object_bytes_max, *objects_max);
+        let quota = StatedQuota { object_bytes_max: *object_bytes_max, objects_max: *objects_max };
         // Two bindings may have the same class of the same script, and so the same objects.
-        check(seen.insert(namespace), || {
+        check(resolved.insert(found.namespace.id(), quota).is_none(), || {
             format!("[[quotas]] {binding}: its objects have the quota of another binding already")
         })?;
-        resolved.insert(namespace, quota);
     }
     Ok(resolved)
 }
@@ -91,14 +97,12 @@ mod tests {
         let [limiter, audit] =
             [bindings.limiter(), bindings.audit()].map(|one| one.unwrap().namespace.id());
         let exempt = Some(bindings.record().unwrap().id);
-        let quotas = resolve(&[settings("RATE_LIMITER", 70_000, Some(9))], &bindings).unwrap();
         let unbounded = Quota { object_bytes_max: None, objects_max: None, exempt };
-        let own = Quota { object_bytes_max: Some(70_000), objects_max: Some(9), exempt: None };
-        assert_eq!(quotas, Quotas::from([(limiter, own), (audit, unbounded)]));
-        let object_bytes_max = None;
-        let few = QuotaSettings { object_bytes_max, ..settings("RATE_LIMITER", 0, Some(9)) };
-        let default = Quota { object_bytes_max: Some(128 << 20), ..own };
-        assert_eq!(resolve(&[few], &bindings).unwrap()[&limiter], default);
+        let bounded = Quota { object_bytes_max: Some(128 << 20), objects_max: None, exempt: None };
+        assert_eq!(defaults(&bindings), Quotas::from([(limiter, bounded), (audit, unbounded)]));
+        let quotas = resolve(&[settings("RATE_LIMITER", 70_000, Some(9))], &bindings).unwrap();
+        let own = StatedQuota { object_bytes_max: Some(70_000), objects_max: Some(9) };
+        assert_eq!(quotas, BTreeMap::from([(limiter, own)]));
         let none = resolve(&[settings("OTHER", 70_000, None)], &bindings).unwrap_err();
         assert!(none.contains("OTHER: there is no such binding"), "{none}");
     }

@@ -121,14 +121,14 @@ pub const TABLES: &[Table] = &[
             Bounds::Said("an `[env.NAME]` of the `wrangler` file"),
             "The environment of the `wrangler` file whose bindings are served.",
             |of, _| of.environment.as_deref().and_then(text)),
-        setting("retention", Kind::Span, Default::InForce, Bounds::Spans(limits::RETENTION_MS_MIN, limits::RETENTION_MS_MAX),
-            "How long audit entries are kept. Older entries are deleted. The leader's setting applies to the whole \
-             cluster.",
-            |of, _| text(&span(of.retention_ms))),
-        setting("retention_locked", Kind::Switch, Default::InForce, Bounds::Any,
-            "The retention can only be lengthened from now on. This cannot be undone: not by another configuration, nor \
-             by a restored backup.",
-            |of, _| Some(Value::Boolean(of.retention_locked))),
+        setting("retention", Kind::Span, Default::Said("`\"30d\"`"), Bounds::Spans(limits::RETENTION_MS_MIN, limits::RETENTION_MS_MAX),
+            "How long audit entries are kept. Older entries are deleted. A [setting of the \
+             cluster](operating.md#change-a-setting-of-the-cluster): only a new cluster takes it from the files.",
+            |of, _| text(&span(of.retention_ms?))),
+        setting("retention_locked", Kind::Switch, Default::Said("`false`"), Bounds::Any,
+            "The retention can only be lengthened from now on. This cannot be undone. A setting of the cluster, like \
+             `retention`.",
+            |of, _| of.retention_locked.map(Value::Boolean)),
         setting("snapshot_log_bytes", Kind::Bytes, Default::InForce, Bounds::From(limits::SNAPSHOT_LOG_BYTES_MIN),
             "After at most this many bytes of log, the node creates a snapshot, and deletes the log before it. Each node \
              has its own limit, at least half of this, so that not all create snapshots at the same time. A lower value \
@@ -202,8 +202,9 @@ pub const TABLES: &[Table] = &[
             "Maximum number of objects. Writes that would create more are refused with status 507.",
             |of, at| number(of.quotas.get(at)?.objects_max?)),
     ], about: "Limits for the size and the number of a binding's objects. A day of the audit log is one object. \
-        Without a quota, it can grow until the disk is nearly full. The leader's settings apply to the whole \
-        cluster." },
+        Without a quota, it can grow until the disk is nearly full. These are [settings of the \
+        cluster](operating.md#change-a-setting-of-the-cluster): only a new cluster or a new binding takes them from the \
+        files." },
     Table { name: "raft", is_list: false, count: |_| 1, settings: &[
         setting("heartbeat_ms", Kind::Milliseconds, Default::InForce, Bounds::Said("from 1; at most a third of `election_min_ms`"),
             "How often the leader sends heartbeats.",
@@ -219,15 +220,15 @@ pub const TABLES: &[Table] = &[
         is elected sooner after a failure. With long ones, a leader on a busy or distant machine is not replaced \
         without need." },
     Table { name: "idempotency", is_list: false, count: |_| 1, settings: &[
-        setting("retention", Kind::Span, Default::InForce, KEYS,
+        setting("retention", Kind::Span, Default::Said("`\"1d\"`"), KEYS,
             "How long an answer is kept, unless the key has its own `ttl`.",
-            |of, _| text(&span(of.idempotency.retention_ms))),
-        setting("answers_max", Kind::Number, Default::InForce, Bounds::From(0),
+            |of, _| text(&span(of.idempotency.retention_ms?))),
+        setting("answers_max", Kind::Number, Default::Said("`10000000`"), Bounds::From(0),
             "Maximum number of stored answers. Each needs about 150 bytes of disk space, or up to 900 if a check has \
              several limits. One client can use half of what the other clients leave free. Beyond that, its requests with new keys are refused with status 507.",
-            |of, _| number(of.idempotency.answers_max)),
-    ], about: "Stored answers to requests with an `Idempotency-Key`. The leader's settings apply to the whole \
-        cluster." },
+            |of, _| number(of.idempotency.answers_max?)),
+    ], about: "Stored answers to requests with an `Idempotency-Key`. These are [settings of the \
+        cluster](operating.md#change-a-setting-of-the-cluster): only a new cluster takes them from the files." },
     Table { name: "storage", is_list: false, count: |_| 1, settings: &[
         setting("block_cache_bytes", Kind::Bytes, Default::InForce, STORAGE,
             "Size of RocksDB's block cache, for data that was read from disk. The memory of `write_buffer_bytes` is \
@@ -275,8 +276,8 @@ pub const TABLES: &[Table] = &[
              For a bucket, the environment has the credentials and the region, or the endpoint: `AWS_ACCESS_KEY_ID`, \
              `AWS_SECRET_ACCESS_KEY`, `AWS_REGION`, `AWS_ENDPOINT`.",
             |of, _| text(&of.archive.as_ref()?.url)),
-    ], about: "With this table, a day of the audit log expires only when it is in the archive. Use the same table on all \
-        nodes. A folder must be one that all nodes share." },
+    ], about: "With this table, a day of the audit log expires only when it is in the archive. It is a [setting of the \
+        cluster](operating.md#change-a-setting-of-the-cluster): only a new cluster takes it from the files. A folder must be one that all nodes share." },
     Table { name: "auth", is_list: false, count: |of| of.auth.iter().len(), settings: &[
         setting("operator_sha256", Kind::Texts, Default::Required,
             Bounds::Said("1 to 8 different hashes of 64 hexadecimal digits"),
@@ -308,7 +309,8 @@ pub const TABLES: &[Table] = &[
 ];
 
 impl Settings {
-    /// A file that is equivalent to these settings and leaves nothing to defaults.
+    /// A file that is equivalent to these settings. It leaves nothing to defaults, except for the cluster's settings: a
+    /// running cluster has its own.
     pub fn in_force(&self) -> String {
         let mut file = String::new();
         for table in TABLES {

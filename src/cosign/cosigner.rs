@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use machine::Shard;
+use machine::signers::signers;
 use query::{Snapshot, tree};
 use raft::Node;
 use storage::Meta;
@@ -20,7 +21,7 @@ use super::{Wanted, blocking, cosigner_name, origin, report};
 pub(super) struct Cosigned {
     /// `None` if it has fewer entries than it should.
     pub(super) root: Option<Hash>,
-    /// `None` if it has signed a larger tree before.
+    /// `None` if it has signed a larger tree before, or has a new key that it has not announced yet.
     signature: Option<Vec<u8>>,
 }
 
@@ -103,7 +104,10 @@ impl Cosigner {
             tree::tree(&*snapshot, &shard, size).root()
         });
         let root = read.await.inspect_err(|error| altered(&title, error))?;
-        if last.as_ref().is_some_and(|last| last.size > size) {
+        // A node that has lost its disk has a new key.
+        let announced = signers(node.state())?.nodes.remove(&node.id());
+        let has_new_key = announced.is_some_and(|key| key != self.keys.public());
+        if has_new_key || last.as_ref().is_some_and(|last| last.size > size) {
             return Ok(Cosigned { root: Some(root), signature: None });
         }
         let signed = Signed { origin, size, root };

@@ -74,6 +74,11 @@ impl Keys {
         keys.into_iter().find(|key| key.public() == public)
     }
 
+    /// This node's public key.
+    pub(super) fn public(&self) -> [u8; 32] {
+        self.node.public()
+    }
+
     /// Signs as this node, whose name is `name`, at this time in s since the Unix epoch.
     pub(super) fn cosign(&self, name: String, text: &str, at_s: u64) -> Signature {
         self.node.cosign(name, text, at_s)
@@ -137,7 +142,7 @@ async fn update(node: &Node, proposer: &Proposer, keys: &Keys) -> io::Result<boo
     let Some(incarnation) = node.identity().incarnation().map(u128::from) else { return Ok(false) };
     // The keys of another cluster, whose backup was restored here, are of no use.
     let log = log.filter(|_| known == incarnation);
-    let (id, key) = (node.id(), keys.node.public());
+    let (id, key) = (node.id(), keys.public());
     let is_announced = nodes.get(&id) == Some(&key) && known == incarnation;
     if let Some(accepted) = log.and_then(|public| keys.of_log(public)) {
         // The others are of no use any more.

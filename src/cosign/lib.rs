@@ -291,10 +291,14 @@ impl Inner {
         let log =
             log.ok_or_else(|| io::Error::other("this node does not have the log's key yet"))?;
         let mut signatures = vec![log.sign(checkpoint.origin.clone(), &text)];
-        for (id, cosigned) in self.compare(&wanted.object, &shard).await.same {
-            let key = record.nodes.get(&id).map(|key| cosigner_key(node, id, *key));
+        let answers = self.compare(&wanted.object, &shard).await.same;
+        // Read again, because a node may have announced its key meanwhile.
+        let record = self.signers()?;
+        for (id, cosigned) in answers {
+            // A new node has not announced one yet.
+            let Some(key) = record.nodes.get(&id) else { continue };
             let Some(signature) = cosigned.signature(cosigner_name(node, id)) else { continue };
-            if key.is_some_and(|key| key.has_signed(&text, &signature)) {
+            if cosigner_key(node, id, *key).has_signed(&text, &signature) {
                 signatures.push(signature);
             } else {
                 tracing::warn!(node = id, "a node's signature is not by its announced key");

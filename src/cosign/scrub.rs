@@ -16,7 +16,7 @@ use common::damage::Finding;
 use common::limits::REQUEST_TIMEOUT;
 use common::metrics::counted;
 use machine::keys::{self, Alarm};
-use machine::{ObjectRef, Shard, Table, ledger};
+use machine::{ObjectRef, SettingsRecord, Shard, Table, ledger};
 use query::tree;
 use raft::Node;
 use tlog::Frontier;
@@ -61,8 +61,8 @@ pub(super) async fn run(cosign: Cosign) {
 /// Sets `altered` to the name of the first log that is damaged.
 async fn all(cosign: &Cosign, altered: &mut Option<String>) -> io::Result<()> {
     let node = cosign.node();
-    // Both are written together. The snapshot is made later, so it has the ledger if there are settings.
-    let is_configured = node.state().get(Table::Register, keys::SETTINGS)?.is_some();
+    // The ledger gets the retention when it is settled. The snapshot is made later, so it has the ledger then.
+    let is_configured = !SettingsRecord::load(node.state())?.is_seeding();
     let state = node.clone();
     let compare = move || {
         let snapshot = state.state().with_cells(Vec::new());

@@ -40,7 +40,10 @@ pub(super) async fn cluster(State(api): State<Arc<Api>>) -> Response {
         }
     });
     let certificates = certificates.collect();
-    json_response(&Cluster { view: api.cluster.report().await, certificates })
+    // The rest of the report is needed most when the state cannot be read.
+    let settings_warnings =
+        api.proposer.settings_warnings().unwrap_or_else(|error| vec![error.message]);
+    json_response(&Cluster { view: api.cluster.report().await, certificates, settings_warnings })
 }
 
 /// `POST /admin/members`: one step of a membership change, see [`Change`]. Returns the members after that step.

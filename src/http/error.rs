@@ -253,6 +253,11 @@ pub(super) fn unexpected(outcome: &Outcome) -> Error {
             "revision_changed",
             "it has another revision than If-Match; nothing was changed",
         ),
+        Outcome::Refused(Refusal::RetentionLocked) => Error::new(
+            Kind::Conflict,
+            "retention_locked",
+            "the retention is locked: it can only be lengthened; nothing was changed",
+        ),
         Outcome::Refused(Refusal::ExceptionsFull) => Error::new(
             Kind::Conflict,
             "exceptions_full",

@@ -39,6 +39,7 @@ mod request_id;
 mod request_log;
 mod reserve;
 mod routes;
+mod settings;
 mod standard_headers;
 mod stream;
 mod tagged;

@@ -40,6 +40,8 @@ async fn look(api: &Api) -> Result<Vec<u8>> {
     api.proposer.observe();
     api.cluster.observe().await?;
     observe_objects(api)?;
+    let warnings = api.proposer.settings_warnings()?.len();
+    gauges.settings_warnings.set(i64::try_from(warnings).unwrap_or(i64::MAX));
     for certificate in &api.certificates {
         let ends_s = certificate.expiry().certificate_ms / 1000;
         let listener = certificate.listener();

@@ -98,7 +98,7 @@ async fn set(
 }
 
 /// The revision in `If-Match`, such as `"7"`.
-fn expected_revision(headers: &HeaderMap) -> Result<Option<u64>> {
+pub(super) fn expected_revision(headers: &HeaderMap) -> Result<Option<u64>> {
     let Some(value) = headers.get(IF_MATCH) else { return Ok(None) };
     let text = value.to_str().unwrap_or_default();
     let digits = text.strip_prefix('"').and_then(|text| text.strip_suffix('"'));

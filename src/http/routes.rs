@@ -21,7 +21,7 @@ use super::openapi::operation::Operation;
 use super::openapi::{self, operations};
 use super::{
     Api, admin, audit, backup, batch, check, envoy, export, import, inspect, legal_holds, limiters,
-    metrics, policies, proof, redactions, reserve, tail, tokens, ui,
+    metrics, policies, proof, redactions, reserve, settings, tail, tokens, ui,
 };
 use crate::bindings::Class::{self, AuditLogger, RateLimiter};
 
@@ -160,6 +160,10 @@ fn table() -> Vec<Route> {
                 |it| it.takes::<api::Change>().answers::<api::Changed>()),
         post("/admin/import", ADMIN, import::import)
             .doc("import", "Import exported entries", operations::import),
+        get("/admin/settings", READ_OR_ADMIN, settings::show)
+            .doc("settings", "Show the cluster's retention, archive, idempotency keys and quotas", operations::settings),
+        post("/admin/settings", ADMIN, settings::change)
+            .doc("changeSettings", "Change the cluster's settings", operations::change_settings),
         get("/admin/holds", READ_OR_ADMIN, legal_holds::list)
             .doc("holds", "List the legal holds in force", |it| it.answers::<api::LegalHolds>()),
         put("/admin/holds/{name}", ADMIN, legal_holds::put)

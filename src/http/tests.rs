@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use common::clock::SystemClock;
 use machine::{Namespace, VERSION_MAX};
 use peer::Tcp;
-use propose::Desired;
+use propose::NodeFile;
 use raft::{NodeAddress, RaftSettings};
 use storage::{LogStore, Snapshots, StateOptions, StateStore};
 
@@ -66,7 +66,7 @@ pub(super) async fn lonely_node(dir: &Path) -> Node {
 pub(super) async fn ask(method: Method, path: &str, body: impl Into<Body>) -> Response {
     let dir = tempfile::tempdir().unwrap();
     let node = lonely_node(dir.path()).await;
-    let proposals = propose::start(&node, Desired::default());
+    let proposals = propose::start(&node, NodeFile::default());
     let bindings = Bindings::default_for("script");
     let hosts = HostNames::default();
     let mut tasks = node.essential().tasks();
@@ -232,7 +232,7 @@ async fn a_bad_parameter_of_an_export_is_400() {
 async fn a_node_cannot_go_on_without_the_tasks_that_propose() {
     let dir = tempfile::tempdir().unwrap();
     let node = lonely_node(dir.path()).await;
-    let mut proposals = propose::start(&node, Desired::default());
+    let mut proposals = propose::start(&node, NodeFile::default());
     assert!(node.stopped().now_or_never().is_none());
     proposals.tasks.shutdown().await;
     let reason = timeout(limits::REQUEST_TIMEOUT, node.stopped()).await.unwrap();

@@ -26,6 +26,7 @@ use super::legal_hold::{self, LegalHolds};
 use super::object::{NamespaceId, ObjectRecord, ObjectRef, ObjectState, Shard};
 use super::outcome::{Outcome, Refusal, Ticked};
 use super::quota::KEY_BYTES;
+use super::settings::SettingsRecord;
 use super::table::{Overlay, Table, View, damaged, read};
 use super::{Transaction, entry, ledger};
 
@@ -297,10 +298,11 @@ fn seal_before(tx: &mut Transaction, namespace: NamespaceId, day: u32) -> io::Re
 
 /// Notes how far a day is archived, so that it may expire.
 pub(super) fn archived(tx: &mut Transaction, archived: &Archived) -> io::Result<Outcome> {
-    let Archived { object, shard: number, size, redacted } = archived;
+    let Archived { object, shard: number, size, redacted, url } = archived;
     let Some(mut record) = find(&tx.rows, object)? else { return Ok(Outcome::Done) };
     let ObjectState::Shard(shard) = &mut record.state else { return Ok(Outcome::Done) };
-    let is_current = shard.number == *number && shard.redacted == *redacted;
+    let is_moved = tx.settings.archive.as_ref().is_some_and(|archive| archive != url);
+    let is_current = shard.number == *number && shard.redacted == *redacted && !is_moved;
     if is_current && shard.archived < *size && *size <= shard.next_sequence {
         shard.archived = *size;
         tx.rows.write(Table::Object, keys::object(object), &record);
@@ -309,9 +311,26 @@ pub(super) fn archived(tx: &mut Transaction, archived: &Archived) -> io::Result<
     Ok(Outcome::Done)
 }
 
+/// Notes that no day is archived, because the archive is a new one.
+pub(super) fn forget_archived(tx: &mut Transaction) -> io::Result<()> {
+    let (from, to) = keys::days();
+    for (key, id) in tx.rows.scan(Table::Day, &from, &to, usize::MAX)? {
+        let (_, object) = keys::split_day(&key, &id).ok_or_else(|| damaged("a day's key"))?;
+        if let Some(mut record) = find(&tx.rows, &object)?
+            && let ObjectState::Shard(shard) = &mut record.state
+            && shard.archived > 0
+        {
+            shard.archived = 0;
+            tx.rows.write(Table::Object, keys::object(&object), &record);
+        }
+    }
+    Ok(())
+}
+
 /// Removes expired data within the limits of one tick. At most `entries_max` entries are removed one by one.
 pub(super) fn tick(tx: &mut Transaction, entries_max: usize, done: &mut Ticked) -> io::Result<()> {
-    let Some(cutoff_ms) = tx.now_ms().checked_sub(tx.settings.retention_ms) else { return Ok(()) };
+    let expiry_ms = SettingsRecord::load(&tx.rows)?.expiry_ms();
+    let Some(cutoff_ms) = tx.now_ms().checked_sub(expiry_ms) else { return Ok(()) };
     let (from, to) = keys::alarms_between(Alarm::Shard, 0, cutoff_ms);
     let due = tx.rows.scan(Table::Alarm, &from, &to, limits::TICK_SHARDS_MAX)?;
     done.more |= due.len() == limits::TICK_SHARDS_MAX;
@@ -331,7 +350,7 @@ pub(super) fn tick(tx: &mut Transaction, entries_max: usize, done: &mut Ticked) 
             return Err(damaged("a shard's alarm for a limiter"));
         };
         tx.rows.delete(Table::Alarm, alarm.clone());
-        let in_archive = tx.settings.archive && shard.day.is_some();
+        let in_archive = tx.settings.archive.is_some() && shard.day.is_some();
         let later_ms = if in_archive && shard.last_ms > cutoff_ms {
             // The day expires as a whole. If an entry is redacted, the day is archived again, with the texts of all others.
             Some(shard.last_ms)
@@ -486,7 +505,7 @@ mod tests {
             members: bytes::Bytes::from_static(br#""type":"t""#),
         }));
         let settings = Settings { retention_ms: 10, ..Settings::default() };
-        let configure = Command::Configure { settings, policies: Vec::new() };
+        let configure = Command::Configure { settings, revision: None };
         let outside = Group::outside_session;
         let group = |sequence, commands| Group {
             session: 1,

@@ -15,7 +15,7 @@ use super::keys;
 use super::legal_hold::LegalHold;
 use super::object::{NamespaceId, ObjectId, ObjectRef};
 use super::policy::Exception;
-use super::settings::Settings;
+use super::settings::{Seed, Settings};
 use super::token::{NewToken, TokenId};
 use super::version::VERSION_MIN;
 
@@ -94,24 +94,26 @@ pub enum Command {
         /// Executed in this order.
         operations: Vec<Operation>,
     },
-    /// Opens a session for a node, and ends its earlier ones. Valid only outside a session, like all commands below.
+    /// Opens a session for a node, and ends its earlier ones. Valid only outside a session, like the next two commands.
     OpenSession {
         /// The node's id.
         node: u64,
     },
     /// Removes expired data. The work of one tick is bounded; the next tick continues.
     Tick,
-    /// Applies the leader's settings.
-    Configure {
-        /// The new settings.
-        settings: Settings,
-        /// Initial policies, for a cluster that has never had any.
-        policies: Vec<SetPolicy>,
-    },
     /// Allows commands up to this version in the log from here on.
     Raise {
         /// See [`super::VERSION_MAX`].
         version: u8,
+    },
+    /// Tells the cluster what a node's files say. Valid in a session and outside one, like the next command.
+    Seed(Box<Seed>),
+    /// Replaces the cluster's settings.
+    Configure {
+        /// The new settings.
+        settings: Settings,
+        /// The revision that the stored settings must have; `None` if that does not matter.
+        revision: Option<u64>,
     },
 }
 
@@ -287,6 +289,8 @@ pub struct Archived {
     pub size: u64,
     /// See [`super::Shard::redacted`]. If an entry was redacted since, the archive still has its text.
     pub redacted: u64,
+    /// The archive's URL.
+    pub url: String,
 }
 
 /// A legal hold to put into force or to end.

@@ -252,6 +252,11 @@ pub fn day(namespace: NamespaceId, day: u32) -> Vec<u8> {
     [&namespace.0[..], &day.to_be_bytes()].concat()
 }
 
+/// The keys of all days of all namespaces: from (inclusive) and to (exclusive).
+pub fn days() -> (Vec<u8>, Vec<u8>) {
+    (Vec::new(), vec![0xff; 13])
+}
+
 /// The day of a row of [`super::Table::Day`], and its object.
 pub fn split_day(key: &[u8], id: &[u8]) -> Option<(u32, ObjectRef)> {
     let (namespace, day) = key.split_first_chunk()?;

@@ -65,6 +65,6 @@ pub(super) fn set(tx: &mut Transaction, set: &SetLegalHold) -> io::Result<Outcom
 }
 
 /// Whether entries from `first_ms` to `last_ms`, in ms since the Unix epoch, must be kept.
-pub(super) fn is_held(holds: &LegalHolds, first_ms: u64, last_ms: u64) -> bool {
+pub fn is_held(holds: &LegalHolds, first_ms: u64, last_ms: u64) -> bool {
     holds.values().any(|hold| hold.start_ms <= last_ms && first_ms <= hold.end_ms)
 }

@@ -67,7 +67,9 @@ pub use outcome::{
     Refusal, Reservation, ReservationState, Ruling, Ticked,
 };
 pub use quota::{NamespaceUsage, Quota, Quotas};
-pub use settings::{KeySettings, Settings};
+pub use settings::{
+    FileSettings, KeySettings, Seed, Settings, SettingsRecord, Stated, StatedQuota,
+};
 pub use table::{Row, Snapshot, Source, Table, View, Write, read};
 pub use token::{NewToken, StoredToken, Token, TokenId};
 pub use version::{VERSION_MAX, VERSION_MIN, check_version};
@@ -343,6 +345,8 @@ fn in_session(
             });
             Ok(Outcome::Several(answered.collect::<io::Result<_>>()?))
         }
+        Command::Seed(seed) => settings::seed(tx, seed),
+        Command::Configure { settings, revision } => settings::configure(tx, settings, *revision),
         _ => Ok(Outcome::Refused(Refusal::Misplaced)),
     });
     let outcomes = outcomes.collect::<io::Result<Vec<_>>>()?;
@@ -352,7 +356,7 @@ fn in_session(
 }
 
 /// Applies a command of the cluster itself. It may be applied twice: a second tick finds nothing left to do, the same
-/// settings change nothing, and a second `OpenSession` ends the first session, whose node then opens another.
+/// seed changes nothing, and a second `OpenSession` ends the first session, whose node then opens another.
 fn outside(
     tx: &mut Transaction,
     sessions: &mut Sessions,
@@ -372,7 +376,8 @@ fn outside(
             sessions.expire(&mut tx.rows, now_ms);
             tick(tx, keys)
         }
-        Command::Configure { settings, policies } => settings::configure(tx, settings, policies),
+        Command::Seed(seed) => settings::seed(tx, seed),
+        Command::Configure { settings, revision } => settings::configure(tx, settings, *revision),
         Command::Raise { version } => {
             if version > known_version {
                 *known_version = *version;
@@ -417,7 +422,7 @@ pub fn next_alarm(view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
         Ok(at_ms.map(|(at_ms, _)| at_ms.saturating_add(plus_ms)))
     };
     let window = first(keys::Alarm::Window, Registers::load(view)?.windows_from_ms, 0)?;
-    let shard = first(keys::Alarm::Shard, 0, Settings::load(view)?.retention_ms)?;
+    let shard = first(keys::Alarm::Shard, 0, SettingsRecord::load(view)?.expiry_ms())?;
     let known = KeysRecord::load(view)?;
     let key = match known.alarms {
         0 => None,

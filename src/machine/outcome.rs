@@ -76,8 +76,11 @@ pub enum Outcome {
     },
     /// What a tick did.
     Ticked(Ticked),
-    /// The leader's settings are in force.
-    Configured,
+    /// The settings are in force, or the cluster has what a node's files say.
+    Configured {
+        /// The revision of the settings now.
+        revision: u64,
+    },
     /// The log's version was raised, or was high enough already.
     Raised {
         /// The newest version that the log may use now: at least the requested one.
@@ -246,7 +249,7 @@ pub enum Refusal {
     ReservationExpired,
     /// The client has reached its limit of stored reservations.
     ReservationsFull,
-    /// The stored policy has another revision than the client expects.
+    /// The stored policy, or the settings, have another revision than the client expects.
     RevisionChanged,
     /// The maximum number of exceptions is stored.
     ExceptionsFull,
@@ -272,6 +275,8 @@ pub enum Refusal {
     ObjectFull,
     /// The object is new, and its namespace has the maximum number of objects.
     ObjectsFull,
+    /// The retention is locked, and the new settings shorten or unlock it.
+    RetentionLocked,
 }
 
 /// The result of a group of commands.
@@ -302,7 +307,7 @@ pub struct Effects {
 /// Something that happened while a batch was applied, for logs and metrics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A leader's settings were applied, possibly without a change.
+    /// The settings have changed.
     Configured,
     /// A tick was applied.
     Ticked(Ticked),

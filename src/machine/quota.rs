@@ -31,7 +31,7 @@ pub const KEY_BYTES: u64 = 64;
 pub const NEAR_PERCENT: u64 = 80;
 
 /// The quota of a namespace.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quota {
     /// The maximum size of one object in bytes; `None` for no limit.
     pub object_bytes_max: Option<u64>,

@@ -1,7 +1,17 @@
-//! Settings that must be the same on all nodes. They come from the leader's configuration.
+//! The settings of the cluster: retention, archive, idempotency keys and quotas. Every replica keeps, expires and refuses
+//! by them.
 //!
-//! The leader applies its settings by a command, so that every replica keeps, expires and refuses the same.
+//! The files of a new cluster's nodes seed them ([`Seed`]). Afterwards only [`super::Command::Configure`] changes them.
+//!
+//! Invariants:
+//! - No audit entry expires until each node of a new cluster has sent what its file says. The result does not depend on
+//!   the order in which they do, so it does not depend on who leads.
+//! - A cluster that continues from a backup, or with one survivor, keeps its settings. No audit entry expires there while
+//!   a node's file would keep more, until an operator has decided.
+//! - A locked retention stays locked, and can only grow.
+//! - A day counts as archived only in the archive that is in force.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use serde::{Deserialize, Serialize};
@@ -9,10 +19,11 @@ use serde::{Deserialize, Serialize};
 use common::limits;
 
 use super::command::SetPolicy;
-use super::outcome::{Event, Outcome};
-use super::quota::Quotas;
+use super::object::NamespaceId;
+use super::outcome::{Event, Outcome, Refusal};
+use super::quota::{Quota, Quotas};
 use super::table::{Table, View, read};
-use super::{Transaction, keys, ledger, policy};
+use super::{Transaction, audit, keys, ledger, policy};
 
 /// The settings in force.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,8 +32,8 @@ pub struct Settings {
     pub retention_ms: u64,
     /// Whether that can only grow from now on.
     pub retention_locked: bool,
-    /// Whether a day of the audit log expires only when it is in the archive.
-    pub archive: bool,
+    /// The URL of the archive. With one, a day of the audit log expires only when it is there.
+    pub archive: Option<String>,
     /// The limits of what is stored for idempotency keys.
     pub idempotency: KeySettings,
     /// The quotas of all namespaces.
@@ -47,17 +58,11 @@ impl Default for KeySettings {
     }
 }
 
-/// Used until a new cluster's first leader applies its own: audit entries do not expire, and there are no quotas.
+/// Used until the first [`Seed`]: audit entries do not expire, and there are no quotas.
 impl Default for Settings {
     fn default() -> Self {
         let (idempotency, quotas) = (KeySettings::default(), Quotas::new());
-        Self {
-            retention_ms: u64::MAX,
-            retention_locked: false,
-            archive: false,
-            idempotency,
-            quotas,
-        }
+        Self { retention_ms: u64::MAX, retention_locked: false, archive: None, idempotency, quotas }
     }
 }
 
@@ -67,43 +72,224 @@ impl Settings {
     /// # Errors
     /// If the view cannot be read or is damaged.
     pub fn load(view: &dyn View) -> io::Result<Self> {
-        Ok(read(view, Table::Register, keys::SETTINGS)?.unwrap_or_default())
+        Ok(SettingsRecord::load(view)?.settings)
     }
 
-    /// What is in force if these settings are applied after `before`: a locked retention can only be lengthened.
-    #[must_use]
-    pub fn after(&self, before: &Self) -> Self {
-        let retention_ms = match before.retention_locked {
-            true => self.retention_ms.max(before.retention_ms),
-            false => self.retention_ms,
-        };
-        let retention_locked = self.retention_locked || before.retention_locked;
-        Self { retention_ms, retention_locked, ..self.clone() }
+    /// Whether a locked retention forbids a change to `after`.
+    pub fn forbids(&self, after: &Self) -> bool {
+        self.retention_locked && (!after.retention_locked || after.retention_ms < self.retention_ms)
     }
 }
 
-/// Applies settings. The policies are stored only if no policy was ever stored or removed, so that a policy that an
-/// operator removed does not come back.
-pub(super) fn configure(
-    tx: &mut Transaction,
-    settings: &Settings,
-    policies: &[SetPolicy],
-) -> io::Result<Outcome> {
-    let settings = settings.after(tx.settings);
-    let Settings { retention_ms, retention_locked: locked, .. } = settings;
-    if (retention_ms, locked) != (tx.settings.retention_ms, tx.settings.retention_locked) {
-        let details = format!(r#""retentionMs":{retention_ms},"locked":{locked}"#);
-        ledger::log(tx, "retention", &details)?;
+/// The settings that a node's file states. What it omits is `None`: a default is no opinion.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stated {
+    /// See [`Settings::retention_ms`].
+    pub retention_ms: Option<u64>,
+    /// See [`Settings::retention_locked`].
+    pub retention_locked: Option<bool>,
+    /// See [`Settings::archive`].
+    pub archive: Option<String>,
+    /// See [`KeySettings::retention_ms`].
+    pub key_retention_ms: Option<u64>,
+    /// See [`KeySettings::answers_max`].
+    pub answers_max: Option<u64>,
+    /// By namespace.
+    pub quotas: BTreeMap<NamespaceId, StatedQuota>,
+}
+
+/// The limits that a node's file states for a namespace.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StatedQuota {
+    /// See [`Quota::object_bytes_max`].
+    pub object_bytes_max: Option<u64>,
+    /// See [`Quota::objects_max`].
+    pub objects_max: Option<u64>,
+}
+
+impl Stated {
+    /// Whether the file protects audit entries that `settings` do not.
+    fn keeps_more_than(&self, settings: &Settings) -> bool {
+        self.retention_ms.is_some_and(|ms| ms > settings.retention_ms)
+            || (self.retention_locked == Some(true) && !settings.retention_locked)
+            || (self.archive.is_some() && settings.archive.is_none())
     }
-    if *tx.settings != settings {
-        tx.rows.write(Table::Register, keys::SETTINGS.to_vec(), &settings);
-        *tx.settings = settings;
+
+    /// `quota`, with the limits that the file states for its namespace.
+    fn quota(&self, namespace: NamespaceId, quota: Quota) -> Quota {
+        let stated = self.quotas.get(&namespace).copied().unwrap_or_default();
+        Quota {
+            object_bytes_max: stated.object_bytes_max.or(quota.object_bytes_max),
+            objects_max: stated.objects_max.or(quota.objects_max),
+            ..quota
+        }
     }
-    if !policy::had_any(&tx.rows)? {
-        for set in policies {
+}
+
+/// What a node's files contribute to the cluster's settings.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileSettings {
+    /// What they state.
+    pub stated: Stated,
+    /// The default quota of each of the node's bindings. A namespace that has a quota keeps it.
+    pub default_quotas: Quotas,
+    /// Stored in a new cluster, unless it has had a policy already.
+    pub policies: Vec<SetPolicy>,
+}
+
+/// A node tells the cluster what its files say. A second time changes nothing.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Seed {
+    /// The node's id.
+    pub node: u64,
+    /// The cluster's incarnation.
+    pub incarnation: u128,
+    /// The ids of the nodes that vote.
+    pub voters: BTreeSet<u64>,
+    /// What the files say.
+    pub file: FileSettings,
+}
+
+/// The row of the settings.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SettingsRecord {
+    /// The settings in force.
+    pub settings: Settings,
+    /// Grows with each change; 0 before the first.
+    pub revision: u64,
+    /// The incarnation of the last [`Seed`].
+    pub incarnation: Option<u128>,
+    /// The nodes for whose files the expiry of audit entries waits.
+    pub awaited: BTreeSet<u64>,
+    /// While a new cluster waits for files: those that it has, by node. Empty otherwise.
+    pub files: BTreeMap<u64, Stated>,
+}
+
+impl SettingsRecord {
+    /// Reads the row.
+    ///
+    /// # Errors
+    /// If the view cannot be read or is damaged.
+    pub fn load(view: &dyn View) -> io::Result<Self> {
+        Ok(read(view, Table::Register, keys::SETTINGS)?.unwrap_or_default())
+    }
+
+    /// The age at which audit entries expire now, in ms; `u64::MAX` while files are awaited.
+    pub fn expiry_ms(&self) -> u64 {
+        if self.awaited.is_empty() { self.settings.retention_ms } else { u64::MAX }
+    }
+
+    /// Whether this is a new cluster whose settings a file may still change.
+    pub fn is_seeding(&self) -> bool {
+        self.revision == 0 || !self.files.is_empty()
+    }
+
+    /// The row after a seed, but for its revision.
+    #[must_use]
+    pub fn seeded(&self, seed: &Seed) -> Self {
+        let Seed { node, incarnation, voters, file } = seed;
+        let mut after = self.clone();
+        if self.incarnation != Some(*incarnation) {
+            (after.incarnation, after.awaited) = (Some(*incarnation), voters.clone());
+        }
+        // A node that was removed sends no file.
+        after.awaited.retain(|node| voters.contains(node));
+        for (namespace, default) in &file.default_quotas {
+            let quota = after.settings.quotas.entry(*namespace);
+            let quota = quota.or_insert_with(|| file.stated.quota(*namespace, *default));
+            quota.exempt = quota.exempt.or(default.exempt);
+        }
+        if self.is_seeding() {
+            if after.awaited.remove(node) || self.revision == 0 {
+                after.files.insert(*node, file.stated.clone());
+            }
+            merge(&after.files, &mut after.settings);
+        } else if !file.stated.keeps_more_than(&after.settings) {
+            after.awaited.remove(node);
+        }
+        if after.awaited.is_empty() {
+            after.files.clear();
+        }
+        after
+    }
+}
+
+/// Sets what the files state. Where they disagree, the longest retention wins, and it is not locked by a file that has
+/// meant another one. Otherwise the node with the lowest id wins.
+fn merge(files: &BTreeMap<u64, Stated>, settings: &mut Settings) {
+    let longest = files.values().filter_map(|file| file.retention_ms).max();
+    settings.retention_ms = longest.unwrap_or(limits::RETENTION_MS_DEFAULT);
+    let locks = |file: &Stated| file.retention_locked == Some(true) && file.retention_ms == longest;
+    settings.retention_locked = files.values().any(locks)
+        && files.values().all(|file| file.retention_locked != Some(false));
+    settings.archive = files.values().find_map(|file| file.archive.clone());
+    for file in files.values().rev() {
+        let keys = &mut settings.idempotency;
+        keys.retention_ms = file.key_retention_ms.unwrap_or(keys.retention_ms);
+        keys.answers_max = file.answers_max.unwrap_or(keys.answers_max);
+        for (namespace, quota) in &mut settings.quotas {
+            *quota = file.quota(*namespace, *quota);
+        }
+    }
+}
+
+/// Applies what a node's files say, as far as the cluster has not decided it yet.
+pub(super) fn seed(tx: &mut Transaction, seed: &Seed) -> io::Result<Outcome> {
+    let before = SettingsRecord::load(&tx.rows)?;
+    // A policy that an operator has removed does not come back.
+    if before.is_seeding() && !policy::had_any(&tx.rows)? {
+        for set in &seed.file.policies {
             policy::set(tx, set)?;
         }
     }
-    tx.events.push(Event::Configured);
-    Ok(Outcome::Configured)
+    store(tx, &before, before.seeded(seed))
+}
+
+/// Replaces the settings, if they have this `revision`. The operator has decided, so no file is awaited any more.
+pub(super) fn configure(
+    tx: &mut Transaction,
+    settings: &Settings,
+    revision: Option<u64>,
+) -> io::Result<Outcome> {
+    let before = SettingsRecord::load(&tx.rows)?;
+    if revision.is_some_and(|revision| revision != before.revision) {
+        return Ok(Outcome::Refused(Refusal::RevisionChanged));
+    }
+    if before.settings.forbids(settings) {
+        return Ok(Outcome::Refused(Refusal::RetentionLocked));
+    }
+    let (settings, awaited, files) = (settings.clone(), BTreeSet::new(), BTreeMap::new());
+    store(tx, &before, SettingsRecord { settings, awaited, files, ..before })
+}
+
+fn store(
+    tx: &mut Transaction,
+    before: &SettingsRecord,
+    mut after: SettingsRecord,
+) -> io::Result<Outcome> {
+    if after.settings != before.settings {
+        after.revision += 1;
+        tx.settings.clone_from(&after.settings);
+        tx.events.push(Event::Configured);
+    }
+    // The ledger has each retention by which entries can expire.
+    let retention = |of: &SettingsRecord| {
+        let Settings { retention_ms, retention_locked, .. } = of.settings;
+        if of.files.is_empty() { (retention_ms, retention_locked) } else { (u64::MAX, false) }
+    };
+    if retention(&after) != retention(before) {
+        let (retention_ms, locked) = retention(&after);
+        ledger::log(
+            tx,
+            "retention",
+            &format!(r#""retentionMs":{retention_ms},"locked":{locked}"#),
+        )?;
+    }
+    if after.settings.archive.is_some() && after.settings.archive != before.settings.archive {
+        audit::forget_archived(tx)?;
+    }
+    if after != *before {
+        tx.rows.write(Table::Register, keys::SETTINGS.to_vec(), &after);
+    }
+    Ok(Outcome::Configured { revision: after.revision })
 }

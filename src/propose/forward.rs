@@ -7,6 +7,7 @@
 //! Nelson, "Implementing Remote Procedure Calls", 1984.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -19,6 +20,7 @@ use peer::{RequestKind, may_have_arrived};
 use raft::{Leadership, Node};
 
 use super::callers::Callers;
+use super::file::NodeFile;
 use super::leader::{LeaderQueue, SubmitError};
 
 /// How long to wait before a retry, unless a new leader is known earlier.
@@ -44,6 +46,7 @@ enum Attempt {
 pub(super) struct Forwarder {
     node: Node,
     leader: LeaderQueue,
+    file: Arc<NodeFile>,
     session: Option<Session>,
 }
 
@@ -61,8 +64,8 @@ struct GroupId {
 }
 
 impl Forwarder {
-    pub(super) fn new(node: Node, leader: LeaderQueue) -> Self {
-        Self { node, leader, session: None }
+    pub(super) fn new(node: Node, leader: LeaderQueue, file: Arc<NodeFile>) -> Self {
+        Self { node, leader, file, session: None }
     }
 
     /// Applies a group. Each caller gets an answer by its own deadline, with what is known then.
@@ -181,11 +184,13 @@ impl Forwarder {
         let open = Command::OpenSession { node: self.node.id() };
         loop {
             let was = self.node.leadership();
+            // The policies and quotas of this node's files are in force before the first write of its clients.
+            let commands = self.file.seed(&self.node).into_iter().chain([open.clone()]);
             // A second session does no harm, so an unknown outcome is treated like a refusal.
-            let group = Group::outside_session(vec![open.clone()]);
+            let group = Group::outside_session(commands.collect());
             let attempt = callers.wait_for(self.attempt(was, group), no_leader).await?;
             if let Attempt::Decided(GroupOutcome::Done(outcomes)) = &attempt
-                && let Some(Outcome::SessionOpened { session }) = outcomes.first()
+                && let Some(Outcome::SessionOpened { session }) = outcomes.last()
             {
                 tracing::debug!(session, "opened a session");
                 let opened = Session { number: *session, next_sequence: 1 };

@@ -14,7 +14,6 @@ use common::metrics::counted;
 use machine::{Batch, Command, Group, GroupOutcome, NO_SESSION, RANDOM_BYTES, VERSION_MIN};
 use raft::{Leadership, Node, ProposeError};
 
-use super::reconcile::{self, Desired};
 use super::stamp::BatchClock;
 
 /// Why a group has no outcome.
@@ -42,9 +41,9 @@ pub struct LeaderQueue {
 }
 
 impl LeaderQueue {
-    pub(super) fn start(node: Node, desired: Desired, tasks: &mut Tasks) -> Self {
+    pub(super) fn start(node: Node, tasks: &mut Tasks) -> Self {
         let (queue, waiting) = mpsc::channel(limits::LEADER_QUEUE_MAX);
-        tasks.spawn("log entries", run(Batches::new(node, desired), waiting));
+        tasks.spawn("log entries", run(Batches::new(node), waiting));
         Self { queue }
     }
 
@@ -125,18 +124,15 @@ async fn gather(
 struct Batches {
     node: Node,
     clock: BatchClock,
-    desired: Desired,
-    /// The last term in which this node has proposed a batch.
-    term: u64,
 }
 
 impl Batches {
-    fn new(node: Node, desired: Desired) -> Self {
-        Self { node, clock: BatchClock::default(), desired, term: 0 }
+    fn new(node: Node) -> Self {
+        Self { node, clock: BatchClock::default() }
     }
 
     /// Returns the outcome of each group, by position.
-    async fn propose(&mut self, mut groups: Vec<Group>) -> Result<Vec<GroupOutcome>, ProposeError> {
+    async fn propose(&mut self, groups: Vec<Group>) -> Result<Vec<GroupOutcome>, ProposeError> {
         let node = &self.node;
         let Leadership::Local { term } = node.leadership() else {
             return Err(ProposeError::NotLeader);
@@ -156,15 +152,6 @@ impl Batches {
         if node.clock_must_wait_for_peers() {
             return Err(ProposeError::NotLeader);
         }
-        // A new leader's settings take effect before its first group.
-        let settings = match self.term == term {
-            true => Vec::new(),
-            false => reconcile::due(node, &self.desired),
-        };
-        let has_settings = !settings.is_empty();
-        if has_settings {
-            groups.insert(0, Group::outside_session(settings));
-        }
         let at_ms = self.clock.next(node, term).await;
         let mut random = [0; RANDOM_BYTES];
         rand::rng().fill(&mut random);
@@ -173,12 +160,7 @@ impl Batches {
         let version = commands.map(Command::since).max().unwrap_or(VERSION_MIN);
         let batch = codec::encode_as(version, &batch);
         counted().batch_bytes.inc_by(batch.len() as u64);
-        let mut outcomes = node.propose(term, batch).await?;
-        self.term = term;
-        if has_settings {
-            outcomes.remove(0);
-        }
-        Ok(outcomes)
+        node.propose(term, batch).await
     }
 }
 

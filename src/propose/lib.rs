@@ -14,16 +14,17 @@
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 mod callers;
+mod file;
 mod forward;
 mod groups;
 mod leader;
 mod observe;
 mod quota_warnings;
-mod reconcile;
 mod refusals;
 mod stamp;
 mod ticker;
 mod top_k;
+mod version;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,9 +32,9 @@ use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
+pub use file::NodeFile;
 pub use forward::ForwardReply;
 pub use leader::{LeaderQueue, SubmitError};
-pub use reconcile::Desired;
 pub use top_k::LimiterRefusals;
 
 use groups::{Backlog, Queue};
@@ -48,7 +49,7 @@ use common::essential::Tasks;
 use common::limits;
 use machine::{
     Answered, Check, CheckAll, Command, Decision, IdempotencyKey, NamespaceId, NewEntry, ObjectRef,
-    Operation, Outcome,
+    Operation, Outcome, Settings,
 };
 use raft::Node;
 use trace::{self, RequestSpan};
@@ -87,6 +88,7 @@ impl Pending {
 #[derive(Clone)]
 pub struct Proposer {
     node: Node,
+    file: Arc<NodeFile>,
     refusals: Arc<Refusals>,
     /// Which limiters refuse most.
     top: Arc<TopK>,
@@ -202,6 +204,32 @@ impl Proposer {
         self.propose(Command::One(Operation::Log(entry)), false).await
     }
 
+    /// Replaces the cluster's settings, if they have this revision. Works even if the disks are too full for clients'
+    /// writes, because a shorter retention frees space. The outcome is [`Outcome::Configured`] or [`Outcome::Refused`].
+    ///
+    /// # Errors
+    /// As [`Proposer::execute`], but not `StorageFull`.
+    pub async fn configure(&self, settings: Settings, revision: u64) -> Result<Outcome> {
+        self.propose(Command::Configure { settings, revision: Some(revision) }, false).await
+    }
+
+    /// Tells the cluster what this node's files say, unless that would change nothing.
+    ///
+    /// # Errors
+    /// As [`Proposer::execute`], but not `StorageFull`.
+    pub async fn seed(&self) -> Result<()> {
+        let Some(seed) = self.file.seed(&self.node) else { return Ok(()) };
+        self.propose(seed, false).await.map(drop)
+    }
+
+    /// What an operator should know of the cluster's settings and this node's files, a sentence each.
+    ///
+    /// # Errors
+    /// `Internal` if the state cannot be read.
+    pub fn settings_warnings(&self) -> Result<Vec<String>> {
+        self.file.warnings(&self.node).map_err(Error::unreadable)
+    }
+
     /// The limiters with the most refusals on this node in the last minutes, of one namespace or of all. Also returns
     /// the start of that time, in ms since the Unix epoch.
     pub fn top(&self, namespace: Option<NamespaceId>, limit: usize) -> (u64, Vec<LimiterRefusals>) {
@@ -273,17 +301,18 @@ pub struct Proposals {
     pub tasks: Tasks,
 }
 
-/// Starts a node's queues, its alarm ticker, and the task that applies the `desired` settings while this node leads.
-pub fn start(node: &Node, desired: Desired) -> Proposals {
+/// Starts a node's queues, its alarm ticker, and the tasks for the log's version and the settings in its `file`.
+pub fn start(node: &Node, file: NodeFile) -> Proposals {
+    let file = Arc::new(file);
     let mut tasks = node.essential().tasks();
-    let leader = LeaderQueue::start(node.clone(), desired.clone(), &mut tasks);
+    let leader = LeaderQueue::start(node.clone(), &mut tasks);
     let (queue, arriving) = mpsc::unbounded_channel();
     let backlog = Arc::new(Backlog::default());
     let waiting = Queue::new(arriving, backlog.clone());
-    let forwarder = forward::Forwarder::new(node.clone(), leader.clone());
+    let forwarder = forward::Forwarder::new(node.clone(), leader.clone(), file.clone());
     tasks.spawn("proposals", groups::run(forwarder, waiting));
     tasks.spawn("alarms", ticker::run(node.clone(), leader.clone()));
-    tasks.spawn("settings", reconcile::run(node.clone(), leader.clone(), desired));
+    tasks.spawn("version", version::run(node.clone(), leader.clone()));
     let quota_warnings = Arc::new(QuotaWarnings::default());
     let warnings = quota_warnings.clone();
     node.on_events(move |now_ms, events| {
@@ -292,7 +321,8 @@ pub fn start(node: &Node, desired: Desired) -> Proposals {
     });
     let refusals = Arc::new(Refusals::new(node.clone()));
     let (node, top) = (node.clone(), Arc::default());
-    let proposer = Proposer { node, refusals, top, quota_warnings, queue, backlog };
+    let proposer = Proposer { node, file, refusals, top, quota_warnings, queue, backlog };
+    tasks.spawn("settings", file::run(proposer.clone()));
     Proposals { proposer, leader, tasks }
 }
 

@@ -9,6 +9,7 @@ use common::metrics::counted;
 use machine::{Command, Group, GroupOutcome, Outcome, next_alarm};
 use raft::{Leadership, Node};
 
+use super::file;
 use super::leader::LeaderQueue;
 
 /// How often the next alarm is read, because a command may set an earlier one.
@@ -24,7 +25,7 @@ pub(super) async fn run(node: Node, leader: LeaderQueue) {
     let session_interval_ms = limits::SESSION_TTL_MS / 4;
     let mut next_session_ms = node.now_ms() + session_interval_ms;
     loop {
-        if !matches!(node.leadership(), Leadership::Local { .. }) {
+        if !matches!(node.leadership(), Leadership::Local { .. }) || !file::is_seeded(&node) {
             sleep(POLL_INTERVAL).await;
             continue;
         }

@@ -84,7 +84,7 @@ struct Known {
 impl Known {
     /// Also returns why events cannot be read.
     fn read(snapshot: &dyn Snapshot) -> io::Result<(Self, Vec<io::Error>)> {
-        // Entries do not expire until a leader has applied its settings.
+        // Entries do not expire until the cluster has its settings.
         let mut known = Self { open: BTreeMap::new(), retentions: vec![(0, u64::MAX)] };
         let (from, to) = keys::entries(ledger::NUMBER);
         let mut errors = Vec::new();

@@ -14,6 +14,7 @@
 mod chunk;
 mod csv;
 mod cursor;
+mod expiry;
 mod filter;
 mod index;
 mod ledger;
@@ -37,6 +38,7 @@ use machine::{Row, Table};
 
 pub use csv::Csv;
 pub use cursor::Cursor;
+pub use expiry::{Expiring, expiring};
 pub use filter::{Filter, Order, Scope};
 pub use ledger::{Redaction, alterations, redactions};
 pub use machine::{Snapshot, Source};

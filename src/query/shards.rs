@@ -125,7 +125,8 @@ pub fn days_to_archive(snapshot: &dyn Snapshot, now_ms: u64) -> io::Result<Vec<O
     // An entry can still be logged to the day before, if the next leader's clock is behind.
     let today = day_at(now_ms.saturating_sub(limits::DAY_OVER_MS));
     let mut objects = Vec::new();
-    snapshot.each(Table::Day, (&[], &[0xff; 13]), true, &mut |key, id| {
+    let (from, to) = keys::days();
+    snapshot.each(Table::Day, (&from, &to), true, &mut |key, id| {
         objects.extend(keys::split_day(key, id).map(|(_, object)| object));
         true
     })?;

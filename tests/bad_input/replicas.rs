@@ -14,10 +14,10 @@ use tallykeep::common::limit::{Algorithm, Cost, Limit, Limits, OnExpiry};
 use tallykeep::common::scopes::Scopes;
 use tallykeep::machine::policy::Exception;
 use tallykeep::machine::{
-    Batch, Check, CheckAll, CheckLimits, Command, Group, GroupOutcome, IdempotencyKey, Import,
-    ImportedEntry, KeySettings, Machine, NamespaceId, NewEntry, NewPolicy, NewToken, ObjectId,
-    ObjectRef, Operation, Quota, Quotas, RANDOM_BYTES, Refund, Reserve, Reset, SetException,
-    SetPolicy, Settings, ShardRef, Table, Token, TokenId, View,
+    Batch, Check, CheckAll, CheckLimits, Command, FileSettings, Group, GroupOutcome,
+    IdempotencyKey, Import, ImportedEntry, KeySettings, Machine, NamespaceId, NewEntry, NewPolicy,
+    NewToken, ObjectId, ObjectRef, Operation, Quota, Quotas, RANDOM_BYTES, Refund, Reserve, Reset,
+    Seed, SetException, SetPolicy, Settings, ShardRef, Stated, Table, Token, TokenId, View,
 };
 use tallykeep::storage::{Snapshots, StateOptions, StateStorage, StateStore};
 use tempfile::TempDir;
@@ -229,17 +229,28 @@ fn command() -> BoxedStrategy<Command> {
     let settings = (number(), number(), number(), quotas()).prop_map(
         |(retention_ms, key_retention_ms, answers_max, quotas)| {
             let idempotency = KeySettings { retention_ms: key_retention_ms, answers_max };
-            Settings { retention_ms, retention_locked: false, archive: false, idempotency, quotas }
+            Settings { retention_ms, retention_locked: false, archive: None, idempotency, quotas }
         },
     );
-    let configure = (settings, prop::collection::vec(set_policy(), 0..3))
-        .prop_map(|(settings, policies)| Command::Configure { settings, policies });
+    let configure = settings.prop_map(|settings| Command::Configure { settings, revision: None });
+    let policies = prop::collection::vec(set_policy(), 0..3);
+    let file = (prop::option::of(number()), quotas(), policies).prop_map(
+        |(retention_ms, default_quotas, policies)| {
+            let stated = Stated { retention_ms, ..Stated::default() };
+            FileSettings { stated, default_quotas, policies }
+        },
+    );
+    let voters = prop::collection::btree_set(0..3u64, 0..3);
+    let seed = (0..3u64, 0..2u128, voters, file).prop_map(|(node, incarnation, voters, file)| {
+        Command::Seed(Box::new(Seed { node, incarnation, voters, file }))
+    });
     prop_oneof![
         24 => one.prop_map(Command::One).boxed(),
         6 => several.boxed(),
         2 => Just(Command::Tick),
         1 => (0..3u64).prop_map(|node| Command::OpenSession { node }),
         2 => configure.boxed(),
+        1 => seed.boxed(),
         1 => any::<u8>().prop_map(|version| Command::Raise { version }),
     ]
     .boxed()

@@ -26,7 +26,7 @@ use tallykeep::machine::{
     Answered, Batch, Check, CheckLimits, Command, Decision, Group, GroupOutcome, IdempotencyKey,
     Import, ImportedEntry, KeySettings, LimiterUsage, Machine, Namespace, NamespaceUsage, NewEntry,
     ObjectRecord, ObjectState, Operation, Outcome, Placed, Quota, Quotas, RANDOM_BYTES, Refusal,
-    Reset, Ruling, Settings, Shard, ShardRef, Table, Ticked, View, keys,
+    Reset, Ruling, Settings, SettingsRecord, Shard, ShardRef, Table, Ticked, View, keys,
 };
 use tallykeep::peer::{Identity, RequestKind};
 use tallykeep::propose::{ForwardReply, SubmitError};
@@ -525,11 +525,12 @@ fn values() -> Vec<Seed> {
     let settings = Settings {
         retention_ms: 1_000,
         retention_locked: true,
-        archive: true,
+        archive: Some("s3://bucket".to_owned()),
         idempotency,
         quotas,
     };
-    add("settings", 18, codec::encode(&settings));
+    let record = SettingsRecord { settings, revision: 2, ..SettingsRecord::default() };
+    add("settings", 18, codec::encode(&record));
     add("vote", 7, codec::encode(&vote()));
     add("applied", 8, codec::encode(&log_id(9)));
     let membership = StoredMembershipOf::<TypeConfig>::new(Some(log_id(0)), membership());
@@ -639,11 +640,11 @@ fn configure(retention_ms: u64, answers_max: u64) -> Command {
     let settings = Settings {
         retention_ms,
         retention_locked: false,
-        archive: false,
+        archive: None,
         idempotency,
         quotas: Quotas::new(),
     };
-    Command::Configure { settings, policies: Vec::new() }
+    Command::Configure { settings, revision: None }
 }
 
 fn batches() -> Vec<(&'static str, Vec<Batch>)> {

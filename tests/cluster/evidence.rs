@@ -448,3 +448,43 @@ async fn a_node_whose_data_are_replaced_signs_with_a_new_key() {
     let announced = ledger(&api, other).await;
     assert_eq!(announced.iter().filter(|event| event["action"] == "node_key").count(), 4);
 }
+
+/// While the disks are below their reserve, no node can announce a key: neither one that has lost its data, nor a new one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_key_that_is_not_announced_yet_is_not_a_wrong_key() {
+    let free = tallykeep::storage::disk_space(&std::env::temp_dir()).unwrap().free;
+    let (ample, full) = ("disk_reserve_bytes = 0", &format!("disk_reserve_bytes = {}", 2 * free));
+    let setup = Setup { spares: 1, ..Setup::with(&format!("storage.{ample}")) };
+    let mut cluster = TestCluster::start_as(setup).await;
+    let api = cluster.api().clone();
+    api.log_at(1, "/do/AUDIT_LOGGER/name/a/log", r#"{"type":"t","action":"a"}"#).await;
+    api.log_at(1, "/do/AUDIT_LOGGER/name/b/log", r#"{"type":"t","action":"a"}"#).await;
+    let signed = async |log: &str| {
+        let answer = api.get(1, &format!("/do/AUDIT_LOGGER/name/{log}/tlog/checkpoint")).await;
+        assert_eq!(answer.status, 200, "{}", answer.text());
+    };
+    cluster.reconfigure(4, ample, full);
+    for id in cluster.ids() {
+        cluster.kill(id);
+        cluster.reconfigure(id, ample, full);
+        if id == 3 {
+            cluster.wipe(id);
+        }
+        cluster.restart(id);
+        cluster.wait_ready().await;
+    }
+    signed("a").await;
+
+    cluster.restart(4);
+    let mut add = ["members", "add", "--endpoint", api.url(1)].map(String::from).to_vec();
+    add.extend(cluster.new_node(4));
+    cluster.kill(3);
+    let remove = ["members", "remove", "3", "--endpoint", api.url(1)];
+    for (code, _, said) in [run(&remove).output().await, run(&add).output().await] {
+        assert_eq!(code, Some(0), "{said}");
+    }
+    signed("b").await;
+    for id in [1, 2, 3, 4] {
+        assert!(!cluster.log(id).contains("not by its announced key"), "node {id}");
+    }
+}

@@ -28,6 +28,7 @@ mod policies;
 mod quotas;
 mod replay;
 mod reservations;
+mod settings;
 mod support;
 mod tail;
 mod tls;

@@ -53,13 +53,11 @@ async fn keyed(api: &Api, id: u64, key: &str, body: &str) -> Answer {
     Answer::of(request.body(body.to_owned())).await.expect("an answer")
 }
 
-async fn restart_one_by_one(cluster: &mut TestCluster, from: &str, to: &str) {
-    for id in cluster.ids() {
-        cluster.terminate(id).await;
-        cluster.reconfigure(id, from, to);
-        cluster.restart(id);
-        cluster.wait_ready_one(id).await;
-    }
+/// Changes a binding's quota.
+async fn set_quota(api: &Api, binding: &str, quota: Value) {
+    let change = json!({"quotas": {binding: quota}}).to_string();
+    let answer = api.post(1, "/admin/settings", change).await;
+    assert_eq!(answer.status, 200, "{}", answer.text());
 }
 
 /// A limiter with many identifiers: when it is full, every node refuses a new identifier, and counted ones keep
@@ -291,7 +289,7 @@ async fn what_is_done_is_recorded_where_the_audit_log_is_full() {
 /// because no smaller entry after that one has taken its place.
 #[tokio::test]
 async fn an_import_stops_at_the_quota_and_goes_on() {
-    let mut cluster = TestCluster::start_as(Setup::with(&both())).await;
+    let cluster = TestCluster::start_as(Setup::with(&both())).await;
     let api = cluster.api().clone();
     let dir = tempfile::tempdir().expect("a temporary folder");
     let file = dir.path().join("day.ndjson");
@@ -320,14 +318,7 @@ async fn an_import_stops_at_the_quota_and_goes_on() {
     let log = api.post(1, "/query", "{}").await.json();
     assert_eq!(log["count"], imported);
 
-    let larger = BYTES_MAX * 10;
-    let (from, to) = (format!("= {BYTES_MAX}"), format!("= {larger}"));
-    restart_one_by_one(&mut cluster, &from, &to).await;
-    wait_until("the larger quota is in force", async || {
-        let audit = get(&api, 1, "/admin/bindings").await["bindings"][1].clone();
-        if audit["objectBytesMax"] == larger { Ok(()) } else { Err(audit.to_string()) }
-    })
-    .await;
+    set_quota(&api, "AUDIT_LOGGER", json!({"objectBytesMax": BYTES_MAX * 10})).await;
     let (code, told, complaints) = import().await;
     assert_eq!((code, &told["isWhole"]), (Some(0), &json!(true)), "{told}{complaints}");
     assert_eq!((&told["alreadyThere"], &told["imported"]), (&json!(imported), &json!(full)));
@@ -354,10 +345,9 @@ async fn an_import_of_a_large_file_says_why_it_stopped() {
     assert!(complaints.contains("object_bytes_max"), "{complaints}");
 }
 
-/// The leader's quotas are in force on all nodes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_larger_quota_is_in_force_once_the_leader_has_it() {
-    let mut cluster = TestCluster::start_as(Setup::with(&both())).await;
+async fn a_larger_quota_is_in_force_on_all_nodes_at_once() {
+    let cluster = TestCluster::start_as(Setup::with(&both())).await;
     let api = cluster.api().clone();
     let check =
         async |node: u64, name: &str| api.post(node, "/check", check_body(name, 9, LONG_MS)).await;
@@ -367,11 +357,9 @@ async fn a_larger_quota_is_in_force_once_the_leader_has_it() {
     for node in cluster.ids() {
         check(node, "u-new").await.problem(507, "objects_full");
     }
-    restart_one_by_one(&mut cluster, "objects_max = 20", "objects_max = 99").await;
-    wait_until("the larger quota is in force", async || {
-        let answer = check(1, "u-newer").await;
-        if answer.status == 200 { Ok(()) } else { Err(answer.text()) }
-    })
-    .await;
+    set_quota(&api, "RATE_LIMITER", json!({"objectsMax": 99})).await;
+    for node in cluster.ids() {
+        check(node, &format!("u-newer{node}")).await.admitted(9, 8);
+    }
     cluster.equal_state().await;
 }

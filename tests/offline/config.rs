@@ -42,7 +42,9 @@ fn what_is_in_force_is_printed_as_a_file_that_means_the_same() {
     let output = check(&path, &[]);
     assert_eq!(output.status.code(), Some(0));
     let text = String::from_utf8(output.stdout).unwrap();
-    for line in ["cluster = \"test\"", "retention = \"30d\"", "[raft]", "election_max_ms = 450"] {
+    for line in
+        ["cluster = \"test\"", "snapshot_log_bytes = 67108864", "[raft]", "election_max_ms = 450"]
+    {
         assert!(text.lines().any(|told| told == line), "no {line} in\n{text}");
     }
     let again = folder.path().join("again.toml");

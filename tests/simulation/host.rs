@@ -9,9 +9,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tallykeep::common::essential::Tasks;
-use tallykeep::machine::{Settings, VERSION_MAX};
+use tallykeep::machine::VERSION_MAX;
 use tallykeep::peer::{self, Handler, Names, Resolved, Resolving};
-use tallykeep::propose::{self, Desired, Proposer};
+use tallykeep::propose::{self, Proposer};
 use tallykeep::raft::{Node, NodeAddress, RaftSettings};
 use tallykeep::server::PeerRequests;
 use tallykeep::storage::{LogStorage, Snapshots};
@@ -25,7 +25,7 @@ use crate::network::{Network, address};
 use crate::planted::Faulty;
 use crate::state_disk::ProcessState;
 use crate::world::{World, lock};
-use crate::{clocks, leaders};
+use crate::{clocks, leaders, settings};
 
 /// Nodes of the cluster in the beginning.
 pub const NODES: u64 = 3;
@@ -34,7 +34,6 @@ pub const SPARES: u64 = 2;
 /// Added to a node's id, this is the number of the machine with a clone of its disk.
 const CLONE: u64 = 100;
 const CLUSTER: &str = "simulation";
-const RETENTION_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 
 pub struct Host {
     /// The id of the node that runs on it.
@@ -185,8 +184,7 @@ impl Host {
         let listener = self.network.listen(self.machine, life.clone());
         let (clock, log, state) = (self.clock.clone(), Arc::new(log), Arc::new(state));
         let node = Node::start(self.settings(), clock, dialer, log, state, snapshots).await?;
-        let settings = Settings { retention_ms: RETENTION_MS, ..Settings::default() };
-        let proposals = propose::start(&node, Desired { settings, policies: Vec::new() });
+        let proposals = propose::start(&node, settings::file(world, self.id));
 
         let requests = PeerRequests { node: node.clone(), leader: proposals.leader };
         let handler: Arc<dyn Handler> = Arc::new(Faulty::new(requests, world.planted));

@@ -11,7 +11,7 @@
 //! | `lasting.rs` | faults that last, and the invariant that a healthy majority serves meanwhile |
 //! | `majority.rs` | that invariant with chosen faults |
 //! | `clients.rs`, `workload.rs`, `history.rs` | clients, their requests and the answers |
-//! | `limits.rs`, `once.rs`, `linearizable.rs`, `search.rs`, `replicas.rs`, `clocks.rs`, `leaders.rs`, `liveness.rs` | one invariant each |
+//! | `limits.rs`, `once.rs`, `linearizable.rs`, `search.rs`, `replicas.rs`, `clocks.rs`, `leaders.rs`, `settings.rs`, `liveness.rs` | one invariant each |
 //! | `health.rs` | single faults, and what nodes report about themselves meanwhile |
 //! | `planted.rs` | known bugs that the simulation must find |
 //! | `run.rs`, `many.rs` | one seed, and many |
@@ -48,6 +48,7 @@ mod reserved;
 mod rot;
 mod run;
 mod search;
+mod settings;
 mod state_disk;
 mod workload;
 mod world;

@@ -98,6 +98,9 @@ impl StateStorage for ProcessState {
         if let Err(what) = lock(&world.replicas).note(self.disk.node, &commit) {
             world.violate("replicas are equal at equal index", what);
         }
+        if let Err(what) = lock(&world.seeded).note(&commit) {
+            world.violate("no file changes the settings", what);
+        }
         let mut state = lock(&self.disk.state);
         state.read.make(&commit);
         state.written.push_back(commit);

@@ -13,9 +13,11 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::history::History;
+use crate::host::NODES;
 use crate::leaders::Leaders;
 use crate::planted::Planted;
 use crate::replicas::Replicas;
+use crate::settings::Seeded;
 
 /// One run.
 pub struct World {
@@ -26,6 +28,7 @@ pub struct World {
     pub history: Mutex<History>,
     pub replicas: Mutex<Replicas>,
     pub leaders: Mutex<Leaders>,
+    pub seeded: Mutex<Seeded>,
     started: Instant,
     rng: Mutex<StdRng>,
     trace: Mutex<Trace>,
@@ -50,6 +53,8 @@ pub struct Plan {
     pub sync_ms_max: u64,
     /// Whether faults that last follow the short ones.
     pub has_lasting_faults: bool,
+    /// The only node whose file has the right retention.
+    pub node_with_retention: u64,
 }
 
 /// A violated invariant, with an explanation.
@@ -77,6 +82,7 @@ impl World {
             think_ms_max: rng.random_range(30..=250),
             sync_ms_max: rng.random_range(1..=5),
             has_lasting_faults: rng.random(),
+            node_with_retention: rng.random_range(1..=NODES),
         };
         let is_printed = std::env::var_os("SIMULATION_TRACE").is_some();
         Self {
@@ -86,6 +92,7 @@ impl World {
             history: Mutex::default(),
             replicas: Mutex::default(),
             leaders: Mutex::default(),
+            seeded: Mutex::default(),
             started: Instant::now(),
             rng: Mutex::new(rng),
             trace: Mutex::new(Trace { hash: DefaultHasher::new(), events: 0, is_printed }),

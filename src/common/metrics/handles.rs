@@ -167,6 +167,8 @@ metrics! {
              clocks.");
         command_version: IntGauge = gauge("tallykeep_command_version",
             "Newest version of commands that the cluster uses.");
+        settings_warnings: IntGauge = gauge("tallykeep_settings_warnings",
+            "Settings in this node's file that differ from the cluster's, plus 1 while expiry waits for a node's file.");
         disk_free_bytes: IntGauge = gauge("tallykeep_disk_free_bytes",
             "Free bytes on the disk with this node's data.");
         disk_size_bytes: IntGauge = gauge("tallykeep_disk_size_bytes",

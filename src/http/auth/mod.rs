@@ -309,7 +309,7 @@ mod tests {
 
     async fn guard(dir: &std::path::Path, operators: Option<&[[u8; 32]]>) -> Guard {
         let node = lonely_node(dir).await;
-        let proposals = propose::start(&node, propose::Desired::default());
+        let proposals = propose::start(&node, propose::NodeFile::default());
         let (bindings, hosts) = (Bindings::default_for("script"), HostNames::default());
         let auth = operators.map(|operators| Auth { operators, record_reads: true });
         Guard::new(node, proposals.proposer, bindings, auth, hosts)

@@ -61,6 +61,11 @@ pub(super) const CODES: &[Code] = &[
     code(404, "unknown_reservation", "there is no such reservation, or it was forgotten"),
     code(405, "method_not_allowed", "the route has other methods, which the header `Allow` lists"),
     code(409, "already_member", "a member already has this id or address"),
+    code(
+        409,
+        "confirmation_required",
+        "the change of settings cannot be undone, and is not confirmed",
+    ),
     code(409, "exceptions_full", "the maximum number of exceptions is reached"),
     code(409, "held", "a legal hold protects the audit entry"),
     code(409, "holds_full", "the maximum number of legal holds is reached"),
@@ -75,6 +80,7 @@ pub(super) const CODES: &[Code] = &[
     code(409, "policies_full", "the maximum number of policies is reached"),
     code(409, "reservation_expired", "an expired reservation cannot be extended"),
     code(409, "reservation_settled", "the reservation was settled in another way"),
+    code(409, "retention_locked", "a locked retention cannot be shortened or unlocked"),
     code(409, "token_exists", "an active token has this name"),
     code(409, "tokens_full", "the maximum number of tokens is reached"),
     code(409, "too_many_nodes", "the cluster has the maximum number of nodes"),
@@ -82,7 +88,7 @@ pub(super) const CODES: &[Code] = &[
     code(
         412,
         "revision_changed",
-        "the policy or the exception has another revision than `If-Match`",
+        "the policy, the exception or the settings have another revision than `If-Match`",
     ),
     code(413, "body_too_large", "the body is too large"),
     code(415, "not_json", "routes under `/admin` need `Content-Type: application/json`"),

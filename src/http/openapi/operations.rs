@@ -228,6 +228,20 @@ pub(crate) fn changed_exception(operation: Operation<'_>) -> Operation<'_> {
     if_match(exception(operation))
 }
 
+pub(crate) fn settings(operation: Operation<'_>) -> Operation<'_> {
+    let etag = "The settings' `revision` in quotes.";
+    operation.answers::<api::Settings>().header(200, "ETag", etag, "string")
+}
+
+pub(crate) fn change_settings(operation: Operation<'_>) -> Operation<'_> {
+    let note = "A change that can delete audit entries, or that locks a retention, gets a 409 `confirmation_required` \
+        unless it is confirmed. Its `detail` says what the change would delete.";
+    settings(if_match(operation))
+        .note(note)
+        .takes_exactly::<api::SettingsChange>()
+        .problems(&[404, 409])
+}
+
 pub(crate) fn hold(operation: Operation<'_>) -> Operation<'_> {
     operation.path("name", "The hold's name, percent-encoded.", name(), "case-17")
 }

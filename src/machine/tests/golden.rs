@@ -16,13 +16,14 @@
 //! | `import NAME MS/ID[/TEXT]… [day=n] [keep=true]` | entries with these times and ids |
 //! | `atomic ID LIMIT… [also=ID,…] [cost=COST]` | checks all these identifiers: all are counted or none |
 //! | `reserve ID LIMIT… [also=ID,…] [cost=COST] [for=ms] [expiry=charge]` | the same, for a reservation of 60 s |
-//! | `archived NAME shard=N size=N redacted=N` | notes that the archive has the first `size` entries of a shard |
+//! | `archived NAME shard=N size=N redacted=N [url=URL]` | notes that the archive has the first `size` entries of a shard |
 //! | `redact NAME shard=N entry=N` | removes an entry's text |
 //! | `hold NAME [from=ms to=ms]` | without times, the hold ends |
 //! | `commit N [cost=COST]`, `release N`, `extend N for=ms` | N is 1 for the script's first reservation |
 //! | `policy TYPE [LIMIT…] [space=NAME] [shadow=true] [revision=n]` | stores the policy; removes it if no limit is given |
 //! | `except ID type=TYPE [LIMIT…] [is=unlimited] [is=blocked] [until=ms]` | the same, for one identifier |
-//! | `configure [retention=ms] [keep=ms] [answers=n] [TYPE:LIMIT…]` | other settings do not change |
+//! | `configure [retention=ms] [keep=ms] [answers=n] [locked=BOOL] [archive=URL] [revision=n]` | others stay; the URL `none` removes it |
+//! | `seed node=n [of=n] [cluster=n] [space=NAME] [objects=n] [TYPE:LIMIT…]` | a file, also with the settings of `configure`; `of` nodes vote |
 //! | `token NAME id=n [scopes=bits] [expires=ms] [binding=NAME] [prefix=TEXT] [rate=n]` | its secret is NAME |
 //! | `revoke ID` | |
 //! | `quotas [bytes=n] [objects=n] [exempt=NAME]` | without arguments: no quotas |
@@ -35,7 +36,7 @@
 //! | `raw` | all rows in hexadecimal digits, as they are on disk |
 //!
 //! Arguments of all commands that change state: `at=` is the time in ms (default: the last one), `s=` the session
-//! (default: the newest; 0 for `open`, `tick`, `configure` and `quotas`), `q=` the group's sequence number (default:
+//! (default: the newest; 0 for `open`, `tick`, `seed`, `configure` and `quotas`), `q=` the group's sequence number (default:
 //! the next one), `below=n` confirms the groups below n, and `repeat=n` puts n commands into one group. Repeated
 //! commands have numbered identifiers or, with `spread=true`, numbered objects. In a batch, `at=` belongs to `begin`.
 //! The tag `[with]` adds a command to the previous group, and `[effects]` shows the writes. With `key=` or
@@ -94,7 +95,6 @@ struct Runner {
     sequences: BTreeMap<u64, u64>,
     /// The batch that `begin` has started.
     batch: Option<Batch>,
-    settings: Settings,
     /// The texts behind the hashes in keys, so that people can read a dump.
     names: BTreeMap<[u8; 16], String>,
     /// The ids of the reservations, in the order in which they were made.
@@ -132,7 +132,7 @@ impl goldenscript::Runner for Runner {
             }
             name => {
                 let commands = self.commands(name, &mut args)?;
-                let outside = matches!(name, "open" | "tick" | "configure" | "quotas");
+                let outside = matches!(name, "open" | "tick" | "seed" | "configure" | "quotas");
                 self.group(commands, outside, &mut args, at_ms, context)?
             }
         };
@@ -152,7 +152,6 @@ impl Runner {
             session: 0,
             sequences: BTreeMap::new(),
             batch: None,
-            settings: Settings::default(),
             names: BTreeMap::from([([0; 16], "ledger".to_owned())]),
             reservations: Vec::new(),
             values: BTreeMap::new(),
@@ -174,6 +173,9 @@ impl Runner {
         }
         if name == "configure" {
             return self.configure(args);
+        }
+        if name == "seed" {
+            return self.seed(args);
         }
         if name == "quotas" {
             return self.quotas(args);
@@ -198,7 +200,8 @@ impl Runner {
             let (shard, size) = (number(args, "shard")?, number(args, "size")?);
             let (shard, size) = shard.zip(size).ok_or("which shard, and how much of it?")?;
             let redacted = number(args, "redacted")?.unwrap_or(0);
-            let archived = Archived { object: self.object(subject), shard, size, redacted };
+            let url = args.take_key("url").unwrap_or("yes").to_owned();
+            let archived = Archived { object: self.object(subject), shard, size, redacted, url };
             return Ok(vec![Command::One(Operation::Archived(archived))]);
         }
         if name == "redact" {
@@ -374,7 +377,7 @@ impl Runner {
         })
     }
 
-    fn configure(&mut self, args: &mut ArgumentConsumer) -> Result<Vec<Command>> {
+    fn seed(&mut self, args: &mut ArgumentConsumer) -> Result<Vec<Command>> {
         let mut policies = Vec::new();
         while let Some(policy) = args.next_pos() {
             let (type_, limit) = policy.split_once(':').ok_or("a policy is TYPE:LIMIT")?;
@@ -383,17 +386,42 @@ impl Runner {
             let (namespace, type_) = (self.namespace.id(), type_.to_owned());
             policies.push(SetPolicy { namespace, type_, policy, revision: None });
         }
-        let Settings { retention_ms, idempotency, .. } = &mut self.settings;
+        let namespace =
+            args.take_key("space").map_or(self.namespace.id(), |name| Namespace::new(name).id());
+        let objects_max = number(args, "objects")?;
+        let stated = Stated {
+            retention_ms: number(args, "retention")?,
+            retention_locked: args.take_key("locked").map(str::parse).transpose()?,
+            archive: args.take_key("archive").map(str::to_owned),
+            key_retention_ms: number(args, "keep")?,
+            answers_max: number(args, "answers")?,
+            quotas: [(namespace, StatedQuota { object_bytes_max: None, objects_max })].into(),
+        };
+        let default = Quota { object_bytes_max: Some(1000), ..Quota::default() };
+        Ok(vec![Command::Seed(Box::new(Seed {
+            node: number(args, "node")?.ok_or("whose file?")?,
+            incarnation: number(args, "cluster")?.unwrap_or(1).into(),
+            voters: (1..=number(args, "of")?.unwrap_or(3)).collect(),
+            file: FileSettings { stated, default_quotas: [(namespace, default)].into(), policies },
+        }))])
+    }
+
+    fn configure(&mut self, args: &mut ArgumentConsumer) -> Result<Vec<Command>> {
+        let mut settings = Settings::load(&self.rows)?;
         for (key, setting) in [
-            ("retention", retention_ms),
-            ("keep", &mut idempotency.retention_ms),
-            ("answers", &mut idempotency.answers_max),
+            ("retention", &mut settings.retention_ms),
+            ("keep", &mut settings.idempotency.retention_ms),
+            ("answers", &mut settings.idempotency.answers_max),
         ] {
             *setting = number(args, key)?.unwrap_or(*setting);
         }
-        self.settings.retention_locked = args.take_key("locked").is_some();
-        self.settings.archive = args.take_key("archive").is_some();
-        Ok(vec![Command::Configure { settings: self.settings.clone(), policies }])
+        if let Some(locked) = args.take_key("locked") {
+            settings.retention_locked = locked.parse()?;
+        }
+        if let Some(url) = args.take_key("archive") {
+            settings.archive = (url != "none").then(|| url.to_owned());
+        }
+        Ok(vec![Command::Configure { settings, revision: number(args, "revision")? }])
     }
 
     fn quotas(&mut self, args: &mut ArgumentConsumer) -> Result<Vec<Command>> {
@@ -402,8 +430,8 @@ impl Runner {
         let quota = Quota { object_bytes_max, objects_max, exempt };
         let is_given = object_bytes_max.is_some() || objects_max.is_some();
         let quotas = is_given.then_some((self.namespace.id(), quota)).into_iter().collect();
-        self.settings.quotas = quotas;
-        Ok(vec![Command::Configure { settings: self.settings.clone(), policies: Vec::new() }])
+        let settings = Settings { quotas, ..Settings::load(&self.rows)? };
+        Ok(vec![Command::Configure { settings, revision: None }])
     }
 
     fn import(&mut self, name: &str, args: &mut ArgumentConsumer) -> Result<Vec<Command>> {
@@ -828,7 +856,8 @@ fn show_usage(usage: &BTreeMap<NamespaceId, NamespaceUsage>) -> String {
     usage.values().map(show).collect::<Vec<_>>().join("; ")
 }
 
-fn show_settings(settings: &Settings) -> String {
+fn show_settings(record: &SettingsRecord) -> String {
+    let SettingsRecord { settings, awaited, .. } = record;
     let Settings { retention_ms, retention_locked, archive, idempotency, quotas } = settings;
     let show = |max: Option<u64>| max.map_or("any".to_owned(), |max| max.to_string());
     let quotas = quotas.values().map(|quota| {
@@ -839,9 +868,12 @@ fn show_settings(settings: &Settings) -> String {
     let KeySettings { retention_ms: keep_ms, answers_max } = idempotency;
     let retention = show(Some(*retention_ms).filter(|ms| *ms < u64::MAX));
     let locked = if *retention_locked { " locked" } else { "" };
-    let archive = if *archive { " archive" } else { "" };
+    let archive = archive.as_ref().map_or_else(String::new, |url| format!(" archive={url}"));
+    let awaited = if awaited.is_empty() { String::new() } else { format!(" awaited={awaited:?}") };
     let quotas: String = quotas.collect();
-    format!("retention={retention}{locked}{archive} keep={keep_ms} answers={answers_max}{quotas}")
+    format!(
+        "retention={retention}{locked}{archive} keep={keep_ms} answers={answers_max}{quotas}{awaited}"
+    )
 }
 
 /// An entry's JSON without its id and time.
@@ -916,7 +948,7 @@ fn show_outcome(outcome: &Outcome) -> String {
             format!("revoked, {}", if *existed { "one" } else { "where there was none" })
         }
         Outcome::Done => "done".to_owned(),
-        Outcome::Configured => "configured".to_owned(),
+        Outcome::Configured { .. } => "configured".to_owned(),
         Outcome::Imported(placed) => placed.iter().map(show_placed).collect::<Vec<_>>().join("; "),
         Outcome::Several(answered) => {
             let show = |Answered { outcome, replayed }: &Answered| {

@@ -31,6 +31,7 @@ pub(super) struct Model {
     random: [u8; 6],
     version: u8,
     settings: Settings,
+    settings_changes: u64,
     /// The numbers of sessions and shards ever created.
     pub(super) sessions_made: u64,
     shards_made: u64,
@@ -405,26 +406,28 @@ impl Model {
                 self.version = self.version.max(*version).max(VERSION_MIN);
                 Outcome::Raised { version: self.version }
             }
-            Command::Configure { settings, policies } => {
-                let before = self.settings.clone();
-                self.settings = settings.clone();
-                if before.retention_locked {
-                    self.settings.retention_locked = true;
-                    if settings.retention_ms < before.retention_ms {
-                        self.settings.retention_ms = before.retention_ms;
-                    }
-                }
-                let retention = |of: &Settings| (of.retention_ms, of.retention_locked);
-                self.ledger += u64::from(retention(&before) != retention(&self.settings));
-                if !self.had_policies {
-                    for set in policies {
-                        self.set_policy(set);
-                    }
-                }
-                Outcome::Configured
-            }
+            Command::Configure { settings, revision } => self.configure(settings, *revision),
+            Command::Seed(_) => unreachable!("the golden scripts test seeds"),
             Command::One(_) | Command::Several { .. } => Outcome::Refused(Refusal::Misplaced),
         }
+    }
+
+    fn configure(&mut self, settings: &Settings, revision: Option<u64>) -> Outcome {
+        let before = self.settings.clone();
+        if revision.unwrap_or(self.settings_changes) != self.settings_changes {
+            return Outcome::Refused(Refusal::RevisionChanged);
+        }
+        let retention = |of: &Settings| (of.retention_locked, of.retention_ms);
+        if before.retention_locked && retention(settings) < retention(&before) {
+            return Outcome::Refused(Refusal::RetentionLocked);
+        }
+        self.ledger += u64::from(retention(&before) != retention(settings));
+        self.settings_changes += u64::from(before != *settings);
+        if settings.archive.is_some() && settings.archive != before.archive {
+            self.shards.values_mut().for_each(|shard| shard.archived = 0);
+        }
+        self.settings = settings.clone();
+        Outcome::Configured { revision: self.settings_changes }
     }
 
     fn operation(&mut self, operation: &Operation) -> Outcome {
@@ -442,11 +445,13 @@ impl Model {
             Operation::Import(import) => self.import(import),
             Operation::SetPolicy(set) => self.set_policy(set),
             Operation::SetException(set) => self.set_exception(set),
-            Operation::Archived(Archived { object, shard: number, size, redacted }) => {
+            Operation::Archived(Archived { object, shard: number, size, redacted, url }) => {
+                let is_in_force = self.settings.archive.iter().all(|archive| archive == url);
                 let (size, shard) = (*size as usize, self.shards.get_mut(&object.id));
                 let shard = shard.filter(|shard| {
                     let there = shard.removed + shard.entries.len();
                     (shard.number, shard.redacted) == (*number, *redacted)
+                        && is_in_force
                         && (shard.archived + 1..=there).contains(&size)
                 });
                 if let Some(shard) = shard {
@@ -1210,7 +1215,7 @@ impl Model {
             let (first_ms, last_ms) = (shard.entries[0].0, shard.entries.last().unwrap().0);
             let is_held = |hold: &LegalHold| hold.start_ms <= last_ms && hold.end_ms >= first_ms;
             let size = shard.removed + shard.entries.len();
-            let in_archive = self.settings.archive && shard.day.is_some();
+            let in_archive = self.settings.archive.is_some() && shard.day.is_some();
             if due > 0 && due < shard.entries.len() && in_archive {
                 shard.held_ms = Some(last_ms);
                 return true;

@@ -134,8 +134,8 @@ fn group() -> impl Strategy<Value = PlannedGroup> {
         1 => (1..4u64).prop_map(|node| Command::OpenSession { node }),
         3 => Just(Command::Tick),
         1 => (VERSION_MIN..=VERSION_MAX).prop_map(|version| Command::Raise { version }),
-        2 => (settings(), prop::collection::vec(set_policy(), 0..3))
-            .prop_map(|(settings, policies)| Command::Configure { settings, policies }),
+        2 => (settings(), prop::option::weighted(0.1, 0..3u64))
+            .prop_map(|(settings, revision)| Command::Configure { settings, revision }),
     ];
     prop_oneof![
         7 => outside.prop_map(PlannedGroup::Outside),
@@ -160,7 +160,8 @@ fn settings() -> impl Strategy<Value = Settings> {
     (retention_ms, locked, keys, prop::option::weighted(0.7, quota)).prop_map(
         |(retention_ms, retention_locked, idempotency, quota)| {
             let quotas = quota.into_iter().map(|quota| (namespace().id(), quota)).collect();
-            let archive = idempotency.retention_ms == 20;
+            let url = if retention_ms == 20 { "other" } else { "archive" };
+            let archive = (idempotency.retention_ms == 20).then(|| url.to_owned());
             Settings { retention_ms, retention_locked, archive, idempotency, quotas }
         },
     )
@@ -238,7 +239,9 @@ fn seldom() -> impl Strategy<Value = PlannedOperation> {
         let (replaces, incarnation) = (replaced.map(|byte| [byte; 32]), u128::from(node / 2));
         Operation::Enroll(Enroll { node, key, log, replaces, incarnation })
     });
-    let times = prop::option::of((0..1_000u64, 0..1_000u64));
+    // Some holds cover all times, so that redactions meet them.
+    let times = prop_oneof![2 => (0..1_000u64, 0..1_000u64), 1 => Just((0, u64::MAX))];
+    let times = prop::option::of(times);
     let hold = (0..2u8, times).prop_map(|(name_, times)| {
         let reason = String::new();
         let hold =
@@ -247,7 +250,8 @@ fn seldom() -> impl Strategy<Value = PlannedOperation> {
     });
     let archived = (0..2usize, 1..4u64, 1..6u64).prop_map(|(day, shard, size)| {
         let object = namespace().object(["1970-01-01", "1970-01-02"][day]);
-        Operation::Archived(Archived { object, shard, size, redacted: shard / 3 })
+        let url = "archive".to_owned();
+        Operation::Archived(Archived { object, shard, size, redacted: shard / 3, url })
     });
     let redact = (0..2usize, 1..4u64, 0..6u64).prop_map(|(day, shard, sequence)| {
         let object = namespace().object(["1970-01-01", "1970-01-02"][day]);

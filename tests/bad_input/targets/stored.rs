@@ -14,7 +14,7 @@ use tallykeep::machine::policy::{PoliciesRecord, PolicyRecord};
 use tallykeep::machine::session::SessionRecord;
 use tallykeep::machine::token::{TokenRecord, TokensRecord};
 use tallykeep::machine::{
-    Machine, NamespaceId, NamespaceUsage, ObjectRecord, Outcome, Settings, Table, keys,
+    Machine, NamespaceId, NamespaceUsage, ObjectRecord, Outcome, SettingsRecord, Table, keys,
 };
 
 use super::{Verdict, is_invalid_data, stable};
@@ -41,7 +41,7 @@ pub fn value(input: &[u8]) -> Verdict {
         15 => again::<TokenRecord>(value),
         16 => again::<TokensRecord>(value),
         17 => again::<BTreeMap<NamespaceId, NamespaceUsage>>(value),
-        18 => again::<Settings>(value),
+        18 => again::<SettingsRecord>(value),
         _ => Verdict::Refused,
     }
 }

@@ -1,0 +1,170 @@
+//! `/admin/settings`: the cluster's retention, archive, idempotency keys and quotas.
+//!
+//! A change is judged by the settings that were read, and applied only if they still have that revision. So what an
+//! operator confirms is what happens, whatever another one does meanwhile.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::header::ETAG;
+use axum::http::{HeaderMap, HeaderValue, Uri};
+use axum::response::Response;
+use serde_json::json;
+
+use api::{HOW_TO_CONFIRM, SettingsChange};
+use archive::Archive;
+use common::bounded::Integer;
+use common::error::{Error, Kind, Result};
+use common::span::format_ms;
+use machine::{Outcome, Refusal, Settings, SettingsRecord};
+use query::Expiring;
+
+use super::asker::Asker;
+use super::auth::with_details;
+use super::body::Payload;
+use super::check::iso;
+use super::parameters::named;
+use super::policies::expected_revision;
+use super::{Api, error, inspect, json_response};
+use crate::error::Problem;
+
+/// `GET /admin/settings`.
+pub(super) async fn show(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
+    let [] = named(uri.query().unwrap_or_default(), [])?;
+    let record = read(&api).await?;
+    Ok(answer(&api, &record.settings, record.revision))
+}
+
+/// `POST /admin/settings`. Returns the settings after the change.
+pub(super) async fn change(
+    State(api): State<Arc<Api>>,
+    asker: Asker,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Payload,
+) -> Result<Response, Problem> {
+    let [] = named(uri.query().unwrap_or_default(), [])?;
+    let change: SettingsChange = body.read_exactly()?;
+    let expected = expected_revision(&headers)?;
+    if let Some(Some(url)) = &change.archive_url {
+        let invalid = |why| Error::invalid("invalid_field", format!("archiveUrl: {why}"));
+        Archive::at(url).map_err(invalid)?.check_folder().await.map_err(invalid)?;
+    }
+    Ok(with_details(apply(&api, &asker, &change, expected).await, json!(&change)))
+}
+
+async fn apply(
+    api: &Api,
+    asker: &Asker,
+    change: &SettingsChange,
+    expected: Option<u64>,
+) -> Result<Response> {
+    let before = read(api).await?;
+    if expected.is_some_and(|expected| expected != before.revision) {
+        return Err(error::unexpected(&Outcome::Refused(Refusal::RevisionChanged)));
+    }
+    let after = changed(api, before.settings.clone(), change)?;
+    if before.settings.forbids(&after) {
+        return Err(error::unexpected(&Outcome::Refused(Refusal::RetentionLocked)));
+    }
+    let is_confirmed = change.confirm && expected.is_some();
+    if !is_confirmed && let Some(what) = irreversible(api, asker, &before, &after).await? {
+        let how = format!("send it with \"confirm\":true and If-Match: \"{}\".", before.revision);
+        let message = format!("{what}{HOW_TO_CONFIRM}{how}");
+        return Err(Error::new(Kind::Conflict, "confirmation_required", message));
+    }
+    match api.proposer.configure(after.clone(), before.revision).await? {
+        Outcome::Configured { revision } => Ok(answer(api, &after, revision)),
+        Outcome::Refused(Refusal::RevisionChanged) => {
+            let message = "somebody else has changed the settings meanwhile; nothing was changed";
+            Err(Error::new(Kind::Changed, "revision_changed", message))
+        }
+        other => Err(error::unexpected(&other)),
+    }
+}
+
+/// The settings in force. This node's files have had their say, so there is a quota for each of its bindings.
+async fn read(api: &Api) -> Result<SettingsRecord> {
+    api.proposer.seed().await?;
+    api.cluster.read(SettingsRecord::load).await
+}
+
+/// `settings` with a change.
+fn changed(api: &Api, mut settings: Settings, change: &SettingsChange) -> Result<Settings> {
+    settings.retention_ms = change.retention_ms.map_or(settings.retention_ms, Integer::get);
+    settings.retention_locked = change.retention_locked.unwrap_or(settings.retention_locked);
+    if let Some(url) = &change.archive_url {
+        settings.archive = url.clone().map(String::from);
+    }
+    let keys = &mut settings.idempotency;
+    keys.retention_ms = change.idempotency_retention_ms.map_or(keys.retention_ms, Integer::get);
+    keys.answers_max = change.idempotency_answers_max.map_or(keys.answers_max, Integer::get);
+    for (binding, change) in &change.quotas {
+        let quota = settings.quotas.entry(inspect::find(api, binding)?.namespace.id()).or_default();
+        if let Some(max) = change.object_bytes_max {
+            quota.object_bytes_max = max.map(Integer::get);
+        }
+        if let Some(max) = change.objects_max {
+            quota.objects_max = max.map(Integer::get);
+        }
+    }
+    Ok(settings)
+}
+
+/// What a change does that cannot be undone, in sentences; `None` if there is nothing.
+async fn irreversible(
+    api: &Api,
+    asker: &Asker,
+    before: &SettingsRecord,
+    after: &Settings,
+) -> Result<Option<String>> {
+    let retention = format_ms(after.retention_ms);
+    let mut said = Vec::new();
+    if after.retention_ms < before.expiry_ms() {
+        said.push(format!("Audit entries will be deleted when they are {retention} old."));
+    }
+    if before.settings.archive.is_some() && after.archive.is_none() {
+        said.push("Days of the audit log will be deleted without being archived.".to_owned());
+    }
+    if !said.is_empty() {
+        let settings = after.clone();
+        let count = move |source: &dyn query::Source, now_ms| {
+            let count = || query::expiring(&*source.whole()?, &settings, now_ms);
+            count().map_err(Error::unreadable)
+        };
+        let Expiring { until_ms, entries, logs, unarchived, held } =
+            inspect::read(api, asker, count).await?;
+        let until = iso(until_ms)?;
+        said.push(format!(
+            "This deletes {entries} entries in {logs} logs now, up to {until}; {unarchived} of them are in no archive."
+        ));
+        said.extend(
+            (held > 0).then(|| format!("Legal holds keep {held} more entries of that time.")),
+        );
+    }
+    let lock = |of: &Settings| of.retention_locked.then_some(of.retention_ms);
+    if lock(after) != lock(&before.settings) {
+        said.push(format!("Nobody can ever make the retention shorter than {retention} again."));
+    }
+    Ok((!said.is_empty()).then(|| said.join(" ")))
+}
+
+fn answer(api: &Api, settings: &Settings, revision: u64) -> Response {
+    let quotas = api.bindings.iter().map(|binding| {
+        let machine::Quota { object_bytes_max, objects_max, .. } =
+            settings.quotas.get(&binding.namespace.id()).copied().unwrap_or_default();
+        (binding.name.clone(), api::Quota { object_bytes_max, objects_max })
+    });
+    let mut response = json_response(&api::Settings {
+        revision,
+        retention_ms: settings.retention_ms,
+        retention_locked: settings.retention_locked,
+        archive_url: settings.archive.clone(),
+        idempotency_retention_ms: settings.idempotency.retention_ms,
+        idempotency_answers_max: settings.idempotency.answers_max,
+        quotas: quotas.collect(),
+    });
+    let etag = HeaderValue::try_from(format!("\"{revision}\"")).expect("digits in quotes");
+    response.headers_mut().insert(ETAG, etag);
+    response
+}

@@ -1,0 +1,138 @@
+//! The cluster's settings in this node's files: they seed a new cluster, and give a warning where they differ from it.
+//!
+//! Each node sends its own, so nothing depends on which node leads. [`machine::Seed`] has the rules.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::io;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use common::span::format_ms;
+use machine::{Command, FileSettings, NamespaceId, Seed, Settings, SettingsRecord};
+use raft::Node;
+
+use super::Proposer;
+
+/// How soon the files are sent again after a failure.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// How often they are compared with the state otherwise.
+const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What this node's files say of the cluster's settings.
+#[derive(Clone, Debug, Default)]
+pub struct NodeFile {
+    /// The settings.
+    pub settings: FileSettings,
+    /// A binding's name for each namespace whose quota is stated.
+    pub bindings: BTreeMap<NamespaceId, String>,
+}
+
+impl NodeFile {
+    /// The command that sends the files to the cluster, if that would change the state as this node knows it.
+    pub(super) fn seed(&self, node: &Node) -> Option<Command> {
+        let incarnation = node.identity().incarnation()?.into();
+        // If the state cannot be read, apply stops the node.
+        let record = SettingsRecord::load(node.state()).ok()?;
+        let (voters, file) = (node.voters(), self.settings.clone());
+        let seed = Seed { node: node.id(), incarnation, voters, file };
+        (record.seeded(&seed) != record).then(|| Command::Seed(Box::new(seed)))
+    }
+
+    /// A sentence for each setting that differs, and one if the expiry of audit entries waits for files.
+    pub(super) fn warnings(&self, node: &Node) -> io::Result<Vec<String>> {
+        let record = SettingsRecord::load(node.state())?;
+        let mut warnings = self.differences(&record);
+        let why = match record.is_seeding() {
+            true => "have not started in this cluster",
+            false => {
+                "have not started since the restore or recovery, or their files keep more than the cluster"
+            }
+        };
+        if !record.awaited.is_empty() {
+            let nodes = Vec::from_iter(&record.awaited);
+            warnings.push(format!("no audit entry expires: the nodes {nodes:?} {why}"));
+        }
+        Ok(warnings)
+    }
+
+    /// A sentence for each setting that the file states, and for which the cluster has another value.
+    fn differences(&self, record: &SettingsRecord) -> Vec<String> {
+        if record.is_seeding() {
+            return Vec::new();
+        }
+        let Settings { retention_ms, retention_locked, archive, idempotency, quotas } =
+            &record.settings;
+        let stated = &self.settings.stated;
+        let span = |name, stated: Option<u64>, in_force| {
+            difference(name, stated.map(format_ms), Some(format_ms(in_force)))
+        };
+        let mut all = vec![
+            span("retention", stated.retention_ms, *retention_ms),
+            difference("retention_locked", stated.retention_locked, Some(*retention_locked)),
+            difference("archive.url", stated.archive.as_ref(), archive.as_ref()),
+            span("idempotency.retention", stated.key_retention_ms, idempotency.retention_ms),
+            difference(
+                "idempotency.answers_max",
+                stated.answers_max,
+                Some(idempotency.answers_max),
+            ),
+        ];
+        for (namespace, binding) in &self.bindings {
+            let Some((stated, quota)) = stated.quotas.get(namespace).zip(quotas.get(namespace))
+            else {
+                continue;
+            };
+            let name = |setting| format!("{setting} of {binding}");
+            all.extend([
+                difference(
+                    &name("object_bytes_max"),
+                    stated.object_bytes_max,
+                    quota.object_bytes_max,
+                ),
+                difference(&name("objects_max"), stated.objects_max, quota.objects_max),
+            ]);
+        }
+        all.into_iter().flatten().collect()
+    }
+}
+
+fn difference<T: Display + PartialEq>(
+    name: &str,
+    stated: Option<T>,
+    in_force: Option<T>,
+) -> Option<String> {
+    let stated = stated.filter(|stated| Some(stated) != in_force.as_ref())?;
+    let in_force = in_force.map_or("none".to_owned(), |value| value.to_string());
+    Some(format!("{name} is {stated} in the node's file, but the cluster has {in_force}"))
+}
+
+/// Whether the state has a seed of this incarnation. Until then, a restored state does not wait for files.
+pub(super) fn is_seeded(node: &Node) -> bool {
+    let incarnation = node.identity().incarnation().map(u128::from);
+    SettingsRecord::load(node.state()).is_ok_and(|record| record.incarnation == incarnation)
+}
+
+/// Sends the files whenever that changes the state, and logs each difference once. Runs for ever.
+pub(super) async fn run(proposer: Proposer) {
+    let (node, file) = (&proposer.node, &proposer.file);
+    let mut logged = Vec::new();
+    loop {
+        sleep(RETRY_INTERVAL).await;
+        if node.ready().is_err() {
+            continue;
+        }
+        if let Err(error) = proposer.seed().await {
+            tracing::debug!(%error, "the cluster does not have this node's settings yet");
+            continue;
+        }
+        let Ok(record) = SettingsRecord::load(node.state()) else { continue };
+        let differences = file.differences(&record);
+        for difference in differences.iter().filter(|one| !logged.contains(*one)) {
+            tracing::warn!("{difference}: edit the file, or use `tallykeep settings set`");
+        }
+        logged = differences;
+        sleep(COMPARE_INTERVAL).await;
+    }
+}

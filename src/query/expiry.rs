@@ -1,0 +1,72 @@
+//! Counts the audit entries that other settings would delete, by the rules of a tick ([`machine::audit`]).
+
+use std::io;
+
+use common::{codec, limits};
+use machine::keys::{self, Alarm};
+use machine::{ObjectRecord, ObjectState, Settings, Table, legal_hold};
+
+use super::span::Span;
+use super::{Filter, Snapshot, inconsistent};
+
+/// How many alarms are read at once.
+const ALARMS_READ: usize = 256;
+
+/// The entries that are past a retention.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Expiring {
+    /// Entries up to this time are, in ms since the Unix epoch.
+    pub until_ms: u64,
+    /// How many of them are deleted.
+    pub entries: u64,
+    /// The number of logs that have these entries.
+    pub logs: u64,
+    /// How many of the deleted entries are in no archive, and will not be.
+    pub unarchived: u64,
+    /// How many others a legal hold keeps.
+    pub held: u64,
+}
+
+/// What `settings` delete within an hour, if they are in force from `now_ms`, in ms since the Unix epoch.
+///
+/// # Errors
+/// If the state cannot be read.
+pub fn expiring(snapshot: &dyn Snapshot, settings: &Settings, now_ms: u64) -> io::Result<Expiring> {
+    let until_ms = now_ms.saturating_sub(settings.retention_ms);
+    let holds = legal_hold::list(snapshot)?;
+    let mut all = Expiring { until_ms, ..Expiring::default() };
+    // A tick that had to keep a shard has put its alarm off by this interval.
+    let last_ms = until_ms.saturating_add(limits::KEPT_INTERVAL_MS);
+    let (mut from, to) = keys::alarms_between(Alarm::Shard, 0, last_ms);
+    loop {
+        let alarms = snapshot.scan(Table::Alarm, &from, &to, ALARMS_READ)?;
+        let Some((last, _)) = alarms.last() else { return Ok(all) };
+        from = [last, &[0][..]].concat();
+        for (alarm, _) in &alarms {
+            let object = keys::split_alarm(alarm).map(|(_, object)| object);
+            let record = object.map(|object| snapshot.get(Table::Object, object)).transpose()?;
+            let record =
+                record.flatten().ok_or_else(|| inconsistent("an alarm without a shard"))?;
+            let ObjectState::Shard(shard) = codec::decode::<ObjectRecord>(&record)?.state else {
+                return Err(inconsistent("a shard's alarm for a limiter"));
+            };
+            // Such a day expires as a whole.
+            let goes_to_archive = settings.archive.is_some() && shard.day.is_some();
+            if shard.first_ms > until_ms || (goes_to_archive && shard.last_ms > until_ms) {
+                continue;
+            }
+            let filter = Filter { end_ms: Some(until_ms), ..Filter::default() };
+            let due = Span::within(snapshot, &shard, &filter)?.len();
+            if legal_hold::is_held(&holds, shard.first_ms, shard.last_ms) {
+                all.held += due;
+                continue;
+            }
+            all.entries += due;
+            all.logs += 1;
+            if !goes_to_archive {
+                all.unarchived +=
+                    due.saturating_sub(shard.archived.saturating_sub(shard.first_sequence));
+            }
+        }
+    }
+}

@@ -1,0 +1,255 @@
+//! Retention, archive and quotas are the cluster's: no node's file changes them, whichever node leads, and a command
+//! that deletes says so first.
+
+use std::fs;
+use std::path::Path;
+
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use crate::support::{Answer, Api, Setup, TestCluster, now_ms, run, wait_until};
+
+const PATH: &str = "/admin/settings";
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+const SEVEN_YEARS: &str = "retention = \"7years\"";
+
+/// Runs a command against all nodes. Returns its exit code, standard output and standard error.
+async fn command(api: &Api, line: &str) -> (Option<i32>, String, String) {
+    let urls = api.ids().map(|id| api.url(id)).collect::<Vec<_>>().join(",");
+    let mut arguments: Vec<_> = line.split(' ').collect();
+    arguments.extend(["--endpoint", &urls]);
+    run(&arguments).output().await
+}
+
+async fn change(api: &Api, id: u64, revision: &Value, body: Value) -> Answer {
+    let request = api.request(Method::POST, id, PATH).header("if-match", format!("\"{revision}\""));
+    let request = request.header("content-type", "application/json").body(body.to_string());
+    Answer::of(request).await.expect("an answer")
+}
+
+/// Imports `count` entries that are `days` old.
+async fn import(api: &Api, days: u64, count: u64) {
+    let at_ms = now_ms() - days * DAY_MS;
+    let entry = |number| json!({"id": format!("e{days}-{number:02}"), "timestamp": at_ms, "type": "old", "action": "a"});
+    let entries: Vec<_> = (0..count).map(entry).collect();
+    let answer = api.post(1, "/admin/import", json!({"entries": entries}).to_string()).await;
+    assert_eq!(answer.json()["results"][0]["imported"], true, "{}", answer.text());
+}
+
+async fn entries(api: &Api) -> Value {
+    api.query(1, &json!({"type": "old", "startTime": 0})).await["count"].clone()
+}
+
+async fn wait_entries(api: &Api, count: u64) {
+    wait_until(&format!("{count} entries are left"), async || {
+        let left = entries(api).await;
+        if left == count { Ok(()) } else { Err(left.to_string()) }
+    })
+    .await;
+}
+
+/// Waits for a tick, which would remove whatever has expired: it removes a limiter whose window has ended.
+async fn wait_tick(api: &Api) {
+    api.check(1, "brief", 1, 100).await.admitted(1, 0);
+    wait_until("a tick", async || {
+        let bindings = api.get(1, "/admin/bindings").await.json();
+        if bindings["bindings"][0]["objects"] == 0 { Ok(()) } else { Err(bindings.to_string()) }
+    })
+    .await;
+}
+
+async fn lead(cluster: &TestCluster, id: u64) {
+    wait_until(&format!("node {id} leads"), async || {
+        let (_, _, said) = command(cluster.api(), &format!("members transfer-leader {id}")).await;
+        if cluster.leader().await == id { Ok(()) } else { Err(said) }
+    })
+    .await;
+}
+
+async fn wait_logged(cluster: &TestCluster, id: u64, what: &str) {
+    wait_until(&format!("node {id} logs {what:?}"), async || {
+        if cluster.log(id).contains(what) { Ok(()) } else { Err("not yet".to_owned()) }
+    })
+    .await;
+}
+
+async fn restart_with_file(cluster: &mut TestCluster, id: u64, from: &str, to: &str) {
+    cluster.kill(id);
+    cluster.reconfigure(id, from, to);
+    cluster.restart(id);
+    cluster.wait_ready_one(id).await;
+}
+
+fn has_file(folder: &Path) -> bool {
+    let mut paths = fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path());
+    paths.any(|path| path.extension().is_some_and(|end| end == "gz") || has_file(&path))
+}
+
+/// Only node 2 has the line at the first start, and later node 3 has another value.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_leader_deletes_by_its_own_file() {
+    let mut cluster = TestCluster::prepare(Setup::with("# retention"));
+    cluster.reconfigure(2, "# retention", SEVEN_YEARS);
+    cluster.ids().into_iter().for_each(|id| cluster.restart(id));
+    cluster.wait_ready().await;
+    let api = cluster.api().clone();
+    // A node answers when the cluster has its file.
+    assert_eq!(api.get(2, PATH).await.json()["retentionMs"], 220_903_200_000_u64);
+    import(&api, 100, 20).await;
+
+    let other = "retention = \"1d\"\nquotas = [{ binding = \"RATE_LIMITER\", objects_max = 1 }]";
+    restart_with_file(&mut cluster, 3, "# retention", other).await;
+    for id in [3, 1] {
+        lead(&cluster, id).await;
+        wait_tick(&api).await;
+        assert_eq!(entries(&api).await, 20);
+    }
+
+    let warning = "retention is 1day in the node's file, but the cluster has 7years";
+    wait_logged(&cluster, 3, warning).await;
+    for (id, warnings) in [(1, 0), (2, 0), (3, 2)] {
+        let metrics = api.get(id, "/metrics").await.text();
+        assert!(metrics.contains(&format!("tallykeep_settings_warnings {warnings}\n")), "{id}");
+    }
+    for line in ["status", "settings"] {
+        let (code, _, warned) = command(&api, line).await;
+        let quota = "objects_max of RATE_LIMITER is 1 in the node's file, but the cluster has none";
+        let expected = format!("warning: node 3: {warning}\nwarning: node 3: {quota}\n");
+        assert_eq!((code, warned), (Some(0), expected));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_shorter_retention_says_what_it_deletes_and_needs_confirmation() {
+    let cluster = TestCluster::start_as(Setup::with(SEVEN_YEARS)).await;
+    let api = cluster.api();
+    for (days, count) in [(200, 3), (100, 5), (60, 7), (10, 11)] {
+        import(api, days, count).await;
+    }
+    assert_eq!(command(api, "hold put case --reason subpoena --until 150d").await.0, Some(0));
+    let revision = api.get(1, PATH).await.json()["revision"].clone();
+
+    // `confirm` alone could confirm what nobody has seen.
+    let shorter = json!({"retentionMs": 30 * DAY_MS, "confirm": true});
+    let said = api.post(2, PATH, shorter.to_string()).await.problem(409, "confirmation_required");
+    let until = &crate::support::iso(now_ms() - 30 * DAY_MS)[..4];
+    assert!(said.contains(&format!("deletes 12 entries in 2 logs now, up to {until}")), "{said}");
+    assert!(said.contains("Legal holds keep 3 more"), "{said}");
+    let (code, _, said) = command(api, "settings set --retention 30d").await;
+    assert!(code == Some(4) && said.contains("deletes 12 entries"), "{said}");
+    for wrong in [
+        json!({"retentionMs": 0}),
+        json!({"archiveUrl": "memory:///a"}),
+        json!({"archiveUrl": "file:///no/such"}),
+    ] {
+        change(api, 3, &revision, wrong).await.problem(400, "invalid_field");
+    }
+    assert_eq!(api.get(1, PATH).await.json()["revision"], revision);
+
+    // Of two operators who have seen the same settings, one wins.
+    let longer = |days| json!({"retentionMs": days * DAY_MS});
+    let (one, other) = tokio::join!(
+        change(api, 1, &revision, longer(3000)),
+        change(api, 2, &revision, longer(3001))
+    );
+    assert_eq!([one.status.min(other.status), one.status.max(other.status)], [200, 412]);
+    change(api, 3, &revision, shorter).await.problem(412, "revision_changed");
+    wait_tick(api).await;
+    assert_eq!(entries(api).await, 26);
+
+    let (code, shown, said) = command(api, "settings set --retention 30d --yes").await;
+    assert!(code == Some(0) && shown.contains("30days"), "{shown}{said}");
+    wait_entries(api, 26 - 12).await;
+    wait_until("the change is recorded", async || {
+        let path = "/do/AUDIT_LOGGER/name/tallykeep.system/query";
+        let recorded = api.query_at(1, path, &json!({"action": "settings.post"})).await.to_string();
+        let is_there = recorded.contains(r#""status":200"#) && recorded.contains("2592000000");
+        if is_there { Ok(()) } else { Err(recorded) }
+    })
+    .await;
+
+    let (code, _, said) = command(api, "settings set --lock-retention").await;
+    assert!(code == Some(4) && said.contains("shorter than 30days again"), "{said}");
+    assert_eq!(command(api, "settings set --lock-retention --yes").await.0, Some(0));
+    let revision = api.get(1, PATH).await.json()["revision"].clone();
+    for mut refused in [json!({"retentionMs": DAY_MS}), json!({"retentionLocked": false})] {
+        refused["confirm"] = json!(true);
+        change(api, 2, &revision, refused).await.problem(409, "retention_locked");
+    }
+    change(api, 2, &revision, longer(31)).await.problem(409, "confirmation_required");
+    let line = "settings set --binding RATE_LIMITER --object-bytes-max none --objects-max 5 --json";
+    let shown: Value = serde_json::from_str(&command(api, line).await.1).unwrap();
+    assert_eq!(shown["quotas"]["RATE_LIMITER"], json!({"objectBytesMax": null, "objectsMax": 5}));
+}
+
+#[tokio::test]
+async fn the_retention_can_be_shortened_while_writes_are_refused() {
+    let free = tallykeep::storage::disk_space(&std::env::temp_dir()).unwrap().free;
+    let low = format!("storage.disk_reserve_bytes = {}", 2 * free);
+    let mut cluster = TestCluster::prepare(Setup { nodes: 1, ..Setup::with(&low) });
+    cluster.restart(1);
+    cluster.wait_ready().await;
+    wait_until("writes are refused", async || {
+        let answer = cluster.api().check(1, "u", 1000, 1000).await;
+        if answer.status == 507 { Ok(()) } else { Err(answer.text()) }
+    })
+    .await;
+    let (code, _, said) = command(cluster.api(), "settings set --retention 1d --yes").await;
+    assert_eq!(code, Some(0), "{said}");
+}
+
+/// The node's file names another folder than the cluster, whose folder is missing at first.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_writes_to_the_archive_of_the_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let [first, other] = ["first", "other"].map(|name| dir.path().join(name));
+    let line = |folder: &Path| format!("archive.url = \"file://{}\"", folder.display());
+    let mut cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::with(&line(&first)) }).await;
+    let api = cluster.api().clone();
+    restart_with_file(&mut cluster, 1, &line(&first), &line(&other)).await;
+    import(&api, 20, 4).await;
+    assert_eq!(command(&api, "settings set --retention 1d --yes").await.0, Some(0));
+    let (code, _, said) = command(&api, "settings set --archive none").await;
+    assert!(code == Some(4) && said.contains("4 of them are in no archive"), "{said}");
+
+    wait_logged(&cluster, 1, "does not exist on this node").await;
+    assert_eq!(entries(&api).await, 4);
+    fs::create_dir(&first).unwrap();
+    wait_until("the day is archived", async || {
+        if has_file(&first) { Ok(()) } else { Err("no file".to_owned()) }
+    })
+    .await;
+    assert!(!other.exists());
+}
+
+/// A file that omits the retention changes nothing, and one that keeps more stops the expiry.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_cluster_has_the_settings_of_its_backup() {
+    let single = |settings| Setup { nodes: 1, ..Setup::with(settings) };
+    let dir = tempfile::tempdir().unwrap();
+    let backup = dir.path().join("backup.tar").display().to_string();
+    let restored = async |settings| {
+        let mut cluster = TestCluster::prepare(single(settings));
+        let config = cluster.config(1).display().to_string();
+        assert_eq!(run(&["restore", &backup, "--config", &config]).output().await.0, Some(0));
+        cluster.restart(1);
+        cluster.wait_ready().await;
+        wait_tick(cluster.api()).await;
+        cluster
+    };
+    let old = TestCluster::start_as(single("retention = \"100d\"")).await;
+    import(old.api(), 60, 5).await;
+    assert_eq!(command(old.api(), &format!("backup {backup}")).await.0, Some(0));
+    drop(old);
+
+    let without = restored("").await;
+    assert_eq!(entries(without.api()).await, 5);
+    assert_eq!(command(without.api(), "settings").await.2, "");
+
+    let longer = restored(SEVEN_YEARS).await;
+    let (_, shown, warned) = command(longer.api(), "settings").await;
+    assert!(shown.contains("100days") && warned.contains("no audit entry expires"), "{warned}");
+    assert_eq!(command(longer.api(), "settings set --retention 100d").await.0, Some(4));
+    let (code, _, warned) = command(longer.api(), "settings set --retention 7years --yes").await;
+    assert!(code == Some(0) && !warned.contains("warning"), "{warned}");
+}

@@ -1,0 +1,61 @@
+//! Invariant: a new cluster keeps audit entries as long as any node's file says, and afterwards no file changes its
+//! settings, whichever node leads.
+//!
+//! One node's file has the right retention. The others get another file at each start, which would lose entries or refuse
+//! requests if it were in force.
+
+use rand::Rng;
+
+use tallykeep::common::codec;
+use tallykeep::machine::{FileSettings, Settings, SettingsRecord, Stated, Table, Write, keys};
+use tallykeep::propose::NodeFile;
+
+use crate::disk::Commit;
+use crate::world::{World, lock};
+
+const RETENTION_MS: u64 = 90 * 24 * 60 * 60 * 1000;
+
+/// The settings with which entries could expire first.
+#[derive(Default)]
+pub struct Seeded(Option<Settings>);
+
+impl Seeded {
+    /// Records a commit.
+    ///
+    /// # Errors
+    /// If it lets entries expire by other settings than the right ones.
+    pub(super) fn note(&mut self, commit: &Commit) -> Result<(), String> {
+        for write in &commit.effects.writes {
+            let Write::Put { table: Table::Register, key, value } = write else { continue };
+            if key != keys::SETTINGS {
+                continue;
+            }
+            let record: SettingsRecord = codec::decode(value).map_err(|error| error.to_string())?;
+            if record.expiry_ms() == u64::MAX {
+                continue;
+            }
+            let first = self.0.get_or_insert_with(|| record.settings.clone());
+            if record.expiry_ms() != RETENTION_MS || record.settings != *first {
+                return Err(format!("entry {} puts {record:?} into force", commit.index));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The file with which a node starts.
+pub fn file(world: &World, id: u64) -> NodeFile {
+    let mut rng = world.fork_rng();
+    let is_seeded = lock(&world.seeded).0.is_some();
+    let stated = match id == world.plan.node_with_retention && !is_seeded {
+        true => Stated { retention_ms: Some(RETENTION_MS), ..Stated::default() },
+        false => Stated {
+            retention_ms: rng.random_bool(0.6).then_some(1_000),
+            retention_locked: rng.random_bool(0.3).then_some(true),
+            answers_max: (is_seeded && rng.random()).then_some(0),
+            archive: rng.random_bool(0.3).then(|| format!("s3://of-node-{id}")),
+            ..Stated::default()
+        },
+    };
+    NodeFile { settings: FileSettings { stated, ..FileSettings::default() }, ..NodeFile::default() }
+}
