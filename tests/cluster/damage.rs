@@ -224,6 +224,9 @@ async fn a_damaged_table_does_not_get_into_a_backup() {
     assert_eq!(cluster.api().get(1, "/admin/backup").await.status, 200);
     let table = largest(&cluster.data(1).join("state"), ".sst");
     flip(&table);
+    // At first the mark cannot be created, as on a disk that has become read-only.
+    let mark = cluster.data(1).join("DAMAGED");
+    std::os::unix::fs::symlink("no/such/folder", &mark).unwrap();
     wait_until("the backup is cut off", async || {
         let Ok(backup) = cluster.api().try_get(1, "/admin/backup").await else { return Ok(()) };
         assert_ne!(backup.status, 200);
@@ -231,6 +234,8 @@ async fn a_damaged_table_does_not_get_into_a_backup() {
         if backup.text().contains("overloaded") { Err(backup.text()) } else { Ok(()) }
     })
     .await;
+    says(&cluster, 1, "/readyz", 503, &["is damaged", "cannot create"]).await;
+    remove(&mark);
     says(&cluster, 1, "/readyz", 503, &["is damaged", "may be the only copy"]).await;
 
     // A restart does not forget it, even if the file is as before. Only an operator can.
@@ -238,7 +243,7 @@ async fn a_damaged_table_does_not_get_into_a_backup() {
     flip(&table);
     cluster.restart(1);
     says(&cluster, 1, "/readyz", 503, &["is damaged", "may be the only copy"]).await;
-    remove(&cluster.data(1).join("DAMAGED"));
+    remove(&mark);
     cluster.wait_ready().await;
     assert_eq!(export(&cluster, 1).await.lines().count(), ENTRIES);
 }

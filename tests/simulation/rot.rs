@@ -4,6 +4,7 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use rand::Rng;
@@ -14,8 +15,12 @@ use tokio::time::{sleep, timeout};
 
 use crate::disk::{Disk, Part};
 use crate::folders::Operator;
-use crate::host::Host;
-use crate::world::lock;
+use crate::host::{Host, NODES};
+use crate::network::Network;
+use crate::planted::Planted;
+use crate::run::in_simulated_time;
+use crate::workload;
+use crate::world::{World, lock};
 
 /// How long damage has to be found. After that it is undone, as if a compaction had replaced the file.
 const FOUND_WITHIN: Duration = Duration::from_secs(6);
@@ -32,6 +37,9 @@ enum Rot {
     /// What is read only at a start, such as the write-ahead log.
     Unopenable,
 }
+
+const KINDS: [Rot; 4] =
+    [Rot::Rows(Part::Log), Rot::Rows(Part::State), Rot::Snapshot, Rot::Unopenable];
 
 impl Disk {
     /// Fails, and reports it, if `part` is damaged.
@@ -50,17 +58,16 @@ impl Operator {
             return;
         }
         let hosts = self.hosts.clone();
-        let leads = |host: &Host| {
-            host.process()
-                .is_some_and(|it| matches!(it.node.leadership(), Leadership::Local { .. }))
-        };
         if let Some(leader) = hosts.iter().position(leads).filter(|_| self.rng.random_bool(0.7)) {
             late = if late == leader { position } else { late };
             position = leader;
         }
-        let (host, late) = (&hosts[position], &hosts[late]);
-        let kinds = [Rot::Rows(Part::Log), Rot::Rows(Part::State), Rot::Snapshot, Rot::Unopenable];
-        let rot = kinds[self.rng.random_range(0..kinds.len())];
+        let rot = KINDS[self.rng.random_range(0..KINDS.len())];
+        self.harm(&hosts[position], &hosts[late], rot).await;
+    }
+
+    /// Returns whether the damage was found.
+    async fn harm(&mut self, host: &Host, late: &Host, rot: Rot) -> bool {
         self.world.fault("damaged file", format_args!("node {}: {rot:?}", host.id));
         late.kill_and_hold(self.rng.random());
         sleep(self.pause()).await;
@@ -97,7 +104,7 @@ impl Operator {
             self.world.violate("a damaged node rebuilds itself", format!("node {}", host.id));
         }
         // As the alert asks.
-        let _ = fs::remove_dir_all(host.dir().join("set-aside/1"));
+        fs::remove_dir_all(host.dir().join("set-aside/1")).is_ok()
     }
 
     /// Does what `server.rs` does until its process ends. Returns false if the damage is not found.
@@ -127,6 +134,10 @@ impl Operator {
     }
 }
 
+fn leads(host: &Host) -> bool {
+    host.process().is_some_and(|it| matches!(it.node.leadership(), Leadership::Local { .. }))
+}
+
 /// The file with the rows of the newest snapshot in a data folder.
 fn newest_snapshot(data: &Path) -> Option<PathBuf> {
     let names = fs::read_dir(data.join("snapshots")).ok()?.flatten();
@@ -141,4 +152,79 @@ fn flip(file: &Path) {
         bytes[middle] ^= 1;
         fs::write(file, bytes).expect("a file of ours");
     }
+}
+
+/// Runs `scenario` with the operator of a cluster without random faults, whose nodes have purged a part of their logs.
+fn operate<F: Future<Output = ()>>(scenario: impl FnOnce(Operator) -> F + Send + 'static) {
+    let violation = in_simulated_time(1, |dir| async move {
+        let world = Arc::new(World::new(1, Planted::default(), dir));
+        let network = Network::new(world.clone());
+        let hosts = (1..=NODES).map(|id| Host::new(id, world.clone(), network.clone()));
+        let hosts: Arc<Vec<_>> = Arc::new(hosts.collect());
+        for host in &*hosts {
+            host.start().await;
+        }
+        let _turn = Arc::new(tokio::sync::Mutex::new(())).lock_owned().await;
+        let (rng, writers) = (world.fork_rng(), hosts.clone());
+        let operator = Operator { world: world.clone(), hosts, network, rng, _turn };
+        assert!(operator.are_well().await);
+        while writers.iter().any(|host| lock(&host.disk.log).read.purged.is_none()) {
+            write(&writers[0]).await;
+        }
+        let writing = async {
+            for host in writers.iter().cycle() {
+                write(host).await;
+                sleep(Duration::from_millis(100)).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            violation = world.violated() => Some(violation),
+            () = scenario(operator) => world.violation(),
+            () = writing => unreachable!("it runs for ever"),
+        }
+    });
+    assert!(violation.is_none(), "{violation:?}");
+}
+
+/// Returns whether the node has acknowledged it.
+async fn write(host: &Host) -> bool {
+    let Some(process) = host.process() else { return false };
+    process.proposer.check(None, workload::count_check(0)).await.is_ok()
+}
+
+#[test]
+fn a_leader_rebuilds_itself_after_damage_that_a_catch_up_would_spread() {
+    operate(async |mut operator: Operator| {
+        let hosts = operator.hosts.clone();
+        for rot in [Rot::Snapshot, Rot::Rows(Part::State), Rot::Unopenable] {
+            let leader = hosts.iter().position(leads).expect("the cluster is well");
+            let late = &hosts[(leader + 1) % hosts.len()];
+            assert!(operator.harm(&hosts[leader], late, rot).await, "{rot:?} is not found");
+            assert!(operator.are_well().await, "after {rot:?}");
+        }
+    });
+}
+
+#[test]
+fn two_damaged_nodes_serve_nobody_and_keep_their_data_and_their_votes() {
+    operate(async |operator: Operator| {
+        let [intact, damaged @ ..] = &operator.hosts[..] else { unreachable!("three nodes") };
+        let nodes = damaged.iter().map(|host| host.process().expect("it runs").node.clone());
+        let nodes: Vec<_> = nodes.collect();
+        nodes.iter().for_each(|node| node.damage().report(Finding::Damaged("a test".to_owned())));
+        tokio::select! {
+            biased;
+            () = nodes[0].stand_down() => panic!("the others are no majority"),
+            () = nodes[1].stand_down() => panic!("the others are no majority"),
+            () = async {
+                sleep(Duration::from_secs(10)).await;
+                assert!(leads(intact) && write(intact).await);
+                for (host, node) in damaged.iter().zip(&nodes) {
+                    assert!(!write(host).await && node.read(|_| Ok(())).await.is_err());
+                    assert!(node.ready().unwrap_err().contains("is damaged: a test"));
+                }
+            } => {}
+        }
+    });
 }
