@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::RangeInclusive;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use client::{Client, Export, Filter, Format, Request};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
+use common::clock::{Clock, SystemClock};
 use common::limits::IMPORT_TIMEOUT;
 
 use super::{Endpoints, Error};
@@ -68,8 +68,7 @@ impl Holdings {
             }
         };
         self.each(&Request::get(["ledger"]), note).await?;
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Ok(until_ms.max((now.as_millis() as u64).saturating_sub(retention_ms)))
+        Ok(until_ms.max(SystemClock::new().wall_ms().saturating_sub(retention_ms)))
     }
 
     /// The ids of the entries of these times, in ms since the Unix epoch, in the log whose id begins with the 32 digits

@@ -5,6 +5,8 @@
 
 use std::fmt;
 
+use crate::damage::Finding;
+
 /// What a caller should do about an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -84,9 +86,13 @@ impl Error {
         )
     }
 
-    /// [`Kind::Internal`]: this node's state could not be read.
+    /// This node's state could not be read: [`Kind::Unavailable`] if it is damaged, because another node can answer.
+    /// Otherwise [`Kind::Internal`].
     pub fn unreadable(error: std::io::Error) -> Self {
-        Self::internal(format!("the state could not be read: {error}"))
+        match Finding::of(&error) {
+            Some(finding) => Self::unavailable(finding.describe()),
+            None => Self::internal(format!("the state could not be read: {error}")),
+        }
     }
 
     /// [`Kind::Internal`]: a bug or a failure of this node.

@@ -63,7 +63,7 @@ impl Node {
         let made = made.await.map_err(|error| self.damage().note(error));
         let backup = made.map_err(|error| match error.kind() {
             io::ErrorKind::StorageFull => no_space(),
-            _ => Error::internal(error.to_string()),
+            _ => Error::unreadable(error),
         })?;
         let (applied, bytes) = (backup.contents.applied, backup.contents.state_bytes());
         tracing::info!(applied, bytes, "a backup begins");
