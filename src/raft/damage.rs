@@ -54,7 +54,7 @@ impl Node {
         loop {
             inner.raft.runtime_config().elect(false);
             inner.transfer_leadership(HANDOVER_TIMEOUT, false).await;
-            // Entries or a snapshot of the cluster's history would overwrite a history that only this node has.
+            // It follows no leader any more (`rpc.rs`).
             let is_diverged = matches!(inner.damage.finding(), Some(Finding::Diverged(_)));
             let is_alone = inner.members().nodes.keys().all(|id| *id == self.id());
             if is_diverged || is_alone || inner.others_suffice().await {

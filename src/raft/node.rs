@@ -181,7 +181,14 @@ impl Node {
             .await
             .map_err(io::Error::other)?;
         let disks = Arc::new(Disks::default());
-        let rpc = Rpc::new(raft.clone(), gate.clone(), disks.clone(), rivals, snapshots.clone());
+        let rpc = Rpc::new(
+            raft.clone(),
+            gate.clone(),
+            disks.clone(),
+            rivals,
+            snapshots.clone(),
+            damage.clone(),
+        );
         let draining = AtomicBool::new(false);
         let server = raft.server_metrics();
         let inner = Arc::new(Inner {

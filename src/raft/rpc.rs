@@ -9,6 +9,7 @@ use serde::Serialize;
 use tokio::sync::mpsc;
 
 use common::codec;
+use common::damage::{Damage, Finding};
 use common::limits;
 use peer::{OrderedRequest, Reply, RequestKind};
 use storage::Snapshots;
@@ -26,6 +27,7 @@ pub(super) struct Rpc {
     raft: Raft,
     gate: Arc<Gate>,
     disks: Arc<Disks>,
+    damage: Damage,
     rivals: Arc<Rivals>,
     pub(super) transfers: Transfers,
 }
@@ -37,8 +39,9 @@ impl Rpc {
         disks: Arc<Disks>,
         rivals: Arc<Rivals>,
         snapshots: Snapshots,
+        damage: Damage,
     ) -> Self {
-        Self { raft, gate, disks, rivals, transfers: Transfers::new(snapshots) }
+        Self { raft, gate, disks, damage, rivals, transfers: Transfers::new(snapshots) }
     }
 
     /// Handles one request other than an append.
@@ -99,10 +102,19 @@ impl Rpc {
     async fn append(&self, payload: &[u8]) -> io::Result<Vec<u8>> {
         let request: AppendEntriesRequest<TypeConfig> = codec::decode(payload)?;
         self.gate.check_may_follow(request.vote.leader_id.term)?;
+        self.check_history()?;
         if !request.entries.is_empty() {
             self.check_disk()?;
         }
         answer(self.raft.append_entries(request).await)
+    }
+
+    /// Fails if this node has diverged: entries or a snapshot would overwrite a history that only it has.
+    fn check_history(&self) -> io::Result<()> {
+        match self.damage.finding() {
+            Some(finding @ Finding::Diverged(_)) => Err(io::Error::other(finding.describe())),
+            _ => Ok(()),
+        }
     }
 
     /// Returns `StorageFull` if the disk is full.
@@ -124,6 +136,7 @@ impl Rpc {
     async fn end(&self, from: u64, end: End) -> io::Result<Vec<u8>> {
         self.gate.check_may_follow(end.vote.leader_id.term)?;
         let handle = self.transfers.finish(from).await?;
+        self.check_history()?;
         let meta = codec::decode(handle.meta())?;
         answer(self.raft.install_full_snapshot(end.vote, Snapshot { meta, snapshot: handle }).await)
     }

@@ -228,3 +228,18 @@ fn two_damaged_nodes_serve_nobody_and_keep_their_data_and_their_votes() {
         }
     });
 }
+
+#[test]
+fn a_node_that_has_diverged_takes_no_further_entry() {
+    operate(async |operator: Operator| {
+        let follower = operator.hosts.iter().find(|host| !leads(host)).expect("two followers");
+        let node = follower.process().expect("it runs").node.clone();
+        let last = || lock(&follower.disk.log).read.entries.keys().next_back().copied();
+        node.damage().report(Finding::Diverged("a test".to_owned()));
+        // An entry that Raft has taken before may still be written.
+        sleep(Duration::from_millis(10)).await;
+        let before = last();
+        sleep(Duration::from_secs(3)).await;
+        assert_eq!(last(), before);
+    });
+}
