@@ -346,6 +346,8 @@ fn messages() -> Vec<Seed> {
         may_run_twice: false,
         remembers: Some(Promises { starts: 2, term: 3, committed: 7 }),
         starts_heard: 2,
+        is_stalled: false,
+        reaches: [1, 3].into(),
     };
     let status = serde_json::to_vec(&status).expect("a status is JSON");
     add("status", reply(RequestKind::Status), status);
