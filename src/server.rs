@@ -30,7 +30,7 @@ use peer::{
     TlsListener,
 };
 use propose::{self, ForwardReply, LeaderQueue, NodeFile, SubmitError};
-use raft::{Node, NodeAddress, RaftSettings, Stores};
+use raft::{Ended, Node, NodeAddress, RaftSettings, Stores};
 use storage::{LogStore, Restoring, Snapshots, StateOptions, StateStorage, StateStore};
 use tls::{self, ClientTls, FileContents, PeerTls, Reloadable};
 use trace::{Exporter, Tracer};
@@ -98,7 +98,10 @@ pub enum ServeError {
     /// Raft has stopped, because of a disk failure or an unknown log entry, or an essential task has ended.
     #[error("this node stopped: {0}")]
     Stopped(String),
-    /// A newer process runs as this node, or has run as it since this process's data was copied.
+    /// A newer process has run as this node since this process's data was copied. The next start catches up.
+    #[error("this process stopped, and has to be started again: {0}")]
+    Outdated(String),
+    /// A newer process runs as this node.
     #[error("this process stopped: {0}")]
     Superseded(String),
     /// The data cannot be trusted, and is marked so. A new process has to go on, because only the end of this one surely
@@ -207,7 +210,6 @@ async fn serve_data(
     });
     tracing::info!(id = node.id(), http = settings.http(), peer = settings.peer(), "serving");
 
-    let mut is_joined = false;
     let (mut is_announced, mut standing_down) = (false, pin!(node.stand_down()));
     let failure = loop {
         tokio::select! {
@@ -220,14 +222,12 @@ async fn serve_data(
                 break node.damage().finding().map(ServeError::Untrusted);
             }
             reason = node.stopped() => break Some(ServeError::Stopped(reason)),
-            reason = node.superseded() => {
-                break Some(reason.map_or_else(|error| data(settings, error), ServeError::Superseded));
-            }
-            result = &mut joined, if !is_joined => {
-                is_joined = true;
-                if let Err(error) = result.map_err(io::Error::other).flatten() {
-                    break Some(data(settings, error));
-                }
+            ended = &mut joined => {
+                break Some(match ended.map_err(io::Error::other).flatten() {
+                    Ok(Ended { why, is_superseded: true }) => ServeError::Superseded(why),
+                    Ok(Ended { why, is_superseded: false }) => ServeError::Outdated(why),
+                    Err(error) => data(settings, error),
+                });
             }
         }
     };

@@ -16,13 +16,19 @@ const CALLS_AGAIN: Duration = Duration::from_secs(2);
 
 /// A cluster's random id. A cluster that is restored from a backup, or continues with one survivor, gets a new
 /// one, so that nodes with the old data are refused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Incarnation(u128);
 
 impl Incarnation {
     /// A new one.
     pub fn random() -> Self {
         Self(rand::random())
+    }
+}
+
+impl From<u128> for Incarnation {
+    fn from(id: u128) -> Self {
+        Self(id)
     }
 }
 
@@ -81,13 +87,22 @@ pub struct Hello {
 pub struct Refusal {
     /// One sentence for the caller's log.
     pub why: String,
-    /// Whether the reason is a later start of the caller's node.
-    pub is_superseded: bool,
+    /// If the reason is a later start of the caller's node.
+    pub later: Option<Later>,
+}
+
+/// A later process of a node than the one that calls.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Later {
+    /// Its start count.
+    pub start: u64,
+    /// Whether it has called lately.
+    pub is_running: bool,
 }
 
 impl From<String> for Refusal {
     fn from(why: String) -> Self {
-        Self { why, is_superseded: false }
+        Self { why, later: None }
     }
 }
 
@@ -103,10 +118,12 @@ pub struct Identity {
 struct Known {
     incarnation: Option<Incarnation>,
     start: Option<Start>,
-    /// The message of a peer that refused this process because of a later one.
-    superseded: Option<String>,
+    /// The later process because of which a peer has refused `start`, and the peer's message.
+    refused: Option<(Later, String)>,
     /// The latest start of each other node.
     latest: BTreeMap<u64, Start>,
+    /// When the process with that start has last called.
+    heard: BTreeMap<u64, Instant>,
     /// For each node, its last process that was still connected when a later one started.
     displaced: BTreeMap<u64, Displaced>,
 }
@@ -139,34 +156,39 @@ impl Identity {
         self.known.borrow().incarnation
     }
 
-    /// Sets the cluster that this node belongs to. Connections to nodes of other incarnations end.
-    pub fn set_incarnation(&self, incarnation: Option<Incarnation>) {
-        self.known.send_if_modified(|known| {
-            let is_new = known.incarnation != incarnation;
-            known.incarnation = incarnation;
-            is_new
-        });
-    }
-
-    /// This process's start; `None` before it has joined.
+    /// This process's start; `None` before it has announced one.
     pub fn start(&self) -> Option<Start> {
         self.known.borrow().start
     }
 
-    /// Sets this process's start, unless it has one. Peers then disconnect any earlier process of this node.
-    pub fn set_start(&self, start: Start) {
+    /// Sets the cluster that this node belongs to, and the count of this process's start. Connections to nodes of other
+    /// incarnations end, and peers disconnect any earlier process of this node.
+    pub fn set(&self, incarnation: Option<Incarnation>, start: Option<u64>) {
         self.known.send_if_modified(|known| {
-            let is_new = known.start.is_none();
-            known.start.get_or_insert(start);
-            is_new
+            let before = (known.incarnation, known.start);
+            known.incarnation = incarnation;
+            if known.start.map(|start| start.count) != start {
+                (known.start, known.refused) = (start.map(Start::new), None);
+            }
+            before != (known.incarnation, known.start)
         });
     }
 
-    /// Returns a peer's message once that peer has refused this process because of a later process of the same node.
-    pub async fn superseded(&self) -> String {
+    /// Returns once a peer has refused this process's start because of a later one, with the peer's message.
+    pub async fn refused(&self) -> (Later, String) {
         let mut known = self.known.subscribe();
-        let superseded = known.wait_for(|known| known.superseded.is_some()).await;
-        superseded.ok().and_then(|known| known.superseded.clone()).expect("the sender is in `self`")
+        let refused = known.wait_for(|known| known.refused.is_some()).await;
+        refused.ok().and_then(|known| known.refused.clone()).expect("the sender is in `self`")
+    }
+
+    /// Records that the process that sent `hello` still runs.
+    pub(super) fn heard_from(&self, hello: &Hello) {
+        self.known.send_if_modified(|known| {
+            if hello.start.is_some() {
+                known.heard.insert(hello.from, Instant::now());
+            }
+            false
+        });
     }
 
     /// Records a start of node `id`. Returns false if a later one is known.
@@ -255,14 +277,20 @@ impl Identity {
         }
         if hello.start.is_some_and(|start| !self.record_start(hello.from, start)) {
             self.displace(hello, true);
-            let why = format!(
-                "node {} knows of a later start of node {}: either another process runs as that node on a copy of \
-                 its data, or this data is an old copy. Stop the other process, if there is one, and start this \
-                 one again: it gets what is missing from the others",
-                self.id, hello.from
-            );
-            return Err(Refusal { why, is_superseded: true });
+            let (id, from) = (self.id, hello.from);
+            let heard = self.known.borrow().heard.get(&from).copied();
+            let is_running = heard.is_some_and(|at| at.elapsed() < CALLS_AGAIN);
+            let what = match is_running {
+                true => {
+                    "another process runs as that node, on a copy of its data. Stop one of the two for good"
+                }
+                false => "this data is an old copy. The node gets what is missing from the others",
+            };
+            let why = format!("node {id} knows of a later start of node {from}: {what}");
+            let later = Some(Later { start: self.starts_of(from), is_running });
+            return Err(Refusal { why, later });
         }
+        self.heard_from(hello);
         Ok(self.start())
     }
 
@@ -282,8 +310,9 @@ impl Identity {
             Ok(start) => Ok(start),
             Err(refusal) => {
                 // If the hello was sent without this process's start, the refusal was not about this process.
-                if refusal.is_superseded && self.start() == hello.start {
-                    self.known.send_modify(|known| known.superseded = Some(refusal.why.clone()));
+                if let Some(later) = refusal.later.filter(|_| self.start() == hello.start) {
+                    self.known
+                        .send_modify(|known| known.refused = Some((later, refusal.why.clone())));
                 }
                 Err(refusal.why)
             }
@@ -331,9 +360,9 @@ impl Known {
 mod tests {
     use super::*;
 
-    fn started(id: u64, start: Start) -> Identity {
+    fn started(id: u64, start: u64) -> Identity {
         let node = Identity::new("c", id, None);
-        node.set_start(start);
+        node.set(None, Some(start));
         node
     }
 
@@ -347,7 +376,7 @@ mod tests {
         assert_eq!(greeted_by(2, None), Ok(None));
         let refusal = greeted_by(2, old).unwrap_err();
         assert!(
-            refusal.why.contains("still has data from before") && !refusal.is_superseded,
+            refusal.why.contains("still has data from before") && refusal.later.is_none(),
             "{refusal:?}"
         );
         assert!(node.admit(&Identity::new("d", 2, new).hello(1)).is_err());
@@ -367,19 +396,19 @@ mod tests {
                 tokio::join!(node.wait_until_refused(&stranger), outdated)
             }
         });
-        node.set_incarnation(new);
+        node.set(new, None);
         waiting.await.unwrap();
     }
 
     #[tokio::test]
     async fn of_two_processes_of_one_node_the_later_is_accepted_and_the_earlier_is_refused() {
-        let node = started(1, Start::new(1));
-        let (earlier, later) = (started(2, Start::new(7)), started(2, Start::new(8)));
+        let node = started(1, 1);
+        let (earlier, later) = (started(2, 7), started(2, 8));
         let (greeting, own) = (earlier.hello(1), node.hello(2));
         assert_eq!(node.admit(&greeting), Ok(node.start()));
 
         // If a copy has the same count, the random tie breaker decides, and all nodes decide alike.
-        let copy = started(2, Start::new(7));
+        let copy = started(2, 7);
         let [first, second] = [&earlier, &copy].map(|process| process.start().unwrap());
         assert_eq!(node.admit(&copy.hello(1)).is_ok(), second > first);
 
@@ -390,16 +419,17 @@ mod tests {
         assert_eq!(node.accept_welcome(&own, Ok(later.start())), Ok(later.start()));
 
         let refusal = node.admit(&greeting);
-        assert!(refusal.as_ref().is_err_and(|refusal| refusal.is_superseded), "{refusal:?}");
+        assert!(refusal.as_ref().is_err_and(|refusal| refusal.later.is_some()), "{refusal:?}");
         earlier.accept_welcome(&greeting, refusal).unwrap_err();
-        let why = earlier.superseded().await;
+        let (later, why) = earlier.refused().await;
+        assert_eq!(later, Later { start: 8, is_running: true });
         assert!(why.contains("node 1 knows of a later start of node 2"), "{why}");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_process_that_does_not_call_again_was_gone_already() {
-        let node = started(1, Start::new(1));
-        let (earlier, later) = (started(2, Start::new(7)), started(2, Start::new(8)));
+        let node = started(1, 1);
+        let (earlier, later) = (started(2, 7), started(2, 8));
         node.admit(&earlier.hello(1)).unwrap();
         node.admit(&later.hello(1)).unwrap();
         // The process may have ended, and only its connection be left.
@@ -408,7 +438,8 @@ mod tests {
         tokio::time::sleep(CALLS_AGAIN).await;
         assert!(!node.may_run_twice(2) && node.displaced(2).is_none());
 
-        node.admit(&earlier.hello(1)).unwrap_err();
+        let refusal = node.admit(&earlier.hello(1)).unwrap_err();
+        assert_eq!(refusal.later, Some(Later { start: 8, is_running: false }));
         assert!(!node.may_run_twice(2) && node.displaced(2) == Some(7));
         node.displace(&earlier.hello(1), false);
         assert_eq!(node.displaced(2), Some(7), "what is known is not forgotten");

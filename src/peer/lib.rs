@@ -17,7 +17,7 @@ mod transport;
 
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
-pub use identity::{Hello, Identity, Incarnation, Refusal, Start};
+pub use identity::{Hello, Identity, Incarnation, Later, Refusal, Start};
 pub use link::{Addresses, Link, may_have_arrived};
 pub use listen::{Handler, OrderedRequest, Reply, listen};
 pub use names::{Lookup, Names, Resolved, Resolving, SystemLookup};
@@ -53,14 +53,10 @@ pub enum RequestKind {
     ReadIndex = 9,
     /// A group of commands for the leader.
     Forward = 10,
-    /// The first membership, for a node that has no data.
-    Bootstrap = 11,
     /// The sender has lost its data and asks to rejoin; carries the newest command version that it supports.
     Rejoin = 12,
     /// A change of the cluster's members, for the leader.
     Change = 13,
-    /// All nodes were restored from the same backup: start the cluster.
-    BootstrapRestored = 14,
     /// The newest signed checkpoint of an audit shard, from the leader.
     Head = 15,
     /// A signature of an audit shard's tree, as the peer has it.
@@ -102,10 +98,8 @@ impl RequestKind {
             Status,
             ReadIndex,
             Forward,
-            Bootstrap,
             Rejoin,
             Change,
-            BootstrapRestored,
             Head,
             Cosign,
             LogKey,

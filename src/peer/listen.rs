@@ -174,6 +174,9 @@ async fn serve_connection(
                         .map_err(|_| io::Error::other("the append stream ended"))?;
                 }
                 Some(kind) => {
+                    if kind == RequestKind::Status {
+                        local.identity.heard_from(&hello);
+                    }
                     let place = places.clone().acquire_owned().await;
                     let call = handler.call(hello.from, kind, payload);
                     let replies = replies.clone();

@@ -22,6 +22,7 @@ use common::deadline;
 use common::error::{Error, Kind, Result};
 use common::limits;
 
+use super::join::Event;
 use super::members::Members;
 use super::node::{Inner, Leadership, Node};
 use super::types::{NodeAddress, TypeConfig};
@@ -166,7 +167,7 @@ impl Inner {
         timeout(STEP_TIMEOUT, self.members_committed()).await.map_err(|_| Refused::Unknown)?;
         let members = self.members();
         if members.nodes.len() == 1 {
-            self.gate.stay_alone().await.map_err(|_| Refused::Unknown)?;
+            self.gate.step(Event::LeftAlone).await.map_err(|_| Refused::Unknown)?;
         }
         let member = |(id, at): (&u64, &NodeAddress)| Member {
             id: *id,

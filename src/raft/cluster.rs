@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -23,9 +23,8 @@ use machine::VERSION_MIN;
 use peer::{Addresses, Dial, Identity, Link, RequestKind};
 
 use super::addresses::AddressBook;
-use super::gate::RejoinGrant;
+use super::join::{Memory, PeerPromises, Promises, Report};
 use super::members::Members;
-use super::promises::{PeerPromises, Promises};
 use super::types::NodeAddress;
 
 /// How often peers are asked for their status.
@@ -57,8 +56,6 @@ pub struct Status {
     pub applied: Option<u64>,
     /// Whether it can serve clients.
     pub ready: bool,
-    /// Whether its log belongs to a cluster that has had a leader.
-    pub formed: bool,
     /// Its wall clock, in ms since the Unix epoch.
     pub wall_ms: u64,
     /// Whether its wall clock agrees with its peers' clocks.
@@ -78,21 +75,12 @@ pub struct Status {
     /// The newest command version that it supports.
     #[serde(default = "version_min")]
     pub version_max: u8,
-    /// The id of the backup from which its data was restored, if it was.
-    #[serde(default)]
-    pub restored: Option<String>,
+    /// How far it has joined.
+    pub join: Report,
     /// What is durable on its disk.
-    #[serde(default)]
     pub promises: Promises,
-    /// Whether an earlier process of the requesting node may still run.
-    #[serde(default)]
-    pub may_run_twice: bool,
-    /// What it remembers of the requesting node's disk.
-    #[serde(default)]
-    pub remembers: Option<Promises>,
-    /// The greatest start count of the requesting node that it knows.
-    #[serde(default)]
-    pub starts_heard: u64,
+    /// What it knows of the requesting node.
+    pub memory: Memory,
 }
 
 /// The version of a build that does not report one.
@@ -156,8 +144,6 @@ pub(super) struct Peers {
     addresses: AddressBook,
     /// What this node remembers of each peer's disk.
     remembered: PeerPromises,
-    /// The greatest start count of this node that a peer has reported.
-    starts_heard: AtomicU64,
     peers: Mutex<BTreeMap<u64, Peer>>,
     members: Mutex<Members>,
     /// Read by every request.
@@ -185,7 +171,6 @@ impl Peers {
             identity,
             addresses,
             remembered,
-            starts_heard: AtomicU64::new(0),
             peers: Mutex::default(),
             members: Mutex::new(members.clone()),
             quorum_lost: AtomicBool::new(false),
@@ -285,7 +270,6 @@ impl Peers {
                 if known.is_lost {
                     tracing::info!(peer, "a peer answers again");
                 }
-                self.starts_heard.fetch_max(status.starts_heard, Ordering::Relaxed);
                 self.addresses.add_forwarded(&status.reported_addresses);
                 (known.status, known.at) = (Some(status.clone()), (sent + now) / 2);
                 (known.failing_since, known.is_lost) = (None, false);
@@ -321,11 +305,6 @@ impl Peers {
         answers.into_iter().flatten().collect()
     }
 
-    /// The greatest start count of this node that its peers know.
-    pub(super) fn starts_heard(&self) -> u64 {
-        self.starts_heard.load(Ordering::Relaxed)
-    }
-
     /// What this node remembers of `peer`.
     pub(super) fn remembered(&self, peer: u64) -> Option<Promises> {
         self.remembered.of(peer)
@@ -343,16 +322,6 @@ impl Peers {
                 .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
         });
         join_all(calls).await
-    }
-
-    /// Asks all peers for permission to rejoin after a loss of data, which only the leader grants. `version_max` is the
-    /// newest command version that this node supports.
-    pub(super) async fn rejoin(&self, version_max: u8) -> Option<RejoinGrant> {
-        let answers = self.call_all(RequestKind::Rejoin, &codec::encode(&version_max)).await;
-        let grants = answers.into_iter().flatten();
-        let grants =
-            grants.filter_map(|reply| codec::decode::<Option<RejoinGrant>>(&reply).ok()?);
-        grants.max_by_key(|grant| grant.term)
     }
 
     /// Whether the peer's machine refuses connections at all of the peer's addresses, because no process listens there.
@@ -487,6 +456,7 @@ impl Peers {
 #[cfg(test)]
 mod tests {
     use std::path::Path;
+    use std::sync::atomic::AtomicU64;
 
     use futures_util::future::BoxFuture;
 
@@ -520,7 +490,6 @@ mod tests {
             last_log: None,
             applied: None,
             ready: true,
-            formed: true,
             wall_ms,
             clock_trusted: true,
             disk: Disk::Ample,
@@ -529,11 +498,9 @@ mod tests {
             members: BTreeMap::new(),
             reported_addresses: BTreeMap::new(),
             version_max: VERSION_MIN,
-            restored: None,
+            join: Report::default(),
             promises: Promises::default(),
-            may_run_twice: false,
-            remembers: None,
-            starts_heard: 0,
+            memory: Memory::default(),
         }
     }
 

@@ -14,10 +14,9 @@ use api::{Change, Changed};
 use common::codec;
 use peer::RequestKind;
 
-use super::bootstrap::{Bootstrap, BootstrapRestored};
 use super::change::Refused;
 use super::cluster::Status;
-use super::gate::RejoinGrant;
+use super::join::Grant;
 use super::read::ReadIndex;
 use super::snapshot::{Begin, Chunk, End};
 use super::types::{Entry, LogId, NodeAddress, SnapshotMeta, StoredMembership, TypeConfig, Vote};
@@ -55,8 +54,6 @@ pub fn request(kind: RequestKind, payload: &[u8]) -> io::Result<Vec<u8>> {
         RequestKind::SnapshotBegin => round_trip::<Begin>(payload),
         RequestKind::SnapshotChunk => round_trip::<Chunk>(payload),
         RequestKind::SnapshotEnd => round_trip::<End>(payload),
-        RequestKind::BootstrapRestored => round_trip::<BootstrapRestored>(payload),
-        RequestKind::Bootstrap => round_trip::<Bootstrap>(payload),
         RequestKind::Change => round_trip::<Change>(payload),
         RequestKind::Rejoin => round_trip::<u8>(payload),
         RequestKind::Status => round_trip::<NodeAddress>(payload),
@@ -79,12 +76,8 @@ pub fn reply(kind: RequestKind, payload: &[u8]) -> io::Result<Vec<u8>> {
         RequestKind::Status => Ok(Status::from_wire(payload)?.to_wire()),
         RequestKind::Change => round_trip::<Result<Changed, Refused>>(payload),
         RequestKind::ReadIndex => round_trip::<ReadIndex>(payload),
-        RequestKind::Rejoin => round_trip::<Option<RejoinGrant>>(payload),
-        RequestKind::SnapshotBegin
-        | RequestKind::SnapshotChunk
-        | RequestKind::Resigned
-        | RequestKind::Bootstrap
-        | RequestKind::BootstrapRestored => empty(),
+        RequestKind::Rejoin => round_trip::<Option<Grant>>(payload),
+        RequestKind::SnapshotBegin | RequestKind::SnapshotChunk | RequestKind::Resigned => empty(),
         RequestKind::Forward
         | RequestKind::Head
         | RequestKind::Cosign

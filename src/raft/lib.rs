@@ -12,9 +12,7 @@
 //! | `transfers.rs` | | snapshots that are being received |
 //! | `read.rs` | | linearizable reads on every node, with a shared read index |
 //! | `metadata.rs` | | which node a data folder belongs to |
-//! | `gate.rs` | | whether this node may vote or follow yet |
-//! | `bootstrap.rs` | | joining: a new cluster, a restored one, after a restart, after a loss of data |
-//! | `promises.rs` | | what nodes remember of their peers' disks |
+//! | `join/` | | joining: a new cluster, a restored one, after a restart, after a loss of data |
 //! | `addresses.rs` | | where nodes listen, also after they have moved |
 //! | `members.rs` | | the current members |
 //! | `change.rs` | | membership changes |
@@ -44,7 +42,6 @@ mod addresses;
 mod apply;
 mod backup;
 mod blocking;
-mod bootstrap;
 mod change;
 mod clock;
 mod cluster;
@@ -54,8 +51,8 @@ mod disk;
 mod erase;
 #[doc(hidden)]
 pub mod fuzzing;
-mod gate;
 mod handover;
+mod join;
 mod leading;
 pub mod log;
 mod members;
@@ -63,7 +60,6 @@ mod metadata;
 mod network;
 mod node;
 mod observe;
-mod promises;
 mod read;
 mod read_ahead;
 mod recover;
@@ -88,8 +84,8 @@ pub use backup::Backup;
 pub use change::check as check_change;
 pub use cluster::Status;
 pub use damage::{observe_damage, set_aside};
+pub use join::{Ended, Founders, JoinState, Memory, Promises, Report};
 pub use node::{Leadership, Node, ProposeError};
-pub use promises::Promises;
 pub use read::Reads;
 pub use recover::{LastEntry, force_new_cluster, last_entry};
 pub use restore::{Stores, initialize_restored};

@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::async_runtime::watch::WatchReceiver;
 
+use super::cluster::Status;
+use super::join::JoinState;
 use super::node::Inner;
 use super::types::{NodeAddress, StoredMembership};
 
@@ -68,7 +70,8 @@ impl Inner {
     pub(super) fn status_targets(&self) -> Members {
         self.logged().unwrap_or_else(|| {
             let mut members = Members::all(&self.settings.members);
-            for status in self.peers.reachable().into_values().filter(|status| status.formed) {
+            let is_member = |status: &Status| status.join.state == JoinState::Member;
+            for status in self.peers.reachable().into_values().filter(is_member) {
                 for (id, node) in status.members {
                     members.nodes.entry(id).or_insert(node);
                 }

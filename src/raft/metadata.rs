@@ -10,68 +10,26 @@ use serde::{Deserialize, Serialize};
 
 use common::codec;
 use common::damage::Finding;
-use peer::Incarnation;
 use storage::{LogStorage, Meta, REBUILD, Snapshots, StateStorage};
 
 use super::Stores;
+use super::join::Record;
 use super::log::put_synced;
-
-/// How far a node has joined its cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum JoinState {
-    /// It has never belonged to a cluster.
-    New,
-    /// It was restored from a backup, and waits until all other nodes are.
-    Forming,
-    /// It has lost votes or entries, and has not caught up yet.
-    Rejoining,
-    /// It is a full member, unless a peer remembers more than is on its disk.
-    Member,
-}
-
-/// The backup from which a node's data was restored.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct RestoredFrom {
-    /// The backup's id.
-    pub backup: String,
-    /// The log index with which all nodes of that backup began.
-    pub index: u64,
-}
 
 /// Which node of which cluster a data folder belongs to, and how far that node has joined.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Metadata {
     cluster: String,
     node: u64,
-    /// The folder's random id, which the state has too.
-    folder: u128,
-    /// `None` before the node belongs to a cluster.
-    pub incarnation: Option<Incarnation>,
-    pub join_state: JoinState,
-    /// How often the node has joined, see [`super::promises`].
-    pub starts: u64,
-    /// The greatest start count that this node may have told its peers. It may have stopped before it had joined, so
-    /// this says nothing about what is on the disk.
-    pub starts_claimed: u64,
-    /// Whether an operator has made this node the only one of its cluster. Its configuration may still list others.
-    pub is_alone: bool,
-    pub restored: Option<RestoredFrom>,
+    /// How far the node has joined. The state has its folder id too.
+    pub join: Record,
 }
 
 impl Metadata {
     /// The metadata of a new node of `cluster`.
     pub(super) fn new(cluster: &str, node: u64) -> Self {
-        Self {
-            cluster: cluster.to_owned(),
-            node,
-            folder: rand::random(),
-            incarnation: None,
-            join_state: JoinState::New,
-            starts: 0,
-            starts_claimed: 0,
-            is_alone: false,
-            restored: None,
-        }
+        let join = Record { folder: rand::random(), ..Record::default() };
+        Self { cluster: cluster.to_owned(), node, join }
     }
 
     /// Reads the metadata of a data folder. Checks that the folder is complete and belongs to node `node` of `cluster`.
@@ -115,38 +73,39 @@ impl Metadata {
             )));
         }
         match folder_of_state {
-            Some(folder) if folder == metadata.folder => {}
+            Some(folder) if folder == metadata.join.folder => {}
             Some(_) => {
                 return Err(refused(format!(
                     "log/ and state/ come from two data folders: put back the one that is missing, or, {REBUILD}"
                 )));
             }
             // Both are new: the log is marked first.
-            None if !has_log && applied.is_none() => state.set_folder_id(metadata.folder)?,
+            None if !has_log && applied.is_none() => state.set_folder_id(metadata.join.folder)?,
             None if applied.is_some() => return Err(damaged("state/FOLDER_ID is missing")),
             None => return Err(missing("state")),
         }
         if log.purged_to() > applied {
             return Err(damaged("state/ is older than the log begins: it has lost its end"));
         }
-        snapshots.keep_own(metadata.folder)?;
+        snapshots.keep_own(metadata.join.folder)?;
         Ok(metadata)
     }
 
-    /// Marks these stores as the data folder of node `node` of `cluster`, restored from a backup.
+    /// Marks these stores as the data folder of node `node` of `cluster`, restored from the backup with this id.
     ///
     /// # Errors
     /// If it cannot be written.
     pub(super) async fn write_restored(
         cluster: &str,
         node: u64,
-        restored: RestoredFrom,
+        backup: String,
         (log, state, snapshots): &Stores,
     ) -> io::Result<()> {
-        let new = Self::new(cluster, node);
-        snapshots.keep_own(new.folder)?;
-        state.set_folder_id(new.folder)?;
-        Self { join_state: JoinState::Forming, restored: Some(restored), ..new }.write(log).await
+        let mut new = Self::new(cluster, node);
+        new.join.restored = Some(backup);
+        snapshots.keep_own(new.join.folder)?;
+        state.set_folder_id(new.join.folder)?;
+        new.write(log).await
     }
 
     /// Writes this metadata into the log, and syncs it.

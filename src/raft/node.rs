@@ -17,7 +17,7 @@ use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::alias::WatchReceiverOf;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
 use common::clock::Clock;
@@ -34,16 +34,14 @@ use storage::{LogStorage, Meta, Quarantine, Snapshots, StateStorage};
 use super::addresses::AddressBook;
 use super::apply::{EventListener, Progress, StateMachine};
 use super::blocking::blocking;
-use super::bootstrap;
 use super::cluster::{Peers, Status};
 use super::disk::Disks;
-use super::gate::{Gate, RejoinGrant};
+use super::join::{self, Ended, Gate, JoinState, Memory, PeerPromises, Promises};
 use super::leading::Leading;
 use super::log::{Log, Synced, put_synced};
 use super::members::Members;
-use super::metadata::{JoinState, Metadata};
+use super::metadata::Metadata;
 use super::network::{Network, Rivals};
-use super::promises::{PeerPromises, Promises};
 use super::read::{LastRead, Reads};
 use super::rpc::Rpc;
 use super::types::{EncodedBatch, Raft, TypeConfig, Vote};
@@ -90,7 +88,7 @@ pub(crate) struct Inner {
     pub(super) essential: Essential,
     pub(super) damage: Damage,
     pub(super) raft: Raft,
-    identity: Identity,
+    pub(super) identity: Identity,
     pub(super) gate: Arc<Gate>,
     pub(super) addresses: AddressBook,
     pub(super) peers: Arc<Peers>,
@@ -141,12 +139,12 @@ impl Node {
         let damage = state.damage().clone();
         let mut metadata = Metadata::open(cluster, id, &*log, &*state, &snapshots).await?;
         // A node that has set data aside has belonged to a cluster, so it never helps to start an empty one.
-        if metadata.join_state == JoinState::New && Quarantine::of(&settings.dir).was_used() {
-            metadata.join_state = JoinState::Rejoining;
-            metadata.write(&*log).await?;
+        if metadata.join.state == JoinState::New && Quarantine::of(&settings.dir).was_used() {
+            metadata.join.state = JoinState::Rejoining;
         }
-        let identity = Identity::new(cluster, id, metadata.incarnation);
-        let gate = Arc::new(Gate::new(metadata, log.clone(), identity.clone()));
+        let identity = Identity::new(cluster, id, metadata.join.incarnation);
+        let found = stored_promises(&metadata, &*log, &*state).await?;
+        let gate = Arc::new(Gate::new(metadata, found, log.clone(), identity.clone()));
         let addresses = AddressBook::new(settings.members.clone());
         let version_max = settings.version_max;
         let (machine, progress) =
@@ -177,6 +175,7 @@ impl Node {
         );
         let config = Arc::new(config(&settings)?);
         let synced = raft_log.synced();
+        synced.set(found.term, found.committed);
         let raft = Raft::new(settings.id, config, network, raft_log, machine)
             .await
             .map_err(io::Error::other)?;
@@ -220,14 +219,14 @@ impl Node {
         Ok(Self { inner, reads })
     }
 
-    /// Joins the cluster: finds out whether this node is new, restored, restarted or has lost its data. Returns once it
-    /// may vote. The listener for peers must be running.
+    /// Joins the cluster: finds out whether this node is new, restored, restarted or has lost its data. Returns only if
+    /// this process must end, because of a later process of the same node. The listener for peers must be running.
     ///
     /// # Errors
     /// If the data folder cannot be written, if Raft has stopped, or if this node was restored from a backup and
     /// another node's cluster did not begin with that backup.
-    pub fn join(&self) -> BoxFuture<'_, io::Result<()>> {
-        Box::pin(bootstrap::join(&self.inner))
+    pub fn join(&self) -> BoxFuture<'_, io::Result<Ended>> {
+        Box::pin(join::run(&self.inner, &self.reads))
     }
 
     /// Background work: the peers' statuses, the readiness probe, free disk space, log compaction, and snapshot
@@ -261,18 +260,6 @@ impl Node {
             reason = self.raft_stopped() => reason,
             reason = self.inner.essential.ended() => reason,
         }
-    }
-
-    /// Returns a peer's message once that peer has refused this process because a later process of the same node
-    /// exists. Marks this node's data as old, because it may lack what the later process has acknowledged. This process
-    /// must then stop.
-    ///
-    /// # Errors
-    /// If the log cannot be written.
-    pub async fn superseded(&self) -> io::Result<String> {
-        let reason = self.inner.identity.superseded().await;
-        self.inner.gate.supersede().await?;
-        Ok(reason)
     }
 
     async fn raft_stopped(&self) -> String {
@@ -445,11 +432,7 @@ impl Node {
         match kind {
             RequestKind::Status => {
                 inner.addresses.set_reported(from, codec::decode(payload)?);
-                let (remembers, starts_heard) =
-                    (inner.remembered(from), inner.identity.starts_of(from));
-                let may_run_twice = inner.identity.may_run_twice(from);
-                let status = Status { may_run_twice, remembers, starts_heard, ..inner.status() };
-                Ok(status.to_wire())
+                Ok(Status { memory: inner.memory_of(from), ..inner.status() }.to_wire())
             }
             RequestKind::ReadIndex => {
                 let was = self.leadership();
@@ -468,17 +451,9 @@ impl Node {
             }
             RequestKind::Resigned => inner.until_resigned().await,
             RequestKind::LeaderGone => inner.confirm_leader_gone().await,
-            RequestKind::Bootstrap => {
-                bootstrap::accept_bootstrap(inner, codec::decode(payload)?).await?;
-                Ok(Vec::new())
-            }
-            RequestKind::BootstrapRestored => {
-                bootstrap::accept_bootstrap_restored(inner, &codec::decode(payload)?).await?;
-                Ok(Vec::new())
-            }
             RequestKind::Rejoin => {
                 let version_max = codec::decode(payload)?;
-                Ok(codec::encode(&inner.allow_rejoin(from, version_max).await?))
+                Ok(codec::encode(&inner.grant_rejoin(from, version_max).await?))
             }
             RequestKind::Change => Ok(codec::encode(&inner.change(codec::decode(payload)?).await)),
             _ => inner.rpc.call(from, kind, payload).await,
@@ -555,89 +530,42 @@ impl Inner {
         Ok(())
     }
 
-    /// Whether this node's log belongs to a cluster that has had a leader. Read from the disk, because openraft's
-    /// metrics are empty for a moment after a start.
-    pub(super) fn is_formed(&self) -> io::Result<bool> {
-        // Index 0 is the first membership, which exists before there is a leader. A restored node begins at a later
-        // index.
-        let first = self.gate.restored().map_or(0, |restored| restored.index);
-        Ok(self.last_index()? > Some(first))
-    }
-
-    /// The index of the last entry in this node's log or state.
-    fn last_index(&self) -> io::Result<Option<u64>> {
-        let applied = self.progress.borrow().applied;
-        let last = self.log.last()?.map(|(index, _)| index);
-        Ok(last.max(applied).max(self.log.purged_to()))
-    }
-
-    /// What is on this node's disk at its start.
-    pub(super) fn stored_promises(&self) -> io::Result<Promises> {
-        let vote: Option<Vote> =
-            self.log.get_meta(Meta::Vote)?.map(|bytes| codec::decode(&bytes)).transpose()?;
-        Ok(Promises {
-            starts: self.gate.metadata().starts,
-            term: vote.map_or(0, |vote| vote.leader_id.term),
-            committed: self.last_index()?.unwrap_or(0),
-        })
-    }
-
     /// What is durable on this node's disk.
     pub(super) fn promises(&self) -> Promises {
         let (term, last) = self.synced.get();
         let applied = self.progress.borrow().applied.unwrap_or(0);
-        Promises { starts: self.gate.metadata().starts, term, committed: applied.min(last) }
+        Promises { starts: self.gate.join().record.starts, term, committed: applied.min(last) }
     }
 
-    /// What this node remembers of another node's disk, and, if it leads, that node's matching index.
-    fn remembered(&self, node: u64) -> Option<Promises> {
-        let known = self.peers.remembered(node);
-        let displaced = self.identity.displaced(node);
-        if let Some(starts) = displaced.filter(|starts| known.is_none_or(|it| *starts >= it.starts))
-        {
-            // The later process runs on a copy of the data, without what the earlier one has acknowledged since.
-            return Some(Promises { starts, term: u64::MAX, committed: u64::MAX });
-        }
-        let known = known?;
+    /// What this node knows of another node. A leader also knows what that node has acknowledged since its last report.
+    fn memory_of(&self, node: u64) -> Memory {
         let replication = self.raft.metrics().borrow_watched().replication.clone();
         let matching = replication.and_then(|matching| matching.get(&node).copied().flatten());
         let applied = self.progress.borrow().applied.unwrap_or(0);
         let acknowledged = matching.map_or(0, |last| last.index.min(applied));
-        Some(Promises { committed: known.committed.max(acknowledged), ..known })
-    }
-
-    /// Syncs the log.
-    pub(super) async fn sync_log(&self) -> io::Result<()> {
-        let (done, synced) = oneshot::channel();
-        let done = Box::new(move |result| {
-            // The receiver waits below, unless the node is being stopped.
-            let _ = done.send(result);
-        });
-        self.log.sync(done)?;
-        synced.await.map_err(io::Error::other)?
-    }
-
-    /// If this node leads, lets node `from` rejoin after a loss of data. First confirms its leadership with a majority.
-    /// `from` is not part of it, because it refuses appends. Returns `None` if `from` may not rejoin.
-    async fn allow_rejoin(&self, from: u64, version_max: u8) -> io::Result<Option<RejoinGrant>> {
-        let Leadership::Local { term } = self.leadership() else { return Ok(None) };
-        if self.members().forbids_rejoin(from) {
-            return Ok(None);
+        let known = self.peers.remembered(node).unwrap_or_default();
+        Memory {
+            promises: Promises { committed: known.committed.max(acknowledged), ..known },
+            start: self.identity.starts_of(node),
+            displaced: self.identity.displaced(node),
+            may_run_twice: self.identity.may_run_twice(node),
         }
-        let version = self.progress.borrow().version;
-        if version_max < version {
-            tracing::warn!(
-                node = from,
-                version_max,
-                version,
-                "a node does not know all commands in use"
-            );
-            return Ok(None);
-        }
-        let committed = self.read_index_as_leader().await?;
-        let allowed = self.raft.trigger().allow_next_revert(&from, true).await;
-        allowed.map_err(io::Error::other)?.map_err(io::Error::other)?;
-        tracing::warn!(node = from, "a node without data starts anew");
-        Ok(Some(RejoinGrant { term, committed, incarnation: self.identity.incarnation() }))
     }
+}
+
+/// What is on a node's disk at its start. Stores `metadata` first, which syncs the log: after a crash of the process, some of it may be only in memory.
+async fn stored_promises(
+    metadata: &Metadata,
+    log: &dyn LogStorage,
+    state: &dyn StateStorage,
+) -> io::Result<Promises> {
+    metadata.write(log).await?;
+    let vote: Option<Vote> =
+        log.get_meta(Meta::Vote)?.map(|bytes| codec::decode(&bytes)).transpose()?;
+    let last = log.last()?.map(|(index, _)| index);
+    Ok(Promises {
+        starts: metadata.join.starts,
+        term: vote.map_or(0, |vote| vote.leader_id.term),
+        committed: last.max(state.marks().index).max(log.purged_to()).unwrap_or(0),
+    })
 }

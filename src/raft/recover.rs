@@ -19,8 +19,9 @@ use peer::Incarnation;
 use storage::{LogStorage, StateStorage};
 
 use super::apply::decode_applied;
+use super::join::JoinState;
 use super::log::Log;
-use super::metadata::{self, JoinState, Metadata};
+use super::metadata::{self, Metadata};
 use super::types::{Entry, LogId, NodeAddress, Vote};
 
 /// The position of a node's last entry. Of several survivors, the one with the greatest term, and then the greatest
@@ -61,8 +62,10 @@ pub async fn force_new_cluster(
     let vote = raft_log.read_vote().await?;
     let term = last.leader_id.term.max(vote.map_or(0, |vote| vote.leader_id.term)) + 1;
     // First, so that old nodes are refused even if a later step fails.
-    metadata.incarnation = Some(Incarnation::random());
-    metadata.is_alone = true;
+    metadata.join.incarnation = Some(Incarnation::random());
+    metadata.join.founders.clear();
+    metadata.join.state = JoinState::Member;
+    metadata.join.is_alone = true;
     metadata.write(&**log).await?;
     // Before the entry: the vote's term must not be less than an entry's.
     raft_log.save_vote(&Vote::new(term, id)).await?;
@@ -87,7 +90,7 @@ async fn last(
 ) -> io::Result<(LogId, Metadata)> {
     let no_data = || io::Error::other("this node has no data");
     let metadata = metadata::read(&**log)?.ok_or_else(no_data)?;
-    if metadata.join_state == JoinState::Rejoining {
+    if metadata.join.state == JoinState::Rejoining {
         return Err(io::Error::other(
             "this node has lost its data before, and has not got all of it back",
         ));

@@ -9,7 +9,7 @@
 //!   last terms are smaller. Each node begins with a vote for itself in that term, so nobody leads in it.
 //! - The restored cluster gets a new incarnation, so that nodes of the old cluster are refused.
 //! - No node votes or follows before all nodes are known to be restored from the same backup: see
-//!   [`super::bootstrap`].
+//!   [`super::join`].
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,7 +25,7 @@ use storage::{LogStore, Snapshots, StateStorage, StateStore};
 
 use super::apply::decode_applied;
 use super::log::Log;
-use super::metadata::{Metadata, RestoredFrom};
+use super::metadata::Metadata;
 use super::snapshot::Builder;
 use super::types::{LogId, NodeAddress, StoredMembership, Vote};
 
@@ -62,8 +62,7 @@ pub async fn initialize_restored(
     let mut raft_log = Log::new(Arc::new(log.clone()));
     raft_log.save_vote(&Vote::new(term, node)).await?;
     raft_log.purge(start).await?;
-    let restored = RestoredFrom { backup: id, index: start.index };
-    Metadata::write_restored(cluster, node, restored, stores).await?;
+    Metadata::write_restored(cluster, node, id, stores).await?;
     // Replaces the snapshot of the backup, which has the old membership.
     Builder::new(Arc::new(state.clone()), snapshots.clone()).build_snapshot().await?;
     Ok(())

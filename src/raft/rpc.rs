@@ -15,7 +15,7 @@ use peer::{OrderedRequest, Reply, RequestKind};
 use storage::Snapshots;
 
 use super::disk::Disks;
-use super::gate::Gate;
+use super::join::Gate;
 use super::network::Rivals;
 use super::snapshot::{Begin, End};
 use super::transfers::Transfers;

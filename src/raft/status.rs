@@ -8,6 +8,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use api::{Member, Role, StateHash, View};
 
 use super::cluster::Status;
+use super::join::Memory;
 use super::node::{Inner, Node};
 
 impl Node {
@@ -50,8 +51,7 @@ impl Inner {
         // waits between them.
         let applied = self.progress.borrow().applied;
         let ready = self.ready().is_ok();
-        // If the log cannot be read, this node must not look like a new one.
-        let formed = self.is_formed().unwrap_or(true);
+        let join = self.gate.join().report();
         let clock_trusted = self.peers.clock_is_trusted();
         let metrics = self.raft.metrics().borrow_watched().clone();
         Status {
@@ -62,7 +62,6 @@ impl Inner {
             last_log: metrics.last_log_index,
             applied,
             ready,
-            formed,
             wall_ms: self.clock.wall_ms(),
             clock_trusted,
             disk: self.disks.own(),
@@ -71,11 +70,9 @@ impl Inner {
             members: self.members().nodes,
             reported_addresses: self.addresses.reported(),
             version_max: self.settings.version_max,
-            restored: self.gate.restored().map(|restored| restored.backup),
+            join,
             promises: self.promises(),
-            may_run_twice: false,
-            remembers: None,
-            starts_heard: 0,
+            memory: Memory::default(),
         }
     }
 
@@ -84,15 +81,7 @@ impl Inner {
         if self.draining.load(Ordering::Acquire) {
             return Err("this node is stopping".to_owned());
         }
-        if self.gate.is_forming() {
-            return Err("this node waits for all others to be restored from its backup".to_owned());
-        }
-        if self.gate.is_returning() {
-            return Err("this node has not heard from a majority since it started".to_owned());
-        }
-        if !self.gate.is_open() {
-            return Err("this node is joining its cluster".to_owned());
-        }
+        self.gate.check_open()?;
         if self.is_removed() {
             return Err("this node is not a member of its cluster any more".to_owned());
         }

@@ -30,7 +30,7 @@ use tallykeep::machine::{
 };
 use tallykeep::peer::{Identity, RequestKind};
 use tallykeep::propose::{ForwardReply, SubmitError};
-use tallykeep::raft::{EncodedBatch, NodeAddress, Promises, Status, TypeConfig};
+use tallykeep::raft::{EncodedBatch, JoinState, NodeAddress, Promises, Report, Status, TypeConfig};
 use tallykeep::storage::{FileEntry, Manifest};
 use tallykeep::tlog::Frontier;
 
@@ -289,7 +289,6 @@ fn messages() -> Vec<Seed> {
     let members: BTreeMap<u64, NodeAddress> =
         membership().nodes().map(|(id, node)| (*id, node.clone())).collect();
     add("asks", RequestKind::Status as u8, codec::encode(&members[&2]));
-    add("bootstrap", RequestKind::Bootstrap as u8, codec::encode(&(0xa5u128, members)));
     let change = Change::Promote { id: 4, instead_of: Some(2), force: false };
     add("change", RequestKind::Change as u8, codec::encode(&change));
     add("unknown-kind", 99, Vec::new());
@@ -334,31 +333,26 @@ fn messages() -> Vec<Seed> {
         last_log: Some(9),
         applied: Some(9),
         ready: true,
-        formed: true,
         wall_ms: 1_795_442_144_083,
         clock_trusted: true,
         disk: Disk::Ample,
+        is_stalled: false,
+        reaches: [1, 3].into(),
         members: membership().nodes().map(|(id, node)| (*id, node.clone())).collect(),
         reported_addresses: membership().nodes().map(|(id, node)| (*id, node.clone())).collect(),
         version_max: 3,
-        restored: Some("00".repeat(32)),
+        join: Report {
+            folder: 0xa5,
+            restored: Some("00".repeat(32)),
+            state: JoinState::Member,
+            founders: [(1, u128::MAX), (2, 0xa5)].into(),
+        },
         promises: Promises { starts: 4, term: 3, committed: 9 },
-        may_run_twice: false,
-        remembers: Some(Promises { starts: 2, term: 3, committed: 7 }),
-        starts_heard: 2,
-        is_stalled: false,
-        reaches: [1, 3].into(),
+        memory: Default::default(),
     };
     let status = serde_json::to_vec(&status).expect("a status is JSON");
     add("status", reply(RequestKind::Status), status);
     add("read-index", reply(RequestKind::ReadIndex), codec::encode(&(9u64, 1_795_442_144_083u64)));
-    let nodes: BTreeMap<u64, NodeAddress> =
-        membership().nodes().map(|(id, node)| (*id, node.clone())).collect();
-    add(
-        "begins",
-        RequestKind::BootstrapRestored as u8,
-        codec::encode(&("00".repeat(32), 0xa5u128, nodes)),
-    );
     add("rejoins", RequestKind::Rejoin as u8, codec::encode(&3u8));
     add("rejoin", reply(RequestKind::Rejoin), codec::encode(&Some((3u64, 9u64, Some(0xa5u128)))));
     let decided = ForwardReply::Decided(GroupOutcome::Done(outcomes()));

@@ -304,7 +304,7 @@ async fn nodes_of_two_backups_or_of_none_do_not_mix() {
     let config = old.config(3).to_str().expect("a path").to_owned();
     let (code, _, complaint) = run(&["serve", "--config", &config]).output().await;
     assert_eq!(code, Some(1), "{complaint}");
-    assert!(complaint.contains("has data that is not of it"), "{complaint}");
+    assert!(complaint.contains("has data that is not from that backup"), "{complaint}");
     old.wipe(3);
     old.restart(3);
     old.wait_ready().await;

@@ -12,7 +12,7 @@ use tallykeep::common::essential::Tasks;
 use tallykeep::machine::VERSION_MAX;
 use tallykeep::peer::{self, Handler, Names, Resolved, Resolving};
 use tallykeep::propose::{self, Proposer};
-use tallykeep::raft::{Node, NodeAddress, RaftSettings};
+use tallykeep::raft::{Ended, Node, NodeAddress, RaftSettings};
 use tallykeep::server::PeerRequests;
 use tallykeep::storage::{LogStorage, Snapshots};
 use tokio::task::JoinSet;
@@ -192,7 +192,6 @@ impl Host {
         tasks.spawn(peer::listen(listener, node.identity(), handler));
         let maintained = node.clone();
         tasks.spawn(async move { maintained.maintain().await });
-        tasks.spawn(join(world.clone(), node.clone()));
         tasks.spawn(must_go_on(world.clone(), node.clone(), life.clone()));
         tasks.spawn(leaders::watch(world.clone(), node.clone()));
         tasks.spawn(clocks::watch(world.clone(), node.clone()));
@@ -333,20 +332,17 @@ impl Process {
     }
 }
 
-async fn join(world: Arc<World>, node: Node) {
-    if let Err(error) = node.join().await {
-        world.violate("a node can join", format!("node {}: {error}", node.id()));
-    }
-}
-
 /// A node may stop only because a later process runs as the same node, never because of the network or a crash.
 async fn must_go_on(world: Arc<World>, node: Node, life: Arc<Life>) {
     tokio::select! {
         biased;
-        why = node.superseded() => {
-            world.fault("superseded", format_args!("node {}: {why:?}", node.id()));
-            life.supersede();
-        }
+        ended = node.join() => match ended {
+            Ok(Ended { why, .. }) if world.faults().contains_key("cloned machine") => {
+                world.fault("superseded", format_args!("node {}: {why}", node.id()));
+                life.supersede();
+            }
+            other => world.violate("a node stays in its cluster", format!("node {}: {other:?}", node.id())),
+        },
         why = node.stopped() => {
             if node.damage().finding().is_none() {
                 world.violate("a node goes on", format!("node {}: {why}", node.id()));

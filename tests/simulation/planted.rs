@@ -10,7 +10,7 @@ use tallykeep::common::codec;
 use tallykeep::machine::{Command, Group, GroupOutcome, Outcome};
 use tallykeep::peer::{Handler, OrderedRequest, Reply, RequestKind};
 use tallykeep::propose::{ForwardReply, LeaderQueue, SubmitError};
-use tallykeep::raft::NodeAddress;
+use tallykeep::raft::{NodeAddress, Status};
 use tallykeep::server::PeerRequests;
 use tokio::sync::mpsc;
 
@@ -96,8 +96,8 @@ impl Handler for Faulty {
             RequestKind::Status if self.planted.remembers_nothing => {
                 let answer = self.requests.call(from, kind, payload);
                 Box::pin(async move {
-                    let mut status: serde_json::Value = serde_json::from_slice(&answer.await?)?;
-                    status["remembers"] = serde_json::Value::Null;
+                    let mut status: Status = serde_json::from_slice(&answer.await?)?;
+                    (status.memory.promises, status.memory.displaced) = Default::default();
                     Ok(serde_json::to_vec(&status)?)
                 })
             }

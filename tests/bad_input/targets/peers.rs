@@ -23,9 +23,9 @@ pub fn message(input: &[u8]) -> Verdict {
                 RequestKind::Head | RequestKind::Cosign | RequestKind::LogKey | RequestKind::Erased,
             ) => Verdict::Refused,
             Some(RequestKind::ReadIndex) if direction == 0 => Verdict::Taken,
-            Some(
-                RequestKind::SnapshotBegin | RequestKind::SnapshotChunk | RequestKind::Bootstrap,
-            ) if direction != 0 => Verdict::Taken,
+            Some(RequestKind::SnapshotBegin | RequestKind::SnapshotChunk) if direction != 0 => {
+                Verdict::Taken
+            }
             Some(kind) if direction == 0 => {
                 stable(payload, |bytes| fuzzing::request(kind, bytes), is_invalid_data)
             }

@@ -4,8 +4,7 @@
 //! and acknowledged entries since. If it votes without them, an acknowledged entry may be lost. So each node reports to
 //! its peers what is on its disk. They store it, and the node asks them before it votes again after a restart.
 //!
-//! One case cannot be detected: an entry that only this node and a leader had, if the leader is lost too, and this node
-//! stopped before its next report. It reports twice a second.
+//! This is best effort: reports are made twice a second, and the peers that have them may be down.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,13 +16,12 @@ use common::codec;
 use peer::{Identity, Start};
 use storage::{LogStorage, Meta};
 
-use super::log::put_synced;
+use crate::log::put_synced;
 
 /// What is durable on a node's disk. Later data of the same node never holds less.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Promises {
-    /// How often it has joined its cluster.
+    /// The number of its last start in which it could vote.
     pub starts: u64,
     /// The term of its vote.
     pub term: u64,
@@ -49,8 +47,29 @@ impl Promises {
     }
 }
 
+/// What a node knows of the peer that asks for its status.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Memory {
+    /// The most that the peer has had on its disk.
+    pub promises: Promises,
+    /// The greatest start number that the peer has announced.
+    pub start: u64,
+    /// The start number of the peer's last process that still ran when a later one replaced it.
+    pub displaced: Option<u64>,
+    /// Whether an earlier process of the peer was disconnected a moment ago, and may still run.
+    pub may_run_twice: bool,
+}
+
+impl Memory {
+    /// Whether a disk that holds `found` lacks something. A process that was displaced has gone on after its disk was
+    /// copied, so the copy lacks something even if no report shows that.
+    pub(super) fn exceeds(&self, found: &Promises) -> bool {
+        self.promises.exceed(found) || self.displaced >= Some(found.starts)
+    }
+}
+
 /// What this node remembers of its peers' disks.
-pub(super) struct PeerPromises {
+pub(crate) struct PeerPromises {
     log: Arc<dyn LogStorage>,
     nodes: Mutex<BTreeMap<u64, Promises>>,
     /// Locked while promises are added.
@@ -62,7 +81,7 @@ impl PeerPromises {
     ///
     /// # Errors
     /// If it cannot be read.
-    pub(super) fn open(log: Arc<dyn LogStorage>, identity: &Identity) -> io::Result<Self> {
+    pub(crate) fn open(log: Arc<dyn LogStorage>, identity: &Identity) -> io::Result<Self> {
         let nodes = log.get_meta(Meta::Peers)?.map(|bytes| codec::decode(&bytes)).transpose()?;
         let nodes: BTreeMap<u64, Promises> = nodes.unwrap_or_default();
         for (node, promises) in &nodes {
@@ -72,7 +91,7 @@ impl PeerPromises {
     }
 
     /// The last promises that `node` has reported, if any.
-    pub(super) fn of(&self, node: u64) -> Option<Promises> {
+    pub(crate) fn of(&self, node: u64) -> Option<Promises> {
         self.nodes().get(&node).copied()
     }
 
@@ -80,7 +99,7 @@ impl PeerPromises {
     ///
     /// # Errors
     /// If the log cannot be written.
-    pub(super) async fn add(&self, said: &BTreeMap<u64, Promises>) -> io::Result<()> {
+    pub(crate) async fn add(&self, said: &BTreeMap<u64, Promises>) -> io::Result<()> {
         let _adding = self.adding.lock().await;
         let mut next = self.nodes().clone();
         for (node, said) in said {

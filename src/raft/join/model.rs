@@ -1,0 +1,515 @@
+//! Three nodes with the real [`Join`] and a small Raft, in every order of their steps and faults, for the model checker
+//! [Stateright](https://www.stateright.rs).
+//!
+//! Any peer may be silent in any round, and a founding node gets its answers at different moments. A vote or an acknowledgement reaches the
+//! candidate or the leader at once, but is counted in a later step, so its sender may have lost its disk by then.
+//!
+//! Not in the model: second processes, backups (see `tests.rs`), changes of the members, and snapshots.
+
+use std::sync::LazyLock;
+
+use stateright::{Checker, HasDiscoveries, Model, Property};
+
+use super::*;
+use crate::types::NodeAddress;
+
+const NODES: [usize; 3] = [0, 1, 2];
+
+static MEMBERS: LazyLock<Members> =
+    LazyLock::new(|| Members::all(&NODES.map(|id| (id as u64, NodeAddress::default())).into()));
+
+/// The first state, and the bounds of a search.
+#[derive(Clone, Copy, Default)]
+struct Scenario {
+    /// Whether all folders are empty at first. Otherwise node 0 leads in term 1.
+    is_new: bool,
+    /// What may happen to one disk, once.
+    fault: DiskFault,
+    crashes_max: u8,
+    terms_max: u8,
+    /// The most entries in a log.
+    entries_max: usize,
+    planted: Option<Planted>,
+}
+
+#[derive(Clone, Copy, Default)]
+enum DiskFault {
+    #[default]
+    Wiped,
+    /// It is as it was in the first state, and the peers remember more: see "Best effort" in the protocol's page.
+    OldCopy,
+}
+
+/// Mistakes that the search must find.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Planted {
+    /// A leader grants without a round with a majority.
+    GrantWithoutMajority,
+    /// A grant has the leader's commit index, and not its last one.
+    GrantOfCommitIndex,
+    /// Peers remember nothing.
+    NoMemory,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+struct Disk {
+    record: Record,
+    term: u8,
+    vote: Option<usize>,
+    /// The term of each entry.
+    log: Vec<u8>,
+    /// What it remembers of the node with the faulty disk.
+    memory: Promises,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Node {
+    disk: Disk,
+    join: Join,
+    /// The first peer's answer, in the middle of a round.
+    asked: Option<Answer>,
+    role: Role,
+    committed: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Role {
+    Follower,
+    Candidate {
+        has_majority: bool,
+    },
+    /// With the length of the longest log that a follower has acknowledged.
+    Leader {
+        acknowledged: usize,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct World {
+    nodes: [Node; 3],
+    crashes: u8,
+    /// The node whose disk has had the fault.
+    faulty: Option<usize>,
+    /// The terms that have had a leader, as bits.
+    led: u8,
+    /// The cluster that has had a leader.
+    cluster: Option<Incarnation>,
+    committed: Vec<u8>,
+    violation: Option<&'static str>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Step {
+    Crash(usize),
+    DiskFault(usize),
+    /// A founding node gets its first peer's answer ahead of the rest of the round.
+    AskFirst(usize),
+    Ask {
+        node: usize,
+        answering: [bool; 2],
+    },
+    AskLeader {
+        node: usize,
+        leader: Option<usize>,
+    },
+    CatchUp(usize),
+    Campaign(usize),
+    Vote {
+        candidate: usize,
+        voter: usize,
+    },
+    Lead(usize),
+    Propose(usize),
+    /// With `is_whole`, the follower gets the leader's whole log. Otherwise it gets only the committed part, which it lacks.
+    Replicate {
+        leader: usize,
+        follower: usize,
+        is_whole: bool,
+    },
+    Commit(usize),
+}
+
+fn peers(node: usize) -> [usize; 2] {
+    [(node + 1) % 3, (node + 2) % 3]
+}
+
+impl Disk {
+    fn empty(folder: u128) -> Self {
+        Self { record: Record { folder, ..Record::default() }, ..Self::default() }
+    }
+
+    fn promises(&self) -> Promises {
+        let (term, committed) = (self.term.into(), self.log.len() as u64);
+        Promises { starts: self.record.starts, term, committed }
+    }
+}
+
+impl Node {
+    fn start(id: usize, disk: Disk) -> Self {
+        let join = Join::new(id as u64, disk.record.clone(), disk.promises());
+        Self { disk, join, asked: None, role: Role::Follower, committed: 0 }
+    }
+
+    /// As `Gate::step`.
+    fn step(&mut self, event: Event) {
+        (self.join, _) = self.join.step(event);
+        self.disk.record = self.join.record.clone();
+    }
+
+    fn answered(&mut self, answers: &BTreeMap<u64, Answer>) {
+        self.step(Event::Answered(Round { members: &MEMBERS, listed: &MEMBERS, answers }));
+    }
+
+    fn see_term(&mut self, term: u8) {
+        if term > self.disk.term {
+            (self.disk.term, self.disk.vote, self.role) = (term, None, Role::Follower);
+        }
+    }
+
+    fn is_leader(&self) -> bool {
+        matches!(self.role, Role::Leader { .. })
+    }
+
+    /// Whether it would acknowledge a heartbeat of `leader`.
+    fn follows(&self, leader: &Node) -> bool {
+        let term = leader.disk.term;
+        self.reaches(leader) && self.join.may_follow(term.into()) && self.disk.term <= term
+    }
+
+    /// Nodes of two clusters refuse each other's connections.
+    fn reaches(&self, other: &Node) -> bool {
+        let (own, other) = (self.disk.record.incarnation, other.disk.record.incarnation);
+        own.is_none() || other.is_none() || own == other
+    }
+}
+
+impl World {
+    /// What `peer` answers to `node`.
+    fn answer(&self, node: usize, peer: usize) -> Option<Answer> {
+        let peer = &self.nodes[peer];
+        let promises =
+            if self.faulty == Some(node) { peer.disk.memory } else { Promises::default() };
+        peer.reaches(&self.nodes[node]).then(|| Answer {
+            report: peer.join.report(),
+            memory: Memory { promises, start: promises.starts, ..Memory::default() },
+            has_same_members: true,
+            is_leader: peer.is_leader(),
+            is_ready: peer.is_leader(),
+            ..Answer::default()
+        })
+    }
+}
+
+impl Scenario {
+    fn first(&self) -> World {
+        let nodes = NODES.map(|id| Node::start(id, Disk::empty(1 << id)));
+        let mut world = World {
+            nodes,
+            crashes: 0,
+            faulty: None,
+            led: 0,
+            cluster: None,
+            committed: Vec::new(),
+            violation: None,
+        };
+        if !self.is_new {
+            assert!(self.heal(&mut world));
+        }
+        world
+    }
+
+    /// Lets the nodes go on without faults. Returns whether all of them then vote, and have the leader's log.
+    fn heal(&self, world: &mut World) -> bool {
+        // The terms of this run are not part of the search.
+        let unbounded = Self { terms_max: 7, entries_max: usize::MAX, ..*self };
+        let take = |world: &mut World, step| unbounded.take(world, step).is_some();
+        for _ in 0..12 {
+            for node in NODES {
+                let leader = NODES.into_iter().find(|id| world.nodes[*id].is_leader());
+                let ask = Step::Ask { node, answering: [true; 2] };
+                for step in [ask, Step::AskLeader { node, leader }, Step::CatchUp(node)] {
+                    take(world, step);
+                }
+            }
+            let voters = NODES.into_iter().rev().filter(|id| world.nodes[*id].join.may_vote());
+            let log = |id: &usize| &world.nodes[*id].disk.log;
+            let best = voters.clone().max_by_key(|id| (log(id).last(), log(id).len()));
+            let term = NODES.into_iter().map(|id| world.nodes[id].disk.term).max().unwrap_or(0);
+            let leads =
+                |id: &usize| world.nodes[*id].is_leader() && world.nodes[*id].disk.term == term;
+            let leader = match (NODES.into_iter().find(leads), best) {
+                (Some(leader), _) => leader,
+                (None, Some(candidate)) if voters.count() > 1 => {
+                    world.nodes.iter_mut().for_each(|node| node.role = Role::Follower);
+                    world.nodes[candidate].see_term(term);
+                    take(world, Step::Campaign(candidate));
+                    for voter in peers(candidate) {
+                        take(world, Step::Vote { candidate, voter });
+                    }
+                    take(world, Step::Lead(candidate));
+                    candidate
+                }
+                _ => continue,
+            };
+            for follower in [peers(leader), peers(leader)].concat() {
+                take(world, Step::Replicate { leader, follower, is_whole: true });
+                take(world, Step::Commit(leader));
+            }
+            let is_level = |node: &Node| node.join.may_vote() && node.disk.log == world.committed;
+            if !world.committed.is_empty() && world.nodes.iter().all(is_level) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Makes a step. Returns `None`, and changes nothing, if it is not possible.
+    fn take(&self, world: &mut World, step: Step) -> Option<()> {
+        let nodes = &mut world.nodes;
+        let only_if = |is_so: bool| is_so.then_some(());
+        match step {
+            Step::Crash(node) => {
+                only_if(world.crashes < self.crashes_max)?;
+                world.crashes += 1;
+                nodes[node] = Node::start(node, nodes[node].disk.clone());
+            }
+            Step::DiskFault(node) => {
+                // Nodes 1 and 2 are alike at first.
+                only_if(world.faulty.is_none() && node < 2)?;
+                let disk = match self.fault {
+                    DiskFault::Wiped => Disk::empty(1 << NODES.len()),
+                    DiskFault::OldCopy => self.first().nodes[node].disk.clone(),
+                };
+                let had = nodes[node].disk.promises();
+                if let DiskFault::OldCopy = self.fault {
+                    only_if(had.exceed(&disk.promises()))?;
+                    if self.planted != Some(Planted::NoMemory) {
+                        peers(node).into_iter().for_each(|peer| nodes[peer].disk.memory = had);
+                    }
+                }
+                world.faulty = Some(node);
+                nodes[node] = Node::start(node, disk);
+            }
+            Step::AskFirst(node) => {
+                let is_founding = matches!(nodes[node].join.phase, Phase::Founding { .. });
+                only_if(is_founding && nodes[node].asked.is_none())?;
+                world.nodes[node].asked = Some(world.answer(node, peers(node)[0])?);
+            }
+            Step::Ask { node, answering } => {
+                only_if(nodes[node].join.action() == Action::AskPeers)?;
+                let earlier = nodes[node].asked.take();
+                let asked = peers(node).into_iter().zip(answering).filter(|(_, answers)| *answers);
+                let answers =
+                    asked.filter_map(|(id, _)| Some((id as u64, world.answer(node, id)?)));
+                let mut answers: BTreeMap<u64, Answer> = answers.collect();
+                answers.extend(earlier.map(|answer| (peers(node)[0] as u64, answer)));
+                world.nodes[node].answered(&answers);
+            }
+            Step::AskLeader { node, leader } => {
+                only_if(nodes[node].join.action() == Action::AskLeader)?;
+                let grant = leader.and_then(|leader| self.grant(nodes, leader));
+                nodes[node].step(Event::Granted(grant));
+            }
+            Step::CatchUp(node) => {
+                let node = &mut nodes[node];
+                let Action::CatchUp(grant) = node.join.action() else { return None };
+                let term = node.disk.log[..node.committed].last()?;
+                only_if(grant.is_met((*term).into(), node.committed as u64))?;
+                node.step(Event::CaughtUp);
+            }
+            Step::Campaign(id) => {
+                let node = &mut nodes[id];
+                only_if(node.join.may_vote() && !node.is_leader())?;
+                only_if(node.disk.term < self.terms_max)?;
+                node.see_term(node.disk.term + 1);
+                (node.disk.vote, node.role) = (Some(id), Role::Candidate { has_majority: false });
+            }
+            Step::Vote { candidate: id, voter } => {
+                let [candidate, voter] = nodes.get_disjoint_mut([id, voter]).ok()?;
+                only_if(matches!(candidate.role, Role::Candidate { .. }))?;
+                only_if(voter.join.may_vote() && voter.reaches(candidate))?;
+                voter.see_term(candidate.disk.term);
+                let end = |node: &Node| (node.disk.log.last().copied(), node.disk.log.len());
+                if (voter.disk.term, voter.disk.vote) == (candidate.disk.term, None)
+                    && end(candidate) >= end(voter)
+                {
+                    voter.disk.vote = Some(id);
+                    candidate.role = Role::Candidate { has_majority: true };
+                }
+            }
+            Step::Lead(node) => {
+                let node = &mut nodes[node];
+                only_if(node.role == Role::Candidate { has_majority: true })?;
+                node.role = Role::Leader { acknowledged: 0 };
+                let (term, incarnation) = (node.disk.term, node.disk.record.incarnation);
+                node.disk.log.push(term);
+                if world.cluster.is_some() && world.cluster != incarnation {
+                    world.violation = Some(ONE_CLUSTER);
+                } else if world.led & 1 << term != 0 {
+                    world.violation = Some(ONE_LEADER);
+                }
+                (world.cluster, world.led) = (incarnation, world.led | 1 << term);
+            }
+            Step::Propose(node) => {
+                let node = &mut nodes[node];
+                only_if(node.is_leader() && node.disk.log.len() < self.entries_max)?;
+                node.disk.log.push(node.disk.term);
+            }
+            Step::Replicate { leader: id, follower, is_whole } => {
+                let [leader, follower] = nodes.get_disjoint_mut([id, follower]).ok()?;
+                only_if(leader.is_leader() && follower.follows(leader))?;
+                only_if(is_whole || follower.disk.log.len() < leader.committed)?;
+                follower.see_term(leader.disk.term);
+                (follower.disk.vote, follower.role) = (Some(id), Role::Follower);
+                let entries = if is_whole { leader.disk.log.len() } else { leader.committed };
+                follower.disk.log = leader.disk.log[..entries].to_vec();
+                follower.committed = follower.committed.max(leader.committed);
+                follower.committed = follower.committed.min(follower.disk.log.len());
+                if is_whole {
+                    leader.role = Role::Leader { acknowledged: entries };
+                }
+            }
+            Step::Commit(node) => {
+                let node = &mut nodes[node];
+                let Role::Leader { acknowledged } = node.role else { return None };
+                only_if(acknowledged > node.committed)?;
+                node.committed = acknowledged;
+                let log = &node.disk.log[..acknowledged];
+                if log.starts_with(&world.committed) {
+                    world.committed = log.to_vec();
+                } else if !world.committed.starts_with(log) {
+                    world.violation = Some(NOTHING_LOST);
+                }
+            }
+        }
+        Some(())
+    }
+
+    /// As `Inner::grant_rejoin`.
+    fn grant(&self, nodes: &[Node; 3], id: usize) -> Option<Grant> {
+        let leader = &nodes[id];
+        let has_majority = peers(id).into_iter().any(|peer| nodes[peer].follows(leader))
+            || self.planted == Some(Planted::GrantWithoutMajority);
+        let index = match self.planted {
+            Some(Planted::GrantOfCommitIndex) => leader.committed,
+            _ => leader.disk.log.len(),
+        };
+        (leader.is_leader() && has_majority).then(|| Grant {
+            term: leader.disk.term.into(),
+            index: index as u64,
+            incarnation: leader.disk.record.incarnation,
+        })
+    }
+}
+
+const ONE_CLUSTER: &str = "only one cluster ever has a leader";
+const ONE_LEADER: &str = "a term has one leader";
+const NOTHING_LOST: &str = "a committed entry is never replaced";
+const HEALS: &str = "without further faults, all nodes vote again and have all entries";
+const REJOINS: &str = "the node with the faulty disk comes to lead";
+
+impl Model for Scenario {
+    type State = World;
+    type Action = Step;
+
+    fn init_states(&self) -> Vec<World> {
+        vec![self.first()]
+    }
+
+    fn actions(&self, _: &World, steps: &mut Vec<Step>) {
+        for node in NODES {
+            steps.extend([Step::Crash(node), Step::DiskFault(node), Step::CatchUp(node)]);
+            let answering = [[true, true], [true, false], [false, true], [false, false]];
+            steps.extend(answering.map(|answering| Step::Ask { node, answering }));
+            steps.push(Step::AskFirst(node));
+            steps.extend(
+                [Step::Campaign, Step::Lead, Step::Propose, Step::Commit].map(|it| it(node)),
+            );
+            for peer in peers(node) {
+                steps.push(Step::AskLeader { node, leader: Some(peer) });
+                steps.push(Step::Vote { candidate: node, voter: peer });
+                let replicate =
+                    |is_whole| Step::Replicate { leader: node, follower: peer, is_whole };
+                steps.extend([true, false].map(replicate));
+            }
+        }
+    }
+
+    fn next_state(&self, world: &World, step: Step) -> Option<World> {
+        let mut next = world.clone();
+        self.take(&mut next, step).map(|()| next)
+    }
+
+    fn properties(&self) -> Vec<Property<Self>> {
+        vec![
+            Property::always(ONE_CLUSTER, |_, it: &World| it.violation != Some(ONE_CLUSTER)),
+            Property::always(ONE_LEADER, |_, it: &World| it.violation != Some(ONE_LEADER)),
+            Property::always(NOTHING_LOST, |_, it: &World| it.violation != Some(NOTHING_LOST)),
+            Property::always(HEALS, |scenario: &Self, world: &World| {
+                // A disk that is lost in the moment of founding can leave a node in a cluster of its own.
+                let is_split =
+                    |[a, b, c]: &[Node; 3]| !(a.reaches(b) && b.reaches(c) && c.reaches(a));
+                let mut healed = world.clone();
+                scenario.planted.is_some()
+                    || world.nodes.iter().all(|node| node.join.may_vote())
+                    || scenario.heal(&mut healed) && healed.violation.is_none()
+                    || world.faulty.is_some() && is_split(&healed.nodes)
+            }),
+            Property::sometimes(REJOINS, |_, world: &World| {
+                world.faulty.is_some_and(|node| world.nodes[node].is_leader())
+            }),
+        ]
+    }
+}
+
+/// Visits every state of the scenario.
+fn check(scenario: Scenario) {
+    let checker = scenario.checker().spawn_dfs().join();
+    println!("{} states", checker.unique_state_count());
+    checker.assert_properties();
+}
+
+fn running() -> Scenario {
+    Scenario { terms_max: 3, entries_max: 2, ..Scenario::default() }
+}
+
+#[test]
+fn a_lost_disk_in_a_running_cluster() {
+    check(running());
+    check(Scenario { crashes_max: 1, terms_max: 2, ..running() });
+}
+
+#[test]
+fn an_old_disk_in_a_running_cluster() {
+    let old = Scenario { fault: DiskFault::OldCopy, ..running() };
+    check(old);
+    check(Scenario { crashes_max: 1, terms_max: 2, ..old });
+}
+
+#[test]
+fn a_lost_disk_while_a_cluster_begins() {
+    check(Scenario {
+        is_new: true,
+        crashes_max: 1,
+        terms_max: 1,
+        entries_max: 1,
+        ..Scenario::default()
+    });
+}
+
+#[test]
+fn planted_mistakes_are_found() {
+    for (planted, fault) in [
+        (Planted::GrantWithoutMajority, DiskFault::Wiped),
+        (Planted::GrantOfCommitIndex, DiskFault::Wiped),
+        (Planted::NoMemory, DiskFault::OldCopy),
+    ] {
+        let scenario = Scenario { planted: Some(planted), fault, ..running() };
+        let found = HasDiscoveries::AnyOf([ONE_LEADER, NOTHING_LOST].into());
+        let checker = scenario.checker().finish_when(found).spawn_bfs().join();
+        assert!(
+            checker.discovery(ONE_LEADER).or(checker.discovery(NOTHING_LOST)).is_some(),
+            "{planted:?}"
+        );
+    }
+}
