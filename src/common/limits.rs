@@ -478,9 +478,6 @@ pub const MEMORY_BYTES_REST: usize = 128 * 1024 * 1024;
 
 /// The largest memtable of the log. It usually holds what is appended between two purges.
 pub const LOG_WRITE_BUFFER_BYTES_MAX: usize = 128 * 1024 * 1024;
-/// The commit index is saved once per this many entries. After a restart a node applies the log up to it, and the rest
-/// once it hears from the leader.
-pub const COMMITTED_SAVE_ENTRIES: u64 = 64;
 /// Limiter cells that are read from the tables at once, to fill the cache after a start.
 pub const LOAD_CELLS: usize = 4096;
 /// Cached limiter cells that the state's tables lack. A flush has to wait until they are written.

@@ -32,6 +32,8 @@ use super::token::TokenId;
 pub const MACHINE: &[u8] = b"machine";
 /// The register of the log's version. Without it, the log has the first version.
 pub const VERSION: &[u8] = b"version";
+/// The register in which `raft` keeps where each leader's entries begin. The machine does not read it.
+pub const EPOCHS: &[u8] = b"epochs";
 /// The register of the settings in force. Without it, no leader has applied any settings yet.
 pub const SETTINGS: &[u8] = b"settings";
 /// The register of the legal holds. Without it, there are none.

@@ -53,6 +53,8 @@ pub enum RequestKind {
     ReadIndex = 9,
     /// A group of commands for the leader.
     Forward = 10,
+    /// Compares the sender's history with the peer's.
+    Compare = 11,
     /// The sender has lost its data and asks to rejoin; carries the newest command version that it supports.
     Rejoin = 12,
     /// A change of the cluster's members, for the leader.
@@ -98,6 +100,7 @@ impl RequestKind {
             Status,
             ReadIndex,
             Forward,
+            Compare,
             Rejoin,
             Change,
             Head,

@@ -19,6 +19,7 @@ use machine::{Batch, Effects, Event, Machine, check_version};
 use storage::{Snapshots, StateStorage};
 
 use super::blocking::blocking;
+use super::history::History;
 use super::read_ahead::ReadAhead;
 use super::snapshot::{self, Builder, Handle};
 use super::types::{Applied, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
@@ -68,6 +69,7 @@ pub struct StateMachine {
     machine: Machine,
     store: Arc<dyn StateStorage>,
     read_ahead: Arc<ReadAhead>,
+    history: Arc<History>,
     snapshots: Snapshots,
     clock: Arc<dyn Clock>,
     progress: watch::Sender<Progress>,
@@ -98,6 +100,7 @@ impl StateMachine {
             machine,
             store,
             read_ahead,
+            history: Arc::default(),
             snapshots,
             clock,
             progress,
@@ -106,6 +109,7 @@ impl StateMachine {
             version_max,
         };
         let applied = decode_applied(&*state.store)?;
+        state.history.load(&*state.store, applied, state.machine.hash())?;
         state.publish(applied);
         Ok((state, watched))
     }
@@ -123,6 +127,11 @@ impl StateMachine {
     /// What reads ahead for this state machine.
     pub(super) fn read_ahead(&self) -> Arc<ReadAhead> {
         self.read_ahead.clone()
+    }
+
+    /// The history that this state machine extends.
+    pub(super) fn history(&self) -> Arc<History> {
+        self.history.clone()
     }
 
     fn publish(&self, applied: Option<LogId>) {
@@ -157,16 +166,15 @@ impl StateMachine {
 
     fn apply_one(&mut self, (entry, responder): EntryResponder<TypeConfig>) -> io::Result<LogId> {
         let log_id = entry.log_id();
-        let (index, mark) = (log_id.index, codec::encode(&log_id));
         let outcomes = match entry.payload {
             EntryPayload::Blank => {
-                self.store.commit(Effects::default(), index, mark, None)?;
+                self.commit(log_id, None, None)?;
                 Vec::new()
             }
             EntryPayload::Membership(membership) => {
                 let membership = StoredMembership::new(Some(log_id), membership);
                 let membership = codec::encode(&membership);
-                self.store.commit(Effects::default(), index, mark, Some(membership))?;
+                self.commit(log_id, None, Some(membership))?;
                 Vec::new()
             }
             EntryPayload::Normal(batch) => {
@@ -175,7 +183,7 @@ impl StateMachine {
                 self.read_ahead.finish(&batch)?;
                 let (outcomes, mut effects) = self.machine.apply(&*self.store, &batch)?;
                 let events = std::mem::take(&mut effects.events);
-                self.store.commit(effects, index, mark, None)?;
+                self.commit(log_id, Some(effects), None)?;
                 self.listener.notify(batch.at_ms, &events);
                 timer.observe_duration();
                 outcomes
@@ -187,6 +195,19 @@ impl StateMachine {
             responder.send(Applied(outcomes));
         }
         Ok(log_id)
+    }
+
+    /// Stores an applied entry, with its `effects` if it is a batch.
+    fn commit(
+        &self,
+        id: LogId,
+        effects: Option<Effects>,
+        membership: Option<Vec<u8>>,
+    ) -> io::Result<()> {
+        let epoch = self.history.extend(id, effects.is_some(), self.machine.hash());
+        let mut effects = effects.unwrap_or_default();
+        effects.writes.extend(epoch);
+        self.store.commit(effects, id.index, codec::encode(&id), membership)
     }
 }
 
@@ -247,6 +268,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 format!("a snapshot of {:?} holds {applied:?}", meta.last_log_id),
             ));
         }
+        self.history.load(&*self.store, applied, self.machine.hash())?;
         counted().snapshots.with_label_values(&["installed"]).inc();
         self.publish(applied);
         // A snapshot that this node received is already its newest one.

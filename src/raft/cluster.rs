@@ -23,6 +23,7 @@ use machine::VERSION_MIN;
 use peer::{Addresses, Dial, Identity, Link, RequestKind};
 
 use super::addresses::AddressBook;
+use super::history::History;
 use super::join::{Memory, PeerPromises, Promises, Report};
 use super::members::Members;
 use super::types::NodeAddress;
@@ -144,6 +145,7 @@ pub(super) struct Peers {
     addresses: AddressBook,
     /// What this node remembers of each peer's disk.
     remembered: PeerPromises,
+    pub(super) history: Arc<History>,
     peers: Mutex<BTreeMap<u64, Peer>>,
     members: Mutex<Members>,
     /// Read by every request.
@@ -157,11 +159,13 @@ pub(super) struct Peers {
 }
 
 impl Peers {
+    #[expect(clippy::too_many_arguments, reason = "each is another part of the node")]
     pub(super) fn new(
         identity: Identity,
         members: &Members,
         addresses: AddressBook,
         remembered: PeerPromises,
+        history: Arc<History>,
         clock: Arc<dyn Clock>,
         dial: Arc<dyn Dial>,
         essential: Essential,
@@ -171,6 +175,7 @@ impl Peers {
             identity,
             addresses,
             remembered,
+            history,
             peers: Mutex::default(),
             members: Mutex::new(members.clone()),
             quorum_lost: AtomicBool::new(false),
@@ -239,11 +244,14 @@ impl Peers {
         }
     }
 
-    /// Asks every peer for its status, now, and records the answers.
+    /// Asks every peer for its status, now, compares their histories, and records the answers.
     pub(super) async fn ask_all(&self) -> Vec<Option<Status>> {
         let asked = self.links().into_iter().map(|(peer, link)| async move {
             let sent = self.clock.monotonic();
-            let answer = self.status_of(&link).await;
+            let compared = timeout(STATUS_TIMEOUT, self.history.compare(peer, &link));
+            let (answer, compared) = tokio::join!(self.status_of(&link), compared);
+            let compared = compared.map_err(io::Error::from).flatten();
+            let answer = answer.and_then(|status| compared.map(|()| status));
             self.record(peer, &answer, sent);
             answer.ok()
         });
@@ -515,6 +523,7 @@ mod tests {
             &Members::all(&nodes),
             AddressBook::default(),
             remembered,
+            Arc::default(),
             clock,
             dial,
             Essential::default(),

@@ -16,6 +16,7 @@ use peer::RequestKind;
 
 use super::change::Refused;
 use super::cluster::Status;
+use super::history::{Compared, Position};
 use super::join::Grant;
 use super::read::ReadIndex;
 use super::snapshot::{Begin, Chunk, End};
@@ -55,6 +56,7 @@ pub fn request(kind: RequestKind, payload: &[u8]) -> io::Result<Vec<u8>> {
         RequestKind::SnapshotChunk => round_trip::<Chunk>(payload),
         RequestKind::SnapshotEnd => round_trip::<End>(payload),
         RequestKind::Change => round_trip::<Change>(payload),
+        RequestKind::Compare => round_trip::<Option<Position>>(payload),
         RequestKind::Rejoin => round_trip::<u8>(payload),
         RequestKind::Status => round_trip::<NodeAddress>(payload),
         RequestKind::ReadIndex | RequestKind::Resigned | RequestKind::LeaderGone => empty(),
@@ -76,6 +78,7 @@ pub fn reply(kind: RequestKind, payload: &[u8]) -> io::Result<Vec<u8>> {
         RequestKind::Status => Ok(Status::from_wire(payload)?.to_wire()),
         RequestKind::Change => round_trip::<Result<Changed, Refused>>(payload),
         RequestKind::ReadIndex => round_trip::<ReadIndex>(payload),
+        RequestKind::Compare => round_trip::<Compared>(payload),
         RequestKind::Rejoin => round_trip::<Option<Grant>>(payload),
         RequestKind::SnapshotBegin | RequestKind::SnapshotChunk | RequestKind::Resigned => empty(),
         RequestKind::Forward

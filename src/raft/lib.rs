@@ -13,6 +13,7 @@
 //! | `read.rs` | | linearizable reads on every node, with a shared read index |
 //! | `metadata.rs` | | which node a data folder belongs to |
 //! | `join/` | | joining: a new cluster, a restored one, after a restart, after a loss of data |
+//! | `history.rs` | | whether two nodes have applied the same entries, with the same results |
 //! | `addresses.rs` | | where nodes listen, also after they have moved |
 //! | `members.rs` | | the current members |
 //! | `change.rs` | | membership changes |
@@ -52,6 +53,7 @@ mod erase;
 #[doc(hidden)]
 pub mod fuzzing;
 mod handover;
+mod history;
 mod join;
 mod leading;
 pub mod log;

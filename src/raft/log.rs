@@ -5,6 +5,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use futures_util::{Stream, TryStreamExt, stream};
 use openraft::entry::RaftEntry;
@@ -12,6 +13,7 @@ use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use serde::Serialize;
 use tokio::sync::oneshot;
+use tokio::time::sleep;
 
 use common::codec;
 use common::limits;
@@ -19,6 +21,9 @@ use storage::{LogStorage, Meta};
 
 use super::read_ahead::ReadAhead;
 use super::types::{Entry, LogId, TypeConfig, Vote};
+
+/// How often the commit index is stored.
+const COMMITTED_SAVE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Writes `value` beside the entries, and syncs the log.
 ///
@@ -44,8 +49,6 @@ pub struct Log {
     store: Arc<dyn LogStorage>,
     recent: Arc<Mutex<Recent>>,
     synced: Arc<Synced>,
-    /// The commit index is saved again once it reaches this index.
-    next_committed_save: u64,
     /// `None` if nobody applies the entries.
     read_ahead: Option<Arc<ReadAhead>>,
 }
@@ -59,6 +62,8 @@ struct Marks {
     term: u64,
     last: u64,
     truncations: u64,
+    /// The newest commit index. It is not on disk yet.
+    committed: Option<LogId>,
 }
 
 impl Synced {
@@ -73,6 +78,24 @@ impl Synced {
         let mut marks = self.marks();
         marks.term = marks.term.max(term);
         marks.last = marks.last.max(last);
+    }
+
+    /// Stores the commit index twice a second, if it has changed. Runs until dropped.
+    ///
+    /// Raft needs none. But a node that starts applies its log up to it, so that the comparison of histories covers these
+    /// entries before a leader can replace them.
+    pub(super) async fn keep_committed(&self, log: &dyn LogStorage) {
+        let mut stored = None;
+        loop {
+            sleep(COMMITTED_SAVE_INTERVAL).await;
+            let Some(committed) = self.marks().committed.filter(|it| Some(*it) != stored) else {
+                continue;
+            };
+            // If the log cannot be written, the node stops by itself.
+            if put_synced(log, Meta::Committed, &committed).await.is_ok() {
+                stored = Some(committed);
+            }
+        }
     }
 
     fn marks(&self) -> MutexGuard<'_, Marks> {
@@ -133,7 +156,7 @@ impl Log {
     /// The log in `store`.
     pub fn new(store: Arc<dyn LogStorage>) -> Self {
         let (recent, synced) = Default::default();
-        Self { store, recent, synced, next_committed_save: 0, read_ahead: None }
+        Self { store, recent, synced, read_ahead: None }
     }
 
     /// This log, which lets `read_ahead` know of new entries.
@@ -260,16 +283,14 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        // An older commit index is valid too, so only some are saved, and none is synced.
-        let Some(committed) = committed.filter(|id| id.index >= self.next_committed_save) else {
-            return Ok(());
-        };
-        self.next_committed_save = committed.index + limits::COMMITTED_SAVE_ENTRIES;
-        self.store.put_meta(Meta::Committed, &codec::encode(&committed))
+        // An older commit index is valid too: see `Synced::keep_committed`.
+        self.synced.marks().committed = committed;
+        Ok(())
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
-        self.meta(Meta::Committed)
+        let newest = self.synced.marks().committed;
+        newest.map_or_else(|| self.meta(Meta::Committed), |newest| Ok(Some(newest)))
     }
 
     async fn append<I>(

@@ -75,6 +75,11 @@ impl Network {
         }
     }
 
+    /// Checks that peer `id` has the same history as this node. No request of Raft goes to any other.
+    async fn check_same(&self, id: u64, link: &Link) -> io::Result<()> {
+        tokio::time::timeout(REPLY_TIMEOUT, self.peers.history.check_same(id, link)).await?
+    }
+
     fn connect(&self, target: u64, node: &NodeAddress, reply_timeout: Duration) -> Peer {
         let link = self.peers.new_link(target, node, reply_timeout);
         Peer { link, id: target, is_for_heartbeats: false, network: self.clone() }
@@ -165,7 +170,11 @@ impl Peer {
         request: &Q,
         option: &RPCOption,
     ) -> Result<A, RpcError> {
-        let call = self.shared_link().call(kind, codec::encode(request));
+        let (link, request) = (self.shared_link(), codec::encode(request));
+        let call = async {
+            self.network.check_same(self.id, &link).await?;
+            link.call(kind, request).await
+        };
         // All of the election timeout, but for a moment: after it, openraft drops this future.
         let limit = option.hard_ttl() * 19 / 20;
         let reply = match tokio::time::timeout(limit, call).await {
@@ -203,16 +212,24 @@ impl NetStreamAppend<TypeConfig> for Peer {
             + 'static,
     {
         let link = if self.is_for_heartbeats { self.shared_link() } else { self.link.clone() };
-        let leading = self.network.leading.clone();
+        let (id, network) = (self.id, &self.network);
         let reply_timeout = option.soft_ttl().max(REPLY_TIMEOUT);
         let mut stall = Stall::default();
         let input = input.take_while(move |request| std::future::ready(!stall.is_reached(request)));
         let replies = coalesce_commit_updates(mark_repeated(input))
-            .map(move |Sent { request, is_repeated }| {
+            // Not before the stream: openraft backs off only while it is asked for a request.
+            .then({
+                let link = link.clone();
+                move |sent| {
+                    let link = link.clone();
+                    async move { (sent, network.check_same(id, &link).await) }
+                }
+            })
+            .map(move |(Sent { request, is_repeated }, compared)| {
                 let previous = request.prev_log_id;
                 let last = request.entries.last().map(|entry| entry.log_id).or(previous);
                 // Called outside of the future, so that requests are sent in order.
-                let call = (!leading.has_stepped_down())
+                let call = (compared.is_ok() && !network.leading.has_stepped_down())
                     .then(|| link.call(RequestKind::Append, codec::encode(&request)));
                 async move {
                     let call = async { call.ok_or(io::ErrorKind::NotConnected)?.await };
@@ -356,12 +373,17 @@ impl NetSnapshot<TypeConfig> for Peer {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let Network { progress, damage, .. } = &mut self.network;
+        let (damage, mut progress) = (&self.network.damage, self.network.progress.clone());
+        let send = async {
+            // A snapshot would replace entries that only this peer has.
+            self.network.check_same(self.id, &self.link).await?;
+            snapshot::send(&self.link, vote, &snapshot.snapshot, &mut progress, damage).await
+        };
         let reply = tokio::select! {
             biased;
             closed = cancel => return Err(StreamingError::Closed(closed)),
             finding = damage.found() => Err(finding.into()),
-            sent = snapshot::send(&self.link, vote, &snapshot.snapshot, progress, damage) => sent,
+            sent = send => sent,
         };
         reply.and_then(|reply| codec::decode(&reply)).map_err(|error| {
             if let Some(left_out) = self.network.snapshot_failures.allow() {

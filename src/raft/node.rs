@@ -36,6 +36,7 @@ use super::apply::{EventListener, Progress, StateMachine};
 use super::blocking::blocking;
 use super::cluster::{Peers, Status};
 use super::disk::Disks;
+use super::history::History;
 use super::join::{self, Ended, Gate, JoinState, Memory, PeerPromises, Promises};
 use super::leading::Leading;
 use super::log::{Log, Synced, put_synced};
@@ -90,6 +91,7 @@ pub(crate) struct Inner {
     pub(super) raft: Raft,
     pub(super) identity: Identity,
     pub(super) gate: Arc<Gate>,
+    pub(super) history: Arc<History>,
     pub(super) addresses: AddressBook,
     pub(super) peers: Arc<Peers>,
     pub(super) leading: Arc<Leading>,
@@ -150,6 +152,7 @@ impl Node {
         let (machine, progress) =
             StateMachine::open(state.clone(), snapshots.clone(), clock.clone(), version_max)?;
         let (token_changes, listener) = (machine.token_changes(), machine.listener());
+        let history = machine.history();
         let raft_log = Log::new(log.clone()).reading_ahead(machine.read_ahead());
         let essential = Essential::default();
         // The membership in the log replaces this one before the first round.
@@ -160,6 +163,7 @@ impl Node {
             &members,
             addresses.clone(),
             remembered,
+            history.clone(),
             clock.clone(),
             dial,
             essential.clone(),
@@ -197,6 +201,7 @@ impl Node {
             raft,
             identity,
             gate,
+            history,
             addresses,
             peers,
             leading,
@@ -237,6 +242,8 @@ impl Node {
                 self.inner.peers.watch(|| self.inner.status_targets()),
                 self.reads.probe(),
                 self.inner.watch_members(),
+                self.inner.watch_history(),
+                self.inner.synced.keep_committed(&*self.inner.log),
                 self.inner.compact_when_due(),
                 self.inner.send_heartbeats(),
                 self.inner.step_down_when_useless(),
@@ -441,13 +448,17 @@ impl Node {
                 };
                 // Shares a heartbeat round with other readers. Stops when this node loses leadership: a later round
                 // would ask the new leader, which may be asking this node.
-                let point = self.reads.read_index(Instant::now() + limits::REQUEST_TIMEOUT);
+                let point =
+                    self.reads.read_index_for_peer(Instant::now() + limits::REQUEST_TIMEOUT);
                 tokio::select! {
                     point = point => Ok(codec::encode(&point.map_err(io::Error::other)?)),
                     () = self.leadership_changed_from(was) => {
                         Err(io::Error::other("this node does not lead any more"))
                     }
                 }
+            }
+            RequestKind::Compare => {
+                Ok(codec::encode(&inner.history.answer(codec::decode(payload)?)))
             }
             RequestKind::Resigned => inner.until_resigned().await,
             RequestKind::LeaderGone => inner.confirm_leader_gone().await,

@@ -22,6 +22,7 @@ use machine::{Snapshot, Source};
 use peer::RequestKind;
 use storage::StateStorage;
 
+use super::history::Position;
 use super::{Inner, Leadership, Progress};
 
 /// How long to wait after a failed round before the leader is asked again.
@@ -49,6 +50,8 @@ pub(super) struct ReadIndex {
     pub(super) index: u64,
     /// The cluster's clock on the leader, in ms since the Unix epoch.
     pub(super) now_ms: u64,
+    /// The leader's history up to that index. Only for other nodes.
+    position: Option<Position>,
 }
 
 impl Reads {
@@ -89,20 +92,31 @@ impl Reads {
     pub async fn barrier(&self, deadline: Instant) -> Result<u64> {
         self.inner.check_trusted()?;
         self.inner.check_quorum()?;
-        let ReadIndex { index, now_ms } = self.read_index(deadline).await?;
+        let ReadIndex { index, now_ms, position } = self.read_index(deadline).await?;
+        let applied = self.until_applied(index, deadline).await?;
+        if self.inner.history.contradicts(position) {
+            return Err(Error::unavailable("this node has another history than the leader"));
+        }
         // A new leader's clock may be behind until it has applied its predecessors' entries. The time applied here is
         // never behind anything that was acknowledged.
-        let now_ms = |progress: &Progress| now_ms.max(progress.now_ms);
+        Ok(now_ms.max(applied.now_ms))
+    }
+
+    /// The read index for another node, with this node's position there. Call this only on the leader.
+    pub(super) async fn read_index_for_peer(&self, deadline: Instant) -> Result<ReadIndex> {
+        let read_index = self.read_index(deadline).await?;
+        self.until_applied(read_index.index, deadline).await?;
+        Ok(ReadIndex { position: self.inner.history.position_at(read_index.index), ..read_index })
+    }
+
+    async fn until_applied(&self, index: u64, deadline: Instant) -> Result<Progress> {
         let is_applied = |progress: &Progress| progress.applied >= Some(index);
-        {
-            let progress = self.inner.progress.borrow();
-            if is_applied(&progress) {
-                return Ok(now_ms(&progress));
-            }
+        let progress = *self.inner.progress.borrow();
+        if is_applied(&progress) {
+            return Ok(progress);
         }
-        let mut progress = self.inner.progress.clone();
-        match timeout_at(deadline, progress.wait_for(is_applied)).await {
-            Ok(Ok(progress)) => Ok(now_ms(&progress)),
+        match timeout_at(deadline, self.inner.progress.clone().wait_for(is_applied)).await {
+            Ok(Ok(progress)) => Ok(*progress),
             _ => Err(Error::unavailable("this node did not catch up with the leader in time")),
         }
     }
@@ -131,7 +145,7 @@ impl Reads {
     }
 
     /// The read index of a round that begins after this was called.
-    pub(super) async fn read_index(&self, deadline: Instant) -> Result<ReadIndex> {
+    async fn read_index(&self, deadline: Instant) -> Result<ReadIndex> {
         let (reply, read_index) = oneshot::channel();
         self.waiting.try_send(reply).map_err(|_| Error::overloaded("too many readers wait"))?;
         match timeout_at(deadline, read_index).await {
@@ -212,7 +226,7 @@ async fn fetch_read_index(inner: &Inner) -> io::Result<ReadIndex> {
     match inner.leadership() {
         Leadership::Local { .. } => {
             let index = inner.read_index_as_leader().await?;
-            Ok(ReadIndex { index, now_ms: inner.now_ms() })
+            Ok(ReadIndex { index, now_ms: inner.now_ms(), position: None })
         }
         Leadership::Remote(leader) => {
             let link = inner.peers.link(leader).ok_or(io::ErrorKind::NotFound)?;

@@ -351,8 +351,15 @@ fn messages() -> Vec<Seed> {
         memory: Default::default(),
     };
     let status = serde_json::to_vec(&status).expect("a status is JSON");
+    let position = Some((9u64, u64::MAX, (3u64, true, 7u64, 0xa5u64)));
     add("status", reply(RequestKind::Status), status);
-    add("read-index", reply(RequestKind::ReadIndex), codec::encode(&(9u64, 1_795_442_144_083u64)));
+    add(
+        "read-index",
+        reply(RequestKind::ReadIndex),
+        codec::encode(&(9u64, 1_795_442_144_083u64, position)),
+    );
+    add("compare", RequestKind::Compare as u8, codec::encode(&position));
+    add("compared", reply(RequestKind::Compare), codec::encode(&(position, false)));
     add("rejoins", RequestKind::Rejoin as u8, codec::encode(&3u8));
     add("rejoin", reply(RequestKind::Rejoin), codec::encode(&Some((3u64, 9u64, Some(0xa5u128)))));
     let decided = ForwardReply::Decided(GroupOutcome::Done(outcomes()));

@@ -283,6 +283,47 @@ fn kept<'a>(texts: impl IntoIterator<Item = &'a String>) -> Vec<&'a str> {
     lines
 }
 
+/// `tests/simulation/histories.rs` has more ways to get there.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn entries_that_an_old_disk_has_lost_are_set_aside_and_can_be_salvaged() {
+    let mut cluster = TestCluster::start().await;
+    cluster.expect("another history");
+    let (api, old) = (cluster.api().clone(), cluster.dir().join("old"));
+    let entry = |action| json!({"type": "kept", "action": action}).to_string();
+    cluster.terminate(3).await;
+    cluster.terminate(2).await;
+    copy(&cluster.data(2), &old);
+    cluster.restart(2);
+    cluster.wait_ready().await;
+    let lost = api.log(1, entry("only on node 1")).await;
+    cluster.terminate(1).await;
+    cluster.terminate(2).await;
+    copy(&old, &cluster.data(2));
+    cluster.restart(2);
+    cluster.restart(3);
+    cluster.wait_ready().await;
+    api.log(3, entry("later")).await;
+    let served = export(&cluster, 3).await;
+
+    cluster.restart(1);
+    wait_until("node 1 serves", async || {
+        let answer = api.try_get(1, "/export?format=ndjson&type=kept").await;
+        let answer = answer.map_err(|error| error.to_string())?;
+        if answer.status != 200 {
+            return Err(answer.text());
+        }
+        assert_eq!(answer.text(), served);
+        Ok(())
+    })
+    .await;
+    says(&cluster, 1, "/metrics", 200, &["tallykeep_set_aside_copies{reason=\"diverged\"} 1"])
+        .await;
+    let (code, printed, files) = salvage(&cluster, &cluster.data(1).join("set-aside/1")).await;
+    let found = kept(files.values());
+    assert!(code == 0 && found.len() == 1 && found[0].contains(&lost), "{found:?} {printed}");
+    cluster.equal_state().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn salvage_exports_what_only_a_copy_has_also_from_damaged_files() {
     let mut cluster = start(Setup { nodes: 1, ..Setup::default() }).await;

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tallykeep::common::damage::Finding;
 use tallykeep::common::essential::Tasks;
 use tallykeep::machine::VERSION_MAX;
 use tallykeep::peer::{self, Handler, Names, Resolved, Resolving};
@@ -193,6 +194,7 @@ impl Host {
         let maintained = node.clone();
         tasks.spawn(async move { maintained.maintain().await });
         tasks.spawn(must_go_on(world.clone(), node.clone(), life.clone()));
+        tasks.spawn(must_not_diverge(world.clone(), node.clone()));
         tasks.spawn(leaders::watch(world.clone(), node.clone()));
         tasks.spawn(clocks::watch(world.clone(), node.clone()));
         let tasks = Mutex::new(Some((tasks, proposals.tasks)));
@@ -329,6 +331,12 @@ impl Process {
     fn end_tasks(&self) {
         let tasks = lock(&self.tasks).take();
         drop(tasks);
+    }
+}
+
+async fn must_not_diverge(world: Arc<World>, node: Node) {
+    if let Finding::Diverged(what) = node.damage().found().await {
+        world.violate("no node finds that it has diverged", format!("node {}: {what}", node.id()));
     }
 }
 

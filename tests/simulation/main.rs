@@ -13,6 +13,7 @@
 //! | `clients.rs`, `workload.rs`, `history.rs` | clients, their requests and the answers |
 //! | `limits.rs`, `once.rs`, `linearizable.rs`, `search.rs`, `replicas.rs`, `clocks.rs`, `leaders.rs`, `settings.rs`, `liveness.rs` | one invariant each |
 //! | `health.rs` | single faults, and what nodes report about themselves meanwhile |
+//! | `histories.rs` | nodes that have different histories |
 //! | `planted.rs` | known bugs that the simulation must find |
 //! | `run.rs`, `many.rs` | one seed, and many |
 //!
@@ -27,6 +28,7 @@ mod entropy;
 mod faults;
 mod folders;
 mod health;
+mod histories;
 mod history;
 mod host;
 mod lasting;

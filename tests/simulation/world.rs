@@ -34,6 +34,7 @@ pub struct World {
     trace: Mutex<Trace>,
     counts: Mutex<BTreeMap<&'static str, u64>>,
     violation: Mutex<Option<Violation>>,
+    tolerated: Mutex<Vec<&'static str>>,
     violated: Notify,
 }
 
@@ -98,6 +99,7 @@ impl World {
             trace: Mutex::new(Trace { hash: DefaultHasher::new(), events: 0, is_printed }),
             counts: Mutex::default(),
             violation: Mutex::default(),
+            tolerated: Mutex::default(),
             violated: Notify::new(),
         }
     }
@@ -130,8 +132,16 @@ impl World {
         self.note(format_args!("{kind}: {event}"));
     }
 
+    /// Ignores violations of `invariant`, for a fault that is known to cause them.
+    pub fn tolerate(&self, invariant: &'static str) {
+        lock(&self.tolerated).push(invariant);
+    }
+
     /// Records that an invariant does not hold. The first one ends the run.
     pub fn violate(&self, invariant: &'static str, what: String) {
+        if lock(&self.tolerated).contains(&invariant) {
+            return;
+        }
         self.note(format_args!("VIOLATION of {invariant}: {what}"));
         lock(&self.violation).get_or_insert(Violation { invariant, what });
         self.violated.notify_one();

@@ -148,7 +148,7 @@ impl Runner<'_> {
     }
 
     async fn ask_peers(&mut self) -> Performed {
-        let Inner { peers, settings, .. } = self.inner;
+        let Inner { peers, settings, history, .. } = self.inner;
         let (members, _) = self.members();
         peers.set_members(&members);
         let mut answers = BTreeMap::new();
@@ -158,7 +158,7 @@ impl Runner<'_> {
             }
             let answer = Answer {
                 has_same_members: status.members == members.nodes,
-                differs: false,
+                differs: history.differs_from(status.id) != Some(false),
                 is_leader: status.role == Role::Leader,
                 is_ready: status.ready,
                 follows_this_node: status.leader == Some(settings.id),
