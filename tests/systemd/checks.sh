@@ -249,6 +249,18 @@ restarts_raise_their_alert() {
   eventually finds 'ALERTS{alertname="TallykeepRestarts", alertstate="firing", instance="one.example:7001"}'
 }
 
+# The node finds this while it runs, and then executes its program anew.
+a_damaged_node_rebuilds_itself() {
+  systemctl stop tallykeep
+  for table in /var/lib/tallykeep/state/*/*.sst; do
+    printf damage | dd of="$table" bs=1 seek=10 conv=notrunc status=none
+  done
+  systemctl start tallykeep
+  eventually finds 'ALERTS{alertname="TallykeepDataSetAside", alertstate="firing", instance="one.example:7001"}'
+  eventually is_ready
+  [ "$(unit NRestarts)" = 0 ]
+}
+
 a_lost_majority_raises_its_alerts() {
   systemctl stop node2 node3
   # The first such answer of this node, and the only one.
@@ -285,6 +297,7 @@ for check in \
   prometheus_evaluates_every_rule \
   the_node_has_every_metric_of_the_rules \
   restarts_raise_their_alert \
+  a_damaged_node_rebuilds_itself \
   a_lost_majority_raises_its_alerts \
   purge_keeps_data_and_keys; do
   echo "$SECONDS s: ${check//_/ }"
