@@ -17,7 +17,7 @@ usage() {
 usage: scripts/chaos.sh [OPTION]...
 
 Starts three nodes, injects one fault after the other, and checks every answer that clients got
-meanwhile. Without options: each fault once, about 6 minutes.
+meanwhile. Without options: each fault once, about 15 minutes.
 
   --minutes N       repeat all faults in a random order for N minutes
   --quick           four faults of the leader and of all nodes, under a minute
@@ -43,7 +43,8 @@ every call and its time, that
   - each reservation is settled exactly once, and nothing is held after its time;
   - each acknowledged entry is in the log once, in order, on all nodes, and no refused one is;
   - each query saw the log as it was at one moment between its request and its answer;
-  - the hashes of the nodes' states are equal, and no node panicked.
+  - the hashes of the nodes' states are equal, and no node panicked;
+  - while a majority is healthy and connected, its nodes take writes, and terms stay few.
 All nodes must recover by themselves, and a rolling restart must not fail a request.
 
 In the table, the longest pause is the longest time without a good answer to any client from any node,

@@ -16,10 +16,13 @@ from pathlib import Path
 # What the benchmarks have already: processes, tables, the machine's description, a false clock.
 sys.path.append(str(Path(__file__).resolve().parents[1] / "bench"))
 
+import fault_damage  # noqa: E402
 import fault_disk  # noqa: E402
 import fault_folders  # noqa: E402
+import fault_lasting  # noqa: E402
 import fault_network  # noqa: E402
 import fault_processes  # noqa: E402
+import fault_settings  # noqa: E402
 import isolation  # noqa: E402
 import machine  # noqa: E402
 import preload  # noqa: E402
@@ -33,7 +36,9 @@ from rounds import QUICK, Rounds, Timing  # noqa: E402
 
 FAULTS = {
     fault.name: fault
-    for module in (fault_processes, fault_network, fault_disk, fault_folders)
+    for module in (
+        fault_processes, fault_network, fault_lasting, fault_disk, fault_damage, fault_folders, fault_settings,
+    )
     for fault in vars(module).values()
     if isinstance(fault, type) and issubclass(fault, Fault) and fault is not Fault
 }

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -31,14 +32,14 @@ id = {id}
 data = "{data}"
 http = "{http}"
 peer = "{peer}"
-retention = "30d"
 snapshot_log_bytes = 1048576
-
+{settings}
 [storage]
 block_cache_bytes = 33554432
 write_buffer_bytes = 8388608
 disk_reserve_bytes = 67108864
 """
+SETTINGS = 'retention = "30d"\n'
 MEMBER = """
 [[nodes]]
 id = {id}
@@ -68,14 +69,23 @@ class Cluster:
         self.processes = {}
         # How often a node has got another address for its peers.
         self.moves = dict.fromkeys(NODES, 0)
+        # By node: its name for its peers, if it has one.
+        self.hosts = {}
         for node in NODES:
-            self._configure(node)
+            self.configure(node)
+
+    def endpoint(self, node):
+        return "http://%s:%d" % self.network.http(node)
+
+    def peer_port(self, node):
+        return self.network.peer(node)[1] + MOVE_PORTS * self.moves[node]
 
     def _peer(self, node):
-        host, port = self.network.peer(node)
-        return f"{host}:{port + MOVE_PORTS * self.moves[node]}"
+        return f"{self.hosts.get(node) or self.network.peer(node)[0]}:{self.peer_port(node)}"
 
-    def _configure(self, node):
+    def configure(self, node, settings=SETTINGS):
+        """Writes the file of a node, for its next start."""
+
         def addresses(node):
             return {
                 "id": node,
@@ -83,7 +93,8 @@ class Cluster:
                 "peer": self._peer(node),
             }
 
-        text = CONFIGURATION.format(data=self.data(node), **addresses(node))
+        listening = {"peer": f"{self.network.peer(node)[0]}:{self.peer_port(node)}"}
+        text = CONFIGURATION.format(data=self.data(node), settings=settings, **addresses(node) | listening)
         text += "".join(MEMBER.format(**addresses(member)) for member in NODES)
         self.folder.joinpath(f"node{node}.toml").write_text(text, encoding="utf-8")
 
@@ -92,7 +103,7 @@ class Cluster:
         for node in nodes:
             self.moves[node] += 1
         for node in nodes:
-            self._configure(node)
+            self.configure(node)
 
     def data(self, node):
         return self.folder / f"node{node}"
@@ -161,6 +172,17 @@ class Cluster:
             else:
                 path.unlink()
 
+    def set_aside(self, node):
+        """The copies of its data that a node did not trust."""
+        return sorted(self.data(node).glob("set-aside/*"))
+
+    def remove_set_aside(self, node):
+        """As an operator does, because a node keeps only a few. Whether there were any."""
+        copies = self.set_aside(node)
+        for copy in copies:
+            shutil.rmtree(copy)
+        return bool(copies)
+
     async def must_refuse(self, node, why):
         """Starts a node, which has to end by itself and say why."""
         offset = self.log_bytes(node)
@@ -183,9 +205,12 @@ class Cluster:
 
     async def add(self, member, node):
         """Has a cluster to which `member` belongs take a node that is new."""
-        http, asked = ("%s:%d" % self.network.http(one) for one in (node, member))
+        http = "%s:%d" % self.network.http(node)
         address = ("--id", str(node), "--http", http, "--peer", self._peer(node))
-        await self.command("members", "add", *address, "--endpoint", f"http://{asked}")
+        await self.command("members", "add", *address, "--endpoint", self.endpoint(member))
+
+    async def transfer_leadership(self, node):
+        await self.command("members", "transfer-leader", str(node), "--endpoint", self.endpoint(node))
 
     def ended(self):
         """Those of the nodes that are not there, and how they ended."""
@@ -211,6 +236,56 @@ class Cluster:
             return json.loads(body) if status == 200 else None
         except (NotSent, Lost, ValueError):
             return None
+
+    async def post(self, node, path, body, timeout_s=5.5):
+        """As `get`."""
+        try:
+            status, answer = await self.client.request("POST", node, path, json.dumps(body).encode(), timeout_s)
+            return json.loads(answer) if status == 200 else None
+        except (NotSent, Lost):
+            return None
+
+    async def count(self, node, type_):
+        """The number of entries of a type, up to a page of them; None if the node does not say."""
+        page = await self.post(node, "/query", {"type": type_, "startTime": 0})
+        return page and page["count"]
+
+    async def metric(self, node, name):
+        """The value of a metric without labels; None if the node does not say."""
+        try:
+            _, text = await self.client.get(node, "/metrics")
+        except (NotSent, Lost):
+            return None
+        found = re.search(rf"^{name} (\S+)$", text.decode(), re.MULTILINE)
+        return found and float(found[1])
+
+    async def term(self):
+        """The latest term of all nodes that answer."""
+        reports = [await self.report(node) for node in NODES if self.runs(node)]
+        if not any(reports):
+            raise Failure("no node tells its term")
+        return max(report["term"] for report in reports if report)
+
+    async def wait_addresses(self):
+        """Waits until all nodes know each other by the addresses of their files."""
+        wanted = {self._peer(node) for node in NODES}
+        deadline = time.monotonic() + READY_TIMEOUT_S
+        for node in NODES:
+            while {one["peer"] for one in (await self.report(node) or {}).get("nodes", ())} != wanted:
+                if time.monotonic() > deadline:
+                    raise Failure(f"node {node} does not learn the addresses {wanted}")
+                await asyncio.sleep(POLL_S)
+
+    async def wait_readable(self, node):
+        """Waits until a node serves, and has read all of its state."""
+        deadline = time.monotonic() + READY_TIMEOUT_S
+        while True:
+            await self.wait_ready(node)
+            if await self.get(node, "/admin/hash", READ_TIMEOUT_S) and await self.is_ready(node):
+                return
+            if time.monotonic() > deadline:
+                raise Failure(f"node {node} is ready, and cannot read its state{last_lines(self.log(node))}")
+            await asyncio.sleep(POLL_S)
 
     async def is_ready(self, node):
         return await self.get(node, "/readyz", 1.0) is not None

@@ -20,7 +20,6 @@ FILL_BYTES = 1024 * 1024
 FILL_PAUSE_S = 0.02
 # A node whose disk has room again is given so long to serve again by itself.
 RECOVERY_TIMEOUT_S = 20
-DAMAGED_TIMEOUT_S = 30
 
 
 class DiskFull(Fault):
@@ -142,6 +141,7 @@ class LostTail(Fault):
         await self.cluster.wait_held_by(*self.others(self.node))
         path = wal.newest(self.cluster.data(self.node) / "log")
         found = wal.records(path)
+        self.is_damaged = bool(found)
         if found:
             self._damage(path, found)
         else:
@@ -166,39 +166,13 @@ class LostTail(Fault):
         )
 
     async def heal(self):
-        said = self.cluster.log_bytes(self.node)
         self.cluster.start(self.node)
-        try:
-            await self.cluster.wait_ready(self.node, timeout_s=DAMAGED_TIMEOUT_S)
-            await self.cluster.wait_caught_up(self.node)
-        except Failure as failure:
-            self._did_not_come_back(said, failure)
-        else:
-            self._came_back(said)
+        await self.cluster.wait_ready(self.node)
+        await self.cluster.wait_caught_up(self.node)
+        self._came_back(has_rebuilt=self.cluster.remove_set_aside(self.node))
 
-    def _came_back(self, _said):
-        self.note("came back by itself")
-
-    def _did_not_come_back(self, said, failure):
-        """A node that does not come back has to say why; then it gets its data from the others."""
-        if self.cluster.runs(self.node):
-            self.fail(f"a damaged node neither follows nor ends: {failure}")
-        text = self.cluster.log_since(self.node, said)
-        reasons = [line for line in text.splitlines() if _names_damage(line)]
-        if reasons:
-            # Where this run keeps its files is nobody's concern.
-            reason = reasons[-1].strip().split(f"{self.cluster.data(self.node)}/")[-1]
-            self.note(f"refused to start: {reason[-300:]}")
-        else:
-            self.fail(f"a damaged node does not say what is wrong: {text.strip()[-500:]}")
-        self.cluster.kill(self.node)
-        self.cluster.wipe(self.node)
-        self.cluster.start(self.node)
-
-
-def _names_damage(line):
-    words = ("corrupt", "damaged", "checksum", "missing", "torn", "truncated")
-    return any(word in line.lower() for word in words)
+    def _came_back(self, has_rebuilt):
+        self.note("the node has rebuilt itself" if has_rebuilt else "the node has kept its data")
 
 
 class TornTail(LostTail):
@@ -218,9 +192,9 @@ class TornTail(LostTail):
             f" to {path.name}"
         )
 
-    def _did_not_come_back(self, said, failure):
-        self.fail(f"a write that was never acknowledged keeps a node from coming back: {failure}")
-        super()._did_not_come_back(said, failure)
+    def _came_back(self, has_rebuilt):
+        if has_rebuilt:
+            self.fail("a write that was never acknowledged was taken for damage")
 
 
 class BitFlip(LostTail):
@@ -244,13 +218,7 @@ class BitFlip(LostTail):
             f" {behind} of {len(found)} records stand behind it"
         )
 
-    def _came_back(self, said):
-        lines = self.cluster.log_since(self.node, said).splitlines()
-        told = [line for line in lines if _names_damage(line)]
-        if told:
-            self.note(f"came back by itself and said: {told[-1].strip()[-300:]}")
-        else:
+    def _came_back(self, has_rebuilt):
+        if self.is_damaged and not has_rebuilt:
             # What it lost it had acknowledged: it is no longer of the majority that others count on.
-            self.fail(
-                f"node {self.node} came back without a word of the damage to what it had synced"
-            )
+            self.fail(f"node {self.node} has not noticed the damage to what it had synced")

@@ -9,6 +9,7 @@ import shutil
 
 from faults import Fault
 from network import NODES
+from processes import Failure
 
 # In this time each node has told every other one what it has.
 HEARD_S = 2.0
@@ -93,6 +94,60 @@ class OldDisk(Fault):
 
     async def restore(self):
         shutil.rmtree(self.old, ignore_errors=True)
+
+
+class OnlyHolderOff(Fault):
+    name = "only-holder-off"
+    what = "an old copy of a folder, while the only other node with the newest entries is off: one history is served"
+    lasts_s = (2.0, 4.0)
+    entries = 20
+
+    async def prepare(self):
+        """The node `late` cannot know that the copy is old. So the two go on without the entries."""
+        self.node, late, self.holder = cast(self)
+        self.type = f"held-{self.random.getrandbits(32)}"
+        folder = self.cluster.data(self.node)
+        old = folder.with_name(f"{folder.name}-old")
+        await self.cluster.stop(late)
+        await self.cluster.stop(self.node)
+        shutil.copytree(folder, old)
+        self.cluster.start(self.node)
+        await self.cluster.wait_ready(self.node, self.holder)
+        for _ in range(self.entries):
+            if not await self.cluster.post(self.holder, "/log", {"type": self.type, "action": "entry"}):
+                raise Failure("two nodes take no entry")
+        await asyncio.sleep(HEARD_S)
+        self.cluster.kill()
+        shutil.rmtree(folder)
+        old.rename(folder)
+        self.cluster.start(self.node, late)
+        await self.cluster.wait_ready(self.node, late)
+
+    async def inject(self):
+        self.context.say(f"  node {self.node} has an old copy of its folder, and node {self.holder} is off")
+
+    async def heal(self):
+        self.cluster.start(self.holder)
+        await self.cluster.wait_ready()
+        counts = {await self.cluster.count(node, self.type) for node in NODES}
+        if len(counts) > 1:
+            self.fail(f"ready nodes have different numbers of the entries: {counts}")
+        elif counts != {self.entries}:
+            await self._export()
+
+    async def _export(self):
+        """The cluster went on without the entries, so their holder has to have kept them."""
+        copies = self.cluster.set_aside(self.holder)
+        if not copies:
+            raise Failure(f"node {self.holder} has dropped the only copy of acknowledged entries")
+        output = self.cluster.folder / self.type
+        await self.cluster.command("salvage", copies[-1], output, "--endpoint", self.cluster.endpoint(self.holder))
+        lines = [line for file in output.iterdir() for line in file.read_text().splitlines()]
+        if sum(self.type in line for line in lines) == self.entries:
+            self.note("the holder has rebuilt itself, and `salvage` has exported what only it had")
+        else:
+            self.fail(f"`salvage` exports {len(lines)} entries, and not the {self.entries} that the cluster lacks")
+        self.cluster.remove_set_aside(self.holder)
 
 
 class NewAddress(Fault):

@@ -22,6 +22,7 @@ class PartitionLeader(Fault):
 
     async def inject(self):
         node = await self.victim()
+        self.healthy = self.others(node)
         self.context.say(f"  node {node} is cut off from the other nodes")
         self.network.set(_between([node], self.others(node)), loss=1)
 
@@ -44,6 +45,7 @@ class CutIn(PartitionLeader):
     async def inject(self):
         node = await self.anybody()
         self.context.say(f"  {await self.called(node)} no longer hears the others")
+        self.healthy = self.others(node)
         self.network.set([(other, node) for other in self.others(node)], loss=1)
 
 
@@ -54,6 +56,7 @@ class CutOut(PartitionLeader):
     async def inject(self):
         node = await self.anybody()
         self.context.say(f"  {await self.called(node)} is no longer heard by the others")
+        self.healthy = self.others(node)
         self.network.set([(node, other) for other in self.others(node)], loss=1)
 
 

@@ -5,6 +5,7 @@ import signal
 
 from clients import CLIENTS
 from faults import Fault
+from network import NODES
 from processes import Failure
 
 HOUR_S = 3600
@@ -135,3 +136,22 @@ class ClockBehind(ClockAhead):
     name = "clock-behind"
     what = "the wall clock of one node jumps hours back, and ahead later"
     sign = -1
+
+
+class ClocksAhead(Fault):
+    name = "clocks-ahead"
+    what = "the wall clocks of two or all nodes jump ahead by more than the retention, and back later"
+    lasts_s = (5.0, 20.0)
+    needs = ("preload",)
+    healthy = NODES
+    jump_s = 40 * 24 * HOUR_S
+
+    async def inject(self):
+        self.nodes = self.random.sample(NODES, self.random.choice((2, 3)))
+        self.context.say(f"  the clocks of nodes {self.nodes} jump by 40 days")
+        for node in self.nodes:
+            self.cluster.preloads[node].clock.jump(self.jump_s)
+
+    async def heal(self):
+        for node in self.nodes:
+            self.cluster.preloads[node].clock.jump(-self.jump_s)

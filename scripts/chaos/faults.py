@@ -31,6 +31,8 @@ class Fault:
     needs = ()
     # Whether no request may fail.
     is_graceful = False
+    # The nodes that have to take writes from the end of `inject` until `heal`: a majority is healthy and connected.
+    healthy = ()
 
     def __init__(self, context):
         self.context = context

@@ -20,6 +20,7 @@ from processes import Failure
 CLONE_NEWNS = 0x00020000
 CLONE_NEWUSER = 0x10000000
 CLONE_NEWNET = 0x40000000
+MS_BIND = 0x1000
 MS_REC = 0x4000
 MS_PRIVATE = 1 << 18
 PR_SET_PDEATHSIG = 1
@@ -169,6 +170,14 @@ def mount_memory(folder, size_bytes):
         _call("mount", b"chaos", os.fsencode(folder), b"tmpfs", 0, options)
     except OSError as error:
         raise Failure(f"no tmpfs could be mounted: {error}") from error
+
+
+def mount_over(path, file):
+    """Shows `file` at `path`, to this process and its children."""
+    try:
+        _call("mount", os.fsencode(file), os.fsencode(path), None, MS_BIND, None)
+    except OSError as error:
+        raise Failure(f"nothing can be mounted over {path}: {error}") from error
 
 
 def unmount(folder):

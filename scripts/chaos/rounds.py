@@ -10,6 +10,7 @@ import time
 
 import auditlog
 import limiter
+import liveness
 from auditlog import Entry
 from clients import Clients
 from cluster import LeftBehind
@@ -50,6 +51,8 @@ class Round:
     # The longest time without a good answer, and without one to a change, within that.
     pause_s: float = 0.0
     write_pause_s: float = 0.0
+    # How many terms began.
+    terms: int = 0
     # What was promised and is not so.
     violations: list = dataclasses.field(default_factory=list)
     # What else went wrong: nodes that do not return, requests that failed and should not have.
@@ -105,6 +108,9 @@ class Rounds:
             await self._start_over()
         self._look_at_logs(said, result)
         await fault.restore()
+        for node in NODES:
+            if self.cluster.remove_set_aside(node):
+                result.failures.append(f"node {node} has set its data aside, which no fault had touched")
         result.is_finished = True
         self._tell(result)
 
@@ -126,15 +132,19 @@ class Rounds:
         try:
             await asyncio.sleep(self.timing.before_s)
             clients.check_alive()
+            term = await self.cluster.term()
             began = time.monotonic()
             await fault.inject()
+            injected = time.monotonic()
             longest = min(fault.lasts_s[1], self.timing.lasts_s)
             await asyncio.sleep(fault.random.uniform(min(fault.lasts_s[0], longest), longest))
-            self.say(f"  healed after {time.monotonic() - began:.1f} s")
+            healed = time.monotonic()
+            self.say(f"  healed after {healed - began:.1f} s")
             await fault.heal()
             await self._all_return(result)
             await asyncio.sleep(self.timing.after_s)
             ended = time.monotonic()
+            result.terms = await self.cluster.term() - term
             clients.check_alive()
         finally:
             gc.enable()
@@ -143,8 +153,9 @@ class Rounds:
         result.violations += await clients.reservations_violations()
         result.sent_elsewhere = clients.sent_elsewhere
         result.lasted_s = ended - began
-        result.pause_s = _longest_pause(clients.calls, began, ended, lambda _: True)
-        result.write_pause_s = _longest_pause(clients.calls, began, ended, _is_change)
+        result.pause_s = liveness.longest_pause(clients.calls, began, ended, lambda _: True)
+        result.write_pause_s = liveness.longest_pause(clients.calls, began, ended, liveness.is_change)
+        result.violations += liveness.violations(clients.calls, fault.healthy, injected, healed, result.terms)
         return clients.calls, clients.limiters
 
     async def _all_return(self, result):
@@ -210,7 +221,7 @@ class Rounds:
     def _tell(self, result):
         self.say(
             f"  {result.operations} operations, longest pause {result.pause_s:.2f} s"
-            f" ({result.write_pause_s:.2f} s of changes), {result.failed} failed,"
+            f" ({result.write_pause_s:.2f} s of changes), {result.terms} terms, {result.failed} failed,"
             f" {result.unknown} unknown {result.reasons}, {result.entries} entries,"
             f" {len(result.violations)} violations"
         )
@@ -221,7 +232,8 @@ class Rounds:
 
     async def look_back(self):
         """At the end: each round's entries are still there, and the same on every node."""
-        for result in self.done:
+        # A round that could not be played has no hash.
+        for result in filter(lambda result: result.log_hash, self.done):
             for node in NODES:
                 text = await self.cluster.export(node, result.name)
                 if hashlib.sha256(text).hexdigest() != result.log_hash:
@@ -236,23 +248,6 @@ def _entry(line):
     content = json.loads(line)
     own_id = content.get("details", {}).get("own", "")
     return Entry(content["id"], content["timestamp"], own_id, content.get("userId", ""))
-
-
-def _is_change(call):
-    """Whether an answer took a place in the log."""
-    if call.kind == "check":
-        return call.answer[0]
-    return call.kind != "query"
-
-
-def _longest_pause(calls, began, ended, wanted):
-    """The longest time between two good answers, whoever asked and whoever answered."""
-    answered = sorted(
-        call.ended for call in calls
-        if call.fate is Fate.DONE and began <= call.ended <= ended and wanted(call)
-    )
-    moments = [began, *answered, ended]
-    return max(after - before for before, after in zip(moments, moments[1:]))
 
 
 def _count(calls, result):

@@ -6,7 +6,9 @@ CONTROL is a socket, each DEVICE the TUN of a host whose address ends in HOST; a
 this process. A line on the socket is a JSON list of rules, [source, destination, rule], which takes
 the place of all rules before and is answered with a line. A rule is {"loss": 0 to 1, "delay_ms": n,
 "jitter_ms": n}, all of them 0 by default: a loss of 1 is a cut. Jitter, at random up to its bound,
-also changes the order of packets. It ends when the socket is closed.
+also changes the order of packets. With "reset": true, packets are answered as by a closed TCP port.
+With "port": n or "above_bytes": n, the rule is only for packets to that TCP port, or for larger ones.
+The switch ends when the socket is closed.
 """
 
 import heapq
@@ -18,11 +20,12 @@ import signal
 import sys
 import time
 
+import packets
+from packets import DESTINATION
+
 PACKET_BYTES_MAX = 65_536
 # Of one device at a time, so that the others get their turn.
 PACKETS_AT_ONCE = 64
-# Of an IPv4 header (RFC 791): the last byte of the destination.
-DESTINATION = 19
 
 
 class Switch:
@@ -78,8 +81,11 @@ class Switch:
             if device is None:
                 continue
             rule = self.rules.get((source, to)) if self.rules else None
-            if rule is None:
+            if rule is None or not _matches(rule, packet):
                 self._write(device, packet)
+            elif rule.get("reset"):
+                if packets.port(packet) is not None and (answer := packets.reset(packet)):
+                    self._write(file, answer)
             elif self.random.random() >= rule.get("loss", 0):
                 late_ms = rule.get("delay_ms", 0) + self.random.random() * rule.get("jitter_ms", 0)
                 if late_ms:
@@ -101,6 +107,11 @@ class Switch:
         except OSError:
             # A full queue loses packets, as in any network.
             pass
+
+
+def _matches(rule, packet):
+    is_large = len(packet) > rule.get("above_bytes", 0)
+    return is_large and ("port" not in rule or rule["port"] == packets.port(packet))
 
 
 def main():

@@ -2,16 +2,24 @@
 
 import json
 import socket
+import struct
 import threading
 import time
 import unittest
 
+import packets
 from switch import Switch
 
 
 def packet(to, payload):
     """What the switch looks at of an IPv4 packet: the version, and the end of the destination."""
     return bytes([0x45]) + bytes(18) + bytes([to]) + payload
+
+
+def segment(source, to, port, flags):
+    """A TCP packet from port 50000, with the sequence number 7, which acknowledges 9."""
+    ip = struct.pack("!B8xB2x3xB3xB", 0x45, packets.TCP, source, to)
+    return ip + struct.pack("!HHIIBB6x", 50_000, port, 7, 9, 5 << 4, flags)
 
 
 class Rules(unittest.TestCase):
@@ -67,6 +75,24 @@ class Rules(unittest.TestCase):
         self.tell()
         self.send(1, 2, b"healed")
         self.assertEqual(self.arrived(2), b"healed")
+
+    def test_a_rule_may_be_for_large_packets_alone(self):
+        self.tell([1, 2, {"loss": 1, "above_bytes": 100}])
+        self.send(1, 2, bytes(81))
+        self.send(1, 2, bytes(80))
+        self.assertEqual(self.arrived(2), bytes(80))
+
+    def test_one_port_is_rejected(self):
+        self.tell([1, 2, {"reset": True, "port": 7101}])
+        for port, flags in ((7101, packets.RST), (7101, packets.SYN), (7101, packets.ACK), (7001, packets.SYN)):
+            self.ours[1].send(segment(1, 2, port, flags))
+        self.assertEqual(packets.port(self.ours[2].recv(2048)), 7001)
+        for expected in ((0, 8, packets.RST | packets.ACK), (9, 0, packets.RST)):
+            answer = self.ours[1].recv(2048)
+            self.assertEqual(struct.unpack_from("!HHIIxB", answer, 20), (7101, 50_000, *expected))
+            self.assertEqual(answer[packets.DESTINATION], 1)
+            self.assertEqual(packets.checksum(answer[:20]), 0)
+            self.assertEqual(packets.checksum(answer[12:] + struct.pack("!HH", packets.TCP, 20)), 0)
 
     def test_some_are_lost(self):
         self.tell([1, 2, {"loss": 0.5}])

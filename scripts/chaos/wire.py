@@ -36,7 +36,8 @@ class Client:
         """The status and the body of the answer. Fails with `NotSent` or `Lost`."""
         reader, writer = await self._connection(node)
         host = "%s:%d" % self.network.http(node)
-        head = f"{method} {path} HTTP/1.1\r\nhost: {host}\r\ncontent-length: {len(body)}\r\n\r\n"
+        head = f"{method} {path} HTTP/1.1\r\nhost: {host}\r\ncontent-length: {len(body)}\r\n"
+        head += "content-type: application/json\r\n\r\n" if body else "\r\n"
         try:
             async with asyncio.timeout(timeout_s):
                 writer.write(head.encode() + body)
