@@ -44,10 +44,34 @@ fn is_unreadable(message: &str) -> bool {
 }
 
 /// Refuses an instance that has lost the file which names its `MANIFEST`. RocksDB would create a new one, and delete all
-/// tables.
+/// tables. Also refuses what [`check_record_types`] does.
 pub(super) fn check_current(dir: &Path) -> io::Result<()> {
     if dir.exists() && !dir.join("CURRENT").exists() && !tables_in(dir)?.is_empty() {
         return Err(files::damaged(&dir.join("CURRENT"), "it is missing"));
+    }
+    check_record_types(dir)
+}
+
+/// Refuses a `MANIFEST` with a record of a type that none is written with. One flipped bit gives a type of recycled logs,
+/// and RocksDB then reads this record again for ever, before it looks at its checksum (`db/log_reader.cc`). It finds all
+/// other damage by itself.
+fn check_record_types(dir: &Path) -> io::Result<()> {
+    const BLOCK_BYTES: usize = 32 * 1024;
+    const PADDING: u8 = 0;
+    const TYPE_MAX: u8 = 4;
+    let Ok(name) = fs::read_to_string(dir.join("CURRENT")) else { return Ok(()) };
+    let path = dir.join(name.trim_end());
+    let Ok(bytes) = fs::read(&path) else { return Ok(()) };
+    for mut block in bytes.chunks(BLOCK_BYTES) {
+        // A checksum, a length and a type.
+        while let [_, _, _, _, low, high, kind, rest @ ..] = block
+            && *kind != PADDING
+        {
+            if *kind > TYPE_MAX {
+                return Err(files::damaged(&path, format!("a record of type {kind}")));
+            }
+            block = rest.get(usize::from(u16::from_le_bytes([*low, *high]))..).unwrap_or_default();
+        }
     }
     Ok(())
 }
@@ -67,6 +91,7 @@ pub(super) fn looking_options() -> Options {
 
 /// Opens all column families of the instance in `dir`.
 pub(super) fn open_read_only(options: &Options, dir: &Path) -> io::Result<DB> {
+    check_record_types(dir)?;
     let failed = |error| fault("open", dir, &error);
     let families = DB::list_cf(options, dir).map_err(failed)?;
     DB::open_cf_for_read_only(options, dir, families, false).map_err(failed)

@@ -114,6 +114,30 @@ fn a_table_that_was_damaged_before_its_snapshot_is_neither_sent_nor_accepted() {
 }
 
 #[test]
+fn a_flipped_bit_in_the_type_of_a_manifest_record_is_found() {
+    let dir = TempDir::new().unwrap();
+    let state = open(dir.path());
+    commit(&state, 1);
+    drop(state);
+    let instance = folder(dir.path(), 1);
+    let name = fs::read_to_string(instance.join("CURRENT")).unwrap();
+    let path = instance.join(name.trim_end());
+    let intact = fs::read(&path).unwrap();
+    // The second record. A header has 7 bytes, and ends with a length and the type.
+    let at = 7 + usize::from(u16::from_le_bytes([intact[4], intact[5]])) + 6;
+    for bit in 0..8 {
+        let mut bytes = intact.clone();
+        bytes[at] ^= 1 << bit;
+        fs::write(&path, bytes).unwrap();
+        let looked = crate::rocks::look_into(&instance, |_| Ok(()));
+        for opened in [looked, StateStore::open(dir.path(), OPTIONS).map(drop)] {
+            let error = opened.unwrap_err();
+            assert!(common::damage::Finding::of(&error).is_some(), "bit {bit}: {error}");
+        }
+    }
+}
+
+#[test]
 fn a_kill_leaves_the_state_of_the_last_flush_and_a_close_flushes() {
     let dir = TempDir::new().unwrap();
     let state = open(dir.path());
