@@ -231,14 +231,14 @@ pub(super) enum Note {
     WaitsForLeader,
 }
 
-/// Why a cluster cannot begin with a peer.
+/// Why a cluster cannot begin with a peer. Of several reasons, the first is reported: it does not go away by waiting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Mismatch {
+    OtherBackup,
+    OtherMembers,
     HasLostData,
     Restored,
     NotRestored,
-    OtherBackup,
-    OtherMembers,
 }
 
 impl Join {
@@ -346,8 +346,8 @@ impl Join {
             self.lose_data();
             return Some(Note::NoData);
         }
-        let mut answers = round.answers.iter();
-        if let Some((peer, why)) = answers.find_map(|(id, it)| Some((*id, mismatch(&own, it)?))) {
+        let reasons = round.answers.iter().filter_map(|(id, it)| Some((mismatch(&own, it)?, *id)));
+        if let Some((why, peer)) = reasons.min() {
             return Some(Note::WaitsForPeer { peer, why });
         }
         if round.answers.len() + 1 < round.members.nodes.len() {
