@@ -82,12 +82,20 @@ groups:
           runbook_url: docs/operating.md#tallykeeppeerunreachable
 
       - alert: TallykeepClockOff
-        expr: tallykeep_clock_trusted{job="tallykeep"} == 0
+        expr: abs(tallykeep_clock_offset_seconds{job="tallykeep"}) > 5
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "The clock of {{ $labels.instance }} is more than 5 s from its peers'."
+          summary: "The clock of {{ $labels.instance }} is more than 5 s from the cluster's."
           runbook_url: docs/operating.md#tallykeepclockoff
+
+      - alert: TallykeepDeletionWaits
+        expr: max by (job) (tallykeep_clock_unconfirmed_seconds{job="tallykeep"}) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The cluster's clock has skipped {{ $value | humanizeDuration }}. Deletion waits until it is confirmed."
+          runbook_url: docs/operating.md#tallykeepdeletionwaits
 
       - alert: TallykeepRestarts
         expr: changes(process_start_time_seconds{job="tallykeep"}[30m]) > 2

@@ -177,15 +177,29 @@ tests:
   - name: TallykeepClockOff
     interval: 15s
     input_series:
-      - { series: 'tallykeep_clock_trusted{job="tallykeep", instance="a:7001"}', values: '0x40' }
+      - { series: 'tallykeep_clock_offset_seconds{job="tallykeep", instance="a:7001"}', values: '-3600x40' }
     alert_rule_test:
       - alertname: TallykeepClockOff
         eval_time: 5m
         exp_alerts:
           - exp_labels: { severity: 'warning', job: 'tallykeep', instance: 'a:7001' }
             exp_annotations:
-              summary: 'The clock of a:7001 is more than 5 s from its peers''.'
+              summary: 'The clock of a:7001 is more than 5 s from the cluster''s.'
               runbook_url: docs/operating.md#tallykeepclockoff
+
+  - name: TallykeepDeletionWaits
+    interval: 15s
+    input_series:
+      - { series: 'tallykeep_clock_unconfirmed_seconds{job="tallykeep", instance="a:7001"}', values: '86400x40' }
+      - { series: 'tallykeep_clock_unconfirmed_seconds{job="tallykeep", instance="b:7001"}', values: '86400x40' }
+    alert_rule_test:
+      - alertname: TallykeepDeletionWaits
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: 'warning', job: 'tallykeep' }
+            exp_annotations:
+              summary: 'The cluster''s clock has skipped 1d 0h 0m 0s. Deletion waits until it is confirmed.'
+              runbook_url: docs/operating.md#tallykeepdeletionwaits
 
   - name: TallykeepRestarts
     interval: 15s
@@ -483,7 +497,8 @@ tests:
       - { series: 'tallykeep_raft_term{job="tallykeep", instance="a:7001"}', values: '7x240 8x240' }
       - { series: 'tallykeep_raft_last_log_index{job="tallykeep", instance="a:7001"}', values: '1000+500x480' }
       - { series: 'tallykeep_raft_applied_index{job="tallykeep", instance="a:7001"}', values: '990+500x480' }
-      - { series: 'tallykeep_clock_trusted{job="tallykeep", instance="a:7001"}', values: '1x480' }
+      - { series: 'tallykeep_clock_offset_seconds{job="tallykeep", instance="a:7001"}', values: '0.2x480' }
+      - { series: 'tallykeep_clock_unconfirmed_seconds{job="tallykeep", instance="a:7001"}', values: '0x480' }
       - { series: 'process_start_time_seconds{job="tallykeep", instance="a:7001"}', values: '100x480' }
       - { series: 'tallykeep_build_info{job="tallykeep", instance="a:7001", version="0.1.0"}', values: '1x480' }
       - { series: 'tallykeep_http_requests_total{job="tallykeep", instance="a:7001", status="200", endpoint="/check"}', values: '0+1000x480' }
@@ -514,7 +529,8 @@ tests:
       - { series: 'tallykeep_raft_term{job="tallykeep", instance="b:7001"}', values: '7x240 8x240' }
       - { series: 'tallykeep_raft_last_log_index{job="tallykeep", instance="b:7001"}', values: '1000+500x480' }
       - { series: 'tallykeep_raft_applied_index{job="tallykeep", instance="b:7001"}', values: '990+500x480' }
-      - { series: 'tallykeep_clock_trusted{job="tallykeep", instance="b:7001"}', values: '1x480' }
+      - { series: 'tallykeep_clock_offset_seconds{job="tallykeep", instance="b:7001"}', values: '0.2x480' }
+      - { series: 'tallykeep_clock_unconfirmed_seconds{job="tallykeep", instance="b:7001"}', values: '0x480' }
       - { series: 'process_start_time_seconds{job="tallykeep", instance="b:7001"}', values: '100x480' }
       - { series: 'tallykeep_build_info{job="tallykeep", instance="b:7001", version="0.1.0"}', values: '1x480' }
       - { series: 'tallykeep_http_requests_total{job="tallykeep", instance="b:7001", status="200", endpoint="/check"}', values: '0+1000x480' }
@@ -548,7 +564,8 @@ tests:
       - { series: 'tallykeep_raft_term{job="tallykeep", instance="c:7001"}', values: '7x240 8x240' }
       - { series: 'tallykeep_raft_last_log_index{job="tallykeep", instance="c:7001"}', values: '1000+500x480' }
       - { series: 'tallykeep_raft_applied_index{job="tallykeep", instance="c:7001"}', values: '990+500x480' }
-      - { series: 'tallykeep_clock_trusted{job="tallykeep", instance="c:7001"}', values: '1x480' }
+      - { series: 'tallykeep_clock_offset_seconds{job="tallykeep", instance="c:7001"}', values: '0.2x480' }
+      - { series: 'tallykeep_clock_unconfirmed_seconds{job="tallykeep", instance="c:7001"}', values: '0x480' }
       - { series: 'process_start_time_seconds{job="tallykeep", instance="c:7001"}', values: '100x480' }
       - { series: 'tallykeep_build_info{job="tallykeep", instance="c:7001", version="0.1.0"}', values: '1x480' }
       - { series: 'tallykeep_http_requests_total{job="tallykeep", instance="c:7001", status="200", endpoint="/check"}', values: '0+1000x480' }
@@ -584,6 +601,7 @@ tests:
       - { alertname: TallykeepApplyBehind, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepPeerUnreachable, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepClockOff, eval_time: 2h, exp_alerts: [] }
+      - { alertname: TallykeepDeletionWaits, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepRestarts, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepUpgradeUnfinished, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepErrors, eval_time: 2h, exp_alerts: [] }

@@ -16,7 +16,7 @@ from generate import CONNECTIONS, Generator
 from nodes import Nodes
 from peers import address
 from processes import Failure, Servers, listens, wait_until
-from reading import Connection, Watch, cluster_s, download, percentile, query
+from reading import Connection, Watch, download, follow_clocks, percentile, query
 from tallykeep import NODES
 
 DAYS = 30
@@ -51,8 +51,6 @@ START_TIMEOUT_S = 30
 # How far the clock jumps in the control of what a jump costs by itself.
 CONTROL_JUMP_S = 2 * HOUR_S
 EXPIRY_TIMEOUT_S = 120
-# How long the cluster may take to follow wall clocks that have all jumped.
-FOLLOW_TIMEOUT_S = 10
 
 MIB = 1024**2
 
@@ -111,12 +109,7 @@ class Decade:
         connection = Connection(NODES[self.nodes.leader()])
         for number, slot in enumerate(slots):
             self.clock.set(self.first_s + slot)
-            # The cluster follows a jump once its nodes have told each other of it.
-            wait_until(
-                lambda: cluster_s(connection) >= self.first_s + slot,
-                FOLLOW_TIMEOUT_S,
-                "the cluster follows the wall clocks",
-            )
+            follow_clocks(connection)
             share = self.count * (number + 1) // len(slots) - written
             began = time.monotonic()
             fill.entries(written, share)
@@ -134,7 +127,7 @@ class Decade:
         )
 
     def _fill_identifiers(self):
-        """At the true time, which the cluster's clock follows at once: all nodes agree."""
+        """At the true time, which the cluster's clock takes when all nodes start."""
         self._say(f"{self.count:,} identifiers")
         self.nodes.start()
         before = self.nodes.rows_bytes()
@@ -424,13 +417,16 @@ class Decade:
             self.clock.jump(jump_s)
             if watch is not None:
                 watch.start()
+            follow_clocks(connection)
 
+        connection = Connection(NODES[self.nodes.leader()])
         timer = threading.Timer(PIECE_S / 2, jump)
         timer.start()
         try:
             return self.generator.open(self.nodes, 5 * PIECE_S, self.count, MODERATE_RATE)
         finally:
             timer.join()
+            connection.close()
 
     # --- the rest -----------------------------------------------------------------------------
 

@@ -71,11 +71,11 @@ def query(connection, **asked):
     return seconds * 1000, page["entries"]
 
 
-def cluster_s(connection):
-    """The cluster's clock, in seconds since the Unix epoch: the window of a check begins with it."""
-    check = {"identifier": "clock", "config": {"requests": 1_000, "windowMs": 1}}
-    _, body = connection.post("/check", json.dumps(check).encode())
-    return (json.loads(body)["resetTime"] - 1) / 1000
+def follow_clocks(connection):
+    """Sets the cluster's clock to the nodes' wall clocks and confirms it: it follows no jump."""
+    _, body = connection.post("/admin/clock/set", b"")
+    confirm = {"time": json.loads(body)["time"]}
+    connection.post("/admin/clock/confirm", json.dumps(confirm).encode())
 
 
 def percentile(figures, part):

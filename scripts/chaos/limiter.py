@@ -14,7 +14,7 @@ import dataclasses
 
 from history import Fate
 
-# A cluster's clock may be so far from this machine's: the nodes follow a clock that is within five
+# A cluster's clock may be so far from this machine's: it slews towards clocks that are within five
 # seconds of the others' (docs/internals/time-and-retries.md).
 CLOCK_TOLERANCE_S = 6.0
 # After so many states a search is given up and said to be undecided.

@@ -8,6 +8,7 @@
 //! only describe them.
 
 mod batch;
+mod clock;
 mod cluster;
 mod entries;
 mod legal_holds;
@@ -20,6 +21,7 @@ mod settings;
 mod tokens;
 
 pub use batch::{CheckBatch, ImportBatch, Items, LogBatch};
+pub use clock::{Clock, ConfirmClock};
 pub use cluster::{
     Certificate, Change, Changed, Cluster, Disk, Member, Membership, Node, Role, StateHash, View,
 };

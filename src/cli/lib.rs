@@ -5,6 +5,7 @@
 
 mod access_log;
 mod backup;
+mod clock;
 mod envoy;
 mod error;
 pub mod exit;
@@ -79,6 +80,8 @@ pub enum Command {
     Status(status::Args),
     /// Show or change the members of the cluster.
     Members(members::Args),
+    /// Show, set or confirm the cluster's clock.
+    Clock(clock::Args),
     /// Inspect the objects of the cluster: limiters and the days of the audit log.
     Objects(objects::Args),
     /// Show or change policies, the limits of checks that do not specify one.
@@ -138,6 +141,7 @@ async fn carry_out(command: Command) -> Result<ExitCode, Error> {
         Command::Replay(args) => replay::run(args).await,
         Command::Status(args) => status::run(args).await,
         Command::Members(args) => members::run(args).await,
+        Command::Clock(args) => clock::run(args).await,
         Command::Objects(args) => objects::run(args).await,
         Command::Policy(args) => policy::run(args).await,
         Command::Settings(args) => settings::run(args).await,

@@ -12,7 +12,7 @@ use common::limits::{CLIENT_RETRY_INTERVAL, COMMAND_TIMEOUT};
 
 use super::error::message;
 use super::terminal::{columns, plain};
-use super::{Endpoints, Error, exit};
+use super::{Endpoints, Error, clock, exit};
 
 /// Arguments of `tallykeep status`.
 #[derive(Clone, Debug, clap::Args)]
@@ -32,6 +32,7 @@ struct Row {
     endpoint: String,
     ready: bool,
     view: Option<Cluster>,
+    clock: Option<api::Clock>,
     /// Why a node that answers does not report its status.
     rejected: Option<String>,
 }
@@ -92,12 +93,16 @@ async fn look(client: &Client) -> Vec<Row> {
             Err(error) if error.kind() == ErrorKind::Request => (None, Some(message(&error))),
             Err(_) => (None, None),
         };
-        Row { endpoint: endpoint.to_owned(), ready, view, rejected }
+        let clock = match view {
+            Some(_) => ask(&clock::PATH).await.and_then(|answer| answer.json()).ok(),
+            None => None,
+        };
+        Row { endpoint: endpoint.to_owned(), ready, view, clock, rejected }
     };
     join_all(client.nodes().map(|(endpoint, node)| look(endpoint, node))).await
 }
 
-/// The rows under a heading, in columns.
+/// The rows under a heading, in columns, and warnings about the clocks.
 fn table(rows: &[Row]) -> String {
     let mut cells =
         vec![["ENDPOINT", "NODE", "ROLE", "TERM", "APPLIED", "DISK", "READY"].map(String::from)];
@@ -121,7 +126,8 @@ fn table(rows: &[Row]) -> String {
             }
         });
     }
-    columns(&cells)
+    let clocks = rows.iter().filter(|row| row.ready).filter_map(|row| row.clock.as_ref());
+    columns(&cells) + &clocks.map(clock::warnings).collect::<String>()
 }
 
 #[cfg(test)]
@@ -162,12 +168,14 @@ mod tests {
                 endpoint: "http://127.0.0.1:7001".into(),
                 ready: false,
                 view: None,
+                clock: None,
                 rejected: None,
             },
             Row {
                 endpoint: "http://127.0.0.1:7002".into(),
                 ready: true,
                 view: Some(view),
+                clock: None,
                 rejected: None,
             },
         ];

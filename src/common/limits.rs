@@ -374,10 +374,13 @@ pub const RETENTION_MS_DEFAULT: u64 = 30 * 24 * 60 * 60 * 1000;
 
 // --- the cluster's clock ----------------------------------------------------------------------
 
-/// A leader follows its wall clock forward by at most this much without its peers' agreement.
-pub const CLOCK_STEP_MS_MAX: u64 = 1_000;
-/// A wall clock further than this from the median of the cluster is not trusted.
+/// Clocks agree if they differ by at most this much.
 pub const CLOCK_SKEW_MS_MAX: u64 = 5_000;
+/// The greatest difference between the cluster's clock and the wall clocks that is removed without an operator, and the
+/// longest gap that needs no confirmation. All nodes must agree on it, so a change needs a new command version.
+pub const CLOCK_ERROR_MS_MAX: u64 = 15 * 60 * 1000;
+/// A wall clock that shows an earlier date than this, 2023-01-01, was never set. All nodes must agree on it.
+pub const CLOCK_SET_SINCE_MS: u64 = 1_672_531_200_000;
 
 // --- between nodes ----------------------------------------------------------------------------
 

@@ -266,6 +266,11 @@ pub(super) fn unexpected(outcome: &Outcome) -> Error {
                 limits::EXCEPTIONS_MAX
             ),
         ),
+        Outcome::Refused(Refusal::ClockDiffers) => Error::new(
+            Kind::Conflict,
+            "clock_differs",
+            "the cluster's clock is more than 15 minutes from this time: nothing was confirmed",
+        ),
         Outcome::Refused(Refusal::LegalHoldsFull) => Error::new(
             Kind::Conflict,
             "holds_full",

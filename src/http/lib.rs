@@ -15,6 +15,7 @@ mod body;
 mod budget;
 mod cancellable;
 mod check;
+mod clock;
 mod connection;
 mod envoy;
 mod error;

@@ -63,7 +63,9 @@ pub(super) async fn show(
         (_, Some(Exception::Limits(limits))) => limits,
         (Some((policy, _)), _) => &policy.limits,
     };
-    let mut limits = counts(&cell.unwrap_or_default().counters, policy, now_ms);
+    let mut cell = cell.unwrap_or_default();
+    cell.correct(&api.cluster.progress().borrow().clock);
+    let mut limits = counts(&cell.counters, policy, now_ms);
     if let Some(Exception::Blocked { .. }) = exception {
         limits.iter_mut().for_each(|limit| limit.remaining = Some(0));
     }

@@ -135,7 +135,8 @@ pub(super) async fn show(
     let object = place.object.map(|object| object.id);
     let found = api.cluster.read(|view| reservation::find(view, namespace, object, &id)).await?;
     let found = found.ok_or_else(unknown)?;
-    Ok(json_response(&shown(id, found.shown(api.cluster.now_ms()))))
+    let clock = api.cluster.progress().borrow().clock;
+    Ok(json_response(&shown(id, found.shown(api.cluster.steady_ms(), &clock))))
 }
 
 /// `POST /reservations/{reservation}/commit`: sets what the request has really cost.

@@ -20,8 +20,8 @@ use common::scopes::Scopes;
 use super::openapi::operation::Operation;
 use super::openapi::{self, operations};
 use super::{
-    Api, admin, audit, backup, batch, check, envoy, export, import, inspect, legal_holds, limiters,
-    metrics, policies, proof, redactions, reserve, settings, tail, tokens, ui,
+    Api, admin, audit, backup, batch, check, clock, envoy, export, import, inspect, legal_holds,
+    limiters, metrics, policies, proof, redactions, reserve, settings, tail, tokens, ui,
 };
 use crate::bindings::Class::{self, AuditLogger, RateLimiter};
 
@@ -164,6 +164,13 @@ fn table() -> Vec<Route> {
             .doc("settings", "Show the cluster's retention, archive, idempotency keys and quotas", operations::settings),
         post("/admin/settings", ADMIN, settings::change)
             .doc("changeSettings", "Change the cluster's settings", operations::change_settings),
+        get("/admin/clock", READ_OR_ADMIN, clock::show)
+            .doc("clock", "Show the cluster's clock and the wall clocks", |it| it.answers::<api::Clock>()),
+        post("/admin/clock/set", ADMIN, clock::set)
+            .doc("setClock", "Set the cluster's clock to the wall clocks, forward or back", |it| it.answers::<api::Clock>()),
+        post("/admin/clock/confirm", ADMIN, clock::confirm)
+            .doc("confirmClock", "Confirm the cluster's clock, so that deletion goes on",
+                |it| it.takes_exactly::<api::ConfirmClock>().answers::<api::Clock>()),
         get("/admin/holds", READ_OR_ADMIN, legal_holds::list)
             .doc("holds", "List the legal holds in force", |it| it.answers::<api::LegalHolds>()),
         put("/admin/holds/{name}", ADMIN, legal_holds::put)

@@ -1,14 +1,14 @@
 //! Audit shards: appends entries, and removes them after their retention.
 //!
 //! Invariants:
-//! - The sequence numbers of a shard are dense, and times never decrease with them. So a time range is a sequence
-//!   range.
+//! - The sequence numbers of a shard are dense, and times decrease with them only where the clock was set back
+//!   ([`Shard::runs`]). So a time range is a sequence range in each run.
 //! - The machine stores the body of an entry without parsing it. Only an import reads the id in it.
 //! - A shard has a row and exactly one alarm row while it has entries, and neither otherwise. Only the [`ledger`] has no
 //!   alarm, because it never expires. The alarm's time is the time of the oldest entry, or later if expired entries were
 //!   imported ([`super::import`]), or if a legal hold or the archive needs the shard for longer. It is not the time at
 //!   which the entry is due, so a change of the retention rewrites no alarms. An entry is due when
-//!   `time + retention <= now`.
+//!   `time + retention <= now`, by the confirmed date ([`super::Clock`]).
 //! - Each entry is a leaf of its shard's Merkle tree ([`tlog`]). When the entry expires, its leaf stays until the whole
 //!   shard has expired. So the proofs of later entries stay valid.
 
@@ -23,7 +23,7 @@ use super::command::{Archived, NewEntry, ShardRef, Terms};
 use super::entry::{day_at, id_in};
 use super::keys::{self, Alarm};
 use super::legal_hold::{self, LegalHolds};
-use super::object::{NamespaceId, ObjectRecord, ObjectRef, ObjectState, Shard};
+use super::object::{NamespaceId, ObjectRecord, ObjectRef, ObjectState, Run, Shard, StepBack};
 use super::outcome::{Outcome, Refusal, Ticked};
 use super::quota::KEY_BYTES;
 use super::settings::SettingsRecord;
@@ -226,11 +226,12 @@ pub(super) fn record(
             redacted: 0,
             is_sealed: false,
             tree: Frontier::default(),
+            steps_back: Vec::new(),
         }),
     }
 }
 
-/// Appends an entry, which must not be older than the last one. Returns `false` if the object is not a shard. The first
+/// Appends an entry. Returns `false` if the object is not a shard. The first
 /// entry of a day seals the days before.
 pub(super) fn add(
     tx: &mut Transaction,
@@ -261,6 +262,12 @@ pub(super) fn add(
     // The shard has a row only if it has entries.
     let before = (shard.entries() > 0).then(|| shard.bytes_taken());
     let sequence = shard.next_sequence;
+    if entry.at_ms < shard.last_ms {
+        shard.steps_back.push(StepBack { sequence, from_ms: shard.last_ms, to_ms: entry.at_ms });
+        if entry.at_ms < shard.first_ms {
+            move_alarm(&mut tx.rows, object, shard, entry.at_ms)?;
+        }
+    }
     for key in keys::index_of(shard.number, sequence, entry.terms) {
         tx.rows.put(Table::Index, key, Vec::new());
     }
@@ -277,6 +284,22 @@ pub(super) fn add(
     tx.usage.warn_if_near(&tx.settings.quotas, object, before, after);
     tx.rows.write(Table::Object, keys::object(object), record);
     Ok(true)
+}
+
+/// Moves a shard's alarm from the time of its first entry, if it is still there, to `to_ms`.
+pub(super) fn move_alarm(
+    rows: &mut Overlay,
+    object: &ObjectRef,
+    shard: &Shard,
+    to_ms: u64,
+) -> io::Result<()> {
+    let object = keys::object(object);
+    let alarm = keys::alarm(Alarm::Shard, shard.first_ms, &object);
+    if rows.get(Table::Alarm, &alarm)?.is_some() {
+        rows.delete(Table::Alarm, alarm);
+        rows.put(Table::Alarm, keys::alarm(Alarm::Shard, to_ms, &object), Vec::new());
+    }
+    Ok(())
 }
 
 /// Logs the trees of all days before `day` in the ledger, unless it has them.
@@ -330,7 +353,8 @@ pub(super) fn forget_archived(tx: &mut Transaction) -> io::Result<()> {
 /// Removes expired data within the limits of one tick. At most `entries_max` entries are removed one by one.
 pub(super) fn tick(tx: &mut Transaction, entries_max: usize, done: &mut Ticked) -> io::Result<()> {
     let expiry_ms = SettingsRecord::load(&tx.rows)?.expiry_ms();
-    let Some(cutoff_ms) = tx.now_ms().checked_sub(expiry_ms) else { return Ok(()) };
+    let Some(cutoff_ms) = tx.confirmed_ms().checked_sub(expiry_ms) else { return Ok(()) };
+    let now_ms = tx.now_ms();
     let (from, to) = keys::alarms_between(Alarm::Shard, 0, cutoff_ms);
     let due = tx.rows.scan(Table::Alarm, &from, &to, limits::TICK_SHARDS_MAX)?;
     done.more |= due.len() == limits::TICK_SHARDS_MAX;
@@ -351,10 +375,13 @@ pub(super) fn tick(tx: &mut Transaction, entries_max: usize, done: &mut Ticked) 
         };
         tx.rows.delete(Table::Alarm, alarm.clone());
         let in_archive = tx.settings.archive.is_some() && shard.day.is_some();
-        let later_ms = if in_archive && shard.last_ms > cutoff_ms {
+        let runs = due_until(shard, now_ms, cutoff_ms);
+        let kept = runs.iter().filter(|(run, due_ms)| run.last_ms > *due_ms);
+        let kept_ms = kept.map(|(run, _)| run.last_ms).min();
+        let later_ms = if in_archive && kept_ms.is_some() {
             // The day expires as a whole. If an entry is redacted, the day is archived again, with the texts of all others.
-            Some(shard.last_ms)
-        } else if legal_hold::is_held(&holds, shard.first_ms, shard.last_ms)
+            kept_ms
+        } else if shard.runs().any(|run| legal_hold::is_held(&holds, run.first_ms, run.last_ms))
             || (in_archive && !shard.is_archived())
         {
             // Otherwise each tick would find the shards that are kept, and perhaps no others.
@@ -367,23 +394,41 @@ pub(super) fn tick(tx: &mut Transaction, entries_max: usize, done: &mut Ticked) 
             continue;
         }
         let before = shard.bytes_taken();
-        if shard.last_ms <= cutoff_ms {
+        if kept_ms.is_none() {
             remove(&mut tx.rows, namespace, object, shard);
             tx.usage.resize(namespace, Some(before), None);
             ledger::ended(tx, "expired", shard)?;
             done.shards += 1;
             continue;
         }
-        let removed = trim(&mut tx.rows, shard, cutoff_ms, budget)?;
+        let (run, due_ms) = runs[0];
+        let entries = usize::try_from(run.next_sequence - run.first_sequence).unwrap_or(usize::MAX);
+        let removed = trim(&mut tx.rows, shard, due_ms, budget.min(entries))?;
+        shard.steps_back.retain(|step| step.sequence >= shard.first_sequence);
         budget -= removed;
         done.entries += removed as u64;
         done.more |= budget == 0;
         tx.usage.resize(namespace, Some(before), Some(shard.bytes_taken()));
-        let alarm = keys::alarm(Alarm::Shard, shard.first_ms, object);
+        // A run from the future goes with the first entry after it. That is looked at once, or until the run is gone.
+        let next_ms = shard.runs().nth(1).map(|next| next.first_ms);
+        let next_ms = next_ms.filter(|next_ms| *next_ms > cutoff_ms || removed > 0);
+        let alarm =
+            keys::alarm(Alarm::Shard, shard.first_ms.min(next_ms.unwrap_or(u64::MAX)), object);
         tx.rows.put(Table::Alarm, alarm, Vec::new());
         tx.rows.write(Table::Object, object.to_vec(), &record);
     }
     Ok(())
+}
+
+/// The runs of a shard, each with the time up to which its entries are due. That is `cutoff_ms`. But a run whose time is
+/// still in the future is due with the first entry after it. Otherwise it would keep all later entries, maybe for years.
+fn due_until(shard: &Shard, now_ms: u64, cutoff_ms: u64) -> Vec<(Run, u64)> {
+    let next = shard.runs().skip(1).map(Some).chain([None]);
+    let due = |(run, next): (Run, Option<Run>)| {
+        let is_older = run.last_ms > now_ms && next.is_some_and(|next| next.first_ms <= cutoff_ms);
+        (run, if is_older { run.last_ms } else { cutoff_ms })
+    };
+    shard.runs().zip(next).map(due).collect()
 }
 
 /// Removes a shard whose entries are all due.

@@ -22,7 +22,7 @@ use super::version::VERSION_MIN;
 /// One log entry: everything that the leader proposed together.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Batch {
-    /// The cluster's clock when the leader made the batch, in ms since the Unix epoch.
+    /// The steady time when the leader made the batch, in ms. See [`super::Clock`].
     pub at_ms: u64,
     /// Random bytes for the ids and the salts of the batch's audit entries.
     pub random: [u8; RANDOM_BYTES],
@@ -115,6 +115,11 @@ pub enum Command {
         /// The revision that the stored settings must have; `None` if that does not matter.
         revision: Option<u64>,
     },
+    /// Moves the date forward, because no node has measured the time since the last batch. Valid only outside a session.
+    StartClock {
+        /// The wall clock of a majority, in ms since the Unix epoch.
+        at_ms: u64,
+    },
 }
 
 /// An operation that a client or an operator requests.
@@ -152,6 +157,16 @@ pub enum Operation {
     RevokeToken(TokenId),
     /// Stores the keys with which a node signs.
     Enroll(Enroll),
+    /// `POST /admin/clock/set`: moves the date, forward or back.
+    SetClock {
+        /// The new date, in ms since the Unix epoch.
+        to_ms: u64,
+    },
+    /// `POST /admin/clock/confirm`: lets deletion go by the date again.
+    ConfirmClock {
+        /// The date by the operator, in ms since the Unix epoch.
+        at_ms: u64,
+    },
 }
 
 impl Command {

@@ -21,11 +21,11 @@ use serde::{Deserialize, Serialize};
 
 use common::limits;
 
-use super::Transaction;
 use super::command::{IdempotencyKey, Operation};
 use super::keys::{self, Alarm};
 use super::outcome::{Answered, Outcome, Refusal};
 use super::table::{Overlay, Table, View, damaged, read};
+use super::{Registers, Transaction};
 
 /// The stored record of a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +36,7 @@ pub struct KeyRecord {
     /// The client whose space the answers use, see [`IdempotencyKey::client`].
     #[serde(with = "serde_bytes")]
     pub client: [u8; 16],
-    /// When the key expires, in ms since the Unix epoch.
+    /// When the key expires, in ms of steady time.
     pub expires_ms: u64,
     /// When the space is free again and the rows are removed: slightly later, see [`Room`].
     pub removed_ms: u64,
@@ -51,14 +51,14 @@ pub struct KeyRecord {
 pub struct KeysRecord {
     /// The number of alarm rows for keys.
     pub alarms: u64,
-    /// No key has an earlier alarm than this time, in ms since the Unix epoch. Scans start here, so that they do not
+    /// No key has an earlier alarm than this time, in ms of steady time. Scans start here, so that they do not
     /// step over every deleted alarm.
     pub from_ms: u64,
     /// The space that the answers of all clients use.
     pub room: Room,
 }
 
-/// The number of stored answers, by the time in ms since the Unix epoch at which their space is free again. Times are
+/// The number of stored answers, by the time in ms of steady time at which their space is free again. Times are
 /// rounded up by at most an eighth of the remaining time, so that there are few of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Room(BTreeMap<u64, u64>);
@@ -113,7 +113,7 @@ impl KeysRecord {
         operations: &[Operation],
     ) -> io::Result<Outcome> {
         let IdempotencyKey { id, client, fingerprint, ttl_ms } = key;
-        let (now_ms, settings) = (tx.now_ms(), tx.settings.idempotency);
+        let (now_ms, settings) = (tx.steady_ms(), tx.settings.idempotency);
         let stored: Option<KeyRecord> = read(&tx.rows, Table::Key, id)?;
         let was_used = stored.is_some();
         let known = stored.filter(|record| now_ms < record.expires_ms);
@@ -215,11 +215,12 @@ impl KeysRecord {
     }
 }
 
-/// Whether the view has an unexpired record of `key` at `now_ms`.
+/// Whether the view has an unexpired record of `key` at the date `now_ms`.
 ///
 /// # Errors
 /// If the view cannot be read or is damaged.
 pub fn is_kept(view: &dyn View, now_ms: u64, key: &IdempotencyKey) -> io::Result<bool> {
     let record: Option<KeyRecord> = read(view, Table::Key, &key.id)?;
-    Ok(record.is_some_and(|record| now_ms < record.expires_ms))
+    let steady_ms = Registers::load(view)?.clock.steady_ms(now_ms);
+    Ok(record.is_some_and(|record| steady_ms < record.expires_ms))
 }

@@ -17,8 +17,8 @@ use super::Transaction;
 use super::audit::{self, EntryRecord};
 use super::command::{Import, ImportedEntry};
 use super::entry::id_in;
-use super::keys::{self, Alarm};
-use super::object::{ObjectRef, ObjectState, Shard};
+use super::keys;
+use super::object::{ObjectState, Run, Shard};
 use super::outcome::{Outcome, Placed, Refusal};
 use super::table::{Overlay, Table, View, damaged};
 
@@ -60,7 +60,8 @@ pub(super) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Outcom
         if is_expired(now_ms, retention_ms, entry.at_ms)
             && let ObjectState::Shard(shard) = &record.state
         {
-            hold(&mut tx.rows, now_ms, &entry.object, shard)?;
+            // The expired entries are due one retention from now.
+            audit::move_alarm(&mut tx.rows, &entry.object, shard, now_ms)?;
         }
         let ImportedEntry { object, day, at_ms, terms, body } = entry;
         let entry = EntryRecord::new(*at_ms, *terms, tx.salt(body), body);
@@ -85,18 +86,6 @@ fn is_expired(now_ms: u64, retention_ms: u64, at_ms: u64) -> bool {
     at_ms.saturating_add(retention_ms) <= now_ms
 }
 
-/// Moves a shard's alarm from the time of its oldest entry, if it is still there, to now. So the expired entries are
-/// due one retention later.
-fn hold(rows: &mut Overlay, now_ms: u64, object: &ObjectRef, shard: &Shard) -> io::Result<()> {
-    let object = keys::object(object);
-    let alarm = keys::alarm(Alarm::Shard, shard.first_ms, &object);
-    if rows.get(Table::Alarm, &alarm)?.is_some() {
-        rows.delete(Table::Alarm, alarm);
-        rows.put(Table::Alarm, keys::alarm(Alarm::Shard, now_ms, &object), Vec::new());
-    }
-    Ok(())
-}
-
 /// Returns the result for an entry that does not belong after the shard's last one; `None` if it does.
 ///
 /// `expected` is the shard and the sequence number after the entry that was found last. A client that repeats entries
@@ -107,19 +96,37 @@ fn standing(
     entry: &ImportedEntry,
     expected: &mut Option<(u64, u64)>,
 ) -> io::Result<Option<Placed>> {
-    if entry.at_ms > shard.last_ms {
+    let mut placed = None;
+    for run in shard.runs() {
+        placed = standing_in(rows, shard.number, run, entry, expected)?;
+        if placed.is_some_and(|placed| placed != Placed::Refused(Refusal::ImportOrder)) {
+            break;
+        }
+    }
+    Ok(placed)
+}
+
+/// As [`standing`], in one run of the shard with this number.
+fn standing_in(
+    rows: &Overlay,
+    shard: u64,
+    run: Run,
+    entry: &ImportedEntry,
+    expected: &mut Option<(u64, u64)>,
+) -> io::Result<Option<Placed>> {
+    if entry.at_ms > run.last_ms {
         return Ok(None);
     }
     let wanted = (entry.at_ms, id_in(&entry.body));
     let read = |sequence| {
-        let value = rows.get(Table::Entry, &keys::entry(shard.number, sequence))?;
+        let value = rows.get(Table::Entry, &keys::entry(shard, sequence))?;
         value.ok_or_else(|| damaged("a shard without one of its entries"))
     };
-    if place(&read(shard.next_sequence - 1)?)? < wanted {
+    if place(&read(run.next_sequence - 1)?)? < wanted {
         return Ok(None);
     }
-    let is_within = |sequence: &u64| (shard.first_sequence..shard.next_sequence).contains(sequence);
-    let guess = expected.filter(|(number, _)| *number == shard.number).map(|(_, at)| at);
+    let is_within = |sequence: &u64| (run.first_sequence..run.next_sequence).contains(sequence);
+    let guess = expected.filter(|(number, _)| *number == shard).map(|(_, at)| at);
     let mut found = None;
     if let Some(sequence) = guess.filter(is_within) {
         let value = read(sequence)?;
@@ -129,7 +136,7 @@ fn standing(
         Some(found) => found,
         None => {
             // The last entry is not before the wanted one, so the search finds the first such entry.
-            let (mut low, mut high) = (shard.first_sequence, shard.next_sequence - 1);
+            let (mut low, mut high) = (run.first_sequence, run.next_sequence - 1);
             while low < high {
                 let middle = low + (high - low) / 2;
                 if place(&read(middle)?)? < wanted {
@@ -144,7 +151,7 @@ fn standing(
     if place(&value)? != wanted {
         return Ok(Some(Placed::Refused(Refusal::ImportOrder)));
     }
-    *expected = Some((shard.number, sequence + 1));
+    *expected = Some((shard, sequence + 1));
     Ok(Some(match EntryRecord::decode(&value)?.body == &entry.body[..] {
         true => Placed::Present,
         false => Placed::Refused(Refusal::ImportConflict),

@@ -61,7 +61,7 @@ const TOKEN: &[u8] = b"token/";
 /// The register of the namespaces' usage. Without it, there are no objects.
 pub const USAGE: &[u8] = b"usage";
 
-/// The kind of an alarm row.
+/// The kind of an alarm row. The time of a shard's alarm is a date. All others are in steady time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Alarm {
     /// A limiter cell, whose windows are checked at the row's time.

@@ -12,6 +12,8 @@
 //! | `retention` | `retentionMs`, and whether it is `locked`: it can then only be lengthened |
 //! | `held` | the name of a legal `hold`; no entry expires from its `startTime` to its `endTime`, in ms since the Unix epoch |
 //! | `released` | the name of a `hold` that has ended |
+//! | `clock_moved` | the cluster's clock has jumped `fromTime`, `toTime`. Deletion had got to `confirmedTime` |
+//! | `clock_confirmed` | `skippedMs`: an operator has confirmed that this time has really passed |
 //! | `node_key` | `node`, and the `key` with which it signs from now on |
 //! | `log_key` | the `key` of the log from now on |
 //! | `cluster` | `incarnation`: the cluster is new, or continues from a backup or with one survivor |

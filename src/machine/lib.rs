@@ -7,7 +7,7 @@
 //! To add an operation, add a variant to [`Operation`], a line to `Operation::carry_out`, and its function.
 //!
 //! Invariants:
-//! - The machine's clock never goes back: a batch with an earlier stamp is not applied.
+//! - Steady time never goes back: a batch with an earlier stamp is not applied. [`Clock`] makes the date of it.
 //! - A group is applied once ([`session`]), and as a whole.
 //! - Everything that [`Machine`] holds in memory is also in its tables. So a machine that is loaded from a store
 //!   continues exactly like the one that wrote it.
@@ -23,6 +23,7 @@
 extern crate self as machine;
 
 pub mod audit;
+mod clock;
 mod command;
 mod entry;
 pub mod idempotency;
@@ -51,6 +52,7 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
+pub use clock::Clock;
 pub use command::{
     Archived, Batch, Check, CheckAll, CheckLimits, Command, Enroll, Field, Group, IdempotencyKey,
     Import, ImportedEntry, NO_SESSION, NewEntry, NewPolicy, Operation, RANDOM_BYTES, Redact,
@@ -60,7 +62,8 @@ pub use command::{
 pub use entry::{day_at, id_in, named_day, shard_of};
 pub use legal_hold::{LegalHold, LegalHolds};
 pub use object::{
-    LimiterUsage, Namespace, NamespaceId, ObjectId, ObjectRecord, ObjectRef, ObjectState, Shard,
+    LimiterUsage, Namespace, NamespaceId, ObjectId, ObjectRecord, ObjectRef, ObjectState, Run,
+    Shard, StepBack,
 };
 pub use outcome::{
     Answered, Decision, Effects, Event, GroupOutcome, NearQuota, NewReservation, Outcome, Placed,
@@ -103,15 +106,17 @@ pub struct Machine {
 /// The machine's own stored state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Registers {
-    /// The time of the last batch, in ms since the Unix epoch.
-    now_ms: u64,
-    /// The number of audit entries with this time so far.
+    /// The steady time of the last batch, in ms.
+    steady_ms: u64,
+    /// How the date relates to it.
+    clock: Clock,
+    /// The number in the id of the next audit entry with this time.
     entries_of_now: u32,
     /// The number of sessions ever opened, which is the number of the newest session.
     sessions: u64,
     /// The number of audit shards ever created, which is the number of the newest shard.
     shards: u64,
-    /// No window has an earlier alarm than this time, in ms since the Unix epoch. Ticks scan from here.
+    /// No window has an earlier alarm than this steady time, in ms. Ticks scan from here.
     windows_from_ms: u64,
     /// How many times the work limit of a tick is doubled, because each of the last ticks left work.
     tick_doublings: u32,
@@ -123,6 +128,11 @@ struct Registers {
 impl Registers {
     fn load(view: &dyn View) -> io::Result<Self> {
         Ok(read(view, Table::Register, keys::MACHINE)?.unwrap_or_default())
+    }
+
+    /// The date of the last batch, in ms since the Unix epoch.
+    fn now_ms(&self) -> u64 {
+        self.clock.date_ms(self.steady_ms)
     }
 }
 
@@ -141,9 +151,23 @@ struct Transaction<'a> {
 }
 
 impl Transaction<'_> {
-    /// The time of the batch, in ms since the Unix epoch.
+    /// The date of the batch, in ms since the Unix epoch.
     fn now_ms(&self) -> u64 {
-        self.registers.now_ms
+        self.registers.now_ms()
+    }
+
+    /// The steady time of the batch, in ms.
+    fn steady_ms(&self) -> u64 {
+        self.registers.steady_ms
+    }
+
+    /// The date by which data is deleted, in ms since the Unix epoch.
+    fn confirmed_ms(&self) -> u64 {
+        self.clock().confirmed_ms(self.steady_ms())
+    }
+
+    fn clock(&self) -> &Clock {
+        &self.registers.clock
     }
 
     /// Does something in several parts that can be undone: `work` also returns whether its writes are kept. If there is only
@@ -216,6 +240,8 @@ impl Operation {
             Self::RevokeToken(id) => token::revoke(tx, *id),
             Self::Archived(archived) => audit::archived(tx, archived),
             Self::Enroll(enroll) => signers::enroll(tx, enroll),
+            Self::SetClock { to_ms } => clock::set(tx, *to_ms),
+            Self::ConfirmClock { at_ms } => clock::confirm(tx, *at_ms),
         }
     }
 }
@@ -252,9 +278,19 @@ impl Machine {
         self.tokens.changes
     }
 
-    /// The time of the last batch, in ms since the Unix epoch.
+    /// The date of the last batch, in ms since the Unix epoch.
     pub fn now_ms(&self) -> u64 {
-        self.registers.now_ms
+        self.registers.now_ms()
+    }
+
+    /// The steady time of the last batch, in ms.
+    pub fn steady_ms(&self) -> u64 {
+        self.registers.steady_ms
+    }
+
+    /// How the date relates to steady time.
+    pub fn clock(&self) -> Clock {
+        self.registers.clock
     }
 
     /// A BLAKE3 chain over all effects so far: equal on replicas that applied the same log.
@@ -274,13 +310,13 @@ impl Machine {
         view: &dyn View,
         batch: &Batch,
     ) -> io::Result<(Vec<GroupOutcome>, Effects)> {
-        if batch.at_ms < self.registers.now_ms {
+        if batch.at_ms < self.registers.steady_ms {
             let stale = batch.groups.iter().map(|_| GroupOutcome::Stale).collect();
             return Ok((stale, Effects::default()));
         }
-        if batch.at_ms > self.registers.now_ms {
-            self.registers.now_ms = batch.at_ms;
-            self.registers.entries_of_now = 0;
+        if batch.at_ms > self.registers.steady_ms {
+            self.registers.steady_ms = batch.at_ms;
+            self.registers.entries_of_now = self.registers.clock.first_number();
         }
         let Self { registers, settings, sessions, keys, tokens, usage, reservations, version } =
             self;
@@ -350,8 +386,8 @@ fn in_session(
         _ => Ok(Outcome::Refused(Refusal::Misplaced)),
     });
     let outcomes = outcomes.collect::<io::Result<Vec<_>>>()?;
-    let now_ms = tx.now_ms();
-    sessions.keep(&mut tx.rows, now_ms, *session, *sequence, &outcomes);
+    let steady_ms = tx.steady_ms();
+    sessions.keep(&mut tx.rows, steady_ms, *session, *sequence, &outcomes);
     Ok(GroupOutcome::Done(outcomes))
 }
 
@@ -364,20 +400,21 @@ fn outside(
     known_version: &mut u8,
     command: &Command,
 ) -> io::Result<Outcome> {
-    let now_ms = tx.now_ms();
+    let steady_ms = tx.steady_ms();
     match command {
         Command::OpenSession { node } => {
             tx.registers.sessions += 1;
             let session = tx.registers.sessions;
-            sessions.open(&mut tx.rows, now_ms, session, *node);
+            sessions.open(&mut tx.rows, steady_ms, session, *node);
             Ok(Outcome::SessionOpened { session })
         }
         Command::Tick => {
-            sessions.expire(&mut tx.rows, now_ms);
+            sessions.expire(&mut tx.rows, steady_ms);
             tick(tx, keys)
         }
         Command::Seed(seed) => settings::seed(tx, seed),
         Command::Configure { settings, revision } => settings::configure(tx, settings, *revision),
+        Command::StartClock { at_ms } => clock::set(tx, tx.now_ms().max(*at_ms)),
         Command::Raise { version } => {
             if version > known_version {
                 *known_version = *version;
@@ -391,7 +428,7 @@ fn outside(
 
 /// Removes expired data, up to the limits of one tick.
 fn tick(tx: &mut Transaction, keys: &mut KeysRecord) -> io::Result<Outcome> {
-    let now_ms = tx.now_ms();
+    let steady_ms = tx.steady_ms();
     let doublings = tx.registers.tick_doublings.min(limits::TICK_DOUBLINGS_MAX);
     let (windows, more) = limiter::tick(tx, limits::TICK_WINDOWS_MAX << doublings)?;
     let (reservations, more_reservations) =
@@ -399,7 +436,7 @@ fn tick(tx: &mut Transaction, keys: &mut KeysRecord) -> io::Result<Outcome> {
     let more = more || more_reservations;
     let mut done = Ticked { windows, reservations, more, ..Ticked::default() };
     audit::tick(tx, limits::TICK_ENTRIES_MAX << doublings, &mut done)?;
-    done.more |= keys.tick(&mut tx.rows, now_ms, limits::TICK_KEYS_MAX << doublings)?;
+    done.more |= keys.tick(&mut tx.rows, steady_ms, limits::TICK_KEYS_MAX << doublings)?;
     // Data can expire as fast as it was written, so ticks must be able to remove it as fast.
     tx.registers.tick_doublings = match done.more {
         true => (doublings + 1).min(limits::TICK_DOUBLINGS_MAX),
@@ -409,31 +446,35 @@ fn tick(tx: &mut Transaction, keys: &mut KeysRecord) -> io::Result<Outcome> {
     Ok(Outcome::Ticked(done))
 }
 
-/// Returns when the next tick is due, in ms since the Unix epoch, if that is at `until_ms` or earlier. It looks no further,
+/// Returns when the next tick is due, in ms of steady time, if that is at `until_ms` or earlier. It looks no further,
 /// because it would have to step over the rows that were deleted there.
 ///
 /// # Errors
 /// If the view cannot be read.
 pub fn next_alarm(view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
-    let first = |kind, from_ms, plus_ms: u64| -> io::Result<Option<u64>> {
-        let (from, to) = keys::alarms_between(kind, from_ms, until_ms.saturating_sub(plus_ms));
+    let first = |kind, from_ms, to_ms| -> io::Result<Option<u64>> {
+        let (from, to) = keys::alarms_between(kind, from_ms, to_ms);
         let rows = view.scan(Table::Alarm, &from, &to, 1)?;
         let at_ms = rows.first().and_then(|(key, _)| keys::split_alarm(key));
-        Ok(at_ms.map(|(at_ms, _)| at_ms.saturating_add(plus_ms)))
+        Ok(at_ms.map(|(at_ms, _)| at_ms))
     };
-    let window = first(keys::Alarm::Window, Registers::load(view)?.windows_from_ms, 0)?;
-    let shard = first(keys::Alarm::Shard, 0, SettingsRecord::load(view)?.expiry_ms())?;
+    let Registers { windows_from_ms, clock, .. } = Registers::load(view)?;
+    let window = first(keys::Alarm::Window, windows_from_ms, until_ms)?;
+    // The alarms of shards are dates.
+    let kept_ms = SettingsRecord::load(view)?.expiry_ms().saturating_add(clock.unconfirmed_ms);
+    let shard = first(keys::Alarm::Shard, 0, clock.date_ms(until_ms).saturating_sub(kept_ms))?;
+    let shard = shard.map(|at_ms| clock.steady_ms(at_ms.saturating_add(kept_ms)));
     let known = KeysRecord::load(view)?;
     let key = match known.alarms {
         0 => None,
-        _ => first(keys::Alarm::Key, known.from_ms, 0)?,
+        _ => first(keys::Alarm::Key, known.from_ms, until_ms)?,
     };
     let reserved = reservation::totals(view)?;
     let reservations = match reserved.reservations {
         0 => [None, None],
         _ => [
             reservation::next_in_order(view, &reserved, until_ms)?,
-            first(keys::Alarm::Reservation, reserved.from_ms, 0)?,
+            first(keys::Alarm::Reservation, reserved.from_ms, until_ms)?,
         ],
     };
     Ok([window, shard, key].into_iter().chain(reservations).flatten().min())

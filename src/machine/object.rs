@@ -170,7 +170,7 @@ pub fn in_namespace(
     rows.iter().map(|(_, value)| codec::decode(value)).collect()
 }
 
-/// An audit shard: entries with dense sequence numbers and times that never decrease.
+/// An audit shard: entries with dense sequence numbers. Their times decrease only where the clock was set back.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shard {
     /// The number in the keys of the shard's entries. Numbers are never reused.
@@ -183,9 +183,9 @@ pub struct Shard {
     pub first_sequence: u64,
     /// The sequence number of the next entry.
     pub next_sequence: u64,
-    /// The time of the oldest entry, in ms since the Unix epoch.
+    /// The time of the first entry, in ms since the Unix epoch.
     pub first_ms: u64,
-    /// The time of the newest entry, in ms since the Unix epoch.
+    /// The time of the last entry, in ms since the Unix epoch.
     pub last_ms: u64,
     /// The size of the entries' bodies in bytes.
     pub bytes: u64,
@@ -197,9 +197,50 @@ pub struct Shard {
     pub is_sealed: bool,
     /// The Merkle tree of all entries since the shard's first one. An entry's leaf has its sequence number.
     pub tree: Frontier,
+    /// Where the time steps back, in order. There is at most one step for each time that the clock was set back.
+    pub steps_back: Vec<StepBack>,
+}
+
+/// An entry with an earlier time than the one before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StepBack {
+    /// The entry's sequence number.
+    pub sequence: u64,
+    /// The time of the entry before, in ms since the Unix epoch.
+    pub from_ms: u64,
+    /// The entry's time, in ms since the Unix epoch.
+    pub to_ms: u64,
+}
+
+/// Consecutive entries of a shard whose times never decrease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Run {
+    /// The sequence number of the first entry.
+    pub first_sequence: u64,
+    /// The sequence number after the last entry.
+    pub next_sequence: u64,
+    /// The time of the first entry, in ms since the Unix epoch.
+    pub first_ms: u64,
+    /// The time of the last entry, in ms since the Unix epoch.
+    pub last_ms: u64,
 }
 
 impl Shard {
+    /// The entries that have not expired, as runs, in order. There is one, unless the clock was set back.
+    pub fn runs(&self) -> impl Iterator<Item = Run> {
+        let steps = || self.steps_back.iter().filter(|step| step.sequence > self.first_sequence);
+        let starts = steps().map(|step| (step.sequence, step.to_ms));
+        let starts = [(self.first_sequence, self.first_ms)].into_iter().chain(starts);
+        let ends = steps().map(|step| (step.sequence, step.from_ms));
+        let ends = ends.chain([(self.next_sequence, self.last_ms)]);
+        starts.zip(ends).map(|((first_sequence, first_ms), (next_sequence, last_ms))| Run {
+            first_sequence,
+            next_sequence,
+            first_ms,
+            last_ms,
+        })
+    }
+
     /// The number of entries.
     pub fn entries(&self) -> u64 {
         self.next_sequence.saturating_sub(self.first_sequence)

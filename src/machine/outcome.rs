@@ -261,6 +261,8 @@ pub enum Refusal {
     LimitsFull,
     /// The maximum number of legal holds is in force, and this one is new.
     LegalHoldsFull,
+    /// The date that an operator confirms is not the cluster's.
+    ClockDiffers,
     /// There is no such audit entry (any more).
     UnknownEntry,
     /// A legal hold protects the audit entry.

@@ -152,7 +152,7 @@ pub(super) fn set_exception(tx: &mut Transaction, set: &SetException) -> io::Res
         return Ok(Outcome::Refused(Refusal::RevisionChanged));
     }
     let is_new = before.is_none() && exception.is_some();
-    if is_new && all(&tx.rows)?.exceptions >= EXCEPTIONS_MAX && !remove_ended(tx, now_ms)? {
+    if is_new && all(&tx.rows)?.exceptions >= EXCEPTIONS_MAX && !remove_ended(tx)? {
         return Ok(Outcome::Refused(Refusal::ExceptionsFull));
     }
     let policy = find(&tx.rows, *namespace, type_)?;
@@ -179,7 +179,8 @@ pub(super) fn set_exception(tx: &mut Transaction, set: &SetException) -> io::Res
 }
 
 /// Removes the exceptions of all policies that are over. Returns whether there were any.
-fn remove_ended(tx: &mut Transaction, now_ms: u64) -> io::Result<bool> {
+fn remove_ended(tx: &mut Transaction) -> io::Result<bool> {
+    let now_ms = tx.confirmed_ms();
     let mut all = all(&tx.rows)?;
     let before = all.exceptions;
     for StoredPolicy { namespace, type_, mut record } in list(&tx.rows)? {

@@ -4,6 +4,8 @@
 //! too many is given back as far as it still counts there, and what was counted too few is charged. So each request is
 //! counted in one place, once, however often the client repeats the commit, and whichever node it asks.
 //!
+//! Reservations go by steady time, and their holds, like counters, by the date: see [`Clock`].
+//!
 //! Invariants:
 //! - Its id begins with the time at which it expires. Ticks come to each reservation twice in the order of ids: when it
 //!   expires, and to remove it. Only a reservation that ends at quite another time has an alarm row instead.
@@ -24,6 +26,7 @@ use common::limits::{self, RESERVATION_KEPT_MS, RESERVATION_LATE_MS};
 use common::limits::{RESERVATIONS_MAX, RESERVATIONS_STORED_MAX};
 
 use super::Transaction;
+use super::clock::Clock;
 use super::command::{Check, CheckAll, CheckLimits, Settle, Settlement};
 use super::idempotency::Room;
 use super::keys::{self, Alarm};
@@ -41,9 +44,9 @@ pub struct ReservationRecord {
     pub object: Option<ObjectId>,
     /// What has become of it.
     pub state: ReservationState,
-    /// When it expires, in ms since the Unix epoch.
+    /// When it expires, in ms of steady time.
     pub expires_ms: u64,
-    /// The time in its alarm row, in ms since the Unix epoch: not later than its expiry, or, after its end, when it is
+    /// The time in its alarm row, in ms of steady time: not later than its expiry, or, after its end, when it is
     /// removed. `None` if ticks come to it in the order of ids.
     pub alarm_ms: Option<u64>,
     /// What it has counted, until it is settled.
@@ -60,6 +63,8 @@ pub struct Open {
     pub on_expiry: OnExpiry,
     /// What it has counted.
     pub parts: Vec<Part>,
+    /// [`Clock::offset_ms`] when the holds were written.
+    pub offset_ms: i64,
 }
 
 /// What a reservation has counted of one identifier.
@@ -90,13 +95,13 @@ pub struct ReservationsRecord {
     /// Of the reservations with smaller ids, all without an alarm row are removed.
     #[serde(with = "serde_bytes")]
     pub removed_id: [u8; 16],
-    /// No alarm row is for an earlier time than this, in ms since the Unix epoch.
+    /// No alarm row is for an earlier time than this, in ms of steady time.
     pub from_ms: u64,
 }
 
 /// Decides several checks: all are counted, or none. With a reservation, they can be settled later.
 pub(super) fn check_all(tx: &mut Transaction, all: &CheckAll) -> io::Result<Outcome> {
-    let now_ms = tx.now_ms();
+    let now_ms = tx.steady_ms();
     let expires_ms = all.reserve.map(|new| {
         // Rounded up, so that few reservations expire at different times: see `limiter/concurrency.rs`.
         Room::until(now_ms, now_ms.saturating_add(new.ttl_ms.max(1)))
@@ -106,7 +111,9 @@ pub(super) fn check_all(tx: &mut Transaction, all: &CheckAll) -> io::Result<Outc
     {
         return Ok(Outcome::Refused(Refusal::ReservationsFull));
     }
-    let count = expires_ms.map_or(Count::Checked, |until_ms| Count::Reserved { until_ms });
+    let clock = *tx.clock();
+    let until_ms = expires_ms.map(|expires_ms| clock.date_ms(expires_ms));
+    let count = until_ms.map_or(Count::Checked, |until_ms| Count::Reserved { until_ms });
     let counted = tx.all_or_none(all.checks.len(), |tx| {
         let counted = each(tx, &all.checks, count)?;
         let is_kept = matches!(&counted, Ok((all, _)) if all.iter().all(|one| one.ruling.allowed));
@@ -137,12 +144,18 @@ pub(super) fn check_all(tx: &mut Transaction, all: &CheckAll) -> io::Result<Outc
         state: ReservationState::Held,
         expires_ms,
         alarm_ms: None,
-        open: Some(Open { client: new.client, on_expiry: new.on_expiry, parts }),
+        open: Some(Open {
+            client: new.client,
+            on_expiry: new.on_expiry,
+            parts,
+            offset_ms: clock.offset_ms,
+        }),
     };
     let id = tx.reservation_id(expires_ms);
     tx.reservations.add_stored(1);
     tx.reservations.add_open(&new.client, 1);
     tx.rows.write(Table::Reservation, id.to_vec(), &record);
+    let expires_ms = clock.date_ms(expires_ms);
     Ok(Outcome::CheckedAll { decisions, reservation: Some(NewReservation { id, expires_ms }) })
 }
 
@@ -188,7 +201,7 @@ pub(super) fn settle(tx: &mut Transaction, settle: &Settle) -> io::Result<Outcom
     let Some(mut record) = find(&tx.rows, *namespace, *object, id)? else {
         return Ok(Outcome::Refused(Refusal::UnknownReservation));
     };
-    let now_ms = tx.now_ms();
+    let now_ms = tx.steady_ms();
     if record.state == ReservationState::Held && record.expires_ms <= now_ms {
         // As if a tick had just run.
         expire(tx, id, &mut record)?;
@@ -196,7 +209,7 @@ pub(super) fn settle(tx: &mut Transaction, settle: &Settle) -> io::Result<Outcom
     }
     let Some(open) = &mut record.open else {
         return Ok(match settlement.is_done(&record.state) {
-            true => Outcome::Settled(record.shown(now_ms)),
+            true => Outcome::Settled(record.shown(now_ms, tx.clock())),
             false => Outcome::Refused(Refusal::ReservationSettled),
         });
     };
@@ -222,7 +235,7 @@ pub(super) fn settle(tx: &mut Transaction, settle: &Settle) -> io::Result<Outcom
                 open.end(tx, |hold| real_cost(hold, cost.as_ref()))?
             }
             ReservationState::Released => open.end(tx, |_| 0)?,
-            _ => open.extend(tx, record.expires_ms)?,
+            _ => open.extend(tx, tx.clock().date_ms(record.expires_ms))?,
         };
         Ok((refusal, refusal.is_none()))
     })?;
@@ -240,7 +253,7 @@ pub(super) fn settle(tx: &mut Transaction, settle: &Settle) -> io::Result<Outcom
     }
     record.state = state;
     tx.rows.write(Table::Reservation, id.to_vec(), &record);
-    Ok(Outcome::Settled(record.shown(now_ms)))
+    Ok(Outcome::Settled(record.shown(now_ms, tx.clock())))
 }
 
 /// What a request has really cost in a limit, by the cost of its commit.
@@ -269,14 +282,14 @@ impl Settlement {
 }
 
 impl ReservationRecord {
-    /// The reservation as clients see it.
-    pub fn shown(&self, now_ms: u64) -> Reservation {
+    /// The reservation as clients see it at the steady time `now_ms`.
+    pub fn shown(&self, now_ms: u64, clock: &Clock) -> Reservation {
         let state = match &self.state {
             // A tick may be late.
             ReservationState::Held if self.expires_ms <= now_ms => ReservationState::Expired,
             state => state.clone(),
         };
-        Reservation { state, expires_ms: self.expires_ms }
+        Reservation { state, expires_ms: clock.date_ms(self.expires_ms) }
     }
 
     /// The number of identifiers that a tick may have to change for it, at least 1.
@@ -295,12 +308,22 @@ impl Open {
         self.parts.iter().any(|part| part.has_policy) || cost.by_name.keys().all(has)
     }
 
+    /// Lets the holds follow their counters, if the clock was set back.
+    fn correct(&mut self, clock: &Clock) {
+        if let Some(correction) = clock.correction(self.offset_ms) {
+            let holds = self.parts.iter_mut().flat_map(|part| &mut part.holds);
+            holds.for_each(|hold| hold.correct(correction));
+        }
+        self.offset_ms = clock.offset_ms;
+    }
+
     /// Sets what is counted to the real cost.
     fn end(
         &mut self,
         tx: &mut Transaction,
         cost: impl Fn(&Hold) -> u64,
     ) -> io::Result<Option<Refusal>> {
+        self.correct(tx.clock());
         for Part { object, identifier, holds, .. } in &mut self.parts {
             if let Some(refusal) = limiter::end_reservation(tx, object, identifier, holds, &cost)? {
                 return Ok(Some(refusal));
@@ -310,6 +333,7 @@ impl Open {
     }
 
     fn extend(&mut self, tx: &mut Transaction, until_ms: u64) -> io::Result<Option<Refusal>> {
+        self.correct(tx.clock());
         for Part { object, identifier, holds, .. } in &mut self.parts {
             if let Some(refusal) = limiter::extend(tx, object, identifier, holds, until_ms)? {
                 return Ok(Some(refusal));
@@ -337,7 +361,7 @@ const REMOVED_AFTER_MS: u64 = RESERVATION_KEPT_MS + RESERVATION_LATE_MS;
 
 /// Keeps a reservation that has just ended, for repeated commits. The caller writes its row.
 fn keep(tx: &mut Transaction, id: &[u8; 16], record: &mut ReservationRecord) {
-    let (now_ms, expires_ms) = (tx.now_ms(), keys::time_of(id));
+    let (now_ms, expires_ms) = (tx.steady_ms(), keys::time_of(id));
     let removed_ms = now_ms.saturating_add(RESERVATION_KEPT_MS);
     // Nearly all are removed in the order of their ids, a little later. To write an alarm row, and to delete it, would
     // cost as much as the reservation itself.
@@ -453,7 +477,7 @@ impl Reservations {
 /// Lets reservations expire, and removes those that have long ended, until it has handled `max` identifiers. Returns how
 /// many have expired, and whether more may be due.
 pub(super) fn tick(tx: &mut Transaction, max: usize) -> io::Result<(u64, bool)> {
-    let (now_ms, mut all) = (tx.now_ms(), tx.reservations.all);
+    let (now_ms, mut all) = (tx.steady_ms(), tx.reservations.all);
     if all.reservations == 0 {
         return Ok((0, false));
     }
@@ -543,7 +567,7 @@ fn expire_if_due(
     id: &[u8; 16],
     mut record: ReservationRecord,
 ) -> io::Result<bool> {
-    let is_due = record.expires_ms <= tx.now_ms();
+    let is_due = record.expires_ms <= tx.steady_ms();
     if is_due {
         expire(tx, id, &mut record)?;
     } else {
@@ -565,7 +589,7 @@ fn remove(tx: &mut Transaction, id: &[u8; 16], record: &ReservationRecord) {
     tx.rows.delete(Table::Reservation, id.to_vec());
 }
 
-/// When a tick has to look at the reservations in the order of their ids next, in ms since the Unix epoch, if that is at
+/// When a tick has to look at the reservations in the order of their ids next, in ms of steady time, if that is at
 /// `until_ms` or earlier.
 pub(super) fn next_in_order(
     view: &dyn View,

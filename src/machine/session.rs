@@ -22,7 +22,7 @@ use super::table::{Overlay, Table, View, damaged, read};
 pub struct SessionRecord {
     /// The node that opened it.
     pub node: u64,
-    /// When the session last applied a group, in ms since the Unix epoch.
+    /// When the session last applied a group, in ms of steady time.
     pub used_ms: u64,
     /// Groups below this number are confirmed and forgotten.
     pub answered_below: u64,

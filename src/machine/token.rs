@@ -17,6 +17,7 @@ use common::codec;
 use common::limits;
 use common::scopes::Scopes;
 
+use super::clock::Correction;
 use super::outcome::{Outcome, Refusal};
 use super::table::{Row, Table, View, damaged};
 use super::{Transaction, keys, table};
@@ -94,12 +95,14 @@ impl TokensRecord {
     }
 }
 
-/// Stores a token. Expired tokens are removed, so that their names and their places are free again.
+/// Stores a token. Expired tokens are removed, so that their names and their places are free again. One that has expired
+/// only by a date that is not confirmed stays, unless the new token replaces it.
 pub(super) fn create(tx: &mut Transaction, new: &NewToken) -> io::Result<Outcome> {
-    let now_ms = tx.now_ms();
-    let (expired, live): (Vec<_>, Vec<_>) =
-        list(&tx.rows)?.into_iter().partition(|stored| stored.record.token.is_expired(now_ms));
+    let (now_ms, confirmed_ms) = (tx.now_ms(), tx.confirmed_ms());
     let is_taken = |one: &StoredToken| one.id == new.id || one.record.token.name == new.token.name;
+    let (expired, live): (Vec<_>, Vec<_>) = list(&tx.rows)?.into_iter().partition(|one| {
+        one.record.token.is_expired(if is_taken(one) { now_ms } else { confirmed_ms })
+    });
     if live.iter().any(is_taken) {
         return Ok(Outcome::Refused(Refusal::TokenExists));
     }
@@ -113,6 +116,20 @@ pub(super) fn create(tx: &mut Transaction, new: &NewToken) -> io::Result<Outcome
     tx.rows.write(Table::Register, keys::token(new.id), &record);
     changed(tx, live.len() as u64 + 1);
     Ok(Outcome::TokenCreated { created_ms: now_ms })
+}
+
+/// After the clock was set back: tokens that were created in the future keep their lifetimes, and no more.
+pub(super) fn correct(tx: &mut Transaction, correction: Correction) -> io::Result<()> {
+    for StoredToken { id, mut record } in list(&tx.rows)? {
+        let by_ms = correction.of(record.created_ms);
+        if by_ms > 0 {
+            record.created_ms -= by_ms;
+            record.token.expires_ms = record.token.expires_ms.map(|ms| ms.saturating_sub(by_ms));
+            tx.rows.write(Table::Register, keys::token(id), &record);
+            changed(tx, tx.tokens.tokens);
+        }
+    }
+    Ok(())
 }
 
 /// Removes a token.

@@ -14,8 +14,6 @@ use common::metrics::counted;
 use machine::{Batch, Command, Group, GroupOutcome, NO_SESSION, RANDOM_BYTES, VERSION_MIN};
 use raft::{Leadership, Node, ProposeError};
 
-use super::stamp::BatchClock;
-
 /// Why a group has no outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SubmitError {
@@ -62,7 +60,7 @@ impl LeaderQueue {
 }
 
 /// Proposes one batch at a time. Groups that arrive meanwhile form the next one.
-async fn run(mut batches: Batches, mut waiting: mpsc::Receiver<Submitted>) {
+async fn run(batches: Batches, mut waiting: mpsc::Receiver<Submitted>) {
     let mut expected = ExpectedGroups::default();
     while let Some(first) = waiting.recv().await {
         let mut submitted = gather(first, &mut waiting, expected).await;
@@ -123,16 +121,15 @@ async fn gather(
 /// Turns groups into batches, and proposes them.
 struct Batches {
     node: Node,
-    clock: BatchClock,
 }
 
 impl Batches {
     fn new(node: Node) -> Self {
-        Self { node, clock: BatchClock::default() }
+        Self { node }
     }
 
     /// Returns the outcome of each group, by position.
-    async fn propose(&mut self, groups: Vec<Group>) -> Result<Vec<GroupOutcome>, ProposeError> {
+    async fn propose(&self, mut groups: Vec<Group>) -> Result<Vec<GroupOutcome>, ProposeError> {
         let node = &self.node;
         let Leadership::Local { term } = node.leadership() else {
             return Err(ProposeError::NotLeader);
@@ -149,18 +146,23 @@ impl Batches {
                 return Err(ProposeError::NotLeader);
             }
         }
-        if node.clock_must_wait_for_peers() {
-            return Err(ProposeError::NotLeader);
+        let stamp = node.stamp(term).await.ok_or(ProposeError::NotLeader)?;
+        if let Some(at_ms) = stamp.start_at_ms {
+            groups.insert(0, Group::outside_session(vec![Command::StartClock { at_ms }]));
         }
-        let at_ms = self.clock.next(node, term).await;
         let mut random = [0; RANDOM_BYTES];
         rand::rng().fill(&mut random);
-        let batch = Batch { at_ms, random, groups };
+        let batch = Batch { at_ms: stamp.steady_ms, random, groups };
         let commands = batch.groups.iter().flat_map(|group| group.commands.iter());
         let version = commands.map(Command::since).max().unwrap_or(VERSION_MIN);
         let batch = codec::encode_as(version, &batch);
         counted().batch_bytes.inc_by(batch.len() as u64);
-        node.propose(term, batch).await
+        let mut outcomes = node.propose(term, batch).await?;
+        node.stamp_applied(stamp);
+        if stamp.start_at_ms.is_some() {
+            outcomes.remove(0);
+        }
+        Ok(outcomes)
     }
 }
 

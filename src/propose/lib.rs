@@ -21,7 +21,6 @@ mod leader;
 mod observe;
 mod quota_warnings;
 mod refusals;
-mod stamp;
 mod ticker;
 mod top_k;
 mod version;
@@ -157,8 +156,11 @@ impl Proposer {
         key: Option<IdempotencyKey>,
         operation: Operation,
     ) -> Result<Answered> {
-        // A leaked token can be revoked even if the disks are full.
-        let needs_room = !matches!(operation, Operation::RevokeToken(_));
+        // A leaked token can be revoked even if the disks are full. And they may be full because deletion waits.
+        let needs_room = !matches!(
+            operation,
+            Operation::RevokeToken(_) | Operation::SetClock { .. } | Operation::ConfirmClock { .. }
+        );
         let command = match key {
             None => Command::One(operation),
             Some(_) => Command::Several { key, operations: vec![operation] },
@@ -238,7 +240,7 @@ impl Proposer {
 
     /// How many objects of each namespace were written in the last hour and are near their quotas.
     pub fn near_quota(&self) -> BTreeMap<NamespaceId, u64> {
-        self.quota_warnings.count(self.node.now_ms())
+        self.quota_warnings.count(self.node.steady_ms())
     }
 
     /// Queues a command and waits for its outcome, until the request's deadline.
@@ -311,6 +313,7 @@ pub fn start(node: &Node, file: NodeFile) -> Proposals {
     let waiting = Queue::new(arriving, backlog.clone());
     let forwarder = forward::Forwarder::new(node.clone(), leader.clone(), file.clone());
     tasks.spawn("proposals", groups::run(forwarder, waiting));
+    tasks.spawn("clock", ticker::start_clock(node.clone(), leader.clone()));
     tasks.spawn("alarms", ticker::run(node.clone(), leader.clone()));
     tasks.spawn("version", version::run(node.clone(), leader.clone()));
     let quota_warnings = Arc::new(QuotaWarnings::default());

@@ -127,8 +127,8 @@ pub(super) fn reservations(node: &Node) {
 /// Sets the gauge of overdue alarms: 0 unless this node leads.
 pub(super) fn alarms(node: &Node) {
     let overdue_ms = match node.leadership() {
-        Leadership::Local { .. } => match next_alarm(node.state(), node.now_ms()) {
-            Ok(alarm) => alarm.map_or(0, |at_ms| node.now_ms().saturating_sub(at_ms)),
+        Leadership::Local { .. } => match next_alarm(node.state(), node.steady_ms()) {
+            Ok(alarm) => alarm.map_or(0, |at_ms| node.steady_ms().saturating_sub(at_ms)),
             Err(error) => {
                 tracing::error!(%error, "the alarms cannot be read");
                 return;

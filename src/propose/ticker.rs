@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use common::limits;
 use common::metrics::counted;
@@ -19,17 +19,31 @@ const POLL_INTERVAL_MS: u64 = 500;
 /// for each window would cost as much as the checks. Only expired reservations wait for a tick.
 const TICK_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// Runs for ever.
+/// Proposes an empty batch if this node leads and has to find out the time. Reads wait for that. Runs for ever.
+pub(super) async fn start_clock(node: Node, leader: LeaderQueue) {
+    loop {
+        let was = node.leadership();
+        if node.clock_needs_batch() {
+            // After a failure, the batch is still needed in the next round.
+            let _ = leader.submit(Group::outside_session(Vec::new())).await;
+        }
+        let _ = timeout(POLL_INTERVAL, node.leadership_changed_from(was)).await;
+    }
+}
+
+/// Proposes the ticks. Runs for ever.
 pub(super) async fn run(node: Node, leader: LeaderQueue) {
+    // A new cluster has no time yet. If this fails, the node is stopping.
+    let _ = node.progress().wait_for(|progress| progress.steady_ms > 0).await;
     // Sessions have no alarms. The leader checks them four times per time to live.
     let session_interval_ms = limits::SESSION_TTL_MS / 4;
-    let mut next_session_ms = node.now_ms() + session_interval_ms;
+    let mut next_session_ms = node.steady_ms() + session_interval_ms;
     loop {
         if !matches!(node.leadership(), Leadership::Local { .. }) || !file::is_seeded(&node) {
             sleep(POLL_INTERVAL).await;
             continue;
         }
-        let due = match next_alarm(node.state(), node.now_ms() + POLL_INTERVAL_MS) {
+        let due = match next_alarm(node.state(), node.steady_ms() + POLL_INTERVAL_MS) {
             Ok(alarm) => alarm.map_or(next_session_ms, |at_ms| at_ms.min(next_session_ms)),
             Err(error) => {
                 tracing::error!(%error, "the alarms cannot be read");
@@ -37,7 +51,7 @@ pub(super) async fn run(node: Node, leader: LeaderQueue) {
                 continue;
             }
         };
-        let now_ms = node.now_ms();
+        let now_ms = node.steady_ms();
         if now_ms < due {
             sleep(POLL_INTERVAL.min(Duration::from_millis(due - now_ms))).await;
             continue;

@@ -128,9 +128,10 @@ impl TopK {
 }
 
 impl Set {
-    /// Starts a later period. Ignores an earlier one: this node's clock may be slightly behind.
+    /// Starts another period. Ignores the one before: this node's clock may be slightly behind.
     fn turn_to(&mut self, period: u64) {
-        if period <= self.period {
+        // An even earlier one means that the clock was set back.
+        if period == self.period || period + 1 == self.period {
             return;
         }
         let is_next = period == self.period + 1;

@@ -52,12 +52,14 @@ pub fn expiring(snapshot: &dyn Snapshot, settings: &Settings, now_ms: u64) -> io
             };
             // Such a day expires as a whole.
             let goes_to_archive = settings.archive.is_some() && shard.day.is_some();
-            if shard.first_ms > until_ms || (goes_to_archive && shard.last_ms > until_ms) {
+            let has_none = shard.runs().all(|run| run.first_ms > until_ms);
+            if has_none || (goes_to_archive && shard.last_ms > until_ms) {
                 continue;
             }
             let filter = Filter { end_ms: Some(until_ms), ..Filter::default() };
-            let due = Span::within(snapshot, &shard, &filter)?.len();
-            if legal_hold::is_held(&holds, shard.first_ms, shard.last_ms) {
+            let due: u64 =
+                Span::within(snapshot, &shard, &filter)?.into_iter().map(Span::len).sum();
+            if shard.runs().any(|run| legal_hold::is_held(&holds, run.first_ms, run.last_ms)) {
                 all.held += due;
                 continue;
             }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use common::error::{Error, Result};
 use common::limits;
 use machine::audit::term;
-use machine::{Field, NamespaceId, ObjectRef, Shard, Terms};
+use machine::{Field, NamespaceId, ObjectRef, Run, Terms};
 
 use super::inconsistent;
 
@@ -101,10 +101,10 @@ impl Filter {
         wanted.filter_map(|(field, text)| Some((field, term(text?)))).collect()
     }
 
-    /// Whether the shard can have an entry in the time range.
-    pub(super) fn touches(&self, shard: &Shard) -> bool {
-        self.start_ms.is_none_or(|start| start <= shard.last_ms)
-            && self.end_ms.is_none_or(|end| end >= shard.first_ms)
+    /// Whether the run can have an entry in the time range.
+    pub(super) fn touches(&self, run: &Run) -> bool {
+        self.start_ms.is_none_or(|start| start <= run.last_ms)
+            && self.end_ms.is_none_or(|end| end >= run.first_ms)
     }
 
     /// Whether the entry with this body matches the filter's texts.

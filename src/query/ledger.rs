@@ -30,6 +30,7 @@ struct Details<'a> {
     log: Option<&'a str>,
     object: Option<&'a str>,
     retention_ms: Option<u64>,
+    confirmed_time: Option<u64>,
 }
 
 /// An entry whose text was removed.
@@ -111,6 +112,11 @@ impl Known {
             ("retention", Details { retention_ms: Some(retention_ms), .. }) => {
                 self.retentions.push((since_ms, retention_ms));
             }
+            // Entries may have expired by a later date than today's.
+            ("clock_moved", Details { confirmed_time: Some(confirmed_ms), .. }) => {
+                let last = self.retentions.last().map(|(_, retention_ms)| *retention_ms);
+                self.retentions.extend(last.map(|retention_ms| (confirmed_ms, retention_ms)));
+            }
             _ => {}
         }
         Ok(())
@@ -188,9 +194,10 @@ fn compare(
     {
         wrong.push("the index of days lacks this log, so queries miss it");
     }
-    for (sequence, at_ms) in
-        [(shard.first_sequence, shard.first_ms), (shard.next_sequence - 1, shard.last_ms)]
-    {
+    let ends = shard.runs().flat_map(|run| {
+        [(run.first_sequence, run.first_ms), (run.next_sequence.saturating_sub(1), run.last_ms)]
+    });
+    for (sequence, at_ms) in ends {
         let leaf = leaves(snapshot, shard, sequence, 1)?;
         if leaf.first().and_then(|leaf| time_in(leaf)) != Some(at_ms) {
             wrong.push("its time is not that of its entries, so queries miss some");
@@ -198,7 +205,9 @@ fn compare(
     }
     if let Some(last) = shard.first_sequence.checked_sub(1) {
         let expired = leaves(snapshot, shard, last, 1)?;
-        let at_ms = expired.first().and_then(|leaf| time_in(leaf));
+        // An entry is not younger than the ones after it, whatever its time.
+        let next_ms = shard.runs().map(|run| run.first_ms).min().unwrap_or(u64::MAX);
+        let at_ms = expired.first().and_then(|leaf| time_in(leaf)).map(|at_ms| at_ms.min(next_ms));
         if !at_ms.is_some_and(|at_ms| known.may_have_expired(at_ms, now_ms)) {
             wrong.push("entries are hidden as if they had expired");
         }

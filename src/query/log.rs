@@ -64,6 +64,7 @@ impl Log {
                 next_sequence: 0,
                 first_ms: at_ms,
                 last_ms: at_ms,
+                steps_back: Vec::new(),
                 bytes: 0,
                 archived: 0,
                 redacted: 0,
@@ -71,7 +72,10 @@ impl Log {
                 tree: Frontier::default(),
             }
         });
-        assert!(at_ms >= shard.last_ms, "times never decrease in a shard");
+        if at_ms < shard.last_ms {
+            let (sequence, from_ms) = (shard.next_sequence, shard.last_ms);
+            shard.steps_back.push(machine::StepBack { sequence, from_ms, to_ms: at_ms });
+        }
         let sequence = shard.next_sequence;
         let entry = EntryRecord::new(at_ms, terms, [3; SALT_BYTES], &body);
         self.rows.put(Table::Entry, keys::entry(shard.number, sequence), entry.encode());

@@ -31,6 +31,9 @@ pub(super) struct Reader {
     number: u64,
     order: Order,
     span: Span,
+    /// The spans to read after it, the next one last. There are any only if the clock was set back.
+    later: Vec<Span>,
+    terms: Vec<(Field, u64)>,
     /// Present if there are equality filters.
     intersection: Option<Intersection>,
     /// Sequence numbers before the span that the intersection has found, in the query's order, and not read yet.
@@ -49,9 +52,13 @@ impl Reader {
     ) -> io::Result<Self> {
         let (number, order) = (shard.number, filter.order);
         let intersection = (!terms.is_empty()).then(|| Intersection::new(number, order, terms));
-        let span = Span::within(snapshot, shard, filter)?;
-        let found = VecDeque::new();
-        Ok(Self { number, order, span, intersection, found, rows: limits::READ_ROWS_FIRST })
+        let mut later = Span::within(snapshot, shard, filter)?;
+        if order == Order::Asc {
+            later.reverse();
+        }
+        let (span, terms) = (later.pop().unwrap_or_default(), terms.to_vec());
+        let (found, rows) = (VecDeque::new(), limits::READ_ROWS_FIRST);
+        Ok(Self { number, order, span, later, terms, intersection, found, rows })
     }
 
     /// The boundary that reading has reached.
@@ -64,7 +71,9 @@ impl Reader {
 
     /// Continues from a boundary.
     pub fn resume(&mut self, boundary: u64) {
-        self.span.resume(self.order, boundary);
+        for span in self.later.iter_mut().chain([&mut self.span]) {
+            span.resume(self.order, boundary);
+        }
     }
 
     /// Returns the next matches, at most `wanted` and possibly none; `None` at the end. `looked_at` counts the rows read.
@@ -75,8 +84,12 @@ impl Reader {
         wanted: usize,
         looked_at: &mut usize,
     ) -> io::Result<Option<Vec<Match>>> {
-        if self.span.is_empty() && self.found.is_empty() {
-            return Ok(None);
+        while self.span.is_empty() && self.found.is_empty() {
+            let Some(next) = self.later.pop() else { return Ok(None) };
+            self.span = next;
+            if let Some(intersection) = &mut self.intersection {
+                *intersection = Intersection::new(self.number, self.order, &self.terms);
+            }
         }
         let rows = self.rows.min(wanted);
         let Some(intersection) = &mut self.intersection else {

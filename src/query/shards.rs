@@ -64,7 +64,9 @@ impl Shards {
             };
             let Some(object) = object else { return Ok(None) };
             match shard(snapshot, &object)? {
-                Some(shard) if filter.touches(&shard) => return Ok(Some((day, object, shard))),
+                Some(shard) if shard.runs().any(|run| filter.touches(&run)) => {
+                    return Ok(Some((day, object, shard)));
+                }
                 _ => {}
             }
         }

@@ -3,7 +3,7 @@
 use std::io;
 
 use machine::audit::EntryRecord;
-use machine::{Shard, Table, keys};
+use machine::{Run, Shard, Table, keys};
 
 use super::{Filter, Order, Snapshot, inconsistent};
 
@@ -20,25 +20,32 @@ pub(super) struct Span {
 }
 
 impl Span {
-    /// The entries of a shard that are within a filter's time range.
-    ///
-    pub fn within(snapshot: &dyn Snapshot, shard: &Shard, filter: &Filter) -> io::Result<Self> {
-        if shard.first_sequence > shard.next_sequence {
-            return Err(inconsistent(format!("shard {} ends before it starts", shard.number)));
+    /// The entries of a shard that are within a filter's time range: a span for each run that has any, in order.
+    pub fn within(
+        snapshot: &dyn Snapshot,
+        shard: &Shard,
+        filter: &Filter,
+    ) -> io::Result<Vec<Self>> {
+        let mut spans = Vec::new();
+        for run in shard.runs().filter(|run| filter.touches(run)) {
+            if run.first_sequence > run.next_sequence {
+                return Err(inconsistent(format!("shard {} ends before it starts", shard.number)));
+            }
+            let (mut span, of) = (Self::of_run(run), (shard.number, run));
+            if let Some(start) = filter.start_ms.filter(|start| *start > run.first_ms) {
+                span.low = span.first_where(snapshot, of, start, |entry| entry.at_ms >= start)?;
+            }
+            if let Some(end) = filter.end_ms.filter(|end| *end < run.last_ms) {
+                span.high = span.first_where(snapshot, of, end, |entry| entry.at_ms > end)?;
+            }
+            spans.push(span);
         }
-        let mut span = Self::of_all(shard);
-        if let Some(start) = filter.start_ms.filter(|start| *start > shard.first_ms) {
-            span.low = span.first_where(snapshot, shard, start, |entry| entry.at_ms >= start)?;
-        }
-        if let Some(end) = filter.end_ms.filter(|end| *end < shard.last_ms) {
-            span.high = span.first_where(snapshot, shard, end, |entry| entry.at_ms > end)?;
-        }
-        Ok(span)
+        Ok(spans)
     }
 
-    /// All entries of a shard that have not expired.
-    pub fn of_all(shard: &Shard) -> Self {
-        Self { low: shard.first_sequence, high: shard.next_sequence }
+    /// All entries of a run.
+    pub fn of_run(run: Run) -> Self {
+        Self { low: run.first_sequence, high: run.next_sequence }
     }
 
     /// The span of one entry's sequence number.
@@ -108,19 +115,19 @@ impl Span {
     }
 
     /// The first sequence number whose entry passes the test, or `high`. All entries after it must pass too. It has about
-    /// the time `near_ms`.
+    /// the time `near_ms`. The span is part of `run`, in the shard with the number `shard`.
     ///
     /// Each entry that is looked at may have to come from the disk. So the first ones are chosen by their times, as if
     /// entries were logged evenly. In ten million entries, that saves most of the 23 steps of a binary search.
     pub fn first_where(
         self,
         snapshot: &dyn Snapshot,
-        shard: &Shard,
+        (shard, run): (u64, Run),
         near_ms: u64,
         passes: impl Fn(&EntryRecord<'_>) -> bool,
     ) -> io::Result<u64> {
         let Self { mut low, mut high } = self;
-        let (mut low_ms, mut high_ms) = (shard.first_ms, shard.last_ms);
+        let (mut low_ms, mut high_ms) = (run.first_ms, run.last_ms);
         let mut guesses = GUESSES_MAX;
         while low < high {
             let last = high - low - 1;
@@ -135,8 +142,8 @@ impl Span {
             };
             let number = low + step;
             let value = snapshot
-                .get(Table::Entry, &keys::entry(shard.number, number))?
-                .ok_or_else(|| missing(shard.number, Self::of(number)))?;
+                .get(Table::Entry, &keys::entry(shard, number))?
+                .ok_or_else(|| missing(shard, Self::of(number)))?;
             let entry = EntryRecord::decode(&value)?;
             if passes(&entry) {
                 (high, high_ms) = (number, entry.at_ms);
@@ -173,7 +180,9 @@ mod tests {
                 times.iter().flat_map(|at_ms| [at_ms.saturating_sub(1), *at_ms, at_ms + 1])
             {
                 let passes = |entry: &EntryRecord<'_>| entry.at_ms >= wanted;
-                let found = Span::of_all(&shard).first_where(&log.rows, &shard, wanted, passes);
+                let run = shard.runs().next().unwrap();
+                let found =
+                    Span::of_run(run).first_where(&log.rows, (shard.number, run), wanted, passes);
                 let expected = times.partition_point(|at_ms| *at_ms < wanted);
                 assert_eq!(found.unwrap(), expected as u64, "{wanted}");
             }

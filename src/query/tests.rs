@@ -61,7 +61,8 @@ fn walked(log: &Log, scope: &Scope, filter: &Filter) -> Vec<Vec<u8>> {
 fn logs() -> impl Strategy<Value = Log> {
     let texts = |values: &'static [Option<&'static str>]| prop::sample::select(values);
     let entry = (
-        prop_oneof![4 => Just(0u64), 1 => 1u64..3],
+        // Now and then the clock is set back.
+        prop_oneof![80 => Just(0i64), 20 => 1i64..3, 1 => -20i64..0],
         texts(&[Some("a"), Some("b")]),
         texts(&[Some("a"), Some("é\"\\"), Some("rare")]),
         texts(&[None, Some("u1"), Some("u2")]),
@@ -73,7 +74,7 @@ fn logs() -> impl Strategy<Value = Log> {
         for (day, (entries, expired)) in (0u32..).zip(shards) {
             let mut at_ms = u64::from(day) * 40;
             for (step, type_, action, user_id, ip) in &entries {
-                at_ms += step;
+                at_ms = at_ms.saturating_add_signed(*step);
                 log.append(day, at_ms, [*type_, *action, *user_id, *ip]);
             }
             if !entries.is_empty() {

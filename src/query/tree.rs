@@ -44,18 +44,20 @@ pub fn find(
     let filter = Filter { start_ms, end_ms, order: Order::Asc, ..Filter::default() };
     let mut shards = Shards::new(scope, filter.order, None);
     while let Some((_, object, shard)) = shards.next(snapshot, &filter)? {
-        // Entries are sorted by time, and those with the same time by id.
-        let wanted = (at_ms, id.as_bytes());
-        let sequence = Span::of_all(&shard).first_where(snapshot, &shard, at_ms, |entry| {
-            (entry.at_ms, id_in(entry.body)) >= wanted
-        })?;
-        let value = snapshot.get(Table::Entry, &keys::entry(shard.number, sequence))?;
-        let Some(value) = value else { continue };
-        let entry = EntryRecord::decode(&value)?;
-        if (entry.at_ms, id_in(entry.body)) == wanted {
-            entry.check()?;
-            let (salt, text) = (entry.salt, entry.body.to_vec());
-            return Ok(Some(Found { object, shard, sequence, salt, text }));
+        for run in shard.runs().filter(|run| filter.touches(run)) {
+            // Entries are sorted by time, and those with the same time by id.
+            let (wanted, of) = ((at_ms, id.as_bytes()), (shard.number, run));
+            let sequence = Span::of_run(run).first_where(snapshot, of, at_ms, |entry| {
+                (entry.at_ms, id_in(entry.body)) >= wanted
+            })?;
+            let value = snapshot.get(Table::Entry, &keys::entry(shard.number, sequence))?;
+            let Some(value) = value else { continue };
+            let entry = EntryRecord::decode(&value)?;
+            if (entry.at_ms, id_in(entry.body)) == wanted {
+                entry.check()?;
+                let (salt, text) = (entry.salt, entry.body.to_vec());
+                return Ok(Some(Found { object, shard: shard.clone(), sequence, salt, text }));
+            }
         }
     }
     Ok(None)

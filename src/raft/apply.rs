@@ -2,7 +2,6 @@
 
 use std::io;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use futures_util::stream::TryReadyChunksError;
 use futures_util::{Stream, TryStreamExt};
@@ -12,7 +11,6 @@ use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::watch;
 
 use common::background::giving_way;
-use common::clock::Clock;
 use common::codec;
 use common::metrics::counted;
 use machine::{Batch, Effects, Event, Machine, check_version};
@@ -34,10 +32,10 @@ pub struct Progress {
     pub applied: Option<u64>,
     /// Term of the last applied entry.
     pub term: u64,
-    /// The machine's clock, in ms since the Unix epoch.
-    pub now_ms: u64,
-    /// When the machine's clock last moved, by this node's monotonic clock.
-    pub clock_moved_at: Duration,
+    /// The steady time of the last batch, in ms.
+    pub steady_ms: u64,
+    /// How the date relates to steady time.
+    pub clock: machine::Clock,
     /// The newest command version that the log may hold.
     pub version: u8,
     /// The machine's hash.
@@ -51,7 +49,7 @@ pub(super) struct EventListener(Arc<OnceLock<Box<OnEvents>>>);
 type OnEvents = dyn Fn(u64, &[Event]) + Send + Sync;
 
 impl EventListener {
-    /// Sets the callback. It gets the time of each batch, in ms since the Unix epoch, and its events. It can be set
+    /// Sets the callback. It gets the steady time of each batch, in ms, and its events. It can be set
     /// only once.
     pub(super) fn set(&self, on_events: impl Fn(u64, &[Event]) + Send + Sync + 'static) {
         let _ = self.0.set(Box::new(on_events));
@@ -71,7 +69,6 @@ pub struct StateMachine {
     read_ahead: Arc<ReadAhead>,
     history: Arc<History>,
     snapshots: Snapshots,
-    clock: Arc<dyn Clock>,
     progress: watch::Sender<Progress>,
     /// [`Machine::token_changes`]. Not part of the progress, which changes with every entry.
     tokens: watch::Sender<u64>,
@@ -88,7 +85,6 @@ impl StateMachine {
     pub fn open(
         store: Arc<dyn StateStorage>,
         snapshots: Snapshots,
-        clock: Arc<dyn Clock>,
         version_max: u8,
     ) -> io::Result<(Self, watch::Receiver<Progress>)> {
         let machine = load(&*store, version_max)?;
@@ -102,7 +98,6 @@ impl StateMachine {
             read_ahead,
             history: Arc::default(),
             snapshots,
-            clock,
             progress,
             tokens,
             listener,
@@ -138,15 +133,11 @@ impl StateMachine {
         let changes = self.machine.token_changes();
         self.tokens.send_if_modified(|known| std::mem::replace(known, changes) != changes);
         self.progress.send_modify(|progress| {
-            let now_ms = self.machine.now_ms();
-            if progress.now_ms != now_ms {
-                progress.clock_moved_at = self.clock.monotonic();
-            }
             *progress = Progress {
                 applied: applied.map(|id| id.index),
                 term: applied.map_or(0, |id| id.leader_id.term),
-                now_ms,
-                clock_moved_at: progress.clock_moved_at,
+                steady_ms: self.machine.steady_ms(),
+                clock: self.machine.clock(),
                 version: self.machine.version(),
                 hash: self.machine.hash(),
             };

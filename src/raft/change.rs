@@ -281,9 +281,7 @@ impl Inner {
             None => return Err(conflict(Code::NotReached, format!("node {id} does not answer"))),
             Some(status) if !status.is_fit() => {
                 // An unfit leader would transfer leadership away again.
-                let message = format!(
-                    "node {id} cannot lead: its clock differs too much from the others, or its disk is full"
-                );
+                let message = format!("node {id} cannot lead: its disk is full");
                 return Err(conflict(Code::NotFit, message));
             }
             // Until it has caught up, nobody would lead: this node cannot take the transfer back.

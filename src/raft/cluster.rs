@@ -23,6 +23,7 @@ use machine::VERSION_MIN;
 use peer::{Addresses, Dial, Identity, Link, RequestKind};
 
 use super::addresses::AddressBook;
+use super::clock::{PeerClock, SteadyTime};
 use super::history::History;
 use super::join::{Memory, PeerPromises, Promises, Report};
 use super::members::Members;
@@ -37,6 +38,8 @@ const FIRST_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// A peer is lost when a request fails this long after the first failure. This is less than [`STATUS_INTERVAL`], so
 /// that the second failure decides.
 const LOST_AFTER: Duration = Duration::from_millis(400);
+/// The maximum age of a status whose clocks are used.
+const CLOCKS_AGE_MAX: Duration = Duration::from_secs(2);
 /// The maximum age of the statuses in `/admin/cluster`.
 const STATUSES_AGE_MAX: Duration = Duration::from_millis(100);
 
@@ -59,8 +62,8 @@ pub struct Status {
     pub ready: bool,
     /// Its wall clock, in ms since the Unix epoch.
     pub wall_ms: u64,
-    /// Whether its wall clock agrees with its peers' clocks.
-    pub clock_trusted: bool,
+    /// The cluster's steady time, if it knows that.
+    pub steady: Option<SteadyTime>,
     /// How much space its disk has left.
     pub disk: Disk,
     /// Whether it leads, and its log has stood still for some time.
@@ -102,9 +105,9 @@ impl Status {
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
     }
 
-    /// Whether this node is fit to lead: its clock is trusted, and its disk has enough space.
+    /// Whether this node is fit to lead: its disk has enough space.
     pub(super) fn is_fit(&self) -> bool {
-        self.clock_trusted && self.disk.has_reserve()
+        self.disk.has_reserve()
     }
 
     /// Whether this node votes, if it is a voter, and stores entries.
@@ -126,16 +129,6 @@ struct Peer {
     is_lost: bool,
 }
 
-impl Peer {
-    /// How far the peer's wall clock is ahead of this node's, in ms. Adds the monotonic time since the report to the
-    /// reported time, so that a later jump of this node's own clock is detected.
-    fn ahead_ms(&self, wall_ms: u64, now: Duration) -> Option<i64> {
-        let said_ms = self.status.as_ref()?.wall_ms;
-        let since_ms = u64::try_from(now.saturating_sub(self.at).as_millis()).ok()?;
-        Some(said_ms.saturating_add(since_ms).cast_signed() - wall_ms.cast_signed())
-    }
-}
-
 /// The other nodes, with a link to each for everything but entries and snapshots. The requests for their statuses keep
 /// these links connected.
 pub(super) struct Peers {
@@ -153,7 +146,6 @@ pub(super) struct Peers {
     clock: Arc<dyn Clock>,
     dial: Arc<dyn Dial>,
     essential: Essential,
-    is_skew_logged: AtomicBool,
     /// The latest statuses for operators' reports, and when they arrived.
     latest: tokio::sync::Mutex<Option<(Instant, Arc<[Status]>)>>,
 }
@@ -182,7 +174,6 @@ impl Peers {
             clock,
             dial,
             essential,
-            is_skew_logged: AtomicBool::new(false),
             latest: tokio::sync::Mutex::default(),
         };
         peers.set_members(members);
@@ -240,7 +231,6 @@ impl Peers {
             ticks.tick().await;
             self.set_members(&members());
             self.ask_all().await;
-            self.log_skew();
         }
     }
 
@@ -406,44 +396,18 @@ impl Peers {
         })
     }
 
-    /// Whether this node's wall clock agrees with the median of all known clocks. With a single peer both clocks must
-    /// agree, because either may be wrong. A node without peers trusts its own clock.
-    pub(super) fn clock_is_trusted(&self) -> bool {
-        let peers = self.peers();
-        let (wall_ms, now) = (self.clock.wall_ms(), self.clock.monotonic());
-        let answering = peers.values().filter(|peer| !peer.is_lost);
-        let mut ahead: Vec<i64> =
-            answering.filter_map(|peer| peer.ahead_ms(wall_ms, now)).collect();
-        if ahead.is_empty() {
-            return peers.is_empty();
-        }
-        if ahead.len() > 1 {
-            ahead.push(0);
-        }
-        ahead.sort_unstable();
-        ahead[ahead.len() / 2].unsigned_abs() <= limits::CLOCK_SKEW_MS_MAX
-    }
-
-    /// Whether the time of at least one peer is known, or there are no peers.
-    pub(super) fn has_peer_clock(&self) -> bool {
-        let peers = self.peers();
-        let answers = |peer: &Peer| peer.failing_since.is_none() && peer.status.is_some();
-        peers.is_empty() || peers.values().any(answers)
-    }
-
-    fn log_skew(&self) {
-        let trusted = self.clock_is_trusted();
-        // Nothing is known about the clock before the first answers.
-        let judged = !self.reachable().is_empty();
-        if judged && !trusted && !self.is_skew_logged.swap(true, Ordering::Relaxed) {
-            let bound_ms = limits::CLOCK_SKEW_MS_MAX;
-            tracing::warn!(
-                bound_ms,
-                "this node's clock differs too much from the others: ignoring it"
-            );
-        } else if trusted && self.is_skew_logged.swap(false, Ordering::Relaxed) {
-            tracing::info!("this node's clock agrees with the others again");
-        }
+    /// The clocks of the peers that have answered lately. Adds the monotonic time since, so that a jump of this node's
+    /// wall clock has no effect on them.
+    pub(super) fn clocks(&self) -> Vec<PeerClock> {
+        let now = self.clock.monotonic();
+        let of = |(id, peer): (&u64, &Peer)| {
+            let Status { wall_ms, steady, .. } = peer.status.as_ref()?;
+            let age = Some(now.saturating_sub(peer.at)).filter(|age| *age <= CLOCKS_AGE_MAX)?;
+            let age_ms = u64::try_from(age.as_millis()).ok()?;
+            let steady = steady.map(|it| SteadyTime { ms: it.ms.saturating_add(age_ms), ..it });
+            Some(PeerClock { id: *id, wall_ms: wall_ms.saturating_add(age_ms), steady })
+        };
+        self.peers().iter().filter_map(of).collect()
     }
 
     async fn status_of(&self, link: &Link) -> io::Result<Status> {
@@ -499,7 +463,7 @@ mod tests {
             applied: None,
             ready: true,
             wall_ms,
-            clock_trusted: true,
+            steady: None,
             disk: Disk::Ample,
             is_stalled: false,
             reaches: BTreeSet::new(),
@@ -571,26 +535,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_clock_that_jumps_is_not_trusted_from_that_moment_on() {
-        const HOUR_MS: u64 = 3_600_000;
+    async fn a_peers_clock_goes_on_by_the_monotonic_one_for_a_short_time() {
         let hands = Arc::new(Hands::default());
-        hands.wall_ms.store(10 * HOUR_MS, Ordering::Relaxed);
         let dir = tempfile::tempdir().unwrap();
         let peers = peers(dir.path(), hands.clone(), Arc::new(Tcp));
-        assert!(!peers.clock_is_trusted(), "nobody has said anything yet");
-        for (id, peer) in peers.peers().iter_mut() {
-            peer.status = Some(status(*id, 10 * HOUR_MS + 1000));
-        }
-        assert!(peers.clock_is_trusted());
-        // Time passes without a new status.
+        peers.record(2, &Ok(status(2, 10_000)), Duration::ZERO);
+        hands.wall_ms.store(3_600_000, Ordering::Relaxed);
+        hands.monotonic_ms.store(700, Ordering::Relaxed);
+        assert_eq!(peers.clocks().iter().map(|peer| peer.wall_ms).collect::<Vec<_>>(), [10_700]);
         hands.monotonic_ms.store(60_000, Ordering::Relaxed);
-        hands.wall_ms.store(10 * HOUR_MS + 60_000, Ordering::Relaxed);
-        assert!(peers.clock_is_trusted());
-        for jumped_ms in [11 * HOUR_MS, 9 * HOUR_MS] {
-            hands.wall_ms.store(jumped_ms, Ordering::Relaxed);
-            assert!(!peers.clock_is_trusted());
-        }
-        hands.wall_ms.store(10 * HOUR_MS + 60_000, Ordering::Relaxed);
-        assert!(peers.clock_is_trusted());
+        assert!(peers.clocks().is_empty());
     }
 }

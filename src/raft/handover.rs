@@ -46,7 +46,7 @@ impl Node {
 }
 
 impl Inner {
-    /// As [`Node::transfer_leadership`]. With `to_fit`, only to a node with a trusted clock and enough disk space.
+    /// As [`Node::transfer_leadership`]. With `to_fit`, only to a node with enough disk space.
     pub(super) async fn transfer_leadership(&self, limit: Duration, to_fit: bool) {
         let deadline = Instant::now() + limit;
         loop {
@@ -83,7 +83,7 @@ impl Inner {
         able.max_by_key(|status| (status.ready, status.last_log)).map(|status| status.id)
     }
 
-    /// Keeps this node from leading while its clock is not trusted or its disk is low, and another node is fit.
+    /// Keeps this node from leading while its disk is low, and another node is fit.
     pub(super) async fn keep_unfit_from_leading(&self) {
         loop {
             sleep(FITNESS_INTERVAL).await;
@@ -92,7 +92,7 @@ impl Inner {
                     && status.ready
                     && matches!(status.role, Role::Follower | Role::Leader)
             });
-            let is_fit = self.peers.clock_is_trusted() && self.disks.own().has_reserve();
+            let is_fit = self.disks.own().has_reserve();
             let yields = another && !is_fit;
             self.raft
                 .runtime_config()

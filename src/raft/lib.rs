@@ -84,6 +84,7 @@ use openraft::{Config, SnapshotPolicy};
 pub use apply::{Progress, StateMachine};
 pub use backup::Backup;
 pub use change::check as check_change;
+pub use clock::{Stamp, SteadyTime};
 pub use cluster::Status;
 pub use damage::{observe_damage, set_aside};
 pub use join::{Ended, Founders, JoinState, Memory, Promises, Report};

@@ -34,6 +34,7 @@ use storage::{LogStorage, Meta, Quarantine, Snapshots, StateStorage};
 use super::addresses::AddressBook;
 use super::apply::{EventListener, Progress, StateMachine};
 use super::blocking::blocking;
+use super::clock::Timekeeper;
 use super::cluster::{Peers, Status};
 use super::disk::Disks;
 use super::history::History;
@@ -104,6 +105,7 @@ pub(crate) struct Inner {
     token_changes: watch::Receiver<u64>,
     listener: EventListener,
     pub(super) clock: Arc<dyn Clock>,
+    pub(super) timekeeper: Mutex<Timekeeper>,
     pub(super) draining: AtomicBool,
     pub(super) last_read: Mutex<LastRead>,
     /// Held during a membership change.
@@ -150,7 +152,7 @@ impl Node {
         let addresses = AddressBook::new(settings.members.clone());
         let version_max = settings.version_max;
         let (machine, progress) =
-            StateMachine::open(state.clone(), snapshots.clone(), clock.clone(), version_max)?;
+            StateMachine::open(state.clone(), snapshots.clone(), version_max)?;
         let (token_changes, listener) = (machine.token_changes(), machine.listener());
         let history = machine.history();
         let raft_log = Log::new(log.clone()).reading_ahead(machine.read_ahead());
@@ -214,6 +216,7 @@ impl Node {
             token_changes,
             listener,
             clock,
+            timekeeper: Mutex::default(),
             draining,
             last_read: Mutex::default(),
             changing: tokio::sync::Mutex::default(),
@@ -234,13 +237,14 @@ impl Node {
         Box::pin(join::run(&self.inner, &self.reads))
     }
 
-    /// Background work: the peers' statuses, the readiness probe, free disk space, log compaction, and snapshot
+    /// Background work: the peers' statuses, the readiness probe, the time, free disk space, log compaction, and snapshot
     /// transfers that were given up. Runs until dropped.
     pub fn maintain(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             tokio::join!(
                 self.inner.peers.watch(|| self.inner.status_targets()),
                 self.reads.probe(),
+                self.inner.keep_time(),
                 self.inner.watch_members(),
                 self.inner.watch_history(),
                 self.inner.synced.keep_committed(&*self.inner.log),
@@ -345,7 +349,7 @@ impl Node {
         put_synced(&*self.inner.log, meta, value).await
     }
 
-    /// Calls `on_events` with the time, in ms since the Unix epoch, and the events of each batch that is applied here
+    /// Calls `on_events` with the steady time, in ms, and the events of each batch that is applied here
     /// from now on. Only the first listener counts.
     pub fn on_events(&self, on_events: impl Fn(u64, &[Event]) + Send + Sync + 'static) {
         self.inner.listener.set(on_events);

@@ -15,13 +15,16 @@ const ROLES: [Role; 5] =
     [Role::Leader, Role::Follower, Role::Candidate, Role::Learner, Role::Joining];
 
 impl Node {
-    /// Sets the gauges of Raft, of the peers, of the disk and of the stores.
+    /// Sets the gauges of Raft, of the peers, of the clock, of the disk and of the stores.
     ///
     /// # Errors
     /// If the disk or a store cannot be read.
     pub async fn observe(&self) -> Result<()> {
         self.inner.observe_raft();
         self.inner.observe_peers();
+        let api::Clock { time, wall_time, unconfirmed_ms, .. } = self.clock_report();
+        gauges().clock_offset_seconds.set((wall_time as f64 - time as f64) / 1000.0);
+        gauges().clock_unconfirmed_seconds.set(unconfirmed_ms as f64 / 1000.0);
         let (dir, log, state) =
             (self.inner.settings.dir.clone(), self.inner.log.clone(), self.inner.state.clone());
         let finding = self.inner.damage.finding();
@@ -69,9 +72,6 @@ impl Inner {
     fn observe_peers(&self) {
         let reachable = self.peers.reachable();
         let gauge = &gauges().peer_reachable;
-        // Without any peer's time, the clock counts as trusted.
-        let is_trusted = reachable.is_empty() || self.peers.clock_is_trusted();
-        gauges().clock_trusted.set(i64::from(is_trusted));
         // Forgets removed members.
         gauge.reset();
         for node in self.members().nodes.into_keys().filter(|node| *node != self.settings.id) {

@@ -48,8 +48,8 @@ pub struct Reads {
 pub(super) struct ReadIndex {
     /// The log index that has to be applied.
     pub(super) index: u64,
-    /// The cluster's clock on the leader, in ms since the Unix epoch.
-    pub(super) now_ms: u64,
+    /// The steady time on the leader, in ms.
+    pub(super) steady_ms: u64,
     /// The leader's history up to that index. Only for other nodes.
     position: Option<Position>,
 }
@@ -92,14 +92,14 @@ impl Reads {
     pub async fn barrier(&self, deadline: Instant) -> Result<u64> {
         self.inner.check_trusted()?;
         self.inner.check_quorum()?;
-        let ReadIndex { index, now_ms, position } = self.read_index(deadline).await?;
+        let ReadIndex { index, steady_ms, position } = self.read_index(deadline).await?;
         let applied = self.until_applied(index, deadline).await?;
         if self.inner.history.contradicts(position) {
             return Err(Error::unavailable("this node has another history than the leader"));
         }
         // A new leader's clock may be behind until it has applied its predecessors' entries. The time applied here is
         // never behind anything that was acknowledged.
-        Ok(now_ms.max(applied.now_ms))
+        Ok(applied.clock.date_ms(steady_ms.max(applied.steady_ms)))
     }
 
     /// The read index for another node, with this node's position there. Call this only on the leader.
@@ -224,9 +224,12 @@ async fn answer_readers(
 
 async fn fetch_read_index(inner: &Inner) -> io::Result<ReadIndex> {
     match inner.leadership() {
-        Leadership::Local { .. } => {
+        Leadership::Local { term } => {
             let index = inner.read_index_as_leader().await?;
-            Ok(ReadIndex { index, now_ms: inner.now_ms(), position: None })
+            let steady_ms = inner.steady_ms_for_reads(term);
+            let steady_ms =
+                steady_ms.ok_or_else(|| io::Error::other("the time is not known yet"))?;
+            Ok(ReadIndex { index, steady_ms, position: None })
         }
         Leadership::Remote(leader) => {
             let link = inner.peers.link(leader).ok_or(io::ErrorKind::NotFound)?;

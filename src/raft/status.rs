@@ -52,7 +52,7 @@ impl Inner {
         let applied = self.progress.borrow().applied;
         let ready = self.ready().is_ok();
         let join = self.gate.join().report();
-        let clock_trusted = self.peers.clock_is_trusted();
+        let (steady, wall_ms) = (self.steady_time(), self.clock.wall_ms());
         let metrics = self.raft.metrics().borrow_watched().clone();
         Status {
             id: self.settings.id,
@@ -62,8 +62,8 @@ impl Inner {
             last_log: metrics.last_log_index,
             applied,
             ready,
-            wall_ms: self.clock.wall_ms(),
-            clock_trusted,
+            wall_ms,
+            steady,
             disk: self.disks.own(),
             is_stalled: self.leading.is_stalled(),
             reaches: self.peers.reached(),

@@ -334,7 +334,7 @@ fn messages() -> Vec<Seed> {
         applied: Some(9),
         ready: true,
         wall_ms: 1_795_442_144_083,
-        clock_trusted: true,
+        steady: None,
         disk: Disk::Ample,
         is_stalled: false,
         reaches: [1, 3].into(),
@@ -489,7 +489,7 @@ fn values() -> Vec<Seed> {
     let jobs = Counter::Concurrency(Concurrency { since_ms: 1_000, until_ms });
     let concurrent = BTreeMap::from([("jobs".to_owned(), jobs)]);
     let counters = Counters { unnamed: Some(counter), named, concurrent };
-    add("cell", 0, codec::encode(&Cell { alarm_ms: 61_000, counters }));
+    add("cell", 0, codec::encode(&Cell { alarm_ms: 61_000, offset_ms: 0, counters }));
     let record = |state| ObjectRecord { name: Some("wix:1".into()), created_ms: 1_000, state };
     let limiter = LimiterUsage { cells: 2, bytes: 150 };
     add("limiter", 1, codec::encode(&record(ObjectState::Limiter(limiter))));
@@ -501,6 +501,7 @@ fn values() -> Vec<Seed> {
         next_sequence: 9,
         first_ms: 1_000,
         last_ms: 2_000,
+        steps_back: Vec::new(),
         bytes: 700,
         redacted: 0,
         is_sealed: true,

@@ -10,6 +10,7 @@ mod bench;
 mod bindings;
 mod chaos;
 mod cli;
+mod clock;
 mod crash_points;
 mod damage;
 mod evidence;

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
-use tallykeep::common::clock::SystemClock;
 use tallykeep::machine::VERSION_MAX;
 use tallykeep::raft::log::Log;
 use tallykeep::raft::{StateMachine, TypeConfig};
@@ -28,9 +27,8 @@ impl StoreBuilder<TypeConfig, Log, StateMachine, TempDir> for Builder {
         flushed.raise(1_000);
         let log = LogStore::open(&dir.path().join("log"), flushed, 1 << 20).expect("a new log");
         let snapshots = Snapshots::open(dir.path()).expect("no snapshots");
-        let clock = Arc::new(SystemClock::new());
-        let (machine, _) = StateMachine::open(Arc::new(state), snapshots, clock, VERSION_MAX)
-            .expect("a new machine");
+        let (machine, _) =
+            StateMachine::open(Arc::new(state), snapshots, VERSION_MAX).expect("a new machine");
         Ok((dir, Log::new(Arc::new(log)), machine))
     }
 }

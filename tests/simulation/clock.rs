@@ -13,27 +13,34 @@ pub const BEGAN_MS: u64 = 1_700_006_388_000;
 pub struct NodeClock {
     started: Instant,
     off_ms: AtomicI64,
+    paused_ms: AtomicI64,
 }
 
 impl NodeClock {
     /// Call this when the simulation begins.
     pub fn new() -> Self {
-        Self { started: Instant::now(), off_ms: AtomicI64::new(0) }
+        Self { started: Instant::now(), off_ms: AtomicI64::new(0), paused_ms: AtomicI64::new(0) }
     }
 
     /// Puts the wall clock `off_ms` away from the truth.
     pub fn set_off(&self, off_ms: i64) {
         self.off_ms.store(off_ms, Ordering::Relaxed);
     }
+
+    /// Moves the monotonic clock forward, like a pause of the machine that it counts.
+    pub fn count_pause(&self, pause_ms: i64) {
+        self.paused_ms.fetch_add(pause_ms, Ordering::Relaxed);
+    }
 }
 
 impl Clock for NodeClock {
     fn wall_ms(&self) -> u64 {
-        true_ms(self.monotonic()).saturating_add_signed(self.off_ms.load(Ordering::Relaxed))
+        true_ms(self.started.elapsed()).saturating_add_signed(self.off_ms.load(Ordering::Relaxed))
     }
 
     fn monotonic(&self) -> Duration {
-        self.started.elapsed()
+        let paused_ms = self.paused_ms.load(Ordering::Relaxed).cast_unsigned();
+        self.started.elapsed() + Duration::from_millis(paused_ms)
     }
 }
 

@@ -1,16 +1,20 @@
-//! Invariant: the cluster's clock never goes back, never freezes, and does not follow a jump.
+//! Invariant: whatever the wall clocks show, deletion is never ahead of the true time. The cluster's clock never freezes, and
+//! goes back only if an operator sets it. It is right then, and nothing is lost.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use tallykeep::machine::Operation;
 use tallykeep::raft::Node;
 
 use crate::clock::true_ms;
 use crate::history::{Ask, Call, History, Told};
+use crate::host::Host;
+use crate::liveness::{self, End};
 use crate::world::World;
 
-/// How far the cluster's clock may be ahead. Wall clocks are right or off by hours, so this is how far a leader may
-/// advance the clock on its own, and the error of a trusted clock.
+/// How far deletion may be ahead. Wall clocks are nearly right or off by hours, so this is their error, and that of a
+/// time which one node takes from another.
 const AHEAD_MS_MAX: u64 = 1_500;
 /// How far the cluster's clock may be off when all wall clocks are right again.
 const OFF_MS_MAX: u64 = 1_500;
@@ -24,14 +28,14 @@ pub async fn watch(world: Arc<World>, node: Node) {
             return;
         }
         let now = *progress.borrow_and_update();
-        if now.now_ms < before.now_ms || now.applied < before.applied {
-            let (id, before, now) = (node.id(), before.now_ms, now.now_ms);
+        if now.steady_ms < before.steady_ms || now.applied < before.applied {
+            let (id, before, now) = (node.id(), before.steady_ms, now.steady_ms);
             world.violate("the clock never goes back", format!("node {id}: {before}, then {now}"));
         }
-        let ahead_ms = now.now_ms.saturating_sub(true_ms(world.now()));
+        let ahead_ms = now.clock.confirmed_ms(now.steady_ms).saturating_sub(true_ms(world.now()));
         if ahead_ms > AHEAD_MS_MAX {
-            let what = format!("node {}: the machine's clock is {ahead_ms} ms ahead", node.id());
-            world.violate("the clock follows no jump", what);
+            let what = format!("node {}: deletion is {ahead_ms} ms ahead", node.id());
+            world.violate("deletion follows no jump", what);
         }
         before = now;
     }
@@ -62,20 +66,39 @@ pub fn check_order(history: &History) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks two times of the cluster's clock, each with the time when it was read: the clock moved on between them, and
-/// is right.
+/// Checks two times of the cluster's clock, each with the time when it was read: the clock moved on between them.
 ///
 /// # Errors
-/// If it froze, or is off although every wall clock is right.
+/// If it froze.
 pub fn check_goes_on(first: (Duration, u64), last: (Duration, u64)) -> Result<(), String> {
     let passed_ms = u64::try_from((last.0 - first.0).as_millis()).expect("a simulation is short");
     let moved_ms = last.1.saturating_sub(first.1);
     if moved_ms + OFF_MS_MAX < passed_ms {
         return Err(format!("the clock moved {moved_ms} ms in {passed_ms} ms"));
     }
-    let off_ms = last.1.abs_diff(true_ms(last.0));
-    if off_ms > OFF_MS_MAX {
-        return Err(format!("the clock is {off_ms} ms off although all wall clocks are right"));
+    Ok(())
+}
+
+/// Checks that the clock is right, once all wall clocks are. If the cluster has started in the future, an operator sets it
+/// back first, and everything in `end` must still be there.
+///
+/// # Errors
+/// If the clock is off, or something is lost.
+pub async fn check_right(world: &World, hosts: &Arc<Vec<Host>>, end: &End) -> Result<(), String> {
+    let process = hosts.iter().find_map(Host::process).ok_or("no node runs")?;
+    if process.node.clock_report().unconfirmed_ms > 0 {
+        world.fault("clock set back", format_args!("by node {}", process.node.id()));
+        let set = Operation::SetClock { to_ms: true_ms(world.now()) };
+        process.proposer.execute(None, set).await.map_err(|error| error.message)?;
+        let after = liveness::end(hosts).await?;
+        if (&after.counts, &after.entries) != (&end.counts, &end.entries) {
+            return Err("counts or entries have changed when the clock was set back".to_owned());
+        }
+    }
+    let (at, now_ms) = liveness::service(world, hosts).await?;
+    let (off_ms, report) = (now_ms.abs_diff(true_ms(at)), process.node.clock_report());
+    if off_ms > OFF_MS_MAX || report.unconfirmed_ms > 0 {
+        return Err(format!("{off_ms} ms off although all wall clocks are right: {report:?}"));
     }
     Ok(())
 }

@@ -1,10 +1,11 @@
 //! The faults of a run, chosen by its seed, and their end.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use rand::Rng;
 use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -13,7 +14,7 @@ use crate::folders::{Damage, Operator};
 use crate::host::Host;
 use crate::membership::{self, Plan};
 use crate::network::Network;
-use crate::world::{World, lock};
+use crate::world::World;
 
 const HOUR_MS: i64 = 60 * 60 * 1000;
 
@@ -30,8 +31,6 @@ pub struct Faults {
     changes: JoinSet<()>,
     has_changed: bool,
     operating: Arc<tokio::sync::Mutex<()>>,
-    /// The node whose clock is wrong: one at a time, so that a majority is right. 0 if none may be wrong any more.
-    wrong_clock: Arc<Mutex<Option<u64>>>,
 }
 
 impl Faults {
@@ -50,7 +49,6 @@ impl Faults {
             changes: JoinSet::new(),
             has_changed: false,
             operating: Arc::default(),
-            wrong_clock: Arc::default(),
         }
     }
 
@@ -229,27 +227,20 @@ impl Faults {
         }
     }
 
+    /// Puts the wall clocks of one, several or all nodes off by the same time: for a moment, or until all faults end.
     fn wrong_clock(&mut self) {
-        let position = self.some_host();
+        let mut positions = self.enlisted();
+        positions.shuffle(&mut self.rng);
+        positions.truncate(self.rng.random_range(1..=positions.len()));
         let hours = self.rng.random_range(1..=5) * if self.rng.random() { 1 } else { -1 };
-        let lasts = self.some_ms(100, 8_000);
-        let mut wrong = lock(&self.wrong_clock);
-        if wrong.is_some() {
-            return;
-        }
-        *wrong = Some(self.hosts[position].id);
-        drop(wrong);
-        let id = self.hosts[position].id;
-        self.world.fault("clock jump", format_args!("node {id} by {hours} h for {lasts:?}"));
-        self.hosts[position].clock.set_off(hours * HOUR_MS);
-        let (hosts, wrong) = (self.hosts.clone(), self.wrong_clock.clone());
+        let lasts = self.rng.random_ratio(2, 3).then(|| self.some_ms(100, 8_000));
+        let ids: Vec<u64> = positions.iter().map(|position| self.hosts[*position].id).collect();
+        self.world.fault("clock jump", format_args!("nodes {ids:?} by {hours} h for {lasts:?}"));
+        positions.iter().for_each(|position| self.hosts[*position].clock.set_off(hours * HOUR_MS));
+        let (hosts, Some(lasts)) = (self.hosts.clone(), lasts) else { return };
         self.ends.spawn(async move {
             sleep(lasts).await;
-            hosts[position].clock.set_off(0);
-            let mut wrong = lock(&wrong);
-            if *wrong == Some(id) {
-                *wrong = None;
-            }
+            positions.iter().for_each(|position| hosts[*position].clock.set_off(0));
         });
     }
 
@@ -351,14 +342,10 @@ impl Faults {
         self.starts.spawn(operator.relocate(positions));
     }
 
-    /// Lets one node continue alone. Its clock is right, because no other node could contradict it.
+    /// Lets one node continue alone.
     fn recover(&mut self) {
         let Some(operator) = self.operator() else { return };
         self.has_changed = true;
-        for host in &*self.hosts {
-            host.clock.set_off(0);
-        }
-        *lock(&self.wrong_clock) = Some(0);
         let world = self.world.clone();
         self.starts.spawn(async move {
             if let Err(error) = operator.recover().await {

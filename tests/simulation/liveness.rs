@@ -23,7 +23,7 @@ pub const OBSERVER: u64 = 0;
 /// The final state of a cluster.
 pub struct End {
     pub counts: Vec<u64>,
-    /// What each node has stored of reservations, and its time.
+    /// What each node has stored of reservations, and its steady time.
     pub reserved: Vec<(Stored, u64)>,
     /// All entries, for each node.
     pub entries: Vec<(u64, Vec<Bytes>)>,
@@ -95,7 +95,7 @@ pub async fn end(hosts: &Arc<Vec<Host>>) -> Result<End, String> {
         let counts = (0..workload::COUNTERS).map(|key| count(&*snapshot, key));
         end.counts = counts.collect::<Result<_, _>>().map_err(|error| error.message)?;
         let stored = Stored::read(process.node.state()).map_err(|error| error.to_string())?;
-        end.reserved.push((stored, process.node.now_ms()));
+        end.reserved.push((stored, process.node.steady_ms()));
         let filter = Filter { order: Order::Asc, ..Filter::default() };
         let mut walk = Walk::new(&workload::all_entries(), filter);
         let mut entries = Vec::new();

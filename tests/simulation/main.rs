@@ -14,6 +14,7 @@
 //! | `limits.rs`, `once.rs`, `linearizable.rs`, `search.rs`, `replicas.rs`, `clocks.rs`, `leaders.rs`, `settings.rs`, `liveness.rs` | one invariant each |
 //! | `health.rs` | single faults, and what nodes report about themselves meanwhile |
 //! | `histories.rs` | nodes that have different histories |
+//! | `wrong_clocks.rs` | clocks that are wrong on all nodes, and the real cases that look alike |
 //! | `planted.rs` | known bugs that the simulation must find |
 //! | `run.rs`, `many.rs` | one seed, and many |
 //!
@@ -54,6 +55,7 @@ mod settings;
 mod state_disk;
 mod workload;
 mod world;
+mod wrong_clocks;
 
 use std::time::Instant;
 

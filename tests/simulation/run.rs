@@ -168,8 +168,16 @@ async fn go_through(world: &Arc<World>) -> Result<u64, (&'static str, String)> {
     liveness::agreement(&hosts).await.map_err(of("the nodes come to agree"))?;
     let end = liveness::end(&hosts).await.map_err(of("everything can be read"))?;
 
-    let history = lock(&world.history);
     clocks::check_goes_on(first, last).map_err(of("the clock goes on"))?;
+    let searches_given_up = check_history(world, &end)?;
+    clocks::check_right(world, &hosts, &end).await.map_err(of("the clock is right in the end"))?;
+    Ok(searches_given_up)
+}
+
+/// Checks what the clients were told. Returns as [`go_through`].
+fn check_history(world: &World, end: &liveness::End) -> Result<u64, (&'static str, String)> {
+    let of = |invariant| move |what| (invariant, what);
+    let history = lock(&world.history);
     clocks::check_order(&history).map_err(of("the clock never goes back"))?;
     limits::check(&history).map_err(of("never over a limit"))?;
     once::check_counts(&history, &end.counts).map_err(of("exactly once"))?;

@@ -162,9 +162,10 @@ metrics! {
             "On the leader: how many entries the log of each other node is behind.", &["node"]);
         peer_reachable: IntGaugeVec = gauge_vec("tallykeep_peer_reachable",
             "1 if the other node answers this one, otherwise 0.", &["node"]);
-        clock_trusted: IntGauge = gauge("tallykeep_clock_trusted",
-            "0 while this node's wall clock is ignored because it differs by more than 5 s from the other nodes' \
-             clocks.");
+        clock_offset_seconds: Gauge = float_gauge("tallykeep_clock_offset_seconds",
+            "Seconds that this node's wall clock is ahead of the cluster's clock; negative if it is behind.");
+        clock_unconfirmed_seconds: Gauge = float_gauge("tallykeep_clock_unconfirmed_seconds",
+            "Seconds that the cluster's clock has skipped without a confirmation. Deletion is late by as much.");
         command_version: IntGauge = gauge("tallykeep_command_version",
             "Newest version of commands that the cluster uses.");
         settings_warnings: IntGauge = gauge("tallykeep_settings_warnings",

@@ -61,6 +61,8 @@ pub(super) const CODES: &[Code] = &[
     code(404, "unknown_reservation", "there is no such reservation, or it was forgotten"),
     code(405, "method_not_allowed", "the route has other methods, which the header `Allow` lists"),
     code(409, "already_member", "a member already has this id or address"),
+    code(409, "clock_differs", "the time to confirm is not that of the cluster's clock"),
+    code(409, "clocks_disagree", "no majority of the nodes' wall clocks agrees"),
     code(
         409,
         "confirmation_required",
@@ -72,7 +74,7 @@ pub(super) const CODES: &[Code] = &[
     code(409, "import_conflict", "a different entry with this id and timestamp exists"),
     code(409, "import_order", "the entry's day already has later entries"),
     code(409, "node_not_empty", "the new node already has data"),
-    code(409, "node_not_fit", "the node cannot lead, because of its clock or its disk space"),
+    code(409, "node_not_fit", "the node cannot lead, because of its disk space"),
     code(409, "node_not_reached", "the node does not answer"),
     code(409, "node_too_old", "the node does not support the cluster's version"),
     code(409, "not_a_member", "the node is not a member, or has no vote"),

@@ -163,6 +163,7 @@ async fn the_examples_are_what_the_readers_take() {
             "refund" => api::read::<Refund>(body).err(),
             "members" => read_exactly::<Change>(body).err(),
             "changeSettings" => read_exactly::<api::SettingsChange>(body).err(),
+            "confirmClock" => read_exactly::<api::ConfirmClock>(body).err(),
             "putHold" => read_exactly::<NewLegalHold>(body).err(),
             "redact" => read_exactly::<NewRedaction>(body).err(),
             "putPolicy" => read_exactly::<NewPolicy>(body).err(),

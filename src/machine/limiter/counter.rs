@@ -9,6 +9,7 @@ use super::concurrency::{self, Concurrency};
 use super::fixed_window::{self, Window};
 use super::sliding_window::{self, SlidingWindow};
 use super::token_bucket::{self, TokenBucket};
+use crate::clock::Correction;
 use crate::outcome::Ruling;
 
 /// The stored state of one limit, as its algorithm defines it.
@@ -67,6 +68,31 @@ impl Counter {
             Self::SlidingWindow(window) => window.ends_ms(),
             Self::TokenBucket(bucket) => bucket.ends_ms(),
             Self::Concurrency(state) => state.ends_ms(),
+        }
+    }
+
+    /// Moves the counter back if it began in the future, see [`super::Cell::correct`].
+    pub(super) fn correct(&mut self, correction: Correction) {
+        match self {
+            Self::FixedWindow(window) => {
+                window.ends_ms = window.ends_ms.saturating_sub(correction.of(window.start_ms));
+                correction.apply(&mut window.start_ms);
+            }
+            Self::SlidingWindow(window) => correction.apply(&mut window.start_ms),
+            Self::TokenBucket(bucket) => {
+                correction.apply(&mut bucket.at_ms);
+                if let Some(reserved) = &mut bucket.reserved {
+                    correction.apply(&mut reserved.since_ms);
+                }
+            }
+            Self::Concurrency(state) => {
+                correction.apply(&mut state.since_ms);
+                for (mut until_ms, requests) in std::mem::take(&mut state.until_ms) {
+                    correction.apply(&mut until_ms);
+                    let all = state.until_ms.entry(until_ms).or_default();
+                    *all = all.saturating_add(requests);
+                }
+            }
         }
     }
 

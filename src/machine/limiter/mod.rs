@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use common::limit::{Algorithm, Cost, Limit, Limits};
 use common::limits;
 
+use super::clock::{Clock, Correction};
 use super::command::{Check, CheckLimits, Refund, Reset};
 use super::keys::{self, Alarm};
 use super::object::{LimiterUsage, ObjectRecord, ObjectRef, ObjectState};
@@ -68,16 +69,47 @@ pub struct Hold {
     pub mark: Mark,
 }
 
+impl Hold {
+    /// Follows its counter, see [`Cell::correct`].
+    pub(super) fn correct(&mut self, correction: Correction) {
+        match &mut self.mark {
+            Mark::Window(at_ms) | Mark::Bucket(at_ms, _) => correction.apply(at_ms),
+            Mark::Until(since_ms, until_ms) => {
+                correction.apply(since_ms);
+                correction.apply(until_ms);
+            }
+        }
+    }
+}
+
 /// The stored state of one identifier in a limiter.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cell {
-    /// The time in the cell's alarm row, in ms since the Unix epoch; never later than the end of the last counter.
+    /// The time in the cell's alarm row, in ms of steady time; never later than the end of the last counter.
     pub alarm_ms: u64,
+    /// [`Clock::offset_ms`] when the counters were written.
+    pub offset_ms: i64,
     /// What the identifier's limits have counted.
     pub counters: Counters,
 }
 
 impl Cell {
+    /// If the clock was set back since the cell was written, moves back the counters that began in the future. So they
+    /// last as long as they should. No row has to be rewritten when the clock is set.
+    pub fn correct(&mut self, clock: &Clock) {
+        let Some(correction) = clock.correction(self.offset_ms) else { return };
+        let Counters { unnamed, named, concurrent } = &mut self.counters;
+        for counter in unnamed.iter_mut().chain(named.values_mut()).chain(concurrent.values_mut()) {
+            counter.correct(correction);
+        }
+        self.offset_ms = clock.offset_ms;
+    }
+
+    /// The steady time at which the last counter ends, in ms.
+    fn ends_ms(&self) -> Option<u64> {
+        Some(self.counters.ends_ms()?.saturating_sub_signed(self.offset_ms))
+    }
+
     /// The cell's size in bytes, for its object's quota: see [`super::quota`].
     pub fn bytes(&self, identifier: &str) -> u64 {
         let named = self.counters.named.keys().chain(self.counters.concurrent.keys());
@@ -452,7 +484,9 @@ impl<'a> Place<'a> {
         let key = keys::cell(object, identifier);
         let cell: Option<Cell> = read(&tx.rows, Table::Cell, &key)?;
         let stored = cell.as_ref().map(|cell| (cell.alarm_ms, cell.bytes(identifier)));
-        Ok(Self { object, identifier, key, stored, cell: cell.unwrap_or_default() })
+        let mut cell = cell.unwrap_or_default();
+        cell.correct(tx.clock());
+        Ok(Self { object, identifier, key, stored, cell })
     }
 
     /// Stores the cell, or removes it if nothing counts. Returns the reason if that is refused.
@@ -481,7 +515,9 @@ impl<'a> Place<'a> {
 
 /// Stores a cell with counters. `alarm_ms` is the time in its alarm row, if it has one.
 fn write(tx: &mut Transaction, key: Vec<u8>, mut cell: Cell, alarm_ms: Option<u64>) {
-    let ends_ms = cell.counters.ends_ms().unwrap_or_default();
+    cell.offset_ms = tx.clock().offset_ms;
+    // Ticks do not look for alarms in the past.
+    let ends_ms = cell.ends_ms().unwrap_or_default().max(tx.steady_ms().saturating_add(1));
     cell.alarm_ms = match alarm_ms {
         // The tick at the alarm's time moves the alarm to the end. That is cheaper than moving it here.
         Some(alarm_ms) if alarm_ms <= ends_ms => alarm_ms,
@@ -515,13 +551,14 @@ pub fn peek(view: &dyn View, now_ms: u64, check: &Check) -> io::Result<Option<De
     }
     let cell: Option<Cell> =
         read(view, Table::Cell, &keys::cell(&check.object, &check.identifier))?;
+    let (mut cell, registers) = (cell.unwrap_or_default(), Registers::load(view)?);
+    cell.correct(&registers.clock);
     // Requests that were counted since `now_ms` must not be combined with requests that have expired since then.
     let now_ms = match rule.limits().iter().all(|limit| limit.algorithm == Algorithm::FixedWindow) {
         true => now_ms,
-        false => now_ms.max(Registers::load(view)?.now_ms),
+        false => now_ms.max(registers.now_ms()),
     };
-    let mut counters = cell.unwrap_or_default().counters;
-    let taken = counters.take(rule.limits(), &check.cost, Count::Checked, now_ms);
+    let taken = cell.counters.take(rule.limits(), &check.cost, Count::Checked, now_ms);
     let taken = taken.ok().filter(|(_, is_changed)| !is_changed || check.cost.is_zero());
     let Some((decision, _)) = taken else { return Ok(None) };
     // If the policy has changed since the first read, the cell may not belong to those limits.
@@ -570,7 +607,7 @@ pub(super) fn refund(tx: &mut Transaction, refund: &Refund) -> io::Result<Outcom
 
 /// Handles at most `max` due alarms. Returns how many cells ended, and whether more alarms may be due.
 pub(super) fn tick(tx: &mut Transaction, max: usize) -> io::Result<(u64, bool)> {
-    let now_ms = tx.now_ms();
+    let now_ms = tx.steady_ms();
     let (from, to) = keys::alarms_between(Alarm::Window, tx.registers.windows_from_ms, now_ms);
     let due = tx.rows.scan(Table::Alarm, &from, &to, max)?;
     // New alarms are always set for a later time.
@@ -584,8 +621,10 @@ pub(super) fn tick(tx: &mut Transaction, max: usize) -> io::Result<(u64, bool)> 
         let (_, _, identifier) = split_cell(key).ok_or_else(|| damaged("a cell's key"))?;
         let bytes = before.bytes(identifier);
         let mut cell = before;
-        cell.counters.remove_ended(now_ms);
-        match cell.counters.ends_ms() {
+        cell.correct(tx.clock());
+        // Time that was skipped since the cell was written does not count: the clock may be set back.
+        cell.counters.remove_ended(now_ms.saturating_add_signed(cell.offset_ms));
+        match cell.ends_ms() {
             Some(ends_ms) => {
                 // The cell was used again since. Its next alarm is at the end of its last counter.
                 shrink(tx, key, bytes, Some(cell.bytes(identifier)))?;

@@ -28,6 +28,7 @@
 //! | `revoke ID` | |
 //! | `quotas [bytes=n] [objects=n] [exempt=NAME]` | without arguments: no quotas |
 //! | `tick` | |
+//! | `start DATE`, `set DATE`, `confirm DATE` | moves or confirms the clock; `at=` is steady time |
 //! | `groups N` | N groups without commands |
 //! | `begin`, `apply` | the commands between them are one batch |
 //! | `dump [TABLE…]` | the rows of these tables; default: all but `register` and `answer` |
@@ -132,7 +133,8 @@ impl goldenscript::Runner for Runner {
             }
             name => {
                 let commands = self.commands(name, &mut args)?;
-                let outside = matches!(name, "open" | "tick" | "seed" | "configure" | "quotas");
+                let outside =
+                    matches!(name, "open" | "start" | "tick" | "seed" | "configure" | "quotas");
                 self.group(commands, outside, &mut args, at_ms, context)?
             }
         };
@@ -181,6 +183,14 @@ impl Runner {
             return self.quotas(args);
         }
         let subject = args.next_pos().ok_or("of whom?")?;
+        if let "start" | "set" | "confirm" = name {
+            let at_ms = subject.parse()?;
+            return Ok(vec![match name {
+                "start" => Command::StartClock { at_ms },
+                "set" => Command::One(Operation::SetClock { to_ms: at_ms }),
+                _ => Command::One(Operation::ConfirmClock { at_ms }),
+            }]);
+        }
         if name == "import" {
             return self.import(subject, args);
         }
@@ -671,7 +681,7 @@ impl Runner {
             Table::Register if key.starts_with("token ") => show_token(&codec::decode(value)?),
             Table::Register => {
                 let registers: Registers = codec::decode(value)?;
-                let Registers { now_ms, sessions, shards, .. } = registers;
+                let (now_ms, Registers { sessions, shards, .. }) = (registers.now_ms(), registers);
                 format!("now={now_ms} sessions={sessions} shards={shards}")
             }
             Table::Key => {

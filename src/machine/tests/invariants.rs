@@ -20,14 +20,14 @@ use crate::*;
 pub(super) fn assert_sound(machine: &Machine, rows: &Memory) {
     assert_eq!(Machine::load(rows).unwrap(), *machine, "the tables hold the whole machine");
     let (limiters, shards) = objects(rows);
-    assert_cells(rows, &limiters);
+    assert_cells(rows, &limiters, machine.steady_ms());
     let from_ms = machine.registers.windows_from_ms;
     let mut windows = alarms(rows, Alarm::Window).into_iter();
     assert!(
         windows.all(|key| keys::split_alarm(&key).unwrap().0 >= from_ms),
         "a tick begins to look at the first alarm or before"
     );
-    assert_shards(rows, &shards);
+    assert_shards(rows, &shards, machine.clock().moves);
     assert_keys(machine, rows);
     assert_policies(rows);
     assert_tokens(machine, rows);
@@ -50,13 +50,15 @@ fn objects(rows: &Memory) -> (Limiters, Shards) {
 }
 
 /// Each cell has one alarm, and each alarm one cell. A limiter has a row while it has cells, with their total size.
-fn assert_cells(rows: &Memory, limiters: &Limiters) {
+fn assert_cells(rows: &Memory, limiters: &Limiters, steady_ms: u64) {
     let mut counted = Limiters::new();
     let mut expected = BTreeSet::new();
     for (key, value) in rows.table(Table::Cell) {
         let cell: Cell = codec::decode(value).unwrap();
         let ends_ms = cell.counters.iter().map(|(_, counter)| counter.ends_ms()).max();
-        assert!(cell.alarm_ms <= ends_ms.expect("a cell counts something"), "no end is missed");
+        let ends_ms =
+            ends_ms.expect("a cell counts something").saturating_sub_signed(cell.offset_ms);
+        assert!(cell.alarm_ms <= ends_ms.max(steady_ms + 1), "no end is missed");
         let (object, _, identifier) = keys::split_cell(key).unwrap();
         let usage = counted.entry(object.to_vec()).or_default();
         usage.cells += 1;
@@ -68,7 +70,7 @@ fn assert_cells(rows: &Memory, limiters: &Limiters) {
 }
 
 /// Each shard has dense entries, sorted by time. Its row, its alarm, the index and the day match the entries.
-fn assert_shards(rows: &Memory, shards: &Shards) {
+fn assert_shards(rows: &Memory, shards: &Shards, moves: u64) {
     let mut entries: BTreeMap<u64, Vec<(u64, EntryRecord)>> = BTreeMap::new();
     for (key, value) in rows.table(Table::Entry) {
         let shard = u64::from_be_bytes(*key.first_chunk().unwrap());
@@ -81,9 +83,13 @@ fn assert_shards(rows: &Memory, shards: &Shards) {
         let sequences: Vec<u64> = entries.iter().map(|(sequence, _)| *sequence).collect();
         let dense: Vec<u64> = (shard.first_sequence..shard.next_sequence).collect();
         assert_eq!(sequences, dense, "sequence numbers are dense");
-        assert!(entries.is_sorted_by_key(|(_, entry)| entry.at_ms), "times never decrease");
-        assert_eq!(shard.first_ms, entries[0].1.at_ms);
-        assert_eq!(shard.last_ms, entries.last().unwrap().1.at_ms);
+        let runs = entries.chunk_by(|(_, one), (_, next)| one.at_ms <= next.at_ms).map(|run| {
+            let ((first_sequence, first), (last_sequence, last)) = (run[0], run[run.len() - 1]);
+            let next_sequence = last_sequence + 1;
+            Run { first_sequence, next_sequence, first_ms: first.at_ms, last_ms: last.at_ms }
+        });
+        assert!(runs.eq(shard.runs()), "times decrease only where the shard says so");
+        assert!(shard.steps_back.len() as u64 <= moves, "and only if the clock was set back");
         let bytes: usize = entries.iter().map(|(_, entry)| entry.body.len()).sum();
         assert_eq!(shard.bytes, bytes as u64);
         for (sequence, entry) in &entries {
@@ -92,7 +98,7 @@ fn assert_shards(rows: &Memory, shards: &Shards) {
             }
         }
         if shard.number != ledger::NUMBER {
-            oldest.insert(object.clone(), shard.first_ms);
+            oldest.insert(object.clone(), shard.runs().map(|run| run.first_ms).min().unwrap());
         }
         if let Some(day) = shard.day {
             let (namespace, id) = object.split_first_chunk::<8>().unwrap();
@@ -148,7 +154,7 @@ fn assert_trees(rows: &Memory, shards: &Shards) {
 /// rows of all clients add up to the space of all keys.
 fn assert_keys(machine: &Machine, rows: &Memory) {
     let found = alarms(rows, Alarm::Key);
-    let now_ms = machine.now_ms();
+    let now_ms = machine.steady_ms();
     let mut answers = 0;
     for (id, value) in rows.table(Table::Key) {
         let record: KeyRecord = codec::decode(value).unwrap();

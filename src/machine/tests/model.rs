@@ -409,6 +409,7 @@ impl Model {
             Command::Configure { settings, revision } => self.configure(settings, *revision),
             Command::Seed(_) => unreachable!("the golden scripts test seeds"),
             Command::One(_) | Command::Several { .. } => Outcome::Refused(Refusal::Misplaced),
+            Command::StartClock { .. } => unreachable!("no plan moves the clock"),
         }
     }
 
@@ -432,6 +433,9 @@ impl Model {
 
     fn operation(&mut self, operation: &Operation) -> Outcome {
         match operation {
+            Operation::SetClock { .. } | Operation::ConfirmClock { .. } => {
+                unreachable!("no plan moves the clock")
+            }
             Operation::Check(check) => self.check(check, Count::Checked),
             Operation::Charge(check) => self.check(check, Count::Charged),
             Operation::CheckAll(all) => self.check_all(all),
@@ -673,7 +677,7 @@ impl Model {
             state: ReservationState::Held,
             expires_ms,
             alarm_ms: None,
-            open: Some(Open { client: new.client, on_expiry: new.on_expiry, parts }),
+            open: Some(Open { client: new.client, on_expiry: new.on_expiry, parts, offset_ms: 0 }),
         };
         self.reservations_made += 1;
         let id = self.id(expires_ms, self.reservations_made).to_be_bytes();
@@ -1262,7 +1266,10 @@ impl Model {
 
         let expected = self.cells.iter().map(|((object, identifier), cell)| {
             let key = [&super::plans::namespace().id().0[..], &object.0, identifier.as_bytes()];
-            (key.concat(), Cell { alarm_ms: cell.alarm_ms, counters: cell.counters() })
+            (
+                key.concat(),
+                Cell { alarm_ms: cell.alarm_ms, offset_ms: 0, counters: cell.counters() },
+            )
         });
         let found = rows
             .table(Table::Cell)

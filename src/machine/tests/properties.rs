@@ -106,6 +106,48 @@ proptest! {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(128))]
+
+    /// The tables stay sound however the clock is moved, and a tick is due only if it has something to do.
+    #[test]
+    fn the_clock_may_be_moved_at_any_time(
+        plans in plans(1_000),
+        moves in prop::collection::vec(prop::option::of(-300..300i64), 1..20),
+        scale_ms in prop::sample::select(&[1i64, 100_000][..]),
+    ) {
+        let (mut replica, mut sender) = (Replica::new(), Sender::default());
+        let outside = |replica: &mut Replica, command| {
+            let (at_ms, groups) = (replica.machine.steady_ms(), vec![Group::outside_session(vec![command])]);
+            replica.apply(&Batch { at_ms, random: [0; RANDOM_BYTES], groups });
+        };
+        // A long gap, which leaves room to go back.
+        outside(&mut replica, Command::StartClock { at_ms: 100_000_000 });
+        for (plan, by) in plans.iter().zip(moves.iter().cycle()) {
+            let mut batch = sender.batch(plan, replica.machine.registers.sessions);
+            batch.at_ms = batch.at_ms.max(replica.machine.steady_ms());
+            if let Some(by) = by {
+                let to_ms = replica.machine.now_ms().saturating_add_signed(by * scale_ms);
+                let commands = std::sync::Arc::new(vec![Command::One(Operation::SetClock { to_ms })]);
+                let (session, sequence) = (replica.machine.registers.sessions, (1 << 32) + batch.at_ms);
+                batch.groups.insert(0, Group { session, sequence, answered_below: 0, commands });
+            }
+            replica.apply(&batch);
+        }
+        let is_due = |replica: &Replica| {
+            let steady_ms = replica.machine.steady_ms();
+            next_alarm(&replica.rows, steady_ms).unwrap().is_some_and(|at_ms| at_ms <= steady_ms)
+        };
+        for ticks in 0.. {
+            if !is_due(&replica) {
+                break;
+            }
+            prop_assert!(ticks < 50, "ticks come to an end");
+            outside(&mut replica, Command::Tick);
+        }
+    }
+}
+
+proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
     /// A decision without the log equals the log's decision, and is only made for checks that write nothing.

@@ -55,7 +55,10 @@ pub(super) fn sizes(cells: &[(String, Cell)]) -> Sizes {
     Sizes {
         keys: cells.len() as u64,
         bytes: cells.iter().map(|(identifier, cell)| cell.bytes(identifier)).sum(),
-        alarm_ms: cells.iter().map(|(_, cell)| cell.alarm_ms).min(),
+        alarm_ms: cells
+            .iter()
+            .map(|(_, cell)| cell.alarm_ms.saturating_add_signed(cell.offset_ms))
+            .min(),
     }
 }
 

@@ -65,7 +65,7 @@ fn limiter(log: &mut Log, object: &ObjectRef, identifiers: &[&str]) {
         let window = Window { count, start_ms: 7, ends_ms: 100 + count };
         let counter = Some(Counter::FixedWindow(window));
         let counters = Counters { unnamed: counter, ..Counters::default() };
-        let cell = Cell { alarm_ms: 90 + count, counters };
+        let cell = Cell { alarm_ms: 90 + count, offset_ms: 0, counters };
         log.rows.put(Table::Cell, keys::cell(object, identifier), codec::encode(&cell));
         usage.cells += 1;
         usage.bytes += cell.bytes(identifier);

@@ -78,7 +78,7 @@ impl Replica {
     }
 
     fn apply(&mut self, batch: &Batch) -> Vec<GroupOutcome> {
-        let before = self.machine.now_ms();
+        let before = self.machine.steady_ms();
         self.assert_readable(batch);
         let applied = self.machine.apply(&self.store, batch);
         let (outcomes, effects) = applied.expect("no batch is a fault of the store");
@@ -91,7 +91,7 @@ impl Replica {
                 assert_eq!(outcomes.len(), group.commands.len(), "an outcome a command");
             }
         }
-        assert!(self.machine.now_ms() >= before, "the clock never goes back");
+        assert!(self.machine.steady_ms() >= before, "steady time never goes back");
         outcomes
     }
 

@@ -1,0 +1,58 @@
+//! `/admin/clock`.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use common::bounded::TimeMs;
+use common::limits::CLOCK_SKEW_MS_MAX;
+
+/// The cluster's clock and the machines' wall clocks, as the answering node sees them.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(example = json!({"node": 1, "time": 1_795_442_144_218_u64, "wallTime": 1_795_442_144_219_u64,
+    "majorityTime": 1_795_442_144_219_u64, "unconfirmedMs": 0}))]
+pub struct Clock {
+    /// The id of the answering node.
+    pub node: u64,
+    /// The cluster's clock, in ms since the Unix epoch.
+    pub time: u64,
+    /// The wall clock of the node's machine, in ms since the Unix epoch.
+    pub wall_time: u64,
+    /// The wall clock on which a majority of the nodes agrees, in ms since the Unix epoch; null if there is none.
+    pub majority_time: Option<u64>,
+    /// How much time the cluster's clock has skipped without a confirmation, in ms. Deletion is late by as much.
+    pub unconfirmed_ms: u64,
+}
+
+impl Clock {
+    /// What an operator should look at, one sentence each.
+    pub fn warnings(&self) -> Vec<&'static str> {
+        let differs = |ms: u64| ms.abs_diff(self.time) > CLOCK_SKEW_MS_MAX;
+        let clocks = match self.majority_time {
+            None => Some("no majority of the wall clocks is known to agree"),
+            Some(ms) if differs(ms) => Some(
+                "the cluster's clock differs from the wall clocks: correct those, or if they are right, run \
+                 `tallykeep clock set`",
+            ),
+            Some(_) if differs(self.wall_time) => {
+                Some("this node's wall clock differs from the others, and is ignored")
+            }
+            Some(_) => None,
+        };
+        let deletion = (self.unconfirmed_ms > 0).then_some(
+            "deletion waits, because the cluster's clock has skipped time: if it is right, run \
+             `tallykeep clock confirm`",
+        );
+        clocks.into_iter().chain(deletion).collect()
+    }
+}
+
+/// Confirms that the time which the cluster's clock has skipped has really passed.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(deny_unknown_fields, example = json!({"time": 1_795_442_144_218_u64}))]
+pub struct ConfirmClock {
+    /// The time now, in ms since the Unix epoch, from a source other than the nodes. It must be within 15 minutes of the
+    /// cluster's clock.
+    pub time: TimeMs,
+}

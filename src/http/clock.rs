@@ -1,0 +1,59 @@
+//! `/admin/clock`: shows the cluster's clock, sets it, and confirms it.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::response::Response;
+use serde_json::json;
+
+use api::ConfirmClock;
+use common::deadline;
+use common::error::{Error, Kind, Result};
+use common::limits::CLOCK_SKEW_MS_MAX;
+use machine::{Operation, Outcome};
+
+use super::auth::with_details;
+use super::body::Payload;
+use super::{Api, error, json_response};
+use crate::error::Problem;
+
+/// `GET /admin/clock`. It needs no leader.
+pub(super) async fn show(State(api): State<Arc<Api>>) -> Response {
+    json_response(&api.cluster.clock_report())
+}
+
+/// `POST /admin/clock/set`.
+pub(super) async fn set(State(api): State<Arc<Api>>) -> Result<Response, Problem> {
+    api.reads.barrier(deadline::current()).await?;
+    let before = api.cluster.fresh_clock_report().await;
+    let Some(to_ms) = before.majority_time else {
+        let why = "no majority of the nodes' wall clocks agrees within 5 s: correct them first";
+        return Err(Problem(Error::new(Kind::Conflict, "clocks_disagree", why)));
+    };
+    // Slewing removes a small difference, without a step back.
+    if to_ms.abs_diff(before.time) <= CLOCK_SKEW_MS_MAX {
+        return Ok(json_response(&before));
+    }
+    let what = json!({"fromTime": before.time, "toTime": to_ms});
+    Ok(with_details(change(&api, Operation::SetClock { to_ms }).await, what))
+}
+
+/// `POST /admin/clock/confirm`.
+pub(super) async fn confirm(
+    State(api): State<Arc<Api>>,
+    body: Payload,
+) -> Result<Response, Problem> {
+    let asked: ConfirmClock = body.read_exactly()?;
+    let confirm = Operation::ConfirmClock { at_ms: asked.time.get() };
+    Ok(with_details(change(&api, confirm).await, json!(asked)))
+}
+
+/// Applies an operation, and answers with the clock after it.
+async fn change(api: &Api, operation: Operation) -> Result<Response> {
+    match api.proposer.execute(None, operation).await?.outcome {
+        Outcome::Done => {}
+        other => return Err(error::unexpected(&other)),
+    }
+    api.reads.barrier(deadline::current()).await.map_err(|_| Error::unknown())?;
+    Ok(json_response(&api.cluster.clock_report()))
+}
