@@ -75,7 +75,7 @@ pub fn reply(kind: RequestKind, payload: &[u8]) -> io::Result<Vec<u8>> {
         RequestKind::Vote | RequestKind::PreVote => round_trip::<VoteResponse<TypeConfig>>(payload),
         RequestKind::TransferLeader => round_trip::<TransferLeaderResponse<TypeConfig>>(payload),
         RequestKind::SnapshotEnd => round_trip::<SnapshotResponse<TypeConfig>>(payload),
-        RequestKind::Status => Ok(Status::from_wire(payload)?.to_wire()),
+        RequestKind::Status | RequestKind::LeaderGone => Ok(Status::from_wire(payload)?.to_wire()),
         RequestKind::Change => round_trip::<Result<Changed, Refused>>(payload),
         RequestKind::ReadIndex => round_trip::<ReadIndex>(payload),
         RequestKind::Compare => round_trip::<Compared>(payload),
@@ -85,7 +85,6 @@ pub fn reply(kind: RequestKind, payload: &[u8]) -> io::Result<Vec<u8>> {
         | RequestKind::Head
         | RequestKind::Cosign
         | RequestKind::LogKey
-        | RequestKind::LeaderGone
         | RequestKind::Erased => Err(io::Error::other("not a request of Raft")),
     }
 }
