@@ -253,14 +253,16 @@ fn seldom() -> impl Strategy<Value = PlannedOperation> {
         let url = "archive".to_owned();
         Operation::Archived(Archived { object, shard, size, redacted: shard / 3, url })
     });
-    let redact = (0..2usize, 1..4u64, 0..6u64).prop_map(|(day, shard, sequence)| {
+    // Mostly the first entry of the first day, which is the likeliest to exist.
+    let entry = prop_oneof![3 => (0..1usize, 1..4u64, 0..1u64), 1 => (0..2usize, 1..4u64, 0..6u64)];
+    let redact = entry.prop_map(|(day, shard, sequence)| {
         let object = namespace().object(["1970-01-01", "1970-01-02"][day]);
         Operation::Redact(Redact { object, shard, sequence })
     });
     prop_oneof![
         1 => archived.prop_map(PlannedOperation::Same),
-        2 => redact.prop_map(PlannedOperation::Same),
-        1 => hold.prop_map(PlannedOperation::Same),
+        4 => redact.prop_map(PlannedOperation::Same),
+        2 => hold.prop_map(PlannedOperation::Same),
         6 => set_policy().prop_map(|set| PlannedOperation::Same(Operation::SetPolicy(set))),
         1 => enroll.prop_map(PlannedOperation::Same),
         2 => token,
