@@ -6,7 +6,8 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tallykeep::machine::{Operation, Outcome};
+use tallykeep::machine::{Namespace, NewEntry, Operation, Outcome, ShardRef};
+use tallykeep::query::tree;
 use tallykeep::raft::Leadership;
 use tokio::time::sleep;
 
@@ -18,6 +19,7 @@ use crate::run::in_simulated_time;
 use crate::world::World;
 use crate::{liveness, workload};
 
+const NAMESPACE: &str = "simulation-AuditLogger";
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR_MS: i64 = 60 * 60 * 1000;
 /// Longer than the retention.
@@ -100,17 +102,27 @@ impl Cluster {
         self.any().proposer.execute(None, operation).await.expect("an answer").outcome
     }
 
-    /// The number of audit entries, after ticks have had their time.
-    async fn entries(&self) -> usize {
+    /// Logs to a named log, which expires whether or not the cluster has an archive.
+    async fn log(&self) {
+        let Operation::Log(entry) = workload::log(1) else { unreachable!("an entry") };
+        let namespace = Namespace::new(NAMESPACE);
+        let shard = ShardRef::Object { object: namespace.object("log"), key: *namespace.key() };
+        self.execute(Operation::Log(NewEntry { shard, ..entry })).await;
+    }
+
+    /// The number of its entries, after ticks have had their time.
+    async fn entries(&self) -> u64 {
         sleep(2 * SECOND).await;
-        liveness::end(&self.hosts).await.expect("it can be read").entries[0].1.len()
+        let snapshot = self.any().node.reads().snapshot().await.expect("it can be read");
+        let shard = tree::shard(&*snapshot, &Namespace::new(NAMESPACE).object("log"));
+        shard.expect("it can be read").map_or(0, |shard| shard.entries())
     }
 }
 
 #[test]
 fn no_jump_of_all_clocks_is_followed_while_one_node_runs() {
     happen(0, async |cluster: Cluster| {
-        cluster.execute(workload::log(1)).await;
+        cluster.log().await;
         for off_ms in [8 * HOUR_MS, -LONG_MS, LONG_MS] {
             cluster.set_off(off_ms);
             cluster.assert_off(0).await;
@@ -161,7 +173,7 @@ fn a_slow_clock_that_is_corrected_is_caught_up_with() {
 #[test]
 fn after_weeks_without_power_only_deletion_waits() {
     happen(-LONG_MS, async |cluster: Cluster| {
-        cluster.execute(workload::log(1)).await;
+        cluster.log().await;
         for _ in 0..2 {
             cluster.restart_all(0).await;
             assert!(cluster.off_ms().await.abs() < 1000, "from the first answer on");
@@ -189,7 +201,7 @@ fn a_start_in_1970_is_corrected_with_the_wall_clocks() {
 #[test]
 fn suspended_machines_go_on_and_delete_nothing() {
     happen(-2 * LONG_MS, async |cluster: Cluster| {
-        cluster.execute(workload::log(1)).await;
+        cluster.log().await;
         // One machine's clocks claim a pause that the others have not seen.
         cluster.leader().clock.count_pause(LONG_MS);
         cluster.leader().clock.set_off(-LONG_MS);
