@@ -192,14 +192,14 @@ impl SettingsRecord {
         if self.incarnation != Some(*incarnation) {
             (after.incarnation, after.awaited) = (Some(*incarnation), voters.clone());
         }
-        // A node that was removed sends no file.
-        after.awaited.retain(|node| voters.contains(node));
         for (namespace, default) in &file.default_quotas {
             let quota = after.settings.quotas.entry(*namespace);
             let quota = quota.or_insert_with(|| file.stated.quota(*namespace, *default));
             quota.exempt = quota.exempt.or(default.exempt);
         }
         if self.is_seeding() {
+            // A node that was removed sends no file. After a restore an operator decides, because its file kept more.
+            after.awaited.retain(|node| voters.contains(node));
             if after.awaited.remove(node) || self.revision == 0 {
                 after.files.insert(*node, file.stated.clone());
             }

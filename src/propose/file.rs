@@ -32,7 +32,7 @@ pub struct NodeFile {
 impl NodeFile {
     /// The command that sends the files to the cluster, if that would change the state as this node knows it.
     pub(super) fn seed(&self, node: &Node) -> Option<Command> {
-        let incarnation = node.identity().incarnation()?.into();
+        let incarnation = node.identity().incarnation().filter(|_| node.has_joined())?.into();
         // If the state cannot be read, apply stops the node.
         let record = SettingsRecord::load(node.state()).ok()?;
         let (voters, file) = (node.voters(), self.settings.clone());
