@@ -37,6 +37,10 @@ impl View for Cancellable<Box<dyn Snapshot>> {
         self.check()?;
         self.read.scan(table, from, to, limit)
     }
+
+    fn report_damage(&self, error: io::Error) -> io::Error {
+        self.read.report_damage(error)
+    }
 }
 
 impl Snapshot for Cancellable<Box<dyn Snapshot>> {

@@ -128,6 +128,11 @@ pub trait View {
     /// # Errors
     /// If the store cannot be read.
     fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> io::Result<Vec<Row>>;
+
+    /// Tells the store that a row of it is not as it was written, and returns the error for the reader.
+    fn report_damage(&self, error: io::Error) -> io::Error {
+        error
+    }
 }
 
 /// A consistent state for reading: a [`View`] that can also be read backwards.

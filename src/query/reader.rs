@@ -126,7 +126,7 @@ impl Reader {
         let mut chunk = Chunk::new(self.order);
         snapshot.each(Table::Entry, (&from, &to), many, &mut |key, value| chunk.add(key, value))?;
         let is_cut = chunk.is_cut();
-        let matches = self.matches(chunk.into_rows()?, looked_at)?;
+        let matches = self.matches(snapshot, chunk.into_rows()?, looked_at)?;
         let read = matches.first().zip(matches.last());
         let read = read.and_then(|(first, last)| Span::around(&[first.sequence, last.sequence]));
         let whole = if is_cut { span.head(self.order, matches.len()) } else { span };
@@ -170,13 +170,18 @@ impl Reader {
         if goes_on && let Some(lost) = wanted.next() {
             return Err(missing(self.number, Span::of(lost)));
         }
-        let matches = self.matches(chunk.into_rows()?, looked_at)?;
+        let matches = self.matches(snapshot, chunk.into_rows()?, looked_at)?;
         self.found.drain(..matches.len());
         Ok(matches)
     }
 
     /// The entries in these rows. Compares each with its checksum.
-    fn matches(&mut self, rows: Vec<EntryRow>, looked_at: &mut usize) -> io::Result<Vec<Match>> {
+    fn matches(
+        &mut self,
+        snapshot: &dyn Snapshot,
+        rows: Vec<EntryRow>,
+        looked_at: &mut usize,
+    ) -> io::Result<Vec<Match>> {
         let bytes: usize = rows.iter().map(|(_, value)| value.len()).sum();
         *looked_at += rows.len();
         if let Some(average) = bytes.checked_div(rows.len()) {
@@ -185,7 +190,7 @@ impl Reader {
         }
         let found = |(sequence, row): EntryRow| {
             let entry = EntryRecord::decode(&row)?;
-            entry.check()?;
+            entry.check().map_err(|error| snapshot.report_damage(error))?;
             Ok(Match { sequence, text: row.slice_ref(entry.body) })
         };
         rows.into_iter().map(found).collect()

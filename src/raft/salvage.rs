@@ -55,7 +55,14 @@ impl Salvage {
             let EntryPayload::Normal(batch) = codec::decode::<Entry>(&entry)?.payload else {
                 continue;
             };
-            let (_, effects) = machine.apply(self, &Batch::decode(&batch.0, VERSION_MAX)?)?;
+            let effects = match machine.apply(self, &Batch::decode(&batch.0, VERSION_MAX)?) {
+                Ok((_, effects)) => effects,
+                Err(error) => {
+                    lost(format!("a log entry, which cannot be applied: {error}"));
+                    machine = Machine::load(self)?;
+                    continue;
+                }
+            };
             for write in effects.writes {
                 match write {
                     Write::Put { table, key, value } => {
@@ -153,6 +160,8 @@ impl View for Salvage {
     fn get(&self, table: Table, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
         match self.changes.get(&(table, key.to_vec())) {
             Some(changed) => Ok(changed.clone()),
+            // No audit entry depends on a count.
+            None if table == Table::Cell => Ok(self.remains.get(table, key).unwrap_or_default()),
             None => self.remains.get(table, key),
         }
     }

@@ -451,6 +451,11 @@ impl StateDb {
         self.folder.superseded.store(true, Ordering::Release);
     }
 
+    /// Reports that a row is damaged, although RocksDB's checksums fit it.
+    pub(super) fn damaged(&self, what: impl std::fmt::Display) -> io::Error {
+        self.damage.note(files::damaged(&self.folder.path, what))
+    }
+
     fn fault(&self, attempt: &str, error: &rocksdb::Error) -> io::Error {
         self.damage.note(rocks::fault(attempt, &self.folder.path, error))
     }

@@ -121,6 +121,10 @@ impl View for StateSnapshot {
         let options = self.options_for(limit >= limits::READ_ROWS_FIRST);
         self.state.scan(table, (from, to), limit, Direction::Ascending, options)
     }
+
+    fn report_damage(&self, error: io::Error) -> io::Error {
+        self.state.damaged(error)
+    }
 }
 
 impl Snapshot for StateSnapshot {

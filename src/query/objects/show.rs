@@ -153,7 +153,7 @@ fn entries(
         for (sequence, row) in chunk.into_rows()? {
             next = sequence + 1;
             let entry = EntryRecord::decode(&row)?;
-            entry.check()?;
+            entry.check().map_err(|error| snapshot.report_damage(error))?;
             let id = String::from_utf8_lossy(id_in(entry.body));
             let key = format!("log:{}:{id}", entry.at_ms);
             let value = row.slice_ref(entry.body);
