@@ -27,7 +27,7 @@ pub use transport::{Accept, Caller, Connection, Dial, Tcp};
 use common::limits;
 
 /// The version of the frames and of what they carry.
-const PROTOCOL: u16 = 3;
+const PROTOCOL: u16 = 4;
 
 /// What a request asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

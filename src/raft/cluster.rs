@@ -225,6 +225,10 @@ impl Peers {
 
     /// Asks all peers for their status every [`STATUS_INTERVAL`], for ever. `members` returns the current members.
     pub(super) async fn watch(&self, members: impl Fn() -> Members) {
+        tokio::join!(self.poll(members), self.remembered.keep());
+    }
+
+    async fn poll(&self, members: impl Fn() -> Members) {
         let mut ticks = tokio::time::interval(STATUS_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -247,10 +251,7 @@ impl Peers {
         });
         let answers = join_all(asked).await;
         let said = answers.iter().flatten().map(|status| (status.id, status.promises)).collect();
-        if let Err(error) = self.remembered.add(&said).await {
-            // The log cannot be written, so the node stops by itself.
-            tracing::warn!(%error, "cannot store what the peers reported");
-        }
+        self.remembered.add(&said);
         let members = self.members.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let lost = !members.has_quorum(|id| self.is_lost(id));
         self.quorum_lost.store(lost, Ordering::Relaxed);

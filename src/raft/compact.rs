@@ -12,6 +12,7 @@ use tokio::time::sleep;
 
 use common::limits;
 
+use super::blocking::blocking;
 use super::node::Inner;
 use super::types::LogId;
 use api::Disk;
@@ -30,11 +31,16 @@ impl Inner {
             sleep(POLL_INTERVAL).await;
             let snapshot = self.raft.metrics().borrow_watched().snapshot;
             let grown = self.log.bytes_since(snapshot.map_or(0, |id| id.index + 1));
+            // Somebody may have deleted it to make room. Sending it would look like damage, on each leader in turn.
+            let newest = self.snapshots.newest();
+            let is_deleted = blocking(move || Ok(newest.is_some_and(|it| !it.path().exists())));
+            let is_deleted = is_deleted.await.unwrap_or(false);
+            let is_due = is_deleted || grown >= self.settings.snapshot_log_bytes;
             // A checkpoint begins with a flush, which needs disk space.
-            if grown < self.settings.snapshot_log_bytes || self.disks.own() == Disk::Full {
+            if !is_due || self.disks.own() == Disk::Full {
                 continue;
             }
-            let behind = self.catching_up();
+            let behind = self.catching_up().filter(|_| !is_deleted);
             let is_room = grown < limits::LOG_KEPT_BYTES_MAX && self.disks.own().has_reserve();
             if is_room && let Some(node) = behind {
                 if !is_kept {

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use common::codec;
 use common::damage::{Damage, Finding};
@@ -30,11 +30,14 @@ use storage::Quarantine;
 use super::RaftSettings;
 use super::blocking::blocking;
 use super::cluster::Status;
+use super::members::last_members;
 use super::node::{Inner, Node};
 use super::types::NodeAddress;
 
 /// How often the other nodes are asked.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How often a disk that could not be read is tried again.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a leader tries to hand over.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -85,7 +88,7 @@ impl Inner {
 }
 
 /// Waits until the marked data of a stopped node may be set aside, and moves it. Meanwhile `waiting` says why it waits.
-/// Returns early if an operator removes the mark. The node must not listen for peers.
+/// Returns early if an operator removes the mark, or if a disk that has failed works again. The node must not listen for peers.
 pub async fn set_aside(
     settings: &RaftSettings,
     dial: Arc<dyn Dial>,
@@ -93,7 +96,21 @@ pub async fn set_aside(
 ) {
     let quarantine = Quarantine::of(&settings.dir);
     let mut others = Others::new(settings, dial);
+    let mut retried = Instant::now();
     while let Some(finding) = quarantine.finding() {
+        if retried.elapsed() >= RETRY_INTERVAL {
+            let quarantine = quarantine.clone();
+            if blocking(move || quarantine.lift_if_readable())
+                .await
+                .is_ok_and(|is_lifted| is_lifted)
+            {
+                tracing::warn!(
+                    "the disk can be read again: this node starts on its data, and verifies it"
+                );
+                return;
+            }
+            retried = Instant::now();
+        }
         let (quarantine, reserve_bytes) = (quarantine.clone(), settings.disk_reserve_bytes);
         let moved = match others.have_leader().await {
             true => {
@@ -157,7 +174,8 @@ impl Others {
     fn new(settings: &RaftSettings, dial: Arc<dyn Dial>) -> Self {
         let identity = Identity::new(&settings.cluster, settings.id, None);
         let configured = settings.members.clone();
-        Self { identity, dial, configured, named: BTreeMap::new(), links: BTreeMap::new() }
+        let named = last_members(&settings.dir);
+        Self { identity, dial, configured, named, links: BTreeMap::new() }
     }
 
     /// Whether one of them leads, and a majority has confirmed that since this was called.

@@ -4,13 +4,30 @@
 //! dissertation, section 4.3).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
+use tokio::time::sleep;
 
+use super::blocking::blocking;
 use super::cluster::Status;
 use super::join::JoinState;
 use super::node::Inner;
 use super::types::{NodeAddress, StoredMembership};
+
+/// The file in the data folder with the members of the log, if they are not those of the configuration.
+const LAST_MEMBERS: &str = "MEMBERS";
+/// How often that file is brought up to date.
+const KEEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Whom a node can ask that has lost its log, besides the nodes of its configuration, which may be out of date. Only a
+/// hint: a file that is missing or damaged names nobody.
+pub(super) fn last_members(dir: &Path) -> BTreeMap<u64, NodeAddress> {
+    serde_json::from_slice(&fs::read(dir.join(LAST_MEMBERS)).unwrap_or_default())
+        .unwrap_or_default()
+}
 
 /// The nodes of a cluster, and which of them vote.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,6 +95,24 @@ impl Inner {
             }
             members
         })
+    }
+
+    /// Keeps [`last_members`] up to date. Runs until dropped.
+    pub(super) async fn keep_last_members(&self) {
+        let mut known = self.settings.members.clone();
+        loop {
+            sleep(KEEP_INTERVAL).await;
+            let nodes = self.members().nodes;
+            if nodes == known || !self.gate.is_open() {
+                continue;
+            }
+            known = nodes.clone();
+            let path = self.settings.dir.join(LAST_MEMBERS);
+            if let Err(error) = blocking(move || fs::write(path, serde_json::to_vec(&nodes)?)).await
+            {
+                tracing::warn!(%error, "cannot store the list of members");
+            }
+        }
     }
 
     /// The position of the newest membership in the log.

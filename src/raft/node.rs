@@ -246,6 +246,7 @@ impl Node {
                 self.reads.probe(),
                 self.inner.keep_time(),
                 self.inner.watch_members(),
+                self.inner.keep_last_members(),
                 self.inner.watch_history(),
                 self.inner.synced.keep_committed(&*self.inner.log),
                 self.inner.compact_when_due(),
@@ -302,6 +303,11 @@ impl Node {
     /// The nodes that vote, by the newest membership in this node's log.
     pub fn voters(&self) -> BTreeSet<u64> {
         self.inner.members().voters.into_iter().flatten().collect()
+    }
+
+    /// Whether this node has joined its cluster. Until then, its log may lack members.
+    pub fn has_joined(&self) -> bool {
+        self.inner.gate.is_open()
     }
 
     /// All nodes of the cluster, by the newest membership in this node's log.

@@ -97,7 +97,7 @@ impl Inner {
     async fn succeed(&self, leader: u64) -> bool {
         let (members, id) = (self.members(), self.settings.id);
         let vote = self.raft.server_metrics().borrow_watched().vote;
-        if !self.gate.is_open() || !members.is_voter(id) {
+        if !self.gate.is_open() || self.check_trusted().is_err() || !members.is_voter(id) {
             return false;
         }
         let others = members.nodes.keys().copied();

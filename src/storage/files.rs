@@ -10,6 +10,9 @@ use common::damage::Finding;
 
 use super::verify::Crc32c;
 
+/// The message of `EIO`. RocksDB has no other way to tell it.
+pub(super) const IO_ERROR: &str = "Input/output error";
+
 /// Adds the attempted action and the path to `error`.
 pub(super) fn fault(attempt: &str, path: &Path, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("cannot {attempt} {}: {error}", path.display()))

@@ -61,6 +61,23 @@ impl Quarantine {
         what(DIVERGED).map(Finding::Diverged).or_else(|| what(DAMAGED).map(Finding::Damaged))
     }
 
+    /// Removes the mark if it is about an I/O error, and all files can be read now. Returns whether it did. Storage that
+    /// all nodes share may fail for a minute, and then no node would have a majority to rebuild from.
+    ///
+    /// # Errors
+    /// If a file still cannot be read, or the mark cannot be removed.
+    pub fn lift_if_readable(&self) -> io::Result<bool> {
+        let is_io_error = |finding: &Finding| matches!(finding, Finding::Damaged(what) if what.contains(files::IO_ERROR));
+        // A move that has begun is finished first.
+        let is_whole = PARTS.iter().all(|part| self.data.join(part).exists());
+        if !is_whole || !self.finding().as_ref().is_some_and(is_io_error) {
+            return Ok(false);
+        }
+        PARTS.iter().try_for_each(|part| read_all(&self.data.join(part)))?;
+        fs::remove_file(self.data.join(DAMAGED))?;
+        files::sync_dir(&self.data).map(|()| true)
+    }
+
     /// Why each copy was set aside.
     ///
     /// # Errors
@@ -137,6 +154,14 @@ fn name(finding: &Finding) -> &'static str {
     match finding {
         Finding::Damaged(_) => DAMAGED,
         Finding::Diverged(_) => DIVERGED,
+    }
+}
+
+/// Reads the file at `path`, or all files under it.
+fn read_all(path: &Path) -> io::Result<()> {
+    match path.is_dir() {
+        true => fs::read_dir(path)?.try_for_each(|entry| read_all(&entry?.path())),
+        false => io::copy(&mut File::open(path)?, &mut io::sink()).map(drop),
     }
 }
 

@@ -40,7 +40,7 @@ pub(super) fn fault(attempt: &str, path: &Path, error: &rocksdb::Error) -> io::E
 fn is_unreadable(message: &str) -> bool {
     let has = |texts: &[&str]| texts.iter().any(|text| message.contains(text));
     has(&["While pread", "While reading", "for random read", "for sequentially read"])
-        && has(&["Input/output error", "No such file"])
+        && has(&[files::IO_ERROR, "No such file"])
 }
 
 /// Refuses an instance that has lost the file which names its `MANIFEST`. RocksDB would create a new one, and delete all

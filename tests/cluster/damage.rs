@@ -203,6 +203,46 @@ async fn a_damaged_majority_keeps_its_data_until_an_operator_decides() {
     }
 }
 
+/// The marks are those that a failed read leaves.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_nodes_go_on_after_an_io_error_of_storage_that_they_share() {
+    let mut cluster = start(Setup::default()).await;
+    let kept = export(&cluster, 1).await;
+    for node in cluster.ids() {
+        cluster.kill(node);
+        let what = format!("000012.sst: {}", std::io::Error::from(rustix::io::Errno::IO));
+        fs::write(cluster.data(node).join("DAMAGED"), what).unwrap();
+    }
+    cluster.ids().into_iter().for_each(|node| cluster.restart(node));
+    cluster.wait_ready().await;
+    assert_eq!(export(&cluster, 3).await, kept);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_whose_file_lists_nobody_else_rebuilds_itself() {
+    let mut cluster = start(Setup { nodes: 1, spares: 2, ..Setup::default() }).await;
+    let kept = export(&cluster, 1).await;
+    for node in [2, 3] {
+        cluster.restart(node);
+        let (new, url) = (cluster.new_node(node), cluster.api().url(1).to_owned());
+        let mut add = vec!["members", "add", "--endpoint", &url];
+        add.extend(new.iter().map(String::as_str));
+        let (code, _, complaint) = run(&add).output().await;
+        assert_eq!(code, Some(0), "{complaint}");
+    }
+    let (data, peer) = (cluster.data(1), cluster.new_node(3)[5].clone());
+    wait_until("node 1 has stored the members", async || {
+        let members = fs::read_to_string(data.join("MEMBERS")).unwrap_or_default();
+        if members.contains(&peer) { Ok(()) } else { Err(members) }
+    })
+    .await;
+    cluster.terminate(1).await;
+    flip(&largest(&data.join("state"), "MANIFEST"));
+    cluster.restart(1);
+    is_rebuilt(&mut cluster, 1).await;
+    assert_eq!(export(&cluster, 1).await, kept);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_folder_with_data_that_was_set_aside_starts_no_empty_cluster() {
     let mut cluster = TestCluster::prepare(Setup { nodes: 1, ..Setup::default() });

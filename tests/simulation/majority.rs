@@ -148,6 +148,21 @@ fn a_leader_whose_disk_hangs_is_replaced() {
     leader_is_replaced(|_, leader, _| leader.disk.stand_still(LASTS + 10 * SECOND));
 }
 
+/// The leader has to go on watching its peers, although it cannot store what they report.
+#[test]
+fn a_leader_whose_disk_hangs_is_replaced_once_the_others_are_a_majority() {
+    happen(async |cluster: Cluster| {
+        let [leader, _, away] = cluster.roles().await;
+        away.stop().await;
+        sleep(2 * SECOND).await;
+        assert!(write(leader).await);
+        leader.disk.stand_still(LASTS + 10 * SECOND);
+        sleep(2 * SECOND).await;
+        away.start().await;
+        cluster.serves(&[leader], |_| ()).await;
+    });
+}
+
 /// One follower is down, and the other one gets heartbeats but no entries. No other node could do better.
 #[test]
 fn no_node_is_ready_while_nothing_can_be_committed() {

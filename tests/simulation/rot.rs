@@ -15,7 +15,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::disk::{Disk, Part};
 use crate::folders::Operator;
+use crate::health::{Cluster, happen};
 use crate::host::{Host, NODES};
+use crate::liveness;
 use crate::network::Network;
 use crate::planted::Planted;
 use crate::run::in_simulated_time;
@@ -241,5 +243,28 @@ fn a_node_that_has_diverged_takes_no_further_entry() {
         let before = last();
         sleep(Duration::from_secs(3)).await;
         assert_eq!(last(), before);
+    });
+}
+
+/// As somebody does who needs room. The states are intact.
+#[test]
+fn snapshots_that_were_deleted_on_all_nodes_are_made_again() {
+    happen(async |cluster: Cluster| {
+        let proposer = cluster.leader().process().expect("the node runs").proposer.clone();
+        for number in 0..1500 {
+            proposer.execute(None, workload::log(number)).await.expect("all nodes run");
+        }
+        sleep(Duration::from_secs(2)).await;
+        for host in &*cluster.hosts {
+            let snapshot = newest_snapshot(host.dir()).expect("a snapshot");
+            fs::remove_dir_all(snapshot.parent().expect("its folder")).expect("a folder of ours");
+        }
+        sleep(Duration::from_secs(2)).await;
+        let emptied = cluster.followers().next().expect("two followers");
+        emptied.kill(false);
+        emptied.wipe().expect("a folder of ours");
+        emptied.start().await;
+        liveness::service(&cluster.world, &cluster.hosts).await.expect("all nodes serve");
+        liveness::agreement(&cluster.hosts).await.expect("all nodes agree");
     });
 }

@@ -11,6 +11,7 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 
 use common::codec;
 use peer::{Identity, Start};
@@ -71,9 +72,10 @@ impl Memory {
 /// What this node remembers of its peers' disks.
 pub(crate) struct PeerPromises {
     log: Arc<dyn LogStorage>,
-    nodes: Mutex<BTreeMap<u64, Promises>>,
-    /// Locked while promises are added.
-    adding: tokio::sync::Mutex<()>,
+    /// What peers have reported.
+    reported: watch::Sender<BTreeMap<u64, Promises>>,
+    /// The part of that which is synced here. Only this counts.
+    stored: Mutex<BTreeMap<u64, Promises>>,
 }
 
 impl PeerPromises {
@@ -87,33 +89,39 @@ impl PeerPromises {
         for (node, promises) in &nodes {
             identity.record_start(*node, Start::earliest(promises.starts));
         }
-        Ok(Self { log, nodes: Mutex::new(nodes), adding: tokio::sync::Mutex::default() })
+        Ok(Self { log, reported: watch::Sender::new(nodes.clone()), stored: Mutex::new(nodes) })
     }
 
     /// The last promises that `node` has reported, if any.
     pub(crate) fn of(&self, node: u64) -> Option<Promises> {
-        self.nodes().get(&node).copied()
+        self.stored().get(&node).copied()
     }
 
-    /// Adds what nodes have reported. A report counts only once it is synced here.
-    ///
-    /// # Errors
-    /// If the log cannot be written.
-    pub(crate) async fn add(&self, said: &BTreeMap<u64, Promises>) -> io::Result<()> {
-        let _adding = self.adding.lock().await;
-        let mut next = self.nodes().clone();
-        for (node, said) in said {
-            next.entry(*node).or_default().add(said);
-        }
-        if *self.nodes() != next {
-            put_synced(&*self.log, Meta::Peers, &next).await?;
-            *self.nodes() = next;
-        }
-        Ok(())
+    /// Adds what nodes have reported. Does not wait for the disk: a node whose disk hangs still has to watch its peers.
+    pub(crate) fn add(&self, said: &BTreeMap<u64, Promises>) {
+        self.reported.send_modify(|reported| {
+            said.iter().for_each(|(node, said)| reported.entry(*node).or_default().add(said));
+        });
     }
 
-    fn nodes(&self) -> MutexGuard<'_, BTreeMap<u64, Promises>> {
-        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Stores what is added. Runs until dropped.
+    pub(crate) async fn keep(&self) {
+        let mut reported = self.reported.subscribe();
+        while reported.changed().await.is_ok() {
+            let next = reported.borrow_and_update().clone();
+            if *self.stored() == next {
+                continue;
+            }
+            match put_synced(&*self.log, Meta::Peers, &next).await {
+                Ok(()) => *self.stored() = next,
+                // The log cannot be written, so the node stops by itself.
+                Err(error) => tracing::warn!(%error, "cannot store what the peers reported"),
+            }
+        }
+    }
+
+    fn stored(&self) -> MutexGuard<'_, BTreeMap<u64, Promises>> {
+        self.stored.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -14,7 +14,7 @@ use common::limits;
 use peer::RequestKind;
 
 use super::{Action, Answer, End, Event, Grant, JoinState, Mismatch, Note, Round};
-use crate::members::Members;
+use crate::members::{Members, last_members};
 use crate::types::NodeAddress;
 use crate::{Inner, Leadership, Progress, Reads};
 
@@ -38,8 +38,9 @@ pub struct Ended {
 /// If the log cannot be written, if Raft has stopped, or if this node was restored from a backup and another node's
 /// cluster did not begin with that backup.
 pub(crate) async fn run(inner: &Inner, reads: &Reads) -> io::Result<Ended> {
-    let mut runner =
-        Runner { inner, named: BTreeMap::new(), logged: BTreeSet::new(), began: Instant::now() };
+    let has_lost_data = inner.gate.join().record.state == JoinState::Rejoining;
+    let named = if has_lost_data { last_members(&inner.settings.dir) } else { BTreeMap::new() };
+    let mut runner = Runner { inner, named, logged: BTreeSet::new(), began: Instant::now() };
     let mut why = String::new();
     loop {
         let action = inner.gate.join().action();
@@ -116,10 +117,16 @@ impl Runner<'_> {
         if action == Action::Serve {
             self.initialize().await?;
             raft.runtime_config().elect(true);
-        } else if action == Action::AskPeers && self.members().0.nodes.len() > 1 {
+        } else if action == Action::AskPeers && !self.needs_nobody() {
             sleep(POLL_INTERVAL).await;
         }
         Ok(note)
+    }
+
+    /// Whether the next round will get further without anybody's help.
+    fn needs_nobody(&self) -> bool {
+        let has_lost_data = self.inner.gate.join().record.state == JoinState::Rejoining;
+        !has_lost_data && self.members().0.nodes.len() == 1
     }
 
     /// Writes the first membership, unless the log has one. All founders write the same.
