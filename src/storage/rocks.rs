@@ -86,6 +86,9 @@ pub(super) fn looking_options() -> Options {
     let mut options = Options::default();
     options.set_max_open_files(LOOK_FILES_MAX);
     options.set_skip_stats_update_on_db_open(true);
+    // As the log is written. Otherwise RocksDB wants to remove a tracked file from the `MANIFEST`, which crashes the
+    // process if it is read-only.
+    options.set_track_and_verify_wals_in_manifest(true);
     options
 }
 
