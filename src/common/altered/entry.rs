@@ -7,6 +7,9 @@ use std::ops::Range;
 use super::{Alteration, Changes, Key, Name, Names, Pointer, Source, Writer, cut, json, shorten};
 use crate::limits;
 
+/// About how many values a huge entry may have to be converted member by member.
+const VALUES_MAX: usize = 100_000;
+
 /// Members with a fixed position: the name that clients use, and the name in the stored entry.
 const KNOWN_MEMBERS: [(&str, &str); 8] = [
     ("type", "type"),
@@ -61,7 +64,7 @@ impl fmt::Display for EntryError {
 
 impl<'a> Entry<'a> {
     /// Converts an entry from a client. Members with a fixed position come first. The others follow in their own order. Of
-    /// an entry that is longer than any body of `/log`, only `type`, `action`, `userId` and `ip` are members, and all of it
+    /// an entry that is longer than any body of `/log` and has very many values, only `type`, `action`, `userId` and `ip` are members, and all of it
     /// is one text, which is cut: to convert millions of members would take seconds.
     ///
     /// # Errors
@@ -71,7 +74,9 @@ impl<'a> Entry<'a> {
         let mut places: [Option<Range<usize>>; KNOWN_MEMBERS.len()] =
             [const { None }; KNOWN_MEMBERS.len()];
         let mut further = Vec::new();
-        let is_huge = source.text().len() > limits::BODY_BYTES_MAX;
+        let text = source.text();
+        let is_huge = text.len() > limits::BODY_BYTES_MAX
+            && text.bytes().filter(|byte| b",[{".contains(byte)).nth(VALUES_MAX).is_some();
         for (name, value) in source.members().map_err(EntryError::Malformed)? {
             let key = Key::read(source, name);
             if is_huge && !TEXTS.contains(&&*key.text) {
