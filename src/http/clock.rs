@@ -9,7 +9,7 @@ use serde_json::json;
 use api::ConfirmClock;
 use common::deadline;
 use common::error::{Error, Kind, Result};
-use common::limits::CLOCK_SKEW_MS_MAX;
+use common::limits::{CLOCK_SET_SINCE_MS, CLOCK_SKEW_MS_MAX};
 use machine::{Operation, Outcome};
 
 use super::auth::with_details;
@@ -26,8 +26,8 @@ pub(super) async fn show(State(api): State<Arc<Api>>) -> Response {
 pub(super) async fn set(State(api): State<Arc<Api>>) -> Result<Response, Problem> {
     api.reads.barrier(deadline::current()).await?;
     let before = api.cluster.fresh_clock_report().await;
-    let Some(to_ms) = before.majority_time else {
-        let why = "no majority of the nodes' wall clocks agrees within 5 s: correct them first";
+    let Some(to_ms) = before.majority_time.filter(|ms| *ms >= CLOCK_SET_SINCE_MS) else {
+        let why = "no majority of the nodes' wall clocks is set, and agrees within 5 s: correct them first";
         return Err(Problem(Error::new(Kind::Conflict, "clocks_disagree", why)));
     };
     // Slewing removes a small difference, without a step back.

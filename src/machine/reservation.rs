@@ -202,7 +202,12 @@ pub(super) fn settle(tx: &mut Transaction, settle: &Settle) -> io::Result<Outcom
         return Ok(Outcome::Refused(Refusal::UnknownReservation));
     };
     let now_ms = tx.steady_ms();
-    if record.state == ReservationState::Held && record.expires_ms <= now_ms {
+    // If the date has skipped its end, others may have taken its place in a limit of concurrent requests.
+    let has_lapsed =
+        |open: &Open| record.expires_ms.saturating_add_signed(open.offset_ms) <= tx.now_ms();
+    let is_too_late = matches!(settlement, Settlement::Extend { .. })
+        && record.open.as_ref().is_some_and(has_lapsed);
+    if record.state == ReservationState::Held && (record.expires_ms <= now_ms || is_too_late) {
         // As if a tick had just run.
         expire(tx, id, &mut record)?;
         tx.rows.write(Table::Reservation, id.to_vec(), &record);

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use common::limits;
 use common::metrics::counted;
 use machine::{Command, Group, GroupOutcome, Outcome, next_alarm};
 use raft::{Leadership, Node};
@@ -18,6 +17,10 @@ const POLL_INTERVAL_MS: u64 = 500;
 /// The least time between two ticks, unless the first one has left work. Under load something is always due, and a tick
 /// for each window would cost as much as the checks. Only expired reservations wait for a tick.
 const TICK_INTERVAL_MIN: Duration = Duration::from_millis(100);
+
+/// The longest time between two ticks, in ms. Sessions have no alarms. And after a restart of all nodes, the time since the
+/// last batch counts as skipped, which needs an operator's confirmation if it is long.
+const TICK_INTERVAL_MS_MAX: u64 = 30_000;
 
 /// Proposes an empty batch if this node leads and has to find out the time. Reads wait for that. Runs for ever.
 pub(super) async fn start_clock(node: Node, leader: LeaderQueue) {
@@ -35,16 +38,14 @@ pub(super) async fn start_clock(node: Node, leader: LeaderQueue) {
 pub(super) async fn run(node: Node, leader: LeaderQueue) {
     // A new cluster has no time yet. If this fails, the node is stopping.
     let _ = node.progress().wait_for(|progress| progress.steady_ms > 0).await;
-    // Sessions have no alarms. The leader checks them four times per time to live.
-    let session_interval_ms = limits::SESSION_TTL_MS / 4;
-    let mut next_session_ms = node.steady_ms() + session_interval_ms;
+    let mut latest_ms = node.steady_ms() + TICK_INTERVAL_MS_MAX;
     loop {
         if !matches!(node.leadership(), Leadership::Local { .. }) || !file::is_seeded(&node) {
             sleep(POLL_INTERVAL).await;
             continue;
         }
         let due = match next_alarm(node.state(), node.steady_ms() + POLL_INTERVAL_MS) {
-            Ok(alarm) => alarm.map_or(next_session_ms, |at_ms| at_ms.min(next_session_ms)),
+            Ok(alarm) => alarm.map_or(latest_ms, |at_ms| at_ms.min(latest_ms)),
             Err(error) => {
                 tracing::error!(%error, "the alarms cannot be read");
                 sleep(POLL_INTERVAL).await;
@@ -57,8 +58,8 @@ pub(super) async fn run(node: Node, leader: LeaderQueue) {
             continue;
         }
         counted().alarm_lateness.observe((now_ms - due) as f64 / 1000.0);
-        if now_ms >= next_session_ms {
-            next_session_ms = now_ms + session_interval_ms;
+        if now_ms >= latest_ms {
+            latest_ms = now_ms + TICK_INTERVAL_MS_MAX;
         }
         match leader.submit(Group::outside_session(vec![Command::Tick])).await {
             Ok(GroupOutcome::Done(outcomes)) => {

@@ -238,6 +238,11 @@ impl Inner {
         keeper.is_known.then_some(SteadyTime { ms: keeper.steady_ms(), moves: keeper.moves })
     }
 
+    /// Takes the time that `peer` has just reported, if this node does not know it.
+    pub(super) fn learn_time(&self, peer: u64, steady: Option<SteadyTime>) {
+        self.timekeeper().0.adopt(&[PeerClock { id: peer, wall_ms: 0, steady }], None);
+    }
+
     /// The steady time for reads, in ms, if this node leads in `term`. `None` while its first batch may move the clock.
     pub(super) fn steady_ms_for_reads(&self, term: u64) -> Option<u64> {
         let (keeper, _) = self.timekeeper();

@@ -22,6 +22,7 @@ use machine::{Snapshot, Source};
 use peer::RequestKind;
 use storage::StateStorage;
 
+use super::clock::SteadyTime;
 use super::history::Position;
 use super::{Inner, Leadership, Progress};
 
@@ -52,6 +53,8 @@ pub(super) struct ReadIndex {
     pub(super) steady_ms: u64,
     /// The leader's history up to that index. Only for other nodes.
     position: Option<Position>,
+    /// The steady time, if the leader knows it. So a node that is ready knows it too, and can lead on with it.
+    known: Option<SteadyTime>,
 }
 
 impl Reads {
@@ -92,7 +95,7 @@ impl Reads {
     pub async fn barrier(&self, deadline: Instant) -> Result<u64> {
         self.inner.check_trusted()?;
         self.inner.check_quorum()?;
-        let ReadIndex { index, steady_ms, position } = self.read_index(deadline).await?;
+        let ReadIndex { index, steady_ms, position, .. } = self.read_index(deadline).await?;
         let applied = self.until_applied(index, deadline).await?;
         if self.inner.history.contradicts(position) {
             return Err(Error::unavailable("this node has another history than the leader"));
@@ -106,7 +109,8 @@ impl Reads {
     pub(super) async fn read_index_for_peer(&self, deadline: Instant) -> Result<ReadIndex> {
         let read_index = self.read_index(deadline).await?;
         self.until_applied(read_index.index, deadline).await?;
-        Ok(ReadIndex { position: self.inner.history.position_at(read_index.index), ..read_index })
+        let position = self.inner.history.position_at(read_index.index);
+        Ok(ReadIndex { position, known: self.inner.steady_time(), ..read_index })
     }
 
     async fn until_applied(&self, index: u64, deadline: Instant) -> Result<Progress> {
@@ -229,12 +233,16 @@ async fn fetch_read_index(inner: &Inner) -> io::Result<ReadIndex> {
             let steady_ms = inner.steady_ms_for_reads(term);
             let steady_ms =
                 steady_ms.ok_or_else(|| io::Error::other("the time is not known yet"))?;
-            Ok(ReadIndex { index, steady_ms, position: None })
+            Ok(ReadIndex { index, steady_ms, position: None, known: None })
         }
         Leadership::Remote(leader) => {
             let link = inner.peers.link(leader).ok_or(io::ErrorKind::NotFound)?;
             tokio::select! {
-                reply = link.call(RequestKind::ReadIndex, Vec::new()) => codec::decode(&reply?),
+                reply = link.call(RequestKind::ReadIndex, Vec::new()) => {
+                    let read_index: ReadIndex = codec::decode(&reply?)?;
+                    inner.learn_time(leader, read_index.known);
+                    Ok(read_index)
+                }
                 // The new leader may be this node, or answer sooner.
                 () = inner.leadership_changed_from(Leadership::Remote(leader)) => {
                     Err(io::Error::other("the leader changed"))

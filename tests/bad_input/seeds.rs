@@ -356,7 +356,7 @@ fn messages() -> Vec<Seed> {
     add(
         "read-index",
         reply(RequestKind::ReadIndex),
-        codec::encode(&(9u64, 1_795_442_144_083u64, position)),
+        codec::encode(&(9u64, 1_795_442_144_083u64, position, Some((1_795_442_144_083u64, 2u64)))),
     );
     add("compare", RequestKind::Compare as u8, codec::encode(&position));
     add("compared", reply(RequestKind::Compare), codec::encode(&(position, false)));

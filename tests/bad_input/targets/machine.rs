@@ -4,6 +4,7 @@
 use memory::Memory;
 use serde_bytes::ByteArray;
 use tallykeep::common::codec;
+use tallykeep::machine::Clock;
 use tallykeep::machine::{
     Batch, Command, GroupOutcome, Machine, Operation, Table, View, idempotency, keys, limiter,
     next_alarm, policy, quota, token,
@@ -111,11 +112,11 @@ impl Replica {
     }
 
     /// All registers except the hash, which is a chain over the batches as they arrived.
-    fn registers(&self) -> Option<(u64, u32, u64, u64, u64, u32)> {
+    fn registers(&self) -> Option<(u64, Clock, u32, u64, u64, u64, u32)> {
         let value = self.store.get(Table::Register, keys::MACHINE).expect("it is in memory")?;
-        type Registers = (u64, u32, u64, u64, u64, u32, ByteArray<32>);
-        let (now_ms, entries, sessions, shards, windows_from_ms, doublings, _): Registers =
+        type Registers = (u64, Clock, u32, u64, u64, u64, u32, ByteArray<32>);
+        let (now_ms, clock, entries, sessions, shards, windows_from_ms, doublings, _): Registers =
             codec::decode(&value).expect("the registers");
-        Some((now_ms, entries, sessions, shards, windows_from_ms, doublings))
+        Some((now_ms, clock, entries, sessions, shards, windows_from_ms, doublings))
     }
 }
