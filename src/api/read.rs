@@ -135,8 +135,8 @@ mod tests {
     fn what_is_no_object_is_malformed() {
         for (body, code, part) in [
             ("", "malformed_json", "empty"),
-            ("null", "malformed_json", "another type"),
-            (r#"["u",null,{"requests":1,"windowMs":1}]"#, "malformed_json", "another type"),
+            ("null", "malformed_json", "does not begin"),
+            (r#"["u",null,{"requests":1,"windowMs":1}]"#, "malformed_json", "does not begin"),
             (r#"{"identifier":"u""#, "malformed_json", "EOF"),
             (r#"{"identifier":"u"} x"#, "malformed_json", "trailing"),
             (r#"{"identifier":"\ud800"}"#, "lone_surrogate", "hex escape"),

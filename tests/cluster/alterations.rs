@@ -21,8 +21,8 @@ use crate::support::{CLUSTER, TestCluster, wait_until};
 enum By {
     /// The node itself, when it has started, with this error.
     Itself(&'static str),
-    /// The leader, when the log is signed the next time.
-    Leader,
+    /// The comparison of histories, when the log is written the next time.
+    Histories,
 }
 
 /// An alteration of the log with the same name.
@@ -194,7 +194,7 @@ const ALTERATIONS: &[Alteration] = &[
             log.is_signed = true;
             [log.rebuild(), vec![delete(Table::Entry, &last)]].concat()
         },
-        by: By::Leader,
+        by: By::Histories,
     },
     Alteration {
         name: "an-entry-added-with-all-hashes",
@@ -348,6 +348,7 @@ async fn each_alteration_of_a_nodes_disk_is_found() {
     cluster.expect("an audit log on this node's disk was altered");
     cluster.expect("this node's data is damaged");
     cluster.expect("a node's audit log differs from that of the others");
+    cluster.expect("another history");
     let api = cluster.api().clone();
     let path = |name: &str, rest: &str| format!("/do/AUDIT_LOGGER/name/{name}/{rest}");
     let log = async |name: &str, entries: usize| {
@@ -371,39 +372,39 @@ async fn each_alteration_of_a_nodes_disk_is_found() {
     }
 
     let altered = cluster.a_follower().await;
-    // A node that finds an alteration itself stops, so those come last.
-    let (by_leader, by_itself): (Vec<_>, Vec<_>) =
-        ALTERATIONS.iter().partition(|one| matches!(one.by, By::Leader));
-    for alterations in [by_leader, by_itself] {
+    // A node stops for either kind, so each has a round of its own.
+    let (by_histories, by_itself): (Vec<_>, Vec<_>) =
+        ALTERATIONS.iter().partition(|one| matches!(one.by, By::Histories));
+    for (alterations, reason) in [(by_histories, "DIVERGED"), (by_itself, "DAMAGED")] {
         cluster.terminate(altered).await;
         alter_disk(&cluster.data(altered), &alterations);
         cluster.restart(altered);
         cluster.wait_ready_one(altered).await;
 
         for Alteration { name, by, .. } in alterations {
-            let (finder, log_name, error) = match by {
-                By::Itself("and this node does not") => {
-                    (altered, "ledger", "and this node does not")
-                }
-                By::Itself(error) => (altered, *name, *error),
-                By::Leader => {
-                    let error = "a node's audit log differs from that of the others";
-                    (cluster.leader().await, *name, error)
+            let (log_name, error) = match by {
+                By::Itself("and this node does not") => ("ledger", "and this node does not"),
+                By::Itself(error) => (*name, *error),
+                By::Histories => {
+                    log(name, 1).await;
+                    ("", "has diverged from the cluster's")
                 }
             };
-            wait_until(&format!("node {finder} reports {name}"), async || {
-                if matches!(by, By::Leader) {
-                    log(name, 1).await;
-                    assert_eq!(api.get(finder, &path(name, "tlog/checkpoint")).await.status, 200);
-                }
-                let log = cluster.log(finder);
+            wait_until(&format!("node {altered} reports {name}"), async || {
+                let log = cluster.log(altered);
                 let is_found = |line: &str| line.contains(log_name) && line.contains(error);
                 if log.lines().any(is_found) { Ok(()) } else { Err("not found yet".to_owned()) }
             })
             .await;
         }
+        let copy = cluster.data(altered).join("set-aside/1");
+        wait_until(&format!("node {altered} has set its data aside"), async || {
+            if copy.join(reason).exists() { Ok(()) } else { Err(cluster.log(altered)) }
+        })
+        .await;
+        cluster.wait_ready().await;
+        std::fs::remove_dir_all(copy).expect("a folder of ours");
     }
-    is_rebuilt(&mut cluster, altered).await;
     cluster.equal_state().await;
 }
 

@@ -328,6 +328,8 @@ fn kept<'a>(texts: impl IntoIterator<Item = &'a String>) -> Vec<&'a str> {
 async fn entries_that_an_old_disk_has_lost_are_set_aside_and_can_be_salvaged() {
     let mut cluster = TestCluster::start().await;
     cluster.expect("another history");
+    // If it is asked to sign before it has stopped.
+    cluster.expect("audit log");
     let (api, old) = (cluster.api().clone(), cluster.dir().join("old"));
     let entry = |action| json!({"type": "kept", "action": action}).to_string();
     cluster.terminate(3).await;

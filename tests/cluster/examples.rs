@@ -66,6 +66,8 @@ fn run(example: &str, url: &str) -> (String, String) {
     let output = Command::new("bash")
         .args(["-c", &example.replace(ADDRESS, url)])
         .env_clear()
+        // For a program that was built with a shared RocksDB.
+        .envs(env::vars().filter(|(name, _)| name == "LD_LIBRARY_PATH"))
         .envs([("PATH", path.as_str()), ("TALLYKEEP_ENDPOINT", url)])
         .output()
         .expect("bash starts");

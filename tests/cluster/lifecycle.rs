@@ -49,8 +49,15 @@ async fn nodes_that_start_in_any_order_form_one_cluster() {
         api.check(node, "formed", 3, 600_000).await.admitted(3, 3 - node);
     }
     cluster.equal_state().await;
-    let started = cluster.ids().into_iter().filter(|id| cluster.log(*id).contains("a new cluster"));
-    assert_eq!(started.count(), 1, "one node started one cluster");
+    let incarnations = cluster.ids().into_iter().flat_map(|id| {
+        let log = cluster.log(id);
+        let started = log.lines().filter(|line| line.contains("started a new cluster"));
+        started
+            .filter_map(|line| Some(line.split_once("incarnation=")?.1.to_owned()))
+            .collect::<Vec<_>>()
+    });
+    let incarnations: Vec<_> = incarnations.collect();
+    assert_eq!(incarnations, [&*incarnations[0]; 3], "each node started the same cluster, once");
 }
 
 /// SIGTERM at the leader: exit 0 in time, leadership handed over, and no request fails.

@@ -104,8 +104,8 @@ impl Handler for Faulty {
             RequestKind::Status if self.planted.never_steps_down => {
                 let answer = self.requests.call(from, kind, payload);
                 Box::pin(async move {
-                    let mut status: serde_json::Value = serde_json::from_slice(&answer.await?)?;
-                    status["reaches"] = serde_json::json!([]);
+                    let mut status: Status = serde_json::from_slice(&answer.await?)?;
+                    status.reaches.clear();
                     Ok(serde_json::to_vec(&status)?)
                 })
             }

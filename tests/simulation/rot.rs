@@ -237,6 +237,7 @@ fn a_node_that_has_diverged_takes_no_further_entry() {
         let follower = operator.hosts.iter().find(|host| !leads(host)).expect("two followers");
         let node = follower.process().expect("it runs").node.clone();
         let last = || lock(&follower.disk.log).read.entries.keys().next_back().copied();
+        operator.world.tolerate("no node finds that it has diverged");
         node.damage().report(Finding::Diverged("a test".to_owned()));
         // An entry that Raft has taken before may still be written.
         sleep(Duration::from_millis(10)).await;

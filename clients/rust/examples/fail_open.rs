@@ -19,7 +19,7 @@ async fn may_log_in(client: &Client, ip: &str) -> tallykeep_client::Result<bool>
             }
             Ok(true)
         }
-        // A wrong address, token or policy: with this, no login would ever be limited.
+        // A wrong token or policy: with this, no login would ever be limited.
         Err(error) => Err(error),
     }
 }

@@ -105,7 +105,7 @@ mod tests {
     fn refuses_and_says_why() {
         let cases = [
             ("", "malformed_json", "empty"),
-            ("[]", "malformed_json", "another type"),
+            ("[]", "malformed_json", "does not begin"),
             (r#"{"typ":"wix"}"#, "unknown_member", "\"typ\""),
             (r#"{"startTime":2,"endTime":1}"#, "invalid_range", "startTime 2 is after endTime 1"),
             (r#"{"startTime":-1}"#, "invalid_field", "startTime: invalid value"),
