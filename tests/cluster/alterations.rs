@@ -356,7 +356,7 @@ async fn each_alteration_of_a_nodes_disk_is_found() {
         let body = json!({"entries": vec![entry; entries]}).to_string();
         assert_eq!(api.post(1, &path(name, "log/batch"), body).await.status, 200);
     };
-    for Alteration { name, .. } in ALTERATIONS {
+    let log_and_sign = async |name: &str| {
         log(name, 300).await;
         wait_until(&format!("all nodes have signed {name}"), async || {
             let signed = api.get(1, &path(name, "tlog/checkpoint")).await.text();
@@ -369,13 +369,16 @@ async fn each_alteration_of_a_nodes_disk_is_found() {
             Err(format!("{} signatures", signatures.len()))
         })
         .await;
-    }
+    };
 
     let altered = cluster.a_follower().await;
     // A node stops for either kind, so each has a round of its own.
     let (by_histories, by_itself): (Vec<_>, Vec<_>) =
         ALTERATIONS.iter().partition(|one| matches!(one.by, By::Histories));
     for (alterations, reason) in [(by_histories, "DIVERGED"), (by_itself, "DAMAGED")] {
+        for Alteration { name, .. } in &alterations {
+            log_and_sign(name).await;
+        }
         cluster.terminate(altered).await;
         alter_disk(&cluster.data(altered), &alterations);
         cluster.restart(altered);
