@@ -33,6 +33,8 @@ BEYOND_SCHEMAS = {
     "token_exists",
     "tokens_full",
     "reserved_object",
+    # Nor what time it is.
+    "clock_differs",
 }
 
 # Parts of messages about members that do not belong together, or whose values JSON Schema does not know.
