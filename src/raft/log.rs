@@ -12,7 +12,7 @@ use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use serde::Serialize;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::sleep;
 
 use common::codec;
@@ -22,8 +22,8 @@ use storage::{LogStorage, Meta};
 use super::read_ahead::ReadAhead;
 use super::types::{Entry, LogId, TypeConfig, Vote};
 
-/// How often the commit index is stored.
-const COMMITTED_SAVE_INTERVAL: Duration = Duration::from_millis(500);
+/// A commit index that has not changed for this long gets a sync of its own.
+const COMMITTED_SAVE_DELAY: Duration = Duration::from_millis(20);
 
 /// Writes `value` beside the entries, and syncs the log.
 ///
@@ -55,15 +55,20 @@ pub struct Log {
 
 /// What has been synced to disk.
 #[derive(Debug, Default)]
-pub(super) struct Synced(Mutex<Marks>);
+pub(super) struct Synced {
+    marks: Mutex<Marks>,
+    /// Notified when the commit index changes.
+    committed: Notify,
+}
 
 #[derive(Debug, Default)]
 struct Marks {
     term: u64,
     last: u64,
     truncations: u64,
-    /// The newest commit index. It is not on disk yet.
+    /// The newest commit index, and the last one that was written to the log.
     committed: Option<LogId>,
+    committed_written: Option<LogId>,
 }
 
 impl Synced {
@@ -80,26 +85,34 @@ impl Synced {
         marks.last = marks.last.max(last);
     }
 
-    /// Stores the commit index twice a second, if it has changed. Runs until dropped.
+    /// Stores the commit index soon after the last append. Until then, each append takes it along. Runs until dropped.
     ///
     /// Raft needs none. But a node that starts applies its log up to it, so that the comparison of histories covers these
     /// entries before a leader can replace them.
     pub(super) async fn keep_committed(&self, log: &dyn LogStorage) {
-        let mut stored = None;
         loop {
-            sleep(COMMITTED_SAVE_INTERVAL).await;
-            let Some(committed) = self.marks().committed.filter(|it| Some(*it) != stored) else {
-                continue;
-            };
-            // If the log cannot be written, the node stops by itself.
-            if put_synced(log, Meta::Committed, &committed).await.is_ok() {
-                stored = Some(committed);
+            self.committed.notified().await;
+            let (mut seen, newest) = (None, || self.marks().committed);
+            while std::mem::replace(&mut seen, newest()) != seen {
+                sleep(COMMITTED_SAVE_DELAY).await;
+            }
+            if let Some(committed) = self.unwritten_committed() {
+                // If the log cannot be written, the node stops by itself.
+                let _ = put_synced(log, Meta::Committed, &committed).await;
             }
         }
     }
 
+    /// The commit index, unless it was returned before.
+    fn unwritten_committed(&self) -> Option<LogId> {
+        let mut marks = self.marks();
+        let committed = marks.committed;
+        committed
+            .filter(|_| std::mem::replace(&mut marks.committed_written, committed) != committed)
+    }
+
     fn marks(&self) -> MutexGuard<'_, Marks> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.marks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -285,6 +298,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         // An older commit index is valid too: see `Synced::keep_committed`.
         self.synced.marks().committed = committed;
+        self.synced.committed.notify_one();
         Ok(())
     }
 
@@ -318,6 +332,9 @@ impl RaftLogStorage<TypeConfig> for Log {
             }
             callback.io_completed(result);
         };
+        if let Some(committed) = self.synced.unwritten_committed() {
+            self.store.put_meta(Meta::Committed, &codec::encode(&committed))?;
+        }
         self.store.append(rows, Box::new(done))?;
         if let Some(read_ahead) = &self.read_ahead {
             read_ahead.start(&entries);

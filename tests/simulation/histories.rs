@@ -96,7 +96,6 @@ fn old_disk(away: Away, restarts: u64, later: u64) {
             becomes(old, true).await;
         }
         let lost = log(holder, 0..20).await;
-        sleep(SECOND).await;
         match away {
             Away::Stopped => drop(holder.stop().await),
             Away::WithoutPower => drop(holder.kill(true)),
