@@ -38,10 +38,20 @@ impl Remains {
         // If there are two, a snapshot was being installed. The older one is complete.
         let oldest = state::numbers(&states).unwrap_or_default().into_iter().min();
         let state = states.join(oldest.unwrap_or_default().to_string());
-        let state = open(&state, &repaired.path().join("state"), lost).and_then(StateDb::read_only);
-        let state = state.map_err(|error| lost(format!("the whole state: {error}"))).ok();
-        let log = open(&log, &repaired.path().join("log"), lost);
+        let log = open(&log, &repaired.path().join("log"), lost, |_| Ok(()));
         let log = log.map_err(|error| lost(format!("the whole log: {error}"))).ok();
+        // A `MANIFEST` that has lost its end is valid, and describes an earlier state.
+        let is_current = |dir: &Path| {
+            let state = StateDb::read_only(rocks::open_read_only(&options(), dir)?)?;
+            let next = state.marks(ReadOptions::default())?.index.map_or(0, |index| index + 1);
+            match log.as_ref().and_then(|log| log::remaining(log, next).into_iter().next()) {
+                Some(Err(gap)) => Err(gap),
+                _ => Ok(()),
+            }
+        };
+        let state = open(&state, &repaired.path().join("state"), lost, is_current);
+        let state = state.and_then(StateDb::read_only);
+        let state = state.map_err(|error| lost(format!("the whole state: {error}"))).ok();
         if let Some(Err(error)) = log.as_ref().map(|db| log::check_synced(db, &data.join("log"))) {
             lost(error.to_string());
         }
@@ -74,12 +84,22 @@ impl View for Remains {
     }
 }
 
-/// Opens the instance in `dir`. If that fails, has RocksDB rebuild its `MANIFEST` in `scratch`, from links to its files.
-fn open(dir: &Path, scratch: &Path, lost: &mut dyn FnMut(String)) -> io::Result<DB> {
+fn options() -> Options {
     let mut options = rocks::looking_options();
     options.set_paranoid_checks(false);
     options.set_wal_recovery_mode(DBRecoveryMode::SkipAnyCorruptedRecord);
-    let error = match rocks::open_read_only(&options, dir) {
+    options
+}
+
+/// Opens the instance in `dir`. If that or `check` fails, has RocksDB rebuild its `MANIFEST` in `scratch`, from links to its files.
+fn open(
+    dir: &Path,
+    scratch: &Path,
+    lost: &mut dyn FnMut(String),
+    check: impl FnOnce(&Path) -> io::Result<()>,
+) -> io::Result<DB> {
+    let options = options();
+    let error = match check(dir).and_then(|()| rocks::open_read_only(&options, dir)) {
         Ok(db) => return Ok(db),
         Err(error) => error,
     };
