@@ -106,6 +106,14 @@ impl Inner {
             if nodes == known || !self.gate.is_open() {
                 continue;
             }
+            let is_listed =
+                |id: &u64| *id != self.settings.id && self.settings.members.contains_key(id);
+            if nodes.len() > 1 && !nodes.keys().any(is_listed) {
+                tracing::warn!(
+                    "this node's file lists no other member: add them to [[nodes]]. After a loss of its disk, it would \
+                     not find its cluster, and might start a new one"
+                );
+            }
             known = nodes.clone();
             let path = self.settings.dir.join(LAST_MEMBERS);
             if let Err(error) = blocking(move || fs::write(path, serde_json::to_vec(&nodes)?)).await
