@@ -73,7 +73,7 @@ pub(super) struct Record {
     pub is_alone: bool,
 }
 
-/// What a node reports of its [`Record`] to its peers.
+/// What a node reports to its peers about joining.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Report {
     /// Its data folder's id.
