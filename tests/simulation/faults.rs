@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use crate::disk::Part;
 use crate::folders::{Damage, Operator};
-use crate::host::Host;
+use crate::host::{Host, NODES};
 use crate::membership::{self, Plan};
 use crate::network::Network;
 use crate::world::World;
@@ -119,9 +119,13 @@ impl Faults {
 
     /// Whether all nodes are ready, and the cluster is as it was in the beginning.
     fn is_well(&self) -> bool {
+        !self.has_changed && self.are_all_ready()
+    }
+
+    fn are_all_ready(&self) -> bool {
         let is_ready =
             |host: &Host| host.process().is_some_and(|process| process.node.ready().is_ok());
-        !self.has_changed && self.hosts.iter().filter(|host| host.is_enlisted()).all(is_ready)
+        self.hosts.iter().filter(|host| host.is_enlisted()).all(is_ready)
     }
 
     fn start_after(&mut self, position: usize, pause: Duration) {
@@ -334,7 +338,11 @@ impl Faults {
 
     /// Restarts nodes at other addresses.
     fn relocate(&mut self) {
-        let Some(operator) = self.operator() else { return };
+        // No other node's file lists a node that was added. If it moves, and the others move before the log has its new
+        // address, nobody can know where anybody is.
+        let are_all_listed = self.enlisted().iter().all(|at| self.hosts[*at].id <= NODES);
+        let operator = self.operator().filter(|_| are_all_listed || self.are_all_ready());
+        let Some(operator) = operator else { return };
         let positions = match self.rng.random_range(0..3) {
             0 => self.enlisted(),
             _ => vec![self.some_host()],
