@@ -59,7 +59,7 @@ pub struct Host {
 
 enum State {
     Down,
-    Starting,
+    Starting(Arc<Life>),
     Up(Arc<Process>),
 }
 
@@ -148,7 +148,7 @@ impl Host {
     pub fn process(&self) -> Option<Arc<Process>> {
         match &*lock(&self.state) {
             State::Up(process) => Some(process.clone()),
-            State::Down | State::Starting => None,
+            State::Down | State::Starting(_) => None,
         }
     }
 
@@ -159,15 +159,21 @@ impl Host {
 
     /// Starts the process, unless it runs already or must not run.
     pub async fn start(&self) {
+        let life = Arc::new(Life::new());
         {
             let mut state = lock(&self.state);
             if !matches!(*state, State::Down) || !self.is_enlisted() || self.is_held() {
                 return;
             }
-            *state = State::Starting;
+            *state = State::Starting(life.clone());
         }
         self.world.note(format_args!("node {} starts on machine {}", self.id, self.machine));
-        match self.open().await {
+        let opened = tokio::select! {
+            biased;
+            () = life.ended() => return,
+            opened = self.open(life.clone()) => opened,
+        };
+        match opened {
             Ok(process) => *lock(&self.state) = State::Up(Arc::new(process)),
             Err(error) => {
                 self.world.violate("a node can start", format!("node {}: {error}", self.id));
@@ -175,9 +181,9 @@ impl Host {
         }
     }
 
-    async fn open(&self) -> io::Result<Process> {
+    async fn open(&self, life: Arc<Life>) -> io::Result<Process> {
         fs::create_dir_all(&self.dir)?;
-        let (life, world) = (Arc::new(Life::new()), &self.world);
+        let world = &self.world;
         let state = ProcessState::open(self.disk.clone(), life.clone());
         let log = ProcessLog::open(self.disk.clone(), life.clone(), &state);
         let snapshots = Snapshots::open(&self.dir)?;
@@ -231,14 +237,20 @@ impl Host {
 
     /// Ends the process like `kill -9` or a power cut. Returns false if there is none.
     pub fn kill(&self, without_power: bool) -> bool {
-        let Some(process) = self.take() else { return false };
-        process.life.end();
+        let (life, process) = match std::mem::replace(&mut *lock(&self.state), State::Down) {
+            State::Down => return false,
+            State::Starting(life) => (life, None),
+            State::Up(process) => (process.life.clone(), Some(process)),
+        };
+        life.end();
         self.network.kill(self.machine, without_power);
         self.disk.crash();
-        process.end_tasks();
-        let node = process.node.clone();
-        // The rest of it ends by itself, because its disk and its network are gone.
-        tokio::spawn(async move { node.shutdown().await.err() });
+        if let Some(process) = process {
+            process.end_tasks();
+            let node = process.node.clone();
+            // The rest of it ends by itself, because its disk and its network are gone.
+            tokio::spawn(async move { node.shutdown().await.err() });
+        }
         true
     }
 
@@ -281,7 +293,7 @@ impl Host {
 
     /// Tries to start it while it is held. It must refuse the data that it finds.
     pub async fn must_refuse(&self) {
-        match self.open().await {
+        match self.open(Arc::new(Life::new())).await {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 self.world.note(format_args!("node {} refuses: {error}", self.id));
             }
