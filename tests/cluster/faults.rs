@@ -170,17 +170,22 @@ async fn a_node_with_a_full_disk_forwards_checks_and_trusts_only_the_operator() 
 struct Ballast {
     file: File,
     folder: TempDir,
+    /// Locked: two tests at a time would change each other's free space.
+    _turn: File,
 }
 
 impl Ballast {
     /// Also returns how much a test may take, and how much is free, in bytes.
     fn prepare() -> (Self, u64, u64) {
+        let _turn =
+            File::create(concat!(env!("CARGO_TARGET_TMPDIR"), "/ballast.lock")).expect("a file");
+        _turn.lock().expect("a lock");
         let folder = tempfile::tempdir().expect("a folder for temporary files");
         let found = rustix::fs::statvfs(folder.path()).expect("the folder's file system");
         let free = found.f_bavail * found.f_frsize;
         let file = File::create(folder.path().join("ballast")).expect("a file");
         // Enough that other activity on this disk does not matter.
-        (Self { file, folder }, (free / 4).min(1 << 30), free)
+        (Self { file, folder, _turn }, (free / 4).min(1 << 30), free)
     }
 
     fn fill(&self, bytes: u64) {
