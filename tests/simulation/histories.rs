@@ -17,6 +17,8 @@ use crate::{liveness, workload};
 
 /// A node stops within this time after it has reached the majority.
 const FOUND_WITHIN: Duration = Duration::from_secs(5);
+/// How many entries an old disk loses.
+const LOST: u64 = 20;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Why the only other node with the lost entries is not heard.
@@ -70,7 +72,13 @@ async fn is_found(cluster: &Cluster, host: &Host, look: impl AsyncFn()) -> BTree
     };
     assert!(matches!(finding, Finding::Diverged(_)), "{finding}");
     node.stand_down().await;
-    let kept = numbers(&*node.state().with_cells(Vec::new()));
+    let mut kept = numbers(&*node.state().with_cells(Vec::new()));
+    // After a crash it may not know that its last entry was committed. `tallykeep salvage` reads that from the log.
+    let last = lock(&host.disk.log).read.entries.values().next_back().cloned().unwrap_or_default();
+    let last = String::from_utf8_lossy(&last);
+    kept.extend(
+        (0..LOST).filter(|number| last.contains(&format!("{:?}", workload::action(*number)))),
+    );
     Quarantine::of(host.dir()).mark(&finding).expect("a folder of ours");
     host.kill_and_hold(false);
     timeout(liveness::PATIENCE, host.set_aside()).await.expect("the others have a leader");
@@ -95,7 +103,7 @@ fn old_disk(away: Away, restarts: u64, later: u64) {
             old.start().await;
             becomes(old, true).await;
         }
-        let lost = log(holder, 0..20).await;
+        let lost = log(holder, 0..LOST).await;
         match away {
             Away::Stopped => drop(holder.stop().await),
             Away::WithoutPower => drop(holder.kill(true)),
