@@ -178,7 +178,7 @@ mod tests {
             ("[1.0]", r#"{"value":[1.0]},"altered":[{"path":"/details","how":"wrapped"}]"#),
             (r#""x""#, r#"{"value":"x"},"altered":[{"path":"/details","how":"wrapped"}]"#),
             (
-                r#"{"a":[{"b":1,"\u0058":2}]}"#,
+                r#"{"a":[{"b":1,"\u0062":2}]}"#,
                 r##"{"a":[{"b":1,"b#2":2}]},"altered":[{"path":"/details/a/0/b#2","how":"renamed"}]"##,
             ),
         ] {
