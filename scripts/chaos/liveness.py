@@ -27,7 +27,11 @@ def longest_pause(calls, began, ended, wanted):
 
 
 def violations(calls, healthy, began, ended, terms):
-    """What is wrong with a fault from `began` to `ended` that spared the nodes `healthy`, and cost so many terms."""
+    """The liveness violations of one fault.
+
+    The fault lasted from `began` to `ended`, and did not touch the nodes in `healthy`. `terms` is the number of Raft
+    terms that began meanwhile.
+    """
     found = []
     for node in healthy:
         pause_s = longest_pause(calls, began, ended, lambda call: call.node == node and is_change(call))

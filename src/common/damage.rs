@@ -11,7 +11,7 @@ use tokio::sync::watch;
 /// Why a node's data cannot be trusted, with one sentence that says what was found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Finding {
-    /// A file is not as it was written: a wrong checksum, an unreadable sector, a lost end, or a lost file.
+    /// A file is corrupt: it has a wrong checksum or an unreadable sector, is truncated, or is missing.
     Damaged(String),
     /// The files are intact, but their history is not the cluster's.
     Diverged(String),

@@ -129,7 +129,7 @@ pub trait View {
     /// If the store cannot be read.
     fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> io::Result<Vec<Row>>;
 
-    /// Tells the store that a row of it is not as it was written, and returns the error for the reader.
+    /// Reports a corrupt row to the store, and returns the error to pass on to the caller.
     fn report_damage(&self, error: io::Error) -> io::Error {
         error
     }

@@ -77,7 +77,7 @@ impl Backup {
         &self.contents
     }
 
-    /// Opens one of its files. A read of it fails before its end if it is not as it was written.
+    /// Opens one file of the backup. If the file is corrupt, reading fails before the end of the file.
     ///
     /// # Errors
     /// If it cannot be opened.

@@ -190,7 +190,7 @@ impl Peers {
         self.status_within(FIRST_STATUS_TIMEOUT, &self.link_to(id, there)).await
     }
 
-    /// The status of one peer as it is now, if it answers.
+    /// Asks a peer for its current status; `None` if the peer does not answer.
     pub(super) async fn ask_status(&self, peer: u64) -> Option<Status> {
         self.status_of(&self.link(peer)?).await.ok()
     }

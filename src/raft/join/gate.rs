@@ -15,7 +15,7 @@ use crate::metadata::Metadata;
 /// Refuses votes and entries until the node has joined its cluster.
 pub(crate) struct Gate {
     join: watch::Sender<Join>,
-    /// As it is on disk. Locked during a step.
+    /// A copy of the metadata on disk. The lock is held for a whole step of the join state machine.
     stored: Mutex<Metadata>,
     log: Arc<dyn LogStorage>,
     identity: Identity,
