@@ -26,13 +26,15 @@ const SLEW_ONE_IN: u32 = 20;
 /// How wrong a peer's time may be because of the time that its status took, in ms.
 const SAMPLE_ERROR_MS_MAX: u64 = 250;
 
-/// The steady time on a node that knows it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The steady time on a node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SteadyTime {
     /// The time, in ms.
     pub ms: u64,
     /// See [`machine::Clock::moves`].
     pub moves: u64,
+    /// Whether it was measured without a gap. If not, it only goes on from the last stamp.
+    pub is_known: bool,
 }
 
 /// A peer's clocks, advanced by the time since it reported them.
@@ -40,7 +42,7 @@ pub struct SteadyTime {
 pub(super) struct PeerClock {
     pub(super) id: u64,
     pub(super) wall_ms: u64,
-    pub(super) steady: Option<SteadyTime>,
+    pub(super) steady: SteadyTime,
 }
 
 /// The time for a batch.
@@ -96,16 +98,16 @@ impl Timekeeper {
         self.steady = self.steady.max(stamp);
     }
 
-    /// Takes the leader's time; or any peer's, if this node does not know it.
+    /// Takes the leader's time, unless this node knows better; or that of any peer that knows better.
     fn adopt(&mut self, peers: &[PeerClock], leader: Option<u64>) {
-        let of = |peer: &PeerClock| Some((Some(peer.id) == leader, peer.steady?));
-        let usable = peers
-            .iter()
-            .filter_map(of)
-            .filter(|(is_leader, time)| time.moves >= self.moves && (*is_leader || !self.is_known));
-        let best = usable.max_by_key(|(is_leader, time)| (time.moves, *is_leader, time.ms));
-        if let Some((_, SteadyTime { ms, moves })) = best {
-            (self.steady, self.moves, self.is_known) = (Duration::from_millis(ms), moves, true);
+        let times = peers.iter().map(|peer| (Some(peer.id) == leader, peer.steady));
+        let usable = times.filter(|(is_leader, time)| {
+            time.moves >= self.moves && (time.is_known, *is_leader) > (self.is_known, false)
+        });
+        let best =
+            usable.max_by_key(|(is_leader, time)| (time.moves, time.is_known, *is_leader, time.ms));
+        if let Some((_, SteadyTime { ms, moves, is_known })) = best {
+            (self.steady, self.moves, self.is_known) = (Duration::from_millis(ms), moves, is_known);
         }
     }
 
@@ -167,7 +169,7 @@ impl Node {
     pub fn clock_needs_batch(&self) -> bool {
         let inner = &self.inner;
         let Leadership::Local { term } = inner.leadership() else { return false };
-        let is_known = inner.steady_time().is_some();
+        let is_known = inner.steady_time().is_known;
         !is_known && (inner.timekeeper().0.stamped_term != term || inner.start_at_ms().is_some())
     }
 
@@ -175,11 +177,11 @@ impl Node {
     /// follow. `None` in a new cluster, until a majority of the wall clocks agrees.
     pub async fn stamp(&self, term: u64) -> Option<Stamp> {
         let inner = &self.inner;
-        if inner.steady_time().is_none() && inner.timekeeper().0.stamped_term != term {
+        if !inner.steady_time().is_known && inner.timekeeper().0.stamped_term != term {
             inner.peers.ask_all().await;
         }
         let mut start_at_ms = None;
-        if inner.steady_time().is_none() {
+        if !inner.steady_time().is_known {
             if inner.progress.borrow().steady_ms == 0 {
                 let wall_ms = inner.agreed_wall_ms()?;
                 let (mut keeper, _) = inner.timekeeper();
@@ -232,14 +234,13 @@ impl Inner {
         self.timekeeper().0.steady_ms()
     }
 
-    /// The steady time, if this node knows it.
-    pub(super) fn steady_time(&self) -> Option<SteadyTime> {
+    pub(super) fn steady_time(&self) -> SteadyTime {
         let (keeper, _) = self.timekeeper();
-        keeper.is_known.then_some(SteadyTime { ms: keeper.steady_ms(), moves: keeper.moves })
+        SteadyTime { ms: keeper.steady_ms(), moves: keeper.moves, is_known: keeper.is_known }
     }
 
-    /// Takes the time that `peer` has just reported, if this node does not know it.
-    pub(super) fn learn_time(&self, peer: u64, steady: Option<SteadyTime>) {
+    /// Takes the time that `peer` has just reported, if it knows better.
+    pub(super) fn learn_time(&self, peer: u64, steady: SteadyTime) {
         self.timekeeper().0.adopt(&[PeerClock { id: peer, wall_ms: 0, steady }], None);
     }
 
@@ -358,8 +359,11 @@ mod tests {
         progress.clock.moves = 1;
         let mut keeper = known();
         keeper.advance(Duration::ZERO, &progress);
-        let peer =
-            |ms, moves| PeerClock { id: 2, wall_ms: 0, steady: Some(SteadyTime { ms, moves }) };
+        let peer = |ms, moves| PeerClock {
+            id: 2,
+            wall_ms: 0,
+            steady: SteadyTime { ms, moves, is_known: true },
+        };
         keeper.adopt(&[peer(NOW_MS, 0)], Some(2));
         assert_eq!((keeper.is_known, keeper.steady_ms()), (false, NOW_MS - HOUR_MS));
         keeper.adopt(&[peer(NOW_MS, 0), peer(NOW_MS - 7, 1)], None);
@@ -370,8 +374,11 @@ mod tests {
     fn wall_clocks_count_only_if_a_majority_agrees() {
         let members = Members::all(&(1..=3).map(|id| (id, NodeAddress::default())).collect());
         let of = |own_ms, peers_ms: &[u64]| {
-            let peer =
-                |(id, wall_ms): (u64, &u64)| PeerClock { id, wall_ms: *wall_ms, steady: None };
+            let peer = |(id, wall_ms): (u64, &u64)| PeerClock {
+                id,
+                wall_ms: *wall_ms,
+                steady: SteadyTime::default(),
+            };
             agreed((1, own_ms), &(2..).zip(peers_ms).map(peer).collect::<Vec<_>>(), &members)
         };
         assert_eq!(of(NOW_MS, &[]), None);

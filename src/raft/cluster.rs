@@ -62,8 +62,8 @@ pub struct Status {
     pub ready: bool,
     /// Its wall clock, in ms since the Unix epoch.
     pub wall_ms: u64,
-    /// The cluster's steady time, if it knows that.
-    pub steady: Option<SteadyTime>,
+    /// Its steady time.
+    pub steady: SteadyTime,
     /// How much space its disk has left.
     pub disk: Disk,
     /// Whether it leads, and its log has stood still for some time.
@@ -405,7 +405,7 @@ impl Peers {
             let Status { wall_ms, steady, .. } = peer.status.as_ref()?;
             let age = Some(now.saturating_sub(peer.at)).filter(|age| *age <= CLOCKS_AGE_MAX)?;
             let age_ms = u64::try_from(age.as_millis()).ok()?;
-            let steady = steady.map(|it| SteadyTime { ms: it.ms.saturating_add(age_ms), ..it });
+            let steady = SteadyTime { ms: steady.ms.saturating_add(age_ms), ..*steady };
             Some(PeerClock { id: *id, wall_ms: wall_ms.saturating_add(age_ms), steady })
         };
         self.peers().iter().filter_map(of).collect()
@@ -464,7 +464,7 @@ mod tests {
             applied: None,
             ready: true,
             wall_ms,
-            steady: None,
+            steady: SteadyTime::default(),
             disk: Disk::Ample,
             is_stalled: false,
             reaches: BTreeSet::new(),

@@ -53,8 +53,8 @@ pub(super) struct ReadIndex {
     pub(super) steady_ms: u64,
     /// The leader's history up to that index. Only for other nodes.
     position: Option<Position>,
-    /// The steady time, if the leader knows it. So a node that is ready knows it too, and can lead on with it.
-    known: Option<SteadyTime>,
+    /// What the leader knows of the time, so that a node that is ready can lead on with it. Only for other nodes.
+    time: Option<SteadyTime>,
 }
 
 impl Reads {
@@ -110,7 +110,7 @@ impl Reads {
         let read_index = self.read_index(deadline).await?;
         self.until_applied(read_index.index, deadline).await?;
         let position = self.inner.history.position_at(read_index.index);
-        Ok(ReadIndex { position, known: self.inner.steady_time(), ..read_index })
+        Ok(ReadIndex { position, time: Some(self.inner.steady_time()), ..read_index })
     }
 
     async fn until_applied(&self, index: u64, deadline: Instant) -> Result<Progress> {
@@ -233,14 +233,14 @@ async fn fetch_read_index(inner: &Inner) -> io::Result<ReadIndex> {
             let steady_ms = inner.steady_ms_for_reads(term);
             let steady_ms =
                 steady_ms.ok_or_else(|| io::Error::other("the time is not known yet"))?;
-            Ok(ReadIndex { index, steady_ms, position: None, known: None })
+            Ok(ReadIndex { index, steady_ms, position: None, time: None })
         }
         Leadership::Remote(leader) => {
             let link = inner.peers.link(leader).ok_or(io::ErrorKind::NotFound)?;
             tokio::select! {
                 reply = link.call(RequestKind::ReadIndex, Vec::new()) => {
                     let read_index: ReadIndex = codec::decode(&reply?)?;
-                    inner.learn_time(leader, read_index.known);
+                    if let Some(time) = read_index.time { inner.learn_time(leader, time); }
                     Ok(read_index)
                 }
                 // The new leader may be this node, or answer sooner.

@@ -334,7 +334,7 @@ fn messages() -> Vec<Seed> {
         applied: Some(9),
         ready: true,
         wall_ms: 1_795_442_144_083,
-        steady: None,
+        steady: tallykeep::raft::SteadyTime::default(),
         disk: Disk::Ample,
         is_stalled: false,
         reaches: [1, 3].into(),

@@ -27,6 +27,7 @@ const LONG_MS: i64 = 100 * 24 * HOUR_MS;
 
 struct Cluster {
     world: Arc<World>,
+    network: Network,
     hosts: Arc<Vec<Host>>,
 }
 
@@ -39,7 +40,8 @@ fn happen<F: Future<Output = ()>>(
         let world = Arc::new(World::new(1, Planted::default(), dir));
         let network = Network::new(world.clone());
         let hosts = (1..=NODES).map(|id| Host::new(id, world.clone(), network.clone()));
-        let cluster = Cluster { world: world.clone(), hosts: Arc::new(hosts.collect()) };
+        let hosts = Arc::new(hosts.collect());
+        let cluster = Cluster { world: world.clone(), network, hosts };
         cluster.restart_all(off_ms).await;
         // Nothing expires before all nodes have told their settings.
         sleep(2 * SECOND).await;
@@ -145,6 +147,29 @@ fn no_jump_of_all_clocks_is_followed_while_one_node_runs() {
             cluster.assert_off(0).await;
         }
         assert_eq!((cluster.entries().await, cluster.deletion_waits()), (1, false));
+    });
+}
+
+/// Found by seed 71632. Wall clocks that are behind the date do not tell the time, so no node comes to know it.
+#[test]
+fn followers_take_the_leaders_time_even_if_nobody_knows_it() {
+    happen(0, async |cluster: Cluster| {
+        for first in &*cluster.hosts {
+            cluster.hosts.iter().for_each(|host| _ = host.kill(false));
+            cluster.set_off(-HOUR_MS);
+            first.start().await;
+            sleep(20 * SECOND).await;
+            // The others elect a leader without the one that has counted those seconds.
+            let others = || cluster.hosts.iter().filter(|host| host.id != first.id);
+            others().for_each(|host| cluster.network.cut(first.id, host.id));
+            for host in others() {
+                host.start().await;
+            }
+            sleep(5 * SECOND).await;
+            cluster.network.mend_all();
+            let off_ms = cluster.off_ms().await;
+            cluster.assert_off(off_ms).await;
+        }
     });
 }
 
