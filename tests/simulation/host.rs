@@ -59,7 +59,8 @@ pub struct Host {
 
 enum State {
     Down,
-    Starting(Arc<Life>),
+    /// A process starts or stops, so no other can start.
+    Changing(Arc<Life>),
     Up(Arc<Process>),
 }
 
@@ -148,7 +149,7 @@ impl Host {
     pub fn process(&self) -> Option<Arc<Process>> {
         match &*lock(&self.state) {
             State::Up(process) => Some(process.clone()),
-            State::Down | State::Starting(_) => None,
+            State::Down | State::Changing(_) => None,
         }
     }
 
@@ -165,7 +166,7 @@ impl Host {
             if !matches!(*state, State::Down) || !self.is_enlisted() || self.is_held() {
                 return;
             }
-            *state = State::Starting(life.clone());
+            *state = State::Changing(life.clone());
         }
         self.world.note(format_args!("node {} starts on machine {}", self.id, self.machine));
         let opened = tokio::select! {
@@ -239,7 +240,7 @@ impl Host {
     pub fn kill(&self, without_power: bool) -> bool {
         let (life, process) = match std::mem::replace(&mut *lock(&self.state), State::Down) {
             State::Down => return false,
-            State::Starting(life) => (life, None),
+            State::Changing(life) => (life, None),
             State::Up(process) => (process.life.clone(), Some(process)),
         };
         life.end();
@@ -263,7 +264,12 @@ impl Host {
         let Some(process) = self.take() else { return false };
         process.end_tasks();
         let stopped = process.node.shutdown().await;
+        if process.life.has_ended() {
+            // It was killed while it stopped, and another may run by now.
+            return true;
+        }
         process.life.end();
+        *lock(&self.state) = State::Down;
         self.network.kill(self.machine, false);
         if let Err(error) = stopped {
             self.world.violate("a node can stop", format!("node {}: {error}", self.id));
@@ -334,7 +340,7 @@ impl Host {
         let mut state = lock(&self.state);
         let State::Up(process) = &*state else { return None };
         let process = process.clone();
-        *state = State::Down;
+        *state = State::Changing(process.life.clone());
         Some(process)
     }
 }

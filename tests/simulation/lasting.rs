@@ -1,4 +1,4 @@
-//! Invariant: while a majority of the nodes is healthy and connected, it serves, whatever happens to the others and
+//! Invariant: while a majority of the voters is healthy and connected, it serves, whatever happens to the others and
 //! however long that lasts.
 //!
 //! - At any time, a majority of the nodes has acknowledged a write within [`PAUSE_MAX`].
@@ -41,6 +41,9 @@ pub async fn run(world: &World, hosts: &[Host], network: &Network) -> Result<(),
     let mut rng = world.fork_rng();
     let mut hosts: Vec<&Host> = hosts.iter().filter(|host| host.is_enlisted()).collect();
     at_rest(&hosts).await?;
+    // A membership change may have ended with a learner, which is part of no majority.
+    let voters = hosts[0].process().ok_or("a node is down")?.node.voters();
+    hosts.retain(|host| voters.contains(&host.id));
     hosts.shuffle(&mut rng);
     if rng.random_ratio(2, 3) {
         hosts.sort_by_key(|host| !leads(host));
