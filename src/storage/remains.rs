@@ -38,16 +38,17 @@ impl Remains {
         // If there are two, a snapshot was being installed. The older one is complete.
         let oldest = state::numbers(&states).unwrap_or_default().into_iter().min();
         let state = states.join(oldest.unwrap_or_default().to_string());
-        let log = open(&log, &repaired.path().join("log"), lost, |_| Ok(()));
+        // A `MANIFEST` that has lost its end is valid, and lacks the newest tables. In either instance, that shows as a
+        // gap between the state and the log.
+        let is_whole = |db: &DB| {
+            log::check_synced(db, &log)?;
+            next_index(&state).map_or(Ok(()), |next| check_no_gap(db, next))
+        };
+        let log = open(&log, &repaired.path().join("log"), lost, is_whole);
         let log = log.map_err(|error| lost(format!("the whole log: {error}"))).ok();
-        // A `MANIFEST` that has lost its end is valid, and describes an earlier state.
-        let is_current = |dir: &Path| {
-            let state = StateDb::read_only(rocks::open_read_only(&options(), dir)?)?;
-            let next = state.marks(ReadOptions::default())?.index.map_or(0, |index| index + 1);
-            match log.as_ref().and_then(|log| log::remaining(log, next).into_iter().next()) {
-                Some(Err(gap)) => Err(gap),
-                _ => Ok(()),
-            }
+        let is_current = |_: &DB| {
+            let next = next_index(&state)?;
+            log.as_ref().map_or(Ok(()), |log| check_no_gap(log, next))
         };
         let state = open(&state, &repaired.path().join("state"), lost, is_current);
         let state = state.and_then(StateDb::read_only);
@@ -91,15 +92,26 @@ fn options() -> Options {
     options
 }
 
+/// The index of the first log entry that the state in `dir` lacks.
+fn next_index(dir: &Path) -> io::Result<u64> {
+    let state = StateDb::read_only(rocks::open_read_only(&options(), dir)?)?;
+    Ok(state.marks(ReadOptions::default())?.index.map_or(0, |index| index + 1))
+}
+
+/// Checks that the log can be read from the entry `next` on.
+fn check_no_gap(log: &DB, next: u64) -> io::Result<()> {
+    log::remaining(log, next).into_iter().try_for_each(|entry| entry.map(drop))
+}
+
 /// Opens the instance in `dir`. If that or `check` fails, has RocksDB rebuild its `MANIFEST` in `scratch`, from links to its files.
 fn open(
     dir: &Path,
     scratch: &Path,
     lost: &mut dyn FnMut(String),
-    check: impl FnOnce(&Path) -> io::Result<()>,
+    check: impl FnOnce(&DB) -> io::Result<()>,
 ) -> io::Result<DB> {
     let options = options();
-    let error = match check(dir).and_then(|()| rocks::open_read_only(&options, dir)) {
+    let error = match rocks::open_read_only(&options, dir).and_then(|db| check(&db).map(|()| db)) {
         Ok(db) => return Ok(db),
         Err(error) => error,
     };

@@ -366,6 +366,38 @@ async fn entries_that_an_old_disk_has_lost_are_set_aside_and_can_be_salvaged() {
     cluster.equal_state().await;
 }
 
+/// What is left of such a `MANIFEST` is valid, and lacks the newest tables.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn salvage_exports_everything_wherever_a_manifest_is_cut() {
+    let mut cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
+    let (api, data) = (cluster.api().clone(), cluster.data(1));
+    let entry = json!({"type": "kept", "action": "a"}).to_string();
+    // Each start moves the entries of the write-ahead log to a table.
+    for round in 0..3 {
+        if round > 0 {
+            cluster.restart(1);
+            cluster.wait_ready().await;
+        }
+        api.log(1, entry.clone()).await;
+        cluster.kill(1);
+    }
+    let (whole, damaged) = (cluster.dir().join("whole"), cluster.dir().join("damaged"));
+    copy(&data, &whole);
+    cluster.wipe(1);
+    cluster.restart(1);
+    cluster.wait_ready().await;
+    for part in ["log", "state"] {
+        for tenths in 0..10 {
+            copy(&whole, &damaged);
+            let manifest = largest(&damaged.join(part), "MANIFEST");
+            let manifest = fs::File::options().write(true).open(manifest).unwrap();
+            manifest.set_len(manifest.metadata().unwrap().len() * tenths / 10).unwrap();
+            let (_, printed, files) = salvage(&cluster, &damaged).await;
+            assert_eq!(kept(files.values()).len(), 3, "{part}, {tenths} tenths: {printed}");
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn salvage_exports_what_only_a_copy_has_also_from_damaged_files() {
     let mut cluster = start(Setup { nodes: 1, ..Setup::default() }).await;
