@@ -116,8 +116,12 @@ impl TestCluster {
     /// Waits until the nodes have announced the keys with which they sign the audit log. From then on, a cluster without
     /// clients writes nothing to the log.
     async fn wait_signers(&self) {
-        let policy = self.api.get(1, "/ledger/tlog/policy").await;
-        assert_eq!(policy.status, 200, "{}", policy.text());
+        // The ledger of a new cluster begins a moment after its nodes are ready.
+        wait_until("the ledger has signers", async || {
+            let policy = self.api.get(1, "/ledger/tlog/policy").await;
+            if policy.status == 200 { Ok(()) } else { Err(policy.text()) }
+        })
+        .await;
     }
 
     /// Waits until the cluster is at the newest version that all nodes know.
