@@ -401,8 +401,8 @@ impl Settings {
             quotas: quotas::resolve(&self.quotas, bindings).map_err(error)?,
         };
         let policies = policies::resolve(&self.policies, bindings).map_err(error)?;
-        let settings =
-            FileSettings { stated, default_quotas: quotas::defaults(bindings), policies };
+        let default_quotas = quotas::defaults(bindings);
+        let settings = FileSettings { stated, default_quotas, policies, bindings: bindings.keys() };
         let named = self.quotas.iter().filter_map(|quota| bindings.get(&quota.binding));
         let bindings = named.map(|one| (one.namespace.id(), one.name.clone())).collect();
         Ok(NodeFile { settings, bindings })

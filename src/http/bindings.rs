@@ -10,7 +10,7 @@ use jsonc_parser::{ParseOptions, parse_to_serde_value};
 use serde::Deserialize;
 
 use common::limits;
-use machine::{Namespace, ObjectRef};
+use machine::{BindingKeys, Namespace, ObjectRef};
 
 /// The class of a namespace's objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -173,6 +173,14 @@ impl Bindings {
             Class::RateLimiter => self.limiter(),
             Class::AuditLogger => self.audit(),
         }
+    }
+
+    /// The unique keys of the bindings, by their names, and those of the root's routes, as `/check` and `/log`.
+    pub fn keys(&self) -> BindingKeys {
+        let named = self.iter().map(|binding| (binding.name.as_str(), binding));
+        let at_root = [("/check", self.limiter()), ("/log", self.audit())];
+        let at_root = at_root.into_iter().filter_map(|(path, binding)| Some((path, binding?)));
+        named.chain(at_root).map(|(name, one)| (name.to_owned(), one.unique_key.clone())).collect()
     }
 
     /// The object that holds the admin audit log, if there is a binding for audit logs.

@@ -71,7 +71,7 @@ pub use outcome::{
 };
 pub use quota::{NamespaceUsage, Quota, Quotas};
 pub use settings::{
-    FileSettings, KeySettings, Seed, Settings, SettingsRecord, Stated, StatedQuota,
+    BindingKeys, FileSettings, KeySettings, Seed, Settings, SettingsRecord, Stated, StatedQuota,
 };
 pub use table::{Row, Snapshot, Source, Table, View, Write, read};
 pub use token::{NewToken, StoredToken, Token, TokenId};

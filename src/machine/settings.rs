@@ -135,7 +135,12 @@ pub struct FileSettings {
     pub default_quotas: Quotas,
     /// Stored in a new cluster, unless it has had a policy already.
     pub policies: Vec<SetPolicy>,
+    /// The node's bindings.
+    pub bindings: BindingKeys,
 }
+
+/// The unique key of a namespace, by each name under which clients reach it.
+pub type BindingKeys = BTreeMap<String, String>;
 
 /// A node tells the cluster what its files say. A second time changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -163,6 +168,8 @@ pub struct SettingsRecord {
     pub awaited: BTreeSet<u64>,
     /// While a new cluster waits for files: those that it has, by node. Empty otherwise.
     pub files: BTreeMap<u64, Stated>,
+    /// The bindings of each voter, as of its last start.
+    pub bindings: BTreeMap<u64, BindingKeys>,
 }
 
 impl SettingsRecord {
@@ -184,6 +191,12 @@ impl SettingsRecord {
         self.revision == 0 || !self.files.is_empty()
     }
 
+    /// The unique key to which a majority of this many voters binds `name`.
+    pub fn agreed_binding(&self, name: &str, voters: usize) -> Option<&String> {
+        let keys = || self.bindings.values().filter_map(|bindings| bindings.get(name));
+        keys().find(|key| keys().filter(|other| other == key).count() > voters / 2)
+    }
+
     /// The row after a seed, but for its revision.
     #[must_use]
     pub fn seeded(&self, seed: &Seed) -> Self {
@@ -191,7 +204,10 @@ impl SettingsRecord {
         let mut after = self.clone();
         if self.incarnation != Some(*incarnation) {
             (after.incarnation, after.awaited) = (Some(*incarnation), voters.clone());
+            after.bindings.clear();
         }
+        after.bindings.insert(*node, file.bindings.clone());
+        after.bindings.retain(|node, _| voters.contains(node));
         for (namespace, default) in &file.default_quotas {
             let quota = after.settings.quotas.entry(*namespace);
             let quota = quota.or_insert_with(|| file.stated.quota(*namespace, *default));
@@ -259,7 +275,7 @@ pub(super) fn configure(
         return Ok(Outcome::Refused(Refusal::RetentionLocked));
     }
     let (settings, awaited, files) = (settings.clone(), BTreeSet::new(), BTreeMap::new());
-    store(tx, &before, SettingsRecord { settings, awaited, files, ..before })
+    store(tx, &before, SettingsRecord { settings, awaited, files, ..before.clone() })
 }
 
 fn store(

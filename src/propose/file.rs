@@ -5,12 +5,13 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::io;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::sleep;
 
 use common::span::format_ms;
-use machine::{Command, FileSettings, NamespaceId, Seed, Settings, SettingsRecord};
+use machine::{BindingKeys, Command, FileSettings, NamespaceId, Seed, Settings, SettingsRecord};
 use raft::Node;
 
 use super::Proposer;
@@ -44,6 +45,7 @@ impl NodeFile {
     pub(super) fn warnings(&self, node: &Node) -> io::Result<Vec<String>> {
         let record = SettingsRecord::load(node.state())?;
         let mut warnings = self.differences(&record);
+        warnings.extend(self.other_bindings(&record));
         let why = match record.is_seeding() {
             true => "have not started in this cluster",
             false => {
@@ -55,6 +57,30 @@ impl NodeFile {
             warnings.push(format!("no audit entry expires: the nodes {nodes:?} {why}"));
         }
         Ok(warnings)
+    }
+
+    /// Why this node must not serve clients: a majority of the voters binds one of its names to other objects. Its
+    /// requests would have counts and logs of their own.
+    pub(super) fn outvoted(&self, node: &Node, record: &SettingsRecord) -> Option<String> {
+        let voters = node.voters().len();
+        self.settings.bindings.iter().find_map(|(name, own)| {
+            let agreed = record.agreed_binding(name, voters).filter(|agreed| *agreed != own)?;
+            Some(format!(
+                "this node binds {name} to {own}, and most nodes to {agreed}: give it the same wrangler file and \
+                 environment"
+            ))
+        })
+    }
+
+    /// A sentence for each voter that binds one of this node's names to other objects.
+    fn other_bindings(&self, record: &SettingsRecord) -> Vec<String> {
+        let of_node = |(id, theirs): (&u64, &BindingKeys)| {
+            self.settings.bindings.iter().find_map(|(name, own)| {
+                let other = theirs.get(name).filter(|other| *other != own)?;
+                Some(format!("this node binds {name} to {own}, and node {id} to {other}"))
+            })
+        };
+        record.bindings.iter().filter_map(of_node).collect()
     }
 
     /// A sentence for each setting that the file states, and for which the cluster has another value.
@@ -128,9 +154,14 @@ pub(super) async fn run(proposer: Proposer) {
             continue;
         }
         let Ok(record) = SettingsRecord::load(node.state()) else { continue };
-        let differences = file.differences(&record);
+        let outvoted = file.outvoted(node, &record);
+        proposer.bindings_agree.store(outvoted.is_none(), Ordering::Relaxed);
+        let advised = |one| format!("{one}: edit the file, or use `tallykeep settings set`");
+        let differences = file.differences(&record).into_iter().map(advised);
+        let differences: Vec<_> =
+            differences.chain(file.other_bindings(&record)).chain(outvoted).collect();
         for difference in differences.iter().filter(|one| !logged.contains(*one)) {
-            tracing::warn!("{difference}: edit the file, or use `tallykeep settings set`");
+            tracing::warn!("{difference}");
         }
         logged = differences;
         sleep(COMPARE_INTERVAL).await;

@@ -27,6 +27,7 @@ mod version;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -48,7 +49,7 @@ use common::essential::Tasks;
 use common::limits;
 use machine::{
     Answered, Check, CheckAll, Command, Decision, IdempotencyKey, NamespaceId, NewEntry, ObjectRef,
-    Operation, Outcome, Settings,
+    Operation, Outcome, Settings, SettingsRecord,
 };
 use raft::Node;
 use trace::{self, RequestSpan};
@@ -88,6 +89,8 @@ impl Pending {
 pub struct Proposer {
     node: Node,
     file: Arc<NodeFile>,
+    /// Whether the last comparison of the bindings found no majority against this node's.
+    bindings_agree: Arc<AtomicBool>,
     refusals: Arc<Refusals>,
     /// Which limiters refuse most.
     top: Arc<TopK>,
@@ -232,6 +235,22 @@ impl Proposer {
         self.file.warnings(&self.node).map_err(Error::unreadable)
     }
 
+    /// Checks that this node's bindings name the same objects as those of the other nodes.
+    ///
+    /// # Errors
+    /// `Unavailable` if a majority of the voters binds one of its names otherwise, or if it cannot tell yet.
+    pub fn check_bindings(&self) -> Result<()> {
+        if self.bindings_agree.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let record = SettingsRecord::load(self.node.state()).map_err(Error::unreadable)?;
+        if record.bindings.is_empty() && !self.node.has_joined() {
+            return Err(Error::unavailable("this node has not joined its cluster yet"));
+        }
+        let outvoted = self.file.outvoted(&self.node, &record);
+        outvoted.map_or(Ok(()), |why| Err(Error::unavailable(why)))
+    }
+
     /// The limiters with the most refusals on this node in the last minutes, of one namespace or of all. Also returns
     /// the start of that time, in ms since the Unix epoch.
     pub fn top(&self, namespace: Option<NamespaceId>, limit: usize) -> (u64, Vec<LimiterRefusals>) {
@@ -323,8 +342,9 @@ pub fn start(node: &Node, file: NodeFile) -> Proposals {
         warnings.note(now_ms, events);
     });
     let refusals = Arc::new(Refusals::new(node.clone()));
-    let (node, top) = (node.clone(), Arc::default());
-    let proposer = Proposer { node, file, refusals, top, quota_warnings, queue, backlog };
+    let (node, top, bindings_agree) = (node.clone(), Arc::default(), Arc::default());
+    let proposer =
+        Proposer { node, file, bindings_agree, refusals, top, quota_warnings, queue, backlog };
     tasks.spawn("settings", file::run(proposer.clone()));
     Proposals { proposer, leader, tasks }
 }

@@ -237,7 +237,7 @@ fn command() -> BoxedStrategy<Command> {
     let file = (prop::option::of(number()), quotas(), policies).prop_map(
         |(retention_ms, default_quotas, policies)| {
             let stated = Stated { retention_ms, ..Stated::default() };
-            FileSettings { stated, default_quotas, policies }
+            FileSettings { stated, default_quotas, policies, ..FileSettings::default() }
         },
     );
     let voters = prop::collection::btree_set(0..3u64, 0..3);

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::support::{Setup, TestCluster, run};
+use crate::support::{Setup, TestCluster, run, wait_until};
 use serde_json::json;
 
 const LIMITS: &str = r#"{ name = "LIMITS", class_name = "RateLimiter" }"#;
@@ -55,4 +55,57 @@ async fn a_migration_deletes_no_objects() {
     cluster.wait_ready().await;
     let export = cluster.api().get(1, "/do/LOG/name/2024-01-15/export").await.json();
     assert_eq!(export["entries"][0]["id"], json!(id));
+}
+
+/// With other bindings, a node would have counts and logs of its own: each limit would be there twice.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_whose_file_lacks_the_wrangler_file_serves_nothing() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let wrangler = dir.path().join("wrangler.toml");
+    write(&wrangler, &[LIMITS, LOG], &[FIRST]);
+    let setting = format!("wrangler = {:?}", wrangler.display().to_string());
+    let mut cluster = TestCluster::start_as(Setup::with(&setting)).await;
+    let api = cluster.api().clone();
+    for id in 1..=3 {
+        api.check(id, "u", 3, 600_000).await.admitted(3, 3 - id);
+    }
+
+    for loses_disk in [false, true] {
+        cluster.terminate(3).await;
+        cluster.reconfigure(3, &setting, "# no wrangler file");
+        if loses_disk {
+            cluster.wipe(3);
+        }
+        cluster.restart(3);
+        let check = json!({"identifier": "u", "config": {"requests": 3, "windowMs": 600_000}});
+        wait_until("node 3 says why it refuses, and node 1 warns", async || {
+            let answer = api.try_post(3, "/check", check.to_string()).await;
+            let answer = answer.map_err(|error| error.to_string())?;
+            assert_eq!(answer.status, 503, "{}", answer.text());
+            let warnings = api.get(1, "/admin/cluster").await.text();
+            let is_said = answer.text().contains("most nodes to gate-RateLimiter")
+                && warnings.contains("binds /check to gate-RateLimiter, and node 3 to");
+            if is_said { Ok(()) } else { Err(answer.text() + &warnings) }
+        })
+        .await;
+        for path in ["/readyz", "/export"] {
+            api.get(3, path).await.problem(503, "no_leader");
+        }
+        assert_eq!(api.get(3, "/metrics").await.status, 200);
+
+        cluster.terminate(3).await;
+        cluster.reconfigure(3, "# no wrangler file", &setting);
+        cluster.restart(3);
+        cluster.wait_ready().await;
+        assert_eq!(api.check(3, "u", 3, 600_000).await.status, 429);
+    }
+
+    // A change that is meant takes effect when a majority has it.
+    for id in 1..=3 {
+        cluster.terminate(id).await;
+        cluster.reconfigure(id, &setting, "");
+        cluster.restart(id);
+    }
+    cluster.wait_ready().await;
+    api.check(3, "u", 3, 600_000).await.admitted(3, 2);
 }

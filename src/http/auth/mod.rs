@@ -70,6 +70,7 @@ pub struct Auth<'a> {
 /// Decides which requests are allowed, and records admin requests and refused logins.
 pub struct Guard {
     node: Node,
+    proposer: Proposer,
     bindings: Bindings,
     /// `None` if clients need no tokens.
     table: Option<Table>,
@@ -92,10 +93,11 @@ impl Guard {
         auth: Option<Auth<'_>>,
         hosts: HostNames,
     ) -> Self {
-        let record = Arc::new(Record::new(proposer, &bindings));
+        let record = Arc::new(Record::new(proposer.clone(), &bindings));
         let table = auth.map(|auth| Table::new(auth.operators));
         Self {
             node,
+            proposer,
             bindings,
             table,
             record_reads: auth.is_some_and(|auth| auth.record_reads),
@@ -111,15 +113,15 @@ impl Guard {
         self.table.is_some()
     }
 
-    /// Checks that this node knows which tokens are valid.
+    /// Checks that this node knows which tokens are valid, and has the cluster's bindings.
     ///
     /// # Errors
-    /// [`Kind::Unavailable`] if the node has just started.
+    /// [`Kind::Unavailable`] if the node has just started, or has other bindings.
     pub(super) fn ready(&self) -> Result<()> {
         if self.needs_tokens() && !self.is_current.load(Ordering::Acquire) {
             return Err(not_current());
         }
-        Ok(())
+        self.proposer.check_bindings()
     }
 
     /// Keeps the tokens in memory in sync with the state, and records refused logins. Runs until dropped.
@@ -172,7 +174,7 @@ impl Guard {
     ///
     /// # Errors
     /// [`Kind::Unauthenticated`], [`Kind::TooOften`], [`Kind::Forbidden`]; [`Kind::Unavailable`] if this node
-    /// may not know all tokens.
+    /// may not know all tokens, or has other bindings than the cluster.
     pub(super) fn admit<B>(
         &self,
         request: &Request<B>,
@@ -188,6 +190,9 @@ impl Guard {
             None => self.hosts.check(uri, headers).map(|()| None)?,
             Some(table) => Some(self.bearer(table, request, target, source)?),
         };
+        if access != Access::Open && !target.route().is_some_and(|route| route.is_of_node) {
+            self.proposer.check_bindings()?;
+        }
         let is_recorded =
             |route: &&Route| route.is_recorded || (self.record_reads && route.shows_entries);
         let action = target.route().filter(is_recorded).map(|route| {

@@ -412,7 +412,12 @@ impl Runner {
             node: number(args, "node")?.ok_or("whose file?")?,
             incarnation: number(args, "cluster")?.unwrap_or(1).into(),
             voters: (1..=number(args, "of")?.unwrap_or(3)).collect(),
-            file: FileSettings { stated, default_quotas: [(namespace, default)].into(), policies },
+            file: FileSettings {
+                stated,
+                default_quotas: [(namespace, default)].into(),
+                policies,
+                ..FileSettings::default()
+            },
         }))])
     }
 
