@@ -7,6 +7,7 @@
 static_resources:
   listeners:
     - name: web
+      # For IPv6, too: `address: "::", ipv4_compat: true`.
       address: { socket_address: { address: 0.0.0.0, port_value: 8088 } }
       filter_chains:
         - filters:
@@ -14,10 +15,13 @@ static_resources:
               typed_config:
                 "@type": type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager
                 stat_prefix: web
-                # `remote_address` is then the address that connects to Envoy, and not what a client writes into
-                # X-Forwarded-For.
+                # The address that connects to Envoy is counted, and not what a client writes into X-Forwarded-For.
                 use_remote_address: true
+                # So that `//login`, `/a/../login`, `/%6Cogin` and `/login;x` have the limit of `/login`.
+                normalize_path: true
+                merge_slashes: true
                 route_config:
+                  ignore_path_parameters_in_path_matching: true
                   virtual_hosts:
                     - name: application
                       domains: ["*"]
@@ -31,17 +35,18 @@ static_resources:
                               - { name: access-control-request-method, present_match: true }
                           route: { cluster: application }
                         # The header `:path` would have the query string, too, and `/login?x` another limit or none.
-                        - match: { path: /login }
+                        - match: { path_separated_prefix: /login, case_sensitive: false }
                           route:
                             cluster: application
                             rate_limits:
-                              - actions: [{ remote_address: {} }]
+                              # A client with IPv6 has a whole /64, and can send each request from another address.
+                              - actions: [{ masked_remote_address: { v6_prefix_mask_len: 64 } }]
                               - actions: [{ generic_key: { descriptor_key: path, descriptor_value: /login } }]
                         - match: { prefix: "/" }
                           route:
                             cluster: application
                             rate_limits:
-                              - actions: [{ remote_address: {} }]
+                              - actions: [{ masked_remote_address: { v6_prefix_mask_len: 64 } }]
                 http_filters:
                   - name: envoy.filters.http.ratelimit
                     typed_config:

@@ -3,7 +3,8 @@
 #   tallykeep policy import cluster/envoy/limits.yaml
 domain: web
 descriptors:
-  - key: remote_address
+  # Such as 192.0.2.1/32 or 2001:db8::/64.
+  - key: masked_remote_address
     rate_limit: { unit: minute, requests_per_unit: 100 }
   - key: path
     value: /login

@@ -10,6 +10,7 @@
 mod batch;
 mod clock;
 mod cluster;
+mod domains;
 mod entries;
 mod legal_holds;
 mod limiters;
@@ -25,6 +26,7 @@ pub use clock::{Clock, ConfirmClock};
 pub use cluster::{
     Certificate, Change, Changed, Cluster, Disk, Member, Membership, Node, Role, StateHash, View,
 };
+pub use domains::{DomainPolicy, Domains, PolicyChange, PolicyChanges};
 pub use entries::{Alteration, Entry, ImportedEntry, LogEntry};
 pub use legal_holds::{LegalHold, LegalHolds, NewLegalHold};
 pub use limiters::{

@@ -332,7 +332,9 @@ pub struct Policy {
     pub binding: Option<String>,
     /// The type of the checks that the policy applies to.
     pub r#type: String,
-    /// The limits.
+    /// The limits. An imported policy may have none: then it admits everything.
+    #[serde(deserialize_with = "super::domains::limits_or_none")]
+    #[schemars(with = "Vec<common::limit::Limit>")]
     pub limits: Limits,
     /// Whether the policy refuses nobody, and only reports which checks it would refuse.
     pub shadow: bool,

@@ -1,150 +1,208 @@
-//! Reads a configuration of envoyproxy/ratelimit as policies: `tallykeep policy import`.
+//! `tallykeep policy import`: reads configurations of envoyproxy/ratelimit as policies, and shows what they change.
 //!
-//! The file is a tree of keys and values, with limits at its nodes. Each limit becomes the policy of a type that has the
-//! path to it ([`common::descriptor`]).
+//! A configuration is a tree of keys and values, with limits at its nodes. Each node with a limit, and each leaf, becomes
+//! the policy of a type that has the path to it ([`common::descriptor`]).
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use api::NewPolicy;
-use common::descriptor::{self, DescriptorType, Unit};
+use api::{DomainPolicy, Domains, PolicyChange};
+use common::bounded::Name;
+use common::descriptor::{DescriptorType, Unit};
 use common::limit::{Limit, Limits};
 
-/// What a file says.
-#[derive(Debug, Default, PartialEq, Eq)]
+/// What some files say.
+#[derive(Debug, Default)]
 pub(super) struct Imported {
-    /// The policies, by type.
-    pub(super) policies: Vec<(String, NewPolicy)>,
-    /// The types and identifiers that have no limit, although the type has a policy.
-    pub(super) unlimited: Vec<(String, String)>,
-    /// What cannot be said in policies, and why: a line each.
-    pub(super) left_out: Vec<String>,
+    pub(super) domains: Domains,
+    /// What policies cannot say, and what happens instead: a line each.
+    pub(super) lost: Vec<String>,
+    /// The paths of all nodes, with their keys and values.
+    seen: BTreeSet<String>,
 }
 
+/// A configuration, or an object of Kubernetes. Here and below, an empty field is the same as none.
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct File {
-    domain: String,
-    #[serde(default)]
-    descriptors: Vec<Node>,
+struct Document {
+    domain: Option<String>,
+    descriptors: Option<Vec<Node>>,
+    kind: Option<String>,
+    /// The files of a `ConfigMap`.
+    data: Option<BTreeMap<String, String>>,
+    #[serde(flatten)]
+    others: BTreeMap<String, IgnoredAny>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Node {
     key: String,
-    #[serde(default)]
-    value: String,
+    value: Option<String>,
     rate_limit: Option<RateLimit>,
-    #[serde(default)]
-    descriptors: Vec<Node>,
-    #[serde(default)]
-    shadow_mode: bool,
-    #[serde(default)]
-    quota_mode: bool,
+    descriptors: Option<Vec<Node>>,
+    shadow_mode: Option<bool>,
+    quota_mode: Option<bool>,
+    share_threshold: Option<bool>,
+    metadata: Option<BTreeMap<String, IgnoredAny>>,
     // These two are about its metrics.
     #[serde(default, rename = "detailed_metric")]
     _detailed_metric: IgnoredAny,
     #[serde(default, rename = "value_to_metric")]
     _value_to_metric: IgnoredAny,
-    share_threshold: Option<IgnoredAny>,
-    metadata: Option<IgnoredAny>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RateLimit {
-    #[serde(default)]
-    requests_per_unit: u32,
-    #[serde(default)]
-    unit: String,
-    #[serde(default)]
-    unlimited: bool,
+    requests_per_unit: Option<u32>,
+    unit: Option<String>,
+    unlimited: Option<bool>,
     name: Option<String>,
-    #[serde(default)]
-    replaces: Vec<IgnoredAny>,
-}
-
-/// Reads a file.
-///
-/// # Errors
-/// If it is no such configuration.
-pub(super) fn read(text: &str) -> Result<Imported, String> {
-    let file: File = serde_saphyr::from_str(text).map_err(|error| error.to_string())?;
-    if file.domain.is_empty() {
-        return Err("domain: expected a name".to_owned());
-    }
-    let mut imported = Imported::default();
-    imported.add(&DescriptorType::of_domain(&file.domain), false, &file.descriptors)?;
-    Ok(imported)
+    replaces: Option<Vec<IgnoredAny>>,
 }
 
 impl Imported {
-    /// Adds the nodes below `above`. `is_open` tells whether a key above has any value.
-    fn add(&mut self, above: &DescriptorType, is_open: bool, nodes: &[Node]) -> Result<(), String> {
-        for node in nodes {
-            let value = Some(node.value.as_str()).filter(|value| !value.is_empty());
-            let type_ = above.with(&node.key, value);
-            if let Some(why) = node.unsupported() {
-                self.left_out.push(format!("{type_}: {why}"));
-                continue;
-            }
-            match node.limit().map_err(|why| format!("{type_}: {why}"))? {
-                Some(limit) => {
-                    let limits =
-                        Limits::new(vec![limit]).map_err(|why| format!("{type_}: {why}"))?;
-                    let policy = NewPolicy { limits, shadow: node.shadow_mode };
-                    self.policies.push((type_.to_string(), policy));
+    /// Adds the documents of a file. Those of one domain are merged.
+    ///
+    /// # Errors
+    /// If it has no such configuration, or one that envoyproxy/ratelimit would refuse.
+    pub(super) fn read(&mut self, text: &str) -> Result<(), String> {
+        let documents: Vec<Document> = serde_saphyr::from_multiple(text)
+            .map_err(|error| format!("not a configuration of envoyproxy/ratelimit: {error}"))?;
+        let mut has_any = false;
+        for document in documents {
+            match document.kind.as_deref() {
+                None => {
+                    self.add_domain(document)?;
+                    has_any = true;
                 }
-                None if node.descriptors.is_empty() => {
-                    let any = nodes.iter().find(|any| any.key == node.key && any.value.is_empty());
-                    if let (Some(value), Some(any)) = (value, any) {
-                        self.except(&above.with(&node.key, None), is_open, value, any);
+                Some("ConfigMap") => {
+                    for (name, text) in document.data.unwrap_or_default() {
+                        self.read(&text).map_err(|why| format!("{name}: {why}"))?;
+                        has_any = true;
                     }
                 }
-                None => {}
+                Some(_) => {}
             }
-            self.add(&type_, is_open || value.is_none(), &node.descriptors)?;
         }
-        Ok(())
+        has_any.then_some(()).ok_or_else(|| "expected a domain, or a ConfigMap with one".to_owned())
     }
 
-    /// Excepts a value without a limit from the limit that its key has with any value.
-    fn except(&mut self, type_: &DescriptorType, is_open: bool, value: &str, any: &Node) {
-        if is_open || !any.descriptors.is_empty() {
-            let why = "cannot be without a limit: the limits of other values apply to it too";
-            self.left_out.push(format!("{type_}={value}: {why}"));
-        } else if matches!(any.limit(), Ok(Some(_))) {
-            self.unlimited.push((type_.to_string(), descriptor::identifier(&[value])));
+    fn add_domain(&mut self, document: Document) -> Result<(), String> {
+        let Document { domain, descriptors, data, others, .. } = document;
+        // Generated configurations have a `name`.
+        let mut unknown = others.keys().map(String::as_str).filter(|field| *field != "name");
+        if let Some(field) = unknown.next().or(data.map(|_| "data")) {
+            return Err(format!("unknown field `{field}`, expected domain or descriptors"));
         }
+        let domain = domain.unwrap_or_default();
+        let name: Name = domain.parse().map_err(|why| format!("domain: {why}"))?;
+        if !self.domains.domains.contains(&name) {
+            self.domains.domains.push(name);
+        }
+        let top = DescriptorType::of_domain(domain.as_bytes());
+        descriptors.iter().flatten().try_for_each(|node| self.add(&top, node))
+    }
+
+    /// Adds a node, and those below it.
+    fn add(&mut self, above: &DescriptorType, node: &Node) -> Result<(), String> {
+        let (key, value) = (node.key.as_bytes(), node.value.as_deref().unwrap_or_default());
+        let is_shared = node.share_threshold == Some(true);
+        let type_ = match value {
+            "" => above.clone().with_key(key),
+            _ => above.clone().with_value(key, value.as_bytes(), is_shared),
+        };
+        let wrong = |why: &str| Err(format!("{type_}: {why}"));
+        if key.is_empty() {
+            return wrong("the key is empty");
+        }
+        if is_shared && !value.contains('*') {
+            return wrong("share_threshold needs a value with *");
+        }
+        if !self.seen.insert(type_.to_string().replace("==", "=")) {
+            return wrong("this key and value appear twice");
+        }
+        let mut lost = node.lost();
+        let limit = node.rate_limit.as_ref().map(RateLimit::limit).transpose();
+        let limit = limit.map_err(|why| format!("{type_}: {why}"))?.flatten();
+        let below = node.descriptors.as_deref().unwrap_or_default();
+        // A leaf without a limit keeps its value from the limits of other values.
+        if limit.is_some() || below.is_empty() {
+            let limits = limit.map_or(Limits::NONE, |limit| {
+                let nameless = Limit { name: None, ..limit.clone() };
+                let is_name = limit.name.as_deref().is_none_or(|name| Name::check(name).is_ok());
+                Limits::new(vec![limit]).ok().filter(|_| is_name).unwrap_or_else(|| {
+                    lost.push("a limit cannot have this name: it would have none");
+                    nameless.into()
+                })
+            });
+            let shadow = node.shadow_mode == Some(true) && !limits.is_empty();
+            match type_.to_string().parse() {
+                Ok(r#type) => self.domains.policies.push(DomainPolicy { r#type, limits, shadow }),
+                Err(_) => lost.push("a type cannot be so long: it would be left out"),
+            }
+        }
+        self.lost.extend(lost.into_iter().map(|why| format!("{type_}: {why}")));
+        below.iter().try_for_each(|node| self.add(&type_, node))
     }
 }
 
 impl Node {
-    /// Why the node and those below it cannot be policies, if so.
-    fn unsupported(&self) -> Option<&'static str> {
-        let replaces = self.rate_limit.as_ref().is_some_and(|limit| !limit.replaces.is_empty());
+    /// What the node says and a policy cannot.
+    fn lost(&self) -> Vec<&'static str> {
+        let replaces = self.rate_limit.as_ref().and_then(|limit| limit.replaces.as_ref());
+        let has_metadata = self.metadata.as_ref().is_some_and(|metadata| !metadata.is_empty());
         let all = [
-            (self.value.ends_with('*'), "a value cannot end with *"),
-            (replaces, "a limit cannot replace others"),
-            (self.quota_mode, "there is no quota_mode"),
-            (self.share_threshold.is_some(), "there is no share_threshold"),
-            (self.metadata.is_some(), "a policy has no metadata"),
+            (
+                replaces.is_some_and(|all| !all.is_empty()),
+                "replaces: the replaced limits would apply, too",
+            ),
+            (self.quota_mode == Some(true), "quota_mode: this limit alone would refuse a request"),
+            (has_metadata, "metadata: answers would not have it"),
+            (self.key.contains('*'), "a * in a key would stand for itself"),
         ];
-        all.into_iter().find_map(|(is_there, why)| is_there.then_some(why))
+        all.into_iter().filter_map(|(is_there, why)| is_there.then_some(why)).collect()
     }
+}
 
-    /// The node's limit, if it has one.
+impl RateLimit {
+    /// `None` if it is unlimited.
     fn limit(&self) -> Result<Option<Limit>, String> {
-        let Some(RateLimit { requests_per_unit, unit, unlimited: false, name, .. }) =
-            &self.rate_limit
-        else {
-            return Ok(None);
-        };
-        let unknown =
-            || format!("unit: {unit:?} is none of second, minute, hour, day, week, month, year");
-        let limit = Unit::named(unit).ok_or_else(unknown)?.limit((*requests_per_unit).into());
-        Ok(Some(Limit { name: name.clone(), ..limit }))
+        let unit = self.unit.as_deref().unwrap_or_default();
+        match (Unit::named(unit), self.unlimited == Some(true)) {
+            (None, true) => Ok(None),
+            (Some(_), true) => Err("unit: what is unlimited has none".to_owned()),
+            (None, false) => Err(format!(
+                "unit: {unit:?} is none of second, minute, hour, day, week, month, year"
+            )),
+            (Some(unit), false) => {
+                let name = self.name.clone().filter(|name| !name.is_empty());
+                Ok(Some(Limit { name, ..unit.limit(self.requests_per_unit.unwrap_or(0).into()) }))
+            }
+        }
+    }
+}
+
+/// A change as a line, such as `~ web/user  5/1m -> 5/1h  (counts from zero)`.
+pub(super) fn line(change: &PolicyChange) -> String {
+    let PolicyChange { r#type, before, after, from_zero, moved, exceptions } = change;
+    let (sign, limits) = match (before, after) {
+        (Some(before), Some(after)) if before != after => ('~', format!("{before} -> {after}")),
+        (Some(same), Some(_)) => (if *moved { '~' } else { '=' }, same.clone()),
+        (Some(before), None) => ('-', before.clone()),
+        (None, after) => ('+', after.clone().unwrap_or_default()),
+    };
+    let fate = if after.is_some() { "kept" } else { "removed" };
+    let notes = [
+        (!from_zero.is_empty()).then(|| "counts from zero".to_owned()),
+        moved.then(|| "tried in another order".to_owned()),
+        (*exceptions > 0).then(|| format!("exceptions {fate}: {exceptions}")),
+    ];
+    match notes.into_iter().flatten().collect::<Vec<_>>().join("; ") {
+        notes if notes.is_empty() => format!("{sign} {type}  {limits}"),
+        notes => format!("{sign} {type}  {limits}  ({notes})"),
     }
 }
 
@@ -152,68 +210,127 @@ impl Node {
 mod tests {
     use super::*;
 
+    /// The policies and then what is lost, a line each.
+    fn read(text: &str) -> Result<Vec<String>, String> {
+        let mut imported = Imported::default();
+        imported.read(text)?;
+        let policies = imported.domains.policies.into_iter().map(|policy| {
+            let shadow = if policy.shadow { " shadow" } else { "" };
+            format!("{} {}{shadow}", String::from(policy.r#type), policy.limits)
+        });
+        Ok(policies.chain(imported.lost).collect())
+    }
+
     #[test]
-    fn each_limit_becomes_a_policy_and_what_cannot_is_named() {
-        let imported = read(
-            "
+    fn each_limit_and_each_leaf_becomes_a_policy() {
+        let text = "
 domain: edge
 descriptors:
-  - key: remote_address
+  - key: address
     rate_limit: { unit: minute, requests_per_unit: 100 }
-  - key: remote_address
+  - key: address
     value: 10.0.0.1
-  - key: remote_address
-    value: 10.0.0.2
-    rate_limit: { unlimited: true }
   - key: path
     value: /login
     rate_limit: { unit: SECOND, requests_per_unit: 50, name: burst }
     shadow_mode: true
     descriptors:
-      - key: status
-        value: 404
-        detailed_metric: true
-        rate_limit: { unit: day, requests_per_unit: 5 }
+      - { key: status, value: 404, detailed_metric: true, rate_limit: { unit: day, requests_per_unit: 5 } }
+      - { key: status, value: 1.10, rate_limit: { unlimited: true } }
+      - { key: status, value: true }
   - key: path
-    value: /static*
-    rate_limit: { unit: hour, requests_per_unit: 1 }
-  - key: path
-    value: /open
-  - key: path
+    value: /a*
+    share_threshold: true
     descriptors:
-      - key: user
-        rate_limit: { unit: month, requests_per_unit: 7 }
-",
-        );
-        let imported = imported.unwrap();
-        let policies = imported.policies.iter().map(|(type_, policy)| {
-            let shadow = if policy.shadow { " shadow" } else { "" };
-            format!("{type_} {}{shadow}", policy.limits)
-        });
+      - { key: user, value: '*@b', rate_limit: { unit: month } }
+";
         assert_eq!(
-            policies.collect::<Vec<_>>(),
+            read(text).unwrap(),
             [
-                "edge/remote_address 100/1m",
+                "edge/address 100/1m",
+                "edge/address=10.0.0.1 unlimited",
                 "edge/path=%2Flogin burst=50/1s shadow",
                 "edge/path=%2Flogin/status=404 5/day",
-                "edge/path/user 7/month",
+                "edge/path=%2Flogin/status=1.10 unlimited",
+                "edge/path=%2Flogin/status=true unlimited",
+                "edge/path==%2Fa*/user=*@b 0/month",
             ]
         );
-        let except = |identifier: &str| ("edge/remote_address".to_owned(), identifier.to_owned());
-        assert_eq!(imported.unlimited, [except("10.0.0.1"), except("10.0.0.2")]);
-        assert_eq!(imported.left_out.len(), 2, "{:?}", imported.left_out);
-        assert!(imported.left_out[0].starts_with("edge/path=%2Fstatic*: "));
-        assert!(imported.left_out[1].starts_with("edge/path=/open: "));
+    }
+
+    #[test]
+    fn generated_files_and_manifests_are_read() {
+        let text = r#"
+name: a
+domain: a
+descriptors:
+  - key: route
+    value:
+    rate_limit: null
+    descriptors:
+      - key: rule
+        value: ""
+        rate_limit: { requests_per_unit: 5, unit: SECOND, unlimited: false, name: "", replaces: [] }
+        descriptors:
+        shadow_mode: false
+        quota_mode: false
+        share_threshold: false
+        metadata: {}
+---
+apiVersion: v1
+kind: Service
+spec: { ports: [{ port: 80 }], selector: null }
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: { name: limits }
+data:
+  a.yaml: |
+    domain: a
+    descriptors: [{ key: more }]
+  b.yaml: |
+    domain: b
+    descriptors:
+---
+"#;
+        assert_eq!(read(text).unwrap(), ["a/route/rule 5/1s", "a/more unlimited"]);
+    }
+
+    #[test]
+    fn what_a_policy_cannot_say_is_named() {
+        let (name, value) = ("n".repeat(65), "v".repeat(512));
+        for (node, why) in [
+            ("key: b, rate_limit: {unlimited: true, replaces: [{name: c}]}", "replaces"),
+            ("key: b, quota_mode: true", "quota_mode"),
+            ("key: b, metadata: {c: {d: 1}}", "metadata"),
+            ("key: 'b*'", "in a key"),
+            (&format!("key: b, rate_limit: {{unit: day, name: {name}}}"), "this name"),
+            (&format!("key: b, value: {value}"), "so long"),
+        ] {
+            let lines = read(&format!("domain: a\ndescriptors: [{{{node}}}]")).unwrap();
+            assert!(lines.last().unwrap().contains(why), "{node}: {lines:?}");
+        }
     }
 
     #[test]
     fn another_file_is_refused() {
+        let nodes = |nodes: &str| format!("domain: a\ndescriptors: [{nodes}]");
         for (text, why) in [
-            ("", "end of input"),
+            ("", "expected a domain"),
+            ("kind: Service", "expected a domain"),
             ("domain: ''", "domain"),
             ("domain: a\nlimits: []", "limits"),
-            ("domain: a\ndescriptors: [{key: b, rate_limit: {unit: eon}}]", "eon"),
+            ("domain: a\ndomain: b", "duplicate"),
+            ("- namespace: a", "envoyproxy/ratelimit"),
             ("domain: [", ""),
+            (&nodes("{key: b, rate_limit: {unit: eon}}"), "eon"),
+            (&nodes("{key: b, rate_limit: {unit: day, unlimited: true}}"), "has none"),
+            (&nodes("{key: b, ratelimit: {unit: day}}"), "ratelimit"),
+            (&nodes("{key: ''}"), "empty"),
+            (&nodes("{key: b, value: c, share_threshold: true}"), "share_threshold"),
+            (&nodes("{key: b}, {key: b, value: ''}"), "twice"),
+            (&nodes("{key: b, value: c*}, {key: b, value: c*, share_threshold: true}"), "twice"),
+            (&format!("{0}\n---\n{0}", nodes("{key: b}")), "twice"),
         ] {
             let error = read(text).unwrap_err();
             assert!(error.contains(why), "{text}: {error}");

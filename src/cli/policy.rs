@@ -9,7 +9,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use api::{
-    Deleted, Done, ExceptedIdentifier, Exception, Exceptions, NewPolicy, Policies, Policy, Rule,
+    Deleted, Done, ExceptedIdentifier, Exception, Exceptions, NewPolicy, Policies, Policy,
+    PolicyChanges, Rule,
 };
 use common::bounded::TimeMs;
 use common::limit::{Limit, Limits};
@@ -98,16 +99,20 @@ enum Command {
     },
     /// Show what applies to an identifier, and why.
     Explain(Which),
-    /// Store the limits of a configuration file of envoyproxy/ratelimit.
+    /// Make the policies of Envoy's domains equal to configuration files of envoyproxy/ratelimit.
     ///
-    /// The policies then limit what Envoy asks the nodes. Policies that are not in the file stay. What cannot be a policy
-    /// is named, and the exit code is 1.
+    /// All of them change in one step. Policies of these domains that are not in the files are removed. If policies cannot
+    /// say what the files say, that is named, nothing is changed, and the exit code is 1.
     Import {
-        /// The YAML file.
-        file: PathBuf,
-        /// Only show what would be stored.
+        /// The YAML files. They may have several documents, also ConfigMaps.
+        #[arg(value_name = "FILE", required = true)]
+        files: Vec<PathBuf>,
+        /// Only show the difference.
         #[arg(long)]
         dry_run: bool,
+        /// Go on although policies cannot say all that the files say.
+        #[arg(long)]
+        force: bool,
     },
     /// Delete the policy of a type.
     Delete {
@@ -180,12 +185,8 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             }
         }
         Command::Explain(which) => asking.explain(which, args.json).await?,
-        Command::Import { file, dry_run } => {
-            let text = fs::read_to_string(file)
-                .map_err(|source| Error::File { path: file.clone(), source })?;
-            let unreadable = |why| Error::Setting(format!("{}: {why}", file.display()));
-            let imported = envoy::read(&text).map_err(unreadable)?;
-            return asking.import(&imported, *dry_run).await;
+        Command::Import { files, dry_run, force } => {
+            return asking.import(files, *dry_run, *force, args.json).await;
         }
         Command::Delete { r#type } => {
             let deleted: Deleted = asking.ask(Request::delete(path(r#type))).await?;
@@ -222,28 +223,41 @@ impl Asking {
         Ok(())
     }
 
-    /// Stores what was imported, and lists it.
-    async fn import(&self, imported: &Imported, dry_run: bool) -> Result<ExitCode, Error> {
-        let put = async |path: &[&str], body: Vec<u8>| match dry_run {
-            true => Ok(()),
-            false => self.ask::<Done>(Request::put(path.iter().copied(), body)).await.map(drop),
-        };
-        for (type_, policy) in &imported.policies {
-            let body = serde_json::to_vec(policy).expect("a policy is JSON");
-            put(&["admin", "policies", type_], body).await?;
-            let shadow = if policy.shadow { " (shadow)" } else { "" };
-            println!("{type_}  {}{shadow}", policy.limits);
+    /// Replaces the domains that the files have, and shows the difference.
+    async fn import(
+        &self,
+        files: &[PathBuf],
+        dry_run: bool,
+        force: bool,
+        as_json: bool,
+    ) -> Result<ExitCode, Error> {
+        let mut imported = Imported::default();
+        for file in files {
+            let text = fs::read_to_string(file)
+                .map_err(|source| Error::File { path: file.clone(), source })?;
+            let unreadable = |why| Error::Setting(format!("{}: {why}", file.display()));
+            imported.read(&text).map_err(unreadable)?;
         }
-        for (type_, identifier) in &imported.unlimited {
-            let exception = Exception { unlimited: true, ..Exception::default() };
-            let body = serde_json::to_vec(&exception).expect("an exception is JSON");
-            put(&["admin", "policies", type_, "identifiers", identifier], body).await?;
-            println!("{type_}  {identifier} is unlimited");
+        let Imported { mut domains, lost, .. } = imported;
+        let may_change = lost.is_empty() || force;
+        domains.dry_run = dry_run || !may_change;
+        let body = serde_json::to_vec(&domains).expect("policies are JSON");
+        let answer: PolicyChanges =
+            self.ask(Request::post(["admin", "policies"], body).repeatable()).await?;
+        match (as_json, &answer.changes[..]) {
+            (true, _) => print_json(&answer),
+            (false, []) => println!("no difference"),
+            (false, changes) => changes.iter().for_each(|one| println!("{}", envoy::line(one))),
         }
-        for line in &imported.left_out {
-            eprintln!("left out: {line}");
+        for line in &lost {
+            eprintln!("not as in the file: {line}");
         }
-        Ok(exit::of(imported.left_out.is_empty()))
+        if !may_change {
+            eprintln!("nothing was changed; --force imports the policies as they are shown");
+        } else if dry_run {
+            eprintln!("a dry run: nothing was changed");
+        }
+        Ok(exit::of(may_change))
     }
 
     async fn ask<T: DeserializeOwned>(&self, request: Request) -> Result<T, Error> {

@@ -157,6 +157,11 @@ impl Limit {
         wrong.map_or(Ok(()), |wrong| Err(wrong.to_owned()))
     }
 
+    /// Whether both limits have the same count: they differ at most in `requests` and `burst`.
+    pub fn has_count_of(&self, other: &Self) -> bool {
+        *self == Self { requests: self.requests, burst: self.burst, ..other.clone() }
+    }
+
     /// The most requests that are admitted at once.
     pub fn capacity(&self) -> u64 {
         match self.algorithm {
@@ -304,6 +309,9 @@ pub mod stored {
 }
 
 impl Limits {
+    /// No limit at all. Only an imported policy has none: see [`crate::descriptor`].
+    pub const NONE: Self = Self(Vec::new());
+
     /// Checks that the limits can be applied together.
     ///
     /// # Errors
@@ -342,6 +350,9 @@ impl Deref for Limits {
 
 impl fmt::Display for Limits {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_empty() {
+            return formatter.write_str("unlimited");
+        }
         let texts: Vec<_> = self.iter().map(Limit::to_string).collect();
         formatter.write_str(&texts.join(" "))
     }
@@ -355,9 +366,6 @@ impl<'de> Deserialize<'de> for Limits {
             true => deserializer.deserialize_any(OneOrSeveral),
             false => match Stored::deserialize(deserializer)? {
                 Stored::Plain(requests, window_ms) => Ok(Limit::new(requests, window_ms).into()),
-                Stored::Others(limits) if limits.is_empty() => {
-                    Err(D::Error::invalid_length(0, &OneOrSeveral))
-                }
                 Stored::Others(limits) => Ok(Self(limits.into_owned())),
             },
         }

@@ -42,8 +42,8 @@ pub const EVENTS_MAX: usize = 50_000;
 pub const POINTER_STEPS_MAX: usize = 8;
 /// Checks that are counted together, all or none.
 pub const ATOMIC_CHECKS_MAX: usize = 16;
-/// Keys and values in one of Envoy's descriptors.
-pub const DESCRIPTOR_ENTRIES_MAX: usize = 32;
+/// Policies that apply to one request of Envoy. A request with more is over the limit.
+pub const HITS_MAX: usize = 1000;
 /// `id` of an imported entry: letters, digits, `-` and `_`.
 pub const ENTRY_ID_BYTES_MAX: usize = 64;
 /// `Idempotency-Key`, without quotes.

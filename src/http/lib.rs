@@ -106,6 +106,8 @@ pub struct Api {
     tail: Tail,
     /// The budgets for concurrent work.
     work: Work,
+    /// Finds the policies for descriptors of Envoy.
+    trees: envoy::Trees,
 }
 
 /// Limits how much work this node does at once for all clients together. Each running task takes one unit.
@@ -166,6 +168,7 @@ impl Api {
             description,
             tail,
             work: Work::default(),
+            trees: envoy::Trees::default(),
         })
     }
 }

@@ -16,6 +16,7 @@ use api::{
     RuleSource,
 };
 use common::bounded::TimeMs;
+use common::descriptor;
 use common::error::{Error, Kind, Result};
 use machine::policy::{self, ExceptionRecord, StoredPolicy};
 use machine::{Operation, Outcome, Refusal, SetException, SetPolicy, View};
@@ -26,7 +27,7 @@ use super::check::iso;
 use super::json::check_name;
 use super::percent::percent_decode;
 use super::target::at_root;
-use super::{Api, error, json_response};
+use super::{Api, envoy, error, json_response};
 use crate::bindings::{Binding, Class};
 use crate::error::Problem;
 
@@ -89,6 +90,10 @@ async fn set(
     policy: Option<machine::NewPolicy>,
 ) -> Result<bool> {
     let (binding, type_, _) = target(api, uri)?;
+    if policy.is_some() {
+        descriptor::check_type(&type_)
+            .map_err(|why| Error::invalid("invalid_field", format!("type: {why}")))?;
+    }
     let revision = expected_revision(headers)?;
     let set = SetPolicy { namespace: binding.namespace.id(), type_, policy, revision };
     match api.proposer.execute(None, Operation::SetPolicy(set)).await?.outcome {
@@ -130,7 +135,8 @@ pub(super) async fn explain(State(api): State<Arc<Api>>, uri: Uri) -> Result<Res
     let (source, shadow, rule) = match found {
         None => (RuleSource::None, false, Exception::default()),
         Some((record, None)) => {
-            let rule = Exception { limits: Some(record.limits), ..Exception::default() };
+            let limits = Some(record.limits).filter(|limits| !limits.is_empty());
+            let rule = Exception { unlimited: limits.is_none(), limits, ..Exception::default() };
             (RuleSource::Policy, record.is_shadow, rule)
         }
         Some((record, Some(exception))) => {
@@ -155,6 +161,10 @@ pub(super) async fn explain(State(api): State<Arc<Api>>, uri: Uri) -> Result<Res
             "the identifier has an exception from the policy of its type{}: {applies}",
             until.unwrap_or_default()
         ),
+    };
+    let explanation = match envoy::mismatch(&api, namespace, &type_, &identifier).await? {
+        Some(mismatch) => format!("{explanation}; but {}", mismatch.why),
+        None => explanation,
     };
     let binding = binding.name.clone();
     Ok(json_response(&Rule {
@@ -217,6 +227,12 @@ async fn set_exception(
     let (binding, type_, identifier) = target(api, uri)?;
     let missing = no_policy(&type_, binding);
     let (namespace, revision) = (binding.namespace.id(), expected_revision(headers)?);
+    if exception.is_some()
+        && let Some(mismatch) = envoy::mismatch(api, namespace, &type_, &identifier).await?
+        && mismatch.is_certain
+    {
+        return Err(Error::invalid("invalid_field", mismatch.why));
+    }
     let set = SetException { namespace, type_, identifier, exception, until_ms, revision };
     match api.proposer.execute(None, Operation::SetException(set)).await?.outcome {
         Outcome::Set { existed } => Ok(existed),
@@ -241,11 +257,15 @@ fn target<'a>(api: &'a Api, uri: &Uri) -> Result<(&'a Binding, String, String)> 
     if path.contains("/identifiers/") {
         check_name("identifier", &identifier)?;
     }
-    let binding = match binding_named(uri)? {
-        Some(name) => find(api, &name)?,
-        None => at_root(&api.bindings, Class::RateLimiter)?,
-    };
-    Ok((binding, type_, identifier))
+    Ok((binding(api, uri)?, type_, identifier))
+}
+
+/// The binding that a request is about.
+pub(super) fn binding<'a>(api: &'a Api, uri: &Uri) -> Result<&'a Binding> {
+    match binding_named(uri)? {
+        Some(name) => find(api, &name),
+        None => at_root(&api.bindings, Class::RateLimiter),
+    }
 }
 
 fn find<'a>(api: &'a Api, name: &str) -> Result<&'a Binding> {

@@ -183,6 +183,9 @@ fn table() -> Vec<Route> {
                 |it| it.takes_exactly::<api::NewRedaction>().answers::<api::Redaction>()),
         get("/admin/policies", READ_OR_ADMIN, policies::list)
             .doc("policies", "List the policies", |it| operations::policies(it).answers::<api::Policies>()),
+        post("/admin/policies", ADMIN, envoy::import)
+            .doc("importPolicies", "Replace all policies of some of Envoy's domains, in one step",
+                |it| operations::policies(it).takes_exactly::<api::Domains>().answers::<api::PolicyChanges>().problems(&[409])),
         get("/admin/policies/{type}", READ_OR_ADMIN, policies::show)
             .doc("policy", "Show the policy of a type",
                 |it| operations::policy(it).answers::<api::Policy>()

@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 use common::limit::{Cost, Limits, OnExpiry};
 use tlog::SALT_BYTES;
 
+use super::domain::SetDomains;
+use super::hits::Hits;
 use super::keys;
 use super::legal_hold::LegalHold;
 use super::object::{NamespaceId, ObjectId, ObjectRef};
@@ -41,8 +43,9 @@ impl Batch {
                 Operation::Check(Check { object, identifier, .. })
                 | Operation::Charge(Check { object, identifier, .. })
                 | Operation::Refund(Refund { object, identifier, .. }) => add(object, identifier),
-                Operation::CheckAll(all) => {
-                    all.checks.iter().for_each(|check| add(&check.object, &check.identifier));
+                Operation::CheckAll(CheckAll { checks, .. })
+                | Operation::Hit(Hits { checks, .. }) => {
+                    checks.iter().for_each(|check| add(&check.object, &check.identifier));
                 }
                 _ => {}
             }
@@ -167,6 +170,10 @@ pub enum Operation {
         /// The date by the operator, in ms since the Unix epoch.
         at_ms: u64,
     },
+    /// Decides a request of Envoy.
+    Hit(Hits),
+    /// Replaces the policies of Envoy's domains.
+    SetDomains(SetDomains),
 }
 
 impl Command {

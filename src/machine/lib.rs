@@ -25,7 +25,9 @@ extern crate self as machine;
 pub mod audit;
 mod clock;
 mod command;
+mod domain;
 mod entry;
+mod hits;
 pub mod idempotency;
 pub mod import;
 pub mod keys;
@@ -59,7 +61,9 @@ pub use command::{
     Refund, Reserve, Reset, SetException, SetLegalHold, SetPolicy, Settle, Settlement, ShardRef,
     Terms,
 };
+pub use domain::{DomainPolicy, SetDomains};
 pub use entry::{day_at, id_in, named_day, shard_of};
+pub use hits::Hits;
 pub use legal_hold::{LegalHold, LegalHolds};
 pub use object::{
     LimiterUsage, Namespace, NamespaceId, ObjectId, ObjectRecord, ObjectRef, ObjectState, Run,
@@ -227,6 +231,7 @@ impl Operation {
             Self::Check(check) => limiter::check(tx, check, Count::Checked).map(checked),
             Self::Charge(check) => limiter::check(tx, check, Count::Charged).map(checked),
             Self::CheckAll(all) => reservation::check_all(tx, all),
+            Self::Hit(hits) => hits::hit(tx, hits),
             Self::Settle(settle) => reservation::settle(tx, settle),
             Self::Reset(reset) => limiter::reset(tx, reset),
             Self::Refund(refund) => limiter::refund(tx, refund),
@@ -234,6 +239,7 @@ impl Operation {
             Self::Import(import) => import::import(tx, import),
             Self::SetPolicy(set) => policy::set(tx, set),
             Self::SetException(set) => policy::set_exception(tx, set),
+            Self::SetDomains(set) => domain::set(tx, set),
             Self::SetLegalHold(set) => legal_hold::set(tx, set),
             Self::Redact(redact) => redaction::redact(tx, redact),
             Self::CreateToken(new) => token::create(tx, new),

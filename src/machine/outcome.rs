@@ -86,6 +86,13 @@ pub enum Outcome {
         /// The newest version that the log may use now: at least the requested one.
         version: u8,
     },
+    /// A request of Envoy was decided.
+    Hit {
+        /// One for each check.
+        decisions: Vec<Decision>,
+        /// Why a check could not be counted, for the metrics.
+        refusal: Option<Refusal>,
+    },
 }
 
 impl Outcome {

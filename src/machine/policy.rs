@@ -26,7 +26,7 @@ use super::{Transaction, keys};
 /// The stored record of a policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyRecord {
-    /// The limits.
+    /// The limits. An imported policy may have none: then it admits everything, and counts nothing.
     pub limits: Limits,
     /// Whether the policy only reports which requests it would refuse, and refuses none.
     pub is_shadow: bool,
@@ -36,6 +36,8 @@ pub struct PolicyRecord {
     pub revision: u64,
     /// The number of stored exceptions.
     pub exceptions: u64,
+    /// Only if it was imported: of two types with patterns, that with the smaller position is tried first.
+    pub position: Option<u32>,
 }
 
 /// What applies to one identifier instead of the policy's limits.
@@ -93,12 +95,22 @@ pub struct StoredPolicy {
 
 /// Stores or removes a policy. Storing the same one again changes nothing.
 pub(super) fn set(tx: &mut Transaction, set: &SetPolicy) -> io::Result<Outcome> {
+    set_at(tx, set, None)
+}
+
+/// The same with a new [`PolicyRecord::position`], if any.
+pub(super) fn set_at(
+    tx: &mut Transaction,
+    set: &SetPolicy,
+    position: Option<u32>,
+) -> io::Result<Outcome> {
     let SetPolicy { namespace, type_, policy, revision } = set;
     let key = keys::policy(*namespace, type_);
     let before = find(&tx.rows, *namespace, type_)?;
     let existed = before.is_some();
-    let stored = before.as_ref().map(|before| (&before.limits, before.is_shadow));
-    if stored == policy.as_ref().map(|new| (&new.limits, new.is_shadow)) {
+    let position = position.or(before.as_ref().and_then(|before| before.position));
+    let stored = before.as_ref().map(|before| (&before.limits, before.is_shadow, before.position));
+    if stored == policy.as_ref().map(|new| (&new.limits, new.is_shadow, position)) {
         // Perhaps this change was sent before, and its answer was lost. Then the revision has changed, too.
         return Ok(Outcome::Set { existed });
     }
@@ -120,6 +132,7 @@ pub(super) fn set(tx: &mut Transaction, set: &SetPolicy) -> io::Result<Outcome> 
                 updated_ms: tx.now_ms(),
                 revision: all.changes,
                 exceptions: before.map_or(0, |before| before.exceptions),
+                position,
             };
             tx.rows.write(Table::Register, key, &record);
         }
@@ -214,19 +227,15 @@ fn remove_exceptions(
 }
 
 /// Reads the policy of a type, if there is one.
-fn find(view: &dyn View, namespace: NamespaceId, type_: &str) -> io::Result<Option<PolicyRecord>> {
-    read(view, Table::Register, &keys::policy(namespace, type_))
-}
-
-/// Whether this is the type of a policy, or one begins with it and a `/`: see [`common::descriptor`].
 ///
 /// # Errors
-/// If the view cannot be read.
-pub fn has_descriptors(view: &dyn View, namespace: NamespaceId, type_: &str) -> io::Result<bool> {
-    let after = |separator| keys::policy(namespace, &format!("{type_}{separator}"));
-    // `0` follows `/`.
-    let longer = view.scan(Table::Register, &after('/'), &after('0'), 1)?;
-    Ok(!longer.is_empty() || find(view, namespace, type_)?.is_some())
+/// If the view cannot be read or is damaged.
+pub fn find(
+    view: &dyn View,
+    namespace: NamespaceId,
+    type_: &str,
+) -> io::Result<Option<PolicyRecord>> {
+    read(view, Table::Register, &keys::policy(namespace, type_))
 }
 
 /// Reads the policy of a type, and the exception that applies to an identifier at `now_ms`, if there are any.
@@ -295,6 +304,14 @@ pub fn list(view: &dyn View) -> io::Result<Vec<StoredPolicy>> {
 /// If the view cannot be read or is damaged.
 pub fn had_any(view: &dyn View) -> io::Result<bool> {
     Ok(all(view)?.changes > 0)
+}
+
+/// How often a policy or an exception was stored or removed.
+///
+/// # Errors
+/// If the view cannot be read or is damaged.
+pub fn changes(view: &dyn View) -> io::Result<u64> {
+    Ok(all(view)?.changes)
 }
 
 fn all(view: &dyn View) -> io::Result<PoliciesRecord> {

@@ -48,8 +48,8 @@ use common::error::{Error, Kind, Result};
 use common::essential::Tasks;
 use common::limits;
 use machine::{
-    Answered, Check, CheckAll, Command, Decision, IdempotencyKey, NamespaceId, NewEntry, ObjectRef,
-    Operation, Outcome, Settings, SettingsRecord,
+    Answered, Check, CheckAll, Command, Decision, Hits, IdempotencyKey, NamespaceId, NewEntry,
+    ObjectRef, Operation, Outcome, Settings, SettingsRecord,
 };
 use raft::Node;
 use trace::{self, RequestSpan};
@@ -73,6 +73,7 @@ impl Pending {
         let operations = self.command.operations().iter().map(|operation| match operation {
             Operation::Import(import) => import.entries.len(),
             Operation::CheckAll(all) => all.checks.len(),
+            Operation::Hit(hits) => hits.checks.len(),
             _ => 1,
         });
         operations.sum::<usize>().max(1)
@@ -139,6 +140,21 @@ impl Proposer {
             }
         }
         Ok(answered)
+    }
+
+    /// Decides a request of Envoy. The outcome is [`Outcome::Hit`] or [`Outcome::CheckRefused`].
+    ///
+    /// # Errors
+    /// As [`Proposer::execute`].
+    pub async fn hit(&self, hits: Hits) -> Result<Outcome> {
+        let places: Vec<_> = hits.checks.iter().map(place).collect();
+        let outcome = self.execute(None, Operation::Hit(hits)).await?.outcome;
+        if let Outcome::Hit { decisions, .. } = &outcome {
+            for (place, decision) in places.iter().zip(decisions) {
+                self.count_refusal(place, decision);
+            }
+        }
+        Ok(outcome)
     }
 
     /// Counts a refused check for the list of limiters that refuse most.

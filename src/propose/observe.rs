@@ -41,12 +41,10 @@ static QUOTAS: LazyLock<Quotas> = LazyLock::new(|| {
 pub(super) fn count(outcome: &Outcome) {
     match outcome {
         Outcome::Checked(decision) => count_check(decision),
-        // Of checks that are refused together, the others are not counted.
-        Outcome::CheckedAll { decisions, .. } => {
-            let is_admitted = decisions.iter().all(|decision| decision.ruling.allowed);
-            let decided =
-                decisions.iter().filter(|decision| is_admitted || !decision.ruling.allowed);
-            decided.for_each(count_check);
+        Outcome::CheckedAll { decisions, .. } => count_together(decisions),
+        Outcome::Hit { decisions, refusal } => {
+            count_together(decisions);
+            refusal.iter().copied().for_each(count_refusal);
         }
         Outcome::Refused(refusal) | Outcome::CheckRefused { refusal, .. } => {
             count_refusal(*refusal)
@@ -64,6 +62,13 @@ pub(super) fn count(outcome: &Outcome) {
         }
         _ => {}
     }
+}
+
+/// Of checks that are refused together, the others are not counted.
+fn count_together(decisions: &[Decision]) {
+    let is_admitted = decisions.iter().all(|decision| decision.ruling.allowed);
+    let decided = decisions.iter().filter(|decision| is_admitted || !decision.ruling.allowed);
+    decided.for_each(count_check);
 }
 
 fn count_refusal(refusal: Refusal) {

@@ -14,7 +14,7 @@ use tallykeep::common::limit::{Algorithm, Cost, Limit, Limits, OnExpiry};
 use tallykeep::common::scopes::Scopes;
 use tallykeep::machine::policy::Exception;
 use tallykeep::machine::{
-    Batch, Check, CheckAll, CheckLimits, Command, FileSettings, Group, GroupOutcome,
+    Batch, Check, CheckAll, CheckLimits, Command, FileSettings, Group, GroupOutcome, Hits,
     IdempotencyKey, Import, ImportedEntry, KeySettings, Machine, NamespaceId, NewEntry, NewPolicy,
     NewToken, ObjectId, ObjectRef, Operation, Quota, Quotas, RANDOM_BYTES, Refund, Reserve, Reset,
     Seed, SetException, SetPolicy, Settings, ShardRef, Stated, Table, Token, TokenId, View,
@@ -107,8 +107,12 @@ fn often() -> BoxedStrategy<Operation> {
         Reserve { client: [client; 16], ttl_ms, on_expiry }
     }));
     let check = check.boxed();
-    let several = (prop::collection::vec(check.clone(), 1..4), reserve)
-        .prop_map(|(checks, reserve)| Operation::CheckAll(CheckAll { checks, reserve }));
+    let several = (prop::collection::vec(check.clone(), 1..4), reserve, 0..6u8).prop_map(
+        |(checks, reserve, kind)| match kind {
+            0 | 1 => Operation::Hit(Hits { checks, is_charged: kind == 0 }),
+            _ => Operation::CheckAll(CheckAll { checks, reserve }),
+        },
+    );
     let check = (check, prop::bool::weighted(0.1)).prop_map(|(check, is_charge)| match is_charge {
         true => Operation::Charge(check),
         false => Operation::Check(check),

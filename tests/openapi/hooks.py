@@ -57,6 +57,10 @@ BEYOND_SCHEMAS_TEXTS = (
     "expected a time in the future",
     "expected one of limits, unlimited and blocked",
     "blocked needs it",
+    "is in none of the domains",
+    "appears twice",
+    "with %2F for /",
+    "no descriptor of Envoy",
 )
 
 

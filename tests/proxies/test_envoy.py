@@ -30,8 +30,8 @@ def cluster() -> Iterator[Cluster]:
         command = [BINARY, "policy", "import", limits, "--endpoint", cluster.endpoints[0]]
         imported = subprocess.run(command, check=True, capture_output=True, text=True)
         assert imported.stdout.splitlines() == [
-            "web/remote_address  100/1m",
-            "web/path=%2Flogin  20/1m",
+            "+ web/masked_remote_address  100/1m  (counts from zero)",
+            "+ web/path=%2Flogin  20/1m  (counts from zero)",
         ]
         yield cluster
 
@@ -58,7 +58,7 @@ def channel(cluster: Cluster) -> Iterator[grpc.Channel]:
 
 def test_each_descriptor_has_its_status_and_all_are_counted_or_none(channel: grpc.Channel) -> None:
     ask = ENVOY.RateLimitServiceStub(channel).ShouldRateLimit
-    address, login = descriptor(("remote_address", "10.0.0.1")), descriptor(("path", "/login"))
+    address, login = descriptor(("masked_remote_address", "10.0.0.1")), descriptor(("path", "/login"))
     unlimited = descriptor(("path", "/other"))
     request = RLS.RateLimitRequest(domain="web", descriptors=[address, unlimited, login])
     for left in range(19, -1, -1):
@@ -82,7 +82,7 @@ def test_costs_are_counted_looked_at_and_given_back(channel: grpc.Channel) -> No
 
     def left(cost: int | None, back: bool = False, hits: int = 0) -> tuple[int, int]:
         addend = {} if cost is None else {"hits_addend": {"value": cost}}
-        one = descriptor(("remote_address", "10.0.0.2"), is_negative_hits=back, **addend)
+        one = descriptor(("masked_remote_address", "10.0.0.2"), is_negative_hits=back, **addend)
         answer = ask(RLS.RateLimitRequest(domain="web", descriptors=[one], hits_addend=hits))
         return answer.overall_code, answer.statuses[0].limit_remaining
 
@@ -90,19 +90,19 @@ def test_costs_are_counted_looked_at_and_given_back(channel: grpc.Channel) -> No
     assert left(None, hits=9) == (OK, 90)
     assert left(60) == (OK, 30)
     assert left(0) == (OK, 30)
-    assert left(31) == (OVER, 30)
-    # Never an error, after which Envoy could let the request through.
-    assert left(101) == (OVER, 30)
-    assert left(50, back=True) == (OK, 80)
+    # A stated cost is counted even if it does not fit: it may be that of a response.
+    assert left(31) == (OVER, 0)
+    assert left(0) == (OVER, 0)
+    assert left(51, back=True) == (OK, 50)
     limit = {"requests_per_unit": 2, "unit": 3}
-    own = descriptor(("remote_address", "10.0.0.2"), limit=limit)
+    own = descriptor(("masked_remote_address", "10.0.0.2"), limit=limit)
     codes = [ask(RLS.RateLimitRequest(domain="x", descriptors=[own])).overall_code for _ in "abc"]
     assert codes == [OK, OK, OVER]
 
 
 def test_kuadrant_reserves_and_commits_once(channel: grpc.Channel) -> None:
     service = KUADRANT_SERVICE.RateLimitServiceStub(channel)
-    one = {"domain": "web", "descriptors": [descriptor(("remote_address", "10.0.0.3"))]}
+    one = {"domain": "web", "descriptors": [descriptor(("masked_remote_address", "10.0.0.3"))]}
 
     def left() -> int:
         return int(service.CheckRateLimit(RLS.RateLimitRequest(**one)).statuses[0].limit_remaining)

@@ -17,17 +17,24 @@ use common::limits::BODY_BYTES_MAX;
 
 use super::messages::{self, CommitResponse, RateLimitResponse, ReserveResponse};
 use crate::body::Payload;
-use crate::error::{self, Cause, MeantStatus};
+use crate::error::{self, Cause, MeantStatus, Problem};
 
 /// An answer's message.
-pub(super) trait Answer: Message + 'static {
+pub(super) trait Answer: Message + Sized + 'static {
     /// Whether the request is over a limit.
     fn is_over_limit(&self) -> bool;
+
+    /// The answer that refuses a request, if the call can.
+    fn over_limit() -> Option<Self>;
 }
 
 impl Answer for RateLimitResponse {
     fn is_over_limit(&self) -> bool {
         self.overall_code() == messages::Code::OverLimit
+    }
+
+    fn over_limit() -> Option<Self> {
+        Some(Self { overall_code: messages::Code::OverLimit.into(), ..Self::default() })
     }
 }
 
@@ -35,18 +42,30 @@ impl Answer for ReserveResponse {
     fn is_over_limit(&self) -> bool {
         self.code() == messages::Code::OverLimit
     }
+
+    fn over_limit() -> Option<Self> {
+        Some(Self { code: messages::Code::OverLimit.into(), ..Self::default() })
+    }
 }
 
 impl Answer for CommitResponse {
     fn is_over_limit(&self) -> bool {
         false
     }
+
+    fn over_limit() -> Option<Self> {
+        None
+    }
 }
 
-/// Answers a call with the result of `handle`.
+/// The body of a call, or why it was not read.
+pub(crate) type Call = Result<Payload, Problem>;
+
+/// Answers a call with the result of `handle`. A call that is too large is over the limit, because an end user's headers
+/// can make it so. Logs and metrics have the error.
 pub(super) async fn answer<M, A, F>(
     headers: HeaderMap,
-    body: Payload,
+    body: Call,
     handle: impl Fn(M) -> F,
 ) -> Response
 where
@@ -54,19 +73,30 @@ where
     A: Answer,
     F: Future<Output = Result<A>>,
 {
-    // A copy, so that the connection gets its buffer back.
-    let mut request = Request::new(Body::from(Bytes::copy_from_slice(body.bytes())));
-    drop(body);
+    let (message, unread) = match body {
+        // A copy, so that the connection gets its buffer back.
+        Ok(body) => (Bytes::copy_from_slice(body.bytes()), None),
+        // An empty message stands in for it.
+        Err(Problem(error)) => (Bytes::from_static(&[0; 5]), Some(error)),
+    };
+    let mut request = Request::new(Body::from(message));
     *request.headers_mut() = headers;
     let meant = OnceLock::new();
     let service = service_fn(|request: tonic::Request<M>| {
-        let (answer, meant) = (handle(request.into_inner()), &meant);
+        let (answer, meant, unread) = (handle(request.into_inner()), &meant, unread.clone());
         async move {
-            let answer = answer.await;
+            let answer = match unread {
+                Some(error) => Err(error),
+                None => answer.await,
+            };
             let _ = meant.set(match &answer {
                 Ok(answer) if answer.is_over_limit() => (StatusCode::TOO_MANY_REQUESTS, None),
                 Ok(_) => (StatusCode::OK, None),
                 Err(error) => (error::status(error.kind), Some(Cause::of(error))),
+            });
+            let answer = answer.or_else(|error| match error.kind {
+                Kind::TooLarge => A::over_limit().ok_or(error),
+                _ => Err(error),
             });
             answer.map(tonic::Response::new).map_err(status)
         }

@@ -1,11 +1,12 @@
 //! The messages of Envoy's rate limit service and of Kuadrant's, with the numbers of their fields. Fields that this
-//! node neither reads nor sets are left out.
+//! node neither reads nor sets are left out. Strings that can come from an end user are read as bytes: Envoy does not
+//! make sure that they are UTF-8.
 
 /// `envoy.service.ratelimit.v3.RateLimitRequest`
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RateLimitRequest {
-    #[prost(string, tag = "1")]
-    pub domain: String,
+    #[prost(bytes = "vec", tag = "1")]
+    pub domain: Vec<u8>,
     #[prost(message, repeated, tag = "2")]
     pub descriptors: Vec<Descriptor>,
     /// The cost in descriptors that have none of their own. 0 means 1.
@@ -32,10 +33,10 @@ pub struct Descriptor {
 /// `envoy.extensions.common.ratelimit.v3.RateLimitDescriptor.Entry`
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Entry {
-    #[prost(string, tag = "1")]
-    pub key: String,
-    #[prost(string, tag = "2")]
-    pub value: String,
+    #[prost(bytes = "vec", tag = "1")]
+    pub key: Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub value: Vec<u8>,
 }
 
 /// `RateLimitResponse.RateLimit`, and `RateLimitDescriptor.RateLimitOverride`, which has no name.
@@ -93,8 +94,8 @@ pub struct Duration {
 /// `kuadrant.service.ratelimit.v1.ReserveRequest`
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ReserveRequest {
-    #[prost(string, tag = "1")]
-    pub domain: String,
+    #[prost(bytes = "vec", tag = "1")]
+    pub domain: Vec<u8>,
     #[prost(message, repeated, tag = "2")]
     pub descriptors: Vec<Descriptor>,
     #[prost(uint64, tag = "3")]
@@ -116,8 +117,8 @@ pub struct ReserveResponse {
 /// `kuadrant.service.ratelimit.v1.CommitRequest`. The reservation knows its domain and descriptors.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct CommitRequest {
-    #[prost(string, tag = "1")]
-    pub domain: String,
+    #[prost(bytes = "vec", tag = "1")]
+    pub domain: Vec<u8>,
     #[prost(message, repeated, tag = "2")]
     pub descriptors: Vec<Descriptor>,
     #[prost(string, tag = "3")]
@@ -134,10 +135,11 @@ pub struct CommitResponse {
 }
 
 impl Duration {
-    /// A length in ms.
-    pub fn of_ms(ms: u64) -> Self {
-        let seconds = i64::try_from(ms / 1000).unwrap_or(i64::MAX);
-        Self { seconds, nanos: (ms % 1000) as i32 * 1_000_000 }
+    /// A length in ms, rounded up to whole seconds: Envoy drops a fraction.
+    pub fn at_least(ms: u64) -> Self {
+        /// The longest that protobuf allows: 10,000 years.
+        const SECONDS_MAX: u64 = 315_576_000_000;
+        Self { seconds: ms.div_ceil(1000).min(SECONDS_MAX).cast_signed(), nanos: 0 }
     }
 
     /// In ms; 0 if it is negative.

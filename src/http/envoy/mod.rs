@@ -1,59 +1,63 @@
 //! Envoy's rate limit service, and Kuadrant's, over gRPC.
 //!
 //! Envoy describes a request by descriptors: lists of keys with values. Each one is counted by the policy for its keys
-//! and values ([`common::descriptor`]). A descriptor without a policy is not limited. All descriptors of a request are
-//! counted, or none if one of them is over its limit.
+//! and values ([`common::descriptor`]). A descriptor without a policy is not limited.
 //!
-//! Envoy lets a request through after the gRPC status `UNKNOWN`, whatever its `failure_mode_deny` says. So a node that
-//! cannot decide answers `UNAVAILABLE`.
+//! By default, Envoy lets a request through after an error. So nothing in a request's descriptors is one: what cannot be
+//! counted is over the limit. After the gRPC status `UNKNOWN`, Envoy does so whatever its `failure_mode_deny` says. So a
+//! node that cannot decide answers `UNAVAILABLE`.
 
 mod grpc;
+mod import;
 mod messages;
+mod rules;
 
-use std::io;
 use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
-use sha2::{Digest, Sha256};
+use futures_util::future::try_join_all;
 use uuid::Uuid;
 
-use common::descriptor::{self, DescriptorType, Unit};
-use common::error::{Error, Result};
-use common::limit::{Cost, Limits, OnExpiry};
+use common::error::{Error, Kind, Result};
+use common::limit::{Cost, OnExpiry};
 use common::limits::{
-    ATOMIC_CHECKS_MAX, DESCRIPTOR_ENTRIES_MAX, NAME_BYTES_MAX, RESERVATION_TTL_MS_DEFAULT,
-    RESERVATION_TTL_MS_MAX,
+    ATOMIC_CHECKS_MAX, HITS_MAX, REQUESTS_MAX, RESERVATION_TTL_MS_DEFAULT, RESERVATION_TTL_MS_MAX,
 };
-use machine::policy::{self, Exception};
 use machine::{
-    Answered, Check, CheckAll, CheckLimits, Decision, NamespaceId, Operation, Outcome, Refund,
-    Refusal, Reserve, Settle, Settlement, View,
+    Check, CheckAll, Decision, Hits, NamespaceId, Operation, Outcome, Refusal, Reserve, Settle,
+    Settlement, View, policy,
 };
 
+use self::grpc::Call;
+pub(super) use self::import::import;
 use self::messages::{
-    Code, CommitRequest, CommitResponse, Descriptor, DescriptorStatus, Duration, Entry, Limit,
-    RateLimitRequest, RateLimitResponse, ReserveRequest, ReserveResponse,
+    Code, CommitRequest, CommitResponse, Descriptor, Duration, RateLimitRequest, RateLimitResponse,
+    ReserveRequest, ReserveResponse,
 };
+use self::rules::Rules;
+pub(super) use self::rules::Trees;
 use super::asker::Asker;
-use super::body::Payload;
 use super::target::Place;
 use super::{Api, error};
 
-/// `envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit`
+/// How often the policies of a request are looked for, if one of them is removed before the request is decided.
+const ATTEMPTS: usize = 3;
+
+/// `envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit`. A request is counted in all its limits or in none. One
+/// that states a cost is always counted: gateways send what a response has cost in the same way, and ignore the answer.
 pub(super) async fn should_rate_limit(
     State(api): State<Arc<Api>>,
     place: Place,
     headers: HeaderMap,
-    body: Payload,
+    body: Call,
 ) -> Response {
     let (api, place) = (&*api, &place);
-    grpc::answer(headers, body, |request| async move {
-        let rules = Rules::find(api, place, request).await?;
-        rules.give_back(api).await?;
-        let decisions = count(api, rules.checks()).await?;
-        Ok(rules.answer(&decisions))
+    grpc::answer(headers, body, |request: RateLimitRequest| async move {
+        let states_cost = |one: &Descriptor| !one.is_negative_hits && one.hits_addend > Some(0);
+        let is_charged = request.hits_addend > 1 || request.descriptors.iter().any(states_cost);
+        count(api, place, &request, is_charged).await
     })
     .await
 }
@@ -63,28 +67,28 @@ pub(super) async fn check(
     State(api): State<Arc<Api>>,
     place: Place,
     headers: HeaderMap,
-    body: Payload,
+    body: Call,
 ) -> Response {
     let (api, place) = (&*api, &place);
-    grpc::answer(headers, body, |request| async move {
-        let rules = Rules::find(api, place, request).await?;
-        Ok(rules.answer(&look(api, rules.checks()).await?))
+    grpc::answer(headers, body, |request: RateLimitRequest| async move {
+        count(api, place, &counted(request.domain, request.descriptors, 0), false).await
     })
     .await
 }
 
-/// `…/Report`: counts also what is over the limits.
+/// `…/Report`: counts also what is over the limits, and refuses nothing.
 pub(super) async fn report(
     State(api): State<Arc<Api>>,
     place: Place,
     headers: HeaderMap,
-    body: Payload,
+    body: Call,
 ) -> Response {
     let (api, place) = (&*api, &place);
     grpc::answer(headers, body, |request| async move {
-        let rules = Rules::find(api, place, request).await?;
-        rules.give_back(api).await?;
-        Ok(rules.answer(&charge(api, rules.checks()).await?))
+        let mut answer = count(api, place, &request, true).await?;
+        answer.set_overall_code(Code::Ok);
+        answer.statuses.iter_mut().for_each(|status| status.set_code(Code::Ok));
+        Ok(answer)
     })
     .await
 }
@@ -95,30 +99,32 @@ pub(super) async fn reserve(
     place: Place,
     asker: Asker,
     headers: HeaderMap,
-    body: Payload,
+    body: Call,
 ) -> Response {
     let (api, place) = (&*api, &place);
     grpc::answer(headers, body, |request: ReserveRequest| async move {
         let ReserveRequest { domain, descriptors, amount, ttl } = request;
-        let rules = Rules::find(api, place, counted(domain, descriptors, amount)).await?;
-        let reserve = Reserve {
+        let reserve = Some(Reserve {
             client: asker.client.bytes(),
             ttl_ms: ttl
                 .map_or(RESERVATION_TTL_MS_DEFAULT, Duration::ms)
                 .clamp(1, RESERVATION_TTL_MS_MAX),
             on_expiry: OnExpiry::default(),
-        };
-        let checks = rules.checks();
-        if checks.is_empty() {
-            return Ok(ReserveResponse { code: Code::Ok.into(), reservation_id: String::new() });
-        }
-        let all = CheckAll { checks, reserve: Some(reserve) };
-        let reservation = match api.proposer.check_all(None, all).await?.outcome {
-            Outcome::CheckedAll { reservation, .. } => reservation,
-            Outcome::CheckRefused { refusal: Refusal::CostExceedsLimit, .. } => None,
-            other => return Err(unexpected(&other)),
-        };
-        let id = reservation.map(|new| Uuid::from_bytes(new.id).to_string());
+        });
+        let request = counted(domain, descriptors, amount);
+        let (_, id) = by_rules(api, place, &request, ATOMIC_CHECKS_MAX, |checks| async move {
+            if checks.is_empty() {
+                return Ok(Some(Some(String::new())));
+            }
+            Ok(match api.proposer.check_all(None, CheckAll { checks, reserve }).await?.outcome {
+                Outcome::CheckRefused { refusal: Refusal::NoPolicy, .. } => None,
+                Outcome::CheckedAll { reservation: Some(new), .. } => {
+                    Some(Some(Uuid::from_bytes(new.id).to_string()))
+                }
+                _ => Some(None),
+            })
+        })
+        .await?;
         let code = if id.is_some() { Code::Ok } else { Code::OverLimit };
         Ok(ReserveResponse { code: code.into(), reservation_id: id.unwrap_or_default() })
     })
@@ -130,13 +136,13 @@ pub(super) async fn commit(
     State(api): State<Arc<Api>>,
     place: Place,
     headers: HeaderMap,
-    body: Payload,
+    body: Call,
 ) -> Response {
     let (api, place) = (&*api, &place);
     grpc::answer(headers, body, |request: CommitRequest| async move {
         let CommitRequest { domain, descriptors, reservation_id, actual_amount } = request;
         if let Ok(id) = Uuid::try_parse(&reservation_id) {
-            let cost = Some(Cost::new(actual_amount));
+            let cost = Some(Cost::new(actual_amount.min(REQUESTS_MAX)));
             let settle = Settle {
                 namespace: place.namespace.id(),
                 object: None,
@@ -149,15 +155,45 @@ pub(super) async fn commit(
                 other => return Err(error::unexpected(&other)),
             }
         }
-        let request = counted(domain, descriptors, actual_amount);
-        charge(api, Rules::find(api, place, request).await?.checks()).await?;
+        count(api, place, &counted(domain, descriptors, actual_amount), true).await?;
         Ok(CommitResponse { reservation_released: false })
     })
     .await
 }
 
+/// An identifier that no descriptor has under a policy.
+pub(super) struct Mismatch {
+    pub(super) why: String,
+    /// Whether the policy is for descriptors. An application's own type may have a `/`, too.
+    pub(super) is_certain: bool,
+}
+
+/// Tells if an exception for this identifier would apply to no request of Envoy.
+///
+/// # Errors
+/// If the newest state cannot be read.
+pub(super) async fn mismatch(
+    api: &Api,
+    namespace: NamespaceId,
+    type_: &str,
+    identifier: &str,
+) -> Result<Option<Mismatch>> {
+    if !type_.contains('/') {
+        return Ok(None);
+    }
+    let read = |view: &dyn View| {
+        let Some(policy) = policy::find(view, namespace, type_)? else { return Ok(None) };
+        let why = api.trees.of(view, namespace)?.check_identifier(type_, identifier).err();
+        Ok(why.map(|why| Mismatch {
+            why: format!("no descriptor of Envoy has this identifier: {why}"),
+            is_certain: policy.position.is_some() || type_.contains('='),
+        }))
+    };
+    api.cluster.read(read).await
+}
+
 /// The request that counts `amount` in all descriptors.
-fn counted(domain: String, mut descriptors: Vec<Descriptor>, amount: u64) -> RateLimitRequest {
+fn counted(domain: Vec<u8>, mut descriptors: Vec<Descriptor>, amount: u64) -> RateLimitRequest {
     for descriptor in &mut descriptors {
         descriptor.hits_addend = Some(amount);
         descriptor.is_negative_hits = false;
@@ -165,251 +201,85 @@ fn counted(domain: String, mut descriptors: Vec<Descriptor>, amount: u64) -> Rat
     RateLimitRequest { domain, descriptors, hits_addend: 0 }
 }
 
-/// Counts all checks or none. Returns a decision for each.
-async fn count(api: &Api, mut checks: Vec<Check>) -> Result<Vec<Decision>> {
-    let outcome = match checks.len() {
-        0 => return Ok(Vec::new()),
-        // Most refused requests are then decided by this node.
-        1 => match api.proposer.check(None, checks[0].clone()).await?.outcome {
-            Outcome::Checked(decision) => return Ok(vec![decision]),
-            Outcome::Refused(refusal) => Outcome::CheckRefused { position: 0, refusal },
-            other => other,
-        },
-        _ => {
-            let all = CheckAll { checks: checks.clone(), reserve: None };
-            api.proposer.check_all(None, all).await?.outcome
-        }
-    };
-    match outcome {
-        Outcome::CheckedAll { decisions, .. } => Ok(decisions),
-        Outcome::CheckRefused { position, refusal: Refusal::CostExceedsLimit } => {
-            // No error, after which Envoy may let the request through.
-            for check in &mut checks {
-                check.cost = Cost::new(0);
-            }
-            let mut decisions = look(api, checks).await?;
-            decisions[position as usize].ruling.allowed = false;
-            Ok(decisions)
-        }
-        other => Err(unexpected(&other)),
-    }
-}
-
-/// Decides each check as if it were the only one. Counts nothing.
-async fn look(api: &Api, checks: Vec<Check>) -> Result<Vec<Decision>> {
-    let mut decisions = Vec::with_capacity(checks.len());
-    for check in checks {
-        let check = Check { cost: Cost::new(0), ..check };
-        decisions.push(decision(api.proposer.check(None, check).await?.outcome)?);
-    }
-    Ok(decisions)
-}
-
-/// Counts all checks, also beyond their limits.
-async fn charge(api: &Api, checks: Vec<Check>) -> Result<Vec<Decision>> {
-    if checks.is_empty() {
-        return Ok(Vec::new());
-    }
-    let charges = checks.into_iter().map(Operation::Charge).collect();
-    match api.proposer.execute_all(None, charges).await? {
-        Outcome::Several(all) => {
-            all.into_iter().map(|Answered { outcome, .. }| decision(outcome)).collect()
-        }
-        other => Err(unexpected(&other)),
-    }
-}
-
-fn decision(outcome: Outcome) -> Result<Decision> {
-    match outcome {
-        Outcome::Checked(decision) => Ok(decision),
-        other => Err(unexpected(&other)),
-    }
-}
-
-/// The error for an outcome that is no decision.
-fn unexpected(outcome: &Outcome) -> Error {
-    match outcome {
-        Outcome::Refused(Refusal::NoPolicy)
-        | Outcome::CheckRefused { refusal: Refusal::NoPolicy, .. } => {
-            Error::unavailable("a policy is just being deleted; try again")
-        }
-        Outcome::CheckRefused { refusal, .. } => error::unexpected(&Outcome::Refused(*refusal)),
-        other => error::unexpected(other),
-    }
-}
-
-/// What applies to the descriptors of a request.
-struct Rules {
-    /// One for each descriptor; `None` if it is not limited.
-    all: Vec<Option<Rule>>,
-}
-
-/// What applies to one descriptor.
-struct Rule {
-    check: Check,
-    /// The requests that the descriptor gives back.
-    refund: u64,
-    /// The limits that apply, if any do.
-    limits: Option<Limits>,
-}
-
-impl Rules {
-    /// Finds the policies for the descriptors of a request.
-    async fn find(api: &Api, place: &Place, request: RateLimitRequest) -> Result<Self> {
-        let RateLimitRequest { domain, descriptors, hits_addend } = request;
-        if domain.is_empty() || !(1..=ATOMIC_CHECKS_MAX).contains(&descriptors.len()) {
-            let why = format!("expected a domain, and 1 to {ATOMIC_CHECKS_MAX} descriptors");
-            return Err(Error::invalid("invalid_field", why));
-        }
-        // Each entry is looked up by itself.
-        if descriptors.iter().any(|one| one.entries.len() > DESCRIPTOR_ENTRIES_MAX) {
-            let why = format!("a descriptor may have at most {DESCRIPTOR_ENTRIES_MAX} entries");
-            return Err(Error::invalid("invalid_field", why));
-        }
-        let own = descriptors.iter().map(own_limits).collect::<Result<Vec<_>>>()?;
-        let now_ms = api.cluster.now_ms();
-        let find = |view: &dyn View| {
-            let rules = descriptors.iter().zip(&own).map(|(descriptor, own)| {
-                let cost = descriptor.hits_addend.unwrap_or(hits_addend.max(1).into());
-                rule(view, place, &domain, descriptor, own.clone(), cost, now_ms)
-            });
-            rules.collect::<io::Result<Vec<_>>>()
-        };
-        let all = find(api.cluster.state()).map_err(Error::unreadable)?;
-        // This node may be behind. The leader will apply the newest version of a policy, but will not hear of a
-        // descriptor without one.
-        let all = match all.iter().all(Option::is_some) {
-            true => all,
-            false => api.cluster.read(find).await?,
-        };
-        Ok(Self { all })
-    }
-
-    fn checks(&self) -> Vec<Check> {
-        self.all.iter().flatten().map(|rule| rule.check.clone()).collect()
-    }
-
-    async fn give_back(&self, api: &Api) -> Result<()> {
-        for Rule { check, refund, .. } in self.all.iter().flatten() {
-            if *refund > 0 {
-                let refund = Refund {
-                    object: check.object.clone(),
-                    identifier: check.identifier.clone(),
-                    amount: Cost::new(*refund),
-                };
-                match api.proposer.execute(None, Operation::Refund(refund)).await?.outcome {
-                    Outcome::Refunded { .. } => {}
-                    other => return Err(error::unexpected(&other)),
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// The answer, by the decisions on [`Self::checks`].
-    fn answer(&self, decisions: &[Decision]) -> RateLimitResponse {
-        let is_refused = decisions.iter().any(|decision| !decision.ruling.allowed);
-        let mut decisions = decisions.iter();
-        let statuses = self.all.iter().map(|rule| match rule {
-            Some(rule) => status(rule, decisions.next().expect("a decision for each check")),
-            None => DescriptorStatus { code: Code::Ok.into(), ..DescriptorStatus::default() },
-        });
-        RateLimitResponse { statuses: statuses.collect(), overall_code: code(!is_refused) }
-    }
-}
-
-/// The limit that a descriptor has itself.
-fn own_limits(descriptor: &Descriptor) -> Result<Option<Limits>> {
-    let Some(Limit { requests_per_unit, unit, .. }) = &descriptor.limit else { return Ok(None) };
-    let unknown =
-        || Error::invalid("invalid_field", format!("limit.unit: there is no unit {unit}"));
-    let unit = Unit::numbered(*unit).ok_or_else(unknown)?;
-    Ok(Some(unit.limit((*requests_per_unit).into()).into()))
-}
-
-/// Finds what applies to a descriptor. Where the policies differ in the value of a key, those that require the
-/// descriptor's value go first, as with envoyproxy/ratelimit.
-fn rule(
-    view: &dyn View,
+/// Gives back what the request gives back, and decides it. See [`Hits::is_charged`].
+async fn count(
+    api: &Api,
     place: &Place,
-    domain: &str,
-    descriptor: &Descriptor,
-    own: Option<Limits>,
-    cost: u64,
-    now_ms: u64,
-) -> io::Result<Option<Rule>> {
-    if descriptor.entries.is_empty() {
-        return Ok(None);
-    }
-    let namespace = place.namespace.id();
-    let mut type_ = DescriptorType::of_domain(domain);
-    let mut open = Vec::new();
-    for Entry { key, value } in &descriptor.entries {
-        let exact = type_.with(key, Some(value));
-        if own.is_none() && policy::has_descriptors(view, namespace, &exact.to_string())? {
-            type_ = exact;
-        } else {
-            type_ = type_.with(key, None);
-            open.push(value.as_str());
+    request: &RateLimitRequest,
+    is_charged: bool,
+) -> Result<RateLimitResponse> {
+    if request.descriptors.iter().any(|one| one.is_negative_hits) {
+        let refunds = find(api, place, request, HITS_MAX, true).await?.refunds();
+        if !refunds.is_empty() {
+            api.proposer.execute_all(None, refunds).await?;
         }
     }
-    let (type_, identifier) = (type_.to_string(), short(descriptor::identifier(&open)));
-    let (check_limits, limits) = match own {
-        Some(limits) => (CheckLimits::Own(limits.clone()), Some(limits)),
-        None => match stored(view, namespace, &type_, &identifier, now_ms)? {
-            Some(limits) => (CheckLimits::Policy(type_.clone()), limits),
-            None => return Ok(None),
-        },
+    let decide = |checks| decide(api, Hits { checks, is_charged });
+    let (rules, decisions) = by_rules(api, place, request, HITS_MAX, decide).await?;
+    Ok(rules.answer(&decisions))
+}
+
+/// A decision for each check; `None` if one of their policies is gone, and nothing was counted.
+async fn decide(api: &Api, hits: Hits) -> Result<Option<Vec<Decision>>> {
+    let only_looks = hits.checks.iter().all(|check| check.cost.is_zero());
+    if only_looks || (hits.checks.len() == 1 && !hits.is_charged) {
+        // Looks, and most refused requests, are then decided by this node.
+        let each = hits.checks.iter().map(|check| api.proposer.check(None, check.clone()));
+        let each = try_join_all(each).await?.into_iter().map(|answered| match answered.outcome {
+            Outcome::Checked(decision) => Some(decision),
+            _ => None,
+        });
+        if let Some(decisions) = each.collect() {
+            return Ok(Some(decisions));
+        }
+    }
+    match api.proposer.hit(hits).await? {
+        Outcome::Hit { decisions, .. } => Ok(Some(decisions)),
+        Outcome::CheckRefused { refusal: Refusal::NoPolicy, .. } => Ok(None),
+        other => Err(error::unexpected(&other)),
+    }
+}
+
+/// Finds the rules of a request, and calls `decide` with their checks; again if it answers that a policy is gone.
+async fn by_rules<T, F: Future<Output = Result<Option<T>>>>(
+    api: &Api,
+    place: &Place,
+    request: &RateLimitRequest,
+    max: usize,
+    decide: impl Fn(Vec<Check>) -> F,
+) -> Result<(Rules, T)> {
+    for attempt in 0..ATTEMPTS {
+        let rules = find(api, place, request, max, attempt > 0).await?;
+        if let Some(decided) = decide(rules.checks()).await? {
+            return Ok((rules, decided));
+        }
+    }
+    Err(Error::unavailable("the policies are changing all the time; try again"))
+}
+
+/// Finds what applies to a request, which may be `max` policies.
+async fn find(
+    api: &Api,
+    place: &Place,
+    request: &RateLimitRequest,
+    max: usize,
+    needs_newest: bool,
+) -> Result<Rules> {
+    if request.domain.is_empty() {
+        return Err(Error::invalid("invalid_field", "expected a domain"));
+    }
+    let now_ms = api.cluster.now_ms();
+    let find = |view: &dyn View| Rules::find(view, &api.trees, place, request, max, now_ms);
+    // This node may be behind. The leader will apply the newest version of a policy, but will not hear of a descriptor
+    // without a limit.
+    let rules = match find(api.cluster.state()).map_err(Error::unreadable)? {
+        Some(rules) if rules.limit_all() && !needs_newest => Some(rules),
+        _ => api.cluster.read(find).await?,
     };
-    let (cost, refund) = if descriptor.is_negative_hits { (0, cost) } else { (cost, 0) };
-    let object = place.limiter(Some(&short(type_)), &identifier);
-    let check = Check { object, identifier, cost: Cost::new(cost), limits: check_limits };
-    Ok(Some(Rule { check, refund, limits }))
-}
-
-/// The limits of a policy for an identifier: `Some(None)` if an exception says that it has none.
-fn stored(
-    view: &dyn View,
-    namespace: NamespaceId,
-    type_: &str,
-    identifier: &str,
-    now_ms: u64,
-) -> io::Result<Option<Option<Limits>>> {
-    let found = policy::of_identifier(view, namespace, type_, identifier, now_ms)?;
-    Ok(found.map(|(policy, exception)| match exception.map(|record| record.exception) {
-        None => Some(policy.limits),
-        Some(Exception::Limits(limits)) => Some(limits),
-        Some(_) => None,
-    }))
-}
-
-/// The name, or its SHA-256 if it is longer than a name may be.
-fn short(name: String) -> String {
-    match name.len() {
-        ..=NAME_BYTES_MAX => name,
-        _ => hex::encode(Sha256::digest(name)),
-    }
-}
-
-fn code(is_allowed: bool) -> i32 {
-    if is_allowed { Code::Ok.into() } else { Code::OverLimit.into() }
-}
-
-fn status(rule: &Rule, decision: &Decision) -> DescriptorStatus {
-    let Decision { ruling, limits, now_ms, .. } = decision;
-    let deciding = limits.iter().position(|(_, one)| one == ruling).unwrap_or(0);
-    let limit = rule.limits.as_ref().and_then(|limits| limits.get(deciding));
-    let number = |number| u32::try_from(number).unwrap_or(u32::MAX);
-    DescriptorStatus {
-        code: code(ruling.allowed),
-        current_limit: limit.map(|limit| Limit {
-            requests_per_unit: number(limit.requests),
-            unit: Unit::of(limit).map_or(0, |unit| unit as i32),
-            name: limit.name.clone().unwrap_or_default(),
-        }),
-        limit_remaining: number(ruling.remaining),
-        duration_until_reset: Some(Duration::of_ms(ruling.reset_ms.saturating_sub(*now_ms))),
-    }
+    rules.ok_or_else(|| {
+        let why = format!("more than {max} policies apply to the request");
+        Error::new(Kind::TooLarge, "body_too_large", why)
+    })
 }
 
 #[cfg(test)]

@@ -168,6 +168,7 @@ async fn the_examples_are_what_the_readers_take() {
             "redact" => read_exactly::<NewRedaction>(body).err(),
             "putPolicy" => read_exactly::<NewPolicy>(body).err(),
             "putException" => read_exactly::<Exception>(body).err(),
+            "importPolicies" => read_exactly::<api::Domains>(body).err(),
             "createToken" => read_exactly::<NewToken>(body).err(),
             _ => panic!("{route} takes a body that nobody tries"),
         };

@@ -46,6 +46,8 @@ pub use token_bucket::{Reserved, TokenBucket};
 pub enum Count {
     /// If its limits admit it.
     Checked,
+    /// The same, but a limit of concurrent requests is no error: it needs room, and counts nothing.
+    Hit,
     /// Even if it is over its limits.
     Charged,
     /// Like [`Count::Checked`], for a reservation that expires at `until_ms` (ms since the Unix epoch).
@@ -284,9 +286,12 @@ impl<'a> Rule<'a> {
 
     /// The decision for an identifier that the policy admits or refuses without counting.
     fn fixed(&self, count: Count, now_ms: u64) -> Option<Decision> {
-        let (allowed, requests, at_ms) = match self.exception()? {
-            Exception::Unlimited => (true, limits::REQUESTS_MAX, now_ms),
-            Exception::Blocked { until_ms } if count != Count::Charged => (false, 0, *until_ms),
+        let (allowed, requests, at_ms) = match self.exception() {
+            Some(Exception::Unlimited) => (true, limits::REQUESTS_MAX, now_ms),
+            Some(Exception::Blocked { until_ms }) if count != Count::Charged => {
+                (false, 0, *until_ms)
+            }
+            _ if self.limits().is_empty() => (true, limits::REQUESTS_MAX, now_ms),
             _ => return None,
         };
         let ruling = Ruling {
@@ -321,7 +326,7 @@ impl<'a> Rule<'a> {
             Count::Checked => limits.iter().any(needs_end),
             // The other limits count it.
             Count::Charged => !limits.is_empty() && limits.iter().all(needs_end),
-            Count::Reserved { .. } => false,
+            Count::Hit | Count::Reserved { .. } => false,
         };
         if needs_reservation {
             return Some(Refusal::OnlyReserved);
@@ -349,7 +354,7 @@ type Counted = Result<(Decision, Vec<Hold>), Refusal>;
 /// Decides a request, and counts it if all its limits admit it. A charge is always counted. A check with cost 0 changes
 /// nothing.
 pub(super) fn check(tx: &mut Transaction, check: &Check, count: Count) -> io::Result<Counted> {
-    decide(tx, check, count, count != Count::Checked || !check.cost.is_zero())
+    decide(tx, check, count, !matches!(count, Count::Checked | Count::Hit) || !check.cost.is_zero())
 }
 
 /// Decides the next request, and leaves what a refused `check` leaves: if its limits have changed, what counts goes on

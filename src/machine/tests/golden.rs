@@ -16,6 +16,8 @@
 //! | `import NAME MS/ID[/TEXT]… [day=n] [keep=true]` | entries with these times and ids |
 //! | `atomic ID LIMIT… [also=ID,…] [cost=COST]` | checks all these identifiers: all are counted or none |
 //! | `reserve ID LIMIT… [also=ID,…] [cost=COST] [for=ms] [expiry=charge]` | the same, for a reservation of 60 s |
+//! | `hit TYPE[:COST]… [charged=true]` | a gateway's request, by these policies |
+//! | `domain NAME [TYPE[:LIMIT]…] [repeat=n]` | replaces the policies whose types begin with `NAME/` |
 //! | `archived NAME shard=N size=N redacted=N [url=URL]` | notes that the archive has the first `size` entries of a shard |
 //! | `redact NAME shard=N entry=N` | removes an entry's text |
 //! | `hold NAME [from=ms to=ms]` | without times, the hold ends |
@@ -196,6 +198,12 @@ impl Runner {
         }
         if name == "policy" {
             return self.policy(subject, args);
+        }
+        if name == "hit" {
+            return self.hit(subject, args);
+        }
+        if name == "domain" {
+            return self.domain(subject, args);
         }
         if name == "except" {
             return self.except(subject, args);
@@ -385,6 +393,38 @@ impl Runner {
             None => vec![set(type_.to_owned())],
             Some(most) => (0..most).map(|i| set(format!("{type_}-{i}"))).collect(),
         })
+    }
+
+    /// The identifier is `u`, and each type has an object of its name.
+    fn hit(&mut self, first: &str, args: &mut ArgumentConsumer) -> Result<Vec<Command>> {
+        let (mut checks, mut next) = (Vec::new(), Some(first));
+        while let Some(text) = next {
+            let (type_, cost) = text.split_once(':').unwrap_or((text, "1"));
+            let (object, limits) = (self.object(type_), CheckLimits::Policy(type_.to_owned()));
+            checks.push(Check { object, identifier: "u".to_owned(), cost: cost.parse()?, limits });
+            next = args.next_pos();
+        }
+        let is_charged = args.take_key("charged").is_some();
+        Ok(vec![Command::One(Operation::Hit(Hits { checks, is_charged }))])
+    }
+
+    fn domain(&self, name: &str, args: &mut ArgumentConsumer) -> Result<Vec<Command>> {
+        let numbered = (0..number(args, "repeat")?.unwrap_or(0)).map(|i| i.to_string());
+        let mut texts: Vec<_> = numbered.collect();
+        while let Some(text) = args.next_pos() {
+            texts.push(text.to_owned());
+        }
+        let policies = (0..).zip(&texts).map(|(position, text)| {
+            let (key, limits) = match text.split_once(':') {
+                Some((key, limit)) => (key, limit.parse::<Limit>()?.into()),
+                None => (&text[..], Limits::NONE),
+            };
+            let policy = NewPolicy { limits, is_shadow: false };
+            Ok(DomainPolicy { type_: format!("{name}/{key}"), policy, position })
+        });
+        let (namespace, prefixes) = (self.namespace.id(), vec![format!("{name}/")]);
+        let set = SetDomains { namespace, prefixes, policies: policies.collect::<Result<_>>()? };
+        Ok(vec![Command::One(Operation::SetDomains(set))])
     }
 
     fn seed(&mut self, args: &mut ArgumentConsumer) -> Result<Vec<Command>> {
@@ -643,7 +683,7 @@ impl Runner {
                 format!("policies={policies}{exceptions} changes={changes}")
             }
             Table::Register if key.starts_with("policy ") => {
-                let PolicyRecord { limits, is_shadow, updated_ms, revision, exceptions } =
+                let PolicyRecord { limits, is_shadow, updated_ms, revision, exceptions, .. } =
                     codec::decode(value)?;
                 let shadow = if is_shadow { " shadow" } else { "" };
                 let exceptions = match exceptions {
@@ -927,6 +967,14 @@ fn show_outcome(outcome: &Outcome) -> String {
             let decisions = decisions.iter().map(show_decision).collect::<Vec<_>>().join("\n");
             let expires = reservation.map(|new| format!("\nreserved until {}", new.expires_ms));
             format!("{decisions}{}", expires.unwrap_or_default())
+        }
+        Outcome::Hit { decisions, refusal } => {
+            let lines = decisions.iter().map(|decision| {
+                let Ruling { allowed, remaining, retry_ms, .. } = decision.ruling;
+                let verdict = if allowed { "fits" } else { "over" };
+                format!("{verdict}, {remaining} left, again from {retry_ms}")
+            });
+            lines.chain(refusal.map(|why| format!("{why:?}"))).collect::<Vec<_>>().join("\n")
         }
         Outcome::Settled(Reservation { state, expires_ms }) => {
             format!("{}, would expire at {expires_ms}", show_state(state))

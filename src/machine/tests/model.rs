@@ -438,6 +438,7 @@ impl Model {
             }
             Operation::Check(check) => self.check(check, Count::Checked),
             Operation::Charge(check) => self.check(check, Count::Charged),
+            Operation::Hit(_) | Operation::SetDomains(_) => unreachable!("no plan has a gateway"),
             Operation::CheckAll(all) => self.check_all(all),
             Operation::Settle(settle) => self.settle(settle),
             Operation::Reset(reset) => {

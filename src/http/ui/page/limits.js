@@ -13,7 +13,7 @@ export function parseLimits(text) {
 }
 
 export function formatLimits(limits) {
-  return limits.map(formatLimit).join(" ");
+  return limits.map(formatLimit).join(" ") || "unlimited";
 }
 
 function parseLimit(text) {

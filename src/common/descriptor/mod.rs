@@ -1,0 +1,239 @@
+//! Envoy's descriptors, and which policies apply to them.
+//!
+//! A descriptor is a list of keys with values, such as `path=/login, remote_address=10.0.0.1`. The type of its policy
+//! has the domain and the keys: `edge/path/remote_address`. A type can also require a value,
+//! `edge/path=%2Flogin/remote_address`, or a pattern, `edge/path=%2Fapi%2F*`. The values that it leaves open are the
+//! identifier: each one is counted by itself. After `==`, all values of a pattern are counted together.
+//!
+//! Keys and values are bytes: Envoy copies them from requests.
+
+mod tree;
+
+use std::fmt::{self, Write};
+
+use sha2::{Digest, Sha256};
+
+use crate::bounded::Name;
+use crate::calendar::Period;
+use crate::limit::Limit;
+
+pub use tree::{Entry, Found, Tree};
+
+/// The identifier if the type leaves no value open.
+pub const ONLY: &str = "all";
+
+/// The type of a policy for descriptors.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DescriptorType(String);
+
+impl DescriptorType {
+    /// For descriptors without keys. Longer types begin with it and a `/`.
+    pub fn of_domain(domain: &[u8]) -> Self {
+        Self(escape(domain))
+    }
+
+    /// For descriptors that also have this key, with any value.
+    #[must_use]
+    pub fn with_key(self, key: &[u8]) -> Self {
+        Self(self.0 + "/" + &escape(key))
+    }
+
+    /// For descriptors that also have this key with this value, in which `*` stands for any bytes. `is_shared` tells
+    /// whether all such values are counted together.
+    #[must_use]
+    pub fn with_value(self, key: &[u8], value: &[u8], is_shared: bool) -> Self {
+        let sign = if is_shared { "==" } else { "=" };
+        Self(format!("{}{sign}{}", self.with_key(key), escape(value)))
+    }
+
+    /// What all longer types begin with.
+    pub fn prefix(&self) -> String {
+        format!("{self}/")
+    }
+}
+
+impl fmt::Display for DescriptorType {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.0)
+    }
+}
+
+/// Checks that a type has no value that was meant to begin with `/`, as in `web/path=/login`.
+///
+/// # Errors
+/// A message that says what is expected.
+pub fn check_type(type_: &str) -> Result<(), &'static str> {
+    match type_.split_once('/') {
+        Some((_, keys)) if keys.contains("=/") => Err("after =, expected a value, with %2F for /"),
+        _ => Ok(()),
+    }
+}
+
+/// The identifier for the values that a type leaves open: one value as it is, several escaped and joined by `/`.
+pub fn identifier(values: &[&[u8]]) -> String {
+    match values {
+        [] => ONLY.to_owned(),
+        [value] => name(value),
+        _ => {
+            let escaped: Vec<_> = values.iter().map(|value| escape(value)).collect();
+            name(escaped.join("/").as_bytes())
+        }
+    }
+}
+
+/// The bytes as text if they are a valid [`Name`], and else their SHA-256 in hexadecimal digits.
+pub fn name(bytes: &[u8]) -> String {
+    match str::from_utf8(bytes) {
+        Ok(text) if Name::check(text).is_ok() => text.to_owned(),
+        _ => hex::encode(Sha256::digest(bytes)),
+    }
+}
+
+/// The units of time of Envoy's limits, with their numbers in `envoy.type.v3.RateLimitUnit`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unit {
+    /// 1 s
+    Second = 1,
+    /// 60 s
+    Minute = 2,
+    /// 60 minutes
+    Hour = 3,
+    /// A day of the calendar, in UTC.
+    Day = 4,
+    /// A month of the calendar, in UTC.
+    Month = 5,
+    /// 365 days
+    Year = 6,
+    /// 7 days
+    Week = 7,
+}
+
+impl Unit {
+    const ALL: [Self; 7] =
+        [Self::Second, Self::Minute, Self::Hour, Self::Day, Self::Month, Self::Year, Self::Week];
+
+    /// The unit with this number, if there is one.
+    pub fn numbered(number: i32) -> Option<Self> {
+        Self::ALL.into_iter().find(|unit| *unit as i32 == number)
+    }
+
+    /// The unit with this name, such as `minute`, if there is one.
+    pub fn named(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|unit| format!("{unit:?}").eq_ignore_ascii_case(name))
+    }
+
+    /// The unit of a limit's window, if it is one.
+    pub fn of(limit: &Limit) -> Option<Self> {
+        Self::ALL.into_iter().find(|unit| match limit.period {
+            Some(_) => unit.period() == limit.period,
+            None => unit.window_ms() == limit.window_ms,
+        })
+    }
+
+    /// The limit of `requests` in one unit.
+    pub fn limit(self, requests: u64) -> Limit {
+        match self.period() {
+            Some(period) => Limit { period: Some(period), ..Limit::new(requests, 0) },
+            None => Limit::new(requests, self.window_ms()),
+        }
+    }
+
+    fn period(self) -> Option<Period> {
+        match self {
+            Self::Day => Some(Period::Day),
+            Self::Month => Some(Period::Month),
+            _ => None,
+        }
+    }
+
+    fn window_ms(self) -> u64 {
+        const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+        match self {
+            Self::Second => 1000,
+            Self::Minute => 60 * 1000,
+            Self::Hour => 60 * 60 * 1000,
+            Self::Day => DAY_MS,
+            Self::Week => 7 * DAY_MS,
+            Self::Month => 30 * DAY_MS,
+            Self::Year => 365 * DAY_MS,
+        }
+    }
+}
+
+/// Percent-encodes what separates keys and values, and what a name cannot have.
+fn escape(bytes: &[u8]) -> String {
+    fn encode(bytes: &[u8], text: &mut String) {
+        for byte in bytes {
+            write!(text, "%{byte:02X}").expect("a string takes any text");
+        }
+    }
+    let mut text = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        for one in chunk.valid().chars() {
+            match matches!(one, '%' | '/' | '=') || one.is_control() {
+                true => encode(one.encode_utf8(&mut [0; 4]).as_bytes(), &mut text),
+                false => text.push(one),
+            }
+        }
+        encode(chunk.invalid(), &mut text);
+    }
+    text
+}
+
+/// Undoes [`escape`]. A `%` without two digits stands for itself.
+fn unescape(text: &str) -> Vec<u8> {
+    let mut pieces = text.split('%');
+    let mut bytes = pieces.next().unwrap_or_default().as_bytes().to_vec();
+    for piece in pieces.map(str::as_bytes) {
+        match piece.get(..2).and_then(|digits| hex::decode(digits).ok()) {
+            Some(byte) => bytes.extend(byte.iter().chain(&piece[2..])),
+            None => bytes.extend(b"%".iter().chain(piece)),
+        }
+    }
+    bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_unit_is_found_by_its_number_its_name_and_its_limit() {
+        for unit in Unit::ALL {
+            assert_eq!(Unit::numbered(unit as i32), Some(unit));
+            assert_eq!(Unit::of(&unit.limit(7)), Some(unit));
+        }
+        assert_eq!(Unit::named("MINUTE"), Some(Unit::Minute));
+        assert_eq!((Unit::named("unknown"), Unit::numbered(0)), (None, None));
+        assert_eq!(Unit::of(&Limit::new(1, 5000)), None);
+    }
+
+    #[test]
+    fn different_descriptors_have_different_types() {
+        let edge = || DescriptorType::of_domain(b"edge");
+        let login = edge().with_value(b"path", b"/login?a=b", false).with_key(b"remote_address");
+        assert_eq!(login.to_string(), "edge/path=%2Flogin?a%3Db/remote_address");
+        assert_ne!(edge().with_value(b"a", b"b", false), edge().with_key(b"a=b"));
+        assert_ne!(edge().with_value(b"a", b"=*", false), edge().with_value(b"a", b"*", true));
+        assert_ne!(edge().with_key(b"a/b"), edge().with_key(b"a").with_key(b"b"));
+    }
+
+    #[test]
+    fn any_bytes_have_an_identifier_of_their_own() {
+        assert_eq!(identifier(&[b"/health"]), "/health");
+        assert_eq!(identifier(&[b"/health", "zoë".as_bytes()]), "%2Fhealth/zoë");
+        let (long, longer) = ([b'x'; 600], [b'x'; 601]);
+        let values: [&[u8]; 12] = [
+            b"", b"a", b"a/", b"/a", b"%2Fa", b"%", b"\t", b"\xfe", b"\xff", b"%FF", &long, &longer,
+        ];
+        let mut seen = std::collections::BTreeSet::new();
+        for first in values {
+            assert_eq!(unescape(&escape(first)), first);
+            let pairs = values.map(|second| (2, identifier(&[first, second])));
+            for (count, one) in pairs.into_iter().chain([(1, identifier(&[first]))]) {
+                assert_eq!(Name::check(&one), Ok(()), "{one}");
+                assert!(seen.insert((count, one.clone())), "{one}");
+            }
+        }
+    }
+}

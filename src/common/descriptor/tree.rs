@@ -1,0 +1,360 @@
+//! Finds the policies of a descriptor.
+//!
+//! The types of a domain's policies form a tree. As in envoyproxy/ratelimit, each entry of a descriptor takes one step
+//! down: to the node with its value, else to the first with a pattern that matches, else to that for any value. No step
+//! is taken back. The policy of the last node applies, if it has one.
+
+use std::collections::BTreeMap;
+
+use memchr::memmem;
+
+use super::{ONLY, identifier, unescape};
+
+/// A key and its value.
+pub type Entry<'a> = (&'a [u8], &'a [u8]);
+
+/// Policies by their types, each with a `T`.
+#[derive(Debug)]
+pub struct Tree<T> {
+    domains: BTreeMap<Vec<u8>, Node<T>>,
+}
+
+/// A policy that applies to a descriptor.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Found<'a, T> {
+    /// Its type.
+    pub type_: &'a str,
+    /// What the tree has for it.
+    pub policy: &'a T,
+    /// Whose requests it counts.
+    pub identifier: String,
+}
+
+#[derive(Debug)]
+struct Node<T> {
+    policy: Option<(String, T)>,
+    keys: BTreeMap<Vec<u8>, Branches<T>>,
+}
+
+/// The nodes for the values of one key.
+#[derive(Debug)]
+struct Branches<T> {
+    exact: BTreeMap<Vec<u8>, Node<T>>,
+    /// In the order in which they are tried; [`Value::Any`] is the last.
+    others: Vec<(Value, Node<T>)>,
+}
+
+/// What a type requires of a key's value.
+#[derive(Debug, PartialEq, Eq)]
+enum Value {
+    Exact(Vec<u8>),
+    /// `parts` are what is before, between and after its `*`.
+    Pattern {
+        parts: Vec<Vec<u8>>,
+        is_shared: bool,
+    },
+    Any,
+}
+
+impl<T> Tree<T> {
+    /// The tree of these types. Patterns are tried in the order in which they first appear.
+    pub fn new(policies: impl IntoIterator<Item = (String, T)>) -> Self {
+        let mut domains = BTreeMap::new();
+        for (type_, policy) in policies {
+            let (domain, steps) = parse(&type_);
+            if !steps.is_empty() {
+                let top = domains.entry(domain).or_insert_with(Node::new);
+                let node = steps.into_iter().fold(top, |node, (key, value)| node.add(key, value));
+                node.policy.get_or_insert((type_, policy));
+            }
+        }
+        Self { domains }
+    }
+
+    /// The policies that apply to a descriptor: at most one, unless it is Kuadrant's. That has the entries of all its
+    /// limits in one descriptor, and is limited by each policy whose keys and values are among them, in any order.
+    pub fn find(&self, domain: &[u8], entries: &[Entry]) -> Vec<Found<'_, T>> {
+        let Some(top) = self.domains.get(domain) else { return Vec::new() };
+        if !entries.iter().any(names_kuadrant_limit) {
+            return top.follow(entries).into_iter().collect();
+        }
+        let mut found = Vec::new();
+        top.collect(&entries.iter().copied().collect(), &[], &mut found);
+        found
+    }
+
+    /// Checks that some descriptor is counted under this type and identifier. A type without keys passes.
+    ///
+    /// # Errors
+    /// Why none is.
+    pub fn check_identifier(&self, type_: &str, identifier: &str) -> Result<(), String> {
+        let (domain, steps) = parse(type_);
+        let count = steps.iter().filter(|(_, value)| value.is_open()).count();
+        let is_hash = identifier.len() == 64 && hex::decode(identifier).is_ok();
+        let open = match count {
+            _ if steps.is_empty() || (is_hash && count > 0) => return Ok(()),
+            0 if identifier == ONLY => Vec::new(),
+            0 => return Err(format!("the type leaves no value open: its identifier is {ONLY:?}")),
+            1 => vec![identifier.as_bytes().to_vec()],
+            _ => identifier.split('/').map(unescape).collect(),
+        };
+        let spelt = super::identifier(&open.iter().map(Vec::as_slice).collect::<Vec<_>>());
+        if open.len() != count || spelt != identifier {
+            return Err(format!(
+                "expected {count} values with / between them, and %2F, %3D and %25 for /, = and % in them"
+            ));
+        }
+        let mut open = open.into_iter();
+        let values = steps.iter().map(|(_, value)| match value {
+            Value::Exact(value) => value.clone(),
+            // Only a pattern that matches all its values matches a pattern's own text.
+            Value::Pattern { parts, is_shared: true } => parts.join(&b'*'),
+            _ => open.next().unwrap_or_default(),
+        });
+        let values: Vec<_> = values.collect();
+        let entries = steps.iter().zip(&values).map(|((key, _), value)| (&key[..], &value[..]));
+        let entries: Vec<_> = entries.collect();
+        match self.domains.get(&domain).and_then(|top| top.follow(&entries)) {
+            Some(found) if found.type_ == type_ => Ok(()),
+            Some(found) => Err(format!("the policy of {:?} applies to it instead", found.type_)),
+            None => Err("its values do not lead to this policy".to_owned()),
+        }
+    }
+}
+
+impl<T> Node<T> {
+    fn new() -> Self {
+        Self { policy: None, keys: BTreeMap::new() }
+    }
+
+    /// The node below this one; a new one if there is none.
+    fn add(&mut self, key: Vec<u8>, value: Value) -> &mut Self {
+        let new = || Branches { exact: BTreeMap::new(), others: Vec::new() };
+        let Branches { exact, others } = self.keys.entry(key).or_insert_with(new);
+        if let Value::Exact(value) = value {
+            return exact.entry(value).or_insert_with(Self::new);
+        }
+        let index = others.iter().position(|(known, _)| *known == value).unwrap_or_else(|| {
+            let index = others.partition_point(|(known, _)| *known != Value::Any);
+            others.insert(index, (value, Self::new()));
+            index
+        });
+        &mut others[index].1
+    }
+
+    /// The policy at the end of the path that these entries take from here.
+    fn follow(&self, entries: &[Entry]) -> Option<Found<'_, T>> {
+        let (mut node, mut open) = (self, Vec::new());
+        for (key, value) in entries {
+            node = node.keys.get(*key)?.choose(value, &mut open)?;
+        }
+        node.found(&open)
+    }
+
+    /// Adds the policies on all paths that some of the entries take from here.
+    fn collect<'a>(
+        &'a self,
+        entries: &BTreeMap<&[u8], &[u8]>,
+        open: &[&[u8]],
+        found: &mut Vec<Found<'a, T>>,
+    ) {
+        found.extend(self.found(open));
+        for (key, branches) in &self.keys {
+            let Some(value) = entries.get(&key[..]) else { continue };
+            let mut open = open.to_vec();
+            if let Some(node) = branches.choose(value, &mut open) {
+                node.collect(entries, &open, found);
+            }
+        }
+    }
+
+    fn found(&self, open: &[&[u8]]) -> Option<Found<'_, T>> {
+        let (type_, policy) = self.policy.as_ref()?;
+        Some(Found { type_, policy, identifier: identifier(open) })
+    }
+}
+
+impl<T> Branches<T> {
+    /// The node for a value. Adds the value to `open` if it is counted by itself there.
+    fn choose<'a>(&self, value: &'a [u8], open: &mut Vec<&'a [u8]>) -> Option<&Node<T>> {
+        self.exact.get(value).or_else(|| {
+            let (required, node) = self.others.iter().find(|(one, _)| one.matches(value))?;
+            open.extend(required.is_open().then_some(value));
+            Some(node)
+        })
+    }
+}
+
+impl Value {
+    /// Whether the value is a part of the identifier.
+    fn is_open(&self) -> bool {
+        matches!(self, Self::Any | Self::Pattern { is_shared: false, .. })
+    }
+
+    fn matches(&self, value: &[u8]) -> bool {
+        match self {
+            Self::Exact(exact) => exact == value,
+            Self::Pattern { parts, .. } => {
+                let [first, middle @ .., last] = &parts[..] else { return false };
+                let inner = value.strip_prefix(&first[..]);
+                let inner = inner.and_then(|rest| rest.strip_suffix(&last[..]));
+                let rest = inner.and_then(|inner| {
+                    middle.iter().try_fold(inner, |rest, part| {
+                        Some(&rest[memmem::find(rest, part)? + part.len()..])
+                    })
+                });
+                rest.is_some()
+            }
+            Self::Any => true,
+        }
+    }
+}
+
+/// The domain of a type, and its keys with what it requires of their values.
+fn parse(type_: &str) -> (Vec<u8>, Vec<(Vec<u8>, Value)>) {
+    let mut segments = type_.split('/');
+    let domain = unescape(segments.next().unwrap_or_default());
+    let steps = segments.map(|segment| {
+        let Some((key, value)) = segment.split_once('=') else {
+            return (unescape(segment), Value::Any);
+        };
+        let (value, is_shared) =
+            value.strip_prefix('=').map_or((value, false), |rest| (rest, true));
+        let value = match value.contains('*') {
+            true => Value::Pattern { parts: value.split('*').map(unescape).collect(), is_shared },
+            false => Value::Exact(unescape(value)),
+        };
+        (unescape(key), value)
+    });
+    (domain, steps.collect())
+}
+
+/// Kuadrant marks each limit that applies by such an entry, as in `limit.per_user__5f1c=1`.
+fn names_kuadrant_limit((key, value): &Entry) -> bool {
+    *value == b"1" && (key.starts_with(b"limit.") || key.starts_with(b"tokenlimit."))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn tree(types: &[&str]) -> Tree<()> {
+        Tree::new(types.iter().map(|type_| ((*type_).to_owned(), ())))
+    }
+
+    /// The types and identifiers for a descriptor of the domain `d`, such as `path=/a user=7`.
+    fn found(tree: &Tree<()>, descriptor: &str) -> String {
+        let entries = descriptor.split_whitespace().map(|entry| entry.split_once('=').unwrap());
+        let entries: Vec<_> =
+            entries.map(|(key, value)| (key.as_bytes(), value.as_bytes())).collect();
+        let found = tree.find(b"d", &entries).into_iter();
+        found.map(|one| format!("{} {}", one.type_, one.identifier)).collect::<Vec<_>>().join(", ")
+    }
+
+    #[test]
+    fn a_value_goes_before_a_pattern_and_that_before_any_value_and_no_step_is_taken_back() {
+        let tree = tree(&[
+            "d",
+            "d/path",
+            "d/path/user",
+            "d/path=%2Fapi%2F*%2Fpay",
+            "d/path=*.json/user",
+            "d/path==%2Fapi%2F*",
+            "d/path=%2Fapi%2Fv1%2F*",
+            "d/path=%2Fapi%2F0%2Fpay",
+            "d/path=%2Flogin/user",
+            "d/path=%2A",
+            "other/user",
+        ]);
+        for (descriptor, expected) in [
+            ("path=/x", "d/path /x"),
+            ("path=/x user=7", "d/path/user %2Fx/7"),
+            ("path=/login user=7", "d/path=%2Flogin/user 7"),
+            ("path=/api/7/pay", "d/path=%2Fapi%2F*%2Fpay /api/7/pay"),
+            ("path=/api/0/pay", "d/path=%2Fapi%2F0%2Fpay all"),
+            ("path=/api/v1/x", "d/path==%2Fapi%2F* all"),
+            ("path=/api/a.json user=7", "d/path=*.json/user %2Fapi%2Fa.json/7"),
+            ("path=*", "d/path=%2A all"),
+            ("path=/login", ""),
+            ("path=/api/a.json", ""),
+            ("path=/api/x user=7", ""),
+            ("path=/x user=7 more=1", ""),
+            ("user=7 path=/x", ""),
+            ("user=7", ""),
+            ("", ""),
+        ] {
+            assert_eq!(found(&tree, descriptor), expected, "{descriptor}");
+        }
+    }
+
+    #[test]
+    fn a_star_stands_for_any_bytes() {
+        fn matches(pattern: &[u8], value: &[u8]) -> bool {
+            match pattern {
+                [] => value.is_empty(),
+                [b'*', rest @ ..] => (0..=value.len()).any(|from| matches(rest, &value[from..])),
+                [first, rest @ ..] => value.first() == Some(first) && matches(rest, &value[1..]),
+            }
+        }
+        let words = |letters: &str| {
+            let mut all = vec![String::new()];
+            for index in 0.. {
+                let word = all[index].clone();
+                if word.len() == 5 {
+                    break;
+                }
+                all.extend(letters.chars().map(|letter| format!("{word}{letter}")));
+            }
+            all
+        };
+        let values = words("ab");
+        for pattern in words("ab*") {
+            let tree = tree(&[&format!("d/k={pattern}")]);
+            for value in &values {
+                let is_found = !found(&tree, &format!("k={value}")).is_empty();
+                let expected = matches(pattern.as_bytes(), value.as_bytes());
+                assert_eq!(is_found, expected, "{pattern} {value}");
+            }
+        }
+    }
+
+    #[test]
+    fn each_limit_in_a_descriptor_of_kuadrant_applies() {
+        let tree = tree(&["d/limit.a=1", "d/limit.b=1/user", "d/tokenlimit.c=1/user/model"]);
+        for (descriptor, expected) in [
+            ("limit.a=1 limit.b=1 user=7", "d/limit.a=1 all, d/limit.b=1/user 7"),
+            ("user=7 limit.x=1 limit.b=1 user=7", "d/limit.b=1/user 7"),
+            ("model=m tokenlimit.c=1 user=7", "d/tokenlimit.c=1/user/model 7/m"),
+            ("limit.a=1 limit.b=1", "d/limit.a=1 all"),
+        ] {
+            assert_eq!(found(&tree, descriptor), expected, "{descriptor}");
+        }
+    }
+
+    #[test]
+    fn an_identifier_that_no_descriptor_has_is_found_out() {
+        let tree = tree(&["d/ip", "d/ip=1", "d/path=%2Fa*", "d/path==%2Fb*/user", "d/path/user"]);
+        let hash = identifier(&[b""]);
+        for (type_, identifier, why) in [
+            ("plain", "any/thing", None),
+            ("d/ip", "/health", None),
+            ("d/ip", "1", Some("\"d/ip=1\" applies")),
+            ("d/ip=1", "all", None),
+            ("d/ip=1", "1", Some("\"all\"")),
+            ("d/path=%2Fa*", "/abc", None),
+            ("d/path=%2Fa*", &hash, None),
+            ("d/path=%2Fa*", "/c", Some("do not lead")),
+            ("d/path==%2Fb*/user", "7", None),
+            ("d/path/user", "%2Fc/7", None),
+            ("d/path/user", "/c/7", Some("2 values")),
+            ("d/path/user", "%2fc/7", Some("2 values")),
+            ("d/path/user", "7", Some("2 values")),
+        ] {
+            match (tree.check_identifier(type_, identifier), why) {
+                (Ok(()), None) => {}
+                (Err(error), Some(why)) if error.contains(why) => {}
+                (other, _) => panic!("{type_} {identifier}: {other:?}"),
+            }
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! From the descriptors of a request to checks, and from their decisions to the answer.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use common::descriptor::{self, DescriptorType, Found, Tree, Unit};
+use common::limit::{Cost, Limits};
+use common::limits::REQUESTS_MAX;
+use machine::policy::{self, Exception, PolicyRecord};
+use machine::{Check, CheckLimits, Decision, NamespaceId, Operation, Refund, Ruling, View};
+
+use super::messages::{
+    Code, Descriptor, DescriptorStatus, Duration, Limit, RateLimitRequest, RateLimitResponse,
+};
+use crate::target::Place;
+
+/// The policies of each namespace as a tree, with the [`policy::changes`] that it was made after.
+#[derive(Default)]
+pub(crate) struct Trees(Mutex<BTreeMap<NamespaceId, (u64, Arc<Tree<PolicyRecord>>)>>);
+
+impl Trees {
+    /// The policies that the view has now.
+    pub(super) fn of(
+        &self,
+        view: &dyn View,
+        namespace: NamespaceId,
+    ) -> io::Result<Arc<Tree<PolicyRecord>>> {
+        // This is read first, so that a tree is never older than its number.
+        let changes = policy::changes(view)?;
+        let mut trees = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, tree)) = trees.get(&namespace).filter(|(known, _)| *known == changes) {
+            return Ok(Arc::clone(tree));
+        }
+        let mut all = policy::list(view)?;
+        all.retain(|one| one.namespace == namespace);
+        all.sort_by_key(|one| order(&one.record));
+        let tree = Arc::new(Tree::new(all.into_iter().map(|one| (one.type_, one.record))));
+        trees.insert(namespace, (changes, Arc::clone(&tree)));
+        Ok(tree)
+    }
+}
+
+/// Imported patterns are tried in the order of their file, and before the others.
+pub(super) fn order(record: &PolicyRecord) -> u32 {
+    record.position.unwrap_or(u32::MAX)
+}
+
+/// What applies to the descriptors of a request.
+pub(super) struct Rules {
+    /// For each descriptor; none if it is not limited.
+    all: Vec<Vec<Rule>>,
+}
+
+/// One policy for a descriptor, or the descriptor's own limit.
+struct Rule {
+    check: Check,
+    /// The requests that the descriptor gives back.
+    refund: u64,
+    /// The limits that apply, for the answer.
+    limits: Limits,
+}
+
+impl Rules {
+    /// Finds what applies to the descriptors of a request; `None` if there are more than `max` rules.
+    pub(super) fn find(
+        view: &dyn View,
+        trees: &Trees,
+        place: &Place,
+        request: &RateLimitRequest,
+        max: usize,
+        now_ms: u64,
+    ) -> io::Result<Option<Self>> {
+        let RateLimitRequest { domain, descriptors, hits_addend } = request;
+        let namespace = place.namespace.id();
+        let tree = trees.of(view, namespace)?;
+        let (mut all, mut count) = (Vec::with_capacity(descriptors.len()), 0);
+        for descriptor in descriptors {
+            let cost = descriptor.hits_addend.unwrap_or((*hits_addend).max(1).into());
+            let cost = cost.min(REQUESTS_MAX);
+            let (cost, refund) = if descriptor.is_negative_hits { (0, cost) } else { (cost, 0) };
+            let rule = |type_: &str, identifier: String, source, limits| {
+                let object = place.limiter(Some(type_), &identifier);
+                let check = Check { object, identifier, cost: Cost::new(cost), limits: source };
+                Rule { check, refund, limits }
+            };
+            let entries = descriptor.entries.iter().map(|one| (&one.key[..], &one.value[..]));
+            let entries: Vec<_> = entries.collect();
+            let mut rules = Vec::new();
+            if let Some(limits) = own_limits(descriptor) {
+                let (keys, values): (Vec<_>, Vec<_>) = entries.into_iter().unzip();
+                let type_ = keys
+                    .into_iter()
+                    .fold(DescriptorType::of_domain(domain), DescriptorType::with_key);
+                let type_ = descriptor::name(type_.to_string().as_bytes());
+                let source = CheckLimits::Own(limits.clone());
+                rules.push(rule(&type_, descriptor::identifier(&values), source, limits));
+            } else {
+                for found in tree.find(domain, &entries) {
+                    if let Some(limits) = limits(view, namespace, &found, now_ms)? {
+                        let source = CheckLimits::Policy(found.type_.to_owned());
+                        rules.push(rule(found.type_, found.identifier, source, limits));
+                    }
+                }
+            }
+            count += rules.len();
+            if count > max {
+                return Ok(None);
+            }
+            all.push(rules);
+        }
+        Ok(Some(Self { all }))
+    }
+
+    /// Whether each descriptor has a rule.
+    pub(super) fn limit_all(&self) -> bool {
+        self.all.iter().all(|rules| !rules.is_empty())
+    }
+
+    pub(super) fn checks(&self) -> Vec<Check> {
+        self.all.iter().flatten().map(|rule| rule.check.clone()).collect()
+    }
+
+    pub(super) fn refunds(&self) -> Vec<Operation> {
+        let giving = self.all.iter().flatten().filter(|rule| rule.refund > 0);
+        let refunds = giving.map(|Rule { check, refund, .. }| Refund {
+            object: check.object.clone(),
+            identifier: check.identifier.clone(),
+            amount: Cost::new(*refund),
+        });
+        refunds.map(Operation::Refund).collect()
+    }
+
+    /// The answer, by the decisions on [`Self::checks`].
+    pub(super) fn answer(&self, decisions: &[Decision]) -> RateLimitResponse {
+        let is_allowed = decisions.iter().all(|decision| decision.ruling.allowed);
+        let waits = decisions.iter().map(|one| one.ruling.retry_ms.saturating_sub(one.now_ms));
+        let wait_ms = waits.max().filter(|_| !is_allowed);
+        let mut decisions = decisions.iter();
+        let statuses = self.all.iter().map(|rules| {
+            let decided: Vec<_> = rules.iter().zip(&mut decisions).collect();
+            if decided.is_empty() {
+                return DescriptorStatus { code: code(true), ..DescriptorStatus::default() };
+            }
+            let (rule, decision) = Ruling::deciding(&decided, |(_, decision)| &decision.ruling);
+            status(&rule.limits, decision, wait_ms)
+        });
+        RateLimitResponse { statuses: statuses.collect(), overall_code: code(is_allowed) }
+    }
+}
+
+/// The limit that a descriptor has itself. One with an unknown unit does not replace the policy.
+fn own_limits(descriptor: &Descriptor) -> Option<Limits> {
+    let Limit { requests_per_unit, unit, .. } = descriptor.limit.as_ref()?;
+    Some(Unit::numbered(*unit)?.limit((*requests_per_unit).into()).into())
+}
+
+/// The limits of a policy for its identifier; `None` if there is nothing to decide.
+fn limits(
+    view: &dyn View,
+    namespace: NamespaceId,
+    Found { type_, policy, identifier }: &Found<PolicyRecord>,
+    now_ms: u64,
+) -> io::Result<Option<Limits>> {
+    let exception = match policy.exceptions {
+        0 => None,
+        _ => policy::of_identifier(view, namespace, type_, identifier, now_ms)?
+            .and_then(|(_, exception)| exception),
+    };
+    Ok(match exception.map(|record| record.exception) {
+        None => Some(policy.limits.clone()).filter(|limits| !limits.is_empty()),
+        Some(Exception::Limits(limits)) => Some(limits),
+        Some(_) => Some(Limits::NONE),
+    })
+}
+
+fn code(is_allowed: bool) -> i32 {
+    if is_allowed { Code::Ok.into() } else { Code::OverLimit.into() }
+}
+
+/// `wait_ms` is the time after which the whole request is admitted, if it is refused.
+fn status(limits: &Limits, decision: &Decision, wait_ms: Option<u64>) -> DescriptorStatus {
+    let Decision { ruling, limits: each, now_ms, .. } = decision;
+    let counts = |one: &Ruling| (one.limit, one.remaining, one.reset_ms);
+    let deciding = each.iter().position(|(_, one)| counts(one) == counts(ruling)).unwrap_or(0);
+    let number = |number| u32::try_from(number).unwrap_or(u32::MAX);
+    let limit = limits.get(deciding).map(|limit| Limit {
+        requests_per_unit: number(limit.requests),
+        unit: Unit::of(limit).map_or(0, |unit| unit as i32),
+        name: limit.name.clone().unwrap_or_default(),
+    });
+    // Envoy tells the client the time of the status with the least left, among those that have a limit.
+    let remaining = if ruling.allowed { ruling.remaining } else { 0 };
+    let until_ms = match wait_ms {
+        Some(wait_ms) if remaining == 0 => wait_ms.max(1),
+        _ => ruling.reset_ms.saturating_sub(*now_ms),
+    };
+    DescriptorStatus {
+        code: code(ruling.allowed),
+        current_limit: limit.or_else(|| (!ruling.allowed).then(Limit::default)),
+        limit_remaining: number(remaining),
+        duration_until_reset: Some(Duration::at_least(until_ms)),
+    }
+}

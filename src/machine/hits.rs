@@ -1,0 +1,110 @@
+//! The requests of a gateway, such as Envoy, which lets a request through after an error.
+//!
+//! So each check gets a decision: one that the limiter cannot count, say for a quota, is over the limit.
+
+use std::io;
+
+use serde::{Deserialize, Serialize};
+
+use common::limit::Cost;
+
+use super::command::{Check, CheckLimits};
+use super::limiter::{self, Count};
+use super::outcome::{Decision, Outcome, Refusal};
+use super::{Transaction, policy};
+
+/// The checks for one request of a gateway.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hits {
+    /// The request is admitted if all of them are.
+    pub checks: Vec<Check>,
+    /// Whether they are also counted if it is refused.
+    pub is_charged: bool,
+}
+
+/// Decides the checks together. In a refusal, each ruling has what is left afterwards, and when its check is admitted
+/// if it is sent again.
+pub(super) fn hit(tx: &mut Transaction, hits: &Hits) -> io::Result<Outcome> {
+    let Hits { checks, is_charged } = hits;
+    let (decided, is_counted) = tx.all_or_none(checks.len(), |tx| {
+        let decided = checks.iter().map(|check| decide(tx, check));
+        let decided = decided.collect::<io::Result<Vec<_>>>()?;
+        let is_counted = decided.iter().all(|one| match one {
+            // A shadow policy has not counted what it would refuse.
+            Ok((one, _)) => one.ruling.allowed && !(*is_charged && one.would_refuse),
+            Err(_) => false,
+        });
+        Ok(((decided, is_counted), is_counted))
+    })?;
+    let (mut decisions, mut refusal) = (Vec::with_capacity(checks.len()), None);
+    for (position, one) in (0..).zip(decided) {
+        match one {
+            Ok((decision, why)) => {
+                decisions.push(decision);
+                refusal = refusal.or(why);
+            }
+            Err(refusal) => return Ok(Outcome::CheckRefused { position, refusal }),
+        }
+    }
+    if *is_charged && !is_counted {
+        for check in checks {
+            // What cannot be counted is refused already, and must not keep the others from being counted.
+            limiter::check(tx, check, Count::Charged).map(drop)?;
+        }
+    }
+    if decisions.iter().any(|decision| !decision.ruling.allowed) {
+        for (check, decision) in checks.iter().zip(&mut decisions) {
+            if let Some(next) = next(tx, check, decision.ruling.allowed)? {
+                *decision = next;
+            }
+        }
+    }
+    Ok(Outcome::Hit { decisions, refusal })
+}
+
+/// A decision, and why the limiter has not made it, if so.
+type Decided = Result<(Decision, Option<Refusal>), Refusal>;
+
+/// Decides one check, and counts it if its limits admit it. Refuses only if its policy is gone.
+fn decide(tx: &mut Transaction, check: &Check) -> io::Result<Decided> {
+    let refusal = match limiter::check(tx, check, Count::Hit)? {
+        Ok((decision, _)) => return Ok(Ok((decision, None))),
+        Err(refusal) => refusal,
+    };
+    let is_shadow = match &check.limits {
+        CheckLimits::Policy(type_) => policy::find(&tx.rows, check.object.namespace, type_)?
+            .is_some_and(|policy| policy.is_shadow),
+        CheckLimits::Own(_) => false,
+    };
+    Ok(look(tx, check)?.map(|mut decision| {
+        (decision.ruling.allowed, decision.would_refuse) = (is_shadow, is_shadow);
+        decision.ruling.retry_ms =
+            if is_shadow { decision.now_ms } else { decision.ruling.reset_ms };
+        (decision, Some(refusal))
+    }))
+}
+
+/// What the same check would meet now, as a decision that `was_allowed`. Counts nothing.
+fn next(tx: &mut Transaction, check: &Check, was_allowed: bool) -> io::Result<Option<Decision>> {
+    // As if there were several parts, so that it is undone.
+    let again = tx.all_or_none(usize::MAX, |tx| Ok((decide(tx, check)?, false)))?;
+    let next = match again {
+        Ok((again, _)) if !again.ruling.allowed => Some(again),
+        _ => look(tx, check)?.ok().map(|mut look| {
+            if !was_allowed {
+                // It fits alone, but the request has it more than once.
+                look.ruling.retry_ms = look.ruling.reset_ms;
+            }
+            look
+        }),
+    };
+    Ok(next.map(|mut next| {
+        next.ruling.allowed = was_allowed;
+        next
+    }))
+}
+
+fn look(tx: &mut Transaction, check: &Check) -> io::Result<Result<Decision, Refusal>> {
+    let look = Check { cost: Cost::new(0), ..check.clone() };
+    Ok(limiter::check(tx, &look, Count::Checked)?.map(|(decision, _)| decision))
+}

@@ -1,0 +1,282 @@
+"""Envoy's protocol as gateways use it, and files of limits as their operators import them."""
+
+from __future__ import annotations
+
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+from examples import CLUSTER, EXAMPLES, Answer, ask, running
+from support.cluster import BINARY, Cluster, running_cluster
+from support.http import send
+from support.wait import wait_for
+from test_envoy import ENVOY, KUADRANT, KUADRANT_SERVICE, OK, OVER, RLS, descriptor
+
+Client = Callable[..., Answer]
+TWO = "rate_limit: {unit: hour, requests_per_unit: 2}"
+
+
+@dataclass(frozen=True)
+class Domain:
+    """A domain of one test. It is changed on one node, and asked on another."""
+
+    name: str
+    cluster: Cluster
+    channel: grpc.Channel
+    file: Path
+
+    def policy(self, *arguments: str, code: int = 0) -> str:
+        """Runs `tallykeep policy`. In arguments and output, `D/` stands for the domain."""
+        words = [one.replace("D/", f"{self.name}/") for one in arguments]
+        command = [BINARY, "policy", *words, "--endpoint", self.cluster.endpoints[0]]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert done.returncode == code, done.stderr
+        return (done.stdout + done.stderr).replace(f"{self.name}/", "D/")
+
+    def load(self, nodes: str, *flags: str, code: int = 0) -> list[str]:
+        """Imports a file with these descriptors."""
+        self.file.write_text(f"domain: {self.name}\ndescriptors: [{nodes}]")
+        lines = self.policy("import", str(self.file), *flags, code=code).splitlines()
+        # After a linearizable read, the other node has the change.
+        assert send("GET", f"{self.cluster.endpoints[1]}/admin/policies", None).status == 200
+        return lines
+
+    def ask(self, *descriptors: Any, hits: int = 0) -> Any:
+        """The answer of ShouldRateLimit."""
+        request = RLS.RateLimitRequest(domain=self.name, descriptors=descriptors, hits_addend=hits)
+        return ENVOY.RateLimitServiceStub(self.channel).ShouldRateLimit(request)
+
+    def admitted(self, *descriptors: Any) -> int:
+        """How many of six such requests are admitted."""
+        return sum(self.ask(*descriptors).overall_code == OK for _ in range(6))
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    """Three nodes."""
+    with running_cluster(3) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def domain(cluster: Cluster, tmp_path: Path) -> Iterator[Domain]:
+    with grpc.insecure_channel(cluster.hosts[1]) as channel:
+        yield Domain(tmp_path.name, cluster, channel, tmp_path / "limits.yaml")
+
+
+def costing(cost: int, *entries: tuple[str, str]) -> Any:
+    """A descriptor that states its cost."""
+    return descriptor(*entries, hits_addend={"value": cost})
+
+
+@pytest.mark.parametrize(("tokens", "served"), [(1200, 1), (600, 2), (300, 4), (2**64 - 1, 1)])
+@pytest.mark.parametrize("limit", ["1000/1h", "1000/1h,sliding-window", "1000/300days,token-bucket"])
+def test_costs_after_the_response_exhaust_all_budgets(
+    domain: Domain, limit: str, tokens: int, served: int
+) -> None:
+    domain.policy("put", "D/user", limit)
+    domain.policy("put", "D/team", "10000/1h")
+    user, team = ("user", "a"), ("team", "b")
+    for _ in range(served):
+        assert domain.ask(costing(0, user), costing(0, team)).overall_code == OK
+        domain.ask(costing(tokens, user), costing(tokens, team))
+    after = domain.ask(costing(0, user), costing(0, team))
+    assert after.overall_code == OVER
+    assert after.statuses[1].limit_remaining == max(0, 10000 - served * tokens)
+
+
+def test_nothing_in_a_request_switches_its_limits_off(domain: Domain) -> None:
+    domain.load(f"{{key: ip, {TWO}}}, {{key: any, rate_limit: {{unit: day, requests_per_unit: 999}}}}")
+    domain.policy("put", "D/slots", "5,concurrency")
+    others = [
+        [descriptor(("any", value)) for value in ("", "\0\t\x7f", "x" * 60_000, "*", "%", "..")],
+        [descriptor(("any", str(number))) for number in range(200)],
+        [descriptor(("unknown", "x"))] * 2000,
+        [descriptor(*[("any", "x")] * 500), descriptor(), descriptor(("", ""))],
+        [descriptor(("any", "x"))] * 3,
+        [descriptor(("any", "x"), limit={"requests_per_unit": 1, "unit": 0})],
+        [descriptor(("k" * 600, "\n"), limit={"requests_per_unit": 2**32 - 1, "unit": 6})],
+        [descriptor(("any", "y"), hits_addend={"value": 2**64 - 1}, is_negative_hits=True)],
+        [descriptor(("slots", "x"))],
+    ]
+    for number, more in enumerate(others):
+        assert domain.admitted(descriptor(("ip", str(number))), *more) == 2, number
+    # What is too much to count is refused.
+    assert domain.admitted(*[descriptor(("any", str(number))) for number in range(1001)]) == 0
+    assert domain.admitted(*[descriptor(("unknown", "x" * 60_000))] * 20) == 0
+    assert domain.admitted() == 6
+
+
+def test_a_refusal_tells_when_the_whole_request_is_admitted(domain: Domain) -> None:
+    def wait(*descriptors: Any) -> int:
+        """As Envoy finds it."""
+        answer = domain.ask(*descriptors)
+        assert answer.overall_code == OVER
+        limited = [one for one in answer.statuses if one.HasField("current_limit")]
+        return int(min(limited, key=lambda one: one.limit_remaining).duration_until_reset.seconds)
+
+    domain.policy("put", "D/short", "1/10m")
+    domain.policy("put", "D/bucket", "24/24h,token-bucket")
+    short, bucket = descriptor(("short", "a")), descriptor(("bucket", "a"))
+    assert domain.ask(short, costing(24, ("bucket", "a"))).overall_code == OK
+    assert 3000 < wait(bucket) <= 3600
+    assert 3000 < wait(short, bucket) <= 3600
+    # These two are counted, and two more have to fit.
+    assert 3 * 3600 < wait(costing(2, ("bucket", "a"))) <= 4 * 3600
+    domain.policy("except", "D/short", "b", "--blocked", "--for", "2h")
+    assert 6000 < wait(descriptor(("short", "b"))) <= 7210
+    domain.policy("put", "D/second", "1/1500ms")
+    second = descriptor(("second", "a"))
+    while (answer := domain.ask(second)).overall_code == OK:
+        pass
+    time.sleep(answer.statuses[0].duration_until_reset.seconds)
+    assert domain.ask(second).overall_code == OK
+
+
+def test_kuadrants_merged_descriptor_has_all_its_limits(domain: Domain) -> None:
+    domain.policy("put", "D/limit.all__1a=1", "3/1h")
+    domain.policy("put", "D/limit.user__2b=1/user", "2/1h")
+
+    def both(user: str) -> Any:
+        return descriptor(("limit.all__1a", "1"), ("limit.user__2b", "1"), ("user", user))
+
+    assert domain.admitted(both("a")) == 2
+    service = KUADRANT_SERVICE.RateLimitServiceStub(domain.channel)
+    request = {"domain": domain.name, "descriptors": [both("b")]}
+    assert service.Reserve(KUADRANT.ReserveRequest(**request, amount=2)).code == OVER
+    assert service.CheckRateLimit(RLS.RateLimitRequest(**request)).overall_code == OK
+    assert domain.admitted(both("b")) == 1
+
+
+def test_patterns_and_values_without_a_limit_decide_as_in_the_file(domain: Domain) -> None:
+    pay = f"{{key: path, value: '/api/*/pay', {TWO}}}"
+    free = "{key: path, value: '/api/*'}"
+    rest = f"""{{key: path, value: '/files/*', share_threshold: true, {TWO}}},
+      {{key: ip, value: a, descriptors: [{{key: path, rate_limit: {{unlimited: true}}}}]}},
+      {{key: ip, descriptors: [{{key: path, {TWO}}}]}}"""
+    domain.load(f"{pay}, {free}, {rest}")
+    paths = ["/api/1/pay", "/api/2/pay", "/api/1", "/files/a", "/files/b"]
+    assert [domain.admitted(descriptor(("path", path))) for path in paths] == [2, 2, 6, 2, 0]
+    assert [domain.admitted(descriptor(("ip", ip), ("path", "/"))) for ip in "ab"] == [6, 2]
+    assert domain.load(f"{free}, {pay}, {rest}") == [
+        "~ D/path=%2Fapi%2F*  unlimited  (tried in another order)",
+        "~ D/path=%2Fapi%2F*%2Fpay  2/1h  (tried in another order)",
+    ]
+    assert domain.admitted(descriptor(("path", "/api/1/pay"))) == 6
+    assert "unlimited" in domain.policy("list")
+    assert "no limit" in domain.policy("explain", "D/path=%2Fapi%2F*", "/api/1")
+
+
+def test_an_import_makes_the_domain_equal_to_the_file_or_changes_nothing(domain: Domain) -> None:
+    def admitted() -> list[int]:
+        entries = [("ip", "free"), ("ip", "blocked"), ("user", "a"), ("team", "a")]
+        return [domain.admitted(descriptor(entry)) for entry in entries]
+
+    domain.load(f"""{{key: ip, {TWO}}}, {{key: ip, value: free}}, {{key: user, {TWO}}},
+      {{key: ip, value: blocked, rate_limit: {{unit: hour}}}}, {{key: team, {TWO}}}""")
+    domain.policy("except", "D/ip", "paying", "9/1h")
+    assert admitted() == [6, 0, 2, 2]
+    new = f"""{{key: ip, {TWO}}}, {{key: user, rate_limit: {{unit: hour, requests_per_unit: 3}}}},
+      {{key: team, rate_limit: {{unit: week, requests_per_unit: 3, name: t}}}}"""
+    difference = [
+        "= D/ip  2/1h  (exceptions kept: 1)",
+        "~ D/user  2/1h -> 3/1h",
+        "~ D/team  2/1h -> t=3/7days  (counts from zero)",
+        "- D/ip=blocked  0/1h",
+        "- D/ip=free  unlimited",
+    ]
+    assert domain.load(new, "--dry-run") == [*difference, "a dry run: nothing was changed"]
+    lossy = f"{new}, {{key: model, quota_mode: true, {TWO}}}"
+    assert "D/model: quota_mode" in domain.load(lossy, code=1)[-2]
+    many = ", ".join(f"{{key: ip, value: v{number}}}" for number in range(1001))
+    assert "policies_full" in domain.load(many, "--dry-run", code=4)[-1]
+    assert admitted() == [6, 0, 0, 0]
+    assert domain.load(new) == difference
+    assert admitted() == [2, 2, 1, 3]
+    assert domain.load(new) == difference[:1]
+    domain.load(lossy, "--force")
+    assert domain.admitted(descriptor(("model", "a"))) == 2
+
+
+def test_no_request_slips_through_between_two_imports(domain: Domain) -> None:
+    files = [f"{{key: ip, value: '{value}', rate_limit: {{unit: hour}}}}" for value in ("a", "*")]
+    domain.load(files[1])
+    with ThreadPoolExecutor(1) as pool:
+        imports = pool.submit(lambda: [domain.load(file) for file in files * 10])
+        while not imports.done():
+            assert domain.admitted(descriptor(("ip", "a"))) == 0
+        imports.result()
+
+
+def test_an_exception_applies_or_is_refused(domain: Domain) -> None:
+    domain.load(f"""{{key: path, {TWO}, descriptors: [{{key: user, {TWO}}}]}},
+      {{key: path, value: /open}}""")
+    domain.policy("except", "D/path", "/health", "--unlimited")
+    assert domain.admitted(descriptor(("path", "/health"))) == 6
+    domain.policy("except", "D/path/user", "%2Fhealth/a", "--unlimited")
+    assert domain.admitted(descriptor(("path", "/health"), ("user", "a"))) == 6
+    assert "2 values" in domain.policy("except", "D/path/user", "/health/a", "1/1h", code=4)
+    assert "D/path=%2Fopen" in domain.policy("except", "D/path", "/open", "1/1h", code=4)
+    domain.policy("except", "D/path=%2Fopen", "all", "1/1h")
+    assert domain.admitted(descriptor(("path", "/open"))) == 1
+    assert "%2F" in domain.policy("put", "D/path=/login", "1/1h", code=4)
+    # This may be an application's own type.
+    domain.policy("put", "D/v1/login", "1/1h")
+    assert "no descriptor" in domain.policy("except", "D/v1/login", "a", "--unlimited")
+
+
+# For the last route of the example: a budget of tokens for each value of a header.
+BUDGET = """- match: { prefix: "/" }
+                          typed_per_filter_config:
+                            envoy.filters.http.ratelimit:
+                              "@type": type.googleapis.com/envoy.extensions.filters.http.ratelimit.v3.RateLimitPerRoute
+                              domain: ai
+                              rate_limits:
+                                - actions: [{ request_headers: { header_name: user, descriptor_key: user, skip_if_absent: true } }]
+                                  hits_addend: { number: 0 }
+                                - actions: [{ request_headers: { header_name: user, descriptor_key: user, skip_if_absent: true } }]
+                                  hits_addend: { format: "%REQ(tokens)%" }
+                                  apply_on_stream_done: true"""  # noqa: E501
+
+
+def test_a_budget_runs_out_behind_envoy_whatever_the_header_is(
+    domain: Domain, application: str
+) -> None:
+    domain.policy("put", "ai/user", "1000/1h")
+    change = ('- match: { prefix: "/" }', BUDGET)
+    with running(EXAMPLES["envoy"], domain.cluster.hosts, application, change) as ports:
+        for user in ("a", "a\xff", "a\tb", "a" * 30_000):
+            headers = {"user": user, "tokens": "600"}
+            assert ask(ports[8088], headers=headers).status == 200
+            assert ask(ports[8088], headers=headers).status == 200
+            # The cost is sent after the response. These requests add none.
+            free = {"user": user, "tokens": "0"}
+            wait_for("the budget is spent", lambda h=free: ask(ports[8088], headers=h).status == 429)
+            assert 3000 < int(ask(ports[8088], headers=free).headers["Retry-After"]) <= 3600
+
+
+def test_the_example_counts_all_spellings_of_its_path(
+    domain: Domain, application: str, client: Client
+) -> None:
+    domain.policy("import", str(CLUSTER / "envoy/limits.yaml"))
+    paths = ["/login?a", "//login", "/a/../login", "/%6Cogin", "/login;a", "/login/", "/LOGIN"]
+    with running(EXAMPLES["envoy"], domain.cluster.hosts, application) as ports:
+        left = [client(ports[8088], path).headers["X-RateLimit-Remaining"] for path in paths]
+    assert left == [str(19 - number) for number in range(len(paths))]
+
+
+def test_the_example_counts_an_ipv6_prefix(domain: Domain, application: str) -> None:
+    domain.policy("import", str(CLUSTER / "envoy/limits.yaml"))
+    # A test has only one such address, so it poses as a proxy in front of Envoy.
+    trusting = "use_remote_address: true\n                xff_num_trusted_hops: 1"
+    change = ("use_remote_address: true", trusting)
+    addresses = ["2001:db8::1", "2001:db8::ffff:2", "2001:db8:0:1::1", "192.0.2.1", "192.0.2.2"]
+    with running(EXAMPLES["envoy"], domain.cluster.hosts, application, change) as ports:
+        answers = [ask(ports[8088], headers={"X-Forwarded-For": one}) for one in addresses]
+    assert [one.headers["X-RateLimit-Remaining"] for one in answers] == ["99", "98", "99", "99", "99"]
