@@ -37,15 +37,14 @@ class Domain:
         command = [BINARY, "policy", *words, "--endpoint", self.cluster.endpoints[0]]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         assert done.returncode == code, done.stderr
+        # After a linearizable read, the other node has the change.
+        assert send("GET", f"{self.cluster.endpoints[1]}/admin/policies", None).status == 200
         return (done.stdout + done.stderr).replace(f"{self.name}/", "D/")
 
     def load(self, nodes: str, *flags: str, code: int = 0) -> list[str]:
         """Imports a file with these descriptors."""
         self.file.write_text(f"domain: {self.name}\ndescriptors: [{nodes}]")
-        lines = self.policy("import", str(self.file), *flags, code=code).splitlines()
-        # After a linearizable read, the other node has the change.
-        assert send("GET", f"{self.cluster.endpoints[1]}/admin/policies", None).status == 200
-        return lines
+        return self.policy("import", str(self.file), *flags, code=code).splitlines()
 
     def ask(self, *descriptors: Any, hits: int = 0) -> Any:
         """The answer of ShouldRateLimit."""
