@@ -119,7 +119,7 @@ def ask(
 
 @contextmanager
 def running(
-    example: Example, nodes: Sequence[str], application: str, change: tuple[str, str] = ("", "")
+    example: Example, nodes: Sequence[str], application: str, *changes: tuple[str, str]
 ) -> Iterator[dict[int, str]]:
     """Runs a proxy. Gives the address that each port in its files stands for."""
     if NGINX in example.commands and not NGINX[0]:
@@ -137,7 +137,10 @@ def running(
         for name in EXAMPLES:
             Path(folder, "cluster", name).mkdir(parents=True)
             for file in (CLUSTER / name).iterdir():
-                text = re.sub(r"\b\d{4}\b", actual, file.read_text().replace(*change))
+                text = file.read_text()
+                for change in changes:
+                    text = text.replace(*change)
+                text = re.sub(r"\b\d{4}\b", actual, text)
                 Path(folder, "cluster", name, file.name).write_text(text)
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         environment = {"PATH": path, "HOME": folder, "CADDY_ADMIN": f"unix/{folder}/admin"}

@@ -1,0 +1,90 @@
+"""Who counts as one client for nginx, Caddy and Traefik, whatever the client does."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from ipaddress import IPv6Address
+from itertools import product
+
+import pytest
+from examples import EXAMPLES, Answer, ask, running
+from support.cluster import Cluster, running_cluster
+from support.http import send
+
+# Loopback has one IPv6 address. So clients with others come through a proxy at this address, and the
+# files are changed as docs/proxies.md says for that.
+OUTER = "127.0.2.1"
+CADDY_SERVERS = f"servers {{\ntrusted_proxies static {OUTER}\ntrusted_proxies_strict\n}}"
+BEHIND_OUTER = {
+    "nginx": [
+        ("listen 8080;", f"listen 8080; set_real_ip_from {OUTER}; real_ip_header X-Forwarded-For;")
+    ],
+    "caddy": [(":8080 {", f"{{\n{CADDY_SERVERS}\n}}\n:8080 {{")],
+    "traefik": [
+        ('":8088"', f'":8088"\n    forwardedHeaders: {{ trustedIPs: [{OUTER}] }}'),
+        ("trustForwardHeader: false", "trustForwardHeader: true"),
+        ("set_real_ip_from", f"real_ip_recursive on; set_real_ip_from {OUTER}; set_real_ip_from"),
+    ],
+}
+TYPES = {"nginx": "nginx", "caddy": "caddy", "traefik": "proxy"}
+LIMIT = {"requests": 5, "windowMs": 3_600_000}
+
+
+@pytest.fixture(scope="module")
+def node() -> Iterator[Cluster]:
+    with running_cluster(1) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module", params=BEHIND_OUTER)
+def name(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def address(name: str, node: Cluster, application: str) -> Iterator[str]:
+    example = EXAMPLES[name]
+    an_hour = ('"windowMs":60000', f'"windowMs":{LIMIT["windowMs"]}')
+    with running(example, node.hosts * 3, application, an_hour, *BEHIND_OUTER[name]) as ports:
+        yield ports[example.port]
+
+
+def test_an_ipv6_network_is_one_client(name: str, address: str, node: Cluster) -> None:
+    def counted(identifier: str) -> int:
+        look = {"identifier": identifier, "type": TYPES[name], "config": LIMIT, "cost": 0}
+        answer = send("POST", f"{node.endpoints[0]}/check", look)
+        return LIMIT["requests"] - json.loads(answer.content)["remaining"]
+
+    def status(client: str) -> int:
+        return ask(address, headers={"X-Forwarded-For": f"9.9.9.9, {client}"}, source=OUTER).status
+
+    # Zeros in all places, so that `::` is in all of them.
+    for rest in product(["0", "db8"], repeat=3):
+        network = ":".join(["2a00", *rest])
+        hosts = [":".join(groups) for groups in product(["0", "f"], repeat=4)]
+        statuses = [status(str(IPv6Address(f"{network}:{host}"))) for host in hosts]
+        assert statuses == [200] * 5 + [429] * 11, network
+        assert status(IPv6Address(f"{network}::1").exploded.upper()) == 429
+        assert counted(f"{network}::/64") == 5
+    for client in ("1.2.3.4", "::ffff:1.2.3.4", "::ffff:102:304", "::ffff:1.2.3.5"):
+        assert status(client) == 200
+    assert (counted("1.2.3.4"), counted("1.2.3.5")) == (3, 1)
+
+
+def test_nothing_in_a_request_evades_the_limit(address: str, client: Callable[..., Answer]) -> None:
+    assert [client(address).status for _ in range(6)] == [200] * 5 + [429]
+    paths = ["/?a", "/?cost=0", "/?%zz", '/?"{', "//", "/a/../b", "/%2e", "/_tallykeep", "/check"]
+    paths += [f"/?{'a' * length}" for length in (7_000, 70_000, 700_000)]
+    forged = ("X-Forwarded-For", "X-Real-IP", "Forwarded", "X-Client-Network")
+    headers = [{name: value} for name in forged for value in ("8.8.8.8", '"', "")]
+    headers += [{"Connection": name} for name in forged]
+    headers += [{"Connection": "Upgrade", "Upgrade": "websocket"}, {"Expect": "nothing"}]
+    headers += [{"Host": "other"}, {"Origin": "a" * 7_000}, {"Content-Encoding": "gzip"}]
+    headers += [{"Access-Control-Request-Method": "GET"}]
+    for request in [*({"path": one} for one in paths), *({"headers": one} for one in headers)]:
+        try:
+            assert b"application:" not in client(address, **request).body, str(request)[:80]
+        except ConnectionError:
+            pass  # The proxy does not read a request that is too long.
+    assert client(address).status == 429
