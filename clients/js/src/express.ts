@@ -3,13 +3,14 @@
 import type { NextFunction, Request, Response } from "express";
 
 import { type LimitOptions, limiter } from "./middleware.js";
+import { networkOf } from "./network.js";
 import { limiterOf } from "./rate-limit.js";
 
 export { type StoreOptions, TallykeepStore } from "./store.js";
 
 /** Options of {@link rateLimit}. */
 export interface ExpressRateLimitOptions<Req extends Request = Request> extends LimitOptions<Req> {
-  /** The identifier to count: `request.ip` by default. Express's setting `trust proxy` applies to it. */
+  /** The identifier to count: `networkOf(request.ip)` by default. Express's setting `trust proxy` applies to it. */
   identifier?: ((request: Req) => string | undefined) | undefined;
 }
 
@@ -24,7 +25,7 @@ export function rateLimit<Req extends Request = Request>(
   options: ExpressRateLimitOptions<Req>,
 ): (request: Req, response: Response, next: NextFunction) => Promise<void> {
   const check = limiter(options);
-  const { env, identifier = (request: Req) => request.ip } = options;
+  const { env, identifier = (request: Req) => networkOf(request.ip) } = options;
   limiterOf(env);
   return async (request, response, next) => {
     try {

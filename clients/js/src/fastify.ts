@@ -76,8 +76,11 @@ export function tallykeepStore(options: StoreOptions): new (settings: object) =>
 
 function tell(callback: Callback, hits: Promise<Hits>): void {
   hits.then(
-    ({ totalHits, resetTime }) =>
-      callback(null, { current: totalHits, ttl: Math.max(0, resetTime.getTime() - Date.now()) }),
+    ({ totalHits, resetTime }) => {
+      // A key without hits has no window yet.
+      const ttl = totalHits === 0 ? 0 : Math.max(0, resetTime.getTime() - Date.now());
+      callback(null, { current: totalHits, ttl });
+    },
     callback,
   );
 }

@@ -15,7 +15,7 @@ export interface HonoRateLimitOptions<E extends Env = any>
   env?: RateLimiterEnv | undefined;
   /**
    * The identifier to count. There is no default, because the proxy in front decides which header
-   * can be trusted. On Cloudflare it is `(c) => c.req.header("CF-Connecting-IP")`.
+   * can be trusted. On Cloudflare it is `(c) => networkOf(c.req.header("CF-Connecting-IP"))`.
    */
   identifier: (context: Context<E>) => string | undefined;
 }

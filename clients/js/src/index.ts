@@ -9,6 +9,7 @@ export type {
   GetDurableObjectOptions,
   NewUniqueIdOptions,
 } from "./namespace.js";
+export { networkOf } from "./network.js";
 export type {
   BindingOptions,
   BindingsOptions,

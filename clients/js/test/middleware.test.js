@@ -8,6 +8,7 @@ import { Hono } from "hono";
 import { durableObjects } from "tallykeep-client";
 import { rateLimit as expressLimit } from "tallykeep-client/express";
 import { rateLimit as honoLimit } from "tallykeep-client/hono";
+import { memoryEnv } from "tallykeep-client/testing";
 
 import { startCluster } from "./support/cluster.js";
 import { errorLines } from "./support/console.js";
@@ -54,6 +55,21 @@ test("Express", async (t) => {
   await assertLimited(() => fetch(`${url}/key`));
   const answer = await fetch(`${url}/broken`);
   assert.deepEqual([answer.status, await answer.text()], [500, "mine"]);
+});
+
+test("Express counts an IPv6 network as one client, and each IPv4 address by itself", async (t) => {
+  const app = express().set("trust proxy", "loopback");
+  app.use(expressLimit({ env: memoryEnv().env, type: "ip", config: CONFIG }), (_, response) => response.send("hello"));
+  const url = await serve(t, app);
+  const clients = [
+    ["2001:db8::1", "2001:db8::2", "2001:db8:0:0:a:b:c:d"],
+    ["2001:db8:0:1::1", "2001:db8:0:1::2", "2001:db8:0:1::3"],
+    ["1.2.3.4", "::ffff:1.2.3.4", "1.2.3.4:5678"],
+    ["::ffff:1.2.3.5", "::ffff:102:305", "9.9.9.9, 1.2.3.5"],
+  ];
+  for (const addresses of clients) {
+    await assertLimited(() => fetch(`${url}/?${addresses.length}`, { headers: { "X-Forwarded-For": addresses.pop() } }));
+  }
 });
 
 test("Express 4, which does not look at promises, is told of errors", async () => {

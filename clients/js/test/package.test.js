@@ -36,8 +36,8 @@ test("the package can be installed and imported by itself", async (t) => {
   const { stdout } = await run(process.execPath, ["main.js"], { cwd: folder });
   const names = [
     "AuditLog", "LimiterStub", "Reservation", "TallykeepError", "chargeRateLimit", "checkRateLimit", "checkRateLimits", "durableObjects",
-    "exportAudit", "flushAudit", "logAudit", "queryAudit", "rateLimitBinding", "rateLimitHeaders", "readAudit", "refundRateLimit",
-    "reserveRateLimit", "resetRateLimit",
+    "exportAudit", "flushAudit", "logAudit", "networkOf", "queryAudit", "rateLimitBinding", "rateLimitHeaders", "readAudit",
+    "refundRateLimit", "reserveRateLimit", "resetRateLimit",
   ];
   const both = ["TallykeepStore", "rateLimit"];
   assert.deepEqual(JSON.parse(stdout), [names, both, ["tallykeepStore"], both, ["TallykeepStorage"], ["memoryEnv"]]);

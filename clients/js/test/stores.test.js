@@ -210,6 +210,7 @@ test("what the limiters ask of their stores", async (t) => {
     const limit = app.createRateLimit({ max: 2, timeWindow: 60_000 });
     app.get("/", async (request) => {
       const all = [];
+      assert.equal((await limit(request, { increment: false })).ttl, 0, "a key that is not used has no window");
       for (const options of [{}, {}, { increment: false }, {}, { refund: true }, { refund: true }, {}]) {
         const { remaining, isExceeded, ttl } = await limit(request, options);
         assert.ok(ttl > 0 && ttl <= 60_000);

@@ -2,7 +2,9 @@
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
+import { once } from "node:events";
 import { readFile } from "node:fs/promises";
+import http from "node:http";
 import { join } from "node:path";
 import test from "node:test";
 import { fileURLToPath } from "node:url";
@@ -32,11 +34,16 @@ test("the example Worker limits and logs, also while a node is dead", async (t) 
   execFileSync("npx", ["--no", ...build.split(" ")], { cwd: EXAMPLE, stdio: "pipe" });
   const environment = { TALLYKEEP_ENDPOINTS: cluster.endpoints.join(",") };
   const worker = await serveWorker(t, join(EXAMPLE, "workerd.capnp"), environment);
-  const get = (ip, path = "/api/wix/content") => fetch(worker.url + path, { headers: { "CF-Connecting-IP": ip } });
+  // Neither a forged address nor a query string makes another client.
+  const get = async (number, localAddress = "127.0.0.2") => {
+    const options = { localAddress, headers: { "CF-Connecting-IP": `1.2.3.${number}` } };
+    const [answer] = await once(http.get(`${worker.url}/api/wix/content?${number}`, options), "response");
+    return new Response(answer, { status: answer.statusCode, headers: answer.headers });
+  };
 
   for (let call = 1; call <= 100; call++) {
     if (call === 50) await cluster.signal(await cluster.leader(), "SIGKILL");
-    const answer = await get("1.2.3.4");
+    const answer = await get(call);
     assert.equal(answer.status, 200, worker.output());
     assert.deepEqual(await answer.json(), { path: "/api/wix/content" });
     // At the kill an answer may be lost. A node without keys then counts the request twice.
@@ -44,20 +51,20 @@ test("the example Worker limits and logs, also while a node is dead", async (t) 
     assert.ok(call < 50 ? remaining === 100 - call : remaining <= 100 - call && remaining >= 98 - call, `${remaining}`);
     if (remaining === 0) break;
   }
-  const denied = await get("1.2.3.4");
+  const denied = await get(101);
   assert.equal(denied.status, 429);
   assert.equal(await denied.text(), "Rate limit exceeded");
   assert.equal(denied.headers.get("x-ratelimit-remaining"), "0");
   assert.ok(Number(denied.headers.get("retry-after")) <= 60);
   assert.ok(Date.parse(denied.headers.get("x-ratelimit-reset")) > Date.now());
-  assert.equal((await get("5.6.7.8")).status, 200);
+  assert.equal((await get(1, "127.0.0.3")).status, 200);
 
   const survivor = durableObjects({ endpoints: cluster.endpoints }).AUDIT_LOGGER.getByName(new Date().toISOString().slice(0, 10));
   await waitFor("every request is in the log", async () => {
     const answer = await survivor.fetch("https://audit-logger/query", { method: "POST", body: JSON.stringify({ limit: 1000 }) });
     const { entries } = await answer.json();
     const seen = (ip, status) => entries.filter((one) => one.ip === ip && one.details.status === status).length;
-    return seen("1.2.3.4", 200) >= 98 && seen("1.2.3.4", 429) >= 1 && seen("5.6.7.8", 200) >= 1;
+    return seen("127.0.0.2", 200) >= 98 && seen("127.0.0.2", 429) >= 1 && seen("127.0.0.3", 200) >= 1;
   });
   assert.doesNotMatch(worker.output(), /rror/);
 });

@@ -1,6 +1,6 @@
 /** A Worker whose limits and audit log are in a tallykeep cluster. */
 
-import { checkRateLimit, durableObjects, logAudit, rateLimitHeaders } from "tallykeep-client";
+import { checkRateLimit, durableObjects, logAudit, networkOf, rateLimitHeaders } from "tallykeep-client";
 
 interface Vars {
   /** URLs of the nodes, separated by commas. */
@@ -19,11 +19,13 @@ export default {
       endpoints: vars.TALLYKEEP_ENDPOINTS.split(","),
       token: vars.TALLYKEEP_TOKEN || undefined,
     });
-    // Cloudflare sets this header. Behind a proxy of your own, use the one that the proxy sets.
-    const ip = request.headers.get("CF-Connecting-IP") ?? "unknown";
+    // workerd says who has connected, with a port. The header can only be trusted on Cloudflare, which sets it.
+    // Behind a proxy of your own, use only the header that the proxy sets.
+    const peer = (request.cf?.clientIp as string | undefined)?.replace(/^\[|\]?:\d+$/g, "");
+    const ip = peer ?? request.headers.get("CF-Connecting-IP") ?? "unknown";
     const { pathname: path } = new URL(request.url);
 
-    const result = await checkRateLimit(env, ip, "api", LIMIT);
+    const result = await checkRateLimit(env, networkOf(ip), "api", LIMIT);
     const status = result.allowed ? 200 : 429;
     logAudit(env, { type: "api", action: "request", ip, details: { path, status } }, ctx);
 
