@@ -2,7 +2,7 @@
 
 import type { NextFunction, Request, Response } from "express";
 
-import { type LimitOptions, limiter } from "./middleware.js";
+import { type Identifier, type LimitOptions, limiter } from "./middleware.js";
 import { networkOf } from "./network.js";
 import { limiterOf } from "./rate-limit.js";
 
@@ -11,7 +11,7 @@ export { type StoreOptions, TallykeepStore } from "./store.js";
 /** Options of {@link rateLimit}. */
 export interface ExpressRateLimitOptions<Req extends Request = Request> extends LimitOptions<Req> {
   /** The identifier to count: `networkOf(request.ip)` by default. Express's setting `trust proxy` applies to it. */
-  identifier?: ((request: Req) => string | undefined) | undefined;
+  identifier?: ((request: Req) => Identifier) | undefined;
 }
 
 /**
@@ -29,7 +29,7 @@ export function rateLimit<Req extends Request = Request>(
   limiterOf(env);
   return async (request, response, next) => {
     try {
-      const { headers, refusal } = await check(request, identifier(request), env);
+      const { headers, refusal } = await check(request, await identifier(request), env);
       response.set(headers);
       if (refusal !== undefined) return void response.status(refusal.status).send(refusal.message);
     } catch (error) {

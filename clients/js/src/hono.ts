@@ -3,7 +3,7 @@
 import type { Context, Env, MiddlewareHandler } from "hono";
 
 import type { RateLimiterEnv } from "./env.js";
-import { type LimitOptions, limiter } from "./middleware.js";
+import { type Identifier, type LimitOptions, limiter } from "./middleware.js";
 import { limiterOf } from "./rate-limit.js";
 
 export { type StoreOptions, TallykeepStore } from "./store.js";
@@ -17,7 +17,7 @@ export interface HonoRateLimitOptions<E extends Env = any>
    * The identifier to count. There is no default, because the proxy in front decides which header
    * can be trusted. On Cloudflare it is `(c) => networkOf(c.req.header("CF-Connecting-IP"))`.
    */
-  identifier: (context: Context<E>) => string | undefined;
+  identifier: (context: Context<E>) => Identifier;
 }
 
 /**
@@ -36,7 +36,7 @@ export function rateLimit<E extends Env = any>(
   if (env !== undefined) limiterOf(env);
   return async (context, next) => {
     const bindings = env ?? (context.env as RateLimiterEnv);
-    const { headers, refusal } = await check(context, identifier(context), bindings);
+    const { headers, refusal } = await check(context, await identifier(context), bindings);
     const set = () => {
       for (const [name, value] of Object.entries(headers)) context.header(name, value);
     };

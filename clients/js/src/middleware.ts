@@ -36,6 +36,9 @@ export interface LimitOptions<Request> {
   onError?: ((error: TallykeepError, request: Request) => void) | undefined;
 }
 
+/** Who is counted. All requests with `undefined` share one count. */
+export type Identifier = string | undefined | Promise<string | undefined>;
+
 /** A text, or an object that is sent as JSON. */
 export type Message = string | object;
 

@@ -101,6 +101,12 @@ const servers = {
 const planOf = { Express: (request) => request.get("X-Plan"), Hono: (c) => c.req.header("X-Plan") };
 
 for (const [name, start] of Object.entries(servers)) {
+  test(`${name}: an identifier that is looked up has its own count`, async (t) => {
+    const identifier = async (request) => planOf[name](request);
+    const get = await start(t, { env: memoryEnv().env, type: "api", config: CONFIG, identifier });
+    for (const plan of ["free", "gold"]) await assertLimited(() => get(plan));
+  });
+
   test(`${name}: in an outage requests go through, without headers of a limit`, async (t) => {
     const lines = errorLines(t);
     const get = await start(t, { env: durableObjects({ endpoints: [await deadEndpoint()] }), type: "api", config: CONFIG });
