@@ -31,7 +31,7 @@ from support.cluster import Cluster, running_cluster
 from support.either import Blocking
 from support.ports import dead_endpoint
 from support.wait import wait_for
-from tallykeep import Client, NoAnswerError
+from tallykeep import Client, NoAnswerError, network_of
 from tallykeep.limits import AsyncStorage, Storage
 from test_cluster import some
 
@@ -175,18 +175,21 @@ def test_flask_limiter(cluster: Cluster) -> None:
 def test_slowapi(cluster: Cluster) -> None:
     app = FastAPI()
     limiter = SlowapiLimiter(
-        key_func=lambda: "everybody", storage_uri=uri(cluster), key_prefix=some()
+        key_func=lambda request: network_of(request.client.host),
+        key_style="endpoint",
+        storage_uri=uri(cluster),
+        key_prefix=some(),
     )
     app.state.limiter = limiter
     app.add_exception_handler(RateLimitExceeded, lambda *_: Response(status_code=429))
 
-    @app.get("/")
+    @app.get("/{item}")
     @limiter.limit("2/hour")
-    async def page(request: Request) -> str:
+    async def page(request: Request, item: int) -> str:
         return "served"
 
     with closed(limiter), TestClient(app) as client:
-        assert [client.get("/").status_code for _ in range(3)] == [200, 200, 429]
+        assert [client.get(path).status_code for path in ("/1", "/01", "/1?a")] == [200, 200, 429]
 
 
 def test_a_django_view(cluster: Cluster) -> None:

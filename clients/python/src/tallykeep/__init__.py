@@ -9,6 +9,7 @@ and entries together, ``_call`` decides which node is asked when, and ``_http`` 
 from ._async_client import AsyncClient
 from ._audit_log import AuditLog
 from ._client import Client
+from ._network import network_of
 from ._reservation import AsyncReservation, Reservation
 from .errors import (
     NoAnswerError,
@@ -38,4 +39,5 @@ __all__ = [
     "Reservation",
     "ServerError",
     "TallykeepError",
+    "network_of",
 ]
