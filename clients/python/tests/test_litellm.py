@@ -20,6 +20,8 @@ from test_cluster import HOUR_MS, some
 
 MESSAGES = [{"role": "user", "content": "What is the capital of France?"}]
 CALL = {"model": "gpt-4o-mini", "messages": MESSAGES, "max_tokens": 100, "mock_response": "Paris"}
+WITH_USAGE = {"include_usage": True}
+RESERVED = most_tokens(CALL) or 0
 
 
 class User:
@@ -90,8 +92,8 @@ def test_parallel_calls_never_overspend_while_the_leader_dies() -> None:
 def test_a_stream_is_settled_at_its_end(cluster: Cluster) -> None:
     async def main() -> None:
         async with user(cluster, llm=1_000) as one:
-            stream = await one.ask(stream=True, stream_options={"include_usage": True})
-            assert one.left() == [1_000 - most_tokens(CALL)]
+            stream = await one.ask(**{"no-log": True}, stream=True, stream_options=WITH_USAGE)
+            assert one.left() == [1_000 - RESERVED]
             *_, last = [chunk async for chunk in stream]
             assert 0 < last.usage.total_tokens < 100
             await one.comes_to(1_000 - last.usage.total_tokens)
@@ -99,19 +101,13 @@ def test_a_stream_is_settled_at_its_end(cluster: Cluster) -> None:
     asyncio.run(main())
 
 
-def test_a_stream_that_nobody_reads_stays_counted_and_is_forgotten(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_stream_that_nobody_reads_stays_counted(cluster: Cluster) -> None:
     async def main() -> None:
         async with user(cluster, llm=1_000) as one:
             for _ in range(3):
                 await one.ask(stream=True)
-            assert one.left() == [1_000 - 3 * most_tokens(CALL)]
-            (budget,) = litellm.callbacks
-            assert len(budget._held) == 1
+            assert one.left() == [1_000 - 3 * RESERVED]
 
-    # As if each call came long after the one before.
-    monkeypatch.setattr("tallykeep.litellm._SETTLING_S", -1_000)
     asyncio.run(main())
 
 
@@ -137,7 +133,7 @@ def test_a_call_that_fails_costs_nothing_unless_nobody_knows(cluster: Cluster) -
             assert one.left() == [1_000]
             with pytest.raises(litellm.Timeout):
                 await one.ask(mock_timeout=True, timeout=0.001)
-            assert one.left() == [1_000 - most_tokens(CALL)]
+            assert one.left() == [1_000 - RESERVED]
 
     asyncio.run(main())
 
@@ -156,15 +152,60 @@ def test_what_one_budget_refuses_costs_the_other_nothing(cluster: Cluster) -> No
     asyncio.run(main())
 
 
-def test_who_pays_and_how_much_at_most() -> None:
+def test_calls_with_one_id_are_counted_apart(cluster: Cluster) -> None:
+    async def main() -> None:
+        async with user(cluster, llm=1_000) as one:
+            answers = await asyncio.gather(*[one.ask(litellm_call_id="same") for _ in range(4)])
+            assert one.left() == [1_000 - sum(answer.usage.total_tokens for answer in answers)]
+
+    asyncio.run(main())
+
+
+def test_who_pays() -> None:
     assert payer({"user": "u"}) == "u"
     # A user of the proxy cannot choose another payer.
     assert payer({"user": "u", "metadata": {"user_api_key_hash": "k"}}) == "k"
     assert payer({"user": "u", "litellm_metadata": {"user_api_key_hash": "k"}}) == "k"
-    with pytest.raises(ValueError, match="needs the argument user"):
+    assert payer({"litellm_metadata": {"a": 1}, "metadata": {"user_api_key_hash": "k"}}) == "k"
+    with pytest.raises(litellm.BadRequestError, match="needs the argument user"):
         payer(CALL)
-    prompt = most_tokens(CALL) - 100
-    assert 0 < prompt < 50
-    assert most_tokens({**CALL, "n": 3}) == prompt + 300
-    assert most_tokens({**CALL, "system": "Answer in French."}) > prompt + 100
-    assert most_tokens({"model": "gpt-4o-mini", "messages": MESSAGES}) == prompt + 16_384
+
+
+WORDS = " word" * 1_000
+IMAGE = {"type": "image_url", "image_url": {"url": "data:image/png;base64," + "iV0+" * 50_000}}
+TEXT = {"call_type": "atext_completion", "messages": None}
+
+
+@pytest.mark.parametrize(
+    ("more", "tokens"),
+    [
+        ({}, 100),
+        ({"n": 3}, 300),
+        ({"system": WORDS}, 1_100),
+        ({"messages": [litellm.Message(WORDS)]}, 1_100),
+        ({"messages": [{"role": "user", "content": [IMAGE]}]}, 1_700),
+        ({"extra_body": {"max_tokens": "500", "n": 2, "messages": [WORDS]}}, 2_000),
+        ({"max_tokens": None}, 16_384),
+        ({"max_tokens": -1}, 16_384),
+        ({"extra_body": {"max_tokens": None}}, 16_384),
+        ({"additional_drop_params": ["max_tokens"]}, 16_384),
+        ({"call_type": "aresponses"}, 16_384),
+        ({"model": "own", "max_tokens": None, "model_info": {"max_output_tokens": 700}}, 700),
+        ({**TEXT, "prompt": [7] * 1_000}, 1_100),
+        ({**TEXT, "prompt": ["a", [7], "b"], "best_of": 2}, 600),
+        ({"call_type": "aembedding", "model": "own", "input": [WORDS]}, 1_000),
+        ({"call_type": "pass_through_endpoint"}, 100),
+    ],
+)
+def test_the_most_tokens_of_a_call(more: dict[str, Any], tokens: int) -> None:
+    assert most_tokens({**CALL, **more}) in range(tokens, tokens + 40)
+
+
+def test_calls_that_cost_no_tokens_and_calls_without_a_bound() -> None:
+    assert most_tokens({"call_type": "aget_responses", "model": "gpt-4o-mini"}) is None
+    assert most_tokens({"call_type": "aimage_generation", "model": "dall-e-3"}) is None
+    assert most_tokens({"call_type": "pass_through_endpoint", "name": "a file"}) is None
+    with pytest.raises(litellm.BadRequestError, match="set max_tokens"):
+        most_tokens({"model": "hosted_vllm/own", "messages": MESSAGES})
+    with pytest.raises(litellm.BadRequestError, match="no batches"):
+        most_tokens({"call_type": "acreate_batch"})

@@ -1,0 +1,106 @@
+"""LiteLLM's proxy with a `TokenBudget`, between a node and a provider."""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+import shutil
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from provider import Provider
+from support.cluster import Cluster, running_cluster
+from support.http import get
+from support.ports import free_ports
+from support.wait import wait_for
+
+MODELS = {
+    "gpt": "openai/gpt-4o-mini",
+    "claude": "anthropic/claude-haiku-4-5",
+    "gemini": "gemini/gemini-2.5-flash",
+    "instruct": "text-completion-openai/gpt-3.5-turbo-instruct",
+    "embed": "openai/text-embedding-3-small",
+    "dall-e": "openai/dall-e-3",
+    "gpt-image": "openai/gpt-image-1",
+    "moderation": "openai/omni-moderation-latest",
+    # LiteLLM knows nothing of these.
+    "own": "hosted_vllm/own",
+    "own-embed": "hosted_vllm/own-embed",
+    "described": "hosted_vllm/described",
+    "down": "hosted_vllm/down",
+    "gemini-down": "gemini/down",
+}
+
+
+@pytest.fixture(scope="session")
+def node() -> Iterator[Cluster]:
+    with running_cluster(1) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="session")
+def provider() -> Iterator[Provider]:
+    with Provider() as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield server
+        server.is_closed.set()
+        server.has_enough.set()
+        server.shutdown()
+
+
+@pytest.fixture(scope="session")
+def proxy(
+    node: Cluster, provider: Provider, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[str]:
+    """The proxy's address."""
+    folder = tmp_path_factory.mktemp("proxy")
+    base = f"http://127.0.0.1:{provider.server_port}"
+    models = [
+        {
+            "model_name": name,
+            "litellm_params": {"model": model, "api_key": "none", "api_base": base},
+            "model_info": {"max_output_tokens": 700} if name == "described" else {},
+        }
+        for name, model in MODELS.items()
+    ]
+    settings = {
+        "model_list": models,
+        "litellm_settings": {"callbacks": ["hooks.budget"]},
+        "router_settings": {"num_retries": 0, "disable_cooldowns": True},
+        "general_settings": {
+            "custom_auth": "hooks.authenticate",
+            "master_key": f"sk-{secrets.token_hex(24)}",
+        },
+    }
+    (folder / "config.yaml").write_text(json.dumps(settings))
+    shutil.copy(Path(__file__).with_name("hooks.py"), folder)
+    environment = os.environ | {
+        "PYTHONPATH": str(Path(__file__).parents[2] / "clients/python/src"),
+        "TALLYKEEP_ENDPOINT": node.endpoints[0],
+        "LITELLM_LOCAL_MODEL_COST_MAP": "True",
+        # Where requests are passed through to.
+        **{f"{name}_API_BASE": base for name in ("OPENAI", "ANTHROPIC", "GEMINI")},
+        **{f"{name}_API_KEY": "none" for name in ("OPENAI", "ANTHROPIC", "GEMINI")},
+    }
+    (port,) = free_ports(1)
+    program = Path(sys.executable).with_name("litellm")
+    command = [program, "--config", "config.yaml", "--host", "127.0.0.1", "--port", str(port)]
+    with (folder / "log").open("wb") as log:
+        process = subprocess.Popen(command, cwd=folder, env=environment, stdout=log, stderr=log)
+
+    def answers() -> bool:
+        if process.poll() is not None:
+            pytest.fail((folder / "log").read_text()[-4000:])
+        return get(f"http://127.0.0.1:{port}/health/liveliness").status == 200
+
+    try:
+        wait_for("the proxy answers", answers, timeout_s=600)
+        yield f"127.0.0.1:{port}"
+    finally:
+        process.kill()
+        process.wait()
