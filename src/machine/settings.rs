@@ -170,6 +170,8 @@ pub struct SettingsRecord {
     pub files: BTreeMap<u64, Stated>,
     /// The bindings of each voter, as of its last start.
     pub bindings: BTreeMap<u64, BindingKeys>,
+    /// For each name, the last binding on which a majority of them has agreed.
+    pub agreed_bindings: BindingKeys,
 }
 
 impl SettingsRecord {
@@ -191,10 +193,16 @@ impl SettingsRecord {
         self.revision == 0 || !self.files.is_empty()
     }
 
-    /// The unique key to which a majority of this many voters binds `name`.
-    pub fn agreed_binding(&self, name: &str, voters: usize) -> Option<&String> {
-        let keys = || self.bindings.values().filter_map(|bindings| bindings.get(name));
-        keys().find(|key| keys().filter(|other| other == key).count() > voters / 2)
+    /// Puts each binding into force on which a majority of this many voters agrees. Others stay as they are.
+    fn count_bindings(&mut self, voters: usize) {
+        for (name, key) in self.bindings.values().flatten() {
+            let votes = self.bindings.values().filter(|all| all.get(name) == Some(key)).count();
+            if votes > voters / 2 {
+                self.agreed_bindings.insert(name.clone(), key.clone());
+            }
+        }
+        let is_used = |name: &String| self.bindings.values().any(|all| all.contains_key(name));
+        self.agreed_bindings.retain(|name, _| is_used(name));
     }
 
     /// The row after a seed, but for its revision.
@@ -208,6 +216,7 @@ impl SettingsRecord {
         }
         after.bindings.insert(*node, file.bindings.clone());
         after.bindings.retain(|node, _| voters.contains(node));
+        after.count_bindings(voters.len());
         for (namespace, default) in &file.default_quotas {
             let quota = after.settings.quotas.entry(*namespace);
             let quota = quota.or_insert_with(|| file.stated.quota(*namespace, *default));

@@ -21,6 +21,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How often they are compared with the state otherwise.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 
+const NOT_AGREED: &str = "the nodes have not agreed on their bindings yet";
+
 /// What this node's files say of the cluster's settings.
 #[derive(Clone, Debug, Default)]
 pub struct NodeFile {
@@ -59,16 +61,18 @@ impl NodeFile {
         Ok(warnings)
     }
 
-    /// Why this node must not serve clients: a majority of the voters binds one of its names to other objects. Its
-    /// requests would have counts and logs of their own.
-    pub(super) fn outvoted(&self, node: &Node, record: &SettingsRecord) -> Option<String> {
-        let voters = node.voters().len();
+    /// Why this node must not serve clients, if one of its names may mean other objects at other nodes. Its requests would
+    /// have counts and logs of their own.
+    pub(super) fn outvoted(&self, record: &SettingsRecord) -> Option<String> {
         self.settings.bindings.iter().find_map(|(name, own)| {
-            let agreed = record.agreed_binding(name, voters).filter(|agreed| *agreed != own)?;
-            Some(format!(
-                "this node binds {name} to {own}, and most nodes to {agreed}: give it the same wrangler file and \
-                 environment"
-            ))
+            let mut others = record.bindings.values().filter_map(|all| all.get(name));
+            match record.agreed_bindings.get(name).or_else(|| others.find(|other| *other != own)) {
+                Some(other) => (other != own).then(|| format!(
+                    "this node binds {name} to {own}, and the cluster to {other}: give it the same wrangler file and \
+                     environment"
+                )),
+                None => record.agreed_bindings.is_empty().then(|| NOT_AGREED.to_owned()),
+            }
         })
     }
 
@@ -154,8 +158,9 @@ pub(super) async fn run(proposer: Proposer) {
             continue;
         }
         let Ok(record) = SettingsRecord::load(node.state()) else { continue };
-        let outvoted = file.outvoted(node, &record);
+        let outvoted = file.outvoted(&record);
         proposer.bindings_agree.store(outvoted.is_none(), Ordering::Relaxed);
+        let outvoted = outvoted.filter(|why| why != NOT_AGREED);
         let advised = |one| format!("{one}: edit the file, or use `tallykeep settings set`");
         let differences = file.differences(&record).into_iter().map(advised);
         let differences: Vec<_> =

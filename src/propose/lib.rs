@@ -90,7 +90,7 @@ impl Pending {
 pub struct Proposer {
     node: Node,
     file: Arc<NodeFile>,
-    /// Whether the last comparison of the bindings found no majority against this node's.
+    /// Whether the last comparison of the bindings found this node's to be the cluster's.
     bindings_agree: Arc<AtomicBool>,
     refusals: Arc<Refusals>,
     /// Which limiters refuse most.
@@ -254,17 +254,13 @@ impl Proposer {
     /// Checks that this node's bindings name the same objects as those of the other nodes.
     ///
     /// # Errors
-    /// `Unavailable` if a majority of the voters binds one of its names otherwise, or if it cannot tell yet.
+    /// `Unavailable` if the cluster binds one of its names otherwise, or has not agreed on any yet.
     pub fn check_bindings(&self) -> Result<()> {
         if self.bindings_agree.load(Ordering::Relaxed) {
             return Ok(());
         }
         let record = SettingsRecord::load(self.node.state()).map_err(Error::unreadable)?;
-        if record.bindings.is_empty() && !self.node.has_joined() {
-            return Err(Error::unavailable("this node has not joined its cluster yet"));
-        }
-        let outvoted = self.file.outvoted(&self.node, &record);
-        outvoted.map_or(Ok(()), |why| Err(Error::unavailable(why)))
+        self.file.outvoted(&record).map_or(Ok(()), |why| Err(Error::unavailable(why)))
     }
 
     /// The limiters with the most refusals on this node in the last minutes, of one namespace or of all. Also returns

@@ -83,7 +83,7 @@ async fn a_node_whose_file_lacks_the_wrangler_file_serves_nothing() {
             let answer = answer.map_err(|error| error.to_string())?;
             assert_eq!(answer.status, 503, "{}", answer.text());
             let warnings = api.get(1, "/admin/cluster").await.text();
-            let is_said = answer.text().contains("most nodes to gate-RateLimiter")
+            let is_said = answer.text().contains("the cluster to gate-RateLimiter")
                 && warnings.contains("binds /check to gate-RateLimiter, and node 3 to");
             if is_said { Ok(()) } else { Err(answer.text() + &warnings) }
         })
@@ -100,12 +100,28 @@ async fn a_node_whose_file_lacks_the_wrangler_file_serves_nothing() {
         assert_eq!(api.check(3, "u", 3, 600_000).await.status, 429);
     }
 
+    // With one voter against one, what was agreed stays.
+    cluster.terminate(3).await;
+    cluster.reconfigure(3, &setting, "# no wrangler file");
+    cluster.restart(3);
+    wait_until("node 2 is removed", async || {
+        let (code, _, said) =
+            run(&["members", "remove", "2", "--endpoint", api.url(1)]).output().await;
+        if code == Some(0) { Ok(()) } else { Err(said) }
+    })
+    .await;
+    cluster.terminate(2).await;
+    wait_until("node 1 serves", async || {
+        let status = api.check(1, "u", 3, 600_000).await.status;
+        if status == 429 { Ok(()) } else { Err(status.to_string()) }
+    })
+    .await;
+    api.check(3, "u", 3, 600_000).await.problem(503, "no_leader");
+
     // A change that is meant takes effect when a majority has it.
-    for id in 1..=3 {
-        cluster.terminate(id).await;
-        cluster.reconfigure(id, &setting, "");
-        cluster.restart(id);
-    }
-    cluster.wait_ready().await;
+    cluster.terminate(1).await;
+    cluster.reconfigure(1, &setting, "");
+    cluster.restart(1);
+    cluster.wait_ready_one(3).await;
     api.check(3, "u", 3, 600_000).await.admitted(3, 2);
 }
