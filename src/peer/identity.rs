@@ -269,8 +269,9 @@ impl Identity {
         }
         if self.known.borrow().is_of_another_cluster(hello) {
             let why = format!(
-                "cluster {:?} began anew, from a backup or by `recover`, and one of nodes {} and {} still has \
-                 data from before: remove the data folder of that node, and start it again",
+                "cluster {:?} began anew, from a backup, by `recover` or from empty disks, and one of nodes {} and {} \
+                 still has data from before, which may be the only copy. If the new beginning was meant, move that \
+                 node's data folder aside, and start it again",
                 self.cluster, self.id, hello.from
             );
             return Err(why.into());
