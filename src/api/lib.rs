@@ -33,7 +33,7 @@ pub use limiters::{
     Check, CheckResult, CheckResults, Commit, Decision, EXAMPLE_RESERVATION, ExceptedIdentifier,
     Exception, Exceptions, Extend, LimitCount, Limiter, NamedRuling, NewPolicy, Policies, Policy,
     Refund, Refunded, Reservation, ReservationState, Reserve, Reset, Rule, RuleSource, Ruling,
-    Together, TopLimiter, TopLimiters,
+    Stored, Together, TopLimiter, TopLimiters,
 };
 pub use log::{ImportResult, LogResult, LogResults, Logged, Order, Page, Query, TailedRequest};
 pub use objects::{Binding, Bindings, Object, Objects, Row, ShownObject};

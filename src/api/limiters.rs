@@ -82,7 +82,7 @@ pub struct Ruling {
 /// How one of several limits rules on a check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct NamedRuling {
-    /// The limit's name; null for the limit without one.
+    /// The limit's name; null if it has none.
     pub name: Option<String>,
     /// The most requests that are admitted at once.
     pub limit: u64,
@@ -239,7 +239,8 @@ pub struct Refunded {
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"binding": "RATE_LIMITER", "name": "wix:192.168.1.1", "id": super::objects::EXAMPLE_ID,
-    "identifier": "192.168.1.1", "type": "wix", "limits": [{"name": null, "algorithm": "fixed-window", "count": 5,
+    "identifier": "192.168.1.1", "type": "wix", "limits": [{"name": null, "algorithm": "fixed-window",
+    "rule": "100/1m", "count": 5,
     "resetTime": 1_795_442_144_218_u64, "limit": 100, "remaining": 95}], "now": 1_795_442_100_000_u64}))]
 pub struct Limiter {
     /// The binding of the limiter's object.
@@ -266,6 +267,8 @@ pub struct LimitCount {
     pub name: Option<String>,
     /// How requests are counted.
     pub algorithm: Algorithm,
+    /// The limit as text, such as `100/1m`. If it does not apply now, it is the one that has last counted here.
+    pub rule: String,
     /// How many requests count now, rounded up.
     pub count: u64,
     /// When no request counts any more, in ms since the Unix epoch; null if none does.
@@ -318,6 +321,18 @@ pub struct NewPolicy {
     /// Whether the policy refuses nobody, and only reports which checks it would refuse.
     #[serde(default)]
     pub shadow: bool,
+}
+
+/// A policy or an exception was stored.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(example = json!({"success": true, "fromZero": ["minute=10/1m"]}))]
+pub struct Stored {
+    /// Always `true`.
+    pub success: bool,
+    /// The limits that share no count with those before them, and so start from zero. Left out if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub from_zero: Vec<String>,
 }
 
 /// The stored limits of a `type`. They apply to checks without limits of their own.
@@ -403,7 +418,7 @@ pub struct Rule {
     pub explanation: String,
     /// Whether the policy refuses nobody, and only reports which checks it would refuse.
     pub shadow: bool,
-    /// The revision of the identifier's exception; 0 if there is none. `If-Match` compares it.
+    /// The revision of the identifier's exceptions; 0 if there is none. `If-Match` compares it.
     pub revision: u64,
     /// What applies. Without a policy, a check must have limits of its own.
     #[serde(flatten)]

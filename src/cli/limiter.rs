@@ -189,8 +189,17 @@ pub async fn refund(args: Refund) -> Result<ExitCode, Error> {
 pub async fn reset(args: Reset) -> Result<ExitCode, Error> {
     let answer = args.limiter.ask("reset", Body::default()).await?;
     answer.json::<IgnoredAny>()?;
-    terminal::answer(&answer, args.limiter.json, || "reset\n".to_owned())?;
-    Ok(ExitCode::SUCCESS)
+    let existed = answer.existed() != Some(false);
+    terminal::answer(&answer, args.limiter.json, || {
+        if existed { "reset\n" } else { "" }.to_owned()
+    })?;
+    if !existed {
+        eprintln!(
+            "tallykeep: nothing was reset, because this limiter has no count. Check the identifier and --type: \
+             `tallykeep objects list` shows the limiters that have one"
+        );
+    }
+    Ok(exit::of(existed))
 }
 
 fn table(decision: &Decision) -> String {

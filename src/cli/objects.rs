@@ -335,7 +335,7 @@ fn standing(limiter: &Limiter) -> String {
         vec![["LIMIT", "COUNT", "OF POLICY", "REMAINING", "ALL AVAILABLE"].map(str::to_owned)];
     limits.extend(limiter.limits.iter().map(|limit| {
         [
-            text(&limit.name),
+            plain(&limit.rule).into_owned(),
             limit.count.to_string(),
             number(limit.limit),
             number(limit.remaining),

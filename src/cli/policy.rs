@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 
 use api::{
     Deleted, Done, ExceptedIdentifier, Exception, Exceptions, NewPolicy, Policies, Policy,
-    PolicyChanges, Rule,
+    PolicyChanges, Rule, Stored,
 };
 use common::bounded::TimeMs;
 use common::limit::{Limit, Limits};
@@ -70,8 +70,12 @@ enum Command {
         /// Change the policy only if it has this revision; 0 if there must be none.
         #[arg(long, value_name = "N")]
         revision: Option<u64>,
+        #[command(flatten)]
+        caution: Caution,
     },
     /// Except an identifier from the policy of its type.
+    ///
+    /// An exception with `--for` lies over what the identifier has now, which applies again afterwards.
     Except {
         #[command(flatten)]
         which: Which,
@@ -84,12 +88,14 @@ enum Command {
         /// Refuse all of its checks; needs `--for`.
         #[arg(long, group = "rule", requires = "ttl")]
         blocked: bool,
-        /// Delete the exception.
-        #[arg(long, group = "rule", conflicts_with = "ttl")]
+        /// Delete the exception that applies now.
+        #[arg(long, group = "rule", conflicts_with_all = ["ttl", "dry_run"])]
         delete: bool,
         /// How long the exception applies, such as `24h`; by default until it is deleted.
         #[arg(long = "for", id = "ttl", value_name = "TIME", value_parser = span::parse_ms)]
         ttl: Option<u64>,
+        #[command(flatten)]
+        caution: Caution,
     },
     /// List the identifiers that have exceptions.
     Exceptions {
@@ -122,6 +128,16 @@ enum Command {
     },
 }
 
+#[derive(Clone, Copy, Debug, clap::Args)]
+struct Caution {
+    /// Only say which limits would start counting from zero.
+    #[arg(long)]
+    dry_run: bool,
+    /// Go on even if a limit starts from zero in place of a similar one.
+    #[arg(long)]
+    confirm: bool,
+}
+
 #[derive(Clone, Debug, clap::Args)]
 struct Which {
     /// The type, as in /check.
@@ -149,7 +165,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             }
         }
         Command::Get { r#type } => print(&get(r#type).await?, args.json),
-        Command::Put { r#type, limits, shadow, revision } => {
+        Command::Put { r#type, limits, shadow, revision, caution } => {
             let limits = Limits::new(limits.clone()).map_err(Error::Rejected)?;
             let body = serde_json::to_vec(&NewPolicy { limits, shadow: *shadow });
             let put = Request::put(path(r#type), body.expect("a policy is JSON"));
@@ -157,14 +173,17 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
                 Some(revision) => put.if_revision(*revision),
                 None => put,
             };
-            asking.ask::<Done>(put).await?;
-            print(&get(r#type).await?, args.json);
+            if asking.store(put, *caution, args.json).await? {
+                print(&get(r#type).await?, args.json);
+            }
         }
         Command::Except { which, delete: true, .. } => {
-            asking.ask::<Deleted>(Request::delete(which.path())).await?;
+            // Without the revision, a retry would delete the exception beneath it too.
+            let Rule { revision, .. } = asking.ask(Request::get(which.path())).await?;
+            asking.ask::<Deleted>(Request::delete(which.path()).if_revision(revision)).await?;
             asking.explain(which, args.json).await?;
         }
-        Command::Except { which, limits, unlimited, blocked, ttl, .. } => {
+        Command::Except { which, limits, unlimited, blocked, ttl, caution, .. } => {
             let limits = match limits.is_empty() {
                 true => None,
                 false => Some(Limits::new(limits.clone()).map_err(Error::Rejected)?),
@@ -173,8 +192,9 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             let until = until.transpose().map_err(Error::Rejected)?;
             let exception = Exception { limits, unlimited: *unlimited, blocked: *blocked, until };
             let body = serde_json::to_vec(&exception).expect("an exception is JSON");
-            asking.ask::<Done>(Request::put(which.path(), body)).await?;
-            asking.explain(which, args.json).await?;
+            if asking.store(Request::put(which.path(), body), *caution, args.json).await? {
+                asking.explain(which, args.json).await?;
+            }
         }
         Command::Exceptions { r#type } => {
             let path = ["admin", "policies", r#type, "identifiers"];
@@ -214,6 +234,26 @@ impl Which {
 }
 
 impl Asking {
+    /// Says which limits `put` starts from zero, and sends it. Returns false after a dry run.
+    async fn store(&self, put: Request, caution: Caution, as_json: bool) -> Result<bool, Error> {
+        let with = |name, is_set: bool| {
+            put.clone().parameters([(name, is_set.then(|| "true".to_owned()))])
+        };
+        let tried: Stored = self.ask(with("dryRun", true)).await?;
+        let from_zero = tried.from_zero.join(" ");
+        match (caution.dry_run, as_json, from_zero.is_empty()) {
+            (true, true, _) => print_json(&tried),
+            (true, false, true) => println!("no count would start from zero"),
+            (true, false, false) => println!("would count from zero: {from_zero}"),
+            (false, _, true) => {}
+            (false, _, false) => eprintln!("counts from zero: {from_zero}"),
+        }
+        if !caution.dry_run {
+            self.ask::<Stored>(with("confirm", caution.confirm)).await?;
+        }
+        Ok(!caution.dry_run)
+    }
+
     async fn explain(&self, which: &Which, as_json: bool) -> Result<(), Error> {
         let rule: Rule = self.ask(Request::get(which.path())).await?;
         match as_json {

@@ -1,14 +1,17 @@
 //! The types of limits and costs. Commands, policies, settings, the API and the command line share them.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Deref;
 use std::str::FromStr;
 
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::de::value::MapAccessDeserializer;
-use serde::de::{Deserializer, Error, MapAccess, SeqAccess, Unexpected, Visitor};
+use serde::de::{
+    DeserializeSeed, Deserializer, Error, IntoDeserializer, MapAccess, SeqAccess, Unexpected,
+    Visitor,
+};
 use serde::{Deserialize, Serialize, Serializer};
 
 use crate::bounded::{Integer, Name, Requests, WindowMs};
@@ -47,7 +50,7 @@ pub struct Limit {
     #[serde(default, deserialize_with = "Burst::option")]
     #[schemars(with = "Option<Burst>")]
     pub burst: Option<u64>,
-    /// Each name counts by itself.
+    /// Tells limits apart in answers and in `cost`. Each name counts by itself.
     #[serde(default, deserialize_with = "Name::text")]
     #[schemars(with = "Option<LimitName>")]
     pub name: Option<String>,
@@ -157,9 +160,18 @@ impl Limit {
         wrong.map_or(Ok(()), |wrong| Err(wrong.to_owned()))
     }
 
-    /// Whether both limits have the same count: they differ at most in `requests` and `burst`.
-    pub fn has_count_of(&self, other: &Self) -> bool {
-        *self == Self { requests: self.requests, burst: self.burst, ..other.clone() }
+    /// Whether it has the form of the guide's limits: that of [`Self::new`].
+    pub fn is_plain(&self) -> bool {
+        *self == Self::new(self.requests, self.window_ms)
+    }
+
+    /// Whether both limits use the same count of an identifier: they differ at most in `requests` and `burst`.
+    pub fn shares_count(&self, other: &Self) -> bool {
+        fn title(limit: &Limit) -> impl PartialEq {
+            let zone = limit.time_zone.as_ref().map_or("UTC", TimeZone::name);
+            (limit.window_ms, limit.period, limit.algorithm, &limit.name, zone)
+        }
+        title(self) == title(other)
     }
 
     /// The most requests that are admitted at once.
@@ -248,7 +260,7 @@ impl FromStr for Limit {
     }
 }
 
-/// The limits of one check: 1 to [`CHECK_LIMITS_MAX`], with different names.
+/// The limits of one check: 1 to [`CHECK_LIMITS_MAX`], with different names, or without one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits(Vec<Limit>);
 
@@ -263,9 +275,7 @@ enum Stored<'a> {
 impl<'a> From<&'a [Limit]> for Stored<'a> {
     fn from(limits: &'a [Limit]) -> Self {
         match limits {
-            [limit] if *limit == Limit::new(limit.requests, limit.window_ms) => {
-                Self::Plain(limit.requests, limit.window_ms)
-            }
+            [limit] if limit.is_plain() => Self::Plain(limit.requests, limit.window_ms),
             limits => Self::Others(limits.into()),
         }
     }
@@ -320,14 +330,17 @@ impl Limits {
         if !(1..=CHECK_LIMITS_MAX).contains(&limits.len()) {
             return Err(format!("expected 1 to {CHECK_LIMITS_MAX} limits"));
         }
-        let mut names = BTreeSet::new();
-        for limit in &limits {
+        for (at, limit) in limits.iter().enumerate() {
             limit.check()?;
-            if !names.insert(&limit.name) {
-                return Err(match &limit.name {
-                    Some(name) => format!("two limits have the name {name:?}"),
-                    None => "name: only one of several limits can be without a name".to_owned(),
-                });
+            let mut earlier = limits[..at].iter().filter(|other| other.name == limit.name);
+            match &limit.name {
+                Some(name) if earlier.next().is_some() => {
+                    return Err(format!("two limits have the name {name:?}"));
+                }
+                None if earlier.any(|other| other.shares_count(limit)) => {
+                    return Err("name: two limits with the same window need names".to_owned());
+                }
+                _ => {}
             }
         }
         Ok(Self(limits))
@@ -382,7 +395,7 @@ impl<'de> Visitor<'de> for OneOrSeveral {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Limits, A::Error> {
-        let limit = Limit::deserialize(MapAccessDeserializer::new(map))?;
+        let limit = Members::read(map)?;
         Limits::new(vec![limit]).map_err(A::Error::custom)
     }
 
@@ -395,6 +408,63 @@ impl<'de> Visitor<'de> for OneOrSeveral {
             limits.push(limit);
         }
         Limits::new(limits).map_err(A::Error::custom)
+    }
+}
+
+/// The members of a limit in JSON. The guide's `config` may have further ones. But one that is probably a misspelt field
+/// is refused, because the limit would silently be another.
+struct Members<A> {
+    map: A,
+    /// The first unknown member, or a misspelt one.
+    unknown: Option<String>,
+}
+
+impl<'de, A: MapAccess<'de>> Members<A> {
+    const OPTIONAL: [&'static str; 5] = ["period", "timeZone", "algorithm", "burst", "name"];
+
+    fn read(map: A) -> Result<Limit, A::Error> {
+        let mut members = Self { map, unknown: None };
+        let limit = Limit::deserialize(MapAccessDeserializer::new(&mut members))?;
+        let Some(unknown) =
+            members.unknown.filter(|one| !limit.is_plain() || Self::is_misspelt(one))
+        else {
+            return Ok(limit);
+        };
+        let known = Self::OPTIONAL.join(", ");
+        Err(A::Error::custom(format!(
+            "unknown field {unknown:?}: a limit has requests, windowMs, {known}"
+        )))
+    }
+
+    /// A `cost` belongs beside the limit.
+    fn is_misspelt(member: &str) -> bool {
+        let member = member.to_lowercase();
+        let is_near =
+            |field: &&str| strsim::osa_distance(&member, &field.to_lowercase()) <= field.len() / 4;
+        member == "cost" || Self::OPTIONAL.iter().any(is_near)
+    }
+}
+
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for Members<A> {
+    type Error = A::Error;
+
+    fn next_key_seed<K: DeserializeSeed<'de>>(
+        &mut self,
+        seed: K,
+    ) -> Result<Option<K::Value>, A::Error> {
+        let Some(key) = self.map.next_key::<String>()? else { return Ok(None) };
+        let value = seed.deserialize(key.as_str().into_deserializer()).map(Some);
+        if !["requests", "windowMs"].iter().chain(&Self::OPTIONAL).any(|field| *field == key) {
+            let key: String = key.chars().take(LIMIT_NAME_BYTES_MAX).collect();
+            if self.unknown.is_none() || Self::is_misspelt(&key) {
+                self.unknown = Some(key);
+            }
+        }
+        value
+    }
+
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, A::Error> {
+        self.map.next_value_seed(seed)
     }
 }
 
@@ -413,7 +483,7 @@ impl<'de> Deserialize<'de> for InObject {
             }
 
             fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<InObject, A::Error> {
-                Limit::deserialize(MapAccessDeserializer::new(map)).map(InObject)
+                Members::read(map).map(InObject)
             }
         }
 
@@ -651,6 +721,9 @@ mod tests {
         let one = Limit::new(1, 5);
         let named = |name: &str| Limit { name: Some(name.to_owned()), ..one.clone() };
         assert_eq!(read(r#"{"requests":1,"windowMs":5}"#), Ok(one.clone().into()));
+        let further = r#"{"requests":1,"windowMs":5,"window":5,"message":"slow down"}"#;
+        assert_eq!(read(further), Ok(one.clone().into()), "the guide ignores them");
+        assert!(read(r#"[{"requests":1,"windowMs":5},{"requests":2,"windowMs":6}]"#).is_ok());
         let both = r#"[{"requests":1,"windowMs":5},{"requests":1,"windowMs":5,"name":"day"}]"#;
         assert_eq!(*read(both).unwrap(), [one.clone(), named("day")]);
         assert_eq!(
@@ -663,7 +736,7 @@ mod tests {
             ("[]", "expected 1 to 8 limits"),
             ("7", "expected a limit, or an array of 1 to 8 limits"),
             ("[[1,5]]", "invalid type: sequence, expected a limit"),
-            (r#"[{"requests":1,"windowMs":5},{"requests":2,"windowMs":6}]"#, "only one of several"),
+            (r#"[{"requests":1,"windowMs":5},{"requests":2,"windowMs":5}]"#, "need names"),
             (
                 r#"[{"requests":1,"windowMs":5,"name":"a"},{"requests":2,"windowMs":6,"name":"a"}]"#,
                 "have the name \"a\"",
@@ -673,6 +746,14 @@ mod tests {
             (r#"{"requests":1,"windowMs":0}"#, "expected an integer from 1"),
             (r#"{"requests":1,"windowMs":5,"period":"day"}"#, "with a period has none"),
             (r#"{"requests":1,"period":"day","timeZone":"Mars"}"#, "not a time zone"),
+            (
+                r#"{"requests":1,"period":"day","timezone":"Asia/Tokyo"}"#,
+                "unknown field \"timezone\"",
+            ),
+            (r#"[{"requests":1,"period":"day","tz":"Asia/Tokyo"}]"#, "unknown field \"tz\""),
+            (r#"{"requests":1,"windowMs":5,"algoritm":"token-bucket"}"#, "unknown field"),
+            (r#"{"requests":1,"windowMs":5,"nmae":"a"}"#, "unknown field"),
+            (r#"{"requests":1,"windowMs":5,"cost":9}"#, "unknown field"),
             (&long, "name: expected a string of 1 to 64 bytes"),
             (&many, "invalid length 9"),
         ] {

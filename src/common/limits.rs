@@ -330,8 +330,10 @@ pub const TICK_ENTRIES_MAX: usize = 256;
 pub const TICK_READ_ENTRIES: usize = 16;
 /// Audit shards that one tick checks.
 pub const TICK_SHARDS_MAX: usize = 32;
-/// Named limits that one identifier can have at a time.
-pub const NAMED_LIMITS_MAX: usize = 16;
+/// Limits under which one identifier can have counts at a time.
+pub const COUNTS_MAX: usize = 32;
+/// Exceptions that can lie over each other for one identifier.
+pub const EXCEPTION_LAYERS_MAX: usize = 8;
 /// Idempotency keys that a tick removes, without doublings.
 pub const TICK_KEYS_MAX: usize = 256;
 /// The default retention of idempotency keys: one day.

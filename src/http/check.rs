@@ -28,6 +28,8 @@ const LIMIT: HeaderName = HeaderName::from_static("x-ratelimit-limit");
 const REMAINING: HeaderName = HeaderName::from_static("x-ratelimit-remaining");
 /// `X-RateLimit-Reset`: when all requests are available again, as JavaScript's `toISOString` writes it.
 const RESET: HeaderName = HeaderName::from_static("x-ratelimit-reset");
+/// `X-RateLimit-Existed`: whether a reset has found a count. A header, because the body is the guide's.
+const EXISTED: HeaderName = HeaderName::from_static("x-ratelimit-existed");
 
 /// `POST /check`: checks the path's limiter, or the one of the body's `type` and `identifier`. Without a `config`, the
 /// policy of the `type` is the limit.
@@ -156,7 +158,12 @@ pub(super) fn no_policy(type_: &str) -> Error {
 async fn forget(api: &Api, key: Option<IdempotencyKey>, reset: Reset) -> Result<Response, Problem> {
     let Answered { outcome, replayed } = api.proposer.execute(key, Operation::Reset(reset)).await?;
     match outcome {
-        Outcome::Reset => Ok(mark(json_response(&Done { success: true }), replayed)),
+        Outcome::Reset { existed } => {
+            let mut response = json_response(&Done { success: true });
+            let existed = HeaderValue::from_static(if existed { "true" } else { "false" });
+            response.headers_mut().insert(EXISTED, existed);
+            Ok(mark(response, replayed))
+        }
         other => Err(Problem(error::unexpected(&other))),
     }
 }

@@ -220,8 +220,8 @@ pub(super) fn unexpected(outcome: &Outcome) -> Error {
         Outcome::Refused(Refusal::LimitsFull) => Error::invalid(
             "too_many_limits",
             format!(
-                "an identifier can have at most {} named limits at a time",
-                limits::NAMED_LIMITS_MAX
+                "an identifier can have counts under at most {} limits at a time",
+                limits::COUNTS_MAX
             ),
         ),
         Outcome::Refused(Refusal::OnlyReserved) => Error::invalid(
@@ -236,12 +236,12 @@ pub(super) fn unexpected(outcome: &Outcome) -> Error {
         Outcome::Refused(Refusal::ReservationSettled) => Error::new(
             Kind::Conflict,
             "reservation_settled",
-            "the reservation was settled in another way; nothing was changed",
+            "the reservation is settled already; nothing was changed",
         ),
         Outcome::Refused(Refusal::ReservationExpired) => Error::new(
             Kind::Conflict,
             "reservation_expired",
-            "the reservation has expired, so it cannot be extended; it can still be committed",
+            "the reservation has expired, and holds nothing any more: reserve again, with a new idempotency key",
         ),
         Outcome::Refused(Refusal::ReservationsFull) => Error::new(
             Kind::StorageFull,
@@ -262,8 +262,9 @@ pub(super) fn unexpected(outcome: &Outcome) -> Error {
             Kind::Conflict,
             "exceptions_full",
             format!(
-                "there are already {} exceptions, which is the maximum",
-                limits::EXCEPTIONS_MAX
+                "at most {} identifiers can have exceptions, and each at most {} at a time",
+                limits::EXCEPTIONS_MAX,
+                limits::EXCEPTION_LAYERS_MAX
             ),
         ),
         Outcome::Refused(Refusal::ClockDiffers) => Error::new(

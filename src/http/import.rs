@@ -10,12 +10,13 @@ use axum::http::Uri;
 use axum::response::Response;
 
 use api::{ImportBatch, ImportResult, Results, read_exactly};
-use common::error::{Error, Result};
+use common::error::Result;
 use machine::{
     Import, ImportedEntry, Namespace, Operation, Outcome, Placed, Settings, import, shard_of,
 };
 
 use super::body::Payload;
+use super::parameters::{flag, named};
 use super::target::at_root;
 use super::{Api, error, json, json_response};
 use crate::bindings::Class;
@@ -107,27 +108,10 @@ fn result(placed: Placed) -> ImportResult {
 
 /// Parses the query string. Unknown and repeated parameters are refused.
 fn options(text: &str) -> Result<Options> {
-    let (mut keep_expired, mut dry_run) = (None, None);
-    for pair in text.split('&').filter(|pair| !pair.is_empty()) {
-        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        let invalid = |rule: &str| Error::invalid("invalid_parameter", format!("{name} {rule}"));
-        let slot = match name {
-            "keepExpired" => &mut keep_expired,
-            "dryRun" => &mut dry_run,
-            _ => return Err(invalid("is not a parameter of /admin/import")),
-        };
-        let value = match value {
-            "true" => true,
-            "false" => false,
-            _ => return Err(invalid("must be true or false")),
-        };
-        if slot.replace(value).is_some() {
-            return Err(invalid("appears twice"));
-        }
-    }
+    let [keep_expired, dry_run] = named(text, ["keepExpired", "dryRun"])?;
     Ok(Options {
-        keep_expired: keep_expired.unwrap_or_default(),
-        dry_run: dry_run.unwrap_or_default(),
+        keep_expired: flag("keepExpired", keep_expired.as_deref())?,
+        dry_run: flag("dryRun", dry_run.as_deref())?,
     })
 }
 

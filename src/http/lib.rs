@@ -39,6 +39,7 @@ mod request;
 mod request_id;
 mod request_log;
 mod reserve;
+mod restarts;
 mod routes;
 mod settings;
 mod standard_headers;

@@ -8,10 +8,10 @@ use axum::response::Response;
 
 use api::{LimitCount, Limiter, TopLimiter, TopLimiters};
 use common::error::{Error, Result};
-use common::limit::{Algorithm, Limit};
+use common::limit::Limit;
 use common::limits::{TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX};
-use machine::limiter::{self, Count, Counters};
-use machine::policy::{self, Exception};
+use machine::limiter::{Applied, Count, Counters, Tally};
+use machine::policy::{self, Exception, ExceptionRecord};
 use query::objects::{LimiterStatus, status};
 
 use super::asker::Asker;
@@ -26,8 +26,7 @@ use crate::error::Problem;
 /// `GET /admin/limiters/{binding}/…`: shows a limiter without counting a request.
 ///
 /// The limit is the policy of `type` or, without a `type`, of the part of the object's name before the identifier, with the
-/// identifier's exception. The counter does not store its limit. So without a policy, no limit is shown, and the window's
-/// end is the one that the last check returned.
+/// identifier's exceptions. Other counts are shown with the limit that has last counted there.
 pub(super) async fn show(
     State(api): State<Arc<Api>>,
     asker: Asker,
@@ -52,21 +51,23 @@ pub(super) async fn show(
     let rule = match &type_ {
         Some(type_) => {
             let (state, identifier) = (api.cluster.state(), identifier.as_deref().unwrap_or(""));
-            policy::of_identifier(state, binding.namespace.id(), type_, identifier, now_ms)
+            policy::layers(state, binding.namespace.id(), type_, identifier, now_ms)
                 .map_err(Error::unreadable)?
         }
         None => None,
     };
-    let exception = rule.as_ref().and_then(|(_, record)| Some(&record.as_ref()?.exception));
-    let policy = match (&rule, exception) {
-        (None, _) | (_, Some(Exception::Unlimited)) => &[][..],
-        (_, Some(Exception::Limits(limits))) => limits,
-        (Some((policy, _)), _) => &policy.limits,
-    };
+    let layers = rule.iter().flat_map(|(_, layers)| layers);
+    let is_block = |layer: &&ExceptionRecord| matches!(layer.exception, Exception::Blocked { .. });
+    let is_blocked = layers.clone().next().is_some_and(|top| is_block(&top));
+    let excepted = layers.clone().find(|layer| !is_block(layer));
+    let excepted = excepted.map(|layer| (layer.exception.limits(), layer.updated_ms));
+    let policy = rule.as_ref().map(|(policy, _)| (&policy.limits[..], policy.updated_ms));
+    let (limits, since_ms) = excepted.or(policy).unwrap_or_default();
+    let policy = Applied { limits, is_guide: false, since_ms };
     let mut cell = cell.unwrap_or_default();
     cell.correct(&api.cluster.progress().borrow().clock);
     let mut limits = counts(&cell.counters, policy, now_ms);
-    if let Some(Exception::Blocked { .. }) = exception {
+    if is_blocked {
         limits.iter_mut().for_each(|limit| limit.remaining = Some(0));
     }
     Ok(json_response(&Limiter {
@@ -121,39 +122,34 @@ fn type_of(name: &str, identifier: &str) -> Option<String> {
 }
 
 /// What the limits of a policy have counted, and what other limits have.
-fn counts(counters: &Counters, policy: &[Limit], now_ms: u64) -> Vec<LimitCount> {
-    let of_policy = policy.iter().map(|limit| {
-        let counter = counters.get(limit);
-        let (ruling, _) = limiter::take(counter, limit, 0, Count::Checked, now_ms);
-        let open = counter.and_then(|counter| counter.adapted(limit, now_ms));
+fn counts(counters: &Counters, policy: Applied<'_>, now_ms: u64) -> Vec<LimitCount> {
+    let shown = |limit: &Limit, tally: Option<&Tally>| LimitCount {
+        name: limit.name.clone(),
+        algorithm: limit.algorithm,
+        rule: limit.to_string(),
+        count: tally.map_or(0, |tally| tally.counter.count_at(now_ms)),
+        reset_time: tally.map(|tally| tally.counter.ends_ms()),
+        limit: None,
+        remaining: None,
+    };
+    let of_policy = policy.limits.iter().map(|limit| {
+        let (ruling, _) = counters.rule(policy, limit, (0, Count::Checked), now_ms);
+        let shown = shown(limit, counters.get(limit, false, now_ms));
+        let count =
+            if ruling.remaining > 0 { ruling.limit - ruling.remaining } else { shown.count };
         LimitCount {
-            name: limit.name.clone(),
-            algorithm: limit.algorithm,
-            count: open.as_ref().map_or(0, |counter| counter.count_at(now_ms)),
-            reset_time: open.map(|_| ruling.reset_ms),
+            count,
+            reset_time: shown.reset_time.filter(|_| count > 0).map(|_| ruling.reset_ms),
             limit: Some(ruling.limit),
             remaining: Some(ruling.remaining),
+            ..shown
         }
     });
-    let is_concurrent = |algorithm| algorithm == Algorithm::Concurrency;
-    let others = counters.iter().filter(|(name, counter)| {
-        let is_concurrent_one = is_concurrent(counter.algorithm());
-        let is_it = |limit: &Limit| {
-            limit.name.as_deref() == *name && is_concurrent(limit.algorithm) == is_concurrent_one
-        };
-        !policy.iter().any(is_it)
+    let others = counters.0.iter().filter(|tally| {
+        now_ms < tally.counter.ends_ms()
+            && !policy.limits.iter().any(|one| one.shares_count(&tally.limit))
     });
-    let others = others.filter(|(_, counter)| now_ms < counter.ends_ms()).map(|(name, counter)| {
-        LimitCount {
-            name: name.map(str::to_owned),
-            algorithm: counter.algorithm(),
-            count: counter.count_at(now_ms),
-            reset_time: Some(counter.ends_ms()),
-            limit: None,
-            remaining: None,
-        }
-    });
-    of_policy.chain(others).collect()
+    of_policy.chain(others.map(|tally| shown(&tally.limit, Some(tally)))).collect()
 }
 
 #[cfg(test)]
@@ -163,19 +159,21 @@ mod tests {
 
     #[test]
     fn a_policy_says_when_the_window_ends_and_what_is_left() {
-        let window = Window { count: 3, start_ms: 1_000, ends_ms: 3_000 };
-        let counters =
-            Counters { unnamed: Some(Counter::FixedWindow(window)), ..Counters::default() };
-        let policy = |requests, window_ms| vec![Limit::new(requests, window_ms)];
-        let numbers = |policy: Vec<Limit>, now_ms| {
-            let counts = counts(&counters, &policy, now_ms);
-            counts.first().map(|one| [Some(one.count), one.reset_time, one.remaining])
+        let window = Window { count: 3, start_ms: 1_000, ends_ms: 2_000, ..Window::default() };
+        let (limit, counter) = (Limit::new(5, 1_000), Counter::FixedWindow(window));
+        let counters = Counters(vec![Tally { limit, is_guide: false, counter }]);
+        let numbers = |limits: &[Limit], now_ms| -> Vec<_> {
+            let counts =
+                counts(&counters, Applied { limits, is_guide: false, since_ms: 0 }, now_ms);
+            counts.iter().map(|one| (one.count, one.reset_time, one.remaining)).collect()
         };
-        assert_eq!(numbers(vec![], 2_999), Some([Some(3), Some(3_000), None]));
-        assert_eq!(numbers(vec![], 3_000), None);
-        assert_eq!(numbers(policy(5, 1_000), 1_999), Some([Some(3), Some(2_000), Some(2)]));
-        assert_eq!(numbers(policy(5, 1_000), 2_000), Some([Some(0), None, Some(5)]));
-        assert_eq!(numbers(policy(2, 1_000), 1_000), Some([Some(3), Some(2_000), Some(0)]));
+        let other = (3, Some(2_000), None);
+        assert_eq!(numbers(&[], 1_999), [other]);
+        assert_eq!(numbers(&[], 2_000), []);
+        assert_eq!(numbers(&[Limit::new(5, 1_000)], 1_999), [(3, Some(2_000), Some(2))]);
+        assert_eq!(numbers(&[Limit::new(5, 1_000)], 2_000), [(0, None, Some(5))]);
+        assert_eq!(numbers(&[Limit::new(2, 1_000)], 1_000), [(3, Some(2_000), Some(0))]);
+        assert_eq!(numbers(&[Limit::new(2, 10)], 1_000), [(0, None, Some(2)), other]);
     }
 
     #[test]

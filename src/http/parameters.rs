@@ -111,6 +111,11 @@ pub(super) fn named<const N: usize>(text: &str, names: [&str; N]) -> Result<[Opt
     Ok(values)
 }
 
+/// A parameter that is `true` or `false`; by default `false`.
+pub(super) fn flag(name: &str, text: Option<&str>) -> Result<bool> {
+    text.map_or(Ok(false), str::parse).map_err(|_| invalid(format!("{name} must be true or false")))
+}
+
 /// `limit`: from 1 to `most`.
 pub(super) fn limit(text: Option<&str>, default: usize, most: usize) -> Result<usize> {
     let Some(text) = text else { return Ok(default) };

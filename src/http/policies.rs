@@ -12,12 +12,13 @@ use axum::response::Response;
 use serde_json::json;
 
 use api::{
-    Deleted, Done, ExceptedIdentifier, Exception, Exceptions, NewPolicy, Policies, Policy, Rule,
+    Deleted, ExceptedIdentifier, Exception, Exceptions, NewPolicy, Policies, Policy, Rule,
     RuleSource,
 };
 use common::bounded::TimeMs;
 use common::descriptor;
 use common::error::{Error, Kind, Result};
+use common::limit::Limit;
 use machine::policy::{self, ExceptionRecord, StoredPolicy};
 use machine::{Operation, Outcome, Refusal, SetException, SetPolicy, View};
 
@@ -25,11 +26,15 @@ use super::auth::with_details;
 use super::body::Payload;
 use super::check::iso;
 use super::json::check_name;
+use super::parameters::{flag, named};
 use super::percent::percent_decode;
 use super::target::at_root;
-use super::{Api, envoy, error, json_response};
+use super::{Api, envoy, error, json_response, restarts};
 use crate::bindings::{Binding, Class};
 use crate::error::Problem;
+
+/// The parameters of these routes. All but the first are only for `PUT`.
+const PARAMETERS: [&str; 3] = ["binding", "dryRun", "confirm"];
 
 /// `GET /admin/policies`: the policies of all bindings, or of one.
 pub(super) async fn list(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
@@ -67,8 +72,8 @@ pub(super) async fn put(
     let policy: NewPolicy = body.read_exactly()?;
     let what = json!(&policy);
     let policy = machine::NewPolicy { limits: policy.limits, is_shadow: policy.shadow };
-    let set = set(&api, &uri, &headers, Some(policy)).await;
-    let response = set.map(|_| json_response(&Done { success: true }));
+    let limits = policy.limits.clone();
+    let response = store(&api, &uri, &limits, set(&api, &uri, &headers, Some(policy))).await;
     Ok(with_details(response, what))
 }
 
@@ -78,8 +83,38 @@ pub(super) async fn delete(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
+    // A `dryRun` must not be ignored.
+    named(uri.query().unwrap_or_default(), ["binding"])?;
     let existed = set(&api, &uri, &headers, None).await?;
     Ok(json_response(&Deleted { success: true, existed }))
+}
+
+/// Carries out `set`, which stores `limits`, unless it is a dry run or has to be confirmed: see [`restarts`].
+async fn store(
+    api: &Api,
+    uri: &Uri,
+    limits: &[Limit],
+    set: impl Future<Output = Result<bool>>,
+) -> Result<Response> {
+    let (binding, type_, identifier) = target(api, uri)?;
+    let [_, dry_run, confirm] = named(uri.query().unwrap_or_default(), PARAMETERS)?;
+    let (is_dry_run, is_confirmed) =
+        (flag("dryRun", dry_run.as_deref())?, flag("confirm", confirm.as_deref())?);
+    let (namespace, now_ms) = (binding.namespace.id(), api.cluster.now_ms());
+    let read = |view: &dyn View| policy::layers(view, namespace, &type_, &identifier, now_ms);
+    let before = match api.cluster.read(read).await? {
+        Some((policy, layers)) => {
+            let excepted = layers.iter().flat_map(|layer| layer.exception.limits());
+            excepted.chain(&*policy.limits).cloned().collect()
+        }
+        None if identifier.is_empty() => Vec::new(),
+        None => return Err(no_policy(&type_, binding)),
+    };
+    let stored = restarts::judge(&before, limits, is_confirmed || is_dry_run)?;
+    if !is_dry_run {
+        set.await?;
+    }
+    Ok(json_response(&stored))
 }
 
 /// Stores or removes a policy. Returns whether there was one before.
@@ -129,9 +164,11 @@ pub(super) async fn exceptions(State(api): State<Arc<Api>>, uri: Uri) -> Result<
 pub(super) async fn explain(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
     let (binding, type_, identifier) = target(&api, &uri)?;
     let (namespace, now_ms) = (binding.namespace.id(), api.cluster.now_ms());
-    let read =
-        |view: &dyn View| policy::of_identifier(view, namespace, &type_, &identifier, now_ms);
-    let (mut revision, found) = (0, api.cluster.read(read).await?);
+    let read = |view: &dyn View| policy::layers(view, namespace, &type_, &identifier, now_ms);
+    let found = api.cluster.read(read).await?;
+    let revision = found.as_ref().map_or(0, |(_, layers)| policy::revision_of(layers));
+    let beneath = found.as_ref().and_then(|(_, layers)| layers.get(1).cloned()).map(shown);
+    let found = found.map(|(record, layers)| (record, layers.into_iter().next()));
     let (source, shadow, rule) = match found {
         None => (RuleSource::None, false, Exception::default()),
         Some((record, None)) => {
@@ -139,19 +176,20 @@ pub(super) async fn explain(State(api): State<Arc<Api>>, uri: Uri) -> Result<Res
             let rule = Exception { unlimited: limits.is_none(), limits, ..Exception::default() };
             (RuleSource::Policy, record.is_shadow, rule)
         }
-        Some((record, Some(exception))) => {
-            revision = exception.revision;
-            (RuleSource::Exception, record.is_shadow, shown(exception))
-        }
+        Some((record, Some(top))) => (RuleSource::Exception, record.is_shadow, shown(top)),
     };
-    let applies = match &rule {
-        Exception { limits: Some(limits), .. } if shadow => {
-            format!("{limits}, as a shadow policy, which refuses nobody")
-        }
+    let describe = |rule: &Exception| match rule {
         Exception { limits: Some(limits), .. } => limits.to_string(),
         Exception { blocked: true, .. } => "it is blocked".to_owned(),
         _ => "it has no limit".to_owned(),
     };
+    let mut applies = describe(&rule);
+    if shadow && !rule.unlimited {
+        applies += ", as a shadow policy, which refuses nobody";
+    }
+    if let Some(beneath) = &beneath {
+        applies = format!("{applies}; beneath it lies another exception: {}", describe(beneath));
+    }
     let until = rule.until.map(|until| iso(until.get())).transpose()?;
     let until = until.map(|until| format!(" until {until}"));
     let explanation = match source {
@@ -201,17 +239,19 @@ pub(super) async fn put_exception(
         (None, false, true, None) => return Err(invalid("until: blocked needs it")),
         _ => return Err(invalid("expected one of limits, unlimited and blocked")),
     };
-    let set = set_exception(&api, &uri, &headers, Some(exception), until_ms).await;
-    let response = set.map(|_| json_response(&Done { success: true }));
+    let limits = exception.limits().to_vec();
+    let set = set_exception(&api, &uri, &headers, Some(exception), until_ms);
+    let response = store(&api, &uri, &limits, set).await;
     Ok(with_details(response, what))
 }
 
-/// `DELETE /admin/policies/{type}/identifiers/{identifier}`.
+/// `DELETE /admin/policies/{type}/identifiers/{identifier}`: deletes the exception that applies. One beneath it applies again.
 pub(super) async fn delete_exception(
     State(api): State<Arc<Api>>,
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
+    named(uri.query().unwrap_or_default(), ["binding"])?;
     let existed = set_exception(&api, &uri, &headers, None, None).await?;
     Ok(json_response(&Deleted { success: true, existed }))
 }
@@ -278,18 +318,8 @@ fn find<'a>(api: &'a Api, name: &str) -> Result<&'a Binding> {
 
 /// The binding that the query string names. Unknown and repeated parameters are refused.
 fn binding_named(uri: &Uri) -> Result<Option<String>> {
-    let mut named = None;
-    for pair in uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
-        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        let invalid = |rule: &str| Error::invalid("invalid_parameter", format!("{name} {rule}"));
-        if name != "binding" {
-            return Err(invalid("is no parameter of /admin/policies; binding is"));
-        }
-        if named.replace(percent_decode(value, "the binding's name")?).is_some() {
-            return Err(invalid("appears twice"));
-        }
-    }
-    Ok(named)
+    let [binding, ..] = named(uri.query().unwrap_or_default(), PARAMETERS)?;
+    Ok(binding)
 }
 
 fn view(api: &Api, StoredPolicy { namespace, type_, record }: StoredPolicy) -> Policy {

@@ -83,7 +83,8 @@ fn table() -> Vec<Route> {
             .doc("extend", "Let a reservation expire later",
                 |it| operations::reservation(it).takes_exactly::<api::Extend>()),
         post("/reset", CHECK, check::reset).on(RateLimiter).idempotent()
-            .doc("reset", "Reset a count", |it| it.takes::<api::Reset>().answers::<api::Done>()),
+            .doc("reset", "Reset a count", |it| it.takes::<api::Reset>().answers::<api::Done>()
+                .header(200, "X-RateLimit-Existed", "Whether there was a count.", "boolean")),
         post("/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit", CHECK, envoy::should_rate_limit)
             .class(RateLimiter).undocumented(),
         post("/kuadrant.service.ratelimit.v1.RateLimitService/CheckRateLimit", CHECK, envoy::check)
@@ -192,7 +193,7 @@ fn table() -> Vec<Route> {
                     .header(200, "ETag", "The policy's `revision` in quotes.", "string")),
         put("/admin/policies/{type}", ADMIN, policies::put)
             .doc("putPolicy", "Create or change the policy of a type",
-                |it| operations::changed_policy(it).takes_exactly::<api::NewPolicy>().answers::<api::Done>()),
+                |it| operations::new_limits(operations::changed_policy(it)).takes_exactly::<api::NewPolicy>()),
         delete("/admin/policies/{type}", ADMIN, policies::delete)
             .doc("deletePolicy", "Delete the policy of a type",
                 |it| operations::changed_policy(it).answers::<api::Deleted>()),
@@ -204,9 +205,9 @@ fn table() -> Vec<Route> {
                 |it| operations::exception(it).answers::<api::Rule>()),
         put("/admin/policies/{type}/identifiers/{identifier}", ADMIN, policies::put_exception)
             .doc("putException", "Except an identifier from the policy of its type",
-                |it| operations::changed_exception(it).takes_exactly::<api::Exception>().answers::<api::Done>()),
+                |it| operations::new_limits(operations::changed_exception(it)).takes_exactly::<api::Exception>()),
         delete("/admin/policies/{type}/identifiers/{identifier}", ADMIN, policies::delete_exception)
-            .doc("deleteException", "Delete the exception of an identifier",
+            .doc("deleteException", "Delete the exception that applies to an identifier",
                 |it| operations::changed_exception(it).answers::<api::Deleted>()),
         get("/admin/tokens", ADMIN, tokens::list)
             .doc("tokens", "List the API tokens", |it| it.answers::<api::Tokens>()),

@@ -292,7 +292,7 @@ pub struct SetException {
     pub type_: String,
     /// The identifier.
     pub identifier: String,
-    /// What applies; `None` removes the exception.
+    /// What applies; `None` removes the top exception.
     pub exception: Option<Exception>,
     /// When the exception is over, in ms since the Unix epoch; `None` if it stays.
     pub until_ms: Option<u64>,

@@ -25,7 +25,7 @@ use super::command::{IdempotencyKey, Operation};
 use super::keys::{self, Alarm};
 use super::outcome::{Answered, Outcome, Refusal};
 use super::table::{Overlay, Table, View, damaged, read};
-use super::{Registers, Transaction};
+use super::{Registers, Transaction, reservation};
 
 /// The stored record of a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -146,7 +146,8 @@ impl KeysRecord {
         let mut answered = Vec::with_capacity(operations.len());
         for (place, operation) in (0..).zip(operations) {
             if let Some(outcome) = record.answers.get(&place) {
-                answered.push(Answered { outcome: outcome.clone(), replayed: true });
+                let outcome = reservation::replayed(tx, outcome.clone())?;
+                answered.push(Answered { outcome, replayed: true });
                 continue;
             }
             let outcome = operation.carry_out(tx)?;

@@ -22,7 +22,10 @@ pub enum Outcome {
     /// The reservation's state, after it was settled or extended, now or earlier.
     Settled(Reservation),
     /// The identifier has no counters any more.
-    Reset,
+    Reset {
+        /// Whether anything was counted.
+        existed: bool,
+    },
     /// Counted requests were given back.
     Refunded {
         /// The most that a limit gave back: the requested amount, or its whole count if that is smaller.
@@ -264,7 +267,7 @@ pub enum Refusal {
     UnknownLimit,
     /// A check costs more than its limit can ever admit.
     CostExceedsLimit,
-    /// The identifier has the maximum number of named limits, and this name is new.
+    /// The identifier has the maximum number of counts, and this limit has none yet.
     LimitsFull,
     /// The maximum number of legal holds is in force, and this one is new.
     LegalHoldsFull,

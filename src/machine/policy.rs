@@ -3,19 +3,22 @@
 //! Policies are the same for all callers, and change for all of them at once. A check uses the policy that is stored
 //! when the check is applied. A policy can have exceptions for single identifiers.
 //!
+//! An identifier's exceptions lie over each other, and the top one applies. One without an end is at the bottom. One with
+//! an end is put on top, so that what was there applies again afterwards.
+//!
 //! Invariants:
 //! - [`PoliciesRecord`] has the numbers of rows, and [`PolicyRecord::exceptions`] the number of a policy's exceptions.
 //! - Each change of a row has its own revision, even if it restores an earlier limit. So a reader who finds the same
 //!   revision twice knows that nothing has changed in between.
-//! - An exception that is over is stored until its place is needed.
+//! - An identifier's exceptions are one row, and count as one. When they are over, it is stored until its place is needed.
 
 use std::io;
 
 use serde::{Deserialize, Serialize};
 
 use common::codec;
-use common::limit::Limits;
-use common::limits::{EXCEPTIONS_MAX, POLICIES_MAX};
+use common::limit::{Limit, Limits};
+use common::limits::{EXCEPTION_LAYERS_MAX, EXCEPTIONS_MAX, POLICIES_MAX};
 
 use super::command::{SetException, SetPolicy};
 use super::object::NamespaceId;
@@ -47,11 +50,21 @@ pub enum Exception {
     Limits(Limits),
     /// No limit. Nothing is counted.
     Unlimited,
-    /// Every check is refused, also by a shadow policy.
+    /// Every check is refused, unless the policy is a shadow.
     Blocked {
         /// Until this time, in ms since the Unix epoch.
         until_ms: u64,
     },
+}
+
+impl Exception {
+    /// Its limits, if it has any.
+    pub fn limits(&self) -> &[Limit] {
+        match self {
+            Self::Limits(limits) => limits,
+            Self::Unlimited | Self::Blocked { .. } => &[],
+        }
+    }
 }
 
 /// The stored record of an exception.
@@ -61,14 +74,42 @@ pub struct ExceptionRecord {
     pub exception: Exception,
     /// When the exception is over, in ms since the Unix epoch; `None` if it stays.
     pub until_ms: Option<u64>,
+    /// When it was stored, in ms since the Unix epoch.
+    pub updated_ms: u64,
     /// [`PoliciesRecord::changes`] when it was stored.
     pub revision: u64,
 }
 
 impl ExceptionRecord {
-    fn is_over(&self, now_ms: u64) -> bool {
-        self.until_ms.is_some_and(|until_ms| until_ms <= now_ms)
+    /// When the exception is over, in ms since the Unix epoch; `u64::MAX` if it stays.
+    pub fn ends_ms(&self) -> u64 {
+        self.until_ms.unwrap_or(u64::MAX)
     }
+
+    /// Whether this new exception takes the place of `old`. A block only replaces a block, because it may be lifted early.
+    fn replaces(&self, old: &Self) -> bool {
+        let is_block = |one: &Self| matches!(one.exception, Exception::Blocked { .. });
+        match (self.until_ms, old.until_ms) {
+            (None, None) => true,
+            (Some(_), Some(_)) if is_block(self) => is_block(old),
+            (Some(new_ms), Some(old_ms)) => old_ms <= new_ms || old.exception == self.exception,
+            _ => false,
+        }
+    }
+}
+
+/// The row of an identifier's exceptions, from the top down.
+pub type Layers = Vec<ExceptionRecord>;
+
+/// Those of `layers` that are not over at `now_ms`.
+fn in_force(mut layers: Layers, now_ms: u64) -> Layers {
+    layers.retain(|layer| layer.until_ms.is_none_or(|until_ms| now_ms < until_ms));
+    layers
+}
+
+/// The revision of an identifier's exceptions; 0 if there are none.
+pub fn revision_of(layers: &[ExceptionRecord]) -> u64 {
+    layers.iter().map(|layer| layer.revision).max().unwrap_or(0)
 }
 
 /// The stored totals of all policies.
@@ -146,45 +187,49 @@ pub(super) fn set_at(
     Ok(Outcome::Set { existed })
 }
 
-/// Stores or removes an exception. The type must have a policy. Storing the same one again changes nothing.
+/// Stores an exception, or removes the top one. The type must have a policy. Storing the same one again changes nothing.
 pub(super) fn set_exception(tx: &mut Transaction, set: &SetException) -> io::Result<Outcome> {
     let SetException { namespace, type_, identifier, exception, until_ms, revision } = set;
     if find(&tx.rows, *namespace, type_)?.is_none() {
         return Ok(Outcome::Refused(Refusal::NoPolicy));
     }
     let (key, now_ms) = (keys::exception(*namespace, type_, identifier), tx.now_ms());
-    let before: Option<ExceptionRecord> = read(&tx.rows, Table::Register, &key)?;
-    let current = before.as_ref().filter(|before| !before.is_over(now_ms));
-    let existed = current.is_some();
-    let stored = current.map(|current| (&current.exception, current.until_ms));
-    if stored == exception.as_ref().map(|new| (new, *until_ms)) {
+    let stored: Option<Layers> = read(&tx.rows, Table::Register, &key)?;
+    let was_stored = u64::from(stored.is_some());
+    let mut layers = in_force(stored.unwrap_or_default(), now_ms);
+    let existed = !layers.is_empty();
+    let place = if until_ms.is_some() { layers.first() } else { layers.last() };
+    let there = place.map(|there| (&there.exception, there.until_ms));
+    if there == exception.as_ref().map(|new| (new, *until_ms)) {
         // As for a policy, this change may have been sent before.
         return Ok(Outcome::Set { existed });
     }
-    if revision.is_some_and(|wanted| current.map_or(0, |current| current.revision) != wanted) {
+    if revision.is_some_and(|wanted| revision_of(&layers) != wanted) {
         return Ok(Outcome::Refused(Refusal::RevisionChanged));
     }
-    let is_new = before.is_none() && exception.is_some();
-    if is_new && all(&tx.rows)?.exceptions >= EXCEPTIONS_MAX && !remove_ended(tx)? {
+    if let Some(exception) = exception.clone() {
+        let revision = all(&tx.rows)?.changes + 1;
+        let new = ExceptionRecord { exception, until_ms: *until_ms, updated_ms: now_ms, revision };
+        layers.retain(|old| !new.replaces(old));
+        layers.insert(if until_ms.is_some() { 0 } else { layers.len() }, new);
+    } else {
+        layers.remove(0);
+    }
+    if layers.len() > EXCEPTION_LAYERS_MAX
+        || (was_stored == 0 && all(&tx.rows)?.exceptions >= EXCEPTIONS_MAX && !remove_ended(tx)?)
+    {
         return Ok(Outcome::Refused(Refusal::ExceptionsFull));
     }
     let policy = find(&tx.rows, *namespace, type_)?;
     let mut policy = policy.ok_or_else(|| damaged("a policy that has just been there"))?;
     let mut all = all(&tx.rows)?;
     all.changes += 1;
-    let is_stored = u64::from(before.is_some());
-    match exception {
-        Some(exception) => {
-            (all.exceptions, policy.exceptions) =
-                (all.exceptions + 1 - is_stored, policy.exceptions + 1 - is_stored);
-            let (exception, until_ms, revision) = (exception.clone(), *until_ms, all.changes);
-            let record = ExceptionRecord { exception, until_ms, revision };
-            tx.rows.write(Table::Register, key, &record);
-        }
-        None => {
-            (all.exceptions, policy.exceptions) = (all.exceptions - 1, policy.exceptions - 1);
-            tx.rows.delete(Table::Register, key);
-        }
+    for count in [&mut all.exceptions, &mut policy.exceptions] {
+        *count = *count + u64::from(!layers.is_empty()) - was_stored;
+    }
+    match layers.is_empty() {
+        true => tx.rows.delete(Table::Register, key),
+        false => tx.rows.write(Table::Register, key, &layers),
     }
     tx.rows.write(Table::Register, keys::policy(*namespace, type_), &policy);
     tx.rows.write(Table::Register, keys::POLICIES.to_vec(), &all);
@@ -198,7 +243,8 @@ fn remove_ended(tx: &mut Transaction) -> io::Result<bool> {
     let before = all.exceptions;
     for StoredPolicy { namespace, type_, mut record } in list(&tx.rows)? {
         if record.exceptions > 0 {
-            let removed = remove_exceptions(tx, namespace, &type_, |one| one.is_over(now_ms))?;
+            let are_over = |layers| in_force(layers, now_ms).is_empty();
+            let removed = remove_exceptions(tx, namespace, &type_, are_over)?;
             (record.exceptions, all.exceptions) =
                 (record.exceptions - removed, all.exceptions - removed);
             tx.rows.write(Table::Register, keys::policy(namespace, &type_), &record);
@@ -213,12 +259,12 @@ fn remove_exceptions(
     tx: &mut Transaction,
     namespace: NamespaceId,
     type_: &str,
-    is_wanted: impl Fn(&ExceptionRecord) -> bool,
+    is_wanted: impl Fn(Layers) -> bool,
 ) -> io::Result<u64> {
     let mut removed = 0;
     let (from, to) = keys::exceptions(namespace, type_);
     for (key, value) in tx.rows.scan(Table::Register, &from, &to, usize::MAX)? {
-        if is_wanted(&codec::decode(&value)?) {
+        if is_wanted(codec::decode(&value)?) {
             tx.rows.delete(Table::Register, key);
             removed += 1;
         }
@@ -249,15 +295,30 @@ pub fn of_identifier(
     identifier: &str,
     now_ms: u64,
 ) -> io::Result<Option<(PolicyRecord, Option<ExceptionRecord>)>> {
+    let found = layers(view, namespace, type_, identifier, now_ms)?;
+    Ok(found.map(|(policy, layers)| (policy, layers.into_iter().next())))
+}
+
+/// Reads the policy of a type, if there is one, and an identifier's exceptions at `now_ms`, from the top down.
+///
+/// # Errors
+/// If the view cannot be read or is damaged.
+pub fn layers(
+    view: &dyn View,
+    namespace: NamespaceId,
+    type_: &str,
+    identifier: &str,
+    now_ms: u64,
+) -> io::Result<Option<(PolicyRecord, Layers)>> {
     let Some(policy) = find(view, namespace, type_)? else { return Ok(None) };
-    let exception: Option<ExceptionRecord> = match policy.exceptions {
+    let layers = match policy.exceptions {
         0 => None,
         _ => read(view, Table::Register, &keys::exception(namespace, type_, identifier))?,
     };
-    Ok(Some((policy, exception.filter(|exception| !exception.is_over(now_ms)))))
+    Ok(Some((policy, in_force(layers.unwrap_or_default(), now_ms))))
 }
 
-/// Lists the exceptions of a policy that apply at `now_ms`, by identifier. `None` if the type has no policy.
+/// Lists the exceptions of a policy at `now_ms`, by identifier and from the top down. `None` if the type has no policy.
 ///
 /// # Errors
 /// If the view cannot be read or is damaged.
@@ -275,10 +336,8 @@ pub fn exceptions(
     for (key, value) in view.scan(Table::Register, &from, &to, usize::MAX)? {
         let identifier = keys::split_exception(&key, type_);
         let identifier = identifier.ok_or_else(|| damaged("an exception's key"))?;
-        let record: ExceptionRecord = codec::decode(&value)?;
-        if !record.is_over(now_ms) {
-            all.push((identifier.to_owned(), record));
-        }
+        let layers = in_force(codec::decode(&value)?, now_ms);
+        all.extend(layers.into_iter().map(|layer| (identifier.to_owned(), layer)));
     }
     Ok(Some(all))
 }

@@ -30,7 +30,7 @@ use super::clock::Clock;
 use super::command::{Check, CheckAll, CheckLimits, Settle, Settlement};
 use super::idempotency::Room;
 use super::keys::{self, Alarm};
-use super::limiter::{self, Count, Hold};
+use super::limiter::{self, Count, Hold, Mark};
 use super::object::{NamespaceId, ObjectId, ObjectRef};
 use super::outcome::{Decision, NewReservation, Outcome, Refusal, Reservation, ReservationState};
 use super::table::{Overlay, Table, View, damaged, read};
@@ -113,7 +113,9 @@ pub(super) fn check_all(tx: &mut Transaction, all: &CheckAll) -> io::Result<Outc
     }
     let clock = *tx.clock();
     let until_ms = expires_ms.map(|expires_ms| clock.date_ms(expires_ms));
-    let count = until_ms.map_or(Count::Checked, |until_ms| Count::Reserved { until_ms });
+    let number = tx.reservations.all.made + 1;
+    let count =
+        until_ms.map_or(Count::Checked, |until_ms| Count::Reserved(Mark { number, until_ms }));
     let counted = tx.all_or_none(all.checks.len(), |tx| {
         let counted = each(tx, &all.checks, count)?;
         let is_kept = matches!(&counted, Ok((all, _)) if all.iter().all(|one| one.ruling.allowed));
@@ -195,6 +197,24 @@ fn look_again(
     Ok(())
 }
 
+/// What the stored answer of a request says if it is sent again. A reservation is only confirmed while it is held.
+pub(super) fn replayed(tx: &Transaction, mut outcome: Outcome) -> io::Result<Outcome> {
+    let Outcome::CheckedAll { reservation: Some(new), .. } = &mut outcome else {
+        return Ok(outcome);
+    };
+    let record: Option<ReservationRecord> = read(&tx.rows, Table::Reservation, &new.id)?;
+    let Some(record) = record else { return Ok(Outcome::Refused(Refusal::ReservationExpired)) };
+    let Reservation { state, expires_ms } = record.shown(tx.steady_ms(), tx.clock());
+    new.expires_ms = expires_ms;
+    Ok(match state {
+        ReservationState::Held if !record.has_lapsed(tx) => outcome,
+        ReservationState::Held | ReservationState::Expired => {
+            Outcome::Refused(Refusal::ReservationExpired)
+        }
+        _ => Outcome::Refused(Refusal::ReservationSettled),
+    })
+}
+
 /// Commits, releases or extends a reservation. To repeat it changes nothing.
 pub(super) fn settle(tx: &mut Transaction, settle: &Settle) -> io::Result<Outcome> {
     let Settle { namespace, object, id, settlement } = settle;
@@ -202,11 +222,7 @@ pub(super) fn settle(tx: &mut Transaction, settle: &Settle) -> io::Result<Outcom
         return Ok(Outcome::Refused(Refusal::UnknownReservation));
     };
     let now_ms = tx.steady_ms();
-    // If the date has skipped its end, others may have taken its place in a limit of concurrent requests.
-    let has_lapsed =
-        |open: &Open| record.expires_ms.saturating_add_signed(open.offset_ms) <= tx.now_ms();
-    let is_too_late = matches!(settlement, Settlement::Extend { .. })
-        && record.open.as_ref().is_some_and(has_lapsed);
+    let is_too_late = matches!(settlement, Settlement::Extend { .. }) && record.has_lapsed(tx);
     if record.state == ReservationState::Held && (record.expires_ms <= now_ms || is_too_late) {
         // As if a tick had just run.
         expire(tx, id, &mut record)?;
@@ -297,6 +313,12 @@ impl ReservationRecord {
         Reservation { state, expires_ms: clock.date_ms(self.expires_ms) }
     }
 
+    /// Whether the date has skipped its end. Others may then have taken its place in a limit of concurrent requests.
+    fn has_lapsed(&self, tx: &Transaction) -> bool {
+        let ends_ms = |open: &Open| self.expires_ms.saturating_add_signed(open.offset_ms);
+        self.open.as_ref().is_some_and(|open| ends_ms(open) <= tx.now_ms())
+    }
+
     /// The number of identifiers that a tick may have to change for it, at least 1.
     fn identifiers(&self) -> usize {
         self.open.as_ref().map_or(1, |open| open.parts.len().max(1))
@@ -317,7 +339,8 @@ impl Open {
     fn correct(&mut self, clock: &Clock) {
         if let Some(correction) = clock.correction(self.offset_ms) {
             let holds = self.parts.iter_mut().flat_map(|part| &mut part.holds);
-            holds.for_each(|hold| hold.correct(correction));
+            let marks = holds.filter_map(|hold| hold.mark.as_mut());
+            marks.for_each(|mark| correction.apply(&mut mark.until_ms));
         }
         self.offset_ms = clock.offset_ms;
     }

@@ -160,10 +160,10 @@ mod tests {
         let outcomes = callers
             .wait_for(sleep(Duration::from_secs(3)), Error::unknown)
             .await
-            .map(|()| vec![Outcome::Reset; 3]);
+            .map(|()| vec![Outcome::Done; 3]);
         callers.answer(outcomes);
         let unknown = Err("unknown_outcome");
-        let expected = [(3, Ok(Outcome::Reset)), (1, unknown.clone()), (2, unknown)];
+        let expected = [(3, Ok(Outcome::Done)), (1, unknown.clone()), (2, unknown)];
         assert_eq!(answered.await.unwrap(), expected);
     }
 
@@ -188,10 +188,10 @@ mod tests {
         callers.drop_answered(nothing_done).unwrap();
         let left = [Command::Raise { version: 0 }, Command::Raise { version: 2 }];
         assert_eq!(*callers.commands(), left);
-        callers.answer(Ok(vec![Outcome::Reset, Outcome::Raised { version: 2 }]));
+        callers.answer(Ok(vec![Outcome::Done, Outcome::Raised { version: 2 }]));
         let answers = futures_util::future::join_all(answers).await;
         let answers: Vec<_> = answers.into_iter().map(std::result::Result::unwrap).collect();
         let late = Err(nothing_done());
-        assert_eq!(answers, [Ok(Outcome::Reset), late, Ok(Outcome::Raised { version: 2 })]);
+        assert_eq!(answers, [Ok(Outcome::Done), late, Ok(Outcome::Raised { version: 2 })]);
     }
 }

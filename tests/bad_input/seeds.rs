@@ -20,7 +20,7 @@ use tallykeep::common::codec;
 use tallykeep::common::limit::{Cost, Limit};
 use tallykeep::machine::audit::EntryRecord;
 use tallykeep::machine::idempotency::{KeyRecord, KeysRecord};
-use tallykeep::machine::limiter::{Cell, Concurrency, Counter, Counters, Window};
+use tallykeep::machine::limiter::{Cell, Concurrency, Counter, Counters, Tally, Window};
 use tallykeep::machine::session::SessionRecord;
 use tallykeep::machine::{
     Answered, Batch, Check, CheckLimits, Command, Decision, Group, GroupOutcome, IdempotencyKey,
@@ -453,14 +453,14 @@ fn outcomes() -> Vec<Outcome> {
     vec![
         Outcome::SessionOpened { session: 4 },
         Outcome::Checked(decision.clone()),
-        Outcome::Reset,
+        Outcome::Reset { existed: true },
         Outcome::Logged { id: [7; 16] },
         Outcome::Ticked(Ticked { windows: 1, reservations: 4, entries: 2, shards: 3, more: true }),
         Outcome::Refused(Refusal::OtherClass),
         Outcome::Raised { version: 3 },
         Outcome::Several(vec![
             Answered { outcome: Outcome::Checked(decision), replayed: true },
-            Answered { outcome: Outcome::Reset, replayed: false },
+            Answered { outcome: Outcome::Reset { existed: true }, replayed: false },
             Answered { outcome: Outcome::Logged { id: [7; 16] }, replayed: false },
             Answered { outcome: Outcome::Refused(Refusal::OtherClass), replayed: false },
         ]),
@@ -482,13 +482,17 @@ fn values() -> Vec<Seed> {
     let mut add = |name, sort: u8, value: Vec<u8>| {
         seeds.push(("stored_value", name, [&[sort][..], &value].concat()));
     };
-    let window = Window { count: 3, start_ms: 1_000, ends_ms: 61_000 };
+    let window = Window { count: 3, start_ms: 1_000, ends_ms: 61_000, ..Window::default() };
     let counter = Counter::FixedWindow(window);
-    let named = BTreeMap::from([("day".to_owned(), counter.clone())]);
     let until_ms = BTreeMap::from([(61_000, 2)]);
-    let jobs = Counter::Concurrency(Concurrency { since_ms: 1_000, until_ms });
-    let concurrent = BTreeMap::from([("jobs".to_owned(), jobs)]);
-    let counters = Counters { unnamed: Some(counter), named, concurrent };
+    let jobs = Counter::Concurrency(Concurrency { first: 1, until_ms });
+    let tallies = [("5/1s", counter.clone()), ("day=9/day", counter), ("jobs=2,concurrency", jobs)];
+    let tallies = tallies.map(|(limit, counter)| Tally {
+        limit: limit.parse().expect("a limit"),
+        is_guide: false,
+        counter,
+    });
+    let counters = Counters(tallies.into());
     add("cell", 0, codec::encode(&Cell { alarm_ms: 61_000, offset_ms: 0, counters }));
     let record = |state| ObjectRecord { name: Some("wix:1".into()), created_ms: 1_000, state };
     let limiter = LimiterUsage { cells: 2, bytes: 150 };
@@ -546,7 +550,10 @@ fn values() -> Vec<Seed> {
         expires_ms: 61_000,
         removed_ms: 61_440,
         operations: 3,
-        answers: BTreeMap::from([(0, Outcome::Logged { id: [7; 16] }), (2, Outcome::Reset)]),
+        answers: BTreeMap::from([
+            (0, Outcome::Logged { id: [7; 16] }),
+            (2, Outcome::Reset { existed: true }),
+        ]),
     };
     add("kept", 11, codec::encode(&kept));
     let keys = KeysRecord { alarms: 3, from_ms: 1_000, ..KeysRecord::default() };

@@ -3,7 +3,7 @@
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::support::{Answer, Api, Setup, TestCluster, run};
+use crate::support::{Answer, Api, Setup, TestCluster, run, wait_until};
 
 const PATH: &str = "/admin/policies";
 
@@ -311,4 +311,66 @@ async fn a_new_cluster_begins_with_the_policies_of_its_configuration() {
     assert_eq!(types, [("wix", Some(7))]);
     api.post(3, "/check", by_policy("u1", "wix")).await.admitted(7, 5);
     cluster.equal_state().await;
+}
+
+/// Runs `tallykeep policy`, or another command. Returns its exit code, and all that it printed.
+async fn command(api: &Api, line: &str) -> (i32, String) {
+    let arguments: Vec<_> = line.split(' ').chain(["--endpoint", api.url(1)]).collect();
+    let (code, printed, complaint) = run(&arguments).output().await;
+    (code.expect("an exit code"), printed + &complaint)
+}
+
+async fn remaining(api: &Api, identifier: &str, cost: u64) -> Value {
+    let check = json!({"identifier": identifier, "type": "api", "cost": cost});
+    api.post(1, "/check", check.to_string()).await.json()["remaining"].clone()
+}
+
+#[tokio::test]
+async fn nothing_temporary_and_no_forgotten_name_loses_a_quota() {
+    let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
+    let api = cluster.api();
+    let succeeds = async |line| {
+        let (code, printed) = command(api, line).await;
+        assert_eq!(code, 0, "{line}: {printed}");
+        printed
+    };
+    succeeds("policy put api plan=1000/300days").await;
+    succeeds("policy except api paid plan=50000/300days").await;
+    assert_eq!(
+        (remaining(api, "paid", 4000).await, remaining(api, "slowed", 900).await),
+        (json!(46_000), json!(100))
+    );
+
+    let printed = succeeds("policy except api paid --blocked --for 1h").await;
+    assert!(printed.contains("beneath it lies another exception: plan=50000"), "{printed}");
+    assert_eq!(remaining(api, "paid", 1).await, 0);
+    succeeds("policy except api paid --delete").await;
+    assert_eq!(remaining(api, "paid", 0).await, 46_000);
+
+    let printed = succeeds("policy except api slowed 5/1s --for 3s").await;
+    assert!(printed.contains("counts from zero: 5/1s"), "{printed}");
+    wait_until("the throttle is over", async || match remaining(api, "slowed", 1).await {
+        left if left == 99 => Ok(()),
+        left => Err(left.to_string()),
+    })
+    .await;
+
+    for line in ["policy except api slowed 2000/300days", "policy put api 1000/300days 10/1m"] {
+        let (code, printed) = command(api, line).await;
+        assert!(code == 1 && printed.contains("would start from zero"), "{line}: {printed}");
+        let (code, printed) = command(api, &format!("{line} --dry-run")).await;
+        assert!(code == 0 && printed.contains("would count from zero"), "{line}: {printed}");
+        assert_eq!(remaining(api, "slowed", 0).await, 99, "{line}");
+    }
+    succeeds("policy put api 1000/300days 2000/1m --confirm").await;
+    assert_eq!(remaining(api, "slowed", 0).await, 1000);
+    send(api, Method::DELETE, 1, &format!("{PATH}/api?dryRun=true"), "")
+        .await
+        .problem(400, "invalid_parameter");
+
+    let (code, printed) = command(api, "reset paid").await;
+    assert!(code == 1 && printed.contains("nothing was reset"), "{printed}");
+    succeeds("reset paid --type api").await;
+    let misspelt = json!({"identifier": "u", "config": {"requests": 1, "period": "day", "timezone": "Asia/Tokyo"}});
+    api.post(1, "/check", misspelt.to_string()).await.problem(400, "invalid_field");
 }

@@ -164,3 +164,26 @@ async fn checks_are_counted_together_or_not_at_all() {
     assert_eq!(keyed().await.text(), keyed().await.text());
     assert_eq!(remaining(api, 1, "keyed").await, 6);
 }
+
+#[tokio::test]
+async fn a_repeated_reservation_is_confirmed_only_while_it_is_held() {
+    let cluster =
+        TestCluster::start_as(crate::support::Setup { nodes: 1, ..Default::default() }).await;
+    let api = cluster.api();
+    let send = async |key: &str| {
+        let request =
+            api.request(reqwest::Method::POST, 1, "/reserve").header("idempotency-key", key);
+        Answer::of(request.body(costing("u", 1).to_string())).await.expect("an answer")
+    };
+    let (released, expired) = (send("released").await.json(), send("expired").await.json());
+    assert_eq!(send("released").await.json(), released);
+    let id = |answer: &Value| answer["reservation"].as_str().expect("an id").to_owned();
+    settle(api, 1, &id(&released), "release", json!({})).await;
+    send("released").await.problem(409, "reservation_settled");
+    settle(api, 1, &id(&expired), "extend", json!({"ttlMs": 1})).await;
+    wait_until("it has expired", async || match send("expired").await {
+        answer if answer.json()["code"] == "reservation_expired" => Ok(()),
+        answer => Err(answer.text()),
+    })
+    .await;
+}

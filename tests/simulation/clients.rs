@@ -171,7 +171,7 @@ async fn carry_out(
     };
     match answered.outcome {
         Outcome::Checked(decision) => Ok(Told::Decided(decision)),
-        Outcome::Reset => Ok(Told::Reset),
+        Outcome::Reset { .. } => Ok(Told::Reset),
         Outcome::Refunded { requests } => Ok(Told::Refunded(requests)),
         Outcome::Logged { .. } => Ok(Told::Logged),
         Outcome::CheckedAll { reservation: Some(new), .. } => Ok(Told::Reserved(new.id)),
@@ -194,7 +194,7 @@ pub fn count(snapshot: &dyn Snapshot, key: u64) -> Result<u64> {
     let check = workload::count_check(key);
     let key = keys::cell(&check.object, &check.identifier);
     let cell: Option<Cell> = read(snapshot, Table::Cell, &key).map_err(internal)?;
-    Ok(cell.and_then(|cell| cell.counters.unnamed).map_or(0, |counter| counter.count_at(0)))
+    Ok(cell.iter().flat_map(|cell| &cell.counters.0).map(|one| one.counter.count_at(0)).sum())
 }
 
 fn internal(error: std::io::Error) -> Error {

@@ -29,7 +29,11 @@ impl Stored {
             let check = workload::reserved_check(key);
             let key = keys::cell(&check.object, &check.identifier);
             let cell: Option<Cell> = read(view, Table::Cell, &key)?;
-            Ok(cell.and_then(|cell| cell.counters.unnamed).map_or(0, |one| one.count_at(0)))
+            Ok(cell
+                .iter()
+                .flat_map(|cell| &cell.counters.0)
+                .map(|one| one.counter.count_at(0))
+                .sum())
         });
         let rows = view.scan(Table::Reservation, &[], &[0xff; 17], usize::MAX)?;
         let reservations = rows.into_iter().map(|(id, value)| {

@@ -20,9 +20,15 @@ pub struct Answer {
     pub(crate) retry_after: Option<Duration>,
     /// The node logs each failed request with this id.
     pub(crate) request_id: Option<String>,
+    pub(crate) existed: Option<bool>,
 }
 
 impl Answer {
+    /// Whether a reset has found a count; `None` for other requests.
+    pub fn existed(&self) -> Option<bool> {
+        self.existed
+    }
+
     /// The HTTP status.
     pub fn status(&self) -> u16 {
         self.status

@@ -219,6 +219,7 @@ mod tests {
         let error = refund("i", None, Cost::All(1 << 53)).unwrap_err();
         assert!(error.to_string().contains("amount must be an integer"), "{error}");
         let answer = |body: &'static str| Answer {
+            existed: None,
             status: 200,
             body: body.into(),
             stream: None,

@@ -189,7 +189,7 @@ fn split(answer: &Answer, count: usize) -> Result<Vec<Answer>> {
             .map_err(|error| answer.foreign("has a result without status").with_source(error))?
             .status;
         let request_id = answer.request_id.clone();
-        Ok(Answer { status, body, stream: None, retry_after: None, request_id })
+        Ok(Answer { status, body, stream: None, retry_after: None, request_id, existed: None })
     };
     answer.results(count)?.into_iter().map(one).collect()
 }

@@ -57,9 +57,10 @@ impl Transport {
             .and_then(|value| retry_after(value, SystemTime::now()));
         let request_id = response.headers().get("x-request-id");
         let request_id = request_id.and_then(|id| Some(id.to_str().ok()?.to_owned()));
+        let existed = response.headers().get("x-ratelimit-existed").map(|value| value == "true");
         if request.is_streamed && status == 200 {
             let (body, stream) = (Bytes::new(), Some(response));
-            return Ok(Answer { status, body, stream, retry_after, request_id });
+            return Ok(Answer { status, body, stream, retry_after, request_id, existed });
         }
         let mut body = BytesMut::new();
         while let Some(chunk) = response.chunk().await? {
@@ -68,7 +69,7 @@ impl Transport {
                 break;
             }
         }
-        Ok(Answer { status, body: body.freeze(), stream: None, retry_after, request_id })
+        Ok(Answer { status, body: body.freeze(), stream: None, retry_after, request_id, existed })
     }
 }
 

@@ -105,7 +105,7 @@ fn difference(mut stored: Vec<StoredPolicy>, new: &[DomainPolicy]) -> Vec<Policy
     for DomainPolicy { type_, policy, .. } in new {
         let old = stored.remove(type_);
         let goes_on = |limit: &Limit| {
-            old.iter().flat_map(|old| old.limits.iter()).any(|old| old.has_count_of(limit))
+            old.iter().flat_map(|old| old.limits.iter()).any(|old| old.shares_count(limit))
         };
         let from_zero = policy.limits.iter().filter(|limit| !goes_on(limit));
         let change = PolicyChange {

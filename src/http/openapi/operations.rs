@@ -210,6 +210,23 @@ pub(crate) fn changed_policy(operation: Operation<'_>) -> Operation<'_> {
     if_match(policy(operation))
 }
 
+/// Adds the parameters and the answer of the routes that store limits.
+pub(crate) fn new_limits(operation: Operation<'_>) -> Operation<'_> {
+    operation
+        .query("dryRun", "Change nothing.", flag())
+        .query(
+            "confirm",
+            "Go on even if a limit gets a new count in place of a similar one.",
+            flag(),
+        )
+        .answers::<api::Stored>()
+        .problems(&[409])
+}
+
+fn flag() -> Value {
+    json!({"type": "boolean"})
+}
+
 fn if_match(mut operation: Operation<'_>) -> Operation<'_> {
     operation.parameter(json!({
         "name": "If-Match", "in": "header", "schema": {"type": "string", "pattern": "^\"[0-9]{1,15}\"$"},
@@ -252,7 +269,6 @@ pub(crate) fn revoke(operation: Operation<'_>) -> Operation<'_> {
 }
 
 pub(crate) fn import(operation: Operation<'_>) -> Operation<'_> {
-    let flag = || json!({"type": "boolean"});
     operation
         .note("In the order of their timestamps and ids. For `tallykeep import`.")
         .query("keepExpired", "Import entries too that are past the retention.", flag())

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use common::limit::Limit;
 
-use super::Count;
+use super::{Count, Mark, Request};
 use crate::outcome::Ruling;
 
 /// A refused client may try again so soon, in ms. A request can end at any moment. To wait until its reservation expires
@@ -20,9 +20,9 @@ const RETRY_MS: u64 = 1_000;
 /// The stored state of a limit of concurrent requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Concurrency {
-    /// When the first of these requests was counted, in ms since the Unix epoch. After a reset, it tells old reservations
-    /// from new ones that expire at the same time.
-    pub since_ms: u64,
+    /// The number of the first reservation. After a reset, it tells old reservations from new ones that expire at the same
+    /// time.
+    pub first: u64,
     /// The number of requests, by the time at which they stop counting, in ms since the Unix epoch.
     pub until_ms: BTreeMap<u64, u64>,
 }
@@ -39,10 +39,9 @@ impl Concurrency {
         counting.fold(0, |sum, (_, requests)| sum.saturating_add(*requests))
     }
 
-    /// Subtracts at most `amount` of the requests that would stop counting at `until_ms`. Returns how many. `since_ms` is
-    /// that of the state in which they were counted.
-    pub(super) fn give_back(&mut self, since_ms: u64, until_ms: u64, amount: u64) -> u64 {
-        if self.since_ms != since_ms {
+    /// Subtracts at most `amount` requests of a reservation. Returns how many.
+    pub(super) fn give_back(&mut self, Mark { number, until_ms }: Mark, amount: u64) -> u64 {
+        if number < self.first {
             return 0;
         }
         let Some(requests) = self.until_ms.get_mut(&until_ms) else { return 0 };
@@ -55,8 +54,8 @@ impl Concurrency {
     }
 
     /// Lets requests count for longer, or for less long.
-    pub(super) fn extend(&mut self, since_ms: u64, until_ms: u64, amount: u64, new_ms: u64) {
-        let moved = self.give_back(since_ms, until_ms, amount);
+    pub(super) fn extend(&mut self, mark: Mark, amount: u64, new_ms: u64) {
+        let moved = self.give_back(mark, amount);
         if moved > 0 {
             let requests = self.until_ms.entry(new_ms).or_default();
             *requests = requests.saturating_add(moved);
@@ -64,23 +63,20 @@ impl Concurrency {
     }
 }
 
-/// Decides at `now_ms` whether the limit admits `cost` requests at the same time as the others. Also returns the state
-/// to store, or `None` if the stored one does not change.
+/// See [`super::counter::take`].
 pub(super) fn take(
     state: Option<Concurrency>,
     limit: &Limit,
-    cost: u64,
-    count: Count,
-    now_ms: u64,
+    Request { cost, count, now_ms, .. }: Request,
 ) -> (Ruling, Option<Concurrency>) {
-    let new = Concurrency { since_ms: now_ms, ..Concurrency::default() };
+    let new = Concurrency { first: count.reservation().unwrap_or(0), ..Concurrency::default() };
     let mut state = state.unwrap_or(new);
     // A charge counts nothing here: the request is over.
     let allowed = count == Count::Charged
         || state.count_at(now_ms).saturating_add(cost.max(1)) <= limit.requests;
     let retry_ms = if allowed { now_ms } else { now_ms.saturating_add(RETRY_MS) };
     let until_ms = match count {
-        Count::Reserved { until_ms } if allowed && cost > 0 => Some(until_ms),
+        Count::Reserved(mark) if allowed && cost > 0 => Some(mark.until_ms),
         _ => None,
     };
     if let Some(until_ms) = until_ms {

@@ -2,17 +2,18 @@
 //!
 //! A window starts at its first admitted request and ends when `now >= start + windowMs`. A limit with a calendar
 //! period has the period as its window. Each request is decided by its own limit and window, even if those of the last
-//! request were different. A refused request is not counted and does not move the window.
+//! request were different ([`super::counters`] says when they can be). A refused request is not counted and does not move the window.
 
 use serde::{Deserialize, Serialize};
 
 use common::limit::Limit;
 
-use super::{Count, calendar};
+use super::holds::Holds;
+use super::{Count, Request, calendar};
 use crate::outcome::Ruling;
 
 /// The stored state of a window.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Window {
     /// The number of admitted requests, minus refunds.
     pub count: u64,
@@ -21,17 +22,19 @@ pub struct Window {
     /// The latest end that an answer has reported, in ms since the Unix epoch. From then on, the window counts as
     /// absent, whether or not a tick has removed it.
     pub ends_ms: u64,
+    /// Its open reservations.
+    pub holds: Holds,
 }
 
 impl Window {
     /// The window of a request at `now_ms`, if no other is open.
-    pub(super) fn new(count: u64, limit: &Limit, now_ms: u64) -> Self {
+    fn new(limit: &Limit, now_ms: u64) -> Self {
         let ends_ms = match calendar::period(limit, now_ms) {
             Some((_, ends_ms)) => ends_ms,
             // The bounds of limits in the log are not checked again.
             None => now_ms.saturating_add(limit.window_ms.max(1)),
         };
-        Self { count, start_ms: now_ms, ends_ms }
+        Self { start_ms: now_ms, ends_ms, ..Self::default() }
     }
 
     /// Whether the window is open at `now_ms` for a request with this limit.
@@ -43,6 +46,23 @@ impl Window {
             }
     }
 
+    /// Counts requests, for a reservation with this number or for good.
+    pub(super) fn add(&mut self, cost: u64, reservation: Option<u64>) {
+        self.holds.rise(self.count.into(), cost.into(), reservation);
+        self.count = self.count.saturating_add(cost);
+    }
+
+    /// See [`super::Counter::end`]. A window that only released reservations have used is over, as if they had never
+    /// opened it.
+    pub(super) fn end(&mut self, number: u64, reserved: u64, surplus: u64) -> u64 {
+        let has_it = self.holds.has(number);
+        let given = self.holds.end_whole(&mut self.count, number, reserved, surplus);
+        if has_it && self.count == 0 && self.holds.is_empty() {
+            self.ends_ms = 0;
+        }
+        given
+    }
+
     /// Subtracts at most `amount` requests and returns how many. The window keeps its end even if its count is 0 then,
     /// because earlier answers have reported that end.
     pub(super) fn give_back(&mut self, amount: u64) -> u64 {
@@ -52,61 +72,30 @@ impl Window {
     }
 }
 
-/// Decides at `now_ms` whether the limit admits `cost` requests; a charge is always admitted. Also returns the window to
-/// store, or `None` if the stored one does not change.
+/// See [`super::counter::take`].
 pub(super) fn take(
     window: Option<Window>,
     limit: &Limit,
-    cost: u64,
-    count: Count,
-    now_ms: u64,
+    Request { cost, count, now_ms, .. }: Request,
 ) -> (Ruling, Option<Window>) {
     let open = window.filter(|window| window.is_open(limit, now_ms));
-    let new = Window::new(0, limit, now_ms);
-    let Window { count: before, start_ms, .. } = open.unwrap_or(new);
-    let reset_ms = match limit.period {
-        Some(_) => new.ends_ms,
-        None => start_ms.saturating_add(limit.window_ms.max(1)),
+    let new = Window::new(limit, now_ms);
+    let reset_ms = match (limit.period, &open) {
+        (None, Some(open)) => open.start_ms.saturating_add(limit.window_ms.max(1)),
+        _ => new.ends_ms,
     };
-    let allowed = count == Count::Charged || before.saturating_add(cost.max(1)) <= limit.requests;
+    // A request that is not counted is written only if its answer reports a later end than all earlier answers.
+    let is_longer = open.as_ref().is_some_and(|open| open.ends_ms < reset_ms);
+    let mut window = open.unwrap_or(new);
+    window.ends_ms = window.ends_ms.max(reset_ms);
+    let fits = window.count.saturating_add(cost.max(1)) <= limit.requests;
+    let allowed = count == Count::Charged || fits;
     let is_counted = allowed && cost > 0;
-    let count = if is_counted { before.saturating_add(cost) } else { before };
-    let remaining = limit.requests.saturating_sub(count);
+    if is_counted {
+        window.add(cost, count.reservation());
+    }
+    let remaining = limit.requests.saturating_sub(window.count);
     let retry_ms = if allowed { now_ms } else { reset_ms };
     let ruling = Ruling { allowed, limit: limit.requests, remaining, reset_ms, retry_ms };
-    let ends_ms = open.map_or(reset_ms, |open| open.ends_ms.max(reset_ms));
-    // A request that is not counted is written only if its answer reports a later end than all earlier answers.
-    let is_written = is_counted || open.is_some_and(|open| open.ends_ms < reset_ms);
-    (ruling, is_written.then_some(Window { count, start_ms, ends_ms }))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const LIMIT: Limit = Limit::new(5, 100);
-
-    #[test]
-    fn a_cost_is_admitted_whole_or_not_at_all() {
-        let (ruling, window) = take(None, &LIMIT, 3, Count::Checked, 10);
-        assert_eq!((ruling.allowed, ruling.remaining, ruling.reset_ms), (true, 2, 110));
-        let (ruling, unchanged) = take(window, &LIMIT, 3, Count::Checked, 20);
-        assert_eq!((ruling.allowed, ruling.remaining, unchanged), (false, 2, None));
-        assert_eq!(ruling.retry_ms, 110);
-        let (ruling, window) = take(window, &LIMIT, 2, Count::Checked, 20);
-        assert_eq!((ruling.allowed, ruling.remaining), (true, 0));
-        assert_eq!(window, Some(Window { count: 5, start_ms: 10, ends_ms: 110 }));
-    }
-
-    #[test]
-    fn a_look_counts_nothing_and_tells_whether_one_request_would_pass() {
-        for (count, allowed) in [(0, true), (4, true), (5, false)] {
-            let window = Window { count, start_ms: 10, ends_ms: 110 };
-            let (ruling, written) = take(Some(window), &LIMIT, 0, Count::Checked, 20);
-            assert_eq!((ruling.allowed, ruling.remaining), (allowed, 5 - count));
-            assert_eq!(written, None);
-        }
-        let (ruling, written) = take(None, &LIMIT, 0, Count::Checked, 20);
-        assert_eq!((ruling.allowed, ruling.remaining, written), (true, 5, None));
-    }
+    (ruling, (is_counted || is_longer).then_some(window))
 }

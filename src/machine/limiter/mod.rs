@@ -1,8 +1,8 @@
 //! Limiters: counters of requests, by object and identifier.
 //!
-//! A cell has the counters of one identifier, one for each limit name. Each counting algorithm has its own file and
-//! computes a counter's new state. This file applies the limits of a check together, stores the states, and removes
-//! them when they expire.
+//! A cell has the counters of one identifier. [`rule`] says which limits apply to a check, and [`counters`] which counter
+//! belongs to a limit. Each algorithm has a file of its own, and computes a counter's new state. This file stores the cells,
+//! and removes them when they expire.
 //!
 //! Invariants:
 //! - A cell exists exactly while one alarm row names it, at [`Cell::alarm_ms`].
@@ -13,33 +13,36 @@
 mod calendar;
 mod concurrency;
 mod counter;
+mod counters;
 mod fixed_window;
+mod holds;
+mod rule;
 mod sliding_window;
 mod token_bucket;
 
-use std::collections::BTreeMap;
 use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use common::limit::{Algorithm, Cost, Limit, Limits};
-use common::limits;
+use common::limit::{Algorithm, Cost, Limit};
 
-use super::clock::{Clock, Correction};
-use super::command::{Check, CheckLimits, Refund, Reset};
+use self::rule::{Decided, Rule};
+use super::clock::Clock;
+use super::command::{Check, Refund, Reset};
 use super::keys::{self, Alarm};
 use super::object::{LimiterUsage, ObjectRecord, ObjectRef, ObjectState};
-use super::outcome::{Decision, Outcome, Refusal, Ruling};
-use super::policy::{self, Exception, ExceptionRecord, PolicyRecord};
+use super::outcome::{Decision, Outcome, Refusal};
 use super::quota::KEY_BYTES;
 use super::table::{Table, View, damaged, read};
 use super::{Registers, Transaction, keys::split_cell};
 
 pub use concurrency::Concurrency;
-pub use counter::{Counter, Mark, take};
+pub use counter::Counter;
+pub use counters::{Applied, Counters, Tally};
 pub use fixed_window::Window;
+pub use holds::Holds;
 pub use sliding_window::SlidingWindow;
-pub use token_bucket::{Reserved, TokenBucket};
+pub use token_bucket::TokenBucket;
 
 /// How a request is counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,11 +53,37 @@ pub enum Count {
     Hit,
     /// Even if it is over its limits.
     Charged,
-    /// Like [`Count::Checked`], for a reservation that expires at `until_ms` (ms since the Unix epoch).
-    Reserved {
-        /// When it expires.
-        until_ms: u64,
-    },
+    /// Like [`Count::Checked`], for a reservation.
+    Reserved(Mark),
+}
+
+impl Count {
+    /// The number of the reservation, if the request is one.
+    fn reservation(self) -> Option<u64> {
+        match self {
+            Self::Reserved(mark) => Some(mark.number),
+            Self::Checked | Self::Hit | Self::Charged => None,
+        }
+    }
+}
+
+/// How counters know a reservation, so that it is given back where it was counted and nowhere else.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mark {
+    /// Later reservations have greater numbers.
+    pub number: u64,
+    /// When it expires, in ms since the Unix epoch.
+    pub until_ms: u64,
+}
+
+/// A request to one limit.
+#[derive(Clone, Copy, Debug)]
+struct Request {
+    cost: u64,
+    count: Count,
+    now_ms: u64,
+    /// See [`Applied::since_ms`].
+    since_ms: u64,
 }
 
 /// What a reservation has counted in one limit.
@@ -63,25 +92,14 @@ pub struct Hold {
     /// The limit, as it was when the reservation was made.
     #[serde(with = "common::limit::stored")]
     pub limit: Limit,
+    /// See [`Tally::is_guide`].
+    pub is_guide: bool,
     /// How many requests were reserved.
     pub reserved: u64,
     /// How many of them are counted and not given back.
     pub requests: u64,
-    /// Where they were counted.
-    pub mark: Mark,
-}
-
-impl Hold {
-    /// Follows its counter, see [`Cell::correct`].
-    pub(super) fn correct(&mut self, correction: Correction) {
-        match &mut self.mark {
-            Mark::Window(at_ms) | Mark::Bucket(at_ms, _) => correction.apply(at_ms),
-            Mark::Until(since_ms, until_ms) => {
-                correction.apply(since_ms);
-                correction.apply(until_ms);
-            }
-        }
-    }
+    /// `None` if there is nothing to give back any more.
+    pub mark: Option<Mark>,
 }
 
 /// The stored state of one identifier in a limiter.
@@ -100,10 +118,7 @@ impl Cell {
     /// last as long as they should. No row has to be rewritten when the clock is set.
     pub fn correct(&mut self, clock: &Clock) {
         let Some(correction) = clock.correction(self.offset_ms) else { return };
-        let Counters { unnamed, named, concurrent } = &mut self.counters;
-        for counter in unnamed.iter_mut().chain(named.values_mut()).chain(concurrent.values_mut()) {
-            counter.correct(correction);
-        }
+        self.counters.0.iter_mut().for_each(|tally| tally.counter.correct(correction));
         self.offset_ms = clock.offset_ms;
     }
 
@@ -114,237 +129,13 @@ impl Cell {
 
     /// The cell's size in bytes, for its object's quota: see [`super::quota`].
     pub fn bytes(&self, identifier: &str) -> u64 {
-        let named = self.counters.named.keys().chain(self.counters.concurrent.keys());
-        let named = named.map(|name| KEY_BYTES + name.len() as u64);
-        KEY_BYTES + identifier.len() as u64 + named.sum::<u64>()
-    }
-}
-
-/// The counters of one identifier, by limit name.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Counters {
-    /// The counter of the limit that has no name.
-    pub unnamed: Option<Counter>,
-    /// The counters of limits that have names.
-    pub named: BTreeMap<String, Counter>,
-    /// The counters of [`Algorithm::Concurrency`], by name; `""` for the limit without one. Requests at the same time and
-    /// requests in a window are different things, so both may have the same name.
-    pub concurrent: BTreeMap<String, Counter>,
-}
-
-impl Counters {
-    /// The counter of a limit, even if it has expired.
-    pub fn get(&self, limit: &Limit) -> Option<&Counter> {
-        match (limit.algorithm, &limit.name) {
-            (Algorithm::Concurrency, name) => self.concurrent.get(name.as_deref().unwrap_or("")),
-            (_, Some(name)) => self.named.get(name),
-            (_, None) => self.unnamed.as_ref(),
-        }
-    }
-
-    fn get_mut(&mut self, limit: &Limit) -> Option<&mut Counter> {
-        match (limit.algorithm, &limit.name) {
-            (Algorithm::Concurrency, name) => {
-                self.concurrent.get_mut(name.as_deref().unwrap_or(""))
-            }
-            (_, Some(name)) => self.named.get_mut(name),
-            (_, None) => self.unnamed.as_mut(),
-        }
-    }
-
-    /// All counters, with the names of their limits.
-    pub fn iter(&self) -> impl Iterator<Item = (Option<&str>, &Counter)> {
-        let named = self.named.iter().chain(&self.concurrent);
-        let named = named.map(|(name, counter)| (Some(name.as_str()), counter));
-        let named = named.map(|(name, counter)| (name.filter(|name| !name.is_empty()), counter));
-        self.unnamed.iter().map(|counter| (None, counter)).chain(named)
-    }
-
-    /// Decides a request at `now_ms`: it is counted in all its limits, or in none. A charge is always counted. Returns
-    /// whether a counter has changed.
-    fn take(
-        &mut self,
-        limits: &[Limit],
-        cost: &Cost,
-        count: Count,
-        now_ms: u64,
-    ) -> Result<(Decision, bool), Refusal> {
-        let taken = |limit: &Limit, cost| take(self.get(limit), limit, cost, count, now_ms);
-        if let [limit] = limits {
-            // Most checks have one limit. They need no lists.
-            let (ruling, counter) = taken(limit, cost.of(limit));
-            let is_changed = counter.is_some();
-            if counter.is_some_and(|counter| !self.set(limit, counter, now_ms)) {
-                return Err(Refusal::LimitsFull);
-            }
-            let decision = Decision { ruling, limits: Vec::new(), would_refuse: false, now_ms };
-            return Ok((decision, is_changed));
-        }
-        let mut all: Vec<_> = limits.iter().map(|limit| taken(limit, cost.of(limit))).collect();
-        if all.iter().any(|(ruling, _)| !ruling.allowed) {
-            for (limit, one) in limits.iter().zip(&mut all).filter(|(_, one)| one.0.allowed) {
-                *one = taken(limit, 0);
-            }
-        }
-        let rulings: Vec<_> = all.iter().map(|(ruling, _)| *ruling).collect();
-        let mut is_changed = false;
-        for (limit, (_, counter)) in limits.iter().zip(all) {
-            let Some(counter) = counter else { continue };
-            is_changed = true;
-            if !self.set(limit, counter, now_ms) {
-                return Err(Refusal::LimitsFull);
-            }
-        }
-        Ok((decision(limits, rulings, now_ms), is_changed))
-    }
-
-    /// What a reservation has just counted.
-    fn holds(&self, limits: &[Limit], cost: &Cost, until_ms: u64) -> Vec<Hold> {
-        let holds = limits.iter().map(|limit| {
-            let requests = cost.of(limit);
-            // Without a counter, nothing was counted. But the real cost may be more than 0.
-            let counter = self.get(limit);
-            let mark = counter.map_or(Mark::Until(0, 0), |counter| counter.mark(until_ms));
-            Hold { limit: limit.clone(), reserved: requests, requests, mark }
+        let names = self.counters.0.iter().map(|tally| tally.limit.name.as_ref().map(String::len));
+        let (unnamed, named) = names.fold((0, 0), |(unnamed, named), name| match name {
+            Some(bytes) => (unnamed, named + KEY_BYTES + bytes as u64),
+            None => (unnamed + KEY_BYTES, named),
         });
-        holds.collect()
-    }
-
-    /// Stores a counter. Returns `false` if there are already the maximum number of named ones.
-    fn set(&mut self, limit: &Limit, counter: Counter, now_ms: u64) -> bool {
-        if let Some(known) = self.get_mut(limit) {
-            *known = counter;
-            return true;
-        }
-        let is_concurrent = limit.algorithm == Algorithm::Concurrency;
-        if limit.name.is_none() && !is_concurrent {
-            self.unnamed = Some(counter);
-            return true;
-        }
-        self.remove_ended(now_ms);
-        let has_room = self.named.len() + self.concurrent.len() < limits::NAMED_LIMITS_MAX;
-        if has_room {
-            let all = if is_concurrent { &mut self.concurrent } else { &mut self.named };
-            all.insert(limit.name.clone().unwrap_or_default(), counter);
-        }
-        has_room
-    }
-
-    fn remove_ended(&mut self, now_ms: u64) {
-        self.unnamed.take_if(|counter| counter.ends_ms() <= now_ms);
-        self.named.retain(|_, counter| counter.ends_ms() > now_ms);
-        self.concurrent.retain(|_, counter| counter.ends_ms() > now_ms);
-    }
-
-    /// When the last counter expires; `None` if there are none.
-    fn ends_ms(&self) -> Option<u64> {
-        self.iter().map(|(_, counter)| counter.ends_ms()).max()
-    }
-}
-
-/// The decision by several rulings. The one that the guide's members show is, of a refused check, the one with the
-/// longest wait, and else the one with the fewest requests left.
-fn decision(limits: &[Limit], rulings: Vec<Ruling>, now_ms: u64) -> Decision {
-    let ruling = *Ruling::deciding(&rulings, |ruling| ruling);
-    let limits = limits.iter().map(|limit| limit.name.clone()).zip(rulings).collect();
-    Decision { ruling, limits, would_refuse: false, now_ms }
-}
-
-/// Where the limits of a check come from.
-#[derive(PartialEq)]
-enum Rule<'a> {
-    Own(&'a Limits),
-    Policy(Box<PolicyRecord>, Option<ExceptionRecord>),
-}
-
-impl<'a> Rule<'a> {
-    /// Returns `None` if the check refers to a policy that is not stored.
-    fn read(view: &dyn View, check: &'a Check, now_ms: u64) -> io::Result<Option<Self>> {
-        let type_ = match &check.limits {
-            CheckLimits::Own(limits) => return Ok(Some(Self::Own(limits))),
-            CheckLimits::Policy(type_) => type_,
-        };
-        let namespace = check.object.namespace;
-        let found = policy::of_identifier(view, namespace, type_, &check.identifier, now_ms)?;
-        Ok(found.map(|(record, exception)| Self::Policy(Box::new(record), exception)))
-    }
-
-    fn exception(&self) -> Option<&Exception> {
-        match self {
-            Self::Policy(_, Some(record)) => Some(&record.exception),
-            _ => None,
-        }
-    }
-
-    fn limits(&self) -> &[Limit] {
-        match (self, self.exception()) {
-            (_, Some(Exception::Limits(limits))) => limits,
-            (Self::Own(limits), _) => limits,
-            (Self::Policy(record, _), _) => &record.limits,
-        }
-    }
-
-    /// The decision for an identifier that the policy admits or refuses without counting.
-    fn fixed(&self, count: Count, now_ms: u64) -> Option<Decision> {
-        let (allowed, requests, at_ms) = match self.exception() {
-            Some(Exception::Unlimited) => (true, limits::REQUESTS_MAX, now_ms),
-            Some(Exception::Blocked { until_ms }) if count != Count::Charged => {
-                (false, 0, *until_ms)
-            }
-            _ if self.limits().is_empty() => (true, limits::REQUESTS_MAX, now_ms),
-            _ => return None,
-        };
-        let ruling = Ruling {
-            allowed,
-            limit: requests,
-            remaining: requests,
-            reset_ms: at_ms,
-            retry_ms: at_ms,
-        };
-        Some(Decision { ruling, limits: Vec::new(), would_refuse: false, now_ms })
-    }
-
-    /// Why these limits cannot decide a request with this cost, if so. A shadow policy decides every request.
-    fn refusal(&self, cost: &Cost, count: Count) -> Option<Refusal> {
-        let limits = self.limits();
-        // An exception need not have all limits of its policy.
-        let other = match self {
-            Self::Policy(record, Some(_)) => &record.limits[..],
-            _ => &[],
-        };
-        let mut names = cost.by_name.keys();
-        let has = |name| limits.iter().chain(other).any(|one| one.name.as_ref() == Some(name));
-        if !names.all(has) {
-            return Some(Refusal::UnknownLimit);
-        }
-        if matches!(self, Self::Policy(record, _) if record.is_shadow) {
-            return None;
-        }
-        // A check has no end. But it may look.
-        let needs_end = |one: &Limit| one.algorithm == Algorithm::Concurrency && cost.of(one) > 0;
-        let needs_reservation = match count {
-            Count::Checked => limits.iter().any(needs_end),
-            // The other limits count it.
-            Count::Charged => !limits.is_empty() && limits.iter().all(needs_end),
-            Count::Hit | Count::Reserved { .. } => false,
-        };
-        if needs_reservation {
-            return Some(Refusal::OnlyReserved);
-        }
-        let can_admit =
-            count == Count::Charged || limits.iter().all(|limit| limit.can_admit(cost.of(limit)));
-        (!can_admit).then_some(Refusal::CostExceedsLimit)
-    }
-
-    /// The decision that clients get: a shadow policy refuses nobody.
-    fn shown(&self, decision: Decision) -> Decision {
-        match self {
-            Self::Policy(record, _) if record.is_shadow && !decision.ruling.allowed => {
-                let ruling = Ruling { allowed: true, retry_ms: decision.now_ms, ..decision.ruling };
-                Decision { ruling, would_refuse: true, ..decision }
-            }
-            _ => decision,
-        }
+        // The guide stores one count under the identifier itself.
+        unnamed.max(KEY_BYTES) + identifier.len() as u64 + named
     }
 }
 
@@ -357,8 +148,7 @@ pub(super) fn check(tx: &mut Transaction, check: &Check, count: Count) -> io::Re
     decide(tx, check, count, !matches!(count, Count::Checked | Count::Hit) || !check.cost.is_zero())
 }
 
-/// Decides the next request, and leaves what a refused `check` leaves: if its limits have changed, what counts goes on
-/// with the new ones.
+/// Decides the next request, and leaves what a refused `check` leaves: the guide's window may have got a later end.
 pub(super) fn refuse(
     tx: &mut Transaction,
     check: &Check,
@@ -378,35 +168,24 @@ fn decide(
     let Some(rule) = Rule::read(&tx.rows, check, now_ms)? else {
         return Ok(Err(Refusal::NoPolicy));
     };
-    if let Some(decision) = rule.fixed(count, now_ms) {
-        return Ok(Ok((decision, Vec::new())));
-    }
-    if let Some(refusal) = rule.refusal(&check.cost, count) {
-        return Ok(Err(refusal));
-    }
     let mut place = Place::read(tx, &check.object, &check.identifier)?;
-    let (decision, is_changed) =
-        match place.cell.counters.take(rule.limits(), &check.cost, count, now_ms) {
-            Ok(taken) => taken,
+    let Decided { decision, is_changed, holds } =
+        match rule.decide(&mut place.cell.counters, &check.cost, count, now_ms) {
+            Ok(decided) => decided,
             Err(refusal) => return Ok(Err(refusal)),
         };
-    let holds = match count {
-        Count::Reserved { until_ms } if decision.ruling.allowed => {
-            place.cell.counters.holds(rule.limits(), &check.cost, until_ms)
-        }
-        _ => Vec::new(),
-    };
     if is_changed
         && may_write
         && let Some(refusal) = place.write(tx)?
     {
         return Ok(Err(refusal));
     }
-    Ok(Ok((rule.shown(decision), holds)))
+    Ok(Ok((decision, holds)))
 }
 
 /// Ends what a reservation holds of an identifier: `cost` is what it really costs in each limit. Requests that it has
-/// counted too many are given back, as far as they still count. Those that it has counted too few are charged now.
+/// counted too many are given back, as far as they still count. Those that it has counted too few are charged now,
+/// to the same limit.
 /// Returns the reason if that is refused.
 pub(super) fn end_reservation(
     tx: &mut Transaction,
@@ -417,37 +196,27 @@ pub(super) fn end_reservation(
 ) -> io::Result<Option<Refusal>> {
     let now_ms = tx.now_ms();
     let mut place = Place::read(tx, object, identifier)?;
+    let counters = &mut place.cell.counters;
     // Otherwise the answer would depend on when ticks run.
-    place.cell.counters.remove_ended(now_ms);
-    let before = place.cell.counters.clone();
-    let (mut limits, mut more) = (Vec::new(), Cost::new(0));
+    counters.remove_ended(now_ms);
+    let before = counters.clone();
     for hold in holds {
         let cost = cost(hold);
-        let Hold { limit, requests, mark, .. } = hold;
-        let surplus = requests.saturating_sub(cost);
-        if let Some(counter) = place.cell.counters.get_mut(limit) {
-            *requests -= counter.end_reservation(*mark, *requests, surplus, now_ms);
+        if let (Some(mark), Some(counter)) = (hold.mark, counters.of_hold(hold, now_ms)) {
+            let surplus = hold.requests.saturating_sub(cost);
+            hold.requests -= counter.end(mark, hold.requests, surplus, now_ms);
         }
-        if let Some(missing) = cost.checked_sub(*requests).filter(|missing| *missing > 0) {
-            *requests = cost;
-            // If the limit has changed since, the requests are charged to what counts now.
-            let counter = place.cell.counters.get(limit);
-            limits.push(counter.map_or_else(|| limit.clone(), |counter| counter.limit(limit)));
-            match &limit.name {
-                Some(name) => drop(more.by_name.insert(name.clone(), missing)),
-                None => more.requests = missing,
-            }
+        hold.mark = None;
+        if cost > hold.requests
+            && let Err(refusal) = counters.charge(hold, cost - hold.requests, now_ms)
+        {
+            return Ok(Some(refusal));
         }
     }
-    if !limits.is_empty()
-        && let Err(refusal) = place.cell.counters.take(&limits, &more, Count::Charged, now_ms)
-    {
-        return Ok(Some(refusal));
-    }
-    if place.cell.counters == before {
+    if *counters == before {
         return Ok(None);
     }
-    place.cell.counters.remove_ended(now_ms);
+    counters.remove_ended(now_ms);
     place.write(tx)
 }
 
@@ -459,16 +228,16 @@ pub(super) fn extend(
     holds: &mut [Hold],
     until_ms: u64,
 ) -> io::Result<Option<Refusal>> {
-    if !holds.iter().any(|hold| matches!(hold.mark, Mark::Until(..))) {
+    if !holds.iter().any(|hold| hold.limit.algorithm == Algorithm::Concurrency) {
         return Ok(None);
     }
     let mut place = Place::read(tx, object, identifier)?;
-    for Hold { limit, requests, mark, .. } in holds {
-        if let Mark::Until(since_ms, old_ms) = mark
-            && let Some(Counter::Concurrency(state)) = place.cell.counters.get_mut(limit)
+    for hold in holds {
+        if let Some(Counter::Concurrency(state)) = place.cell.counters.of_hold(hold, tx.now_ms())
+            && let Some(mark) = &mut hold.mark
         {
-            state.extend(*since_ms, *old_ms, *requests, until_ms);
-            *old_ms = until_ms;
+            state.extend(*mark, hold.requests, until_ms);
+            mark.until_ms = until_ms;
         }
     }
     place.write(tx)
@@ -546,37 +315,29 @@ fn write(tx: &mut Transaction, key: Vec<u8>, mut cell: Cell, alarm_ms: Option<u6
 /// If the view cannot be read or is damaged.
 pub fn peek(view: &dyn View, now_ms: u64, check: &Check) -> io::Result<Option<Decision>> {
     let Some(rule) = Rule::read(view, check, now_ms)? else { return Ok(None) };
-    let is_current =
-        |view| Ok::<_, io::Error>(Rule::read(view, check, now_ms)?.as_ref() == Some(&rule));
-    if let Some(decision) = rule.fixed(Count::Checked, now_ms) {
-        return Ok(Some(decision));
-    }
-    if rule.refusal(&check.cost, Count::Checked).is_some() {
-        return Ok(None);
-    }
     let cell: Option<Cell> =
         read(view, Table::Cell, &keys::cell(&check.object, &check.identifier))?;
     let (mut cell, registers) = (cell.unwrap_or_default(), Registers::load(view)?);
     cell.correct(&registers.clock);
     // Requests that were counted since `now_ms` must not be combined with requests that have expired since then.
-    let now_ms = match rule.limits().iter().all(|limit| limit.algorithm == Algorithm::FixedWindow) {
+    let now_ms = match rule.limits().all(|limit| limit.algorithm == Algorithm::FixedWindow) {
         true => now_ms,
         false => now_ms.max(registers.now_ms()),
     };
-    let taken = cell.counters.take(rule.limits(), &check.cost, Count::Checked, now_ms);
-    let taken = taken.ok().filter(|(_, is_changed)| !is_changed || check.cost.is_zero());
-    let Some((decision, _)) = taken else { return Ok(None) };
+    let decided = rule.decide(&mut cell.counters, &check.cost, Count::Checked, now_ms).ok();
+    let decided = decided.filter(|decided| !decided.is_changed || check.cost.is_zero());
+    let Some(Decided { decision, .. }) = decided else { return Ok(None) };
     // If the policy has changed since the first read, the cell may not belong to those limits.
-    Ok(is_current(view)?.then(|| rule.shown(decision)))
+    Ok((Rule::read(view, check, now_ms)? == Some(rule)).then_some(decision))
 }
 
-/// Removes all counters of an identifier, under all limit names.
+/// Removes all counters of an identifier, under all limits.
 pub(super) fn reset(tx: &mut Transaction, reset: &Reset) -> io::Result<Outcome> {
-    let Place { key, stored, .. } = Place::read(tx, &reset.object, &reset.identifier)?;
+    let Place { key, stored, cell, .. } = Place::read(tx, &reset.object, &reset.identifier)?;
     if let Some((alarm_ms, bytes)) = stored {
         remove(tx, key, alarm_ms, bytes)?;
     }
-    Ok(Outcome::Reset)
+    Ok(Outcome::Reset { existed: cell.counters.ends_ms() > Some(tx.now_ms()) })
 }
 
 fn remove(tx: &mut Transaction, key: Vec<u8>, alarm_ms: u64, bytes: u64) -> io::Result<()> {
@@ -593,14 +354,9 @@ pub(super) fn refund(tx: &mut Transaction, refund: &Refund) -> io::Result<Outcom
     let counters = &mut place.cell.counters;
     // Otherwise the answer would depend on when ticks run.
     counters.remove_ended(now_ms);
-    let Cost { requests: other, by_name } = &refund.amount;
-    let unnamed = counters.unnamed.iter_mut().map(|counter| counter.give_back(*other, now_ms));
-    let named = counters
-        .named
-        .iter_mut()
-        .map(|(name, counter)| counter.give_back(*by_name.get(name).unwrap_or(other), now_ms));
-    let requests = unnamed.chain(named).max().unwrap_or(0);
-    if requests > 0 {
+    let before = counters.clone();
+    let requests = counters.refund(&refund.amount, now_ms);
+    if *counters != before {
         // A sliding window or a bucket may have ended now.
         counters.remove_ended(now_ms);
         if let Some(refusal) = place.write(tx)? {

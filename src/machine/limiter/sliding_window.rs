@@ -9,11 +9,12 @@ use serde::{Deserialize, Serialize};
 
 use common::limit::Limit;
 
-use super::Count;
+use super::holds::Holds;
+use super::{Count, Request};
 use crate::outcome::Ruling;
 
 /// The stored state of a sliding window.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlidingWindow {
     /// When the current window started, in ms since the Unix epoch.
     pub start_ms: u64,
@@ -23,15 +24,13 @@ pub struct SlidingWindow {
     pub previous: u64,
     /// The number of admitted requests in the current window.
     pub count: u64,
+    /// The open reservations of the window before.
+    pub previous_holds: Holds,
+    /// Those of the current window.
+    pub holds: Holds,
 }
 
 impl SlidingWindow {
-    /// A window that starts at `now_ms`, after one with `previous` requests.
-    pub(super) fn new(previous: u64, limit: &Limit, now_ms: u64) -> Self {
-        // The bounds of limits in the log are not checked again.
-        Self { start_ms: now_ms, window_ms: limit.window_ms.max(1), previous, count: 0 }
-    }
-
     /// When no request counts any more, in ms since the Unix epoch.
     pub fn ends_ms(&self) -> u64 {
         let windows = match (self.previous, self.count) {
@@ -44,7 +43,7 @@ impl SlidingWindow {
 
     /// The number of requests that count at `now_ms`, rounded up.
     pub fn count_at(&self, now_ms: u64) -> u64 {
-        let Some(at) = self.at(now_ms) else { return 0 };
+        let Some(at) = self.clone().at(now_ms) else { return 0 };
         let weight = u128::from(at.previous) * u128::from(at.left_ms(now_ms));
         let previous = weight.div_ceil(at.window_ms.into());
         at.count.saturating_add(u64::try_from(previous).expect("at most `previous`"))
@@ -58,7 +57,8 @@ impl SlidingWindow {
         } else if now_ms < next_ms {
             Some(self)
         } else {
-            Some(Self { start_ms: next_ms, previous: self.count, count: 0, ..self })
+            let Self { window_ms, count: previous, holds: previous_holds, .. } = self;
+            Some(Self { start_ms: next_ms, window_ms, previous, previous_holds, ..Self::default() })
         }
     }
 
@@ -70,7 +70,7 @@ impl SlidingWindow {
 
     /// Subtracts at most `amount` requests, first those of the current window, and returns how many.
     pub(super) fn give_back(&mut self, amount: u64, now_ms: u64) -> u64 {
-        let Some(mut at) = self.at(now_ms) else { return 0 };
+        let Some(mut at) = self.clone().at(now_ms) else { return 0 };
         let current = at.count.min(amount);
         let previous = at.previous.min(amount - current);
         at.count -= current;
@@ -81,34 +81,29 @@ impl SlidingWindow {
         current + previous
     }
 
-    /// Subtracts at most `amount` requests that were counted in the window that started at `start_ms`. Returns how many.
-    pub(super) fn give_back_of(&mut self, start_ms: u64, amount: u64, now_ms: u64) -> u64 {
-        let Some(mut at) = self.at(now_ms) else { return 0 };
-        let requests = match at.start_ms.checked_sub(start_ms) {
-            Some(0) => &mut at.count,
-            Some(passed_ms) if passed_ms == at.window_ms => &mut at.previous,
-            _ => return 0,
-        };
-        let given = amount.min(*requests);
-        *requests -= given;
-        if given > 0 {
-            *self = at;
+    /// See [`super::Counter::end`].
+    pub(super) fn end(&mut self, number: u64, reserved: u64, surplus: u64, now_ms: u64) -> u64 {
+        let Some(at) = self.clone().at(now_ms) else { return 0 };
+        *self = at;
+        match self.holds.has(number) {
+            true => self.holds.end_whole(&mut self.count, number, reserved, surplus),
+            false => self.previous_holds.end_whole(&mut self.previous, number, reserved, surplus),
         }
-        given
     }
 }
 
-/// Decides at `now_ms` whether the limit admits `cost` requests; a charge is always admitted. Also returns the state to
-/// store, or `None` if the stored one does not change.
+/// See [`super::counter::take`].
 pub(super) fn take(
     state: Option<SlidingWindow>,
     limit: &Limit,
-    cost: u64,
-    count: Count,
-    now_ms: u64,
+    Request { cost, count, now_ms, .. }: Request,
 ) -> (Ruling, Option<SlidingWindow>) {
-    let state = state.and_then(|state| state.at(now_ms));
-    let mut state = state.unwrap_or_else(|| SlidingWindow::new(0, limit, now_ms));
+    let mut state = state.and_then(|state| state.at(now_ms)).unwrap_or_else(|| SlidingWindow {
+        start_ms: now_ms,
+        // The bounds of limits in the log are not checked again.
+        window_ms: limit.window_ms.max(1),
+        ..SlidingWindow::default()
+    });
     let (requests, window_ms) = (limit.requests, state.window_ms);
     // In units of 1/window_ms request.
     let units = |requests: u64| u128::from(requests) * u128::from(window_ms);
@@ -119,7 +114,10 @@ pub(super) fn take(
     let retry_ms = if allowed { now_ms } else { retry_ms(&state, requests, cost.max(1), now_ms) };
     let is_counted = allowed && cost > 0;
     let counted = if is_counted { cost } else { 0 };
-    state.count = state.count.saturating_add(counted);
+    if is_counted {
+        state.holds.rise(state.count.into(), cost.into(), count.reservation());
+        state.count = state.count.saturating_add(cost);
+    }
     let remaining = u64::try_from(room / u128::from(window_ms)).expect("at most `requests`");
     let remaining = remaining.saturating_sub(counted);
     let reset_ms = if (state.previous, state.count) == (0, 0) { now_ms } else { state.ends_ms() };

@@ -65,9 +65,9 @@ use super::memory::Memory;
 use crate::audit::EntryRecord;
 use crate::idempotency::{KeyRecord, KeysRecord, Room};
 use crate::limiter::{
-    Cell, Concurrency, Counter, Counters, Hold, SlidingWindow, TokenBucket, Window,
+    Cell, Concurrency, Counter, Counters, Hold, SlidingWindow, Tally, TokenBucket, Window,
 };
-use crate::policy::{Exception, ExceptionRecord, PoliciesRecord, PolicyRecord};
+use crate::policy::{Exception, ExceptionRecord, Layers, PoliciesRecord, PolicyRecord};
 use crate::reservation::{Part, ReservationRecord, ReservationsRecord};
 use crate::session::SessionRecord;
 use crate::token::{TokenRecord, TokensRecord};
@@ -693,14 +693,17 @@ impl Runner {
                 format!("{limits}{shadow} updated={updated_ms} revision={revision}{exceptions}")
             }
             Table::Register if key.starts_with("exception ") => {
-                let ExceptionRecord { exception, until_ms, revision } = codec::decode(value)?;
-                let until = until_ms.map_or(String::new(), |ms| format!(" until={ms}"));
-                let exception = match exception {
-                    Exception::Limits(limits) => limits.to_string(),
-                    Exception::Unlimited => "unlimited".to_owned(),
-                    Exception::Blocked { .. } => "blocked".to_owned(),
+                let show = |ExceptionRecord { exception, until_ms, revision, .. }| {
+                    let until = until_ms.map_or(String::new(), |ms| format!(" until={ms}"));
+                    let exception = match exception {
+                        Exception::Limits(limits) => limits.to_string(),
+                        Exception::Unlimited => "unlimited".to_owned(),
+                        Exception::Blocked { .. } => "blocked".to_owned(),
+                    };
+                    format!("{exception}{until} revision={revision}")
                 };
-                format!("{exception}{until} revision={revision}")
+                let layers = codec::decode::<Layers>(value)?.into_iter().map(show);
+                layers.collect::<Vec<_>>().join(", over ")
             }
             Table::Register if key == "reservations" => {
                 let ReservationsRecord { reservations, .. } = codec::decode(value)?;
@@ -979,7 +982,8 @@ fn show_outcome(outcome: &Outcome) -> String {
         Outcome::Settled(Reservation { state, expires_ms }) => {
             format!("{}, would expire at {expires_ms}", show_state(state))
         }
-        Outcome::Reset => "reset".to_owned(),
+        Outcome::Reset { existed: true } => "reset".to_owned(),
+        Outcome::Reset { existed: false } => "nothing to reset".to_owned(),
         Outcome::Refunded { requests } => format!("{requests} given back"),
         Outcome::Logged { id } => {
             // Its time, and its number among the entries of this time.
@@ -1067,7 +1071,7 @@ fn show_ruling(ruling: &Ruling) -> String {
 }
 
 fn show_counters(counters: &Counters) -> String {
-    let all = counters.iter().map(|(name, counter)| match name {
+    let all = counters.0.iter().map(|Tally { limit, counter, .. }| match &limit.name {
         Some(name) => format!("{name}:{}", show_counter(counter)),
         None => show_counter(counter),
     });
@@ -1076,16 +1080,14 @@ fn show_counters(counters: &Counters) -> String {
 
 fn show_counter(counter: &Counter) -> String {
     match counter {
-        Counter::FixedWindow(Window { count, start_ms, ends_ms }) => {
+        Counter::FixedWindow(Window { count, start_ms, ends_ms, .. }) => {
             format!("count={count} start={start_ms} ends={ends_ms}")
         }
         Counter::SlidingWindow(SlidingWindow { start_ms, previous, count, .. }) => {
             format!("previous={previous} count={count} start={start_ms}")
         }
-        Counter::TokenBucket(bucket) => {
-            let TokenBucket { used, at_ms, window_ms, reserved, .. } = &**bucket;
-            let reserved = reserved.map(|reserved| format!(" reserved={}", reserved.used));
-            format!("used={used}/{window_ms} at={at_ms}{}", reserved.unwrap_or_default())
+        Counter::TokenBucket(TokenBucket { used, at_ms, window_ms, .. }) => {
+            format!("used={used}/{window_ms} at={at_ms}")
         }
         Counter::Concurrency(Concurrency { until_ms, .. }) => {
             let show = |(until_ms, requests)| format!("{requests} until {until_ms}");

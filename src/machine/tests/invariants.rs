@@ -55,7 +55,7 @@ fn assert_cells(rows: &Memory, limiters: &Limiters, steady_ms: u64) {
     let mut expected = BTreeSet::new();
     for (key, value) in rows.table(Table::Cell) {
         let cell: Cell = codec::decode(value).unwrap();
-        let ends_ms = cell.counters.iter().map(|(_, counter)| counter.ends_ms()).max();
+        let ends_ms = cell.counters.ends_ms();
         let ends_ms =
             ends_ms.expect("a cell counts something").saturating_sub_signed(cell.offset_ms);
         assert!(cell.alarm_ms <= ends_ms.max(steady_ms + 1), "no end is missed");

@@ -1,5 +1,5 @@
-//! Three kinds of tests of the machine: scripts that read like scenarios, a model that keeps whole histories, and
-//! invariants of the tables after every batch.
+//! Four kinds of tests of the machine: scripts that read like scenarios, an oracle that knows only what limits promise, a
+//! model of what is stored, and invariants of the tables after every batch.
 
 mod golden;
 mod invariants;
@@ -7,6 +7,6 @@ mod invariants;
 #[path = "memory/lib.rs"]
 pub(crate) mod memory;
 mod model;
+mod oracle;
 mod plans;
 mod properties;
-mod reservations;

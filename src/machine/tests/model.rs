@@ -1,6 +1,7 @@
 //! A model of the machine that is too simple to be wrong in the same way.
 //!
-//! It keeps whole histories where the machine keeps counters and alarms, and shares no code with it.
+//! It keeps whole histories where the machine keeps counters and alarms, and shares no code with it. It knows limits only
+//! as far as sessions, keys, quotas and ticks need them, and the guide's window. What limits promise is [`super::oracle`]'s.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,9 +13,7 @@ use common::limit::{Algorithm, Cost, Limit, OnExpiry};
 use super::memory::Memory;
 use crate::audit::{EntryRecord, term};
 use crate::idempotency::{KeyRecord, Room};
-use crate::limiter::{
-    Cell, Concurrency, Count, Counter, Counters, Hold, Mark, SlidingWindow, TokenBucket, Window,
-};
+use crate::limiter::{Cell, Count, Hold, Mark};
 use crate::policy::Exception;
 use crate::reservation::{Open, Part, ReservationRecord};
 use crate::session::SessionRecord;
@@ -46,11 +45,11 @@ pub(super) struct Model {
     places: Vec<([u8; 16], u64, usize)>,
     /// The policies and their time, by namespace and type.
     policies: BTreeMap<(NamespaceId, String), (NewPolicy, u64)>,
-    /// What applies to an identifier, and until when, by namespace, type and identifier.
-    exceptions: BTreeMap<(NamespaceId, String, String), (Exception, Option<u64>)>,
+    /// What applies to an identifier, by namespace, type and identifier.
+    exceptions: BTreeMap<(NamespaceId, String, String), Exception>,
     reservations: BTreeMap<[u8; 16], ReservationRecord>,
     /// The number of reservations ever made.
-    reservations_made: u128,
+    reservations_made: u64,
     /// Whether a policy was ever stored, even if it was removed since.
     had_policies: bool,
     tokens: BTreeMap<TokenId, TokenRecord>,
@@ -61,236 +60,85 @@ pub(super) struct Model {
     ledger: u64,
 }
 
-/// Whether a limit is one of concurrent requests, and its name. Both kinds may have the same names.
-type LimitId = (bool, Option<String>);
-
-fn limit_id(limit: &Limit) -> LimitId {
-    (limit.algorithm == Algorithm::Concurrency, limit.name.clone())
-}
-
 /// The limits of one identifier, and when a tick checks them next.
 #[derive(Clone, Default)]
 struct ModelCell {
     alarm_ms: u64,
-    limits: BTreeMap<LimitId, History>,
+    limits: BTreeMap<Option<String>, History>,
 }
 
-/// What a limit admitted, and which ends its answers reported.
-#[derive(Clone, Default)]
+/// What a limit has counted in its window, or at the same time.
+#[derive(Clone, Default, PartialEq)]
 struct History {
-    /// The time and the limit of each counted request.
-    admitted: Vec<(u64, Limit)>,
-    /// The latest end that an answer of the open window has reported.
-    told_ms: u64,
-    /// The number of admitted requests that were given back.
-    returned: u64,
-    /// Of a sliding window or a bucket: what counted when requests were last given back. `admitted` then has only later
-    /// requests.
-    refunded: Option<Refunded>,
-    /// Of concurrent requests: when each of them stops counting.
-    until_ms: Vec<u64>,
-    /// When the first of them was counted.
-    since_ms: u64,
-}
-
-#[derive(Clone)]
-struct Refunded {
-    limit: Limit,
-    at_ms: u64,
-    window: SlidingWindow,
-    units: u64,
+    /// Requests, negative for a refund, and their reservation until it is settled.
+    counted: Vec<(i64, Option<Mark>)>,
+    /// The window's start, and the latest end that an answer has reported. `None` for concurrent requests.
+    window_ms: Option<(u64, u64)>,
 }
 
 impl History {
-    /// When the counter last changed, and the limit that counted.
-    fn last(&self) -> Option<(u64, &Limit)> {
-        let refunded = self.refunded.as_ref().map(|refunded| (refunded.at_ms, &refunded.limit));
-        self.admitted.last().map(|(at_ms, limit)| (*at_ms, limit)).or(refunded)
-    }
-
-    fn counted(&self) -> u64 {
-        self.admitted.len() as u64 - self.returned
+    fn count(&self, now_ms: u64) -> u64 {
+        let counts =
+            |mark: Option<Mark>| self.window_ms.is_some() || now_ms < mark.unwrap().until_ms;
+        let counted = self.counted.iter().filter(|(_, mark)| counts(*mark));
+        counted.fold(0, |count, (requests, _)| count.saturating_add_signed(*requests))
     }
 
     /// When the requests stop counting for every limit.
     fn ends_ms(&self) -> u64 {
-        if let Some(last_ms) = self.until_ms.iter().max() {
-            return *last_ms;
-        }
-        let Some((last_ms, limit)) = self.last() else { return 0 };
-        if limit.algorithm != Algorithm::FixedWindow {
-            return (last_ms..).find(|at_ms| self.units_at(limit, *at_ms) == 0).unwrap();
-        }
-        let start_ms = self.admitted[0].0;
-        let longest_ms = self.admitted.iter().map(|(_, limit)| limit.window_ms).max().unwrap();
-        (start_ms + longest_ms).max(self.told_ms)
+        let until_ms = self.counted.iter().filter_map(|(_, mark)| Some(mark.as_ref()?.until_ms));
+        self.window_ms.map_or(until_ms.max().unwrap_or(0), |(_, ends_ms)| ends_ms)
     }
 
     fn is_open(&self, now_ms: u64, limit: &Limit) -> bool {
         now_ms < self.ends_ms()
-            && (limit.algorithm != Algorithm::FixedWindow
-                || now_ms < self.admitted[0].0 + limit.window_ms)
-    }
-
-    /// What counts at a time, in units of 1/`windowMs` request. The plans never change a limit that is not a fixed
-    /// window.
-    fn units_at(&self, limit: &Limit, at_ms: u64) -> u64 {
-        let Limit { requests, window_ms, algorithm, .. } = limit;
-        if *algorithm == Algorithm::TokenBucket {
-            let refunded = self.refunded.as_ref();
-            let (mut used, mut last_ms) =
-                refunded.map_or((0, 0), |refunded| (refunded.units, refunded.at_ms));
-            let times = self.admitted.iter().map(|(time_ms, _)| (*time_ms, *window_ms));
-            for (time_ms, units) in times.chain([(at_ms, 0)]) {
-                used = u64::saturating_sub(used, requests * (time_ms - last_ms)) + units;
-                last_ms = time_ms;
-            }
-            return used;
-        }
-        let SlidingWindow { start_ms, previous, count, .. } =
-            self.sliding_window(*window_ms, at_ms);
-        previous * (start_ms + window_ms - at_ms) + count * window_ms
-    }
-
-    fn sliding_window(&self, window_ms: u64, at_ms: u64) -> SlidingWindow {
-        let times = self.admitted.iter().map(|(at_ms, _)| (*at_ms, 1)).chain([(at_ms, 0)]);
-        let first_ms = self.admitted.first().map_or(at_ms, |(at_ms, _)| *at_ms);
-        let new = SlidingWindow { start_ms: first_ms, window_ms, previous: 0, count: 0 };
-        let window = self.refunded.as_ref().map_or(new, |refunded| refunded.window);
-        let SlidingWindow { mut start_ms, mut previous, mut count, .. } = window;
-        for (time_ms, requests) in times {
-            // A window that follows a used one begins where that one ends.
-            match (time_ms - start_ms) / window_ms {
-                0 => {}
-                1 => (start_ms, previous, count) = (start_ms + window_ms, count, 0),
-                _ => (start_ms, previous, count) = (time_ms, 0, 0),
-            }
-            count += requests;
-        }
-        SlidingWindow { start_ms, window_ms, previous, count }
-    }
-
-    /// The state that the machine stores.
-    fn counter(&self) -> Counter {
-        if !self.until_ms.is_empty() {
-            let mut counted = Concurrency { since_ms: self.since_ms, ..Concurrency::default() };
-            for until_ms in &self.until_ms {
-                *counted.until_ms.entry(*until_ms).or_default() += 1;
-            }
-            return Counter::Concurrency(counted);
-        }
-        let (last_ms, limit) = self.last().unwrap();
-        let Limit { requests, window_ms, algorithm, .. } = *limit;
-        match algorithm {
-            Algorithm::FixedWindow => {
-                let (start_ms, ends_ms) = (self.admitted[0].0, self.ends_ms());
-                Counter::FixedWindow(Window { count: self.counted(), start_ms, ends_ms })
-            }
-            Algorithm::SlidingWindow => {
-                Counter::SlidingWindow(self.sliding_window(window_ms, last_ms))
-            }
-            Algorithm::TokenBucket => {
-                let used = self.units_at(limit, last_ms).into();
-                let reserved = None;
-                let at_ms = last_ms;
-                let bucket = TokenBucket { used, at_ms, window_ms, requests, reserved };
-                Counter::TokenBucket(Box::new(bucket))
-            }
-            Algorithm::Concurrency => unreachable!("it has times"),
-        }
+            && self.window_ms.is_none_or(|(start_ms, _)| now_ms < start_ms + limit.window_ms)
     }
 
     /// Gives back at most `amount` requests, and returns how many.
     fn refund(&mut self, amount: u64, now_ms: u64) -> u64 {
-        if !self.until_ms.is_empty() {
+        if self.window_ms.is_none() {
             return 0;
         }
-        let limit = self.last().unwrap().1.clone();
-        let (mut window, mut units) =
-            (self.sliding_window(limit.window_ms, now_ms), self.units_at(&limit, now_ms));
-        let given = match limit.algorithm {
-            Algorithm::FixedWindow => {
-                let given = self.counted().min(amount);
-                self.returned += given;
-                return given;
-            }
-            Algorithm::SlidingWindow => {
-                let given = (window.count + window.previous).min(amount);
-                let current = given.min(window.count);
-                window.count -= current;
-                window.previous -= given - current;
-                given
-            }
-            Algorithm::TokenBucket => {
-                let given = units.div_ceil(limit.window_ms).min(amount);
-                units = units.saturating_sub(given * limit.window_ms);
-                given
-            }
-            Algorithm::Concurrency => unreachable!("it has times"),
-        };
-        if given > 0 {
-            self.admitted.clear();
-            self.refunded = Some(Refunded { limit, at_ms: now_ms, window, units });
-        }
+        let given = self.count(now_ms).min(amount);
+        self.counted.extend((given > 0).then_some((-given.cast_signed(), None)));
         given
+    }
+
+    /// Lowers a reservation to `cost`, and returns how many requests that gives back.
+    fn settle(&mut self, mark: Mark, cost: u64, now_ms: u64) -> u64 {
+        let Some(at) = self.counted.iter().position(|one| one.1 == Some(mark)) else { return 0 };
+        let before = self.count(now_ms);
+        if self.window_ms.is_none() {
+            return self.counted.remove(at).0.cast_unsigned();
+        }
+        self.counted[at] = (self.counted[at].0.min(cost.cast_signed()), None);
+        let after = self.count(now_ms);
+        if after == 0 && self.counted.iter().all(|(_, mark)| mark.is_none()) {
+            *self = Self::default();
+        }
+        before - after
     }
 
     /// Rules on a request, and counts it if it is admitted.
     fn rule(&mut self, limit: &Limit, cost: u64, count: Count, now_ms: u64) -> Ruling {
-        let Limit { requests, window_ms, algorithm, burst, .. } = limit;
-        let most = burst.unwrap_or(*requests);
-        let is_charge = count == Count::Charged;
-        if let (Algorithm::Concurrency, Count::Reserved { until_ms }) = (algorithm, count) {
-            let counted = |history: &Self, at_ms| {
-                history.until_ms.iter().filter(|until_ms| at_ms < **until_ms).count() as u64
-            };
-            let allowed = counted(self, now_ms) + cost.max(1) <= most;
-            if allowed && cost > 0 {
-                if self.until_ms.is_empty() {
-                    self.since_ms = now_ms;
-                }
-                self.until_ms.retain(|until_ms| now_ms < *until_ms);
-                self.until_ms.extend((0..cost).map(|_| until_ms));
-            }
-            let last_ms = self.until_ms.iter().copied().max().unwrap_or(0);
-            return Ruling {
-                allowed,
-                limit: most,
-                remaining: most - counted(self, now_ms).min(most),
-                reset_ms: last_ms.max(now_ms),
-                retry_ms: if allowed { now_ms } else { now_ms + 1_000 },
-            };
+        let allowed = count == Count::Charged || self.count(now_ms) + cost.max(1) <= limit.requests;
+        if allowed && cost > 0 {
+            let mark = if let Count::Reserved(mark) = count { Some(mark) } else { None };
+            self.counted.retain(|(_, mark)| limit.window_ms > 0 || now_ms < mark.unwrap().until_ms);
+            self.counted.push((cost.cast_signed(), mark));
         }
-        if *algorithm == Algorithm::FixedWindow {
-            let (start_ms, is_open) =
-                self.admitted.first().map_or((now_ms, false), |(at_ms, _)| (*at_ms, true));
-            let allowed = is_charge || self.counted() + cost.max(1) <= most;
-            if allowed {
-                self.admitted.extend((0..cost).map(|_| (now_ms, limit.clone())));
-            }
-            let reset_ms = start_ms + window_ms;
-            if is_open {
-                self.told_ms = self.told_ms.max(reset_ms);
-            }
-            let retry_ms = if allowed { now_ms } else { reset_ms };
-            let remaining = most.saturating_sub(self.counted());
-            return Ruling { allowed, limit: most, remaining, reset_ms, retry_ms };
-        }
-        let fits = |history: &Self, cost: u64, at_ms| {
-            history.units_at(limit, at_ms) + cost * window_ms <= most * window_ms
+        let (reset_ms, retry_ms) = if limit.algorithm == Algorithm::Concurrency {
+            (self.ends_ms().max(now_ms), now_ms + 1_000)
+        } else {
+            let (start_ms, ends_ms) = self.window_ms.unwrap_or((now_ms, 0));
+            let reset_ms = start_ms + limit.window_ms;
+            self.window_ms = Some((start_ms, ends_ms.max(reset_ms)));
+            (reset_ms, reset_ms)
         };
-        // A charge may cost more than ever fits.
-        let retry_ms = match is_charge {
-            true => now_ms,
-            false => (now_ms..).find(|at_ms| fits(self, cost.max(1), *at_ms)).unwrap(),
-        };
-        let allowed = retry_ms == now_ms;
-        if allowed {
-            self.admitted.extend((0..cost).map(|_| (now_ms, limit.clone())));
-        }
-        let remaining = (0..=most).rev().find(|more| fits(self, *more, now_ms)).unwrap_or(0);
-        let reset_ms = (now_ms..).find(|at_ms| self.units_at(limit, *at_ms) == 0).unwrap();
-        Ruling { allowed, limit: most, remaining, reset_ms, retry_ms }
+        let remaining = limit.requests.saturating_sub(self.count(now_ms));
+        let retry_ms = if allowed { now_ms } else { retry_ms };
+        Ruling { allowed, limit: limit.requests, remaining, reset_ms, retry_ms }
     }
 }
 
@@ -303,24 +151,8 @@ impl ModelCell {
         self.limits.values().map(History::ends_ms).max()
     }
 
-    fn counters(&self) -> Counters {
-        let mut counters = Counters::default();
-        for (id, history) in &self.limits {
-            let counter = history.counter();
-            match id.clone() {
-                (false, None) => counters.unnamed = Some(counter),
-                (false, Some(name)) => drop(counters.named.insert(name, counter)),
-                (true, name) => {
-                    counters.concurrent.insert(name.unwrap_or_default(), counter);
-                }
-            }
-        }
-        counters
-    }
-
     fn bytes(&self, identifier: &str) -> u64 {
-        let named = self.limits.keys().filter(|id| **id != (false, None));
-        let named = named.map(|(_, name)| 64 + name.as_ref().map_or(0, String::len) as u64);
+        let named = self.limits.keys().flatten().map(|name| 64 + name.len() as u64);
         64 + identifier.len() as u64 + named.sum::<u64>()
     }
 }
@@ -442,8 +274,8 @@ impl Model {
             Operation::CheckAll(all) => self.check_all(all),
             Operation::Settle(settle) => self.settle(settle),
             Operation::Reset(reset) => {
-                self.cells.remove(&(reset.object.id, reset.identifier.clone()));
-                Outcome::Reset
+                let cell = self.cells.remove(&(reset.object.id, reset.identifier.clone()));
+                Outcome::Reset { existed: cell.and_then(|cell| cell.ends_ms()) > Some(self.now_ms) }
             }
             Operation::Refund(refund) => self.refund(refund),
             Operation::Log(entry) => self.log(entry),
@@ -543,7 +375,7 @@ impl Model {
             if is_kept {
                 record.answers.insert(place, outcome.clone());
             }
-            Answered { outcome, replayed }
+            Answered { outcome: if replayed { self.replayed(outcome) } else { outcome }, replayed }
         });
         let answered = answered.collect();
         let kept = record.answers.len() - before;
@@ -552,6 +384,22 @@ impl Model {
             self.keys.insert(key.id, record);
         }
         Outcome::Several(answered)
+    }
+
+    fn replayed(&self, mut outcome: Outcome) -> Outcome {
+        let Outcome::CheckedAll { reservation: Some(new), .. } = &mut outcome else {
+            return outcome;
+        };
+        match self.reservations.get(&new.id).map(|record| (&record.state, record.expires_ms)) {
+            Some((ReservationState::Held, ends_ms)) if self.now_ms < ends_ms => {
+                new.expires_ms = ends_ms
+            }
+            Some((ReservationState::Committed { .. } | ReservationState::Released, _)) => {
+                return Outcome::Refused(Refusal::ReservationSettled);
+            }
+            _ => return Outcome::Refused(Refusal::ReservationExpired),
+        }
+        outcome
     }
 
     fn set_policy(&mut self, set: &SetPolicy) -> Outcome {
@@ -574,17 +422,16 @@ impl Model {
     }
 
     fn set_exception(&mut self, set: &SetException) -> Outcome {
-        let SetException { namespace, type_, identifier, exception, until_ms, .. } = set;
+        let SetException { namespace, type_, identifier, exception, .. } = set;
         if !self.policies.contains_key(&(*namespace, type_.clone())) {
             return Outcome::Refused(Refusal::NoPolicy);
         }
         let place = (*namespace, type_.clone(), identifier.clone());
         let before = self.exceptions.remove(&place);
         if let Some(exception) = exception {
-            self.exceptions.insert(place, (exception.clone(), *until_ms));
+            self.exceptions.insert(place, exception.clone());
         }
-        let is_over = |until_ms: Option<u64>| until_ms.is_some_and(|ms| ms <= self.now_ms);
-        Outcome::Set { existed: before.is_some_and(|(_, until_ms)| !is_over(until_ms)) }
+        Outcome::Set { existed: before.is_some() }
     }
 
     fn create_token(&mut self, NewToken { id, token }: &NewToken) -> Outcome {
@@ -608,7 +455,7 @@ impl Model {
         cell.remove_ended(now_ms);
         let Cost { requests: all, by_name } = &refund.amount;
         let mut requests = 0;
-        for ((_, name), history) in &mut cell.limits {
+        for (name, history) in &mut cell.limits {
             let own = name.as_ref().and_then(|name| by_name.get(name));
             let amount = *own.unwrap_or(all);
             requests = requests.max(history.refund(amount, now_ms));
@@ -637,14 +484,15 @@ impl Model {
     fn check_all(&mut self, all: &CheckAll) -> Outcome {
         let now_ms = self.now_ms;
         let until_ms = all.reserve.map(|new| Room::until(now_ms, now_ms + new.ttl_ms));
-        let count = until_ms.map_or(Count::Checked, |until_ms| Count::Reserved { until_ms });
+        let mark = until_ms.map(|until_ms| Mark { number: self.reservations_made + 1, until_ms });
+        let count = mark.map_or(Count::Checked, Count::Reserved);
         let before = self.cells.clone();
         let (mut decisions, mut parts) = (Vec::new(), Vec::new());
         for (position, check) in (0..).zip(&all.checks) {
             match self.check(check, count) {
                 Outcome::Checked(decision) => {
                     decisions.push(decision);
-                    parts.extend(until_ms.map(|until_ms| self.part(check, until_ms)));
+                    parts.extend(mark.map(|mark| part(check, mark)));
                 }
                 Outcome::Refused(refusal) => {
                     self.cells = before;
@@ -681,30 +529,9 @@ impl Model {
             open: Some(Open { client: new.client, on_expiry: new.on_expiry, parts, offset_ms: 0 }),
         };
         self.reservations_made += 1;
-        let id = self.id(expires_ms, self.reservations_made).to_be_bytes();
+        let id = self.id(expires_ms, self.reservations_made.into()).to_be_bytes();
         self.reservations.insert(id, record);
         Outcome::CheckedAll { decisions, reservation: Some(NewReservation { id, expires_ms }) }
-    }
-
-    /// What a reservation that expires at `until_ms` has just counted.
-    fn part(&self, check: &Check, until_ms: u64) -> Part {
-        let CheckLimits::Own(limits) = &check.limits else { panic!("its own limits") };
-        let cell = self.cells.get(&(check.object.id, check.identifier.clone()));
-        let holds = limits.iter().map(|limit| {
-            let history = cell.and_then(|cell| cell.limits.get(&limit_id(limit)));
-            let mark = match history {
-                None => Mark::Until(0, 0),
-                Some(history) if limit.algorithm == Algorithm::Concurrency => {
-                    Mark::Until(history.since_ms, until_ms)
-                }
-                Some(history) => Mark::Window(history.admitted[0].0),
-            };
-            let requests = check.cost.requests;
-            Hold { limit: limit.clone(), reserved: requests, requests, mark }
-        });
-        let holds = holds.collect();
-        let (object, identifier) = (check.object.clone(), check.identifier.clone());
-        Part { object, identifier, has_policy: false, holds }
     }
 
     fn settle(&mut self, settle: &Settle) -> Outcome {
@@ -725,23 +552,19 @@ impl Model {
                 let until_ms = Room::until(now_ms, now_ms + ttl_ms);
                 let parts = record.open.iter_mut().flat_map(|open| &mut open.parts);
                 for Part { object, identifier, holds, .. } in parts {
-                    let mut cell = self.cells.get_mut(&(object.id, identifier.clone()));
-                    for hold in holds {
-                        let (Mark::Until(since_ms, old_ms), Some(cell)) = (hold.mark, &mut cell)
-                        else {
-                            continue;
-                        };
-                        let history = cell.limits.get_mut(&limit_id(&hold.limit));
-                        let Some(history) = history.filter(|one| !one.until_ms.is_empty()) else {
-                            continue;
-                        };
-                        hold.mark = Mark::Until(since_ms, until_ms);
-                        let is_own = history.since_ms == since_ms;
-                        let held = history.until_ms.iter_mut();
-                        let held = held.filter(|ms| is_own && **ms == old_ms);
-                        held.take(hold.requests as usize).for_each(|ms| *ms = until_ms);
-                        cell.alarm_ms = cell.alarm_ms.min(cell.ends_ms().unwrap());
-                    }
+                    let (Hold { limit, mark, .. }, place) =
+                        (&mut holds[0], (object.id, identifier.clone()));
+                    let Some(cell) = self.cells.get_mut(&place) else { continue };
+                    let jobs = cell.limits.get_mut(&limit.name).filter(|_| limit.window_ms == 0);
+                    let Some(jobs) = jobs.filter(|jobs| now_ms < jobs.ends_ms()) else { continue };
+                    let new = mark.map(|mark| Mark { until_ms, ..mark });
+                    let old = std::mem::replace(mark, new);
+                    jobs.counted
+                        .iter_mut()
+                        .filter(|one| one.1 == old)
+                        .take(1)
+                        .for_each(|one| one.1 = new);
+                    cell.alarm_ms = cell.alarm_ms.min(cell.ends_ms().unwrap());
                 }
                 record.expires_ms = until_ms;
                 // Only a tick moves an alarm to a later time.
@@ -800,39 +623,21 @@ impl Model {
             let before = self.cells.get(&place).cloned();
             let mut cell = before.clone().unwrap_or_default();
             cell.remove_ended(now_ms);
-            let mut is_changed = false;
+            let unsettled = cell.limits.clone();
             for hold in holds {
-                let cost = cost(hold);
-                let surplus = hold.requests.saturating_sub(cost);
-                let mut given = 0;
-                if let Some(history) = cell.limits.get_mut(&limit_id(&hold.limit)) {
-                    given = match hold.mark {
-                        Mark::Until(since_ms, _) if history.since_ms != since_ms => 0,
-                        Mark::Until(_, until_ms) => {
-                            let before = history.until_ms.len();
-                            for _ in 0..surplus {
-                                let at = history.until_ms.iter().position(|one| *one == until_ms);
-                                at.map(|at| history.until_ms.remove(at));
-                            }
-                            (before - history.until_ms.len()) as u64
-                        }
-                        Mark::Window(start_ms) if history.admitted[0].0 == start_ms => {
-                            history.refund(surplus, now_ms)
-                        }
-                        _ => 0,
-                    };
+                let (cost, name) = (cost(hold), hold.limit.name.clone());
+                if let (Some(mark), Some(history)) = (hold.mark.take(), cell.limits.get_mut(&name))
+                {
+                    hold.requests -= history.settle(mark, cost, now_ms);
                 }
-                hold.requests -= given;
-                is_changed |= given > 0;
+                cell.remove_ended(now_ms);
                 if cost > hold.requests {
-                    let history = cell.limits.entry(limit_id(&hold.limit)).or_default();
-                    let limit = history.last().map_or(&hold.limit, |(_, limit)| limit).clone();
-                    history.rule(&limit, cost - hold.requests, Count::Charged, now_ms);
-                    hold.requests = cost;
-                    is_changed = true;
+                    let history = cell.limits.entry(name).or_default();
+                    history.window_ms.get_or_insert((now_ms, now_ms + hold.limit.window_ms));
+                    history.counted.push(((cost - hold.requests).cast_signed(), None));
                 }
             }
-            cell.remove_ended(now_ms);
+            let is_changed = cell.limits != unsettled;
             if is_changed
                 && cell.ends_ms().is_some()
                 && let Some(refusal) =
@@ -889,23 +694,26 @@ impl Model {
                 is_shadow = policy.is_shadow;
                 names.extend(policy.limits.iter().filter_map(|limit| limit.name.clone()));
                 let exception = self.exceptions.get(&(place.0, place.1, check.identifier.clone()));
-                let live = exception.filter(|(_, ms)| ms.is_none_or(|ms| self.now_ms < ms));
-                let fixed = |allowed, requests, at_ms| {
-                    let (limit, remaining) = (requests, requests);
-                    let ruling =
-                        Ruling { allowed, limit, remaining, reset_ms: at_ms, retry_ms: at_ms };
-                    let (limits, now_ms) = (Vec::new(), self.now_ms);
-                    Outcome::Checked(Decision { ruling, limits, would_refuse: false, now_ms })
-                };
-                match live {
-                    Some((Exception::Unlimited, _)) => {
-                        return fixed(true, (1 << 53) - 1, self.now_ms);
+                let now_ms = self.now_ms;
+                match exception {
+                    Some(Exception::Limits(limits)) => limits.clone(),
+                    None => policy.limits.clone(),
+                    Some(_) => {
+                        let (limit, remaining) = ((1 << 53) - 1, (1 << 53) - 1);
+                        let ruling = Ruling {
+                            allowed: true,
+                            limit,
+                            remaining,
+                            reset_ms: now_ms,
+                            retry_ms: now_ms,
+                        };
+                        return Outcome::Checked(Decision {
+                            ruling,
+                            limits: Vec::new(),
+                            would_refuse: false,
+                            now_ms,
+                        });
                     }
-                    Some((Exception::Blocked { until_ms }, _)) if count != Count::Charged => {
-                        return fixed(false, 0, *until_ms);
-                    }
-                    Some((Exception::Limits(limits), _)) => limits.clone(),
-                    _ => policy.limits.clone(),
                 }
             }
         };
@@ -918,15 +726,14 @@ impl Model {
             .iter()
             .map(|limit| limit.name.as_ref().and_then(|name| by_name.get(name)).unwrap_or(cost));
         let costs: Vec<u64> = costs.copied().collect();
-        let most = |limit: &Limit| limit.burst.unwrap_or(limit.requests);
-        let is_too_much = |(limit, cost): (&Limit, &u64)| *cost > 1 && *cost > most(limit);
+        let is_too_much = |(limit, cost): (&Limit, &u64)| *cost > 1 && *cost > limit.requests;
         if !is_shadow && count != Count::Charged && limits.iter().zip(&costs).any(is_too_much) {
             return Outcome::Refused(Refusal::CostExceedsLimit);
         }
         let (id, now_ms) = ((check.object.id, check.identifier.clone()), self.now_ms);
         let before = self.cells.get(&id).cloned();
         let histories = limits.iter().map(|limit| {
-            let known = before.as_ref().and_then(|cell| cell.limits.get(&limit_id(limit))).cloned();
+            let known = before.as_ref().and_then(|cell| cell.limits.get(&limit.name)).cloned();
             known.filter(|known| known.is_open(now_ms, limit)).unwrap_or_default()
         });
         let histories: Vec<History> = histories.collect();
@@ -963,19 +770,17 @@ impl Model {
             (decision.ruling.allowed, decision.ruling.retry_ms) = (true, now_ms);
             decision.would_refuse = true;
         }
-        let mut cell = before.clone().unwrap_or_default();
-        for (limit, (history, _)) in limits.iter().zip(ruled) {
-            if history.last().is_none() && history.until_ms.is_empty() {
-                continue;
-            }
-            if limit_id(limit) != (false, None) && !cell.limits.contains_key(&limit_id(limit)) {
-                cell.remove_ended(now_ms);
-            }
-            cell.limits.insert(limit_id(limit), history);
-        }
-        if cell.limits.is_empty() {
+        let changed =
+            limits.iter().zip(ruled).zip(&histories).filter_map(|((limit, (new, _)), old)| {
+                (!new.counted.is_empty() && new != *old).then(|| (limit.name.clone(), new))
+            });
+        let changed: Vec<_> = changed.collect();
+        if changed.is_empty() {
             return Outcome::Checked(decision);
         }
+        let mut cell = before.clone().unwrap_or_default();
+        cell.remove_ended(now_ms);
+        cell.limits.extend(changed);
         let (object, identifier) = (&check.object, &check.identifier);
         if let Some(refusal) = self.refusal_of_cell(object, identifier, before.as_ref(), &cell) {
             return Outcome::Refused(refusal);
@@ -1267,16 +1072,18 @@ impl Model {
 
         let expected = self.cells.iter().map(|((object, identifier), cell)| {
             let key = [&super::plans::namespace().id().0[..], &object.0, identifier.as_bytes()];
-            (
-                key.concat(),
-                Cell { alarm_ms: cell.alarm_ms, offset_ms: 0, counters: cell.counters() },
-            )
+            let counts =
+                cell.limits.iter().map(|(name, one)| (name.clone(), (one.count(0), one.ends_ms())));
+            (key.concat(), (cell.alarm_ms, counts.collect::<BTreeMap<_, _>>()))
         });
-        let found = rows
-            .table(Table::Cell)
-            .map(|(key, value)| (key.to_vec(), codec::decode(value).unwrap()));
-        let expected: BTreeMap<_, _> = expected.collect();
-        assert_eq!(found.collect::<BTreeMap<_, Cell>>(), expected, "the cells");
+        let found = rows.table(Table::Cell).map(|(key, value)| {
+            let Cell { alarm_ms, counters, .. } = codec::decode(value).unwrap();
+            let counts = counters.0.into_iter();
+            let counts = counts
+                .map(|one| (one.limit.name, (one.counter.count_at(0), one.counter.ends_ms())));
+            (key.to_vec(), (alarm_ms, counts.collect()))
+        });
+        assert_eq!(found.collect::<BTreeMap<_, _>>(), expected.collect(), "the cells");
 
         let entries = self.shards.values().flat_map(|shard| {
             let entries = shard.entries.iter().zip(shard.removed as u64..);
@@ -1340,6 +1147,16 @@ impl Model {
         let expected: BTreeMap<_, _> = expected.collect();
         assert_eq!(found.collect::<BTreeMap<_, _>>(), expected, "what keys keep");
     }
+}
+
+/// What a reservation has counted for a check.
+fn part(check: &Check, mark: Mark) -> Part {
+    let CheckLimits::Own(limits) = &check.limits else { panic!("its own limits") };
+    let (limit, requests) = (limits[0].clone(), check.cost.requests);
+    let (is_guide, mark) = (limit.name.is_none(), (requests > 0).then_some(mark));
+    let holds = vec![Hold { limit, is_guide, reserved: requests, requests, mark }];
+    let (object, identifier) = (check.object.clone(), check.identifier.clone());
+    Part { object, identifier, has_policy: false, holds }
 }
 
 fn number(key: &[u8]) -> u64 {

@@ -281,26 +281,23 @@ fn set_policy() -> impl Strategy<Value = SetPolicy> {
     })
 }
 
+/// Only exceptions without an end. The oracle has the others.
 fn set_exception() -> impl Strategy<Value = SetException> {
-    let until_ms = || prop::sample::select(vec![50u64, 500, 5_000]);
-    let exception = prop_oneof![
-        2 => limits().prop_map(Exception::Limits),
-        1 => Just(Exception::Unlimited),
-        1 => until_ms().prop_map(|until_ms| Exception::Blocked { until_ms }),
-    ];
-    let (exception, until_ms) =
-        (prop::option::weighted(0.8, exception), prop::option::of(until_ms()));
-    (0..2u8, 0..2u8, exception, until_ms).prop_map(|(type_, identifier, exception, until_ms)| {
-        let (type_, identifier) = (name(type_), name(identifier));
-        let (namespace, revision) = (namespace().id(), None);
-        SetException { namespace, type_, identifier, exception, until_ms, revision }
-    })
+    let exception =
+        prop_oneof![2 => limits().prop_map(Exception::Limits), 1 => Just(Exception::Unlimited)];
+    (0..2u8, 0..2u8, prop::option::weighted(0.8, exception)).prop_map(
+        |(type_, identifier, exception)| {
+            let (type_, identifier) = (name(type_), name(identifier));
+            let (namespace, until_ms, revision) = (namespace().id(), None, None);
+            SetException { namespace, type_, identifier, exception, until_ms, revision }
+        },
+    )
 }
 
 /// Several checks together, most of them reserved. Their windows are fixed, or they count concurrent requests.
 fn check_all() -> impl Strategy<Value = CheckAll> {
     let limits = prop_oneof![
-        2 => limit(None).prop_map(Limits::from),
+        2 => guide(),
         1 => Just(Limits::from(Limit {
             algorithm: Algorithm::Concurrency,
             name: Some("jobs".to_owned()),
@@ -356,44 +353,33 @@ fn settle() -> impl Strategy<Value = PlannedOperation> {
     )
 }
 
+/// Limits with names. The oracle has other algorithms, and names whose windows change.
 fn limits() -> impl Strategy<Value = Limits> {
-    let several =
-        prop::sample::subsequence(vec![None, Some("day"), Some(SLIDING), Some(BUCKET)], 2..4);
-    let several = several.prop_flat_map(|names| names.into_iter().map(limit).collect::<Vec<_>>());
-    let one =
-        prop::sample::select(vec![None, None, None, Some("day"), Some(SLIDING), Some(BUCKET)]);
-    prop_oneof![
-        3 => one.prop_flat_map(limit).prop_map(Limits::from),
-        1 => several.prop_map(|limits| Limits::new(limits).unwrap()),
-    ]
+    let names = prop::sample::subsequence(vec![("minute", 10), ("hour", 25), ("day", 50)], 1..4);
+    (names, [0..4u64, 0..4u64, 0..4u64]).prop_map(|(names, requests)| {
+        let limits = names.into_iter().zip(requests).map(|((name, window_ms), requests)| Limit {
+            name: Some(name.to_owned()),
+            ..Limit::new(requests, window_ms)
+        });
+        Limits::new(limits.collect()).unwrap()
+    })
 }
 
-/// The names of limits with these algorithms. Such a limit never changes.
-const SLIDING: &str = "sliding";
-const BUCKET: &str = "bucket";
-
-fn limit(name: Option<&'static str>) -> impl Strategy<Value = Limit> {
+/// The guide's `config`, whose window may change with each request.
+fn guide() -> impl Strategy<Value = Limits> {
     let window_ms = prop::sample::select(vec![1, 10, 25, 50]);
-    (0..4u64, window_ms).prop_map(move |(requests, window_ms)| {
-        let limit = match name {
-            Some(SLIDING) => Limit { algorithm: Algorithm::SlidingWindow, ..Limit::new(3, 30) },
-            Some(BUCKET) => {
-                Limit { algorithm: Algorithm::TokenBucket, burst: Some(2), ..Limit::new(3, 50) }
-            }
-            _ => Limit::new(requests, window_ms),
-        };
-        Limit { name: name.map(str::to_owned), ..limit }
-    })
+    (0..4u64, window_ms).prop_map(|(requests, window_ms)| Limit::new(requests, window_ms).into())
 }
 
 pub(super) fn check() -> impl Strategy<Value = Check> {
     let limits = prop_oneof![
-        2 => limits().prop_map(CheckLimits::Own),
-        1 => (0..2u8).prop_map(|type_| CheckLimits::Policy(name(type_))),
-    ];
+            1 => guide().prop_map(CheckLimits::Own),
+    1 => limits().prop_map(CheckLimits::Own),
+            1 => (0..2u8).prop_map(|type_| CheckLimits::Policy(name(type_))),
+        ];
     let number = || prop_oneof![8 => Just(1), 1 => Just(0), 2 => 2..4u64];
     let by_name =
-        prop::collection::btree_map(prop::sample::select(vec!["day", BUCKET]), number(), 0..2);
+        prop::collection::btree_map(prop::sample::select(vec!["day", "hour"]), number(), 0..2);
     let by_name = prop::option::weighted(0.1, by_name);
     (0..4u8, 0..2u8, number(), by_name, limits).prop_map(
         |(limiter, identifier, requests, by_name, limits)| {

@@ -221,7 +221,7 @@ fn observe(
     outcome: Outcome,
 ) -> Result<(), TestCaseError> {
     match (operation, outcome) {
-        (Operation::Reset(reset), Outcome::Reset) => {
+        (Operation::Reset(reset), Outcome::Reset { .. }) => {
             windows.remove(&(reset.object.id, reset.identifier.clone()));
         }
         (Operation::Refund(refund), Outcome::Refunded { requests }) => {
@@ -393,7 +393,7 @@ fn kinds(outcome: &Outcome) -> Vec<String> {
             ReservationState::Released => "reservation released",
         },
         Outcome::Checked(_) => "over the limit",
-        Outcome::Reset => "reset",
+        Outcome::Reset { .. } => "reset",
         Outcome::Refunded { requests: 0 } => "nothing to refund",
         Outcome::Refunded { .. } => "refunded",
         Outcome::Logged { .. } => "logged",

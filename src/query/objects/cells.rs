@@ -1,9 +1,10 @@
 //! The cells of a limiter, and how they are shown.
 
+use std::collections::BTreeMap;
 use std::io;
 
 use common::limits;
-use machine::limiter::{Cell, Counter, Counters, SlidingWindow, Window};
+use machine::limiter::{Cell, Counter, SlidingWindow, Tally, Window};
 use machine::{ObjectRef, Table, keys, read};
 
 use super::super::Snapshot;
@@ -64,6 +65,7 @@ pub(super) fn sizes(cells: &[(String, Cell)]) -> Sizes {
 
 /// `{"count":3,"windowStart":…}`, as the Durable Objects guide stores it, and the same for each limit with a name:
 /// `"limits":{"day":{"count":…,"windowStart":…}}`. Limits of concurrent requests are in `"concurrent"`.
+/// Where that would not tell two counts apart, the later one has its whole limit as its name.
 pub(super) fn value(cell: &Cell) -> String {
     let members = |counter: &Counter| match counter {
         Counter::FixedWindow(Window { count, start_ms, .. }) => {
@@ -81,15 +83,25 @@ pub(super) fn value(cell: &Cell) -> String {
             format!(r#""countUntil":{until}"#)
         }
     };
-    let Counters { unnamed, named, concurrent } = &cell.counters;
-    let mut parts: Vec<_> = unnamed.iter().map(members).collect();
-    for (member, counters) in [("limits", named), ("concurrent", concurrent)] {
-        let counters = counters.iter().map(|(name, counter)| {
-            format!("{}:{{{}}}", serde_json::Value::from(name.as_str()), members(counter))
-        });
-        let counters = counters.collect::<Vec<_>>().join(",");
-        if !counters.is_empty() {
-            parts.push(format!(r#""{member}":{{{counters}}}"#));
+    let (mut parts, mut named, mut concurrent) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
+    for Tally { limit, counter, .. } in &cell.counters.0 {
+        let is_concurrent = matches!(counter, Counter::Concurrency(_));
+        if limit.name.is_none() && !is_concurrent && parts.is_empty() {
+            parts.push(members(counter));
+            continue;
+        }
+        let all = if is_concurrent { &mut concurrent } else { &mut named };
+        let name = limit.name.clone().or(is_concurrent.then(String::new));
+        let name = name.filter(|name| !all.contains_key(name)).unwrap_or_else(|| limit.to_string());
+        all.insert(name, members(counter));
+    }
+    for (member, all) in [("limits", named), ("concurrent", concurrent)] {
+        let all = all
+            .into_iter()
+            .map(|(name, one)| format!("{}:{{{one}}}", serde_json::Value::from(name)));
+        let all = all.collect::<Vec<_>>().join(",");
+        if !all.is_empty() {
+            parts.push(format!(r#""{member}":{{{all}}}"#));
         }
     }
     format!("{{{}}}", parts.join(","))

@@ -6,7 +6,7 @@ use std::io;
 use bytes::Bytes;
 
 use common::limits;
-use machine::limiter::{Cell, Counter, Counters, Window};
+use machine::limiter::{Cell, Counter, Counters, Tally, Window};
 use machine::{Namespace, Row, View};
 use memory::Memory;
 
@@ -62,9 +62,9 @@ fn limiter(log: &mut Log, object: &ObjectRef, identifiers: &[&str]) {
     let mut usage = LimiterUsage::default();
     for (place, identifier) in identifiers.iter().enumerate() {
         let count = place as u64 + 1;
-        let window = Window { count, start_ms: 7, ends_ms: 100 + count };
-        let counter = Some(Counter::FixedWindow(window));
-        let counters = Counters { unnamed: counter, ..Counters::default() };
+        let window = Window { count, start_ms: 7, ends_ms: 100 + count, ..Window::default() };
+        let (limit, counter) = (common::limit::Limit::new(1, 1), Counter::FixedWindow(window));
+        let counters = Counters(vec![Tally { limit, is_guide: true, counter }]);
         let cell = Cell { alarm_ms: 90 + count, offset_ms: 0, counters };
         log.rows.put(Table::Cell, keys::cell(object, identifier), codec::encode(&cell));
         usage.cells += 1;
@@ -238,7 +238,10 @@ fn who_stands_for_a_limiter_is_found_by_its_name() {
     let store = store();
     let identifier = |name: &str, given| {
         let found = status(&store, &namespace().object(name), given).unwrap();
-        (found.identifier, found.cell.and_then(|cell| Some(cell.counters.unnamed?.count_at(0))))
+        (
+            found.identifier,
+            found.cell.and_then(|cell| Some(cell.counters.0.first()?.counter.count_at(0))),
+        )
     };
     let owned = |text: &str| Some(text.to_owned());
     assert_eq!(identifier("wix:u", None), (owned("u"), Some(1)));

@@ -1,0 +1,170 @@
+//! The counters of one identifier, and the rule for what a count belongs to.
+//!
+//! A count belongs to a limit's name, algorithm and window ([`Limit::shares_count`]). No request under another limit
+//! touches it. There is one exception, which the Durable Objects guide demands: a check whose `config` is a single fixed
+//! window without a name applies its own `windowMs` to the count of the last such check.
+
+use serde::{Deserialize, Serialize};
+
+use common::limit::{Cost, Limit};
+use common::limits::COUNTS_MAX;
+
+use super::counter::{self, Counter};
+use super::{Count, Hold, Request};
+use crate::outcome::{Decision, Refusal, Ruling};
+
+/// The counters of one identifier. No two have limits that share a count.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Counters(pub Vec<Tally>);
+
+/// A counter, and what it belongs to.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tally {
+    /// The limit that has last counted here.
+    #[serde(with = "common::limit::stored")]
+    pub limit: Limit,
+    /// Whether only checks in the guide's form have counted here, so that the next one may bring another window.
+    pub is_guide: bool,
+    /// The count.
+    pub counter: Counter,
+}
+
+/// Limits that are applied together.
+#[derive(Clone, Copy, Debug)]
+pub struct Applied<'a> {
+    /// The limits.
+    pub limits: &'a [Limit],
+    /// Whether they are a `config` in the guide's form.
+    pub is_guide: bool,
+    /// Since when they apply, in ms since the Unix epoch; 0 for a `config`.
+    pub since_ms: u64,
+}
+
+impl Counters {
+    /// The counter of a limit, unless it has expired at `now_ms`.
+    pub fn get(&self, limit: &Limit, is_guide: bool, now_ms: u64) -> Option<&Tally> {
+        self.position(limit, is_guide, now_ms).map(|at| &self.0[at])
+    }
+
+    fn position(&self, limit: &Limit, is_guide: bool, now_ms: u64) -> Option<usize> {
+        let find = |is_it: &dyn Fn(&Tally) -> bool| {
+            self.0.iter().position(|one| is_it(one) && now_ms < one.counter.ends_ms())
+        };
+        find(&|one| one.limit.shares_count(limit)).or_else(|| find(&|one| is_guide && one.is_guide))
+    }
+
+    /// How one of the `applied` limits rules on a request, and its counter afterwards if that changes.
+    pub fn rule(
+        &self,
+        applied: Applied<'_>,
+        limit: &Limit,
+        (cost, count): (u64, Count),
+        now_ms: u64,
+    ) -> (Ruling, Option<Counter>) {
+        let counter = self.get(limit, applied.is_guide, now_ms).map(|tally| &tally.counter);
+        counter::take(counter, limit, Request { cost, count, now_ms, since_ms: applied.since_ms })
+    }
+
+    /// Decides a request at `now_ms`: it is counted in all its limits, or in none. A charge is always counted. Returns
+    /// whether a counter has changed.
+    pub(super) fn take(
+        &mut self,
+        applied: Applied<'_>,
+        cost: &Cost,
+        count: Count,
+        now_ms: u64,
+    ) -> Result<(Decision, bool), Refusal> {
+        let Applied { limits, is_guide, .. } = applied;
+        let rule = |limit: &Limit, cost| self.rule(applied, limit, (cost, count), now_ms);
+        if let [limit] = limits {
+            // Most checks have one limit. They need no lists.
+            let (ruling, counter) = rule(limit, cost.of(limit));
+            let is_changed = counter.is_some();
+            counter.map(|counter| self.set(limit, is_guide, counter, now_ms)).transpose()?;
+            let decision = Decision { ruling, limits: Vec::new(), would_refuse: false, now_ms };
+            return Ok((decision, is_changed));
+        }
+        let mut all: Vec<_> = limits.iter().map(|limit| rule(limit, cost.of(limit))).collect();
+        if all.iter().any(|(ruling, _)| !ruling.allowed) {
+            for (limit, one) in limits.iter().zip(&mut all).filter(|(_, one)| one.0.allowed) {
+                *one = rule(limit, 0);
+            }
+        }
+        let (mut rulings, mut is_changed) = (Vec::with_capacity(limits.len()), false);
+        for (limit, (ruling, counter)) in limits.iter().zip(all) {
+            rulings.push((limit.name.clone(), ruling));
+            is_changed |= counter.is_some();
+            counter.map(|counter| self.set(limit, is_guide, counter, now_ms)).transpose()?;
+        }
+        let (_, ruling) = *Ruling::deciding(&rulings, |(_, ruling)| ruling);
+        Ok((Decision { ruling, limits: rulings, would_refuse: false, now_ms }, is_changed))
+    }
+
+    fn set(
+        &mut self,
+        limit: &Limit,
+        is_guide: bool,
+        counter: Counter,
+        now_ms: u64,
+    ) -> Result<(), Refusal> {
+        self.remove_ended(now_ms);
+        let at = self.position(limit, is_guide, now_ms);
+        // Once a policy has counted here, the count is the policy's.
+        let is_guide = is_guide && at.is_none_or(|at| self.0[at].is_guide);
+        let tally = Tally { limit: limit.clone(), is_guide, counter };
+        match at {
+            Some(at) => self.0[at] = tally,
+            None if self.0.len() < COUNTS_MAX => self.0.push(tally),
+            None => return Err(Refusal::LimitsFull),
+        }
+        Ok(())
+    }
+
+    /// The counter in which a reservation was counted, or the one that has taken its place.
+    pub(super) fn of_hold(&mut self, hold: &Hold, now_ms: u64) -> Option<&mut Counter> {
+        let has_it = |one: &Tally| match (&one.counter, hold.mark) {
+            (Counter::FixedWindow(window), Some(mark)) => window.holds.has(mark.number),
+            _ => false,
+        };
+        let guide = self.0.iter().position(|one| hold.is_guide && one.is_guide && has_it(one));
+        let at = guide.or_else(|| self.position(&hold.limit, hold.is_guide, now_ms))?;
+        Some(&mut self.0[at].counter)
+    }
+
+    /// Counts requests for a reservation's limit, even beyond it. That limit may be old, so it changes neither the length of a
+    /// window nor the rate of a bucket.
+    pub(super) fn charge(&mut self, hold: &Hold, cost: u64, now_ms: u64) -> Result<(), Refusal> {
+        let request = Request { cost, count: Count::Charged, now_ms, since_ms: 0 };
+        let Some(at) = self.position(&hold.limit, hold.is_guide, now_ms) else {
+            let (_, new) = counter::take(None, &hold.limit, request);
+            return new.map_or(Ok(()), |new| self.set(&hold.limit, hold.is_guide, new, now_ms));
+        };
+        match &mut self.0[at] {
+            Tally { counter: Counter::FixedWindow(window), .. } => window.add(cost, None),
+            Tally { limit, counter, .. } => {
+                if let (_, Some(charged)) = counter::take(Some(counter), limit, request) {
+                    *counter = charged;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Subtracts `amount` from each counter, and returns the most that one has given back.
+    pub(super) fn refund(&mut self, amount: &Cost, now_ms: u64) -> u64 {
+        self.0
+            .iter_mut()
+            .map(|one| one.counter.give_back(amount.of(&one.limit), now_ms))
+            .max()
+            .unwrap_or(0)
+    }
+
+    pub(super) fn remove_ended(&mut self, now_ms: u64) {
+        self.0.retain(|one| now_ms < one.counter.ends_ms());
+    }
+
+    /// When the last counter expires, in ms since the Unix epoch; `None` if there are none.
+    pub fn ends_ms(&self) -> Option<u64> {
+        self.0.iter().map(|one| one.counter.ends_ms()).max()
+    }
+}

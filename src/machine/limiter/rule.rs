@@ -1,0 +1,191 @@
+//! What applies to a check: its own limits, or a policy with the identifier's exceptions lying over it.
+
+use std::io;
+
+use common::limit::{Algorithm, Cost, Limit, Limits};
+use common::limits::REQUESTS_MAX;
+
+use super::counters::{Applied, Counters};
+use super::{Count, Hold};
+use crate::command::{Check, CheckLimits};
+use crate::outcome::{Decision, Refusal, Ruling};
+use crate::policy::{self, Exception, ExceptionRecord, PolicyRecord};
+use crate::table::View;
+
+/// Where the limits of a check come from.
+#[derive(PartialEq)]
+pub(super) enum Rule<'a> {
+    Own(&'a Limits),
+    /// The exceptions are in the order of [`policy::layers`].
+    Policy(Box<PolicyRecord>, Vec<ExceptionRecord>),
+}
+
+/// What applies until a time, in ms since the Unix epoch, unless another layer lies over it.
+#[derive(Clone, Copy)]
+struct Layer<'a> {
+    effect: Effect<'a>,
+    until_ms: u64,
+}
+
+#[derive(Clone, Copy)]
+enum Effect<'a> {
+    Limits(Applied<'a>),
+    Unlimited,
+    Blocked,
+}
+
+/// A decision, with what it has done to the counters.
+pub(super) struct Decided {
+    pub(super) decision: Decision,
+    pub(super) is_changed: bool,
+    /// What a reservation has counted.
+    pub(super) holds: Vec<Hold>,
+}
+
+impl<'a> Rule<'a> {
+    /// Returns `None` if the check refers to a policy that is not stored.
+    pub(super) fn read(view: &dyn View, check: &'a Check, now_ms: u64) -> io::Result<Option<Self>> {
+        let type_ = match &check.limits {
+            CheckLimits::Own(limits) => return Ok(Some(Self::Own(limits))),
+            CheckLimits::Policy(type_) => type_,
+        };
+        let found = policy::layers(view, check.object.namespace, type_, &check.identifier, now_ms)?;
+        Ok(found.map(|(record, exceptions)| Self::Policy(Box::new(record), exceptions)))
+    }
+
+    /// From the top down. The last one is no block, and has no end.
+    fn layers(&self) -> impl Iterator<Item = Layer<'_>> {
+        fn stored(limits: &[Limit], since_ms: u64) -> Effect<'_> {
+            match limits {
+                [] => Effect::Unlimited,
+                _ => Effect::Limits(Applied { limits, is_guide: false, since_ms }),
+            }
+        }
+        let (exceptions, effect) = match self {
+            Self::Own(limits) if matches!(&limits[..], [limit] if limit.is_plain()) => {
+                (&[][..], Effect::Limits(Applied { limits, is_guide: true, since_ms: 0 }))
+            }
+            Self::Own(limits) => (&[][..], stored(limits, 0)),
+            Self::Policy(record, all) => (&all[..], stored(&record.limits, record.updated_ms)),
+        };
+        let exceptions = exceptions.iter().map(move |record| match &record.exception {
+            Exception::Blocked { until_ms } => {
+                Layer { effect: Effect::Blocked, until_ms: *until_ms }
+            }
+            Exception::Unlimited => Layer { effect: Effect::Unlimited, until_ms: record.ends_ms() },
+            Exception::Limits(limits) => {
+                Layer { effect: stored(limits, record.updated_ms), until_ms: record.ends_ms() }
+            }
+        });
+        exceptions.chain([Layer { effect, until_ms: u64::MAX }])
+    }
+
+    /// The limits of all layers.
+    pub(super) fn limits(&self) -> impl Iterator<Item = &Limit> {
+        self.layers().flat_map(|layer| match layer.effect {
+            Effect::Limits(applied) => applied.limits,
+            Effect::Unlimited | Effect::Blocked => &[],
+        })
+    }
+
+    fn is_shadow(&self) -> bool {
+        matches!(self, Self::Policy(record, _) if record.is_shadow)
+    }
+
+    /// Decides a request at `now_ms`, and counts it in `counters` if it is admitted.
+    pub(super) fn decide(
+        &self,
+        counters: &mut Counters,
+        cost: &Cost,
+        count: Count,
+        now_ms: u64,
+    ) -> Result<Decided, Refusal> {
+        // What has happened is charged beneath a block.
+        let applies =
+            |one: &Layer| count != Count::Charged || !matches!(one.effect, Effect::Blocked);
+        let top = self.layers().find(applies).expect("the last layer is no block");
+        let fixed = |allowed, limit, at_ms| {
+            let ruling =
+                Ruling { allowed, limit, remaining: limit, reset_ms: at_ms, retry_ms: at_ms };
+            (Decision { ruling, limits: Vec::new(), would_refuse: false, now_ms }, false)
+        };
+        let mut holds = Vec::new();
+        let (mut decision, is_changed) = match top.effect {
+            Effect::Unlimited => fixed(true, REQUESTS_MAX, now_ms),
+            Effect::Blocked => fixed(false, 0, top.until_ms),
+            Effect::Limits(applied) => {
+                self.check(applied.limits, cost, count)?;
+                let taken = counters.take(applied, cost, count, now_ms)?;
+                if let (Count::Reserved(mark), true) = (count, taken.0.ruling.allowed) {
+                    holds.extend(applied.limits.iter().map(|limit| {
+                        let tally = counters.get(limit, applied.is_guide, now_ms);
+                        let is_guide = tally.map_or(applied.is_guide, |tally| tally.is_guide);
+                        let (limit, reserved) = (limit.clone(), cost.of(limit));
+                        let mark = (reserved > 0).then_some(mark);
+                        Hold { limit, is_guide, reserved, requests: reserved, mark }
+                    }));
+                }
+                taken
+            }
+        };
+        let Decision { ruling, would_refuse, .. } = &mut decision;
+        if !ruling.allowed && self.is_shadow() {
+            (ruling.allowed, ruling.retry_ms, *would_refuse) = (true, now_ms, true);
+        } else if !ruling.allowed && ruling.retry_ms >= top.until_ms {
+            ruling.retry_ms = self.retry_ms(counters, cost, top.until_ms);
+        }
+        Ok(Decided { decision, is_changed, holds })
+    }
+
+    /// When the layers that are left at `from_ms` admit a request, if no others come.
+    fn retry_ms(&self, counters: &Counters, cost: &Cost, mut from_ms: u64) -> u64 {
+        for Layer { effect, until_ms } in self.layers() {
+            let retry_ms = match effect {
+                _ if until_ms <= from_ms => continue,
+                Effect::Unlimited => from_ms,
+                Effect::Blocked => until_ms,
+                // Waiting does not help a cost that can never fit. It gets its error then.
+                Effect::Limits(applied) if !can_admit(applied.limits, cost) => from_ms,
+                Effect::Limits(applied) => {
+                    let rule = |limit| {
+                        counters.rule(applied, limit, (cost.of(limit), Count::Checked), from_ms)
+                    };
+                    applied
+                        .limits
+                        .iter()
+                        .map(|limit| rule(limit).0.retry_ms)
+                        .fold(from_ms, u64::max)
+                }
+            };
+            if retry_ms < until_ms {
+                return retry_ms;
+            }
+            from_ms = until_ms;
+        }
+        from_ms
+    }
+
+    /// Checks that `limits` can decide a request with this cost. A shadow policy decides every request.
+    fn check(&self, limits: &[Limit], cost: &Cost, count: Count) -> Result<(), Refusal> {
+        // An exception need not have all limits of what lies beneath it.
+        let has = |name| self.limits().any(|one| one.name.as_ref() == Some(name));
+        if !cost.by_name.keys().all(has) {
+            return Err(Refusal::UnknownLimit);
+        }
+        // A check has no end. But it may look.
+        let needs_end = |one: &Limit| one.algorithm == Algorithm::Concurrency && cost.of(one) > 0;
+        match count {
+            _ if self.is_shadow() => Ok(()),
+            Count::Checked if limits.iter().any(needs_end) => Err(Refusal::OnlyReserved),
+            // The other limits count it.
+            Count::Charged if limits.iter().all(needs_end) => Err(Refusal::OnlyReserved),
+            Count::Charged => Ok(()),
+            _ if can_admit(limits, cost) => Ok(()),
+            _ => Err(Refusal::CostExceedsLimit),
+        }
+    }
+}
+
+fn can_admit(limits: &[Limit], cost: &Cost) -> bool {
+    limits.iter().all(|limit| limit.can_admit(cost.of(limit)))
+}

@@ -1,0 +1,423 @@
+//! An oracle that knows what `docs/limits.md` promises, and sees only requests and answers.
+//!
+//! - No request is admitted beyond a limit, and none is refused while there is room. `remaining` is true.
+//! - So units are conserved, and looks and refusals change nothing: the oracle notes neither ([`book`]).
+//! - A refused request is admitted at its retry time, which a copy of the machine is asked.
+//! - A repeated reservation is never said to be held after its end.
+//!
+//! `.ci/full oracle` runs it for a million operations.
+
+mod book;
+mod steps;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use proptest::prelude::*;
+
+use common::limit::{Algorithm, Cost, Limit, Limits, OnExpiry};
+use common::limits::RESERVATION_KEPT_MS;
+
+use self::book::{Between, Book};
+use self::steps::{Request, Scenario, Step, scenario};
+use super::memory::Memory;
+use crate::policy::Exception;
+use crate::*;
+
+const TYPE: &str = "type";
+
+type Verdict = Result<(), TestCaseError>;
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(1000))]
+
+    #[test]
+    fn limits_keep_their_promises(scenario in scenario()) {
+        let Scenario { start_ms, steps } = scenario;
+        let mut oracle = Oracle::new(start_ms);
+        for step in steps {
+            oracle.step(step)?;
+        }
+    }
+}
+
+/// The machine, as a client sees it.
+#[derive(Clone)]
+struct Server {
+    machine: Machine,
+    rows: Memory,
+    now_ms: u64,
+    session: u64,
+    sequence: u64,
+}
+
+impl Server {
+    fn apply(&mut self, group: Group) -> Outcome {
+        let batch = Batch { at_ms: self.now_ms, random: [0; RANDOM_BYTES], groups: vec![group] };
+        let (mut outcomes, effects) = self.machine.apply(&self.rows, &batch).unwrap();
+        self.rows.make(&effects);
+        let GroupOutcome::Done(mut outcomes) = outcomes.remove(0) else { panic!("no outcome") };
+        outcomes.pop().unwrap()
+    }
+
+    /// Lets time pass. The leader ticks, and the node has a session again.
+    fn wait_until(&mut self, at_ms: u64) {
+        self.now_ms = at_ms;
+        let commands = vec![Command::Tick, Command::OpenSession { node: 1 }];
+        let opened = self.apply(Group::outside_session(commands));
+        let Outcome::SessionOpened { session } = opened else { panic!("{opened:?}") };
+        (self.session, self.sequence) = (session, 0);
+    }
+
+    fn ask(&mut self, key: Option<IdempotencyKey>, operation: Operation) -> Outcome {
+        self.sequence += 1;
+        let commands = Arc::new(vec![Command::Several { key, operations: vec![operation] }]);
+        let Self { session, sequence, .. } = *self;
+        match self.apply(Group { session, sequence, answered_below: sequence, commands }) {
+            Outcome::Several(mut answered) => answered.remove(0).outcome,
+            refused => refused,
+        }
+    }
+}
+
+/// A reservation, as its client knows it.
+struct Made {
+    id: [u8; 16],
+    request: (IdempotencyKey, Operation),
+    made_ms: u64,
+    expires_ms: u64,
+    on_expiry: OnExpiry,
+    state: ReservationState,
+    /// For each identifier and limit: what was reserved, and what its expiry has given back.
+    holds: Vec<(u8, Limit, u64, Between)>,
+}
+
+struct Oracle {
+    server: Server,
+    /// The limits, and whether they are a shadow.
+    policy: Option<(Limits, bool)>,
+    /// The exceptions of each identifier with their ends, the one that applies last.
+    exceptions: [Vec<(Exception, Option<u64>)>; 2],
+    books: [BTreeMap<String, Book>; 2],
+    reservations: Vec<Made>,
+}
+
+fn namespace() -> Namespace {
+    Namespace::new("oracle")
+}
+
+fn place(identifier: u8) -> (ObjectRef, String) {
+    (namespace().object(&format!("{TYPE}:{identifier}")), identifier.to_string())
+}
+
+fn check_of(Request { identifier, config, cost }: &Request) -> Check {
+    let (object, identifier) = place(*identifier);
+    let limits = config.clone().map_or(CheckLimits::Policy(TYPE.to_owned()), CheckLimits::Own);
+    Check { object, identifier, cost: cost.clone(), limits }
+}
+
+fn decisions(outcome: &Outcome) -> &[Decision] {
+    match outcome {
+        Outcome::Checked(decision) => std::slice::from_ref(decision),
+        Outcome::CheckedAll { decisions, .. } => decisions,
+        _ => &[],
+    }
+}
+
+fn is_concurrent(limit: &Limit) -> bool {
+    limit.algorithm == Algorithm::Concurrency
+}
+
+impl Oracle {
+    fn new(start_ms: u64) -> Self {
+        let rows = Memory::default();
+        let machine = Machine::load(&rows).unwrap();
+        let mut server = Server { machine, rows, now_ms: 0, session: 0, sequence: 0 };
+        server.wait_until(start_ms);
+        let (exceptions, books) = Default::default();
+        Self { server, policy: None, exceptions, books, reservations: Vec::new() }
+    }
+
+    fn step(&mut self, step: Step) -> Verdict {
+        let now_ms = self.server.now_ms;
+        match step {
+            Step::Wait { ms } => self.wait_until(now_ms + ms),
+            Step::Check(request) => self.count(Operation::Check(check_of(&request)), &[request])?,
+            Step::Charge(request) => {
+                self.count(Operation::Charge(check_of(&request)), &[request])?
+            }
+            Step::All { requests, reserve } => {
+                let reserve = reserve.map(|(ttl_ms, on_expiry)| Reserve {
+                    client: [0; 16],
+                    ttl_ms,
+                    on_expiry,
+                });
+                let checks = requests.iter().map(check_of).collect();
+                self.count(Operation::CheckAll(CheckAll { checks, reserve }), &requests)?;
+            }
+            Step::Settle { back, settlement } => self.settle(back, settlement)?,
+            Step::Repeat { back } => self.repeat(back)?,
+            Step::Refund { identifier, amount } => {
+                for book in self.books[usize::from(identifier)].values_mut() {
+                    book.refund(now_ms, amount.of(book.limit()));
+                }
+                let (object, identifier) = place(identifier);
+                self.server.ask(None, Operation::Refund(Refund { object, identifier, amount }));
+            }
+            Step::Reset { identifier } => {
+                self.books[usize::from(identifier)].clear();
+                let (object, identifier) = place(identifier);
+                self.server.ask(None, Operation::Reset(Reset { object, identifier }));
+            }
+            Step::Policy { limits, is_shadow } => {
+                self.policy = limits.clone().map(|limits| (limits, is_shadow));
+                if limits.is_none() {
+                    self.exceptions = Default::default();
+                }
+                let policy = limits.map(|limits| NewPolicy { limits, is_shadow });
+                let (namespace, type_) = (namespace().id(), TYPE.to_owned());
+                let set = SetPolicy { namespace, type_, policy, revision: None };
+                self.server.ask(None, Operation::SetPolicy(set));
+            }
+            Step::Except { identifier, exception, lasts_ms } => {
+                self.except(identifier, exception, lasts_ms.map(|ms| now_ms + ms));
+            }
+        }
+        Ok(())
+    }
+
+    fn wait_until(&mut self, now_ms: u64) {
+        self.server.wait_until(now_ms);
+        for all in &mut self.exceptions {
+            all.retain(|(_, until_ms)| until_ms.is_none_or(|until_ms| now_ms < until_ms));
+        }
+        let mut due: Vec<_> = self.reservations.iter_mut().enumerate().collect();
+        due.retain(|(_, made)| made.state == ReservationState::Held && made.expires_ms <= now_ms);
+        let are_several = due.len() > 1;
+        for (number, made) in due {
+            made.state = ReservationState::Expired;
+            for (identifier, limit, reserved, given) in &mut made.holds {
+                let book = self.books[usize::from(*identifier)].get_mut(&Book::title(limit));
+                let is_released = made.on_expiry == OnExpiry::Release || is_concurrent(limit);
+                if let Some(book) = book.filter(|_| is_released) {
+                    *given = book.settle(now_ms, number, 0);
+                    // Nothing is promised about their order, which decides whose units a refund has taken.
+                    if are_several {
+                        *given = Between { least: 0, most: reserved.cast_signed() };
+                    }
+                }
+            }
+        }
+    }
+
+    fn except(&mut self, identifier: u8, mut exception: Option<Exception>, mut until: Option<u64>) {
+        if let Some(Exception::Blocked { until_ms }) = &mut exception {
+            *until_ms = *until.get_or_insert(self.server.now_ms + 1);
+        }
+        let is_block = |one: &Exception| matches!(one, Exception::Blocked { .. });
+        let all = &mut self.exceptions[usize::from(identifier)];
+        match (exception.clone(), until) {
+            _ if self.policy.is_none() => {}
+            (None, _) => drop(all.pop()),
+            (Some(new), None) => {
+                all.retain(|(_, until)| until.is_some());
+                all.insert(0, (new, None));
+            }
+            (Some(new), Some(_)) => {
+                all.retain(|(old, ends)| match (ends, is_block(&new)) {
+                    (None, _) => true,
+                    (_, true) => !is_block(old),
+                    (_, false) => *old != new && *ends > until,
+                });
+                all.push((new, until));
+            }
+        }
+        let (namespace, type_, identifier) = (namespace().id(), TYPE.into(), place(identifier).1);
+        let set = SetException {
+            namespace,
+            type_,
+            identifier,
+            exception,
+            until_ms: until,
+            revision: None,
+        };
+        self.server.ask(None, Operation::SetException(set));
+    }
+
+    /// What applies to a request, and whether it is a shadow. A charge is counted beneath a block.
+    fn rule(&self, request: &Request, is_charge: bool) -> Option<(Exception, bool)> {
+        if let Some(limits) = &request.config {
+            return Some((Exception::Limits(limits.clone()), false));
+        }
+        let (limits, is_shadow) = self.policy.clone()?;
+        let mut exceptions = self.exceptions[usize::from(request.identifier)].iter().rev();
+        let found =
+            exceptions.find(|(one, _)| !(is_charge && matches!(one, Exception::Blocked { .. })));
+        Some((found.map_or(Exception::Limits(limits), |(one, _)| one.clone()), is_shadow))
+    }
+
+    fn book(&mut self, identifier: u8, limit: &Limit) -> &mut Book {
+        let book = self.books[usize::from(identifier)].entry(Book::title(limit));
+        let book = book.or_insert_with(|| Book::new(limit));
+        book.note_rate(limit);
+        book
+    }
+
+    /// Sends checks, a charge or a reservation, judges the answer, and notes what was admitted.
+    fn count(&mut self, operation: Operation, requests: &[Request]) -> Verdict {
+        let (now_ms, number) = (self.server.now_ms, self.reservations.len());
+        let is_charge = matches!(operation, Operation::Charge(_));
+        let reserve = if let Operation::CheckAll(all) = &operation { all.reserve } else { None };
+        let id = (number as u128).to_be_bytes();
+        let key = IdempotencyKey { id, client: [0; 16], fingerprint: [0; 16], ttl_ms: None };
+        let outcome = self.server.ask(reserve.map(|_| key), operation.clone());
+        if let Outcome::Refused(refusal) | Outcome::CheckRefused { refusal, .. } = outcome {
+            let is_due = |request| self.is_invalid(request, refusal, is_charge, reserve.is_some());
+            prop_assert!(requests.iter().any(is_due), "{refusal:?} for {requests:?}");
+            return Ok(());
+        }
+        let decisions = decisions(&outcome);
+        let is_admitted = decisions.iter().all(|decision| decision.ruling.allowed);
+        let (mut holds, mut is_certain) = (Vec::new(), true);
+        for (request, decision) in requests.iter().zip(decisions) {
+            let (rule, is_shadow) = self.rule(request, is_charge).expect("a policy");
+            let has_room = decision.ruling.allowed && !decision.would_refuse;
+            prop_assert!(decision.ruling.allowed || !is_shadow, "a shadow policy refuses");
+            prop_assert!(is_shadow || !decision.would_refuse);
+            let Exception::Limits(limits) = &rule else {
+                prop_assert_eq!(has_room, rule == Exception::Unlimited);
+                continue;
+            };
+            let (mut may_fit, mut must_fit) = (true, true);
+            for (at, limit) in limits.iter().enumerate() {
+                let book = self.book(request.identifier, limit);
+                let (cost, most) = (request.cost.of(limit), limit.capacity().cast_signed());
+                // With another identifier's refusal, the answer shows what the next request would get.
+                let wanted = if is_admitted || !decision.ruling.allowed { cost.max(1) } else { 1 };
+                let count = book.count(now_ms);
+                may_fit &= is_charge || count.least + wanted.cast_signed() <= most;
+                must_fit &= is_charge || count.most + wanted.cast_signed() <= most;
+                let ruling = decision.limits.get(at).map_or(decision.ruling, |(_, one)| *one);
+                if limit.algorithm == Algorithm::FixedWindow {
+                    prop_assert_eq!(ruling.reset_ms, book.window_ends_ms(now_ms), "{}", limit);
+                }
+                if is_admitted && has_room && (reserve.is_some() || !is_concurrent(limit)) {
+                    book.add(now_ms, cost.into(), reserve.map(|_| number));
+                    holds.push((request.identifier, limit.clone(), cost, Between::default()));
+                }
+                let count = book.count(now_ms);
+                let left = (most - count.most).max(0)..=(most - count.least).max(0);
+                let told = ruling.remaining.cast_signed();
+                prop_assert!(left.contains(&told), "{limit}: {told} remain, and not {left:?}");
+                is_certain &= !is_concurrent(limit) && most > 0;
+            }
+            let is_look = !is_admitted && decision.ruling.allowed;
+            prop_assert!(may_fit || !has_room || is_look, "admitted beyond {limits}");
+            prop_assert!(!must_fit || has_room, "refused while {limits} has room");
+        }
+        if let (Outcome::CheckedAll { reservation: Some(new), .. }, Some(reserve)) =
+            (&outcome, reserve)
+        {
+            let (id, expires_ms, on_expiry) = (new.id, new.expires_ms, reserve.on_expiry);
+            let (request, state) = ((key, operation), ReservationState::Held);
+            let made = Made { id, request, made_ms: now_ms, expires_ms, on_expiry, state, holds };
+            self.reservations.push(made);
+        } else if let ([decision], false, true) = (decisions, is_admitted, is_certain) {
+            self.judge_retry(&operation, &requests[0], decision.ruling.retry_ms)?;
+        }
+        Ok(())
+    }
+
+    fn is_invalid(&self, request: &Request, why: Refusal, is_charge: bool, has_end: bool) -> bool {
+        let Some((rule, _)) = self.rule(request, is_charge) else {
+            return why == Refusal::NoPolicy;
+        };
+        let Exception::Limits(limits) = rule else { return false };
+        let has = |name| limits.iter().any(|limit| limit.name.as_ref() == Some(name));
+        match why {
+            Refusal::UnknownLimit => !request.cost.by_name.keys().all(has),
+            Refusal::OnlyReserved => !has_end && limits.iter().any(is_concurrent),
+            Refusal::CostExceedsLimit => {
+                !is_charge && limits.iter().any(|one| request.cost.of(one) > one.capacity().max(1))
+            }
+            _ => false,
+        }
+    }
+
+    /// A refused request is admitted at its retry time, and not before, unless a reservation or an exception ends.
+    fn judge_retry(&self, operation: &Operation, request: &Request, retry_ms: u64) -> Verdict {
+        // `None` if the request has become invalid, because other limits apply.
+        let is_admitted = |at_ms| {
+            let mut server = self.server.clone();
+            server.wait_until(at_ms);
+            decisions(&server.ask(None, operation.clone())).first().map(|one| one.ruling.allowed)
+        };
+        let exceptions = &self.exceptions[usize::from(request.identifier)];
+        let beneath = exceptions.iter().filter_map(|(one, _)| match one {
+            Exception::Limits(limits) => Some(limits),
+            _ => None,
+        });
+        let mut beneath = beneath.chain(self.policy.iter().map(|(limits, _)| limits));
+        if beneath.any(|all| all.iter().any(|one| is_concurrent(one) || one.requests == 0)) {
+            return Ok(());
+        }
+        prop_assert_ne!(is_admitted(retry_ms), Some(false), "at its retry time, {}", retry_ms);
+        let is_held = |made: &Made| made.state == ReservationState::Held;
+        if !self.reservations.iter().any(is_held) && retry_ms > self.server.now_ms {
+            prop_assert_ne!(is_admitted(retry_ms - 1), Some(true), "before its retry time");
+        }
+        Ok(())
+    }
+
+    fn settle(&mut self, back: usize, settlement: Settlement) -> Verdict {
+        let Some(number) = self.reservations.len().checked_sub(back + 1) else { return Ok(()) };
+        let (now_ms, made) = (self.server.now_ms, &mut self.reservations[number]);
+        let is_open = matches!(made.state, ReservationState::Held | ReservationState::Expired);
+        let is_unsure = |(_, limit, _, given): &(u8, Limit, u64, Between)| {
+            given.least != given.most && limit.algorithm != Algorithm::TokenBucket
+        };
+        if made.holds.iter().any(is_unsure) || made.expires_ms + RESERVATION_KEPT_MS <= now_ms {
+            return Ok(());
+        }
+        let (namespace, id) = (namespace().id(), made.id);
+        let settle = Settle { namespace, object: None, id, settlement: settlement.clone() };
+        let outcome = self.server.ask(None, Operation::Settle(settle));
+        let (Outcome::Settled(settled), true) = (&outcome, is_open) else {
+            let is_late = made.state == ReservationState::Expired
+                && matches!(settlement, Settlement::Extend { .. });
+            prop_assert!(!is_open || is_late, "{outcome:?}");
+            return Ok(());
+        };
+        (made.state, made.expires_ms) = (settled.state.clone(), settled.expires_ms);
+        let cost = match settlement {
+            Settlement::Extend { .. } => return Ok(()),
+            Settlement::Release => Some(Cost::new(0)),
+            Settlement::Commit { cost } => cost,
+        };
+        for (identifier, limit, reserved, given) in std::mem::take(&mut made.holds) {
+            let cost = cost.as_ref().map_or(reserved, |cost| cost.requests);
+            let cost = if is_concurrent(&limit) { 0 } else { cost };
+            let book = self.book(identifier, &limit);
+            book.settle(now_ms, number, cost);
+            // What is not counted yet, or not any more, is charged now.
+            let more = |given: i64| (cost.cast_signed() - reserved.cast_signed() + given).max(0);
+            book.add(now_ms, Between { least: more(given.least), most: more(given.most) }, None);
+        }
+        Ok(())
+    }
+
+    fn repeat(&mut self, back: usize) -> Verdict {
+        let Some(made) = self.reservations.iter().rev().nth(back) else { return Ok(()) };
+        if made.made_ms + KeySettings::default().retention_ms <= self.server.now_ms {
+            return Ok(());
+        }
+        let (key, operation) = made.request.clone();
+        let told = match self.server.ask(Some(key), operation) {
+            Outcome::CheckedAll { reservation, .. } => reservation,
+            _ => None,
+        };
+        let held = NewReservation { id: made.id, expires_ms: made.expires_ms };
+        prop_assert_eq!(told, (made.state == ReservationState::Held).then_some(held));
+        Ok(())
+    }
+}

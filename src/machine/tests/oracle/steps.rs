@@ -1,0 +1,170 @@
+//! What clients and operators do, at random. There are few names, windows and identifiers, so that everything meets.
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::sample::select;
+
+use common::limit::{Cost, Limit, Limits, OnExpiry};
+
+use crate::Settlement;
+use crate::policy::Exception;
+
+pub(super) const HOUR_MS: u64 = 3_600_000;
+
+#[derive(Clone, Debug)]
+pub(super) struct Scenario {
+    /// In ms since the Unix epoch.
+    pub(super) start_ms: u64,
+    pub(super) steps: Vec<Step>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Request {
+    pub(super) identifier: u8,
+    /// `None` goes by the policy.
+    pub(super) config: Option<Limits>,
+    pub(super) cost: Cost,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Step {
+    Wait {
+        ms: u64,
+    },
+    Check(Request),
+    Charge(Request),
+    /// Several identifiers at once. With a time to live and what happens then, they are reserved.
+    All {
+        requests: Vec<Request>,
+        reserve: Option<(u64, OnExpiry)>,
+    },
+    /// Settles the reservation that was made `back` before the newest.
+    Settle {
+        back: usize,
+        settlement: Settlement,
+    },
+    /// Sends its request again, with the same idempotency key.
+    Repeat {
+        back: usize,
+    },
+    Refund {
+        identifier: u8,
+        amount: Cost,
+    },
+    Reset {
+        identifier: u8,
+    },
+    Policy {
+        limits: Option<Limits>,
+        is_shadow: bool,
+    },
+    /// `None` deletes the exception that applies.
+    Except {
+        identifier: u8,
+        exception: Option<Exception>,
+        lasts_ms: Option<u64>,
+    },
+}
+
+/// The windows of a scenario, and the unit of its waits in ms. The calendar's are in zones whose clocks change at 2:00,
+/// at midnight, and by half an hour.
+const WINDOWS: [(&[&str], u64); 6] = [
+    (&["/1s", "/10s", "/1s,sliding-window", "/1s,token-bucket", ",concurrency", "/month"], 100),
+    (&["/1s,token-bucket", "/10s,token-bucket,burst=9"], 30),
+    (&["/10s,token-bucket"], 100),
+    (&["/1s,sliding-window", "/10s,sliding-window", "/1s"], 100),
+    (&["/day,timezone=Europe/Berlin", "/day,timezone=America/Havana", "/day", "/24h"], HOUR_MS),
+    (&["/month,timezone=America/Havana", "/day,timezone=Australia/Lord_Howe", "/1s"], HOUR_MS),
+];
+
+/// Some hours before the clocks of those zones change in 2027, and a day on which none does.
+const STARTS: [&str; 7] = [
+    "2027-03-13T12:00Z",
+    "2027-03-27T12:00Z",
+    "2027-04-03T03:00Z",
+    "2027-10-02T03:00Z",
+    "2027-10-30T12:00Z",
+    "2027-11-06T12:00Z",
+    "2027-06-30T23:59:55Z",
+];
+
+/// The steps of a scenario, on average.
+const STEPS: usize = 100;
+
+pub(super) fn scenario() -> impl Strategy<Value = Scenario> {
+    // A bucket is only known exactly while its rate stays the same.
+    let requests = select(vec![&[6][..], &[0, 3, 6, 20]]);
+    (select(&WINDOWS[..]), requests, select(&STARTS[..])).prop_flat_map(|(windows, all, start)| {
+        let start_ms = start.parse::<jiff::Timestamp>().unwrap().as_millisecond().cast_unsigned();
+        let steps = vec(step(windows, all), 1..=2 * STEPS);
+        (limits(windows.0, all), steps).prop_map(move |(limits, mut steps)| {
+            steps.insert(0, Step::Policy { limits: Some(limits), is_shadow: false });
+            Scenario { start_ms, steps }
+        })
+    })
+}
+
+fn limits(windows: &'static [&str], requests: &'static [u64]) -> BoxedStrategy<Limits> {
+    let limit = (select(&["", "", "a=", "b="][..]), select(requests), select(windows))
+        .prop_map(|(name, requests, window)| format!("{name}{requests}{window}"));
+    let limits = vec(limit, 1..3).prop_map(|texts| {
+        let limits: Vec<Limit> = texts.iter().map(|text| text.parse().unwrap()).collect();
+        Limits::new(limits.clone()).unwrap_or_else(|_| limits[0].clone().into())
+    });
+    limits.boxed()
+}
+
+fn cost() -> impl Strategy<Value = Cost> {
+    let named = (0..6u64).prop_map(|cost| format!("a={cost}").parse().unwrap());
+    prop_oneof![8 => select(&[0, 1, 1, 2, 3, 5][..]).prop_map(Cost::new), 1 => named]
+}
+
+fn step((windows, unit_ms): (&'static [&str], u64), all: &'static [u64]) -> BoxedStrategy<Step> {
+    let identifier = || select(&[0, 0, 0, 1][..]);
+    // The guide's window takes the length of each request, which `model.rs` tests. Here it has only one.
+    let is_other_guide = |limits: &Limits| matches!(&limits[..], [one] if *one == Limit::new(one.requests, one.window_ms) && one.window_ms > 1000);
+    let config = prop::option::weighted(0.2, limits(windows, all))
+        .prop_map(move |config| config.filter(|limits| !is_other_guide(limits)));
+    let request = (identifier(), config, cost())
+        .prop_map(|(identifier, config, cost)| Request { identifier, config, cost })
+        .boxed();
+    let span_ms = move || {
+        let units = select(&[0, 0, 1, 1, 2, 3, 5, 10, 24][..]);
+        (units, 0..3u64).prop_map(move |(units, ms)| units * unit_ms + ms)
+    };
+    let on_expiry = select(&[OnExpiry::Release, OnExpiry::Charge][..]);
+    let reserve = prop::option::weighted(0.9, (span_ms().prop_map(|ms| 3 * ms + 1), on_expiry));
+    let together = (vec(request.clone(), 1..3), reserve).prop_map(|(mut requests, reserve)| {
+        requests.dedup_by_key(|request| request.identifier);
+        Step::All { requests, reserve }
+    });
+    let real_cost = prop::option::of((0..8u64).prop_map(Cost::new));
+    let settlement = prop_oneof![
+        3 => real_cost.prop_map(|cost| Settlement::Commit { cost }),
+        3 => Just(Settlement::Release),
+        1 => span_ms().prop_map(|ms| Settlement::Extend { ttl_ms: ms + 1 }),
+    ];
+    let exception = prop_oneof![
+        4 => limits(windows, all).prop_map(|limits| Some(Exception::Limits(limits))),
+        1 => Just(Some(Exception::Unlimited)),
+        2 => Just(Some(Exception::Blocked { until_ms: 0 })),
+        3 => Just(None),
+    ];
+    let lasts_ms = prop::option::weighted(0.7, span_ms().prop_map(|ms| ms + 1));
+    let policy = prop::option::weighted(0.95, limits(windows, all));
+    prop_oneof![
+        20 => span_ms().prop_map(|ms| Step::Wait { ms }),
+        25 => request.clone().prop_map(Step::Check),
+        3 => request.prop_map(Step::Charge),
+        20 => together,
+        17 => (0..4usize, settlement).prop_map(|(back, settlement)| Step::Settle { back, settlement }),
+        2 => (0..4usize).prop_map(|back| Step::Repeat { back }),
+        3 => (identifier(), cost()).prop_map(|(identifier, amount)| Step::Refund { identifier, amount }),
+        1 => identifier().prop_map(|identifier| Step::Reset { identifier }),
+        4 => (policy, prop::bool::weighted(0.1)).prop_map(|(limits, is_shadow)| Step::Policy { limits, is_shadow }),
+        5 => (identifier(), exception, lasts_ms).prop_map(|(identifier, exception, lasts_ms)| {
+            Step::Except { identifier, exception, lasts_ms }
+        }),
+    ]
+    .boxed()
+}
