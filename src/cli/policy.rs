@@ -9,8 +9,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use api::{
-    Deleted, Done, ExceptedIdentifier, Exception, Exceptions, NewPolicy, Policies, Policy,
-    PolicyChanges, Rule, Stored,
+    Deleted, ExceptedIdentifier, Exception, Exceptions, NewPolicy, Policies, Policy, PolicyChanges,
+    Rule, Stored,
 };
 use common::bounded::TimeMs;
 use common::limit::{Limit, Limits};

@@ -41,6 +41,62 @@ proptest! {
     }
 }
 
+fn follow(steps: Vec<Step>) {
+    let mut oracle = Oracle::new(1_800_000_000_000);
+    steps.into_iter().try_for_each(|step| oracle.step(step)).unwrap();
+}
+
+fn policy(limit: &str) -> Step {
+    Step::Policy { limits: Some(limit.parse::<Limit>().unwrap().into()), is_shadow: false }
+}
+
+fn costing(cost: u64) -> Request {
+    Request { identifier: 0, config: None, cost: Cost::new(cost) }
+}
+
+fn reserve(cost: u64) -> Step {
+    Step::All { requests: vec![costing(cost)], reserve: Some((60_000, OnExpiry::Release)) }
+}
+
+#[test]
+fn a_bucket_gets_back_all_released_reservations() {
+    let releases = (0..25).map(|back| Step::Settle { back, settlement: Settlement::Release });
+    let mut steps = vec![policy("100000/1m,token-bucket")];
+    steps.extend(
+        vec![reserve(4000); 25].into_iter().chain([Step::Wait { ms: 3000 }]).chain(releases),
+    );
+    follow([steps, vec![Step::Check(costing(0))]].concat());
+}
+
+#[test]
+fn a_commit_under_an_old_limit_leaves_the_new_count() {
+    let commit = Settlement::Commit { cost: Some(Cost::new(2)) };
+    follow(vec![
+        policy("100/1s"),
+        reserve(1),
+        Step::Wait { ms: 1200 },
+        policy("100/month"),
+        Step::Check(costing(100)),
+        Step::Wait { ms: 1200 },
+        Step::Settle { back: 0, settlement: commit },
+        Step::Check(costing(0)),
+    ]);
+}
+
+#[test]
+fn a_throttle_leaves_the_month() {
+    let exception = Some(Exception::Limits(Limit::new(5, 1000).into()));
+    follow(vec![
+        policy("1000/month"),
+        Step::Check(costing(1000)),
+        Step::Wait { ms: 1200 },
+        Step::Except { identifier: 0, exception, lasts_ms: Some(3000) },
+        Step::Check(costing(1)),
+        Step::Wait { ms: 4000 },
+        Step::Check(costing(900)),
+    ]);
+}
+
 /// The machine, as a client sees it.
 #[derive(Clone)]
 struct Server {
