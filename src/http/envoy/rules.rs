@@ -152,7 +152,10 @@ impl Rules {
 /// The limit that a descriptor has itself. One with an unknown unit does not replace the policy.
 fn own_limits(descriptor: &Descriptor) -> Option<Limits> {
     let Limit { requests_per_unit, unit, .. } = descriptor.limit.as_ref()?;
-    Some(Unit::numbered(*unit)?.limit((*requests_per_unit).into()).into())
+    let mut limit = Unit::numbered(*unit)?.limit((*requests_per_unit).into());
+    // Without a name it would be the guide's window, which a request with a shorter unit ends.
+    limit.name = Some("override".to_owned());
+    Some(limit.into())
 }
 
 /// The limits of a policy for its identifier; `None` if there is nothing to decide.
