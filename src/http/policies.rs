@@ -83,8 +83,7 @@ pub(super) async fn delete(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    // A `dryRun` must not be ignored.
-    named(uri.query().unwrap_or_default(), ["binding"])?;
+    refuse_flags(&uri)?;
     let existed = set(&api, &uri, &headers, None).await?;
     Ok(json_response(&Deleted { success: true, existed }))
 }
@@ -105,11 +104,23 @@ async fn store(
     let before = match api.cluster.read(read).await? {
         Some((policy, layers)) => {
             let excepted = layers.iter().flat_map(|layer| layer.exception.limits());
-            excepted.chain(&*policy.limits).cloned().collect()
+            // Nothing is counted under the policy while a lasting exception has other limits.
+            let is_hidden = layers
+                .last()
+                .is_some_and(|last| last.until_ms.is_none() && !last.exception.limits().is_empty());
+            excepted.chain(policy.limits.iter().filter(|_| !is_hidden)).cloned().collect()
         }
         None if identifier.is_empty() => Vec::new(),
         None => return Err(no_policy(&type_, binding)),
     };
+    let invalid = |why| Error::invalid("invalid_field", why);
+    if identifier.is_empty() {
+        descriptor::check_type(&type_).map_err(|why| invalid(format!("type: {why}")))?;
+    } else if let Some(mismatch) = envoy::mismatch(api, namespace, &type_, &identifier).await?
+        && mismatch.is_certain
+    {
+        return Err(invalid(mismatch.why));
+    }
     let stored = restarts::judge(&before, limits, is_confirmed || is_dry_run)?;
     if !is_dry_run {
         set.await?;
@@ -125,10 +136,6 @@ async fn set(
     policy: Option<machine::NewPolicy>,
 ) -> Result<bool> {
     let (binding, type_, _) = target(api, uri)?;
-    if policy.is_some() {
-        descriptor::check_type(&type_)
-            .map_err(|why| Error::invalid("invalid_field", format!("type: {why}")))?;
-    }
     let revision = expected_revision(headers)?;
     let set = SetPolicy { namespace: binding.namespace.id(), type_, policy, revision };
     match api.proposer.execute(None, Operation::SetPolicy(set)).await?.outcome {
@@ -251,7 +258,7 @@ pub(super) async fn delete_exception(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    named(uri.query().unwrap_or_default(), ["binding"])?;
+    refuse_flags(&uri)?;
     let existed = set_exception(&api, &uri, &headers, None, None).await?;
     Ok(json_response(&Deleted { success: true, existed }))
 }
@@ -267,12 +274,6 @@ async fn set_exception(
     let (binding, type_, identifier) = target(api, uri)?;
     let missing = no_policy(&type_, binding);
     let (namespace, revision) = (binding.namespace.id(), expected_revision(headers)?);
-    if exception.is_some()
-        && let Some(mismatch) = envoy::mismatch(api, namespace, &type_, &identifier).await?
-        && mismatch.is_certain
-    {
-        return Err(Error::invalid("invalid_field", mismatch.why));
-    }
     let set = SetException { namespace, type_, identifier, exception, until_ms, revision };
     match api.proposer.execute(None, Operation::SetException(set)).await?.outcome {
         Outcome::Set { existed } => Ok(existed),
@@ -314,6 +315,11 @@ fn find<'a>(api: &'a Api, name: &str) -> Result<&'a Binding> {
         let message = format!("there is no binding {name:?} of the class RateLimiter");
         Error::new(Kind::NotFound, "not_found", message)
     })
+}
+
+/// Refuses the parameters of `PUT` in another change, which must not ignore a `dryRun`.
+pub(super) fn refuse_flags(uri: &Uri) -> Result<()> {
+    named(uri.query().unwrap_or_default(), ["binding"]).map(drop)
 }
 
 /// The binding that the query string names. Unknown and repeated parameters are refused.

@@ -76,7 +76,7 @@ pub struct ExceptionRecord {
     pub until_ms: Option<u64>,
     /// When it was stored, in ms since the Unix epoch.
     pub updated_ms: u64,
-    /// [`PoliciesRecord::changes`] when it was stored.
+    /// [`PoliciesRecord::changes`] when it was stored, or another one beneath it.
     pub revision: u64,
 }
 
@@ -107,9 +107,9 @@ fn in_force(mut layers: Layers, now_ms: u64) -> Layers {
     layers
 }
 
-/// The revision of an identifier's exceptions; 0 if there are none.
+/// The revision of an identifier's exceptions, which is that of the top one; 0 if there are none.
 pub fn revision_of(layers: &[ExceptionRecord]) -> u64 {
-    layers.iter().map(|layer| layer.revision).max().unwrap_or(0)
+    layers.first().map_or(0, |top| top.revision)
 }
 
 /// The stored totals of all policies.
@@ -119,7 +119,7 @@ pub struct PoliciesRecord {
     pub policies: u64,
     /// The number of exceptions of all policies.
     pub exceptions: u64,
-    /// The number of times that a policy or an exception was stored or removed.
+    /// Grows whenever a policy or an exception is stored or removed.
     pub changes: u64,
 }
 
@@ -207,11 +207,14 @@ pub(super) fn set_exception(tx: &mut Transaction, set: &SetException) -> io::Res
     if revision.is_some_and(|wanted| revision_of(&layers) != wanted) {
         return Ok(Outcome::Refused(Refusal::RevisionChanged));
     }
+    let mut revision = all(&tx.rows)?.changes + 1;
     if let Some(exception) = exception.clone() {
-        let revision = all(&tx.rows)?.changes + 1;
         let new = ExceptionRecord { exception, until_ms: *until_ms, updated_ms: now_ms, revision };
         layers.retain(|old| !new.replaces(old));
         layers.insert(if until_ms.is_some() { 0 } else { layers.len() }, new);
+        // A change beneath the top one counts for that too. No two have the same revision, so a repeated deletion fails.
+        revision += u64::from(layers[0].revision != revision);
+        layers[0].revision = revision;
     } else {
         layers.remove(0);
     }
@@ -223,7 +226,7 @@ pub(super) fn set_exception(tx: &mut Transaction, set: &SetException) -> io::Res
     let policy = find(&tx.rows, *namespace, type_)?;
     let mut policy = policy.ok_or_else(|| damaged("a policy that has just been there"))?;
     let mut all = all(&tx.rows)?;
-    all.changes += 1;
+    all.changes = revision;
     for count in [&mut all.exceptions, &mut policy.exceptions] {
         *count = *count + u64::from(!layers.is_empty()) - was_stored;
     }

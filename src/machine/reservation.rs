@@ -74,8 +74,8 @@ pub struct Part {
     pub object: ObjectRef,
     /// The identifier.
     pub identifier: String,
-    /// Whether the limits are those of a policy. A commit may then name limits that this identifier does not have.
-    pub has_policy: bool,
+    /// The type whose policy had the limits, if any. A commit may then name limits that this identifier does not have.
+    pub policy: Option<String>,
     /// What was counted in each limit. Empty if the identifier has no limit, or a shadow policy has admitted it.
     pub holds: Vec<Hold>,
 }
@@ -129,13 +129,16 @@ pub(super) fn check_all(tx: &mut Transaction, all: &CheckAll) -> io::Result<Outc
         look_again(tx, &all.checks, count, &mut decisions)?;
         return Ok(Outcome::CheckedAll { decisions, reservation: None });
     }
-    let (Some(new), Some(expires_ms)) = (all.reserve, expires_ms) else {
+    let (Some(new), Some(expires_ms), false) = (all.reserve, expires_ms, holds.is_empty()) else {
         return Ok(Outcome::CheckedAll { decisions, reservation: None });
     };
     let parts = all.checks.iter().zip(holds).map(|(check, holds)| Part {
         object: check.object.clone(),
         identifier: check.identifier.clone(),
-        has_policy: matches!(check.limits, CheckLimits::Policy(_)),
+        policy: match &check.limits {
+            CheckLimits::Policy(type_) => Some(type_.clone()),
+            CheckLimits::Own(_) => None,
+        },
         holds,
     });
     let parts: Vec<_> = parts.collect();
@@ -332,7 +335,7 @@ impl Open {
             let mut holds = self.parts.iter().flat_map(|part| &part.holds);
             holds.any(|hold| hold.limit.name.as_ref() == Some(name))
         };
-        self.parts.iter().any(|part| part.has_policy) || cost.by_name.keys().all(has)
+        self.parts.iter().any(|part| part.policy.is_some()) || cost.by_name.keys().all(has)
     }
 
     /// Lets the holds follow their counters, if the clock was set back.
@@ -352,8 +355,8 @@ impl Open {
         cost: impl Fn(&Hold) -> u64,
     ) -> io::Result<Option<Refusal>> {
         self.correct(tx.clock());
-        for Part { object, identifier, holds, .. } in &mut self.parts {
-            if let Some(refusal) = limiter::end_reservation(tx, object, identifier, holds, &cost)? {
+        for part in &mut self.parts {
+            if let Some(refusal) = limiter::end_reservation(tx, part, &cost)? {
                 return Ok(Some(refusal));
             }
         }

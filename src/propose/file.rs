@@ -150,16 +150,19 @@ pub(super) async fn run(proposer: Proposer) {
     let mut logged = Vec::new();
     loop {
         sleep(RETRY_INTERVAL).await;
-        if node.ready().is_err() {
-            continue;
-        }
-        if let Err(error) = proposer.seed().await {
-            tracing::debug!(%error, "the cluster does not have this node's settings yet");
-            continue;
-        }
         let Ok(record) = SettingsRecord::load(node.state()) else { continue };
-        let outvoted = file.outvoted(&record);
-        proposer.bindings_agree.store(outvoted.is_none(), Ordering::Relaxed);
+        let (outvoted, is_ready) = (file.outvoted(&record), node.ready().is_ok());
+        // The state of a node that is not ready may be old.
+        proposer.bindings_agree.store(is_ready && outvoted.is_none(), Ordering::Relaxed);
+        if !is_ready {
+            continue;
+        }
+        if file.seed(node).is_some() {
+            if let Err(error) = proposer.seed().await {
+                tracing::debug!(%error, "the cluster does not have this node's settings yet");
+            }
+            continue;
+        }
         let outvoted = outvoted.filter(|why| why != NOT_AGREED);
         let advised = |one| format!("{one}: edit the file, or use `tallykeep settings set`");
         let differences = file.differences(&record).into_iter().map(advised);

@@ -355,7 +355,12 @@ async fn nothing_temporary_and_no_forgotten_name_loses_a_quota() {
     })
     .await;
 
-    for line in ["policy except api slowed 2000/300days", "policy put api 1000/300days 10/1m"] {
+    succeeds("policy except api paid other=50000/300days --confirm").await;
+    for line in [
+        "policy except api paid plan=50001/300days",
+        "policy except api slowed 2000/300days",
+        "policy put api 1000/300days 10/1m",
+    ] {
         let (code, printed) = command(api, line).await;
         assert!(code == 1 && printed.contains("would start from zero"), "{line}: {printed}");
         let (code, printed) = command(api, &format!("{line} --dry-run")).await;
@@ -367,6 +372,9 @@ async fn nothing_temporary_and_no_forgotten_name_loses_a_quota() {
     send(api, Method::DELETE, 1, &format!("{PATH}/api?dryRun=true"), "")
         .await
         .problem(400, "invalid_parameter");
+
+    let nothing = r#"{"domains":["web"],"policies":[]}"#;
+    api.post(1, &format!("{PATH}?dryRun=true"), nothing).await.problem(400, "invalid_parameter");
 
     let (code, printed) = command(api, "reset paid").await;
     assert!(code == 1 && printed.contains("nothing was reset"), "{printed}");

@@ -40,6 +40,7 @@ pub(crate) async fn import(
 }
 
 async fn replace(api: &Api, uri: &Uri, domains: Domains) -> Result<Vec<PolicyChange>> {
+    policies::refuse_flags(uri)?;
     let dry_run = domains.dry_run;
     let set = command(policies::binding(api, uri)?.namespace.id(), domains)?;
     let mut stored = api.cluster.read(|view: &dyn View| policy::list(view)).await?;

@@ -131,17 +131,29 @@ impl Counters {
         Some(&mut self.0[at].counter)
     }
 
-    /// Counts requests for a reservation's limit, even beyond it. That limit may be old, so it changes neither the length of a
-    /// window nor the rate of a bucket.
-    pub(super) fn charge(&mut self, hold: &Hold, cost: u64, now_ms: u64) -> Result<(), Refusal> {
-        let request = Request { cost, count: Count::Charged, now_ms, since_ms: 0 };
+    /// Counts requests in a reservation's count, even beyond its limit. That limit may be old, so it changes neither the
+    /// length of a window nor the rate of a bucket. `current` is the limit that has this count now, and since when, if known.
+    pub(super) fn charge(
+        &mut self,
+        hold: &Hold,
+        current: Option<(&Limit, u64)>,
+        cost: u64,
+        now_ms: u64,
+    ) -> Result<(), Refusal> {
+        let since_ms = current.map_or(0, |(_, since_ms)| since_ms);
+        let (current, request) = (
+            current.map(|(limit, _)| limit),
+            Request { cost, count: Count::Charged, now_ms, since_ms },
+        );
         let Some(at) = self.position(&hold.limit, hold.is_guide, now_ms) else {
-            let (_, new) = counter::take(None, &hold.limit, request);
-            return new.map_or(Ok(()), |new| self.set(&hold.limit, hold.is_guide, new, now_ms));
+            let limit = current.unwrap_or(&hold.limit);
+            let (_, new) = counter::take(None, limit, request);
+            return new.map_or(Ok(()), |new| self.set(limit, hold.is_guide, new, now_ms));
         };
         match &mut self.0[at] {
             Tally { counter: Counter::FixedWindow(window), .. } => window.add(cost, None),
             Tally { limit, counter, .. } => {
+                *limit = current.unwrap_or(limit).clone();
                 if let (_, Some(charged)) = counter::take(Some(counter), limit, request) {
                     *counter = charged;
                 }

@@ -33,6 +33,7 @@ use super::keys::{self, Alarm};
 use super::object::{LimiterUsage, ObjectRecord, ObjectRef, ObjectState};
 use super::outcome::{Decision, Outcome, Refusal};
 use super::quota::KEY_BYTES;
+use super::reservation::Part;
 use super::table::{Table, View, damaged, read};
 use super::{Registers, Transaction, keys::split_cell};
 
@@ -189,13 +190,16 @@ fn decide(
 /// Returns the reason if that is refused.
 pub(super) fn end_reservation(
     tx: &mut Transaction,
-    object: &ObjectRef,
-    identifier: &str,
-    holds: &mut [Hold],
+    Part { object, identifier, policy, holds }: &mut Part,
     cost: impl Fn(&Hold) -> u64,
 ) -> io::Result<Option<Refusal>> {
     let now_ms = tx.now_ms();
     let mut place = Place::read(tx, object, identifier)?;
+    let has_more = holds.iter().any(|hold| cost(hold) > hold.requests);
+    let rule = match policy.as_ref().filter(|_| has_more) {
+        Some(type_) => Rule::stored(&tx.rows, object.namespace, type_, identifier, now_ms)?,
+        None => None,
+    };
     let counters = &mut place.cell.counters;
     // Otherwise the answer would depend on when ticks run.
     counters.remove_ended(now_ms);
@@ -207,8 +211,9 @@ pub(super) fn end_reservation(
             hold.requests -= counter.end(mark, hold.requests, surplus, now_ms);
         }
         hold.mark = None;
+        let current = rule.as_ref().and_then(|rule| rule.successor(&hold.limit));
         if cost > hold.requests
-            && let Err(refusal) = counters.charge(hold, cost - hold.requests, now_ms)
+            && let Err(refusal) = counters.charge(hold, current, cost - hold.requests, now_ms)
         {
             return Ok(Some(refusal));
         }

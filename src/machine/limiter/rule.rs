@@ -8,6 +8,7 @@ use common::limits::REQUESTS_MAX;
 use super::counters::{Applied, Counters};
 use super::{Count, Hold};
 use crate::command::{Check, CheckLimits};
+use crate::object::NamespaceId;
 use crate::outcome::{Decision, Refusal, Ruling};
 use crate::policy::{self, Exception, ExceptionRecord, PolicyRecord};
 use crate::table::View;
@@ -49,7 +50,18 @@ impl<'a> Rule<'a> {
             CheckLimits::Own(limits) => return Ok(Some(Self::Own(limits))),
             CheckLimits::Policy(type_) => type_,
         };
-        let found = policy::layers(view, check.object.namespace, type_, &check.identifier, now_ms)?;
+        Self::stored(view, check.object.namespace, type_, &check.identifier, now_ms)
+    }
+
+    /// The rule for an identifier of a type, if that has a policy.
+    pub(super) fn stored(
+        view: &dyn View,
+        namespace: NamespaceId,
+        type_: &str,
+        identifier: &str,
+        now_ms: u64,
+    ) -> io::Result<Option<Self>> {
+        let found = policy::layers(view, namespace, type_, identifier, now_ms)?;
         Ok(found.map(|(record, exceptions)| Self::Policy(Box::new(record), exceptions)))
     }
 
@@ -85,6 +97,16 @@ impl<'a> Rule<'a> {
         self.layers().flat_map(|layer| match layer.effect {
             Effect::Limits(applied) => applied.limits,
             Effect::Unlimited | Effect::Blocked => &[],
+        })
+    }
+
+    /// The topmost limit that shares its count with `limit`, and since when it applies.
+    pub(super) fn successor(&self, limit: &Limit) -> Option<(&Limit, u64)> {
+        self.layers().find_map(|layer| match layer.effect {
+            Effect::Limits(Applied { limits, since_ms, .. }) => {
+                Some((limits.iter().find(|one| one.shares_count(limit))?, since_ms))
+            }
+            Effect::Unlimited | Effect::Blocked => None,
         })
     }
 

@@ -86,9 +86,13 @@ pub(super) fn take(
     let ends_ms = bucket.ends_ms().max(now_ms);
     // The bounds of limits in the log are not checked again.
     let (window_ms, requests) = (limit.window_ms.max(1), limit.requests.max(1));
-    // A rate refills nothing of the time before it applied.
+    // A rate refills nothing of the time before it applied. Nor does a higher one that may have ended long before.
     let changed_ms = since_ms.min(now_ms).max(bucket.at_ms);
-    let before = bucket.used.saturating_sub(refilled(bucket.at_ms, changed_ms, bucket.requests));
+    let before = bucket.used.saturating_sub(refilled(
+        bucket.at_ms,
+        changed_ms,
+        bucket.requests.min(requests),
+    ));
     let before = before.saturating_sub(refilled(changed_ms, now_ms, requests));
     (bucket.at_ms, bucket.window_ms, bucket.requests) = (now_ms, window_ms, requests);
 

@@ -1156,7 +1156,7 @@ fn part(check: &Check, mark: Mark) -> Part {
     let (is_guide, mark) = (limit.name.is_none(), (requests > 0).then_some(mark));
     let holds = vec![Hold { limit, is_guide, reserved: requests, requests, mark }];
     let (object, identifier) = (check.object.clone(), check.identifier.clone());
-    Part { object, identifier, has_policy: false, holds }
+    Part { object, identifier, policy: None, holds }
 }
 
 fn number(key: &[u8]) -> u64 {

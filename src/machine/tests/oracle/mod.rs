@@ -453,6 +453,13 @@ impl Oracle {
         for (identifier, limit, reserved, given) in std::mem::take(&mut made.holds) {
             let cost = cost.as_ref().map_or(reserved, |cost| cost.requests);
             let cost = if is_concurrent(&limit) { 0 } else { cost };
+            // What is charged now may go by the rate of a limit that has not counted yet.
+            let excepted =
+                self.exceptions[usize::from(identifier)].iter().flat_map(|(one, _)| one.limits());
+            let stored = excepted.chain(self.policy.iter().flat_map(|(limits, _)| limits.iter()));
+            for current in stored.cloned().collect::<Vec<_>>() {
+                self.book(identifier, &current);
+            }
             let book = self.book(identifier, &limit);
             book.settle(now_ms, number, cost);
             // What is not counted yet, or not any more, is charged now.
