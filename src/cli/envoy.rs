@@ -84,6 +84,10 @@ impl Imported {
                         has_any = true;
                     }
                 }
+                // To skip its items could empty a domain.
+                Some(kind) if kind.ends_with("List") => {
+                    return Err(format!("kind: expected single ConfigMaps, not a {kind}"));
+                }
                 Some(_) => {}
             }
         }

@@ -72,7 +72,12 @@ pub(super) async fn refund(
     let api::Refund { identifier, r#type, amount } = body.read_exactly()?;
     let object = place.limiter(r#type.as_deref(), &identifier);
     let subject = api.tail.subject(&object, &identifier);
-    let refund = Refund { object, identifier: identifier.into(), amount: amount.of_named_only() };
+    let refund = Refund {
+        limits: None,
+        object,
+        identifier: identifier.into(),
+        amount: amount.of_named_only(),
+    };
     let answered = api.proposer.execute(key, Operation::Refund(refund)).await;
     Ok(tail::about(subject, refunded(answered).into_response()))
 }

@@ -215,7 +215,7 @@ pub(super) fn unexpected(outcome: &Outcome) -> Error {
         ),
         Outcome::Refused(Refusal::CostExceedsLimit) => Error::invalid(
             "cost_exceeds_limit",
-            "the cost is higher than the limit: it could never be admitted",
+            "the cost is higher than the limit that applies, so waiting for room would not help",
         ),
         Outcome::Refused(Refusal::LimitsFull) => Error::invalid(
             "too_many_limits",

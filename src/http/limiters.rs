@@ -10,8 +10,7 @@ use api::{LimitCount, Limiter, TopLimiter, TopLimiters};
 use common::error::{Error, Result};
 use common::limit::Limit;
 use common::limits::{TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX};
-use machine::limiter::{Applied, Count, Counters, Tally};
-use machine::policy::{self, Exception, ExceptionRecord};
+use machine::limiter::{Counters, Rule, Tally};
 use query::objects::{LimiterStatus, status};
 
 use super::asker::Asker;
@@ -51,23 +50,15 @@ pub(super) async fn show(
     let rule = match &type_ {
         Some(type_) => {
             let (state, identifier) = (api.cluster.state(), identifier.as_deref().unwrap_or(""));
-            policy::layers(state, binding.namespace.id(), type_, identifier, now_ms)
+            Rule::stored(state, binding.namespace.id(), type_, identifier, now_ms)
                 .map_err(Error::unreadable)?
         }
         None => None,
     };
-    let layers = rule.iter().flat_map(|(_, layers)| layers);
-    let is_block = |layer: &&ExceptionRecord| matches!(layer.exception, Exception::Blocked { .. });
-    let is_blocked = layers.clone().next().is_some_and(|top| is_block(&top));
-    let excepted = layers.clone().find(|layer| !is_block(layer));
-    let excepted = excepted.map(|layer| (layer.exception.limits(), layer.updated_ms));
-    let policy = rule.as_ref().map(|(policy, _)| (&policy.limits[..], policy.updated_ms));
-    let (limits, since_ms) = excepted.or(policy).unwrap_or_default();
-    let policy = Applied { limits, is_guide: false, since_ms };
     let mut cell = cell.unwrap_or_default();
     cell.correct(&api.cluster.progress().borrow().clock);
-    let mut limits = counts(&cell.counters, policy, now_ms);
-    if is_blocked {
+    let mut limits = counts(&cell.counters, rule.as_ref(), now_ms);
+    if rule.as_ref().is_some_and(Rule::is_blocked) {
         limits.iter_mut().for_each(|limit| limit.remaining = Some(0));
     }
     Ok(json_response(&Limiter {
@@ -122,7 +113,7 @@ fn type_of(name: &str, identifier: &str) -> Option<String> {
 }
 
 /// What the limits of a policy have counted, and what other limits have.
-fn counts(counters: &Counters, policy: Applied<'_>, now_ms: u64) -> Vec<LimitCount> {
+fn counts(counters: &Counters, rule: Option<&Rule>, now_ms: u64) -> Vec<LimitCount> {
     let shown = |limit: &Limit, tally: Option<&Tally>| LimitCount {
         name: limit.name.clone(),
         algorithm: limit.algorithm,
@@ -132,8 +123,8 @@ fn counts(counters: &Counters, policy: Applied<'_>, now_ms: u64) -> Vec<LimitCou
         limit: None,
         remaining: None,
     };
-    let of_policy = policy.limits.iter().map(|limit| {
-        let (ruling, _) = counters.rule(policy, limit, (0, Count::Checked), now_ms);
+    let policy = rule.map_or_else(Vec::new, |rule| rule.look(counters, now_ms));
+    let of_policy = policy.iter().map(|(limit, ruling)| {
         let shown = shown(limit, counters.get(limit, false, now_ms));
         let count =
             if ruling.remaining > 0 { ruling.limit - ruling.remaining } else { shown.count };
@@ -147,7 +138,7 @@ fn counts(counters: &Counters, policy: Applied<'_>, now_ms: u64) -> Vec<LimitCou
     });
     let others = counters.0.iter().filter(|tally| {
         now_ms < tally.counter.ends_ms()
-            && !policy.limits.iter().any(|one| one.shares_count(&tally.limit))
+            && !policy.iter().any(|(one, _)| one.shares_count(&tally.limit))
     });
     of_policy.chain(others.map(|tally| shown(&tally.limit, Some(tally)))).collect()
 }
@@ -163,8 +154,8 @@ mod tests {
         let (limit, counter) = (Limit::new(5, 1_000), Counter::FixedWindow(window));
         let counters = Counters(vec![Tally { limit, is_guide: false, counter }]);
         let numbers = |limits: &[Limit], now_ms| -> Vec<_> {
-            let counts =
-                counts(&counters, Applied { limits, is_guide: false, since_ms: 0 }, now_ms);
+            let limits = common::limit::Limits::new(limits.to_vec()).ok();
+            let counts = counts(&counters, limits.as_ref().map(Rule::Own).as_ref(), now_ms);
             counts.iter().map(|one| (one.count, one.reset_time, one.remaining)).collect()
         };
         let other = (3, Some(2_000), None);

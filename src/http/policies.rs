@@ -102,7 +102,7 @@ async fn store(
     let (namespace, now_ms) = (binding.namespace.id(), api.cluster.now_ms());
     let read = |view: &dyn View| policy::layers(view, namespace, &type_, &identifier, now_ms);
     let before = match api.cluster.read(read).await? {
-        Some((policy, layers)) => {
+        Some((policy, policy::Exceptions { layers, .. })) => {
             let excepted = layers.iter().flat_map(|layer| layer.exception.limits());
             // Nothing is counted under the policy while a lasting exception has other limits.
             let is_hidden = layers
@@ -172,7 +172,7 @@ pub(super) async fn explain(State(api): State<Arc<Api>>, uri: Uri) -> Result<Res
     let (binding, type_, identifier) = target(&api, &uri)?;
     let (namespace, now_ms) = (binding.namespace.id(), api.cluster.now_ms());
     let read = |view: &dyn View| policy::layers(view, namespace, &type_, &identifier, now_ms);
-    let found = api.cluster.read(read).await?;
+    let found = api.cluster.read(read).await?.map(|(record, all)| (record, all.layers));
     let revision = found.as_ref().map_or(0, |(_, layers)| policy::revision_of(layers));
     let beneath = found.as_ref().and_then(|(_, layers)| layers.get(1).cloned()).map(shown);
     let found = found.map(|(record, layers)| (record, layers.into_iter().next()));

@@ -399,6 +399,8 @@ pub struct Reset {
 /// `POST /refund`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refund {
+    /// The limits whose counts are lowered; `None` for all counts.
+    pub limits: Option<Limits>,
     /// The limiter.
     pub object: ObjectRef,
     /// The identifier whose counts are reduced.

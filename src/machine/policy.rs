@@ -21,6 +21,7 @@ use common::limit::{Limit, Limits};
 use common::limits::{EXCEPTION_LAYERS_MAX, EXCEPTIONS_MAX, POLICIES_MAX};
 
 use super::command::{SetException, SetPolicy};
+use super::limiter::{Rates, Source};
 use super::object::NamespaceId;
 use super::outcome::{Outcome, Refusal};
 use super::table::{Table, View, damaged, read};
@@ -41,6 +42,8 @@ pub struct PolicyRecord {
     pub exceptions: u64,
     /// Only if it was imported: of two types with patterns, that with the smaller position is tried first.
     pub position: Option<u32>,
+    /// The token buckets of its earlier limits.
+    pub past: Rates,
 }
 
 /// What applies to one identifier instead of the policy's limits.
@@ -86,6 +89,12 @@ impl ExceptionRecord {
         self.until_ms.unwrap_or(u64::MAX)
     }
 
+    /// Where its rates stand among others.
+    pub(crate) fn source(&self) -> Source {
+        let Self { until_ms, updated_ms, revision, .. } = *self;
+        until_ms.map_or(Source::Lasting, |_| Source::Timed { updated_ms, revision })
+    }
+
     /// Whether this new exception takes the place of `old`. A block only replaces a block, because it may be lifted early.
     fn replaces(&self, old: &Self) -> bool {
         let is_block = |one: &Self| matches!(one.exception, Exception::Blocked { .. });
@@ -98,13 +107,29 @@ impl ExceptionRecord {
     }
 }
 
-/// The row of an identifier's exceptions, from the top down.
-pub type Layers = Vec<ExceptionRecord>;
+/// The row of an identifier's exceptions.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Exceptions {
+    /// From the top down.
+    pub layers: Vec<ExceptionRecord>,
+    /// The token buckets of those that have ended.
+    pub past: Rates,
+}
 
-/// Those of `layers` that are not over at `now_ms`.
-fn in_force(mut layers: Layers, now_ms: u64) -> Layers {
-    layers.retain(|layer| layer.until_ms.is_none_or(|until_ms| now_ms < until_ms));
-    layers
+impl Exceptions {
+    /// The row without the exceptions that are over at `now_ms`.
+    fn at(mut self, now_ms: u64) -> Self {
+        self.end(now_ms, |layer| layer.until_ms.is_some_and(|until_ms| until_ms <= now_ms));
+        self
+    }
+
+    /// Ends some exceptions, at `now_ms` at the latest.
+    fn end(&mut self, now_ms: u64, is_it: impl Fn(&ExceptionRecord) -> bool) {
+        for old in self.layers.extract_if(.., |layer| is_it(layer)) {
+            let during_ms = old.updated_ms..old.ends_ms().min(now_ms);
+            self.past.add_past(old.exception.limits(), &during_ms, old.source());
+        }
+    }
 }
 
 /// The revision of an identifier's exceptions, which is that of the top one; 0 if there are none.
@@ -167,13 +192,18 @@ pub(super) fn set_at(
                 return Ok(Outcome::Refused(Refusal::PoliciesFull));
             }
             all.policies += u64::from(!existed);
+            let (exceptions, past) = before.map_or_else(Default::default, |mut old| {
+                old.past.add_past(&old.limits, &(old.updated_ms..tx.now_ms()), Source::Policy);
+                (old.exceptions, old.past)
+            });
             let record = PolicyRecord {
                 limits: new.limits.clone(),
                 is_shadow: new.is_shadow,
                 updated_ms: tx.now_ms(),
                 revision: all.changes,
-                exceptions: before.map_or(0, |before| before.exceptions),
+                exceptions,
                 position,
+                past,
             };
             tx.rows.write(Table::Register, key, &record);
         }
@@ -194,9 +224,10 @@ pub(super) fn set_exception(tx: &mut Transaction, set: &SetException) -> io::Res
         return Ok(Outcome::Refused(Refusal::NoPolicy));
     }
     let (key, now_ms) = (keys::exception(*namespace, type_, identifier), tx.now_ms());
-    let stored: Option<Layers> = read(&tx.rows, Table::Register, &key)?;
+    let stored: Option<Exceptions> = read(&tx.rows, Table::Register, &key)?;
     let was_stored = u64::from(stored.is_some());
-    let mut layers = in_force(stored.unwrap_or_default(), now_ms);
+    let mut row = stored.unwrap_or_default().at(now_ms);
+    let layers = &row.layers;
     let existed = !layers.is_empty();
     let place = if until_ms.is_some() { layers.first() } else { layers.last() };
     let there = place.map(|there| (&there.exception, there.until_ms));
@@ -204,21 +235,24 @@ pub(super) fn set_exception(tx: &mut Transaction, set: &SetException) -> io::Res
         // As for a policy, this change may have been sent before.
         return Ok(Outcome::Set { existed });
     }
-    if revision.is_some_and(|wanted| revision_of(&layers) != wanted) {
+    if revision.is_some_and(|wanted| revision_of(layers) != wanted) {
         return Ok(Outcome::Refused(Refusal::RevisionChanged));
     }
     let mut revision = all(&tx.rows)?.changes + 1;
     if let Some(exception) = exception.clone() {
         let new = ExceptionRecord { exception, until_ms: *until_ms, updated_ms: now_ms, revision };
-        layers.retain(|old| !new.replaces(old));
+        row.end(now_ms, |old| new.replaces(old));
+        let layers = &mut row.layers;
         layers.insert(if until_ms.is_some() { 0 } else { layers.len() }, new);
         // A change beneath the top one counts for that too. No two have the same revision, so a repeated deletion fails.
         revision += u64::from(layers[0].revision != revision);
         layers[0].revision = revision;
     } else {
-        layers.remove(0);
+        let top = revision_of(layers);
+        row.end(now_ms, |layer| layer.revision == top);
     }
-    if layers.len() > EXCEPTION_LAYERS_MAX
+    let is_stored = row != Exceptions::default();
+    if row.layers.len() > EXCEPTION_LAYERS_MAX
         || (was_stored == 0 && all(&tx.rows)?.exceptions >= EXCEPTIONS_MAX && !remove_ended(tx)?)
     {
         return Ok(Outcome::Refused(Refusal::ExceptionsFull));
@@ -228,11 +262,11 @@ pub(super) fn set_exception(tx: &mut Transaction, set: &SetException) -> io::Res
     let mut all = all(&tx.rows)?;
     all.changes = revision;
     for count in [&mut all.exceptions, &mut policy.exceptions] {
-        *count = *count + u64::from(!layers.is_empty()) - was_stored;
+        *count = *count + u64::from(is_stored) - was_stored;
     }
-    match layers.is_empty() {
-        true => tx.rows.delete(Table::Register, key),
-        false => tx.rows.write(Table::Register, key, &layers),
+    match is_stored {
+        true => tx.rows.write(Table::Register, key, &row),
+        false => tx.rows.delete(Table::Register, key),
     }
     tx.rows.write(Table::Register, keys::policy(*namespace, type_), &policy);
     tx.rows.write(Table::Register, keys::POLICIES.to_vec(), &all);
@@ -246,7 +280,7 @@ fn remove_ended(tx: &mut Transaction) -> io::Result<bool> {
     let before = all.exceptions;
     for StoredPolicy { namespace, type_, mut record } in list(&tx.rows)? {
         if record.exceptions > 0 {
-            let are_over = |layers| in_force(layers, now_ms).is_empty();
+            let are_over = |row: Exceptions| row.at(now_ms).layers.is_empty();
             let removed = remove_exceptions(tx, namespace, &type_, are_over)?;
             (record.exceptions, all.exceptions) =
                 (record.exceptions - removed, all.exceptions - removed);
@@ -262,7 +296,7 @@ fn remove_exceptions(
     tx: &mut Transaction,
     namespace: NamespaceId,
     type_: &str,
-    is_wanted: impl Fn(Layers) -> bool,
+    is_wanted: impl Fn(Exceptions) -> bool,
 ) -> io::Result<u64> {
     let mut removed = 0;
     let (from, to) = keys::exceptions(namespace, type_);
@@ -299,10 +333,10 @@ pub fn of_identifier(
     now_ms: u64,
 ) -> io::Result<Option<(PolicyRecord, Option<ExceptionRecord>)>> {
     let found = layers(view, namespace, type_, identifier, now_ms)?;
-    Ok(found.map(|(policy, layers)| (policy, layers.into_iter().next())))
+    Ok(found.map(|(policy, all)| (policy, all.layers.into_iter().next())))
 }
 
-/// Reads the policy of a type, if there is one, and an identifier's exceptions at `now_ms`, from the top down.
+/// Reads the policy of a type, if there is one, and an identifier's exceptions at `now_ms`.
 ///
 /// # Errors
 /// If the view cannot be read or is damaged.
@@ -312,13 +346,13 @@ pub fn layers(
     type_: &str,
     identifier: &str,
     now_ms: u64,
-) -> io::Result<Option<(PolicyRecord, Layers)>> {
+) -> io::Result<Option<(PolicyRecord, Exceptions)>> {
     let Some(policy) = find(view, namespace, type_)? else { return Ok(None) };
-    let layers = match policy.exceptions {
+    let row: Option<Exceptions> = match policy.exceptions {
         0 => None,
         _ => read(view, Table::Register, &keys::exception(namespace, type_, identifier))?,
     };
-    Ok(Some((policy, in_force(layers.unwrap_or_default(), now_ms))))
+    Ok(Some((policy, row.unwrap_or_default().at(now_ms))))
 }
 
 /// Lists the exceptions of a policy at `now_ms`, by identifier and from the top down. `None` if the type has no policy.
@@ -339,7 +373,7 @@ pub fn exceptions(
     for (key, value) in view.scan(Table::Register, &from, &to, usize::MAX)? {
         let identifier = keys::split_exception(&key, type_);
         let identifier = identifier.ok_or_else(|| damaged("an exception's key"))?;
-        let layers = in_force(codec::decode(&value)?, now_ms);
+        let layers = codec::decode::<Exceptions>(&value)?.at(now_ms).layers;
         all.extend(layers.into_iter().map(|layer| (identifier.to_owned(), layer)));
     }
     Ok(Some(all))

@@ -120,7 +120,7 @@ fn often() -> BoxedStrategy<Operation> {
     let reset = (object(), identifier())
         .prop_map(|(object, identifier)| Operation::Reset(Reset { object, identifier }));
     let refund = (object(), identifier(), number()).prop_map(|(object, identifier, amount)| {
-        Operation::Refund(Refund { object, identifier, amount: Cost::new(amount) })
+        Operation::Refund(Refund { limits: None, object, identifier, amount: Cost::new(amount) })
     });
     let term = || prop::option::of(prop::sample::select(vec![0, 1, u64::MAX]));
     let terms = [term(), term(), term(), term()];

@@ -235,7 +235,7 @@ async fn a_limiter_stands_as_checks_were_answered() {
             for _ in 0..2 {
                 let state = json_of(&api, node, path).await;
                 let counted = json!({"name": null, "algorithm": "fixed-window", "count": 3 - remaining,
-                    "resetTime": reset_ms, "limit": 3, "remaining": remaining});
+                    "rule": "3/1h", "resetTime": reset_ms, "limit": 3, "remaining": remaining});
                 assert_eq!(state["limits"], json!([counted]));
                 assert_eq!((&state["identifier"], &state["type"]), (&json!("::1"), &json!("wix")));
             }
@@ -417,12 +417,12 @@ async fn the_command_lists_and_shows() {
     let (code, out, _) = command("objects limiter wix:u1 --binding RATE_LIMITER").await;
     assert_eq!(code, Some(0));
     assert!(out.contains("type        wix\n"), "{out}");
-    assert!(out.contains("\n-      1      -          -          2"), "{out}");
-    let policy = r#"{"limits":{"requests":100,"windowMs":60000}}"#;
+    assert!(out.contains("/1h") && out.contains("  1      -          -          2"), "{out}");
+    let policy = r#"{"limits":{"requests":100,"windowMs":3600000}}"#;
     let put = api.request(reqwest::Method::PUT, 1, "/admin/policies/wix").body(policy);
     assert_eq!(crate::support::Answer::of(put).await.expect("an answer").status, 200);
     let (_, out, _) = command("objects limiter wix:u1 --binding RATE_LIMITER").await;
-    assert!(out.contains("\n-      1      100        99         2"), "{out}");
+    assert!(out.contains("\n100/1h  1      100        99         2"), "{out}");
     let (code, out, err) = command("refund u1 --type wix --amount 1").await;
     assert_eq!((code, out.as_str()), (Some(0), "refunded 1\n"), "{err}");
     let (code, out, _) = command("refund u1 --type wix --amount day=5 --json").await;

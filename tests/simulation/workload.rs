@@ -99,7 +99,7 @@ pub fn reset(key: u64) -> Operation {
 
 pub fn refund(key: u64) -> Operation {
     let Check { object, identifier, .. } = contended_check(key);
-    Operation::Refund(Refund { object, identifier, amount: Cost::new(REFUNDED) })
+    Operation::Refund(Refund { limits: None, object, identifier, amount: Cost::new(REFUNDED) })
 }
 
 fn audit_namespace() -> Namespace {

@@ -10,6 +10,7 @@ use common::limit::{Cost, Limit};
 use common::limits::COUNTS_MAX;
 
 use super::counter::{self, Counter};
+use super::rule::Rule;
 use super::{Count, Hold, Request};
 use crate::outcome::{Decision, Refusal, Ruling};
 
@@ -29,17 +30,6 @@ pub struct Tally {
     pub counter: Counter,
 }
 
-/// Limits that are applied together.
-#[derive(Clone, Copy, Debug)]
-pub struct Applied<'a> {
-    /// The limits.
-    pub limits: &'a [Limit],
-    /// Whether they are a `config` in the guide's form.
-    pub is_guide: bool,
-    /// Since when they apply, in ms since the Unix epoch; 0 for a `config`.
-    pub since_ms: u64,
-}
-
 impl Counters {
     /// The counter of a limit, unless it has expired at `now_ms`.
     pub fn get(&self, limit: &Limit, is_guide: bool, now_ms: u64) -> Option<&Tally> {
@@ -53,29 +43,30 @@ impl Counters {
         find(&|one| one.limit.shares_count(limit)).or_else(|| find(&|one| is_guide && one.is_guide))
     }
 
-    /// How one of the `applied` limits rules on a request, and its counter afterwards if that changes.
-    pub fn rule(
+    /// How a limit of `rule` rules on a request, and its counter afterwards if that changes.
+    pub(super) fn rule(
         &self,
-        applied: Applied<'_>,
+        rule: &Rule,
         limit: &Limit,
         (cost, count): (u64, Count),
         now_ms: u64,
     ) -> (Ruling, Option<Counter>) {
-        let counter = self.get(limit, applied.is_guide, now_ms).map(|tally| &tally.counter);
-        counter::take(counter, limit, Request { cost, count, now_ms, since_ms: applied.since_ms })
+        let counter = self.get(limit, rule.is_guide(), now_ms).map(|tally| &tally.counter);
+        counter::take(counter, limit, Request { cost, count, now_ms, rule: Some(rule) })
     }
 
     /// Decides a request at `now_ms`: it is counted in all its limits, or in none. A charge is always counted. Returns
     /// whether a counter has changed.
     pub(super) fn take(
         &mut self,
-        applied: Applied<'_>,
+        rule: &Rule,
+        limits: &[Limit],
         cost: &Cost,
         count: Count,
         now_ms: u64,
     ) -> Result<(Decision, bool), Refusal> {
-        let Applied { limits, is_guide, .. } = applied;
-        let rule = |limit: &Limit, cost| self.rule(applied, limit, (cost, count), now_ms);
+        let is_guide = rule.is_guide();
+        let rule = |limit: &Limit, cost| self.rule(rule, limit, (cost, count), now_ms);
         if let [limit] = limits {
             // Most checks have one limit. They need no lists.
             let (ruling, counter) = rule(limit, cost.of(limit));
@@ -132,19 +123,16 @@ impl Counters {
     }
 
     /// Counts requests in a reservation's count, even beyond its limit. That limit may be old, so it changes neither the
-    /// length of a window nor the rate of a bucket. `current` is the limit that has this count now, and since when, if known.
+    /// length of a window nor the rate of a bucket. `rule` is what applies now, if that is known.
     pub(super) fn charge(
         &mut self,
         hold: &Hold,
-        current: Option<(&Limit, u64)>,
+        rule: Option<&Rule>,
         cost: u64,
         now_ms: u64,
     ) -> Result<(), Refusal> {
-        let since_ms = current.map_or(0, |(_, since_ms)| since_ms);
-        let (current, request) = (
-            current.map(|(limit, _)| limit),
-            Request { cost, count: Count::Charged, now_ms, since_ms },
-        );
+        let current = rule.and_then(|rule| rule.limits().find(|one| one.shares_count(&hold.limit)));
+        let request = Request { cost, count: Count::Charged, now_ms, rule };
         let Some(at) = self.position(&hold.limit, hold.is_guide, now_ms) else {
             let limit = current.unwrap_or(&hold.limit);
             let (_, new) = counter::take(None, limit, request);
@@ -162,13 +150,13 @@ impl Counters {
         Ok(())
     }
 
-    /// Subtracts `amount` from each counter, and returns the most that one has given back.
-    pub(super) fn refund(&mut self, amount: &Cost, now_ms: u64) -> u64 {
-        self.0
-            .iter_mut()
-            .map(|one| one.counter.give_back(amount.of(&one.limit), now_ms))
-            .max()
-            .unwrap_or(0)
+    /// Subtracts `amount` from the counters of `limits`, or from all. Returns the most that one has given back.
+    pub(super) fn refund(&mut self, amount: &Cost, limits: Option<&[Limit]>, now_ms: u64) -> u64 {
+        let is_meant = |one: &&mut Tally| {
+            limits.is_none_or(|all| all.iter().any(|limit| limit.shares_count(&one.limit)))
+        };
+        let meant = self.0.iter_mut().filter(is_meant);
+        meant.map(|one| one.counter.give_back(amount.of(&one.limit), now_ms)).max().unwrap_or(0)
     }
 
     pub(super) fn remove_ended(&mut self, now_ms: u64) {

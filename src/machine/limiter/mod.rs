@@ -16,6 +16,7 @@ mod counter;
 mod counters;
 mod fixed_window;
 mod holds;
+mod rates;
 mod rule;
 mod sliding_window;
 mod token_bucket;
@@ -26,7 +27,7 @@ use serde::{Deserialize, Serialize};
 
 use common::limit::{Algorithm, Cost, Limit};
 
-use self::rule::{Decided, Rule};
+use self::rule::Decided;
 use super::clock::Clock;
 use super::command::{Check, Refund, Reset};
 use super::keys::{self, Alarm};
@@ -39,9 +40,11 @@ use super::{Registers, Transaction, keys::split_cell};
 
 pub use concurrency::Concurrency;
 pub use counter::Counter;
-pub use counters::{Applied, Counters, Tally};
+pub use counters::{Counters, Tally};
 pub use fixed_window::Window;
 pub use holds::Holds;
+pub use rates::{Rates, Source};
+pub use rule::Rule;
 pub use sliding_window::SlidingWindow;
 pub use token_bucket::TokenBucket;
 
@@ -79,12 +82,12 @@ pub struct Mark {
 
 /// A request to one limit.
 #[derive(Clone, Copy, Debug)]
-struct Request {
+struct Request<'a> {
     cost: u64,
     count: Count,
     now_ms: u64,
-    /// See [`Applied::since_ms`].
-    since_ms: u64,
+    /// Where the limit comes from, if that is known.
+    rule: Option<&'a Rule<'a>>,
 }
 
 /// What a reservation has counted in one limit.
@@ -211,9 +214,8 @@ pub(super) fn end_reservation(
             hold.requests -= counter.end(mark, hold.requests, surplus, now_ms);
         }
         hold.mark = None;
-        let current = rule.as_ref().and_then(|rule| rule.successor(&hold.limit));
         if cost > hold.requests
-            && let Err(refusal) = counters.charge(hold, current, cost - hold.requests, now_ms)
+            && let Err(refusal) = counters.charge(hold, rule.as_ref(), cost - hold.requests, now_ms)
         {
             return Ok(Some(refusal));
         }
@@ -360,7 +362,7 @@ pub(super) fn refund(tx: &mut Transaction, refund: &Refund) -> io::Result<Outcom
     // Otherwise the answer would depend on when ticks run.
     counters.remove_ended(now_ms);
     let before = counters.clone();
-    let requests = counters.refund(&refund.amount, now_ms);
+    let requests = counters.refund(&refund.amount, refund.limits.as_deref(), now_ms);
     if *counters != before {
         // A sliding window or a bucket may have ended now.
         counters.remove_ended(now_ms);

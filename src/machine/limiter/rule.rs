@@ -5,20 +5,22 @@ use std::io;
 use common::limit::{Algorithm, Cost, Limit, Limits};
 use common::limits::REQUESTS_MAX;
 
-use super::counters::{Applied, Counters};
+use super::counters::Counters;
+use super::rates::{Rates, Source};
 use super::{Count, Hold};
 use crate::command::{Check, CheckLimits};
 use crate::object::NamespaceId;
 use crate::outcome::{Decision, Refusal, Ruling};
-use crate::policy::{self, Exception, ExceptionRecord, PolicyRecord};
+use crate::policy::{self, Exception, Exceptions, PolicyRecord};
 use crate::table::View;
 
 /// Where the limits of a check come from.
-#[derive(PartialEq)]
-pub(super) enum Rule<'a> {
+#[derive(Debug, PartialEq)]
+pub enum Rule<'a> {
+    /// The check's `config`.
     Own(&'a Limits),
-    /// The exceptions are in the order of [`policy::layers`].
-    Policy(Box<PolicyRecord>, Vec<ExceptionRecord>),
+    /// The policy of its type, and the identifier's exceptions.
+    Policy(Box<PolicyRecord>, Exceptions),
 }
 
 /// What applies until a time, in ms since the Unix epoch, unless another layer lies over it.
@@ -30,7 +32,7 @@ struct Layer<'a> {
 
 #[derive(Clone, Copy)]
 enum Effect<'a> {
-    Limits(Applied<'a>),
+    Limits(&'a [Limit]),
     Unlimited,
     Blocked,
 }
@@ -54,7 +56,10 @@ impl<'a> Rule<'a> {
     }
 
     /// The rule for an identifier of a type, if that has a policy.
-    pub(super) fn stored(
+    ///
+    /// # Errors
+    /// If the view cannot be read or is damaged.
+    pub fn stored(
         view: &dyn View,
         namespace: NamespaceId,
         type_: &str,
@@ -67,18 +72,13 @@ impl<'a> Rule<'a> {
 
     /// From the top down. The last one is no block, and has no end.
     fn layers(&self) -> impl Iterator<Item = Layer<'_>> {
-        fn stored(limits: &[Limit], since_ms: u64) -> Effect<'_> {
-            match limits {
-                [] => Effect::Unlimited,
-                _ => Effect::Limits(Applied { limits, is_guide: false, since_ms }),
-            }
-        }
-        let (exceptions, effect) = match self {
-            Self::Own(limits) if matches!(&limits[..], [limit] if limit.is_plain()) => {
-                (&[][..], Effect::Limits(Applied { limits, is_guide: true, since_ms: 0 }))
-            }
-            Self::Own(limits) => (&[][..], stored(limits, 0)),
-            Self::Policy(record, all) => (&all[..], stored(&record.limits, record.updated_ms)),
+        let (exceptions, limits) = match self {
+            Self::Own(limits) => (&[][..], *limits),
+            Self::Policy(record, all) => (&all.layers[..], &record.limits),
+        };
+        let effect_of = move |limits| match <[Limit]>::is_empty(limits) {
+            true => Effect::Unlimited,
+            false => Effect::Limits(limits),
         };
         let exceptions = exceptions.iter().map(move |record| match &record.exception {
             Exception::Blocked { until_ms } => {
@@ -86,28 +86,59 @@ impl<'a> Rule<'a> {
             }
             Exception::Unlimited => Layer { effect: Effect::Unlimited, until_ms: record.ends_ms() },
             Exception::Limits(limits) => {
-                Layer { effect: stored(limits, record.updated_ms), until_ms: record.ends_ms() }
+                Layer { effect: effect_of(&limits[..]), until_ms: record.ends_ms() }
             }
         });
-        exceptions.chain([Layer { effect, until_ms: u64::MAX }])
+        exceptions.chain([Layer { effect: effect_of(&limits[..]), until_ms: u64::MAX }])
     }
 
     /// The limits of all layers.
     pub(super) fn limits(&self) -> impl Iterator<Item = &Limit> {
         self.layers().flat_map(|layer| match layer.effect {
-            Effect::Limits(applied) => applied.limits,
+            Effect::Limits(limits) => limits,
             Effect::Unlimited | Effect::Blocked => &[],
         })
     }
 
-    /// The topmost limit that shares its count with `limit`, and since when it applies.
-    pub(super) fn successor(&self, limit: &Limit) -> Option<(&Limit, u64)> {
-        self.layers().find_map(|layer| match layer.effect {
-            Effect::Limits(Applied { limits, since_ms, .. }) => {
-                Some((limits.iter().find(|one| one.shares_count(limit))?, since_ms))
-            }
-            Effect::Unlimited | Effect::Blocked => None,
-        })
+    /// Whether it is a `config` in the guide's form: a single fixed window without a name.
+    pub(super) fn is_guide(&self) -> bool {
+        matches!(self, Self::Own(limits) if matches!(&limits[..], [limit] if limit.is_plain()))
+    }
+
+    /// The rates of its buckets, now and earlier; `None` for a `config`, whose past is not known.
+    pub(super) fn rates(&self) -> Option<Rates> {
+        let Self::Policy(policy, Exceptions { layers, past }) = self else { return None };
+        let mut rates = policy.past.clone();
+        rates.add(&policy.limits, &(policy.updated_ms..u64::MAX), Source::Policy);
+        rates.extend(past);
+        for layer in layers {
+            let during_ms = layer.updated_ms..layer.ends_ms();
+            rates.add(layer.exception.limits(), &during_ms, layer.source());
+        }
+        Some(rates)
+    }
+
+    /// The limits that apply, or that would without a block, and what each would say to the next request at `now_ms`.
+    pub fn look(&self, counters: &Counters, now_ms: u64) -> Vec<(&Limit, Ruling)> {
+        let Effect::Limits(limits) = self.beneath_blocks().effect else { return Vec::new() };
+        let look = |limit| counters.rule(self, limit, (0, Count::Checked), now_ms).0;
+        limits.iter().map(|limit| (limit, look(limit))).collect()
+    }
+
+    /// Whether a block applies.
+    pub fn is_blocked(&self) -> bool {
+        matches!(self.top().effect, Effect::Blocked)
+    }
+
+    fn top(&self) -> Layer<'_> {
+        self.layers().next().expect("there is a last layer")
+    }
+
+    fn beneath_blocks(&self) -> Layer<'_> {
+        let mut layers = self.layers();
+        layers
+            .find(|one| !matches!(one.effect, Effect::Blocked))
+            .expect("the last layer is no block")
     }
 
     fn is_shadow(&self) -> bool {
@@ -123,9 +154,7 @@ impl<'a> Rule<'a> {
         now_ms: u64,
     ) -> Result<Decided, Refusal> {
         // What has happened is charged beneath a block.
-        let applies =
-            |one: &Layer| count != Count::Charged || !matches!(one.effect, Effect::Blocked);
-        let top = self.layers().find(applies).expect("the last layer is no block");
+        let top = if count == Count::Charged { self.beneath_blocks() } else { self.top() };
         let fixed = |allowed, limit, at_ms| {
             let ruling =
                 Ruling { allowed, limit, remaining: limit, reset_ms: at_ms, retry_ms: at_ms };
@@ -135,13 +164,13 @@ impl<'a> Rule<'a> {
         let (mut decision, is_changed) = match top.effect {
             Effect::Unlimited => fixed(true, REQUESTS_MAX, now_ms),
             Effect::Blocked => fixed(false, 0, top.until_ms),
-            Effect::Limits(applied) => {
-                self.check(applied.limits, cost, count)?;
-                let taken = counters.take(applied, cost, count, now_ms)?;
+            Effect::Limits(limits) => {
+                self.check(limits, cost, count)?;
+                let taken = counters.take(self, limits, cost, count, now_ms)?;
                 if let (Count::Reserved(mark), true) = (count, taken.0.ruling.allowed) {
-                    holds.extend(applied.limits.iter().map(|limit| {
-                        let tally = counters.get(limit, applied.is_guide, now_ms);
-                        let is_guide = tally.map_or(applied.is_guide, |tally| tally.is_guide);
+                    holds.extend(limits.iter().map(|limit| {
+                        let tally = counters.get(limit, self.is_guide(), now_ms);
+                        let is_guide = tally.map_or(self.is_guide(), |tally| tally.is_guide);
                         let (limit, reserved) = (limit.clone(), cost.of(limit));
                         let mark = (reserved > 0).then_some(mark);
                         Hold { limit, is_guide, reserved, requests: reserved, mark }
@@ -167,16 +196,12 @@ impl<'a> Rule<'a> {
                 Effect::Unlimited => from_ms,
                 Effect::Blocked => until_ms,
                 // Waiting does not help a cost that can never fit. It gets its error then.
-                Effect::Limits(applied) if !can_admit(applied.limits, cost) => from_ms,
-                Effect::Limits(applied) => {
+                Effect::Limits(limits) if !can_admit(limits, cost) => from_ms,
+                Effect::Limits(limits) => {
                     let rule = |limit| {
-                        counters.rule(applied, limit, (cost.of(limit), Count::Checked), from_ms)
+                        counters.rule(self, limit, (cost.of(limit), Count::Checked), from_ms)
                     };
-                    applied
-                        .limits
-                        .iter()
-                        .map(|limit| rule(limit).0.retry_ms)
-                        .fold(from_ms, u64::max)
+                    limits.iter().map(|limit| rule(limit).0.retry_ms).fold(from_ms, u64::max)
                 }
             };
             if retry_ms < until_ms {

@@ -4,15 +4,19 @@
 //! 1/`windowMs` request. In each ms, `requests` units are refilled, so nothing is ever rounded.
 //!
 //! A request that is over the limit takes nothing. Only a counted request brings the state up to date, because only
-//! its limit knows the rate. Giving back needs no rate: it comes to the same whether that is before a refill or after it.
+//! its rule knows the rates. Giving back needs no rate: it comes to the same whether that is before a refill or after it.
 
 use serde::{Deserialize, Serialize};
 
 use common::limit::Limit;
 
 use super::holds::Holds;
-use super::{Count, Request};
+use super::{Count, Request, Rule};
 use crate::outcome::Ruling;
+
+/// A policy's rate can be lowered without a request. So its bucket is kept until the lowest rate would have refilled it, but
+/// for that reason no longer than this, in ms.
+const KEPT_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 
 /// The stored state of a token bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +29,8 @@ pub struct TokenBucket {
     pub window_ms: u64,
     /// The `requests` of that request's limit, at least 1.
     pub requests: u64,
+    /// Whether a policy has counted here.
+    pub has_policy: bool,
     /// Its open reservations.
     pub holds: Holds,
 }
@@ -33,12 +39,13 @@ impl TokenBucket {
     /// When the bucket counts as full, in ms since the Unix epoch. That is after a window at the earliest: a high rate
     /// that has applied for a moment must not refill what a lower one has counted.
     pub fn ends_ms(&self) -> u64 {
-        match self.used {
-            0 => 0,
-            used => {
-                self.at_ms.saturating_add(ms_to_refill(used, self.requests).max(self.window_ms))
-            }
+        if self.used == 0 {
+            return 0;
         }
+        let slowest_ms =
+            if self.has_policy { ms_to_refill(self.used, 1).min(KEPT_MS_MAX) } else { 0 };
+        let kept_ms = ms_to_refill(self.used, self.requests).max(self.window_ms).max(slowest_ms);
+        self.at_ms.saturating_add(kept_ms)
     }
 
     /// The number of requests that are used at `now_ms`, rounded up, if the rate has not changed.
@@ -80,20 +87,21 @@ fn ms_to_refill(units: u128, requests: u64) -> u64 {
 pub(super) fn take(
     state: Option<TokenBucket>,
     limit: &Limit,
-    Request { cost, count, now_ms, since_ms }: Request,
+    Request { cost, count, now_ms, rule }: Request,
 ) -> (Ruling, Option<TokenBucket>) {
     let mut bucket = state.unwrap_or_default();
     let ends_ms = bucket.ends_ms().max(now_ms);
     // The bounds of limits in the log are not checked again.
     let (window_ms, requests) = (limit.window_ms.max(1), limit.requests.max(1));
-    // A rate refills nothing of the time before it applied. Nor does a higher one that may have ended long before.
-    let changed_ms = since_ms.min(now_ms).max(bucket.at_ms);
-    let before = bucket.used.saturating_sub(refilled(
-        bucket.at_ms,
-        changed_ms,
-        bucket.requests.min(requests),
-    ));
-    let before = before.saturating_sub(refilled(changed_ms, now_ms, requests));
+    let rates = rule.and_then(Rule::rates);
+    let refill = match &rates {
+        Some(rates) if bucket.used > 0 => {
+            rates.refilled(limit, &(bucket.at_ms..now_ms), bucket.requests.min(requests))
+        }
+        _ => refilled(bucket.at_ms, now_ms, requests),
+    };
+    let before = bucket.used.saturating_sub(refill);
+    bucket.has_policy |= rates.is_some();
     (bucket.at_ms, bucket.window_ms, bucket.requests) = (now_ms, window_ms, requests);
 
     let capacity = bucket.units(limit.capacity());

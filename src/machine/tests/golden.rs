@@ -67,7 +67,7 @@ use crate::idempotency::{KeyRecord, KeysRecord, Room};
 use crate::limiter::{
     Cell, Concurrency, Counter, Counters, Hold, SlidingWindow, Tally, TokenBucket, Window,
 };
-use crate::policy::{Exception, ExceptionRecord, Layers, PoliciesRecord, PolicyRecord};
+use crate::policy::{Exception, ExceptionRecord, Exceptions, PoliciesRecord, PolicyRecord};
 use crate::reservation::{Part, ReservationRecord, ReservationsRecord};
 use crate::session::SessionRecord;
 use crate::token::{TokenRecord, TokensRecord};
@@ -702,7 +702,7 @@ impl Runner {
                     };
                     format!("{exception}{until} revision={revision}")
                 };
-                let layers = codec::decode::<Layers>(value)?.into_iter().map(show);
+                let layers = codec::decode::<Exceptions>(value)?.layers.into_iter().map(show);
                 layers.collect::<Vec<_>>().join(", over ")
             }
             Table::Register if key == "reservations" => {
@@ -861,7 +861,7 @@ fn count_operation(
     if name == "refund" {
         let amount: Cost = serde_json::from_str(options.get("amount").ok_or("how many?")?)?;
         let amount = amount.of_named_only();
-        return Ok(Operation::Refund(Refund { object, identifier, amount }));
+        return Ok(Operation::Refund(Refund { limits: None, object, identifier, amount }));
     }
     let cost =
         options.get("cost").map_or(Ok(Cost::default()), |cost| serde_json::from_str(cost))?;

@@ -185,7 +185,12 @@ fn often() -> impl Strategy<Value = PlannedOperation> {
         (0..4u8, 0..2u8, amount, by_name).prop_map(|(limiter, identifier, requests, by_name)| {
             let (object, identifier) = (limiter_named(limiter), name(identifier));
             let by_name = by_name.map(|amount| ("day".to_owned(), amount)).into_iter().collect();
-            Operation::Refund(Refund { object, identifier, amount: Cost { requests, by_name } })
+            Operation::Refund(Refund {
+                limits: None,
+                object,
+                identifier,
+                amount: Cost { requests, by_name },
+            })
         });
     let charge =
         check().prop_map(|check| match (0..FIXED).any(|one| check.object == limiter_named(one)) {

@@ -24,7 +24,8 @@ pub async fn a_check_is_counted_once_and_its_exit_code_is_the_verdict(cluster: &
     let reset = ["reset", "user-1", "--type", "wix"];
     assert_eq!(told(cluster, &reset).await, "reset\n");
     let reset = [&reset[..], &["--json"]].concat();
-    assert_eq!(told(cluster, &reset).await, "{\"success\":true}\n");
+    let (code, answer, _) = tallykeep(cluster, &[3], &reset).await;
+    assert_eq!((code, answer.as_str()), (Some(1), "{\"success\":true}\n"), "nothing is left");
     let key = [&json[..], &["--idempotency-key", "it's \"one\""]].concat();
     let first = told(cluster, &key).await;
     assert!(first.contains("\"remaining\":1,"), "{first}");

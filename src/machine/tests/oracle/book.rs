@@ -38,6 +38,8 @@ pub(super) struct Book {
     limit: Limit,
     /// The `requests` of all limits that have used this book.
     rates: Between,
+    /// From when which rate was in force, as long as only policies have used it and there has always been one.
+    timeline: Option<Vec<(u64, i64)>>,
     lines: Vec<Line>,
 }
 
@@ -48,7 +50,12 @@ impl Book {
     }
 
     pub(super) fn new(limit: &Limit) -> Self {
-        Self { limit: limit.clone(), rates: limit.requests.max(1).into(), lines: Vec::new() }
+        Self {
+            limit: limit.clone(),
+            rates: limit.requests.max(1).into(),
+            timeline: Some(Vec::new()),
+            lines: Vec::new(),
+        }
     }
 
     pub(super) fn limit(&self) -> &Limit {
@@ -58,6 +65,30 @@ impl Book {
     pub(super) fn note_rate(&mut self, limit: &Limit) {
         let rate = limit.requests.max(1).cast_signed();
         self.rates = Between { least: self.rates.least.min(rate), most: self.rates.most.max(rate) };
+    }
+
+    /// Notes the limit that is in force from `at_ms` on; `None` if that is not known.
+    pub(super) fn note_in_force(&mut self, at_ms: u64, limit: Option<&Limit>) {
+        if let Some(limit) = limit {
+            self.note_rate(limit);
+        }
+        let rate = limit.map(|limit| (at_ms, limit.requests.max(1).cast_signed()));
+        self.timeline = self.timeline.take().zip(rate).map(|(mut timeline, rate)| {
+            timeline.extend((timeline.last().is_none_or(|last| last.1 != rate.1)).then_some(rate));
+            timeline
+        });
+        // The machine remembers only so many.
+        self.timeline.take_if(|timeline| timeline.len() > 6);
+    }
+
+    /// What a bucket gets between two times; at this `rate` if that is not known exactly.
+    fn refill(&self, from_ms: u64, to_ms: u64, rate: i64) -> i64 {
+        let Some(timeline) = &self.timeline else { return rate * (to_ms - from_ms).cast_signed() };
+        let ends = timeline.iter().skip(1).map(|(at_ms, _)| *at_ms).chain([to_ms]);
+        let parts = timeline.iter().zip(ends).map(|((start_ms, rate), end_ms)| {
+            rate * end_ms.min(to_ms).saturating_sub(from_ms.max(*start_ms)).cast_signed()
+        });
+        parts.sum()
     }
 
     /// What counts at `now_ms`, in requests, rounded up.
@@ -86,7 +117,7 @@ impl Book {
         let lines = self.lines.iter().map(|line| (line.at_ms, bound(line.requests)));
         let (mut level, mut last_ms) = (0, 0);
         for (at_ms, requests) in lines.chain([(now_ms, 0)]) {
-            level = (level - rate * (at_ms - last_ms).cast_signed()).max(0);
+            level = (level - self.refill(last_ms, at_ms, rate)).max(0);
             level = (level + requests * self.limit.window_ms.cast_signed()).max(0);
             last_ms = at_ms;
         }

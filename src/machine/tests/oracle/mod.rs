@@ -10,7 +10,7 @@
 mod book;
 mod steps;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use proptest::prelude::*;
@@ -218,7 +218,10 @@ impl Oracle {
                     book.refund(now_ms, amount.of(book.limit()));
                 }
                 let (object, identifier) = place(identifier);
-                self.server.ask(None, Operation::Refund(Refund { object, identifier, amount }));
+                self.server.ask(
+                    None,
+                    Operation::Refund(Refund { limits: None, object, identifier, amount }),
+                );
             }
             Step::Reset { identifier } => {
                 self.books[usize::from(identifier)].clear();
@@ -239,13 +242,30 @@ impl Oracle {
                 self.except(identifier, exception, lasts_ms.map(|ms| now_ms + ms));
             }
         }
+        self.note_in_force(self.server.now_ms);
         Ok(())
+    }
+
+    /// Tells each book which of its limits is on top from `at_ms` on.
+    fn note_in_force(&mut self, at_ms: u64) {
+        for (books, exceptions) in self.books.iter_mut().zip(&self.exceptions) {
+            for (title, book) in books {
+                let excepted = exceptions.iter().rev().flat_map(|(one, _)| one.limits());
+                let mut all =
+                    excepted.chain(self.policy.iter().flat_map(|(limits, _)| limits.iter()));
+                book.note_in_force(at_ms, all.find(|limit| Book::title(limit) == *title));
+            }
+        }
     }
 
     fn wait_until(&mut self, now_ms: u64) {
         self.server.wait_until(now_ms);
-        for all in &mut self.exceptions {
-            all.retain(|(_, until_ms)| until_ms.is_none_or(|until_ms| now_ms < until_ms));
+        let ends = self.exceptions.iter().flatten().filter_map(|(_, until_ms)| *until_ms);
+        for end_ms in ends.filter(|end_ms| *end_ms <= now_ms).collect::<BTreeSet<_>>() {
+            for all in &mut self.exceptions {
+                all.retain(|(_, until_ms)| *until_ms != Some(end_ms));
+            }
+            self.note_in_force(end_ms);
         }
         let mut due: Vec<_> = self.reservations.iter_mut().enumerate().collect();
         due.retain(|(_, made)| made.state == ReservationState::Held && made.expires_ms <= now_ms);
@@ -347,6 +367,9 @@ impl Oracle {
             let (mut may_fit, mut must_fit) = (true, true);
             for (at, limit) in limits.iter().enumerate() {
                 let book = self.book(request.identifier, limit);
+                if request.config.is_some() {
+                    book.note_in_force(now_ms, None);
+                }
                 let (cost, most) = (request.cost.of(limit), limit.capacity().cast_signed());
                 // With another identifier's refusal, the answer shows what the next request would get.
                 let wanted = if is_admitted || !decision.ruling.allowed { cost.max(1) } else { 1 };
@@ -450,17 +473,15 @@ impl Oracle {
             Settlement::Release => Some(Cost::new(0)),
             Settlement::Commit { cost } => cost,
         };
+        let Operation::CheckAll(CheckAll { checks, .. }) = &made.request.1 else { unreachable!() };
+        let has_config = checks.iter().any(|check| matches!(check.limits, CheckLimits::Own(_)));
         for (identifier, limit, reserved, given) in std::mem::take(&mut made.holds) {
             let cost = cost.as_ref().map_or(reserved, |cost| cost.requests);
             let cost = if is_concurrent(&limit) { 0 } else { cost };
-            // What is charged now may go by the rate of a limit that has not counted yet.
-            let excepted =
-                self.exceptions[usize::from(identifier)].iter().flat_map(|(one, _)| one.limits());
-            let stored = excepted.chain(self.policy.iter().flat_map(|(limits, _)| limits.iter()));
-            for current in stored.cloned().collect::<Vec<_>>() {
-                self.book(identifier, &current);
-            }
             let book = self.book(identifier, &limit);
+            if has_config {
+                book.note_in_force(now_ms, None);
+            }
             book.settle(now_ms, number, cost);
             // What is not counted yet, or not any more, is charged now.
             let more = |given: i64| (cost.cast_signed() - reserved.cast_signed() + given).max(0);

@@ -92,7 +92,7 @@ const STARTS: [&str; 7] = [
 const STEPS: usize = 100;
 
 pub(super) fn scenario() -> impl Strategy<Value = Scenario> {
-    // A bucket is only known exactly while its rate stays the same.
+    // A bucket that configs use is only known exactly while its rate stays the same.
     let requests = select(vec![&[6][..], &[0, 3, 6, 20]]);
     (select(&WINDOWS[..]), requests, select(&STARTS[..])).prop_flat_map(|(windows, all, start)| {
         let start_ms = start.parse::<jiff::Timestamp>().unwrap().as_millisecond().cast_unsigned();
@@ -123,8 +123,9 @@ fn step((windows, unit_ms): (&'static [&str], u64), all: &'static [u64]) -> Boxe
     let identifier = || select(&[0, 0, 0, 1][..]);
     // The guide's window takes the length of each request, which `model.rs` tests. Here it has only one.
     let is_other_guide = |limits: &Limits| matches!(&limits[..], [one] if *one == Limit::new(one.requests, one.window_ms) && one.window_ms > 1000);
-    let config = prop::option::weighted(0.2, limits(windows, all))
-        .prop_map(move |config| config.filter(|limits| !is_other_guide(limits)));
+    let config =
+        prop::option::weighted(if windows.len() == 1 { 0.01 } else { 0.2 }, limits(windows, all))
+            .prop_map(move |config| config.filter(|limits| !is_other_guide(limits)));
     let request = (identifier(), config, cost())
         .prop_map(|(identifier, config, cost)| Request { identifier, config, cost })
         .boxed();

@@ -1,0 +1,95 @@
+//! At which rates token buckets were refilled.
+//!
+//! A change of a policy cannot visit its buckets. So policies and exceptions remember the rates that have ended, and a
+//! bucket catches up when it is next used.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+
+use common::limit::{Algorithm, Limit};
+
+/// Rates that have ended, and that a policy remembers, or an identifier of its exceptions.
+const PAST_MAX: usize = 16;
+
+/// Where a rate comes from. Of two at the same time, the greater one applies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Source {
+    /// The policy.
+    Policy,
+    /// An exception without an end.
+    Lasting,
+    /// An exception with an end.
+    Timed {
+        /// When it was stored, in ms since the Unix epoch.
+        updated_ms: u64,
+        /// Its revision.
+        revision: u64,
+    },
+}
+
+/// The limit of a bucket, for some time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Rate {
+    limit: Limit,
+    /// In ms since the Unix epoch.
+    during_ms: Range<u64>,
+    source: Source,
+}
+
+/// Limits of buckets, each with the time in which it applies.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rates(Vec<Rate>);
+
+impl Rates {
+    /// Whether there are none.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Adds the buckets among `limits`.
+    pub(crate) fn add(&mut self, limits: &[Limit], during_ms: &Range<u64>, source: Source) {
+        let is_bucket = |limit: &&Limit| limit.algorithm == Algorithm::TokenBucket;
+        for limit in limits.iter().filter(is_bucket).filter(|_| !during_ms.is_empty()) {
+            let goes_on = |one: &&mut Rate| {
+                (&one.limit, one.source, one.during_ms.end) == (limit, source, during_ms.start)
+            };
+            match self.0.iter_mut().find(goes_on) {
+                Some(before) => before.during_ms.end = during_ms.end,
+                None => {
+                    self.0.push(Rate { limit: limit.clone(), during_ms: during_ms.clone(), source })
+                }
+            }
+        }
+    }
+
+    /// The same for limits that have ended. Forgets the oldest ones.
+    pub(crate) fn add_past(&mut self, limits: &[Limit], during_ms: &Range<u64>, source: Source) {
+        self.add(limits, during_ms, source);
+        self.0.sort_by_key(|rate| rate.during_ms.end);
+        self.0.drain(..self.0.len().saturating_sub(PAST_MAX));
+    }
+
+    pub(super) fn extend(&mut self, other: &Self) {
+        self.0.extend_from_slice(&other.0);
+    }
+
+    /// What the bucket of `limit` has got in this time, in units of 1/`windowMs` request. Where no rate is known, it gets
+    /// `otherwise` in each ms.
+    pub(super) fn refilled(&self, limit: &Limit, during_ms: &Range<u64>, otherwise: u64) -> u128 {
+        let rates = || self.0.iter().filter(|rate| rate.limit.shares_count(limit));
+        let changes = rates().flat_map(|rate| [rate.during_ms.start, rate.during_ms.end]);
+        let changes = changes.filter(|at_ms| during_ms.contains(at_ms));
+        let ends: BTreeSet<u64> = changes.chain([during_ms.end.max(during_ms.start)]).collect();
+        let (mut refilled, mut from_ms) = (0u128, during_ms.start);
+        for to_ms in ends {
+            let rate = rates().filter(|one| one.during_ms.contains(&from_ms));
+            let rate = rate.max_by_key(|one| one.source);
+            let requests = rate.map_or(otherwise, |rate| rate.limit.requests.max(1));
+            refilled = refilled.saturating_add(u128::from(to_ms - from_ms) * u128::from(requests));
+            from_ms = to_ms;
+        }
+        refilled
+    }
+}
