@@ -128,6 +128,13 @@ async fn operators_keep_policies_by_http_and_by_the_command() {
             "/t",
             r#"{"limits":{"requests":1,"windowMs":1,"brust":1}}"#,
             400,
+            "invalid_field",
+        ),
+        (
+            Method::PUT,
+            "/t",
+            r#"{"limits":{"requests":1,"windowMs":1,"other":1}}"#,
+            400,
             "unknown_member",
         ),
         (Method::PUT, "/t", "1", 400, "malformed_json"),
@@ -362,7 +369,7 @@ async fn nothing_temporary_and_no_forgotten_name_loses_a_quota() {
         "policy put api 1000/300days 10/1m",
     ] {
         let (code, printed) = command(api, line).await;
-        assert!(code == 1 && printed.contains("would start from zero"), "{line}: {printed}");
+        assert!(code == 4 && printed.contains("would start from zero"), "{line}: {printed}");
         let (code, printed) = command(api, &format!("{line} --dry-run")).await;
         assert!(code == 0 && printed.contains("would count from zero"), "{line}: {printed}");
         assert_eq!(remaining(api, "slowed", 0).await, 99, "{line}");

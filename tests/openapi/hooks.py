@@ -44,7 +44,8 @@ BEYOND_SCHEMAS_TEXTS = (
     # schemathesis also sends it empty, whatever its pattern is.
     "If-Match: expected",
     "limits have the name",
-    "without a name",
+    "need names",
+    "a limit has requests, windowMs",
     "only a token-bucket",
     "only a fixed-window",
     "only a period",
