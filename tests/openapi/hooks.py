@@ -28,6 +28,7 @@ BEYOND_SCHEMAS = {
     "reservation_settled",
     "reservation_expired",
     "revision_changed",
+    "confirmation_required",
     # Which bindings there are, and which names are taken, is not said in one.
     "invalid_token",
     "token_exists",

@@ -14,7 +14,7 @@ use super::holds::Holds;
 use super::{Count, Request, Rule};
 use crate::outcome::Ruling;
 
-/// A policy's rate can be lowered without a request. So its bucket is kept until the lowest rate would have refilled it, but
+/// A rate can be lowered. So a bucket may be kept until the lowest rate would have refilled it, but
 /// for that reason no longer than this, in ms.
 const KEPT_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 
@@ -29,8 +29,9 @@ pub struct TokenBucket {
     pub window_ms: u64,
     /// The `requests` of that request's limit, at least 1.
     pub requests: u64,
-    /// Whether a policy has counted here.
-    pub has_policy: bool,
+    /// Whether it is kept for a lower rate: if a policy has counted here, or a limit with a `burst`. Any other is full after a
+    /// window at any rate.
+    pub is_kept: bool,
     /// Its open reservations.
     pub holds: Holds,
 }
@@ -42,8 +43,7 @@ impl TokenBucket {
         if self.used == 0 {
             return 0;
         }
-        let slowest_ms =
-            if self.has_policy { ms_to_refill(self.used, 1).min(KEPT_MS_MAX) } else { 0 };
+        let slowest_ms = if self.is_kept { ms_to_refill(self.used, 1).min(KEPT_MS_MAX) } else { 0 };
         let kept_ms = ms_to_refill(self.used, self.requests).max(self.window_ms).max(slowest_ms);
         self.at_ms.saturating_add(kept_ms)
     }
@@ -101,7 +101,7 @@ pub(super) fn take(
         _ => refilled(bucket.at_ms, now_ms, requests),
     };
     let before = bucket.used.saturating_sub(refill);
-    bucket.has_policy |= rates.is_some();
+    bucket.is_kept |= rates.is_some() || limit.burst.is_some();
     (bucket.at_ms, bucket.window_ms, bucket.requests) = (now_ms, window_ms, requests);
 
     let capacity = bucket.units(limit.capacity());
