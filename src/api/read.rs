@@ -218,7 +218,7 @@ mod tests {
         ] {
             refused(read_exactly::<NewPolicy>(body.as_bytes()), "unknown_member", "\"limts\"");
         }
-        let policy = br#"{"limits":[{"requests":1,"windowMs":1,"brust":5}]}"#;
-        refused(read_exactly::<NewPolicy>(policy), "unknown_member", "limits.0.brust");
+        let policy = br#"{"limits":[{"requests":1,"windowMs":1,"other":5}]}"#;
+        refused(read_exactly::<NewPolicy>(policy), "unknown_member", "limits.0.other");
     }
 }
