@@ -1,7 +1,8 @@
 //! Writes each finished day of the audit log to a folder or a bucket, as a bundle that can be verified without a node.
 //!
 //! The leader does it. Once a bundle is complete, a command notes that in the day's shard. A day does not expire before,
-//! see [`machine::audit`]. If entries are imported into the day later, or redacted, it is written again.
+//! see [`machine::audit`]. If entries are imported into the day later, or redacted, it is written again. A file with
+//! entries that the cluster does not have is kept under another name.
 //!
 //! The archive's URL is a setting of the cluster, so every leader writes to the same place, whatever its own file says.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
@@ -11,12 +12,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_compression::tokio::bufread::GzipDecoder;
 use async_compression::tokio::write::GzipEncoder;
 use object_store::buffered::BufWriter;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{ObjectStore, parse_url_opts};
-use tokio::io::AsyncWriteExt;
+use object_store::{ObjectStore, ObjectStoreExt, parse_url_opts};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::time::sleep;
 use url::Url;
 
@@ -28,6 +30,8 @@ use raft::{Leadership, Node};
 
 /// How often the leader looks for finished days.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// The first line of a bundle has a checkpoint and a policy, and is much shorter.
+const HEAD_BYTES_MAX: u64 = 64 * 1024;
 
 /// Where the bundles are written.
 #[derive(Clone)]
@@ -79,6 +83,25 @@ impl Archive {
         }
     }
 
+    fn path(&self, name: &str) -> io::Result<Path> {
+        let path = format!("{}/{name}.ndjson.gz", self.prefix);
+        Path::parse(path.trim_start_matches('/')).map_err(io::Error::other)
+    }
+
+    /// The first line of a bundle, as far as it can be decompressed. `None` if there is no such file, or the credentials only
+    /// allow writing.
+    async fn head(&self, path: &Path) -> io::Result<Option<String>> {
+        use object_store::Error::{NotFound, PermissionDenied};
+        let size = match self.store.head(path).await {
+            Ok(file) if file.size > 0 => file.size,
+            Ok(_) | Err(NotFound { .. } | PermissionDenied { .. }) => return Ok(None),
+            Err(error) => return Err(error.into()),
+        };
+        let bytes = self.store.get_range(path, 0..size.min(HEAD_BYTES_MAX)).await?;
+        let mut lines = BufReader::new(GzipDecoder::new(&bytes[..]).take(HEAD_BYTES_MAX)).lines();
+        Ok(lines.next_line().await.unwrap_or_default())
+    }
+
     async fn write(
         &self,
         cosign: &Cosign,
@@ -90,8 +113,18 @@ impl Archive {
         let Some(mut bundle) = bundle else { return Ok(()) };
         let (shard, signed) = (bundle.shard().clone(), bundle.signed().checkpoint.clone());
         // If the day is written again, because an entry was redacted, no file keeps the text.
-        let path = format!("{}/{}.ndjson.gz", self.prefix, signed.origin);
-        let path = Path::parse(path.trim_start_matches('/')).map_err(io::Error::other)?;
+        let path = self.path(&signed.origin)?;
+        if let Some(head) = self.head(&path).await? {
+            let compare = move || bundle.fork(&head).map(|fork| (bundle, fork));
+            let (same, fork) = tokio::task::spawn_blocking(compare).await??;
+            bundle = same;
+            if let Some(fork) = fork {
+                let kept =
+                    self.path(&format!("{}.fork-{}", signed.origin, hex::encode(&fork.root[..8])))?;
+                self.store.copy(&path, &kept).await?;
+                tracing::error!(%kept, "the archive had another history of a day, which is kept");
+            }
+        }
         let mut file = GzipEncoder::new(BufWriter::new(self.store.clone(), path));
         loop {
             let read = move || bundle.read().map(|lines| (bundle, lines));

@@ -10,7 +10,7 @@ use serde_json::json;
 use common::error::{Error, Result};
 use machine::{ObjectRef, Shard};
 use query::{Snapshot, tree};
-use tlog::{SignedCheckpoint, TILE_WIDTH};
+use tlog::{Checkpoint, SignedCheckpoint, TILE_WIDTH};
 
 use super::Cosign;
 
@@ -54,6 +54,20 @@ impl Bundle {
     /// What the nodes have signed.
     pub fn signed(&self) -> &SignedCheckpoint {
         &self.signed
+    }
+
+    /// The checkpoint in the first line of another bundle of this log, if that has entries that this one lacks. Then a
+    /// disk has gone back in time, and the other bundle may be their only copy.
+    ///
+    /// # Errors
+    /// If the log cannot be read.
+    pub fn fork(&self, head: &str) -> io::Result<Option<Checkpoint>> {
+        let head: serde_json::Value = serde_json::from_str(head).unwrap_or_default();
+        let signed = head["checkpoint"].as_str().and_then(SignedCheckpoint::parse);
+        let Some(SignedCheckpoint { checkpoint: other, .. }) = signed else { return Ok(None) };
+        let is_prefix = other.size <= self.signed.checkpoint.size
+            && tree::tree(&*self.snapshot, &self.shard, other.size).root()? == other.root;
+        Ok((!is_prefix).then_some(other))
     }
 
     /// Returns the next lines, without their ends; `None` at the end.

@@ -14,6 +14,7 @@ use tallykeep::tlog::{
 };
 
 use crate::crash_points::{Traces, borrowed};
+use crate::folders::copy;
 use crate::support::{Api, Setup, Shim, TestCluster, now_ms, run, wait_until};
 
 /// The proof of an entry by a node, right after it was logged.
@@ -249,7 +250,10 @@ fn only_file(folder: &Path) -> Option<PathBuf> {
 
 /// Imports an entry of an earlier day, and waits until the ledger says that the day is archived.
 async fn archive_a_day(api: &Api) {
-    let at_ms = now_ms() - 3 * 24 * 60 * 60 * 1000;
+    archive_an_entry(api, now_ms() - 3 * 24 * 60 * 60 * 1000).await;
+}
+
+async fn archive_an_entry(api: &Api, at_ms: u64) {
     let entry = json!({"id": "old", "timestamp": at_ms, "type": "payment", "action": "captured"});
     let imported = api.post(1, "/admin/import", json!({"entries": [entry]}).to_string()).await;
     assert_eq!(imported.json()["results"][0]["imported"], true, "{}", imported.text());
@@ -259,6 +263,33 @@ async fn archive_a_day(api: &Api) {
         if is_there { Ok(()) } else { Err(format!("{all:?}")) }
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_old_disk_does_not_overwrite_the_archive() {
+    let folder = tempfile::tempdir().unwrap();
+    let settings = format!("[archive]\nurl = \"file://{}\"", folder.path().display());
+    let mut cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::with(&settings) }).await;
+    cluster.expect("another history of a day");
+    let day_ms = 24 * 60 * 60 * 1000;
+    let (old, midnight_ms) = (cluster.dir().join("old"), (now_ms() / day_ms - 3) * day_ms);
+    cluster.terminate(1).await;
+    copy(&cluster.data(1), &old);
+    for at_ms in [midnight_ms + 1, midnight_ms + 2] {
+        copy(&old, &cluster.data(1));
+        cluster.restart(1);
+        cluster.wait_ready().await;
+        archive_an_entry(cluster.api(), at_ms).await;
+        cluster.terminate(1).await;
+    }
+    let (file, mut all) = (only_file(folder.path()).expect("a file"), String::new());
+    for file in fs::read_dir(file.parent().unwrap()).unwrap() {
+        let file = File::open(file.unwrap().path()).unwrap();
+        MultiGzDecoder::new(file).read_to_string(&mut all).unwrap();
+    }
+    for at_ms in [midnight_ms + 1, midnight_ms + 2] {
+        assert!(all.contains(&at_ms.to_string()), "{at_ms} is not in {all}");
+    }
 }
 
 /// Otherwise a power failure could take it from the archive, after it has expired in the cluster.
