@@ -165,6 +165,10 @@ impl Inner {
         }?;
         // An earlier attempt may have appended the step, but it may not be committed yet.
         timeout(STEP_TIMEOUT, self.members_committed()).await.map_err(|_| Refused::Unknown)?;
+        // Or it may have ended after the first of its two entries.
+        if self.members().is_joint() {
+            self.finish().await?;
+        }
         let members = self.members();
         if members.nodes.len() == 1 {
             self.gate.step(Event::LeftAlone).await.map_err(|_| Refused::Unknown)?;
@@ -340,6 +344,12 @@ impl Inner {
         while !self.membership().committed && server.changed().await.is_ok() {}
     }
 
+    /// Leaves the old set of voters of a change that is half done.
+    async fn finish(&self) -> Step {
+        tracing::info!("finishing a membership change");
+        self.write(ChangeMembers::AddVoterIds(BTreeSet::new())).await
+    }
+
     async fn write(&self, change: ChangeMembers<u64, NodeAddress>) -> Step {
         // `false`: a removed voter does not stay as a learner.
         let written = timeout(STEP_TIMEOUT, self.raft.change_membership(change, false)).await;
@@ -398,15 +408,12 @@ impl Inner {
             // Only if the last check saw the same change. Otherwise the change may still be in progress.
             if seen.replace(members.clone()).as_ref() == Some(&members)
                 && let Ok(_changing) = self.changing.try_lock()
+                && let Err(refused) = self.finish().await
             {
-                tracing::info!("finishing a membership change");
-                let nothing = ChangeMembers::AddVoterIds(BTreeSet::new());
-                if let Err(refused) = self.write(nothing).await {
-                    tracing::warn!(
-                        ?refused,
-                        "the membership change is incomplete for now: it will be retried"
-                    );
-                }
+                tracing::warn!(
+                    ?refused,
+                    "the membership change is incomplete for now: it will be retried"
+                );
             }
         }
     }

@@ -272,3 +272,33 @@ fn a_dead_leader_is_replaced_at_once() {
         assert!(silent[10] < SECOND && silent[20] < 2 * SECOND, "{silent:?}");
     });
 }
+
+/// Found by seed 73319. Half a change needs a majority of the old voters too, and the operator may switch one off next.
+#[test]
+fn a_repeated_change_of_the_members_is_confirmed_only_when_it_is_complete() {
+    happen(async |cluster: Cluster| {
+        let leader = cluster.leader().process().expect("the leader runs");
+        let new = Host::new(NODES + 1, cluster.world.clone(), cluster.network.clone());
+        new.enlist();
+        new.start().await;
+        let (id, peer) = (new.id, new.peer());
+        leader
+            .node
+            .change(Change::Add { id, http: Host::http(id), peer })
+            .await
+            .expect("a learner");
+        sleep(5 * SECOND).await;
+        let promote = || leader.node.change(Change::Promote { id, instead_of: None, force: false });
+        let index = async || leader.node.report().await.membership.index;
+        // The first attempt is given up between its two entries.
+        tokio::select! {
+            biased;
+            () = async { while !leader.node.voters().contains(&id) { sleep(SECOND / 1000).await; } } => {}
+            _ = promote() => panic!("it was not interrupted"),
+        }
+        sleep(SECOND / 4).await;
+        let half = index().await;
+        promote().await.expect("it votes");
+        assert!(index().await > half, "the second entry is missing");
+    });
+}
