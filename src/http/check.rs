@@ -94,7 +94,7 @@ pub(super) async fn reset(
     let object = place.limiter(r#type.as_deref(), &identifier);
     let subject = api.tail.subject(&object, &identifier);
     let reset = Reset { object, identifier: identifier.into() };
-    Ok(tail::about(subject, forget(&api, key, reset).await.into_response()))
+    Ok(tail::about(subject, forget(&api, key, reset, place.object.is_none()).await.into_response()))
 }
 
 async fn decide(api: &Api, key: Option<IdempotencyKey>, check: Check) -> Result<Response, Problem> {
@@ -160,13 +160,19 @@ pub(super) fn no_policy(type_: &str) -> Error {
     Error::invalid("no_policy", message)
 }
 
-async fn forget(api: &Api, key: Option<IdempotencyKey>, reset: Reset) -> Result<Response, Problem> {
+/// An object's own route answers exactly as the guide's. Only `at_root` can a forgotten `type` miss the limiter.
+async fn forget(
+    api: &Api,
+    key: Option<IdempotencyKey>,
+    reset: Reset,
+    at_root: bool,
+) -> Result<Response, Problem> {
     let Answered { outcome, replayed } = api.proposer.execute(key, Operation::Reset(reset)).await?;
     match outcome {
         Outcome::Reset { existed } => {
             let mut response = json_response(&Done { success: true });
             let existed = HeaderValue::from_static(if existed { "true" } else { "false" });
-            response.headers_mut().insert(EXISTED, existed);
+            response.headers_mut().extend(at_root.then_some((EXISTED, existed)));
             Ok(mark(response, replayed))
         }
         other => Err(Problem(error::unexpected(&other))),

@@ -73,7 +73,8 @@ pub(super) async fn put(
     let what = json!(&policy);
     let policy = machine::NewPolicy { limits: policy.limits, is_shadow: policy.shadow };
     let limits = policy.limits.clone();
-    let response = store(&api, &uri, &limits, set(&api, &uri, &headers, Some(policy))).await;
+    let response =
+        store(&api, &uri, &headers, &limits, set(&api, &uri, &headers, Some(policy))).await;
     Ok(with_details(response, what))
 }
 
@@ -92,10 +93,13 @@ pub(super) async fn delete(
 async fn store(
     api: &Api,
     uri: &Uri,
+    headers: &HeaderMap,
     limits: &[Limit],
     set: impl Future<Output = Result<bool>>,
 ) -> Result<Response> {
     let (binding, type_, identifier) = target(api, uri)?;
+    // A dry run refuses a malformed header too.
+    expected_revision(headers)?;
     let [_, dry_run, confirm] = named(uri.query().unwrap_or_default(), PARAMETERS)?;
     let (is_dry_run, is_confirmed) =
         (flag("dryRun", dry_run.as_deref())?, flag("confirm", confirm.as_deref())?);
@@ -248,7 +252,7 @@ pub(super) async fn put_exception(
     };
     let limits = exception.limits().to_vec();
     let set = set_exception(&api, &uri, &headers, Some(exception), until_ms);
-    let response = store(&api, &uri, &limits, set).await;
+    let response = store(&api, &uri, &headers, &limits, set).await;
     Ok(with_details(response, what))
 }
 

@@ -84,7 +84,7 @@ fn table() -> Vec<Route> {
                 |it| operations::reservation(it).takes_exactly::<api::Extend>()),
         post("/reset", CHECK, check::reset).on(RateLimiter).idempotent()
             .doc("reset", "Reset a count", |it| it.takes::<api::Reset>().answers::<api::Done>()
-                .header(200, "X-RateLimit-Existed", "Whether there was a count.", "boolean")),
+                .header(200, "X-RateLimit-Existed", "Only at the root: whether there was a count.", "boolean")),
         post("/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit", CHECK, envoy::should_rate_limit)
             .class(RateLimiter).undocumented(),
         post("/kuadrant.service.ratelimit.v1.RateLimitService/CheckRateLimit", CHECK, envoy::check)

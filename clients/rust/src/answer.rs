@@ -24,7 +24,7 @@ pub struct Answer {
 }
 
 impl Answer {
-    /// Whether a reset has found a count; `None` for other requests.
+    /// Whether a reset at the root has found a count; `None` for other requests.
     pub fn existed(&self) -> Option<bool> {
         self.existed
     }

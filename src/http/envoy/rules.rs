@@ -17,7 +17,10 @@ use crate::target::Place;
 
 /// The policies of each namespace as a tree, with the [`policy::changes`] that it was made after.
 #[derive(Default)]
-pub(crate) struct Trees(Mutex<BTreeMap<NamespaceId, (u64, Arc<Tree<PolicyRecord>>)>>);
+pub(crate) struct Trees(Mutex<BTreeMap<NamespaceId, Built>>);
+
+/// A tree, after [`policy::changes`] when it was built.
+type Built = (u64, Arc<Tree<PolicyRecord>>);
 
 impl Trees {
     /// The policies that the view has now.
