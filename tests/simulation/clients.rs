@@ -8,7 +8,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use tallykeep::common::error::{Error, Kind, Result};
 use tallykeep::machine::limiter::Cell;
-use tallykeep::machine::{IdempotencyKey, Outcome, Snapshot, Table, keys, read};
+use tallykeep::machine::{IdempotencyKey, Outcome, Refusal, Snapshot, Table, keys, read};
 use tallykeep::query::{Filter, page};
 use tallykeep::raft::Leadership;
 use tokio::time::sleep;
@@ -175,6 +175,8 @@ async fn carry_out(
         Outcome::Refunded { requests } => Ok(Told::Refunded(requests)),
         Outcome::Logged { .. } => Ok(Told::Logged),
         Outcome::CheckedAll { reservation: Some(new), .. } => Ok(Told::Reserved(new.id)),
+        // A retry does not learn the id of a reservation that has expired meanwhile.
+        Outcome::Refused(Refusal::ReservationExpired) if answered.replayed => Err(Error::unknown()),
         Outcome::Settled(_) => Ok(Told::Committed),
         other => Err(Error::internal(format!("{ask:?} came to {other:?}"))),
     }

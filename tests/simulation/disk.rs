@@ -264,15 +264,19 @@ impl Disk {
         let mut log = lock(&self.log);
         log.waiting.push(done);
         if !std::mem::replace(&mut log.is_syncing, true) {
-            tokio::spawn(self.clone().syncs());
+            tokio::spawn(self.clone().syncs(log.crashes));
         }
     }
 
-    async fn syncs(self) {
+    async fn syncs(self, crashes: u64) {
         loop {
-            let (waiting, writes, slow_ms, crashes) = {
+            let (waiting, writes, slow_ms) = {
                 let mut log = lock(&self.log);
-                (std::mem::take(&mut log.waiting), log.written.len(), log.slow_ms, log.crashes)
+                // The process may have ended before this task first ran.
+                if log.crashes != crashes {
+                    return;
+                }
+                (std::mem::take(&mut log.waiting), log.written.len(), log.slow_ms)
             };
             let ms = {
                 let mut rng = lock(&self.rng);

@@ -164,9 +164,11 @@ test("what applies to an identifier is explained, and an exception from it is se
   await page.setViewportSize({ width: 360, height: 740 });
   assert.equal(await overflow(page), 0);
   await picture(page, "policies-phone");
-  await press(rule, "Remove the exception…");
-  await press(dialog(page), "Remove");
-  await rule.filter({ hasText: "The policy of the type applies" }).waitFor();
+  for (const beneath of [/policy of its type: it has no limit/, "The policy of the type applies"]) {
+    await press(rule, "Remove the exception…");
+    await press(dialog(page), "Remove");
+    await rule.filter({ hasText: beneath }).waitFor();
+  }
   await shown(page, "api", "RATE_LIMITER", "1/1h", "no", "0");
   assert.deepEqual(page.faults, []);
   await page.context().close();

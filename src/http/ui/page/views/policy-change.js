@@ -80,7 +80,7 @@ export function askException(rule, said, done) {
 export function askNoException(rule, said, done) {
   ask("Remove this exception?", "Remove", said, done, {
     isDanger: true,
-    says: h("p", {}, "The policy will apply to ", h("strong", {}, foreign(rule.identifier)), " again."),
+    says: h("p", {}, "An exception that lies beneath it, or else the policy, will apply to ", h("strong", {}, foreign(rule.identifier)), " again."),
     async carryOut() {
       await request(pathOf(rule), { method: "DELETE", revision: rule.revision });
       return "The exception is removed.";
