@@ -1,6 +1,6 @@
 //! Limiters: counters of requests, by object and identifier.
 //!
-//! A cell has the counters of one identifier. [`rule`] says which limits apply to a check, and [`counters`] which counter
+//! A cell has the counters of one identifier. `rule.rs` says which limits apply to a check, and `counters.rs` which counter
 //! belongs to a limit. Each algorithm has a file of its own, and computes a counter's new state. This file stores the cells,
 //! and removes them when they expire.
 //!
