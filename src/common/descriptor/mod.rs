@@ -69,7 +69,8 @@ pub fn check_type(type_: &str) -> Result<(), &'static str> {
     }
 }
 
-/// The identifier for the values that a type leaves open: one value as it is, several escaped and joined by `/`.
+/// The identifier under which a descriptor is counted. `values` are its values for the keys to which the policy's type
+/// gives no fixed value. A single value is not escaped; several are escaped and joined by `/`.
 pub fn identifier(values: &[&[u8]]) -> String {
     match values {
         [] => ONLY.to_owned(),

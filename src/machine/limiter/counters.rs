@@ -43,8 +43,8 @@ impl Counters {
         find(&|one| one.limit.shares_count(limit)).or_else(|| find(&|one| is_guide && one.is_guide))
     }
 
-    /// How a limit of `rule` rules on a request, and its counter afterwards if that changes.
-    pub(super) fn rule(
+    /// The ruling of one limit of `rule` on a request, and its counter afterwards if that changes.
+    pub(super) fn ruling(
         &self,
         rule: &Rule,
         limit: &Limit,
@@ -66,19 +66,19 @@ impl Counters {
         now_ms: u64,
     ) -> Result<(Decision, bool), Refusal> {
         let is_guide = rule.is_guide();
-        let rule = |limit: &Limit, cost| self.rule(rule, limit, (cost, count), now_ms);
+        let ruling_of = |limit: &Limit, cost| self.ruling(rule, limit, (cost, count), now_ms);
         if let [limit] = limits {
             // Most checks have one limit. They need no lists.
-            let (ruling, counter) = rule(limit, cost.of(limit));
+            let (ruling, counter) = ruling_of(limit, cost.of(limit));
             let is_changed = counter.is_some();
             counter.map(|counter| self.set(limit, is_guide, counter, now_ms)).transpose()?;
             let decision = Decision { ruling, limits: Vec::new(), would_refuse: false, now_ms };
             return Ok((decision, is_changed));
         }
-        let mut all: Vec<_> = limits.iter().map(|limit| rule(limit, cost.of(limit))).collect();
+        let mut all: Vec<_> = limits.iter().map(|limit| ruling_of(limit, cost.of(limit))).collect();
         if all.iter().any(|(ruling, _)| !ruling.allowed) {
             for (limit, one) in limits.iter().zip(&mut all).filter(|(_, one)| one.0.allowed) {
-                *one = rule(limit, 0);
+                *one = ruling_of(limit, 0);
             }
         }
         let (mut rulings, mut is_changed) = (Vec::with_capacity(limits.len()), false);
@@ -122,8 +122,8 @@ impl Counters {
         Some(&mut self.0[at].counter)
     }
 
-    /// Counts requests in a reservation's count, even beyond its limit. That limit may be old, so it changes neither the
-    /// length of a window nor the rate of a bucket. `rule` is what applies now, if that is known.
+    /// Adds `cost` to a reservation's count, even beyond its limit. The reservation's own limit may be old, so a window keeps
+    /// its length, and a bucket goes by the rate of `rule`, which is what applies now, or else by its stored rate.
     pub(super) fn charge(
         &mut self,
         hold: &Hold,

@@ -121,7 +121,7 @@ impl<'a> Rule<'a> {
     /// The limits that apply, or that would without a block, and what each would say to the next request at `now_ms`.
     pub fn look(&self, counters: &Counters, now_ms: u64) -> Vec<(&Limit, Ruling)> {
         let Effect::Limits(limits) = self.beneath_blocks().effect else { return Vec::new() };
-        let look = |limit| counters.rule(self, limit, (0, Count::Checked), now_ms).0;
+        let look = |limit| counters.ruling(self, limit, (0, Count::Checked), now_ms).0;
         limits.iter().map(|limit| (limit, look(limit))).collect()
     }
 
@@ -199,7 +199,7 @@ impl<'a> Rule<'a> {
                 Effect::Limits(limits) if !can_admit(limits, cost) => from_ms,
                 Effect::Limits(limits) => {
                     let rule = |limit| {
-                        counters.rule(self, limit, (cost.of(limit), Count::Checked), from_ms)
+                        counters.ruling(self, limit, (cost.of(limit), Count::Checked), from_ms)
                     };
                     limits.iter().map(|limit| rule(limit).0.retry_ms).fold(from_ms, u64::max)
                 }

@@ -14,8 +14,7 @@ use super::holds::Holds;
 use super::{Count, Request, Rule};
 use crate::outcome::Ruling;
 
-/// A rate can be lowered. So a bucket may be kept until the lowest rate would have refilled it, but
-/// for that reason no longer than this, in ms.
+/// The longest time for which a refilled bucket is kept in case its rate is lowered, in ms. See [`TokenBucket::is_kept`].
 const KEPT_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 
 /// The stored state of a token bucket.
@@ -29,8 +28,8 @@ pub struct TokenBucket {
     pub window_ms: u64,
     /// The `requests` of that request's limit, at least 1.
     pub requests: u64,
-    /// Whether it is kept for a lower rate: if a policy has counted here, or a limit with a `burst`. Any other is full after a
-    /// window at any rate.
+    /// Whether it is kept until a rate of 1 would have refilled it, in case its rate is lowered. True once a policy, or a
+    /// limit with a `burst`, has counted here.
     pub is_kept: bool,
     /// Its open reservations.
     pub holds: Holds,

@@ -35,7 +35,7 @@ _BOUNDS = {
     "agenerate_content_stream": _GOOGLE,
     "acreate_interaction": _GOOGLE,
 }
-# Calls whose body goes to the provider as it is.
+# Call types for which LiteLLM forwards the request body to the provider unchanged.
 PASS_THROUGH = ("pass_through_endpoint", "allm_passthrough_route")
 # Calls that cost tokens with some models, and seconds, characters, pages or images with others.
 _MEDIA = ("aimage_generation", "aimage_edit", "aspeech", "atranscription", "arerank", "aocr")

@@ -77,7 +77,7 @@ impl Book {
             timeline.extend((timeline.last().is_none_or(|last| last.1 != rate.1)).then_some(rate));
             timeline
         });
-        // The machine remembers only so many.
+        // Policies and exceptions remember only their last rates. After more changes, only bounds are promised.
         self.timeline.take_if(|timeline| timeline.len() > 6);
     }
 
