@@ -12,6 +12,7 @@
 //! | `transfers.rs` | | snapshots that are being received |
 //! | `read.rs` | | linearizable reads on every node, with a shared read index |
 //! | `metadata.rs` | | which node a data folder belongs to |
+//! | `reconcile.rs` | | log, state and snapshot after a power cut |
 //! | `join/` | | joining: a new cluster, a restored one, after a restart, after a loss of data |
 //! | `history.rs` | | whether two nodes have applied the same entries, with the same results |
 //! | `addresses.rs` | | where nodes listen, also after they have moved |
@@ -64,6 +65,7 @@ mod node;
 mod observe;
 mod read;
 mod read_ahead;
+mod reconcile;
 mod recover;
 mod restore;
 mod rpc;

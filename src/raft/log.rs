@@ -182,6 +182,36 @@ impl Log {
         self.synced.clone()
     }
 
+    /// The last entry, if the log continues a state that has `applied` this entry. Otherwise `applied`.
+    ///
+    /// # Errors
+    /// If it cannot be read.
+    pub(super) async fn last_after(&mut self, applied: Option<LogId>) -> io::Result<Option<LogId>> {
+        let LogState { last_purged_log_id, last_log_id } = self.get_log_state().await?;
+        let Some(id) = applied.filter(|_| applied != last_purged_log_id) else {
+            return Ok(last_log_id);
+        };
+        let logged = self.read(id.index, id.index + 1, usize::MAX)?;
+        Ok(if logged.first().map(RaftEntry::log_id) == applied { last_log_id } else { applied })
+    }
+
+    /// Empties the log, unless it has the entry `applied`. The state has the entries up to that one, and entries that do not
+    /// follow a committed one can never be committed.
+    ///
+    /// # Errors
+    /// If it cannot be read or written.
+    pub(super) async fn continue_from(&mut self, applied: Option<LogId>) -> io::Result<()> {
+        let LogState { last_purged_log_id, last_log_id } = self.get_log_state().await?;
+        if self.last_after(applied).await? != last_log_id
+            && let Some(applied) = applied
+        {
+            tracing::info!(applied = applied.index, "the log is behind the state: it begins again");
+            self.truncate_after(last_purged_log_id).await?;
+            self.purge(applied).await?;
+        }
+        Ok(())
+    }
+
     fn recent(&self) -> MutexGuard<'_, Recent> {
         // At worst, a panic has left an entry out of the cache. It is then read from the store.
         self.recent.lock().unwrap_or_else(PoisonError::into_inner)

@@ -147,7 +147,7 @@ fn missing(part: &str) -> io::Error {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::fs;
     use std::path::Path;
 
@@ -157,7 +157,7 @@ mod tests {
     use machine::Effects;
     use storage::{LogStore, StateOptions, StateStore};
 
-    fn open(dir: &Path) -> Stores {
+    pub(crate) fn open(dir: &Path) -> Stores {
         let options = StateOptions {
             block_cache_bytes: 1 << 20,
             write_buffer_bytes: 1 << 20,

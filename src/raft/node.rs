@@ -45,6 +45,7 @@ use super::members::Members;
 use super::metadata::Metadata;
 use super::network::{Network, Rivals};
 use super::read::{LastRead, Reads};
+use super::reconcile::reconcile;
 use super::rpc::Rpc;
 use super::types::{EncodedBatch, Raft, TypeConfig, Vote};
 use super::{RaftSettings, config};
@@ -147,15 +148,16 @@ impl Node {
             metadata.join.state = JoinState::Rejoining;
         }
         let identity = Identity::new(cluster, id, metadata.join.incarnation);
-        let found = stored_promises(&metadata, &*log, &*state).await?;
-        let gate = Arc::new(Gate::new(metadata, found, log.clone(), identity.clone()));
         let addresses = AddressBook::new(settings.members.clone());
         let version_max = settings.version_max;
-        let (machine, progress) =
+        let (mut machine, progress) =
             StateMachine::open(state.clone(), snapshots.clone(), version_max)?;
         let (token_changes, listener) = (machine.token_changes(), machine.listener());
         let history = machine.history();
-        let raft_log = Log::new(log.clone()).reading_ahead(machine.read_ahead());
+        let mut raft_log = Log::new(log.clone()).reading_ahead(machine.read_ahead());
+        reconcile(&mut raft_log, &mut machine).await?;
+        let found = stored_promises(&metadata, &*log, &*state).await?;
+        let gate = Arc::new(Gate::new(metadata, found, log.clone(), identity.clone()));
         let essential = Essential::default();
         // The membership in the log replaces this one before the first round.
         let members = Members::all(&settings.members);

@@ -59,6 +59,7 @@ pub async fn force_new_cluster(
 ) -> io::Result<()> {
     let (last, mut metadata) = last(log, state).await?;
     let mut raft_log = Log::new(log.clone());
+    raft_log.continue_from(decode_applied(state)?).await?;
     let vote = raft_log.read_vote().await?;
     let term = last.leader_id.term.max(vote.map_or(0, |vote| vote.leader_id.term)) + 1;
     // First, so that old nodes are refused even if a later step fails.
@@ -95,7 +96,6 @@ async fn last(
             "this node has lost its data before, and has not got all of it back",
         ));
     }
-    let logged = Log::new(log.clone()).get_log_state().await?.last_log_id;
-    let last = logged.max(decode_applied(state)?).ok_or_else(no_data)?;
-    Ok((last, metadata))
+    let last = Log::new(log.clone()).last_after(decode_applied(state)?).await?;
+    Ok((last.ok_or_else(no_data)?, metadata))
 }
