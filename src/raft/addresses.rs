@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use common::limits;
 use peer::{Addresses, check_address};
 
 use super::types::NodeAddress;
@@ -24,6 +25,8 @@ struct Known {
     forwarded: BTreeMap<u64, NodeAddress>,
     /// The newest membership in the log.
     logged: BTreeMap<u64, NodeAddress>,
+    /// What callers report of themselves that are neither in the log nor in the configuration.
+    strangers: BTreeMap<u64, NodeAddress>,
 }
 
 impl AddressBook {
@@ -35,7 +38,7 @@ impl AddressBook {
     /// Sets the addresses of the log. Forgets the reports of nodes that are neither there nor in the configuration.
     pub(super) fn set_logged(&self, logged: &BTreeMap<u64, NodeAddress>) {
         let mut known = self.known();
-        let Known { reported, configured, forwarded, logged: before } = &mut *known;
+        let Known { reported, configured, forwarded, logged: before, .. } = &mut *known;
         if before != logged {
             before.clone_from(logged);
             for heard in [reported, forwarded] {
@@ -44,7 +47,7 @@ impl AddressBook {
         }
     }
 
-    /// Sets what node `id` reports of itself, if the node is known and the addresses are valid.
+    /// Sets what node `id` reports of itself, if the addresses are valid.
     pub(super) fn set_reported(&self, id: u64, reported: NodeAddress) {
         if check_address(&reported.http).and(check_address(&reported.peer)).is_err() {
             return;
@@ -52,7 +55,14 @@ impl AddressBook {
         let mut known = self.known();
         if known.logged.contains_key(&id) || known.configured.contains_key(&id) {
             known.reported.insert(id, reported);
+        } else if known.strangers.len() < limits::NODES_MAX {
+            known.strangers.insert(id, reported);
         }
+    }
+
+    /// The unknown nodes that have called since this was last asked.
+    pub(super) fn take_strangers(&self) -> BTreeMap<u64, NodeAddress> {
+        std::mem::take(&mut self.known().strangers)
     }
 
     /// What the nodes have reported to this one, to be forwarded to others.

@@ -323,6 +323,11 @@ impl Peers {
         join_all(calls).await
     }
 
+    /// The term in the last status of `peer`, however old.
+    pub(super) fn last_term_of(&self, peer: u64) -> Option<u64> {
+        Some(self.peers().get(&peer)?.status.as_ref()?.term)
+    }
+
     /// Whether the peer's machine refuses connections at all of the peer's addresses, because no process listens there.
     pub(super) async fn refuses(&self, peer: u64) -> bool {
         let members = self.members.lock().unwrap_or_else(PoisonError::into_inner).clone();

@@ -8,6 +8,9 @@
 //! to try too, and stands for election only if a majority is refused. This takes the place of the pre-vote. Only the
 //! lease is ignored, and no other rule by which nodes vote. Reads do not rely on leases (`read.rs`).
 //!
+//! A majority may be wrong too, behind a firewall at the leader. That leader may win the next election, while it refuses
+//! connections. So a refusal counts only if the leader has answered in its term. Otherwise it steps down (`leading.rs`).
+//!
 //! If a whole machine is gone, or its network, nobody refuses connections, and the followers wait for the election
 //! timeout.
 
@@ -50,12 +53,18 @@ impl Inner {
         let was = self.leadership();
         match was {
             Leadership::Remote(leader)
-                if self.peers.refuses(leader).await && self.leadership() == was =>
+                if self.is_gone(leader).await && self.leadership() == was =>
             {
                 Ok(self.status().to_wire())
             }
             _ => Err(io::Error::other("this node does not find its leader gone")),
         }
+    }
+
+    /// Whether `leader` has answered this node in its term, and now refuses connections.
+    async fn is_gone(&self, leader: u64) -> bool {
+        let term = self.raft.server_metrics().borrow_watched().vote.leader_id.term;
+        self.peers.last_term_of(leader) >= Some(term) && self.peers.refuses(leader).await
     }
 
     /// Replaces each leader that dies. Runs until dropped.
@@ -74,6 +83,8 @@ impl Inner {
 
     /// Returns once this node stands for election.
     async fn replace_when_dead(&self, leader: u64) {
+        // Without its status, a new leader could not be found gone before the next regular round.
+        self.peers.ask_all().await;
         let mut pause = POLL_INTERVAL;
         loop {
             // A new member has no link for a moment.
@@ -83,7 +94,7 @@ impl Inner {
                     sleep(TURN).await;
                     continue;
                 }
-                if self.peers.refuses(leader).await && self.succeed(leader).await {
+                if self.is_gone(leader).await && self.succeed(leader).await {
                     return;
                 }
             }

@@ -131,6 +131,61 @@ fn a_leader_that_nobody_reaches_is_replaced() {
     leader_is_replaced(|network, leader, other| network.block(other.id, leader.id, Rule::Drop));
 }
 
+/// Found by seed 82684. The followers take it for dead, but a candidate lacks the entries that the other one has got
+/// meanwhile. So the old leader wins again, and is taken for dead again.
+#[test]
+fn a_leader_that_rejects_connections_and_still_sends_entries_causes_few_elections() {
+    happen(async |cluster: Cluster| {
+        for _ in 0..5 {
+            let [leader, one, other] = cluster.roles().await;
+            cluster.network.set_round_trip(one.id, other.id, ROUND_TRIP_MAX);
+            let writes = async {
+                loop {
+                    write(leader).await;
+                    sleep(SECOND / 100).await;
+                }
+            };
+            let faulty = [leader];
+            tokio::select! {
+                biased;
+                () = cluster.serves(&faulty, |network| network.reject(leader.id)) => {}
+                () = writes => {}
+            }
+            cluster.mend().await;
+        }
+    });
+}
+
+/// Found by seed 81565. Neither its log nor its file names a node that still runs, so it has to ask those that call it.
+#[test]
+fn a_node_returns_after_all_others_were_replaced() {
+    for loses_disk in [false, true] {
+        happen(async move |cluster: Cluster| {
+            let [leader, going, away] = cluster.roles().await;
+            away.kill(false);
+            if loses_disk {
+                away.wipe().expect("the simulation has a disk");
+            }
+            let new = |id| Host::new(id, cluster.world.clone(), cluster.network.clone());
+            let coming = [new(NODES + 1), new(NODES + 2)];
+            let node = leader.process().expect("the node runs").node.clone();
+            for (host, old) in coming.iter().zip([going, leader]) {
+                let (id, instead_of) = (host.id, Some(old.id));
+                host.enlist();
+                host.start().await;
+                let add = Change::Add { id, http: Host::http(id), peer: host.peer() };
+                node.change(add).await.expect("a learner");
+                sleep(5 * SECOND).await;
+                let promote = Change::Promote { id, instead_of, force: false };
+                node.change(promote).await.expect("it votes");
+                old.retire();
+            }
+            away.start().await;
+            becomes(away, true).await;
+        });
+    }
+}
+
 #[test]
 fn a_leader_that_hears_nobody_is_replaced() {
     leader_is_replaced(|network, leader, follower| network.cut(follower.id, leader.id));

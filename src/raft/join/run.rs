@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{InitializeError, RaftError};
 use tokio::time::{Instant, sleep};
@@ -148,7 +149,7 @@ impl Runner<'_> {
         let mut listed = self.named.clone();
         listed.extend(self.inner.settings.members.clone());
         let mut members = self.inner.members();
-        if self.inner.gate.join().record.state != JoinState::New {
+        if self.inner.gate.join().record.state != JoinState::New || !self.named.is_empty() {
             members.nodes = listed.clone().into_iter().chain(members.nodes).collect();
         }
         (members, Members::all(&listed))
@@ -176,7 +177,23 @@ impl Runner<'_> {
         }
         // `Peers::watch` may have added nodes meanwhile.
         answers.retain(|peer, _| members.nodes.contains_key(peer));
-        Performed::Asked { members, listed: self.members().1, answers }
+        let listed = self.members().1;
+        if answers.values().all(|answer| answer.report.state != JoinState::Member) {
+            self.ask_strangers().await;
+        }
+        Performed::Asked { members, listed, answers }
+    }
+
+    /// Learns the members from unknown nodes that call this one: all that it knows may have been replaced.
+    async fn ask_strangers(&mut self) {
+        let Inner { addresses, peers, settings, .. } = self.inner;
+        let strangers = addresses.take_strangers();
+        let statuses = join_all(strangers.iter().map(|(id, node)| peers.status_at(*id, node)));
+        for status in statuses.await.into_iter().flatten() {
+            if status.join.state == JoinState::Member && status.members.contains_key(&settings.id) {
+                self.named.extend(status.members);
+            }
+        }
     }
 
     fn log(&mut self, note: Option<Note>) {
