@@ -110,6 +110,8 @@ impl Operator {
                 self.world.violate("of two processes of one node the earlier ends", what);
             }
         }
+        // One peer may be the only one that knows of both, until the later process has asked it again.
+        sleep(HEARD / 4).await;
         let others = self.fail_one(position, late).await;
         clone.retire();
         for gone in &others {

@@ -222,7 +222,7 @@ impl Network {
     /// Whether every node reaches every other one without delay.
     pub fn is_whole(&self) -> bool {
         let wires = lock(&self.wires);
-        wires.cut.is_empty() && wires.slow_ms.is_empty()
+        wires.cut.is_empty() && wires.slow_ms.is_empty() && wires.firewall.is_empty()
     }
 
     /// Lets nothing through `from` one node `to` another.
