@@ -240,22 +240,24 @@ impl Peers {
 
     /// Asks every peer for its status, now, compares their histories, and records the answers.
     pub(super) async fn ask_all(&self) -> Vec<Option<Status>> {
-        let asked = self.links().into_iter().map(|(peer, link)| async move {
-            let sent = self.clock.monotonic();
-            let compared = timeout(STATUS_TIMEOUT, self.history.compare(peer, &link));
-            let (answer, compared) = tokio::join!(self.status_of(&link), compared);
-            let compared = compared.map_err(io::Error::from).flatten();
-            let answer = answer.and_then(|status| compared.map(|()| status));
-            self.record(peer, &answer, sent);
-            answer.ok()
-        });
-        let answers = join_all(asked).await;
+        let answers = join_all(self.links().into_keys().map(|peer| self.refresh(peer))).await;
         let said = answers.iter().flatten().map(|status| (status.id, status.promises)).collect();
         self.remembered.add(&said);
         let members = self.members.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let lost = !members.has_quorum(|id| self.is_lost(id));
         self.quorum_lost.store(lost, Ordering::Relaxed);
         answers
+    }
+
+    /// Asks `peer` for its status, compares their histories, and records the answer.
+    pub(super) async fn refresh(&self, peer: u64) -> Option<Status> {
+        let (link, sent) = (self.link(peer)?, self.clock.monotonic());
+        let compared = timeout(STATUS_TIMEOUT, self.history.compare(peer, &link));
+        let (answer, compared) = tokio::join!(self.status_of(&link), compared);
+        let compared = compared.map_err(io::Error::from).flatten();
+        let answer = answer.and_then(|status| compared.map(|()| status));
+        self.record(peer, &answer, sent);
+        answer.ok()
     }
 
     /// Records the answer, or failure, of a peer that was asked at `sent`, by this node's monotonic clock.

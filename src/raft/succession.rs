@@ -83,8 +83,8 @@ impl Inner {
 
     /// Returns once this node stands for election.
     async fn replace_when_dead(&self, leader: u64) {
-        // Without its status, a new leader could not be found gone before the next regular round.
-        self.peers.ask_all().await;
+        // Otherwise a new leader could not be found gone before the next regular round.
+        self.peers.refresh(leader).await;
         let mut pause = POLL_INTERVAL;
         loop {
             // A new member has no link for a moment.

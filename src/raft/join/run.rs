@@ -157,6 +157,7 @@ impl Runner<'_> {
 
     async fn ask_peers(&mut self) -> Performed {
         let Inner { peers, settings, history, .. } = self.inner;
+        self.ask_strangers().await;
         let (members, _) = self.members();
         peers.set_members(&members);
         let mut answers = BTreeMap::new();
@@ -177,17 +178,19 @@ impl Runner<'_> {
         }
         // `Peers::watch` may have added nodes meanwhile.
         answers.retain(|peer, _| members.nodes.contains_key(peer));
-        let listed = self.members().1;
-        if answers.values().all(|answer| answer.report.state != JoinState::Member) {
-            self.ask_strangers().await;
-        }
-        Performed::Asked { members, listed, answers }
+        Performed::Asked { members, listed: self.members().1, answers }
     }
 
     /// Learns the members from unknown nodes that call this one: all that it knows may have been replaced.
     async fn ask_strangers(&mut self) {
-        let Inner { addresses, peers, settings, .. } = self.inner;
-        let strangers = addresses.take_strangers();
+        let Inner { addresses, gate, peers, settings, .. } = self.inner;
+        let record = gate.join().record.clone();
+        if record.state == JoinState::New && record.restored.is_some() {
+            // It begins a cluster with the nodes of its file, even if some of the old cluster still call.
+            return;
+        }
+        let mut strangers = addresses.take_strangers();
+        strangers.retain(|id, _| !self.named.contains_key(id));
         let statuses = join_all(strangers.iter().map(|(id, node)| peers.status_at(*id, node)));
         for status in statuses.await.into_iter().flatten() {
             if status.join.state == JoinState::Member && status.members.contains_key(&settings.id) {
