@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use storage::{LogStorage, Quarantine};
+use storage::Quarantine;
 
 use crate::config::Settings;
 use crate::os;
@@ -22,14 +22,14 @@ pub async fn run(settings: Settings, forget: bool) -> io::Result<()> {
         return Err(io::Error::other(format!("{}; {advice}", finding.describe())));
     }
     os::check_owner(&settings.data)?;
-    let (log, state, _) = open_stores(&settings).await?;
-    let log: Arc<dyn LogStorage> = Arc::new(log);
+    let (log, state, snapshots) = open_stores(&settings).await?;
+    let survivor = raft::Survivor { log: Arc::new(log), state: Arc::new(state), snapshots };
     let id = settings.id;
-    let held = raft::last_entry(&log, &state).await?;
+    let held = survivor.last_entry().await?;
     println!("node {id} has the log up to index {} of term {}", held.index, held.term);
     if forget {
         let node = members(&settings).remove(&id).unwrap_or_default();
-        raft::force_new_cluster(&log, &state, id, node).await?;
+        survivor.force_new_cluster(id, node).await?;
         println!(
             "node {id} is a cluster of its own now: start it, and add new nodes to it.\n\
              The others are not believed any more, should they start again with the data that they have:\n\
@@ -43,6 +43,6 @@ pub async fn run(settings: Settings, forget: bool) -> io::Result<()> {
              and then the greatest\nindex, has the most."
         );
     }
-    let closed = tokio::task::spawn_blocking(move || log.close());
+    let closed = tokio::task::spawn_blocking(move || survivor.log.close());
     closed.await.map_err(io::Error::other)?
 }

@@ -14,6 +14,7 @@ use common::limits;
 
 use super::blocking::blocking;
 use super::node::Inner;
+use super::snapshot;
 use super::types::LogId;
 use api::Disk;
 
@@ -34,13 +35,13 @@ impl Inner {
             // Somebody may have deleted it to make room. Sending it would look like damage, on each leader in turn.
             let newest = self.snapshots.newest();
             let is_deleted = blocking(move || Ok(newest.is_some_and(|it| !it.path().exists())));
-            let is_deleted = is_deleted.await.unwrap_or(false);
-            let is_due = is_deleted || grown >= self.settings.snapshot_log_bytes;
+            let is_useless = is_deleted.await.unwrap_or(false) || self.is_snapshot_outdated();
+            let is_due = is_useless || grown >= self.settings.snapshot_log_bytes;
             // A checkpoint begins with a flush, which needs disk space.
             if !is_due || self.disks.own() == Disk::Full {
                 continue;
             }
-            let behind = self.catching_up().filter(|_| !is_deleted);
+            let behind = self.catching_up().filter(|_| !is_useless);
             let is_room = grown < limits::LOG_KEPT_BYTES_MAX && self.disks.own().has_reserve();
             if is_room && let Some(node) = behind {
                 if !is_kept {
@@ -62,6 +63,14 @@ impl Inner {
                 return;
             }
         }
+    }
+
+    /// Whether entries after the stored snapshot are purged. Of two snapshots that are built or received at the same time,
+    /// the older one may be stored last.
+    fn is_snapshot_outdated(&self) -> bool {
+        let purged = self.log.purged_to();
+        let stored = snapshot::current(&self.snapshots).ok().flatten();
+        stored.is_some_and(|stored| stored.meta.last_log_id.map(|id| id.index) < purged)
     }
 
     /// A reachable node that still needs entries which the next snapshot would purge. `None` unless this node leads.

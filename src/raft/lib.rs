@@ -92,7 +92,7 @@ pub use damage::{observe_damage, set_aside};
 pub use join::{Ended, Founders, JoinState, Memory, Promises, Report};
 pub use node::{Leadership, Node, ProposeError};
 pub use read::Reads;
-pub use recover::{LastEntry, force_new_cluster, last_entry};
+pub use recover::{LastEntry, Survivor};
 pub use restore::{Stores, initialize_restored};
 pub use salvage::Salvage;
 pub use types::{Applied, EncodedBatch, NodeAddress, TypeConfig};

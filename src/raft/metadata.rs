@@ -44,16 +44,10 @@ impl Metadata {
         state: &dyn StateStorage,
         snapshots: &Snapshots,
     ) -> io::Result<Self> {
-        let known = read(log)?;
-        let folder_of_state = state.folder_id()?;
-        let applied = state.marks().index;
-        let has_log = log.last()?.is_some()
-            || log.purged_to().is_some()
-            || log.get_meta(Meta::Vote)?.is_some();
-        let metadata = match known {
+        let metadata = match read(log)? {
             Some(known) => known,
-            None if folder_of_state.is_some() => return Err(missing("log")),
-            None if has_log || applied.is_some() => {
+            None if state.folder_id()?.is_some() => return Err(missing("log")),
+            None if is_used(log)? || state.marks().index.is_some() => {
                 return Err(refused(
                     "it was written by an earlier build, whose data this one does not read: start on an \
                      empty data folder",
@@ -72,23 +66,37 @@ impl Metadata {
                 metadata.node, metadata.cluster
             )));
         }
-        match folder_of_state {
-            Some(folder) if folder == metadata.join.folder => {}
+        metadata.check_parts(log, state, snapshots)?;
+        Ok(metadata)
+    }
+
+    /// Checks that the log, the state and the snapshots belong to this folder, and that no entry is missing between them.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub(super) fn check_parts(
+        &self,
+        log: &dyn LogStorage,
+        state: &dyn StateStorage,
+        snapshots: &Snapshots,
+    ) -> io::Result<()> {
+        let applied = state.marks().index;
+        match state.folder_id()? {
+            Some(folder) if folder == self.join.folder => {}
             Some(_) => {
                 return Err(refused(format!(
                     "log/ and state/ come from two data folders: put back the one that is missing, or, {REBUILD}"
                 )));
             }
             // Both are new: the log is marked first.
-            None if !has_log && applied.is_none() => state.set_folder_id(metadata.join.folder)?,
+            None if !is_used(log)? && applied.is_none() => state.set_folder_id(self.join.folder)?,
             None if applied.is_some() => return Err(damaged("state/FOLDER_ID is missing")),
             None => return Err(missing("state")),
         }
         if log.purged_to() > applied {
             return Err(damaged("state/ is older than the log begins: it has lost its end"));
         }
-        snapshots.keep_own(metadata.join.folder)?;
-        Ok(metadata)
+        snapshots.keep_own(self.join.folder)
     }
 
     /// Marks these stores as the data folder of node `node` of `cluster`, restored from the backup with this id.
@@ -129,6 +137,11 @@ pub(super) fn read(log: &dyn LogStorage) -> io::Result<Option<Metadata>> {
              folder, or with that build"
         ))
     })
+}
+
+/// Whether a log has had an entry or a vote.
+fn is_used(log: &dyn LogStorage) -> io::Result<bool> {
+    Ok(log.last()?.is_some() || log.purged_to().is_some() || log.get_meta(Meta::Vote)?.is_some())
 }
 
 fn refused(why: impl Into<String>) -> io::Error {

@@ -8,18 +8,21 @@ use std::io;
 use openraft::storage::{RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
 
 use super::apply::StateMachine;
+use super::blocking::blocking;
 use super::log::Log;
 
 /// Brings the state up to the snapshot, lets the log continue the state, and the snapshot cover what the log lacks.
 /// After another crash, it can be run again.
 ///
 /// # Errors
-/// If one of them cannot be read or written.
+/// If one of them cannot be read or written, or is damaged.
 pub(super) async fn reconcile(log: &mut Log, machine: &mut StateMachine) -> io::Result<()> {
     let snapshot = machine.get_current_snapshot().await?;
     let covered = snapshot.as_ref().and_then(|snapshot| snapshot.meta.last_log_id);
     let (applied, _) = machine.applied_state().await?;
     if let Some(snapshot) = snapshot.filter(|_| covered > applied) {
+        let files = snapshot.snapshot.clone();
+        blocking(move || files.verify()).await?;
         machine.install_snapshot(&snapshot.meta, snapshot.snapshot).await?;
     }
     log.continue_from(applied.max(covered)).await?;
@@ -40,10 +43,12 @@ mod tests {
     use openraft::entry::RaftEntry;
     use openraft::storage::RaftLogStorageExt;
 
+    use common::damage::Finding;
     use machine::VERSION_MAX;
     use storage::StateStorage;
 
     use super::*;
+    use crate::Survivor;
     use crate::metadata::Metadata;
     use crate::metadata::tests::open;
     use crate::types::{Entry, LogId, NodeAddress};
@@ -127,18 +132,50 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_survivor_with_such_a_log_continues_after_its_state() {
+    async fn a_damaged_snapshot_does_not_replace_the_state() {
+        let dir = tempfile::tempdir().unwrap();
+        crashed(dir.path(), STALE[0], 1, COMMITTED.len()).await;
+        let (log, state, snapshots) = open(dir.path());
+        let snapshot = snapshots.newest().unwrap();
+        std::fs::remove_file(snapshot.path().join(&snapshot.manifest().files[0].name)).unwrap();
+        let (mut machine, _) = StateMachine::open(Arc::new(state), snapshots, VERSION_MAX).unwrap();
+        let error = reconcile(&mut Log::new(Arc::new(log)), &mut machine).await.unwrap_err();
+        assert!(Finding::of(&error).is_some(), "{error}");
+        assert_eq!(machine.applied_state().await.unwrap().0, last(&[1]));
+    }
+
+    fn survivor(dir: &Path) -> Survivor {
+        let (log, state, snapshots) = open(dir);
+        Survivor { log: Arc::new(log), state: Arc::new(state), snapshots }
+    }
+
+    #[tokio::test]
+    async fn a_survivor_with_such_a_log_continues_after_all_that_it_has() {
         for logged in STALE {
-            let dir = tempfile::tempdir().unwrap();
-            crashed(dir.path(), logged, COMMITTED.len(), 1).await;
-            {
-                let (log, state, _) = open(dir.path());
-                let (log, node) = (Arc::new(log) as _, NodeAddress::default());
-                crate::force_new_cluster(&log, &state, 1, node).await.unwrap();
+            for (applied, covered) in [(COMMITTED.len(), 1), (1, COMMITTED.len())] {
+                let dir = tempfile::tempdir().unwrap();
+                crashed(dir.path(), logged, applied, covered).await;
+                let held = survivor(dir.path()).last_entry().await.unwrap();
+                assert_eq!((held.term, held.index), (3, 4), "{logged:?} {applied}");
+                survivor(dir.path()).force_new_cluster(1, NodeAddress::default()).await.unwrap();
+                let [alone, purged, covered] = start(dir.path()).await;
+                assert_eq!(alone.map(|id| id.index), Some(5), "{logged:?} {applied}");
+                assert_eq!([purged, covered], [last(&COMMITTED); 2], "{logged:?} {applied}");
             }
-            let [alone, purged, covered] = start(dir.path()).await;
-            assert_eq!(alone.map(|id| id.index), Some(COMMITTED.len() as u64), "{logged:?}");
-            assert_eq!([purged, covered], [last(&COMMITTED); 2], "{logged:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_survivor_whose_state_has_lost_its_end_keeps_its_log() {
+        let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        crashed(dir.path(), &COMMITTED, COMMITTED.len(), 1).await;
+        crashed(other.path(), &COMMITTED, 1, 1).await;
+        let (whole, state) = (survivor(dir.path()), survivor(other.path()).state);
+        state.set_folder_id(whole.state.folder_id().unwrap().unwrap()).unwrap();
+        let survivor = Survivor { state, ..whole };
+        Log::new(survivor.log.clone()).purge(LogId::new_term_index(1, 2)).await.unwrap();
+        let error = survivor.force_new_cluster(1, NodeAddress::default()).await.unwrap_err();
+        assert!(Finding::of(&error).is_some(), "{error}");
+        assert_eq!(survivor.log.last().unwrap().map(|(index, _)| index), Some(4));
     }
 }

@@ -135,6 +135,8 @@ impl Rpc {
 
     async fn end(&self, from: u64, end: End) -> io::Result<Vec<u8>> {
         self.gate.check_may_follow(end.vote.leader_id.term)?;
+        // Before, because the next start installs a stored snapshot, and after, because storing takes time.
+        self.check_history()?;
         let handle = self.transfers.finish(from).await?;
         self.check_history()?;
         let meta = codec::decode(handle.meta())?;

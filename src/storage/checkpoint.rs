@@ -144,6 +144,9 @@ pub(super) fn verify(dir: &Path, manifest: &Manifest) -> io::Result<()> {
     }
     for file in &manifest.files {
         let path = dir.join(&file.name);
+        if !names.contains(&file.name) {
+            return Err(files::damaged(&path, "it is missing"));
+        }
         let (bytes, crc32c) = files::checksum(&path)?;
         if bytes != file.bytes {
             let message = format!("{bytes} bytes, the manifest says {}", file.bytes);

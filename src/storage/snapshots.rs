@@ -244,6 +244,14 @@ impl SnapshotDir {
         &self.folder.manifest.meta
     }
 
+    /// Checks its files against its manifest.
+    ///
+    /// # Errors
+    /// If a file cannot be read. With a finding if one is missing or damaged.
+    pub fn verify(&self) -> io::Result<()> {
+        checkpoint::verify(self.path(), self.manifest())
+    }
+
     /// The size of the files that no other folder has, in bytes: what was copied to make the snapshot. The others are
     /// hard links to the state's files, as long as the state uses these.
     ///

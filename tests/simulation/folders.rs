@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use rand::Rng;
 use rand::rngs::StdRng;
-use tallykeep::raft::{self, NodeAddress};
+use tallykeep::raft::NodeAddress;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::sleep;
 
@@ -161,15 +161,13 @@ impl Operator {
         }
         let mut most = None;
         for position in &enlisted {
-            let (log, state) = self.hosts[*position].stores();
-            let held = raft::last_entry(&log, &state).await?;
+            let held = self.hosts[*position].survivor()?.last_entry().await?;
             most = most.max(Some((held.term, held.index, *position)));
         }
         let (_, _, survivor) = most.ok_or_else(|| io::Error::other("there are no nodes"))?;
-        let (log, state) = self.hosts[survivor].stores();
         let id = self.hosts[survivor].id;
         let node = NodeAddress { http: Host::http(id), peer: self.hosts[survivor].peer() };
-        raft::force_new_cluster(&log, &state, id, node).await?;
+        self.hosts[survivor].survivor()?.force_new_cluster(id, node).await?;
         self.hosts[survivor].disk.crash();
         self.hosts[survivor].release().await;
 

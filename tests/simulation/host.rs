@@ -13,9 +13,9 @@ use tallykeep::common::essential::Tasks;
 use tallykeep::machine::VERSION_MAX;
 use tallykeep::peer::{self, Handler, Names, Resolved, Resolving};
 use tallykeep::propose::{self, Proposer};
-use tallykeep::raft::{Ended, Node, NodeAddress, RaftSettings};
+use tallykeep::raft::{Ended, Node, NodeAddress, RaftSettings, Survivor};
 use tallykeep::server::PeerRequests;
-use tallykeep::storage::{LogStorage, Snapshots};
+use tallykeep::storage::Snapshots;
 use tokio::task::JoinSet;
 
 use crate::clock::NodeClock;
@@ -289,12 +289,13 @@ impl Host {
         self.start().await;
     }
 
-    /// Its log and its state, for an operator who reads them while the process is held.
-    pub fn stores(&self) -> (Arc<dyn LogStorage>, ProcessState) {
+    /// Its data, for an operator who reads it while the process is held.
+    pub fn survivor(&self) -> io::Result<Survivor> {
         let life = Arc::new(Life::new());
         let state = ProcessState::open(self.disk.clone(), life.clone());
         let log = ProcessLog::open(self.disk.clone(), life, &state);
-        (Arc::new(log), state)
+        let snapshots = Snapshots::open(&self.dir)?;
+        Ok(Survivor { log: Arc::new(log), state: Arc::new(state), snapshots })
     }
 
     /// Tries to start it while it is held. It must refuse the data that it finds.
