@@ -1,12 +1,11 @@
 //! The requests of a gateway, such as Envoy, which lets a request through after an error.
 //!
-//! So each check gets a decision: one that the limiter cannot count, say for a quota, is over the limit.
+//! So each check gets a decision: one that the limiter cannot count, say for a quota, is over the limit. That holds
+//! for a look too, because the gateway sends its cost after the response, when it is too late to refuse it.
 
 use std::io;
 
 use serde::{Deserialize, Serialize};
-
-use common::limit::Cost;
 
 use super::command::{Check, CheckLimits};
 use super::limiter::{self, Count};
@@ -46,10 +45,15 @@ pub(super) fn hit(tx: &mut Transaction, hits: &Hits) -> io::Result<Outcome> {
             Err(refusal) => return Ok(Outcome::CheckRefused { position, refusal }),
         }
     }
+    let mut uncounted = None;
     if *is_charged && !is_counted {
-        for check in checks {
-            // What cannot be counted is refused already, and must not keep the others from being counted.
-            limiter::check(tx, check, Count::Charged).map(drop)?;
+        for (position, check) in (0..).zip(checks) {
+            // What cannot be counted must not keep the others from being counted.
+            match limiter::check(tx, check, Count::Charged)? {
+                // A limit of concurrent requests has no count of costs.
+                Ok(_) | Err(Refusal::OnlyReserved) => {}
+                Err(why) => (uncounted, refusal) = (Some((position, why)), Some(why)),
+            }
         }
     }
     if decisions.iter().any(|decision| !decision.ruling.allowed) {
@@ -59,7 +63,7 @@ pub(super) fn hit(tx: &mut Transaction, hits: &Hits) -> io::Result<Outcome> {
             }
         }
     }
-    Ok(Outcome::Hit { decisions, refusal })
+    Ok(Outcome::Hit { decisions, refusal, uncounted })
 }
 
 /// A decision, and why the limiter has not made it, if so.
@@ -76,7 +80,7 @@ fn decide(tx: &mut Transaction, check: &Check) -> io::Result<Decided> {
             .is_some_and(|policy| policy.is_shadow),
         CheckLimits::Own(_) => false,
     };
-    Ok(look(tx, check)?.map(|mut decision| {
+    Ok(limiter::look(tx, check)?.map(|mut decision| {
         (decision.ruling.allowed, decision.would_refuse) = (is_shadow, is_shadow);
         decision.ruling.retry_ms =
             if is_shadow { decision.now_ms } else { decision.ruling.reset_ms };
@@ -90,7 +94,7 @@ fn next(tx: &mut Transaction, check: &Check, was_allowed: bool) -> io::Result<Op
     let again = tx.all_or_none(usize::MAX, |tx| Ok((decide(tx, check)?, false)))?;
     let next = match again {
         Ok((again, _)) if !again.ruling.allowed => Some(again),
-        _ => look(tx, check)?.ok().map(|mut look| {
+        _ => limiter::look(tx, check)?.ok().map(|mut look| {
             if !was_allowed {
                 // It fits alone, but the request has it more than once.
                 look.ruling.retry_ms = look.ruling.reset_ms;
@@ -102,9 +106,4 @@ fn next(tx: &mut Transaction, check: &Check, was_allowed: bool) -> io::Result<Op
         next.ruling.allowed = was_allowed;
         next
     }))
-}
-
-fn look(tx: &mut Transaction, check: &Check) -> io::Result<Result<Decision, Refusal>> {
-    let look = Check { cost: Cost::new(0), ..check.clone() };
-    Ok(limiter::check(tx, &look, Count::Checked)?.map(|(decision, _)| decision))
 }

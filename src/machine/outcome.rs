@@ -95,6 +95,8 @@ pub enum Outcome {
         decisions: Vec<Decision>,
         /// Why a check could not be counted, for the metrics.
         refusal: Option<Refusal>,
+        /// The position of a check whose charge is lost, and why.
+        uncounted: Option<(u32, Refusal)>,
     },
 }
 

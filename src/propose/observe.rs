@@ -42,7 +42,7 @@ pub(super) fn count(outcome: &Outcome) {
     match outcome {
         Outcome::Checked(decision) => count_check(decision),
         Outcome::CheckedAll { decisions, .. } => count_together(decisions),
-        Outcome::Hit { decisions, refusal } => {
+        Outcome::Hit { decisions, refusal, .. } => {
             count_together(decisions);
             refusal.iter().copied().for_each(count_refusal);
         }

@@ -115,6 +115,8 @@ metrics! {
             "On the leader: seconds from the time at which data expired to the tick that removes it.");
         quota_refusals: IntCounterVec = counters("tallykeep_quota_refusals_total",
             "Writes of this node's clients that were refused, by quota: object_bytes or objects.", &["quota"]);
+        envoy_uncounted: IntCounter = counter("tallykeep_envoy_uncounted_total",
+            "Requests of Envoy with a cost that was not counted, or may not have been.");
         scrubbed_bytes: IntCounter = counter("tallykeep_scrubbed_bytes_total",
             "Bytes of table files that were compared with their checksums in the background.");
         snapshot_seconds: Histogram = long_timer("tallykeep_snapshot_build_seconds",

@@ -25,6 +25,8 @@ use common::limit::{Cost, OnExpiry};
 use common::limits::{
     ATOMIC_CHECKS_MAX, HITS_MAX, REQUESTS_MAX, RESERVATION_TTL_MS_DEFAULT, RESERVATION_TTL_MS_MAX,
 };
+use common::log_throttle::LogThrottle;
+use common::metrics;
 use machine::{
     Check, CheckAll, Decision, Hits, NamespaceId, Operation, Outcome, Refusal, Reserve, Settle,
     Settlement, View, policy,
@@ -215,8 +217,22 @@ async fn count(
         }
     }
     let decide = |checks| decide(api, Hits { checks, is_charged });
-    let (rules, decisions) = by_rules(api, place, request, HITS_MAX, decide).await?;
+    let decided = by_rules(api, place, request, HITS_MAX, decide).await;
+    if let (Err(error), true) = (&decided, is_charged) {
+        report_uncounted(None, error);
+    }
+    let (rules, decisions) = decided?;
     Ok(rules.answer(&decisions))
+}
+
+/// A gateway ignores the answer to a cost that it sends after the response. So the operator is told if one is lost.
+fn report_uncounted(limiter: Option<&str>, error: &Error) {
+    static LINES: LogThrottle = LogThrottle::new(10, std::time::Duration::from_secs(60));
+    metrics::counted().envoy_uncounted.inc();
+    if let Some(left_out) = LINES.allow() {
+        let why = error.message.as_str();
+        tracing::warn!(limiter, why, left_out, "a cost that a gateway has sent may not be counted");
+    }
 }
 
 /// A decision for each check; `None` if one of their policies is gone, and nothing was counted.
@@ -233,8 +249,16 @@ async fn decide(api: &Api, hits: Hits) -> Result<Option<Vec<Decision>>> {
             return Ok(Some(decisions));
         }
     }
+    let charged = hits.checks.iter().filter(|_| hits.is_charged);
+    let names: Vec<_> = charged.map(|check| check.object.name.clone()).collect();
     match api.proposer.hit(hits).await? {
-        Outcome::Hit { decisions, .. } => Ok(Some(decisions)),
+        Outcome::Hit { decisions, uncounted, .. } => {
+            if let Some((position, refusal)) = uncounted {
+                let error = error::unexpected(&Outcome::Refused(refusal));
+                report_uncounted(names[position as usize].as_deref(), &error);
+            }
+            Ok(Some(decisions))
+        }
         Outcome::CheckRefused { refusal: Refusal::NoPolicy, .. } => Ok(None),
         other => Err(error::unexpected(&other)),
     }

@@ -33,8 +33,9 @@ use super::command::{Check, Refund, Reset};
 use super::keys::{self, Alarm};
 use super::object::{LimiterUsage, ObjectRecord, ObjectRef, ObjectState};
 use super::outcome::{Decision, Outcome, Refusal};
-use super::quota::KEY_BYTES;
+use super::quota::{KEY_BYTES, Quotas, Usage};
 use super::reservation::Part;
+use super::settings::Settings;
 use super::table::{Table, View, damaged, read};
 use super::{Registers, Transaction, keys::split_cell};
 
@@ -146,10 +147,18 @@ impl Cell {
 /// The decision on a request, and what a reservation has counted; or why it cannot be decided.
 type Counted = Result<(Decision, Vec<Hold>), Refusal>;
 
-/// Decides a request, and counts it if all its limits admit it. A charge is always counted. A check with cost 0 changes
-/// nothing.
+/// Decides a request, and counts it if all its limits admit it. A charge is always counted.
+///
+/// A check with cost 0 changes nothing. But its real cost may be charged later, so it needs the room to count one request.
 pub(super) fn check(tx: &mut Transaction, check: &Check, count: Count) -> io::Result<Counted> {
-    decide(tx, check, count, !matches!(count, Count::Checked | Count::Hit) || !check.cost.is_zero())
+    let is_look = matches!(count, Count::Checked | Count::Hit) && check.cost.is_zero();
+    decide(tx, check, count, if is_look { Access::Probe } else { Access::Write })
+}
+
+/// What the limits say to the next request, whether or not there is room to count it. Changes nothing.
+pub(super) fn look(tx: &mut Transaction, check: &Check) -> io::Result<Result<Decision, Refusal>> {
+    let next = Check { cost: Cost::new(0), ..check.clone() };
+    Ok(decide(tx, &next, Count::Checked, Access::Read)?.map(|(decision, _)| decision))
 }
 
 /// Decides the next request, and leaves what a refused `check` leaves: the guide's window may have got a later end.
@@ -159,14 +168,23 @@ pub(super) fn refuse(
     count: Count,
 ) -> io::Result<Result<Decision, Refusal>> {
     let next = Check { cost: Cost::new(0), ..check.clone() };
-    Ok(decide(tx, &next, count, true)?.map(|(decision, _)| decision))
+    Ok(decide(tx, &next, count, Access::Write)?.map(|(decision, _)| decision))
+}
+
+/// What a decision does with its cell.
+#[derive(Clone, Copy)]
+enum Access {
+    Read,
+    /// Reads it, and is refused if a request could not be written.
+    Probe,
+    Write,
 }
 
 fn decide(
     tx: &mut Transaction,
     check: &Check,
     count: Count,
-    may_write: bool,
+    access: Access,
 ) -> io::Result<Counted> {
     let now_ms = tx.now_ms();
     let Some(rule) = Rule::read(&tx.rows, check, now_ms)? else {
@@ -178,13 +196,17 @@ fn decide(
             Ok(decided) => decided,
             Err(refusal) => return Ok(Err(refusal)),
         };
-    if is_changed
-        && may_write
-        && let Some(refusal) = place.write(tx)?
-    {
-        return Ok(Err(refusal));
-    }
-    Ok(Ok((decision, holds)))
+    let refusal = match access {
+        Access::Write if is_changed => place.write(tx)?,
+        Access::Write | Access::Read => None,
+        Access::Probe => match place.growth(&rule, now_ms) {
+            Ok(Some(bytes)) => {
+                room(&tx.rows, tx.usage, &tx.settings.quotas, &check.object, bytes)?.err()
+            }
+            other => other.err(),
+        },
+    };
+    Ok(refusal.map_or(Ok((decision, holds)), Err))
 }
 
 /// Ends what a reservation holds of an identifier: `cost` is what it really costs in each limit. Requests that it has
@@ -262,12 +284,30 @@ struct Place<'a> {
 
 impl<'a> Place<'a> {
     fn read(tx: &Transaction, object: &'a ObjectRef, identifier: &'a str) -> io::Result<Self> {
+        let mut place = Self::uncorrected(&tx.rows, object, identifier)?;
+        place.cell.correct(tx.clock());
+        Ok(place)
+    }
+
+    /// The caller has to call [`Cell::correct`].
+    fn uncorrected(
+        view: &dyn View,
+        object: &'a ObjectRef,
+        identifier: &'a str,
+    ) -> io::Result<Self> {
         let key = keys::cell(object, identifier);
-        let cell: Option<Cell> = read(&tx.rows, Table::Cell, &key)?;
+        let cell: Option<Cell> = read(view, Table::Cell, &key)?;
         let stored = cell.as_ref().map(|cell| (cell.alarm_ms, cell.bytes(identifier)));
-        let mut cell = cell.unwrap_or_default();
-        cell.correct(tx.clock());
-        Ok(Self { object, identifier, key, stored, cell })
+        Ok(Self { object, identifier, key, stored, cell: cell.unwrap_or_default() })
+    }
+
+    /// By how many bytes one more request would let the cell grow, if it does; or why it could not be counted.
+    fn growth(mut self, rule: &Rule, now_ms: u64) -> Result<Option<u64>, Refusal> {
+        let Decided { decision, is_changed, .. } =
+            rule.decide(&mut self.cell.counters, &Cost::new(1), Count::Hit, now_ms)?;
+        let before = self.stored.map_or(0, |(_, bytes)| bytes);
+        let growth = self.cell.bytes(self.identifier).saturating_sub(before);
+        Ok((decision.ruling.allowed && is_changed && growth > 0).then_some(growth))
     }
 
     /// Stores the cell, or removes it if nothing counts. Returns the reason if that is refused.
@@ -322,18 +362,26 @@ fn write(tx: &mut Transaction, key: Vec<u8>, mut cell: Cell, alarm_ms: Option<u6
 /// If the view cannot be read or is damaged.
 pub fn peek(view: &dyn View, now_ms: u64, check: &Check) -> io::Result<Option<Decision>> {
     let Some(rule) = Rule::read(view, check, now_ms)? else { return Ok(None) };
-    let cell: Option<Cell> =
-        read(view, Table::Cell, &keys::cell(&check.object, &check.identifier))?;
-    let (mut cell, registers) = (cell.unwrap_or_default(), Registers::load(view)?);
-    cell.correct(&registers.clock);
+    let mut place = Place::uncorrected(view, &check.object, &check.identifier)?;
+    let registers = Registers::load(view)?;
+    place.cell.correct(&registers.clock);
     // Requests that were counted since `now_ms` must not be combined with requests that have expired since then.
     let now_ms = match rule.limits().all(|limit| limit.algorithm == Algorithm::FixedWindow) {
         true => now_ms,
         false => now_ms.max(registers.now_ms()),
     };
-    let decided = rule.decide(&mut cell.counters, &check.cost, Count::Checked, now_ms).ok();
+    let decided = rule.decide(&mut place.cell.counters, &check.cost, Count::Checked, now_ms).ok();
     let decided = decided.filter(|decided| !decided.is_changed || check.cost.is_zero());
     let Some(Decided { decision, .. }) = decided else { return Ok(None) };
+    if check.cost.is_zero() {
+        let Ok(growth) = place.growth(&rule, now_ms) else { return Ok(None) };
+        if let Some(bytes) = growth {
+            let (mut usage, settings) = (Usage::load(view)?, Settings::load(view)?);
+            if room(view, &mut usage, &settings.quotas, &check.object, bytes)?.is_err() {
+                return Ok(None);
+            }
+        }
+    }
     // If the policy has changed since the first read, the cell may not belong to those limits.
     Ok((Rule::read(view, check, now_ms)? == Some(rule)).then_some(decision))
 }
@@ -415,6 +463,24 @@ pub(super) fn tick(tx: &mut Transaction, max: usize) -> io::Result<(u64, bool)> 
     Ok((ended, more))
 }
 
+/// The row of a limiter that may grow by `bytes`, unless it is new; or why it may not.
+fn room(
+    view: &dyn View,
+    usage: &mut Usage,
+    quotas: &Quotas,
+    object: &ObjectRef,
+    bytes: u64,
+) -> io::Result<Result<Option<ObjectRecord>, Refusal>> {
+    let known: Option<ObjectRecord> = read(view, Table::Object, &keys::object(object))?;
+    let before = match known.as_ref().map(|record| &record.state) {
+        Some(ObjectState::Limiter(limiter)) => Some(limiter.bytes),
+        Some(_) => return Ok(Err(Refusal::OtherClass)),
+        None => None,
+    };
+    let after = before.unwrap_or(0).saturating_add(bytes);
+    Ok(usage.refusal(quotas, object, before, after).map_or(Ok(known), Err))
+}
+
 /// Updates the object's row for a cell that is new or has grown. Returns the reason if that is refused.
 fn grow(
     tx: &mut Transaction,
@@ -422,8 +488,11 @@ fn grow(
     cell_before: Option<u64>,
     cell_after: u64,
 ) -> io::Result<Option<Refusal>> {
-    let key = keys::object(object);
-    let known: Option<ObjectRecord> = read(&tx.rows, Table::Object, &key)?;
+    let bytes = cell_after - cell_before.unwrap_or(0);
+    let known = match room(&tx.rows, tx.usage, &tx.settings.quotas, object, bytes)? {
+        Ok(known) => known,
+        Err(refusal) => return Ok(Some(refusal)),
+    };
     let before = known.as_ref().map(|record| record.state.bytes());
     let mut record = known.unwrap_or_else(|| ObjectRecord {
         name: None,
@@ -431,18 +500,15 @@ fn grow(
         state: ObjectState::Limiter(LimiterUsage::default()),
     });
     let ObjectState::Limiter(usage) = &mut record.state else {
-        return Ok(Some(Refusal::OtherClass));
+        unreachable!("only a limiter has room");
     };
     usage.cells += u64::from(cell_before.is_none());
-    usage.bytes = usage.bytes.saturating_sub(cell_before.unwrap_or(0)).saturating_add(cell_after);
+    usage.bytes = usage.bytes.saturating_add(bytes);
     let after = usage.bytes;
-    if let Some(refusal) = tx.usage.refusal(&tx.settings.quotas, object, before, after) {
-        return Ok(Some(refusal));
-    }
     record.name = record.name.or_else(|| object.name.clone());
     tx.usage.resize(object.namespace, before, Some(after));
     tx.usage.warn_if_near(&tx.settings.quotas, object, before, after);
-    tx.rows.write(Table::Object, key, &record);
+    tx.rows.write(Table::Object, keys::object(object), &record);
     Ok(None)
 }
 

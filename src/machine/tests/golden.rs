@@ -971,13 +971,19 @@ fn show_outcome(outcome: &Outcome) -> String {
             let expires = reservation.map(|new| format!("\nreserved until {}", new.expires_ms));
             format!("{decisions}{}", expires.unwrap_or_default())
         }
-        Outcome::Hit { decisions, refusal } => {
+        Outcome::Hit { decisions, refusal, uncounted } => {
             let lines = decisions.iter().map(|decision| {
                 let Ruling { allowed, remaining, retry_ms, .. } = decision.ruling;
                 let verdict = if allowed { "fits" } else { "over" };
                 format!("{verdict}, {remaining} left, again from {retry_ms}")
             });
-            lines.chain(refusal.map(|why| format!("{why:?}"))).collect::<Vec<_>>().join("\n")
+            let lost =
+                uncounted.iter().map(|(at, why)| format!("check {at} is not counted: {why:?}"));
+            lines
+                .chain(refusal.map(|why| format!("{why:?}")))
+                .chain(lost)
+                .collect::<Vec<_>>()
+                .join("\n")
         }
         Outcome::Settled(Reservation { state, expires_ms }) => {
             format!("{}, would expire at {expires_ms}", show_state(state))

@@ -677,7 +677,13 @@ impl Model {
     fn check(&mut self, check: &Check, count: Count) -> Outcome {
         let is_look = check.cost.is_zero() && count == Count::Checked;
         let before = is_look.then(|| self.cells.clone());
-        let outcome = self.decide(check, count);
+        let mut outcome = self.decide(check, count);
+        if is_look
+            && let refused @ Outcome::Refused(_) =
+                self.decide(&Check { cost: Cost::new(1), ..check.clone() }, count)
+        {
+            outcome = refused;
+        }
         self.cells = before.unwrap_or(std::mem::take(&mut self.cells));
         outcome
     }
