@@ -22,7 +22,7 @@ pub struct Hits {
 }
 
 /// Decides the checks together. In a refusal, each ruling has what is left afterwards, and when its check is admitted
-/// if it is sent again.
+/// if it is sent again. The longest wait is that of the whole request.
 pub(super) fn hit(tx: &mut Transaction, hits: &Hits) -> io::Result<Outcome> {
     let Hits { checks, is_charged } = hits;
     let (decided, is_counted) = tx.all_or_none(checks.len(), |tx| {
@@ -62,6 +62,7 @@ pub(super) fn hit(tx: &mut Transaction, hits: &Hits) -> io::Result<Outcome> {
                 *decision = next;
             }
         }
+        limiter::wait_for_all(tx, checks, &mut decisions)?;
     }
     Ok(Outcome::Hit { decisions, refusal, uncounted })
 }

@@ -126,7 +126,11 @@ pub(super) fn check_all(tx: &mut Transaction, all: &CheckAll) -> io::Result<Outc
         Err((position, refusal)) => return Ok(Outcome::CheckRefused { position, refusal }),
     };
     if !decisions.iter().all(|decision| decision.ruling.allowed) {
+        if let Some(position) = limiter::never_fits(&tx.rows, &all.checks, count, tx.now_ms())? {
+            return Ok(Outcome::CheckRefused { position, refusal: Refusal::CostExceedsLimit });
+        }
         look_again(tx, &all.checks, count, &mut decisions)?;
+        limiter::wait_for_all(tx, &all.checks, &mut decisions)?;
         return Ok(Outcome::CheckedAll { decisions, reservation: None });
     }
     let (Some(new), Some(expires_ms), false) = (all.reserve, expires_ms, holds.is_empty()) else {

@@ -19,7 +19,11 @@ pub(super) const CODES: &[Code] = &[
     code(400, "bad_cursor", "the cursor is invalid, or belongs to another query or list"),
     code(400, "broken_body", "the body is incomplete, or is not valid gzip data"),
     code(400, "config_required", "the check has neither `config` nor a `type`"),
-    code(400, "cost_exceeds_limit", "the check's `cost` is higher than its limit"),
+    code(
+        400,
+        "cost_exceeds_limit",
+        "the check's `cost`, with those of its identifier that are counted together, is higher than its limit",
+    ),
     code(400, "duplicate_key", "a field appears twice"),
     code(400, "foreign_id", "the object's id belongs to another binding"),
     code(400, "import_expired", "an imported entry is older than the log's retention"),

@@ -19,6 +19,7 @@ mod holds;
 mod rates;
 mod rule;
 mod sliding_window;
+mod together;
 mod token_bucket;
 
 use std::io;
@@ -47,6 +48,7 @@ pub use holds::Holds;
 pub use rates::{Rates, Source};
 pub use rule::Rule;
 pub use sliding_window::SlidingWindow;
+pub(crate) use together::{never_fits, wait_for_all};
 pub use token_bucket::TokenBucket;
 
 /// How a request is counted.

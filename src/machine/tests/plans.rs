@@ -335,6 +335,8 @@ fn check_all() -> impl Strategy<Value = CheckAll> {
                     CheckLimits::Policy(_) => true,
                 });
             }
+            // How checks of one identifier wait for each other is left to the oracle.
+            checks.dedup_by_key(|check| (check.object.id, check.identifier.clone()));
             if checks.is_empty() {
                 let (object, identifier) = (limiter_named(2), name(0));
                 let limits = CheckLimits::Own(Limit::new(1, 10).into());

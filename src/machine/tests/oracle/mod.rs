@@ -275,7 +275,7 @@ impl Oracle {
             for (identifier, limit, reserved, given) in &mut made.holds {
                 let book = self.books[usize::from(*identifier)].get_mut(&Book::title(limit));
                 let is_released = made.on_expiry == OnExpiry::Release || is_concurrent(limit);
-                if let Some(book) = book.filter(|_| is_released) {
+                if let Some(book) = book.filter(|_| is_released && *reserved > 0) {
                     *given = book.settle(now_ms, number, 0);
                     // Nothing is promised about their order, which decides whose units a refund has taken.
                     if are_several {
@@ -349,13 +349,19 @@ impl Oracle {
         let outcome = self.server.ask(reserve.map(|_| key), operation.clone());
         if let Outcome::Refused(refusal) | Outcome::CheckRefused { refusal, .. } = outcome {
             let is_due = |request| self.is_invalid(request, refusal, is_charge, reserve.is_some());
-            prop_assert!(requests.iter().any(is_due), "{refusal:?} for {requests:?}");
+            let is_too_much = refusal == Refusal::CostExceedsLimit && self.is_too_much(requests);
+            prop_assert!(
+                is_too_much || requests.iter().any(is_due),
+                "{refusal:?} for {requests:?}"
+            );
             return Ok(());
         }
         let decisions = decisions(&outcome);
         let is_admitted = decisions.iter().all(|decision| decision.ruling.allowed);
-        let (mut holds, mut is_certain) = (Vec::new(), true);
-        for (request, decision) in requests.iter().zip(decisions) {
+        let mut holds = Vec::new();
+        for (position, (request, decision)) in requests.iter().zip(decisions).enumerate() {
+            let is_again =
+                requests[..position].iter().any(|one| one.identifier == request.identifier);
             let (rule, is_shadow) = self.rule(request, is_charge).expect("a policy");
             let has_room = decision.ruling.allowed && !decision.would_refuse;
             prop_assert!(decision.ruling.allowed || !is_shadow, "a shadow policy refuses");
@@ -369,6 +375,11 @@ impl Oracle {
                 let book = self.book(request.identifier, limit);
                 if request.config.is_some() {
                     book.note_in_force(now_ms, None);
+                }
+                if is_again && !is_admitted {
+                    // Its answer has seen costs that were not counted in the end. Only the retry time is judged.
+                    must_fit = false;
+                    continue;
                 }
                 let (cost, most) = (request.cost.of(limit), limit.capacity().cast_signed());
                 // With another identifier's refusal, the answer shows what the next request would get.
@@ -388,7 +399,6 @@ impl Oracle {
                 let left = (most - count.most).max(0)..=(most - count.least).max(0);
                 let told = ruling.remaining.cast_signed();
                 prop_assert!(left.contains(&told), "{limit}: {told} remain, and not {left:?}");
-                is_certain &= !is_concurrent(limit) && most > 0;
             }
             let is_look = !is_admitted && decision.ruling.allowed;
             prop_assert!(may_fit || !has_room || is_look, "admitted beyond {limits}");
@@ -401,8 +411,9 @@ impl Oracle {
             let (request, state) = ((key, operation), ReservationState::Held);
             let made = Made { id, request, made_ms: now_ms, expires_ms, on_expiry, state, holds };
             self.reservations.push(made);
-        } else if let ([decision], false, true) = (decisions, is_admitted, is_certain) {
-            self.judge_retry(&operation, &requests[0], decision.ruling.retry_ms)?;
+        } else if !is_admitted {
+            let deciding = Ruling::deciding(decisions, |decision| &decision.ruling);
+            self.judge_retry(&operation, requests, deciding.ruling.retry_ms)?;
         }
         Ok(())
     }
@@ -423,26 +434,50 @@ impl Oracle {
         }
     }
 
-    /// A refused request is admitted at its retry time, and not before, unless a reservation or an exception ends.
-    fn judge_retry(&self, operation: &Operation, request: &Request, retry_ms: u64) -> Verdict {
+    /// Whether requests of one identifier cost more together than a limit can ever admit.
+    fn is_too_much(&self, requests: &[Request]) -> bool {
+        let mut sums = BTreeMap::<_, u64>::new();
+        requests.iter().any(|request| {
+            let Some((rule, _)) = self.rule(request, false) else { return false };
+            rule.limits().iter().any(|limit| {
+                let sum = sums.entry((request.identifier, Book::title(limit))).or_default();
+                let (before, cost) = (*sum, request.cost.of(limit));
+                *sum += cost;
+                before > 0 && before + cost.max(1) > limit.capacity()
+            })
+        })
+    }
+
+    /// A refused request is admitted at its retry time, and not before, unless a reservation ends.
+    fn judge_retry(&self, operation: &Operation, requests: &[Request], retry_ms: u64) -> Verdict {
         // `None` if the request has become invalid, because other limits apply.
         let is_admitted = |at_ms| {
             let mut server = self.server.clone();
             server.wait_until(at_ms);
-            decisions(&server.ask(None, operation.clone())).first().map(|one| one.ruling.allowed)
+            let outcome = server.ask(None, operation.clone());
+            decisions(&outcome).iter().map(|one| one.ruling.allowed).min()
         };
-        let exceptions = &self.exceptions[usize::from(request.identifier)];
-        let beneath = exceptions.iter().filter_map(|(one, _)| match one {
-            Exception::Limits(limits) => Some(limits),
-            _ => None,
-        });
-        let mut beneath = beneath.chain(self.policy.iter().map(|(limits, _)| limits));
-        if beneath.any(|all| all.iter().any(|one| is_concurrent(one) || one.requests == 0)) {
+        let exceptions =
+            requests.iter().flat_map(|one| &self.exceptions[usize::from(one.identifier)]);
+        let others = requests.iter().filter_map(|one| one.config.as_ref());
+        let others = others.chain(self.policy.iter().map(|(limits, _)| limits));
+        let mut all =
+            exceptions.flat_map(|(one, _)| one.limits()).chain(others.flat_map(|all| &all[..]));
+        if all.any(|one| is_concurrent(one) || one.requests == 0) {
             return Ok(());
         }
         prop_assert_ne!(is_admitted(retry_ms), Some(false), "at its retry time, {}", retry_ms);
         let is_held = |made: &Made| made.state == ReservationState::Held;
-        if !self.reservations.iter().any(is_held) && retry_ms > self.server.now_ms {
+        // One bucket under two rates at once may be told to wait for the slower one.
+        let is_mixed = |one: &Request| {
+            requests
+                .iter()
+                .any(|other| other.identifier == one.identifier && other.config != one.config)
+        };
+        if !self.reservations.iter().any(is_held)
+            && !requests.iter().any(is_mixed)
+            && retry_ms > self.server.now_ms
+        {
             prop_assert_ne!(is_admitted(retry_ms - 1), Some(true), "before its retry time");
         }
         Ok(())
@@ -482,7 +517,9 @@ impl Oracle {
             if has_config {
                 book.note_in_force(now_ms, None);
             }
-            book.settle(now_ms, number, cost);
+            if reserved > 0 {
+                book.settle(now_ms, number, cost);
+            }
             // What is not counted yet, or not any more, is charged now.
             let more = |given: i64| (cost.cast_signed() - reserved.cast_signed() + given).max(0);
             book.add(now_ms, Between { least: more(given.least), most: more(given.most) }, None);

@@ -135,10 +135,9 @@ fn step((windows, unit_ms): (&'static [&str], u64), all: &'static [u64]) -> Boxe
     };
     let on_expiry = select(&[OnExpiry::Release, OnExpiry::Charge][..]);
     let reserve = prop::option::weighted(0.9, (span_ms().prop_map(|ms| 3 * ms + 1), on_expiry));
-    let together = (vec(request.clone(), 1..3), reserve).prop_map(|(mut requests, reserve)| {
-        requests.dedup_by_key(|request| request.identifier);
-        Step::All { requests, reserve }
-    });
+    let together =
+        (prop_oneof![3 => vec(request.clone(), 1), 2 => vec(request.clone(), 2..4)], reserve)
+            .prop_map(|(requests, reserve)| Step::All { requests, reserve });
     let real_cost = prop::option::of((0..8u64).prop_map(Cost::new));
     let settlement = prop_oneof![
         3 => real_cost.prop_map(|cost| Settlement::Commit { cost }),
