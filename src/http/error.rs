@@ -241,7 +241,7 @@ pub(super) fn unexpected(outcome: &Outcome) -> Error {
         Outcome::Refused(Refusal::ReservationExpired) => Error::new(
             Kind::Conflict,
             "reservation_expired",
-            "the reservation has expired, and holds nothing any more: reserve again, with a new idempotency key",
+            "the reservation has expired, or its count was reset: reserve again, with a new idempotency key",
         ),
         Outcome::Refused(Refusal::ReservationsFull) => Error::new(
             Kind::StorageFull,

@@ -15,7 +15,7 @@ use common::error::{Error, Result};
 use common::limits::{ATOMIC_CHECKS_MAX, RESERVATION_KEPT_MS, RESERVATION_TTL_MS_DEFAULT};
 use machine::{
     Answered, Check, CheckAll, IdempotencyKey, NewReservation, Operation, Outcome, Refusal,
-    ReservationState, Reserve, Ruling, Settle, Settlement, reservation,
+    ReservationState, Reserve, Ruling, Settle, Settlement, View, reservation,
 };
 
 use super::asker::Asker;
@@ -133,10 +133,12 @@ pub(super) async fn show(
 ) -> Result<Response, Problem> {
     let (id, namespace) = (id(&uri)?, place.namespace.id());
     let object = place.object.map(|object| object.id);
-    let found = api.cluster.read(|view| reservation::find(view, namespace, object, &id)).await?;
-    let found = found.ok_or_else(unknown)?;
-    let clock = api.cluster.progress().borrow().clock;
-    Ok(json_response(&shown(id, found.shown(api.cluster.steady_ms(), &clock))))
+    let read = |view: &dyn View| {
+        let clock = api.cluster.progress().borrow().clock;
+        reservation::show(view, namespace, object, &id, api.cluster.steady_ms(), &clock)
+    };
+    let found = api.cluster.read(read).await?.ok_or_else(unknown)?;
+    Ok(json_response(&shown(id, found)))
 }
 
 /// `POST /reservations/{reservation}/commit`: sets what the request has really cost.

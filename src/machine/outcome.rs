@@ -257,7 +257,7 @@ pub enum Refusal {
     UnknownReservation,
     /// The reservation was settled in another way.
     ReservationSettled,
-    /// The reservation has expired, so it cannot be extended.
+    /// The reservation has expired, or a reset has taken it out of its count, so it cannot be extended.
     ReservationExpired,
     /// The client has reached its limit of stored reservations.
     ReservationsFull,

@@ -10,6 +10,7 @@
 //! - Its id begins with the time at which it expires. Ticks come to each reservation twice in the order of ids: when it
 //!   expires, and to remove it. Only a reservation that ends at quite another time has an alarm row instead.
 //! - Its holds are settled at most once. An expired reservation can still be committed until its row is removed.
+//! - A reset cannot visit reservations. So whoever says that one is held asks its counters first.
 //! - The number of rows is bounded, and so is that of open reservations. Of those, each client may have half of what the
 //!   other clients leave ([`limits::share`]).
 //! - A tick gives back what an expired reservation has counted. So that, and no other answer, may depend on when ticks
@@ -211,7 +212,8 @@ pub(super) fn replayed(tx: &Transaction, mut outcome: Outcome) -> io::Result<Out
     };
     let record: Option<ReservationRecord> = read(&tx.rows, Table::Reservation, &new.id)?;
     let Some(record) = record else { return Ok(Outcome::Refused(Refusal::ReservationExpired)) };
-    let Reservation { state, expires_ms } = record.shown(tx.steady_ms(), tx.clock());
+    let Reservation { state, expires_ms } =
+        record.standing(&tx.rows, tx.steady_ms(), tx.clock())?;
     new.expires_ms = expires_ms;
     Ok(match state {
         ReservationState::Held if !record.has_lapsed(tx) => outcome,
@@ -235,6 +237,11 @@ pub(super) fn settle(tx: &mut Transaction, settle: &Settle) -> io::Result<Outcom
         expire(tx, id, &mut record)?;
         tx.rows.write(Table::Reservation, id.to_vec(), &record);
     }
+    if matches!(settlement, Settlement::Extend { .. })
+        && record.standing(&tx.rows, now_ms, tx.clock())?.state == ReservationState::Expired
+    {
+        return Ok(Outcome::Refused(Refusal::ReservationExpired));
+    }
     let Some(open) = &mut record.open else {
         return Ok(match settlement.is_done(&record.state) {
             true => Outcome::Settled(record.shown(now_ms, tx.clock())),
@@ -249,9 +256,6 @@ pub(super) fn settle(tx: &mut Transaction, settle: &Settle) -> io::Result<Outcom
             ReservationState::Committed { cost: cost.clone() }
         }
         Settlement::Release => ReservationState::Released,
-        Settlement::Extend { .. } if record.state != ReservationState::Held => {
-            return Ok(Outcome::Refused(Refusal::ReservationExpired));
-        }
         Settlement::Extend { ttl_ms } => {
             record.expires_ms = Room::until(now_ms, now_ms.saturating_add((*ttl_ms).max(1)));
             ReservationState::Held
@@ -310,8 +314,22 @@ impl Settlement {
 }
 
 impl ReservationRecord {
-    /// The reservation as clients see it at the steady time `now_ms`.
-    pub fn shown(&self, now_ms: u64, clock: &Clock) -> Reservation {
+    /// The reservation as clients see it at the steady time `now_ms`. It is not held if a reset has taken it out of a count.
+    fn standing(&self, view: &dyn View, now_ms: u64, clock: &Clock) -> io::Result<Reservation> {
+        let shown = self.shown(now_ms, clock);
+        if let (ReservationState::Held, Some(mut open)) = (&shown.state, self.open.clone()) {
+            open.correct(clock);
+            for part in &open.parts {
+                if limiter::is_forgotten(view, clock, part, clock.date_ms(now_ms))? {
+                    return Ok(Reservation { state: ReservationState::Expired, ..shown });
+                }
+            }
+        }
+        Ok(shown)
+    }
+
+    /// The same by its record alone.
+    fn shown(&self, now_ms: u64, clock: &Clock) -> Reservation {
         let state = match &self.state {
             // A tick may be late.
             ReservationState::Held if self.expires_ms <= now_ms => ReservationState::Expired,
@@ -427,6 +445,29 @@ pub fn find(
     Ok(record.filter(|record| {
         record.namespace == namespace && (object.is_none() || record.object == object)
     }))
+}
+
+/// The same reservation as clients see it at the steady time `now_ms`. `view` may change during the call.
+///
+/// # Errors
+/// If the view cannot be read or is damaged.
+pub fn show(
+    view: &dyn View,
+    namespace: NamespaceId,
+    object: Option<ObjectId>,
+    id: &[u8; 16],
+    now_ms: u64,
+    clock: &Clock,
+) -> io::Result<Option<Reservation>> {
+    let show = || {
+        let record = find(view, namespace, object, id)?;
+        record.map(|record| record.standing(view, now_ms, clock)).transpose()
+    };
+    match show()? {
+        // A settlement between the reads of its record and of its counters looks like a reset.
+        Some(Reservation { state: ReservationState::Expired, .. }) => show(),
+        shown => Ok(shown),
+    }
 }
 
 /// Reads the totals.

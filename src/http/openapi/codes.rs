@@ -87,7 +87,7 @@ pub(super) const CODES: &[Code] = &[
     code(
         409,
         "reservation_expired",
-        "an expired reservation cannot be extended, or be asked for again",
+        "a reservation that has expired, or whose count was reset, cannot be extended, or be asked for again",
     ),
     code(
         409,

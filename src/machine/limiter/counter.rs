@@ -66,6 +66,18 @@ impl Counter {
         }
     }
 
+    /// Whether it knows this open reservation.
+    pub(super) fn has(&self, Mark { number, .. }: Mark) -> bool {
+        match self {
+            Self::FixedWindow(window) => window.holds.has(number),
+            Self::SlidingWindow(window) => {
+                window.holds.has(number) || window.previous_holds.has(number)
+            }
+            Self::TokenBucket(bucket) => bucket.holds.has(number),
+            Self::Concurrency(state) => state.first <= number,
+        }
+    }
+
     /// Subtracts at most `amount` requests and returns how many. Reservations of [`Algorithm::Concurrency`] end only by
     /// themselves.
     pub(super) fn give_back(&mut self, amount: u64, now_ms: u64) -> u64 {

@@ -79,7 +79,8 @@ impl Count {
 pub struct Mark {
     /// Later reservations have greater numbers.
     pub number: u64,
-    /// When it expires, in ms since the Unix epoch.
+    /// When it expires, in ms since the Unix epoch. In the hold of a window or a bucket: until when time alone leaves some
+    /// of it in the count.
     pub until_ms: u64,
 }
 
@@ -249,6 +250,26 @@ pub(super) fn end_reservation(
     }
     counters.remove_ended(now_ms);
     place.write(tx)
+}
+
+/// Whether an identifier's counters have lost a reservation before its time: by a reset, or a refund that has emptied them.
+pub(super) fn is_forgotten(
+    view: &dyn View,
+    clock: &Clock,
+    Part { object, identifier, holds, .. }: &Part,
+    now_ms: u64,
+) -> io::Result<bool> {
+    if !holds.iter().filter_map(|hold| hold.mark).any(|mark| now_ms < mark.until_ms) {
+        return Ok(false);
+    }
+    let mut cell = Place::uncorrected(view, object, identifier)?.cell;
+    cell.correct(clock);
+    cell.counters.remove_ended(now_ms);
+    let has = |hold: &Hold| {
+        let counter = cell.counters.of_hold(hold, now_ms);
+        hold.mark.zip(counter).is_some_and(|(mark, counter)| counter.has(mark))
+    };
+    Ok(!holds.iter().any(has))
 }
 
 /// Lets the concurrent requests of a reservation count until `until_ms`.

@@ -7,7 +7,7 @@ use common::limits::REQUESTS_MAX;
 
 use super::counters::Counters;
 use super::rates::{Rates, Source};
-use super::{Count, Hold};
+use super::{Count, Counter, Hold, Mark};
 use crate::command::{Check, CheckLimits};
 use crate::object::NamespaceId;
 use crate::outcome::{Decision, Refusal, Ruling};
@@ -168,13 +168,8 @@ impl<'a> Rule<'a> {
                 self.check(limits, cost, count)?;
                 let taken = counters.take(self, limits, cost, count, now_ms)?;
                 if let (Count::Reserved(mark), true) = (count, taken.0.ruling.allowed) {
-                    holds.extend(limits.iter().map(|limit| {
-                        let tally = counters.get(limit, self.is_guide(), now_ms);
-                        let is_guide = tally.map_or(self.is_guide(), |tally| tally.is_guide);
-                        let (limit, reserved) = (limit.clone(), cost.of(limit));
-                        let mark = (reserved > 0).then_some(mark);
-                        Hold { limit, is_guide, reserved, requests: reserved, mark }
-                    }));
+                    let hold = |limit| self.hold(counters, limit, cost.of(limit), mark, now_ms);
+                    holds.extend(limits.iter().map(hold));
                 }
                 taken
             }
@@ -186,6 +181,29 @@ impl<'a> Rule<'a> {
             ruling.retry_ms = self.retry_ms(counters, cost, top.until_ms);
         }
         Ok(Decided { decision, is_changed, holds })
+    }
+
+    /// What a reservation holds in a limit, in which it has just been counted.
+    fn hold(
+        &self,
+        counters: &Counters,
+        limit: &Limit,
+        reserved: u64,
+        mark: Mark,
+        now_ms: u64,
+    ) -> Hold {
+        let tally = counters.get(limit, self.is_guide(), now_ms);
+        let is_guide = tally.map_or(self.is_guide(), |tally| tally.is_guide);
+        let mark = tally.filter(|_| reserved > 0).map(|tally| {
+            let until_ms = match &tally.counter {
+                Counter::Concurrency(_) => mark.until_ms,
+                // What others have used may be given back.
+                Counter::TokenBucket(bucket) => now_ms.saturating_add(bucket.refill_ms(reserved)),
+                window => window.ends_ms(),
+            };
+            Mark { until_ms, ..mark }
+        });
+        Hold { limit: limit.clone(), is_guide, reserved, requests: reserved, mark }
     }
 
     /// When the layers that are left at `from_ms` admit a request, if no others come.

@@ -53,6 +53,11 @@ impl TokenBucket {
         u64::try_from(used.div_ceil(self.window_ms.into())).unwrap_or(u64::MAX)
     }
 
+    /// How long it takes to refill so many requests, in ms.
+    pub(super) fn refill_ms(&self, requests: u64) -> u64 {
+        ms_to_refill(self.units(requests), self.requests)
+    }
+
     fn units(&self, requests: u64) -> u128 {
         u128::from(requests) * u128::from(self.window_ms)
     }

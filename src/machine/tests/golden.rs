@@ -583,8 +583,12 @@ impl Runner {
             if let Outcome::SessionOpened { session } = outcome {
                 self.session = *session;
             }
+            let first = match outcome {
+                Outcome::Several(answered) => answered.first().map(|one| &one.outcome),
+                _ => None,
+            };
             if let Outcome::CheckedAll { reservation: Some(NewReservation { id, .. }), .. } =
-                outcome
+                first.unwrap_or(outcome)
                 && !self.reservations.contains(id)
             {
                 self.reservations.push(*id);

@@ -105,9 +105,13 @@ impl History {
         given
     }
 
+    fn position(&self, mark: Mark) -> Option<usize> {
+        self.counted.iter().position(|one| one.1.is_some_and(|one| one.number == mark.number))
+    }
+
     /// Lowers a reservation to `cost`, and returns how many requests that gives back.
     fn settle(&mut self, mark: Mark, cost: u64, now_ms: u64) -> u64 {
-        let Some(at) = self.counted.iter().position(|one| one.1 == Some(mark)) else { return 0 };
+        let Some(at) = self.position(mark) else { return 0 };
         let before = self.count(now_ms);
         if self.window_ms.is_none() {
             return self.counted.remove(at).0.cast_unsigned();
@@ -390,7 +394,8 @@ impl Model {
         let Outcome::CheckedAll { reservation: Some(new), .. } = &mut outcome else {
             return outcome;
         };
-        match self.reservations.get(&new.id).map(|record| (&record.state, record.expires_ms)) {
+        let record = self.reservations.get(&new.id).filter(|record| !self.is_forgotten(record));
+        match record.map(|record| (&record.state, record.expires_ms)) {
             Some((ReservationState::Held, ends_ms)) if self.now_ms < ends_ms => {
                 new.expires_ms = ends_ms
             }
@@ -400,6 +405,17 @@ impl Model {
             _ => return Outcome::Refused(Refusal::ReservationExpired),
         }
         outcome
+    }
+
+    /// Whether a count in which it should still be does not have it.
+    fn is_forgotten(&self, record: &ReservationRecord) -> bool {
+        let mut parts = record.open.iter().flat_map(|open| &open.parts);
+        parts.any(|Part { object, identifier, holds, .. }| {
+            let cell = self.cells.get(&(object.id, identifier.clone()));
+            let history = cell.and_then(|cell| cell.limits.get(&holds[0].limit.name));
+            let mark = holds[0].mark.filter(|mark| self.now_ms < mark.until_ms);
+            mark.is_some_and(|mark| history.and_then(|history| history.position(mark)).is_none())
+        })
     }
 
     fn set_policy(&mut self, set: &SetPolicy) -> Outcome {
@@ -491,8 +507,9 @@ impl Model {
         for (position, check) in (0..).zip(&all.checks) {
             match self.check(check, count) {
                 Outcome::Checked(decision) => {
+                    let mark = mark.filter(|_| decision.ruling.allowed);
+                    parts.extend(mark.map(|mark| self.part(check, mark)));
                     decisions.push(decision);
-                    parts.extend(mark.map(|mark| part(check, mark)));
                 }
                 Outcome::Refused(refusal) => {
                     self.cells = before;
@@ -534,6 +551,20 @@ impl Model {
         Outcome::CheckedAll { decisions, reservation: Some(NewReservation { id, expires_ms }) }
     }
 
+    /// What a reservation has just counted of one check.
+    fn part(&self, check: &Check, mark: Mark) -> Part {
+        let CheckLimits::Own(limits) = &check.limits else { panic!("its own limits") };
+        let (limit, requests) = (limits[0].clone(), check.cost.requests);
+        let (object, identifier) = (check.object.clone(), check.identifier.clone());
+        let mark = (requests > 0).then(|| {
+            let history = &self.cells[&(object.id, identifier.clone())].limits[&limit.name];
+            Mark { until_ms: history.window_ms.map_or(mark.until_ms, |window| window.1), ..mark }
+        });
+        let is_guide = limit.name.is_none();
+        let holds = vec![Hold { limit, is_guide, reserved: requests, requests, mark }];
+        Part { object, identifier, policy: None, holds }
+    }
+
     fn settle(&mut self, settle: &Settle) -> Outcome {
         let now_ms = self.now_ms;
         let known = self.reservations.get(&settle.id).cloned();
@@ -548,6 +579,11 @@ impl Model {
         }
         let is_open = matches!(record.state, ReservationState::Held | ReservationState::Expired);
         match &settle.settlement {
+            Settlement::Extend { .. }
+                if record.state == ReservationState::Held && self.is_forgotten(&record) =>
+            {
+                return Outcome::Refused(Refusal::ReservationExpired);
+            }
             Settlement::Extend { ttl_ms } if record.state == ReservationState::Held => {
                 let until_ms = Room::until(now_ms, now_ms + ttl_ms);
                 let parts = record.open.iter_mut().flat_map(|open| &mut open.parts);
@@ -1156,15 +1192,6 @@ impl Model {
 }
 
 /// What a reservation has counted for a check.
-fn part(check: &Check, mark: Mark) -> Part {
-    let CheckLimits::Own(limits) = &check.limits else { panic!("its own limits") };
-    let (limit, requests) = (limits[0].clone(), check.cost.requests);
-    let (is_guide, mark) = (limit.name.is_none(), (requests > 0).then_some(mark));
-    let holds = vec![Hold { limit, is_guide, reserved: requests, requests, mark }];
-    let (object, identifier) = (check.object.clone(), check.identifier.clone());
-    Part { object, identifier, policy: None, holds }
-}
-
 fn number(key: &[u8]) -> u64 {
     u64::from_be_bytes(*key.first_chunk().unwrap())
 }

@@ -67,6 +67,10 @@ impl Book {
         self.rates = Between { least: self.rates.least.min(rate), most: self.rates.most.max(rate) };
     }
 
+    pub(super) fn has_several_rates(&self) -> bool {
+        self.rates.least < self.rates.most
+    }
+
     /// Notes the limit that is in force from `at_ms` on; `None` if that is not known.
     pub(super) fn note_in_force(&mut self, at_ms: u64, limit: Option<&Limit>) {
         if let Some(limit) = limit {

@@ -3,7 +3,7 @@
 //! - No request is admitted beyond a limit, and none is refused while there is room. `remaining` is true.
 //! - So units are conserved, and looks and refusals change nothing: the oracle notes neither ([`book`]).
 //! - A refused request is admitted at its retry time, which a copy of the machine is asked.
-//! - A repeated reservation is never said to be held after its end.
+//! - A repeated reservation is never said to be held after its end, nor while a reset has taken it out of its count.
 //!
 //! `.ci/full oracle` runs it for a million operations.
 
@@ -146,6 +146,22 @@ struct Made {
     state: ReservationState,
     /// For each identifier and limit: what was reserved, and what its expiry has given back.
     holds: Vec<(u8, Limit, u64, Between)>,
+    /// For each identifier: until when it surely counts, unless it is reset.
+    counts_until_ms: [u64; 2],
+    /// The same, if it was reset.
+    missing_until_ms: u64,
+    /// Whether a reset, a refund or a faster rate may have emptied its counts.
+    may_be_missing: bool,
+}
+
+impl Made {
+    /// Judges whether the reservation was said to be held.
+    fn judge_held(&self, is_held: bool, now_ms: u64) -> Verdict {
+        let may = self.state == ReservationState::Held && self.missing_until_ms <= now_ms;
+        prop_assert!(may || !is_held, "held after its end");
+        prop_assert!(is_held || !may || self.may_be_missing, "not held before its end");
+        Ok(())
+    }
 }
 
 struct Oracle {
@@ -217,6 +233,13 @@ impl Oracle {
                 for book in self.books[usize::from(identifier)].values_mut() {
                     book.refund(now_ms, amount.of(book.limit()));
                 }
+                for made in &mut self.reservations {
+                    made.may_be_missing |= made.holds.iter().any(|(of, limit, ..)| {
+                        *of == identifier
+                            && limit.algorithm != Algorithm::FixedWindow
+                            && !is_concurrent(limit)
+                    });
+                }
                 let (object, identifier) = place(identifier);
                 self.server.ask(
                     None,
@@ -225,6 +248,11 @@ impl Oracle {
             }
             Step::Reset { identifier } => {
                 self.books[usize::from(identifier)].clear();
+                for made in &mut self.reservations {
+                    let until_ms = made.counts_until_ms[usize::from(identifier)];
+                    made.missing_until_ms = made.missing_until_ms.max(until_ms);
+                    made.may_be_missing |= made.holds.iter().any(|(of, ..)| *of == identifier);
+                }
                 let (object, identifier) = place(identifier);
                 self.server.ask(None, Operation::Reset(Reset { object, identifier }));
             }
@@ -243,6 +271,13 @@ impl Oracle {
             }
         }
         self.note_in_force(self.server.now_ms);
+        for made in &mut self.reservations {
+            made.may_be_missing |= made.holds.iter().any(|(identifier, limit, ..)| {
+                let book = self.books[usize::from(*identifier)].get(&Book::title(limit));
+                limit.algorithm == Algorithm::TokenBucket
+                    && book.is_some_and(Book::has_several_rates)
+            });
+        }
         Ok(())
     }
 
@@ -358,7 +393,7 @@ impl Oracle {
         }
         let decisions = decisions(&outcome);
         let is_admitted = decisions.iter().all(|decision| decision.ruling.allowed);
-        let mut holds = Vec::new();
+        let (mut holds, mut counts_until_ms) = (Vec::new(), [0; 2]);
         for (position, (request, decision)) in requests.iter().zip(decisions).enumerate() {
             let is_again =
                 requests[..position].iter().any(|one| one.identifier == request.identifier);
@@ -394,6 +429,16 @@ impl Oracle {
                 if is_admitted && has_room && (reserve.is_some() || !is_concurrent(limit)) {
                     book.add(now_ms, cost.into(), reserve.map(|_| number));
                     holds.push((request.identifier, limit.clone(), cost, Between::default()));
+                    let until_ms = match limit.algorithm {
+                        _ if cost == 0 => 0,
+                        Algorithm::Concurrency => u64::MAX,
+                        Algorithm::TokenBucket => {
+                            now_ms + cost * limit.window_ms / limit.requests.max(1)
+                        }
+                        _ => book.window_ends_ms(now_ms),
+                    };
+                    let longest = &mut counts_until_ms[usize::from(request.identifier)];
+                    *longest = until_ms.max(*longest);
                 }
                 let count = book.count(now_ms);
                 let left = (most - count.most).max(0)..=(most - count.least).max(0);
@@ -409,7 +454,18 @@ impl Oracle {
         {
             let (id, expires_ms, on_expiry) = (new.id, new.expires_ms, reserve.on_expiry);
             let (request, state) = ((key, operation), ReservationState::Held);
-            let made = Made { id, request, made_ms: now_ms, expires_ms, on_expiry, state, holds };
+            let made = Made {
+                id,
+                request,
+                made_ms: now_ms,
+                expires_ms,
+                on_expiry,
+                state,
+                holds,
+                counts_until_ms,
+                missing_until_ms: 0,
+                may_be_missing: false,
+            };
             self.reservations.push(made);
         } else if !is_admitted {
             let deciding = Ruling::deciding(decisions, |decision| &decision.ruling);
@@ -496,10 +552,12 @@ impl Oracle {
         let (namespace, id) = (namespace().id(), made.id);
         let settle = Settle { namespace, object: None, id, settlement: settlement.clone() };
         let outcome = self.server.ask(None, Operation::Settle(settle));
+        let is_extension = matches!(settlement, Settlement::Extend { .. });
+        if is_extension {
+            made.judge_held(matches!(outcome, Outcome::Settled(_)), now_ms)?;
+        }
         let (Outcome::Settled(settled), true) = (&outcome, is_open) else {
-            let is_late = made.state == ReservationState::Expired
-                && matches!(settlement, Settlement::Extend { .. });
-            prop_assert!(!is_open || is_late, "{outcome:?}");
+            prop_assert!(!is_open || is_extension, "{outcome:?}");
             return Ok(());
         };
         (made.state, made.expires_ms) = (settled.state.clone(), settled.expires_ms);
@@ -538,7 +596,7 @@ impl Oracle {
             _ => None,
         };
         let held = NewReservation { id: made.id, expires_ms: made.expires_ms };
-        prop_assert_eq!(told, (made.state == ReservationState::Held).then_some(held));
-        Ok(())
+        prop_assert!(told.is_none_or(|told| told == held), "{told:?}");
+        made.judge_held(told.is_some(), self.server.now_ms)
     }
 }
