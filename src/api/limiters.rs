@@ -214,7 +214,7 @@ pub enum ReservationState {
     Released,
 }
 
-/// The body of `/refund`. Unknown fields are ignored.
+/// The body of `/refund`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(example = json!({"identifier": "user-123", "type": "wix", "amount": 2}))]
 pub struct Refund {
@@ -228,11 +228,14 @@ pub struct Refund {
 }
 
 /// The result of a refund.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(example = json!({"refunded": 2}))]
 pub struct Refunded {
     /// The most requests that a limit gave back.
     pub refunded: u64,
+    /// The names in `amount` under which nothing is counted: their windows are over, or they are misspelt.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unmatched: Vec<String>,
 }
 
 /// The state of a limiter.

@@ -177,8 +177,11 @@ fn show(
 pub async fn refund(args: Refund) -> Result<ExitCode, Error> {
     let Refund { limiter, amount } = args;
     let answer = limiter.ask("refund", Body { amount: Some(amount), ..Body::default() }).await?;
-    let Refunded { refunded } = answer.json()?;
-    terminal::answer(&answer, limiter.json, || format!("refunded {refunded}\n"))?;
+    let Refunded { refunded, unmatched } = answer.json()?;
+    terminal::answer(&answer, limiter.json, || match &unmatched[..] {
+        [] => format!("refunded {refunded}\n"),
+        names => format!("refunded {refunded}; nothing is counted under the names {names:?}\n"),
+    })?;
     Ok(ExitCode::SUCCESS)
 }
 

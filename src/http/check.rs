@@ -73,7 +73,7 @@ pub(super) async fn refund(
     let object = place.limiter(r#type.as_deref(), &identifier);
     let subject = api.tail.subject(&object, &identifier);
     let refund = Refund {
-        limits: None,
+        limits: r#type.map(|type_| CheckLimits::Policy(type_.into())),
         object,
         identifier: identifier.into(),
         amount: amount.of_named_only(),
@@ -119,8 +119,8 @@ fn counted(
 fn refunded(answered: Result<Answered>) -> Result<Response, Problem> {
     let Answered { outcome, replayed } = answered?;
     match outcome {
-        Outcome::Refunded { requests } => {
-            Ok(mark(json_response(&api::Refunded { refunded: requests }), replayed))
+        Outcome::Refunded { requests, unmatched } => {
+            Ok(mark(json_response(&api::Refunded { refunded: requests, unmatched }), replayed))
         }
         other => Err(Problem(error::unexpected(&other))),
     }

@@ -209,10 +209,9 @@ pub(super) fn unexpected(outcome: &Outcome) -> Error {
         Outcome::Refused(Refusal::ImportFuture) => {
             Error::invalid("import_future", "the entry's timestamp is in the future")
         }
-        Outcome::Refused(Refusal::UnknownLimit) => Error::invalid(
-            "unknown_limit",
-            "cost has the name of a limit that this check does not have",
-        ),
+        Outcome::Refused(Refusal::UnknownLimit) => {
+            Error::invalid("unknown_limit", "cost or amount has a name that none of the limits has")
+        }
         Outcome::Refused(Refusal::CostExceedsLimit) => Error::invalid(
             "cost_exceeds_limit",
             "the cost is higher than the limit that applies, so waiting for room would not help",

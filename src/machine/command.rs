@@ -399,8 +399,8 @@ pub struct Reset {
 /// `POST /refund`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refund {
-    /// The limits whose counts are lowered; `None` for all counts.
-    pub limits: Option<Limits>,
+    /// With limits of its own, only their counts are lowered, and otherwise all. A policy tells which names there are.
+    pub limits: Option<CheckLimits>,
     /// The limiter.
     pub object: ObjectRef,
     /// The identifier whose counts are reduced.

@@ -30,6 +30,8 @@ pub enum Outcome {
     Refunded {
         /// The most that a limit gave back: the requested amount, or its whole count if that is smaller.
         requests: u64,
+        /// The names in the amount under which the identifier has no count.
+        unmatched: Vec<String>,
     },
     /// The entry was appended.
     Logged {
@@ -265,7 +267,7 @@ pub enum Refusal {
     RevisionChanged,
     /// The maximum number of exceptions is stored.
     ExceptionsFull,
-    /// A check has a cost for a limit name that none of its limits has.
+    /// A check has a cost, or a refund an amount, for a limit name that none of its limits has.
     UnknownLimit,
     /// A check costs more than its limit can ever admit.
     CostExceedsLimit,

@@ -360,6 +360,18 @@ async fn what_is_given_back_is_admitted_by_the_next_check_on_every_node() {
     let nobody = json!({"identifier": "nobody", "amount": 1}).to_string();
     assert_eq!(api.post(1, "/refund", nobody).await.text(), r#"{"refunded":0}"#);
 
+    // A name that has no count is reported. It is refused once a policy says which names there are.
+    let misspelt = json!({"identifier": "u", "type": "chat", "amount": {"tokns": 1}}).to_string();
+    let answer = api.post(1, "/refund", misspelt.clone()).await;
+    assert_eq!(answer.text(), r#"{"refunded":0,"unmatched":["tokns"]}"#);
+    let policy = json!({"limits": {"name": "tokens", "requests": 3, "windowMs": WINDOW_MS}});
+    let put = api
+        .request(reqwest::Method::PUT, 1, "/admin/policies/chat")
+        .header("content-type", "application/json");
+    let put = put.body(policy.to_string());
+    assert_eq!(crate::support::Answer::of(put).await.expect("an answer").status, 200);
+    api.post(2, "/refund", misspelt).await.problem(400, "unknown_limit");
+
     // An invalid refund changes nothing.
     for (body, code) in [
         ("", "malformed_json"),
@@ -425,8 +437,11 @@ async fn the_command_lists_and_shows() {
     assert!(out.contains("\n100/1h  1      100        99         2"), "{out}");
     let (code, out, err) = command("refund u1 --type wix --amount 1").await;
     assert_eq!((code, out.as_str()), (Some(0), "refunded 1\n"), "{err}");
-    let (code, out, _) = command("refund u1 --type wix --amount day=5 --json").await;
-    assert_eq!((code, out.as_str()), (Some(0), "{\"refunded\":0}\n"));
+    let (code, _, err) = command("refund u1 --type wix --amount day=5").await;
+    assert_eq!((code, err.contains("unknown_limit")), (Some(4), true), "{err}");
+    let (code, out, _) = command("refund u1 --type other --amount day=5").await;
+    let unmatched = "refunded 0; nothing is counted under the names [\"day\"]\n";
+    assert_eq!((code, out.as_str()), (Some(0), unmatched));
     let (code, _, err) = command("refund u1 --type wix --amount -1").await;
     assert_eq!(code, Some(2), "{err}");
     let (code, out, err) = command("charge u1 --type wix --cost 150").await;

@@ -172,7 +172,7 @@ async fn carry_out(
     match answered.outcome {
         Outcome::Checked(decision) => Ok(Told::Decided(decision)),
         Outcome::Reset { .. } => Ok(Told::Reset),
-        Outcome::Refunded { requests } => Ok(Told::Refunded(requests)),
+        Outcome::Refunded { requests, .. } => Ok(Told::Refunded(requests)),
         Outcome::Logged { .. } => Ok(Told::Logged),
         Outcome::CheckedAll { reservation: Some(new), .. } => Ok(Told::Reserved(new.id)),
         // A retry does not learn the id of a reservation that has expired meanwhile.

@@ -127,7 +127,7 @@ impl Rules {
     pub(super) fn refunds(&self) -> Vec<Operation> {
         let giving = self.all.iter().flatten().filter(|rule| rule.refund > 0);
         let refunds = giving.map(|Rule { check, refund, limits }| Refund {
-            limits: Some(limits.clone()),
+            limits: Some(CheckLimits::Own(limits.clone())),
             object: check.object.clone(),
             identifier: check.identifier.clone(),
             amount: Cost::new(*refund),

@@ -51,7 +51,11 @@ pub(super) const CODES: &[Code] = &[
     code(400, "other_class", "the object belongs to another class"),
     code(400, "slow_body", "the body did not arrive in time"),
     code(400, "too_many_limits", "the identifier has the maximum number of counts"),
-    code(400, "unknown_limit", "`cost` has the name of a limit that the check does not have"),
+    code(
+        400,
+        "unknown_limit",
+        "`cost`, or a refund's `amount`, has a name that none of the limits has",
+    ),
     code(400, "unknown_member", "the body has an unknown field"),
     code(401, "unauthenticated", "the token is missing or invalid"),
     code(403, "binding_not_allowed", "the token does not allow this binding"),

@@ -30,7 +30,7 @@ use common::limit::{Algorithm, Cost, Limit};
 
 use self::rule::Decided;
 use super::clock::Clock;
-use super::command::{Check, Refund, Reset};
+use super::command::{Check, CheckLimits, Refund, Reset};
 use super::keys::{self, Alarm};
 use super::object::{LimiterUsage, ObjectRecord, ObjectRef, ObjectState};
 use super::outcome::{Decision, Outcome, Refusal};
@@ -426,14 +426,31 @@ fn remove(tx: &mut Transaction, key: Vec<u8>, alarm_ms: u64, bytes: u64) -> io::
 }
 
 /// Subtracts requests from an identifier's counters. The counts stop at 0.
+///
+/// Only a policy can tell a misspelt name from one whose count has ended. Without one, both are reported, and not refused.
 pub(super) fn refund(tx: &mut Transaction, refund: &Refund) -> io::Result<Outcome> {
     let now_ms = tx.now_ms();
-    let mut place = Place::read(tx, &refund.object, &refund.identifier)?;
+    let Refund { limits, object, identifier, amount } = refund;
+    let mut place = Place::read(tx, object, identifier)?;
     let counters = &mut place.cell.counters;
     // Otherwise the answer would depend on when ticks run.
     counters.remove_ended(now_ms);
+    let has_count = |name| counters.0.iter().any(|tally| tally.limit.name.as_ref() == Some(name));
+    let unmatched: Vec<_> =
+        amount.by_name.keys().filter(|name| !has_count(name)).cloned().collect();
+    let own = match limits {
+        Some(CheckLimits::Own(limits)) => Some(&limits[..]),
+        Some(CheckLimits::Policy(type_)) if !unmatched.is_empty() => {
+            let rule = Rule::stored(&tx.rows, object.namespace, type_, identifier, now_ms)?;
+            if rule.is_some_and(|rule| !unmatched.iter().all(|name| rule.has_limit(name))) {
+                return Ok(Outcome::Refused(Refusal::UnknownLimit));
+            }
+            None
+        }
+        _ => None,
+    };
     let before = counters.clone();
-    let requests = counters.refund(&refund.amount, refund.limits.as_deref(), now_ms);
+    let requests = counters.refund(amount, own, now_ms);
     if *counters != before {
         // A sliding window or a bucket may have ended now.
         counters.remove_ended(now_ms);
@@ -441,7 +458,7 @@ pub(super) fn refund(tx: &mut Transaction, refund: &Refund) -> io::Result<Outcom
             return Ok(Outcome::Refused(refusal));
         }
     }
-    Ok(Outcome::Refunded { requests })
+    Ok(Outcome::Refunded { requests, unmatched })
 }
 
 /// Handles at most `max` due alarms. Returns how many cells ended, and whether more alarms may be due.

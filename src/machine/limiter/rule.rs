@@ -100,6 +100,11 @@ impl<'a> Rule<'a> {
         })
     }
 
+    /// Whether any layer has a limit of this name. An exception need not have all limits of what lies beneath it.
+    pub(super) fn has_limit(&self, name: &str) -> bool {
+        self.limits().any(|limit| limit.name.as_deref() == Some(name))
+    }
+
     /// Whether it is a `config` in the guide's form: a single fixed window without a name.
     pub(super) fn is_guide(&self) -> bool {
         matches!(self, Self::Own(limits) if matches!(&limits[..], [limit] if limit.is_plain()))
@@ -232,9 +237,7 @@ impl<'a> Rule<'a> {
 
     /// Checks that `limits` can decide a request with this cost. A shadow policy decides every request.
     fn check(&self, limits: &[Limit], cost: &Cost, count: Count) -> Result<(), Refusal> {
-        // An exception need not have all limits of what lies beneath it.
-        let has = |name| self.limits().any(|one| one.name.as_ref() == Some(name));
-        if !cost.by_name.keys().all(has) {
+        if !cost.by_name.keys().all(|name| self.has_limit(name)) {
             return Err(Refusal::UnknownLimit);
         }
         // A check has no end. But it may look.

@@ -10,7 +10,7 @@
 //! | `check ID policy=TYPE [object=NAME] [cost=n]` | uses the stored policy of the type |
 //! | `reset ID [object=NAME]` | |
 //! | `charge ID LIMIT… [object=NAME] [cost=COST]` | like `check`, but always counted |
-//! | `refund ID amount=COST [object=NAME]` | |
+//! | `refund ID amount=COST [policy=TYPE] [object=NAME]` | |
 //! | `append NAME [type=…] [action=…] [user=…] [ip=…] [body=…]` | `nameless=true`: id only; `today`: today's shard |
 //! | … `[key=NAME] [by=CLIENT] [request=NAME] [ttl=ms]` | for `check`, `charge`, `reset`, `refund`, `append`: once per key |
 //! | `import NAME MS/ID[/TEXT]… [day=n] [keep=true]` | entries with these times and ids |
@@ -865,7 +865,8 @@ fn count_operation(
     if name == "refund" {
         let amount: Cost = serde_json::from_str(options.get("amount").ok_or("how many?")?)?;
         let amount = amount.of_named_only();
-        return Ok(Operation::Refund(Refund { limits: None, object, identifier, amount }));
+        let limits = options.get("policy").map(|type_| CheckLimits::Policy((*type_).to_owned()));
+        return Ok(Operation::Refund(Refund { limits, object, identifier, amount }));
     }
     let cost =
         options.get("cost").map_or(Ok(Cost::default()), |cost| serde_json::from_str(cost))?;
@@ -994,7 +995,10 @@ fn show_outcome(outcome: &Outcome) -> String {
         }
         Outcome::Reset { existed: true } => "reset".to_owned(),
         Outcome::Reset { existed: false } => "nothing to reset".to_owned(),
-        Outcome::Refunded { requests } => format!("{requests} given back"),
+        Outcome::Refunded { requests, unmatched } => {
+            let unmatched = unmatched.iter().map(|name| format!(", no count of {name}"));
+            format!("{requests} given back{}", unmatched.collect::<String>())
+        }
         Outcome::Logged { id } => {
             // Its time, and its number among the entries of this time.
             let bits = u128::from_be_bytes(*id);

@@ -465,11 +465,11 @@ impl Model {
 
     fn refund(&mut self, refund: &Refund) -> Outcome {
         let (now_ms, id) = (self.now_ms, (refund.object.id, refund.identifier.clone()));
-        let Some(mut cell) = self.cells.get(&id).cloned() else {
-            return Outcome::Refunded { requests: 0 };
-        };
+        let mut cell = self.cells.get(&id).cloned().unwrap_or_default();
         cell.remove_ended(now_ms);
         let Cost { requests: all, by_name } = &refund.amount;
+        let mut unmatched: Vec<_> = by_name.keys().cloned().collect();
+        unmatched.retain(|name| !cell.limits.contains_key(&Some(name.clone())));
         let mut requests = 0;
         for (name, history) in &mut cell.limits {
             let own = name.as_ref().and_then(|name| by_name.get(name));
@@ -486,7 +486,7 @@ impl Model {
                 None => drop(self.cells.remove(&id)),
             }
         }
-        Outcome::Refunded { requests }
+        Outcome::Refunded { requests, unmatched }
     }
 
     fn open(&mut self, node: u64) -> Outcome {

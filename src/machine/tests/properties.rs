@@ -224,7 +224,7 @@ fn observe(
         (Operation::Reset(reset), Outcome::Reset { .. }) => {
             windows.remove(&(reset.object.id, reset.identifier.clone()));
         }
-        (Operation::Refund(refund), Outcome::Refunded { requests }) => {
+        (Operation::Refund(refund), Outcome::Refunded { requests, .. }) => {
             let id = (refund.object.id, refund.identifier.clone());
             if let Some(window) = windows.get_mut(&id) {
                 window.1 -= requests;
@@ -394,7 +394,7 @@ fn kinds(outcome: &Outcome) -> Vec<String> {
         },
         Outcome::Checked(_) => "over the limit",
         Outcome::Reset { .. } => "reset",
-        Outcome::Refunded { requests: 0 } => "nothing to refund",
+        Outcome::Refunded { requests: 0, .. } => "nothing to refund",
         Outcome::Refunded { .. } => "refunded",
         Outcome::Logged { .. } => "logged",
         Outcome::Configured { .. } => "configured",
