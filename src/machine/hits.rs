@@ -62,7 +62,7 @@ pub(super) fn hit(tx: &mut Transaction, hits: &Hits) -> io::Result<Outcome> {
                 *decision = next;
             }
         }
-        limiter::wait_for_all(tx, checks, &mut decisions)?;
+        limiter::wait_for_all(tx, checks, Count::Hit, &mut decisions)?;
     }
     Ok(Outcome::Hit { decisions, refusal, uncounted })
 }

@@ -131,7 +131,7 @@ pub(super) fn check_all(tx: &mut Transaction, all: &CheckAll) -> io::Result<Outc
             return Ok(Outcome::CheckRefused { position, refusal: Refusal::CostExceedsLimit });
         }
         look_again(tx, &all.checks, count, &mut decisions)?;
-        limiter::wait_for_all(tx, &all.checks, &mut decisions)?;
+        limiter::wait_for_all(tx, &all.checks, count, &mut decisions)?;
         return Ok(Outcome::CheckedAll { decisions, reservation: None });
     }
     let (Some(new), Some(expires_ms), false) = (all.reserve, expires_ms, holds.is_empty()) else {

@@ -11,7 +11,7 @@ use common::limits::COUNTS_MAX;
 
 use super::counter::{self, Counter};
 use super::rule::Rule;
-use super::{Count, Hold, Request};
+use super::{Count, Hold, Mark, Request};
 use crate::outcome::{Decision, Refusal, Ruling};
 
 /// The counters of one identifier. No two have limits that share a count.
@@ -51,7 +51,7 @@ impl Counters {
         (cost, count): (u64, Count),
         now_ms: u64,
     ) -> (Ruling, Option<Counter>) {
-        let counter = self.get(limit, rule.is_guide(), now_ms).map(|tally| &tally.counter);
+        let counter = self.get(limit, rule.is_guide(count), now_ms).map(|tally| &tally.counter);
         counter::take(counter, limit, Request { cost, count, now_ms, rule: Some(rule) })
     }
 
@@ -65,7 +65,7 @@ impl Counters {
         count: Count,
         now_ms: u64,
     ) -> Result<(Decision, bool), Refusal> {
-        let is_guide = rule.is_guide();
+        let is_guide = rule.is_guide(count);
         let ruling_of = |limit: &Limit, cost| self.ruling(rule, limit, (cost, count), now_ms);
         if let [limit] = limits {
             // Most checks have one limit. They need no lists.
@@ -100,7 +100,7 @@ impl Counters {
     ) -> Result<(), Refusal> {
         self.remove_ended(now_ms);
         let at = self.position(limit, is_guide, now_ms);
-        // Once a policy has counted here, the count is the policy's.
+        // Once a policy or a reservation has counted here, the count keeps its window.
         let is_guide = is_guide && at.is_none_or(|at| self.0[at].is_guide);
         let tally = Tally { limit: limit.clone(), is_guide, counter };
         match at {
@@ -111,14 +111,23 @@ impl Counters {
         Ok(())
     }
 
+    /// What a reservation holds in a limit, in which it has just been counted.
+    pub(super) fn hold(&self, limit: &Limit, reserved: u64, mark: Mark, now_ms: u64) -> Hold {
+        let mark = self.get(limit, false, now_ms).filter(|_| reserved > 0).map(|tally| {
+            let until_ms = match &tally.counter {
+                Counter::Concurrency(_) => mark.until_ms,
+                // What others have used may be given back.
+                Counter::TokenBucket(bucket) => now_ms.saturating_add(bucket.refill_ms(reserved)),
+                window => window.ends_ms(),
+            };
+            Mark { until_ms, ..mark }
+        });
+        Hold { limit: limit.clone(), reserved, requests: reserved, mark }
+    }
+
     /// The counter in which a reservation was counted, or the one that has taken its place.
     pub(super) fn of_hold(&mut self, hold: &Hold, now_ms: u64) -> Option<&mut Counter> {
-        let has_it = |one: &Tally| match (&one.counter, hold.mark) {
-            (Counter::FixedWindow(window), Some(mark)) => window.holds.has(mark.number),
-            _ => false,
-        };
-        let guide = self.0.iter().position(|one| hold.is_guide && one.is_guide && has_it(one));
-        let at = guide.or_else(|| self.position(&hold.limit, hold.is_guide, now_ms))?;
+        let at = self.position(&hold.limit, false, now_ms)?;
         Some(&mut self.0[at].counter)
     }
 
@@ -133,11 +142,12 @@ impl Counters {
     ) -> Result<(), Refusal> {
         let current = rule.and_then(|rule| rule.limits().find(|one| one.shares_count(&hold.limit)));
         let request = Request { cost, count: Count::Charged, now_ms, rule };
-        let Some(at) = self.position(&hold.limit, hold.is_guide, now_ms) else {
+        let Some(at) = self.position(&hold.limit, false, now_ms) else {
             let limit = current.unwrap_or(&hold.limit);
             let (_, new) = counter::take(None, limit, request);
-            return new.map_or(Ok(()), |new| self.set(limit, hold.is_guide, new, now_ms));
+            return new.map_or(Ok(()), |new| self.set(limit, false, new, now_ms));
         };
+        self.0[at].is_guide = false;
         match &mut self.0[at] {
             Tally { counter: Counter::FixedWindow(window), .. } => window.add(cost, None),
             Tally { limit, counter, .. } => {

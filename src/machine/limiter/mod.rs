@@ -100,8 +100,6 @@ pub struct Hold {
     /// The limit, as it was when the reservation was made.
     #[serde(with = "common::limit::stored")]
     pub limit: Limit,
-    /// See [`Tally::is_guide`].
-    pub is_guide: bool,
     /// How many requests were reserved.
     pub reserved: u64,
     /// How many of them are counted and not given back.
@@ -264,10 +262,9 @@ pub(super) fn is_forgotten(
     }
     let mut cell = Place::uncorrected(view, object, identifier)?.cell;
     cell.correct(clock);
-    cell.counters.remove_ended(now_ms);
     let has = |hold: &Hold| {
-        let counter = cell.counters.of_hold(hold, now_ms);
-        hold.mark.zip(counter).is_some_and(|(mark, counter)| counter.has(mark))
+        let tally = cell.counters.get(&hold.limit, false, now_ms);
+        hold.mark.zip(tally).is_some_and(|(mark, tally)| tally.counter.has(mark))
     };
     Ok(!holds.iter().any(has))
 }

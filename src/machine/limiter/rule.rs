@@ -7,7 +7,7 @@ use common::limits::REQUESTS_MAX;
 
 use super::counters::Counters;
 use super::rates::{Rates, Source};
-use super::{Count, Counter, Hold, Mark};
+use super::{Count, Hold};
 use crate::command::{Check, CheckLimits};
 use crate::object::NamespaceId;
 use crate::outcome::{Decision, Refusal, Ruling};
@@ -105,9 +105,11 @@ impl<'a> Rule<'a> {
         self.limits().any(|limit| limit.name.as_deref() == Some(name))
     }
 
-    /// Whether it is a `config` in the guide's form: a single fixed window without a name.
-    pub(super) fn is_guide(&self) -> bool {
+    /// Whether a request is in the guide's form: its `config` is a single fixed window without a name. A reservation never
+    /// is, because its release could not bring back the window that it has ended.
+    pub(super) fn is_guide(&self, count: Count) -> bool {
         matches!(self, Self::Own(limits) if matches!(&limits[..], [limit] if limit.is_plain()))
+            && count.reservation().is_none()
     }
 
     /// The rates of its buckets, now and earlier; `None` for a `config`, whose past is not known.
@@ -173,7 +175,7 @@ impl<'a> Rule<'a> {
                 self.check(limits, cost, count)?;
                 let taken = counters.take(self, limits, cost, count, now_ms)?;
                 if let (Count::Reserved(mark), true) = (count, taken.0.ruling.allowed) {
-                    let hold = |limit| self.hold(counters, limit, cost.of(limit), mark, now_ms);
+                    let hold = |limit| counters.hold(limit, cost.of(limit), mark, now_ms);
                     holds.extend(limits.iter().map(hold));
                 }
                 taken
@@ -183,36 +185,13 @@ impl<'a> Rule<'a> {
         if !ruling.allowed && self.is_shadow() {
             (ruling.allowed, ruling.retry_ms, *would_refuse) = (true, now_ms, true);
         } else if !ruling.allowed && ruling.retry_ms >= top.until_ms {
-            ruling.retry_ms = self.retry_ms(counters, cost, top.until_ms);
+            ruling.retry_ms = self.retry_ms(counters, cost, count, top.until_ms);
         }
         Ok(Decided { decision, is_changed, holds })
     }
 
-    /// What a reservation holds in a limit, in which it has just been counted.
-    fn hold(
-        &self,
-        counters: &Counters,
-        limit: &Limit,
-        reserved: u64,
-        mark: Mark,
-        now_ms: u64,
-    ) -> Hold {
-        let tally = counters.get(limit, self.is_guide(), now_ms);
-        let is_guide = tally.map_or(self.is_guide(), |tally| tally.is_guide);
-        let mark = tally.filter(|_| reserved > 0).map(|tally| {
-            let until_ms = match &tally.counter {
-                Counter::Concurrency(_) => mark.until_ms,
-                // What others have used may be given back.
-                Counter::TokenBucket(bucket) => now_ms.saturating_add(bucket.refill_ms(reserved)),
-                window => window.ends_ms(),
-            };
-            Mark { until_ms, ..mark }
-        });
-        Hold { limit: limit.clone(), is_guide, reserved, requests: reserved, mark }
-    }
-
     /// When the layers that are left at `from_ms` admit a request, if no others come.
-    fn retry_ms(&self, counters: &Counters, cost: &Cost, mut from_ms: u64) -> u64 {
+    fn retry_ms(&self, counters: &Counters, cost: &Cost, count: Count, mut from_ms: u64) -> u64 {
         for Layer { effect, until_ms } in self.layers() {
             let retry_ms = match effect {
                 _ if until_ms <= from_ms => continue,
@@ -221,9 +200,8 @@ impl<'a> Rule<'a> {
                 // Waiting does not help a cost that can never fit. It gets its error then.
                 Effect::Limits(limits) if !can_admit(limits, cost) => from_ms,
                 Effect::Limits(limits) => {
-                    let rule = |limit| {
-                        counters.ruling(self, limit, (cost.of(limit), Count::Checked), from_ms)
-                    };
+                    let rule =
+                        |limit| counters.ruling(self, limit, (cost.of(limit), count), from_ms);
                     limits.iter().map(|limit| rule(limit).0.retry_ms).fold(from_ms, u64::max)
                 }
             };

@@ -44,6 +44,7 @@ pub(crate) fn never_fits(
 pub(crate) fn wait_for_all(
     tx: &Transaction,
     checks: &[Check],
+    count: Count,
     decisions: &mut [Decision],
 ) -> io::Result<()> {
     if checks.len() == 1 {
@@ -61,10 +62,10 @@ pub(crate) fn wait_for_all(
     let Some(longest) = refused.max_by_key(|ruling| ruling.retry_ms) else { return Ok(()) };
     for _ in 0..TRIALS_MAX {
         let at_ms = longest.retry_ms;
-        let waits = trial(&tx.rows, checks, cells.clone(), Count::Hit, at_ms)?;
+        let waits = trial(&tx.rows, checks, cells.clone(), count, at_ms)?;
         let next_ms = waits.iter().map(|wait| wait.retry_ms).fold(at_ms, u64::max);
         // Waiting does not help what can never fit. It gets its error then.
-        if next_ms == at_ms || never_fits(&tx.rows, checks, Count::Hit, at_ms)?.is_some() {
+        if next_ms == at_ms || never_fits(&tx.rows, checks, count, at_ms)?.is_some() {
             break;
         }
         longest.retry_ms = next_ms;

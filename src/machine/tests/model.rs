@@ -560,8 +560,7 @@ impl Model {
             let history = &self.cells[&(object.id, identifier.clone())].limits[&limit.name];
             Mark { until_ms: history.window_ms.map_or(mark.until_ms, |window| window.1), ..mark }
         });
-        let is_guide = limit.name.is_none();
-        let holds = vec![Hold { limit, is_guide, reserved: requests, requests, mark }];
+        let holds = vec![Hold { limit, reserved: requests, requests, mark }];
         Part { object, identifier, policy: None, holds }
     }
 

@@ -302,7 +302,7 @@ fn set_exception() -> impl Strategy<Value = SetException> {
 /// Several checks together, most of them reserved. Their windows are fixed, or they count concurrent requests.
 fn check_all() -> impl Strategy<Value = CheckAll> {
     let limits = prop_oneof![
-        2 => guide(),
+        2 => limits().prop_map(|limits| Limits::from(limits[0].clone())),
         1 => Just(Limits::from(Limit {
             algorithm: Algorithm::Concurrency,
             name: Some("jobs".to_owned()),
