@@ -212,7 +212,8 @@ pub(super) fn shown(decision: &Decision) -> api::Decision {
     let shown = |ruling: &Ruling| {
         let Ruling { allowed, remaining, reset_ms, retry_ms, .. } = *ruling;
         // Rounded up, and at least one second.
-        let seconds = || retry_ms.saturating_sub(decision.now_ms).div_ceil(1000).max(1);
+        let seconds =
+            || retry_ms.min(TIME_MS_MAX).saturating_sub(decision.now_ms).div_ceil(1000).max(1);
         let retry_after = (!allowed).then(seconds);
         // After a large charge, a limit may need longer than a calendar has years.
         let reset_time = reset_ms.min(TIME_MS_MAX);

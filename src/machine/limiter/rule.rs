@@ -184,14 +184,20 @@ impl<'a> Rule<'a> {
         let Decision { ruling, would_refuse, .. } = &mut decision;
         if !ruling.allowed && self.is_shadow() {
             (ruling.allowed, ruling.retry_ms, *would_refuse) = (true, now_ms, true);
-        } else if !ruling.allowed && ruling.retry_ms >= top.until_ms {
-            ruling.retry_ms = self.retry_ms(counters, cost, count, top.until_ms);
+        } else if !ruling.allowed && comeback_ms(ruling.retry_ms, now_ms) >= top.until_ms {
+            ruling.retry_ms = self.retry_ms(counters, (cost, count), top.until_ms, now_ms);
         }
         Ok(Decided { decision, is_changed, holds })
     }
 
-    /// When the layers that are left at `from_ms` admit a request, if no others come.
-    fn retry_ms(&self, counters: &Counters, cost: &Cost, count: Count, mut from_ms: u64) -> u64 {
+    /// When the layers that are left at `from_ms` admit a request, if no others come. It was refused at `now_ms`.
+    fn retry_ms(
+        &self,
+        counters: &Counters,
+        (cost, count): (&Cost, Count),
+        mut from_ms: u64,
+        now_ms: u64,
+    ) -> u64 {
         for Layer { effect, until_ms } in self.layers() {
             let retry_ms = match effect {
                 _ if until_ms <= from_ms => continue,
@@ -205,7 +211,7 @@ impl<'a> Rule<'a> {
                     limits.iter().map(|limit| rule(limit).0.retry_ms).fold(from_ms, u64::max)
                 }
             };
-            if retry_ms < until_ms {
+            if comeback_ms(retry_ms, now_ms) < until_ms {
                 return retry_ms;
             }
             from_ms = until_ms;
@@ -230,6 +236,12 @@ impl<'a> Rule<'a> {
             _ => Err(Refusal::CostExceedsLimit),
         }
     }
+}
+
+/// When a client comes back that is told at `now_ms` to wait until `retry_ms`: waits are told in whole seconds.
+pub(super) fn comeback_ms(retry_ms: u64, now_ms: u64) -> u64 {
+    let seconds = retry_ms.saturating_sub(now_ms).div_ceil(1000).max(1);
+    now_ms.saturating_add(seconds.saturating_mul(1000))
 }
 
 fn can_admit(limits: &[Limit], cost: &Cost) -> bool {

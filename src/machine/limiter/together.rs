@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
+use super::rule::comeback_ms;
 use super::{Count, Counter, Counters, Place, Rule};
 use crate::Transaction;
 use crate::command::Check;
@@ -13,8 +14,9 @@ use crate::object::ObjectId;
 use crate::outcome::Decision;
 use crate::table::View;
 
-/// Bounds the work for one refusal. Two are enough, and one or two more for each exception that ends meanwhile.
-const TRIALS_MAX: usize = 32;
+/// Two trials are enough, and one or two more for each exception that ends meanwhile. But one bucket under two rates may
+/// need any number. So after this many, each of as many more doubles the wait.
+const EXACT_TRIALS_MAX: usize = 24;
 
 /// Counters by limiter and identifier.
 type Cells<'a> = BTreeMap<(ObjectId, &'a str), Counters>;
@@ -60,15 +62,16 @@ pub(crate) fn wait_for_all(
     let rulings = decisions.iter_mut().map(|decision| &mut decision.ruling);
     let refused = rulings.filter(|ruling| !ruling.allowed);
     let Some(longest) = refused.max_by_key(|ruling| ruling.retry_ms) else { return Ok(()) };
-    for _ in 0..TRIALS_MAX {
-        let at_ms = longest.retry_ms;
+    for trials in 0..2 * EXACT_TRIALS_MAX {
+        let at_ms = comeback_ms(longest.retry_ms, tx.now_ms());
         let waits = trial(&tx.rows, checks, cells.clone(), count, at_ms)?;
         let next_ms = waits.iter().map(|wait| wait.retry_ms).fold(at_ms, u64::max);
         // Waiting does not help what can never fit. It gets its error then.
         if next_ms == at_ms || never_fits(&tx.rows, checks, count, at_ms)?.is_some() {
             break;
         }
-        longest.retry_ms = next_ms;
+        let least_ms = if trials < EXACT_TRIALS_MAX { 0 } else { at_ms - tx.now_ms() };
+        longest.retry_ms = next_ms.max(at_ms.saturating_add(least_ms));
     }
     Ok(())
 }

@@ -522,6 +522,11 @@ impl Oracle {
         if all.any(|one| is_concurrent(one) || one.requests == 0) {
             return Ok(());
         }
+        // Clients are told whole seconds. Where other limits cannot come in between, each ms is right.
+        let is_plain =
+            matches!(requests, [one] if self.exceptions[usize::from(one.identifier)].is_empty());
+        let (now_ms, unit_ms) = (self.server.now_ms, if is_plain { 1 } else { 1000 });
+        let retry_ms = now_ms + (retry_ms - now_ms).max(1).next_multiple_of(unit_ms);
         prop_assert_ne!(is_admitted(retry_ms), Some(false), "at its retry time, {}", retry_ms);
         let is_held = |made: &Made| made.state == ReservationState::Held;
         // One bucket under two rates at once may be told to wait for the slower one.
@@ -532,9 +537,9 @@ impl Oracle {
         };
         if !self.reservations.iter().any(is_held)
             && !requests.iter().any(is_mixed)
-            && retry_ms > self.server.now_ms
+            && retry_ms > now_ms + unit_ms
         {
-            prop_assert_ne!(is_admitted(retry_ms - 1), Some(true), "before its retry time");
+            prop_assert_ne!(is_admitted(retry_ms - unit_ms), Some(true), "before its retry time");
         }
         Ok(())
     }
