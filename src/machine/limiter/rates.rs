@@ -16,6 +16,8 @@ const PAST_MAX: usize = 16;
 /// Where a rate comes from. Of two at the same time, the greater one applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Source {
+    /// The slowest of several that are no longer remembered one by one. No faster rate applies during it.
+    Merged,
     /// The policy.
     Policy,
     /// An exception without an end.
@@ -36,6 +38,17 @@ struct Rate {
     /// In ms since the Unix epoch.
     during_ms: Range<u64>,
     source: Source,
+}
+
+impl Rate {
+    /// Takes in the time of a rate of the same bucket that has ended earlier.
+    fn merge(&mut self, older: &Self) {
+        if (older.source, older.during_ms.end) != (self.source, self.during_ms.start) {
+            self.source = Source::Merged;
+        }
+        self.limit.requests = self.limit.requests.min(older.limit.requests);
+        self.during_ms.start = self.during_ms.start.min(older.during_ms.start);
+    }
 }
 
 /// Limits of buckets, each with the time in which it applies.
@@ -64,11 +77,24 @@ impl Rates {
         }
     }
 
-    /// The same for limits that have ended. Forgets the oldest ones.
+    /// The same for limits that have ended. If there are too many, old ones are merged, so that a bucket may get too
+    /// little, and not too much.
     pub(crate) fn add_past(&mut self, limits: &[Limit], during_ms: &Range<u64>, source: Source) {
         self.add(limits, during_ms, source);
         self.0.sort_by_key(|rate| rate.during_ms.end);
-        self.0.drain(..self.0.len().saturating_sub(PAST_MAX));
+        while self.0.len() > PAST_MAX {
+            let next_of = |at: usize| {
+                let shares = |next: &usize| self.0[*next].limit.shares_count(&self.0[at].limit);
+                Some((at, (at + 1..self.0.len()).find(shares)?))
+            };
+            match (0..self.0.len()).find_map(next_of) {
+                Some((at, next)) => {
+                    let older = self.0.remove(at);
+                    self.0[next - 1].merge(&older);
+                }
+                None => drop(self.0.remove(0)),
+            }
+        }
     }
 
     pub(super) fn extend(&mut self, other: &Self) {
@@ -84,9 +110,11 @@ impl Rates {
         let ends: BTreeSet<u64> = changes.chain([during_ms.end.max(during_ms.start)]).collect();
         let (mut refilled, mut from_ms) = (0u128, during_ms.start);
         for to_ms in ends {
-            let rate = rates().filter(|one| one.during_ms.contains(&from_ms));
-            let rate = rate.max_by_key(|one| one.source);
-            let requests = rate.map_or(otherwise, |rate| rate.limit.requests.max(1));
+            let then = || rates().filter(|one| one.during_ms.contains(&from_ms));
+            let top = then().max_by_key(|one| one.source);
+            let merged = then().filter(|one| one.source == Source::Merged);
+            let requests = merged.chain(top).map(|rate| rate.limit.requests.max(1)).min();
+            let requests = requests.unwrap_or(otherwise);
             refilled = refilled.saturating_add(u128::from(to_ms - from_ms) * u128::from(requests));
             from_ms = to_ms;
         }
