@@ -31,6 +31,9 @@ pub struct TokenBucket {
     /// Whether it is kept until a rate of 1 would have refilled it, in case its rate is lowered. True once a policy, or a
     /// limit with a `burst`, has counted here.
     pub is_kept: bool,
+    /// When a policy's rate will have refilled what was used at its last request, in ms since the Unix epoch. A `config`
+    /// cannot refill that any faster.
+    pub policy_until_ms: u64,
     /// Its open reservations.
     pub holds: Holds,
 }
@@ -96,8 +99,11 @@ pub(super) fn take(
     let mut bucket = state.unwrap_or_default();
     let ends_ms = bucket.ends_ms().max(now_ms);
     // The bounds of limits in the log are not checked again.
-    let (window_ms, requests) = (limit.window_ms.max(1), limit.requests.max(1));
+    let (window_ms, mut requests) = (limit.window_ms.max(1), limit.requests.max(1));
     let rates = rule.and_then(Rule::rates);
+    if rates.is_none() && bucket.at_ms < bucket.policy_until_ms {
+        requests = requests.min(bucket.requests);
+    }
     let refill = match &rates {
         Some(rates) if bucket.used > 0 => {
             rates.refilled(limit, &(bucket.at_ms..now_ms), bucket.requests.min(requests))
@@ -126,6 +132,9 @@ pub(super) fn take(
     let ruling = Ruling { allowed, limit: limit.capacity(), remaining, reset_ms, retry_ms };
     if is_counted {
         bucket.holds.rise(before, after - before, count.reservation());
+        if rates.is_some() {
+            bucket.policy_until_ms = reset_ms;
+        }
     }
     (ruling, is_counted.then_some(bucket))
 }
