@@ -266,7 +266,7 @@ pub struct Limiter {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct LimitCount {
-    /// The limit's name; null for the limit without one.
+    /// The limit's name; null for a limit without one.
     pub name: Option<String>,
     /// How requests are counted.
     pub algorithm: Algorithm,

@@ -155,7 +155,7 @@ pub const TABLES: &[Table] = &[
         setting("standard_headers", Kind::Text, Default::Said("only the `X-RateLimit-` headers"),
             Bounds::Said("`draft-12`"),
             "Answers to checks also have the headers `RateLimit` and `RateLimit-Policy`, as this revision of the IETF's \
-             draft defines them. In them, a limit without a name is called `default`.",
+             draft defines them. In them, a limit without a name is called `default`, a second one `default-2`.",
             |of, _| text(of.standard_headers?.name())),
         setting("insecure", Kind::Switch, Default::InForce, Bounds::Any,
             "Allow other machines to connect without TLS or tokens, as `serve --insecure` does.",

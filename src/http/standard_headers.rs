@@ -38,8 +38,14 @@ impl StandardHeaders {
         now_ms: u64,
     ) {
         let (mut policy, mut available) = (String::new(), String::new());
+        let mut unnamed = 0;
         let mut add = |name: Option<&str>, limit: u64, ruling: &api::Ruling| {
-            let name = quoted(name.unwrap_or("default"));
+            unnamed += usize::from(name.is_none());
+            let name = match (name, unnamed) {
+                (Some(name), _) => quoted(name),
+                (None, 1) => quoted("default"),
+                (None, _) => quoted(&format!("default-{unnamed}")),
+            };
             let wait_ms = ruling.reset_time.saturating_sub(now_ms);
             let seconds = ruling.retry_after.unwrap_or_else(|| wait_ms.div_ceil(1000).max(1));
             let comma = if policy.is_empty() { "" } else { ", " };
@@ -100,10 +106,17 @@ mod tests {
         let limits = vec![
             named(Some("a\"é"), u64::MAX, ruling(0, 9_000, Some(3))),
             named(None, 5, ruling(5, 0, None)),
+            named(None, 7, ruling(6, 0, None)),
         ];
         let shown = api::Decision { limits, ..shown };
         StandardHeaders::Draft12.add(&mut headers, 100, &shown, 1_000);
-        assert_eq!(headers[POLICY], r#""a\"%C3%A9";q=999999999999999, "default";q=5"#);
-        assert_eq!(headers[AVAILABLE], r#""a\"%C3%A9";a=0;w=3, "default";a=5;w=1"#);
+        assert_eq!(
+            headers[POLICY],
+            r#""a\"%C3%A9";q=999999999999999, "default";q=5, "default-2";q=7"#
+        );
+        assert_eq!(
+            headers[AVAILABLE],
+            r#""a\"%C3%A9";a=0;w=3, "default";a=5;w=1, "default-2";a=6;w=1"#
+        );
     }
 }

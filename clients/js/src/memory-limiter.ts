@@ -2,7 +2,7 @@
 
 import { notInMemory, Problem } from "./memory-problem.js";
 import {
-  checkConfig, checkCost, type Cost, type LimitResult, type Limits, type RateLimitConfig, type RateLimitResult,
+  checkConfig, checkCost, type Cost, type LimitResult, type Limits, type RateLimitConfig, type RateLimitResult, windowOf,
 } from "./rate-limit.js";
 
 interface Window {
@@ -10,6 +10,14 @@ interface Window {
   startMs: number;
   /** The latest end that an answer has told. */
   endMs: number;
+}
+
+/** A window, and the limit that it belongs to. */
+interface Count {
+  limit: RateLimitConfig;
+  /** Whether only single limits without a name have counted here. As in the guide, the next may bring another window. */
+  isGuide: boolean;
+  window: Window;
 }
 
 /** A request to count, as the body of a check has it. */
@@ -27,24 +35,34 @@ interface Ruling {
 
 /** The windows of one object. */
 export class MemoryLimiter {
-  /** By identifier, and then by the name of the limit. */
-  readonly #windows = new Map<unknown, Map<string | undefined, Window>>();
+  /** By identifier. */
+  readonly #counts = new Map<unknown, Count[]>();
 
   /** Counts a request in all of its limits, or in none. A charge is always counted. */
   count({ identifier, config, cost = 1 }: Counted, isCharge: boolean, nowMs: number): RateLimitResult {
     const limits = [checkConfig(config)].flat();
     checkCost("cost", cost);
-    const windows = this.#windows.get(identifier) ?? new Map<string | undefined, Window>();
+    const counts = this.#live(identifier, nowMs);
+    const isGuide = limits.length === 1 && limits[0]!.name === undefined;
+    const countOf = (limit: RateLimitConfig) =>
+      counts.find((one) => one.limit.name === limit.name && windowOf(one.limit) === windowOf(limit)) ??
+      counts.find((one) => isGuide && one.isGuide);
     const costOf = ({ name }: RateLimitConfig) => costIn(cost, name, isCharge ? 0 : 1);
     refuseUnsupported(limits);
     refuseImpossible(limits, cost, isCharge ? () => 0 : costOf);
-    const rule = (limit: RateLimitConfig, own: number) => take(windows.get(limit.name), limit, own, isCharge, nowMs);
+    const rule = (limit: RateLimitConfig, own: number) => take(countOf(limit)?.window, limit, own, isCharge, nowMs);
     let rulings = limits.map((limit) => rule(limit, costOf(limit)));
     if (rulings.some(({ result }) => !result.allowed)) {
       rulings = rulings.map((ruling, index) => (ruling.result.allowed ? rule(limits[index]!, 0) : ruling));
     }
-    rulings.forEach(({ window }, index) => window && windows.set(limits[index]!.name, window));
-    this.#windows.set(identifier, windows);
+    for (const [index, { window }] of rulings.entries()) {
+      if (window === undefined) continue;
+      const limit = limits[index]!;
+      const old = countOf(limit);
+      if (old === undefined) counts.push({ limit, isGuide, window });
+      else Object.assign(old, { limit, isGuide: isGuide && old.isGuide, window });
+    }
+    this.#counts.set(identifier, counts);
     const results = rulings.map(({ result }) => result);
     const { name, limit, ...decided } = deciding(results);
     return results.length === 1 ? decided : { ...decided, limits: results };
@@ -53,8 +71,7 @@ export class MemoryLimiter {
   /** Returns how many requests were given back. */
   refund({ identifier, amount }: { identifier?: unknown; amount?: unknown }, nowMs: number): number {
     checkCost("amount", amount as Cost);
-    const given = [...(this.#windows.get(identifier) ?? [])].map(([name, window]) => {
-      if (window.endMs <= nowMs) return 0;
+    const given = this.#live(identifier, nowMs).map(({ limit: { name }, window }) => {
       const back = Math.min(window.count, costIn(amount as Cost, name, 0));
       window.count -= back;
       return back;
@@ -63,7 +80,11 @@ export class MemoryLimiter {
   }
 
   reset({ identifier }: { identifier?: unknown }): void {
-    this.#windows.delete(identifier);
+    this.#counts.delete(identifier);
+  }
+
+  #live(identifier: unknown, nowMs: number): Count[] {
+    return (this.#counts.get(identifier) ?? []).filter(({ window }) => nowMs < window.endMs);
   }
 }
 
@@ -108,7 +129,7 @@ function take(
   const wait = allowed ? {} : { retryAfter: Math.ceil((resetTime - nowMs) / 1000) };
   return {
     result: { name: name ?? null, limit: requests, allowed, remaining, resetTime, ...wait },
-    window: isCounted || open ? { count, startMs, endMs: Math.max(endMs, resetTime) } : undefined,
+    window: isCounted || (open && endMs < resetTime) ? { count, startMs, endMs: Math.max(endMs, resetTime) } : undefined,
   };
 }
 

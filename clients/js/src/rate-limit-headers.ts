@@ -60,19 +60,25 @@ function standardHeadersOf(
 ): Record<string, string> {
   checkStandardHeaders(standardHeaders);
   const states = result.limits ?? [{ ...result, name: config[0]?.name ?? null }];
-  const available = states.map((state) => {
-    return item(state.name ?? type, { a: state.remaining, w: secondsUntilMore(state) });
+  const available = states.map((state, index) => {
+    return item(nameAt(states, index, type), { a: state.remaining, w: secondsUntilMore(state) });
   });
-  const policies = config.map(({ name = type, requests, windowMs, algorithm }) => {
+  const policies = config.map(({ requests, windowMs, algorithm }, index) => {
     // A day or a month of the calendar has no fixed length.
     const window = windowMs === undefined ? {} : { w: Math.ceil(windowMs / 1000) };
     const unit = algorithm === "concurrency" ? ';qu="concurrent-requests"' : "";
-    return item(name, { q: requests, ...window }) + unit;
+    return item(nameAt(config, index, type), { q: requests, ...window }) + unit;
   });
   return {
     ...(policies.length === 0 ? {} : { "RateLimit-Policy": policies.join(", ") }),
     RateLimit: available.join(", "),
   };
+}
+
+/** Limits without a name are called `type`, `type-2` and so on. */
+function nameAt(limits: readonly { name?: string | null | undefined }[], index: number, type: string): string {
+  const number = limits.slice(0, index + 1).filter(({ name }) => typeof name !== "string").length;
+  return limits[index]?.name ?? (number === 1 ? type : `${type}-${number}`);
 }
 
 /** At least 1, and for a refused request the same as `Retry-After`. */

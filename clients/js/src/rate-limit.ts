@@ -33,7 +33,7 @@ interface LimitMembers {
 export type RateLimitConfig = LimitMembers &
   ({ windowMs: number } | { period: "day" | "month" } | { algorithm: "concurrency" });
 
-/** A limit, or 1 to 8 with different names. */
+/** A limit, or 1 to 8 with different names or windows. */
 export type Limits = RateLimitConfig | readonly RateLimitConfig[];
 
 /** How many requests a check counts as: a number, or one for each limit name. */
@@ -73,7 +73,7 @@ export interface RateLimitResult {
 /** The result of one of several limits. */
 export interface LimitResult
   extends Pick<RateLimitResult, "allowed" | "remaining" | "resetTime" | "retryAfter"> {
-  /** `null` for the limit without a name. */
+  /** `null` for a limit without a name. */
   name: string | null;
   /** The most requests that are admitted at once. */
   limit: number;
@@ -92,8 +92,8 @@ const LIMIT_NAME_BYTES_MAX = 64;
 /**
  * Counts a request of `identifier` against the limit of this `type` (guide, "Rate Limiter" and
  * "Naming Strategies"). `type` is a name that you choose. Limits with the same `type` share one
- * count. `config` is a limit, or an array of 1 to 8 limits with different names: the request is
- * counted in all of them, or in none. Without a `config`, the cluster applies its stored policy for
+ * count. `config` is a limit, or an array of 1 to 8 limits with different names or windows: the
+ * request is counted in all of them, or in none. Without a `config`, the cluster applies its stored policy for
  * `type` (`tallykeep policy`).
  *
  * `cost` is how many requests it counts as: 1 by default. It is a number, or an object with a number
@@ -345,10 +345,16 @@ export function checkConfig(config: Limits): Limits {
   if (first === undefined || limits.length > LIMITS_MAX) {
     throw new TypeError(`config must have 1 to ${LIMITS_MAX} limits`);
   }
-  if (new Set(limits.map(({ name }) => name)).size < limits.length) {
-    throw new TypeError("the limits of config must have different names; one can be without");
+  const keys = limits.map((limit) => limit.name ?? `\0${windowOf(limit)}`);
+  if (new Set(keys).size < limits.length) {
+    throw new TypeError("the limits of config must have different names, or without names different windows");
   }
   return limits.length === 1 ? first : limits;
+}
+
+/** The algorithm and window of a limit. Limits share a count if these and their names are the same. */
+export function windowOf({ algorithm = "fixed-window", windowMs, period, timeZone = "UTC" }: RateLimitConfig): string {
+  return [algorithm, windowMs, period, timeZone].join();
 }
 
 export function checkCost(name: string, cost: Cost): void {

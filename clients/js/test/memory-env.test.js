@@ -35,6 +35,11 @@ const calls = {
   "a limit of 0": (env) => times(2, () => checkRateLimit(env, "a", "zero", { ...HOURLY, requests: 0 })),
   "a cost": (env) => times(4, (index) => checkRateLimit(env, "a", "cost", HOURLY, [2, 2, 0, 1][index])),
   "a look at nothing": (env) => times(2, () => checkRateLimit(env, "a", "look", HOURLY, 0)),
+  "limits without names": async (env) => [
+    ...(await times(4, () => checkRateLimit(env, "a", "unnamed", [HOURLY, { requests: 5, windowMs: 2 * HOUR_MS }]))),
+    await checkRateLimit(env, "a", "unnamed", { requests: 5, windowMs: 2 * HOUR_MS }),
+    await checkRateLimit(env, "a", "unnamed", { requests: 5, windowMs: 3 * HOUR_MS }),
+  ],
   "a cost that no window admits": (env) => checkRateLimit(env, "a", "cost", HOURLY, 4),
   "several limits": (env) =>
     times(4, () => checkRateLimit(env, "a", "several", [HOURLY, MINUTELY, TOKENS], { tokens: 40 })),

@@ -310,6 +310,8 @@ test("the headers of the IETF's draft name each limit, what is left of it, and f
   // The policy is the cluster's own.
   assert.deepEqual(standard(allowed), [undefined, '"api";a=99;w=42']);
   const limits = [{ name: null, limit: 100, ...allowed }, { name: "tokens", limit: 20, ...denied }];
+  const [unnamed] = standard(allowed, [CONFIG, { requests: 900, windowMs: 3_600_000 }]);
+  assert.equal(unnamed, '"api";q=100;w=60, "api-2";q=900;w=3600');
   const bucket = { requests: 9_000, windowMs: 60_000, algorithm: "token-bucket", burst: 20, name: "tokens" };
   assert.deepEqual(standard({ ...denied, limits }, [CONFIG, bucket]), [
     '"api";q=100;w=60, "tokens";q=9000;w=60',

@@ -79,10 +79,10 @@ def test_a_check_may_have_several_limits_and_a_cost() -> None:
 
 def test_a_limit_may_be_of_a_period_or_of_requests_at_the_same_time() -> None:
     berlin = Limit(9, period="month", time_zone="Europe/Berlin", name="month")
-    limits = [berlin, Limit(3, period="day", name="day"), Limit(2, algorithm="concurrency")]
+    limits = [berlin, Limit(3, period="day"), Limit(2, algorithm="concurrency")]
     assert checked("i", None, None, None, limits)["config"] == [
         {"requests": 9, "period": "month", "timeZone": "Europe/Berlin", "name": "month"},
-        {"requests": 3, "period": "day", "name": "day"},
+        {"requests": 3, "period": "day"},
         {"requests": 2, "algorithm": "concurrency"},
     ]
 

@@ -256,6 +256,7 @@ mod tests {
         for type_ in ["".to_owned(), "x".repeat(513), "é".repeat(257)] {
             assert!(reset("i", Some(&type_)).is_err());
         }
+        assert!(check("i", None, [Limit::new(1, 1), Limit::new(1, 2)], None).is_ok());
         let most = Limit::new((1 << 53) - 1, 34_560_000_000);
         assert!(check("i", Some(&"x".repeat(512)), most, None).is_ok());
     }

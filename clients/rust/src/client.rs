@@ -143,8 +143,8 @@ impl Client {
     /// Counts a request against the limiter `type:identifier`, or `identifier` without a `type_`.
     ///
     /// `type_` is a name that you choose, of 1 to 512 bytes. Limits with the same `type_` share one
-    /// count. `limits` is a [`Limit`], or up to 8 with different names: a request is counted in all of
-    /// them, or in none. With `None`, the cluster applies its stored policy for `type_`
+    /// count. `limits` is a [`Limit`], or up to 8 with different names or windows: a request is counted in
+    /// all of them, or in none. With `None`, the cluster applies its stored policy for `type_`
     /// (`tallykeep policy`), and it is an error if there is none. Outsiders may choose the `identifier`,
     /// so one that the cluster would refuse is counted under another name: an empty one becomes `-`,
     /// control characters are escaped, and a text over 512 bytes is cut and gets its digest.

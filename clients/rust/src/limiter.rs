@@ -1,6 +1,6 @@
 //! Rate limits and the decisions on requests.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::iter::{Once, once};
 use std::ops::RangeInclusive;
 
@@ -93,6 +93,15 @@ impl Limit {
         }
     }
 
+    /// Whether the cluster could not tell the two apart in one check.
+    fn is_like(&self, other: &Self) -> bool {
+        fn window(limit: &Limit) -> (Algorithm, u64, Option<Period>, &str) {
+            let zone = limit.time_zone.as_deref().unwrap_or("UTC");
+            (limit.algorithm, limit.window_ms, limit.period, zone)
+        }
+        self.name == other.name && (self.name.is_some() || window(self) == window(other))
+    }
+
     fn validate(&self) -> Result<()> {
         check_integer("requests", self.requests, 0..=REQUESTS_MAX)?;
         let has_window = self.period.is_none() && self.algorithm != Algorithm::Concurrency;
@@ -126,9 +135,9 @@ pub(crate) fn check_limits(limits: &[Limit]) -> Result<()> {
     if limits.len() > LIMITS_MAX {
         return Err(Error::argument(format!("there must be at most {LIMITS_MAX} limits")));
     }
-    let names: BTreeSet<_> = limits.iter().map(|limit| &limit.name).collect();
-    if names.len() < limits.len() {
-        return Err(Error::argument("limits must have different names; one can be without"));
+    if (0..limits.len()).any(|at| limits[..at].iter().any(|one| one.is_like(&limits[at]))) {
+        let why = "limits must have different names, or without names different windows";
+        return Err(Error::argument(why));
     }
     limits.iter().try_for_each(Limit::validate)
 }

@@ -95,9 +95,14 @@ def _limits(limits: Sequence[Limit]) -> list[dict[str, Any]]:
         raise TypeError("limits must be a list of Limit")
     if not 1 <= len(limits) <= LIMITS_MAX:
         raise ValueError(f"limits must have 1 to {LIMITS_MAX} limits")
-    if len({one.name for one in limits}) < len(limits):
-        raise ValueError("limits must have different names; one can be without")
-    return [_limit(one) for one in limits]
+    members = [_limit(one) for one in limits]
+    keys = {
+        one.name or (one.algorithm, one.window_ms, one.period, one.time_zone or "UTC")
+        for one in limits
+    }
+    if len(keys) < len(limits):
+        raise ValueError("limits must have different names, or without names different windows")
+    return members
 
 
 def _limit(limit: Limit) -> dict[str, Any]:

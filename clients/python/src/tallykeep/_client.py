@@ -80,8 +80,8 @@ class Client:
                 ``limits``, the limit is the policy that the cluster keeps for ``type``
                 (``tallykeep policy``).
             window_ms: how long a window is: 1 to 34,560,000,000 (400 days).
-            limits: 1 to 8 limits with different names, in the place of ``requests`` and
-                ``window_ms``. The request is counted in all of them, or in none.
+            limits: 1 to 8 limits with different names or windows, in the place of ``requests``
+                and ``window_ms``. The request is counted in all of them, or in none.
             cost: how many requests it counts as: 0 to 2^53-1, or a number for each limit name, such
                 as ``{"tokens": 1800}``. Limits that are not in it count 1. With 0, nothing is
                 counted, and the answer only shows whether a request would be allowed.

@@ -52,7 +52,7 @@ class LimitDecision:
     """What one of several limits decided. See :class:`Decision`."""
 
     name: str | None
-    """The limit's name; None for the limit without one."""
+    """The limit's name; None for a limit without one."""
     limit: int
     """The most requests that are admitted at once."""
     allowed: bool
