@@ -3,7 +3,6 @@
 //! A change of a policy cannot visit its buckets. So policies and exceptions remember the rates that have ended, and a
 //! bucket catches up when it is next used.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
@@ -31,13 +30,13 @@ pub enum Source {
     },
 }
 
-/// The limit of a bucket, for some time.
+/// A limit, for some time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Rate {
-    limit: Limit,
+pub(super) struct Rate<L = Limit> {
+    pub(super) limit: L,
     /// In ms since the Unix epoch.
-    during_ms: Range<u64>,
-    source: Source,
+    pub(super) during_ms: Range<u64>,
+    pub(super) source: Source,
 }
 
 impl Rate {
@@ -62,7 +61,7 @@ impl Rates {
     }
 
     /// Adds the buckets among `limits`.
-    pub(crate) fn add(&mut self, limits: &[Limit], during_ms: &Range<u64>, source: Source) {
+    fn add(&mut self, limits: &[Limit], during_ms: &Range<u64>, source: Source) {
         let is_bucket = |limit: &&Limit| limit.algorithm == Algorithm::TokenBucket;
         for limit in limits.iter().filter(is_bucket).filter(|_| !during_ms.is_empty()) {
             let goes_on = |one: &&mut Rate| {
@@ -97,27 +96,36 @@ impl Rates {
         }
     }
 
-    pub(super) fn extend(&mut self, other: &Self) {
-        self.0.extend_from_slice(&other.0);
+    pub(super) fn iter(&self) -> impl Iterator<Item = Rate<&Limit>> + Clone {
+        self.0.iter().map(|Rate { limit, during_ms, source }| Rate {
+            limit,
+            during_ms: during_ms.clone(),
+            source: *source,
+        })
     }
+}
 
-    /// What the bucket of `limit` has got in this time, in units of 1/`windowMs` request. Where no rate is known, it gets
-    /// `otherwise` in each ms.
-    pub(super) fn refilled(&self, limit: &Limit, during_ms: &Range<u64>, otherwise: u64) -> u128 {
-        let rates = || self.0.iter().filter(|rate| rate.limit.shares_count(limit));
-        let changes = rates().flat_map(|rate| [rate.during_ms.start, rate.during_ms.end]);
-        let changes = changes.filter(|at_ms| during_ms.contains(at_ms));
-        let ends: BTreeSet<u64> = changes.chain([during_ms.end.max(during_ms.start)]).collect();
-        let (mut refilled, mut from_ms) = (0u128, during_ms.start);
-        for to_ms in ends {
-            let then = || rates().filter(|one| one.during_ms.contains(&from_ms));
-            let top = then().max_by_key(|one| one.source);
-            let merged = then().filter(|one| one.source == Source::Merged);
-            let requests = merged.chain(top).map(|rate| rate.limit.requests.max(1)).min();
-            let requests = requests.unwrap_or(otherwise);
-            refilled = refilled.saturating_add(u128::from(to_ms - from_ms) * u128::from(requests));
-            from_ms = to_ms;
-        }
-        refilled
+/// What the bucket of `limit` has got from `rates` in this time, in units of 1/`windowMs` request. Where no rate is known,
+/// it gets `otherwise` in each ms.
+pub(super) fn refilled<'a>(
+    rates: impl Iterator<Item = Rate<&'a Limit>> + Clone,
+    limit: &Limit,
+    during_ms: &Range<u64>,
+    otherwise: u64,
+) -> u128 {
+    let rates =
+        rates.filter(|rate| during_ms.start < rate.during_ms.end && rate.limit.shares_count(limit));
+    let (mut refilled, mut from_ms) = (0u128, during_ms.start);
+    while from_ms < during_ms.end {
+        let changes = rates.clone().flat_map(|rate| [rate.during_ms.start, rate.during_ms.end]);
+        let to_ms = changes.filter(|at_ms| from_ms < *at_ms).fold(during_ms.end, u64::min);
+        let then = rates.clone().filter(|one| one.during_ms.contains(&from_ms));
+        let top = then.clone().max_by_key(|one| one.source);
+        let merged = then.filter(|one| one.source == Source::Merged);
+        let requests = merged.chain(top).map(|rate| rate.limit.requests.max(1)).min();
+        let requests = u128::from(requests.unwrap_or(otherwise));
+        refilled = refilled.saturating_add(u128::from(to_ms - from_ms) * requests);
+        from_ms = to_ms;
     }
+    refilled
 }

@@ -6,7 +6,7 @@ use common::limit::{Algorithm, Cost, Limit, Limits};
 use common::limits::REQUESTS_MAX;
 
 use super::counters::Counters;
-use super::rates::{Rates, Source};
+use super::rates::{Rate, Source};
 use super::{Count, Hold};
 use crate::command::{Check, CheckLimits};
 use crate::object::NamespaceId;
@@ -112,17 +112,17 @@ impl<'a> Rule<'a> {
             && count.reservation().is_none()
     }
 
-    /// The rates of its buckets, now and earlier; `None` for a `config`, whose past is not known.
-    pub(super) fn rates(&self) -> Option<Rates> {
+    /// The rates of its limits, now and earlier; `None` for a `config`, whose past is not known.
+    pub(super) fn rates(&self) -> Option<impl Iterator<Item = Rate<&Limit>> + Clone> {
         let Self::Policy(policy, Exceptions { layers, past }) = self else { return None };
-        let mut rates = policy.past.clone();
-        rates.add(&policy.limits, &(policy.updated_ms..u64::MAX), Source::Policy);
-        rates.extend(past);
-        for layer in layers {
-            let during_ms = layer.updated_ms..layer.ends_ms();
-            rates.add(layer.exception.limits(), &during_ms, layer.source());
-        }
-        Some(rates)
+        let own = (&policy.limits[..], policy.updated_ms..u64::MAX, Source::Policy);
+        let layers = layers.iter().map(|layer| {
+            (layer.exception.limits(), layer.updated_ms..layer.ends_ms(), layer.source())
+        });
+        let present = layers.chain([own]).flat_map(|(limits, during_ms, source)| {
+            limits.iter().map(move |limit| Rate { limit, during_ms: during_ms.clone(), source })
+        });
+        Some(policy.past.iter().chain(past.iter()).chain(present))
     }
 
     /// The limits that apply, or that would without a block, and what each would say to the next request at `now_ms`.

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use common::limit::Limit;
 
 use super::holds::Holds;
-use super::{Count, Request, Rule};
+use super::{Count, Request, Rule, rates};
 use crate::outcome::Ruling;
 
 /// The longest time for which a refilled bucket is kept in case its rate is lowered, in ms. See [`TokenBucket::is_kept`].
@@ -101,17 +101,18 @@ pub(super) fn take(
     // The bounds of limits in the log are not checked again.
     let (window_ms, mut requests) = (limit.window_ms.max(1), limit.requests.max(1));
     let rates = rule.and_then(Rule::rates);
-    if rates.is_none() && bucket.at_ms < bucket.policy_until_ms {
+    let is_policy = rates.is_some();
+    if !is_policy && bucket.at_ms < bucket.policy_until_ms {
         requests = requests.min(bucket.requests);
     }
-    let refill = match &rates {
+    let refill = match rates {
         Some(rates) if bucket.used > 0 => {
-            rates.refilled(limit, &(bucket.at_ms..now_ms), bucket.requests.min(requests))
+            rates::refilled(rates, limit, &(bucket.at_ms..now_ms), bucket.requests.min(requests))
         }
         _ => refilled(bucket.at_ms, now_ms, requests),
     };
     let before = bucket.used.saturating_sub(refill);
-    bucket.is_kept |= rates.is_some() || limit.burst.is_some();
+    bucket.is_kept |= is_policy || limit.burst.is_some();
     (bucket.at_ms, bucket.window_ms, bucket.requests) = (now_ms, window_ms, requests);
 
     let capacity = bucket.units(limit.capacity());
@@ -132,7 +133,7 @@ pub(super) fn take(
     let ruling = Ruling { allowed, limit: limit.capacity(), remaining, reset_ms, retry_ms };
     if is_counted {
         bucket.holds.rise(before, after - before, count.reservation());
-        if rates.is_some() {
+        if is_policy {
             bucket.policy_until_ms = reset_ms;
         }
     }
