@@ -321,21 +321,6 @@ pub fn find(
     read(view, Table::Register, &keys::policy(namespace, type_))
 }
 
-/// Reads the policy of a type, and the exception that applies to an identifier at `now_ms`, if there are any.
-///
-/// # Errors
-/// If the view cannot be read or is damaged.
-pub fn of_identifier(
-    view: &dyn View,
-    namespace: NamespaceId,
-    type_: &str,
-    identifier: &str,
-    now_ms: u64,
-) -> io::Result<Option<(PolicyRecord, Option<ExceptionRecord>)>> {
-    let found = layers(view, namespace, type_, identifier, now_ms)?;
-    Ok(found.map(|(policy, all)| (policy, all.layers.into_iter().next())))
-}
-
 /// Reads the policy of a type, if there is one, and an identifier's exceptions at `now_ms`.
 ///
 /// # Errors

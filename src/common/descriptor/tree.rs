@@ -15,33 +15,31 @@ pub type Entry<'a> = (&'a [u8], &'a [u8]);
 
 /// Policies by their types, each with a `T`.
 #[derive(Debug)]
-pub struct Tree<T> {
-    domains: BTreeMap<Vec<u8>, Node<T>>,
+pub struct Tree {
+    domains: BTreeMap<Vec<u8>, Node>,
 }
 
 /// A policy that applies to a descriptor.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Found<'a, T> {
+pub struct Found<'a> {
     /// Its type.
     pub type_: &'a str,
-    /// What the tree has for it.
-    pub policy: &'a T,
     /// Whose requests it counts.
     pub identifier: String,
 }
 
 #[derive(Debug)]
-struct Node<T> {
-    policy: Option<(String, T)>,
-    keys: BTreeMap<Vec<u8>, Branches<T>>,
+struct Node {
+    type_: Option<String>,
+    keys: BTreeMap<Vec<u8>, Branches>,
 }
 
 /// The nodes for the values of one key.
 #[derive(Debug)]
-struct Branches<T> {
-    exact: BTreeMap<Vec<u8>, Node<T>>,
+struct Branches {
+    exact: BTreeMap<Vec<u8>, Node>,
     /// In the order in which they are tried; [`Value::Any`] is the last.
-    others: Vec<(Value, Node<T>)>,
+    others: Vec<(Value, Node)>,
 }
 
 /// What a type requires of a key's value.
@@ -56,16 +54,16 @@ enum Value {
     Any,
 }
 
-impl<T> Tree<T> {
+impl Tree {
     /// The tree of these types. Patterns are tried in the order in which they first appear.
-    pub fn new(policies: impl IntoIterator<Item = (String, T)>) -> Self {
+    pub fn new(types: impl IntoIterator<Item = String>) -> Self {
         let mut domains = BTreeMap::new();
-        for (type_, policy) in policies {
+        for type_ in types {
             let (domain, steps) = parse(&type_);
             if !steps.is_empty() {
                 let top = domains.entry(domain).or_insert_with(Node::new);
                 let node = steps.into_iter().fold(top, |node, (key, value)| node.add(key, value));
-                node.policy.get_or_insert((type_, policy));
+                node.type_.get_or_insert(type_);
             }
         }
         Self { domains }
@@ -73,7 +71,7 @@ impl<T> Tree<T> {
 
     /// The policies that apply to a descriptor: at most one, unless it is Kuadrant's. That has the entries of all its
     /// limits in one descriptor, and is limited by each policy whose keys and values are among them, in any order.
-    pub fn find(&self, domain: &[u8], entries: &[Entry]) -> Vec<Found<'_, T>> {
+    pub fn find(&self, domain: &[u8], entries: &[Entry]) -> Vec<Found<'_>> {
         let Some(top) = self.domains.get(domain) else { return Vec::new() };
         if !entries.iter().any(names_kuadrant_limit) {
             return top.follow(entries).into_iter().collect();
@@ -122,9 +120,9 @@ impl<T> Tree<T> {
     }
 }
 
-impl<T> Node<T> {
+impl Node {
     fn new() -> Self {
-        Self { policy: None, keys: BTreeMap::new() }
+        Self { type_: None, keys: BTreeMap::new() }
     }
 
     /// The node below this one; a new one if there is none.
@@ -143,7 +141,7 @@ impl<T> Node<T> {
     }
 
     /// The policy at the end of the path that these entries take from here.
-    fn follow(&self, entries: &[Entry]) -> Option<Found<'_, T>> {
+    fn follow(&self, entries: &[Entry]) -> Option<Found<'_>> {
         let (mut node, mut open) = (self, Vec::new());
         for (key, value) in entries {
             node = node.keys.get(*key)?.choose(value, &mut open)?;
@@ -156,7 +154,7 @@ impl<T> Node<T> {
         &'a self,
         entries: &BTreeMap<&[u8], &[u8]>,
         open: &[&[u8]],
-        found: &mut Vec<Found<'a, T>>,
+        found: &mut Vec<Found<'a>>,
     ) {
         found.extend(self.found(open));
         for (key, branches) in &self.keys {
@@ -168,15 +166,15 @@ impl<T> Node<T> {
         }
     }
 
-    fn found(&self, open: &[&[u8]]) -> Option<Found<'_, T>> {
-        let (type_, policy) = self.policy.as_ref()?;
-        Some(Found { type_, policy, identifier: identifier(open) })
+    fn found(&self, open: &[&[u8]]) -> Option<Found<'_>> {
+        let type_ = self.type_.as_ref()?;
+        Some(Found { type_, identifier: identifier(open) })
     }
 }
 
-impl<T> Branches<T> {
+impl Branches {
     /// The node for a value. Adds the value to `open` if it is counted by itself there.
-    fn choose<'a>(&self, value: &'a [u8], open: &mut Vec<&'a [u8]>) -> Option<&Node<T>> {
+    fn choose<'a>(&self, value: &'a [u8], open: &mut Vec<&'a [u8]>) -> Option<&Node> {
         self.exact.get(value).or_else(|| {
             let (required, node) = self.others.iter().find(|(one, _)| one.matches(value))?;
             open.extend(required.is_open().then_some(value));
@@ -238,12 +236,12 @@ fn names_kuadrant_limit((key, value): &Entry) -> bool {
 mod tests {
     use super::*;
 
-    fn tree(types: &[&str]) -> Tree<()> {
-        Tree::new(types.iter().map(|type_| ((*type_).to_owned(), ())))
+    fn tree(types: &[&str]) -> Tree {
+        Tree::new(types.iter().map(|type_| (*type_).to_owned()))
     }
 
     /// The types and identifiers for a descriptor of the domain `d`, such as `path=/a user=7`.
-    fn found(tree: &Tree<()>, descriptor: &str) -> String {
+    fn found(tree: &Tree, descriptor: &str) -> String {
         let entries = descriptor.split_whitespace().map(|entry| entry.split_once('=').unwrap());
         let entries: Vec<_> =
             entries.map(|(key, value)| (key.as_bytes(), value.as_bytes())).collect();

@@ -7,8 +7,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use common::descriptor::{self, DescriptorType, Found, Tree, Unit};
 use common::limit::{Cost, Limits};
 use common::limits::REQUESTS_MAX;
-use machine::policy::{self, Exception, PolicyRecord};
-use machine::{Check, CheckLimits, Decision, NamespaceId, Operation, Refund, Ruling, View};
+use machine::policy::{self, PolicyRecord};
+use machine::{
+    Check, CheckLimits, Decision, NamespaceId, Operation, Refund, Ruling, View, limiter,
+};
 
 use super::messages::{
     Code, Descriptor, DescriptorStatus, Duration, Limit, RateLimitRequest, RateLimitResponse,
@@ -20,15 +22,11 @@ use crate::target::Place;
 pub(crate) struct Trees(Mutex<BTreeMap<NamespaceId, Built>>);
 
 /// A tree, after [`policy::changes`] when it was built.
-type Built = (u64, Arc<Tree<PolicyRecord>>);
+type Built = (u64, Arc<Tree>);
 
 impl Trees {
     /// The policies that the view has now.
-    pub(super) fn of(
-        &self,
-        view: &dyn View,
-        namespace: NamespaceId,
-    ) -> io::Result<Arc<Tree<PolicyRecord>>> {
+    pub(super) fn of(&self, view: &dyn View, namespace: NamespaceId) -> io::Result<Arc<Tree>> {
         // This is read first, so that a tree is never older than its number.
         let changes = policy::changes(view)?;
         let mut trees = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -38,7 +36,7 @@ impl Trees {
         let mut all = policy::list(view)?;
         all.retain(|one| one.namespace == namespace);
         all.sort_by_key(|one| order(&one.record));
-        let tree = Arc::new(Tree::new(all.into_iter().map(|one| (one.type_, one.record))));
+        let tree = Arc::new(Tree::new(all.into_iter().map(|one| one.type_)));
         trees.insert(namespace, (changes, Arc::clone(&tree)));
         Ok(tree)
     }
@@ -166,19 +164,16 @@ fn own_limits(descriptor: &Descriptor) -> Option<Limits> {
 fn limits(
     view: &dyn View,
     namespace: NamespaceId,
-    Found { type_, policy, identifier }: &Found<PolicyRecord>,
+    Found { type_, identifier }: &Found,
     now_ms: u64,
 ) -> io::Result<Option<Limits>> {
-    let exception = match policy.exceptions {
-        0 => None,
-        _ => policy::of_identifier(view, namespace, type_, identifier, now_ms)?
-            .and_then(|(_, exception)| exception),
+    let Some(rule) = limiter::Rule::stored(view, namespace, type_, identifier, now_ms)? else {
+        // The policy has just been removed. The log will say so, and the request is matched again.
+        return Ok(Some(Limits::NONE));
     };
-    Ok(match exception.map(|record| record.exception) {
-        None => Some(policy.limits.clone()).filter(|limits| !limits.is_empty()),
-        Some(Exception::Limits(limits)) => Some(limits),
-        Some(_) => Some(Limits::NONE),
-    })
+    let is_void = matches!(&rule, limiter::Rule::Policy(policy, exceptions)
+        if policy.limits.is_empty() && exceptions.layers.is_empty());
+    Ok((!is_void).then(|| rule.applying().cloned().unwrap_or(Limits::NONE)))
 }
 
 fn code(is_allowed: bool) -> i32 {

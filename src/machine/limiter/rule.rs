@@ -32,9 +32,15 @@ struct Layer<'a> {
 
 #[derive(Clone, Copy)]
 enum Effect<'a> {
-    Limits(&'a [Limit]),
+    Limits(&'a Limits),
     Unlimited,
     Blocked,
+}
+
+impl<'a> Effect<'a> {
+    fn of(limits: &'a Limits) -> Self {
+        if limits.is_empty() { Self::Unlimited } else { Self::Limits(limits) }
+    }
 }
 
 /// A decision, with what it has done to the counters.
@@ -76,26 +82,22 @@ impl<'a> Rule<'a> {
             Self::Own(limits) => (&[][..], *limits),
             Self::Policy(record, all) => (&all.layers[..], &record.limits),
         };
-        let effect_of = move |limits| match <[Limit]>::is_empty(limits) {
-            true => Effect::Unlimited,
-            false => Effect::Limits(limits),
-        };
-        let exceptions = exceptions.iter().map(move |record| match &record.exception {
+        let exceptions = exceptions.iter().map(|record| match &record.exception {
             Exception::Blocked { until_ms } => {
                 Layer { effect: Effect::Blocked, until_ms: *until_ms }
             }
             Exception::Unlimited => Layer { effect: Effect::Unlimited, until_ms: record.ends_ms() },
             Exception::Limits(limits) => {
-                Layer { effect: effect_of(&limits[..]), until_ms: record.ends_ms() }
+                Layer { effect: Effect::of(limits), until_ms: record.ends_ms() }
             }
         });
-        exceptions.chain([Layer { effect: effect_of(&limits[..]), until_ms: u64::MAX }])
+        exceptions.chain([Layer { effect: Effect::of(limits), until_ms: u64::MAX }])
     }
 
     /// The limits of all layers.
     pub(super) fn limits(&self) -> impl Iterator<Item = &Limit> {
         self.layers().flat_map(|layer| match layer.effect {
-            Effect::Limits(limits) => limits,
+            Effect::Limits(limits) => &limits[..],
             Effect::Unlimited | Effect::Blocked => &[],
         })
     }
@@ -130,6 +132,14 @@ impl<'a> Rule<'a> {
         let Effect::Limits(limits) = self.beneath_blocks().effect else { return Vec::new() };
         let look = |limit| counters.ruling(self, limit, (0, Count::Checked), now_ms).0;
         limits.iter().map(|limit| (limit, look(limit))).collect()
+    }
+
+    /// The limits that apply; `None` if the identifier is blocked, or has no limit.
+    pub fn applying(&self) -> Option<&Limits> {
+        match self.top().effect {
+            Effect::Limits(limits) => Some(limits),
+            Effect::Unlimited | Effect::Blocked => None,
+        }
     }
 
     /// Whether a block applies.
