@@ -146,6 +146,8 @@ pub struct PoliciesRecord {
     pub exceptions: u64,
     /// Grows whenever a policy or an exception is stored or removed.
     pub changes: u64,
+    /// What `changes` was after a policy was last stored or removed.
+    pub revision: u64,
 }
 
 /// A stored policy with its namespace and type.
@@ -186,6 +188,7 @@ pub(super) fn set_at(
     }
     let mut all = all(&tx.rows)?;
     all.changes += 1;
+    all.revision = all.changes;
     match policy {
         Some(new) => {
             if !existed && all.policies >= POLICIES_MAX {
@@ -387,12 +390,12 @@ pub fn had_any(view: &dyn View) -> io::Result<bool> {
     Ok(all(view)?.changes > 0)
 }
 
-/// How often a policy or an exception was stored or removed.
+/// A number that grows whenever a policy is stored or removed.
 ///
 /// # Errors
 /// If the view cannot be read or is damaged.
-pub fn changes(view: &dyn View) -> io::Result<u64> {
-    Ok(all(view)?.changes)
+pub fn revision(view: &dyn View) -> io::Result<u64> {
+    Ok(all(view)?.revision)
 }
 
 fn all(view: &dyn View) -> io::Result<PoliciesRecord> {

@@ -17,27 +17,27 @@ use super::messages::{
 };
 use crate::target::Place;
 
-/// The policies of each namespace as a tree, with the [`policy::changes`] that it was made after.
+/// The policies of each namespace as a tree, with the [`policy::revision`] that it was made after.
 #[derive(Default)]
 pub(crate) struct Trees(Mutex<BTreeMap<NamespaceId, Built>>);
 
-/// A tree, after [`policy::changes`] when it was built.
+/// A tree, after [`policy::revision`] when it was built.
 type Built = (u64, Arc<Tree>);
 
 impl Trees {
     /// The policies that the view has now.
     pub(super) fn of(&self, view: &dyn View, namespace: NamespaceId) -> io::Result<Arc<Tree>> {
         // This is read first, so that a tree is never older than its number.
-        let changes = policy::changes(view)?;
+        let revision = policy::revision(view)?;
         let mut trees = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, tree)) = trees.get(&namespace).filter(|(known, _)| *known == changes) {
+        if let Some((_, tree)) = trees.get(&namespace).filter(|(known, _)| *known == revision) {
             return Ok(Arc::clone(tree));
         }
         let mut all = policy::list(view)?;
         all.retain(|one| one.namespace == namespace);
         all.sort_by_key(|one| order(&one.record));
         let tree = Arc::new(Tree::new(all.into_iter().map(|one| one.type_)));
-        trees.insert(namespace, (changes, Arc::clone(&tree)));
+        trees.insert(namespace, (revision, Arc::clone(&tree)));
         Ok(tree)
     }
 }

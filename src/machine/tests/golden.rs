@@ -679,7 +679,7 @@ impl Runner {
                 format!("{:?}", codec::decode::<Room>(value)?)
             }
             Table::Register if key == "policies" => {
-                let PoliciesRecord { policies, exceptions, changes } = codec::decode(value)?;
+                let PoliciesRecord { policies, exceptions, changes, .. } = codec::decode(value)?;
                 let exceptions = match exceptions {
                     0 => String::new(),
                     _ => format!(" exceptions={exceptions}"),

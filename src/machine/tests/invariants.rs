@@ -192,10 +192,11 @@ fn assert_keys(machine: &Machine, rows: &Memory) {
 /// The number of policies is right, and each of them has its own revision.
 fn assert_policies(rows: &Memory) {
     let register = rows.table(Table::Register).find(|(key, _)| *key == keys::POLICIES);
-    let PoliciesRecord { policies, exceptions, changes } =
+    let PoliciesRecord { policies, exceptions, changes, revision } =
         register.map(|(_, value)| codec::decode(value).unwrap()).unwrap_or_default();
     let stored = policy::list(rows).unwrap();
     assert_eq!(stored.len() as u64, policies, "the policies are counted");
+    assert!(stored.iter().all(|one| one.record.revision <= revision), "none is newer than all");
     assert!(policies <= limits::POLICIES_MAX, "they are bounded");
     let own = stored.iter().map(|stored| stored.record.exceptions).sum::<u64>();
     let found = rows.table(Table::Register).filter(|(key, _)| key.starts_with(b"except"));
