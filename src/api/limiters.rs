@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use common::bounded::{Name, TimeMs, TtlMs};
-use common::limit::{Algorithm, Cost, Limits, OnExpiry};
+use common::cost::Cost;
+use common::limit::{Algorithm, Limits, OnExpiry};
 
 use super::{Problem, Results};
 

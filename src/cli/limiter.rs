@@ -7,7 +7,8 @@ use serde::Serialize;
 use serde::de::IgnoredAny;
 
 use api::Refunded;
-use common::limit::{Cost, Limit, Limits, OnExpiry};
+use common::cost::Cost;
+use common::limit::{Limit, Limits, OnExpiry};
 use common::span;
 
 use super::nodes::{Nodes, key};

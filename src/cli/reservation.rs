@@ -6,7 +6,7 @@ use client::Request;
 use serde_json::json;
 
 use api::Reservation;
-use common::limit::Cost;
+use common::cost::Cost;
 use common::span;
 
 use super::nodes::Nodes;

@@ -8,6 +8,7 @@ pub mod bounded;
 pub mod calendar;
 pub mod clock;
 pub mod codec;
+pub mod cost;
 pub mod damage;
 pub mod deadline;
 pub mod descriptor;

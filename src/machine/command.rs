@@ -8,7 +8,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use common::limit::{Cost, Limits, OnExpiry};
+use common::cost::Cost;
+use common::limit::{Limits, OnExpiry};
 use tlog::SALT_BYTES;
 
 use super::domain::SetDomains;

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use common::limit::Cost;
+use common::cost::Cost;
 
 use super::object::{NamespaceId, ObjectId};
 use super::table::Write;

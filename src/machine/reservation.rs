@@ -22,7 +22,8 @@ use std::io;
 use serde::{Deserialize, Serialize};
 
 use common::codec;
-use common::limit::{Algorithm, Cost, OnExpiry};
+use common::cost::Cost;
+use common::limit::{Algorithm, OnExpiry};
 use common::limits::{self, RESERVATION_KEPT_MS, RESERVATION_LATE_MS};
 use common::limits::{RESERVATIONS_MAX, RESERVATIONS_STORED_MAX};
 

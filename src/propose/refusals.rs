@@ -131,7 +131,8 @@ impl DenyCache {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use common::limit::{Cost, Limit};
+    use common::cost::Cost;
+    use common::limit::Limit;
     use machine::{CheckLimits, Namespace};
 
     fn check(identifier: &str) -> Check {

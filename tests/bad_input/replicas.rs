@@ -10,7 +10,8 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use tallykeep::common::calendar::Period;
 use tallykeep::common::codec;
-use tallykeep::common::limit::{Algorithm, Cost, Limit, Limits, OnExpiry};
+use tallykeep::common::cost::Cost;
+use tallykeep::common::limit::{Algorithm, Limit, Limits, OnExpiry};
 use tallykeep::common::scopes::Scopes;
 use tallykeep::machine::policy::Exception;
 use tallykeep::machine::{

@@ -1,7 +1,8 @@
 //! The limiters and entries in the clients' requests.
 
 use bytes::Bytes;
-use tallykeep::common::limit::{Cost, Limit, OnExpiry};
+use tallykeep::common::cost::Cost;
+use tallykeep::common::limit::{Limit, OnExpiry};
 use tallykeep::machine::reservation::ReservationRecord;
 use tallykeep::machine::{
     Check, CheckAll, CheckLimits, Field, Namespace, NewEntry, ObjectRef, Operation, Refund,

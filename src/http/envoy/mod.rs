@@ -20,8 +20,9 @@ use axum::response::Response;
 use futures_util::future::try_join_all;
 use uuid::Uuid;
 
+use common::cost::Cost;
 use common::error::{Error, Kind, Result};
-use common::limit::{Cost, OnExpiry};
+use common::limit::OnExpiry;
 use common::limits::{
     ATOMIC_CHECKS_MAX, HITS_MAX, REQUESTS_MAX, RESERVATION_TTL_MS_DEFAULT, RESERVATION_TTL_MS_MAX,
 };

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use common::cost::Cost;
 use common::descriptor::{self, DescriptorType, Found, Tree, Unit};
-use common::limit::{Cost, Limits};
+use common::limit::Limits;
 use common::limits::REQUESTS_MAX;
 use machine::policy::{self, PolicyRecord};
 use machine::{

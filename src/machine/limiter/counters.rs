@@ -6,7 +6,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use common::limit::{Cost, Limit};
+use common::cost::Cost;
+use common::limit::Limit;
 use common::limits::COUNTS_MAX;
 
 use super::counter::{self, Counter};

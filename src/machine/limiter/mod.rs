@@ -26,7 +26,8 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use common::limit::{Algorithm, Cost, Limit};
+use common::cost::Cost;
+use common::limit::{Algorithm, Limit};
 
 use self::rule::Decided;
 use super::clock::Clock;

@@ -2,7 +2,8 @@
 
 use std::io;
 
-use common::limit::{Algorithm, Cost, Limit, Limits};
+use common::cost::Cost;
+use common::limit::{Algorithm, Limit, Limits};
 use common::limits::REQUESTS_MAX;
 
 use super::counters::Counters;

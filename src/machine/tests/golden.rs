@@ -57,7 +57,8 @@ use bytes::Bytes;
 use goldenscript::{ArgumentConsumer, Context};
 use sha2::{Digest, Sha256};
 
-use common::limit::{Cost, Limit, Limits, OnExpiry};
+use common::cost::Cost;
+use common::limit::{Limit, Limits, OnExpiry};
 use common::scopes::Scopes;
 
 use super::invariants::assert_sound;

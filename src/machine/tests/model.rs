@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use common::codec;
-use common::limit::{Algorithm, Cost, Limit, OnExpiry};
+use common::cost::Cost;
+use common::limit::{Algorithm, Limit, OnExpiry};
 
 use super::memory::Memory;
 use crate::audit::{EntryRecord, term};

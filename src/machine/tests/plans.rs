@@ -7,7 +7,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use common::limit::{Algorithm, Cost, Limit, Limits, OnExpiry};
+use common::cost::Cost;
+use common::limit::{Algorithm, Limit, Limits, OnExpiry};
 use common::scopes::Scopes;
 
 use crate::policy::Exception;

@@ -15,7 +15,8 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 
-use common::limit::{Algorithm, Cost, Limit, Limits, OnExpiry};
+use common::cost::Cost;
+use common::limit::{Algorithm, Limit, Limits, OnExpiry};
 use common::limits::RESERVATION_KEPT_MS;
 
 use self::book::{Between, Book};

@@ -4,7 +4,8 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use common::limit::{Cost, Limit, Limits, OnExpiry};
+use common::cost::Cost;
+use common::limit::{Limit, Limits, OnExpiry};
 
 use crate::Settlement;
 use crate::policy::Exception;

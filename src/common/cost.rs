@@ -1,0 +1,197 @@
+//! What a request costs in its limits. Commands, the API and the command line share the type.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
+use serde::de::{Deserializer, Error, MapAccess, Unexpected, Visitor};
+use serde::{Deserialize, Serialize, Serializer};
+
+use crate::bounded::{Name, Requests};
+use crate::limit::{Algorithm, Limit, LimitName};
+use crate::limits::{CHECK_LIMITS_MAX, REQUESTS_MAX};
+
+/// How much a check counts in its limits.
+///
+/// In JSON, it is a number, or an object with a number for each limit name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Cost {
+    /// The cost in limits that are not in `by_name`.
+    pub requests: u64,
+    /// The cost in limits of these names.
+    pub by_name: BTreeMap<String, u64>,
+}
+
+impl Cost {
+    /// The same cost in all limits.
+    pub const fn new(requests: u64) -> Self {
+        Self { requests, by_name: BTreeMap::new() }
+    }
+
+    /// The same cost, but 0 in limits that it does not name, if it names any. For a charge or a refund: the request
+    /// itself has been counted before.
+    #[must_use]
+    pub fn of_named_only(self) -> Self {
+        let requests = if self.by_name.is_empty() { self.requests } else { 0 };
+        Self { requests, ..self }
+    }
+
+    /// Whether the check counts nothing, whatever its limits are.
+    pub fn is_zero(&self) -> bool {
+        self.requests == 0 && self.by_name.is_empty()
+    }
+
+    /// The cost in a limit. However much a request costs, it is one request at a time: a number without a name counts as
+    /// 1 in a limit of concurrent requests.
+    pub fn of(&self, limit: &Limit) -> u64 {
+        let named = limit.name.as_ref().and_then(|name| self.by_name.get(name));
+        let other = match limit.algorithm {
+            Algorithm::Concurrency => self.requests.min(1),
+            _ => self.requests,
+        };
+        named.copied().unwrap_or(other)
+    }
+}
+
+impl Default for Cost {
+    fn default() -> Self {
+        Self::new(1)
+    }
+}
+
+/// `2`, or `tokens=1800,day=1`.
+impl FromStr for Cost {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if !text.contains('=') {
+            return Ok(Self::new(text.parse::<Requests>()?.get()));
+        }
+        let named = text.split(',').map(|part| {
+            let (name, requests) = part.split_once('=').ok_or("expected NAME=N")?;
+            Ok((name.parse::<Name>()?.into(), requests.parse::<Requests>()?.get()))
+        });
+        Ok(Self { by_name: named.collect::<Result<_, String>>()?, ..Self::default() })
+    }
+}
+
+impl Serialize for Cost {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Self { requests, by_name } = self;
+        match (serializer.is_human_readable(), by_name.is_empty()) {
+            (true, true) => requests.serialize(serializer),
+            (true, false) => by_name.serialize(serializer),
+            (false, _) => (requests, by_name).serialize(serializer),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for Cost {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        if deserializer.is_human_readable() {
+            return deserializer.deserialize_any(NumberOrObject);
+        }
+        let (requests, by_name) = Deserialize::deserialize(deserializer)?;
+        Ok(Self { requests, by_name })
+    }
+}
+
+struct NumberOrObject;
+
+impl<'de> Visitor<'de> for NumberOrObject {
+    type Value = Cost;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "an integer from 0 to {REQUESTS_MAX}, or an object of them by limit name")
+    }
+
+    fn visit_u64<E: Error>(self, number: u64) -> Result<Cost, E> {
+        match Requests::new(number) {
+            Ok(requests) => Ok(Cost::new(requests.get())),
+            Err(_) => Err(E::invalid_value(Unexpected::Unsigned(number), &self)),
+        }
+    }
+
+    fn visit_i64<E: Error>(self, number: i64) -> Result<Cost, E> {
+        Err(E::invalid_value(Unexpected::Signed(number), &self))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Cost, A::Error> {
+        let mut cost = Cost::default();
+        while let Some((name, requests)) = members.next_entry::<Name, Requests>()? {
+            if cost.by_name.len() == CHECK_LIMITS_MAX {
+                return Err(A::Error::invalid_length(CHECK_LIMITS_MAX + 1, &self));
+            }
+            if cost.by_name.insert(name.into(), requests.get()).is_some() {
+                return Err(A::Error::custom("duplicate field"));
+            }
+        }
+        if cost.by_name.is_empty() {
+            return Err(A::Error::invalid_length(0, &self));
+        }
+        Ok(cost)
+    }
+}
+
+impl JsonSchema for Cost {
+    fn inline_schema() -> bool {
+        true
+    }
+
+    fn schema_name() -> std::borrow::Cow<'static, str> {
+        "Cost".into()
+    }
+
+    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
+        let (requests, name) =
+            (Requests::json_schema(generator), LimitName::json_schema(generator));
+        json_schema!({"anyOf": [
+            requests,
+            {"type": "object", "minProperties": 1, "maxProperties": CHECK_LIMITS_MAX, "propertyNames": name,
+                "additionalProperties": requests},
+        ]})
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cost_is_a_number_or_one_for_each_name() {
+        let read =
+            |text: &str| serde_json::from_str::<Cost>(text).map_err(|error| error.to_string());
+        let tokens = Limit { name: Some("tokens".to_owned()), ..Limit::new(1, 1) };
+        let of =
+            |text: &str| [&tokens, &Limit::new(1, 1)].map(|limit| read(text).unwrap().of(limit));
+        for text in ["3", r#"{"tokens":1800}"#] {
+            assert_eq!(serde_json::to_string(&read(text).unwrap()).unwrap(), text);
+        }
+        for (text, json) in [("3", "3"), ("tokens=1800,day=0", r#"{"tokens":1800,"day":0}"#)] {
+            assert_eq!(text.parse(), read(json));
+        }
+        assert!(
+            "".parse::<Cost>().is_err()
+                && "-1".parse::<Cost>().is_err()
+                && "a=1,2".parse::<Cost>().is_err()
+        );
+        assert_eq!((of("3"), of(r#"{"tokens":1800}"#)), ([3, 3], [1800, 1]));
+        let jobs = "jobs=5,concurrency".parse().unwrap();
+        assert_eq!(
+            ["0", "3", r#"{"jobs":2}"#].map(|text| read(text).unwrap().of(&jobs)),
+            [0, 1, 2]
+        );
+        for (text, part) in [
+            ("-1", "expected an integer from 0 to"),
+            ("1.0", "expected an integer from 0 to"),
+            ("[1]", "or an object of them by limit name"),
+            (r#"{"a":-1}"#, "expected an integer from 0 to"),
+            ("{}", "invalid length 0"),
+            (r#"{"a":1,"a":1}"#, "duplicate field"),
+        ] {
+            let error = read(text).unwrap_err();
+            assert!(error.contains(part), "{text}: {error}");
+        }
+    }
+}
