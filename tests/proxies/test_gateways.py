@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from urllib.request import urlopen
 
 import grpc
 import pytest
@@ -88,6 +89,21 @@ def test_costs_after_the_response_exhaust_all_budgets(
     after = domain.ask(costing(0, user), costing(0, team))
     assert after.overall_code == OVER
     assert after.statuses[1].limit_remaining == max(0, 10000 - served * tokens)
+
+
+def test_a_look_is_refused_if_its_cost_could_not_be_counted(tmp_path: Path) -> None:
+    quota = '[[quotas]]\nbinding = "RATE_LIMITER"\nobjects_max = 1\n'
+    with running_cluster(3, quota) as full, grpc.insecure_channel(full.hosts[1]) as channel:
+        domain = Domain("d", full, channel, tmp_path / "limits.yaml")
+        domain.policy("put", "D/user", "1000/1h")
+        first, second = ("user", "a"), ("user", "b")
+        # Both find the last room free.
+        assert [domain.ask(costing(0, one)).overall_code for one in (first, second)] == [OK, OK]
+        for one in (first, second):
+            domain.ask(costing(10, one))
+        assert [domain.ask(costing(0, one)).overall_code for one in (first, second)] == [OK, OVER]
+        with urlopen(f"{full.endpoints[1]}/metrics") as metrics:
+            assert b"\ntallykeep_envoy_uncounted_total 1\n" in metrics.read()
 
 
 def test_nothing_in_a_request_switches_its_limits_off(domain: Domain) -> None:
