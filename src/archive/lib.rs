@@ -2,7 +2,7 @@
 //!
 //! The leader does it. Once a bundle is complete, a command notes that in the day's shard. A day does not expire before,
 //! see [`machine::audit`]. If entries are imported into the day later, or redacted, it is written again. A file with
-//! entries that the cluster does not have is kept under another name.
+//! entries that the cluster does not have is never replaced.
 //!
 //! The archive's URL is a setting of the cluster, so every leader writes to the same place, whatever its own file says.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
@@ -113,7 +113,11 @@ impl Archive {
         let Some(mut bundle) = bundle else { return Ok(()) };
         let (shard, signed) = (bundle.shard().clone(), bundle.signed().checkpoint.clone());
         // If the day is written again, because an entry was redacted, no file keeps the text.
-        let path = self.path(&signed.origin)?;
+        let path = match shard.first_sequence {
+            0 => self.path(&signed.origin)?,
+            // These have expired while there was no archive. An earlier file may be their only copy.
+            first => self.path(&format!("{}.from-{first}", signed.origin))?,
+        };
         if let Some(head) = self.head(&path).await? {
             let compare = move || bundle.fork(&head).map(|fork| (bundle, fork));
             let (same, fork) = tokio::task::spawn_blocking(compare).await??;

@@ -248,6 +248,16 @@ fn only_file(folder: &Path) -> Option<PathBuf> {
     if entry.is_dir() { only_file(&entry) } else { Some(entry) }
 }
 
+/// The text of all files of the only day in an archive.
+pub fn archived_text(archive: &Path) -> String {
+    let (file, mut all) = (only_file(archive).expect("a file"), String::new());
+    for file in fs::read_dir(file.parent().unwrap()).unwrap() {
+        let file = File::open(file.unwrap().path()).unwrap();
+        MultiGzDecoder::new(file).read_to_string(&mut all).unwrap();
+    }
+    all
+}
+
 /// Imports an entry of an earlier day, and waits until the ledger says that the day is archived.
 async fn archive_a_day(api: &Api) {
     archive_an_entry(api, now_ms() - 3 * 24 * 60 * 60 * 1000).await;
@@ -282,11 +292,7 @@ async fn an_old_disk_does_not_overwrite_the_archive() {
         archive_an_entry(cluster.api(), at_ms).await;
         cluster.terminate(1).await;
     }
-    let (file, mut all) = (only_file(folder.path()).expect("a file"), String::new());
-    for file in fs::read_dir(file.parent().unwrap()).unwrap() {
-        let file = File::open(file.unwrap().path()).unwrap();
-        MultiGzDecoder::new(file).read_to_string(&mut all).unwrap();
-    }
+    let all = archived_text(folder.path());
     for at_ms in [midnight_ms + 1, midnight_ms + 2] {
         assert!(all.contains(&at_ms.to_string()), "{at_ms} is not in {all}");
     }
@@ -432,6 +438,8 @@ async fn a_redacted_entry_is_erased_from_all_disks_and_stays_proven() {
     assert_eq!((unknown.status, unknown.json()["code"].as_str()), (404, Some("unknown_entry")));
     let hold = ["hold", "put", "case", "--reason", "subpoena", "--endpoint", api.url(node)];
     assert_eq!(run(&hold).output().await.0, Some(0));
+    let (code, _, said) = run(&[&hold[..], &["--since", "1h"]].concat()).output().await;
+    assert!(code != Some(0) && said.contains("would release"), "{said}");
     let other = api.log_at(2, path, r#"{"type":"login","action":"failed"}"#).await;
     assert_eq!(redact(&other).await.json()["code"], "held");
     cluster.equal_state().await;

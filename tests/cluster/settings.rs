@@ -7,6 +7,7 @@ use std::path::Path;
 use reqwest::Method;
 use serde_json::{Value, json};
 
+use crate::evidence::archived_text;
 use crate::support::{Answer, Api, Setup, TestCluster, now_ms, run, wait_until};
 
 const PATH: &str = "/admin/settings";
@@ -220,6 +221,32 @@ async fn a_leader_writes_to_the_archive_of_the_cluster() {
     })
     .await;
     assert!(!other.exists());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_day_that_has_partly_expired_does_not_replace_its_archived_file() {
+    let folder = tempfile::tempdir().unwrap();
+    let url = format!("file://{}", folder.path().display());
+    let file = format!("archive.url = \"{url}\"");
+    let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::with(&file) }).await;
+    let (api, noon_ms) = (cluster.api(), (now_ms() / DAY_MS - 3) * DAY_MS + DAY_MS / 2);
+    let entry = |id, at_ms| json!({"id": id, "timestamp": at_ms, "type": "old", "action": "a"});
+    let day = [entry("morning", noon_ms - DAY_MS / 4), entry("evening", noon_ms + DAY_MS / 4)];
+    assert_eq!(api.post(1, "/admin/import", json!({"entries": day}).to_string()).await.status, 200);
+    let archived = async |times| {
+        wait_until("the day is archived", async || {
+            let ledger = api.get(1, "/ledger").await.text();
+            if ledger.matches(r#""archived""#).count() == times { Ok(()) } else { Err(ledger) }
+        })
+        .await;
+    };
+    archived(1).await;
+    let off = format!("settings set --archive none --retention {}ms --yes", now_ms() - noon_ms);
+    assert_eq!(command(api, &off).await.0, Some(0));
+    wait_entries(api, 1).await;
+    assert_eq!(command(api, &format!("settings set --archive {url} --yes")).await.0, Some(0));
+    archived(2).await;
+    assert!(archived_text(folder.path()).contains("morning"));
 }
 
 /// A file that omits the retention changes nothing, and one that keeps more stops the expiry.
