@@ -29,7 +29,7 @@ enum Command {
     List,
     /// Keep all audit entries of a time until the hold is ended.
     Put {
-        /// The hold's name.
+        /// The hold's name. A hold of this name that is in force can only be widened.
         #[arg(value_parser = segment)]
         name: String,
         /// Why, for people.

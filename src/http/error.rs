@@ -279,6 +279,12 @@ pub(super) fn unexpected(outcome: &Outcome) -> Error {
                 limits::LEGAL_HOLDS_MAX
             ),
         ),
+        Outcome::Refused(Refusal::LegalHoldNarrowed) => Error::new(
+            Kind::Conflict,
+            "hold_exists",
+            "a legal hold of this name is in force, and this one would release some of its entries: \
+             use another name",
+        ),
         Outcome::Refused(Refusal::Held) => {
             Error::new(Kind::Conflict, "held", "a legal hold protects the entry")
         }

@@ -24,6 +24,13 @@ pub struct LegalHold {
     pub reason: String,
 }
 
+impl LegalHold {
+    /// Whether it keeps all entries that `other` keeps.
+    fn covers(&self, other: &Self) -> bool {
+        self.start_ms <= other.start_ms && other.end_ms <= self.end_ms
+    }
+}
+
 /// The legal holds in force, by name.
 pub type LegalHolds = BTreeMap<String, LegalHold>;
 
@@ -35,7 +42,7 @@ pub fn list(view: &dyn View) -> io::Result<LegalHolds> {
     Ok(read(view, Table::Register, keys::LEGAL_HOLDS)?.unwrap_or_default())
 }
 
-/// Puts a legal hold into force, or ends it. The ledger has both.
+/// Puts a legal hold into force, or ends it. The ledger has both. Only its end releases entries.
 pub(super) fn set(tx: &mut Transaction, set: &SetLegalHold) -> io::Result<Outcome> {
     let SetLegalHold { name, hold } = set;
     let mut holds = list(&tx.rows)?;
@@ -46,6 +53,9 @@ pub(super) fn set(tx: &mut Transaction, set: &SetLegalHold) -> io::Result<Outcom
     }
     if !existed && holds.len() >= LEGAL_HOLDS_MAX {
         return Ok(Outcome::Refused(Refusal::LegalHoldsFull));
+    }
+    if before.zip(hold.as_ref()).is_some_and(|(before, hold)| !hold.covers(before)) {
+        return Ok(Outcome::Refused(Refusal::LegalHoldNarrowed));
     }
     let shown = escaped(name);
     match hold {

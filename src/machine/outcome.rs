@@ -275,6 +275,8 @@ pub enum Refusal {
     LimitsFull,
     /// The maximum number of legal holds is in force, and this one is new.
     LegalHoldsFull,
+    /// A legal hold of this name is in force, and keeps entries that the new one would not.
+    LegalHoldNarrowed,
     /// The date that an operator confirms is not the cluster's.
     ClockDiffers,
     /// There is no such audit entry (any more).

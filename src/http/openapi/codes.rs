@@ -78,6 +78,7 @@ pub(super) const CODES: &[Code] = &[
     ),
     code(409, "exceptions_full", "the maximum number of exceptions is reached"),
     code(409, "held", "a legal hold protects the audit entry"),
+    code(409, "hold_exists", "a legal hold of this name keeps entries that the new one would not"),
     code(409, "holds_full", "the maximum number of legal holds is reached"),
     code(409, "import_conflict", "a different entry with this id and timestamp exists"),
     code(409, "import_order", "the entry's day already has later entries"),

@@ -302,6 +302,12 @@ impl Model {
                 }
                 Outcome::Done
             }
+            Operation::SetLegalHold(SetLegalHold { name, hold: Some(new) })
+                if (self.holds.get(name))
+                    .is_some_and(|old| old.start_ms < new.start_ms || new.end_ms < old.end_ms) =>
+            {
+                Outcome::Refused(Refusal::LegalHoldNarrowed)
+            }
             Operation::SetLegalHold(SetLegalHold { name, hold }) => {
                 let before = self.holds.remove(name);
                 self.holds.extend(hold.clone().map(|hold| (name.clone(), hold)));
