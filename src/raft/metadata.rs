@@ -46,7 +46,8 @@ impl Metadata {
     ) -> io::Result<Self> {
         let metadata = match read(log)? {
             Some(known) => known,
-            None if state.folder_id()?.is_some() => return Err(missing("log")),
+            None if state.folder_id()?.is_some() => return Err(missing("log/ is")),
+            None if snapshots.were_used()? => return Err(missing("log/ and state/ are")),
             None if is_used(log)? || state.marks().index.is_some() => {
                 return Err(refused(
                     "it was written by an earlier build, whose data this one does not read: start on an \
@@ -91,7 +92,7 @@ impl Metadata {
             // Both are new: the log is marked first.
             None if !is_used(log)? && applied.is_none() => state.set_folder_id(self.join.folder)?,
             None if applied.is_some() => return Err(damaged("state/FOLDER_ID is missing")),
-            None => return Err(missing("state")),
+            None => return Err(missing("state/ is")),
         }
         if log.purged_to() > applied {
             return Err(damaged("state/ is older than the log begins: it has lost its end"));
@@ -152,9 +153,9 @@ fn damaged(what: &str) -> io::Error {
     Finding::Damaged(what.to_owned()).into()
 }
 
-fn missing(part: &str) -> io::Error {
+fn missing(parts_are: &str) -> io::Error {
     refused(format!(
-        "{part}/ is missing or empty, and the rest of the data is there: if it is on a volume of its own, \
+        "{parts_are} missing or empty, and the rest of the data is there: if it is on a volume of its own, \
          mount that; if it is lost, {REBUILD}"
     ))
 }
@@ -234,6 +235,17 @@ pub(super) mod tests {
             // The next start is refused too.
             refused(dir.path(), why).await;
         }
+    }
+
+    /// Otherwise all nodes would begin an empty cluster, if their volumes come late.
+    #[tokio::test]
+    async fn a_folder_without_log_and_state_is_not_new() {
+        let dir = used(1).await;
+        for part in ["log", "state"] {
+            fs::remove_dir_all(dir.path().join(part)).unwrap();
+        }
+        refused(dir.path(), "log/ and state/ are missing").await;
+        refused(dir.path(), "log/ and state/ are missing").await;
     }
 
     #[tokio::test]

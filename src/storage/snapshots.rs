@@ -111,6 +111,14 @@ impl Snapshots {
         Ok(Self { shared: Arc::new(shared) })
     }
 
+    /// Whether they have belonged to a data folder, even if there is no snapshot yet.
+    ///
+    /// # Errors
+    /// If their folder cannot be read.
+    pub fn were_used(&self) -> io::Result<bool> {
+        Ok(self.newest().is_some() || folder_id::read(&self.shared.complete)?.is_some())
+    }
+
     /// Removes the snapshots if they belong to another data folder than `id`. The state does not need them.
     ///
     /// # Errors
