@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
+use common::damage::Finding;
 use storage::Quarantine;
 
 use crate::config::Settings;
@@ -18,12 +19,12 @@ pub async fn run(settings: Settings, forget: bool) -> io::Result<()> {
         return Err(io::Error::other(format!("there is no folder {}", settings.data.display())));
     }
     if let Some(finding) = Quarantine::of(&settings.data).finding() {
-        let advice = "use another node, or see \"Damaged data\" in docs/operating.md";
-        return Err(io::Error::other(format!("{}; {advice}", finding.describe())));
+        return Err(unusable(&finding));
     }
     os::check_owner(&settings.data)?;
     let (log, state, snapshots) = open_stores(&settings).await?;
     let survivor = raft::Survivor { log: Arc::new(log), state: Arc::new(state), snapshots };
+    survivor.verify().await.map_err(|error| Finding::of(&error).map(unusable).unwrap_or(error))?;
     let id = settings.id;
     let held = survivor.last_entry().await?;
     println!("node {id} has the log up to index {} of term {}", held.index, held.term);
@@ -45,4 +46,9 @@ pub async fn run(settings: Settings, forget: bool) -> io::Result<()> {
     }
     let closed = tokio::task::spawn_blocking(move || survivor.log.close());
     closed.await.map_err(io::Error::other)?
+}
+
+fn unusable(finding: &Finding) -> io::Error {
+    let advice = "use another node, or see \"Damaged data\" in docs/operating.md";
+    io::Error::other(format!("{}; {advice}", finding.describe()))
 }

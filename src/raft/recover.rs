@@ -22,8 +22,8 @@ use super::join::JoinState;
 use super::log::Log;
 use super::metadata::{self, Metadata};
 use super::reconcile::reconcile;
-use super::snapshot;
 use super::types::{Entry, LogId, NodeAddress, Vote};
+use super::{scrub, snapshot};
 
 /// The position of a node's last entry. Of several survivors, the one with the greatest term, and then the greatest
 /// index, has everything that the others have.
@@ -46,6 +46,14 @@ pub struct Survivor {
 }
 
 impl Survivor {
+    /// Compares its table files with their checksums.
+    ///
+    /// # Errors
+    /// If one cannot be read. With a finding if one is damaged.
+    pub async fn verify(&self) -> io::Result<()> {
+        scrub::verify_all(self.log.clone(), self.state.clone()).await
+    }
+
     /// Its last entry.
     ///
     /// # Errors

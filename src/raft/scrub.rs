@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use common::damage::{Damage, Finding};
 use common::metrics::counted;
-use storage::{FileEntry, TableFiles, Verified};
+use storage::{FileEntry, LogStorage, StateStorage, TableFiles, Verified};
 
 use super::blocking::blocking;
 use super::node::Inner;
@@ -25,12 +25,10 @@ type List = Arc<dyn Fn() -> io::Result<TableFiles> + Send + Sync>;
 impl Inner {
     /// Runs for ever.
     pub(super) async fn scrub(&self) {
-        let (log, state) = (self.log.clone(), self.state.clone());
-        let stores: [List; 2] =
-            [Arc::new(move || log.table_files()), Arc::new(move || state.table_files())];
+        let stores = stores(self.log.clone(), self.state.clone());
         loop {
             for list in &stores {
-                if let Err(error) = scrub(list).await {
+                if let Err(error) = scrub(list, PAUSES).await {
                     match Finding::of(&error) {
                         Some(finding) => self.damage.report(finding.clone()),
                         None => tracing::warn!(%error, "cannot verify this node's files"),
@@ -42,14 +40,32 @@ impl Inner {
     }
 }
 
-async fn scrub(list: &List) -> io::Result<()> {
+/// Verifies the files of a node that serves nobody, at full speed.
+///
+/// # Errors
+/// If a file cannot be read. With a finding if it is damaged.
+pub(super) async fn verify_all(
+    log: Arc<dyn LogStorage>,
+    state: Arc<dyn StateStorage>,
+) -> io::Result<()> {
+    for list in &stores(log, state) {
+        scrub(list, 0).await?;
+    }
+    Ok(())
+}
+
+fn stores(log: Arc<dyn LogStorage>, state: Arc<dyn StateStorage>) -> [List; 2] {
+    [Arc::new(move || log.table_files()), Arc::new(move || state.table_files())]
+}
+
+async fn scrub(list: &List, pauses: u32) -> io::Result<()> {
     let listed = || {
         let list = list.clone();
         blocking(move || list())
     };
     let TableFiles { dir, files } = listed().await?;
     for file in files {
-        if let Err(error) = verify(dir.clone(), file.clone()).await {
+        if let Err(error) = verify(dir.clone(), file.clone(), pauses).await {
             // Otherwise a compaction or a snapshot has replaced the file.
             let now = listed().await?;
             if now.dir == dir && now.files.contains(&file) {
@@ -60,7 +76,7 @@ async fn scrub(list: &List) -> io::Result<()> {
     Ok(())
 }
 
-async fn verify(dir: std::path::PathBuf, file: FileEntry) -> io::Result<()> {
+async fn verify(dir: std::path::PathBuf, file: FileEntry, pauses: u32) -> io::Result<()> {
     let mut left = file.bytes;
     let mut file = blocking(move || Verified::open(&dir, &file, &Damage::default())).await?;
     while left > 0 {
@@ -73,7 +89,7 @@ async fn verify(dir: std::path::PathBuf, file: FileEntry) -> io::Result<()> {
         (file, bytes, took) = blocking(read).await?;
         left -= bytes;
         counted().scrubbed_bytes.inc_by(bytes);
-        sleep(took * PAUSES).await;
+        sleep(took * pauses).await;
     }
     Ok(())
 }

@@ -203,6 +203,17 @@ async fn a_damaged_majority_keeps_its_data_until_an_operator_decides() {
     }
 }
 
+/// The operator would choose this node, and give up the others.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recover_refuses_damage_that_the_node_has_not_found_yet() {
+    let mut cluster = start(Setup { nodes: 1, ..Setup::default() }).await;
+    cluster.terminate(1).await;
+    flip(&largest(&cluster.data(1).join("state"), ".sst"));
+    let config = cluster.config(1).to_str().unwrap().to_owned();
+    let (code, _, complaint) = run(&["recover", "--config", &config]).output().await;
+    assert!(code == Some(1) && complaint.contains("use another node"), "{complaint}");
+}
+
 /// The marks are those that a failed read leaves.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_nodes_go_on_after_an_io_error_of_storage_that_they_share() {
