@@ -319,6 +319,7 @@ fn the_plans_reach_every_answer() {
         "refused: Held",
         "refused: KeyReused",
         "refused: KeysFull",
+        "refused: LegalHoldNarrowed",
         "refused: Misplaced",
         "refused: NoPolicy",
         "refused: ObjectFull",
