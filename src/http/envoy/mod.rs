@@ -110,8 +110,9 @@ pub(super) async fn reserve(
         let reserve = Some(Reserve {
             client: asker.client.bytes(),
             ttl_ms: ttl
-                .map_or(RESERVATION_TTL_MS_DEFAULT, Duration::ms)
-                .clamp(1, RESERVATION_TTL_MS_MAX),
+                .map(Duration::ms)
+                .filter(|ttl_ms| *ttl_ms > 0)
+                .map_or(RESERVATION_TTL_MS_DEFAULT, |ttl_ms| ttl_ms.min(RESERVATION_TTL_MS_MAX)),
             on_expiry: OnExpiry::default(),
         });
         let request = counted(domain, descriptors, amount);
