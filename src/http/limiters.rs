@@ -10,7 +10,7 @@ use api::{LimitCount, Limiter, TopLimiter, TopLimiters};
 use common::error::{Error, Result};
 use common::limit::Limit;
 use common::limits::{TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX};
-use machine::limiter::{Counters, Rule, Tally};
+use machine::limiter::{Counters, Origin, Rule, Tally};
 use query::objects::{LimiterStatus, status};
 
 use super::asker::Asker;
@@ -125,7 +125,7 @@ fn counts(counters: &Counters, rule: Option<&Rule>, now_ms: u64) -> Vec<LimitCou
     };
     let policy = rule.map_or_else(Vec::new, |rule| rule.look(counters, now_ms));
     let of_policy = policy.iter().map(|(limit, ruling)| {
-        let shown = shown(limit, counters.get(limit, false, now_ms));
+        let shown = shown(limit, counters.get(limit, Origin::Policy, now_ms));
         let count =
             if ruling.remaining > 0 { ruling.limit - ruling.remaining } else { shown.count };
         LimitCount {
@@ -138,7 +138,7 @@ fn counts(counters: &Counters, rule: Option<&Rule>, now_ms: u64) -> Vec<LimitCou
     });
     let others = counters.0.iter().filter(|tally| {
         now_ms < tally.counter.ends_ms()
-            && !policy.iter().any(|(one, _)| one.shares_count(&tally.limit))
+            && !policy.iter().any(|(one, _)| tally.belongs_to(one, Origin::Policy))
     });
     of_policy.chain(others.map(|tally| shown(&tally.limit, Some(tally)))).collect()
 }
@@ -152,7 +152,7 @@ mod tests {
     fn a_policy_says_when_the_window_ends_and_what_is_left() {
         let window = Window { count: 3, start_ms: 1_000, ends_ms: 2_000, ..Window::default() };
         let (limit, counter) = (Limit::new(5, 1_000), Counter::FixedWindow(window));
-        let counters = Counters(vec![Tally { limit, is_guide: false, counter }]);
+        let counters = Counters(vec![Tally { limit, origin: Origin::Config, counter }]);
         let numbers = |limits: &[Limit], now_ms| -> Vec<_> {
             let limits = common::limit::Limits::new(limits.to_vec()).ok();
             let counts = counts(&counters, limits.as_ref().map(Rule::Own).as_ref(), now_ms);

@@ -490,7 +490,7 @@ fn values() -> Vec<Seed> {
     let tallies = [("5/1s", counter.clone()), ("day=9/day", counter), ("jobs=2,concurrency", jobs)];
     let tallies = tallies.map(|(limit, counter)| Tally {
         limit: limit.parse().expect("a limit"),
-        is_guide: false,
+        origin: tallykeep::machine::limiter::Origin::Config,
         counter,
     });
     let counters = Counters(tallies.into());

@@ -44,11 +44,7 @@ impl Counter {
                 correction.apply(&mut window.start_ms);
             }
             Self::SlidingWindow(window) => correction.apply(&mut window.start_ms),
-            Self::TokenBucket(bucket) => {
-                let by_ms = correction.of(bucket.at_ms);
-                bucket.policy_until_ms = bucket.policy_until_ms.saturating_sub(by_ms);
-                correction.apply(&mut bucket.at_ms);
-            }
+            Self::TokenBucket(bucket) => correction.apply(&mut bucket.at_ms),
             Self::Concurrency(state) => {
                 for (mut until_ms, requests) in std::mem::take(&mut state.until_ms) {
                     correction.apply(&mut until_ms);

@@ -1,13 +1,15 @@
 //! The counters of one identifier, and the rule for what a count belongs to.
 //!
 //! A count belongs to a limit's name, algorithm and window ([`Limit::shares_count`]). No request under another limit
-//! touches it. There is one exception, which the Durable Objects guide demands: a check whose `config` is a single fixed
+//! touches it. A token bucket also belongs to policies or to configs: only a policy knows which rate applied when.
+//!
+//! There is one exception, which the Durable Objects guide demands: a check whose `config` is a single fixed
 //! window without a name applies its own `windowMs` to the count of the last such check.
 
 use serde::{Deserialize, Serialize};
 
 use common::cost::Cost;
-use common::limit::Limit;
+use common::limit::{Algorithm, Limit};
 use common::limits::COUNTS_MAX;
 
 use super::counter::{self, Counter};
@@ -15,7 +17,7 @@ use super::rule::Rule;
 use super::{Count, Hold, Mark, Request};
 use crate::outcome::{Decision, Refusal, Ruling};
 
-/// The counters of one identifier. No two have limits that share a count.
+/// The counters of one identifier. No two belong to the same limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counters(pub Vec<Tally>);
 
@@ -25,23 +27,43 @@ pub struct Tally {
     /// The limit that has last counted here.
     #[serde(with = "common::limit::stored")]
     pub limit: Limit,
-    /// Whether only checks in the guide's form have counted here, so that the next one may bring another window.
-    pub is_guide: bool,
+    /// Where that limit has come from. [`Origin::Guide`] only if all have, so that the next one may bring another window.
+    pub origin: Origin,
     /// The count.
     pub counter: Counter,
 }
 
+/// Where a limit comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Origin {
+    /// A `config` in the guide's form: a single fixed window without a name.
+    Guide,
+    /// Another `config`.
+    Config,
+    /// A policy, or an exception from it.
+    Policy,
+}
+
+impl Tally {
+    /// Whether this is the count of `limit`.
+    pub fn belongs_to(&self, limit: &Limit, origin: Origin) -> bool {
+        self.limit.shares_count(limit)
+            && (limit.algorithm != Algorithm::TokenBucket || self.origin == origin)
+    }
+}
+
 impl Counters {
     /// The counter of a limit, unless it has expired at `now_ms`.
-    pub fn get(&self, limit: &Limit, is_guide: bool, now_ms: u64) -> Option<&Tally> {
-        self.position(limit, is_guide, now_ms).map(|at| &self.0[at])
+    pub fn get(&self, limit: &Limit, origin: Origin, now_ms: u64) -> Option<&Tally> {
+        self.position(limit, origin, now_ms).map(|at| &self.0[at])
     }
 
-    fn position(&self, limit: &Limit, is_guide: bool, now_ms: u64) -> Option<usize> {
+    fn position(&self, limit: &Limit, origin: Origin, now_ms: u64) -> Option<usize> {
         let find = |is_it: &dyn Fn(&Tally) -> bool| {
             self.0.iter().position(|one| is_it(one) && now_ms < one.counter.ends_ms())
         };
-        find(&|one| one.limit.shares_count(limit)).or_else(|| find(&|one| is_guide && one.is_guide))
+        let are_guides = |one: &Tally| origin == Origin::Guide && one.origin == Origin::Guide;
+        find(&|one| one.belongs_to(limit, origin)).or_else(|| find(&are_guides))
     }
 
     /// The ruling of one limit of `rule` on a request, and its counter afterwards if that changes.
@@ -52,7 +74,7 @@ impl Counters {
         (cost, count): (u64, Count),
         now_ms: u64,
     ) -> (Ruling, Option<Counter>) {
-        let counter = self.get(limit, rule.is_guide(count), now_ms).map(|tally| &tally.counter);
+        let counter = self.get(limit, rule.origin(count), now_ms).map(|tally| &tally.counter);
         counter::take(counter, limit, Request { cost, count, now_ms, rule: Some(rule) })
     }
 
@@ -66,13 +88,13 @@ impl Counters {
         count: Count,
         now_ms: u64,
     ) -> Result<(Decision, bool), Refusal> {
-        let is_guide = rule.is_guide(count);
+        let origin = rule.origin(count);
         let ruling_of = |limit: &Limit, cost| self.ruling(rule, limit, (cost, count), now_ms);
         if let [limit] = limits {
             // Most checks have one limit. They need no lists.
             let (ruling, counter) = ruling_of(limit, cost.of(limit));
             let is_changed = counter.is_some();
-            counter.map(|counter| self.set(limit, is_guide, counter, now_ms)).transpose()?;
+            counter.map(|counter| self.set(limit, origin, counter, now_ms)).transpose()?;
             let decision = Decision { ruling, limits: Vec::new(), would_refuse: false, now_ms };
             return Ok((decision, is_changed));
         }
@@ -86,7 +108,7 @@ impl Counters {
         for (limit, (ruling, counter)) in limits.iter().zip(all) {
             rulings.push((limit.name.clone(), ruling));
             is_changed |= counter.is_some();
-            counter.map(|counter| self.set(limit, is_guide, counter, now_ms)).transpose()?;
+            counter.map(|counter| self.set(limit, origin, counter, now_ms)).transpose()?;
         }
         let (_, ruling) = *Ruling::deciding(&rulings, |(_, ruling)| ruling);
         Ok((Decision { ruling, limits: rulings, would_refuse: false, now_ms }, is_changed))
@@ -95,15 +117,16 @@ impl Counters {
     fn set(
         &mut self,
         limit: &Limit,
-        is_guide: bool,
+        origin: Origin,
         counter: Counter,
         now_ms: u64,
     ) -> Result<(), Refusal> {
         self.remove_ended(now_ms);
-        let at = self.position(limit, is_guide, now_ms);
+        let at = self.position(limit, origin, now_ms);
         // Once a policy or a reservation has counted here, the count keeps its window.
-        let is_guide = is_guide && at.is_none_or(|at| self.0[at].is_guide);
-        let tally = Tally { limit: limit.clone(), is_guide, counter };
+        let before = at.map(|at| self.0[at].origin).filter(|_| origin == Origin::Guide);
+        let origin = before.unwrap_or(origin);
+        let tally = Tally { limit: limit.clone(), origin, counter };
         match at {
             Some(at) => self.0[at] = tally,
             None if self.0.len() < COUNTS_MAX => self.0.push(tally),
@@ -113,8 +136,14 @@ impl Counters {
     }
 
     /// What a reservation holds in a limit, in which it has just been counted.
-    pub(super) fn hold(&self, limit: &Limit, reserved: u64, mark: Mark, now_ms: u64) -> Hold {
-        let mark = self.get(limit, false, now_ms).filter(|_| reserved > 0).map(|tally| {
+    pub(super) fn hold(
+        &self,
+        (limit, origin): (&Limit, Origin),
+        reserved: u64,
+        mark: Mark,
+        now_ms: u64,
+    ) -> Hold {
+        let mark = self.get(limit, origin, now_ms).filter(|_| reserved > 0).map(|tally| {
             let until_ms = match &tally.counter {
                 Counter::Concurrency(_) => mark.until_ms,
                 // What others have used may be given back.
@@ -123,12 +152,12 @@ impl Counters {
             };
             Mark { until_ms, ..mark }
         });
-        Hold { limit: limit.clone(), reserved, requests: reserved, mark }
+        Hold { limit: limit.clone(), origin, reserved, requests: reserved, mark }
     }
 
     /// The counter in which a reservation was counted, or the one that has taken its place.
     pub(super) fn of_hold(&mut self, hold: &Hold, now_ms: u64) -> Option<&mut Counter> {
-        let at = self.position(&hold.limit, false, now_ms)?;
+        let at = self.position(&hold.limit, hold.origin, now_ms)?;
         Some(&mut self.0[at].counter)
     }
 
@@ -143,12 +172,12 @@ impl Counters {
     ) -> Result<(), Refusal> {
         let current = rule.and_then(|rule| rule.limits().find(|one| one.shares_count(&hold.limit)));
         let request = Request { cost, count: Count::Charged, now_ms, rule };
-        let Some(at) = self.position(&hold.limit, false, now_ms) else {
+        let Some(at) = self.position(&hold.limit, hold.origin, now_ms) else {
             let limit = current.unwrap_or(&hold.limit);
             let (_, new) = counter::take(None, limit, request);
-            return new.map_or(Ok(()), |new| self.set(limit, false, new, now_ms));
+            return new.map_or(Ok(()), |new| self.set(limit, hold.origin, new, now_ms));
         };
-        self.0[at].is_guide = false;
+        self.0[at].origin = hold.origin;
         match &mut self.0[at] {
             Tally { counter: Counter::FixedWindow(window), .. } => window.add(cost, None),
             Tally { limit, counter, .. } => {
@@ -161,10 +190,10 @@ impl Counters {
         Ok(())
     }
 
-    /// Subtracts `amount` from the counters of `limits`, or from all. Returns the most that one has given back.
+    /// Subtracts `amount` from the counters of the `limits` of a `config`, or from all. Returns the most that one has given back.
     pub(super) fn refund(&mut self, amount: &Cost, limits: Option<&[Limit]>, now_ms: u64) -> u64 {
         let is_meant = |one: &&mut Tally| {
-            limits.is_none_or(|all| all.iter().any(|limit| limit.shares_count(&one.limit)))
+            limits.is_none_or(|all| all.iter().any(|limit| one.belongs_to(limit, Origin::Config)))
         };
         let meant = self.0.iter_mut().filter(is_meant);
         meant.map(|one| one.counter.give_back(amount.of(&one.limit), now_ms)).max().unwrap_or(0)

@@ -43,7 +43,7 @@ use super::{Registers, Transaction, keys::split_cell};
 
 pub use concurrency::Concurrency;
 pub use counter::Counter;
-pub use counters::{Counters, Tally};
+pub use counters::{Counters, Origin, Tally};
 pub use fixed_window::Window;
 pub use holds::Holds;
 pub use rates::{Rates, Source};
@@ -101,6 +101,8 @@ pub struct Hold {
     /// The limit, as it was when the reservation was made.
     #[serde(with = "common::limit::stored")]
     pub limit: Limit,
+    /// Where that limit has come from.
+    pub origin: Origin,
     /// How many requests were reserved.
     pub reserved: u64,
     /// How many of them are counted and not given back.
@@ -264,7 +266,7 @@ pub(super) fn is_forgotten(
     let mut cell = Place::uncorrected(view, object, identifier)?.cell;
     cell.correct(clock);
     let has = |hold: &Hold| {
-        let tally = cell.counters.get(&hold.limit, false, now_ms);
+        let tally = cell.counters.get(&hold.limit, hold.origin, now_ms);
         hold.mark.zip(tally).is_some_and(|(mark, tally)| tally.counter.has(mark))
     };
     Ok(!holds.iter().any(has))

@@ -6,7 +6,7 @@ use common::cost::Cost;
 use common::limit::{Algorithm, Limit, Limits};
 use common::limits::REQUESTS_MAX;
 
-use super::counters::Counters;
+use super::counters::{Counters, Origin};
 use super::rates::{Rate, Source};
 use super::{Count, Hold};
 use crate::command::{Check, CheckLimits};
@@ -108,11 +108,15 @@ impl<'a> Rule<'a> {
         self.limits().any(|limit| limit.name.as_deref() == Some(name))
     }
 
-    /// Whether a request is in the guide's form: its `config` is a single fixed window without a name. A reservation never
-    /// is, because its release could not bring back the window that it has ended.
-    pub(super) fn is_guide(&self, count: Count) -> bool {
-        matches!(self, Self::Own(limits) if matches!(&limits[..], [limit] if limit.is_plain()))
-            && count.reservation().is_none()
+    /// Where the limits of a request come from. A reservation is never in the guide's form, because its release could not
+    /// bring back the window that it has ended.
+    pub(super) fn origin(&self, count: Count) -> Origin {
+        let is_plain = |limits: &[Limit]| matches!(limits, [limit] if limit.is_plain());
+        match self {
+            Self::Own(limits) if is_plain(limits) && count.reservation().is_none() => Origin::Guide,
+            Self::Own(_) => Origin::Config,
+            Self::Policy(..) => Origin::Policy,
+        }
     }
 
     /// The rates of its limits, now and earlier; `None` for a `config`, whose past is not known.
@@ -186,7 +190,8 @@ impl<'a> Rule<'a> {
                 self.check(limits, cost, count)?;
                 let taken = counters.take(self, limits, cost, count, now_ms)?;
                 if let (Count::Reserved(mark), true) = (count, taken.0.ruling.allowed) {
-                    let hold = |limit| counters.hold(limit, cost.of(limit), mark, now_ms);
+                    let origin = self.origin(count);
+                    let hold = |limit| counters.hold((limit, origin), cost.of(limit), mark, now_ms);
                     holds.extend(limits.iter().map(hold));
                 }
                 taken

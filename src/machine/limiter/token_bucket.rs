@@ -31,9 +31,6 @@ pub struct TokenBucket {
     /// Whether it is kept until a rate of 1 would have refilled it, in case its rate is lowered. True once a policy, or a
     /// limit with a `burst`, has counted here.
     pub is_kept: bool,
-    /// When a policy's rate will have refilled what was used at its last request, in ms since the Unix epoch. A `config`
-    /// cannot refill that any faster.
-    pub policy_until_ms: u64,
     /// Its open reservations.
     pub holds: Holds,
 }
@@ -99,17 +96,17 @@ pub(super) fn take(
     let mut bucket = state.unwrap_or_default();
     let ends_ms = bucket.ends_ms().max(now_ms);
     // The bounds of limits in the log are not checked again.
-    let (window_ms, mut requests) = (limit.window_ms.max(1), limit.requests.max(1));
+    let (window_ms, requests) = (limit.window_ms.max(1), limit.requests.max(1));
     let rates = rule.and_then(Rule::rates);
     let is_policy = rates.is_some();
-    if !is_policy && bucket.at_ms < bucket.policy_until_ms {
-        requests = requests.min(bucket.requests);
-    }
+    // A `config` applies its rate to the past. A release could not undo that, so a reservation gains nothing from it.
+    let keeps_rate = !is_policy && count.reservation().is_some() && bucket.used > 0;
+    let waiting = if keeps_rate { requests.min(bucket.requests) } else { requests };
     let refill = match rates {
         Some(rates) if bucket.used > 0 => {
             rates::refilled(rates, limit, &(bucket.at_ms..now_ms), bucket.requests.min(requests))
         }
-        _ => refilled(bucket.at_ms, now_ms, requests),
+        _ => refilled(bucket.at_ms, now_ms, waiting),
     };
     let before = bucket.used.saturating_sub(refill);
     bucket.is_kept |= is_policy || limit.burst.is_some();
@@ -118,14 +115,15 @@ pub(super) fn take(
     let capacity = bucket.units(limit.capacity());
     let after = before.saturating_add(bucket.units(cost.max(1)));
     let allowed = count == Count::Charged || after <= capacity;
-    let refilled_ms = |units| now_ms.saturating_add(ms_to_refill(units, requests));
+    let is_counted = allowed && cost > 0;
+    let rate = if is_counted { requests } else { waiting };
+    let refilled_ms = |units| now_ms.saturating_add(ms_to_refill(units, rate));
     let retry_ms = match limit.requests {
         _ if allowed => now_ms,
         // Nothing is ever admitted.
         0 => now_ms.saturating_add(window_ms),
         _ => refilled_ms(after - capacity).min(ends_ms),
     };
-    let is_counted = allowed && cost > 0;
     bucket.used = if is_counted { after } else { before };
     let reset_ms = if is_counted { refilled_ms(after) } else { refilled_ms(before).min(ends_ms) };
     let remaining = capacity.saturating_sub(bucket.used) / u128::from(window_ms);
@@ -133,9 +131,6 @@ pub(super) fn take(
     let ruling = Ruling { allowed, limit: limit.capacity(), remaining, reset_ms, retry_ms };
     if is_counted {
         bucket.holds.rise(before, after - before, count.reservation());
-        if is_policy {
-            bucket.policy_until_ms = reset_ms;
-        }
     }
     (ruling, is_counted.then_some(bucket))
 }

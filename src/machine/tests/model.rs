@@ -14,7 +14,7 @@ use common::limit::{Algorithm, Limit, OnExpiry};
 use super::memory::Memory;
 use crate::audit::{EntryRecord, term};
 use crate::idempotency::{KeyRecord, Room};
-use crate::limiter::{Cell, Count, Hold, Mark};
+use crate::limiter::{Cell, Count, Hold, Mark, Origin};
 use crate::policy::Exception;
 use crate::reservation::{Open, Part, ReservationRecord};
 use crate::session::SessionRecord;
@@ -567,7 +567,8 @@ impl Model {
             let history = &self.cells[&(object.id, identifier.clone())].limits[&limit.name];
             Mark { until_ms: history.window_ms.map_or(mark.until_ms, |window| window.1), ..mark }
         });
-        let holds = vec![Hold { limit, reserved: requests, requests, mark }];
+        let holds =
+            vec![Hold { limit, origin: Origin::Config, reserved: requests, requests, mark }];
         Part { object, identifier, policy: None, holds }
     }
 

@@ -6,7 +6,7 @@ use std::io;
 use bytes::Bytes;
 
 use common::limits;
-use machine::limiter::{Cell, Counter, Counters, Tally, Window};
+use machine::limiter::{Cell, Counter, Counters, Origin, Tally, Window};
 use machine::{Namespace, Row, View};
 use memory::Memory;
 
@@ -64,7 +64,7 @@ fn limiter(log: &mut Log, object: &ObjectRef, identifiers: &[&str]) {
         let count = place as u64 + 1;
         let window = Window { count, start_ms: 7, ends_ms: 100 + count, ..Window::default() };
         let (limit, counter) = (common::limit::Limit::new(1, 1), Counter::FixedWindow(window));
-        let counters = Counters(vec![Tally { limit, is_guide: true, counter }]);
+        let counters = Counters(vec![Tally { limit, origin: Origin::Guide, counter }]);
         let cell = Cell { alarm_ms: 90 + count, offset_ms: 0, counters };
         log.rows.put(Table::Cell, keys::cell(object, identifier), codec::encode(&cell));
         usage.cells += 1;

@@ -33,6 +33,9 @@ struct Line {
     reservation: Option<usize>,
 }
 
+/// See [`Book::title`].
+pub(super) type Title = (String, bool);
+
 #[derive(Clone, Debug)]
 pub(super) struct Book {
     limit: Limit,
@@ -44,9 +47,10 @@ pub(super) struct Book {
 }
 
 impl Book {
-    /// What a count belongs to: everything but how many requests are admitted.
-    pub(super) fn title(limit: &Limit) -> String {
-        Limit { requests: 0, burst: None, ..limit.clone() }.to_string()
+    /// What a count belongs to: everything but how many requests are admitted. The bucket of a `config` is not a policy's.
+    pub(super) fn title(limit: &Limit, is_config: bool) -> Title {
+        let is_apart = is_config && limit.algorithm == Algorithm::TokenBucket;
+        (Limit { requests: 0, burst: None, ..limit.clone() }.to_string(), is_apart)
     }
 
     pub(super) fn new(limit: &Limit) -> Self {

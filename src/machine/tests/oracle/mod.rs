@@ -19,7 +19,7 @@ use common::cost::Cost;
 use common::limit::{Algorithm, Limit, Limits, OnExpiry};
 use common::limits::RESERVATION_KEPT_MS;
 
-use self::book::{Between, Book};
+use self::book::{Between, Book, Title};
 use self::steps::{Request, Scenario, Step, scenario};
 use super::memory::Memory;
 use crate::policy::Exception;
@@ -145,8 +145,8 @@ struct Made {
     expires_ms: u64,
     on_expiry: OnExpiry,
     state: ReservationState,
-    /// For each identifier and limit: what was reserved, and what its expiry has given back.
-    holds: Vec<(u8, Limit, u64, Between)>,
+    /// For each identifier and limit: what was reserved, what its expiry has given back, and whether it is a `config`.
+    holds: Vec<(u8, Limit, u64, Between, bool)>,
     /// For each identifier: until when it surely counts, unless it is reset.
     counts_until_ms: [u64; 2],
     /// The same, if it was reset.
@@ -171,7 +171,7 @@ struct Oracle {
     policy: Option<(Limits, bool)>,
     /// The exceptions of each identifier with their ends, the one that applies last.
     exceptions: [Vec<(Exception, Option<u64>)>; 2],
-    books: [BTreeMap<String, Book>; 2],
+    books: [BTreeMap<Title, Book>; 2],
     reservations: Vec<Made>,
 }
 
@@ -273,8 +273,9 @@ impl Oracle {
         }
         self.note_in_force(self.server.now_ms);
         for made in &mut self.reservations {
-            made.may_be_missing |= made.holds.iter().any(|(identifier, limit, ..)| {
-                let book = self.books[usize::from(*identifier)].get(&Book::title(limit));
+            made.may_be_missing |= made.holds.iter().any(|(identifier, limit, .., is_config)| {
+                let book =
+                    self.books[usize::from(*identifier)].get(&Book::title(limit, *is_config));
                 limit.algorithm == Algorithm::TokenBucket
                     && book.is_some_and(Book::has_several_rates)
             });
@@ -289,7 +290,7 @@ impl Oracle {
                 let excepted = exceptions.iter().rev().flat_map(|(one, _)| one.limits());
                 let mut all =
                     excepted.chain(self.policy.iter().flat_map(|(limits, _)| limits.iter()));
-                book.note_in_force(at_ms, all.find(|limit| Book::title(limit) == *title));
+                book.note_in_force(at_ms, all.find(|limit| Book::title(limit, false) == *title));
             }
         }
     }
@@ -308,8 +309,9 @@ impl Oracle {
         let are_several = due.len() > 1;
         for (number, made) in due {
             made.state = ReservationState::Expired;
-            for (identifier, limit, reserved, given) in &mut made.holds {
-                let book = self.books[usize::from(*identifier)].get_mut(&Book::title(limit));
+            for (identifier, limit, reserved, given, is_config) in &mut made.holds {
+                let book =
+                    self.books[usize::from(*identifier)].get_mut(&Book::title(limit, *is_config));
                 let is_released = made.on_expiry == OnExpiry::Release || is_concurrent(limit);
                 if let Some(book) = book.filter(|_| is_released && *reserved > 0) {
                     *given = book.settle(now_ms, number, 0);
@@ -368,8 +370,8 @@ impl Oracle {
         Some((found.map_or(Exception::Limits(limits), |(one, _)| one.clone()), is_shadow))
     }
 
-    fn book(&mut self, identifier: u8, limit: &Limit) -> &mut Book {
-        let book = self.books[usize::from(identifier)].entry(Book::title(limit));
+    fn book(&mut self, identifier: u8, limit: &Limit, is_config: bool) -> &mut Book {
+        let book = self.books[usize::from(identifier)].entry(Book::title(limit, is_config));
         let book = book.or_insert_with(|| Book::new(limit));
         book.note_rate(limit);
         book
@@ -406,10 +408,11 @@ impl Oracle {
                 prop_assert_eq!(has_room, rule == Exception::Unlimited);
                 continue;
             };
+            let is_config = request.config.is_some();
             let (mut may_fit, mut must_fit) = (true, true);
             for (at, limit) in limits.iter().enumerate() {
-                let book = self.book(request.identifier, limit);
-                if request.config.is_some() {
+                let book = self.book(request.identifier, limit, is_config);
+                if is_config {
                     book.note_in_force(now_ms, None);
                 }
                 if is_again && !is_admitted {
@@ -429,7 +432,13 @@ impl Oracle {
                 }
                 if is_admitted && has_room && (reserve.is_some() || !is_concurrent(limit)) {
                     book.add(now_ms, cost.into(), reserve.map(|_| number));
-                    holds.push((request.identifier, limit.clone(), cost, Between::default()));
+                    holds.push((
+                        request.identifier,
+                        limit.clone(),
+                        cost,
+                        Between::default(),
+                        is_config,
+                    ));
                     let until_ms = match limit.algorithm {
                         _ if cost == 0 => 0,
                         Algorithm::Concurrency => u64::MAX,
@@ -497,7 +506,9 @@ impl Oracle {
         requests.iter().any(|request| {
             let Some((rule, _)) = self.rule(request, false) else { return false };
             rule.limits().iter().any(|limit| {
-                let sum = sums.entry((request.identifier, Book::title(limit))).or_default();
+                let sum = sums
+                    .entry((request.identifier, Book::title(limit, request.config.is_some())))
+                    .or_default();
                 let (before, cost) = (*sum, request.cost.of(limit));
                 *sum += cost;
                 before > 0 && before + cost.max(1) > limit.capacity()
@@ -549,7 +560,7 @@ impl Oracle {
         let Some(number) = self.reservations.len().checked_sub(back + 1) else { return Ok(()) };
         let (now_ms, made) = (self.server.now_ms, &mut self.reservations[number]);
         let is_open = matches!(made.state, ReservationState::Held | ReservationState::Expired);
-        let is_unsure = |(_, limit, _, given): &(u8, Limit, u64, Between)| {
+        let is_unsure = |(_, limit, _, given, _): &(u8, Limit, u64, Between, bool)| {
             given.least != given.most && limit.algorithm != Algorithm::TokenBucket
         };
         if made.holds.iter().any(is_unsure) || made.expires_ms + RESERVATION_KEPT_MS <= now_ms {
@@ -572,13 +583,11 @@ impl Oracle {
             Settlement::Release => Some(Cost::new(0)),
             Settlement::Commit { cost } => cost,
         };
-        let Operation::CheckAll(CheckAll { checks, .. }) = &made.request.1 else { unreachable!() };
-        let has_config = checks.iter().any(|check| matches!(check.limits, CheckLimits::Own(_)));
-        for (identifier, limit, reserved, given) in std::mem::take(&mut made.holds) {
+        for (identifier, limit, reserved, given, is_config) in std::mem::take(&mut made.holds) {
             let cost = cost.as_ref().map_or(reserved, |cost| cost.requests);
             let cost = if is_concurrent(&limit) { 0 } else { cost };
-            let book = self.book(identifier, &limit);
-            if has_config {
+            let book = self.book(identifier, &limit, is_config);
+            if is_config {
                 book.note_in_force(now_ms, None);
             }
             if reserved > 0 {
