@@ -141,7 +141,9 @@ class OnlyHolderOff(Fault):
         if not copies:
             raise Failure(f"node {self.holder} has dropped the only copy of acknowledged entries")
         output = self.cluster.folder / self.type
-        await self.cluster.command("salvage", copies[-1], output, "--endpoint", self.cluster.endpoint(self.holder))
+        await self.cluster.command(
+            "salvage", copies[-1], output, "--skip-expired", "--endpoint", self.cluster.endpoint(self.holder)
+        )
         lines = [line for file in output.iterdir() for line in file.read_text().splitlines()]
         if sum(self.type in line for line in lines) == self.entries:
             self.note("the holder has rebuilt itself, and `salvage` has exported what only it had")

@@ -7,7 +7,6 @@ use client::{Client, Export, Filter, Format, Request};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use common::clock::{Clock, SystemClock};
 use common::limits::IMPORT_TIMEOUT;
 
 use super::{Endpoints, Error};
@@ -53,12 +52,12 @@ impl Holdings {
         Ok(Self { client, logs })
     }
 
-    /// The time up to which entries may have expired, in ms since the Unix epoch. An earlier retention that was shorter
-    /// counts too.
+    /// Tells whether the cluster lets an entry of a time, in ms since the Unix epoch, expire: by its own confirmed clock, and
+    /// its legal holds. An earlier retention that was shorter counts too.
     ///
     /// # Errors
-    /// If the ledger cannot be read.
-    pub async fn expired_until_ms(&self) -> Result<u64, Error> {
+    /// If the ledger, the clock or the holds cannot be read.
+    pub async fn expiry(&self) -> Result<impl Fn(u64) -> bool + use<>, Error> {
         let (mut until_ms, mut retention_ms) = (0, u64::MAX);
         let note = |event: Event| {
             let next_ms = event.details["retentionMs"].as_u64();
@@ -68,7 +67,16 @@ impl Holdings {
             }
         };
         self.each(&Request::get(["ledger"]), note).await?;
-        Ok(until_ms.max(SystemClock::new().wall_ms().saturating_sub(retention_ms)))
+        let clock: api::Clock =
+            self.client.call(&Request::get(["admin", "clock"])).await?.json()?;
+        let confirmed_ms = clock.time.saturating_sub(clock.unconfirmed_ms);
+        let until_ms = until_ms.max(confirmed_ms.saturating_sub(retention_ms));
+        let api::LegalHolds { holds } =
+            self.client.call(&Request::get(["admin", "holds"])).await?.json()?;
+        Ok(move |at_ms| {
+            at_ms <= until_ms
+                && !holds.iter().any(|hold| (hold.start_time..=hold.end_time).contains(&at_ms))
+        })
     }
 
     /// The ids of the entries of these times, in ms since the Unix epoch, in the log whose id begins with the 32 digits

@@ -94,7 +94,7 @@ pub use node::{Leadership, Node, ProposeError};
 pub use read::Reads;
 pub use recover::{LastEntry, Survivor};
 pub use restore::{Stores, initialize_restored};
-pub use salvage::Salvage;
+pub use salvage::{Salvage, SalvagedLog, SalvagedPart};
 pub use types::{Applied, EncodedBatch, NodeAddress, TypeConfig};
 
 use node::Inner;

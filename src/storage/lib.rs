@@ -73,7 +73,7 @@ pub use files::REBUILD;
 pub use flushed::Flushed;
 pub use log::{LogStore, Meta};
 pub use quarantine::Quarantine;
-pub use remains::Remains;
+pub use remains::{Base, Remains};
 pub use restoring::Restoring;
 pub use snapshots::{Incoming, SnapshotDir, Snapshots, TempCheckpoint};
 pub use space::{DiskSpace, disk_space};

@@ -3,6 +3,7 @@
 //! A write is readable at once, and durable once the sync thread reports it. An entry's key is its index, big-endian.
 //! Every value ends with a CRC-32 over its key and its bytes.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -10,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamily, DB, DBCompressionType, DBRecoveryMode, FlushOptions,
-    Options, ReadOptions, WriteBatch,
+    IteratorMode, Options, ReadOptions, WriteBatch,
 };
 
 use common::damage::Damage;
@@ -479,27 +480,34 @@ pub(super) fn check_synced(db: &DB, dir: &Path) -> io::Result<()> {
     Err(damaged(dir, format!("the write-ahead log is damaged from entry {next} on: {lost}")))
 }
 
-/// The entries of a log that may be damaged, from `first` on. Each run of entries that cannot be read is one error.
-pub(super) fn remaining(db: &DB, first: u64) -> Vec<io::Result<Vec<u8>>> {
-    let Some(family) = db.cf_handle(ENTRIES) else { return Vec::new() };
-    let (mut entries, mut next) = (Vec::new(), first);
-    let mut rows = db.raw_iterator_cf(family);
-    rows.seek(first.to_be_bytes());
-    while let Some((key, value)) = rows.item() {
-        let index = key.try_into().map(u64::from_be_bytes).ok();
-        if let Some((index, entry)) = index.zip(unseal(key, value.to_vec())) {
-            if index > next {
-                entries.push(Err(io::Error::other(format!("log entries {next} to {}", index - 1))));
-            }
-            entries.push(Ok(entry));
-            next = index + 1;
+/// Adds the readable entries of a log that may be damaged to `found`, by index.
+///
+/// # Errors
+/// If its last entry cannot be read. Other damage leaves a gap.
+pub(super) fn remaining(db: &DB, found: &mut BTreeMap<u64, Vec<u8>>) -> io::Result<()> {
+    let Some(family) = db.cf_handle(ENTRIES) else { return Ok(()) };
+    // A damaged block ends an iteration, so the entries after it are read from the other side.
+    for mode in [IteratorMode::Start, IteratorMode::End] {
+        let mut is_whole = true;
+        for row in db.iterator_cf(family, mode) {
+            let Ok((key, value)) = row else {
+                is_whole = false;
+                break;
+            };
+            let index = <[u8; 8]>::try_from(&*key).map(u64::from_be_bytes).ok();
+            found.extend(index.zip(unseal(&key, value.into())));
         }
-        rows.next();
+        if is_whole {
+            break;
+        }
     }
-    if let Err(error) = rows.status() {
-        entries.push(Err(io::Error::other(format!("log entries from {next} on: {error}"))));
+    let last = db.iterator_cf(family, IteratorMode::End).next().transpose();
+    match last.map_err(|error| rocks::fault("read the log in", db.path(), &error))? {
+        Some((key, value)) if unseal(&key, value.to_vec()).is_none() => {
+            Err(damaged(db.path(), "its last entry has a wrong checksum"))
+        }
+        _ => Ok(()),
     }
-    entries
 }
 
 /// Makes all earlier writes durable.
@@ -539,7 +547,7 @@ fn seal(key: &[u8], mut bytes: Vec<u8>) -> Vec<u8> {
 }
 
 /// Removes the checksum from a `value` that was sealed under `key`. `None` if it does not match.
-fn unseal(key: &[u8], mut value: Vec<u8>) -> Option<Vec<u8>> {
+pub(super) fn unseal(key: &[u8], mut value: Vec<u8>) -> Option<Vec<u8>> {
     let crc = value.split_off(value.len().checked_sub(CRC_BYTES)?);
     (crc == checksum(key, &value)).then_some(value)
 }

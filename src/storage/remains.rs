@@ -1,9 +1,10 @@
 //! Reads what is left in a data folder that may be damaged, without changing it.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::symlink;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rocksdb::{DB, DBRecoveryMode, Options, ReadOptions};
 use tempfile::TempDir;
@@ -13,75 +14,131 @@ use machine::{Row, Table, View};
 use super::state_db::StateDb;
 use super::{files, log, rocks, state};
 
-/// The state and the log in a data folder. As a [`View`] it is the state, which is empty if it cannot be opened.
+/// A write-ahead log consists of such blocks. Each begins with a header, also if it continues a record.
+const WAL_BLOCK_BYTES: usize = 32 * 1024;
+const WAL_HEADER_BYTES: usize = 11;
+
+/// Entries of the Raft log, by index.
+type Entries = BTreeMap<u64, Vec<u8>>;
+
+/// The states and the log in a data folder.
 pub struct Remains {
-    state: Option<StateDb>,
-    log: Option<DB>,
+    /// Each state that can be opened: those in `state/`, then the snapshots, then those whose `MANIFEST` was rebuilt.
+    pub bases: Vec<Base>,
+    /// The readable entries of the Raft log, by index. There may be gaps.
+    pub entries: BTreeMap<u64, Vec<u8>>,
     /// Dropped after the instances that may be in it.
-    _repaired: TempDir,
+    scratch: TempDir,
     _lock: Option<File>,
 }
 
+/// A state to which the log can be applied. Any of its rows may be unreadable.
+pub struct Base {
+    /// The index of the first log entry that it lacks.
+    pub next: u64,
+    state: StateDb,
+}
+
 impl Remains {
-    /// Opens as much as possible in the data folder `data`, and tells `lost` what is not.
+    /// Opens as much as possible in the data folder `data`, and tells `lost` what is not. Gaps in the log are not told,
+    /// because a state may cover them.
     ///
     /// # Errors
-    /// `NotFound` if it has neither a state nor a log; `WouldBlock` if a node runs on it.
+    /// `NotFound` if it has no state, snapshots or log; `WouldBlock` if a node runs on it.
     pub fn open(data: &Path, lost: &mut dyn FnMut(String)) -> io::Result<Self> {
-        let (states, log) = (data.join("state"), data.join("log"));
-        if !states.is_dir() && !log.is_dir() {
-            let message = format!("{} has neither state/ nor log/", data.display());
+        let [states, snapshots, log] = ["state", "snapshots", "log"].map(|name| data.join(name));
+        if ![&states, &snapshots, &log].iter().any(|dir| dir.is_dir()) {
+            let message = format!("{} has no state/, snapshots/ or log/", data.display());
             return Err(io::Error::new(io::ErrorKind::NotFound, message));
         }
         let lock = states.is_dir().then(|| files::lock_dir(&states)).transpose()?;
-        let repaired = TempDir::new()?;
-        // If there are two, a snapshot was being installed. The older one is complete.
-        let oldest = state::numbers(&states).unwrap_or_default().into_iter().min();
-        let state = states.join(oldest.unwrap_or_default().to_string());
-        // A `MANIFEST` that has lost its end is valid, and lacks the newest tables. In either instance, that shows as a
-        // gap between the state and the log.
-        let is_whole = |db: &DB| {
-            log::check_synced(db, &log)?;
-            next_index(&state).map_or(Ok(()), |next| check_no_gap(db, next))
-        };
-        let log = open(&log, &repaired.path().join("log"), lost, is_whole);
-        let log = log.map_err(|error| lost(format!("the whole log: {error}"))).ok();
-        let is_current = |_: &DB| {
-            let next = next_index(&state)?;
-            log.as_ref().map_or(Ok(()), |log| check_no_gap(log, next))
-        };
-        let state = open(&state, &repaired.path().join("state"), lost, is_current);
-        let state = state.and_then(StateDb::read_only);
-        let state = state.map_err(|error| lost(format!("the whole state: {error}"))).ok();
-        if let Some(Err(error)) = log.as_ref().map(|db| log::check_synced(db, &data.join("log"))) {
-            lost(error.to_string());
+        let (bases, entries) = (Vec::new(), Entries::new());
+        let mut remains = Self { bases, entries, scratch: TempDir::new()?, _lock: lock };
+        let mut dirs = numbered(&states, lost);
+        if dirs.is_empty() {
+            lost(format!("the whole state: there is none in {}", states.display()));
         }
-        Ok(Self { state, log, _repaired: repaired, _lock: lock })
+        dirs.extend(numbered(&snapshots, lost));
+        let bases: Vec<_> = dirs.iter().map(|dir| Base::open(dir)).collect();
+        remains.read_log(&log, bases.iter().flatten().map(|base| base.next).min(), lost);
+        let mut repaired = Vec::new();
+        for (dir, base) in dirs.iter().zip(bases) {
+            let next = base.as_ref().map(|base| base.next).ok();
+            // A `MANIFEST` that has lost its end is valid, and lacks the newest tables. That shows as a gap before the log.
+            let first = remains.entries.range(next.unwrap_or(0)..).next().map(|(index, _)| *index);
+            if next.is_none() || first > next {
+                let newer = remains.repair(dir).and_then(|dir| Base::open(&dir)).ok();
+                if let Some(newer) = newer.filter(|newer| Some(newer.next) > next) {
+                    lost(format!("the list of files in {}, so all there are read", dir.display()));
+                    repaired.push(newer);
+                }
+            }
+            remains.bases.extend(base.map_err(|error| lost(error.to_string())));
+        }
+        remains.bases.extend(repaired);
+        Ok(remains)
     }
 
-    /// The index of the last log entry that the state has.
-    ///
-    /// # Errors
-    /// If it cannot be read.
-    pub fn applied(&self) -> io::Result<Option<u64>> {
-        self.state.as_ref().map_or(Ok(None), |state| Ok(state.marks(ReadOptions::default())?.index))
+    /// Reads the log in `dir`, which is needed from the index `needed` on.
+    fn read_log(&mut self, dir: &Path, needed: Option<u64>, lost: &mut dyn FnMut(String)) {
+        let read = rocks::open_read_only(&options(), dir).and_then(|db| {
+            log::remaining(&db, &mut self.entries)?;
+            log::check_synced(&db, dir)
+        });
+        let indexes = self.entries.range(needed.unwrap_or(0)..).map(|(index, _)| *index);
+        let end = self.entries.last_key_value().map_or(0, |(last, _)| last + 1);
+        if read.is_ok() && indexes.eq(needed.unwrap_or(0)..end) {
+            return;
+        }
+        // What cannot be read here either remains a gap, or is told below.
+        let mut found = Entries::new();
+        let _ = self.repair(dir).and_then(|repaired| {
+            log::remaining(&rocks::open_read_only(&options(), &repaired)?, &mut found)
+        });
+        let mut names = files::names(dir).unwrap_or_default();
+        names.retain(|name| name.ends_with(".log"));
+        names.sort_by_key(|name| (name.len(), name.clone()));
+        for name in names {
+            search_wal(&fs::read(dir.join(name)).unwrap_or_default(), &mut found);
+        }
+        match read {
+            // Files may still have entries that a later leader has replaced or cut off.
+            Ok(()) => found.retain(|index, _| *index < end && !self.entries.contains_key(index)),
+            Err(error) => lost(format!("perhaps the end of the log: {error}")),
+        }
+        self.entries.extend(found);
     }
 
-    /// The log entries from `first` on, and an error in the place of each run that is missing or damaged.
-    pub fn entries(&self, first: u64) -> Vec<io::Result<Vec<u8>>> {
-        self.log.as_ref().map_or_else(Vec::new, |db| log::remaining(db, first))
+    /// Has RocksDB rebuild the `MANIFEST` of the instance in `dir`, from links to its files. Returns the new folder.
+    fn repair(&self, dir: &Path) -> io::Result<PathBuf> {
+        let dir = fs::canonicalize(dir)?;
+        let scratch = TempDir::new_in(&self.scratch)?.keep();
+        for name in files::names(&dir)? {
+            if name.ends_with(".sst") || name.ends_with(".log") {
+                symlink(dir.join(&name), scratch.join(&name))?;
+            }
+        }
+        let repaired = DB::repair(&Options::default(), &scratch);
+        repaired.map_err(|error| rocks::fault("repair a copy of", &dir, &error))?;
+        Ok(scratch)
     }
 }
 
-impl View for Remains {
+impl Base {
+    fn open(dir: &Path) -> io::Result<Self> {
+        let state = StateDb::read_only(rocks::open_read_only(&options(), dir)?)?;
+        let next = state.marks(ReadOptions::default())?.index.map_or(0, |index| index + 1);
+        Ok(Self { next, state })
+    }
+}
+
+impl View for Base {
     fn get(&self, table: Table, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        self.state.as_ref().map_or(Ok(None), |state| View::get(state, table, key))
+        View::get(&self.state, table, key)
     }
 
     fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> io::Result<Vec<Row>> {
-        self.state
-            .as_ref()
-            .map_or(Ok(Vec::new()), |state| View::scan(state, table, from, to, limit))
+        View::scan(&self.state, table, from, to, limit)
     }
 }
 
@@ -92,38 +149,40 @@ fn options() -> Options {
     options
 }
 
-/// The index of the first log entry that the state in `dir` lacks.
-fn next_index(dir: &Path) -> io::Result<u64> {
-    let state = StateDb::read_only(rocks::open_read_only(&options(), dir)?)?;
-    Ok(state.marks(ReadOptions::default())?.index.map_or(0, |index| index + 1))
+/// The numbered folders in `dir`, if it exists.
+fn numbered(dir: &Path, lost: &mut dyn FnMut(String)) -> Vec<PathBuf> {
+    let numbers = if dir.exists() { state::numbers(dir) } else { Ok(Vec::new()) };
+    let numbers = numbers.map_err(|error| lost(error.to_string())).unwrap_or_default();
+    numbers.iter().map(|number| dir.join(number.to_string())).collect()
 }
 
-/// Checks that the log can be read from the entry `next` on.
-fn check_no_gap(log: &DB, next: u64) -> io::Result<()> {
-    log::remaining(log, next).into_iter().try_for_each(|entry| entry.map(drop))
-}
-
-/// Opens the instance in `dir`. If that or `check` fails, has RocksDB rebuild its `MANIFEST` in `scratch`, from links to its files.
-fn open(
-    dir: &Path,
-    scratch: &Path,
-    lost: &mut dyn FnMut(String),
-    check: impl FnOnce(&DB) -> io::Result<()>,
-) -> io::Result<DB> {
-    let options = options();
-    let error = match rocks::open_read_only(&options, dir).and_then(|db| check(&db).map(|()| db)) {
-        Ok(db) => return Ok(db),
-        Err(error) => error,
-    };
-    files::create_dirs(scratch)?;
-    let dir = fs::canonicalize(dir)?;
-    for name in files::names(&dir)? {
-        if name.ends_with(".sst") || name.ends_with(".log") {
-            symlink(dir.join(&name), scratch.join(&name))?;
-        }
+/// Adds the entries in the bytes of a write-ahead log to `found`. RocksDB drops the rest of a block after a damaged record.
+/// But each entry has a checksum of its own, so it can be recognised anywhere.
+fn search_wal(file: &[u8], found: &mut Entries) {
+    let blocks = file.chunks(WAL_BLOCK_BYTES).filter_map(|block| block.get(WAL_HEADER_BYTES..));
+    let bytes = blocks.collect::<Vec<_>>().concat();
+    let mut rest = &bytes[..];
+    while !rest.is_empty() {
+        rest = match entry_at(rest) {
+            Some((index, entry, after)) => {
+                found.insert(index, entry);
+                after
+            }
+            None => &rest[1..],
+        };
     }
-    let repaired = DB::repair(&Options::default(), scratch);
-    repaired.map_err(|error| rocks::fault("repair a copy of", &dir, &error))?;
-    lost(format!("the list of files, so all that are there are read: {error}"));
-    rocks::open_read_only(&options, scratch)
+}
+
+/// The index and the entry with which `bytes` begin, if any, and the bytes after them. A write batch has a row as a tag,
+/// the column family, and the key and the value, each after its length as a varint.
+fn entry_at(bytes: &[u8]) -> Option<(u64, Vec<u8>, &[u8])> {
+    const PUT: u8 = 5;
+    // No index has a first byte other than 0, and no other key has that.
+    let [PUT, _, 8, 0, ..] = bytes else { return None };
+    let (key, rest) = bytes[3..].split_first_chunk()?;
+    let digits = rest.iter().take(5).position(|byte| byte & 0x80 == 0)? + 1;
+    let (length, rest) = rest.split_at(digits);
+    let length = length.iter().rev().fold(0, |sum, byte| sum << 7 | usize::from(byte & 0x7f));
+    let (value, rest) = rest.split_at_checked(length)?;
+    Some((u64::from_be_bytes(*key), log::unseal(key, value.to_vec())?, rest))
 }

@@ -461,11 +461,19 @@ async fn salvage_exports_what_only_a_copy_has_also_from_damaged_files() {
     cluster.restart(1);
     cluster.wait_ready().await;
     wait_until("nothing is exported", async || {
-        let (_, printed, files) = salvage(&cluster, &later).await;
+        let (code, printed, files) = salvage(&cluster, &later).await;
         let has_expired = files.is_empty() && printed.contains("older than its retention");
+        assert!(!has_expired || code == 1, "{printed}");
         if has_expired { Ok(()) } else { Err(printed) }
     })
     .await;
+    let url = api.url(1);
+    let skip = ["salvage", later.to_str().unwrap(), "out", "--skip-expired", "--endpoint", url];
+    assert_eq!(run(&skip).output().await.0, Some(0));
+    let hold = ["hold", "put", "case", "--reason", "asked", "--endpoint", url];
+    assert_eq!(run(&hold).output().await.0, Some(0));
+    let (code, printed, files) = salvage(&cluster, &later).await;
+    assert!(code == 0 && files["tenant"].contains(&named), "{printed}");
 
     // Another new cluster gets all that a damaged copy has left.
     cluster.kill(1);
@@ -483,13 +491,135 @@ async fn salvage_exports_what_only_a_copy_has_also_from_damaged_files() {
     let (code, printed, mut files) = salvage(&cluster, &later).await;
     files.retain(|log, _| !["tenant", "private"].contains(&log.as_str()));
     let left = kept(files.values());
-    assert!(code == 1 && printed.contains("entries of the log"), "{printed}");
-    assert!((ENTRIES / 3..ENTRIES).contains(&left.len()), "{}: {printed}", left.len());
-    assert!(left.iter().any(|line| line.contains(&only[0])), "{printed}");
+    // The log still has the entries of the damaged table.
+    assert!(code == 1 && printed.contains("unreadable: log entries"), "{printed}");
+    let mut others = kept([&all]);
+    others.retain(|line| !line.contains(&only[1]));
+    assert!(left == others, "{printed}");
     let file = cluster.dir().join("left.ndjson");
     fs::write(&file, left.join("\n") + "\n").unwrap();
     let import = ["import", file.to_str().unwrap(), "--endpoint", api.url(1)];
     let (code, printed, complaint) = run(&import).output().await;
     assert_eq!(code, Some(0), "{printed}{complaint}");
     assert_eq!(kept([&export(&cluster, 1).await]), left);
+}
+
+/// Kills the only node, and starts a new cluster in its place. Returns a copy of its data folder.
+async fn start_anew(cluster: &mut TestCluster) -> PathBuf {
+    let old = cluster.dir().join("old");
+    cluster.kill(1);
+    copy(&cluster.data(1), &old);
+    cluster.wipe(1);
+    cluster.restart(1);
+    cluster.wait_ready().await;
+    old
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn salvage_takes_each_entry_from_the_state_the_snapshot_or_the_log() {
+    let mut cluster = start(Setup { nodes: 1, ..Setup::with("snapshot_log_bytes = 65536") }).await;
+    let api = cluster.api().clone();
+    wait_until("the entries are in a snapshot, and no more in the log", async || {
+        api.log(1, json!({"type": "t", "action": "a".repeat(200)}).to_string()).await;
+        let metrics = api.get(1, "/metrics").await.text();
+        let purged = |line: &str| line.strip_prefix("tallykeep_raft_purged_index ")?.parse().ok();
+        let is_purged = metrics.lines().find_map(purged).is_some_and(|index: u64| index > 20);
+        if is_purged { Ok(()) } else { Err(String::new()) }
+    })
+    .await;
+    // The start moves the log to a table, and leaves no older entries in the write-ahead logs.
+    cluster.terminate(1).await;
+    cluster.restart(1);
+    cluster.wait_ready().await;
+    let last = api.log(1, json!({"type": "kept", "action": "last"}).to_string()).await;
+    let all = export(&cluster, 1).await;
+    let (whole, damaged) = (start_anew(&mut cluster).await, cluster.dir().join("damaged"));
+    let tables = |dir: &Path| -> Vec<PathBuf> {
+        let paths = contents(dir).into_iter().map(|(path, _)| path);
+        paths.filter(|path| path.extension().is_some_and(|it| it == "sst")).collect()
+    };
+
+    copy(&whole, &damaged);
+    for table in tables(&damaged.join("state")) {
+        flip_at(&table, 20);
+        let (_, printed, files) = salvage(&cluster, &damaged).await;
+        assert!(kept(files.values()) == kept([&all]), "{}: {printed}", table.display());
+        // A snapshot's table is usually a hard link to the state's. One block of entries may be lost then.
+        let mut twins = tables(&damaged.join("snapshots"));
+        twins.retain(|twin| twin.file_name() == table.file_name());
+        twins.iter().for_each(|twin| flip_at(twin, 20));
+        let (code, printed, files) = salvage(&cluster, &damaged).await;
+        let left = kept(files.values());
+        let has_last = left.iter().any(|line| line.contains(&last));
+        assert!(has_last && left.len() > ENTRIES / 3, "both {}: {printed}", table.display());
+        assert!(code == 1 || left == kept([&all]), "both {}: {printed}", table.display());
+        twins.iter().chain([&table]).for_each(|table| flip_at(table, 20));
+    }
+    for (gone, has) in [(["log", "state"], "userId"), (["snapshots", "state"], "\"last\"")] {
+        copy(&whole, &damaged);
+        gone.iter().for_each(|part| fs::remove_dir_all(damaged.join(part)).unwrap());
+        let (code, printed, files) = salvage(&cluster, &damaged).await;
+        let count = |lines: Vec<&str>| lines.iter().filter(|line| line.contains(has)).count();
+        assert_eq!((code, count(kept(files.values()))), (1, count(kept([&all]))), "{printed}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn salvage_loses_one_entry_to_one_bit_in_the_write_ahead_log() {
+    let mut cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
+    // Several blocks of the write-ahead log.
+    for number in 0..40 {
+        let (action, details) = (format!("<{number}>"), json!({"text": "x".repeat(2000)}));
+        let entry = json!({"type": "kept", "action": action, "details": details});
+        cluster.api().log(1, entry.to_string()).await;
+    }
+    let all = export(&cluster, 1).await;
+    let (whole, damaged) = (start_anew(&mut cluster).await, cluster.dir().join("damaged"));
+    for action in ["<2>", "<37>", "<39>"] {
+        copy(&whole, &damaged);
+        flip_in_wal(&damaged, action);
+        let (code, printed, files) = salvage(&cluster, &damaged).await;
+        let mut others = kept([&all]);
+        others.retain(|line| !line.contains(action));
+        assert!(kept(files.values()) == others, "{action}: {printed}");
+        assert!(code == 1 && !printed.contains("MANIFEST"), "{action}: {printed}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_commands_that_salvage_prints_put_each_entry_into_its_own_log() {
+    let dir = tempfile::TempDir::new().unwrap();
+    let wrangler = dir.path().join("wrangler.toml");
+    let bindings = r#"durable_objects.bindings = [
+        { name = "MAIN", class_name = "AuditLogger", script_name = "main" },
+        { name = "PAY", class_name = "AuditLogger", script_name = "pay" },
+    ]"#;
+    fs::write(&wrangler, bindings).unwrap();
+    let setting = format!("wrangler = {:?}", wrangler.display().to_string());
+    let mut cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::with(&setting) }).await;
+    let api = cluster.api().clone();
+    let logs = ["MAIN/name/2024-01-15", "PAY/name/2024-01-15", "MAIN/name/it's%20$mine"];
+    let logs = logs.map(|log| format!("/do/{log}"));
+    let logs = [&logs[..], &[String::new()]].concat();
+    for log in &logs {
+        let entry = json!({"type": "kept", "action": format!("<{log}>")});
+        api.log_at(1, &format!("{log}/log"), entry.to_string()).await;
+    }
+    let old = start_anew(&mut cluster).await;
+    let output = dir.path().join("out");
+    let (old, output) = (old.to_str().unwrap(), output.to_str().unwrap());
+    let (code, printed, _) =
+        run(&["salvage", old, output, "--endpoint", api.url(1)]).output().await;
+    assert_eq!(code, Some(0), "{printed}");
+    for command in printed.lines().filter_map(|line| line.strip_prefix("  tallykeep ")) {
+        let command = format!("\"$0\" {command} --endpoint {}", api.url(1));
+        let mut shell = std::process::Command::new("sh");
+        let shell = shell.args(["-c", &command, env!("CARGO_BIN_EXE_tallykeep")]);
+        assert!(shell.status().unwrap().success(), "{command}");
+    }
+    for log in &logs {
+        let export = api.get(1, &format!("{log}/export?format=ndjson&type=kept")).await.text();
+        assert!(export.contains(&format!("<{log}>")), "{log}: {export} {printed}");
+        assert!(log.is_empty() || export.lines().count() == 1, "{log}: {export}");
+    }
 }
