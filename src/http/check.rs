@@ -12,8 +12,8 @@ use api::Done;
 use common::error::{Error, Result};
 use common::limits::TIME_MS_MAX;
 use machine::{
-    Answered, Check, CheckLimits, Decision, IdempotencyKey, Operation, Outcome, Refund, Refusal,
-    Reset, Ruling,
+    Answered, Check, CheckLimits, Decision, IdempotencyKey, Operation, Outcome, Refund,
+    RefundScope, Refusal, Reset, Ruling,
 };
 
 use super::body::Payload;
@@ -73,7 +73,7 @@ pub(super) async fn refund(
     let object = place.limiter(r#type.as_deref(), &identifier);
     let subject = api.tail.subject(&object, &identifier);
     let refund = Refund {
-        limits: r#type.map(|type_| CheckLimits::Policy(type_.into())),
+        scope: RefundScope::All(r#type.map(Into::into)),
         object,
         identifier: identifier.into(),
         amount: amount.of_named_only(),

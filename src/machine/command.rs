@@ -400,14 +400,23 @@ pub struct Reset {
 /// `POST /refund`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refund {
-    /// With limits of its own, only their counts are lowered, and otherwise all. A policy tells which names there are.
-    pub limits: Option<CheckLimits>,
+    /// Which counts are lowered.
+    pub scope: RefundScope,
     /// The limiter.
     pub object: ObjectRef,
     /// The identifier whose counts are reduced.
     pub identifier: String,
     /// The number of requests to subtract from each counter, by limit name. Counts stop at 0.
     pub amount: Cost,
+}
+
+/// The counts that a [`Refund`] lowers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RefundScope {
+    /// All of the identifier. The policy of this type, if there is one, tells which names there are.
+    All(Option<String>),
+    /// Those in which a charge under these limits counts.
+    Charged(CheckLimits),
 }
 
 /// `POST /log`: an audit entry. The batch determines its id, its time and usually its shard.

@@ -58,8 +58,8 @@ pub use clock::Clock;
 pub use command::{
     Archived, Batch, Check, CheckAll, CheckLimits, Command, Enroll, Field, Group, IdempotencyKey,
     Import, ImportedEntry, NO_SESSION, NewEntry, NewPolicy, Operation, RANDOM_BYTES, Redact,
-    Refund, Reserve, Reset, SetException, SetLegalHold, SetPolicy, Settle, Settlement, ShardRef,
-    Terms,
+    Refund, RefundScope, Reserve, Reset, SetException, SetLegalHold, SetPolicy, Settle, Settlement,
+    ShardRef, Terms,
 };
 pub use domain::{DomainPolicy, SetDomains};
 pub use entry::{day_at, id_in, named_day, shard_of};

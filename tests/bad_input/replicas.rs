@@ -17,8 +17,9 @@ use tallykeep::machine::policy::Exception;
 use tallykeep::machine::{
     Batch, Check, CheckAll, CheckLimits, Command, FileSettings, Group, GroupOutcome, Hits,
     IdempotencyKey, Import, ImportedEntry, KeySettings, Machine, NamespaceId, NewEntry, NewPolicy,
-    NewToken, ObjectId, ObjectRef, Operation, Quota, Quotas, RANDOM_BYTES, Refund, Reserve, Reset,
-    Seed, SetException, SetPolicy, Settings, ShardRef, Stated, Table, Token, TokenId, View,
+    NewToken, ObjectId, ObjectRef, Operation, Quota, Quotas, RANDOM_BYTES, Refund, RefundScope,
+    Reserve, Reset, Seed, SetException, SetPolicy, Settings, ShardRef, Stated, Table, Token,
+    TokenId, View,
 };
 use tallykeep::storage::{Snapshots, StateOptions, StateStorage, StateStore};
 use tempfile::TempDir;
@@ -121,7 +122,12 @@ fn often() -> BoxedStrategy<Operation> {
     let reset = (object(), identifier())
         .prop_map(|(object, identifier)| Operation::Reset(Reset { object, identifier }));
     let refund = (object(), identifier(), number()).prop_map(|(object, identifier, amount)| {
-        Operation::Refund(Refund { limits: None, object, identifier, amount: Cost::new(amount) })
+        Operation::Refund(Refund {
+            scope: RefundScope::All(None),
+            object,
+            identifier,
+            amount: Cost::new(amount),
+        })
     });
     let term = || prop::option::of(prop::sample::select(vec![0, 1, u64::MAX]));
     let terms = [term(), term(), term(), term()];

@@ -6,7 +6,7 @@ use tallykeep::common::limit::{Limit, OnExpiry};
 use tallykeep::machine::reservation::ReservationRecord;
 use tallykeep::machine::{
     Check, CheckAll, CheckLimits, Field, Namespace, NewEntry, ObjectRef, Operation, Refund,
-    Reserve, Reset, Settle, Settlement, ShardRef, Terms, audit,
+    RefundScope, Reserve, Reset, Settle, Settlement, ShardRef, Terms, audit,
 };
 use tallykeep::query::Scope;
 
@@ -100,7 +100,12 @@ pub fn reset(key: u64) -> Operation {
 
 pub fn refund(key: u64) -> Operation {
     let Check { object, identifier, .. } = contended_check(key);
-    Operation::Refund(Refund { limits: None, object, identifier, amount: Cost::new(REFUNDED) })
+    Operation::Refund(Refund {
+        scope: RefundScope::All(None),
+        object,
+        identifier,
+        amount: Cost::new(REFUNDED),
+    })
 }
 
 fn audit_namespace() -> Namespace {

@@ -10,7 +10,8 @@ use common::limit::Limits;
 use common::limits::REQUESTS_MAX;
 use machine::policy::{self, PolicyRecord};
 use machine::{
-    Check, CheckLimits, Decision, NamespaceId, Operation, Refund, Ruling, View, limiter,
+    Check, CheckLimits, Decision, NamespaceId, Operation, Refund, RefundScope, Ruling, View,
+    limiter,
 };
 
 use super::messages::{
@@ -125,8 +126,8 @@ impl Rules {
 
     pub(super) fn refunds(&self) -> Vec<Operation> {
         let giving = self.all.iter().flatten().filter(|rule| rule.refund > 0);
-        let refunds = giving.map(|Rule { check, refund, limits }| Refund {
-            limits: Some(CheckLimits::Own(limits.clone())),
+        let refunds = giving.map(|Rule { check, refund, .. }| Refund {
+            scope: RefundScope::Charged(check.limits.clone()),
             object: check.object.clone(),
             identifier: check.identifier.clone(),
             amount: Cost::new(*refund),

@@ -190,12 +190,14 @@ impl Counters {
         Ok(())
     }
 
-    /// Subtracts `amount` from the counters of the `limits` of a `config`, or from all. Returns the most that one has given back.
-    pub(super) fn refund(&mut self, amount: &Cost, limits: Option<&[Limit]>, now_ms: u64) -> u64 {
-        let is_meant = |one: &&mut Tally| {
-            limits.is_none_or(|all| all.iter().any(|limit| one.belongs_to(limit, Origin::Config)))
-        };
-        let meant = self.0.iter_mut().filter(is_meant);
+    /// Subtracts `amount` from the counters that are meant. Returns the most that one has given back.
+    pub(super) fn refund(
+        &mut self,
+        amount: &Cost,
+        is_meant: impl Fn(&Tally) -> bool,
+        now_ms: u64,
+    ) -> u64 {
+        let meant = self.0.iter_mut().filter(|one| is_meant(one));
         meant.map(|one| one.counter.give_back(amount.of(&one.limit), now_ms)).max().unwrap_or(0)
     }
 

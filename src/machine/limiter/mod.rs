@@ -31,7 +31,7 @@ use common::limit::{Algorithm, Limit};
 
 use self::rule::Decided;
 use super::clock::Clock;
-use super::command::{Check, CheckLimits, Refund, Reset};
+use super::command::{Check, CheckLimits, Refund, RefundScope, Reset};
 use super::keys::{self, Alarm};
 use super::object::{LimiterUsage, ObjectRecord, ObjectRef, ObjectState};
 use super::outcome::{Decision, Outcome, Refusal};
@@ -238,6 +238,12 @@ pub(super) fn end_reservation(
         if let (Some(mark), Some(counter)) = (hold.mark, counters.of_hold(hold, now_ms)) {
             let surplus = hold.requests.saturating_sub(cost);
             hold.requests -= counter.end(mark, hold.requests, surplus, now_ms);
+            if let (Counter::TokenBucket(bucket), Origin::Config, 1..) =
+                (counter, hold.origin, cost)
+            {
+                // From here on it is a counted request like any other, see `token_bucket::take`.
+                bucket.requests = hold.limit.requests.max(1);
+            }
         }
         hold.mark = None;
         if cost > hold.requests
@@ -430,7 +436,7 @@ fn remove(tx: &mut Transaction, key: Vec<u8>, alarm_ms: u64, bytes: u64) -> io::
 /// Only a policy can tell a misspelt name from one whose count has ended. Without one, both are reported, and not refused.
 pub(super) fn refund(tx: &mut Transaction, refund: &Refund) -> io::Result<Outcome> {
     let now_ms = tx.now_ms();
-    let Refund { limits, object, identifier, amount } = refund;
+    let Refund { scope, object, identifier, amount } = refund;
     let mut place = Place::read(tx, object, identifier)?;
     let counters = &mut place.cell.counters;
     // Otherwise the answer would depend on when ticks run.
@@ -438,19 +444,22 @@ pub(super) fn refund(tx: &mut Transaction, refund: &Refund) -> io::Result<Outcom
     let has_count = |name| counters.0.iter().any(|tally| tally.limit.name.as_ref() == Some(name));
     let unmatched: Vec<_> =
         amount.by_name.keys().filter(|name| !has_count(name)).cloned().collect();
-    let own = match limits {
-        Some(CheckLimits::Own(limits)) => Some(&limits[..]),
-        Some(CheckLimits::Policy(type_)) if !unmatched.is_empty() => {
-            let rule = Rule::stored(&tx.rows, object.namespace, type_, identifier, now_ms)?;
-            if rule.is_some_and(|rule| !unmatched.iter().all(|name| rule.has_limit(name))) {
-                return Ok(Outcome::Refused(Refusal::UnknownLimit));
-            }
-            None
-        }
-        _ => None,
+    let stored = |type_| Rule::stored(&tx.rows, object.namespace, type_, identifier, now_ms);
+    let rule = match scope {
+        RefundScope::Charged(CheckLimits::Own(limits)) => Some(Rule::Own(limits)),
+        RefundScope::Charged(CheckLimits::Policy(type_)) => stored(type_)?,
+        RefundScope::All(Some(type_)) if !unmatched.is_empty() => stored(type_)?,
+        RefundScope::All(_) => None,
     };
+    if rule.as_ref().is_some_and(|rule| !unmatched.iter().all(|name| rule.has_limit(name))) {
+        return Ok(Outcome::Refused(Refusal::UnknownLimit));
+    }
     let before = counters.clone();
-    let requests = counters.refund(amount, own, now_ms);
+    let is_meant = |tally: &Tally| match scope {
+        RefundScope::All(_) => true,
+        RefundScope::Charged(_) => rule.as_ref().is_some_and(|rule| rule.charges(tally)),
+    };
+    let requests = counters.refund(amount, is_meant, now_ms);
     if *counters != before {
         // A sliding window or a bucket may have ended now.
         counters.remove_ended(now_ms);

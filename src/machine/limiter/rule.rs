@@ -6,7 +6,7 @@ use common::cost::Cost;
 use common::limit::{Algorithm, Limit, Limits};
 use common::limits::REQUESTS_MAX;
 
-use super::counters::{Counters, Origin};
+use super::counters::{Counters, Origin, Tally};
 use super::rates::{Rate, Source};
 use super::{Count, Hold};
 use crate::command::{Check, CheckLimits};
@@ -145,6 +145,12 @@ impl<'a> Rule<'a> {
             Effect::Limits(limits) => Some(limits),
             Effect::Unlimited | Effect::Blocked => None,
         }
+    }
+
+    /// Whether a charge counts in `tally`.
+    pub(super) fn charges(&self, tally: &Tally) -> bool {
+        let Effect::Limits(limits) = self.beneath_blocks().effect else { return false };
+        limits.iter().any(|limit| tally.belongs_to(limit, self.origin(Count::Charged)))
     }
 
     /// Whether a block applies.

@@ -96,17 +96,20 @@ pub(super) fn take(
     let mut bucket = state.unwrap_or_default();
     let ends_ms = bucket.ends_ms().max(now_ms);
     // The bounds of limits in the log are not checked again.
-    let (window_ms, requests) = (limit.window_ms.max(1), limit.requests.max(1));
+    let (window_ms, mut requests) = (limit.window_ms.max(1), limit.requests.max(1));
     let rates = rule.and_then(Rule::rates);
     let is_policy = rates.is_some();
-    // A `config` applies its rate to the past. A release could not undo that, so a reservation gains nothing from it.
-    let keeps_rate = !is_policy && count.reservation().is_some() && bucket.used > 0;
-    let waiting = if keeps_rate { requests.min(bucket.requests) } else { requests };
+    // A `config` applies its rate to the past. A release could not undo that, so a reservation raises no rate before its
+    // commit. Nor does a late cost without a rule, whose limit may be old.
+    let is_tentative = !is_policy && (count.reservation().is_some() || rule.is_none());
+    if is_tentative && bucket.used > refilled(bucket.at_ms, now_ms, bucket.requests) {
+        requests = requests.min(bucket.requests);
+    }
     let refill = match rates {
         Some(rates) if bucket.used > 0 => {
             rates::refilled(rates, limit, &(bucket.at_ms..now_ms), bucket.requests.min(requests))
         }
-        _ => refilled(bucket.at_ms, now_ms, waiting),
+        _ => refilled(bucket.at_ms, now_ms, requests),
     };
     let before = bucket.used.saturating_sub(refill);
     bucket.is_kept |= is_policy || limit.burst.is_some();
@@ -116,8 +119,7 @@ pub(super) fn take(
     let after = before.saturating_add(bucket.units(cost.max(1)));
     let allowed = count == Count::Charged || after <= capacity;
     let is_counted = allowed && cost > 0;
-    let rate = if is_counted { requests } else { waiting };
-    let refilled_ms = |units| now_ms.saturating_add(ms_to_refill(units, rate));
+    let refilled_ms = |units| now_ms.saturating_add(ms_to_refill(units, requests));
     let retry_ms = match limit.requests {
         _ if allowed => now_ms,
         // Nothing is ever admitted.

@@ -247,12 +247,14 @@ impl Runner {
         let together = args.take_key("together").is_some();
         let key = take_key(args)?;
         let is_one = !apart && (together || key.is_some());
-        let options: BTreeMap<&str, &str> =
-            ["object", "policy", "cost", "amount", "body", "nameless", "also", "for", "expiry"]
-                .into_iter()
-                .chain(FIELDS)
-                .filter_map(|key| Some((key, args.take_key(key)?)))
-                .collect();
+        let options: BTreeMap<&str, &str> = [
+            "object", "policy", "cost", "amount", "charged", "body", "nameless", "also", "for",
+            "expiry",
+        ]
+        .into_iter()
+        .chain(FIELDS)
+        .filter_map(|key| Some((key, args.take_key(key)?)))
+        .collect();
         let limits = take_limits(args)?;
         let repeated = repeat.filter(|_| !is_one);
         let numbered = |i: u64| repeated.map_or(subject.to_owned(), |_| format!("{subject}-{i}"));
@@ -866,8 +868,10 @@ fn count_operation(
     if name == "refund" {
         let amount: Cost = serde_json::from_str(options.get("amount").ok_or("how many?")?)?;
         let amount = amount.of_named_only();
-        let limits = options.get("policy").map(|type_| CheckLimits::Policy((*type_).to_owned()));
-        return Ok(Operation::Refund(Refund { limits, object, identifier, amount }));
+        let type_ = |option| options.get(option).map(|type_| (*type_).to_owned());
+        let charged = type_("charged").map(CheckLimits::Policy).map(RefundScope::Charged);
+        let scope = charged.unwrap_or(RefundScope::All(type_("policy")));
+        return Ok(Operation::Refund(Refund { scope, object, identifier, amount }));
     }
     let cost =
         options.get("cost").map_or(Ok(Cost::default()), |cost| serde_json::from_str(cost))?;

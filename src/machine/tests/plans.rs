@@ -187,7 +187,7 @@ fn often() -> impl Strategy<Value = PlannedOperation> {
             let (object, identifier) = (limiter_named(limiter), name(identifier));
             let by_name = by_name.map(|amount| ("day".to_owned(), amount)).into_iter().collect();
             Operation::Refund(Refund {
-                limits: None,
+                scope: RefundScope::All(None),
                 object,
                 identifier,
                 amount: Cost { requests, by_name },

@@ -244,7 +244,12 @@ impl Oracle {
                 let (object, identifier) = place(identifier);
                 self.server.ask(
                     None,
-                    Operation::Refund(Refund { limits: None, object, identifier, amount }),
+                    Operation::Refund(Refund {
+                        scope: RefundScope::All(None),
+                        object,
+                        identifier,
+                        amount,
+                    }),
                 );
             }
             Step::Reset { identifier } => {
