@@ -144,7 +144,9 @@ impl Node {
     fn follow(&self, entries: &[Entry]) -> Option<Found<'_>> {
         let (mut node, mut open) = (self, Vec::new());
         for (key, value) in entries {
-            node = node.keys.get(*key)?.choose(value, &mut open)?;
+            let (is_open, next) = node.keys.get(*key)?.matching(value).next()?;
+            open.extend(is_open.then_some(*value));
+            node = next;
         }
         node.found(&open)
     }
@@ -159,8 +161,8 @@ impl Node {
         found.extend(self.found(open));
         for (key, branches) in &self.keys {
             let Some(value) = entries.get(&key[..]) else { continue };
-            let mut open = open.to_vec();
-            if let Some(node) = branches.choose(value, &mut open) {
+            for (is_open, node) in branches.matching(value) {
+                let open: Vec<_> = open.iter().copied().chain(is_open.then_some(*value)).collect();
                 node.collect(entries, &open, found);
             }
         }
@@ -173,13 +175,11 @@ impl Node {
 }
 
 impl Branches {
-    /// The node for a value. Adds the value to `open` if it is counted by itself there.
-    fn choose<'a>(&self, value: &'a [u8], open: &mut Vec<&'a [u8]>) -> Option<&Node> {
-        self.exact.get(value).or_else(|| {
-            let (required, node) = self.others.iter().find(|(one, _)| one.matches(value))?;
-            open.extend(required.is_open().then_some(value));
-            Some(node)
-        })
+    /// The nodes for a value, the most specific one first, each with whether the value is counted by itself there.
+    fn matching(&self, value: &[u8]) -> impl Iterator<Item = (bool, &Node)> {
+        let others = self.others.iter().filter(move |(required, _)| required.matches(value));
+        let others = others.map(|(required, node)| (required.is_open(), node));
+        self.exact.get(value).map(|node| (false, node)).into_iter().chain(others)
     }
 }
 
@@ -327,6 +327,13 @@ mod tests {
         ] {
             assert_eq!(found(&tree, descriptor), expected, "{descriptor}");
         }
+    }
+
+    #[test]
+    fn a_policy_with_a_value_hides_no_other_from_kuadrant() {
+        let tree = tree(&["d/limit.a=1/user", "d/limit.a=1/user=v*", "d/limit.a=1/user=vip/path"]);
+        let both = "d/limit.a=1/user=v* vip, d/limit.a=1/user vip";
+        assert_eq!(found(&tree, "limit.a=1 user=vip"), both);
     }
 
     #[test]
