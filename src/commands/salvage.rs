@@ -109,6 +109,10 @@ fn print_loading(file: &Output, object: &ObjectRef, bindings: &BindingKeys, is_o
         return;
     };
     println!("of {binding}");
+    if object.name.as_deref() == Some(http::bindings::RECORD) {
+        println!("  keep this file: only the nodes write to this log");
+        return;
+    }
     let path = quoted(&path);
     // `import` knows only the binding of `/log`.
     if is_of_day && !routes.is_empty() {
