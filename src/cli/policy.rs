@@ -243,7 +243,7 @@ impl Asking {
         let from_zero = tried.from_zero.join(" ");
         match (caution.dry_run, as_json, from_zero.is_empty()) {
             (true, true, _) => print_json(&tried),
-            (true, false, true) => println!("no count would start from zero"),
+            (true, false, true) => println!("no count of this policy would start from zero"),
             (true, false, false) => println!("would count from zero: {from_zero}"),
             (false, _, true) => {}
             (false, _, false) => eprintln!("counts from zero: {from_zero}"),

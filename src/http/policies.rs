@@ -105,16 +105,16 @@ async fn store(
         (flag("dryRun", dry_run.as_deref())?, flag("confirm", confirm.as_deref())?);
     let (namespace, now_ms) = (binding.namespace.id(), api.cluster.now_ms());
     let read = |view: &dyn View| policy::layers(view, namespace, &type_, &identifier, now_ms);
-    let before = match api.cluster.read(read).await? {
+    let before: Option<Vec<Limit>> = match api.cluster.read(read).await? {
         Some((policy, policy::Exceptions { layers, .. })) => {
             let excepted = layers.iter().flat_map(|layer| layer.exception.limits());
             // Nothing is counted under the policy while a lasting exception has other limits.
             let is_hidden = layers
                 .last()
                 .is_some_and(|last| last.until_ms.is_none() && !last.exception.limits().is_empty());
-            excepted.chain(policy.limits.iter().filter(|_| !is_hidden)).cloned().collect()
+            Some(excepted.chain(policy.limits.iter().filter(|_| !is_hidden)).cloned().collect())
         }
-        None if identifier.is_empty() => Vec::new(),
+        None if identifier.is_empty() => None,
         None => return Err(no_policy(&type_, binding)),
     };
     let invalid = |why| Error::invalid("invalid_field", why);
@@ -125,7 +125,10 @@ async fn store(
     {
         return Err(invalid(mismatch.why));
     }
-    let stored = restarts::judge(&before, limits, is_confirmed || is_dry_run)?;
+    let stored = match before {
+        Some(before) => restarts::judge(&before, limits, is_confirmed || is_dry_run)?,
+        None => restarts::first(&type_, limits),
+    };
     if !is_dry_run {
         set.await?;
     }

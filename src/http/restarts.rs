@@ -2,8 +2,9 @@
 
 use api::Stored;
 use common::calendar::Period;
+use common::descriptor;
 use common::error::{Error, Kind, Result};
-use common::limit::Limit;
+use common::limit::{Algorithm, Limit};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// A count over no more than this time would soon start from zero anyway, in ms.
@@ -32,6 +33,17 @@ pub(super) fn judge(before: &[Limit], after: &[Limit], is_confirmed: bool) -> Re
     Ok(Stored { success: true, from_zero: new.map(Limit::to_string).collect() })
 }
 
+/// The answer to the first policy of a type. Its limits go on with what configs have counted, except for token buckets. A
+/// type that requires a value takes descriptors from another type, and none of their counts.
+pub(super) fn first(type_: &str, limits: &[Limit]) -> Stored {
+    let is_new =
+        |limit: &&Limit| limit.algorithm == Algorithm::TokenBucket || descriptor::has_value(type_);
+    Stored {
+        success: true,
+        from_zero: limits.iter().filter(is_new).map(Limit::to_string).collect(),
+    }
+}
+
 /// Whether both windows are long, and neither is more than twice as long as the other.
 fn are_similar(one: &Limit, other: &Limit) -> bool {
     let length_ms = |limit: &Limit| match limit.period {
@@ -46,6 +58,13 @@ fn are_similar(one: &Limit, other: &Limit) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_first_policy_lists_what_cannot_go_on_with_a_count() {
+        let limits = ["5/1h", "5/1h,token-bucket"].map(|limit| limit.parse().unwrap());
+        assert_eq!(first("web/path", &limits).from_zero, ["5/1h,token-bucket"]);
+        assert_eq!(first("web/path=a*", &limits).from_zero, ["5/1h", "5/1h,token-bucket"]);
+    }
 
     #[test]
     fn only_a_similar_limit_with_a_new_count_has_to_be_confirmed() {

@@ -69,6 +69,11 @@ pub fn check_type(type_: &str) -> Result<(), &'static str> {
     }
 }
 
+/// Whether a type requires a value or a pattern of one of its keys.
+pub fn has_value(type_: &str) -> bool {
+    type_.split('/').skip(1).any(|key| key.contains('='))
+}
+
 /// The identifier under which a descriptor is counted. `values` are its values for the keys to which the policy's type
 /// gives no fixed value. A single value is not escaped; several are escaped and joined by `/`.
 pub fn identifier(values: &[&[u8]]) -> String {
