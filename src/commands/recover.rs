@@ -34,7 +34,7 @@ pub async fn run(settings: Settings, forget: bool) -> io::Result<()> {
         println!(
             "node {id} is a cluster of its own now: start it, and add new nodes to it.\n\
              The others are not believed any more, should they start again with the data that they have:\n\
-             empty their data folders first."
+             move their data folders aside first."
         );
     } else {
         println!(

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use cli::{Endpoints, Error, Holdings, exit};
 use machine::{BindingKeys, Namespace, ObjectRef, day_at, id_in, named_day};
 use raft::Salvage;
-use storage::Remains;
+use storage::{Quarantine, Remains};
 
 /// Entries that are compared with the cluster's at once.
 const ENTRIES: u64 = 4096;
@@ -88,6 +88,10 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     if expired > 0 && !args.skip_expired {
         is_whole = false;
         eprintln!("tallykeep: add --keep-expired to export them, or --skip-expired to accept that");
+    }
+    if Quarantine::of(&args.folder).copies().map_or(true, |copies| !copies.is_empty()) {
+        is_whole = false;
+        eprintln!("tallykeep: this folder has copies in set-aside/: salvage each of them too");
     }
     if !is_whole {
         eprintln!("tallykeep: keep {}: it may have more entries", args.folder.display());

@@ -12,6 +12,7 @@ use tempfile::TempDir;
 use machine::{Row, Table, View};
 
 use super::state_db::StateDb;
+use super::synced::Synced;
 use super::{files, log, rocks, state};
 
 /// A write-ahead log consists of such blocks. Each begins with a header, also if it continues a record.
@@ -83,7 +84,9 @@ impl Remains {
     fn read_log(&mut self, dir: &Path, needed: Option<u64>, lost: &mut dyn FnMut(String)) {
         let read = rocks::open_read_only(&options(), dir).and_then(|db| {
             log::remaining(&db, &mut self.entries)?;
-            log::check_synced(&db, dir)
+            log::check_synced(&db, dir)?;
+            let unmarked = || files::damaged(dir, "its file SYNCED is missing or damaged");
+            Synced::read(dir)?.map(drop).ok_or_else(unmarked)
         });
         let indexes = self.entries.range(needed.unwrap_or(0)..).map(|(index, _)| *index);
         let end = self.entries.last_key_value().map_or(0, |(last, _)| last + 1);

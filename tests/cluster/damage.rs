@@ -584,6 +584,15 @@ async fn salvage_loses_one_entry_to_one_bit_in_the_write_ahead_log() {
         assert!(kept(files.values()) == others, "{action}: {printed}");
         assert!(code == 1 && !printed.contains("MANIFEST"), "{action}: {printed}");
     }
+    // Without the mark, the log seems to end before the damaged record.
+    fs::remove_file(damaged.join("log/SYNCED")).unwrap();
+    let (code, printed, _) = salvage(&cluster, &damaged).await;
+    assert!(code == 1 && printed.contains("SYNCED"), "{printed}");
+
+    fs::create_dir_all(whole.join("set-aside/1")).unwrap();
+    fs::write(whole.join("set-aside/1/DIVERGED"), "").unwrap();
+    let (code, printed, _) = salvage(&cluster, &whole).await;
+    assert!(code == 1 && printed.contains("set-aside/"), "{printed}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
