@@ -19,7 +19,7 @@ source scripts/lib/debian.sh
 
 timeout_s=3600
 # What the package and the checks need. Not procps, which a minimal Debian lacks.
-packages=adduser,curl,iproute2,jq,systemd
+packages=adduser,curl,iproute2,jq,libstdc++6,systemd
 
 if [ "$(id -u)" != 0 ] || ! have apt-get || [ "$(dpkg --print-architecture)" != amd64 ]; then
   say "error: this needs root, on Debian for amd64"
