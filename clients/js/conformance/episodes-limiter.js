@@ -35,7 +35,7 @@ function oddButGood(random, object, identifier, requests, windowMs) {
   const call = check(object, identifier, requests, windowMs);
   const body = JSON.parse(call.body);
   return random.pick([
-    { ...call, body: JSON.stringify({ more: [1, { a: null }], ...body, type: "gamma", config: { ...body.config, burst: 7 } }) },
+    { ...call, body: JSON.stringify({ more: [1, { a: null }], ...body, type: "gamma", config: { ...body.config, comment: 7 } }) },
     { ...call, body: JSON.stringify(body, null, 2) },
     { ...call, body: JSON.stringify({ config: { windowMs, requests }, identifier }) },
     { ...call, headers: {} },
