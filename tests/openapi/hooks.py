@@ -36,6 +36,8 @@ BEYOND_SCHEMAS = {
     "reserved_object",
     # Nor what time it is.
     "clock_differs",
+    # Which holds are in force.
+    "hold_exists",
 }
 
 # Parts of messages about members that do not belong together, or whose values JSON Schema does not know.
