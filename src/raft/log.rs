@@ -182,7 +182,7 @@ impl Log {
         self.synced.clone()
     }
 
-    /// The last entry, if the log continues a state that has `applied` this entry. Otherwise `applied`.
+    /// The log's last entry, if the log has the entry `applied` or was purged up to it. Otherwise `applied`.
     ///
     /// # Errors
     /// If it cannot be read.

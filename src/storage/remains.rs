@@ -93,7 +93,7 @@ impl Remains {
         if read.is_ok() && indexes.eq(needed.unwrap_or(0)..end) {
             return;
         }
-        // What cannot be read here either remains a gap, or is told below.
+        // Errors of this second attempt are ignored: missing entries are reported as a gap, or as a lost end.
         let mut found = Entries::new();
         let _ = self.repair(dir).and_then(|repaired| {
             log::remaining(&rocks::open_read_only(&options(), &repaired)?, &mut found)

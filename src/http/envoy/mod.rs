@@ -227,7 +227,7 @@ async fn count(
     Ok(rules.answer(&decisions))
 }
 
-/// A gateway ignores the answer to a cost that it sends after the response. So the operator is told if one is lost.
+/// Reports a cost that could not be counted, in the log and a metric. The gateway would ignore an error: its response is sent.
 fn report_uncounted(limiter: Option<&str>, error: &Error) {
     static LINES: LogThrottle = LogThrottle::new(10, std::time::Duration::from_secs(60));
     metrics::counted().envoy_uncounted.inc();

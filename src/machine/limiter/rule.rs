@@ -260,7 +260,7 @@ impl<'a> Rule<'a> {
     }
 }
 
-/// When a client comes back that is told at `now_ms` to wait until `retry_ms`: waits are told in whole seconds.
+/// The time at which a client retries: `now_ms` plus `Retry-After`, which rounds the wait until `retry_ms` up to seconds.
 pub(super) fn comeback_ms(retry_ms: u64, now_ms: u64) -> u64 {
     let seconds = retry_ms.saturating_sub(now_ms).div_ceil(1000).max(1);
     now_ms.saturating_add(seconds.saturating_mul(1000))

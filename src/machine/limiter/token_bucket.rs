@@ -53,7 +53,7 @@ impl TokenBucket {
         u64::try_from(used.div_ceil(self.window_ms.into())).unwrap_or(u64::MAX)
     }
 
-    /// How long it takes to refill so many requests, in ms.
+    /// How long it takes to refill `requests` at the stored rate, in ms.
     pub(super) fn refill_ms(&self, requests: u64) -> u64 {
         ms_to_refill(self.units(requests), self.requests)
     }

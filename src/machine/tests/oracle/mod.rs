@@ -539,7 +539,7 @@ impl Oracle {
         if all.any(|one| is_concurrent(one) || one.requests == 0) {
             return Ok(());
         }
-        // Clients are told whole seconds. Where other limits cannot come in between, each ms is right.
+        // `Retry-After` has whole seconds. If no other limit can apply meanwhile, the retry time is exact to the ms.
         let is_plain =
             matches!(requests, [one] if self.exceptions[usize::from(one.identifier)].is_empty());
         let (now_ms, unit_ms) = (self.server.now_ms, if is_plain { 1 } else { 1000 });
