@@ -1,6 +1,6 @@
 //! Damaged files: the damage reaches no other node, and the node rebuilds itself, or waits and says why.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -495,7 +495,14 @@ async fn salvage_exports_what_only_a_copy_has_also_from_damaged_files() {
     assert!(code == 1 && printed.contains("unreadable: log entries"), "{printed}");
     let mut others = kept([&all]);
     others.retain(|line| !line.contains(&only[1]));
-    assert!(left == others, "{printed}");
+    // An id counts the entries of its millisecond, so after the gap it may differ.
+    fn without_ids<'a>(lines: &[&'a str]) -> BTreeSet<&'a str> {
+        lines.iter().map(|line| line.split_once(r#""type":"#).unwrap().1).collect()
+    }
+    assert_eq!(left.len(), others.len(), "{printed}");
+    assert!(without_ids(&left) == without_ids(&others), "{printed}");
+    others.retain(|line| !line.contains(&only[2]));
+    assert!(others.iter().all(|line| left.contains(line)), "{printed}");
     let file = cluster.dir().join("left.ndjson");
     fs::write(&file, left.join("\n") + "\n").unwrap();
     let import = ["import", file.to_str().unwrap(), "--endpoint", api.url(1)];
