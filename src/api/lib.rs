@@ -30,10 +30,10 @@ pub use domains::{DomainPolicy, Domains, PolicyChange, PolicyChanges};
 pub use entries::{Alteration, Entry, ImportedEntry, LogEntry};
 pub use legal_holds::{LegalHold, LegalHolds, NewLegalHold};
 pub use limiters::{
-    Check, CheckResult, CheckResults, Commit, Decision, EXAMPLE_RESERVATION, ExceptedIdentifier,
-    Exception, Exceptions, Extend, LimitCount, Limiter, NamedRuling, NewPolicy, Policies, Policy,
-    Refund, Refunded, Reservation, ReservationState, Reserve, Reset, Rule, RuleSource, Ruling,
-    Stored, Together, TopLimiter, TopLimiters,
+    AppliedLimits, Check, CheckResult, CheckResults, Commit, Decision, EXAMPLE_RESERVATION,
+    ExceptedIdentifier, Exception, Exceptions, Extend, LimitCount, Limiter, NamedRuling, NewPolicy,
+    Policies, Policy, Refund, Refunded, Reservation, ReservationState, Reserve, Reset, Rule,
+    RuleSource, Ruling, Stored, Together, TopLimiter, TopLimiters,
 };
 pub use log::{ImportResult, LogResult, LogResults, Logged, Order, Page, Query, TailedRequest};
 pub use objects::{Binding, Bindings, Object, Objects, Row, ShownObject};

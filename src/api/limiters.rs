@@ -6,9 +6,9 @@ use serde_json::json;
 
 use common::bounded::{Name, TimeMs, TtlMs};
 use common::cost::Cost;
-use common::limit::{Algorithm, Limits, OnExpiry};
+use common::limit::{Algorithm, Limit, Limits, OnExpiry};
 
-use super::{Problem, Results};
+use super::Problem;
 
 /// The body of `/check` and `/charge`. Unknown fields are ignored.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
@@ -60,9 +60,33 @@ pub struct Decision {
 #[serde(untagged)]
 pub enum CheckResults {
     /// Each check by itself.
-    Each(Results<CheckResult>),
+    Each {
+        /// One result for each check, in order.
+        results: Vec<CheckResult>,
+        /// The limits of the checks that had no `config`.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        policies: Vec<AppliedLimits>,
+    },
     /// All checks together.
     Together(Together),
+}
+
+/// The limits of a type's policy, or of an identifier's exception from it. A client can count by them if the cluster
+/// gives no decision.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(example = json!({"type": "wix", "limits": [{"requests": 100, "windowMs": 60000}]}))]
+pub struct AppliedLimits {
+    /// The type.
+    pub r#type: String,
+    /// The identifier, if these are the limits of its exception.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub identifier: Option<String>,
+    /// Empty if nothing is refused, as by a shadow policy. A block is a limit of 0 requests.
+    pub limits: Vec<Limit>,
+    /// When the exception ends, in ms since the Unix epoch; missing if it stays.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expires_time: Option<u64>,
 }
 
 /// How a limit rules on a check.
@@ -95,12 +119,14 @@ pub struct NamedRuling {
 /// The result of one check of a batch.
 #[derive(Debug, Serialize, JsonSchema)]
 #[serde(untagged)]
-#[schemars(example = json!({"status": 200, "allowed": true, "remaining": 0, "resetTime": 1_795_442_205_311_u64}))]
+#[schemars(example = json!({"status": 200, "limit": 1, "allowed": true, "remaining": 0, "resetTime": 1_795_442_205_311_u64}))]
 pub enum CheckResult {
     /// The check was executed.
     Decided {
         /// The status that `/check` would return: 200 or 429.
         status: u16,
+        /// The `X-RateLimit-Limit` that `/check` would return.
+        limit: u64,
         /// The body that `/check` would return.
         #[serde(flatten)]
         decision: Decision,
@@ -114,17 +140,17 @@ pub enum CheckResult {
 
 impl CheckResult {
     /// The result of an executed check.
-    pub fn decided(decision: Decision, replayed: bool) -> Self {
+    pub fn decided(limit: u64, decision: Decision, replayed: bool) -> Self {
         let status = if decision.ruling.allowed { 200 } else { 429 };
-        Self::Decided { status, decision, replayed }
+        Self::Decided { status, limit, decision, replayed }
     }
 }
 
 /// The result of several checks that are counted together: all or none.
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(example = json!({"allowed": true, "remaining": 3, "resetTime": 1_795_442_204_083_u64, "results": [
-    {"status": 200, "allowed": true, "remaining": 3, "resetTime": 1_795_442_204_083_u64},
-    {"status": 200, "allowed": true, "remaining": 70, "resetTime": 1_795_442_204_083_u64},
+    {"status": 200, "limit": 5, "allowed": true, "remaining": 3, "resetTime": 1_795_442_204_083_u64},
+    {"status": 200, "limit": 100, "allowed": true, "remaining": 70, "resetTime": 1_795_442_204_083_u64},
 ]}))]
 pub struct Together {
     /// Of the check that decided: the one with the longest wait if they are refused, else the one with the fewest
@@ -134,6 +160,9 @@ pub struct Together {
     /// Each check, in order. If one is refused, the others are not counted, and show what they have left.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub results: Vec<CheckResult>,
+    /// The limits of the checks that had no `config`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub policies: Vec<AppliedLimits>,
     /// The reservation, if one was made.
     #[serde(flatten)]
     pub reservation: Option<Reservation>,

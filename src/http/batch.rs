@@ -13,7 +13,9 @@ use axum::extract::State;
 use axum::http::Uri;
 use axum::response::Response;
 
-use api::{CheckBatch, CheckResult, Done, LogResult, LogResults, Results, read_exactly};
+use api::{
+    CheckBatch, CheckResult, CheckResults, Done, LogResult, LogResults, Results, read_exactly,
+};
 use common::codec;
 use common::error::{Error, Result};
 use common::limits::{BATCH_ITEMS_MAX, BODY_BYTES_MAX, EVENTS_BYTES_MAX};
@@ -50,13 +52,30 @@ pub(super) async fn check(
     let command = |item: Result<_>| item.and_then(|item| check::command(&place, item));
     let items: Vec<Result<Check>> = items.into_iter().map(command).collect();
     let types: Vec<_> = items.iter().flatten().map(check::policy_of).collect();
-    let items = items.into_iter().map(|check| check.map(Operation::Check)).collect();
+    let policies = check::policies(&api, items.iter().flatten())?;
+    let answered = match <[_; 1]>::try_from(items) {
+        // Clients send a lone check as a batch too. It may need no log entry.
+        Ok([Ok(check)]) => match api.proposer.check(key, check).await? {
+            Answered {
+                outcome: of_key @ Outcome::Refused(Refusal::KeyReused | Refusal::KeysFull),
+                ..
+            } => {
+                return Err(Problem(error::unexpected(&of_key)));
+            }
+            answered => vec![Ok(answered)],
+        },
+        Ok([Err(error)]) => vec![Err(error)],
+        Err(items) => {
+            let items = items.into_iter().map(|check| check.map(Operation::Check));
+            carry_out(&api, key, items.collect()).await?
+        }
+    };
     let mut types = types.into_iter();
-    let results = carry_out(&api, key, items).await?.into_iter().map(|answered| {
+    let results = answered.into_iter().map(|answered| {
         let type_ = answered.as_ref().ok().and_then(|_| types.next().flatten());
         check_result(answered, type_.as_deref())
     });
-    Ok(json_response(&Results { results: results.collect() }))
+    Ok(json_response(&CheckResults::Each { results: results.collect(), policies }))
 }
 
 /// `POST /log/batch`: logs to the same shard as `/log`.
@@ -193,7 +212,7 @@ fn check_result(answered: Result<Answered>, type_: Option<&str>) -> CheckResult 
     let failed = |error: Error| CheckResult::Failed(error::of_item(&error));
     match answered {
         Ok(Answered { outcome: Outcome::Checked(decision), replayed }) => {
-            CheckResult::decided(check::shown(&decision), replayed)
+            CheckResult::decided(decision.ruling.limit, check::shown(&decision), replayed)
         }
         Ok(Answered { outcome: Outcome::Refused(Refusal::NoPolicy), .. }) => {
             failed(check::no_policy(type_.unwrap_or_default()))
@@ -236,11 +255,11 @@ mod tests {
         for (result, expected) in [
             (
                 answered(Outcome::Checked(decision(ruling)), true),
-                json!({"status": 200, "allowed": true, "remaining": 1, "resetTime": 5000, "replayed": true}),
+                json!({"status": 200, "limit": 2, "allowed": true, "remaining": 1, "resetTime": 5000, "replayed": true}),
             ),
             (
                 answered(Outcome::Checked(decision(refused)), false),
-                json!({"status": 429, "allowed": false, "remaining": 0, "resetTime": 5000, "retryAfter": 4}),
+                json!({"status": 429, "limit": 2, "allowed": false, "remaining": 0, "resetTime": 5000, "retryAfter": 4}),
             ),
             (
                 answered(Outcome::Refused(Refusal::NoPolicy), false),

@@ -1,5 +1,6 @@
 //! `POST /check`, `POST /charge`, `POST /refund` and `POST /reset`.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::extract::State;
@@ -10,7 +11,9 @@ use chrono::{DateTime, SecondsFormat};
 
 use api::Done;
 use common::error::{Error, Result};
+use common::limit::Limit;
 use common::limits::TIME_MS_MAX;
+use machine::policy::{self, Exception};
 use machine::{
     Answered, Check, CheckLimits, Decision, IdempotencyKey, Operation, Outcome, Refund,
     RefundScope, Refusal, Reset, Ruling,
@@ -70,7 +73,9 @@ pub(super) async fn refund(
 ) -> Result<Response, Problem> {
     let key = header.key(|| place.scope(), &body);
     let api::Refund { identifier, r#type, amount } = body.read_exactly()?;
-    let object = place.limiter(r#type.as_deref(), &identifier);
+    let object = place.allowed_limiter(r#type.as_deref(), &identifier)?;
+    // A refund says which limits the policy has.
+    r#type.as_ref().map_or(Ok(()), |type_| place.check_policy(type_, &identifier))?;
     let subject = api.tail.subject(&object, &identifier);
     let refund = Refund {
         scope: RefundScope::All(r#type.map(Into::into)),
@@ -91,7 +96,7 @@ pub(super) async fn reset(
 ) -> Result<Response, Problem> {
     let key = header.key(|| place.scope(), &body);
     let api::Reset { identifier, r#type } = body.read()?;
-    let object = place.limiter(r#type.as_deref(), &identifier);
+    let object = place.allowed_limiter(r#type.as_deref(), &identifier)?;
     let subject = api.tail.subject(&object, &identifier);
     let reset = Reset { object, identifier: identifier.into() };
     Ok(tail::about(subject, forget(&api, key, reset, place.object.is_none()).await.into_response()))
@@ -129,10 +134,13 @@ fn refunded(answered: Result<Answered>) -> Result<Response, Problem> {
 /// Makes the command for a check or a charge.
 pub(super) fn command(place: &Place, body: api::Check) -> Result<Check> {
     let api::Check { identifier, r#type, config, cost } = body;
-    let object = place.limiter(r#type.as_deref(), &identifier);
+    let object = place.allowed_limiter(r#type.as_deref(), &identifier)?;
     let limits = match (config, r#type) {
         (Some(limits), _) => CheckLimits::Own(limits),
-        (None, Some(type_)) => CheckLimits::Policy(type_.into()),
+        (None, Some(type_)) => {
+            place.check_policy(&type_, &identifier)?;
+            CheckLimits::Policy(type_.into())
+        }
         (None, None) => {
             let message =
                 "config is required: {\"requests\":…,\"windowMs\":…}; or a type that has a policy";
@@ -149,6 +157,43 @@ pub(super) fn policy_of(check: &Check) -> Option<String> {
         CheckLimits::Policy(type_) => Some(type_.clone()),
         CheckLimits::Own(_) => None,
     }
+}
+
+/// The limits that apply to those of `checks` that have none of their own: each type's once, and each exception. They are
+/// read from this node's state, which may be a moment behind.
+pub(super) fn policies<'a>(
+    api: &Api,
+    checks: impl Iterator<Item = &'a Check>,
+) -> Result<Vec<api::AppliedLimits>> {
+    let (state, now_ms) = (api.cluster.state(), api.cluster.now_ms());
+    let (mut applied, mut has_exceptions) = (BTreeMap::new(), BTreeMap::new());
+    for Check { object, identifier, limits, .. } in checks {
+        let CheckLimits::Policy(type_) = limits else { continue };
+        if has_exceptions.get(type_) == Some(&false) {
+            continue;
+        }
+        let found = policy::layers(state, object.namespace, type_, identifier, now_ms);
+        let Some((policy, exceptions)) = found.map_err(Error::unreadable)? else { continue };
+        has_exceptions.insert(type_, policy.exceptions > 0 && !policy.is_shadow);
+        let mut add = |identifier: Option<&'a String>, limits: &[Limit], expires_time| {
+            applied.entry((type_, identifier)).or_insert_with(|| api::AppliedLimits {
+                r#type: type_.clone(),
+                identifier: identifier.cloned(),
+                limits: if policy.is_shadow { Vec::new() } else { limits.to_vec() },
+                expires_time,
+            });
+        };
+        add(None, &policy.limits, None);
+        if let Some(top) = exceptions.layers.first().filter(|_| !policy.is_shadow) {
+            match &top.exception {
+                Exception::Blocked { .. } => {
+                    add(Some(identifier), &[Limit::new(0, 1000)], top.until_ms)
+                }
+                other => add(Some(identifier), other.limits(), top.until_ms),
+            }
+        }
+    }
+    Ok(applied.into_values().collect())
 }
 
 /// The error for a check that has no limit, of a type that has no policy.

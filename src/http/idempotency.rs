@@ -44,8 +44,8 @@ pub struct Key {
 
 /// Where a key was sent.
 pub(super) enum Scope<'a> {
-    /// To this endpoint of the root, for objects of this namespace.
-    Root(NamespaceId, &'static str),
+    /// To this endpoint of the root, for objects of this namespace, with a token for these prefixes of names or for all.
+    Root(NamespaceId, &'static str, &'a [String]),
     /// To this object.
     Object(&'a ObjectRef),
 }
@@ -79,10 +79,11 @@ impl KeyHeader {
         let Sent { key: Key { name, ttl_s }, client, target } = self.0.as_deref()?;
         let mut id = Sha256::new();
         match scope() {
-            Scope::Root(namespace, endpoint) => {
+            Scope::Root(namespace, endpoint, prefixes) => {
                 id.update([0]);
                 id.update(namespace.0);
                 part(&mut id, endpoint.as_bytes());
+                prefixes.iter().for_each(|prefix| part(&mut id, prefix.as_bytes()));
             }
             Scope::Object(object) => {
                 id.update([1]);
@@ -291,7 +292,7 @@ mod tests {
     #[test]
     fn a_key_is_of_where_it_was_sent_and_its_fingerprint_of_what() {
         let (one, other) = (Namespace::new("a-RateLimiter"), Namespace::new("b-RateLimiter"));
-        let root = |namespace: &Namespace, endpoint| Scope::Root(namespace.id(), endpoint);
+        let root = |namespace: &Namespace, endpoint| Scope::Root(namespace.id(), endpoint, &[]);
         let first = key("k", "/check", root(&one, "/check"), "{}");
         assert_eq!(first, key("k", "/check", root(&one, "/check"), "{}"));
         let brief = key("\"k\";ttl=60", "/check", root(&one, "/check"), "{}");

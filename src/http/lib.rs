@@ -180,6 +180,7 @@ fn answering(api: Arc<Api>) -> Answering {
         let is_head = request.method() == Method::HEAD;
         let api = Arc::clone(&api);
         let answer: Answer = if let Some(route) = target.route() {
+            target.consume(request.uri_mut());
             request.extensions_mut().insert(target);
             route.answer(request, api)
         } else {

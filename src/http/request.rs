@@ -12,19 +12,22 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::extract::Request;
-use axum::http::Version;
+use axum::http::{HeaderName, HeaderValue, Version};
 use axum::response::{IntoResponse, Response};
 
 use common::deadline;
 use common::error::Kind;
 
 use super::asker::Asker;
-use super::auth::{Admitted, Guard};
+use super::auth::{Admitted, Guard, NamePrefixes};
 use super::budget::{Budget, Client};
 use super::routes::Answer;
 use super::target::Target;
 use super::traffic::Traffic;
 use crate::error::Problem;
+
+/// `Tallykeep-Leader: true`: this node leads. A client that stays with it saves a round trip between the nodes.
+const LEADER: HeaderName = HeaderName::from_static("tallykeep-leader");
 
 /// Answers a request for a [`Target`].
 pub(super) type Answering = Arc<dyn Fn(Target, Request) -> Answer + Send + Sync>;
@@ -42,7 +45,7 @@ pub(super) struct Requests {
 impl Requests {
     /// Answers a request of the client at `from`.
     pub(super) async fn answer(&self, mut request: Request, from: IpAddr) -> Response {
-        let target = Target::of(request.method(), request.uri().path());
+        let target = Target::of_request(&request);
 
         let mut in_flight = self.traffic.begin(&request, &target);
         let id = in_flight.id().clone();
@@ -68,6 +71,9 @@ impl Requests {
         };
         let action = action.and_then(|action| held.map(|()| action));
         request.extensions_mut().insert(asker.clone());
+        if let Some(prefixes) = bearer.as_ref().and_then(NamePrefixes::of) {
+            request.extensions_mut().insert(prefixes);
+        }
 
         let is_safe = request.method().is_safe();
         // The handler does not run until this is polled.
@@ -91,6 +97,9 @@ impl Requests {
         let mut response = deadline::scope(id.scope(answered)).await;
         if let (Some(guard), Some(bearer)) = (&self.guard, bearer) {
             response = guard.bound(response, bearer);
+        }
+        if self.guard.as_ref().is_some_and(|guard| guard.leads()) {
+            response.headers_mut().insert(LEADER, HeaderValue::from_static("true"));
         }
 
         self.traffic.end(in_flight, &mut response);

@@ -14,8 +14,8 @@ use api::{CheckResult, Together};
 use common::error::{Error, Result};
 use common::limits::{ATOMIC_CHECKS_MAX, RESERVATION_KEPT_MS, RESERVATION_TTL_MS_DEFAULT};
 use machine::{
-    Answered, Check, CheckAll, IdempotencyKey, NewReservation, Operation, Outcome, Refusal,
-    ReservationState, Reserve, Ruling, Settle, Settlement, View, reservation,
+    Answered, Check, CheckAll, Decision, IdempotencyKey, NewReservation, Operation, Outcome,
+    Refusal, ReservationState, Reserve, Ruling, Settle, Settlement, View, reservation,
 };
 
 use super::asker::Asker;
@@ -95,6 +95,7 @@ pub(super) async fn together(
     is_single: bool,
 ) -> Result<Response, Problem> {
     let types: Vec<_> = checks.iter().map(check::policy_of).collect();
+    let policies = check::policies(api, checks.iter())?;
     let answered = api.proposer.check_all(key, CheckAll { checks, reserve }).await?;
     let Answered { outcome, replayed } = answered;
     let (decisions, reservation) = match outcome {
@@ -110,10 +111,11 @@ pub(super) async fn together(
         other => return Err(Problem(error::unexpected(&other))),
     };
     let deciding = Ruling::deciding(&decisions, |decision| &decision.ruling);
-    let result = |decision| CheckResult::decided(check::shown(decision), false);
+    let result = |one: &Decision| CheckResult::decided(one.ruling.limit, check::shown(one), false);
     let shown = Together {
         decision: check::shown(deciding),
         results: if is_single { Vec::new() } else { decisions.iter().map(result).collect() },
+        policies,
         reservation: reservation.map(|NewReservation { id, expires_ms }| {
             shown(id, machine::Reservation { state: ReservationState::Held, expires_ms })
         }),
@@ -131,7 +133,7 @@ pub(super) async fn show(
     place: Place,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    let (id, namespace) = (id(&uri)?, place.namespace.id());
+    let (id, namespace) = (allowed_id(&api, &place, &uri).await?, place.namespace.id());
     let object = place.object.map(|object| object.id);
     let read = |view: &dyn View| {
         let clock = api.cluster.progress().borrow().clock;
@@ -183,13 +185,30 @@ async fn settle(
     uri: &Uri,
     settlement: Settlement,
 ) -> Result<Response, Problem> {
-    let (id, namespace) = (id(uri)?, place.namespace.id());
+    let (id, namespace) = (allowed_id(api, &place, uri).await?, place.namespace.id());
     let object = place.object.map(|object| object.id);
     let settle = Settle { namespace, object, id, settlement };
     match api.proposer.execute(None, Operation::Settle(settle)).await?.outcome {
         Outcome::Settled(reservation) => Ok(json_response(&shown(id, reservation))),
         other => Err(Problem(error::unexpected(&other))),
     }
+}
+
+/// The id in the path, if the request's token allows all limiters of that reservation. For another token it does not exist.
+async fn allowed_id(api: &Api, place: &Place, uri: &Uri) -> Result<[u8; 16]> {
+    let id = id(uri)?;
+    if place.object.is_some() || place.prefixes.all().is_empty() {
+        return Ok(id);
+    }
+    let find = |view: &dyn View| reservation::find(view, place.namespace.id(), None, &id);
+    // The names never change, so a record on this node is as good as the leader's.
+    let record = match find(api.cluster.state()).map_err(Error::unreadable)? {
+        None => api.cluster.read(find).await?,
+        found => found,
+    };
+    let names = record.ok_or_else(unknown)?.names;
+    let is_allowed = |name: &String| place.prefixes.check(Some(name)).is_ok();
+    if !names.is_empty() && names.iter().all(is_allowed) { Ok(id) } else { Err(unknown()) }
 }
 
 /// The id in the path. A text that is no id is one that no reservation has.

@@ -62,7 +62,7 @@ fn table() -> Vec<Route> {
     vec![
         post("/check", CHECK, check::check).on(RateLimiter).idempotent()
             .doc("check", "Count a request against a limit", operations::check),
-        post("/check/batch", CHECK, batch::check).class(RateLimiter).idempotent()
+        post("/check/batch", CHECK, batch::check).class(RateLimiter).checks_names().idempotent()
             .doc("checkBatch", "Count several requests, in order", operations::check_batch),
         post("/charge", CHECK, check::charge).on(RateLimiter).idempotent()
             .doc("charge", "Count a request, also beyond its limit",
@@ -237,6 +237,8 @@ pub(crate) struct Route {
     pub(crate) index: usize,
     /// Whether the route also exists under `/do/{object}`.
     pub(crate) is_of_objects: bool,
+    /// Whether the handler checks the names of the limiters that it touches against the token's prefixes.
+    pub(crate) checks_names: bool,
     /// Whether a request is carried out once per `Idempotency-Key`.
     pub(crate) is_idempotent: bool,
     /// Whether the admin audit log records each request.
@@ -346,6 +348,7 @@ fn route<H: Handler<T, Arc<Api>>, T: 'static>(
         class: None,
         index: 0,
         is_of_objects: false,
+        checks_names: false,
         is_idempotent: false,
         is_of_node: false,
         shows_entries: false,
@@ -360,7 +363,13 @@ impl Undescribed {
     /// The route exists for every object of this class, and at the root for the class's binding.
     fn on(mut self, class: Class) -> Self {
         self.0.is_of_objects = true;
+        self.0.checks_names = class == RateLimiter;
         self.class(class)
+    }
+
+    fn checks_names(mut self) -> Self {
+        self.0.checks_names = true;
+        self
     }
 
     /// The route is about objects of this class, but exists only at its own path.

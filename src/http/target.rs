@@ -8,14 +8,16 @@ use std::sync::{Arc, LazyLock};
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
-use axum::http::{HeaderValue, Method, Uri};
+use axum::http::{HeaderValue, Method, Request, Uri};
 use axum::response::{IntoResponse, Response};
 
 use common::error::{Error, Kind, Result};
 use common::limits;
 use machine::{Namespace, ObjectRef, ShardRef};
 
+use super::auth::NamePrefixes;
 use super::idempotency::Scope;
+use super::parameters::named;
 use super::percent::percent_decode;
 use super::routes::{By, ROUTES, Route};
 use super::{Api, error};
@@ -30,6 +32,8 @@ pub(crate) struct Target {
     /// The route for the request's method, if there is one.
     route: Option<&'static Route>,
     object: Option<Named>,
+    /// The parameter `binding`, by which a route at the root is about another binding.
+    chosen: Option<Result<String>>,
 }
 
 /// The routes of one path, one for each method.
@@ -91,7 +95,27 @@ impl Target {
             let text = |key, what| percent_decode(params.get(key).unwrap_or_default(), what);
             Named { binding: text("binding", "the binding's name"), by, text: text(key, what) }
         });
-        Self { path: Some(path), route, object }
+        Self { path: Some(path), route, object, chosen: None }
+    }
+
+    /// The target of a request, with the binding that its query string chooses.
+    pub(crate) fn of_request<B>(request: &Request<B>) -> Self {
+        let mut target = Self::of(request.method(), request.uri().path());
+        if target.object.is_none() && target.nearest().and_then(Route::object_class).is_some() {
+            let pairs = request.uri().query().unwrap_or_default().split('&');
+            let pairs = pairs.filter(|pair| is_binding(pair)).collect::<Vec<_>>().join("&");
+            target.chosen = named(&pairs, ["binding"]).map(|[name]| name).transpose();
+        }
+        target
+    }
+
+    /// Removes what [`Self::of_request`] has read from a query string, so that handlers see only their own parameters.
+    pub(super) fn consume(&self, uri: &mut Uri) {
+        if self.chosen.is_some() {
+            let pairs = uri.query().unwrap_or_default().split('&');
+            let rest = pairs.filter(|pair| !is_binding(pair)).collect::<Vec<_>>().join("&");
+            *uri = format!("{}?{rest}", uri.path()).parse().expect("parts of a valid target");
+        }
     }
 
     /// The route that answers the request, if there is one.
@@ -121,20 +145,21 @@ impl Target {
     /// The binding that the request is about, if there is one of the route's class.
     pub(crate) fn binding<'a>(&self, bindings: &'a Bindings) -> Option<&'a Binding> {
         let class = self.nearest()?.class?;
-        match &self.object {
+        match self.object.as_ref().map(|named| &named.binding).or(self.chosen.as_ref()) {
             None => bindings.at_root(class),
-            Some(Named { binding, .. }) => {
-                bindings.get(binding.as_ref().ok()?).filter(|binding| binding.class == class)
-            }
+            Some(name) => bindings.get(name.as_ref().ok()?).filter(|found| found.class == class),
         }
     }
 
-    /// The name of the binding in the path, if the path names an object.
+    /// The name of the binding, if the path or the query string has one.
     ///
     /// # Errors
     /// [`Kind::Invalid`] if the binding or the object is badly encoded.
     pub(crate) fn binding_name(&self) -> Result<Option<&str>> {
-        let Some(Named { binding, by, text }) = &self.object else { return Ok(None) };
+        let Some(Named { binding, by, text }) = &self.object else {
+            let chosen = self.chosen.as_ref().map(|name| name.as_deref().map_err(Error::clone));
+            return chosen.transpose();
+        };
         if *by == By::Name {
             text.as_ref().map_err(Error::clone)?;
         }
@@ -201,6 +226,8 @@ pub(super) struct Place {
     pub(super) object: Option<ObjectRef>,
     /// The route's path at the root.
     pub(super) endpoint: &'static str,
+    /// The names that the request's token allows.
+    pub(super) prefixes: NamePrefixes,
 }
 
 impl FromRequestParts<Arc<Api>> for Place {
@@ -211,11 +238,18 @@ impl FromRequestParts<Arc<Api>> for Place {
         let found = target.and_then(|target| Some((target, target.route?, target.route?.class?)));
         let (target, route, class) = found
             .ok_or_else(|| Problem(Error::internal("the route says nothing of its objects")))?;
-        let (object, binding) = match target.object {
-            Some(_) => target.object(&api.bindings).map(|(object, of)| (Some(object), of))?,
-            None => (None, at_root(&api.bindings, class)?),
+        let (object, binding) = match (&target.object, &target.chosen) {
+            (Some(_), _) => target.object(&api.bindings).map(|(object, of)| (Some(object), of))?,
+            (None, None) => (None, at_root(&api.bindings, class)?),
+            (None, Some(name)) => {
+                let (name, class) = (name.clone()?, class.name());
+                let missing =
+                    || not_found(format!("there is no binding {name:?} of the class {class}"));
+                (None, target.binding(&api.bindings).ok_or_else(missing)?)
+            }
         };
-        Ok(Self { namespace: binding.namespace.clone(), object, endpoint: route.path })
+        let prefixes = parts.extensions.get().cloned().unwrap_or_default();
+        Ok(Self { namespace: binding.namespace.clone(), object, endpoint: route.path, prefixes })
     }
 }
 
@@ -227,6 +261,32 @@ impl Place {
             (Some(object), _) => object.clone(),
             (None, Some(type_)) => self.namespace.object(&format!("{type_}:{identifier}")),
             (None, None) => self.namespace.object(identifier),
+        }
+    }
+
+    /// The same, if the request's token allows it.
+    ///
+    /// # Errors
+    /// `name_not_allowed`.
+    pub(super) fn allowed_limiter(
+        &self,
+        type_: Option<&str>,
+        identifier: &str,
+    ) -> Result<ObjectRef> {
+        let object = self.limiter(type_, identifier);
+        self.prefixes.check(object.name.as_deref())?;
+        Ok(object)
+    }
+
+    /// Checks that the request's token allows the policy of `type_` for an identifier. Otherwise, with an object in the
+    /// path, it could learn the limits of somebody else's customer.
+    ///
+    /// # Errors
+    /// `name_not_allowed`.
+    pub(super) fn check_policy(&self, type_: &str, identifier: &str) -> Result<()> {
+        match self.object {
+            Some(_) => self.prefixes.check(Some(&format!("{type_}:{identifier}"))),
+            None => Ok(()),
         }
     }
 
@@ -251,7 +311,7 @@ impl Place {
     pub(super) fn scope(&self) -> Scope<'_> {
         match &self.object {
             Some(object) => Scope::Object(object),
-            None => Scope::Root(self.namespace.id(), self.endpoint),
+            None => Scope::Root(self.namespace.id(), self.endpoint, self.prefixes.all()),
         }
     }
 }
@@ -263,6 +323,10 @@ impl Place {
 pub(super) fn at_root(bindings: &Bindings, class: Class) -> Result<&Binding> {
     let missing = || not_found(format!("no binding of the class {}", class.name()));
     bindings.at_root(class).ok_or_else(missing)
+}
+
+fn is_binding(pair: &str) -> bool {
+    pair.split('=').next() == Some("binding")
 }
 
 fn by_name(binding: &Binding, name: &str) -> Result<ObjectRef> {

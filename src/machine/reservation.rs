@@ -44,6 +44,8 @@ pub struct ReservationRecord {
     pub namespace: NamespaceId,
     /// Its limiter, if it has only one.
     pub object: Option<ObjectId>,
+    /// The names of its limiters, as far as they are known. A token for some names reaches it only if it allows all.
+    pub names: Vec<String>,
     /// What has become of it.
     pub state: ReservationState,
     /// When it expires, in ms of steady time.
@@ -152,6 +154,7 @@ pub(super) fn check_all(tx: &mut Transaction, all: &CheckAll) -> io::Result<Outc
     let record = ReservationRecord {
         namespace,
         object: parts.iter().all(|part| part.object.id == id).then_some(id),
+        names: parts.iter().filter_map(|part| part.object.name.clone()).collect(),
         state: ReservationState::Held,
         expires_ms,
         alarm_ms: None,

@@ -274,10 +274,10 @@ async fn checks_of_a_batch_are_decided_in_order(api: &Api) {
     for (place, result) in (0..).zip(results(&answer)) {
         let reset_ms = result["resetTime"].as_u64().expect("a resetTime");
         let expected = if place < 200 {
-            json!({"status": 200, "allowed": true, "remaining": 199 - place,
+            json!({"status": 200, "limit": 200, "allowed": true, "remaining": 199 - place,
                 "resetTime": reset_ms})
         } else {
-            json!({"status": 429, "allowed": false, "remaining": 0, "resetTime": reset_ms,
+            json!({"status": 429, "limit": 200, "allowed": false, "remaining": 0, "resetTime": reset_ms,
                 "retryAfter": result["retryAfter"]})
         };
         assert_eq!(result, expected, "{place}");

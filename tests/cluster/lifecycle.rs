@@ -335,3 +335,19 @@ async fn a_node_of_another_cluster_is_refused() {
     cluster.wait_ready().await;
     cluster.equal_state().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_leader_says_that_it_leads() {
+    let cluster = TestCluster::start().await;
+    wait_until("the leader has the header, and no other node", async || {
+        let leader = cluster.leader().await;
+        for id in cluster.api().ids() {
+            let answer = cluster.api().check(id, "u", 1, 1000).await;
+            if answer.headers.contains_key("tallykeep-leader") != (id == leader) {
+                return Err(format!("node {id}: {:?}", answer.headers));
+            }
+        }
+        Ok(())
+    })
+    .await;
+}

@@ -22,6 +22,44 @@ async fn put(api: &Api, id: u64, type_: &str, requests: u64, window_ms: u64) {
     assert_eq!((answer.status, answer.text().as_str()), (200, r#"{"success":true}"#));
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn answers_for_clients_list_the_limits_that_applied() {
+    let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
+    let api = cluster.api();
+    put(api, 1, "login", 5, 60_000).await;
+    let until_ms = 9_000_000_000_000_u64;
+    for (path, body) in [
+        ("trial", json!({"limits": {"requests": 1, "windowMs": 1000}, "shadow": true})),
+        ("login/identifiers/paid", json!({"limits": {"requests": 50, "windowMs": 60_000}})),
+        ("login/identifiers/free", json!({"unlimited": true})),
+        ("login/identifiers/bad", json!({"blocked": true, "until": until_ms})),
+    ] {
+        let answer = send(api, Method::PUT, 1, &format!("{PATH}/{path}"), &body.to_string()).await;
+        assert_eq!(answer.status, 200, "{}", answer.text());
+    }
+    let listed = |answer: Answer| -> Vec<Value> {
+        let requests = |one: &Value| one["limits"][0]["requests"].clone();
+        let row = |one: &Value| {
+            json!([one["type"], one["identifier"], requests(one), one["expiresTime"]])
+        };
+        answer.json()["policies"].as_array().unwrap().iter().map(row).collect()
+    };
+    let mut checks =
+        ["plain", "paid", "paid", "free", "bad"].map(|one| by_policy(one, "login")).to_vec();
+    checks.extend([by_policy("plain", "trial"), by_policy("plain", "unknown")]);
+    let answer =
+        api.post(1, "/check/batch", format!(r#"{{"checks":[{}]}}"#, checks.join(","))).await;
+    let expected = [
+        json!(["login", null, 5, null]),
+        json!(["login", "bad", 0, until_ms]),
+        json!(["login", "free", null, null]),
+        json!(["login", "paid", 50, null]),
+        json!(["trial", null, null, null]),
+    ];
+    assert_eq!(listed(answer), expected);
+    assert_eq!(listed(api.post(1, "/reserve", by_policy("bad", "login")).await), expected[..2]);
+}
+
 /// An acknowledged policy is in force on every node, for single checks, batches, objects and requests with a key.
 /// Refusals need no log entry, and still see each change.
 #[tokio::test]

@@ -190,6 +190,107 @@ async fn a_token_is_good_for_what_it_was_made_for_on_every_node() {
     cluster.equal_state().await;
 }
 
+/// Two teams, each with a limiter and a log of its own.
+fn with_two_teams(dir: &Path) -> Setup {
+    let wrangler = dir.join("wrangler.toml");
+    let bindings = r#"durable_objects.bindings = [
+        { name = "A", class_name = "RateLimiter", script_name = "a" },
+        { name = "B", class_name = "RateLimiter", script_name = "b" },
+        { name = "A_LOG", class_name = "AuditLogger", script_name = "a" },
+        { name = "B_LOG", class_name = "AuditLogger", script_name = "b" },
+    ]"#;
+    fs::write(&wrangler, bindings).unwrap();
+    let setting = format!("wrangler = {:?}", wrangler.display().to_string());
+    Setup { nodes: 1, tokens: true, ..Setup::with(&setting) }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_routes_at_the_root_serve_every_binding() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::start_as(with_two_teams(dir.path())).await;
+    let operator = cluster.api();
+    let token =
+        json!({"name": "b", "scopes": ["check", "log", "read"], "bindings": ["B", "B_LOG"]});
+    let team = operator.with_token(Some(&create(operator, 1, token).await.1));
+    let one = check_body("u", 5, 600_000);
+    let batch = format!(r#"{{"checks":[{one},{one}]}}"#);
+    let results = team.post(1, "/check/batch?binding=B", batch.clone()).await.json();
+    assert_eq!(results["results"][1]["remaining"], 3);
+    assert_eq!(team.post(1, "/do/B/name/u/check", one.clone()).await.json()["remaining"], 2);
+    assert_eq!(operator.post(1, "/check", one).await.json()["remaining"], 4);
+    for (query, status, code) in [
+        ("", 403, "binding_not_allowed"),
+        ("binding=A", 403, "binding_not_allowed"),
+        ("binding=B&binding=A", 400, "invalid_parameter"),
+        ("binding=%zz", 400, "invalid_encoding"),
+        ("binding=B_LOG", 404, "not_found"),
+    ] {
+        team.post(1, &format!("/check/batch?{query}"), batch.clone()).await.problem(status, code);
+    }
+    let id = team.log_at(1, "/log?type=t&binding=B_LOG", r#"{"action":"a"}"#).await;
+    assert!(team.get(1, "/export?binding=B_LOG&type=t").await.text().contains(&id));
+    assert!(!operator.get(1, "/export?type=t").await.text().contains(&id));
+    team.get(1, "/export?binding=A_LOG").await.problem(403, "binding_not_allowed");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_token_for_some_names_touches_no_others() {
+    let cluster = TestCluster::start_as(Setup { nodes: 1, ..with_tokens() }).await;
+    let operator = cluster.api();
+    let tenant = async |name: &str| {
+        let policy = json!({"limits": {"requests": 5, "windowMs": 600_000}});
+        send(operator, Method::PUT, 1, &format!("/admin/policies/{name}"), &policy).await;
+        let token =
+            json!({"name": name, "scopes": ["check"], "namePrefixes": [format!("{name}:")]});
+        operator.with_token(Some(&create(operator, 1, token).await.1))
+    };
+    let (a, b) = (tenant("a").await, tenant("b").await);
+    let post =
+        async |api: &Api, path: &str, body: Value| send(api, Method::POST, 1, path, &body).await;
+    let [of_a, of_b] = ["a", "b"].map(|type_| json!({"identifier": "u", "type": type_}));
+
+    // One key and one body, of which each token may send another item.
+    for (api, statuses, type_) in [(&a, [200, 403], "a"), (&b, [403, 200], "b")] {
+        let request = api.request(Method::POST, 1, "/check/batch").header("idempotency-key", "k");
+        let request = request.body(json!({"checks": [of_a, of_b]}).to_string());
+        let answer = Answer::of(request).await.unwrap().json();
+        assert_eq!(
+            [0, 1].map(|at| &answer["results"][at]["status"]),
+            statuses.map(Value::from).each_ref()
+        );
+        assert!(!answer.to_string().contains("replayed"), "{answer}");
+        assert_eq!(answer["policies"].as_array().unwrap().len(), 1);
+        assert_eq!(answer["policies"][0]["type"], type_);
+    }
+    let refund = json!({"identifier": "u", "type": "b", "amount": 1});
+    for (path, body) in [
+        ("/check", &of_b),
+        ("/charge", &of_b),
+        ("/reset", &of_b),
+        ("/reserve", &of_b),
+        ("/refund", &refund),
+        ("/reserve", &json!({"checks": [of_a, of_b]})),
+        ("/check/batch", &json!({"checks": [of_a, of_b], "atomic": true})),
+        ("/do/RATE_LIMITER/name/a:x/check", &of_b),
+        ("/do/RATE_LIMITER/name/a:x/reserve", &of_b),
+        ("/do/RATE_LIMITER/name/a:x/refund", &refund),
+    ] {
+        post(&a, path, body.clone()).await.problem(403, "name_not_allowed");
+    }
+
+    let reserved = post(&b, "/reserve", of_b.clone()).await.json();
+    assert_eq!(reserved["remaining"], 3);
+    let path = format!("/reservations/{}", reserved["reservation"].as_str().unwrap());
+    for _ in 0..2 {
+        a.get(1, &path).await.problem(404, "unknown_reservation");
+        post(&a, &format!("{path}/release"), json!({})).await.problem(404, "unknown_reservation");
+        assert_eq!(
+            post(&b, &format!("{path}/commit"), json!({})).await.json()["state"],
+            "committed"
+        );
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_no_token_is_told() {
     let cluster = TestCluster::start_as(Setup { nodes: 1, ..with_tokens() }).await;

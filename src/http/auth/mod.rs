@@ -1,4 +1,5 @@
-//! Authenticates and authorizes requests, by their heads alone.
+//! Authenticates and authorizes requests by their heads. Only the names of limiters in a body are left to the handlers:
+//! see [`NamePrefixes`].
 //!
 //! With `[auth]` in the configuration, a request needs a token: one of the configuration, or one that is stored in the
 //! cluster ([`machine::token`]) and replicated to this node. The tokens are in memory, so a request costs one hash and
@@ -31,7 +32,7 @@ use common::error::{Error, Kind, Result};
 use common::metrics::counted;
 use machine::{Token, token};
 use propose::Proposer;
-use raft::Node;
+use raft::{Leadership, Node};
 
 use super::request_id::RequestId;
 use super::routes::{Access, Route};
@@ -56,6 +57,30 @@ pub(super) struct Admitted {
     pub(super) action: Option<Box<Action>>,
     /// The holder of the request's token. `None` if the request needs no token.
     pub(super) bearer: Option<Arc<Bearer>>,
+}
+
+/// The names of objects that a request's token allows: by default all.
+#[derive(Clone, Default)]
+pub(super) struct NamePrefixes(Option<Arc<Bearer>>);
+
+impl NamePrefixes {
+    /// `None` if the token allows all names.
+    pub(super) fn of(bearer: &Arc<Bearer>) -> Option<Self> {
+        (!bearer.token.name_prefixes.is_empty()).then(|| Self(Some(bearer.clone())))
+    }
+
+    /// Empty if all names are allowed.
+    pub(super) fn all(&self) -> &[String] {
+        self.0.as_ref().map_or(&[], |bearer| &bearer.token.name_prefixes)
+    }
+
+    /// Checks that the object with this name, or with an unknown one, is allowed.
+    ///
+    /// # Errors
+    /// `name_not_allowed`.
+    pub(super) fn check(&self, name: Option<&str>) -> Result<()> {
+        self.0.as_ref().map_or(Ok(()), |bearer| check_name(&bearer.token, name))
+    }
 }
 
 /// What a node needs if its clients need tokens.
@@ -111,6 +136,11 @@ impl Guard {
     /// Whether clients need tokens.
     pub(super) fn needs_tokens(&self) -> bool {
         self.table.is_some()
+    }
+
+    /// Whether this node is the leader.
+    pub(super) fn leads(&self) -> bool {
+        matches!(self.node.leadership(), Leadership::Local { .. })
     }
 
     /// Checks that this node knows which tokens are valid, and has the cluster's bindings.
@@ -268,17 +298,24 @@ impl Guard {
             let message = format!("the token {:?} is for other bindings", token.name);
             return Err(Error::new(Kind::Forbidden, "binding_not_allowed", message));
         }
-        let has = |name: &str| token.name_prefixes.iter().any(|prefix| name.starts_with(prefix));
-        if !token.name_prefixes.is_empty() && !target.object_name().is_some_and(has) {
-            let message = format!(
-                "the token {:?} allows only objects whose names begin with its prefixes: address them by \
-                 name, /do/BINDING/name/NAME/…",
-                token.name
-            );
-            return Err(Error::new(Kind::Forbidden, "name_not_allowed", message));
+        match target.object_name().or(target.object_id()) {
+            None if route.checks_names => Ok(()),
+            _ => check_name(token, target.object_name()),
         }
-        Ok(())
     }
+}
+
+fn check_name(token: &Token, name: Option<&str>) -> Result<()> {
+    let has = |name: &str| token.name_prefixes.iter().any(|prefix| name.starts_with(prefix));
+    if token.name_prefixes.is_empty() || name.is_some_and(has) {
+        return Ok(());
+    }
+    let message = format!(
+        "the token {:?} allows only objects whose names begin with one of {:?}: a limiter's name is TYPE:IDENTIFIER, and \
+         a log's is in the path, /do/BINDING/name/NAME/…",
+        token.name, token.name_prefixes
+    );
+    Err(Error::new(Kind::Forbidden, "name_not_allowed", message))
 }
 
 fn not_current() -> Error {
@@ -427,7 +464,7 @@ mod tests {
             assert_eq!(post(&named, &format!("/do/RATE_LIMITER/name/{path}")), None, "{path}");
         }
         for path in [
-            "/check",
+            "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit",
             "/log",
             "/do/RATE_LIMITER/name/wi/check",
             "/do/RATE_LIMITER/name/a/check",

@@ -39,8 +39,7 @@ const INTRODUCTION: &str = "Exact rate limits and an audit log on machines of yo
 
 const TOKEN: &str = "An API token, `tk_…`, made by `POST /admin/tokens` or an operator's. Needed where the nodes' \
     configuration has `[auth]`. What stands beside it at each operation are the scopes of which the token \
-    needs one. A token may be for some bindings and some prefixes of objects' names alone, and then reaches \
-    objects by their names.";
+    needs one. A token may be for some bindings and some prefixes of objects' names alone.";
 
 /// `GET /openapi.json`.
 pub(super) async fn serve(State(api): State<Arc<Api>>, headers: HeaderMap) -> Response {
@@ -110,6 +109,9 @@ fn operation(route: &Route, doc: &Doc, by: Option<By>, operation: Operation<'_>)
         let any = names.any();
         let named = route.class.map_or(&any, |class| names.class(class));
         operation = object(operation, by, named);
+    } else if let Some(class) = route.object_class() {
+        let description = "Another binding than the one that the root uses by default.";
+        operation = operation.query("binding", description, names.class(class).schema());
     }
     if by.is_some() || route.class.is_some() || route.admin_subject().is_some() {
         // A binding, an object, a policy or a node may not exist.

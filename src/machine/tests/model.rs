@@ -547,6 +547,7 @@ impl Model {
         let record = ReservationRecord {
             namespace: object.namespace,
             object: parts.iter().all(|part| part.object == object).then_some(object.id),
+            names: parts.iter().filter_map(|part| part.object.name.clone()).collect(),
             state: ReservationState::Held,
             expires_ms,
             alarm_ms: None,
