@@ -96,6 +96,27 @@ fn history(count: u64) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn several_files_are_one_import() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let cluster = TestCluster::start().await;
+    let at_ms = ago(2) / DAY_MS * DAY_MS;
+    let later = write(&dir, "later", line("b", at_ms + 2, "") + &line("c", at_ms + 3, ""));
+    let earlier = line("a", at_ms + 1, "") + "," + &line("b", at_ms + 2, "");
+    let earlier = write(&dir, "earlier", format!(r#"{{"entries":[{earlier}],"count":2}}"#));
+    let bad = write(&dir, "bad", line("d", at_ms + 4, "") + &line("no id", at_ms + 5, ""));
+    let [earlier, bad] = [&earlier, &bad].map(|path| path.to_str().expect("a path of text"));
+
+    let (code, summary, complaints) = import(&cluster, &later, &[earlier, bad]).await;
+    assert_eq!(code, Some(1), "{summary} {complaints}");
+    assert!(complaints.contains(&format!("{bad}: row 2: id: expected")), "{complaints}");
+    assert_counts(&summary, &[("bad", 1)]);
+    let (code, summary, complaints) = import(&cluster, &later, &[earlier]).await;
+    assert_eq!(code, Some(0), "{summary} {complaints}");
+    assert_counts(&summary, &[("imported", 3), ("alreadyThere", 1)]);
+    assert_eq!(summary["files"][1], json!({"file": earlier, "format": "json"}));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_export_comes_back_byte_for_byte() {
     const COUNT: u64 = 700;
     let dir = tempfile::tempdir().expect("a folder");
@@ -104,7 +125,7 @@ async fn an_export_comes_back_byte_for_byte() {
     let file = write(&dir, "history.ndjson", &history);
     let (code, summary, complaints) = import(&first, &file, &[]).await;
     assert_eq!(code, Some(0), "{summary} {complaints}");
-    assert_eq!(summary["format"], "ndjson");
+    assert_eq!(summary["files"][0]["format"], "ndjson");
     assert_counts(&summary, &[("imported", COUNT)]);
     for number in 0..20 {
         let entry = json!({"type": "live", "action": "a,b", "details": {"number": number}});
@@ -119,7 +140,7 @@ async fn an_export_comes_back_byte_for_byte() {
         let second = TestCluster::start().await;
         let (code, summary, complaints) = import(&second, &file, &[]).await;
         assert_eq!(code, Some(0), "{summary} {complaints}");
-        assert_eq!(summary["format"], format);
+        assert_eq!(summary["files"][0]["format"], format);
         assert_counts(&summary, &[("imported", COUNT + 20)]);
         second.equal_state().await;
         // CSV has no column for other members, and the same cell for an empty and a missing text.

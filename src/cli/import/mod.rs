@@ -1,6 +1,6 @@
 //! `tallykeep import`: loads the entries of an export into the audit log, with their ids and times.
 //!
-//! The file is read once, in bounded memory, and sorted by time and id, because a shard accepts imported entries only
+//! The files are read once, in bounded memory, and sorted together by time and id, because a shard accepts imported entries only
 //! in that order (`machine/import.rs`). Meanwhile the cluster validates every row, so that an invalid row is found
 //! before anything is loaded. Then the entries are sent, one request after the other. Each request can be retried at
 //! any node, because existing entries are not added twice.
@@ -28,18 +28,19 @@ use super::terminal::print_summary;
 use super::{Endpoints, Error, exit};
 
 pub use rows::{CsvEscape, Format};
-pub use summary::Summary;
+pub use summary::{Input, Summary};
 
 use rows::Row;
-use send::{Sender, Tally};
+use send::Sender;
 use sort::{Numbered, Sorted, Sorter};
 
 /// Arguments of `tallykeep import`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
-    /// The exported file, or - for standard input.
-    pub file: PathBuf,
-    /// Format of the file; by default it is detected from the content.
+    /// The exported files, in any order, or - for standard input.
+    #[arg(required = true, value_name = "FILE")]
+    pub files: Vec<PathBuf>,
+    /// Format of the files; by default it is detected from the content.
     #[arg(long, value_enum)]
     pub format: Option<Format>,
     /// How CSV cells are escaped, as in the X-Csv-Escape header of the export.
@@ -69,7 +70,7 @@ pub struct Args {
     pub endpoints: Endpoints,
 }
 
-/// Imports the file and prints the summary. Exit 0 when every row is in the log, or was skipped because of `--skip-bad`
+/// Imports the files and prints the summary. Exit 0 when every row is in the log, or was skipped because of `--skip-bad`
 /// or `--skip-expired`.
 ///
 /// # Errors
@@ -81,38 +82,43 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     Ok(exit::of(summary.is_whole))
 }
 
-/// Imports the file. Progress and complaints about single rows go to stderr.
+/// Imports the files. Progress and complaints about single rows go to stderr.
 ///
 /// # Errors
-/// If the file cannot be read or is incomplete: then nothing was loaded. Or if no node answers in time: then the
+/// If a file cannot be read or is incomplete: then nothing was loaded. Or if no node answers in time: then the
 /// entries up to some point in time are loaded.
 pub async fn import(args: Args) -> Result<Summary, Error> {
-    let failed = |source| Error::File { path: args.file.clone(), source };
     let began = Instant::now();
     let client = args.endpoints.client(IMPORT_TIMEOUT)?;
 
-    let (input, bytes) = open(&args.file).map_err(failed)?;
-    let bar = bar("{bar:40} {bytes}/{total_bytes}  {bytes_per_sec}  {elapsed}", bytes);
-    let (batches, sorting) = read(bar.wrap_read(input), &args);
-    let mut sender = Sender::new(&client, args.keep_expired, true, bar.clone());
-    let checked = send_all(&mut sender, batches).await?;
-    bar.finish_and_clear();
-    let (format, sorter) = sorting.await.map_err(io::Error::other).flatten().map_err(failed)?;
+    let mut sender = Sender::new(&client, &args, true);
+    let (mut inputs, mut sorter) = (Vec::new(), Sorter::new());
+    for (file, path) in args.files.iter().enumerate() {
+        let failed = |source| Error::File { path: path.clone(), source };
+        let (input, bytes) = open(path).map_err(failed)?;
+        sender.bar = bar("{bar:40} {bytes}/{total_bytes}  {bytes_per_sec}  {elapsed}", bytes);
+        let (batches, sorting) = read(sender.bar.wrap_read(input), file, sorter, &args);
+        send_all(&mut sender, batches).await?;
+        let format;
+        (format, sorter) = sorting.await.map_err(io::Error::other).flatten().map_err(failed)?;
+        inputs.push(Input { file: path.clone(), format });
+    }
+    let checked = sender.tally;
     if args.dry_run || (checked.bad > 0 && !args.skip_bad) {
-        return Ok(Summary::of_check(&args, format, checked, began.elapsed()));
+        return Ok(Summary::of_check(&args, inputs, checked, began.elapsed()));
     }
 
-    let bar = self::bar("{bar:40} {pos}/{len} entries  {per_sec}  {elapsed}", checked.readable());
-    let mut sender = Sender::new(&client, args.keep_expired, false, bar.clone());
+    let mut sender = Sender::new(&client, &args, false);
+    sender.bar = bar("{bar:40} {pos}/{len} entries  {per_sec}  {elapsed}", checked.readable());
     let (batches, merging) = merge(sorter);
-    let loaded = send_all(&mut sender, batches).await?;
-    bar.finish_and_clear();
+    send_all(&mut sender, batches).await?;
+    let loaded = sender.tally;
     let merged = merging.await.map_err(io::Error::other).flatten();
     // At a full quota, nobody takes the rest.
     if loaded.full == 0 {
-        merged.map_err(failed)?;
+        merged.map_err(|source| Error::File { path: std::env::temp_dir(), source })?;
     }
-    Ok(Summary::new(&args, format, checked, loaded, began.elapsed()))
+    Ok(Summary::new(&args, inputs, checked, loaded, began.elapsed()))
 }
 
 /// Opens the file or standard input. Returns its length in bytes too, or 0 if unknown.
@@ -130,10 +136,11 @@ fn bar(style: &str, length: u64) -> ProgressBar {
     ProgressBar::new(length).with_style(style)
 }
 
-/// Batches of rows, each for one request.
-type Batches = mpsc::Receiver<Vec<Row>>;
+/// The rows of one request, each with the position of its file among the arguments.
+type Batch = Vec<(usize, Row)>;
+type Batches = mpsc::Receiver<Batch>;
 
-async fn send_all(sender: &mut Sender<'_>, mut batches: Batches) -> Result<Tally, Error> {
+async fn send_all(sender: &mut Sender<'_>, mut batches: Batches) -> Result<(), Error> {
     while let Some(batch) = batches.recv().await {
         sender.send(batch).await?;
         // Stops at a full quota. If smaller entries after this one were added, this one could never be imported.
@@ -141,24 +148,26 @@ async fn send_all(sender: &mut Sender<'_>, mut batches: Batches) -> Result<Tally
             break;
         }
     }
-    Ok(sender.tally)
+    sender.bar.finish_and_clear();
+    Ok(())
 }
 
-/// Reads the file on a separate thread. Returns its rows in the order of the file and, at the end, its format and the
+/// Reads a file on a separate thread. Returns its rows in the order of the file and, at the end, its format and the
 /// sorter with its entries.
 fn read(
     input: impl Read + Send + 'static,
+    file: usize,
+    mut sorter: Sorter,
     args: &Args,
 ) -> (Batches, JoinHandle<io::Result<(Format, Sorter)>>) {
     let (format, escape, dry_run) = (args.format, args.csv_escape, args.dry_run);
     let (mut gather, batches) = Gather::new();
     let reading = spawn_blocking(move || {
-        let mut sorter = Sorter::new();
         let format = rows::read(input, format, escape, &mut |row| {
             if !dry_run && let Ok(entry) = &row.entry {
-                sorter.push(Numbered::new(row.number, entry.clone()))?;
+                sorter.push(Numbered::new(file, row.number, entry.clone()))?;
             }
-            gather.push(row)
+            gather.push(file, row)
         })?;
         gather.flush()?;
         Ok((format, sorter))
@@ -172,8 +181,8 @@ fn merge(sorter: Sorter) -> (Batches, JoinHandle<io::Result<()>>) {
     let merging = spawn_blocking(move || {
         let sorted: Sorted = sorter.finish()?;
         for entry in sorted {
-            let Numbered { at_ms, id, number, text } = entry?;
-            gather.push(Row { number, entry: Ok(rows::Entry { at_ms, id, text }) })?;
+            let Numbered { at_ms, id, file, number, text } = entry?;
+            gather.push(file, Row { number, entry: Ok(rows::Entry { at_ms, id, text }) })?;
         }
         gather.flush()
     });
@@ -182,9 +191,9 @@ fn merge(sorter: Sorter) -> (Batches, JoinHandle<io::Result<()>>) {
 
 /// Collects rows into batches.
 struct Gather {
-    rows: Vec<Row>,
+    rows: Batch,
     bytes: usize,
-    to: mpsc::Sender<Vec<Row>>,
+    to: mpsc::Sender<Batch>,
 }
 
 impl Gather {
@@ -193,13 +202,13 @@ impl Gather {
         (Self { rows: Vec::new(), bytes: 0, to }, batches)
     }
 
-    fn push(&mut self, row: Row) -> io::Result<()> {
+    fn push(&mut self, file: usize, row: Row) -> io::Result<()> {
         let bytes = row.entry.as_ref().map_or(0, |entry| entry.text.len() + 1);
         if self.rows.len() == BATCH_ITEMS_MAX || self.bytes + bytes > IMPORT_BATCH_BYTES {
             self.flush()?;
         }
         self.bytes += bytes;
-        self.rows.push(row);
+        self.rows.push((file, row));
         Ok(())
     }
 

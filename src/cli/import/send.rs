@@ -5,6 +5,7 @@ use indicatif::ProgressBar;
 use serde::Deserialize;
 
 use super::rows::{Entry, Row};
+use super::{Args, Batch};
 use crate::Error;
 use crate::replay::COMPLAINTS_MAX;
 
@@ -52,31 +53,27 @@ struct Placed {
 /// Sends rows in the order in which it gets them.
 pub(super) struct Sender<'a> {
     client: &'a Client,
-    keep_expired: bool,
+    args: &'a Args,
     dry_run: bool,
-    bar: ProgressBar,
+    pub(super) bar: ProgressBar,
     pub(super) tally: Tally,
 }
 
 impl<'a> Sender<'a> {
     /// With `dry_run` the cluster only validates the entries.
-    pub(super) fn new(
-        client: &'a Client,
-        keep_expired: bool,
-        dry_run: bool,
-        bar: ProgressBar,
-    ) -> Self {
-        Self { client, keep_expired, dry_run, bar, tally: Tally::default() }
+    pub(super) fn new(client: &'a Client, args: &'a Args, dry_run: bool) -> Self {
+        Self { client, args, dry_run, bar: ProgressBar::hidden(), tally: Tally::default() }
     }
 
     /// Sends a batch, with retries until it is answered.
     ///
     /// # Errors
     /// If no node answers in time, or one rejects the request.
-    pub(super) async fn send(&mut self, rows: Vec<Row>) -> Result<(), Error> {
+    pub(super) async fn send(&mut self, rows: Batch) -> Result<(), Error> {
         let mut sent = Vec::with_capacity(rows.len());
         let mut body = br#"{"entries":["#.to_vec();
-        for Row { number, entry } in rows {
+        for (file, Row { number, entry }) in rows {
+            let row = (file, number);
             self.tally.read += 1;
             match entry {
                 Ok(Entry { text, .. }) => {
@@ -84,32 +81,32 @@ impl<'a> Sender<'a> {
                         body.push(b',');
                     }
                     body.extend_from_slice(&text);
-                    sent.push(number);
+                    sent.push(row);
                 }
                 Err(why) => {
                     self.tally.malformed += 1;
-                    self.bad(number, &why);
+                    self.bad(row, &why);
                 }
             }
         }
         body.extend_from_slice(b"]}");
         if !sent.is_empty() {
             let request = Request::post(["admin", "import"], body)
-                .parameter("keepExpired", self.keep_expired)
+                .parameter("keepExpired", self.args.keep_expired)
                 .parameter("dryRun", self.dry_run)
                 .repeatable();
             let answer = self.client.call(&request).await.map_err(|error| {
                 let go_on = if self.dry_run { "" } else { ", so run it again to go on" };
                 Error::of_call(&error, &format!("no node took the entries in time{go_on}"))
             })?;
-            for (number, placed) in sent.iter().zip(answer.results(sent.len())?) {
-                self.count(*number, &placed);
+            for (row, placed) in sent.iter().zip(answer.results(sent.len())?) {
+                self.count(*row, &placed);
             }
         }
         Ok(())
     }
 
-    fn count(&mut self, number: u64, placed: &Placed) {
+    fn count(&mut self, row: (usize, u64), placed: &Placed) {
         if !self.dry_run {
             self.bar.inc(1);
         }
@@ -119,27 +116,31 @@ impl<'a> Sender<'a> {
             (_, "import_expired") => self.tally.expired += 1,
             (_, "import_order" | "import_conflict" | "import_future" | "other_class") => {
                 self.tally.refused += 1;
-                self.complain(self.tally.refused, number, &placed.detail);
+                self.complain(self.tally.refused, row, &placed.detail);
             }
             (_, "object_full" | "objects_full") => {
                 self.tally.full += 1;
-                self.complain(self.tally.full, number, &placed.detail);
+                self.complain(self.tally.full, row, &placed.detail);
             }
-            _ => self.bad(number, &placed.detail),
+            _ => self.bad(row, &placed.detail),
         }
     }
 
-    fn bad(&mut self, number: u64, why: &str) {
+    fn bad(&mut self, row: (usize, u64), why: &str) {
         self.tally.bad += 1;
         // When the entries are loaded, invalid rows have already been reported.
         if self.dry_run {
-            self.complain(self.tally.bad, number, why);
+            self.complain(self.tally.bad, row, why);
         }
     }
 
-    fn complain(&self, count: u64, number: u64, why: &str) {
+    fn complain(&self, count: u64, (file, number): (usize, u64), why: &str) {
         if count <= COMPLAINTS_MAX {
-            self.bar.suspend(|| eprintln!("row {number}: {why}"));
+            let file = match &self.args.files[..] {
+                [_] => String::new(),
+                files => format!("{}: ", files[file].display()),
+            };
+            self.bar.suspend(|| eprintln!("{file}row {number}: {why}"));
         }
     }
 }

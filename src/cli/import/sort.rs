@@ -11,29 +11,30 @@ use common::limits::{IMPORT_RUNS_MAX, IMPORT_SORT_BYTES};
 
 use super::rows::Entry;
 
-/// An entry and the number of its row. It is ordered by its fields, in their order.
+/// An entry, and the numbers of its file and row. It is ordered by its fields, in their order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Numbered {
     pub(super) at_ms: u64,
     pub(super) id: String,
+    pub(super) file: usize,
     pub(super) number: u64,
     pub(super) text: Vec<u8>,
 }
 
 impl Numbered {
-    pub(super) fn new(number: u64, Entry { at_ms, id, text }: Entry) -> Self {
-        Self { at_ms, id, number, text }
+    pub(super) fn new(file: usize, number: u64, Entry { at_ms, id, text }: Entry) -> Self {
+        Self { at_ms, id, file, number, text }
     }
 
     fn bytes(&self) -> usize {
         size_of::<Self>() + self.id.len() + self.text.len()
     }
 
-    /// Writes `number ‖ ms ‖ length of id ‖ length of text ‖ id ‖ text`. The numbers have 8 bytes,
+    /// Writes `file ‖ number ‖ ms ‖ length of id ‖ length of text ‖ id ‖ text`. The numbers have 8 bytes,
     /// in little-endian order.
     fn write(&self, to: &mut impl Write) -> io::Result<()> {
-        let Self { at_ms, id, number, text } = self;
-        for number in [*number, *at_ms, id.len() as u64, text.len() as u64] {
+        let Self { at_ms, id, file, number, text } = self;
+        for number in [*file as u64, *number, *at_ms, id.len() as u64, text.len() as u64] {
             to.write_all(&number.to_le_bytes())?;
         }
         to.write_all(id.as_bytes())?;
@@ -42,19 +43,20 @@ impl Numbered {
 
     /// Reads the next entry that [`Numbered::write`] has written; `None` at the end of the file.
     fn read(from: &mut impl Read) -> io::Result<Option<Self>> {
-        let mut head = [[0; 8]; 4];
+        let mut head = [[0; 8]; 5];
         match from.read_exact(head.as_flattened_mut()) {
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(None),
             read => read?,
         }
-        let [number, at_ms, id, text] = head.map(u64::from_le_bytes);
+        let [file, number, at_ms, id, text] = head.map(u64::from_le_bytes);
+        let file = usize::try_from(file).map_err(io::Error::other)?;
         let mut take = |length: u64| {
             let mut bytes = vec![0; usize::try_from(length).map_err(io::Error::other)?];
             from.read_exact(&mut bytes)?;
             io::Result::Ok(bytes)
         };
         let id = String::from_utf8(take(id)?).map_err(io::Error::other)?;
-        Ok(Some(Self { number, at_ms, id, text: take(text)? }))
+        Ok(Some(Self { file, number, at_ms, id, text: take(text)? }))
     }
 }
 
@@ -181,7 +183,7 @@ mod tests {
             let mut sorter = Sorter::with_memory(memory);
             let mut expected = Vec::new();
             for (number, (at_ms, id, text)) in (0..).zip(entries) {
-                let entry = Numbered::new(number, Entry { at_ms, id, text: text.into_bytes() });
+                let entry = Numbered::new(text.len(), number, Entry { at_ms, id, text: text.into_bytes() });
                 expected.push(entry.clone());
                 sorter.push(entry).unwrap();
                 prop_assert!(sorter.runs.len() < IMPORT_RUNS_MAX);

@@ -13,13 +13,11 @@ use super::{Args, Format};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Summary {
-    /// The path, as given.
-    pub file: PathBuf,
-    /// The format of the file.
-    pub format: Format,
+    /// The files, in the order of the arguments.
+    pub files: Vec<Input>,
     /// Whether the rows were only validated.
     pub dry_run: bool,
-    /// Rows in the file.
+    /// Rows in the files.
     pub read: u64,
     /// Entries that were added to the log.
     pub imported: u64,
@@ -42,18 +40,27 @@ pub struct Summary {
     pub advice: Vec<&'static str>,
 }
 
+/// A file that was read.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Input {
+    /// The path, as given.
+    pub file: PathBuf,
+    /// The format of the file.
+    pub format: Format,
+}
+
 impl Summary {
     /// The summary of a run that only validated the rows.
-    pub(super) fn of_check(args: &Args, format: Format, checked: Tally, took: Duration) -> Self {
+    pub(super) fn of_check(args: &Args, files: Vec<Input>, checked: Tally, took: Duration) -> Self {
         let loaded =
             Tally { expired: checked.expired, refused: checked.refused, ..Tally::default() };
-        Self::new(args, format, checked, loaded, took)
+        Self::new(args, files, checked, loaded, took)
     }
 
     /// The summary of a run that validated the rows and loaded the entries.
     pub(super) fn new(
         args: &Args,
-        format: Format,
+        files: Vec<Input>,
         checked: Tally,
         loaded: Tally,
         took: Duration,
@@ -81,8 +88,7 @@ impl Summary {
             );
         }
         Self {
-            file: args.file.clone(),
-            format,
+            files,
             dry_run: args.dry_run,
             read: checked.read,
             imported: loaded.imported,
