@@ -35,11 +35,11 @@ pub struct Args {
 enum Command {
     /// List the bindings, with the number and the size of their objects.
     Bindings,
-    /// List the objects of a binding, in the order of their ids.
+    /// List objects, in the order of their ids.
     List {
-        /// The binding.
+        /// The binding; by default each of them, with `--limit` objects for each.
         #[arg(long, value_name = "BINDING")]
-        binding: String,
+        binding: Option<String>,
         /// Only list objects whose names begin with this text.
         #[arg(long, value_name = "TEXT", default_value = "")]
         prefix: String,
@@ -129,21 +129,20 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             let bindings: Bindings = answer.json()?;
             terminal::answer(&answer, args.json, || table_of_bindings(&bindings.bindings))?;
         }
-        Command::List { binding, prefix, pages } => {
-            let list = Request::get(["admin", "objects"])
-                .parameter("binding", binding)
-                .parameter("prefix", prefix);
-            let mut table = Table::new();
-            let head = ["NAME", "ID", "KEYS", "BYTES", "USED", "ALARM"].map(str::to_owned);
-            let mut rows = vec![head];
-            asking
-                .pages(&list, pages, |answer| {
-                    let Objects { objects, cursor } = answer.json()?;
-                    rows.extend(objects.iter().map(row));
-                    let text = table.lines(&std::mem::take(&mut rows));
-                    Ok((text, objects.len(), cursor))
-                })
-                .await?;
+        Command::List { binding: Some(binding), prefix, pages } => {
+            asking.list(&binding, &prefix, pages).await?;
+        }
+        Command::List { binding: None, prefix, pages } => {
+            if pages.cursor.is_some() {
+                return Err(Error::Rejected("--cursor needs its --binding".to_owned()));
+            }
+            let answer = asking.client.call(&Request::get(["admin", "bindings"])).await?;
+            for Binding { name, .. } in answer.json::<Bindings>()?.bindings {
+                if !args.json {
+                    terminal::print(format!("{}:\n", plain(&name)).as_bytes())?;
+                }
+                asking.list(&name, &prefix, pages.clone()).await?;
+            }
         }
         Command::Get { object, pages } => {
             let mut is_first = true;
@@ -187,6 +186,22 @@ struct Asking {
 }
 
 impl Asking {
+    /// Prints the objects of a binding whose names begin with `prefix`.
+    async fn list(&self, binding: &str, prefix: &str, pages: Pages) -> Result<(), Error> {
+        let list = Request::get(["admin", "objects"])
+            .parameter("binding", binding)
+            .parameter("prefix", prefix);
+        let mut table = Table::new();
+        let mut rows = vec![["NAME", "ID", "KEYS", "BYTES", "USED", "ALARM"].map(str::to_owned)];
+        self.pages(&list, pages, |answer| {
+            let Objects { objects, cursor } = answer.json()?;
+            rows.extend(objects.iter().map(row));
+            let text = table.lines(&std::mem::take(&mut rows));
+            Ok((text, objects.len(), cursor))
+        })
+        .await
+    }
+
     /// Requests pages and prints them. `read` returns the text of a page, the number of its items, and the cursor of
     /// the next page.
     async fn pages(

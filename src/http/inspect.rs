@@ -99,7 +99,10 @@ pub(super) async fn show(
     })
     .await?;
     let Shown { name, sizes, storage, cursor } = shown.ok_or_else(|| {
-        not_found(format!("{} has no object of this {}", binding.name, by(asked.as_deref())))
+        let is_id =
+            asked.as_ref().is_some_and(|name| name.len() == 64 && hex::decode(name).is_ok());
+        let hint = if is_id { "; for an id, use --id, or /id/ in the path" } else { "" };
+        not_found(format!("{} has no object of this {}{hint}", binding.name, by(asked.as_deref())))
     })?;
     let object = view(binding, id, name.or(asked), sizes, quota);
     let storage = storage.into_iter().map(row).collect::<Result<_>>()?;

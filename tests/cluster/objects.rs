@@ -422,6 +422,14 @@ async fn the_command_lists_and_shows() {
     let cursor = page["cursor"].as_str().expect("there are more");
     let (_, out, _) = command(&format!("{list} --cursor {cursor}")).await;
     assert_eq!(out.lines().count(), 4, "{out}");
+    api.log(1, r#"{"type":"t","action":"a"}"#).await;
+    let (code, out, err) = command("objects list").await;
+    let (limiters, logs) = out.split_once("AUDIT_LOGGER:\n").expect("each binding");
+    assert_eq!((code, limiters.matches("\nwix:u").count()), (Some(0), 5), "{out}{err}");
+    assert!(logs.contains("\n20"), "{out}");
+    let id = page["objects"][0]["id"].as_str().expect("an id");
+    let (_, _, err) = command(&format!("objects get {id} --binding RATE_LIMITER")).await;
+    assert!(err.contains("use --id"), "{err}");
 
     let (code, out, err) = command("objects get wix:u1 --binding RATE_LIMITER").await;
     assert_eq!(code, Some(0), "{err}");
