@@ -189,6 +189,15 @@ async fn serve_data(
     for binding in bindings.left_out() {
         tracing::warn!("the wrangler file also binds {binding}, which tallykeep does not serve");
     }
+    // A token may be older than one of the two.
+    for binding in bindings.iter().filter(|_| auth.is_some()) {
+        if let Some(alias) = bindings.aliases(binding).find(|alias| alias.name > binding.name) {
+            let (one, other) = (&binding.name, &alias.name);
+            tracing::warn!(
+                "the bindings {one} and {other} have the same objects, which a token for either reaches"
+            );
+        }
+    }
     let hosts = HostNames { nodes: settings.hosts(), allowed: settings.allowed_hosts.clone() };
     let headers = settings.standard_headers;
     let proposer = proposals.proposer;

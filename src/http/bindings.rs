@@ -155,6 +155,12 @@ impl Bindings {
         self.list.iter()
     }
 
+    /// The other bindings with the same objects: those of the same class and script.
+    pub fn aliases<'a>(&'a self, binding: &'a Binding) -> impl Iterator<Item = &'a Binding> {
+        self.iter()
+            .filter(|other| other.unique_key == binding.unique_key && other.name != binding.name)
+    }
+
     /// The binding that the root's `/check` and `/reset` use: `RATE_LIMITER` if it binds limiters, otherwise the first
     /// binding that does.
     pub fn limiter(&self) -> Option<&Binding> {

@@ -108,6 +108,7 @@ fn token(api: &Api, wanted: api::NewToken, now_ms: u64) -> Result<Token> {
     if let Some(unknown) = bindings.iter().find(|name| api.bindings.get(name).is_none()) {
         return Err(invalid(format!("there is no binding {unknown:?}")));
     }
+    check_aliases(api, &bindings)?;
     check_reach(api, scopes, &bindings, &name_prefixes)?;
     let is_prefix = |text: &String| (1..=limits::OBJECT_NAME_BYTES_MAX).contains(&text.len());
     if !name_prefixes.iter().all(is_prefix) {
@@ -123,6 +124,20 @@ fn token(api: &Api, wanted: api::NewToken, now_ms: u64) -> Result<Token> {
         requests_per_second: requests_per_second.map(|rate| rate.get() as u32),
         sha256: [0; 32],
     })
+}
+
+/// Refuses bindings that seem to keep a token from objects which it reaches under another name.
+fn check_aliases(api: &Api, bindings: &[String]) -> Result<()> {
+    for binding in bindings.iter().filter_map(|name| api.bindings.get(name)) {
+        if let Some(alias) = api.bindings.aliases(binding).find(|it| !bindings.contains(&it.name)) {
+            return Err(invalid(format!(
+                "the bindings {} and {} have the same objects: name both, or give each its own script_name in the \
+                 wrangler file",
+                binding.name, alias.name
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Refuses scopes that are useless with these bindings and prefixes.

@@ -292,6 +292,33 @@ async fn a_token_for_some_names_touches_no_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_token_is_for_one_of_two_bindings_with_the_same_objects() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let wrangler = dir.path().join("wrangler.toml");
+    let bindings = r#"durable_objects.bindings = [
+        { name = "A", class_name = "AuditLogger", script_name = "shared" },
+        { name = "B", class_name = "AuditLogger", script_name = "shared" },
+        { name = "C", class_name = "AuditLogger", script_name = "own" },
+    ]"#;
+    std::fs::write(&wrangler, bindings).expect("a file");
+    let setting = format!("wrangler = {:?}", wrangler.display().to_string());
+    let cluster =
+        TestCluster::start_as(Setup { nodes: 1, settings: setting, ..with_tokens() }).await;
+    let create = async |bindings: &[&str]| {
+        let body = json!({"name": bindings.concat(), "scopes": ["read"], "bindings": bindings});
+        send(cluster.api(), Method::POST, 1, PATH, &body).await
+    };
+    for bindings in [&["A"][..], &["C", "B"]] {
+        let answer = create(bindings).await;
+        answer.problem(400, "invalid_token");
+        assert!(answer.text().contains("have the same objects"), "{}", answer.text());
+    }
+    for bindings in [&["B", "A"][..], &["C"]] {
+        assert_eq!(create(bindings).await.status, 200);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_no_token_is_told() {
     let cluster = TestCluster::start_as(Setup { nodes: 1, ..with_tokens() }).await;
     let api = cluster.api();
