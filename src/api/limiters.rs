@@ -144,6 +144,13 @@ impl CheckResult {
         let status = if decision.ruling.allowed { 200 } else { 429 };
         Self::Decided { status, limit, decision, replayed }
     }
+
+    /// The status that `/check` would return.
+    pub fn status(&self) -> u16 {
+        match self {
+            Self::Decided { status, .. } | Self::Failed(Problem { status, .. }) => *status,
+        }
+    }
 }
 
 /// The result of several checks that are counted together: all or none.

@@ -123,7 +123,7 @@ pub enum ImportResult {
     Failed(Problem),
 }
 
-/// A request that a node has answered.
+/// A request that a node has answered, or one of its checks.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TailedRequest {
@@ -146,7 +146,7 @@ pub struct TailedRequest {
     pub id: Option<String>,
     /// The identifier of a check.
     pub identifier: Option<String>,
-    /// The answer's status.
+    /// The answer's status, or that of the check's own result.
     pub status: u16,
     /// The time from the request's head to the answer's head, in ms, with a precision of 1 µs.
     pub duration_ms: f64,

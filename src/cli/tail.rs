@@ -34,7 +34,7 @@ pub struct Args {
     /// `*` matches any characters.
     #[arg(long, value_name = "PATTERN")]
     name: Option<String>,
-    /// Only requests at this endpoint, such as `/check`.
+    /// Only requests at this endpoint, such as `/check`, and its batches.
     #[arg(long, value_name = "PATH")]
     path: Option<String>,
     /// Only answers with these statuses, such as `429` or `4xx,5xx`.
@@ -208,14 +208,15 @@ impl Events {
     }
 }
 
-/// `2021-10-18T12:00:00.000Z  1  429  900.0µs  POST /check  RATE_LIMITER  wix:u  u`.
+/// `2021-10-18T12:00:00.000Z  1  429  900.0µs  POST /check  RATE_LIMITER  RateLimiter  wix:u  u`.
 fn line(request: &TailedRequest) -> String {
     let TailedRequest { time, node, method, endpoint, status, duration_ms, .. } = request;
     let took = Duration::from_secs_f64(duration_ms.clamp(0.0, 1e9) / 1000.0);
     let mut line = format!("{}  {node}  {status}  {took:.1?}  ", time::show(*time));
     line.push_str(&plain(&format!("{method} {endpoint}")));
     let object = request.name.as_ref().or(request.id.as_ref());
-    let parts = [request.binding.as_ref(), object, request.identifier.as_ref()];
+    let parts =
+        [request.binding.as_ref(), request.class.as_ref(), object, request.identifier.as_ref()];
     for part in parts.into_iter().flatten() {
         line.push_str("  ");
         line.push_str(&plain(part));
@@ -248,7 +249,8 @@ mod tests {
         let json = r#"{"time":0,"node":2,"method":"POST","endpoint":"/check","binding":"B",
             "class":"RateLimiter","name":"w\u001b","id":null,"identifier":"u","status":429,
             "durationMs":1.5,"requestId":"r"}"#;
-        let expected = "1970-01-01T00:00:00.000Z  2  429  1.5ms  POST /check  B  w\\u{1b}  u";
+        let expected =
+            "1970-01-01T00:00:00.000Z  2  429  1.5ms  POST /check  B  RateLimiter  w\\u{1b}  u";
         assert_eq!(line(&serde_json::from_str(json).unwrap()), expected);
     }
 }

@@ -11,10 +11,11 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::Uri;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 
 use api::{
-    CheckBatch, CheckResult, CheckResults, Done, LogResult, LogResults, Results, read_exactly,
+    AppliedLimits, CheckBatch, CheckResult, CheckResults, Done, LogResult, LogResults, Results,
+    read_exactly,
 };
 use common::codec;
 use common::error::{Error, Result};
@@ -25,7 +26,7 @@ use super::asker::Asker;
 use super::body::{Payload, too_large};
 use super::idempotency::KeyHeader;
 use super::target::Place;
-use super::{Api, audit, check, error, json, json_response, reserve};
+use super::{Api, audit, check, error, json, json_response, reserve, tail};
 use crate::error::Problem;
 
 /// `POST /check/batch`.
@@ -47,12 +48,30 @@ pub(super) async fn check(
     })?;
     if is_atomic {
         let checks = reserve::commands(&place, items.into_iter())?;
-        return reserve::together(&api, key, checks, None, false).await;
+        let subjects = api.tail.subjects(checks.iter().map(Some));
+        let answer = reserve::together(&api, key, checks, None, false).await;
+        return Ok(tail::about(subjects, answer.into_response()));
     }
     let command = |item: Result<_>| item.and_then(|item| check::command(&place, item));
     let items: Vec<Result<Check>> = items.into_iter().map(command).collect();
+    let mut subjects = api.tail.subjects(items.iter().map(|item| item.as_ref().ok()));
+    let answer = each(&api, key, items).await.map(|(results, policies)| {
+        for (subject, result) in subjects.iter_mut().zip(&results) {
+            subject.status = Some(result.status());
+        }
+        json_response(&CheckResults::Each { results, policies })
+    });
+    Ok(tail::about(subjects, answer.into_response()))
+}
+
+/// Decides each check by itself. Also returns the limits of those without their own.
+async fn each(
+    api: &Api,
+    key: Option<IdempotencyKey>,
+    items: Vec<Result<Check>>,
+) -> Result<(Vec<CheckResult>, Vec<AppliedLimits>), Problem> {
     let types: Vec<_> = items.iter().flatten().map(check::policy_of).collect();
-    let policies = check::policies(&api, items.iter().flatten())?;
+    let policies = check::policies(api, items.iter().flatten())?;
     let answered = match <[_; 1]>::try_from(items) {
         // Clients send a lone check as a batch too. It may need no log entry.
         Ok([Ok(check)]) => match api.proposer.check(key, check).await? {
@@ -67,7 +86,7 @@ pub(super) async fn check(
         Ok([Err(error)]) => vec![Err(error)],
         Err(items) => {
             let items = items.into_iter().map(|check| check.map(Operation::Check));
-            carry_out(&api, key, items.collect()).await?
+            carry_out(api, key, items.collect()).await?
         }
     };
     let mut types = types.into_iter();
@@ -75,7 +94,7 @@ pub(super) async fn check(
         let type_ = answered.as_ref().ok().and_then(|_| types.next().flatten());
         check_result(answered, type_.as_deref())
     });
-    Ok(json_response(&CheckResults::Each { results: results.collect(), policies }))
+    Ok((results.collect(), policies))
 }
 
 /// `POST /log/batch`: logs to the same shard as `/log`.

@@ -60,10 +60,9 @@ pub(super) async fn reserve(
         let kept_ms = reserve.ttl_ms + RESERVATION_KEPT_MS;
         key.ttl_ms = Some(key.ttl_ms.map_or(kept_ms, |ttl_ms| ttl_ms.min(kept_ms)));
     }
-    let Check { object, identifier, .. } = &checks[0];
-    let subject = api.tail.subject(object, identifier).filter(|_| is_single);
+    let subjects = api.tail.subjects(checks.iter().map(Some));
     let answer = together(&api, key, checks, Some(reserve), is_single).await;
-    Ok(tail::about(subject, axum::response::IntoResponse::into_response(answer)))
+    Ok(tail::about(subjects, axum::response::IntoResponse::into_response(answer)))
 }
 
 /// The commands for checks that are counted together.

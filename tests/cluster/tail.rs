@@ -196,6 +196,31 @@ async fn a_slow_watcher_is_told_what_it_has_missed() {
     assert!(counted >= dropped, "{counted}");
 }
 
+#[tokio::test]
+async fn each_check_of_a_batch_is_shown_and_filtered_by_itself() {
+    let cluster = TestCluster::start().await;
+    let api = cluster.api();
+    let mut all = Tail::of(api, 1, "endpoint=/check").await;
+    let mut refused = Tail::of(api, 1, "name=wix:*&status=429").await;
+    let (ann, bob) = (a_check("ann", "wix", 1), a_check("bob", "gamma", 0));
+    api.post(1, "/check/batch", format!(r#"{{"checks":[{ann},{bob},7,{ann}]}}"#)).await;
+    api.post(1, "/check/batch", format!(r#"{{"checks":[{bob}]}}"#)).await;
+    api.post(1, "/check/batch", format!(r#"{{"checks":[{bob},{ann}],"atomic":true}}"#)).await;
+    api.post(1, "/reserve", format!(r#"{{"checks":[{bob},{ann}]}}"#)).await;
+    let bob = "429 gamma:bob bob";
+    for expected in
+        ["200 wix:ann ann", bob, "400 - -", "429 wix:ann ann", bob, bob, "429 wix:ann ann"]
+    {
+        let check = all.request().await;
+        let [name, identifier] = ["name", "identifier"].map(|it| check[it].as_str().unwrap_or("-"));
+        assert_eq!(format!("{} {name} {identifier}", check["status"]), expected);
+    }
+    for endpoint in ["/check/batch", "/check/batch", "/reserve"] {
+        let check = refused.request().await;
+        assert_eq!((&check["endpoint"], &check["identifier"]), (&json!(endpoint), &json!("ann")));
+    }
+}
+
 /// `tallykeep tail` follows all nodes, also one that was restarted.
 #[tokio::test]
 async fn the_command_follows_all_nodes() {

@@ -172,11 +172,11 @@ pub(crate) fn tail(operation: Operation<'_>) -> Operation<'_> {
     operation
         .note(
             "Server-sent events: the data of `request` is a request as JSON, that of `dropped` the number of those that the \
-             client was too slow for. The answer has no end.",
+             client was too slow for. Each check of a batch is an event, with its own status. The answer has no end.",
         )
         .query("binding", "Requests for objects of this binding.", binding)
         .query("name", "Requests for objects of this name; `*` stands for any characters.", json!({"type": "string"}))
-        .query("endpoint", "Requests at this endpoint, such as `/check`.", json!({"type": "string"}))
+        .query("endpoint", "Requests at this endpoint, such as `/check`, and its batches.", json!({"type": "string"}))
         .query(
             "status",
             "Answers with these statuses, such as `429,5xx`.",

@@ -60,7 +60,8 @@ impl Filter {
             wanted.as_deref().is_none_or(|wanted| Some(wanted) == text)
         };
         is(&self.binding, event.binding.as_deref())
-            && is(&self.endpoint, Some(&event.endpoint))
+            // Clients send their checks and entries in batches.
+            && (is(&self.endpoint, Some(&event.endpoint)) || is(&self.endpoint, event.endpoint.strip_suffix("/batch")))
             && self.name.as_deref().is_none_or(|pattern| {
                 event.name.as_deref().is_some_and(|name| matches(pattern, name))
             })

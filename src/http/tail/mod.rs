@@ -1,8 +1,8 @@
 //! `GET /admin/tail`: the requests that this node answers, as it answers them.
 //!
-//! Without tail clients, a request only reads one counter. With them, an event for each request goes into a queue of
-//! fixed length. A slow client loses the oldest events and gets their number, so no request ever waits for a tail
-//! client. Events are not stored: a client gets none from before it connected.
+//! Without tail clients, a request only reads one counter. With them, an event for each request, or for each check of a
+//! request, goes into a queue of fixed length. A slow client loses the oldest events and gets their number, so no
+//! request ever waits for a tail client. Events are not stored: a client gets none from before it connected.
 
 mod filter;
 mod stream;
@@ -20,7 +20,7 @@ use api::TailedRequest;
 use common::error::Result;
 use common::limits;
 use common::metrics::counted;
-use machine::ObjectRef;
+use machine::{Check, ObjectRef};
 
 use super::budget::{Budget, Claim, Client};
 use super::error::MeantStatus;
@@ -53,11 +53,13 @@ pub(super) struct Seen {
     id: Option<String>,
 }
 
-/// What a request is about, if its path does not say so. Stored with the answer.
-#[derive(Clone)]
+/// What a request, or one of its checks, is about, if its path does not say so. Stored with the answer.
+#[derive(Clone, Default)]
 pub(super) struct Subject {
     name: Option<String>,
     identifier: Option<String>,
+    /// The status of a check that has its own result.
+    pub(super) status: Option<u16>,
 }
 
 /// A tail client, until this is dropped.
@@ -106,8 +108,19 @@ impl Tail {
 
     /// What a request is about, if there are tail clients.
     pub(super) fn subject(&self, object: &ObjectRef, identifier: &str) -> Option<Subject> {
-        self.is_watched()
-            .then(|| Subject { name: object.name.clone(), identifier: Some(identifier.to_owned()) })
+        self.is_watched().then(|| Subject::new(object, identifier))
+    }
+
+    /// What each check of a request is about, if there are tail clients. An invalid check is `None`.
+    pub(super) fn subjects<'a>(
+        &self,
+        checks: impl Iterator<Item = Option<&'a Check>>,
+    ) -> Vec<Subject> {
+        let of = |check: &Check| Subject::new(&check.object, &check.identifier);
+        match self.is_watched() {
+            true => checks.map(|check| check.map(of).unwrap_or_default()).collect(),
+            false => Vec::new(),
+        }
     }
 
     /// Sends an answered request to the tail clients. `labels` are its binding, class and endpoint.
@@ -121,13 +134,8 @@ impl Tail {
     ) {
         let Seen { method, name, id } = seen;
         let [binding, class, endpoint] = labels;
-        let subject = response.extensions_mut().remove::<Subject>();
-        let (told, identifier) = match subject {
-            Some(Subject { name, identifier }) => (name, identifier),
-            None => (None, None),
-        };
         let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-        let event = TailedRequest {
+        let request = TailedRequest {
             time: (self.shared.now_ms)(),
             node: self.shared.node,
             // Clients can send methods of any length.
@@ -135,15 +143,26 @@ impl Tail {
             endpoint: endpoint.to_owned(),
             binding: text(binding),
             class: text(class),
-            name: name.or(told),
+            name,
             id,
-            identifier,
+            identifier: None,
             status: MeantStatus::of(response).as_u16(),
             duration_ms: elapsed.as_micros() as f64 / 1000.0,
             request_id: request_id.text().to_owned(),
         };
-        // The last tail client may have disconnected.
-        let _ = self.shared.events.send(Arc::new(event));
+        let subjects = response.extensions_mut().remove::<Vec<Subject>>();
+        for Subject { name, identifier, status } in
+            subjects.unwrap_or_else(|| vec![Subject::default()])
+        {
+            let event = TailedRequest {
+                name: request.name.clone().or(name),
+                identifier,
+                status: status.unwrap_or(request.status),
+                ..request.clone()
+            };
+            // The last tail client may have disconnected.
+            let _ = self.shared.events.send(Arc::new(event));
+        }
     }
 
     fn watch(&self, client: Client) -> Result<Watcher> {
@@ -155,6 +174,12 @@ impl Tail {
     }
 }
 
+impl Subject {
+    fn new(object: &ObjectRef, identifier: &str) -> Self {
+        Self { name: object.name.clone(), identifier: Some(identifier.to_owned()), status: None }
+    }
+}
+
 impl Drop for Watcher {
     fn drop(&mut self) {
         self.tail.shared.watchers.fetch_sub(1, Ordering::Relaxed);
@@ -163,9 +188,13 @@ impl Drop for Watcher {
 }
 
 /// Stores with an answer what its request is about.
-pub(super) fn about(subject: Option<Subject>, mut response: Response) -> Response {
-    if let Some(subject) = subject {
-        response.extensions_mut().insert(subject);
+pub(super) fn about(
+    subjects: impl IntoIterator<Item = Subject>,
+    mut response: Response,
+) -> Response {
+    let subjects: Vec<Subject> = subjects.into_iter().collect();
+    if !subjects.is_empty() {
+        response.extensions_mut().insert(subjects);
     }
     response
 }
