@@ -3,7 +3,7 @@
  * entry out of the log by the text in it. The cluster alters what it cannot store in the same way.
  */
 
-import { toHex, utf8 } from "./bytes.js";
+import { isLongerThan, toHex, utf8 } from "./bytes.js";
 import { cut, nameOf } from "./name.js";
 import { sha256 } from "./sha256.js";
 
@@ -36,9 +36,7 @@ export function entryJson(entry: object): string {
   } catch {
     json = JSON.stringify(plain(entry, []));
   }
-  // A UTF-16 code unit has at most three bytes of UTF-8.
-  if (json.length * 3 <= ENTRY_BYTES_MAX || utf8(json).length <= ENTRY_BYTES_MAX) return json;
-  return shortened(JSON.parse(json) as Members);
+  return isLongerThan(json, ENTRY_BYTES_MAX) ? shortened(JSON.parse(json) as Members) : json;
 }
 
 /** A copy in which texts replace cycles, big integers and unreadable values. */

@@ -1,12 +1,12 @@
 /** Reads the audit log: all days together, by queries and exports. */
 
 import type { AuditEntry } from "./audit.js";
-import { type AuditLoggerEnv, refusal, reply } from "./env.js";
+import type { Routes } from "./cluster.js";
+import type { AuditLoggerEnv } from "./env.js";
+import { refusal, replyOf } from "./error.js";
 import { parseExactly } from "./exact-json.js";
 import { nameOf } from "./name.js";
 import { ObjectNamespace } from "./namespace.js";
-import { ROOT_BINDINGS } from "./path.js";
-import type { Transport } from "./transport.js";
 
 /** Which entries to read: those that match all members. */
 export interface AuditFilter {
@@ -61,7 +61,8 @@ const PAGE_ENTRIES = 1_000;
  * @throws {TallykeepError} if no node answers in time, or the cluster refuses the query.
  */
 export async function queryAudit(env: AuditLoggerEnv, query: AuditQuery = {}): Promise<AuditPage> {
-  const answer = await reply(await clusterOf(env).post("/query", query), parseExactly);
+  const { cluster, query: binding } = routesOf(env);
+  const answer = replyOf(await cluster.send(cluster.post(`/query${binding}`, JSON.stringify(query))), parseExactly);
   const { entries, cursor } = (answer.body ?? {}) as AuditPage;
   if (answer.status !== 200 || !Array.isArray(entries)) throw refusal("query", answer);
   return { entries, ...(cursor === undefined ? {} : { cursor }) };
@@ -99,11 +100,15 @@ export async function exportAudit(
     // A URL cannot have half a surrogate pair. The log stores such names as `nameOf` returns them.
     if (value !== undefined) parameters.set(name, nameOf(String(value)));
   }
-  const response = await clusterOf(env).get(`/export?${parameters}`);
-  if (response.status !== 200 || response.body === null) throw refusal("export", await reply(response));
-  return response.body;
+  const { cluster, query } = routesOf(env);
+  const path = `/export${query}&${parameters}`;
+  const answer = await cluster.send({ method: "GET", path, headers: {}, needsResponse: true });
+  if (answer.status !== 200 || !answer.response?.body) throw refusal("export", replyOf(answer));
+  return answer.response.body;
 }
 
-function clusterOf(env: AuditLoggerEnv): Transport {
-  return ObjectNamespace.clusterOf(env?.AUDIT_LOGGER, ROOT_BINDINGS.logs);
+function routesOf(env: AuditLoggerEnv): Routes {
+  const routes = ObjectNamespace.routesOf(env?.AUDIT_LOGGER);
+  if (routes === undefined) throw new TypeError("env.AUDIT_LOGGER must be a binding of durableObjects(…)");
+  return routes;
 }

@@ -1,13 +1,14 @@
 /** The guide's `logAudit`: callers need not wait for entries, and no entry is lost silently. */
 
 import { entryJson } from "./audit-entry.js";
-import { AuditSender } from "./audit-sender.js";
-import { type BatchLimits, Batcher, type Pending } from "./batcher.js";
-import { utf8 } from "./bytes.js";
-import type { AuditLoggerEnv, FetchNamespace, WaitUntil } from "./env.js";
-import { integer } from "./options.js";
-import { Outage } from "./outage.js";
-import { isWorkers } from "./platform.js";
+import type { Routes } from "./cluster.js";
+import { type AuditLoggerEnv, type FetchNamespace, namespaceOf, postToObject, type WaitUntil } from "./env.js";
+import { itemOf, refusal, type Reply, replyOf, timeoutError } from "./error.js";
+import { FailureLog } from "./failure-log.js";
+import { ObjectNamespace } from "./namespace.js";
+import { DEFAULT_TIMEOUT_MS } from "./options.js";
+import { IS_WORKERS } from "./platform.js";
+import { BATCHES, Queue, tooManyCalls } from "./queue.js";
 
 /**
  * The guide's entry. The log stores and returns further members, too. Any member may hold text that an
@@ -27,217 +28,148 @@ export interface AuditEntry {
 /** `success` is false if the entry went to the console instead. */
 export type AuditResult = { success: true; id: string } | { success: false };
 
-/** Bounds of an {@link AuditLog}. */
-export interface AuditLogOptions {
-  /** Entries in a batch: 1 to 1,000, 100 by default. */
-  entriesMax?: number | undefined;
-  /** Bytes of JSON in a batch: 1 to 1,000,000, 512,000 by default. A larger entry is sent alone. */
-  bytesMax?: number | undefined;
-  /** How long a batch collects entries: 1 to 60,000, 20 by default. */
-  delayMs?: number | undefined;
-  /**
-   * The most bytes of JSON that wait for an answer. Further entries go to the console. 1 to 2^40,
-   * 16,000,000 by default.
-   */
-  queueBytesMax?: number | undefined;
-  /** Entries in flight if the log accepts no batches: 1 to 256, 8 by default. */
-  concurrency?: number | undefined;
-}
-
-const DEFAULTS = { entriesMax: 100, bytesMax: 512_000, delayMs: 20 };
-const DEFAULT_QUEUE_BYTES_MAX = 16_000_000;
-const DEFAULT_CONCURRENCY = 8;
+/** How often {@link flushAudit} looks whether its entries are answered. */
+const FLUSH_POLL_MS = 5;
 
 /**
  * Logs an entry in today's object (guide, "Audit Logger" and "Naming Strategies"), in a batch with
- * other recent entries. Resolves when the entry is durable or was written to the console. Never
- * rejects (guide, "Graceful Degradation"), so callers need not wait for it.
+ * the other entries of this moment. Resolves when the entry is durable or was written to the console.
+ * Never rejects (guide, "Graceful Degradation"), so callers need not wait for it.
  *
  * With `ctx`, the result is also passed to `ctx.waitUntil`, so that the response need not wait.
- * `ctx.waitUntil(logAudit(env, entry))` does the same, but in a Worker, where requests cannot wait
- * for each other, it sends each entry alone. With `ctx`, the entries of a request share a batch.
  *
  * @throws {TypeError} synchronously, for an `env` without `AUDIT_LOGGER` and an entry without
  * `type` or `action`.
  */
-export function logAudit(
-  env: AuditLoggerEnv,
-  entry: AuditEntry,
-  ctx?: WaitUntil,
-): Promise<AuditResult> {
-  return auditLogOf(env).log(entry, ctx);
+export function logAudit(env: AuditLoggerEnv, entry: AuditEntry, ctx?: WaitUntil): Promise<AuditResult> {
+  const log = auditLogOf(env);
+  for (const name of ["type", "action"]) {
+    const value: unknown = entry?.[name];
+    if (typeof value === "string" && value !== "") continue;
+    throw new TypeError(`an audit entry needs ${name}: a string that is not empty`);
+  }
+  const logged = new Promise<AuditResult>((resolve) => log.add(entry, resolve));
+  ctx?.waitUntil(logged);
+  return logged;
 }
 
-/** Sends all queued entries and waits for their answers. Call it at the end of a program. */
+/** Waits until all entries that were logged so far are answered. Call it at the end of a program. */
 export async function flushAudit(env: AuditLoggerEnv): Promise<void> {
-  await auditLogOf(env).flush();
+  const log = auditLogOf(env);
+  // It polls, because a Worker must not wait for the promises of other requests.
+  for (const pending of [...unanswered].filter((one) => one.log === log)) {
+    while (unanswered.has(pending)) {
+      await new Promise((resolve) => setTimeout(resolve, FLUSH_POLL_MS));
+      abandonLost();
+    }
+  }
 }
 
-/** The logs that {@link logAudit} uses. */
+/** An entry that waits for its answer. */
+interface Pending {
+  readonly log: AuditLog;
+  readonly json: string;
+  readonly resolve: (result: AuditResult) => void;
+  /** Twice its timeout after the call, on the clock of `performance.now()`. */
+  readonly lostAtMs: number;
+}
+
+/** Of all logs, the oldest first. */
+const unanswered = new Set<Pending>();
 const logs = new WeakMap<FetchNamespace, AuditLog>();
+let isExitHooked = false;
 
 function auditLogOf(env: AuditLoggerEnv): AuditLog {
-  const namespace = env?.AUDIT_LOGGER;
-  let log = namespace && logs.get(namespace);
-  if (log === undefined) {
-    log = new AuditLog(namespace);
-    logs.set(namespace, log);
-  }
-  return log;
+  const namespace = namespaceOf(env, "AUDIT_LOGGER");
+  if (!logs.has(namespace)) logs.set(namespace, new AuditLog(namespace));
+  return logs.get(namespace)!;
 }
 
-/** The implementation of {@link logAudit}, for use with other limits. */
-export class AuditLog {
-  readonly #limits: BatchLimits;
-  readonly #queueBytesMax: number;
-  readonly #sender: AuditSender;
-  readonly #batcher: Batcher<AuditResult>;
-  readonly #batchers = new WeakMap<WaitUntil, Batcher<AuditResult>>();
-  /** Unanswered entries. */
-  readonly #pending = new Set<Pending<AuditResult>>();
-  #pendingBytes = 0;
-  readonly #answers = new Set<Promise<AuditResult>>();
-  readonly #outage = new Outage("an entry was not logged", "entries were not logged");
+/** Sends the entries of one namespace. */
+class AuditLog {
+  readonly #namespace: FetchNamespace;
+  readonly #timeoutMs: number;
+  /** Undefined for a foreign namespace, which gets each entry by itself. */
+  readonly #queue: Queue<Pending> | undefined;
+  readonly #failures = new FailureLog("an entry was not logged", "entries were not logged");
 
-  /** @throws {TypeError} without a namespace, and for options out of bounds. */
-  constructor(namespace: FetchNamespace, options: AuditLogOptions = {}) {
-    if (typeof namespace?.idFromName !== "function") {
-      throw new TypeError("env has no AUDIT_LOGGER: it must have the bindings of durableObjects(…)");
-    }
-    this.#limits = {
-      entriesMax: integer("entriesMax", options.entriesMax, DEFAULTS.entriesMax, 1_000),
-      bytesMax: integer("bytesMax", options.bytesMax, DEFAULTS.bytesMax, 1_000_000),
-      delayMs: integer("delayMs", options.delayMs, DEFAULTS.delayMs, 60_000),
-    };
-    const { queueBytesMax, concurrency } = options;
-    this.#queueBytesMax = integer("queueBytesMax", queueBytesMax, DEFAULT_QUEUE_BYTES_MAX, 2 ** 40);
-    const lanes = integer("concurrency", concurrency, DEFAULT_CONCURRENCY, 256);
-    this.#sender = new AuditSender(namespace, lanes);
-    this.#batcher = this.#newBatcher();
+  constructor(namespace: FetchNamespace) {
+    const routes = ObjectNamespace.routesOf(namespace);
+    this.#namespace = namespace;
+    this.#timeoutMs = routes?.cluster.settings.timeoutMs ?? DEFAULT_TIMEOUT_MS;
+    this.#queue = routes && new Queue(BATCHES, this.#timeoutMs, (...batch) => this.#sendBatch(routes, ...batch));
+    hookExit();
   }
 
-  /** As {@link logAudit}. */
-  log(entry: AuditEntry, ctx?: WaitUntil): Promise<AuditResult> {
-    for (const name of ["type", "action"]) {
-      const value: unknown = entry?.[name];
-      if (typeof value === "string" && value !== "") continue;
-      throw new TypeError(`an audit entry needs ${name}: a string that is not empty`);
-    }
-    const logged = this.#log(entry, ctx);
-    this.#answers.add(logged);
-    void logged.then(() => this.#answers.delete(logged));
-    ctx?.waitUntil(logged);
-    return logged;
-  }
-
-  /** As {@link flushAudit}. */
-  async flush(): Promise<void> {
-    this.#batcher.flush();
-    await Promise.all(this.#answers);
-  }
-
-  /**
-   * Writes all unanswered entries to the console at once, and stops waiting for them. The log may
-   * have them all the same.
-   */
-  abandon(reason: string): void {
-    if (this.#pending.size > 0) this.#fall([...this.#pending], new Error(reason));
-  }
-
-  async #log(entry: AuditEntry, ctx: WaitUntil | undefined): Promise<AuditResult> {
+  add(entry: AuditEntry, resolve: Pending["resolve"]): void {
     let json: string;
     try {
       json = entryJson(entry);
     } catch (error) {
       // The JSON has over half a gigabyte, which no string can hold.
-      this.#outage.failed(error);
-      return { success: false };
+      this.#failures.failed(error);
+      return resolve({ success: false });
     }
-    return new Promise((settle) => {
-      const pending = { json, bytes: utf8(json).length, settle };
-      this.#hold(pending);
-      if (this.#pendingBytes > this.#queueBytesMax) {
-        this.#fall([pending], new Error("too many audit entries wait for their answer"));
-      } else if (ctx !== undefined) {
-        this.#batcherOf(ctx).add(pending);
-      } else if (isWorkers()) {
-        // In a Worker, a request must not wait for the timer or the `fetch` of another one.
-        void this.#send([pending]);
-      } else {
-        this.#batcher.add(pending);
-      }
-    });
+    abandonLost();
+    const pending = { log: this, json, resolve, lostAtMs: performance.now() + 2 * this.#timeoutMs };
+    unanswered.add(pending);
+    if (this.#queue === undefined) this.#sendAlone(pending);
+    else if (!this.#queue.add(pending, json.length)) this.abandon(pending, tooManyCalls());
   }
 
-  #batcherOf(ctx: WaitUntil): Batcher<AuditResult> {
-    let batcher = this.#batchers.get(ctx);
-    if (batcher === undefined) {
-      batcher = this.#newBatcher();
-      this.#batchers.set(ctx, batcher);
-    }
-    return batcher;
+  /** Writes an entry to the console (guide, "Graceful Degradation"), as a line that `POST /log` accepts. */
+  abandon(pending: Pending, error: unknown): void {
+    if (!unanswered.delete(pending)) return;
+    this.#failures.failed(error);
+    console.log(pending.json);
+    pending.resolve({ success: false });
   }
 
-  #newBatcher(): Batcher<AuditResult> {
-    return new Batcher(this.#limits, (batch) => this.#send(batch));
-  }
-
-  /** Sends a batch. Entries that the log does not accept go to the console. */
-  async #send(batch: readonly Pending<AuditResult>[]): Promise<void> {
-    const sent = await this.#sender.send(batch.map(({ json }) => json));
-    const fallen = new Map<unknown, Pending<AuditResult>[]>();
-    batch.forEach((pending, index) => {
-      const one = sent[index] ?? { error: new Error("the audit log gave no answer") };
-      if ("id" in one) {
-        this.#outage.worked();
-        this.#settle(pending, { success: true, id: one.id });
-      } else fallen.set(one.error, [...(fallen.get(one.error) ?? []), pending]);
-    });
-    for (const [error, pendings] of fallen) this.#fall(pendings, error);
-  }
-
-  /** Writes entries to the console (guide, "Graceful Degradation"). `POST /log` accepts each line. */
-  #fall(pendings: readonly Pending<AuditResult>[], error: unknown): void {
-    // Abandoned entries are on the console already.
-    const fallen = pendings.filter((pending) => this.#pending.has(pending));
-    if (fallen.length > 0) this.#outage.failed(error, fallen.length);
-    for (const pending of fallen) {
-      console.log(pending.json);
-      this.#settle(pending, { success: false });
+  async #sendBatch({ cluster, query }: Routes, batch: Pending[], deadlineMs: number): Promise<void> {
+    try {
+      const body = `{"entries":[${batch.map(({ json }) => json).join(",")}]}`;
+      const reply = replyOf(await cluster.sendNow(cluster.post(`/log/batch${query}`, body), deadlineMs));
+      batch.forEach((pending, index) => this.#settle(pending, itemOf(reply, index)));
+    } catch (error) {
+      for (const pending of batch) this.abandon(pending, error);
     }
   }
 
-  #hold(pending: Pending<AuditResult>): void {
-    this.#pending.add(pending);
-    this.#pendingBytes += pending.bytes;
-    unanswered.add(this);
-    hookExit();
+  #sendAlone(pending: Pending): void {
+    // Guide, "Naming Strategies": one object per day.
+    const day = new Date().toISOString().slice(0, 10);
+    postToObject(this.#namespace, day, "https://audit-logger/log", pending.json).then(
+      (reply) => this.#settle(pending, reply),
+      (error) => this.abandon(pending, error),
+    );
   }
 
-  #settle(pending: Pending<AuditResult>, result: AuditResult): void {
-    if (!this.#pending.delete(pending)) return;
-    this.#pendingBytes -= pending.bytes;
-    if (this.#pending.size === 0) unanswered.delete(this);
-    pending.settle(result);
+  #settle(pending: Pending, reply: Reply): void {
+    const { id } = Object(reply.body) as { id?: unknown };
+    if (reply.status !== 200 || typeof id !== "string") return this.abandon(pending, refusal("entry", reply));
+    this.#failures.worked();
+    unanswered.delete(pending);
+    pending.resolve({ success: true, id });
   }
 }
 
-/** Logs with unanswered entries. */
-const unanswered = new Set<AuditLog>();
-let isHooked = false;
+/** An entry gets no answer and no timeout if the Worker's request that has logged it ends without waiting for it. */
+function abandonLost(): void {
+  if (!IS_WORKERS) return;
+  for (const pending of unanswered) {
+    if (performance.now() < pending.lostAtMs) return;
+    pending.log.abandon(pending, timeoutError());
+  }
+}
 
 /**
  * After `process.exit` nothing can be sent, so unanswered entries are written to the console. A
- * program that ends by itself has none, because the timers keep it alive until all are sent.
+ * program that ends by itself has none, because a call in flight keeps it alive.
  */
 function hookExit(): void {
-  if (isHooked) return;
-  isHooked = true;
-  const { process } = globalThis as {
-    process?: { on?(event: "exit", listener: () => void): void };
-  };
-  if (isWorkers()) return;
-  process?.on?.("exit", () => {
-    for (const log of unanswered) log.abandon("the program ended before the audit log answered");
+  if (isExitHooked || IS_WORKERS) return;
+  isExitHooked = true;
+  globalThis.process?.on?.("exit", () => {
+    for (const pending of unanswered) pending.log.abandon(pending, "the program ended before the audit log answered");
   });
 }

@@ -52,14 +52,35 @@ export function randomBytes(count: number): Uint8Array<ArrayBuffer> {
   return crypto.getRandomValues(new Uint8Array(count));
 }
 
-/** A random UUID (RFC 9562, version 4). Browsers have no `crypto.randomUUID` on pages without TLS. */
-export function uuid(): string {
-  const bytes = randomBytes(16);
-  bytes[6] = (bytes[6]! & 0x0f) | 0x40;
-  bytes[8] = (bytes[8]! & 0x3f) | 0x80;
-  const digits = toHex(bytes);
-  return [
-    digits.slice(0, 8), digits.slice(8, 12), digits.slice(12, 16), digits.slice(16, 20),
-    digits.slice(20),
-  ].join("-");
+/** Whether a text has more than `bytesMax` bytes of UTF-8. */
+export function isLongerThan(text: string, bytesMax: number): boolean {
+  // A UTF-16 code unit has at most three, so most texts need not be encoded.
+  return text.length * 3 > bytesMax && utf8(text).length > bytesMax;
+}
+
+/**
+ * Reads a stream to its end.
+ * @throws {TypeError} if it has more than `bytesMax` bytes.
+ * @throws the signal's reason, if it is aborted.
+ */
+export async function readBounded(
+  stream: ReadableStream<Uint8Array>,
+  bytesMax: number,
+  signal?: AbortSignal,
+): Promise<Uint8Array<ArrayBuffer>> {
+  signal?.throwIfAborted();
+  const reader = stream.getReader();
+  // Ends a pending read. It does not matter if the source cannot be cancelled.
+  const cancel = () => void reader.cancel().catch(() => {});
+  signal?.addEventListener("abort", cancel);
+  const chunks: Uint8Array<ArrayBuffer>[] = [];
+  for (let bytes = 0; bytes <= bytesMax; ) {
+    const { done, value } = await reader.read();
+    signal?.throwIfAborted();
+    if (done) return new Uint8Array(await new Blob(chunks).arrayBuffer());
+    chunks.push(value as Uint8Array<ArrayBuffer>);
+    bytes += value.byteLength;
+  }
+  cancel();
+  throw new TypeError(`The body has more than ${bytesMax} bytes.`);
 }

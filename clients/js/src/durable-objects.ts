@@ -1,12 +1,12 @@
 /** Creates the bindings of a cluster for `env`. */
 
+import { Cluster } from "./cluster.js";
 import type { LimiterStub } from "./limiter-stub.js";
 import { type DurableObjectNamespace, ObjectNamespace } from "./namespace.js";
 import {
   type BindingOptions, type BindingsOptions, type DurableObjectsOptions, settings,
 } from "./options.js";
 import type { DurableObjectStub } from "./stub.js";
-import { Transport } from "./transport.js";
 
 /** The guide's bindings. */
 export interface GuideBindings {
@@ -25,7 +25,8 @@ export type StubOf<Binding extends BindingOptions> = Binding extends {
 
 /**
  * Creates the guide's `env.RATE_LIMITER` and `env.AUDIT_LOGGER`, or those of `bindings`, on a tallykeep
- * cluster. Does no I/O. Call it once: the bindings share their connections and what they know of the nodes.
+ * cluster. Does no I/O. Call it once: the bindings keep their connections, what they know of the nodes, and
+ * the counts of the `fallback`.
  *
  * ```js
  * const env = { ...process.env, ...durableObjects({ endpoints: ["http://10.0.0.1:7001"] }) };
@@ -39,10 +40,10 @@ export function durableObjects<Bindings extends Record<string, BindingOptions>>(
 export function durableObjects(options: DurableObjectsOptions): GuideBindings;
 export function durableObjects(options: DurableObjectsOptions): object {
   const checked = settings(options);
-  const transport = new Transport(checked);
+  const cluster = new Cluster(checked);
   const namespaces = checked.bindings.map((binding) => [
     binding.name,
-    new ObjectNamespace(binding, transport),
+    new ObjectNamespace(binding, cluster),
   ]);
   return Object.fromEntries(namespaces) as object;
 }

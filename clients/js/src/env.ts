@@ -3,7 +3,9 @@
  * so they work with Cloudflare's own bindings too.
  */
 
-import { TallykeepError } from "./error.js";
+import { type Reply, replyOf, TallykeepError, timeoutError } from "./error.js";
+import { DEFAULT_TIMEOUT_MS } from "./options.js";
+import { later } from "./platform.js";
 
 /** A namespace of objects that are called with `fetch`. */
 export interface FetchNamespace {
@@ -27,53 +29,29 @@ export interface WaitUntil {
   waitUntil(promise: Promise<unknown>): void;
 }
 
-/** Sends JSON to the object of this name, as the guide's client does. */
-export function post(
-  namespace: FetchNamespace,
-  name: string,
-  url: string,
-  body: string,
-): Promise<Response> {
-  const id = namespace.idFromName(name) as never;
-  return namespace.get(id).fetch(url, {
-    method: "POST",
-    headers: { "Content-Type": "application/json" },
-    body,
-  });
+/** @throws {TypeError} if `env` is missing or has no such binding. */
+export function namespaceOf<Name extends string>(env: Record<Name, FetchNamespace>, name: Name): FetchNamespace {
+  const namespace = env?.[name];
+  if (typeof namespace?.idFromName === "function") return namespace;
+  throw new TypeError(`env has no ${name}: it must have the bindings of durableObjects(…)`);
 }
 
-/** An answer with its body as JSON, or as text if it is not JSON. */
-export interface Reply {
-  readonly status: number;
-  readonly body: unknown;
-}
-
-export async function reply(
-  response: Response,
-  parse: (text: string) => unknown = JSON.parse,
-): Promise<Reply> {
-  const text = await response.text();
-  try {
-    return { status: response.status, body: parse(text) };
-  } catch {
-    return { status: response.status, body: text };
-  }
-}
-
-/** Describes an error answer in one line. */
-export function describe({ status, body }: Reply): string {
-  const { detail, error } = (body ?? {}) as { detail?: unknown; error?: unknown };
-  const text = typeof body === "string" ? body.slice(0, 200) : "";
-  return `${status} ${String(detail ?? error ?? text)}`.trimEnd();
-}
-
-/** The error of an answer without a result. */
-export function refusal(what: string, answer: Reply): TallykeepError {
-  const { code } = (answer.body ?? {}) as { code?: unknown };
-  const hint = typeof code === "string" ? "" : "; is it a tallykeep node that was asked?";
-  return new TallykeepError(`the ${what} was answered ${describe(answer)}${hint}`, {
-    status: answer.status,
-    ...(typeof code === "string" ? { code } : {}),
-    retryable: false,
+/**
+ * Sends JSON to an object of a foreign namespace, such as Cloudflare's own, as the guide's client does.
+ * @throws {TallykeepError} if no answer arrives within the default timeout.
+ */
+export function postToObject(namespace: FetchNamespace, name: string, url: string, body: string): Promise<Reply> {
+  const post = async () => {
+    const stub = namespace.get(namespace.idFromName(name) as never);
+    const response = await stub.fetch(url, { method: "POST", headers: { "Content-Type": "application/json" }, body });
+    return replyOf({ status: response.status, text: await response.text() });
+  };
+  return new Promise((resolve, reject) => {
+    const cancelTimer = later(() => reject(timeoutError()), DEFAULT_TIMEOUT_MS);
+    const fail = (cause: unknown) => {
+      if (cause instanceof TallykeepError) reject(cause);
+      else reject(new TallykeepError(`the object gave no answer: ${String(cause)}`, { retryable: true, cause }));
+    };
+    void post().then(resolve, fail).finally(cancelTimer);
   });
 }

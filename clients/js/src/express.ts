@@ -2,9 +2,9 @@
 
 import type { NextFunction, Request, Response } from "express";
 
+import { namespaceOf } from "./env.js";
 import { type Identifier, type LimitOptions, limiter } from "./middleware.js";
 import { networkOf } from "./network.js";
-import { limiterOf } from "./rate-limit.js";
 
 export { type StoreOptions, TallykeepStore } from "./store.js";
 
@@ -16,22 +16,22 @@ export interface ExpressRateLimitOptions<Req extends Request = Request> extends 
 
 /**
  * Counts each request. A request over the limit gets a 429. Allowed and refused requests
- * get the guide's headers. In an outage requests pass, or get a 503 with `failOpen: false`. Other
- * errors, such as a `type` without a policy or a full quota, go to Express's error handler.
+ * get the guide's headers. Mistakes, such as a `type` without a policy or a wrong token, go to
+ * Express's error handler.
  *
  * @throws {TypeError} for options out of bounds.
  */
 export function rateLimit<Req extends Request = Request>(
   options: ExpressRateLimitOptions<Req>,
 ): (request: Req, response: Response, next: NextFunction) => Promise<void> {
-  const check = limiter(options);
   const { env, identifier = (request: Req) => networkOf(request.ip) } = options;
-  limiterOf(env);
+  const check = limiter(options, identifier);
+  namespaceOf(env, "RATE_LIMITER");
   return async (request, response, next) => {
     try {
-      const { headers, refusal } = await check(request, await identifier(request), env);
+      const { headers, refusal } = await check(request, env);
       response.set(headers);
-      if (refusal !== undefined) return void response.status(refusal.status).send(refusal.message);
+      if (refusal !== undefined) return void response.status(429).send(refusal.message);
     } catch (error) {
       // Express 4 ignores the returned promise.
       return next(error);

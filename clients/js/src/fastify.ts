@@ -38,17 +38,17 @@ class Store implements FastifyStore {
     this.#hits = new HitCounter(options);
   }
 
-  incr(key: string | number, callback: Callback, timeWindow: number): void {
-    tell(callback, this.#hits.add(String(key), timeWindow));
+  incr(key: string, callback: Callback, timeWindow: number): void {
+    tell(callback, this.#hits.add(key, timeWindow));
   }
 
-  read(key: string | number, callback: Callback, timeWindow: number): void {
-    tell(callback, this.#hits.look(String(key), timeWindow));
+  read(key: string, callback: Callback, timeWindow: number): void {
+    tell(callback, this.#hits.look(key, timeWindow));
   }
 
-  decr(key: string | number, callback: Callback, timeWindow: number): void {
-    const refund = this.#hits.giveBack(String(key));
-    tell(callback, refund.then(() => this.#hits.look(String(key), timeWindow)));
+  decr(key: string, callback: Callback, timeWindow: number): void {
+    const refund = this.#hits.giveBack(key);
+    tell(callback, refund.then(() => this.#hits.look(key, timeWindow)));
   }
 
   /** The store of a route with its own settings, of a group of routes, or of all `createRateLimit`. */
@@ -60,8 +60,7 @@ class Store implements FastifyStore {
 }
 
 /**
- * Returns a store whose counts are exact and shared by all processes, for the plugin's option `store`. In an
- * outage, the plugin gets a `TallykeepError`, unless the options say `failOpen`.
+ * Returns a store whose counts are exact and shared by all processes, for the plugin's option `store`.
  *
  * @throws {TypeError} for options out of bounds.
  */

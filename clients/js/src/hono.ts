@@ -2,9 +2,8 @@
 
 import type { Context, Env, MiddlewareHandler } from "hono";
 
-import type { RateLimiterEnv } from "./env.js";
+import { namespaceOf, type RateLimiterEnv } from "./env.js";
 import { type Identifier, type LimitOptions, limiter } from "./middleware.js";
-import { limiterOf } from "./rate-limit.js";
 
 export { type StoreOptions, TallykeepStore } from "./store.js";
 
@@ -22,8 +21,8 @@ export interface HonoRateLimitOptions<E extends Env = any>
 
 /**
  * Counts each request. A request over the limit gets a 429. Allowed and refused requests
- * get the guide's headers. In an outage requests pass, or get a 503 with `failOpen: false`. Other
- * errors, such as a context without `RATE_LIMITER` or a full quota, are thrown.
+ * get the guide's headers. Mistakes, such as a context without `RATE_LIMITER` or a wrong token,
+ * are thrown.
  *
  * @throws {TypeError} for options out of bounds.
  */
@@ -31,19 +30,18 @@ export function rateLimit<E extends Env = any>(
   options: HonoRateLimitOptions<E>,
 ): MiddlewareHandler<E> {
   const { env, identifier } = options;
-  const check = limiter(options);
-  if (typeof identifier !== "function") throw new TypeError("identifier must be a function");
-  if (env !== undefined) limiterOf(env);
+  const check = limiter(options, identifier);
+  if (env !== undefined) namespaceOf(env, "RATE_LIMITER");
   return async (context, next) => {
     const bindings = env ?? (context.env as RateLimiterEnv);
-    const { headers, refusal } = await check(context, await identifier(context), bindings);
+    const { headers, refusal } = await check(context, bindings);
     const set = () => {
       for (const [name, value] of Object.entries(headers)) context.header(name, value);
     };
     if (refusal !== undefined) {
       set();
-      const { status, message } = refusal;
-      return typeof message === "string" ? context.text(message, status) : context.json(message, status);
+      const { message } = refusal;
+      return typeof message === "string" ? context.text(message, 429) : context.json(message, 429);
     }
     await next();
     // Only now there is a response to set the headers on, however the handler made it.

@@ -77,14 +77,19 @@ export class IdFactory {
       throw new TypeError("Invalid Durable Object ID: must be 64 hex digits");
     }
     const id = new ObjectId(digits.toLowerCase(), undefined);
-    if (!this.owns(id)) {
+    if (!this.#owns(id)) {
       throw new TypeError("Durable Object ID is not valid for this namespace.");
     }
     return id;
   }
 
+  /** Whether an id is that of its `name` in this namespace. A name has U+FFFD in place of a lone surrogate. */
+  isOfName(id: DurableObjectId): boolean {
+    return id.name !== undefined && this.fromName(id.name).equals(id);
+  }
+
   /** Whether an id belongs to this namespace. */
-  owns(id: DurableObjectId): boolean {
+  #owns(id: DurableObjectId): boolean {
     const hex = id.toString();
     return this.#withCheck(fromHex(hex).subarray(0, HALF_BYTES)) === hex;
   }

@@ -17,14 +17,7 @@ export type {
   DurableObjectsOptions,
 } from "./options.js";
 export type { DurableObjectStub } from "./stub.js";
-export {
-  type AuditEntry,
-  AuditLog,
-  type AuditLogOptions,
-  type AuditResult,
-  flushAudit,
-  logAudit,
-} from "./audit.js";
+export { type AuditEntry, type AuditResult, flushAudit, logAudit } from "./audit.js";
 export {
   type AuditFilter,
   type AuditPage,
@@ -36,15 +29,8 @@ export {
   readAudit,
 } from "./audit-reader.js";
 export type { AuditLoggerEnv, FetchNamespace, RateLimiterEnv, WaitUntil } from "./env.js";
-export {
-  chargeRateLimit,
-  checkRateLimit,
-  type LimitResult,
-  type RateLimitConfig,
-  type RateLimitResult,
-  refundRateLimit,
-  resetRateLimit,
-} from "./rate-limit.js";
+export type { LimitResult, RateLimitConfig, RateLimitResult } from "./check.js";
+export { chargeRateLimit, checkRateLimit, refundRateLimit, resetRateLimit } from "./rate-limit.js";
 export {
   rateLimitHeaders,
   type RateLimitHeadersOptions,

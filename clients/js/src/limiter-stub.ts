@@ -1,10 +1,8 @@
 /** The stub of a limiter, with methods as classes of Durable Objects have them. */
 
-import { reply } from "./env.js";
+import { checkConfig, checkOf, type Cost, type Limits, type RateLimitResult, refused, resultOf } from "./check.js";
+import { replyOf } from "./error.js";
 import { presentAs } from "./id.js";
-import {
-  checkConfig, checkCost, type Cost, decision, identifierOf, type Limits, type RateLimitResult,
-} from "./rate-limit.js";
 import { ObjectStub } from "./stub.js";
 
 /** What to count, besides the limit. */
@@ -34,13 +32,15 @@ export class LimiterStub extends ObjectStub {
   /**
    * Counts a request in this object.
    *
-   * @throws {TypeError} for a `config` or a `cost` out of bounds.
+   * @throws {TypeError} for a `config` out of bounds.
    * @throws {TallykeepError} if no node answers in time, or the cluster refuses the check.
    */
   async count(config: Limits, { key, cost }: CountOptions = {}): Promise<RateLimitResult> {
-    if (cost !== undefined) checkCost("cost", cost);
-    const body = JSON.stringify({ identifier: identifierOf(key), config: checkConfig(config), cost });
-    return decision("check", await reply(await this.fetch("https://rate-limiter/check", { method: "POST", body })));
+    // The object takes the place of the type.
+    const check = { ...checkOf(key, "-", checkConfig(config) as Limits, cost), type: undefined };
+    if (check.cost === null) return refused();
+    const response = await this.fetch("https://rate-limiter/check", { method: "POST", body: JSON.stringify(check) });
+    return resultOf("check", replyOf({ status: response.status, text: await response.text() }));
   }
 
   /** Counts a request, and returns whether it is one of the first `limit` in `windowMs`. */

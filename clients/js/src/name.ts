@@ -3,7 +3,7 @@
  * cluster itself follow this rule, so that all count and find the same name.
  */
 
-import { toHex, utf8 } from "./bytes.js";
+import { isLongerThan, toHex, utf8 } from "./bytes.js";
 import { sha256 } from "./sha256.js";
 
 /** The longest name that the cluster accepts. */
@@ -17,8 +17,7 @@ const CUT_BYTES = 256;
  */
 export function nameOf(text: string): string {
   const name = isClean(text) ? text : text.replace(/[\\\p{Cc}\p{Surrogate}]/gu, escaped);
-  const bytes = utf8(name);
-  return bytes.length > NAME_BYTES_MAX ? cut(bytes) : name;
+  return isLongerThan(name, NAME_BYTES_MAX) ? cut(utf8(name)) : name;
 }
 
 /** Whether a text has neither control characters nor unpaired surrogates. */

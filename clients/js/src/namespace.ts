@@ -1,11 +1,10 @@
 /** A namespace of objects: what `env.RATE_LIMITER` is. */
 
-import { Checks } from "./checks.js";
+import type { Cluster, Routes } from "./cluster.js";
 import { type DurableObjectId, IdFactory, isObjectId, notOfType, presentAs } from "./id.js";
 import type { Binding, StubClass } from "./options.js";
 import { objectPath } from "./path.js";
 import type { DurableObjectStub } from "./stub.js";
-import type { Transport } from "./transport.js";
 
 /** Options of `get` and `getByName`. All are accepted, and none has an effect. */
 export interface GetDurableObjectOptions {
@@ -53,31 +52,19 @@ const TYPE = "DurableObjectNamespace";
 export class ObjectNamespace implements DurableObjectNamespace {
   readonly #binding: string;
   readonly #ids: IdFactory;
-  readonly #transport: Transport;
+  readonly #routes: Routes;
   readonly #Stub: StubClass;
-  readonly #checks: Checks;
 
-  constructor({ name, uniqueKey, stub }: Binding, transport: Transport) {
+  constructor({ name, uniqueKey, stub }: Binding, cluster: Cluster) {
     this.#binding = name;
     this.#ids = new IdFactory(uniqueKey);
-    this.#transport = transport;
+    this.#routes = { cluster, query: `?binding=${encodeURIComponent(name)}` };
     this.#Stub = stub;
-    const pathOf = (object: string) => objectPath(name, this.#ids.fromName(object), true);
-    this.#checks = new Checks(name, pathOf, transport);
   }
 
-  /** Sends the checks of this package's own helpers; undefined for a foreign namespace. */
-  static checksOf(namespace: object): Checks | undefined {
-    return #checks in namespace ? namespace.#checks : undefined;
-  }
-
-  /**
-   * The cluster, for requests to paths without an object.
-   * @throws {TypeError} unless such paths use the objects of this namespace.
-   */
-  static clusterOf(namespace: object | undefined, binding: string): Transport {
-    if (namespace instanceof ObjectNamespace && namespace.#binding === binding) return namespace.#transport;
-    throw new TypeError(`env.${binding} must be the binding ${binding} of durableObjects(…)`);
+  /** Undefined for a foreign namespace, such as Cloudflare's own. */
+  static routesOf(namespace: unknown): Routes | undefined {
+    return typeof namespace === "object" && namespace !== null && #routes in namespace ? namespace.#routes : undefined;
   }
 
   // `arguments.length` distinguishes an explicit `undefined`, which is "undefined" to workerd, from
@@ -119,8 +106,8 @@ export class ObjectNamespace implements DurableObjectNamespace {
   #stub(id: DurableObjectId): DurableObjectStub {
     // workerd accepts an id of another namespace here. Its name would be another object's in this
     // one, so the id is sent and not the name, and the cluster refuses it.
-    const path = objectPath(this.#binding, id, this.#ids.owns(id));
-    return new this.#Stub(id, path, this.#transport);
+    const path = objectPath(this.#binding, id, this.#ids.isOfName(id));
+    return new this.#Stub(id, path, this.#routes.cluster);
   }
 
   static {

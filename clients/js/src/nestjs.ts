@@ -1,6 +1,6 @@
 /** A storage for @nestjs/throttler: `import { TallykeepStorage } from "tallykeep-client/nestjs"`. */
 
-import { checkStoreOptions, decide, type StoreOptions } from "./store.js";
+import { checkStoreOptions, decide, isUncounted, type StoreOptions } from "./store.js";
 
 export type { StoreOptions };
 
@@ -27,7 +27,7 @@ export class TallykeepStorage {
 
   /**
    * Counts a request, unless it exceeds the limit or the key is blocked. Times are in milliseconds.
-   * @throws {TallykeepError} in an outage, unless the options say `failOpen`.
+   * @throws {TallykeepError} as `checkRateLimit` does.
    */
   async increment(
     key: string,
@@ -46,7 +46,7 @@ export class TallykeepStorage {
     const [own = result, blocked] = result.limits ?? [];
     const timeToExpire = secondsUntil(own.resetTime);
     if (result.allowed) {
-      const totalHits = result.counted === false ? 0 : limit - own.remaining;
+      const totalHits = isUncounted(result) ? 0 : limit - own.remaining;
       return { totalHits, timeToExpire, isBlocked: false, timeToBlockExpire: 0 };
     }
     const block = blocked?.allowed ? await decide(options, key, blocking) : blocked;

@@ -1,5 +1,6 @@
 /** The options of `durableObjects`, and their validation. */
 
+import { checkChoice, checkConfig, checkInteger, type Limit, type Limits } from "./check.js";
 import { LimiterStub } from "./limiter-stub.js";
 import { ObjectStub } from "./stub.js";
 
@@ -29,13 +30,18 @@ export interface DurableObjectsOptions {
   /** The timeout of a call, including all attempts: 1 to 600,000, 5,000 by default. */
   timeoutMs?: number | undefined;
   /**
-   * The timeout of one attempt at one node: 1 to 600,000, 2,000 by default. It does not apply if
-   * there is only one endpoint.
+   * What happens to a check if no decision arrives. `local`, the default, counts it in this process, by the same
+   * limit. `allow` allows it, as the guide does, and `refuse` refuses it.
    */
-  attemptTimeoutMs?: number | undefined;
+  fallback?: "local" | "allow" | "refuse" | undefined;
+  /**
+   * For `local`: the limit of a check without a `config`, until an answer has told the policy of its `type`. Without
+   * it, such a check is refused.
+   */
+  fallbackLimit?: Limits | undefined;
   /** The script whose classes are bound: `wix-gamma-integration` by default, as in the guide. */
   scriptName?: string | undefined;
-  /** The platform's `fetch` by default. */
+  /** Sends all requests. By default, Node has a faster transport, and other platforms use their own `fetch`. */
   fetch?: typeof fetch | undefined;
 }
 
@@ -62,15 +68,17 @@ export interface Settings {
   readonly endpoints: readonly string[];
   readonly token: string | undefined;
   readonly timeoutMs: number;
-  readonly attemptTimeoutMs: number;
+  readonly fallback: "local" | "allow" | "refuse";
+  readonly fallbackLimit: Limit | Limit[] | undefined;
   readonly bindings: readonly Binding[];
-  readonly fetch: typeof fetch;
+  readonly fetch: typeof fetch | undefined;
 }
 
 const KNOWN = [
-  "endpoints", "token", "timeoutMs", "attemptTimeoutMs", "scriptName", "bindings", "fetch",
+  "endpoints", "token", "timeoutMs", "fallback", "fallbackLimit", "scriptName", "bindings", "fetch",
 ];
 const CLASSES = ["RateLimiter", "AuditLogger"];
+export const DEFAULT_TIMEOUT_MS = 5_000;
 const TIMEOUT_MS_MAX = 600_000;
 
 /** @throws {TypeError} that names the wrong option and what it must be. */
@@ -79,7 +87,9 @@ export function settings(options: AnyOptions): Settings {
     throw new TypeError("durableObjects takes an object: { endpoints: [\"http://10.0.0.1:7001\"] }");
   }
   refuseUnknown(options, KNOWN);
-  const { token } = options;
+  const { token, timeoutMs = DEFAULT_TIMEOUT_MS, fallback = "local", fallbackLimit } = options;
+  checkInteger("timeoutMs", timeoutMs, 1, TIMEOUT_MS_MAX);
+  checkChoice("fallback", fallback, ["local", "allow", "refuse"]);
   if (token !== undefined && (typeof token !== "string" || !/^[\x21-\x7e]+$/.test(token))) {
     throw new TypeError("token must be a string of visible ASCII characters");
   }
@@ -89,11 +99,11 @@ export function settings(options: AnyOptions): Settings {
   return {
     endpoints: endpoints(options.endpoints),
     token,
-    timeoutMs: milliseconds("timeoutMs", options.timeoutMs, 5_000),
-    attemptTimeoutMs: milliseconds("attemptTimeoutMs", options.attemptTimeoutMs, 2_000),
+    timeoutMs,
+    fallback,
+    fallbackLimit: fallbackLimit === undefined ? undefined : checkConfig(fallbackLimit),
     bindings: bindings(options),
-    // Called without a receiver: workerd's and browsers' fetch refuse any other than the global.
-    fetch: options.fetch ?? ((input, init) => fetch(input, init)),
+    fetch: options.fetch,
   };
 }
 
@@ -121,20 +131,6 @@ function endpoint(text: unknown): string {
     throw new TypeError("an endpoint must have no user, query or fragment; a secret is a token");
   }
   return url.href.replace(/\/+$/, "");
-}
-
-/** A number of milliseconds, `fallback` if it is undefined. */
-export function milliseconds(name: string, value: unknown, fallback: number): number {
-  return integer(name, value, fallback, TIMEOUT_MS_MAX);
-}
-
-/** An integer from 1 to `most`, `fallback` if it is undefined. */
-export function integer(name: string, value: unknown, fallback: number, most: number): number {
-  if (value === undefined) return fallback;
-  if (!Number.isInteger(value) || (value as number) < 1 || (value as number) > most) {
-    throw new TypeError(`${name} must be an integer from 1 to ${most}`);
-  }
-  return value as number;
 }
 
 function bindings(options: AnyOptions): Binding[] {

@@ -1,10 +1,7 @@
 /** Where an object is: `/do/{binding}/name/{name}` or `/do/{binding}/id/{id}`. */
 
-import { isWellFormed, utf8 } from "./bytes.js";
+import { isLongerThan } from "./bytes.js";
 import type { DurableObjectId } from "./id.js";
-
-/** The bindings whose objects are used by paths without an object, such as `/check/batch` and `/query`. */
-export const ROOT_BINDINGS = { limiters: "RATE_LIMITER", logs: "AUDIT_LOGGER" } as const;
 
 /** The longest name that the cluster accepts in a path. */
 const NAME_BYTES_MAX = 1025;
@@ -22,8 +19,6 @@ export function objectPath(binding: string, id: DurableObjectId, mayUseName: boo
 }
 
 function fitsPath(name: string): boolean {
-  // Proxies shorten `//`, and URL parsers remove `.` and `..`, escaped or not. U+FFFD may replace
-  // invalid UTF-8, and then only the id is exact.
-  if (name === "" || name === "." || name === ".." || name.includes("\ufffd")) return false;
-  return isWellFormed(name) && utf8(name).length <= NAME_BYTES_MAX;
+  // Proxies shorten `//`, and URL parsers remove `.` and `..`, escaped or not.
+  return name !== "" && name !== "." && name !== ".." && !isLongerThan(name, NAME_BYTES_MAX);
 }

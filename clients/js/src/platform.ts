@@ -1,11 +1,18 @@
 /** Differences between the platforms that this package runs on. */
 
 /**
- * Whether this is Cloudflare's runtime. There one request must not wait for the timers and the
- * connections of another one.
+ * Whether this is Cloudflare's runtime. There one incoming request must not wait for the timers, connections or
+ * promises of another one, and what a request has left running is dropped when it ends.
  */
-export function isWorkers(): boolean {
-  return globalThis.navigator?.userAgent === "Cloudflare-Workers";
+export const IS_WORKERS = globalThis.navigator?.userAgent === "Cloudflare-Workers";
+
+/**
+ * Calls `callback` once the program has nothing else to do. Node first reads all sockets that are ready, so the
+ * requests of several users come before it.
+ */
+export function whenIdle(callback: () => void): void {
+  if (!IS_WORKERS && typeof setImmediate === "function") setImmediate(callback);
+  else queueMicrotask(callback);
 }
 
 /**
@@ -17,6 +24,6 @@ export function isWorkers(): boolean {
 export function later(callback: () => void, delayMs: number): () => void {
   let timer = setTimeout(() => {
     timer = setTimeout(callback, 0);
-  }, delayMs);
+  }, Math.round(delayMs));
   return () => clearTimeout(timer);
 }

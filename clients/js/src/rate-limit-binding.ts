@@ -1,7 +1,8 @@
 /** Cloudflare's rate limiting binding, `env.X.limit({ key })`, over a limiter of the guide. */
 
+import { checkConfig, checkName } from "./check.js";
 import type { FetchNamespace } from "./env.js";
-import { checkConfig, checkName, checkRateLimit } from "./rate-limit.js";
+import { checkRateLimit } from "./rate-limit.js";
 
 /** The arguments of `limit`. */
 export interface RateLimitOptions {
@@ -14,7 +15,7 @@ export interface RateLimitOptions {
 /** Cloudflare's `RateLimit`. */
 export interface RateLimit {
   /**
-   * Counts one request of `key`. In an outage `success` is true, as `allowed` is in `checkRateLimit`.
+   * Counts one request of `key`. `success` is the `allowed` of `checkRateLimit`, also if no decision arrives.
    * @throws {TypeError} without a `key`, or for a `delta` other than 1.
    * @throws {TallykeepError} as `checkRateLimit` does.
    */

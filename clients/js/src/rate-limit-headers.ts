@@ -2,7 +2,7 @@
 
 import {
   checkChoice, type LimitResult, type Limits, type RateLimitConfig, type RateLimitResult,
-} from "./rate-limit.js";
+} from "./check.js";
 
 /** A revision of draft-ietf-httpapi-ratelimit-headers. Its parameters were renamed more than once. */
 export type StandardHeaders = "draft-12";
@@ -20,8 +20,8 @@ const INTEGER_MAX = 999_999_999_999_999;
 
 /**
  * The headers of the guide's callers: `X-RateLimit-Remaining` and `X-RateLimit-Reset` (ISO 8601), and
- * `Retry-After` if the request is not allowed. With the `config`, `X-RateLimit-Limit` too. None if the
- * request was not counted.
+ * `Retry-After` if the request is not allowed. `X-RateLimit-Limit` too, if the result or the `config` has
+ * the limit. If no decision has arrived, there is only `Retry-After`.
  *
  * @throws {TypeError} for a revision of `standardHeaders` that this package does not know.
  */
@@ -31,16 +31,17 @@ export function rateLimitHeaders(
   options?: RateLimitHeadersOptions,
 ): Record<string, string> {
   const { allowed, remaining, resetTime, retryAfter, counted, limits } = result;
-  if (counted === false) return {};
+  const wait = allowed ? {} : { "Retry-After": String(retryAfter ?? 60) };
+  if (counted === false) return wait;
   // Of several limits, the one that decided.
   const decided = limits?.find((one) => one.remaining === remaining && one.resetTime === resetTime);
   const own: readonly RateLimitConfig[] = config === undefined ? [] : [config].flat();
-  const limit = decided?.limit ?? own[0]?.burst ?? own[0]?.requests;
+  const limit = result.limit ?? decided?.limit ?? own[0]?.burst ?? own[0]?.requests;
   return {
     ...(limit === undefined ? {} : { "X-RateLimit-Limit": String(limit) }),
     "X-RateLimit-Remaining": String(remaining),
     "X-RateLimit-Reset": new Date(resetTime).toISOString(),
-    ...(allowed ? {} : { "Retry-After": String(retryAfter ?? 60) }),
+    ...wait,
     ...(options?.standardHeaders === undefined ? {} : standardHeadersOf(result, own, options)),
   };
 }
@@ -63,11 +64,11 @@ function standardHeadersOf(
   const available = states.map((state, index) => {
     return item(nameAt(states, index, type), { a: state.remaining, w: secondsUntilMore(state) });
   });
-  const policies = config.map(({ requests, windowMs, algorithm }, index) => {
+  const policies = config.map(({ requests, window, windowMs = window, algorithm }, index) => {
     // A day or a month of the calendar has no fixed length.
-    const window = windowMs === undefined ? {} : { w: Math.ceil(windowMs / 1000) };
+    const seconds = windowMs === undefined ? {} : { w: Math.ceil(windowMs / 1000) };
     const unit = algorithm === "concurrency" ? ';qu="concurrent-requests"' : "";
-    return item(nameAt(config, index, type), { q: requests, ...window }) + unit;
+    return item(nameAt(config, index, type), { q: requests, ...seconds }) + unit;
   });
   return {
     ...(policies.length === 0 ? {} : { "RateLimit-Policy": policies.join(", ") }),

@@ -1,15 +1,14 @@
 /** Several checks together, and reservations: requests whose real cost is known only when they end. */
 
-import type { Check } from "./checks.js";
-import { refusal, type RateLimiterEnv, reply } from "./env.js";
-import { ObjectNamespace } from "./namespace.js";
-import { refuseUnknown } from "./options.js";
-import { ROOT_BINDINGS } from "./path.js";
 import {
-  allowedInOutage, checkChoice, checkCost, checkInteger, checkOf, type Cost, decision, limiterOf,
-  type Limits, outageOf, type RateLimitResult,
-} from "./rate-limit.js";
-import type { Transport } from "./transport.js";
+  type Check, checkChoice, checkCost, checkInteger, checkOf, type Cost, type Limits, type RateLimitResult,
+} from "./check.js";
+import type { Routes } from "./cluster.js";
+import type { RateLimiterEnv } from "./env.js";
+import { refusal, replyOf } from "./error.js";
+import { limiterOf } from "./limiter.js";
+import type { Settle } from "./local-counts.js";
+import { refuseUnknown } from "./options.js";
 
 /** One of several checks, or one to reserve. The members are the arguments of `checkRateLimit`. */
 export interface RateLimitCheck {
@@ -29,17 +28,22 @@ export interface ReservationOptions {
 
 /** The result of {@link reserveRateLimit}. */
 export interface ReservationResult extends RateLimitResult {
-  /** Missing if the request is refused, and in an outage. */
+  /** Missing if the request is refused. */
   reservation?: Reservation;
 }
 
 /** The most checks that are counted together. */
 const CHECKS_MAX = 16;
 const TTL_MS_MAX = 24 * 60 * 60 * 1000;
+/** The id of all reservations that the fallback has admitted. The cluster does not know them. */
+const LOCAL_ID = "local";
+
+/** Of the reservations that are counted in this process, and not settled yet. */
+const unsettled = new WeakMap<Reservation, Settle>();
 
 /**
  * Counts 1 to 16 checks together: all, or none if one of them is refused. For example, a request can count
- * for a user and for the user's company. In an outage the request is allowed, as by `checkRateLimit`.
+ * for a user and for the user's company. They have the same fallback as `checkRateLimit`.
  *
  * @throws {TypeError} as `checkRateLimit` does, and for an `env` that is not from `durableObjects`.
  * @throws {TallykeepError} as `checkRateLimit` does.
@@ -48,7 +52,8 @@ export async function checkRateLimits(
   env: RateLimiterEnv,
   checks: readonly RateLimitCheck[],
 ): Promise<RateLimitResult> {
-  return allowedInOutage(env, decide(env, "/check/batch", { checks: several(checks), atomic: true }));
+  const all = several(checks);
+  return (await limiterOf(env).together("/check/batch", { checks: all, atomic: true })).result;
 }
 
 /**
@@ -56,10 +61,11 @@ export async function checkRateLimits(
  * result has a `reservation`, to commit the real cost later. Several checks are counted together, as by
  * {@link checkRateLimits}, and have one reservation.
  *
- * In an outage the request is allowed without a reservation.
+ * If no decision arrives, the option `fallback` decides. The reservation then has the id `local`, and settling it
+ * corrects the count in this process.
  *
  * @throws {TypeError} as {@link checkRateLimits} does, and for options out of bounds.
- * @throws {TallykeepError} as `checkRateLimit` does. 507 `reservations_full` if there are too many.
+ * @throws {TallykeepError} as `checkRateLimit` does.
  */
 export async function reserveRateLimit(
   env: RateLimiterEnv,
@@ -71,7 +77,11 @@ export async function reserveRateLimit(
   if (ttlMs !== undefined) checkInteger("ttlMs", ttlMs, 1, TTL_MS_MAX);
   if (onExpiry !== undefined) checkChoice("onExpiry", onExpiry, ["release", "charge"]);
   const checks = Array.isArray(check) ? { checks: several(check) } : one(check as RateLimitCheck);
-  return allowedInOutage(env, decide(env, "/reserve", { ...checks, ttlMs, onExpiry }));
+  const { result, id = LOCAL_ID, settle } = await limiterOf(env).together("/reserve", { ...checks, ttlMs, onExpiry });
+  if (!result.allowed) return result;
+  const reservation = new Reservation(env, id);
+  if (settle !== undefined) unsettled.set(reservation, settle);
+  return { ...result, reservation };
 }
 
 /**
@@ -83,12 +93,12 @@ export async function reserveRateLimit(
  */
 export class Reservation {
   readonly id: string;
-  readonly #cluster: Transport;
+  readonly #routes: Routes;
 
   /** @throws {TypeError} for an `env` that is not from `durableObjects`. */
   constructor(env: RateLimiterEnv, id: string) {
     this.id = id;
-    this.#cluster = clusterOf(env);
+    this.#routes = limiterOf(env).routes;
   }
 
   /**
@@ -103,8 +113,9 @@ export class Reservation {
    * release or another cost, 404 `unknown_reservation`.
    */
   async commit(cost?: Cost): Promise<void> {
-    if (cost !== undefined) checkCost("cost", cost);
-    await this.#ask("commit", { cost });
+    const whole = checkCost("cost", cost);
+    this.#settleLocally(whole);
+    await this.#ask("commit", { cost: whole });
   }
 
   /**
@@ -112,6 +123,7 @@ export class Reservation {
    * @throws {TallykeepError} as {@link commit} does.
    */
   async release(): Promise<void> {
+    this.#settleLocally(0);
     await this.#ask("release", {});
   }
 
@@ -125,26 +137,19 @@ export class Reservation {
     await this.#ask("extend", { ttlMs });
   }
 
+  #settleLocally(cost: Cost | undefined): void {
+    unsettled.get(this)?.(cost, Date.now());
+    unsettled.delete(this);
+  }
+
   async #ask(endpoint: string, body: object): Promise<void> {
-    const path = `/reservations/${encodeURIComponent(this.id)}/${endpoint}`;
-    const answer = await reply(await this.#cluster.post(path, body));
+    if (this.id === LOCAL_ID) return;
+    const { cluster, query } = this.#routes;
+    const path = `/reservations/${encodeURIComponent(this.id)}/${endpoint}${query}`;
+    const answer = replyOf(await cluster.send(cluster.post(path, JSON.stringify(body))));
     const { state } = (answer.body ?? {}) as { state?: unknown };
     if (answer.status !== 200 || typeof state !== "string") throw refusal(`request to ${endpoint}`, answer);
   }
-}
-
-/** Posts checks to a path without an object. */
-async function decide(env: RateLimiterEnv, path: string, body: object): Promise<ReservationResult> {
-  const answer = await reply(await clusterOf(env).post(path, body));
-  const result = decision("check", answer);
-  outageOf(env.RATE_LIMITER).worked();
-  const { reservation } = answer.body as { reservation?: string };
-  return reservation === undefined ? result : { ...result, reservation: new Reservation(env, reservation) };
-}
-
-/** @throws {TypeError} for an `env` that is not from `durableObjects`. */
-function clusterOf(env: RateLimiterEnv): Transport {
-  return ObjectNamespace.clusterOf(limiterOf(env), ROOT_BINDINGS.limiters);
 }
 
 /** @throws {TypeError} for a check out of bounds, and for too many. */

@@ -1,11 +1,11 @@
 /** Stores for limiters of other projects. These decide for themselves, and only their counts are in the cluster. */
 
-import type { RateLimiterEnv } from "./env.js";
+import { checkName, checkOf, type Cost, type Limits, type RateLimitResult } from "./check.js";
+import { namespaceOf, type RateLimiterEnv } from "./env.js";
+import { isUndecided, throwWithoutStatus } from "./error.js";
+import { limiterOf } from "./limiter.js";
 import { refuseUnknown } from "./options.js";
-import {
-  allowedInOutage, checkName, type Cost, count, isOutage, limiterOf, type Limits, outageOf,
-  type RateLimitResult, refundRateLimit, resetRateLimit,
-} from "./rate-limit.js";
+import { checkRateLimit, refundRateLimit, resetRateLimit } from "./rate-limit.js";
 
 /** The options of all stores. */
 export interface StoreOptions {
@@ -13,31 +13,23 @@ export interface StoreOptions {
   env: RateLimiterEnv;
   /** A name that you choose. Stores with the same `type` share their counts. */
   type: string;
-  /**
-   * Whether requests pass in an outage. By default an outage is an error, and the limiter's own settings
-   * say what happens then.
-   */
-  failOpen?: boolean | undefined;
 }
 
 /** @throws {TypeError} for options out of bounds. */
 export function checkStoreOptions(options: StoreOptions): void {
-  refuseUnknown(options, ["env", "type", "failOpen"]);
-  const { env, type, failOpen = false } = options;
-  limiterOf(env);
-  checkName("type", type);
-  if (typeof failOpen !== "boolean") throw new TypeError("failOpen must be true or false");
+  refuseUnknown(options, ["env", "type"]);
+  namespaceOf(options.env, "RATE_LIMITER");
+  checkName("type", options.type);
 }
 
-/** Like `checkRateLimit`, but an outage is an error without `failOpen`. */
-export async function decide(
-  { env, type, failOpen }: StoreOptions,
-  key: string,
-  config: Limits,
-  cost?: Cost,
-): Promise<RateLimitResult> {
-  const result = count(env, key, type, config, cost);
-  return failOpen ? allowedInOutage(env, result) : result;
+/** `checkRateLimit`, for a store. */
+export function decide({ env, type }: StoreOptions, key: string, config: Limits, cost?: Cost): Promise<RateLimitResult> {
+  return checkRateLimit(env, key, type, config, cost).catch(throwWithoutStatus);
+}
+
+/** Whether a request was allowed without any count, by the fallback `allow`. */
+export function isUncounted({ allowed, counted, limit }: RateLimitResult): boolean {
+  return allowed && counted === false && limit === undefined;
 }
 
 /** What a key has used of its window. */
@@ -55,7 +47,7 @@ const REQUESTS_MAX = Number.MAX_SAFE_INTEGER;
 /** Counts the hits of keys. */
 export class HitCounter {
   readonly #options: StoreOptions;
-  /** Until then, there may be requests that passed in an outage, on the clock of `performance.now()`. */
+  /** Until then, there may be hits that are in no count of their key, on the clock of `performance.now()`. */
   #uncountedUntilMs = -Infinity;
 
   /** @throws {TypeError} for options out of bounds. */
@@ -74,30 +66,34 @@ export class HitCounter {
     return this.#ask(key, windowMs, 0);
   }
 
-  /** Gives back a hit. The window stays the same. */
+  /** Gives back a hit. The window stays the same. If no answer arrives, the hit stays counted. */
   async giveBack(key: string): Promise<void> {
-    const { env, type, failOpen } = this.#options;
-    // The hit may be one that was not counted. Then this would give back another request's.
+    const { env, type } = this.#options;
+    const { fallback } = limiterOf(env);
+    if (fallback.counts.refundOne(checkOf(key, type))) return;
+    // The cluster may not have this hit. Then it would give back another request's.
     if (performance.now() < this.#uncountedUntilMs) return;
     try {
       await refundRateLimit(env, key, type, 1);
     } catch (error) {
-      if (!failOpen || !isOutage(error)) throw error;
-      outageOf(env.RATE_LIMITER).failed(error);
+      if (!isUndecided(error)) throwWithoutStatus(error);
+      fallback.failures.failed(error);
     }
   }
 
   /** Deletes the hits of a key. */
   reset(key: string): Promise<void> {
-    return resetRateLimit(this.#options.env, key, this.#options.type);
+    return resetRateLimit(this.#options.env, key, this.#options.type).catch(throwWithoutStatus);
   }
 
   async #ask(key: string, windowMs: number, hits: 0 | 1): Promise<Hits> {
-    const limit = { requests: REQUESTS_MAX, windowMs };
-    const { remaining, resetTime, counted } = await decide(this.#options, key, limit, hits);
-    if (counted === false) this.#uncountedUntilMs = performance.now() + windowMs;
-    const totalHits = counted === false ? hits : REQUESTS_MAX - remaining;
-    return { totalHits, resetTime: new Date(resetTime) };
+    const { env, type } = this.#options;
+    const result = await decide(this.#options, key, { requests: REQUESTS_MAX, windowMs }, hits);
+    if (result.counted === false && hits > 0 && !limiterOf(env).fallback.counts.has(checkOf(key, type))) {
+      this.#uncountedUntilMs = performance.now() + windowMs;
+    }
+    const totalHits = isUncounted(result) ? hits : REQUESTS_MAX - result.remaining;
+    return { totalHits, resetTime: new Date(result.resetTime) };
   }
 }
 
@@ -105,7 +101,7 @@ export class HitCounter {
  * A store for express-rate-limit and hono-rate-limiter, whose counts are exact and shared by all processes:
  * `rateLimit({ store: new TallykeepStore({ env, type: "api" }) })`.
  *
- * All methods throw a `TallykeepError` in an outage, unless the options say `failOpen`.
+ * If no decision arrives, the option `fallback` of `durableObjects` applies. Only `resetKey` fails then.
  */
 export class TallykeepStore {
   /** Other processes count the same keys. */

@@ -1,8 +1,8 @@
 /** A stub: it represents an object here, and sends it requests. */
 
+import type { Cluster } from "./cluster.js";
 import { type DurableObjectId, define, notOfType, presentAs } from "./id.js";
 import { wireRequest } from "./request.js";
-import type { Transport } from "./transport.js";
 
 /** Cloudflare's `DurableObjectStub` of an object that is called with `fetch`. */
 export interface DurableObjectStub {
@@ -31,21 +31,19 @@ export class ObjectStub implements DurableObjectStub {
   declare readonly id: DurableObjectId;
   declare readonly name?: string;
   readonly #path: string;
-  readonly #transport: Transport;
+  readonly #cluster: Cluster;
 
-  constructor(id: DurableObjectId, path: string, transport: Transport) {
+  constructor(id: DurableObjectId, path: string, cluster: Cluster) {
     define(this, "name", id.name);
     define(this, "id", id);
     this.#path = path;
-    this.#transport = transport;
+    this.#cluster = cluster;
   }
 
   async fetch(input: string | URL | Request, init?: RequestInit): Promise<Response> {
     if (arguments.length === 0) throw notOfType("fetch", "Fetcher", 1, "Request or string");
-    const deadlineMs = performance.now() + this.#transport.timeoutMs;
-    const request = await wireRequest(input, init, deadlineMs);
-    const path = this.#path + request.path;
-    const response = await this.#transport.send({ ...request, path }, deadlineMs);
+    const request = await wireRequest(input, init, this.#cluster);
+    const response = (await this.#cluster.send({ ...request, path: this.#path + request.path })).response!;
     // The URL of the caller, as in workerd, and not that of a node.
     Object.defineProperty(response, "url", { value: request.url, configurable: true });
     return response;

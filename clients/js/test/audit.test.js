@@ -6,12 +6,11 @@ import test from "node:test";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 
-import { AuditLog, durableObjects, flushAudit, logAudit } from "tallykeep-client";
+import { durableObjects, flushAudit, logAudit } from "tallykeep-client";
 
 import { startCluster } from "./support/cluster.js";
 import { errorLines } from "./support/console.js";
 import { deadEndpoint, fakeNode, json, problem } from "./support/fake.js";
-import { waitFor } from "./support/wait.js";
 
 const ENTRY = {
   type: "wix_request",
@@ -28,29 +27,16 @@ function silence(t) {
 }
 
 /** A log that accepts batches, like `POST /log/batch`. */
-async function batchNode(t, statusOf = () => 200) {
+function batchNode(t, statusOf = () => 200) {
   let count = 0;
-  const node = await fakeNode(t, (request, response, body) => {
+  return fakeNode(t, (_, response, body) => {
     const result = (entry) => {
       const status = statusOf(entry);
-      return status === 200 ? { status, success: true, id: `id-${++count}` } : { status, detail: "no" };
+      return status === 200 ? { status, success: true, id: `id-${++count}` } : { status, code: "invalid_field", detail: "no" };
     };
-    if (request.url.endsWith("/log/batch")) {
-      return json(response, 200, { results: JSON.parse(body).entries.map(result) });
-    }
-    const { status, ...rest } = result(JSON.parse(body));
-    json(response, status, rest);
+    json(response, 200, { results: JSON.parse(body).entries.map(result) });
   });
-  return { ...node, requests: node.requests };
 }
-
-/** A log that accepts only single entries, like the guide's own implementation. */
-const singleNode = (t, answer) =>
-  fakeNode(t, async (request, response, body) => {
-    if (request.url.endsWith("/batch")) return response.writeHead(404).end("Not Found");
-    await answer?.();
-    json(response, 200, { success: true, id: `id of ${JSON.parse(body).action}` });
-  });
 
 const today = () => new Date().toISOString().slice(0, 10);
 const entry = (action, more) => ({ type: "t", action, ...more });
@@ -68,7 +54,7 @@ test("the guide's sample is in the log, in today's object", async (t) => {
   }
 });
 
-test("many entries are all in the log of a real node, once, whether or not it takes batches", async (t) => {
+test("many entries are all in the log of a real node, once", async (t) => {
   const cluster = await startCluster(t);
   const env = durableObjects({ endpoints: cluster.endpoints });
   const results = await Promise.all(Array.from({ length: 500 }, (_, i) => logAudit(env, entry(`a${i}`, { details: { i } }))));
@@ -88,104 +74,20 @@ test("entries of one moment go in one batch, and each gets its own answer", asyn
   const results = await Promise.all(["a", "bad", "c"].map((action) => logAudit(env, entry(action))));
   assert.deepEqual(results, [{ success: true, id: "id-1" }, { success: false }, { success: true, id: "id-2" }]);
   assert.equal(node.requests.length, 1);
-  assert.equal(node.requests[0].path, `/do/AUDIT_LOGGER/name/${today()}/log/batch`);
+  assert.equal(node.requests[0].path, "/log/batch?binding=AUDIT_LOGGER");
   assert.deepEqual(JSON.parse(node.requests[0].body), { entries: ["a", "bad", "c"].map((action) => entry(action)) });
   assert.match(node.requests[0].headers["idempotency-key"], /^"[0-9a-f-]{36}";ttl=65$/);
   assert.deepEqual(shown.lines(), [JSON.stringify(entry("bad"))]);
-  assert.deepEqual(shown.errors(), ["tallykeep: an entry was not logged: the audit log answered 400 no"]);
+  assert.deepEqual(shown.errors(), ["tallykeep: an entry was not logged: the entry was answered 400 no"]);
 });
 
-test("a single entry goes to /log", async (t) => {
+test("flushAudit waits for all entries", async (t) => {
   const node = await batchNode(t);
   const env = durableObjects({ endpoints: [node.endpoint] });
-  assert.deepEqual(await logAudit(env, entry("a")), { success: true, id: "id-1" });
-  assert.equal(node.requests[0].path, `/do/AUDIT_LOGGER/name/${today()}/log`);
-  assert.deepEqual(JSON.parse(node.requests[0].body), entry("a"));
-});
-
-test("a batch goes when it has enough entries", async (t) => {
-  const node = await batchNode(t);
-  const log = new AuditLog(durableObjects({ endpoints: [node.endpoint] }).AUDIT_LOGGER, { entriesMax: 3, delayMs: 60_000 });
-  await Promise.all(Array.from({ length: 6 }, (_, i) => log.log(entry(`${i}`))));
-  assert.deepEqual(node.requests.map(({ body }) => JSON.parse(body).entries.length), [3, 3]);
-});
-
-test("a batch goes when it has enough bytes, and a large entry goes by itself", async (t) => {
-  const node = await batchNode(t);
-  const log = new AuditLog(durableObjects({ endpoints: [node.endpoint] }).AUDIT_LOGGER, { bytesMax: 1_000, delayMs: 60_000 });
-  const sizes = [300, 300, 300, 5_000, 950];
-  const all = sizes.map((size, i) => log.log(entry(`${i}`, { details: { x: "x".repeat(size) } })));
-  await log.flush();
-  assert.ok((await Promise.all(all)).every(({ success }) => success));
-  const counts = node.requests.map(({ body }) => JSON.parse(body).entries?.length ?? 1);
-  assert.deepEqual(counts.toSorted(), [1, 1, 1, 2]);
-});
-
-test("a batch goes when its time is over", async (t) => {
-  const node = await batchNode(t);
-  const log = new AuditLog(durableObjects({ endpoints: [node.endpoint] }).AUDIT_LOGGER, { delayMs: 150 });
-  const began = performance.now();
-  const first = log.log(entry("a"));
-  const second = log.log(entry("b"));
-  await first;
-  assert.ok(performance.now() - began >= 145);
-  await second;
-  assert.equal(node.requests.length, 1);
-});
-
-test("flushAudit sends what waits and waits for all of it", async (t) => {
-  const node = await batchNode(t);
-  const log = new AuditLog(durableObjects({ endpoints: [node.endpoint] }).AUDIT_LOGGER, { delayMs: 60_000 });
   const done = [];
-  for (const action of ["a", "b"]) log.log(entry(action)).then(({ success }) => done.push(success));
-  await log.flush();
-  assert.deepEqual(done, [true, true]);
-  const env = durableObjects({ endpoints: [node.endpoint] });
-  const result = logAudit(env, entry("c"));
+  for (const action of ["a", "b"]) logAudit(env, entry(action)).then(({ success }) => done.push(success));
   await flushAudit(env);
-  assert.equal(node.requests.length, 2);
-  assert.equal((await result).success, true);
-});
-
-test("a log without /log/batch gets entries one by one, only so many at once, and is not asked again", async (t) => {
-  let running = 0;
-  let most = 0;
-  const node = await singleNode(t, async () => {
-    most = Math.max(most, ++running);
-    await new Promise((resolve) => setTimeout(resolve, 5));
-    running -= 1;
-  });
-  const log = new AuditLog(durableObjects({ endpoints: [node.endpoint] }).AUDIT_LOGGER, { concurrency: 4 });
-  for (const round of [1, 2]) {
-    const results = await Promise.all(Array.from({ length: 20 }, (_, i) => log.log(entry(`${round}-${i}`))));
-    results.forEach((result, i) => assert.deepEqual(result, { success: true, id: `id of ${round}-${i}` }));
-  }
-  assert.equal(most, 4);
-  assert.equal(node.requests.filter(({ path }) => path.endsWith("/batch")).length, 1);
-  assert.equal(node.requests.length, 41);
-  assert.equal(new Set(node.requests.map(({ headers }) => headers["idempotency-key"])).size, 41);
-});
-
-test("a batch that is refused as a whole is sent one by one", async (t) => {
-  for (const status of [400, 413]) {
-    const node = await fakeNode(t, (request, response, body) => {
-      if (request.url.endsWith("/batch")) return problem(response, status, "body_too_large");
-      json(response, 200, { success: true, id: JSON.parse(body).action });
-    });
-    const env = durableObjects({ endpoints: [node.endpoint] });
-    const results = await Promise.all([logAudit(env, entry("a")), logAudit(env, entry("b"))]);
-    assert.deepEqual(results, [{ success: true, id: "a" }, { success: true, id: "b" }]);
-  }
-});
-
-test("entries are sent one by one while an upgrade is under way", async (t) => {
-  const node = await fakeNode(t, (request, response, body) => {
-    if (request.url.endsWith("/batch")) return problem(response, 503, "not_yet_supported", { "Retry-After": "60" });
-    json(response, 200, { success: true, id: JSON.parse(body).action });
-  });
-  const env = durableObjects({ endpoints: [node.endpoint] });
-  const results = await Promise.all([logAudit(env, entry("a")), logAudit(env, entry("b"))]);
-  assert.deepEqual(results, [{ success: true, id: "a" }, { success: true, id: "b" }]);
+  assert.deepEqual(done, [true, true]);
 });
 
 test("what cannot be logged goes to the console, as what POST /log takes, and nothing is thrown", async (t) => {
@@ -195,7 +97,7 @@ test("what cannot be logged goes to the console, as what POST /log takes, and no
   const cases = [
     [dead, /ECONNREFUSED/],
     [unauthorized.endpoint, /401 detail of unauthorized/],
-    [strange.endpoint, /no id|answered undefined/],
+    [strange.endpoint, /is it a tallykeep node/],
   ];
   for (const [endpoint, why] of cases) {
     for (const count of [1, 2]) {
@@ -229,7 +131,10 @@ test("nobody can choose a text that keeps an entry out of the log", async (t) =>
   const shown = silence(t);
   const round = {};
   round.self = round;
+  let deep = {};
+  for (let level = 0; level < 1_000; level++) deep = { deep };
   const more = [
+    { details: deep }, { trace: deep }, { details: { "\ud800": 1, "\\ud800": 2 } }, { "\ud800": 1 },
     { userId: "mallory\n" }, { userId: "half \ud83d" }, { userId: "m".repeat(600) }, { ip: "\0" }, { details: round },
     { details: { big: 1n } }, { details: { body: "x".repeat(3_000_000) } }, { details: { text: "\ud83d\0" } },
     { details: { long: "x".repeat(300_000) } }, { trace: "\u0085" },
@@ -241,40 +146,15 @@ test("nobody can choose a text that keeps an entry out of the log", async (t) =>
   assert.equal((await found.json()).count, more.length);
 });
 
-test("what waits is bounded: the rest goes to the console at once", async (t) => {
-  const answers = [];
-  const node = await singleNode(t, () => new Promise((resolve) => answers.push(resolve)));
-  const log = new AuditLog(durableObjects({ endpoints: [node.endpoint] }).AUDIT_LOGGER, { queueBytesMax: 100, delayMs: 1 });
+test("at most 100 batches wait, each within 1 MiB: the rest goes to the console", async (t) => {
+  const node = await batchNode(t);
+  const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000 });
   const shown = silence(t);
-  const one = entry("a", { details: { x: "x".repeat(40) } });
-  const first = log.log(one);
-  assert.deepEqual(await log.log(one), { success: false });
-  assert.deepEqual(shown.lines(), [JSON.stringify(one)]);
-  await waitFor("the first is under way", () => answers.length === 1);
-  answers[0]();
-  assert.equal((await first).success, true);
-  const again = log.log(one);
-  await waitFor("there is room again", () => answers.length === 2);
-  answers[1]();
-  assert.equal((await again).success, true);
-});
-
-test("an entry that was given up is written once, whatever its answer is", async (t) => {
-  const answers = [];
-  const node = await fakeNode(t, (_, response) => answers.push(response));
-  const log = new AuditLog(durableObjects({ endpoints: [node.endpoint] }).AUDIT_LOGGER, { delayMs: 1 });
-  const shown = silence(t);
-  const result = log.log(entry("a"));
-  await waitFor("it is under way", () => answers.length === 1);
-  log.abandon("the program ended");
-  assert.deepEqual(await result, { success: false });
-  problem(answers[0], 400, "invalid_field");
-  const next = log.log(entry("b"));
-  await waitFor("the next is under way", () => answers.length === 2);
-  json(answers[1], 200, { success: true, id: "b" });
-  assert.equal((await next).success, true);
-  assert.deepEqual(shown.lines(), [JSON.stringify(entry("a"))]);
-  assert.deepEqual(shown.errors(), ["tallykeep: an entry was not logged: the program ended"]);
+  const large = entry("a", { details: { x: "€".repeat(180_000) } });
+  const results = await Promise.all(Array.from({ length: 101 }, () => logAudit(env, large)));
+  assert.deepEqual(results.map(({ success }) => success), [...Array(100).fill(true), false]);
+  assert.deepEqual(shown.lines(), [JSON.stringify(large)]);
+  for (const { body } of node.requests) assert.ok(Buffer.byteLength(body) <= 2 ** 20);
 });
 
 test("ctx.waitUntil gets the entry, and the caller need not wait", async (t) => {
@@ -289,9 +169,6 @@ test("ctx.waitUntil gets the entry, and the caller need not wait", async (t) => 
   assert.deepEqual(contexts.map(({ promises }) => promises.length), [2, 2]);
   const results = await Promise.all(contexts.flatMap(({ promises }) => promises));
   assert.ok(results.every(({ success }) => success));
-  // The entries of a request share a batch, but not with those of another request.
-  const batches = node.requests.map(({ body }) => JSON.parse(body)).map((body) => (body.entries ?? [body]).map(({ action }) => action));
-  assert.deepEqual(batches.map(String).toSorted(), ["a,b", "c", "d"]);
 });
 
 const program = promisify(execFile);
@@ -306,7 +183,7 @@ test("a program that ends by itself sends what waits before", async (t) => {
   const node = await batchNode(t);
   const { stdout } = await run(LOG_ONE, node.endpoint);
   assert.equal(stdout, "");
-  assert.deepEqual(node.requests.map(({ body }) => JSON.parse(body)), [entry("last")]);
+  assert.deepEqual(node.requests.map(({ body }) => JSON.parse(body)), [{ entries: [entry("last")] }]);
 });
 
 test("a program that is ended by process.exit writes what waits to the console", async (t) => {

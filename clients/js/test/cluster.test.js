@@ -5,6 +5,7 @@ import test from "node:test";
 
 import { checkRateLimit, durableObjects, logAudit } from "tallykeep-client";
 
+import { stopClock } from "./support/clock.js";
 import { startCluster } from "./support/cluster.js";
 import { fakeNode } from "./support/fake.js";
 import { takesKeys } from "./support/keys.js";
@@ -97,6 +98,7 @@ test("an answer that is lost on its way is asked for again, and is counted once"
   const [endpoint] = cluster.endpoints;
   if (!(await takesKeys(endpoint))) return t.skip("this tallykeep takes no Idempotency-Key");
 
+  stopClock(t);
   // A proxy that has the node carry a request out, and breaks off instead of answering.
   let lost = 0;
   const lossy = await fakeNode(t, async (request, response, body) => {
@@ -106,7 +108,6 @@ test("an answer that is lost on its way is asked for again, and is counted once"
     lost += 1;
     request.socket.destroy();
   });
-  t.mock.method(Math, "random", () => 0);
   const { RATE_LIMITER, AUDIT_LOGGER } = durableObjects({ endpoints: [lossy.endpoint, endpoint] });
   const limiter = RATE_LIMITER.getByName("wix:lost");
   const first = await limiter.fetch("https://any/check", check("i", 10));
@@ -148,7 +149,7 @@ for (const [what, fault] of [
 ]) {
   test(`no call fails while ${what}`, async (t) => {
     const cluster = await startCluster(t, 3);
-    const env = durableObjects({ endpoints: cluster.endpoints, timeoutMs: 30_000, attemptTimeoutMs: 1_000 });
+    const env = durableObjects({ endpoints: cluster.endpoints, timeoutMs: 30_000 });
     const isExact = await takesKeys(cluster.endpoints[0]);
     let checks = 0;
     let entries = 0;
@@ -156,11 +157,10 @@ for (const [what, fault] of [
     const failures = t.mock.method(console, "error").mock;
     const loads = [
       load(6, () => isOver, async () => {
-        // Not checkRateLimit: it would hide a failure.
-        const answer = await env.RATE_LIMITER.getByName("wix:load").fetch("https://any/check", check("load", 1_000_000));
-        assert.equal(answer.status, 200);
+        const { counted, remaining } = await checkRateLimit(env, "load", "wix", { requests: 1_000_000, windowMs: 3_600_000 });
+        assert.equal(counted, undefined);
         checks += 1;
-        return (await answer.json()).remaining;
+        return remaining;
       }),
       load(2, () => isOver, async (index) => {
         const result = await logAudit(env, { type: "load", action: `${index}` });
@@ -187,7 +187,7 @@ for (const [what, fault] of [
   });
 }
 
-test("with no majority, calls throw and the helper fails open; with one again, both work", async (t) => {
+test("with no majority, calls throw and checks are counted in the process; with one again, both work", async (t) => {
   const cluster = await startCluster(t, 3);
   const env = durableObjects({ endpoints: cluster.endpoints, timeoutMs: 1_500 });
   const config = { requests: 5, windowMs: 60_000 };
@@ -198,13 +198,13 @@ test("with no majority, calls throw and the helper fails open; with one again, b
   await assert.rejects(stub.fetch("https://any/check", check("a", 5)), { name: "TallykeepError", retryable: true });
   const error = t.mock.method(console, "error", () => {}).mock;
   const open = await checkRateLimit(env, "a", "wix", config);
-  assert.deepEqual([open.allowed, open.remaining], [true, 0]);
+  assert.deepEqual([open.allowed, open.remaining, open.counted], [true, 4, false]);
   assert.equal(error.calls.length, 1);
   cluster.start(1);
   await cluster.waitReady(1);
   const back = await waitFor("checks are decided again", async () => {
     const result = await checkRateLimit(env, "b", "wix", config);
-    return result.remaining > 0 && result;
+    return result.counted !== false && result;
   });
   assert.equal(back.allowed, true);
 });

@@ -88,6 +88,13 @@ test("the guide's samples", async (t) => {
     assert.match(response.headers.get('Retry-After'), /^([1-9]|[1-5]\d|60)$/);
   });
 
+  await t.test("rate limiter, configuration", async () => {
+    const RATE_LIMITS = { WIX: { requests: 100, window: 60000 } };
+    const { remaining, resetTime } = await checkRateLimit(env, '8.8.8.8', 'wix', RATE_LIMITS.WIX);
+    assert.ok(remaining === 99 && resetTime <= Date.now() + 60000);
+    assert.equal((await checkRateLimit(env, '8.8.8.8', 'wix', { requests: 100, windowMs: 60000 })).remaining, 98);
+  });
+
   await t.test("the client that reads any status", async () => {
     const config = { requests: 1, windowMs: 60000 };
     const allowed = await ownCheck(env, 'gamma', 'user-123', config);

@@ -8,11 +8,10 @@ import { Hono } from "hono";
 import { durableObjects } from "tallykeep-client";
 import { rateLimit as expressLimit } from "tallykeep-client/express";
 import { rateLimit as honoLimit } from "tallykeep-client/hono";
-import { memoryEnv } from "tallykeep-client/testing";
 
 import { startCluster } from "./support/cluster.js";
 import { errorLines } from "./support/console.js";
-import { deadEndpoint, fakeNode, json, problem } from "./support/fake.js";
+import { checkingNode, deadEndpoint, fakeNode, problem } from "./support/fake.js";
 import { serve } from "./support/serve.js";
 
 const CONFIG = { requests: 2, windowMs: 60_000 };
@@ -58,8 +57,9 @@ test("Express", async (t) => {
 });
 
 test("Express counts an IPv6 network as one client, and each IPv4 address by itself", async (t) => {
+  const env = durableObjects({ endpoints: (await startCluster(t)).endpoints });
   const app = express().set("trust proxy", "loopback");
-  app.use(expressLimit({ env: memoryEnv().env, type: "ip", config: CONFIG }), (_, response) => response.send("hello"));
+  app.use(expressLimit({ env, type: "ip", config: CONFIG }), (_, response) => response.send("hello"));
   const url = await serve(t, app);
   const clients = [
     ["2001:db8::1", "2001:db8::2", "2001:db8:0:0:a:b:c:d"],
@@ -86,7 +86,8 @@ const servers = {
   Express: async (t, options) => {
     const app = express();
     app.get("/", expressLimit(options), (_, response) => response.send("hello"));
-    app.use((error, request, response, next) => response.status(500).send(`${error.name}: ${error.message}`));
+    // Express's own handler takes the status from the error too.
+    app.use((error, request, response, next) => response.status(error.status ?? error.statusCode ?? 500).send(`${error.name}: ${error.message}`));
     const url = await serve(t, app);
     return (plan = "free") => fetch(url, { headers: { "X-Plan": plan } });
   },
@@ -103,39 +104,31 @@ const planOf = { Express: (request) => request.get("X-Plan"), Hono: (c) => c.req
 for (const [name, start] of Object.entries(servers)) {
   test(`${name}: an identifier that is looked up has its own count`, async (t) => {
     const identifier = async (request) => planOf[name](request);
-    const get = await start(t, { env: memoryEnv().env, type: "api", config: CONFIG, identifier });
+    const env = durableObjects({ endpoints: (await startCluster(t)).endpoints });
+    const get = await start(t, { env, type: "api", config: CONFIG, identifier });
     for (const plan of ["free", "gold"]) await assertLimited(() => get(plan));
   });
 
-  test(`${name}: in an outage requests go through, without headers of a limit`, async (t) => {
-    const lines = errorLines(t);
-    const get = await start(t, { env: durableObjects({ endpoints: [await deadEndpoint()] }), type: "api", config: CONFIG });
-    const answer = await get();
-    assert.deepEqual([answer.status, await answer.text()], [200, "hello"]);
-    assert.deepEqual([...answer.headers.keys()].filter((header) => header.includes("ratelimit")), []);
-    assert.equal(lines().length, 1);
+  test(`${name}: in an outage the fallback decides, and a refusal says when to come back`, async (t) => {
+    errorLines(t);
+    const endpoints = [await deadEndpoint()];
+    for (const [fallback, statuses] of [["local", [200, 200, 429]], ["allow", [200, 200, 200]], ["refuse", [429, 429, 429]]]) {
+      const get = await start(t, { env: durableObjects({ endpoints, fallback }), type: "api", config: CONFIG });
+      for (const status of statuses) {
+        const { status: seen, headers } = await get();
+        assert.deepEqual([seen, headers.has("retry-after")], [status, status === 429], fallback);
+        assert.deepEqual([...headers.keys()].filter((header) => header.includes("ratelimit")), []);
+      }
+    }
   });
 
-  test(`${name}: with failOpen: false requests get a 503, and onError is called instead of the console`, async (t) => {
-    const lines = errorLines(t);
-    const told = [];
-    const onError = (error, request) => told.push([error.name, error.status, planOf[name](request)]);
-    const env = durableObjects({ endpoints: [await deadEndpoint()] });
-    const get = await start(t, { env, type: "api", config: CONFIG, failOpen: false, onError });
-    const answer = await get("gold");
-    assert.deepEqual([answer.status, answer.headers.get("retry-after")], [503, "1"]);
-    assert.deepEqual(told, [["TallykeepError", undefined, "gold"]]);
-    assert.deepEqual(lines(), []);
-  });
-
-  test(`${name}: what is no outage is an error, and lets no request through`, async (t) => {
-    const onError = () => assert.fail("it is no outage");
-    for (const [status, code] of [[400, "no_policy"], [429, "token_rate_limited"], [507, "object_full"], [507, "objects_full"]]) {
-      const node = await fakeNode(t, (_, response) => problem(response, status, code, { "Retry-After": "9" }));
-      const get = await start(t, { env: durableObjects({ endpoints: [node.endpoint] }), type: "api", onError });
+  test(`${name}: the application's own mistake is a 500 for its users`, async (t) => {
+    for (const [status, code] of [[400, "no_policy"], [401, "unauthenticated"], [403, "scope_missing"]]) {
+      const node = await fakeNode(t, (_, response) => problem(response, status, code));
+      const get = await start(t, { env: durableObjects({ endpoints: [node.endpoint] }), type: "api" });
       const answer = await get();
       assert.equal(answer.status, 500);
-      assert.match(await answer.text(), new RegExp(`^TallykeepError: .* answered ${status}:? detail of ${code}$`));
+      assert.equal(await answer.text(), `TallykeepError: the check was answered ${status} detail of ${code}`);
     }
   });
 
@@ -155,10 +148,10 @@ for (const [name, start] of Object.entries(servers)) {
 
   test(`${name}: a refused request gets a body of one's own, and a skipped one is not counted`, async (t) => {
     const denied = { allowed: false, remaining: 0, resetTime: 1634567890000, retryAfter: 45 };
-    const node = await fakeNode(t, (_, response) => json(response, 429, denied));
+    const node = await checkingNode(t, () => denied);
     const env = durableObjects({ endpoints: [node.endpoint] });
     const skip = async (request) => planOf[name](request) === "gold";
-    const message = ({ retryAfter }, request) => ({ plan: planOf[name](request), retryAfter });
+    const message = async ({ retryAfter }, request) => ({ plan: planOf[name](request), retryAfter });
     const get = await start(t, { env, type: "api", config: CONFIG, skip, message });
     const refused = await get();
     assert.deepEqual([refused.status, await refused.json()], [429, { plan: "free", retryAfter: 45 }]);
@@ -173,15 +166,15 @@ for (const [name, start] of Object.entries(servers)) {
   });
 
   test(`${name}: the limit may be the request's own, or the policy of the type`, async (t) => {
-    const node = await fakeNode(t, (_, response) => json(response, 200, { allowed: true, remaining: 4, resetTime: 1634567890000 }));
-    const config = (request) => (planOf[name](request) === "gold" ? CONFIG : undefined);
-    const cost = (request) => (planOf[name](request) === "gold" ? undefined : 5);
+    const node = await checkingNode(t, () => ({ allowed: true, remaining: 4, resetTime: 1634567890000 }));
+    const config = async (request) => (planOf[name](request) === "gold" ? CONFIG : undefined);
+    const cost = async (request) => (planOf[name](request) === "gold" ? undefined : 5);
     const get = await start(t, { env: durableObjects({ endpoints: [node.endpoint] }), type: "api", config, cost });
     const [gold, free] = [await get("gold"), await get("free")];
     assert.deepEqual([gold, free].map(({ headers }) => headers.get("x-ratelimit-limit")), ["2", null]);
     assert.deepEqual([gold, free].map(({ headers }) => headers.get("x-ratelimit-remaining")), ["4", "4"]);
-    const [first, second] = node.requests.map(({ body }) => JSON.parse(body));
-    assert.deepEqual([first.config, first.type, second.config, second.type], [CONFIG, undefined, undefined, "api"]);
+    const [first, second] = node.requests.map(({ body }) => JSON.parse(body).checks[0]);
+    assert.deepEqual([first.config, first.type, second.config, second.type], [CONFIG, "api", undefined, "api"]);
     assert.deepEqual([first.cost, second.cost], [undefined, 5]);
   });
 }
@@ -218,9 +211,8 @@ test("options out of bounds are TypeErrors at the start", () => {
     { env, type: "a", config: { requests: 1 } },
     { env: null, type: "a", config: CONFIG },
     { env: {}, type: "a", config: CONFIG },
-    { env, type: "a", config: CONFIG, failopen: false },
-    { env, type: "a", config: CONFIG, failOpen: "no" },
-    { env, type: "a", config: CONFIG, onError: "log" },
+    { env, type: "a", config: CONFIG, failOpen: false },
+    { env, type: "a", config: CONFIG, identifier: "ip" },
     { env, type: "a", config: CONFIG, cost: 5 },
     { env, type: "a", config: CONFIG, skip: true },
     { env, type: "a", config: CONFIG, message: 7 },

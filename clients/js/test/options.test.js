@@ -1,10 +1,7 @@
 import assert from "node:assert/strict";
 import test from "node:test";
 
-import { AuditLog, durableObjects, rateLimitBinding } from "tallykeep-client";
-
-import { Circuit } from "../dist/circuit.js";
-import { retryAfterMs } from "../dist/retry-after.js";
+import { durableObjects, rateLimitBinding } from "tallykeep-client";
 
 const GOOD = { endpoints: ["http://127.0.0.1:7001"] };
 
@@ -48,7 +45,8 @@ test("options out of bounds are TypeErrors that name them", () => {
     [{ ...GOOD, timeout: 5 }, /there is no option timeout/],
     [{ ...GOOD, timeoutMs: 0 }, /timeoutMs must be an integer from 1 to 600000/],
     [{ ...GOOD, timeoutMs: "5" }, /timeoutMs must be an integer/],
-    [{ ...GOOD, attemptTimeoutMs: 1.5 }, /attemptTimeoutMs must be an integer/],
+    [{ ...GOOD, fallback: "open" }, /fallback must be one of local, allow, refuse/],
+    [{ ...GOOD, fallbackLimit: { requests: 1 } }, /windowMs must be an integer/],
     [{ ...GOOD, token: "" }, /token must be a string of visible ASCII/],
     [{ ...GOOD, token: "a\nb" }, /token must be a string of visible ASCII/],
     [{ ...GOOD, fetch: 7 }, /fetch must be a function/],
@@ -60,46 +58,11 @@ test("options out of bounds are TypeErrors that name them", () => {
   for (const [options, message] of cases) {
     assert.throws(() => durableObjects(options), { name: "TypeError", message }, JSON.stringify(options));
   }
-  const { RATE_LIMITER, AUDIT_LOGGER } = durableObjects(GOOD);
-  for (const options of [{ entriesMax: 0 }, { bytesMax: 1e9 }, { delayMs: -1 }, { queueBytesMax: 0 }, { concurrency: 1e3 }]) {
-    const [name] = Object.keys(options);
-    assert.throws(() => new AuditLog(AUDIT_LOGGER, options), { name: "TypeError", message: new RegExp(`^${name} must be`) });
-  }
+  const { RATE_LIMITER } = durableObjects(GOOD);
   for (const options of [
     {}, { namespaceId: "a" }, { namespaceId: "", simple: { limit: 1, period: 1 } },
     { namespaceId: "a", simple: { limit: -1, period: 1 } }, { namespaceId: "a", simple: { limit: 1, period: 0 } },
   ]) {
     assert.throws(() => rateLimitBinding(RATE_LIMITER, options), { name: "TypeError", message: /namespaceId, and simple/ });
   }
-});
-
-test("Retry-After is seconds or a date (RFC 9110, 10.2.3)", () => {
-  const nowMs = Date.parse("2026-11-26T12:00:00Z");
-  const cases = [
-    ["0", 0], ["120", 120_000], [" 7 ", 7_000], ["Thu, 26 Nov 2026 12:00:30 GMT", 30_000],
-    ["Thu, 26 Nov 2026 11:00:00 GMT", 0], ["soon", undefined], ["", undefined], [null, undefined],
-  ];
-  for (const [value, ms] of cases) assert.equal(retryAfterMs(value, nowMs), ms, String(value));
-});
-
-test("a circuit opens for longer with every failed trial, and closes with an answer", () => {
-  const circuit = new Circuit();
-  assert.ok(circuit.isClosed(0));
-  circuit.fail(0, 10);
-  assert.ok(!circuit.isClosed(509) && circuit.isClosed(510));
-  // Calls that were in flight when the node failed count as the same failure.
-  circuit.fail(5, 20);
-  assert.ok(circuit.isClosed(510));
-  // While one call tries the node, others avoid it.
-  circuit.begin(510, 2_000);
-  assert.ok(!circuit.isClosed(2_509) && circuit.isClosed(2_510));
-  circuit.fail(510, 600);
-  assert.ok(!circuit.isClosed(1_599) && circuit.isClosed(1_600));
-  for (let nowMs = 2_000; nowMs < 200_000; nowMs += 20_000) circuit.fail(nowMs, nowMs);
-  circuit.fail(300_000, 300_000);
-  assert.ok(!circuit.isClosed(314_999) && circuit.isClosed(315_000));
-  circuit.succeed();
-  assert.ok(circuit.isClosed(300_001));
-  circuit.begin(300_001, 2_000);
-  assert.ok(circuit.isClosed(300_002));
 });

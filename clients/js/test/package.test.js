@@ -2,12 +2,14 @@
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
-import { mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
+import { cp, mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import test from "node:test";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
+
+import { build } from "esbuild";
 
 const run = promisify(execFile);
 const root = fileURLToPath(new URL("../", import.meta.url));
@@ -21,6 +23,8 @@ test("the package can be installed and imported by itself", async (t) => {
   const [{ filename, files }] = JSON.parse(packed.stdout);
   for (const { path } of files) assert.match(path, /^(package\.json|README\.md|LICENSE|dist\/[a-z0-9-]+\.(js|d\.ts))$/);
   await writeFile(join(folder, "package.json"), '{"private":true,"type":"module"}');
+  // Its dependency comes from this folder, and not from a registry.
+  await cp(join(root, "node_modules/undici"), join(folder, "node_modules/undici"), { recursive: true });
   await run("npm", ["install", "--offline", "--no-audit", "--no-fund", `./${filename}`], { cwd: folder });
   await writeFile(
     join(folder, "main.js"),
@@ -29,18 +33,17 @@ test("the package can be installed and imported by itself", async (t) => {
      import * as fastify from "tallykeep-client/fastify";
      import * as hono from "tallykeep-client/hono";
      import * as nestjs from "tallykeep-client/nestjs";
-     import * as testing from "tallykeep-client/testing";
-     console.log(JSON.stringify([all, express, fastify, hono, nestjs, testing].map((module) => Object.keys(module).sort())));`,
+     console.log(JSON.stringify([all, express, fastify, hono, nestjs].map((module) => Object.keys(module).sort())));`,
   );
   assert.ok(files.some(({ path }) => path === "LICENSE"));
   const { stdout } = await run(process.execPath, ["main.js"], { cwd: folder });
   const names = [
-    "AuditLog", "LimiterStub", "Reservation", "TallykeepError", "chargeRateLimit", "checkRateLimit", "checkRateLimits", "durableObjects",
+    "LimiterStub", "Reservation", "TallykeepError", "chargeRateLimit", "checkRateLimit", "checkRateLimits", "durableObjects",
     "exportAudit", "flushAudit", "logAudit", "networkOf", "queryAudit", "rateLimitBinding", "rateLimitHeaders", "readAudit",
     "refundRateLimit", "reserveRateLimit", "resetRateLimit",
   ];
   const both = ["TallykeepStore", "rateLimit"];
-  assert.deepEqual(JSON.parse(stdout), [names, both, ["tallykeepStore"], both, ["TallykeepStorage"], ["memoryEnv"]]);
+  assert.deepEqual(JSON.parse(stdout), [names, both, ["tallykeepStore"], both, ["TallykeepStorage"]]);
 
   // Old settings of TypeScript know only `typesVersions`.
   await writeFile(
@@ -49,26 +52,25 @@ test("the package can be installed and imported by itself", async (t) => {
      import { tallykeepStore } from "tallykeep-client/fastify";
      import { TallykeepStore as SameStore } from "tallykeep-client/hono";
      import { TallykeepStorage } from "tallykeep-client/nestjs";
-     import { memoryEnv } from "tallykeep-client/testing";
      // @ts-expect-error
-     export const all = [rateLimit, TallykeepStore, tallykeepStore, SameStore, TallykeepStorage, memoryEnv] satisfies number[];`,
+     export const all = [rateLimit, TallykeepStore, tallykeepStore, SameStore, TallykeepStorage] satisfies number[];`,
   );
   const settings = ["--module", "commonjs", "--moduleResolution", "node10", "--target", "es2022", "--skipLibCheck", "--noEmit"];
   await run(process.execPath, [tsc, ...settings, "main.cts"], { cwd: folder }).catch(({ stdout }) => assert.fail(stdout));
 });
 
-test("it has no dependency but packages that may be there, and those of its tests are pinned", () => {
-  assert.equal(manifest.dependencies, undefined);
+test("it depends on undici alone, and those of its tests are pinned", () => {
+  assert.deepEqual(Object.keys(manifest.dependencies), ["undici"]);
   const optional = Object.entries(manifest.peerDependenciesMeta).map(([name, meta]) => [name, meta.optional]);
   assert.deepEqual(optional, Object.keys(manifest.peerDependencies).map((name) => [name, true]));
   for (const [name, version] of Object.entries(manifest.devDependencies)) assert.match(version, /^\d+\.\d+\.\d+$/, name);
 });
 
-test("the README links to nothing that is not in the package", async () => {
+test("the README links to nothing but its own headings and the design", async () => {
   const readme = await readFile(join(root, "README.md"), "utf8");
   const links = [...readme.matchAll(/\]\(([^)]*)\)/g)].map(([, target]) => target);
   const headings = [...readme.matchAll(/^#+ (.*)$/gm)].map(([, text]) => `#${text.toLowerCase().replaceAll(" ", "-")}`);
-  assert.deepEqual(links.filter((link) => !headings.includes(link)), []);
+  assert.deepEqual(links.filter((link) => !headings.includes(link) && !link.startsWith("../../docs/clients.md")), []);
 });
 
 test("the README says why each of them is there", async () => {
@@ -76,6 +78,20 @@ test("the README says why each of them is there", async () => {
   const rows = readme.slice(readme.indexOf("## Development")).matchAll(/^\| (.*?) \| .+ \|$/gm);
   const told = [...rows].flatMap(([, names]) => names.split(", ")).filter((name) => name !== "package");
   assert.deepEqual(told.toSorted(), Object.keys(manifest.devDependencies).toSorted());
+});
+
+test("bundles for Workers and browsers have nothing of Node", async () => {
+  const entryPoints = ["index", "express", "fastify", "hono", "nestjs"].map((name) => join(root, `dist/${name}.js`));
+  // The conditions of wrangler, and none.
+  for (const conditions of [["workerd", "worker", "browser"], []]) {
+    const { metafile } = await build({ entryPoints, conditions, bundle: true, write: false, metafile: true, outdir: "out" });
+    assert.deepEqual(Object.keys(metafile.inputs).filter((path) => /undici|transport-node/.test(path)), []);
+  }
+});
+
+test("importing it does not replace the dispatcher of the program's own fetch", async () => {
+  const program = 'await import("tallykeep-client"); console.log(Symbol.for("undici.globalDispatcher.1") in globalThis)';
+  assert.equal((await run(process.execPath, ["--input-type=module", "-e", program], { cwd: root })).stdout, "false\n");
 });
 
 test("the lock file names no host", async () => {

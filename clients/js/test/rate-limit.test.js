@@ -9,7 +9,7 @@ import {
 
 import { startCluster } from "./support/cluster.js";
 import { errorLines } from "./support/console.js";
-import { ALLOWED, deadEndpoint, fakeNode, json, problem } from "./support/fake.js";
+import { ALLOWED, checkingNode, deadEndpoint, fakeNode, json, problem } from "./support/fake.js";
 
 const CONFIG = { requests: 2, windowMs: 60_000 };
 
@@ -59,32 +59,32 @@ test("a check is counted in all of its limits, or in none", async (t) => {
 test("several limits and a cost are sent, and the result of each limit is returned", async (t) => {
   const denied = { allowed: false, remaining: 2, resetTime: 1634567890000, retryAfter: 1 };
   const limits = [{ name: null, limit: 5, ...ALLOWED }, { name: "tokens", limit: 20, ...denied }];
-  const node = await fakeNode(t, (_, response) => json(response, 429, { ...denied, limits }));
+  const node = await checkingNode(t, () => ({ ...denied, limits }));
   const env = durableObjects({ endpoints: [node.endpoint] });
   const config = [CONFIG, { ...CONFIG, algorithm: "token-bucket", burst: 20, name: "tokens" }];
   assert.deepEqual(await checkRateLimit(env, "a", "login", config, { tokens: 18 }), { ...denied, limits });
   await checkRateLimit(env, "a", "login", undefined, 0);
   assert.deepEqual(node.requests.map(({ body }) => JSON.parse(body)), [
-    { identifier: "a", config, cost: { tokens: 18 } },
-    { identifier: "a", type: "login", cost: 0 },
+    { checks: [{ identifier: "a", type: "login", config, cost: { tokens: 18 } }] },
+    { checks: [{ identifier: "a", type: "login", cost: 0 }] },
   ]);
 });
 
 test("a charge takes and returns what a check does, and a refund returns how many requests it gave back", async (t) => {
   const node = await fakeNode(t, (request, response) => {
-    json(response, 200, request.url.endsWith("/refund") ? { refunded: 2 } : ALLOWED);
+    json(response, 200, request.url.startsWith("/refund") ? { refunded: 2 } : ALLOWED);
   });
   const env = durableObjects({ endpoints: [node.endpoint] });
   const tokens = { ...CONFIG, name: "tokens" };
-  assert.deepEqual(await chargeRateLimit(env, "a", "login", tokens, { tokens: 18 }), ALLOWED);
+  assert.deepEqual(await chargeRateLimit(env, "a", "login", tokens, { tokens: 17.5 }), ALLOWED);
   await chargeRateLimit(env, "a\n", "login");
   assert.equal(await refundRateLimit(env, "a", "login", 3), 2);
   await refundRateLimit(env, "", "login", { tokens: 18 });
   assert.deepEqual(node.requests.map(({ path, body }) => [path, JSON.parse(body)]), [
-    ["/do/RATE_LIMITER/name/login%3Aa/charge", { identifier: "a", config: tokens, cost: { tokens: 18 } }],
-    ["/do/RATE_LIMITER/name/login%3Aa%5Cu000a/charge", { identifier: "a\\u000a", type: "login" }],
-    ["/do/RATE_LIMITER/name/login%3Aa/refund", { identifier: "a", amount: 3 }],
-    ["/do/RATE_LIMITER/name/login%3A-/refund", { identifier: "-", amount: { tokens: 18 } }],
+    ["/charge?binding=RATE_LIMITER", { type: "login", identifier: "a", config: tokens, cost: { tokens: 18 } }],
+    ["/charge?binding=RATE_LIMITER", { type: "login", identifier: "a\\u000a" }],
+    ["/refund?binding=RATE_LIMITER", { type: "login", identifier: "a", amount: 3 }],
+    ["/refund?binding=RATE_LIMITER", { type: "login", identifier: "-", amount: { tokens: 18 } }],
   ]);
   assert.equal(new Set(node.requests.map(({ headers }) => headers["idempotency-key"])).size, 4);
 });
@@ -133,54 +133,28 @@ test("without a config the limit is the policy of the type", async (t) => {
   const results = [];
   for (let call = 0; call < 2; call++) results.push(await checkRateLimit(env, "1.2.3.4", "login"));
   assert.deepEqual(results.map(({ allowed, remaining }) => [allowed, remaining]), [[true, 0], [false, 0]]);
+  assert.equal(rateLimitHeaders(results[0])["X-RateLimit-Limit"], "1");
   // A check with its own config counts in the same limiter.
   assert.equal((await checkRateLimit(env, "1.2.3.4", "login", CONFIG)).remaining, 0);
 });
 
-test("identifiers that the cluster would not take are limited all the same", async (t) => {
+test("no value of JSON, as an identifier or a cost, is an error or disturbs its batch", async (t) => {
   const cluster = await startCluster(t);
-  const env = durableObjects({ endpoints: cluster.endpoints });
-  const odd = ["", "x".repeat(513), "é".repeat(300), "a\nb", "\0", "\u0085", "\ud800", "x".repeat(100_000)];
-  const fine = ["x".repeat(512), "é".repeat(256), "a b/c?d#e%", "2001:db8::1", "\u200b", ".", ".."];
-  for (const identifier of [...odd, ...fine]) {
-    const results = [];
-    for (let call = 0; call < 3; call++) results.push(await checkRateLimit(env, identifier, "login", CONFIG));
-    assert.deepEqual(results.map(({ allowed }) => allowed), [true, true, false], String(identifier).slice(0, 20));
+  const env = durableObjects({ endpoints: cluster.endpoints, timeoutMs: 60_000 });
+  let deep = [];
+  for (let level = 0; level < 100_000; level++) deep = [deep];
+  for (const [index, identifier] of [null, 7, true, ["a"], {}, { toString: 1 }, { then: 1 }, [{ toString: 1 }], deep].entries()) {
+    const results = await Promise.all([0, 1, 2].map(() => checkRateLimit(env, identifier, `odd${index}`, CONFIG)));
+    assert.deepEqual(results.map(({ allowed }) => allowed), [true, true, false], `${index}`);
   }
-});
-
-test("in an outage it fails open as the guide says, and the result says that nothing was counted", async (t) => {
-  const unavailable = await fakeNode(t, (_, response) => problem(response, 503, "no_leader", { "Retry-After": "9" }));
-  const broken = await fakeNode(t, (_, response) => response.writeHead(502).end("<h1>"));
-  const cases = [
-    [await deadEndpoint(), /ECONNREFUSED/],
-    [unavailable.endpoint, /503: detail of no_leader/],
-    [broken.endpoint, /502: Bad Gateway/],
-  ];
-  for (const [endpoint, why] of cases) {
-    const lines = errorLines(t);
-    const env = durableObjects({ endpoints: [endpoint] });
-    const before = Date.now();
-    const result = await checkRateLimit(env, "a", "login", CONFIG);
-    const after = Date.now();
-    assert.deepEqual(result, { allowed: true, remaining: 0, resetTime: result.resetTime, counted: false });
-    assert.ok(result.resetTime >= before + 60_000 && result.resetTime <= after + 60_000);
-    assert.deepEqual(rateLimitHeaders(result, CONFIG), {});
-    assert.equal(lines().length, 1);
-    assert.match(lines()[0], /^tallykeep: a request was not counted: [^\n]*$/);
-    assert.match(lines()[0], why);
-    t.mock.restoreAll();
-  }
-});
-
-test("what outsiders can bring about is an error, and no open door", async (t) => {
-  const lines = errorLines(t);
-  for (const [status, code] of [[429, "token_rate_limited"], [507, "object_full"], [507, "objects_full"]]) {
-    const node = await fakeNode(t, (_, response) => problem(response, status, code, { "Retry-After": "9" }));
-    const env = durableObjects({ endpoints: [node.endpoint] });
-    await assert.rejects(checkRateLimit(env, "a", "login", CONFIG), { name: "TallykeepError", status, code });
-  }
-  assert.deepEqual(lines(), []);
+  const many = Object.fromEntries(Array.from({ length: 100_000 }, (_, index) => [`name${index}`, 1]));
+  const odd = [null, { "\ud800": 1 }, { ["x".repeat(2_000_000)]: 1 }, many, { tokens: { a: 1 } }];
+  const results = await Promise.all([
+    ...odd.map((cost) => checkRateLimit(env, "a", "costs", { ...CONFIG, name: "tokens" }, cost)),
+    checkRateLimit(env, "a", "costs", CONFIG, { toString: 1 }),
+    checkRateLimit(env, "a", "costs", CONFIG),
+  ]);
+  assert.deepEqual(results.map(({ allowed }) => allowed), [...odd.map(() => false), false, true]);
 });
 
 test("what is the program's own mistake is an error, and no open door", async (t) => {
@@ -218,53 +192,12 @@ test("what is the program's own mistake is an error, and no open door", async (t
   assert.deepEqual(lines(), []);
 });
 
-test("an outage is a few lines, however many requests there are", async (t) => {
-  let isBack = false;
-  const node = await fakeNode(t, (_, response) => {
-    if (isBack) json(response, 200, ALLOWED);
-    else problem(response, 503, "no_leader", { "Retry-After": "9" });
-  });
-  const env = durableObjects({ endpoints: [node.endpoint] });
-  const lines = errorLines(t);
-  // An integer, because rounding a sum with a fraction could make the ten seconds a little too short.
-  let nowMs = Math.ceil(performance.now());
-  t.mock.method(performance, "now", () => nowMs);
-  const check = async (count) => {
-    for (let call = 0; call < count; call++) await checkRateLimit(env, "a", "login", CONFIG);
-  };
-  const why = `tallykeep at ${node.endpoint} answered 503: detail of no_leader`;
-  await check(100);
-  assert.deepEqual(lines(), [`tallykeep: a request was not counted: ${why}`]);
-  nowMs += 10_000;
-  await check(100);
-  assert.deepEqual(lines().slice(1), [`tallykeep: 100 requests were not counted: ${why}`]);
-  nowMs += 10_000;
-  isBack = true;
-  await check(100);
-  assert.deepEqual(lines().slice(2), ["tallykeep: answers again; 200 requests were not counted in all"]);
-  isBack = false;
-  await check(1);
-  assert.deepEqual(lines().slice(3), [`tallykeep: a request was not counted: ${why}`]);
-});
-
-test("a token that asks one node too often still has its checks decided by another", async (t) => {
-  const lines = errorLines(t);
-  const often = await fakeNode(t, (_, response) => problem(response, 429, "token_rate_limited", { "Retry-After": "1" }));
-  const denied = { allowed: false, remaining: 0, resetTime: 1634567890000, retryAfter: 45 };
-  const deciding = await fakeNode(t, (_, response) => json(response, 429, denied));
-  const env = durableObjects({ endpoints: [often.endpoint, deciding.endpoint] });
-  // The calls take the nodes in turn, so that each is asked first once.
-  for (let call = 0; call < 2; call++) assert.deepEqual(await checkRateLimit(env, "a", "login", CONFIG), denied);
-  assert.deepEqual([often.requests.length, deciding.requests.length], [1, 2]);
-  assert.deepEqual(lines(), []);
-});
-
 test("a config or a type out of bounds is the program's fault and thrown", async () => {
   const env = durableObjects({ endpoints: ["http://127.0.0.1:1"] });
   const configs = [
     [null, /requests/], [{}, /requests/], [{ requests: -1, windowMs: 1 }, /requests/], [{ requests: 1.5, windowMs: 1 }, /requests/],
     [{ requests: 2 ** 53, windowMs: 1 }, /requests/], [{ requests: "1", windowMs: 1 }, /requests/], [{ requests: 1 }, /windowMs/],
-    [{ requests: 1, windowMs: 0 }, /windowMs/], [{ requests: 1, windowMs: 34_560_000_001 }, /windowMs/], [{ requests: 1, window: 1 }, /windowMs/],
+    [{ requests: 1, windowMs: 0 }, /windowMs/], [{ requests: 1, windowMs: 34_560_000_001 }, /windowMs/], [{ requests: 1, window: "1s" }, /windowMs/],
     [{ requests: 1, period: "week" }, /period must be one of day, month/],
     [{ ...CONFIG, algorithm: "leaky-bucket" }, /algorithm/], [{ ...CONFIG, burst: 1 }, /burst/], [{ ...CONFIG, name: "" }, /name/],
     [{ ...CONFIG, name: "é".repeat(33) }, /name must be a string of 1 to 64 bytes/],
@@ -274,9 +207,13 @@ test("a config or a type out of bounds is the program's fault and thrown", async
   for (const [config, message] of configs) {
     await assert.rejects(checkRateLimit(env, "a", "login", config), { name: "TypeError", message });
   }
-  for (const cost of [null, -1, 0.5, "1", { tokens: "1" }]) {
-    await assert.rejects(checkRateLimit(env, "a", "login", CONFIG, cost), { name: "TypeError", message: /cost/ });
+  for (const cost of [null, -1, NaN, "1", { tokens: "1" }]) {
+    await assert.rejects(chargeRateLimit(env, "a", "login", CONFIG, cost), { name: "TypeError", message: /cost/ });
     await assert.rejects(refundRateLimit(env, "a", "login", cost), { name: "TypeError", message: /amount/ });
+  }
+  for (const unresolved of [Promise.resolve(1), { then() {} }, () => 1]) {
+    await assert.rejects(checkRateLimit(env, unresolved, "login", CONFIG), { name: "TypeError", message: /^identifier/ });
+    await assert.rejects(checkRateLimit(env, "a", "login", CONFIG, unresolved), { name: "TypeError", message: /^cost/ });
   }
   for (const type of ["", undefined, "x".repeat(513), "a\n", "a\ud800"]) {
     await assert.rejects(checkRateLimit(env, "a", type, CONFIG), { name: "TypeError", message: /type/ });
@@ -306,6 +243,7 @@ test("the headers of the IETF's draft name each limit, what is left of it, and f
   const denied = { allowed: false, remaining: 0, resetTime: now + 60_000, retryAfter: 1 };
   const CONFIG = { requests: 100, windowMs: 60_000 };
   assert.deepEqual(standard(allowed, CONFIG), ['"api";q=100;w=60', '"api";a=99;w=42']);
+  assert.deepEqual(standard(allowed, { requests: 100, window: 60_000 }), standard(allowed, CONFIG));
   assert.deepEqual(standard(denied, { ...CONFIG, name: "burst" }), ['"burst";q=100;w=60', '"burst";a=0;w=1']);
   // The policy is the cluster's own.
   assert.deepEqual(standard(allowed), [undefined, '"api";a=99;w=42']);
@@ -347,11 +285,4 @@ test("Cloudflare's rate limit binding", async (t) => {
   assert.deepEqual(await other.limit({ key: "user" }), { success: true });
   await assert.rejects(env.MY_LIMITER.limit({}), { name: "TypeError", message: /key/ });
   await assert.rejects(env.MY_LIMITER.limit({ key: "user", delta: 2 }), { name: "TypeError", message: /delta/ });
-});
-
-test("Cloudflare's rate limit binding fails open", async (t) => {
-  errorLines(t);
-  const { RATE_LIMITER } = durableObjects({ endpoints: [await deadEndpoint()], timeoutMs: 100 });
-  const limiter = rateLimitBinding(RATE_LIMITER, { namespaceId: "1001", simple: { limit: 0, period: 60 } });
-  assert.deepEqual(await limiter.limit({ key: "user" }), { success: true });
 });

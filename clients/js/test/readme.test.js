@@ -35,14 +35,13 @@ test("the samples", async (t) => {
     await t.test(`sample ${index + 1}`, async (t) => {
       const [port] = await freePorts(1);
       const file = join(folder, `${index}.js`);
-      // The sample of a failure is the only one with this address.
+      // The samples of failures are the only ones with this address.
       const isDead = code.includes("10.0.0.9");
       const endpoints = isDead ? [await deadEndpoint()] : cluster.endpoints;
       const real = code
         .replace(/endpoints: \[[^\]]*\]/, `endpoints: ${JSON.stringify(endpoints)}`)
         .replace("listen(3000)", `listen(${port}, "127.0.0.1")`);
-      // Only the samples without a cluster have no address.
-      assert.equal(real === code, code.includes("memoryEnv"));
+      assert.notEqual(real, code);
       await writeFile(file, real);
 
       if (code.includes("export default app")) {
@@ -61,7 +60,7 @@ test("the samples", async (t) => {
         return assertHello(answer);
       }
       const [status] = await once(child, "close");
-      assert.deepEqual([status, stderr], [0, ""]);
+      assert.deepEqual([status, stderr.replace(/^tallykeep: a check got no decision.*\n/, (line) => (isDead ? "" : line))], [0, ""]);
       assert.ok(output, "a sample that is run has an output");
       const pattern = output
         .replace(/[.*+?^${}()|[\]\\]/g, "\\$&")

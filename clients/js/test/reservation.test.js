@@ -8,8 +8,7 @@ import {
 } from "tallykeep-client";
 
 import { startCluster } from "./support/cluster.js";
-import { errorLines } from "./support/console.js";
-import { ALLOWED, deadEndpoint, fakeNode, json, problem } from "./support/fake.js";
+import { ALLOWED, deadEndpoint, fakeNode, json } from "./support/fake.js";
 
 const CONFIG = { requests: 2, windowMs: 60_000 };
 const ID = "01a1e4f2-6c11-7000-8000-5d2f8a3b9c04";
@@ -28,6 +27,7 @@ test("several checks are counted together, or none", async (t) => {
   assert.deepEqual(refused.results.map(({ allowed, remaining }) => [allowed, remaining]), [[true, 2], [false, 1]]);
   // They are the limiters of checkRateLimit.
   assert.equal((await checkRateLimit(env, "company", "api", company.config)).remaining, 1);
+  for (const cost of [3, -1]) assert.equal((await checkRateLimits(env, [company, { ...user, cost }])).allowed, false);
   const invalid = checkRateLimits(env, [user, { identifier: "user", type: "none" }]);
   await assert.rejects(invalid, { name: "TallykeepError", status: 400, code: "no_policy" });
 });
@@ -100,7 +100,7 @@ test("a shadow policy refuses nobody, and the result says whom it would refuse",
 test("checks and reservations go to the cluster's own paths", async (t) => {
   const results = [{ status: 200, ...ALLOWED }];
   const node = await fakeNode(t, (request, response) => {
-    json(response, 200, { check: { ...ALLOWED, results }, reserve: { ...ALLOWED, ...HELD } }[request.url.split("/")[1]] ?? HELD);
+    json(response, 200, { check: { ...ALLOWED, results }, reserve: { ...ALLOWED, ...HELD } }[request.url.split(/[/?]/)[1]] ?? HELD);
   });
   const env = durableObjects({ endpoints: [node.endpoint] });
   assert.deepEqual(await checkRateLimits(env, [{ identifier: "a\n", type: "login", cost: 2 }]), { ...ALLOWED, results });
@@ -112,7 +112,7 @@ test("checks and reservations go to the cluster's own paths", async (t) => {
   await reservation.commit(3);
   await reservation.release();
   await reservation.extend(7_000);
-  assert.deepEqual(node.requests.map(({ path, body }) => [path, JSON.parse(body)]), [
+  assert.deepEqual(node.requests.map(({ path, body }) => [/^(.*)\?binding=RATE_LIMITER$/.exec(path)[1], JSON.parse(body)]), [
     ["/check/batch", { checks: [{ identifier: "a\\u000a", type: "login", cost: 2 }], atomic: true }],
     ["/reserve", { ...check, ttlMs: 5_000, onExpiry: "charge" }],
     ["/reserve", { checks: [check] }],
@@ -123,41 +123,20 @@ test("checks and reservations go to the cluster's own paths", async (t) => {
   ]);
 });
 
-test("a commit and a release are tried until a node answers", async (t) => {
+test("a commit and a release are tried even if all nodes refuse the connection", async () => {
+  const dead = await deadEndpoint();
   for (const settle of ["commit", "release"]) {
-    let failures = 0;
-    const failing = (fail) => (request, response) => (failures++ < 8 ? fail(request, response) : json(response, 200, HELD));
-    const broken = await fakeNode(t, failing((request) => request.socket.destroy()));
-    const internal = await fakeNode(t, failing((_, response) => problem(response, 500, "internal")));
-    const env = durableObjects({ endpoints: [broken.endpoint, internal.endpoint], timeoutMs: 60_000 });
+    let attempts = 0;
+    const send = (url, init) => (attempts++ < 3 ? fetch(url, init) : Promise.resolve(Response.json(HELD)));
+    const env = durableObjects({ endpoints: [dead], timeoutMs: 60_000, fetch: send });
     await new Reservation(env, ID)[settle]();
-    assert.ok(failures > 8);
-    // Other calls give up earlier.
-    failures = 0;
-    await assert.rejects(new Reservation(env, ID).extend(1_000), { name: "TallykeepError", retryable: true });
+    // Other calls give up.
+    attempts = 0;
+    await assert.rejects(new Reservation(env, ID).extend(1_000), { name: "TallykeepError", message: /ECONNREFUSED/ });
   }
-});
-
-test("in an outage, requests are allowed without a reservation, and a commit is an error", async (t) => {
-  const lines = errorLines(t);
-  const env = durableObjects({ endpoints: [await deadEndpoint()], timeoutMs: 500 });
-  const check = { identifier: "a", type: "login", config: CONFIG };
-  for (const result of [await checkRateLimits(env, [check]), await reserveRateLimit(env, check)]) {
-    assert.deepEqual(result, { allowed: true, remaining: 0, resetTime: result.resetTime, counted: false });
-  }
-  assert.equal(lines().length, 1);
-  await assert.rejects(new Reservation(env, ID).commit(1), { name: "TallykeepError", status: undefined, retryable: true });
-});
-
-test("too many reservations are an error, and no open door", async (t) => {
-  const node = await fakeNode(t, (_, response) => problem(response, 507, "reservations_full"));
-  const env = durableObjects({ endpoints: [node.endpoint] });
-  const check = { identifier: "a", type: "login", config: CONFIG };
-  await assert.rejects(reserveRateLimit(env, check), { name: "TallykeepError", code: "reservations_full" });
 });
 
 test("arguments out of bounds are the program's fault and thrown", async () => {
-  const bindings = { LIMITS: { className: "RateLimiter" } };
   const endpoints = ["http://127.0.0.1:1"];
   const env = durableObjects({ endpoints });
   const check = { identifier: "a", type: "login", config: CONFIG };
@@ -174,7 +153,6 @@ test("arguments out of bounds are the program's fault and thrown", async () => {
     [async () => new Reservation(env, ID).extend(86_400_001), /ttlMs/],
     [async () => new Reservation({}, ID), /env has no RATE_LIMITER/],
     [() => reserveRateLimit({ RATE_LIMITER: foreign }, check), /of durableObjects/],
-    [() => reserveRateLimit({ RATE_LIMITER: durableObjects({ endpoints, bindings }).LIMITS }, check), /of durableObjects/],
   ]) {
     await assert.rejects(call(), { name: "TypeError", message });
   }

@@ -22,7 +22,7 @@ import { TallykeepStorage } from "tallykeep-client/nestjs";
 
 import { startCluster } from "./support/cluster.js";
 import { errorLines } from "./support/console.js";
-import { deadEndpoint, fakeNode, problem } from "./support/fake.js";
+import { checkingNode, deadEndpoint, fakeNode, problem } from "./support/fake.js";
 import { serve } from "./support/serve.js";
 import { waitFor } from "./support/wait.js";
 
@@ -37,7 +37,7 @@ const servers = {
     app.use(limiter);
     app.get("/", (_, response) => response.send("hello"));
     app.get("/fail", (_, response) => response.status(500).send("failed"));
-    app.use((error, request, response, next) => response.status(500).send(error.message));
+    app.use((error, request, response, next) => response.status(error.status ?? 500).send(error.message));
     const url = await serve(t, app);
     return Object.assign((path = "/") => fetch(url + path), { limiter });
   },
@@ -260,46 +260,43 @@ test("what the limiters ask of their stores", async (t) => {
   });
 });
 
-const LIMIT = { limit: 5, windowMs: 60_000 };
-/** The projects' own settings for errors of a store. The others have none. */
-const OWN = { "express-rate-limit": { passOnStoreError: true }, "@fastify/rate-limit": { skipOnError: true } };
+const LIMIT = { limit: 2, windowMs: 60_000 };
 
 for (const [name, start] of Object.entries(servers)) {
-  test(`${name}: in an outage requests fail, or pass if its own setting or failOpen says so`, async (t) => {
-    const lines = errorLines(t);
-    const env = durableObjects({ endpoints: [await deadEndpoint()] });
-    assert.deepEqual(await statuses(await start(t, { env, type: "a" }, LIMIT), 1), [500]);
-    if (OWN[name]) assert.deepEqual(await statuses(await start(t, { env, type: "a" }, LIMIT, OWN[name]), 1), [200]);
-    const before = lines().length;
-    assert.deepEqual(await statuses(await start(t, { env, type: "a", failOpen: true }, LIMIT), 2), [200, 200]);
-    assert.equal(lines().length, before + 1);
+  test(`${name}: in an outage the fallback decides`, async (t) => {
+    errorLines(t);
+    const endpoints = [await deadEndpoint()];
+    for (const [fallback, wanted] of [["local", [200, 200, 429]], ["allow", [200, 200, 200]], ["refuse", [429, 429, 429]]]) {
+      const get = await start(t, { env: durableObjects({ endpoints, fallback }), type: "a" }, LIMIT);
+      assert.deepEqual(await statuses(get, 3), wanted, fallback);
+    }
   });
 
-  test(`${name}: failOpen lets nothing pass that a flood can cause`, async (t) => {
-    for (const [status, code] of [[429, "token_rate_limited"], [507, "object_full"]]) {
-      const node = await fakeNode(t, (_, response) => problem(response, status, code, { "Retry-After": "9" }));
-      const env = durableObjects({ endpoints: [node.endpoint] });
-      const get = await start(t, { env, type: "a", failOpen: true }, LIMIT);
-      // Fastify answers with the status of the error.
-      assert.ok((await get()).status >= 429);
-    }
+  test(`${name}: the application's wrong token is a 500 for its users`, async (t) => {
+    const node = await fakeNode(t, (_, response) => problem(response, 401, "unauthenticated"));
+    const get = await start(t, { env: durableObjects({ endpoints: [node.endpoint] }), type: "a" }, LIMIT);
+    assert.deepEqual(await statuses(get, 1), [500]);
   });
 }
 
-test("a request that passed in an outage is not given back, because it was not counted", async (t) => {
+test("a hit without a decision is given back in the process, and never in the cluster", async (t) => {
   errorLines(t);
-  const node = await fakeNode(t, (_, response) => problem(response, 500, "internal"));
-  const store = new TallykeepStore({ env: durableObjects({ endpoints: [node.endpoint] }), type: "a", failOpen: true });
-  assert.equal((await store.increment("a")).totalHits, 1);
-  await store.decrement("a");
-  assert.deepEqual(node.requests.map(({ path }) => path), ["/do/RATE_LIMITER/name/a%3Aa/check"]);
+  const node = await checkingNode(t, () => ({ status: 507, code: "objects_full" }));
+  for (const [fallback, totalHits] of [["local", 1], ["allow", 1], ["refuse", Number.MAX_SAFE_INTEGER]]) {
+    const store = new TallykeepStore({ env: durableObjects({ endpoints: [node.endpoint], fallback }), type: "a" });
+    for (const _ of [1, 2]) {
+      assert.equal((await store.increment("a")).totalHits, totalHits);
+      await store.decrement("a");
+    }
+  }
+  assert.deepEqual(node.requests.filter(({ path }) => !path.startsWith("/check/batch")), []);
 });
 
 test("options out of bounds are TypeErrors", () => {
   const env = durableObjects({ endpoints: ["http://127.0.0.1:1"] });
   const makers = [(o) => new TallykeepStore(o), (o) => tallykeepStore(o), (o) => new TallykeepStorage(o)];
   for (const make of makers) {
-    for (const wrong of [{ env }, { type: "a" }, { env: {}, type: "a" }, { env, type: "" }, { env, type: "a", failOpen: 1 }, { env, type: "a", prefix: "b" }]) {
+    for (const wrong of [{ env }, { type: "a" }, { env: {}, type: "a" }, { env, type: "" }, { env, type: "a", prefix: "b" }]) {
       assert.throws(() => make(wrong), TypeError);
     }
   }

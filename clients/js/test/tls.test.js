@@ -18,7 +18,7 @@ import { ALLOWED, fakeNode, json } from "./support/fake.js";
 const run = promisify(execFile);
 const root = fileURLToPath(new URL("../", import.meta.url));
 const CONFIG = { requests: 2, windowMs: 60_000 };
-const allow = (_, response) => json(response, 200, ALLOWED);
+const allow = (_, response) => json(response, 200, { results: [{ status: 200, ...ALLOWED }] });
 
 test("a certificate that is not trusted is no outage, and Node can be told to trust it", async (t) => {
   const folder = await mkdtemp(join(tmpdir(), "tallykeep-certs-"));
@@ -46,11 +46,19 @@ test("a port that does not speak HTTP or TLS is no outage", async (t) => {
   await assertRefused(t, plain.endpoint.replace("http:", "https:"), /SSL/);
 });
 
+test("one endpoint that is not tallykeep does not make the others' silence a mistake", async (t) => {
+  errorLines(t);
+  const ssh = await fakeNode(t, (request) => request.socket.end("SSH-2.0-OpenSSH_9.2\r\n"));
+  const silent = await fakeNode(t, () => {});
+  const env = durableObjects({ endpoints: [ssh.endpoint, silent.endpoint], timeoutMs: 300 });
+  assert.equal((await checkRateLimit(env, "a", "login", CONFIG)).counted, false);
+});
+
 /** Asserts that checks throw an error that says why, also after the first one has failed. */
 async function assertRefused(t, endpoint, why) {
   const lines = errorLines(t);
-  const env = durableObjects({ endpoints: [endpoint] });
-  for (let call = 0; call < 3; call++) {
+  const envs = [{}, { fetch }].map((options) => durableObjects({ endpoints: [endpoint], ...options }));
+  for (const env of [...envs, ...envs]) {
     const refused = { name: "TallykeepError", message: why, code: "not_tallykeep", retryable: false };
     await assert.rejects(checkRateLimit(env, "a", "login", CONFIG), refused);
   }

@@ -12,6 +12,7 @@ import { fileURLToPath } from "node:url";
 import { durableObjects } from "tallykeep-client";
 
 import { startCluster } from "./support/cluster.js";
+import { ALLOWED, checkingNode } from "./support/fake.js";
 import { takesKeys } from "./support/keys.js";
 import { waitFor } from "./support/wait.js";
 import { serveWorker, startWorker } from "./support/workerd.js";
@@ -134,7 +135,7 @@ test("a Worker's calls are carried out once each while the leader is killed, and
   assert.deepEqual(entries.sort(), wanted.sort());
 });
 
-test("in a Worker: bindings made outside of requests, entries shared by a request, and falling open", async (t) => {
+test("in a Worker: bindings made outside of requests, entries shared by a request, and the fallback", async (t) => {
   const cluster = await startCluster(t);
   const [endpoint] = cluster.endpoints;
   const source = `
@@ -179,8 +180,54 @@ test("in a Worker: bindings made outside of requests, entries shared by a reques
   assert.equal((await forwarded.json()).remaining, 1);
 
   const [open, fallen] = await (await get("/dead")).json();
-  assert.deepEqual([open.allowed, open.remaining, fallen], [true, 0, { success: false }]);
+  assert.deepEqual([open.allowed, open.counted, fallen], [true, false, { success: false }]);
   assert.match(worker.output(), /"action":"dead"/);
+});
+
+/** A Worker that makes `count` checks at once, of the identifier `who`. */
+function checkingWorker(t, options) {
+  const source = `
+    import { checkRateLimit, durableObjects } from "tallykeep-client";
+    const env = durableObjects(${JSON.stringify(options)});
+    export default {
+      async fetch(request) {
+        if (request.method !== "POST") return new Response("ready");
+        const { who, count } = await request.json();
+        const check = () => checkRateLimit(env, who, "api", { requests: 3, windowMs: 600_000 });
+        return Response.json(await Promise.all(Array.from({ length: count }, check)));
+      },
+    };`;
+  return startWorker(t, { "worker.js": source }).then(({ url }) => async (who, count = 1) => {
+    return (await fetch(url, { method: "POST", body: JSON.stringify({ who, count }) })).json();
+  });
+}
+
+test("a Worker batches the checks of one request, and no request waits for another's", async (t) => {
+  const users = Array.from({ length: 20 }, (_, index) => `user${index}`);
+  const node = await checkingNode(t, async () => {
+    await waitFor("all are in flight at once", () => node.requests.length >= users.length);
+    return ALLOWED;
+  });
+  const check = await checkingWorker(t, { endpoints: [node.endpoint], timeoutMs: 60_000 });
+  assert.deepEqual(await Promise.all(users.map((who) => check(who, 3))), users.map(() => [ALLOWED, ALLOWED, ALLOWED]));
+  const batches = node.requests.map(({ body }) => JSON.parse(body).checks.map(({ identifier }) => identifier));
+  assert.deepEqual(batches.sort(), users.map((who) => [who, who, who]).sort());
+});
+
+test("a Worker's requests share the count in the process, and notice the end of an outage", async (t) => {
+  let isBack = false;
+  const node = await checkingNode(t, async () => {
+    // Later than a request that does not wait for it ends.
+    await new Promise((resolve) => (isBack ? setTimeout(resolve, 50) : undefined));
+    return ALLOWED;
+  });
+  const check = await checkingWorker(t, { endpoints: [node.endpoint], timeoutMs: 1_000 });
+  const results = [];
+  for (let request = 0; request < 5; request++) results.push(...(await check("a", 2)));
+  assert.ok(results.every(({ counted }) => counted === false));
+  assert.equal(results.filter(({ allowed }) => allowed).length, 3);
+  isBack = true;
+  await waitFor("the cluster decides again", async () => (await check("a", 2)).every(({ counted }) => counted !== false));
 });
 
 test("the helpers work on Cloudflare's own objects too", async (t) => {
@@ -209,7 +256,7 @@ test("the helpers work on Cloudflare's own objects too", async (t) => {
         if (request.method === "OPTIONS") return new Response("ready");
         const config = { requests: 1, windowMs: 60_000 };
         const checks = [];
-        for (const identifier of ["a", "a", "b", "broken"]) checks.push(await checkRateLimit(env, identifier, "wix", config));
+        for (const identifier of ["a", "a", "b", "broken", "broken", "c"]) checks.push(await checkRateLimit(env, identifier, "wix", config));
         const limiter = rateLimitBinding(env.RATE_LIMITER, { namespaceId: "n", simple: { limit: 1, period: 60 } });
         const limits = [await limiter.limit({ key: "k" }), await limiter.limit({ key: "k" })];
         const logs = await Promise.all(["x", "y"].map((action) => logAudit(env, { type: "t", action }, ctx)));
@@ -218,8 +265,9 @@ test("the helpers work on Cloudflare's own objects too", async (t) => {
     };`;
   const worker = await startWorker(t, { "worker.js": source }, { objects: true });
   const { checks, limits, logs } = await (await fetch(worker.url)).json();
-  assert.deepEqual(checks.map(({ allowed }) => allowed), [true, false, true, true]);
-  assert.deepEqual(checks.map(({ retryAfter }) => retryAfter ?? null), [null, 60, null, null]);
+  assert.deepEqual(checks.map(({ allowed }) => allowed), [true, false, true, true, false, true]);
+  assert.deepEqual(checks.map(({ counted }) => counted ?? true), [true, true, true, false, false, true]);
+  assert.deepEqual(checks.slice(0, 3).map(({ retryAfter }) => retryAfter ?? null), [null, 60, null]);
   assert.deepEqual(limits, [{ success: true }, { success: false }]);
   assert.deepEqual(logs, [{ success: true, id: "id of x" }, { success: true, id: "id of y" }]);
 });

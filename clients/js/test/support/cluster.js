@@ -15,8 +15,8 @@ const root = fileURLToPath(new URL("../../../../", import.meta.url));
 /** The built binary. */
 export const binary = process.env.TALLYKEEP_BIN ?? join(root, "target/release/tallykeep");
 
-/** Starts `count` nodes and waits until all are ready; `context.after` ends them. */
-export async function startCluster(context, count = 1) {
+/** Starts `count` nodes and waits until all are ready; `context.after` ends them. `settings` are further tables of each node. */
+export async function startCluster(context, count = 1, { wrangler = join(root, "cluster/wrangler.toml"), settings = "" } = {}) {
   accessSync(binary, constants.X_OK);
   const folder = await mkdtemp(join(tmpdir(), "tallykeep-js-"));
   const ports = await freePorts(count * 2);
@@ -29,8 +29,8 @@ export async function startCluster(context, count = 1) {
   const cluster = new Cluster(folder, nodes);
   context.after(() => cluster.end());
   for (const { id } of nodes) {
-    const head = `cluster = "js"\nid = ${id}\ndata = "data${id}"\nwrangler = ${JSON.stringify(join(root, "cluster/wrangler.toml"))}\n`;
-    await writeFile(cluster.file(id, "toml"), head + tables.join(""));
+    const head = `cluster = "js"\nid = ${id}\ndata = "data${id}"\nwrangler = ${JSON.stringify(wrangler)}\n`;
+    await writeFile(cluster.file(id, "toml"), head + tables.join("") + settings);
     cluster.start(id);
   }
   await Promise.all(nodes.map(({ id }) => cluster.waitReady(id)));

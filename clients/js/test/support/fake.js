@@ -60,5 +60,14 @@ export function problem(response, status, code, headers = {}) {
   json(response, status, body, { "Content-Type": "application/problem+json", ...headers });
 }
 
+/** A node that answers each check of a batch with `decide(check)`: a result, or a problem with its `status`. */
+export function checkingNode(context, decide, more = () => ({})) {
+  return fakeNode(context, async (_, response, body) => {
+    const { checks } = JSON.parse(body);
+    const results = await Promise.all(checks.map(decide));
+    json(response, 200, { results: results.map((one) => ({ status: one.allowed ? 200 : 429, ...one })), ...more(checks) });
+  });
+}
+
 /** An answer to `POST /check`. */
 export const ALLOWED = { allowed: true, remaining: 95, resetTime: 1634567890000 };

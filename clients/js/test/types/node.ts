@@ -6,7 +6,6 @@ import {
   type RateLimitConfig, rateLimitHeaders, readAudit, refundRateLimit, Reservation, reserveRateLimit, TallykeepError,
 } from "tallykeep-client";
 import { rateLimit } from "tallykeep-client/express";
-import { memoryEnv } from "tallykeep-client/testing";
 
 const env = { ...process.env, ...durableObjects({ endpoints: ["http://127.0.0.1:7001"], token: process.env.TOKEN }) };
 
@@ -24,11 +23,9 @@ export async function paid(userId: string): Promise<number> {
   return cursor === undefined && file.locked ? sum : (entries[0]?.timestamp ?? 0);
 }
 
-export async function tested(): Promise<boolean> {
-  const { env, clock } = memoryEnv({ policies: { login: { requests: 5, windowMs: 60_000 } } });
-  clock.nowMs += 60_000;
-  return (await checkRateLimit(env, "a", "login")).allowed && env.RATE_LIMITER.getByName("a").hit(1, 60_000);
-}
+const RATE_LIMITS = { WIX: { requests: 100, window: 60000 } };
+const strict = durableObjects({ endpoints: [], fallback: "refuse", fallbackLimit: RATE_LIMITS.WIX });
+export const guide = () => checkRateLimit(strict, "a", "wix", RATE_LIMITS.WIX);
 
 export async function raw(): Promise<unknown> {
   try {
@@ -61,8 +58,7 @@ app.use(
     skip: (request) => request.path === "/health",
     message: ({ retryAfter }, request) => ({ title: "Too Many Requests", instance: request.path, retryAfter }),
     standardHeaders: "draft-12",
-    failOpen: false,
-    onError: (error, request) => console.error(error.status, request.path),
+    cost: async (request) => request.path.length,
   }),
 );
 const limits = [

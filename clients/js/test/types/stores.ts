@@ -12,7 +12,7 @@ import { TallykeepStore as SameStore } from "tallykeep-client/hono";
 import { TallykeepStorage } from "tallykeep-client/nestjs";
 
 const env = durableObjects({ endpoints: ["http://127.0.0.1:7001"] });
-const options = { env, type: "api", failOpen: true };
+const options = { env, type: "api" };
 
 export const express: ExpressStore = new TallykeepStore(options);
 export const hono: HonoStore = new SameStore(options);

@@ -100,7 +100,7 @@ objects.RATE_LIMITER.getByName("a").attempt("login");
 // Hono's own types.
 const app = new Hono<{ Bindings: Env; Variables: { user: string } }>();
 app.use(rateLimit({ type: "user", identifier: (c) => c.get("user") }));
-app.use("/path/*", rateLimit({ type: "path", identifier: (c) => c.req.path, failOpen: false }));
+app.use("/path/*", rateLimit({ type: "path", identifier: (c) => c.req.path }));
 app.use(
   rateLimit({
     type: "api",

@@ -1,14 +1,14 @@
-/** Logs an outage: when it begins, while it lasts, and when it has ended. */
+/** Logs failures: when they begin, while they last, and when they have ended. */
 
-/** The least time between two lines of one outage. */
+/** The least time between two lines. */
 const QUIET_MS = 10_000;
 
 /** Logs failures of one kind in a few lines, however many there are. */
-export class Outage {
+export class FailureLog {
   readonly #one: string;
   readonly #many: string;
   #saidAtMs = 0;
-  /** Since the outage began. */
+  /** Since they began. */
   #failures = 0;
   /** Since the last line. */
   #unsaid = 0;
@@ -19,10 +19,10 @@ export class Outage {
     this.#many = many;
   }
 
-  failed(error: unknown, count = 1): void {
+  failed(error: unknown): void {
     const isFirst = this.#failures === 0;
-    this.#failures += count;
-    this.#unsaid += count;
+    this.#failures += 1;
+    this.#unsaid += 1;
     if (!isFirst && !this.#isDue()) return;
     const what = this.#unsaid === 1 ? this.#one : `${this.#unsaid} ${this.#many}`;
     this.#say(`${what}: ${error instanceof Error ? error.message : String(error)}`);

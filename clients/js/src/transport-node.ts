@@ -1,0 +1,64 @@
+/** The transport of Node: undici's `dispatch` needs far less CPU than `fetch`, and a third less than `node:http`. */
+
+// Importing "undici" itself would replace the dispatcher of the program's own `fetch`.
+import Pool from "undici/lib/dispatcher/pool.js";
+
+import { ANSWER_BYTES_MAX, type Answer, type Transport } from "./transport.js";
+
+const OPTIONS = {
+  // A node closes idle connections after 75 s, and most proxies after 60 s. They do not keep the process alive.
+  keepAliveTimeout: 30_000,
+  // A call has its own deadline.
+  headersTimeout: 0,
+  bodyTimeout: 0,
+  maxResponseSize: ANSWER_BYTES_MAX,
+};
+
+export function connect(endpoint: string): Transport {
+  const { origin } = new URL(endpoint);
+  const prefix = endpoint.slice(origin.length);
+  const pool = new Pool(origin, OPTIONS);
+  return ({ method, path, headers, body = null }) => {
+    let isCancelled = false;
+    let abort: (() => void) | undefined;
+    const answer = new Promise<Answer>((resolve, reject) => {
+      const chunks: Buffer[] = [];
+      let status = 0;
+      let fields: Buffer[] = [];
+      pool.dispatch({ method: method as "POST", path: prefix + path, headers, body }, {
+        onConnect(abortRequest) {
+          abort = abortRequest;
+          if (isCancelled) abort();
+        },
+        onHeaders(statusCode, rawHeaders) {
+          status = statusCode;
+          fields = rawHeaders;
+          return true;
+        },
+        onData(chunk) {
+          chunks.push(chunk);
+          return true;
+        },
+        onComplete() {
+          const text = (chunks.length === 1 ? chunks[0]! : Buffer.concat(chunks)).toString();
+          resolve({ status, text, header: (name) => header(fields, name) });
+        },
+        onError: reject,
+      });
+    });
+    const cancel = () => {
+      isCancelled = true;
+      abort?.();
+    };
+    return { answer, cancel };
+  };
+}
+
+/** @param fields Names and values, in turns. */
+function header(fields: readonly Buffer[], name: string): string | null {
+  for (let index = 0; index < fields.length; index += 2) {
+    const field = fields[index]!;
+    if (field.length === name.length && field.toString().toLowerCase() === name) return fields[index + 1]!.toString();
+  }
+  return null;
+}

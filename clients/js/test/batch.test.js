@@ -1,0 +1,191 @@
+/** Calls that travel together, the nodes that they go to, and their connections. */
+
+import assert from "node:assert/strict";
+import { execFile } from "node:child_process";
+import { once } from "node:events";
+import test from "node:test";
+import { fileURLToPath } from "node:url";
+import { promisify } from "node:util";
+import { Worker } from "node:worker_threads";
+
+import { chargeRateLimit, checkRateLimit, durableObjects, queryAudit } from "tallykeep-client";
+
+import { stopClock } from "./support/clock.js";
+import { startCluster } from "./support/cluster.js";
+import { errorLines } from "./support/console.js";
+import { ALLOWED, checkingNode, fakeNode, json } from "./support/fake.js";
+import { waitFor } from "./support/wait.js";
+
+const CONFIG = { requests: 100, windowMs: 3_600_000 };
+const times = (length, call) => Array.from({ length }, (_, index) => call(index));
+const sizesOf = (node) => node.requests.map(({ body }) => JSON.parse(body).checks.length);
+const allow = (response, headers) => json(response, 200, { results: [{ status: 200, ...ALLOWED }] }, headers);
+
+test("10,000 checks at once on three nodes: as many are allowed as the limit says", async (t) => {
+  const cluster = await startCluster(t, 3);
+  const env = durableObjects({ endpoints: cluster.endpoints, timeoutMs: 60_000 });
+  const results = await Promise.all(times(10_000, () => checkRateLimit(env, "a", "login", CONFIG)));
+  const allowed = results.filter((result) => result.allowed).map(({ remaining }) => remaining);
+  assert.deepEqual(allowed.sort((a, b) => a - b), times(100, (index) => index));
+  assert.ok(results.every(({ allowed, retryAfter, counted }) => counted === undefined && (allowed || retryAfter > 0)));
+});
+
+test("checks of one turn of the event loop go together, and each gets its own result or error", async (t) => {
+  const node = await checkingNode(t, ({ identifier }) => {
+    return identifier === "7" ? { status: 400, code: "no_policy" } : { ...ALLOWED, remaining: Number(identifier) };
+  });
+  const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  // Each in a callback of its own, as the requests of different users are.
+  const check = (index) => new Promise(setImmediate).then(() => checkRateLimit(env, `${index}`, "api"));
+  const ends = await Promise.allSettled(times(2_500, check));
+  assert.deepEqual(ends.map(({ value, reason }) => value?.remaining ?? reason.code), times(2_500, (at) => (at === 7 ? "no_policy" : at)));
+  assert.deepEqual(sizesOf(node).sort(), [1_000, 1_000, 500]);
+  assert.equal(new Set(node.requests.map(({ headers }) => headers["idempotency-key"])).size, 3);
+});
+
+test("four batches are in flight, and meanwhile the next one fills", async (t) => {
+  const held = [];
+  const node = await checkingNode(t, () => (node.requests.length > 4 ? ALLOWED : new Promise((resolve) => held.push(resolve))));
+  const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  const checks = [];
+  for (let turn = 0; turn < 10; turn++) {
+    checks.push(checkRateLimit(env, "a", "api", CONFIG));
+    await new Promise(setImmediate);
+  }
+  await waitFor("four are in flight", () => held.length === 4);
+  for (const resolve of held) resolve(ALLOWED);
+  await Promise.all(checks);
+  assert.deepEqual(sizesOf(node), [1, 1, 1, 1, 6]);
+});
+
+test("batches stay within the bytes of a body", async (t) => {
+  const node = await checkingNode(t, () => ALLOWED);
+  const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  await Promise.all(times(1_500, (index) => checkRateLimit(env, `${index}`.padEnd(170, "€"), "€".repeat(170), CONFIG)));
+  for (const { body } of node.requests) assert.ok(Buffer.byteLength(body) <= 2 ** 20);
+});
+
+test("single requests wait while 64 are in flight, and a signal ends the wait", async (t) => {
+  const held = [];
+  const node = await fakeNode(t, (_, response) => (held.length < 64 ? held.push(response) : json(response, 200, ALLOWED)));
+  const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  const charges = times(70, () => chargeRateLimit(env, "a", "api", CONFIG));
+  const abort = new AbortController();
+  const aborted = env.RATE_LIMITER.getByName("a").fetch("https://any/aborted", { signal: abort.signal });
+  await waitFor("64 are in flight", () => held.length === 64);
+  abort.abort(new RangeError("mine"));
+  await assert.rejects(aborted, { name: "RangeError", message: "mine" });
+  assert.equal(node.requests.length, 64);
+  for (const response of held) json(response, 200, ALLOWED);
+  await Promise.all(charges);
+  assert.equal(node.requests.length, 70);
+});
+
+test("requests go from node to node until the leader answers, and then stay there", async (t) => {
+  stopClock(t);
+  let leader = 2;
+  const asked = [];
+  const nodes = await Promise.all(times(3, (index) => fakeNode(t, (_, response) => {
+    asked.push(index);
+    allow(response, index === leader ? { "Tallykeep-Leader": "true" } : {});
+  })));
+  const env = durableObjects({ endpoints: nodes.map(({ endpoint }) => endpoint) });
+  for (leader of [2, 2, 2, 2, 1, 1, 1, 1]) await checkRateLimit(env, "a", "api", CONFIG);
+  assert.deepEqual(asked, [0, 1, 2, 2, 2, 0, 1, 1]);
+});
+
+test("a node that has failed is asked last for 5 s", async (t) => {
+  const pass = stopClock(t);
+  const broken = await fakeNode(t, (request) => request.socket.destroy());
+  const node = await checkingNode(t, () => ALLOWED);
+  const env = durableObjects({ endpoints: [broken.endpoint, node.endpoint] });
+  for (const [durationMs, requests] of [[0, 1], [0, 1], [4_999, 1], [1, 2]]) {
+    pass(durationMs);
+    assert.deepEqual(await checkRateLimit(env, "a", "api", CONFIG), ALLOWED);
+    assert.equal(broken.requests.length, requests);
+  }
+});
+
+test("after 200 ms the next node is asked too, with the same key, and the overtaken one is then asked last", async (t) => {
+  const pass = stopClock(t);
+  const slow = await fakeNode(t, () => pass(200));
+  const node = await checkingNode(t, () => ALLOWED);
+  const env = durableObjects({ endpoints: [slow.endpoint, node.endpoint] });
+  for (let call = 0; call < 3; call++) assert.deepEqual(await checkRateLimit(env, "a", "api", CONFIG), ALLOWED);
+  const sent = ({ headers, body }) => [headers["idempotency-key"], body];
+  assert.deepEqual(slow.requests.map(sent), [sent(node.requests[0])]);
+});
+
+test("no attempt is given up before the deadline", async (t) => {
+  const silent = await Promise.all(times(2, () => fakeNode(t, () => {})));
+  const slow = await checkingNode(t, async () => {
+    await waitFor("the others were asked", () => silent.every(({ requests }) => requests.length === 1));
+    return ALLOWED;
+  });
+  const env = durableObjects({ endpoints: [slow, ...silent].map(({ endpoint }) => endpoint), timeoutMs: 60_000 });
+  assert.deepEqual(await checkRateLimit(env, "a", "api", CONFIG), ALLOWED);
+  assert.equal(slow.requests.length, 1);
+});
+
+test("a query is asked of a second node only after 2 s", async (t) => {
+  const slow = await fakeNode(t, () => {});
+  const node = await fakeNode(t, (_, response) => json(response, 200, { entries: [] }));
+  const beganMs = performance.now();
+  await queryAudit(durableObjects({ endpoints: [slow.endpoint, node.endpoint], timeoutMs: 60_000 }));
+  assert.ok(performance.now() - beganMs >= 2_000);
+});
+
+test("connections are kept, and one that the node has closed is no failure of a check", async (t) => {
+  const lines = errorLines(t);
+  for (const options of [{}, { fetch }]) {
+    let isClosing = false;
+    const ports = new Set();
+    const node = await fakeNode(t, (request, response) => {
+      // As if it had closed an idle connection while the request was on its way.
+      if (isClosing && ports.has(request.socket.remotePort)) return request.socket.destroy();
+      ports.add(request.socket.remotePort);
+      allow(response);
+    });
+    const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000, ...options });
+    for (let call = 0; call < 20; call++) await checkRateLimit(env, "a", "api", CONFIG);
+    assert.ok(ports.size <= 2, `${ports.size} connections`);
+    isClosing = true;
+    assert.deepEqual(await checkRateLimit(env, "a", "api", CONFIG), ALLOWED);
+    assert.ok(node.requests.length > 21);
+  }
+  assert.deepEqual(lines(), []);
+});
+
+test("neither an idle connection nor a timer keeps a program alive", async (t) => {
+  const node = await checkingNode(t, () => ALLOWED);
+  const program = `
+    import { checkRateLimit, durableObjects } from "tallykeep-client";
+    const env = durableObjects({ endpoints: [process.argv[1]], timeoutMs: 600_000 });
+    await checkRateLimit(env, "a", "api");
+    await new Promise(setImmediate);
+    await new Promise(setImmediate);
+    console.log(process.getActiveResourcesInfo().filter((name) => /TCP|Timeout/.test(name)).join());`;
+  const cwd = fileURLToPath(new URL("..", import.meta.url));
+  const { stdout } = await promisify(execFile)(process.execPath, ["--input-type=module", "-e", program, node.endpoint], { cwd });
+  assert.equal(stdout, "\n");
+});
+
+test("an answer that has come while the program was busy is not late", async (t) => {
+  // A node in a separate thread, which answers while this thread is blocked.
+  const node = new Worker(
+    `const { parentPort } = require("node:worker_threads");
+     const server = require("node:http").createServer((request, response) => {
+       parentPort.postMessage("asked");
+       setTimeout(() => response.end(${JSON.stringify(JSON.stringify({ results: [{ status: 200, ...ALLOWED }] }))}), 50);
+     });
+     server.listen(0, "127.0.0.1", () => parentPort.postMessage(server.address().port));`,
+    { eval: true },
+  );
+  t.after(() => node.terminate());
+  const [port] = await once(node, "message");
+  const env = durableObjects({ endpoints: [`http://127.0.0.1:${port}`], timeoutMs: 2_000 });
+  const call = checkRateLimit(env, "a", "api", CONFIG);
+  await once(node, "message");
+  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 2_500);
+  assert.deepEqual(await call, ALLOWED);
+});

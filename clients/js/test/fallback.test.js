@@ -1,0 +1,230 @@
+/** Checks for which no decision arrives. vectors.test.js has the arithmetic of the count in the process. */
+
+import assert from "node:assert/strict";
+import test from "node:test";
+import v8 from "node:v8";
+import vm from "node:vm";
+
+import {
+  checkRateLimit, checkRateLimits, durableObjects, rateLimitBinding, Reservation, reserveRateLimit, resetRateLimit,
+} from "tallykeep-client";
+
+import { stopClock } from "./support/clock.js";
+import { startCluster } from "./support/cluster.js";
+import { errorLines } from "./support/console.js";
+import { ALLOWED, checkingNode, deadEndpoint, fakeNode, json, problem } from "./support/fake.js";
+import { waitFor } from "./support/wait.js";
+
+const CONFIG = { requests: 2, windowMs: 600_000 };
+const times = (length, call) => Array.from({ length }, (_, index) => call(index));
+
+/** How many of `count` calls at once are allowed. */
+async function passing(count, call) {
+  return (await Promise.all(times(count, call))).filter(({ allowed }) => allowed).length;
+}
+
+async function deadEnv(t, options) {
+  errorLines(t);
+  return durableObjects({ endpoints: [await deadEndpoint()], ...options });
+}
+
+const failing = (status, code) => (_, response) => problem(response, status, code, { "Retry-After": "9" });
+const CAUSES = {
+  silence: () => {},
+  "a broken connection": (request) => request.socket.destroy(),
+  overload: failing(503, "overloaded"),
+  "a bug": failing(500, "internal"),
+  "the token's rate": failing(429, "token_rate_limited"),
+  "a full quota": failing(507, "objects_full"),
+  "too many keys": failing(507, "idempotency_keys_full"),
+  "a body that came late": failing(400, "slow_body"),
+  "a proxy's error": (_, response) => response.writeHead(502).end("<h1>"),
+  "a proxy's own limit": (_, response) => response.writeHead(429).end("<h1>"),
+};
+
+for (const [cause, answer] of Object.entries(CAUSES)) {
+  test(`after ${cause}, the option fallback decides`, async (t) => {
+    errorLines(t);
+    const { endpoint } = await fakeNode(t, answer);
+    const check = (type) => ({ identifier: "a", type, config: CONFIG });
+    const calls = [
+      (env) => checkRateLimit(env, "a", "one", CONFIG),
+      (env) => checkRateLimits(env, [check("together")]),
+      (env) => reserveRateLimit(env, check("reserved")),
+    ];
+    const all = [[undefined, 2], ["allow", 5], ["refuse", 0]].flatMap(([fallback, wanted]) => calls.map(async (call) => {
+      const env = durableObjects({ endpoints: [endpoint], fallback, timeoutMs: 200 });
+      const results = await Promise.all(times(5, () => call(env)));
+      assert.equal(results.filter(({ allowed }) => allowed).length, wanted);
+      assert.ok(results.every(({ allowed, retryAfter, counted }) => counted === false && (allowed || retryAfter >= 1)));
+    }));
+    await Promise.all(all);
+  });
+}
+
+test("a quota that is full for one identifier leaves the others to the cluster", async (t) => {
+  errorLines(t);
+  const node = await checkingNode(t, ({ identifier }) => (identifier === "new" ? { status: 507, code: "objects_full" } : ALLOWED));
+  const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  assert.equal(await passing(5, () => checkRateLimit(env, "new", "api", CONFIG)), 2);
+  assert.deepEqual(await checkRateLimit(env, "old", "api", CONFIG), ALLOWED);
+});
+
+test("calls beyond 100 waiting batches are counted in the process", async (t) => {
+  errorLines(t);
+  const node = await checkingNode(t, () => ({ ...ALLOWED, allowed: false }));
+  const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 120_000 });
+  const results = await Promise.all(times(100_005, () => checkRateLimit(env, "a", "api", CONFIG)));
+  assert.deepEqual(results.filter(({ counted }) => counted === false).map(({ allowed }) => allowed), [true, true, false, false, false]);
+});
+
+test("checks that a stall of the program has made late are counted in the process, and begin no outage", async (t) => {
+  errorLines(t);
+  const node = await checkingNode(t, () => ALLOWED);
+  const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  const passed = passing(5, () => checkRateLimit(env, "a", "api", CONFIG));
+  stopClock(t)(60_001);
+  assert.equal(await passed, 2);
+  assert.deepEqual(await checkRateLimit(env, "a", "api", CONFIG), ALLOWED);
+});
+
+test("in a known outage checks return at once, one probe is in flight, and its decision ends the outage", async (t) => {
+  const lines = errorLines(t);
+  const pass = stopClock(t);
+  const probes = [];
+  const allow = (response) => json(response, 200, { results: [{ status: 200, ...ALLOWED }] });
+  const node = await fakeNode(t, (_, response, body) => {
+    if (JSON.parse(body).checks[0].cost === 0) probes.push(response);
+    else if (probes.length === 0) problem(response, 503, "no_leader", { "Retry-After": "99" });
+    else allow(response);
+  });
+  const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  const check = () => checkRateLimit(env, "a", "login", CONFIG);
+  const why = `tallykeep at ${node.endpoint} answered 503: detail of no_leader`;
+  for (let call = 0; call < 100; call++) assert.equal((await check()).counted, false);
+  assert.deepEqual(lines(), [`tallykeep: a check got no decision: ${why}`]);
+  await waitFor("the probe has arrived", () => probes.length === 1);
+  // More than 5 s, but the probe is still in flight.
+  pass(10_000);
+  for (let call = 0; call < 100; call++) assert.equal((await check()).counted, false);
+  assert.deepEqual(lines().slice(1), [`tallykeep: 100 checks got no decision: ${why}`]);
+  assert.equal(node.requests.length, 2);
+  allow(probes[0]);
+  await waitFor("the cluster decides again", async () => (await check()).counted !== false);
+  assert.equal(probes.length, 1);
+});
+
+test("a policy, an exception, a block and a shadow policy apply as the cluster has told them", async (t) => {
+  errorLines(t);
+  const cluster = await startCluster(t);
+  const admin = async (method, path, body) => {
+    const init = { method, headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) };
+    const answer = await fetch(`${cluster.endpoints[0]}/admin/policies/${path}`, init);
+    assert.ok(answer.ok, await answer.text());
+  };
+  const limitOf = (requests) => ({ limits: { requests, windowMs: 600_000 } });
+  await admin("PUT", "api", limitOf(2));
+  await admin("PUT", "new", { ...limitOf(1), shadow: true });
+  await admin("PUT", "api/identifiers/gold", limitOf(5));
+  await admin("PUT", "api/identifiers/former", limitOf(5));
+  await admin("PUT", "api/identifiers/trial", { ...limitOf(6), expiresTime: Date.now() + 3_600_000 });
+  await admin("PUT", "api/identifiers/evil", { blocked: true });
+  const [env, strict] = [{ fallbackLimit: { requests: 3, window: 600_000 } }, {}].map((options) => {
+    return durableObjects({ endpoints: cluster.endpoints, timeoutMs: 60_000, ...options });
+  });
+  for (const identifier of ["gold", "former", "evil"]) await checkRateLimit(env, identifier, "api");
+  await reserveRateLimit(env, { identifier: "trial", type: "api" });
+  await checkRateLimit(env, "a", "new");
+  await admin("DELETE", "api/identifiers/former");
+  await checkRateLimit(env, "former", "api");
+  await cluster.signal(1, "SIGKILL");
+
+  const passed = (identifier, type, of = env) => passing(10, () => checkRateLimit(of, identifier, type));
+  const identifiers = ["anybody", "gold", "former", "evil", "trial"];
+  assert.deepEqual(await Promise.all(identifiers.map((identifier) => passed(identifier, "api"))), [2, 5, 2, 0, 6]);
+  assert.deepEqual([await passed("a", "new"), await passed("a", "unknown"), await passed("a", "unknown", strict)], [10, 3, 0]);
+  const laterMs = Date.now() + 7_200_000;
+  t.mock.method(Date, "now", () => laterMs);
+  assert.equal(await passed("trial", "api"), 2);
+});
+
+test("checks together are counted in all, or in none, also if they have the same identifier", async (t) => {
+  const env = await deadEnv(t);
+  const user = { identifier: "user", type: "api", config: CONFIG };
+  const company = { identifier: "company", type: "api", config: { ...CONFIG, requests: 3 } };
+  const left = async (checks) => (await checkRateLimits(env, checks)).results.map(({ allowed, remaining }) => [allowed, remaining]);
+  assert.deepEqual(await left([user, company]), [[true, 1], [true, 2]]);
+  assert.deepEqual(await left([company, user, user]), [[true, 2], [true, 1], [false, 1]]);
+  assert.equal((await checkRateLimit(env, "company", "api", company.config)).remaining, 1);
+});
+
+test("settling a reservation corrects the count in the process, once", async (t) => {
+  const env = await deadEnv(t);
+  for (const algorithm of ["fixed-window", "token-bucket"]) {
+    const tokens = { requests: 100, windowMs: 30_000_000_000, algorithm, name: "tokens" };
+    const config = [{ requests: 1, algorithm: "concurrency" }, tokens];
+    const reserve = () => reserveRateLimit(env, { identifier: "a", type: algorithm, config, cost: 30 }, { ttlMs: 600_000 });
+    const left = async () => (await checkRateLimit(env, "a", algorithm, tokens, 0)).remaining;
+    const { reservation } = await reserve();
+    assert.deepEqual([(await reserve()).reservation, await left()], [undefined, 70]);
+    await reservation.extend(1_000);
+    for (const _ of [1, 2]) await reservation.commit({ tokens: 10 });
+    await new Reservation(env, reservation.id).release();
+    assert.equal(await left(), 90);
+    await (await reserve()).reservation.release();
+    assert.equal(await left(), 90);
+    await (await reserve()).reservation.commit(80);
+    assert.equal(await left(), 10);
+  }
+});
+
+test("a release in a later window gives nothing back there", async (t) => {
+  const env = await deadEnv(t);
+  const { reservation } = await reserveRateLimit(env, { identifier: "a", type: "api", config: CONFIG });
+  const laterMs = Date.now() + CONFIG.windowMs;
+  t.mock.method(Date, "now", () => laterMs);
+  assert.equal(await passing(3, () => checkRateLimit(env, "a", "api", CONFIG)), 2);
+  await reservation.release();
+  assert.equal(await passing(3, () => checkRateLimit(env, "a", "api", CONFIG)), 0);
+});
+
+test("a reset deletes the count in the process, and still fails", async (t) => {
+  const env = await deadEnv(t);
+  for (const _ of [1, 2]) {
+    assert.equal(await passing(3, () => checkRateLimit(env, "a", "api", CONFIG)), 2);
+    await assert.rejects(resetRateLimit(env, "a", "api"), { name: "TallykeepError" });
+  }
+});
+
+test("Cloudflare's rate limiting binding has the fallback too", async (t) => {
+  const { RATE_LIMITER } = await deadEnv(t);
+  const limiter = rateLimitBinding(RATE_LIMITER, { namespaceId: "1001", simple: { limit: 1, period: 600 } });
+  assert.deepEqual([await limiter.limit({ key: "a" }), await limiter.limit({ key: "a" })], [{ success: true }, { success: false }]);
+});
+
+test("a flood of identifiers takes bounded memory, evicts no count, and gets nobody more than the limit", async (t) => {
+  v8.setFlagsFromString("--expose-gc");
+  const collect = vm.runInNewContext("gc");
+  const env = await deadEnv(t);
+  let nowMs = Date.now();
+  // A mock would record each call.
+  const { now } = Date;
+  Date.now = () => nowMs;
+  t.after(() => (Date.now = now));
+  const passed = (identifier) => passing(3, () => checkRateLimit(env, identifier, "api", CONFIG));
+  const flood = async (name, count, config) => {
+    for (let index = 0; index < count; index++) await checkRateLimit(env, `${name}${index}`, "flood", config);
+    collect();
+    return process.memoryUsage().heapUsed;
+  };
+  assert.equal(await passed("early"), 2);
+  const short = { requests: 1, windowMs: 60_000 };
+  const fullBytes = await flood("a", 150_000, short);
+  // Without a bound, these would take over 10 MB.
+  assert.ok((await flood("b", 100_000, short)) - fullBytes < 3_000_000);
+  assert.deepEqual([await passed("early"), await passed("late")], [0, 2]);
+  // The flood's counts end, and there is room again.
+  nowMs += short.windowMs;
+  assert.deepEqual([await passed("early"), await passed("late")], [0, 0]);
+  assert.equal(await passing(50_000, (index) => checkRateLimit(env, `c${index}`, "flood", short)), 50_000);
+});

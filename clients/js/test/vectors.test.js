@@ -1,0 +1,103 @@
+/** The cases on which the server and all clients must agree: tests/vectors.json of the repository. */
+
+import assert from "node:assert/strict";
+import { readFile } from "node:fs/promises";
+import test from "node:test";
+
+import { checkRateLimit, durableObjects, logAudit, networkOf, queryAudit } from "tallykeep-client";
+
+import { retryAfterMs } from "../dist/retry-after.js";
+import { startCluster } from "./support/cluster.js";
+import { errorLines } from "./support/console.js";
+import { ALLOWED, checkingNode, deadEndpoint, fakeNode, json } from "./support/fake.js";
+
+/** The values that the file only describes. */
+const EXPANSIONS = {
+  $text: (parts) => parts.map((part) => {
+    if (typeof part === "number") return String.fromCharCode(part);
+    return Array.isArray(part) ? part[0].repeat(part[1]) : part;
+  }).join(""),
+  $array: ([value, length]) => Array(length).fill(value),
+  $object: ([value, length]) => Object.fromEntries(Array.from({ length }, (_, at) => [`m${`${at}`.padStart(6, "0")}`, value])),
+  $number: Number,
+};
+const vectors = JSON.parse(await readFile(new URL("../../../tests/vectors.json", import.meta.url), "utf8"), (_, value) => {
+  const [name] = Object.keys(value ?? {});
+  return name?.startsWith("$") ? EXPANSIONS[name](value[name]) : value;
+});
+
+test("every part of the file has a test here", () => {
+  const parts = ["about", "names", "stored_entries", "shortened_entries", "networks", "retry_after", "costs", "fallback"];
+  assert.deepEqual(Object.keys(vectors), parts);
+});
+
+test("names", async (t) => {
+  const node = await checkingNode(t, () => ALLOWED);
+  const env = durableObjects({ endpoints: [node.endpoint] });
+  for (const { text, identifier } of vectors.names.cases) {
+    await checkRateLimit(env, text, "login");
+    assert.equal(JSON.parse(node.requests.at(-1).body).checks[0].identifier, identifier);
+  }
+});
+
+test("stored entries", async (t) => {
+  const env = durableObjects({ endpoints: (await startCluster(t)).endpoints, timeoutMs: 60_000 });
+  const { cases } = vectors.stored_entries;
+  const results = await Promise.all(cases.map(({ sent }) => logAudit(env, sent)));
+  const { entries } = await queryAudit(env);
+  for (const [index, { name, stored }] of cases.entries()) {
+    const { id, timestamp, ...found } = entries.find(({ id }) => id === results[index].id);
+    assert.deepEqual(found, stored, name);
+  }
+});
+
+test("shortened entries", async (t) => {
+  const node = await fakeNode(t, (_, response) => json(response, 200, { results: [{ status: 200, id: "a" }] }));
+  const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  for (const { name, entry, sent } of vectors.shortened_entries.cases) {
+    await logAudit(env, entry);
+    assert.deepEqual(JSON.parse(node.requests.at(-1).body), { entries: [sent] }, name);
+  }
+});
+
+test("networks", () => {
+  for (const { network, addresses } of vectors.networks.cases) {
+    for (const address of addresses) assert.equal(networkOf(address), network, address);
+  }
+});
+
+test("Retry-After", () => {
+  const { now_ms, cases } = vectors.retry_after;
+  for (const { header, wait_ms } of cases) assert.equal(retryAfterMs(header, now_ms) ?? null, wait_ms, header);
+});
+
+test("costs", async (t) => {
+  errorLines(t);
+  const { limit, cases } = vectors.costs;
+  const [live, dead] = [(await startCluster(t)).endpoints, [await deadEndpoint()]];
+  for (const [endpoints, fallback] of [[live, "refuse"], [dead, "local"], [dead, "allow"]]) {
+    const env = durableObjects({ endpoints, fallback, timeoutMs: 60_000 });
+    for (const [index, { cost, counts }] of cases.entries()) {
+      const what = `${fallback}: ${JSON.stringify(cost)}`;
+      assert.equal((await checkRateLimit(env, `${index}`, "api", limit, cost)).allowed, counts !== null, what);
+      const { remaining } = await checkRateLimit(env, `${index}`, "api", limit, 0);
+      if (fallback !== "allow") assert.equal(remaining, limit.requests - (counts ?? 0), what);
+    }
+  }
+});
+
+for (const { name, limits, steps } of vectors.fallback.cases) {
+  test(`fallback: ${name}`, async (t) => {
+    errorLines(t);
+    const env = durableObjects({ endpoints: [await deadEndpoint()] });
+    const startMs = 1_800_000_000_000;
+    for (const step of steps) {
+      t.mock.method(Date, "now", () => startMs + step.time_ms);
+      const result = await checkRateLimit(env, step.identifier, "api", step.limits ?? limits, step.cost);
+      Date.now.mock.restore();
+      const { allowed, remaining, resetTime, retryAfter = null, counted } = result;
+      const state = "remaining" in step ? { remaining, reset_ms: resetTime - startMs, retry_after_s: retryAfter } : {};
+      assert.deepEqual({ ...step, allowed, ...state, counted }, { ...step, counted: false });
+    }
+  });
+}
