@@ -82,6 +82,7 @@ export const RULES = [
   // Beside the answer.
   further(at(ALL, "`Date` header"), "date"),
   further(at(ALL, "`X-Request-Id` header"), "x-request-id", /^[0-9a-f]{32}$/),
+  further(at(ALL, "`Tallykeep-Leader` header"), "tallykeep-leader", /^true$/),
   further(at(CHECK, "headers"), "x-ratelimit-limit", /^\d+$/),
   further(at(CHECK, "`Retry-After` on a 429"), "retry-after", /^as retryAfter$/),
   further(at(EXPORT, "`Content-Disposition`"), "content-disposition", /^attachment; filename="audit-log\.(json|ndjson)"$/),

@@ -127,8 +127,8 @@ test("a policy, an exception, a block and a shadow policy apply as the cluster h
   await admin("PUT", "new", { ...limitOf(1), shadow: true });
   await admin("PUT", "api/identifiers/gold", limitOf(5));
   await admin("PUT", "api/identifiers/former", limitOf(5));
-  await admin("PUT", "api/identifiers/trial", { ...limitOf(6), expiresTime: Date.now() + 3_600_000 });
-  await admin("PUT", "api/identifiers/evil", { blocked: true });
+  await admin("PUT", "api/identifiers/trial", { ...limitOf(6), until: Date.now() + 3_600_000 });
+  await admin("PUT", "api/identifiers/evil", { blocked: true, until: Date.now() + 3_600_000 });
   const [env, strict] = [{ fallbackLimit: { requests: 3, window: 600_000 } }, {}].map((options) => {
     return durableObjects({ endpoints: cluster.endpoints, timeoutMs: 60_000, ...options });
   });
