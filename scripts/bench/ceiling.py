@@ -13,17 +13,15 @@ import signal
 import statistics
 import sys
 import tempfile
-import urllib.request
 from pathlib import Path
 
-import alone
 import load
 import machine
 import report
-from decade import say
-from nodes import PORTS, Nodes
+import run
+from nodes import NODES, Nodes
 from processes import Failure, cpu_seconds
-from tallykeep import NODES
+from run import ROOT, say
 
 BEGIN = "<!-- scripts/bench.sh --ceiling writes from here -->"
 END = "<!-- to here: ceiling -->"
@@ -35,11 +33,9 @@ SIZES = (3, 5, 7)
 
 
 def main():
-    options = alone.arguments("ceiling").parse_args()
+    options = run.arguments().parse_args()
     # The finally clauses below end what was started.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    if not alone.are_free(PORTS):
-        return 1
     options.output.mkdir(parents=True, exist_ok=True)
     started = datetime.datetime.now(datetime.timezone.utc)
     # Beside the build and not in /tmp, which may be memory: a sync has to reach a disk.
@@ -59,10 +55,9 @@ def main():
     figures = {name: statistics.median(one[name] for one in rounds) for name in rounds[0]}
     text = tables(figures)
     print(text)
-    if options.document is not None:
+    if options.write:
         section = report.section(started, described, options, text)
-        report.write(options.document, section, BEGIN, END)
-        say(f"Written to {options.document}.")
+        report.write(ROOT / "docs/performance.md", section, BEGIN, END)
     say(f"All figures: {raw}")
     return 0
 
@@ -109,9 +104,9 @@ def _loaded(nodes, targets, leader, options):
     load.warm_up(wanted, options.warm_up)
     running = [node for node in NODES if nodes.pids(node)]
     before = {node: cpu_seconds(nodes.pids(node)) for node in running}
-    metrics = _metrics(leader)
-    row = load.measure(wanted, options.seconds, "tallykeep", nodes.pids(), 0)
-    metrics = {name: value - metrics[name] for name, value in _metrics(leader).items()}
+    metrics = _metrics(nodes, leader)
+    row = load.measure(wanted, options.seconds, nodes.pids(), 0)
+    metrics = {name: value - metrics[name] for name, value in _metrics(nodes, leader).items()}
     found = {
         node: (cpu_seconds(nodes.pids(node)) - spent) * 1e6 / row.requests
         for node, spent in before.items()
@@ -123,14 +118,13 @@ def _loaded(nodes, targets, leader, options):
         "checks": row.requests / entries,
         "entry": metrics["tallykeep_batch_seconds_sum"] * 1e6 / entries,
         "rate": row.rate,
-        "load": row.generator_cpu_per_1000_s * 1000,
+        "load": row.load_cpu_us,
     }
 
 
-def _metrics(node):
+def _metrics(nodes, node):
     """The metrics without labels of a node."""
-    with urllib.request.urlopen(f"http://{NODES[node]}/metrics", timeout=10) as answer:
-        text = answer.read().decode()
+    text = nodes.get(node, "/metrics")
     return {name: float(value) for name, value in re.findall(r"(?m)^(\w+) (\S+)$", text)}
 
 

@@ -13,11 +13,10 @@ import fill
 from fakeclock import FakeClock
 from fill import TYPE, TYPES
 from generate import CONNECTIONS, Generator
-from nodes import Nodes
-from peers import address
-from processes import Failure, Servers, listens, wait_until
+from nodes import NODES, Nodes
+from processes import Failure, Servers, free_address, listens, wait_until
 from reading import Connection, Watch, download, follow_clocks, percentile, query
-from tallykeep import NODES
+from run import say
 
 DAYS = 30
 HOURS = 24
@@ -46,17 +45,12 @@ PIECES_A_ROUND = 6
 PIECES_MAX = 300
 # The yardstick of an export: this much of the same bytes, as a file.
 FILE_BYTES_MAX = 1024**3
-YARDSTICK_PORT = 7201
 START_TIMEOUT_S = 30
 # How far the clock jumps in the control of what a jump costs by itself.
 CONTROL_JUMP_S = 2 * HOUR_S
 EXPIRY_TIMEOUT_S = 120
 
 MIB = 1024**2
-
-
-def say(text):
-    print(text, file=sys.stderr, flush=True)
 
 
 class Decade:
@@ -249,10 +243,10 @@ class Decade:
         with open(file, "wb") as kept:
             download(NODES[node], path, kept, min(total, FILE_BYTES_MAX))
         servers = Servers(self.folder)
-        listens_at = address(YARDSTICK_PORT)
+        listens_at = free_address()
         try:
             servers.spawn("echo", [self.options.echo, listens_at, file])
-            servers.wait_until(lambda: listens(YARDSTICK_PORT), START_TIMEOUT_S, "echo listens")
+            servers.wait_until(lambda: listens(listens_at), START_TIMEOUT_S, "echo listens")
             yardsticks = []
             # Here too, the first is not counted.
             for _ in range(self._repeats() + 1):

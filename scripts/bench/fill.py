@@ -6,9 +6,9 @@ import string
 import time
 
 from generate import PREFIX, WINDOW_MS
+from nodes import NODES
 from processes import Failure
 from reading import Connection
-from tallykeep import NODES
 
 # Types of entries, as `tallykeep bench` names and numbers them.
 TYPES, TYPE = 20, "bench-{}"

@@ -6,8 +6,8 @@ import os
 import subprocess
 import time
 
+from nodes import NODES
 from processes import Failure, cpu_seconds, machine_cpu_seconds, own_cpu_seconds
-from tallykeep import NODES
 
 CONNECTIONS = 256
 # Begins all identifiers, so that each load meets those that were filled.

@@ -1,19 +1,25 @@
-"""Load: one run of wrk, or of our own generator for the peers that do not speak HTTP, as a row."""
+"""Load: one run of an application, of wrk or of valkey-benchmark, as a row."""
 
+import csv
 import dataclasses
 import json
 import os
+import re
+import select
 import subprocess
+import uuid
 from collections.abc import Callable
 from pathlib import Path
 
 from processes import Failure, cpu_seconds, machine_cpu_seconds, own_cpu_seconds
+from run import ROOT
 
 IDENTIFIERS = 10_000
 # The guide's window.
 WINDOW_MS = 60_000
-# What a generator may take beyond its time: connecting, making its requests, reporting.
-GRACE_S = 30
+BATCH_CHECKS = 100
+# What a generator may take beyond its time: connecting, late answers, reporting.
+GRACE_S = 50
 # wrk drops latencies beyond its timeout. Longer than a node takes to give up on a request.
 WRK_TIMEOUT_S = 20
 WRK_SCRIPT = Path(__file__).with_name("wrk.lua")
@@ -22,106 +28,124 @@ REFUSED_SHARE = 0.95
 WARM_UPS_MAX = 20
 
 
-def in_words(connections):
-    """A number of connections, as people write it."""
-    return f"{connections} connection{'' if connections == 1 else 's'}"
-
-
 @dataclasses.dataclass
 class Row:
     """What one run of load measured."""
 
-    system: str
-    # What was asked for, in a word or two.
     load: str
-    connections: int
+    callers: int
     round: int
+    # Checks, also if they came in batches; or log entries.
     requests: int
+    # Those of them that were answered after `seconds`. The last WAITAOF of a run may take a second.
+    late: int
     seconds: float
     p50_ms: float
     p99_ms: float
-    max_ms: float
-    # User and system time of all of the system's processes, in seconds per 1,000 requests.
-    cpu_per_1000_s: float
-    # The same of the load generator.
-    generator_cpu_per_1000_s: float
+    # User and system time for one of the requests: of all servers, and of what made the load.
+    servers_cpu_us: float
+    load_cpu_us: float
     # What else ran or was held back on the machine meanwhile, as a part of all its cores' time.
     others_share: float
-    # Transactions that met a conflict and were tried again.
-    retries: int = 0
 
     @property
     def rate(self):
         """Requests a second."""
-        return self.requests / self.seconds
+        return (self.requests - self.late) / self.seconds
 
 
 @dataclasses.dataclass(frozen=True)
 class Load:
     """What is sent, by which program, to whom."""
 
-    # As it stands in the tables; the first word is its kind.
+    # As it stands in the tables.
     name: str
-    connections: int
-    # Given a duration in seconds, whether to verify each answer, and the connections: a command
-    # and what it needs in its environment. It prints a line of JSON last.
-    command: Callable
+    callers: int
+    # Takes a duration in seconds, whether to verify each answer even if that is expensive, and the
+    # callers. Gives `requests`, `seconds`, `p50_us` and `p99_us`; perhaps how many were `refused` or
+    # `late`; and `cpu_s` if a process that goes on makes the load. Fails if an answer is wrong.
+    run: Callable
     # Whether nearly all requests are to be refused.
     refused: bool = False
 
     def __str__(self):
-        return f"{self.name}, {in_words(self.connections)}"
+        return f"{self.name}, {self.callers} at a time"
 
-    @property
-    def kind(self):
-        """check, limits, reserve, refused or log."""
-        return self.name.split()[0]
+
+class Application:
+    """A process of benches/application.*, which verifies each answer."""
+
+    def __init__(self, command, environment):
+        self.process = subprocess.Popen(
+            command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0
+        )
+
+    def run(self, seconds, _verify, callers):
+        """A run of `Load`."""
+        turn = json.dumps({"callers": callers, "seconds": seconds})
+        self.process.stdin.write(f"{turn}\n".encode())
+        if not select.select([self.process.stdout], [], [], seconds + GRACE_S)[0]:
+            raise Failure("the application did not answer in time")
+        if not (line := self.process.stdout.readline()):
+            raise Failure("the application has ended; its error is above")
+        return json.loads(line)
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait()
 
 
 def wrk(nodes, load, identifiers=IDENTIFIERS, window_ms=WINDOW_MS):
-    """A command of `Load` for wrk, which loads each of `nodes` ("host:port") with a thread of its
-    own. One node is loaded by three threads too, so that all systems meet the same generator."""
+    """A run of `Load` by wrk, which loads each of `nodes` ("host:port") with a thread of its own.
+    One node is loaded by three threads too, so that all systems meet the same generator."""
 
-    def command(seconds, verify, connections):
-        # A thread has a third of the connections, rounded down; wrk insists on one for each.
-        threads = min(3, connections)
-        arguments = [
-            "wrk",
-            f"--threads={threads}",
-            f"--connections={connections}",
-            f"--duration={seconds}s",
-            f"--timeout={WRK_TIMEOUT_S}s",
-            f"--script={WRK_SCRIPT}",
-            f"http://{nodes[0]}",
-        ]
+    def run(seconds, verify, callers):
+        # A thread has a third of the connections, rounded down.
+        command = ["wrk", "--threads=3", f"--connections={callers}", f"--duration={seconds}s"]
+        command += [f"--timeout={WRK_TIMEOUT_S}s", f"--script={WRK_SCRIPT}", f"http://{nodes[0]}"]
         environment = {
             "BENCH_NODES": ",".join(nodes),
             "BENCH_LOAD": load,
             "BENCH_IDENTIFIERS": str(identifiers),
             "BENCH_WINDOW_MS": str(window_ms),
+            "BENCH_BATCH_CHECKS": str(BATCH_CHECKS),
+            "BENCH_RUN": uuid.uuid4().hex[:24],
             "BENCH_VERIFY": "1" if verify else "0",
         }
-        return arguments, environment
+        report = json.loads(_output(command, seconds, environment)[-1])
+        if report["wrong"] > 0:
+            raise Failure(f"{report['wrong']} wrong answers, for instance: {report['example']}")
+        if report["broken"] > 0:
+            raise Failure(f"{report['broken']} requests broke off or timed out")
+        return report
 
-    return command
+    return run
 
 
-def generator(binary, peer, address, work="check"):
-    """A command of `Load` for our own generator, `benches/peers`, which verifies each answer."""
+def pipelines(valkey, waitaof):
+    """A run of `Load` by valkey-benchmark, which ends at the first error: pipelines of as many
+    checks as a batch has, perhaps with one WAITAOF at the end of each."""
+    script = valkey.ask("SCRIPT", "LOAD", (ROOT / "benches/fixed_window.lua").read_text())
 
-    def command(seconds, _verify, connections):
-        arguments = [
-            binary,
-            peer,
-            f"--work={work}",
-            f"--address={address}",
-            f"--connections={connections}",
-            f"--seconds={seconds}",
-            f"--identifiers={IDENTIFIERS}",
-        ]
-        return [str(argument) for argument in arguments], {}
+    def checks():
+        found = re.search(r"evalsha:calls=(\d+)", valkey.ask("INFO", "commandstats"))
+        return int(found[1]) if found else 0
 
-    return command
+    def run(seconds, _verify, callers):
+        command = ["valkey-benchmark", "-p", valkey.port, "-c", callers, "-r", IDENTIFIERS]
+        command += ["--duration", seconds, "--csv", "--", BATCH_CHECKS]
+        command += ["EVALSHA", script, 1, "user-__rand_int__", 1_000_000_000, WINDOW_MS]
+        command += [";", "WAITAOF", 1, 1, 0] if waitaof else []
+        before = checks()
+        (report,) = csv.DictReader(_output(command, seconds)[-2:])
+        return {
+            "requests": checks() - before,
+            "seconds": seconds,
+            "p50_us": float(report["p50_latency_ms"]) * 1000,
+            "p99_us": float(report["p99_latency_ms"]) * 1000,
+        }
+
+    return run
 
 
 def warm_up(load, seconds):
@@ -129,82 +153,64 @@ def warm_up(load, seconds):
 
     It may take several moments: a slow system gives no answer in the first, and what is to be
     refused has its limit reached here."""
-    where = str(load)
     for _ in range(WARM_UPS_MAX):
-        report = _run(load, seconds, verify=True)
-        answers, wrong = report["answers"], report["wrong"]
-        if wrong > 0:
-            raise Failure(
-                f"{where}: {wrong} wrong answers of {answers}, for instance: {report['example']}"
-            )
-        if answers == 0:
-            continue
-        if not load.refused or _is_refused_share(report["refused"] / answers, 0.005):
+        if _is_as_intended(load, report := _run(load, seconds, verify=True), 0.005):
             return
-    raise Failure(f"{where}: of {answers} answers {report['refused']} were refused")
+    raise Failure(f"{load}: {report}")
 
 
-def _is_refused_share(share, tolerance):
-    return abs(share - REFUSED_SHARE) < tolerance
-
-
-def measure(load, seconds, system, pids, number):
+def measure(load, seconds, pids, number):
     """Runs a load and measures it beside the CPU time of `pids`, in round `number`.
 
     Fails if requests failed, or if more or fewer were refused than should be."""
-    cores = os.cpu_count()
-    servers, (busy, stolen), own = cpu_seconds(pids), machine_cpu_seconds(), own_cpu_seconds()
+    servers, machine, own = cpu_seconds(pids), sum(machine_cpu_seconds()), own_cpu_seconds()
     report = _run(load, seconds, verify=False)
     servers = cpu_seconds(pids) - servers
-    own = own_cpu_seconds() - own
-    busy_now, stolen_now = machine_cpu_seconds()
-    others = busy_now - busy + stolen_now - stolen - servers - own
-
-    requests = report["requests"]
-    where = str(load)
-    if requests == 0:
-        raise Failure(f"{where}: no request was answered")
-    if report["broken"] > 0:
-        raise Failure(f"{where}: {report['broken']} requests broke off or timed out")
-    refused = report["status"] / requests
-    if not _is_refused_share(refused, 0.01) if load.refused else refused > 0:
-        raise Failure(f"{where}: {refused:.2%} of the answers have a status of 400 or more")
+    own = report.get("cpu_s", own_cpu_seconds() - own)
+    others = sum(machine_cpu_seconds()) - machine - servers - own
+    if not _is_as_intended(load, report, 0.01):
+        raise Failure(f"{load}: {report}")
     return Row(
-        system=system,
         load=load.name,
-        connections=load.connections,
+        callers=load.callers,
         round=number,
-        requests=requests,
+        requests=report["requests"],
+        late=report.get("late", 0),
         seconds=report["seconds"],
         p50_ms=report["p50_us"] / 1000,
         p99_ms=report["p99_us"] / 1000,
-        max_ms=report["max_us"] / 1000,
-        cpu_per_1000_s=servers * 1000 / requests,
-        generator_cpu_per_1000_s=own * 1000 / requests,
-        others_share=max(0.0, others / (cores * report["seconds"])),
-        retries=report.get("retries", 0),
+        servers_cpu_us=servers * 1e6 / report["requests"],
+        load_cpu_us=own * 1e6 / report["requests"],
+        others_share=max(0.0, others / (os.cpu_count() * report["seconds"])),
     )
 
 
+def _is_as_intended(load, report, tolerance):
+    if report["requests"] == 0:
+        return False
+    share = report.get("refused", 0) / report["requests"]
+    return abs(share - REFUSED_SHARE) < tolerance if load.refused else share == 0
+
+
 def _run(load, seconds, verify):
-    command, environment = load.command(seconds, verify, load.connections)
-    where = str(load)
     try:
-        done = subprocess.run(
-            command,
-            env=os.environ | environment,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            timeout=seconds + WRK_TIMEOUT_S + GRACE_S,
-            check=False,
-        )
-    except subprocess.TimeoutExpired as error:
-        raise Failure(f"{where}: {command[0]} did not end in time") from error
-    except OSError as error:
-        raise Failure(f"{where}: {command[0]} does not start: {error}") from error
-    lines = done.stdout.strip().splitlines()
-    if done.returncode != 0 or not lines or not lines[-1].startswith("{"):
+        return load.run(seconds, verify, load.callers)
+    except (Failure, OSError, subprocess.TimeoutExpired) as error:
+        raise Failure(f"{load}: {error}") from error
+
+
+def _output(command, seconds, environment=None):
+    """The lines that a generator prints."""
+    done = subprocess.run(
+        [str(part) for part in command],
+        env=os.environ | (environment or {}),
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=seconds + GRACE_S,
+        check=False,
+    )
+    if done.returncode != 0:
         said = (done.stderr.strip() or done.stdout.strip())[-500:]
-        raise Failure(f"{where}: {command[0]} ended with code {done.returncode}: {said}")
-    return json.loads(lines[-1])
+        raise Failure(f"{command[0]} ended with code {done.returncode}: {said}")
+    return done.stdout.strip().splitlines()

@@ -5,32 +5,27 @@ import platform
 import subprocess
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+from processes import Failure
+from run import ROOT
 
 
 def describe(data, options):
     """Pairs of what and which, for people. `data` is the folder on the disk that is measured."""
-    programs = {
-        "redis": ["redis-server", "--version"],
-        "workerd": [options.workerd, "--version"],
-        "etcd": ["etcd", "--version"],
-    }
+    disk = _disk(data)
+    if disk.startswith(("tmpfs", "ramfs")):
+        raise Failure(f"{data} is in memory, where a sync costs nothing: set CARGO_TARGET_DIR")
     found = {
         "processor": f"{os.cpu_count()} cores, {_field('/proc/cpuinfo', 'model name')}",
         "memory": _memory(),
         "kernel": f"{platform.system()} {platform.release()}",
-        "disk": _disk(data),
+        "disk": disk,
         "system": _field("/etc/os-release", "PRETTY_NAME", "=").strip('"'),
-        "tallykeep": f"{_first_line([options.binary, '--version'])}, commit {_commit()}",
-        "load": _first_line(["wrk", "--version"]).partition(" [")[0],
+        "tallykeep": f"{first_line([options.binary, '--version'])}, commit {_commit()}",
     }
-    for name, command in programs.items():
-        if name in options.systems:
-            found[name] = _first_line(command)
     return {what: which for what, which in found.items() if which}
 
 
-def _first_line(command):
+def first_line(command):
     """The first line that a program prints; empty if it is not there."""
     try:
         done = subprocess.run(
@@ -80,13 +75,13 @@ def page_cache():
 
 def _disk(folder):
     """File system and device of a folder."""
-    listed = _first_line(["findmnt", "-n", "-o", "FSTYPE,SOURCE", "-T", folder]).split()
+    listed = first_line(["findmnt", "-n", "-o", "FSTYPE,SOURCE", "-T", folder]).split()
     if len(listed) != 2:
         return ""
     return f"{listed[0]} on {listed[1]}"
 
 
 def _commit():
-    commit = _first_line(["git", "-C", ROOT, "rev-parse", "--short=10", "HEAD"])
-    changed = _first_line(["git", "-C", ROOT, "status", "--porcelain", "--untracked-files=no"])
+    commit = first_line(["git", "-C", ROOT, "rev-parse", "--short=10", "HEAD"])
+    changed = first_line(["git", "-C", ROOT, "status", "--porcelain", "--untracked-files=no"])
     return commit + (" with changes" if changed else "")

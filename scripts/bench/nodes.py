@@ -4,16 +4,16 @@ import json
 import os
 import re
 import shutil
+import ssl
+import subprocess
 import time
 import urllib.error
 import urllib.request
 from pathlib import Path
 
-from processes import Failure, Servers, cpu_seconds, wait_until
-from tallykeep import NODES, PEER_PORTS
+from processes import Failure, Servers, cpu_seconds, free_address, wait_until
+from run import ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
-PORTS = [int(address.rpartition(":")[2]) for address in NODES.values()] + PEER_PORTS
 READY_TIMEOUT_S = 600
 ANSWER_TIMEOUT_S = 10
 # A disk is quiet once what it holds has not changed for so long; it may never be, under load.
@@ -21,19 +21,79 @@ QUIET_S = 2
 QUIET_TIMEOUT_S = 90
 
 
-class Nodes:
-    """Three nodes on cluster/node*.toml, but for the settings that are given."""
+def free_addresses():
+    """An address for each of three nodes."""
+    return {node: free_address() for node in (1, 2, 3)}
 
-    def __init__(self, binary, folder):
+
+# Where clients reach the nodes in runs that have one cluster at a time.
+NODES = free_addresses()
+
+
+class Nodes:
+    """Three nodes on cluster/node*.toml, but for their addresses and the settings that are given.
+
+    `relay` takes the address at which a node listens for the others, and gives the one at which
+    they reach it."""
+
+    def __init__(self, binary, folder, http=NODES, relay=None):
         self.binary = binary
         self.folder = folder
+        self.http = http
         self.servers = {node: Servers(folder) for node in NODES}
-        # Read once: who works on the files meanwhile does not change what is measured.
-        self.texts = {
-            node: (ROOT / f"cluster/node{node}.toml").read_text(encoding="utf-8") for node in NODES
-        }
+        self.ca = self.token = None
+        peers = free_addresses()
+        reached = {node: relay(peer) if relay else peer for node, peer in peers.items()}
+        self.texts = {}
+        for node in NODES:
+            text = (ROOT / f"cluster/node{node}.toml").read_text(encoding="utf-8")
+            # The first is where it listens.
+            text = text.replace(f'"127.0.0.1:710{node}"', f'"{peers[node]}"', 1)
+            for one in NODES:
+                text = text.replace(f'"127.0.0.1:700{one}"', f'"{http[one]}"')
+                text = text.replace(f'"127.0.0.1:710{one}"', f'"{reached[one]}"')
+            self.texts[node] = text
         folder.mkdir()
         shutil.copy(ROOT / "cluster/wrangler.toml", folder)
+
+    def secure(self):
+        """TLS for clients and between the nodes, and tokens; before `configure`."""
+        hosts = [f"--node={node}=127.0.0.1" for node in NODES]
+        self.command("certs", "init", "certs", "--cluster", "local", *hosts)
+        auth = self.command("tokens", "operator", "operator.token")
+        self.ca = self.folder / "certs/ca.crt"
+        self.token = (self.folder / "operator.token").read_text(encoding="ascii").strip()
+        for node in NODES:
+            pair = f'certificate = "certs/node{node}.crt"\nkey = "certs/node{node}.key"\n'
+            self.texts[node] += f'[tls.peers]\nca = "certs/ca.crt"\n{pair}[tls.clients]\n{pair}{auth}'
+
+    def urls(self):
+        return [f"{'https' if self.ca else 'http'}://{address}" for address in self.http.values()]
+
+    def command(self, *arguments):
+        """Runs a command of tallykeep against the nodes, as their operator; gives its output."""
+        access = {"TALLYKEEP_ENDPOINT": ",".join(self.urls())}
+        if self.ca:
+            access |= {"TALLYKEEP_CA": str(self.ca), "TALLYKEEP_TOKEN": self.token}
+        done = subprocess.run(
+            [self.binary, *arguments],
+            cwd=self.folder,
+            env=os.environ | access,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        if done.returncode != 0:
+            raise Failure(f"tallykeep {arguments[0]}: {done.stderr.strip()}")
+        return done.stdout
+
+    def get(self, node, path):
+        """The text of a node's answer. An OSError unless it is a 200."""
+        headers = {"Authorization": f"Bearer {self.token}"} if self.token else {}
+        request = urllib.request.Request(self.urls()[node - 1] + path, headers=headers)
+        context = self.ca and ssl.create_default_context(cafile=self.ca)
+        with urllib.request.urlopen(request, timeout=ANSWER_TIMEOUT_S, context=context) as answer:
+            return answer.read().decode()
 
     def configure(self, **settings):
         """Sets settings of all nodes, such as retention='"30d"'; for their next start. If several
@@ -86,10 +146,10 @@ class Nodes:
 
     def is_ready(self, node):
         try:
-            with urllib.request.urlopen(f"http://{NODES[node]}/readyz", timeout=1):
-                return True
+            self.get(node, "/readyz")
         except urllib.error.HTTPError:
             return False
+        return True
 
     def check_alive(self):
         for servers in self.servers.values():
@@ -114,11 +174,8 @@ class Nodes:
         """The memory for the counts of limiters, of the node where they take most."""
         name = "tallykeep_limiter_cache_bytes "
         found = []
-        for address in NODES.values():
-            with urllib.request.urlopen(
-                f"http://{address}/metrics", timeout=ANSWER_TIMEOUT_S
-            ) as answer:
-                lines = answer.read().decode().splitlines()
+        for node in NODES:
+            lines = self.get(node, "/metrics").splitlines()
             found += [int(line.removeprefix(name)) for line in lines if line.startswith(name)]
         if len(found) != len(NODES):
             raise Failure(f"{len(found)} nodes have the metric {name}")
@@ -170,10 +227,7 @@ class Nodes:
         found = []
 
         def one_leads():
-            with urllib.request.urlopen(
-                f"http://{NODES[1]}/admin/cluster", timeout=ANSWER_TIMEOUT_S
-            ) as answer:
-                nodes = json.load(answer)["nodes"]
+            nodes = json.loads(self.get(1, "/admin/cluster"))["nodes"]
             found[:] = [node["id"] for node in nodes if node["role"] == "leader"]
             return len(found) == 1
 

@@ -1,6 +1,8 @@
 """Server processes: starting, finding and ending them, and the CPU time they take."""
 
+import contextlib
 import os
+import random
 import resource
 import signal
 import socket
@@ -11,17 +13,29 @@ from pathlib import Path
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 POLL_S = 0.02
 STOP_TIMEOUT_S = 10
+# Below the ports of outgoing connections, which could take that of a node while it restarts.
+_PORTS = iter(random.sample(range(10_000, 30_000), 1_000))
 
 
 class Failure(Exception):
     """A system could not be started, loaded or stopped; the message says why, for people."""
 
 
-def listens(port):
-    """Whether somebody listens at this port of 127.0.0.1."""
+def free_address():
+    """An address where nobody listens, and that this process has not been given before."""
+    for port in _PORTS:
+        with socket.socket() as probe, contextlib.suppress(OSError):
+            probe.bind(("127.0.0.1", port))
+            return f"127.0.0.1:{port}"
+    raise Failure("no port is free")
+
+
+def listens(address):
+    """Whether somebody listens at this "host:port"."""
+    host, port = address.split(":")
     with socket.socket() as probe:
         probe.settimeout(1)
-        return probe.connect_ex(("127.0.0.1", port)) == 0
+        return probe.connect_ex((host, int(port))) == 0
 
 
 def wait_until(condition, timeout_s, what):
@@ -45,12 +59,6 @@ def last_lines(log):
     except OSError:
         return ""
     return "".join(f"\n  | {line}" for line in text.splitlines()[-5:])
-
-
-def start_ticks(pid):
-    """When a process started, in ticks since the boot; None if there is none, or a zombie."""
-    fields = _stat(pid)
-    return None if fields is None or fields[0] in "ZX" else int(fields[19])
 
 
 def cpu_seconds(pids):
@@ -126,11 +134,6 @@ class Servers:
             if code is not None:
                 lines = last_lines(self.folder / f"{name}.log")
                 raise Failure(f"{name} ended with code {code}{lines}")
-
-    def signal(self, number):
-        """Sends a signal to all that still run."""
-        for _, process in self.started:
-            process.send_signal(number)
 
     def wait_until(self, condition, timeout_s, what):
         """As the function of this name, but fails at once when a process ends."""

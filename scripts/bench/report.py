@@ -1,7 +1,8 @@
 """Tables, for the terminal and for docs/benchmarks.md alike: Markdown that reads well as it is."""
 
-from load import in_words
-from summary import COMPARED, OURS, Results, medians, targets
+import dataclasses
+
+from run import say
 
 BEGIN = "<!-- scripts/bench.sh writes from here -->"
 END = "<!-- to here -->"
@@ -12,91 +13,45 @@ OTHERS_SHARE_MAX = 0.15
 def line(row):
     """One row, as it is measured."""
     return (
-        f"round {row.round}  {row.system:<10} {row.load:<19} {in_words(row.connections):<15}"
-        f" {row.rate:>8,.0f}/s  p50 {row.p50_ms:>7.2f}  p99 {row.p99_ms:>7.2f} ms"
-        f"  CPU/1k {row.cpu_per_1000_s:.4f} s"
+        f"round {row.round}  {row.load:<40} {row.callers:>3} {row.rate:>8,.0f}/s"
+        f"  p50 {row.p50_ms:>6.2f}  p99 {row.p99_ms:>6.2f} ms  CPU {row.load_cpu_us:>5.0f} µs"
         + (f"  others {row.others_share:.0%}" if row.others_share > OTHERS_SHARE_MAX else "")
     )
 
 
-def tables(rows, failures, skipped):
-    """All tables of a run."""
-    found = medians(rows)
-    results = Results(found)
-    parts = [
-        table(
-            [
-                "system",
-                "load",
-                "connections",
-                "requests/s",
-                "least to most",
-                "p50 ms",
-                "p99 ms",
-                "CPU s/1,000",
-                "load's CPU s/1,000",
-            ],
-            [
-                [
-                    row.system,
-                    row.load,
-                    str(row.connections),
-                    f"{row.rate:,.0f}",
-                    f"{row.rate_least:,.0f} to {row.rate_most:,.0f}" if row.rounds > 1 else "",
-                    f"{row.p50_ms:.2f}",
-                    f"{row.p99_ms:.2f}",
-                    f"{row.cpu_per_1000_s:.4f}",
-                    f"{row.generator_cpu_per_1000_s:.4f}",
-                ]
-                for row in found
-            ],
-            left=2,
-        ),
-        _ratios(found, results),
-        targets_table(targets(results)),
+@dataclasses.dataclass(frozen=True)
+class Target:
+    """One of the figures that the project is to reach, and what it came to."""
+
+    what: str
+    aim: float
+    # What must be reached at the least, if anything.
+    must: float | None
+    # Whether less is better.
+    at_most: bool
+    # None if it was not measured.
+    measured: float | None
+
+    def against(self, bound):
+        """The bound, and whether it is met."""
+        if bound is None:
+            return ""
+        if self.measured is None:
+            verdict = "not measured"
+        else:
+            is_met = self.measured <= bound if self.at_most else self.measured >= bound
+            verdict = "met" if is_met else "missed"
+        return f"{'≤' if self.at_most else '≥'} {bound:g}: {verdict}"
+
+
+def targets_table(targets):
+    """What is to be reached, what was, and whether that is it."""
+    bounds = ["must", "aim"] if any(target.must for target in targets) else ["aim"]
+    rows = [
+        [one.what, figure(one.measured), *(one.against(getattr(one, name)) for name in bounds)]
+        for one in targets
     ]
-    notes = [f"Skipped: {why}" for why in skipped]
-    notes += [f"Failed: {system}, round {number}: {why}" for system, number, why in failures]
-    disturbed = [row for row in found if row.others_share > OTHERS_SHARE_MAX]
-    if disturbed:
-        most = max(row.others_share for row in disturbed)
-        notes.append(
-            f"Disturbed: in {len(disturbed)} of the {len(found)} rows other processes, or the"
-            f" host, took more than {OTHERS_SHARE_MAX:.0%} of the machine, up to {most:.0%}."
-        )
-    if notes:
-        parts.append("\n".join(f"- {note}" for note in notes))
-    return "\n\n".join(part for part in parts if part)
-
-
-def _ratios(found, results):
-    """What our checks come to when each peer's are 1, at each number of connections."""
-    rows = []
-    for peer in COMPARED:
-        for connections in sorted({row.connections for row in found}):
-            ours, theirs = results.of(OURS, connections), results.of(peer, connections)
-            if ours is None or theirs is None:
-                continue
-            names = ("rate", "p50_ms", "p99_ms", "cpu_per_1000_s")
-            ratios = [figure(results.ratio(name, ours, theirs)) for name in names]
-            best = f" ({theirs.load})" if theirs.load != "check" else ""
-            rows.append([f"{OURS} ÷ {peer}{best}", str(connections), *ratios])
-    header = ["ratio", "connections", "requests/s", "p50", "p99", "CPU"]
-    return table(header, rows, left=1) if rows else ""
-
-
-def targets_table(all_targets):
-    """What is to be reached, what was, and whether that is it; nothing if nothing was measured."""
-    rows = []
-    for target in all_targets:
-        sign = "≤" if target.at_most else "≥"
-        goal = f"{sign} {target.goal:g}"
-        if target.floor is not None:
-            goal += f" (floor {target.floor:g})"
-        rows.append([target.what, goal, figure(target.measured), target.met])
-    if all(row[3] == "not measured" for row in rows):
-        return ""
-    return table(["target", "at", "measured", "met"], rows, left=2)
+    return table(["target", "measured", *bounds], rows, left=1)
 
 
 def figure(number):
@@ -145,3 +100,4 @@ def write(document, text, begin=BEGIN, end=END):
     if not begins or not ends:
         raise ValueError(f"{document} has no lines {begin} and {end}")
     document.write_text(f"{before}{begin}\n\n{text}\n\n{end}{after}", encoding="utf-8")
+    say(f"Written to {document}.")

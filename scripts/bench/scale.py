@@ -9,13 +9,13 @@ import tempfile
 import time
 from pathlib import Path
 
-import alone
 import machine
 import report
+import run
 import scale_report
-from decade import FILE_BYTES_MAX, YARDSTICK_PORT, Decade, say
-from nodes import PORTS
+from decade import FILE_BYTES_MAX, Decade
 from processes import Failure
+from run import ROOT, say
 
 # What an identifier and an entry may take on the disks of three nodes, at the worst moment: rows,
 # logs, what compactions have not removed yet, and a snapshot for a node that rejoins.
@@ -29,10 +29,10 @@ def _numbers(text):
 
 
 def arguments():
-    parser = alone.arguments("scale")
+    parser = run.arguments()
     parser.add_argument("--rows", type=_numbers, required=True)
     parser.add_argument("--queries", type=int, default=1_000)
-    parser.add_argument("--echo", type=alone.absolute, required=True)
+    parser.add_argument("--echo", type=run.absolute, required=True)
     return parser.parse_args()
 
 
@@ -40,8 +40,6 @@ def main():
     options = arguments()
     # The finally clauses below end what was started.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    if not alone.are_free([*PORTS, YARDSTICK_PORT]):
-        return 1
     options.output.mkdir(parents=True, exist_ok=True)
     needed = max(options.rows) * ROW_DISK_BYTES + FILE_BYTES_MAX + LEAST_DISK_BYTES
     free = shutil.disk_usage(options.output).free
@@ -55,8 +53,6 @@ def main():
     # Beside the build and not in /tmp, which may be memory: a sync has to reach a disk.
     data = Path(tempfile.mkdtemp(prefix="data-", dir=options.output))
     described = machine.describe(data, options)
-    # wrk has no part in this.
-    described.pop("load", None)
     if told := machine.page_cache():
         described["page cache"] = told
     found, failures = {}, []
@@ -86,10 +82,9 @@ def main():
     raw.write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")
     text = scale_report.tables(found, failures)
     print(text)
-    if options.document is not None:
+    if options.write:
         section = report.section(started, described, options, text)
-        report.write(options.document, section, scale_report.BEGIN, scale_report.END)
-        say(f"Written to {options.document}.")
+        report.write(ROOT / "docs/benchmarks.md", section, scale_report.BEGIN, scale_report.END)
     say(f"All figures: {raw}")
     return 1 if failures else 0
 

@@ -1,7 +1,6 @@
 """The tables of the scale run: a column for each decade, and what is to be reached."""
 
-from report import figure, table, targets_table
-from summary import Target
+from report import Target, figure, table, targets_table
 
 BEGIN = "<!-- scripts/bench.sh --scale writes from here -->"
 END = "<!-- to here: scale -->"

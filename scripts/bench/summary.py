@@ -1,167 +1,129 @@
-"""Medians over rounds, and the ratios and targets that follow from them."""
+"""What the rows of the scenarios come to: medians over rounds, ratios, and their tables."""
 
-import dataclasses
 import statistics
 
-OURS = "tallykeep"
-WORKERD = "workerd"
-# The peers that are asked the same question, in the order of the tables.
-COMPARED = ["echo", "redis", "etcd", WORKERD]
+import scenarios as names
+from apart import ROUND_TRIP_MS
+from report import OTHERS_SHARE_MAX, Target, figure, table, targets_table
 
-
-@dataclasses.dataclass(frozen=True)
-class Median:
-    """The rows of all rounds as one: each figure is the median of its own."""
-
-    system: str
-    load: str
-    connections: int
-    rounds: int
-    rate: float
-    rate_least: float
-    rate_most: float
-    p50_ms: float
-    p99_ms: float
-    cpu_per_1000_s: float
-    generator_cpu_per_1000_s: float
-    others_share: float
-    # The rows themselves.
-    rows: list
-
-
-def medians(rows):
-    """The medians of rows, by system and load in the order in which they came, fewest connections
-    first."""
-    systems = list(dict.fromkeys(row.system for row in rows))
-    groups = {}
-    for row in sorted(rows, key=lambda row: systems.index(row.system)):
-        groups.setdefault((row.system, row.load), {}).setdefault(row.connections, []).append(row)
-
-    def median(group, figure):
-        return statistics.median(getattr(row, figure) for row in group)
-
-    found = []
-    for (system, load), by_connections in groups.items():
-        for connections, group in sorted(by_connections.items()):
-            found.append(
-                Median(
-                    system=system,
-                    load=load,
-                    connections=connections,
-                    rounds=len(group),
-                    rate=median(group, "rate"),
-                    rate_least=min(row.rate for row in group),
-                    rate_most=max(row.rate for row in group),
-                    p50_ms=median(group, "p50_ms"),
-                    p99_ms=median(group, "p99_ms"),
-                    cpu_per_1000_s=median(group, "cpu_per_1000_s"),
-                    generator_cpu_per_1000_s=median(group, "generator_cpu_per_1000_s"),
-                    others_share=median(group, "others_share"),
-                    rows=group,
-                )
-            )
-    return found
+# The title of each scenario's table, and what makes its load.
+TITLES = {
+    "node": ("From Node", "application"),
+    "python": ("From Python", "application"),
+    "server": ("Without our clients", "load"),
+}
 
 
 class Results:
-    """Medians by what they are of."""
+    """The rows of all rounds, by the key (scenario, load, callers)."""
 
-    def __init__(self, found):
-        self.found = {(row.system, row.load, row.connections): row for row in found}
+    def __init__(self, rows):
+        self.rounds = {}
+        for scenario, some in rows.items():
+            for row in some:
+                self.rounds.setdefault((scenario, row.load, row.callers), []).append(row)
 
-    def of(self, system, connections, load="check"):
-        """A median, or None where it was not measured. A peer that was asked in several ways
-        answers with its best."""
-        if system != WORKERD:
-            return self.found.get((system, load, connections))
-        rows = [
-            row
-            for (name, _, number), row in self.found.items()
-            if name == WORKERD and number == connections
-        ]
-        return max(rows, key=lambda row: row.rate, default=None)
+    def of(self, scenario):
+        return [key for key in self.rounds if key[0] == scenario]
 
-    def ratio(self, figure, ours, theirs):
-        """A figure of the first load over that of the second: the median of the ratios of each
-        round. None where one was not measured, or is too small to be."""
-        if ours is None or theirs is None:
-            return None
-        known = {row.round: getattr(row, figure) for row in theirs.rows}
-        ratios = [
-            getattr(row, figure) / known[row.round] for row in ours.rows if known.get(row.round)
-        ]
-        return statistics.median(ratios) if ratios else None
+    def each(self, name, key):
+        """A figure of each round; none if the scenario did not run."""
+        return [getattr(row, name) for row in self.rounds.get(key, [])]
 
+    def median(self, name, key):
+        return statistics.median(self.each(name, key))
 
-@dataclasses.dataclass(frozen=True)
-class Target:
-    """One of the figures that the project is to reach, and what it came to."""
+    def ratios(self, name, scenario, ours, theirs, callers):
+        """A figure of the first load over that of the second, in each round."""
+        pairs = zip(*(self.each(name, (scenario, load, callers)) for load in (ours, theirs)))
+        return [one / other for one, other in pairs]
 
-    what: str
-    goal: float
-    # What must be reached at the least, where that is another figure than the goal.
-    floor: float | None
-    # Whether less is better.
-    at_most: bool
-    # None if it was not measured.
-    measured: float | None
-
-    @property
-    def met(self):
-        if self.measured is None:
-            return "not measured"
-        if self._reaches(self.goal):
-            return "yes"
-        if self.floor is not None and self._reaches(self.floor):
-            return "the floor"
-        return "no"
-
-    def _reaches(self, bound):
-        return self.measured <= bound if self.at_most else self.measured >= bound
+    def round_trips(self, key):
+        return [p50_ms / ROUND_TRIP_MS for p50_ms in self.each("p50_ms", key)]
 
 
 def targets(results):
-    """The targets, most important first."""
-    ours = {number: results.of(OURS, number) for number in (1, 64, 256)}
-    many, log = ours[256], results.of(OURS, 256, "log")
-    refused = results.of(OURS, 256, "refused")
+    """The targets of the scenarios that ran."""
+    found = []
 
-    def over(peer, connections=256, figure="rate", mine=None):
-        return results.ratio(figure, mine or ours[connections], results.of(peer, connections))
+    def add(what, rounds, must, aim, at_most=False):
+        if rounds:
+            found.append(Target(what, aim, must, at_most, statistics.median(rounds)))
 
-    def target(what, goal, measured, floor=None, at_most=False):
-        return Target(what, goal, floor, at_most, measured)
+    for callers, must, aim in ((16, 1, 1.5), (256, 2.5, 4)):
+        ratios = results.ratios("rate", "node", names.OURS, names.IOREDIS_WAITAOF, callers)
+        add(f"checks/s from Node ÷ {names.IOREDIS_WAITAOF}, {callers} callers", ratios, must, aim)
+    for scenario, theirs, aim in (("node", names.IOREDIS, 2.5), ("python", names.REDIS_PY, 2)):
+        ratios = results.ratios("load_cpu_us", scenario, names.OURS, theirs, 1)
+        add(f"application's CPU for a lone check ÷ {theirs}", ratios, 4, aim, at_most=True)
+    ratios = results.ratios("rate", "python", names.OURS_ASYNCIO, names.REDIS_PY_ASYNCIO, 256)
+    add("checks/s from asyncio ÷ redis-py, 256 callers", ratios, None, 1.5)
+    ratios = results.ratios("rate", "server", names.CHECK_KEY, names.CHECK, 256)
+    add(f"checks/s of {names.CHECK_KEY} ÷ without", ratios, None, 0.8)
+    for where, must, aim in ((names.AT_LEADER, 1.4, 1.2), (names.AT_FOLLOWER, 2.6, 2.25)):
+        trips = results.round_trips(("apart", f"{names.OURS} {where}", names.APART_CALLERS))
+        add(f"round trips under load at {ROUND_TRIP_MS} ms, {where}", trips, must, aim, True)
+    return found
 
-    return [
-        target("checks/s at 256 connections ÷ echo", 0.5, over("echo"), floor=0.34),
-        target("checks/s at 256 ÷ Redis", 1.25, over("redis"), floor=1.0),
-        target("checks/s at 64 ÷ Redis", 0.9, over("redis", 64)),
-        target("checks/s at 256 ÷ etcd", 15, over("etcd"), floor=10),
-        target("checks/s at 256 ÷ workerd's best row", 20, over(WORKERD)),
-        target(
-            "CPU per check at 256 ÷ echo",
-            2.3,
-            over("echo", figure="cpu_per_1000_s"),
-            floor=3,
-            at_most=True,
-        ),
-        target(
-            "CPU-seconds per 1,000 checks at 256",
-            0.020,
-            many and many.cpu_per_1000_s,
-            floor=0.025,
-            at_most=True,
-        ),
-        target(
-            "p50 at 1 connection ÷ Redis",
-            1.0,
-            over("redis", 1, figure="p50_ms"),
-            at_most=True,
-        ),
-        target(
-            "checks/s at 256, 95 % refused ÷ echo",
-            0.7,
-            refused and over("echo", mine=refused),
-        ),
-        target("log entries/s at 256 ÷ checks/s", 0.5, results.ratio("rate", log, many)),
-    ]
+
+def tables(results):
+    """All tables of a run."""
+    parts = ["### Targets", targets_table(targets(results))]
+    for scenario, (title, maker) in TITLES.items():
+        if keys := results.of(scenario):
+            if maker == "application":
+                keys.sort(key=lambda key: key[2])
+            header = ["", "callers", "checks/s", "least to most", "p50 ms", "p99 ms"]
+            header += [f"{maker}'s CPU µs", "servers' CPU µs"]
+            parts += [f"### {title}", table(header, [_speed(results, key) for key in keys], left=1)]
+    if keys := results.of("apart"):
+        header = ["", "p50 in round trips", "least to most", "p50 ms", "p99 ms"]
+        rows = [_latency(results, key) for key in keys]
+        parts += [f"### Nodes {ROUND_TRIP_MS} ms apart", table(header, rows, left=1)]
+    shares = [results.median("others_share", key) for key in results.rounds]
+    if disturbed := [share for share in shares if share > OTHERS_SHARE_MAX]:
+        parts.append(
+            f"In {len(disturbed)} of the {len(shares)} rows, other processes or the host took more"
+            f" than {OTHERS_SHARE_MAX:.0%} of the machine, up to {max(disturbed):.0%}."
+        )
+    return "\n\n".join(parts)
+
+
+def _speed(results, key):
+    rest = ("p50_ms", "p99_ms", "load_cpu_us", "servers_cpu_us")
+    cells = [key[1], str(key[2]), *_spread(results.each("rate", key))]
+    return cells + [figure(results.median(name, key)) for name in rest]
+
+
+def _latency(results, key):
+    cells = [key[1], *_spread(results.round_trips(key))]
+    return cells + [figure(results.median(name, key)) for name in ("p50_ms", "p99_ms")]
+
+
+def _spread(rounds):
+    return figure(statistics.median(rounds)), f"{figure(min(rounds))} to {figure(max(rounds))}"
+
+
+def headline(results):
+    """The table of README.md. The best figure of each row is bold, whoever has it."""
+    node = (names.OURS, names.IOREDIS_WAITAOF, names.IOREDIS)
+    asyncio = (names.OURS_ASYNCIO, names.REDIS_PY_WAITAOF, names.REDIS_PY_ASYNCIO)
+    # A lone WAITAOF waits for a timer of the replicas, which says nothing about speed.
+    lone_node, lone_python = (names.OURS, None, names.IOREDIS), (names.OURS, None, names.REDIS_PY)
+    rows = []
+    for what, name, scenario, loads, callers in (
+        ("Node, 16 callers: checks/s", "rate", "node", node, 16),
+        ("Node, 256 callers: checks/s", "rate", "node", node, 256),
+        ("Node, 256 callers: its CPU for a check, µs", "load_cpu_us", "node", node, 256),
+        ("Node, one caller: its CPU for a check, µs", "load_cpu_us", "node", lone_node, 1),
+        ("Node, one caller: median latency, ms", "p50_ms", "node", lone_node, 1),
+        ("Python, 256 callers with asyncio: checks/s", "rate", "python", asyncio, 256),
+        ("Python, one caller: its CPU for a check, µs", "load_cpu_us", "python", lone_python, 1),
+    ):
+        found = {load: results.median(name, (scenario, load, callers)) for load in loads if load}
+        best = (max if name == "rate" else min)(found, key=found.get)
+        cells = {load: figure(median) for load, median in found.items()}
+        cells[best] = f"**{cells[best]}**"
+        rows.append([what, *(cells.get(load, "–") for load in loads)])
+    header = ["in the application", "tallykeep", "Valkey with `WAITAOF`", "Valkey without"]
+    return table(header, rows, left=1)

@@ -1,9 +1,11 @@
 -- What wrk sends, and what it reports, for scripts/bench.sh. load.py sets the environment:
 --
 --   BENCH_NODES        host:port,…: thread i loads the i-th of them, in turn
---   BENCH_LOAD         check | refused | log
+--   BENCH_LOAD         check | keyed | batch | refused | log; a batch has a key too
 --   BENCH_IDENTIFIERS  how many identifiers, or users of the log
 --   BENCH_WINDOW_MS    the window of what is admitted
+--   BENCH_BATCH_CHECKS the checks of a batch
+--   BENCH_RUN          begins the keys, and is another one in each run
 --   BENCH_VERIFY       1: look at every answer (dearer, so for the warm-up alone)
 --
 -- `done` prints one line of JSON, after everything that wrk itself prints.
@@ -15,7 +17,9 @@ end
 local load = os.getenv("BENCH_LOAD")
 local identifiers = tonumber(os.getenv("BENCH_IDENTIFIERS"))
 local window_ms = os.getenv("BENCH_WINDOW_MS")
-local verify = os.getenv("BENCH_VERIFY") == "1"
+local checks = load == "batch" and tonumber(os.getenv("BENCH_BATCH_CHECKS")) or 1
+-- The status of a batch says nothing about its checks.
+local verify = os.getenv("BENCH_VERIFY") == "1" or load == "batch"
 
 -- A limit that is never reached.
 local ADMITTED = '{"identifier":"%s-%d","config":{"requests":1000000000,"windowMs":%s},'
@@ -44,25 +48,44 @@ local function post(path, body)
    return wrk.format("POST", path, { ["Content-Type"] = "application/json" }, body)
 end
 
+-- The rest of a request whose key is kept for as long as those of our clients are.
+local function after_key(body)
+   return ('";ttl=65\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n%s'):format(#body, body)
+end
+
 -- All requests are made before the first is sent, so that sending one costs next to nothing.
 local plain, full = {}, {}
+-- What comes before the number in a key; `plain` then has what comes after it.
+local before_key
 
 function init()
    -- Each warm-up meets other identifiers; what is measured is the same each time.
    math.randomseed((verify and os.time() or 0) * 8 + number)
    local prefix = '{"path":"/api/wix/content","method":"POST","status":200,"note":"'
    local details = prefix .. ("x"):rep(DETAILS_BYTES - #prefix - 2) .. '"}'
+   if load == "keyed" or load == "batch" then
+      before_key = ('POST %s HTTP/1.1\r\nHost: %s\r\nIdempotency-Key: "%s-%d-'):format(
+         load == "batch" and "/check/batch" or "/check", wrk.headers.Host, os.getenv("BENCH_RUN"), number)
+   end
    for i = 1, identifiers do
       if load == "log" then
          plain[i] = post("/log", ENTRY:format(i, details))
       elseif load == "refused" then
          plain[i] = post("/check", ADMITTED:format("free", i, window_ms))
          full[i] = post("/check", FULL:format(i))
-      else
+      elseif load == "check" then
          plain[i] = post("/check", ADMITTED:format("user", i, window_ms))
+      elseif load == "keyed" then
+         plain[i] = after_key(ADMITTED:format("user", i, window_ms))
+      elseif i % checks == 0 then
+         local items = {}
+         for j = 1, checks do
+            items[j] = ADMITTED:format("user", i - checks + j, window_ms)
+         end
+         plain[#plain + 1] = after_key('{"checks":[' .. table.concat(items, ",") .. "]}")
       end
    end
-   answers, refused, wrong, example = 0, 0, 0, ""
+   wrong, example = 0, ""
    if verify then
       response = look
    end
@@ -72,24 +95,23 @@ local sent = 0
 
 function request()
    sent = sent + 1
-   local i = math.random(identifiers)
+   local i = math.random(#plain)
    if load == "refused" and sent % ADMITTED_EVERY > 0 then
       return full[i]
    end
-   return plain[i]
+   return before_key and before_key .. sent .. plain[i] or plain[i]
 end
 
 -- Whether an answer is one that this load may get.
 function look(status, headers, body)
-   answers = answers + 1
    local right
    if load == "log" then
       right = status == 200 and body:find('"success":true', 1, true)
    elseif status == 429 then
-      refused = refused + 1
       right = load == "refused" and body:find('"allowed":false', 1, true)
    else
-      right = status == 200 and body:find('"allowed":true', 1, true)
+      local _, admitted = body:gsub('"allowed":true', "")
+      right = status == 200 and admitted == checks and not headers["idempotency-replayed"]
    end
    if not right then
       wrong = wrong + 1
@@ -98,22 +120,17 @@ function look(status, headers, body)
 end
 
 function done(summary, latency)
-   local total = { answers = 0, refused = 0, wrong = 0 }
-   local example = ""
+   local wrong, example = 0, ""
    for _, thread in ipairs(threads) do
-      for name in pairs(total) do
-         total[name] = total[name] + thread:get(name)
-      end
+      wrong = wrong + thread:get("wrong")
       if thread:get("example") ~= "" then
          example = thread:get("example")
       end
    end
    local errors = summary.errors
    io.write(string.format(
-      '\n{"requests":%d,"seconds":%.6f,"p50_us":%d,"p99_us":%d,"max_us":%d,'
-         .. '"broken":%d,"status":%d,"answers":%d,"refused":%d,"wrong":%d,"example":"%s"}\n',
-      summary.requests, summary.duration / 1e6,
-      latency:percentile(50), latency:percentile(99), latency.max,
-      errors.connect + errors.read + errors.write + errors.timeout, errors.status,
-      total.answers, total.refused, total.wrong, example))
+      '\n{"requests":%d,"seconds":%.6f,"p50_us":%d,"p99_us":%d,'
+         .. '"broken":%d,"refused":%d,"wrong":%d,"example":"%s"}\n',
+      summary.requests * checks, summary.duration / 1e6, latency:percentile(50), latency:percentile(99),
+      errors.connect + errors.read + errors.write + errors.timeout, errors.status, wrong, example))
 end

@@ -1,0 +1,134 @@
+// A Node application that does nothing but check limits, for scripts/bench.sh: node application.mjs CLIENT ADDRESS...
+//
+// It stays warm between its turns. For each line {"callers", "seconds"} that it reads, it prints a line of figures.
+// It ends with an error if a check is refused, or if anything but the server has decided it.
+
+import { readFileSync } from "node:fs";
+import { connect } from "node:http2";
+import { createInterface } from "node:readline";
+
+import Redis from "ioredis";
+import { checkRateLimit, durableObjects } from "tallykeep-client";
+
+const [client, ...addresses] = process.argv.slice(2);
+const LIMIT = { requests: 1_000_000_000, windowMs: 60_000 };
+const IDENTIFIERS = Array.from({ length: 10_000 }, (_, number) => `user-${number}`);
+
+// Each gives a function that makes a caller: a function that resolves with whether the server has admitted an identifier.
+const CLIENTS = {
+  tallykeep() {
+    const env = durableObjects({ endpoints: addresses, token: process.env.TALLYKEEP_TOKEN });
+    return () => async (identifier) => {
+      const result = await checkRateLimit(env, identifier, "bench", LIMIT);
+      return result.allowed && result.counted !== false;
+    };
+  },
+
+  async ioredis() {
+    const redis = new Redis(addresses[0]);
+    const script = await loadScript(redis);
+    return () => async (identifier) => {
+      const [admitted] = await redis.evalsha(script, 1, identifier, LIMIT.requests, LIMIT.windowMs);
+      return admitted === 1;
+    };
+  },
+
+  async "ioredis-waitaof"() {
+    const script = await loadScript(new Redis(addresses[0]));
+    return () => {
+      // WAITAOF blocks its connection, so each caller needs its own.
+      const redis = new Redis(addresses[0]);
+      return async (identifier) => {
+        const pipeline = redis.pipeline().evalsha(script, 1, identifier, LIMIT.requests, LIMIT.windowMs);
+        const [[, [admitted]], [, [local, replicas]]] = await pipeline.call("WAITAOF", 1, 1, 0).exec();
+        return admitted === 1 && local === 1 && replicas >= 1;
+      };
+    };
+  },
+
+  envoy: () =>
+    grpc(
+      "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit",
+      (user) => [field(1, "bench"), field(2, field(1, Buffer.concat([field(1, "user"), field(2, user)])))],
+      // The code is OK. A descriptor that no policy has counted gets that too, but no limit, and so a shorter answer.
+      (answer) => answer[0] === 0x08 && answer[1] === 1 && answer.length > 12,
+    ),
+
+  etcd: () =>
+    grpc(
+      "/etcdserverpb.KV/Put",
+      (key) => [field(1, key), field(2, "1")],
+      (answer) => answer.length > 0,
+    ),
+};
+
+function loadScript(redis) {
+  return redis.script("LOAD", readFileSync(new URL("fixed_window.lua", import.meta.url), "utf8"));
+}
+
+/** A field of Protocol Buffers with a text or a message of less than 128 bytes. */
+function field(number, content) {
+  return Buffer.concat([Buffer.of((number << 3) | 2, content.length), Buffer.from(content)]);
+}
+
+/** Callers of a gRPC method, on one connection to each address. */
+function grpc(path, fieldsOf, isAdmitted) {
+  const headers = { ":method": "POST", ":path": path, "content-type": "application/grpc", te: "trailers" };
+  const sessions = [];
+  const session = (node) => {
+    // A node closes a connection that is idle between turns.
+    if (sessions[node]?.destroyed !== false) sessions[node] = connect(addresses[node]);
+    return sessions[node];
+  };
+  const bodies = new Map();
+  for (const identifier of IDENTIFIERS) {
+    const message = Buffer.concat(fieldsOf(identifier));
+    bodies.set(identifier, Buffer.concat([Buffer.of(0, 0, 0, 0, message.length), message]));
+  }
+  return (number) => (identifier) =>
+    new Promise((resolve, reject) => {
+      const chunks = [];
+      session(number % addresses.length)
+        .request(headers)
+        .on("data", (chunk) => chunks.push(chunk))
+        .on("end", () => resolve(isAdmitted(Buffer.concat(chunks).subarray(5))))
+        .on("error", reject)
+        .end(bodies.get(identifier));
+    });
+}
+
+async function measure(callers, seconds) {
+  const latenciesMs = [];
+  const cpuBefore = process.cpuUsage();
+  const end = performance.now() + seconds * 1000;
+  const repeat = async (check) => {
+    for (let sent = performance.now(); sent < end; ) {
+      const identifier = IDENTIFIERS[Math.floor(Math.random() * IDENTIFIERS.length)];
+      if (!(await check(identifier))) throw new Error("a check was refused, or not decided by the server");
+      const answered = performance.now();
+      latenciesMs.push(answered - sent);
+      sent = answered;
+    }
+  };
+  await Promise.all(callers.map(repeat));
+  const { user, system } = process.cpuUsage(cpuBefore);
+  const sorted = Float64Array.from(latenciesMs).sort();
+  const percentileUs = (part) => sorted[Math.ceil(sorted.length * part) - 1] * 1000;
+  return {
+    requests: sorted.length,
+    late: callers.length,
+    seconds,
+    cpu_s: (user + system) / 1e6,
+    p50_us: percentileUs(0.5),
+    p99_us: percentileUs(0.99),
+  };
+}
+
+const makeCaller = await CLIENTS[client]();
+const made = [];
+for await (const line of createInterface({ input: process.stdin })) {
+  const { callers, seconds } = JSON.parse(line);
+  while (made.length < callers) made.push(makeCaller(made.length));
+  console.log(JSON.stringify(await measure(made.slice(0, callers), seconds)));
+}
+process.exit();

@@ -1,0 +1,121 @@
+"""A Python application that does nothing but check limits, for scripts/bench.sh.
+
+`application.py CLIENT ADDRESS...` reads and prints what application.mjs does."""
+
+import asyncio
+import json
+import math
+import random
+import sys
+import time
+from pathlib import Path
+
+import redis
+import redis.asyncio
+import tallykeep
+
+CLIENT, *ADDRESSES = sys.argv[1:]
+REQUESTS, WINDOW_MS = 1_000_000_000, 60_000
+IDENTIFIERS = [f"user-{number}" for number in range(10_000)]
+SCRIPT = Path(__file__).with_name("fixed_window.lua").read_text(encoding="utf-8")
+CONNECTIONS_MAX = 256
+
+
+# Each of these gives a function that returns whether the server has admitted an identifier. Those
+# of blocking clients never suspend, so the event loop has no part in their figures.
+def tallykeep_blocking():
+    client = tallykeep.Client(ADDRESSES)
+
+    async def check(identifier):
+        result = client.check(identifier, "bench", requests=REQUESTS, window_ms=WINDOW_MS)
+        return result.allowed and getattr(result, "counted", True)
+
+    return check
+
+
+def tallykeep_asyncio():
+    client = tallykeep.AsyncClient(ADDRESSES)
+
+    async def check(identifier):
+        result = await client.check(identifier, "bench", requests=REQUESTS, window_ms=WINDOW_MS)
+        return result.allowed and getattr(result, "counted", True)
+
+    return check
+
+
+def redis_blocking():
+    client = redis.from_url(ADDRESSES[0])
+    script = client.script_load(SCRIPT)
+
+    async def check(identifier):
+        return client.evalsha(script, 1, identifier, REQUESTS, WINDOW_MS)[0] == 1
+
+    return check
+
+
+def redis_asyncio():
+    client = redis.asyncio.from_url(ADDRESSES[0], max_connections=CONNECTIONS_MAX)
+    script = redis.from_url(ADDRESSES[0]).script_load(SCRIPT)
+
+    async def check(identifier):
+        return (await client.evalsha(script, 1, identifier, REQUESTS, WINDOW_MS))[0] == 1
+
+    return check
+
+
+def redis_asyncio_waitaof():
+    client = redis.asyncio.from_url(ADDRESSES[0], max_connections=CONNECTIONS_MAX)
+    script = redis.from_url(ADDRESSES[0]).script_load(SCRIPT)
+
+    async def check(identifier):
+        pipeline = client.pipeline(transaction=False)
+        pipeline.evalsha(script, 1, identifier, REQUESTS, WINDOW_MS).waitaof(1, 1, 0)
+        (admitted, _, _), (local, replicas) = await pipeline.execute()
+        return admitted == 1 and local == 1 and replicas >= 1
+
+    return check
+
+
+CLIENTS = {
+    "tallykeep": tallykeep_blocking,
+    "tallykeep-asyncio": tallykeep_asyncio,
+    "redis": redis_blocking,
+    "redis-asyncio": redis_asyncio,
+    "redis-asyncio-waitaof": redis_asyncio_waitaof,
+}
+
+
+async def measure(check, callers, seconds):
+    latencies_s = []
+    cpu_before_s, end = time.process_time(), time.perf_counter() + seconds
+
+    async def repeat():
+        sent = time.perf_counter()
+        while sent < end:
+            if not await check(random.choice(IDENTIFIERS)):
+                raise RuntimeError("a check was refused, or not decided by the server")
+            answered = time.perf_counter()
+            latencies_s.append(answered - sent)
+            sent = answered
+
+    await asyncio.gather(*(repeat() for _ in range(callers)))
+    cpu_s = time.process_time() - cpu_before_s
+    latencies_s.sort()
+    return {
+        "requests": len(latencies_s),
+        "late": callers,
+        "seconds": seconds,
+        "cpu_s": cpu_s,
+        "p50_us": latencies_s[math.ceil(len(latencies_s) * 0.5) - 1] * 1e6,
+        "p99_us": latencies_s[math.ceil(len(latencies_s) * 0.99) - 1] * 1e6,
+    }
+
+
+async def main():
+    check = CLIENTS[CLIENT]()
+    # The loop runs between turns too, so that a client notices what becomes of its connections.
+    while line := await asyncio.to_thread(sys.stdin.readline):
+        print(json.dumps(await measure(check, **json.loads(line))), flush=True)
+
+
+asyncio.run(main())

@@ -1,0 +1,97 @@
+"""Nodes that are apart: relays that delay what nodes send each other, and a load of single requests.
+
+As a program, `apart.py ADDRESS TARGET` is one relay."""
+
+import asyncio
+import concurrent.futures
+import contextlib
+import json
+import random
+import sys
+import time
+
+from load import WINDOW_MS
+from processes import free_address
+from reading import Connection, percentile
+
+ROUND_TRIP_MS = 20
+# Timers of asyncio are rounded up to whole milliseconds.
+DELAY_S = (ROUND_TRIP_MS / 2 - 0.5) / 1000
+# Callers pause at random, for so long on average, so that they do not fall into step.
+PAUSE_S = 4 * ROUND_TRIP_MS / 1000
+
+
+def relay(servers):
+    """A function that starts a relay to an address among `servers`, and gives the relay's."""
+
+    def start(target):
+        address = free_address()
+        servers.spawn(f"relay-{address}", [sys.executable, "-B", __file__, address, target])
+        return address
+
+    return start
+
+
+def check(connection, caller):
+    config = {"requests": 1_000_000_000, "windowMs": WINDOW_MS}
+    body = {"identifier": f"user-{caller}", "config": config}
+    return connection.post("/check", json.dumps(body).encode())
+
+
+def put(connection, caller):
+    body = {"key": f"{caller:04}", "value": "MQ=="}  # Both are Base64.
+    return connection.post("/v3/kv/put", json.dumps(body).encode())
+
+
+def load(system, ask, at_leader):
+    """A run of `Load`: callers `ask` all nodes, and the latencies are those at the leader, or
+    those at the followers."""
+
+    def run(seconds, _verify, callers):
+        nodes, leader, end = list(system.http), system.leader(), time.monotonic() + seconds
+
+        def call(caller):
+            node, latencies_us = nodes[caller % len(nodes)], []
+            with contextlib.closing(Connection(system.http[node])) as connection:
+                while (pause_s := random.expovariate(1 / PAUSE_S)) < end - time.monotonic():
+                    time.sleep(pause_s)
+                    latency_s, _ = ask(connection, caller)
+                    latencies_us.append(latency_s * 1e6)
+            return (node == leader) == at_leader, latencies_us
+
+        with concurrent.futures.ThreadPoolExecutor(callers) as threads:
+            found = list(threads.map(call, range(callers)))
+        wanted = [one for is_wanted, some in found if is_wanted for one in some]
+        return {
+            "requests": sum(len(some) for _, some in found),
+            "seconds": seconds,
+            "p50_us": percentile(wanted, 0.5),
+            "p99_us": percentile(wanted, 0.99),
+        }
+
+    return run
+
+
+async def _delay(reader, writer):
+    loop = asyncio.get_running_loop()
+    with contextlib.suppress(OSError):
+        while data := await reader.read(1 << 20):
+            loop.call_later(DELAY_S, lambda data=data: writer.is_closing() or writer.write(data))
+    loop.call_later(DELAY_S, writer.close)
+
+
+async def _serve(address, target):
+    async def connect(reader, writer):
+        try:
+            target_reader, target_writer = await asyncio.open_connection(*target.split(":"))
+        except OSError:
+            writer.close()
+            return
+        await asyncio.gather(_delay(reader, target_writer), _delay(target_reader, writer))
+
+    server = await asyncio.start_server(connect, *address.split(":"))
+    await server.serve_forever()
+
+
+if __name__ == "__main__":
+    asyncio.run(_serve(*sys.argv[1:]))
