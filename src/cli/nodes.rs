@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use client::Client;
+use client::{Client, Fallback};
 use reqwest::Url;
 
 use common::limits::{CLIENT_TIMEOUT, COMMAND_KEY_MARGIN, COMMAND_TIMEOUT_MAX};
@@ -44,20 +44,20 @@ pub struct Endpoints {
 }
 
 impl Endpoints {
-    /// A client that retries for up to `timeout`, even while it cannot connect to any node.
+    /// A client that retries for up to `timeout`, even while it cannot connect to any node. It decides no check by itself.
     ///
     /// # Errors
     /// If the token or the CA cannot be used.
     pub fn client(&self, timeout: Duration) -> Result<Client, Error> {
         let nodes = u32::try_from(self.urls.len()).unwrap_or(u32::MAX);
-        // A paused node accepts a request but never answers, so each attempt gets only a share of the time.
+        // A paused node accepts a request but never answers, so the next is asked after a share of the time.
         let share = (timeout / nodes).clamp(Duration::from_millis(1), CLIENT_TIMEOUT);
         let mut client = Client::builder(self.urls.iter().map(Url::as_str))
             .timeout(timeout)
-            .attempt_timeout(share)
-            .unreachable_timeout(timeout)
+            .hedge_delay(share)
+            .wait_for_ready(true)
             .key_margin(COMMAND_KEY_MARGIN)
-            .first_turn(0);
+            .fallback(Fallback::Fail);
         if let Some(token) = self.token()? {
             client = client.token(token);
         }

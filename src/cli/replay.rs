@@ -1,7 +1,7 @@
 //! `tallykeep replay`: sends every line of a real access log through the cluster.
 //!
-//! For each line it sends a `/check` of the client's address and a `/log` of the request. Both have an idempotency key,
-//! as all requests of the client library do, so the final numbers are exact even if nodes are killed and answers are
+//! For each line it checks the client's address and logs the request. The client library sends both in batches with an
+//! idempotency key, so the final numbers are exact even if nodes are killed and answers are
 //! lost. The audit log proves it: each entry names its run and its line, and at the end the command searches for all of
 //! them.
 
@@ -52,7 +52,7 @@ pub struct Args {
     /// Length of the window, such as `60s` or `24h`.
     #[arg(long, default_value = "24h", value_parser = window)]
     pub window: Duration,
-    /// Maximum number of concurrent requests.
+    /// Maximum number of lines in progress at the same time.
     #[arg(
         long,
         default_value_t = 64,
@@ -62,7 +62,7 @@ pub struct Args {
     /// Print the summary as JSON.
     #[arg(long)]
     pub json: bool,
-    /// The nodes, which are sent requests in turn.
+    /// The nodes.
     #[command(flatten)]
     pub endpoints: Endpoints,
 }

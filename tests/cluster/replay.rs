@@ -103,7 +103,8 @@ async fn a_replay_has_its_exact_numbers_though_the_leader_is_killed() {
     let mut cluster = TestCluster::start().await;
     let api = cluster.api().clone();
     let log = AccessLog::find();
-    let mut replay = log.replay(&cluster, "32");
+    // With few lines at a time, it lasts long enough to be interrupted.
+    let mut replay = log.replay(&cluster, "8");
     let killed = cluster.leader().await;
     wait_until("the replay has logged more than 3,000 entries", async || {
         let query = json!({"type": "wix_request", "limit": 3001});

@@ -7,7 +7,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Where nobody listens.
     let client = Client::new(std::env::var("TALLYKEEP_ENDPOINTS")?.split(','))?;
     let call = client.with_idempotency_key("order-17")?;
-    let error = call.check("1.2.3.4", "api", LIMIT).await.unwrap_err();
+    let error = call.charge("1.2.3.4", "api", LIMIT, 20).await.unwrap_err();
     println!("{:?}, outage: {}", error.kind(), error.is_outage());
 
     let error = client.check("1.2.3.4", "", LIMIT).await.unwrap_err();

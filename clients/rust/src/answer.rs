@@ -1,13 +1,12 @@
 //! Answers of nodes.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use reqwest::StatusCode;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::error::{Error, Result};
+use crate::fallback::Policy;
 use crate::limiter::{Decision, Reserved};
 
 /// A node's answer to a [`Request`](crate::Request): a result or an error.
@@ -17,13 +16,15 @@ pub struct Answer {
     pub(crate) body: Bytes,
     /// The unread body, if the caller streams it. `body` is empty then.
     pub(crate) stream: Option<reqwest::Response>,
-    pub(crate) retry_after: Option<Duration>,
-    /// The node logs each failed request with this id.
-    pub(crate) request_id: Option<String>,
+    pub(crate) is_from_leader: bool,
     pub(crate) existed: Option<bool>,
 }
 
 impl Answer {
+    pub(crate) fn new(status: u16, body: Bytes) -> Self {
+        Self { status, body, stream: None, is_from_leader: false, existed: None }
+    }
+
     /// Whether a reset at the root has found a count; `None` for other requests.
     pub fn existed(&self) -> Option<bool> {
         self.existed
@@ -83,14 +84,24 @@ impl Answer {
     /// # Errors
     /// Same as [`Answer::json`].
     pub fn results<'a, T: Deserialize<'a>>(&'a self, count: usize) -> Result<Vec<T>> {
+        Ok(self.batch(count)?.0)
+    }
+
+    /// The results of a batch, and the policies that it lists.
+    pub(crate) fn batch<'a, T: Deserialize<'a>>(
+        &'a self,
+        count: usize,
+    ) -> Result<(Vec<T>, Vec<Policy>)> {
         #[derive(Deserialize)]
         struct Results<T> {
             results: Vec<T>,
+            #[serde(default)]
+            policies: Vec<Policy>,
         }
         self.refuse()?;
-        let Results { results } = self.any_json()?;
+        let Results { results, policies } = self.any_json()?;
         match results.len() == count {
-            true => Ok(results),
+            true => Ok((results, policies)),
             false => Err(self.foreign("has not as many results as the batch has items")),
         }
     }
@@ -121,16 +132,13 @@ impl Answer {
     /// The `detail` and the `code` of a problem (RFC 9457). If an answer has no `detail`, such as a
     /// proxy's, its status phrase is used.
     pub(crate) fn problem(&self) -> (String, Option<String>) {
-        let members: serde_json::Value = serde_json::from_slice(&self.body).unwrap_or_default();
-        let text =
-            |name: &str| members.get(name).and_then(|value| value.as_str()).map(str::to_owned);
-        let phrase = || {
-            StatusCode::from_u16(self.status)
-                .ok()
-                .and_then(|status| status.canonical_reason())
-                .unwrap_or("no reason")
-                .to_owned()
-        };
-        (text("detail").unwrap_or_else(phrase), text("code"))
+        #[derive(Default, Deserialize)]
+        struct Problem {
+            detail: Option<String>,
+            code: Option<String>,
+        }
+        let Problem { detail, code } = serde_json::from_slice(&self.body).unwrap_or_default();
+        let phrase = StatusCode::from_u16(self.status).ok().and_then(|one| one.canonical_reason());
+        (detail.unwrap_or_else(|| phrase.unwrap_or("no reason").to_owned()), code)
     }
 }

@@ -4,125 +4,129 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use crate::answer::Answer;
-use crate::entry::NewEntry;
 use crate::error::{Error, Result};
-use crate::limiter::{Cost, Limit, check_limits, check_name};
+use crate::fallback::Policy;
+use crate::limiter::{Cost, Limit, check_integer, check_limits, check_name};
 use crate::outside::{self, NAME_BYTES_MAX};
-use crate::request::{Request, json};
+use crate::request::{Hedge, Request, json};
 
-#[derive(Serialize)]
-struct LimiterBody<'a> {
-    identifier: Cow<'a, str>,
+const TTL_MS_MAX: u64 = 86_400_000;
+
+/// The body of a check, a charge or a reservation.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Check<'a> {
+    pub(crate) identifier: Cow<'a, str>,
     #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
-    type_: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    config: Option<Config<'a>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    cost: Option<Cost>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    amount: Option<Cost>,
+    pub(crate) type_: Option<&'a str>,
+    /// Without any, the policy of the type applies.
+    #[serde(rename = "config", skip_serializing_if = "Vec::is_empty")]
+    pub(crate) limits: Vec<Limit>,
+    pub(crate) cost: Cost,
+    /// Only a reservation has one.
     #[serde(rename = "ttlMs", skip_serializing_if = "Option::is_none")]
-    ttl_ms: Option<u64>,
+    pub(crate) ttl_ms: Option<u64>,
 }
 
-impl<'a> LimiterBody<'a> {
-    fn new(identifier: &'a str, type_: Option<&'a str>) -> Result<Self> {
-        type_.map_or(Ok(()), |type_| check_name("type", type_, NAME_BYTES_MAX))?;
-        // Outsiders may choose the identifier. One that the cluster refuses must not bypass the limit.
-        let identifier = outside::identifier(identifier);
-        Ok(Self { identifier, type_, config: None, cost: None, amount: None, ttl_ms: None })
-    }
-
-    fn post(&self, endpoint: &str) -> Request {
-        Request::post([endpoint], json(self))
-    }
-}
-
-#[derive(Serialize)]
-#[serde(untagged)]
-enum Config<'a> {
-    One(&'a Limit),
-    Several(&'a [Limit]),
-}
-
-/// `POST /check`. Without `limits`, the policy of the type applies.
-pub(crate) fn check(
-    identifier: &str,
-    type_: Option<&str>,
-    limits: impl IntoIterator<Item = Limit>,
-    cost: Option<Cost>,
-) -> Result<Request> {
-    limited("check", identifier, type_, limits, cost, None)
-}
-
-/// `POST /reserve`, with the body of a check.
-pub(crate) fn reserve(
-    identifier: &str,
-    type_: Option<&str>,
-    limits: impl IntoIterator<Item = Limit>,
-    cost: Cost,
-    ttl: Duration,
-) -> Result<Request> {
-    let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-    limited("reserve", identifier, type_, limits, Some(cost), Some(ttl_ms))
-}
-
-/// `POST /reservations/{reservation}/{what}`.
-pub(crate) fn settle(reservation: &str, what: &str, body: &impl Serialize) -> Request {
-    Request::post(["reservations", reservation, what], json(body)).repeatable()
-}
-
-fn limited(
-    endpoint: &str,
-    identifier: &str,
-    type_: Option<&str>,
-    limits: impl IntoIterator<Item = Limit>,
-    cost: Option<Cost>,
-    ttl_ms: Option<u64>,
-) -> Result<Request> {
-    let limits: Vec<_> = limits.into_iter().collect();
-    check_limits(&limits)?;
-    cost.as_ref().map_or(Ok(()), |cost| cost.validate("cost"))?;
-    let config = match limits.as_slice() {
-        [] if type_.is_none() => {
-            let message = "without a limit there must be a type, which has a policy";
-            return Err(Error::argument(message));
+impl<'a> Check<'a> {
+    pub(crate) fn new(
+        identifier: &'a str,
+        type_: Option<&'a str>,
+        limits: impl IntoIterator<Item = Limit>,
+        cost: Cost,
+    ) -> Result<Self> {
+        let limits: Vec<_> = limits.into_iter().collect();
+        check_limits(&limits)?;
+        if limits.is_empty() && type_.is_none() {
+            return Err(Error::argument(
+                "without a limit there must be a type, which has a policy",
+            ));
         }
-        [] => None,
-        [one] => Some(Config::One(one)),
-        several => Some(Config::Several(several)),
-    };
-    Ok(LimiterBody { config, cost, ttl_ms, ..LimiterBody::new(identifier, type_)? }.post(endpoint))
+        Ok(Self { identifier: limiter(identifier, type_)?, type_, limits, cost, ttl_ms: None })
+    }
+
+    /// The JSON of a check that counts nothing, and that the same token may make.
+    pub(crate) fn probe(&self) -> Vec<u8> {
+        json(&Self { cost: Cost::All(0), ttl_ms: None, ..self.clone() })
+    }
 }
 
-/// `POST /charge`, with the body of a check.
-pub(crate) fn charge(
-    identifier: &str,
-    type_: Option<&str>,
-    limits: impl IntoIterator<Item = Limit>,
-    cost: Cost,
-) -> Result<Request> {
-    let check = check(identifier, type_, limits, Some(cost))?;
-    Ok(Request { path: "/charge".to_owned(), ..check })
+/// Checks a type, and returns the name under which an identifier is counted. Outsiders may choose the
+/// identifier: one that the cluster refuses must not bypass the limit.
+pub(crate) fn limiter<'a>(identifier: &'a str, type_: Option<&str>) -> Result<Cow<'a, str>> {
+    type_.map_or(Ok(()), |type_| check_name("type", type_, NAME_BYTES_MAX))?;
+    Ok(outside::identifier(identifier))
 }
 
-/// `POST /refund`.
-pub(crate) fn refund(identifier: &str, type_: Option<&str>, amount: Cost) -> Result<Request> {
-    amount.validate("amount")?;
-    let amount = Some(amount);
-    Ok(LimiterBody { amount, ..LimiterBody::new(identifier, type_)? }.post("refund"))
+pub(crate) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// `POST /reset`.
-pub(crate) fn reset(identifier: &str, type_: Option<&str>) -> Result<Request> {
-    Ok(LimiterBody::new(identifier, type_)?.post("reset"))
+pub(crate) fn ttl_ms(ttl: Duration) -> Result<u64> {
+    check_integer("ttl in ms", millis(ttl), 1..=TTL_MS_MAX).map(|()| millis(ttl))
 }
 
-/// `POST /log`.
-pub(crate) fn log(entry: &NewEntry) -> Request {
-    Request::post(["log"], entry.to_json())
+/// What a batch has.
+#[derive(Clone, Copy)]
+pub(crate) enum Kind {
+    Checks,
+    Entries,
+}
+
+/// Makes requests to the client's bindings; `None` is the cluster's default.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Api {
+    pub(crate) limiter_binding: Option<String>,
+    pub(crate) log_binding: Option<String>,
+}
+
+impl Api {
+    pub(crate) fn to_limiters(&self, path: &[&str], body: Vec<u8>) -> Request {
+        Request::post(path, body).parameters([("binding", self.limiter_binding.clone())])
+    }
+
+    pub(crate) fn to_log(&self, request: Request) -> Request {
+        request.parameters([("binding", self.log_binding.clone())])
+    }
+
+    pub(crate) fn batch(&self, kind: Kind, items: &[Vec<u8>]) -> Request {
+        let body = |start: &str| [start.as_bytes(), &items.join(&b','), b"]}"].concat();
+        match kind {
+            Kind::Checks => self.for_decision(&["check", "batch"], body(r#"{"checks":["#)),
+            Kind::Entries => self.to_log(Request::post(["log", "batch"], body(r#"{"entries":["#))),
+        }
+    }
+
+    pub(crate) fn for_decision(&self, path: &[&str], body: Vec<u8>) -> Request {
+        Request { asks_for_decision: true, ..self.to_limiters(path, body) }
+    }
+
+    /// A commit, a release or an extension. They can be repeated without a key.
+    pub(crate) fn settle(&self, id: &str, what: &str, body: &serde_json::Value) -> Request {
+        let request = self.to_limiters(&["reservations", id, what], json(body)).repeatable();
+        Request { hedge: Hedge::Soon, wait_for_ready: what != "extend", ..request }
+    }
+}
+
+/// The body of a reset, or with an `amount` of a refund.
+pub(crate) fn correction(identifier: &str, type_: Option<&str>, amount: Option<Cost>) -> Vec<u8> {
+    let mut body = json!({"identifier": identifier, "type": type_, "amount": amount});
+    if let Some(members) = body.as_object_mut() {
+        members.retain(|_, value| !value.is_null());
+    }
+    json(&body)
+}
+
+/// The policies that `POST /reserve` has listed.
+pub(crate) fn policies(answer: &Answer) -> Result<Vec<Policy>> {
+    #[derive(Deserialize)]
+    struct Listed {
+        #[serde(default)]
+        policies: Vec<Policy>,
+    }
+    answer.any_json::<Listed>().map(|listed| listed.policies)
 }
 
 /// Checks that `POST /reset` succeeded.
@@ -146,118 +150,11 @@ pub(crate) fn refunded(answer: &Answer) -> Result<u64> {
     answer.json::<Refunded>().map(|answer| answer.refunded)
 }
 
-/// The id that `POST /log` returned.
+/// The id of a logged entry.
 pub(crate) fn id(answer: &Answer) -> Result<String> {
     #[derive(Deserialize)]
     struct Logged {
         id: String,
     }
     answer.json::<Logged>().map(|logged| logged.id)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{Algorithm, ErrorKind};
-
-    const LIMIT: Limit = Limit::new(100, 60_000);
-
-    fn body(request: &Request) -> &str {
-        std::str::from_utf8(request.body.as_ref().unwrap()).unwrap()
-    }
-
-    #[test]
-    fn a_check_has_the_members_that_are_given() {
-        let request = check("user-123", Some("login"), LIMIT, None).unwrap();
-        let expected = concat!(
-            r#"{"identifier":"user-123","type":"login","#,
-            r#""config":{"requests":100,"windowMs":60000}}"#
-        );
-        assert_eq!((request.path.as_str(), body(&request)), ("/check", expected));
-        let request = check("i", Some("login"), None, None).unwrap();
-        let by_policy = r#"{"identifier":"i","type":"login"}"#;
-        assert_eq!((request.path.as_str(), body(&request)), ("/check", by_policy));
-        assert!(check("i", None, None, None).is_err());
-        let request = reset("i", None).unwrap();
-        assert_eq!((request.path.as_str(), body(&request)), ("/reset", r#"{"identifier":"i"}"#));
-    }
-
-    #[test]
-    fn a_check_may_have_several_limits_and_a_cost() {
-        let tokens = Limit {
-            algorithm: Algorithm::TokenBucket,
-            burst: Some(20),
-            name: Some("tokens".to_owned()),
-            ..LIMIT
-        };
-        let cost = Some([("tokens", 1_800)].into());
-        let request = check("i", None, [LIMIT, tokens], cost).unwrap();
-        let expected = concat!(
-            r#"{"identifier":"i","config":[{"requests":100,"windowMs":60000},"#,
-            r#"{"requests":100,"windowMs":60000,"algorithm":"token-bucket","burst":20,"#,
-            r#""name":"tokens"}],"cost":{"tokens":1800}}"#
-        );
-        assert_eq!(body(&request), expected);
-        let request = check("i", Some("login"), None, Some(Cost::All(0))).unwrap();
-        assert_eq!(body(&request), r#"{"identifier":"i","type":"login","cost":0}"#);
-    }
-
-    #[test]
-    fn a_charge_has_the_body_of_a_check() {
-        let cost = || Cost::All(1_800);
-        let request = charge("i", Some("login"), LIMIT, cost()).unwrap();
-        let check = check("i", Some("login"), LIMIT, Some(cost())).unwrap();
-        assert_eq!((request.path.as_str(), body(&request)), ("/charge", body(&check)));
-        assert!(request.has_own_key);
-    }
-
-    #[test]
-    fn a_refund_has_an_amount() {
-        let request = refund("i", Some("login"), [("tokens", 300)].into()).unwrap();
-        let expected = r#"{"identifier":"i","type":"login","amount":{"tokens":300}}"#;
-        assert_eq!((request.path.as_str(), body(&request)), ("/refund", expected));
-        let error = refund("i", None, Cost::All(1 << 53)).unwrap_err();
-        assert!(error.to_string().contains("amount must be an integer"), "{error}");
-        let answer = |body: &'static str| Answer {
-            existed: None,
-            status: 200,
-            body: body.into(),
-            stream: None,
-            retry_after: None,
-            request_id: None,
-        };
-        assert_eq!(refunded(&answer(r#"{"refunded":2}"#)).unwrap(), 2);
-        assert_eq!(refunded(&answer("{}")).unwrap_err().kind(), ErrorKind::Protocol);
-    }
-
-    #[test]
-    fn what_is_out_of_bounds_is_not_sent() {
-        let named = |name: &str| Limit { name: Some(name.to_owned()), ..LIMIT };
-        let bucket = Limit { algorithm: Algorithm::TokenBucket, ..LIMIT };
-        for (limits, what) in [
-            (vec![Limit::new(1 << 53, 1)], "requests must be an integer from 0"),
-            (vec![Limit::new(1, 0)], "window_ms must be an integer from 1"),
-            (vec![Limit::new(1, 34_560_000_001)], "window_ms must be an integer from 1"),
-            (vec![Limit { burst: Some(0), ..bucket }], "burst must be an integer from 1"),
-            (vec![Limit { burst: Some(1), ..LIMIT }], "only a token bucket"),
-            (vec![named("")], "name must be a string of 1 to 64 bytes"),
-            (vec![named(&"é".repeat(33))], "name must be a string of 1 to 64 bytes"),
-            (vec![LIMIT, LIMIT], "different names"),
-            (vec![named("a"), LIMIT, named("a")], "different names"),
-            (vec![LIMIT; 9], "at most 8"),
-        ] {
-            let error = check("i", None, limits, None).unwrap_err();
-            assert_eq!(error.kind(), ErrorKind::Argument);
-            assert!(error.to_string().contains(what), "{error}");
-        }
-        for cost in [Cost::All(1 << 53), [("a", 1 << 53)].into()] {
-            assert!(check("i", None, LIMIT, Some(cost)).is_err());
-        }
-        for type_ in ["".to_owned(), "x".repeat(513), "é".repeat(257)] {
-            assert!(reset("i", Some(&type_)).is_err());
-        }
-        assert!(check("i", None, [Limit::new(1, 1), Limit::new(1, 2)], None).is_ok());
-        let most = Limit::new((1 << 53) - 1, 34_560_000_000);
-        assert!(check("i", Some(&"x".repeat(512)), most, None).is_ok());
-    }
 }

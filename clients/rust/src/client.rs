@@ -1,44 +1,34 @@
 //! The client.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use reqwest::{ClientBuilder, Url, redirect};
-use serde::Serialize;
 use serde::de::IgnoredAny;
+use serde_json::json;
 
 use crate::answer::Answer;
-use crate::api;
-use crate::call::{Calls, Settings};
+use crate::api::{self, Check, Kind};
+use crate::batch::{self, Outcome};
+use crate::builder::Builder;
+use crate::calls::Calls;
+use crate::counts::Counts;
 use crate::entry::{NewEntry, Page};
 use crate::error::{Error, Result};
 use crate::export::{Export, Format};
+use crate::fallback::{Fallback, LOCAL_PREFIX};
 use crate::filter::{Filter, Query};
 use crate::limiter::{Cost, Decision, Limit, Reserved};
-use crate::request::Request;
+use crate::request::{Request, json};
 use crate::stream::Stream;
 
-const TIMEOUT: Duration = Duration::from_secs(5);
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 const KEY_BYTES_MAX: usize = 255;
-const TIMEOUT_MIN: Duration = Duration::from_millis(1);
-const TIMEOUT_MAX: Duration = Duration::from_secs(600);
-const UNREACHABLE_TIMEOUT: Duration = Duration::from_millis(300);
-/// Covers the 5 s in which a node carries out a request or gives up, and the difference between clocks.
-const KEY_MARGIN: Duration = Duration::from_secs(60);
-/// Shorter than the 75 s after which a node closes an idle connection.
-const KEEPALIVE: Duration = Duration::from_secs(60);
 
-/// A client of a tallykeep cluster. Create it once and reuse it: it keeps connections open and
-/// remembers which nodes answer. Clones share both.
+/// A client of a tallykeep cluster. Create it once and reuse it: it keeps connections open, knows the
+/// leader, and has the counts of the [`Fallback`]. Clones share all that.
 ///
-/// Calls need a Tokio runtime with time and I/O enabled. Dropping a call cancels it at once, but
-/// the cluster may still carry it out.
-///
-/// A client has at most 64 requests in flight. Further calls wait in the client, which sends queued
-/// checks and entries together. So you can make any number of calls at once.
+/// Calls need a Tokio runtime with time and I/O enabled. Checks and entries that are made at the same
+/// time travel together. The cluster may still carry out a call that is dropped.
 ///
 /// A process that forks must create its client after the fork, like its runtime. In the child, all
 /// calls of an older client fail with [`ErrorKind::Argument`].
@@ -57,6 +47,10 @@ pub struct Client {
 }
 
 impl Client {
+    pub(crate) fn of(calls: Calls) -> Self {
+        Self { calls: Arc::new(calls), key: None, node: None }
+    }
+
     /// Creates a client of these nodes with default settings. [`Client::builder`] can change them.
     ///
     /// # Errors
@@ -74,24 +68,12 @@ impl Client {
     where
         I: IntoIterator<Item: Into<String>>,
     {
-        Builder {
-            endpoints: endpoints.into_iter().map(Into::into).collect(),
-            token: None,
-            timeout: TIMEOUT,
-            attempt_timeout: ATTEMPT_TIMEOUT,
-            unreachable_timeout: UNREACHABLE_TIMEOUT,
-            key_margin: KEY_MARGIN,
-            turn: None,
-            http: None,
-            #[cfg(feature = "rustls")]
-            ca_pem: None,
-        }
+        Builder::new(endpoints.into_iter().map(Into::into).collect())
     }
 
-    /// Returns a clone that sends every change with this key: `check`, `charge`, `refund`, `reset` and
-    /// `log`. The cluster carries out calls with the same key and the same arguments once. Use the
-    /// clone for one call and its repetitions. Otherwise each call has a generated key, which all of
-    /// its attempts share.
+    /// Returns a clone that sends every change by itself, with this key: `check`, `charge`, `refund`,
+    /// `reserve`, `reset` and `log`. The cluster carries out calls with the same key and the same arguments
+    /// once. Use the clone for one call and its repetitions.
     ///
     /// # Errors
     /// [`crate::ErrorKind::Argument`] unless the key has 1 to 255 printable ASCII characters.
@@ -109,7 +91,7 @@ impl Client {
     /// Use it to check the state of each node.
     pub fn nodes(&self) -> impl Iterator<Item = (&str, Self)> {
         let of_node = |(index, endpoint)| (endpoint, Self { node: Some(index), ..self.clone() });
-        self.calls.endpoints().enumerate().map(of_node)
+        self.calls.nodes.endpoints.iter().map(String::as_str).enumerate().map(of_node)
     }
 
     /// Sends a request to any endpoint of the API, with the same retries as the other methods.
@@ -122,11 +104,7 @@ impl Client {
             has_own_key: false,
             ..request.clone()
         });
-        let request = keyed.as_ref().unwrap_or(request);
-        match self.node {
-            None => self.calls.call(request).await,
-            Some(index) => self.calls.call_node(index, request).await,
-        }
+        self.calls.single(keyed.as_ref().unwrap_or(request), self.node).await
     }
 
     /// Like [`Client::call`], but streams the answer: for `/admin/backup` and `/admin/tail`.
@@ -137,7 +115,7 @@ impl Client {
         let answer = self.call(&Request { is_streamed: true, ..request.clone() }).await?;
         answer.refuse()?;
         let response = answer.stream.expect("a 200 of a streamed request has its stream");
-        Ok(Stream::new(response, self.calls.timeout()))
+        Ok(Stream::new(response, self.calls.timeout))
     }
 
     /// Counts a request against the limiter `type:identifier`, or `identifier` without a `type_`.
@@ -150,22 +128,22 @@ impl Client {
     /// control characters are escaped, and a text over 512 bytes is cut and gets its digest.
     ///
     /// # Errors
-    /// Any [`crate::ErrorKind`]. A request over the limit is not an error.
+    /// A mistake, such as a wrong token. A request over the limit is not an error, and in an outage the
+    /// [`Fallback`] decides.
     pub async fn check(
         &self,
         identifier: &str,
         type_: impl Into<Option<&str>>,
         limits: impl IntoIterator<Item = Limit>,
     ) -> Result<Decision> {
-        let request = api::check(identifier, type_.into(), limits, None)?;
-        self.call(&request).await?.decision()
+        self.check_with_cost(identifier, type_, limits, 1).await
     }
 
     /// Like [`Client::check`], but the request counts as `cost` requests: a number, or one for each
     /// limit name, such as `[("tokens", 1_800)]`.
     ///
     /// # Errors
-    /// Any [`crate::ErrorKind`]. A request over the limit is not an error.
+    /// As [`Client::check`]. A cost that is higher than a limit is refused.
     pub async fn check_with_cost(
         &self,
         identifier: &str,
@@ -173,8 +151,50 @@ impl Client {
         limits: impl IntoIterator<Item = Limit>,
         cost: impl Into<Cost>,
     ) -> Result<Decision> {
-        let request = api::check(identifier, type_.into(), limits, Some(cost.into()))?;
-        self.call(&request).await?.decision()
+        let check = Check::new(identifier, type_.into(), limits, cost.into())?;
+        Ok(self.decide(&check).await?.decision)
+    }
+
+    /// Decides a check or a reservation: by the cluster, or else by the fallback.
+    async fn decide(&self, check: &Check<'_>) -> Result<Reserved> {
+        self.calls.check_process()?;
+        let local = &self.calls.local;
+        // Outsiders may choose a cost, so one that can never be admitted is no mistake.
+        let refused =
+            || Reserved { decision: Decision::refused(local.now_ms()), reservation: None };
+        if check.cost.validate("cost").is_err() {
+            return Ok(refused());
+        }
+        match self.ask_cluster(check).await {
+            Err(error) if error.code() == Some("cost_exceeds_limit") => Ok(refused()),
+            Err(error) if error.is_outage() => local.decide(check, error),
+            decided => decided,
+        }
+    }
+
+    async fn ask_cluster(&self, check: &Check<'_>) -> Result<Reserved> {
+        let Calls { api, local, .. } = &*self.calls;
+        if local.fallback != Fallback::Fail {
+            self.calls.check_outage(check)?;
+        }
+        if check.ttl_ms.is_some() {
+            let answer = self.call(&api.for_decision(&["reserve"], json(check))).await?;
+            let reserved = answer.reserved()?;
+            local.learn(check, &api::policies(&answer)?);
+            return Ok(reserved);
+        }
+        let (answer, policies) = self.batched(Kind::Checks, json(check)).await?;
+        local.learn(check, &policies);
+        Ok(Reserved { decision: answer.decision()?, reservation: None })
+    }
+
+    /// Sends an item with others, unless this clone has a key or a node of its own.
+    async fn batched(&self, kind: Kind, item: Vec<u8>) -> Result<Outcome> {
+        if self.key.is_none() && self.node.is_none() {
+            return self.calls.batched(kind, item).await;
+        }
+        let answer = self.call(&self.calls.api.batch(kind, &[item])).await?;
+        Ok(batch::split(&answer, 1)?.remove(0))
     }
 
     /// Like [`Client::check_with_cost`], but always counts the whole `cost`, also beyond the limit:
@@ -194,8 +214,9 @@ impl Client {
         limits: impl IntoIterator<Item = Limit>,
         cost: impl Into<Cost>,
     ) -> Result<Decision> {
-        let request = api::charge(identifier, type_.into(), limits, cost.into())?;
-        self.call(&request).await?.decision()
+        let charge = Check::new(identifier, type_.into(), limits, cost.into())?;
+        charge.cost.validate("cost")?;
+        self.call(&self.calls.api.to_limiters(&["charge"], json(&charge))).await?.decision()
     }
 
     /// Gives back requests that a check or a charge has counted, and never more than that. Returns
@@ -212,17 +233,18 @@ impl Client {
         type_: impl Into<Option<&str>>,
         amount: impl Into<Cost>,
     ) -> Result<u64> {
-        let request = api::refund(identifier, type_.into(), amount.into())?;
-        api::refunded(&self.call(&request).await?)
+        let (type_, amount) = (type_.into(), amount.into());
+        amount.validate("amount")?;
+        let body = api::correction(&api::limiter(identifier, type_)?, type_, Some(amount));
+        api::refunded(&self.call(&self.calls.api.to_limiters(&["refund"], body)).await?)
     }
 
-    /// Counts `cost` requests for up to `ttl`, if the limits allow that. Afterwards, [`Client::commit`]
-    /// sets what they have really cost. A reservation that is not committed or released in time is
-    /// released by the cluster.
+    /// Counts `cost` requests for up to `ttl` (1 ms to a day), if the limits allow that. Afterwards,
+    /// [`Client::commit`] sets what they have really cost. A reservation that is not committed or released
+    /// in time is released by the cluster.
     ///
     /// # Errors
-    /// Any [`crate::ErrorKind`]. In an outage, the requests may be reserved all the same, until `ttl` is
-    /// over.
+    /// As [`Client::check`]. A reservation of the [`Fallback`] is settled like any other, with this client.
     pub async fn reserve(
         &self,
         identifier: &str,
@@ -231,8 +253,8 @@ impl Client {
         cost: impl Into<Cost>,
         ttl: Duration,
     ) -> Result<Reserved> {
-        let request = api::reserve(identifier, type_.into(), limits, cost.into(), ttl)?;
-        self.call(&request).await?.reserved()
+        let check = Check::new(identifier, type_.into(), limits, cost.into())?;
+        self.decide(&Check { ttl_ms: Some(api::ttl_ms(ttl)?), ..check }).await
     }
 
     /// Sets what the requests of a reservation have really cost. What they cost less is given back;
@@ -247,7 +269,8 @@ impl Client {
     pub async fn commit(&self, reservation: &str, cost: impl Into<Cost>) -> Result<()> {
         let cost = cost.into();
         cost.validate("cost")?;
-        self.settle(reservation, "commit", &BTreeMap::from([("cost", cost)])).await
+        let locally = |counts: &mut Counts, now_ms| counts.settle(reservation, &cost, now_ms);
+        self.settle(reservation, "commit", json!({"cost": cost}), locally).await
     }
 
     /// Gives back everything that a reservation has counted.
@@ -255,7 +278,8 @@ impl Client {
     /// # Errors
     /// As [`Client::commit`].
     pub async fn release(&self, reservation: &str) -> Result<()> {
-        self.settle(reservation, "release", &BTreeMap::<&str, u64>::new()).await
+        let locally = |counts: &mut Counts, now_ms| counts.settle(reservation, &0.into(), now_ms);
+        self.settle(reservation, "release", json!({}), locally).await
     }
 
     /// Lets a reservation expire `ttl` from now on.
@@ -263,20 +287,38 @@ impl Client {
     /// # Errors
     /// As [`Client::commit`]; `reservation_expired` if it has expired.
     pub async fn extend(&self, reservation: &str, ttl: Duration) -> Result<()> {
-        let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-        self.settle(reservation, "extend", &BTreeMap::from([("ttlMs", ttl_ms)])).await
+        let ttl_ms = api::ttl_ms(ttl)?;
+        let locally = |counts: &mut Counts, now_ms| counts.extend(reservation, now_ms + ttl_ms);
+        self.settle(reservation, "extend", json!({"ttlMs": ttl_ms}), locally).await
     }
 
-    async fn settle(&self, reservation: &str, what: &str, body: &impl Serialize) -> Result<()> {
-        self.call(&api::settle(reservation, what, body)).await?.json::<IgnoredAny>().map(drop)
+    async fn settle(
+        &self,
+        reservation: &str,
+        what: &str,
+        body: serde_json::Value,
+        locally: impl FnOnce(&mut Counts, u64),
+    ) -> Result<()> {
+        self.calls.check_process()?;
+        let Calls { api, local, .. } = &*self.calls;
+        if reservation.starts_with(LOCAL_PREFIX) {
+            locally(&mut local.counts(), local.now_ms());
+            return Ok(());
+        }
+        self.call(&api.settle(reservation, what, &body)).await?.json::<IgnoredAny>().map(drop)
     }
 
-    /// Resets the count of a limiter, if it has one.
+    /// Resets the count of a limiter, if it has one. That of the [`Fallback`] is reset even if the call fails.
     ///
     /// # Errors
     /// Any [`crate::ErrorKind`].
     pub async fn reset(&self, identifier: &str, type_: impl Into<Option<&str>>) -> Result<()> {
-        api::success(&self.call(&api::reset(identifier, type_.into())?).await?)
+        self.calls.check_process()?;
+        let type_ = type_.into();
+        let identifier = api::limiter(identifier, type_)?;
+        self.calls.local.counts().reset(type_, &identifier);
+        let body = api::correction(&identifier, type_, None);
+        api::success(&self.call(&self.calls.api.to_limiters(&["reset"], body)).await?)
     }
 
     /// Logs an entry. Returns its id once the entry is on the disks of a majority.
@@ -284,7 +326,7 @@ impl Client {
     /// # Errors
     /// Any [`crate::ErrorKind`].
     pub async fn log(&self, entry: &NewEntry) -> Result<String> {
-        api::id(&self.call(&api::log(entry)).await?)
+        api::id(&self.batched(Kind::Entries, entry.to_json()).await?.0)
     }
 
     /// Returns a page of the entries that match a filter.
@@ -292,7 +334,7 @@ impl Client {
     /// # Errors
     /// Any [`crate::ErrorKind`]. A filter out of bounds is a [`crate::ErrorKind::Request`].
     pub async fn query(&self, query: &Query) -> Result<Page> {
-        self.call(&Request::query(query)).await?.json()
+        self.call(&self.calls.api.to_log(Request::query(query))).await?.json()
     }
 
     /// Starts an export of all entries that match a filter, from one snapshot.
@@ -300,225 +342,13 @@ impl Client {
     /// # Errors
     /// Any [`crate::ErrorKind`].
     pub async fn export(&self, format: Format, filter: &Filter) -> Result<Export> {
-        Ok(Export::new(self.stream(&Request::export(format, filter)).await?, format))
+        let request = self.calls.api.to_log(Request::export(format, filter));
+        Ok(Export::new(self.stream(&request).await?, format))
     }
 }
 
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Client").finish_non_exhaustive()
-    }
-}
-
-/// Builds a [`Client`].
-#[derive(Clone, Debug)]
-#[must_use]
-pub struct Builder {
-    endpoints: Vec<String>,
-    token: Option<String>,
-    timeout: Duration,
-    attempt_timeout: Duration,
-    unreachable_timeout: Duration,
-    key_margin: Duration,
-    turn: Option<usize>,
-    http: Option<reqwest::Client>,
-    #[cfg(feature = "rustls")]
-    ca_pem: Option<Vec<u8>>,
-}
-
-impl Builder {
-    /// The API token, sent as `Authorization: Bearer`.
-    pub fn token(mut self, token: impl Into<String>) -> Self {
-        self.token = Some(token.into());
-        self
-    }
-
-    /// The timeout of a call, including attempts at further nodes: 1 ms to 600 s, 5 s by default.
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
-        self
-    }
-
-    /// The timeout of one attempt at one node: 1 ms to 600 s, 2 s by default. It does not apply if
-    /// there is only one endpoint.
-    pub fn attempt_timeout(mut self, timeout: Duration) -> Self {
-        self.attempt_timeout = timeout;
-        self
-    }
-
-    /// How long a call continues while no node accepts a connection: 300 ms by default, so that a program
-    /// soon knows that the cluster is down. Set a longer time for work that can wait for the cluster.
-    pub fn unreachable_timeout(mut self, timeout: Duration) -> Self {
-        self.unreachable_timeout = timeout;
-        self
-    }
-
-    /// How much longer than `timeout` the cluster remembers the key of a call: a minute by default.
-    /// During this time you can repeat the call with [`Error::idempotency_key`].
-    pub fn key_margin(mut self, margin: Duration) -> Self {
-        self.key_margin = margin;
-        self
-    }
-
-    /// The index of the endpoint that the first call asks first. Random by default, to spread clients.
-    pub fn first_turn(mut self, index: usize) -> Self {
-        self.turn = Some(index);
-        self
-    }
-
-    /// The only CA certificates to trust at `https` endpoints, as PEM text: `ca.crt` of
-    /// `tallykeep certs`. By default, the client trusts those of the operating system.
-    #[cfg(feature = "rustls")]
-    pub fn ca_certificate(mut self, pem: impl Into<Vec<u8>>) -> Self {
-        self.ca_pem = Some(pem.into());
-        self
-    }
-
-    /// Replaces the default HTTP client, which follows no redirects and uses no proxies. The new
-    /// one brings its own TLS configuration.
-    pub fn http_client(mut self, http: reqwest::Client) -> Self {
-        self.http = Some(http);
-        self
-    }
-
-    /// Builds the client, which does not connect yet.
-    ///
-    /// # Errors
-    /// [`crate::ErrorKind::Argument`] names the wrong setting and what it must be.
-    pub fn build(self) -> Result<Client> {
-        if self.endpoints.is_empty() {
-            return Err(Error::argument("there must be at least one endpoint"));
-        }
-        let mut endpoints = Vec::with_capacity(self.endpoints.len());
-        for text in &self.endpoints {
-            let endpoint = endpoint(text)?;
-            if endpoints.contains(&endpoint) {
-                return Err(Error::argument("an endpoint is there twice"));
-            }
-            endpoints.push(endpoint);
-        }
-        let is_token =
-            |token: &String| !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
-        if !self.token.as_ref().is_none_or(is_token) {
-            return Err(Error::argument("token must be a string of visible ASCII characters"));
-        }
-        let (timeout, attempt_timeout) = (self.timeout, self.attempt_timeout);
-        for (name, value) in [("timeout", timeout), ("attempt_timeout", attempt_timeout)] {
-            if !(TIMEOUT_MIN..=TIMEOUT_MAX).contains(&value) {
-                return Err(Error::argument(format!("{name} must be from 1 ms to 600 s")));
-            }
-        }
-        let has_tls = endpoints.iter().any(|endpoint| endpoint.starts_with("https:"));
-        let http = match &self.http {
-            Some(http) => http.clone(),
-            None => self.with_tls(default_http(), has_tls)?.build().map_err(|error| {
-                Error::argument("the HTTP client cannot be made").with_source(error)
-            })?,
-        };
-        let turn = self.turn.unwrap_or_else(|| fastrand::usize(..endpoints.len()));
-        let settings = Settings {
-            endpoints,
-            token: self.token,
-            timeout,
-            attempt_timeout,
-            unreachable_timeout: self.unreachable_timeout,
-            key_margin: self.key_margin,
-        };
-        Ok(Client { calls: Arc::new(Calls::new(settings, http, turn)), key: None, node: None })
-    }
-
-    #[cfg(feature = "rustls")]
-    fn with_tls(&self, http: ClientBuilder, has_tls: bool) -> Result<ClientBuilder> {
-        // Without this, reqwest needs the program's default crypto provider, and panics if there is none.
-        let config = match has_tls {
-            true => crate::tls::config(self.ca_pem.as_deref())?,
-            false => crate::tls::nobody(),
-        };
-        Ok(http.tls_backend_preconfigured(config))
-    }
-
-    #[cfg(not(feature = "rustls"))]
-    fn with_tls(&self, http: ClientBuilder, has_tls: bool) -> Result<ClientBuilder> {
-        match has_tls {
-            true => Err(Error::argument(
-                "an https endpoint needs the feature \"rustls\", or an http_client with TLS",
-            )),
-            false => Ok(http),
-        }
-    }
-}
-
-/// Follows no redirects, because other servers must not get the token. Ignores proxies of the
-/// environment, because the endpoints say where calls go.
-fn default_http() -> ClientBuilder {
-    reqwest::Client::builder()
-        // The same, whatever features of reqwest other crates turn on.
-        .http1_only()
-        .redirect(redirect::Policy::none())
-        .no_proxy()
-        .pool_idle_timeout(KEEPALIVE)
-        .user_agent(concat!("tallykeep-rust/", env!("CARGO_PKG_VERSION")))
-}
-
-fn endpoint(text: &str) -> Result<String> {
-    let url = Url::parse(text)
-        .ok()
-        .filter(|url| matches!(url.scheme(), "http" | "https") && url.has_host())
-        .ok_or_else(|| {
-            Error::argument(format!("endpoint {text:?} must be a URL like http://10.0.0.1:7001"))
-        })?;
-    let has_user = !url.username().is_empty() || url.password().is_some();
-    if has_user || url.query().is_some() || url.fragment().is_some() {
-        return Err(Error::argument(
-            "an endpoint must have no user, query or fragment; there is token for a secret",
-        ));
-    }
-    Ok(url.as_str().trim_end_matches('/').to_owned())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::ErrorKind;
-
-    #[test]
-    fn arguments_are_checked() {
-        let good = "http://10.0.0.1:7001";
-        let wrong = [
-            (Client::builder([""; 0]), "at least one endpoint"),
-            (Client::builder([good, "http://10.0.0.1:7001/"]), "is there twice"),
-            (Client::builder(["10.0.0.1:7001"]), "must be a URL like"),
-            (Client::builder(["ftp://a"]), "must be a URL like"),
-            (Client::builder(["http://"]), "must be a URL like"),
-            (Client::builder(["http://a:x"]), "must be a URL like"),
-            (Client::builder(["http://u:p@a"]), "no user, query or fragment"),
-            (Client::builder(["http://a/?q"]), "no user, query or fragment"),
-            (Client::builder(["http://a/#f"]), "no user, query or fragment"),
-            (Client::builder([good]).token(""), "token must be"),
-            (Client::builder([good]).token("a\r\nb"), "token must be"),
-            (Client::builder([good]).timeout(Duration::ZERO), "timeout must be"),
-            (Client::builder([good]).timeout(Duration::from_secs(601)), "timeout must be"),
-            (Client::builder([good]).attempt_timeout(Duration::ZERO), "attempt_timeout must be"),
-        ];
-        for (builder, what) in wrong {
-            let error = builder.build().unwrap_err();
-            assert_eq!(error.kind(), ErrorKind::Argument);
-            assert!(error.to_string().contains(what), "{error}");
-        }
-        #[cfg(feature = "rustls")]
-        for pem in ["", "no PEM", "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"]
-        {
-            let error = Client::builder(["https://a"]).ca_certificate(pem).build().unwrap_err();
-            assert!(error.to_string().starts_with("ca_certificate must be PEM"), "{error}");
-        }
-        #[cfg(not(feature = "rustls"))]
-        assert!(Client::new(["https://a"]).unwrap_err().to_string().contains("needs the feature"));
-        let client = Client::new([good]).unwrap();
-        assert!(client.with_idempotency_key("order \"17\"").is_ok());
-        for key in ["", "é", "a\n", &"k".repeat(256)] {
-            assert_eq!(client.with_idempotency_key(key).unwrap_err().kind(), ErrorKind::Argument);
-        }
-        assert_eq!(endpoint("http://A:1/").unwrap(), "http://a:1");
-        assert_eq!(endpoint("https://b/base/").unwrap(), "https://b/base");
     }
 }

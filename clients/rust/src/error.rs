@@ -7,28 +7,25 @@ use std::sync::Arc;
 /// The result of a call.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// Codes of a 507 for a full quota. This is not an outage: outsiders could fill a quota to bypass
-/// the limiter of a program that fails open in an outage.
+/// Codes of a 507 for a full quota.
 const QUOTA_CODES: [&str; 3] = ["object_full", "objects_full", "reservations_full"];
+/// The code of a 429 that is not a refused check: the token exceeds this node's rate limit.
+pub(crate) const TOKEN_RATE_LIMITED: &str = "token_rate_limited";
 
-/// The kind of an [`Error`]. Two kinds are outages: see [`Error::is_outage`]. The others are not
-/// the cluster's fault.
+/// The kind of an [`Error`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorKind {
     /// An argument is out of bounds, or the client was made before a fork. Nothing was sent.
     Argument,
-    /// An outage: no node could be reached, none answered in time, or an export broke off. Has no
-    /// status.
+    /// No node could be reached, none answered in time, too many calls wait, or an export broke off.
+    /// Has no status.
     NoAnswer,
-    /// An outage: the last answer was a 5xx, like 503 `no_leader` or 507 `insufficient_storage`.
+    /// The last answer was a 5xx, like 503 `no_leader` or 507 `insufficient_storage`.
     Server,
     /// The cluster refused the request, and the message says why: an unknown policy, a wrong token
     /// (4xx), or a full quota (507 `object_full`, `objects_full`). Only the 429 `token_rate_limited`
     /// is retryable: the token exceeded the rate limit of every node until the call's deadline.
     Request,
-    /// The call waited in the client for too long, though the nodes answer: this program makes more
-    /// calls than it can send. This is not an outage, because outsiders could cause it.
-    TooManyCalls,
     /// The answer is not from tallykeep: another server is at the endpoint or in between, or its
     /// certificate is not trusted.
     Protocol,
@@ -59,13 +56,12 @@ struct Attempts {
 
 impl Error {
     pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        let is_retryable = matches!(kind, ErrorKind::NoAnswer | ErrorKind::TooManyCalls);
         Self {
             kind,
             message: message.into(),
             status: None,
             code: None,
-            is_retryable,
+            is_retryable: kind == ErrorKind::NoAnswer,
             may_be_carried_out: false,
             attempts: None,
             source: None,
@@ -74,6 +70,11 @@ impl Error {
 
     pub(crate) fn argument(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Argument, message)
+    }
+
+    /// The error of a call whose deadline has passed in the client.
+    pub(crate) fn unsent() -> Self {
+        Self::new(ErrorKind::NoAnswer, "the call could not be sent to tallykeep in time")
     }
 
     /// The error of an answer whose status is not 200.
@@ -127,12 +128,17 @@ impl Error {
         self.kind
     }
 
-    /// Whether the cluster failed: it sent no answer, or a 5xx. Nearly every other error is a
-    /// mistake in the program or its configuration, and lasts until somebody fixes it. Code that
-    /// fails open in an outage must fail closed on other errors: with a wrong address, token or
-    /// policy, no request would ever be counted.
+    /// Whether load or a failure can be the cause: no answer, a 5xx, a full quota, or the token's rate
+    /// limit. Checks then use the [`Fallback`](crate::Fallback). Every other error is a mistake in the
+    /// program or its configuration, and lasts until somebody fixes it.
     pub fn is_outage(&self) -> bool {
         matches!(self.kind, ErrorKind::NoAnswer | ErrorKind::Server)
+            || self.is_quota()
+            || self.code() == Some(TOKEN_RATE_LIMITED)
+    }
+
+    pub(crate) fn is_quota(&self) -> bool {
+        self.kind == ErrorKind::Request && self.status == Some(507)
     }
 
     /// The status of the last answer, if there was one.

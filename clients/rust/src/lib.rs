@@ -1,30 +1,30 @@
 //! Exact rate limits and an audit log, kept by a tallykeep cluster.
 //!
-//! [`Client`] makes the calls. Any node accepts any request. If one does not answer, the client
-//! asks the next with the same `Idempotency-Key`, so that the cluster counts the request once. The
-//! README describes the retries and their timeouts, and has examples.
-//!
-//! This crate logs nothing. Each error is one line, and [`Error::is_outage`] distinguishes an
-//! outage from a mistake in the program.
+//! [`Client`] makes the calls. Those that are made at the same time travel together. If a node does not
+//! answer, the client asks the next with the same `Idempotency-Key`, so that the cluster counts the
+//! request once. If none does, the [`Fallback`] decides checks, and warns through the crate `log`. The
+//! README has examples.
 
 #![warn(missing_docs)]
 
 mod answer;
 mod api;
 mod batch;
-mod call;
-mod circuit;
+mod builder;
+mod calls;
 mod client;
+mod counts;
 mod entry;
 mod error;
 mod export;
+mod failover;
+mod fallback;
 mod filter;
 mod fit;
-mod hedging;
 mod limiter;
 mod members;
+mod outage;
 mod outside;
-mod plan;
 mod request;
 mod retry_after;
 mod stream;
@@ -32,12 +32,26 @@ mod stream;
 mod tls;
 mod transport;
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
 pub use answer::Answer;
-pub use client::{Builder, Client};
+pub use builder::Builder;
+pub use client::Client;
 pub use entry::{Entry, NewEntry, Page};
 pub use error::{Error, ErrorKind, Result};
 pub use export::{Export, Format};
+pub use fallback::Fallback;
 pub use filter::{Filter, Order, Query};
 pub use limiter::{Algorithm, Cost, Decision, Limit, LimitDecision, Period, Reserved};
 pub use request::Request;
 pub use stream::Stream;
+
+/// Ignores poisoning: a panic in one call must not make all later ones panic.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Needs the repository's `tests/vectors.json`, like the other tests in that folder need its server.
+#[cfg(test)]
+#[path = "../tests/unit/mod.rs"]
+mod tests;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::iter::{Once, once};
 use std::ops::RangeInclusive;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::error::{Error, Result};
 
@@ -16,13 +16,13 @@ const LIMITS_MAX: usize = 8;
 const LIMIT_NAME_BYTES_MAX: usize = 64;
 
 /// How many requests are admitted in which time.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Limit {
     /// Requests that are admitted in `window_ms`: 0 to 2^53-1; 0 admits none.
     pub requests: u64,
     /// 1 to 34,560,000,000 (400 days); 0 with a `period`, and for [`Algorithm::Concurrency`].
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub window_ms: u64,
     /// Instead of `window_ms`, a period of the calendar.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -31,7 +31,7 @@ pub struct Limit {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub time_zone: Option<String>,
     /// How requests are counted.
-    #[serde(skip_serializing_if = "Algorithm::is_default")]
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub algorithm: Algorithm,
     /// Requests that a token bucket admits at once: 1 to 2^53-1, and by default `requests`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -42,7 +42,7 @@ pub struct Limit {
 }
 
 /// How requests are counted.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Algorithm {
     /// A window starts at its first admitted request. When it ends, the next one starts from 0.
@@ -58,7 +58,7 @@ pub enum Algorithm {
 }
 
 /// A period of the calendar, from midnight to midnight.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Period {
     /// A day.
@@ -67,15 +67,15 @@ pub enum Period {
     Month,
 }
 
-#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-fn is_zero(number: &u64) -> bool {
-    *number == 0
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
-impl Algorithm {
-    fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
+/// Reads `null` like a missing member.
+fn or_default<'de, T: Default + Deserialize<'de>, D: Deserializer<'de>>(
+    deserializer: D,
+) -> std::result::Result<T, D::Error> {
+    Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
 impl Limit {
@@ -93,13 +93,19 @@ impl Limit {
         }
     }
 
+    /// What a count belongs to, beside the name.
+    pub(crate) fn window(&self) -> (Algorithm, u64, Option<Period>, &str) {
+        (self.algorithm, self.window_ms, self.period, self.time_zone.as_deref().unwrap_or("UTC"))
+    }
+
+    /// The most requests that are admitted at once.
+    pub(crate) fn capacity(&self) -> u64 {
+        self.burst.filter(|_| self.requests > 0).unwrap_or(self.requests)
+    }
+
     /// Whether the cluster could not tell the two apart in one check.
     fn is_like(&self, other: &Self) -> bool {
-        fn window(limit: &Limit) -> (Algorithm, u64, Option<Period>, &str) {
-            let zone = limit.time_zone.as_deref().unwrap_or("UTC");
-            (limit.algorithm, limit.window_ms, limit.period, zone)
-        }
-        self.name == other.name && (self.name.is_some() || window(self) == window(other))
+        self.name == other.name && (self.name.is_some() || self.window() == other.window())
     }
 
     fn validate(&self) -> Result<()> {
@@ -112,6 +118,12 @@ impl Limit {
             if self.algorithm != Algorithm::TokenBucket {
                 return Err(Error::argument("only a token bucket can have a burst"));
             }
+        }
+        if self.period.is_some() && self.algorithm != Algorithm::FixedWindow {
+            return Err(Error::argument("only a fixed window can have a period"));
+        }
+        if self.time_zone.is_some() && self.period.is_none() {
+            return Err(Error::argument("only a period can have a time_zone"));
         }
         match &self.name {
             Some(name) => check_name("name", name, LIMIT_NAME_BYTES_MAX),
@@ -154,6 +166,22 @@ pub enum Cost {
 }
 
 impl Cost {
+    /// The cost in a limit, if this says one.
+    pub(crate) fn named(&self, limit: &Limit) -> Option<u64> {
+        match self {
+            Self::All(cost) => Some(*cost),
+            Self::ByName(costs) => costs.get(limit.name.as_ref()?).copied(),
+        }
+    }
+
+    /// What a check counts in a limit. However much a request costs, it is one request at a time.
+    pub(crate) fn of(&self, limit: &Limit) -> u64 {
+        match (self, limit.algorithm) {
+            (Self::All(cost), Algorithm::Concurrency) => 1.min(*cost),
+            _ => self.named(limit).unwrap_or(1),
+        }
+    }
+
     pub(crate) fn validate(&self, field: &str) -> Result<()> {
         let check = |cost: &u64| check_integer(field, *cost, 0..=REQUESTS_MAX);
         match self {
@@ -186,7 +214,7 @@ pub(crate) fn check_name(field: &str, name: &str, bytes_max: usize) -> Result<()
     }
 }
 
-fn check_integer(field: &str, value: u64, range: RangeInclusive<u64>) -> Result<()> {
+pub(crate) fn check_integer(field: &str, value: u64, range: RangeInclusive<u64>) -> Result<()> {
     match range.contains(&value) {
         true => Ok(()),
         false => {
@@ -196,7 +224,7 @@ fn check_integer(field: &str, value: u64, range: RangeInclusive<u64>) -> Result<
     }
 }
 
-/// The answer to `POST /check` and `POST /charge`.
+/// The result of a check or a charge.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Decision {
@@ -218,6 +246,36 @@ pub struct Decision {
     /// policy.
     #[serde(default)]
     pub would_refuse: bool,
+    /// Whether this is from the cluster's count. It is false if the [`Fallback`](crate::Fallback) has
+    /// decided, or the cost is higher than a limit.
+    #[serde(skip, default = "yes")]
+    pub counted: bool,
+}
+
+fn yes() -> bool {
+    true
+}
+
+impl Decision {
+    /// A refusal without a count.
+    pub(crate) fn refused(now_ms: u64) -> Self {
+        Self {
+            allowed: false,
+            remaining: 0,
+            reset_time_ms: now_ms + 1_000,
+            retry_after_s: Some(1),
+            limits: Vec::new(),
+            would_refuse: false,
+            counted: false,
+        }
+    }
+
+    /// An admission without a count.
+    pub(crate) fn allowed(limits: &[Limit], now_ms: u64) -> Self {
+        let remaining = limits.iter().map(Limit::capacity).min().unwrap_or(REQUESTS_MAX);
+        let refused = Self::refused(now_ms);
+        Self { allowed: true, remaining, reset_time_ms: now_ms, retry_after_s: None, ..refused }
+    }
 }
 
 /// The answer to `POST /reserve`.
@@ -248,35 +306,4 @@ pub struct LimitDecision {
     /// See [`Decision::retry_after_s`].
     #[serde(rename = "retryAfter")]
     pub retry_after_s: Option<u64>,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_decision_of_each_limit_is_read() {
-        let answer = r#"{"allowed":false,"remaining":2,"resetTime":9,"retryAfter":1,"limits":[
-            {"name":null,"limit":5,"allowed":true,"remaining":4,"resetTime":7},
-            {"name":"tokens","limit":5,"allowed":false,"remaining":2,"resetTime":9,"retryAfter":1}
-        ]}"#;
-        let limit = |name, allowed, remaining, reset_time_ms, retry_after_s| LimitDecision {
-            name,
-            limit: 5,
-            allowed,
-            remaining,
-            reset_time_ms,
-            retry_after_s,
-        };
-        let tokens = Some("tokens".to_owned());
-        let expected = Decision {
-            allowed: false,
-            remaining: 2,
-            reset_time_ms: 9,
-            retry_after_s: Some(1),
-            limits: vec![limit(None, true, 4, 7, None), limit(tokens, false, 2, 9, Some(1))],
-            would_refuse: false,
-        };
-        assert_eq!(serde_json::from_str::<Decision>(answer).unwrap(), expected);
-    }
 }

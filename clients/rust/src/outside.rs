@@ -49,36 +49,3 @@ fn escaped(text: &str) -> String {
     }
     escaped
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn most_names_stay_as_they_are() {
-        for text in ["a", "a\\b", &"x".repeat(512), &"é".repeat(256), "a b:c/d", "😀"] {
-            assert_eq!(identifier(text), text);
-        }
-    }
-
-    /// The other clients and the log produce the same names.
-    #[test]
-    fn other_names_have_one_form_each() {
-        let digest = "b8cbf3e197a5c4d4b02af5eb94ba90a90230a486a692876a2753380043660c75";
-        let wide = "7250b66610f8b7dbd6f5e5426d2143bcba6d826cedb4bea8a358695da78db023";
-        let cases = [
-            ("", "-".to_owned()),
-            ("mallory\n", "mallory\\u000a".to_owned()),
-            ("a\\\u{7f}\u{85}", "a\\\\\\u007f\\u0085".to_owned()),
-            (&"m".repeat(600), format!("{}...sha256:{digest}", "m".repeat(256))),
-            (&"é".repeat(300), format!("{}...sha256:{wide}", "é".repeat(128))),
-        ];
-        for (text, expected) in cases {
-            assert_eq!(identifier(text), expected);
-        }
-        // A cut never splits a character.
-        assert!(
-            cut(&format!("a{}", "é".repeat(300))).starts_with(&format!("a{}...", "é".repeat(127)))
-        );
-    }
-}

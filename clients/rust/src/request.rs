@@ -30,10 +30,23 @@ pub struct Request {
     pub(crate) has_own_key: bool,
     /// The revision in `If-Match`.
     pub(crate) revision: Option<u64>,
-    /// Whether the request is not retried once it may have been carried out.
-    pub(crate) is_once: bool,
+    pub(crate) hedge: Hedge,
+    /// Whether the request continues while no node accepts a connection.
+    pub(crate) wait_for_ready: bool,
+    /// Whether its failure begins an outage, and its answer ends one.
+    pub(crate) asks_for_decision: bool,
     /// Whether the caller gets a 200 with its body unread.
     pub(crate) is_streamed: bool,
+}
+
+/// When a further node is asked while one has not answered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Hedge {
+    Soon,
+    /// For what may rightly take long, such as a query.
+    Late,
+    /// Nor after a failure, if the request may have been carried out.
+    Never,
 }
 
 impl Request {
@@ -47,7 +60,8 @@ impl Request {
     /// the header there. For other endpoints, call [`Request::repeatable`] or [`Request::once`] too.
     pub fn post(path: impl IntoIterator<Item: AsRef<str>>, json: impl Into<Bytes>) -> Self {
         let key = Some(Uuid::now_v7().to_string());
-        Self { key, has_own_key: true, ..Self::new(Method::POST, path, Some(json.into())) }
+        let request = Self::new(Method::POST, path, Some(json.into()));
+        Self { key, has_own_key: true, hedge: Hedge::Soon, ..request }
     }
 
     /// A `PUT` of JSON. It is idempotent, so it needs no key.
@@ -68,20 +82,22 @@ impl Request {
             key: None,
             has_own_key: false,
             revision: None,
-            is_once: false,
+            hedge: Hedge::Late,
+            wait_for_ready: false,
+            asks_for_decision: false,
             is_streamed: false,
         }
     }
 
     /// Removes the key: the request changes nothing or is idempotent.
     pub fn repeatable(self) -> Self {
-        Self { key: None, has_own_key: false, ..self }
+        Self { key: None, has_own_key: false, hedge: Hedge::Late, ..self }
     }
 
     /// Removes the key, and disables retries once the request may have been carried out: see
     /// [`Error::may_be_carried_out`](crate::Error::may_be_carried_out).
     pub fn once(self) -> Self {
-        Self { is_once: true, ..self.repeatable() }
+        Self { hedge: Hedge::Never, ..self.repeatable() }
     }
 
     /// The cluster refuses the request if what it changes has another revision (`If-Match`).
@@ -166,6 +182,6 @@ mod tests {
         assert_ne!(key(), key());
         assert_eq!(Request::post(["query"], "{}").repeatable().key, None);
         let once = Request::post(["admin", "tokens"], "{}").once();
-        assert_eq!((once.key, once.is_once), (None, true));
+        assert_eq!((once.key, once.hedge), (None, Hedge::Never));
     }
 }

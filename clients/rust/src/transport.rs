@@ -4,14 +4,39 @@ use std::error::Error as _;
 use std::time::{Duration, SystemTime};
 
 use bytes::{Bytes, BytesMut};
-use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, IF_MATCH, RETRY_AFTER};
+use reqwest::Response;
+use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, IF_MATCH};
 
 use crate::answer::Answer;
+use crate::error::{Error, ErrorKind, TOKEN_RATE_LIMITED, reason};
 use crate::request::Request;
 use crate::retry_after::retry_after;
 
 /// The most bytes that are read of a 5xx, for its message.
 const PROBLEM_BYTES_MAX: usize = 64 * 1024;
+/// Codes of 429 and 5xx that guarantee that nothing was changed. So does every 507.
+const UNCHANGED_CODES: [&str; 5] =
+    ["no_leader", "overloaded", "not_recorded", "not_yet_supported", TOKEN_RATE_LIMITED];
+
+/// Why an attempt got no answer, or a 5xx, or a 429 because of its token.
+pub(crate) struct Failure {
+    pub(crate) error: Error,
+    pub(crate) retry: Retry,
+}
+
+/// Where and when a failed request may succeed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Retry {
+    /// At another node, or here once a connection is accepted.
+    Unreachable,
+    /// At another node, or here after this time.
+    After(Duration),
+    /// This server is not tallykeep.
+    Elsewhere,
+    /// The failure is the whole cluster's, and lasts.
+    Nowhere,
+}
+
 /// Sends requests to any node.
 #[derive(Debug)]
 pub(crate) struct Transport {
@@ -28,7 +53,34 @@ impl Transport {
     }
 
     /// Sends a request to `endpoint`, a URL without a trailing slash.
-    pub(crate) async fn send(&self, endpoint: &str, request: &Request) -> reqwest::Result<Answer> {
+    pub(crate) async fn send(&self, endpoint: &str, request: &Request) -> Result<Answer, Failure> {
+        let lost = |error| lost(endpoint, error);
+        let mut response = self.begin(endpoint, request).await.map_err(lost)?;
+        let is_true = |name| response.headers().get(name).map(|value| value == "true");
+        let mut answer = Answer {
+            is_from_leader: is_true("tallykeep-leader") == Some(true),
+            existed: is_true("x-ratelimit-existed"),
+            ..Answer::new(response.status().as_u16(), Bytes::new())
+        };
+        if request.is_streamed && answer.status == 200 {
+            return Ok(Answer { stream: Some(response), ..answer });
+        }
+        let mut body = BytesMut::new();
+        while let Some(chunk) = response.chunk().await.map_err(lost)? {
+            body.extend_from_slice(&chunk);
+            if answer.status >= 500 && body.len() >= PROBLEM_BYTES_MAX {
+                break;
+            }
+        }
+        answer.body = body.freeze();
+        let is_failure = match answer.status {
+            429 => answer.problem().1.as_deref() == Some(TOKEN_RATE_LIMITED),
+            status => status >= 500,
+        };
+        if is_failure { Err(refused(endpoint, &answer, &response)) } else { Ok(answer) }
+    }
+
+    async fn begin(&self, endpoint: &str, request: &Request) -> reqwest::Result<Response> {
         let url = format!("{endpoint}{}", request.path);
         let mut sent = self.http.request(request.method.clone(), url);
         if let Some(body) = &request.body {
@@ -48,34 +100,43 @@ impl Transport {
         if let Some(token) = &self.token {
             sent = sent.header(AUTHORIZATION, format!("Bearer {token}"));
         }
-        let mut response = sent.send().await?;
-        let status = response.status().as_u16();
-        let retry_after = response
-            .headers()
-            .get(RETRY_AFTER)
-            .and_then(|value| value.to_str().ok())
-            .and_then(|value| retry_after(value, SystemTime::now()));
-        let request_id = response.headers().get("x-request-id");
-        let request_id = request_id.and_then(|id| Some(id.to_str().ok()?.to_owned()));
-        let existed = response.headers().get("x-ratelimit-existed").map(|value| value == "true");
-        if request.is_streamed && status == 200 {
-            let (body, stream) = (Bytes::new(), Some(response));
-            return Ok(Answer { status, body, stream, retry_after, request_id, existed });
-        }
-        let mut body = BytesMut::new();
-        while let Some(chunk) = response.chunk().await? {
-            body.extend_from_slice(&chunk);
-            if status >= 500 && body.len() >= PROBLEM_BYTES_MAX {
-                break;
-            }
-        }
-        Ok(Answer { status, body: body.freeze(), stream: None, retry_after, request_id, existed })
+        sent.send().await
     }
+}
+
+fn lost(endpoint: &str, cause: reqwest::Error) -> Failure {
+    let why = reason(&cause);
+    if is_foreign(&cause) {
+        let message = format!("no node that this client trusts answers at {endpoint}: {why}");
+        let error = Error::new(ErrorKind::Protocol, message).with_source(cause);
+        return Failure { error, retry: Retry::Elsewhere };
+    }
+    let is_sent = !cause.is_connect();
+    let message = format!("tallykeep at {endpoint} cannot be reached: {why}");
+    let error = Error::new(ErrorKind::NoAnswer, message).with_unknown_outcome(is_sent);
+    let retry = if is_sent { Retry::After(Duration::ZERO) } else { Retry::Unreachable };
+    Failure { error: error.with_source(cause), retry }
+}
+
+fn refused(endpoint: &str, answer: &Answer, response: &Response) -> Failure {
+    let header = |name| response.headers().get(name)?.to_str().ok();
+    let (status, (detail, code)) = (answer.status, answer.problem());
+    // The node logs each 5xx with this id.
+    let id = header("x-request-id").map(|id| format!(" (request {id})")).unwrap_or_default();
+    let message = format!("tallykeep at {endpoint} answered {status}: {detail}{id}");
+    let is_unchanged = code.as_deref().is_some_and(|code| UNCHANGED_CODES.contains(&code));
+    let error = Error::of_answer(message, status, code);
+    if status == 507 {
+        return Failure { error, retry: Retry::Nowhere };
+    }
+    let wait = header("retry-after").and_then(|value| retry_after(value, SystemTime::now()));
+    let error = error.with_retryable(true).with_unknown_outcome(!is_unchanged);
+    Failure { error, retry: Retry::After(wait.unwrap_or_default()) }
 }
 
 /// Whether another server than tallykeep is at the endpoint: it speaks no HTTP or no TLS, or its
 /// certificate is not trusted.
-pub(crate) fn is_foreign(error: &reqwest::Error) -> bool {
+fn is_foreign(error: &reqwest::Error) -> bool {
     let mut source = error.source();
     while let Some(inner) = source {
         let is_no_http = inner.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_parse);

@@ -7,15 +7,24 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use serde_json::{Value, json};
-use tallykeep_client::{Client, ErrorKind, Filter, Format, Limit, NewEntry, Order, Query, Result};
+use tallykeep_client::{
+    Client, Cost, ErrorKind, Fallback, Filter, Format, Limit, NewEntry, Order, Query, Result,
+};
 
 use crate::fake::{Asked, FakeNode, Reply};
 use crate::nodes::{Cluster, web};
+use crate::vectors;
 use crate::wait::wait_for;
 
 const ONE: Limit = Limit::new(1, 3_600_000);
 const FIVE: Limit = Limit::new(5, 3_600_000);
 const MANY: Limit = Limit::new(1_000_000, 3_600_000);
+
+/// A client for which a slow machine is no outage.
+fn patient(cluster: &Cluster) -> Client {
+    let builder = Client::builder(cluster.endpoints()).timeout(Duration::from_secs(60));
+    builder.fallback(Fallback::Fail).build().unwrap()
+}
 
 fn of_type(type_: &str) -> Filter {
     Filter { type_: Some(type_.to_owned()), ..Filter::default() }
@@ -33,9 +42,11 @@ async fn whole(client: &Client, format: Format, filter: &Filter) -> String {
 #[tokio::test]
 async fn a_real_cluster_takes_every_call() {
     let cluster = Cluster::start(3).await;
-    let client = Client::new(cluster.endpoints()).unwrap();
+    let client = patient(&cluster);
     limits(&cluster, &client).await;
+    costs(&client).await;
     entries(&client).await;
+    odd_entries(&client).await;
     pages(&client).await;
     exports(&client).await;
     refusals(&cluster, &client).await;
@@ -61,7 +72,7 @@ async fn limits(cluster: &Cluster, client: &Client) {
     // Without a limit, the policy of the type applies.
     let error = client.check("i", "policy", None).await.unwrap_err();
     assert_eq!((error.kind(), error.code()), (ErrorKind::Request, Some("no_policy")));
-    cluster.put_policy("policy", 1, 3_600_000).await;
+    cluster.admin("PUT", "policies/policy", json!({"limits": ONE})).await;
     assert!(client.check("i", "policy", None).await.unwrap().allowed);
     assert!(!client.check("i", "policy", None).await.unwrap().allowed);
 
@@ -108,6 +119,31 @@ async fn limits(cluster: &Cluster, client: &Client) {
         client.reset(identifier, "odd").await.unwrap();
         assert!(client.check(identifier, "odd", ONE).await.unwrap().allowed);
     }
+}
+
+async fn costs(client: &Client) {
+    let limit: Limit = serde_json::from_value(vectors::section("costs")["limit"].take()).unwrap();
+    for case in vectors::cases("costs") {
+        let Some(cost) = vectors::value(&case["cost"]) else { continue };
+        let named = || serde_json::from_value(cost.clone()).ok().map(Cost::ByName);
+        let Some(cost) = cost.as_u64().map(Cost::All).or_else(named) else { continue };
+        let (identifier, counts) = (case.to_string(), case["counts"].as_u64());
+        let check = |cost| client.check_with_cost(&identifier, "costs", limit.clone(), cost);
+        assert_eq!(check(cost).await.unwrap().allowed, counts.is_some(), "{case}");
+        let remaining = check(Cost::All(0)).await.unwrap().remaining;
+        assert_eq!(limit.requests - remaining, counts.unwrap_or(0), "{case}");
+    }
+}
+
+/// No entry makes a node refuse the batch that it travels in.
+async fn odd_entries(client: &Client) {
+    let deep = format!("{}{}", "[".repeat(10_000), "]".repeat(10_000));
+    let raw = |json: &str| serde_json::value::RawValue::from_string(json.to_owned()).unwrap();
+    let odd = [deep.as_str(), r#""\udc00""#, r#"{"a":1,"a":1e999}"#];
+    let mut entries = odd.map(|json| NewEntry::new("odd", "a").details(&raw(json))).to_vec();
+    entries.push(NewEntry::new("odd", ""));
+    let logged = join_all(entries.iter().map(|entry| client.log(entry))).await;
+    assert_eq!(logged.iter().map(Result::is_ok).collect::<Vec<_>>(), [true, true, true, false]);
 }
 
 async fn entries(client: &Client) {
@@ -239,7 +275,7 @@ async fn refusals(cluster: &Cluster, client: &Client) {
 async fn ten_thousand_calls_at_once_are_exact() {
     const LIMIT: Limit = Limit::new(100, 3_600_000);
     let cluster = Cluster::start(3).await;
-    let client = Client::new(cluster.endpoints()).unwrap();
+    let client = patient(&cluster);
     for round in ["first", "second"] {
         let began = Instant::now();
         let checks = join_all((0..10_000).map(|_| client.check(round, "burst", LIMIT))).await;
@@ -267,7 +303,7 @@ async fn ten_thousand_calls_at_once_are_exact() {
 #[tokio::test]
 async fn a_callers_key_holds_across_calls() {
     let cluster = Cluster::start(1).await;
-    let client = Client::new(cluster.endpoints()).unwrap();
+    let client = patient(&cluster);
     let keyed = client.with_idempotency_key("order-17").unwrap();
     let first = keyed.check("key", None, FIVE).await.unwrap();
     assert_eq!(first.remaining, 4);
@@ -286,7 +322,7 @@ async fn an_answer_that_is_lost_on_its_way_is_asked_for_again_and_counted_once()
         move |_, asked| lose(format!("{node}{}", asked.path), asked.clone())
     })
     .await;
-    let client = Client::builder([&lossy.endpoint, &node]).first_turn(0).build().unwrap();
+    let client = Client::builder([&lossy.endpoint, &node]).build().unwrap();
     assert_eq!(client.check("lost", None, FIVE).await.unwrap().remaining, 4);
     assert_eq!(lossy.requests().len(), 1);
     assert_eq!(client.check("lost", None, FIVE).await.unwrap().remaining, 3);
@@ -342,11 +378,7 @@ impl Load {
 /// Runs six tasks of checks and two of entries while `fault` hits the cluster.
 async fn load_while(fault: impl AsyncFnOnce(&mut Cluster)) {
     let mut cluster = Cluster::start(3).await;
-    let client = Client::builder(cluster.endpoints())
-        .timeout(Duration::from_secs(30))
-        .attempt_timeout(Duration::from_secs(1))
-        .build()
-        .unwrap();
+    let client = patient(&cluster);
     let load = Arc::new(Load::default());
     let tasks: Vec<_> = (0..8)
         .map(|index| {
@@ -441,35 +473,32 @@ async fn large_entries_at_once_are_all_logged() {
 }
 
 #[tokio::test]
-async fn a_frozen_follower_costs_a_call_a_fraction_of_a_second() {
+async fn a_frozen_follower_is_overtaken_and_nothing_is_counted_twice() {
     let mut cluster = Cluster::start(3).await;
-    let client = Client::new(cluster.endpoints()).unwrap();
-    let leader = cluster.leader().await;
-    cluster.signal(leader % 3 + 1, "STOP").await;
-    let mut slowest = Duration::ZERO;
+    let follower = cluster.leader().await % 3 + 1;
+    cluster.signal(follower, "STOP").await;
+    let mut endpoints = cluster.endpoints();
+    endpoints.swap(0, follower - 1);
+    let client = Client::builder(endpoints).timeout(Duration::from_secs(60)).build().unwrap();
     for count in 1..=100 {
-        let began = Instant::now();
         let decision = client.check("frozen", None, MANY).await.unwrap();
-        slowest = slowest.max(began.elapsed());
-        assert_eq!(decision.remaining, MANY.requests - count, "a request was counted twice");
+        assert_eq!((decision.remaining, decision.counted), (MANY.requests - count, true));
     }
-    assert!(slowest >= Duration::from_millis(150), "the frozen node was not asked");
-    assert!(slowest < Duration::from_secs(1), "{slowest:?}");
 }
 
 #[tokio::test]
-async fn with_no_majority_calls_fail_and_with_one_again_they_work() {
+async fn without_a_majority_the_fallback_decides_and_with_one_the_cluster_again() {
     let mut cluster = Cluster::start(3).await;
     let client =
         Client::builder(cluster.endpoints()).timeout(Duration::from_millis(1_500)).build().unwrap();
-    assert_eq!(client.check("a", None, FIVE).await.unwrap().remaining, 4);
     cluster.signal(1, "KILL").await;
     cluster.signal(2, "KILL").await;
-    let error = client.check("a", None, FIVE).await.unwrap_err();
-    assert!(error.is_retryable(), "{error}");
-    assert!(matches!(error.kind(), ErrorKind::NoAnswer | ErrorKind::Server));
+    for allowed in [true, false] {
+        let decision = client.check("a", None, ONE).await.unwrap();
+        assert_eq!((decision.allowed, decision.counted), (allowed, false));
+    }
     cluster.start_node(1);
     cluster.wait_ready(1).await;
-    wait_for("checks are decided again", async || client.check("b", None, FIVE).await.is_ok())
-        .await;
+    let is_counted = async || client.check("b", None, FIVE).await.unwrap().counted;
+    wait_for("checks are decided again", is_counted).await;
 }

@@ -9,8 +9,9 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
-/// An answer to `POST /check`.
-pub(crate) const ALLOWED: &str = r#"{"allowed":true,"remaining":95,"resetTime":1634567890000}"#;
+/// An answer to a batch of one check.
+pub(crate) const ALLOWED: &str =
+    r#"{"results":[{"status":200,"allowed":true,"remaining":95,"resetTime":1634567890000}]}"#;
 
 /// A request to a node. Header names are in lower case.
 #[derive(Clone, Debug)]
@@ -22,6 +23,12 @@ pub(crate) struct Asked {
 }
 
 impl Asked {
+    /// The items of a batch of checks.
+    pub(crate) fn checks(&self) -> Vec<serde_json::Value> {
+        let body: serde_json::Value = serde_json::from_str(&self.body).unwrap();
+        body["checks"].as_array().unwrap().clone()
+    }
+
     pub(crate) fn key(&self) -> Option<&str> {
         self.headers.get("idempotency-key").map(String::as_str)
     }
@@ -33,7 +40,7 @@ pub(crate) enum Reply {
     /// A status, further headers as raw lines, and a body.
     Whole(u16, String, String),
     /// A 200 with this body, after a delay.
-    Late(Duration, &'static str),
+    Late(Duration, String),
     /// Closes the connection without an answer.
     Drop,
     /// Never answers.
@@ -143,7 +150,7 @@ async fn serve(state: &State, stream: TcpStream) -> std::io::Result<()> {
             }
             Reply::Late(delay, body) => {
                 tokio::time::sleep(delay).await;
-                write_whole(&mut stream, 200, "", body).await?;
+                write_whole(&mut stream, 200, "", &body).await?;
             }
             Reply::Drop => return Ok(()),
             Reply::Hang => return until_gone(&mut stream).await,

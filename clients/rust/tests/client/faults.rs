@@ -3,11 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tallykeep_client::{
-    Client, Decision, ErrorKind, Filter, Format, Limit, NewEntry, Query, Request,
+    Algorithm, Builder, Client, Decision, ErrorKind, Fallback, Filter, Format, Limit, NewEntry,
+    Period, Query, Request,
 };
+use tokio::task::JoinHandle;
 
 use crate::fake::{ALLOWED, Asked, End, FakeNode, Reply, allow, dead_endpoint, problem};
 use crate::wait::wait_for;
@@ -20,6 +23,7 @@ const ANSWER: Decision = Decision {
     retry_after_s: None,
     limits: Vec::new(),
     would_refuse: false,
+    counted: true,
 };
 const LONG: Duration = Duration::from_secs(60);
 
@@ -27,19 +31,18 @@ async fn node(answer: impl Fn(usize, &Asked) -> Reply + Send + Sync + 'static) -
     FakeNode::start(answer).await
 }
 
-/// A client whose first call begins with the first endpoint.
-fn client(endpoints: &[&str], timeout: Duration) -> Client {
-    attempting(endpoints, timeout, Duration::from_secs(2))
+/// A client that shows errors, and whose requests without a key ask one node at a time.
+fn builder(endpoints: &[&str], timeout: Duration) -> Builder {
+    let builder = Client::builder(endpoints.iter().copied()).timeout(timeout).token("secret");
+    builder.fallback(Fallback::Fail).hedge_delay(LONG)
 }
 
-fn attempting(endpoints: &[&str], timeout: Duration, attempt_timeout: Duration) -> Client {
-    Client::builder(endpoints.iter().copied())
-        .timeout(timeout)
-        .attempt_timeout(attempt_timeout)
-        .token("secret")
-        .first_turn(0)
-        .build()
-        .unwrap()
+fn client(endpoints: &[&str], timeout: Duration) -> Client {
+    builder(endpoints, timeout).build().unwrap()
+}
+
+fn page(headers: &str) -> Reply {
+    Reply::Whole(200, headers.to_owned(), r#"{"entries":[],"count":0}"#.to_owned())
 }
 
 fn keys(node: &FakeNode) -> BTreeSet<Option<String>> {
@@ -59,7 +62,7 @@ async fn what_breaks_off_is_asked_of_the_next_node_with_the_same_bytes_and_key()
         let client = client(&[&broken.endpoint, &good.endpoint], LONG);
         assert_eq!(client.check("user-123", "login", LIMIT).await.unwrap(), ANSWER);
         let (first, second) = (&broken.requests()[0], &good.requests()[0]);
-        assert_eq!((first.method.as_str(), first.path.as_str()), ("POST", "/check"));
+        assert_eq!((first.method.as_str(), first.path.as_str()), ("POST", "/check/batch"));
         assert_eq!(first.body, second.body);
         assert!(first.key().is_some_and(|key| key.len() == 46 && key.ends_with("\";ttl=120")));
         assert_eq!(first.key(), second.key());
@@ -70,224 +73,183 @@ async fn what_breaks_off_is_asked_of_the_next_node_with_the_same_bytes_and_key()
 }
 
 #[tokio::test]
-async fn calls_take_the_nodes_in_turn_and_keep_their_connections() {
-    let nodes = [node(|_, _| allow()).await, node(|_, _| allow()).await];
-    let client = client(&[&nodes[0].endpoint, &nodes[1].endpoint], LONG);
+async fn the_leader_is_found_and_followed_over_kept_connections() {
+    const LEADS: &str = "tallykeep-leader: true\r\n";
+    let nodes = [
+        node(|_, _| page("")).await,
+        node(|before, _| page(if before < 10 { LEADS } else { "" })).await,
+        node(|_, _| page(LEADS)).await,
+    ];
+    let client = client(&nodes.each_ref().map(|node| node.endpoint.as_str()), LONG);
     for _ in 0..20 {
-        client.check("a", None, LIMIT).await.unwrap();
+        client.query(&Query::default()).await.unwrap();
     }
-    for node in &nodes {
-        assert_eq!((node.requests().len(), node.connections()), (10, 1));
-        assert_eq!(keys(node).len(), 10);
-    }
+    let used = nodes.each_ref().map(|node| (node.requests().len(), node.connections()));
+    assert_eq!(used, [(1, 1), (11, 1), (8, 1)]);
 }
 
 #[tokio::test]
-async fn a_dead_node_is_passed_over_then_tried_again_and_used_when_it_is_back() {
-    let back = node(|before, _| if before == 0 { Reply::Drop } else { allow() }).await;
-    let good = node(|_, _| allow()).await;
-    let client = client(&[&back.endpoint, &good.endpoint], LONG);
-    let began = Instant::now();
-    while began.elapsed() < Duration::from_millis(400) {
-        client.check("a", None, LIMIT).await.unwrap();
-    }
-    assert_eq!(back.requests().len(), 1);
+async fn a_node_that_has_failed_is_asked_last_for_5_s() {
+    let back = node(|before, _| if before == 0 { Reply::Drop } else { page("") }).await;
+    let good = node(|_, _| page("")).await;
+    let (client, began) = (client(&[&back.endpoint, &good.endpoint], LONG), Instant::now());
     wait_for("the node is used again", async || {
-        client.check("a", None, LIMIT).await.unwrap();
-        back.requests().len() > 2
+        client.query(&Query::default()).await.unwrap();
+        back.requests().len() > 1
     })
     .await;
+    assert!(began.elapsed() >= Duration::from_secs(5));
 }
 
 #[tokio::test]
-async fn a_node_that_hangs_is_left_after_its_time() {
-    let page = || Reply::Whole(200, String::new(), r#"{"entries":[],"count":0}"#.to_owned());
-    let (hanging, good) = (node(|_, _| Reply::Hang).await, node(move |_, _| page()).await);
-    let endpoints = [hanging.endpoint.as_str(), good.endpoint.as_str()];
-    let client = attempting(&endpoints, LONG, Duration::from_millis(300));
+async fn a_query_waits_longer_before_the_next_node_is_asked() {
+    let (hanging, good) = (node(|_, _| Reply::Hang).await, node(|_, _| page("")).await);
+    let delay = Duration::from_millis(500);
+    let client = builder(&[&hanging.endpoint, &good.endpoint], LONG).hedge_delay(delay);
     let began = Instant::now();
-    // A query has no key, so no second node is asked before the timeout.
-    assert!(client.query(&Query::default()).await.unwrap().entries.is_empty());
-    assert!(began.elapsed() >= Duration::from_millis(300));
-    assert!(began.elapsed() < Duration::from_secs(20));
-    assert_eq!((hanging.requests().len(), good.requests().len()), (1, 1));
+    client.build().unwrap().query(&Query::default()).await.unwrap();
+    assert!(began.elapsed() >= delay);
+}
+
+#[tokio::test]
+async fn no_attempt_is_given_up_before_the_deadline() {
+    let late = node(|_, _| Reply::Late(Duration::from_millis(700), ALLOWED.to_owned())).await;
+    let hanging = [node(|_, _| Reply::Hang).await, node(|_, _| Reply::Hang).await];
+    let client = client(&[&late.endpoint, &hanging[0].endpoint, &hanging[1].endpoint], LONG);
+    assert_eq!(client.check("a", None, LIMIT).await.unwrap(), ANSWER);
+    assert_eq!(late.requests().len(), 1);
 }
 
 #[tokio::test]
 async fn an_answer_that_trickles_is_bounded_as_a_whole() {
     let trickling =
-        node(|_, _| Reply::Parts(&[" "; 100], Duration::from_millis(50), End::Whole)).await;
-    let good = node(|_, _| allow()).await;
-    let endpoints = [trickling.endpoint.as_str(), good.endpoint.as_str()];
-    let client = attempting(&endpoints, LONG, Duration::from_millis(200));
-    let began = Instant::now();
-    assert_eq!(client.check("a", None, LIMIT).await.unwrap(), ANSWER);
-    assert!(began.elapsed() < Duration::from_secs(3));
-}
-
-#[tokio::test]
-async fn a_single_node_has_the_whole_deadline() {
-    let hanging = node(|_, _| Reply::Hang).await;
-    let timeout = Duration::from_millis(300);
-    let client = attempting(&[&hanging.endpoint], timeout, Duration::from_millis(10));
-    let began = Instant::now();
+        node(|_, _| Reply::Parts(&[" "; 2_000], Duration::from_millis(50), End::Whole)).await;
+    let client = client(&[&trickling.endpoint], Duration::from_millis(300));
     let error = client.check("a", None, LIMIT).await.unwrap_err();
-    assert!(began.elapsed() >= Duration::from_millis(290));
-    assert_eq!(hanging.requests().len(), 1);
     assert_eq!((error.kind(), error.status()), (ErrorKind::NoAnswer, None));
     assert!(error.is_retryable());
-    assert!(error.to_string().contains("cannot be reached: no answer within"), "{error}");
 }
 
 #[tokio::test]
-async fn a_cluster_whose_ports_refuse_is_reported_in_well_under_a_second() {
+async fn if_all_nodes_refuse_the_connection_only_calls_that_are_to_wait_go_on() {
     let (one, other) = (dead_endpoint().await, dead_endpoint().await);
-    for endpoints in [&[one.as_str()][..], &[&one, &other]] {
-        let client = client(endpoints, LONG);
-        let began = Instant::now();
-        let error = client.check("a", None, LIMIT).await.unwrap_err();
-        assert!(began.elapsed() > Duration::from_millis(100), "no node was tried again");
-        assert!(began.elapsed() < Duration::from_millis(900), "{:?}", began.elapsed());
-        assert!(error.to_string().contains("refused"), "{error}");
-        assert!(error.is_outage());
-    }
-}
+    let hasty = client(&[&one, &other], Duration::from_secs(600));
+    let call = tokio::time::timeout(LONG, hasty.check("a", None, LIMIT));
+    let error = call.await.unwrap().unwrap_err();
+    assert!(error.to_string().contains("refused") && error.nodes().len() == 2, "{error}");
 
-#[tokio::test]
-async fn when_all_nodes_were_found_dead_further_calls_do_not_wait_for_the_deadline() {
-    let nodes = [node(|_, _| Reply::Drop).await, node(|_, _| Reply::Drop).await];
-    let client = client(&[&nodes[0].endpoint, &nodes[1].endpoint], Duration::from_secs(2));
-    let began = Instant::now();
-    client.check("a", None, LIMIT).await.unwrap_err();
-    assert!(began.elapsed() > Duration::from_secs(1), "it was not tried for long enough");
-    let began = Instant::now();
-    client.check("a", None, LIMIT).await.unwrap_err();
-    assert!(began.elapsed() < Duration::from_secs(1), "it waited");
+    let (builder, began) = (builder(&[&one, &other], Duration::from_secs(1)), Instant::now());
+    let client = builder.clone().build().unwrap();
+    let patient = builder.wait_for_ready(true).build().unwrap();
+    let took = |result: tallykeep_client::Result<()>| result.err().map(|_| began.elapsed());
+    let took = tokio::join!(
+        client.commit("r", 1).map(took),
+        client.release("r").map(took),
+        patient.reset("a", None).map(took),
+    );
+    // The last pause that ends before the deadline.
+    assert!(<[_; 3]>::from(took).iter().all(|took| took.unwrap() > Duration::from_millis(200)));
 }
 
 #[tokio::test]
 async fn a_slow_node_is_overtaken_and_then_asked_last() {
     let (slow, good) = (node(|_, _| Reply::Hang).await, node(|_, _| allow()).await);
-    let client = attempting(&[&slow.endpoint, &good.endpoint], LONG, LONG);
+    let client = client(&[&slow.endpoint, &good.endpoint], LONG);
     let began = Instant::now();
     assert_eq!(client.check("a", None, LIMIT).await.unwrap(), ANSWER);
-    assert!(began.elapsed() >= Duration::from_millis(150), "it was asked too early");
-    assert!(began.elapsed() < Duration::from_secs(20), "it was not asked early");
+    assert!(began.elapsed() >= Duration::from_millis(200), "it was asked too early");
     assert_eq!(keys(&slow), keys(&good));
     assert_eq!(client.check("a", None, LIMIT).await.unwrap(), ANSWER);
     assert_eq!((slow.requests().len(), good.requests().len()), (1, 2));
 }
 
-#[tokio::test]
-async fn a_cluster_that_is_slow_as_a_whole_does_not_get_twice_the_work() {
-    let slow = |_, _: &Asked| Reply::Late(Duration::from_millis(300), r#"{"success":true}"#);
-    let nodes = [node(slow).await, node(slow).await];
-    let client = client(&[&nodes[0].endpoint, &nodes[1].endpoint], LONG);
-    let calls = join_all((0..400).map(|_| client.reset("a", None))).await;
-    assert!(calls.iter().all(Result::is_ok));
-    let requests = nodes.iter().map(|node| node.requests().len()).sum::<usize>();
-    assert!((401..=400 + 40 + 16).contains(&requests), "{requests} requests for 400 calls");
+/// A node's answer to a batch: the number in the identifier is the remaining count. Other identifiers
+/// are invalid.
+fn remaining(asked: &Asked) -> String {
+    let one = |check: &Value| match check["identifier"].as_str().unwrap().parse::<u64>() {
+        Ok(number) => json!({"status": 200, "allowed": true, "remaining": number, "resetTime": 1}),
+        Err(_) => json!({"status": 400, "detail": "it is bad", "code": "invalid_field"}),
+    };
+    json!({"results": asked.checks().iter().map(one).collect::<Vec<_>>()}).to_string()
 }
 
-/// A node's answer to a check or to a batch: the number in the identifier is the remaining count.
-/// The identifier `bad` is refused, and `full` exceeds a quota.
-fn remaining(asked: &Asked) -> Reply {
-    let body: Value = serde_json::from_str(&asked.body).unwrap();
-    let one = |check: &Value| match check["identifier"].as_str().unwrap() {
-        "bad" => json!({"status": 400, "detail": "it is bad", "code": "invalid_field"}),
-        "full" => json!({"status": 507, "detail": "it is full", "code": "object_full"}),
-        number => {
-            let remaining: u64 = number.parse().unwrap();
-            json!({"status": 200, "allowed": true, "remaining": remaining, "resetTime": 1})
-        }
-    };
-    let answer = match body["checks"].as_array() {
-        Some(checks) => {
-            let results: Vec<_> = checks.iter().map(one).collect();
-            json!({"status": 200, "results": results})
-        }
-        None => one(&body),
-    };
-    let status = answer["status"].as_u64().unwrap();
-    Reply::Whole(status as u16, String::new(), answer.to_string())
+async fn numbering() -> FakeNode {
+    node(|_, asked| Reply::Whole(200, String::new(), remaining(asked))).await
+}
+
+fn spawn_check(client: &Client, number: u64) -> JoinHandle<tallykeep_client::Result<Decision>> {
+    let client = client.clone();
+    tokio::spawn(async move { client.check(&number.to_string(), None, LIMIT).await })
 }
 
 #[tokio::test]
-async fn calls_beyond_64_wait_and_go_out_together_each_with_its_own_answer() {
-    let good = node(|_, asked| remaining(asked)).await;
+async fn concurrent_tasks_travel_together_and_each_gets_its_own_result() {
+    let good = numbering().await;
     let client = client(&[&good.endpoint], LONG);
-    let identifiers: Vec<String> = (0..2_500).map(|number| number.to_string()).collect();
+    let calls: Vec<_> = (0..50).map(|number| spawn_check(&client, number)).collect();
+    for (number, call) in (0..).zip(calls) {
+        assert_eq!(call.await.unwrap().unwrap().remaining, number);
+    }
+    assert_eq!(good.requests().len(), 1);
+
+    let mut identifiers: Vec<_> = (0..2_500).map(|number| number.to_string()).collect();
+    identifiers[200] = "bad".to_owned();
     let calls = identifiers.iter().map(|identifier| client.check(identifier, "api", LIMIT));
-    for (number, decision) in join_all(calls).await.into_iter().enumerate() {
-        assert_eq!(decision.unwrap().remaining, number as u64);
+    for (number, decision) in (0..).zip(join_all(calls).await) {
+        let expected = if number == 200 { Err(Some(400)) } else { Ok(number) };
+        assert_eq!(decision.map(|one| one.remaining).map_err(|error| error.status()), expected);
     }
-    let requests = good.requests();
-    let (batches, single): (Vec<_>, Vec<_>) =
-        requests.iter().partition(|asked| asked.path == "/check/batch");
-    assert_eq!((single.len(), batches.len()), (64, 3));
-    assert!(good.connections() <= 64);
-    assert_eq!(keys(&good).len(), requests.len());
+    let sizes: Vec<_> = good.requests().iter().map(|asked| asked.checks().len()).collect();
+    assert_eq!((sizes.iter().max(), sizes.iter().sum()), (Some(&1_000), 2_550));
+    assert_eq!(keys(&good).len(), sizes.len());
 }
 
 #[tokio::test]
-async fn one_bad_call_fails_alone_though_it_waited_with_others() {
-    // One node refuses the item. The other refuses the whole batch, as a node or a proxy may.
-    let by_item = node(|_, asked| remaining(asked)).await;
-    let whole = node(|_, asked| match asked.body.contains("\"bad\"") {
-        true => problem(400, "malformed_json", ""),
-        false => remaining(asked),
-    })
-    .await;
-    for node in [by_item, whole] {
-        let client = client(&[&node.endpoint], LONG);
-        let identifiers: Vec<String> = (0..500)
-            .map(|number| match number {
-                200 => "bad".to_owned(),
-                400 => "full".to_owned(),
-                _ => number.to_string(),
-            })
-            .collect();
-        let calls = identifiers.iter().map(|identifier| client.check(identifier, "api", LIMIT));
-        for (number, decision) in join_all(calls).await.into_iter().enumerate() {
-            match (number, decision) {
-                (200, Err(error)) => assert_eq!(error.status(), Some(400)),
-                (400, Err(error)) => assert_eq!(
-                    (error.kind(), error.code()),
-                    (ErrorKind::Request, Some("object_full"))
-                ),
-                (_, decision) => assert_eq!(decision.unwrap().remaining, number as u64),
-            }
-        }
-    }
-}
-
-#[tokio::test]
-async fn calls_that_wait_together_do_not_depend_on_each_others_callers() {
-    let gap = Duration::from_millis(300);
-    let slow = node(move |_, asked| match asked.path.as_str() {
-        "/check" => Reply::Late(gap, ALLOWED),
-        _ => Reply::Late(
-            gap,
-            r#"{"results":[{"status":200,"allowed":true,"remaining":1,"resetTime":1},
-                {"status":200,"allowed":true,"remaining":1,"resetTime":1}]}"#,
-        ),
+async fn four_batches_are_in_flight_and_the_next_fills_meanwhile() {
+    let slow = node(|before, asked| match before {
+        0..4 => Reply::Hang,
+        _ => Reply::Whole(200, String::new(), remaining(asked)),
     })
     .await;
     let client = client(&[&slow.endpoint], LONG);
-    let call = || {
-        let client = client.clone();
-        tokio::spawn(async move { client.check("a", None, LIMIT).await })
-    };
-    let busy: Vec<_> = (0..64).map(|_| call()).collect();
-    wait_for("as many requests as may be are under way", async || slow.requests().len() == 64)
-        .await;
-    let (first, second) = (call(), call());
-    wait_for("the others are sent", async || slow.requests().len() == 65).await;
-    first.abort();
-    assert_eq!(second.await.unwrap().unwrap().remaining, 1);
-    for call in busy {
-        assert_eq!(call.await.unwrap().unwrap(), ANSWER);
+    for number in 1..=4 {
+        spawn_check(&client, 0);
+        wait_for("the check is sent", async || slow.requests().len() == number).await;
     }
+    let fifth = tokio::time::timeout(Duration::from_millis(200), spawn_check(&client, 0));
+    assert!(fifth.await.is_err() && slow.requests().len() == 4);
+}
+
+#[tokio::test]
+async fn a_caller_that_is_cancelled_does_not_strand_the_others() {
+    let slow = node(|_, asked| Reply::Late(Duration::from_millis(100), remaining(asked))).await;
+    let client = client(&[&slow.endpoint], LONG);
+    // This one begins the batch, and is dropped before that is sent.
+    assert!(client.check("0", None, LIMIT).now_or_never().is_none());
+    let (first, second) = (spawn_check(&client, 1), spawn_check(&client, 2));
+    wait_for("the batch is sent", async || !slow.requests().is_empty()).await;
+    first.abort();
+    assert_eq!(second.await.unwrap().unwrap().remaining, 2);
+    assert_eq!(slow.requests()[0].checks().len(), 2);
+}
+
+#[test]
+fn a_client_serves_several_runtimes_in_turn() {
+    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let threads = tokio::runtime::Runtime::new().unwrap();
+    let good = threads.block_on(numbering());
+    let client = client(&[&good.endpoint], LONG);
+    let check = async || assert_eq!(client.check("7", None, LIMIT).await.unwrap().remaining, 7);
+    // It leaves a batch and a connection behind, which stand still while it does not run.
+    let idle = runtime();
+    idle.block_on(check());
+    assert!(idle.block_on(async { client.check("1", None, LIMIT).now_or_never() }).is_none());
+    for _ in 0..3 {
+        runtime().block_on(check());
+        threads.block_on(check());
+    }
+    idle.block_on(check());
+    threads.block_on(wait_for("ended runtimes leave no connection", async || good.closed() == 3));
 }
 
 #[tokio::test]
@@ -295,77 +257,88 @@ async fn a_call_that_waits_for_its_turn_keeps_its_deadline() {
     for outage in [Reply::Hang, problem(503, "no_leader", "retry-after: 0\r\n")] {
         let node = node(move |_, _| outage.clone()).await;
         let client = client(&[&node.endpoint], Duration::from_millis(300));
-        let began = Instant::now();
-        let checks = join_all((0..200).map(|_| client.check("a", None, LIMIT)));
-        let resets = join_all((0..200).map(|_| client.reset("a", None)));
+        let checks = join_all((0..6_000).map(|_| client.check("a", None, LIMIT).map(Result::err)));
+        let resets = join_all((0..200).map(|_| client.reset("a", None).map(Result::err)));
         let (checks, resets) = tokio::join!(checks, resets);
-        assert!(began.elapsed() < Duration::from_secs(3), "{:?}", began.elapsed());
-        let errors = checks
-            .into_iter()
-            .map(Result::unwrap_err)
-            .chain(resets.into_iter().map(Result::unwrap_err));
-        for error in errors {
-            assert!(error.is_outage(), "{error}");
-        }
+        assert!(checks.into_iter().chain(resets).all(|error| error.unwrap().is_outage()));
     }
 }
 
 #[tokio::test]
-async fn more_calls_than_a_program_can_send_are_no_outage() {
-    let slow = |_, _: &Asked| Reply::Late(Duration::from_millis(200), r#"{"success":true}"#);
-    let slow = node(slow).await;
-    let client = client(&[&slow.endpoint], Duration::from_secs(4));
-    let calls = join_all((0..1_500).map(|_| client.reset("a", None))).await;
-    let failed: Vec<_> = calls.into_iter().filter_map(Result::err).collect();
-    // In the 3 s in which calls are sent, 64 are answered every 200 ms.
-    assert!(failed.len() >= 400, "{} failed", failed.len());
-    for error in failed {
-        assert_eq!(error.kind(), ErrorKind::TooManyCalls, "{error}");
-        assert!(!error.is_outage() && error.is_retryable());
-    }
+async fn every_call_names_its_binding() {
+    let node = node(|_, _| problem(404, "not_found", "")).await;
+    let client = builder(&[&node.endpoint], LONG).limiter_binding("A").log_binding("B");
+    let client = client.build().unwrap();
+    client.check("a", None, LIMIT).await.unwrap_err();
+    client.charge("a", None, LIMIT, 1).await.unwrap_err();
+    client.refund("a", None, 1).await.unwrap_err();
+    client.reset("a", None).await.unwrap_err();
+    client.reserve("a", None, LIMIT, 1, LONG).await.unwrap_err();
+    client.commit("r", 1).await.unwrap_err();
+    client.log(&NewEntry::new("t", "a")).await.unwrap_err();
+    client.query(&Query::default()).await.unwrap_err();
+    client.export(Format::Json, &Filter::default()).await.unwrap_err();
+    let binding = |asked: &Asked| asked.path.split_once("binding=").unwrap().1.to_owned();
+    assert_eq!(node.requests().iter().map(binding).collect::<String>(), "AAAAAABBB");
 }
 
 #[tokio::test]
-async fn a_check_that_has_waited_too_long_for_an_answer_is_not_sent() {
-    let slow = |_, _: &Asked| Reply::Late(Duration::from_millis(3_500), r#"{"success":true}"#);
-    let slow = node(slow).await;
-    let client = &client(&[&slow.endpoint], Duration::from_secs(4));
-    let calls = (0..65).map(|number| async move {
-        match number {
-            64 => client.check("a", None, LIMIT).await.err(),
-            _ => client.reset("a", None).await.err(),
-        }
-    });
-    let failed: Vec<_> = join_all(calls).await.into_iter().flatten().collect();
-    assert_eq!(failed.len(), 1, "{failed:?}");
-    assert_eq!(failed[0].kind(), ErrorKind::TooManyCalls);
-    assert_eq!(slow.requests().len(), 64);
+async fn what_is_out_of_bounds_is_an_error_also_in_an_outage() {
+    let client = Client::new([dead_endpoint().await]).unwrap();
+    let named = |name: &str| Limit { name: Some(name.to_owned()), ..LIMIT };
+    let bucket = || Limit { algorithm: Algorithm::TokenBucket, ..LIMIT };
+    for (limits, what) in [
+        (vec![], "there must be a type"),
+        (vec![Limit::new(1 << 53, 1)], "requests must be an integer from 0"),
+        (vec![Limit::new(1, 0)], "window_ms must be an integer from 1"),
+        (vec![Limit::new(1, 34_560_000_001)], "window_ms must be an integer from 1"),
+        (vec![Limit { burst: Some(0), ..bucket() }], "burst must be an integer from 1"),
+        (vec![Limit { burst: Some(1), ..LIMIT }], "only a token bucket"),
+        (
+            vec![Limit { period: Some(Period::Day), window_ms: 0, ..bucket() }],
+            "only a fixed window",
+        ),
+        (vec![Limit { time_zone: Some("UTC".to_owned()), ..LIMIT }], "only a period"),
+        (vec![named("")], "name must be a string of 1 to 64 bytes"),
+        (vec![named(&"é".repeat(33))], "name must be a string of 1 to 64 bytes"),
+        (vec![LIMIT, LIMIT], "different names"),
+        (vec![named("a"), LIMIT, named("a")], "different names"),
+        (vec![LIMIT; 9], "at most 8"),
+    ] {
+        let error = client.check("i", None, limits).await.unwrap_err();
+        assert!(error.kind() == ErrorKind::Argument && error.to_string().contains(what), "{error}");
+    }
+    for error in [
+        client.charge("i", None, LIMIT, 1 << 53).await.err(),
+        client.refund("i", None, [("a", 1 << 53)]).await.err(),
+        client.reserve("i", None, LIMIT, 1, Duration::ZERO).await.err(),
+        client.reset("i", "").await.err(),
+        client.reset("i", "é".repeat(257).as_str()).await.err(),
+    ] {
+        assert_eq!(error.unwrap().kind(), ErrorKind::Argument);
+    }
+    let most = Limit::new((1 << 53) - 1, 34_560_000_000);
+    client.check("i", "x".repeat(512).as_str(), [most, LIMIT]).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_mistake_of_the_program_is_no_outage() {
-    let is_outage = async |reply: Reply| {
-        let node = node(move |_, _| reply.clone()).await;
-        let client = client(&[&node.endpoint], Duration::from_millis(200));
-        client.check("a", None, LIMIT).await.unwrap_err().is_outage()
-    };
     let html = |status| Reply::Whole(status, String::new(), "<html>".to_owned());
     for mistake in [
         problem(400, "no_policy", ""),
         problem(401, "unauthenticated", ""),
         problem(403, "scope_missing", ""),
         problem(404, "not_found", ""),
-        problem(429, "token_rate_limited", "retry-after: 1\r\n"),
         html(200),
         html(301),
         html(404),
         html(429),
         Reply::Raw("SSH-2.0-OpenSSH\r\n"),
     ] {
-        assert!(!is_outage(mistake.clone()).await, "{mistake:?}");
-    }
-    for outage in [Reply::Drop, Reply::Hang, problem(503, "no_leader", ""), html(502)] {
-        assert!(is_outage(outage.clone()).await, "{outage:?}");
+        let node = node(move |_, _| mistake.clone()).await;
+        let client = builder(&[&node.endpoint], LONG).fallback(Fallback::Allow).build().unwrap();
+        let error = client.check("a", None, LIMIT).await.unwrap_err();
+        assert!(!error.is_outage(), "{error}");
     }
 }
 
@@ -412,17 +385,11 @@ async fn a_node_that_says_to_come_back_at_once_is_not_asked_without_a_pause() {
 }
 
 #[tokio::test]
-async fn a_500_is_asked_of_every_other_node_once() {
-    let nodes = [
-        node(|_, _| problem(500, "internal", "")).await,
-        node(|_, _| Reply::Whole(502, String::new(), "<h1>".to_owned())).await,
-    ];
-    let client = client(&[&nodes[0].endpoint, &nodes[1].endpoint], LONG);
-    let error = client.check("a", None, LIMIT).await.unwrap_err();
-    let message = format!("tallykeep at {} answered 502: Bad Gateway", nodes[1].endpoint);
-    assert_eq!(error.to_string(), message);
-    assert_eq!((error.kind(), error.status(), error.code()), (ErrorKind::Server, Some(502), None));
-    assert_eq!(nodes.each_ref().map(|node| node.requests().len()), [1, 1]);
+async fn a_load_balancer_is_asked_again_after_its_502() {
+    let bad_gateway = || Reply::Whole(502, String::new(), "<h1>".to_owned());
+    let proxy = node(move |before, _| if before < 2 { bad_gateway() } else { allow() }).await;
+    assert_eq!(client(&[&proxy.endpoint], LONG).check("a", None, LIMIT).await.unwrap(), ANSWER);
+    assert_eq!(keys(&proxy).len(), 1);
 }
 
 #[tokio::test]
@@ -432,9 +399,7 @@ async fn a_507_is_the_whole_clusters() {
         let full = node(move |_, _| problem(507, code, "")).await;
         let client = client(&[&full.endpoint, &other.endpoint], LONG);
         let error = client.check("a", None, LIMIT).await.unwrap_err();
-        // Outsiders may fill a quota, so a program that fails open in an outage must not do so here.
-        let is_outage = code == "insufficient_storage";
-        assert_eq!((error.is_outage(), error.status()), (is_outage, Some(507)));
+        assert_eq!((error.is_outage(), error.status()), (true, Some(507)));
         assert_eq!((error.code(), error.is_retryable()), (Some(code), false));
         assert_eq!(full.requests().len(), 1);
     }
@@ -442,50 +407,11 @@ async fn a_507_is_the_whole_clusters() {
 }
 
 #[tokio::test]
-async fn a_cluster_that_takes_no_key_is_asked_once_without_one() {
-    for (status, code) in [(507, "idempotency_keys_full"), (503, "not_yet_supported")] {
-        let keyless = node(move |_, asked| match asked.key() {
-            Some(_) => problem(status, code, "retry-after: 1\r\n"),
-            None => allow(),
-        })
-        .await;
-        let one = client(&[&keyless.endpoint], Duration::from_millis(500));
-        assert_eq!(one.check("a", None, LIMIT).await.unwrap(), ANSWER);
-        let requests = keyless.requests();
-        assert_eq!(requests.len(), 2);
-        assert!(requests[0].key().is_some() && requests[1].key().is_none());
-        assert_eq!(requests[0].body, requests[1].body);
-
-        // Not if the caller chose the key, nor if an earlier attempt may have been carried out.
-        let keyed = one.with_idempotency_key("own").unwrap();
-        assert_eq!(keyed.check("a", None, LIMIT).await.unwrap_err().code(), Some(code));
-        let broken = node(|_, _| Reply::Drop).await;
-        let later = client(&[&broken.endpoint, &keyless.endpoint], Duration::from_millis(500));
-        later.check("a", None, LIMIT).await.unwrap_err();
-        let without = keyless.requests().iter().filter(|asked| asked.key().is_none()).count();
-        assert_eq!(without, 1);
-    }
-}
-
-#[tokio::test]
-async fn an_attempt_without_a_key_is_not_repeated() {
-    let full = node(|before, _| match before {
-        0 => problem(507, "idempotency_keys_full", ""),
-        _ => Reply::Drop,
-    })
-    .await;
-    let other = node(|_, _| allow()).await;
-    let client = client(&[&full.endpoint, &other.endpoint], LONG);
-    assert_eq!(client.check("a", None, LIMIT).await.unwrap_err().kind(), ErrorKind::NoAnswer);
-    assert_eq!((full.requests().len(), other.requests().len()), (2, 0));
-}
-
-#[tokio::test]
 async fn a_callers_key_is_sent_and_a_query_has_none() {
     let body = |asked: &Asked| match asked.path.as_str() {
-        "/check" => ALLOWED,
+        "/check/batch" => ALLOWED,
         "/query" => r#"{"entries":[],"count":0,"cursor":"c"}"#,
-        _ => r#"{"success":true,"id":"i"}"#,
+        _ => r#"{"success":true,"results":[{"status":200,"id":"i"}]}"#,
     };
     let good = node(move |_, asked| Reply::Whole(200, String::new(), body(asked).to_owned())).await;
     let client = client(&[&good.endpoint], LONG).with_idempotency_key("order-17").unwrap();
@@ -496,7 +422,10 @@ async fn a_callers_key_is_sent_and_a_query_has_none() {
     let requests = good.requests();
     let sent: Vec<_> = requests.iter().map(|asked| (asked.path.as_str(), asked.key())).collect();
     let key = Some("\"order-17\"");
-    assert_eq!(sent, [("/check", key), ("/reset", key), ("/log", key), ("/query", None)]);
+    assert_eq!(
+        sent,
+        [("/check/batch", key), ("/reset", key), ("/log/batch", key), ("/query", None)]
+    );
 }
 
 #[tokio::test]
@@ -504,15 +433,7 @@ async fn a_token_that_asks_a_node_too_often_asks_another() {
     let often = node(|_, _| problem(429, "token_rate_limited", "retry-after: 1\r\n")).await;
     let good = node(|_, _| allow()).await;
     let client = client(&[&often.endpoint, &good.endpoint], LONG);
-    // The calls take the nodes in turn, so that each is asked first once.
-    for _ in 0..2 {
-        assert_eq!(client.check("a", None, LIMIT).await.unwrap(), ANSWER);
-    }
-    let mut export = client.export(Format::Json, &Filter::default()).await.unwrap();
-    assert_eq!(export.next().await.unwrap().as_deref(), Some(ALLOWED.as_bytes()));
-    let paths: Vec<_> = often.requests().into_iter().map(|asked| asked.path).collect();
-    assert_eq!(paths, ["/check", "/export?format=json&order=desc"]);
-    assert_eq!(good.requests().len(), 3);
+    assert_eq!(client.check("a", None, LIMIT).await.unwrap(), ANSWER);
     assert!(often.requests()[0].key().is_some());
     assert_eq!(often.requests()[0].key(), good.requests()[0].key());
 }
@@ -548,34 +469,14 @@ async fn a_token_that_asks_too_often_until_the_deadline_is_told_and_is_no_refuse
 }
 
 #[tokio::test]
-async fn a_429_that_is_not_of_the_token_is_the_answer() {
-    let denied = r#"{"allowed":false,"remaining":0,"resetTime":1634567890000,"retryAfter":45}"#;
-    let headers = "retry-after: 45\r\n".to_owned();
-    let refusing = node(move |_, _| Reply::Whole(429, headers.clone(), denied.to_owned())).await;
-    let proxy = node(|_, _| problem(429, "slow_down", "retry-after: 1\r\n")).await;
-    let other = node(|_, _| allow()).await;
-    let decided = client(&[&refusing.endpoint, &other.endpoint], LONG);
-    let decision = decided.check("a", None, LIMIT).await.unwrap();
-    let expected = Decision { allowed: false, remaining: 0, retry_after_s: Some(45), ..ANSWER };
-    assert_eq!(decision, expected);
-    let refused = client(&[&proxy.endpoint, &other.endpoint], LONG);
-    let error = refused.check("a", None, LIMIT).await.unwrap_err();
-    assert_eq!((error.kind(), error.code()), (ErrorKind::Request, Some("slow_down")));
-    assert!(!error.is_retryable());
-    assert_eq!((refusing.requests().len(), proxy.requests().len()), (1, 1));
-    assert!(other.requests().is_empty());
-}
-
-#[tokio::test]
 async fn what_is_no_answer_of_tallykeeps_is_a_protocol_error() {
     let cases = [
         (200, "<h1>hello</h1>"),
         (200, "{}"),
-        (200, r#"{"allowed":true,"remaining":1}"#),
-        (200, r#"{"allowed":1,"remaining":1,"resetTime":1}"#),
-        (200, r#"{"allowed":false,"remaining":0,"resetTime":1,"retryAfter":1}"#),
-        (429, r#"{"allowed":true,"remaining":1,"resetTime":1}"#),
-        (429, "too many requests"),
+        (200, r#"{"results":[]}"#),
+        (200, r#"{"results":[{"allowed":true,"remaining":1,"resetTime":1}]}"#),
+        (200, r#"{"results":[{"status":200,"allowed":true,"remaining":1}]}"#),
+        (200, r#"{"results":[{"status":200,"allowed":false,"remaining":0,"resetTime":1}]}"#),
         (204, ""),
     ];
     for (status, body) in cases {
@@ -620,8 +521,7 @@ async fn an_export_is_streamed_beyond_the_deadline_of_its_beginning() {
     let gap = Duration::from_millis(300);
     let slow =
         node(move |_, _| Reply::Parts(&["first\n", "b\n", "c\n", "d\n"], gap, End::Whole)).await;
-    let endpoints = [slow.endpoint.as_str(), "http://127.0.0.1:1"];
-    let client = attempting(&endpoints, Duration::from_millis(900), Duration::from_millis(500));
+    let client = client(&[&slow.endpoint], Duration::from_millis(900));
     let mut export = client.export(Format::Ndjson, &Filter::default()).await.unwrap();
     let mut whole = Vec::new();
     while let Some(part) = export.next().await.unwrap() {
@@ -731,34 +631,4 @@ async fn each_node_can_be_asked_for_itself_and_once() {
     let expected = [(nodes[0].endpoint.clone(), false), (nodes[1].endpoint.clone(), true)];
     assert_eq!(ready, expected);
     assert_eq!(nodes.each_ref().map(|node| node.requests().len()), [1, 1]);
-}
-
-#[tokio::test]
-async fn a_call_that_is_dropped_ends_its_request_and_is_not_held_against_the_node() {
-    let slow = node(|before, _| if before == 0 { Reply::Hang } else { allow() }).await;
-    let good = node(|_, _| allow()).await;
-    let client = client(&[&slow.endpoint, &good.endpoint], LONG);
-    let call = client.check("a", None, LIMIT);
-    tokio::time::timeout(Duration::from_millis(100), call).await.unwrap_err();
-    wait_for("the connection is closed", async || slow.closed() == 1).await;
-    for _ in 0..4 {
-        client.check("a", None, LIMIT).await.unwrap();
-    }
-    assert_eq!(slow.requests().len(), 3);
-}
-
-#[tokio::test]
-async fn many_calls_at_once_share_a_client() {
-    let (dead, good) = (dead_endpoint().await, node(|_, _| allow()).await);
-    let client = client(&[&dead, &good.endpoint], LONG);
-    let calls: Vec<_> = (0..50)
-        .map(|_| {
-            let client = client.clone();
-            tokio::spawn(async move { client.check("a", None, LIMIT).await })
-        })
-        .collect();
-    for call in calls {
-        assert_eq!(call.await.unwrap().unwrap(), ANSWER);
-    }
-    assert_eq!(keys(&good).len(), 50);
 }

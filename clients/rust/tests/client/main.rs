@@ -3,9 +3,12 @@
 
 mod cluster;
 mod fake;
+mod fallback;
 mod faults;
 mod nodes;
 mod readme;
 #[cfg(feature = "rustls")]
 mod tls;
+#[path = "../../../../tests/vectors/mod.rs"]
+mod vectors;
 mod wait;

@@ -115,13 +115,14 @@ impl Cluster {
         .await;
     }
 
-    /// Stores the policy of a type.
-    pub(crate) async fn put_policy(&self, type_: &str, requests: u64, window_ms: u64) {
-        let url = format!("http://{}/admin/policies/{type_}", self.http[0]);
-        let body = format!(r#"{{"limits":{{"requests":{requests},"windowMs":{window_ms}}}}}"#);
-        let request = self.web.put(url).header("content-type", "application/json");
-        let answer = request.body(body).send().await.unwrap();
-        assert_eq!(answer.status(), 200);
+    /// Makes a request below `/admin`, which must succeed.
+    pub(crate) async fn admin(&self, method: &str, path: &str, body: serde_json::Value) {
+        let url = format!("http://{}/admin/{path}", self.http[0]);
+        let request = self.web.request(method.parse().unwrap(), url);
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let answer = request.header("content-type", "application/json").body(body).send().await;
+        let answer = answer.unwrap();
+        assert!(answer.status().is_success(), "{path}: {}", answer.text().await.unwrap());
     }
 
     /// The id of the leader, as a running node reports it.

@@ -10,7 +10,7 @@ use crate::nodes::Cluster;
 const README: &str = include_str!("../../README.md");
 /// In the order of the README.
 const EXAMPLES: [&str; 6] =
-    ["start", "fail_open", "several_limits", "reservation", "audit_log", "errors"];
+    ["start", "fallback", "several_limits", "reservation", "audit_log", "errors"];
 
 /// The samples, each with the output that follows it.
 fn samples() -> Vec<(&'static str, &'static str)> {
@@ -40,7 +40,8 @@ fn samples_are_examples_and_there_is_no_code_that_is_none() {
         let file = folder.join(format!("{example}.rs"));
         assert_eq!(*code, std::fs::read_to_string(&file).unwrap(), "{}", file.display());
     }
-    assert_eq!(std::fs::read_dir(folder).unwrap().count(), EXAMPLES.len());
+    // The other one is `flood`.
+    assert_eq!(std::fs::read_dir(folder).unwrap().count(), EXAMPLES.len() + 1);
     let fences: Vec<_> =
         README.lines().filter(|line| line.starts_with("```") && line.len() > 3).collect();
     assert_eq!(
@@ -57,7 +58,7 @@ async fn samples_do_what_the_readme_says() {
     let cluster = Cluster::start(1).await;
     for ((_, output), example) in samples().into_iter().zip(EXAMPLES) {
         let endpoints = match example {
-            "errors" => dead_endpoint().await,
+            "fallback" | "errors" => dead_endpoint().await,
             _ => cluster.endpoints().join(","),
         };
         let ran = Command::new(program(example))

@@ -1,0 +1,278 @@
+//! The settings of a client.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use reqwest::{ClientBuilder, Url, redirect};
+
+use crate::api::Api;
+use crate::calls::Calls;
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::failover::Nodes;
+use crate::fallback::{Fallback, Local};
+use crate::limiter::{Limit, check_limits};
+use crate::transport::Transport;
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+const HEDGE_DELAY: Duration = Duration::from_secs(2);
+const TIMEOUT_MIN: Duration = Duration::from_millis(1);
+const TIMEOUT_MAX: Duration = Duration::from_secs(600);
+/// Covers the 5 s in which a node carries out a request or gives up, and the difference between clocks.
+const KEY_MARGIN: Duration = Duration::from_secs(60);
+/// Shorter than the 75 s after which a node closes an idle connection.
+const KEEPALIVE: Duration = Duration::from_secs(60);
+
+/// Builds a [`Client`].
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct Builder {
+    endpoints: Vec<String>,
+    token: Option<String>,
+    timeout: Duration,
+    hedge_delay: Duration,
+    wait_for_ready: bool,
+    key_margin: Duration,
+    fallback: Fallback,
+    fallback_limits: Vec<Limit>,
+    api: Api,
+    http: Option<reqwest::Client>,
+    #[cfg(feature = "rustls")]
+    ca_pem: Option<Vec<u8>>,
+}
+
+impl Builder {
+    pub(crate) fn new(endpoints: Vec<String>) -> Self {
+        Self {
+            endpoints,
+            token: None,
+            timeout: TIMEOUT,
+            hedge_delay: HEDGE_DELAY,
+            wait_for_ready: false,
+            key_margin: KEY_MARGIN,
+            fallback: Fallback::default(),
+            fallback_limits: Vec::new(),
+            api: Api::default(),
+            http: None,
+            #[cfg(feature = "rustls")]
+            ca_pem: None,
+        }
+    }
+
+    /// The API token, sent as `Authorization: Bearer`.
+    pub fn token(mut self, token: impl Into<String>) -> Self {
+        self.token = Some(token.into());
+        self
+    }
+
+    /// The timeout of a call, including attempts at further nodes: 1 ms to 600 s, 5 s by default.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+
+    /// What decides a check if the cluster does not: [`Fallback::Local`] by default.
+    pub fn fallback(mut self, fallback: Fallback) -> Self {
+        self.fallback = fallback;
+        self
+    }
+
+    /// The limits by which [`Fallback::Local`] counts a type whose policy this client has never seen in
+    /// an answer. By default, such checks are refused.
+    pub fn fallback_limit(mut self, limits: impl IntoIterator<Item = Limit>) -> Self {
+        self.fallback_limits = limits.into_iter().collect();
+        self
+    }
+
+    /// The binding of the limiters, instead of the cluster's default.
+    pub fn limiter_binding(mut self, binding: impl Into<String>) -> Self {
+        self.api.limiter_binding = Some(binding.into());
+        self
+    }
+
+    /// The binding of the audit log, instead of the cluster's default.
+    pub fn log_binding(mut self, binding: impl Into<String>) -> Self {
+        self.api.log_binding = Some(binding.into());
+        self
+    }
+
+    /// How long a query, an export or a [`Request`](crate::Request) without a key waits for a node before
+    /// the next is asked too: 1 ms to 600 s, 2 s by default.
+    pub fn hedge_delay(mut self, delay: Duration) -> Self {
+        self.hedge_delay = delay;
+        self
+    }
+
+    /// Whether calls continue until their timeout while no node accepts a connection. By default, they end.
+    pub fn wait_for_ready(mut self, wait: bool) -> Self {
+        self.wait_for_ready = wait;
+        self
+    }
+
+    /// How much longer than `timeout` the cluster remembers the key of a call: a minute by default.
+    /// During this time you can repeat the call with [`Error::idempotency_key`].
+    pub fn key_margin(mut self, margin: Duration) -> Self {
+        self.key_margin = margin;
+        self
+    }
+
+    /// The only CA certificates to trust at `https` endpoints, as PEM text: `ca.crt` of
+    /// `tallykeep certs`. By default, the client trusts those of the operating system.
+    #[cfg(feature = "rustls")]
+    pub fn ca_certificate(mut self, pem: impl Into<Vec<u8>>) -> Self {
+        self.ca_pem = Some(pem.into());
+        self
+    }
+
+    /// Replaces the default HTTP client, which follows no redirects and uses no proxies. The new
+    /// one brings its own TLS configuration. Use it on one Tokio runtime only.
+    pub fn http_client(mut self, http: reqwest::Client) -> Self {
+        self.http = Some(http);
+        self
+    }
+
+    /// Builds the client, which does not connect yet.
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::Argument`] names the wrong setting and what it must be.
+    pub fn build(self) -> Result<Client> {
+        if self.endpoints.is_empty() {
+            return Err(Error::argument("there must be at least one endpoint"));
+        }
+        let mut endpoints = Vec::with_capacity(self.endpoints.len());
+        for text in &self.endpoints {
+            let endpoint = endpoint(text)?;
+            if endpoints.contains(&endpoint) {
+                return Err(Error::argument("an endpoint is there twice"));
+            }
+            endpoints.push(endpoint);
+        }
+        let is_token =
+            |token: &String| !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
+        if !self.token.as_ref().is_none_or(is_token) {
+            return Err(Error::argument("token must be a string of visible ASCII characters"));
+        }
+        check_limits(&self.fallback_limits)?;
+        for (name, value) in [("timeout", self.timeout), ("hedge_delay", self.hedge_delay)] {
+            if !(TIMEOUT_MIN..=TIMEOUT_MAX).contains(&value) {
+                return Err(Error::argument(format!("{name} must be from 1 ms to 600 s")));
+            }
+        }
+        let has_tls = endpoints.iter().any(|endpoint| endpoint.starts_with("https:"));
+        let configure = self.tls(has_tls && self.http.is_none())?;
+        let key_ttl = self.timeout + self.key_margin;
+        let new_transport = move || {
+            let http = self.http.clone().map_or_else(|| configure(default_http()).build(), Ok);
+            let http = http.map_err(|error| {
+                Error::argument("the HTTP client cannot be made").with_source(error)
+            })?;
+            Ok(Transport::new(http, self.token.clone(), key_ttl))
+        };
+        Ok(Client::of(Calls {
+            api: self.api,
+            nodes: Nodes::new(endpoints, self.hedge_delay, self.wait_for_ready),
+            local: Local::new(self.fallback, self.fallback_limits),
+            timeout: self.timeout,
+            new_transport: Box::new(new_transport),
+            outage: Mutex::default(),
+            sessions: Mutex::default(),
+            process_id: std::process::id(),
+        }))
+    }
+
+    #[cfg(feature = "rustls")]
+    fn tls(&self, has_tls: bool) -> Result<impl Fn(ClientBuilder) -> ClientBuilder + use<>> {
+        // Without this, reqwest needs the program's default crypto provider, and panics if there is none.
+        let config = match has_tls {
+            true => crate::tls::config(self.ca_pem.as_deref())?,
+            false => crate::tls::nobody(),
+        };
+        Ok(move |http: ClientBuilder| http.tls_backend_preconfigured(config.clone()))
+    }
+
+    #[cfg(not(feature = "rustls"))]
+    fn tls(&self, has_tls: bool) -> Result<fn(ClientBuilder) -> ClientBuilder> {
+        match has_tls {
+            true => Err(Error::argument(
+                "an https endpoint needs the feature \"rustls\", or an http_client with TLS",
+            )),
+            false => Ok(|http| http),
+        }
+    }
+}
+
+/// Follows no redirects, because other servers must not get the token. Ignores proxies of the
+/// environment, because the endpoints say where calls go.
+fn default_http() -> ClientBuilder {
+    reqwest::Client::builder()
+        // The same, whatever features of reqwest other crates turn on.
+        .http1_only()
+        .redirect(redirect::Policy::none())
+        .no_proxy()
+        .pool_idle_timeout(KEEPALIVE)
+        .user_agent(concat!("tallykeep-rust/", env!("CARGO_PKG_VERSION")))
+}
+
+fn endpoint(text: &str) -> Result<String> {
+    let url = Url::parse(text)
+        .ok()
+        .filter(|url| matches!(url.scheme(), "http" | "https") && url.has_host())
+        .ok_or_else(|| {
+            Error::argument(format!("endpoint {text:?} must be a URL like http://10.0.0.1:7001"))
+        })?;
+    let has_user = !url.username().is_empty() || url.password().is_some();
+    if has_user || url.query().is_some() || url.fragment().is_some() {
+        return Err(Error::argument(
+            "an endpoint must have no user, query or fragment; there is token for a secret",
+        ));
+    }
+    Ok(url.as_str().trim_end_matches('/').to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ErrorKind;
+
+    #[test]
+    fn arguments_are_checked() {
+        let good = "http://10.0.0.1:7001";
+        let wrong = [
+            (Client::builder([""; 0]), "at least one endpoint"),
+            (Client::builder([good, "http://10.0.0.1:7001/"]), "is there twice"),
+            (Client::builder(["10.0.0.1:7001"]), "must be a URL like"),
+            (Client::builder(["ftp://a"]), "must be a URL like"),
+            (Client::builder(["http://"]), "must be a URL like"),
+            (Client::builder(["http://a:x"]), "must be a URL like"),
+            (Client::builder(["http://u:p@a"]), "no user, query or fragment"),
+            (Client::builder(["http://a/?q"]), "no user, query or fragment"),
+            (Client::builder(["http://a/#f"]), "no user, query or fragment"),
+            (Client::builder([good]).token(""), "token must be"),
+            (Client::builder([good]).token("a\r\nb"), "token must be"),
+            (Client::builder([good]).timeout(Duration::ZERO), "timeout must be"),
+            (Client::builder([good]).timeout(Duration::from_secs(601)), "timeout must be"),
+            (Client::builder([good]).hedge_delay(Duration::ZERO), "hedge_delay must be"),
+            (Client::builder([good]).fallback_limit(Limit::new(1, 0)), "window_ms must be"),
+        ];
+        for (builder, what) in wrong {
+            let error = builder.build().unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::Argument);
+            assert!(error.to_string().contains(what), "{error}");
+        }
+        #[cfg(feature = "rustls")]
+        for pem in ["", "no PEM", "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"]
+        {
+            let error = Client::builder(["https://a"]).ca_certificate(pem).build().unwrap_err();
+            assert!(error.to_string().starts_with("ca_certificate must be PEM"), "{error}");
+        }
+        #[cfg(not(feature = "rustls"))]
+        assert!(Client::new(["https://a"]).unwrap_err().to_string().contains("needs the feature"));
+        let client = Client::new([good]).unwrap();
+        assert!(client.with_idempotency_key("order \"17\"").is_ok());
+        for key in ["", "é", "a\n", &"k".repeat(256)] {
+            assert_eq!(client.with_idempotency_key(key).unwrap_err().kind(), ErrorKind::Argument);
+        }
+        assert_eq!(endpoint("http://A:1/").unwrap(), "http://a:1");
+        assert_eq!(endpoint("https://b/base/").unwrap(), "https://b/base");
+    }
+}

@@ -1,0 +1,159 @@
+//! Sends calls: singly, in batches, or as probes in the background.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::runtime::{self, Handle};
+use tokio::sync::{Semaphore, oneshot};
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, timeout_at};
+
+use crate::answer::Answer;
+use crate::api::{Api, Check, Kind};
+use crate::batch::{self, Batch, Outcome, Queue};
+use crate::error::{Error, Result};
+use crate::failover::Nodes;
+use crate::fallback::Local;
+use crate::lock;
+use crate::outage::Outage;
+use crate::request::Request;
+use crate::transport::Transport;
+
+/// The most single requests in flight. Each needs a connection.
+const SINGLES_MAX: usize = 64;
+
+/// What the clones of a client share.
+pub(crate) struct Calls {
+    pub(crate) api: Api,
+    pub(crate) nodes: Nodes,
+    pub(crate) local: Local,
+    pub(crate) timeout: Duration,
+    pub(crate) new_transport: Box<dyn Fn() -> Result<Transport> + Send + Sync>,
+    pub(crate) outage: Mutex<Outage>,
+    pub(crate) sessions: Mutex<Vec<Arc<Session>>>,
+    /// The process that made the client.
+    pub(crate) process_id: u32,
+}
+
+/// What belongs to one Tokio runtime. Connections and batches are driven by its tasks, so they would
+/// stand still for the calls of another runtime whenever this one is not running.
+pub(crate) struct Session {
+    runtime: runtime::Id,
+    /// A task that ends only with the runtime.
+    sentinel: AbortHandle,
+    transport: Transport,
+    singles: Semaphore,
+    /// By [`Kind`].
+    queues: [Mutex<Queue>; 2],
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.sentinel.abort();
+    }
+}
+
+impl Calls {
+    /// Fails after a fork: the parent has the same connections, and could read the child's answers.
+    pub(crate) fn check_process(&self) -> Result<()> {
+        let message =
+            "this client was made before the process forked: make a new one after the fork";
+        if std::process::id() == self.process_id { Ok(()) } else { Err(Error::argument(message)) }
+    }
+
+    fn session(&self) -> Result<Arc<Session>> {
+        self.check_process()?;
+        let runtime = Handle::current().id();
+        let mut sessions = lock(&self.sessions);
+        sessions.retain(|session| !session.sentinel.is_finished());
+        if let Some(session) = sessions.iter().find(|session| session.runtime == runtime) {
+            return Ok(Arc::clone(session));
+        }
+        let session = Arc::new(Session {
+            runtime,
+            transport: (self.new_transport)()?,
+            sentinel: tokio::spawn(std::future::pending::<()>()).abort_handle(),
+            singles: Semaphore::new(SINGLES_MAX),
+            queues: Default::default(),
+        });
+        sessions.push(Arc::clone(&session));
+        Ok(session)
+    }
+
+    /// Sends a request by itself: to any node, or once to this `node`.
+    pub(crate) async fn single(&self, request: &Request, node: Option<usize>) -> Result<Answer> {
+        let (session, deadline) = (self.session()?, Instant::now() + self.timeout);
+        let permit = timeout_at(deadline, session.singles.acquire()).await;
+        let _permit = permit.map_err(|_| Error::unsent())?;
+        match node {
+            None => self.ask(&session, request, deadline).await,
+            Some(node) => self.nodes.ask_one(node, &session.transport, request, deadline).await,
+        }
+    }
+
+    /// Sends an item in a batch. A task of its own does that, so that no caller depends on another.
+    pub(crate) async fn batched(self: &Arc<Self>, kind: Kind, item: Vec<u8>) -> Result<Outcome> {
+        let (session, (sender, receiver)) = (self.session()?, oneshot::channel());
+        let deadline = Instant::now() + self.timeout;
+        if lock(&session.queues[kind as usize]).push((item, sender), deadline)? {
+            tokio::spawn(Arc::clone(self).send_batches(session, kind));
+        }
+        receiver.await.unwrap_or_else(|_| Err(Error::unsent().with_unknown_outcome(true)))
+    }
+
+    async fn send_batches(self: Arc<Self>, session: Arc<Session>, kind: Kind) {
+        loop {
+            // Tasks that are ready to run can still join the batch.
+            tokio::task::yield_now().await;
+            let Some(batch) = lock(&session.queues[kind as usize]).pop() else { return };
+            self.send_batch(&session, kind, batch).await;
+        }
+    }
+
+    async fn send_batch(&self, session: &Session, kind: Kind, batch: Batch) {
+        let wanted = batch.items.into_iter().filter(|(_, caller)| !caller.is_closed());
+        let (items, callers): (Vec<_>, Vec<_>) = wanted.unzip();
+        if items.is_empty() {
+            return;
+        }
+        let answer = self.ask(session, &self.api.batch(kind, &items), batch.deadline).await;
+        let outcomes = match answer.and_then(|answer| batch::split(&answer, items.len())) {
+            Ok(outcomes) => outcomes.into_iter().map(Ok).collect::<Vec<_>>(),
+            Err(error) => {
+                // With the key of a whole batch, none of its calls could be repeated.
+                let error = if items.len() == 1 { error } else { error.without_key() };
+                items.iter().map(|_| Err(error.clone())).collect()
+            }
+        };
+        for (caller, outcome) in callers.into_iter().zip(outcomes) {
+            // The caller may have dropped its call meanwhile.
+            let _ = caller.send(outcome);
+        }
+    }
+
+    async fn ask(&self, session: &Session, request: &Request, deadline: Instant) -> Result<Answer> {
+        let answer = self.nodes.ask(&session.transport, request, deadline).await;
+        if request.asks_for_decision {
+            lock(&self.outage).record(answer.as_ref().err(), Instant::now());
+        }
+        answer
+    }
+
+    /// In a known outage, returns its error, and probes for its end with `check` at no cost.
+    pub(crate) fn check_outage(self: &Arc<Self>, check: &Check<'_>) -> Result<()> {
+        let (mut outage, now) = (lock(&self.outage), Instant::now());
+        let Some(error) = outage.known(now).cloned() else { return Ok(()) };
+        let deadline = now + self.timeout;
+        if outage.begin_probe(now, deadline) {
+            drop(outage);
+            let (calls, session) = (Arc::clone(self), self.session()?);
+            let request = self.api.batch(Kind::Checks, &[check.probe()]);
+            tokio::spawn(async move {
+                // All that matters of the result is in `outage`.
+                let _ = calls.ask(&session, &request, deadline).await;
+                lock(&calls.outage).end_probe(now);
+            });
+        }
+        Err(error)
+    }
+}

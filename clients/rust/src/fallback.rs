@@ -1,0 +1,159 @@
+//! Decides a check if the cluster does not, and remembers the policies that this needs.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::{Mutex, MutexGuard};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
+
+use serde::Deserialize;
+use uuid::Uuid;
+
+use crate::api::{Check, millis};
+use crate::counts::Counts;
+use crate::error::{Error, Result};
+use crate::limiter::{Decision, Limit, Reserved};
+use crate::lock;
+
+/// The most types, and the most exceptions, whose limits are remembered.
+const POLICIES_MAX: usize = 10_000;
+const LOG_INTERVAL_MS: u64 = 10_000;
+/// The beginning of the ids of reservations that the cluster does not know.
+pub(crate) const LOCAL_PREFIX: &str = "local-";
+
+/// What decides a check or a reservation in an [outage](Error::is_outage).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Fallback {
+    /// A count in this client, by the same limits. A flood gets at most one more limit in each window.
+    #[default]
+    Local,
+    /// The request is allowed. A flood gets everything.
+    Allow,
+    /// The request is refused.
+    Refuse,
+    /// Nothing: every call waits for the cluster, and returns the error. For tools and batch jobs.
+    Fail,
+}
+
+/// The limits of a type, or of an identifier's exception, as an answer lists them.
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+pub(crate) struct Policy {
+    #[serde(rename = "type")]
+    type_: String,
+    identifier: Option<String>,
+    limits: Vec<Limit>,
+    #[serde(rename = "expiresTime")]
+    expires_ms: Option<u64>,
+}
+
+/// What the client needs to decide by itself.
+pub(crate) struct Local {
+    pub(crate) fallback: Fallback,
+    /// For a type whose policy is not known.
+    fallback_limits: Vec<Limit>,
+    /// A moment, and its ms since the Unix epoch. Windows do not move if the system's clock is set.
+    origin: (Instant, u64),
+    counts: Mutex<Counts>,
+    memory: Mutex<Memory>,
+}
+
+/// Policies are found by hashes, so that an answer that changes nothing allocates nothing.
+#[derive(Default)]
+struct Memory {
+    hasher: RandomState,
+    types: HashMap<u64, Policy>,
+    exceptions: HashMap<u64, Policy>,
+    next_log_ms: u64,
+}
+
+impl Local {
+    pub(crate) fn new(fallback: Fallback, fallback_limits: Vec<Limit>) -> Self {
+        let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let origin = (Instant::now(), millis(wall));
+        Self {
+            fallback,
+            fallback_limits,
+            origin,
+            counts: Mutex::default(),
+            memory: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn now_ms(&self) -> u64 {
+        self.origin.1 + millis(self.origin.0.elapsed())
+    }
+
+    pub(crate) fn counts(&self) -> MutexGuard<'_, Counts> {
+        lock(&self.counts)
+    }
+
+    /// Remembers what an answer says about the policy and the exception of a check.
+    pub(crate) fn learn(&self, check: &Check<'_>, listed: &[Policy]) {
+        let Some(type_) = check.type_.filter(|_| check.limits.is_empty()) else { return };
+        let find = |identifier: Option<&str>| {
+            listed.iter().find(|one| one.type_ == type_ && one.identifier.as_deref() == identifier)
+        };
+        let Some(of_type) = find(None) else { return };
+        let exception = find(Some(&check.identifier));
+        let mut memory = lock(&self.memory);
+        let (type_key, exception_key) = memory.keys(check);
+        remember(&mut memory.types, type_key, of_type);
+        match exception {
+            Some(exception) => remember(&mut memory.exceptions, exception_key, exception),
+            None => drop(memory.exceptions.remove(&exception_key)),
+        }
+    }
+
+    /// Decides a check or a reservation that got `error` instead of a decision.
+    pub(crate) fn decide(&self, check: &Check<'_>, error: Error) -> Result<Reserved> {
+        let (mut memory, now_ms) = (lock(&self.memory), self.now_ms());
+        let is_logged = now_ms >= memory.next_log_ms;
+        if is_logged {
+            memory.next_log_ms = now_ms + LOG_INTERVAL_MS;
+        }
+        let limits = match check.limits.as_slice() {
+            [] => memory.limits(check, now_ms).or_else(|| {
+                Some(self.fallback_limits.as_slice()).filter(|limits| !limits.is_empty())
+            }),
+            own => Some(own),
+        };
+        let is_too_high = |limit: &Limit| check.cost.of(limit) > limit.capacity().max(1);
+        let id = check.ttl_ms.map(|_| format!("{LOCAL_PREFIX}{}", Uuid::now_v7()));
+        let decision = match (self.fallback, limits) {
+            (_, Some(limits)) if limits.iter().any(is_too_high) => Decision::refused(now_ms),
+            (Fallback::Fail, _) => return Err(error),
+            (Fallback::Allow, _) => Decision::allowed(limits.unwrap_or_default(), now_ms),
+            (Fallback::Refuse, _) | (Fallback::Local, None) => Decision::refused(now_ms),
+            (Fallback::Local, Some(limits)) => {
+                self.counts().take(check, limits, id.as_deref(), now_ms)
+            }
+        };
+        drop(memory);
+        if is_logged {
+            log::warn!("checks are decided by the fallback {:?}: {error}", self.fallback);
+        }
+        Ok(Reserved { reservation: id.filter(|_| decision.allowed), decision })
+    }
+}
+
+impl Memory {
+    fn keys(&self, check: &Check<'_>) -> (u64, u64) {
+        (self.hasher.hash_one(check.type_), self.hasher.hash_one((check.type_, &check.identifier)))
+    }
+
+    fn limits(&self, check: &Check<'_>, now_ms: u64) -> Option<&[Limit]> {
+        let (type_key, exception_key) = self.keys(check);
+        let applies = |one: &&Policy| one.expires_ms.is_none_or(|end_ms| now_ms < end_ms);
+        let exception = self.exceptions.get(&exception_key).filter(applies);
+        Some(&exception.or(self.types.get(&type_key))?.limits)
+    }
+}
+
+/// Only operators make policies, so it does not matter which one is forgotten to make room.
+fn remember(known: &mut HashMap<u64, Policy>, key: u64, policy: &Policy) {
+    if known.get(&key) != Some(policy) {
+        known.insert(key, policy.clone());
+    }
+    if known.len() > POLICIES_MAX {
+        known.extract_if(|other, _| *other != key).next();
+    }
+}

@@ -1,0 +1,250 @@
+//! What decides a check if the cluster does not.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+use tallykeep_client::{Client, Decision, Fallback, Limit, NewEntry};
+
+use crate::fake::{Asked, FakeNode, Reply, allow, dead_endpoint, problem};
+use crate::nodes::Cluster;
+use crate::wait::wait_for;
+
+const TWO: Limit = Limit::new(2, 3_600_000);
+const LONG: Duration = Duration::from_secs(60);
+
+/// Makes checks one after the other, none of which the cluster may decide. Returns how many pass.
+async fn passing(client: &Client, identifier: &str, type_: &str, limit: Option<Limit>) -> usize {
+    let mut passed = 0;
+    for _ in 0..10 {
+        let decision = client.check(identifier, type_, limit.clone()).await.unwrap();
+        assert!(!decision.counted && decision.allowed == decision.retry_after_s.is_none());
+        passed += usize::from(decision.allowed);
+    }
+    passed
+}
+
+#[tokio::test]
+async fn the_fallback_decides_whatever_the_cause() {
+    let full = json!({"results": [{"status": 507, "code": "object_full"}]});
+    for cause in [
+        Reply::Hang,
+        Reply::Drop,
+        problem(500, "internal", ""),
+        problem(503, "overloaded", ""),
+        problem(429, "token_rate_limited", ""),
+        problem(507, "idempotency_keys_full", ""),
+        Reply::Whole(502, String::new(), "<html>".to_owned()),
+        Reply::Whole(200, String::new(), full.to_string()),
+    ] {
+        let node = FakeNode::start(move |_, _| cause.clone()).await;
+        for (fallback, passed) in
+            [(Fallback::Local, 2), (Fallback::Allow, 10), (Fallback::Refuse, 0)]
+        {
+            let client = Client::builder([&node.endpoint]).timeout(Duration::from_millis(50));
+            let client = client.fallback(fallback).build().unwrap();
+            assert_eq!(passing(&client, "a", "t", Some(TWO)).await, passed);
+            for cost in [3, u64::MAX] {
+                assert!(!client.check_with_cost("b", "t", TWO, cost).await.unwrap().allowed);
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn in_a_known_outage_checks_return_at_once_until_a_probe_is_answered() {
+    let is_back = Arc::new(AtomicBool::new(false));
+    let node = FakeNode::start({
+        let is_back = Arc::clone(&is_back);
+        move |_, _| match is_back.load(Ordering::SeqCst) {
+            true => allow(),
+            false => problem(503, "no_leader", "retry-after: 3600\r\n"),
+        }
+    })
+    .await;
+    let client = Client::builder([&node.endpoint]).timeout(LONG).build().unwrap();
+    assert!(!client.check("a", None, TWO).await.unwrap().counted);
+    for _ in 0..1_000 {
+        client.check("a", None, TWO).now_or_never().expect("it has waited").unwrap();
+    }
+    wait_for("a probe is sent", async || node.requests().len() > 1).await;
+    let costs: Vec<_> = node.requests().iter().map(|one| one.checks()[0]["cost"].clone()).collect();
+    assert_eq!(costs, [1, 0]);
+    is_back.store(true, Ordering::SeqCst);
+    wait_for("the outage ends", async || client.check("a", None, TWO).await.unwrap().counted).await;
+}
+
+#[tokio::test]
+async fn an_outage_does_not_hide_a_mistake() {
+    let node = FakeNode::start(|before, _| match before {
+        0 => problem(503, "no_leader", "retry-after: 3600\r\n"),
+        _ => problem(401, "unauthenticated", ""),
+    })
+    .await;
+    let client = Client::builder([&node.endpoint]).timeout(LONG).build().unwrap();
+    assert!(!client.check("a", None, TWO).await.unwrap().counted);
+    assert!(client.check("a", None, Limit::new(1, 0)).await.is_err());
+    wait_for("the mistake shows", async || client.check("a", None, TWO).await.is_err()).await;
+}
+
+#[tokio::test]
+async fn a_full_quota_is_no_outage_of_other_limiters() {
+    let node = FakeNode::start(|_, asked| match asked.path.as_str() {
+        "/reserve" => problem(507, "reservations_full", ""),
+        _ => allow(),
+    })
+    .await;
+    let client = Client::builder([&node.endpoint]).timeout(LONG).build().unwrap();
+    assert!(!client.reserve("a", None, TWO, 1, LONG).await.unwrap().decision.counted);
+    assert!(client.check("b", None, TWO).await.unwrap().counted);
+}
+
+#[tokio::test]
+async fn reservations_and_resets_correct_the_count_and_other_calls_fail() {
+    let client = Client::new([dead_endpoint().await]).unwrap();
+    let reserve = async || client.reserve("a", "t", TWO, 2, LONG).await.unwrap().reservation;
+    let first = reserve().await.unwrap();
+    assert_eq!(reserve().await, None);
+    client.extend(&first, LONG).await.unwrap();
+    client.release(&first).await.unwrap();
+    client.commit(&reserve().await.unwrap(), 1).await.unwrap();
+    assert_eq!(passing(&client, "a", "t", Some(TWO)).await, 1);
+    assert_eq!(passing(&client, "a", "other", Some(TWO)).await, 2);
+
+    assert!(client.reset("a", "t").await.unwrap_err().is_outage());
+    assert_eq!(passing(&client, "a", "t", Some(TWO)).await, 2);
+    assert_eq!(passing(&client, "a", "other", Some(TWO)).await, 0);
+    assert!(client.charge("a", "t", TWO, 1).await.unwrap_err().is_outage());
+    assert!(client.refund("a", "t", 1).await.unwrap_err().is_outage());
+    assert!(client.log(&NewEntry::new("t", "a")).await.unwrap_err().is_outage());
+}
+
+#[tokio::test]
+async fn policies_and_exceptions_apply_as_the_cluster_has_last_listed_them() {
+    let mut cluster = Cluster::start(1).await;
+    let limits = |requests| json!({"limits": {"requests": requests, "windowMs": 3_600_000}});
+    cluster.admin("PUT", "policies/login", limits(3)).await;
+    cluster.admin("PUT", "policies/model", limits(4)).await;
+    for identifier in ["vip", "former"] {
+        cluster.admin("PUT", &format!("policies/login/identifiers/{identifier}"), limits(7)).await;
+    }
+    let block = json!({"blocked": true, "until": 4_000_000_000_000_u64});
+    cluster.admin("PUT", "policies/login/identifiers/mallory", block).await;
+    let builder = Client::builder(cluster.endpoints()).timeout(LONG);
+    let client = builder.clone().build().unwrap();
+    for identifier in ["vip", "former", "mallory"] {
+        assert!(client.check(identifier, "login", None).await.unwrap().counted);
+    }
+    cluster.admin("DELETE", "policies/login/identifiers/former", Value::Null).await;
+    client.check("former", "login", None).await.unwrap();
+    client.reserve("a", "model", None, 1, LONG).await.unwrap();
+
+    cluster.signal(1, "KILL").await;
+    for (identifier, passed) in [("vip", 7), ("former", 3), ("mallory", 0), ("new", 3)] {
+        assert_eq!(passing(&client, identifier, "login", None).await, passed, "{identifier}");
+    }
+    assert_eq!(passing(&client, "a", "model", None).await, 4);
+    assert_eq!(passing(&client, "a", "unknown", None).await, 0);
+    let new = builder.fallback_limit(TWO).build().unwrap();
+    assert_eq!(passing(&new, "a", "login", None).await, 2);
+}
+
+#[tokio::test]
+async fn an_exception_that_has_ended_does_not_apply() {
+    let node = FakeNode::start(|before, _| {
+        let policies = json!([
+            {"type": "t", "limits": [{"requests": 2, "windowMs": 3_600_000, "algorithm": null}]},
+            {"type": "t", "identifier": "a", "limits": [], "expiresTime": 1},
+        ]);
+        let results = json!([{"status": 200, "allowed": true, "remaining": 1, "resetTime": 1}]);
+        let answer = json!({"results": results, "policies": policies});
+        match before {
+            0 => Reply::Whole(200, String::new(), answer.to_string()),
+            _ => problem(503, "no_leader", "retry-after: 3600\r\n"),
+        }
+    })
+    .await;
+    let client = Client::builder([&node.endpoint]).timeout(LONG).build().unwrap();
+    assert!(client.check("a", "t", None).await.unwrap().counted);
+    assert_eq!(passing(&client, "a", "t", None).await, 2);
+}
+
+#[tokio::test]
+async fn calls_that_find_the_queue_full_do_not_wait() {
+    let node = FakeNode::start(|_, _| Reply::Hang).await;
+    let client = Client::builder([&node.endpoint]).timeout(LONG).build().unwrap();
+    // Nothing is sent meanwhile, because this task does not yield.
+    for _ in 0..100_000 {
+        assert!(client.check("a", None, TWO).now_or_never().is_none());
+    }
+    let decision = client.check("a", None, TWO).now_or_never().unwrap().unwrap();
+    assert_eq!((decision.allowed, decision.counted), (true, false));
+}
+
+/// Makes 5,001 checks against a limit of 100, at three nodes whose answers take as long as `delay` says.
+/// The timeout is a tenth of the default. Returns how many pass.
+async fn flood(
+    delay: impl Fn(usize, usize) -> Option<Duration> + Send + Sync + 'static,
+    stall: Duration,
+) -> usize {
+    let (count, delay) = (Arc::new(AtomicU64::new(0)), Arc::new(delay));
+    let mut nodes = Vec::new();
+    for node in 0..3 {
+        let (count, delay) = (Arc::clone(&count), Arc::clone(&delay));
+        let answer = move |_, asked: &Asked| {
+            let decide = |check: &Value| {
+                let allowed =
+                    count.fetch_add(check["cost"].as_u64().unwrap(), Ordering::SeqCst) < 100;
+                json!({"status": if allowed { 200 } else { 429 }, "allowed": allowed, "remaining": 0, "resetTime": 1})
+            };
+            let checks = asked.checks();
+            delay(node, checks.len()).map_or(problem(503, "no_leader", ""), |delay| {
+                let results: Vec<_> = checks.iter().map(decide).collect();
+                Reply::Late(delay, json!({"results": results}).to_string())
+            })
+        };
+        nodes.push(FakeNode::start(answer).await);
+    }
+    let client = Client::builder(nodes.iter().map(|node| &node.endpoint));
+    let client = client.timeout(Duration::from_millis(500)).build().unwrap();
+    let check = || {
+        let client = client.clone();
+        tokio::spawn(async move { client.check("a", "login", Limit::new(100, 600_000)).await })
+    };
+    let mut calls = vec![check()];
+    for round in 0..100 {
+        calls.extend((0..50).map(|_| check()));
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        if round == 1 {
+            std::thread::sleep(stall);
+        }
+    }
+    let decisions = join_all(calls).await.into_iter().map(|call| call.unwrap().unwrap());
+    decisions.filter(|decision: &Decision| decision.allowed).count()
+}
+
+#[tokio::test]
+async fn a_flood_gets_at_most_one_more_limit() {
+    let (ms, none) = (Duration::from_millis, Duration::ZERO);
+    let queues = Mutex::new([std::time::Instant::now(); 3]);
+    let in_turn = move |node: usize, checks: usize| {
+        let (free_at, now) = (&mut queues.lock().unwrap()[node], std::time::Instant::now());
+        *free_at = now.max(*free_at) + ms(15 + checks as u64);
+        Some(*free_at - now)
+    };
+    for (scenario, passed) in [
+        ("late answers", flood(move |_, _| Some(ms(220)), none).await),
+        ("answers after the deadline", flood(move |_, _| Some(ms(600)), none).await),
+        ("nodes that queue", flood(in_turn, none).await),
+        ("a stall", flood(move |_, _| Some(ms(20)), ms(520)).await),
+        ("no quorum", flood(|_, _| None, none).await),
+    ] {
+        assert!((100..=200).contains(&passed), "{scenario}: {passed}");
+    }
+    let down = Client::new([dead_endpoint().await]).unwrap();
+    let calls = join_all((0..5_001).map(|_| down.check("a", "login", Limit::new(100, 600_000))));
+    assert_eq!(calls.await.into_iter().filter(|one| one.as_ref().unwrap().allowed).count(), 100);
+}

@@ -1,0 +1,59 @@
+//! Tests of what has no I/O, with a clock of their own. Most cases are in `tests/vectors.json`.
+
+mod counts;
+#[path = "../../../../tests/vectors/mod.rs"]
+mod vectors;
+
+use std::time::{Duration, SystemTime};
+
+use serde_json::Value;
+use tokio::time::Instant;
+
+use crate::outage::Outage;
+use crate::retry_after::retry_after;
+use crate::{Error, NewEntry, outside};
+
+#[test]
+fn an_identifier_has_the_name_that_all_clients_give_it() {
+    for case in vectors::cases("names") {
+        let Some(Value::String(text)) = vectors::value(&case["text"]) else { continue };
+        let name = outside::identifier(&text);
+        assert_eq!(vectors::value(&case["identifier"]).unwrap(), *name);
+        assert_eq!(outside::identifier(&name), name);
+    }
+}
+
+#[test]
+fn a_large_entry_is_shortened_as_all_clients_do() {
+    for case in vectors::cases("shortened_entries") {
+        let Some(Value::Object(members)) = vectors::value(&case["entry"]) else { panic!("{case}") };
+        let add = |entry: NewEntry, (name, value): (&String, _)| entry.member(name, value);
+        let sent = members.iter().fold(NewEntry::new("", ""), add).to_json();
+        assert!(sent.len() <= 1_000_000);
+        assert!(serde_json::from_slice(&sent).ok() == vectors::value(&case["sent"]), "{case}");
+    }
+}
+
+#[test]
+fn retry_after_is_seconds_or_a_date() {
+    let now_ms = vectors::section("retry_after")["now_ms"].as_u64().unwrap();
+    let now = SystemTime::UNIX_EPOCH + Duration::from_millis(now_ms);
+    for case in vectors::cases("retry_after") {
+        let wait = case["wait_ms"].as_u64().map(Duration::from_millis);
+        assert_eq!(retry_after(case["header"].as_str().unwrap(), now), wait, "{case}");
+    }
+}
+
+#[test]
+fn an_outage_is_known_for_5_s_and_during_a_probe_and_probes_are_100_ms_apart() {
+    let (mut outage, start) = (Outage::default(), Instant::now());
+    let at = |ms| start + Duration::from_millis(ms);
+    outage.record(Some(&Error::unsent()), start);
+    assert!(outage.known(at(4_999)).is_some() && outage.known(at(5_000)).is_none());
+    assert!(outage.begin_probe(at(1_000), at(9_000)));
+    assert!(outage.known(at(8_999)).is_some() && !outage.begin_probe(at(8_999), at(20_000)));
+    outage.end_probe(at(1_000));
+    assert!(!outage.begin_probe(at(1_099), at(9_099)) && outage.begin_probe(at(1_100), at(9_100)));
+    outage.record(None, at(1_200));
+    assert!(outage.known(at(1_200)).is_none());
+}
