@@ -36,3 +36,5 @@ mod tls;
 mod tokens;
 mod trace;
 mod upgrade;
+#[path = "../vectors/mod.rs"]
+mod vectors;

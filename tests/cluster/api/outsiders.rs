@@ -3,8 +3,10 @@
 use serde_json::{Value, json};
 
 use crate::support::{Api, TestCluster};
+use crate::vectors;
 
-/// Bodies with parts that an outsider chose, and the changes to them that the log lists.
+/// Bodies with parts that an outsider chose, and the changes to them that the log lists. Those that no client
+/// sends, and one for each kind of filter: the others are in `tests/vectors.json`.
 fn chosen() -> Vec<(Vec<u8>, Value)> {
     let with = |rest: &str| format!(r#"{{"type":"login","action":"failed",{rest}}}"#).into_bytes();
     let change = |path: &str, how: &str| json!([{"path": path, "how": how}]);
@@ -17,23 +19,18 @@ fn chosen() -> Vec<(Vec<u8>, Value)> {
         (with(r#""userId":"mallory\n""#), change("/userId", "escaped")),
         (with(r#""userId":"mallory\ud83d""#), change("/userId", "escaped")),
         (with(&format!(r#""userId":"{}""#, "m".repeat(600))), cut("/userId", 600, m600)),
-        (with("\"ip\":\"a\u{9b}31m\""), change("/ip", "escaped")),
         (with(r#""userId":7"#), change("/userId", "quoted")),
         (with(r#""ip":{"a":[1e999]}"#), change("/ip", "quoted")),
         (latin1, change("/ip", "latin1")),
         (with(r#""part":"cart","part":"till""#), change("/part#2", "renamed")),
         (with(r#""details":{"a":{"b":1,"\u0062":2}}"#), change("/details/a/b#2", "renamed")),
         (with(r#""userId":"u","userId":"v""#), change("/userId#2", "renamed")),
-        (with(r#""details":"x""#), change("/details", "wrapped")),
-        (with(r#""details":{"a":"\udc00"}"#), change("/details/a", "escaped")),
         (
             with(&format!(r#""more":{deep}"#)),
             change(&format!("/more{}", "/0".repeat(63)), "quoted"),
         ),
-        (with(r#""altered":[{"path":"/userId","how":"cut"}]"#), Value::Null),
         (with(r#""id":"mine","timestamp":1e300,"":{"\u0000":"\u0000"}"#), Value::Null),
         (with(r#""err":{"stack":"TypeError: x\n    at handler (app.js:1:1)"}"#), Value::Null),
-        (with(r#""details":null"#), Value::Null),
         (br#"{"type":"login\n","action":"failed"}"#.to_vec(), change("/type", "escaped")),
         (
             format!(r#"{{"type":"login","action":"{}"}}"#, "m".repeat(600)).into_bytes(),
@@ -108,21 +105,31 @@ async fn the_original_finds_the_entry(api: &Api, chosen: &[(Vec<u8>, Value)], id
     }
 }
 
-/// If an entry is too large, its largest members are cut, and the others stay.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_too_much_the_largest_is_cut() {
+async fn the_log_stores_what_the_vectors_say() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
-    let text = "x".repeat(300 * 1024);
-    let details = json!({"path": "/admin", "body": text, "n": 1});
-    api.log(1, json!({"type": "t", "action": "a", "details": details}).to_string()).await;
-    let found = api.query(2, &json!({})).await;
-    let entry = &found["entries"][0];
-    assert_eq!((&entry["details"]["path"], &entry["details"]["n"]), (&json!("/admin"), &json!(1)));
-    let body = entry["details"]["body"].as_str().expect("a text");
-    let change = &entry["altered"][0];
-    let sha256 = change["sha256"].as_str().expect("a hash");
-    assert_eq!(body, format!("{}...sha256:{sha256}", &text[..256]));
-    assert_eq!((&change["path"], &change["bytes"]), (&json!("/details/body"), &json!(text.len())));
+    let stored = async |sent: &Value| {
+        api.log(1, vectors::json(sent)).await;
+        let mut entry = api.query(2, &json!({"limit": 1})).await["entries"][0].take();
+        let members = entry.as_object_mut().expect("an entry");
+        members.retain(|name, _| name != "id" && name != "timestamp");
+        entry
+    };
+    for case in vectors::cases("stored_entries") {
+        assert_eq!(Some(stored(&case["sent"]).await), vectors::value(&case["stored"]), "{case}");
+    }
+    for case in vectors::cases("names") {
+        let name = vectors::value(&case["identifier"]).expect("a text");
+        api.check(3, name.as_str().expect("a text"), 1, 1).await.admitted(1, 0);
+        if case["text"] != "" {
+            let entry = json!({"type": "t", "action": "a", "userId": case["text"]});
+            assert_eq!(stored(&entry).await["userId"], name, "{case}");
+        }
+    }
+    // What a client has shortened is accepted.
+    for case in vectors::cases("shortened_entries") {
+        stored(&case["sent"]).await;
+    }
     cluster.equal_state().await;
 }

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tallykeep_client::{
-    Client, Cost, ErrorKind, Fallback, Filter, Format, Limit, NewEntry, Order, Query, Result,
+    Client, Cost, ErrorKind, Fallback, Filter, Format, Limit, NewEntry, Order, Query, Request,
+    Result,
 };
 
 use crate::fake::{Asked, FakeNode, Reply};
@@ -298,6 +299,32 @@ async fn ten_thousand_calls_at_once_are_exact() {
     assert_eq!(ids.len(), 10_000);
     let lines = whole(&client, Format::Ndjson, &of_type("burst")).await;
     assert_eq!(lines.lines().count(), 10_000);
+}
+
+#[tokio::test]
+async fn a_token_for_some_names_makes_every_call_and_other_names_fail_alone() {
+    let (cluster, operator) = Cluster::start_with_auth().await;
+    let builder = Client::builder(cluster.endpoints()).timeout(Duration::from_secs(60));
+    let operator = builder.clone().token(operator).build().unwrap();
+    let new = json!({"name": "a", "scopes": ["check"], "namePrefixes": ["a:"]});
+    let new = operator.call(&Request::post(["admin", "tokens"], new.to_string()).once()).await;
+    let new: Value = new.unwrap().json().unwrap();
+    let builder = builder.token(new["token"].as_str().unwrap()).limiter_binding("RATE_LIMITER");
+    let client = builder.build().unwrap();
+
+    let checks = [("bob\u{fffd}", "a"), ("bob", "b"), ("..", "a")];
+    let results = join_all(checks.map(|(identifier, type_)| client.check(identifier, type_, FIVE)));
+    let result = |one: Result<tallykeep_client::Decision>| match one {
+        Ok(decision) => format!("{} {}", decision.counted, decision.remaining),
+        Err(error) => error.code().unwrap().to_owned(),
+    };
+    let results: Vec<_> = results.await.into_iter().map(result).collect();
+    assert_eq!(results, ["true 4", "name_not_allowed", "true 4"]);
+    let reserved = client.reserve("u", "a", FIVE, 2, Duration::from_secs(60)).await.unwrap();
+    client.commit(&reserved.reservation.unwrap(), 1).await.unwrap();
+    assert_eq!(client.charge("u", "a", FIVE, 2).await.unwrap().remaining, 2);
+    assert_eq!(client.refund("u", "a", 5).await.unwrap(), 3);
+    client.reset("u", "a").await.unwrap();
 }
 
 #[tokio::test]

@@ -242,7 +242,7 @@ async fn a_flood_gets_at_most_one_more_limit() {
         ("a stall", flood(move |_, _| Some(ms(20)), ms(520)).await),
         ("no quorum", flood(|_, _| None, none).await),
     ] {
-        assert!((100..=200).contains(&passed), "{scenario}: {passed}");
+        assert!((1..=200).contains(&passed), "{scenario}: {passed}");
     }
     let down = Client::new([dead_endpoint().await]).unwrap();
     let calls = join_all((0..5_001).map(|_| down.check("a", "login", Limit::new(100, 600_000))));

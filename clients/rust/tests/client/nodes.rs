@@ -49,11 +49,21 @@ impl Cluster {
         (Self::start_in(folder, 1, "https", tls, web).await, ca)
     }
 
+    /// Starts one node that needs tokens. Also returns the operator's token.
+    pub(crate) async fn start_with_auth() -> (Self, String) {
+        let folder = TempDir::with_prefix("tallykeep-rust-").unwrap();
+        let file = folder.path().join("token");
+        let made = Command::new(binary()).args(["tokens", "operator"]).arg(&file).output().unwrap();
+        assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+        let (auth, token) = (String::from_utf8(made.stdout).unwrap(), fs::read_to_string(file));
+        (Self::start_in(folder, 1, "http", &auth, web()).await, token.unwrap().trim().to_owned())
+    }
+
     async fn start_in(
         folder: TempDir,
         count: usize,
         scheme: &'static str,
-        tls: &str,
+        settings: &str,
         web: reqwest::Client,
     ) -> Self {
         let one = ONE.lock().await;
@@ -71,7 +81,8 @@ impl Cluster {
             let head = format!(
                 "cluster = \"rust\"\nid = {id}\ndata = \"data{id}\"\nwrangler = {wrangler:?}\n"
             );
-            fs::write(folder.path().join(format!("node{id}.toml")), head + &nodes + tls).unwrap();
+            fs::write(folder.path().join(format!("node{id}.toml")), head + &nodes + settings)
+                .unwrap();
         }
         let children = (0..count).map(|_| None).collect();
         let mut cluster = Self { folder, scheme, http, children, web, _one: one };

@@ -9,6 +9,7 @@
 
 mod book;
 mod steps;
+mod vectors;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,0 +1,42 @@
+//! The machine answers as the clients' count in the process does, where `tests/vectors.json` says so.
+
+#[path = "../../../../tests/vectors/mod.rs"]
+#[allow(dead_code, reason = "these cases have no long values")]
+mod file;
+
+use serde_json::{Value, from_value, json};
+
+use super::{Oracle, decisions, namespace};
+use crate::{Check, CheckLimits, Operation};
+
+const START_MS: u64 = 1_800_000_000_123;
+
+#[test]
+fn the_fallback_of_the_clients_answers_as_the_machine_does() {
+    for case in file::cases("fallback").iter().filter(|case| case["server"] == true) {
+        let mut server = Oracle::new(START_MS).server;
+        for step in case["steps"].as_array().unwrap() {
+            let now_ms = START_MS + step["time_ms"].as_u64().unwrap();
+            server.wait_until(now_ms);
+            let identifier = step["identifier"].as_str().unwrap().to_owned();
+            let limits = step.get("limits").unwrap_or(&case["limits"]).clone();
+            let check = Check {
+                object: namespace().object(&identifier),
+                identifier,
+                cost: from_value(step["cost"].clone()).unwrap(),
+                limits: CheckLimits::Own(from_value(limits).unwrap()),
+            };
+            let ruling = decisions(&server.ask(None, Operation::Check(check)))[0].ruling;
+            let wait_s = || (ruling.retry_ms - now_ms).div_ceil(1000).max(1);
+            let got = json!([
+                ruling.allowed,
+                ruling.remaining,
+                ruling.reset_ms - START_MS,
+                (!ruling.allowed).then(wait_s),
+            ]);
+            let names = ["allowed", "remaining", "reset_ms", "retry_after_s"];
+            let expected = Value::from_iter(names.map(|name| step[name].clone()));
+            assert_eq!(got, expected, "{}: {step}", case["name"]);
+        }
+    }
+}
