@@ -104,7 +104,7 @@ async fn a_replay_has_its_exact_numbers_though_the_leader_is_killed() {
     let api = cluster.api().clone();
     let log = AccessLog::find();
     // With few lines at a time, it lasts long enough to be interrupted.
-    let mut replay = log.replay(&cluster, "8");
+    let mut replay = log.replay(&cluster, "16");
     let killed = cluster.leader().await;
     wait_until("the replay has logged more than 3,000 entries", async || {
         let query = json!({"type": "wix_request", "limit": 3001});
