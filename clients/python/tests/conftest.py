@@ -11,8 +11,9 @@ from typing import Any
 import pytest
 
 from support.cluster import Cluster, running_cluster
-from support.either import calls_of, open_client
+from support.either import open_client
 from support.fake import Asked, FakeNode, Reply, fake_nodes
+from tallykeep import _nodes
 
 # Or LiteLLM asks the network for prices when it is imported.
 os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"
@@ -23,23 +24,23 @@ Connect = Callable[..., Any]
 
 @pytest.fixture(params=["sync", "async"])
 def connect(request: pytest.FixtureRequest) -> Iterator[Connect]:
-    """Makes clients of both kinds. A test that asks for it runs once with each. Their first call
-    begins with their first endpoint.
-    """
+    """Makes clients of both kinds. A test that asks for it runs once with each."""
     with ExitStack() as stack:
 
         def make(*args: Any, **kwargs: Any) -> Any:
             client = open_client(request.param, *args, **kwargs)
             stack.callback(client.close)
-            calls_of(client)._turn = 0
             return client
 
         yield make
 
 
 @pytest.fixture
-def nodes() -> Iterator[Nodes]:
-    """Makes fake nodes."""
+def nodes(monkeypatch: pytest.MonkeyPatch) -> Iterator[Nodes]:
+    """Makes fake nodes. Tests count their requests, so one that is slow because the machine is busy
+    is not overtaken.
+    """
+    monkeypatch.setattr(_nodes, "HEDGE_S", 30)
     with ExitStack() as stack:
 
         def make(

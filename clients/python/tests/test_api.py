@@ -8,7 +8,10 @@ import subprocess
 import sys
 from collections.abc import Callable
 from decimal import Decimal
+from functools import partial
+from ipaddress import ip_address
 from typing import Any
+from uuid import UUID
 
 import pytest
 
@@ -20,26 +23,36 @@ from tallykeep import (
     LimitDecision,
     ProtocolError,
     RequestError,
+    ServerError,
     _api,
 )
-from tallykeep._call import Answer
-from tallykeep._settings import settings
-
-check = _api.check(_api.check_json(Check("user-123", "login", 100, 60_000)), None)
+from tallykeep._checks import Valid, together
+from tallykeep._http import Answer
 
 
 def answer(value: object, status: int = 200) -> Answer:
-    """An answer of JSON."""
-    return Answer(status, {}, json.dumps(value).encode())
+    """An answer of JSON, or of bytes as they are."""
+    body = value if isinstance(value, bytes) else json.dumps(value).encode()
+    return Answer("http://a", status, {}, body)
+
+
+def valid(*arguments: Any, **options: Any) -> Valid:
+    """A check with these arguments."""
+    return together([Check(*arguments, **options)])[0]
 
 
 def checked(*arguments: Any) -> Any:
     """The body of a check with these arguments."""
-    return json.loads(_api.check_json(Check(*arguments)))
+    return json.loads(valid(*arguments).json)
+
+
+def decision(answer: Answer) -> Decision:
+    """What the answer to a whole request decides."""
+    return _api.joint_decision(answer, is_reserved=False)[0]
 
 
 def test_a_check_names_its_limiter_and_its_limit() -> None:
-    assert json.loads(check.request.body or b"") == {
+    assert checked("user-123", "login", 100, 60_000) == {
         "identifier": "user-123",
         "type": "login",
         "config": {"requests": 100, "windowMs": 60000},
@@ -88,63 +101,81 @@ def test_a_limit_may_be_of_a_period_or_of_requests_at_the_same_time() -> None:
 
 
 def test_a_charge_sends_and_gives_what_a_check_does() -> None:
-    body = _api.check_json(Check("i", "login", 5, 1, None, 1800))
-    charge = _api.charge(body, None)
-    assert (charge.request.path, charge.request.body) == ("/charge", body)
+    check = valid("i", "login", 5, 1, None, 1800)
+    charge = _api.charge(check, None)
+    assert (charge.request.path, charge.request.body) == ("/charge", check.json)
     charged = answer({"allowed": True, "remaining": 0, "resetTime": 7})
     assert charge.read(charged) == Decision(True, 0, 7)
+    with pytest.raises(ValueError, match="cost must be a number from 0"):
+        _api.charge(valid("i", "login", cost=-1), None)
 
 
 def test_a_refund_names_its_limiter_and_its_amount() -> None:
     refund = _api.refund("i", "login", {"tokens": 300}, None)
-    assert (refund.request.path, json.loads(refund.request.body or b"")) == (
+    assert (refund.request.path, json.loads(refund.request.body)) == (
         "/refund",
         {"identifier": "i", "type": "login", "amount": {"tokens": 300}},
     )
     assert refund.read(answer({"refunded": 2})) == 2
     with pytest.raises(ProtocolError, match="has no refunded"):
         refund.read(answer({}))
-    alone = _api.refund("", None, 1, None).request.body or b""
+    alone = _api.refund("", None, 1, None).request.body
     assert json.loads(alone) == {"identifier": "-", "amount": 1}
     for amount, error in ((-1, ValueError), ({"a": 0.5}, TypeError), (None, TypeError)):
         with pytest.raises(error, match="amount must be an integer"):
             _api.refund("i", None, amount, None)  # type: ignore[arg-type]
 
 
-def test_every_call_that_changes_something_has_a_key_of_its_own() -> None:
-    def made() -> list[str | None]:
-        return [
-            _api.checks([b"{}"]).request.key,
-            _api.checks([b"{}", b"{}"]).request.key,
-            _api.check_all([Check("i", "t")], None).request.key,
-            _api.charge(b"{}", None).request.key,
-            _api.reserve(Check("i", "t"), 1, "release", None).request.key,
-            _api.refund("i", None, 1, None).request.key,
-            _api.reset("i", None, None).request.key,
-            _api.log(b"{}", None).request.key,
-            _api.entries([b"{}", b"{}"]).request.key,
-        ]
-
-    keys = made() + made()
-    assert len(set(keys)) == 18
-    assert all(key is not None and len(key) == 38 and key[0] == key[-1] == '"' for key in keys)
-    assert check.request.has_own_key
-    assert _api.query(*[None] * 9).request.key is None
-
-
 def test_a_callers_key_is_sent_in_quotes() -> None:
     request = _api.reset("i", None, "order-17,a;b").request
-    assert (request.key, request.has_own_key) == ('"order-17,a;b"', False)
+    assert request.key == '"order-17,a;b"'
     for key in ("", " ", 'a"', "a\\", "é", "a\n"):
         with pytest.raises(ValueError, match="idempotency_key must be"):
             _api.reset("i", None, key)
 
 
 @pytest.mark.parametrize(
+    ("identifier", "expected"),
+    [
+        (None, "-"),
+        (7, "7"),
+        (7.0, "7"),
+        (-1.5, "-1.5"),
+        (math.inf, "inf"),
+        (True, "true"),
+        ([], "-"),
+        (["a", [1, None]], "a,1,"),
+        ({"toString": 1}, "[object Object]"),
+        (b"a\xff", "a\\udcff"),
+        (UUID(int=1), "00000000-0000-0000-0000-000000000001"),
+        (ip_address("1.2.3.4"), "1.2.3.4"),
+    ],
+)
+def test_an_identifier_that_is_no_string_is_counted(identifier: object, expected: str) -> None:
+    assert checked(identifier, "login")["identifier"] == expected
+
+
+def test_no_size_keeps_an_identifier_from_being_counted() -> None:
+    deep: list[object] = []
+    for _ in range(10_000):
+        deep = [deep]
+    for identifier in (deep, 10**5_000, ["a"] * 100_000):
+        assert 0 < len(checked(identifier, "login")["identifier"]) <= 512
+
+
+class Pending:
+    def __await__(self) -> None: ...
+
+
+PENDING = Pending()
+
+
+@pytest.mark.parametrize(
     ("arguments", "error", "what"),
     [
-        ((None, "t", 1, 1), TypeError, "identifier must be a string, not NoneType"),
-        ((7, "t", 1, 1), TypeError, "identifier must be a string, not int"),
+        ((len, "t", 1, 1), TypeError, "identifier must be a value, not builtin_function"),
+        (([PENDING], "t", 1, 1), TypeError, "identifier must be a value, not Pending"),
+        ((object(), "t", 1, 1), TypeError, "identifier must have a text of its own, unlike object"),
         (("i", 7, 1, 1), TypeError, "type must be a string, not int"),
         (("i", "", 1, 1), ValueError, "type must have 1 to 512 bytes"),
         (("i", "é" * 257, 1, 1), ValueError, "type must have 1 to 512 bytes"),
@@ -185,8 +216,9 @@ def test_a_callers_key_is_sent_in_quotes() -> None:
             ValueError,
             "time_zone must have 1 to 512 bytes",
         ),
-        (("i", "t", 1, 1, None, -1), ValueError, "cost must be an integer from 0"),
-        (("i", "t", 1, 1, None, {"a": 0.5}), TypeError, "cost must be an integer, not float"),
+        (("i", "t", None, None, [Limit(1)]), ValueError, "a limit must have window_ms or period"),
+        (("i", "t", 1, 1, None, PENDING), TypeError, "cost must be a value, not Pending"),
+        (("i", "t", 1, 1, None, {"a": 1}), ValueError, "cost has the name 'a', which no limit"),
     ],
 )
 def test_a_wrong_argument_is_named(
@@ -196,17 +228,11 @@ def test_a_wrong_argument_is_named(
         checked(*arguments)
 
 
-def test_an_identifier_that_the_cluster_would_not_take_is_counted_all_the_same() -> None:
-    for text, expected in (("a", "a"), ("", "-"), ("a\n", "a\\u000a"), ("\ud83d", "\\ud83d")):
-        assert checked(text, "login", 1, 1)["identifier"] == expected
-    assert len(checked("m" * 600, "login", 1, 1)["identifier"]) < 512
-
-
 def test_decisions_are_read() -> None:
     allowed = answer({"allowed": True, "remaining": 95, "resetTime": 7})
-    assert check.read(allowed) == Decision(True, 95, 7, None)
+    assert decision(allowed) == Decision(True, 95, 7, None)
     denied = answer({"allowed": False, "remaining": 0, "resetTime": 7, "retryAfter": 45}, 429)
-    assert check.read(denied) == Decision(False, 0, 7, 45)
+    assert decision(denied) == Decision(False, 0, 7, 45)
 
 
 def test_the_decision_of_each_limit_is_read() -> None:
@@ -216,17 +242,17 @@ def test_the_decision_of_each_limit_is_read() -> None:
         {"name": "tokens", "limit": 5, **denied},
     ]
     each = (LimitDecision(None, 5, True, 4, 7), LimitDecision("tokens", 5, False, 2, 9, 1))
-    assert check.read(answer({**denied, "limits": limits}, 429)) == Decision(False, 2, 9, 1, each)
+    assert decision(answer({**denied, "limits": limits}, 429)) == Decision(False, 2, 9, 1, each)
 
 
 def test_a_decision_says_what_a_shadow_policy_would_refuse() -> None:
     over = {"allowed": True, "remaining": 0, "resetTime": 7, "wouldRefuse": True}
-    assert check.read(answer(over)) == Decision(True, 0, 7, would_refuse=True)
+    assert decision(answer(over)) == Decision(True, 0, 7, would_refuse=True)
 
 
 def test_checks_that_are_counted_together_are_decided_together() -> None:
-    together = _api.check_all([Check("i", "login", 5, 1), Check("", "ip", cost=2)], None)
-    assert (together.request.path, json.loads(together.request.body or b"")) == (
+    request = _api.check_all([valid("i", "login", 5, 1), valid("", "ip", cost=2)], None)
+    assert (request.path, json.loads(request.body)) == (
         "/check/batch",
         {
             "checks": [
@@ -240,46 +266,47 @@ def test_checks_that_are_counted_together_are_decided_together() -> None:
     other = {"status": 200, "allowed": True, "remaining": 4, "resetTime": 9}
     each = (Decision(False, 1, 7, 3), Decision(True, 4, 9))
     results = [{"status": 429, **denied}, other]
-    decided = together.read(answer({**denied, "results": results}, 429))
+    decided = decision(answer({**denied, "results": results}, 429))
     assert decided == Decision(False, 1, 7, 3, results=each)
     wrongs: list[object] = [7, [7], [{}]]
     for wrong in wrongs:
         with pytest.raises(ProtocolError):
-            together.read(answer({**denied, "results": wrong}, 429))
+            decision(answer({**denied, "results": wrong}, 429))
 
 
 def test_a_reservation_is_of_one_check_or_of_several() -> None:
-    one = _api.reserve(Check("i", "llm", cost={"tokens": 4000}), 30_000, "charge", None)
+    one = _api.reserve(valid("i", "llm", cost={"tokens": 4000}), 30_000, "charge", None)
     holding = {"ttlMs": 30_000, "onExpiry": "charge"}
-    assert (one.request.path, json.loads(one.request.body or b"")) == (
+    assert (one.path, json.loads(one.body)) == (
         "/reserve",
         {"identifier": "i", "type": "llm", "cost": {"tokens": 4000}, **holding},
     )
-    several = _api.reserve([Check("i", "llm"), Check("o", "org")], 30_000, "charge", None)
+    several = _api.reserve([valid("i", "llm"), valid("o", "org")], 30_000, "charge", None)
     checks = [{"identifier": "i", "type": "llm"}, {"identifier": "o", "type": "org"}]
-    assert json.loads(several.request.body or b"") == {"checks": checks, **holding}
+    assert json.loads(several.body) == {"checks": checks, **holding}
     allowed = {"allowed": True, "remaining": 1, "resetTime": 7}
     held = {**allowed, "reservation": "r-1", "state": "held", "expiresTime": 9}
-    assert one.read(answer(held)) == (Decision(True, 1, 7), "r-1")
+    read = partial(_api.joint_decision, is_reserved=True)
+    assert read(answer(held)) == (Decision(True, 1, 7), "r-1", None)
     denied = {"allowed": False, "remaining": 0, "resetTime": 7, "retryAfter": 1}
-    assert one.read(answer(denied, 429)) == (Decision(False, 0, 7, 1), None)
+    assert read(answer(denied, 429)) == (Decision(False, 0, 7, 1), None, None)
     with pytest.raises(ProtocolError, match="has no reservation"):
-        one.read(answer(allowed))
+        read(answer(allowed))
 
 
 def test_a_reservation_is_settled_by_its_id() -> None:
     for operation, action, body, state in (
-        (_api.commit("r/1", None), "commit", {}, "committed"),
-        (_api.commit("r/1", 1800), "commit", {"cost": 1800}, "committed"),
-        (_api.commit("r/1", {"tokens": 0}), "commit", {"cost": {"tokens": 0}}, "committed"),
+        (_api.commit("r/1", None)[0], "commit", {}, "committed"),
+        (_api.commit("r/1", 1799.5)[0], "commit", {"cost": 1800}, "committed"),
+        (_api.commit("r/1", {"tokens": 0})[0], "commit", {"cost": {"tokens": 0}}, "committed"),
         (_api.release("r/1"), "release", {}, "released"),
         (_api.extend("r/1", 5), "extend", {"ttlMs": 5}, "held"),
     ):
         request = operation.request
         assert request.path == f"/reservations/r%2F1/{action}"
-        assert (json.loads(request.body or b""), request.is_patient) == (body, True)
+        assert (json.loads(request.body), request.is_patient) == (body, True)
         operation.read(answer({"reservation": "r/1", "state": state}))
-        with pytest.raises(ProtocolError, match=f"does not say that the reservation is {state}"):
+        with pytest.raises(ProtocolError, match="has no state"):
             operation.read(answer({}))
 
 
@@ -290,18 +317,18 @@ untyped: Any = _api
 @pytest.mark.parametrize(
     ("call", "error", "what"),
     [
-        (lambda: _api.check_all([], None), ValueError, "checks must have 1 to 16 checks"),
-        (lambda: _api.check_all([Check("i", "t")] * 17, None), ValueError, "checks must have 1"),
-        (lambda: untyped.check_all(["i"], None), TypeError, "checks must be a list of Check"),
-        (lambda: _api.reserve(Check("i", "t"), 0, "release", None), ValueError, "ttl_ms must be"),
+        (lambda: together([]), ValueError, "checks must have 1 to 16 checks"),
+        (lambda: together([Check("i", "t")] * 17), ValueError, "checks must have 1"),
+        (lambda: together([untyped]), TypeError, "checks must be a list of Check"),
+        (lambda: _api.reserve(valid("i", "t"), 0, "release", None), ValueError, "ttl_ms must be"),
         (
-            lambda: untyped.reserve(Check("i", "t"), 1, "keep", None),
+            lambda: untyped.reserve(valid("i", "t"), 1, "keep", None),
             ValueError,
             "on_expiry must be one of release, charge",
         ),
         (lambda: untyped.commit(None, None), TypeError, "id must be a string, not NoneType"),
         (lambda: _api.commit("", None), ValueError, "id must have 1 to 512 bytes"),
-        (lambda: _api.commit("r", -1), ValueError, "cost must be an integer from 0"),
+        (lambda: _api.commit("r", -1), ValueError, "cost must be a number from 0"),
         (lambda: _api.extend("r", 86_400_001), ValueError, "ttl_ms must be an integer from 1 to"),
     ],
 )
@@ -333,36 +360,33 @@ def test_a_wrong_argument_of_a_reservation_is_named(
     ],
 )
 def test_what_is_no_decision_is_none(status: int, body: bytes) -> None:
-    with pytest.raises(ProtocolError, match="what answers at http://a/check is not") as caught:
-        check.read(Answer(status, {}, body, url="http://a/check"))
+    with pytest.raises(ProtocolError, match="what answers at http://a is not") as caught:
+        decision(answer(body, status))
     assert (caught.value.status, caught.value.retryable) == (status, False)
 
 
 def test_a_429_that_is_a_problem_is_no_refused_check() -> None:
     body = b'{"detail":"wait a second","code":"slow_down"}'
     with pytest.raises(RequestError, match="wait a second") as caught:
-        check.read(Answer(429, {}, body))
+        decision(answer(body, 429))
     assert (caught.value.status, caught.value.code) == (429, "slow_down")
 
 
 def test_a_4xx_is_told_in_the_clusters_words() -> None:
     body = b'{"detail":"identifier must be a string","code":"invalid_field"}'
-    for operation in (check, _api.query(*[None] * 9), _api.export("json", True, *[None] * 7)):
+    for read in (decision, _api.query({}, None, None).read, _api.export({}, "json", True).read):
         with pytest.raises(RequestError) as caught:
-            operation.read(Answer(400, {}, body))
+            read(answer(body, 400))
         error = caught.value
         assert str(error) == "tallykeep answered 400: identifier must be a string"
         assert (error.status, error.code, error.retryable) == (400, "invalid_field", False)
-        assert not error.overloaded
 
 
 def test_each_check_of_a_batch_has_its_own_answer() -> None:
-    batch = _api.checks([b'{"n":1}', b'{"n":2}', b'{"n":3}', b'{"n":4}'])
-    assert (batch.request.path, batch.request.body) == (
-        "/check/batch",
-        b'{"checks":[{"n":1},{"n":2},{"n":3},{"n":4}]}',
-    )
-    allowed, denied, unknown, full = batch.read(
+    def read(answer: Answer) -> list[Any]:
+        return _api.decisions(answer, 4)[0]
+
+    allowed, denied, unknown, full = read(
         answer(
             {
                 "results": [
@@ -381,21 +405,19 @@ def test_each_check_of_a_batch_has_its_own_answer() -> None:
         )
     )
     assert (allowed, denied) == (Decision(True, 1, 7), Decision(False, 0, 7, 1))
-    for error, status in ((unknown, 400), (full, 507)):
-        assert isinstance(error, RequestError)
-        assert error.status == status
+    assert (type(unknown), unknown.status) == (RequestError, 400)
+    assert (type(full), full.status) == (ServerError, 507)
     wrongs: list[object] = [7, {}, {"results": []}, {"results": [{}]}]
     for wrong in wrongs:
         with pytest.raises(ProtocolError):
-            batch.read(answer(wrong))
-    assert isinstance(batch.read(answer({"results": [{"status": 200}] * 4}))[0], ProtocolError)
+            read(answer(wrong))
+    assert isinstance(read(answer({"results": [{"status": 200}] * 4}))[0], ProtocolError)
 
 
 def test_answers_of_log_and_reset_are_read() -> None:
-    log = _api.log(b"{}", None)
-    assert log.read(answer({"success": True, "id": "x"})) == "x"
-    with pytest.raises(ProtocolError, match="has no id"):
-        log.read(answer({"success": True}))
+    log = _api.entries([b"{}", b"{}"], None)
+    logged, other = log.read(answer({"results": [{"status": 200, "id": "x"}, {"status": 200}]}))
+    assert (logged, type(other)) == ("x", ProtocolError)
     reset = _api.reset("i", None, None)
     reset.read(answer({"success": True}))
     with pytest.raises(ProtocolError, match="has no success"):
@@ -409,7 +431,7 @@ def test_entries_are_read_with_exact_integers_and_all_members() -> None:
         '"details":{"n":9007199254740993,"long":%s,"half":0.5},"clientTime":[1],"clientId":"c",'
         '"further":true}],"count":1,"cursor":"c2"}'
     )
-    page = _api.query(*[None] * 9).read(Answer(200, {}, (text % long).encode()))
+    page = _api.query({}, None, None).read(answer((text % long).encode()))
     (entry,) = page.entries
     assert (entry.id, entry.timestamp_ms, entry.type, entry.action) == ("i", 5, "t", "a")
     assert (entry.user_id, entry.ip) == ("u", "1")
@@ -425,12 +447,17 @@ def test_entries_are_read_with_exact_integers_and_all_members() -> None:
 )
 def test_what_is_no_page_is_none(value: object) -> None:
     with pytest.raises(ProtocolError):
-        _api.query(*[None] * 9).read(answer(value))
+        _api.query({}, None, None).read(answer(value))
 
 
 def test_filters_are_sent_by_their_names() -> None:
-    query = _api.query(1, 2, "t", "a", "u", "1.2.3.4", "asc", 10, "c")
-    assert json.loads(query.request.body or b"") == {
+    times = {"start_time_ms": 1, "end_time_ms": 2}
+    query = untyped.query(
+        {**times, "type": "t", "action": "a", "user_id": "u", "ip": "1.2.3.4", "order": "asc"},
+        10,
+        "c",
+    )
+    assert json.loads(query.request.body) == {
         "startTime": 1,
         "endTime": 2,
         "type": "t",
@@ -441,18 +468,21 @@ def test_filters_are_sent_by_their_names() -> None:
         "limit": 10,
         "cursor": "c",
     }
-    assert _api.query(*[None] * 9).request.body == b"{}"
-    export = _api.export("csv", False, 0, 2, "a b&c", None, None, None, "asc").request
+    assert _api.query({}, None, None).request.body == b"{}"
+    export = untyped.export(
+        {**times, "type": "a b&c", "ip": None, "order": "asc"}, "csv", False
+    ).request
     assert export.path == (
-        "/export?format=csv&csvEscape=none&startTime=0&endTime=2&type=a+b%26c&order=asc"
+        "/export?format=csv&csvEscape=none&startTime=1&endTime=2&type=a+b%26c&order=asc"
     )
-    assert (export.method, export.key, export.is_streamed) == ("GET", None, True)
+    with pytest.raises(TypeError, match="there is no filter userId"):
+        untyped.query({"userId": "u"}, None, None)
 
 
 def test_filters_of_any_text_are_sent() -> None:
-    query = _api.query(None, None, None, None, "a\ud83d", None, None, None, None)
+    query = _api.query({"user_id": "a\ud83d"}, None, None)
     assert query.request.body == b'{"userId":"a\\ud83d"}'
-    export = _api.export("csv", True, None, None, None, None, "a\ud83d", None, None)
+    export = _api.export({"user_id": "a\ud83d"}, "csv", True)
     assert export.request.path == "/export?format=csv&userId=a%5Cud83d"
 
 
@@ -488,11 +518,9 @@ make_client: Any = Client
         (lambda: make_client([GOOD], timeout_s=601), ValueError, "timeout_s"),
         (lambda: make_client([GOOD], timeout_s=math.nan), ValueError, "timeout_s"),
         (lambda: make_client([GOOD], timeout_s="5"), TypeError, "timeout_s must be .*, not str"),
-        (
-            lambda: make_client([GOOD], attempt_timeout_s=-1),
-            ValueError,
-            "attempt_timeout_s must be",
-        ),
+        (lambda: make_client([GOOD], fallback="open"), ValueError, "fallback must be one of local"),
+        (lambda: make_client([GOOD], fallback_limit=Limit(1)), ValueError, "must have window_ms"),
+        (lambda: make_client([GOOD], log_binding=""), ValueError, "log_binding must have 1 to"),
     ],
 )
 def test_arguments_of_a_client_are_checked(
@@ -500,11 +528,6 @@ def test_arguments_of_a_client_are_checked(
 ) -> None:
     with pytest.raises(error, match=what):
         make()
-
-
-def test_endpoints_lose_the_slash_at_their_end() -> None:
-    made = settings(["http://A:1/", "https://b/base/"], None, 600, 0.001)
-    assert made.endpoints == ("http://a:1", "https://b/base")
 
 
 def test_the_client_needs_no_package_of_its_extras() -> None:

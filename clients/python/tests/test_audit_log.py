@@ -24,14 +24,9 @@ from support.ports import dead_endpoint
 from support.wait import wait_for
 from tallykeep import AuditLog, Client
 
-SECONDS = 60
-
 
 def answer(reply: Reply, asked: Asked) -> None:
     """Logs entries, and gives their actions as ids. Refuses those of the type "wrong"."""
-    if asked.path == "/log":
-        reply.json(200, {"success": True, "id": json.loads(asked.body)["action"]})
-        return
     assert asked.path == "/log/batch"
     refused = {"status": 400, "detail": "type is wrong", "code": "invalid_field"}
     entries = json.loads(asked.body)["entries"]
@@ -57,7 +52,7 @@ def audit_log(endpoint: str, timeout_s: float = 30, **options: Any) -> Iterator[
 
 def sizes(requests: list[Asked]) -> list[int]:
     """How many entries there were in each request."""
-    return [len(json.loads(asked.body).get("entries", [0])) for asked in requests]
+    return [len(json.loads(asked.body)["entries"]) for asked in requests]
 
 
 def lines(caplog: pytest.LogCaptureFixture) -> list[str]:
@@ -72,77 +67,50 @@ def quiet(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.ERROR)
 
 
-def test_entries_of_the_same_moment_go_together_in_their_order(nodes: Nodes) -> None:
-    (node,) = nodes(answer)
-    with audit_log(node.endpoint, delay_s=SECONDS) as audit:
-        logged = [audit.log("t", str(index), details={"n": index}) for index in range(25)]
-        assert not any(one.done() for one in logged)
-        audit.flush()
-        assert [one.result(0) for one in logged] == [str(index) for index in range(25)]
-    (asked,) = node.requests
-    assert (asked.path, asked.key is not None) == ("/log/batch", True)
-    expected = [{"type": "t", "action": str(n), "details": {"n": n}} for n in range(25)]
-    assert json.loads(asked.body) == {"entries": expected}
+def test_entries_that_wait_go_together_in_their_order(nodes: Nodes) -> None:
+    free = threading.Event()
 
+    def slow(reply: Reply, asked: Asked) -> None:
+        free.wait(60)
+        answer(reply, asked)
 
-def test_a_batch_goes_when_it_is_full_or_its_time_is_over(nodes: Nodes) -> None:
-    (node,) = nodes(answer)
-    with audit_log(node.endpoint, delay_s=SECONDS, entries_max=10) as audit:
-        for one in [audit.log("t", "a") for _ in range(20)]:
-            assert one.result(30) == "a"
-    assert sizes(node.requests) == [10, 10]
-    node.requests.clear()
-    with audit_log(node.endpoint, delay_s=SECONDS, bytes_max=1_000) as audit:
-        logged = [audit.log("t", "a", details={"x": "x" * 370}) for _ in range(4)]
-        assert logged[1].result(30) == "a"
-        assert not logged[3].done()
-    assert sizes(node.requests) == [2, 2]
-    node.requests.clear()
-    with audit_log(node.endpoint, delay_s=0.01, bytes_max=1_000) as audit:
-        # Alone in its batch, it goes as a single entry.
-        assert audit.log("t", "a", details={"x": "x" * 2_000}).result(30) == "a"
-    assert [asked.path for asked in node.requests] == ["/log"]
+    (node,) = nodes(slow)
+    with audit_log(node.endpoint) as audit:
+        logged = [audit.log("t", "0")]
+        wait_for("the entry is in flight", lambda: node.requests)
+        logged += [audit.log("t", str(index)) for index in range(1, 1_101)]
+        large = {"x": "x" * 600_000}
+        logged += [audit.log("t", str(index), details=large) for index in (1_101, 1_102)]
+        free.set()
+    sent = [one["action"] for asked in node.requests for one in json.loads(asked.body)["entries"]]
+    assert [one.result(0) for one in logged] == sent == [str(index) for index in range(1_103)]
+    assert sizes(node.requests) == [1, 1_000, 101, 1]
 
 
 def test_an_entry_that_is_refused_does_not_hold_the_others_back(
     nodes: Nodes, caplog: pytest.LogCaptureFixture
 ) -> None:
     (node,) = nodes(answer)
-    with audit_log(node.endpoint, delay_s=SECONDS) as audit:
+    with audit_log(node.endpoint) as audit:
         logged = [audit.log(type, type) for type in ("one", "wrong", "two")]
         audit.flush()
     assert [one.result(0) for one in logged] == ["one", None, "two"]
     assert lines(caplog) == [
-        "an entry was not sent: tallykeep answered 400: type is wrong",
+        "entries that were not sent: 1: tallykeep answered 400: type is wrong",
         '{"type":"wrong","action":"wrong"}',
     ]
-
-
-@pytest.mark.parametrize(("status", "code"), [(413, "body_too_large"), (400, "malformed_json")])
-def test_entries_of_a_batch_that_is_refused_go_one_by_one(
-    nodes: Nodes, caplog: pytest.LogCaptureFixture, status: int, code: str
-) -> None:
-    def picky(reply: Reply, asked: Asked) -> None:
-        if b"bad" in asked.body:
-            reply.problem(status, code)
-        else:
-            answer(reply, asked)
-
-    (node,) = nodes(picky)
-    with audit_log(node.endpoint, delay_s=SECONDS) as audit:
-        logged = [audit.log("t", action) for action in ("one", "bad", "two")]
-    assert [one.result(0) for one in logged] == ["one", None, "two"]
-    assert lines(caplog)[1:] == ['{"type":"t","action":"bad"}']
 
 
 def test_what_cannot_be_logged_goes_to_the_logger_as_lines_that_log_takes(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    with audit_log(dead_endpoint(), timeout_s=0.2, delay_s=SECONDS) as audit:
+    with audit_log(dead_endpoint()) as audit:
         logged = [audit.log("t", "a", details={"é": 1}), audit.log("t", "b")]
     assert [one.result(0) for one in logged] == [None, None]
     reason, *entries = lines(caplog)
-    assert re.match(r"2 entries were not sent: tallykeep at .* cannot be reached: ", reason)
+    assert re.match(
+        r"entries that were not sent: [12]: tallykeep at .* cannot be reached: ", reason
+    )
     assert entries == [
         '{"type":"t","action":"a","details":{"é":1}}',
         '{"type":"t","action":"b"}',
@@ -160,7 +128,7 @@ def test_a_mistake_of_the_program_raises(nodes: Nodes) -> None:
 def test_every_entry_of_an_outage_has_a_line_and_its_reason_has_one(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    with audit_log(dead_endpoint(), timeout_s=0.01, delay_s=0) as audit:
+    with audit_log(dead_endpoint(), timeout_s=0.01) as audit:
         for action in "abcdefgh":
             assert audit.log("t", action).result(30) is None
     assert len(lines(caplog)) == 9
@@ -170,21 +138,23 @@ def test_a_flush_in_an_outage_waits_for_one_batch_only(
     nodes: Nodes, caplog: pytest.LogCaptureFixture
 ) -> None:
     (node,) = nodes(lambda reply, _: reply.hang())
-    with audit_log(node.endpoint, timeout_s=1, delay_s=SECONDS, entries_max=2) as audit:
-        logged = [audit.log("t", str(index)) for index in range(9)]
+    with audit_log(node.endpoint, timeout_s=2) as audit:
+        logged = [audit.log("t", "0")]
+        wait_for("the entry is in flight", lambda: node.requests)
+        logged += [audit.log("t", str(index)) for index in range(1, 9)]
         audit.flush()
     assert [one.result(0) for one in logged] == [None] * 9
-    assert sizes(node.requests) == [2]
+    assert sizes(node.requests) == [1]
     reason, *entries = lines(caplog)
-    assert reason.startswith("9 entries were not sent: ")
+    assert reason.startswith("entries that were not sent: 9: ")
     assert entries == [f'{{"type":"t","action":"{index}"}}' for index in range(9)]
 
 
 def test_an_answer_that_is_none_of_tallykeeps_logs_nothing(
     nodes: Nodes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    (node,) = nodes(lambda reply, _: reply.json(200, {"results": [{"status": 200, "id": "i"}]}))
-    with audit_log(node.endpoint, delay_s=SECONDS) as audit:
+    (node,) = nodes(lambda reply, _: reply.json(200, {"results": []}))
+    with audit_log(node.endpoint) as audit:
         logged = [audit.log("t", action) for action in "ab"]
     assert [one.result(0) for one in logged] == [None, None]
     assert "has not one result for each item" in lines(caplog)[0]
@@ -198,13 +168,13 @@ def test_entries_that_wait_are_bounded(nodes: Nodes, caplog: pytest.LogCaptureFi
         answer(reply, asked)
 
     (node,) = nodes(slow)
-    with audit_log(node.endpoint, delay_s=0, queue_bytes_max=60) as audit:
+    with audit_log(node.endpoint, queue_bytes_max=60) as audit:
         first = audit.log("t", "a")
         wait_for("the entry is under way", lambda: node.requests)
         second, third = audit.log("t", "b"), audit.log("t", "c")
         assert third.result(0) is None
         assert lines(caplog) == [
-            "an entry was not sent: too many audit entries wait for their answer",
+            "entries that were not sent: 1: too many audit entries wait for their answer",
             '{"type":"t","action":"c"}',
         ]
         free.set()
@@ -228,7 +198,7 @@ def test_an_entry_cannot_be_cancelled_and_can_be_awaited(nodes: Nodes) -> None:
 def test_many_threads_lose_nothing(nodes: Nodes) -> None:
     (node,) = nodes(answer)
     results: list[str | None] = []
-    with audit_log(node.endpoint, delay_s=0.001, entries_max=7) as audit:
+    with audit_log(node.endpoint) as audit:
 
         def load(name: str) -> None:
             logged = [audit.log("t", f"{name}{index}") for index in range(50)]
@@ -241,7 +211,6 @@ def test_many_threads_lose_nothing(nodes: Nodes) -> None:
             thread.join()
     assert sorted(map(str, results)) == sorted(f"{n}{i}" for n in "abcdefgh" for i in range(50))
     assert sum(sizes(node.requests)) == 400
-    assert max(sizes(node.requests)) <= 7
 
 
 # A name is resolved when the interpreter lets no thread begin any more.
@@ -254,14 +223,14 @@ def test_a_program_that_ends_sends_what_waits_before_it_does(
     file = tmp_path / "program.py"
     file.write_text(
         "from tallykeep import AuditLog, Client\n"
-        f"audit = AuditLog(Client(['{endpoint}']), delay_s=0.2)\n"
+        f"audit = AuditLog(Client(['{endpoint}']))\n"
         "for action in 'ab': audit.log('t', action)\n"
     )
     ran = subprocess.run(
         [sys.executable, str(file)], env=os.environ, capture_output=True, text=True, timeout=60
     )
     assert (ran.returncode, ran.stdout, ran.stderr) == (0, "", "")
-    assert sizes(node.requests) == [2]
+    assert sum(sizes(node.requests)) == 2
 
 
 def test_a_program_that_ends_in_an_outage_waits_for_one_batch_only(
@@ -271,35 +240,26 @@ def test_a_program_that_ends_in_an_outage_waits_for_one_batch_only(
     file = tmp_path / "program.py"
     file.write_text(
         "from tallykeep import AuditLog, Client\n"
-        f"audit = AuditLog(Client(['{node.endpoint}'], timeout_s=1), entries_max=2)\n"
+        f"audit = AuditLog(Client(['{node.endpoint}'], timeout_s=2))\n"
         "for action in 'abcdefghi': audit.log('t', action)\n"
     )
     ran = subprocess.run(
         [sys.executable, str(file)], env=os.environ, capture_output=True, text=True, timeout=60
     )
     reason, *entries = ran.stderr.splitlines()
-    assert reason.startswith("9 entries were not sent: ")
+    assert reason.startswith("entries that were not sent: 9: ")
     assert entries == [f'{{"type":"t","action":"{action}"}}' for action in "abcdefghi"]
-    assert sizes(node.requests) == [2]
+    assert len(node.requests) == 1
 
 
-def test_bounds_are_checked() -> None:
-    with Client(["http://127.0.0.1:1"]) as client:
-        for wrong in (
-            {"entries_max": 0},
-            {"entries_max": 1_001},
-            {"bytes_max": 1_000_001},
-            {"delay_s": -1},
-            {"delay_s": 61},
-            {"queue_bytes_max": 0},
-        ):
-            with pytest.raises(ValueError, match=next(iter(wrong))):
-                AuditLog(client, **wrong)
+def test_the_bound_is_checked() -> None:
+    with Client(["http://127.0.0.1:1"]) as client, pytest.raises(ValueError, match="queue_bytes"):
+        AuditLog(client, queue_bytes_max=0)
 
 
 def test_a_real_log(cluster: Cluster) -> None:
     with Client(cluster.endpoints) as client:
-        with AuditLog(client, delay_s=SECONDS) as audit:
+        with AuditLog(client) as audit:
             logged = [audit.log("audit-log-test", f"a{index}") for index in range(30)]
         ids = [one.result(0) for one in logged]
         page = client.query(type="audit-log-test", order="asc")

@@ -8,18 +8,20 @@ import io
 import json
 import math
 import signal
+import subprocess
 import threading
 import time
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from conftest import Connect, Nodes
-from support.cluster import Cluster, running_cluster
+from support.cluster import BINARY, Cluster, running_cluster
 from support.fake import Asked, Reply
 from support.http import send
 from support.wait import wait_for
@@ -28,9 +30,8 @@ from tallykeep import (
     Check,
     Client,
     Limit,
-    NoAnswerError,
+    OutageError,
     RequestError,
-    TallykeepError,
 )
 
 HOUR_MS = 3_600_000
@@ -119,7 +120,9 @@ def test_checks_together_are_all_counted_or_none(connect: Connect, cluster: Clus
     assert [[each.remaining for each in one.results] for one in decisions] == [[0, 5], [0, 5]]
     assert decisions[1].retry_after_s is not None
     with pytest.raises(RequestError, match=r"checks\[1\]: ") as caught:
-        client.check_all([checks[1], Check(name, "user", limits=[Limit(1)])])
+        client.check_all(
+            [checks[1], Check(name, "user", limits=[Limit(1, period="day", time_zone="Mars")])]
+        )
     assert caught.value.status == 400
     assert client.check(name, "organisation", requests=9, window_ms=HOUR_MS).remaining == 4
 
@@ -172,7 +175,7 @@ def test_what_the_cluster_would_not_take_is_limited_all_the_same(
     connect: Connect, cluster: Cluster
 ) -> None:
     client, type = connect(cluster.endpoints), some()
-    for identifier in ("", "x" * 600, "a\nb", "\x85", "a\ud800"):
+    for identifier in ("", "x" * 600, "a\nb", "\x85", "a\ud800", 7, {"a": 1}, b"\xff"):
         decisions = [client.check(identifier, type, requests=1, window_ms=HOUR_MS) for _ in "12"]
         assert [one.allowed for one in decisions] == [True, False]
         client.reset(identifier, type)
@@ -368,11 +371,11 @@ def blocking_load(endpoints: list[str]) -> Iterator[Load]:
             except Exception as error:
                 load.failures.append(error)
 
-    with Client(endpoints, timeout_s=30, attempt_timeout_s=1) as client:
+    with Client(endpoints, timeout_s=30) as client:
 
         def check() -> None:
             decision = client.check("load", "login", requests=10**6, window_ms=HOUR_MS)
-            assert decision.allowed
+            assert (decision.allowed, decision.counted) == (True, True)
             load.remaining.append(decision.remaining)
 
         def log() -> None:
@@ -396,7 +399,7 @@ def async_load(endpoints: list[str]) -> Iterator[Load]:
 
     async def check(client: AsyncClient) -> None:
         decision = await client.check("load", "login", requests=10**6, window_ms=HOUR_MS)
-        assert decision.allowed
+        assert (decision.allowed, decision.counted) == (True, True)
         load.remaining.append(decision.remaining)
 
     async def log(client: AsyncClient) -> None:
@@ -410,7 +413,7 @@ def async_load(endpoints: list[str]) -> Iterator[Load]:
                 load.failures.append(error)
 
     async def main() -> None:
-        async with AsyncClient(endpoints, timeout_s=30, attempt_timeout_s=1) as client:
+        async with AsyncClient(endpoints, timeout_s=30) as client:
             await asyncio.gather(*[run(call, client) for call in [check] * 6 + [log] * 2])
 
     thread = threading.Thread(target=lambda: asyncio.run(main()))
@@ -446,22 +449,75 @@ def test_no_call_fails_while(fault: Fault, loaded: Callable[[list[str]], Any]) -
         assert min(load.remaining) == 10**6 - len(load.remaining)
 
 
-def test_with_no_majority_calls_fail_and_with_one_again_they_work() -> None:
+def test_without_a_majority_the_process_counts_by_the_clusters_policy() -> None:
     with running_cluster(3) as cluster, Client(cluster.endpoints, timeout_s=1.5) as client:
-        assert client.check("a", requests=5, window_ms=HOUR_MS).remaining == 4
+        policy = {"limits": {"requests": 3, "windowMs": HOUR_MS}}
+        assert send("PUT", f"{cluster.endpoints[0]}/admin/policies/login", policy).status == 200
+        wait_for("a check is decided", lambda: client.check("a", "login", cost=0).counted)
         cluster.signal(1, signal.SIGKILL)
         cluster.signal(2, signal.SIGKILL)
-        with pytest.raises(TallykeepError) as caught:
-            client.check("a", requests=5, window_ms=HOUR_MS)
+        decisions = [client.check("a", "login") for _ in range(5)]
+        assert [one.allowed for one in decisions] == [True] * 3 + [False] * 2
+        assert not any(one.counted for one in decisions)
+        with pytest.raises(OutageError) as caught:
+            client.charge("a", "login")
         assert caught.value.retryable
-        assert caught.value.status == (None if isinstance(caught.value, NoAnswerError) else 503)
         cluster.start(1)
-        cluster.wait_ready(1)
+        wait_for("checks are decided again", lambda: client.check("b", "login").counted)
 
-        def works() -> bool:
-            try:
-                return client.check("b", requests=5, window_ms=HOUR_MS).allowed
-            except TallykeepError:
-                return False
 
-        assert wait_for("checks are decided again", works)
+@pytest.fixture(scope="module")
+def operator(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The file for an operator's token."""
+    return tmp_path_factory.mktemp("operator") / "token"
+
+
+@pytest.fixture(scope="module")
+def guarded(operator: Path) -> Iterator[Cluster]:
+    """A node that asks for tokens, and has further bindings."""
+    command = [BINARY, "tokens", "operator", str(operator)]
+    auth = subprocess.run(command, check=True, capture_output=True, text=True).stdout
+    bindings = "".join(
+        f'[[durable_objects.bindings]]\nname = "{name}"\nclass_name = "{sort}"\nscript_name = "b"\n'
+        for name, sort in (("OTHER_LIMITER", "RateLimiter"), ("OTHER_LOG", "AuditLogger"))
+    )
+    with running_cluster(1, auth, bindings) as cluster:
+        yield cluster
+
+
+def test_other_bindings(connect: Connect, guarded: Cluster, operator: Path) -> None:
+    name, limit = some(), {"requests": 1, "window_ms": HOUR_MS}
+    usual = connect(guarded.endpoints, token=operator.read_text().strip(), timeout_s=30)
+    bindings = {"limiter_binding": "OTHER_LIMITER", "log_binding": "OTHER_LOG"}
+    other = connect(guarded.endpoints, token=operator.read_text().strip(), timeout_s=30, **bindings)
+    assert [one.check(name, **limit).allowed for one in (usual, other, other)] == [
+        True,
+        True,
+        False,
+    ]
+    other.reset(name)
+    _, reservation = other.reserve(name, **limit)
+    reservation.release()
+    assert [one.check(name, **limit).allowed for one in (usual, other)] == [False, True]
+    id = other.log(name, "a")
+    assert [len(one.query(type=name).entries) for one in (usual, other)] == [0, 1]
+    with other.export("ndjson", type=name) as parts:
+        assert json.loads(b"".join(parts))["id"] == id
+
+
+def test_a_token_that_is_restricted_to_names(
+    connect: Connect, guarded: Cluster, operator: Path
+) -> None:
+    name, limit = some(), {"requests": 1, "window_ms": HOUR_MS}
+    wanted = {"name": name, "scopes": ["check"], "namePrefixes": ["a:"]}
+    headers = {"Authorization": f"Bearer {operator.read_text().strip()}"}
+    made = send("POST", f"{guarded.endpoints[0]}/admin/tokens", wanted, headers)
+    restricted = connect(guarded.endpoints, token=json.loads(made.content)["token"], timeout_s=30)
+    with restricted.reserve(some(), "a", **limit)[1]:
+        pass
+    for identifier in (name, name + "\ufffd"):
+        decisions = [restricted.check(identifier, "a", **limit) for _ in range(2)]
+        assert [(one.allowed, one.counted) for one in decisions] == [(True, True), (False, True)]
+    with pytest.raises(RequestError) as caught:
+        restricted.check(name, "b", **limit)
+    assert caught.value.code == "name_not_allowed"

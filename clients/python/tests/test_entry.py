@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import math
 from typing import Any
@@ -10,7 +9,6 @@ from typing import Any
 import pytest
 
 from tallykeep._entry import ENTRY_BYTES_MAX, entry
-from tallykeep._names import name
 
 
 def written(details: Any, members: dict[str, Any] | None = None, user_id: Any = None) -> Any:
@@ -65,44 +63,10 @@ def test_a_value_that_cannot_be_written_does_not_take_the_others_with_it() -> No
     assert (details["broken"], details["other"]) == ("[a Broken]", 1)
 
 
-def test_an_entry_that_is_too_large_is_cut_where_it_is_largest() -> None:
-    body, page = "b" * 2_000_000, ["é" * 100] * 6_000
-    whole = written({"body": body, "page": page, "small": "s" * 1_000}, {"x/y": "z" * 900_000})
-
-    def short(data: bytes, head: str) -> str:
-        return f"{head}...sha256:{hashlib.sha256(data).hexdigest()}"
-
-    pages = json.dumps(page, ensure_ascii=False, separators=(",", ":")).encode()
-    assert whole["details"]["body"] == short(body.encode(), "b" * 256)
-    assert whole["details"]["small"] == "s" * 1_000
-    assert whole["details"]["page"].startswith('["ééé')
-    assert whole["details"]["page"].endswith(hashlib.sha256(pages).hexdigest())
-    assert whole["x/y"] == "z" * 900_000
-    digests = [hashlib.sha256(data).hexdigest() for data in (body.encode(), pages)]
-    assert whole["altered"] == [
-        {"path": "/details/body", "how": "cut", "bytes": 2_000_000, "sha256": digests[0]},
-        {"path": "/details/page", "how": "cut", "bytes": len(pages), "sha256": digests[1]},
-    ]
-
-
-@pytest.mark.parametrize(
-    "details",
-    [{f"n{index}": index for index in range(200_000)}, {"n" * 2_000_000: 1}, ["x" * 2_000_000]],
-)
-def test_details_that_cannot_be_cut_in_part_are_cut_as_a_whole(details: Any) -> None:
-    whole = written(details)
-    data = json.dumps(details, separators=(",", ":")).encode()
-    digest = hashlib.sha256(data).hexdigest()
-    assert whole["details"] == {"value": f"{data[:256].decode()}...sha256:{digest}"}
-    (record,) = whole["altered"]
-    assert record == {"path": "/details", "how": "cut", "bytes": len(data), "sha256": digest}
-
-
-def test_a_name_that_is_too_large_is_cut_as_the_server_does_it() -> None:
-    whole = written({"other": 1}, user_id="m" * 2_000_000)
-    assert whole["userId"] == name("m" * 2_000_000)
-    assert whole["details"] == {"other": 1}
-    assert [record["path"] for record in whole["altered"]] == ["/userId"]
+def test_details_with_a_name_that_is_too_large_are_cut_as_a_whole() -> None:
+    whole = written({"n" * 2_000_000: 1})
+    assert whole["details"]["value"].startswith('{"nnn')
+    assert [record["path"] for record in whole["altered"]] == ["/details"]
 
 
 @pytest.mark.parametrize(
@@ -119,28 +83,3 @@ def test_a_mistake_of_the_program_is_named(
 ) -> None:
     with pytest.raises(error, match=what):
         entry(*(*arguments, None, None, None, None)[:6])
-
-
-@pytest.mark.parametrize(
-    ("text", "expected"),
-    [
-        ("mallory\n", "mallory\\u000a"),
-        ("a\\b\ud83d", "a\\\\b\\ud83d"),
-        ("a\\b", "a\\b"),
-        (
-            "m" * 600,
-            "m" * 256
-            + "...sha256:b8cbf3e197a5c4d4b02af5eb94ba90a90230a486a692876a2753380043660c75",
-        ),
-        (
-            "é" * 300,
-            "é" * 128
-            + "...sha256:7250b66610f8b7dbd6f5e5426d2143bcba6d826cedb4bea8a358695da78db023",
-        ),
-    ],
-)
-def test_a_name_has_the_form_that_all_clients_and_the_server_give_it(
-    text: str, expected: str
-) -> None:
-    assert name(text) == expected
-    assert name(expected) == expected

@@ -13,6 +13,7 @@ import pytest
 from conftest import Nodes
 from support.cluster import Cluster
 from support.fake import allow, checks
+from support.ports import dead_endpoint
 from test_audit_log import answer
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="this platform does not fork")
@@ -21,7 +22,10 @@ pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="this platform d
 HEAD = """
 import faulthandler, os, signal, sys, threading
 faulthandler.register(signal.SIGALRM, chain=True)
-from tallykeep import AsyncClient, AuditLog, Client
+from tallykeep import AsyncClient, AuditLog, Client, _nodes
+
+# Tests count requests, and on a busy machine one would be repeated.
+_nodes.HEDGE_S = 30
 
 def forked(work):
     "Runs it in a child, and gives the child's id. A child that hangs says where, and ends."
@@ -101,7 +105,7 @@ def test_a_fork_while_other_threads_call(nodes: Nodes, tmp_path: Path) -> None:
     # At any moment one of them holds some lock, or has a request under way.
     program = """
     client = Client(sys.argv[1:], timeout_s=60)
-    audit = AuditLog(client, delay_s=0)
+    audit = AuditLog(client)
     is_over = False
     def load():
         while not is_over:
@@ -145,14 +149,15 @@ def test_threads_that_fork_at_once(nodes: Nodes, tmp_path: Path) -> None:
     """
     (node,) = nodes(allow)
     run(tmp_path, program, node.endpoint)
-    assert sum(len(checks(asked)) for asked in node.requests) == 1 + 4 * 20 * 2
+    counted = {asked.key: len(checks(asked)) for asked in node.requests}
+    assert sum(counted.values()) == 1 + 4 * 20 * 2
 
 
 def test_entries_that_wait_at_the_fork_are_sent_once_and_by_the_parent(
     nodes: Nodes, tmp_path: Path
 ) -> None:
     program = """
-    audit = AuditLog(Client(sys.argv[1:]), delay_s=60)
+    audit = AuditLog(Client(sys.argv[1:]))
     audit.log("t", "before")
     def child():
         audit.flush()
@@ -169,6 +174,37 @@ def test_entries_that_wait_at_the_fork_are_sent_once_and_by_the_parent(
     assert [bodies.count(b'"%s"' % action) for action in (b"before", b"after", b"child")] == [
         *(1, 1, 40)
     ]
+
+
+def test_a_child_has_its_own_fallback_count_and_its_lock(tmp_path: Path) -> None:
+    program = """
+    import logging
+    logging.disable()
+    client = Client(sys.argv[1:])
+    def count():
+        passed = [client.check("a", requests=3, window_ms=3_600_000).allowed for _ in range(5)]
+        assert passed == [True] * 3 + [False] * 2, passed
+    count()
+    with client._session.fallback._lock:
+        ended([forked(count)])
+    """
+    run(tmp_path, program, dead_endpoint())
+
+
+def test_children_have_their_own_keys(nodes: Nodes, tmp_path: Path) -> None:
+    program = """
+    import random
+    client = Client(sys.argv[1:])
+    def check():
+        random.seed(1)
+        assert client.check("a", requests=1, window_ms=1).counted
+    check()
+    ended([forked(check) for _ in range(3)])
+    check()
+    """
+    (node,) = nodes(allow)
+    run(tmp_path, program, node.endpoint)
+    assert len({asked.key for asked in node.requests}) == 5
 
 
 def test_a_client_for_asyncio_begins_anew_in_a_child(nodes: Nodes, tmp_path: Path) -> None:

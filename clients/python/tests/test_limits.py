@@ -35,7 +35,7 @@ from tallykeep import Client, NoAnswerError, network_of
 from tallykeep.limits import AsyncStorage, Storage
 from test_cluster import some
 
-PATIENT = {"timeout_s": 30, "attempt_timeout_s": 1}
+PATIENT = {"timeout_s": 30}
 
 
 def uri(cluster: Cluster) -> str:
@@ -145,9 +145,17 @@ def test_a_storage_tells_an_outage(cluster: Cluster) -> None:
         with storage.client:
             assert storage.check() == asyncio.run(check(one)) == decides
     with pytest.raises(NoAnswerError):
-        Storage(dead).incr("a", 1)
+        Storage(dead).clear("a")
     with pytest.raises(StorageError):
-        Storage(dead, wrap_exceptions=True).incr("a", 1)
+        Storage(dead, wrap_exceptions=True).clear("a")
+
+
+@pytest.mark.parametrize(("fallback", "passed"), [("local", 3), ("allow", 10), ("refuse", 0)])
+def test_in_an_outage_the_fallback_counts(fallback: str, passed: int) -> None:
+    storage = Storage(dead_endpoint().replace("http", "tallykeep"), fallback=fallback)
+    with storage.client:
+        limiter = strategies.FixedWindowRateLimiter(storage)
+        assert sum(limiter.hit(parse("3/hour"), "a") for _ in range(10)) == passed
 
 
 def test_flask_limiter(cluster: Cluster) -> None:

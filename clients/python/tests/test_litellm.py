@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import litellm
@@ -13,6 +13,7 @@ import pytest
 from litellm.caching.caching import Cache
 
 from support.cluster import Cluster, running_cluster
+from support.ports import dead_endpoint
 from support.wait import wait_for
 from tallykeep import AsyncClient, Client, Limit
 from tallykeep.litellm import TokenBudget, most_tokens, payer
@@ -53,7 +54,7 @@ class User:
 
 @asynccontextmanager
 async def user(cluster: Cluster, **budgets: int) -> AsyncIterator[User]:
-    patient: Any = {"timeout_s": 30, "attempt_timeout_s": 1}
+    patient: Any = {"timeout_s": 30}
     with Client(cluster.endpoints, **patient) as client:
         async with AsyncClient(cluster.endpoints, **patient) as asynchronous:
             yield User(client, asynchronous, budgets)
@@ -157,6 +158,19 @@ def test_calls_with_one_id_are_counted_apart(cluster: Cluster) -> None:
         async with user(cluster, llm=1_000) as one:
             answers = await asyncio.gather(*[one.ask(litellm_call_id="same") for _ in range(4)])
             assert one.left() == [1_000 - sum(answer.usage.total_tokens for answer in answers)]
+
+    asyncio.run(main())
+
+
+def test_in_an_outage_the_process_keeps_the_budget() -> None:
+    async def main() -> None:
+        async with AsyncClient([dead_endpoint()]) as client:
+            litellm.callbacks = [TokenBudget(client, "llm", limits=[Limit(1_000, HOUR_MS)])]
+            used = 0
+            with suppress(litellm.BudgetExceededError):
+                while used <= 1_000:
+                    used += (await litellm.acompletion(**CALL, user="u")).usage.total_tokens
+            assert 1_000 - RESERVED < used <= 1_000
 
     asyncio.run(main())
 

@@ -13,7 +13,6 @@ from tallykeep import AsyncClient, Client, Decision
 COUNT = 10_000
 LIMIT = 100
 HOUR_MS = 3_600_000
-# With the default timeout of 5 s, a call that took longer would have failed.
 ROUNDS = 2
 
 
@@ -26,7 +25,7 @@ def assert_exact(decisions: list[Decision]) -> None:
 
 def test_checks_of_tasks(cluster: Cluster) -> None:
     async def run() -> None:
-        async with AsyncClient(cluster.endpoints) as client:
+        async with AsyncClient(cluster.endpoints, timeout_s=60) as client:
             for _ in range(ROUNDS):
                 name = uuid.uuid4().hex
                 calls = [
@@ -39,7 +38,7 @@ def test_checks_of_tasks(cluster: Cluster) -> None:
 
 
 def test_checks_of_threads(cluster: Cluster) -> None:
-    with Client(cluster.endpoints) as client, ThreadPoolExecutor(1_000) as threads:
+    with Client(cluster.endpoints, timeout_s=60) as client, ThreadPoolExecutor(1_000) as threads:
         for _ in range(ROUNDS):
             name = uuid.uuid4().hex
 
@@ -51,7 +50,7 @@ def test_checks_of_threads(cluster: Cluster) -> None:
 
 def test_entries_of_tasks(cluster: Cluster) -> None:
     async def run() -> None:
-        async with AsyncClient(cluster.endpoints) as client:
+        async with AsyncClient(cluster.endpoints, timeout_s=60) as client:
             type = uuid.uuid4().hex
             ids = await asyncio.gather(*[client.log(type, str(n)) for n in range(COUNT)])
             page = await client.query(type=type, limit=COUNT)

@@ -59,6 +59,6 @@ def run(code: str, folder: Path) -> str:
         text=True,
         timeout=60,
     )
-    errors = re.sub("a call failed: .*\n", "", ran.stderr)
+    errors = re.sub("checks without a decision: .*\n", "", ran.stderr)
     assert (ran.returncode, errors) == (0, "")
     return ran.stdout

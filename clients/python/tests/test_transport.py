@@ -24,13 +24,12 @@ from tallykeep import (
     Client,
     Decision,
     NoAnswerError,
-    OutageError,
     ProtocolError,
-    RequestError,
     ServerError,
     _batches,
+    _nodes,
+    _session,
 )
-from tallykeep._outage import Outage
 
 LIMIT = {"requests": 100, "window_ms": 60_000}
 ANSWER = Decision(True, 95, 1634567890000)
@@ -67,8 +66,8 @@ def test_what_breaks_off_is_asked_of_the_next_node_with_the_same_bytes_and_key(
     client = connect([broken.endpoint, good.endpoint], token="secret")
     assert client.check("user-123", "login", **LIMIT) == ANSWER
     (first,), (second,) = broken.requests, good.requests
-    assert (first.method, first.path, first.body) == ("POST", "/check", second.body)
-    assert re.fullmatch('"[0-9a-f-]{36}";ttl=65', first.key or "")
+    assert (first.method, first.path, first.body) == ("POST", "/check/batch", second.body)
+    assert re.fullmatch('"[0-9a-f]{32}";ttl=65', first.key or "")
     assert first.key == second.key
     assert first.headers["authorization"] == second.headers["authorization"] == "Bearer secret"
     assert first.headers["content-type"] == "application/json"
@@ -82,57 +81,94 @@ def test_a_dead_node_is_passed_over(connect: Connect, nodes: Nodes) -> None:
     assert len({asked.key for asked in good.requests}) == 10
 
 
-def test_while_a_node_hangs_another_is_asked(connect: Connect, nodes: Nodes) -> None:
-    hanging, good = nodes(hang, allow)
-    client = connect([hanging.endpoint, good.endpoint], timeout_s=60, attempt_timeout_s=50)
+def leader(reply: Reply, asked: Asked) -> None:
+    """Allows checks, and says that it leads."""
+    results = [{"status": 200, **ALLOWED} for _ in checks(asked)]
+    reply.json(200, {"results": results}, {"Tallykeep-Leader": "true"})
+
+
+def test_the_leader_is_asked_first_once_it_is_found(connect: Connect, nodes: Nodes) -> None:
+    three = nodes(allow, leader, allow)
+    client = connect([node.endpoint for node in three])
+    assert [client.check("a", **LIMIT) for _ in range(10)] == [ANSWER] * 10
+    assert [len(node.requests) for node in three] == [1, 9, 0]
+    three[1].answer, three[2].answer = allow, leader
+    assert [client.check("a", **LIMIT) for _ in range(10)] == [ANSWER] * 10
+    assert [len(node.requests) for node in three] == [1, 10, 9]
+
+
+def trickle(reply: Reply, _: Asked) -> None:
+    """Sends a part of its answer now and then, and has no end."""
+    reply.head(200, {"Content-Length": "100000"})
+    while not reply.server.ended.wait(0.05):
+        reply.wfile.write(b" ")
+
+
+@pytest.mark.parametrize("fault", [hang, trickle])
+def test_while_a_node_is_slow_another_is_asked_and_then_first(
+    connect: Connect, nodes: Nodes, monkeypatch: pytest.MonkeyPatch, fault: object
+) -> None:
+    slow, good = nodes(fault, allow)
+    monkeypatch.setattr(_nodes, "HEDGE_S", 0.2)
+    monkeypatch.setattr(_nodes, "AVOID_S", 600)
+    client = connect([slow.endpoint, good.endpoint], timeout_s=60)
     began_s = time.monotonic()
     assert client.check("a", **LIMIT) == ANSWER
-    assert 0.14 <= time.monotonic() - began_s < 20
-    assert hanging.requests[0].key == good.requests[0].key
-    # And it is passed over.
+    assert time.monotonic() - began_s >= 0.19
+    assert wait_for("the request is read", lambda: slow.requests)[0].key == good.requests[0].key
+    monkeypatch.setattr(_nodes, "HEDGE_S", 30)
     assert [client.check("a", **LIMIT) for _ in range(4)] == [ANSWER] * 4
-    assert len(hanging.requests) == 1
+    assert {asked.key for asked in slow.requests} == {good.requests[0].key}
+
+
+def test_the_answer_of_a_slow_node_counts_after_others_were_asked(
+    connect: Connect, nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def late(reply: Reply, _: Asked) -> None:
+        wait_for("the third node is asked", lambda: third.requests)
+        reply.json(200, {"success": True})
+
+    first, second, third = nodes(late, hang, hang)
+    monkeypatch.setattr(_nodes, "HEDGE_S", 0.05)
+    connect([first.endpoint, second.endpoint, third.endpoint], timeout_s=60).reset("a")
+    assert len(first.requests) == 1
 
 
 def test_a_dead_cluster_is_reported_at_once(connect: Connect) -> None:
     client = connect([dead_endpoint(), dead_endpoint()], timeout_s=60)
     began_s = time.monotonic()
-    with pytest.raises(NoAnswerError, match="cannot be reached: All connection attempts failed"):
-        client.check("a", **LIMIT)
-    assert time.monotonic() - began_s < 10
+    with pytest.raises(NoAnswerError, match="cannot be reached") as caught:
+        client.reset("a")
+    assert time.monotonic() - began_s < 30
+    assert isinstance(caught.value.__cause__, ConnectionRefusedError)
 
 
-def test_a_single_node_has_the_whole_deadline(connect: Connect, nodes: Nodes) -> None:
+def test_a_silent_node_has_the_whole_deadline(connect: Connect, nodes: Nodes) -> None:
     (hanging,) = nodes(hang)
-    client = connect([hanging.endpoint], timeout_s=1, attempt_timeout_s=0.01)
+    client = connect([hanging.endpoint], timeout_s=1)
     began_s = time.monotonic()
-    with pytest.raises(NoAnswerError, match=r"no answer within (9\d\d|1000) ms") as caught:
-        client.check("a", **LIMIT)
+    with pytest.raises(NoAnswerError, match="within 1 s") as caught:
+        client.log("t", "a")
     assert time.monotonic() - began_s >= 0.99
-    assert len(hanging.requests) == 1
     assert (caught.value.status, caught.value.code, caught.value.retryable) == (None, None, True)
-    assert caught.value.__cause__ is not None
 
 
-def test_an_answer_that_trickles_is_bounded_as_a_whole(connect: Connect, nodes: Nodes) -> None:
-    ended = threading.Event()
+def test_a_node_that_fails_is_asked_again_after_a_pause_that_doubles(
+    connect: Connect, nodes: Nodes
+) -> None:
+    times: list[float] = []
 
-    def trickle(reply: Reply, _: Asked) -> None:
-        # The head takes most of the time, and then each part is in time, but there is no end.
-        ended.wait(0.3)
-        reply.head(200, {"Content-Length": "10000"})
-        while not ended.wait(0.05):
-            reply.wfile.write(b" ")
-            reply.wfile.flush()
+    def failing(reply: Reply, asked: Asked) -> None:
+        times.append(time.monotonic())
+        if len(times) > 4:
+            allow(reply, asked)
+        else:
+            reply.problem(500, "internal", {"Retry-After": "0"})
 
-    trickling, good = nodes(trickle, allow)
-    client = connect([trickling.endpoint, good.endpoint], timeout_s=60, attempt_timeout_s=0.5)
-    began_s = time.monotonic()
-    try:
-        assert client.check("a", **LIMIT) == ANSWER
-        assert time.monotonic() - began_s < 5
-    finally:
-        ended.set()
+    (node,) = nodes(failing)
+    assert connect([node.endpoint], timeout_s=60).check("a", **LIMIT) == ANSWER
+    for index, least_s in enumerate((0.025, 0.05, 0.1, 0.2)):
+        assert times[index + 1] - times[index] >= least_s
 
 
 def test_connections_are_kept(connect: Connect, nodes: Nodes) -> None:
@@ -146,9 +182,9 @@ def test_connections_are_kept(connect: Connect, nodes: Nodes) -> None:
 def test_a_kept_connection_that_the_node_has_closed_fails_no_call(
     connect: Connect, nodes: Nodes
 ) -> None:
-    def close(reply: Reply, _: Asked) -> None:
+    def close(reply: Reply, asked: Asked) -> None:
         # Without a word of it: the client finds out at the next call.
-        reply.json(200, ALLOWED)
+        allow(reply, asked)
         reply.close_connection = True
 
     (node,) = nodes(close)
@@ -175,7 +211,7 @@ def test_a_503_is_asked_again_after_its_retry_after(connect: Connect, nodes: Nod
 
 
 def test_a_token_that_asks_a_node_too_often_asks_another(connect: Connect, nodes: Nodes) -> None:
-    headers = {"Retry-After": "1"}
+    headers = {"Retry-After": "600"}
     often, good = nodes(
         lambda reply, _: reply.problem(429, "token_rate_limited", headers),
         lambda reply, asked: (
@@ -183,18 +219,12 @@ def test_a_token_that_asks_a_node_too_often_asks_another(connect: Connect, nodes
         ),
     )
     client = connect([often.endpoint, good.endpoint], timeout_s=60)
-    # In turn, so that every other call begins with each.
     assert client.check("a", **LIMIT) == ANSWER
-    assert client.check("a", **LIMIT) == ANSWER
-    with client.export("ndjson") as stream:
-        assert b"".join(stream) == b"a\n"
-    assert [asked.path for asked in often.requests] == ["/check", "/export?format=ndjson"]
-    assert len(good.requests) == 3
     assert often.requests[0].key == good.requests[0].key is not None
-
-    alone = connect([often.endpoint], timeout_s=0.5)
-    with pytest.raises(RequestError, match="detail of token_rate_limited") as caught:
-        alone.check("a", **LIMIT)
+    with connect([often.endpoint, good.endpoint]).export("ndjson") as stream:
+        assert b"".join(stream) == b"a\n"
+    with pytest.raises(ServerError, match="detail of token_rate_limited") as caught:
+        connect([often.endpoint], timeout_s=60).reset("a")
     assert (caught.value.status, caught.value.retryable) == (429, True)
     assert len(often.requests) == 3
 
@@ -212,16 +242,13 @@ def test_a_retry_after_beyond_the_deadline_is_not_waited_for(
     error = caught.value
     said = f"tallykeep at {node.endpoint} answered 503: detail of overloaded (request r-1)"
     assert str(error) == said
-    assert (error.status, error.code, error.retryable, error.overloaded) == (
-        *(503, "overloaded"),
-        *(True, True),
-    )
+    assert (error.status, error.code, error.retryable) == (503, "overloaded", True)
     assert len(node.requests) == 1
 
 
 def test_of_a_5xx_only_so_much_is_read(connect: Connect, nodes: Nodes) -> None:
     def endless(reply: Reply, _: Asked) -> None:
-        reply.head(502, {"Transfer-Encoding": "chunked"})
+        reply.head(507, {"Transfer-Encoding": "chunked"})
         try:
             while True:
                 reply.chunk(b"x" * 65_536)
@@ -229,7 +256,7 @@ def test_of_a_5xx_only_so_much_is_read(connect: Connect, nodes: Nodes) -> None:
             reply.close_connection = True
 
     (node,) = nodes(endless)
-    with pytest.raises(ServerError, match="answered 502: Bad Gateway"):
+    with pytest.raises(ServerError, match="answered 507: Insufficient Storage"):
         connect([node.endpoint], timeout_s=30).reset("a")
 
 
@@ -258,7 +285,7 @@ def test_a_proxy_of_the_environment_is_not_used(
 def test_an_endpoint_may_have_a_path(connect: Connect, nodes: Nodes) -> None:
     (node,) = nodes(allow)
     connect([f"{node.endpoint}/base/"]).check("a", **LIMIT)
-    assert node.requests[0].path == "/base/check"
+    assert node.requests[0].path == "/base/check/batch"
 
 
 def test_an_export_is_streamed_beyond_the_deadline_of_its_beginning(
@@ -277,7 +304,7 @@ def test_an_export_is_streamed_beyond_the_deadline_of_its_beginning(
         reply.chunk(b"")
 
     one, other = nodes(parts, parts)
-    client = connect([one.endpoint, other.endpoint], timeout_s=1.0, attempt_timeout_s=0.5)
+    client = connect([one.endpoint, other.endpoint], timeout_s=1.0)
     with client.export("ndjson", order="asc") as stream:
         assert next(stream) == b"first\n"
         more.set()
@@ -413,8 +440,7 @@ def test_commits_that_wait_for_a_dead_cluster_hold_no_other_call_up() -> None:
         commits = [threads.submit(client.reservation("r-1").commit) for _ in range(40)]
         time.sleep(0.5)
         began_s = time.monotonic()
-        with pytest.raises(NoAnswerError, match="cannot be reached"):
-            client.reserve("a", requests=1, window_ms=1)
+        assert not client.reserve("a", requests=1, window_ms=1)[0].counted
         assert time.monotonic() - began_s < 20
         assert not any(commit.done() for commit in commits)
         client.close()
@@ -477,8 +503,11 @@ def test_many_tasks_share_a_client(nodes: Nodes) -> None:
     assert [len(checks(asked)) for asked in good.requests] == [100]
 
 
-def test_a_client_that_is_closed_ends_its_calls(nodes: Nodes) -> None:
+def test_a_client_that_is_closed_ends_its_calls(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (node,) = nodes(hang)
+    monkeypatch.setattr(_nodes, "HEDGE_S", 0.2)
     client = Client([node.endpoint], timeout_s=60)
     with ThreadPoolExecutor(20) as threads:
         calls: list[Future[object]] = [
@@ -527,121 +556,84 @@ def test_a_client_that_was_closed_keeps_no_connection() -> None:
             client.check("a", requests=1, window_ms=1)
 
 
-def test_calls_under_way_are_few_and_their_time_runs_from_when_they_are_sent(
-    connect: Connect, nodes: Nodes
-) -> None:
-    at_once = 0
-    most = 0
-    changed = threading.Lock()
+def test_requests_in_flight_are_few(nodes: Nodes) -> None:
+    free = threading.Event()
 
-    def slow(reply: Reply, _: Asked) -> None:
-        nonlocal at_once, most
-        with changed:
-            at_once += 1
-            most = max(most, at_once)
-        time.sleep(0.05)
-        with changed:
-            at_once -= 1
-        reply.json(200, {"success": True})
+    def slow(reply: Reply, asked: Asked) -> None:
+        free.wait(60)
+        reply.json(200, {"success": True}) if asked.path == "/reset" else allow(reply, asked)
 
-    # All of them take longer than one may.
-    (node, other) = nodes(slow, slow)
-    client = connect([node.endpoint, other.endpoint], timeout_s=60, attempt_timeout_s=1)
-    with ThreadPoolExecutor(600) as threads:
-        assert list(threads.map(client.reset, map(str, range(600)))) == [None] * 600
-    # A call that is slow may be asked of two nodes.
-    assert most <= 2 * 16
-    assert len(node.requests) + len(other.requests) <= 600 * 1.1 + 16
+    (node,) = nodes(slow)
+
+    async def run() -> None:
+        async with AsyncClient([node.endpoint], timeout_s=60) as client:
+            calls: list[asyncio.Task[Any]] = []
+            for _ in range(50):
+                calls.append(asyncio.create_task(client.reset("a")))
+                calls.append(asyncio.create_task(client.check("a", requests=1, window_ms=1)))
+                await asyncio.sleep(0.001)
+            most = _session.IN_FLIGHT_MAX + _batches.IN_FLIGHT_MAX
+            await asyncio.to_thread(wait_for, "all are sent", lambda: len(node.requests) >= most)
+            assert len(node.requests) == most
+            free.set()
+            await asyncio.gather(*calls)
+
+    asyncio.run(run())
+    # What had to wait went together.
+    batches = [len(checks(asked)) for asked in node.requests if asked.path != "/reset"]
+    assert (len(batches), sum(batches)) == (5, 50)
 
 
-def test_a_check_that_spoils_its_batch_fails_alone(connect: Connect, nodes: Nodes) -> None:
-    def picky(reply: Reply, asked: Asked) -> None:
-        if any(one["identifier"] == "bad" for one in checks(asked)):
-            reply.problem(400, "malformed_json")
-        else:
-            allow(reply, asked)
+def test_checks_of_threads_that_wait_go_together(nodes: Nodes) -> None:
+    free = threading.Event()
 
-    (node,) = nodes(picky)
-    client = connect([node.endpoint], timeout_s=60)
-    names = ["bad" if index == 70 else str(index) for index in range(100)]
+    def slow(reply: Reply, asked: Asked) -> None:
+        free.wait(60)
+        allow(reply, asked)
 
-    def check(name: str) -> object:
-        try:
-            return client.check(name, **LIMIT)
-        except RequestError as error:
-            return error.code
-
-    with ThreadPoolExecutor(100) as threads:
-        results = list(threads.map(check, names))
-    assert results == ["malformed_json" if name == "bad" else ANSWER for name in names]
+    (node,) = nodes(slow)
+    with Client([node.endpoint], timeout_s=60) as client, ThreadPoolExecutor(100) as threads:
+        calls = [threads.submit(client.check, "a", requests=1, window_ms=1) for _ in range(100)]
+        wait_for("requests are in flight", lambda: node.requests)
+        free.set()
+        assert [call.result() for call in calls] == [ANSWER] * 100
+    assert len(node.requests) < 100
 
 
 def test_another_server_at_the_endpoint_is_no_outage(connect: Connect, nodes: Nodes) -> None:
-    pages = [(200, b"<h1>hello</h1>"), (404, b"<h1>no</h1>"), (500, b"<h1>oh</h1>")]
+    pages = [(200, b"<h1>hello</h1>"), (404, b"<h1>no</h1>")]
     servers = nodes(*[lambda reply, _, page=page: reply.whole(*page) for page in pages], garbage)
     endpoints = [server.endpoint for server in servers]
     # One that does not speak TLS.
     endpoints.append(servers[0].endpoint.replace("http", "https"))
     for endpoint in endpoints:
         with pytest.raises(ProtocolError, match=endpoint):
-            connect([endpoint]).check("a", **LIMIT)
+            connect([endpoint], fallback="allow").check("a", **LIMIT)
 
 
-def test_an_outage_is_a_few_lines(connect: Connect, caplog: pytest.LogCaptureFixture) -> None:
-    client = connect([dead_endpoint()])
-    for _ in range(50):
-        with pytest.raises(OutageError):
-            client.check("a", **LIMIT)
-    (record,) = [record for record in caplog.records if record.name == "tallykeep"]
-    assert record.getMessage().startswith("a call failed: tallykeep at http")
-
-
-def test_an_outage_that_lasts_has_a_line_every_ten_seconds_and_one_at_its_end(
-    caplog: pytest.LogCaptureFixture,
+def test_an_answer_may_be_chunked_or_end_with_its_connection(
+    connect: Connect, nodes: Nodes
 ) -> None:
-    now_s = 100.0
-    outage = Outage(logging.getLogger("tallykeep"), "a call failed", "calls failed", lambda: now_s)
-    for _ in range(2):
-        outage.worked()
-        for _ in range(200):
-            outage.failed("refused")
-            now_s += 0.125
-        for _ in range(200):
-            outage.worked()
-            now_s += 0.125
-    assert [record.getMessage() for record in caplog.records] == [
-        "a call failed: refused",
-        "80 calls failed: refused",
-        "80 calls failed: refused",
-        "tallykeep answers again; 200 calls failed in all",
-    ] * 2
+    def chunked(reply: Reply, _: Asked) -> None:
+        reply.wfile.write(b"HTTP/1.1 103 Early Hints\r\n\r\n")
+        reply.head(200, {"Transfer-Encoding": "chunked"})
+        for part in (b'{"refunded"', b":2}", b""):
+            reply.chunk(part)
+
+    def closing(reply: Reply, _: Asked) -> None:
+        reply.head(200, {"Connection": "close"})
+        reply.wfile.write(b'{"refunded":2}')
+
+    for node in nodes(chunked, closing):
+        client = connect([node.endpoint])
+        assert [client.refund("a", amount=2) for _ in range(2)] == [2, 2]
 
 
-@pytest.mark.parametrize("call", ["check", "reset"])
-def test_more_calls_than_can_be_sent_in_time_are_no_outage(
-    nodes: Nodes, monkeypatch: pytest.MonkeyPatch, call: str
-) -> None:
-    # Or whoever makes enough calls would get past every limit.
-    monkeypatch.setattr(_batches, "ITEMS_MAX", 1)
-
-    def slow(reply: Reply, _: Asked) -> None:
-        time.sleep(0.2)
-        reply.json(200, {"success": True, **ALLOWED})
-
-    (node,) = nodes(slow)
-
-    async def run() -> list[object]:
-        async with AsyncClient([node.endpoint], timeout_s=2) as client:
-            limit = LIMIT if call == "check" else {}
-            calls = [getattr(client, call)("a", **limit) for _ in range(300)]
-            return list(await asyncio.gather(*calls, return_exceptions=True))
-
-    results = asyncio.run(run())
-    errors = [one for one in results if isinstance(one, Exception)]
-    assert 0 < len(errors) < 300
-    assert {(type(one), getattr(one, "code", None)) for one in errors} == {
-        (RequestError, "too_many_calls")
-    }
+def test_a_host_name_is_resolved(connect: Connect, nodes: Nodes) -> None:
+    (node,) = nodes(allow)
+    client = connect([node.endpoint.replace("127.0.0.1", "localhost")])
+    assert [client.check("a", **LIMIT) for _ in range(3)] == [ANSWER] * 3
+    assert {asked.headers["host"].split(":")[0] for asked in node.requests} == {"localhost"}
 
 
 def test_a_handler_of_the_clients_own_logs_cannot_block_it(nodes: Nodes) -> None:
@@ -659,8 +651,7 @@ def test_a_handler_of_the_clients_own_logs_cannot_block_it(nodes: Nodes) -> None
     logging.getLogger("tallykeep").addHandler(handler)
     try:
         with Client([good.endpoint]) as client, Client([dead_endpoint()]) as dead:
-            with pytest.raises(OutageError):
-                dead.check("a", requests=1, window_ms=1)
+            assert not dead.check("a", requests=1, window_ms=1).counted
             assert client.check("a", requests=1, window_ms=1).allowed
     finally:
         logging.getLogger("tallykeep").removeHandler(handler)

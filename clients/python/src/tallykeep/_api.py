@@ -4,49 +4,55 @@ from __future__ import annotations
 
 import json
 import re
-import uuid
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
-from typing import Any, Generic, Literal, TypeVar, get_args
+from http.client import responses
+from typing import Any, Generic, Literal, TypeVar
 from urllib.parse import quote, urlencode
 
-from ._call import QUOTA_CODES, Answer, Request, problem
+from ._checks import REQUESTS_MAX, Cost, Valid, cost_of, integer, one_of, own_name, wrong_type
 from ._entry import any_json, to_json
-from ._names import NAME_BYTES_MAX, name, utf8
+from ._http import Answer, Connection
+from ._names import identifier_of, name
 from .errors import ProtocolError, RequestError, ServerError, TallykeepError
-from .results import (
-    Algorithm,
-    Check,
-    Decision,
-    Entry,
-    Limit,
-    LimitDecision,
-    OnExpiry,
-    Page,
-    Period,
-)
+from .results import Decision, Entry, Filters, LimitDecision, OnExpiry, Page
 
-REQUESTS_MAX = 2**53 - 1
-WINDOW_MS_MAX = 400 * 24 * 60 * 60 * 1000
-# Of one check.
-LIMITS_MAX = 8
-LIMIT_NAME_BYTES_MAX = 64
-# That are counted together.
-CHECKS_MAX = 16
 TTL_MS_MAX = 24 * 60 * 60 * 1000
 # Python's own bound on the digits of an int that is read from text.
 _INT_DIGITS_MAX = 4300
+# Answers after which another attempt may do better. Any other 5xx is that of the whole cluster. A
+# body is slow if the program stalls while it sends it.
+_RETRYABLE_STATUSES = (500, 502, 503, 504)
+_RETRYABLE_CODES = ("token_rate_limited", "slow_body")
+_FILTERS = {"start_time_ms": "startTime", "end_time_ms": "endTime", "user_id": "userId"}
+_NO_COST = f"cost must be a number from 0 to {REQUESTS_MAX}, or a dict of such numbers"
 
-# Answers to a batch for which one item may be the reason.
-ONE_IS_BAD = (400, 413)
-
-Order = Literal["desc", "asc"]
 Format = Literal["json", "csv", "ndjson"]
+Policies = list[Mapping[str, Any]] | None
 Result = TypeVar("Result")
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
+class Request:
+    """A request that can be sent any number of times."""
+
+    path: str
+    """With the query."""
+    body: bytes = b""
+    key: str | None = None
+    """The ``Idempotency-Key``, a string of RFC 9651. If it is None, the first attempt sets it."""
+    method: str = "POST"
+    is_of_log: bool = False
+    is_read: bool = False
+    """Whether it changes nothing, and needs no key."""
+    is_patient: bool = False
+    """Whether it is tried until its deadline, even if all nodes refuse the connection."""
+    failed: tuple[int, Answer | TallykeepError] | None = None
+    """The node of a first attempt that the caller's thread has made, and what came of it."""
+
+
+@dataclass(slots=True)
 class Operation(Generic[Result]):
     """A request, and how its answer is read."""
 
@@ -54,224 +60,193 @@ class Operation(Generic[Result]):
     read: Callable[[Answer], Result]
 
 
-def check_json(check: Check) -> bytes:
-    """The body that ``POST /check`` and ``POST /charge`` take.
-
-    Raises:
-        TypeError: names an argument of the wrong type.
-        ValueError: names an argument that is out of bounds.
-    """
-    return to_json(_check(check))
+def checks(checks: Sequence[Valid], key: str | None) -> Request:
+    """``POST /check/batch``. See :func:`decisions`."""
+    return Request("/check/batch", b"{%s}" % _checks(checks), _key(key))
 
 
-def _check(check: Check) -> dict[str, Any]:
-    body = _limiter(check.identifier, check.type)
-    requests, window_ms, limits = check.requests, check.window_ms, check.limits
-    if requests is not None and window_ms is not None:
-        if limits is not None:
-            raise ValueError("limits must not be given where requests and window_ms are")
-        body["config"] = _limit(Limit(requests, window_ms))
-    elif requests is not None or window_ms is not None:
-        raise ValueError("requests and window_ms must be given together")
-    elif limits is not None:
-        body["config"] = _limits(limits)
-    elif check.type is None:
-        raise ValueError("type must be given where requests and window_ms are not")
-    if (counts := _counts("cost", check.cost)) != 1:
-        body["cost"] = counts
-    return body
+def decisions(answer: Answer, count: int) -> tuple[list[Decision | TallykeepError], Policies]:
+    """What became of each check of a batch, and the policies that applied."""
+    if answer.status != 200:
+        return [error_of(answer)] * count, None
+    members = _object(answer)
+    items = _results(answer, members, count)
+    return [_decided(item) or _refused(answer, item) for item in items], members.get("policies")
 
 
-def _together(checks: Sequence[Check]) -> list[dict[str, Any]]:
-    if not isinstance(checks, Sequence) or not all(isinstance(one, Check) for one in checks):
-        raise TypeError("checks must be a list of Check")
-    if not 1 <= len(checks) <= CHECKS_MAX:
-        raise ValueError(f"checks must have 1 to {CHECKS_MAX} checks")
-    return [_check(one) for one in checks]
-
-
-def _limits(limits: Sequence[Limit]) -> list[dict[str, Any]]:
-    if not isinstance(limits, Sequence) or not all(isinstance(one, Limit) for one in limits):
-        raise TypeError("limits must be a list of Limit")
-    if not 1 <= len(limits) <= LIMITS_MAX:
-        raise ValueError(f"limits must have 1 to {LIMITS_MAX} limits")
-    members = [_limit(one) for one in limits]
-    keys = {
-        one.name or (one.algorithm, one.window_ms, one.period, one.time_zone or "UTC")
-        for one in limits
-    }
-    if len(keys) < len(limits):
-        raise ValueError("limits must have different names, or without names different windows")
-    return members
-
-
-def _limit(limit: Limit) -> dict[str, Any]:
-    # The cluster says which of these can be given together.
-    members: dict[str, Any] = {"requests": integer("requests", limit.requests, 0, REQUESTS_MAX)}
-    if limit.window_ms is not None:
-        members["windowMs"] = integer("window_ms", limit.window_ms, 1, WINDOW_MS_MAX)
-    if limit.period is not None:
-        members["period"] = _one_of("period", limit.period, Period)
-    if limit.time_zone is not None:
-        members["timeZone"] = _own_name("time_zone", limit.time_zone)
-    if _one_of("algorithm", limit.algorithm, Algorithm) != "fixed-window":
-        members["algorithm"] = limit.algorithm
-    if limit.burst is not None:
-        if limit.algorithm != "token-bucket":
-            raise ValueError("burst must not be given where algorithm is not token-bucket")
-        members["burst"] = integer("burst", limit.burst, 1, REQUESTS_MAX)
-    if limit.name is not None:
-        members["name"] = _own_name("name", limit.name, LIMIT_NAME_BYTES_MAX)
-    return members
-
-
-def _counts(argument: str, value: int | Mapping[str, int]) -> int | dict[str, int]:
-    """Checks a number of requests, or one for each limit name."""
-    if isinstance(value, Mapping):
-        return {name: integer(argument, one, 0, REQUESTS_MAX) for name, one in value.items()}
-    return integer(argument, value, 0, REQUESTS_MAX)
-
-
-def check(json: bytes, key: str | None) -> Operation[Decision]:
-    """``POST /check``."""
-    return Operation(_post("/check", json, key), _decision)
-
-
-def checks(bodies: Sequence[bytes]) -> Operation[list[Decision | TallykeepError]]:
-    """``POST /check/batch``, or ``POST /check`` if there is one. The result is what became of each
-    check.
-    """
-    if len(bodies) == 1:
-        one = check(bodies[0], None)
-        return Operation(one.request, lambda answer: [one.read(answer)])
-    body = b'{"checks":[%s]}' % b",".join(bodies)
-
-    def read(answer: Answer) -> list[Decision | TallykeepError]:
-        return [_decided(item) or _refused(answer, item) for item in _results(answer, len(bodies))]
-
-    return Operation(_post("/check/batch", body, None), read)
-
-
-def check_all(checks: Sequence[Check], key: str | None) -> Operation[Decision]:
-    """``POST /check/batch`` of checks that are counted together."""
-    body = {"checks": _together(checks), "atomic": True}
-    return Operation(_post("/check/batch", to_json(body), key), _decision)
-
-
-def charge(json: bytes, key: str | None) -> Operation[Decision]:
-    """``POST /charge``."""
-    return Operation(_post("/charge", json, key), _decision)
+def check_all(checks: Sequence[Valid], key: str | None) -> Request:
+    """``POST /check/batch`` of checks that are counted together. See :func:`joint_decision`."""
+    return Request("/check/batch", b'{%s,"atomic":true}' % _checks(checks), _key(key))
 
 
 def reserve(
-    checks: Check | Sequence[Check], ttl_ms: int, on_expiry: OnExpiry, key: str | None
-) -> Operation[tuple[Decision, str | None]]:
-    """``POST /reserve`` of one check, or of several that are counted together. The result has the
-    id of the reservation, if all are allowed.
-    """
-    body = {
-        **(_check(checks) if isinstance(checks, Check) else {"checks": _together(checks)}),
-        "ttlMs": integer("ttl_ms", ttl_ms, 1, TTL_MS_MAX),
-        "onExpiry": _one_of("on_expiry", on_expiry, OnExpiry),
-    }
-
-    def read(answer: Answer) -> tuple[Decision, str | None]:
-        decision, id = _decision(answer), _object(answer).get("reservation")
-        if isinstance(id, str) != decision.allowed:
-            raise _foreign(answer, "has no reservation")
-        return decision, id
-
-    return Operation(_post("/reserve", to_json(body), key), read)
+    checks: Valid | list[Valid], ttl_ms: int, on_expiry: OnExpiry, key: str | None
+) -> Request:
+    """``POST /reserve`` of one check, or of several. See :func:`joint_decision`."""
+    body = b'{%s,"ttlMs":%d,"onExpiry":"%s"}' % (
+        _checks(checks) if isinstance(checks, list) else checks.json[1:-1],
+        integer("ttl_ms", ttl_ms, 1, TTL_MS_MAX),
+        one_of("on_expiry", on_expiry, OnExpiry).encode(),
+    )
+    return Request("/reserve", body, _key(key))
 
 
-def commit(id: str, cost: int | Mapping[str, int] | None) -> Operation[None]:
-    """``POST /reservations/{reservation}/commit``."""
-    body = {} if cost is None else {"cost": _counts("cost", cost)}
-    return _settle(id, "commit", body, "committed")
+def joint_decision(answer: Answer, *, is_reserved: bool) -> tuple[Decision, str | None, Policies]:
+    """The decision of a whole request, the id of its reservation, and the policies that applied."""
+    members = _object(answer)
+    if answer.status not in (200, 429) or "code" in members:
+        raise error_of(answer)
+    decision, id = _decided({"status": answer.status, **members}), members.get("reservation")
+    if decision is None:
+        raise _foreign(answer, "has no allowed, no remaining or no resetTime")
+    if is_reserved and isinstance(id, str) != decision.allowed:
+        raise _foreign(answer, "has no reservation")
+    return decision, id, members.get("policies")
 
 
-def release(id: str) -> Operation[None]:
+def charge(check: Valid, key: str | None) -> Operation[Decision]:
+    """``POST /charge``."""
+    if check.cost is None:
+        raise ValueError(_NO_COST)
+    request = Request("/charge", check.json, _key(key))
+    return Operation(request, lambda answer: joint_decision(answer, is_reserved=False)[0])
+
+
+def commit(id: str, cost: object) -> tuple[Operation[str], Cost | None]:
+    """``POST /reservations/{reservation}/commit``, and its cost. None is what was reserved."""
+    rounded = None if cost is None else cost_of(cost)
+    if rounded is None and cost is not None:
+        raise ValueError(_NO_COST)
+    return _settle(id, "commit", _present({"cost": rounded})), rounded
+
+
+def release(id: str) -> Operation[str]:
     """``POST /reservations/{reservation}/release``."""
-    return _settle(id, "release", {}, "released")
+    return _settle(id, "release", {})
 
 
-def extend(id: str, ttl_ms: int) -> Operation[None]:
+def extend(id: str, ttl_ms: int) -> Operation[str]:
     """``POST /reservations/{reservation}/extend``."""
-    return _settle(id, "extend", {"ttlMs": integer("ttl_ms", ttl_ms, 1, TTL_MS_MAX)}, "held")
+    return _settle(id, "extend", {"ttlMs": integer("ttl_ms", ttl_ms, 1, TTL_MS_MAX)})
 
 
-def _settle(id: str, action: str, body: Mapping[str, Any], state: str) -> Operation[None]:
-    def read(answer: Answer) -> None:
-        if _members(answer).get("state") != state:
-            raise _foreign(answer, f"does not say that the reservation is {state}")
-
-    path = f"/reservations/{quote(_own_name('id', id), safe='')}/{action}"
-    # The cluster needs no key here, for to repeat the request changes nothing. It ignores ours.
-    return Operation(_post(path, to_json(body), None, is_patient=True), read)
+def _settle(id: str, action: str, body: Mapping[str, Any]) -> Operation[str]:
+    path = f"/reservations/{quote(own_name('id', id), safe='')}/{action}"
+    return Operation(Request(path, to_json(body), is_patient=True), _member("state", str))
 
 
 def refund(
-    identifier: str, type: str | None, amount: int | Mapping[str, int], key: str | None
+    identifier: object, type: str | None, amount: int | Mapping[str, int], key: str | None
 ) -> Operation[int]:
     """``POST /refund``. The result is how many requests were given back."""
-    body = {**_limiter(identifier, type), "amount": _counts("amount", amount)}
-
-    def read(answer: Answer) -> int:
-        refunded = _members(answer).get("refunded")
-        if not isinstance(refunded, int):
-            raise _foreign(answer, "has no refunded")
-        return refunded
-
-    return Operation(_post("/refund", to_json(body), key), read)
+    body = _limiter(identifier, type)
+    if isinstance(amount, Mapping):
+        body["amount"] = {name: integer("amount", amount[name], 0, REQUESTS_MAX) for name in amount}
+    else:
+        body["amount"] = integer("amount", amount, 0, REQUESTS_MAX)
+    return Operation(Request("/refund", to_json(body), _key(key)), _member("refunded", int))
 
 
-def reset(identifier: str, type: str | None, key: str | None) -> Operation[None]:
+def reset(identifier: object, type: str | None, key: str | None) -> Operation[bool]:
     """``POST /reset``."""
-
-    def read(answer: Answer) -> None:
-        if _members(answer).get("success") is not True:
-            raise _foreign(answer, "has no success")
-
-    return Operation(_post("/reset", to_json(_limiter(identifier, type)), key), read)
+    body = to_json(_limiter(identifier, type))
+    return Operation(Request("/reset", body, _key(key)), _member("success", bool))
 
 
-def log(entry: bytes, key: str | None, *, is_patient: bool = False) -> Operation[str]:
-    """``POST /log`` of an entry that is JSON. The result is its id."""
-
-    def read(answer: Answer) -> str:
-        id = _members(answer).get("id")
-        if not isinstance(id, str):
-            raise _foreign(answer, "has no id")
-        return id
-
-    return Operation(_post("/log", entry, key, is_patient=is_patient), read)
-
-
-def entries(
-    bodies: Sequence[bytes], *, is_patient: bool = False
-) -> Operation[list[str | TallykeepError]]:
-    """``POST /log/batch`` of entries that are JSON, or ``POST /log`` if there is one. The result is
-    what became of each: its id, or why it was refused.
+def entries(bodies: Sequence[bytes], key: str | None) -> Operation[list[str | TallykeepError]]:
+    """``POST /log/batch`` of entries that are JSON. The result is what became of each: its id, or
+    why it was refused.
     """
-    if len(bodies) == 1:
-        one = log(bodies[0], None, is_patient=is_patient)
-        return Operation(one.request, lambda answer: [one.read(answer)])
-    body = b'{"entries":[%s]}' % b",".join(bodies)
 
     def read(answer: Answer) -> list[str | TallykeepError]:
         return [
             item["id"]
             if item.get("status") == 200 and isinstance(item.get("id"), str)
             else _refused(answer, item)
-            for item in _results(answer, len(bodies))
+            for item in _results(answer, _members(answer), len(bodies))
         ]
 
-    return Operation(_post("/log/batch", body, None, is_patient=is_patient), read)
+    body = b'{"entries":[%s]}' % b",".join(bodies)
+    return Operation(Request("/log/batch", body, _key(key), is_of_log=True), read)
 
 
-def _results(answer: Answer, count: int) -> list[dict[str, Any]]:
+def query(filters: Filters, limit: int | None, cursor: str | None) -> Operation[Page]:
+    """``POST /query``."""
+    body = _present({**_filter(filters), "limit": limit, "cursor": cursor})
+    return Operation(Request("/query", any_json(body), is_of_log=True, is_read=True), _page)
+
+
+def export(filters: Filters, format: Format, csv_escape: bool) -> Operation[Connection]:
+    """``GET /export``. The result has the body to read, and is to be aborted."""
+    escape = None if csv_escape else "none"
+    parameters = _present({"format": format, "csvEscape": escape, **_filter(filters)})
+    # A URL has no form for half a surrogate pair. The cluster does the same with names in JSON.
+    fit = {
+        key: name(value) if isinstance(value, str) else value for key, value in parameters.items()
+    }
+    path = f"/export?{urlencode(fit)}"
+
+    def read(answer: Answer) -> Connection:
+        if answer.stream is None:
+            raise error_of(answer)
+        return answer.stream
+
+    return Operation(Request(path, method="GET", is_of_log=True, is_read=True), read)
+
+
+def error_of(answer: Answer) -> TallykeepError:
+    """What an answer that is no result means."""
+    return _error(answer, answer.status, _object(answer))
+
+
+def _checks(checks: Sequence[Valid]) -> bytes:
+    return b'"checks":[%s]' % b",".join([check.json for check in checks])
+
+
+def _key(key: str | None) -> str | None:
+    if key is None:
+        return None
+    if not isinstance(key, str):
+        raise wrong_type("idempotency_key", "a string", key)
+    if not re.fullmatch(r"[\x21-\x7e]+", key) or '"' in key or "\\" in key:
+        raise ValueError(
+            "idempotency_key must be a string of visible ASCII characters without quotes and "
+            "backslashes"
+        )
+    # A string of RFC 9651, as draft-ietf-httpapi-idempotency-key-header has it.
+    return f'"{key}"'
+
+
+def _limiter(identifier: object, type: str | None) -> dict[str, Any]:
+    own = None if type is None else own_name("type", type)
+    return _present({"identifier": identifier_of(identifier), "type": own})
+
+
+def _filter(filters: Filters) -> dict[str, Any]:
+    if unknown := filters.keys() - Filters.__annotations__:
+        raise TypeError(f"there is no filter {unknown.pop()}")
+    return {_FILTERS.get(name, name): value for name, value in filters.items()}
+
+
+def _present(members: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in members.items() if value is not None}
+
+
+def _member(name: str, sort: type[Result]) -> Callable[[Answer], Result]:
+    """Reads an answer of which one member matters."""
+
+    def read(answer: Answer) -> Result:
+        value = _members(answer).get(name)
+        if not isinstance(value, sort):
+            raise _foreign(answer, f"has no {name}")
+        return value
+
+    return read
+
+
+def _results(answer: Answer, members: Mapping[str, Any], count: int) -> list[dict[str, Any]]:
     """The results of a batch, one for each of its items."""
-    results = _members(answer).get("results")
+    results = members.get("results")
     if not isinstance(results, list) or len(results) != count:
         raise _foreign(answer, "has not one result for each item")
     return [item if isinstance(item, dict) else {} for item in results]
@@ -279,167 +254,42 @@ def _results(answer: Answer, count: int) -> list[dict[str, Any]]:
 
 def _refused(answer: Answer, item: Mapping[str, Any]) -> TallykeepError:
     """Why an item of a batch has no result."""
-    status, code = item.get("status"), item.get("code")
-    if not isinstance(status, int) or status < 400 or not isinstance(code, str):
+    status = item.get("status")
+    if not isinstance(status, int) or status < 400 or "code" not in item:
         return _foreign(answer, "has a result that is none")
-    sort = ServerError if status >= 500 and code not in QUOTA_CODES else RequestError
-    return sort(f"tallykeep answered {status}: {item.get('detail')}", status=status, code=code)
+    return _error(answer, status, item)
 
 
-def query(
-    start_time_ms: int | None,
-    end_time_ms: int | None,
-    type: str | None,
-    action: str | None,
-    user_id: str | None,
-    ip: str | None,
-    order: Order | None,
-    limit: int | None,
-    cursor: str | None,
-) -> Operation[Page]:
-    """``POST /query``. It changes nothing, and may be repeated without a key."""
-    body = _filter(start_time_ms, end_time_ms, type, action, user_id, ip, order)
-    body.update(_present({"limit": limit, "cursor": cursor}))
-    return Operation(Request("POST", "/query", any_json(body)), _page)
+def _error(answer: Answer, status: int, problem: Mapping[str, Any]) -> TallykeepError:
+    """The error of a problem (RFC 9457). A proxy's answer has no members."""
+    code = problem["code"] if isinstance(problem.get("code"), str) else None
+    detail = problem.get("detail") or responses.get(status, "no reason")
+    if status >= 500 or code in _RETRYABLE_CODES:
+        # The node's log has a line with this id for each 5xx.
+        id = answer.headers.get(b"x-request-id")
+        which = "" if id is None else f" (request {id.decode('latin-1')})"
+        message = f"tallykeep at {answer.endpoint} answered {status}: {detail}{which}"
+        retryable = status in _RETRYABLE_STATUSES or code in _RETRYABLE_CODES
+        return ServerError(message, status=status, code=code, retryable=retryable)
+    if status < 400 or code is None:
+        return _foreign(answer, f"is {status} {detail}")
+    return RequestError(f"tallykeep answered {status}: {detail}", status=status, code=code)
 
 
-def export(
-    format: Format,
-    csv_escape: bool,
-    start_time_ms: int | None,
-    end_time_ms: int | None,
-    type: str | None,
-    action: str | None,
-    user_id: str | None,
-    ip: str | None,
-    order: Order | None,
-) -> Operation[Answer]:
-    """``GET /export``. The result is an answer whose stream is to be read."""
-    parameters: dict[str, Any] = {"format": format}
-    if not csv_escape:
-        parameters["csvEscape"] = "none"
-    parameters.update(_filter(start_time_ms, end_time_ms, type, action, user_id, ip, order))
-    # A URL has no form for half a surrogate pair. The cluster does the same with names in JSON.
-    fit = {
-        key: name(value) if isinstance(value, str) else value for key, value in parameters.items()
-    }
-    path = f"/export?{urlencode(fit)}"
-
-    def read(answer: Answer) -> Answer:
-        _refuse(answer)
-        return answer
-
-    return Operation(Request("GET", path, is_streamed=True), read)
-
-
-def _post(path: str, body: bytes, key: str | None, *, is_patient: bool = False) -> Request:
-    if key is None:
-        # A string of RFC 9651, as draft-ietf-httpapi-idempotency-key-header has it.
-        own = f'"{uuid.uuid4()}"'
-        return Request("POST", path, body, key=own, has_own_key=True, is_patient=is_patient)
-    if not isinstance(key, str):
-        raise _wrong_type("idempotency_key", "a string", key)
-    if not re.fullmatch(r"[\x21-\x7e]+", key) or '"' in key or "\\" in key:
-        raise ValueError(
-            "idempotency_key must be a string of visible ASCII characters without quotes and "
-            "backslashes"
-        )
-    return Request("POST", path, body, key=f'"{key}"')
-
-
-def _limiter(identifier: str, type: str | None) -> dict[str, Any]:
-    if not isinstance(identifier, str):
-        raise _wrong_type("identifier", "a string", identifier)
-    # Others choose it. Whatever they choose is counted, or it would be a way past the limit.
-    body = {"identifier": name(identifier) or "-"}
-    if type is not None:
-        body["type"] = _own_name("type", type)
-    return body
-
-
-def _own_name(argument: str, value: str, bytes_max: int = NAME_BYTES_MAX) -> str:
-    """Checks a name that the program chose."""
-    if not isinstance(value, str):
-        raise _wrong_type(argument, "a string", value)
-    if not 1 <= len(utf8(value)) <= bytes_max:
-        raise ValueError(f"{argument} must have 1 to {bytes_max} bytes")
-    return value
-
-
-def integer(name: str, value: int, least: int, most: int) -> int:
-    """Checks an argument."""
-    if not isinstance(value, int) or isinstance(value, bool):
-        raise _wrong_type(name, "an integer", value)
-    if not least <= value <= most:
-        raise ValueError(f"{name} must be an integer from {least} to {most}")
-    return value
-
-
-def _one_of(name: str, value: str, options: Any) -> str:
-    """Checks an argument that is one of a ``Literal``."""
-    if value not in get_args(options):
-        raise ValueError(f"{name} must be one of {', '.join(get_args(options))}")
-    return value
-
-
-def _wrong_type(name: str, wanted: str, value: object) -> TypeError:
-    return TypeError(f"{name} must be {wanted}, not {value.__class__.__name__}")
-
-
-def _filter(
-    start_time_ms: int | None,
-    end_time_ms: int | None,
-    type: str | None,
-    action: str | None,
-    user_id: str | None,
-    ip: str | None,
-    order: Order | None,
-) -> dict[str, Any]:
-    return _present(
-        {
-            "startTime": start_time_ms,
-            "endTime": end_time_ms,
-            "type": type,
-            "action": action,
-            "userId": user_id,
-            "ip": ip,
-            "order": order,
-        }
-    )
-
-
-def _present(members: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in members.items() if value is not None}
-
-
-def _refuse(answer: Answer) -> None:
-    """Raises what an answer that is no result means."""
-    if answer.status == 200:
-        return
-    detail, code = problem(answer)
-    if answer.status < 400 or code is None:
-        raise ProtocolError(
-            f"what answers at {answer.url} is not tallykeep: {answer.status} {detail}",
-            status=answer.status,
-        )
-    message = f"tallykeep answered {answer.status}: {detail}"
-    raise RequestError(message, status=answer.status, code=code)
-
-
-def _members(answer: Answer) -> dict[str, Any]:
-    """The JSON object that a 200 is."""
-    _refuse(answer)
-    return _object(answer)
-
-
-def _object(answer: Answer) -> dict[str, Any]:
+def _object(answer: Answer, parse_int: Callable[[str], Any] | None = None) -> dict[str, Any]:
+    """The JSON object that an answer is, or else an empty one."""
     try:
-        members = json.loads(answer.body, parse_int=_int)
-    except ValueError as error:
-        raise _foreign(answer, "is no JSON") from error
-    if not isinstance(members, dict):
-        raise _foreign(answer, "is no object")
-    return members
+        members = json.loads(answer.body.decode(), parse_int=parse_int)
+    except ValueError:
+        return {}
+    return members if isinstance(members, dict) else {}
+
+
+def _members(answer: Answer, parse_int: Callable[[str], Any] | None = None) -> dict[str, Any]:
+    """The JSON object that a 200 is."""
+    if answer.status != 200:
+        raise error_of(answer)
+    return _object(answer, parse_int)
 
 
 def _int(digits: str) -> int | Decimal:
@@ -447,19 +297,8 @@ def _int(digits: str) -> int | Decimal:
 
 
 def _foreign(answer: Answer, what: str) -> ProtocolError:
-    return ProtocolError(
-        f"what answers at {answer.url} is not tallykeep: its answer {what}", status=answer.status
-    )
-
-
-def _decision(answer: Answer) -> Decision:
-    # A 429 that is a problem is not a limiter's.
-    if answer.status != 429 or problem(answer)[1] is not None:
-        _refuse(answer)
-    decision = _decided({"status": answer.status, **_object(answer)})
-    if decision is None:
-        raise _foreign(answer, "has no allowed, no remaining or no resetTime")
-    return decision
+    message = f"what answers at {answer.endpoint} is not tallykeep: its answer {what}"
+    return ProtocolError(message, status=answer.status)
 
 
 def _decided(members: Mapping[str, Any]) -> Decision | None:
@@ -471,9 +310,12 @@ def _decided(members: Mapping[str, Any]) -> Decision | None:
         or members.get("status") != (200 if allowed else 429)
         or not isinstance(remaining, int)
         or not isinstance(reset_time_ms, int)
-        or not isinstance(retry_after_s, int | None)
+        or not (retry_after_s is None or isinstance(retry_after_s, int))
     ):
         return None
+    would_refuse = members.get("wouldRefuse") is True
+    if "limits" not in members and "results" not in members:
+        return Decision(allowed, remaining, reset_time_ms, retry_after_s, (), would_refuse)
     try:
         limits = tuple(_limit_decision(one) for one in members.get("limits", ()))
         each = [_decided(one) for one in members.get("results", ())]
@@ -482,7 +324,6 @@ def _decided(members: Mapping[str, Any]) -> Decision | None:
     results = tuple(one for one in each if one is not None)
     if len(results) < len(each):
         return None
-    would_refuse = members.get("wouldRefuse") is True
     return Decision(allowed, remaining, reset_time_ms, retry_after_s, limits, would_refuse, results)
 
 
@@ -498,7 +339,7 @@ def _limit_decision(members: Mapping[str, Any]) -> LimitDecision:
 
 
 def _page(answer: Answer) -> Page:
-    members = _members(answer)
+    members = _members(answer, _int)
     cursor = members.get("cursor")
     try:
         entries = tuple(_entry(dict(entry)) for entry in members["entries"])

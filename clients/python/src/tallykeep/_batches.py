@@ -1,126 +1,88 @@
-"""Checks, or entries, that wait at the same time go to the cluster together."""
+"""Checks, or entries, that are made at the same time travel in one request."""
 
 from __future__ import annotations
 
 import asyncio
-import copy
+import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import dataclass
-from typing import Generic
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Generic, TypeVar
 
-from ._api import ONE_IS_BAD, Operation, Result
-from ._call import Answer, Calls, Request
-from .errors import TallykeepError
+from .errors import NoAnswerError
 
-# Requests under way. Further items wait here, and so go together.
-UNDER_WAY_MAX = 8
-# Of one request. The server takes 1,000 items and 1 MiB.
-ITEMS_MAX = 500
-BYTES_MAX = 500_000
+IN_FLIGHT_MAX = 4
+WAITING_MAX = 100
+# What the server takes in one request, less what stands around the items.
+ITEMS_MAX = 1_000
+BYTES_MAX = 1024 * 1024 - 2 * ITEMS_MAX
+
+Item = TypeVar("Item")
+Result = TypeVar("Result")
 
 
-@dataclass(frozen=True, eq=False)
-class _Item(Generic[Result]):
-    json: bytes
+@dataclass(slots=True)
+class _Batch(Generic[Item, Result]):
     deadline_s: float
-    result: asyncio.Future[Result]
+    size_bytes: int = 0
+    items: list[Item] = field(default_factory=list)
+    results: list[asyncio.Future[Result | Exception]] = field(default_factory=list)
 
 
-class Batches(Generic[Result]):
+class Batches(Generic[Item, Result]):
     """The checks, or the entries, of one client on one event loop."""
 
     def __init__(
         self,
-        operation: Callable[[Sequence[bytes]], Operation[list[Result | TallykeepError]]],
-        send: Callable[[Request, float], Awaitable[Answer]],
-        calls: Calls,
+        send: Callable[[list[Item], float], Awaitable[Sequence[Result | Exception]]],
+        timeout_s: float,
+        loop: asyncio.AbstractEventLoop,
     ) -> None:
-        """``operation`` makes one of several items, which are JSON. ``send`` gets the answer to a
-        request until a deadline. ``calls`` knows how long an item may wait for its turn.
-        """
-        self._operation = operation
+        """``send`` gets the result of each item, until a deadline on the monotonic clock."""
         self._send = send
-        self._calls = calls
-        self._waiting: deque[_Item[Result]] = deque()
-        self._is_due = False
-        self._under_way: dict[asyncio.Task[None], list[_Item[Result]]] = {}
+        self._timeout_s = timeout_s
+        self._loop = loop
+        self._waiting: deque[_Batch[Item, Result]] = deque()
+        self.senders: list[asyncio.Task[None]] = []
 
-    async def add(self, json: bytes, deadline_s: float) -> Result:
-        """Gets the result of an item."""
-        loop = asyncio.get_running_loop()
-        item = _Item[Result](json, deadline_s, loop.create_future())
-        self._waiting.append(item)
-        if not self._is_due:
-            self._is_due = True
-            # After the other tasks that run in this turn of the loop, so that their items go along.
-            loop.call_soon(self._begin)
-        return await item.result
+    def add(self, item: Item, size_bytes: int) -> asyncio.Future[Result | Exception]:
+        """The item's result, or its error. Items may share one error."""
+        result = self._loop.create_future()
+        batch = self._waiting[-1] if self._waiting else None
+        if not batch or len(batch.items) == ITEMS_MAX or batch.size_bytes + size_bytes > BYTES_MAX:
+            if len(self._waiting) == WAITING_MAX:
+                message = "not sent: too many calls of this program wait"
+                result.set_result(NoAnswerError(message, code="too_many_calls", retryable=True))
+                return result
+            batch = self._begin()
+        batch.size_bytes += size_bytes
+        batch.items.append(item)
+        batch.results.append(result)
+        return result
 
-    async def close(self) -> None:
-        """Ends what waits and what is under way."""
-        under_way = dict(self._under_way)
-        # Not left to the tasks: one that has not begun yet would end without a word.
-        for batch in [self._waiting, *under_way.values()]:
-            _fail(batch, RuntimeError("the client was closed"))
-        self._waiting.clear()
-        for task in under_way:
-            task.cancel()
-        await asyncio.gather(*under_way, return_exceptions=True)
+    def is_idle(self) -> bool:
+        """Whether no batch waits or is in flight."""
+        return all(sender.done() for sender in self.senders)
 
-    def _begin(self) -> None:
-        self._is_due = False
-        while len(self._under_way) < UNDER_WAY_MAX and (batch := self._next()):
-            task = asyncio.get_running_loop().create_task(self._carry_out(batch))
-            self._under_way[task] = batch
-            task.add_done_callback(self._end)
-
-    def _end(self, task: asyncio.Task[None]) -> None:
-        del self._under_way[task]
-        self._begin()
-
-    def _next(self) -> list[_Item[Result]]:
-        batch: list[_Item[Result]] = []
-        size_bytes = 0
-        while self._waiting and len(batch) < ITEMS_MAX:
-            size_bytes += len(self._waiting[0].json)
-            if batch and size_bytes > BYTES_MAX:
-                break
-            item = self._waiting.popleft()
-            if self._calls.is_too_late(item.deadline_s):
-                _fail([item], self._calls.not_sent(item.deadline_s))
-            # Unless its caller has given up.
-            if not item.result.done():
-                batch.append(item)
+    def _begin(self) -> _Batch[Item, Result]:
+        batch: _Batch[Item, Result] = _Batch(time.monotonic() + self._timeout_s)
+        self._waiting.append(batch)
+        self.senders = [sender for sender in self.senders if not sender.done()]
+        if len(self.senders) < IN_FLIGHT_MAX:
+            # It starts after the tasks that are ready now, so their items go along. With
+            # `create_task`, a program's eager tasks would start it at once.
+            self.senders.append(asyncio.Task(self._send_waiting(), loop=self._loop))
         return batch
 
-    async def _carry_out(self, batch: list[_Item[Result]]) -> None:
-        operation = self._operation([item.json for item in batch])
-        results: Sequence[Result | TallykeepError]
-        try:
-            # The last one has the latest deadline. The others wait no longer than until theirs.
-            results = operation.read(await self._send(operation.request, batch[-1].deadline_s))
-        except TallykeepError as error:
-            if len(batch) > 1 and error.status in ONE_IS_BAD:
-                half = len(batch) // 2
-                await self._carry_out(batch[:half])
-                await self._carry_out(batch[half:])
-                return
-            results = [error] * len(batch)
-        except Exception as error:
-            _fail(batch, error)
-            return
-        for item, result in zip(batch, results, strict=True):
-            if isinstance(result, TallykeepError):
-                _fail([item], result)
-            elif not item.result.done():
-                item.result.set_result(result)
-
-
-def _fail(items: Iterable[_Item[Result]], error: Exception) -> None:
-    for item in items:
-        if not item.result.done():
-            # Each caller raises its own, for a traceback is written into it.
-            own = copy.copy(error)
-            own.__cause__ = error.__cause__
-            item.result.set_exception(own)
+    async def _send_waiting(self) -> None:
+        # A waiting batch needs no timer: those in flight have earlier deadlines.
+        while self._waiting:
+            batch = self._waiting.popleft()
+            try:
+                outcomes = await self._send(batch.items, batch.deadline_s)
+            except Exception as error:
+                outcomes = [error] * len(batch.items)
+            for result, outcome in zip(batch.results, outcomes, strict=True):
+                # Unless its caller has given up.
+                if not result.done():
+                    result.set_result(outcome)

@@ -1,195 +1,259 @@
-"""One request to one node, over connections that are kept."""
+"""One request to one node, over HTTP/1.1 connections that are kept.
+
+httptools parses the answers. General HTTP clients cost several times the processor time.
+Redirects are not followed, and no proxy of the environment is used: the token is for the endpoints
+alone.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
-from collections.abc import AsyncIterator
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
 from importlib import import_module
+from ipaddress import ip_address
+from types import SimpleNamespace
 from typing import Any
 from urllib.parse import urlsplit
 
-import httpcore2
+import httptools
 
-from ._call import Answer, Attempt, Broken
-from .errors import NoAnswerError
+from .errors import NoAnswerError, ProtocolError, TallykeepError
 
 # What the first call would import. If a thread forks while another one does that, the child waits
 # for ever for the import to end.
-for _module in ("anyio._backends._asyncio", "concurrent.futures.thread", "encodings.idna"):
+for _module in ("concurrent.futures.thread", "encodings.idna"):
     import_module(_module)
 
 # Below the 75 s after which a node closes a connection that nobody uses.
-KEEPALIVE_S = 60.0
-KEEPALIVE_CONNECTIONS_MAX = 100
-# How much of a 5xx is read, for its message.
-PROBLEM_BYTES_MAX = 64 * 1024
+IDLE_S_MAX = 60.0
+# How much is read of an answer that is no 200, and of a stream before its reader takes it.
+BUFFER_BYTES_MAX = 1024 * 1024
+# A node that dies during the handshake causes these. Other errors of TLS are mistakes.
+_TLS_BREAKS = (ssl.SSLEOFError, ssl.SSLSyscallError, ssl.SSLZeroReturnError)
 
 
-class Http:
-    """Connections of one event loop. Redirects are not followed, and no proxy of the environment is
-    used: the token is for the endpoints alone.
-    """
+@dataclass(slots=True)
+class Answer:
+    """What a node answered."""
 
-    def __init__(self, ssl_context: ssl.SSLContext | None, stall_s: float) -> None:
-        """``stall_s`` bounds the wait for each part of an answer that is streamed."""
-        self._stall_s = stall_s
-        self._is_closed = False
-        self._under_way: set[asyncio.Timeout] = set()
-        self._pool = httpcore2.AsyncConnectionPool(
-            ssl_context=ssl_context,
-            max_connections=None,
-            max_keepalive_connections=KEEPALIVE_CONNECTIONS_MAX,
-            keepalive_expiry=KEEPALIVE_S,
-            network_backend=_Network(),
-        )
+    endpoint: str
+    status: int
+    headers: dict[bytes, bytes]
+    """With names in lower case."""
+    body: bytes
+    stream: Connection | None = None
+    """In the place of the body, if that is the caller's to read."""
 
-    async def close(self) -> None:
-        """Closes the connections. What is under way breaks off."""
-        self._is_closed = True
-        # The pool does not end what still connects.
-        for limit in self._under_way:
-            if not limit.expired():
-                limit.reschedule(0)
-        await self._pool.aclose()
 
-    async def send(self, attempt: Attempt) -> Answer | Broken:
-        """Asks the node.
+class UnreachableError(NoAnswerError):
+    """No connection could be made."""
+
+
+Report = Callable[["Connection", Answer | TallykeepError], None]
+
+
+class Pool:
+    """The connections to one node, on one event loop."""
+
+    def __init__(self, endpoint: str, ssl_context: ssl.SSLContext | None) -> None:
+        self.endpoint = endpoint
+        self.url = urlsplit(endpoint)
+        self.tls = ssl_context if self.url.scheme == "https" else None
+        self.port = self.url.port or (443 if self.tls else 80)
+        self.all: set[Connection] = set()
+        self.idle: dict[Connection, float] = {}
+        """Since when, in that order."""
+        self.address: str | None = None
+        """The node's IP address, once it is known."""
+        with suppress(ValueError):
+            self.address = str(ip_address(self.url.hostname or ""))
+
+    def send(self, method: str, path: str, rest: bytes, report: Report) -> Connection:
+        """Sends a request. ``rest`` is what follows its header ``Host``. ``report`` gets the answer
+        or the error, unless the connection is aborted before. The 200 of a GET is streamed.
+        """
+        connection = self._kept() or Connection(self)
+        connection.send(self._head(method, path) + rest, report, is_streamed=method == "GET")
+        return connection
+
+    def post(self, address: str, path: str, rest: bytes, end_s: float) -> Answer | TallykeepError:
+        """Like :meth:`send`, but blocks, until ``end_s`` on the monotonic clock. A pool is for one
+        of the two.
+        """
+        outcomes: list[Answer | TallykeepError] = []
+        connection = self._kept() or Connection(self)
+        try:
+            if connection.transport is None:
+                plain = socket.create_connection((address, self.port), end_s - time.monotonic())
+                plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                host = self.url.hostname
+                own = self.tls.wrap_socket(plain, server_hostname=host) if self.tls else plain
+                connection.transport = SimpleNamespace(write=own.sendall, abort=own.close, own=own)
+            own, data = connection.transport.own, self._head("POST", path) + rest
+            connection.send(data, lambda _, outcome: outcomes.append(outcome), is_streamed=False)
+            while not outcomes:
+                own.settimeout(end_s - time.monotonic())  # A ValueError if that is past.
+                if not (data := own.recv(65_536)):
+                    raise ConnectionError("it closed the connection")
+                connection.data_received(data)
+        except (OSError, ValueError) as error:
+            return NoAnswerError(f"no answer from {self.endpoint}: {error}", retryable=True)
+        finally:
+            if not outcomes:
+                connection.abort()
+        return outcomes[0]
+
+    def _head(self, method: str, path: str) -> bytes:
+        return f"{method} {self.url.path}{path} HTTP/1.1\r\nHost: {self.url.netloc}\r\n".encode()
+
+    def _kept(self) -> Connection | None:
+        while self.idle:
+            connection, since_s = self.idle.popitem()
+            if time.monotonic() - since_s < IDLE_S_MAX:
+                return connection
+            connection.abort()
+        return None
+
+
+class Connection(asyncio.Protocol):
+    """Has one request at a time. Methods that begin with ``on_`` are called by the parser."""
+
+    def __init__(self, pool: Pool) -> None:
+        self._pool = pool
+        self._parser = httptools.HttpResponseParser(self)
+        self.transport: Any = None
+        self._connecting: asyncio.Task[None] | None = None
+        self._report: Report | None = None
+        self._has_news = asyncio.Event()
+        pool.all.add(self)
+
+    def send(self, data: bytes, report: Report, *, is_streamed: bool) -> None:
+        """See :meth:`Pool.send`."""
+        self._report = report
+        self._is_streamed = is_streamed
+        self._status = 0
+        self._headers: dict[bytes, bytes] = {}
+        self._body = bytearray()
+        self._is_whole = False
+        if self.transport is None:
+            # Not `create_task`, with which a program's eager tasks could report before this ends.
+            self._connecting = asyncio.Task(self._connect(data))
+        else:
+            self.transport.write(data)
+
+    def abort(self) -> None:
+        """Closes the connection, and reports nothing more."""
+        self._report = None
+        self._pool.all.discard(self)
+        self._pool.idle.pop(self, None)
+        self._has_news.set()
+        if self._connecting is not None:
+            self._connecting.cancel()
+        if self.transport is not None:
+            self.transport.abort()
+            self.transport = None
+
+    async def read(self, timeout_s: float) -> bytes:
+        """The next part of a streamed body; an empty one at its end.
 
         Raises:
-            RuntimeError: this was closed.
+            NoAnswerError: it broke off, or no part came within ``timeout_s``.
         """
-        self._check_open()
-        limit = asyncio.timeout(attempt.limit_s)
+        if not self._body and self.transport is not None:
+            self.transport.resume_reading()
+            self._has_news.clear()
+            timer = asyncio.get_running_loop().call_later(timeout_s, self._has_news.set)
+            await self._has_news.wait()
+            timer.cancel()
+        if not self._body and not self._is_whole:
+            raise NoAnswerError("the export broke off", retryable=True)
+        part, self._body = bytes(self._body), bytearray()
+        return part
+
+    async def _connect(self, data: bytes) -> None:
+        pool, loop = self._pool, asyncio.get_running_loop()
         try:
-            async with limit:
-                self._under_way.add(limit)
-                return await self._exchange(attempt)
-        except (TimeoutError, httpcore2.TimeoutException) as error:
-            self._check_open()
-            return Broken(f"no answer within {attempt.limit_s * 1000:.0f} ms", error, is_late=True)
-        except (httpcore2.NetworkError, httpcore2.ProtocolError) as error:
-            return Broken(_reason(error), error, is_foreign=_is_foreign(error))
-        finally:
-            self._under_way.discard(limit)
+            host = pool.url.hostname or ""
+            transport, _ = await loop.create_connection(lambda: self, host, pool.port, ssl=pool.tls)
+        except (OSError, UnicodeError) as error:
+            is_foreign = isinstance(error, ssl.SSLError) and not isinstance(error, _TLS_BREAKS)
+            self._fail(ProtocolError if is_foreign else UnreachableError, error)
+        else:
+            self._connecting = None
+            transport.write(data)
 
-    def _check_open(self) -> None:
-        if self._is_closed:
-            raise RuntimeError("the client was closed")
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = transport
+        self._pool.address = (transport.get_extra_info("peername") or [None])[0]
 
-    async def _exchange(self, attempt: Attempt) -> Answer | Broken:
-        request = httpcore2.Request(
-            attempt.method,
-            attempt.url,
-            headers=list(_headers(attempt).items()),
-            content=attempt.body,
-            extensions={"timeout": {"read": self._stall_s}} if attempt.is_streamed else {},
-        )
-        response = await self._pool.handle_async_request(request)
-        headers = {
-            name.decode("latin-1").lower(): value.decode("latin-1")
-            for name, value in response.headers
-        }
-        if attempt.is_streamed and response.status == 200:
-            return Answer(response.status, headers, stream=Stream(response))
-        body = bytearray()
+    def data_received(self, data: bytes) -> None:
         try:
-            async for part in response.aiter_stream():
-                body += part
-                if response.status >= 500 and len(body) >= PROBLEM_BYTES_MAX:
-                    break
-        finally:
-            await response.aclose()
-        return Answer(response.status, headers, bytes(body), url=attempt.url)
+            self._parser.feed_data(data)
+        except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
+            self._fail(ProtocolError, error)
 
+    def connection_lost(self, error: Exception | None) -> None:
+        # Without a transport, this side has aborted it, or `_connect` gets the error.
+        if self.transport is None:
+            return
+        has_length = b"content-length" in self._headers or b"transfer-encoding" in self._headers
+        if self._status and not has_length and error is None:
+            self._complete(is_kept=False)
+        self._fail(NoAnswerError, error or ConnectionError("it closed the connection"))
 
-class Stream:
-    """The body of an export."""
+    def on_message_begin(self) -> None:
+        if self._report is None:
+            raise ValueError("an answer without a request")
 
-    def __init__(self, response: httpcore2.Response) -> None:
-        self._response = response
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self._headers[name.lower()] = value
 
-    async def parts(self) -> AsyncIterator[bytes]:
-        """The body in parts of any size.
+    def on_headers_complete(self) -> None:
+        self._status = self._parser.get_status_code()
+        self._is_streamed &= self._status == 200
+        if self._is_streamed:
+            self._end(Answer(self._pool.endpoint, self._status, self._headers, b"", self))
 
-        Raises:
-            NoAnswerError: the export broke off, or no part came in time. It is not begun again, for
-                another snapshot would follow.
-        """
-        try:
-            async for part in self._response.aiter_stream():
-                yield part
-        except (
-            httpcore2.TimeoutException,
-            httpcore2.NetworkError,
-            httpcore2.ProtocolError,
-        ) as error:
-            message = f"the export broke off: {_reason(error)}"
-            raise NoAnswerError(message, retryable=True) from error
+    def on_body(self, part: bytes) -> None:
+        self._body += part
+        self._has_news.set()
+        if len(self._body) > BUFFER_BYTES_MAX and self.transport is not None:
+            if self._is_streamed:
+                self.transport.pause_reading()
+            elif self._status != 200:
+                self._complete(is_kept=False)
 
-    async def close(self) -> None:
-        """Ends it, read or not."""
-        await self._response.aclose()
+    def on_message_complete(self) -> None:
+        if self._status >= 200:
+            self._complete(is_kept=self._parser.should_keep_alive() and not self._is_streamed)
 
+    def _complete(self, *, is_kept: bool) -> None:
+        self._is_whole = True
+        if not self._is_streamed:
+            body, self._body = bytes(self._body), bytearray()
+            self._end(Answer(self._pool.endpoint, self._status, self._headers, body))
+        if is_kept and self.transport is not None:
+            self._pool.idle[self] = time.monotonic()
+        else:
+            self.abort()
 
-class _NotHttpError(httpcore2.RemoteProtocolError):
-    pass
+    def _fail(self, sort: type[TallykeepError], cause: Exception) -> None:
+        endpoint, reason = self._pool.endpoint, str(cause) or type(cause).__name__
+        error: TallykeepError
+        if sort is ProtocolError:
+            error = sort(f"what answers at {endpoint} is not tallykeep: {reason}")
+        else:
+            error = sort(f"tallykeep at {endpoint} cannot be reached: {reason}", retryable=True)
+        error.__cause__ = cause
+        self._end(error)
+        self.abort()
 
-
-class _Network(httpcore2.AnyIOBackend):
-    async def connect_tcp(self, *args: Any, **kwargs: Any) -> httpcore2.AsyncNetworkStream:
-        """Connects to a node, or to what is in its place."""
-        return _Connection(await super().connect_tcp(*args, **kwargs))
-
-
-class _Connection(httpcore2.AsyncNetworkStream):
-    """Finds out by the first bytes whether a server of another protocol is there. To httpcore2 it
-    is like a node that does not answer.
-    """
-
-    def __init__(self, stream: httpcore2.AsyncNetworkStream) -> None:
-        self._stream = stream
-        self._is_http = False
-        self.write = stream.write  # type: ignore[method-assign]
-        self.aclose = stream.aclose  # type: ignore[method-assign]
-        self.get_extra_info = stream.get_extra_info  # type: ignore[method-assign]
-
-    async def read(self, max_bytes: int, timeout: float | None = None) -> bytes:  # noqa: ASYNC109
-        data = await self._stream.read(max_bytes, timeout)
-        if not self._is_http and data:
-            if not data.startswith(b"HTTP/"[: len(data)]):
-                raise _NotHttpError("it does not speak HTTP")
-            self._is_http = True
-        return data
-
-    async def start_tls(self, *args: Any, **kwargs: Any) -> httpcore2.AsyncNetworkStream:
-        try:
-            return _Connection(await self._stream.start_tls(*args, **kwargs))
-        except asyncio.CancelledError:
-            # httpcore2 closes it after any other error.
-            await self.aclose()
-            raise
-
-
-def _headers(attempt: Attempt) -> dict[str, str]:
-    headers = {
-        "Host": urlsplit(attempt.url).netloc,
-        "User-Agent": "tallykeep-python",
-        **attempt.headers,
-    }
-    if attempt.body is not None:
-        headers["Content-Length"] = str(len(attempt.body))
-    return headers
-
-
-def _is_foreign(error: Exception) -> bool:
-    """Whether something else than tallykeep is there, or what cannot prove that it is."""
-    if isinstance(error, httpcore2.ConnectError):
-        # A node that dies may end the handshake.
-        tls = error.__context__
-        return isinstance(tls, ssl.SSLError) and not isinstance(tls, ssl.SSLEOFError)
-    return isinstance(error, _NotHttpError)
-
-
-def _reason(error: Exception) -> str:
-    return str(error) or type(error).__name__
+    def _end(self, outcome: Answer | TallykeepError) -> None:
+        report, self._report = self._report, None
+        if report is not None:
+            report(self, outcome)

@@ -15,9 +15,12 @@ import sys
 import threading
 from collections.abc import Coroutine
 from typing import Any, TypeVar
+from weakref import WeakSet
 
 T = TypeVar("T")
 
+# Held by the one thread that does its own I/O, beside the loop. A fork waits for it too.
+own_io = threading.Lock()
 _lock = threading.RLock()
 _loop: asyncio.AbstractEventLoop | None = None
 _thread: threading.Thread | None = None
@@ -28,6 +31,9 @@ STILL_S = 1.0
 # The parent's loops, in a child. Calls may have been under way on them, which would shut down their
 # connections for the parent too if they were collected.
 _of_parents: list[asyncio.AbstractEventLoop | None] = []
+# Objects with state that a child must not inherit, such as a lock. `_begin_anew` replaces it.
+_renewables: WeakSet[Any] = WeakSet()
+begin_anew_after_fork = _renewables.add
 
 
 class _Loop(asyncio.SelectorEventLoop):
@@ -89,8 +95,9 @@ def _before_fork() -> None:
     is_still = threading.Event()
 
     def stand_still() -> None:
-        is_still.set()
-        go_on.wait()
+        with own_io:
+            is_still.set()
+            go_on.wait()
 
     loop.call_soon_threadsafe(stand_still)
     is_still.wait(STILL_S)
@@ -101,10 +108,12 @@ def _after_fork_in_parent() -> None:
 
 
 def _after_fork_in_child() -> None:
-    global _lock, _loop, _thread, _forks
-    _lock, _forks = threading.RLock(), threading.local()
+    global own_io, _lock, _loop, _thread, _forks
+    own_io, _lock, _forks = threading.Lock(), threading.RLock(), threading.local()
     _of_parents.append(_loop)
     _loop, _thread = None, None
+    for renewable in _renewables:
+        renewable._begin_anew()
 
 
 if hasattr(os, "register_at_fork"):

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import hashlib
+import inspect
 import re
 
 NAME_BYTES_MAX = 512
 # Bytes that are kept of a text that is too long, in front of its digest.
 HEAD_BYTES = 256
+# Of lists in an identifier.
+_DEPTH_MAX = 16
 _UNFIT = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 _HALVES = re.compile("[\ud800-\udfff]")
 
@@ -24,6 +27,46 @@ def name(text: str) -> str:
         text = _UNFIT.sub(_escape, text.replace("\\", "\\\\"))
     data = text.encode()
     return text if len(data) <= NAME_BYTES_MAX else cut(data)
+
+
+def identifier_of(value: object) -> str:
+    """The name under which an identifier is counted. Outsiders may choose it: whatever they choose
+    is counted, or it would be a way past the limit.
+
+    Raises:
+        TypeError: it is a mistake of the program, which would count the wrong user.
+    """
+    return name(value if isinstance(value, str) else _text(value, 0)) or "-"
+
+
+def refuse_pending(argument: str, value: object) -> None:
+    """Raises a TypeError for a value that the program has forgotten to await or to call."""
+    if inspect.isawaitable(value) or callable(value):
+        raise TypeError(f"{argument} must be a value, not {value.__class__.__name__}")
+
+
+def _text(value: object, depth: int) -> str:
+    """JSON's values are written as JavaScript does it, so that all clients share their counts."""
+    refuse_pending("identifier", value)
+    match value:
+        case None:
+            return ""
+        case bool():
+            return "true" if value else "false"
+        case int() if value.bit_length() > 10_000:  # Python refuses so many digits.
+            return hex(value)
+        case int() | float() if abs(value) < 1e21 and value == int(value):
+            return str(int(value))
+        case bytes() | bytearray():
+            return value.decode(errors="surrogateescape")
+        case list() | tuple() if depth < _DEPTH_MAX:
+            return ",".join(_text(one, depth + 1) for one in value)
+        case list() | tuple() | dict():
+            return "[object Object]"
+    if not isinstance(value, int | float) and type(value).__str__ is object.__str__:
+        # Its text may have its address in memory, which is another one for each request.
+        raise TypeError(f"identifier must have a text of its own, unlike {type(value).__name__}")
+    return str(value)
 
 
 def cut(data: bytes) -> str:

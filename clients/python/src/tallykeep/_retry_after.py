@@ -7,19 +7,17 @@ from datetime import UTC
 from email.utils import parsedate_to_datetime
 
 
-def retry_after_s(value: str | None, wall_s: float) -> float | None:
+def retry_after_s(value: str, wall_s: float) -> float | None:
     """The seconds of a ``Retry-After``, which has seconds or a date. None if it is neither.
 
     ``wall_s`` is now, in seconds since the Unix epoch.
     """
-    if value is None:
-        return None
     text = value.strip()
     if re.fullmatch("[0-9]{1,9}", text):
         return float(text)
     try:
         date = parsedate_to_datetime(text)
-    except ValueError:
+    except (ValueError, OverflowError):
         return None
     if date.tzinfo is None:
         date = date.replace(tzinfo=UTC)

@@ -1,164 +1,247 @@
-"""How both clients reach the cluster."""
+"""The way of a call, for both clients: to a batch, to the nodes, or to the fallback."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
-import ssl
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+import copy
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TypeVar
 
-import httpcore2
-
-from . import _api
-from ._api import Operation, Result
+from . import _api, _loop
+from ._api import Operation, Request, Result
 from ._batches import Batches
-from ._call import Answer, Attempt, Broken, Calls, Request
-from ._http import Http
-from ._outage import Outage
+from ._checks import Valid, valid
+from ._fallback import Fallback, hopeless
+from ._http import Answer
+from ._nodes import Nodes
 from ._settings import Settings
-from .errors import OutageError
+from .errors import OutageError, ProtocolError, RequestError, TallykeepError
 from .results import Decision
 
-# Calls under way, beside the batches. The others wait here, where no attempt's time runs yet.
-UNDER_WAY_MAX = 16
-# How much longer than its deadline a call waits for its batch, which knows better what went wrong.
-GRACE_S = 0.1
+# Requests in flight, beside the batches. Further ones wait.
+IN_FLIGHT_MAX = 32
+# For how long an outage is known after a request got no decision.
+OUTAGE_S = 5.0
+PROBE_PAUSE_S = 0.1
 
-logger = logging.getLogger("tallykeep")
+Error = TypeVar("Error", bound=Exception)
+
+
+@dataclass
+class _Link:
+    """What a session has on one event loop."""
+
+    nodes: Nodes
+    checks: Batches[Valid, Decision]
+    entries: Batches[bytes, str]
+    places: dict[bool, asyncio.Semaphore]
+    """By whether a request is patient. While all nodes are dead, patient ones keep their place
+    until their deadline, and the others are to fail at once.
+    """
+    probe: asyncio.Task[None] | None = None
+
+    def is_probing(self) -> bool:
+        return self.probe is not None and not self.probe.done()
 
 
 class Session:
-    """Connections, and what waits for them. Belongs to one event loop."""
-
-    def __init__(self, calls: Calls, http: Http) -> None:
-        self.loop = asyncio.get_running_loop()
-        self._calls = calls
-        self._http = http
-        self._places = asyncio.Semaphore(UNDER_WAY_MAX)
-        # Patient calls have their own: while all nodes are dead, they keep a place until their
-        # timeout, and the other calls are to fail at once.
-        self._patient_places = asyncio.Semaphore(UNDER_WAY_MAX)
-        self.checks: Batches[Decision] = Batches(_api.checks, self._answer, calls)
-        self.entries: Batches[str] = Batches(_api.entries, self._answer, calls)
-
-    async def close(self) -> None:
-        """Closes the connections."""
-        await self.checks.close()
-        await self.entries.close()
-        await self._http.close()
-
-    async def send(self, request: Request) -> Answer:
-        """Gets the answer to a request. Errors as of :meth:`Calls.call`."""
-        deadline_s = self._calls.deadline_s()
-        places = self._patient_places if request.is_patient else self._places
-        try:
-            async with asyncio.timeout(self._calls.turn_s):
-                await places.acquire()
-        except TimeoutError:
-            raise self._calls.not_sent(deadline_s) from None
-        try:
-            return await self._answer(request, deadline_s)
-        finally:
-            places.release()
-
-    async def add(self, batches: Batches[Result], json: bytes) -> Result:
-        """Gets the result of an item of a batch."""
-        deadline_s = self._calls.deadline_s()
-        try:
-            async with asyncio.timeout(self._calls.timeout_s + GRACE_S):
-                return await batches.add(json, deadline_s)
-        except TimeoutError:
-            raise self._calls.not_sent(deadline_s) from None
-
-    async def _answer(self, request: Request, deadline_s: float) -> Answer:
-        """Carries out what :meth:`Calls.call` decides."""
-        steps = self._calls.call(request, deadline_s)
-        under_way: dict[asyncio.Task[Answer | Broken], Attempt] = {}
-        came: tuple[Attempt, Answer | Broken] | None = None
-        try:
-            while True:
-                try:
-                    step = steps.send(came)
-                except StopIteration as end:
-                    answer: Answer = end.value
-                    return answer
-                came = None
-                if isinstance(step, Attempt):
-                    under_way[self.loop.create_task(self._http.send(step))] = step
-                elif under_way:
-                    done, _ = await asyncio.wait(
-                        under_way, timeout=step.duration_s, return_when=asyncio.FIRST_COMPLETED
-                    )
-                    if done:
-                        task = done.pop()
-                        came = under_way.pop(task), task.result()
-                else:
-                    assert step.duration_s is not None, "nothing is under way that would end"
-                    await asyncio.sleep(step.duration_s)
-        finally:
-            # Another node has answered, or the caller has given up.
-            for task in under_way:
-                task.cancel()
-            if under_way:
-                await asyncio.gather(*under_way, return_exceptions=True)
-
-
-class Sessions:
-    """The session of one client on the event loop that runs. On another loop, and so after a fork,
-    there is a new one: a child must not use the connections of its parent.
+    """The state of one client. Each event loop has its own connections and batches, and so has the
+    child of a fork.
     """
 
-    def __init__(self, settings: Settings, ssl_context: ssl.SSLContext | None) -> None:
-        self._stall_s = settings.timeout_s
-        if ssl_context is None and any(one.startswith("https:") for one in settings.endpoints):
-            # Once, and not for each connection: it reads the system's certificates.
-            ssl_context = httpcore2.default_ssl_context()
-        self._ssl_context = ssl_context
-        self._calls = Calls(settings)
-        self._outage = Outage(logger, "a call failed", "calls failed")
-        self._session: Session | None = None
+    def __init__(self, settings: Settings) -> None:
+        self.timeout_s = settings.timeout_s
+        self._settings = settings
+        self.fallback = Fallback(settings)
+        self._links: dict[asyncio.AbstractEventLoop, _Link] = {}
         self._is_closed = False
-
-    async def perform(self, operation: Operation[Result], *, is_logged: bool = True) -> Result:
-        """Carries out an operation. Errors as of :meth:`Calls.call`, and those of its answer.
-        ``is_logged`` says whether an outage is to be logged here.
-        """
-        with self._logged() if is_logged else nullcontext():
-            return operation.read(await self._here().send(operation.request))
-
-    async def check(self, json: bytes) -> Decision:
-        """Carries out a check. ``json`` is the body that ``POST /check`` takes."""
-        session = self._here()
-        with self._logged():
-            return await session.add(session.checks, json)
-
-    async def log(self, json: bytes) -> str:
-        """Logs an entry, and gives its id. ``json`` is the body that ``POST /log`` takes."""
-        session = self._here()
-        with self._logged():
-            return await session.add(session.entries, json)
-
-    @contextmanager
-    def _logged(self) -> Iterator[None]:
-        try:
-            yield
-        except OutageError as error:
-            self._outage.failed(error)
-            raise
-        self._outage.worked()
+        # Why the last request got no decision, if none has come since.
+        self._outage: OutageError | None = None
+        self._outage_until_s = 0.0
+        self._probe_after_s = 0.0
 
     async def close(self) -> None:
-        """Closes the connections. Nothing can be sent after it."""
+        """Closes the connections, and ends the calls. Nothing can be sent after it."""
         self._is_closed = True
-        session, self._session = self._session, None
-        if session is not None and session.loop is asyncio.get_running_loop():
-            await session.close()
+        if link := self._links.pop(asyncio.get_running_loop(), None):
+            link.nodes.close()
+            tasks = [*link.checks.senders, *link.entries.senders, *filter(None, [link.probe])]
+            # The loop closes the sockets in its next turn.
+            await asyncio.gather(*tasks, asyncio.sleep(0), return_exceptions=True)
 
-    def _here(self) -> Session:
+    async def perform(self, operation: Operation[Result]) -> Result:
+        """Sends a single request, which has no fallback."""
+        return operation.read(await self._ask(operation.request))
+
+    async def check(self, check: Valid, key: str | None) -> Decision:
+        """Decides a check, in a batch unless it has its own key."""
+        link = self._link()
+        if check.cost is None:
+            return hopeless()
+        if self._outage is not None and (outage := await self._known_outage(link, check)):
+            return self._decision(check, outage)
+        if key is None:
+            return self._decision(check, await link.checks.add(check, len(check.json)))
+        return await self._check_alone(check, _api.checks([check], key), None)
+
+    def check_blocking(self, check: Valid, key: str | None) -> Decision:
+        """Like :meth:`check`. A lone check is sent by its own thread, because to wake the loop's
+        thread and to be woken by it would double its processor time.
+        """
+        link, own_io = self._link(_loop.start()), _loop.own_io
+        request, deadline_s = _api.checks([check], key), time.monotonic() + self.timeout_s
+        is_plain = check.cost is not None and self._outage is None and link.checks.is_idle()
+        answer = None
+        if is_plain and own_io.acquire(blocking=False):
+            try:
+                answer = link.nodes.ask_once(request, deadline_s)
+            finally:
+                own_io.release()
+        if answer is not None:
+            return self._decision(check, self._read([check], answer)[0])
+        if request.failed is not None:
+            return _loop.run(self._check_alone(check, request, deadline_s))
+        return _loop.run(self.check(check, key))
+
+    async def together(
+        self, request: Request, checks: Sequence[Valid], ttl_ms: int | None
+    ) -> tuple[Decision, str | None]:
+        """Decides the checks of one request. With ``ttl_ms``, they may get a reservation's id."""
+        link = self._link()
+        if any(check.cost is None for check in checks):
+            return hopeless(len(checks)), None
+        if outage := await self._known_outage(link, checks[0]):
+            return self.fallback.decide(checks, ttl_ms, outage)
+        try:
+            answer = await self._ask_for_decision(request)
+            decision, id, policies = _api.joint_decision(answer, is_reserved=ttl_ms is not None)
+        except TallykeepError as error:
+            return self._undecided(error, checks, ttl_ms)
+        if policies is not None:
+            self.fallback.learn(checks, policies)
+        return decision, id
+
+    async def log(self, entry: bytes, key: str | None) -> str:
+        """Logs an entry, in a batch unless it has its own key. Gives its id."""
+        if key is None:
+            outcome = await self._link().entries.add(entry, len(entry))
+        else:
+            (outcome,) = await self.perform(_api.entries([entry], key))
+        if isinstance(outcome, Exception):
+            raise _own(outcome)
+        return outcome
+
+    async def log_each(self, entries: Sequence[bytes]) -> list[str | Exception]:
+        """Logs entries. Gives the id or the error of each."""
+        batches = self._link().entries
+        return [await one for one in [batches.add(entry, len(entry)) for entry in entries]]
+
+    def _link(self, loop: asyncio.AbstractEventLoop | None = None) -> _Link:
         if self._is_closed:
             raise RuntimeError("the client was closed")
-        if self._session is None or self._session.loop is not asyncio.get_running_loop():
-            http = Http(self._ssl_context, self._stall_s)
-            self._session = Session(self._calls, http)
-        return self._session
+        loop = loop or asyncio.get_running_loop()
+        if loop not in self._links:
+            for closed in [one for one in list(self._links) if one.is_closed()]:
+                self._links.pop(closed, None)
+            link = _Link(
+                Nodes(self._settings),
+                Batches(self._send_checks, self.timeout_s, loop),
+                Batches(self._send_entries, self.timeout_s, loop),
+                {is_patient: asyncio.Semaphore(IN_FLIGHT_MAX) for is_patient in (False, True)},
+            )
+            self._links.setdefault(loop, link)
+        return self._links[loop]
+
+    async def _ask(self, request: Request, deadline_s: float | None = None) -> Answer:
+        """A batch has its deadline and its place already."""
+        link = self._link()
+        if deadline_s is not None:
+            return await link.nodes.ask(request, deadline_s)
+        deadline_s = time.monotonic() + self.timeout_s
+        # The wait needs no timer: those in flight have earlier deadlines.
+        async with link.places[request.is_patient]:
+            return await link.nodes.ask(request, deadline_s)
+
+    async def _ask_for_decision(self, request: Request, deadline_s: float | None = None) -> Answer:
+        try:
+            answer = await self._ask(request, deadline_s)
+        except OutageError as error:
+            self._outage, self._outage_until_s = _own(error), time.monotonic() + OUTAGE_S
+            raise
+        self._outage = None
+        return answer
+
+    async def _check_alone(
+        self, check: Valid, request: Request, deadline_s: float | None
+    ) -> Decision:
+        try:
+            answer = await self._ask_for_decision(request, deadline_s)
+        except OutageError as error:
+            return self._decision(check, error)
+        return self._decision(check, self._read([check], answer)[0])
+
+    async def _send_checks(
+        self, checks: list[Valid], deadline_s: float
+    ) -> list[Decision | TallykeepError]:
+        answer = await self._ask_for_decision(_api.checks(checks, None), deadline_s)
+        return self._read(checks, answer)
+
+    def _read(self, checks: list[Valid], answer: Answer) -> list[Decision | TallykeepError]:
+        results, policies = _api.decisions(answer, len(checks))
+        if policies is not None:
+            pairs = zip(checks, results, strict=True)
+            self.fallback.learn([one for one, its in pairs if type(its) is Decision], policies)
+        return results
+
+    def _decision(self, check: Valid, outcome: Decision | Exception) -> Decision:
+        if isinstance(outcome, Decision):
+            return outcome
+        return self._undecided(outcome, [check], None)[0].results[0]
+
+    async def _send_entries(
+        self, entries: list[bytes], deadline_s: float
+    ) -> list[str | TallykeepError]:
+        operation = _api.entries(entries, None)
+        return operation.read(await self._ask(operation.request, deadline_s))
+
+    def _undecided(
+        self, error: Exception, checks: Sequence[Valid], ttl_ms: int | None
+    ) -> tuple[Decision, str | None]:
+        """Decides checks that got an error, or raises it if it is a mistake."""
+        if isinstance(error, OutageError):
+            return self.fallback.decide(checks, ttl_ms, error)
+        if isinstance(error, RequestError) and error.code == "cost_exceeds_limit":
+            return hopeless(len(checks)), None
+        raise _own(error)
+
+    async def _known_outage(self, link: _Link, check: Valid) -> OutageError | None:
+        """The reason of the outage, if one is known. Starts a probe if it is time for one."""
+        outage, now_s = self._outage, time.monotonic()
+        if outage is None or (now_s >= self._outage_until_s and not link.is_probing()):
+            return None
+        if now_s >= self._probe_after_s and not link.is_probing():
+            self._probe_after_s = now_s + PROBE_PAUSE_S
+            link.probe = asyncio.create_task(self._probe(check))
+        # Or a caller that checks in a loop would never let the probe run.
+        await asyncio.sleep(0)
+        return outage
+
+    async def _probe(self, check: Valid) -> None:
+        # The token allows the check's name. Its limit might need a reservation, or be missing.
+        probe = valid(check.identifier, check.type, 1, 1, None, 0)
+        try:
+            await self._send_checks([probe], time.monotonic() + self.timeout_s)
+        except (ProtocolError, RuntimeError):
+            # The next check is to find the mistake too, and to raise it.
+            self._outage = None
+        except OutageError:
+            pass
+
+
+def _own(error: Error) -> Error:
+    """A copy of an error that several callers have, because a traceback is written into it."""
+    own = copy.copy(error)
+    own.__cause__ = error.__cause__
+    return own

@@ -1,52 +1,61 @@
 """What a client is made with, and its bounds."""
 
-from __future__ import annotations
-
 import re
+import ssl
 from collections.abc import Sequence
-from dataclasses import dataclass
-from urllib.parse import urlsplit
+from typing import NamedTuple
+from urllib.parse import quote, urlsplit
+
+from ._checks import Config, own_name, wrong_type
 
 TIMEOUT_S_MAX = 600.0
 
 
-@dataclass(frozen=True)
-class Settings:
-    """The arguments of a client, after they were checked."""
+class Settings(NamedTuple):
+    """The arguments of a client, after they were validated."""
 
     endpoints: tuple[str, ...]
-    """Without a slash at the end."""
     token: str | None
     timeout_s: float
-    attempt_timeout_s: float
+    fallback: str
+    fallback_limits: Config | None
+    limiter_binding: str | None
+    log_binding: str | None
+    ssl_context: ssl.SSLContext | None
 
 
-def settings(
-    endpoints: Sequence[str], token: str | None, timeout_s: float, attempt_timeout_s: float
-) -> Settings:
-    """Checks the arguments of a client.
-
-    Raises:
-        TypeError: names an argument of the wrong type.
-        ValueError: names an argument that is out of bounds.
-    """
-    if isinstance(endpoints, str) or not isinstance(endpoints, Sequence):
+def endpoints(urls: Sequence[str]) -> tuple[str, ...]:
+    """Without a slash at the end."""
+    if isinstance(urls, str) or not isinstance(urls, Sequence):
         raise TypeError("endpoints must be a list of URLs")
-    if not endpoints:
+    if not urls:
         raise ValueError("endpoints must have at least one URL")
-    clean = tuple(_endpoint(text) for text in endpoints)
+    clean = tuple(_endpoint(text) for text in urls)
     if len(set(clean)) < len(clean):
         raise ValueError("endpoints must not have the same URL twice")
-    if not isinstance(token, str | None):
-        raise TypeError(f"token must be a string, not {token.__class__.__name__}")
-    if token is not None and not re.fullmatch("[\x21-\x7e]+", token):
+    return clean
+
+
+def token(text: str | None) -> str | None:
+    if not isinstance(text, str | None):
+        raise wrong_type("token", "a string", text)
+    if text is not None and not re.fullmatch("[\x21-\x7e]+", text):
         raise ValueError("token must have visible ASCII characters alone, and at least one")
-    return Settings(
-        endpoints=clean,
-        token=token,
-        timeout_s=seconds("timeout_s", timeout_s, 0.001, TIMEOUT_S_MAX),
-        attempt_timeout_s=seconds("attempt_timeout_s", attempt_timeout_s, 0.001, TIMEOUT_S_MAX),
-    )
+    return text
+
+
+def binding(argument: str, name: str | None) -> str | None:
+    """Percent-encoded."""
+    return None if name is None else quote(own_name(argument, name), safe="")
+
+
+def timeout_s(value: float) -> float:
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        raise wrong_type("timeout_s", "a number of seconds", value)
+    # NaN is in no range.
+    if not 0.001 <= value <= TIMEOUT_S_MAX:
+        raise ValueError(f"timeout_s must be a number of seconds from 0.001 to {TIMEOUT_S_MAX:g}")
+    return float(value)
 
 
 def _endpoint(text: str) -> str:
@@ -63,13 +72,3 @@ def _endpoint(text: str) -> str:
     if "@" in url.netloc or "?" in text or "#" in text:
         raise ValueError("endpoints must have no user, query or fragment; token is for a secret")
     return f"{url.scheme}://{url.netloc.lower()}{url.path.rstrip('/')}"
-
-
-def seconds(name: str, value: float, least: float, most: float) -> float:
-    """Checks an argument."""
-    if isinstance(value, bool) or not isinstance(value, int | float):
-        raise TypeError(f"{name} must be a number of seconds, not {value.__class__.__name__}")
-    # NaN is in no range.
-    if not least <= value <= most:
-        raise ValueError(f"{name} must be a number of seconds from {least:g} to {most:g}")
-    return float(value)

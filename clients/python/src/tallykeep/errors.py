@@ -1,9 +1,8 @@
 """What a call raises.
 
-Only an :class:`OutageError` says that the cluster failed. Everything else is a mistake of the
-program or of its configuration, and is there until somebody mends it. Code that lets requests
-through in an outage must catch :class:`OutageError` alone: with a wrong address or token no request
-is counted.
+An :class:`OutageError` says that the cluster gave no result. Checks and reservations do not raise
+it: the client's ``fallback`` decides them. Everything else is a mistake of the program or of its
+configuration, and is there until somebody mends it.
 
 An argument of the wrong type is a ``TypeError``, one that is out of bounds a ``ValueError``. Both
 name it, and nothing was sent.
@@ -35,32 +34,26 @@ class TallykeepError(Exception):
         self.code = code
         self.retryable = retryable
 
-    @property
-    def overloaded(self) -> bool:
-        """Whether the cluster has too much to do: trying again at once makes it worse."""
-        return self.code == "overloaded"
-
 
 class OutageError(TallykeepError):
-    """The cluster failed: a :class:`NoAnswerError` or a :class:`ServerError`."""
+    """The cluster gave no result: a :class:`NoAnswerError` or a :class:`ServerError`."""
 
 
 class NoAnswerError(OutageError):
-    """No node could be reached, none answered in time, or an export broke off. Has no status."""
+    """No node could be reached, none answered in time, an export broke off, or too many calls of
+    this program wait (``too_many_calls``). Has no status.
+    """
 
 
 class ServerError(OutageError):
-    """The last answer was a 5xx, like 503 ``no_leader`` or 507 ``insufficient_storage``."""
+    """The last answer was a 5xx, like 503 ``no_leader`` or 507 ``object_full``, or the 429
+    ``token_rate_limited``.
+    """
 
 
 class RequestError(TallykeepError):
-    """The cluster refused the request, and the message says why: an unknown policy, a wrong token
-    (4xx), or a quota that is used up (507 ``object_full``, ``objects_full``,
-    ``reservations_full``).
-
-    Two are ``retryable``: the 429 ``token_rate_limited``, for a token that asked every node too
-    often until the call's time was over; and ``too_many_calls``, without a status, for a call that
-    was not sent because too many others of this program were waiting.
+    """The cluster refused the request with a 4xx, and the message says why: an unknown policy, a
+    wrong token.
     """
 
 

@@ -16,8 +16,8 @@ from typing import Any
 import limits.aio.storage
 import limits.storage
 
-from ._api import REQUESTS_MAX
 from ._async_client import AsyncClient
+from ._checks import REQUESTS_MAX
 from ._client import Client
 from .errors import TallykeepError
 from .results import Decision
@@ -38,7 +38,7 @@ class Storage(limits.storage.Storage):
 
     @property
     def base_exceptions(self) -> type[Exception]:
-        """What the methods raise if the cluster fails."""
+        """What the methods raise. In an outage, the client's ``fallback`` counts instead."""
         return TallykeepError
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
@@ -56,10 +56,9 @@ class Storage(limits.storage.Storage):
     def check(self) -> bool:
         """Whether the cluster decides."""
         try:
-            self.client.check(**_request("check", 1, 0))
+            return self.client.check(**_request("check", 1, 0)).counted
         except TallykeepError:
             return False
-        return True
 
     def reset(self) -> int | None:
         """Not supported, as by other storages: a token for checks cannot list limiters."""
@@ -100,10 +99,9 @@ class AsyncStorage(limits.aio.storage.Storage):
     async def check(self) -> bool:
         """See :class:`Storage`."""
         try:
-            await self.client.check(**_request("check", 1, 0))
+            return (await self.client.check(**_request("check", 1, 0))).counted
         except TallykeepError:
             return False
-        return True
 
     async def reset(self) -> int | None:
         """See :class:`Storage`."""

@@ -15,7 +15,7 @@ from litellm.integrations.custom_logger import CustomLogger
 
 from ._async_client import AsyncClient
 from ._tokens import PASS_THROUGH, Call, bad_request, hides_usage, most_tokens, used_tokens
-from .errors import RequestError, TallykeepError
+from .errors import TallykeepError
 from .results import Limit
 
 __all__ = ["Call", "TokenBudget", "most_tokens", "payer"]
@@ -27,8 +27,6 @@ _logger = logging.getLogger("tallykeep")
 
 # How long after the end of a request the proxy may still report its usage.
 _REPORT_S = 3
-# The highest cost that the cluster accepts.
-_COST_MAX = 2**53 - 1
 # Statuses of calls that somebody has given up on, while the model may have gone on.
 _GIVEN_UP = (408, 499, 504)
 # Calls at whose end LiteLLM runs only the hooks of its log, as for streams.
@@ -110,8 +108,8 @@ class TokenBudget(CustomLogger):
         """Does no I/O.
 
         Args:
-            client: reserves and commits.
-            type: this and ``limits`` as of :meth:`tallykeep.Client.reserve`. All limits count
+            client: reserves and commits. In an outage, its ``fallback`` decides.
+            type: this and ``limits`` as of :meth:`tallykeep.AsyncClient.reserve`. All limits count
                 tokens, except those of ``"concurrency"``.
             limits: see ``type``.
             identifier: says who pays for a call.
@@ -157,7 +155,7 @@ class TokenBudget(CustomLogger):
             litellm.BudgetExceededError: fewer tokens are left. LiteLLM's router does not take it
                 for a failure of the model.
             litellm.BadRequestError: as of :func:`most_tokens` and :func:`payer`.
-            TallykeepError: as of :meth:`tallykeep.Client.reserve`.
+            TallykeepError: as of :meth:`tallykeep.AsyncClient.reserve`.
         """
         log, before = kwargs["litellm_logging_obj"], _latest.get() or {}
         details = log.model_call_details
@@ -239,20 +237,17 @@ class TokenBudget(CustomLogger):
         tokens = self._tokens(call)
         if tokens is None:
             return
-        try:
-            decision, reservation = await self._client.reserve(
-                self._identifier(call),
-                self._type,
-                limits=self._limits,
-                cost=min(tokens, _COST_MAX),
-                ttl_ms=self._ttl_ms,
-                on_expiry="charge",
-            )
-        except RequestError as error:
-            if error.code != "cost_exceeds_limit":
-                raise
+        decision, reservation = await self._client.reserve(
+            self._identifier(call),
+            self._type,
+            limits=self._limits,
+            cost=tokens,
+            ttl_ms=self._ttl_ms,
+            on_expiry="charge",
+        )
+        if reservation is None and decision.retry_after_s is None:
             message = f"the call can use {tokens} tokens, which is more than its whole budget"
-            raise litellm.BudgetExceededError(tokens, 0, message) from error
+            raise litellm.BudgetExceededError(tokens, 0, message)
         if reservation is None:
             message = f"the call can use {tokens} tokens: try again in {decision.retry_after_s} s"
             raise litellm.BudgetExceededError(tokens, decision.remaining, message)

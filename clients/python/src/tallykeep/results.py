@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Any, Literal, TypedDict
 
 Algorithm = Literal["fixed-window", "sliding-window", "token-bucket", "concurrency"]
 Period = Literal["day", "month"]
 OnExpiry = Literal["release", "charge"]
+Fallback = Literal["local", "allow", "refuse"]
 
 
 @dataclass(frozen=True)
@@ -36,15 +37,15 @@ class Limit:
 @dataclass(frozen=True)
 class Check:
     """One of several checks that are counted together. The fields are the arguments of
-    :meth:`Client.check`.
+    :meth:`AsyncClient.check`.
     """
 
-    identifier: str
+    identifier: object
     type: str | None = None
     requests: int | None = None
     window_ms: int | None = None
     limits: Sequence[Limit] | None = None
-    cost: int | Mapping[str, int] = 1
+    cost: float | Mapping[str, float] = 1
 
 
 @dataclass(frozen=True)
@@ -71,7 +72,9 @@ class Decision:
     reset_time_ms: int
     """When all requests are available again, in milliseconds since the Unix epoch."""
     retry_after_s: int | None = None
-    """Whole seconds to wait before the next attempt, at least 1; None if allowed."""
+    """Whole seconds to wait before the next attempt, at least 1. None if the request is allowed, or
+    if it is refused for a cost that no waiting would admit.
+    """
     limits: tuple[LimitDecision, ...] = ()
     """What each limit decided, if the check has several. The other fields are then those of the
     limit with the longest wait, or if the request is allowed, with the fewest requests left.
@@ -85,6 +88,8 @@ class Decision:
     counted. The other fields are then those of the check with the longest wait, or if all are
     allowed, with the fewest requests left.
     """
+    counted: bool = True
+    """False if the cluster gave no decision, and the client's ``fallback`` decided."""
 
 
 @dataclass(frozen=True)
@@ -111,6 +116,20 @@ class Entry:
     """What the client gave as ``id``: never the log's own."""
     members: Mapping[str, Any] = field(default_factory=dict)
     """Further members, in the client's order."""
+
+
+class Filters(TypedDict, total=False):
+    """Which entries a query or an export has. Texts are equal to the whole of the entry's."""
+
+    start_time_ms: int | None
+    """The first time, in milliseconds since the Unix epoch. Both times are inclusive."""
+    end_time_ms: int | None
+    type: str | None
+    action: str | None
+    user_id: str | None
+    ip: str | None
+    order: Literal["desc", "asc"] | None
+    """By default ``"desc"``, newest first."""
 
 
 @dataclass(frozen=True)

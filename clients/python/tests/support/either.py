@@ -9,7 +9,6 @@ from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from tallykeep import AsyncClient, AsyncReservation, Client
-from tallykeep._call import Calls
 
 T = TypeVar("T")
 
@@ -111,10 +110,3 @@ class BlockingClient(Blocking):
 def open_client(kind: str, *args: Any, **kwargs: Any) -> Any:
     """A client of the kind ``"sync"`` or ``"async"``."""
     return (Client if kind == "sync" else BlockingClient)(*args, **kwargs)
-
-
-def calls_of(client: Any) -> Calls:
-    """What decides for a client."""
-    inner = client._asynchronous if isinstance(client, BlockingClient) else client
-    calls: Calls = inner._sessions._calls
-    return calls

@@ -36,6 +36,7 @@ class Reply(BaseHTTPRequestHandler):
     """How a node answers."""
 
     protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
     server: FakeServer
 
     def json(self, status: int, value: object, headers: Mapping[str, str] | None = None) -> None:
@@ -146,7 +147,7 @@ class FakeNode:
 
 def allow(reply: Reply, asked: Asked) -> None:
     """Allows a check, or each of a batch."""
-    if asked.path.endswith("/check/batch"):
+    if "/check/batch" in asked.path:
         reply.json(200, {"results": [{"status": 200, **ALLOWED} for _ in checks(asked)]})
     else:
         reply.json(200, ALLOWED)
@@ -155,7 +156,7 @@ def allow(reply: Reply, asked: Asked) -> None:
 def checks(asked: Asked) -> list[Any]:
     """The checks that a request has."""
     body = json.loads(asked.body)
-    return list(body["checks"]) if asked.path.endswith("/check/batch") else [body]
+    return list(body["checks"]) if "/check/batch" in asked.path else [body]
 
 
 @contextmanager

@@ -1,0 +1,153 @@
+"""What decides if the cluster does not. docs/clients.md has the rules. No I/O."""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any, TypeVar
+
+from . import _loop
+from ._checks import REQUESTS_MAX, Config, Cost, Valid
+from ._counts import Counts, Held, Rule, Take
+from ._quiet_log import QuietLog
+from ._settings import Settings
+from .errors import RequestError
+from .results import Decision, LimitDecision
+
+# Of types, of exceptions, and of unsettled reservations. Beyond it the oldest is forgotten.
+REMEMBERED_MAX = 10_000
+# How the ids of reservations begin that the cluster does not know.
+LOCAL = "local-"
+
+T = TypeVar("T")
+Decided = TypeVar("Decided", Decision, LimitDecision)
+
+
+def clock() -> tuple[int, int]:
+    """Milliseconds of the monotonic clock, and the Unix time at which that was 0."""
+    now_ns = time.monotonic_ns()
+    return now_ns // 10**6, (time.time_ns() - now_ns) // 10**6
+
+
+def hopeless(count: int = 0, *, counted: bool = True) -> Decision:
+    """The refusal of a cost that no waiting helps, for ``count`` checks together or for one."""
+    refusal = Decision(False, 0, sum(clock()), counted=counted)
+    return replace(refusal, results=(refusal,) * count)
+
+
+class Fallback:
+    """The fallback of one client. Threads may share it."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self._policies: dict[str | None, Config] = {}
+        self._exceptions: dict[tuple[str | None, str], Mapping[str, Any]] = {}
+        self._begin_anew()
+        _loop.begin_anew_after_fork(self)
+
+    def _begin_anew(self) -> None:
+        """Has no counts, and a lock that nobody holds."""
+        self._lock = threading.Lock()
+        self._counts = Counts()
+        self._held: dict[str, list[Held]] = {}
+        self._log = QuietLog(logging.getLogger("tallykeep"), "checks without a decision")
+
+    def learn(self, checks: Sequence[Valid], policies: Sequence[Mapping[str, Any]]) -> None:
+        """Remembers the ``policies`` of the answer to these checks."""
+        with self._lock:
+            for check in checks if self._exceptions else ():
+                if check.config is None:
+                    self._exceptions.pop((check.type, check.identifier), None)
+            for one in policies:
+                if one.get("identifier") is None:
+                    _remember(self._policies, one["type"], one["limits"])
+                else:
+                    _remember(self._exceptions, (one["type"], one["identifier"]), one)
+
+    def decide(
+        self, checks: Sequence[Valid], ttl_ms: int | None, reason: Exception
+    ) -> tuple[Decision, str | None]:
+        """Decides checks together; ``results`` has the decision of each. With ``ttl_ms``, what is
+        allowed has the id of a reservation.
+
+        Raises:
+            RequestError: a limit of concurrency needs a reservation.
+        """
+        self._log.add(f"{reason} (the fallback is {self._settings.fallback!r})")
+        with self._lock:
+            now_ms, epoch_ms = clock()
+            takes = [self._takes(check, ttl_ms, now_ms + epoch_ms) for check in checks]
+            flat = [take for each in takes for take in each or ()]
+            if any(take.cost > take.rule.capacity > 0 for take in flat):
+                return hopeless(len(checks), counted=False), None
+            if self._settings.fallback == "local" and None not in takes:
+                limits, held = self._counts.take(flat, now_ms, epoch_ms)
+                rest = iter(limits)
+                decided = [[next(rest) for _ in each or ()] for each in takes]
+                results = [_of_limits(each, now_ms + epoch_ms) for each in decided]
+            elif self._settings.fallback == "allow":
+                results, held = [_of_limits([], now_ms + epoch_ms)] * len(checks), []
+            else:
+                refusal = Decision(False, 0, now_ms + epoch_ms + 1000, 1, counted=False)
+                results, held = [refusal] * len(checks), []
+            decision = replace(_strictest(results), limits=(), results=tuple(results))
+            if ttl_ms is None or not decision.allowed:
+                return decision, None
+            id = LOCAL + os.urandom(16).hex()
+            _remember(self._held, id, held)
+            return decision, id
+
+    def settle(self, id: str, cost: Cost | None) -> None:
+        """Sets what a reservation of the process has cost. None is what was reserved."""
+        with self._lock:
+            for held in self._held.pop(id, ()):
+                rule, reserved = held.take.rule, held.take.cost
+                used = reserved if cost is None else rule.part(cost, reserved)
+                self._counts.settle(held, 0 if rule.is_concurrency else used, clock()[0])
+
+    def reset(self, type: str | None, identifier: str) -> None:
+        """Deletes the counts of an identifier."""
+        with self._lock:
+            self._counts.reset(type, identifier)
+
+    def _takes(self, check: Valid, ttl_ms: int | None, wall_ms: int) -> list[Take] | None:
+        """None if the limits are not known."""
+        config = check.config or self._policy(check, wall_ms)
+        if config is None or check.cost is None:
+            return None
+        rules = [Rule(check.type, limit, ttl_ms or 0) for limit in config]
+        if ttl_ms is None and any(rule.is_concurrency for rule in rules):
+            message = "a limit of concurrency needs a reservation"
+            raise RequestError(message, status=400, code="only_reserved")
+        return [Take(rule, check.identifier, rule.part(check.cost)) for rule in rules]
+
+    def _policy(self, check: Valid, wall_ms: int) -> Config | None:
+        exception = self._exceptions.get((check.type, check.identifier))
+        if exception is not None and wall_ms < (exception.get("expiresTime") or wall_ms + 1):
+            limits: Config = exception["limits"]
+            return limits
+        return self._policies.get(check.type, self._settings.fallback_limits)
+
+
+def _remember(known: dict[T, Any], key: T, value: object) -> None:
+    known[key] = value
+    if len(known) > REMEMBERED_MAX:
+        del known[next(iter(known))]
+
+
+def _of_limits(limits: list[LimitDecision], wall_ms: int) -> Decision:
+    if not limits:
+        return Decision(True, REQUESTS_MAX, wall_ms, counted=False)
+    one, each = _strictest(limits), tuple(limits) if len(limits) > 1 else ()
+    return Decision(
+        one.allowed, one.remaining, one.reset_time_ms, one.retry_after_s, each, counted=False
+    )
+
+
+def _strictest(decisions: list[Decided]) -> Decided:
+    """That with the longest wait, or else with the fewest requests left."""
+    return min(decisions, key=lambda one: (-(one.retry_after_s or 0), one.remaining))

@@ -1,0 +1,278 @@
+"""What happens if no decision arrives. ``test_vectors`` has the arithmetic of the count."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from conftest import Connect, Nodes
+from support.fake import ALLOWED, Asked, Reply, allow, checks
+from support.ports import dead_endpoint
+from support.wait import wait_for
+from tallykeep import (
+    AsyncClient,
+    Check,
+    Limit,
+    OutageError,
+    RequestError,
+    _batches,
+    _counts,
+    _fallback,
+    _session,
+)
+from tallykeep._counts import Counts, Rule, Take
+
+HOUR_MS = 3_600_000
+LIMIT: dict[str, Any] = {"requests": 3, "window_ms": HOUR_MS}
+Fault = Callable[[Reply, Asked], None]
+
+
+def full(reply: Reply, asked: Asked) -> None:
+    """Has no room for any check of a batch."""
+    problem = {"status": 507, "code": "object_full", "detail": "full"}
+    reply.json(200, {"results": [problem for _ in checks(asked)]})
+
+
+FAULTS: dict[str, Fault] = {
+    "silent": lambda reply, _: reply.hang(),
+    "broken": lambda reply, _: reply.drop(),
+    "overloaded": lambda reply, _: reply.problem(503, "overloaded", {"Retry-After": "9"}),
+    "proxy": lambda reply, _: reply.whole(500, b"<h1>oh</h1>"),
+    "token": lambda reply, _: reply.problem(429, "token_rate_limited", {"Retry-After": "9"}),
+    "disk": lambda reply, _: reply.problem(507, "insufficient_storage"),
+    "quota": full,
+}
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """The time of the fallback in milliseconds, for the test to set."""
+    now_ms = [0]
+    monkeypatch.setattr(_fallback, "clock", lambda: (now_ms[0], 0))
+    return now_ms
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_the_cause_makes_no_difference(connect: Connect, nodes: Nodes, fault: str) -> None:
+    (node,) = nodes(FAULTS[fault])
+    client = connect([node.endpoint], timeout_s=0.1)
+    decisions = [client.check("a", **LIMIT) for _ in range(5)]
+    assert [one.allowed for one in decisions] == [True] * 3 + [False] * 2
+    assert not any(one.counted for one in decisions)
+
+
+@pytest.mark.parametrize(("fallback", "passed"), [("local", 3), ("allow", 12), ("refuse", 0)])
+def test_all_calls_share_the_fallback(connect: Connect, fallback: str, passed: int) -> None:
+    client, one = connect([dead_endpoint()], fallback=fallback), Check("a", None, 3, HOUR_MS)
+    decisions = []
+    for _ in range(3):
+        decisions += [client.check("a", **LIMIT, idempotency_key="k"), client.check_all([one])]
+        for decision, reservation in (client.reserve("a", **LIMIT), client.reserve_all([one])):
+            assert (reservation is not None) == decision.allowed
+            decisions.append(decision)
+    assert sum(one.allowed for one in decisions) == passed
+    assert [(one.counted, len(one.results)) for one in decisions] == [(False, 0), (False, 1)] * 6
+
+
+@pytest.mark.parametrize("fallback", ["local", "allow", "refuse"])
+def test_a_mistake_is_an_error_also_after_an_outage(
+    connect: Connect, nodes: Nodes, fallback: str
+) -> None:
+    (node,) = nodes(FAULTS["overloaded"])
+    client = connect([node.endpoint], fallback=fallback)
+    assert not client.check("a", **LIMIT).counted
+    with pytest.raises(RequestError, match="needs a reservation"):
+        client.check("a", limits=[Limit(1, algorithm="concurrency")])
+    node.answer = lambda reply, _: reply.problem(401, "unauthenticated")
+
+    def code() -> str | None:
+        try:
+            client.check("a", **LIMIT)
+        except RequestError as error:
+            return error.code
+        return None
+
+    assert wait_for("the mistake is raised", code) == "unauthenticated"
+
+
+def test_in_a_known_outage_only_one_probe_is_sent_and_its_decision_ends_it(
+    connect: Connect,
+    nodes: Nodes,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    monkeypatch.setattr(_session, "OUTAGE_S", 600)
+    free = threading.Event()
+
+    def slow(reply: Reply, asked: Asked) -> None:
+        free.wait(60)
+        allow(reply, asked)
+
+    (node,) = nodes(lambda reply, _: reply.problem(503, "no_leader", {"Retry-After": "600"}))
+    client = connect([node.endpoint], timeout_s=60)
+    assert not client.check("a", **LIMIT).counted
+    node.answer = slow
+    assert not any(client.check("a", **LIMIT).counted for _ in range(50))
+    wait_for("the probe arrives", lambda: len(node.requests) > 1)
+    assert [[one.get("cost") for one in checks(asked)] for asked in node.requests] == [[None], [0]]
+    free.set()
+    wait_for("the outage ends", lambda: client.check("a", **LIMIT).counted)
+    line = caplog.records[0].getMessage()
+    assert line.startswith("checks without a decision: 1: tallykeep at http")
+    assert len(caplog.records) < 10
+
+
+def test_a_task_that_checks_in_a_loop_sees_the_end_of_an_outage(nodes: Nodes) -> None:
+    (node,) = nodes(FAULTS["overloaded"])
+
+    async def run() -> None:
+        async with AsyncClient([node.endpoint]) as client:
+            assert not (await client.check("a", **LIMIT)).counted
+            node.answer, end_s = allow, time.monotonic() + 60
+            while not (await client.check("a", **LIMIT)).counted:
+                assert time.monotonic() < end_s
+
+    asyncio.run(run())
+
+
+def test_a_full_quota_leaves_known_identifiers_to_the_cluster(
+    connect: Connect, nodes: Nodes
+) -> None:
+    (node,) = nodes(lambda reply, asked: (full if b"new" in asked.body else allow)(reply, asked))
+    client = connect([node.endpoint])
+    assert [client.check(name, **LIMIT).counted for name in ("new", "old")] == [False, True]
+
+
+def test_the_count_outlives_event_loops() -> None:
+    client = AsyncClient([dead_endpoint()])
+    assert sum(asyncio.run(client.check("a", **LIMIT)).allowed for _ in range(5)) == 3
+
+
+def test_calls_beyond_the_queue_and_calls_of_a_stalled_program_get_one_limit(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_batches, "WAITING_MAX", 2)
+    (node,) = nodes(allow)
+
+    async def run(timeout_s: float, stall_s: float) -> Counter[tuple[bool, bool]]:
+        async with AsyncClient([node.endpoint], timeout_s=timeout_s) as client:
+            calls = [asyncio.create_task(client.check("a", **LIMIT)) for _ in range(2_500)]
+            await asyncio.sleep(0)
+            time.sleep(stall_s)  # noqa: ASYNC251
+            return Counter((one.counted, one.allowed) for one in await asyncio.gather(*calls))
+
+    assert asyncio.run(run(60, 0)) == {(True, True): 2_000, (False, True): 3, (False, False): 497}
+    assert asyncio.run(run(0.1, 0.2)) == {(False, True): 3, (False, False): 2_497}
+
+
+def test_policies_and_exceptions_are_remembered(
+    connect: Connect, nodes: Nodes, clock: list[int]
+) -> None:
+    def limits(requests: int) -> list[dict[str, Any]]:
+        return [{"requests": requests, "windowMs": HOUR_MS, "burst": None, "name": None}]
+
+    exceptions: dict[str, dict[str, Any]] = {
+        "vip": {"limits": limits(4)},
+        "free": {"limits": []},
+        "blocked": {"limits": limits(0), "expiresTime": 1_000},
+        "former": {"limits": limits(0)},
+    }
+
+    def decide(reply: Reply, asked: Asked) -> None:
+        name = checks(asked)[0]["identifier"]
+        policies = [{"type": "login", "limits": limits(2)}]
+        if name in exceptions:
+            policies.append({"type": "login", "identifier": name, **exceptions[name]})
+        reply.json(200, {"results": [{"status": 200, **ALLOWED}], "policies": policies})
+
+    def passed(client: Any, name: str, type: str = "login") -> int:
+        return sum(client.check(name, type).allowed for _ in range(9))
+
+    (node,) = nodes(decide)
+    client = connect([node.endpoint])
+    for name in exceptions:
+        client.check(name, "login")
+    del exceptions["former"]
+    client.check("former", "login")
+    node.answer = FAULTS["overloaded"]
+    names = ("new", "vip", "free", "blocked", "former")
+    assert [passed(client, name) for name in names] == [2, 4, 9, 0, 2]
+    clock[0] = 1_000
+    assert passed(client, "blocked") == 2
+    assert passed(client, "a", "unknown") == 0
+    assert passed(connect([node.endpoint], fallback_limit=Limit(5, HOUR_MS)), "a", "unknown") == 5
+
+
+def test_checks_together_are_all_counted_or_none(connect: Connect) -> None:
+    client = connect([dead_endpoint()])
+    user, organisation = Check("a", "user", 1, HOUR_MS), Check("a", "organisation", 9, HOUR_MS)
+    assert not client.check_all([user, user]).allowed
+    decisions = [client.check_all([user, organisation]) for _ in range(2)]
+    assert [one.allowed for one in decisions] == [True, False]
+    assert [[each.remaining for each in one.results] for one in decisions] == [[0, 8], [0, 8]]
+
+
+@pytest.mark.parametrize("algorithm", ["fixed-window", "token-bucket"])
+def test_settling_and_resetting_correct_the_count(
+    connect: Connect, clock: list[int], algorithm: Any
+) -> None:
+    client = connect([dead_endpoint()], timeout_s=60)
+    tokens = Limit(10, 10_000, algorithm, name="tokens")
+
+    def reserve(cost: int) -> Any:
+        limits = [tokens, Limit(1, algorithm="concurrency")]
+        return client.reserve("a", limits=limits, cost={"tokens": cost})[1]
+
+    def remaining() -> Any:
+        return client.check("a", limits=[tokens], cost=0).remaining
+
+    reservation = reserve(6)
+    assert (remaining(), reserve(1)) == (4, None)
+    reservation.extend(1_000)
+    for _ in range(2):
+        client.reservation(reservation.id).commit({"tokens": 2})
+        assert remaining() == 8
+    reserve(5).release()
+    assert remaining() == 8
+    reserve(1).commit(5)
+    assert remaining() == 3
+    with pytest.raises(OutageError):
+        client.reset("a")
+    assert remaining() == 10
+
+
+def test_a_later_window_gets_nothing_back(connect: Connect, clock: list[int]) -> None:
+    client = connect([dead_endpoint()])
+    _, reservation = client.reserve("a", **LIMIT, cost=3)
+    clock[0] = HOUR_MS
+    assert client.check("a", **LIMIT, cost=3).allowed
+    reservation.release()
+    assert not client.check("a", **LIMIT).allowed
+
+
+def test_a_flood_of_identifiers_takes_bounded_memory_and_frees_no_count(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    for name, value in (("OWN_MAX", 100), ("SHARED_PER_LIMIT", 16), ("SHARED_MAX", 40)):
+        monkeypatch.setattr(_counts, name, value)
+    counts = Counts()
+
+    def passed(identifier: str, type: str, window_ms: int, now_ms: int, tries: int = 5) -> int:
+        take = Take(Rule(type, {"requests": 3, "windowMs": window_ms}, 0), identifier, 1)
+        return sum(counts.take([take], now_ms, 0)[0][0].allowed for _ in range(tries))
+
+    assert passed("early", "login", HOUR_MS, 0) == 3
+    assert sum(passed(str(index), "short", 5_000, 0, 1) for index in range(2_000)) == 99 + 16 * 3
+    assert passed("late", "login", HOUR_MS, 0) == 3
+    # Each limit has its own shared counts, until there are too many of those too.
+    assert sum(passed("a", str(index), 5_000, 0, 1) for index in range(100)) == 40 - 17
+    assert sum(len(table) for table in counts._tables.values()) == 100 + 40
+    # There is room again, and nobody begins from zero.
+    assert [passed(name, "login", HOUR_MS, 5_000) for name in ("early", "late")] == [0, 0]
+    assert sum(passed(str(index), "short", 5_000, 5_000) for index in range(90)) == 270
