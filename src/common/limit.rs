@@ -30,7 +30,8 @@ pub struct Limit {
     #[serde(deserialize_with = "Requests::number")]
     #[schemars(with = "Requests")]
     pub requests: u64,
-    /// Length of the window, in ms. Required, except for a `period` or `concurrency`, which have none.
+    /// Length of the window, in ms. Required, except for a `period` or `concurrency`, which have none. If it is
+    /// missing, `window` is read instead, also in ms.
     #[serde(default, with = "or_zero")]
     #[schemars(with = "Option<WindowMs>")]
     pub window_ms: u64,
@@ -41,7 +42,7 @@ pub struct Limit {
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     pub time_zone: Option<TimeZone>,
-    /// How requests are counted.
+    /// How requests are counted; by default `fixed-window`.
     #[serde(default)]
     pub algorithm: Algorithm,
     /// Requests that a `token-bucket` admits at once; by default `requests`.
@@ -415,14 +416,20 @@ struct Members<A> {
     map: A,
     /// The first unknown member, or a misspelt one.
     unknown: Option<String>,
+    /// The guide's `RATE_LIMITS` have this member instead of `windowMs`.
+    window: Option<serde_json::Value>,
 }
 
 impl<'de, A: MapAccess<'de>> Members<A> {
     const OPTIONAL: [&'static str; 5] = ["period", "timeZone", "algorithm", "burst", "name"];
 
     fn read(map: A) -> Result<Limit, A::Error> {
-        let mut members = Self { map, unknown: None };
-        let limit = Limit::deserialize(MapAccessDeserializer::new(&mut members))?;
+        let mut members = Self { map, unknown: None, window: None };
+        let mut limit = Limit::deserialize(MapAccessDeserializer::new(&mut members))?;
+        if let Some(window) = members.window.filter(|_| limit.window_ms == 0) {
+            let wrong = |error| A::Error::custom(format!("window: {error}"));
+            limit.window_ms = WindowMs::option(window).map_err(wrong)?.unwrap_or(0);
+        }
         let Some(unknown) =
             members.unknown.filter(|one| !limit.is_plain() || Self::is_misspelt(one))
         else {
@@ -450,7 +457,16 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Members<A> {
         &mut self,
         seed: K,
     ) -> Result<Option<K::Value>, A::Error> {
-        let Some(key) = self.map.next_key::<String>()? else { return Ok(None) };
+        let key = loop {
+            match self.map.next_key::<String>()? {
+                None => return Ok(None),
+                Some(key) if key != "window" => break key,
+                Some(_) if self.window.is_some() => {
+                    return Err(A::Error::duplicate_field("window"));
+                }
+                Some(_) => self.window = Some(self.map.next_value()?),
+            }
+        };
         let value = seed.deserialize(key.as_str().into_deserializer()).map(Some);
         if !["requests", "windowMs"].iter().chain(&Self::OPTIONAL).any(|field| *field == key) {
             let key: String = key.chars().take(LIMIT_NAME_BYTES_MAX).collect();
@@ -577,8 +593,13 @@ mod tests {
         let one = Limit::new(1, 5);
         let named = |name: &str| Limit { name: Some(name.to_owned()), ..one.clone() };
         assert_eq!(read(r#"{"requests":1,"windowMs":5}"#), Ok(one.clone().into()));
-        let further = r#"{"requests":1,"windowMs":5,"window":5,"message":"slow down"}"#;
+        let further = r#"{"requests":1,"windowMs":5,"window":"1m","message":"slow down"}"#;
         assert_eq!(read(further), Ok(one.clone().into()), "the guide ignores them");
+        for guides in
+            [r#"{"requests":1,"window":5}"#, r#"[{"window":5,"windowMs":null,"requests":1}]"#]
+        {
+            assert_eq!(read(guides), Ok(one.clone().into()));
+        }
         assert!(read(r#"[{"requests":1,"windowMs":5},{"requests":2,"windowMs":6}]"#).is_ok());
         let both = r#"[{"requests":1,"windowMs":5},{"requests":1,"windowMs":5,"name":"day"}]"#;
         assert_eq!(*read(both).unwrap(), [one.clone(), named("day")]);
@@ -590,6 +611,10 @@ mod tests {
         let long = format!(r#"{{"requests":1,"windowMs":5,"name":"{}"}}"#, "x".repeat(65));
         for (text, part) in [
             ("[]", "expected 1 to 8 limits"),
+            (r#"{"requests":1,"window":"1m"}"#, "window: invalid type"),
+            (r#"{"requests":1,"window":0}"#, "window: invalid value"),
+            (r#"{"requests":1,"window":5,"window":6}"#, "duplicate field"),
+            (r#"{"requests":1,"window":5,"period":"day"}"#, "a limit with a period has none"),
             ("7", "expected a limit, or an array of 1 to 8 limits"),
             ("[[1,5]]", "invalid type: sequence, expected a limit"),
             (r#"[{"requests":1,"windowMs":5},{"requests":2,"windowMs":5}]"#, "need names"),
