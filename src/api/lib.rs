@@ -76,7 +76,7 @@ pub struct Health {
 
 /// The results of a batch, in the order of its items.
 #[derive(Debug, Serialize, JsonSchema)]
-#[schemars(rename = "{T}s")]
+#[schemars(inline)]
 pub struct Results<T> {
     /// One result for each item.
     pub results: Vec<T>,

@@ -37,6 +37,8 @@ pub struct Binding {
 
 /// A page of a binding's objects, ordered by id.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+// Generated Java clients import `java.util.Objects`.
+#[schemars(rename = "ObjectPage")]
 pub struct Objects {
     /// The objects. A page may be short or empty although there are more pages.
     pub objects: Vec<Object>,
@@ -49,6 +51,7 @@ pub struct Objects {
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"binding": "RATE_LIMITER", "class": "RateLimiter", "name": "wix:192.168.1.1",
     "id": EXAMPLE_ID, "keys": 1, "bytes": 75, "alarmTime": 1_795_442_144_218_u64, "bytesMax": 134_217_728}))]
+#[schemars(rename = "ObjectSummary")]
 pub struct Object {
     /// The object's binding.
     pub binding: String,

@@ -18,6 +18,8 @@ pub type RequestsPerSecond = Integer<1, { TOKEN_REQUESTS_PER_SECOND_MAX as u64 }
 /// A new API token.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+// In a generated Go client, `NewToken` is the constructor of `Token`.
+#[schemars(rename = "TokenRequest")]
 #[schemars(deny_unknown_fields, example = json!({"name": "checkout", "scopes": ["check"]}))]
 pub struct NewToken {
     /// The token's name, for people.

@@ -195,10 +195,11 @@ impl JsonSchema for Name {
     }
 
     /// JSON Schema counts characters, [`Name::check`] counts bytes. So the schema allows some texts that are refused.
+    /// It also allows the control characters beyond ASCII: PHP, Ruby and Go have no common way to write them in a pattern.
     fn json_schema(_: &mut SchemaGenerator) -> Schema {
         json_schema!({
             "type": "string", "minLength": 1, "maxLength": NAME_BYTES_MAX,
-            "pattern": r"^[^\u0000-\u001f\u007f-\u009f]*$",
+            "pattern": r"^[^\x00-\x1f\x7f]*$",
         })
     }
 }

@@ -516,6 +516,9 @@ impl JsonSchema for Limits {
 
     fn json_schema(generator: &mut SchemaGenerator) -> Schema {
         let limit = generator.subschema_for::<Limit>();
+        if generator.contract().is_serialize() {
+            return json_schema!({"type": "array", "items": limit});
+        }
         json_schema!({"anyOf": [
             limit,
             {"type": "array", "minItems": 1, "maxItems": CHECK_LIMITS_MAX, "items": limit},

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import Any
+from urllib.parse import unquote
 
 import schemathesis
 
@@ -105,6 +107,11 @@ def _is_beyond_schemas(problem: dict[str, Any], case: Any) -> bool:
         return True
     if any(text in detail for text in BEYOND_SCHEMAS_TEXTS):
         return True
+    if "control characters" in detail:
+        # No pattern excludes U+0080 to U+009F in every language.
+        keys = [key for value in sent if isinstance(value, dict) for key in value]
+        texts = [*sent, *keys, unquote(case.formatted_path)]
+        return any(isinstance(text, str) and re.search("[\x80-\x9f]", text) for text in texts)
     if "bytes" in detail:
         # JSON Schema counts characters.
         return any(isinstance(value, str) and not value.isascii() for value in sent)
@@ -132,6 +139,9 @@ def a_bad_item_is_told_in_its_place(ctx: Any, response: Any, case: Any) -> None:
         return
     if not response.request.headers.get("Content-Type", "").startswith("application/json"):
         # That is what was not as described, and any content type is taken.
+        return
+    if any(value in ([], {}, None) for value in (case.query or {}).values()):
+        # Such a parameter is not as described, but it is not sent either.
         return
     answer = response.json()
     # An array, or an entry on each line, is logged as a whole: docs/sources.md.

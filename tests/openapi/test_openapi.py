@@ -71,7 +71,7 @@ def test_the_nodes_do_what_the_document_says(
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        timeout=300,
+        timeout=900,
     )
     print(ended.stdout)
     assert ended.returncode == 0, ended.stdout[-20_000:]

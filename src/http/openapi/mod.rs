@@ -8,6 +8,7 @@ mod codes;
 mod names;
 pub(super) mod operation;
 pub(super) mod operations;
+mod portable;
 #[cfg(test)]
 mod tests;
 
@@ -16,6 +17,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::Response;
+use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
 use common::limits::{IDEMPOTENCY_KEY_BYTES_MAX, IDEMPOTENCY_TTL_S_MAX, OBJECT_NAME_BYTES_MAX};
@@ -35,7 +37,8 @@ const INTRODUCTION: &str = "Exact rate limits and an audit log on machines of yo
     changed nothing, and nor has a 5xx but for `unknown_outcome` and `internal`. A method that a route \
     does not take is answered 405 `method_not_allowed`. Every answer has an `X-Request-Id`: the request's own if \
     it has one of 1 to 128 visible characters of ASCII, a new one otherwise. JSON Schema counts a string's characters where \
-    the server counts its bytes in UTF-8, and takes `1.0` for an integer, which the server does not.";
+    the server counts its bytes in UTF-8, and takes `1.0` for an integer, which the server does not. Where a pattern \
+    excludes the control characters of ASCII, the server also refuses U+0080 to U+009F.";
 
 const TOKEN: &str = "An API token, `tk_…`, made by `POST /admin/tokens` or an operator's. Needed where the nodes' \
     configuration has `[auth]`. What stands beside it at each operation are the scopes of which the token \
@@ -50,19 +53,21 @@ pub(super) async fn serve(State(api): State<Arc<Api>>, headers: HeaderMap) -> Re
 pub(super) fn describe(bindings: &Bindings, needs_tokens: bool) -> Tagged {
     let names = Names::of(bindings);
     let mut schemas = Schemas::new();
-    let mut paths = json!({});
+    let (mut paths, mut bodies) = (json!({}), Map::new());
     for route in ROUTES.iter() {
         let Some(doc) = &route.doc else { continue };
         for (path, by) in route.paths() {
             let mut operation = operation(route, doc, by, Operation::new(&names, &mut schemas));
             secure(&mut operation, route.access, needs_tokens);
+            bodies.extend(portable::name_body(&mut operation, doc.id));
             paths[path][route.method.as_str().to_ascii_lowercase()] = operation;
         }
     }
     let mut schemas = schemas.into_json();
-    let problem = schemars::schema_for!(api::Problem);
+    schemas.append(&mut bodies);
+    let problem = api::Problem::json_schema(&mut SchemaGenerator::default());
     schemas.insert("Problem".to_owned(), problem.to_value());
-    let document = json!({
+    let mut document = json!({
         "openapi": "3.1.0",
         "info": {
             "title": "tallykeep",
@@ -84,6 +89,7 @@ pub(super) fn describe(bindings: &Bindings, needs_tokens: bool) -> Tagged {
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer", "description": TOKEN}},
         },
     });
+    portable::rewrite(&mut document);
     Tagged::new(document.to_string().into_bytes(), "application/json")
 }
 
@@ -256,10 +262,11 @@ fn problem(status: u16) -> Value {
         "description": format!("{title}\n\n{}", meanings.join("\n")),
         "headers": Map::from_iter(headers),
         "content": {"application/problem+json": {
-            "schema": {"allOf": [
-                {"$ref": "#/components/schemas/Problem"},
-                {"properties": {"status": {"const": status}, "code": {"enum": words}}},
-            ]},
+            // With `allOf`, generators would make a type for each status.
+            "schema": {
+                "$ref": "#/components/schemas/Problem",
+                "dependentSchemas": {"code": {"properties": {"status": {"const": status}, "code": {"enum": words}}}},
+            },
             "example": {
                 "type": "about:blank", "title": title, "status": status,
                 "detail": codes[0].meaning.replace('`', ""), "code": words[0], "error": title,

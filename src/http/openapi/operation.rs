@@ -93,7 +93,7 @@ impl<'a> Operation<'a> {
 
     pub(super) fn answers_as<T: JsonSchema>(mut self, status: u16) -> Self {
         let schema = self.schemas.given.subschema_for::<T>();
-        let description = &self.schemas.given.definitions()[&*T::schema_name()]["description"];
+        let description = T::json_schema(&mut self.schemas.given).remove("description");
         self.json["responses"][status.to_string()] = json!({"description": description, "content": {"application/json": {"schema": schema}}});
         self
     }
@@ -164,10 +164,11 @@ impl Schemas {
     }
 }
 
-/// Forbids fields that are not described, because an answer has none.
+/// Forbids fields that are not described, because an answer has none. With `additionalProperties`, generated clients
+/// would fail on the answers of a later version.
 fn close(schema: &mut Schema) {
     if schema.get("properties").is_some() && schema.get("additionalProperties").is_none() {
-        schema.insert("additionalProperties".to_owned(), false.into());
+        schema.insert("unevaluatedProperties".to_owned(), false.into());
     }
     transform_subschemas(&mut close, schema);
 }

@@ -130,6 +130,27 @@ async fn every_reference_leads_somewhere() {
     assert!(references > 50);
 }
 
+/// Each of these breaks a generated client. `scripts/test-generated.sh` tries only those for Go and Java.
+#[tokio::test]
+async fn generators_of_clients_can_read_every_schema() {
+    let document = document().await;
+    let schemas = document["components"]["schemas"].as_object().unwrap();
+    for name in schemas.keys() {
+        assert!(!name.starts_with("New") && !name.ends_with(char::is_numeric), "{name}");
+    }
+    walk(&document, &mut |schema| {
+        let types =
+            schema["type"].as_array().map_or(std::slice::from_ref(&schema["type"]), |all| all);
+        assert!(!types.contains(&"integer".into()) || schema["format"] == "int64", "{schema}");
+        assert!(schema.get("$ref").and(schema.get("default")).is_none(), "{schema}");
+        assert!(schema.get("oneOf").or(schema.get("allOf")).is_none(), "{schema}");
+        let variants = schema["anyOf"].as_array();
+        assert!(variants.is_none_or(|all| all.len() == 2 && all[1]["type"] == "null"), "{schema}");
+        let pattern = schema["pattern"].as_str().unwrap_or_default();
+        assert!([r"\u", r"\p", r"\x8", r"\x9"].iter().all(|it| !pattern.contains(it)), "{pattern}");
+    });
+}
+
 /// The first example of an operation's request body.
 fn example<'a>(document: &'a Value, operation: &'a Value) -> &'a Value {
     let schema = &operation["requestBody"]["content"]["application/json"]["schema"];
