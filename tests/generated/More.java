@@ -1,0 +1,58 @@
+import java.util.*;
+import tallykeep.*;
+import tallykeep.api.*;
+import tallykeep.model.*;
+
+/** Calls whose bodies have several forms, and some of each other kind. more.go prints the same. */
+public class More {
+  static Check check(String type, Object cost) {
+    return new Check().identifier("carol").type(type).cost(cost);
+  }
+
+  static void print(Object... values) {
+    System.out.println(String.join(" ", Arrays.stream(values).map(it -> Objects.toString(it, "-")).toArray(String[]::new)));
+  }
+
+  public static void main(String[] args) throws Exception {
+    var client = new ApiClient();
+    client.updateBaseUri(System.getenv("TALLYKEEP_ENDPOINT"));
+    client.setRequestInterceptor(it -> it.header("Authorization", "Bearer " + System.getenv("TALLYKEEP_TOKEN")));
+    var limits = new RateLimitsApi(client);
+    var audit = new AuditLogApi(client);
+    var admin = new OperatorsApi(client);
+
+    var tokens = new Limit().requests(5_000_000_000L).windowMs(34_000_000_000L).name("tokens").algorithm(Algorithm.TOKEN_BUCKET);
+    admin.putPolicy("llm", new PutPolicyRequest().limits(tokens), null, null, null, null);
+    var stored = admin.policy("llm", null).getLimits().get(0);
+    print("policy", stored.getName(), stored.getRequests(), stored.getAlgorithm());
+    admin.putException("llm", "dave", new PutExceptionRequest().limits(tokens.requests(7L)), null, null, null, null);
+    print("exception", admin.exceptions("llm", null).getExceptions().get(0).getLimits().get(0).getRequests());
+
+    var free = limits.check(check("llm", 0), null, null);
+    print("cost 0", free.getAllowed(), free.getRemaining());
+    var reserved = limits.reserve(new ReserveRequest().checks(List.of(check("llm", Map.of("tokens", 4_000_000_000L)))), null, null);
+    print("reserved", reserved.getState(), reserved.getRemaining());
+    print("committed", limits.commit(UUID.fromString(reserved.getReservation()), null, new CommitRequest().cost(3)).getState());
+
+    var together = limits.checkBatch(new CheckBatch().checks(List.of(check("llm", 1), check("api", null))).atomic(true), null, null);
+    print("atomic", together.getAllowed(), together.getResults().size());
+    for (var result : limits.checkBatch(new CheckBatch().checks(List.of(check("api", 2), check("unknown", null))), null, null).getResults()) {
+      print("item", result.getStatus(), result.getCode());
+    }
+    try {
+      limits.check(check("unknown", null), null, null);
+    } catch (ApiException failure) {
+      print("error", client.getObjectMapper().readValue(failure.getResponseBody(), Problem.class).getCode());
+    }
+
+    var entries = List.of(new LogEntry().type("t").action("a"), new LogEntry().type("t"));
+    for (var result : audit.logBatch(new LogBatch().entries(entries), null, null).getResults()) {
+      print("log", result.getStatus(), result.getCode());
+    }
+    print("query", audit.query(new Query().userId("alice"), null).getEntries().get(0).getUserId());
+
+    print("object", admin.objects("RATE_LIMITER", "llm:", null, null).getObjects().get(0).getName());
+    print("cluster", admin.cluster().getNodes().get(0).getRole());
+    print("token", admin.createToken(new TokenRequest().name("more").addScopesItem(TokenRequest.ScopesEnum.CHECK), null).getScopes().get(0));
+  }
+}

@@ -1,0 +1,75 @@
+// Calls whose bodies have several forms, and some of each other kind. More.java prints the same.
+package main
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"log"
+	"net/http"
+	"os"
+
+	tk "example/tallykeep"
+)
+
+func must[T any](answer T, _ *http.Response, err error) T {
+	if failure, ok := err.(*tk.GenericOpenAPIError); ok {
+		log.Panic(err, string(failure.Body()))
+	} else if err != nil {
+		log.Panic(err)
+	}
+	return answer
+}
+
+func check(kind string, cost any) tk.Check {
+	check := tk.Check{Identifier: "carol", Cost: cost}
+	check.SetType(kind)
+	return check
+}
+
+func main() {
+	config := tk.NewConfiguration()
+	config.Servers = tk.ServerConfigurations{{URL: os.Getenv("TALLYKEEP_ENDPOINT")}}
+	client := tk.NewAPIClient(config)
+	limits, audit, admin := client.RateLimitsAPI, client.AuditLogAPI, client.OperatorsAPI
+	ctx := context.WithValue(context.Background(), tk.ContextAccessToken, os.Getenv("TALLYKEEP_TOKEN"))
+
+	tokens := tk.Limit{Requests: 5_000_000_000, Algorithm: tk.TOKEN_BUCKET.Ptr()}
+	tokens.SetWindowMs(34_000_000_000)
+	tokens.SetName("tokens")
+	must(admin.PutPolicy(ctx, "llm").PutPolicyRequest(tk.PutPolicyRequest{Limits: tokens}).Execute())
+	stored := must(admin.Policy(ctx, "llm").Execute()).Limits[0]
+	fmt.Println("policy", stored.GetName(), stored.Requests, stored.GetAlgorithm())
+	tokens.Requests = 7
+	must(admin.PutException(ctx, "llm", "dave").PutExceptionRequest(tk.PutExceptionRequest{Limits: tokens}).Execute())
+	fmt.Println("exception", must(admin.Exceptions(ctx, "llm").Execute()).Exceptions[0].Limits[0].Requests)
+
+	free := must(limits.Check(ctx).Check(check("llm", 0)).Execute())
+	fmt.Println("cost 0", free.Allowed, free.Remaining)
+	reserve := tk.ReserveRequest{Checks: []tk.Check{check("llm", map[string]int64{"tokens": 4_000_000_000})}}
+	reserved := must(limits.Reserve(ctx).ReserveRequest(reserve).Execute())
+	fmt.Println("reserved", reserved.GetState(), reserved.Remaining)
+	commit := limits.Commit(ctx, reserved.GetReservation()).CommitRequest(tk.CommitRequest{Cost: 3})
+	fmt.Println("committed", must(commit.Execute()).State)
+
+	atomic := tk.CheckBatch{Checks: []tk.Check{check("llm", 1), check("api", nil)}, Atomic: tk.PtrBool(true)}
+	together := must(limits.CheckBatch(ctx).CheckBatch(atomic).Execute())
+	fmt.Println("atomic", together.GetAllowed(), len(together.Results))
+	each := tk.CheckBatch{Checks: []tk.Check{check("api", 2), check("unknown", nil)}}
+	for _, result := range must(limits.CheckBatch(ctx).CheckBatch(each).Execute()).Results {
+		fmt.Println("item", result.Status, cmp.Or(result.GetCode(), "-"))
+	}
+	_, _, err := limits.Check(ctx).Check(check("unknown", nil)).Execute()
+	fmt.Println("error", err.(*tk.GenericOpenAPIError).Model().(tk.Problem).Code)
+
+	entries := tk.LogBatch{Entries: []tk.LogEntry{{Type: "t", Action: "a"}, {Type: "t"}}}
+	for _, result := range must(audit.LogBatch(ctx).LogBatch(entries).Execute()).Results {
+		fmt.Println("log", result.Status, cmp.Or(result.GetCode(), "-"))
+	}
+	fmt.Println("query", must(audit.Query(ctx).Query(tk.Query{UserId: "alice"}).Execute()).Entries[0].GetUserId())
+
+	fmt.Println("object", must(admin.Objects(ctx).Binding("RATE_LIMITER").Prefix("llm:").Execute()).Objects[0].GetName())
+	fmt.Println("cluster", must(admin.Cluster(ctx).Execute()).Nodes[0].Role)
+	token := tk.TokenRequest{Name: "more", Scopes: []string{"check"}}
+	fmt.Println("token", must(admin.CreateToken(ctx).TokenRequest(token).Execute()).Scopes[0])
+}

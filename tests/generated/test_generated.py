@@ -1,0 +1,141 @@
+"""Clients that openapi-generator makes from `/openapi.json` compile, and work with a real node."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from importlib.resources import files
+from pathlib import Path
+from typing import Any
+from urllib.request import ProxyHandler, Request, build_opener
+
+import pytest
+from support.cluster import BINARY, running_cluster
+
+HERE = Path(__file__).parent
+PAGE = (HERE.parents[1] / "docs/generated-clients.md").read_text()
+GENERATOR = str(files("openapi_generator_cli") / "openapi-generator.jar")
+# These programs end before a better compiler would pay off.
+QUICK_JVM = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
+CODE_ONLY = ["--global-property", "apiDocs=false,modelDocs=false,modelTests=false"]
+
+
+def run(*command: str | Path, cwd: Path, **environment: str) -> str:
+    """The output of a command that must succeed."""
+    environment = os.environ | environment
+    ended = subprocess.run(
+        command, cwd=cwd, env=environment, capture_output=True, text=True, timeout=900
+    )
+    assert ended.returncode == 0, ended.stdout[-5000:] + ended.stderr[-5000:]
+    return ended.stdout
+
+
+def block(language: str) -> str:
+    """The page's only block of code in this language."""
+    [text] = re.findall(rf"^```{language}\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE)
+    return str(text)
+
+
+def generate(language: str, folder: Path) -> None:
+    """Runs the page's command. Documentation and tests would only take time."""
+    [words] = re.findall(rf"^openapi-generator-cli (.* -g {language} .*)", PAGE, re.MULTILINE)
+    run("java", *QUICK_JVM, "-jar", GENERATOR, *shlex.split(words), *CODE_ONLY, cwd=folder)
+
+
+def build_go(folder: Path) -> list[list[str]]:
+    """The commands that start the page's program, and `more.go`."""
+    (folder / "main.go").write_text(block("go"))
+    run("go", "mod", "init", "example", cwd=folder)
+    for program, source in ("main", folder / "main.go"), ("more", HERE / "more.go"):
+        run("go", "build", "-o", program, source, cwd=folder, CGO_ENABLED="0")
+    return [["./main"], ["./more"]]
+
+
+def build_java(folder: Path) -> list[list[str]]:
+    """The commands that start the page's program, and `More.java`."""
+    (folder / "Main.java").write_text(block("java"))
+    # The generator's jar has all that its clients need, except for this marker.
+    (folder / "Generated.java").write_text(
+        "package javax.annotation;"
+        "public @interface Generated { String value(); String date(); String comments(); }"
+    )
+    client = (folder / "tallykeep/src/main").rglob("*.java")
+    sources = ["Main.java", "Generated.java", HERE / "More.java", *client]
+    options = [f"-J{option}" for option in QUICK_JVM] + ["-encoding", "UTF-8", "-proc:none"]
+    run("javac", *options, "-cp", GENERATOR, "-d", "classes", *sources, cwd=folder)
+    return [["java", *QUICK_JVM, "-cp", f"classes:{GENERATOR}", name] for name in ("Main", "More")]
+
+
+@dataclass
+class Node:
+    """A node that needs tokens."""
+
+    url: str
+    operator: str
+
+    def ask(self, method: str, path: str, body: Any = None) -> Any:
+        """The answer to an operator's request."""
+        headers = {"Authorization": f"Bearer {self.operator}", "Content-Type": "application/json"}
+        data = None if body is None else json.dumps(body).encode()
+        request = Request(self.url + path, data, headers, method=method)
+        with build_opener(ProxyHandler({})).open(request, timeout=60) as answer:
+            return json.load(answer)
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[Node]:
+    auth = run(BINARY, "tokens", "operator", "operator", cwd=tmp_path)
+    with running_cluster(1, auth) as cluster:
+        yield Node(cluster.endpoints[0], (tmp_path / "operator").read_text().strip())
+
+
+def without_what_varies(output: str) -> str:
+    """Replaces times, waits and ids."""
+    output = re.sub(r"\b\d{13} [1-9]\d?$", "TIME WAIT", output, flags=re.MULTILINE)
+    return re.sub(r"[-0-9a-f]{36}", "ID", re.sub(r"\b\d{13}\b", "TIME", output))
+
+
+@pytest.mark.parametrize(("language", "build"), [("go", build_go), ("java", build_java)])
+def test_a_generated_client_works(
+    language: str, build: Callable[[Path], list[list[str]]], node: Node, tmp_path: Path
+) -> None:
+    (tmp_path / "openapi.json").write_text(json.dumps(node.ask("GET", "/openapi.json")))
+    generate(language, tmp_path)
+    main, more = build(tmp_path)
+    node.ask("PUT", "/admin/policies/api", {"limits": {"requests": 200, "windowMs": 60_000}})
+    token = node.ask("POST", "/admin/tokens", {"name": "app", "scopes": ["check", "log"]})["token"]
+
+    began_ms = time.time() * 1000
+    output = run(*main, cwd=tmp_path, TALLYKEEP_ENDPOINT=node.url, TALLYKEEP_TOKEN=token)
+    assert without_what_varies(output) == without_what_varies(block("text"))
+    # A second of tolerance, for the cluster's clock.
+    for reset_ms in re.findall(r"\b\d{13}\b", output):
+        assert began_ms - 1000 <= int(reset_ms) - 60_000 <= time.time() * 1000 + 1000
+    [entry] = node.ask("POST", "/query", {"type": "login"})["entries"]
+    assert output.endswith(f"logged {entry['id']}\n")
+    assert (entry["userId"], entry["details"]) == ("alice", {"attempt": 2})
+
+    output = run(*more, cwd=tmp_path, TALLYKEEP_ENDPOINT=node.url, TALLYKEEP_TOKEN=node.operator)
+    assert output.splitlines() == [
+        "policy tokens 5000000000 token-bucket",
+        "exception 7",
+        "cost 0 true 5000000000",
+        "reserved held 1000000000",
+        "committed committed",
+        "atomic true 2",
+        "item 200 -",
+        "item 400 no_policy",
+        "error no_policy",
+        "log 200 -",
+        "log 400 invalid_field",
+        "query alice",
+        "object llm:carol",
+        "cluster leader",
+        "token check",
+    ]
