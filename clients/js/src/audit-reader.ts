@@ -85,7 +85,8 @@ export async function* readAudit(
 }
 
 /**
- * Streams all entries from one snapshot of the log, as a file. Numbers keep the form in which they were logged. If it breaks off, reading the stream is an error.
+ * Streams all entries from one snapshot of the log, as a file. Numbers keep the form in which they were logged.
+ * If it breaks off, reading the stream is an error.
  *
  * @throws {TypeError} as {@link queryAudit} does.
  * @throws {TallykeepError} as {@link queryAudit} does.

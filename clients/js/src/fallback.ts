@@ -85,7 +85,8 @@ export class Fallback {
   #limitsOf(check: Check, nowMs: number): Limit[] | undefined {
     if (check.config !== undefined) return [check.config].flat();
     const exception = this.#exceptions.get(keyOf(check));
-    const policy = exception && nowMs < (exception.expiresTime ?? Infinity) ? exception : this.#policies.get(check.type);
+    const isExcepted = exception !== undefined && nowMs < (exception.expiresTime ?? Infinity);
+    const policy = isExcepted ? exception : this.#policies.get(check.type);
     const limits = policy?.limits.map(withoutNulls) ?? this.#settings?.fallbackLimit;
     return limits && [limits].flat();
   }

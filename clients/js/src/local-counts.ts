@@ -1,4 +1,4 @@
-/** The count in the process, in bounded memory (docs/clients.md). All times are in milliseconds since the Unix epoch. */
+/** The count in the process, in bounded memory (docs/clients.md). Times are in milliseconds since the Unix epoch. */
 
 import { type Check, type Cost, costIn, type Limit, type LimitResult, windowOf } from "./check.js";
 
@@ -100,7 +100,9 @@ export class LocalCounts {
     const endsMs = all.map(({ count }) => count?.endMs);
     // A check that has counted nothing takes no room.
     for (const { check } of checks) this.#own.prune(this.#hashOf(check), nowMs);
-    const settle: Settle = (cost, atMs) => all.forEach((claim, index) => this.#settle(claim, endsMs[index], cost, atMs));
+    const settle: Settle = (cost, atMs) => {
+      all.forEach((claim, index) => this.#settle(claim, endsMs[index], cost, atMs));
+    };
     return { results, settle };
   }
 
@@ -125,7 +127,9 @@ export class LocalCounts {
   #claim(check: Check, limit: Limit, nowMs: number, ttlMs: number): Claim {
     const isConcurrency = limit.algorithm === "concurrency";
     const windowMs = isConcurrency ? ttlMs : (limit.windowMs ?? PERIODS_MS[limit.period!]);
-    const cost = isConcurrency && typeof check.cost === "number" ? Math.min(check.cost, 1) : costIn(limit, check.cost, 1);
+    // A request takes one place of a `concurrency` limit, unless the cost names that limit.
+    const isOnePlace = isConcurrency && typeof check.cost === "number" && check.cost > 0;
+    const cost = isOnePlace ? 1 : costIn(limit, check.cost, 1);
     const hash = this.#hashOf(check);
     const limitId = this.#hash(`${check.type}\0${limit.name ?? ""}\0${windowOf(limit)}`);
     let count = this.#own.find(hash, limitId);
@@ -212,8 +216,9 @@ function waitMs(claim: Claim, earlier: readonly Claim[], nowMs: number): number 
   const { count, limit, windowMs } = claim;
   if (count === undefined) return SWEEP_MS;
   if (limit.requests === 0) return windowMs;
+  const claimed = earlier.reduce((sum, other) => sum + (other.count === count ? other.cost : 0), 0);
   // A cost of 0 asks whether one request would be allowed.
-  const wanted = earlier.reduce((sum, other) => sum + (other.count === count ? other.cost : 0), Math.max(claim.cost, 1));
+  const wanted = claimed + Math.max(claim.cost, 1);
   const excess = count.used - (capacityOf(limit) - wanted) * unitOf(claim);
   if (excess <= 0) return 0;
   if (isBucket(limit)) return Math.ceil(excess / limit.requests);

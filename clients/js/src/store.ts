@@ -23,8 +23,8 @@ export function checkStoreOptions(options: StoreOptions): void {
 }
 
 /** `checkRateLimit`, for a store. */
-export function decide({ env, type }: StoreOptions, key: string, config: Limits, cost?: Cost): Promise<RateLimitResult> {
-  return checkRateLimit(env, key, type, config, cost).catch(throwWithoutStatus);
+export function decide(options: StoreOptions, key: string, config: Limits, cost?: Cost): Promise<RateLimitResult> {
+  return checkRateLimit(options.env, key, options.type, config, cost).catch(throwWithoutStatus);
 }
 
 /** Whether a request was allowed without any count, by the fallback `allow`. */
