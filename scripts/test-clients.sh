@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
 #
-# The tests of the JavaScript and the Python client: scripts/test-clients.sh [js|python [ARGUMENT...]]
+# The tests of the JavaScript and the Python client: scripts/test-clients.sh [js|python|flood [ARGUMENT...]]
 #
 # Installs what each client's tests need, checks its types and its style, and runs its tests: against
 # real nodes, and against servers that fail in chosen ways; the JavaScript client's in workerd too.
-# Without an argument both have their turn. With the name of one, further arguments go to its
+# `flood` floods both while the nodes are slow or down (tests/flood).
+# Without an argument all three parts have their turn. With the name of one, further arguments go to its
 # runner: node's (a file like test/transport.test.js, or `--test-name-pattern=…` before it) or pytest
 # (`tests/test_call.py`, `-k NAME`). The last line counts the tests; the exit status is 0 only if none
 # failed and no check found anything. The Rust client's tests are among those of scripts/test.sh.
@@ -23,12 +24,12 @@ source scripts/lib/clients.sh
 # shellcheck source=scripts/lib/python.sh
 source scripts/lib/python.sh
 
-clients=(js python)
+parts=(js python flood)
 if [ $# != 0 ]; then
   case $1 in
-    js | python) clients=("$1") ;;
+    js | python | flood) parts=("$1") ;;
     *)
-      say "error: there is no client $1: js or python"
+      say "error: there is no part $1: js, python or flood"
       exit 2
       ;;
   esac
@@ -54,7 +55,7 @@ check() {
 add() {
   local name=$1 counts=$2
   if ! [[ $counts =~ ^([0-9]+)\ passed,\ ([0-9]+)\ failed,\ ([0-9]+)\ skipped$ ]]; then
-    say "error: the tests of the $name client did not run"
+    say "error: $name: no test ran"
     code=1
     return
   fi
@@ -66,7 +67,6 @@ add() {
 
 test_js() {
   local files=("$@")
-  build_js_client
   cd clients/js
   [ $# != 0 ] || files=(test/*.test.js)
   step "tests of the JavaScript client"
@@ -87,10 +87,6 @@ install_python() {
 }
 
 test_python() {
-  local environment bin
-  environment=$(target_dir)/clients/python
-  bin=$environment/bin
-  install_python
   cd clients/python
   check "format of the Python client" "$bin/ruff" format --check --quiet .
   check "style of the Python client" "$bin/ruff" check --quiet .
@@ -100,6 +96,15 @@ test_python() {
   "$bin/python" -m pytest --junit-xml="$output" --override-ini=junit_family=xunit2 "$@" || code=1
   cd ../..
   add Python "$(count_python "$bin/python")"
+}
+
+test_flood() {
+  step "floods of both clients"
+  : >"$output"
+  # The nodes are started as the Python client's tests do it.
+  "$bin/python" -B -m pytest -q -p no:cacheprovider -o pythonpath=clients/python/tests \
+    --junit-xml="$output" tests/flood "$@" || code=1
+  add Floods "$(count_python "$bin/python")"
 }
 
 # Reads pytest's report. Prints "N passed, N failed, N skipped", or nothing if there is none.
@@ -121,17 +126,20 @@ if total["tests"] + total["errors"]:
 END
 }
 
-for client in "${clients[@]}"; do
-  case $client in
-    js) ensure_node ;;
-    python) ensure_python ;;
-  esac || exit 1
-done
+environment=$(target_dir)/clients/python
+bin=$environment/bin
+if [ "${parts[*]}" != python ]; then
+  ensure_node
+  build_js_client
+fi
+if [ "${parts[*]}" != js ]; then
+  ensure_python
+  install_python
+fi
+ensure_binary
 
-ensure_binary || exit 1
-
-for client in "${clients[@]}"; do
-  "test_$client" "$@"
+for part in "${parts[@]}"; do
+  "test_$part" "$@"
 done
 
 if [ $((passed + failed + skipped)) = 0 ]; then

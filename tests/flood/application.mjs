@@ -1,0 +1,54 @@
+// The JavaScript client under a flood. application.py says what this reads and prints.
+
+import { once } from "node:events";
+import { setTimeout as sleep } from "node:timers/promises";
+
+import { checkRateLimit, durableObjects } from "../../clients/js/dist/index.js";
+
+const order = JSON.parse(process.argv[2]);
+const env = durableObjects({ endpoints: order.endpoints, token: order.token ?? undefined });
+const config = order.policy ? undefined : { requests: 100, windowMs: 3_600_000 };
+const outcomes = { attacker: {}, user: {}, crowd: {} };
+const memoryBytes = [];
+
+async function check(role, suffix = "") {
+  const outcome = await checkRateLimit(env, `${order.name} ${role}${suffix}`, order.type, config).then(
+    ({ allowed, counted }) => `${allowed ? "allowed" : "refused"} by the ${counted === false ? "process" : "cluster"}`,
+    (error) => `${error.name} ${error.code ?? error.message}`,
+  );
+  outcomes[role][outcome] = (outcomes[role][outcome] ?? 0) + 1;
+}
+
+async function flood() {
+  const calls = [check("attacker")];
+  for (let tick = 0; tick < 100; tick++) {
+    for (let call = 0; call < 50; call++) calls.push(check("attacker"));
+    if (tick % 10 === 9) calls.push(check("user"));
+    await sleep(100);
+  }
+  await Promise.all(calls);
+}
+
+async function crowd() {
+  for (let thousand = 0; thousand < order.crowd / 1000; thousand++) {
+    if (thousand === 0 || thousand === order.crowd / 2000) measureMemory();
+    const calls = Array.from({ length: 1000 }, (_, number) => check("crowd", ` ${thousand} ${number}`));
+    for (let call = 0; call < 5; call++) calls.push(check("attacker"));
+    await Promise.all(calls);
+    await sleep(0);
+  }
+  measureMemory();
+}
+
+function measureMemory() {
+  globalThis.gc();
+  const { heapUsed, external } = process.memoryUsage();
+  memoryBytes.push(heapUsed + external);
+}
+
+while ((await checkRateLimit(env, `${order.name} first`, order.type, config)).counted === false) await sleep(100);
+console.log("ready");
+await once(process.stdin, "data");
+await (order.crowd ? crowd() : flood());
+console.log(JSON.stringify({ ...outcomes, memory_bytes: memoryBytes }));
+process.exit();
