@@ -28,7 +28,7 @@ def tallykeep_blocking():
 
     async def check(identifier):
         result = client.check(identifier, "bench", requests=REQUESTS, window_ms=WINDOW_MS)
-        return result.allowed and getattr(result, "counted", True)
+        return result.allowed and result.counted
 
     return check
 
@@ -38,7 +38,7 @@ def tallykeep_asyncio():
 
     async def check(identifier):
         result = await client.check(identifier, "bench", requests=REQUESTS, window_ms=WINDOW_MS)
-        return result.allowed and getattr(result, "counted", True)
+        return result.allowed and result.counted
 
     return check
 
