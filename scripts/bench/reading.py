@@ -1,5 +1,7 @@
 """Clients that read: pages of the audit log one by one, and whole exports."""
 
+import contextlib
+import http.client
 import json
 import socket
 import statistics
@@ -87,25 +89,16 @@ def percentile(figures, part):
 def download(address, path, keep=None, keep_bytes=None):
     """Reads an answer to its end: its bytes, its lines, and the seconds from the request on.
 
-    By HTTP/1.0, in which a body is what comes until the connection ends, without chunks. With
-    `keep`, a file, the first `keep_bytes` are written to it and the rest is not waited for."""
-    host, _, port = address.rpartition(":")
+    With `keep`, a file, the first `keep_bytes` are written to it and the rest is not waited for."""
     buffer = bytearray(READ_BYTES)
-    with socket.create_connection((host, int(port)), timeout=TIMEOUT_S) as stream:
+    with contextlib.closing(http.client.HTTPConnection(address, timeout=TIMEOUT_S)) as connection:
         began = time.perf_counter()
-        stream.sendall(f"GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n".encode())
-        answer = b""
-        while (head := answer.find(b"\r\n\r\n")) < 0:
-            if not (received := stream.recv(READ_BYTES)):
-                raise Failure(f"{path}: no answer")
-            answer += received
-        if b" 200 " not in answer[:head].split(b"\r\n")[0]:
-            raise Failure(f"{path}: {answer[:300]!r}")
-        body = answer[head + 4 :]
-        total, lines = len(body), body.count(b"\n")
-        if keep is not None:
-            keep.write(body)
-        while read := stream.recv_into(buffer):
+        connection.request("GET", path)
+        answer = connection.getresponse()
+        if answer.status != 200:
+            raise Failure(f"{path}: {answer.status}: {answer.read(300)!r}")
+        total = lines = 0
+        while read := answer.readinto(buffer):
             if keep is None:
                 lines += buffer.count(b"\n", 0, read)
             else:
