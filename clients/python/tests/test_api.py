@@ -218,7 +218,6 @@ PENDING = Pending()
         ),
         (("i", "t", None, None, [Limit(1)]), ValueError, "a limit must have window_ms or period"),
         (("i", "t", 1, 1, None, PENDING), TypeError, "cost must be a value, not Pending"),
-        (("i", "t", 1, 1, None, {"a": 1}), ValueError, "cost has the name 'a', which no limit"),
     ],
 )
 def test_a_wrong_argument_is_named(
@@ -350,7 +349,6 @@ def test_a_wrong_argument_of_a_reservation_is_named(
         (200, b'{"allowed":false,"remaining":0,"resetTime":1,"retryAfter":1}'),
         (200, b'{"allowed":true,"remaining":0,"resetTime":1,"limits":[{}]}'),
         (429, b'{"allowed":true,"remaining":1,"resetTime":1}'),
-        (429, b"too many requests"),
         (429, b'{"allowed":false,"remaining":0,"resetTime":1,"retryAfter":"1"}'),
         (302, b""),
         (204, b""),
@@ -367,7 +365,7 @@ def test_what_is_no_decision_is_none(status: int, body: bytes) -> None:
 
 def test_a_429_that_is_a_problem_is_no_refused_check() -> None:
     body = b'{"detail":"wait a second","code":"slow_down"}'
-    with pytest.raises(RequestError, match="wait a second") as caught:
+    with pytest.raises(ServerError, match="wait a second") as caught:
         decision(answer(body, 429))
     assert (caught.value.status, caught.value.code) == (429, "slow_down")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import threading
 import time
 from collections import Counter
@@ -44,6 +45,8 @@ FAULTS: dict[str, Fault] = {
     "broken": lambda reply, _: reply.drop(),
     "overloaded": lambda reply, _: reply.problem(503, "overloaded", {"Retry-After": "9"}),
     "proxy": lambda reply, _: reply.whole(500, b"<h1>oh</h1>"),
+    "proxy's limit": lambda reply, _: reply.whole(429, b"<h1>slow down</h1>"),
+    "proxy's timeout": lambda reply, _: reply.whole(408, b""),
     "token": lambda reply, _: reply.problem(429, "token_rate_limited", {"Retry-After": "9"}),
     "disk": lambda reply, _: reply.problem(507, "insufficient_storage"),
     "quota": full,
@@ -89,6 +92,8 @@ def test_a_mistake_is_an_error_also_after_an_outage(
     assert not client.check("a", **LIMIT).counted
     with pytest.raises(RequestError, match="needs a reservation"):
         client.check("a", limits=[Limit(1, algorithm="concurrency")])
+    looked = client.check("a", limits=[Limit(1, algorithm="concurrency")], cost=0)
+    assert looked.allowed == (fallback != "refuse")
     node.answer = lambda reply, _: reply.problem(401, "unauthenticated")
 
     def code() -> str | None:
@@ -171,6 +176,69 @@ def test_calls_beyond_the_queue_and_calls_of_a_stalled_program_get_one_limit(
     assert asyncio.run(run(0.1, 0.2)) == {(False, True): 3, (False, False): 2_497}
 
 
+@pytest.mark.parametrize("key", [None, "k"])
+def test_a_call_that_expires_unsent_begins_no_outage(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch, key: str | None
+) -> None:
+    monkeypatch.setattr(_session, "IN_FLIGHT_MAX", 1)
+    monkeypatch.setattr(_session, "OUTAGE_S", 600)
+    (node,) = nodes(allow)
+
+    async def run() -> None:
+        async with AsyncClient([node.endpoint], timeout_s=60) as client:
+            async with client._session._link().places[False]:
+                with monkeypatch.context() as patch:
+                    patch.setattr(time, "monotonic", lambda: -60.0)
+                    late = asyncio.create_task(client.check("a", **LIMIT, idempotency_key=key))
+                    await asyncio.sleep(0)
+            assert not (await late).counted
+            assert (await client.check("a", **LIMIT)).counted
+
+    asyncio.run(run())
+
+
+def test_a_foreign_endpoint_does_not_turn_overload_into_an_error(
+    connect: Connect, nodes: Nodes
+) -> None:
+    busy, plain = nodes(FAULTS["overloaded"], allow)
+    endpoints = [busy.endpoint, plain.endpoint.replace("http", "https")]
+    for order in (endpoints, endpoints[::-1]):
+        assert not connect(order).check("a", **LIMIT).counted
+
+
+def test_a_cost_with_a_name_that_no_limit_has_is_refused(connect: Connect, nodes: Nodes) -> None:
+    def decide(reply: Reply, asked: Asked) -> None:
+        unknown = {"status": 400, "code": "unknown_limit"}
+        if asked.path != "/check/batch":
+            return reply.json(400, unknown)
+        policies = [
+            {"type": "llm", "limits": [{"requests": 9, "windowMs": HOUR_MS, "name": "tokens"}]},
+            {"type": "llm", "identifier": "vip", "limits": [{"requests": 9, "windowMs": HOUR_MS}]},
+            {"type": "shadow", "limits": []},
+        ]
+        return reply.json(200, {"results": [unknown], "policies": policies})
+
+    (node,) = nodes(decide)
+    client = connect([node.endpoint], timeout_s=60)
+    costs = [{"x": 1}, {}, {"": 1}, {"\n": 1}, {"x" * 65: 1}, dict.fromkeys("abcdefghi", 1)]
+    for cost in costs:
+        with pytest.raises((ValueError, RequestError)):
+            client.charge("a", "llm", cost=cost)
+    for answer in (decide, FAULTS["disk"]):
+        node.answer = answer
+        for cost in costs:
+            for limit in ({}, LIMIT):
+                checked = client.check("a", "llm", **limit, cost=cost)
+                reserved, _ = client.reserve("a", "llm", **limit, cost=cost)
+                assert {(one.allowed, one.counted) for one in (checked, reserved)} == {
+                    (False, False)
+                }
+    # The server has other codes for invalid names, so they must not be sent.
+    assert all(b'"cost":{"x":1}' in one.body or b'"cost":0' in one.body for one in node.requests)
+    for name, type in (("a", "llm"), ("vip", "llm"), ("a", "shadow")):
+        assert client.check(name, type, cost={"tokens": 2}).allowed
+
+
 def test_policies_and_exceptions_are_remembered(
     connect: Connect, nodes: Nodes, clock: list[int]
 ) -> None:
@@ -236,7 +304,7 @@ def test_settling_and_resetting_correct_the_count(
     assert (remaining(), reserve(1)) == (4, None)
     reservation.extend(1_000)
     for _ in range(2):
-        client.reservation(reservation.id).commit({"tokens": 2})
+        reservation.commit({"tokens": 2})
         assert remaining() == 8
     reserve(5).release()
     assert remaining() == 8
@@ -254,6 +322,33 @@ def test_a_later_window_gets_nothing_back(connect: Connect, clock: list[int]) ->
     assert client.check("a", **LIMIT, cost=3).allowed
     reservation.release()
     assert not client.check("a", **LIMIT).allowed
+
+
+def test_a_bucket_does_not_get_back_what_has_refilled(connect: Connect, clock: list[int]) -> None:
+    client, limits = connect([dead_endpoint()]), [Limit(10, 10_000, "token-bucket")]
+    reservations = []
+    for now_ms in (0, 10_000, 20_000):
+        clock[0] = now_ms
+        reservations.append(client.reserve("a", limits=limits, cost=10)[1])
+    clock[0], passed = 29_000, 0
+    for reservation in reservations:
+        passed += sum(client.check("a", limits=limits).allowed for _ in range(11))
+        reservation.release()
+    assert passed + client.check("a", limits=limits, cost=0).remaining == 10
+
+
+def test_any_number_of_reservations_can_be_settled(clock: list[int]) -> None:
+    async def run() -> None:
+        async with AsyncClient([dead_endpoint()]) as client:
+            limits = [Limit(10_001, algorithm="concurrency")]
+            made = [(await client.reserve("a", limits=limits))[1] for _ in range(10_001)]
+            assert made[0] is not None
+            # LiteLLM copies what a budget keeps of a request.
+            await copy.deepcopy(made[0]).release()
+            await made[0].release()
+            assert [(await client.reserve("a", limits=limits))[0].allowed for _ in "ab"] == [1, 0]
+
+    asyncio.run(run())
 
 
 def test_a_flood_of_identifiers_takes_bounded_memory_and_frees_no_count(

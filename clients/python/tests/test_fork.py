@@ -219,3 +219,22 @@ def test_a_client_for_asyncio_begins_anew_in_a_child(nodes: Nodes, tmp_path: Pat
     (node,) = nodes(allow)
     run(tmp_path, program, node.endpoint)
     assert (len(node.requests), node.connection_count) == (4, 4)
+
+
+def test_a_child_cannot_call_on_its_parents_loop(nodes: Nodes, tmp_path: Path) -> None:
+    program = """
+    import asyncio, pytest
+    client, loop = AsyncClient(sys.argv[1:]), asyncio.new_event_loop()
+    def check():
+        assert loop.run_until_complete(client.check("a", requests=1, window_ms=1)).counted
+    def child():
+        with pytest.raises(RuntimeError, match="needs a new event loop"):
+            check()
+        loop.run_until_complete(client.close())
+    check()
+    ended([forked(child)])
+    check()
+    """
+    (node,) = nodes(allow)
+    run(tmp_path, program, node.endpoint)
+    assert (len(node.requests), node.connection_count) == (2, 1)

@@ -21,12 +21,10 @@ from .results import Decision, Entry, Filters, LimitDecision, OnExpiry, Page
 TTL_MS_MAX = 24 * 60 * 60 * 1000
 # Python's own bound on the digits of an int that is read from text.
 _INT_DIGITS_MAX = 4300
-# Answers after which another attempt may do better. Any other 5xx is that of the whole cluster. A
-# body is slow if the program stalls while it sends it.
-_RETRYABLE_STATUSES = (500, 502, 503, 504)
-_RETRYABLE_CODES = ("token_rate_limited", "slow_body")
+# Answers after which another attempt may do better. Any other 5xx is that of the whole cluster.
+_RETRYABLE_STATUSES = (408, 429, 500, 502, 503, 504)
 _FILTERS = {"start_time_ms": "startTime", "end_time_ms": "endTime", "user_id": "userId"}
-_NO_COST = f"cost must be a number from 0 to {REQUESTS_MAX}, or a dict of such numbers"
+_NO_COST = f"cost must be a number from 0 to {REQUESTS_MAX}, or a dict of them by limit name"
 
 Format = Literal["json", "csv", "ndjson"]
 Policies = list[Mapping[str, Any]] | None
@@ -264,12 +262,13 @@ def _error(answer: Answer, status: int, problem: Mapping[str, Any]) -> Tallykeep
     """The error of a problem (RFC 9457). A proxy's answer has no members."""
     code = problem["code"] if isinstance(problem.get("code"), str) else None
     detail = problem.get("detail") or responses.get(status, "no reason")
-    if status >= 500 or code in _RETRYABLE_CODES:
+    # A limiter's 429 is a decision. A body is slow if the program stalls while it sends it.
+    retryable = (status in _RETRYABLE_STATUSES and "allowed" not in problem) or code == "slow_body"
+    if status >= 500 or retryable:
         # The node's log has a line with this id for each 5xx.
         id = answer.headers.get(b"x-request-id")
         which = "" if id is None else f" (request {id.decode('latin-1')})"
         message = f"tallykeep at {answer.endpoint} answered {status}: {detail}{which}"
-        retryable = status in _RETRYABLE_STATUSES or code in _RETRYABLE_CODES
         return ServerError(message, status=status, code=code, retryable=retryable)
     if status < 400 or code is None:
         return _foreign(answer, f"is {status} {detail}")

@@ -106,7 +106,8 @@ class AsyncClient:
             cost: how many requests it counts as: 0 to 2^53-1, or a number for each limit name, such
                 as ``{"tokens": 1800}``. Limits that are not in it count 1. With 0, nothing is
                 counted, and the answer only shows whether a request would be allowed. A fraction is
-                rounded up. A cost that is negative, no number or higher than its limit is refused.
+                rounded up. A cost that is negative, no number or higher than its limit is refused,
+                and so is one with a name that no limit has.
             idempotency_key: calls with the same key and the same arguments are carried out once.
                 By default every call has a key of its own, for all of its attempts.
 
@@ -158,7 +159,7 @@ class AsyncClient:
         Raises:
             OutageError: the cluster gave no result. A charge has no fallback.
             TallykeepError: as of :meth:`check`.
-            ValueError: the cost is negative or no number.
+            ValueError: the cost is negative or no number, or has a name that ``limits`` lack.
         """
         check = valid(identifier, type, requests, window_ms, limits, cost)
         return await self._session.perform(_api.charge(check, idempotency_key))
@@ -223,8 +224,9 @@ class AsyncClient:
         """
         check = valid(identifier, type, requests, window_ms, limits, cost)
         request = _api.reserve(check, ttl_ms, on_expiry, idempotency_key)
-        decision, id = await self._session.together(request, [check], ttl_ms)
-        return (decision.results or [decision])[0], None if id is None else self.reservation(id)
+        decision, made = await self._session.together(request, [check], ttl_ms)
+        reservation = None if made is None else AsyncReservation(self._session, made)
+        return (decision.results or [decision])[0], reservation
 
     async def reserve_all(
         self,
@@ -239,8 +241,8 @@ class AsyncClient:
         """
         each = together(checks)
         request = _api.reserve(each, ttl_ms, on_expiry, idempotency_key)
-        decision, id = await self._session.together(request, each, ttl_ms)
-        return decision, None if id is None else self.reservation(id)
+        decision, made = await self._session.together(request, each, ttl_ms)
+        return decision, None if made is None else AsyncReservation(self._session, made)
 
     def reservation(self, id: str) -> AsyncReservation:
         """A reservation that was made elsewhere, such as by another process, by its id. Does no

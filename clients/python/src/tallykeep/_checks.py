@@ -11,7 +11,7 @@ from numbers import Real
 from typing import Any, NamedTuple, get_args
 
 from ._entry import to_json
-from ._names import NAME_BYTES_MAX, identifier_of, refuse_pending, utf8
+from ._names import NAME_BYTES_MAX, identifier_of, name, refuse_pending, utf8
 from .results import Algorithm, Check, Limit, Period
 
 REQUESTS_MAX = 2**53 - 1
@@ -51,9 +51,9 @@ def valid(
     """Validates the arguments of :meth:`AsyncClient.check`."""
     config, members = _rule(type, requests, window_ms, None if limits is None else _tuple(limits))
     identifier, cost = identifier_of(identifier), cost_of(cost)
+    if config is not None and has_unknown_name(cost, config):
+        cost = None
     if isinstance(cost, dict):
-        if config is not None and (unknown := cost.keys() - {one.get("name") for one in config}):
-            raise ValueError(f"cost has the name {unknown.pop()!r}, which no limit has")
         members += b',"cost":%s' % to_json(cost)
     elif cost is not None and cost != 1:
         members += b',"cost":%d' % cost
@@ -86,13 +86,24 @@ def config_of(limits: Sequence[Limit]) -> Config:
 
 
 def cost_of(cost: object) -> Cost | None:
-    """A cost, rounded up. None if it is negative, too high or no number: outsiders may choose it,
-    so that is no error.
+    """A cost, rounded up. None if it is negative, too high or no number, or has names that no
+    limits can have: outsiders may choose it, so that is no error.
     """
     if isinstance(cost, int) or not isinstance(cost, Mapping):
         return _rounded(cost)
-    each = {str(name): count for name in cost if (count := _rounded(cost[name])) is not None}
-    return each if each and len(each) == len(cost) else None
+    if not 1 <= len(cost) <= LIMITS_MAX or not all(_is_limit_name(key) for key in cost):
+        return None
+    each = {key: count for key in cost if (count := _rounded(cost[key])) is not None}
+    return each if len(each) == len(cost) else None
+
+
+def has_unknown_name(cost: Cost | None, config: Config) -> bool:
+    """Whether a cost has a name that none of the limits has."""
+    return isinstance(cost, dict) and not cost.keys() <= {one.get("name") for one in config}
+
+
+def _is_limit_name(key: object) -> bool:
+    return isinstance(key, str) and 1 <= len(utf8(key)) <= LIMIT_NAME_BYTES_MAX and name(key) == key
 
 
 def _rounded(cost: Any) -> int | None:

@@ -48,14 +48,20 @@ class Rule:
         return min(cost, 1) if self.is_concurrency else cost
 
     def add(self, count: _Count | None, cost: int, now_ms: int) -> _Count:
-        """The count as it is now, with a cost added. A negative one is given back."""
+        """The count as it is now, with a cost added."""
         if count is None:
             count = _Count(0, now_ms, now_ms + self.window_ms)
         if not self.is_bucket:
             return _Count(max(0, count.used + cost), now_ms, count.end_ms)
         refilled = max(0, count.used - (now_ms - count.at_ms) * self.requests)
-        used = max(0, refilled + cost * self._unit)
+        used = refilled + cost * self._unit
         return _Count(used, now_ms, now_ms + _ceil(used, max(1, self.requests)))
+
+    def give_back(self, count: _Count, cost: int, since_ms: int, now_ms: int) -> _Count:
+        """The count without a cost, except for what a bucket has refilled since it was added."""
+        refilled = (now_ms - since_ms) * self.requests if self.is_bucket else 0
+        surplus = max(0, cost * self._unit - refilled)
+        return self.add(count._replace(used=count.used - surplus), 0, now_ms)
 
     def wait_ms(self, count: _Count, cost: int) -> int:
         """How long it takes until there is room for a cost; 0 if there is."""
@@ -85,10 +91,11 @@ class Take(NamedTuple):
 
 
 class Held(NamedTuple):
-    """A take, and where and until when it was counted."""
+    """A take, and where, when and until when it was counted."""
 
     take: Take
     slot: int
+    at_ms: int
     end_ms: int
 
 
@@ -120,7 +127,7 @@ class Counts:
             wait_ms = SWEEP_MS if slot is None else rule.wait_ms(current, take.cost)
             if take.cost and not wait_ms and slot is not None:
                 changed[rule.key, slot] = after
-            steps.append((Held(take, slot or 0, after.end_ms), before, after, wait_ms))
+            steps.append((Held(take, slot or 0, now_ms, after.end_ms), before, after, wait_ms))
         is_allowed = not any(wait_ms for *_, wait_ms in steps)
         if is_allowed:
             for (key, slot), count in changed.items():
@@ -142,7 +149,7 @@ class Counts:
         count = self._tables.get(rule.key, {}).get(held.slot)
         # A later window has not counted it.
         if count is not None and (rule.is_bucket or count.end_ms == held.end_ms):
-            self._put(rule.key, held.slot, rule.add(count, more, now_ms))
+            self._put(rule.key, held.slot, rule.give_back(count, -more, held.at_ms, now_ms))
 
     def reset(self, type: str | None, identifier: str) -> None:
         """Deletes the identifier's own counts."""

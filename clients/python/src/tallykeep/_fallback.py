@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 import threading
 import time
 from collections.abc import Mapping, Sequence
@@ -11,17 +10,15 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 from . import _loop
-from ._checks import REQUESTS_MAX, Config, Cost, Valid
+from ._checks import REQUESTS_MAX, Config, Cost, Valid, has_unknown_name
 from ._counts import Counts, Held, Rule, Take
 from ._quiet_log import QuietLog
 from ._settings import Settings
 from .errors import RequestError
 from .results import Decision, LimitDecision
 
-# Of types, of exceptions, and of unsettled reservations. Beyond it the oldest is forgotten.
+# Of types, and of exceptions. Beyond it the oldest is forgotten.
 REMEMBERED_MAX = 10_000
-# How the ids of reservations begin that the cluster does not know.
-LOCAL = "local-"
 
 T = TypeVar("T")
 Decided = TypeVar("Decided", Decision, LimitDecision)
@@ -33,9 +30,9 @@ def clock() -> tuple[int, int]:
     return now_ns // 10**6, (time.time_ns() - now_ns) // 10**6
 
 
-def hopeless(count: int = 0, *, counted: bool = True) -> Decision:
+def hopeless(count: int = 0) -> Decision:
     """The refusal of a cost that no waiting helps, for ``count`` checks together or for one."""
-    refusal = Decision(False, 0, sum(clock()), counted=counted)
+    refusal = Decision(False, 0, sum(clock()), counted=False)
     return replace(refusal, results=(refusal,) * count)
 
 
@@ -53,7 +50,6 @@ class Fallback:
         """Has no counts, and a lock that nobody holds."""
         self._lock = threading.Lock()
         self._counts = Counts()
-        self._held: dict[str, list[Held]] = {}
         self._log = QuietLog(logging.getLogger("tallykeep"), "checks without a decision")
 
     def learn(self, checks: Sequence[Valid], policies: Sequence[Mapping[str, Any]]) -> None:
@@ -70,9 +66,9 @@ class Fallback:
 
     def decide(
         self, checks: Sequence[Valid], ttl_ms: int | None, reason: Exception
-    ) -> tuple[Decision, str | None]:
+    ) -> tuple[Decision, list[Held] | None]:
         """Decides checks together; ``results`` has the decision of each. With ``ttl_ms``, what is
-        allowed has the id of a reservation.
+        allowed comes with what to :meth:`settle`.
 
         Raises:
             RequestError: a limit of concurrency needs a reservation.
@@ -82,8 +78,12 @@ class Fallback:
             now_ms, epoch_ms = clock()
             takes = [self._takes(check, ttl_ms, now_ms + epoch_ms) for check in checks]
             flat = [take for each in takes for take in each or ()]
-            if any(take.cost > take.rule.capacity > 0 for take in flat):
-                return hopeless(len(checks), counted=False), None
+            is_too_costly = any(take.cost > take.rule.capacity > 0 for take in flat)
+            if is_too_costly or any(self._is_misnamed(one, now_ms + epoch_ms) for one in checks):
+                return hopeless(len(checks)), None
+            if ttl_ms is None and any(take.rule.is_concurrency and take.cost for take in flat):
+                message = "a limit of concurrency needs a reservation"
+                raise RequestError(message, status=400, code="only_reserved")
             if self._settings.fallback == "local" and None not in takes:
                 limits, held = self._counts.take(flat, now_ms, epoch_ms)
                 rest = iter(limits)
@@ -95,16 +95,13 @@ class Fallback:
                 refusal = Decision(False, 0, now_ms + epoch_ms + 1000, 1, counted=False)
                 results, held = [refusal] * len(checks), []
             decision = replace(_strictest(results), limits=(), results=tuple(results))
-            if ttl_ms is None or not decision.allowed:
-                return decision, None
-            id = LOCAL + os.urandom(16).hex()
-            _remember(self._held, id, held)
-            return decision, id
+            return decision, held if ttl_ms is not None and decision.allowed else None
 
-    def settle(self, id: str, cost: Cost | None) -> None:
-        """Sets what a reservation of the process has cost. None is what was reserved."""
+    def settle(self, unsettled: list[Held], cost: Cost | None) -> None:
+        """Sets what a reservation of the process has cost, once. None is what was reserved."""
         with self._lock:
-            for held in self._held.pop(id, ()):
+            while unsettled:
+                held = unsettled.pop()
                 rule, reserved = held.take.rule, held.take.cost
                 used = reserved if cost is None else rule.part(cost, reserved)
                 self._counts.settle(held, 0 if rule.is_concurrency else used, clock()[0])
@@ -120,10 +117,13 @@ class Fallback:
         if config is None or check.cost is None:
             return None
         rules = [Rule(check.type, limit, ttl_ms or 0) for limit in config]
-        if ttl_ms is None and any(rule.is_concurrency for rule in rules):
-            message = "a limit of concurrency needs a reservation"
-            raise RequestError(message, status=400, code="only_reserved")
         return [Take(rule, check.identifier, rule.part(check.cost)) for rule in rules]
+
+    def _is_misnamed(self, check: Valid, wall_ms: int) -> bool:
+        """An exception may lack a name of its policy. A shadow policy does not tell its names."""
+        limits = check.config is None and self._policy(check, wall_ms)
+        policy = self._policies.get(check.type, ())
+        return has_unknown_name(check.cost, [*limits, *policy]) if limits else False
 
     def _policy(self, check: Valid, wall_ms: int) -> Config | None:
         exception = self._exceptions.get((check.type, check.identifier))

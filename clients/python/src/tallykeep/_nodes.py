@@ -95,6 +95,9 @@ class Nodes:
             ProtocolError: what answers is not tallykeep.
             RuntimeError: this was closed.
         """
+        if request.failed is None and time.monotonic() >= deadline_s:
+            message = "not sent: it has waited in this program for the whole timeout"
+            raise NoAnswerError(message, code="too_many_calls", retryable=True)
         path, rest = self._path(request), self._rest(request)
         hedge_s = HEDGE_READ_S if request.is_read else HEDGE_S
         turns = self._turns()
@@ -118,12 +121,13 @@ class Nodes:
                 # Answers come first: they count even if the program has stalled past the deadline.
                 while ended:
                     turn, outcome, overtaken = ended.pop(0)
-                    last = _failure(outcome) if isinstance(outcome, Answer) else outcome
-                    if last is None:
+                    error = _failure(outcome) if isinstance(outcome, Answer) else outcome
+                    if error is None:
                         assert isinstance(outcome, Answer)
                         self._answered(turn.node, outcome, overtaken)
                         return outcome
-                    _failed(turn, outcome, last)
+                    _failed(turn, outcome, error)
+                    last = error if isinstance(error, OutageError) else last
                     next_s = 0.0
                 now_s = time.monotonic()
                 turn = min(turns, key=lambda one: one.not_before_s)
@@ -216,4 +220,6 @@ def _are_gone(turns: list[_Turn]) -> bool:
 
 
 def _mistake(turns: list[_Turn]) -> TallykeepError | None:
-    return next((turn.error for turn in turns if isinstance(turn.error, ProtocolError)), None)
+    """None while a node may be tallykeep, or load on it would turn checks into errors."""
+    mistakes = [turn.error for turn in turns if isinstance(turn.error, ProtocolError)]
+    return mistakes[0] if mistakes and _are_gone(turns) else None

@@ -7,9 +7,12 @@ from contextlib import suppress
 
 from . import _api
 from ._checks import Cost
-from ._fallback import LOCAL
+from ._counts import Held
 from ._session import Session
 from .errors import TallykeepError
+
+# The id of all reservations that the fallback has admitted. The cluster does not know them.
+LOCAL = "local"
 
 
 class AsyncReservation:
@@ -21,12 +24,13 @@ class AsyncReservation:
     Calls that fail are repeated until the client's ``timeout_s`` is over, on every node. To repeat
     them yourself is safe too, for five minutes after the reservation was settled or has expired.
 
-    One that the fallback has admitted is settled in the count of the process, without I/O.
+    One that the fallback has admitted is settled in the count of the process, without I/O, and
+    only by this object.
     """
 
-    def __init__(self, session: Session, id: str) -> None:
+    def __init__(self, session: Session, made: str | list[Held]) -> None:
         """Not to be called: see :meth:`AsyncClient.reserve`."""
-        self.id = id
+        self.id, self._held = (made, []) if isinstance(made, str) else (LOCAL, made)
         self._session = session
         self._is_settled = False
 
@@ -55,8 +59,12 @@ class AsyncReservation:
         :meth:`commit`; one that has expired cannot be extended.
         """
         operation = _api.extend(self.id, ttl_ms)
-        if not self.id.startswith(LOCAL):
+        if self.id != LOCAL:
             await self._session.perform(operation)
+
+    def __deepcopy__(self, _: object) -> AsyncReservation:
+        """A copy could settle it a second time."""
+        return self
 
     async def __aenter__(self) -> AsyncReservation:
         return self
@@ -73,7 +81,7 @@ class AsyncReservation:
 
     async def _settle(self, operation: _api.Operation[str], cost: Cost | None) -> None:
         self._is_settled = True
-        if self.id.startswith(LOCAL):
-            self._session.fallback.settle(self.id, cost)
+        if self.id == LOCAL:
+            self._session.fallback.settle(self._held, cost)
         else:
             await self._session.perform(operation)

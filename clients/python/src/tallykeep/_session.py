@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import os
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TypeVar
 
 from . import _api, _loop
 from ._api import Operation, Request, Result
 from ._batches import Batches
 from ._checks import Valid, valid
+from ._counts import Held
 from ._fallback import Fallback, hopeless
 from ._http import Answer
 from ._nodes import Nodes
@@ -25,6 +27,7 @@ IN_FLIGHT_MAX = 32
 # For how long an outage is known after a request got no decision.
 OUTAGE_S = 5.0
 PROBE_PAUSE_S = 0.1
+_ODD_COST_CODES = ("cost_exceeds_limit", "unknown_limit")
 
 Error = TypeVar("Error", bound=Exception)
 
@@ -41,15 +44,14 @@ class _Link:
     until their deadline, and the others are to fail at once.
     """
     probe: asyncio.Task[None] | None = None
+    pid: int = field(default_factory=os.getpid)
 
     def is_probing(self) -> bool:
         return self.probe is not None and not self.probe.done()
 
 
 class Session:
-    """The state of one client. Each event loop has its own connections and batches, and so has the
-    child of a fork.
-    """
+    """The state of one client. Each event loop has its own connections and batches."""
 
     def __init__(self, settings: Settings) -> None:
         self.timeout_s = settings.timeout_s
@@ -65,7 +67,9 @@ class Session:
     async def close(self) -> None:
         """Closes the connections, and ends the calls. Nothing can be sent after it."""
         self._is_closed = True
-        if link := self._links.pop(asyncio.get_running_loop(), None):
+        link = self._links.get(loop := asyncio.get_running_loop())
+        if link is not None and link.pid == os.getpid():
+            del self._links[loop]
             link.nodes.close()
             tasks = [*link.checks.senders, *link.entries.senders, *filter(None, [link.probe])]
             # The loop closes the sockets in its next turn.
@@ -107,8 +111,10 @@ class Session:
 
     async def together(
         self, request: Request, checks: Sequence[Valid], ttl_ms: int | None
-    ) -> tuple[Decision, str | None]:
-        """Decides the checks of one request. With ``ttl_ms``, they may get a reservation's id."""
+    ) -> tuple[Decision, str | list[Held] | None]:
+        """Decides the checks of one request. With ``ttl_ms``, they may get a reservation: its id,
+        or what the fallback holds.
+        """
         link = self._link()
         if any(check.cost is None for check in checks):
             return hopeless(len(checks)), None
@@ -152,7 +158,11 @@ class Session:
                 {is_patient: asyncio.Semaphore(IN_FLIGHT_MAX) for is_patient in (False, True)},
             )
             self._links.setdefault(loop, link)
-        return self._links[loop]
+        link = self._links[loop]
+        if link.pid != os.getpid():
+            # Own connections would not do: the loop would still read the parent's answers.
+            raise RuntimeError("after a fork, the child needs a new event loop")
+        return link
 
     async def _ask(self, request: Request, deadline_s: float | None = None) -> Answer:
         """A batch has its deadline and its place already."""
@@ -168,7 +178,9 @@ class Session:
         try:
             answer = await self._ask(request, deadline_s)
         except OutageError as error:
-            self._outage, self._outage_until_s = _own(error), time.monotonic() + OUTAGE_S
+            # What was never sent says nothing about the cluster.
+            if error.code != "too_many_calls":
+                self._outage, self._outage_until_s = _own(error), time.monotonic() + OUTAGE_S
             raise
         self._outage = None
         return answer
@@ -208,11 +220,11 @@ class Session:
 
     def _undecided(
         self, error: Exception, checks: Sequence[Valid], ttl_ms: int | None
-    ) -> tuple[Decision, str | None]:
+    ) -> tuple[Decision, list[Held] | None]:
         """Decides checks that got an error, or raises it if it is a mistake."""
         if isinstance(error, OutageError):
             return self.fallback.decide(checks, ttl_ms, error)
-        if isinstance(error, RequestError) and error.code == "cost_exceeds_limit":
+        if isinstance(error, RequestError) and error.code in _ODD_COST_CODES:
             return hopeless(len(checks)), None
         raise _own(error)
 

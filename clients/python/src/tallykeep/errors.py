@@ -46,8 +46,8 @@ class NoAnswerError(OutageError):
 
 
 class ServerError(OutageError):
-    """The last answer was a 5xx, like 503 ``no_leader`` or 507 ``object_full``, or the 429
-    ``token_rate_limited``.
+    """The last answer was a 5xx, like 503 ``no_leader`` or 507 ``object_full``, a 429 like
+    ``token_rate_limited``, or a proxy's 408.
     """
 
 

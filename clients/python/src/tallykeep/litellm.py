@@ -14,6 +14,7 @@ import litellm
 from litellm.integrations.custom_logger import CustomLogger
 
 from ._async_client import AsyncClient
+from ._reservation import AsyncReservation
 from ._tokens import PASS_THROUGH, Call, bad_request, hides_usage, most_tokens, used_tokens
 from .errors import TallykeepError
 from .results import Limit
@@ -56,7 +57,7 @@ def payer(call: Call) -> str:
 class _Attempt:
     """One call of a model that is reserved and not yet settled."""
 
-    reservation: str
+    reservation: AsyncReservation
     tokens: int
     task: int
     is_sent: bool = False
@@ -64,7 +65,7 @@ class _Attempt:
 
 @dataclass
 class _Request:
-    """What a budget knows of a request. It is plain data, because LiteLLM copies and prints it."""
+    """What a budget knows of a request. LiteLLM copies and prints it."""
 
     attempts: list[_Attempt] = field(default_factory=list)
     # Those that have begun an attempt. Attempts that run at the same time have different ones.
@@ -251,7 +252,7 @@ class TokenBudget(CustomLogger):
         if reservation is None:
             message = f"the call can use {tokens} tokens: try again in {decision.retry_after_s} s"
             raise litellm.BudgetExceededError(tokens, decision.remaining, message)
-        request.attempts.append(_Attempt(reservation.id, tokens, _task()))
+        request.attempts.append(_Attempt(reservation, tokens, _task()))
 
     async def _fail(self, details: Details, error: object) -> None:
         request = self._request(details)
@@ -272,7 +273,7 @@ class TokenBudget(CustomLogger):
         if used and request.hides_usage:
             used = max(used, attempt.tokens)
         try:
-            await self._client.reservation(attempt.reservation).commit(used)
+            await attempt.reservation.commit(used)
         except TallykeepError as error:
             _logger.warning("%d tokens stay counted as reserved: %s", attempt.tokens, error)
 

@@ -89,7 +89,7 @@ class Decision:
     allowed, with the fewest requests left.
     """
     counted: bool = True
-    """False if the cluster gave no decision, and the client's ``fallback`` decided."""
+    """False if the client's ``fallback`` decided, or if no limit could ever admit the cost."""
 
 
 @dataclass(frozen=True)
