@@ -64,8 +64,8 @@ export interface RateLimitResult {
    */
   wouldRefuse?: true;
   /**
-   * `false` if no decision has arrived, otherwise missing. The option `fallback` has then decided, and
-   * `remaining` and `resetTime` are not the cluster's.
+   * `false` if the option `fallback` has decided, or if no limit could ever admit the cost; otherwise missing.
+   * `remaining` and `resetTime` are then not the cluster's.
    */
   counted?: false;
 }
@@ -123,15 +123,20 @@ function identifierOf(identifier: unknown): string {
   }
 }
 
-/** A cost in whole requests. Null if it is negative, no number, or higher than any limit. */
+/** A cost in whole requests. Null if it is negative, no number or higher than any limit, or has other names. */
 function costOf(cost: unknown, config?: Limit | Limit[]): Check["cost"] {
   if (cost === undefined) return undefined;
   refuseUnresolved("cost", cost);
   if (typeof cost !== "object" || cost === null || Array.isArray(cost)) return wholeOf(cost);
   const costs = Object.entries(cost).map(([name, one]) => [name, wholeOf(one)] as const);
-  const hasNames = config === undefined || [config].flat().some(({ name }) => name !== undefined);
-  const isValid = costs.every(([name, one]) => hasNames && isName(name, LIMIT_NAME_BYTES_MAX) && one !== null);
-  return isValid && costs.length <= LIMITS_MAX ? (Object.fromEntries(costs) as Cost) : null;
+  const isValid = costs.every(([name, one]) => isName(name, LIMIT_NAME_BYTES_MAX) && one !== null);
+  if (!isValid || costs.length === 0 || costs.length > LIMITS_MAX) return null;
+  return config !== undefined && hasUnknownName(cost, [config].flat()) ? null : (Object.fromEntries(costs) as Cost);
+}
+
+/** Whether a cost has a name that none of the limits has. */
+export function hasUnknownName(cost: unknown, limits: readonly Limit[]): boolean {
+  return Object.keys(cost ?? {}).some((key) => !limits.some(({ name }) => name === key));
 }
 
 function wholeOf(cost: unknown): number | null {
@@ -226,7 +231,7 @@ export function resultOf(what: "check" | "charge", reply: Reply): RateLimitResul
   const body = Object(reply.body) as RateLimitResult & { code?: string };
   const { allowed, remaining, resetTime } = body;
   if (typeof allowed !== "boolean" || !Number.isInteger(resetTime) || (reply.status !== 200 && reply.status !== 429)) {
-    if (body.code === "cost_exceeds_limit") return refused();
+    if (what === "check" && (body.code === "cost_exceeds_limit" || body.code === "unknown_limit")) return refused();
     throw refusal(what, reply);
   }
   const result: RateLimitResult = { allowed, remaining, resetTime };
@@ -240,5 +245,5 @@ export function resultOf(what: "check" | "charge", reply: Reply): RateLimitResul
 
 /** The result of a check that is refused without a count. */
 export function refused(): RateLimitResult {
-  return { allowed: false, remaining: 0, resetTime: Date.now() + 1_000, retryAfter: 1 };
+  return { allowed: false, remaining: 0, resetTime: Date.now() + 1_000, retryAfter: 1, counted: false };
 }

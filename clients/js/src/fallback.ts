@@ -1,6 +1,8 @@
 /** Decides checks for which no decision has arrived (docs/clients.md, "If no decision arrives"). */
 
-import { type Check, costIn, type Limit, type LimitResult, type RateLimitResult, refused } from "./check.js";
+import {
+  type Check, costIn, hasUnknownName, type Limit, type LimitResult, type RateLimitResult, refused,
+} from "./check.js";
 import { itemOf, type Reply } from "./error.js";
 import { FailureLog } from "./failure-log.js";
 import { capacityOf, LocalCounts, type Settle } from "./local-counts.js";
@@ -69,9 +71,9 @@ export class Fallback {
     const nowMs = Date.now();
     const mode = this.#settings?.fallback ?? "local";
     const known = checks.map((check) => this.#limitsOf(check, nowMs));
-    const isTooCostly = checks.some(({ cost }, index) => known[index]?.some((limit) => exceeds(cost, limit)));
-    if (mode === "refuse" || isTooCostly || (mode === "local" && known.includes(undefined))) {
-      return { result: { ...refused(), counted: false } };
+    const isHopeless = checks.some((check, index) => this.#isHopeless(check, known[index] ?? []));
+    if (mode === "refuse" || isHopeless || (mode === "local" && known.includes(undefined))) {
+      return { result: refused() };
     }
     const limited = checks.map((check, index) => ({ check, limits: mode === "allow" ? [] : known[index]! }));
     const { results: byLimit, settle } = this.counts.take(limited, nowMs, ttlMs);
@@ -79,6 +81,13 @@ export class Fallback {
     const { limits, ...summary } = deciding(results);
     const details = listsResults ? { results } : limits && { limits };
     return { result: { ...summary, ...details, counted: false }, settle };
+  }
+
+  /** Whether the cluster would refuse the cost, whatever it has counted. A shadow policy does not tell its names. */
+  #isHopeless({ type, cost }: Check, limits: Limit[]): boolean {
+    // An exception may lack a name of its policy.
+    const named = [...limits, ...(this.#policies.get(type)?.limits ?? [])];
+    return limits.some((limit) => exceeds(cost, limit)) || (limits.length > 0 && hasUnknownName(cost, named));
   }
 
   /** Undefined if they are not known. */

@@ -31,6 +31,7 @@ interface Claim {
   readonly limit: Limit;
   readonly windowMs: number;
   readonly cost: number;
+  readonly claimedMs: number;
   /** Undefined if there is no room for it. */
   readonly count: Count | undefined;
 }
@@ -140,7 +141,7 @@ export class LocalCounts {
       const start = { limitId, used: 0, refilledMs: nowMs, endMs: nowMs, ...shared };
       count = this.#own.add(hash, start) ?? shared ?? this.#shared.add(slot, start);
     }
-    const claim = { check, limit, windowMs, cost, count };
+    const claim = { check, limit, windowMs, cost, claimedMs: nowMs, count };
     if (count !== undefined) advance(claim, count, nowMs);
     return claim;
   }
@@ -153,7 +154,8 @@ export class LocalCounts {
     // What was counted in an earlier window, or has been refilled since, is not given back.
     if (nowMs >= endMs! || !(isBucket(limit) || claim.count!.endMs === endMs)) return;
     advance(claim, claim.count!, nowMs);
-    add(claim, real - claim.cost, nowMs);
+    const refilled = isBucket(limit) ? (Math.max(0, nowMs - claim.claimedMs) * limit.requests) / windowMs : 0;
+    add(claim, Math.min(0, real - claim.cost + refilled), nowMs);
   }
 
   #hashOf({ type, identifier }: Check): number {
@@ -206,7 +208,7 @@ function advance({ limit }: Claim, count: Count, nowMs: number): void {
 function add(claim: Claim, requests: number, nowMs: number): void {
   const { count, limit, windowMs } = claim;
   if (count === undefined || requests === 0) return;
-  count.used = Math.max(0, count.used + requests * unitOf(claim));
+  count.used = Math.max(0, count.used + Math.round(requests * unitOf(claim)));
   if (isBucket(limit)) count.endMs = nowMs + Math.ceil(count.used / limit.requests);
   else if (nowMs >= count.endMs) count.endMs = nowMs + windowMs;
 }

@@ -21,7 +21,8 @@ import { limiterOf } from "./limiter.js";
  *
  * Outsiders may choose the identifier and the cost. An identifier that is not a valid name (over 512
  * bytes, or with control characters) is counted under a name that is made from it, and an empty one as
- * `-`. A fractional cost is rounded up. One that is negative, no number or over the limit is refused.
+ * `-`. A fractional cost is rounded up. One that is negative, no number or over the limit is refused,
+ * and so is one with a name that no limit has.
  *
  * @throws {TypeError} for an `env` without `RATE_LIMITER`, a `type` or `config` out of bounds, and an
  * identifier or a cost that is a promise or a function.
@@ -62,7 +63,7 @@ export async function chargeRateLimit(
   config?: Limits,
   cost?: Cost,
 ): Promise<RateLimitResult> {
-  const check = checkOf(identifier, type, config, checkCost("cost", cost));
+  const check = { ...checkOf(identifier, type, config), cost: checkCost("cost", cost) };
   return resultOf("charge", await limiterOf(env).post("charge", check));
 }
 

@@ -6,7 +6,8 @@ import v8 from "node:v8";
 import vm from "node:vm";
 
 import {
-  checkRateLimit, checkRateLimits, durableObjects, rateLimitBinding, Reservation, reserveRateLimit, resetRateLimit,
+  chargeRateLimit, checkRateLimit, checkRateLimits, durableObjects, rateLimitBinding, Reservation, reserveRateLimit,
+  resetRateLimit,
 } from "tallykeep-client";
 
 import { stopClock } from "./support/clock.js";
@@ -227,4 +228,48 @@ test("a flood of identifiers takes bounded memory, evicts no count, and gets nob
   nowMs += short.windowMs;
   assert.deepEqual([await passed("early"), await passed("late")], [0, 0]);
   assert.equal(await passing(50_000, (index) => checkRateLimit(env, `c${index}`, "flood", short)), 50_000);
+});
+
+test("a cost with a name that no limit has is refused", async (t) => {
+  errorLines(t);
+  const unknown = { status: 400, code: "unknown_limit" };
+  const tokens = { ...CONFIG, name: "tokens" };
+  const policies = [
+    { type: "llm", limits: [tokens] },
+    { type: "llm", identifier: "vip", limits: [CONFIG] },
+    { type: "shadow", limits: [] },
+  ];
+  let isDown = false;
+  const node = await fakeNode(t, ({ url }, response) => {
+    if (isDown) problem(response, 507, "objects_full");
+    else if (url.startsWith("/check/batch")) json(response, 200, { results: [unknown], policies });
+    else problem(response, 400, unknown.code);
+  });
+  const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  for (const config of [undefined, CONFIG, tokens]) {
+    await assert.rejects(chargeRateLimit(env, "a", "llm", config, { x: 1 }), { code: unknown.code });
+  }
+  for (isDown of [false, true]) {
+    for (const [config, cost] of [undefined, tokens].flatMap((config) => [[config, { x: 1 }], [config, {}]])) {
+      const checked = await checkRateLimit(env, "a", "llm", config, cost);
+      const reserved = await reserveRateLimit(env, { identifier: "a", type: "llm", config, cost });
+      for (const { allowed, counted } of [checked, reserved]) assert.deepEqual([allowed, counted], [false, false]);
+    }
+  }
+  assert.ok(node.requests.every(({ body }) => body.includes('"cost":{"x":1}')));
+  for (const [identifier, type] of [["a", "llm"], ["vip", "llm"], ["a", "shadow"]]) {
+    assert.ok((await checkRateLimit(env, identifier, type, undefined, { tokens: 2 })).allowed);
+  }
+});
+
+test("a bucket does not get back what has refilled", async (t) => {
+  const env = await deadEnv(t);
+  let nowMs = Date.now();
+  t.mock.method(Date, "now", () => nowMs);
+  const config = { requests: 10, windowMs: 10_000, algorithm: "token-bucket" };
+  const { reservation } = await reserveRateLimit(env, { identifier: "a", type: "api", config, cost: 10 });
+  nowMs += 9_000;
+  assert.equal(await passing(11, () => checkRateLimit(env, "a", "api", config)), 9);
+  await reservation.release();
+  assert.equal(await passing(11, () => checkRateLimit(env, "a", "api", config)), 1);
 });
