@@ -4,7 +4,6 @@ entries, and then measured."""
 import random
 import shutil
 import statistics
-import subprocess
 import sys
 import threading
 import time
@@ -368,8 +367,7 @@ class Decade:
         self.nodes.configure(**SETTINGS)
         self.clock.set(time.time())
         self._start(self.clock.environment())
-        shorten = ["settings", "set", "--retention", f"{retention_s}s", "--yes"]
-        subprocess.run([self.nodes.binary, *shorten], check=True, capture_output=True)
+        self.nodes.command("settings", "set", "--retention", f"{retention_s}s", "--yes")
         day = {"startTime": self.first_s * 1000, "endTime": (self.first_s + DAY_S) * 1000 - 1}
         connection = Connection(NODES[self.nodes.leader()])
         if not query(connection, **day, limit=1)[1]:
