@@ -283,6 +283,8 @@ pub const FORWARD_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Bytes of a command: so many that the largest group can be forwarded, with what its size leaves out of each command.
 pub const COMMAND_BYTES_MAX: usize =
     FORWARD_BYTES_MAX - GROUP_BYTES_MAX - GROUP_COMMANDS_MAX * 2 * OBJECT_NAME_BYTES_MAX;
+/// Groups of a node, and batches of the leader, that are in flight if the nodes are far apart.
+pub const IN_FLIGHT_MAX: u8 = 24;
 /// Groups that wait on the leader to be proposed.
 pub const LEADER_QUEUE_MAX: usize = 1024;
 /// Groups in one log entry.
@@ -596,6 +598,10 @@ const _: () = assert!(
 const _: () = assert!(
     APPEND_BYTES_MAX + BATCH_BYTES_MAX + FORWARD_BYTES_MAX < FRAME_BYTES_MAX,
     "an append with one entry more than its budget must fit into a frame"
+);
+const _: () = assert!(
+    2 * IN_FLIGHT_MAX as usize <= SESSION_ANSWERS_MAX,
+    "a session keeps the outcomes of the groups in flight, and of those that are not confirmed yet"
 );
 const _: () = assert!(
     BATCH_ITEMS_MAX <= GROUP_COMMANDS_MAX,

@@ -6,8 +6,9 @@
 //! outcome. *Decided*: the state machine has seen the group. These are the at-most-once semantics of Birrell and
 //! Nelson, "Implementing Remote Procedure Calls", 1984.
 
+use std::collections::BTreeSet;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -42,34 +43,41 @@ enum Attempt {
     Unknown,
 }
 
-/// Forwards this node's groups to the leader, one after the other.
+/// Forwards this node's groups to the leader. Several may be in flight, and be applied in any order.
 pub(super) struct Forwarder {
     node: Node,
     leader: LeaderQueue,
     file: Arc<NodeFile>,
-    session: Option<Session>,
+    /// Locked while a session is being opened.
+    session: tokio::sync::Mutex<Option<Arc<Session>>>,
 }
 
-/// This node's session.
+/// A session of this node.
 struct Session {
     number: u64,
-    next_sequence: u64,
+    sequences: Mutex<Sequences>,
 }
 
-/// A group's session and sequence number, by which a retry is recognised.
-#[derive(Clone, Copy)]
+#[derive(Default)]
+struct Sequences {
+    last: u64,
+    /// Those of the groups that may still be sent.
+    in_flight: BTreeSet<u64>,
+}
+
+/// A group's session and sequence number, by which a retry is recognised. Once it is dropped, later groups confirm it.
 struct GroupId {
-    session: u64,
+    session: Arc<Session>,
     sequence: u64,
 }
 
 impl Forwarder {
     pub(super) fn new(node: Node, leader: LeaderQueue, file: Arc<NodeFile>) -> Self {
-        Self { node, leader, file, session: None }
+        Self { node, leader, file, session: tokio::sync::Mutex::default() }
     }
 
     /// Applies a group. Each caller gets an answer by its own deadline, with what is known then.
-    pub(super) async fn deliver(&mut self, mut callers: Callers) {
+    pub(super) async fn deliver(&self, mut callers: Callers) {
         let result = self.decide(&mut callers).await;
         callers.answer(result);
     }
@@ -78,29 +86,22 @@ impl Forwarder {
     ///
     /// # Errors
     /// See [`super::Proposer::propose`].
-    async fn decide(&mut self, callers: &mut Callers) -> Result<Vec<Outcome>> {
-        let mut group_id = self.next_group_id(callers).await?;
+    async fn decide(&self, callers: &mut Callers) -> Result<Vec<Outcome>> {
+        let mut group_id = self.next_group_id(callers, None).await?;
         // Whether an earlier attempt may have been applied.
         let mut unknown = false;
         loop {
             if !unknown {
                 callers.drop_answered(no_leader)?;
             }
-            let group = Group {
-                session: group_id.session,
-                sequence: group_id.sequence,
-                // Earlier groups have their outcomes, or are not sent again.
-                answered_below: group_id.sequence,
-                commands: callers.commands(),
-            };
+            let group = group_id.group(callers.commands());
             let was = self.node.leadership();
             callers.leader = self.id_of(was);
             match callers.wait_for(self.attempt(was, group), Error::unknown).await? {
                 Attempt::Decided(GroupOutcome::Done(outcomes)) => return Ok(outcomes),
                 Attempt::Decided(GroupOutcome::SessionUnknown) if !unknown => {
                     // This group was never applied, so a new session is safe.
-                    self.session = None;
-                    group_id = self.next_group_id(callers).await?;
+                    group_id = self.next_group_id(callers, Some(group_id.session.number)).await?;
                     continue;
                 }
                 Attempt::Decided(GroupOutcome::SessionUnknown | GroupOutcome::Forgotten) => {
@@ -173,12 +174,14 @@ impl Forwarder {
         }
     }
 
-    /// The next id in this node's session. Opens a session if there is none.
+    /// The next id in this node's session. Opens a session if there is none, or it is the one that has `ended`.
     ///
     /// # Errors
     /// `Unavailable` if there is no quorum, or no caller waits any more: nothing was changed.
-    async fn next_group_id(&mut self, callers: &mut Callers) -> Result<GroupId> {
-        if let Some(session) = &mut self.session {
+    async fn next_group_id(&self, callers: &mut Callers, ended: Option<u64>) -> Result<GroupId> {
+        let mut current = callers.wait_for(self.session.lock(), no_leader).await?;
+        current.take_if(|session| Some(session.number) == ended);
+        if let Some(session) = &*current {
             return Ok(session.next_group_id());
         }
         let open = Command::OpenSession { node: self.node.id() };
@@ -193,8 +196,8 @@ impl Forwarder {
                 && let Some(Outcome::SessionOpened { session }) = outcomes.last()
             {
                 tracing::debug!(session, "opened a session");
-                let opened = Session { number: *session, next_sequence: 1 };
-                return Ok(self.session.insert(opened).next_group_id());
+                let opened = Session { number: *session, sequences: Mutex::default() };
+                return Ok(current.insert(Arc::new(opened)).next_group_id());
             }
             self.node.check_quorum()?;
             callers.wait_for(self.wait_to_retry(was), no_leader).await?;
@@ -203,10 +206,31 @@ impl Forwarder {
 }
 
 impl Session {
-    fn next_group_id(&mut self) -> GroupId {
-        let sequence = self.next_sequence;
-        self.next_sequence += 1;
-        GroupId { session: self.number, sequence }
+    fn sequences(&self) -> MutexGuard<'_, Sequences> {
+        self.sequences.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn next_group_id(self: &Arc<Self>) -> GroupId {
+        let mut sequences = self.sequences();
+        sequences.last += 1;
+        let sequence = sequences.last;
+        sequences.in_flight.insert(sequence);
+        GroupId { session: self.clone(), sequence }
+    }
+}
+
+impl GroupId {
+    fn group(&self, commands: Arc<Vec<Command>>) -> Group {
+        let Self { session, sequence } = self;
+        // Earlier groups have their outcomes, or are not sent again.
+        let answered_below = *session.sequences().in_flight.first().unwrap_or(sequence);
+        Group { session: session.number, sequence: *sequence, answered_below, commands }
+    }
+}
+
+impl Drop for GroupId {
+    fn drop(&mut self) {
+        self.session.sequences().in_flight.remove(&self.sequence);
     }
 }
 

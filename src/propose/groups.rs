@@ -12,12 +12,14 @@ use tokio::time::{Instant, sleep};
 use common::error::Error;
 use common::limits;
 use common::metrics::counted;
+use raft::Node;
 
 use super::Pending;
 use super::callers::Callers;
 use super::forward::Forwarder;
+use super::window::Window;
 
-/// How often the queue is checked for requests that have timed out, while a group is in flight.
+/// How often the queue is checked for requests that have timed out, while the window has no room.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The size of this node's queue.
@@ -61,16 +63,18 @@ pub(super) struct Queue {
     backlog: Arc<Backlog>,
 }
 
-/// Sends one group at a time. Requests that arrive meanwhile form the next one. Runs until the queue is closed.
-pub(super) async fn run(mut forwarder: Forwarder, mut queue: Queue) {
-    while let Some(group) = queue.next_group().await {
+/// Sends groups. Requests that arrive while the window has no room form the next one. Runs until the queue is closed.
+pub(super) async fn run(node: Node, forwarder: Forwarder, mut queue: Queue) {
+    let mut window = Window::new();
+    while let Some(group) = window.during(queue.next_group()).await {
         if group.is_empty() {
             continue;
         }
         counted().group_requests.observe(group.len() as f64);
+        window.push(forwarder.deliver(Callers::new(group)));
         tokio::select! {
             biased;
-            () = forwarder.deliver(Callers::new(group)) => {}
+            () = window.room(node.round_trip()) => {}
             never = queue.expire() => match never {},
         }
     }

@@ -11,8 +11,12 @@ use common::codec;
 use common::essential::Tasks;
 use common::limits;
 use common::metrics::counted;
-use machine::{Batch, Command, Group, GroupOutcome, NO_SESSION, RANDOM_BYTES, VERSION_MIN};
+use machine::{
+    Batch, Command, Group, GroupOutcome, NO_SESSION, Operation, RANDOM_BYTES, VERSION_MIN,
+};
 use raft::{Leadership, Node, ProposeError};
+
+use super::window::Window;
 
 /// Why a group has no outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,7 +45,7 @@ pub struct LeaderQueue {
 impl LeaderQueue {
     pub(super) fn start(node: Node, tasks: &mut Tasks) -> Self {
         let (queue, waiting) = mpsc::channel(limits::LEADER_QUEUE_MAX);
-        tasks.spawn("log entries", run(Batches::new(node), waiting));
+        tasks.spawn("log entries", run(node, waiting));
         Self { queue }
     }
 
@@ -59,25 +63,45 @@ impl LeaderQueue {
     }
 }
 
-/// Proposes one batch at a time. Groups that arrive meanwhile form the next one.
-async fn run(batches: Batches, mut waiting: mpsc::Receiver<Submitted>) {
-    let mut expected = ExpectedGroups::default();
-    while let Some(first) = waiting.recv().await {
-        let mut submitted = gather(first, &mut waiting, expected).await;
+/// Proposes batches. Groups that arrive while the window has no room form the next one.
+async fn run(node: Node, mut waiting: mpsc::Receiver<Submitted>) {
+    let (mut window, mut expected) = (Window::new(), ExpectedGroups::default());
+    while let Some(first) = window.during(waiting.recv()).await {
+        let mut submitted = gather(first, &mut waiting, std::mem::take(&mut expected)).await;
         // Drops groups whose nodes have given up.
         submitted.retain(|submitted| !submitted.reply.is_closed());
-        let sessions = submitted.iter().map(|submitted| submitted.group.session);
+        if submitted.is_empty() {
+            continue;
+        }
+        let groups: Vec<_> = submitted.iter().map(|submitted| submitted.group.clone()).collect();
+        let sessions = groups.iter().map(|group| group.session);
         let sessions = sessions.filter(|session| *session != NO_SESSION).collect();
-        if !submitted.is_empty() {
-            let began = Instant::now();
-            let groups = submitted.iter().map(|submitted| submitted.group.clone()).collect();
-            let outcome = batches.propose(groups).await;
+        // A batch that moves the clock is in flight alone, because the time of the next one depends on its result.
+        let is_alone = !node.knows_time() || groups.iter().any(sets_clock);
+        if is_alone {
+            window.drain().await;
+        }
+        let began = Instant::now();
+        let appended = window.during(append(&node, groups)).await;
+        window.push(async move {
+            let outcome = async { appended?.await }.await;
             count(submitted.len(), began, &outcome);
             answer(submitted, outcome);
+        });
+        if is_alone || !node.knows_time() {
+            window.drain().await;
         }
-        expected =
-            ExpectedGroups { sessions, deadline: Some(Instant::now() + limits::GATHER_TIMEOUT) };
+        window.room(node.round_trip()).await;
+        if window.is_empty() {
+            let deadline = Some(Instant::now() + limits::GATHER_TIMEOUT);
+            expected = ExpectedGroups { sessions, deadline };
+        }
     }
+}
+
+fn sets_clock(group: &Group) -> bool {
+    let mut operations = group.commands.iter().flat_map(Command::operations);
+    operations.any(|operation| matches!(operation, Operation::SetClock { .. }))
 }
 
 /// The sessions whose next groups are worth waiting for, and until when.
@@ -118,52 +142,46 @@ async fn gather(
     submitted
 }
 
-/// Turns groups into batches, and proposes them.
-struct Batches {
-    node: Node,
-}
-
-impl Batches {
-    fn new(node: Node) -> Self {
-        Self { node }
-    }
-
-    /// Returns the outcome of each group, by position.
-    async fn propose(&self, mut groups: Vec<Group>) -> Result<Vec<GroupOutcome>, ProposeError> {
-        let node = &self.node;
-        let Leadership::Local { term } = node.leadership() else {
+/// Makes a batch of `groups`, and appends it to the log. The future has the outcome of each group, by position.
+async fn append(
+    node: &Node,
+    mut groups: Vec<Group>,
+) -> Result<impl Future<Output = Result<Vec<GroupOutcome>, ProposeError>>, ProposeError> {
+    let Leadership::Local { term } = node.leadership() else {
+        return Err(ProposeError::NotLeader);
+    };
+    // The batch's time must be later than that of every earlier batch. So everything that earlier leaders proposed
+    // has to be applied here first.
+    let mut progress = node.progress();
+    tokio::select! {
+        biased;
+        applied = progress.wait_for(|progress| progress.term >= term) => {
+            applied.map_err(|_| ProposeError::Stopped)?;
+        }
+        () = node.leadership_changed_from(Leadership::Local { term }) => {
             return Err(ProposeError::NotLeader);
-        };
-        // The batch's time must be later than that of every earlier batch. So everything that earlier leaders proposed
-        // has to be applied here first.
-        let mut progress = node.progress();
-        tokio::select! {
-            biased;
-            applied = progress.wait_for(|progress| progress.term >= term) => {
-                applied.map_err(|_| ProposeError::Stopped)?;
-            }
-            () = node.leadership_changed_from(Leadership::Local { term }) => {
-                return Err(ProposeError::NotLeader);
-            }
         }
-        let stamp = node.stamp(term).await.ok_or(ProposeError::NotLeader)?;
-        if let Some(at_ms) = stamp.start_at_ms {
-            groups.insert(0, Group::outside_session(vec![Command::StartClock { at_ms }]));
-        }
-        let mut random = [0; RANDOM_BYTES];
-        rand::rng().fill(&mut random);
-        let batch = Batch { at_ms: stamp.steady_ms, random, groups };
-        let commands = batch.groups.iter().flat_map(|group| group.commands.iter());
-        let version = commands.map(Command::since).max().unwrap_or(VERSION_MIN);
-        let batch = codec::encode_as(version, &batch);
-        counted().batch_bytes.inc_by(batch.len() as u64);
-        let mut outcomes = node.propose(term, batch).await?;
+    }
+    let stamp = node.stamp(term).await.ok_or(ProposeError::NotLeader)?;
+    if let Some(at_ms) = stamp.start_at_ms {
+        groups.insert(0, Group::outside_session(vec![Command::StartClock { at_ms }]));
+    }
+    let mut random = [0; RANDOM_BYTES];
+    rand::rng().fill(&mut random);
+    let batch = Batch { at_ms: stamp.steady_ms, random, groups };
+    let commands = batch.groups.iter().flat_map(|group| group.commands.iter());
+    let version = commands.map(Command::since).max().unwrap_or(VERSION_MIN);
+    let batch = codec::encode_as(version, &batch);
+    counted().batch_bytes.inc_by(batch.len() as u64);
+    let applied = node.propose(term, batch).await?;
+    Ok(async move {
+        let mut outcomes = applied.await?;
         node.stamp_applied(stamp);
         if stamp.start_at_ms.is_some() {
             outcomes.remove(0);
         }
         Ok(outcomes)
-    }
+    })
 }
 
 fn count<T>(groups: usize, began: Instant, outcome: &Result<T, ProposeError>) {

@@ -7,7 +7,8 @@
 //! ```
 //!
 //! The requests that wait on a node become a group, the groups that wait on the leader become a batch, and a batch
-//! becomes one log entry. While one is in flight, the next one fills. Every queue is bounded, and a full one refuses.
+//! becomes one log entry. While one is in flight, the next one fills; `window.rs` says when it is sent. Every queue is
+//! bounded, and a full one refuses.
 //!
 //! A group with an unknown outcome is retried under the same session and sequence number, while any caller waits. The
 //! state machine applies it once. Each caller is answered by its own deadline.
@@ -24,6 +25,7 @@ mod refusals;
 mod ticker;
 mod top_k;
 mod version;
+mod window;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -343,7 +345,7 @@ pub fn start(node: &Node, file: NodeFile) -> Proposals {
     let backlog = Arc::new(Backlog::default());
     let waiting = Queue::new(arriving, backlog.clone());
     let forwarder = forward::Forwarder::new(node.clone(), leader.clone(), file.clone());
-    tasks.spawn("proposals", groups::run(forwarder, waiting));
+    tasks.spawn("proposals", groups::run(node.clone(), forwarder, waiting));
     tasks.spawn("clock", ticker::start_clock(node.clone(), leader.clone()));
     tasks.spawn("alarms", ticker::run(node.clone(), leader.clone()));
     tasks.spawn("version", version::run(node.clone(), leader.clone()));

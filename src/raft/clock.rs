@@ -173,8 +173,13 @@ impl Node {
         !is_known && (inner.timekeeper().0.stamped_term != term || inner.start_at_ms().is_some())
     }
 
-    /// The time for the next batch in `term`. Everything before it must be applied here, and [`Node::stamp_applied`] must
-    /// follow. `None` in a new cluster, until a majority of the wall clocks agrees.
+    /// Whether this node has measured the time without a gap. If not, the next batch may have to move the clock.
+    pub fn knows_time(&self) -> bool {
+        self.inner.steady_time().is_known
+    }
+
+    /// The time for the next batch in `term`. All batches of earlier terms, and all that move the clock, must be applied
+    /// here, and [`Node::stamp_applied`] must follow. `None` in a new cluster, until a majority of the wall clocks agrees.
     pub async fn stamp(&self, term: u64) -> Option<Stamp> {
         let inner = &self.inner;
         if !inner.steady_time().is_known && inner.timekeeper().0.stamped_term != term {

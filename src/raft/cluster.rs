@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::TryFutureExt;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
@@ -38,6 +39,8 @@ const FIRST_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// A peer is lost when a request fails this long after the first failure. This is less than [`STATUS_INTERVAL`], so
 /// that the second failure decides.
 const LOST_AFTER: Duration = Duration::from_millis(400);
+/// How much the estimate of a round trip may rise with each status, at least.
+const ROUND_TRIP_STEP_MIN: Duration = Duration::from_micros(50);
 /// The maximum age of a status whose clocks are used.
 const CLOCKS_AGE_MAX: Duration = Duration::from_secs(2);
 /// The maximum age of the statuses in `/admin/cluster`.
@@ -127,6 +130,8 @@ struct Peer {
     failing_since: Option<Duration>,
     /// Whether they have failed for [`LOST_AFTER`].
     is_lost: bool,
+    /// The least time that recent status requests have taken. It falls at once and rises slowly, so load hardly moves it.
+    round_trip: Option<Duration>,
 }
 
 /// The other nodes, with a link to each for everything but entries and snapshots. The requests for their statuses keep
@@ -218,6 +223,7 @@ impl Peers {
                 at: Duration::ZERO,
                 failing_since: None,
                 is_lost: false,
+                round_trip: None,
             });
         }
         *self.members.lock().unwrap_or_else(PoisonError::into_inner) = members.clone();
@@ -253,11 +259,27 @@ impl Peers {
     pub(super) async fn refresh(&self, peer: u64) -> Option<Status> {
         let (link, sent) = (self.link(peer)?, self.clock.monotonic());
         let compared = timeout(STATUS_TIMEOUT, self.history.compare(peer, &link));
-        let (answer, compared) = tokio::join!(self.status_of(&link), compared);
+        let status = self.status_of(&link).inspect_ok(|_| self.record_round_trip(peer, sent));
+        let (answer, compared) = tokio::join!(status, compared);
         let compared = compared.map_err(io::Error::from).flatten();
         let answer = answer.and_then(|status| compared.map(|()| status));
         self.record(peer, &answer, sent);
         answer.ok()
+    }
+
+    fn record_round_trip(&self, peer: u64, sent: Duration) {
+        let took = self.clock.monotonic().saturating_sub(sent);
+        if let Some(Peer { round_trip, .. }) = self.peers().get_mut(&peer) {
+            let risen = |old: Duration| old + (old / 8).max(ROUND_TRIP_STEP_MIN);
+            *round_trip = Some(round_trip.map_or(took, risen).min(took));
+        }
+    }
+
+    /// See [`super::Node::round_trip`].
+    pub(super) fn round_trip(&self) -> Duration {
+        let peers = self.peers();
+        let answering = peers.values().filter(|peer| !peer.is_lost);
+        answering.filter_map(|peer| peer.round_trip).max().unwrap_or_default()
     }
 
     /// Records the answer, or failure, of a peer that was asked at `sent`, by this node's monotonic clock.

@@ -78,6 +78,8 @@ pub enum ProposeError {
     Stopped,
 }
 
+type Proposed<T> = std::result::Result<T, ProposeError>;
+
 /// The handle of a Raft node. Clones share it.
 #[derive(Clone)]
 pub struct Node {
@@ -400,7 +402,13 @@ impl Node {
         self.inner.check_disks()
     }
 
-    /// Proposes a batch in `term`; returns an outcome per group once the batch is applied here.
+    /// The round trip to the farthest peer that answers, without the time in queues.
+    pub fn round_trip(&self) -> Duration {
+        self.inner.peers.round_trip()
+    }
+
+    /// Proposes a batch in `term`, behind those of earlier calls. The future has an outcome per group once the batch is
+    /// applied here.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -408,18 +416,20 @@ impl Node {
         &self,
         term: u64,
         batch: Vec<u8>,
-    ) -> std::result::Result<Vec<GroupOutcome>, ProposeError> {
+    ) -> Proposed<impl Future<Output = Proposed<Vec<GroupOutcome>>> + use<>> {
         self.inner.check_trusted().map_err(|_| ProposeError::NotLeader)?;
         let (responder, done) = ProgressResponder::complete_only();
         let batch = EncodedBatch(Bytes::from(batch));
         let write = self.inner.raft.write(batch).with_leader(term).responder(responder);
         write.await.map_err(|_| ProposeError::Stopped)?;
-        match done.await {
-            Ok(Ok(written)) => Ok(written.data.0),
-            Ok(Err(ClientWriteError::LogEntryDiscarded(_))) => Err(ProposeError::Unknown),
-            Ok(Err(_)) => Err(ProposeError::NotLeader),
-            Err(_) => Err(ProposeError::Unknown),
-        }
+        Ok(async move {
+            match done.await {
+                Ok(Ok(written)) => Ok(written.data.0),
+                Ok(Err(ClientWriteError::LogEntryDiscarded(_))) => Err(ProposeError::Unknown),
+                Ok(Err(_)) => Err(ProposeError::NotLeader),
+                Err(_) => Err(ProposeError::Unknown),
+            }
+        })
     }
 
     /// Sends a request to a peer, over its link for everything except entries and snapshots.

@@ -1,0 +1,115 @@
+//! The groups of a node, or the batches of the leader, that are in flight.
+//!
+//! If the nodes are close, one is in flight and the next one fills meanwhile: a log entry costs as much as twenty checks,
+//! and the processors are what it waits for. If they are apart, it waits for the network. The next one then follows after
+//! a fraction of the round trip, so that no request waits for a whole one before it is even sent.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep_until};
+
+use common::limits;
+
+/// The resolution of timers.
+const INTERVAL_MIN: Duration = Duration::from_millis(1);
+
+/// Futures that are in flight. They make progress only while a method of the window is awaited.
+pub(super) struct Window<F> {
+    in_flight: FuturesUnordered<F>,
+    last_sent: Instant,
+}
+
+impl<F: Future<Output = ()>> Window<F> {
+    pub(super) fn new() -> Self {
+        Self { in_flight: FuturesUnordered::new(), last_sent: Instant::now() }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.in_flight.is_empty()
+    }
+
+    pub(super) fn push(&mut self, sent: F) {
+        self.in_flight.push(sent);
+        self.last_sent = Instant::now();
+    }
+
+    /// Waits until the next one may be sent to nodes that are `round_trip` away.
+    pub(super) async fn room(&mut self, round_trip: Duration) {
+        let (size, interval) = pace(round_trip);
+        while self.in_flight.len() >= size {
+            self.in_flight.next().await;
+        }
+        let next_at = self.last_sent + interval;
+        if !self.is_empty() && Instant::now() < next_at {
+            tokio::select! {
+                biased;
+                () = self.drain() => {}
+                () = sleep_until(next_at) => {}
+            }
+        }
+    }
+
+    /// Waits until nothing is in flight.
+    pub(super) async fn drain(&mut self) {
+        while self.in_flight.next().await.is_some() {}
+    }
+
+    /// Awaits `step`, and lets those in flight go on meanwhile.
+    pub(super) async fn during<T>(&mut self, step: impl Future<Output = T>) -> T {
+        let mut step = pin!(step);
+        tokio::select! {
+            biased;
+            () = self.drain() => step.await,
+            done = &mut step => done,
+        }
+    }
+}
+
+/// How many may be in flight, and the least time between two of them. A follower's group takes two round trips.
+fn pace(round_trip: Duration) -> (usize, Duration) {
+    if round_trip < 2 * INTERVAL_MIN {
+        return (1, Duration::ZERO);
+    }
+    let interval = (round_trip * 2 / u32::from(limits::IN_FLIGHT_MAX)).max(INTERVAL_MIN);
+    let size = (round_trip * 2).as_nanos() / interval.as_nanos();
+    (usize::try_from(size).expect("at most IN_FLIGHT_MAX"), interval)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+
+    /// When each of `count` was sent, in ms, if each takes `takes_ms`.
+    async fn sent_ms(round_trip: Duration, takes_ms: u64, count: usize) -> Vec<u128> {
+        let (mut window, began, mut sent) = (Window::new(), Instant::now(), Vec::new());
+        for _ in 0..count {
+            window.room(round_trip).await;
+            sent.push(began.elapsed().as_millis());
+            window.push(sleep(Duration::from_millis(takes_ms)));
+        }
+        sent
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn close_nodes_get_one_at_a_time_however_long_it_takes() {
+        assert_eq!(sent_ms(Duration::from_micros(1900), 50, 3).await, [0, 50, 100]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn distant_nodes_get_a_bounded_number_at_even_intervals() {
+        assert_eq!(sent_ms(Duration::from_millis(2), 50, 6).await, [0, 1, 2, 3, 50, 51]);
+        let most = usize::from(limits::IN_FLIGHT_MAX);
+        let sent = sent_ms(Duration::from_millis(60), 1000, most + 1).await;
+        assert_eq!((sent[1], sent[most - 1], sent[most]), (5, 115, 1000));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn nothing_waits_for_the_interval_once_all_are_answered() {
+        assert_eq!(sent_ms(Duration::from_millis(60), 1, 3).await, [0, 1, 2]);
+    }
+}
