@@ -10,7 +10,7 @@ use api::{LimitCount, Limiter, TopLimiter, TopLimiters};
 use common::error::{Error, Result};
 use common::limit::Limit;
 use common::limits::{TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX};
-use machine::limiter::{Counters, Origin, Rule, Tally};
+use machine::limiter::{Count, Counters, Origin, Rule, Tally};
 use query::objects::{LimiterStatus, status};
 
 use super::asker::Asker;
@@ -124,8 +124,9 @@ fn counts(counters: &Counters, rule: Option<&Rule>, now_ms: u64) -> Vec<LimitCou
         remaining: None,
     };
     let policy = rule.map_or_else(Vec::new, |rule| rule.look(counters, now_ms));
+    let origin = rule.map_or(Origin::Config, |rule| rule.origin(Count::Checked));
     let of_policy = policy.iter().map(|(limit, ruling)| {
-        let shown = shown(limit, counters.get(limit, Origin::Policy, now_ms));
+        let shown = shown(limit, counters.get(limit, origin, now_ms));
         let count =
             if ruling.remaining > 0 { ruling.limit - ruling.remaining } else { shown.count };
         LimitCount {
@@ -138,7 +139,7 @@ fn counts(counters: &Counters, rule: Option<&Rule>, now_ms: u64) -> Vec<LimitCou
     });
     let others = counters.0.iter().filter(|tally| {
         now_ms < tally.counter.ends_ms()
-            && !policy.iter().any(|(one, _)| tally.belongs_to(one, Origin::Policy))
+            && !policy.iter().any(|(one, _)| tally.belongs_to(one, origin))
     });
     of_policy.chain(others.map(|tally| shown(&tally.limit, Some(tally)))).collect()
 }

@@ -173,7 +173,7 @@ fn limits(
         // The policy has just been removed. The log will say so, and the request is matched again.
         return Ok(Some(Limits::NONE));
     };
-    let is_void = matches!(&rule, limiter::Rule::Policy(policy, exceptions)
+    let is_void = matches!(&rule, limiter::Rule::Policy(policy, exceptions, _)
         if policy.limits.is_empty() && exceptions.layers.is_empty());
     Ok((!is_void).then(|| rule.applying().cloned().unwrap_or(Limits::NONE)))
 }

@@ -1,12 +1,13 @@
 //! The counters of one identifier, and the rule for what a count belongs to.
 //!
 //! A count belongs to a limit's name, algorithm and window ([`Limit::shares_count`]). No request under another limit
-//! touches it. A token bucket also belongs to policies or to configs: only a policy knows which rate applied when.
+//! touches it. A token bucket also belongs to configs or to one policy: only that knows which rate applied when.
 //!
 //! There is one exception, which the Durable Objects guide demands: a check whose `config` is a single fixed
 //! window without a name applies its own `windowMs` to the count of the last such check.
 
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 
 use common::cost::Cost;
 use common::limit::{Algorithm, Limit};
@@ -40,8 +41,14 @@ pub enum Origin {
     Guide,
     /// Another `config`.
     Config,
-    /// A policy, or an exception from it.
-    Policy,
+    /// A policy, or an exception from it, with a hash of its type. Several types meet in an object that the client names.
+    Policy(u64),
+}
+
+impl Origin {
+    pub(super) fn policy(type_: &str) -> Self {
+        Self::Policy(u64::from_be_bytes(*Sha256::digest(type_).first_chunk().expect("32 bytes")))
+    }
 }
 
 impl Tally {

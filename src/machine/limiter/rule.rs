@@ -20,8 +20,8 @@ use crate::table::View;
 pub enum Rule<'a> {
     /// The check's `config`.
     Own(&'a Limits),
-    /// The policy of its type, and the identifier's exceptions.
-    Policy(Box<PolicyRecord>, Exceptions),
+    /// The policy of its type, the identifier's exceptions, and the origin that stands for the type.
+    Policy(Box<PolicyRecord>, Exceptions, Origin),
 }
 
 /// What applies until a time, in ms since the Unix epoch, unless another layer lies over it.
@@ -74,14 +74,14 @@ impl<'a> Rule<'a> {
         now_ms: u64,
     ) -> io::Result<Option<Self>> {
         let found = policy::layers(view, namespace, type_, identifier, now_ms)?;
-        Ok(found.map(|(record, exceptions)| Self::Policy(Box::new(record), exceptions)))
+        Ok(found.map(|(record, all)| Self::Policy(Box::new(record), all, Origin::policy(type_))))
     }
 
     /// From the top down. The last one is no block, and has no end.
     fn layers(&self) -> impl Iterator<Item = Layer<'_>> {
         let (exceptions, limits) = match self {
             Self::Own(limits) => (&[][..], *limits),
-            Self::Policy(record, all) => (&all.layers[..], &record.limits),
+            Self::Policy(record, all, _) => (&all.layers[..], &record.limits),
         };
         let exceptions = exceptions.iter().map(|record| match &record.exception {
             Exception::Blocked { until_ms } => {
@@ -110,18 +110,18 @@ impl<'a> Rule<'a> {
 
     /// Where the limits of a request come from. A reservation is never in the guide's form, because its release could not
     /// bring back the window that it has ended.
-    pub(super) fn origin(&self, count: Count) -> Origin {
+    pub fn origin(&self, count: Count) -> Origin {
         let is_plain = |limits: &[Limit]| matches!(limits, [limit] if limit.is_plain());
         match self {
             Self::Own(limits) if is_plain(limits) && count.reservation().is_none() => Origin::Guide,
             Self::Own(_) => Origin::Config,
-            Self::Policy(..) => Origin::Policy,
+            Self::Policy(.., origin) => *origin,
         }
     }
 
     /// The rates of its limits, now and earlier; `None` for a `config`, whose past is not known.
     pub(super) fn rates(&self) -> Option<impl Iterator<Item = Rate<&Limit>> + Clone> {
-        let Self::Policy(policy, Exceptions { layers, past }) = self else { return None };
+        let Self::Policy(policy, Exceptions { layers, past }, _) = self else { return None };
         let own = (&policy.limits[..], policy.updated_ms..u64::MAX, Source::Policy);
         let layers = layers.iter().map(|layer| {
             (layer.exception.limits(), layer.updated_ms..layer.ends_ms(), layer.source())
@@ -170,7 +170,7 @@ impl<'a> Rule<'a> {
     }
 
     fn is_shadow(&self) -> bool {
-        matches!(self, Self::Policy(record, _) if record.is_shadow)
+        matches!(self, Self::Policy(record, ..) if record.is_shadow)
     }
 
     /// Decides a request at `now_ms`, and counts it in `counters` if it is admitted.
