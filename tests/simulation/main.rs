@@ -25,6 +25,7 @@ mod clients;
 mod clock;
 mod clocks;
 mod disk;
+mod distant;
 mod entropy;
 mod faults;
 mod folders;

@@ -65,7 +65,9 @@ pub(super) struct Wires {
     pub(super) cut: BTreeSet<(u64, u64)>,
     /// From one node to another: nothing arrives that is larger than [`PACKET_BYTES_MAX`].
     narrow: BTreeSet<(u64, u64)>,
-    /// From one node to another: each piece takes this much longer.
+    /// See [`crate::world::Plan::distance`].
+    distance: Duration,
+    /// From one node to another: each piece takes this long instead.
     latencies: BTreeMap<(u64, u64), Duration>,
     /// From one node to another: each piece takes up to this number of ms longer.
     slow_ms: BTreeMap<(u64, u64), u64>,
@@ -80,7 +82,7 @@ impl Wires {
     }
 
     fn latency(&self, from: u64, to: u64) -> Duration {
-        self.latencies.get(&(from, to)).copied().unwrap_or_default()
+        self.latencies.get(&(from, to)).copied().unwrap_or(self.distance)
     }
 
     fn is_dark(&self, from: u64, to: u64) -> bool {
@@ -168,6 +170,7 @@ impl Network {
             dark: BTreeSet::new(),
             firewall: BTreeMap::new(),
             narrow: BTreeSet::new(),
+            distance: world.plan.distance,
             latencies: BTreeMap::new(),
             cut: BTreeSet::new(),
             slow_ms: BTreeMap::new(),

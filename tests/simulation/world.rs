@@ -56,6 +56,8 @@ pub struct Plan {
     pub has_lasting_faults: bool,
     /// The only node whose file has the right retention.
     pub node_with_retention: u64,
+    /// What each piece takes between two nodes at least. If that is not 0, they pipeline groups and batches.
+    pub distance: Duration,
 }
 
 /// A violated invariant, with an explanation.
@@ -84,6 +86,7 @@ impl World {
             sync_ms_max: rng.random_range(1..=5),
             has_lasting_faults: rng.random(),
             node_with_retention: rng.random_range(1..=NODES),
+            distance: Duration::from_millis(if seed % 3 == 2 { 5 } else { 0 }),
         };
         let is_printed = std::env::var_os("SIMULATION_TRACE").is_some();
         Self {
