@@ -8,13 +8,15 @@
 //! ([`limits::share`]). The space in use is computed from times ([`Room`]), not from what ticks have removed.
 //!
 //! Invariants:
-//! - A key has a row, and an alarm row at [`KeyRecord::removed_ms`]. It may have earlier alarms from previous uses.
+//! - A key has a row, and is listed in an alarm row at [`KeyRecord::removed_ms`]. It may be in others from previous uses.
+//!   The keys that a client has stored in one batch share such rows.
 //! - From [`KeyRecord::expires_ms`] on, a key counts as absent, whether or not a tick has removed it. So no answer
 //!   depends on when ticks run.
 //! - A key is never forgotten before it expires. Without free space, the new key is refused.
 //! - A client has a row only while an alarm row names the client. At its last alarm, all of its space is free again.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::io;
 
 use serde::{Deserialize, Serialize};
@@ -26,6 +28,9 @@ use super::keys::{self, Alarm};
 use super::outcome::{Answered, Outcome, Refusal};
 use super::table::{Overlay, Table, View, damaged, read};
 use super::{Registers, Transaction, reservation};
+
+/// The most keys in an alarm row.
+const ALARM_KEYS_MAX: usize = 64;
 
 /// The stored record of a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,6 +56,8 @@ pub struct KeyRecord {
 pub struct KeysRecord {
     /// The number of alarm rows for keys.
     pub alarms: u64,
+    /// How many there have ever been. It numbers them.
+    pub alarms_made: u64,
     /// No key has an earlier alarm than this time, in ms of steady time. Scans start here, so that they do not
     /// step over every deleted alarm.
     pub from_ms: u64,
@@ -104,6 +111,28 @@ impl KeysRecord {
     pub(super) fn load(view: &dyn View) -> io::Result<Self> {
         Ok(read(view, Table::Register, keys::KEYS)?.unwrap_or_default())
     }
+}
+
+/// The totals of all keys, and what the current batch has added to them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Keys {
+    pub(super) totals: KeysRecord,
+    /// By client. Empty between batches.
+    added: BTreeMap<[u8; 16], Added>,
+}
+
+/// What is written once for all keys of a client in a batch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Added {
+    room: Room,
+    /// The new keys, by [`KeyRecord::removed_ms`]. Has an element, if only an empty one, once `room` has changed.
+    ids: BTreeMap<u64, Vec<[u8; 16]>>,
+}
+
+impl Keys {
+    pub(super) fn load(view: &dyn View) -> io::Result<Self> {
+        Ok(Self { totals: KeysRecord::load(view)?, added: BTreeMap::new() })
+    }
 
     /// Executes the operations that have no stored result under the key, and stores their results.
     pub(super) fn once(
@@ -115,7 +144,6 @@ impl KeysRecord {
         let IdempotencyKey { id, client, fingerprint, ttl_ms } = key;
         let (now_ms, settings) = (tx.steady_ms(), tx.settings.idempotency);
         let stored: Option<KeyRecord> = read(&tx.rows, Table::Key, id)?;
-        let was_used = stored.is_some();
         let known = stored.filter(|record| now_ms < record.expires_ms);
         let count = u32::try_from(operations.len()).unwrap_or(u32::MAX);
         let mut record = known.unwrap_or_else(|| {
@@ -136,9 +164,15 @@ impl KeysRecord {
         }
         let before = record.answers.len();
         let to_come = (operations.len() - before) as u64;
-        let mut room = Room::load(&tx.rows, &record.client)?;
+        let Added { room, ids } = match self.added.entry(record.client) {
+            Entry::Occupied(added) => added.into_mut(),
+            Entry::Vacant(place) => {
+                let room = Room::load(&tx.rows, &record.client)?;
+                place.insert(Added { room, ids: BTreeMap::new() })
+            }
+        };
         let own = room.taken(now_ms);
-        let others = self.room.taken(now_ms).saturating_sub(own);
+        let others = self.totals.room.taken(now_ms).saturating_sub(own);
         if to_come > 0 && own.saturating_add(to_come) > limits::share(settings.answers_max, others)
         {
             return Ok(Outcome::Refused(Refusal::KeysFull));
@@ -158,61 +192,74 @@ impl KeysRecord {
         }
         let kept = (record.answers.len() - before) as u64;
         if kept > 0 {
-            if before == 0 {
-                let subject = [*id, record.client].concat();
-                let alarm = keys::alarm(Alarm::Key, record.removed_ms, &subject);
-                let is_set = was_used && tx.rows.get(Table::Alarm, &alarm)?.is_some();
-                self.alarms = self.alarms.saturating_add(u64::from(!is_set));
-                tx.rows.put(Table::Alarm, alarm, Vec::new());
-            }
+            ids.entry(record.removed_ms).or_default().extend((before == 0).then_some(*id));
             tx.rows.write(Table::Key, id.to_vec(), &record);
             room.take(now_ms, record.removed_ms, kept);
-            room.write(&mut tx.rows, &record.client);
-            self.room.take(now_ms, record.removed_ms, kept);
-            self.write(&mut tx.rows);
+            self.totals.room.take(now_ms, record.removed_ms, kept);
         }
         Ok(Outcome::Several(answered))
     }
 
-    /// Removes at most `limit` due keys. Returns whether more may be due.
+    /// Writes the alarms and the totals of the keys that were stored since the last call.
+    pub(super) fn finish(&mut self, rows: &mut Overlay) {
+        let totals = &mut self.totals;
+        let added = std::mem::take(&mut self.added).into_iter();
+        for (client, Added { room, ids }) in added.filter(|(_, added)| !added.ids.is_empty()) {
+            for (removed_ms, ids) in ids {
+                for ids in ids.chunks(ALARM_KEYS_MAX) {
+                    let alarm = keys::key_alarm(removed_ms, totals.alarms_made, &client);
+                    rows.put(Table::Alarm, alarm, ids.concat());
+                    totals.alarms += 1;
+                    totals.alarms_made += 1;
+                }
+            }
+            room.write(rows, &client);
+            rows.write(Table::Register, keys::KEYS.to_vec(), totals);
+        }
+    }
+
+    /// Removes about `limit` due keys at most. Returns whether more may be due.
     pub(super) fn tick(
         &mut self,
         rows: &mut Overlay,
         now_ms: u64,
         limit: usize,
     ) -> io::Result<bool> {
-        if self.alarms == 0 {
+        self.finish(rows);
+        let totals = &mut self.totals;
+        if totals.alarms == 0 {
             return Ok(false);
         }
-        let (from, to) = keys::alarms_between(Alarm::Key, self.from_ms, now_ms);
-        let due = rows.scan(Table::Alarm, &from, &to, limit)?;
-        // New alarms are always set for a later time.
-        self.from_ms = now_ms.saturating_add(1);
-        let more = due.len() == limit;
-        for (alarm, _) in due {
-            let (at_ms, id, client) =
+        let (from, to) = keys::alarms_between(Alarm::Key, totals.from_ms, now_ms);
+        let mut removed = 0;
+        for (alarm, ids) in rows.scan(Table::Alarm, &from, &to, limit)? {
+            let (at_ms, client) =
                 keys::split_key_alarm(&alarm).ok_or_else(|| damaged("an alarm's key"))?;
-            // The key may have been used again since.
-            let record: Option<KeyRecord> = read(rows, Table::Key, &id)?;
-            if record.is_some_and(|record| record.removed_ms <= now_ms) {
-                rows.delete(Table::Key, id.to_vec());
+            for id in ids.chunks(16) {
+                // The key may have been used again since.
+                let record: Option<KeyRecord> = read(rows, Table::Key, id)?;
+                if record.is_some_and(|record| record.removed_ms <= now_ms) {
+                    rows.delete(Table::Key, id.to_vec());
+                }
+                removed += 1;
             }
             rows.delete(Table::Alarm, alarm);
             let mut room = Room::load(rows, &client)?;
             room.give_back(now_ms);
             room.write(rows, &client);
-            self.alarms = self.alarms.saturating_sub(1);
-            if more {
-                self.from_ms = at_ms;
+            (totals.alarms, totals.from_ms) = (totals.alarms.saturating_sub(1), at_ms);
+            if removed >= limit {
+                break;
             }
         }
-        self.room.give_back(now_ms);
-        self.write(rows);
+        let more = removed >= limit;
+        if !more {
+            // New alarms are always set for a later time.
+            totals.from_ms = now_ms.saturating_add(1);
+        }
+        totals.room.give_back(now_ms);
+        rows.write(Table::Register, keys::KEYS.to_vec(), totals);
         Ok(more)
-    }
-
-    fn write(&self, rows: &mut Overlay) {
-        rows.write(Table::Register, keys::KEYS.to_vec(), self);
     }
 }
 

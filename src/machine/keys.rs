@@ -68,7 +68,7 @@ pub enum Alarm {
     Window = 0,
     /// A shard whose oldest entry has the row's time. The entry is due one retention later.
     Shard = 1,
-    /// An idempotency key that is removed at the row's time.
+    /// Idempotency keys that are removed at the row's time.
     Key = 2,
     /// A reservation that expires or is removed at the row's time.
     Reservation = 3,
@@ -210,11 +210,15 @@ pub fn time_of(id: &[u8]) -> u64 {
     id.iter().take(6).fold(0, |ms, byte| ms << 8 | u64::from(*byte))
 }
 
-/// Splits the alarm key of an idempotency key into the time, the key and the client.
-pub fn split_key_alarm(alarm: &[u8]) -> Option<(u64, [u8; 16], [u8; 16])> {
+/// The key of an alarm row that lists idempotency keys of a client. Its subject is `number ‖ client`.
+pub fn key_alarm(at_ms: u64, number: u64, client: &[u8; 16]) -> Vec<u8> {
+    alarm(Alarm::Key, at_ms, &[&number.to_be_bytes()[..], client].concat())
+}
+
+/// Splits such a key into the time and the client.
+pub fn split_key_alarm(alarm: &[u8]) -> Option<(u64, [u8; 16])> {
     let (at_ms, subject) = split_alarm(alarm)?;
-    let (id, client) = subject.split_first_chunk()?;
-    Some((at_ms, *id, client.try_into().ok()?))
+    Some((at_ms, subject.get(8..)?.try_into().ok()?))
 }
 
 /// `shard ‖ sequence`

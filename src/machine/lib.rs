@@ -81,7 +81,7 @@ pub use table::{Row, Snapshot, Source, Table, View, Write, read};
 pub use token::{NewToken, StoredToken, Token, TokenId};
 pub use version::{VERSION_MAX, VERSION_MIN, check_version};
 
-use idempotency::KeysRecord;
+use idempotency::{Keys, KeysRecord};
 use limiter::{Count, Hold};
 use quota::Usage;
 use reservation::Reservations;
@@ -99,7 +99,7 @@ pub struct Machine {
     registers: Registers,
     settings: Settings,
     sessions: Sessions,
-    keys: KeysRecord,
+    keys: Keys,
     tokens: TokensRecord,
     usage: Usage,
     reservations: Reservations,
@@ -267,7 +267,7 @@ impl Machine {
             registers: Registers::load(view)?,
             settings: Settings::load(view)?,
             sessions: Sessions::load(view)?,
-            keys: KeysRecord::load(view)?,
+            keys: Keys::load(view)?,
             tokens: TokensRecord::load(view)?,
             usage: Usage::load(view)?,
             reservations: Reservations::load(view)?,
@@ -349,6 +349,7 @@ impl Machine {
             });
         }
         let Transaction { mut rows, usage, reservations, mut events, .. } = tx;
+        keys.finish(&mut rows);
         reservations.finish(&mut rows);
         events.extend(usage.finish(&mut rows).map(Event::NearQuota));
         let mut writes = rows.into_writes();
@@ -366,7 +367,7 @@ impl Machine {
 fn in_session(
     tx: &mut Transaction,
     sessions: &mut Sessions,
-    keys: &mut KeysRecord,
+    keys: &mut Keys,
     group: &Group,
 ) -> io::Result<GroupOutcome> {
     let Group { session, sequence, answered_below, commands } = group;
@@ -402,7 +403,7 @@ fn in_session(
 fn outside(
     tx: &mut Transaction,
     sessions: &mut Sessions,
-    keys: &mut KeysRecord,
+    keys: &mut Keys,
     known_version: &mut u8,
     command: &Command,
 ) -> io::Result<Outcome> {
@@ -433,7 +434,7 @@ fn outside(
 }
 
 /// Removes expired data, up to the limits of one tick.
-fn tick(tx: &mut Transaction, keys: &mut KeysRecord) -> io::Result<Outcome> {
+fn tick(tx: &mut Transaction, keys: &mut Keys) -> io::Result<Outcome> {
     let steady_ms = tx.steady_ms();
     let doublings = tx.registers.tick_doublings.min(limits::TICK_DOUBLINGS_MAX);
     let (windows, more) = limiter::tick(tx, limits::TICK_WINDOWS_MAX << doublings)?;

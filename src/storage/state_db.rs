@@ -168,7 +168,7 @@ impl Memory {
         let tables = Table::ALL.into_iter().map(|table| match table {
             Table::Entry => (table.name(), entries.clone()),
             Table::Cell => (table.name(), cells.clone()),
-            Table::Object => (table.name(), points.clone()),
+            Table::Object | Table::Key => (table.name(), points.clone()),
             _ => (table.name(), family.clone()),
         });
         tables.chain([(RAFT, family.clone())]).collect()

@@ -675,7 +675,7 @@ impl Runner {
         let key = self.key(table, bytes);
         let value = match table {
             Table::Register if key == "keys" => {
-                let KeysRecord { alarms, from_ms, room } = codec::decode(value)?;
+                let KeysRecord { alarms, from_ms, room, .. } = codec::decode(value)?;
                 format!("alarms={alarms} from={from_ms} {room:?}")
             }
             Table::Register if key.starts_with("keys of ") => {
@@ -771,7 +771,8 @@ impl Runner {
                 outcomes.iter().map(show_outcome).collect::<Vec<_>>().join("; ")
             }
             Table::Tree => hex::encode(value),
-            Table::Alarm | Table::Index => String::new(),
+            Table::Alarm => value.chunks(16).map(text).collect::<Vec<_>>().join(" "),
+            Table::Index => String::new(),
         };
         Ok(format!("{} {key} {value}", table.name()).trim_end().to_owned())
     }
@@ -802,7 +803,7 @@ impl Runner {
                 let kind = ["window", "shard", "key", "reservation"][usize::from(key[0])];
                 let (at_ms, subject) = keys::split_alarm(key).unwrap();
                 let subject = match kind {
-                    "key" => format!("{} of {}", text(&subject[..16]), text(&subject[16..])),
+                    "key" => format!("of {}", text(&subject[8..])),
                     "reservation" => self.reservation(subject),
                     _ => self.subject(subject),
                 };

@@ -162,15 +162,19 @@ fn assert_keys(machine: &Machine, rows: &Memory) {
         assert!(record.answers.values().all(Outcome::is_kept), "no refusal is kept");
         assert!(record.answers.keys().all(|place| *place < record.operations));
         assert!(record.expires_ms <= record.removed_ms);
-        let alarm = keys::alarm(Alarm::Key, record.removed_ms, &[id, &record.client].concat());
-        assert!(found.contains(&alarm), "a key has an alarm");
+        let lists_it = |(alarm, ids): (&[u8], &[u8])| {
+            found.contains(alarm)
+                && keys::split_key_alarm(alarm) == Some((record.removed_ms, record.client))
+                && ids.chunks(16).any(|listed| listed == id)
+        };
+        assert!(rows.table(Table::Alarm).any(lists_it), "a key has an alarm");
         if now_ms < record.expires_ms {
             answers += record.answers.len() as u64;
         }
     }
-    assert_eq!(machine.keys.alarms, found.len() as u64, "the alarms of keys are counted");
+    assert_eq!(machine.keys.totals.alarms, found.len() as u64, "the alarms of keys are counted");
     let clients: BTreeSet<_> =
-        found.iter().map(|alarm| keys::split_key_alarm(alarm).unwrap().2).collect();
+        found.iter().map(|alarm| keys::split_key_alarm(alarm).unwrap().1).collect();
     let mut taken = 0;
     let mut named = BTreeSet::new();
     for (key, value) in rows.table(Table::Register) {
@@ -180,9 +184,9 @@ fn assert_keys(machine: &Machine, rows: &Memory) {
         }
     }
     assert!(named.is_subset(&clients), "whoever has a row is named by an alarm, which removes it");
-    assert_eq!(machine.keys.room.taken(now_ms), taken, "the room of all keys");
+    assert_eq!(machine.keys.totals.room.taken(now_ms), taken, "the room of all keys");
     assert!(answers <= taken, "what is kept takes room");
-    let from_ms = machine.keys.from_ms;
+    let from_ms = machine.keys.totals.from_ms;
     assert!(
         found.iter().all(|key| keys::split_alarm(key).unwrap().0 >= from_ms),
         "one looks for keys that are due from the first of them on"
