@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
@@ -65,13 +66,14 @@ pub(super) struct Queue {
 
 /// Sends groups. Requests that arrive while the window has no room form the next one. Runs until the queue is closed.
 pub(super) async fn run(node: Node, forwarder: Forwarder, mut queue: Queue) {
-    let mut window = Window::new();
+    let mut window = Window::new(limits::GROUP_BYTES_MAX);
     while let Some(group) = window.during(queue.next_group()).await {
         if group.is_empty() {
             continue;
         }
         counted().group_requests.observe(group.len() as f64);
-        window.push(forwarder.deliver(Callers::new(group)));
+        let bytes = group.iter().map(|pending| pending.bytes).sum();
+        window.push(bytes, forwarder.deliver(Callers::new(group)).map(move |()| bytes));
         tokio::select! {
             biased;
             () = window.room(node.round_trip()) => {}
@@ -156,7 +158,6 @@ fn dequeue(pending: Pending, now: Instant) -> Option<Pending> {
 
 #[cfg(test)]
 mod tests {
-    use futures_util::FutureExt;
     use tokio::sync::oneshot;
 
     use super::*;

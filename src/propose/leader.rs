@@ -14,7 +14,7 @@ use common::metrics::counted;
 use machine::{
     Batch, Command, Group, GroupOutcome, NO_SESSION, Operation, RANDOM_BYTES, VERSION_MIN,
 };
-use raft::{Leadership, Node, ProposeError};
+use raft::{Leadership, Node, ProposeError, Stamp};
 
 use super::window::Window;
 
@@ -65,7 +65,8 @@ impl LeaderQueue {
 
 /// Proposes batches. Groups that arrive while the window has no room form the next one.
 async fn run(node: Node, mut waiting: mpsc::Receiver<Submitted>) {
-    let (mut window, mut expected) = (Window::new(), ExpectedGroups::default());
+    let (mut window, mut expected) =
+        (Window::new(limits::BATCH_BYTES_MAX), ExpectedGroups::default());
     while let Some(first) = window.during(waiting.recv()).await {
         let mut submitted = gather(first, &mut waiting, std::mem::take(&mut expected)).await;
         // Drops groups whose nodes have given up.
@@ -83,12 +84,15 @@ async fn run(node: Node, mut waiting: mpsc::Receiver<Submitted>) {
         }
         let began = Instant::now();
         let appended = window.during(append(&node, groups)).await;
-        window.push(async move {
-            let outcome = async { appended?.await }.await;
+        let starts_clock = appended.as_ref().is_ok_and(|(stamp, _)| stamp.start_at_ms.is_some());
+        let bytes = submitted.iter().map(|submitted| submitted.bytes).sum();
+        window.push(bytes, async move {
+            let outcome = async { appended?.1.await }.await;
             count(submitted.len(), began, &outcome);
             answer(submitted, outcome);
+            bytes
         });
-        if is_alone || !node.knows_time() {
+        if is_alone || starts_clock {
             window.drain().await;
         }
         window.room(node.round_trip()).await;
@@ -146,7 +150,7 @@ async fn gather(
 async fn append(
     node: &Node,
     mut groups: Vec<Group>,
-) -> Result<impl Future<Output = Result<Vec<GroupOutcome>, ProposeError>>, ProposeError> {
+) -> Result<(Stamp, impl Future<Output = Result<Vec<GroupOutcome>, ProposeError>>), ProposeError> {
     let Leadership::Local { term } = node.leadership() else {
         return Err(ProposeError::NotLeader);
     };
@@ -174,14 +178,14 @@ async fn append(
     let batch = codec::encode_as(version, &batch);
     counted().batch_bytes.inc_by(batch.len() as u64);
     let applied = node.propose(term, batch).await?;
-    Ok(async move {
+    Ok((stamp, async move {
         let mut outcomes = applied.await?;
         node.stamp_applied(stamp);
         if stamp.start_at_ms.is_some() {
             outcomes.remove(0);
         }
         Ok(outcomes)
-    })
+    }))
 }
 
 fn count<T>(groups: usize, began: Instant, outcome: &Result<T, ProposeError>) {

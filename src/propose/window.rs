@@ -20,27 +20,32 @@ const INTERVAL_MIN: Duration = Duration::from_millis(1);
 pub(super) struct Window<F> {
     in_flight: FuturesUnordered<F>,
     last_sent: Instant,
+    bytes: usize,
+    /// With this many bytes in flight, nothing more is sent. A node's other requests wait behind them on its links.
+    bytes_max: usize,
 }
 
-impl<F: Future<Output = ()>> Window<F> {
-    pub(super) fn new() -> Self {
-        Self { in_flight: FuturesUnordered::new(), last_sent: Instant::now() }
+impl<F: Future<Output = usize>> Window<F> {
+    pub(super) fn new(bytes_max: usize) -> Self {
+        Self { in_flight: FuturesUnordered::new(), last_sent: Instant::now(), bytes: 0, bytes_max }
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.in_flight.is_empty()
     }
 
-    pub(super) fn push(&mut self, sent: F) {
+    /// Adds a future that sends this many `bytes`, and returns that number when it is done.
+    pub(super) fn push(&mut self, bytes: usize, sent: F) {
         self.in_flight.push(sent);
+        self.bytes += bytes;
         self.last_sent = Instant::now();
     }
 
     /// Waits until the next one may be sent to nodes that are `round_trip` away.
     pub(super) async fn room(&mut self, round_trip: Duration) {
         let (size, interval) = pace(round_trip);
-        while self.in_flight.len() >= size {
-            self.in_flight.next().await;
+        while self.in_flight.len() >= size || self.bytes >= self.bytes_max {
+            self.finish_one().await;
         }
         let next_at = self.last_sent + interval;
         if !self.is_empty() && Instant::now() < next_at {
@@ -54,7 +59,13 @@ impl<F: Future<Output = ()>> Window<F> {
 
     /// Waits until nothing is in flight.
     pub(super) async fn drain(&mut self) {
-        while self.in_flight.next().await.is_some() {}
+        while !self.is_empty() {
+            self.finish_one().await;
+        }
+    }
+
+    async fn finish_one(&mut self) {
+        self.bytes -= self.in_flight.next().await.expect("something is in flight");
     }
 
     /// Awaits `step`, and lets those in flight go on meanwhile.
@@ -80,17 +91,27 @@ fn pace(round_trip: Duration) -> (usize, Duration) {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
     use tokio::time::sleep;
 
     use super::*;
 
-    /// When each of `count` was sent, in ms, if each takes `takes_ms`.
+    /// When each of `count` was sent, in ms, if each has one byte and takes `takes_ms`.
     async fn sent_ms(round_trip: Duration, takes_ms: u64, count: usize) -> Vec<u128> {
-        let (mut window, began, mut sent) = (Window::new(), Instant::now(), Vec::new());
+        sent_within(100, round_trip, takes_ms, count).await
+    }
+
+    async fn sent_within(
+        bytes_max: usize,
+        round_trip: Duration,
+        takes_ms: u64,
+        count: usize,
+    ) -> Vec<u128> {
+        let (mut window, began, mut sent) = (Window::new(bytes_max), Instant::now(), Vec::new());
         for _ in 0..count {
             window.room(round_trip).await;
             sent.push(began.elapsed().as_millis());
-            window.push(sleep(Duration::from_millis(takes_ms)));
+            window.push(1, sleep(Duration::from_millis(takes_ms)).map(|()| 1));
         }
         sent
     }
@@ -106,6 +127,7 @@ mod tests {
         let most = usize::from(limits::IN_FLIGHT_MAX);
         let sent = sent_ms(Duration::from_millis(60), 1000, most + 1).await;
         assert_eq!((sent[1], sent[most - 1], sent[most]), (5, 115, 1000));
+        assert_eq!(sent_within(2, Duration::from_millis(60), 1000, 3).await, [0, 5, 1000]);
     }
 
     #[tokio::test(start_paused = true)]
