@@ -326,7 +326,8 @@ pub(super) fn at_root(bindings: &Bindings, class: Class) -> Result<&Binding> {
 }
 
 fn is_binding(pair: &str) -> bool {
-    pair.split('=').next() == Some("binding")
+    let name = percent_decode(pair.split('=').next().unwrap_or_default(), "a parameter's name");
+    name.is_ok_and(|name| name == "binding")
 }
 
 fn by_name(binding: &Binding, name: &str) -> Result<ObjectRef> {

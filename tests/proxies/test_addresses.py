@@ -75,6 +75,7 @@ def test_an_ipv6_network_is_one_client(name: str, address: str, node: Cluster) -
 def test_nothing_in_a_request_evades_the_limit(address: str, client: Callable[..., Answer]) -> None:
     assert [client(address).status for _ in range(6)] == [200] * 5 + [429]
     paths = ["/?a", "/?cost=0", "/?%zz", '/?"{', "//", "/a/../b", "/%2e", "/_tallykeep", "/check"]
+    paths += ["/?binding=other"]
     paths += [f"/?{'a' * length}" for length in (7_000, 70_000, 700_000)]
     forged = ("X-Forwarded-For", "X-Real-IP", "Forwarded", "X-Client-Network")
     headers = [{name: value} for name in forged for value in ("8.8.8.8", '"', "")]
