@@ -13,6 +13,7 @@ use uuid::Uuid;
 use api::{CheckResult, Together};
 use common::error::{Error, Result};
 use common::limits::{ATOMIC_CHECKS_MAX, RESERVATION_KEPT_MS, RESERVATION_TTL_MS_DEFAULT};
+use machine::reservation::{Part, ReservationRecord};
 use machine::{
     Answered, Check, CheckAll, Decision, IdempotencyKey, NewReservation, Operation, Outcome,
     Refusal, ReservationState, Reserve, Ruling, Settle, Settlement, View, reservation,
@@ -193,21 +194,24 @@ async fn settle(
     }
 }
 
-/// The id in the path, if the request's token allows all limiters of that reservation. For another token it does not exist.
+/// The id in the path, if the request's token has made that reservation or allows all its limiters, which are known until it
+/// is settled. For another token it does not exist.
 async fn allowed_id(api: &Api, place: &Place, uri: &Uri) -> Result<[u8; 16]> {
     let id = id(uri)?;
     if place.object.is_some() || place.prefixes.all().is_empty() {
         return Ok(id);
     }
     let find = |view: &dyn View| reservation::find(view, place.namespace.id(), None, &id);
-    // The names never change, so a record on this node is as good as the leader's.
+    // Client and limiters never change, so a record on this node is as good as the leader's.
     let record = match find(api.cluster.state()).map_err(Error::unreadable)? {
         None => api.cluster.read(find).await?,
         found => found,
     };
-    let names = record.ok_or_else(unknown)?.names;
-    let is_allowed = |name: &String| place.prefixes.check(Some(name)).is_ok();
-    if !names.is_empty() && names.iter().all(is_allowed) { Ok(id) } else { Err(unknown()) }
+    let ReservationRecord { client, open, .. } = record.ok_or_else(unknown)?;
+    let is_allowed = |part: &Part| place.prefixes.check(part.object.name.as_deref()).is_ok();
+    let is_own = place.prefixes.client().is_some_and(|own| own.bytes() == client);
+    let allows_all = open.is_some_and(|open| open.parts.iter().all(is_allowed));
+    if is_own || allows_all { Ok(id) } else { Err(unknown()) }
 }
 
 /// The id in the path. A text that is no id is one that no reservation has.

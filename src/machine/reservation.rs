@@ -44,8 +44,9 @@ pub struct ReservationRecord {
     pub namespace: NamespaceId,
     /// Its limiter, if it has only one.
     pub object: Option<ObjectId>,
-    /// The names of its limiters, as far as they are known. A token for some names reaches it only if it allows all.
-    pub names: Vec<String>,
+    /// The client that has made it, and whose share it uses until it is settled.
+    #[serde(with = "serde_bytes")]
+    pub client: [u8; 16],
     /// What has become of it.
     pub state: ReservationState,
     /// When it expires, in ms of steady time.
@@ -60,9 +61,6 @@ pub struct ReservationRecord {
 /// A reservation that is not settled.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Open {
-    /// The client whose share it uses.
-    #[serde(with = "serde_bytes")]
-    pub client: [u8; 16],
     /// What happens when it expires.
     pub on_expiry: OnExpiry,
     /// What it has counted.
@@ -154,16 +152,11 @@ pub(super) fn check_all(tx: &mut Transaction, all: &CheckAll) -> io::Result<Outc
     let record = ReservationRecord {
         namespace,
         object: parts.iter().all(|part| part.object.id == id).then_some(id),
-        names: parts.iter().filter_map(|part| part.object.name.clone()).collect(),
+        client: new.client,
         state: ReservationState::Held,
         expires_ms,
         alarm_ms: None,
-        open: Some(Open {
-            client: new.client,
-            on_expiry: new.on_expiry,
-            parts,
-            offset_ms: clock.offset_ms,
-        }),
+        open: Some(Open { on_expiry: new.on_expiry, parts, offset_ms: clock.offset_ms }),
     };
     let id = tx.reservation_id(expires_ms);
     tx.reservations.add_stored(1);
@@ -279,7 +272,7 @@ pub(super) fn settle(tx: &mut Transaction, settle: &Settle) -> io::Result<Outcom
         return Ok(Outcome::Refused(refusal));
     }
     if state != ReservationState::Held {
-        tx.reservations.add_open(&open.client, -1);
+        tx.reservations.add_open(&record.client, -1);
         record.open = None;
         keep(tx, id, &mut record);
     } else if record.expires_ms < record.alarm_ms.unwrap_or(keys::time_of(id)) {
@@ -662,8 +655,8 @@ fn remove(tx: &mut Transaction, id: &[u8; 16], record: &ReservationRecord) {
     if let Some(alarm_ms) = record.alarm_ms {
         tx.rows.delete(Table::Alarm, keys::alarm(Alarm::Reservation, alarm_ms, id));
     }
-    if let Some(open) = &record.open {
-        tx.reservations.add_open(&open.client, -1);
+    if record.open.is_some() {
+        tx.reservations.add_open(&record.client, -1);
     }
     tx.reservations.add_stored(-1);
     tx.rows.delete(Table::Reservation, id.to_vec());

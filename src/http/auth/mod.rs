@@ -34,6 +34,7 @@ use machine::{Token, token};
 use propose::Proposer;
 use raft::{Leadership, Node};
 
+use super::budget::Client;
 use super::request_id::RequestId;
 use super::routes::{Access, Route};
 use super::target::Target;
@@ -72,6 +73,11 @@ impl NamePrefixes {
     /// Empty if all names are allowed.
     pub(super) fn all(&self) -> &[String] {
         self.0.as_ref().map_or(&[], |bearer| &bearer.token.name_prefixes)
+    }
+
+    /// The holder of the token, if that does not allow all names.
+    pub(super) fn client(&self) -> Option<Client> {
+        self.0.as_ref().map(|bearer| bearer.client)
     }
 
     /// Checks that the object with this name, or with an unknown one, is allowed.

@@ -261,8 +261,8 @@ fn assert_reservations(rows: &Memory) {
             is_open,
             "what it has counted is kept until it is settled"
         );
-        if let Some(open) = record.open {
-            *clients.entry(keys::reservations_of(&open.client)).or_default() += 1;
+        if record.open.is_some() {
+            *clients.entry(keys::reservations_of(&record.client)).or_default() += 1;
         }
     }
     let found = alarms(rows, Alarm::Reservation);

@@ -547,11 +547,11 @@ impl Model {
         let record = ReservationRecord {
             namespace: object.namespace,
             object: parts.iter().all(|part| part.object == object).then_some(object.id),
-            names: parts.iter().filter_map(|part| part.object.name.clone()).collect(),
+            client: new.client,
             state: ReservationState::Held,
             expires_ms,
             alarm_ms: None,
-            open: Some(Open { client: new.client, on_expiry: new.on_expiry, parts, offset_ms: 0 }),
+            open: Some(Open { on_expiry: new.on_expiry, parts, offset_ms: 0 }),
         };
         self.reservations_made += 1;
         let id = self.id(expires_ms, self.reservations_made.into()).to_be_bytes();
