@@ -33,7 +33,7 @@ pub const HOW_TO_CONFIRM: &str = " To confirm, ";
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"revision": 3, "retentionMs": 2_592_000_000_u64, "retentionLocked": false,
-    "archiveUrl": "s3://audit-logs/prod", "idempotencyRetentionMs": 86_400_000, "idempotencyAnswersMax": 10_000_000,
+    "archiveUrl": "s3://audit-logs/prod", "idempotencyRetentionMs": 86_400_000, "idempotencyAnswersMax": 20_000_000,
     "quotas": {"RATE_LIMITER": {"objectBytesMax": 134_217_728, "objectsMax": null}}}))]
 pub struct Settings {
     /// Grows with each change; for `If-Match`.

@@ -341,7 +341,7 @@ pub const TICK_KEYS_MAX: usize = 256;
 /// The default retention of idempotency keys: one day.
 pub const KEY_RETENTION_MS_DEFAULT: u64 = 24 * 60 * 60 * 1000;
 /// The default number of stored answers for idempotency keys: about 150 bytes of disk each.
-pub const KEY_ANSWERS_MAX_DEFAULT: u64 = 10_000_000;
+pub const KEY_ANSWERS_MAX_DEFAULT: u64 = 20_000_000;
 /// Policies of all bindings together. All nodes must agree on it, so a change needs a new command version.
 pub const POLICIES_MAX: u64 = 1000;
 /// Exceptions of all policies together. All nodes must agree on it, so a change needs a new command version.

@@ -223,9 +223,9 @@ pub const TABLES: &[Table] = &[
         setting("retention", Kind::Span, Default::Said("`\"1d\"`"), KEYS,
             "How long an answer is kept, unless the key has its own `ttl`.",
             |of, _| text(&span(of.idempotency.retention_ms?))),
-        setting("answers_max", Kind::Number, Default::Said("`10000000`"), Bounds::From(0),
+        setting("answers_max", Kind::Number, Default::Said("`20000000`"), Bounds::From(0),
             "Maximum number of stored answers. Each needs about 150 bytes of disk space, or up to 900 if a check has \
-             several limits. One client can use half of what the other clients leave free. Beyond that, its requests with new keys are refused with status 507.",
+             several limits. One client can use half of what the other clients leave free, once for its checks and once for its entries. Beyond that, its requests with new keys are refused with status 507.",
             |of, _| number(of.idempotency.answers_max?)),
     ], about: "Stored answers to requests with an `Idempotency-Key`. These are [settings of the \
         cluster](operating.md#change-a-setting-of-the-cluster): only a new cluster takes them from the files." },

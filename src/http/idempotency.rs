@@ -15,8 +15,8 @@ use machine::{IdempotencyKey, NamespaceId, ObjectRef};
 
 use super::asker::Asker;
 use super::body::Payload;
-use super::budget::Client;
 use super::target::Target;
+use crate::bindings::Class;
 use crate::error::Problem;
 
 const KEY: HeaderName = HeaderName::from_static("idempotency-key");
@@ -28,7 +28,8 @@ pub(super) struct KeyHeader(Option<Box<Sent>>);
 
 struct Sent {
     key: Key,
-    client: Client,
+    /// Whose share of the room for keys it uses.
+    client: [u8; 16],
     /// The path and the query.
     target: String,
 }
@@ -65,6 +66,11 @@ impl<S: Send + Sync> FromRequestParts<S> for KeyHeader {
         let key = parse(value.as_bytes())?;
         let target = parts.uri.path_and_query().map_or("", |target| target.as_str()).to_owned();
         let Asker { client, .. } = Asker::from_request_parts(parts, state).await?;
+        let mut client = client.bytes();
+        // A client's entries have a share of their own, so that no flood of checks keeps them out of the log.
+        if route.is_some_and(|route| route.class == Some(Class::AuditLogger)) {
+            client = client.map(|byte| !byte);
+        }
         Ok(Self(Some(Box::new(Sent { key, client, target }))))
     }
 }
@@ -98,7 +104,7 @@ impl KeyHeader {
         part(&mut fingerprint, body.bytes());
         Some(IdempotencyKey {
             id: first_half(id),
-            client: client.bytes(),
+            client: *client,
             fingerprint: first_half(fingerprint),
             ttl_ms: ttl_s.map(|ttl_s| ttl_s * 1000),
         })
@@ -282,7 +288,7 @@ mod tests {
     }
 
     fn key(key: &str, target: &str, scope: Scope, body: &'static str) -> IdempotencyKey {
-        let client = Client::at([127, 0, 0, 1].into());
+        let client = [1; 16];
         let (key, target) = (parse(key.as_bytes()).unwrap(), target.to_owned());
         let sent = Sent { key, client, target };
         let header = KeyHeader(Some(Box::new(sent)));

@@ -298,6 +298,10 @@ async fn one_client_cannot_use_up_the_idempotency_keys() {
     };
     refused.problem(507, "idempotency_keys_full");
     assert_eq!(taken, ANSWERS_MAX / 2 - 80, "half of them, but for what has no room as a whole");
+    // Checks and entries have a share each, so neither keeps the other out.
+    let checks: Vec<_> = (0..100).map(|number| check(&format!("own-{number}"))).collect();
+    let answer = send(&greedy, "/check/batch", "own", json!({"checks": checks}).to_string()).await;
+    assert_eq!(answer.status, 200, "{}", answer.text());
     for number in 0..100 {
         let name = format!("well-behaved-{number}");
         let answer = send(api, "/check", &name, check(&name).to_string()).await;
