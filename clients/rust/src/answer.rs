@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use reqwest::StatusCode;
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 
 use crate::error::{Error, Result};
 use crate::fallback::Policy;
@@ -66,9 +66,17 @@ impl Answer {
         self.decided(|reserved: &Reserved| reserved.decision.allowed)
     }
 
+    /// Whether a 429 is a limiter's, and not that of a token's or a proxy's rate limit.
+    pub(crate) fn has_decision(&self) -> bool {
+        #[derive(Deserialize)]
+        struct Decided {
+            allowed: Option<IgnoredAny>,
+        }
+        self.any_json::<Decided>().is_ok_and(|decided| decided.allowed.is_some())
+    }
+
     fn decided<T: DeserializeOwned>(&self, is_allowed: impl Fn(&T) -> bool) -> Result<T> {
-        // A limiter's 429 has no problem code. Any other 429 is an error.
-        if self.status != 429 || self.problem().1.is_some() {
+        if self.status != 429 || !self.has_decision() {
             self.refuse()?;
         }
         let decided = self.any_json()?;

@@ -36,7 +36,6 @@ pub struct Builder {
     fallback: Fallback,
     fallback_limits: Vec<Limit>,
     api: Api,
-    http: Option<reqwest::Client>,
     #[cfg(feature = "rustls")]
     ca_pem: Option<Vec<u8>>,
 }
@@ -53,7 +52,6 @@ impl Builder {
             fallback: Fallback::default(),
             fallback_limits: Vec::new(),
             api: Api::default(),
-            http: None,
             #[cfg(feature = "rustls")]
             ca_pem: None,
         }
@@ -124,13 +122,6 @@ impl Builder {
         self
     }
 
-    /// Replaces the default HTTP client, which follows no redirects and uses no proxies. The new
-    /// one brings its own TLS configuration. Use it on one Tokio runtime only.
-    pub fn http_client(mut self, http: reqwest::Client) -> Self {
-        self.http = Some(http);
-        self
-    }
-
     /// Builds the client, which does not connect yet.
     ///
     /// # Errors
@@ -159,11 +150,10 @@ impl Builder {
             }
         }
         let has_tls = endpoints.iter().any(|endpoint| endpoint.starts_with("https:"));
-        let configure = self.tls(has_tls && self.http.is_none())?;
+        let configure = self.tls(has_tls)?;
         let key_ttl = self.timeout + self.key_margin;
         let new_transport = move || {
-            let http = self.http.clone().map_or_else(|| configure(default_http()).build(), Ok);
-            let http = http.map_err(|error| {
+            let http = configure(default_http()).build().map_err(|error| {
                 Error::argument("the HTTP client cannot be made").with_source(error)
             })?;
             Ok(Transport::new(http, self.token.clone(), key_ttl))
@@ -193,9 +183,7 @@ impl Builder {
     #[cfg(not(feature = "rustls"))]
     fn tls(&self, has_tls: bool) -> Result<fn(ClientBuilder) -> ClientBuilder> {
         match has_tls {
-            true => Err(Error::argument(
-                "an https endpoint needs the feature \"rustls\", or an http_client with TLS",
-            )),
+            true => Err(Error::argument("an https endpoint needs the feature \"rustls\"")),
             false => Ok(|http| http),
         }
     }

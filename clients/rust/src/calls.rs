@@ -133,7 +133,9 @@ impl Calls {
 
     async fn ask(&self, session: &Session, request: &Request, deadline: Instant) -> Result<Answer> {
         let answer = self.nodes.ask(&session.transport, request, deadline).await;
-        if request.asks_for_decision {
+        // A request whose deadline passed while it waited for its turn says nothing about the cluster.
+        let is_unsent = answer.as_ref().is_err_and(|error| error.nodes().is_empty());
+        if request.asks_for_decision && !is_unsent {
             lock(&self.outage).record(answer.as_ref().err(), Instant::now());
         }
         answer

@@ -143,7 +143,8 @@ impl Client {
     /// limit name, such as `[("tokens", 1_800)]`.
     ///
     /// # Errors
-    /// As [`Client::check`]. A cost that is higher than a limit is refused.
+    /// As [`Client::check`]. A cost that is higher than a limit is refused. So is one with a name that
+    /// no limit has, but with [`Fallback::Fail`] that is an error.
     pub async fn check_with_cost(
         &self,
         identifier: &str,
@@ -160,13 +161,19 @@ impl Client {
         self.calls.check_process()?;
         let local = &self.calls.local;
         // Outsiders may choose a cost, so one that can never be admitted is no mistake.
-        let refused =
-            || Reserved { decision: Decision::refused(local.now_ms()), reservation: None };
-        if check.cost.validate("cost").is_err() {
-            return Ok(refused());
+        let refuse_name = |error| match local.fallback {
+            Fallback::Fail => Err(error),
+            _ => Ok(local.refuse(&error)),
+        };
+        if let Err(error) = check.cost.validate("cost") {
+            return Ok(local.refuse(&error));
+        }
+        if let Err(error) = check.cost.validate_names() {
+            return refuse_name(error);
         }
         match self.ask_cluster(check).await {
-            Err(error) if error.code() == Some("cost_exceeds_limit") => Ok(refused()),
+            Err(error) if error.code() == Some("cost_exceeds_limit") => Ok(local.refuse(&error)),
+            Err(error) if error.code() == Some("unknown_limit") => refuse_name(error),
             Err(error) if error.is_outage() => local.decide(check, error),
             decided => decided,
         }

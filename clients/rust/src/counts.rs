@@ -11,7 +11,7 @@ const COUNTS_MAX: usize = 100_000;
 const SHARED_PER_LIMIT: u64 = 16_384;
 /// A flood must not make each check search for counts that have ended.
 const SWEEP_INTERVAL_MS: u64 = 1_000;
-/// How long after its expiry a reservation can be settled, as in the cluster.
+/// How long after its expiry a reservation can be settled, as in the cluster, unless its room is needed.
 const SETTLE_MS: u64 = 300_000;
 const DAY_MS: u64 = 86_400_000;
 
@@ -192,7 +192,8 @@ impl Counts {
             self.next_sweep_ms = now_ms + SWEEP_INTERVAL_MS;
             self.own.retain(|_, count| count.is_live(now_ms));
             self.shared.retain(|_, count| count.is_live(now_ms));
-            self.reservations.retain(|_, (_, end_ms)| now_ms < end_ms.saturating_add(SETTLE_MS));
+            let settle_ms = if self.reservations.len() < COUNTS_MAX { SETTLE_MS } else { 0 };
+            self.reservations.retain(|_, (_, end_ms)| now_ms < end_ms.saturating_add(settle_ms));
         }
     }
 }

@@ -1,8 +1,6 @@
 //! Entries of the audit log. Their values keep their original text: numbers keep every digit.
 
-use std::fmt;
-
-use serde::de::{DeserializeOwned, Error as _, MapAccess, Visitor};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
@@ -80,13 +78,11 @@ pub struct Entry {
     pub ip: Option<String>,
     /// The original text of a JSON object. [`Entry::details`] parses it.
     pub details: Box<RawValue>,
-    /// The `timestamp` that the client sent. The log does not use it.
-    pub client_time: Option<Box<RawValue>>,
     /// The `id` that the client sent. The log does not use it.
     pub client_id: Option<Box<RawValue>>,
     /// The changes that the log made to store the entry: a JSON array.
     pub altered: Option<Box<RawValue>>,
-    /// Further members, in the client's order.
+    /// Further members, such as `clientTime`, in the log's order.
     pub members: Vec<(String, Box<RawValue>)>,
 }
 
@@ -100,55 +96,21 @@ impl Entry {
     }
 }
 
+/// Not derived, because serde's `flatten` cannot keep the original text of a value.
 impl<'de> Deserialize<'de> for Entry {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Self, D::Error> {
-        deserializer.deserialize_map(EntryVisitor)
-    }
-}
-
-/// Not derived, because serde's `flatten` cannot keep the original text of a value.
-struct EntryVisitor;
-
-impl<'de> Visitor<'de> for EntryVisitor {
-    type Value = Entry;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an entry of the audit log")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> std::result::Result<Entry, A::Error> {
-        let (mut id, mut timestamp_ms, mut type_, mut action) = (None, None, None, None);
-        let (mut user_id, mut ip, mut details) = (None, None, None);
-        let (mut client_time, mut client_id, mut altered) = (None, None, None);
-        let mut members = Vec::new();
-        while let Some(name) = map.next_key::<String>()? {
-            match name.as_str() {
-                "id" => id = Some(map.next_value()?),
-                "timestamp" => timestamp_ms = Some(map.next_value()?),
-                "type" => type_ = Some(map.next_value()?),
-                "action" => action = Some(map.next_value()?),
-                "userId" => user_id = map.next_value()?,
-                "ip" => ip = map.next_value()?,
-                "details" => details = Some(map.next_value()?),
-                "clientTime" => client_time = Some(map.next_value()?),
-                "clientId" => client_id = Some(map.next_value()?),
-                "altered" => altered = Some(map.next_value()?),
-                _ => members.push((name, map.next_value()?)),
-            }
-        }
-        let missing = A::Error::missing_field;
-        Ok(Entry {
-            id: id.ok_or_else(|| missing("id"))?,
-            timestamp_ms: timestamp_ms.ok_or_else(|| missing("timestamp"))?,
-            type_: type_.ok_or_else(|| missing("type"))?,
-            action: action.ok_or_else(|| missing("action"))?,
-            user_id,
-            ip,
-            details: details.ok_or_else(|| missing("details"))?,
-            client_time,
-            client_id,
-            altered,
-            members,
+        let mut members = Members::deserialize(deserializer)?;
+        Ok(Self {
+            id: members.take("id")?,
+            timestamp_ms: members.take("timestamp")?,
+            type_: members.take("type")?,
+            action: members.take("action")?,
+            user_id: members.take("userId")?,
+            ip: members.take("ip")?,
+            details: members.take("details")?,
+            client_id: members.take("clientId")?,
+            altered: members.take("altered")?,
+            members: members.0,
         })
     }
 }
@@ -203,18 +165,17 @@ mod tests {
     fn an_entry_is_read_with_its_values_as_they_were_written() {
         let json = concat!(
             r#"{"id":"i","timestamp":5,"type":"t","action":"a","details":{"n":1.50},"#,
-            r#""clientTime":[1],"clientId":null,"altered":[],"further":1e400}"#
+            r#""clientTime":[1],"clientId":7,"altered":[],"further":1e400}"#
         );
         let entry: Entry = serde_json::from_str(json).unwrap();
         assert_eq!((entry.id.as_str(), entry.timestamp_ms), ("i", 5));
         assert_eq!((entry.user_id, entry.ip), (None, None));
         assert_eq!(entry.details.get(), r#"{"n":1.50}"#);
-        assert_eq!(entry.client_time.unwrap().get(), "[1]");
-        assert_eq!(entry.client_id.unwrap().get(), "null");
+        assert_eq!(entry.client_id.unwrap().get(), "7");
         assert_eq!(entry.altered.unwrap().get(), "[]");
         let members: Vec<_> =
             entry.members.iter().map(|(name, value)| (name.as_str(), value.get())).collect();
-        assert_eq!(members, [("further", "1e400")]);
+        assert_eq!(members, [("clientTime", "[1]"), ("further", "1e400")]);
         assert!(serde_json::from_str::<Entry>(r#"{"id":"i"}"#).is_err());
     }
 }

@@ -9,8 +9,6 @@ pub type Result<T> = std::result::Result<T, Error>;
 
 /// Codes of a 507 for a full quota.
 const QUOTA_CODES: [&str; 3] = ["object_full", "objects_full", "reservations_full"];
-/// The code of a 429 that is not a refused check: the token exceeds this node's rate limit.
-pub(crate) const TOKEN_RATE_LIMITED: &str = "token_rate_limited";
 
 /// The kind of an [`Error`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,8 +21,8 @@ pub enum ErrorKind {
     /// The last answer was a 5xx, like 503 `no_leader` or 507 `insufficient_storage`.
     Server,
     /// The cluster refused the request, and the message says why: an unknown policy, a wrong token
-    /// (4xx), or a full quota (507 `object_full`, `objects_full`). Only the 429 `token_rate_limited`
-    /// is retryable: the token exceeded the rate limit of every node until the call's deadline.
+    /// (4xx), or a full quota (507 `object_full`, `objects_full`). Only a 429 of the token's
+    /// or a proxy's rate limit, a 408 and `slow_body` are retryable.
     Request,
     /// The answer is not from tallykeep: another server is at the endpoint or in between, or its
     /// certificate is not trusted.
@@ -128,13 +126,14 @@ impl Error {
         self.kind
     }
 
-    /// Whether load or a failure can be the cause: no answer, a 5xx, a full quota, or the token's rate
-    /// limit. Checks then use the [`Fallback`](crate::Fallback). Every other error is a mistake in the
-    /// program or its configuration, and lasts until somebody fixes it.
+    /// Whether load or a failure can be the cause: no answer, a 5xx, a full quota, a request that arrived
+    /// too slowly, or the token's or a proxy's rate limit. Checks then use the
+    /// [`Fallback`](crate::Fallback). Every other error is a mistake in the program or its configuration,
+    /// and lasts until somebody fixes it.
     pub fn is_outage(&self) -> bool {
         matches!(self.kind, ErrorKind::NoAnswer | ErrorKind::Server)
             || self.is_quota()
-            || self.code() == Some(TOKEN_RATE_LIMITED)
+            || self.is_retryable
     }
 
     pub(crate) fn is_quota(&self) -> bool {
@@ -172,11 +171,6 @@ impl Error {
     /// The last error of each node that was asked, one line each.
     pub fn nodes(&self) -> &[String] {
         self.attempts.as_ref().map_or(&[], |attempts| &attempts.said)
-    }
-
-    /// Whether the cluster is overloaded. An immediate retry makes it worse.
-    pub fn is_overloaded(&self) -> bool {
-        self.code() == Some("overloaded")
     }
 }
 

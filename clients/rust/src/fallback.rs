@@ -11,7 +11,7 @@ use uuid::Uuid;
 use crate::api::{Check, millis};
 use crate::counts::Counts;
 use crate::error::{Error, Result};
-use crate::limiter::{Decision, Limit, Reserved};
+use crate::limiter::{Cost, Decision, Limit, Reserved};
 use crate::lock;
 
 /// The most types, and the most exceptions, whose limits are remembered.
@@ -62,7 +62,9 @@ struct Memory {
     hasher: RandomState,
     types: HashMap<u64, Policy>,
     exceptions: HashMap<u64, Policy>,
-    next_log_ms: u64,
+    next_fallback_log_ms: u64,
+    /// Separate, so that outsiders' costs cannot keep an outage out of the log.
+    next_cost_log_ms: u64,
 }
 
 impl Local {
@@ -103,13 +105,19 @@ impl Local {
         }
     }
 
+    /// Refuses a check or a reservation whose cost can never be admitted.
+    pub(crate) fn refuse(&self, why: &Error) -> Reserved {
+        let now_ms = self.now_ms();
+        if is_log_due(&mut lock(&self.memory).next_cost_log_ms, now_ms) {
+            log::warn!("a check is refused because of its cost: {why}");
+        }
+        Reserved { decision: Decision::refused(now_ms), reservation: None }
+    }
+
     /// Decides a check or a reservation that got `error` instead of a decision.
     pub(crate) fn decide(&self, check: &Check<'_>, error: Error) -> Result<Reserved> {
         let (mut memory, now_ms) = (lock(&self.memory), self.now_ms());
-        let is_logged = now_ms >= memory.next_log_ms;
-        if is_logged {
-            memory.next_log_ms = now_ms + LOG_INTERVAL_MS;
-        }
+        let is_logged = is_log_due(&mut memory.next_fallback_log_ms, now_ms);
         let limits = match check.limits.as_slice() {
             [] => memory.limits(check, now_ms).or_else(|| {
                 Some(self.fallback_limits.as_slice()).filter(|limits| !limits.is_empty())
@@ -121,6 +129,7 @@ impl Local {
         let decision = match (self.fallback, limits) {
             (_, Some(limits)) if limits.iter().any(is_too_high) => Decision::refused(now_ms),
             (Fallback::Fail, _) => return Err(error),
+            _ if memory.has_unknown_name(check, now_ms) => Decision::refused(now_ms),
             (Fallback::Allow, _) => Decision::allowed(limits.unwrap_or_default(), now_ms),
             (Fallback::Refuse, _) | (Fallback::Local, None) => Decision::refused(now_ms),
             (Fallback::Local, Some(limits)) => {
@@ -146,6 +155,29 @@ impl Memory {
         let exception = self.exceptions.get(&exception_key).filter(applies);
         Some(&exception.or(self.types.get(&type_key))?.limits)
     }
+
+    /// Whether the cost has a name that the cluster would not know. An exception may lack a name of its
+    /// policy. The names of a policy that was never listed, or without limits, are not known here.
+    fn has_unknown_name(&self, check: &Check<'_>, now_ms: u64) -> bool {
+        let Cost::ByName(costs) = &check.cost else { return false };
+        let known = match (check.limits.as_slice(), self.types.get(&self.keys(check).0)) {
+            ([], Some(policy)) => {
+                [policy.limits.as_slice(), self.limits(check, now_ms).unwrap_or_default()]
+            }
+            (own, _) => [own, &[]],
+        };
+        let is_known =
+            |name| known.iter().copied().flatten().any(|limit| limit.name.as_ref() == Some(name));
+        !known[0].is_empty() && !costs.keys().all(is_known)
+    }
+}
+
+fn is_log_due(next_ms: &mut u64, now_ms: u64) -> bool {
+    let is_due = now_ms >= *next_ms;
+    if is_due {
+        *next_ms = now_ms + LOG_INTERVAL_MS;
+    }
+    is_due
 }
 
 /// Only operators make policies, so it does not matter which one is forgotten to make room.

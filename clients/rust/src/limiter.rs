@@ -182,6 +182,18 @@ impl Cost {
         }
     }
 
+    /// Checks that limits can have these names.
+    pub(crate) fn validate_names(&self) -> Result<()> {
+        let Self::ByName(costs) = self else { return Ok(()) };
+        if !(1..=LIMITS_MAX).contains(&costs.len()) {
+            return Err(Error::argument(format!("a cost must have 1 to {LIMITS_MAX} names")));
+        }
+        if costs.keys().any(|name| name.contains(char::is_control)) {
+            return Err(Error::argument("a cost's name must have no control characters"));
+        }
+        costs.keys().try_for_each(|name| check_name("a cost's name", name, LIMIT_NAME_BYTES_MAX))
+    }
+
     pub(crate) fn validate(&self, field: &str) -> Result<()> {
         let check = |cost: &u64| check_integer(field, *cost, 0..=REQUESTS_MAX);
         match self {
@@ -247,7 +259,7 @@ pub struct Decision {
     #[serde(default)]
     pub would_refuse: bool,
     /// Whether this is from the cluster's count. It is false if the [`Fallback`](crate::Fallback) has
-    /// decided, or the cost is higher than a limit.
+    /// decided, or the cost can never be admitted.
     #[serde(skip, default = "yes")]
     pub counted: bool,
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use serde::de::{MapAccess, Visitor};
+use serde::de::{self, DeserializeOwned, MapAccess, Visitor};
 use serde::ser::SerializeMap;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::{RawValue, to_raw_value};
@@ -14,6 +14,13 @@ pub(crate) struct Members(pub(crate) Vec<(String, Box<RawValue>)>);
 impl Members {
     pub(crate) fn get(&self, name: &str) -> Option<&RawValue> {
         self.0.iter().find(|(other, _)| other == name).map(|(_, value)| &**value)
+    }
+
+    /// Removes and parses a value. A missing one is like `null`.
+    pub(crate) fn take<T: DeserializeOwned, E: de::Error>(&mut self, name: &str) -> Result<T, E> {
+        let member = self.0.extract_if(.., |(other, _)| other == name).next();
+        let json = member.as_ref().map_or("null", |(_, value)| value.get());
+        serde_json::from_str(json).map_err(|error| E::custom(format!("{name}: {error}")))
     }
 
     /// Replaces a value, or adds it at the end.

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use reqwest::Version;
 use reqwest::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 use tokio::time::timeout;
 
@@ -52,7 +51,6 @@ impl Stream {
     /// Whether the end of the answer can be distinguished from a closed connection.
     pub(crate) fn has_end(&self) -> bool {
         let headers = self.response.headers();
-        self.response.version() >= Version::HTTP_2
-            || [CONTENT_LENGTH, TRANSFER_ENCODING].iter().any(|name| headers.contains_key(name))
+        [CONTENT_LENGTH, TRANSFER_ENCODING].iter().any(|name| headers.contains_key(name))
     }
 }

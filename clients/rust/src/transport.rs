@@ -8,17 +8,25 @@ use reqwest::Response;
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, IF_MATCH};
 
 use crate::answer::Answer;
-use crate::error::{Error, ErrorKind, TOKEN_RATE_LIMITED, reason};
+use crate::error::{Error, ErrorKind, reason};
 use crate::request::Request;
 use crate::retry_after::retry_after;
 
 /// The most bytes that are read of a 5xx, for its message.
 const PROBLEM_BYTES_MAX: usize = 64 * 1024;
-/// Codes of 429 and 5xx that guarantee that nothing was changed. So does every 507.
-const UNCHANGED_CODES: [&str; 5] =
-    ["no_leader", "overloaded", "not_recorded", "not_yet_supported", TOKEN_RATE_LIMITED];
+/// The code of a 400 for a body that did not reach the node in time.
+const SLOW_BODY: &str = "slow_body";
+/// Codes of failures that guarantee that nothing was changed. So does every 507.
+const UNCHANGED_CODES: [&str; 6] = [
+    "no_leader",
+    "overloaded",
+    "not_recorded",
+    "not_yet_supported",
+    "token_rate_limited",
+    SLOW_BODY,
+];
 
-/// Why an attempt got no answer, or a 5xx, or a 429 because of its token.
+/// Why an attempt got no answer, or one that load or a failure can have caused.
 pub(crate) struct Failure {
     pub(crate) error: Error,
     pub(crate) retry: Retry,
@@ -74,7 +82,9 @@ impl Transport {
         }
         answer.body = body.freeze();
         let is_failure = match answer.status {
-            429 => answer.problem().1.as_deref() == Some(TOKEN_RATE_LIMITED),
+            400 => answer.problem().1.as_deref() == Some(SLOW_BODY),
+            408 => true,
+            429 => !answer.has_decision(),
             status => status >= 500,
         };
         if is_failure { Err(refused(endpoint, &answer, &response)) } else { Ok(answer) }

@@ -164,9 +164,11 @@ async fn entries(client: &Client) {
     assert_eq!((&entry.id, entry.action.as_str()), (&id, "a"));
     assert_eq!((entry.user_id.as_deref(), entry.ip.as_deref()), (Some("u"), Some("1.2.3.4")));
     assert_eq!(entry.details::<Value>().unwrap(), details);
-    assert_eq!(entry.client_time.as_ref().unwrap().get(), "7");
+    let members: Vec<_> =
+        entry.members.iter().map(|(name, value)| (&**name, value.get())).collect();
+    assert!(members.contains(&("clientTime", "7")));
     assert_eq!(entry.client_id.as_ref().unwrap().get(), r#""mine""#);
-    assert_eq!(entry.members[0].0, "requestId");
+    assert!(members.iter().any(|(name, _)| *name == "requestId"));
 
     // The log keeps the original text of numbers.
     let raw: Box<serde_json::value::RawValue> =

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
-use tallykeep_client::{Client, Decision, Fallback, Limit, NewEntry};
+use tallykeep_client::{Client, Cost, Decision, Fallback, Limit, NewEntry};
 
 use crate::fake::{Asked, FakeNode, Reply, allow, dead_endpoint, problem};
 use crate::nodes::Cluster;
@@ -36,6 +36,9 @@ async fn the_fallback_decides_whatever_the_cause() {
         problem(500, "internal", ""),
         problem(503, "overloaded", ""),
         problem(429, "token_rate_limited", ""),
+        problem(400, "slow_body", ""),
+        Reply::Whole(408, String::new(), String::new()),
+        Reply::Whole(429, String::new(), "<html>".to_owned()),
         problem(507, "idempotency_keys_full", ""),
         Reply::Whole(502, String::new(), "<html>".to_owned()),
         Reply::Whole(200, String::new(), full.to_string()),
@@ -170,6 +173,61 @@ async fn an_exception_that_has_ended_does_not_apply() {
     let client = Client::builder([&node.endpoint]).timeout(LONG).build().unwrap();
     assert!(client.check("a", "t", None).await.unwrap().counted);
     assert_eq!(passing(&client, "a", "t", None).await, 2);
+}
+
+#[tokio::test]
+async fn a_cost_with_a_name_that_no_limit_has_is_refused() {
+    let mut cluster = Cluster::start(1).await;
+    let limits = |name| json!({"limits": {"name": name, "requests": 100, "windowMs": 3_600_000}});
+    cluster.admin("PUT", "policies/model", limits("tokens")).await;
+    cluster.admin("PUT", "policies/model/identifiers/vip?confirm=true", limits("extra")).await;
+    let build = |one| Client::builder(cluster.endpoints()).timeout(LONG).fallback(one).build();
+    let [local, allow, fail] =
+        [Fallback::Local, Fallback::Allow, Fallback::Fail].map(|one| build(one).unwrap());
+    let named = |name: &str| Cost::from([(name, 1)]);
+    let many = Cost::ByName((0..9).map(|number| (number.to_string(), 1)).collect());
+    let wrong = [
+        named("other"),
+        named(""),
+        named("a\n"),
+        named(&"x".repeat(2_000_000)),
+        many,
+        Cost::from([]),
+    ];
+    for cost in &wrong {
+        assert!(fail.check_with_cost("a", "model", None, cost.clone()).await.is_err());
+        assert!(local.charge("a", "model", None, cost.clone()).await.is_err());
+        assert!(local.refund("a", "model", cost.clone()).await.is_err());
+    }
+    for is_up in [true, false] {
+        for client in [&local, &allow] {
+            for name in ["tokens", "extra"] {
+                let decision = client.check_with_cost("vip", "model", None, named(name)).await;
+                assert_eq!(decision.map(|one| (one.allowed, one.counted)).unwrap(), (true, is_up));
+            }
+            for (cost, limit) in wrong.iter().flat_map(|cost| [(cost, None), (cost, Some(TWO))]) {
+                let checked = client.check_with_cost("a", "model", limit.clone(), cost.clone());
+                let reserved = client.reserve("a", "model", limit, cost.clone(), LONG);
+                for decision in [checked.await.unwrap(), reserved.await.unwrap().decision] {
+                    assert!(!decision.allowed && !decision.counted);
+                }
+            }
+        }
+        if is_up {
+            cluster.signal(1, "KILL").await;
+        }
+    }
+    assert!(allow.check_with_cost("a", "unseen", None, named("other")).await.unwrap().allowed);
+}
+
+#[tokio::test]
+async fn a_batch_that_expires_unsent_begins_no_outage() {
+    let (node, timeout) = (FakeNode::start(|_, _| allow()).await, Duration::from_millis(50));
+    let client = Client::builder([&node.endpoint]).timeout(timeout).build().unwrap();
+    let stall = async { std::thread::sleep(timeout) };
+    let (decision, ()) = tokio::join!(biased; client.check("a", None, TWO), stall);
+    assert!(!decision.unwrap().counted && node.requests().is_empty());
+    assert!(client.check("a", None, TWO).now_or_never().is_none(), "it has not asked the cluster");
 }
 
 #[tokio::test]

@@ -332,7 +332,6 @@ async fn a_mistake_of_the_program_is_no_outage() {
         html(200),
         html(301),
         html(404),
-        html(429),
         Reply::Raw("SSH-2.0-OpenSSH\r\n"),
     ] {
         let node = node(move |_, _| mistake.clone()).await;
@@ -371,7 +370,7 @@ async fn a_retry_after_beyond_the_deadline_is_not_waited_for() {
         let said = "answered 503: detail of overloaded (request r-1)";
         assert_eq!(error.to_string(), format!("tallykeep at {} {said}", busy.endpoint));
         assert_eq!((error.status(), error.code()), (Some(503), Some("overloaded")));
-        assert!(error.is_retryable() && error.is_overloaded());
+        assert!(error.is_retryable());
         assert_eq!(busy.requests().len(), 1);
     }
 }
@@ -390,6 +389,22 @@ async fn a_load_balancer_is_asked_again_after_its_502() {
     let proxy = node(move |before, _| if before < 2 { bad_gateway() } else { allow() }).await;
     assert_eq!(client(&[&proxy.endpoint], LONG).check("a", None, LIMIT).await.unwrap(), ANSWER);
     assert_eq!(keys(&proxy).len(), 1);
+}
+
+#[tokio::test]
+async fn a_late_body_and_a_proxys_429_are_retried_but_a_limiters_429_is_not() {
+    let whole = |status, body: &str| Reply::Whole(status, String::new(), body.to_owned());
+    for fault in
+        [problem(400, "slow_body", ""), whole(408, ""), whole(429, "<h1>"), whole(429, "{}")]
+    {
+        let node = node(move |before, _| if before == 0 { fault.clone() } else { allow() }).await;
+        assert_eq!(client(&[&node.endpoint], LONG).check("a", None, LIMIT).await.unwrap(), ANSWER);
+        assert_eq!(keys(&node).len(), 1);
+    }
+    let full =
+        node(move |_, _| whole(429, r#"{"allowed":false,"remaining":0,"resetTime":1}"#)).await;
+    let reserved = client(&[&full.endpoint], LONG).reserve("a", None, LIMIT, 1, LONG).await;
+    assert!(reserved.unwrap().decision.counted && full.requests().len() == 1);
 }
 
 #[tokio::test]
@@ -464,7 +479,7 @@ async fn a_token_that_asks_too_often_until_the_deadline_is_told_and_is_no_refuse
     assert_eq!(error.to_string(), format!("tallykeep at {} {said}", busy.endpoint));
     assert_eq!((error.kind(), error.status()), (ErrorKind::Request, Some(429)));
     assert_eq!(error.code(), Some("token_rate_limited"));
-    assert!(error.is_retryable() && !error.is_overloaded());
+    assert!(error.is_retryable());
     assert_eq!(busy.requests().len(), 1);
 }
 

@@ -111,3 +111,11 @@ fn a_flood_of_identifiers_gets_a_bounded_number_of_counts_and_clears_none() {
     assert_eq!(flood(&long, "late", 1, 1_000), 0);
     assert_eq!(flood(&long, "late", 1, 9_000), 1);
 }
+
+#[test]
+fn expired_reservations_make_room_for_new_ones() {
+    let (mut counts, limit) = (Counts::default(), Limit::new(1_000_000, 60_000));
+    assert!((0..100_000).all(|id| reserve(&mut counts, &id.to_string(), &limit, 1, 0).allowed));
+    assert!(!reserve(&mut counts, "early", &limit, 1, 4_000).allowed);
+    assert!(reserve(&mut counts, "late", &limit, 1, 5_000).allowed);
+}
