@@ -72,14 +72,15 @@ pub enum CheckResults {
 }
 
 /// The limits of a type's policy, or of an identifier's exception from it. A client can count by them if the cluster
-/// gives no decision.
+/// gives no decision. All exceptions of an identifier are listed, from the top down: the first that has not expired
+/// applies, or else the policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"type": "wix", "limits": [{"requests": 100, "windowMs": 60000}]}))]
 pub struct AppliedLimits {
     /// The type.
     pub r#type: String,
-    /// The identifier, if these are the limits of its exception.
+    /// The identifier, if these are the limits of one of its exceptions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub identifier: Option<String>,
     /// Empty if nothing is refused, as by a shadow policy. A block is a limit of 0 requests.

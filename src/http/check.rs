@@ -159,8 +159,8 @@ pub(super) fn policy_of(check: &Check) -> Option<String> {
     }
 }
 
-/// The limits that apply to those of `checks` that have none of their own: each type's once, and each exception. They are
-/// read from this node's state, which may be a moment behind.
+/// The limits that apply to those of `checks` that have none of their own: each type's once, and each identifier's
+/// exceptions once, from the top down. They are read from this node's state, which may be a moment behind.
 pub(super) fn policies<'a>(
     api: &Api,
     checks: impl Iterator<Item = &'a Check>,
@@ -175,25 +175,25 @@ pub(super) fn policies<'a>(
         let found = policy::layers(state, object.namespace, type_, identifier, now_ms);
         let Some((policy, exceptions)) = found.map_err(Error::unreadable)? else { continue };
         has_exceptions.insert(type_, policy.exceptions > 0 && !policy.is_shadow);
-        let mut add = |identifier: Option<&'a String>, limits: &[Limit], expires_time| {
-            applied.entry((type_, identifier)).or_insert_with(|| api::AppliedLimits {
+        let element =
+            |identifier: Option<&String>, limits: &[Limit], expires_time| api::AppliedLimits {
                 r#type: type_.clone(),
                 identifier: identifier.cloned(),
                 limits: if policy.is_shadow { Vec::new() } else { limits.to_vec() },
                 expires_time,
-            });
-        };
-        add(None, &policy.limits, None);
-        if let Some(top) = exceptions.layers.first().filter(|_| !policy.is_shadow) {
-            match &top.exception {
+            };
+        applied.entry((type_, None)).or_insert_with(|| vec![element(None, &policy.limits, None)]);
+        if !policy.is_shadow && !exceptions.layers.is_empty() {
+            let layers = exceptions.layers.iter().map(|layer| match &layer.exception {
                 Exception::Blocked { .. } => {
-                    add(Some(identifier), &[Limit::new(0, 1000)], top.until_ms)
+                    element(Some(identifier), &[Limit::new(0, 1000)], layer.until_ms)
                 }
-                other => add(Some(identifier), other.limits(), top.until_ms),
-            }
+                other => element(Some(identifier), other.limits(), layer.until_ms),
+            });
+            applied.entry((type_, Some(identifier))).or_insert_with(|| layers.collect());
         }
     }
-    Ok(applied.into_values().collect())
+    Ok(applied.into_values().flatten().collect())
 }
 
 /// The error for a check that has no limit, of a type that has no policy.

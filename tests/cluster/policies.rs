@@ -32,6 +32,7 @@ async fn answers_for_clients_list_the_limits_that_applied() {
         ("trial", json!({"limits": {"requests": 1, "windowMs": 1000}, "shadow": true})),
         ("login/identifiers/paid", json!({"limits": {"requests": 50, "windowMs": 60_000}})),
         ("login/identifiers/free", json!({"unlimited": true})),
+        ("login/identifiers/bad", json!({"limits": {"requests": 7, "windowMs": 60_000}})),
         ("login/identifiers/bad", json!({"blocked": true, "until": until_ms})),
     ] {
         let answer = send(api, Method::PUT, 1, &format!("{PATH}/{path}"), &body.to_string()).await;
@@ -45,19 +46,20 @@ async fn answers_for_clients_list_the_limits_that_applied() {
         answer.json()["policies"].as_array().unwrap().iter().map(row).collect()
     };
     let mut checks =
-        ["plain", "paid", "paid", "free", "bad"].map(|one| by_policy(one, "login")).to_vec();
+        ["plain", "bad", "paid", "paid", "free", "bad"].map(|one| by_policy(one, "login")).to_vec();
     checks.extend([by_policy("plain", "trial"), by_policy("plain", "unknown")]);
     let answer =
         api.post(1, "/check/batch", format!(r#"{{"checks":[{}]}}"#, checks.join(","))).await;
     let expected = [
         json!(["login", null, 5, null]),
         json!(["login", "bad", 0, until_ms]),
+        json!(["login", "bad", 7, null]),
         json!(["login", "free", null, null]),
         json!(["login", "paid", 50, null]),
         json!(["trial", null, null, null]),
     ];
     assert_eq!(listed(answer), expected);
-    assert_eq!(listed(api.post(1, "/reserve", by_policy("bad", "login")).await), expected[..2]);
+    assert_eq!(listed(api.post(1, "/reserve", by_policy("bad", "login")).await), expected[..3]);
 }
 
 /// An acknowledged policy is in force on every node, for single checks, batches, objects and requests with a key.
