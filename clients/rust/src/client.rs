@@ -174,6 +174,8 @@ impl Client {
         match self.ask_cluster(check).await {
             Err(error) if error.code() == Some("cost_exceeds_limit") => Ok(local.refuse(&error)),
             Err(error) if error.code() == Some("unknown_limit") => refuse_name(error),
+            // The first answer was lost, and the reservation expired before a retry arrived.
+            Err(error) if error.code() == Some("reservation_expired") => local.decide(check, error),
             Err(error) if error.is_outage() => local.decide(check, error),
             decided => decided,
         }

@@ -22,7 +22,7 @@ pub enum ErrorKind {
     Server,
     /// The cluster refused the request, and the message says why: an unknown policy, a wrong token
     /// (4xx), or a full quota (507 `object_full`, `objects_full`). Only a 429 of the token's
-    /// or a proxy's rate limit, a 408 and `slow_body` are retryable.
+    /// or a proxy's rate limit, a 408, `slow_body` and `broken_body` are retryable.
     Request,
     /// The answer is not from tallykeep: another server is at the endpoint or in between, or its
     /// certificate is not trusted.
@@ -127,7 +127,7 @@ impl Error {
     }
 
     /// Whether load or a failure can be the cause: no answer, a 5xx, a full quota, a request that arrived
-    /// too slowly, or the token's or a proxy's rate limit. Checks then use the
+    /// too slowly or in part, or the token's or a proxy's rate limit. Checks then use the
     /// [`Fallback`](crate::Fallback). Every other error is a mistake in the program or its configuration,
     /// and lasts until somebody fixes it.
     pub fn is_outage(&self) -> bool {

@@ -14,7 +14,7 @@ use crate::error::{Error, Result};
 use crate::limiter::{Cost, Decision, Limit, Reserved};
 use crate::lock;
 
-/// The most types, and the most exceptions, whose limits are remembered.
+/// The most types, and the most identifiers with exceptions, whose limits are remembered.
 const POLICIES_MAX: usize = 10_000;
 const LOG_INTERVAL_MS: u64 = 10_000;
 /// The beginning of the ids of reservations that the cluster does not know.
@@ -60,8 +60,9 @@ pub(crate) struct Local {
 #[derive(Default)]
 struct Memory {
     hasher: RandomState,
-    types: HashMap<u64, Policy>,
-    exceptions: HashMap<u64, Policy>,
+    types: HashMap<u64, Vec<Policy>>,
+    /// Each identifier's, from the top down.
+    exceptions: HashMap<u64, Vec<Policy>>,
     next_fallback_log_ms: u64,
     /// Separate, so that outsiders' costs cannot keep an outage out of the log.
     next_cost_log_ms: u64,
@@ -88,21 +89,19 @@ impl Local {
         lock(&self.counts)
     }
 
-    /// Remembers what an answer says about the policy and the exception of a check.
+    /// Remembers what an answer says about the policy and the exceptions of a check.
     pub(crate) fn learn(&self, check: &Check<'_>, listed: &[Policy]) {
         let Some(type_) = check.type_.filter(|_| check.limits.is_empty()) else { return };
-        let find = |identifier: Option<&str>| {
-            listed.iter().find(|one| one.type_ == type_ && one.identifier.as_deref() == identifier)
-        };
-        let Some(of_type) = find(None) else { return };
-        let exception = find(Some(&check.identifier));
+        let of_type = listed.iter().filter(|one| one.type_ == type_);
+        let policy = of_type.clone().filter(|one| one.identifier.is_none());
+        if policy.clone().next().is_none() {
+            return;
+        }
+        let exceptions = of_type.filter(|one| one.identifier.as_deref() == Some(&check.identifier));
         let mut memory = lock(&self.memory);
         let (type_key, exception_key) = memory.keys(check);
-        remember(&mut memory.types, type_key, of_type);
-        match exception {
-            Some(exception) => remember(&mut memory.exceptions, exception_key, exception),
-            None => drop(memory.exceptions.remove(&exception_key)),
-        }
+        remember(&mut memory.types, type_key, policy);
+        remember(&mut memory.exceptions, exception_key, exceptions);
     }
 
     /// Refuses a check or a reservation whose cost can never be admitted.
@@ -152,20 +151,23 @@ impl Memory {
     fn limits(&self, check: &Check<'_>, now_ms: u64) -> Option<&[Limit]> {
         let (type_key, exception_key) = self.keys(check);
         let applies = |one: &&Policy| one.expires_ms.is_none_or(|end_ms| now_ms < end_ms);
-        let exception = self.exceptions.get(&exception_key).filter(applies);
-        Some(&exception.or(self.types.get(&type_key))?.limits)
+        let layers =
+            self.exceptions.get(&exception_key).into_iter().chain(self.types.get(&type_key));
+        Some(&layers.flatten().find(applies)?.limits)
     }
 
     /// Whether the cost has a name that the cluster would not know. An exception may lack a name of its
     /// policy. The names of a policy that was never listed, or without limits, are not known here.
     fn has_unknown_name(&self, check: &Check<'_>, now_ms: u64) -> bool {
         let Cost::ByName(costs) = &check.cost else { return false };
-        let known = match (check.limits.as_slice(), self.types.get(&self.keys(check).0)) {
-            ([], Some(policy)) => {
-                [policy.limits.as_slice(), self.limits(check, now_ms).unwrap_or_default()]
-            }
-            (own, _) => [own, &[]],
-        };
+        let known =
+            match (check.limits.as_slice(), self.types.get(&self.keys(check).0).map(Vec::as_slice))
+            {
+                ([], Some([policy, ..])) => {
+                    [policy.limits.as_slice(), self.limits(check, now_ms).unwrap_or_default()]
+                }
+                (own, _) => [own, &[]],
+            };
         let is_known =
             |name| known.iter().copied().flatten().any(|limit| limit.name.as_ref() == Some(name));
         !known[0].is_empty() && !costs.keys().all(is_known)
@@ -181,9 +183,15 @@ fn is_log_due(next_ms: &mut u64, now_ms: u64) -> bool {
 }
 
 /// Only operators make policies, so it does not matter which one is forgotten to make room.
-fn remember(known: &mut HashMap<u64, Policy>, key: u64, policy: &Policy) {
-    if known.get(&key) != Some(policy) {
-        known.insert(key, policy.clone());
+fn remember<'a>(
+    known: &mut HashMap<u64, Vec<Policy>>,
+    key: u64,
+    listed: impl Iterator<Item = &'a Policy> + Clone,
+) {
+    if listed.clone().next().is_none() {
+        known.remove(&key);
+    } else if !known.get(&key).is_some_and(|old| old.iter().eq(listed.clone())) {
+        known.insert(key, listed.cloned().collect());
     }
     if known.len() > POLICIES_MAX {
         known.extract_if(|other, _| *other != key).next();

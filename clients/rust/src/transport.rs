@@ -5,7 +5,8 @@ use std::time::{Duration, SystemTime};
 
 use bytes::{Bytes, BytesMut};
 use reqwest::Response;
-use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, IF_MATCH};
+use reqwest::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HeaderMap, IF_MATCH};
+use serde::de::IgnoredAny;
 
 use crate::answer::Answer;
 use crate::error::{Error, ErrorKind, reason};
@@ -14,17 +15,11 @@ use crate::retry_after::retry_after;
 
 /// The most bytes that are read of a 5xx, for its message.
 const PROBLEM_BYTES_MAX: usize = 64 * 1024;
-/// The code of a 400 for a body that did not reach the node in time.
-const SLOW_BODY: &str = "slow_body";
-/// Codes of failures that guarantee that nothing was changed. So does every 507.
-const UNCHANGED_CODES: [&str; 6] = [
-    "no_leader",
-    "overloaded",
-    "not_recorded",
-    "not_yet_supported",
-    "token_rate_limited",
-    SLOW_BODY,
-];
+/// Codes of a 400 for a body that did not reach the node in time, or not whole. Nothing was changed.
+const TRANSIT_CODES: [&str; 2] = ["slow_body", "broken_body"];
+/// Codes of other failures that guarantee that nothing was changed. So does every 507.
+const UNCHANGED_CODES: [&str; 5] =
+    ["no_leader", "overloaded", "not_recorded", "not_yet_supported", "token_rate_limited"];
 
 /// Why an attempt got no answer, or one that load or a failure can have caused.
 pub(crate) struct Failure {
@@ -81,8 +76,13 @@ impl Transport {
             }
         }
         answer.body = body.freeze();
+        if answer.status == 200 && is_cut_short(response.headers(), &answer.body) {
+            let message = format!("the answer of tallykeep at {endpoint} broke off");
+            let error = Error::new(ErrorKind::NoAnswer, message).with_unknown_outcome(true);
+            return Err(Failure { error, retry: Retry::After(Duration::ZERO) });
+        }
         let is_failure = match answer.status {
-            400 => answer.problem().1.as_deref() == Some(SLOW_BODY),
+            400 => answer.problem().1.is_some_and(|code| TRANSIT_CODES.contains(&code.as_str())),
             408 => true,
             429 => !answer.has_decision(),
             status => status >= 500,
@@ -114,6 +114,15 @@ impl Transport {
     }
 }
 
+/// Without a `Content-Length`, a connection that breaks can look like the end of the body.
+fn is_cut_short(headers: &HeaderMap, body: &[u8]) -> bool {
+    !headers.contains_key(CONTENT_LENGTH)
+        && headers
+            .get(CONTENT_TYPE)
+            .is_some_and(|one| one.as_bytes().starts_with(b"application/json"))
+        && serde_json::from_slice::<IgnoredAny>(body).is_err_and(|error| error.is_eof())
+}
+
 fn lost(endpoint: &str, cause: reqwest::Error) -> Failure {
     let why = reason(&cause);
     if is_foreign(&cause) {
@@ -134,7 +143,9 @@ fn refused(endpoint: &str, answer: &Answer, response: &Response) -> Failure {
     // The node logs each 5xx with this id.
     let id = header("x-request-id").map(|id| format!(" (request {id})")).unwrap_or_default();
     let message = format!("tallykeep at {endpoint} answered {status}: {detail}{id}");
-    let is_unchanged = code.as_deref().is_some_and(|code| UNCHANGED_CODES.contains(&code));
+    let is_unchanged = code
+        .as_deref()
+        .is_some_and(|code| UNCHANGED_CODES.contains(&code) || TRANSIT_CODES.contains(&code));
     let error = Error::of_answer(message, status, code);
     if status == 507 {
         return Failure { error, retry: Retry::Nowhere };

@@ -37,6 +37,8 @@ async fn the_fallback_decides_whatever_the_cause() {
         problem(503, "overloaded", ""),
         problem(429, "token_rate_limited", ""),
         problem(400, "slow_body", ""),
+        problem(400, "broken_body", ""),
+        Reply::Raw("HTTP/1.1 200 OK\r\ncontent-type: application/json\r\n\r\n{\"results\":[{\"sta"),
         Reply::Whole(408, String::new(), String::new()),
         Reply::Whole(429, String::new(), "<html>".to_owned()),
         problem(507, "idempotency_keys_full", ""),
@@ -106,6 +108,24 @@ async fn a_full_quota_is_no_outage_of_other_limiters() {
 }
 
 #[tokio::test]
+async fn a_reservation_that_expired_before_its_retry_is_no_decision_and_no_outage() {
+    let node = FakeNode::start(|before, asked| match (before, asked.path.as_str()) {
+        (0, _) => Reply::Drop,
+        (_, "/reserve") => problem(409, "reservation_expired", ""),
+        _ => allow(),
+    })
+    .await;
+    let builder = Client::builder([&node.endpoint]).timeout(LONG);
+    let client = builder.clone().build().unwrap();
+    let decision = client.reserve("a", None, TWO, 1, LONG).await.unwrap().decision;
+    assert!(decision.allowed && !decision.counted);
+    assert!(client.check("b", None, TWO).await.unwrap().counted);
+    let fail = builder.fallback(Fallback::Fail).build().unwrap();
+    let error = fail.reserve("a", None, TWO, 1, LONG).await.unwrap_err();
+    assert_eq!(error.code(), Some("reservation_expired"));
+}
+
+#[tokio::test]
 async fn reservations_and_resets_correct_the_count_and_other_calls_fail() {
     let client = Client::new([dead_endpoint().await]).unwrap();
     let reserve = async || client.reserve("a", "t", TWO, 2, LONG).await.unwrap().reservation;
@@ -158,21 +178,27 @@ async fn policies_and_exceptions_apply_as_the_cluster_has_last_listed_them() {
 #[tokio::test]
 async fn an_exception_that_has_ended_does_not_apply() {
     let node = FakeNode::start(|before, _| {
+        let limits = |requests: u64| json!([{"requests": requests, "windowMs": 3_600_000}]);
         let policies = json!([
             {"type": "t", "limits": [{"requests": 2, "windowMs": 3_600_000, "algorithm": null}]},
             {"type": "t", "identifier": "a", "limits": [], "expiresTime": 1},
+            {"type": "t", "identifier": "b", "limits": [], "expiresTime": 1},
+            {"type": "t", "identifier": "b", "limits": limits(5), "expiresTime": 9_000_000_000_000_u64},
+            {"type": "t", "identifier": "b", "limits": limits(7)},
         ]);
         let results = json!([{"status": 200, "allowed": true, "remaining": 1, "resetTime": 1}]);
         let answer = json!({"results": results, "policies": policies});
         match before {
-            0 => Reply::Whole(200, String::new(), answer.to_string()),
+            0 | 1 => Reply::Whole(200, String::new(), answer.to_string()),
             _ => problem(503, "no_leader", "retry-after: 3600\r\n"),
         }
     })
     .await;
     let client = Client::builder([&node.endpoint]).timeout(LONG).build().unwrap();
     assert!(client.check("a", "t", None).await.unwrap().counted);
+    assert!(client.check("b", "t", None).await.unwrap().counted);
     assert_eq!(passing(&client, "a", "t", None).await, 2);
+    assert_eq!(passing(&client, "b", "t", None).await, 5);
 }
 
 #[tokio::test]

@@ -394,9 +394,13 @@ async fn a_load_balancer_is_asked_again_after_its_502() {
 #[tokio::test]
 async fn a_late_body_and_a_proxys_429_are_retried_but_a_limiters_429_is_not() {
     let whole = |status, body: &str| Reply::Whole(status, String::new(), body.to_owned());
-    for fault in
-        [problem(400, "slow_body", ""), whole(408, ""), whole(429, "<h1>"), whole(429, "{}")]
-    {
+    for fault in [
+        problem(400, "slow_body", ""),
+        problem(400, "broken_body", ""),
+        whole(408, ""),
+        whole(429, "<h1>"),
+        whole(429, "{}"),
+    ] {
         let node = node(move |before, _| if before == 0 { fault.clone() } else { allow() }).await;
         assert_eq!(client(&[&node.endpoint], LONG).check("a", None, LIMIT).await.unwrap(), ANSWER);
         assert_eq!(keys(&node).len(), 1);
