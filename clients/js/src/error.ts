@@ -53,7 +53,7 @@ export function timeoutError(): TallykeepError {
 
 /** Whether an error answer is about the state of a node or a proxy, and not about the request. */
 export function isTemporary(status: number, code: string | undefined): boolean {
-  return status >= 500 || status === 429 || status === 408 || code === "slow_body";
+  return status >= 500 || status === 429 || status === 408 || code === "slow_body" || code === "broken_body";
 }
 
 /** Whether an error only says that no decision has arrived. All others are mistakes of the program or its operator. */

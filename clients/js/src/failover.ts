@@ -22,6 +22,8 @@ const PATIENT = /\/(commit|release)(\?|$)/;
 const AVOID_MS = 5_000;
 /** Node's codes for an untrusted certificate, and for a server without TLS or HTTP. With `EOF` the node has died. */
 const FOREIGN_CODES = /^ERR_SSL_(?!.*EOF)|CERT|^UNABLE_TO_|^INVALID_(CA|PURPOSE)$|^PATH_LENGTH|^HPE_(?!.*EOF)/;
+/** With a code, so that it is not taken for a refused connection. */
+const CUT = Object.assign(new Error("its answer broke off"), { code: "ECONNRESET" });
 
 export interface Node {
   readonly endpoint: string;
@@ -118,6 +120,7 @@ export class Call {
   }
 
   #onAnswer(candidate: Candidate, answer: Answer): void {
+    if (isCut(this.#request, answer)) return this.#onBreak(candidate, CUT);
     candidate.attempt = undefined;
     const error = answer.status < 400 ? undefined : errorOf(candidate.node, answer);
     if (error?.retryable) return this.#retry(candidate, error, retryAfterMs(answer.header("retry-after"), Date.now()));
@@ -181,6 +184,12 @@ export class Call {
       candidate.attempt = undefined;
     }
   }
+}
+
+/** Without a `Content-Length`, only the JSON may show that a body is not whole. That of a GET is streamed. */
+function isCut({ method }: WireRequest, answer: Answer): boolean {
+  if (method !== "POST" || answer.status !== 200 || answer.header("content-length") !== null) return false;
+  return /^application\/json\b/i.test(answer.header("content-type") ?? "") && replyOf(answer).body === answer.text;
 }
 
 /** The error of an answer that says nothing about the request itself. Undefined for any other answer. */

@@ -8,7 +8,7 @@ import { FailureLog } from "./failure-log.js";
 import { capacityOf, LocalCounts, type Settle } from "./local-counts.js";
 import type { Settings } from "./options.js";
 
-/** The most policies, and the most exceptions, that are remembered. */
+/** The most policies, and the most identifiers with exceptions, that are remembered. */
 const REMEMBERED_MAX = 10_000;
 const DEFAULT_TTL_MS = 60_000;
 
@@ -32,8 +32,8 @@ export class Fallback {
   readonly #settings: Settings | undefined;
   /** By type. */
   readonly #policies = new Map<string, Policy>();
-  /** By {@link keyOf}. */
-  readonly #exceptions = new Map<string, Policy>();
+  /** By {@link keyOf}. The first that has not expired applies. */
+  readonly #exceptions = new Map<string, Policy[]>();
 
   /** @param settings Undefined for a foreign namespace, which has the defaults. */
   constructor(settings: Settings | undefined) {
@@ -50,12 +50,12 @@ export class Fallback {
         if (check.config === undefined && isDecided) this.#exceptions.delete(keyOf(check));
       });
     }
+    const listed = new Map<string, Policy[]>();
     for (const policy of policies) {
-      const isException = typeof policy.identifier === "string";
-      const known = isException ? this.#exceptions : this.#policies;
-      known.set(isException ? keyOf(policy) : policy.type, policy);
-      if (known.size > REMEMBERED_MAX) known.delete(known.keys().next().value!);
+      if (typeof policy.identifier !== "string") remember(this.#policies, policy.type, policy);
+      else listed.set(keyOf(policy), [...(listed.get(keyOf(policy)) ?? []), policy]);
     }
+    for (const [key, exceptions] of listed) remember(this.#exceptions, key, exceptions);
   }
 
   /**
@@ -93,12 +93,16 @@ export class Fallback {
   /** Undefined if they are not known. */
   #limitsOf(check: Check, nowMs: number): Limit[] | undefined {
     if (check.config !== undefined) return [check.config].flat();
-    const exception = this.#exceptions.get(keyOf(check));
-    const isExcepted = exception !== undefined && nowMs < (exception.expiresTime ?? Infinity);
-    const policy = isExcepted ? exception : this.#policies.get(check.type);
+    const exception = this.#exceptions.get(keyOf(check))?.find(({ expiresTime }) => nowMs < (expiresTime ?? Infinity));
+    const policy = exception ?? this.#policies.get(check.type);
     const limits = policy?.limits.map(withoutNulls) ?? this.#settings?.fallbackLimit;
     return limits && [limits].flat();
   }
+}
+
+function remember<Value>(known: Map<string, Value>, key: string, value: Value): void {
+  known.set(key, value);
+  if (known.size > REMEMBERED_MAX) known.delete(known.keys().next().value!);
 }
 
 function keyOf({ type, identifier }: Pick<Policy, "type" | "identifier">): string {

@@ -3,7 +3,7 @@
 import { type Check, type RateLimitResult, refused, resultOf } from "./check.js";
 import type { Routes } from "./cluster.js";
 import { type FetchNamespace, namespaceOf, postToObject, type RateLimiterEnv } from "./env.js";
-import { isUndecided, itemOf, type Reply, replyOf, timeoutError } from "./error.js";
+import { isUndecided, itemOf, type Reply, replyOf, TallykeepError, timeoutError } from "./error.js";
 import { type Decision, Fallback } from "./fallback.js";
 import { ObjectNamespace } from "./namespace.js";
 import { DEFAULT_TIMEOUT_MS } from "./options.js";
@@ -95,7 +95,9 @@ export class Limiter {
       this.fallback.learn(checks, reply);
       return { result, id: (reply.body as { reservation?: string }).reservation };
     } catch (error) {
-      if (!isUndecided(error)) throw error;
+      // The first answer was lost, and its reservation has ended before the retry.
+      const isLost = error instanceof TallykeepError && error.code === "reservation_expired";
+      if (!isLost && !isUndecided(error)) throw error;
       return this.fallback.decide(checks, error, options);
     }
   }

@@ -6,7 +6,7 @@ import { checkRateLimit } from "./rate-limit.js";
 
 /** The arguments of `limit`. */
 export interface RateLimitOptions {
-  /** What is counted: a user, a tenant, a path. */
+  /** What is counted: a user, a tenant, a path. Any value is counted, like the identifier of `checkRateLimit`. */
   key: string;
   /** Only 1 is accepted. */
   delta?: number;
@@ -16,7 +16,7 @@ export interface RateLimitOptions {
 export interface RateLimit {
   /**
    * Counts one request of `key`. `success` is the `allowed` of `checkRateLimit`, also if no decision arrives.
-   * @throws {TypeError} without a `key`, or for a `delta` other than 1.
+   * @throws {TypeError} for a `key` that is a promise or a function, and a `delta` other than 1.
    * @throws {TallykeepError} as `checkRateLimit` does.
    */
   limit(options: RateLimitOptions): Promise<{ success: boolean }>;
@@ -59,7 +59,6 @@ export function rateLimitBinding(
   }
   return {
     async limit({ key, delta }) {
-      if (typeof key !== "string") throw new TypeError("limit needs a key");
       if (delta !== undefined && delta !== 1) throw new TypeError("delta can only be 1");
       const result = await checkRateLimit({ RATE_LIMITER: namespace }, key, namespaceId, config);
       return { success: result.allowed };

@@ -1,6 +1,7 @@
 /** The transport of Node: undici's `dispatch` needs far less CPU than `fetch`, and a third less than `node:http`. */
 
 // Importing "undici" itself would replace the dispatcher of the program's own `fetch`.
+import buildConnector from "undici/lib/core/connect.js";
 import Pool from "undici/lib/dispatcher/pool.js";
 
 import { ANSWER_BYTES_MAX, type Answer, type Transport } from "./transport.js";
@@ -17,7 +18,19 @@ const OPTIONS = {
 export function connect(endpoint: string): Transport {
   const { origin } = new URL(endpoint);
   const prefix = endpoint.slice(origin.length);
-  const pool = new Pool(origin, OPTIONS);
+  const open = buildConnector({});
+  const connecting = new Set<ReturnType<typeof open>>();
+  const awaited = new Set<Promise<Answer>>();
+  const pool = new Pool(origin, {
+    ...OPTIONS,
+    connect(options, callback) {
+      const socket = open(options, (...outcome) => {
+        connecting.delete(socket);
+        callback(...outcome);
+      });
+      connecting.add(socket);
+    },
+  });
   return ({ method, path, headers, body = null }) => {
     let isCancelled = false;
     let abort: (() => void) | undefined;
@@ -46,9 +59,17 @@ export function connect(endpoint: string): Transport {
         onError: reject,
       });
     });
+    const end = () => {
+      awaited.delete(answer);
+      // A socket that is still connecting keeps the process alive, even after `unref`.
+      if (awaited.size === 0) for (const socket of connecting) socket.destroy(new Error("no call waits for it"));
+    };
+    awaited.add(answer);
+    answer.then(end, end);
     const cancel = () => {
       isCancelled = true;
       abort?.();
+      end();
     };
     return { answer, cancel };
   };

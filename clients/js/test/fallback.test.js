@@ -273,3 +273,35 @@ test("a bucket does not get back what has refilled", async (t) => {
   await reservation.release();
   assert.equal(await passing(11, () => checkRateLimit(env, "a", "api", config)), 1);
 });
+
+test("a reservation that has ended before its retry is no decision, and no outage", async (t) => {
+  errorLines(t);
+  const node = await fakeNode(t, ({ url, socket }, response) => {
+    if (!url.startsWith("/reserve")) json(response, 200, { results: [{ status: 200, ...ALLOWED }] });
+    else if (node.requests.length === 1) socket.destroy();
+    else problem(response, 409, "reservation_expired");
+  });
+  const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  const { counted, reservation } = await reserveRateLimit(env, { identifier: "a", type: "api", config: CONFIG });
+  assert.deepEqual([counted, reservation.id], [false, "local"]);
+  assert.deepEqual(await checkRateLimit(env, "a", "api", CONFIG), ALLOWED);
+});
+
+test("the first exception that has not expired applies, of those in the last answer", async (t) => {
+  errorLines(t);
+  let nowMs = 0;
+  t.mock.method(Date, "now", () => nowMs);
+  const policy = (requests, more) => ({ type: "api", limits: [{ requests, windowMs: 1_000 }], ...more });
+  const exception = (requests, expiresTime) => policy(requests, { identifier: "a", expiresTime });
+  const lists = [[exception(7)], [exception(0, 10_000), exception(5, 20_000)]];
+  const node = await fakeNode(t, (_, response) => {
+    if (lists.length === 0) problem(response, 507, "objects_full");
+    else json(response, 200, { results: [{ status: 200, ...ALLOWED }], policies: [policy(2), ...lists.shift()] });
+  });
+  const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000 });
+  const check = () => checkRateLimit(env, "a", "api");
+  for (const _ of [1, 2]) await check();
+  const passed = [];
+  for (nowMs of [0, 10_000, 20_000]) passed.push(await passing(9, check));
+  assert.deepEqual(passed, [0, 5, 2]);
+});

@@ -283,6 +283,8 @@ test("Cloudflare's rate limit binding", async (t) => {
   assert.deepEqual(await env.MY_LIMITER.limit({ key: "user" }), { success: false });
   assert.deepEqual(await env.MY_LIMITER.limit({ key: "another" }), { success: true });
   assert.deepEqual(await other.limit({ key: "user" }), { success: true });
-  await assert.rejects(env.MY_LIMITER.limit({}), { name: "TypeError", message: /key/ });
+  for (const keys of [[7, "7", 7], [undefined, null, ""]]) {
+    for (const [index, key] of keys.entries()) assert.deepEqual(await other.limit({ key }), { success: index < 2 });
+  }
   await assert.rejects(env.MY_LIMITER.limit({ key: "user", delta: 2 }), { name: "TypeError", message: /delta/ });
 });

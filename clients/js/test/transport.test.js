@@ -1,7 +1,11 @@
 /** Failover, against nodes that fail in chosen ways. */
 
 import assert from "node:assert/strict";
+import { execFile } from "node:child_process";
+import { once } from "node:events";
+import net from "node:net";
 import test from "node:test";
+import { promisify } from "node:util";
 import v8 from "node:v8";
 import vm from "node:vm";
 
@@ -434,4 +438,32 @@ test("a compressed answer is given plain, and does not say otherwise", async (t)
 test("connect is refused", () => {
   const stub = durableObjects({ endpoints: ["http://127.0.0.1:1"] }).RATE_LIMITER.getByName("a");
   assert.throws(() => stub.connect("h:1"), /no sockets|not sockets/);
+});
+
+test("a request or an answer that was cut in transit is sent again", async (t) => {
+  const cut = (body) => ({ socket }) => socket.end(`HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n\r\n${body}`);
+  const broken = (_, response) => problem(response, 400, "broken_body");
+  for (const options of [{}, { fetch }]) {
+    const answers = [broken, cut('{"entr'), cut(""), (_, response) => json(response, 200, { entries: [] })];
+    const node = await fakeNode(t, (...args) => answers.shift()(...args));
+    const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000, ...options });
+    assert.deepEqual((await queryAudit(env, {})).entries, []);
+  }
+});
+
+test("a connection that is still being made ends with its call", async (t) => {
+  // It never answers the handshake of TLS.
+  const silent = net.createServer((socket) => socket.on("error", () => {}).resume()).listen(0, "127.0.0.1");
+  t.after(() => silent.close());
+  await once(silent, "listening");
+  // undici's own timeout would end it too, but 10 s later.
+  const program = `
+    import { subscribe } from "node:diagnostics_channel";
+    import { checkRateLimit, durableObjects } from "tallykeep-client";
+    subscribe("undici:client:connectError", ({ error }) => console.log(error.message));
+    const env = durableObjects({ endpoints: ["https://127.0.0.1:${silent.address().port}"], timeoutMs: 1000 });
+    await checkRateLimit(env, "a", "api", { requests: 1, windowMs: 1000 });`;
+  const cwd = new URL(".", import.meta.url);
+  const { stdout } = await promisify(execFile)(process.execPath, ["--input-type=module", "-e", program], { cwd });
+  assert.doesNotMatch(stdout, /Timeout/);
 });
