@@ -371,3 +371,35 @@ def test_a_flood_of_identifiers_takes_bounded_memory_and_frees_no_count(
     # There is room again, and nobody begins from zero.
     assert [passed(name, "login", HOUR_MS, 5_000) for name in ("early", "late")] == [0, 0]
     assert sum(passed(str(index), "short", 5_000, 5_000) for index in range(90)) == 270
+
+
+def test_a_reservation_that_has_ended_before_its_retry_is_no_decision_and_no_outage(
+    connect: Connect, nodes: Nodes
+) -> None:
+    answers = [FAULTS["broken"], lambda reply, _: reply.problem(409, "reservation_expired"), allow]
+    (node,) = nodes(lambda reply, asked: answers.pop(0)(reply, asked))
+    client = connect([node.endpoint], timeout_s=60)
+    decision, _ = client.reserve("a", **LIMIT)
+    assert (decision.allowed, decision.counted) == (True, False)
+    assert client.check("a", **LIMIT).counted
+
+
+def test_the_first_exception_of_the_last_answer_that_has_not_expired_applies(
+    connect: Connect, nodes: Nodes, clock: list[int]
+) -> None:
+    def policy(requests: int, **more: object) -> dict[str, Any]:
+        return {"type": "api", "limits": [{"requests": requests, "windowMs": 1_000}], **more}
+
+    def decide(reply: Reply, _: Asked) -> None:
+        policies = [policy(2), *({**one, "identifier": "a"} for one in lists.pop(0))]
+        reply.json(200, {"results": [{"status": 200, **ALLOWED}], "policies": policies})
+
+    lists = [[policy(7)], [policy(0, expiresTime=10_000), policy(5, expiresTime=20_000)]]
+    (node,) = nodes(decide)
+    client = connect([node.endpoint], timeout_s=60)
+    for _ in range(2):
+        client.check("a", "api")
+    node.answer = full
+    for now_ms, passed in ((0, 0), (10_000, 5), (20_000, 2)):
+        clock[0] = now_ms
+        assert sum(client.check("a", "api").allowed for _ in range(9)) == passed

@@ -656,3 +656,16 @@ def test_a_handler_of_the_clients_own_logs_cannot_block_it(nodes: Nodes) -> None
     finally:
         logging.getLogger("tallykeep").removeHandler(handler)
     assert [type(error) for error in raised] == [RuntimeError]
+
+
+def test_a_request_or_an_answer_that_was_cut_is_sent_again(connect: Connect, nodes: Nodes) -> None:
+    def answer(reply: Reply, _: Asked) -> None:
+        if (body := bodies.pop(0)) is None:
+            reply.problem(400, "broken_body")
+        else:
+            reply.head(200, {"Connection": "close", "Content-Type": "application/json"})
+            reply.wfile.write(body)
+
+    bodies = [None, b'{"refun', b"", b'{"refunded":2}']
+    (node,) = nodes(answer)
+    assert connect([node.endpoint], timeout_s=60).refund("a", amount=2) == 2

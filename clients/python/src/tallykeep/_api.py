@@ -23,6 +23,8 @@ TTL_MS_MAX = 24 * 60 * 60 * 1000
 _INT_DIGITS_MAX = 4300
 # Answers after which another attempt may do better. Any other 5xx is that of the whole cluster.
 _RETRYABLE_STATUSES = (408, 429, 500, 502, 503, 504)
+# The program has stalled while it sent the body, or that was cut in transit.
+_BODY_CODES = ("slow_body", "broken_body")
 _FILTERS = {"start_time_ms": "startTime", "end_time_ms": "endTime", "user_id": "userId"}
 _NO_COST = f"cost must be a number from 0 to {REQUESTS_MAX}, or a dict of them by limit name"
 
@@ -262,8 +264,8 @@ def _error(answer: Answer, status: int, problem: Mapping[str, Any]) -> Tallykeep
     """The error of a problem (RFC 9457). A proxy's answer has no members."""
     code = problem["code"] if isinstance(problem.get("code"), str) else None
     detail = problem.get("detail") or responses.get(status, "no reason")
-    # A limiter's 429 is a decision. A body is slow if the program stalls while it sends it.
-    retryable = (status in _RETRYABLE_STATUSES and "allowed" not in problem) or code == "slow_body"
+    # A limiter's 429 is a decision.
+    retryable = (status in _RETRYABLE_STATUSES and "allowed" not in problem) or code in _BODY_CODES
     if status >= 500 or retryable:
         # The node's log has a line with this id for each 5xx.
         id = answer.headers.get(b"x-request-id")

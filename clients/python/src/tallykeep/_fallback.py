@@ -17,7 +17,7 @@ from ._settings import Settings
 from .errors import RequestError
 from .results import Decision, LimitDecision
 
-# Of types, and of exceptions. Beyond it the oldest is forgotten.
+# Of types, and of identifiers with exceptions. Beyond it the oldest is forgotten.
 REMEMBERED_MAX = 10_000
 
 T = TypeVar("T")
@@ -42,7 +42,7 @@ class Fallback:
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         self._policies: dict[str | None, Config] = {}
-        self._exceptions: dict[tuple[str | None, str], Mapping[str, Any]] = {}
+        self._exceptions: dict[tuple[str | None, str], list[Mapping[str, Any]]] = {}
         self._begin_anew()
         _loop.begin_anew_after_fork(self)
 
@@ -58,11 +58,14 @@ class Fallback:
             for check in checks if self._exceptions else ():
                 if check.config is None:
                     self._exceptions.pop((check.type, check.identifier), None)
+            listed: dict[tuple[str | None, str], list[Mapping[str, Any]]] = {}
             for one in policies:
                 if one.get("identifier") is None:
                     _remember(self._policies, one["type"], one["limits"])
                 else:
-                    _remember(self._exceptions, (one["type"], one["identifier"]), one)
+                    listed.setdefault((one["type"], one["identifier"]), []).append(one)
+            for key, exceptions in listed.items():
+                _remember(self._exceptions, key, exceptions)
 
     def decide(
         self, checks: Sequence[Valid], ttl_ms: int | None, reason: Exception
@@ -126,10 +129,10 @@ class Fallback:
         return has_unknown_name(check.cost, [*limits, *policy]) if limits else False
 
     def _policy(self, check: Valid, wall_ms: int) -> Config | None:
-        exception = self._exceptions.get((check.type, check.identifier))
-        if exception is not None and wall_ms < (exception.get("expiresTime") or wall_ms + 1):
-            limits: Config = exception["limits"]
-            return limits
+        for exception in self._exceptions.get((check.type, check.identifier), ()):
+            if wall_ms < (exception.get("expiresTime") or wall_ms + 1):
+                limits: Config = exception["limits"]
+                return limits
         return self._policies.get(check.type, self._settings.fallback_limits)
 
 

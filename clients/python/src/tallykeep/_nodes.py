@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import math
 import os
 import random
@@ -197,9 +198,22 @@ def _wake(wait: asyncio.Future[None]) -> None:
 def _failure(answer: Answer) -> OutageError | None:
     """The error of an answer after which another attempt may do better."""
     if answer.status == 200:
+        if _is_cut(answer):
+            return NoAnswerError(f"the answer of {answer.endpoint} broke off", retryable=True)
         return None
     error = error_of(answer)
     return error if isinstance(error, OutageError) and error.retryable else None
+
+
+def _is_cut(answer: Answer) -> bool:
+    """Without a ``Content-Length``, only the JSON may show that a body is not whole."""
+    if b"content-length" in answer.headers or answer.stream is not None:
+        return False
+    try:
+        json.loads(answer.body, parse_int=str)
+    except ValueError:
+        return answer.headers.get(b"content-type", b"").lower().startswith(b"application/json")
+    return False
 
 
 def _failed(turn: _Turn, outcome: Answer | TallykeepError, error: TallykeepError) -> None:

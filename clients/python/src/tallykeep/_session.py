@@ -222,7 +222,9 @@ class Session:
         self, error: Exception, checks: Sequence[Valid], ttl_ms: int | None
     ) -> tuple[Decision, list[Held] | None]:
         """Decides checks that got an error, or raises it if it is a mistake."""
-        if isinstance(error, OutageError):
+        # The first answer was lost, and its reservation has ended before the retry.
+        is_lost = isinstance(error, RequestError) and error.code == "reservation_expired"
+        if is_lost or isinstance(error, OutageError):
             return self.fallback.decide(checks, ttl_ms, error)
         if isinstance(error, RequestError) and error.code in _ODD_COST_CODES:
             return hopeless(len(checks)), None
