@@ -421,6 +421,8 @@ async fn an_alteration_of_a_log_that_nobody_has_verified_is_found() {
     let mut cluster = TestCluster::start().await;
     cluster.expect("an audit log on this node's disk was altered");
     cluster.expect("this node's data is damaged");
+    // Another node may compare the logs first.
+    cluster.expect("a node's audit log differs");
     let api = cluster.api().clone();
     let entry = json!({"type": "t", "action": "a", "details": {"amount": 100}});
     let body = json!({"entries": vec![entry; 300]}).to_string();
@@ -442,7 +444,8 @@ async fn an_alteration_of_a_log_that_nobody_has_verified_is_found() {
     cluster.equal_state().await;
     for node in cluster.ids() {
         let log = cluster.log(node);
-        assert!(!log.contains("a node's audit log differs"), "{log}");
+        let mut blames = log.lines().filter(|line| line.contains("a node's audit log differs"));
+        assert!(blames.all(|line| line.contains(&format!("node={altered} "))), "{log}");
         assert_eq!(log.contains("was altered"), node == altered, "{log}");
     }
 }

@@ -1,6 +1,6 @@
 //! Damaged files: the damage reaches no other node, and the node rebuilds itself, or waits and says why.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -334,6 +334,14 @@ fn kept<'a>(texts: impl IntoIterator<Item = &'a String>) -> Vec<&'a str> {
     lines
 }
 
+/// Entries without their ids and times, which may differ after a gap: an id counts the entries of its millisecond.
+fn without_ids<'a>(lines: &[&'a str]) -> Vec<&'a str> {
+    let rest = |line: &&'a str| line.split_once(r#""type":"#).unwrap().1;
+    let mut lines: Vec<_> = lines.iter().map(rest).collect();
+    lines.sort_unstable();
+    lines
+}
+
 /// `tests/simulation/histories.rs` has more ways to get there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn entries_that_an_old_disk_has_lost_are_set_aside_and_can_be_salvaged() {
@@ -495,11 +503,6 @@ async fn salvage_exports_what_only_a_copy_has_also_from_damaged_files() {
     assert!(code == 1 && printed.contains("unreadable: log entries"), "{printed}");
     let mut others = kept([&all]);
     others.retain(|line| !line.contains(&only[1]));
-    // An id counts the entries of its millisecond, so after the gap it may differ.
-    fn without_ids<'a>(lines: &[&'a str]) -> BTreeSet<&'a str> {
-        lines.iter().map(|line| line.split_once(r#""type":"#).unwrap().1).collect()
-    }
-    assert_eq!(left.len(), others.len(), "{printed}");
     assert!(without_ids(&left) == without_ids(&others), "{printed}");
     others.retain(|line| !line.contains(&only[2]));
     assert!(others.iter().all(|line| left.contains(line)), "{printed}");
@@ -588,7 +591,8 @@ async fn salvage_loses_one_entry_to_one_bit_in_the_write_ahead_log() {
         let (code, printed, files) = salvage(&cluster, &damaged).await;
         let mut others = kept([&all]);
         others.retain(|line| !line.contains(action));
-        assert!(kept(files.values()) == others, "{action}: {printed}");
+        let left = kept(files.values());
+        assert!(without_ids(&left) == without_ids(&others), "{action}: {printed}");
         assert!(code == 1 && !printed.contains("MANIFEST"), "{action}: {printed}");
     }
     // Without the mark, the log seems to end before the damaged record.
