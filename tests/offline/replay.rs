@@ -22,7 +22,7 @@ struct Cluster {
     counts: BTreeMap<String, u64>,
     entries: Vec<Value>,
     /// The answers to applied requests, by their `Idempotency-Key`.
-    answers: BTreeMap<String, (StatusCode, Value)>,
+    answers: BTreeMap<String, Value>,
     requests: u64,
     /// Answers that were lost after their request was applied.
     lost: u64,
@@ -48,22 +48,18 @@ enum Fare {
 impl Cluster {
     fn fare(&mut self) -> Fare {
         self.requests += 1;
-        match self.requests % 47 {
+        match self.requests % 13 {
             _ if !self.faulty => Fare::Good,
             3 => Fare::NoLeader,
-            11 => Fare::BrokenBefore,
-            19 | 29 => Fare::BrokenAfter,
-            41 => Fare::UnknownAfter,
+            5 => Fare::BrokenBefore,
+            7 | 9 => Fare::BrokenAfter,
+            11 => Fare::UnknownAfter,
             _ => Fare::Good,
         }
     }
 
     /// Applies a change, once for each key.
-    fn change(
-        &mut self,
-        headers: &HeaderMap,
-        apply: impl FnOnce(&mut Self) -> (StatusCode, Value),
-    ) -> Response {
+    fn change(&mut self, headers: &HeaderMap, apply: impl FnOnce(&mut Self) -> Value) -> Response {
         let fare = self.fare();
         if fare == Fare::NoLeader {
             return unavailable("no_leader");
@@ -72,7 +68,7 @@ impl Cluster {
             return broken();
         }
         let key = headers["idempotency-key"].to_str().unwrap().to_owned();
-        let (status, answer) = match self.answers.get(&key) {
+        let answer = match self.answers.get(&key) {
             Some(answer) => {
                 self.repeated += 1;
                 answer.clone()
@@ -92,7 +88,7 @@ impl Cluster {
                 self.lost += 1;
                 unavailable("unknown_outcome")
             }
-            _ => (status, json_of(&answer)).into_response(),
+            _ => json_of(&answer).into_response(),
         }
     }
 }
@@ -112,29 +108,40 @@ fn json_of(value: &Value) -> impl IntoResponse {
     ([("content-type", "application/json")], value.to_string())
 }
 
-async fn check(State(cluster): State<Shared>, headers: HeaderMap, body: String) -> Response {
-    let body: Value = serde_json::from_str(&body).unwrap();
-    cluster.lock().unwrap().change(&headers, |cluster| {
-        let limit = body["config"]["requests"].as_u64().unwrap();
-        assert_eq!(body["config"]["windowMs"], 86_400_000);
-        let name = format!("{}:{}", body["type"], body["identifier"]);
-        let count = cluster.counts.entry(name).or_default();
-        let allowed = *count < limit;
-        *count += u64::from(allowed);
-        let status = if allowed { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
-        let answer = json!({"allowed": allowed, "remaining": limit - *count, "resetTime": 9});
-        (status, answer)
+/// Answers a batch with what `apply` returns for each item of its member `list`.
+fn batch(
+    cluster: &Shared,
+    headers: &HeaderMap,
+    (body, list): (&str, &str),
+    apply: impl Fn(&mut Cluster, Value) -> Value,
+) -> Response {
+    let mut body: BTreeMap<String, Vec<Value>> = serde_json::from_str(body).unwrap();
+    cluster.lock().unwrap().change(headers, |cluster| {
+        let results = body.remove(list).unwrap().into_iter().map(|item| apply(cluster, item));
+        json!({"results": results.collect::<Vec<_>>()})
     })
 }
 
-async fn log(State(cluster): State<Shared>, headers: HeaderMap, entry: String) -> Response {
-    let mut entry: Value = serde_json::from_str(&entry).unwrap();
-    cluster.lock().unwrap().change(&headers, |cluster| {
+async fn check(State(cluster): State<Shared>, headers: HeaderMap, body: String) -> Response {
+    batch(&cluster, &headers, (&body, "checks"), |cluster, check| {
+        let limit = check["config"]["requests"].as_u64().unwrap();
+        assert_eq!(check["config"]["windowMs"], 86_400_000);
+        let name = format!("{}:{}", check["type"], check["identifier"]);
+        let count = cluster.counts.entry(name).or_default();
+        let allowed = *count < limit;
+        *count += u64::from(allowed);
+        let status = if allowed { 200 } else { 429 };
+        json!({"status": status, "limit": limit, "allowed": allowed, "remaining": limit - *count, "resetTime": 9})
+    })
+}
+
+async fn log(State(cluster): State<Shared>, headers: HeaderMap, body: String) -> Response {
+    batch(&cluster, &headers, (&body, "entries"), |cluster, mut entry| {
         entry["clientId"] = entry["id"].take();
         entry["id"] = json!(cluster.entries.len().to_string());
         entry["timestamp"] = json!(1_000 + cluster.entries.len());
         cluster.entries.push(entry);
-        (StatusCode::OK, json!({"success": true, "id": "x"}))
+        json!({"status": 200, "success": true, "id": "x"})
     })
 }
 
@@ -174,8 +181,8 @@ async fn start(faulty: bool) -> (Shared, Endpoints) {
     };
     let cluster = Arc::new(Mutex::new(cluster));
     let router = Router::new()
-        .route("/check", post(check))
-        .route("/log", post(log))
+        .route("/check/batch", post(check))
+        .route("/log/batch", post(log))
         .route("/query", post(query))
         .with_state(cluster.clone());
     let mut urls = Vec::new();
@@ -235,7 +242,7 @@ async fn the_numbers_hold_when_answers_are_lost() {
     assert_eq!(summary.audit.entries, lines);
 
     let cluster = cluster.lock().unwrap();
-    assert!(cluster.lost > 10 && cluster.repeated > 10, "{} {}", cluster.lost, cluster.repeated);
+    assert!(cluster.lost > 4 && cluster.repeated > 4, "{} {}", cluster.lost, cluster.repeated);
     assert_eq!(cluster.entries.len() as u64, lines);
     let allowed = cluster.entries.iter().filter(|entry| entry["details"]["allowed"] == true);
     assert_eq!(allowed.count() as u64, admitted);
