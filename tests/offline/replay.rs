@@ -124,8 +124,8 @@ fn batch(
 
 async fn check(State(cluster): State<Shared>, headers: HeaderMap, body: String) -> Response {
     batch(&cluster, &headers, (&body, "checks"), |cluster, check| {
-        let limit = check["config"]["requests"].as_u64().unwrap();
-        assert_eq!(check["config"]["windowMs"], 86_400_000);
+        let limit = check["config"][0]["requests"].as_u64().unwrap();
+        assert_eq!(check["config"][0]["windowMs"], 86_400_000);
         let name = format!("{}:{}", check["type"], check["identifier"]);
         let count = cluster.counts.entry(name).or_default();
         let allowed = *count < limit;
