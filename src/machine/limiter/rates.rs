@@ -122,7 +122,7 @@ pub(super) fn refilled<'a>(
         let then = rates.clone().filter(|one| one.during_ms.contains(&from_ms));
         let top = then.clone().max_by_key(|one| one.source);
         let merged = then.filter(|one| one.source == Source::Merged);
-        let requests = merged.chain(top).map(|rate| rate.limit.requests).min();
+        let requests = merged.chain(top).map(|rate| rate.limit.requests.max(1)).min();
         let requests = u128::from(requests.unwrap_or(otherwise));
         refilled = refilled.saturating_add(u128::from(to_ms - from_ms) * requests);
         from_ms = to_ms;

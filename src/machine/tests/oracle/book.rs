@@ -67,9 +67,8 @@ impl Book {
     }
 
     pub(super) fn note_rate(&mut self, limit: &Limit) {
-        // A `config` of 0 requests refills like one of 1.
-        let (Between { least, most }, rate) = (self.rates, limit.requests.cast_signed());
-        self.rates = Between { least: least.min(rate), most: most.max(rate).max(1) };
+        let rate = limit.requests.max(1).cast_signed();
+        self.rates = Between { least: self.rates.least.min(rate), most: self.rates.most.max(rate) };
     }
 
     pub(super) fn has_several_rates(&self) -> bool {
@@ -81,7 +80,7 @@ impl Book {
         if let Some(limit) = limit {
             self.note_rate(limit);
         }
-        let rate = limit.map(|limit| (at_ms, limit.requests.cast_signed()));
+        let rate = limit.map(|limit| (at_ms, limit.requests.max(1).cast_signed()));
         self.timeline = self.timeline.take().zip(rate).map(|(mut timeline, rate)| {
             timeline.extend((timeline.last().is_none_or(|last| last.1 != rate.1)).then_some(rate));
             timeline
