@@ -9,7 +9,7 @@
 //!
 //! Invariants:
 //! - A key has a row, and is listed in an alarm row at [`KeyRecord::removed_ms`]. It may be in others from previous uses.
-//!   The keys that a client has stored in one batch share such rows.
+//!   The keys that a client has stored in one group share such rows.
 //! - From [`KeyRecord::expires_ms`] on, a key counts as absent, whether or not a tick has removed it. So no answer
 //!   depends on when ticks run.
 //! - A key is never forgotten before it expires. Without free space, the new key is refused.
@@ -113,15 +113,15 @@ impl KeysRecord {
     }
 }
 
-/// The totals of all keys, and what the current batch has added to them.
+/// The totals of all keys, and what the current group has added to them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Keys {
     pub(super) totals: KeysRecord,
-    /// By client. Empty between batches.
+    /// By client. Empty between groups.
     added: BTreeMap<[u8; 16], Added>,
 }
 
-/// What is written once for all keys of a client in a batch.
+/// What is written once for all keys of a client in a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Added {
     room: Room,

@@ -347,9 +347,10 @@ impl Machine {
                 }
                 _ => in_session(&mut tx, sessions, keys, group)?,
             });
+            // For each group, so that the rows do not depend on how groups are batched.
+            keys.finish(&mut tx.rows);
         }
         let Transaction { mut rows, usage, reservations, mut events, .. } = tx;
-        keys.finish(&mut rows);
         reservations.finish(&mut rows);
         events.extend(usage.finish(&mut rows).map(Event::NearQuota));
         let mut writes = rows.into_writes();
