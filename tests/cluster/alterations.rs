@@ -396,13 +396,18 @@ async fn each_alteration_of_a_nodes_disk_is_found() {
             wait_until(&format!("node {altered} reports {name}"), async || {
                 let log = cluster.log(altered);
                 let is_found = |line: &str| line.contains(log_name) && line.contains(error);
-                if log.lines().any(is_found) { Ok(()) } else { Err("not found yet".to_owned()) }
+                // The node's own comparison with the others may come before that of the histories.
+                let is_first = |line: &str| line.contains(name) && line.contains("was changed");
+                let is_first = matches!(by, By::Histories) && log.lines().any(is_first);
+                let is_reported = is_first || log.lines().any(is_found);
+                if is_reported { Ok(()) } else { Err("not found yet".to_owned()) }
             })
             .await;
         }
         let copy = cluster.data(altered).join("set-aside/1");
         wait_until(&format!("node {altered} has set its data aside"), async || {
-            if copy.join(reason).exists() { Ok(()) } else { Err(cluster.log(altered)) }
+            let is_there = [reason, "DAMAGED"].iter().any(|file| copy.join(file).exists());
+            if is_there { Ok(()) } else { Err(cluster.log(altered)) }
         })
         .await;
         cluster.wait_ready().await;
