@@ -58,7 +58,7 @@ class Row:
 class Load:
     """What is sent, by which program, to whom."""
 
-    # As it stands in the tables.
+    # The row's label in the report.
     name: str
     callers: int
     # Takes a duration in seconds, whether to verify each answer even if that is expensive, and the

@@ -149,7 +149,7 @@ impl Counts {
         self.own.extract_if((owner, 0)..=(owner, u64::MAX), |_, _| true).for_each(drop);
     }
 
-    /// A count as it is now. One that begins is a copy of the shared one, in which it may be included.
+    /// The count of `key` at `now_ms`. A new count starts as a copy of the shared one, which may have its requests.
     fn count(&self, key: Key, limit: &Limit, window_ms: u64, now_ms: u64) -> Count {
         let stored = [self.own.get(&key), self.shared.get(&shared(key))];
         match stored.into_iter().flatten().find(|count| count.is_live(now_ms)) {
@@ -180,7 +180,7 @@ impl Counts {
         }
     }
 
-    /// Whether a count can be stored, also if it is the last of so many new ones.
+    /// Whether the count of `key` can be stored, if the check adds up to `new` counts.
     fn has_room(&self, key: Key, new: usize) -> bool {
         self.own.len().min(self.shared.len()) + new <= COUNTS_MAX
             || self.own.contains_key(&key)

@@ -11,7 +11,7 @@ from ._checks import Cost
 from .results import LimitDecision
 
 OWN_MAX = 100_000
-# While there is no room for their own, identifiers share counts: so many of each limit, and of all.
+# If the table is full, new identifiers share counts. The most shared counts, per limit and in all.
 SHARED_PER_LIMIT = 16_384
 SHARED_MAX = 100_000
 # How often a full table is searched for counts that have ended.
@@ -48,7 +48,7 @@ class Rule:
         return min(cost, 1) if self.is_concurrency else cost
 
     def add(self, count: _Count | None, cost: int, now_ms: int) -> _Count:
-        """The count as it is now, with a cost added."""
+        """Returns `count` at the time `now_ms`, with the cost added."""
         if count is None:
             count = _Count(0, now_ms, now_ms + self.window_ms)
         if not self.is_bucket:

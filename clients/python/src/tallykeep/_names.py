@@ -53,7 +53,7 @@ def _text(value: object, depth: int) -> str:
             return ""
         case bool():
             return "true" if value else "false"
-        case int() if value.bit_length() > 10_000:  # Python refuses so many digits.
+        case int() if value.bit_length() > 10_000:  # `str` raises for very long integers.
             return hex(value)
         case int() | float() if abs(value) < 1e21 and value == int(value):
             return str(int(value))
