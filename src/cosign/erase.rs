@@ -18,7 +18,7 @@ use super::{Cosign, blocking, shards};
 
 /// How often a node looks for new redactions.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long to wait after a failure.
+/// How long to wait after a failure of the disk.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What this node has erased.
@@ -36,7 +36,10 @@ pub(super) async fn run(node: Node) {
         sleep(POLL_INTERVAL).await;
         if let Err(error) = erase(&node).await {
             tracing::warn!(%error, "redacted audit entries are not erased yet");
-            sleep(RETRY_INTERVAL).await;
+            // What was in the way has been waited for, and may be gone at any moment.
+            if error.kind() != io::ErrorKind::WouldBlock {
+                sleep(RETRY_INTERVAL).await;
+            }
         }
     }
 }

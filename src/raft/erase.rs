@@ -1,5 +1,6 @@
 //! Erases rows from this node's files: those of the state, the snapshots and the log.
 
+use std::future::ready;
 use std::io;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use storage::KeyRange;
 use super::blocking::blocking;
 use super::node::{Inner, Node};
 
-/// How long to wait for a snapshot or a purge.
+/// How long each step waits for what it needs.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -19,59 +20,79 @@ impl Node {
     /// this node has it any more. A node that lacks entries of this log then needs a snapshot.
     ///
     /// # Errors
-    /// `WouldBlock` if something still needs an older state: a query, a backup, or a node that is catching up. Try again
-    /// later. Also if a file cannot be written.
+    /// `WouldBlock` if something still needs an older state, after it was waited for: a query, a backup, or a node that is
+    /// catching up. Try again. Also if a file cannot be written.
     pub async fn erase(&self, ranges: Vec<KeyRange>) -> io::Result<()> {
         let inner = &self.inner;
-        // Both are looked at again below. The rest would be in vain now.
-        inner.check_unused()?;
+        // This is looked at again below. The rest would be in vain now.
+        retry(|| ready(inner.check_unused())).await?;
         let applied = inner.progress.borrow().applied.unwrap_or(0);
         let state = inner.state.clone();
         blocking(move || state.erase(&ranges)).await?;
         // One may have been begun before, with the older files.
         for _ in 0..2 {
-            inner.renew_snapshot().await?;
+            let before = inner.snapshot_number();
+            retry(|| inner.request_snapshot_after(before)).await?;
         }
-        inner.check_unused()?;
-        let purge = inner.raft.trigger().purge_log(applied).await;
-        purge.map_err(io::Error::other)?;
-        wait_until("the log is purged", || inner.log.purged_to() >= Some(applied)).await?;
+        retry(|| ready(inner.check_unused())).await?;
+        retry(|| inner.request_purge(applied)).await?;
         let log = inner.log.clone();
         blocking(move || log.erase_purged()).await
     }
 }
 
+/// The steps of an erasure. Each fails with `WouldBlock` until its goal is reached.
 impl Inner {
     /// Checks that nothing needs an older snapshot or older entries.
     fn check_unused(&self) -> io::Result<()> {
         if let Some(node) = self.catching_up() {
-            return Err(in_use(format!("node {node} is catching up")));
+            return Err(not_yet(format!("node {node} is catching up")));
         }
         match self.snapshots.is_only_newest()? {
             true => Ok(()),
-            false => Err(in_use("a backup or an older snapshot is being sent".to_owned())),
+            false => Err(not_yet("a snapshot or a backup is being made or transferred")),
         }
     }
 
-    async fn renew_snapshot(&self) -> io::Result<()> {
-        let number = || self.snapshots.newest().map(|newest| newest.number());
-        let before = number();
+    fn snapshot_number(&self) -> Option<u64> {
+        self.snapshots.newest().map(|newest| newest.number())
+    }
+
+    /// Asks each time, because openraft drops the request until it has learned that the last snapshot is complete.
+    async fn request_snapshot_after(&self, before: Option<u64>) -> io::Result<()> {
+        if self.snapshot_number() > before {
+            return Ok(());
+        }
         self.raft.trigger().snapshot().await.map_err(io::Error::other)?;
-        wait_until("there is a new snapshot", || number() > before).await
+        Err(not_yet("there is no new snapshot"))
+    }
+
+    /// Asks each time, because openraft purges no further than to the last snapshot that it has learned of.
+    async fn request_purge(&self, index: u64) -> io::Result<()> {
+        if self.log.purged_to() >= Some(index) {
+            return Ok(());
+        }
+        self.raft.trigger().purge_log(index).await.map_err(io::Error::other)?;
+        Err(not_yet("the log is not purged"))
     }
 }
 
-async fn wait_until(what: &str, is_so: impl Fn() -> bool) -> io::Result<()> {
+/// Repeats a step while it fails with `WouldBlock`, for [`TIMEOUT`] at most.
+async fn retry<F: Future<Output = io::Result<()>>>(step: impl Fn() -> F) -> io::Result<()> {
     let deadline = Instant::now() + TIMEOUT;
-    while !is_so() {
-        if Instant::now() > deadline {
-            return Err(in_use(format!("{what} not within {} s", TIMEOUT.as_secs())));
+    loop {
+        match step().await {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                if Instant::now() > deadline {
+                    return Err(not_yet(format!("{error} after {} s", TIMEOUT.as_secs())));
+                }
+            }
+            done => return done,
         }
         sleep(POLL_INTERVAL).await;
     }
-    Ok(())
 }
 
-fn in_use(message: String) -> io::Error {
-    io::Error::new(io::ErrorKind::WouldBlock, message)
+fn not_yet(message: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::WouldBlock, message.into())
 }
