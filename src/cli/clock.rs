@@ -36,7 +36,7 @@ enum Command {
         /// The time now, from a source other than the nodes. It must be within 15 minutes of the cluster's clock.
         ///
         /// The time is RFC 3339, ms since the Unix epoch, or `now` for this machine's clock.
-        #[arg(value_name = "TIME", value_parser = time::until)]
+        #[arg(value_name = "TIME", value_parser = time::moment)]
         time: u64,
     },
 }

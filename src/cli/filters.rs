@@ -25,7 +25,7 @@ pub struct Filters {
     /// The time is a span before now (`1h`, `7d`), a date (UTC), RFC 3339, or ms since the Unix epoch.
     #[arg(long, value_name = "TIME", value_parser = since)]
     since: Option<u64>,
-    /// Only entries up to this time, in the same formats as `--since`.
+    /// Only entries up to this time, in the same formats as `--since`. A date includes that whole day.
     #[arg(long, value_name = "TIME", value_parser = until)]
     until: Option<u64>,
     /// Order of the entries.

@@ -41,6 +41,8 @@ enum Command {
         #[arg(long, value_name = "TIME", value_parser = time::since)]
         since: Option<u64>,
         /// Keep entries up to this time, in the same formats; by default also all later ones.
+        ///
+        /// A date includes that whole day.
         #[arg(long, value_name = "TIME", value_parser = time::until)]
         until: Option<u64>,
     },

@@ -26,7 +26,7 @@ pub struct Args {
     #[arg(long, value_name = "ID")]
     entry: Name,
     /// The entry's time, if its id is not one that tallykeep has made.
-    #[arg(long, value_name = "TIME", value_parser = time::since)]
+    #[arg(long, value_name = "TIME", value_parser = time::moment)]
     at: Option<u64>,
     /// Why, for people. It stays in the admin audit log.
     #[arg(long, value_name = "TEXT")]

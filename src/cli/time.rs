@@ -7,7 +7,7 @@ use common::limits::TIME_MS_MAX;
 
 /// How a time can be written, for messages.
 const FORMS: &str = "a time is `now`, a span like `90m` or `7d` before now, a date like 2021-10-18 \
-    (UTC, its beginning), RFC 3339 like 2021-10-18T12:00:00Z, or ms since the Unix epoch";
+    (UTC), RFC 3339 like 2021-10-18T12:00:00Z, or ms since the Unix epoch";
 
 /// Parses the beginning of a time range.
 ///
@@ -17,7 +17,15 @@ pub(super) fn since(text: &str) -> Result<u64, String> {
     parse(text, now_ms(), true)
 }
 
-/// Parses the end of a time range.
+/// Parses a moment. A date stands for the beginning of its day.
+///
+/// # Errors
+/// As [`since`].
+pub(super) fn moment(text: &str) -> Result<u64, String> {
+    since(text)
+}
+
+/// Parses the end of a time range, which is inclusive. A date stands for the end of its day.
 ///
 /// # Errors
 /// As [`since`].
@@ -32,15 +40,19 @@ pub(super) fn now_ms() -> u64 {
 
 /// Parses a time and rounds it to ms. The beginning of a range is rounded up, so that no earlier
 /// entry is included, and the end is rounded down.
-fn parse(text: &str, now_ms: u64, up: bool) -> Result<u64, String> {
+fn parse(text: &str, now_ms: u64, is_start: bool) -> Result<u64, String> {
     let ms = if text == "now" {
         Some(now_ms)
     } else if text.bytes().all(|byte| byte.is_ascii_digit()) {
         text.parse().ok()
     } else if let Ok(date) = text.parse::<NaiveDate>() {
-        u64::try_from(date.and_time(chrono::NaiveTime::MIN).and_utc().timestamp_millis()).ok()
+        let time = match is_start {
+            true => date.and_hms_milli_opt(0, 0, 0, 0),
+            false => date.and_hms_milli_opt(23, 59, 59, 999),
+        };
+        time.and_then(|time| u64::try_from(time.and_utc().timestamp_millis()).ok())
     } else if let Ok(time) = DateTime::parse_from_rfc3339(text) {
-        let fine = up && !time.timestamp_subsec_nanos().is_multiple_of(1_000_000);
+        let fine = is_start && !time.timestamp_subsec_nanos().is_multiple_of(1_000_000);
         u64::try_from(time.timestamp_millis()).ok().map(|ms| ms + u64::from(fine))
     } else {
         let span = humantime::parse_duration(text).ok();
@@ -68,7 +80,6 @@ mod tests {
             ("now", NOON_MS),
             ("0", 0),
             ("1634558400007", 1_634_558_400_007),
-            ("2021-10-18", NOON_MS - 12 * 3_600_000),
             ("2021-10-18T12:00:00Z", NOON_MS),
             ("2021-10-18T14:00:00.007+02:00", NOON_MS + 7),
             ("1h", NOON_MS - 3_600_000),
@@ -78,6 +89,9 @@ mod tests {
             assert_eq!(parse(text, NOON_MS, true), Ok(ms), "{text}");
             assert_eq!(parse(text, NOON_MS, false), Ok(ms), "{text}");
         }
+        assert_eq!(parse("2021-10-18", 0, true), Ok(NOON_MS - 12 * 3_600_000));
+        assert_eq!(parse("2021-10-18", 0, false), Ok(NOON_MS + 12 * 3_600_000 - 1));
+        assert_eq!(parse("9999-12-31", 0, false), Ok(TIME_MS_MAX));
         let fine = "2021-10-18T12:00:00.0071Z";
         assert_eq!(parse(fine, NOON_MS, true), Ok(NOON_MS + 8));
         assert_eq!(parse(fine, NOON_MS, false), Ok(NOON_MS + 7));

@@ -62,7 +62,7 @@ test("entries are found by type, user, ip and time, and the address says what wa
   await page.locator(".empty").waitFor();
   assert.equal(await field("From").inputValue(), "2020-01-01T00:00:30");
   await page.goto(`${endpoint}/ui#/audit?range=custom&from=2020-01-02T00:00:30&to=2020-01-01T00:00:30`);
-  await page.locator(".problem", { hasText: "is after endTime" }).waitFor();
+  await page.locator(".problem", { hasText: /is after endTime \d+999/ }).waitFor();
   assert.deepEqual(page.faults, []);
   await page.context().close();
 });

@@ -45,6 +45,7 @@ pub async fn an_entry_is_kept_as_it_was_written(cluster: &TestCluster) {
         (&["--ip", "::1", "--action", "made", "--since", "1h", "--until", "now"], 1),
         (&["--since", "2000-01-01", "--until", "1h"], 0),
         (&["--since", &at_ms.to_string(), "--until", &at_ms.to_string()], 1),
+        (&["--since", &at_ms.to_string(), "--until", &crate::support::iso(at_ms)[..10]], 1),
         (&["--since", &(at_ms + 1).to_string()], 0),
     ] {
         let query = [&["query", "--type", "one", "--json"], filters].concat();

@@ -13,6 +13,9 @@ export const RANGES = [
 const RANGE_DEFAULT = "86400000";
 const TEXTS = [["type", "Type"], ["action", "Action"], ["userId", "User"], ["ip", "IP"]];
 
+/** The last ms of the second that the form shows, or of the day, if the address has only a date. */
+const lastMs = (text) => Date.parse(text) + (text.includes("T") ? 999 : 86_399_999);
+
 /** Converts the parameters of an address to members of `/query` and parameters of `/export`. */
 export function toQuery(parameters) {
   const query = {};
@@ -22,7 +25,7 @@ export function toQuery(parameters) {
   const range = parameters.range ?? RANGE_DEFAULT;
   if (range === "custom") {
     if (parameters.from) query.startTime = Date.parse(parameters.from);
-    if (parameters.to) query.endTime = Date.parse(parameters.to);
+    if (parameters.to) query.endTime = lastMs(parameters.to);
   } else if (Number(range) > 0) {
     query.startTime = Date.now() - Number(range);
   }
