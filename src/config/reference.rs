@@ -126,8 +126,8 @@ pub const TABLES: &[Table] = &[
              cluster](operating.md#change-a-setting-of-the-cluster): only a new cluster takes it from the files.",
             |of, _| text(&span(of.retention_ms?))),
         setting("retention_locked", Kind::Switch, Default::Said("`false`"), Bounds::Any,
-            "The retention can only be lengthened from now on. This cannot be undone. A setting of the cluster, like \
-             `retention`.",
+            "The retention can only be lengthened from now on. No command undoes this, but a restore of a backup \
+             from before the lock does. A setting of the cluster, like `retention`.",
             |of, _| of.retention_locked.map(Value::Boolean)),
         setting("snapshot_log_bytes", Kind::Bytes, Default::InForce, Bounds::From(limits::SNAPSHOT_LOG_BYTES_MIN),
             "After at most this many bytes of log, the node creates a snapshot, and deletes the log before it. Each node \
