@@ -261,11 +261,11 @@ mod tests {
     #[tokio::test]
     async fn csv_begins_with_its_header() {
         let format = Format::Csv { escape: true, bom: false };
-        let header = "id,timestamp,type,action,userId,ip,details\r\n";
+        let header = "id,timestamp,type,action,userId,ip,details,other\r\n";
         assert_eq!(exported(format, vec![]).await.unwrap(), header);
         let entry = r#"{"id":"i","timestamp":0,"type":"=t","action":"a","details":{}}"#;
         let whole = exported(format, vec![Ok(vec![entry.into()])]).await.unwrap();
-        let row = "i,1970-01-01T00:00:00.000Z,'=t,a,,,\"{}\"\r\n";
+        let row = "i,1970-01-01T00:00:00.000Z,'=t,a,,,\"{}\",\r\n";
         assert_eq!(whole, format!("{header}{row}"));
     }
 

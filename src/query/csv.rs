@@ -1,5 +1,6 @@
 //! Entries as CSV: RFC 4180 with a header, safe to open in a spreadsheet.
 //!
+//! The guide's seven columns come first. The eighth, `other`, is a JSON object with all members that they do not show.
 //! Cells that a spreadsheet would run as a formula are escaped ([`common::spreadsheet`]).
 
 use std::borrow::Cow;
@@ -10,13 +11,14 @@ use csv::{QuoteStyle, Terminator, WriterBuilder};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
+use common::altered::Source;
 use common::spreadsheet;
 
 use super::filter::Text;
 use super::inconsistent;
 
 /// The header, and how a row ends.
-const HEADER: &[u8] = b"id,timestamp,type,action,userId,ip,details\r\n";
+const HEADER: &[u8] = b"id,timestamp,type,action,userId,ip,details,other\r\n";
 const ROW_END: &[u8] = b"\r\n";
 
 /// Converts entries to CSV.
@@ -80,11 +82,14 @@ impl Csv {
             rows.extend_from_slice(row.strip_suffix(ROW_END).unwrap_or(row));
             written = cells.get_ref().len();
             // `details` is always in quotes, as in the guide; the writer has one style for all.
-            rows.push(b',');
-            if let Some(details) = entry.details {
-                rows.push(b'"');
-                rows.extend_from_slice(details.get().replace('"', "\"\"").as_bytes());
-                rows.push(b'"');
+            let other = other_members(body.as_ref())?;
+            for json in [entry.details.map(RawValue::get), other.as_deref()] {
+                rows.push(b',');
+                if let Some(json) = json {
+                    rows.push(b'"');
+                    rows.extend_from_slice(json.replace('"', "\"\"").as_bytes());
+                    rows.push(b'"');
+                }
             }
             rows.extend_from_slice(ROW_END);
         }
@@ -94,6 +99,24 @@ impl Csv {
     fn cell(self, text: &str) -> Cow<'_, str> {
         if self.escape { spreadsheet::escape(text) } else { Cow::Borrowed(text) }
     }
+}
+
+/// A JSON object with the members that have no column, or whose cell is empty as if they were missing. `None` if there are
+/// none.
+fn other_members(body: &[u8]) -> io::Result<Option<String>> {
+    let source = Source::new(body);
+    let mut other = Vec::new();
+    for (name, value) in source.pairs()? {
+        let Text(column) = serde_json::from_str(name)?;
+        let has_column = matches!(
+            &*column,
+            "id" | "timestamp" | "type" | "action" | "userId" | "ip" | "details"
+        );
+        if !has_column || matches!(value, "null" | r#""""#) {
+            other.push(format!("{name}:{value}"));
+        }
+    }
+    Ok((!other.is_empty()).then(|| format!("{{{}}}", other.join(","))))
 }
 
 #[cfg(test)]
@@ -113,20 +136,20 @@ mod tests {
         let csv = Csv::new(true);
         let bodies = [
             r#"{"id":"abc","timestamp":1634558400000,"type":"wix_request","action":"api_call","userId":"user-123","ip":"192.168.1.1","details":{"endpoint":"/api/wix","n":9007199254740993}}"#,
-            r#"{"id":"abd","timestamp":1634558400007,"type":"a,b","action":"say \"hi\"","details":{},"more":1}"#,
+            r#"{"id":"abd","timestamp":1634558400007,"type":"a,b","action":"say \"hi\"","ip":"","details":{},"more":1.0}"#,
             r#"{"id":"abe","timestamp":0,"type":"=1+1","action":"'@x","userId":"'fine","details":{}}"#,
         ];
         let rows = String::from_utf8(csv.rows(&bodies).unwrap()).unwrap();
         assert_eq!(
             rows,
             "abc,2021-10-18T12:00:00.000Z,wix_request,api_call,user-123,192.168.1.1,\
-             \"{\"\"endpoint\"\":\"\"/api/wix\"\",\"\"n\"\":9007199254740993}\"\r\n\
-             abd,2021-10-18T12:00:00.007Z,\"a,b\",\"say \"\"hi\"\"\",,,\"{}\"\r\n\
-             abe,1970-01-01T00:00:00.000Z,'=1+1,''@x,'fine,,\"{}\"\r\n"
+             \"{\"\"endpoint\"\":\"\"/api/wix\"\",\"\"n\"\":9007199254740993}\",\r\n\
+             abd,2021-10-18T12:00:00.007Z,\"a,b\",\"say \"\"hi\"\"\",,,\"{}\",\"{\"\"ip\"\":\"\"\"\",\"\"more\"\":1.0}\"\r\n\
+             abe,1970-01-01T00:00:00.000Z,'=1+1,''@x,'fine,,\"{}\",\r\n"
         );
-        assert_eq!(csv.header(), b"id,timestamp,type,action,userId,ip,details\r\n");
+        assert_eq!(csv.header(), b"id,timestamp,type,action,userId,ip,details,other\r\n");
         let plain = String::from_utf8(Csv::new(false).rows(&bodies[2..]).unwrap()).unwrap();
-        assert_eq!(plain, "abe,1970-01-01T00:00:00.000Z,=1+1,'@x,'fine,,\"{}\"\r\n");
+        assert_eq!(plain, "abe,1970-01-01T00:00:00.000Z,=1+1,'@x,'fine,,\"{}\",\r\n");
     }
 
     #[test]

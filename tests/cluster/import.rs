@@ -50,6 +50,10 @@ async fn export(api: &Api, node: u64, format: &str) -> Vec<u8> {
     answer.body
 }
 
+fn parsed(json: &[u8]) -> Value {
+    serde_json::from_slice(json).expect("JSON")
+}
+
 fn write(dir: &TempDir, name: &str, text: impl AsRef<[u8]>) -> PathBuf {
     let path = dir.path().join(name);
     fs::write(&path, text).expect("a file in a temporary folder");
@@ -143,14 +147,16 @@ async fn an_export_comes_back_byte_for_byte() {
         assert_eq!(summary["files"][0]["format"], format);
         assert_counts(&summary, &[("imported", COUNT + 20)]);
         second.equal_state().await;
-        // CSV has no column for other members, and the same cell for an empty and a missing text.
-        let same = if format == "csv" { &FORMATS[1..2] } else { &FORMATS[..] };
-        for same in same {
-            let back = export(second.api(), 2, same).await;
-            assert!(
-                back == export(first.api(), 3, same).await,
-                "{format} came back as another {same}"
-            );
+        for same in FORMATS {
+            let (back, sent) =
+                (export(second.api(), 2, same).await, export(first.api(), 3, same).await);
+            // CSV has its columns in one order, whatever the order of an entry's members was.
+            let is_same = match (format, same) {
+                ("csv", "json") => parsed(&back) == parsed(&sent),
+                ("csv", "ndjson") => continue,
+                _ => back == sent,
+            };
+            assert!(is_same, "{format} came back as another {same}");
         }
 
         let before = export(second.api(), 1, "json").await;

@@ -5,7 +5,7 @@ import { writeJson } from "./json.js";
 const COLUMNS = ["id", "timestamp", "type", "action", "userId", "ip", "details"];
 
 /** What tallykeep does otherwise than the original. */
-export const STYLES = ["line ends", "quoted cells", "quoted details", "guarded formulas"];
+export const STYLES = ["line ends", "quoted cells", "quoted details", "guarded formulas", "other members"];
 
 /** The CSV of these entries, with these of `STYLES`. */
 export function csv(entries, styles) {
@@ -19,8 +19,14 @@ export function csv(entries, styles) {
     const text = writeJson(tree).replaceAll('"', '""');
     return has("quoted details") ? `"${text}"` : text;
   };
-  const rows = entries.map((entry) => COLUMNS.map((column) => cellOf(column, entry.get(column))).join(","));
-  const head = COLUMNS.join(",");
+  // The entries of the episodes have no other members than these empty texts.
+  const otherOf = (entry) => {
+    const empty = COLUMNS.filter((column) => entry.get(column)?.text === '""').map((column) => `""${column}"":""""`);
+    return empty.length === 0 ? "" : `"{${empty.join(",")}}"`;
+  };
+  const line = (cells, other) => (has("other members") ? [...cells, other] : cells).join(",");
+  const rows = entries.map((entry) => line(COLUMNS.map((column) => cellOf(column, entry.get(column))), otherOf(entry)));
+  const head = line(COLUMNS, "other");
   return has("line ends") ? [head, ...rows].map((line) => `${line}\r\n`).join("") : `${head}\n${rows.join("\n")}`;
 }
 

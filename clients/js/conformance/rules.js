@@ -230,6 +230,7 @@ export const RULES = [
   odd(at(EXPORT, "`format=ndjson`, filters, `order`"), "export order", /^body/, (_, { original, ours }) => same([...entriesOf(original)].reverse(), entriesOf(ours))),
   csvStyle(at(EXPORT, "end of a CSV line"), "line ends"),
   csvStyle(at(EXPORT, "CSV cells with commas, quotes or line ends"), "quoted cells"),
+  csvStyle(at(EXPORT, "CSV columns"), "other members"),
   csvStyle(at(EXPORT, "`details` in CSV"), "quoted details"),
   csvStyle(at(EXPORT, "CSV cells that begin with `=`, `+`, `-`, `@`, tab and the like"), "guarded formulas"),
   odd(at(EXPORT, "an entry without `details` in CSV"), "csv without details", /./, (_, { original, ours }) => original.status === 500 && ours.status === 200),

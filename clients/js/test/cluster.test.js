@@ -74,7 +74,7 @@ test("a real cluster", async (t) => {
     const found = await (await logger.fetch("https://audit-logger/query", post({ type: "t", limit: 100 }))).json();
     assert.deepEqual([found.count, found.entries[0].id], [1, id]);
     const csv = await logger.fetch("https://audit-logger/export?format=csv");
-    assert.match(await csv.text(), new RegExp(`^id,timestamp,type,action,userId,ip,details\r\n${id},`));
+    assert.match(await csv.text(), new RegExp(`^id,timestamp,type,action,userId,ip,details,other\r\n${id},`));
     assert.deepEqual(await (await logger.fetch("https://audit-logger/export?format=json")).json(), found);
   });
 

@@ -148,7 +148,7 @@ test("the guide's samples", async (t) => {
     assert.deepEqual(Object.keys(entries[0]), ['id', 'timestamp', 'type', 'action', 'userId', 'ip', 'details']);
     await waitFor("all three are there", async () => (await query({})).count === 3);
     const csv = await (await stub.fetch('https://audit-logger/export?format=csv')).text();
-    assert.equal(csv.split('\r\n')[0], 'id,timestamp,type,action,userId,ip,details');
+    assert.equal(csv.split('\r\n')[0], 'id,timestamp,type,action,userId,ip,details,other');
     assert.equal((await (await stub.fetch('https://audit-logger/export?format=json')).json()).count, 3);
   });
 });

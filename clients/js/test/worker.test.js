@@ -175,7 +175,7 @@ test("in a Worker: bindings made outside of requests, entries shared by a reques
 
   const csv = await get("/export");
   assert.equal(csv.headers.get("content-disposition"), 'attachment; filename="audit-log.csv"');
-  assert.equal(await csv.text(), "id,timestamp,type,action,userId,ip,details\r\n");
+  assert.equal(await csv.text(), "id,timestamp,type,action,userId,ip,details,other\r\n");
   const forwarded = await get("/forward", { method: "POST", body: JSON.stringify({ identifier: "i", config: { requests: 2, windowMs: 60_000 } }) });
   assert.equal((await forwarded.json()).remaining, 1);
 

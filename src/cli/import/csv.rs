@@ -1,33 +1,18 @@
-//! Parses the CSV export: RFC 4180, with its seven columns.
+//! Parses the CSV export: RFC 4180, with the guide's seven columns, and perhaps an eighth for all other members.
 
 use std::io::{self, BufRead};
 
 use csv::{ReaderBuilder, StringRecord, Terminator};
-use serde::Serialize;
 use serde_json::value::RawValue;
 
-use common::altered::latin1;
+use common::altered::{Source, latin1};
 use common::spreadsheet;
 
 use super::rows::{CsvEscape, Each, Entry, Row, invalid, time_ms};
 
-/// The columns, in their order.
-const COLUMNS: [&str; 7] = ["id", "timestamp", "type", "action", "userId", "ip", "details"];
-
-/// The entry of a row.
-#[derive(Serialize)]
-struct Object<'a> {
-    id: &'a str,
-    timestamp: u64,
-    r#type: &'a str,
-    action: &'a str,
-    #[serde(rename = "userId", skip_serializing_if = "Option::is_none")]
-    user_id: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    ip: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    details: Option<&'a RawValue>,
-}
+/// The columns, in their order. The last one may be missing.
+const COLUMNS: [&str; 8] =
+    ["id", "timestamp", "type", "action", "userId", "ip", "details", "other"];
 
 /// Reads all rows, numbered by the lines on which they begin.
 ///
@@ -43,7 +28,9 @@ pub(super) fn read(mut input: impl BufRead, escape: CsvEscape, each: Each<'_>) -
         .flexible(true)
         .from_reader(input);
     let header = reader.byte_headers()?;
-    if header.iter().map(<[u8]>::trim_ascii_end).ne(COLUMNS.map(str::as_bytes)) {
+    let columns = header.len().clamp(COLUMNS.len() - 1, COLUMNS.len());
+    let names = COLUMNS[..columns].iter().map(|name| name.as_bytes());
+    if header.iter().map(<[u8]>::trim_ascii_end).ne(names) {
         return Err(invalid(format!("the first line must be {}", COLUMNS.join(","))));
     }
     let mut record = csv::ByteRecord::new();
@@ -55,44 +42,59 @@ pub(super) fn read(mut input: impl BufRead, escape: CsvEscape, each: Each<'_>) -
         // Text that is not UTF-8 is Latin-1, as spreadsheets write it.
         let cells = StringRecord::from_byte_record(record.clone())
             .unwrap_or_else(|_| record.iter().map(latin1).collect());
-        each(Row { number, entry: entry(&cells, escape) })?;
+        each(Row { number, entry: entry(&cells, columns, escape) })?;
     }
     Ok(())
 }
 
-fn entry(cells: &StringRecord, escape: CsvEscape) -> Result<Entry, String> {
-    let cells: Vec<&str> = cells.iter().collect();
-    let [id, time, texts @ .., details] = &cells[..] else {
-        return Err("it does not have seven columns".into());
-    };
-    let [kind, action, user_id, ip] = texts else {
+/// The entry of a row, in a file with this number of columns.
+fn entry(cells: &StringRecord, columns: usize, escape: CsvEscape) -> Result<Entry, String> {
+    if cells.len() != columns {
         return Err(format!(
-            "it has {} columns instead of seven: a cell with commas must be in quotes",
+            "it has {} columns instead of {columns}: a cell with commas must be in quotes",
             cells.len()
         ));
-    };
+    }
+    let [id, time, kind, action, user_id, ip, details, other] =
+        std::array::from_fn(|column| cells.get(column).unwrap_or_default());
+    let quoted = |text| serde_json::to_string(text).expect("a text is JSON");
     let text = |cell| match escape {
-        CsvEscape::ApostropheV1 => spreadsheet::unescape(cell),
-        CsvEscape::None => cell,
+        CsvEscape::ApostropheV1 => quoted(spreadsheet::unescape(cell)),
+        CsvEscape::None => quoted(cell),
     };
-    let present = |cell: &&'_ str| !cell.is_empty();
-    let details: Option<&RawValue> = match details.trim_end_matches('\r') {
+    let details = match details.trim_end_matches('\r') {
         "" => None,
         details => {
-            let read = serde_json::from_str(details);
-            Some(read.map_err(|error| format!("its details are not JSON: {error}"))?)
+            let read = serde_json::from_str::<&RawValue>(details);
+            Some(read.map_err(|error| format!("its details are not JSON: {error}"))?.to_string())
         }
     };
-    let object = Object {
-        id,
-        timestamp: time_ms(time)?,
-        r#type: text(kind),
-        action: text(action),
-        user_id: Some(*user_id).filter(present).map(text),
-        ip: Some(*ip).filter(present).map(text),
+    let other = Source::new(match other.trim_end_matches('\r') {
+        "" => b"{}",
+        other => other.as_bytes(),
+    });
+    let wrong = |error| format!("its column other is not a JSON object: {error}");
+    let mut other: Vec<_> = other.pairs().map_err(wrong)?.collect();
+    let values = [
+        Some(quoted(id)),
+        Some(time_ms(time)?.to_string()),
+        Some(text(kind)),
+        Some(text(action)),
+        (!user_id.is_empty()).then(|| text(user_id)),
+        (!ip.is_empty()).then(|| text(ip)),
         details,
-    };
-    Entry::parse(&serde_json::to_vec(&object).expect("texts and a number are JSON"))
+    ];
+    let mut members = Vec::new();
+    for (name, value) in COLUMNS.map(quoted).into_iter().zip(values) {
+        // An empty or null member is in `other`, and returns to the place of its column.
+        let value = value.or_else(|| {
+            let place = other.iter().position(|(known, _)| *known == name)?;
+            Some(other.remove(place).1.to_owned())
+        });
+        members.extend(value.map(|value| format!("{name}:{value}")));
+    }
+    members.extend(other.iter().map(|(name, value)| format!("{name}:{value}")));
+    Entry::parse(format!("{{{}}}", members.join(",")).as_bytes())
 }
 
 #[cfg(test)]
@@ -124,6 +126,26 @@ mod tests {
     }
 
     #[test]
+    fn the_eighth_column_has_the_other_members() {
+        let row = |other: &str| {
+            let (header, other) = (HEADER.trim_end(), other.replace('"', "\"\""));
+            let text =
+                format!("{header},other\r\na,1970-01-01T00:00:00Z,t,a,,,{{}},\"{other}\"\r\n");
+            rows(&text)
+                .unwrap()
+                .1
+                .remove(0)
+                .entry
+                .map(|entry| String::from_utf8(entry.text).unwrap())
+        };
+        assert_eq!(
+            row(r#"{"ip":"","z":[1.0]}"#).unwrap(),
+            r#"{"id":"a","timestamp":0,"type":"t","action":"a","ip":"","details":{},"z":[1.0]}"#
+        );
+        assert!(row("[]").unwrap_err().contains("not a JSON object"));
+    }
+
+    #[test]
     fn a_spreadsheets_semicolons_and_byte_order_mark_are_read() {
         let header = HEADER.replace(',', ";");
         let text = format!("\u{feff}{header}a;2021-10-18T12:00:00Z;t;a;M\u{fc}ller;;\"{{}}\"\r\n");
@@ -135,11 +157,8 @@ mod tests {
     #[test]
     fn a_row_that_cannot_be_read_says_why() {
         for (row, why) in [
-            ("a,2021-10-18T12:00:00Z,t,a,u", "columns instead of seven"),
-            (
-                "a,2021-10-18T12:00:00Z,t,a,u,i,{\"\"a\"\":1,\"\"b\"\":2}",
-                "columns instead of seven",
-            ),
+            ("a,2021-10-18T12:00:00Z,t,a,u", "columns instead of 7"),
+            ("a,2021-10-18T12:00:00Z,t,a,u,i,{\"\"a\"\":1,\"\"b\"\":2}", "columns instead of 7"),
             ("a,2021-10-18T12:00:00Z,t,a,u,i,{\"\"a\"\":1}", "not JSON"),
             ("a,2021-10-18T12:00:00Z,t,a,u,i,\"{},\"\"x\"\":1\"", "not JSON"),
             ("a,1634558400007,t,a,u,i,\"{}\"", "timestamp"),

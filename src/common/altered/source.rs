@@ -49,6 +49,14 @@ impl<'a> Source<'a> {
         Ok(members.into_iter().map(|(name, value)| (range(name), range(value))).collect())
     }
 
+    /// The JSON of the name and of the value of each member, in their order.
+    ///
+    /// # Errors
+    /// If this is not a JSON object.
+    pub fn pairs(&self) -> serde_json::Result<impl Iterator<Item = (&str, &str)>> {
+        Ok(self.members()?.into_iter().map(|(name, value)| (&self.text[name], &self.text[value])))
+    }
+
     /// The JSON of the first member with each of these names.
     ///
     /// # Errors

@@ -33,7 +33,7 @@ async fn of_nothing(api: &Api) {
                 "/export?format=csv",
                 "text/csv; charset=utf-8; header=present",
                 "csv",
-                "id,timestamp,type,action,userId,ip,details\r\n",
+                "id,timestamp,type,action,userId,ip,details,other\r\n",
             ),
         ] {
             let answer = api.get(node, path).await;
@@ -53,7 +53,7 @@ async fn as_csv(api: &Api) {
             "details": {"say": "\"hi\", he\nsaid", "n": 1},
         })
     };
-    let bare = api.log(1, r#"{"type":"a,b","action":"say \"hi\"","more":"not in CSV"}"#).await;
+    let bare = api.log(1, r#"{"type":"a,b","action":"say \"hi\"","more":"x"}"#).await;
     let full = api.log(2, entry("=1+1", "'@x").to_string()).await;
     let log = api.query(3, &json!({"order": "asc"})).await;
     let at = |index: usize| iso(log["entries"][index]["timestamp"].as_u64().expect("a time"));
@@ -61,9 +61,9 @@ async fn as_csv(api: &Api) {
     let details = r#""{""n"":1,""say"":""\""hi\"", he\nsaid""}""#;
     let expected = |kind: &str, action: &str, ip: &str| {
         format!(
-            "id,timestamp,type,action,userId,ip,details\r\n\
-             {bare},{first},\"a,b\",\"say \"\"hi\"\"\",,,\"{{}}\"\r\n\
-             {full},{second},{kind},{action},'fine,{ip},{details}\r\n"
+            "id,timestamp,type,action,userId,ip,details,other\r\n\
+             {bare},{first},\"a,b\",\"say \"\"hi\"\"\",,,\"{{}}\",\"{{\"\"more\"\":\"\"x\"\"}}\"\r\n\
+             {full},{second},{kind},{action},'fine,{ip},{details},\r\n"
         )
     };
     for node in api.ids() {

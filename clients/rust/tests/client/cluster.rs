@@ -249,7 +249,10 @@ async fn exports(client: &Client) {
     assert_eq!(found, ids);
     let escaped = whole(client, Format::Csv { escape: true }, &oldest_first).await;
     assert!(
-        escaped.starts_with(&format!("id,timestamp,type,action,userId,ip,details\r\n{}", ids[0]))
+        escaped.starts_with(&format!(
+            "id,timestamp,type,action,userId,ip,details,other\r\n{}",
+            ids[0]
+        ))
     );
     assert!(escaped.contains(",'=a,"));
     assert!(whole(client, Format::Csv { escape: false }, &oldest_first).await.contains(",=a,"));
