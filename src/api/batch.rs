@@ -10,7 +10,7 @@ use serde::de::{Deserializer, Error, SeqAccess, Visitor};
 use serde_json::json;
 use serde_json::value::RawValue;
 
-use common::limits::BATCH_ITEMS_MAX;
+use common::limits::{BATCH_ITEMS_MAX, IMPORT_CURSOR_CHARS_MAX};
 
 use super::{Check, ImportedEntry, LogEntry};
 
@@ -48,6 +48,9 @@ pub struct ImportBatch<'a> {
     /// The entries.
     #[serde(borrow)]
     pub entries: Items<'a, ImportedEntry>,
+    /// In a dry run: the `cursor` of the previous answer. The results are then as if those entries had been imported.
+    #[schemars(length(max = IMPORT_CURSOR_CHARS_MAX))]
+    pub cursor: Option<String>,
 }
 
 /// From 1 to `MAX` items as raw JSON. The caller parses each of them as a `T`.

@@ -35,7 +35,9 @@ pub use limiters::{
     Policies, Policy, Refund, Refunded, Reservation, ReservationState, Reserve, Reset, Rule,
     RuleSource, Ruling, Stored, Together, TopLimiter, TopLimiters,
 };
-pub use log::{ImportResult, LogResult, LogResults, Logged, Order, Page, Query, TailedRequest};
+pub use log::{
+    ImportResult, ImportResults, LogResult, LogResults, Logged, Order, Page, Query, TailedRequest,
+};
 pub use objects::{Binding, Bindings, Object, Objects, Row, ShownObject};
 pub use read::{read, read_any, read_exactly, unreadable};
 pub use redactions::{NewRedaction, Redaction};

@@ -107,17 +107,26 @@ pub enum LogResult {
     Failed(Problem),
 }
 
+/// The answer to `/admin/import`.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct ImportResults {
+    /// The result of each entry, in the order of the request.
+    pub results: Vec<ImportResult>,
+    /// In a dry run that has found new entries: send this with the entries that follow.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cursor: Option<String>,
+}
+
 /// The result of one imported entry.
 #[derive(Debug, Serialize, JsonSchema)]
 #[serde(untagged)]
 pub enum ImportResult {
-    /// The entry is in the log. In a dry run: it can be imported.
+    /// The entry is in the log. In a dry run: it would be.
     Imported {
         /// Always 200.
         status: u16,
-        /// `true` if the entry is new, `false` if the log already had it. Missing in a dry run.
-        #[serde(skip_serializing_if = "Option::is_none")]
-        imported: Option<bool>,
+        /// `true` if the entry is new, `false` if the log already had it.
+        imported: bool,
     },
     /// Why the entry cannot be imported.
     Failed(Problem),

@@ -536,6 +536,8 @@ pub const IMPORT_TIMEOUT: Duration = Duration::from_secs(60);
 pub const IMPORT_ROW_BYTES_MAX: usize = BODY_BYTES_MAX - 1024;
 /// Bytes of entries in one request of `tallykeep import`. A single entry may exceed it.
 pub const IMPORT_BATCH_BYTES: usize = 512 * 1024;
+/// The longest cursor of a dry run, in characters. It has an entry's id and a hash, in hexadecimal digits.
+pub const IMPORT_CURSOR_CHARS_MAX: usize = 2 * (ENTRY_ID_BYTES_MAX + 80);
 /// Bytes of entries that `tallykeep import` sorts in memory. More are sorted in temporary files of this size.
 pub const IMPORT_SORT_BYTES: usize = 64 * 1024 * 1024;
 /// Sorted files that `tallykeep import` merges at once.
@@ -608,7 +610,8 @@ const _: () = assert!(
     "a batch is one command, whose changes a group must have room for"
 );
 const _: () = assert!(
-    IMPORT_BATCH_BYTES <= IMPORT_ROW_BYTES_MAX && IMPORT_ROW_BYTES_MAX + 64 < BODY_BYTES_MAX,
+    IMPORT_BATCH_BYTES <= IMPORT_ROW_BYTES_MAX
+        && IMPORT_ROW_BYTES_MAX + IMPORT_CURSOR_CHARS_MAX + 64 < BODY_BYTES_MAX,
     "entries that are imported must fit into a body"
 );
 const _: () = assert!(COMMAND_PAGE_ENTRIES <= QUERY_LIMIT_MAX as u64);

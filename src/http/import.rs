@@ -3,19 +3,25 @@
 //! The body is like that of `/log/batch`, `{"entries":[…]}`, and so is the order of the results. All valid entries form
 //! one command. `tallykeep import` uses this route, and sorts the entries before.
 
+use std::io;
 use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::Uri;
 use axum::response::Response;
 
-use api::{ImportBatch, ImportResult, Results, read_exactly};
-use common::error::Result;
+use api::{ImportBatch, ImportResult, ImportResults, read_exactly};
+use common::error::{Error, Result};
+use common::limits::IMPORT_CURSOR_CHARS_MAX;
+use machine::dry_run::{self, Progress};
 use machine::{
-    Import, ImportedEntry, Namespace, Operation, Outcome, Placed, Settings, import, shard_of,
+    Import, ImportedEntry, Namespace, Operation, Outcome, Placed, Row, Table, View, shard_of,
 };
+use query::opaque;
 
+use super::asker::Asker;
 use super::body::Payload;
+use super::inspect::read;
 use super::parameters::{flag, named};
 use super::target::at_root;
 use super::{Api, error, json, json_response};
@@ -27,20 +33,26 @@ use crate::error::Problem;
 struct Options {
     /// Import expired entries too.
     keep_expired: bool,
-    /// Only check the entries, and change nothing.
+    /// Answer as the import would, and change nothing.
     dry_run: bool,
 }
 
 /// `POST /admin/import[?keepExpired=true][&dryRun=true]`.
 pub(super) async fn import(
     State(api): State<Arc<Api>>,
+    asker: Asker,
     uri: Uri,
     body: Payload,
 ) -> Result<Response, Problem> {
     let namespace = &at_root(&api.bindings, Class::AuditLogger)?.namespace;
     let Options { keep_expired, dry_run } = options(uri.query().unwrap_or_default())?;
+    let mut cursor = None;
     let items = body.parse(|body| {
-        let items = json::items(body, |text| Ok(read_exactly::<ImportBatch<'_>>(text)?.entries.0))?;
+        let items = json::items(body, |text| {
+            let batch: ImportBatch<'_> = read_exactly(text)?;
+            cursor = batch.cursor;
+            Ok(batch.entries.0)
+        })?;
         let items =
             items.into_iter().map(|item| Ok(placed_by_day(namespace, json::imported(item)?)));
         Ok(items.collect::<Vec<Result<ImportedEntry>>>())
@@ -48,17 +60,26 @@ pub(super) async fn import(
     let mut entries = Vec::with_capacity(items.len());
     let items: Vec<Result<()>> =
         items.into_iter().map(|item| item.map(|entry| entries.push(entry))).collect();
-    let results = match entries.len() {
-        0 => Vec::new(),
-        _ if dry_run => try_import(&api, keep_expired, &entries).await?,
-        _ => carry_out(&api, Import { keep_expired, entries }).await?,
+    let progress = cursor.map(|cursor| progress(&cursor, dry_run)).transpose()?;
+    let import = Import { keep_expired, entries };
+    let (placed, progress) = match import.entries.len() {
+        0 => (Vec::new(), progress),
+        _ if dry_run => try_out(&api, &asker, namespace.clone(), import, progress).await?,
+        _ => (carry_out(&api, import).await?, None),
     };
-    let mut results = results.into_iter();
+    let mut results = placed.into_iter().map(result);
     let in_place = |item: Result<()>| match item {
         Ok(()) => results.next().expect("an answer to each entry"),
         Err(mistake) => ImportResult::Failed(error::of_item(&mistake)),
     };
-    Ok(json_response(&Results { results: items.into_iter().map(in_place).collect() }))
+    let results = items.into_iter().map(in_place).collect();
+    Ok(json_response(&ImportResults { results, cursor: progress.as_ref().map(opaque::to_text) }))
+}
+
+fn progress(cursor: &str, dry_run: bool) -> Result<Progress> {
+    opaque::from_text(cursor, IMPORT_CURSOR_CHARS_MAX).filter(|_| dry_run).ok_or_else(|| {
+        Error::invalid("bad_cursor", "a cursor must be from a dry run, and is for a dry run")
+    })
 }
 
 /// The entry with the shard of its day.
@@ -68,38 +89,58 @@ fn placed_by_day(namespace: &Namespace, entry: json::PastEntry) -> ImportedEntry
     ImportedEntry { object, day, at_ms, terms, body }
 }
 
-async fn carry_out(api: &Api, import: Import) -> Result<Vec<ImportResult>> {
+async fn carry_out(api: &Api, import: Import) -> Result<Vec<Placed>> {
     let count = import.entries.len();
     match api.proposer.execute(None, Operation::Import(import)).await?.outcome {
-        Outcome::Imported(placed) if placed.len() == count => {
-            Ok(placed.into_iter().map(result).collect())
-        }
+        Outcome::Imported(placed) if placed.len() == count => Ok(placed),
         other => Err(error::unexpected(&other)),
     }
 }
 
-async fn try_import(
+async fn try_out(
     api: &Api,
-    keep_expired: bool,
-    entries: &[ImportedEntry],
-) -> Result<Vec<ImportResult>> {
-    let (now_ms, settings) = (api.cluster.now_ms(), api.cluster.read(Settings::load).await?);
-    let result = |entry: &ImportedEntry| match import::refusal(
-        now_ms,
-        settings.retention_ms,
-        keep_expired,
-        entry.at_ms,
-    ) {
-        None => ImportResult::Imported { status: 200, imported: None },
-        Some(refusal) => self::result(Placed::Refused(refusal)),
-    };
-    Ok(entries.iter().map(result).collect())
+    asker: &Asker,
+    namespace: Namespace,
+    import: Import,
+    before: Option<Progress>,
+) -> Result<(Vec<Placed>, Option<Progress>)> {
+    let node = api.cluster.clone();
+    read(api, asker, move |source, now_ms| {
+        let view = WithRegisters { snapshot: &*source.with_cells(Vec::new()), state: node.state() };
+        dry_run::import(&view, now_ms, &namespace, &import, before).map_err(Error::unreadable)
+    })
+    .await
+}
+
+/// A cheap snapshot, and the newest state for the small tables that such a snapshot lacks.
+struct WithRegisters<'a> {
+    snapshot: &'a dyn View,
+    state: &'a dyn View,
+}
+
+impl WithRegisters<'_> {
+    fn of(&self, table: Table) -> &dyn View {
+        match table {
+            Table::Register | Table::Session | Table::Answer => self.state,
+            _ => self.snapshot,
+        }
+    }
+}
+
+impl View for WithRegisters<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
+        self.of(table).get(table, key)
+    }
+
+    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> io::Result<Vec<Row>> {
+        self.of(table).scan(table, from, to, limit)
+    }
 }
 
 fn result(placed: Placed) -> ImportResult {
     match placed {
-        Placed::Added => ImportResult::Imported { status: 200, imported: Some(true) },
-        Placed::Present => ImportResult::Imported { status: 200, imported: Some(false) },
+        Placed::Added => ImportResult::Imported { status: 200, imported: true },
+        Placed::Present => ImportResult::Imported { status: 200, imported: false },
         Placed::Refused(refusal) => {
             ImportResult::Failed(error::of_item(&error::unexpected(&Outcome::Refused(refusal))))
         }

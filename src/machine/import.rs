@@ -19,14 +19,14 @@ use super::command::{Import, ImportedEntry};
 use super::entry::id_in;
 use super::keys;
 use super::object::{ObjectState, Run, Shard};
-use super::outcome::{Outcome, Placed, Refusal};
+use super::outcome::{Placed, Refusal};
 use super::table::{Overlay, Table, View, damaged};
 
 /// The sort key of entries in a shard: the time in ms, and the id as text.
 type Place<'a> = (u64, &'a [u8]);
 
 /// Imports entries in their order.
-pub(super) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Outcome> {
+pub(super) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Placed>> {
     let (now_ms, retention_ms) = (tx.now_ms(), tx.settings.retention_ms);
     let mut expected = None;
     let mut full = BTreeMap::new();
@@ -68,11 +68,11 @@ pub(super) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Outcom
         assert!(audit::add(tx, &mut record, object, Some(*day), entry)?, "it is a shard");
         Ok(Placed::Added)
     });
-    Ok(Outcome::Imported(placed.collect::<io::Result<_>>()?))
+    placed.collect()
 }
 
 /// Returns why a new entry with the time `at_ms` is refused at `now_ms`, if so, whatever its place in the shard.
-pub fn refusal(now_ms: u64, retention_ms: u64, keep_expired: bool, at_ms: u64) -> Option<Refusal> {
+fn refusal(now_ms: u64, retention_ms: u64, keep_expired: bool, at_ms: u64) -> Option<Refusal> {
     if at_ms >= now_ms {
         Some(Refusal::ImportFuture)
     } else if !keep_expired && is_expired(now_ms, retention_ms, at_ms) {

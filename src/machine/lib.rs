@@ -26,10 +26,11 @@ pub mod audit;
 mod clock;
 mod command;
 mod domain;
+pub mod dry_run;
 mod entry;
 mod hits;
 pub mod idempotency;
-pub mod import;
+mod import;
 pub mod keys;
 pub mod ledger;
 pub mod legal_hold;
@@ -236,7 +237,7 @@ impl Operation {
             Self::Reset(reset) => limiter::reset(tx, reset),
             Self::Refund(refund) => limiter::refund(tx, refund),
             Self::Log(entry) => audit::log(tx, entry),
-            Self::Import(import) => import::import(tx, import),
+            Self::Import(import) => import::import(tx, import).map(Outcome::Imported),
             Self::SetPolicy(set) => policy::set(tx, set),
             Self::SetException(set) => policy::set_exception(tx, set),
             Self::SetDomains(set) => domain::set(tx, set),

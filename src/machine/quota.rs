@@ -147,7 +147,8 @@ impl Usage {
         }
     }
 
-    fn objects(&self, namespace: NamespaceId) -> u64 {
+    /// The number of objects in a namespace.
+    pub(super) fn objects(&self, namespace: NamespaceId) -> u64 {
         self.namespaces.get(&namespace).map_or(0, |usage| usage.objects)
     }
 

@@ -20,7 +20,7 @@ mod filter;
 mod index;
 mod ledger;
 pub mod objects;
-mod opaque;
+pub mod opaque;
 mod page;
 mod reader;
 mod shards;

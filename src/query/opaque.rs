@@ -12,14 +12,14 @@ use common::codec;
 const CHECKSUM_BYTES: usize = 4;
 
 /// Encodes a value as text.
-pub(super) fn to_text(value: &impl Serialize) -> String {
+pub fn to_text(value: &impl Serialize) -> String {
     let mut bytes = codec::encode(value);
     bytes.extend_from_slice(&crc32fast::hash(&bytes).to_be_bytes());
     hex::encode(bytes)
 }
 
 /// Decodes a text of at most `chars_max` characters. Returns `None` if it is not from [`to_text`].
-pub(super) fn from_text<T: DeserializeOwned>(text: &str, chars_max: usize) -> Option<T> {
+pub fn from_text<T: DeserializeOwned>(text: &str, chars_max: usize) -> Option<T> {
     if text.len() > chars_max {
         return None;
     }

@@ -276,14 +276,25 @@ async fn an_entry_without_a_place_is_refused(cluster: &TestCluster, dir: &TempDi
         line("order-5", at_ms, ""),
         line("order-6", now_ms() + DAY_MS, ""),
     ];
-    let (code, summary, complaints) =
-        import(cluster, &write(dir, "more", more.concat()), &[]).await;
-    assert_eq!(code, Some(1), "{summary} {complaints}");
-    assert_counts(&summary, &[("imported", 1), ("alreadyThere", 2), ("refused", 3)]);
-    for told in
-        ["row 3: a different entry", "row 4: the entry's day", "row 6: the entry's timestamp"]
-    {
-        assert!(complaints.contains(told), "{complaints}");
+    let more = write(dir, "more", more.concat());
+    for flags in [&["--dry-run"][..], &[]] {
+        let (code, summary, complaints) = import(cluster, &more, flags).await;
+        assert_eq!(code, Some(1), "{summary} {complaints}");
+        assert_counts(&summary, &[("imported", 1), ("alreadyThere", 2), ("refused", 3)]);
+        for told in
+            ["row 3: a different entry", "row 4: the entry's day", "row 6: the entry's timestamp"]
+        {
+            assert!(complaints.contains(told), "{complaints}");
+        }
+    }
+
+    // The first request ends with the entry that the second one repeats and contradicts.
+    let entry = |number: u32, rest| line(&format!("request-{number:04}"), at_ms + 1, rest);
+    let first: String = (0..1000).map(|number| entry(number, "")).collect();
+    let long = write(dir, "long", first + &entry(999, "") + &entry(999, r#","z":1"#));
+    for flags in [&["--dry-run"][..], &[]] {
+        let (_, summary, _) = import(cluster, &long, flags).await;
+        assert_counts(&summary, &[("imported", 1000), ("alreadyThere", 1), ("refused", 1)]);
     }
 }
 
@@ -318,7 +329,7 @@ async fn the_endpoint_names_what_is_wrong(api: &Api) {
         api.post(1, path, body.to_owned()).await.problem(400, code);
     }
     let answer = api.post(2, "/admin/import?dryRun=true", body.clone()).await;
-    assert_eq!(answer.text(), r#"{"results":[{"status":200}]}"#);
+    assert_eq!(answer.json()["results"], json!([{"status": 200, "imported": true}]));
     for (node, imported) in [(1, true), (2, false), (3, false)] {
         let answer = api.post(node, "/admin/import", body.clone()).await;
         assert_eq!(

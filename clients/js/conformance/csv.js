@@ -19,11 +19,8 @@ export function csv(entries, styles) {
     const text = writeJson(tree).replaceAll('"', '""');
     return has("quoted details") ? `"${text}"` : text;
   };
-  // The entries of the episodes have no other members than these empty texts.
-  const otherOf = (entry) => {
-    const empty = COLUMNS.filter((column) => entry.get(column)?.text === '""').map((column) => `""${column}"":""""`);
-    return empty.length === 0 ? "" : `"{${empty.join(",")}}"`;
-  };
+  // `requestId` is the only other member that the episodes log.
+  const otherOf = (entry) => (entry.get("requestId") === undefined ? "" : `"{""requestId"":${writeJson(entry.get("requestId"))}}"`);
   const line = (cells, other) => (has("other members") ? [...cells, other] : cells).join(",");
   const rows = entries.map((entry) => line(COLUMNS.map((column) => cellOf(column, entry.get(column))), otherOf(entry)));
   const head = line(COLUMNS, "other");

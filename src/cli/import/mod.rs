@@ -31,7 +31,7 @@ pub use rows::{CsvEscape, Format};
 pub use summary::{Input, Summary};
 
 use rows::Row;
-use send::Sender;
+use send::{Pass, Sender, Tally};
 use sort::{Numbered, Sorted, Sorter};
 
 /// Arguments of `tallykeep import`.
@@ -59,7 +59,7 @@ pub struct Args {
     /// Days with such entries are kept for one more retention from now on.
     #[arg(long)]
     pub keep_expired: bool,
-    /// Only let the cluster check every row, and import nothing.
+    /// Print what the import would print, and import nothing.
     #[arg(long)]
     pub dry_run: bool,
     /// Print the summary as JSON.
@@ -91,7 +91,7 @@ pub async fn import(args: Args) -> Result<Summary, Error> {
     let began = Instant::now();
     let client = args.endpoints.client(IMPORT_TIMEOUT)?;
 
-    let mut sender = Sender::new(&client, &args, true);
+    let mut sender = Sender::new(&client, &args, Pass::Validate);
     let (mut inputs, mut sorter) = (Vec::new(), Sorter::new());
     for (file, path) in args.files.iter().enumerate() {
         let failed = |source| Error::File { path: path.clone(), source };
@@ -104,11 +104,11 @@ pub async fn import(args: Args) -> Result<Summary, Error> {
         inputs.push(Input { file: path.clone(), format });
     }
     let checked = sender.tally;
-    if args.dry_run || (checked.bad > 0 && !args.skip_bad) {
-        return Ok(Summary::of_check(&args, inputs, checked, began.elapsed()));
+    if checked.bad > 0 && !args.skip_bad {
+        return Ok(Summary::new(&args, inputs, checked, Tally::default(), began.elapsed()));
     }
 
-    let mut sender = Sender::new(&client, &args, false);
+    let mut sender = Sender::new(&client, &args, Pass::Load);
     sender.bar = bar("{bar:40} {pos}/{len} entries  {per_sec}  {elapsed}", checked.readable());
     let (batches, merging) = merge(sorter);
     send_all(&mut sender, batches).await?;
@@ -160,11 +160,11 @@ fn read(
     mut sorter: Sorter,
     args: &Args,
 ) -> (Batches, JoinHandle<io::Result<(Format, Sorter)>>) {
-    let (format, escape, dry_run) = (args.format, args.csv_escape, args.dry_run);
+    let (format, escape) = (args.format, args.csv_escape);
     let (mut gather, batches) = Gather::new();
     let reading = spawn_blocking(move || {
         let format = rows::read(input, format, escape, &mut |row| {
-            if !dry_run && let Ok(entry) = &row.entry {
+            if let Ok(entry) = &row.entry {
                 sorter.push(Numbered::new(file, row.number, entry.clone()))?;
             }
             gather.push(file, row)

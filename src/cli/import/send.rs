@@ -3,6 +3,7 @@
 use client::{Client, Request};
 use indicatif::ProgressBar;
 use serde::Deserialize;
+use serde_json::json;
 
 use super::rows::{Entry, Row};
 use super::{Args, Batch};
@@ -50,19 +51,36 @@ struct Placed {
     detail: String,
 }
 
+/// The part of an answer beside its results.
+#[derive(Deserialize)]
+struct Continuation {
+    cursor: Option<String>,
+}
+
+/// The two passes over the rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Pass {
+    /// Finds the invalid rows, in the order of the files. Changes nothing.
+    Validate,
+    /// Imports the entries in their order, or finds out what that would do.
+    Load,
+}
+
 /// Sends rows in the order in which it gets them.
 pub(super) struct Sender<'a> {
     client: &'a Client,
     args: &'a Args,
-    dry_run: bool,
+    pass: Pass,
+    /// What the requests of a dry run would have changed so far.
+    cursor: Option<String>,
     pub(super) bar: ProgressBar,
     pub(super) tally: Tally,
 }
 
 impl<'a> Sender<'a> {
-    /// With `dry_run` the cluster only validates the entries.
-    pub(super) fn new(client: &'a Client, args: &'a Args, dry_run: bool) -> Self {
-        Self { client, args, dry_run, bar: ProgressBar::hidden(), tally: Tally::default() }
+    pub(super) fn new(client: &'a Client, args: &'a Args, pass: Pass) -> Self {
+        let (bar, tally) = (ProgressBar::hidden(), Tally::default());
+        Self { client, args, pass, cursor: None, bar, tally }
     }
 
     /// Sends a batch, with retries until it is answered.
@@ -89,48 +107,60 @@ impl<'a> Sender<'a> {
                 }
             }
         }
-        body.extend_from_slice(b"]}");
+        body.push(b']');
+        if let Some(cursor) = &self.cursor {
+            body.extend_from_slice(format!(r#","cursor":{}"#, json!(cursor)).as_bytes());
+        }
+        body.push(b'}');
+        let is_dry_run = self.args.dry_run || self.pass == Pass::Validate;
         if !sent.is_empty() {
             let request = Request::post(["admin", "import"], body)
                 .parameter("keepExpired", self.args.keep_expired)
-                .parameter("dryRun", self.dry_run)
+                .parameter("dryRun", is_dry_run)
                 .repeatable();
             let answer = self.client.call(&request).await.map_err(|error| {
-                let go_on = if self.dry_run { "" } else { ", so run it again to go on" };
+                let go_on = if is_dry_run { "" } else { ", so run it again to go on" };
                 Error::of_call(&error, &format!("no node took the entries in time{go_on}"))
             })?;
             for (row, placed) in sent.iter().zip(answer.results(sent.len())?) {
                 self.count(*row, &placed);
+            }
+            if self.pass == Pass::Load {
+                self.cursor = answer.json::<Continuation>()?.cursor;
             }
         }
         Ok(())
     }
 
     fn count(&mut self, row: (usize, u64), placed: &Placed) {
-        if !self.dry_run {
-            self.bar.inc(1);
-        }
-        match (placed.status, placed.code.as_str()) {
-            (200, _) if placed.imported => self.tally.imported += 1,
-            (200, _) => self.tally.present += 1,
-            (_, "import_expired") => self.tally.expired += 1,
+        let tally = &mut self.tally;
+        let (count, is_reported) = match (placed.status, placed.code.as_str()) {
+            (200, _) if placed.imported => (&mut tally.imported, false),
+            (200, _) => (&mut tally.present, false),
+            (_, "import_expired") => (&mut tally.expired, false),
             (_, "import_order" | "import_conflict" | "import_future" | "other_class") => {
-                self.tally.refused += 1;
-                self.complain(self.tally.refused, row, &placed.detail);
+                (&mut tally.refused, true)
             }
-            (_, "object_full" | "objects_full") => {
-                self.tally.full += 1;
-                self.complain(self.tally.full, row, &placed.detail);
+            (_, "object_full" | "objects_full") => (&mut tally.full, true),
+            _ => return self.bad(row, &placed.detail),
+        };
+        // What becomes of a valid entry shows only when the entries are sorted.
+        if self.pass == Pass::Load {
+            *count += 1;
+            let count = *count;
+            self.bar.inc(1);
+            if is_reported {
+                self.complain(count, row, &placed.detail);
             }
-            _ => self.bad(row, &placed.detail),
         }
     }
 
     fn bad(&mut self, row: (usize, u64), why: &str) {
         self.tally.bad += 1;
         // When the entries are loaded, invalid rows have already been reported.
-        if self.dry_run {
-            self.complain(self.tally.bad, row, why);
+        match self.pass {
+            Pass::Validate => self.complain(self.tally.bad, row, why),
+            Pass::Load => self.bar.inc(1),
         }
     }
 

@@ -15,7 +15,7 @@ use super::{Args, Format};
 pub struct Summary {
     /// The files, in the order of the arguments.
     pub files: Vec<Input>,
-    /// Whether the rows were only validated.
+    /// Whether nothing was changed. The numbers are then those that the import would have.
     pub dry_run: bool,
     /// Rows in the files.
     pub read: u64,
@@ -50,13 +50,6 @@ pub struct Input {
 }
 
 impl Summary {
-    /// The summary of a run that only validated the rows.
-    pub(super) fn of_check(args: &Args, files: Vec<Input>, checked: Tally, took: Duration) -> Self {
-        let loaded =
-            Tally { expired: checked.expired, refused: checked.refused, ..Tally::default() };
-        Self::new(args, files, checked, loaded, took)
-    }
-
     /// The summary of a run that validated the rows and loaded the entries.
     pub(super) fn new(
         args: &Args,
@@ -115,6 +108,9 @@ impl fmt::Display for Summary {
         writeln!(f, "no room       {:>10}", self.full)?;
         let seconds = Duration::from_millis(self.elapsed_ms).as_secs_f64();
         writeln!(f, "elapsed       {seconds:>10.2} s")?;
+        if self.dry_run {
+            writeln!(f, "a dry run: nothing was changed")?;
+        }
         self.advice.iter().try_for_each(|advice| writeln!(f, "{advice}"))
     }
 }

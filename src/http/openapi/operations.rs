@@ -274,5 +274,5 @@ pub(crate) fn import(operation: Operation<'_>) -> Operation<'_> {
         .query("keepExpired", "Import entries too that are past the retention.", flag())
         .query("dryRun", "Change nothing.", flag())
         .takes::<api::ImportBatch<'_>>()
-        .answers::<api::Results<api::ImportResult>>()
+        .answers::<api::ImportResults>()
 }
