@@ -20,6 +20,8 @@ use super::inconsistent;
 /// The header, and how a row ends.
 const HEADER: &[u8] = b"id,timestamp,type,action,userId,ip,details,other\r\n";
 const ROW_END: &[u8] = b"\r\n";
+/// The members that have a column of their own.
+const COLUMNS: [&str; 7] = ["id", "timestamp", "type", "action", "userId", "ip", "details"];
 
 /// Converts entries to CSV.
 #[derive(Clone, Copy, Debug)]
@@ -108,14 +110,14 @@ fn other_members(body: &[u8]) -> io::Result<Option<String>> {
     let mut other = Vec::new();
     for (name, value) in source.pairs()? {
         let Text(column) = serde_json::from_str(name)?;
-        let has_column = matches!(
-            &*column,
-            "id" | "timestamp" | "type" | "action" | "userId" | "ip" | "details"
-        );
-        if !has_column || matches!(value, "null" | r#""""#) {
-            other.push(format!("{name}:{value}"));
+        let column = COLUMNS.iter().position(|known| *known == column);
+        if column.is_none() || matches!(value, "null" | r#""""#) {
+            other.push((column.unwrap_or(COLUMNS.len()), format!("{name}:{value}")));
         }
     }
+    // As an import orders them, so that the same CSV comes out again.
+    other.sort_by_key(|(column, _)| *column);
+    let other: Vec<_> = other.into_iter().map(|(_, member)| member).collect();
     Ok((!other.is_empty()).then(|| format!("{{{}}}", other.join(","))))
 }
 
