@@ -104,6 +104,35 @@ fn a_leader_that_stays_although_it_cannot_commit_is_found() {
     );
 }
 
+/// Heartbeats time out at these distances. Only the replies to entries renew the lease, each for a moment.
+#[test]
+fn a_leader_that_is_nearly_a_lease_away_serves_its_followers_or_is_replaced() {
+    for round_trip_ms in [300, 360, 392, 420, 440] {
+        happen(async move |cluster: Cluster| {
+            let [leader, one, other] = cluster.roles().await;
+            let move_away = |network: &Network| {
+                for (from, to) in [(leader, one), (leader, other)] {
+                    network.set_round_trip(from.id, to.id, Duration::from_millis(round_trip_ms));
+                }
+            };
+            // The leader's own clients keep it from stalling.
+            let busy = async {
+                loop {
+                    write(leader).await;
+                    sleep(SECOND / 50).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                served = cluster.watch(std::slice::from_ref(&leader), move_away) => {
+                    assert_eq!(served, Ok(()), "{round_trip_ms} ms away");
+                }
+                () = busy => unreachable!("it runs for ever"),
+            }
+        });
+    }
+}
+
 /// The followers take over. The old leader is not ready, and does not lead again.
 fn leader_is_replaced(fault: fn(&Network, &Host, &Host)) {
     happen(async move |cluster: Cluster| {
