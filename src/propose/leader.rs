@@ -157,11 +157,14 @@ async fn append(
     // The batch's time must be later than that of every earlier batch. So everything that earlier leaders proposed
     // has to be applied here first.
     let mut progress = node.progress();
+    let may_propose = async {
+        let applied = progress.wait_for(|progress| progress.term >= term).await.map(drop);
+        node.wait_for_lease().await;
+        applied.map_err(|_| ProposeError::Stopped)
+    };
     tokio::select! {
         biased;
-        applied = progress.wait_for(|progress| progress.term >= term) => {
-            applied.map_err(|_| ProposeError::Stopped)?;
-        }
+        may_propose = may_propose => may_propose?,
         () = node.leadership_changed_from(Leadership::Local { term }) => {
             return Err(ProposeError::NotLeader);
         }

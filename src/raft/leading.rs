@@ -17,12 +17,12 @@ use std::time::Duration;
 
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use api::Role;
 
 use super::network::REPLY_TIMEOUT;
-use super::node::{Inner, Leadership};
+use super::node::{Inner, Leadership, Node};
 
 /// How often the leader checks itself.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -53,6 +53,29 @@ impl Streak {
     fn add(&mut self, is_true: bool) -> Duration {
         self.0 = if is_true { self.0 + CHECK_INTERVAL } else { Duration::ZERO };
         self.0
+    }
+}
+
+impl Node {
+    /// Waits until this leader has its lease, without which it cannot propose. Gives up after the time of one lease, or
+    /// if no majority can be reached.
+    ///
+    /// If the followers are far away, the lease lasts only for a moment after each of their replies. A follower whose
+    /// write is refused tries again one round trip later, and would miss that moment each time.
+    pub async fn wait_for_lease(&self) {
+        let inner = &self.inner;
+        if inner.has_lease() {
+            return;
+        }
+        let mut metrics = inner.raft.metrics();
+        let renewed = async {
+            while !inner.has_lease()
+                && !inner.peers.quorum_is_lost()
+                && metrics.changed().await.is_ok()
+            {}
+        };
+        // Without a lease, the proposal is refused.
+        let _ = timeout(inner.lease(), renewed).await;
     }
 }
 
@@ -141,17 +164,10 @@ impl Inner {
 
     /// What this leader waits for, if anything.
     fn obstacle(&self, done: u64) -> Option<&'static str> {
-        let (last, acknowledged) = {
-            let metrics = self.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            (metrics.last_log_index.unwrap_or(0), metrics.last_quorum_acked)
-        };
-        let lease = Duration::from_millis(self.settings.election_max_ms);
-        let has_lease = acknowledged.is_some_and(|at| at.elapsed() <= lease)
-            || self.members().has_quorum(|id| id != self.settings.id);
+        let last = self.raft.metrics().borrow_watched().last_log_index.unwrap_or(0);
         if self.synced.get().1 < last {
             Some("its disk does not sync")
-        } else if !has_lease {
+        } else if !self.has_lease() {
             Some(
                 "no majority answers its heartbeats within four fifths of raft.election_min_ms: the others are down, \
                  slow or far away",
@@ -164,6 +180,17 @@ impl Inner {
         } else {
             None
         }
+    }
+
+    /// How long openraft takes writes after it has sent something that a majority has acknowledged.
+    fn lease(&self) -> Duration {
+        Duration::from_millis(self.settings.election_max_ms)
+    }
+
+    fn has_lease(&self) -> bool {
+        let acknowledged = self.raft.metrics().borrow_watched().last_quorum_acked;
+        acknowledged.is_some_and(|at| at.elapsed() < self.lease())
+            || self.members().has_quorum(|id| id != self.settings.id)
     }
 
     /// Whether a majority, with this node, reports that this node answers.

@@ -70,7 +70,7 @@ pub enum Leadership {
 /// Why a proposal has no outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProposeError {
-    /// This node does not lead in that term: nothing was appended.
+    /// This node does not lead in that term, or has no lease: nothing was appended.
     NotLeader,
     /// This node lost leadership after it appended the batch, which may or may not be applied.
     Unknown,
