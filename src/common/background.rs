@@ -1,14 +1,47 @@
-//! Threads for long work, which gives way to requests.
+//! Threads for work that blocks, and for long work, which gives way to requests.
+//!
+//! On a single-threaded runtime, what a task waits for runs in place, because the simulation relies on the order of events.
 
-use std::thread;
+use std::{io, thread};
 
 use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::task::block_in_place;
+use tokio::sync::oneshot;
+use tokio::task::{block_in_place, spawn_blocking};
 
 /// How much lower their priority is.
 const NICE: i32 = 10;
 /// How much lower it is for work that others wait for: a third of a request's share of a busy processor.
 const NICE_AWAITED: i32 = 5;
+
+/// Runs `work`, which may block, on a thread for blocking work.
+///
+/// # Errors
+/// The error of `work`, or if it panics or the runtime stops.
+pub async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    if runs_in_place() {
+        return work();
+    }
+    spawn_blocking(work).await.map_err(io::Error::other)?
+}
+
+/// Runs `work` as [`spawn`] does, and returns its result.
+///
+/// # Errors
+/// The error of `work`, or if it panics or the thread cannot be started.
+pub async fn run<T: Send + 'static>(
+    name: &str,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    if runs_in_place() {
+        return work();
+    }
+    let (done, result) = oneshot::channel();
+    // Nobody waits for it if the node is being stopped.
+    spawn(name, move || drop(done.send(work())));
+    result.await.map_err(io::Error::other)?
+}
 
 /// Runs `work`, which may take seconds of processor time, on a thread of its own: a thread cannot raise its priority again. If
 /// it cannot be started, `work` is dropped.
@@ -24,15 +57,10 @@ pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) {
 
 /// Runs `work`, which takes long, for a task of the runtime. The other tasks go on meanwhile.
 ///
-/// On a single-threaded runtime, `work` runs in place, because the simulation relies on the order of events.
-///
 /// # Panics
 /// As [`wait_for`].
 pub fn giving_way<T: Send>(name: &str, work: impl FnOnce() -> T + Send) -> T {
-    match Handle::current().runtime_flavor() {
-        RuntimeFlavor::CurrentThread => work(),
-        _ => block_in_place(|| wait_for(name, work)),
-    }
+    if runs_in_place() { work() } else { block_in_place(|| wait_for(name, work)) }
 }
 
 /// Runs `work` on a thread of its own, and waits for it.
@@ -48,6 +76,10 @@ pub fn wait_for<T: Send>(name: &str, work: impl FnOnce() -> T + Send) -> T {
         let done = thread.expect("a thread can be started").join();
         done.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
+}
+
+fn runs_in_place() -> bool {
+    Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread
 }
 
 /// Lowers the priority of the calling thread.

@@ -35,6 +35,7 @@ use futures_util::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout_at};
 
+use common::background::blocking;
 use common::codec;
 use common::deadline;
 use common::error::{Error, Kind, Result};
@@ -404,10 +405,4 @@ fn cluster_name(node: &Node) -> String {
 fn report(log: &str, error: &io::Error) {
     counted().audit_differences.inc();
     tracing::error!(log, %error, "an audit log on this node's disk was altered");
-}
-
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }

@@ -8,7 +8,6 @@
 use std::io;
 use std::time::Duration;
 
-use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use common::background;
@@ -161,10 +160,7 @@ async fn verified(node: &Node, object: &ObjectRef, shard: &Shard, pauses: u32) -
             }
             Ok(found)
         };
-        let (done, compared) = oneshot::channel();
-        // Nobody waits for it if the node is being stopped.
-        background::spawn("audit-verify", move || drop(done.send(compare())));
-        found = compared.await.map_err(io::Error::other)??;
+        found = background::run("audit-verify", compare).await?;
         sleep(began.elapsed() * pauses).await;
     }
     if found != shard.tree {

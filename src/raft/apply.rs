@@ -10,13 +10,12 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::watch;
 
-use common::background::giving_way;
+use common::background::{blocking, giving_way};
 use common::codec;
 use common::metrics::counted;
 use machine::{Batch, Effects, Event, Machine, check_version};
 use storage::{Snapshots, StateStorage};
 
-use super::blocking::blocking;
 use super::history::History;
 use super::read_ahead::ReadAhead;
 use super::snapshot::{self, Builder, Handle};

@@ -3,13 +3,13 @@
 use std::io;
 
 use common::archive::{self, Contents};
+use common::background::blocking;
 use common::codec;
 use common::damage::Damage;
 use common::deadline;
 use common::error::{Error, Kind, Result};
 use storage::{FileEntry, TempCheckpoint, Verified};
 
-use super::blocking::blocking;
 use super::node::Node;
 use super::types::LogId;
 use api::Disk;

@@ -10,9 +10,9 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::sleep;
 
+use common::background::blocking;
 use common::limits;
 
-use super::blocking::blocking;
 use super::node::Inner;
 use super::snapshot;
 use super::types::LogId;

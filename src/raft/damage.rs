@@ -18,6 +18,7 @@ use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+use common::background::blocking;
 use common::codec;
 use common::damage::{Damage, Finding};
 use common::error::{Error, Result};
@@ -28,7 +29,6 @@ use peer::{Dial, Identity, Link, RequestKind};
 use storage::Quarantine;
 
 use super::RaftSettings;
-use super::blocking::blocking;
 use super::cluster::Status;
 use super::members::last_members;
 use super::node::{Inner, Node};

@@ -20,10 +20,10 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use api::Disk;
+use common::background::blocking;
 use common::error::{Error, Kind, Result};
 use storage::{DiskSpace, disk_space};
 
-use super::blocking::blocking;
 use super::members::Members;
 use super::node::Inner;
 

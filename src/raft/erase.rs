@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use common::background::blocking;
 use storage::KeyRange;
 
-use super::blocking::blocking;
 use super::node::{Inner, Node};
 
 /// How long each step waits for what it needs.

@@ -7,8 +7,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use api::Role;
+use common::background::blocking;
 
-use super::blocking::blocking;
 use super::cluster::Status;
 use super::node::{Inner, Leadership, Node};
 

@@ -22,7 +22,6 @@
 //! | `backup.rs`, `restore.rs` | | backups |
 //! | `clock.rs` | | the cluster's clock |
 //! | `cluster.rs` | | the status of each peer |
-//! | `blocking.rs` | | blocking I/O |
 //! | `compact.rs` | | log compaction |
 //! | `damage.rs` | | what a node does once its data cannot be trusted |
 //! | `scrub.rs` | | verification of files at rest |
@@ -43,7 +42,6 @@
 mod addresses;
 mod apply;
 mod backup;
-mod blocking;
 mod change;
 mod clock;
 mod cluster;

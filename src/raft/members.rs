@@ -11,7 +11,8 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::sleep;
 
-use super::blocking::blocking;
+use common::background::blocking;
+
 use super::cluster::Status;
 use super::join::JoinState;
 use super::node::Inner;

@@ -20,6 +20,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
+use common::background::blocking;
 use common::clock::Clock;
 use common::codec;
 use common::damage::Damage;
@@ -33,7 +34,6 @@ use storage::{LogStorage, Meta, Quarantine, Snapshots, StateStorage};
 
 use super::addresses::AddressBook;
 use super::apply::{EventListener, Progress, StateMachine};
-use super::blocking::blocking;
 use super::clock::Timekeeper;
 use super::cluster::{Peers, Status};
 use super::disk::Disks;

@@ -3,11 +3,11 @@
 use openraft::async_runtime::watch::WatchReceiver;
 
 use api::Role;
+use common::background::blocking;
 use common::error::{Error, Result};
 use common::metrics::gauges;
 use storage::{Quarantine, disk_space};
 
-use super::blocking::blocking;
 use super::damage::observe_damage;
 use super::node::{Inner, Node};
 

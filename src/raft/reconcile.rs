@@ -7,8 +7,9 @@ use std::io;
 
 use openraft::storage::{RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
 
+use common::background::blocking;
+
 use super::apply::StateMachine;
-use super::blocking::blocking;
 use super::log::Log;
 
 /// Brings the state up to the snapshot, lets the log continue the state, and the snapshot cover what the log lacks.

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 
+use common::background::blocking;
 use common::damage::{Damage, Finding};
 use common::metrics::counted;
 use storage::{FileEntry, LogStorage, StateStorage, TableFiles, Verified};
 
-use super::blocking::blocking;
 use super::node::Inner;
 
 /// The pause between two passes. The first one begins at the start.

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+use common::background::blocking;
 use common::codec;
 use common::damage::Damage;
 use common::limits;
@@ -23,7 +24,6 @@ use peer::{Link, RequestKind};
 use storage::{Manifest, SnapshotDir, Snapshots, StateStorage, Verified};
 
 use super::apply::Progress;
-use super::blocking::blocking;
 use super::types::{Snapshot, SnapshotMeta, TypeConfig, Vote};
 
 /// How long a peer may take to answer [`Begin`] or a [`Chunk`].

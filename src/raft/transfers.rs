@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use common::background::blocking;
 use storage::{Incoming, Manifest, SnapshotDir, Snapshots};
 
-use super::blocking::blocking;
 use super::snapshot::Chunk;
 
 /// A transfer without a new piece for so long is given up. Its sender has stopped, or does not lead any more. Another
