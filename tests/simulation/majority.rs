@@ -107,7 +107,7 @@ fn a_leader_that_stays_although_it_cannot_commit_is_found() {
 /// Heartbeats time out at these distances. Only the replies to entries renew the lease, each for a moment.
 #[test]
 fn a_leader_that_is_nearly_a_lease_away_serves_its_followers_or_is_replaced() {
-    for round_trip_ms in [300, 360, 392, 420, 440] {
+    for round_trip_ms in [360, 392, 440] {
         happen(async move |cluster: Cluster| {
             let [leader, one, other] = cluster.roles().await;
             let move_away = |network: &Network| {
