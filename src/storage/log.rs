@@ -319,8 +319,8 @@ impl LogStorage for LogStore {
         log.syncer.check()?;
         let families = [ENTRIES, META].map(|name| rocks::family(&log.db, name));
         wal::overwrite(&log.db, &families)?;
-        let first = log.bounds().first.to_be_bytes();
-        rocks::erase(&log.db, &[(families[0], &0u64.to_be_bytes(), &first)])
+        // All of it, because entries that were truncated may have had any index.
+        rocks::erase(&log.db, &[(families[0], &0u64.to_be_bytes(), &u64::MAX.to_be_bytes())])
     }
 
     fn sync(&self, done: Done) -> io::Result<()> {

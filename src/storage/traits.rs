@@ -76,7 +76,7 @@ pub trait LogStorage: Send + Sync + 'static {
     /// The index of the last purged entry, if any was purged.
     fn purged_to(&self) -> Option<u64>;
 
-    /// Removes the bytes of purged entries from the files too. A log in memory has none.
+    /// Removes the bytes of purged and truncated entries from the files too. A log in memory has none.
     ///
     /// # Errors
     /// If the log cannot be written.
