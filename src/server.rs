@@ -461,9 +461,11 @@ pub(crate) async fn open_any_stores(settings: &Settings) -> io::Result<Stores> {
 }
 
 /// Handles all requests of peers.
-struct AllRequests {
-    cosign: Cosign,
-    others: PeerRequests,
+pub struct AllRequests {
+    /// For those about signatures and erasure.
+    pub cosign: Cosign,
+    /// For all others.
+    pub others: PeerRequests,
 }
 
 impl Handler for AllRequests {

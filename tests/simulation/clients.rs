@@ -122,7 +122,8 @@ pub async fn ask_of(world: &World, host: &Host, client: u64, ask: Ask) -> Option
     Some(told)
 }
 
-fn refused(world: &World, error: &Error) -> Told {
+/// What an error says about its request. One that no fault explains is a violation.
+pub fn refused(world: &World, error: &Error) -> Told {
     match error.kind {
         Kind::Unavailable | Kind::Overloaded | Kind::StorageFull => Told::Unchanged(error.code),
         Kind::Unknown => Told::Unknown,
@@ -199,6 +200,6 @@ pub fn count(snapshot: &dyn Snapshot, key: u64) -> Result<u64> {
     Ok(cell.iter().flat_map(|cell| &cell.counters.0).map(|one| one.counter.count_at(0)).sum())
 }
 
-fn internal(error: std::io::Error) -> Error {
+pub fn internal(error: std::io::Error) -> Error {
     Error::internal(error.to_string())
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use memory::Memory;
 use rand::Rng;
 use rand::rngs::StdRng;
-use tallykeep::machine::Effects;
+use tallykeep::machine::{Effects, Row, Table, View, Write};
 use tallykeep::storage::{Done, Marks};
 use tokio::time::Instant;
 
@@ -36,6 +36,8 @@ pub(super) struct LogImage {
     pub(super) metas: BTreeMap<Vec<u8>, Vec<u8>>,
     /// The last entry purged, and its mark.
     pub(super) purged: Option<(u64, Vec<u8>)>,
+    /// Purged and truncated entries, which the files still have.
+    pub(super) remains: Vec<(u64, Vec<u8>)>,
 }
 
 /// One write to the log.
@@ -44,6 +46,7 @@ pub(super) enum LogWrite {
     Append(u64, Vec<u8>),
     Truncate(u64),
     Purge(u64, Vec<u8>),
+    EraseRemains,
     Meta(Vec<u8>, Vec<u8>),
 }
 
@@ -54,12 +57,14 @@ impl LogImage {
                 self.entries.insert(index, entry);
             }
             LogWrite::Truncate(index) => {
-                self.entries.split_off(&index);
+                self.remains.extend(self.entries.split_off(&index));
             }
             LogWrite::Purge(index, mark) => {
-                self.entries = self.entries.split_off(&(index + 1));
+                let kept = self.entries.split_off(&(index + 1));
+                self.remains.extend(std::mem::replace(&mut self.entries, kept));
                 self.purged = Some((index, mark));
             }
+            LogWrite::EraseRemains => self.remains.clear(),
             LogWrite::Meta(meta, bytes) => {
                 self.metas.insert(meta, bytes);
             }
@@ -71,8 +76,10 @@ impl LogImage {
 #[derive(Default)]
 pub(super) struct LogDisk {
     pub(super) read: LogImage,
-    durable: LogImage,
-    written: VecDeque<LogWrite>,
+    pub(super) durable: LogImage,
+    pub(super) written: VecDeque<LogWrite>,
+    /// How many writes have become durable.
+    kept: usize,
     /// The callbacks of the next sync.
     waiting: Vec<Done>,
     is_syncing: bool,
@@ -88,7 +95,8 @@ impl LogDisk {
         self.written.push_back(write);
     }
 
-    fn keep(&mut self, writes: usize) {
+    pub(super) fn keep(&mut self, writes: usize) {
+        self.kept += writes;
         for write in self.written.drain(..writes) {
             self.durable.make(write);
         }
@@ -100,6 +108,10 @@ impl LogDisk {
 pub(super) struct StateImage {
     pub(super) rows: Memory,
     pub(super) marks: Marks,
+    /// Audit entries that were overwritten, which the files still have.
+    pub(super) remains: Arc<Vec<Row>>,
+    /// See `StateStorage::number`.
+    pub(super) number: u64,
 }
 
 /// One commit to the state.
@@ -113,6 +125,13 @@ pub(super) struct Commit {
 
 impl StateImage {
     pub(super) fn make(&mut self, commit: &Commit) {
+        for write in &commit.effects.writes {
+            if let Write::Put { table: Table::Entry, key, .. } = write
+                && let Ok(Some(old)) = self.rows.get(Table::Entry, key)
+            {
+                Arc::make_mut(&mut self.remains).push((key.clone(), old));
+            }
+        }
         self.rows.make(&commit.effects);
         self.marks.index = Some(commit.index);
         self.marks.applied = Some(commit.applied.clone());
@@ -270,13 +289,13 @@ impl Disk {
 
     async fn syncs(self, crashes: u64) {
         loop {
-            let (waiting, writes, slow_ms) = {
+            let (waiting, until, slow_ms) = {
                 let mut log = lock(&self.log);
                 // The process may have ended before this task first ran.
                 if log.crashes != crashes {
                     return;
                 }
-                (std::mem::take(&mut log.waiting), log.written.len(), log.slow_ms)
+                (std::mem::take(&mut log.waiting), log.kept + log.written.len(), log.slow_ms)
             };
             let ms = {
                 let mut rng = lock(&self.rng);
@@ -292,6 +311,8 @@ impl Disk {
                 // The process that requested this sync has ended.
                 return;
             }
+            // An erasure may have made some of them durable meanwhile.
+            let writes = until.saturating_sub(log.kept);
             log.keep(writes);
             let is_last = log.waiting.is_empty();
             log.is_syncing = !is_last;

@@ -19,7 +19,7 @@ use crate::network::Network;
 use crate::planted::Planted;
 use crate::run::in_simulated_time;
 use crate::workload;
-use crate::world::World;
+use crate::world::{Violation, World};
 
 const SECOND: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -43,8 +43,19 @@ pub fn happen_after<F: Future<Output = ()>>(
     prepare: fn(&Network),
     scenario: impl FnOnce(Cluster) -> F + Send + 'static,
 ) {
-    let violation = in_simulated_time(1, move |dir| async move {
-        let world = Arc::new(World::new(1, planted, dir));
+    let violation = violation_in(1, planted, prepare, scenario);
+    assert!(violation.is_none(), "{violation:?}");
+}
+
+/// The same with the plan of `seed`. Returns the first violation of an invariant, which ends the scenario.
+pub fn violation_in<F: Future<Output = ()>>(
+    seed: u64,
+    planted: Planted,
+    prepare: fn(&Network),
+    scenario: impl FnOnce(Cluster) -> F + Send + 'static,
+) -> Option<Violation> {
+    in_simulated_time(seed, move |dir| async move {
+        let world = Arc::new(World::new(seed, planted, dir));
         let network = Network::new(world.clone());
         prepare(&network);
         let hosts = (1..=NODES).map(|id| Host::new(id, world.clone(), network.clone()));
@@ -57,8 +68,7 @@ pub fn happen_after<F: Future<Output = ()>>(
             violation = world.violated() => Some(violation),
             () = scenario(cluster) => world.violation(),
         }
-    });
-    assert!(violation.is_none(), "{violation:?}");
+    })
 }
 
 impl Cluster {

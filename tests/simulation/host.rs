@@ -10,11 +10,12 @@ use std::time::Duration;
 
 use tallykeep::common::damage::Finding;
 use tallykeep::common::essential::Tasks;
+use tallykeep::cosign::Cosign;
 use tallykeep::machine::VERSION_MAX;
 use tallykeep::peer::{self, Handler, Names, Resolved, Resolving};
-use tallykeep::propose::{self, Proposer};
+use tallykeep::propose::{self, Proposals, Proposer};
 use tallykeep::raft::{Ended, Node, NodeAddress, RaftSettings, Survivor};
-use tallykeep::server::PeerRequests;
+use tallykeep::server::{AllRequests, PeerRequests};
 use tallykeep::storage::Snapshots;
 use tokio::task::JoinSet;
 
@@ -68,6 +69,8 @@ enum State {
 pub struct Process {
     pub node: Node,
     pub proposer: Proposer,
+    /// `None` unless the plan has evidence.
+    pub cosign: Option<Cosign>,
     pub life: Arc<Life>,
     tasks: Mutex<Option<(JoinSet<()>, Tasks)>>,
 }
@@ -192,10 +195,17 @@ impl Host {
         let listener = self.network.listen(self.machine, life.clone());
         let (clock, log, state) = (self.clock.clone(), Arc::new(log), Arc::new(state));
         let node = Node::start(self.settings(), clock, dialer, log, state, snapshots).await?;
-        let proposals = propose::start(&node, settings::file(world, self.id));
+        let Proposals { proposer, leader, tasks: mut essential } =
+            propose::start(&node, settings::file(world, self.id));
+        let others = PeerRequests { node: node.clone(), leader: leader.clone() };
+        let (cosign, requests): (_, Box<dyn Handler>) = if world.plan.has_evidence {
+            let cosign = Cosign::start(&node, proposer.clone(), &mut essential).await?;
+            (Some(cosign.clone()), Box::new(AllRequests { cosign, others }))
+        } else {
+            (None, Box::new(others))
+        };
 
-        let requests = PeerRequests { node: node.clone(), leader: proposals.leader };
-        let handler: Arc<dyn Handler> = Arc::new(Faulty::new(requests, world.planted));
+        let handler: Arc<dyn Handler> = Arc::new(Faulty::new(requests, leader, world.planted));
         let mut tasks = JoinSet::new();
         tasks.spawn(peer::listen(listener, node.identity(), handler));
         let maintained = node.clone();
@@ -204,8 +214,8 @@ impl Host {
         tasks.spawn(must_not_diverge(world.clone(), node.clone()));
         tasks.spawn(leaders::watch(world.clone(), node.clone()));
         tasks.spawn(clocks::watch(world.clone(), node.clone()));
-        let tasks = Mutex::new(Some((tasks, proposals.tasks)));
-        Ok(Process { node, proposer: proposals.proposer, life, tasks })
+        let tasks = Mutex::new(Some((tasks, essential)));
+        Ok(Process { node, proposer, cosign, life, tasks })
     }
 
     /// The dialer of a new process, which knows the addresses that the last one had resolved.
@@ -354,8 +364,15 @@ impl Process {
 }
 
 async fn must_not_diverge(world: Arc<World>, node: Node) {
-    if let Finding::Diverged(what) = node.damage().found().await {
-        world.violate("no node finds that it has diverged", format!("node {}: {what}", node.id()));
+    let id = node.id();
+    match node.damage().found().await {
+        Finding::Diverged(what) => {
+            world.violate("no node finds that it has diverged", format!("node {id}: {what}"));
+        }
+        Finding::Damaged(what) if what.contains("audit log") => {
+            world.violate("no node takes its audit log for altered", format!("node {id}: {what}"));
+        }
+        _ => {}
     }
 }
 

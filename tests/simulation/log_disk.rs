@@ -126,6 +126,17 @@ impl LogStorage for ProcessLog {
         self.log().read.purged.as_ref().map(|(index, _)| *index)
     }
 
+    fn erase_purged(&self) -> io::Result<()> {
+        if self.disk.world.planted.keeps_purged_entries {
+            return Ok(());
+        }
+        self.write(LogWrite::EraseRemains)?;
+        let mut log = self.log();
+        let writes = log.written.len();
+        log.keep(writes);
+        Ok(())
+    }
+
     fn sync(&self, done: Done) -> io::Result<()> {
         self.life.check()?;
         self.disk.sync(done);

@@ -12,6 +12,9 @@
 //! | `majority.rs` | that invariant with chosen faults |
 //! | `clients.rs`, `workload.rs`, `history.rs` | clients, their requests and the answers |
 //! | `limits.rs`, `once.rs`, `linearizable.rs`, `search.rs`, `replicas.rs`, `clocks.rs`, `leaders.rs`, `settings.rs`, `liveness.rs` | one invariant each |
+//! | `auditors.rs` | clients that ask for receipts, checkpoints and redactions, and judge the answers |
+//! | `trees.rs`, `erased.rs` | one invariant of the audit log each |
+//! | `evidence.rs` | those invariants with chosen faults and planted bugs |
 //! | `health.rs` | single faults, and what nodes report about themselves meanwhile |
 //! | `histories.rs` | nodes that have different histories |
 //! | `wrong_clocks.rs` | clocks that are wrong on all nodes, and the real cases that look alike |
@@ -21,12 +24,15 @@
 //! `SIMULATION_SEEDS=1000` sets the number of seeds, which then run on all cores, and `SIMULATION_FROM` the first one.
 //! A failure prints its seed; `SIMULATION_SEED` replays it, and `SIMULATION_LOG=tallykeep=debug` shows the nodes' logs.
 
+mod auditors;
 mod clients;
 mod clock;
 mod clocks;
 mod disk;
 mod distant;
 mod entropy;
+mod erased;
+mod evidence;
 mod faults;
 mod folders;
 mod health;
@@ -54,6 +60,7 @@ mod run;
 mod search;
 mod settings;
 mod state_disk;
+mod trees;
 mod workload;
 mod world;
 mod wrong_clocks;

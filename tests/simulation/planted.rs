@@ -11,7 +11,7 @@ use tallykeep::machine::{Command, Group, GroupOutcome, Outcome};
 use tallykeep::peer::{Handler, OrderedRequest, Reply, RequestKind};
 use tallykeep::propose::{ForwardReply, LeaderQueue, SubmitError};
 use tallykeep::raft::{NodeAddress, Status};
-use tallykeep::server::PeerRequests;
+use tallykeep::tlog::SignedCheckpoint;
 use tokio::sync::mpsc;
 
 /// The planted bugs.
@@ -30,6 +30,14 @@ pub struct Planted {
     pub trusts_one_guess: bool,
     /// No node reports whom it reaches, so a leader finds no successors: it stays although it cannot serve.
     pub never_steps_down: bool,
+    /// The leader's checkpoints lack the signatures of the other nodes.
+    pub signs_alone: bool,
+    /// No node answers a request for its signature.
+    pub never_cosigns: bool,
+    /// The files of the log keep the entries that were purged.
+    pub keeps_purged_entries: bool,
+    /// The state always seems to be in use, so nothing is erased from it.
+    pub never_erases: bool,
 }
 
 impl Planted {
@@ -52,27 +60,29 @@ impl Planted {
             remembers_nothing: memory,
             trusts_one_guess: guess,
             never_steps_down: stays,
+            ..Self::default()
         }
     }
 }
 
 /// Answers peers like the node, except for the planted bugs.
 pub struct Faulty {
-    requests: PeerRequests,
+    requests: Box<dyn Handler>,
+    leader: LeaderQueue,
     planted: Planted,
     opened: AtomicU64,
 }
 
 impl Faulty {
-    pub fn new(requests: PeerRequests, planted: Planted) -> Self {
-        Self { requests, planted, opened: AtomicU64::new(0) }
+    pub fn new(requests: Box<dyn Handler>, leader: LeaderQueue, planted: Planted) -> Self {
+        Self { requests, leader, planted, opened: AtomicU64::new(0) }
     }
 
     /// Gives each group a new session, so that a group that is sent again is carried out again.
     fn forward(&self, from: u64, payload: Bytes) -> BoxFuture<'static, io::Result<Vec<u8>>> {
         // A new, invented node each time: a second session of the same node would end the first.
         let node = from * 1_000_000 + self.opened.fetch_add(1, Ordering::Relaxed);
-        let leader = self.requests.leader.clone();
+        let leader = self.leader.clone();
         Box::pin(async move {
             let group: Group = codec::decode(&payload)?;
             let reply = match anew(&leader, node, group).await {
@@ -113,6 +123,16 @@ impl Handler for Faulty {
                 let nowhere = codec::encode(&NodeAddress::default());
                 self.requests.call(from, RequestKind::Status, nowhere.into())
             }
+            RequestKind::Head if self.planted.signs_alone => {
+                let answer = self.requests.call(from, kind, payload);
+                Box::pin(async move {
+                    let text = String::from_utf8(answer.await?).expect("a checkpoint is text");
+                    let mut signed = SignedCheckpoint::parse(&text).expect("a checkpoint");
+                    signed.signatures.truncate(2);
+                    Ok(signed.to_text().into_bytes())
+                })
+            }
+            RequestKind::Cosign if self.planted.never_cosigns => Box::pin(std::future::pending()),
             _ => self.requests.call(from, kind, payload),
         }
     }

@@ -17,8 +17,8 @@ use crate::network::Network;
 use crate::planted::Planted;
 use crate::world::{Violation, World, lock};
 use crate::{
-    clients, clocks, entropy, lasting, limits, linearizable, liveness, membership, once, reserved,
-    search,
+    auditors, clients, clocks, entropy, lasting, limits, linearizable, liveness, membership, once,
+    reserved, search,
 };
 
 /// How long the cluster is watched after the last fault.
@@ -150,6 +150,9 @@ async fn go_through(world: &Arc<World>) -> Result<u64, (&'static str, String)> {
         let rng = world.fork_rng();
         asking.spawn(clients::run(world.clone(), hosts.clone(), client, rng, stop.clone()));
     }
+    for _ in 0..if world.plan.has_evidence { auditors::AUDITORS } else { 0 } {
+        asking.spawn(auditors::run(world.clone(), hosts.clone(), world.fork_rng(), stop.clone()));
+    }
     let has_changed = Faults::new(world.clone(), hosts.clone(), network.clone()).run().await;
     if has_changed {
         membership::settle(&hosts).await.map_err(of("the members come to rest"))?;
@@ -165,6 +168,9 @@ async fn go_through(world: &Arc<World>) -> Result<u64, (&'static str, String)> {
     let last = liveness::service(world, &hosts).await.map_err(of("service goes on"))?;
     stop.store(true, Ordering::Relaxed);
     while asking.join_next().await.is_some() {}
+    if world.plan.has_evidence {
+        auditors::finish(world, &hosts).await?;
+    }
     liveness::agreement(&hosts).await.map_err(of("the nodes come to agree"))?;
     let end = liveness::end(&hosts).await.map_err(of("everything can be read"))?;
 

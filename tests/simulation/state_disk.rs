@@ -11,10 +11,11 @@ use sha2::{Digest, Sha256};
 use tallykeep::common::codec;
 use tallykeep::common::damage::Damage;
 use tallykeep::machine::{Effects, Machine, Row, Snapshot, Source, Table, View};
-use tallykeep::storage::{Flushed, Marks, StateStorage};
+use tallykeep::storage::{Flushed, KeyRange, Marks, StateStorage};
 
 use crate::disk::{Commit, Disk, Part, StateImage};
 use crate::life::Life;
+use crate::trees;
 use crate::world::lock;
 
 /// See [`StateStorage`].
@@ -32,6 +33,7 @@ const FILE: &str = "rows";
 #[derive(Serialize, Deserialize)]
 struct Checkpoint {
     rows: Memory,
+    remains: Arc<Vec<Row>>,
     index: Option<u64>,
     applied: Option<Vec<u8>>,
     membership: Option<Vec<u8>>,
@@ -101,6 +103,11 @@ impl StateStorage for ProcessState {
         if let Err(what) = lock(&world.seeded).note(&commit) {
             world.violate("no file changes the settings", what);
         }
+        if world.plan.has_evidence
+            && let Err(what) = lock(&world.trees).note(&commit)
+        {
+            world.violate(trees::INVARIANT, what);
+        }
         let mut state = lock(&self.disk.state);
         state.read.make(&commit);
         state.written.push_back(commit);
@@ -128,7 +135,7 @@ impl StateStorage for ProcessState {
 
     fn content_hash(&self, _: &dyn Fn() -> bool) -> io::Result<(Marks, [u8; 32])> {
         self.life.check()?;
-        let StateImage { rows, marks } = self.image();
+        let StateImage { rows, marks, .. } = self.image();
         Ok((marks, Sha256::digest(codec::encode(&rows)).into()))
     }
 
@@ -145,10 +152,10 @@ impl StateStorage for ProcessState {
 
     fn checkpoint(&self, into: &Path) -> io::Result<Marks> {
         self.flush()?;
-        let StateImage { rows, marks } = self.image();
+        let StateImage { rows, marks, remains, .. } = self.image();
         let Marks { index, applied, membership } = marks.clone();
         fs::create_dir_all(into)?;
-        let checkpoint = Checkpoint { rows, index, applied, membership };
+        let checkpoint = Checkpoint { rows, remains, index, applied, membership };
         fs::write(into.join(FILE), codec::encode(&checkpoint))?;
         Ok(marks)
     }
@@ -161,16 +168,36 @@ impl StateStorage for ProcessState {
     fn install(&self, verified: &Path) -> io::Result<()> {
         self.life.check()?;
         let checkpoint: Checkpoint = codec::decode(&fs::read(verified.join(FILE))?)?;
-        let Checkpoint { rows, index, applied, membership } = checkpoint;
+        let Checkpoint { rows, remains, index, applied, membership } = checkpoint;
         if index.is_none_or(|index| lock(&self.disk.state).durable.marks.index > Some(index)) {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "an old checkpoint"));
         }
-        let image = StateImage { rows, marks: Marks { index, applied, membership } };
+        let (marks, number) = (Marks { index, applied, membership }, self.number() + 1);
+        let image = StateImage { rows, marks, remains, number };
         let mut state = lock(&self.disk.state);
         state.written.clear();
         state.durable = image.clone();
         state.read = image;
         index.into_iter().for_each(|index| self.flushed.raise(index));
+        Ok(())
+    }
+
+    fn number(&self) -> u64 {
+        lock(&self.disk.state).read.number
+    }
+
+    fn erase(&self, ranges: &[KeyRange]) -> io::Result<()> {
+        if self.disk.world.planted.never_erases {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+        self.flush()?;
+        let is_in = |key: &Vec<u8>| {
+            let mut entries = ranges.iter().filter(|(table, ..)| *table == Table::Entry);
+            entries.any(|(_, from, to)| (from..to).contains(&key))
+        };
+        let mut state = lock(&self.disk.state);
+        Arc::make_mut(&mut state.durable.remains).retain(|(key, _)| !is_in(key));
+        state.read.remains = state.durable.remains.clone();
         Ok(())
     }
 }

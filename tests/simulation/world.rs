@@ -12,12 +12,14 @@ use rand::{Rng, SeedableRng};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::auditors::Secrets;
 use crate::history::History;
 use crate::host::NODES;
 use crate::leaders::Leaders;
 use crate::planted::Planted;
 use crate::replicas::Replicas;
 use crate::settings::Seeded;
+use crate::trees::Trees;
 
 /// One run.
 pub struct World {
@@ -29,6 +31,8 @@ pub struct World {
     pub replicas: Mutex<Replicas>,
     pub leaders: Mutex<Leaders>,
     pub seeded: Mutex<Seeded>,
+    pub trees: Mutex<Trees>,
+    pub secrets: Mutex<Secrets>,
     started: Instant,
     rng: Mutex<StdRng>,
     trace: Mutex<Trace>,
@@ -58,6 +62,8 @@ pub struct Plan {
     pub node_with_retention: u64,
     /// What each piece takes between two nodes at least. If that is not 0, they pipeline groups and batches.
     pub distance: Duration,
+    /// Whether the nodes sign and erase, and auditors ask them to.
+    pub has_evidence: bool,
 }
 
 /// A violated invariant, with an explanation.
@@ -87,6 +93,7 @@ impl World {
             has_lasting_faults: rng.random(),
             node_with_retention: rng.random_range(1..=NODES),
             distance: Duration::from_millis(if seed % 3 == 2 { 5 } else { 0 }),
+            has_evidence: seed % 4 == 2,
         };
         let is_printed = std::env::var_os("SIMULATION_TRACE").is_some();
         Self {
@@ -97,6 +104,8 @@ impl World {
             replicas: Mutex::default(),
             leaders: Mutex::default(),
             seeded: Mutex::default(),
+            trees: Mutex::default(),
+            secrets: Mutex::default(),
             started: Instant::now(),
             rng: Mutex::new(rng),
             trace: Mutex::new(Trace { hash: DefaultHasher::new(), events: 0, is_printed }),

@@ -1,0 +1,305 @@
+//! Auditors: clients that log secrets, ask for receipts and checkpoints, and have entries redacted. Each answer is judged
+//! at once.
+//!
+//! Invariants: whatever is signed verifies under the policy. After the last fault, signing and erasure finish within a
+//! bounded time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use rand::Rng;
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom, IteratorRandom};
+use tallykeep::common::error::{Error, Result};
+use tallykeep::cosign::Cosign;
+use tallykeep::machine::{
+    Field, Namespace, NewEntry, ObjectRef, Operation, Outcome, Redact, Shard, ShardRef, Terms,
+    audit, ledger,
+};
+use tallykeep::query::Scope;
+use tallykeep::query::tree::{self, Found};
+use tallykeep::tlog::{self, Policy, Proof, SALT_BYTES, SignedCheckpoint};
+use tokio::time::{Instant, sleep};
+use uuid::Uuid;
+
+use crate::clients::{internal, refused};
+use crate::host::{Host, Process};
+use crate::liveness::PATIENCE;
+use crate::world::{World, lock};
+use crate::{erased, trees};
+
+pub const AUDITORS: u64 = 2;
+pub const VERIFIES: &str = "what is signed verifies under the policy";
+pub const SIGNING_FINISHES: &str = "signing finishes";
+pub const ERASURE_FINISHES: &str = "erasure finishes";
+
+/// The longest time between two requests of an auditor.
+const THINK_MS_MAX: u64 = 600;
+/// A node keeps the files of a snapshot that has stopped coming for up to two minutes.
+const ERASURE_MAX: Duration = Duration::from_secs(150);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// What the auditors were told.
+#[derive(Default)]
+pub struct Secrets {
+    sent: u64,
+    logged: Vec<Secret>,
+    /// For each secret that was redacted, the number of the ledger's event.
+    redacted: BTreeMap<Secret, u64>,
+}
+
+/// An acknowledged entry, with a text that no other one has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Secret {
+    number: u64,
+    id: Uuid,
+    is_named: bool,
+}
+
+fn text(number: u64) -> String {
+    format!("<secret {number}>")
+}
+
+/// A request of an auditor.
+#[derive(Clone, Copy, Debug)]
+pub enum Ask {
+    /// Logs a secret, in the day's log or in a named one.
+    Log {
+        is_named: bool,
+    },
+    Receipt(Secret),
+    /// Of the log that has the secret, or else of the ledger.
+    Checkpoint(Option<Secret>),
+    Redact(Secret),
+    /// Which nodes still have a secret that was redacted.
+    Pending(Secret),
+}
+
+/// Sends requests until `stop` is set.
+pub async fn run(world: Arc<World>, hosts: Arc<Vec<Host>>, mut rng: StdRng, stop: Arc<AtomicBool>) {
+    while !stop.load(Ordering::Relaxed) {
+        sleep(Duration::from_millis(rng.random_range(0..=THINK_MS_MAX))).await;
+        let host = hosts.iter().filter(|host| host.is_enlisted()).choose(&mut rng);
+        let ask = choose(&lock(&world.secrets), &mut rng);
+        if let (Some(host), Some(ask)) = (host, ask) {
+            ask_of(&world, &hosts, host, ask).await;
+        }
+    }
+}
+
+fn choose(secrets: &Secrets, rng: &mut StdRng) -> Option<Ask> {
+    let some = secrets.logged.choose(rng).copied();
+    let last = secrets.logged.last().copied();
+    Some(match rng.random_range(0..100) {
+        0..30 => Ask::Log { is_named: rng.random() },
+        30..40 => Ask::Receipt(some?),
+        40..52 => Ask::Receipt(last?),
+        52..58 => Ask::Checkpoint(some),
+        58..66 => Ask::Checkpoint(None),
+        66..69 => Ask::Redact(some?),
+        69..72 => Ask::Redact(last?),
+        _ => Ask::Pending(*secrets.redacted.iter().max_by_key(|(_, event)| **event)?.0),
+    })
+}
+
+/// Sends one request to one host, and judges the answer. Returns whether it is done.
+pub async fn ask_of(world: &World, hosts: &[Host], host: &Host, ask: Ask) -> bool {
+    let Some(process) = host.process() else { return false };
+    let cosign = process.cosign.as_ref().expect("the plan has evidence");
+    let auditor = Auditor { world, hosts, process: &process, cosign };
+    let told = tokio::select! {
+        biased;
+        () = process.life.ended() => return false,
+        told = auditor.carry_out(ask) => told.map_err(|error| refused(world, &error)),
+    };
+    world.note(format_args!("auditor at node {}: {ask:?} {told:?}", host.id));
+    told == Ok(true)
+}
+
+/// Waits until every node proves the last secret and signs the ledger, and until all redactions are done. Call this after
+/// the last fault.
+///
+/// # Errors
+/// The invariant and an explanation, if that takes too long.
+pub async fn finish(world: &World, hosts: &[Host]) -> Result<(), (&'static str, String)> {
+    let until = async |host: &Host, ask, invariant, deadline: Instant| {
+        while !ask_of(world, hosts, host, ask).await {
+            if Instant::now() > deadline {
+                return Err((invariant, format!("node {}: {ask:?} is not done in time", host.id)));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    };
+    let members: Vec<&Host> = hosts.iter().filter(|host| host.is_enlisted()).collect();
+    let began = Instant::now();
+    let last = lock(&world.secrets).logged.last().copied();
+    for host in &members {
+        for ask in last.map(Ask::Receipt).into_iter().chain([Ask::Checkpoint(None)]) {
+            until(host, ask, SIGNING_FINISHES, began + PATIENCE).await?;
+        }
+    }
+    let redacted = lock(&world.secrets).redacted.clone();
+    if let Some((secret, _)) = redacted.into_iter().max_by_key(|(_, event)| *event) {
+        until(members[0], Ask::Pending(secret), ERASURE_FINISHES, began + ERASURE_MAX).await?;
+    }
+    Ok(())
+}
+
+/// The secret that was acknowledged last.
+pub fn last(world: &World) -> Secret {
+    *lock(&world.secrets).logged.last().expect("one was logged")
+}
+
+fn namespace() -> Namespace {
+    Namespace::new("simulation-Secrets")
+}
+
+fn named_log() -> ObjectRef {
+    namespace().object("named")
+}
+
+/// An auditor who talks to one process.
+struct Auditor<'a> {
+    world: &'a World,
+    hosts: &'a [Host],
+    process: &'a Process,
+    cosign: &'a Cosign,
+}
+
+impl Auditor<'_> {
+    async fn carry_out(&self, ask: Ask) -> Result<bool> {
+        match ask {
+            Ask::Log { is_named } => self.log(is_named).await?,
+            Ask::Receipt(secret) => self.receipt(secret).await?,
+            Ask::Checkpoint(Some(secret)) => {
+                self.checkpoint(self.find(secret).await?.object).await?
+            }
+            Ask::Checkpoint(None) => self.checkpoint(ledger::object()).await?,
+            Ask::Redact(secret) => return self.redact(secret).await,
+            Ask::Pending(secret) => return self.is_erased(secret).await,
+        }
+        Ok(true)
+    }
+
+    async fn log(&self, is_named: bool) -> Result<()> {
+        let number = {
+            let mut secrets = lock(&self.world.secrets);
+            secrets.sent += 1;
+            secrets.sent
+        };
+        let (object, key) = (named_log(), *namespace().key());
+        let shard = if is_named { ShardRef::Object { object, key } } else { ShardRef::Day { key } };
+        let mut terms = Terms::default();
+        terms[Field::Type as usize] = Some(audit::term("secret"));
+        terms[Field::Action as usize] = Some(audit::term("told"));
+        let members =
+            format!(r#""type":"secret","action":"told","details":{{"text":"{}"}}"#, text(number));
+        let log = Operation::Log(NewEntry { shard, terms, members: Bytes::from(members) });
+        match self.process.proposer.execute(None, log).await?.outcome {
+            Outcome::Logged { id } => {
+                let secret = Secret { number, id: Uuid::from_bytes(id), is_named };
+                lock(&self.world.secrets).logged.push(secret);
+                Ok(())
+            }
+            other => Err(Error::internal(format!("a secret came to {other:?}"))),
+        }
+    }
+
+    async fn find(&self, secret: Secret) -> Result<Found> {
+        let snapshot = self.process.node.reads().snapshot().await?;
+        let scope = match secret.is_named {
+            true => Scope::Object(named_log()),
+            false => Scope::Namespace(namespace().id()),
+        };
+        let id = secret.id.to_string();
+        let found = tree::find(&*snapshot, &scope, time_ms(secret), &id).map_err(internal)?;
+        found.ok_or_else(|| Error::internal(format!("{secret:?} is missing")))
+    }
+
+    async fn receipt(&self, secret: Secret) -> Result<()> {
+        let found = self.find(secret).await?;
+        let shard = found.shard.clone();
+        let before = self.policy(&shard).await?;
+        let receipt = self.cosign.prove(found).await?.to_text();
+        let receipt = Proof::parse(&receipt).ok_or_else(|| Error::internal("a bad receipt"))?;
+        let (salt, entry) = receipt.extra.split_first_chunk::<SALT_BYTES>().expect("a salt");
+        let payload = match tlog::read_redacted(entry) {
+            Some((_, payload)) => payload,
+            None => tlog::payload(salt, entry),
+        };
+        if !receipt.has(&tlog::leaf(&secret.id.to_string(), time_ms(secret), &payload)) {
+            self.world.violate(VERIFIES, format!("the receipt of {secret:?} is another entry's"));
+        }
+        self.judge(&receipt.signed, &shard, &before).await
+    }
+
+    async fn checkpoint(&self, object: ObjectRef) -> Result<()> {
+        let snapshot = self.process.node.reads().snapshot().await?;
+        let shard = tree::shard(&*snapshot, &object).map_err(internal)?;
+        let shard = shard.ok_or_else(|| Error::unavailable("there is no such log"))?;
+        let before = self.policy(&shard).await?;
+        let signed = self.cosign.signed(&object, shard.number, shard.next_sequence).await?;
+        self.judge(&signed, &shard, &before).await
+    }
+
+    async fn policy(&self, shard: &Shard) -> Result<Policy> {
+        self.process.node.read(|_| Ok(())).await?;
+        self.cosign.policy(shard).await
+    }
+
+    /// `before` is the policy from before the request. Keys and members change, so it counts only if it still holds.
+    async fn judge(&self, signed: &SignedCheckpoint, shard: &Shard, before: &Policy) -> Result<()> {
+        if let Err(what) = lock(&self.world.trees).check(&signed.checkpoint) {
+            self.world.violate(trees::INVARIANT, what);
+        }
+        if let Err(why) = before.check(signed)
+            && self.policy(shard).await? == *before
+        {
+            self.world
+                .violate(VERIFIES, format!("{why}\n{}{}", signed.to_text(), before.to_text()));
+        }
+        Ok(())
+    }
+
+    async fn redact(&self, secret: Secret) -> Result<bool> {
+        let Found { object, shard, sequence, .. } = self.find(secret).await?;
+        let redact = Operation::Redact(Redact { object, shard: shard.number, sequence });
+        match self.process.proposer.execute(None, redact).await?.outcome {
+            Outcome::Redacted { ledger } => {
+                lock(&self.world.secrets).redacted.insert(secret, ledger)
+            }
+            other => return Err(Error::internal(format!("a redaction came to {other:?}"))),
+        };
+        self.is_erased(secret).await
+    }
+
+    /// Whether the node reports a redaction as done. Then so are all earlier ones.
+    async fn is_erased(&self, secret: Secret) -> Result<bool> {
+        self.process.node.read(|_| Ok(())).await?;
+        let redacted = lock(&self.world.secrets).redacted.clone();
+        let members: BTreeSet<u64> = self.process.node.members();
+        let members = self.hosts.iter().filter(|host| members.contains(&host.id));
+        let asked: Vec<_> = members.filter_map(|host| Some((host, host.process()?))).collect();
+        if !self.cosign.not_erased(redacted[&secret]).await.is_empty() {
+            return Ok(false);
+        }
+        let done = redacted.iter().filter(|(_, event)| **event <= redacted[&secret]);
+        let texts: Vec<String> = done.map(|(secret, _)| text(secret.number)).collect();
+        // The disk of a process that has ended may have been replaced since it answered.
+        for (host, _) in asked.iter().filter(|(_, process)| !process.life.has_ended()) {
+            if let Err(what) = erased::check(host, &texts) {
+                self.world.violate(erased::INVARIANT, what);
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// The time of an entry, in ms since the Unix epoch, with which its id begins.
+fn time_ms(secret: Secret) -> u64 {
+    (secret.id.as_u128() >> 80) as u64
+}

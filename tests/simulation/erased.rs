@@ -1,0 +1,60 @@
+//! Invariant: once a redaction is reported as done, no member's disk has the text.
+//!
+//! A simulated disk keeps what a real one keeps: entries that were purged or truncated, and rows that were overwritten. They
+//! stay until the node erases them, and snapshots carry them to other nodes.
+
+use std::fs;
+use std::path::Path;
+
+use memchr::memmem;
+use tallykeep::common::codec;
+use tallykeep::machine::Write;
+
+use crate::disk::{LogWrite, StateImage};
+use crate::host::Host;
+use crate::world::lock;
+
+pub const INVARIANT: &str = "a redacted text is nowhere";
+
+/// Checks everything on a machine's disk: what is durable, and what a crash may leave.
+///
+/// # Errors
+/// If it has one of the texts.
+pub fn check(host: &Host, texts: &[String]) -> Result<(), String> {
+    let search = |place: &str, bytes: &[u8]| {
+        let found = texts.iter().find(|text| memmem::find(bytes, text.as_bytes()).is_some());
+        found.map_or(Ok(()), |text| Err(format!("node {} has {text} in {place}", host.id)))
+    };
+    let log = lock(&host.disk.log);
+    log.durable.entries.values().try_for_each(|entry| search("its log", entry))?;
+    log.durable.remains.iter().try_for_each(|(_, entry)| search("the files of its log", entry))?;
+    for write in &log.written {
+        if let LogWrite::Append(_, entry) = write {
+            search("its log", entry)?;
+        }
+    }
+    let state = lock(&host.disk.state);
+    let StateImage { rows, remains, .. } = &state.durable;
+    search("its state", &codec::encode(rows))?;
+    remains.iter().try_for_each(|(_, row)| search("the files of its state", row))?;
+    for write in state.written.iter().flat_map(|commit| &commit.effects.writes) {
+        if let Write::Put { value, .. } = write {
+            search("its state", value)?;
+        }
+    }
+    each_file(&host.dir().join("snapshots"), &search)
+}
+
+fn each_file(
+    dir: &Path,
+    search: &impl Fn(&str, &[u8]) -> Result<(), String>,
+) -> Result<(), String> {
+    for entry in fs::read_dir(dir).expect("a folder of ours") {
+        let path = entry.expect("a folder of ours").path();
+        match path.is_dir() {
+            true => each_file(&path, search)?,
+            false => search("a snapshot", &fs::read(&path).expect("a file of ours"))?,
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,78 @@
+//! Invariant: a log has one history. No two signed checkpoints contradict each other, or a head in the ledger.
+//!
+//! Each of them must have the root of the entries that were first written to a disk at those positions.
+
+use std::collections::BTreeMap;
+
+use tallykeep::machine::audit::EntryRecord;
+use tallykeep::machine::{Table, Write, ledger};
+use tallykeep::tlog::{Checkpoint, Frontier, Hash, from_base64, leaf_hash};
+
+use crate::disk::Commit;
+
+pub const INVARIANT: &str = "a log has one history";
+
+/// The tree of each shard, by its number.
+#[derive(Default)]
+pub struct Trees(BTreeMap<u64, Tree>);
+
+#[derive(Default)]
+struct Tree {
+    frontier: Frontier,
+    /// The root after each entry.
+    roots: Vec<Hash>,
+}
+
+impl Trees {
+    /// Records the entries of a commit.
+    ///
+    /// # Errors
+    /// If one of them is a head of the ledger that contradicts its log.
+    pub(super) fn note(&mut self, commit: &Commit) -> Result<(), String> {
+        let mut events = Vec::new();
+        for write in &commit.effects.writes {
+            let Write::Put { table: Table::Entry, key, value } = write else { continue };
+            let key = u128::from_be_bytes(key[..].try_into().expect("a shard and a position"));
+            let (shard, index) = ((key >> 64) as u64, key as u64);
+            let entry = EntryRecord::decode(value).map_err(|error| error.to_string())?;
+            let tree = self.0.entry(shard).or_default();
+            if index == tree.roots.len() as u64 {
+                tree.frontier.push(index, leaf_hash(&entry.leaf()), |_, _, _| ());
+                tree.roots.push(tree.frontier.root());
+                events.extend((shard == ledger::NUMBER).then_some(entry.body));
+            }
+        }
+        events.into_iter().try_for_each(|event| self.check_event(event))
+    }
+
+    fn check_event(&self, event: &[u8]) -> Result<(), String> {
+        let event: serde_json::Value = serde_json::from_slice(event).expect("an event is JSON");
+        let head = &event["details"];
+        let Some(root) = head["root"].as_str().and_then(from_base64) else { return Ok(()) };
+        let number = |name: &str| head[name].as_u64().expect("a head has a shard and a size");
+        match self.has(number("shard"), number("size"), &root) {
+            true => Ok(()),
+            false => Err(format!("the ledger has a head of another history: {event}")),
+        }
+    }
+
+    /// # Errors
+    /// If the checkpoint contradicts its log.
+    pub fn check(&self, checkpoint: &Checkpoint) -> Result<(), String> {
+        let Checkpoint { origin, size, root } = checkpoint;
+        match self.has(shard_of(origin), *size, root) {
+            true => Ok(()),
+            false => Err(format!("a checkpoint of {origin} has {size} entries of another history")),
+        }
+    }
+
+    fn has(&self, shard: u64, size: u64, root: &[u8]) -> bool {
+        let roots = self.0.get(&shard).map_or(&[][..], |tree| &tree.roots);
+        (size as usize).checked_sub(1).and_then(|last| roots.get(last)).is_some_and(|it| it == root)
+    }
+}
+
+/// The number of the shard whose checkpoints have this origin.
+pub fn shard_of(origin: &str) -> u64 {
+    origin.rsplit('/').next().and_then(|last| last.parse().ok()).expect("it ends with a number")
+}
