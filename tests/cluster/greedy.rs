@@ -132,9 +132,9 @@ async fn work_that_nobody_waits_for_is_bounded_and_ends() {
             is_served(api).await;
         };
         let (threads, ()) = most(|| cluster.threads(1), attack).await;
-        // The greedy client may use half of the largest budget, the other one sends one request at a time, and the node
-        // has some work of its own.
-        let most = before + limits::QUERIES_MAX as u64 + 8;
+        // The greedy client may use half of each budget, and an export has two threads. The threads of queries stay for
+        // a while, idle. The other client sends one request at a time, and the node has some work of its own.
+        let most = before + (limits::QUERIES_MAX + 2 * limits::EXPORTS_MAX) as u64;
         assert!(threads <= most, "{path}: {threads} threads, {before} before");
     }
 }
