@@ -8,6 +8,7 @@
 
 mod archive;
 mod auth;
+mod ledger;
 mod policies;
 mod quotas;
 mod reference;
@@ -30,6 +31,7 @@ use propose::NodeFile;
 
 pub use archive::ArchiveSettings;
 pub use auth::AuthSettings;
+pub use ledger::LedgerSettings;
 pub use policies::PolicySettings;
 pub use quotas::QuotaSettings;
 pub use reference::page;
@@ -96,6 +98,9 @@ pub struct Settings {
     /// If present, a day of the audit log expires only when it is archived.
     #[serde(default)]
     pub archive: Option<ArchiveSettings>,
+    /// The ledger, which vouches for all audit logs.
+    #[serde(default)]
+    pub ledger: LedgerSettings,
     /// If present, clients need API tokens.
     #[serde(default)]
     pub auth: Option<AuthSettings>,
@@ -220,6 +225,7 @@ impl Settings {
             retention_ms: None,
             retention_locked: None,
             archive: None,
+            ledger: LedgerSettings::default(),
             snapshot_log_bytes: snapshot_log_bytes_default(),
             version_max: VERSION_MAX,
             idempotency: IdempotencySettings::default(),
@@ -317,6 +323,7 @@ impl Settings {
         }
         self.auth.as_ref().map_or(Ok(()), AuthSettings::validate)?;
         self.telemetry.validate()?;
+        self.ledger.validate()?;
         self.validate_nodes()
     }
 
@@ -633,6 +640,7 @@ mod tests {
             ("telemetry = { sampling_ratio = 1.1 }", "sampling_ratio"),
             ("telemetry = { sampling_ratio = nan }", "sampling_ratio"),
             ("telemetry = { slow_request = \"0s\" }", "slow_request"),
+            ("ledger = { interval = \"0s\" }", "ledger.interval"),
             ("telemetry = { sampling = 1 }", "sampling"),
             ("tls = { peers = { certificate = \"a\", key = \"b\" } }", "ca"),
             ("tls = { clients = { certificate = \"a\", key = \"b\", ca = \"c\" } }", "ca"),

@@ -158,7 +158,13 @@ async fn serve_data(
 
     let mut background = node.essential().tasks();
     background.spawn("addresses", addresses::keep(names, settings.data.clone()));
-    let cosign = Cosign::start(&node, proposals.proposer.clone(), &mut background).await;
+    let cosign = Cosign::start(
+        &node,
+        proposals.proposer.clone(),
+        settings.ledger.interval_ms,
+        &mut background,
+    )
+    .await;
     let cosign = cosign.map_err(|source| not_started(settings, source))?;
     let own_url = settings.archive.as_ref().map(|archive| archive.url.clone());
     background.spawn("archive", archive::run(cosign.clone(), proposals.proposer.clone(), own_url));

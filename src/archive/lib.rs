@@ -108,7 +108,7 @@ impl Archive {
         proposer: &Proposer,
         object: &ObjectRef,
     ) -> io::Result<()> {
-        let bundle = cosign.bundle(object).await.map_err(io::Error::other)?;
+        let bundle = cosign.bundle(object, 0).await.map_err(io::Error::other)?;
         // The day has expired meanwhile.
         let Some(mut bundle) = bundle else { return Ok(()) };
         let (shard, signed) = (bundle.shard().clone(), bundle.signed().checkpoint.clone());

@@ -36,10 +36,9 @@ pub struct Args {
     /// By default, such cells begin with an apostrophe.
     #[arg(long)]
     csv_unescaped: bool,
-    /// Export a whole log, with what `tallykeep verify` needs to check it without a node.
+    /// Export a whole log, with what `tallykeep verify` needs to check it without a node; by default the ledger.
     #[arg(
         long,
-        requires = "which object",
         conflicts_with_all = ["format", "csv_unescaped", "kind", "action", "user", "ip", "since", "until"]
     )]
     bundle: bool,
@@ -108,16 +107,12 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         false => args.format.or_else(|| Format::of(&args.file)).unwrap_or(Format::Json),
     };
     let of_cluster = format.of_cluster(!args.csv_unescaped);
-    let request = match args.bundle {
-        true => Request::get(["tlog", "bundle"]),
-        false => Request::export(of_cluster, &args.filters.filter()),
+    let request = match (args.bundle, args.target.is_given()) {
+        (true, false) => Request::get(["ledger", "tlog", "bundle"]),
+        (true, true) => args.target.address(Request::get(["tlog", "bundle"])),
+        (false, _) => args.target.address(Request::export(of_cluster, &args.filters.filter())),
     };
-    let export = Export {
-        client: args.nodes.client()?,
-        request: args.target.address(request),
-        format: of_cluster,
-        bar: bar(),
-    };
+    let export = Export { client: args.nodes.client()?, request, format: of_cluster, bar: bar() };
     if args.file == Path::new("-") {
         return export.print().await;
     }

@@ -1,6 +1,5 @@
 //! `tallykeep verify`: checks what proofs, bundles and mirrors of the audit log prove, without a node.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
@@ -12,8 +11,8 @@ use serde_json::value::RawValue;
 use cli::plain;
 use machine::id_in;
 use tlog::{
-    Checkpoint, Cosigned, Frontier, Hash, NO_SALT, Policy, Proof, SALT_BYTES, Salt,
-    SignedCheckpoint, TILE_WIDTH, Tile, from_base64, leaf, leaf_hash, payload,
+    Checkpoint, Cosigned, Frontier, NO_SALT, Policy, Proof, SALT_BYTES, Salt, SignedCheckpoint,
+    from_base64, leaf, leaf_hash, payload,
 };
 
 /// Arguments of `tallykeep verify`.
@@ -155,37 +154,8 @@ fn verify_mirror(policy: &Policy, folder: &Path) -> Result<String, String> {
     let signed = String::from_utf8(read("checkpoint")?).ok();
     let signed = signed.and_then(|text| SignedCheckpoint::parse(&text));
     let signed = signed.ok_or("checkpoint: it is malformed")?;
-    let Checkpoint { origin, size, root } = &signed.checkpoint;
-    // The hashes of each level above the lowest, as they follow from the entries.
-    let (mut tree, mut above) = (Frontier::default(), BTreeMap::<u8, Vec<u8>>::new());
-    for tile in Tile::all(*size) {
-        let name = format!("tile/{}", tile.path());
-        let (bytes, changed) = (read(&name)?, || format!("{name}: it was changed"));
-        let first = tile.index * TILE_WIDTH;
-        let hashes = match tile.level {
-            None => {
-                let leaves = leaves(&bytes).filter(|leaves| leaves.len() as u64 == tile.width);
-                let leaves = leaves.ok_or_else(changed)?;
-                for (index, leaf) in (first..).zip(leaves) {
-                    let leaf = leaf_hash(leaf);
-                    above.entry(0).or_default().extend(leaf);
-                    tree.push(index, leaf, |level, _, root| {
-                        above.entry(level).or_default().extend(root);
-                    });
-                }
-                continue;
-            }
-            Some(level) => above.get(&level).map_or(&[][..], Vec::as_slice),
-        };
-        let [start, end] =
-            [first, first + tile.width].map(|index| index as usize * size_of::<Hash>());
-        if hashes.get(start..end) != Some(&bytes) {
-            return Err(changed());
-        }
-    }
-    if tree.root() != *root {
-        return Err("these are not the entries of the log, or one of them was changed".to_owned());
-    }
+    let Checkpoint { origin, size, .. } = &signed.checkpoint;
+    tlog::read_tiles(&signed.checkpoint, |name| std::fs::read(folder.join(name)))?;
     let signers = signers(policy, &signed)?;
     Ok(format!(
         "Proven: the log {origin} had {size} entries, and this folder has the hashes of all of them, in their order. \
@@ -194,21 +164,10 @@ fn verify_mirror(policy: &Policy, folder: &Path) -> Result<String, String> {
     ))
 }
 
-/// The leaves in a tile of entries. Each has its length in front, in 2 bytes.
-fn leaves(mut tile: &[u8]) -> Option<Vec<&[u8]>> {
-    let mut leaves = Vec::new();
-    while let Some((length, rest)) = tile.split_first_chunk::<2>() {
-        let (leaf, rest) = rest.split_at_checked(u16::from_be_bytes(*length).into())?;
-        leaves.push(leaf);
-        tile = rest;
-    }
-    tile.is_empty().then_some(leaves)
-}
-
 /// The leaf for an entry, which has its time.
 fn leaf_of(salt: &Salt, text: &[u8]) -> Result<Vec<u8>, String> {
     let Entry { timestamp } = serde_json::from_slice(text).map_err(|error| error.to_string())?;
-    Ok(leaf(&String::from_utf8_lossy(id_in(text)), timestamp, &payload(salt, text)))
+    Ok(leaf(&String::from_utf8_lossy(id_in(text)), timestamp, &payload(salt, text), None).into())
 }
 
 /// Who has signed, in a sentence.
@@ -252,87 +211,4 @@ fn verify_proof(policy: &Policy, proof: &str) -> Result<String, String> {
         proof.index + 1,
         signers(policy, &proof.signed)?,
     ))
-}
-
-#[cfg(test)]
-mod tests {
-    use tlog::{KeyKind, SecretKey};
-
-    use super::*;
-
-    const TEXT: &[u8] = br#"{"id":"e1","timestamp":7,"type":"t","details":{"amount":100}}"#;
-    const SALT: Salt = [5; SALT_BYTES];
-
-    /// A log with this one entry, and the policy that verifies it.
-    fn signed() -> (Policy, SignedCheckpoint) {
-        let mut tree = Frontier::default();
-        tree.push(0, leaf_hash(&leaf("e1", 7, &payload(&SALT, TEXT))), |_, _, _| ());
-        let (log, node) = (SecretKey::new(&[1; 32]), SecretKey::new(&[2; 32]));
-        let checkpoint = Checkpoint { origin: "c/1".to_owned(), size: 1, root: tree.root() };
-        let text = checkpoint.text();
-        let signatures =
-            vec![log.sign("c/1".to_owned(), &text), node.cosign("c/node1".to_owned(), &text, 9)];
-        let policy = Policy::majority(
-            log.verifier("c/1".to_owned(), KeyKind::Log),
-            vec![node.verifier("c/node1".to_owned(), KeyKind::Cosigner)],
-        );
-        (policy, SignedCheckpoint { checkpoint, signatures })
-    }
-
-    #[test]
-    fn a_proof_is_valid_only_as_it_was_made() {
-        let (policy, signed) = signed();
-        let verify = |proof: &str| verify(&policy, proof.as_bytes());
-        let proof =
-            Proof { extra: [&SALT[..], TEXT].concat(), index: 0, hashes: Vec::new(), signed };
-        let proven = verify(&proof.to_text()).unwrap();
-        assert!(proven.starts_with(r#"{"id":"e1""#), "{proven}");
-        assert!(proven.contains("c/node1, at 1970-01-01T00:00:09Z"), "{proven}");
-
-        let changed = String::from_utf8(TEXT.to_vec()).unwrap().replace("100", "900");
-        let forged = Proof { extra: [&SALT[..], changed.as_bytes()].concat(), ..proof.clone() };
-        assert!(verify(&forged.to_text()).unwrap_err().contains("text was changed"));
-        let mut unsigned = proof;
-        unsigned.signed.signatures.pop();
-        assert!(verify(&unsigned.to_text()).unwrap_err().contains("too few"));
-        assert!(verify("something else").unwrap_err().contains("neither"));
-    }
-
-    #[test]
-    fn a_bundle_is_valid_only_as_a_whole() {
-        let (policy, signed) = signed();
-        let verify = |bundle: &str| verify(&policy, bundle.as_bytes());
-        let head = format!("{}\n", serde_json::json!({"checkpoint": signed.to_text()}));
-        let text = std::str::from_utf8(TEXT).unwrap();
-        let entry = format!("{{\"salt\":\"{}\",\"entry\":{text}}}\n", tlog::to_base64(&SALT));
-        let proven = verify(&format!("{head}{entry}")).unwrap();
-        assert!(proven.contains("the log c/1 had 1 entries"), "{proven}");
-
-        let leaf = String::from_utf8(leaf("e1", 7, &payload(&SALT, TEXT))).unwrap();
-        let expired = format!("{}\n", serde_json::json!({"leaf": leaf}));
-        assert!(verify(&format!("{head}{expired}")).unwrap().contains("The first 1 have expired"));
-
-        let hidden = verify(&format!("{head}{entry}{expired}")).unwrap_err();
-        assert!(hidden.starts_with("line 3: an entry is hidden"), "{hidden}");
-
-        let changed = entry.replace("100", "900");
-        assert!(verify(&format!("{head}{changed}")).unwrap_err().contains("was changed"));
-        assert!(verify(&head).unwrap_err().contains("has 0 entries, and the log had 1"));
-        assert!(verify(&format!("{head}{entry}{entry}")).unwrap_err().contains("has 2 entries"));
-        assert!(verify(&format!("{head}{{}}\n")).unwrap_err().contains("line 2"));
-    }
-
-    #[test]
-    fn a_mirror_has_all_leaves_of_each_tile() {
-        let (policy, mut signed) = signed();
-        signed.checkpoint.size = 2 * TILE_WIDTH;
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("checkpoint"), signed.to_text()).unwrap();
-        let tiles = folder.path().join("tile/entries");
-        std::fs::create_dir_all(&tiles).unwrap();
-        std::fs::write(tiles.join("000"), "").unwrap();
-        std::fs::write(tiles.join("001"), [0; 2 * TILE_WIDTH as usize]).unwrap();
-        let refused = verify_mirror(&policy, folder.path()).unwrap_err();
-        assert_eq!(refused, "tile/entries/000: it was changed");
-    }
 }

@@ -351,6 +351,14 @@ pub const LEGAL_HOLDS_MAX: usize = 100;
 /// How often a due shard is looked at while it must be kept, in ms: there is a legal hold, or it is not archived yet. All
 /// nodes must agree on it, so a change needs a new command version.
 pub const KEPT_INTERVAL_MS: u64 = 60 * 60 * 1000;
+/// Heads of audit logs that one command records in the ledger. All nodes must agree on it.
+pub const HEADS_MAX: usize = 64;
+/// The default `ledger.interval`.
+pub const LEDGER_INTERVAL_MS_DEFAULT: u64 = 60 * 1000;
+/// The minimum of `ledger.interval`.
+pub const LEDGER_INTERVAL_MS_MIN: u64 = 1000;
+/// The maximum of `ledger.interval`.
+pub const LEDGER_INTERVAL_MS_MAX: u64 = 60 * 60 * 1000;
 /// The time from the end of a day of the audit log until it is archived, in ms.
 pub const DAY_OVER_MS: u64 = 10 * 60 * 1000;
 /// Reservations that are not settled: about 300 bytes of disk each. All nodes must agree on it, so a change needs a new

@@ -278,6 +278,12 @@ pub const TABLES: &[Table] = &[
             |of, _| text(&of.archive.as_ref()?.url)),
     ], about: "With this table, a day of the audit log expires only when it is in the archive. It is a [setting of the \
         cluster](operating.md#change-a-setting-of-the-cluster): only a new cluster takes it from the files. A folder must be one that all nodes share." },
+    Table { name: "ledger", is_list: false, count: |_| 1, settings: &[
+        setting("interval", Kind::Span, Default::InForce, Bounds::Spans(limits::LEDGER_INTERVAL_MS_MIN, limits::LEDGER_INTERVAL_MS_MAX),
+            "The time from a log's first new entry until the ledger gets its size and root. Each time, the ledger grows \
+             by about 250 bytes, and it never expires. The leader's value counts.",
+            |of, _| text(&span(of.ledger.interval_ms))),
+    ], about: "The [ledger](evidence.md#the-ledger) vouches for all audit logs." },
     Table { name: "auth", is_list: false, count: |of| of.auth.iter().len(), settings: &[
         setting("operator_sha256", Kind::Texts, Default::Required,
             Bounds::Said("1 to 8 different hashes of 64 hexadecimal digits"),

@@ -1,59 +1,114 @@
-//! A whole log in one file, with what is needed to verify it without a node.
-//!
-//! The first line is `{"checkpoint":…,"policy":…}`. The others are those of [`tree::lines`].
+//! Reads a log as a bundle ([`tlog::bundle`]). It ends at a head that the ledger has, so the ledger vouches for all of it.
 
+use std::collections::BTreeSet;
 use std::io;
 
 use bytes::Bytes;
-use serde_json::json;
 
 use common::error::{Error, Result};
-use machine::{ObjectRef, Shard};
+use machine::{ObjectRef, Shard, ledger};
 use query::{Snapshot, tree};
+use tlog::bundle::{Header, Line};
 use tlog::{Checkpoint, SignedCheckpoint, TILE_WIDTH};
 
 use super::Cosign;
 
-/// A log that is being read. It ends at its newest signed checkpoint.
+/// A log that is being read.
 pub struct Bundle {
     snapshot: Box<dyn Snapshot>,
     shard: Shard,
+    header: Header,
+    /// The index of the next entry; `None` until the header is read.
+    next: Option<u64>,
+    /// The events that say why texts are missing, as far as the entries are read.
+    events: BTreeSet<u64>,
+    /// What proves them, if the log has expired or redacted entries.
+    ledger: Option<SignedLedger>,
+}
+
+/// The ledger, with a signed checkpoint of it.
+pub(super) struct SignedLedger {
+    snapshot: Box<dyn Snapshot>,
+    shard: Shard,
     signed: SignedCheckpoint,
-    /// The first line, until it is read.
-    head: Option<String>,
-    /// The number of leaves that are read.
-    read: u64,
+}
+
+impl SignedLedger {
+    /// The receipt of the event with this index.
+    pub(super) fn prove(&self, event: u64) -> io::Result<tlog::Proof> {
+        tree::receipt(&*self.snapshot, &self.shard, event, self.signed.clone(), |_| {
+            Err(io::Error::new(io::ErrorKind::InvalidData, "an event of the ledger was redacted"))
+        })
+    }
 }
 
 impl Cosign {
-    /// Begins to read a log. Returns `None` if there is no such log.
+    /// Begins to read a log, from the entry with the index `from` on. Returns `None` if there is no such log, or it has
+    /// fewer entries.
     ///
     /// # Errors
     /// `Unavailable` if there is no leader, or if too few nodes have signed in time.
-    pub async fn bundle(&self, object: &ObjectRef) -> Result<Option<Bundle>> {
-        let reads = self.node().reads();
-        let shard = tree::shard(&*reads.snapshot().await?, object).map_err(Error::unreadable)?;
-        let Some(shard) = shard else { return Ok(None) };
-        let signed = self.signed(object, shard.number, shard.next_sequence).await?;
-        let policy = self.policy(&shard).await?.to_text();
-        let head = json!({"checkpoint": signed.to_text(), "policy": policy}).to_string();
+    pub async fn bundle(&self, object: &ObjectRef, from: u64) -> Result<Option<Bundle>> {
+        let Some((_, shard)) = self.current(object).await? else { return Ok(None) };
+        let number = shard.number;
+        let (signed, witnessed) = if number == ledger::NUMBER {
+            self.ledger_checkpoints(&shard).await?
+        } else {
+            let Some(head) = self.recorded(object, &shard).await? else { return Ok(None) };
+            (self.signed_at(object, number, head.size).await?, Vec::new())
+        };
         // Made after the checkpoint, so it has all entries that were signed, unless they have expired since.
-        let snapshot = reads.snapshot().await?;
-        let current = tree::shard(&*snapshot, object).map_err(Error::unreadable)?;
-        let current = current.filter(|current| current.number == shard.number);
-        Ok(current.map(|shard| Bundle { snapshot, shard, signed, head: Some(head), read: 0 }))
+        let current = self.current(object).await?.filter(|(_, shard)| shard.number == number);
+        let Some((snapshot, shard)) = current.filter(|_| from <= signed.checkpoint.size) else {
+            return Ok(None);
+        };
+        let mut events = BTreeSet::new();
+        if from < shard.first_sequence.min(signed.checkpoint.size) {
+            let Some(head) = self.recorded(object, &shard).await? else { return Ok(None) };
+            events.insert(head.event);
+        }
+        let needs_events = !events.is_empty() || shard.redacted > 0;
+        let ledger = if needs_events { Some(self.signed_ledger().await?) } else { None };
+        let before = tree::tree(&*snapshot, &shard, from).frontier().map_err(Error::unreadable)?;
+        let header = Header { signed, from, before, witnessed };
+        Ok(Some(Bundle { snapshot, shard, header, next: None, events, ledger }))
+    }
+
+    /// The checkpoint at which a bundle of the ledger ends, and earlier ones that witnesses have cosigned.
+    async fn ledger_checkpoints(
+        &self,
+        shard: &Shard,
+    ) -> Result<(SignedCheckpoint, Vec<SignedCheckpoint>)> {
+        Ok((self.signed(&ledger::object(), shard.number, shard.next_sequence).await?, Vec::new()))
+    }
+
+    /// The ledger with all events until now.
+    pub(super) async fn signed_ledger(&self) -> Result<SignedLedger> {
+        let object = ledger::object();
+        let missing = || Error::internal("this node has no ledger");
+        let (_, shard) = self.current(&object).await?.ok_or_else(missing)?;
+        let signed = self.signed(&object, shard.number, shard.next_sequence).await?;
+        let (snapshot, shard) = self.current(&object).await?.ok_or_else(missing)?;
+        Ok(SignedLedger { snapshot, shard, signed })
+    }
+
+    /// A snapshot with everything that is committed, and a shard in it.
+    async fn current(&self, object: &ObjectRef) -> Result<Option<(Box<dyn Snapshot>, Shard)>> {
+        let snapshot = self.node().reads().snapshot().await?;
+        let shard = tree::shard(&*snapshot, object).map_err(Error::unreadable)?;
+        Ok(shard.map(|shard| (snapshot, shard)))
     }
 }
 
 impl Bundle {
-    /// The log's shard at the moment that the bundle shows.
+    /// The log's shard at the moment that the bundle shows. It may have more entries than the bundle.
     pub fn shard(&self) -> &Shard {
         &self.shard
     }
 
     /// What the nodes have signed.
     pub fn signed(&self) -> &SignedCheckpoint {
-        &self.signed
+        &self.header.signed
     }
 
     /// The checkpoint in the first line of another bundle of this log, if that has entries that this one lacks. Then a
@@ -61,11 +116,10 @@ impl Bundle {
     ///
     /// # Errors
     /// If the log cannot be read.
-    pub fn fork(&self, head: &str) -> io::Result<Option<Checkpoint>> {
-        let head: serde_json::Value = serde_json::from_str(head).unwrap_or_default();
-        let signed = head["checkpoint"].as_str().and_then(SignedCheckpoint::parse);
-        let Some(SignedCheckpoint { checkpoint: other, .. }) = signed else { return Ok(None) };
-        let is_prefix = other.size <= self.signed.checkpoint.size
+    pub fn fork(&self, header: &str) -> io::Result<Option<Checkpoint>> {
+        let Some(Header { signed, .. }) = Header::parse(header.as_bytes()) else { return Ok(None) };
+        let other = signed.checkpoint;
+        let is_prefix = other.size <= self.signed().checkpoint.size
             && tree::tree(&*self.snapshot, &self.shard, other.size).root()? == other.root;
         Ok((!is_prefix).then_some(other))
     }
@@ -75,15 +129,23 @@ impl Bundle {
     /// # Errors
     /// If the log cannot be read, or was changed after it was logged.
     pub fn read(&mut self) -> io::Result<Option<Vec<Bytes>>> {
-        if let Some(head) = self.head.take() {
-            return Ok(Some(vec![head.into()]));
-        }
-        let first = self.read;
-        let count = (self.signed.checkpoint.size - first).min(TILE_WIDTH);
+        let Some(first) = self.next else {
+            self.next = Some(self.header.from);
+            return Ok(Some(vec![self.header.to_bytes().into()]));
+        };
+        let count = (self.signed().checkpoint.size - first).min(TILE_WIDTH);
         if count == 0 {
-            return Ok(None);
+            let Some((event, ledger)) = self.events.pop_first().zip(self.ledger.as_ref()) else {
+                return Ok(None);
+            };
+            return Ok(Some(vec![Line::Event(ledger.prove(event)?).to_bytes().into()]));
         }
-        self.read += count;
-        tree::lines(&*self.snapshot, &self.shard, first, count as usize).map(Some)
+        self.next = Some(first + count);
+        let lines = tree::lines(&*self.snapshot, &self.shard, first, count as usize)?;
+        self.events.extend(lines.iter().filter_map(|line| match line {
+            Line::Entry(entry) => entry.redaction(),
+            _ => None,
+        }));
+        Ok(Some(lines.iter().map(|line| line.to_bytes().into()).collect()))
     }
 }

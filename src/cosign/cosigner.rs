@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use machine::Shard;
 use machine::signers::signers;
+use machine::{Shard, head};
 use query::{Snapshot, tree};
 use raft::Node;
 use storage::Meta;
@@ -21,7 +21,7 @@ use super::{Wanted, blocking, cosigner_name, origin, report};
 pub(super) struct Cosigned {
     /// `None` if it has fewer entries than it should.
     pub(super) root: Option<Hash>,
-    /// `None` if it has signed a larger tree before, or has a new key that it has not announced yet.
+    /// `None` if it has signed a larger tree before and this is not a head of the ledger, or if it has a new key that it has not announced yet.
     signature: Option<Vec<u8>>,
 }
 
@@ -80,7 +80,7 @@ impl Cosigner {
     /// # Errors
     /// If the tree does not begin with the one that this node has signed last.
     pub(super) async fn cosign(&self, wanted: Wanted) -> io::Result<Cosigned> {
-        let Wanted { object, shard: number, size, since } = wanted;
+        let Wanted { object, shard: number, size, since, .. } = wanted;
         let node = &self.node;
         let altered = |log: &str, error: &io::Error| {
             if error.kind() == io::ErrorKind::InvalidData {
@@ -107,17 +107,23 @@ impl Cosigner {
         // A node that has lost its disk has a new key.
         let announced = signers(node.state())?.nodes.remove(&node.id());
         let has_new_key = announced.is_some_and(|key| key != self.keys.public());
-        if has_new_key || last.as_ref().is_some_and(|last| last.size > size) {
-            return Ok(Cosigned { root: Some(root), signature: None });
-        }
         let signed = Signed { origin, size, root };
-        if last.as_ref() != Some(&signed) {
+        // A cosignature says that this was the largest tree at its time. A head of the ledger was, when it was recorded.
+        let at_ms = match &last {
+            Some(last) if last.size > size => head::first_with(node.state(), number, size)?
+                .filter(|head| head.size == size)
+                .map(|head| head.at_ms),
+            _ => Some(node.now_ms()),
+        };
+        let Some(at_ms) = at_ms.filter(|_| !has_new_key) else {
+            return Ok(Cosigned { root: Some(root), signature: None });
+        };
+        if last.is_none_or(|last| last.size < size) {
             // On disk before the signature leaves this node.
             node.store(meta, &signed).await?;
         }
         let text = Checkpoint { origin: signed.origin, size, root }.text();
-        let signature =
-            self.keys.cosign(cosigner_name(node, node.id()), &text, node.now_ms() / 1000);
+        let signature = self.keys.cosign(cosigner_name(node, node.id()), &text, at_ms / 1000);
         Ok(Cosigned { root: Some(root), signature: Some(signature.bytes) })
     }
 }

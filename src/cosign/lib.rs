@@ -13,6 +13,8 @@
 //!   leaves the node, the size and the root are on its disk, and the next tree must begin with that one.
 //! - Each read compares an entry with its checksum. Once a day, each node compares all of them with their tree, and has
 //!   each log signed that has grown (`scrub.rs`).
+//! - The ledger gets the head of each log that has changed (`heads.rs`). Bundles end at such a head, and a receipt is for
+//!   the first one that has its entry, if there is one yet.
 //! - When an entry was redacted, each node erases its text from its files (`erase.rs`).
 //! - A node whose tree differs from that of the majority is reported in the logs and in `/metrics`, and proves nothing.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
@@ -20,6 +22,7 @@
 mod bundle;
 mod cosigner;
 mod erase;
+mod heads;
 mod keys;
 mod scrub;
 mod shards;
@@ -42,12 +45,14 @@ use common::error::{Error, Kind, Result};
 use common::essential::Tasks;
 use common::metrics::counted;
 use machine::signers::{self, SignersRecord};
-use machine::{ObjectRef, Shard};
+use machine::{ObjectRef, Shard, head};
 use peer::RequestKind;
 use propose::Proposer;
 use query::tree::{self, Found};
 use raft::{Leadership, Node};
-use tlog::{Checkpoint, Hash, KeyKind, Policy, Proof, SignedCheckpoint, VerifierKey};
+use tlog::{
+    Checkpoint, Hash, KeyKind, NO_SALT, Origin, Policy, Proof, SignedCheckpoint, VerifierKey,
+};
 
 pub use bundle::Bundle;
 use cosigner::{Cosigned, Cosigner};
@@ -68,6 +73,8 @@ struct Wanted {
     /// The shard's number.
     shard: u64,
     size: u64,
+    /// Whether the tree must have exactly that many, because it is a head that the ledger has.
+    is_exact: bool,
     /// The index of a log entry after which every node's shard has that many leaves, if the sender knows one.
     since: Option<u64>,
 }
@@ -95,6 +102,7 @@ pub struct Cosign {
 
 struct Inner {
     node: Node,
+    proposer: Proposer,
     keys: Arc<Keys>,
     cosigner: Cosigner,
     /// The newest signed checkpoint of each shard.
@@ -102,18 +110,26 @@ struct Inner {
 }
 
 impl Cosign {
-    /// Loads this node's keys, or makes them, and announces them to the cluster.
+    /// Loads this node's keys, or makes them, and announces them to the cluster. While this node leads, the ledger gets
+    /// the head of a log `interval_ms` after it has changed.
     ///
     /// # Errors
     /// If they cannot be read or stored.
-    pub async fn start(node: &Node, proposer: Proposer, tasks: &mut Tasks) -> io::Result<Self> {
+    pub async fn start(
+        node: &Node,
+        proposer: Proposer,
+        interval_ms: u64,
+        tasks: &mut Tasks,
+    ) -> io::Result<Self> {
         let keys = Arc::new(Keys::open(node).await?);
         tasks.spawn("erasure of redacted entries", erase::run(node.clone()));
-        tasks.spawn("signing keys", keys::announce(node.clone(), proposer, keys.clone()));
+        tasks.spawn("signing keys", keys::announce(node.clone(), proposer.clone(), keys.clone()));
         let cosigner = Cosigner::new(node.clone(), keys.clone());
-        let inner = Inner { node: node.clone(), keys, cosigner, newest: PerShard::default() };
+        let inner =
+            Inner { node: node.clone(), proposer, keys, cosigner, newest: PerShard::default() };
         let cosign = Self { inner: Arc::new(inner) };
         tasks.spawn("verification of the audit log", scrub::run(cosign.clone()));
+        tasks.spawn("heads of the audit logs", heads::run(cosign.clone(), interval_ms));
         Ok(cosign)
     }
 
@@ -125,44 +141,45 @@ impl Cosign {
     /// Proves that the log has an entry. Everything that the proof needs is in it, except for the keys.
     ///
     /// # Errors
-    /// `Unavailable` if too few nodes have signed in time. `Internal` if this node's tree differs from theirs.
+    /// `Unavailable` if too few nodes have signed in time, or the entry was redacted or has expired meanwhile. `Internal`
+    /// if this node's tree differs from theirs.
     pub async fn prove(&self, found: Found) -> Result<Proof> {
-        let Found { object, shard, sequence, salt, text } = found;
-        let signed = self.signed(&object, shard.number, sequence + 1).await?;
-        let hashes = self.inclusion(&object, shard.number, &signed.checkpoint, sequence).await?;
-        Ok(Proof { extra: [&salt[..], &text].concat(), index: sequence, hashes, signed })
-    }
-
-    /// Proves with this node's copy of a shard that the signed tree has entry `sequence`.
-    ///
-    /// # Errors
-    /// `Unavailable` if this node does not catch up in time. `Internal` if its tree is another one.
-    async fn inclusion(
-        &self,
-        object: &ObjectRef,
-        shard: u64,
-        signed: &Checkpoint,
-        sequence: u64,
-    ) -> Result<Vec<Hash>> {
-        let (size, root) = (signed.size, signed.root);
+        let Found { object, shard, sequence, salt, .. } = found;
+        let head = head::first_with(self.node().state(), shard.number, sequence + 1);
+        let signed = match head.map_err(Error::unreadable)? {
+            Some(head) => self.signed_at(&object, shard.number, head.size).await?,
+            None => self.signed(&object, shard.number, sequence + 1).await?,
+        };
+        let ledger = if salt == NO_SALT { Some(self.signed_ledger().await?) } else { None };
         // The leader may be ahead of this node.
-        let current = shards::read_with(&self.inner.node, object, shard, size, None);
+        let size = signed.checkpoint.size;
+        let current = shards::read_with(self.node(), &object, shard.number, size, None);
         let current = timeout_at(deadline::current(), current).await;
         let current =
             current.map_err(|_| Error::unavailable("this node did not catch up in time"))?;
-        let (snapshot, shard) = current.map_err(Error::unreadable)?;
-        let title = shard.title.clone();
+        let (snapshot, current) = current.map_err(Error::unreadable)?;
         let read = blocking(move || {
-            let mut tree = tree::tree(&*snapshot, &shard, size);
-            Ok((tree.root()?, tree.inclusion(sequence)?))
+            tree::receipt(&*snapshot, &current, sequence, signed, |event| {
+                ledger.ok_or(io::ErrorKind::NotFound)?.prove(event)
+            })
         });
-        let (own, hashes) = read.await.map_err(Error::unreadable)?;
-        if own != root {
-            let message = "this node's audit log differs from that of the other nodes";
-            report(&title, &io::Error::other(message));
-            return Err(Error::internal(message));
-        }
-        Ok(hashes)
+        read.await.map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => Error::unavailable("the entry was removed meanwhile"),
+            io::ErrorKind::InvalidData => {
+                report(&shard.title, &error);
+                Error::internal(error.to_string())
+            }
+            _ => Error::unreadable(error),
+        })
+    }
+
+    /// The receipt of the ledger's event with this index.
+    ///
+    /// # Errors
+    /// As [`Self::prove`].
+    pub async fn prove_event(&self, event: u64) -> Result<Proof> {
+        let ledger = self.signed_ledger().await?;
+        blocking(move || ledger.prove(event)).await.map_err(Error::unreadable)
     }
 
     /// The newest checkpoint of a shard, with at least `size` entries, signed by the log and by a majority of the nodes.
@@ -175,7 +192,18 @@ impl Cosign {
         shard: u64,
         size: u64,
     ) -> Result<SignedCheckpoint> {
-        let wanted = Wanted { object: object.clone(), shard, size, since: None };
+        let wanted = Wanted { object: object.clone(), shard, size, is_exact: false, since: None };
+        in_time(|| Box::pin(self.inner.head(&wanted, true))).await
+    }
+
+    /// The same for a head that the ledger has, with exactly `size` entries.
+    async fn signed_at(
+        &self,
+        object: &ObjectRef,
+        shard: u64,
+        size: u64,
+    ) -> Result<SignedCheckpoint> {
+        let wanted = Wanted { object: object.clone(), shard, size, is_exact: true, since: None };
         in_time(|| Box::pin(self.inner.head(&wanted, true))).await
     }
 
@@ -234,7 +262,8 @@ impl Inner {
         // Whoever waits here gets the checkpoint of the one before, if it has his entry.
         let mut newest = newest.lock().await;
         if let Some(Newest { signed, policy }) = &*newest
-            && signed.checkpoint.size >= wanted.size
+            && (signed.checkpoint.size == wanted.size
+                || (signed.checkpoint.size > wanted.size && !wanted.is_exact))
             // Otherwise nodes were replaced since, and too few of the current ones may have signed it.
             && self.policy(&signed.checkpoint.origin).is_ok_and(|current| current == *policy)
         {
@@ -250,8 +279,11 @@ impl Inner {
             }
             _ => return Err(io::Error::other("there is no leader")),
         };
-        let policy = self.policy(&signed.checkpoint.origin).ok();
-        *newest = policy.map(|policy| Newest { signed: signed.clone(), policy });
+        let size = signed.checkpoint.size;
+        if newest.as_ref().is_none_or(|newest| newest.signed.checkpoint.size <= size) {
+            let policy = self.policy(&signed.checkpoint.origin).ok();
+            *newest = policy.map(|policy| Newest { signed: signed.clone(), policy });
+        }
         Ok(signed)
     }
 
@@ -280,11 +312,17 @@ impl Inner {
     /// Signs the shard's tree, and collects the signatures of all nodes that answer, at least those of a majority.
     async fn make(&self, wanted: &Wanted) -> io::Result<SignedCheckpoint> {
         let node = &self.node;
-        let (_, shard) = shards::read(node, &wanted.object, wanted.shard)?;
-        let (size, root) = (shard.next_sequence, shard.tree.root());
-        if size < wanted.size {
+        let (snapshot, shard) = shards::read(node, &wanted.object, wanted.shard)?;
+        if shard.next_sequence < wanted.size {
             return Err(io::Error::other("the leader has fewer entries"));
         }
+        let (size, root) = if wanted.is_exact {
+            let (size, shard) = (wanted.size, shard.clone());
+            (size, blocking(move || tree::tree(&*snapshot, &shard, size).root()).await?)
+        } else {
+            drop(snapshot);
+            (shard.next_sequence, shard.tree.root())
+        };
         let checkpoint = Checkpoint { origin: origin(node, &shard), size, root };
         let text = checkpoint.text();
         let record = self.signers()?;
@@ -292,7 +330,7 @@ impl Inner {
         let log =
             log.ok_or_else(|| io::Error::other("this node does not have the log's key yet"))?;
         let mut signatures = vec![log.sign(checkpoint.origin.clone(), &text)];
-        let answers = self.compare(&wanted.object, &shard).await.same;
+        let answers = self.compare(&wanted.object, &shard, (size, root)).await.same;
         // Read again, because a node may have announced its key meanwhile.
         let record = self.signers()?;
         for (id, cosigned) in answers {
@@ -311,18 +349,19 @@ impl Inner {
         Ok(SignedCheckpoint { checkpoint, signatures })
     }
 
-    /// Asks all nodes to sign their copies of a shard. Reports whoever differs from the majority. `shard` is
-    /// this node's current one.
-    async fn compare(&self, object: &ObjectRef, shard: &Shard) -> Compared {
+    /// Asks all nodes to sign the first `size` entries of their copies of a shard. Reports whoever differs from the
+    /// majority. `shard` is this node's current one, and `root` is that of its first `size` entries.
+    async fn compare(
+        &self,
+        object: &ObjectRef,
+        shard: &Shard,
+        (size, root): (u64, Hash),
+    ) -> Compared {
         // Read after the shard, so the entries are not newer.
         let since = self.node.state().marks().index;
-        let wanted = Wanted {
-            object: object.clone(),
-            shard: shard.number,
-            size: shard.next_sequence,
-            since,
-        };
-        let (root, voters) = (shard.tree.root(), self.node.voters());
+        let wanted =
+            Wanted { object: object.clone(), shard: shard.number, size, is_exact: true, since };
+        let voters = self.node.voters();
         let needed = majority(voters.len());
         let mut answers: FuturesUnordered<_> =
             voters.into_iter().map(|id| self.ask(id, &wanted)).collect();
@@ -379,16 +418,16 @@ fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// The name of a shard's log, such as `prod/5f1c…/2026-12-21/7`. Each new cluster has its own, also one that was restored from a backup, so that its logs
-/// are not mistaken for those of the old one.
+/// The name of a shard's log. See [`Origin`].
 fn origin(node: &Node, shard: &Shard) -> String {
     let incarnation = node.identity().incarnation();
-    let incarnation = incarnation.map_or_else(String::new, |incarnation| incarnation.to_string());
-    format!("{}/{incarnation}/{}/{}", cluster_name(node), shard.title, shard.number)
+    let incarnation = &incarnation.map_or_else(String::new, |incarnation| incarnation.to_string());
+    Origin { cluster: &cluster_name(node), incarnation, title: &shard.title, shard: shard.number }
+        .to_string()
 }
 
 fn cosigner_name(node: &Node, id: u64) -> String {
-    format!("{}/node{id}", cluster_name(node))
+    Origin::node(&cluster_name(node), id)
 }
 
 fn cosigner_key(node: &Node, id: u64, public: [u8; 32]) -> VerifierKey {

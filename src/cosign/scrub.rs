@@ -126,7 +126,8 @@ async fn verify(cosign: &Cosign, object: ObjectRef, altered: &mut Option<String>
 async fn compare(cosign: &Cosign, object: &ObjectRef, number: u64, pauses: u32) -> bool {
     let began = Instant::now();
     let Ok((_, shard)) = shards::read(cosign.node(), object, number) else { return false };
-    let compared = cosign.inner.compare(object, &shard).await;
+    let compared =
+        cosign.inner.compare(object, &shard, (shard.next_sequence, shard.tree.root())).await;
     sleep(began.elapsed() * pauses).await;
     compared.is_outvoted
 }

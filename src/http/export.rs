@@ -73,7 +73,13 @@ async fn start(
     let snapshot = api.reads.snapshot().await?;
     let Parameters { format, filter } = parameters;
     let mut walk = Walk::new(&scope, filter);
-    let mut next = ahead(move || walk.next_chunk(&*snapshot));
+    // The thread that reads may end after the one that writes, and must not outlive the claim.
+    let claim = Arc::new(claim);
+    let reading = claim.clone();
+    let mut next = ahead(move || {
+        let _claim = &reading;
+        walk.next_chunk(&*snapshot)
+    });
     Ok(stream(claim, format, move || {
         let chunk = next()?;
         Ok(chunk.map(|chunk| chunk.into_iter().map(|found| found.text).collect()))
@@ -108,7 +114,7 @@ pub(super) async fn bundle(
     _: SeesEnds,
 ) -> Result<Response, Problem> {
     let claim = api.work.exports.claim(asker.client, 1)?;
-    let bundle = api.cosign.bundle(&object).await?;
+    let bundle = api.cosign.bundle(&object, 0).await?;
     let mut bundle = bundle.ok_or_else(proof::no_shard)?;
     Ok(stream(claim, Format::Ndjson, move || bundle.read()))
 }

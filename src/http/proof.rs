@@ -35,10 +35,23 @@ pub(super) async fn proof(
     asker: Asker,
     uri: Uri,
 ) -> Result<Response, Problem> {
+    prove(&api, &asker, place.entries(), &uri).await
+}
+
+/// `GET /ledger/proof`: the same for an event of the ledger.
+pub(super) async fn ledger_proof(
+    State(api): State<Arc<Api>>,
+    asker: Asker,
+    uri: Uri,
+) -> Result<Response, Problem> {
+    prove(&api, &asker, Scope::Object(ledger::object()), &uri).await
+}
+
+async fn prove(api: &Api, asker: &Asker, scope: Scope, uri: &Uri) -> Result<Response, Problem> {
     let [id, at_ms] = named(uri.query().unwrap_or_default(), ["id", "timestamp"])?;
     let id = id.ok_or_else(|| invalid("id must be given"))?;
     let at_ms = at_ms.map(|text| time("timestamp", &text)).transpose()?;
-    let found = find(&api, &asker, place.entries(), &id, at_ms).await?;
+    let found = find(api, asker, scope, &id, at_ms).await?;
     let proof = api.cosign.prove(found).await?;
     Ok(file(TEXT, proof.to_text().into()))
 }

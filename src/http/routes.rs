@@ -119,6 +119,11 @@ fn table() -> Vec<Route> {
         get("/ledger", VERIFY, export::ledger.layer(export::gzip()))
             .doc("ledger", "List which logs were opened and have expired, and with which Merkle trees",
                 |it| it.answers_text("application/x-ndjson", "An event a line; see docs/evidence.md.")),
+        get("/ledger/proof", VERIFY, proof::ledger_proof)
+            .doc("ledgerProof", "Prove that the ledger has an event", operations::proof),
+        get("/ledger/tlog/bundle", VERIFY, export::bundle.layer(export::gzip()))
+            .doc("ledgerBundle", "Export the ledger, with what is needed to verify it without a node",
+                |it| it.answers_text("application/x-ndjson", "An event a line; see docs/evidence.md.")),
         get("/ledger/tlog/checkpoint", VERIFY, proof::checkpoint)
             .doc("ledgerCheckpoint", "The size and the root of the ledger's Merkle tree, signed by the nodes",
                 |it| it.answers_text("text/plain", "A signed note; see docs/evidence.md.")),

@@ -17,7 +17,7 @@ use std::io;
 use sha2::{Digest, Sha256};
 
 use common::limits;
-use tlog::{Frontier, SALT_BYTES, Salt};
+use tlog::{Event, Frontier, SALT_BYTES, Salt};
 
 use super::command::{Archived, NewEntry, ShardRef, Terms};
 use super::entry::{day_at, id_in};
@@ -28,24 +28,30 @@ use super::outcome::{Outcome, Refusal, Ticked};
 use super::quota::KEY_BYTES;
 use super::settings::SettingsRecord;
 use super::table::{Overlay, Table, View, damaged, read};
-use super::{Transaction, entry, ledger};
+use super::{Transaction, entry, head, ledger};
 
 /// The hash under which a field's value is indexed: the first 8 bytes of its SHA-256.
 pub fn term(value: &str) -> u64 {
     u64::from_be_bytes(*Sha256::digest(value.as_bytes()).first_chunk().expect("32 bytes"))
 }
 
+/// The bit of an [`EntryRecord`]'s `fields` that is set if it was imported.
+const IMPORTED: u8 = 0x80;
+
 /// A row of [`Table::Entry`]: `ms (8, big-endian) ‖ salt (16) ‖ checksum (4) ‖ fields (1) ‖ terms (8 each) ‖ body`. Each
-/// bit of `fields` is set if the entry has the field with that number, and so a term for it.
+/// bit of `fields` is set if the entry has the field with that number, and so a term for it. If the highest bit is set, the
+/// time of the import (8) follows `fields`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryRecord<'a> {
     /// The entry's timestamp, in ms since the Unix epoch.
     pub at_ms: u64,
+    /// When it was imported, in ms since the Unix epoch; `None` if it was logged at its time.
+    pub imported_ms: Option<u64>,
     /// The hashes for the index.
     pub terms: Terms,
     /// Hashed with the body, see [`tlog::payload`].
     pub salt: Salt,
-    /// The CRC-32 of the time, the salt and the body. It finds damage, and changes by somebody who does not know of it.
+    /// The CRC-32 of the times, the salt and the body. It finds damage, and changes by somebody who does not know of it.
     /// Only the tree finds all others.
     pub checksum: u32,
     /// The entry's JSON object.
@@ -55,14 +61,27 @@ pub struct EntryRecord<'a> {
 impl<'a> EntryRecord<'a> {
     /// The record of a new entry.
     pub fn new(at_ms: u64, terms: Terms, salt: Salt, body: &'a [u8]) -> Self {
-        let new = Self { at_ms, terms, salt, checksum: 0, body };
+        let new = Self { at_ms, imported_ms: None, terms, salt, checksum: 0, body };
+        Self { checksum: new.compute_checksum(), ..new }
+    }
+
+    /// The same record, of an entry that was imported at this time, if there is one.
+    #[must_use]
+    pub fn imported(self, imported_ms: Option<u64>) -> Self {
+        let new = Self { imported_ms, ..self };
         Self { checksum: new.compute_checksum(), ..new }
     }
 
     /// The entry's leaf in the shard's tree.
     pub fn leaf(&self) -> Vec<u8> {
         let payload = tlog::payload(&self.salt, self.body);
-        tlog::leaf(&String::from_utf8_lossy(id_in(self.body)), self.at_ms, &payload)
+        let id = String::from_utf8_lossy(id_in(self.body));
+        tlog::leaf(&id, self.at_ms, &payload, self.imported_ms).into()
+    }
+
+    /// The entry as receipts and bundles have it.
+    pub fn to_entry(&self) -> tlog::Entry {
+        tlog::Entry { salt: self.salt, text: self.body.to_vec(), imported_ms: self.imported_ms }
     }
 
     /// Compares the entry with its checksum.
@@ -79,6 +98,9 @@ impl<'a> EntryRecord<'a> {
     fn compute_checksum(&self) -> u32 {
         let mut checksum = crc32fast::Hasher::new();
         checksum.update(&self.at_ms.to_be_bytes());
+        if let Some(imported_ms) = self.imported_ms {
+            checksum.update(&imported_ms.to_be_bytes());
+        }
         checksum.update(&self.salt);
         checksum.update(self.body);
         checksum.finalize()
@@ -93,9 +115,9 @@ impl<'a> EntryRecord<'a> {
         value.extend_from_slice(&self.checksum.to_be_bytes());
         let fields =
             self.terms.iter().rev().fold(0, |bits, term| bits << 1 | u8::from(term.is_some()));
-        value.push(fields);
-        for term in self.terms.into_iter().flatten() {
-            value.extend_from_slice(&term.to_be_bytes());
+        value.push(if self.imported_ms.is_some() { fields | IMPORTED } else { fields });
+        for number in self.imported_ms.into_iter().chain(self.terms.into_iter().flatten()) {
+            value.extend_from_slice(&number.to_be_bytes());
         }
         value.extend_from_slice(self.body);
         value
@@ -115,8 +137,13 @@ impl<'a> EntryRecord<'a> {
         let (checksum, value) = value.split_first_chunk()?;
         let (fields, mut body) = value.split_first()?;
         let mut terms = Terms::default();
-        if fields >> terms.len() != 0 {
+        if (fields & !IMPORTED) >> terms.len() != 0 {
             return None;
+        }
+        let mut imported_ms = None;
+        if fields & IMPORTED != 0 {
+            let (ms, rest) = body.split_first_chunk()?;
+            (imported_ms, body) = (Some(u64::from_be_bytes(*ms)), rest);
         }
         for (number, term) in terms.iter_mut().enumerate() {
             if fields >> number & 1 == 1 {
@@ -125,7 +152,7 @@ impl<'a> EntryRecord<'a> {
             }
         }
         let (at_ms, checksum) = (u64::from_be_bytes(*ms), u32::from_be_bytes(*checksum));
-        Some(Self { at_ms, terms, salt: *salt, checksum, body })
+        Some(Self { at_ms, imported_ms, terms, salt: *salt, checksum, body })
     }
 }
 
@@ -225,6 +252,7 @@ pub(super) fn record(
             archived: 0,
             redacted: 0,
             is_sealed: false,
+            unrecorded: None,
             tree: Frontier::default(),
             steps_back: Vec::new(),
         }),
@@ -242,7 +270,7 @@ pub(super) fn add(
 ) -> io::Result<bool> {
     let ObjectState::Shard(shard) = &mut record.state else { return Ok(false) };
     if std::mem::take(&mut shard.is_sealed) {
-        ledger::log(tx, "reopened", &format!(r#""shard":{}"#, shard.number))?;
+        ledger::log(tx, &Event::Reopened { shard: shard.number })?;
     }
     // A new shard has no day yet, nor has one that was created by its id alone on another day.
     if shard.day.is_none()
@@ -282,7 +310,9 @@ pub(super) fn add(
     let after = shard.bytes_taken();
     tx.usage.resize(object.namespace, before, Some(after));
     tx.usage.warn_if_near(&tx.settings.quotas, object, before, after);
-    tx.rows.write(Table::Object, keys::object(object), record);
+    let key = keys::object(object);
+    head::changed(tx, &key, shard, Some(entry.at_ms));
+    tx.rows.write(Table::Object, key, record);
     Ok(true)
 }
 
@@ -312,7 +342,7 @@ fn seal_before(tx: &mut Transaction, namespace: NamespaceId, day: u32) -> io::Re
         if let ObjectState::Shard(shard) = &mut record.state
             && !std::mem::replace(&mut shard.is_sealed, true)
         {
-            ledger::ended(tx, "sealed", shard)?;
+            head::record(tx, &key, shard, Event::Sealed)?;
             tx.rows.write(Table::Object, key, &record);
         }
     }
@@ -327,9 +357,10 @@ pub(super) fn archived(tx: &mut Transaction, archived: &Archived) -> io::Result<
     let is_moved = tx.settings.archive.as_ref().is_some_and(|archive| archive != url);
     let is_current = shard.number == *number && shard.redacted == *redacted && !is_moved;
     if is_current && shard.archived < *size && *size <= shard.next_sequence {
+        let from = shard.first_sequence.min(*size);
         shard.archived = *size;
         tx.rows.write(Table::Object, keys::object(object), &record);
-        ledger::log(tx, "archived", &format!(r#""shard":{number},"size":{size}"#))?;
+        ledger::log(tx, &Event::Archived { shard: *number, from, size: *size })?;
     }
     Ok(Outcome::Done)
 }
@@ -395,9 +426,10 @@ pub(super) fn tick(tx: &mut Transaction, entries_max: usize, done: &mut Ticked) 
         }
         let before = shard.bytes_taken();
         if kept_ms.is_none() {
+            shard.first_sequence = shard.next_sequence;
+            head::record(tx, object, shard, Event::Expired)?;
             remove(&mut tx.rows, namespace, object, shard);
             tx.usage.resize(namespace, Some(before), None);
-            ledger::ended(tx, "expired", shard)?;
             done.shards += 1;
             continue;
         }
@@ -405,6 +437,9 @@ pub(super) fn tick(tx: &mut Transaction, entries_max: usize, done: &mut Ticked) 
         let entries = usize::try_from(run.next_sequence - run.first_sequence).unwrap_or(usize::MAX);
         let removed = trim(&mut tx.rows, shard, due_ms, budget.min(entries))?;
         shard.steps_back.retain(|step| step.sequence >= shard.first_sequence);
+        if removed > 0 {
+            head::changed(tx, object, shard, None);
+        }
         budget -= removed;
         done.entries += removed as u64;
         done.more |= budget == 0;
@@ -503,12 +538,16 @@ mod tests {
         assert!(record.check().is_ok());
         for changed in [
             EntryRecord { at_ms: 259, ..record },
+            EntryRecord { imported_ms: Some(300), ..record },
             EntryRecord { salt: [6; SALT_BYTES], ..record },
             EntryRecord { body: br#"{"id":"b"}"#, ..record },
         ] {
             assert_eq!(changed.check().unwrap_err().kind(), io::ErrorKind::InvalidData);
         }
         assert_eq!(EntryRecord::decode(&value).unwrap(), record);
+        let imported = record.imported(Some(300));
+        assert_eq!(EntryRecord::decode(&imported.encode()).unwrap(), imported);
+        assert!(imported.leaf().ends_with(b"\nimported 300\n"));
         let header = value.len() - record.body.len();
         for length in 0..header {
             assert!(EntryRecord::decode(&value[..length]).is_err(), "{length} bytes");

@@ -122,8 +122,8 @@ pub(super) fn set(tx: &mut Transaction, to_ms: u64) -> io::Result<Outcome> {
             clock.unconfirmed_ms = clock.unconfirmed_ms.saturating_add(by_ms);
         }
     }
-    let times = format!(r#""fromTime":{from_ms},"toTime":{to_ms},"confirmedTime":{confirmed_ms}"#);
-    ledger::log(tx, "clock_moved", &times)?;
+    let (from_time, to_time, confirmed_time) = (from_ms, to_ms, confirmed_ms);
+    ledger::log(tx, &tlog::Event::ClockMoved { from_time, to_time, confirmed_time })?;
     Ok(Outcome::Done)
 }
 
@@ -134,7 +134,7 @@ pub(super) fn confirm(tx: &mut Transaction, at_ms: u64) -> io::Result<Outcome> {
     }
     let skipped_ms = std::mem::take(&mut tx.registers.clock.unconfirmed_ms);
     if skipped_ms > 0 {
-        ledger::log(tx, "clock_confirmed", &format!(r#""skippedMs":{skipped_ms}"#))?;
+        ledger::log(tx, &tlog::Event::ClockConfirmed { skipped_ms })?;
     }
     Ok(Outcome::Done)
 }

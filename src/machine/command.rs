@@ -175,6 +175,13 @@ pub enum Operation {
     Hit(Hits),
     /// Replaces the policies of Envoy's domains.
     SetDomains(SetDomains),
+    /// Logs the head of an audit log in the ledger, unless that has it.
+    RecordHead(ObjectRef),
+    /// From the leader: logs the heads of the audit logs that have waited long enough.
+    RecordHeads {
+        /// The steady time until which they have changed, in ms.
+        until_ms: u64,
+    },
 }
 
 impl Command {

@@ -6,21 +6,24 @@
 //!
 //! Invariants:
 //! - The time of an imported entry is before the machine's clock, so that live entries can follow it.
+//! - The leaf of an imported entry has the time of the import, and the ledger has an event about it. So nobody can pass it
+//!   off as one that was logged at its time.
 //! - An entry is never added twice: it is appended, found, or refused.
 //! - If an entry exceeds its object's quota, the same import adds no later entry to that object. So the client can send
 //!   the entry again when there is space.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use super::Transaction;
+use tlog::Event;
+
 use super::audit::{self, EntryRecord};
 use super::command::{Import, ImportedEntry};
 use super::entry::id_in;
-use super::keys;
 use super::object::{ObjectState, Run, Shard};
 use super::outcome::{Placed, Refusal};
 use super::table::{Overlay, Table, View, damaged};
+use super::{Transaction, head, keys};
 
 /// The sort key of entries in a shard: the time in ms, and the id as text.
 type Place<'a> = (u64, &'a [u8]);
@@ -29,7 +32,7 @@ type Place<'a> = (u64, &'a [u8]);
 pub(super) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Placed>> {
     let (now_ms, retention_ms) = (tx.now_ms(), tx.settings.retention_ms);
     let mut expected = None;
-    let mut full = BTreeMap::new();
+    let (mut full, mut grown) = (BTreeMap::new(), BTreeSet::new());
     let placed = import.entries.iter().map(|entry| {
         let known = audit::find(&tx.rows, &entry.object)?;
         if let Some(record) = &known {
@@ -64,11 +67,16 @@ pub(super) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Pl
             audit::move_alarm(&mut tx.rows, &entry.object, shard, now_ms)?;
         }
         let ImportedEntry { object, day, at_ms, terms, body } = entry;
-        let entry = EntryRecord::new(*at_ms, *terms, tx.salt(body), body);
+        let entry = EntryRecord::new(*at_ms, *terms, tx.salt(body), body).imported(Some(now_ms));
         assert!(audit::add(tx, &mut record, object, Some(*day), entry)?, "it is a shard");
+        grown.insert(keys::object(object));
         Ok(Placed::Added)
     });
-    placed.collect()
+    let placed = placed.collect::<io::Result<_>>()?;
+    for key in grown {
+        head::record_if_changed(tx, &key, Event::Imported)?;
+    }
+    Ok(placed)
 }
 
 /// Returns why a new entry with the time `at_ms` is refused at `now_ms`, if so, whatever its place in the shard.

@@ -15,10 +15,12 @@
 //! | alarm (shard) | `1` ‖ oldest entry's ms ‖ object key | 1 + 8 + 24 |
 //! | alarm (idempotency key) | `2` ‖ due ms ‖ key ‖ client | 1 + 8 + 16 + 16 |
 //! | alarm (reservation, but for its first one) | `3` ‖ due ms ‖ id | 1 + 8 + 16 |
+//! | alarm (head) | `4` ‖ ms of the first change ‖ object key | 1 + 8 + 24 |
 //! | key | idempotency key | 16 |
 //! | reservation | id, which begins with when it expires | 16 |
 //! | entry | shard ‖ sequence | 8 + 8 |
 //! | tree | shard ‖ level ‖ number | 8 + 1 + 8 |
+//! | tree (a head in the ledger) | shard ‖ `255` ‖ size | 8 + 1 + 8 |
 //! | index | shard ‖ field ‖ term ‖ sequence | 8 + 1 + 8 + 8 |
 //! | day | namespace ‖ day | 8 + 4 |
 //! | session | session | 8 |
@@ -72,6 +74,8 @@ pub enum Alarm {
     Key = 2,
     /// A reservation that expires or is removed at the row's time.
     Reservation = 3,
+    /// A shard that has changed at the row's time, and whose head the ledger does not have yet.
+    Head = 4,
 }
 
 /// Bytes of an object's key.
@@ -234,6 +238,11 @@ pub fn entries(shard: u64) -> (Vec<u8>, Vec<u8>) {
 /// `shard ‖ level ‖ number`
 pub fn tree(shard: u64, level: u8, number: u64) -> Vec<u8> {
     [&shard.to_be_bytes()[..], &[level], &number.to_be_bytes()].concat()
+}
+
+/// The row in [`super::Table::Tree`] of a head that the ledger has. No tree has this level.
+pub fn head(shard: u64, size: u64) -> Vec<u8> {
+    tree(shard, u8::MAX, size)
 }
 
 /// The sequence number at the end of an entry's or an index row's key.

@@ -6,6 +6,7 @@ use std::io;
 use serde::{Deserialize, Serialize};
 
 use common::limits::LEGAL_HOLDS_MAX;
+use tlog::Event;
 
 use super::command::SetLegalHold;
 use super::object::escaped;
@@ -60,13 +61,12 @@ pub(super) fn set(tx: &mut Transaction, set: &SetLegalHold) -> io::Result<Outcom
     let shown = escaped(name);
     match hold {
         Some(hold) => {
-            let LegalHold { start_ms, end_ms, .. } = hold;
-            let times = format!(r#""startTime":{start_ms},"endTime":{end_ms}"#);
-            ledger::log(tx, "held", &format!(r#""hold":"{shown}",{times}"#))?;
+            let (start_time, end_time) = (hold.start_ms, hold.end_ms);
+            ledger::log(tx, &Event::Held { hold: shown, start_time, end_time })?;
             holds.insert(name.clone(), hold.clone());
         }
         None => {
-            ledger::log(tx, "released", &format!(r#""hold":"{shown}""#))?;
+            ledger::log(tx, &Event::Released { hold: shown })?;
             holds.remove(name);
         }
     }

@@ -28,6 +28,7 @@ mod command;
 mod domain;
 pub mod dry_run;
 mod entry;
+pub mod head;
 mod hits;
 pub mod idempotency;
 mod import;
@@ -246,6 +247,8 @@ impl Operation {
             Self::CreateToken(new) => token::create(tx, new),
             Self::RevokeToken(id) => token::revoke(tx, *id),
             Self::Archived(archived) => audit::archived(tx, archived),
+            Self::RecordHead(object) => head::record_one(tx, object),
+            Self::RecordHeads { until_ms } => head::record_due(tx, *until_ms),
             Self::Enroll(enroll) => signers::enroll(tx, enroll),
             Self::SetClock { to_ms } => clock::set(tx, *to_ms),
             Self::ConfirmClock { at_ms } => clock::confirm(tx, *at_ms),

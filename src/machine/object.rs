@@ -13,9 +13,10 @@ use sha2::{Digest, Sha256};
 use common::codec;
 use tlog::Frontier;
 
-use super::keys;
+use super::head::Unrecorded;
 use super::quota::KEY_BYTES;
 use super::table::{Table, View};
+use super::{keys, ledger};
 
 /// A namespace of objects: the first 8 bytes of its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -38,9 +39,15 @@ pub struct ObjectRef {
 
 impl ObjectRef {
     /// The object's name or, without one, its id. Characters that the name of a signed log may not have are escaped as in
-    /// a URL.
+    /// a URL. So is the first one of a name that would pass for the ledger's, or for a relative path in the archive.
     pub fn title(&self) -> String {
-        self.name.as_deref().map_or_else(|| hex::encode(self.id.0), escaped)
+        match self.name.as_deref() {
+            None => hex::encode(self.id.0),
+            Some(name @ (tlog::LEDGER | "." | "..")) if *self != ledger::object() => {
+                format!("%{:02X}{}", name.as_bytes()[0], &name[1..])
+            }
+            Some(name) => escaped(name),
+        }
     }
 }
 
@@ -195,6 +202,8 @@ pub struct Shard {
     pub redacted: u64,
     /// Whether the ledger has the tree of the day, which is over, and no entry was added since.
     pub is_sealed: bool,
+    /// What has happened since the ledger got the shard's last head, if anything.
+    pub unrecorded: Option<Unrecorded>,
     /// The Merkle tree of all entries since the shard's first one. An entry's leaf has its sequence number.
     pub tree: Frontier,
     /// Where the time steps back, in order. There is at most one step for each time that the clock was set back.

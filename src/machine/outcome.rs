@@ -100,6 +100,13 @@ pub enum Outcome {
         /// The position of a check whose charge is lost, and why.
         uncounted: Option<(u32, Refusal)>,
     },
+    /// The ledger has the current head of an audit log.
+    Recorded {
+        /// The number of the log's shard.
+        shard: u64,
+        /// The head.
+        head: super::head::Recorded,
+    },
 }
 
 impl Outcome {

@@ -5,7 +5,7 @@
 
 use std::io;
 
-use tlog::{NO_SALT, REDACTED, read_redacted};
+use tlog::{Event, NO_SALT, REDACTED, RedactedEntry, read_redacted};
 
 use super::audit::{self, EntryRecord, term};
 use super::command::Redact;
@@ -31,8 +31,9 @@ pub(super) fn redact(tx: &mut Transaction, redact: &Redact) -> io::Result<Outcom
     if legal_hold::is_held(&legal_hold::list(&tx.rows)?, entry.at_ms, entry.at_ms) {
         return Ok(Outcome::Refused(Refusal::Held));
     }
-    let ledger = ledger::log(tx, REDACTED, &format!(r#""shard":{number},"index":{sequence}"#))?;
     let id = String::from_utf8_lossy(id_in(entry.body));
+    let entries = vec![RedactedEntry { index: *sequence, id: id.to_string() }];
+    let ledger = ledger::log(tx, &Event::Redacted { shard: *number, entries })?;
     let payload = tlog::payload(&entry.salt, entry.body);
     let body = tlog::redacted(&id, entry.at_ms, ledger, &payload);
     let terms = [Some(term(REDACTED)), Some(term(REDACTED)), None, None];
@@ -43,6 +44,7 @@ pub(super) fn redact(tx: &mut Transaction, redact: &Redact) -> io::Result<Outcom
         tx.rows.put(Table::Index, key, Vec::new());
     }
     let redacted = EntryRecord::new(entry.at_ms, terms, NO_SALT, body.as_bytes());
+    let redacted = redacted.imported(entry.imported_ms);
     tx.rows.put(Table::Entry, key, redacted.encode());
     let before = shard.bytes_taken();
     shard.bytes = shard.bytes - entry.body.len() as u64 + body.len() as u64;

@@ -304,11 +304,7 @@ fn store(
     };
     if retention(&after) != retention(before) {
         let (retention_ms, locked) = retention(&after);
-        ledger::log(
-            tx,
-            "retention",
-            &format!(r#""retentionMs":{retention_ms},"locked":{locked}"#),
-        )?;
+        ledger::log(tx, &tlog::Event::Retention { retention_ms, locked })?;
     }
     if after.settings.archive.is_some() && after.settings.archive != before.settings.archive {
         audit::forget_archived(tx)?;

@@ -8,6 +8,8 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
+use tlog::Event;
+
 use super::command::Enroll;
 use super::outcome::Outcome;
 use super::table::{Table, View, read};
@@ -39,15 +41,14 @@ pub(super) fn enroll(tx: &mut Transaction, enroll: &Enroll) -> io::Result<Outcom
     if record.incarnation != *incarnation {
         // The keys of a cluster that was restored from a backup are those of other nodes.
         record = SignersRecord { incarnation: *incarnation, ..SignersRecord::default() };
-        ledger::log(tx, "cluster", &format!(r#""incarnation":"{incarnation:032x}""#))?;
+        ledger::log(tx, &Event::Cluster { incarnation: format!("{incarnation:032x}") })?;
     }
     if record.nodes.insert(*node, *key) != Some(*key) {
-        let key = tlog::to_base64(key);
-        ledger::log(tx, "node_key", &format!(r#""node":{node},"key":"{key}""#))?;
+        ledger::log(tx, &Event::NodeKey { node: *node, key: *key })?;
     }
     if record.log == *replaces && record.log != Some(*log) {
         record.log = Some(*log);
-        ledger::log(tx, "log_key", &format!(r#""key":"{}""#, tlog::to_base64(log)))?;
+        ledger::log(tx, &Event::LogKey { key: *log })?;
     }
     tx.rows.write(Table::Register, keys::SIGNERS.to_vec(), &record);
     Ok(Outcome::Done)

@@ -177,10 +177,15 @@ impl Proposer {
         key: Option<IdempotencyKey>,
         operation: Operation,
     ) -> Result<Answered> {
-        // A leaked token can be revoked even if the disks are full. And they may be full because deletion waits.
+        // A leaked token can be revoked even if the disks are full. They may be full because deletion waits: for the clock,
+        // or for the archive, which needs heads.
         let needs_room = !matches!(
             operation,
-            Operation::RevokeToken(_) | Operation::SetClock { .. } | Operation::ConfirmClock { .. }
+            Operation::RevokeToken(_)
+                | Operation::SetClock { .. }
+                | Operation::ConfirmClock { .. }
+                | Operation::RecordHead(_)
+                | Operation::RecordHeads { .. }
         );
         let command = match key {
             None => Command::One(operation),

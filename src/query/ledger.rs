@@ -3,35 +3,13 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use serde::Deserialize;
-
 use machine::audit::EntryRecord;
 use machine::keys::{self, Alarm};
 use machine::{ObjectRef, Shard, Table, ledger, named_day};
-use tlog::time_in;
+use tlog::{Event, Leaf};
 
 use super::tree::{leaves, shard};
 use super::{Snapshot, inconsistent};
-
-/// An event of the ledger.
-#[derive(Deserialize)]
-struct Event<'a> {
-    #[serde(borrow)]
-    action: &'a str,
-    #[serde(borrow)]
-    details: Details<'a>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Details<'a> {
-    shard: Option<u64>,
-    index: Option<u64>,
-    log: Option<&'a str>,
-    object: Option<&'a str>,
-    retention_ms: Option<u64>,
-    confirmed_time: Option<u64>,
-}
 
 /// An entry whose text was removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,16 +20,16 @@ pub struct Redaction {
     pub index: u64,
 }
 
-impl Event<'_> {
-    fn read(value: &[u8]) -> io::Result<Event<'_>> {
-        serde_json::from_slice(EntryRecord::decode(value)?.body)
-            .map_err(|error| inconsistent(format!("an event of the ledger: {error}")))
-    }
+/// Reads a row of the ledger: the time in ms since the Unix epoch, and the event.
+fn event(value: &[u8]) -> io::Result<(u64, Event)> {
+    let event = Event::parse(EntryRecord::decode(value)?.body);
+    event.ok_or_else(|| inconsistent("an event of the ledger is malformed"))
+}
 
-    fn redaction(&self) -> Option<Redaction> {
-        let (shard, index) = self.details.shard.zip(self.details.index)?;
-        (self.action == "redacted").then_some(Redaction { shard, index })
-    }
+/// The redactions in a row of the ledger.
+fn redactions_in(value: &[u8]) -> io::Result<Vec<Redaction>> {
+    let (_, Event::Redacted { shard, entries }) = event(value)? else { return Ok(Vec::new()) };
+    Ok(entries.into_iter().map(|entry| Redaction { shard, index: entry.index }).collect())
 }
 
 /// The redactions in the ledger from the sequence number `first` on.
@@ -62,16 +40,16 @@ pub fn redactions(snapshot: &dyn Snapshot, first: u64) -> io::Result<Vec<Redacti
     let (from, (_, to)) = (keys::entry(ledger::NUMBER, first), keys::entries(ledger::NUMBER));
     let mut redactions = Vec::new();
     snapshot.each(Table::Entry, (&from, &to), false, &mut |_, value| {
-        redactions.extend(Event::read(value).map(|event| event.redaction()).transpose());
+        redactions.push(redactions_in(value));
         true
     })?;
-    redactions.into_iter().collect()
+    Ok(redactions.into_iter().collect::<io::Result<Vec<_>>>()?.concat())
 }
 
-/// Whether event `sequence` of the ledger is this redaction.
+/// Whether event `sequence` of the ledger has this redaction.
 pub(super) fn has(snapshot: &dyn Snapshot, sequence: u64, wanted: Redaction) -> io::Result<bool> {
     let value = snapshot.get(Table::Entry, &keys::entry(ledger::NUMBER, sequence))?;
-    value.map_or(Ok(false), |value| Ok(Event::read(&value)?.redaction() == Some(wanted)))
+    value.map_or(Ok(false), |value| Ok(redactions_in(&value)?.contains(&wanted)))
 }
 
 /// What the ledger says about the shards that exist.
@@ -97,23 +75,13 @@ impl Known {
     }
 
     fn add(&mut self, value: &[u8]) -> io::Result<()> {
-        let since_ms = EntryRecord::decode(value)?.at_ms;
-        let Event { action, details } = Event::read(value)?;
-        match (action, details) {
-            (
-                "opened",
-                Details { shard: Some(shard), log: Some(log), object: Some(object), .. },
-            ) => {
-                self.open.insert(shard, (log.to_owned(), object.to_owned()));
-            }
-            ("expired", Details { shard: Some(shard), .. }) => {
-                self.open.remove(&shard);
-            }
-            ("retention", Details { retention_ms: Some(retention_ms), .. }) => {
-                self.retentions.push((since_ms, retention_ms));
-            }
+        let (since_ms, event) = event(value)?;
+        match event {
+            Event::Opened { shard, log, object } => drop(self.open.insert(shard, (log, object))),
+            Event::Expired(head) => drop(self.open.remove(&head.shard)),
+            Event::Retention { retention_ms, .. } => self.retentions.push((since_ms, retention_ms)),
             // Entries may have expired by a later date than today's.
-            ("clock_moved", Details { confirmed_time: Some(confirmed_ms), .. }) => {
+            Event::ClockMoved { confirmed_time: confirmed_ms, .. } => {
                 let last = self.retentions.last().map(|(_, retention_ms)| *retention_ms);
                 self.retentions.extend(last.map(|retention_ms| (confirmed_ms, retention_ms)));
             }
@@ -171,6 +139,11 @@ pub fn alterations(snapshot: &dyn Snapshot, now_ms: u64) -> io::Result<Vec<(Stri
         found.push(("ledger".to_owned(), what));
     }
     Ok(found)
+}
+
+/// The time in a leaf, in ms since the Unix epoch.
+fn time_in(leaf: &[u8]) -> Option<u64> {
+    Leaf::parse(std::str::from_utf8(leaf).ok()?).map(|leaf| leaf.at_ms)
 }
 
 /// Returns what is wrong with a shard, and removes it from the open ones.

@@ -69,6 +69,7 @@ impl Log {
                 archived: 0,
                 redacted: 0,
                 is_sealed: false,
+                unrecorded: None,
                 tree: Frontier::default(),
             }
         });

@@ -2,12 +2,13 @@
 
 use std::io;
 
-use bytes::Bytes;
-use serde_json::json;
-
 use machine::audit::EntryRecord;
 use machine::{ObjectRef, Shard, Table, Terms, id_in, keys, redaction};
-use tlog::{Hash, Hashes, Salt, TILE_HEIGHT, TILE_WIDTH, Tile, Tree, leaf_hash, to_base64};
+use tlog::bundle::Line;
+use tlog::{
+    Extra, Hash, Hashes, Proof, Salt, SignedCheckpoint, TILE_HEIGHT, TILE_WIDTH, Tile, Tree,
+    leaf_hash,
+};
 
 use super::filter::terms_of;
 use super::ledger::{self, Redaction};
@@ -162,8 +163,7 @@ pub fn verify(
     }
 }
 
-/// The leaves with the numbers from `first` on, `count` of them, each as a line of a bundle: `{"salt":…,"entry":…}`, or
-/// `{"leaf":…}` if the entry has expired.
+/// The leaves with the numbers from `first` on, `count` of them, each as a line of a bundle.
 ///
 /// # Errors
 /// As [`find`].
@@ -172,14 +172,36 @@ pub fn lines(
     shard: &Shard,
     first: u64,
     count: usize,
-) -> io::Result<Vec<Bytes>> {
-    each_checked(snapshot, shard, first, count, |leaf| match leaf {
-        Leaf::Expired(leaf) => json!({"leaf": String::from_utf8_lossy(leaf)}).to_string().into(),
-        Leaf::Entry(entry) => {
-            let salt = format!(r#"{{"salt":"{}","entry":"#, to_base64(&entry.salt));
-            [salt.as_bytes(), entry.body, b"}"].concat().into()
-        }
-    })
+) -> io::Result<Vec<Line>> {
+    let lines = each_checked(snapshot, shard, first, count, |leaf| match leaf {
+        Leaf::Expired(leaf) => tlog::Leaf::parse(&String::from_utf8_lossy(leaf)).map(Line::Expired),
+        Leaf::Entry(entry) => Some(Line::Entry(entry.to_entry())),
+    })?;
+    lines.into_iter().collect::<Option<_>>().ok_or_else(|| inconsistent("a malformed leaf"))
+}
+
+/// The receipt for the entry with this index in a signed tree of the shard. If it was redacted, `prove_event` gives the
+/// receipt of the ledger's event about that.
+///
+/// # Errors
+/// `NotFound` if the entry has expired. `InvalidData` if this node's tree is not the signed one, or as [`find`].
+pub fn receipt(
+    snapshot: &dyn Snapshot,
+    shard: &Shard,
+    index: u64,
+    signed: SignedCheckpoint,
+    prove_event: impl FnOnce(u64) -> io::Result<Proof>,
+) -> io::Result<Proof> {
+    let Some(Line::Entry(entry)) = lines(snapshot, shard, index, 1)?.pop() else {
+        return Err(io::Error::new(io::ErrorKind::NotFound, "the entry has expired"));
+    };
+    let mut tree = tree(snapshot, shard, signed.checkpoint.size);
+    if tree.root()? != signed.checkpoint.root {
+        return Err(inconsistent("this node's audit log differs from that of the other nodes"));
+    }
+    let redaction = entry.redaction().map(prove_event).transpose()?;
+    let extra = Extra { entry, redaction }.to_bytes();
+    Ok(Proof { extra, index, hashes: tree.inclusion(index)?, signed })
 }
 
 /// What `read` returns for each of these leaves. Compares each entry with its checksum.
@@ -301,7 +323,8 @@ mod tests {
             let at_ms = 1000 + wanted as u64 / 3;
             let found = find(&log.rows, &scope, at_ms, &id).unwrap().expect("it is there");
             assert_eq!(found.text, entries[wanted]);
-            let leaf = leaf_hash(&tlog::leaf(&id, at_ms, &tlog::payload(&found.salt, &found.text)));
+            let payload = tlog::payload(&found.salt, &found.text);
+            let leaf = leaf_hash(tlog::leaf(&id, at_ms, &payload, None).as_bytes());
             for size in [found.sequence + 1, 700] {
                 let mut tree = tree(&log.rows, &found.shard, size);
                 let (root, proof) = (tree.root().unwrap(), tree.inclusion(found.sequence).unwrap());

@@ -1,8 +1,13 @@
 //! Checkpoints: the size and the root of a log's tree, signed: c2sp.org/tlog-checkpoint.
 
+use std::collections::BTreeSet;
+
 use super::note::Signature;
 use super::tree::Hash;
 use super::{hash_from_base64, number, to_base64};
+
+/// Signatures of one note. The specification lets verifiers refuse more than 16.
+const SIGNATURES_MAX: usize = 100;
 
 /// The size and the root of a log's tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,7 +28,10 @@ impl Checkpoint {
 
     fn parse(text: &str) -> Option<Self> {
         let mut lines = text.strip_suffix('\n')?.split('\n');
-        let origin = lines.next().filter(|origin| !origin.is_empty())?.to_owned();
+        let origin = lines
+            .next()
+            .filter(|origin| !origin.is_empty() && !origin.contains(char::is_control))?
+            .to_owned();
         let (size, root) = (number(lines.next()?)?, hash_from_base64(lines.next()?)?);
         lines.next().is_none().then_some(Self { origin, size, root })
     }
@@ -39,12 +47,16 @@ pub struct SignedCheckpoint {
 }
 
 impl SignedCheckpoint {
-    /// Parses a signed note. Returns `None` if it is not one, or if it has lines that we do not know.
+    /// Parses a signed note. Returns `None` if it is not one, if it has lines that we do not know, or two signatures by one
+    /// key.
     pub fn parse(text: &str) -> Option<Self> {
         let end = text.find("\n\n")? + 1;
         let (text, signatures) = (&text[..end], text[end + 1..].strip_suffix('\n')?);
-        let signatures = signatures.split('\n').map(Signature::parse).collect::<Option<_>>()?;
-        Some(Self { checkpoint: Checkpoint::parse(text)?, signatures })
+        let signatures: Vec<_> =
+            signatures.split('\n').map(Signature::parse).collect::<Option<_>>()?;
+        let keys: BTreeSet<_> = signatures.iter().map(|one| (&one.name, &one.bytes[..4])).collect();
+        let is_valid = keys.len() == signatures.len() && keys.len() <= SIGNATURES_MAX;
+        is_valid.then_some(Self { checkpoint: Checkpoint::parse(text)?, signatures })
     }
 
     /// The signed note.

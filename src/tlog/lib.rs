@@ -4,35 +4,51 @@
 //! | file | format |
 //! |---|---|
 //! | `tree.rs` | Merkle trees: RFC 9162, section 2.1 |
-//! | `entry.rs` | an audit entry as a leaf of its tree, which is tallykeep's own |
 //! | `note.rs` | keys and signed notes: c2sp.org/signed-note, c2sp.org/tlog-cosignature |
 //! | `checkpoint.rs` | signed sizes and roots of trees: c2sp.org/tlog-checkpoint |
 //! | `proof.rs` | the proof that a tree has an entry: c2sp.org/tlog-proof |
 //! | `policy.rs` | whose signatures are needed: c2sp.org/tlog-policy |
 //! | `tiles.rs` | paths of the files in which a tree is published: c2sp.org/tlog-tiles |
 //!
-//! Everything here is pure: no IO, no clock, no randomness. `src/machine` grows the trees, `src/cosign` signs them, and
+//! What is in the trees is tallykeep's own:
+//!
+//! | file | format |
+//! |---|---|
+//! | `origin.rs` | the name of a log |
+//! | `entry.rs` | an audit entry as a leaf of its tree |
+//! | `event.rs` | the entries of the ledger |
+//! | `receipt.rs` | an entry in a proof |
+//! | `bundle.rs` | the entries of a log in one file |
+//!
+//! Everything here is pure: it opens no file, and uses no clock and no randomness. `src/machine` grows the trees, `src/cosign` signs them, and
 //! `tallykeep verify` checks them.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types, clippy::float_arithmetic)]
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
+pub mod bundle;
 mod checkpoint;
 mod entry;
+mod event;
 mod note;
+mod origin;
 mod policy;
 mod proof;
+mod receipt;
 mod tiles;
 mod tree;
 
 pub use checkpoint::{Checkpoint, SignedCheckpoint};
 pub use entry::{
-    NO_SALT, REDACTED, SALT_BYTES, Salt, leaf, payload, read_redacted, redacted, time_in,
+    Entry, Leaf, NO_SALT, REDACTED, SALT_BYTES, Salt, leaf, payload, read_redacted, redacted,
 };
+pub use event::{Event, Head, LEDGER, RedactedEntry};
 pub use note::{KeyKind, SecretKey, Signature, VerifierKey};
+pub use origin::Origin;
 pub use policy::{Cosigned, Policy};
 pub use proof::Proof;
-pub use tiles::{TILE_HEIGHT, TILE_WIDTH, Tile};
-pub use tree::{Frontier, Hash, Hashes, Tree, includes, is_prefix, leaf_hash};
+pub use receipt::Extra;
+pub use tiles::{TILE_HEIGHT, TILE_WIDTH, Tile, read_tiles};
+pub use tree::{Frontier, Hash, Hashes, MemoryTree, Tree, includes, is_prefix, leaf_hash};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

@@ -34,7 +34,7 @@ impl VerifierKey {
         let (kind, public) = key.split_first()?;
         let kind =
             [KeyKind::Log, KeyKind::Cosigner].into_iter().find(|known| *known as u8 == *kind)?;
-        let key = Self { name: name.to_owned(), kind, public: public.try_into().ok()? };
+        let key = Self { name: name_of(name)?, kind, public: public.try_into().ok()? };
         // The id must be that of the key.
         (key.to_text() == text).then_some(key)
     }
@@ -51,12 +51,16 @@ impl VerifierKey {
         *hash.first_chunk().expect("32 bytes")
     }
 
+    /// Whether a signature claims to be by this key.
+    pub fn is_named_by(&self, signature: &Signature) -> bool {
+        signature.name == self.name && signature.bytes.starts_with(&self.id())
+    }
+
     /// Whether this is a signature of `text` by this key.
     pub fn has_signed(&self, text: &str, signature: &Signature) -> bool {
-        let Some((id, signed)) = signature.bytes.split_first_chunk() else { return false };
-        if signature.name != self.name || *id != self.id() {
+        let Some(signed) = signature.bytes.get(4..).filter(|_| self.is_named_by(signature)) else {
             return false;
-        }
+        };
         let key = UnparsedPublicKey::new(&ED25519, self.public);
         match self.kind {
             KeyKind::Log => key.verify(text.as_bytes(), signed).is_ok(),
@@ -65,6 +69,12 @@ impl VerifierKey {
             }),
         }
     }
+}
+
+/// The name of a key, if it is a valid one.
+fn name_of(text: &str) -> Option<String> {
+    let is_forbidden = |one: char| one.is_whitespace() || one.is_control() || one == '+';
+    (!text.is_empty() && !text.contains(is_forbidden)).then(|| text.to_owned())
 }
 
 /// What a cosigner signs: the text and the time in s since the Unix epoch.
@@ -129,8 +139,9 @@ impl Signature {
     /// Parses a line without its end.
     pub(super) fn parse(line: &str) -> Option<Self> {
         let (name, bytes) = line.strip_prefix(DASH)?.split_once(' ')?;
-        let bytes = from_base64(bytes).filter(|_| !name.is_empty())?;
-        Some(Self { name: name.to_owned(), bytes })
+        // A key's id, and more.
+        let bytes = from_base64(bytes).filter(|bytes| bytes.len() > 4)?;
+        Some(Self { name: name_of(name)?, bytes })
     }
 
     /// The line, with its end.

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use super::checkpoint::SignedCheckpoint;
 use super::note::{KeyKind, VerifierKey};
+use super::number;
+use super::origin::Origin;
 
 /// The logs, the witnesses, and how many of them must have signed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,6 +22,8 @@ pub struct Policy {
 pub struct Cosigned {
     /// The witness's name.
     pub name: String,
+    /// Its Ed25519 key.
+    pub public: [u8; 32],
     /// When it has signed, in s since the Unix epoch.
     pub at_s: u64,
 }
@@ -49,53 +53,98 @@ impl Policy {
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut policy = Self { logs: Vec::new(), rules: Vec::new(), quorum: None };
         let mut has_quorum = false;
-        for (number, line) in (1..).zip(text.lines()) {
+        for (number, line) in (1..).zip(text.split('\n')) {
             let words: Vec<_> = line.split([' ', '\t']).filter(|word| !word.is_empty()).collect();
-            let key = |text, kind| VerifierKey::parse(text).filter(|key| key.kind == kind);
-            let is_known = |name: &&str| policy.rules.iter().any(|(known, _)| known == name);
             let read = match words[..] {
-                [] => Some(()),
-                [word, ..] if word.starts_with('#') => Some(()),
-                ["log", text] | ["log", text, _] => {
-                    key(text, KeyKind::Log).map(|key| policy.logs.push(key))
+                _ if line.contains(|one: char| one.is_ascii_control() && one != '\t') => {
+                    Err("it has a control character")
                 }
-                ["witness", name, text] | ["witness", name, text, _]
-                    if name != "none" && !is_known(&name) =>
-                {
-                    let rule = key(text, KeyKind::Cosigner).map(Rule::Witness);
-                    rule.map(|rule| policy.rules.push((name.to_owned(), rule)))
+                [] => Ok(()),
+                [word, ..] if word.starts_with('#') => Ok(()),
+                ["log", key] | ["log", key, _] => {
+                    policy.new_key(key, KeyKind::Log).map(|key| policy.logs.push(key))
                 }
-                ["group", name, needed, ref members @ ..]
-                    if name != "none" && !is_known(&name) && members.iter().all(is_known) =>
-                {
-                    let needed = match needed {
-                        "all" => Some(members.len()),
-                        "any" => Some(1),
-                        needed => needed.parse().ok(),
-                    };
-                    let needed = needed.filter(|needed| (1..=members.len()).contains(needed));
-                    let members = members.iter().map(|&member| member.to_owned()).collect();
-                    needed.map(|needed| {
-                        policy.rules.push((name.to_owned(), Rule::Group(needed, members)))
-                    })
+                ["witness", name, key] | ["witness", name, key, _] => policy
+                    .new_key(key, KeyKind::Cosigner)
+                    .and_then(|key| policy.add(name, Rule::Witness(key))),
+                ["group", name, needed, ref members @ ..] => {
+                    policy.new_group(needed, members).and_then(|group| policy.add(name, group))
                 }
-                ["quorum", name] if !has_quorum && (name == "none" || is_known(&name)) => {
+                ["quorum", _] if has_quorum => Err("there is a quorum already"),
+                ["quorum", name] if name == "none" || policy.has(name) => {
                     has_quorum = true;
                     policy.quorum = (name != "none").then(|| name.to_owned());
-                    Some(())
+                    Ok(())
                 }
-                _ => None,
+                ["quorum", _] => Err("no witness or group before has this name"),
+                _ => Err("expected log, witness, group or quorum, with its arguments"),
             };
-            read.ok_or_else(|| format!("line {number} of the policy is invalid: {line}"))?;
+            read.map_err(|why| format!("line {number} of the policy is invalid: {why}"))?;
         }
         if has_quorum { Ok(policy) } else { Err("the policy has no line `quorum`".to_owned()) }
     }
 
-    /// The same keys, for another log of the same cluster: its name differs only in the last two parts.
+    fn has(&self, name: &str) -> bool {
+        self.rules.iter().any(|(known, _)| known == name)
+    }
+
+    fn add(&mut self, name: &str, rule: Rule) -> Result<(), &'static str> {
+        if name == "none" || self.has(name) {
+            return Err("this name is taken");
+        }
+        self.rules.push((name.to_owned(), rule));
+        Ok(())
+    }
+
+    /// A key that is listed twice would count twice.
+    fn new_key(&self, text: &str, kind: KeyKind) -> Result<VerifierKey, &'static str> {
+        let key = VerifierKey::parse(text).filter(|key| key.kind == kind).ok_or("malformed key")?;
+        match self.logs.iter().chain(self.witnesses()).any(|known| known.public == key.public) {
+            true => Err("this key is listed twice"),
+            false => Ok(key),
+        }
+    }
+
+    /// So would a member that is listed twice, also in two groups.
+    fn new_group(&self, needed: &str, members: &[&str]) -> Result<Rule, &'static str> {
+        let is_member = |name: &str| {
+            let is_in = |rule: &Rule| matches!(rule, Rule::Group(_, all) if all.iter().any(|one| one == name));
+            self.rules.iter().any(|(_, rule)| is_in(rule))
+        };
+        for (before, member) in members.iter().enumerate() {
+            if !self.has(member) {
+                return Err("no witness or group before has the name of this member");
+            }
+            if members[..before].contains(member) || is_member(member) {
+                return Err("a member is listed twice");
+            }
+        }
+        let needed = match needed {
+            "all" => Some(members.len()),
+            "any" => Some(1),
+            needed => number(needed).and_then(|needed| needed.try_into().ok()),
+        };
+        let needed = needed.filter(|needed| (1..=members.len()).contains(needed));
+        let needed = needed.ok_or("expected all, any, or a number up to that of the members")?;
+        Ok(Rule::Group(needed, members.iter().map(|&member| member.to_owned()).collect()))
+    }
+
+    /// The keys of the witnesses, which include the nodes.
+    pub fn witnesses(&self) -> impl Iterator<Item = &VerifierKey> {
+        self.rules.iter().filter_map(|(_, rule)| match rule {
+            Rule::Witness(key) => Some(key),
+            Rule::Group(..) => None,
+        })
+    }
+
+    /// The same keys, for another log with the same ledger.
     #[must_use]
     pub fn for_log(mut self, origin: &str) -> Self {
-        let cluster = |name: &str| name.rsplitn(3, '/').nth(2).map(str::to_owned);
-        for log in self.logs.iter_mut().filter(|log| cluster(&log.name) == cluster(origin)) {
+        let ledger = |name: &str| Origin::parse(name).map(|origin| origin.ledger().to_string());
+        let wanted = ledger(origin);
+        for log in
+            self.logs.iter_mut().filter(|log| wanted.is_some() && ledger(&log.name) == wanted)
+        {
             log.name = origin.to_owned();
         }
         self
@@ -117,39 +166,61 @@ impl Policy {
     /// Returns the witnesses that have cosigned a checkpoint.
     ///
     /// # Errors
-    /// One sentence, if none of the logs has signed it, or too few witnesses.
+    /// One sentence, if there are too few, or as [`Self::cosigners`].
     pub fn check(&self, signed: &SignedCheckpoint) -> Result<Vec<Cosigned>, String> {
-        let SignedCheckpoint { checkpoint, signatures } = signed;
-        let text = checkpoint.text();
-        let signature =
-            |key: &VerifierKey| signatures.iter().find(|one| key.has_signed(&text, one));
-        let mut logs = self.logs.iter().filter(|log| log.name == checkpoint.origin);
-        if !logs.any(|log| signature(log).is_some()) {
-            let origin = &checkpoint.origin;
-            return Err(format!("no log of the policy has signed this checkpoint of {origin}"));
+        let cosigned = self.cosigners(signed)?;
+        if !self.is_met_by(&cosigned) {
+            let count = cosigned.len();
+            return Err(format!(
+                "too few witnesses of the policy have signed this checkpoint: {count}"
+            ));
         }
-        let mut cosigned = Vec::new();
+        Ok(cosigned)
+    }
+
+    /// The same, however few they are. Signatures by other keys are ignored.
+    ///
+    /// # Errors
+    /// One sentence, if none of the logs has signed, or a signature by a key of the policy is invalid.
+    pub fn cosigners(&self, signed: &SignedCheckpoint) -> Result<Vec<Cosigned>, String> {
+        let SignedCheckpoint { checkpoint, signatures } = signed;
+        let (origin, text) = (&checkpoint.origin, checkpoint.text());
+        let (mut has_log, mut cosigned) = (false, Vec::new());
+        for key in self.logs.iter().filter(|log| log.name == *origin).chain(self.witnesses()) {
+            let Some(signature) = signatures.iter().find(|one| key.is_named_by(one)) else {
+                continue;
+            };
+            if !key.has_signed(&text, signature) {
+                return Err(format!("the signature of {} is invalid", key.name));
+            }
+            let (name, public) = (key.name.clone(), key.public);
+            match key.kind {
+                KeyKind::Log => has_log = true,
+                KeyKind::Cosigner => {
+                    cosigned.push(Cosigned { name, public, at_s: signature.at_s() })
+                }
+            }
+        }
+        match has_log {
+            true => Ok(cosigned),
+            false => Err(format!("no log of the policy has signed this checkpoint of {origin}")),
+        }
+    }
+
+    /// Whether these witnesses are a quorum.
+    pub fn is_met_by(&self, cosigned: &[Cosigned]) -> bool {
         // Whether each witness has signed, and each group has enough members that did.
         let mut held = BTreeMap::<&str, bool>::new();
         for (name, rule) in &self.rules {
             let holds = match rule {
-                Rule::Witness(key) => signature(key).is_some_and(|signature| {
-                    cosigned.push(Cosigned { name: key.name.clone(), at_s: signature.at_s() });
-                    true
-                }),
+                Rule::Witness(key) => cosigned.iter().any(|one| one.public == key.public),
                 Rule::Group(needed, members) => {
                     members.iter().filter(|member| held[member.as_str()]).count() >= *needed
                 }
             };
             held.insert(name, holds);
         }
-        match &self.quorum {
-            Some(quorum) if !held[quorum.as_str()] => {
-                let count = cosigned.len();
-                Err(format!("too few witnesses of the policy have signed this checkpoint: {count}"))
-            }
-            _ => Ok(cosigned),
-        }
+        self.quorum.as_ref().is_none_or(|quorum| held[quorum.as_str()])
     }
 }
 
@@ -182,13 +253,20 @@ mod tests {
         let check = |signatures| {
             policy.check(&SignedCheckpoint { checkpoint: checkpoint.clone(), signatures })
         };
-        let cosigned = [1, 3].map(|id| Cosigned { name: format!("c/node{id}"), at_s: 1 });
+        let cosigned = [1, 3].map(|id| Cosigned {
+            name: format!("c/node{id}"),
+            public: nodes[id - 1].public(),
+            at_s: 1,
+        });
         assert_eq!(check(vec![by_log.clone(), by(1), by(3)]).unwrap(), cosigned);
         assert!(check(vec![by_log.clone(), by(2)]).unwrap_err().contains("too few"));
         assert!(check(vec![by_log.clone(), by(2), by(2)]).is_err(), "one witness counts once");
         assert!(check(vec![by(1), by(2), by(3)]).unwrap_err().contains("no log"));
         let forged = nodes[0].cosign("c/node2".to_owned(), &checkpoint.text(), 1);
-        assert!(check(vec![by_log, by(1), forged]).is_err());
+        assert!(check(vec![by_log.clone(), by(1), forged]).is_err());
+        let mut invalid = by(2);
+        invalid.bytes[20] ^= 1;
+        assert!(check(vec![by_log, by(1), invalid, by(3)]).unwrap_err().contains("invalid"));
     }
 
     #[test]
@@ -200,6 +278,11 @@ mod tests {
             (text.replace("majority 2", "majority 4"), "line 5"),
             (text.replace("2 node1", "2 node9"), "line 5"),
             (text.replace("log c", "log d"), "line 1"),
+            (text.replace("node1 node2", "node1 node1"), "listed twice"),
+            (text.replace("quorum majority", "group again any node1"), "listed twice"),
+            (text.clone() + &text.lines().nth(1).unwrap().replace(" node1", " x"), "listed twice"),
+            (text.replace("majority 2", "majority +2"), "line 5"),
+            (text.replace("\nquorum", "\n# \r\nquorum"), "control character"),
             (text.replace("witness node2", "witness node1"), "line 3"),
             (format!("{text}quorum none\n"), "line 7"),
         ] {

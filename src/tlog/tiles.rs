@@ -1,8 +1,11 @@
 //! The files in which a tree is published: c2sp.org/tlog-tiles.
 
+use std::io;
 use std::iter::{once, successors};
 
+use super::checkpoint::Checkpoint;
 use super::number;
+use super::tree::{Hashes, MemoryTree, leaf_hash};
 
 /// The height of a tile, as a power of two.
 pub const TILE_HEIGHT: u32 = 8;
@@ -80,9 +83,60 @@ impl Tile {
     }
 }
 
+/// Reads all tiles of a checkpoint's tree, and compares them with each other and with its root. `read` gets a path such as
+/// `tile/0/000`.
+///
+/// # Errors
+/// One sentence, which names the file if it can.
+pub fn read_tiles(
+    checkpoint: &Checkpoint,
+    mut read: impl FnMut(&str) -> io::Result<Vec<u8>>,
+) -> Result<MemoryTree, String> {
+    let mut tree = MemoryTree::default();
+    for tile in Tile::all(checkpoint.size) {
+        let name = format!("tile/{}", tile.path());
+        let bytes = read(&name).map_err(|error| format!("{name}: {error}"))?;
+        let is_intact = match tile.level {
+            None => leaves(&bytes).is_some_and(|leaves| {
+                leaves.iter().for_each(|leaf| tree.push(leaf_hash(leaf)));
+                leaves.len() as u64 == tile.width
+            }),
+            Some(level) => (&tree)
+                .read(level, tile.index * TILE_WIDTH, tile.width as usize)
+                .is_ok_and(|hashes| hashes.concat() == bytes),
+        };
+        if !is_intact {
+            return Err(format!("{name}: it was changed"));
+        }
+    }
+    if tree.root_at(checkpoint.size) != Some(checkpoint.root) {
+        return Err("these are not the entries of the log, or one of them was changed".to_owned());
+    }
+    Ok(tree)
+}
+
+/// The leaves in a tile of entries. Each has its length in front, in 2 bytes.
+fn leaves(mut tile: &[u8]) -> Option<Vec<&[u8]>> {
+    let mut leaves = Vec::new();
+    while let Some((length, rest)) = tile.split_first_chunk::<2>() {
+        let (leaf, rest) = rest.split_at_checked(u16::from_be_bytes(*length).into())?;
+        leaves.push(leaf);
+        tile = rest;
+    }
+    tile.is_empty().then_some(leaves)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_tile_of_entries_has_all_its_leaves() {
+        let checkpoint = Checkpoint { origin: "o".to_owned(), size: 2 * TILE_WIDTH, root: [0; 32] };
+        let empty_leaves = |name: &str| if name.ends_with("000") { 0 } else { 4 * TILE_WIDTH };
+        let read = read_tiles(&checkpoint, |name| Ok(vec![0; empty_leaves(name) as usize]));
+        assert_eq!(read.unwrap_err(), "tile/entries/000: it was changed");
+    }
 
     #[test]
     fn a_tree_has_tiles_for_its_entries_and_for_each_level() {

@@ -36,6 +36,16 @@ fn split(size: u64) -> u64 {
 pub struct Frontier(#[serde(with = "serde_bytes")] Vec<u8>);
 
 impl Frontier {
+    /// The frontier of a tree with `size` leaves; `None` if that has another number of hashes.
+    pub fn new(size: u64, hashes: &[Hash]) -> Option<Self> {
+        (hashes.len() == size.count_ones() as usize).then(|| Self(hashes.concat()))
+    }
+
+    /// The roots of the subtrees.
+    pub fn hashes(&self) -> &[Hash] {
+        self.0.as_chunks().0
+    }
+
     /// Appends the leaf with the number `index`, which is the tree's size so far. Calls `complete` with each subtree of
     /// `256^level` leaves, `level > 0`, that this completes: its level, its number among those of this level, and its
     /// root.
@@ -54,8 +64,7 @@ impl Frontier {
 
     /// The tree's root.
     pub fn root(&self) -> Hash {
-        let (hashes, _) = self.0.as_chunks::<HASH_BYTES>();
-        let Some((last, others)) = hashes.split_last() else { return sha256([]) };
+        let Some((last, others)) = self.hashes().split_last() else { return sha256([]) };
         others.iter().rfold(*last, |right, left| node_hash(left, &right))
     }
 }
@@ -68,6 +77,51 @@ pub trait Hashes {
     /// # Errors
     /// If one of them cannot be read.
     fn read(&self, level: u8, first: u64, count: usize) -> io::Result<Vec<Hash>>;
+}
+
+/// All hashes of a tree, in memory: about 32 bytes for each leaf.
+#[derive(Clone, Debug, Default)]
+pub struct MemoryTree {
+    frontier: Frontier,
+    /// See [`Hashes::read`].
+    levels: BTreeMap<u8, Vec<Hash>>,
+}
+
+impl MemoryTree {
+    /// Appends the hash of a leaf.
+    pub fn push(&mut self, leaf: Hash) {
+        let index = self.size();
+        self.levels.entry(0).or_default().push(leaf);
+        self.frontier.push(index, leaf, |level, _, root| {
+            self.levels.entry(level).or_default().push(root);
+        });
+    }
+
+    /// The number of leaves.
+    pub fn size(&self) -> u64 {
+        self.level(0).len() as u64
+    }
+
+    /// The hash of a leaf.
+    pub fn leaf(&self, index: u64) -> Option<Hash> {
+        self.level(0).get(usize::try_from(index).ok()?).copied()
+    }
+
+    /// The root of the first `size` leaves; `None` if there are fewer.
+    pub fn root_at(&self, size: u64) -> Option<Hash> {
+        (size <= self.size()).then(|| Tree::new(self, size).root().ok())?
+    }
+
+    fn level(&self, level: u8) -> &[Hash] {
+        self.levels.get(&level).map_or(&[], Vec::as_slice)
+    }
+}
+
+impl Hashes for &MemoryTree {
+    fn read(&self, level: u8, first: u64, count: usize) -> io::Result<Vec<Hash>> {
+        let hashes = self.level(level).get(first as usize..first as usize + count);
+        Ok(hashes.ok_or(io::ErrorKind::InvalidInput)?.to_vec())
+    }
 }
 
 /// The first `size` leaves of a tree, of which it reads what a proof needs.
@@ -93,6 +147,17 @@ impl<H: Hashes> Tree<H> {
             0 => Ok(Frontier::default().root()),
             size => self.root_of(0, size),
         }
+    }
+
+    /// What is needed to append to this tree.
+    ///
+    /// # Errors
+    /// If the tree cannot be read.
+    pub fn frontier(&mut self) -> io::Result<Frontier> {
+        let size = self.size;
+        let heights = (0..u64::BITS).rev().filter(|height| size >> height & 1 == 1);
+        let hashes = heights.map(|height| self.subtree(height, (size >> height) - 1));
+        Ok(Frontier(hashes.collect::<io::Result<Vec<_>>>()?.concat()))
     }
 
     /// The proof that leaf `index` is in this tree, for [`includes`]: at most 64 hashes.

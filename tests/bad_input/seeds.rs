@@ -510,6 +510,7 @@ fn values() -> Vec<Seed> {
         bytes: 700,
         redacted: 0,
         is_sealed: true,
+        unrecorded: None,
         archived: 1,
         tree: Frontier::default(),
     };

@@ -7,10 +7,9 @@ use std::path::{Path, PathBuf};
 
 use flate2::read::MultiGzDecoder;
 use serde_json::json;
-use tallykeep::machine::id_in;
 use tallykeep::tlog::{
-    Checkpoint, Frontier, Hash, Hashes, Policy, Proof, SALT_BYTES, SignedCheckpoint, TILE_WIDTH,
-    Tile, Tree, is_prefix, leaf, leaf_hash, payload, to_base64,
+    Checkpoint, Extra, Frontier, Hash, Hashes, Policy, Proof, SALT_BYTES, SignedCheckpoint,
+    TILE_WIDTH, Tile, Tree, is_prefix, leaf_hash, to_base64,
 };
 
 use crate::crash_points::{Traces, borrowed};
@@ -28,11 +27,9 @@ async fn prove(api: &Api, node: u64, id: &str) -> Proof {
 fn check(policy: &Policy, proof: &Proof) -> serde_json::Value {
     let cosigned = policy.check(&proof.signed).expect("signatures of a majority");
     assert!(cosigned.len() >= 2);
-    let (salt, text) = proof.extra.split_first_chunk::<SALT_BYTES>().expect("a salt");
-    let entry: serde_json::Value = serde_json::from_slice(text).expect("an entry");
-    let id = std::str::from_utf8(id_in(text)).unwrap();
-    assert!(proof.has(&leaf(id, entry["timestamp"].as_u64().unwrap(), &payload(salt, text))));
-    entry
+    let entry = Extra::parse(&proof.extra).expect("an entry").entry;
+    assert!(proof.has(entry.leaf().unwrap().to_text().as_bytes()));
+    serde_json::from_slice(&entry.text).unwrap()
 }
 
 async fn file(api: &Api, node: u64, shard: &str, path: &str) -> Vec<u8> {

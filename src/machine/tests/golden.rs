@@ -20,6 +20,7 @@
 //! | `domain NAME [TYPE[:LIMIT]…] [repeat=n]` | replaces the policies whose types begin with `NAME/` |
 //! | `archived NAME shard=N size=N redacted=N [url=URL]` | notes that the archive has the first `size` entries of a shard |
 //! | `redact NAME shard=N entry=N` | removes an entry's text |
+//! | `head NAME`, `heads MS` | the ledger gets the head of this log, or of all that have changed until then |
 //! | `hold NAME [from=ms to=ms]` | without times, the hold ends |
 //! | `commit N [cost=COST]`, `release N`, `extend N for=ms` | N is 1 for the script's first reservation |
 //! | `policy TYPE [LIMIT…] [space=NAME] [shadow=true] [revision=n]` | stores the policy; removes it if no limit is given |
@@ -193,6 +194,12 @@ impl Runner {
                 "set" => Command::One(Operation::SetClock { to_ms: at_ms }),
                 _ => Command::One(Operation::ConfirmClock { at_ms }),
             }]);
+        }
+        if name == "head" {
+            return Ok(vec![Command::One(Operation::RecordHead(self.object(subject)))]);
+        }
+        if name == "heads" {
+            return Ok(vec![Command::One(Operation::RecordHeads { until_ms: subject.parse()? })]);
         }
         if name == "import" {
             return self.import(subject, args);
@@ -770,6 +777,9 @@ impl Runner {
                 let outcomes: Vec<Outcome> = codec::decode(value)?;
                 outcomes.iter().map(show_outcome).collect::<Vec<_>>().join("; ")
             }
+            Table::Tree if key.contains("/255/") => {
+                format!("event={}", codec::decode::<crate::head::Recorded>(value)?.event)
+            }
             Table::Tree => hex::encode(value),
             Table::Alarm => value.chunks(16).map(text).collect::<Vec<_>>().join(" "),
             Table::Index => String::new(),
@@ -800,7 +810,7 @@ impl Runner {
             },
             Table::Object | Table::Cell => self.subject(key),
             Table::Alarm => {
-                let kind = ["window", "shard", "key", "reservation"][usize::from(key[0])];
+                let kind = ["window", "shard", "key", "reservation", "head"][usize::from(key[0])];
                 let (at_ms, subject) = keys::split_alarm(key).unwrap();
                 let subject = match kind {
                     "key" => format!("of {}", text(&subject[8..])),
@@ -1028,6 +1038,9 @@ fn show_outcome(outcome: &Outcome) -> String {
         Outcome::Raised { version } => format!("raised to {version}"),
         Outcome::Set { existed } => {
             format!("set, {}", if *existed { "in place of one" } else { "where there was none" })
+        }
+        Outcome::Recorded { shard, head } => {
+            format!("shard {shard} had {} entries, see ledger {}", head.size, head.event)
         }
         Outcome::Redacted { ledger } => format!("redacted, see ledger {ledger}"),
         Outcome::TokenCreated { created_ms } => format!("{created_ms}: created"),

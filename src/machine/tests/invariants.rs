@@ -121,9 +121,24 @@ fn assert_shards(rows: &Memory, shards: &Shards, moves: u64) {
 }
 
 /// The tree of a shard has a leaf for every entry that was ever added, also for those that have expired.
+/// Each of its heads in the ledger has a row and the right root. The last one is current, unless the shard has an alarm.
 fn assert_trees(rows: &Memory, shards: &Shards) {
-    let mut expected = BTreeMap::new();
-    for shard in shards.values() {
+    let (from, to) = keys::entries(ledger::NUMBER);
+    let mut heads = BTreeMap::new();
+    for (event, (_, value)) in (0..).zip(rows.scan(Table::Entry, &from, &to, usize::MAX).unwrap()) {
+        let (at_ms, parsed) =
+            tlog::Event::parse(EntryRecord::decode(&value).unwrap().body).unwrap();
+        if let Some(head) = parsed.head() {
+            let recorded = crate::head::Recorded { size: head.size, event, at_ms };
+            heads.insert((head.shard, head.size), (*head, recorded));
+        }
+    }
+    let (mut expected, mut changed) = (BTreeMap::new(), BTreeSet::new());
+    for (object, shard) in shards {
+        let last = heads.get(&(shard.number, shard.next_sequence));
+        let is_current = last.is_some_and(|(head, _)| head.expired == shard.first_sequence);
+        assert_eq!(shard.unrecorded.is_none(), is_current || shard.number == ledger::NUMBER);
+        changed.extend(shard.unrecorded.map(|it| keys::alarm(Alarm::Head, it.since_ms, object)));
         let mut tree = Frontier::default();
         for sequence in 0..shard.next_sequence {
             let leaf = match rows.get(Table::Entry, &keys::entry(shard.number, sequence)).unwrap() {
@@ -143,9 +158,14 @@ fn assert_trees(rows: &Memory, shards: &Shards) {
             tree.push(sequence, tlog::leaf_hash(&leaf), |level, index, root| {
                 expected.insert(keys::tree(shard.number, level, index), root.to_vec());
             });
+            if let Some((head, recorded)) = heads.get(&(shard.number, sequence + 1)) {
+                assert_eq!(head.root, tree.root());
+                expected.insert(keys::head(shard.number, head.size), codec::encode(recorded));
+            }
         }
         assert_eq!(tree, shard.tree);
     }
+    assert_eq!(alarms(rows, Alarm::Head), changed, "a shard without its head has an alarm");
     let found = rows.table(Table::Tree).map(|(key, value)| (key.to_vec(), value.to_vec()));
     assert_eq!(found.collect::<BTreeMap<_, _>>(), expected, "the trees are of the entries");
 }

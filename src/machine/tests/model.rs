@@ -173,6 +173,8 @@ struct ModelShard {
     /// The number of redacted entries.
     redacted: u64,
     is_sealed: bool,
+    /// The time of the first change that the ledger has no head of.
+    changed_ms: Option<u64>,
     /// The time in its alarm, if that is not the time of the first entry: when expired entries were imported, or later
     /// because the shard is held.
     held_ms: Option<u64>,
@@ -283,6 +285,12 @@ impl Model {
                 Outcome::Reset { existed: cell.and_then(|cell| cell.ends_ms()) > Some(self.now_ms) }
             }
             Operation::Refund(refund) => self.refund(refund),
+            Operation::RecordHead(_) => unreachable!("no plan exports a bundle"),
+            Operation::RecordHeads { until_ms } => {
+                let due = |shard: &mut ModelShard| shard.changed_ms.take_if(|ms| *ms <= *until_ms);
+                self.ledger += self.shards.values_mut().filter_map(due).count() as u64;
+                Outcome::Done
+            }
             Operation::Log(entry) => self.log(entry),
             Operation::Import(import) => self.import(import),
             Operation::SetPolicy(set) => self.set_policy(set),
@@ -901,7 +909,7 @@ impl Model {
         if own == Some(today) && last_ms / 86_400_000 < today.into() {
             let before = self.shards.values_mut().filter(|shard| shard.day < own);
             for shard in before.filter(|shard| shard.day.is_some() && !shard.is_sealed) {
-                shard.is_sealed = true;
+                (shard.is_sealed, shard.changed_ms) = (true, None);
                 self.ledger += 1;
             }
         }
@@ -913,6 +921,7 @@ impl Model {
         });
         *ledger += u64::from(std::mem::take(&mut shard.is_sealed));
         shard.day = shard.day.or(day);
+        shard.changed_ms.get_or_insert(self.now_ms);
         shard
     }
 
@@ -958,7 +967,14 @@ impl Model {
             }
             placed
         };
-        Outcome::Imported(import.entries.iter().map(place).collect())
+        let placed: Vec<_> = import.entries.iter().map(place).collect();
+        let added =
+            import.entries.iter().zip(&placed).filter(|(_, placed)| **placed == Placed::Added);
+        for (entry, _) in added {
+            let shard = self.shards.get_mut(&entry.object.id).unwrap();
+            self.ledger += u64::from(shard.changed_ms.take().is_some());
+        }
+        Outcome::Imported(placed)
     }
 
     /// `full` has the objects whose quotas have already refused an entry of the same import, with that refusal.
@@ -1088,6 +1104,9 @@ impl Model {
             if due == shard.entries.len() {
                 done.shards += 1;
                 return false;
+            }
+            if due > 0 {
+                shard.changed_ms.get_or_insert(now_ms);
             }
             shard.entries.drain(..due);
             shard.removed += due;

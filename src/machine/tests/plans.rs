@@ -267,6 +267,8 @@ fn seldom() -> impl Strategy<Value = PlannedOperation> {
     });
     prop_oneof![
         1 => archived.prop_map(PlannedOperation::Same),
+        1 => prop_oneof![0..1_000u64, Just(u64::MAX)]
+            .prop_map(|until_ms| PlannedOperation::Same(Operation::RecordHeads { until_ms })),
         4 => redact.prop_map(PlannedOperation::Same),
         2 => hold.prop_map(PlannedOperation::Same),
         6 => set_policy().prop_map(|set| PlannedOperation::Same(Operation::SetPolicy(set))),

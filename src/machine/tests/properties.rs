@@ -406,6 +406,7 @@ fn kinds(outcome: &Outcome) -> Vec<String> {
         Outcome::Set { .. } => "policy set",
         Outcome::Raised { .. } => "raised",
         Outcome::Redacted { .. } => "redacted",
+        Outcome::Recorded { .. } => unreachable!("no plan exports a bundle"),
         Outcome::Hit { .. } => unreachable!("no plan has a gateway"),
     };
     vec![kind.to_owned()]

@@ -12,8 +12,8 @@ const sha256 = async (...parts) => new Uint8Array(await crypto.subtle.digest("SH
 const unproven = (message) => Object.assign(new Error(message), { title: "Not proven" });
 
 /**
- * Verifies that the log has this entry. Returns the log's name, size and root, the entry's place in it, and the nodes that
- * have signed it.
+ * Verifies that the log has this entry. Returns the log's name, size and root, the entry's place in it, the nodes that
+ * have signed it, whether the entry is redacted, and when it was imported.
  * @throws {Error} if something is not proven, or if the browser cannot verify it
  */
 export async function prove(entry) {
@@ -25,21 +25,23 @@ export async function prove(entry) {
   const [origin, size, root] = checkpoint.split("\n");
 
   const payload = fromBase64(extra);
-  const written = new TextDecoder().decode(payload.slice(16));
+  const [written, after] = new TextDecoder().decode(payload.slice(16)).split("\n");
+  const importedMs = /^imported (\d+)$/.exec(after ?? "")?.[1];
   const logged = parseExact(written);
   if (JSON.stringify(logged) !== JSON.stringify(entry)) throw unproven("The log has another text for this entry.");
   const isRedacted = payload.slice(0, 16).every((byte) => byte === 0);
   if (isRedacted && written !== redacted(entry)) throw unproven("The log has another text for this entry.");
-  const hash = isRedacted ? entry.details.payload : toBase64(await sha256(utf8("audit-payload/v1\n"), payload));
-  const leaf = await sha256(Uint8Array.of(0), utf8(`audit-leaf/v1\n${id}\n${timestamp}\n${hash}\n`));
+  const hash = isRedacted ? entry.details.payload : toBase64(await sha256(utf8("audit-payload/v1\n"), payload.slice(0, 16), utf8(written)));
+  const imported = importedMs ? `imported ${importedMs}\n` : "";
+  const leaf = await sha256(Uint8Array.of(0), utf8(`audit-leaf/v1\n${id}\n${timestamp}\n${hash}\n${imported}`));
   if (toBase64(await rootOf(leaf, Number(index), Number(size), hashes.map(fromBase64))) !== root) {
     throw unproven("The log does not have this entry.");
   }
 
-  const keys = policy.split("\n").filter((line) => line.startsWith("witness "));
+  const keys = policy.split("\n").filter((line) => /^witness node\d+ /.test(line));
   const signers = (await Promise.all(keys.map((line) => signer(line.split(" ")[2], `${checkpoint}\n`, signatures)))).filter(Boolean);
   if (signers.length <= keys.length / 2) throw unproven("Too few nodes have signed the log.");
-  return { origin, place: Number(index) + 1, size: Number(size), root, signers };
+  return { origin, place: Number(index) + 1, size: Number(size), root, signers, isRedacted, importedMs: importedMs && Number(importedMs) };
 }
 
 /** The text of a redacted entry. Nothing in it is hashed, so any other text may be forged. */

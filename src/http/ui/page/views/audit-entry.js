@@ -57,13 +57,15 @@ export function showEntry(entry) {
 }
 
 /** What a proof has shown. */
-function proven({ origin, place, size, root, signers }) {
+function proven({ origin, place, size, root, signers, isRedacted, importedMs }) {
   const signed = signers.map(({ name, atMs }) => h("div", {}, `${name}, ${absolute(atMs)}`));
   return [
     h("h3", {}, "Proven"),
     facts([
       ["Log", h("code", {}, origin)],
       ["Entry", `${place} of ${size}`],
+      ...(importedMs ? [["Imported", `${absolute(importedMs)}. The entry's own time is not proven.`]] : []),
+      ...(isRedacted ? [["Redacted", "Only the id and the time are proven here. tallykeep verify checks the redaction."]] : []),
       ["Root", h("code", {}, root)],
       ["Signed by", h("div", {}, signed)],
     ]),

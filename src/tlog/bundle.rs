@@ -1,0 +1,241 @@
+//! Bundles: the entries of a log in one file, with what is needed to verify them without a node.
+//!
+//! | line | what it is |
+//! |---|---|
+//! | `{"checkpoint":"…"}` | the first one: a [`Header`] |
+//! | `{"leaf":"…"}` | an entry that has expired. These come before all others |
+//! | `{"salt":"…","entry":{…}}` | an entry. An imported one has `"imported":ms` after its salt |
+//! | `{"ledger":"…"}` | after the entries: the receipt of an event that says why a text is missing |
+//!
+//! Each line has exactly one spelling. So a file that [`Reader`] accepts means the same to every reader of JSON.
+
+use std::io::{self, BufRead, Read};
+
+use serde::{Deserialize, Serialize};
+
+use super::checkpoint::SignedCheckpoint;
+use super::entry::{Entry, Leaf, Salt};
+use super::proof::Proof;
+use super::tree::{Frontier, Hash};
+use super::{from_base64, hash_from_base64, number, to_base64};
+
+/// Bytes of a line, or of a receipt. An entry has at most 1 MiB.
+pub const LINE_BYTES_MAX: u64 = 4 * 1024 * 1024;
+
+/// The first line of a bundle.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Header {
+    /// The tree that ends with the bundle's last entry.
+    pub signed: SignedCheckpoint,
+    /// The index of the bundle's first entry. If it is not 0, the bundle is a *segment* of its log.
+    pub from: u64,
+    /// The tree of the entries before.
+    pub before: Frontier,
+    /// In a bundle of the ledger: earlier checkpoints, which witnesses have cosigned.
+    pub witnessed: Vec<SignedCheckpoint>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct HeaderJson {
+    checkpoint: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    from: Option<u64>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    hashes: Vec<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    witnessed: Vec<String>,
+}
+
+impl Header {
+    /// The line, without its end.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let json = HeaderJson {
+            checkpoint: self.signed.to_text(),
+            from: Some(self.from).filter(|from| *from > 0),
+            hashes: self.before.hashes().iter().map(|hash| to_base64(hash)).collect(),
+            witnessed: self.witnessed.iter().map(SignedCheckpoint::to_text).collect(),
+        };
+        serde_json::to_vec(&json).expect("numbers and strings")
+    }
+
+    /// Parses exactly what [`Self::to_bytes`] writes.
+    pub fn parse(line: &[u8]) -> Option<Self> {
+        let HeaderJson { checkpoint, from, hashes, witnessed } =
+            serde_json::from_slice(line).ok()?;
+        let hashes =
+            hashes.iter().map(|hash| hash_from_base64(hash)).collect::<Option<Vec<_>>>()?;
+        let witnessed = witnessed.iter().map(|note| SignedCheckpoint::parse(note));
+        let from = from.unwrap_or(0);
+        let header = Self {
+            signed: SignedCheckpoint::parse(&checkpoint)?,
+            from,
+            before: Frontier::new(from, &hashes)?,
+            witnessed: witnessed.collect::<Option<_>>()?,
+        };
+        (from <= header.signed.checkpoint.size && header.to_bytes() == line).then_some(header)
+    }
+}
+
+/// A line of a bundle after the first.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Line {
+    /// An entry that has expired.
+    Expired(Leaf),
+    /// An entry, which may be a redacted one.
+    Entry(Entry),
+    /// The receipt of an event of the ledger.
+    Event(Proof),
+}
+
+impl Line {
+    /// The line, without its end.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let member = |name: &str, text: String| serde_json::json!({name: text}).to_string().into();
+        match self {
+            Self::Expired(leaf) => member("leaf", leaf.to_text()),
+            Self::Event(proof) => member("ledger", proof.to_text()),
+            Self::Entry(Entry { salt, text, imported_ms }) => {
+                let imported = imported_ms.map(|at_ms| format!(r#","imported":{at_ms}"#));
+                let (salt, imported) = (to_base64(salt), imported.unwrap_or_default());
+                [format!(r#"{{"salt":"{salt}"{imported},"entry":"#).as_bytes(), text, b"}"].concat()
+            }
+        }
+    }
+
+    /// Parses exactly what [`Self::to_bytes`] writes. [`Entry::leaf`] checks an entry's text.
+    pub fn parse(line: &[u8]) -> Option<Self> {
+        let members = std::str::from_utf8(line).ok()?.strip_suffix('}')?;
+        if let Some(members) = members.strip_prefix(r#"{"salt":""#) {
+            let (before, text) = members.split_once(r#","entry":"#)?;
+            let (salt, imported) = before.split_once('"')?;
+            let imported_ms = match imported {
+                "" => None,
+                imported => Some(number(imported.strip_prefix(r#","imported":"#)?)?),
+            };
+            let salt = Salt::try_from(from_base64(salt)?).ok()?;
+            return Some(Self::Entry(Entry { salt, text: text.into(), imported_ms }));
+        }
+        let (name, text) = members.split_once(':')?;
+        let text: String = serde_json::from_str(text).ok()?;
+        let parsed = match name {
+            r#"{"leaf""# => Self::Expired(Leaf::parse(&text)?),
+            _ => Self::Event(Proof::parse(&text)?),
+        };
+        (parsed.to_bytes() == line).then_some(parsed)
+    }
+}
+
+/// An entry of a bundle.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Item {
+    /// Its index in the log.
+    pub index: u64,
+    /// Its leaf.
+    pub leaf: Leaf,
+    /// `None` if it has expired.
+    pub entry: Option<Entry>,
+}
+
+/// Reads a bundle, and compares it with its checkpoint. It verifies no signature and no receipt.
+///
+/// All errors about the file's contents are `InvalidData`, and name the line.
+pub struct Reader<R> {
+    file: R,
+    /// The number of the last line that was read, from 1.
+    line: u64,
+    header: Header,
+    /// The index of the next entry, and the tree up to there.
+    index: u64,
+    tree: Frontier,
+    /// Whether an entry with a text was read.
+    has_text: bool,
+}
+
+impl<R: BufRead> Reader<R> {
+    /// Reads the first line.
+    ///
+    /// # Errors
+    /// If it is not that of a bundle.
+    pub fn new(mut file: R) -> io::Result<Self> {
+        let header = read_line(&mut file, 1)?.and_then(|line| Header::parse(&line));
+        let header = header.ok_or_else(|| invalid(1, "this is not the beginning of a bundle"))?;
+        let (index, tree) = (header.from, header.before.clone());
+        Ok(Self { file, line: 1, header, index, tree, has_text: false })
+    }
+
+    /// The first line.
+    pub fn header(&self) -> &Header {
+        &self.header
+    }
+
+    /// The root of the tree that ends with the last entry that was read.
+    pub fn root(&self) -> Hash {
+        self.tree.root()
+    }
+
+    /// Reads the next entry. Only `None` says that the entries were those of the checkpoint.
+    ///
+    /// # Errors
+    /// If a line is malformed or missing, or the entries have another root.
+    pub fn next_entry(&mut self) -> io::Result<Option<Item>> {
+        let (index, size) = (self.index, self.header.signed.checkpoint.size);
+        if index == size {
+            if self.root() != self.header.signed.checkpoint.root {
+                let why = "these are not the entries of the log, or one of them was changed";
+                return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+            }
+            return Ok(None);
+        }
+        let (leaf, entry) = match self.next_line()? {
+            Some(Line::Expired(_)) if self.has_text => {
+                return Err(invalid(self.line, "an entry is hidden, as if it had expired"));
+            }
+            Some(Line::Expired(leaf)) => (leaf, None),
+            Some(Line::Entry(entry)) => {
+                self.has_text = true;
+                (entry.leaf().map_err(|why| invalid(self.line, why))?, Some(entry))
+            }
+            Some(Line::Event(_)) | None => {
+                let why = format!("the bundle ends after entry {index}, and the log had {size}");
+                return Err(invalid(self.line, &why));
+            }
+        };
+        self.tree.push(index, leaf.hash(), |_, _, _| ());
+        self.index += 1;
+        Ok(Some(Item { index, leaf, entry }))
+    }
+
+    /// After the entries, reads the receipt of the next event.
+    ///
+    /// # Errors
+    /// If the line is something else.
+    pub fn next_event(&mut self) -> io::Result<Option<Proof>> {
+        match self.next_line()? {
+            Some(Line::Event(proof)) => Ok(Some(proof)),
+            Some(_) => Err(invalid(self.line, "the bundle has more entries than the log had")),
+            None => Ok(None),
+        }
+    }
+
+    fn next_line(&mut self) -> io::Result<Option<Line>> {
+        self.line += 1;
+        let Some(line) = read_line(&mut self.file, self.line)? else { return Ok(None) };
+        Line::parse(&line).map(Some).ok_or_else(|| invalid(self.line, "malformed line"))
+    }
+}
+
+/// Reads a line, and returns it without its end; `None` at the end of the file.
+fn read_line(file: &mut impl BufRead, number: u64) -> io::Result<Option<Vec<u8>>> {
+    let mut line = Vec::new();
+    file.take(LINE_BYTES_MAX).read_until(b'\n', &mut line)?;
+    match line.pop() {
+        None => Ok(None),
+        Some(b'\n') => Ok(Some(line)),
+        Some(_) if line.len() as u64 + 1 == LINE_BYTES_MAX => Err(invalid(number, "too long")),
+        Some(_) => Err(invalid(number, "unexpected end of file")),
+    }
+}
+
+fn invalid(line: u64, why: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("line {line}: {why}"))
+}

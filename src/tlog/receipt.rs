@@ -1,0 +1,50 @@
+//! Receipts: proofs whose `extra` has an audit entry.
+//!
+//! `extra` is the salt and the entry's text. If the entry was imported, a line `imported <ms>` follows. If it was redacted,
+//! the receipt of the ledger's event about that follows, from a new line on.
+
+use super::entry::{Entry, SALT_BYTES};
+use super::number;
+use super::proof::Proof;
+
+/// What a [`Proof`] of tallykeep is about.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Extra {
+    /// The entry.
+    pub entry: Entry,
+    /// The receipt of the event that has redacted it.
+    pub redaction: Option<Proof>,
+}
+
+const IMPORTED: &str = "imported ";
+
+impl Extra {
+    /// The bytes of [`Proof::extra`].
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let Entry { salt, text, imported_ms } = &self.entry;
+        let imported = imported_ms.map(|at_ms| format!("\n{IMPORTED}{at_ms}"));
+        let redaction = self.redaction.as_ref().map(|proof| format!("\n{}", proof.to_text()));
+        let rest: String = imported.into_iter().chain(redaction).collect();
+        [salt, &text[..], rest.as_bytes()].concat()
+    }
+
+    /// Parses what [`Self::to_bytes`] writes.
+    pub fn parse(bytes: &[u8]) -> Option<Self> {
+        /// The first line, and what follows its end if it has one.
+        fn line(text: &str) -> (&str, Option<&str>) {
+            text.split_once('\n').map_or((text, None), |(line, rest)| (line, Some(rest)))
+        }
+        let (salt, rest) = bytes.split_first_chunk::<SALT_BYTES>()?;
+        let (text, rest) = line(std::str::from_utf8(rest).ok()?);
+        let (imported_ms, rest) = match rest.and_then(|rest| rest.strip_prefix(IMPORTED)).map(line)
+        {
+            Some((at_ms, rest)) => (Some(number(at_ms)?), rest),
+            None => (None, rest),
+        };
+        let redaction = match rest {
+            Some(proof) => Some(Proof::parse(proof)?),
+            None => None,
+        };
+        Some(Self { entry: Entry { salt: *salt, text: text.into(), imported_ms }, redaction })
+    }
+}
