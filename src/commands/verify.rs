@@ -173,7 +173,7 @@ fn leaf_of(salt: &Salt, text: &[u8]) -> Result<Vec<u8>, String> {
 /// Who has signed, in a sentence.
 fn signers(policy: &Policy, signed: &SignedCheckpoint) -> Result<String, String> {
     let cosigned = policy.clone().for_log(&signed.checkpoint.origin).check(signed)?;
-    let signers = cosigned.iter().map(|Cosigned { name, at_s }| {
+    let signers = cosigned.iter().map(|Cosigned { name, at_s, .. }| {
         let at = DateTime::from_timestamp(at_s.cast_signed(), 0).unwrap_or_default();
         format!("\n  {name}, at {}", at.to_rfc3339_opts(SecondsFormat::Secs, true))
     });
