@@ -1,4 +1,4 @@
-//! Auditors: clients that log secrets, ask for receipts and checkpoints, and have entries redacted. Each answer is judged
+//! Auditors: clients that log secrets, ask for receipts, checkpoints and bundles, and have entries redacted. Each answer is judged
 //! at once.
 //!
 //! Invariants: whatever is signed verifies under the policy. After the last fault, signing and erasure finish within a
@@ -21,7 +21,7 @@ use tallykeep::machine::{
 };
 use tallykeep::query::Scope;
 use tallykeep::query::tree::{self, Found};
-use tallykeep::tlog::{self, Policy, Proof, SALT_BYTES, SignedCheckpoint};
+use tallykeep::tlog::{Entry, Extra, Policy, Proof, SignedCheckpoint};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
@@ -73,6 +73,8 @@ pub enum Ask {
     Receipt(Secret),
     /// Of the log that has the secret, or else of the ledger.
     Checkpoint(Option<Secret>),
+    /// Of the log that has the secret, from the secret on or as a whole; or else of the ledger.
+    Bundle(Option<(Secret, bool)>),
     Redact(Secret),
     /// Which nodes still have a secret that was redacted.
     Pending(Secret),
@@ -101,6 +103,8 @@ fn choose(secrets: &Secrets, rng: &mut StdRng) -> Option<Ask> {
         58..66 => Ask::Checkpoint(None),
         66..69 => Ask::Redact(some?),
         69..72 => Ask::Redact(last?),
+        72..78 => Ask::Bundle(Some((some?, rng.random()))),
+        78..80 => Ask::Bundle(None),
         _ => Ask::Pending(*secrets.redacted.iter().max_by_key(|(_, event)| **event)?.0),
     })
 }
@@ -179,6 +183,11 @@ impl Auditor<'_> {
                 self.checkpoint(self.find(secret).await?.object).await?
             }
             Ask::Checkpoint(None) => self.checkpoint(ledger::object()).await?,
+            Ask::Bundle(Some((secret, is_segment))) => {
+                let Found { object, sequence, .. } = self.find(secret).await?;
+                self.bundle(object, if is_segment { sequence } else { 0 }).await?;
+            }
+            Ask::Bundle(None) => self.bundle(ledger::object(), 0).await?,
             Ask::Redact(secret) => return self.redact(secret).await,
             Ask::Pending(secret) => return self.is_erased(secret).await,
         }
@@ -222,47 +231,91 @@ impl Auditor<'_> {
 
     async fn receipt(&self, secret: Secret) -> Result<()> {
         let found = self.find(secret).await?;
-        let shard = found.shard.clone();
-        let before = self.policy(&shard).await?;
+        let before = self.policy().await?;
         let receipt = self.cosign.prove(found).await?.to_text();
         let receipt = Proof::parse(&receipt).ok_or_else(|| Error::internal("a bad receipt"))?;
-        let (salt, entry) = receipt.extra.split_first_chunk::<SALT_BYTES>().expect("a salt");
-        let payload = match tlog::read_redacted(entry) {
-            Some((_, payload)) => payload,
-            None => tlog::payload(salt, entry),
-        };
-        if !receipt.has(&tlog::leaf(&secret.id.to_string(), time_ms(secret), &payload)) {
+        let extra = Extra::parse(&receipt.extra).ok_or_else(|| Error::internal("a bad receipt"))?;
+        let leaf = extra.entry.leaf().map_err(Error::internal)?;
+        if leaf.id != secret.id.to_string() || !receipt.has(leaf.to_text().as_bytes()) {
             self.world.violate(VERIFIES, format!("the receipt of {secret:?} is another entry's"));
         }
-        self.judge(&receipt.signed, &shard, &before).await
+        self.judge_events(extra.entry.redaction(), extra.redaction.as_slice());
+        let proofs = extra.redaction.iter().chain([&receipt]);
+        self.judge(proofs.map(|proof| &proof.signed), &before).await
+    }
+
+    async fn bundle(&self, object: ObjectRef, from: u64) -> Result<()> {
+        let before = self.policy().await?;
+        let Some(mut bundle) = self.cosign.bundle(&object, from).await? else { return Ok(()) };
+        let mut file = Vec::new();
+        while let Some(lines) = bundle.read().map_err(internal)? {
+            lines.iter().for_each(|line| file.extend([line, &b"\n"[..]].concat()));
+        }
+        let read = match trees::read_bundle(&file) {
+            Ok(read) => read,
+            Err(error) => {
+                self.world.violate(VERIFIES, format!("a bundle of {}: {error}", object.title()));
+                return Ok(());
+            }
+        };
+        let entries = read.items.iter().filter_map(|item| item.entry.as_ref());
+        self.judge_events(entries.filter_map(Entry::redaction), &read.receipts);
+        let receipts = read.receipts.iter().map(|receipt| &receipt.signed);
+        self.judge(receipts.chain([&read.header.signed]), &before).await
     }
 
     async fn checkpoint(&self, object: ObjectRef) -> Result<()> {
-        let snapshot = self.process.node.reads().snapshot().await?;
-        let shard = tree::shard(&*snapshot, &object).map_err(internal)?;
-        let shard = shard.ok_or_else(|| Error::unavailable("there is no such log"))?;
-        let before = self.policy(&shard).await?;
+        let Some(shard) = self.shard(&object).await? else { return Ok(()) };
+        let before = self.policy().await?;
         let signed = self.cosign.signed(&object, shard.number, shard.next_sequence).await?;
-        self.judge(&signed, &shard, &before).await
+        self.judge([&signed], &before).await
     }
 
-    async fn policy(&self, shard: &Shard) -> Result<Policy> {
-        self.process.node.read(|_| Ok(())).await?;
-        self.cosign.policy(shard).await
+    async fn shard(&self, object: &ObjectRef) -> Result<Option<Shard>> {
+        tree::shard(&*self.process.node.reads().snapshot().await?, object).map_err(internal)
+    }
+
+    /// The current keys of the log and of the nodes.
+    async fn policy(&self) -> Result<Policy> {
+        let ledger = self.shard(&ledger::object()).await?;
+        let ledger = ledger.ok_or_else(|| Error::unavailable("there is no ledger yet"))?;
+        self.cosign.policy(&ledger).await
     }
 
     /// `before` is the policy from before the request. Keys and members change, so it counts only if it still holds.
-    async fn judge(&self, signed: &SignedCheckpoint, shard: &Shard, before: &Policy) -> Result<()> {
-        if let Err(what) = lock(&self.world.trees).check(&signed.checkpoint) {
-            self.world.violate(trees::INVARIANT, what);
+    async fn judge(
+        &self,
+        all: impl IntoIterator<Item = &SignedCheckpoint>,
+        before: &Policy,
+    ) -> Result<()> {
+        let mut refusal = None;
+        for signed in all {
+            if let Err(what) = lock(&self.world.trees).check(&signed.checkpoint) {
+                self.world.violate(trees::INVARIANT, what);
+            }
+            let checked = before.clone().for_log(&signed.checkpoint.origin).check(signed);
+            refusal = refusal.or(checked.err().map(|why| format!("{why}\n{}", signed.to_text())));
         }
-        if let Err(why) = before.check(signed)
-            && self.policy(shard).await? == *before
+        if let Some(refusal) = refusal
+            && self.policy().await? == *before
         {
-            self.world
-                .violate(VERIFIES, format!("{why}\n{}{}", signed.to_text(), before.to_text()));
+            self.world.violate(VERIFIES, format!("{refusal}{}", before.to_text()));
         }
         Ok(())
+    }
+
+    /// Checks that `receipts` prove these events of the ledger.
+    fn judge_events(&self, events: impl IntoIterator<Item = u64>, receipts: &[Proof]) {
+        for event in events {
+            let proves = |receipt: &Proof| {
+                let leaf = Extra::parse(&receipt.extra).and_then(|extra| extra.entry.leaf().ok());
+                receipt.index == event
+                    && leaf.is_some_and(|leaf| receipt.has(leaf.to_text().as_bytes()))
+            };
+            if !receipts.iter().any(proves) {
+                self.world.violate(VERIFIES, format!("event {event} of the ledger is not proven"));
+            }
+        }
     }
 
     async fn redact(&self, secret: Secret) -> Result<bool> {

@@ -36,6 +36,8 @@ pub const SPARES: u64 = 2;
 /// Added to a node's id, this is the number of the machine with a clone of its disk.
 const CLONE: u64 = 100;
 const CLUSTER: &str = "simulation";
+/// How long after a log has changed the ledger gets its head.
+pub const HEAD_INTERVAL_MS: u64 = 2_000;
 
 pub struct Host {
     /// The id of the node that runs on it.
@@ -199,7 +201,8 @@ impl Host {
             propose::start(&node, settings::file(world, self.id));
         let others = PeerRequests { node: node.clone(), leader: leader.clone() };
         let (cosign, requests): (_, Box<dyn Handler>) = if world.plan.has_evidence {
-            let cosign = Cosign::start(&node, proposer.clone(), &mut essential).await?;
+            let cosign =
+                Cosign::start(&node, proposer.clone(), HEAD_INTERVAL_MS, &mut essential).await?;
             (Some(cosign.clone()), Box::new(AllRequests { cosign, others }))
         } else {
             (None, Box::new(others))

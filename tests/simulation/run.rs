@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use tallykeep::common::metrics::counted;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -177,7 +178,19 @@ async fn go_through(world: &Arc<World>) -> Result<u64, (&'static str, String)> {
     clocks::check_goes_on(first, last).map_err(of("the clock goes on"))?;
     let searches_given_up = check_history(world, &end)?;
     clocks::check_right(world, &hosts, &end).await.map_err(of("the clock is right in the end"))?;
+    check_alarms(world).map_err(of("no false alarm"))?;
     Ok(searches_given_up)
+}
+
+/// Checks that no node has reported a forgery. The counters are those of the process, which has only this run.
+fn check_alarms(world: &World) -> Result<(), String> {
+    // A file that cannot be read is reported in the same way.
+    match counted().audit_differences.get() {
+        1.. if !world.faults().contains_key("damaged file") => {
+            Err("a node has reported that an audit log differs".to_owned())
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Checks what the clients were told. Returns as [`go_through`].

@@ -3,10 +3,12 @@
 //! Each of them must have the root of the entries that were first written to a disk at those positions.
 
 use std::collections::BTreeMap;
+use std::{io, iter};
 
 use tallykeep::machine::audit::EntryRecord;
 use tallykeep::machine::{Table, Write, ledger};
-use tallykeep::tlog::{Checkpoint, Frontier, Hash, from_base64, leaf_hash};
+use tallykeep::tlog::bundle::{Header, Item, Reader};
+use tallykeep::tlog::{Checkpoint, Frontier, Hash, Proof, from_base64, leaf_hash};
 
 use crate::disk::Commit;
 
@@ -75,4 +77,20 @@ impl Trees {
 /// The number of the shard whose checkpoints have this origin.
 pub fn shard_of(origin: &str) -> u64 {
     origin.rsplit('/').next().and_then(|last| last.parse().ok()).expect("it ends with a number")
+}
+
+/// The lines of a bundle.
+pub struct Lines {
+    pub header: Header,
+    pub items: Vec<Item>,
+    pub receipts: Vec<Proof>,
+}
+
+/// # Errors
+/// If the file is no bundle, or its entries are not those of its checkpoint.
+pub fn read_bundle(file: &[u8]) -> io::Result<Lines> {
+    let mut reader = Reader::new(file)?;
+    let items = iter::from_fn(|| reader.next_entry().transpose()).collect::<io::Result<_>>()?;
+    let receipts = iter::from_fn(|| reader.next_event().transpose()).collect::<io::Result<_>>()?;
+    Ok(Lines { header: reader.header().clone(), items, receipts })
 }
