@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 use tallykeep::cli::{self, exit};
-use tallykeep::commands::{certs, check_config, manual, recover, restore, salvage, verify};
+use tallykeep::commands::{certs, check_config, manual, recover, restore, salvage};
 use tallykeep::config::Settings;
 use tallykeep::os::{
     self,
@@ -134,10 +134,10 @@ enum Command {
     /// The copy is not changed, and may be damaged: what cannot be read is reported and skipped, and the exit code is
     /// then 1. Redacted and expired entries are left out. See docs/operating.md.
     Salvage(Box<salvage::Args>),
-    /// Verify proofs that the audit log has an entry, without a node.
+    /// Verify receipts, bundles, mirrors or a whole archive of the audit log, without a node.
     ///
     /// See docs/evidence.md.
-    Verify(verify::Args),
+    Verify(cli::verify::Args),
     /// Print the completion script for a shell.
     ///
     /// For bash: `source <(tallykeep completions bash)`.
@@ -215,7 +215,9 @@ async fn run(command: Command) -> ExitCode {
             recovered.map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS)
         }
         Command::Salvage(args) => cli::end(salvage::run(*args).await),
-        Command::Verify(args) => verify::run(&args).map_or_else(|error| fail(&error), exit::of),
+        Command::Verify(args) => {
+            cli::verify::run(&args).map_or_else(|error| fail(&error), exit::of)
+        }
         Command::Completions { shell } => {
             let printed = manual::completions(Arguments::command(), shell);
             printed.map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS)

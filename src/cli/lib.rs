@@ -1,4 +1,4 @@
-//! The commands that talk to a running cluster from outside, as any client does.
+//! The commands that talk to a running cluster from outside, as any client does, and those that check what it has given out.
 //!
 //! They use the client library that users have too, `clients/rust`. So a user can do whatever a command can do.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
@@ -34,6 +34,7 @@ mod target;
 mod terminal;
 mod time;
 mod tokens;
+pub mod verify;
 
 use std::process::ExitCode;
 

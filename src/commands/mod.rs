@@ -6,4 +6,3 @@ pub mod manual;
 pub mod recover;
 pub mod restore;
 pub mod salvage;
-pub mod verify;

@@ -183,6 +183,20 @@ impl Policy {
     /// # Errors
     /// One sentence, if none of the logs has signed, or a signature by a key of the policy is invalid.
     pub fn cosigners(&self, signed: &SignedCheckpoint) -> Result<Vec<Cosigned>, String> {
+        let origin = &signed.checkpoint.origin;
+        let cosigned = self.check_signatures(signed)?;
+        cosigned
+            .ok_or_else(|| format!("no log of the policy has signed this checkpoint of {origin}"))
+    }
+
+    /// The same, but `None` if none of the logs has signed.
+    ///
+    /// # Errors
+    /// One sentence, if a signature by a key of the policy is invalid.
+    pub fn check_signatures(
+        &self,
+        signed: &SignedCheckpoint,
+    ) -> Result<Option<Vec<Cosigned>>, String> {
         let SignedCheckpoint { checkpoint, signatures } = signed;
         let (origin, text) = (&checkpoint.origin, checkpoint.text());
         let (mut has_log, mut cosigned) = (false, Vec::new());
@@ -201,10 +215,7 @@ impl Policy {
                 }
             }
         }
-        match has_log {
-            true => Ok(cosigned),
-            false => Err(format!("no log of the policy has signed this checkpoint of {origin}")),
-        }
+        Ok(has_log.then_some(cosigned))
     }
 
     /// Whether these witnesses are a quorum.

@@ -1,0 +1,190 @@
+//! Finds the files to verify, and reads the checkpoint of each. No file's name is trusted.
+
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader, Read};
+use std::path::{Path, PathBuf};
+
+use flate2::bufread::MultiGzDecoder;
+use tempfile::NamedTempFile;
+
+use tlog::bundle::{Header, LINE_BYTES_MAX, Reader};
+use tlog::{Origin, Proof, SignedCheckpoint};
+
+use super::about;
+
+/// How deep folders may be nested.
+const DEPTH_MAX: usize = 32;
+
+/// All files of a call.
+#[derive(Default)]
+pub(super) struct Inputs {
+    /// Sorted by log, and a log's bundles by their first entries.
+    pub files: Vec<Input>,
+    /// Whether a folder was given that is not a mirror.
+    pub has_archive: bool,
+    /// Files that the archive's writer has not completed. They are no part of the archive.
+    pub unfinished: Vec<PathBuf>,
+}
+
+/// A file, or the folder of a mirror.
+pub(super) struct Input {
+    pub path: PathBuf,
+    /// The contents of a pipe, which can be read only once.
+    copy: Option<NamedTempFile>,
+    pub kind: Kind,
+}
+
+pub(super) enum Kind {
+    Receipt(Proof),
+    Bundle(Header),
+    Mirror(SignedCheckpoint),
+}
+
+impl Inputs {
+    pub fn find(paths: &[PathBuf], findings: &mut Vec<String>) -> Self {
+        let mut inputs = Self::default();
+        for path in paths {
+            let found = if path.is_dir() {
+                inputs.has_archive |= !is_mirror(path);
+                inputs.add_folder(path, 0, findings)
+            } else {
+                Input::read(path).map(|input| inputs.files.push(input))
+            };
+            findings.extend(found.err().map(|error| about(path, error)));
+        }
+        inputs.files.sort_by_cached_key(|input| {
+            let from = if let Kind::Bundle(header) = &input.kind { header.from } else { 0 };
+            (input.origin().shard, from, input.signed().checkpoint.size)
+        });
+        inputs
+    }
+
+    fn add_folder(
+        &mut self,
+        folder: &Path,
+        depth: usize,
+        findings: &mut Vec<String>,
+    ) -> io::Result<()> {
+        if depth == DEPTH_MAX {
+            return Err(invalid("too many nested folders"));
+        }
+        let mut entries = fs::read_dir(folder)?.collect::<io::Result<Vec<_>>>()?;
+        entries.sort_by_key(fs::DirEntry::file_name);
+        if is_mirror(folder) {
+            let signed =
+                SignedCheckpoint::parse(&read_text(File::open(folder.join("checkpoint"))?)?);
+            let kind = Kind::Mirror(signed.ok_or_else(|| invalid("malformed checkpoint"))?);
+            self.files.push(Input::new(folder, None, kind)?);
+            entries.retain(|entry| {
+                !["checkpoint", "policy", "tile"].iter().any(|own| entry.file_name() == *own)
+            });
+        }
+        for entry in entries {
+            let (path, kind) = (entry.path(), entry.file_type()?);
+            let found = if kind.is_dir() {
+                self.add_folder(&path, depth + 1, findings)
+            } else if !kind.is_file() {
+                Err(invalid("neither a file nor a folder"))
+            } else if is_unfinished(&path) {
+                self.unfinished.push(path);
+                continue;
+            } else {
+                // Or a forged mirror could excuse an archive from being complete.
+                self.has_archive = true;
+                Input::read(&path).map(|input| self.files.push(input))
+            };
+            findings.extend(found.err().map(|error| about(&path, error)));
+        }
+        Ok(())
+    }
+}
+
+fn is_mirror(folder: &Path) -> bool {
+    folder.join("checkpoint").is_file()
+}
+
+/// A file in an archive's folder is called `NAME#1` while it is written.
+fn is_unfinished(path: &Path) -> bool {
+    let suffix = path.extension().and_then(|extension| extension.to_str()?.strip_prefix("gz#"));
+    suffix.is_some_and(|number| number.parse::<u32>().is_ok())
+}
+
+impl Input {
+    fn new(path: &Path, copy: Option<NamedTempFile>, kind: Kind) -> io::Result<Self> {
+        let input = Self { path: path.to_owned(), copy, kind };
+        super::origin(input.signed()).map_err(invalid)?;
+        Ok(input)
+    }
+
+    fn read(path: &Path) -> io::Result<Self> {
+        let copy = match path.to_str() {
+            Some("-") => Some(copy(io::stdin().lock())?),
+            _ if path.is_file() => None,
+            _ => Some(copy(File::open(path)?)?),
+        };
+        let mut file = open(copy.as_ref().map_or(path, NamedTempFile::path))?;
+        let kind = match file.fill_buf()?.first() {
+            Some(b'{') => Kind::Bundle(Reader::new(file)?.header().clone()),
+            _ => {
+                let proof = read_text(file).ok().and_then(|text| Proof::parse(&text));
+                Kind::Receipt(proof.ok_or_else(|| invalid("neither a receipt nor a bundle"))?)
+            }
+        };
+        Self::new(path, copy, kind)
+    }
+
+    /// The checkpoint that the file is for.
+    pub fn signed(&self) -> &SignedCheckpoint {
+        match &self.kind {
+            Kind::Receipt(Proof { signed, .. })
+            | Kind::Bundle(Header { signed, .. })
+            | Kind::Mirror(signed) => signed,
+        }
+    }
+
+    pub fn origin(&self) -> Origin<'_> {
+        super::origin(self.signed()).expect("checked when the file was found")
+    }
+
+    /// Reads a bundle, whose first line was `header`.
+    pub fn entries(&self, header: &Header) -> Result<Reader<Box<dyn BufRead>>, String> {
+        let path = self.copy.as_ref().map_or(&*self.path, NamedTempFile::path);
+        let reader = open(path).and_then(Reader::new).map_err(|error| error.to_string())?;
+        match reader.header() == header {
+            true => Ok(reader),
+            false => Err("the file has changed while it was read".to_owned()),
+        }
+    }
+}
+
+/// Opens a file, which may be compressed with gzip.
+fn open(path: &Path) -> io::Result<Box<dyn BufRead>> {
+    let mut file = BufReader::new(File::open(path)?);
+    Ok(match file.fill_buf()?.starts_with(b"\x1f\x8b") {
+        true => Box::new(BufReader::new(MultiGzDecoder::new(file))),
+        false => Box::new(file),
+    })
+}
+
+fn copy(mut pipe: impl Read) -> io::Result<NamedTempFile> {
+    let mut file = NamedTempFile::new()?;
+    io::copy(&mut pipe, &mut file)?;
+    Ok(file)
+}
+
+/// Reads a short file, such as a receipt or a tile.
+pub(super) fn read_bytes(file: impl Read) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if file.take(LINE_BYTES_MAX).read_to_end(&mut bytes)? as u64 == LINE_BYTES_MAX {
+        return Err(invalid("the file is too long"));
+    }
+    Ok(bytes)
+}
+
+pub(super) fn read_text(file: impl Read) -> io::Result<String> {
+    String::from_utf8(read_bytes(file)?).map_err(|_| invalid("the file is not UTF-8"))
+}
+
+fn invalid(why: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, why.into())
+}

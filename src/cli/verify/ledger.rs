@@ -1,0 +1,175 @@
+//! Joins the bundles of the ledger, and finds how far the policy's quorum has signed it.
+//!
+//! A witness only guarantees that the ledger grows. The operator can still append a second version of a log to it. So only
+//! the whole ledger, from its first event on, vouches for anything.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use tlog::bundle::Header;
+use tlog::{Checkpoint, Cosigned, Event, MemoryTree, Origin, Policy, SignedCheckpoint};
+
+use super::input::{Input, Kind};
+use super::records::Records;
+use super::{about, cosigners};
+
+/// The ledger, as far as the policy's quorum has signed it.
+pub(super) struct Ledger {
+    origin: String,
+    /// All events that the files have. Only the first `size` count.
+    tree: MemoryTree,
+    pub size: u64,
+    /// Who has signed these, each with the latest signature.
+    pub signers: Vec<Cosigned>,
+    /// A quorum had seen no later event at this time, in ms since the Unix epoch.
+    pub as_of_ms: u64,
+    pub records: Records,
+}
+
+/// The events in the bundles of one origin.
+#[derive(Default)]
+struct History {
+    tree: MemoryTree,
+    /// With their times, in ms since the Unix epoch.
+    events: Vec<(u64, Event)>,
+    /// The size of each checkpoint, and who has cosigned it.
+    signed: Vec<(u64, Vec<Cosigned>)>,
+}
+
+impl Ledger {
+    /// Returns `None` if no file is a bundle of a ledger that the policy knows. [`super::check`] reports those that are
+    /// left out.
+    pub fn join(policy: &Policy, inputs: &[Input], findings: &mut Vec<String>) -> Option<Self> {
+        let mut histories = BTreeMap::<&str, History>::new();
+        for input in inputs {
+            let Some(header) = part(policy, input) else { continue };
+            let history = histories.entry(&header.signed.checkpoint.origin).or_default();
+            findings.extend(
+                history.add(policy, input, header).err().map(|why| about(&input.path, why)),
+            );
+        }
+        // A restored cluster has a new origin, and begins with the events of the old one.
+        let (origin, history) = histories.into_iter().max_by_key(|(_, history)| {
+            history
+                .events
+                .iter()
+                .filter(|(_, event)| matches!(event, Event::Cluster { .. }))
+                .count()
+        })?;
+        let History { tree, mut events, signed } = history;
+        let (size, signers) = quorum(policy, signed);
+        match (size, tree.size()) {
+            (_, 0) => {}
+            (0, _) => findings.push(format!("too few nodes and witnesses of the policy have signed the ledger {origin}")),
+            (size, all) if size < all => findings.push(format!(
+                "the policy's quorum has signed only {size} of the ledger's {all} events. The others are not witnessed \
+                 yet, or a witness has refused them"
+            )),
+            _ => {}
+        }
+        events.truncate(size as usize);
+        let records = Records::replay(events, findings);
+        let as_of_ms = as_of_s(policy, &signers).saturating_mul(1000);
+        Some(Self { origin: origin.to_owned(), tree, size, signers, as_of_ms, records })
+    }
+
+    pub fn origin(&self) -> Origin<'_> {
+        Origin::parse(&self.origin).expect("checked when the file was found")
+    }
+
+    /// Whether [`Self::join`] has read this file.
+    pub fn has_part(&self, policy: &Policy, input: &Input) -> bool {
+        part(policy, input).is_some_and(|header| header.signed.checkpoint.origin == self.origin)
+    }
+
+    /// Whether a log belongs to this ledger's cluster, as it is or as it was before a restore.
+    pub fn is_for(&self, origin: Origin<'_>) -> bool {
+        let was = |(_, incarnation): &(u64, String)| incarnation == origin.incarnation;
+        origin.ledger() == self.origin() || self.records.incarnations.iter().any(was)
+    }
+
+    /// Whether this ledger begins with the tree of a checkpoint; `None` if the quorum has not signed that many events.
+    pub fn begins_with(&self, checkpoint: &Checkpoint) -> Option<bool> {
+        let root = self.tree.root_at(checkpoint.size).filter(|_| checkpoint.size <= self.size)?;
+        Some(root == checkpoint.root)
+    }
+}
+
+/// The header of a file, if it is a bundle of a ledger that the policy knows.
+fn part<'a>(policy: &Policy, input: &'a Input) -> Option<&'a Header> {
+    let Kind::Bundle(header) = &input.kind else { return None };
+    (input.origin().is_ledger() && cosigners(policy, &header.signed).is_ok()).then_some(header)
+}
+
+impl History {
+    /// Adds a bundle, which must begin within the events so far, or right after them.
+    fn add(&mut self, policy: &Policy, input: &Input, header: &Header) -> Result<(), String> {
+        let fork = |index: u64| {
+            format!("fork: another file has another history of the ledger, by event {index}")
+        };
+        let (known, from) = (self.tree.size(), header.from);
+        match self.tree.root_at(from) {
+            None => return Err(format!("the ledger's events {known} to {} are missing", from - 1)),
+            Some(root) if root != header.before.root() => return Err(fork(from.saturating_sub(1))),
+            Some(_) => {}
+        }
+        let (mut reader, mut new) = (input.entries(header)?, Vec::new());
+        let mut forked_at = None;
+        while let Some(item) = reader.next_entry().map_err(|error| error.to_string())? {
+            let entry = item.entry.filter(|entry| entry.imported_ms.is_none());
+            let event = entry.and_then(|entry| Event::parse(&entry.text));
+            let event = event.ok_or_else(|| {
+                format!("event {} of the ledger is hidden or unknown", item.index)
+            })?;
+            match self.tree.leaf(item.index) {
+                None => new.push((item.leaf.hash(), event)),
+                Some(known) if known != item.leaf.hash() => {
+                    forked_at = forked_at.or(Some(item.index))
+                }
+                Some(_) => {}
+            }
+        }
+        if reader.next_event().map_err(|error| error.to_string())?.is_some() {
+            return Err("a bundle of the ledger has no receipts".to_owned());
+        }
+        // Only now is it known that the file is intact.
+        forked_at.map_or(Ok(()), |index| Err(fork(index)))?;
+        for (hash, event) in new {
+            self.tree.push(hash);
+            self.events.push(event);
+        }
+        for signed in std::iter::once(&header.signed).chain(&header.witnessed) {
+            let SignedCheckpoint { checkpoint: Checkpoint { origin, size, root }, .. } = signed;
+            if *origin != header.signed.checkpoint.origin || self.tree.root_at(*size) != Some(*root)
+            {
+                return Err("fork: a witnessed checkpoint is not one of this ledger".to_owned());
+            }
+            self.signed.push((*size, cosigners(policy, signed)?));
+        }
+        Ok(())
+    }
+}
+
+/// The largest size that the policy's quorum has signed, and who has. Whoever signs a tree signs all that it begins with.
+fn quorum(policy: &Policy, mut signed: Vec<(u64, Vec<Cosigned>)>) -> (u64, Vec<Cosigned>) {
+    signed.sort_by_key(|(size, _)| Reverse(*size));
+    let mut signers = Vec::new();
+    for same in signed.chunk_by(|(one, _), (other, _)| one == other) {
+        signers.extend(same.iter().flat_map(|(_, cosigned)| cosigned.iter().cloned()));
+        if policy.is_met_by(&signers) {
+            signers.sort_by_key(|one| (one.name.clone(), one.public, Reverse(one.at_s)));
+            signers.dedup_by_key(|one| one.public);
+            return (same[0].0, signers);
+        }
+    }
+    (0, Vec::new())
+}
+
+/// The latest time at or after which a quorum has signed, in s since the Unix epoch.
+fn as_of_s(policy: &Policy, signers: &[Cosigned]) -> u64 {
+    let is_met_since = |at_s: &u64| {
+        policy
+            .is_met_by(&signers.iter().filter(|one| one.at_s >= *at_s).cloned().collect::<Vec<_>>())
+    };
+    signers.iter().map(|one| one.at_s).filter(is_met_since).max().unwrap_or(0)
+}

@@ -1,0 +1,254 @@
+//! Replays the ledger: which logs there are, and whether the cluster has kept its own rules.
+//!
+//! An operator who has all keys can append any event. What no node would have written is a finding.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Range, RangeInclusive};
+
+use tlog::{Event, Head};
+
+use crate::time::show;
+
+/// What the ledger says. All times are in ms since the Unix epoch.
+#[derive(Default)]
+pub(super) struct Records {
+    /// By their numbers.
+    pub logs: BTreeMap<u64, Log>,
+    /// When each incarnation of the cluster has begun.
+    pub incarnations: Vec<(u64, String)>,
+    /// When the clock was set back: the event's index, and the times before and after.
+    pub set_backs: Vec<(u64, u64, u64)>,
+    /// Each retention in ms, and the index of its event.
+    retentions: Vec<(u64, u64)>,
+    is_locked: bool,
+    holds: Vec<Hold>,
+    /// The places of the logs that have not expired.
+    places: BTreeSet<String>,
+}
+
+/// What the ledger says about one log.
+pub(super) struct Log {
+    pub title: String,
+    pub place: String,
+    opened: Moment,
+    /// In the order of the ledger, so sizes never decrease.
+    pub heads: Vec<(Moment, Head)>,
+    /// The archive has the entries before this index.
+    pub archived: u64,
+    /// The indexes of the redacted entries.
+    pub redacted: BTreeSet<u64>,
+    has_expired: bool,
+}
+
+/// An event's index and time.
+#[derive(Clone, Copy)]
+pub(super) struct Moment {
+    pub event: u64,
+    pub at_ms: u64,
+}
+
+struct Hold {
+    name: String,
+    /// The times of the entries that it keeps.
+    times_ms: RangeInclusive<u64>,
+    /// The events during which it is in force.
+    events: Range<u64>,
+}
+
+impl Records {
+    pub fn replay(events: Vec<(u64, Event)>, findings: &mut Vec<String>) -> Self {
+        let (mut records, mut latest_ms) = (Self::default(), 0);
+        for (index, (at_ms, event)) in (0..).zip(events) {
+            let now = Moment { event: index, at_ms };
+            if let Event::ClockMoved { from_time, to_time, .. } = event
+                && to_time < from_time
+            {
+                records.set_backs.push((index, from_time.max(latest_ms), at_ms));
+                latest_ms = 0;
+            }
+            let in_order = if at_ms < latest_ms {
+                Err("it is dated before the last event".to_owned())
+            } else {
+                Ok(())
+            };
+            let broken = records.apply(now, event).and(in_order);
+            findings.extend(
+                broken
+                    .err()
+                    .map(|why| format!("event {index} of the ledger, at {}: {why}", show(at_ms))),
+            );
+            latest_ms = at_ms;
+        }
+        records
+    }
+
+    fn apply(&mut self, now: Moment, event: Event) -> Result<(), String> {
+        match event {
+            Event::Opened { shard, log: title, object: place } => {
+                let is_new = shard > self.logs.last_key_value().map_or(0, |(last, _)| *last);
+                if !is_new || !self.places.insert(place.clone()) {
+                    return Err(format!("fork: it opens the log {title} a second time"));
+                }
+                let (heads, redacted) = (Vec::new(), BTreeSet::new());
+                self.logs.insert(
+                    shard,
+                    Log {
+                        title,
+                        place,
+                        opened: now,
+                        heads,
+                        archived: 0,
+                        redacted,
+                        has_expired: false,
+                    },
+                );
+            }
+            Event::Head(head) | Event::Imported(head) | Event::Sealed(head) => {
+                self.open(head.shard)?.add(now, head)?
+            }
+            Event::Expired(head) => {
+                let log = self.open(head.shard)?;
+                log.add(now, Head { expired: head.size, ..head })?;
+                log.has_expired = true;
+                let place = log.place.clone();
+                self.places.remove(&place);
+                let log = &self.logs[&head.shard];
+                self.check_expiry(log, head.size.saturating_sub(1), head.last_time)
+                    .map_err(|why| format!("in the log {}, {why}", log.title))?;
+            }
+            Event::Archived { shard, size, .. } => {
+                let log = self.open(shard)?;
+                log.archived = log.archived.max(size);
+            }
+            Event::Redacted { shard, entries } => {
+                self.open(shard)?.redacted.extend(entries.iter().map(|entry| entry.index));
+            }
+            Event::Retention { retention_ms, locked } => {
+                let is_shorter =
+                    self.retentions.last().is_some_and(|(_, last_ms)| retention_ms < *last_ms);
+                if self.is_locked && (is_shorter || !locked) {
+                    return Err("it undoes a locked retention".to_owned());
+                }
+                self.is_locked = locked;
+                self.retentions.push((now.event, retention_ms));
+            }
+            Event::Held { hold: name, start_time, end_time } => {
+                self.holds.push(Hold {
+                    name,
+                    times_ms: start_time..=end_time,
+                    events: now.event..u64::MAX,
+                });
+            }
+            Event::Released { hold: name } => {
+                for hold in self.holds.iter_mut().filter(|hold| hold.name == name) {
+                    hold.events.end = hold.events.end.min(now.event);
+                }
+            }
+            Event::Cluster { incarnation } => self.incarnations.push((now.at_ms, incarnation)),
+            Event::Reopened { .. }
+            | Event::ClockMoved { .. }
+            | Event::ClockConfirmed { .. }
+            | Event::NodeKey { .. }
+            | Event::LogKey { .. } => {}
+        }
+        Ok(())
+    }
+
+    fn open(&mut self, shard: u64) -> Result<&mut Log, String> {
+        let log = self.logs.get_mut(&shard).filter(|log| !log.has_expired);
+        log.ok_or_else(|| format!("it is about the log {shard}, which is not open"))
+    }
+
+    fn was_set_back(&self, events: RangeInclusive<u64>) -> bool {
+        self.set_backs.iter().any(|(event, ..)| events.contains(event))
+    }
+
+    /// Checks that the log has got the entry with this index at `added_ms`: after the last head without it, and before
+    /// the first one with it. Returns the time of that one, if there is one.
+    pub fn check_time(&self, log: &Log, index: u64, added_ms: u64) -> Result<Option<u64>, String> {
+        let (before, first) = log.around(|head| head.size > index);
+        let Some(first) = first else { return Ok(None) };
+        if (before.at_ms..=first.at_ms).contains(&added_ms)
+            || self.was_set_back(before.event..=first.event)
+        {
+            return Ok(Some(first.at_ms));
+        }
+        let [dated, from, to] = [added_ms, before.at_ms, first.at_ms].map(show);
+        Err(format!(
+            "entry {} is dated {dated}, and by the ledger it was added from {from} to {to}",
+            index + 1
+        ))
+    }
+
+    /// Checks that the entry with this index and time was allowed to expire, if the ledger says that it has.
+    pub fn check_expiry(&self, log: &Log, index: u64, entry_ms: u64) -> Result<(), String> {
+        let (before, Some(first)) = log.around(|head| head.expired > index) else { return Ok(()) };
+        // It has expired at some time between these events.
+        self.check_holds(index, entry_ms, before.event..=first.event)?;
+        let from =
+            self.retentions.partition_point(|(event, _)| *event <= before.event).saturating_sub(1);
+        let in_force =
+            self.retentions[from..].iter().take_while(|(event, _)| *event <= first.event);
+        let shortest_ms = in_force.map(|(_, retention_ms)| *retention_ms).min().unwrap_or(u64::MAX);
+        match entry_ms.saturating_add(shortest_ms) <= first.at_ms
+            || self.was_set_back(log.opened.event..=first.event)
+        {
+            true => Ok(()),
+            false => {
+                Err(format!("entry {} was removed before it had reached the retention", index + 1))
+            }
+        }
+    }
+
+    /// Checks that no legal hold has kept the entry with this index and time during all of these events.
+    pub fn check_holds(
+        &self,
+        index: u64,
+        entry_ms: u64,
+        events: RangeInclusive<u64>,
+    ) -> Result<(), String> {
+        let keeps = |hold: &&Hold| {
+            hold.times_ms.contains(&entry_ms)
+                && hold.events.contains(events.start())
+                && hold.events.contains(events.end())
+        };
+        match self.holds.iter().find(keeps) {
+            Some(hold) => {
+                Err(format!("entry {} was removed during the legal hold {}", index + 1, hold.name))
+            }
+            None => Ok(()),
+        }
+    }
+}
+
+impl Log {
+    fn add(&mut self, now: Moment, head: Head) -> Result<(), String> {
+        let continues = self.last().is_none_or(|last| {
+            (last.size < head.size || (last.size, last.root) == (head.size, head.root))
+                && last.expired <= head.expired
+        });
+        if !continues || head.expired > head.size {
+            return Err(format!("fork: it has another history of the log {}", self.title));
+        }
+        self.heads.push((now, head));
+        Ok(())
+    }
+
+    pub fn last(&self) -> Option<&Head> {
+        self.heads.last().map(|(_, head)| head)
+    }
+
+    /// The first head with at least `size` entries.
+    pub fn first_with(&self, size: u64) -> Option<&Head> {
+        self.heads
+            .get(self.heads.partition_point(|(_, head)| head.size < size))
+            .map(|(_, head)| head)
+    }
+
+    /// The first head for which `is_so` holds, as it does for all later ones, and the log's event before it.
+    fn around(&self, is_so: impl Fn(&Head) -> bool) -> (Moment, Option<Moment>) {
+        let first = self.heads.partition_point(|(_, head)| !is_so(head));
+        let before = first.checked_sub(1).map_or(self.opened, |before| self.heads[before].0);
+        (before, self.heads.get(first).map(|(moment, _)| *moment))
+    }
+}

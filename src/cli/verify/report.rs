@@ -1,0 +1,255 @@
+//! Says what the files prove, by whom, and what they do not.
+
+use std::collections::BTreeSet;
+
+use common::span::format_ms;
+use tlog::{Checkpoint, Cosigned, Origin};
+
+use super::Period;
+use super::check::{Checked, Entries, Receipt, Trust};
+use super::input::Inputs;
+use super::ledger::Ledger;
+use crate::time::show;
+
+/// A longer time until an entry was in the ledger is worth a remark, in ms. It is the longest `ledger.interval`, and more.
+const DELAY_MS_USUAL: u64 = 65 * 60 * 1000;
+
+/// What has passed all checks.
+pub(super) struct Report<'a> {
+    pub inputs: &'a Inputs,
+    pub checked: Checked<'a>,
+    pub ledger: Option<&'a Ledger>,
+    pub period: Period,
+    /// The number of entries that are too new for the archive.
+    pub unarchived: u64,
+}
+
+impl Report<'_> {
+    pub fn lines(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        for receipt in &self.checked.receipts {
+            lines.extend(self.receipt(receipt));
+        }
+        for (Checkpoint { origin, size, .. }, trust) in &self.checked.mirrors {
+            lines.push(format!(
+                "Proven: the log {origin} had {size} entries, and this folder has the hashes of all of them, in their order, \
+                 but not their texts."
+            ));
+            lines.extend(trusted(origin, trust));
+        }
+        if self.inputs.has_archive {
+            lines.extend(self.archive());
+        } else {
+            lines.extend(self.checked.logs.values().flat_map(|entries| self.bundles(entries)));
+        }
+        lines.extend(self.ledger.into_iter().flat_map(|ledger| self.ledger(ledger)));
+        let unchecked =
+            self.inputs.unfinished.iter().map(|path| (&**path, "it was not written to its end"));
+        let unchecked = unchecked.chain(
+            self.checked
+                .skipped
+                .iter()
+                .map(|path| (*path, "it is from before a restore and the period")),
+        );
+        lines.extend(
+            unchecked.map(|(path, why)| format!("Not checked, because {why}: {}", path.display())),
+        );
+        lines.push(self.not_proven());
+        lines
+    }
+
+    fn receipt(&self, receipt: &Receipt<'_>) -> Vec<String> {
+        let Receipt { proof, extra, trust, recorded_ms } = receipt;
+        let (Checkpoint { origin, size, .. }, number) = (&proof.signed.checkpoint, proof.index + 1);
+        let mut what = match (extra.entry.imported_ms, extra.entry.redaction()) {
+            (Some(at_ms), _) => format!(
+                "It was imported at {}. Its own time is only what the import has said.",
+                show(at_ms)
+            ),
+            (None, Some(_)) => "Its id and its time are as they were logged.".to_owned(),
+            (None, None) => "Its text, its id and its time are as they were logged.".to_owned(),
+        };
+        what.extend(
+            extra
+                .entry
+                .redaction()
+                .map(|event| format!(" Event {event} of the ledger has redacted its text.")),
+        );
+        what.extend(recorded_ms.map(|at_ms| format!(" The ledger got it at {}.", show(at_ms))));
+        let proven = format!(
+            "Proven: the log {origin} has this entry, as number {number} of {size}. {what}"
+        );
+        [
+            vec![String::from_utf8_lossy(&extra.entry.text).into_owned(), proven],
+            trusted(origin, trust),
+        ]
+        .concat()
+    }
+
+    fn bundles(&self, entries: &Entries<'_>) -> Vec<String> {
+        let Checkpoint { origin, size, .. } = entries.checkpoint;
+        let which = match self.period == Period::default() {
+            true => "all of them".to_owned(),
+            false => format!("all of those{}", self.period()),
+        };
+        let proven = format!(
+            "Proven: the log {origin} had {size} entries, and these are {which}, in their order, as they were logged.{}",
+            remarks(entries)
+        );
+        [vec![proven], trusted(origin, &entries.trust)].concat()
+    }
+
+    fn archive(&self) -> Vec<String> {
+        let (logs, period) = (self.checked.logs.len(), self.period());
+        let mut lines = vec![format!(
+            "Proven: the archive has {logs} logs, as they were logged, and no entry{period} is missing."
+        )];
+        for ((_, shard), entries) in &self.checked.logs {
+            let title = Origin::parse(&entries.checkpoint.origin).map_or("", |origin| origin.title);
+            let first =
+                entries.ranges.iter().map(|(_, first_text)| first_text + 1).min().unwrap_or(1);
+            lines.push(format!(
+                "  {title}/{shard}: entries {first} to {}.{}",
+                entries.checkpoint.size,
+                remarks(entries)
+            ));
+        }
+        if self.unarchived > 0 {
+            lines.push(format!("{} newer entries are not archived yet.", self.unarchived));
+        }
+        lines
+    }
+
+    fn period(&self) -> String {
+        let since = self.period.since_ms.map(|ms| format!(" from {}", show(ms)));
+        let until = self.period.until_ms.map(|ms| format!(" until {}", show(ms)));
+        since.into_iter().chain(until).collect()
+    }
+
+    fn ledger(&self, ledger: &Ledger) -> Vec<String> {
+        let (origin, records) = (ledger.origin(), &ledger.records);
+        let mut lines = vec![format!(
+            "Proven: the ledger {origin} had {} events at {}, and these are all of them.",
+            ledger.size,
+            show(ledger.as_of_ms)
+        )];
+        lines.extend(signers(origin, &ledger.signers));
+        for (at_ms, _) in records.incarnations.iter().skip(1) {
+            lines.push(format!(
+                "Note: the cluster was restored at {}, and may have lost entries from before.",
+                show(*at_ms)
+            ));
+        }
+        for (_, from_ms, to_ms) in &records.set_backs {
+            lines.push(format!(
+                "Note: the cluster's clock was set back from {} to {}.",
+                show(*from_ms),
+                show(*to_ms)
+            ));
+        }
+        // Another binding can have a log with the same name, and so can a log that came after it had expired.
+        let given: BTreeSet<_> =
+            self.inputs.files.iter().map(|input| input.origin().shard).collect();
+        let titles: BTreeSet<_> =
+            given.iter().filter_map(|shard| Some(&records.logs.get(shard)?.title)).collect();
+        for (shard, log) in records.logs.iter().filter(|_| !self.inputs.has_archive) {
+            if titles.contains(&log.title) && !given.contains(shard) {
+                lines.push(format!(
+                    "Note: the ledger has another log with the same name: {}/{shard}, at {}.",
+                    log.title, log.place
+                ));
+            }
+        }
+        lines
+    }
+
+    fn not_proven(&self) -> String {
+        let is_witnessed = self.ledger.is_some_and(|ledger| {
+            let is_outside = |one: &Cosigned| !ledger.origin().is_node(&one.name);
+            ledger.signers.iter().any(is_outside)
+        });
+        let operator = if is_witnessed {
+            ""
+        } else {
+            " Without an outside witness, whoever controls the nodes could have rewritten all of this."
+        };
+        format!(
+            "Not proven: that what the entries say is true, that the nodes' clocks were right, and that no entry came later.{operator}"
+        )
+    }
+}
+
+fn remarks(entries: &Entries<'_>) -> String {
+    let counts = entries.counts;
+    let expired = entries
+        .ranges
+        .iter()
+        .filter(|(all, _)| all.start == 0)
+        .map(|(_, first_text)| *first_text)
+        .min()
+        .unwrap_or(0);
+    let remarks = [
+        (
+            expired > 0,
+            format!(
+                " The first {expired} have expired, by the ledger, so there are only their hashes."
+            ),
+        ),
+        (
+            counts.redacted > 0,
+            format!(" The texts of {} were redacted, by the ledger.", counts.redacted),
+        ),
+        (
+            counts.unerased > 0,
+            format!(
+                " The texts of {} are still here, and were redacted in the cluster.",
+                counts.unerased
+            ),
+        ),
+        (
+            counts.imported > 0,
+            format!(
+                " {} were imported: their times are only what the import has said.",
+                counts.imported
+            ),
+        ),
+        (
+            counts.delay_ms > DELAY_MS_USUAL,
+            format!(
+                " Some were in the ledger only {} after their time.",
+                format_ms(counts.delay_ms / 60_000 * 60_000)
+            ),
+        ),
+    ];
+    remarks.into_iter().filter(|(is_so, _)| *is_so).map(|(_, remark)| remark).collect()
+}
+
+fn trusted(origin: &str, trust: &Trust) -> Vec<String> {
+    match (trust, Origin::parse(origin)) {
+        (Trust::Signed(cosigned), Some(origin)) => signers(origin, cosigned),
+        _ => vec!["The ledger vouches for it.".to_owned()],
+    }
+}
+
+fn signers(origin: Origin<'_>, cosigned: &[Cosigned]) -> Vec<String> {
+    let (nodes, witnesses): (Vec<_>, Vec<_>) =
+        cosigned.iter().partition(|one| origin.is_node(&one.name));
+    let mut lines = Vec::new();
+    for (what, who) in [
+        ("These nodes have computed the same log from their own disks, and signed it:", nodes),
+        ("These outside witnesses have seen that it has only grown, and signed it:", witnesses),
+    ] {
+        lines.extend((!who.is_empty()).then(|| what.to_owned()));
+        lines.extend(
+            who.iter()
+                .map(|one| format!("  {}, at {}", one.name, show(one.at_s.saturating_mul(1000)))),
+        );
+    }
+    if lines.is_empty() {
+        lines.push(
+            "Only the log's own key has signed it: the policy demands no node and no witness."
+                .to_owned(),
+        );
+    }
+    lines
+}

@@ -1,0 +1,225 @@
+//! A cluster as its operator can fake it: he has the keys of the log and of all nodes, and writes what he likes.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use tlog::bundle::{Header, Line};
+use tlog::{
+    Checkpoint, Entry, Event, Extra, Head, KeyKind, MemoryTree, NO_SALT, Policy, Proof,
+    RedactedEntry, SecretKey, SignedCheckpoint, Tree,
+};
+
+pub const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+const WITNESS: &str = "witness.example";
+
+#[derive(Clone)]
+pub struct Cluster {
+    /// Of all its keys, and its incarnation.
+    pub seed: u8,
+    pub now_ms: u64,
+    /// The ledger is the first.
+    pub logs: Vec<Log>,
+    /// The last checkpoint that the honest witness has cosigned, by origin.
+    witnessed: Rc<RefCell<BTreeMap<String, SignedCheckpoint>>>,
+}
+
+#[derive(Clone)]
+pub struct Log {
+    title: String,
+    pub entries: Vec<Entry>,
+    expired: u64,
+    /// The size of its last head, and that event.
+    recorded: (u64, u64),
+}
+
+impl Log {
+    fn new(title: &str) -> Self {
+        Self { title: title.to_owned(), entries: Vec::new(), expired: 0, recorded: (0, 0) }
+    }
+
+    fn tree(&self) -> MemoryTree {
+        let mut tree = MemoryTree::default();
+        self.entries.iter().for_each(|entry| tree.push(entry.leaf().unwrap().hash()));
+        tree
+    }
+}
+
+impl Cluster {
+    /// A cluster with a retention of 30 days. Its clones share the witness.
+    pub fn new(seed: u8) -> Self {
+        let witnessed = Rc::default();
+        let mut cluster =
+            Self { seed, now_ms: 100 * DAY_MS, logs: vec![Log::new("ledger")], witnessed };
+        cluster.event(&Event::Cluster { incarnation: format!("{seed:02x}") });
+        cluster.event(&Event::Retention { retention_ms: 30 * DAY_MS, locked: false });
+        cluster
+    }
+
+    /// The same cluster, with a witness that has seen nothing.
+    pub fn with_new_witness(self) -> Self {
+        Self { witnessed: Rc::default(), ..self }
+    }
+
+    /// Key 0 is the log's, the others are the nodes'.
+    fn key(&self, number: u8) -> SecretKey {
+        SecretKey::new(&[self.seed + number; 32])
+    }
+
+    fn origin(&self, shard: usize) -> String {
+        format!("c/{:02x}/{}/{shard}", self.seed, self.logs[shard].title)
+    }
+
+    pub fn policy(&self, needs_witness: bool) -> String {
+        let nodes =
+            (1..=3).map(|id| self.key(id).verifier(format!("c/node{id}"), KeyKind::Cosigner));
+        let policy =
+            Policy::majority(self.key(0).verifier(self.origin(0), KeyKind::Log), nodes.collect());
+        let witness =
+            SecretKey::new(&[0; 32]).verifier(WITNESS.to_owned(), KeyKind::Cosigner).to_text();
+        let demand = format!("witness w {witness}\ngroup both all majority w\nquorum both");
+        policy
+            .to_text()
+            .replace("quorum majority", if needs_witness { &demand } else { "quorum majority" })
+    }
+
+    /// Adds an entry with the time `at_ms`, whatever the time is.
+    pub fn add(&mut self, shard: usize, at_ms: u64, members: &str, imported_ms: Option<u64>) {
+        let entries = &mut self.logs[shard].entries;
+        let text = format!(r#"{{"id":"e{}","timestamp":{at_ms},{members}}}"#, entries.len());
+        entries.push(Entry { salt: [7; 16], text: text.into(), imported_ms });
+    }
+
+    pub fn event(&mut self, event: &Event) -> u64 {
+        self.add(0, self.now_ms, &event.members(), None);
+        self.logs[0].entries.len() as u64 - 1
+    }
+
+    pub fn open(&mut self, title: &str, place: &str) -> usize {
+        let shard = self.logs.len();
+        self.logs.push(Log::new(title));
+        self.event(&Event::Opened {
+            shard: shard as u64,
+            log: title.to_owned(),
+            object: place.to_owned(),
+        });
+        shard
+    }
+
+    /// Logs entries with these actions, and then the log's head.
+    pub fn log(&mut self, shard: usize, actions: &[&str]) {
+        for action in actions {
+            self.now_ms += 1000;
+            self.add(shard, self.now_ms, &format!(r#""type":"t","action":"{action}""#), None);
+        }
+        self.head(shard, Event::Head);
+    }
+
+    pub fn head(&mut self, shard: usize, event: fn(Head) -> Event) {
+        let log = &self.logs[shard];
+        let (size, time) = (log.entries.len() as u64, |entry: &Entry| entry.leaf().unwrap().at_ms);
+        let head = Head {
+            shard: shard as u64,
+            size,
+            root: log.tree().root_at(size).unwrap(),
+            first_time: log.entries.get(log.recorded.0 as usize).map(time),
+            last_time: log.entries.last().map_or(0, time),
+            expired: log.expired,
+        };
+        self.logs[shard].recorded = (size, self.event(&event(head)));
+    }
+
+    pub fn expire(&mut self, shard: usize, entries: u64) {
+        self.logs[shard].expired = entries;
+        let is_all = entries == self.logs[shard].entries.len() as u64;
+        self.head(shard, if is_all { Event::Expired } else { Event::Head });
+    }
+
+    pub fn redact(&mut self, shard: usize, index: u64) {
+        let entries = vec![RedactedEntry { index, id: format!("e{index}") }];
+        let event = self.event(&Event::Redacted { shard: shard as u64, entries });
+        self.hide(shard, index, event);
+    }
+
+    /// Replaces an entry's text, as if this event had redacted it.
+    pub fn hide(&mut self, shard: usize, index: u64, event: u64) {
+        let entry = &mut self.logs[shard].entries[index as usize];
+        let leaf = entry.leaf().unwrap();
+        (entry.salt, entry.text) =
+            (NO_SALT, tlog::redacted(&leaf.id, leaf.at_ms, event, &leaf.payload).into());
+    }
+
+    /// The checkpoint of a log, with the witness's cosignature if it has one.
+    fn signed(&self, shard: usize, size: u64) -> SignedCheckpoint {
+        let root = self.logs[shard].tree().root_at(size).unwrap();
+        let checkpoint = Checkpoint { origin: self.origin(shard), size, root };
+        let witnessed = self.witnessed.borrow().get(&checkpoint.origin).cloned();
+        witnessed.filter(|signed| signed.checkpoint == checkpoint).unwrap_or_else(|| {
+            let text = checkpoint.text();
+            let mut signatures = vec![self.key(0).sign(checkpoint.origin.clone(), &text)];
+            signatures.extend(
+                (1..=3).map(|id| {
+                    self.key(id).cosign(format!("c/node{id}"), &text, self.now_ms / 1000)
+                }),
+            );
+            SignedCheckpoint { checkpoint, signatures }
+        })
+    }
+
+    /// Asks the witness to cosign a log. Like a public one, it accepts every log that is new to it, or has only grown.
+    pub fn witness(&self, shard: usize) -> bool {
+        let (tree, origin) = (self.logs[shard].tree(), self.origin(shard));
+        let known = self.witnessed.borrow().get(&origin).map(|known| known.checkpoint.clone());
+        if known.is_some_and(|known| tree.root_at(known.size) != Some(known.root)) {
+            return false;
+        }
+        self.witnessed.borrow_mut().remove(&origin);
+        let mut signed = self.signed(shard, tree.size());
+        let text = signed.checkpoint.text();
+        signed.signatures.push(SecretKey::new(&[0; 32]).cosign(
+            WITNESS.to_owned(),
+            &text,
+            self.now_ms / 1000,
+        ));
+        self.witnessed.borrow_mut().insert(origin, signed);
+        true
+    }
+
+    /// The receipt for an entry in the log as it is.
+    pub fn receipt(&self, shard: usize, index: u64) -> Proof {
+        let (tree, entry) =
+            (self.logs[shard].tree(), self.logs[shard].entries[index as usize].clone());
+        let redaction = entry.redaction().map(|event| self.receipt(0, event));
+        let hashes = Tree::new(&tree, tree.size()).inclusion(index).unwrap();
+        Proof {
+            extra: Extra { entry, redaction }.to_bytes(),
+            index,
+            hashes,
+            signed: self.signed(shard, tree.size()),
+        }
+    }
+
+    /// The log as it is, from an entry on.
+    pub fn bundle(&self, shard: usize, from: u64) -> String {
+        let (log, tree) = (&self.logs[shard], self.logs[shard].tree());
+        let signed = self.signed(shard, tree.size());
+        let witnessed = self.witnessed.borrow().get(&self.origin(shard)).cloned();
+        let witnessed =
+            witnessed.into_iter().filter(|known| shard == 0 && *known != signed).collect();
+        let header =
+            Header { signed, from, before: Tree::new(&tree, from).frontier().unwrap(), witnessed };
+        let (mut lines, mut events) = (vec![header.to_bytes()], Vec::new());
+        events.extend((from < log.expired).then_some(log.recorded.1));
+        for (index, entry) in (0..).zip(&log.entries).skip(from as usize) {
+            if index < log.expired {
+                lines.push(Line::Expired(entry.leaf().unwrap()).to_bytes());
+            } else {
+                events.extend(entry.redaction());
+                lines.push(Line::Entry(entry.clone()).to_bytes());
+            }
+        }
+        lines
+            .extend(events.into_iter().map(|event| Line::Event(self.receipt(0, event)).to_bytes()));
+        String::from_utf8(lines.join(&b'\n')).unwrap() + "\n"
+    }
+}

@@ -1,0 +1,285 @@
+//! Forgeries by an operator who has every key but the witness's. `mutations.rs` has those by somebody without a key.
+
+mod cluster;
+mod mutations;
+
+use std::fs;
+
+use tlog::{Event, Policy};
+
+use super::{Period, verify};
+use cluster::{Cluster, DAY_MS};
+
+type Verdict = Result<String, String>;
+
+/// Verifies files, each by itself or in the folder of an archive.
+fn verdict(policy: &str, files: &[impl AsRef<[u8]>], is_archive: bool, period: Period) -> Verdict {
+    let folder = tempfile::tempdir().unwrap();
+    let mut paths = Vec::new();
+    for (number, file) in files.iter().enumerate() {
+        paths.push(folder.path().join(number.to_string()));
+        fs::write(&paths[number], file).unwrap();
+    }
+    let paths = if is_archive { vec![folder.path().to_owned()] } else { paths };
+    let verified = verify(&Policy::parse(policy)?, &paths, period);
+    verified.map(|lines| lines.join("\n")).map_err(|findings| findings.join("\n"))
+}
+
+/// Has the ledger witnessed if the witness agrees, and verifies it with these files.
+fn witnessed(cluster: &Cluster, files: &[String]) -> Verdict {
+    cluster.witness(0);
+    let files = [files, &[cluster.bundle(0, 0)]].concat();
+    verdict(&cluster.policy(true), &files, false, Period::default())
+}
+
+fn by_nodes(cluster: &Cluster, files: &[String]) -> Verdict {
+    verdict(&cluster.policy(false), files, false, Period::default())
+}
+
+#[track_caller]
+fn assert_proven(verdict: Verdict, said: &str) {
+    assert!(verdict.as_ref().is_ok_and(|text| text.contains(said)), "{verdict:?}");
+}
+
+#[track_caller]
+fn assert_refused(verdict: Verdict, why: &str) {
+    assert!(verdict.as_ref().is_err_and(|text| text.contains(why)), "{verdict:?}");
+}
+
+/// A cluster whose log 1 has a theft as its second entry, and a copy of it from before. Both are witnessed.
+fn theft() -> (Cluster, Cluster) {
+    let mut cluster = Cluster::new(10);
+    let day = cluster.open("day", "a");
+    cluster.log(day, &["first"]);
+    let copy = cluster.clone();
+    cluster.log(day, &["theft"]);
+    assert_proven(
+        witnessed(&cluster, &[cluster.bundle(day, 0)]),
+        "had 2 entries, and these are all",
+    );
+    (cluster, copy)
+}
+
+#[test]
+fn a_rollback_is_caught_by_the_witness_or_by_a_kept_file() {
+    let (cluster, mut copy) = theft();
+    assert_refused(
+        witnessed(&copy, &[copy.bundle(1, 0)]),
+        "a witnessed checkpoint is not one of this ledger",
+    );
+    copy.log(1, &["harmless"]);
+    assert!(!copy.witness(0));
+    assert_refused(witnessed(&copy, &[copy.bundle(1, 0)]), "fork");
+    assert_refused(witnessed(&cluster, &[copy.bundle(1, 0)]), "the ledger has another history");
+    assert_refused(
+        witnessed(&cluster, &[copy.receipt(1, 1).to_text()]),
+        "the ledger has another history",
+    );
+
+    assert_proven(
+        by_nodes(&copy, &[copy.bundle(1, 0)]),
+        "whoever controls the nodes could have rewritten",
+    );
+    assert_refused(by_nodes(&copy, &[copy.bundle(1, 0), cluster.bundle(1, 0)]), "fork");
+    copy.log(1, &["later"]);
+    assert_refused(by_nodes(&copy, &[copy.bundle(1, 0), cluster.receipt(1, 1).to_text()]), "fork");
+}
+
+#[test]
+fn a_witness_vouches_only_through_the_whole_ledger() {
+    let (cluster, mut copy) = theft();
+    copy.log(1, &["harmless"]);
+    assert!(copy.witness(1), "the log is new to the witness");
+    let alone = |file: String| verdict(&copy.policy(true), &[file], false, Period::default());
+    assert_refused(alone(copy.bundle(1, 0)), "give its bundle too");
+    assert_refused(alone(copy.receipt(1, 1).to_text()), "give its bundle too");
+    assert_refused(alone(cluster.bundle(0, 1)), "events 0 to 0 are missing");
+}
+
+#[test]
+fn a_second_history_in_the_ledger_does_not_replace_the_first() {
+    for actions in [&[][..], &["harmless"], &["harmless", "later"]] {
+        let (mut cluster, copy) = theft();
+        cluster.logs[1] = copy.logs[1].clone();
+        cluster.log(1, actions);
+        let last = cluster.logs[1].entries.len().min(2) as u64 - 1;
+        assert!(cluster.witness(0), "the ledger has only grown");
+        assert_refused(witnessed(&cluster, &[cluster.bundle(1, 0)]), "fork");
+        let receipt = witnessed(&cluster, &[cluster.receipt(1, last).to_text()]);
+        assert_refused(receipt, if actions.len() < 2 { "fork" } else { "in an earlier head" });
+    }
+}
+
+#[test]
+fn a_log_cannot_be_replaced_by_another_of_its_name() {
+    let (mut cluster, _) = theft();
+    let mut same_place = cluster.clone();
+    cluster.now_ms += DAY_MS;
+    let other = cluster.open("day", "b");
+    let mut backdated = cluster.clone();
+    cluster.log(other, &["first"]);
+    cluster.witness(0);
+    assert_proven(
+        witnessed(&cluster, &[cluster.bundle(other, 0)]),
+        "another log with the same name: day/1",
+    );
+
+    backdated.logs[other].entries = vec![backdated.logs[1].entries[0].clone()];
+    backdated.head(other, Event::Head);
+    let unwitnessed = |cluster: &Cluster, file| by_nodes(cluster, &[file, cluster.bundle(0, 0)]);
+    backdated = backdated.with_new_witness();
+    assert_refused(unwitnessed(&backdated, backdated.bundle(other, 0)), "entry 1 is dated");
+    assert_refused(
+        unwitnessed(&backdated, backdated.receipt(other, 0).to_text()),
+        "entry 1 is dated",
+    );
+
+    same_place = same_place.with_new_witness();
+    same_place.open("day", "a");
+    assert_refused(witnessed(&same_place, &[]), "opens the log day a second time");
+}
+
+#[test]
+fn the_end_or_the_beginning_cannot_be_cut_off() {
+    let (mut cluster, copy) = theft();
+    assert_refused(
+        witnessed(&cluster, &[copy.bundle(1, 0)]),
+        "has a cut end: no valid file has its entries 2 to 2",
+    );
+    assert_refused(witnessed(&cluster, &[cluster.bundle(1, 1)]), "entries 1 to 1");
+    assert_refused(by_nodes(&cluster, &[cluster.bundle(1, 1)]), "entries 1 to 1");
+    assert_proven(witnessed(&cluster, &[cluster.bundle(1, 1), copy.bundle(1, 0)]), "had 2 entries");
+
+    cluster.log(1, &["new"]);
+    let files = [cluster.bundle(1, 0), cluster.bundle(0, 0)];
+    assert_refused(
+        verdict(&cluster.policy(true), &files, false, Period::default()),
+        "signed only 5 of the ledger's 6",
+    );
+}
+
+#[test]
+fn texts_are_missing_only_by_the_ledgers_rules() {
+    let (cluster, _) = theft();
+    let check = |change: &dyn Fn(&mut Cluster)| {
+        let mut cluster = cluster.clone().with_new_witness();
+        change(&mut cluster);
+        witnessed(&cluster, &[cluster.bundle(1, 0)])
+    };
+    let age = |cluster: &mut Cluster| cluster.now_ms += 31 * DAY_MS;
+    let hold = |cluster: &mut Cluster| {
+        cluster.event(&Event::Held { hold: "case".to_owned(), start_time: 0, end_time: u64::MAX });
+        cluster.head(1, Event::Sealed);
+    };
+    assert_proven(check(&|it| it.redact(1, 1)), "The texts of 1 were redacted");
+    assert_refused(check(&|it| it.hide(1, 1, 2)), "no entry needs it");
+    assert_refused(
+        check(&|it| (it.redact(1, 0), it.hide(1, 1, 5)).0),
+        "it has not redacted entry 2",
+    );
+    assert_refused(check(&|it| (hold(it), it.redact(1, 1)).0), "during the legal hold case");
+    for entries in [1, 2] {
+        assert_proven(check(&|it| (age(it), it.expire(1, entries)).0), "have expired");
+        assert_refused(check(&|it| it.expire(1, entries)), "before it had reached the retention");
+        assert_refused(
+            check(&|it| (hold(it), age(it), it.expire(1, entries)).0),
+            "legal hold case",
+        );
+    }
+    let shorten = |cluster: &mut Cluster| {
+        cluster.event(&Event::Retention { retention_ms: DAY_MS, locked: true });
+        cluster.event(&Event::Retention { retention_ms: 1, locked: true });
+    };
+    assert_refused(check(&shorten), "undoes a locked retention");
+}
+
+#[test]
+fn an_imported_entry_proves_its_import() {
+    let mut cluster = Cluster::new(10);
+    let day = cluster.open("day", "a");
+    cluster.add(day, 5, r#""type":"t""#, Some(cluster.now_ms));
+    cluster.head(day, Event::Imported);
+    let receipt = cluster.receipt(day, 0).to_text();
+    assert_proven(
+        witnessed(&cluster, &[receipt]),
+        "It was imported at 1970-04-11T00:00:00.000Z. Its own time is only",
+    );
+    assert_proven(by_nodes(&cluster, &[cluster.bundle(day, 0)]), "1 were imported");
+}
+
+#[test]
+fn an_archive_has_every_log_of_the_period() {
+    let mut cluster = Cluster::new(10);
+    let (mut files, mut ledger) = (Vec::new(), 0);
+    let named = cluster.open("tenant", "t");
+    for day in 0..3 {
+        cluster.now_ms = (100 + day) * DAY_MS + 1;
+        let shard = cluster.open(&format!("day{day}"), &day.to_string());
+        cluster.log(shard, &["a", "b"]);
+        cluster.log(named, &["c"]);
+        cluster.now_ms = (101 + day) * DAY_MS;
+        for (shard, from, size) in [(shard, 0, 2), (named, day, day + 1)] {
+            files.push(cluster.bundle(shard, from));
+            cluster.event(&Event::Archived { shard: shard as u64, from, size });
+        }
+        if day == 2 {
+            cluster.log(named, &["not archived yet"]);
+        }
+        cluster.witness(0);
+        files.push(
+            cluster.bundle(0, std::mem::replace(&mut ledger, cluster.logs[0].entries.len() as u64)),
+        );
+    }
+    let without = |gone: &[usize], since: Option<u64>, until: Option<u64>| {
+        let files: Vec<_> =
+            (0..).zip(&files).filter(|(at, _)| !gone.contains(at)).map(|(_, file)| file).collect();
+        let period = Period {
+            since_ms: since.map(|day| day * DAY_MS),
+            until_ms: until.map(|day| (day + 1) * DAY_MS - 1),
+        };
+        verdict(&cluster.policy(true), &files, true, period)
+    };
+    assert_proven(without(&[], None, None), "1 newer entries are not archived yet");
+    assert_proven(without(&[], Some(100), Some(102)), "the archive has 4 logs");
+    assert_refused(without(&[3], None, None), "the log day1/3 is missing");
+    assert_refused(
+        without(&[4], None, None),
+        "the log tenant/1 has a gap: no valid file has its entries 2 to 2",
+    );
+    assert_refused(without(&[7], None, None), "the log tenant/1 has a cut end");
+    assert_refused(without(&[5], None, None), "the ledger's events");
+    assert_refused(without(&[2, 5, 8], None, None), "no file has the ledger");
+    assert_refused(without(&[6, 7, 8], None, Some(102)), "the ledger has a cut end");
+    assert_proven(without(&[0, 1, 6, 7], Some(101), Some(101)), "the archive has 2 logs");
+
+    // Entries that never get there are missed in the end.
+    cluster.now_ms += 3 * DAY_MS;
+    cluster.witness(0);
+    files.push(cluster.bundle(0, ledger));
+    assert_refused(
+        verdict(&cluster.policy(true), &files, true, Period::default()),
+        "entries 4 to 4",
+    );
+}
+
+#[test]
+fn a_restore_that_loses_entries_is_a_fork() {
+    let (cluster, copy) = theft();
+    for (mut restored, has_lost) in [(cluster.clone(), false), (copy.with_new_witness(), true)] {
+        (restored.seed, restored.now_ms) = (20, 101 * DAY_MS);
+        restored.event(&Event::Cluster { incarnation: "14".to_owned() });
+        restored.witness(0);
+        let files = [cluster.bundle(0, 0), cluster.bundle(1, 0), restored.bundle(0, 0)];
+        let check = |policy: &str, since_ms| {
+            verdict(policy, &files, true, Period { since_ms, until_ms: None })
+        };
+        match has_lost {
+            true => assert_refused(check(&restored.policy(true), None), "fork"),
+            false => {
+                assert_proven(check(&restored.policy(true), None), "the cluster was restored at")
+            }
+        }
+        assert_proven(check(&restored.policy(true), Some(101 * DAY_MS + 1)), "restored");
+        assert_refused(check(&cluster.policy(true), None), "no log of the policy has signed");
+    }
+}

@@ -1,0 +1,251 @@
+//! Edits bundles, receipts and policies without a key, by bytes and by structure. Each result is refused, or means the same
+//! to every reader.
+
+use serde_json::{Value, json};
+
+use tlog::bundle::{Header, Line};
+use tlog::{Event, Extra, Policy, Proof};
+
+use super::cluster::{Cluster, DAY_MS};
+use super::{Period, assert_proven, verdict};
+
+/// A log with an entry of each kind: expired, logged, redacted, imported, and both.
+fn cluster(seed: u8) -> Cluster {
+    let mut cluster = Cluster::new(seed);
+    let log = cluster.open("day", "a");
+    cluster.log(log, &["old"]);
+    cluster.now_ms += 31 * DAY_MS;
+    cluster.log(log, &["kept", "secret"]);
+    for _ in 0..2 {
+        cluster.add(log, cluster.now_ms, r#""type":"t""#, Some(cluster.now_ms));
+    }
+    cluster.head(log, Event::Imported);
+    cluster.redact(log, 2);
+    cluster.redact(log, 4);
+    cluster.expire(log, 1);
+    cluster
+}
+
+/// Each byte changed, removed and doubled; a space or a line break before it; the file cut there.
+fn by_bytes(text: &[u8]) -> impl Iterator<Item = Vec<u8>> {
+    (0..text.len()).flat_map(|at| {
+        let (before, byte, after) = (&text[..at], text[at], &text[at + 1..]);
+        // All kinds at each byte would take minutes. Base64 is most of a file, and any change of it is alike.
+        let all: [&[u8]; 7] = [
+            &[byte ^ 1],
+            &[byte ^ 0x20],
+            &[],
+            &[byte, byte],
+            &[b' ', byte],
+            &[b'\n', byte],
+            &[b'\r', byte],
+        ];
+        let all = all.map(|new| [before, new, after].concat()).into_iter().chain([before.to_vec()]);
+        let is_plain = byte.is_ascii_alphanumeric();
+        all.enumerate()
+            .filter(move |(kind, _)| !is_plain || *kind == at % 8)
+            .map(|(_, edited)| edited)
+    })
+}
+
+/// Each line removed, doubled, and exchanged with each other one.
+fn by_lines(text: &str) -> Vec<Vec<u8>> {
+    let lines: Vec<_> = text.split_inclusive('\n').collect();
+    let mut edited = Vec::new();
+    for at in 0..lines.len() {
+        edited.push([&lines[..at], &lines[at + 1..]].concat());
+        edited.push([&lines[..=at], &lines[at..]].concat());
+        edited.extend((0..at).map(|other| {
+            let mut lines = lines.clone();
+            lines.swap(at, other);
+            lines
+        }));
+    }
+    edited.iter().map(|lines| lines.concat().into()).collect()
+}
+
+/// What some readers of JSON would take for this line, or beside it.
+fn by_json(line: &str) -> Vec<String> {
+    let Value::Object(members) = serde_json::from_str(line).unwrap() else { panic!("{line}") };
+    let inner = &line[1..line.len() - 1];
+    let made_up = json!({"id": "x", "timestamp": 1, "action": "approved"});
+    let mut edited = vec![
+        json!(members.values().collect::<Vec<_>>()).to_string(),
+        format!("[{line}]"),
+        line.repeat(2),
+    ];
+    for name in [
+        "entry",
+        "Entry",
+        "\\u0065ntry",
+        "salt",
+        "leaf",
+        "ledger",
+        "imported",
+        "from",
+        "hashes",
+        "witnessed",
+        "policy",
+    ] {
+        for value in [
+            &made_up,
+            &json!(null),
+            &json!(0),
+            &json!([]),
+            members.get(name).unwrap_or(&json!("a")),
+        ] {
+            edited.extend([
+                format!(r#"{{{inner},"{name}":{value}}}"#),
+                format!(r#"{{"{name}":{value},{inner}}}"#),
+            ]);
+        }
+    }
+    edited.extend(
+        [("\"t\"", "\"\\u0074\""), ("\\n", "\\u000a"), ("\"imported\":", "\"imported\":0")]
+            .map(|(old, new)| line.replacen(old, new, 1)),
+    );
+    edited
+}
+
+/// The bytes of a receipt without signatures. A verifier must ignore those of keys that it does not know.
+fn unsigned(mut proof: Proof) -> Vec<u8> {
+    let mut extra = Extra::parse(&proof.extra).unwrap();
+    assert_eq!(extra.to_bytes(), proof.extra);
+    proof.signed.signatures.clear();
+    proof.extra =
+        [extra.redaction.take().map(unsigned).unwrap_or_default(), extra.to_bytes()].concat();
+    proof.to_text().into()
+}
+
+/// All that a file says but for its signatures: the header, the entries in their order, and the events in any. Panics if the
+/// file has a byte that is not part of that.
+fn meaning(file: &[u8]) -> Vec<Vec<u8>> {
+    let text = std::str::from_utf8(file).unwrap();
+    if let Some(proof) = Proof::parse(text) {
+        assert_eq!(proof.to_text(), text);
+        return vec![unsigned(proof)];
+    }
+    let mut lines = text.strip_suffix('\n').unwrap().split('\n');
+    let first = lines.next().unwrap().as_bytes();
+    let mut header = Header::parse(first).unwrap();
+    assert_eq!(header.to_bytes(), first);
+    header.signed.signatures.clear();
+    let (mut entries, mut events) = (vec![header.to_bytes()], Vec::new());
+    for line in lines {
+        match Line::parse(line.as_bytes()).unwrap() {
+            Line::Event(proof) if Line::Event(proof.clone()).to_bytes() == line.as_bytes() => {
+                events.push(unsigned(proof))
+            }
+            _ => entries.push(line.into()),
+        }
+    }
+    events.sort();
+    [entries, events].concat()
+}
+
+fn assert_refused_or_same(policy: &str, file: &str, edited: impl Iterator<Item = Vec<u8>>) {
+    let verify = |file: &[u8]| verdict(policy, &[file], false, Period::default());
+    assert_proven(verify(file.as_bytes()), "Proven");
+    let (meant, mut refused) = (meaning(file.as_bytes()), 0);
+    for edited in edited {
+        match verify(&edited) {
+            Ok(_) => {
+                assert!(meaning(&edited) == meant, "proven: {}", String::from_utf8_lossy(&edited))
+            }
+            Err(_) => refused += 1,
+        }
+    }
+    assert!(refused > file.len() / 2, "{refused}");
+}
+
+#[test]
+fn an_edited_bundle_is_refused_or_means_the_same() {
+    let cluster = cluster(10);
+    for bundle in [cluster.bundle(1, 0), Cluster::new(10).bundle(0, 0)] {
+        let mut edited = by_lines(&bundle);
+        for line in bundle.lines() {
+            let mut new = by_json(line);
+            if let Some(Line::Entry(entry)) = Line::parse(line.as_bytes()) {
+                let leaf = entry.leaf().unwrap();
+                let mut others =
+                    vec![Line::Entry(tlog::Entry { imported_ms: None, ..entry.clone() })];
+                for event in 0..12 {
+                    let text = tlog::redacted(&leaf.id, leaf.at_ms, event, &leaf.payload).into();
+                    others.push(Line::Entry(tlog::Entry {
+                        salt: tlog::NO_SALT,
+                        text,
+                        ..entry.clone()
+                    }));
+                }
+                others.push(Line::Expired(leaf));
+                new.extend(others.iter().map(|other| String::from_utf8(other.to_bytes()).unwrap()));
+            }
+            edited.extend(new.iter().map(|new| bundle.replacen(line, new, 1).into()));
+        }
+        assert_refused_or_same(
+            &cluster.policy(false),
+            &bundle,
+            by_bytes(bundle.as_bytes()).chain(edited),
+        );
+    }
+}
+
+#[test]
+fn an_edited_receipt_is_refused_or_means_the_same() {
+    let cluster = cluster(10);
+    for index in [1, 4] {
+        let proof = cluster.receipt(1, index);
+        let text = proof.to_text();
+        let extra = String::from_utf8(proof.extra.clone()).unwrap();
+        let extras = by_bytes(&proof.extra).chain(by_lines(&extra));
+        let inside = extras.map(|extra| Proof { extra, ..proof.clone() }.to_text().into());
+        assert_refused_or_same(
+            &cluster.policy(false),
+            &text,
+            by_bytes(text.as_bytes()).chain(by_lines(&text)).chain(inside),
+        );
+    }
+}
+
+/// A policy that is accepted has just the keys and rules that a person, or `awk`, reads in it.
+#[test]
+fn an_edited_policy_is_refused_or_means_what_it_shows() {
+    let (policy, forger) = (cluster(10).policy(true), cluster(20));
+    let (forged, forgers) = (forger.receipt(1, 1).to_text(), forger.policy(false));
+    let mut edited: Vec<_> = by_bytes(policy.as_bytes()).chain(by_lines(&policy)).collect();
+    for (line, own) in policy.lines().zip(forgers.lines()) {
+        let key = own.rsplit(' ').next().unwrap();
+        for new in [
+            format!("{line} {key}"),
+            format!("{line}\r{own}"),
+            format!("# \r{own}\n{line}"),
+            line.replacen(' ', &format!("++{key}+ "), 1),
+        ] {
+            edited.push(policy.replacen(line, &new, 1).into());
+        }
+    }
+    let shown = |text: &str| -> Vec<String> {
+        let lines = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+        let mut rules: Vec<_> = lines
+            .filter_map(|words| match words[..] {
+                ["log", key, ..] => Some(format!("log {key}")),
+                ["witness", name, key, ..] => Some(format!("witness {name} {key}")),
+                ["group", name, "all", ref members @ ..] => {
+                    Some(format!("group {name} {} {}", members.len(), members.join(" ")))
+                }
+                [] => None,
+                _ => Some(words.join(" ")),
+            })
+            .collect();
+        rules.sort();
+        rules
+    };
+    let mut accepted = 0;
+    for text in edited.into_iter().filter_map(|edited| String::from_utf8(edited).ok()) {
+        let Ok(parsed) = Policy::parse(&text) else { continue };
+        assert_eq!(shown(&parsed.to_text()), shown(&text), "{text}");
+        assert!(verdict(&text, &[&forged], false, Period::default()).is_err(), "{text}");
+        accepted += 1;
+    }
+    assert!(accepted > 10, "{accepted}");
+}
