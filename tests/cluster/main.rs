@@ -38,3 +38,4 @@ mod trace;
 mod upgrade;
 #[path = "../vectors/mod.rs"]
 mod vectors;
+mod verification;

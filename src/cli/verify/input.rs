@@ -75,8 +75,11 @@ impl Inputs {
                 SignedCheckpoint::parse(&read_text(File::open(folder.join("checkpoint"))?)?);
             let kind = Kind::Mirror(signed.ok_or_else(|| invalid("malformed checkpoint"))?);
             self.files.push(Input::new(folder, None, kind)?);
+            // The last two are there while `mirror` runs.
             entries.retain(|entry| {
-                !["checkpoint", "policy", "tile"].iter().any(|own| entry.file_name() == *own)
+                !["checkpoint", "policy", "tile", "incoming.partial", "lock.partial"]
+                    .iter()
+                    .any(|own| entry.file_name() == *own)
             });
         }
         for entry in entries {
