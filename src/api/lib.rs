@@ -40,7 +40,10 @@ pub use log::{
 };
 pub use objects::{Binding, Bindings, Object, Objects, Row, ShownObject};
 pub use read::{read, read_any, read_exactly, unreadable};
-pub use redactions::{NewRedaction, Redaction};
+pub use redactions::{
+    Erasure, FilteredRedaction, NewRedaction, RedactedEntry, RedactedLog, Redaction, Redactions,
+    RepeatedRedactions,
+};
 pub use settings::{
     AnswersMax, HOW_TO_CONFIRM, KeyRetentionMs, ObjectBytesMax, ObjectsMax, Quota, QuotaChange,
     RetentionMs, Settings, SettingsChange,

@@ -1,13 +1,13 @@
-//! The filters of `query` and `export`.
+//! The filters of `query`, `export` and `redact`.
 
 use client::Filter;
 
 use super::time::{since, until};
 
-/// Filters; an entry has to meet all of them.
+/// Conditions; an entry has to meet all of them.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Filters")]
-pub struct Filters {
+pub(super) struct Conditions {
     /// Only entries of this type.
     #[arg(long = "type", value_name = "TYPE", allow_hyphen_values = true)]
     kind: Option<String>,
@@ -28,6 +28,13 @@ pub struct Filters {
     /// Only entries up to this time, in the same formats as `--since`. A date includes that whole day.
     #[arg(long, value_name = "TIME", value_parser = until)]
     until: Option<u64>,
+}
+
+/// Which entries to read, and in which order.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Filters {
+    #[command(flatten)]
+    conditions: Conditions,
     /// Order of the entries.
     #[arg(long, value_enum, default_value = "desc")]
     order: Order,
@@ -42,7 +49,7 @@ enum Order {
     Asc,
 }
 
-impl Filters {
+impl Conditions {
     /// The filter for the client library.
     pub(super) fn filter(&self) -> Filter {
         Filter {
@@ -52,10 +59,18 @@ impl Filters {
             action: self.action.clone(),
             user_id: self.user.clone(),
             ip: self.ip.clone(),
-            order: match self.order {
-                Order::Desc => client::Order::Desc,
-                Order::Asc => client::Order::Asc,
-            },
+            ..Filter::default()
         }
+    }
+}
+
+impl Filters {
+    /// The filter for the client library.
+    pub(super) fn filter(&self) -> Filter {
+        let order = match self.order {
+            Order::Desc => client::Order::Desc,
+            Order::Asc => client::Order::Asc,
+        };
+        Filter { order, ..self.conditions.filter() }
     }
 }

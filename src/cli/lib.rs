@@ -95,7 +95,7 @@ pub enum Command {
     ///
     /// The files have the layout of tlog-tiles. They have hashes and signatures, and no entries. See docs/evidence.md.
     Mirror(mirror::Args),
-    /// Remove the text of an audit entry. The proofs of all entries stay valid.
+    /// Remove the text of one audit entry, or of all that match a filter. The proofs of all entries stay valid.
     ///
     /// The command waits until no node has the text in its files any more. See docs/operating.md.
     Redact(redact::Args),

@@ -86,7 +86,7 @@ enum Command {
 
 /// Which object.
 #[derive(Clone, Debug, clap::Args)]
-pub(super) struct Object {
+struct Object {
     /// The object's name, such as `wix:user-123` or `2024-01-15`.
     #[arg(value_parser = segment, required_unless_present = "id", conflicts_with = "id")]
     name: Option<String>,
@@ -168,8 +168,8 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 }
 
 impl Object {
-    /// The segments of this object's path under `/admin`. `what` is `objects`, `limiters` or `redactions`.
-    pub(super) fn path<'a>(&'a self, what: &'a str) -> [&'a str; 5] {
+    /// The segments of this object's path under `/admin`. `what` is `objects` or `limiters`.
+    fn path<'a>(&'a self, what: &'a str) -> [&'a str; 5] {
         let (by, which) = match (&self.name, &self.id) {
             (Some(name), _) => ("name", name),
             (None, Some(id)) => ("id", id),

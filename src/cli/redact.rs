@@ -1,56 +1,204 @@
-//! `tallykeep redact`: removes the text of an audit entry.
+//! `tallykeep redact`: removes the texts of audit entries.
 
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, ErrorKind};
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use client::Request;
+use client::{Client, Request};
+use serde::Serialize;
 use tokio::time::sleep;
 
-use api::{NewRedaction, Redaction};
+use api::{
+    Erasure, FilteredRedaction, NewRedaction, RedactedEntry, Redaction, Redactions,
+    RepeatedRedactions,
+};
 use common::bounded::{Name, TimeMs};
+use common::limits::{BATCH_ITEMS_MAX, COMMAND_TIMEOUT_MAX};
+use tlog::Event;
+use tlog::bundle::{Header, Line};
 
+use super::filters::Conditions;
 use super::nodes::Nodes;
-use super::objects::Object;
-use super::{Error, time};
+use super::target::segment;
+use super::terminal::{agrees, columns, plain};
+use super::{Error, exit, time};
 
-/// How often the nodes are asked whether they have erased the text.
+/// How often the nodes are asked whether they have erased the texts.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const PATH: [&str; 2] = ["admin", "redactions"];
+/// The arguments that are only for a redaction by filters.
+const FILTERED: [&str; 8] = ["kind", "action", "user", "ip", "since", "until", "dry_run", "yes"];
 
 /// Arguments of `tallykeep redact`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
-    /// The entry's log.
-    #[command(flatten)]
-    log: Object,
-    /// The entry's id.
-    #[arg(long, value_name = "ID")]
-    entry: Name,
+    /// The name of the log, such as `2024-01-15`. Without it, filters apply to all logs of the binding.
+    #[arg(value_name = "LOG", value_parser = segment, group = "which log")]
+    name: Option<String>,
+    /// The id of the entry's log (64 hexadecimal digits), instead of its name.
+    #[arg(long, value_name = "ID", value_parser = segment, group = "which log", requires = "entry", conflicts_with_all = FILTERED)]
+    id: Option<String>,
+    /// The binding of the logs. For filters, the default is the one that `/log` writes to.
+    #[arg(long, value_name = "BINDING", value_parser = segment)]
+    binding: Option<String>,
+    /// Redact the one entry with this id.
+    #[arg(long, value_name = "ID", requires_all = ["which log", "binding"], conflicts_with_all = FILTERED)]
+    entry: Option<Name>,
     /// The entry's time, if its id is not one that tallykeep has made.
-    #[arg(long, value_name = "TIME", value_parser = time::moment)]
+    #[arg(long, value_name = "TIME", value_parser = time::moment, requires = "entry", conflicts_with_all = FILTERED)]
     at: Option<u64>,
-    /// Why, for people. It stays in the admin audit log.
+    /// After a restore: repeat the redactions in this copy of the earlier `/ledger`, or in its bundle.
+    #[arg(long, value_name = "FILE", conflicts_with_all = FILTERED, conflicts_with_all = ["which log", "binding", "entry", "at"])]
+    from_ledger: Option<PathBuf>,
+    /// Why, for people. It stays in the admin audit log, so do not name the person.
     #[arg(long, value_name = "TEXT")]
     reason: Name,
+    /// Only count the entries that match the filters.
+    #[arg(long)]
+    dry_run: bool,
+    /// Redact the entries that match the filters without counting them and asking first.
+    #[arg(long, conflicts_with = "dry_run")]
+    yes: bool,
     #[command(flatten)]
     nodes: Nodes,
+    #[command(flatten)]
+    conditions: Conditions,
 }
 
-/// Redacts the entry, and waits until no node has its text any more.
+/// Redacts entries, and waits until no node has their texts any more. Exit 1 if a legal hold keeps some.
 ///
 /// # Errors
 /// If it was refused, or no node answered in time.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let client = args.nodes.client()?;
-    let timestamp = args.at.map(TimeMs::new).transpose().map_err(Error::Rejected)?;
-    let new = NewRedaction { id: args.entry, timestamp, reason: args.reason };
-    let body = serde_json::to_vec(&new).expect("a redaction is JSON");
+    if let Some(entry) = &args.entry {
+        wait(&client, redact_one(&client, &args, entry).await?).await?;
+        println!("The entry is redacted, and no node has its text any more.");
+        return Ok(ExitCode::SUCCESS);
+    }
+    let done = match &args.from_ledger {
+        Some(file) => repeat(&client, file, &args.reason).await?,
+        None => redact_matching(&args).await?,
+    };
+    print!("{}", summary(&done));
+    if let Some(erasure) = done.erasure {
+        wait(&client, erasure).await?;
+        println!("No node has the text of a redacted entry any more.");
+    }
+    Ok(exit::of(done.held == 0))
+}
+
+/// Returns the number of the erasure.
+async fn redact_one(client: &Client, args: &Args, entry: &Name) -> Result<u64, Error> {
+    let new = NewRedaction {
+        id: entry.clone(),
+        timestamp: time_ms(args.at)?,
+        reason: args.reason.clone(),
+    };
+    let (binding, by, log) = match (&args.binding, &args.name, &args.id) {
+        (Some(binding), Some(name), _) => (binding, "name", name),
+        (Some(binding), _, Some(id)) => (binding, "id", id),
+        _ => unreachable!("clap asks for the entry's log"),
+    };
+    let redact = Request::post([PATH[0], PATH[1], binding, by, log], body(&new)).repeatable();
+    Ok(client.call(&redact).await?.json::<Redaction>()?.erasure)
+}
+
+async fn redact_matching(args: &Args) -> Result<Redactions, Error> {
+    let filter = args.conditions.filter();
+    let name = |text: &Option<String>| {
+        text.as_deref().map(str::parse).transpose().map_err(Error::Rejected)
+    };
+    let new = FilteredRedaction {
+        start_time: time_ms(filter.start_time_ms)?,
+        end_time: time_ms(filter.end_time_ms)?,
+        r#type: name(&filter.type_)?,
+        action: name(&filter.action)?,
+        user_id: name(&filter.user_id)?,
+        ip: name(&filter.ip)?,
+        binding: name(&args.binding)?,
+        log: name(&args.name)?,
+        reason: args.reason.clone(),
+        dry_run: false,
+    };
+    // One request does it all, which may take minutes. No second node may begin the same meanwhile.
+    let client = args.nodes.endpoints.client(COMMAND_TIMEOUT_MAX)?;
+    let send = async |dry_run| -> Result<Redactions, Error> {
+        let request = Request::post(PATH, body(&FilteredRedaction { dry_run, ..new.clone() }));
+        Ok(client.call(&request.once()).await?.json()?)
+    };
+    // Without a node, this fails after the usual time.
+    args.nodes.client()?.call(&Request::get(PATH)).await?;
+    if !args.dry_run && !args.yes {
+        eprint!("{}", summary(&send(true).await?));
+        if !agrees() {
+            return Err(Error::Rejected("nothing was changed: confirm with --yes".to_owned()));
+        }
+    }
+    send(args.dry_run).await
+}
+
+/// Repeats the redactions in a copy of the ledger.
+async fn repeat(client: &Client, file: &Path, reason: &Name) -> Result<Redactions, Error> {
+    let entries = redacted_in(file).map_err(|source| Error::File { path: file.into(), source })?;
+    let mut total = Redactions { erasure: Some(0), ..Redactions::default() };
+    for entries in entries.chunks(BATCH_ITEMS_MAX) {
+        let new = RepeatedRedactions { entries: entries.to_vec(), reason: reason.clone() };
+        let request = Request::post([PATH[0], PATH[1], "repeat"], body(&new)).repeatable();
+        let Redactions { redacted, held, erasure, .. } = client.call(&request).await?.json()?;
+        let (redacted, held) = (total.redacted + redacted, total.held + held);
+        total = Redactions { redacted, held, erasure, ..total };
+    }
+    Ok(total)
+}
+
+/// The entries that the events of a ledger name as redacted. The file is a copy of `/ledger`, or its bundle.
+fn redacted_in(file: &Path) -> io::Result<Vec<RedactedEntry>> {
+    let (mut objects, mut redacted) = (BTreeMap::new(), Vec::new());
+    let mut number = 0;
+    for line in BufReader::new(File::open(file)?).split(b'\n') {
+        number += 1;
+        let wrong =
+            |why: &str| io::Error::new(ErrorKind::InvalidData, format!("line {number}: {why}"));
+        let line = line?;
+        if number == 1 && Header::parse(&line).is_some() {
+            continue;
+        }
+        let event = match Line::parse(&line) {
+            Some(Line::Entry(entry)) => Event::parse(&entry.text),
+            _ => Event::parse(line.trim_ascii_end()),
+        };
+        match event.ok_or_else(|| wrong("this is not an event of /ledger"))?.1 {
+            Event::Opened { shard, object, .. } => drop(objects.insert(shard, object)),
+            Event::Redacted { shard, entries } => {
+                let object =
+                    objects.get(&shard).ok_or_else(|| wrong("no line has opened this log"))?;
+                for tlog::RedactedEntry { index, id } in entries {
+                    let id = id.parse().map_err(|why: String| wrong(&why))?;
+                    redacted.push(RedactedEntry { object: object.clone(), index, id });
+                }
+            }
+            _ => {}
+        }
+    }
+    // No ledger is empty, but the file of a failed download is.
+    if number == 0 {
+        return Err(io::Error::new(ErrorKind::InvalidData, "the file is empty"));
+    }
+    Ok(redacted)
+}
+
+/// Waits until all nodes have done an erasure.
+async fn wait(client: &Client, erasure: u64) -> Result<(), Error> {
     let mut shown = Vec::new();
     loop {
-        let redact = Request::post(args.log.path("redactions"), body.clone()).repeatable();
-        let Redaction { pending_nodes, .. } = client.call(&redact).await?.json()?;
+        let request = Request::get(PATH).parameter("erasure", erasure);
+        let Erasure { pending_nodes, .. } = client.call(&request).await?.json()?;
         if pending_nodes.is_empty() {
-            println!("The entry is redacted, and no node has its text any more.");
-            return Ok(ExitCode::SUCCESS);
+            return Ok(());
         }
         if pending_nodes != shown {
             eprintln!("Redacted. These nodes still have to erase the text: {pending_nodes:?}");
@@ -58,4 +206,31 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+fn summary(done: &Redactions) -> String {
+    let Redactions { redacted, held, log_count, logs, erasure } = done;
+    let mut rows: Vec<_> = logs
+        .iter()
+        .map(|log| [plain(&log.log).into_owned(), log.redacted.to_string(), log.held.to_string()])
+        .collect();
+    rows.sort();
+    let mut text = String::new();
+    if !rows.is_empty() {
+        rows.insert(0, ["LOG", "REDACTED", "HELD"].map(String::from));
+        text = columns(&rows);
+    }
+    if let more @ 1.. = log_count.saturating_sub(logs.len() as u64) {
+        text += &format!("and {more} more logs\n");
+    }
+    let verb = if erasure.is_some() { "were" } else { "would be" };
+    text + &format!("{redacted} entries {verb} redacted. Legal holds keep {held} more.\n")
+}
+
+fn time_ms(ms: Option<u64>) -> Result<Option<TimeMs>, Error> {
+    ms.map(TimeMs::new).transpose().map_err(Error::Rejected)
+}
+
+fn body(value: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(value).expect("a redaction is JSON")
 }

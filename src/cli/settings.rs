@@ -1,6 +1,5 @@
 //! `tallykeep settings`: the cluster's retention, archive, idempotency keys and quotas.
 
-use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 use std::str::FromStr;
 
@@ -14,7 +13,7 @@ use common::bounded::{Integer, Name};
 use common::limits::COMMAND_TIMEOUT;
 use common::span::{format_ms, parse_ms};
 
-use super::terminal::{self, columns, plain};
+use super::terminal::{self, agrees, columns, plain};
 use super::{Endpoints, Error, status};
 
 const PATH: [&str; 2] = ["admin", "settings"];
@@ -156,15 +155,6 @@ async fn change(client: &Client, set: Set, revision: u64) -> Result<Answer, Erro
         return Err(Error::Rejected("nothing was changed: confirm with --yes".to_owned()));
     }
     send(&SettingsChange { confirm: true, ..change }).await
-}
-
-/// Asks whoever sits at the terminal, if there is one.
-fn agrees() -> bool {
-    let mut line = String::new();
-    io::stdin().is_terminal() && {
-        eprint!("Type yes to go on: ");
-        io::stdin().read_line(&mut line).is_ok() && line.trim() == "yes"
-    }
 }
 
 /// The settings, by their names in a node's file.

@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 use std::fmt::{Display, Write as _};
-use std::io::{self, ErrorKind, Write as _};
+use std::io::{self, ErrorKind, IsTerminal, Write as _};
 
 use serde::Serialize;
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
@@ -139,6 +139,15 @@ pub(super) fn answer(
     match as_json {
         true => print(&[answer.bytes(), &b"\n"[..]].concat()),
         false => print(text().as_bytes()),
+    }
+}
+
+/// Asks whoever sits at the terminal, if there is one.
+pub(super) fn agrees() -> bool {
+    let mut line = String::new();
+    io::stdin().is_terminal() && {
+        eprint!("Type yes to go on: ");
+        io::stdin().read_line(&mut line).is_ok() && line.trim() == "yes"
     }
 }
 

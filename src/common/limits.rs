@@ -88,6 +88,12 @@ pub const QUERY_LIMIT_MAX: usize = 10_000;
 pub const QUERY_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// A page of `/query` ends, with a cursor, once this many index or entry rows were read.
 pub const QUERY_ROWS_MAX: usize = 1_000_000;
+/// Entries that one command redacts. Checks wait while it is applied.
+pub const REDACT_ENTRIES_MAX: usize = 100;
+/// A command that redacts reads no further entry after this many bytes.
+pub const REDACT_BYTES_MAX: usize = 1024 * 1024;
+/// Logs that the answer to a redaction lists, and that one step of its search looks at.
+pub const REDACT_LOGS_MAX: usize = 1000;
 /// Rows in the first read of a query or an export, when their size is still unknown.
 pub const READ_ROWS_FIRST: usize = 32;
 /// Entry rows that a query or an export reads at once, within [`READ_BYTES_MAX`].

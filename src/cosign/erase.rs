@@ -1,6 +1,8 @@
 //! Erases the text of redacted entries from this node's files. Until all nodes have done that, a redaction is pending.
+//!
+//! The machine decides when there is something to erase, and numbers these erasures: see [`machine::redaction`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Duration;
 
@@ -8,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use common::codec;
-use machine::{Table, keys, ledger};
+use machine::{Table, keys, ledger, redaction};
 use peer::RequestKind;
 use query::Redaction;
 use raft::Node;
@@ -22,12 +24,14 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What this node has erased.
-#[derive(Serialize, Deserialize)]
-struct Erased {
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Erased {
     /// The state whose files these were. One that came from another node may still have the texts.
     state: u64,
     /// All redactions in the ledger before this sequence number.
     ledger: u64,
+    /// The number of the last erasure.
+    pub(super) erasure: u64,
 }
 
 /// Runs for ever.
@@ -46,56 +50,53 @@ pub(super) async fn run(node: Node) {
 
 async fn erase(node: &Node) -> io::Result<()> {
     let (state, erased) = (node.state().number(), erased(node)?);
-    let (snapshot, shard) = match shards::read(node, &ledger::object(), ledger::NUMBER) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        read => read?,
-    };
-    let size = shard.next_sequence;
-    if erased >= size {
+    // Before the ledger, which then has all redactions of this erasure.
+    let erasure = redaction::newest_erasure(node.state())?;
+    if erased.erasure >= erasure {
         return Ok(());
     }
-    let redactions = blocking(move || query::redactions(&*snapshot, erased)).await?;
-    if !redactions.is_empty() {
-        node.erase(ranges(&redactions)).await?;
-        tracing::info!(entries = redactions.len(), "erased redacted audit entries");
-    }
-    node.store(Meta::Erased, &Erased { state, ledger: size }).await
+    let (snapshot, shard) = shards::read(node, &ledger::object(), ledger::NUMBER)?;
+    let redactions = blocking(move || query::redactions(&*snapshot, erased.ledger)).await?;
+    node.erase(ranges(&redactions)).await?;
+    tracing::info!(erasure, entries = redactions.len(), "erased redacted audit entries");
+    node.store(Meta::Erased, &Erased { state, ledger: shard.next_sequence, erasure }).await
 }
 
-/// Up to which event of the ledger this node has erased redacted entries.
-pub(super) fn erased(node: &Node) -> io::Result<u64> {
+/// What this node has erased from the files that it has now.
+pub(super) fn erased(node: &Node) -> io::Result<Erased> {
     let erased: Option<Erased> = node.stored(Meta::Erased)?;
-    let erased = erased.filter(|erased| erased.state == node.state().number());
-    Ok(erased.map_or(0, |erased| erased.ledger))
+    Ok(erased.filter(|erased| erased.state == node.state().number()).unwrap_or_default())
 }
 
-/// The entries, and the indexes of their shards: nobody knows any more under which terms they were.
+/// For each shard one range around its redacted entries, because each range is compacted by itself. And its whole index:
+/// nobody knows any more under which terms the entries were.
 fn ranges(redactions: &[Redaction]) -> Vec<KeyRange> {
-    let entries = redactions.iter().map(|Redaction { shard, index }| {
-        (Table::Entry, keys::entry(*shard, *index), keys::entry(*shard, index + 1))
-    });
-    let shards: BTreeSet<u64> = redactions.iter().map(|redaction| redaction.shard).collect();
-    let indexes = shards.into_iter().map(|shard| {
+    let mut spans = BTreeMap::new();
+    for &Redaction { shard, index } in redactions {
+        let (first, last) = spans.entry(shard).or_insert((index, index));
+        (*first, *last) = (index.min(*first), index.max(*last));
+    }
+    let ranges = spans.into_iter().flat_map(|(shard, (first, last))| {
         let (from, to) = keys::entries(shard);
-        (Table::Index, from, to)
+        let entries = (Table::Entry, keys::entry(shard, first), keys::entry(shard, last + 1));
+        [entries, (Table::Index, from, to)]
     });
-    entries.chain(indexes).collect()
+    ranges.collect()
 }
 
 impl Cosign {
-    /// The nodes that still have the text of an entry whose redaction is event `ledger` of the ledger, or that do not
-    /// answer.
-    pub async fn not_erased(&self, ledger: u64) -> BTreeSet<u64> {
+    /// The nodes that have not done the erasure with this number, or that do not answer.
+    pub async fn not_erased(&self, erasure: u64) -> BTreeSet<u64> {
         let node = self.node();
         let ask = async |id: u64| {
             let erased = match id == node.id() {
-                true => erased(node),
+                true => erased(node).map(|erased| erased.erasure),
                 false => match node.call(id, RequestKind::Erased, Vec::new()).await {
                     Ok(answer) => codec::decode(&answer),
                     Err(error) => Err(error),
                 },
             };
-            (!erased.is_ok_and(|erased| erased > ledger)).then_some(id)
+            (!erased.is_ok_and(|erased| erased >= erasure)).then_some(id)
         };
         let asked = futures_util::future::join_all(node.members().into_iter().map(ask)).await;
         asked.into_iter().flatten().collect()

@@ -230,7 +230,7 @@ impl Cosign {
                 let cosigned = self.inner.cosigner.cosign(codec::decode(payload)?).await?;
                 Ok(codec::encode(&cosigned))
             }
-            RequestKind::Erased => Ok(codec::encode(&erase::erased(&self.inner.node)?)),
+            RequestKind::Erased => Ok(codec::encode(&erase::erased(&self.inner.node)?.erasure)),
             RequestKind::LogKey => self.inner.keys.exchange(&self.inner.node, payload).await,
             other => Err(io::Error::other(format!("{other:?} is not about signatures"))),
         }

@@ -23,7 +23,7 @@ use machine::{Answered, IdempotencyKey, NewEntry, Operation, Outcome, ShardRef};
 use query::{Cursor, Page, Scope, page};
 
 use super::asker::Asker;
-use super::auth::with_details;
+use super::auth::{filter_details, with_details};
 use super::body::Payload;
 use super::budget::Claim;
 use super::cancellable::Cancellable;
@@ -59,8 +59,9 @@ pub(super) async fn query(
     asker: Asker,
     body: Payload,
 ) -> Result<Response, Problem> {
-    let what = serde_json::from_slice(body.bytes()).unwrap_or_default();
-    let page = read(&api, asker, place.entries(), body.parse(json::query)?).await;
+    let query = body.parse(json::query)?;
+    let what = filter_details(&query.filter);
+    let page = read(&api, asker, place.entries(), query).await;
     Ok(with_details(page, what))
 }
 

@@ -1,46 +1,289 @@
-//! `POST /admin/redactions/…`: removes the text of an audit entry, and leaves the proofs of all entries valid.
+//! `/admin/redactions`: removes the texts of audit entries, and leaves the proofs of all entries valid.
+//!
+//! One request redacts any number of entries, so that the admin audit log has it as one action. It does that in small
+//! commands, between which checks are served. The nodes then erase the texts from their files, and clients poll for that
+//! with a request that is not recorded.
 
 use std::sync::Arc;
 
 use axum::extract::State;
+use axum::http::Uri;
 use axum::response::Response;
 use serde_json::json;
 
-use api::NewRedaction;
-use common::bounded::TimeMs;
-use common::error::Result;
-use machine::{Operation, Outcome, Redact};
-use query::Scope;
+use api::{Erasure, FilteredRedaction, NewRedaction, RedactedLog, Redactions, RepeatedRedactions};
+use common::bounded::{Name, TimeMs};
+use common::error::{Error, Kind, Result};
+use common::{deadline, limits};
+use machine::{
+    Namespace, ObjectRef, Operation, Outcome, Redact, Redacted, Refusal, keys, legal_hold,
+    redaction,
+};
+use query::{Filter, Scope, Selected, Selection};
+use tlog::RedactedEntry;
 
 use super::asker::Asker;
-use super::auth::with_details;
+use super::auth::{filter_details, with_details};
 use super::body::Payload;
+use super::parameters::{invalid, named};
 use super::proof::{Log, find};
-use super::{Api, error, json_response};
+use super::target::{at_root, not_found};
+use super::{Api, error, inspect, json_response};
+use crate::bindings::{Binding, Class};
 use crate::error::Problem;
 
-/// Redacts an entry. A repetition changes nothing, and shows which nodes still have the text.
+/// `POST /admin/redactions/{object}`: redacts one entry. A repetition erases its text again, if that may have come back.
 pub(super) async fn redact(
     State(api): State<Arc<Api>>,
     Log(object): Log,
     asker: Asker,
+    uri: Uri,
     body: Payload,
 ) -> Result<Response, Problem> {
     api.guard.record.check_foreign(Some(&object))?;
+    let [] = named(uri.query().unwrap_or_default(), [])?;
     let new: NewRedaction = body.read_exactly()?;
     let what = json!(&new);
     let redaction = async {
         let at_ms = new.timestamp.map(TimeMs::get);
         let found = find(&api, &asker, Scope::Object(object), &new.id, at_ms).await?;
-        let (object, shard, sequence) = (found.object, found.shard.number, found.sequence);
-        let redact = Operation::Redact(Redact { object, shard, sequence });
-        match api.proposer.execute(None, redact).await?.outcome {
-            Outcome::Redacted { ledger } => {
-                let pending_nodes = api.cosign.not_erased(ledger).await.into_iter().collect();
-                Ok(json_response(&api::Redaction { ledger, pending_nodes }))
+        let entry = RedactedEntry { index: found.sequence, id: new.id.to_string() };
+        let ledger = match redact_first(&api, &found.object, vec![entry]).await?[0] {
+            Redacted::Now { ledger } | Redacted::Earlier { ledger } => ledger,
+            Redacted::Refused(refusal) => {
+                return Err(error::unexpected(&Outcome::Refused(refusal)));
             }
-            other => Err(error::unexpected(&other)),
-        }
+        };
+        let erasure = erase(&api).await.map_err(interrupted)?;
+        let pending_nodes = api.cosign.not_erased(erasure).await.into_iter().collect();
+        Ok(json_response(&api::Redaction { ledger, erasure, pending_nodes }))
     };
     Ok(with_details(redaction.await, what))
+}
+
+/// `POST /admin/redactions`: redacts all entries that match a filter, or counts them.
+pub(super) async fn redact_matching(
+    State(api): State<Arc<Api>>,
+    asker: Asker,
+    uri: Uri,
+    body: Payload,
+) -> Result<Response, Problem> {
+    let [] = named(uri.query().unwrap_or_default(), [])?;
+    let new: FilteredRedaction = body.read_exactly()?;
+    let filter = filter(&new)?;
+    let binding = binding(&api, new.binding.as_deref())?;
+    let mut what = filter_details(&filter);
+    what["reason"] = json!(new.reason);
+    what["dryRun"] = json!(new.dry_run);
+    what["binding"] = json!(binding.name);
+    what["log"] = json!(new.log);
+    let selection = select(&api, &binding.namespace, new.log.as_deref(), filter)?;
+    let mut tally = Tally::default();
+    let done = redact_selected(&api, &asker, selection, new.dry_run, &mut tally).await;
+    Ok(tally.answer(done, new.dry_run, what))
+}
+
+/// `POST /admin/redactions/repeat`: redacts the entries that an earlier ledger names.
+pub(super) async fn repeat(
+    State(api): State<Arc<Api>>,
+    uri: Uri,
+    body: Payload,
+) -> Result<Response, Problem> {
+    let [] = named(uri.query().unwrap_or_default(), [])?;
+    let RepeatedRedactions { entries, reason } = body.read_exactly()?;
+    if entries.len() > limits::BATCH_ITEMS_MAX {
+        let why = format!("entries: expected at most {} items", limits::BATCH_ITEMS_MAX);
+        return Err(Problem(Error::invalid("invalid_field", why)));
+    }
+    let mut logs = Vec::new();
+    for entries in entries.chunk_by(|one, next| one.object == next.object) {
+        let object = hex::decode(&entries[0].object).ok().and_then(|key| keys::split_object(&key));
+        let why = "object: expected 48 hexadecimal digits";
+        let object = object.ok_or_else(|| Error::invalid("invalid_field", why))?;
+        api.guard.record.check_foreign(Some(&object))?;
+        let entry =
+            |it: &api::RedactedEntry| RedactedEntry { index: it.index, id: it.id.to_string() };
+        logs.push((object, entries.iter().map(entry).collect::<Vec<_>>()));
+    }
+    let mut tally = Tally::default();
+    let redaction = async {
+        for (object, entries) in &logs {
+            redact_all(&api, object, entries, &mut tally).await?;
+        }
+        erase(&api).await.map(Some)
+    };
+    let done = redaction.await;
+    Ok(tally.answer(done, false, json!({"reason": reason})))
+}
+
+/// `GET /admin/redactions[?erasure=N]`: the nodes that have not done an erasure, by default the newest.
+pub(super) async fn erasure(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
+    let [erasure] = named(uri.query().unwrap_or_default(), ["erasure"])?;
+    let erasure = match erasure {
+        Some(text) => text.parse().map_err(|_| invalid("erasure must be a whole number"))?,
+        None => api.cluster.read(redaction::newest_erasure).await?,
+    };
+    let pending_nodes = api.cosign.not_erased(erasure).await.into_iter().collect();
+    Ok(json_response(&Erasure { erasure, pending_nodes }))
+}
+
+fn filter(new: &FilteredRedaction) -> Result<Filter> {
+    let texts = [&new.r#type, &new.action, &new.user_id, &new.ip];
+    let (start_ms, end_ms) = (new.start_time.map(TimeMs::get), new.end_time.map(TimeMs::get));
+    if texts.iter().all(|text| text.is_none()) && start_ms.and(end_ms).is_none() {
+        let why = "a redaction needs a filter: type, action, userId, ip, or startTime and endTime";
+        return Err(Error::invalid("invalid_field", why));
+    }
+    let [type_, action, user_id, ip] =
+        texts.map(|text| text.as_ref().map(|it: &Name| it.to_string()));
+    let filter = Filter { start_ms, end_ms, type_, action, user_id, ip, ..Filter::default() };
+    filter.validate()?;
+    Ok(filter)
+}
+
+/// The binding of audit logs with this name, or the one at the root.
+fn binding<'a>(api: &'a Api, name: Option<&str>) -> Result<&'a Binding> {
+    let Some(name) = name else { return at_root(&api.bindings, Class::AuditLogger) };
+    let binding = api.bindings.get(name).filter(|binding| binding.class == Class::AuditLogger);
+    binding.ok_or_else(|| not_found(format!("there is no binding {name:?} of audit logs")))
+}
+
+fn select(
+    api: &Api,
+    namespace: &Namespace,
+    log: Option<&str>,
+    filter: Filter,
+) -> Result<Selection> {
+    let Some(log) = log else { return Ok(Selection::in_namespace(namespace.id(), filter)) };
+    let object = namespace.object(log);
+    api.guard.record.check_foreign(Some(&object))?;
+    Ok(Selection::in_log(&object, filter))
+}
+
+/// Redacts or counts all entries of a selection. Returns the number of the erasure, unless it is a dry run.
+async fn redact_selected(
+    api: &Api,
+    asker: &Asker,
+    mut selection: Selection,
+    is_dry_run: bool,
+    tally: &mut Tally,
+) -> Result<Option<u64>> {
+    let holds = api.cluster.read(legal_hold::list).await?;
+    while !selection.is_done() {
+        let step = inspect::read(api, asker, move |source, _| {
+            let selected = selection.step(&*source.with_cells(Vec::new()));
+            Ok((selected.map_err(Error::unreadable)?, selection))
+        });
+        let selected;
+        // Each step has the time of a whole request.
+        (selected, selection) = deadline::scope(step).await?;
+        let Some(Selected { object, entries }) = selected else { continue };
+        if api.guard.record.check_foreign(Some(&object)).is_err() {
+            continue;
+        }
+        if is_dry_run {
+            for (_, at_ms) in entries {
+                tally.count(&object, legal_hold::is_held(&holds, at_ms, at_ms));
+            }
+        } else {
+            let entries: Vec<_> = entries.into_iter().map(|(entry, _)| entry).collect();
+            redact_all(api, &object, &entries, tally).await?;
+        }
+    }
+    if is_dry_run { Ok(None) } else { erase(api).await.map(Some) }
+}
+
+/// Redacts entries of one log, with as many commands as that takes.
+async fn redact_all(
+    api: &Api,
+    object: &ObjectRef,
+    mut entries: &[RedactedEntry],
+    tally: &mut Tally,
+) -> Result<()> {
+    while !entries.is_empty() {
+        let next = entries.iter().take(limits::REDACT_ENTRIES_MAX).cloned().collect();
+        let results = redact_first(api, object, next).await?;
+        entries = &entries[results.len()..];
+        for result in results {
+            match result {
+                Redacted::Now { .. } => tally.count(object, false),
+                Redacted::Refused(Refusal::Held) => tally.count(object, true),
+                Redacted::Earlier { .. } | Redacted::Refused(_) => {}
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Proposes one command. Returns the results of the entries that it has got to, which are at least one.
+async fn redact_first(
+    api: &Api,
+    object: &ObjectRef,
+    entries: Vec<RedactedEntry>,
+) -> Result<Vec<Redacted>> {
+    let sent = entries.len();
+    let redact = Operation::Redact(Redact { object: object.clone(), entries });
+    match deadline::scope(api.proposer.execute(None, redact)).await?.outcome {
+        Outcome::Redacted(results) if (1..=sent).contains(&results.len()) => Ok(results),
+        other => Err(error::unexpected(&other)),
+    }
+}
+
+/// Returns the number of the erasure after which no node has a redacted text.
+async fn erase(api: &Api) -> Result<u64> {
+    match deadline::scope(api.proposer.execute(None, Operation::Erase)).await?.outcome {
+        Outcome::Erasing { erasure } => Ok(erasure),
+        other => Err(error::unexpected(&other)),
+    }
+}
+
+/// The error for a request that fails after it has redacted something. Most errors promise that nothing was changed.
+fn interrupted(error: Error) -> Error {
+    let message = format!("the redaction is incomplete, so send it again: {}", error.message);
+    Error::new(Kind::Unknown, "unknown_outcome", message)
+}
+
+/// Counts the entries of a request, which come log by log.
+#[derive(Default)]
+struct Tally {
+    total: Redactions,
+    /// The log of the last entry.
+    log: Option<ObjectRef>,
+}
+
+impl Tally {
+    fn count(&mut self, object: &ObjectRef, is_held: bool) {
+        let total = &mut self.total;
+        if self.log.as_ref().is_none_or(|log| log.id != object.id) {
+            self.log = Some(object.clone());
+            total.log_count += 1;
+            if total.logs.len() < limits::REDACT_LOGS_MAX {
+                total.logs.push(RedactedLog { log: object.title(), redacted: 0, held: 0 });
+            }
+        }
+        let (redacted, held) = (u64::from(!is_held), u64::from(is_held));
+        (total.redacted, total.held) = (total.redacted + redacted, total.held + held);
+        let is_listed = total.logs.len() as u64 == total.log_count;
+        if let Some(log) = total.logs.last_mut().filter(|_| is_listed) {
+            (log.redacted, log.held) = (log.redacted + redacted, log.held + held);
+        }
+    }
+
+    /// The answer to a request that has ended with this erasure or error. The admin audit log gets `what`, and the sums.
+    fn answer(
+        self,
+        done: Result<Option<u64>>,
+        is_dry_run: bool,
+        mut what: serde_json::Value,
+    ) -> Response {
+        let total = self.total;
+        what["redacted"] = json!(total.redacted);
+        what["held"] = json!(total.held);
+        let answer = match done {
+            Ok(erasure) => Ok(json_response(&Redactions { erasure, ..total })),
+            Err(error) if !is_dry_run && total.redacted > 0 => Err(interrupted(error)),
+            Err(error) => Err(error),
+        };
+        with_details(answer, what)
+    }
 }

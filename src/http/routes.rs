@@ -184,6 +184,14 @@ fn table() -> Vec<Route> {
                 |it| operations::hold(it).takes_exactly::<api::NewLegalHold>().answers::<api::Done>()),
         delete("/admin/holds/{name}", ADMIN, legal_holds::delete)
             .doc("endHold", "End a legal hold", |it| operations::hold(it).answers::<api::Deleted>()),
+        get("/admin/redactions", READ_OR_ADMIN, redactions::erasure)
+            .doc("erasure", "List the nodes whose files may still have redacted texts", operations::erasure),
+        post("/admin/redactions", ADMIN, redactions::redact_matching)
+            .doc("redactMatching", "Remove the texts of all audit entries that match a filter",
+                |it| it.takes_exactly::<api::FilteredRedaction>().answers::<api::Redactions>().problems(&[404])),
+        post("/admin/redactions/repeat", ADMIN, redactions::repeat)
+            .doc("repeatRedactions", "Repeat the redactions of an earlier ledger, after a restore",
+                |it| it.takes_exactly::<api::RepeatedRedactions>().answers::<api::Redactions>()),
         post("/admin/redactions/{object}", ADMIN, redactions::redact).class(AuditLogger)
             .doc("redact", "Remove the text of an audit entry",
                 |it| it.takes_exactly::<api::NewRedaction>().answers::<api::Redaction>()),

@@ -182,6 +182,8 @@ pub enum Operation {
         /// The steady time until which they have changed, in ms.
         until_ms: u64,
     },
+    /// Makes sure that the nodes erase all redacted texts, also those that clients have sent again.
+    Erase,
 }
 
 impl Command {
@@ -332,15 +334,13 @@ pub struct SetLegalHold {
     pub hold: Option<LegalHold>,
 }
 
-/// An entry whose text is to be removed.
+/// Entries of one log whose texts are to be removed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Redact {
-    /// The object of the entry's shard.
+    /// The log's object.
     pub object: ObjectRef,
-    /// The shard's number.
-    pub shard: u64,
-    /// The entry's sequence number.
-    pub sequence: u64,
+    /// The entries. One is unknown unless both its index and its id match.
+    pub entries: Vec<tlog::RedactedEntry>,
 }
 
 /// `POST /reserve`, and `POST /check/batch` with `atomic`.

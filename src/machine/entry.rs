@@ -25,6 +25,11 @@ pub(super) fn id(at_ms: u64, number: u32, random: [u8; 6]) -> [u8; 16] {
     *uuid::Builder::from_unix_timestamp_millis(at_ms, &tail).as_uuid().as_bytes()
 }
 
+/// The time in an [`id`], in ms since the Unix epoch.
+pub(super) fn time_of(id: [u8; 16]) -> u64 {
+    u64::try_from(u128::from_be_bytes(id) >> 80).expect("48 bits")
+}
+
 /// The salt of the entry with this body in a batch with these random bytes.
 pub(super) fn salt(random: &[u8; SALT_BYTES], body: &[u8]) -> Salt {
     let hash = Sha256::new_with_prefix(random).chain_update(id_in(body)).finalize();

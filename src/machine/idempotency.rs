@@ -27,7 +27,7 @@ use super::command::{IdempotencyKey, Operation};
 use super::keys::{self, Alarm};
 use super::outcome::{Answered, Outcome, Refusal};
 use super::table::{Overlay, Table, View, damaged, read};
-use super::{Registers, Transaction, reservation};
+use super::{Registers, Transaction, redaction, reservation};
 
 /// The most keys in an alarm row.
 const ALARM_KEYS_MAX: usize = 64;
@@ -180,6 +180,9 @@ impl Keys {
         let mut answered = Vec::with_capacity(operations.len());
         for (place, operation) in (0..).zip(operations) {
             if let Some(outcome) = record.answers.get(&place) {
+                if let (Operation::Log(new), Outcome::Logged { id }) = (operation, outcome) {
+                    redaction::sent_again(tx, new, *id)?;
+                }
                 let outcome = reservation::replayed(tx, outcome.clone())?;
                 answered.push(Answered { outcome, replayed: true });
                 continue;

@@ -23,10 +23,20 @@ use super::entry::id_in;
 use super::object::{ObjectState, Run, Shard};
 use super::outcome::{Placed, Refusal};
 use super::table::{Overlay, Table, View, damaged};
-use super::{Transaction, head, keys};
+use super::{Transaction, head, keys, redaction};
 
 /// The sort key of entries in a shard: the time in ms, and the id as text.
 type Place<'a> = (u64, &'a [u8]);
+
+/// Where an entry belongs in a shard.
+pub(super) enum Standing {
+    /// After the last entry.
+    After,
+    /// Before the last entry, where there is none with its time and id.
+    Between,
+    /// Where this row is.
+    At(Vec<u8>),
+}
 
 /// Imports entries in their order.
 pub(super) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Placed>> {
@@ -39,8 +49,10 @@ pub(super) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Pl
             let ObjectState::Shard(shard) = &record.state else {
                 return Ok(Placed::Refused(Refusal::OtherClass));
             };
-            if let Some(placed) = standing(&tx.rows, shard, entry, &mut expected)? {
-                return Ok(placed);
+            match standing(&tx.rows, shard, (entry.at_ms, id_in(&entry.body)), &mut expected)? {
+                Standing::After => {}
+                Standing::Between => return Ok(Placed::Refused(Refusal::ImportOrder)),
+                Standing::At(row) => return compare(tx, &EntryRecord::decode(&row)?, entry),
             }
         }
         let refusal = refusal(now_ms, retention_ms, import.keep_expired, entry.at_ms);
@@ -94,24 +106,41 @@ fn is_expired(now_ms: u64, retention_ms: u64, at_ms: u64) -> bool {
     at_ms.saturating_add(retention_ms) <= now_ms
 }
 
-/// Returns the result for an entry that does not belong after the shard's last one; `None` if it does.
+/// The result for an entry whose time and id are those of a stored one.
+fn compare(
+    tx: &mut Transaction,
+    stored: &EntryRecord<'_>,
+    sent: &ImportedEntry,
+) -> io::Result<Placed> {
+    if stored.body == &sent.body[..] {
+        return Ok(Placed::Present);
+    }
+    if redaction::event_of(stored)?.is_none() {
+        return Ok(Placed::Refused(Refusal::ImportConflict));
+    }
+    // There is no text to compare with. The entry stays redacted, but the Raft log has its text again.
+    tx.registers.erasures.begin();
+    Ok(Placed::Present)
+}
+
+/// Finds where an entry belongs.
 ///
 /// `expected` is the shard and the sequence number after the entry that was found last. A client that repeats entries
 /// sends them in the order of the shard, so the next one is probably there.
-fn standing(
+pub(super) fn standing(
     rows: &Overlay,
     shard: &Shard,
-    entry: &ImportedEntry,
+    wanted: Place<'_>,
     expected: &mut Option<(u64, u64)>,
-) -> io::Result<Option<Placed>> {
-    let mut placed = None;
+) -> io::Result<Standing> {
+    let mut standing = Standing::After;
     for run in shard.runs() {
-        placed = standing_in(rows, shard.number, run, entry, expected)?;
-        if placed.is_some_and(|placed| placed != Placed::Refused(Refusal::ImportOrder)) {
+        standing = standing_in(rows, shard.number, run, wanted, expected)?;
+        if matches!(standing, Standing::At(_)) {
             break;
         }
     }
-    Ok(placed)
+    Ok(standing)
 }
 
 /// As [`standing`], in one run of the shard with this number.
@@ -119,19 +148,18 @@ fn standing_in(
     rows: &Overlay,
     shard: u64,
     run: Run,
-    entry: &ImportedEntry,
+    wanted: Place<'_>,
     expected: &mut Option<(u64, u64)>,
-) -> io::Result<Option<Placed>> {
-    if entry.at_ms > run.last_ms {
-        return Ok(None);
+) -> io::Result<Standing> {
+    if wanted.0 > run.last_ms {
+        return Ok(Standing::After);
     }
-    let wanted = (entry.at_ms, id_in(&entry.body));
     let read = |sequence| {
         let value = rows.get(Table::Entry, &keys::entry(shard, sequence))?;
         value.ok_or_else(|| damaged("a shard without one of its entries"))
     };
     if place(&read(run.next_sequence - 1)?)? < wanted {
-        return Ok(None);
+        return Ok(Standing::After);
     }
     let is_within = |sequence: &u64| (run.first_sequence..run.next_sequence).contains(sequence);
     let guess = expected.filter(|(number, _)| *number == shard).map(|(_, at)| at);
@@ -157,13 +185,10 @@ fn standing_in(
         }
     };
     if place(&value)? != wanted {
-        return Ok(Some(Placed::Refused(Refusal::ImportOrder)));
+        return Ok(Standing::Between);
     }
     *expected = Some((shard, sequence + 1));
-    Ok(Some(match EntryRecord::decode(&value)?.body == &entry.body[..] {
-        true => Placed::Present,
-        false => Placed::Refused(Refusal::ImportConflict),
-    }))
+    Ok(Standing::At(value))
 }
 
 /// The sort key of an entry's row.

@@ -73,7 +73,7 @@ pub use object::{
 };
 pub use outcome::{
     Answered, Decision, Effects, Event, GroupOutcome, NearQuota, NewReservation, Outcome, Placed,
-    Refusal, Reservation, ReservationState, Ruling, Ticked,
+    Redacted, Refusal, Reservation, ReservationState, Ruling, Ticked,
 };
 pub use quota::{NamespaceUsage, Quota, Quotas};
 pub use settings::{
@@ -126,6 +126,8 @@ struct Registers {
     windows_from_ms: u64,
     /// How many times the work limit of a tick is doubled, because each of the last ticks left work.
     tick_doublings: u32,
+    /// What the nodes have to erase from their files.
+    erasures: redaction::Erasures,
     /// A BLAKE3 chain over all effects so far.
     #[serde(with = "serde_bytes")]
     hash: [u8; 32],
@@ -244,6 +246,7 @@ impl Operation {
             Self::SetDomains(set) => domain::set(tx, set),
             Self::SetLegalHold(set) => legal_hold::set(tx, set),
             Self::Redact(redact) => redaction::redact(tx, redact),
+            Self::Erase => Ok(redaction::erase(tx)),
             Self::CreateToken(new) => token::create(tx, new),
             Self::RevokeToken(id) => token::revoke(tx, *id),
             Self::Archived(archived) => audit::archived(tx, archived),
@@ -377,7 +380,11 @@ fn in_session(
 ) -> io::Result<GroupOutcome> {
     let Group { session, sequence, answered_below, commands } = group;
     sessions.confirm(&mut tx.rows, *session, *answered_below);
-    match sessions.standing(&tx.rows, *session, *sequence)? {
+    let status = sessions.standing(&tx.rows, *session, *sequence)?;
+    if !matches!(status, GroupStatus::New) {
+        tx.registers.erasures.note(commands, &[]);
+    }
+    match status {
         GroupStatus::New => {}
         GroupStatus::Answered(outcomes) => return Ok(GroupOutcome::Done(outcomes)),
         GroupStatus::Unknown => return Ok(GroupOutcome::SessionUnknown),
@@ -398,6 +405,7 @@ fn in_session(
         _ => Ok(Outcome::Refused(Refusal::Misplaced)),
     });
     let outcomes = outcomes.collect::<io::Result<Vec<_>>>()?;
+    tx.registers.erasures.note(commands, &outcomes);
     let steady_ms = tx.steady_ms();
     sessions.keep(&mut tx.rows, steady_ms, *session, *sequence, &outcomes);
     Ok(GroupOutcome::Done(outcomes))

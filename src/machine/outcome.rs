@@ -46,10 +46,14 @@ pub enum Outcome {
         /// Whether there was one before.
         existed: bool,
     },
-    /// The entry's text is removed, now or earlier.
-    Redacted {
-        /// The sequence number of the ledger's entry about it.
-        ledger: u64,
+    /// The results of the first entries of a [`super::Redact`], in their order. A command ends early at
+    /// [`common::limits::REDACT_ENTRIES_MAX`] or [`common::limits::REDACT_BYTES_MAX`], after at least one entry. The caller
+    /// sends the others again.
+    Redacted(Vec<Redacted>),
+    /// No node has a redacted text once all have done this erasure.
+    Erasing {
+        /// Its number.
+        erasure: u64,
     },
     /// A token was stored.
     TokenCreated {
@@ -139,9 +143,26 @@ pub struct Answered {
 pub enum Placed {
     /// The entry was added to its shard.
     Added,
-    /// The shard has the same entry already, byte for byte.
+    /// The shard has the same entry already, byte for byte, or has redacted it.
     Present,
     /// The entry was refused. The import continues with the next one.
+    Refused(Refusal),
+}
+
+/// The result of redacting one entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Redacted {
+    /// Its text was removed.
+    Now {
+        /// The sequence number of the ledger's event about it.
+        ledger: u64,
+    },
+    /// It was redacted before.
+    Earlier {
+        /// The sequence number of the ledger's event about it.
+        ledger: u64,
+    },
+    /// It stays as it is: [`Refusal::Held`] or [`Refusal::UnknownEntry`].
     Refused(Refusal),
 }
 

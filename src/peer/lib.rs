@@ -65,7 +65,7 @@ pub enum RequestKind {
     Cosign = 16,
     /// The secret key of the audit log, which all nodes share.
     LogKey = 17,
-    /// How many events of the ledger the peer has looked through, and erased the redacted entries from its files.
+    /// The number of the last erasure of redacted entries that the peer has done.
     Erased = 18,
     /// Answered once the peer does not lead any more. So its followers learn from the connection when its process ends.
     Resigned = 19,

@@ -23,6 +23,7 @@ pub mod objects;
 pub mod opaque;
 mod page;
 mod reader;
+mod selection;
 mod shards;
 mod span;
 pub mod tree;
@@ -45,6 +46,7 @@ pub use ledger::{Redaction, alterations, redactions};
 pub use machine::{Snapshot, Source};
 pub use page::{Page, page};
 pub use reader::Match;
+pub use selection::{Selected, Selection};
 pub use shards::days_to_archive;
 pub use walk::Walk;
 

@@ -26,7 +26,8 @@ impl Node {
         let inner = &self.inner;
         // This is looked at again below. The rest would be in vain now.
         retry(|| ready(inner.check_unused())).await?;
-        let applied = inner.progress.borrow().applied.unwrap_or(0);
+        // Not the progress: the caller may have seen an entry in the state before that is published.
+        let applied = inner.state.marks().index.unwrap_or(0);
         let state = inner.state.clone();
         blocking(move || state.erase(&ranges)).await?;
         // One may have been begun before, with the older files.

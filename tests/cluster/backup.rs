@@ -21,7 +21,7 @@ const LARGE_ENTRIES: usize = 64;
 const LARGE_BYTES: usize = 250_000;
 
 /// Runs `tallykeep backup` against one node and returns its summary.
-async fn backup(cluster: &TestCluster, node: u64, file: &Path) -> Value {
+pub async fn backup(cluster: &TestCluster, node: u64, file: &Path) -> Value {
     let url = cluster.api().url(node);
     let arguments =
         ["backup".as_ref(), file, "--json".as_ref(), "--endpoint".as_ref(), url.as_ref()];
@@ -44,7 +44,7 @@ async fn restore(
 }
 
 /// Restores several nodes, which must succeed. Returns the last one's standard output.
-async fn restored(cluster: &mut TestCluster, nodes: &[u64], file: &Path) -> String {
+pub async fn restored(cluster: &mut TestCluster, nodes: &[u64], file: &Path) -> String {
     let mut last = String::new();
     for node in nodes {
         let (code, told, complaint) = restore(cluster, *node, file, &[]).await;

@@ -371,9 +371,10 @@ async fn a_legal_hold_is_put_into_force_and_ended() {
 }
 
 /// Whether a file in this folder or below it contains this text.
-fn contains(folder: &Path, text: &str) -> bool {
-    let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
-    entries.into_iter().any(|path| match path.is_dir() {
+pub fn contains(folder: &Path, text: &str) -> bool {
+    // A snapshot's folder may be renamed or removed meanwhile.
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    entries.map(|entry| entry.path()).any(|path| match path.is_dir() {
         true => contains(&path, text),
         // The database deletes old files in the background.
         false => fs::read(&path)
@@ -429,7 +430,7 @@ async fn a_redacted_entry_is_erased_from_all_disks_and_stays_proven() {
     assert_eq!(after.index, before.index);
     check(&policy, &before);
     let event = &ledger(&api, 2).await[shown["details"]["ledger"].as_u64().unwrap() as usize];
-    assert_eq!((&event["action"], &event["details"]["index"]), (&json!("redacted"), &json!(0)));
+    assert_eq!(event["details"]["entries"], json!([{"index": 0, "id": id}]));
 
     let unknown = redact("01a295da-17b2-7000-8000-6b0a1ff946ed").await;
     assert_eq!((unknown.status, unknown.json()["code"].as_str()), (404, Some("unknown_entry")));

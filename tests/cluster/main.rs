@@ -27,6 +27,7 @@ mod objects;
 mod overload;
 mod policies;
 mod quotas;
+mod redaction;
 mod replay;
 mod reservations;
 mod settings;

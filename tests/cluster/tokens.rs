@@ -22,7 +22,7 @@ const RECORD: &str = "/do/AUDIT_LOGGER/name/tallykeep.system";
 /// Longer than anything here takes.
 const LONG: Duration = Duration::from_secs(60);
 
-fn with_tokens() -> Setup {
+pub fn with_tokens() -> Setup {
     Setup { tokens: true, ..Setup::default() }
 }
 
@@ -905,6 +905,6 @@ async fn an_auditor_verifies_without_reading_and_reads_are_recorded() {
     .await;
     assert!(ended.iter().any(|one| one["action"] == "proof.get"), "{ended:?}");
     let query = ended.iter().find(|one| one["action"] == "query.post").expect("the query");
-    assert_eq!(query["details"]["what"], json!({"type": "t"}));
+    assert_eq!(query["details"]["what"], json!({"type": "hidden"}));
     assert!(recorded(api, 3, json!({"type": "read", "userId": auditor})).await.is_empty());
 }

@@ -46,6 +46,8 @@ BEYOND_SCHEMAS = {
 BEYOND_SCHEMAS_TEXTS = (
     "there is no such audit log",
     "so timestamp must be given too",
+    "a redaction needs a filter",
+    "of audit logs",
     # schemathesis also sends it empty, whatever its pattern is.
     "If-Match: expected",
     "limits have the name",

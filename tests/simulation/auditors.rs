@@ -16,8 +16,8 @@ use rand::seq::{IndexedRandom, IteratorRandom};
 use tallykeep::common::error::{Error, Result};
 use tallykeep::cosign::Cosign;
 use tallykeep::machine::{
-    Field, Namespace, NewEntry, ObjectRef, Operation, Outcome, Redact, Shard, ShardRef, Terms,
-    audit, ledger,
+    Field, Namespace, NewEntry, ObjectRef, Operation, Outcome, Redact, Redacted, Shard, ShardRef,
+    Terms, audit, ledger,
 };
 use tallykeep::query::Scope;
 use tallykeep::query::tree::{self, Found};
@@ -47,7 +47,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub struct Secrets {
     sent: u64,
     logged: Vec<Secret>,
-    /// For each secret that was redacted, the number of the ledger's event.
+    /// For each secret that was redacted, the number of the erasure that removes it.
     redacted: BTreeMap<Secret, u64>,
 }
 
@@ -105,7 +105,7 @@ fn choose(secrets: &Secrets, rng: &mut StdRng) -> Option<Ask> {
         69..72 => Ask::Redact(last?),
         72..78 => Ask::Bundle(Some((some?, rng.random()))),
         78..80 => Ask::Bundle(None),
-        _ => Ask::Pending(*secrets.redacted.iter().max_by_key(|(_, event)| **event)?.0),
+        _ => Ask::Pending(*secrets.redacted.iter().max_by_key(|(_, erasure)| **erasure)?.0),
     })
 }
 
@@ -147,7 +147,7 @@ pub async fn finish(world: &World, hosts: &[Host]) -> Result<(), (&'static str, 
         }
     }
     let redacted = lock(&world.secrets).redacted.clone();
-    if let Some((secret, _)) = redacted.into_iter().max_by_key(|(_, event)| *event) {
+    if let Some((secret, _)) = redacted.into_iter().max_by_key(|(_, erasure)| *erasure) {
         until(members[0], Ask::Pending(secret), ERASURE_FINISHES, began + ERASURE_MAX).await?;
     }
     Ok(())
@@ -319,11 +319,15 @@ impl Auditor<'_> {
     }
 
     async fn redact(&self, secret: Secret) -> Result<bool> {
-        let Found { object, shard, sequence, .. } = self.find(secret).await?;
-        let redact = Operation::Redact(Redact { object, shard: shard.number, sequence });
-        match self.process.proposer.execute(None, redact).await?.outcome {
-            Outcome::Redacted { ledger } => {
-                lock(&self.world.secrets).redacted.insert(secret, ledger)
+        let Found { object, sequence, .. } = self.find(secret).await?;
+        let entries = vec![tlog::RedactedEntry { index: sequence, id: secret.id.to_string() }];
+        let execute = |operation| self.process.proposer.execute(None, operation);
+        let redacted = execute(Operation::Redact(Redact { object, entries })).await?.outcome;
+        match (redacted, execute(Operation::Erase).await?.outcome) {
+            (Outcome::Redacted(results), Outcome::Erasing { erasure })
+                if !matches!(results[0], Redacted::Refused(_)) =>
+            {
+                lock(&self.world.secrets).redacted.insert(secret, erasure)
             }
             other => return Err(Error::internal(format!("a redaction came to {other:?}"))),
         };
@@ -340,7 +344,7 @@ impl Auditor<'_> {
         if !self.cosign.not_erased(redacted[&secret]).await.is_empty() {
             return Ok(false);
         }
-        let done = redacted.iter().filter(|(_, event)| **event <= redacted[&secret]);
+        let done = redacted.iter().filter(|(_, erasure)| **erasure <= redacted[&secret]);
         let texts: Vec<String> = done.map(|(secret, _)| text(secret.number)).collect();
         // The disk of a process that has ended may have been replaced since it answered.
         for (host, _) in asked.iter().filter(|(_, process)| !process.life.has_ended()) {

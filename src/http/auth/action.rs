@@ -2,6 +2,9 @@
 //!
 //! If the first entry cannot be written, the request is refused. If the second cannot be written, or the node dies
 //! before, the first stands alone: the request may have been carried out.
+//!
+//! The admin audit log cannot be redacted. So it gets no text that somebody has searched for: whoever erases a user looks
+//! for that user first.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -14,12 +17,61 @@ use uuid::Uuid;
 
 use common::error::{Error, Kind};
 use common::limits;
+use query::Filter;
 
 use super::record::Record;
 use super::table::Bearer;
 use crate::error::Problem;
 use crate::request_id::RequestId;
 use crate::routes::Route;
+
+/// Stands for a value that is not recorded.
+const HIDDEN: &str = "hidden";
+
+/// The parameters whose values are recorded. None of them is compared with the text of an entry.
+const RECORDED_PARAMETERS: [&str; 14] = [
+    "binding",
+    "confirm",
+    "csvBom",
+    "csvEscape",
+    "dryRun",
+    "endTime",
+    "format",
+    "from",
+    "id",
+    "keepExpired",
+    "limit",
+    "order",
+    "startTime",
+    "timestamp",
+];
+
+/// A filter for the details of an audit entry: its times, and which texts it has.
+pub(crate) fn filter_details(filter: &Filter) -> Value {
+    let times = [("startTime", filter.start_ms), ("endTime", filter.end_ms)];
+    let times = times.into_iter().filter_map(|(name, ms)| Some((name, json!(ms?))));
+    let Filter { type_, action, user_id, ip, .. } = filter;
+    let texts = [("type", type_), ("action", action), ("userId", user_id), ("ip", ip)];
+    let texts = texts.into_iter().filter(|(_, text)| text.is_some());
+    times.chain(texts.map(|(name, _)| (name, json!(HIDDEN)))).collect()
+}
+
+/// The path and the parameters of a request, as they are recorded. That is before the route has checked them.
+fn target(uri: &Uri) -> String {
+    let parameter = |pair: &str| match pair.split_once('=') {
+        Some((name, _)) if RECORDED_PARAMETERS.contains(&name) => pair.to_owned(),
+        Some((name, _)) if name.bytes().all(|byte| byte.is_ascii_alphabetic()) => {
+            format!("{name}={HIDDEN}")
+        }
+        _ => HIDDEN.to_owned(),
+    };
+    let mut target = uri.path().to_owned();
+    for (place, pair) in uri.query().into_iter().flat_map(|query| query.split('&')).enumerate() {
+        target.push(if place == 0 { '?' } else { '&' });
+        target += &parameter(pair);
+    }
+    target.chars().take(limits::RECORDED_TARGET_BYTES_MAX).collect()
+}
 
 /// Details that a route adds to the audit entry of a request, through the response's extensions.
 #[derive(Clone)]
@@ -52,8 +104,6 @@ impl Action {
         source: IpAddr,
         bearer: Option<&Bearer>,
     ) -> Self {
-        let target = uri.path_and_query().map_or(uri.path(), |target| target.as_str());
-        let target: String = target.chars().take(limits::RECORDED_TARGET_BYTES_MAX).collect();
         let (type_, subject) = match route.admin_subject() {
             Some(subject) => ("admin", subject),
             None => ("read", route.path.rsplit('/').next().unwrap_or_default()),
@@ -61,7 +111,7 @@ impl Action {
         // Such as `policies.put`. There are only a few actions, so entries can be searched by them.
         let action = format!("{subject}.{}", route.method.as_str().to_ascii_lowercase());
         // Clients can choose the request id, and use it twice. The operation id is unique.
-        let mut details = json!({"operation": Uuid::now_v7().to_string(), "request": id.text(), "target": target});
+        let mut details = json!({"operation": Uuid::now_v7().to_string(), "request": id.text(), "target": target(uri)});
         let mut entry = json!({"type": type_, "action": action, "ip": source});
         if let Some(Bearer { id, token, .. }) = bearer {
             entry["userId"] = json!(id);

@@ -40,7 +40,7 @@ use super::routes::{Access, Route};
 use super::target::Target;
 use crate::bindings::Bindings;
 
-pub(super) use action::with_details;
+pub(super) use action::{filter_details, with_details};
 pub use same_origin::HostNames;
 
 use action::Action;

@@ -210,6 +210,18 @@ pub(crate) fn changed_policy(operation: Operation<'_>) -> Operation<'_> {
     if_match(policy(operation))
 }
 
+/// Adds the parameter and the answer of `GET /admin/redactions`.
+pub(crate) fn erasure(operation: Operation<'_>) -> Operation<'_> {
+    let number = json!({"type": "integer", "format": "int64", "minimum": 0, "maximum": i64::MAX});
+    operation
+        .query(
+            "erasure",
+            "The `erasure` in the answer to a redaction; by default the newest.",
+            number,
+        )
+        .answers::<api::Erasure>()
+}
+
 /// Adds the parameters and the answer of the routes that store limits.
 pub(crate) fn new_limits(operation: Operation<'_>) -> Operation<'_> {
     operation

@@ -187,6 +187,8 @@ async fn the_examples_are_what_the_readers_take() {
             "confirmClock" => read_exactly::<api::ConfirmClock>(body).err(),
             "putHold" => read_exactly::<NewLegalHold>(body).err(),
             "redact" => read_exactly::<NewRedaction>(body).err(),
+            "redactMatching" => read_exactly::<api::FilteredRedaction>(body).err(),
+            "repeatRedactions" => read_exactly::<api::RepeatedRedactions>(body).err(),
             "putPolicy" => read_exactly::<NewPolicy>(body).err(),
             "putException" => read_exactly::<Exception>(body).err(),
             "importPolicies" => read_exactly::<api::Domains>(body).err(),

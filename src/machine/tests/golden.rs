@@ -13,13 +13,14 @@
 //! | `refund ID amount=COST [policy=TYPE] [object=NAME]` | |
 //! | `append NAME [type=…] [action=…] [user=…] [ip=…] [body=…]` | `nameless=true`: id only; `today`: today's shard |
 //! | … `[key=NAME] [by=CLIENT] [request=NAME] [ttl=ms]` | for `check`, `charge`, `reset`, `refund`, `append`: once per key |
-//! | `import NAME MS/ID[/TEXT]… [day=n] [keep=true]` | entries with these times and ids |
+//! | `import NAME MS/ID[/TEXT]… [day=n] [keep=true] [pad=n]` | entries with these times and ids, and n more bytes |
 //! | `atomic ID LIMIT… [also=ID,…] [cost=COST]` | checks all these identifiers: all are counted or none |
 //! | `reserve ID LIMIT… [also=ID,…] [cost=COST] [for=ms] [expiry=charge]` | the same, for a reservation of 60 s |
 //! | `hit TYPE[:COST]… [charged=true]` | a gateway's request, by these policies |
 //! | `domain NAME [TYPE[:LIMIT]…] [repeat=n]` | replaces the policies whose types begin with `NAME/` |
 //! | `archived NAME shard=N size=N redacted=N [url=URL]` | notes that the archive has the first `size` entries of a shard |
-//! | `redact NAME shard=N entry=N` | removes an entry's text |
+//! | `redact NAME INDEX[/ID]…` | removes the texts of entries; the default id is the right one |
+//! | `erase` | asks for the erasure that removes all redacted texts |
 //! | `head NAME`, `heads MS` | the ledger gets the head of this log, or of all that have changed until then |
 //! | `hold NAME [from=ms to=ms]` | without times, the hold ends |
 //! | `commit N [cost=COST]`, `release N`, `extend N for=ms` | N is 1 for the script's first reservation |
@@ -183,6 +184,9 @@ impl Runner {
         if name == "seed" {
             return self.seed(args);
         }
+        if name == "erase" {
+            return Ok(vec![Command::One(Operation::Erase)]);
+        }
         if name == "quotas" {
             return self.quotas(args);
         }
@@ -231,10 +235,22 @@ impl Runner {
             return Ok(vec![Command::One(Operation::Archived(archived))]);
         }
         if name == "redact" {
-            let (shard, entry) = (number(args, "shard")?, number(args, "entry")?);
-            let (shard, sequence) = shard.zip(entry).ok_or("which entry?")?;
-            let redact = Redact { object: self.object(subject), shard, sequence };
-            return Ok(vec![Command::One(Operation::Redact(redact))]);
+            let object = self.object(subject);
+            let shard = match audit::find(&self.rows, &object)?.map(|record| record.state) {
+                Some(ObjectState::Shard(shard)) => shard.number,
+                _ => u64::MAX,
+            };
+            let mut entries = Vec::new();
+            while let Some(argument) = args.next_pos() {
+                let (index, id) = argument.split_once('/').unwrap_or((argument, ""));
+                let index = index.parse()?;
+                let id = match self.rows.get(Table::Entry, &keys::entry(shard, index))? {
+                    Some(row) if id.is_empty() => id_in(EntryRecord::decode(&row)?.body).to_vec(),
+                    _ => id.into(),
+                };
+                entries.push(tlog::RedactedEntry { index, id: String::from_utf8(id)? });
+            }
+            return Ok(vec![Command::One(Operation::Redact(Redact { object, entries }))]);
         }
         if name == "hold" {
             let (start_ms, end_ms) = (number(args, "from")?, number(args, "to")?);
@@ -502,6 +518,7 @@ impl Runner {
     fn import(&mut self, name: &str, args: &mut ArgumentConsumer) -> Result<Vec<Command>> {
         let keep_expired = args.take_key("keep").is_some();
         let day = number(args, "day")?.unwrap_or(7);
+        let padding = " ".repeat(usize::try_from(number(args, "pad")?.unwrap_or(0))?);
         let object = self.object(name);
         let mut entries = Vec::new();
         while let Some(entry) = args.next_pos() {
@@ -513,7 +530,7 @@ impl Runner {
                 day: u32::try_from(day)?,
                 at_ms: at_ms.parse()?,
                 terms: [Some(audit::term("imported")), None, None, None],
-                body: format!(r#"{{"id":"{id}"}}"#).into(),
+                body: format!(r#"{{"id":"{id}"{padding}}}"#).into(),
             });
         }
         Ok(vec![Command::One(Operation::Import(Import { keep_expired, entries }))])
@@ -1042,7 +1059,15 @@ fn show_outcome(outcome: &Outcome) -> String {
         Outcome::Recorded { shard, head } => {
             format!("shard {shard} had {} entries, see ledger {}", head.size, head.event)
         }
-        Outcome::Redacted { ledger } => format!("redacted, see ledger {ledger}"),
+        Outcome::Redacted(results) => {
+            let result = |result: &Redacted| match result {
+                Redacted::Now { ledger } => format!("redacted, see ledger {ledger}"),
+                Redacted::Earlier { ledger } => format!("redacted earlier, see ledger {ledger}"),
+                Redacted::Refused(refusal) => format!("not carried out: {refusal:?}"),
+            };
+            results.iter().map(result).collect::<Vec<_>>().join("; ")
+        }
+        Outcome::Erasing { erasure } => format!("erasure {erasure}"),
         Outcome::TokenCreated { created_ms } => format!("{created_ms}: created"),
         Outcome::TokenRevoked { existed } => {
             format!("revoked, {}", if *existed { "one" } else { "where there was none" })

@@ -323,6 +323,7 @@ impl Model {
                 Outcome::Set { existed: before.is_some() }
             }
             Operation::Redact(redact) => self.redact(redact),
+            Operation::Erase => unreachable!("no plan asks for an erasure"),
             Operation::CreateToken(new) => self.create_token(new),
             Operation::RevokeToken(id) => {
                 let existed = self.tokens.remove(id).is_some();
@@ -994,7 +995,8 @@ impl Model {
         let entries = self.shards.get(&object.id).map_or(&[][..], |shard| &shard.entries);
         if let Some((_, _, there)) = entries.iter().find(|(ms, _, text)| place(*ms, text) == wanted)
         {
-            return match there == body {
+            let is_redacted = there.windows(10).any(|part| part == br#""payload":"#);
+            return match there == body || is_redacted {
                 true => Placed::Present,
                 false => Placed::Refused(Refusal::ImportConflict),
             };
@@ -1025,30 +1027,37 @@ impl Model {
     }
 
     fn redact(&mut self, redact: &Redact) -> Outcome {
-        let shard = self.shards.get_mut(&redact.object.id);
-        let shard = shard.filter(|shard| shard.number == redact.shard);
-        let found = shard.and_then(|shard| {
-            let place = (redact.sequence as usize).checked_sub(shard.removed)?;
-            (place < shard.entries.len()).then_some((shard, place))
+        let ledger = self.ledger;
+        let results = redact.entries.iter().map(|entry| self.redact_one(redact, entry, ledger));
+        let results: Vec<_> = results.collect();
+        self.ledger += u64::from(results.contains(&Redacted::Now { ledger }));
+        Outcome::Redacted(results)
+    }
+
+    fn redact_one(&mut self, of: &Redact, entry: &tlog::RedactedEntry, ledger: u64) -> Redacted {
+        let found = self.shards.get_mut(&of.object.id).and_then(|shard| {
+            let place = (entry.index as usize).checked_sub(shard.removed)?;
+            (id_in(&shard.entries.get(place)?.2) == entry.id.as_bytes()).then_some((shard, place))
         });
-        let Some((shard, place)) = found else { return Outcome::Refused(Refusal::UnknownEntry) };
+        let Some((shard, place)) = found else { return Redacted::Refused(Refusal::UnknownEntry) };
         let (at_ms, terms, body) = &mut shard.entries[place];
         let text = String::from_utf8(body.to_vec()).unwrap();
         if let Some((_, rest)) = text.split_once(r#""details":{"ledger":"#) {
-            return Outcome::Redacted { ledger: rest.split(',').next().unwrap().parse().unwrap() };
+            return match rest.split(',').next().unwrap().parse().unwrap() {
+                earlier if earlier < ledger => Redacted::Earlier { ledger: earlier },
+                _ => Redacted::Now { ledger },
+            };
         }
         if self.holds.values().any(|hold| (hold.start_ms..=hold.end_ms).contains(at_ms)) {
-            return Outcome::Refused(Refusal::Held);
+            return Redacted::Refused(Refusal::Held);
         }
-        let ledger = self.ledger;
-        let (id, payload) = (text.split('"').nth(3).unwrap(), "x".repeat(44));
+        let (id, payload) = (&entry.id, "x".repeat(44));
         let details = format!(r#"{{"ledger":{ledger},"payload":"{payload}"}}"#);
         let members = format!(r#""type":"redacted","action":"redacted","details":{details}"#);
         *body = format!(r#"{{"id":"{id}","timestamp":{at_ms},{members}}}"#).into();
         *terms = [Some(term("redacted")), Some(term("redacted")), None, None];
         (shard.archived, shard.redacted) = (0, shard.redacted + 1);
-        self.ledger += 1;
-        Outcome::Redacted { ledger }
+        Redacted::Now { ledger }
     }
 
     fn tick(&mut self) -> Outcome {

@@ -115,7 +115,23 @@ pub(super) fn plans(longest_step_ms: u64) -> impl Strategy<Value = Vec<Plan>> {
     ];
     let plan = (clock, prop::collection::vec(group(), 0..8))
         .prop_map(|(clock, groups)| Plan { clock, groups });
-    prop::collection::vec(plan, 1..60)
+    let plans = prop::collection::vec(plan, 1..60);
+    (plans, prop::bool::weighted(0.01)).prop_map(|(mut plans, fills_session)| {
+        plans.extend(fills_session.then(full_session));
+        plans
+    })
+}
+
+/// More groups without a confirmation than a session remembers. Chance alone hardly ever gets there.
+fn full_session() -> Plan {
+    let unconfirmed = || PlannedGroup::Operations {
+        back: 0,
+        number: Number::Next,
+        unanswered: None,
+        commands: Vec::new(),
+    };
+    let groups = (0..=common::limits::SESSION_ANSWERS_MAX).map(|_| unconfirmed());
+    Plan { clock: Clock::Forward(0), groups: groups.collect() }
 }
 
 fn group() -> impl Strategy<Value = PlannedGroup> {
@@ -259,11 +275,12 @@ fn seldom() -> impl Strategy<Value = PlannedOperation> {
         let url = "archive".to_owned();
         Operation::Archived(Archived { object, shard, size, redacted: shard / 3, url })
     });
-    // Mostly the first entry of the first day, which is the likeliest to exist.
-    let entry = prop_oneof![3 => (0..1usize, 1..4u64, 0..1u64), 1 => (0..2usize, 1..4u64, 0..6u64)];
-    let redact = entry.prop_map(|(day, shard, sequence)| {
-        let object = namespace().object(["1970-01-01", "1970-01-02"][day]);
-        Operation::Redact(Redact { object, shard, sequence })
+    // Only the ids of imported entries are known beforehand. The first entry is the likeliest to exist.
+    let index = prop_oneof![3 => Just(0u64), 1 => 0..4u64];
+    let entry = (index, prop::sample::select(vec!['a', 'b', 'c']))
+        .prop_map(|(index, id)| tlog::RedactedEntry { index, id: id.into() });
+    let redact = (1..5u8, prop::collection::vec(entry, 1..6)).prop_map(|(shard, entries)| {
+        Operation::Redact(Redact { object: namespace().object(&format!("shard-{shard}")), entries })
     });
     prop_oneof![
         1 => archived.prop_map(PlannedOperation::Same),

@@ -54,7 +54,7 @@ proptest! {
         }
     }
 
-    /// Ticks change no answer except that to an import, which shows whether an entry still exists. This holds while no
+    /// Ticks change no answer except that to an import or a redaction, which shows whether an entry still exists. This holds while no
     /// session expires, and without quotas, because ticks free their space.
     #[test]
     fn no_answer_depends_on_ticks(plans in plans(1_000)) {
@@ -192,11 +192,12 @@ proptest! {
     }
 }
 
-/// The outcomes of all commands but imports.
+/// The outcomes of all commands but imports and redactions.
 fn without_imports(mut groups: Vec<GroupOutcome>) -> Vec<GroupOutcome> {
     for group in &mut groups {
         if let GroupOutcome::Done(outcomes) = group {
-            outcomes.retain(|outcome| !matches!(outcome, Outcome::Imported(_)));
+            outcomes
+                .retain(|outcome| !matches!(outcome, Outcome::Imported(_) | Outcome::Redacted(_)));
         }
     }
     groups
@@ -314,6 +315,7 @@ fn the_plans_reach_every_answer() {
         "policy set",
         "raised",
         "redacted",
+        "redacted earlier",
         "refunded",
         "refused: CostExceedsLimit",
         "refused: Held",
@@ -405,7 +407,15 @@ fn kinds(outcome: &Outcome) -> Vec<String> {
         Outcome::TokenRevoked { existed: false } => return Vec::new(),
         Outcome::Set { .. } => "policy set",
         Outcome::Raised { .. } => "raised",
-        Outcome::Redacted { .. } => "redacted",
+        Outcome::Redacted(results) => {
+            let kind = |result: &Redacted| match result {
+                Redacted::Now { .. } => "redacted".to_owned(),
+                Redacted::Earlier { .. } => "redacted earlier".to_owned(),
+                Redacted::Refused(refusal) => format!("refused: {refusal:?}"),
+            };
+            return results.iter().map(kind).collect();
+        }
+        Outcome::Erasing { .. } => unreachable!("no plan asks for an erasure"),
         Outcome::Recorded { .. } => unreachable!("no plan exports a bundle"),
         Outcome::Hit { .. } => unreachable!("no plan has a gateway"),
     };
