@@ -363,8 +363,8 @@ pub const HEADS_MAX: usize = 64;
 pub const LEDGER_INTERVAL_MS_DEFAULT: u64 = 60 * 1000;
 /// The minimum of `ledger.interval`.
 pub const LEDGER_INTERVAL_MS_MIN: u64 = 1000;
-/// The maximum of `ledger.interval`.
-pub const LEDGER_INTERVAL_MS_MAX: u64 = 60 * 60 * 1000;
+/// The maximum of `ledger.interval`. `verify` relies on it, and it is shorter than [`DAY_OVER_MS`].
+pub const LEDGER_INTERVAL_MS_MAX: u64 = 5 * 60 * 1000;
 /// The time from the end of a day of the audit log until it is archived, in ms.
 pub const DAY_OVER_MS: u64 = 10 * 60 * 1000;
 /// Reservations that are not settled: about 300 bytes of disk each. All nodes must agree on it, so a change needs a new

@@ -25,7 +25,7 @@ impl LedgerSettings {
     pub(super) fn validate(&self) -> Result<(), String> {
         let intervals = limits::LEDGER_INTERVAL_MS_MIN..=limits::LEDGER_INTERVAL_MS_MAX;
         check(intervals.contains(&self.interval_ms), || {
-            "ledger.interval must be from 1s to 1h".into()
+            "ledger.interval must be from 1s to 5m".into()
         })
     }
 }

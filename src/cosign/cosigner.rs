@@ -87,15 +87,17 @@ impl Cosigner {
                 report(log, error);
             }
         };
-        let (snapshot, shard) = match shards::read_with(node, &object, number, size, since).await {
+        match shards::read_with(node, &object, number, size, since).await {
             // Perhaps the caller has too many. The majority is right.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 return Ok(Cosigned { root: None, signature: None });
             }
-            read => read.inspect_err(|error| altered(&object.title(), error))?,
-        };
+            read => drop(read.inspect_err(|error| altered(&object.title(), error))?),
+        }
         let signing = self.signing.of(number);
         let _signing = signing.lock().await;
+        // Read again, because another request may have signed a larger tree meanwhile.
+        let (snapshot, shard) = shards::read(node, &object, number)?;
         let (meta, origin) = (Meta::Signed(number), origin(node, &shard));
         let (last, title) = (Signed::last(node, &shard)?, shard.title.clone());
         let known = last.clone();

@@ -99,6 +99,9 @@ impl Clock {
 pub(super) fn set(tx: &mut Transaction, to_ms: u64) -> io::Result<Outcome> {
     let (from_ms, confirmed_ms, to_ms) = (tx.now_ms(), tx.confirmed_ms(), to_ms.min(TIME_MS_MAX));
     let by_ms = from_ms.abs_diff(to_ms);
+    if to_ms < from_ms {
+        super::head::record_all(tx)?;
+    }
     tx.today.clear();
     let registers = &mut *tx.registers;
     let clock = &mut registers.clock;

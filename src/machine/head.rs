@@ -4,6 +4,8 @@
 //! Invariants:
 //! - A shard that has changed since its last head has one alarm, with the steady time of the first change. The leader
 //!   decides when that is long enough ago ([`Operation::RecordHeads`](super::Operation::RecordHeads)).
+//! - No head spans a new legal hold, a new retention, or a step back of the clock. So a verifier knows under which rules
+//!   entries have expired, and that the times in a head are in order.
 //! - A shard has a row for each size that the ledger has of it ([`keys::head`]).
 
 use std::io;
@@ -128,10 +130,19 @@ pub(super) fn record_one(tx: &mut Transaction, object: &ObjectRef) -> io::Result
 
 /// Records the heads of the logs that have changed until the steady time `until_ms`, up to [`limits::HEADS_MAX`].
 pub(super) fn record_due(tx: &mut Transaction, until_ms: u64) -> io::Result<Outcome> {
+    record_until(tx, until_ms, limits::HEADS_MAX).map(|()| Outcome::Done)
+}
+
+/// Records the heads of all logs that have changed, because the rules are about to change.
+pub(super) fn record_all(tx: &mut Transaction) -> io::Result<()> {
+    record_until(tx, tx.steady_ms(), usize::MAX)
+}
+
+fn record_until(tx: &mut Transaction, until_ms: u64, limit: usize) -> io::Result<()> {
     let (from, to) = keys::alarms_between(Alarm::Head, 0, until_ms);
-    for (alarm, _) in tx.rows.scan(Table::Alarm, &from, &to, limits::HEADS_MAX)? {
+    for (alarm, _) in tx.rows.scan(Table::Alarm, &from, &to, limit)? {
         let (_, key) = keys::split_alarm(&alarm).ok_or_else(|| damaged("an alarm's key"))?;
         record_if_changed(tx, key, Event::Head)?.ok_or_else(|| damaged("a changed shard"))?;
     }
-    Ok(Outcome::Done)
+    Ok(())
 }

@@ -12,7 +12,7 @@ use super::command::SetLegalHold;
 use super::object::escaped;
 use super::outcome::{Outcome, Refusal};
 use super::table::{Table, View, read};
-use super::{Transaction, keys, ledger};
+use super::{Transaction, head, keys, ledger};
 
 /// The audit entries that must be kept, in all audit logs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,6 +62,7 @@ pub(super) fn set(tx: &mut Transaction, set: &SetLegalHold) -> io::Result<Outcom
     match hold {
         Some(hold) => {
             let (start_time, end_time) = (hold.start_ms, hold.end_ms);
+            head::record_all(tx)?;
             ledger::log(tx, &Event::Held { hold: shown, start_time, end_time })?;
             holds.insert(name.clone(), hold.clone());
         }

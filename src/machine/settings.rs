@@ -304,6 +304,7 @@ fn store(
     };
     if retention(&after) != retention(before) {
         let (retention_ms, locked) = retention(&after);
+        super::head::record_all(tx)?;
         ledger::log(tx, &tlog::Event::Retention { retention_ms, locked })?;
     }
     if after.settings.archive.is_some() && after.settings.archive != before.settings.archive {

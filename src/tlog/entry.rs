@@ -18,6 +18,9 @@ pub type Salt = [u8; SALT_BYTES];
 /// Bytes of a [`Salt`].
 pub const SALT_BYTES: usize = 16;
 
+/// Bytes of an entry's id.
+const ID_BYTES_MAX: usize = 64;
+
 /// Instead of the salt of an entry that was redacted.
 pub const NO_SALT: Salt = [0; SALT_BYTES];
 
@@ -118,7 +121,11 @@ impl Entry {
         let (id, members) = members.split_once(r#"","timestamp":"#)?;
         let (at_ms, members) = members.split_once(',')?;
         let is_word = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
-        id.bytes().all(is_word).then_some((id, number(at_ms)?, members))
+        (id.len() <= ID_BYTES_MAX && id.bytes().all(is_word)).then_some((
+            id,
+            number(at_ms)?,
+            members,
+        ))
     }
 }
 

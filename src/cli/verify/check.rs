@@ -1,7 +1,6 @@
 //! Compares a file with its checkpoint, with the ledger, and with the checkpoints of the other files.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::ops::Range;
 use std::path::Path;
 
@@ -10,7 +9,7 @@ use tlog::{
     Checkpoint, Cosigned, Event, Extra, Hash, Leaf, Origin, Policy, Proof, SignedCheckpoint,
 };
 
-use super::input::{Input, Kind, read_bytes};
+use super::input::{Input, Kind, read_tile};
 use super::ledger::Ledger;
 use super::records::{Log, Records};
 use super::{Period, cosigners, origin};
@@ -81,6 +80,9 @@ pub(super) struct Checker<'a> {
     period: Period,
     /// The roots that a log has signed in the files, by origin and size.
     roots: BTreeMap<(&'a str, u64), Vec<(Hash, &'a Path)>>,
+    /// The trees of receipts and mirrors, by log and size. Once a bundle that the ledger vouches for has shown it: the
+    /// true root, and the bundle's first entry.
+    linked: BTreeMap<(u64, u64), Option<(Hash, u64)>>,
     checked: Checked<'a>,
 }
 
@@ -99,7 +101,11 @@ impl<'a> Checker<'a> {
                 known.push((*root, &*input.path));
             }
         }
-        Self { policy, ledger, period, roots, checked: Checked::default() }
+        let others = inputs.iter().filter(|input| !matches!(input.kind, Kind::Bundle(_)));
+        let linked = others
+            .map(|input| ((input.origin().shard, input.signed().checkpoint.size), None))
+            .collect();
+        Self { policy, ledger, period, roots, linked, checked: Checked::default() }
     }
 
     pub fn finish(self) -> Checked<'a> {
@@ -112,11 +118,15 @@ impl<'a> Checker<'a> {
         if self.ledger.is_some_and(|ledger| ledger.has_part(self.policy, input)) {
             return Ok(());
         }
-        if self.has_ended_before_period(input.origin()) && self.trust(input.signed()).is_err() {
+        if let Kind::Receipt(proof) = &input.kind {
+            self.check_comparable(input.origin(), proof)?;
+        }
+        let trust = self.trust(input.signed());
+        if trust.is_err() && input.is_in_folder && self.has_ended_before_period(input.origin()) {
             self.checked.skipped.push(&input.path);
             return Ok(());
         }
-        let trust = self.trust(input.signed())?;
+        let trust = trust?;
         let checkpoint = &input.signed().checkpoint;
         self.compare(checkpoint, checkpoint.size, || Some(checkpoint.root))?;
         match &input.kind {
@@ -139,9 +149,28 @@ impl<'a> Checker<'a> {
 
     /// Whether the log's cluster was replaced by a restored one before the period.
     fn has_ended_before_period(&self, origin: Origin<'_>) -> bool {
-        let all = self.ledger.map_or(&[][..], |ledger| &ledger.records.incarnations);
-        all.windows(2)
-            .any(|pair| pair[0].1 == origin.incarnation && Some(pair[1].0) < self.period.since_ms)
+        let ledger = self.ledger.filter(|ledger| ledger.origin().incarnation != origin.incarnation);
+        let mut all = ledger.map_or(&[][..], |ledger| &ledger.records.incarnations).windows(2);
+        let has_ended =
+            |end_ms: u64| self.period.since_ms.is_some_and(|since_ms| end_ms < since_ms);
+        all.any(|pair| pair[0].1 == origin.incarnation && has_ended(pair[1].0))
+    }
+
+    /// Checks that a receipt can be compared with the first head that has its entry, if the ledger has one. Only the
+    /// entries show that another tree agrees with that head.
+    fn check_comparable(&self, origin: Origin<'_>, proof: &Proof) -> Result<(), String> {
+        let size = proof.signed.checkpoint.size;
+        let first = self
+            .recorded(origin)
+            .and_then(|(_, log)| log.first_with(proof.index.saturating_add(1)));
+        let is_linked =
+            self.linked[&(origin.shard, size)].is_some_and(|(_, from)| from <= proof.index);
+        match first {
+            Some(first) if first.size != size && !is_linked => Err(
+                "the ledger has this entry in another head. Get the receipt again, or give the log's bundle too".to_owned()
+            ),
+            _ => Ok(()),
+        }
     }
 
     fn trust(&self, signed: &SignedCheckpoint) -> Result<Trust, String> {
@@ -152,10 +181,13 @@ impl<'a> Checker<'a> {
                 ledger.and_then(|ledger| ledger.begins_with(&signed.checkpoint))
             }
             Some((_, log)) if log.title != origin.title => Some(false),
-            Some((_, log)) => log
-                .first_with(*size)
-                .filter(|head| head.size == *size)
-                .map(|head| head.root == *root),
+            Some((_, log)) => {
+                let head = log.first_with(*size).filter(|head| head.size == *size);
+                let linked = self.linked.get(&(origin.shard, *size)).copied().flatten();
+                head.map(|head| head.root)
+                    .or(linked.map(|(root, _)| root))
+                    .map(|known| known == *root)
+            }
             None => None,
         };
         match is_recorded {
@@ -167,7 +199,7 @@ impl<'a> Checker<'a> {
             Some(false) => return Err(format!("fork: the ledger has another history of {origin}")),
             None if ledger.is_some_and(|ledger| ledger.origin() != origin.ledger()) => {
                 return Err(format!(
-                    "fork: the cluster was restored, and has lost a part of {origin}"
+                    "fork: the cluster was restored, and its ledger lacks this checkpoint of {origin}"
                 ));
             }
             None => {}
@@ -226,9 +258,7 @@ impl<'a> Checker<'a> {
 
     fn mirror(&mut self, input: &'a Input, trust: Trust) -> Result<(), String> {
         let checkpoint = &input.signed().checkpoint;
-        let tree = tlog::read_tiles(checkpoint, |name| {
-            File::open(input.path.join(name)).and_then(read_bytes)
-        })?;
+        let tree = tlog::read_tiles(checkpoint, |name| read_tile(&input.path.join(name)))?;
         let log = self.recorded(input.origin()).map(|(_, log)| log);
         (1..checkpoint.size)
             .try_for_each(|size| self.compare_all(checkpoint, log, size, || tree.root_at(size)))?;
@@ -245,14 +275,6 @@ impl<'a> Checker<'a> {
         let (extra, leaf) = entry_of(proof)?;
         let mut recorded_ms = None;
         if let (Trust::Ledger, Some((records, log))) = (&trust, self.recorded(origin)) {
-            // Without the other entries, nothing shows that a later head continues the first one.
-            if log
-                .first_with(proof.index + 1)
-                .is_none_or(|first| first.size != proof.signed.checkpoint.size)
-            {
-                return Err("the ledger had this entry in an earlier head. Get the receipt again"
-                    .to_owned());
-            }
             recorded_ms = records.check_time(log, proof.index, leaf.added_ms())?;
         }
         let mut missing = Missing::default();
@@ -292,12 +314,18 @@ impl<'a> Checker<'a> {
 
         let (mut reader, mut missing) = (input.entries(header)?, Missing::default());
         // A fork is reported only of a file that is intact.
+        let mut linked = Vec::new();
         let mut compared = self.compare_all(checkpoint, log, header.from, || Some(reader.root()));
         while let Some(item) = reader.next_entry().map_err(|error| error.to_string())? {
             let (index, leaf) = (item.index, item.leaf);
             compared = compared.and_then(|()| {
                 self.compare_all(checkpoint, log, index + 1, || Some(reader.root()))
             });
+            if matches!(trust, Trust::Ledger)
+                && self.linked.contains_key(&(origin.shard, index + 1))
+            {
+                linked.push(((origin.shard, index + 1), Some((reader.root(), header.from))));
+            }
             let redaction = item.entry.as_ref().and_then(tlog::Entry::redaction);
             if let Some((records, log)) = recorded {
                 compared = compared.and_then(|()| {
@@ -305,7 +333,7 @@ impl<'a> Checker<'a> {
                     counts.delay_ms = counts
                         .delay_ms
                         .max(recorded_ms.unwrap_or(0).saturating_sub(leaf.added_ms()));
-                    records.check_expiry(log, index, leaf.at_ms)
+                    records.check_expiry(log, index, leaf.at_ms..=leaf.at_ms)
                 });
                 counts.unerased += u64::from(
                     item.entry.is_some() && redaction.is_none() && log.redacted.contains(&index),
@@ -327,6 +355,9 @@ impl<'a> Checker<'a> {
             self.explain(origin, &mut missing, &event)?;
         }
         missing.finish()?;
+        for (tree, found) in linked {
+            self.linked.entry(tree).and_modify(|known| *known = known.or(found));
+        }
         if origin.is_ledger() {
             // One from before a restore, with which the ledger begins.
             return Ok(());
@@ -364,7 +395,7 @@ impl<'a> Checker<'a> {
                         return Err(wrong(&format!("it has not redacted entry {}", index + 1)));
                     }
                     if let Some((records, _)) = self.recorded(of) {
-                        records.check_holds(index, leaf.at_ms, proof.index..=proof.index)?;
+                        records.check_holds(index, leaf.at_ms..=leaf.at_ms, proof.index)?;
                     }
                 }
                 Ok(())

@@ -9,6 +9,9 @@ use super::ledger::Ledger;
 use super::records::Log;
 use crate::time::show;
 
+/// This much later than an entry was logged, in ms, the ledger has it.
+pub(super) const RECORDED_WITHIN_MS: u64 = common::limits::LEDGER_INTERVAL_MS_MAX + 60 * 1000;
+
 /// An entry is archived when its day is over. This much later than the ledger got it, in ms, it must be there.
 const ARCHIVED_WITHIN_MS: u64 = 2 * 24 * 60 * 60 * 1000;
 
@@ -40,12 +43,13 @@ pub(super) fn check(
             .extend(gaps.iter().map(|gap| missing(&entries.checkpoint.origin, gap, "has a gap")));
     }
     let (Some(ledger), Some(own)) = (ledger, own) else { return 0 };
-    if let Some(until_ms) =
-        period.until_ms.filter(|until_ms| ledger.size > 0 && ledger.as_of_ms <= *until_ms)
+    if let Some(until_ms) = period
+        .until_ms
+        .filter(|until_ms| ledger.size > 0 && ledger.as_of_ms <= until_ms + RECORDED_WITHIN_MS)
     {
         let (signed, until) = (show(ledger.as_of_ms), show(until_ms));
         findings.push(format!(
-            "the ledger has a cut end, or is too old: it was signed at {signed}, before {until}"
+            "the ledger has a cut end, or is too old: it was signed at {signed}, and may lack entries until {until}"
         ));
     }
     let mut unarchived = 0;

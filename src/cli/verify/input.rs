@@ -18,7 +18,7 @@ const DEPTH_MAX: usize = 32;
 /// All files of a call.
 #[derive(Default)]
 pub(super) struct Inputs {
-    /// Sorted by log, and a log's bundles by their first entries.
+    /// Sorted by log. A log's bundles come first, by their first entries.
     pub files: Vec<Input>,
     /// Whether a folder was given that is not a mirror.
     pub has_archive: bool,
@@ -32,6 +32,8 @@ pub(super) struct Input {
     /// The contents of a pipe, which can be read only once.
     copy: Option<NamedTempFile>,
     pub kind: Kind,
+    /// Whether it was found in a folder, and not named by itself.
+    pub is_in_folder: bool,
 }
 
 pub(super) enum Kind {
@@ -53,7 +55,7 @@ impl Inputs {
             findings.extend(found.err().map(|error| about(path, error)));
         }
         inputs.files.sort_by_cached_key(|input| {
-            let from = if let Kind::Bundle(header) = &input.kind { header.from } else { 0 };
+            let from = if let Kind::Bundle(header) = &input.kind { header.from } else { u64::MAX };
             (input.origin().shard, from, input.signed().checkpoint.size)
         });
         inputs
@@ -94,7 +96,8 @@ impl Inputs {
             } else {
                 // Or a forged mirror could excuse an archive from being complete.
                 self.has_archive = true;
-                Input::read(&path).map(|input| self.files.push(input))
+                Input::read(&path)
+                    .map(|input| self.files.push(Input { is_in_folder: true, ..input }))
             };
             findings.extend(found.err().map(|error| about(&path, error)));
         }
@@ -114,7 +117,7 @@ fn is_unfinished(path: &Path) -> bool {
 
 impl Input {
     fn new(path: &Path, copy: Option<NamedTempFile>, kind: Kind) -> io::Result<Self> {
-        let input = Self { path: path.to_owned(), copy, kind };
+        let input = Self { path: path.to_owned(), copy, kind, is_in_folder: false };
         super::origin(input.signed()).map_err(invalid)?;
         Ok(input)
     }
@@ -175,8 +178,16 @@ fn copy(mut pipe: impl Read) -> io::Result<NamedTempFile> {
     Ok(file)
 }
 
+/// Reads a tile of a mirror. A pipe in its place would never end.
+pub(super) fn read_tile(path: &Path) -> io::Result<Vec<u8>> {
+    match fs::metadata(path)?.is_file() {
+        true => read_bytes(File::open(path)?),
+        false => Err(invalid("not a file")),
+    }
+}
+
 /// Reads a short file, such as a receipt or a tile.
-pub(super) fn read_bytes(file: impl Read) -> io::Result<Vec<u8>> {
+fn read_bytes(file: impl Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     if file.take(LINE_BYTES_MAX).read_to_end(&mut bytes)? as u64 == LINE_BYTES_MAX {
         return Err(invalid("the file is too long"));

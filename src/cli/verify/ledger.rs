@@ -12,6 +12,10 @@ use tlog::{Checkpoint, Cosigned, Event, MemoryTree, Origin, Policy, SignedCheckp
 use super::input::{Input, Kind};
 use super::records::Records;
 use super::{about, cosigners};
+use crate::time::show;
+
+/// How far a witness's clock may be behind the cluster's, in ms.
+const CLOCK_DIFFERENCE_MS_MAX: u64 = 60 * 60 * 1000;
 
 /// The ledger, as far as the policy's quorum has signed it.
 pub(super) struct Ledger {
@@ -59,7 +63,6 @@ impl Ledger {
         let History { tree, mut events, signed } = history;
         let (size, signers) = quorum(policy, signed);
         match (size, tree.size()) {
-            (_, 0) => {}
             (0, _) => findings.push(format!("too few nodes and witnesses of the policy have signed the ledger {origin}")),
             (size, all) if size < all => findings.push(format!(
                 "the policy's quorum has signed only {size} of the ledger's {all} events. The others are not witnessed \
@@ -68,8 +71,18 @@ impl Ledger {
             _ => {}
         }
         events.truncate(size as usize);
-        let records = Records::replay(events, findings);
         let as_of_ms = as_of_s(policy, &signers).saturating_mul(1000);
+        // Or a forger could let entries expire, by a date in the future.
+        if let Some((last_ms, _)) = events.last()
+            && !signers.is_empty()
+            && *last_ms > as_of_ms.saturating_add(CLOCK_DIFFERENCE_MS_MAX)
+        {
+            let (dated, signed) = (show(*last_ms), show(as_of_ms));
+            findings.push(format!(
+                "the ledger's last event is dated {dated}, and was signed at {signed}"
+            ));
+        }
+        let records = Records::replay(events, findings);
         Some(Self { origin: origin.to_owned(), tree, size, signers, as_of_ms, records })
     }
 
@@ -85,7 +98,9 @@ impl Ledger {
     /// Whether a log belongs to this ledger's cluster, as it is or as it was before a restore.
     pub fn is_for(&self, origin: Origin<'_>) -> bool {
         let was = |(_, incarnation): &(u64, String)| incarnation == origin.incarnation;
-        origin.ledger() == self.origin() || self.records.incarnations.iter().any(was)
+        origin.ledger() == self.origin()
+            || (origin.cluster == self.origin().cluster
+                && self.records.incarnations.iter().any(was))
     }
 
     /// Whether this ledger begins with the tree of a checkpoint; `None` if the quorum has not signed that many events.
@@ -113,8 +128,13 @@ impl History {
             Some(root) if root != header.before.root() => return Err(fork(from.saturating_sub(1))),
             Some(_) => {}
         }
-        let (mut reader, mut new) = (input.entries(header)?, Vec::new());
-        let mut forked_at = None;
+        // Nothing of a file is kept in memory unless it is intact.
+        let mut reader = input.entries(header)?;
+        while reader.next_entry().map_err(|error| error.to_string())?.is_some() {}
+        if reader.next_event().map_err(|error| error.to_string())?.is_some() {
+            return Err("a bundle of the ledger has no receipts".to_owned());
+        }
+        let mut reader = input.entries(header)?;
         while let Some(item) = reader.next_entry().map_err(|error| error.to_string())? {
             let entry = item.entry.filter(|entry| entry.imported_ms.is_none());
             let event = entry.and_then(|entry| Event::parse(&entry.text));
@@ -122,21 +142,13 @@ impl History {
                 format!("event {} of the ledger is hidden or unknown", item.index)
             })?;
             match self.tree.leaf(item.index) {
-                None => new.push((item.leaf.hash(), event)),
-                Some(known) if known != item.leaf.hash() => {
-                    forked_at = forked_at.or(Some(item.index))
+                None => {
+                    self.tree.push(item.leaf.hash());
+                    self.events.push(event);
                 }
+                Some(known) if known != item.leaf.hash() => return Err(fork(item.index)),
                 Some(_) => {}
             }
-        }
-        if reader.next_event().map_err(|error| error.to_string())?.is_some() {
-            return Err("a bundle of the ledger has no receipts".to_owned());
-        }
-        // Only now is it known that the file is intact.
-        forked_at.map_or(Ok(()), |index| Err(fork(index)))?;
-        for (hash, event) in new {
-            self.tree.push(hash);
-            self.events.push(event);
         }
         for signed in std::iter::once(&header.signed).chain(&header.witnessed) {
             let SignedCheckpoint { checkpoint: Checkpoint { origin, size, root }, .. } = signed;

@@ -104,17 +104,14 @@ impl Records {
                 );
             }
             Event::Head(head) | Event::Imported(head) | Event::Sealed(head) => {
-                self.open(head.shard)?.add(now, head)?
+                self.add(now, head)?
             }
             Event::Expired(head) => {
+                self.add(now, Head { expired: head.size, ..head })?;
                 let log = self.open(head.shard)?;
-                log.add(now, Head { expired: head.size, ..head })?;
                 log.has_expired = true;
                 let place = log.place.clone();
                 self.places.remove(&place);
-                let log = &self.logs[&head.shard];
-                self.check_expiry(log, head.size.saturating_sub(1), head.last_time)
-                    .map_err(|why| format!("in the log {}, {why}", log.title))?;
             }
             Event::Archived { shard, size, .. } => {
                 let log = self.open(shard)?;
@@ -159,39 +156,75 @@ impl Records {
         log.ok_or_else(|| format!("it is about the log {shard}, which is not open"))
     }
 
-    fn was_set_back(&self, events: RangeInclusive<u64>) -> bool {
-        self.set_backs.iter().any(|(event, ..)| events.contains(event))
+    /// Adds a head, and checks the expiry of entries as far as the heads show their times.
+    fn add(&mut self, now: Moment, head: Head) -> Result<(), String> {
+        let log = self.open(head.shard)?;
+        let before = log.last().map_or(0, |last| last.expired);
+        log.add(now, head)?;
+        let log = &self.logs[&head.shard];
+        let first = log.heads.partition_point(|(_, known)| known.size <= before);
+        let mut start = first.checked_sub(1).map_or(0, |last| log.heads[last].1.size);
+        for (_, Head { size, first_time, last_time, .. }) in &log.heads[first..] {
+            // The head has added the entries `start..size`.
+            let first_ms = first_time.filter(|_| start >= before);
+            let gone = match first_ms {
+                _ if start >= head.expired => break,
+                _ if start == *size => None,
+                _ if *size <= head.expired => {
+                    Some((size - 1, first_ms.unwrap_or(*last_time).min(*last_time)..=*last_time))
+                }
+                first_ms => first_ms.map(|first_ms| (start, first_ms..=first_ms)),
+            };
+            if let Some((index, times_ms)) = gone {
+                self.check_expiry(log, index, times_ms)
+                    .map_err(|why| format!("in the log {}, {why}", log.title))?;
+            }
+            start = *size;
+        }
+        Ok(())
+    }
+
+    /// The earliest time to which the clock was set back between these events, if it was.
+    fn set_back_to(&self, events: RangeInclusive<u64>) -> Option<u64> {
+        self.set_backs
+            .iter()
+            .filter(|(event, ..)| events.contains(event))
+            .map(|(.., to_ms)| *to_ms)
+            .min()
     }
 
     /// Checks that the log has got the entry with this index at `added_ms`: after the last head without it, and before
     /// the first one with it. Returns the time of that one, if there is one.
     pub fn check_time(&self, log: &Log, index: u64, added_ms: u64) -> Result<Option<u64>, String> {
-        let (before, first) = log.around(|head| head.size > index);
-        let Some(first) = first else { return Ok(None) };
-        if (before.at_ms..=first.at_ms).contains(&added_ms)
-            || self.was_set_back(before.event..=first.event)
-        {
+        let (before, Some(first)) = log.around(|head| head.size > index) else { return Ok(None) };
+        let from_ms =
+            self.set_back_to(before.event..=first.event).unwrap_or(u64::MAX).min(before.at_ms);
+        if (from_ms..=first.at_ms).contains(&added_ms) {
             return Ok(Some(first.at_ms));
         }
-        let [dated, from, to] = [added_ms, before.at_ms, first.at_ms].map(show);
+        let [dated, from, to] = [added_ms, from_ms, first.at_ms].map(show);
         Err(format!(
             "entry {} is dated {dated}, and by the ledger it was added from {from} to {to}",
             index + 1
         ))
     }
 
-    /// Checks that the entry with this index and time was allowed to expire, if the ledger says that it has.
-    pub fn check_expiry(&self, log: &Log, index: u64, entry_ms: u64) -> Result<(), String> {
-        let (before, Some(first)) = log.around(|head| head.expired > index) else { return Ok(()) };
-        // It has expired at some time between these events.
-        self.check_holds(index, entry_ms, before.event..=first.event)?;
-        let from =
-            self.retentions.partition_point(|(event, _)| *event <= before.event).saturating_sub(1);
-        let in_force =
-            self.retentions[from..].iter().take_while(|(event, _)| *event <= first.event);
-        let shortest_ms = in_force.map(|(_, retention_ms)| *retention_ms).min().unwrap_or(u64::MAX);
-        match entry_ms.saturating_add(shortest_ms) <= first.at_ms
-            || self.was_set_back(log.opened.event..=first.event)
+    /// If the ledger says that the entry with this index has expired, checks that entries with these times were allowed to.
+    pub fn check_expiry(
+        &self,
+        log: &Log,
+        index: u64,
+        times_ms: RangeInclusive<u64>,
+    ) -> Result<(), String> {
+        let (_, Some(expired)) = log.around(|head| head.expired > index) else { return Ok(()) };
+        self.check_holds(index, times_ms.clone(), expired.event)?;
+        let retention = self.retentions.iter().rfind(|(event, _)| *event < expired.event);
+        // An entry from before the clock was set back is not younger than the ones after it, whatever its time.
+        let added = log.around(|head| head.size > index).1.unwrap_or(expired);
+        let at_ms =
+            self.set_back_to(added.event..=expired.event).unwrap_or(u64::MAX).min(*times_ms.end());
+        match retention
+            .is_some_and(|(_, retention_ms)| at_ms.saturating_add(*retention_ms) <= expired.at_ms)
         {
             true => Ok(()),
             false => {
@@ -200,17 +233,17 @@ impl Records {
         }
     }
 
-    /// Checks that no legal hold has kept the entry with this index and time during all of these events.
+    /// Checks that no legal hold has kept entries with these times at an event. `index` is that of one of them.
     pub fn check_holds(
         &self,
         index: u64,
-        entry_ms: u64,
-        events: RangeInclusive<u64>,
+        times_ms: RangeInclusive<u64>,
+        event: u64,
     ) -> Result<(), String> {
         let keeps = |hold: &&Hold| {
-            hold.times_ms.contains(&entry_ms)
-                && hold.events.contains(events.start())
-                && hold.events.contains(events.end())
+            hold.events.contains(&event)
+                && hold.times_ms.start() <= times_ms.end()
+                && times_ms.start() <= hold.times_ms.end()
         };
         match self.holds.iter().find(keeps) {
             Some(hold) => {
@@ -224,7 +257,8 @@ impl Records {
 impl Log {
     fn add(&mut self, now: Moment, head: Head) -> Result<(), String> {
         let continues = self.last().is_none_or(|last| {
-            (last.size < head.size || (last.size, last.root) == (head.size, head.root))
+            (last.size < head.size
+                || (last.size, last.root, last.last_time) == (head.size, head.root, head.last_time))
                 && last.expired <= head.expired
         });
         if !continues || head.expired > head.size {

@@ -7,12 +7,10 @@ use tlog::{Checkpoint, Cosigned, Origin};
 
 use super::Period;
 use super::check::{Checked, Entries, Receipt, Trust};
+use super::coverage::RECORDED_WITHIN_MS;
 use super::input::Inputs;
 use super::ledger::Ledger;
 use crate::time::show;
-
-/// A longer time until an entry was in the ledger is worth a remark, in ms. It is the longest `ledger.interval`, and more.
-const DELAY_MS_USUAL: u64 = 65 * 60 * 1000;
 
 /// What has passed all checks.
 pub(super) struct Report<'a> {
@@ -214,7 +212,7 @@ fn remarks(entries: &Entries<'_>) -> String {
             ),
         ),
         (
-            counts.delay_ms > DELAY_MS_USUAL,
+            counts.delay_ms > RECORDED_WITHIN_MS,
             format!(
                 " Some were in the ledger only {} after their time.",
                 format_ms(counts.delay_ms / 60_000 * 60_000)

@@ -261,13 +261,21 @@ impl Model {
         if before.retention_locked && retention(settings) < retention(&before) {
             return Outcome::Refused(Refusal::RetentionLocked);
         }
-        self.ledger += u64::from(retention(&before) != retention(settings));
+        if retention(&before) != retention(settings) {
+            self.record_heads(u64::MAX);
+            self.ledger += 1;
+        }
         self.settings_changes += u64::from(before != *settings);
         if settings.archive.is_some() && settings.archive != before.archive {
             self.shards.values_mut().for_each(|shard| shard.archived = 0);
         }
         self.settings = settings.clone();
         Outcome::Configured { revision: self.settings_changes }
+    }
+
+    fn record_heads(&mut self, until_ms: u64) {
+        let due = |shard: &mut ModelShard| shard.changed_ms.take_if(|ms| *ms <= until_ms);
+        self.ledger += self.shards.values_mut().filter_map(due).count() as u64;
     }
 
     fn operation(&mut self, operation: &Operation) -> Outcome {
@@ -287,8 +295,7 @@ impl Model {
             Operation::Refund(refund) => self.refund(refund),
             Operation::RecordHead(_) => unreachable!("no plan exports a bundle"),
             Operation::RecordHeads { until_ms } => {
-                let due = |shard: &mut ModelShard| shard.changed_ms.take_if(|ms| *ms <= *until_ms);
-                self.ledger += self.shards.values_mut().filter_map(due).count() as u64;
+                self.record_heads(*until_ms);
                 Outcome::Done
             }
             Operation::Log(entry) => self.log(entry),
@@ -319,6 +326,9 @@ impl Model {
             Operation::SetLegalHold(SetLegalHold { name, hold }) => {
                 let before = self.holds.remove(name);
                 self.holds.extend(hold.clone().map(|hold| (name.clone(), hold)));
+                if hold.is_some() && before != *hold {
+                    self.record_heads(u64::MAX);
+                }
                 self.ledger += u64::from(before != *hold);
                 Outcome::Set { existed: before.is_some() }
             }

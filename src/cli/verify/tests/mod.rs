@@ -5,7 +5,7 @@ mod mutations;
 
 use std::fs;
 
-use tlog::{Event, Policy};
+use tlog::{Event, Head, Policy};
 
 use super::{Period, verify};
 use cluster::{Cluster, DAY_MS};
@@ -106,8 +106,36 @@ fn a_second_history_in_the_ledger_does_not_replace_the_first() {
         assert!(cluster.witness(0), "the ledger has only grown");
         assert_refused(witnessed(&cluster, &[cluster.bundle(1, 0)]), "fork");
         let receipt = witnessed(&cluster, &[cluster.receipt(1, last).to_text()]);
-        assert_refused(receipt, if actions.len() < 2 { "fork" } else { "in an earlier head" });
+        assert_refused(receipt, if actions.len() < 2 { "fork" } else { "in another head" });
     }
+}
+
+#[test]
+fn a_receipt_from_between_two_heads_needs_the_bundle() {
+    let (mut cluster, _) = theft();
+    cluster.add(1, cluster.now_ms, r#""type":"true""#, None);
+    let (receipt, mut forger) = (cluster.receipt(1, 2).to_text(), cluster.clone());
+    forger.logs[1].entries.pop();
+    forger.add(1, forger.now_ms, r#""type":"forged""#, None);
+    cluster.log(1, &["later"]);
+    let (forged, bundle) = (forger.receipt(1, 2).to_text(), cluster.bundle(1, 0));
+    assert_proven(witnessed(&cluster, &[receipt, bundle.clone()]), "as number 3 of 3");
+    assert_refused(
+        by_nodes(&cluster, &[forged.clone(), cluster.bundle(0, 0)]),
+        "give the log's bundle too",
+    );
+    assert_refused(witnessed(&cluster, &[forged, bundle]), "fork");
+}
+
+#[test]
+fn an_empty_ledger_proves_nothing() {
+    let mut cluster = Cluster::new(10);
+    cluster.logs[0].entries.clear();
+    let period = Period { since_ms: None, until_ms: Some(DAY_MS) };
+    assert_refused(
+        verdict(&cluster.policy(true), &[cluster.bundle(0, 0)], true, period),
+        "too few",
+    );
 }
 
 #[test]
@@ -169,7 +197,6 @@ fn texts_are_missing_only_by_the_ledgers_rules() {
     let age = |cluster: &mut Cluster| cluster.now_ms += 31 * DAY_MS;
     let hold = |cluster: &mut Cluster| {
         cluster.event(&Event::Held { hold: "case".to_owned(), start_time: 0, end_time: u64::MAX });
-        cluster.head(1, Event::Sealed);
     };
     assert_proven(check(&|it| it.redact(1, 1)), "The texts of 1 were redacted");
     assert_refused(check(&|it| it.hide(1, 1, 2)), "no entry needs it");
@@ -186,6 +213,43 @@ fn texts_are_missing_only_by_the_ledgers_rules() {
             "legal hold case",
         );
     }
+    let without_bundle = |change: &dyn Fn(&mut Cluster)| {
+        let mut cluster = cluster.clone().with_new_witness();
+        change(&mut cluster);
+        witnessed(&cluster, &[])
+    };
+    let set_back = |cluster: &mut Cluster| {
+        cluster.now_ms -= 1;
+        cluster.event(&Event::ClockMoved {
+            from_time: cluster.now_ms + 1,
+            to_time: cluster.now_ms,
+            confirmed_time: 0,
+        });
+    };
+    let lengthen = |cluster: &mut Cluster| {
+        cluster.event(&Event::Retention { retention_ms: 99 * DAY_MS, locked: false })
+    };
+    for entries in [1, 2] {
+        assert_refused(
+            without_bundle(&|it| (hold(it), age(it), it.expire(1, entries)).0),
+            "legal hold",
+        );
+        assert_refused(
+            without_bundle(&|it| (set_back(it), it.expire(1, entries)).0),
+            "the retention",
+        );
+        assert_refused(
+            without_bundle(&|it| (age(it), lengthen(it), it.expire(1, entries)).0),
+            "the retention",
+        );
+    }
+    let old = |head| Event::Expired(Head { last_time: 0, ..head });
+    assert_refused(without_bundle(&|it| it.head(1, old)), "fork");
+    let in_the_future = |cluster: &mut Cluster| {
+        let now_ms = cluster.now_ms;
+        (age(cluster), cluster.expire(1, 2), cluster.now_ms = now_ms).0
+    };
+    assert_refused(without_bundle(&in_the_future), "the ledger's last event is dated");
     let shorten = |cluster: &mut Cluster| {
         cluster.event(&Event::Retention { retention_ms: DAY_MS, locked: true });
         cluster.event(&Event::Retention { retention_ms: 1, locked: true });
@@ -213,11 +277,11 @@ fn an_archive_has_every_log_of_the_period() {
     let (mut files, mut ledger) = (Vec::new(), 0);
     let named = cluster.open("tenant", "t");
     for day in 0..3 {
-        cluster.now_ms = (100 + day) * DAY_MS + 1;
+        cluster.now_ms = (100 + day) * DAY_MS + 700_000;
         let shard = cluster.open(&format!("day{day}"), &day.to_string());
         cluster.log(shard, &["a", "b"]);
         cluster.log(named, &["c"]);
-        cluster.now_ms = (101 + day) * DAY_MS;
+        cluster.now_ms = (101 + day) * DAY_MS + 600_000;
         for (shard, from, size) in [(shard, 0, 2), (named, day, day + 1)] {
             files.push(cluster.bundle(shard, from));
             cluster.event(&Event::Archived { shard: shard as u64, from, size });
@@ -280,6 +344,12 @@ fn a_restore_that_loses_entries_is_a_fork() {
             }
         }
         assert_proven(check(&restored.policy(true), Some(101 * DAY_MS + 1)), "restored");
+        let period = Period { since_ms: Some(101 * DAY_MS + 1), until_ms: None };
+        assert_eq!(
+            verdict(&restored.policy(true), &files, false, period).is_err(),
+            has_lost,
+            "named files are checked"
+        );
         assert_refused(check(&cluster.policy(true), None), "no log of the policy has signed");
     }
 }
