@@ -18,7 +18,7 @@ scrape_configs:
     # scheme: https
     # tls_config:
     #   ca_file: /etc/prometheus/tallykeep-ca.crt
-    # If clients need tokens, one with the scope `read`:
+    # If clients need tokens, one with the scope `metrics`:
     # authorization:
     #   credentials_file: /etc/prometheus/tallykeep-token
     static_configs:

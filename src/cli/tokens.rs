@@ -48,8 +48,8 @@ enum Command {
         scopes: Vec<String>,
         /// Restrict the token to this binding; repeat the option for several bindings.
         ///
-        /// By default, the token is valid for all bindings. A token with the scope admin is for the whole cluster, and
-        /// cannot be restricted to bindings or name prefixes.
+        /// By default, the token is valid for all bindings. A token with the scope admin, metrics or backup is for the
+        /// whole cluster, and cannot be restricted to bindings or name prefixes.
         #[arg(long = "binding", value_name = "NAME")]
         bindings: Vec<String>,
         /// Restrict the token to objects whose names begin with this text.

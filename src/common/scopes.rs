@@ -21,11 +21,16 @@ impl Scopes {
     pub const ADMIN: Self = Self(8);
     /// The hashes and the signatures of audit logs, and not the entries.
     pub const VERIFY: Self = Self(16);
+    /// Metrics, and nothing else.
+    pub const METRICS: Self = Self(32);
+    /// Backups, which contain all data.
+    pub const BACKUP: Self = Self(64);
     /// All scopes.
-    pub const ALL: Self = Self(31);
+    pub const ALL: Self = Self(127);
 
     /// The names of the scopes, in the order of their bits.
-    pub const NAMES: &'static [&'static str] = &["check", "log", "read", "admin", "verify"];
+    pub const NAMES: &'static [&'static str] =
+        &["check", "log", "read", "admin", "verify", "metrics", "backup"];
 
     /// The union of the two sets.
     #[must_use]

@@ -1,7 +1,9 @@
 //! `Idempotency-Key`, as defined by draft-ietf-httpapi-idempotency-key-header-07.
 //!
-//! The scope of a key is where it was sent: the path's object or, at the root, the endpoint and its binding. A key is
-//! stored with a fingerprint of the whole request. [`machine::idempotency`] implements its effect.
+//! A key belongs to its token, and to where it was sent: the path's object or, at the root, the endpoint and its binding.
+//! It is stored with a fingerprint of the whole request. [`machine::idempotency`] implements its effect.
+
+use std::sync::Arc;
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
@@ -13,8 +15,10 @@ use common::error::{Error, Result};
 use common::limits;
 use machine::{IdempotencyKey, NamespaceId, ObjectRef};
 
+use super::Api;
 use super::asker::Asker;
 use super::body::Payload;
+use super::budget::Client;
 use super::target::Target;
 use crate::bindings::Class;
 use crate::error::Problem;
@@ -28,6 +32,8 @@ pub(super) struct KeyHeader(Option<Box<Sent>>);
 
 struct Sent {
     key: Key,
+    /// The holder of the request's token. `None` without tokens: a retry may come from another address.
+    owner: Option<Client>,
     /// Whose share of the room for keys it uses.
     client: [u8; 16],
     /// The path and the query.
@@ -45,16 +51,16 @@ pub struct Key {
 
 /// Where a key was sent.
 pub(super) enum Scope<'a> {
-    /// To this endpoint of the root, for objects of this namespace, with a token for these prefixes of names or for all.
-    Root(NamespaceId, &'static str, &'a [String]),
+    /// To this endpoint of the root, for objects of this namespace.
+    Root(NamespaceId, &'static str),
     /// To this object.
     Object(&'a ObjectRef),
 }
 
-impl<S: Send + Sync> FromRequestParts<S> for KeyHeader {
+impl FromRequestParts<Arc<Api>> for KeyHeader {
     type Rejection = Problem;
 
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
+    async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, Problem> {
         let Some(value) = parts.headers.get(KEY) else { return Ok(Self(None)) };
         let route = parts.extensions.get().and_then(Target::route);
         if !route.is_some_and(|route| route.is_idempotent) {
@@ -65,13 +71,14 @@ impl<S: Send + Sync> FromRequestParts<S> for KeyHeader {
         }
         let key = parse(value.as_bytes())?;
         let target = parts.uri.path_and_query().map_or("", |target| target.as_str()).to_owned();
-        let Asker { client, .. } = Asker::from_request_parts(parts, state).await?;
+        let Asker { client, .. } = Asker::from_request_parts(parts, api).await?;
+        let owner = api.guard.needs_tokens().then_some(client);
         let mut client = client.bytes();
         // A client's entries have a share of their own, so that no flood of checks keeps them out of the log.
         if route.is_some_and(|route| route.class == Some(Class::AuditLogger)) {
             client = client.map(|byte| !byte);
         }
-        Ok(Self(Some(Box::new(Sent { key, client, target }))))
+        Ok(Self(Some(Box::new(Sent { key, owner, client, target }))))
     }
 }
 
@@ -82,14 +89,14 @@ impl KeyHeader {
         scope: impl FnOnce() -> Scope<'a>,
         body: &Payload<MAX>,
     ) -> Option<IdempotencyKey> {
-        let Sent { key: Key { name, ttl_s }, client, target } = self.0.as_deref()?;
+        let Sent { key: Key { name, ttl_s }, owner, client, target } = self.0.as_deref()?;
         let mut id = Sha256::new();
+        id.update(owner.map(Client::bytes).unwrap_or_default());
         match scope() {
-            Scope::Root(namespace, endpoint, prefixes) => {
+            Scope::Root(namespace, endpoint) => {
                 id.update([0]);
                 id.update(namespace.0);
                 part(&mut id, endpoint.as_bytes());
-                prefixes.iter().for_each(|prefix| part(&mut id, prefix.as_bytes()));
             }
             Scope::Object(object) => {
                 id.update([1]);
@@ -290,7 +297,7 @@ mod tests {
     fn key(key: &str, target: &str, scope: Scope, body: &'static str) -> IdempotencyKey {
         let client = [1; 16];
         let (key, target) = (parse(key.as_bytes()).unwrap(), target.to_owned());
-        let sent = Sent { key, client, target };
+        let sent = Sent { key, owner: None, client, target };
         let header = KeyHeader(Some(Box::new(sent)));
         header.key(|| scope, &Payload::of(body)).unwrap()
     }
@@ -298,7 +305,7 @@ mod tests {
     #[test]
     fn a_key_is_of_where_it_was_sent_and_its_fingerprint_of_what() {
         let (one, other) = (Namespace::new("a-RateLimiter"), Namespace::new("b-RateLimiter"));
-        let root = |namespace: &Namespace, endpoint| Scope::Root(namespace.id(), endpoint, &[]);
+        let root = |namespace: &Namespace, endpoint| Scope::Root(namespace.id(), endpoint);
         let first = key("k", "/check", root(&one, "/check"), "{}");
         assert_eq!(first, key("k", "/check", root(&one, "/check"), "{}"));
         let brief = key("\"k\";ttl=60", "/check", root(&one, "/check"), "{}");

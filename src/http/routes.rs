@@ -43,6 +43,9 @@ const LOG: Access = Access::Scopes(Scopes::LOG);
 const READ: Access = Access::Scopes(Scopes::READ);
 const ADMIN: Access = Access::Scopes(Scopes::ADMIN);
 const VERIFY: Access = Access::Scopes(Scopes::READ.and(Scopes::VERIFY));
+/// `read` too, because the page shows metrics.
+const METRICS: Access = Access::Scopes(Scopes::READ.and(Scopes::METRICS));
+const BACKUP: Access = Access::Scopes(Scopes::ADMIN.and(Scopes::BACKUP));
 /// For routes under `/admin` that change nothing. Not for the list of tokens, nor for a backup, which contains all
 /// data.
 const READ_OR_ADMIN: Access = Access::Scopes(Scopes::READ.and(Scopes::ADMIN));
@@ -138,7 +141,7 @@ fn table() -> Vec<Route> {
         get("/openapi.json", AnyToken, openapi::serve).of_node()
             .doc("openapi", "This API, as an OpenAPI 3.1 document",
                 |it| it.answers_object("This description.")),
-        get("/metrics", READ, metrics::metrics).of_node()
+        get("/metrics", METRICS, metrics::metrics).of_node()
             .doc("metrics", "This node's metrics, for Prometheus",
                 |it| it.answers_text(common::metrics::CONTENT_TYPE, "The metrics; see docs/metrics.md.")),
         get("/admin/bindings", READ_OR_ADMIN, inspect::bindings)
@@ -158,7 +161,7 @@ fn table() -> Vec<Route> {
             .doc("cluster", "Show the cluster's status, as this node sees it", |it| it.answers::<api::Cluster>()),
         get("/admin/hash", READ_OR_ADMIN, admin::hash).of_node()
             .doc("hash", "SHA-256 of this node's whole state", |it| it.answers::<api::StateHash>()),
-        get("/admin/backup", ADMIN, backup::backup).recorded()
+        get("/admin/backup", BACKUP, backup::backup).recorded()
             .doc("backup", "Back up the cluster's state as one file",
                 |it| it.answers_text("application/x-tar", "A tar file, for `tallykeep restore`.")),
         post("/admin/members", ADMIN, admin::members)

@@ -311,7 +311,7 @@ impl Place {
     pub(super) fn scope(&self) -> Scope<'_> {
         match &self.object {
             Some(object) => Scope::Object(object),
-            None => Scope::Root(self.namespace.id(), self.endpoint, self.prefixes.all()),
+            None => Scope::Root(self.namespace.id(), self.endpoint),
         }
     }
 }
@@ -419,7 +419,7 @@ mod tests {
                 "{}",
                 route.path
             );
-            if route.is_recorded {
+            if changes {
                 assert_eq!(route.access, Access::Scopes(Scopes::ADMIN), "{}", route.path);
             }
         }

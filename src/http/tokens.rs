@@ -142,11 +142,15 @@ fn check_aliases(api: &Api, bindings: &[String]) -> Result<()> {
 
 /// Refuses scopes that are useless with these bindings and prefixes.
 fn check_reach(api: &Api, scopes: Scopes, bindings: &[String], prefixes: &[String]) -> Result<()> {
-    if scopes.has_any_of(Scopes::ADMIN) && !(bindings.is_empty() && prefixes.is_empty()) {
-        return Err(invalid(
-            "the scope admin is for the whole cluster: leave out bindings and namePrefixes, or make a token of \
-             its own for it",
-        ));
+    let of_cluster = [Scopes::ADMIN, Scopes::METRICS, Scopes::BACKUP];
+    if let Some(scope) = of_cluster.into_iter().find(|scope| scopes.has_any_of(*scope))
+        && !(bindings.is_empty() && prefixes.is_empty())
+    {
+        let scope = scope.names().collect::<String>();
+        return Err(invalid(format!(
+            "the scope {scope} is for the whole cluster: leave out bindings and namePrefixes, or make a token of \
+             its own for it"
+        )));
     }
     let classes: Vec<Class> =
         bindings.iter().filter_map(|name| Some(api.bindings.get(name)?.class)).collect();

@@ -292,6 +292,63 @@ async fn a_token_for_some_names_touches_no_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_idempotency_key_belongs_to_its_token() {
+    let cluster = TestCluster::start_as(Setup { nodes: 1, ..with_tokens() }).await;
+    let operator = cluster.api();
+    let mut apis = Vec::new();
+    for name in ["first", "same body", "other body"] {
+        let (_, token) = create(operator, 1, json!({"name": name, "scopes": ["log"]})).await;
+        apis.push(operator.with_token(Some(&token)));
+    }
+    for path in ["/log", "/do/AUDIT_LOGGER/name/orders/log"] {
+        let mut ids = Vec::new();
+        for (api, action) in apis.iter().zip(["paid", "paid", "shipped"]) {
+            let log = async || {
+                let request = api.request(Method::POST, 1, path).header("idempotency-key", "k");
+                let body = json!({"type": "order", "action": action}).to_string();
+                let answer = Answer::of(request.body(body)).await.unwrap();
+                assert_eq!(answer.status, 200, "{}", answer.text());
+                answer.json()["id"].clone()
+            };
+            let id = log().await;
+            assert!(!ids.contains(&id), "{path} has replayed the answer to another token");
+            assert_eq!(log().await, id, "its own retry is replayed");
+            ids.push(id);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_is_about_the_whole_cluster_needs_a_token_for_it() {
+    let cluster = TestCluster::start_as(Setup { nodes: 1, ..with_tokens() }).await;
+    let operator = cluster.api();
+    let holder = async |token| operator.with_token(Some(&create(operator, 1, token).await.1));
+    let whole = holder(json!({"name": "whole", "scopes": ["read"]})).await;
+    let named =
+        holder(json!({"name": "named", "scopes": ["read"], "namePrefixes": ["tally"]})).await;
+    let bound = json!({"name": "bound", "scopes": ["read"], "bindings": ["AUDIT_LOGGER"]});
+    let bound = holder(bound).await;
+    let object = whole.get(1, "/admin/objects/AUDIT_LOGGER/name/tallykeep.system").await.json();
+    let by_id = format!("/do/AUDIT_LOGGER/id/{}", object["id"].as_str().expect("an id"));
+    for log in [RECORD, &by_id] {
+        let path = format!("{log}/export");
+        assert!(whole.get(1, &path).await.text().contains("tokens.post"));
+        for api in [&named, &bound] {
+            api.get(1, &path).await.problem(403, "reserved_object");
+        }
+    }
+    assert!(!bound.get(1, "/export").await.text().contains("tokens.post"));
+
+    for (scope, path) in [("metrics", "/metrics"), ("backup", "/admin/backup")] {
+        let api = holder(json!({"name": scope, "scopes": [scope]})).await;
+        assert_eq!(api.get(1, path).await.status, 200);
+        api.get(1, "/export").await.problem(403, "scope_missing");
+        let restricted = json!({"name": "a", "scopes": [scope], "namePrefixes": ["a"]});
+        send(operator, Method::POST, 1, PATH, &restricted).await.problem(400, "invalid_token");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_token_is_for_one_of_two_bindings_with_the_same_objects() {
     let dir = tempfile::tempdir().expect("a folder");
     let wrangler = dir.path().join("wrangler.toml");

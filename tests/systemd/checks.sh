@@ -216,7 +216,7 @@ all_rules_are_evaluated() {
 
 prometheus_evaluates_every_rule() {
   for file in /usr/share/doc/tallykeep/prometheus/*; do zcat -f "$file" >"$(basename "$file" .gz)"; done
-  eventually tallykeep tokens create prometheus --scope read --to /root/tallykeep-token
+  eventually tallykeep tokens create prometheus --scope metrics --to /root/tallykeep-token
   cp certs/ca.crt tallykeep-ca.crt
   sed -i -E -e 's/# ( *(scheme|tls_config|ca_file|authorization|credentials_file):)/\1/' -e 's|/etc/prometheus|/root|' \
     -e 's/127.0.0.1:7001/one.example:7001/' prometheus.yml

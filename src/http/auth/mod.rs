@@ -38,7 +38,7 @@ use super::budget::Client;
 use super::request_id::RequestId;
 use super::routes::{Access, Route};
 use super::target::Target;
-use crate::bindings::Bindings;
+use crate::bindings::{Bindings, Class, RECORD};
 
 pub(super) use action::{filter_details, with_details};
 pub use same_origin::HostNames;
@@ -304,6 +304,16 @@ impl Guard {
             let message = format!("the token {:?} is for other bindings", token.name);
             return Err(Error::new(Kind::Forbidden, "binding_not_allowed", message));
         }
+        // The admin audit log is about the whole cluster, like `/admin`. Its binding is only where it is stored.
+        if route.class == Some(Class::AuditLogger)
+            && target.object(&self.bindings).is_ok_and(|(object, _)| self.record.is(&object))
+        {
+            let message = format!(
+                "{RECORD} is about the whole cluster, and the token {:?} is for some bindings or names",
+                token.name
+            );
+            return Err(Error::new(Kind::Forbidden, "reserved_object", message));
+        }
         match target.object_name().or(target.object_id()) {
             None if route.checks_names => Ok(()),
             _ => check_name(token, target.object_name()),
@@ -345,6 +355,7 @@ fn too_often(bearer: &Bearer, max: u32) -> Error {
 mod tests {
     use axum::http::header::AUTHORIZATION;
 
+    use super::super::routes::ROUTES;
     use super::super::tests::lonely_node;
     use super::*;
     use axum::http::Method;
@@ -442,6 +453,39 @@ mod tests {
         assert!(admit(Method::POST, "/check").is_none());
         assert!(admit(Method::GET, "/admin/cluster").is_none());
         assert!(admit(Method::POST, "/admin/members").is_some());
+    }
+
+    #[tokio::test]
+    async fn no_route_takes_a_restricted_token_to_the_admin_audit_log() {
+        let dir = tempfile::tempdir().unwrap();
+        let guard = guard(dir.path(), Some(&[])).await;
+        let namespace = &guard.bindings.audit().unwrap().namespace;
+        let id = namespace.hex(namespace.object(RECORD).id);
+        let restricted =
+            [token(Scopes::ALL, &["AUDIT_LOGGER"], &[]), token(Scopes::ALL, &[], &["tally"])];
+        for route in ROUTES.iter().filter(|route| route.class != Some(Class::RateLimiter)) {
+            for (path, _) in route.paths().into_iter().filter(|(_, by)| by.is_some()) {
+                let path = path.replace("{binding}", "AUDIT_LOGGER").replace("{id}", &id);
+                let target = Target::of(&route.method, &path.replace("{name}", RECORD));
+                assert_eq!(guard.check(&token(Scopes::ALL, &[], &[]), route, &target), Ok(()));
+                for token in &restricted {
+                    assert!(guard.check(token, route, &target).is_err(), "{path}");
+                }
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn metrics_and_backup_open_one_route_each() {
+        let dir = tempfile::tempdir().unwrap();
+        let guard = guard(dir.path(), Some(&[])).await;
+        for (scope, path) in [(Scopes::METRICS, "/metrics"), (Scopes::BACKUP, "/admin/backup")] {
+            let token = token(scope, &[], &[]);
+            let closed = ROUTES.iter().filter(|route| matches!(route.access, Access::Scopes(_)));
+            let opened =
+                closed.filter(|route| guard.check(&token, route, &Target::default()).is_ok());
+            assert_eq!(opened.map(|route| route.path).collect::<Vec<_>>(), [path]);
+        }
     }
 
     #[tokio::test]

@@ -1,7 +1,7 @@
 //! The admin audit log: admin requests and refused logins.
 //!
-//! It is the object [`RECORD`] of the binding that the root's `/log` uses. Only nodes write to it; clients can read it
-//! like any other object. Without such a binding, its entries are only in the node's log. No quota applies to it:
+//! It is the object [`RECORD`] of the binding that the root's `/log` uses. Only nodes write to it, and only tokens for
+//! the whole cluster read it. Without such a binding, its entries are only in the node's log. No quota applies to it:
 //! otherwise a client that filled it could lock operators out.
 
 use serde_json::Value;
@@ -42,14 +42,18 @@ impl Record {
         }
     }
 
+    /// Whether this object is the admin audit log, by its name or by its id.
+    pub(super) fn is(&self, object: &ObjectRef) -> bool {
+        let id = |object: &ObjectRef| (object.namespace, object.id);
+        self.shard.as_ref().is_some_and(|(own, _)| id(own) == id(object))
+    }
+
     /// Keeps clients from writing to the admin audit log, whatever their tokens allow.
     ///
     /// # Errors
     /// [`Kind::Forbidden`] if `object` is the admin audit log.
     pub(crate) fn check_foreign(&self, object: Option<&ObjectRef>) -> Result<()> {
-        let id = |object: &ObjectRef| (object.namespace, object.id);
-        let own = self.shard.as_ref().map(|(own, _)| id(own));
-        if own.is_some() && own == object.map(id) {
+        if object.is_some_and(|object| self.is(object)) {
             let message = format!("{RECORD} is written by the nodes alone");
             return Err(Error::new(Kind::Forbidden, "reserved_object", message));
         }
