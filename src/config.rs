@@ -31,7 +31,7 @@ use propose::NodeFile;
 
 pub use archive::ArchiveSettings;
 pub use auth::AuthSettings;
-pub use ledger::LedgerSettings;
+pub use ledger::{LedgerSettings, WitnessSettings};
 pub use policies::PolicySettings;
 pub use quotas::QuotaSettings;
 pub use reference::page;

@@ -22,7 +22,7 @@ use common::clock::SystemClock;
 use common::codec;
 use common::damage::Finding;
 use common::limits;
-use cosign::Cosign;
+use cosign::{Cosign, Witness};
 use http::bindings::Bindings;
 use http::{self, Api, Auth, Connections, HostNames, Telemetry};
 use peer::{
@@ -74,6 +74,9 @@ pub enum ServeError {
     /// The archive cannot be used.
     #[error("[archive]: {0}")]
     Archive(String),
+    /// A witness cannot be used.
+    #[error("[[ledger.witnesses]]: {0}")]
+    Witness(String),
     /// Spans cannot be exported.
     #[error("[telemetry]: {0}")]
     Telemetry(String),
@@ -141,7 +144,8 @@ async fn serve_data(
     settings: &Settings,
     shutdown: &mut BoxFuture<'static, ()>,
 ) -> Result<(), ServeError> {
-    let Checked { bindings, file, certificates, tracer, exporter } = Checked::of(settings)?;
+    let Checked { bindings, file, certificates, witnesses, tracer, exporter } =
+        Checked::of(settings)?;
     let connections = connections(settings);
     let names = addresses::load(&settings.data).await;
     // First, because a port in use is the likeliest mistake, and the cheapest to detect.
@@ -162,6 +166,7 @@ async fn serve_data(
         &node,
         proposals.proposer.clone(),
         settings.ledger.interval_ms,
+        witnesses,
         &mut background,
     )
     .await;
@@ -307,6 +312,7 @@ struct Checked {
     bindings: Bindings,
     file: NodeFile,
     certificates: Certificates,
+    witnesses: Vec<Witness>,
     tracer: Tracer,
     exporter: Option<Exporter>,
 }
@@ -320,12 +326,14 @@ impl Checked {
         if let Some(archive) = &settings.archive {
             Archive::at(&archive.url).map_err(ServeError::Archive)?;
         }
+        let witnesses =
+            settings.ledger.witnesses(&settings.cluster).map_err(ServeError::Witness)?;
         let traces = settings.traces().map_err(ServeError::Telemetry)?;
         let (tracer, exporter) = match traces {
             Some((tracer, exporter)) => (tracer, Some(exporter)),
             None => (Tracer::default(), None),
         };
-        Ok(Self { bindings, file, certificates, tracer, exporter })
+        Ok(Self { bindings, file, certificates, witnesses, tracer, exporter })
     }
 }
 

@@ -230,6 +230,21 @@ groups:
           summary: "{{ $labels.instance }} has found an audit log that was changed."
           runbook_url: docs/operating.md#tallykeepauditdiffers
 
+      # The least lag, because a node that is cut off does not see the cosignatures.
+      - alert: TallykeepWitnessSilent
+        expr: min by (job, witness) (tallykeep_witness_lag_seconds{job="tallykeep"}) > 300
+        labels: { severity: warning }
+        annotations:
+          summary: "The witness {{ $labels.witness }} has not cosigned the ledger for five minutes."
+          runbook_url: docs/operating.md#tallykeepwitnesssilent
+
+      - alert: TallykeepWitnessRefuses
+        expr: sum by (job, witness, outcome) (increase(tallykeep_witness_requests_total{job="tallykeep", outcome=~"refused|conflict"}[10m])) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "The witness {{ $labels.witness }} does not accept the ledger: {{ $labels.outcome }}."
+          runbook_url: docs/operating.md#tallykeepwitnessrefuses
+
       - alert: TallykeepArchiveFails
         expr: increase(tallykeep_audit_archive_failures_total{job="tallykeep"}[30m]) > 10
         for: 1h

@@ -77,6 +77,43 @@ tests:
               summary: 'a:7001 has found an audit log that was changed.'
               runbook_url: docs/operating.md#tallykeepauditdiffers
 
+  - name: TallykeepWitnessSilent
+    interval: 1m
+    input_series:
+      - { series: 'tallykeep_witness_lag_seconds{job="tallykeep", instance="a:7001", witness="w1"}', values: '0+60x10' }
+      - { series: 'tallykeep_witness_lag_seconds{job="tallykeep", instance="b:7001", witness="w1"}', values: '0+60x10' }
+      - { series: 'tallykeep_witness_lag_seconds{job="tallykeep", instance="a:7001", witness="w2"}', values: '0+60x10' }
+      - { series: 'tallykeep_witness_lag_seconds{job="tallykeep", instance="b:7001", witness="w2"}', values: '0x10' }
+    alert_rule_test:
+      - { alertname: TallykeepWitnessSilent, eval_time: 4m, exp_alerts: [] }
+      - alertname: TallykeepWitnessSilent
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { severity: 'warning', job: 'tallykeep', witness: 'w1' }
+            exp_annotations:
+              summary: 'The witness w1 has not cosigned the ledger for five minutes.'
+              runbook_url: docs/operating.md#tallykeepwitnesssilent
+
+  - name: TallykeepWitnessRefuses
+    interval: 1m
+    input_series:
+      - { series: 'tallykeep_witness_requests_total{job="tallykeep", instance="a:7001", witness="w1", outcome="conflict"}', values: '1+2x10' }
+      - { series: 'tallykeep_witness_requests_total{job="tallykeep", instance="a:7001", witness="w2", outcome="refused"}', values: '1+2x10' }
+      - { series: 'tallykeep_witness_requests_total{job="tallykeep", instance="a:7001", witness="w3", outcome="silent"}', values: '1+2x10' }
+      - { series: 'tallykeep_witness_requests_total{job="tallykeep", instance="a:7001", witness="w3", outcome="cosigned"}', values: '1+2x10' }
+    alert_rule_test:
+      - alertname: TallykeepWitnessRefuses
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { severity: 'critical', job: 'tallykeep', witness: 'w1', outcome: 'conflict' }
+            exp_annotations:
+              summary: 'The witness w1 does not accept the ledger: conflict.'
+              runbook_url: docs/operating.md#tallykeepwitnessrefuses
+          - exp_labels: { severity: 'critical', job: 'tallykeep', witness: 'w2', outcome: 'refused' }
+            exp_annotations:
+              summary: 'The witness w2 does not accept the ledger: refused.'
+              runbook_url: docs/operating.md#tallykeepwitnessrefuses
+
   - name: TallykeepArchiveFails
     interval: 1m
     input_series:
@@ -616,6 +653,8 @@ tests:
       - { alertname: TallykeepDataUntrusted, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepDataSetAside, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepAuditDiffers, eval_time: 2h, exp_alerts: [] }
+      - { alertname: TallykeepWitnessSilent, eval_time: 2h, exp_alerts: [] }
+      - { alertname: TallykeepWitnessRefuses, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepArchiveFails, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepSettingsDiffer, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepQuotaNear, eval_time: 2h, exp_alerts: [] }

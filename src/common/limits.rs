@@ -114,6 +114,12 @@ pub const EXPORT_CHUNK_BYTES: usize = 256 * 1024;
 pub const SIGNED_SHARDS_CACHED_MAX: usize = 1024;
 /// Proposed keys of the audit log that a node stores, until one of them is accepted.
 pub const LOG_KEYS_MAX: usize = 64;
+/// Outside witnesses in a node's file.
+pub const WITNESSES_MAX: usize = 8;
+/// Witnesses whose last note the state has. While the nodes' files are changed, old and new ones have room.
+pub const WITNESS_NOTES_MAX: usize = 2 * WITNESSES_MAX;
+/// The answer of a witness: a few cosignatures, which may be of post-quantum keys.
+pub const WITNESS_ANSWER_BYTES_MAX: usize = 64 * 1024;
 /// Exports that one node streams at once; each holds a RocksDB snapshot.
 pub const EXPORTS_MAX: usize = 16;
 /// Pieces of an export or a backup that wait for its client.

@@ -284,6 +284,15 @@ pub const TABLES: &[Table] = &[
              by about 250 bytes, and it never expires. The leader's value counts.",
             |of, _| text(&span(of.ledger.interval_ms))),
     ], about: "The [ledger](evidence.md#the-ledger) vouches for all audit logs." },
+    Table { name: "ledger.witnesses", is_list: true, count: |of| of.ledger.witnesses.len(), settings: &[
+        setting("url", Kind::Text, Default::Required, Bounds::Said("`http://…` or `https://…`, without a password"),
+            "The witness's URL. Checkpoints are sent to `/add-checkpoint` below it. The system's CAs are trusted.",
+            |of, at| text(&of.ledger.witnesses.get(at)?.url)),
+        setting("key", Kind::Text, Default::Required, Bounds::Said("`NAME+ID+KEY`, each name and key once"),
+            "The witness's public key, as its operator publishes it: a vkey for Ed25519 cosignatures.",
+            |of, at| text(&of.ledger.witnesses.get(at)?.key)),
+    ], about: "Up to 8 [outside witnesses](evidence.md#outside-witnesses) that cosign the ledger. Use the same list on \
+        all nodes: a node's `/ledger/tlog/policy` demands a majority of those in its own file." },
     Table { name: "auth", is_list: false, count: |of| of.auth.iter().len(), settings: &[
         setting("operator_sha256", Kind::Texts, Default::Required,
             Bounds::Said("1 to 8 different hashes of 64 hexadecimal digits"),

@@ -79,7 +79,13 @@ impl Cosign {
         &self,
         shard: &Shard,
     ) -> Result<(SignedCheckpoint, Vec<SignedCheckpoint>)> {
-        Ok((self.signed(&ledger::object(), shard.number, shard.next_sequence).await?, Vec::new()))
+        let size = shard.next_sequence;
+        let mut witnessed = self.await_witnesses(size).await?;
+        let signed = match witnessed.first() {
+            Some(last) if last.checkpoint.size >= size => witnessed.remove(0),
+            _ => self.signed(&ledger::object(), shard.number, size).await?,
+        };
+        Ok((signed, witnessed))
     }
 
     /// The ledger with all events until now.

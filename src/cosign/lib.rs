@@ -16,6 +16,7 @@
 //! - The ledger gets the head of each log that has changed (`heads.rs`). Bundles end at such a head, and a receipt is for
 //!   the first one that has its entry, if there is one yet.
 //! - When an entry was redacted, each node erases its text from its files (`erase.rs`).
+//! - Outside witnesses cosign the ledger (`witness/`).
 //! - A node whose tree differs from that of the majority is reported in the logs and in `/metrics`, and proves nothing.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
@@ -26,6 +27,7 @@ mod heads;
 mod keys;
 mod scrub;
 mod shards;
+mod witness;
 
 use std::future::ready;
 use std::io;
@@ -45,7 +47,7 @@ use common::error::{Error, Kind, Result};
 use common::essential::Tasks;
 use common::metrics::counted;
 use machine::signers::{self, SignersRecord};
-use machine::{ObjectRef, Shard, head};
+use machine::{ObjectRef, Shard, head, ledger};
 use peer::RequestKind;
 use propose::Proposer;
 use query::tree::{self, Found};
@@ -58,6 +60,7 @@ pub use bundle::Bundle;
 use cosigner::{Cosigned, Cosigner};
 use keys::Keys;
 use shards::PerShard;
+pub use witness::{AddCheckpoint, HttpWitness, Witness, WitnessClient};
 
 /// How long the leader waits for the other nodes' signatures.
 const COSIGN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -107,11 +110,13 @@ struct Inner {
     cosigner: Cosigner,
     /// The newest signed checkpoint of each shard.
     newest: PerShard<Option<Newest>>,
+    /// The outside witnesses in this node's file.
+    witnesses: Vec<Witness>,
 }
 
 impl Cosign {
     /// Loads this node's keys, or makes them, and announces them to the cluster. While this node leads, the ledger gets
-    /// the head of a log `interval_ms` after it has changed.
+    /// the head of a log `interval_ms` after it has changed. `witnesses` are asked to cosign the ledger.
     ///
     /// # Errors
     /// If they cannot be read or stored.
@@ -119,17 +124,27 @@ impl Cosign {
         node: &Node,
         proposer: Proposer,
         interval_ms: u64,
+        witnesses: Vec<Witness>,
         tasks: &mut Tasks,
     ) -> io::Result<Self> {
         let keys = Arc::new(Keys::open(node).await?);
         tasks.spawn("erasure of redacted entries", erase::run(node.clone()));
         tasks.spawn("signing keys", keys::announce(node.clone(), proposer.clone(), keys.clone()));
         let cosigner = Cosigner::new(node.clone(), keys.clone());
-        let inner =
-            Inner { node: node.clone(), proposer, keys, cosigner, newest: PerShard::default() };
+        let inner = Inner {
+            node: node.clone(),
+            proposer,
+            keys,
+            cosigner,
+            newest: PerShard::default(),
+            witnesses,
+        };
         let cosign = Self { inner: Arc::new(inner) };
         tasks.spawn("verification of the audit log", scrub::run(cosign.clone()));
         tasks.spawn("heads of the audit logs", heads::run(cosign.clone(), interval_ms));
+        if !cosign.inner.witnesses.is_empty() {
+            tasks.spawn("outside witnesses", witness::run(cosign.clone()));
+        }
         Ok(cosign)
     }
 
@@ -207,13 +222,18 @@ impl Cosign {
         in_time(|| Box::pin(self.inner.head(&wanted, true))).await
     }
 
-    /// Whose signatures make a checkpoint of this shard valid.
+    /// Whose signatures make a checkpoint of this shard valid. For the ledger, that includes this node's witnesses.
     ///
     /// # Errors
     /// `Unavailable` if not all nodes have announced their keys in time.
     pub async fn policy(&self, shard: &Shard) -> Result<Policy> {
         let origin = origin(&self.inner.node, shard);
-        in_time(|| Box::pin(ready(self.inner.policy(&origin)))).await
+        let policy = in_time(|| Box::pin(ready(self.inner.policy(&origin)))).await?;
+        let witnesses = self.inner.witnesses.iter().map(|witness| witness.key().clone());
+        Ok(match shard.number {
+            ledger::NUMBER => policy.with_witnesses(witnesses.collect()),
+            _ => policy,
+        })
     }
 
     /// Handles a peer's request.

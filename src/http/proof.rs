@@ -91,6 +91,18 @@ pub(super) async fn checkpoint(
 ) -> Result<Response, Problem> {
     let (object, shard) = shard(&api, object, &asker).await?;
     let signed = api.cosign.signed(&object, shard.number, shard.next_sequence).await?;
+    let signed = match shard.number {
+        ledger::NUMBER => api.cosign.with_cosignatures(signed)?,
+        _ => signed,
+    };
+    Ok(file(TEXT, signed.to_text().into()))
+}
+
+/// `/ledger/tlog/witnessed`: the ledger's last checkpoint that outside witnesses have cosigned.
+pub(super) async fn witnessed(State(api): State<Arc<Api>>) -> Result<Response, Problem> {
+    let signed = api.cosign.last_witnessed().await?;
+    let signed =
+        signed.ok_or_else(|| not_found("no witness has cosigned the ledger".to_owned()))?;
     Ok(file(TEXT, signed.to_text().into()))
 }
 

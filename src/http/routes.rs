@@ -130,6 +130,9 @@ fn table() -> Vec<Route> {
         get("/ledger/tlog/checkpoint", VERIFY, proof::checkpoint)
             .doc("ledgerCheckpoint", "The size and the root of the ledger's Merkle tree, signed by the nodes",
                 |it| it.answers_text("text/plain", "A signed note; see docs/evidence.md.")),
+        get("/ledger/tlog/witnessed", VERIFY, proof::witnessed)
+            .doc("ledgerWitnessed", "The ledger's last checkpoint that outside witnesses have cosigned",
+                |it| it.answers_text("text/plain", "A signed note; see docs/evidence.md.").problems(&[404])),
         get("/ledger/tlog/policy", VERIFY, proof::policy)
             .doc("ledgerKeys", "The keys that verify the ledger's checkpoints",
                 |it| it.answers_text("text/plain", "A policy file; see docs/evidence.md.")),

@@ -70,8 +70,9 @@ pub(super) async fn ask(method: Method, path: &str, body: impl Into<Body>) -> Re
     let bindings = Bindings::default_for("script");
     let hosts = HostNames::default();
     let mut tasks = node.essential().tasks();
-    let cosign =
-        Cosign::start(&node, proposals.proposer.clone(), 60_000, &mut tasks).await.unwrap();
+    let cosign = Cosign::start(&node, proposals.proposer.clone(), 60_000, Vec::new(), &mut tasks)
+        .await
+        .unwrap();
     let api = Api::new(proposals.proposer, cosign, bindings, Vec::new(), None, hosts, None);
     let mut request = Request::builder().method(method).uri(path).body(body.into()).unwrap();
     request.extensions_mut().insert(Asker::any());

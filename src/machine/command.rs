@@ -3,6 +3,7 @@
 //! A [`Batch`] is one log entry. A [`Group`] holds the commands that one node sent together, unchanged. The leader adds
 //! the time and random bits to the batch.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -184,6 +185,8 @@ pub enum Operation {
     },
     /// Makes sure that the nodes erase all redacted texts, also those that clients have sent again.
     Erase,
+    /// Stores what outside witnesses have cosigned.
+    Witnessed(Witnessed),
 }
 
 impl Command {
@@ -291,6 +294,17 @@ pub struct Enroll {
     pub replaces: Option<[u8; 32]>,
     /// The cluster's incarnation.
     pub incarnation: u128,
+}
+
+/// A checkpoint of the ledger that outside witnesses have cosigned.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Witnessed {
+    /// The cluster's incarnation.
+    pub incarnation: u128,
+    /// The checkpoint's size.
+    pub size: u64,
+    /// The signed checkpoint with the cosignature of each witness, by the name of its key.
+    pub notes: BTreeMap<String, String>,
 }
 
 /// What applies to one identifier instead of the policy of its type.

@@ -3,7 +3,7 @@
 //!
 //! | table | key | bytes |
 //! |---|---|---|
-//! | register | `"machine"`, `"version"`, `"settings"`, `"holds"`, `"keys"`, `"policies"`, `"reservations"`, `"signers"`, `"tokens"`, `"usage"` | 4 to 12 |
+//! | register | `"machine"`, `"version"`, `"settings"`, `"holds"`, `"keys"`, `"policies"`, `"reservations"`, `"signers"`, `"tokens"`, `"usage"`, `"witnesses"` | 4 to 12 |
 //! | register (policy) | `"policy"` ‖ namespace ‖ type | 6 + 8 + n |
 //! | register (exception) | `"except"` ‖ namespace ‖ bytes of the type ‖ type ‖ identifier | 6 + 8 + 2 + n + m |
 //! | register (token) | `"token/"` ‖ id | 6 + 8 |
@@ -62,6 +62,8 @@ pub const TOKENS: &[u8] = b"tokens";
 const TOKEN: &[u8] = b"token/";
 /// The register of the namespaces' usage. Without it, there are no objects.
 pub const USAGE: &[u8] = b"usage";
+/// The register of what outside witnesses have cosigned. Without it, none has.
+pub const WITNESSES: &[u8] = b"witnesses";
 
 /// The kind of an alarm row. The time of a shard's alarm is a date. All others are in steady time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -50,6 +50,7 @@ mod table;
 mod tests;
 pub mod token;
 mod version;
+pub mod witnesses;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -61,7 +62,7 @@ pub use command::{
     Archived, Batch, Check, CheckAll, CheckLimits, Command, Enroll, Field, Group, IdempotencyKey,
     Import, ImportedEntry, NO_SESSION, NewEntry, NewPolicy, Operation, RANDOM_BYTES, Redact,
     Refund, RefundScope, Reserve, Reset, SetException, SetLegalHold, SetPolicy, Settle, Settlement,
-    ShardRef, Terms,
+    ShardRef, Terms, Witnessed,
 };
 pub use domain::{DomainPolicy, SetDomains};
 pub use entry::{day_at, id_in, named_day, shard_of};
@@ -253,6 +254,7 @@ impl Operation {
             Self::RecordHead(object) => head::record_one(tx, object),
             Self::RecordHeads { until_ms } => head::record_due(tx, *until_ms),
             Self::Enroll(enroll) => signers::enroll(tx, enroll),
+            Self::Witnessed(witnessed) => witnesses::witnessed(tx, witnessed),
             Self::SetClock { to_ms } => clock::set(tx, *to_ms),
             Self::ConfirmClock { at_ms } => clock::confirm(tx, *at_ms),
         }

@@ -46,6 +46,24 @@ impl Policy {
         Self { logs: vec![log], rules, quorum: Some("majority".to_owned()) }
     }
 
+    /// This policy of [`Self::majority`], which also demands a majority of these outside witnesses, if there are any. Two
+    /// majorities have a witness in common, who does not cosign two histories.
+    #[must_use]
+    pub fn with_witnesses(mut self, witnesses: Vec<VerifierKey>) -> Self {
+        if witnesses.is_empty() {
+            return self;
+        }
+        let names: Vec<_> =
+            (1..=witnesses.len()).map(|number| format!("outside{number}")).collect();
+        let outside = Rule::Group(witnesses.len() / 2 + 1, names.clone());
+        self.rules.extend(names.into_iter().zip(witnesses.into_iter().map(Rule::Witness)));
+        self.rules.push(("outside".to_owned(), outside));
+        let both = self.quorum.replace("witnessed".to_owned()).into_iter();
+        let both: Vec<_> = both.chain(["outside".to_owned()]).collect();
+        self.rules.push(("witnessed".to_owned(), Rule::Group(both.len(), both)));
+        self
+    }
+
     /// Parses a policy file.
     ///
     /// # Errors

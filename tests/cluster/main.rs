@@ -40,3 +40,4 @@ mod upgrade;
 #[path = "../vectors/mod.rs"]
 mod vectors;
 mod verification;
+mod witnesses;

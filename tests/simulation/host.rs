@@ -201,8 +201,14 @@ impl Host {
             propose::start(&node, settings::file(world, self.id));
         let others = PeerRequests { node: node.clone(), leader: leader.clone() };
         let (cosign, requests): (_, Box<dyn Handler>) = if world.plan.has_evidence {
-            let cosign =
-                Cosign::start(&node, proposer.clone(), HEAD_INTERVAL_MS, &mut essential).await?;
+            let cosign = Cosign::start(
+                &node,
+                proposer.clone(),
+                HEAD_INTERVAL_MS,
+                Vec::new(),
+                &mut essential,
+            )
+            .await?;
             (Some(cosign.clone()), Box::new(AllRequests { cosign, others }))
         } else {
             (None, Box::new(others))

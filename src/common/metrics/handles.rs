@@ -64,6 +64,10 @@ metrics! {
             "Days of the audit log that this node has archived.");
         archive_failures: IntCounter = counter("tallykeep_audit_archive_failures_total",
             "Times that this node could not archive a day of the audit log.");
+        witness_requests: IntCounterVec = counters("tallykeep_witness_requests_total",
+            "Times that this node asked an outside witness to cosign the ledger, by outcome: cosigned, silent, refused \
+             or conflict.",
+            &["witness", "outcome"]);
         http_token_limited: IntCounter = counter("tallykeep_http_token_limited_total",
             "Requests refused because their token exceeded its rate limit.");
         http_connections: IntGauge = gauge("tallykeep_http_connections",
@@ -172,6 +176,9 @@ metrics! {
             "Newest version of commands that the cluster uses.");
         settings_warnings: IntGauge = gauge("tallykeep_settings_warnings",
             "Settings in this node's file that differ from the cluster's, plus 1 while expiry waits for a node's file.");
+        witness_lag_seconds: IntGaugeVec = gauge_vec("tallykeep_witness_lag_seconds",
+            "Seconds that this node has waited for a cosignature of an outside witness; 0 if none is missing.",
+            &["witness"]);
         disk_free_bytes: IntGauge = gauge("tallykeep_disk_free_bytes",
             "Free bytes on the disk with this node's data.");
         disk_size_bytes: IntGauge = gauge("tallykeep_disk_size_bytes",

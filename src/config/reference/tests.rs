@@ -34,6 +34,7 @@ const FULL: &str = r#"
     tls.clients = { certificate = "/p", key = "/k" }
     archive.url = "file:///archive"
     ledger.interval = "7s"
+    ledger.witnesses = [{ url = "https://witness.example", key = "witness.example+01234567+BA" }]
     auth = { operator_sha256 = ["00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff"], record_reads = true }
     telemetry = { endpoint = "http://collector:4318", ca = "/c", sampling_ratio = 0.5, slow_request = "5s" }
 "#;

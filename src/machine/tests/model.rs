@@ -20,6 +20,7 @@ use crate::reservation::{Open, Part, ReservationRecord};
 use crate::session::SessionRecord;
 use crate::signers::SignersRecord;
 use crate::token::TokenRecord;
+use crate::witnesses::WitnessedNote;
 use crate::*;
 
 /// The expected state of the machine, in the simplest form.
@@ -56,6 +57,8 @@ pub(super) struct Model {
     tokens: BTreeMap<TokenId, TokenRecord>,
     token_changes: u64,
     signers: SignersRecord,
+    /// The incarnation, and what its witnesses have cosigned.
+    witnessed: (u128, BTreeMap<String, WitnessedNote>),
     holds: LegalHolds,
     /// The number of entries in the ledger.
     ledger: u64,
@@ -339,6 +342,21 @@ impl Model {
                 let existed = self.tokens.remove(id).is_some();
                 self.token_changes += u64::from(existed);
                 Outcome::TokenRevoked { existed }
+            }
+            Operation::Witnessed(Witnessed { incarnation, size, notes }) => {
+                let (known, before) = std::mem::take(&mut self.witnessed);
+                let new = notes.clone().into_iter().map(|(name, note)| {
+                    (name, WitnessedNote { size: *size, at_ms: self.now_ms, note })
+                });
+                let before = before.into_iter().filter(|_| known == *incarnation);
+                let mut all: Vec<_> = before.chain(new).collect();
+                // The last note of each name is kept.
+                all.sort_by_key(|(_, note)| note.size);
+                let mut all = Vec::from_iter(BTreeMap::from_iter(all));
+                all.sort_by_key(|(_, note)| (note.size, note.at_ms));
+                let kept = all.into_iter().rev().take(common::limits::WITNESS_NOTES_MAX);
+                self.witnessed = (*incarnation, kept.collect());
+                Outcome::Done
             }
             Operation::Enroll(Enroll { node, key, log, replaces, incarnation }) => {
                 let known = &mut self.signers;
@@ -1218,6 +1236,7 @@ impl Model {
         assert_eq!(machine.token_changes(), self.token_changes);
 
         assert_eq!(signers::signers(rows).unwrap(), self.signers, "the keys of nodes");
+        assert_eq!(witnesses::notes(rows, self.witnessed.0).unwrap(), self.witnessed.1);
         assert_eq!(legal_hold::list(rows).unwrap(), self.holds, "the legal holds");
 
         let sizes = self.sizes();

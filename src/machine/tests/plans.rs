@@ -261,6 +261,11 @@ fn seldom() -> impl Strategy<Value = PlannedOperation> {
         let (replaces, incarnation) = (replaced.map(|byte| [byte; 32]), u128::from(node / 2));
         Operation::Enroll(Enroll { node, key, log, replaces, incarnation })
     });
+    // More names than the state has room for.
+    let notes = prop::collection::btree_map("[a-z]", "[ab]", 0..20);
+    let witnessed = (0..2u128, 0..3u64, notes).prop_map(|(incarnation, size, notes)| {
+        Operation::Witnessed(Witnessed { incarnation, size, notes })
+    });
     // Some holds cover all times, so that redactions meet them.
     let times = prop_oneof![2 => (0..1_000u64, 0..1_000u64), 1 => Just((0, u64::MAX))];
     let times = prop::option::of(times);
@@ -290,6 +295,7 @@ fn seldom() -> impl Strategy<Value = PlannedOperation> {
         2 => hold.prop_map(PlannedOperation::Same),
         6 => set_policy().prop_map(|set| PlannedOperation::Same(Operation::SetPolicy(set))),
         1 => enroll.prop_map(PlannedOperation::Same),
+        1 => witnessed.prop_map(PlannedOperation::Same),
         2 => token,
         2 => set_exception().prop_map(|set| PlannedOperation::Same(Operation::SetException(set))),
         1 => revoke.prop_map(PlannedOperation::Same),

@@ -1,0 +1,220 @@
+//! Outside witnesses cosign the ledger. `tests/evidence` has a witness that we did not write.
+
+use std::sync::{Arc, Mutex};
+
+use axum::Router;
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::routing::post;
+use tallykeep::tlog::{
+    Checkpoint, Hash, KeyKind, Policy, SecretKey, SignedCheckpoint, from_base64, is_prefix,
+};
+use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
+
+use crate::support::{Api, Setup, TestCluster, wait_until};
+
+const ENTRY: &str = r#"{"type":"t","action":"a"}"#;
+
+/// How a witness treats requests.
+#[derive(Clone, Copy, Default)]
+enum Mode {
+    #[default]
+    Honest,
+    /// Never answers.
+    Silent,
+    /// Answers with this status.
+    Refusing(StatusCode),
+}
+
+#[derive(Default)]
+struct Memory {
+    mode: Mode,
+    /// The size and the root that it has cosigned last.
+    last: (u64, Hash),
+}
+
+/// A witness for any log, which stops when it is dropped.
+pub struct TestWitness {
+    /// Its table in a node's file.
+    pub settings: String,
+    name: String,
+    memory: Arc<Mutex<Memory>>,
+    server: JoinHandle<()>,
+}
+
+impl TestWitness {
+    pub async fn start(number: u8) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (address, name) =
+            (listener.local_addr().unwrap(), format!("outside.example/w{number}"));
+        let key = SecretKey::new(&[number; 32]).verifier(name.clone(), KeyKind::Cosigner).to_text();
+        let settings =
+            format!("[[ledger.witnesses]]\nurl = \"http://{address}/w\"\nkey = \"{key}\"\n");
+        let memory = Arc::<Mutex<Memory>>::default();
+        let routes = Router::new().route("/w/add-checkpoint", post(add_checkpoint));
+        let routes = routes.with_state((number, name.clone(), memory.clone()));
+        let server = tokio::spawn(async { axum::serve(listener, routes).await.unwrap() });
+        Self { settings, name, memory, server }
+    }
+
+    fn set(&self, mode: Mode) {
+        self.memory.lock().unwrap().mode = mode;
+    }
+
+    /// Waits until a node's metrics have a request to this witness with this outcome.
+    async fn wait_outcome(&self, api: &Api, id: u64, outcome: &str) {
+        let labels = format!("{{outcome=\"{outcome}\",witness=\"{}\"}}", self.name);
+        wait_until(&format!("node {id} counts {labels}"), async || {
+            let metrics = api.get(id, "/metrics").await.text();
+            let is_counted = metrics.contains(&format!("tallykeep_witness_requests_total{labels}"));
+            if is_counted { Ok(()) } else { Err("it does not".to_owned()) }
+        })
+        .await;
+    }
+}
+
+impl Drop for TestWitness {
+    fn drop(&mut self) {
+        self.server.abort();
+    }
+}
+
+async fn add_checkpoint(
+    State((number, name, memory)): State<(u8, String, Arc<Mutex<Memory>>)>,
+    body: String,
+) -> (StatusCode, String) {
+    let mode = memory.lock().unwrap().mode;
+    match mode {
+        Mode::Honest => {}
+        Mode::Silent => std::future::pending().await,
+        Mode::Refusing(status) => return (status, String::new()),
+    }
+    let (head, note) = body.split_once("\n\n").unwrap();
+    let mut lines = head.lines();
+    let old: u64 = lines.next().unwrap().strip_prefix("old ").unwrap().parse().unwrap();
+    let proof: Vec<Hash> =
+        lines.map(|line| from_base64(line).unwrap().try_into().unwrap()).collect();
+    let checkpoint = SignedCheckpoint::parse(note).unwrap().checkpoint;
+    let Checkpoint { size, root, .. } = checkpoint;
+    let mut memory = memory.lock().unwrap();
+    if old != memory.last.0 {
+        return (StatusCode::CONFLICT, format!("{}\n", memory.last.0));
+    }
+    if old > 0 && !is_prefix((old, &memory.last.1), (size, &root), &proof) {
+        return (StatusCode::UNPROCESSABLE_ENTITY, String::new());
+    }
+    memory.last = (size, root);
+    let signatures = vec![SecretKey::new(&[number; 32]).cosign(name, &checkpoint.text(), 1)];
+    let note = SignedCheckpoint { checkpoint, signatures }.to_text();
+    (StatusCode::OK, note.split_once("\n\n").unwrap().1.to_owned())
+}
+
+async fn note(api: &Api, id: u64, path: &str) -> Result<SignedCheckpoint, String> {
+    let text = api.get(id, path).await.text();
+    SignedCheckpoint::parse(&text).ok_or(text)
+}
+
+async fn ledger_policy(api: &Api, id: u64) -> Policy {
+    Policy::parse(&api.get(id, "/ledger/tlog/policy").await.text()).unwrap()
+}
+
+/// Waits until a node serves the ledger's newest checkpoint with the signatures that the policy demands.
+pub async fn wait_witnessed(api: &Api, id: u64, policy: &Policy) -> SignedCheckpoint {
+    wait_until(&format!("node {id} serves a witnessed checkpoint"), async || {
+        let newest = note(api, id, "/ledger/tlog/checkpoint").await?;
+        policy.check(&newest).map(|_| newest)
+    })
+    .await
+}
+
+/// Makes the ledger grow, by a new log.
+async fn open_log(api: &Api, id: u64, name: &str) {
+    api.log_at(id, &format!("/do/AUDIT_LOGGER/name/{name}/log"), ENTRY).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_majority_of_the_witnesses_cosigns_through_a_change_of_leader() {
+    let witnesses = [TestWitness::start(1).await, TestWitness::start(2).await];
+    let refusing = TestWitness::start(3).await;
+    refusing.set(Mode::Refusing(StatusCode::NOT_FOUND));
+    let settings = [&witnesses[0], &witnesses[1], &refusing].map(|one| one.settings.as_str());
+    let mut cluster = TestCluster::start_as(Setup::with(&settings.concat())).await;
+    let (api, leader) = (cluster.api().clone(), cluster.leader().await);
+    let policy = ledger_policy(&api, leader).await;
+    let first = wait_witnessed(&api, cluster.a_follower().await, &policy).await;
+    refusing.wait_outcome(&api, leader, "refused").await;
+    let without = |part: &str| {
+        let mut note = first.clone();
+        note.signatures.retain(|signature| !signature.name.contains(part));
+        policy.check(&note)
+    };
+    assert!(without("/w2").is_err(), "one of three witnesses is too few");
+    assert!(without("/node").is_err(), "witnesses do not replace the nodes");
+
+    cluster.kill(leader);
+    let next = cluster.leader().await;
+    open_log(&api, next, "a").await;
+    let second = wait_witnessed(&api, next, &policy).await;
+    assert!(second.checkpoint.size > first.checkpoint.size);
+    let own = api.get(next, "/do/AUDIT_LOGGER/name/a/tlog/policy").await.text();
+    assert!(own.contains("/node1") && !own.contains("outside.example"), "{own}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_silent_witness_holds_up_nothing_and_one_that_is_ahead_is_reported() {
+    let witness = TestWitness::start(1).await;
+    let setup = Setup { nodes: 1, ..Setup::with(&witness.settings) };
+    let mut cluster = TestCluster::start_as(setup).await;
+    cluster.expect("the ledger does not continue what a witness has cosigned");
+    let api = cluster.api().clone();
+    let policy = ledger_policy(&api, 1).await;
+    wait_witnessed(&api, 1, &policy).await;
+
+    // It answers nothing from here on, so a request that waited for it would fail.
+    witness.set(Mode::Silent);
+    open_log(&api, 1, "a").await;
+    witness.wait_outcome(&api, 1, "silent").await;
+    open_log(&api, 1, "b").await;
+    let newest = note(&api, 1, "/ledger/tlog/checkpoint").await.unwrap();
+    let last = note(&api, 1, "/ledger/tlog/witnessed").await.unwrap();
+    assert!(policy.check(&newest).is_err() && policy.check(&last).is_ok());
+    wait_until("the lag is reported", async || {
+        let metrics = api.get(1, "/metrics").await.text();
+        let lag = metrics.lines().find(|line| line.starts_with("tallykeep_witness_lag_seconds{"));
+        lag.filter(|line| !line.ends_with(" 0")).map(drop).ok_or_else(|| format!("{lag:?}"))
+    })
+    .await;
+    witness.set(Mode::Honest);
+    wait_witnessed(&api, 1, &policy).await;
+
+    // As after a rollback: nothing in the node's state shows that events are missing.
+    cluster.kill(1);
+    witness.memory.lock().unwrap().last.0 += 1000;
+    cluster.restart(1);
+    cluster.wait_ready().await;
+    witness.wait_outcome(&api, 1, "conflict").await;
+    wait_until("the node has logged an error", async || {
+        let log = cluster.log(1);
+        let has = log.lines().any(|line| line.contains(" ERROR ") && line.contains("rolled back"));
+        if has { Ok(()) } else { Err("it has not".to_owned()) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn it_is_enough_that_a_follower_reaches_the_witness() {
+    let witness = TestWitness::start(1).await;
+    let mut cluster = TestCluster::start().await;
+    let (api, follower) = (cluster.api().clone(), cluster.a_follower().await);
+    cluster.kill(follower);
+    let data = format!("data = \"data{follower}\"\n");
+    cluster.reconfigure(follower, &data, &format!("{data}{}", witness.settings));
+    cluster.restart(follower);
+    cluster.wait_ready().await;
+    let policy = ledger_policy(&api, follower).await;
+    for id in cluster.ids() {
+        let signed = wait_witnessed(&api, id, &policy).await;
+        assert!(signed.signatures.iter().any(|signature| signature.name == witness.name));
+    }
+}
