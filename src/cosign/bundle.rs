@@ -52,7 +52,7 @@ impl Cosign {
         let Some((_, shard)) = self.current(object).await? else { return Ok(None) };
         let number = shard.number;
         let (signed, witnessed) = if number == ledger::NUMBER {
-            self.ledger_checkpoints(&shard).await?
+            self.ledger_checkpoints(shard.next_sequence).await?
         } else {
             let Some(head) = self.recorded(object, &shard).await? else { return Ok(None) };
             (self.signed_at(object, number, head.size).await?, Vec::new())
@@ -72,20 +72,6 @@ impl Cosign {
         let before = tree::tree(&*snapshot, &shard, from).frontier().map_err(Error::unreadable)?;
         let header = Header { signed, from, before, witnessed };
         Ok(Some(Bundle { snapshot, shard, header, next: None, events, ledger }))
-    }
-
-    /// The checkpoint at which a bundle of the ledger ends, and earlier ones that witnesses have cosigned.
-    async fn ledger_checkpoints(
-        &self,
-        shard: &Shard,
-    ) -> Result<(SignedCheckpoint, Vec<SignedCheckpoint>)> {
-        let size = shard.next_sequence;
-        let mut witnessed = self.await_witnesses(size).await?;
-        let signed = match witnessed.first() {
-            Some(last) if last.checkpoint.size >= size => witnessed.remove(0),
-            _ => self.signed(&ledger::object(), shard.number, size).await?,
-        };
-        Ok((signed, witnessed))
     }
 
     /// The ledger with all events until now.

@@ -163,6 +163,9 @@ impl Cosign {
         let head = head::first_with(self.node().state(), shard.number, sequence + 1);
         let signed = match head.map_err(Error::unreadable)? {
             Some(head) => self.signed_at(&object, shard.number, head.size).await?,
+            None if shard.number == ledger::NUMBER => {
+                self.ledger_checkpoints(sequence + 1).await?.0
+            }
             None => self.signed(&object, shard.number, sequence + 1).await?,
         };
         let ledger = if salt == NO_SALT { Some(self.signed_ledger().await?) } else { None };

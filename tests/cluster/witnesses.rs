@@ -6,8 +6,10 @@ use axum::Router;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::post;
+use serde_json::Value;
+use tallykeep::tlog::bundle::Header;
 use tallykeep::tlog::{
-    Checkpoint, Hash, KeyKind, Policy, SecretKey, SignedCheckpoint, from_base64, is_prefix,
+    Checkpoint, Hash, KeyKind, Policy, Proof, SecretKey, SignedCheckpoint, from_base64, is_prefix,
 };
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -18,7 +20,7 @@ const ENTRY: &str = r#"{"type":"t","action":"a"}"#;
 
 /// How a witness treats requests.
 #[derive(Clone, Copy, Default)]
-enum Mode {
+pub enum Mode {
     #[default]
     Honest,
     /// Never answers.
@@ -58,7 +60,7 @@ impl TestWitness {
         Self { settings, name, memory, server }
     }
 
-    fn set(&self, mode: Mode) {
+    pub fn set(&self, mode: Mode) {
         self.memory.lock().unwrap().mode = mode;
     }
 
@@ -128,6 +130,11 @@ pub async fn wait_witnessed(api: &Api, id: u64, policy: &Policy) -> SignedCheckp
     .await
 }
 
+async fn bundle_header(api: &Api, id: u64) -> Header {
+    let bundle = api.get(id, "/ledger/tlog/bundle").await.text();
+    Header::parse(bundle.lines().next().unwrap().as_bytes()).expect(&bundle)
+}
+
 /// Makes the ledger grow, by a new log.
 async fn open_log(api: &Api, id: u64, name: &str) {
     api.log_at(id, &format!("/do/AUDIT_LOGGER/name/{name}/log"), ENTRY).await;
@@ -157,6 +164,15 @@ async fn a_majority_of_the_witnesses_cosigns_through_a_change_of_leader() {
     open_log(&api, next, "a").await;
     let second = wait_witnessed(&api, next, &policy).await;
     assert!(second.checkpoint.size > first.checkpoint.size);
+    let events = api.get(next, "/ledger").await.text();
+    let event: Value = serde_json::from_str(events.lines().next().unwrap()).unwrap();
+    let receipt = format!("/ledger/proof?id={}", event["id"].as_str().unwrap());
+    // The ledger may have grown again.
+    wait_until("its bundle and its receipts are witnessed", async || {
+        policy.check(&bundle_header(&api, next).await.signed)?;
+        policy.check(&Proof::parse(&api.get(next, &receipt).await.text()).unwrap().signed)
+    })
+    .await;
     let own = api.get(next, "/do/AUDIT_LOGGER/name/a/tlog/policy").await.text();
     assert!(own.contains("/node1") && !own.contains("outside.example"), "{own}");
 }
@@ -179,6 +195,9 @@ async fn a_silent_witness_holds_up_nothing_and_one_that_is_ahead_is_reported() {
     let newest = note(&api, 1, "/ledger/tlog/checkpoint").await.unwrap();
     let last = note(&api, 1, "/ledger/tlog/witnessed").await.unwrap();
     assert!(policy.check(&newest).is_err() && policy.check(&last).is_ok());
+    let Header { signed, witnessed, .. } = bundle_header(&api, 1).await;
+    assert!(signed.checkpoint.size >= newest.checkpoint.size);
+    assert!(matches!(&witnessed[..], [earlier] if policy.check(earlier).is_ok()), "{witnessed:?}");
     wait_until("the lag is reported", async || {
         let metrics = api.get(1, "/metrics").await.text();
         let lag = metrics.lines().find(|line| line.starts_with("tallykeep_witness_lag_seconds{"));

@@ -44,8 +44,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// A cosignature is renewed at this age, in ms. Its time shows that a ledger which rests is still the newest.
 const RENEWAL_MS: u64 = 60 * 60 * 1000;
-/// How long a bundle waits for the witnesses.
-const BUNDLE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a bundle or a receipt of the ledger waits for the witnesses.
+const PROOF_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An outside witness.
 pub struct Witness {
@@ -256,9 +256,16 @@ impl Cosign {
         Ok(signed)
     }
 
-    /// As [`Self::witnessed`], once this node's witnesses have cosigned `size` events, or after [`BUNDLE_TIMEOUT`]. Does
-    /// not wait for those whose last request has failed.
-    pub(super) async fn await_witnesses(&self, size: u64) -> Result<Vec<SignedCheckpoint>> {
+    /// A checkpoint of the ledger with at least `size` events, witnessed if possible, and the earlier ones that witnesses
+    /// have cosigned last. Waits up to [`PROOF_TIMEOUT`] for this node's witnesses, unless their last request has failed.
+    ///
+    /// # Errors
+    /// `Unavailable` if too few nodes have signed in time.
+    pub(super) async fn ledger_checkpoints(
+        &self,
+        size: u64,
+    ) -> Result<(SignedCheckpoint, Vec<SignedCheckpoint>)> {
+        let signed = self.signed(&ledger::object(), ledger::NUMBER, size).await?;
         let mut progress = self.node().progress();
         let is_awaited = |witness: &Witness, notes: &BTreeMap<String, WitnessedNote>| {
             witness.status().backoff.is_none()
@@ -270,8 +277,10 @@ impl Cosign {
                 && progress.changed().await.is_ok()
             {}
         };
-        let _ = timeout(BUNDLE_TIMEOUT, cosigned).await;
-        self.witnessed()
+        let _ = timeout(PROOF_TIMEOUT, cosigned).await;
+        let mut witnessed = self.witnessed()?;
+        let is_covered = witnessed.first().is_some_and(|last| last.checkpoint.size >= size);
+        Ok((if is_covered { witnessed.remove(0) } else { signed }, witnessed))
     }
 
     /// The checkpoints that witnesses have cosigned last, newest first, each once and with all its cosignatures.
