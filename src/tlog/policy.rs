@@ -168,6 +168,40 @@ impl Policy {
         self
     }
 
+    /// What this policy demands of the nodes of a log's cluster: outside witnesses cosign only the ledger. A group keeps
+    /// its number, as far as it has members left. A quorum without any node becomes `none`.
+    #[must_use]
+    pub fn of_nodes(&self, origin: &Origin<'_>) -> Self {
+        let mut policy = Self { logs: self.logs.clone(), rules: Vec::new(), quorum: None };
+        // For each name that is left, the rule that stands for it: a group of one is its member.
+        let mut left = BTreeMap::<&str, &str>::new();
+        for (name, rule) in &self.rules {
+            let rule = match rule {
+                Rule::Witness(key) if origin.is_node(&key.name) => rule.clone(),
+                Rule::Witness(_) => continue,
+                Rule::Group(needed, all) => {
+                    let members =
+                        all.iter().filter_map(|member| left.get(member.as_str()).copied());
+                    match members.collect::<Vec<_>>()[..] {
+                        [] => continue,
+                        [only] if all.len() > 1 => {
+                            left.insert(name, only);
+                            continue;
+                        }
+                        ref members => Rule::Group(
+                            members.len().min(*needed),
+                            members.iter().map(|&member| member.to_owned()).collect(),
+                        ),
+                    }
+                }
+            };
+            left.insert(name, name);
+            policy.rules.push((name.clone(), rule));
+        }
+        policy.quorum = self.quorum.as_deref().and_then(|name| Some((*left.get(name)?).to_owned()));
+        policy
+    }
+
     /// The policy file.
     pub fn to_text(&self) -> String {
         let logs = self.logs.iter().map(|log| format!("log {}\n", log.to_text()));

@@ -23,6 +23,7 @@ mod import;
 mod lifecycle;
 mod members;
 mod metrics;
+mod mirror;
 mod objects;
 mod overload;
 mod policies;
