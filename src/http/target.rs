@@ -384,9 +384,8 @@ mod tests {
             assert_eq!(get(path), either, "{path}");
             assert_eq!(access(Method::HEAD, path), either, "{path}");
         }
-        for path in ["/admin/backup", "/admin/tokens"] {
-            assert_eq!(get(path), scopes(Scopes::ADMIN), "{path}");
-        }
+        assert_eq!(get("/admin/tokens"), scopes(Scopes::ADMIN));
+        assert_eq!(get("/admin/backup"), scopes(Scopes::ADMIN.and(Scopes::BACKUP)));
         for path in [
             "",
             "/",
