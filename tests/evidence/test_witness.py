@@ -1,0 +1,133 @@
+"""A witness that we did not write cosigns the ledger, and catches an operator who has all three machines."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from support.cluster import BINARY, Cluster
+from support.http import get, send
+from support.ports import free_ports
+from support.wait import wait_for
+
+NAME = "witness.example/w1"
+
+
+class Witness:
+    """aics-witness, which knows no log yet."""
+
+    def __init__(self, folder: Path) -> None:
+        self._config = folder / "witness.json"
+        address = f"127.0.0.1:{free_ports(1)[0]}"
+        self.url = f"http://{address}"
+        self.key = self.run("init", "--name", NAME, "--listen", address).strip()
+        self.process = subprocess.Popen(self._command("serve"))
+
+    def run(self, *arguments: str) -> str:
+        """Runs one of its commands, and returns the output."""
+        return subprocess.check_output(self._command(*arguments), text=True)
+
+    def _command(self, *arguments: str) -> list[str]:
+        return [sys.executable, "-m", "aics_witness", *arguments, "--config", str(self._config)]
+
+
+@pytest.fixture
+def witness(tmp_path: Path) -> Iterator[Witness]:
+    """A witness that runs."""
+    witness = Witness(tmp_path)
+    try:
+        wait_for("the witness runs", lambda: get(f"{witness.url}/healthz").status == 200)
+        yield witness
+    finally:
+        witness.process.kill()
+        witness.process.wait()
+
+
+@pytest.fixture
+def cluster(tmp_path: Path, witness: Witness) -> Iterator[Cluster]:
+    """Three nodes with that witness, which do not run yet. Their data are in `nodes`."""
+    (tmp_path / "nodes").mkdir()
+    settings = '[ledger]\ninterval = "1s"\n'
+    settings += f'[[ledger.witnesses]]\nurl = "{witness.url}"\nkey = "{witness.key}"\n'
+    cluster = Cluster(tmp_path / "nodes", 3, settings)
+    yield cluster
+    cluster.end()
+
+
+def start(cluster: Cluster) -> None:
+    for id in cluster.ids:
+        cluster.start(id)
+    for id in cluster.ids:
+        cluster.wait_ready(id)
+
+
+def wait_outcome(cluster: Cluster, outcome: str) -> None:
+    metric = f'tallykeep_witness_requests_total{{outcome="{outcome}",witness="{NAME}"}}'.encode()
+    nodes = cluster.endpoints
+    wait_for(outcome, lambda: any(metric in get(f"{node}/metrics").content for node in nodes))
+
+
+def test_rolling_back_all_three_disks_is_caught(
+    witness: Witness, cluster: Cluster, tmp_path: Path
+) -> None:
+    node = cluster.endpoints[0]
+    log = f"{node}/do/AUDIT_LOGGER/name/payments"
+
+    def fetch(url: str) -> bytes:
+        answer = get(url)
+        assert answer.status == 200, answer.content
+        return answer.content
+
+    def append(action: str) -> None:
+        assert send("POST", f"{log}/log", {"type": "t", "action": action}).status == 200
+
+    def tallykeep(*arguments: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.run([BINARY, *arguments], cwd=tmp_path, capture_output=True, text=True)
+
+    def verify() -> subprocess.CompletedProcess[str]:
+        """What an auditor does, who has kept nothing but the policy."""
+        (tmp_path / "log.bundle").write_bytes(fetch(f"{log}/tlog/bundle"))
+        (tmp_path / "ledger.bundle").write_bytes(fetch(f"{node}/ledger/tlog/bundle"))
+        return tallykeep("verify", "--policy", "policy", "ledger.bundle", "log.bundle")
+
+    start(cluster)
+    policy = wait_for("the nodes have keys", lambda: fetch(f"{node}/ledger/tlog/policy"))
+    (tmp_path / "policy").write_bytes(policy)
+    wait_outcome(cluster, "refused")
+    key = policy.decode().split()[1]
+    witness.run("add-log", "--origin", key.partition("+")[0], "--vkey", key)
+    witness.process.send_signal(signal.SIGHUP)
+    append("first")
+    wait_for("the first entry is witnessed", lambda: verify().returncode == 0)
+
+    cluster.end()
+    shutil.copytree(tmp_path / "nodes", tmp_path / "earlier")
+    start(cluster)
+    append("theft")
+    wait_for("the theft is witnessed", lambda: verify().returncode == 0)
+    assert b"theft" in (tmp_path / "log.bundle").read_bytes()
+    mirrored = tallykeep("mirror", "--endpoint", node, "--policy", "policy", "mirror")
+    assert mirrored.returncode == 0, mirrored
+
+    cluster.end()
+    shutil.rmtree(tmp_path / "nodes")
+    shutil.copytree(tmp_path / "earlier", tmp_path / "nodes")
+    start(cluster)
+    # The ledger is shorter than what was witnessed.
+    wait_outcome(cluster, "conflict")
+    append("harmless")
+    # Now it is longer, and has other events.
+    for number in range(10):
+        send("POST", f"{log}{number}/log", {"type": "t", "action": "filler"})
+    wait_for("the witness has evidence of the fork", lambda: json.loads(witness.run("evidence")))
+    forged = verify()
+    assert b"harmless" in (tmp_path / "log.bundle").read_bytes()
+    assert forged.returncode == 1 and "witness" in forged.stderr, forged
+    mirrored = tallykeep("mirror", "--endpoint", node, "mirror")
+    assert mirrored.returncode == 1 and "has forked" in mirrored.stderr, mirrored
