@@ -19,9 +19,10 @@ from support.http import get, send
 from support.wait import wait_for
 
 PAGE = (ROOT / "docs/evidence.md").read_text()
-CHECK, CHECK_AGAIN, GET_RECEIPT, KEEP_DAY, GET_LEDGER, COMPARE_KEYS, FIND_LEAF = re.findall(
+GET_POLICY, GET_RECEIPT, KEEP_DAY, GET_LEDGER, MIRROR_AND_CHECK, CHECK_AGAIN, FIND_LEAF = re.findall(
     r"```sh\n(.*?)```", PAGE, re.DOTALL
 )
+CHECK = MIRROR_AND_CHECK.partition("\n")[2]
 [MAKE_LEAF] = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
 
 # How a folder is verified that has a log's files in `tlog`, and an older checkpoint.
@@ -48,10 +49,9 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
     (tools / "tallykeep").symlink_to(BINARY)
 
     def run(commands: str, folder: Path, day: str = "") -> subprocess.CompletedProcess[str]:
-        node = day.partition("/do/")[0]
-        commands = f"day={day}\nexport TALLYKEEP_ENDPOINT={node}\n" + re.sub(
-            "day=http.+", "", commands
-        )
+        node = re.sub("/(do/.*|ledger)$", "", day)
+        commands = re.sub("(?m)^(day|node)=.+", "", commands)
+        commands = f"day={day} node={node}\nexport TALLYKEEP_ENDPOINT={node}\n{commands}"
         return subprocess.run(
             ["bash", "-euo", "pipefail", "-c", commands],
             cwd=folder,
@@ -101,22 +101,27 @@ def test_the_page(cluster: Cluster, run: Run, tmp_path: Path) -> None:
         assert done.returncode == 0, done
         return done.stdout
 
-    assert '"size": 300' in output(CHECK)
+    output(GET_POLICY)
+    assert '"size": 300' in output(MIRROR_AND_CHECK)
     [id] = log(day, 1)
     assert '"new_size": 301' in output(CHECK_AGAIN)
     receipt = output(re.sub("(?<=id=)[0-9a-f-]+", id, GET_RECEIPT))
     assert receipt.startswith(f'{{"id":"{id}"')
     assert "as number 301 of 301" in receipt
     assert "had 301 entries" in output(KEEP_DAY)
-    assert output(f"cut -d+ -f3- policy >trusted-keys\n{COMPARE_KEYS}") == ""
     assert output(f"python3 - <<'END'\n{MAKE_LEAF}\nEND") == "300\n"
     assert '"ok": true' in output(FIND_LEAF)
 
-    ledger = f"{cluster.endpoints[0]}/ledger"
-    opened = output(GET_LEDGER.replace("http://127.0.0.1:7001/ledger", ledger))
-    assert '"log":"2026-12-21"' in opened
-    done = run(CHECK, tmp_path, ledger)
+    assert '"log":"2026-12-21"' in output(GET_LEDGER)
+    done = run(f"cp policy tlog\n{CHECK}", tmp_path, f"{cluster.endpoints[0]}/ledger")
     assert done.returncode == 0, done
+
+    # The keys come from the policy that was kept, so another cluster's log is refused.
+    with running_cluster(1) as forger:
+        day = f"{forger.endpoints[0]}/do/AUDIT_LOGGER/name/2026-12-21"
+        log(day, 1)
+        done = run(f"rm -r tlog\n{MIRROR_AND_CHECK}", tmp_path, day)
+        assert done.returncode == 1 and "REFUSED" in done.stderr, done
 
 
 @pytest.fixture(scope="module")
@@ -150,7 +155,8 @@ def test_what_has_expired_is_still_proven(run: Run, tmp_path: Path) -> None:
     with running_cluster(3, 'retention = "6s"\n') as cluster:
         day = f"{cluster.endpoints[0]}/do/AUDIT_LOGGER/name/tenant"
         log(day, 300)
-        done = run(CHECK, tmp_path, day)
+        check = MIRROR_AND_CHECK.replace("2026-12-21", "tenant")
+        done = run(GET_POLICY + check, tmp_path, day)
         assert done.returncode == 0, done
 
         def oldest() -> object:
@@ -169,11 +175,10 @@ def test_what_has_expired_is_still_proven(run: Run, tmp_path: Path) -> None:
         assert done.returncode == 0, done
 
         ledger = f"{cluster.endpoints[0]}/ledger"
-        wait_for("the log has expired", lambda: b'"expired"' in fetch(ledger))
+        wait_for("the log has expired", lambda: b'"action":"expired"' in fetch(ledger))
         mirror = f"rm -r tlog\ntallykeep mirror --endpoint {cluster.endpoints[0]} tlog"
-        for commands in (CHECK, f"{mirror}\nverify tlog checkpoint"):
-            done = run(commands, tmp_path, ledger)
-            assert done.returncode == 0, done
+        done = run(f"{mirror}\n{CHECK}verify tlog checkpoint", tmp_path, ledger)
+        assert done.returncode == 0, done
 
 
 def change(data: bytes, at: int) -> bytes:
