@@ -112,11 +112,13 @@ impl Replica {
     }
 
     /// All registers except the hash, which is a chain over the batches as they arrived.
-    fn registers(&self) -> Option<(u64, Clock, u32, u64, u64, u64, u32)> {
+    fn registers(&self) -> Option<Registers> {
         let value = self.store.get(Table::Register, keys::MACHINE).expect("it is in memory")?;
-        type Registers = (u64, Clock, u32, u64, u64, u64, u32, ByteArray<32>);
-        let (now_ms, clock, entries, sessions, shards, windows_from_ms, doublings, _): Registers =
+        let (registers, _): (Registers, ByteArray<32>) =
             codec::decode(&value).expect("the registers");
-        Some((now_ms, clock, entries, sessions, shards, windows_from_ms, doublings))
+        Some(registers)
     }
 }
+
+/// The fields of the machine's registers before the hash, in their order.
+type Registers = (u64, Clock, u32, u64, u64, u64, u32, (u64, bool));
