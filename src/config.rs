@@ -95,7 +95,7 @@ pub struct Settings {
     /// The limit of connections from one client address. An address never gets more than half of what the others leave.
     #[serde(default)]
     pub connections_per_address_max: Option<usize>,
-    /// If present, a day of the audit log expires only when it is archived.
+    /// If present, an audit entry expires only when it is archived.
     #[serde(default)]
     pub archive: Option<ArchiveSettings>,
     /// The ledger, which vouches for all audit logs.

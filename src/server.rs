@@ -172,7 +172,8 @@ async fn serve_data(
     .await;
     let cosign = cosign.map_err(|source| not_started(settings, source))?;
     let own_url = settings.archive.as_ref().map(|archive| archive.url.clone());
-    background.spawn("archive", archive::run(cosign.clone(), proposals.proposer.clone(), own_url));
+    let open = move |url: &str| Archive::for_node(url, own_url.as_deref());
+    background.spawn("archive", archive::run(cosign.clone(), proposals.proposer.clone(), open));
     let answers = PeerRequests { node: node.clone(), leader: proposals.leader };
     let answers = Arc::new(AllRequests { cosign: cosign.clone(), others: answers });
     let identity = node.identity();

@@ -66,6 +66,10 @@ pub struct Page {
     /// The cursor for the next page. Missing on the last page.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cursor: Option<String>,
+    /// Entries up to this time, in ms since the Unix epoch, may be only in the archive. Missing unless the query reaches
+    /// back that far.
+    #[serde(rename = "archivedUntil", skip_serializing_if = "Option::is_none")]
+    pub archived_until: Option<u64>,
 }
 
 /// The entry is in the log.

@@ -23,7 +23,7 @@ pub struct NewRedaction {
 /// A redacted entry. Nobody can read its text any more, but the files of some nodes may still have it.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-#[schemars(example = json!({"ledger": 17, "erasure": 4, "pendingNodes": [3]}))]
+#[schemars(example = json!({"ledger": 17, "erasure": 4, "pendingNodes": [3], "pendingArchive": false}))]
 pub struct Redaction {
     /// The number of the ledger's event about it, from 0.
     pub ledger: u64,
@@ -31,6 +31,8 @@ pub struct Redaction {
     pub erasure: u64,
     /// The nodes that have not done this erasure yet.
     pub pending_nodes: Vec<u64>,
+    /// Whether the archive may still have a redacted text.
+    pub pending_archive: bool,
 }
 
 /// The audit entries whose texts are to be removed: those that match all filters, which are as in `/query`. At least one
@@ -143,10 +145,12 @@ pub struct RedactedLog {
 /// How far the nodes have erased redacted texts from their files.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-#[schemars(example = json!({"erasure": 4, "pendingNodes": [3]}))]
+#[schemars(example = json!({"erasure": 4, "pendingNodes": [3], "pendingArchive": false}))]
 pub struct Erasure {
     /// The erasure's number.
     pub erasure: u64,
     /// The nodes that have not done it yet, or do not answer.
     pub pending_nodes: Vec<u64>,
+    /// Whether the archive may still have a redacted text.
+    pub pending_archive: bool,
 }

@@ -42,7 +42,7 @@ pub struct Settings {
     pub retention_ms: u64,
     /// Whether the retention can only be lengthened.
     pub retention_locked: bool,
-    /// Where finished days of the audit log are written; null if there is no archive.
+    /// Where the audit logs are archived; null if there is no archive.
     pub archive_url: Option<String>,
     /// How long answers are kept for idempotency keys, in ms.
     pub idempotency_retention_ms: u64,

@@ -1,204 +1,264 @@
-//! Writes each finished day of the audit log to a folder or a bucket, as a bundle that can be verified without a node.
+//! Keeps a copy of every log in a folder or a bucket, as bundles that can be verified without a node.
 //!
-//! The leader does it. Once a bundle is complete, a command notes that in the day's shard. A day does not expire before,
-//! see [`machine::audit`]. If entries are imported into the day later, or redacted, it is written again. A file with
-//! entries that the cluster does not have is never replaced.
+//! The leader does it, and reports each step to the state machine ([`machine::archive`]). Any step may be done twice, so a
+//! crash or a new leader leaves at most files that overlap.
+//!
+//! | when | what | where |
+//! |---|---|---|
+//! | an entry's day is over, or the entry is due | its log's new entries are written, as a *segment* | `write.rs` |
+//! | after that, after a redaction, and once a day | so are the ledger's | `write.rs` |
+//! | entries are due | their files and the ledger's are read back, and written again if need be. Then they expire | `expire.rs` |
+//! | an entry was redacted | each file that has it is edited, also those of other incarnations | `erase.rs` |
+//! | the cluster was restored | the redactions of other incarnations are applied, before any text is written | `replay.rs` |
 //!
 //! The archive's URL is a setting of the cluster, so every leader writes to the same place, whatever its own file says.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
+mod erase;
+mod expire;
+mod replay;
+mod store;
+mod write;
+
 use std::io;
-use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
-use async_compression::tokio::bufread::GzipDecoder;
-use async_compression::tokio::write::GzipEncoder;
-use object_store::buffered::BufWriter;
-use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt, parse_url_opts};
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::time::sleep;
-use url::Url;
+use tokio::time::{Instant, sleep};
 
+use common::background::giving_way;
+use common::limits;
 use common::metrics::counted;
 use cosign::Cosign;
-use machine::{Archived, ObjectRef, Operation, Settings};
+use machine::archive::{ArchiveRecord, ArchiveReport, ArchiveStep};
+use machine::signers::signers;
+use machine::{LegalHolds, Operation, Outcome, Settings, SettingsRecord, Shard, day_at, ledger};
 use propose::Proposer;
+use query::{Chore, Snapshot, tree};
 use raft::{Leadership, Node};
+use tlog::Origin;
 
-/// How often the leader looks for finished days.
-const POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// The first line of a bundle has a checkpoint and a policy, and is much shorter.
-const HEAD_BYTES_MAX: u64 = 64 * 1024;
+use expire::Verdicts;
+pub use store::Archive;
 
-/// Where the bundles are written.
-#[derive(Clone)]
-pub struct Archive {
-    url: String,
-    store: Arc<dyn ObjectStore>,
-    prefix: Path,
-    /// `None` for a bucket.
-    folder: Option<PathBuf>,
-}
+/// How often the leader looks for redactions, and at the next logs of a sweep.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The time between two sweeps over all logs.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+/// How long to wait after a failure.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// How many logs a pass looks at.
+const PASS_LOGS_MAX: usize = 256;
+/// After this time of writing, or of expiring, a pass leaves its other logs to the next one. So redactions do not wait long.
+const PHASE_TIME_MAX: Duration = Duration::from_secs(10);
 
-impl Archive {
-    /// Parses `file:///folder` or `s3://bucket/prefix`. The credentials for a bucket, and its region or endpoint, come from
-    /// the environment: `AWS_ACCESS_KEY_ID` and others.
-    ///
-    /// # Errors
-    /// One sentence, if the URL or the environment cannot be used.
-    pub fn at(url: &str) -> Result<Self, String> {
-        let parsed = Url::parse(url).map_err(|error| format!("{url:?} is not a URL: {error}"))?;
-        // Others, such as `memory:`, would keep nothing. Whoever may read the settings sees the URL.
-        let is_known = url.starts_with("file:///") || url.starts_with("s3://");
-        let has_more = parsed.authority().contains('@') || url.contains(['?', '#']);
-        if !is_known || has_more {
-            return Err("expected file:///folder or s3://bucket/prefix, without credentials".into());
-        }
-        tls::install_provider();
-        let environment = std::env::vars().filter(|(name, _)| name.starts_with("AWS_"));
-        let environment = environment.map(|(name, value)| (name.to_ascii_lowercase(), value));
-        let (store, prefix) = parse_url_opts(&parsed, environment)
-            .map_err(|error| format!("{url:?} cannot be used: {error}"))?;
-        let store: Arc<dyn ObjectStore> = match parsed.scheme() {
-            // The cluster's copy of a day may go once this one is there, also after a power failure.
-            "file" => Arc::new(LocalFileSystem::new().with_fsync(true)),
-            _ => store.into(),
-        };
-        let folder = parsed.to_file_path().ok().filter(|_| parsed.scheme() == "file");
-        Ok(Self { url: url.to_owned(), store, prefix, folder })
-    }
-
-    /// Checks that the archive's folder, if it is one, exists on this machine.
-    ///
-    /// # Errors
-    /// One sentence, if it does not.
-    pub async fn check_folder(&self) -> Result<(), String> {
-        let Some(folder) = self.folder.clone() else { return Ok(()) };
-        match tokio::task::spawn_blocking(move || folder.is_dir()).await {
-            Ok(true) => Ok(()),
-            _ => Err(format!("the folder {} does not exist on this node", self.url)),
-        }
-    }
-
-    fn path(&self, name: &str) -> io::Result<Path> {
-        let path = format!("{}/{name}.ndjson.gz", self.prefix);
-        Path::parse(path.trim_start_matches('/')).map_err(io::Error::other)
-    }
-
-    /// The first line of a bundle, as far as it can be decompressed. `None` if there is no such file, or the credentials only
-    /// allow writing.
-    async fn head(&self, path: &Path) -> io::Result<Option<String>> {
-        use object_store::Error::{NotFound, PermissionDenied};
-        let size = match self.store.head(path).await {
-            Ok(file) if file.size > 0 => file.size,
-            Ok(_) | Err(NotFound { .. } | PermissionDenied { .. }) => return Ok(None),
-            Err(error) => return Err(error.into()),
-        };
-        let bytes = self.store.get_range(path, 0..size.min(HEAD_BYTES_MAX)).await?;
-        let mut lines = BufReader::new(GzipDecoder::new(&bytes[..]).take(HEAD_BYTES_MAX)).lines();
-        Ok(lines.next_line().await.unwrap_or_default())
-    }
-
-    async fn write(
-        &self,
-        cosign: &Cosign,
-        proposer: &Proposer,
-        object: &ObjectRef,
-    ) -> io::Result<()> {
-        let bundle = cosign.bundle(object, 0).await.map_err(io::Error::other)?;
-        // The day has expired meanwhile.
-        let Some(mut bundle) = bundle else { return Ok(()) };
-        let (shard, signed) = (bundle.shard().clone(), bundle.signed().checkpoint.clone());
-        // If the day is written again, because an entry was redacted, no file keeps the text.
-        let path = match shard.first_sequence {
-            0 => self.path(&signed.origin)?,
-            // These have expired while there was no archive. An earlier file may be their only copy.
-            first => self.path(&format!("{}.from-{first}", signed.origin))?,
-        };
-        if let Some(head) = self.head(&path).await? {
-            let compare = move || bundle.fork(&head).map(|fork| (bundle, fork));
-            let (same, fork) = tokio::task::spawn_blocking(compare).await??;
-            bundle = same;
-            if let Some(fork) = fork {
-                let kept =
-                    self.path(&format!("{}.fork-{}", signed.origin, hex::encode(&fork.root[..8])))?;
-                self.store.copy(&path, &kept).await?;
-                tracing::error!(%kept, "the archive had another history of a day, which is kept");
-            }
-        }
-        let mut file = GzipEncoder::new(BufWriter::new(self.store.clone(), path));
-        loop {
-            let read = move || bundle.read().map(|lines| (bundle, lines));
-            let (rest, lines) = tokio::task::spawn_blocking(read).await??;
-            let Some(lines) = lines else { break };
-            bundle = rest;
-            for line in lines {
-                file.write_all(&line).await?;
-                file.write_all(b"\n").await?;
-            }
-        }
-        // Without this, the file does not appear.
-        file.shutdown().await?;
-        let (object, size) = (object.clone(), signed.size);
-        let archived = Archived {
-            object,
-            shard: shard.number,
-            size,
-            redacted: shard.redacted,
-            url: self.url.clone(),
-        };
-        proposer.execute(None, Operation::Archived(archived)).await.map_err(io::Error::other)?;
-        Ok(())
-    }
-}
-
-/// Archives days while this node leads. `own_url` is the archive in this node's file, if it has one. Runs for ever.
-pub async fn run(cosign: Cosign, proposer: Proposer, own_url: Option<String>) {
+/// Keeps the archive while this node leads. `open` makes an archive of its URL, or says why not. Runs for ever.
+pub async fn run(
+    cosign: Cosign,
+    proposer: Proposer,
+    open: impl Fn(&str) -> Result<Archive, String> + Sync,
+) {
+    let mut archiver = None;
     loop {
         sleep(POLL_INTERVAL).await;
-        let Some((url, days)) = finished(cosign.node()) else { continue };
-        let archive = open(&url, own_url.as_deref()).await;
-        for object in days {
-            let written = match &archive {
-                Ok(archive) => archive.write(&cosign, &proposer, &object).await,
-                Err(why) => Err(io::Error::other(why.clone())),
-            };
-            match written {
-                Ok(()) => counted().audit_archived.inc(),
-                Err(error) => {
-                    counted().archive_failures.inc();
-                    tracing::warn!(%error, "a day of the audit log is not archived yet");
-                }
-            }
+        let leadership = cosign.node().leadership();
+        if !matches!(leadership, Leadership::Local { .. }) {
+            archiver = None;
+        } else if let Err(error) = lead(&mut archiver, &cosign, &proposer, &open).await
+            && cosign.node().leadership() == leadership
+        {
+            counted().archive_failures.inc();
+            tracing::warn!(%error, "the audit log is not archived yet");
+            sleep(RETRY_INTERVAL - POLL_INTERVAL).await;
         }
     }
 }
 
-/// A node makes a folder only if its own file names it. Otherwise the shared folder may not be mounted here, and the days
-/// would go to this machine's disk.
-async fn open(url: &str, own_url: Option<&str>) -> Result<Archive, String> {
-    let archive = Archive::at(url)?;
-    if own_url != Some(url) {
-        archive.check_folder().await?;
+/// Makes one pass, if the cluster has an archive. `archiver` is that of the pass before.
+async fn lead(
+    archiver: &mut Option<Archiver>,
+    cosign: &Cosign,
+    proposer: &Proposer,
+    open: &(impl Fn(&str) -> Result<Archive, String> + Sync),
+) -> io::Result<()> {
+    let (node, leadership) = (cosign.node(), cosign.node().leadership());
+    if Settings::load(node.state())?.archive.is_none() {
+        return Ok(());
     }
-    Ok(archive)
+    // The generation of a restored cluster begins when its first node announces its keys.
+    if node.identity().incarnation().map(u128::from) != Some(signers(node.state())?.incarnation) {
+        return Ok(());
+    }
+    let state = State::read(node).await?;
+    // Read after the generation, so that nothing counts which goes to an earlier URL.
+    let Some(url) = Settings::load(node.state())?.archive else { return Ok(()) };
+    let ArchiveRecord { generation, erased, .. } = state.record;
+    let origin = cosign.origin(&state.ledger);
+    drop(state);
+    archiver.take_if(|known| (known.leadership, known.generation) != (leadership, generation));
+    let archiver = match archiver {
+        Some(known) => known,
+        None => {
+            let archive = open(url.as_str()).map_err(io::Error::other)?;
+            let origin = Origin::parse(&origin).ok_or_else(|| io::Error::other(origin.clone()))?;
+            archiver.insert(Archiver {
+                cosign: cosign.clone(),
+                proposer: proposer.clone(),
+                home: archive.incarnation(&origin),
+                archive,
+                leadership,
+                generation,
+                position: None,
+                next_sweep: Instant::now(),
+                has_written: false,
+                owes_ledger: false,
+                renew_ledger: None,
+                replayed_under: None,
+                ledger_files: Verdicts::default(),
+            })
+        }
+    };
+    let passed = archiver.pass().await;
+    if std::mem::take(&mut archiver.has_written) && archiver.check_leadership().await.is_err() {
+        while archiver.report(ArchiveStep::Rewind { to: erased }).await.is_err() {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+    passed
 }
 
-/// The archive's URL, and the days that are over and not there; `None` unless there are some, and this node leads.
-fn finished(node: &Node) -> Option<(String, Vec<ObjectRef>)> {
-    if !matches!(node.leadership(), Leadership::Local { .. }) {
-        return None;
+/// The cluster's state, with everything that was committed before it was read.
+struct State {
+    snapshot: Box<dyn Snapshot>,
+    /// A snapshot has no registers, so this may be newer.
+    record: ArchiveRecord,
+    ledger: Shard,
+}
+
+impl State {
+    async fn read(node: &Node) -> io::Result<Self> {
+        let snapshot = node.reads().snapshot().await.map_err(io::Error::other)?;
+        let ledger = tree::shard(&*snapshot, &ledger::object())?;
+        let ledger = ledger.ok_or_else(|| io::Error::other("the cluster has no ledger yet"))?;
+        Ok(Self { record: ArchiveRecord::load(node.state())?, ledger, snapshot })
     }
-    let read = || -> io::Result<_> {
-        let Some(url) = Settings::load(node.state())?.archive else { return Ok(None) };
-        let days = query::days_to_archive(&*node.state().with_cells(Vec::new()), node.now_ms())?;
-        Ok((!days.is_empty()).then_some((url, days)))
-    };
-    read().unwrap_or_else(|error| {
-        tracing::error!(%error, "the days of the audit log cannot be read");
-        None
-    })
+}
+
+/// The work of one leader, in one term and one [generation](ArchiveRecord::generation).
+struct Archiver {
+    cosign: Cosign,
+    proposer: Proposer,
+    archive: Archive,
+    /// The folder of this incarnation.
+    home: Path,
+    leadership: Leadership,
+    generation: u64,
+    /// The last log that the sweep has dealt with; `None` between two sweeps.
+    position: Option<Vec<u8>>,
+    next_sweep: Instant,
+    /// Whether this pass has tried to finish a file.
+    has_written: bool,
+    /// Whether a file may refer to more of the ledger than is archived.
+    owes_ledger: bool,
+    /// When to archive the ledger again, because outside witnesses had not cosigned its last segment.
+    renew_ledger: Option<Instant>,
+    /// The legal holds under which redactions were last replayed. Those that are left wait for a hold to end.
+    replayed_under: Option<LegalHolds>,
+    ledger_files: Verdicts,
+}
+
+impl Archiver {
+    fn node(&self) -> &Node {
+        self.cosign.node()
+    }
+
+    async fn pass(&mut self) -> io::Result<()> {
+        self.archive.check_folder().map_err(io::Error::other)?;
+        self.replay().await?;
+        // A file that cannot be edited must not stop the expiry of all logs.
+        let erased = self.erase().await;
+        let swept = self.sweep().await;
+        erased.and(swept).and(self.settle_ledger().await)
+    }
+
+    /// Archives the ledger if files need it, or if that has not been done today.
+    async fn settle_ledger(&mut self) -> io::Result<()> {
+        let State { record, ledger, .. } = State::read(self.node()).await?;
+        let archived = record.first_unarchived(&ledger);
+        let is_behind = archived < record.ledger_needed
+            || self.renew_ledger.is_some_and(|at| at <= Instant::now())
+            || (self.owes_ledger && archived < ledger.next_sequence);
+        let day = |at_ms: u64| day_at(at_ms.saturating_sub(limits::DAY_OVER_MS));
+        if is_behind || day(record.ledger_ms) != day(self.node().now_ms()) {
+            self.write_ledger().await?;
+        }
+        self.owes_ledger = false;
+        Ok(())
+    }
+
+    /// Writes the next logs, and lets their entries expire. After a failure, the sweep goes on behind that log.
+    async fn sweep(&mut self) -> io::Result<()> {
+        if self.position.is_none() && Instant::now() < self.next_sweep {
+            return Ok(());
+        }
+        self.ledger_files.checked = 0;
+        let mut chores = self.chores().await?;
+        let (mut is_last, mut result) = (chores.len() < PASS_LOGS_MAX, Ok(()));
+        // All are written first, so that one segment of the ledger covers them.
+        for phase in [Phase::Write, Phase::Expire] {
+            let deadline = Instant::now() + PHASE_TIME_MAX;
+            for (place, chore) in chores.iter_mut().enumerate() {
+                let done = match (phase, chore.write_from, chore.expire_until) {
+                    (Phase::Write, Some(from), _) => {
+                        self.write(&chore.object, from).await.map(drop)
+                    }
+                    (Phase::Expire, _, Some(until)) => self.expire(chore, until).await,
+                    _ => continue,
+                };
+                if let Err(error) = done {
+                    let error = io::Error::other(format!("{}: {error}", chore.shard.title));
+                    (result, chore.expire_until) = (result.and(Err(error)), None);
+                } else if Instant::now() < deadline {
+                    continue;
+                }
+                is_last &= place + 1 == chores.len();
+                chores.truncate(place + 1);
+                break;
+            }
+        }
+        self.position = chores.last().filter(|_| !is_last).map(Chore::position);
+        self.next_sweep = Instant::now() + SWEEP_INTERVAL;
+        result
+    }
+
+    async fn chores(&self) -> io::Result<Vec<Chore>> {
+        let State { snapshot, .. } = State::read(self.node()).await?;
+        let state = self.node().state();
+        let (clock, steady_ms) = (self.node().progress().borrow().clock, self.node().steady_ms());
+        let cutoff_ms = SettingsRecord::load(state)?.cutoff_ms(clock.confirmed_ms(steady_ms));
+        let (after, now_ms) = (self.position.as_deref(), clock.date_ms(steady_ms));
+        giving_way("archive", || {
+            query::chores(&*snapshot, state, after, PASS_LOGS_MAX, now_ms, cutoff_ms)
+        })
+    }
+
+    /// Checks with a majority that no other node has led since this one began.
+    async fn check_leadership(&self) -> io::Result<()> {
+        self.node().reads().snapshot().await.map_err(io::Error::other)?;
+        match self.node().leadership() == self.leadership {
+            true => Ok(()),
+            false => Err(io::Error::other("this node has lost its leadership")),
+        }
+    }
+
+    async fn report(&self, step: ArchiveStep) -> io::Result<Outcome> {
+        let report = Operation::Archive(ArchiveReport { generation: self.generation, step });
+        Ok(self.proposer.execute(None, report).await.map_err(io::Error::other)?.outcome)
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Phase {
+    Write,
+    Expire,
 }

@@ -17,6 +17,7 @@ use common::limits::STREAM_STALL_TIMEOUT;
 use super::filters::Filters;
 use super::nodes::Nodes;
 use super::partial::{Partial, check_free};
+use super::query::note_archived;
 use super::target::Target;
 use super::{Error, exit};
 
@@ -197,6 +198,7 @@ impl Export {
         let stream = begun.map_err(|error| Cut::Unbegun(error.into()))?;
         let mut export =
             client::Export::new(stream.stall_timeout(STREAM_STALL_TIMEOUT), self.format);
+        self.bar.suspend(|| note_archived(export.archived_until_ms()));
         let mut bytes = 0;
         while let Some(part) = export.next().await.map_err(Cut::Broken)? {
             to.write_all(&part).map_err(Cut::Unwritten)?;

@@ -58,10 +58,15 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let mut printer = if args.json { Printer::Lines } else { Printer::table(args.wide) };
     let mut left = if args.all { u64::MAX } else { args.limit };
     let mut query = Query { filter: args.filters.filter(), limit: None, cursor: args.cursor };
+    let mut archived_ms = None;
     loop {
         query.limit = Some(left.min(COMMAND_PAGE_ENTRIES) as u32);
         let page = client.call(&args.target.address(Request::query(&query))).await?;
         let page: Page = page.json()?;
+        if page.archived_until > archived_ms {
+            archived_ms = page.archived_until;
+            note_archived(archived_ms);
+        }
         left = left.saturating_sub(page.entries.len() as u64);
         if !terminal::print(printer.page(&page.entries).as_bytes())? {
             return Ok(ExitCode::SUCCESS);
@@ -74,6 +79,13 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             }
             more => query.cursor = more,
         }
+    }
+}
+
+/// Says on stderr up to when entries are left out, in ms since the Unix epoch, if any may be.
+pub(super) fn note_archived(until_ms: Option<u64>) {
+    if let Some(until_ms) = until_ms {
+        eprintln!("entries up to {} may be only in the archive", time::show(until_ms));
     }
 }
 

@@ -193,16 +193,18 @@ fn redacted_in(file: &Path) -> io::Result<Vec<RedactedEntry>> {
 
 /// Waits until all nodes have done an erasure.
 async fn wait(client: &Client, erasure: u64) -> Result<(), Error> {
-    let mut shown = Vec::new();
+    let mut shown = String::new();
     loop {
         let request = Request::get(PATH).parameter("erasure", erasure);
-        let Erasure { pending_nodes, .. } = client.call(&request).await?.json()?;
-        if pending_nodes.is_empty() {
-            return Ok(());
-        }
-        if pending_nodes != shown {
-            eprintln!("Redacted. These nodes still have to erase the text: {pending_nodes:?}");
-            shown = pending_nodes;
+        let Erasure { pending_nodes, pending_archive, .. } = client.call(&request).await?.json()?;
+        let pending = match (pending_nodes.is_empty(), pending_archive) {
+            (true, false) => return Ok(()),
+            (true, true) => "The archive still has the text.".to_owned(),
+            (false, _) => format!("These nodes still have to erase the text: {pending_nodes:?}"),
+        };
+        if pending != shown {
+            eprintln!("Redacted. {pending}");
+            shown = pending;
         }
         sleep(POLL_INTERVAL).await;
     }

@@ -342,6 +342,8 @@ pub const TICK_WINDOWS_MAX: usize = 256;
 pub const TICK_ENTRIES_MAX: usize = 256;
 /// Audit entries that a tick reads at a time, until it finds one that is not due.
 pub const TICK_READ_ENTRIES: usize = 16;
+/// Archived audit entries that one command removes one by one: as many as the longest tick.
+pub const EXPIRE_ENTRIES_MAX: u64 = (TICK_ENTRIES_MAX as u64) << TICK_DOUBLINGS_MAX;
 /// Audit shards that one tick checks.
 pub const TICK_SHARDS_MAX: usize = 32;
 /// Limits under which one identifier can have counts at a time.
@@ -360,7 +362,7 @@ pub const POLICIES_MAX: u64 = 1000;
 pub const EXCEPTIONS_MAX: u64 = 10_000;
 /// Legal holds in force at once. All nodes must agree on it, so a change needs a new command version.
 pub const LEGAL_HOLDS_MAX: usize = 100;
-/// How often a due shard is looked at while it must be kept, in ms: there is a legal hold, or it is not archived yet. All
+/// How often a due shard is looked at while a legal hold keeps it, in ms. All
 /// nodes must agree on it, so a change needs a new command version.
 pub const KEPT_INTERVAL_MS: u64 = 60 * 60 * 1000;
 /// Heads of audit logs that one command records in the ledger. All nodes must agree on it.

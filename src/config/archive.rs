@@ -1,8 +1,8 @@
-//! `[archive]`: where finished days of the audit log are written.
+//! `[archive]`: where the audit logs are archived.
 
 use serde::Deserialize;
 
-/// A folder or a bucket for the days of the audit log.
+/// A folder or a bucket for the audit logs.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
 pub struct ArchiveSettings {

@@ -272,11 +272,12 @@ pub const TABLES: &[Table] = &[
         node runs. Without this table, a node listens for clients only on loopback, unless `insecure` is set." },
     Table { name: "archive", is_list: false, count: |of| of.archive.iter().len(), settings: &[
         setting("url", Kind::Text, Default::Required, Bounds::Said("`file:///folder` or `s3://bucket/prefix`"),
-            "Where the leader writes each day of the audit log when it is over, as a [bundle](evidence.md#keep-a-day). \
+            "Where the leader [archives](operating.md#archive-the-logs) all audit logs. The nodes must be able to list, read, \
+             write and delete there. \
              For a bucket, the environment has the credentials and the region, or the endpoint: `AWS_ACCESS_KEY_ID`, \
              `AWS_SECRET_ACCESS_KEY`, `AWS_REGION`, `AWS_ENDPOINT`.",
             |of, _| text(&of.archive.as_ref()?.url)),
-    ], about: "With this table, a day of the audit log expires only when it is in the archive. It is a [setting of the \
+    ], about: "With this table, an audit entry expires only when the archive has it, intact. It is a [setting of the \
         cluster](operating.md#change-a-setting-of-the-cluster): only a new cluster takes it from the files. A folder must be one that all nodes share." },
     Table { name: "ledger", is_list: false, count: |_| 1, settings: &[
         setting("interval", Kind::Span, Default::InForce, Bounds::Spans(limits::LEDGER_INTERVAL_MS_MIN, limits::LEDGER_INTERVAL_MS_MAX),

@@ -9,7 +9,7 @@ use common::error::{Error, Result};
 use machine::{ObjectRef, Shard, ledger};
 use query::{Snapshot, tree};
 use tlog::bundle::{Header, Line};
-use tlog::{Checkpoint, SignedCheckpoint, TILE_WIDTH};
+use tlog::{SignedCheckpoint, TILE_WIDTH};
 
 use super::Cosign;
 
@@ -101,19 +101,6 @@ impl Bundle {
     /// What the nodes have signed.
     pub fn signed(&self) -> &SignedCheckpoint {
         &self.header.signed
-    }
-
-    /// The checkpoint in the first line of another bundle of this log, if that has entries that this one lacks. Then a
-    /// disk has gone back in time, and the other bundle may be their only copy.
-    ///
-    /// # Errors
-    /// If the log cannot be read.
-    pub fn fork(&self, header: &str) -> io::Result<Option<Checkpoint>> {
-        let Some(Header { signed, .. }) = Header::parse(header.as_bytes()) else { return Ok(None) };
-        let other = signed.checkpoint;
-        let is_prefix = other.size <= self.signed().checkpoint.size
-            && tree::tree(&*self.snapshot, &self.shard, other.size).root()? == other.root;
-        Ok((!is_prefix).then_some(other))
     }
 
     /// Returns the next lines, without their ends; `None` at the end.

@@ -66,6 +66,8 @@ pub use witness::{AddCheckpoint, HttpWitness, Witness, WitnessClient};
 const COSIGN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long it waits for the last ones once a majority has signed.
 const ALL_TIMEOUT: Duration = Duration::from_millis(50);
+/// An older checkpoint is signed again. The time of its cosignatures shows that the log had not grown until then.
+const CHECKPOINT_AGE_MAX: Duration = Duration::from_secs(10 * 60);
 /// How long to wait after a failure before the leader is asked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -87,6 +89,7 @@ struct Wanted {
 struct Newest {
     signed: SignedCheckpoint,
     policy: Policy,
+    made: Instant,
 }
 
 /// What the nodes say about this node's copy of a shard.
@@ -151,6 +154,11 @@ impl Cosign {
     /// The node that this is for.
     pub fn node(&self) -> &Node {
         &self.inner.node
+    }
+
+    /// The name of a shard's log. See [`Origin`].
+    pub fn origin(&self, shard: &Shard) -> String {
+        origin(self.node(), shard)
     }
 
     /// Proves that the log has an entry. Everything that the proof needs is in it, except for the keys.
@@ -284,7 +292,8 @@ impl Inner {
         let newest = self.newest.of(wanted.shard);
         // Whoever waits here gets the checkpoint of the one before, if it has his entry.
         let mut newest = newest.lock().await;
-        if let Some(Newest { signed, policy }) = &*newest
+        if let Some(Newest { signed, policy, made }) = &*newest
+            && made.elapsed() < CHECKPOINT_AGE_MAX
             && (signed.checkpoint.size == wanted.size
                 || (signed.checkpoint.size > wanted.size && !wanted.is_exact))
             // Otherwise nodes were replaced since, and too few of the current ones may have signed it.
@@ -305,7 +314,11 @@ impl Inner {
         let size = signed.checkpoint.size;
         if newest.as_ref().is_none_or(|newest| newest.signed.checkpoint.size <= size) {
             let policy = self.policy(&signed.checkpoint.origin).ok();
-            *newest = policy.map(|policy| Newest { signed: signed.clone(), policy });
+            *newest = policy.map(|policy| Newest {
+                signed: signed.clone(),
+                policy,
+                made: Instant::now(),
+            });
         }
         Ok(signed)
     }

@@ -97,24 +97,25 @@ async fn read(
     let cursor = cursor.map(|text| Cursor::parse(&text, &scope, &filter)).transpose()?;
     // A page may be large, so the number of concurrent queries is limited.
     let turn = api.work.queries.turn(client).await?;
-    let reads = api.reads.clone();
+    let (reads, node) = (api.reads.clone(), api.cosign.node().clone());
     let work = |is_gone: CancellationToken| async move {
         let snapshot = Cancellable::new(reads.snapshot().await?, is_gone);
         let mut room = Room { memory, bytes: limits::ANSWER_BYTES_FREE, refusal: None };
         let read = spawn_blocking(move || {
             let cursor = cursor.as_ref();
             let page =
-                page(&snapshot, &scope, &filter, limit, cursor, &mut |bytes| room.is_for(bytes));
-            page.map(|page| (page, room.refusal))
+                page(&snapshot, &scope, &filter, limit, cursor, &mut |bytes| room.is_for(bytes))?;
+            Ok((page, query::archived_until(node.state(), &scope, &filter)?, room.refusal))
         });
         let read = read.await.map_err(io::Error::other).flatten();
-        let (page, refusal) = read.map_err(Error::unreadable)?;
+        let (page, archived_ms, refusal) = read.map_err(Error::unreadable)?;
         match refusal.filter(|_| page.entries.is_empty()) {
             Some(refusal) => Err(refusal),
-            None => Ok(page),
+            None => Ok((page, archived_ms)),
         }
     };
-    Ok(page_response(turn.run(work).await?))
+    let (page, archived_ms) = turn.run(work).await?;
+    Ok(page_response(page, archived_ms))
 }
 
 /// The memory for a page. When no more can be claimed, the page ends, and its cursor continues from there.
@@ -141,13 +142,16 @@ impl Room {
     }
 }
 
-/// `{"entries":[…],"count":n,"cursor":"…"}`: the entries' bytes as they were logged.
-fn page_response(Page { entries, cursor }: Page) -> Response {
+/// `{"entries":[…],"count":n,"cursor":"…","archivedUntil":ms}`: the entries' bytes as they were logged.
+fn page_response(Page { entries, cursor }: Page, archived_ms: Option<u64>) -> Response {
     let begin = br#"{"entries":["#.to_vec();
     let mut end = format!(r#"],"count":{}"#, entries.len());
     if let Some(cursor) = cursor {
         let cursor = serde_json::to_string(&cursor).expect("a string is JSON");
         end += &format!(r#","cursor":{cursor}"#);
+    }
+    if let Some(archived_ms) = archived_ms {
+        end += &format!(r#","archivedUntil":{archived_ms}"#);
     }
     end.push('}');
     let commas = entries.len().saturating_sub(1);
@@ -213,15 +217,15 @@ mod tests {
         let entries = [r#"{"id":"a"}"#, r#"{"id":"b"}"#].map(Into::into).into();
         let more = Page { entries, cursor: Some("next".into()) };
         let body = r#"{"entries":[{"id":"a"},{"id":"b"}],"count":2,"cursor":"next"}"#;
-        assert_eq!(text(page_response(more)).await, body);
+        assert_eq!(text(page_response(more, None)).await, body);
         let empty = Page { entries: vec![], cursor: None };
-        assert_eq!(text(page_response(empty)).await, r#"{"entries":[],"count":0}"#);
+        assert_eq!(text(page_response(empty, None)).await, r#"{"entries":[],"count":0}"#);
     }
 
     #[tokio::test]
     async fn a_long_page_comes_whole() {
         let entry = Bytes::from(format!("{:?}", "x".repeat(limits::EXPORT_CHUNK_BYTES / 3)));
-        let response = page_response(Page { entries: vec![entry; 10], cursor: None });
+        let response = page_response(Page { entries: vec![entry; 10], cursor: None }, None);
         let announced = response.body().size_hint().exact().unwrap();
         let body = text(response).await;
         assert_eq!(body.len() as u64, announced);

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use tower_http::CompressionLevel;
 use tower_http::compression::CompressionLayer;
 
-use common::error::Result;
+use common::error::{Error, Result};
 use common::{background, limits};
 use machine::ledger;
 use query::{Csv, Filter, Order, Scope, Walk};
@@ -31,6 +31,8 @@ use crate::error::Problem;
 
 /// `X-Csv-Escape`: how cells that a spreadsheet would execute are escaped.
 const CSV_ESCAPE: HeaderName = HeaderName::from_static("x-csv-escape");
+/// `X-Archived-Until`: entries up to this time, in ms since the Unix epoch, may be only in the archive.
+const ARCHIVED_UNTIL: HeaderName = HeaderName::from_static("x-archived-until");
 
 /// `GET /export`: exports the path's shard, or all shards in the time range.
 pub(super) async fn export(
@@ -72,6 +74,8 @@ async fn start(
     let claim = api.work.exports.claim(asker.client, 1)?;
     let snapshot = api.reads.snapshot().await?;
     let Parameters { format, filter } = parameters;
+    let archived_ms = query::archived_until(api.cosign.node().state(), &scope, &filter);
+    let archived_ms = archived_ms.map_err(Error::unreadable)?;
     let mut walk = Walk::new(&scope, filter);
     // The thread that reads may end after the one that writes, and must not outlive the claim.
     let claim = Arc::new(claim);
@@ -80,10 +84,12 @@ async fn start(
         let _claim = &reading;
         walk.next_chunk(&*snapshot)
     });
-    Ok(stream(claim, format, move || {
+    let mut response = stream(claim, format, move || {
         let chunk = next()?;
         Ok(chunk.map(|chunk| chunk.into_iter().map(|found| found.text).collect()))
-    }))
+    });
+    response.headers_mut().extend(archived_ms.map(|ms| (ARCHIVED_UNTIL, ms.into())));
+    Ok(response)
 }
 
 /// Calls `next` on another thread, one chunk ahead.

@@ -13,8 +13,8 @@ use uuid::Uuid;
 
 use common::error::{Error, Kind, Result};
 use machine::{ObjectRef, Settings, Shard, ledger};
-use query::Scope;
 use query::tree::{self, Found};
+use query::{Filter, Scope};
 use tlog::{TILE_WIDTH, Tile};
 
 use super::Api;
@@ -67,14 +67,24 @@ pub(super) async fn find(
     let at_ms = at_ms.or_else(|| time_of(id)).ok_or_else(|| {
         invalid("id is not one that tallykeep has made, so timestamp must be given too")
     })?;
-    let id = id.to_owned();
+    let (id, node) = (id.to_owned(), api.cosign.node().clone());
     let find = move |source: &dyn query::Source, _| {
         let snapshot = source.with_cells(Vec::new());
-        tree::find(&*snapshot, &scope, at_ms, &id).map_err(Error::unreadable)
+        let found = tree::find(&*snapshot, &scope, at_ms, &id).map_err(Error::unreadable)?;
+        if let Some(found) = found {
+            return Ok(found);
+        }
+        let filter = Filter { start_ms: Some(at_ms), ..Filter::default() };
+        let archived_ms = query::archived_until(node.state(), &scope, &filter);
+        let message = match archived_ms.map_err(Error::unreadable)? {
+            Some(_) => {
+                "the cluster has no such entry: those of its time have expired into the archive"
+            }
+            None => "there is no such entry, or it has expired",
+        };
+        Err(Error::new(Kind::NotFound, "unknown_entry", message))
     };
-    read(api, asker, find).await?.ok_or_else(|| {
-        Error::new(Kind::NotFound, "unknown_entry", "there is no such entry, or it has expired")
-    })
+    read(api, asker, find).await
 }
 
 /// The time in a UUIDv7, in ms since the Unix epoch.

@@ -55,8 +55,9 @@ pub(super) async fn redact(
             }
         };
         let erasure = erase(&api).await.map_err(interrupted)?;
+        let pending_archive = api.cluster.read(query::is_erasing).await.map_err(interrupted)?;
         let pending_nodes = api.cosign.not_erased(erasure).await.into_iter().collect();
-        Ok(json_response(&api::Redaction { ledger, erasure, pending_nodes }))
+        Ok(json_response(&api::Redaction { ledger, erasure, pending_nodes, pending_archive }))
     };
     Ok(with_details(redaction.await, what))
 }
@@ -123,8 +124,9 @@ pub(super) async fn erasure(State(api): State<Arc<Api>>, uri: Uri) -> Result<Res
         Some(text) => text.parse().map_err(|_| invalid("erasure must be a whole number"))?,
         None => api.cluster.read(redaction::newest_erasure).await?,
     };
+    let pending_archive = api.cluster.read(query::is_erasing).await?;
     let pending_nodes = api.cosign.not_erased(erasure).await.into_iter().collect();
-    Ok(json_response(&Erasure { erasure, pending_nodes }))
+    Ok(json_response(&Erasure { erasure, pending_nodes, pending_archive }))
 }
 
 fn filter(new: &FilteredRedaction) -> Result<Filter> {

@@ -48,7 +48,7 @@ pub(super) async fn change(
     let expected = expected_revision(&headers)?;
     if let Some(Some(url)) = &change.archive_url {
         let invalid = |why| Error::invalid("invalid_field", format!("archiveUrl: {why}"));
-        Archive::at(url).map_err(invalid)?.check_folder().await.map_err(invalid)?;
+        Archive::at(url).map_err(invalid)?.check_folder().map_err(invalid)?;
     }
     Ok(with_details(apply(&api, &asker, &change, expected).await, json!(&change)))
 }
@@ -124,7 +124,7 @@ async fn irreversible(
         said.push(format!("Audit entries will be deleted when they are {retention} old."));
     }
     if before.settings.archive.is_some() && after.archive.is_none() {
-        said.push("Days of the audit log will be deleted without being archived.".to_owned());
+        said.push("Audit entries will be deleted without being archived.".to_owned());
     }
     if !said.is_empty() {
         let settings = after.clone();

@@ -6,9 +6,10 @@
 //! - The machine stores the body of an entry without parsing it. Only an import reads the id in it.
 //! - A shard has a row and exactly one alarm row while it has entries, and neither otherwise. Only the [`ledger`] has no
 //!   alarm, because it never expires. The alarm's time is the time of the oldest entry, or later if expired entries were
-//!   imported ([`super::import`]), or if a legal hold or the archive needs the shard for longer. It is not the time at
+//!   imported ([`super::import`]), or if a legal hold needs the shard for longer. It is not the time at
 //!   which the entry is due, so a change of the retention rewrites no alarms. An entry is due when
-//!   `time + retention <= now`, by the confirmed date ([`super::Clock`]).
+//!   `time + retention <= now`, by the confirmed date ([`super::Clock`]), or somewhat later with an archive
+//!   ([`super::Settings::cutoff_ms`]).
 //! - Each entry is a leaf of its shard's Merkle tree ([`tlog`]). When the entry expires, its leaf stays until the whole
 //!   shard has expired. So the proofs of later entries stay valid.
 
@@ -19,7 +20,7 @@ use sha2::{Digest, Sha256};
 use common::limits;
 use tlog::{Event, Frontier, SALT_BYTES, Salt};
 
-use super::command::{Archived, NewEntry, ShardRef, Terms};
+use super::command::{NewEntry, ShardRef, Terms};
 use super::entry::{day_at, id_in};
 use super::keys::{self, Alarm};
 use super::legal_hold::{self, LegalHolds};
@@ -250,6 +251,7 @@ pub(super) fn record(
             last_ms: first_ms,
             bytes: 0,
             archived: 0,
+            archive_generation: 0,
             redacted: 0,
             is_sealed: false,
             unrecorded: None,
@@ -349,115 +351,88 @@ fn seal_before(tx: &mut Transaction, namespace: NamespaceId, day: u32) -> io::Re
     Ok(())
 }
 
-/// Notes how far a day is archived, so that it may expire.
-pub(super) fn archived(tx: &mut Transaction, archived: &Archived) -> io::Result<Outcome> {
-    let Archived { object, shard: number, size, redacted, url } = archived;
-    let Some(mut record) = find(&tx.rows, object)? else { return Ok(Outcome::Done) };
-    let ObjectState::Shard(shard) = &mut record.state else { return Ok(Outcome::Done) };
-    let is_moved = tx.settings.archive.as_ref().is_some_and(|archive| archive != url);
-    let is_current = shard.number == *number && shard.redacted == *redacted && !is_moved;
-    if is_current && shard.archived < *size && *size <= shard.next_sequence {
-        let from = shard.first_sequence.min(*size);
-        shard.archived = *size;
-        tx.rows.write(Table::Object, keys::object(object), &record);
-        ledger::log(tx, &Event::Archived { shard: *number, from, size: *size })?;
-    }
-    Ok(Outcome::Done)
-}
-
-/// Notes that no day is archived, because the archive is a new one.
-pub(super) fn forget_archived(tx: &mut Transaction) -> io::Result<()> {
-    let (from, to) = keys::days();
-    for (key, id) in tx.rows.scan(Table::Day, &from, &to, usize::MAX)? {
-        let (_, object) = keys::split_day(&key, &id).ok_or_else(|| damaged("a day's key"))?;
-        if let Some(mut record) = find(&tx.rows, &object)?
-            && let ObjectState::Shard(shard) = &mut record.state
-            && shard.archived > 0
-        {
-            shard.archived = 0;
-            tx.rows.write(Table::Object, keys::object(&object), &record);
-        }
-    }
-    Ok(())
-}
-
-/// Removes expired data within the limits of one tick. At most `entries_max` entries are removed one by one.
+/// Removes expired data within the limits of one tick. At most `entries_max` entries are removed one by one. With an
+/// archive, [`super::archive`] does that instead.
 pub(super) fn tick(tx: &mut Transaction, entries_max: usize, done: &mut Ticked) -> io::Result<()> {
-    let expiry_ms = SettingsRecord::load(&tx.rows)?.expiry_ms();
-    let Some(cutoff_ms) = tx.confirmed_ms().checked_sub(expiry_ms) else { return Ok(()) };
-    let now_ms = tx.now_ms();
+    if tx.settings.archive.is_some() {
+        return Ok(());
+    }
+    let cutoff_ms = SettingsRecord::load(&tx.rows)?.cutoff_ms(tx.confirmed_ms());
+    let Some(cutoff_ms) = cutoff_ms else { return Ok(()) };
     let (from, to) = keys::alarms_between(Alarm::Shard, 0, cutoff_ms);
     let due = tx.rows.scan(Table::Alarm, &from, &to, limits::TICK_SHARDS_MAX)?;
     done.more |= due.len() == limits::TICK_SHARDS_MAX;
     let holds = if due.is_empty() { LegalHolds::new() } else { legal_hold::list(&tx.rows)? };
-    let mut budget = entries_max;
+    let mut budget = entries_max as u64;
     for (alarm, _) in due {
         if budget == 0 {
-            done.more = true;
             break;
         }
-        let (_, object) = keys::split_alarm(&alarm).ok_or_else(|| damaged("an alarm's key"))?;
-        let namespace = object.first_chunk().ok_or_else(|| damaged("an object's key"))?;
-        let namespace = NamespaceId(*namespace);
-        let record: Option<ObjectRecord> = read(&tx.rows, Table::Object, object)?;
-        let mut record = record.ok_or_else(|| damaged("a due shard"))?;
-        let ObjectState::Shard(shard) = &mut record.state else {
-            return Err(damaged("a shard's alarm for a limiter"));
-        };
-        tx.rows.delete(Table::Alarm, alarm.clone());
-        let in_archive = tx.settings.archive.is_some() && shard.day.is_some();
-        let runs = due_until(shard, now_ms, cutoff_ms);
-        let kept = runs.iter().filter(|(run, due_ms)| run.last_ms > *due_ms);
-        let kept_ms = kept.map(|(run, _)| run.last_ms).min();
-        let later_ms = if in_archive && kept_ms.is_some() {
-            // The day expires as a whole. If an entry is redacted, the day is archived again, with the texts of all others.
-            kept_ms
-        } else if shard.runs().any(|run| legal_hold::is_held(&holds, run.first_ms, run.last_ms))
-            || (in_archive && !shard.is_archived())
-        {
-            // Otherwise each tick would find the shards that are kept, and perhaps no others.
-            Some(cutoff_ms.saturating_add(limits::KEPT_INTERVAL_MS))
-        } else {
-            None
-        };
-        if let Some(later_ms) = later_ms {
-            tx.rows.put(Table::Alarm, keys::alarm(Alarm::Shard, later_ms, object), Vec::new());
-            continue;
-        }
-        let before = shard.bytes_taken();
-        if kept_ms.is_none() {
-            shard.first_sequence = shard.next_sequence;
-            head::record(tx, object, shard, Event::Expired)?;
-            remove(&mut tx.rows, namespace, object, shard);
-            tx.usage.resize(namespace, Some(before), None);
-            done.shards += 1;
-            continue;
-        }
-        let (run, due_ms) = runs[0];
-        let entries = usize::try_from(run.next_sequence - run.first_sequence).unwrap_or(usize::MAX);
-        let removed = trim(&mut tx.rows, shard, due_ms, budget.min(entries))?;
-        shard.steps_back.retain(|step| step.sequence >= shard.first_sequence);
-        if removed > 0 {
-            head::changed(tx, object, shard, None);
-        }
-        budget -= removed;
-        done.entries += removed as u64;
-        done.more |= budget == 0;
-        tx.usage.resize(namespace, Some(before), Some(shard.bytes_taken()));
-        // A run from the future goes with the first entry after it. That is looked at once, or until the run is gone.
-        let next_ms = shard.runs().nth(1).map(|next| next.first_ms);
-        let next_ms = next_ms.filter(|next_ms| *next_ms > cutoff_ms || removed > 0);
-        let alarm =
-            keys::alarm(Alarm::Shard, shard.first_ms.min(next_ms.unwrap_or(u64::MAX)), object);
-        tx.rows.put(Table::Alarm, alarm, Vec::new());
-        tx.rows.write(Table::Object, object.to_vec(), &record);
+        let before = done.entries;
+        expire(tx, &alarm, &holds, cutoff_ms, u64::MAX, budget, done)?;
+        budget -= done.entries - before;
     }
+    done.more |= budget == 0;
     Ok(())
+}
+
+/// Removes the entries of the shard with this alarm that are due by `cutoff_ms`, and before the sequence number `until`.
+/// Unless that is all of them, at most `budget`. Returns the time in the shard's new alarm; `None` if the shard is gone.
+pub(super) fn expire(
+    tx: &mut Transaction,
+    alarm: &[u8],
+    holds: &LegalHolds,
+    cutoff_ms: u64,
+    until: u64,
+    budget: u64,
+    done: &mut Ticked,
+) -> io::Result<Option<u64>> {
+    let (_, object) = keys::split_alarm(alarm).ok_or_else(|| damaged("an alarm's key"))?;
+    let namespace = object.first_chunk().ok_or_else(|| damaged("an object's key"))?;
+    let namespace = NamespaceId(*namespace);
+    let record: Option<ObjectRecord> = read(&tx.rows, Table::Object, object)?;
+    let mut record = record.ok_or_else(|| damaged("a due shard"))?;
+    let ObjectState::Shard(shard) = &mut record.state else {
+        return Err(damaged("a shard's alarm for a limiter"));
+    };
+    tx.rows.delete(Table::Alarm, alarm.to_vec());
+    let set_alarm = |tx: &mut Transaction, at_ms| {
+        tx.rows.put(Table::Alarm, keys::alarm(Alarm::Shard, at_ms, object), Vec::new());
+        Ok(Some(at_ms))
+    };
+    if legal_hold::keeps(holds, shard) {
+        // Otherwise each tick would find the shards that are kept, and perhaps no others.
+        return set_alarm(tx, cutoff_ms.saturating_add(limits::KEPT_INTERVAL_MS));
+    }
+    let (runs, before) = (due_until(shard, tx.now_ms(), cutoff_ms), shard.bytes_taken());
+    if until >= shard.next_sequence && runs.iter().all(|(run, due_ms)| run.last_ms <= *due_ms) {
+        shard.first_sequence = shard.next_sequence;
+        head::record(tx, object, shard, Event::Expired)?;
+        remove(&mut tx.rows, namespace, object, shard);
+        tx.usage.resize(namespace, Some(before), None);
+        done.shards += 1;
+        return Ok(None);
+    }
+    let (run, due_ms) = runs[0];
+    let entries = budget.min(run.next_sequence.min(until) - run.first_sequence);
+    let removed = trim(&mut tx.rows, shard, due_ms, entries)?;
+    shard.steps_back.retain(|step| step.sequence >= shard.first_sequence);
+    if removed > 0 {
+        head::changed(tx, object, shard, None);
+    }
+    done.entries += removed;
+    tx.usage.resize(namespace, Some(before), Some(shard.bytes_taken()));
+    // A run from the future goes with the first entry after it. That is looked at once, or until the run is gone.
+    let next_ms = shard.runs().nth(1).map(|next| next.first_ms);
+    let next_ms = next_ms.filter(|next_ms| *next_ms > cutoff_ms || removed > 0);
+    let alarm_ms = shard.first_ms.min(next_ms.unwrap_or(u64::MAX));
+    tx.rows.write(Table::Object, object.to_vec(), &record);
+    set_alarm(tx, alarm_ms)
 }
 
 /// The runs of a shard, each with the time up to which its entries are due. That is `cutoff_ms`. But a run whose time is
 /// still in the future is due with the first entry after it. Otherwise it would keep all later entries, maybe for years.
-fn due_until(shard: &Shard, now_ms: u64, cutoff_ms: u64) -> Vec<(Run, u64)> {
+pub fn due_until(shard: &Shard, now_ms: u64, cutoff_ms: u64) -> Vec<(Run, u64)> {
     let next = shard.runs().skip(1).map(Some).chain([None]);
     let due = |(run, next): (Run, Option<Run>)| {
         let is_older = run.last_ms > now_ms && next.is_some_and(|next| next.first_ms <= cutoff_ms);
@@ -481,7 +456,7 @@ fn remove(rows: &mut Overlay, namespace: NamespaceId, object: &[u8], shard: &Sha
 /// Removes a shard's oldest entries: those up to `cutoff_ms`, and at most `budget` of them.
 ///
 /// The shard has a later entry, so it never becomes empty.
-fn trim(rows: &mut Overlay, shard: &mut Shard, cutoff_ms: u64, budget: usize) -> io::Result<usize> {
+fn trim(rows: &mut Overlay, shard: &mut Shard, cutoff_ms: u64, budget: u64) -> io::Result<u64> {
     let (_, to) = keys::entries(shard.number);
     let mut removed = 0;
     loop {

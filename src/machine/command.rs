@@ -13,6 +13,7 @@ use common::cost::Cost;
 use common::limit::{Limits, OnExpiry};
 use tlog::SALT_BYTES;
 
+use super::archive::ArchiveReport;
 use super::domain::SetDomains;
 use super::hits::Hits;
 use super::keys;
@@ -150,8 +151,8 @@ pub enum Operation {
     SetPolicy(SetPolicy),
     /// Stores or removes what applies to one identifier instead of a policy.
     SetException(SetException),
-    /// From the leader: a day of the audit log is in the archive.
-    Archived(Archived),
+    /// From the leader: it has done something in the archive.
+    Archive(ArchiveReport),
     /// `PUT` and `DELETE /admin/holds/{name}`.
     SetLegalHold(SetLegalHold),
     /// `POST /admin/redactions`.
@@ -322,21 +323,6 @@ pub struct SetException {
     pub until_ms: Option<u64>,
     /// The revision that the exception must have now, if any; 0 if there must be none.
     pub revision: Option<u64>,
-}
-
-/// A day of the audit log that was written to the archive.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Archived {
-    /// The day's object.
-    pub object: ObjectRef,
-    /// The number of its shard.
-    pub shard: u64,
-    /// The number of entries in the archive.
-    pub size: u64,
-    /// See [`super::Shard::redacted`]. If an entry was redacted since, the archive still has its text.
-    pub redacted: u64,
-    /// The archive's URL.
-    pub url: String,
 }
 
 /// A legal hold to put into force or to end.

@@ -11,7 +11,7 @@ use tlog::{SALT_BYTES, Salt};
 
 use super::object::{Namespace, ObjectRef};
 
-const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+pub(super) const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// A UUIDv7 (RFC 9562, section 6.2, method 1): `at_ms` ‖ a counter of 26 bits ‖ 48 random bits. `number` counts the
 /// entries of one millisecond, so ids sort in the order of the log.

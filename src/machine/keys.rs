@@ -3,9 +3,10 @@
 //!
 //! | table | key | bytes |
 //! |---|---|---|
-//! | register | `"machine"`, `"version"`, `"settings"`, `"holds"`, `"keys"`, `"policies"`, `"reservations"`, `"signers"`, `"tokens"`, `"usage"`, `"witnesses"` | 4 to 12 |
+//! | register | `"machine"`, `"version"`, `"settings"`, `"archive"`, `"holds"`, `"keys"`, `"policies"`, `"reservations"`, `"signers"`, `"tokens"`, `"usage"`, `"witnesses"` | 4 to 12 |
 //! | register (policy) | `"policy"` ‖ namespace ‖ type | 6 + 8 + n |
 //! | register (exception) | `"except"` ‖ namespace ‖ bytes of the type ‖ type ‖ identifier | 6 + 8 + 2 + n + m |
+//! | register (watermark) | `"watermark"` ‖ namespace | 9 + 8 |
 //! | register (token) | `"token/"` ‖ id | 6 + 8 |
 //! | register (a client's idempotency keys) | `"keys/"` ‖ client | 5 + 16 |
 //! | register (a client's reservations) | `"reservation/"` ‖ client | 12 + 16 |
@@ -38,6 +39,8 @@ pub const VERSION: &[u8] = b"version";
 pub const EPOCHS: &[u8] = b"epochs";
 /// The register of the settings in force. Without it, no leader has applied any settings yet.
 pub const SETTINGS: &[u8] = b"settings";
+/// The register of the archive. Without it, no node has enrolled, and there has never been an archive.
+pub const ARCHIVE: &[u8] = b"archive";
 /// The register of the legal holds. Without it, there are none.
 pub const LEGAL_HOLDS: &[u8] = b"holds";
 /// The register of the idempotency keys. Without it, there has never been a key.
@@ -165,6 +168,11 @@ pub fn split_policy(key: &[u8]) -> Option<(NamespaceId, &str)> {
     Some((NamespaceId(*namespace), std::str::from_utf8(type_).ok()?))
 }
 
+/// `"watermark" ‖ namespace`
+pub fn watermark(namespace: NamespaceId) -> Vec<u8> {
+    [b"watermark", &namespace.0[..]].concat()
+}
+
 /// `"token/" ‖ id`
 pub fn token(id: TokenId) -> Vec<u8> {
     [TOKEN, &id.0].concat()
@@ -267,11 +275,6 @@ pub fn index_of(shard: u64, sequence: u64, terms: Terms) -> impl Iterator<Item =
 /// `namespace ‖ day`
 pub fn day(namespace: NamespaceId, day: u32) -> Vec<u8> {
     [&namespace.0[..], &day.to_be_bytes()].concat()
-}
-
-/// The keys of all days of all namespaces: from (inclusive) and to (exclusive).
-pub fn days() -> (Vec<u8>, Vec<u8>) {
-    (Vec::new(), vec![0xff; 13])
 }
 
 /// The day of a row of [`super::Table::Day`], and its object.

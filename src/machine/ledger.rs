@@ -51,3 +51,8 @@ pub(super) fn opened(tx: &mut Transaction, shard: u64, object: &ObjectRef) -> io
 pub fn place(object: &ObjectRef) -> String {
     hex::encode(keys::object(object))
 }
+
+/// The object at a [`place`], without its name.
+pub fn object_at(place: &str) -> Option<ObjectRef> {
+    keys::split_object(&hex::decode(place).ok()?)
+}

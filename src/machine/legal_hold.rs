@@ -9,7 +9,7 @@ use common::limits::LEGAL_HOLDS_MAX;
 use tlog::Event;
 
 use super::command::SetLegalHold;
-use super::object::escaped;
+use super::object::{Shard, escaped};
 use super::outcome::{Outcome, Refusal};
 use super::table::{Table, View, read};
 use super::{Transaction, head, keys, ledger};
@@ -73,6 +73,11 @@ pub(super) fn set(tx: &mut Transaction, set: &SetLegalHold) -> io::Result<Outcom
     }
     tx.rows.write(Table::Register, keys::LEGAL_HOLDS.to_vec(), &holds);
     Ok(Outcome::Set { existed })
+}
+
+/// Whether a shard has entries that must be kept. It then stays whole.
+pub fn keeps(holds: &LegalHolds, shard: &Shard) -> bool {
+    shard.runs().any(|run| is_held(holds, run.first_ms, run.last_ms))
 }
 
 /// Whether entries from `first_ms` to `last_ms`, in ms since the Unix epoch, must be kept.

@@ -22,6 +22,7 @@
 #[cfg(test)]
 extern crate self as machine;
 
+pub mod archive;
 pub mod audit;
 mod clock;
 mod command;
@@ -59,9 +60,9 @@ use serde::{Deserialize, Serialize};
 
 pub use clock::Clock;
 pub use command::{
-    Archived, Batch, Check, CheckAll, CheckLimits, Command, Enroll, Field, Group, IdempotencyKey,
-    Import, ImportedEntry, NO_SESSION, NewEntry, NewPolicy, Operation, RANDOM_BYTES, Redact,
-    Refund, RefundScope, Reserve, Reset, SetException, SetLegalHold, SetPolicy, Settle, Settlement,
+    Batch, Check, CheckAll, CheckLimits, Command, Enroll, Field, Group, IdempotencyKey, Import,
+    ImportedEntry, NO_SESSION, NewEntry, NewPolicy, Operation, RANDOM_BYTES, Redact, Refund,
+    RefundScope, Reserve, Reset, SetException, SetLegalHold, SetPolicy, Settle, Settlement,
     ShardRef, Terms, Witnessed,
 };
 pub use domain::{DomainPolicy, SetDomains};
@@ -250,7 +251,7 @@ impl Operation {
             Self::Erase => Ok(redaction::erase(tx)),
             Self::CreateToken(new) => token::create(tx, new),
             Self::RevokeToken(id) => token::revoke(tx, *id),
-            Self::Archived(archived) => audit::archived(tx, archived),
+            Self::Archive(report) => archive::report(tx, report),
             Self::RecordHead(object) => head::record_one(tx, object),
             Self::RecordHeads { until_ms } => head::record_due(tx, *until_ms),
             Self::Enroll(enroll) => signers::enroll(tx, enroll),
@@ -482,9 +483,13 @@ pub fn next_alarm(view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
     };
     let Registers { windows_from_ms, clock, .. } = Registers::load(view)?;
     let window = first(keys::Alarm::Window, windows_from_ms, until_ms)?;
-    // The alarms of shards are dates.
-    let kept_ms = SettingsRecord::load(view)?.expiry_ms().saturating_add(clock.unconfirmed_ms);
-    let shard = first(keys::Alarm::Shard, 0, clock.date_ms(until_ms).saturating_sub(kept_ms))?;
+    // The alarms of shards are dates. With an archive, they are not for ticks.
+    let settings = SettingsRecord::load(view)?;
+    let kept_ms = settings.expiry_ms().saturating_add(clock.unconfirmed_ms);
+    let shard = match settings.settings.archive {
+        Some(_) => None,
+        None => first(keys::Alarm::Shard, 0, clock.date_ms(until_ms).saturating_sub(kept_ms))?,
+    };
     let shard = shard.map(|at_ms| clock.steady_ms(at_ms.saturating_add(kept_ms)));
     let known = KeysRecord::load(view)?;
     let key = match known.alarms {

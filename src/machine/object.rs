@@ -198,6 +198,8 @@ pub struct Shard {
     pub bytes: u64,
     /// The archive has the entries before this sequence number.
     pub archived: u64,
+    /// The [generation](super::archive::ArchiveRecord::generation) of that archive.
+    pub archive_generation: u64,
     /// How many entries were redacted.
     pub redacted: u64,
     /// Whether the ledger has the tree of the day, which is over, and no entry was added since.
@@ -253,11 +255,6 @@ impl Shard {
     /// The number of entries.
     pub fn entries(&self) -> u64 {
         self.next_sequence.saturating_sub(self.first_sequence)
-    }
-
-    /// Whether all entries are in the archive.
-    pub fn is_archived(&self) -> bool {
-        self.archived == self.next_sequence
     }
 
     /// The shard's size in bytes. See [`super::quota`].

@@ -83,6 +83,11 @@ pub enum Outcome {
         /// The session's number.
         session: u64,
     },
+    /// Entries that the archive has were removed, as far as that was allowed.
+    Expired {
+        /// The time in the log's new alarm, in ms since the Unix epoch, if another command can remove more of them.
+        alarm_ms: Option<u64>,
+    },
     /// What a tick did.
     Ticked(Ticked),
     /// The settings are in force, or the cluster has what a node's files say.
@@ -355,7 +360,7 @@ pub struct Effects {
 pub enum Event {
     /// The settings have changed.
     Configured,
-    /// A tick was applied.
+    /// A tick was applied, or archived entries were removed.
     Ticked(Ticked),
     /// An object or a namespace has grown and is near its quota, or its growth was refused.
     NearQuota(NearQuota),

@@ -125,8 +125,6 @@ pub(super) fn redact(tx: &mut Transaction, redact: &Redact) -> io::Result<Outcom
     for (index, (_, row)) in &rows {
         replace(&mut tx.rows, shard, *index, &EntryRecord::decode(row)?, ledger);
     }
-    // The archive still has the text, until the day is written again.
-    shard.archived = 0;
     tx.usage.resize(object.namespace, Some(before), Some(shard.bytes_taken()));
     tx.rows.write(Table::Object, keys::object(object), &record);
     tx.registers.erasures.begin();

@@ -9,7 +9,7 @@
 //! - A cluster that continues from a backup, or with one survivor, keeps its settings. No audit entry expires there while
 //!   a node's file would keep more, until an operator has decided.
 //! - A locked retention stays locked, and can only grow.
-//! - A day counts as archived only in the archive that is in force.
+//! - An entry counts as archived only in the archive that is in force.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -19,11 +19,12 @@ use serde::{Deserialize, Serialize};
 use common::limits;
 
 use super::command::SetPolicy;
+use super::entry::DAY_MS;
 use super::object::NamespaceId;
 use super::outcome::{Event, Outcome, Refusal};
 use super::quota::{Quota, Quotas};
 use super::table::{Table, View, read};
-use super::{Transaction, audit, keys, ledger, policy};
+use super::{Transaction, archive, keys, ledger, policy};
 
 /// The settings in force.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +33,7 @@ pub struct Settings {
     pub retention_ms: u64,
     /// Whether that can only grow from now on.
     pub retention_locked: bool,
-    /// The URL of the archive. With one, a day of the audit log expires only when it is there.
+    /// The URL of the archive. With one, an audit entry expires only when it is there.
     pub archive: Option<String>,
     /// The limits of what is stored for idempotency keys.
     pub idempotency: KeySettings,
@@ -73,6 +74,16 @@ impl Settings {
     /// If the view cannot be read or is damaged.
     pub fn load(view: &dyn View) -> io::Result<Self> {
         Ok(SettingsRecord::load(view)?.settings)
+    }
+
+    /// The time up to which audit entries are due at the date `now_ms`, if any are. Both are in ms since the Unix epoch.
+    ///
+    /// With an archive, it advances in steps of a day, or of the retention if that is shorter. Files are read back before
+    /// entries expire, and a busy log would otherwise have due entries all the time.
+    pub fn cutoff_ms(&self, now_ms: u64) -> Option<u64> {
+        let step_ms = if self.archive.is_some() { self.retention_ms.clamp(1, DAY_MS) } else { 1 };
+        let kept_ms = now_ms.checked_sub(self.retention_ms)?.saturating_add(1);
+        (kept_ms - kept_ms % step_ms).checked_sub(1)
     }
 
     /// Whether a locked retention forbids a change to `after`.
@@ -186,6 +197,11 @@ impl SettingsRecord {
     /// The age at which audit entries expire now, in ms; `u64::MAX` while files are awaited.
     pub fn expiry_ms(&self) -> u64 {
         if self.awaited.is_empty() { self.settings.retention_ms } else { u64::MAX }
+    }
+
+    /// As [`Settings::cutoff_ms`]; `None` while files are awaited.
+    pub fn cutoff_ms(&self, now_ms: u64) -> Option<u64> {
+        self.settings.cutoff_ms(now_ms).filter(|_| self.awaited.is_empty())
     }
 
     /// Whether this is a new cluster whose settings a file may still change.
@@ -308,7 +324,7 @@ fn store(
         ledger::log(tx, &tlog::Event::Retention { retention_ms, locked })?;
     }
     if after.settings.archive.is_some() && after.settings.archive != before.settings.archive {
-        audit::forget_archived(tx)?;
+        archive::begin(tx)?;
     }
     if after != *before {
         tx.rows.write(Table::Register, keys::SETTINGS.to_vec(), &after);

@@ -13,7 +13,7 @@ use tlog::Event;
 use super::command::Enroll;
 use super::outcome::Outcome;
 use super::table::{Table, View, read};
-use super::{Transaction, keys, ledger};
+use super::{Transaction, archive, keys, ledger};
 
 /// The stored keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,6 +41,7 @@ pub(super) fn enroll(tx: &mut Transaction, enroll: &Enroll) -> io::Result<Outcom
     if record.incarnation != *incarnation {
         // The keys of a cluster that was restored from a backup are those of other nodes.
         record = SignersRecord { incarnation: *incarnation, ..SignersRecord::default() };
+        archive::begin(tx)?;
         ledger::log(tx, &Event::Cluster { incarnation: format!("{incarnation:032x}") })?;
     }
     if record.nodes.insert(*node, *key) != Some(*key) {

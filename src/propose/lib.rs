@@ -184,6 +184,7 @@ impl Proposer {
             Operation::RevokeToken(_)
                 | Operation::SetClock { .. }
                 | Operation::ConfirmClock { .. }
+                | Operation::Archive(_)
                 | Operation::RecordHead(_)
                 | Operation::RecordHeads { .. }
         );

@@ -2,12 +2,14 @@
 
 use std::io;
 
-use common::{codec, limits};
+use common::limits;
+use machine::archive::ArchiveRecord;
 use machine::keys::{self, Alarm};
-use machine::{ObjectRecord, ObjectState, Settings, Table, legal_hold};
+use machine::{Settings, Table, legal_hold};
 
+use super::archive::of_alarm;
 use super::span::Span;
-use super::{Filter, Snapshot, inconsistent};
+use super::{Filter, Snapshot};
 
 /// How many alarms are read at once.
 const ALARMS_READ: usize = 256;
@@ -32,8 +34,8 @@ pub struct Expiring {
 /// # Errors
 /// If the state cannot be read.
 pub fn expiring(snapshot: &dyn Snapshot, settings: &Settings, now_ms: u64) -> io::Result<Expiring> {
-    let until_ms = now_ms.saturating_sub(settings.retention_ms);
-    let holds = legal_hold::list(snapshot)?;
+    let until_ms = settings.cutoff_ms(now_ms).unwrap_or(0);
+    let (archive, holds) = (ArchiveRecord::load(snapshot)?, legal_hold::list(snapshot)?);
     let mut all = Expiring { until_ms, ..Expiring::default() };
     // A tick that had to keep a shard has put its alarm off by this interval.
     let last_ms = until_ms.saturating_add(limits::KEPT_INTERVAL_MS);
@@ -43,31 +45,22 @@ pub fn expiring(snapshot: &dyn Snapshot, settings: &Settings, now_ms: u64) -> io
         let Some((last, _)) = alarms.last() else { return Ok(all) };
         from = [last, &[0][..]].concat();
         for (alarm, _) in &alarms {
-            let object = keys::split_alarm(alarm).map(|(_, object)| object);
-            let record = object.map(|object| snapshot.get(Table::Object, object)).transpose()?;
-            let record =
-                record.flatten().ok_or_else(|| inconsistent("an alarm without a shard"))?;
-            let ObjectState::Shard(shard) = codec::decode::<ObjectRecord>(&record)?.state else {
-                return Err(inconsistent("a shard's alarm for a limiter"));
-            };
-            // Such a day expires as a whole.
-            let goes_to_archive = settings.archive.is_some() && shard.day.is_some();
-            let has_none = shard.runs().all(|run| run.first_ms > until_ms);
-            if has_none || (goes_to_archive && shard.last_ms > until_ms) {
+            let (_, _, shard) = of_alarm(snapshot, alarm)?;
+            if shard.runs().all(|run| run.first_ms > until_ms) {
                 continue;
             }
             let filter = Filter { end_ms: Some(until_ms), ..Filter::default() };
             let due: u64 =
                 Span::within(snapshot, &shard, &filter)?.into_iter().map(Span::len).sum();
-            if shard.runs().any(|run| legal_hold::is_held(&holds, run.first_ms, run.last_ms)) {
+            if legal_hold::keeps(&holds, &shard) {
                 all.held += due;
                 continue;
             }
             all.entries += due;
             all.logs += 1;
-            if !goes_to_archive {
-                all.unarchived +=
-                    due.saturating_sub(shard.archived.saturating_sub(shard.first_sequence));
+            if settings.archive.is_none() {
+                let archived = archive.first_unarchived(&shard) - shard.first_sequence;
+                all.unarchived += due.saturating_sub(archived);
             }
         }
     }

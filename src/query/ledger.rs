@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use machine::audit::EntryRecord;
+use machine::audit::{EntryRecord, term};
 use machine::keys::{self, Alarm};
-use machine::{ObjectRef, Shard, Table, ledger, named_day};
-use tlog::{Event, Leaf};
+use machine::{Field, ObjectRef, Shard, Table, View, id_in, ledger, named_day};
+use tlog::{Event, Leaf, NO_SALT, RedactedEntry};
 
 use super::tree::{leaves, shard};
 use super::{Snapshot, inconsistent};
@@ -44,6 +44,81 @@ pub fn redactions(snapshot: &dyn Snapshot, first: u64) -> io::Result<Vec<Redacti
         true
     })?;
     Ok(redactions.into_iter().collect::<io::Result<Vec<_>>>()?.concat())
+}
+
+/// The first `limit` events with this action from the sequence number `first` on, each with its own.
+///
+/// # Errors
+/// If the state cannot be read or is damaged.
+pub fn events(
+    view: &dyn View,
+    action: &str,
+    first: u64,
+    limit: usize,
+) -> io::Result<Vec<(u64, Event)>> {
+    let key = |sequence| keys::index(ledger::NUMBER, Field::Action, term(action), sequence);
+    let rows = view.scan(Table::Index, &key(first), &key(u64::MAX), limit)?;
+    let events = rows.iter().map(|(key, _)| {
+        let missing = || inconsistent("the ledger lacks an event of its index");
+        let sequence = keys::sequence(key).ok_or_else(missing)?;
+        let row = view.get(Table::Entry, &keys::entry(ledger::NUMBER, sequence))?;
+        Ok((sequence, event(&row.ok_or_else(missing)?)?.1))
+    });
+    events.collect()
+}
+
+/// A log, as the ledger knows it also after it has expired.
+#[derive(Clone, Debug)]
+pub struct Opened {
+    /// The number of its shard.
+    pub shard: u64,
+    /// See [`Shard::title`].
+    pub title: String,
+    /// Its object, without a name.
+    pub object: ObjectRef,
+}
+
+/// The logs with these numbers. The ledger itself is left out.
+///
+/// # Errors
+/// If the state cannot be read or is damaged, or the ledger has not opened one of them.
+pub fn opened(
+    snapshot: &dyn Snapshot,
+    shards: impl Iterator<Item = u64>,
+) -> io::Result<Vec<Opened>> {
+    let size = shard(snapshot, &ledger::object())?.map_or(0, |ledger| ledger.next_sequence);
+    let find = |wanted: u64| {
+        // Logs are numbered in the order of their events.
+        let (mut low, mut high) = (0, size);
+        while low < high {
+            let middle = low + (high - low) / 2;
+            match events(snapshot, "opened", middle, 1)?.pop() {
+                Some((_, Event::Opened { shard, log, object })) if shard == wanted => {
+                    let object = ledger::object_at(&object);
+                    let object = object.ok_or_else(|| inconsistent("a log without a place"))?;
+                    return Ok(Opened { shard, title: log, object });
+                }
+                Some((sequence, Event::Opened { shard, .. })) if shard < wanted => {
+                    low = sequence + 1
+                }
+                _ => high = middle,
+            }
+        }
+        Err(inconsistent(format!("the ledger has not opened shard {wanted}")))
+    };
+    shards.filter(|shard| *shard != ledger::NUMBER).map(find).collect()
+}
+
+/// Whether the shard with this number has an entry with this index and this id, which is not redacted.
+///
+/// # Errors
+/// If the state cannot be read or is damaged.
+pub fn has_text(view: &dyn View, shard: u64, wanted: &RedactedEntry) -> io::Result<bool> {
+    let Some(row) = view.get(Table::Entry, &keys::entry(shard, wanted.index))? else {
+        return Ok(false);
+    };
+    let entry = EntryRecord::decode(&row)?;
+    Ok(id_in(entry.body) == wanted.id.as_bytes() && entry.salt != NO_SALT)
 }
 
 /// Whether event `sequence` of the ledger has this redaction.

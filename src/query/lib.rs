@@ -12,6 +12,7 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types, clippy::float_arithmetic)]
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
+mod archive;
 mod chunk;
 mod csv;
 mod cursor;
@@ -38,16 +39,16 @@ use std::io;
 
 use machine::{Row, Table};
 
+pub use archive::{Chore, archived_until, chores, is_erasing};
 pub use csv::Csv;
 pub use cursor::Cursor;
 pub use expiry::{Expiring, expiring};
 pub use filter::{Filter, Order, Scope};
-pub use ledger::{Redaction, alterations, redactions};
+pub use ledger::{Opened, Redaction, alterations, events, has_text, opened, redactions};
 pub use machine::{Snapshot, Source};
 pub use page::{Page, page};
 pub use reader::Match;
 pub use selection::{Selected, Selection};
-pub use shards::days_to_archive;
 pub use walk::Walk;
 
 /// The first `limit` rows from `from` (inclusive) to `to` (exclusive), as `order` reads them.

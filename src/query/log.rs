@@ -67,6 +67,7 @@ impl Log {
                 steps_back: Vec::new(),
                 bytes: 0,
                 archived: 0,
+                archive_generation: 0,
                 redacted: 0,
                 is_sealed: false,
                 unrecorded: None,

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::io;
 
 use common::{codec, limits};
-use machine::{ObjectRecord, ObjectRef, ObjectState, Shard, Table, day_at, keys};
+use machine::{ObjectRecord, ObjectRef, ObjectState, Shard, Table, keys};
 
 use super::cursor::Position;
 use super::filter::{Filter, Order, Scope};
@@ -116,28 +116,4 @@ pub fn shard(snapshot: &dyn Snapshot, object: &ObjectRef) -> io::Result<Option<S
 fn behind(mut key: Vec<u8>) -> Vec<u8> {
     key.push(0);
     key
-}
-
-/// The shards of days that have entries which are not archived, and have got none since the day before `now_ms`, in ms
-/// since the Unix epoch. A client can log to any day by its name, so the name does not say whether a day is over.
-///
-/// # Errors
-/// If the state cannot be read.
-pub fn days_to_archive(snapshot: &dyn Snapshot, now_ms: u64) -> io::Result<Vec<ObjectRef>> {
-    // An entry can still be logged to the day before, if the next leader's clock is behind.
-    let today = day_at(now_ms.saturating_sub(limits::DAY_OVER_MS));
-    let mut objects = Vec::new();
-    let (from, to) = keys::days();
-    snapshot.each(Table::Day, (&from, &to), true, &mut |key, id| {
-        objects.extend(keys::split_day(key, id).map(|(_, object)| object));
-        true
-    })?;
-    let mut wanted = Vec::new();
-    for object in objects {
-        let shard = shard(snapshot, &object)?;
-        if shard.is_some_and(|shard| !shard.is_archived() && day_at(shard.last_ms) < today) {
-            wanted.push(object);
-        }
-    }
-    Ok(wanted)
 }

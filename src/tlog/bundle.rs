@@ -168,6 +168,11 @@ impl<R: BufRead> Reader<R> {
         &self.header
     }
 
+    /// The rest of the file.
+    pub fn get_mut(&mut self) -> &mut R {
+        &mut self.file
+    }
+
     /// The root of the tree that ends with the last entry that was read.
     pub fn root(&self) -> Hash {
         self.tree.root()

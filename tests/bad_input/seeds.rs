@@ -512,6 +512,7 @@ fn values() -> Vec<Seed> {
         is_sealed: true,
         unrecorded: None,
         archived: 1,
+        archive_generation: 1,
         tree: Frontier::default(),
     };
     add("shard", 1, codec::encode(&record(ObjectState::Shard(shard))));

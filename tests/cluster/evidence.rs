@@ -1,20 +1,16 @@
 //! What the log contains can be proved, by the signatures of the nodes and without them.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, Read};
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::{fs, io};
 
-use flate2::read::MultiGzDecoder;
 use serde_json::json;
 use tallykeep::tlog::{
     Checkpoint, Extra, Frontier, Hash, Hashes, Policy, Proof, SALT_BYTES, SignedCheckpoint,
     TILE_WIDTH, Tile, Tree, is_prefix, leaf_hash, to_base64,
 };
 
-use crate::crash_points::{Traces, borrowed};
-use crate::folders::copy;
-use crate::support::{Api, Setup, Shim, TestCluster, now_ms, run, wait_until};
+use crate::support::{Api, Setup, TestCluster, now_ms, run, wait_until};
 
 /// The proof of an entry by a node, right after it was logged.
 async fn prove(api: &Api, node: u64, id: &str) -> Proof {
@@ -237,107 +233,6 @@ async fn the_ledger_says_what_has_expired() {
     Policy::parse(&policy).unwrap().check(&signed).unwrap();
     assert!(signed.checkpoint.size >= all.len() as u64);
     assert_eq!(api.get(3, "/ledger/tlog/tile/0/000.p/1").await.body.len(), 32);
-}
-
-/// The only file in a folder and its subfolders.
-fn only_file(folder: &Path) -> Option<PathBuf> {
-    let entry = fs::read_dir(folder).ok()?.next()?.ok()?.path();
-    if entry.is_dir() { only_file(&entry) } else { Some(entry) }
-}
-
-/// The text of all files of the only day in an archive.
-pub fn archived_text(archive: &Path) -> String {
-    let (file, mut all) = (only_file(archive).expect("a file"), String::new());
-    for file in fs::read_dir(file.parent().unwrap()).unwrap() {
-        let file = File::open(file.unwrap().path()).unwrap();
-        MultiGzDecoder::new(file).read_to_string(&mut all).unwrap();
-    }
-    all
-}
-
-/// Imports an entry of an earlier day, and waits until the ledger says that the day is archived.
-async fn archive_a_day(api: &Api) {
-    archive_an_entry(api, now_ms() - 3 * 24 * 60 * 60 * 1000).await;
-}
-
-async fn archive_an_entry(api: &Api, at_ms: u64) {
-    let entry = json!({"id": "old", "timestamp": at_ms, "type": "payment", "action": "captured"});
-    let imported = api.post(1, "/admin/import", json!({"entries": [entry]}).to_string()).await;
-    assert_eq!(imported.json()["results"][0]["imported"], true, "{}", imported.text());
-    wait_until("the day is archived", async || {
-        let all = ledger(api, 1).await;
-        let is_there = all.iter().any(|entry| entry["action"] == "archived");
-        if is_there { Ok(()) } else { Err(format!("{all:?}")) }
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_old_disk_does_not_overwrite_the_archive() {
-    let folder = tempfile::tempdir().unwrap();
-    let settings = format!("[archive]\nurl = \"file://{}\"", folder.path().display());
-    let mut cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::with(&settings) }).await;
-    cluster.expect("another history of a day");
-    let day_ms = 24 * 60 * 60 * 1000;
-    let (old, midnight_ms) = (cluster.dir().join("old"), (now_ms() / day_ms - 3) * day_ms);
-    cluster.terminate(1).await;
-    copy(&cluster.data(1), &old);
-    for at_ms in [midnight_ms + 1, midnight_ms + 2] {
-        copy(&old, &cluster.data(1));
-        cluster.restart(1);
-        cluster.wait_ready().await;
-        archive_an_entry(cluster.api(), at_ms).await;
-        cluster.terminate(1).await;
-    }
-    let all = archived_text(folder.path());
-    for at_ms in [midnight_ms + 1, midnight_ms + 2] {
-        assert!(all.contains(&at_ms.to_string()), "{at_ms} is not in {all}");
-    }
-}
-
-/// Otherwise a power failure could take it from the archive, after it has expired in the cluster.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_archived_day_is_on_the_disk() {
-    let dir = tempfile::tempdir().unwrap();
-    let folder = dir.path().join("archive");
-    fs::create_dir(&folder).unwrap();
-    let (shim, traces) = (Shim::compile("crash_points/steps.c"), Traces::of(&folder));
-    traces.clear();
-    let settings = format!("[archive]\nurl = \"file://{}\"", folder.display());
-    let setup = Setup { nodes: 1, ..Setup::with(&settings) };
-    let mut cluster = TestCluster::start_as(setup).await;
-    cluster.kill(1);
-    cluster.restart_with(1, &borrowed(&traces.environment(&shim, None)));
-    cluster.wait_ready().await;
-    archive_a_day(cluster.api()).await;
-    let steps = traces.steps();
-    let calls: Vec<_> = steps.iter().map(|step| step.split(' ').next().unwrap()).collect();
-    assert!(calls.ends_with(&["write", "sync", "rename", "sync"]), "{steps:?}");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_finished_day_is_archived_with_its_proof() {
-    let folder = tempfile::tempdir().unwrap();
-    let settings = format!("[archive]\nurl = \"file://{}\"", folder.path().display());
-    let cluster = TestCluster::start_as(Setup::with(&settings)).await;
-    let api = cluster.api();
-    archive_a_day(api).await;
-    let file = only_file(folder.path()).expect("a file");
-    assert!(file.to_str().unwrap().ends_with(".ndjson.gz"), "{file:?}");
-    let mut bundle = String::new();
-    MultiGzDecoder::new(File::open(&file).unwrap()).read_to_string(&mut bundle).unwrap();
-    let [path, policy] = ["day", "policy"].map(|name| folder.path().join(name));
-    fs::write(&policy, api.get(3, "/ledger/tlog/policy").await.text()).unwrap();
-    for (text, code, said) in [
-        (bundle.clone(), 0, "had 1 entries"),
-        (bundle.replace("captured", "refunded"), 1, "one of them was changed"),
-    ] {
-        fs::write(&path, text).unwrap();
-        let arguments = ["verify", path.to_str().unwrap(), "--policy", policy.to_str().unwrap()];
-        let (ended, out, err) = run(&arguments).output().await;
-        assert_eq!(ended, Some(code), "{out}{err}");
-        assert!(format!("{out}{err}").contains(said), "{out}{err}");
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -4,6 +4,7 @@
 
 mod alterations;
 mod api;
+mod archive;
 mod backup;
 mod bad_input;
 mod bench;

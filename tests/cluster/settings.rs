@@ -7,7 +7,7 @@ use std::path::Path;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::evidence::archived_text;
+use crate::archive::{having, wait_having};
 use crate::support::{Answer, Api, Setup, TestCluster, now_ms, run, wait_until};
 
 const PATH: &str = "/admin/settings";
@@ -79,11 +79,6 @@ async fn restart_with_file(cluster: &mut TestCluster, id: u64, from: &str, to: &
     cluster.reconfigure(id, from, to);
     cluster.restart(id);
     cluster.wait_ready_one(id).await;
-}
-
-fn has_file(folder: &Path) -> bool {
-    let mut paths = fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path());
-    paths.any(|path| path.extension().is_some_and(|end| end == "gz") || has_file(&path))
 }
 
 /// Only node 2 has the line at the first start, and later node 3 has another value.
@@ -207,7 +202,12 @@ async fn a_leader_writes_to_the_archive_of_the_cluster() {
     let line = |folder: &Path| format!("archive.url = \"file://{}\"", folder.display());
     let mut cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::with(&line(&first)) }).await;
     let api = cluster.api().clone();
+    // A node answers when the cluster has its file.
+    assert_eq!(api.get(1, PATH).await.status, 200);
     restart_with_file(&mut cluster, 1, &line(&first), &line(&other)).await;
+    if first.exists() {
+        fs::rename(&first, dir.path().join("unmounted")).unwrap();
+    }
     import(&api, 20, 4).await;
     assert_eq!(command(&api, "settings set --retention 1d --yes").await.0, Some(0));
     let (code, _, said) = command(&api, "settings set --archive none").await;
@@ -216,10 +216,8 @@ async fn a_leader_writes_to_the_archive_of_the_cluster() {
     wait_logged(&cluster, 1, "does not exist on this node").await;
     assert_eq!(entries(&api).await, 4);
     fs::create_dir(&first).unwrap();
-    wait_until("the day is archived", async || {
-        if has_file(&first) { Ok(()) } else { Err("no file".to_owned()) }
-    })
-    .await;
+    wait_entries(&api, 0).await;
+    assert!(!having(&first, "e20-03").is_empty());
     assert!(!other.exists());
 }
 
@@ -233,20 +231,13 @@ async fn a_day_that_has_partly_expired_does_not_replace_its_archived_file() {
     let entry = |id, at_ms| json!({"id": id, "timestamp": at_ms, "type": "old", "action": "a"});
     let day = [entry("morning", noon_ms - DAY_MS / 4), entry("evening", noon_ms + DAY_MS / 4)];
     assert_eq!(api.post(1, "/admin/import", json!({"entries": day}).to_string()).await.status, 200);
-    let archived = async |times| {
-        wait_until("the day is archived", async || {
-            let ledger = api.get(1, "/ledger").await.text();
-            if ledger.matches(r#""archived""#).count() == times { Ok(()) } else { Err(ledger) }
-        })
-        .await;
-    };
-    archived(1).await;
+    wait_having(folder.path(), "evening", 1).await;
     let off = format!("settings set --archive none --retention {}ms --yes", now_ms() - noon_ms);
     assert_eq!(command(api, &off).await.0, Some(0));
     wait_entries(api, 1).await;
     assert_eq!(command(api, &format!("settings set --archive {url} --yes")).await.0, Some(0));
-    archived(2).await;
-    assert!(archived_text(folder.path()).contains("morning"));
+    wait_having(folder.path(), "evening", 2).await;
+    assert!(!having(folder.path(), "morning").is_empty());
 }
 
 /// A file that omits the retention changes nothing, and one that keeps more stops the expiry.

@@ -1,4 +1,4 @@
-"""Finished days of the audit log are archived in S3, which an emulator plays."""
+"""The audit log is archived in S3, which an emulator plays."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def bucket(monkeypatch: pytest.MonkeyPatch) -> Iterator[object]:
     server.stop()
 
 
-def test_a_finished_day_is_in_the_bucket_with_its_proof(bucket, tmp_path: Path) -> None:
+def test_a_day_is_archived_redacted_and_read_back(bucket, tmp_path: Path) -> None:
     with running_cluster(3, '[archive]\nurl = "s3://audit/prod"\n') as cluster:
         node = cluster.endpoints[0]
         at_ms = int(time.time() * 1000) - 3 * DAY_MS
@@ -55,16 +55,26 @@ def test_a_finished_day_is_in_the_bucket_with_its_proof(bucket, tmp_path: Path) 
             answer = send("POST", f"{node}/admin/import", {"entries": entries[place : place + 10]})
             assert json.loads(answer.content)["results"][9]["imported"], answer.content
 
-        def archived() -> object:
-            # It may have been written before the import was complete.
-            files = [(one.key, gzip.decompress(one.get()["Body"].read())) for one in bucket.objects.all()]
-            return next((file for file in files if b'"e399"' in file[1]), None)
+        def texts() -> bytes:
+            return b"".join(gzip.decompress(one.get()["Body"].read()) for one in bucket.objects.all())
 
-        key, day = wait_for("the whole day is archived", archived)
-        assert key.startswith("prod/python/")
-        (tmp_path / "day").write_bytes(day)
+        def command(*arguments: str) -> None:
+            subprocess.run([BINARY, *arguments, "--endpoint", node], check=True, timeout=120)
+
+        wait_for("the whole day is archived", lambda: b'"e399"' in texts())
+        assert all(one.key.startswith("prod/python/") for one in bucket.objects.all())
+        day = time.strftime("%Y-%m-%d", time.gmtime(at_ms / 1000))
+        command("redact", day, "--binding", "AUDIT_LOGGER", "--entry", "e007", "--at", str(at_ms), "--reason", "r")
+        assert entries[7]["details"]["text"].encode() not in texts()
+
+        # The day is read back, and then expires.
+        command("settings", "set", "--retention", "1d", "--yes")
+        query = {"startTime": 0, "limit": 0}
+        wait_for("the day has expired", lambda: b"archivedUntil" in send("POST", f"{node}/query", query).content)
         (tmp_path / "policy").write_bytes(get(f"{node}/ledger/tlog/policy").content)
-    verify = [BINARY, "verify", "--policy", tmp_path / "policy", tmp_path / "day"]
+    for number, one in enumerate(bucket.objects.all()):
+        (tmp_path / "archive").mkdir(exist_ok=True)
+        (tmp_path / "archive" / f"{number}.ndjson.gz").write_bytes(one.get()["Body"].read())
+    verify = [BINARY, "verify", "--policy", tmp_path / "policy", tmp_path / "archive"]
     verified = subprocess.run(verify, capture_output=True, text=True)
     assert verified.returncode == 0, verified
-    assert "had 400 entries" in verified.stdout

@@ -53,7 +53,7 @@ pub fn file(world: &World, id: u64) -> NodeFile {
             retention_ms: rng.random_bool(0.6).then_some(1_000),
             retention_locked: rng.random_bool(0.3).then_some(true),
             answers_max: (is_seeded && rng.random()).then_some(0),
-            archive: rng.random_bool(0.3).then(|| format!("s3://of-node-{id}")),
+            archive: (rng.random_bool(0.3) && is_seeded).then(|| format!("s3://of-node-{id}")),
             ..Stated::default()
         },
     };

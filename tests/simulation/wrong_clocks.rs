@@ -104,7 +104,7 @@ impl Cluster {
         self.any().proposer.execute(None, operation).await.expect("an answer").outcome
     }
 
-    /// Logs to a named log, which expires whether or not the cluster has an archive.
+    /// Logs to a named log.
     async fn log(&self) {
         let Operation::Log(entry) = workload::log(1) else { unreachable!("an entry") };
         let namespace = Namespace::new(NAMESPACE);

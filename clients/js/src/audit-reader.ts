@@ -46,6 +46,8 @@ export interface AuditPage {
   entries: LoggedEntry[];
   /** For the query of the next page. Missing after the last one. A page without entries may have one. */
   cursor?: string;
+  /** Entries up to this time, in ms, may be only in the cluster's archive. Missing unless the query reaches that far. */
+  archivedUntil?: number;
 }
 
 /** `json` is one object, `{"entries":[…],"count":n}`. `ndjson` has one entry in each line. */
@@ -63,9 +65,13 @@ const PAGE_ENTRIES = 1_000;
 export async function queryAudit(env: AuditLoggerEnv, query: AuditQuery = {}): Promise<AuditPage> {
   const { cluster, query: binding } = routesOf(env);
   const answer = replyOf(await cluster.send(cluster.post(`/query${binding}`, JSON.stringify(query))), parseExactly);
-  const { entries, cursor } = (answer.body ?? {}) as AuditPage;
+  const { entries, cursor, archivedUntil } = (answer.body ?? {}) as AuditPage;
   if (answer.status !== 200 || !Array.isArray(entries)) throw refusal("query", answer);
-  return { entries, ...(cursor === undefined ? {} : { cursor }) };
+  return {
+    entries,
+    ...(cursor === undefined ? {} : { cursor }),
+    ...(archivedUntil === undefined ? {} : { archivedUntil }),
+  };
 }
 
 /**

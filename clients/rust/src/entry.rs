@@ -122,6 +122,10 @@ pub struct Page {
     pub entries: Vec<Entry>,
     /// The cursor for the next page; `None` at the end. An empty page may have one.
     pub cursor: Option<String>,
+    /// Entries up to this time, in ms since the Unix epoch, may be only in the cluster's archive. `None` unless
+    /// the query reaches back that far.
+    #[serde(rename = "archivedUntil")]
+    pub archived_until_ms: Option<u64>,
 }
 
 #[cfg(test)]

@@ -85,6 +85,11 @@ impl Export {
         Self { stream, format, tail: Vec::new() }
     }
 
+    /// As [`Page::archived_until_ms`](crate::Page::archived_until_ms).
+    pub fn archived_until_ms(&self) -> Option<u64> {
+        self.stream.header("x-archived-until")?.parse().ok()
+    }
+
     /// Returns the next chunk, or `None` at the end of a complete export.
     ///
     /// # Errors

@@ -48,6 +48,11 @@ impl Stream {
         self.response.content_length()
     }
 
+    /// The value of a header, if the answer has it and it is text.
+    pub(crate) fn header(&self, name: &str) -> Option<&str> {
+        self.response.headers().get(name)?.to_str().ok()
+    }
+
     /// Whether the end of the answer can be distinguished from a closed connection.
     pub(crate) fn has_end(&self) -> bool {
         let headers = self.response.headers();

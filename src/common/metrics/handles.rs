@@ -60,10 +60,10 @@ metrics! {
             "Times that a node's audit log differed from the leader's, or from what the node had signed.");
         audit_verified: IntCounter = counter("tallykeep_audit_verified_entries_total",
             "Entries of the audit log that were compared with their Merkle tree.");
-        audit_archived: IntCounter = counter("tallykeep_audit_archived_days_total",
-            "Days of the audit log that this node has archived.");
+        audit_archived: IntCounter = counter("tallykeep_audit_archived_files_total",
+            "Segments of audit logs that this node has written to the archive.");
         archive_failures: IntCounter = counter("tallykeep_audit_archive_failures_total",
-            "Times that this node could not archive a day of the audit log.");
+            "Times that this node could not write, read back or edit the archive.");
         witness_requests: IntCounterVec = counters("tallykeep_witness_requests_total",
             "Times that this node asked an outside witness to cosign the ledger, by outcome: cosigned, silent, refused \
              or conflict.",

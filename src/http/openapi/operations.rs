@@ -107,6 +107,7 @@ pub(crate) fn export(operation: Operation<'_>) -> Operation<'_> {
         .answers_text("text/csv", "RFC 4180, with a header line.")
         .header(200, "Content-Disposition", "`attachment`, and a file's name.", "string")
         .header(200, "X-Csv-Escape", "With CSV: `apostrophe-v1` or `none`.", "string")
+        .header(200, "X-Archived-Until", "As `archivedUntil` of a query, in ms.", "integer")
 }
 
 pub(crate) fn proof(operation: Operation<'_>) -> Operation<'_> {

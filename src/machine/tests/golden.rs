@@ -18,7 +18,9 @@
 //! | `reserve ID LIMIT… [also=ID,…] [cost=COST] [for=ms] [expiry=charge]` | the same, for a reservation of 60 s |
 //! | `hit TYPE[:COST]… [charged=true]` | a gateway's request, by these policies |
 //! | `domain NAME [TYPE[:LIMIT]…] [repeat=n]` | replaces the policies whose types begin with `NAME/` |
-//! | `archived NAME shard=N size=N redacted=N [url=URL]` | notes that the archive has the first `size` entries of a shard |
+//! | `archived NAME shard=N [from=N] size=N [generation=n]` | notes that a file has these entries; NAME may be `ledger` |
+//! | `expire NAME shard=N alarm=ms until=N [generation=n]` | removes archived entries |
+//! | `erased N [rewinds=n]`, `rewind N` | moves the archive's cursor over the ledger's redactions |
 //! | `redact NAME INDEX[/ID]…` | removes the texts of entries; the default id is the right one |
 //! | `erase` | asks for the erasure that removes all redacted texts |
 //! | `head NAME`, `heads MS` | the ledger gets the head of this log, or of all that have changed until then |
@@ -65,6 +67,7 @@ use common::scopes::Scopes;
 
 use super::invariants::assert_sound;
 use super::memory::Memory;
+use crate::archive::{ArchiveRecord, ArchiveReport, ArchiveStep};
 use crate::audit::EntryRecord;
 use crate::idempotency::{KeyRecord, KeysRecord, Room};
 use crate::limiter::{
@@ -226,13 +229,29 @@ impl Runner {
         if name == "token" {
             return Ok(vec![Command::One(new_token(subject, args)?)]);
         }
-        if name == "archived" {
-            let (shard, size) = (number(args, "shard")?, number(args, "size")?);
-            let (shard, size) = shard.zip(size).ok_or("which shard, and how much of it?")?;
-            let redacted = number(args, "redacted")?.unwrap_or(0);
-            let url = args.take_key("url").unwrap_or("yes").to_owned();
-            let archived = Archived { object: self.object(subject), shard, size, redacted, url };
-            return Ok(vec![Command::One(Operation::Archived(archived))]);
+        if ["archived", "expire", "erased", "rewind"].contains(&name) {
+            let object = if subject == "ledger" { ledger::object() } else { self.object(subject) };
+            let generation = number(args, "generation")?.unwrap_or(1);
+            let mut given = |key| number(args, key).map(Option::unwrap_or_default);
+            let step = match name {
+                "archived" => ArchiveStep::Written {
+                    object,
+                    shard: given("shard")?,
+                    from: given("from")?,
+                    size: given("size")?,
+                },
+                "expire" => ArchiveStep::Expire {
+                    object,
+                    shard: given("shard")?,
+                    alarm_ms: given("alarm")?,
+                    until: given("until")?,
+                },
+                "erased" => {
+                    ArchiveStep::Erased { until: subject.parse()?, rewinds: given("rewinds")? }
+                }
+                _ => ArchiveStep::Rewind { to: subject.parse()? },
+            };
+            return Ok(vec![Command::One(Operation::Archive(ArchiveReport { generation, step }))]);
         }
         if name == "redact" {
             let object = self.object(subject);
@@ -758,6 +777,10 @@ impl Runner {
             Table::Register if key == "usage" => show_usage(&codec::decode(value)?),
             Table::Register if key == "settings" => show_settings(&codec::decode(value)?),
             Table::Register if key.starts_with("token ") => show_token(&codec::decode(value)?),
+            Table::Register if key == "archive" => {
+                let ArchiveRecord { generation, erased, .. } = codec::decode(value)?;
+                format!("generation={generation} erased={erased}")
+            }
             Table::Register => {
                 let registers: Registers = codec::decode(value)?;
                 let (now_ms, Registers { sessions, shards, .. }) = (registers.now_ms(), registers);
@@ -1059,6 +1082,8 @@ fn show_outcome(outcome: &Outcome) -> String {
         Outcome::Recorded { shard, head } => {
             format!("shard {shard} had {} entries, see ledger {}", head.size, head.event)
         }
+        Outcome::Expired { alarm_ms: None } => "no more to expire".to_owned(),
+        Outcome::Expired { alarm_ms: Some(at_ms) } => format!("more to expire, alarm={at_ms}"),
         Outcome::Redacted(results) => {
             let result = |result: &Redacted| match result {
                 Redacted::Now { ledger } => format!("redacted, see ledger {ledger}"),

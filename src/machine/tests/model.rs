@@ -171,10 +171,6 @@ struct ModelShard {
     day: Option<u32>,
     /// The number of removed entries.
     removed: usize,
-    /// The number of archived entries, also of those that were removed since.
-    archived: usize,
-    /// The number of redacted entries.
-    redacted: u64,
     is_sealed: bool,
     /// The time of the first change that the ledger has no head of.
     changed_ms: Option<u64>,
@@ -269,9 +265,6 @@ impl Model {
             self.ledger += 1;
         }
         self.settings_changes += u64::from(before != *settings);
-        if settings.archive.is_some() && settings.archive != before.archive {
-            self.shards.values_mut().for_each(|shard| shard.archived = 0);
-        }
         self.settings = settings.clone();
         Outcome::Configured { revision: self.settings_changes }
     }
@@ -305,21 +298,7 @@ impl Model {
             Operation::Import(import) => self.import(import),
             Operation::SetPolicy(set) => self.set_policy(set),
             Operation::SetException(set) => self.set_exception(set),
-            Operation::Archived(Archived { object, shard: number, size, redacted, url }) => {
-                let is_in_force = self.settings.archive.iter().all(|archive| archive == url);
-                let (size, shard) = (*size as usize, self.shards.get_mut(&object.id));
-                let shard = shard.filter(|shard| {
-                    let there = shard.removed + shard.entries.len();
-                    (shard.number, shard.redacted) == (*number, *redacted)
-                        && is_in_force
-                        && (shard.archived + 1..=there).contains(&size)
-                });
-                if let Some(shard) = shard {
-                    shard.archived = size;
-                    self.ledger += 1;
-                }
-                Outcome::Done
-            }
+            Operation::Archive(_) => unreachable!("no plan has a leader that archives"),
             Operation::SetLegalHold(SetLegalHold { name, hold: Some(new) })
                 if (self.holds.get(name))
                     .is_some_and(|old| old.start_ms < new.start_ms || new.end_ms < old.end_ms) =>
@@ -1084,7 +1063,6 @@ impl Model {
         let members = format!(r#""type":"redacted","action":"redacted","details":{details}"#);
         *body = format!(r#"{{"id":"{id}","timestamp":{at_ms},{members}}}"#).into();
         *terms = [Some(term("redacted")), Some(term("redacted")), None, None];
-        (shard.archived, shard.redacted) = (0, shard.redacted + 1);
         Redacted::Now { ledger }
     }
 
@@ -1119,6 +1097,9 @@ impl Model {
         }
         let is_due = |at_ms: u64| at_ms.saturating_add(retention_ms) <= now_ms;
         self.shards.retain(|_, shard| {
+            if self.settings.archive.is_some() {
+                return true;
+            }
             if shard.held_ms.take_if(|held_ms| is_due(*held_ms)).is_none()
                 && shard.held_ms.is_some()
             {
@@ -1127,14 +1108,7 @@ impl Model {
             let due = shard.entries.iter().filter(|entry| is_due(entry.0)).count();
             let (first_ms, last_ms) = (shard.entries[0].0, shard.entries.last().unwrap().0);
             let is_held = |hold: &LegalHold| hold.start_ms <= last_ms && hold.end_ms >= first_ms;
-            let size = shard.removed + shard.entries.len();
-            let in_archive = self.settings.archive.is_some() && shard.day.is_some();
-            if due > 0 && due < shard.entries.len() && in_archive {
-                shard.held_ms = Some(last_ms);
-                return true;
-            }
-            let must_wait = in_archive && shard.archived < size;
-            if due > 0 && (must_wait || self.holds.values().any(is_held)) {
+            if due > 0 && self.holds.values().any(is_held) {
                 shard.held_ms = Some(now_ms - retention_ms + 60 * 60 * 1000);
                 return true;
             }

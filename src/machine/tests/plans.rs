@@ -275,11 +275,6 @@ fn seldom() -> impl Strategy<Value = PlannedOperation> {
             times.map(|(start_ms, ms)| LegalHold { start_ms, end_ms: start_ms + ms, reason });
         Operation::SetLegalHold(SetLegalHold { name: name(name_), hold })
     });
-    let archived = (0..2usize, 1..4u64, 1..6u64).prop_map(|(day, shard, size)| {
-        let object = namespace().object(["1970-01-01", "1970-01-02"][day]);
-        let url = "archive".to_owned();
-        Operation::Archived(Archived { object, shard, size, redacted: shard / 3, url })
-    });
     // Only the ids of imported entries are known beforehand. The first entry is the likeliest to exist.
     let index = prop_oneof![3 => Just(0u64), 1 => 0..4u64];
     let entry = (index, prop::sample::select(vec!['a', 'b', 'c']))
@@ -288,7 +283,6 @@ fn seldom() -> impl Strategy<Value = PlannedOperation> {
         Operation::Redact(Redact { object: namespace().object(&format!("shard-{shard}")), entries })
     });
     prop_oneof![
-        1 => archived.prop_map(PlannedOperation::Same),
         1 => prop_oneof![0..1_000u64, Just(u64::MAX)]
             .prop_map(|until_ms| PlannedOperation::Same(Operation::RecordHeads { until_ms })),
         4 => redact.prop_map(PlannedOperation::Same),

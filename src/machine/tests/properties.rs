@@ -417,6 +417,7 @@ fn kinds(outcome: &Outcome) -> Vec<String> {
         }
         Outcome::Erasing { .. } => unreachable!("no plan asks for an erasure"),
         Outcome::Recorded { .. } => unreachable!("no plan exports a bundle"),
+        Outcome::Expired { .. } => unreachable!("no plan has a leader that archives"),
         Outcome::Hit { .. } => unreachable!("no plan has a gateway"),
     };
     vec![kind.to_owned()]

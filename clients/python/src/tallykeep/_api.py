@@ -348,7 +348,7 @@ def _page(answer: Answer) -> Page:
         raise _foreign(answer, "has no entries") from error
     if not isinstance(cursor, str | None):
         raise _foreign(answer, "has a cursor that is no text")
-    return Page(entries, cursor)
+    return Page(entries, cursor, members.get("archivedUntil"))
 
 
 def _entry(members: dict[str, Any]) -> Entry:
