@@ -1,7 +1,7 @@
 //! Auditors: clients that log secrets, ask for receipts, checkpoints and bundles, and have entries redacted. Each answer is judged
 //! at once.
 //!
-//! Invariants: whatever is signed verifies under the policy. After the last fault, signing and erasure finish within a
+//! Invariants: whatever is signed verifies under the policy. After the last fault, signing, witnessing and erasure finish within a
 //! bounded time.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,11 +13,12 @@ use bytes::Bytes;
 use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
-use tallykeep::common::error::{Error, Result};
+use tallykeep::common::error::{Error, Kind, Result};
 use tallykeep::cosign::Cosign;
+use tallykeep::machine::archive::ArchiveRecord;
 use tallykeep::machine::{
-    Field, Namespace, NewEntry, ObjectRef, Operation, Outcome, Redact, Redacted, Shard, ShardRef,
-    Terms, audit, ledger,
+    Field, IdempotencyKey, Namespace, NewEntry, ObjectRef, Operation, Outcome, Redact, Redacted,
+    Shard, ShardRef, Terms, audit, ledger,
 };
 use tallykeep::query::Scope;
 use tallykeep::query::tree::{self, Found};
@@ -29,17 +30,24 @@ use crate::clients::{internal, refused};
 use crate::host::{Host, Process};
 use crate::liveness::PATIENCE;
 use crate::world::{World, lock};
-use crate::{erased, trees};
+use crate::{erased, trees, witness};
 
 pub const AUDITORS: u64 = 2;
 pub const VERIFIES: &str = "what is signed verifies under the policy";
 pub const SIGNING_FINISHES: &str = "signing finishes";
+pub const WITNESSING_FINISHES: &str = "witnessing finishes";
 pub const ERASURE_FINISHES: &str = "erasure finishes";
 
+/// The code of the error for an entry that has moved to the archive. Nothing is left to do for it.
+const EXPIRED: &str = "expired";
 /// The longest time between two requests of an auditor.
 const THINK_MS_MAX: u64 = 600;
 /// A node keeps the files of a snapshot that has stopped coming for up to two minutes.
 const ERASURE_MAX: Duration = Duration::from_secs(150);
+/// A node pauses for up to 30 s after the witness was silent.
+const WITNESSING_MAX: Duration = Duration::from_secs(45);
+/// A request is sent again after this time, in which most erasures are done.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What the auditors were told.
@@ -47,8 +55,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub struct Secrets {
     sent: u64,
     logged: Vec<Secret>,
-    /// For each secret that was redacted, the number of the erasure that removes it.
-    redacted: BTreeMap<Secret, u64>,
+    redacted: BTreeMap<Secret, Redaction>,
+}
+
+/// Later ones are greater.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Redaction {
+    /// The number of the erasure that removes the text from the nodes.
+    erasure: u64,
+    /// The index of the ledger's event.
+    event: u64,
 }
 
 /// An acknowledged entry, with a text that no other one has.
@@ -75,7 +91,13 @@ pub enum Ask {
     Checkpoint(Option<Secret>),
     /// Of the log that has the secret, from the secret on or as a whole; or else of the ledger.
     Bundle(Option<(Secret, bool)>),
+    /// Whether the witness has cosigned this many events of the ledger.
+    Witnessed(u64),
     Redact(Secret),
+    /// Logs a secret, has it redacted, sends it again, and has it redacted again.
+    RedactRetried {
+        is_named: bool,
+    },
     /// Which nodes still have a secret that was redacted.
     Pending(Secret),
 }
@@ -105,7 +127,8 @@ fn choose(secrets: &Secrets, rng: &mut StdRng) -> Option<Ask> {
         69..72 => Ask::Redact(last?),
         72..78 => Ask::Bundle(Some((some?, rng.random()))),
         78..80 => Ask::Bundle(None),
-        _ => Ask::Pending(*secrets.redacted.iter().max_by_key(|(_, erasure)| **erasure)?.0),
+        80..82 => Ask::RedactRetried { is_named: rng.random() },
+        _ => Ask::Pending(*secrets.redacted.iter().max_by_key(|(_, redaction)| **redaction)?.0),
     })
 }
 
@@ -117,7 +140,10 @@ pub async fn ask_of(world: &World, hosts: &[Host], host: &Host, ask: Ask) -> boo
     let told = tokio::select! {
         biased;
         () = process.life.ended() => return false,
-        told = auditor.carry_out(ask) => told.map_err(|error| refused(world, &error)),
+        told = auditor.carry_out(ask) => match told {
+            Err(error) if error.code == EXPIRED => Ok(true),
+            told => told.map_err(|error| refused(world, &error)),
+        },
     };
     world.note(format_args!("auditor at node {}: {ask:?} {told:?}", host.id));
     told == Ok(true)
@@ -146,9 +172,15 @@ pub async fn finish(world: &World, hosts: &[Host]) -> Result<(), (&'static str, 
             until(host, ask, SIGNING_FINISHES, began + PATIENCE).await?;
         }
     }
+    let events = lock(&world.trees).size(ledger::NUMBER);
+    for host in &members {
+        until(host, Ask::Witnessed(events), WITNESSING_FINISHES, began + WITNESSING_MAX).await?;
+    }
     let redacted = lock(&world.secrets).redacted.clone();
-    if let Some((secret, _)) = redacted.into_iter().max_by_key(|(_, erasure)| *erasure) {
-        until(members[0], Ask::Pending(secret), ERASURE_FINISHES, began + ERASURE_MAX).await?;
+    let by_erasure = redacted.iter().max_by_key(|(_, redaction)| redaction.erasure);
+    let by_event = redacted.iter().max_by_key(|(_, redaction)| redaction.event);
+    for (secret, _) in by_erasure.into_iter().chain(by_event) {
+        until(members[0], Ask::Pending(*secret), ERASURE_FINISHES, began + ERASURE_MAX).await?;
     }
     Ok(())
 }
@@ -177,7 +209,10 @@ struct Auditor<'a> {
 impl Auditor<'_> {
     async fn carry_out(&self, ask: Ask) -> Result<bool> {
         match ask {
-            Ask::Log { is_named } => self.log(is_named).await?,
+            Ask::Log { is_named } => {
+                let secret = self.log(self.next_number(), is_named).await?;
+                lock(&self.world.secrets).logged.push(secret);
+            }
             Ask::Receipt(secret) => self.receipt(secret).await?,
             Ask::Checkpoint(Some(secret)) => {
                 self.checkpoint(self.find(secret).await?.object).await?
@@ -188,18 +223,34 @@ impl Auditor<'_> {
                 self.bundle(object, if is_segment { sequence } else { 0 }).await?;
             }
             Ask::Bundle(None) => self.bundle(ledger::object(), 0).await?,
-            Ask::Redact(secret) => return self.redact(secret).await,
+            Ask::Witnessed(events) => {
+                let last = self.cosign.last_witnessed().await?;
+                return Ok(last.is_some_and(|last| {
+                    last.checkpoint.size >= events && witness::has_cosigned(&last)
+                }));
+            }
+            Ask::Redact(secret) => return self.redact_and_ask(secret).await,
+            Ask::RedactRetried { is_named } => {
+                let number = self.next_number();
+                let secret = self.log(number, is_named).await?;
+                self.redact(secret).await?;
+                sleep(RETRY_DELAY).await;
+                self.log(number, is_named).await?;
+                return self.redact_and_ask(secret).await;
+            }
             Ask::Pending(secret) => return self.is_erased(secret).await,
         }
         Ok(true)
     }
 
-    async fn log(&self, is_named: bool) -> Result<()> {
-        let number = {
-            let mut secrets = lock(&self.world.secrets);
-            secrets.sent += 1;
-            secrets.sent
-        };
+    fn next_number(&self) -> u64 {
+        let mut secrets = lock(&self.world.secrets);
+        secrets.sent += 1;
+        secrets.sent
+    }
+
+    /// Logs the secret with this number, which is also its idempotency key.
+    async fn log(&self, number: u64, is_named: bool) -> Result<Secret> {
         let (object, key) = (named_log(), *namespace().key());
         let shard = if is_named { ShardRef::Object { object, key } } else { ShardRef::Day { key } };
         let mut terms = Terms::default();
@@ -208,12 +259,10 @@ impl Auditor<'_> {
         let members =
             format!(r#""type":"secret","action":"told","details":{{"text":"{}"}}"#, text(number));
         let log = Operation::Log(NewEntry { shard, terms, members: Bytes::from(members) });
-        match self.process.proposer.execute(None, log).await?.outcome {
-            Outcome::Logged { id } => {
-                let secret = Secret { number, id: Uuid::from_bytes(id), is_named };
-                lock(&self.world.secrets).logged.push(secret);
-                Ok(())
-            }
+        let id = u128::from(number).to_be_bytes();
+        let key = IdempotencyKey { id, client: [1; 16], fingerprint: [0; 16], ttl_ms: None };
+        match self.process.proposer.execute(Some(key), log).await?.outcome {
+            Outcome::Logged { id } => Ok(Secret { number, id: Uuid::from_bytes(id), is_named }),
             other => Err(Error::internal(format!("a secret came to {other:?}"))),
         }
     }
@@ -226,7 +275,15 @@ impl Auditor<'_> {
         };
         let id = secret.id.to_string();
         let found = tree::find(&*snapshot, &scope, time_ms(secret), &id).map_err(internal)?;
-        found.ok_or_else(|| Error::internal(format!("{secret:?} is missing")))
+        found.ok_or_else(|| self.missing(secret))
+    }
+
+    /// The error for an entry that the cluster does not have.
+    fn missing(&self, secret: Secret) -> Error {
+        match self.world.plan.retention_ms {
+            Some(_) => Error::new(Kind::NotFound, EXPIRED, "it is in the archive"),
+            None => Error::internal(format!("{secret:?} is missing")),
+        }
     }
 
     async fn receipt(&self, secret: Secret) -> Result<()> {
@@ -279,7 +336,8 @@ impl Auditor<'_> {
     async fn policy(&self) -> Result<Policy> {
         let ledger = self.shard(&ledger::object()).await?;
         let ledger = ledger.ok_or_else(|| Error::unavailable("there is no ledger yet"))?;
-        self.cosign.policy(&ledger).await
+        // The ledger's own policy also demands the witness, which may be silent.
+        self.cosign.policy(&Shard { number: 1, title: "any".to_owned(), ..ledger }).await
     }
 
     /// `before` is the policy from before the request. Keys and members change, so it counts only if it still holds.
@@ -318,41 +376,56 @@ impl Auditor<'_> {
         }
     }
 
-    async fn redact(&self, secret: Secret) -> Result<bool> {
+    async fn redact(&self, secret: Secret) -> Result<Redaction> {
         let Found { object, sequence, .. } = self.find(secret).await?;
         let entries = vec![tlog::RedactedEntry { index: sequence, id: secret.id.to_string() }];
         let execute = |operation| self.process.proposer.execute(None, operation);
         let redacted = execute(Operation::Redact(Redact { object, entries })).await?.outcome;
         match (redacted, execute(Operation::Erase).await?.outcome) {
-            (Outcome::Redacted(results), Outcome::Erasing { erasure })
-                if !matches!(results[0], Redacted::Refused(_)) =>
-            {
-                lock(&self.world.secrets).redacted.insert(secret, erasure)
-            }
-            other => return Err(Error::internal(format!("a redaction came to {other:?}"))),
-        };
+            (Outcome::Redacted(results), Outcome::Erasing { erasure }) => match results[0] {
+                Redacted::Now { ledger } | Redacted::Earlier { ledger } => {
+                    Ok(Redaction { erasure, event: ledger })
+                }
+                Redacted::Refused(_) => Err(self.missing(secret)),
+            },
+            other => Err(Error::internal(format!("a redaction came to {other:?}"))),
+        }
+    }
+
+    /// Has a secret redacted, and asks whether that is done.
+    async fn redact_and_ask(&self, secret: Secret) -> Result<bool> {
+        let redaction = self.redact(secret).await?;
+        lock(&self.world.secrets).redacted.insert(secret, redaction);
         self.is_erased(secret).await
     }
 
     /// Whether the node reports a redaction as done. Then so are all earlier ones.
     async fn is_erased(&self, secret: Secret) -> Result<bool> {
-        self.process.node.read(|_| Ok(())).await?;
         let redacted = lock(&self.world.secrets).redacted.clone();
+        let Redaction { erasure, event } = redacted[&secret];
+        let texts = |is_done: &dyn Fn(&Redaction) -> bool| -> Vec<String> {
+            let done = redacted.iter().filter(|(_, redaction)| is_done(redaction));
+            done.map(|(secret, _)| text(secret.number)).collect()
+        };
+        let archive = self.process.node.read(ArchiveRecord::load).await?;
+        if let Err(what) =
+            erased::check_archive(self.world, &texts(&|it| it.event < archive.erased))
+        {
+            self.world.violate(erased::INVARIANT, what);
+        }
         let members: BTreeSet<u64> = self.process.node.members();
         let members = self.hosts.iter().filter(|host| members.contains(&host.id));
         let asked: Vec<_> = members.filter_map(|host| Some((host, host.process()?))).collect();
-        if !self.cosign.not_erased(redacted[&secret]).await.is_empty() {
+        if !self.cosign.not_erased(erasure).await.is_empty() {
             return Ok(false);
         }
-        let done = redacted.iter().filter(|(_, erasure)| **erasure <= redacted[&secret]);
-        let texts: Vec<String> = done.map(|(secret, _)| text(secret.number)).collect();
         // The disk of a process that has ended may have been replaced since it answered.
         for (host, _) in asked.iter().filter(|(_, process)| !process.life.has_ended()) {
-            if let Err(what) = erased::check(host, &texts) {
+            if let Err(what) = erased::check(host, &texts(&|it| it.erasure <= erasure)) {
                 self.world.violate(erased::INVARIANT, what);
             }
         }
-        Ok(true)
+        Ok(self.world.plan.retention_ms.is_none() || event < archive.erased)
     }
 }
 

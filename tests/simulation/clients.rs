@@ -97,6 +97,8 @@ fn choose(world: &World, rng: &mut StdRng) -> Option<Ask> {
         }
         75..84 => Ask::Log { number: lock(&world.history).next_number() },
         84..93 => Ask::ReadCount { key: rng.random_range(0..workload::COUNTERS) },
+        // The entry may have expired.
+        _ if world.plan.retention_ms.is_some() => return None,
         _ => {
             let history = lock(&world.history);
             let logged = history.logged();

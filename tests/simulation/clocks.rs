@@ -32,7 +32,7 @@ pub async fn watch(world: Arc<World>, node: Node) {
             let (id, before, now) = (node.id(), before.steady_ms, now.steady_ms);
             world.violate("the clock never goes back", format!("node {id}: {before}, then {now}"));
         }
-        let ahead_ms = now.clock.confirmed_ms(now.steady_ms).saturating_sub(true_ms(world.now()));
+        let ahead_ms = now.clock.confirmed_ms(now.steady_ms).saturating_sub(world.true_ms());
         if ahead_ms > AHEAD_MS_MAX {
             let what = format!("node {}: deletion is {ahead_ms} ms ahead", node.id());
             world.violate("deletion follows no jump", what);
@@ -88,10 +88,11 @@ pub async fn check_right(world: &World, hosts: &Arc<Vec<Host>>, end: &End) -> Re
     let process = hosts.iter().find_map(Host::process).ok_or("no node runs")?;
     if process.node.clock_report().unconfirmed_ms > 0 {
         world.fault("clock set back", format_args!("by node {}", process.node.id()));
-        let set = Operation::SetClock { to_ms: true_ms(world.now()) };
+        let set = Operation::SetClock { to_ms: world.true_ms() };
         process.proposer.execute(None, set).await.map_err(|error| error.message)?;
         let after = liveness::end(hosts).await?;
-        if (&after.counts, &after.entries) != (&end.counts, &end.entries) {
+        let keeps_entries = world.plan.retention_ms.is_none();
+        if after.counts != end.counts || (keeps_entries && after.entries != end.entries) {
             return Err("counts or entries have changed when the clock was set back".to_owned());
         }
     }

@@ -1,4 +1,4 @@
-//! Invariant: once a redaction is reported as done, no member's disk has the text.
+//! Invariant: once a redaction is reported as done, neither a member's disk nor the archive has the text.
 //!
 //! A simulated disk keeps what a real one keeps: entries that were purged or truncated, and rows that were overwritten. They
 //! stay until the node erases them, and snapshots carry them to other nodes.
@@ -10,9 +10,10 @@ use memchr::memmem;
 use tallykeep::common::codec;
 use tallykeep::machine::Write;
 
+use crate::archived;
 use crate::disk::{LogWrite, StateImage};
 use crate::host::Host;
-use crate::world::lock;
+use crate::world::{World, lock};
 
 pub const INVARIANT: &str = "a redacted text is nowhere";
 
@@ -21,9 +22,9 @@ pub const INVARIANT: &str = "a redacted text is nowhere";
 /// # Errors
 /// If it has one of the texts.
 pub fn check(host: &Host, texts: &[String]) -> Result<(), String> {
-    let search = |place: &str, bytes: &[u8]| {
-        let found = texts.iter().find(|text| memmem::find(bytes, text.as_bytes()).is_some());
-        found.map_or(Ok(()), |text| Err(format!("node {} has {text} in {place}", host.id)))
+    let search = |place: &str, bytes: &[u8]| match find(texts, bytes) {
+        Some(text) => Err(format!("node {} has {text} in {place}", host.id)),
+        None => Ok(()),
     };
     let log = lock(&host.disk.log);
     log.durable.entries.values().try_for_each(|entry| search("its log", entry))?;
@@ -43,6 +44,21 @@ pub fn check(host: &Host, texts: &[String]) -> Result<(), String> {
         }
     }
     each_file(&host.dir().join("snapshots"), &search)
+}
+
+/// # Errors
+/// If a file of the archive has one of the texts.
+pub fn check_archive(world: &World, texts: &[String]) -> Result<(), String> {
+    for (path, file) in lock(&world.bucket).files() {
+        if let Some(text) = find(texts, &archived::decompress(&file).0) {
+            return Err(format!("the archive has {text} in {path}"));
+        }
+    }
+    Ok(())
+}
+
+fn find<'a>(texts: &'a [String], bytes: &[u8]) -> Option<&'a String> {
+    texts.iter().find(|text| memmem::find(bytes, text.as_bytes()).is_some())
 }
 
 fn each_file(

@@ -7,11 +7,15 @@ use tokio::time::sleep;
 use crate::auditors::{self, Ask, ask_of};
 use crate::health::{Cluster, violation_in};
 use crate::host::Host;
+use crate::outside::{FOR_EVER, Service};
 use crate::planted::Planted;
-use crate::{erased, liveness, trees};
+use crate::world::lock;
+use crate::{archived, erased, liveness, trees, witness};
 
 /// A seed whose plan has evidence.
 const SEED: u64 = 6;
+/// One whose plan also has an archive.
+const ARCHIVE_SEED: u64 = 2;
 const SECOND: Duration = Duration::from_secs(1);
 
 impl Cluster {
@@ -30,6 +34,16 @@ impl Cluster {
         }
     }
 
+    async fn finish_archiving(&self) {
+        if let Err((invariant, what)) = archived::finish(&self.world, &self.hosts).await {
+            self.world.violate(invariant, what);
+        }
+    }
+
+    fn never_reach(&self, service: Service) {
+        lock(&self.world.outages).0.insert(service, FOR_EVER);
+    }
+
     /// Cuts the power of all nodes, runs `change` on each machine, and starts them again.
     async fn while_down(&self, mut change: impl FnMut(&Host)) {
         self.hosts.iter().for_each(|host| _ = host.kill(true));
@@ -41,6 +55,17 @@ impl Cluster {
     }
 }
 
+/// The invariant that a scenario violates first.
+fn violated_in<F: Future<Output = ()>>(
+    seed: u64,
+    planted: Planted,
+    scenario: impl FnOnce(Cluster) -> F + Send + 'static,
+) -> Option<&'static str> {
+    let violation = violation_in(seed, planted, |_| (), scenario)?;
+    println!("{violation:?}");
+    Some(violation.invariant)
+}
+
 /// The invariant that is violated if a secret is logged, redacted and proven.
 fn violated_by(planted: Planted) -> Option<&'static str> {
     let scenario = async |cluster: Cluster| {
@@ -48,7 +73,7 @@ fn violated_by(planted: Planted) -> Option<&'static str> {
         cluster.ask(cluster.leader(), Ask::Redact(secret)).await;
         cluster.finish().await;
     };
-    violation_in(SEED, planted, |_| (), scenario).map(|violation| violation.invariant)
+    violated_in(SEED, planted, scenario)
 }
 
 #[test]
@@ -91,13 +116,78 @@ async fn rewrite_history(cluster: &Cluster) {
     cluster.log_secret().await;
     cluster.finish().await;
     cluster.while_down(|host| host.disk.put(copies.remove(0))).await;
-    cluster.log_secret().await;
-    cluster.finish().await;
+    // The ledger has to grow as long as it was, or the nodes see the conflict without sending it to the witness.
+    for _ in 0..10 {
+        cluster.log_secret().await;
+        sleep(4 * SECOND).await;
+    }
 }
 
 #[test]
 fn a_history_that_was_rewritten_on_all_disks_is_found() {
     let scenario = async |cluster: Cluster| rewrite_history(&cluster).await;
-    let violation = violation_in(SEED, Planted::default(), |_| (), scenario);
-    assert_eq!(violation.map(|violation| violation.invariant), Some(trees::INVARIANT));
+    assert_eq!(violated_in(SEED, Planted::default(), scenario), Some(trees::INVARIANT));
+}
+
+#[test]
+fn the_witness_refuses_a_history_that_was_rewritten_on_all_disks() {
+    let scenario = async |cluster: Cluster| {
+        cluster.world.tolerate(trees::INVARIANT);
+        rewrite_history(&cluster).await;
+    };
+    assert_eq!(violated_in(SEED, Planted::default(), scenario), Some(witness::NEVER_REFUSES));
+}
+
+#[test]
+fn a_witness_that_is_never_reached_is_found() {
+    let scenario = async |cluster: Cluster| {
+        cluster.never_reach(Service::Witness);
+        cluster.log_secret().await;
+        cluster.finish().await;
+    };
+    assert_eq!(
+        violated_in(SEED, Planted::default(), scenario),
+        Some(auditors::WITNESSING_FINISHES)
+    );
+}
+
+#[test]
+fn an_archive_that_is_never_reached_is_found() {
+    let scenario = async |cluster: Cluster| {
+        cluster.never_reach(Service::Bucket);
+        cluster.log_secret().await;
+        cluster.finish_archiving().await;
+    };
+    assert_eq!(violated_in(ARCHIVE_SEED, Planted::default(), scenario), Some(archived::FINISHES));
+}
+
+#[test]
+fn an_entry_that_is_neither_in_the_cluster_nor_in_the_archive_is_found() {
+    let scenario = async |cluster: Cluster| {
+        cluster.log_secret().await;
+        cluster.finish_archiving().await;
+        assert!(cluster.world.violation().is_none());
+        lock(&cluster.world.bucket).clear();
+        cluster.finish_archiving().await;
+    };
+    assert_eq!(violated_in(ARCHIVE_SEED, Planted::default(), scenario), Some(archived::COMPLETE));
+}
+
+/// Redacts an entry that is both in the cluster and in the archive.
+async fn redact_archived(cluster: Cluster) {
+    // When the first entry is due, its file has the later ones too.
+    while lock(&cluster.world.bucket).files().keys().all(|path| !path.as_ref().contains("named")) {
+        cluster.log_secret().await;
+        sleep(SECOND).await;
+    }
+    let secret = auditors::last(&cluster.world);
+    cluster.ask(cluster.leader(), Ask::Redact(secret)).await;
+    cluster.finish().await;
+}
+
+#[test]
+fn a_text_that_stays_in_the_archive_is_found() {
+    assert_eq!(violated_in(ARCHIVE_SEED, Planted::default(), redact_archived), None);
+    let planted = Planted { keeps_old_versions: true, ..Planted::default() };
+    assert_eq!(violated_in(ARCHIVE_SEED, planted, redact_archived), Some(erased::INVARIANT));
 }

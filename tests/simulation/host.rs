@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tallykeep::archive::{self, Archive};
 use tallykeep::common::damage::Finding;
 use tallykeep::common::essential::Tasks;
 use tallykeep::cosign::Cosign;
@@ -24,10 +25,11 @@ use crate::disk::Disk;
 use crate::life::Life;
 use crate::log_disk::ProcessLog;
 use crate::network::{Network, address};
+use crate::outside::Route;
 use crate::planted::Faulty;
 use crate::state_disk::ProcessState;
 use crate::world::{World, lock};
-use crate::{clocks, leaders, settings};
+use crate::{bucket, clocks, leaders, settings, witness};
 
 /// Nodes of the cluster in the beginning.
 pub const NODES: u64 = 3;
@@ -37,7 +39,7 @@ pub const SPARES: u64 = 2;
 const CLONE: u64 = 100;
 const CLUSTER: &str = "simulation";
 /// How long after a log has changed the ledger gets its head.
-pub const HEAD_INTERVAL_MS: u64 = 2_000;
+const HEAD_INTERVAL_MS: u64 = 2_000;
 
 pub struct Host {
     /// The id of the node that runs on it.
@@ -201,14 +203,8 @@ impl Host {
             propose::start(&node, settings::file(world, self.id));
         let others = PeerRequests { node: node.clone(), leader: leader.clone() };
         let (cosign, requests): (_, Box<dyn Handler>) = if world.plan.has_evidence {
-            let cosign = Cosign::start(
-                &node,
-                proposer.clone(),
-                HEAD_INTERVAL_MS,
-                Vec::new(),
-                &mut essential,
-            )
-            .await?;
+            let route = Route { world: world.clone(), life: life.clone() };
+            let cosign = start_evidence(&node, &proposer, route, &mut essential).await?;
             (Some(cosign.clone()), Box::new(AllRequests { cosign, others }))
         } else {
             (None, Box::new(others))
@@ -370,6 +366,21 @@ impl Process {
         let tasks = lock(&self.tasks).take();
         drop(tasks);
     }
+}
+
+/// Starts what signs, erases and archives, as `server.rs` does.
+async fn start_evidence(
+    node: &Node,
+    proposer: &Proposer,
+    route: Route,
+    tasks: &mut Tasks,
+) -> io::Result<Cosign> {
+    let witnesses = vec![witness::reached_by(route.clone())];
+    let cosign = Cosign::start(node, proposer.clone(), HEAD_INTERVAL_MS, witnesses, tasks).await?;
+    let store = Arc::new(bucket::Client(route));
+    let open = move |_: &str| Ok(Archive::in_store(store.clone()));
+    tasks.spawn("archive", archive::run(cosign.clone(), proposer.clone(), open));
+    Ok(cosign)
 }
 
 async fn must_not_diverge(world: Arc<World>, node: Node) {

@@ -6,14 +6,15 @@
 //! | `world.rs`, `clock.rs`, `entropy.rs`, `life.rs` | time, randomness, and the events of a run |
 //! | `network.rs`, `pipe.rs` | connections that are slow, cut, or break |
 //! | `disk.rs`, `log_disk.rs`, `state_disk.rs` | disks that lose what was not synced |
+//! | `outside.rs`, `witness.rs`, `bucket.rs` | a witness and an archive, and their faults |
 //! | `host.rs` | a machine, and the node that runs on it |
 //! | `faults.rs`, `folders.rs`, `rot.rs`, `membership.rs` | faults, and machines that are added and removed |
 //! | `lasting.rs` | faults that last, and the invariant that a healthy majority serves meanwhile |
 //! | `majority.rs` | that invariant with chosen faults |
 //! | `clients.rs`, `workload.rs`, `history.rs` | clients, their requests and the answers |
 //! | `limits.rs`, `once.rs`, `linearizable.rs`, `search.rs`, `replicas.rs`, `clocks.rs`, `leaders.rs`, `settings.rs`, `liveness.rs` | one invariant each |
-//! | `auditors.rs` | clients that ask for receipts, checkpoints and redactions, and judge the answers |
-//! | `trees.rs`, `erased.rs` | one invariant of the audit log each |
+//! | `auditors.rs` | clients that ask for receipts, bundles and redactions, and judge the answers |
+//! | `trees.rs`, `erased.rs`, `archived.rs` | one invariant of the audit log each |
 //! | `evidence.rs` | those invariants with chosen faults and planted bugs |
 //! | `health.rs` | single faults, and what nodes report about themselves meanwhile |
 //! | `histories.rs` | nodes that have different histories |
@@ -24,7 +25,9 @@
 //! `SIMULATION_SEEDS=1000` sets the number of seeds, which then run on all cores, and `SIMULATION_FROM` the first one.
 //! A failure prints its seed; `SIMULATION_SEED` replays it, and `SIMULATION_LOG=tallykeep=debug` shows the nodes' logs.
 
+mod archived;
 mod auditors;
+mod bucket;
 mod clients;
 mod clock;
 mod clocks;
@@ -51,6 +54,7 @@ mod many;
 mod membership;
 mod network;
 mod once;
+mod outside;
 mod pipe;
 mod planted;
 mod replicas;
@@ -61,6 +65,7 @@ mod search;
 mod settings;
 mod state_disk;
 mod trees;
+mod witness;
 mod workload;
 mod world;
 mod wrong_clocks;

@@ -38,6 +38,8 @@ pub struct Planted {
     pub keeps_purged_entries: bool,
     /// The state always seems to be in use, so nothing is erased from it.
     pub never_erases: bool,
+    /// The archive keeps the earlier version of a file that is replaced.
+    pub keeps_old_versions: bool,
 }
 
 impl Planted {

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use bytes::Bytes;
 use tallykeep::common::metrics::counted;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -18,8 +19,8 @@ use crate::network::Network;
 use crate::planted::Planted;
 use crate::world::{Violation, World, lock};
 use crate::{
-    auditors, clients, clocks, entropy, lasting, limits, linearizable, liveness, membership, once,
-    reserved, search,
+    archived, auditors, clients, clocks, entropy, lasting, limits, linearizable, liveness,
+    membership, once, outside, reserved, search, witness, workload,
 };
 
 /// How long the cluster is watched after the last fault.
@@ -154,7 +155,12 @@ async fn go_through(world: &Arc<World>) -> Result<u64, (&'static str, String)> {
     for _ in 0..if world.plan.has_evidence { auditors::AUDITORS } else { 0 } {
         asking.spawn(auditors::run(world.clone(), hosts.clone(), world.fork_rng(), stop.clone()));
     }
-    let has_changed = Faults::new(world.clone(), hosts.clone(), network.clone()).run().await;
+    let has_changed = tokio::select! {
+        biased;
+        has_changed = Faults::new(world.clone(), hosts.clone(), network.clone()).run() => has_changed,
+        () = outside::cause_faults(world), if world.plan.has_evidence => unreachable!("it runs for ever"),
+    };
+    outside::mend(world);
     if has_changed {
         membership::settle(&hosts).await.map_err(of("the members come to rest"))?;
     }
@@ -178,19 +184,24 @@ async fn go_through(world: &Arc<World>) -> Result<u64, (&'static str, String)> {
     clocks::check_goes_on(first, last).map_err(of("the clock goes on"))?;
     let searches_given_up = check_history(world, &end)?;
     clocks::check_right(world, &hosts, &end).await.map_err(of("the clock is right in the end"))?;
+    if world.plan.retention_ms.is_some() {
+        archived::finish(world, &hosts).await?;
+    }
     check_alarms(world).map_err(of("no false alarm"))?;
     Ok(searches_given_up)
 }
 
 /// Checks that no node has reported a forgery. The counters are those of the process, which has only this run.
 fn check_alarms(world: &World) -> Result<(), String> {
-    // A file that cannot be read is reported in the same way.
-    match counted().audit_differences.get() {
-        1.. if !world.faults().contains_key("damaged file") => {
-            Err("a node has reported that an audit log differs".to_owned())
-        }
-        _ => Ok(()),
+    let conflicts = counted().witness_requests.with_label_values(&[witness::NAME, "conflict"]);
+    if conflicts.get() > 0 {
+        return Err("a node has reported a conflict with the witness".to_owned());
     }
+    // A file that cannot be read is reported in the same way.
+    if counted().audit_differences.get() > 0 && !world.faults().contains_key("damaged file") {
+        return Err("a node has reported that an audit log differs".to_owned());
+    }
+    Ok(())
 }
 
 /// Checks what the clients were told. Returns as [`go_through`].
@@ -203,10 +214,20 @@ fn check_history(world: &World, end: &liveness::End) -> Result<u64, (&'static st
     for (stored, now_ms) in &end.reserved {
         reserved::check(&history, stored, *now_ms).map_err(of("settled exactly once"))?;
     }
+    // With an archive, entries have left the nodes. `archived.rs` checks where they are.
+    let logged = world.plan.retention_ms.map(|_| logged_by_clients(world));
     for (node, entries) in &end.entries {
+        let entries = logged.as_ref().unwrap_or(entries);
         once::check_entries(&history, *node, entries).map_err(of("exactly once"))?;
     }
     linearizable::check_counters(&history).map_err(of("linearizable"))?;
     linearizable::check_reads_of_entries(&history).map_err(of("linearizable"))?;
     search::check(&history).map_err(of("linearizable"))
+}
+
+/// The texts of the clients' entries that were ever on a disk, oldest first.
+fn logged_by_clients(world: &World) -> Vec<Bytes> {
+    let trees = lock(&world.trees);
+    let texts = trees.entries().iter().map(|entry| entry.text.clone());
+    texts.filter(|text| workload::number_in(text).is_some()).collect()
 }

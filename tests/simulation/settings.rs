@@ -11,7 +11,7 @@ use tallykeep::machine::{FileSettings, Settings, SettingsRecord, Stated, Table, 
 use tallykeep::propose::NodeFile;
 
 use crate::disk::Commit;
-use crate::world::{World, lock};
+use crate::world::{Plan, World, lock};
 
 const RETENTION_MS: u64 = 90 * 24 * 60 * 60 * 1000;
 
@@ -24,7 +24,7 @@ impl Seeded {
     ///
     /// # Errors
     /// If it lets entries expire by other settings than the right ones.
-    pub(super) fn note(&mut self, commit: &Commit) -> Result<(), String> {
+    pub(super) fn note(&mut self, plan: &Plan, commit: &Commit) -> Result<(), String> {
         for write in &commit.effects.writes {
             let Write::Put { table: Table::Register, key, value } = write else { continue };
             if key != keys::SETTINGS {
@@ -35,7 +35,9 @@ impl Seeded {
                 continue;
             }
             let first = self.0.get_or_insert_with(|| record.settings.clone());
-            if record.expiry_ms() != RETENTION_MS || record.settings != *first {
+            if record.expiry_ms() != plan.retention_ms.unwrap_or(RETENTION_MS)
+                || record.settings != *first
+            {
                 return Err(format!("entry {} puts {record:?} into force", commit.index));
             }
         }
@@ -47,9 +49,15 @@ impl Seeded {
 pub fn file(world: &World, id: u64) -> NodeFile {
     let mut rng = world.fork_rng();
     let is_seeded = lock(&world.seeded).0.is_some();
-    let stated = match id == world.plan.node_with_retention && !is_seeded {
-        true => Stated { retention_ms: Some(RETENTION_MS), ..Stated::default() },
-        false => Stated {
+    let stated = match world.plan.retention_ms {
+        // All files name the archive, because any of them may be the first.
+        retention_ms @ Some(_) if !is_seeded => {
+            Stated { retention_ms, archive: Some("s3://bucket".to_owned()), ..Stated::default() }
+        }
+        None if id == world.plan.node_with_retention && !is_seeded => {
+            Stated { retention_ms: Some(RETENTION_MS), ..Stated::default() }
+        }
+        _ => Stated {
             retention_ms: rng.random_bool(0.6).then_some(1_000),
             retention_locked: rng.random_bool(0.3).then_some(true),
             answers_max: (is_seeded && rng.random()).then_some(0),

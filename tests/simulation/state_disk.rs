@@ -100,7 +100,7 @@ impl StateStorage for ProcessState {
         if let Err(what) = lock(&world.replicas).note(self.disk.node, &commit) {
             world.violate("replicas are equal at equal index", what);
         }
-        if let Err(what) = lock(&world.seeded).note(&commit) {
+        if let Err(what) = lock(&world.seeded).note(&world.plan, &commit) {
             world.violate("no file changes the settings", what);
         }
         if world.plan.has_evidence

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::{io, iter};
 
+use bytes::Bytes;
 use tallykeep::machine::audit::EntryRecord;
 use tallykeep::machine::{Table, Write, ledger};
 use tallykeep::tlog::bundle::{Header, Item, Reader};
@@ -14,9 +15,21 @@ use crate::disk::Commit;
 
 pub const INVARIANT: &str = "a log has one history";
 
-/// The tree of each shard, by its number.
+/// All that was ever logged.
 #[derive(Default)]
-pub struct Trees(BTreeMap<u64, Tree>);
+pub struct Trees {
+    /// By the number of the shard.
+    trees: BTreeMap<u64, Tree>,
+    entries: Vec<Logged>,
+}
+
+/// An entry, as it was first written to a disk.
+pub struct Logged {
+    /// The number of its shard, and its index there.
+    pub place: (u64, u64),
+    pub at_ms: u64,
+    pub text: Bytes,
+}
 
 #[derive(Default)]
 struct Tree {
@@ -37,14 +50,26 @@ impl Trees {
             let key = u128::from_be_bytes(key[..].try_into().expect("a shard and a position"));
             let (shard, index) = ((key >> 64) as u64, key as u64);
             let entry = EntryRecord::decode(value).map_err(|error| error.to_string())?;
-            let tree = self.0.entry(shard).or_default();
+            let tree = self.trees.entry(shard).or_default();
             if index == tree.roots.len() as u64 {
                 tree.frontier.push(index, leaf_hash(&entry.leaf()), |_, _, _| ());
                 tree.roots.push(tree.frontier.root());
+                let text = Bytes::copy_from_slice(entry.body);
+                self.entries.push(Logged { place: (shard, index), at_ms: entry.at_ms, text });
                 events.extend((shard == ledger::NUMBER).then_some(entry.body));
             }
         }
         events.into_iter().try_for_each(|event| self.check_event(event))
+    }
+
+    /// In the order in which they were logged.
+    pub fn entries(&self) -> &[Logged] {
+        &self.entries
+    }
+
+    /// The number of a shard's entries.
+    pub fn size(&self, shard: u64) -> u64 {
+        self.trees.get(&shard).map_or(0, |tree| tree.roots.len() as u64)
     }
 
     fn check_event(&self, event: &[u8]) -> Result<(), String> {
@@ -69,7 +94,7 @@ impl Trees {
     }
 
     fn has(&self, shard: u64, size: u64, root: &[u8]) -> bool {
-        let roots = self.0.get(&shard).map_or(&[][..], |tree| &tree.roots);
+        let roots = self.trees.get(&shard).map_or(&[][..], |tree| &tree.roots);
         (size as usize).checked_sub(1).and_then(|last| roots.get(last)).is_some_and(|it| it == root)
     }
 }

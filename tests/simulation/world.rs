@@ -12,14 +12,19 @@ use rand::{Rng, SeedableRng};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::archived::Excused;
 use crate::auditors::Secrets;
+use crate::bucket::Bucket;
+use crate::clock;
 use crate::history::History;
 use crate::host::NODES;
 use crate::leaders::Leaders;
+use crate::outside::Outages;
 use crate::planted::Planted;
 use crate::replicas::Replicas;
 use crate::settings::Seeded;
 use crate::trees::Trees;
+use crate::witness::Cosigned;
 
 /// One run.
 pub struct World {
@@ -33,6 +38,10 @@ pub struct World {
     pub seeded: Mutex<Seeded>,
     pub trees: Mutex<Trees>,
     pub secrets: Mutex<Secrets>,
+    pub outages: Mutex<Outages>,
+    pub cosigned: Mutex<Cosigned>,
+    pub bucket: Mutex<Bucket>,
+    pub excused: Mutex<Excused>,
     started: Instant,
     rng: Mutex<StdRng>,
     trace: Mutex<Trace>,
@@ -62,8 +71,10 @@ pub struct Plan {
     pub node_with_retention: u64,
     /// What each piece takes between two nodes at least. If that is not 0, they pipeline groups and batches.
     pub distance: Duration,
-    /// Whether the nodes sign and erase, and auditors ask them to.
+    /// Whether the nodes sign and erase, have a witness, and auditors ask them.
     pub has_evidence: bool,
+    /// If the cluster has an archive: after how many ms entries move there. Otherwise none expires.
+    pub retention_ms: Option<u64>,
 }
 
 /// A violated invariant, with an explanation.
@@ -94,6 +105,7 @@ impl World {
             node_with_retention: rng.random_range(1..=NODES),
             distance: Duration::from_millis(if seed % 3 == 2 { 5 } else { 0 }),
             has_evidence: seed % 4 == 2,
+            retention_ms: (seed % 8 == 2).then(|| rng.random_range(3_000..=10_000)),
         };
         let is_printed = std::env::var_os("SIMULATION_TRACE").is_some();
         Self {
@@ -106,6 +118,10 @@ impl World {
             seeded: Mutex::default(),
             trees: Mutex::default(),
             secrets: Mutex::default(),
+            outages: Mutex::default(),
+            cosigned: Mutex::default(),
+            bucket: Mutex::default(),
+            excused: Mutex::default(),
             started: Instant::now(),
             rng: Mutex::new(rng),
             trace: Mutex::new(Trace { hash: DefaultHasher::new(), events: 0, is_printed }),
@@ -119,6 +135,11 @@ impl World {
     /// The time since the simulation began.
     pub fn now(&self) -> Duration {
         self.started.elapsed()
+    }
+
+    /// The true time, in ms since the Unix epoch.
+    pub fn true_ms(&self) -> u64 {
+        clock::true_ms(self.now())
     }
 
     /// A separate generator, so that the random numbers of one part do not affect another.
