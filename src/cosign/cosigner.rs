@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use common::deadline;
 use machine::signers::signers;
 use machine::{Shard, head};
 use query::{Snapshot, tree};
@@ -87,20 +88,24 @@ impl Cosigner {
                 report(log, error);
             }
         };
-        match shards::read_with(node, &object, number, size, since).await {
+        let (_, shard) = match shards::read_with(node, &object, number, size, since).await {
             // Perhaps the caller has too many. The majority is right.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 return Ok(Cosigned { root: None, signature: None });
             }
-            read => drop(read.inspect_err(|error| altered(&object.title(), error))?),
-        }
+            read => read.inspect_err(|error| altered(&object.title(), error))?,
+        };
         let signing = self.signing.of(number);
         let _signing = signing.lock().await;
+        let last = Signed::last(node, &shard)?;
+        if last.as_ref().is_some_and(|last| last.size > shard.next_sequence) {
+            // After a crash, this node may not have applied again all that it has signed.
+            node.reads().barrier(deadline::current()).await.map_err(io::Error::other)?;
+        }
         // Read again, because another request may have signed a larger tree meanwhile.
         let (snapshot, shard) = shards::read(node, &object, number)?;
         let (meta, origin) = (Meta::Signed(number), origin(node, &shard));
-        let (last, title) = (Signed::last(node, &shard)?, shard.title.clone());
-        let known = last.clone();
+        let (known, title) = (last.clone(), shard.title.clone());
         let read = blocking(move || {
             known.map_or(Ok(()), |known| known.check(&*snapshot, &shard))?;
             tree::tree(&*snapshot, &shard, size).root()
