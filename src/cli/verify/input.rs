@@ -77,11 +77,12 @@ impl Inputs {
                 SignedCheckpoint::parse(&read_text(File::open(folder.join("checkpoint"))?)?);
             let kind = Kind::Mirror(signed.ok_or_else(|| invalid("malformed checkpoint"))?);
             self.files.push(Input::new(folder, None, kind)?);
-            // The last two are there while `mirror` runs.
+            // `mirror` gives a file its name when it is complete.
             entries.retain(|entry| {
-                !["checkpoint", "policy", "tile", "incoming.partial", "lock.partial"]
-                    .iter()
-                    .any(|own| entry.file_name() == *own)
+                let name = entry.file_name();
+                let name = name.to_string_lossy();
+                !["checkpoint", "policy", "tile", "incoming", "lock"]
+                    .contains(&name.trim_end_matches(".partial"))
             });
         }
         for entry in entries {
