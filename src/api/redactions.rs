@@ -129,6 +129,10 @@ pub struct Redactions {
     /// The number of the erasure that removes the texts from the nodes' files. Missing in a dry run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub erasure: Option<u64>,
+    /// Entries up to this time, in ms since the Unix epoch, may be only in the archive, where the filter does not reach
+    /// them. Missing unless the filter goes back that far.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub archived_until: Option<u64>,
 }
 
 /// The part of a redaction that is in one log.

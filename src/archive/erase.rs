@@ -25,10 +25,10 @@ impl Archiver {
     /// Follows the ledger's next redactions. If a file cannot be edited, all others still are.
     pub(super) async fn erase(&mut self) -> io::Result<()> {
         let State { snapshot, record, .. } = State::read(self.node()).await?;
-        let events = query::events(&*snapshot, tlog::REDACTED, record.erased, PASS_EVENTS_MAX)?;
-        let Some(mut until) = events.last().map(|(sequence, _)| sequence + 1) else {
-            return Ok(());
-        };
+        let from = std::mem::take(&mut self.erase_from).max(record.erased);
+        let events = query::events(&*snapshot, tlog::REDACTED, from, PASS_EVENTS_MAX)?;
+        let Some(end) = events.last().map(|(sequence, _)| sequence + 1) else { return Ok(()) };
+        let (mut until, has_more) = (end, events.len() == PASS_EVENTS_MAX);
         let mut logs = BTreeMap::<u64, Redactions>::new();
         for (sequence, event) in events {
             let Event::Redacted { shard, entries } = event else { continue };
@@ -50,7 +50,13 @@ impl Archiver {
             }
         }
         self.settle_ledger().await?;
-        self.report(ArchiveStep::Erased { until, rewinds: record.rewinds }).await?;
+        let is_contiguous = from == record.erased;
+        if is_contiguous {
+            self.report(ArchiveStep::Erased { until, rewinds: record.rewinds }).await?;
+        }
+        if has_more && (until < end || !is_contiguous) {
+            self.erase_from = end;
+        }
         result
     }
 

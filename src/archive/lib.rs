@@ -32,13 +32,14 @@ use common::metrics::counted;
 use cosign::Cosign;
 use machine::archive::{ArchiveRecord, ArchiveReport, ArchiveStep};
 use machine::signers::signers;
-use machine::{LegalHolds, Operation, Outcome, Settings, SettingsRecord, Shard, day_at, ledger};
+use machine::{Operation, Outcome, Settings, SettingsRecord, Shard, day_at, ledger};
 use propose::Proposer;
 use query::{Chore, Snapshot, tree};
 use raft::{Leadership, Node};
 use tlog::Origin;
 
 use expire::Verdicts;
+use replay::Replay;
 pub use store::Archive;
 
 /// How often the leader looks for redactions, and at the next logs of a sweep.
@@ -113,7 +114,8 @@ async fn lead(
                 has_written: false,
                 owes_ledger: false,
                 renew_ledger: None,
-                replayed_under: None,
+                erase_from: 0,
+                replay: Replay::Due,
                 ledger_files: Verdicts::default(),
             })
         }
@@ -162,8 +164,9 @@ struct Archiver {
     owes_ledger: bool,
     /// When to archive the ledger again, because outside witnesses had not cosigned its last segment.
     renew_ledger: Option<Instant>,
-    /// The legal holds under which redactions were last replayed. Those that are left wait for a hold to end.
-    replayed_under: Option<LegalHolds>,
+    /// Where the next pass looks for redactions, if that is behind one that has failed; 0 otherwise.
+    erase_from: u64,
+    replay: Replay,
     ledger_files: Verdicts,
 }
 

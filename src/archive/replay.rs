@@ -7,7 +7,9 @@ use std::io;
 use common::background::giving_way;
 use common::limits;
 use machine::archive::ArchiveStep;
-use machine::{Operation, Outcome, Redact, Redacted, Refusal, Settings, ledger, legal_hold};
+use machine::{
+    LegalHolds, Operation, Outcome, Redact, Redacted, Refusal, Settings, ledger, legal_hold,
+};
 use tlog::{Event, LEDGER, RedactedEntry};
 
 use super::store::{File, Unread, log_folder};
@@ -16,15 +18,28 @@ use super::{Archiver, State};
 /// The ids of entries, by the numbers of their logs and their indexes.
 type Entries = BTreeMap<u64, BTreeMap<u64, String>>;
 
+/// How far a leader is with the redactions that its cluster may have lost.
+pub(super) enum Replay {
+    Due,
+    /// One of these legal holds keeps a text. The ledger had `archived` events in the archive before.
+    Held {
+        holds: LegalHolds,
+        archived: u64,
+    },
+    Done,
+}
+
 impl Archiver {
     /// Succeeds once the cluster has none of these texts any more, except under a legal hold.
     pub(super) async fn replay(&mut self) -> io::Result<()> {
         let State { record, ledger, .. } = State::read(self.node()).await?;
         let holds = legal_hold::list(self.node().state())?;
-        if self.replayed_under.as_ref().is_some_and(|under| record.is_replayed || *under == holds) {
-            return Ok(());
-        }
-        let mut files = self.forks(record.first_unarchived(&ledger)).await?;
+        let archived = match &self.replay {
+            Replay::Due => record.first_unarchived(&ledger),
+            Replay::Held { holds: known, archived } if *known != holds => *archived,
+            Replay::Held { .. } | Replay::Done => return Ok(()),
+        };
+        let mut files = self.forks(archived).await?;
         if !record.is_replayed {
             // It has no texts. That fails if the folder is not mounted, which would look like an archive without redactions.
             self.write_ledger().await?;
@@ -40,10 +55,11 @@ impl Archiver {
         for file in &files {
             self.collect(file, &mut entries).await.map_err(|error| error.of(file))?;
         }
-        if self.redact(&entries).await? && !record.is_replayed {
+        let is_complete = self.redact(&entries).await?;
+        if is_complete && !record.is_replayed {
             self.report(ArchiveStep::Replayed).await?;
         }
-        self.replayed_under = Some(holds);
+        self.replay = if is_complete { Replay::Done } else { Replay::Held { holds, archived } };
         Ok(())
     }
 

@@ -211,7 +211,7 @@ async fn wait(client: &Client, erasure: u64) -> Result<(), Error> {
 }
 
 fn summary(done: &Redactions) -> String {
-    let Redactions { redacted, held, log_count, logs, erasure } = done;
+    let Redactions { redacted, held, log_count, logs, erasure, archived_until } = done;
     let mut rows: Vec<_> = logs
         .iter()
         .map(|log| [plain(&log.log).into_owned(), log.redacted.to_string(), log.held.to_string()])
@@ -226,7 +226,12 @@ fn summary(done: &Redactions) -> String {
         text += &format!("and {more} more logs\n");
     }
     let verb = if erasure.is_some() { "were" } else { "would be" };
-    text + &format!("{redacted} entries {verb} redacted. Legal holds keep {held} more.\n")
+    text += &format!("{redacted} entries {verb} redacted. Legal holds keep {held} more.\n");
+    if let Some(until) = archived_until.map(time::show) {
+        text +=
+            &format!("Entries up to {until} may be only in the archive. These are NOT redacted.\n");
+    }
+    text
 }
 
 fn time_ms(ms: Option<u64>) -> Result<Option<TimeMs>, Error> {

@@ -78,8 +78,14 @@ pub(super) async fn redact_matching(
     what["dryRun"] = json!(new.dry_run);
     what["binding"] = json!(binding.name);
     what["log"] = json!(new.log);
-    let selection = select(&api, &binding.namespace, new.log.as_deref(), filter)?;
+    let selection = select(&api, &binding.namespace, new.log.as_deref(), filter.clone())?;
+    // An object without a name may be a day or another log.
+    let any_log = ObjectRef { name: None, ..binding.namespace.object("") };
+    let scope =
+        Scope::Object(new.log.as_deref().map_or(any_log, |log| binding.namespace.object(log)));
     let mut tally = Tally::default();
+    tally.total.archived_until =
+        api.cluster.read(move |view| query::archived_until(view, &scope, &filter)).await?;
     let done = redact_selected(&api, &asker, selection, new.dry_run, &mut tally).await;
     Ok(tally.answer(done, new.dry_run, what))
 }

@@ -151,6 +151,8 @@ async fn every_log_expires_into_the_archive_and_queries_say_so() {
     for line in ["query --since 1d", "export --binding AUDIT_LOGGER --object acme"] {
         assert!(command(api, line).await.contains("may be only in the archive"), "{line}");
     }
+    let preview = json!({"type": "t", "reason": "r", "dryRun": true}).to_string();
+    assert!(api.post(2, "/admin/redactions", preview).await.json()["archivedUntil"].is_u64());
     wait_until("the admin audit log is archived", async || {
         let found = having(&archive.folder(), "by-an-admin");
         let is_there = found.iter().any(|path| path.to_str().unwrap().contains("tallykeep.system"));

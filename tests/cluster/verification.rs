@@ -1,8 +1,10 @@
 //! What `tallykeep verify` says about the files of real nodes. Its own tests have the forgeries.
 
 use std::fs;
+use std::time::Duration;
 
 use serde_json::{Value, json};
+use tokio::time::sleep;
 
 use crate::support::{Api, Setup, TestCluster, now_ms, run, wait_until};
 
@@ -14,7 +16,9 @@ async fn verify(api: &Api, paths: &[&str]) -> Result<String, String> {
     let mut arguments = vec!["verify".to_owned(), "--policy".to_owned()];
     for (number, path) in (0..).zip(["/ledger/tlog/policy"].iter().chain(paths)) {
         let answer = api.get(number % 3 + 1, path).await;
-        assert_eq!(answer.status, 200, "{path}: {}", answer.text());
+        if answer.status != 200 {
+            return Err(format!("{path}: {}", answer.text()));
+        }
         let file = folder.path().join(number.to_string());
         fs::write(&file, answer.body).unwrap();
         arguments.push(file.to_str().unwrap().to_owned());
@@ -90,11 +94,21 @@ async fn a_bundle_proves_that_its_first_entries_have_expired() {
     let cluster = TestCluster::start_as(Setup::with("retention = \"4s\"")).await;
     let (api, log) = (cluster.api(), "/do/AUDIT_LOGGER/name/tenant");
     let bundle = format!("{log}/tlog/bundle");
-    wait_until("the first entries have expired", async || {
-        // As long as there are new entries, only the old ones expire.
-        api.log_at(1, &format!("{log}/log"), ENTRY).await;
-        let proven = verify(api, &[&bundle, "/ledger/tlog/bundle"]).await.unwrap();
+    api.log_at(1, &format!("{log}/log"), ENTRY).await;
+    // As long as there are new entries, only the old ones expire.
+    let logging = async {
+        loop {
+            sleep(Duration::from_millis(100)).await;
+            api.log_at(1, &format!("{log}/log"), ENTRY).await;
+        }
+    };
+    let proven = wait_until("the first entries have expired", async || {
+        // This fails if the log has grown and got a head between the two files.
+        let proven = verify(api, &[&bundle, "/ledger/tlog/bundle"]).await?;
         if proven.contains("have expired, by the ledger") { Ok(()) } else { Err(proven) }
-    })
-    .await;
+    });
+    tokio::select! {
+        () = logging => {}
+        () = proven => {}
+    }
 }
