@@ -11,7 +11,7 @@ use tlog::{
 
 use super::input::{Input, Kind, read_tile};
 use super::ledger::Ledger;
-use super::records::{Log, Records};
+use super::records::{Log, Moment, Records};
 use super::{Period, cosigners, origin};
 
 /// Why a checkpoint is trusted.
@@ -40,8 +40,8 @@ pub(super) struct Receipt<'a> {
     pub proof: &'a Proof,
     pub extra: Extra,
     pub trust: Trust,
-    /// When the ledger got the entry, in ms since the Unix epoch, if that is how it is trusted.
-    pub recorded_ms: Option<u64>,
+    /// When the ledger got the entry, if that is how it is trusted.
+    pub recorded: Option<Moment>,
 }
 
 /// What the bundles of one log have.
@@ -273,9 +273,9 @@ impl<'a> Checker<'a> {
         trust: Trust,
     ) -> Result<(), String> {
         let (extra, leaf) = entry_of(proof)?;
-        let mut recorded_ms = None;
+        let mut recorded = None;
         if let (Trust::Ledger, Some((records, log))) = (&trust, self.recorded(origin)) {
-            recorded_ms = records.check_time(log, proof.index, leaf.added_ms())?;
+            recorded = records.check_time(log, proof.index, leaf.added_ms())?;
         }
         let mut missing = Missing::default();
         missing
@@ -283,7 +283,7 @@ impl<'a> Checker<'a> {
             .extend(extra.entry.redaction().map(|event| (event, vec![(proof.index, leaf)])));
         extra.redaction.iter().try_for_each(|event| self.explain(origin, &mut missing, event))?;
         missing.finish()?;
-        self.checked.receipts.push(Receipt { proof, extra, trust, recorded_ms });
+        self.checked.receipts.push(Receipt { proof, extra, trust, recorded });
         Ok(())
     }
 
@@ -329,10 +329,10 @@ impl<'a> Checker<'a> {
             let redaction = item.entry.as_ref().and_then(tlog::Entry::redaction);
             if let Some((records, log)) = recorded {
                 compared = compared.and_then(|()| {
-                    let recorded_ms = records.check_time(log, index, leaf.added_ms())?;
+                    let recorded = records.check_time(log, index, leaf.added_ms())?;
                     counts.delay_ms = counts
                         .delay_ms
-                        .max(recorded_ms.unwrap_or(0).saturating_sub(leaf.added_ms()));
+                        .max(recorded.map_or(0, |head| head.at_ms).saturating_sub(leaf.added_ms()));
                     records.check_expiry(log, index, leaf.at_ms..=leaf.at_ms)
                 });
                 counts.unerased += u64::from(

@@ -98,15 +98,16 @@ fn due_in_archive(log: &Log, now_ms: u64) -> u64 {
     overdue.max(log.archived).max(log.last().map_or(0, |head| head.expired))
 }
 
-/// The indexes of the entries that the ledger has, in order, as far as their heads touch the period.
+/// The indexes of the entries that the ledger has, in order, as far as their heads touch the period: by the times that
+/// they claim, or by the time at which they were recorded.
 fn in_period(log: &Log, period: Period) -> Vec<Range<u64>> {
     let (mut ranges, mut before) = (Vec::<Range<u64>>::new(), 0);
-    for (_, head) in &log.heads {
+    let (since_ms, until_ms) = (period.since_ms.unwrap_or(0), period.until_ms.unwrap_or(u64::MAX));
+    for (recorded, head) in &log.heads {
         let new = std::mem::replace(&mut before, head.size)..head.size;
         let first_ms = head.first_time.unwrap_or(0);
-        let is_within =
-            period.since_ms.is_none_or(|since_ms| first_ms.max(head.last_time) >= since_ms)
-                && period.until_ms.is_none_or(|until_ms| first_ms <= until_ms);
+        let is_within = (first_ms.max(head.last_time) >= since_ms && first_ms <= until_ms)
+            || (since_ms + RECORDED_WITHIN_MS..=until_ms).contains(&recorded.at_ms);
         match ranges.last_mut() {
             _ if !is_within => {}
             Some(last) if last.end == new.start => last.end = new.end,

@@ -11,11 +11,8 @@ use tlog::{Checkpoint, Cosigned, Event, MemoryTree, Origin, Policy, SignedCheckp
 
 use super::input::{Input, Kind};
 use super::records::Records;
+use super::times::Witnessed;
 use super::{about, cosigners};
-use crate::time::show;
-
-/// How far a witness's clock may be behind the cluster's, in ms.
-const CLOCK_DIFFERENCE_MS_MAX: u64 = 60 * 60 * 1000;
 
 /// The ledger, as far as the policy's quorum has signed it.
 pub(super) struct Ledger {
@@ -27,6 +24,9 @@ pub(super) struct Ledger {
     pub signers: Vec<Cosigned>,
     /// A quorum had seen no later event at this time, in ms since the Unix epoch.
     pub as_of_ms: u64,
+    pub witnessed: Witnessed,
+    /// See [`Witnessed::longest_wait`].
+    pub longest_wait: Option<(u64, u64)>,
     pub records: Records,
 }
 
@@ -42,8 +42,13 @@ struct History {
 
 impl Ledger {
     /// Returns `None` if no file is a bundle of a ledger that the policy knows. [`super::check`] reports those that are
-    /// left out.
-    pub fn join(policy: &Policy, inputs: &[Input], findings: &mut Vec<String>) -> Option<Self> {
+    /// left out. What concerns only times before `since_ms`, in ms since the Unix epoch, is no finding.
+    pub fn join(
+        policy: &Policy,
+        inputs: &[Input],
+        since_ms: u64,
+        findings: &mut Vec<String>,
+    ) -> Option<Self> {
         let mut histories = BTreeMap::<&str, History>::new();
         for input in inputs {
             let Some(header) = part(policy, input) else { continue };
@@ -60,7 +65,16 @@ impl Ledger {
                 .filter(|(_, event)| matches!(event, Event::Cluster { .. }))
                 .count()
         })?;
-        let History { tree, mut events, signed } = history;
+        let History { tree, mut events, mut signed } = history;
+        // Mirrors and receipts of the ledger have cosignatures too.
+        for other in inputs.iter().filter(|input| part(policy, input).is_none()).map(Input::signed)
+        {
+            let Checkpoint { origin: of, size, root } = &other.checkpoint;
+            if of == origin && tree.root_at(*size) == Some(*root) {
+                signed.extend(cosigners(policy, other).ok().map(|cosigned| (*size, cosigned)));
+            }
+        }
+        let witnessed = Witnessed::new(Origin::parse(origin)?, &signed);
         let (size, signers) = quorum(policy, signed);
         match (size, tree.size()) {
             (0, _) => findings.push(format!("too few nodes and witnesses of the policy have signed the ledger {origin}")),
@@ -72,18 +86,22 @@ impl Ledger {
         }
         events.truncate(size as usize);
         let as_of_ms = as_of_s(policy, &signers).saturating_mul(1000);
-        // Or a forger could let entries expire, by a date in the future.
-        if let Some((last_ms, _)) = events.last()
-            && !signers.is_empty()
-            && *last_ms > as_of_ms.saturating_add(CLOCK_DIFFERENCE_MS_MAX)
-        {
-            let (dated, signed) = (show(*last_ms), show(as_of_ms));
-            findings.push(format!(
-                "the ledger's last event is dated {dated}, and was signed at {signed}"
-            ));
-        }
-        let records = Records::replay(events, findings);
-        Some(Self { origin: origin.to_owned(), tree, size, signers, as_of_ms, records })
+        // A policy without a quorum leaves no signature with a time.
+        let signed_ms = if signers.is_empty() { u64::MAX } else { as_of_ms };
+        witnessed.check(&events, signed_ms, since_ms, findings);
+        let longest_wait = witnessed.longest_wait(&events, since_ms);
+        let latest_times = witnessed.latest_times(&events, signed_ms);
+        let records = Records::replay(events, &latest_times, since_ms, findings);
+        Some(Self {
+            origin: origin.to_owned(),
+            tree,
+            size,
+            signers,
+            as_of_ms,
+            witnessed,
+            longest_wait,
+            records,
+        })
     }
 
     pub fn origin(&self) -> Origin<'_> {

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `input.rs` | finds the files, and reads the checkpoint of each |
 //! | `ledger.rs` | joins the ledger's bundles, and finds how far the policy's quorum has signed it |
+//! | `times.rs` | compares the dates of its events with the times of the witnesses' signatures |
 //! | `records.rs` | replays that part: which logs there are, and whether the cluster has kept its own rules |
 //! | `check.rs` | compares each other file with its checkpoint, the ledger, and the checkpoints of the other files |
 //! | `coverage.rs` | finds the entries that no file has |
@@ -20,6 +21,7 @@ mod records;
 mod report;
 #[cfg(test)]
 mod tests;
+mod times;
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -102,7 +104,7 @@ fn read_policy(path: &Path) -> Result<Policy, String> {
 fn verify(policy: &Policy, paths: &[PathBuf], period: Period) -> Result<Vec<String>, Vec<String>> {
     let mut findings = Vec::new();
     let inputs = Inputs::find(paths, &mut findings);
-    let ledger = Ledger::join(policy, &inputs.files, &mut findings);
+    let ledger = Ledger::join(policy, &inputs.files, period.since_ms.unwrap_or(0), &mut findings);
     if ledger.is_none() && (inputs.has_archive || period != Period::default()) {
         findings
             .push("no file has the ledger, so nothing says which entries must be there".to_owned());

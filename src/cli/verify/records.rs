@@ -20,7 +20,10 @@ pub(super) struct Records {
     pub set_backs: Vec<(u64, u64, u64)>,
     /// Each retention in ms, and the index of its event.
     retentions: Vec<(u64, u64)>,
+    /// When the retention was shortened, and the retentions before and after, in ms.
+    pub shortenings: Vec<(u64, u64, u64)>,
     is_locked: bool,
+    since_ms: u64,
     holds: Vec<Hold>,
     /// The places of the logs that have not expired.
     places: BTreeSet<String>,
@@ -45,6 +48,8 @@ pub(super) struct Log {
 pub(super) struct Moment {
     pub event: u64,
     pub at_ms: u64,
+    /// See [`super::times::Witnessed::latest_times`].
+    latest_ms: u64,
 }
 
 struct Hold {
@@ -56,10 +61,16 @@ struct Hold {
 }
 
 impl Records {
-    pub fn replay(events: Vec<(u64, Event)>, findings: &mut Vec<String>) -> Self {
-        let (mut records, mut latest_ms) = (Self::default(), 0);
+    /// `latest_times` has a time for each event. The expiry of entries from before `since_ms` is not checked.
+    pub fn replay(
+        events: Vec<(u64, Event)>,
+        latest_times: &[u64],
+        since_ms: u64,
+        findings: &mut Vec<String>,
+    ) -> Self {
+        let (mut records, mut latest_ms) = (Self { since_ms, ..Self::default() }, 0);
         for (index, (at_ms, event)) in (0..).zip(events) {
-            let now = Moment { event: index, at_ms };
+            let now = Moment { event: index, at_ms, latest_ms: latest_times[index as usize] };
             if let Event::ClockMoved { from_time, to_time, .. } = event
                 && to_time < from_time
             {
@@ -121,9 +132,10 @@ impl Records {
                 self.open(shard)?.redacted.extend(entries.iter().map(|entry| entry.index));
             }
             Event::Retention { retention_ms, locked } => {
-                let is_shorter =
-                    self.retentions.last().is_some_and(|(_, last_ms)| retention_ms < *last_ms);
-                if self.is_locked && (is_shorter || !locked) {
+                let longer = self.retentions.last().filter(|(_, last_ms)| retention_ms < *last_ms);
+                self.shortenings
+                    .extend(longer.map(|(_, last_ms)| (now.at_ms, *last_ms, retention_ms)));
+                if self.is_locked && (longer.is_some() || !locked) {
                     return Err("it undoes a locked retention".to_owned());
                 }
                 self.is_locked = locked;
@@ -194,13 +206,18 @@ impl Records {
     }
 
     /// Checks that the log has got the entry with this index at `added_ms`: after the last head without it, and before
-    /// the first one with it. Returns the time of that one, if there is one.
-    pub fn check_time(&self, log: &Log, index: u64, added_ms: u64) -> Result<Option<u64>, String> {
+    /// the first one with it. Returns that one, if there is one.
+    pub fn check_time(
+        &self,
+        log: &Log,
+        index: u64,
+        added_ms: u64,
+    ) -> Result<Option<Moment>, String> {
         let (before, Some(first)) = log.around(|head| head.size > index) else { return Ok(None) };
         let from_ms =
             self.set_back_to(before.event..=first.event).unwrap_or(u64::MAX).min(before.at_ms);
         if (from_ms..=first.at_ms).contains(&added_ms) {
-            return Ok(Some(first.at_ms));
+            return Ok(Some(first));
         }
         let [dated, from, to] = [added_ms, from_ms, first.at_ms].map(show);
         Err(format!(
@@ -217,15 +234,18 @@ impl Records {
         times_ms: RangeInclusive<u64>,
     ) -> Result<(), String> {
         let (_, Some(expired)) = log.around(|head| head.expired > index) else { return Ok(()) };
+        if *times_ms.end() < self.since_ms {
+            return Ok(());
+        }
         self.check_holds(index, times_ms.clone(), expired.event)?;
         let retention = self.retentions.iter().rfind(|(event, _)| *event < expired.event);
         // An entry from before the clock was set back is not younger than the ones after it, whatever its time.
         let added = log.around(|head| head.size > index).1.unwrap_or(expired);
         let at_ms =
             self.set_back_to(added.event..=expired.event).unwrap_or(u64::MAX).min(*times_ms.end());
-        match retention
-            .is_some_and(|(_, retention_ms)| at_ms.saturating_add(*retention_ms) <= expired.at_ms)
-        {
+        match retention.is_some_and(|(_, retention_ms)| {
+            at_ms.saturating_add(*retention_ms) <= expired.latest_ms
+        }) {
             true => Ok(()),
             false => {
                 Err(format!("entry {} was removed before it had reached the retention", index + 1))

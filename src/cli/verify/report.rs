@@ -57,7 +57,7 @@ impl Report<'_> {
     }
 
     fn receipt(&self, receipt: &Receipt<'_>) -> Vec<String> {
-        let Receipt { proof, extra, trust, recorded_ms } = receipt;
+        let Receipt { proof, extra, trust, recorded } = receipt;
         let (Checkpoint { origin, size, .. }, number) = (&proof.signed.checkpoint, proof.index + 1);
         let mut what = match (extra.entry.imported_ms, extra.entry.redaction()) {
             (Some(at_ms), _) => format!(
@@ -73,7 +73,15 @@ impl Report<'_> {
                 .redaction()
                 .map(|event| format!(" Event {event} of the ledger has redacted its text.")),
         );
-        what.extend(recorded_ms.map(|at_ms| format!(" The ledger got it at {}.", show(at_ms))));
+        if let Some((head, ledger)) = recorded.zip(self.ledger) {
+            what += &format!(" The ledger got it at {}, by the nodes' clock.", show(head.at_ms));
+            let witnessed_ms = ledger.witnessed.at_ms(head.event);
+            what.extend(
+                witnessed_ms.map(|at_ms| {
+                    format!(" A witness shows only that it existed at {}.", show(at_ms))
+                }),
+            );
+        }
         let proven = format!(
             "Proven: the log {origin} has this entry, as number {number} of {size}. {what}"
         );
@@ -143,6 +151,21 @@ impl Report<'_> {
                 "Note: the cluster's clock was set back from {} to {}.",
                 show(*from_ms),
                 show(*to_ms)
+            ));
+        }
+        for (at_ms, from_ms, to_ms) in &records.shortenings {
+            let (from, to) = (format_ms(*from_ms), format_ms(*to_ms));
+            lines.push(format!(
+                "Note: the retention was shortened from {from} to {to} at {}.",
+                show(*at_ms)
+            ));
+        }
+        if let Some((dated_ms, signed_ms)) = ledger.longest_wait {
+            lines.push(format!(
+                "Note: in these files, no witness has signed the events from {} on until {}. Entries with a time in between \
+                 may have been backdated. A ledger that you have kept from that time would show it.",
+                show(dated_ms),
+                show(signed_ms)
             ));
         }
         // Another binding can have a log with the same name, and so can a log that came after it had expired.

@@ -128,6 +128,54 @@ fn a_receipt_from_between_two_heads_needs_the_bundle() {
 }
 
 #[test]
+fn the_witnesss_clock_bounds_the_nodes() {
+    // The operator keeps the ledger quiet for five days, and then adds an entry with the old date.
+    let (mut cluster, _) = theft();
+    let old_ms = cluster.now_ms;
+    cluster.now_ms += 5 * DAY_MS;
+    cluster.witness(0);
+    let kept = cluster.bundle(0, 0);
+    cluster.now_ms = old_ms;
+    cluster.log(1, &["made up"]);
+    cluster.now_ms += 5 * DAY_MS;
+    assert_refused(witnessed(&cluster, &[cluster.bundle(1, 0), kept]), "is backdated");
+    assert_proven(witnessed(&cluster, &[cluster.bundle(1, 0)]), "may have been backdated");
+    let receipt = witnessed(&cluster, &[cluster.receipt(1, 2).to_text()]);
+    assert_proven(receipt, "A witness shows only that it existed at 1970-04-16");
+
+    // He moves the clock past the retention, and back.
+    let (mut cluster, _) = theft();
+    let (from_time, to_time) = (cluster.now_ms + 31 * DAY_MS, cluster.now_ms);
+    cluster.now_ms = from_time;
+    cluster.expire(1, 2);
+    cluster.now_ms = to_time;
+    cluster.event(&Event::ClockMoved { from_time, to_time, confirmed_time: from_time });
+    cluster.now_ms += 99 * DAY_MS;
+    assert_refused(witnessed(&cluster, &[]), "before it had reached the retention");
+
+    // Or he shortens the retention, which he may.
+    let (mut cluster, _) = theft();
+    cluster.event(&Event::Retention { retention_ms: 1000, locked: false });
+    assert_proven(witnessed(&cluster, &[]), "the retention was shortened from 30days to 1s");
+}
+
+#[test]
+fn a_head_cannot_talk_its_entries_out_of_a_period() {
+    let mut cluster = Cluster::new(10);
+    let log = cluster.open("tenant", "a");
+    cluster.now_ms += DAY_MS / 2;
+    cluster.add(log, cluster.now_ms, r#""type":"theft""#, None);
+    cluster.head(log, |head| Event::Head(Head { first_time: Some(1), last_time: 1, ..head }));
+    cluster.now_ms += DAY_MS;
+    cluster.witness(0);
+    let period = Period { since_ms: Some(100 * DAY_MS), until_ms: Some(101 * DAY_MS - 1) };
+    assert_refused(
+        verdict(&cluster.policy(true), &[cluster.bundle(0, 0)], true, period),
+        "is missing",
+    );
+}
+
+#[test]
 fn an_empty_ledger_proves_nothing() {
     let mut cluster = Cluster::new(10);
     cluster.logs[0].entries.clear();
