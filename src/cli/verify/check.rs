@@ -259,6 +259,12 @@ impl<'a> Checker<'a> {
     fn mirror(&mut self, input: &'a Input, trust: Trust) -> Result<(), String> {
         let checkpoint = &input.signed().checkpoint;
         let tree = tlog::read_tiles(checkpoint, |name| read_tile(&input.path.join(name)))?;
+        let ledger = self.ledger_of(input.origin()).filter(|_| input.origin().is_ledger());
+        if self.period.until_ms.is_none()
+            && ledger.is_some_and(|ledger| ledger.size < checkpoint.size)
+        {
+            return Err("the ledger has a cut end: this mirror has more events. Give a newer ledger, or --until".to_owned());
+        }
         let log = self.recorded(input.origin()).map(|(_, log)| log);
         (1..checkpoint.size)
             .try_for_each(|size| self.compare_all(checkpoint, log, size, || tree.root_at(size)))?;
@@ -275,7 +281,7 @@ impl<'a> Checker<'a> {
         let (extra, leaf) = entry_of(proof)?;
         let mut recorded = None;
         if let (Trust::Ledger, Some((records, log))) = (&trust, self.recorded(origin)) {
-            recorded = records.check_time(log, proof.index, leaf.added_ms())?;
+            recorded = records.check_time(log, proof.index, &leaf)?;
         }
         let mut missing = Missing::default();
         missing
@@ -329,7 +335,7 @@ impl<'a> Checker<'a> {
             let redaction = item.entry.as_ref().and_then(tlog::Entry::redaction);
             if let Some((records, log)) = recorded {
                 compared = compared.and_then(|()| {
-                    let recorded = records.check_time(log, index, leaf.added_ms())?;
+                    let recorded = records.check_time(log, index, &leaf)?;
                     counts.delay_ms = counts
                         .delay_ms
                         .max(recorded.map_or(0, |head| head.at_ms).saturating_sub(leaf.added_ms()));

@@ -52,6 +52,9 @@ pub(super) fn check(
             "the ledger has a cut end, or is too old: it was signed at {signed}, and may lack entries until {until}"
         ));
     }
+    // The nodes could date their signatures back.
+    let newest_ms =
+        ledger.signers.iter().map(|one| one.at_s.saturating_mul(1000)).max().unwrap_or(0);
     let mut unarchived = 0;
     for (shard, log) in &ledger.records.logs {
         let entries = logs.get(&(own.clone(), *shard));
@@ -61,7 +64,7 @@ pub(super) fn check(
         let has = entries.map(has).unwrap_or_default();
         let end = has.iter().map(|range| range.end).max();
         let due = if is_archive && period.until_ms.is_none() {
-            due_in_archive(log, ledger.as_of_ms)
+            due_in_archive(log, newest_ms)
         } else {
             u64::MAX
         };
@@ -105,7 +108,8 @@ fn in_period(log: &Log, period: Period) -> Vec<Range<u64>> {
     let (since_ms, until_ms) = (period.since_ms.unwrap_or(0), period.until_ms.unwrap_or(u64::MAX));
     for (recorded, head) in &log.heads {
         let new = std::mem::replace(&mut before, head.size)..head.size;
-        let first_ms = head.first_time.unwrap_or(0);
+        let opened_ms = if new.start == 0 { log.opened.at_ms } else { u64::MAX };
+        let first_ms = head.first_time.unwrap_or(0).min(opened_ms);
         let is_within = (first_ms.max(head.last_time) >= since_ms && first_ms <= until_ms)
             || (since_ms + RECORDED_WITHIN_MS..=until_ms).contains(&recorded.at_ms);
         match ranges.last_mut() {

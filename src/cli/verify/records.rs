@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeInclusive};
 
-use tlog::{Event, Head};
+use tlog::{Event, Head, Leaf};
 
 use crate::time::show;
 
@@ -33,7 +33,7 @@ pub(super) struct Records {
 pub(super) struct Log {
     pub title: String,
     pub place: String,
-    opened: Moment,
+    pub opened: Moment,
     /// In the order of the ledger, so sizes never decrease.
     pub heads: Vec<(Moment, Head)>,
     /// The archive has the entries before this index.
@@ -205,15 +205,21 @@ impl Records {
             .min()
     }
 
-    /// Checks that the log has got the entry with this index at `added_ms`: after the last head without it, and before
+    /// Checks that the log has got the entry with this index when its leaf says: after the last head without it, and before
     /// the first one with it. Returns that one, if there is one.
-    pub fn check_time(
-        &self,
-        log: &Log,
-        index: u64,
-        added_ms: u64,
-    ) -> Result<Option<Moment>, String> {
+    pub fn check_time(&self, log: &Log, index: u64, leaf: &Leaf) -> Result<Option<Moment>, String> {
         let (before, Some(first)) = log.around(|head| head.size > index) else { return Ok(None) };
+        // Periods are selected by these times.
+        let is_covered =
+            |head: &Head| (head.first_time.unwrap_or(0)..=head.last_time).contains(&leaf.at_ms);
+        if !log.first_with(index + 1).is_some_and(is_covered) {
+            return Err(format!(
+                "event {} of the ledger has false times for entry {}",
+                first.event,
+                index + 1
+            ));
+        }
+        let added_ms = leaf.added_ms();
         let from_ms =
             self.set_back_to(before.event..=first.event).unwrap_or(u64::MAX).min(before.at_ms);
         if (from_ms..=first.at_ms).contains(&added_ms) {

@@ -176,6 +176,23 @@ fn a_head_cannot_talk_its_entries_out_of_a_period() {
 }
 
 #[test]
+fn a_late_head_cannot_either() {
+    let mut cluster = Cluster::new(10);
+    let log = cluster.open("tenant", "a");
+    cluster.add(log, cluster.now_ms, r#""type":"theft""#, None);
+    cluster.now_ms += 2 * DAY_MS;
+    cluster.head(log, |head| {
+        Event::Head(Head { first_time: Some(102 * DAY_MS), last_time: 102 * DAY_MS, ..head })
+    });
+    assert_refused(witnessed(&cluster, &[cluster.receipt(log, 0).to_text()]), "false times");
+    let period = Period { since_ms: None, until_ms: Some(101 * DAY_MS) };
+    assert_refused(
+        verdict(&cluster.policy(true), &[cluster.bundle(0, 0)], true, period),
+        "is missing",
+    );
+}
+
+#[test]
 fn an_empty_ledger_proves_nothing() {
     let mut cluster = Cluster::new(10);
     cluster.logs[0].entries.clear();
