@@ -19,6 +19,8 @@ async fn start(setup: Setup) -> TestCluster {
     for error in ["Corruption", "openraft", "cannot apply", "was altered", "cannot verify"] {
         cluster.expect(error);
     }
+    // A compaction may find it first.
+    cluster.expect("a write to the state has failed before");
     let entry = |_| json!({"type": "kept", "action": "a", "userId": uuid::Uuid::from_bytes(rand::random()).to_string()});
     let body = json!({"entries": (0..ENTRIES).map(entry).collect::<Vec<_>>()});
     assert_eq!(cluster.api().post(1, "/log/batch", body.to_string()).await.status, 200);
