@@ -122,7 +122,7 @@ fn in_period(log: &Log, period: Period) -> Vec<Range<u64>> {
 }
 
 /// The parts of `needed` that none of `has` covers.
-fn without(needed: Vec<Range<u64>>, mut has: Vec<Range<u64>>) -> Vec<Range<u64>> {
+pub(super) fn without(needed: Vec<Range<u64>>, mut has: Vec<Range<u64>>) -> Vec<Range<u64>> {
     has.retain(|range| !range.is_empty());
     has.sort_by_key(|range| range.start);
     let mut gaps = Vec::new();

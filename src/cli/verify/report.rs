@@ -7,7 +7,7 @@ use tlog::{Checkpoint, Cosigned, Origin};
 
 use super::Period;
 use super::check::{Checked, Entries, Receipt, Trust};
-use super::coverage::RECORDED_WITHIN_MS;
+use super::coverage::{RECORDED_WITHIN_MS, without};
 use super::input::Inputs;
 use super::ledger::Ledger;
 use crate::time::show;
@@ -112,13 +112,13 @@ impl Report<'_> {
         )];
         for ((_, shard), entries) in &self.checked.logs {
             let title = Origin::parse(&entries.checkpoint.origin).map_or("", |origin| origin.title);
-            let first =
-                entries.ranges.iter().map(|(_, first_text)| first_text + 1).min().unwrap_or(1);
-            lines.push(format!(
-                "  {title}/{shard}: entries {first} to {}.{}",
-                entries.checkpoint.size,
-                remarks(entries)
-            ));
+            let has = entries.ranges.iter().map(|(all, first_text)| *first_text..all.end).collect();
+            let all = || std::iter::once(0..entries.checkpoint.size).collect();
+            let has = without(all(), without(all(), has));
+            let has: Vec<_> =
+                has.iter().map(|range| format!("{} to {}", range.start + 1, range.end)).collect();
+            let has = if has.is_empty() { "without texts".to_owned() } else { has.join(", ") };
+            lines.push(format!("  {title}/{shard}: entries {has}.{}", remarks(entries)));
         }
         if self.unarchived > 0 {
             lines.push(format!("{} newer entries are not archived yet.", self.unarchived));

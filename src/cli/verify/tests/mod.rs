@@ -379,6 +379,7 @@ fn an_archive_has_every_log_of_the_period() {
     assert_refused(without(&[5], None, None), "the ledger's events");
     assert_refused(without(&[2, 5, 8], None, None), "no file has the ledger");
     assert_refused(without(&[6, 7, 8], None, Some(102)), "the ledger has a cut end");
+    assert_proven(without(&[4], Some(102), Some(102)), "tenant/1: entries 1 to 1, 3 to 3.");
     assert_proven(without(&[0, 1, 6, 7], Some(101), Some(101)), "the archive has 2 logs");
 
     // Entries that never get there are missed in the end.
