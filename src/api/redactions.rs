@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::json;
 
-use common::bounded::{Name, TimeMs};
+use common::bounded::{Integer, Name, TimeMs};
 use common::limits::BATCH_ITEMS_MAX;
 
 /// An audit entry whose text is to be removed. Its id and its time stay, and all proofs remain valid.
@@ -107,7 +107,7 @@ pub struct RedactedEntry {
     #[schemars(pattern("^[0-9a-fA-F]{48}$"))]
     pub object: String,
     /// Its `index`.
-    pub index: u64,
+    pub index: Integer<0, { i64::MAX as u64 }>,
     /// Its `id`.
     pub id: Name,
 }

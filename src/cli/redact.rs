@@ -15,7 +15,7 @@ use api::{
     Erasure, FilteredRedaction, NewRedaction, RedactedEntry, Redaction, Redactions,
     RepeatedRedactions,
 };
-use common::bounded::{Name, TimeMs};
+use common::bounded::{Integer, Name, TimeMs};
 use common::limits::{BATCH_ITEMS_MAX, COMMAND_TIMEOUT_MAX};
 use tlog::Event;
 use tlog::bundle::{Header, Line};
@@ -178,6 +178,7 @@ fn redacted_in(file: &Path) -> io::Result<Vec<RedactedEntry>> {
                     objects.get(&shard).ok_or_else(|| wrong("no line has opened this log"))?;
                 for tlog::RedactedEntry { index, id } in entries {
                     let id = id.parse().map_err(|why: String| wrong(&why))?;
+                    let index = Integer::new(index).map_err(|why| wrong(&why))?;
                     redacted.push(RedactedEntry { object: object.clone(), index, id });
                 }
             }

@@ -108,8 +108,10 @@ pub(super) async fn repeat(
         let why = "object: expected 48 hexadecimal digits";
         let object = object.ok_or_else(|| Error::invalid("invalid_field", why))?;
         api.guard.record.check_foreign(Some(&object))?;
-        let entry =
-            |it: &api::RedactedEntry| RedactedEntry { index: it.index, id: it.id.to_string() };
+        let entry = |it: &api::RedactedEntry| RedactedEntry {
+            index: it.index.get(),
+            id: it.id.to_string(),
+        };
         logs.push((object, entries.iter().map(entry).collect::<Vec<_>>()));
     }
     let mut tally = Tally::default();
@@ -127,7 +129,8 @@ pub(super) async fn repeat(
 pub(super) async fn erasure(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
     let [erasure] = named(uri.query().unwrap_or_default(), ["erasure"])?;
     let erasure = match erasure {
-        Some(text) => text.parse().map_err(|_| invalid("erasure must be a whole number"))?,
+        Some(text) => (text.parse::<i64>().ok().and_then(|number| number.try_into().ok()))
+            .ok_or_else(|| invalid("erasure must be a whole number"))?,
         None => api.cluster.read(redaction::newest_erasure).await?,
     };
     let pending_archive = api.cluster.read(query::is_erasing).await?;

@@ -123,7 +123,7 @@ fn table() -> Vec<Route> {
             .doc("ledger", "List which logs were opened and have expired, and with which Merkle trees",
                 |it| it.answers_text("application/x-ndjson", "An event a line; see docs/evidence.md.")),
         get("/ledger/proof", VERIFY, proof::ledger_proof)
-            .doc("ledgerProof", "Prove that the ledger has an event", operations::proof),
+            .doc("ledgerProof", "Prove that the ledger has an event", |it| operations::proof(it).problems(&[404])),
         get("/ledger/tlog/bundle", VERIFY, export::bundle.layer(export::gzip()))
             .doc("ledgerBundle", "Export the ledger, with what is needed to verify it without a node",
                 |it| it.answers_text("application/x-ndjson", "An event a line; see docs/evidence.md.")),

@@ -45,6 +45,7 @@ BEYOND_SCHEMAS = {
 # Parts of messages about members that do not belong together, or whose values JSON Schema does not know.
 BEYOND_SCHEMAS_TEXTS = (
     "there is no such audit log",
+    "no witness has cosigned the ledger",
     "so timestamp must be given too",
     "a redaction needs a filter",
     "of audit logs",
