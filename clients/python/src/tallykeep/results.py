@@ -140,4 +140,4 @@ class Page:
     cursor: str | None = None
     """What the next query goes on with; None at the end. An empty page may have one."""
     archived_until_ms: int | None = None
-    """Entries up to this time may be only in the cluster's archive. None unless the query reaches that far."""
+    """Entries up to this time may be only in the archive. None unless the query goes that far."""
