@@ -6,7 +6,7 @@
 //! - The machine stores the body of an entry without parsing it. Only an import reads the id in it.
 //! - A shard has a row and exactly one alarm row while it has entries, and neither otherwise. Only the [`ledger`] has no
 //!   alarm, because it never expires. The alarm's time is the time of the oldest entry, or later if expired entries were
-//!   imported ([`super::import`]), or if a legal hold needs the shard for longer. It is not the time at
+//!   imported (`import.rs`), or if a legal hold needs the shard for longer. It is not the time at
 //!   which the entry is due, so a change of the retention rewrites no alarms. An entry is due when
 //!   `time + retention <= now`, by the confirmed date ([`super::Clock`]), or somewhat later with an archive
 //!   ([`super::Settings::cutoff_ms`]).
