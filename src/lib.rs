@@ -8,7 +8,7 @@
 //! - [`propose`]: the proposal pipeline, the one way to change state
 //! - [`raft`]: consensus, the only crate that knows openraft
 //! - [`archive`]: writes finished days of the audit log to a folder or a bucket
-//! - [`cosign`]: signs the audit log, so that nobody can alter it quietly
+//! - [`cosign`]: signs the audit log, and has outside witnesses cosign its ledger
 //! - [`query`]: reading the audit log, pure
 //! - [`storage`]: log, state and checkpoints on disk, the only crate that knows RocksDB
 //! - [`machine`]: the replicated state machine, pure. `machine/command.rs` declares the operations, and

@@ -1,4 +1,4 @@
-//! Signs the trees of audit shards, so that nobody can alter the log quietly.
+//! Signs the trees of audit shards, so that an auditor can verify them.
 //!
 //! ```text
 //! a client ── /proof ──► any node ── Head ──► the leader ── Cosign ──► all nodes
