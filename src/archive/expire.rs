@@ -23,7 +23,7 @@ enum Verdict {
     Intact,
     /// The nodes' current keys do not verify it. They may have changed since, so it is kept, but does not count.
     Unsigned,
-    /// It is not as it was written; why.
+    /// The file is damaged, for this reason.
     Damaged(String),
 }
 

@@ -34,7 +34,7 @@ const TITLE_BYTES_MAX: usize = 200;
 const ROOT_BYTES: usize = 8;
 /// Bytes that one request reads of a file.
 const REQUEST_BYTES: usize = 8 << 20;
-/// Lines are returned when they have so many bytes.
+/// A download returns its lines in chunks of about this many bytes.
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// Where the files are.

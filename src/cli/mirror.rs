@@ -72,7 +72,7 @@ struct Mirror<'a> {
 }
 
 impl Mirror<'_> {
-    /// Returns whether the copy was accepted as it is now, and says why not.
+    /// Returns whether the node's version of the log was accepted. If not, prints the reason.
     async fn update(&self) -> Result<bool, Error> {
         let folder = &self.args.folder;
         let kept = self.args.policy.clone().or(self.copy.as_ref().map(|_| folder.join("policy")));

@@ -113,7 +113,7 @@ impl Ledger {
         part(policy, input).is_some_and(|header| header.signed.checkpoint.origin == self.origin)
     }
 
-    /// Whether a log belongs to this ledger's cluster, as it is or as it was before a restore.
+    /// Whether a log belongs to this ledger's cluster, in its current incarnation or an earlier one.
     pub fn is_for(&self, origin: Origin<'_>) -> bool {
         let was = |(_, incarnation): &(u64, String)| incarnation == origin.incarnation;
         origin.ledger() == self.origin()

@@ -185,7 +185,7 @@ impl Cluster {
         true
     }
 
-    /// The receipt for an entry in the log as it is.
+    /// The receipt for an entry, against the log's current tree.
     pub fn receipt(&self, shard: usize, index: u64) -> Proof {
         let (tree, entry) =
             (self.logs[shard].tree(), self.logs[shard].entries[index as usize].clone());
@@ -199,7 +199,7 @@ impl Cluster {
         }
     }
 
-    /// The log as it is, from an entry on.
+    /// A bundle of the log's current entries, from the index `from` on.
     pub fn bundle(&self, shard: usize, from: u64) -> String {
         let (log, tree) = (&self.logs[shard], self.logs[shard].tree());
         let signed = self.signed(shard, tree.size());
