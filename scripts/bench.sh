@@ -23,7 +23,7 @@ usage() {
 usage: scripts/bench.sh [OPTION]...
 
 Measures what applications get from three tallykeep nodes, beside Valkey, etcd and workerd, in turns of
-a few seconds. Prints tables, and writes them to docs/benchmarks.md and README.md. Under 10 minutes
+a few seconds. Prints tables, and writes them to docs/reference/benchmarks.md and README.md. Under 10 minutes
 after the build. With any option but --scale and --ceiling, it only prints.
 
   --only NAME,...  only these scenarios:
@@ -38,7 +38,7 @@ after the build. With any option but --scale and --ceiling, it only prints.
                    hour, up to 32 GiB of disk; with --quick up to 10^5, in 4 minutes
   --rows N,...     with --scale: these numbers of identifiers and entries
   --ceiling        compute what three, five and seven larger machines can do, from what each node
-                   takes for a check: 3 minutes; writes to docs/performance.md
+                   takes for a check: 3 minutes; writes to docs/internals/performance.md
   --write          write the documents in spite of --rounds, --seconds, --quick or --rows
   --help           show this text
 

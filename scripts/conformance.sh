@@ -18,17 +18,17 @@ usage() {
   cat <<'USAGE'
 usage: scripts/conformance.sh [OPTION]...
 
-Starts the original RateLimiter and AuditLogger (docs/compatibility.md) in workerd, and three tallykeep
+Starts the original RateLimiter and AuditLogger (docs/reference/compatibility.md) in workerd, and three tallykeep
 nodes. Sends the same calls to both and compares status, headers and bodies. Takes under a minute.
 
   --seed N      repeat the calls of an earlier run, which printed its seed
   --calls N     at least N calls instead of 3000
   --episode N   only the calls of this episode; reported differences have its number
   --objects F   other objects to compare with: a JavaScript module with both classes
-  --document    write the summary into docs/compatibility.md
+  --document    write the summary into docs/reference/compatibility.md
   --help        show this text
 
-Each difference must be explained by a row of docs/compatibility.md. Exits 1 if one is not, if that page
+Each difference must be explained by a row of docs/reference/compatibility.md. Exits 1 if one is not, if that page
 and clients/js/conformance/rules.js have different rows, or if a rule explained nothing in 3000 calls or
 more.
 

@@ -2,7 +2,7 @@
 #
 # Programs that we did not write verify the audit log of three real nodes: scripts/test-evidence.sh [ARGUMENT...]
 #
-# They are aics-tlog, as docs/evidence.md uses it, and the library with which the go command verifies modules. Both come
+# They are aics-tlog, as docs/guide/evidence.md uses it, and the library with which the go command verifies modules. Both come
 # from PyPI. Arguments go to pytest. The nodes are of target/release/tallykeep, which is built if it is missing, or of
 # TALLYKEEP_BIN.
 

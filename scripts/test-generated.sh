@@ -2,7 +2,7 @@
 #
 # Clients for Go and Java, generated from /openapi.json: scripts/test-generated.sh [ARGUMENT...]
 #
-# Runs the programs of docs/generated-clients.md, and those in tests/generated, against a real node. Arguments go to
+# Runs the programs of docs/guide/generated-clients.md, and those in tests/generated, against a real node. Arguments go to
 # pytest, such as `-k java`. The generator comes from PyPI. Go and a JDK are the system's; what it lacks is installed
 # from conda-forge, with micromamba. All that stays under target/. The node is of target/release/tallykeep, which is
 # built if it is missing, or of TALLYKEEP_BIN.

@@ -2,7 +2,7 @@
 #
 # The Debian package under a real systemd, in a virtual machine: scripts/test-systemd.sh [PACKAGE]
 #
-# Boots a minimal Debian, in which tests/systemd/checks.sh installs the package and uses it as docs/operating.md says.
+# Boots a minimal Debian, in which tests/systemd/checks.sh installs the package and uses it as the manual says.
 # Without PACKAGE it is made first, from TALLYKEEP_BIN if that is set. The machine is emulated and has no network.
 #
 # Needs root, on Debian for amd64. Nothing is installed: qemu, the kernel and the machine's files are fetched from this

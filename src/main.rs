@@ -93,7 +93,7 @@ enum Command {
     /// Create a new cluster from a backup.
     ///
     /// Run this command for each node of the new cluster, with the same backup, before you start any of them. The data
-    /// folder must be empty, or must not exist. See docs/operating.md.
+    /// folder must be empty, or must not exist. See docs/operations/backup.md.
     Restore {
         /// The backup file.
         file: PathBuf,
@@ -114,7 +114,7 @@ enum Command {
     ///
     /// Run this command on a surviving node that is stopped. Without `--unsafe-forget-others`, it changes nothing, and
     /// shows how much of the log the node has. If several nodes have survived, use the one with the highest term, and
-    /// among those the one with the highest index. See docs/operating.md.
+    /// among those the one with the highest index. See docs/operations/recovery.md.
     Recover {
         /// The node's configuration file.
         #[arg(long, value_name = "FILE")]
@@ -132,11 +132,11 @@ enum Command {
     /// Export the audit entries that a copy of a node's data has, and the running cluster lacks.
     ///
     /// The copy is not changed, and may be damaged: what cannot be read is reported and skipped, and the exit code is
-    /// then 1. Redacted and expired entries are left out. See docs/operating.md.
+    /// then 1. Redacted and expired entries are left out. See docs/operations/recovery.md.
     Salvage(Box<salvage::Args>),
     /// Verify receipts, bundles, mirrors or a whole archive of the audit log, without a node.
     ///
-    /// See docs/evidence.md.
+    /// See docs/guide/evidence.md.
     Verify(cli::verify::Args),
     /// Print the completion script for a shell.
     ///

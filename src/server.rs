@@ -52,7 +52,7 @@ pub enum ServeError {
     /// Other machines could connect to a listener without TLS or tokens.
     #[error(
         "refusing to listen for {listener} at {address} without {missing}: other machines could connect. Configure \
-         a certificate in [tls.{listener}] and clients' tokens in [auth] (see docs/operating.md), listen on \
+         a certificate in [tls.{listener}] and clients' tokens in [auth] (see docs/operations/tls.md), listen on \
          127.0.0.1, or allow it with --insecure"
     )]
     Exposed {

@@ -1,4 +1,4 @@
-// The rate limiter of the Durable Objects Guide (docs/compatibility.md), written from the guide alone: what it says of
+// The rate limiter of the Durable Objects Guide (docs/reference/compatibility.md), written from the guide alone: what it says of
 // endpoints, names, storage and alarms, and nothing beyond.
 
 export default {

@@ -1,5 +1,5 @@
 # Three nodes on three machines. Before it: config.yaml, services.yaml, and the Secret of certificates
-# (docs/operating.md, "On Kubernetes").
+# (docs/operations/install.md, "On Kubernetes").
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -73,7 +73,7 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
           resources:
-            # docs/operating.md, "Sizing": block cache and write buffer are 256 and 128 MiB by default.
+            # docs/operations/sizing.md: block cache and write buffer are 256 and 128 MiB by default.
             requests: { cpu: "1", memory: 1Gi }
             limits: { memory: 2Gi }
           volumeMounts:

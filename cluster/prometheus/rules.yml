@@ -1,4 +1,4 @@
-# Alerts. Each has a heading in docs/operating.md, to which `runbook_url` points; put the address of that page in front
+# Alerts. Each has a heading in docs/operations/alerts.md, to which `runbook_url` points; put the address of that page in front
 # of it.
 #
 #   promtool check rules cluster/prometheus/rules.yml
@@ -15,7 +15,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} does not answer Prometheus."
-          runbook_url: docs/operating.md#tallykeepnodedown
+          runbook_url: docs/operations/alerts.md#tallykeepnodedown
 
       - alert: TallykeepQuorumLost
         expr: >-
@@ -25,7 +25,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $value }} nodes do not answer Prometheus: no majority is left."
-          runbook_url: docs/operating.md#tallykeepquorumlost
+          runbook_url: docs/operations/alerts.md#tallykeepquorumlost
 
       - alert: TallykeepNoLeader
         expr: max by (job) (tallykeep_raft_leader_id{job="tallykeep"}) == 0
@@ -33,7 +33,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "There is no leader: checks and log entries get a 503."
-          runbook_url: docs/operating.md#tallykeepnoleader
+          runbook_url: docs/operations/alerts.md#tallykeepnoleader
 
       - alert: TallykeepNotReady
         expr: tallykeep_ready{job="tallykeep"} == 0
@@ -41,7 +41,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} runs but cannot serve requests."
-          runbook_url: docs/operating.md#tallykeepnotready
+          runbook_url: docs/operations/alerts.md#tallykeepnotready
 
       - alert: TallykeepManyElections
         expr: >-
@@ -50,7 +50,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} elections in 15 minutes: the leader changes again and again."
-          runbook_url: docs/operating.md#tallykeepmanyelections
+          runbook_url: docs/operations/alerts.md#tallykeepmanyelections
 
       - alert: TallykeepFollowerBehind
         expr: max by (job, node) (tallykeep_raft_lag_entries{job="tallykeep"}) > 10000
@@ -58,7 +58,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The log of node {{ $labels.node }} is {{ $value }} entries behind the leader's."
-          runbook_url: docs/operating.md#tallykeepfollowerbehind
+          runbook_url: docs/operations/alerts.md#tallykeepfollowerbehind
 
       - alert: TallykeepApplyBehind
         expr: >-
@@ -68,7 +68,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has {{ $value }} entries in its log that it has not applied."
-          runbook_url: docs/operating.md#tallykeepapplybehind
+          runbook_url: docs/operations/alerts.md#tallykeepapplybehind
 
       - alert: TallykeepPeerUnreachable
         # For a network failure; a node that is down has its own alert above.
@@ -79,7 +79,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "All nodes run, but {{ $labels.instance }} has no answer from node {{ $labels.node }}."
-          runbook_url: docs/operating.md#tallykeeppeerunreachable
+          runbook_url: docs/operations/alerts.md#tallykeeppeerunreachable
 
       - alert: TallykeepClockOff
         expr: abs(tallykeep_clock_offset_seconds{job="tallykeep"}) > 5
@@ -87,7 +87,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The clock of {{ $labels.instance }} is more than 5 s from the cluster's."
-          runbook_url: docs/operating.md#tallykeepclockoff
+          runbook_url: docs/operations/alerts.md#tallykeepclockoff
 
       - alert: TallykeepDeletionWaits
         expr: max by (job) (tallykeep_clock_unconfirmed_seconds{job="tallykeep"}) > 0
@@ -95,14 +95,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The cluster's clock has skipped {{ $value | humanizeDuration }}. Deletion waits until it is confirmed."
-          runbook_url: docs/operating.md#tallykeepdeletionwaits
+          runbook_url: docs/operations/alerts.md#tallykeepdeletionwaits
 
       - alert: TallykeepRestarts
         expr: changes(process_start_time_seconds{job="tallykeep"}[30m]) > 2
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has started {{ $value }} times in 30 minutes."
-          runbook_url: docs/operating.md#tallykeeprestarts
+          runbook_url: docs/operations/alerts.md#tallykeeprestarts
 
       - alert: TallykeepUpgradeUnfinished
         expr: >-
@@ -111,7 +111,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Nodes have run {{ $value }} different versions for a day."
-          runbook_url: docs/operating.md#tallykeepupgradeunfinished
+          runbook_url: docs/operations/alerts.md#tallykeepupgradeunfinished
 
   - name: tallykeep-requests
     rules:
@@ -123,7 +123,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $value | humanizePercentage }} of requests get a 5xx."
-          runbook_url: docs/operating.md#tallykeeperrors
+          runbook_url: docs/operations/alerts.md#tallykeeperrors
 
       - alert: TallykeepExportsFail
         # Backups are among /admin. What breaks off after its head was sent is seen by the command alone.
@@ -137,7 +137,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Requests for {{ $labels.endpoint }} got a 5xx."
-          runbook_url: docs/operating.md#tallykeepexportsfail
+          runbook_url: docs/operations/alerts.md#tallykeepexportsfail
 
       - alert: TallykeepChecksSlow
         expr: >-
@@ -147,7 +147,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "One check in a hundred takes {{ $value | humanizeDuration }} or more."
-          runbook_url: docs/operating.md#tallykeepchecksslow
+          runbook_url: docs/operations/alerts.md#tallykeepchecksslow
 
       - alert: TallykeepProposalQueueFull
         # Beyond 16,384 requests or 64 MiB a node answers 503 `overloaded` (src/limits.rs).
@@ -158,14 +158,14 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The proposal queue of {{ $labels.instance }} is {{ $value | humanizePercentage }} full."
-          runbook_url: docs/operating.md#tallykeepproposalqueuefull
+          runbook_url: docs/operations/alerts.md#tallykeepproposalqueuefull
 
       - alert: TallykeepConnectionsRefused
         expr: increase(tallykeep_http_connections_refused_total{job="tallykeep"}[5m]) > 0
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} refuses client connections: it has reached its maximum."
-          runbook_url: docs/operating.md#tallykeepconnectionsrefused
+          runbook_url: docs/operations/alerts.md#tallykeepconnectionsrefused
 
       - alert: TallykeepAlarmsLate
         expr: max by (job) (tallykeep_alarm_overdue_seconds{job="tallykeep"}) > 60
@@ -173,7 +173,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Expired data is removed {{ $value | humanizeDuration }} late."
-          runbook_url: docs/operating.md#tallykeepalarmslate
+          runbook_url: docs/operations/alerts.md#tallykeepalarmslate
 
   - name: tallykeep-machine
     rules:
@@ -184,7 +184,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of disk left, less than its reserve."
-          runbook_url: docs/operating.md#tallykeepdiskreservereached
+          runbook_url: docs/operations/alerts.md#tallykeepdiskreservereached
 
       - alert: TallykeepDiskFillsUp
         expr: >-
@@ -194,7 +194,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "At this rate, the disk of {{ $labels.instance }} reaches its reserve within a day."
-          runbook_url: docs/operating.md#tallykeepdiskfillsup
+          runbook_url: docs/operations/alerts.md#tallykeepdiskfillsup
 
       - alert: TallykeepDiskFilling
         expr: >-
@@ -206,7 +206,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The disk of {{ $labels.instance }} fills up: less than a fifth is free, or its reserve is reached within a week."
-          runbook_url: docs/operating.md#tallykeepdiskfilling
+          runbook_url: docs/operations/alerts.md#tallykeepdiskfilling
 
       - alert: TallykeepDataUntrusted
         expr: tallykeep_data_untrusted{job="tallykeep"} == 1
@@ -214,21 +214,21 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} does not serve, and cannot rebuild its {{ $labels.reason }} data."
-          runbook_url: docs/operating.md#tallykeepdatauntrusted
+          runbook_url: docs/operations/alerts.md#tallykeepdatauntrusted
 
       - alert: TallykeepDataSetAside
         expr: tallykeep_set_aside_copies{job="tallykeep"} > 0
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has set {{ $labels.reason }} data aside."
-          runbook_url: docs/operating.md#tallykeepdatasetaside
+          runbook_url: docs/operations/alerts.md#tallykeepdatasetaside
 
       - alert: TallykeepAuditDiffers
         expr: increase(tallykeep_audit_differences_total{job="tallykeep"}[1d]) > 0
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} has found an audit log that was changed."
-          runbook_url: docs/operating.md#tallykeepauditdiffers
+          runbook_url: docs/operations/alerts.md#tallykeepauditdiffers
 
       # The least lag, because a node that is cut off does not see the cosignatures.
       - alert: TallykeepWitnessSilent
@@ -236,14 +236,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The witness {{ $labels.witness }} has not cosigned the ledger for five minutes."
-          runbook_url: docs/operating.md#tallykeepwitnesssilent
+          runbook_url: docs/operations/alerts.md#tallykeepwitnesssilent
 
       - alert: TallykeepWitnessRefuses
         expr: sum by (job, witness, outcome) (increase(tallykeep_witness_requests_total{job="tallykeep", outcome=~"refused|conflict"}[10m])) > 0
         labels: { severity: critical }
         annotations:
           summary: "The witness {{ $labels.witness }} does not accept the ledger: {{ $labels.outcome }}."
-          runbook_url: docs/operating.md#tallykeepwitnessrefuses
+          runbook_url: docs/operations/alerts.md#tallykeepwitnessrefuses
 
       - alert: TallykeepArchiveFails
         expr: increase(tallykeep_audit_archive_failures_total{job="tallykeep"}[30m]) > 10
@@ -251,7 +251,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} cannot archive the audit log, so it does not expire."
-          runbook_url: docs/operating.md#tallykeeparchivefails
+          runbook_url: docs/operations/alerts.md#tallykeeparchivefails
 
       - alert: TallykeepSettingsDiffer
         expr: tallykeep_settings_warnings{job="tallykeep"} > 0
@@ -259,7 +259,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The file of {{ $labels.instance }} differs from the cluster's settings, or expiry waits for a node's file."
-          runbook_url: docs/operating.md#tallykeepsettingsdiffer
+          runbook_url: docs/operations/alerts.md#tallykeepsettingsdiffer
 
       - alert: TallykeepQuotaNear
         expr: >-
@@ -270,14 +270,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Objects of {{ $labels.binding }} use 80 % of a quota."
-          runbook_url: docs/operating.md#tallykeepquotanear
+          runbook_url: docs/operations/alerts.md#tallykeepquotanear
 
       - alert: TallykeepQuotaReached
         expr: sum by (job, quota) (increase(tallykeep_quota_refusals_total{job="tallykeep"}[5m])) > 0
         labels: { severity: critical }
         annotations:
           summary: "Changes are refused because a quota is used up ({{ $labels.quota }})."
-          runbook_url: docs/operating.md#tallykeepquotareached
+          runbook_url: docs/operations/alerts.md#tallykeepquotareached
 
       - alert: TallykeepSyncSlow
         expr: >-
@@ -287,7 +287,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "One fsync in a hundred of {{ $labels.instance }} takes {{ $value | humanizeDuration }} or more."
-          runbook_url: docs/operating.md#tallykeepsyncslow
+          runbook_url: docs/operations/alerts.md#tallykeepsyncslow
 
       - alert: TallykeepWritesStopped
         expr: tallykeep_rocksdb_write_stopped{job="tallykeep"} == 1
@@ -295,7 +295,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "RocksDB of {{ $labels.instance }} refuses writes ({{ $labels.db }}): its disk does not keep up."
-          runbook_url: docs/operating.md#tallykeepwritesstopped
+          runbook_url: docs/operations/alerts.md#tallykeepwritesstopped
 
       - alert: TallykeepDescriptorsRunOut
         expr: process_open_fds{job="tallykeep"} / process_max_fds{job="tallykeep"} > 0.8
@@ -303,7 +303,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors."
-          runbook_url: docs/operating.md#tallykeepdescriptorsrunout
+          runbook_url: docs/operations/alerts.md#tallykeepdescriptorsrunout
 
       - alert: TallykeepCertificateExpires
         expr: >-
@@ -313,7 +313,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The certificate of {{ $labels.instance }} for {{ $labels.listener }} ends in {{ $value | printf \"%.0f\" }} days."
-          runbook_url: docs/operating.md#tallykeepcertificateexpires
+          runbook_url: docs/operations/alerts.md#tallykeepcertificateexpires
 
       - alert: TallykeepCertificateExpiresSoon
         expr: (tallykeep_certificate_expiry_timestamp_seconds{job="tallykeep"} - time()) / 86400 < 7
@@ -321,4 +321,4 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The certificate of {{ $labels.instance }} for {{ $labels.listener }} ends in {{ $value | printf \"%.1f\" }} days."
-          runbook_url: docs/operating.md#tallykeepcertificateexpires
+          runbook_url: docs/operations/alerts.md#tallykeepcertificateexpires

@@ -18,7 +18,7 @@ tests:
           - exp_labels: { severity: 'warning', job: 'tallykeep', instance: 'a:7001' }
             exp_annotations:
               summary: 'a:7001 does not answer Prometheus.'
-              runbook_url: docs/operating.md#tallykeepnodedown
+              runbook_url: docs/operations/alerts.md#tallykeepnodedown
 
   - name: TallykeepQuorumLost
     interval: 15s
@@ -33,7 +33,7 @@ tests:
           - exp_labels: { severity: 'critical', job: 'tallykeep' }
             exp_annotations:
               summary: '2 nodes do not answer Prometheus: no majority is left.'
-              runbook_url: docs/operating.md#tallykeepquorumlost
+              runbook_url: docs/operations/alerts.md#tallykeepquorumlost
 
   - name: TallykeepDataUntrusted
     interval: 15s
@@ -47,7 +47,7 @@ tests:
           - exp_labels: { severity: 'critical', job: 'tallykeep', instance: 'a:7001', reason: 'damaged' }
             exp_annotations:
               summary: 'a:7001 does not serve, and cannot rebuild its damaged data.'
-              runbook_url: docs/operating.md#tallykeepdatauntrusted
+              runbook_url: docs/operations/alerts.md#tallykeepdatauntrusted
 
   - name: TallykeepDataSetAside
     interval: 15s
@@ -61,7 +61,7 @@ tests:
           - exp_labels: { severity: 'warning', job: 'tallykeep', instance: 'a:7001', reason: 'damaged' }
             exp_annotations:
               summary: 'a:7001 has set damaged data aside.'
-              runbook_url: docs/operating.md#tallykeepdatasetaside
+              runbook_url: docs/operations/alerts.md#tallykeepdatasetaside
 
   - name: TallykeepAuditDiffers
     interval: 15s
@@ -75,7 +75,7 @@ tests:
           - exp_labels: { severity: 'critical', job: 'tallykeep', instance: 'a:7001' }
             exp_annotations:
               summary: 'a:7001 has found an audit log that was changed.'
-              runbook_url: docs/operating.md#tallykeepauditdiffers
+              runbook_url: docs/operations/alerts.md#tallykeepauditdiffers
 
   - name: TallykeepWitnessSilent
     interval: 1m
@@ -92,7 +92,7 @@ tests:
           - exp_labels: { severity: 'warning', job: 'tallykeep', witness: 'w1' }
             exp_annotations:
               summary: 'The witness w1 has not cosigned the ledger for five minutes.'
-              runbook_url: docs/operating.md#tallykeepwitnesssilent
+              runbook_url: docs/operations/alerts.md#tallykeepwitnesssilent
 
   - name: TallykeepWitnessRefuses
     interval: 1m
@@ -108,11 +108,11 @@ tests:
           - exp_labels: { severity: 'critical', job: 'tallykeep', witness: 'w1', outcome: 'conflict' }
             exp_annotations:
               summary: 'The witness w1 does not accept the ledger: conflict.'
-              runbook_url: docs/operating.md#tallykeepwitnessrefuses
+              runbook_url: docs/operations/alerts.md#tallykeepwitnessrefuses
           - exp_labels: { severity: 'critical', job: 'tallykeep', witness: 'w2', outcome: 'refused' }
             exp_annotations:
               summary: 'The witness w2 does not accept the ledger: refused.'
-              runbook_url: docs/operating.md#tallykeepwitnessrefuses
+              runbook_url: docs/operations/alerts.md#tallykeepwitnessrefuses
 
   - name: TallykeepArchiveFails
     interval: 1m
@@ -126,7 +126,7 @@ tests:
           - exp_labels: { severity: 'warning', job: 'tallykeep', instance: 'a:7001' }
             exp_annotations:
               summary: 'a:7001 cannot archive the audit log, so it does not expire.'
-              runbook_url: docs/operating.md#tallykeeparchivefails
+              runbook_url: docs/operations/alerts.md#tallykeeparchivefails
 
   - name: TallykeepNoLeader
     interval: 15s
@@ -140,7 +140,7 @@ tests:
           - exp_labels: { severity: 'critical', job: 'tallykeep' }
             exp_annotations:
               summary: 'There is no leader: checks and log entries get a 503.'
-              runbook_url: docs/operating.md#tallykeepnoleader
+              runbook_url: docs/operations/alerts.md#tallykeepnoleader
 
   - name: TallykeepNotReady
     interval: 15s
@@ -153,7 +153,7 @@ tests:
           - exp_labels: { severity: 'warning', job: 'tallykeep', instance: 'a:7001' }
             exp_annotations:
               summary: 'a:7001 runs but cannot serve requests.'
-              runbook_url: docs/operating.md#tallykeepnotready
+              runbook_url: docs/operations/alerts.md#tallykeepnotready
 
   - name: TallykeepManyElections
     interval: 15s
@@ -166,7 +166,7 @@ tests:
           - exp_labels: { severity: 'warning', job: 'tallykeep' }
             exp_annotations:
               summary: '10 elections in 15 minutes: the leader changes again and again.'
-              runbook_url: docs/operating.md#tallykeepmanyelections
+              runbook_url: docs/operations/alerts.md#tallykeepmanyelections
 
   - name: TallykeepFollowerBehind
     interval: 15s
@@ -179,7 +179,7 @@ tests:
           - exp_labels: { severity: 'warning', job: 'tallykeep', node: '3' }
             exp_annotations:
               summary: 'The log of node 3 is 20000 entries behind the leader''s.'
-              runbook_url: docs/operating.md#tallykeepfollowerbehind
+              runbook_url: docs/operations/alerts.md#tallykeepfollowerbehind
 
   - name: TallykeepApplyBehind
     interval: 15s
@@ -193,7 +193,7 @@ tests:
           - exp_labels: { severity: 'warning', job: 'tallykeep', instance: 'a:7001' }
             exp_annotations:
               summary: 'a:7001 has 20000 entries in its log that it has not applied.'
-              runbook_url: docs/operating.md#tallykeepapplybehind
+              runbook_url: docs/operations/alerts.md#tallykeepapplybehind
 
   - name: TallykeepPeerUnreachable
     interval: 15s
@@ -209,7 +209,7 @@ tests:
           - exp_labels: { severity: 'warning', job: 'tallykeep', instance: 'a:7001', node: '2' }
             exp_annotations:
               summary: 'All nodes run, but a:7001 has no answer from node 2.'
-              runbook_url: docs/operating.md#tallykeeppeerunreachable
+              runbook_url: docs/operations/alerts.md#tallykeeppeerunreachable
 
   - name: TallykeepClockOff
     interval: 15s
@@ -222,7 +222,7 @@ tests:
           - exp_labels: { severity: 'warning', job: 'tallykeep', instance: 'a:7001' }
             exp_annotations:
               summary: 'The clock of a:7001 is more than 5 s from the cluster''s.'
-              runbook_url: docs/operating.md#tallykeepclockoff
+              runbook_url: docs/operations/alerts.md#tallykeepclockoff
 
   - name: TallykeepDeletionWaits
     interval: 15s
@@ -236,7 +236,7 @@ tests:
           - exp_labels: { severity: 'warning', job: 'tallykeep' }
             exp_annotations:
               summary: 'The cluster''s clock has skipped 1d 0h 0m 0s. Deletion waits until it is confirmed.'
-              runbook_url: docs/operating.md#tallykeepdeletionwaits
+              runbook_url: docs/operations/alerts.md#tallykeepdeletionwaits
 
   - name: TallykeepRestarts
     interval: 15s
@@ -249,7 +249,7 @@ tests:
           - exp_labels: { severity: 'warning', job: 'tallykeep', instance: 'a:7001' }
             exp_annotations:
               summary: 'a:7001 has started 3 times in 30 minutes.'
-              runbook_url: docs/operating.md#tallykeeprestarts
+              runbook_url: docs/operations/alerts.md#tallykeeprestarts
 
   - name: TallykeepUpgradeUnfinished
     interval: 15s
@@ -263,7 +263,7 @@ tests:
           - exp_labels: { severity: 'warning', job: 'tallykeep' }
             exp_annotations:
               summary: 'Nodes have run 2 different versions for a day.'
-              runbook_url: docs/operating.md#tallykeepupgradeunfinished
+              runbook_url: docs/operations/alerts.md#tallykeepupgradeunfinished
 
   - name: TallykeepErrors
     interval: 15s
@@ -277,7 +277,7 @@ tests:
           - exp_labels: { severity: 'critical', job: 'tallykeep' }
             exp_annotations:
               summary: '4% of requests get a 5xx.'
-              runbook_url: docs/operating.md#tallykeeperrors
+              runbook_url: docs/operations/alerts.md#tallykeeperrors
 
   - name: TallykeepExportsFail
     interval: 15s
@@ -291,7 +291,7 @@ tests:
           - exp_labels: { severity: 'warning', job: 'tallykeep', endpoint: '/admin' }
             exp_annotations:
               summary: 'Requests for /admin got a 5xx.'
-              runbook_url: docs/operating.md#tallykeepexportsfail
+              runbook_url: docs/operations/alerts.md#tallykeepexportsfail
       # The first failure, with which the series begins.
       - alertname: TallykeepExportsFail
         eval_time: 10m
@@ -299,7 +299,7 @@ tests:
           - exp_labels: { severity: 'warning', job: 'tallykeep', endpoint: '/admin' }
             exp_annotations:
               summary: 'Requests for /admin got a 5xx.'
-              runbook_url: docs/operating.md#tallykeepexportsfail
+              runbook_url: docs/operations/alerts.md#tallykeepexportsfail
 
   - name: TallykeepChecksSlow
     interval: 15s
@@ -314,7 +314,7 @@ tests:
           - exp_labels: { severity: 'warning', job: 'tallykeep' }
             exp_annotations:
               summary: 'One check in a hundred takes 475ms or more.'
-              runbook_url: docs/operating.md#tallykeepchecksslow
+              runbook_url: docs/operations/alerts.md#tallykeepchecksslow
 
   - name: TallykeepProposalQueueFull
     interval: 15s
@@ -328,7 +328,7 @@ tests:
           - exp_labels: { severity: 'critical', job: 'tallykeep', instance: 'a:7001' }
             exp_annotations:
               summary: 'The proposal queue of a:7001 is 75% full.'
-              runbook_url: docs/operating.md#tallykeepproposalqueuefull
+              runbook_url: docs/operations/alerts.md#tallykeepproposalqueuefull
 
   - name: TallykeepConnectionsRefused
     interval: 15s
@@ -341,7 +341,7 @@ tests:
           - exp_labels: { severity: 'warning', job: 'tallykeep', instance: 'a:7001' }
             exp_annotations:
               summary: 'a:7001 refuses client connections: it has reached its maximum.'
-              runbook_url: docs/operating.md#tallykeepconnectionsrefused
+              runbook_url: docs/operations/alerts.md#tallykeepconnectionsrefused
 
   - name: TallykeepAlarmsLate
     interval: 15s
@@ -354,7 +354,7 @@ tests:
           - exp_labels: { severity: 'warning', job: 'tallykeep' }
             exp_annotations:
               summary: 'Expired data is removed 1m 30s late.'
-              runbook_url: docs/operating.md#tallykeepalarmslate
+              runbook_url: docs/operations/alerts.md#tallykeepalarmslate
 
   - name: TallykeepDiskReserveReached
     interval: 15s
@@ -368,7 +368,7 @@ tests:
           - exp_labels: { severity: 'critical', job: 'tallykeep', instance: 'a:7001' }
             exp_annotations:
               summary: 'a:7001 has 512MiB of disk left, less than its reserve.'
-              runbook_url: docs/operating.md#tallykeepdiskreservereached
+              runbook_url: docs/operations/alerts.md#tallykeepdiskreservereached
 
   - name: TallykeepDiskFillsUp
     interval: 15s
@@ -382,7 +382,7 @@ tests:
           - exp_labels: { severity: 'warning', job: 'tallykeep', instance: 'a:7001' }
             exp_annotations:
               summary: 'At this rate, the disk of a:7001 reaches its reserve within a day.'
-              runbook_url: docs/operating.md#tallykeepdiskfillsup
+              runbook_url: docs/operations/alerts.md#tallykeepdiskfillsup
 
   - name: TallykeepDiskFilling
     interval: 1m
@@ -401,11 +401,11 @@ tests:
           - exp_labels: { severity: 'warning', job: 'tallykeep', instance: 'a:7001' }
             exp_annotations:
               summary: 'The disk of a:7001 fills up: less than a fifth is free, or its reserve is reached within a week.'
-              runbook_url: docs/operating.md#tallykeepdiskfilling
+              runbook_url: docs/operations/alerts.md#tallykeepdiskfilling
           - exp_labels: { severity: 'warning', job: 'tallykeep', instance: 'b:7001' }
             exp_annotations:
               summary: 'The disk of b:7001 fills up: less than a fifth is free, or its reserve is reached within a week.'
-              runbook_url: docs/operating.md#tallykeepdiskfilling
+              runbook_url: docs/operations/alerts.md#tallykeepdiskfilling
 
   - name: TallykeepSettingsDiffer
     interval: 1m
@@ -420,7 +420,7 @@ tests:
           - exp_labels: { severity: 'warning', job: 'tallykeep', instance: 'a:7001' }
             exp_annotations:
               summary: "The file of a:7001 differs from the cluster's settings, or expiry waits for a node's file."
-              runbook_url: docs/operating.md#tallykeepsettingsdiffer
+              runbook_url: docs/operations/alerts.md#tallykeepsettingsdiffer
 
   - name: TallykeepQuotaNear
     interval: 15s
@@ -438,11 +438,11 @@ tests:
           - exp_labels: { severity: 'warning', job: 'tallykeep', binding: 'AUDIT_LOGGER' }
             exp_annotations:
               summary: 'Objects of AUDIT_LOGGER use 80 % of a quota.'
-              runbook_url: docs/operating.md#tallykeepquotanear
+              runbook_url: docs/operations/alerts.md#tallykeepquotanear
           - exp_labels: { severity: 'warning', job: 'tallykeep', binding: 'RATE_LIMITER' }
             exp_annotations:
               summary: 'Objects of RATE_LIMITER use 80 % of a quota.'
-              runbook_url: docs/operating.md#tallykeepquotanear
+              runbook_url: docs/operations/alerts.md#tallykeepquotanear
 
   - name: TallykeepQuotaReached
     interval: 15s
@@ -455,7 +455,7 @@ tests:
           - exp_labels: { severity: 'critical', job: 'tallykeep', quota: 'object_bytes' }
             exp_annotations:
               summary: 'Changes are refused because a quota is used up (object_bytes).'
-              runbook_url: docs/operating.md#tallykeepquotareached
+              runbook_url: docs/operations/alerts.md#tallykeepquotareached
 
   - name: TallykeepSyncSlow
     interval: 15s
@@ -470,7 +470,7 @@ tests:
           - exp_labels: { severity: 'warning', job: 'tallykeep', instance: 'a:7001' }
             exp_annotations:
               summary: 'One fsync in a hundred of a:7001 takes 235ms or more.'
-              runbook_url: docs/operating.md#tallykeepsyncslow
+              runbook_url: docs/operations/alerts.md#tallykeepsyncslow
 
   - name: TallykeepWritesStopped
     interval: 15s
@@ -483,7 +483,7 @@ tests:
           - exp_labels: { severity: 'critical', job: 'tallykeep', instance: 'a:7001', db: 'state' }
             exp_annotations:
               summary: 'RocksDB of a:7001 refuses writes (state): its disk does not keep up.'
-              runbook_url: docs/operating.md#tallykeepwritesstopped
+              runbook_url: docs/operations/alerts.md#tallykeepwritesstopped
 
   - name: TallykeepDescriptorsRunOut
     interval: 15s
@@ -497,7 +497,7 @@ tests:
           - exp_labels: { severity: 'warning', job: 'tallykeep', instance: 'a:7001' }
             exp_annotations:
               summary: 'a:7001 uses 90% of its file descriptors.'
-              runbook_url: docs/operating.md#tallykeepdescriptorsrunout
+              runbook_url: docs/operations/alerts.md#tallykeepdescriptorsrunout
 
   - name: TallykeepCertificateExpires
     interval: 15s
@@ -510,7 +510,7 @@ tests:
           - exp_labels: { severity: 'warning', job: 'tallykeep', instance: 'a:7001', listener: 'peers' }
             exp_annotations:
               summary: 'The certificate of a:7001 for peers ends in 20 days.'
-              runbook_url: docs/operating.md#tallykeepcertificateexpires
+              runbook_url: docs/operations/alerts.md#tallykeepcertificateexpires
 
   - name: TallykeepCertificateExpiresSoon
     interval: 15s
@@ -523,7 +523,7 @@ tests:
           - exp_labels: { severity: 'critical', job: 'tallykeep', instance: 'a:7001', listener: 'clients' }
             exp_annotations:
               summary: 'The certificate of a:7001 for clients ends in 3.0 days.'
-              runbook_url: docs/operating.md#tallykeepcertificateexpires
+              runbook_url: docs/operations/alerts.md#tallykeepcertificateexpires
 
   - name: a healthy cluster
     interval: 15s

@@ -64,7 +64,7 @@ def main():
     text = report.section(started, described, options, summary.tables(results))
     print(text)
     if options.write:
-        report.write(ROOT / "docs/benchmarks.md", text)
+        report.write(ROOT / "docs/reference/benchmarks.md", text)
         report.write(ROOT / "README.md", summary.headline(results))
     say(f"The single rows: {raw}")
     return 0

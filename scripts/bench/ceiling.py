@@ -57,7 +57,7 @@ def main():
     print(text)
     if options.write:
         section = report.section(started, described, options, text)
-        report.write(ROOT / "docs/performance.md", section, BEGIN, END)
+        report.write(ROOT / "docs/internals/performance.md", section, BEGIN, END)
     say(f"All figures: {raw}")
     return 0
 

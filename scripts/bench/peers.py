@@ -1,6 +1,6 @@
 """The systems that tallykeep is measured beside. Each starts among `servers`, and is then ready.
 
-docs/benchmarks.md says what each of them promises."""
+docs/reference/benchmarks.md says what each of them promises."""
 
 import json
 import subprocess

@@ -1,4 +1,4 @@
-"""Tables, for the terminal and for docs/benchmarks.md alike: Markdown that reads well as it is."""
+"""Tables, for the terminal and for docs/reference/benchmarks.md alike: Markdown that reads well as it is."""
 
 import dataclasses
 

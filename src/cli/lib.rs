@@ -93,22 +93,22 @@ pub enum Command {
     Hold(hold::Args),
     /// Copy the Merkle tree of an audit log, so that `tallykeep verify` and other programs can check it without a node.
     ///
-    /// The files have the layout of tlog-tiles. They have hashes and signatures, and no entries. See docs/evidence.md.
+    /// The files have the layout of tlog-tiles. They have hashes and signatures, and no entries. See docs/guide/evidence.md.
     Mirror(mirror::Args),
     /// Remove the text of one audit entry, or of all that match a filter. The proofs of all entries stay valid.
     ///
-    /// The command waits until no node has the text in its files any more. See docs/operating.md.
+    /// The command waits until no node has the text in its files any more. See docs/operations/redaction.md.
     Redact(redact::Args),
     /// Create, list and revoke API tokens.
     Tokens(tokens::Args),
     /// Show requests live, as the nodes answer them.
     ///
-    /// The command runs until you stop it, or until its output is closed. See docs/inspect.md.
+    /// The command runs until you stop it, or until its output is closed. See docs/operations/inspect.md.
     Tail(tail::Args),
     /// Import exported entries into the audit log, with their ids and times.
     ///
     /// Each entry is added to the log of its own day. Entries that were already imported are not added again, so you
-    /// can repeat the command. See docs/moving-in.md.
+    /// can repeat the command. See docs/guide/moving-in.md.
     Import(import::Args),
     /// Back up the state of the running cluster to a file.
     Backup(backup::Args),

@@ -29,7 +29,7 @@ pub enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Print a description of all settings in Markdown, as in docs/settings.md.
+    /// Print a description of all settings in Markdown, as in docs/reference/settings.md.
     Settings,
 }
 

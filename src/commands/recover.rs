@@ -49,6 +49,6 @@ pub async fn run(settings: Settings, forget: bool) -> io::Result<()> {
 }
 
 fn unusable(finding: &Finding) -> io::Error {
-    let advice = "use another node, or see \"Damaged data\" in docs/operating.md";
+    let advice = "use another node, or see docs/operations/recovery.md";
     io::Error::other(format!("{}; {advice}", finding.describe()))
 }

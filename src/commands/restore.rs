@@ -98,7 +98,7 @@ pub async fn run(settings: Settings, file: &Path, any_cluster: bool) -> io::Resu
     println!(
         "Texts that were redacted after this backup are back, and later legal holds are gone. Before clients return, \
          run `tallykeep redact --from-ledger FILE` with the newest copy of the old cluster's /ledger. See \
-         \"Restore\" in docs/operating.md."
+         docs/operations/backup.md."
     );
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! All settings of a node's file. docs/settings.md and the output of `tallykeep config check` are generated from them.
+//! All settings of a node's file. docs/reference/settings.md and the output of `tallykeep config check` are generated from them.
 //!
 //! Tests compare the names, the defaults and the bounds with what the parser accepts.
 
@@ -123,7 +123,7 @@ pub const TABLES: &[Table] = &[
             |of, _| of.environment.as_deref().and_then(text)),
         setting("retention", Kind::Span, Default::Said("`\"30d\"`"), Bounds::Spans(limits::RETENTION_MS_MIN, limits::RETENTION_MS_MAX),
             "How long audit entries are kept. Older entries are deleted. A [setting of the \
-             cluster](operating.md#change-a-setting-of-the-cluster): only a new cluster takes it from the files.",
+             cluster](../operations/configure.md#change-a-setting-of-the-cluster): only a new cluster takes it from the files.",
             |of, _| text(&span(of.retention_ms?))),
         setting("retention_locked", Kind::Switch, Default::Said("`false`"), Bounds::Any,
             "The retention can only be lengthened from now on. No command undoes this, but a restore of a backup \
@@ -149,7 +149,7 @@ pub const TABLES: &[Table] = &[
             |of, _| of.connections_per_address_max.and_then(|most| number(most as u64))),
         setting("allowed_hosts", Kind::Texts, Default::InForce, Bounds::Said("host names, without ports"),
             "More host names by which clients reach this node, such as the name of a proxy or a service. Without \
-             `[auth]`, requests to unknown host names are refused ([why](security.md#web-pages)). The names in \
+             `[auth]`, requests to unknown host names are refused ([why](../operations/security.md#web-pages)). The names in \
              `nodes`, IP addresses, `localhost` and names without a dot are always allowed.",
             |of, _| Some(Value::Array(of.allowed_hosts.iter().cloned().map(Value::String).collect()))),
         setting("standard_headers", Kind::Text, Default::Said("only the `X-RateLimit-` headers"),
@@ -203,7 +203,7 @@ pub const TABLES: &[Table] = &[
             |of, at| number(of.quotas.get(at)?.objects_max?)),
     ], about: "Limits for the size and the number of a binding's objects. A day of the audit log is one object. \
         Without a quota, it can grow until the disk is nearly full. These are [settings of the \
-        cluster](operating.md#change-a-setting-of-the-cluster): only a new cluster or a new binding takes them from the \
+        cluster](../operations/configure.md#change-a-setting-of-the-cluster): only a new cluster or a new binding takes them from the \
         files." },
     Table { name: "raft", is_list: false, count: |_| 1, settings: &[
         setting("heartbeat_ms", Kind::Milliseconds, Default::InForce, Bounds::Said("from 1; at most a third of `election_min_ms`"),
@@ -228,7 +228,7 @@ pub const TABLES: &[Table] = &[
              several limits. One client can use half of what the other clients leave free, once for its checks and once for its entries. Beyond that, its requests with new keys are refused with status 507.",
             |of, _| number(of.idempotency.answers_max?)),
     ], about: "Stored answers to requests with an `Idempotency-Key`. These are [settings of the \
-        cluster](operating.md#change-a-setting-of-the-cluster): only a new cluster takes them from the files." },
+        cluster](../operations/configure.md#change-a-setting-of-the-cluster): only a new cluster takes them from the files." },
     Table { name: "storage", is_list: false, count: |_| 1, settings: &[
         setting("block_cache_bytes", Kind::Bytes, Default::InForce, STORAGE,
             "Size of RocksDB's block cache, for data that was read from disk. The memory of `write_buffer_bytes` is \
@@ -272,19 +272,19 @@ pub const TABLES: &[Table] = &[
         node runs. Without this table, a node listens for clients only on loopback, unless `insecure` is set." },
     Table { name: "archive", is_list: false, count: |of| of.archive.iter().len(), settings: &[
         setting("url", Kind::Text, Default::Required, Bounds::Said("`file:///folder` or `s3://bucket/prefix`"),
-            "Where the leader [archives](operating.md#archive-the-logs) all audit logs. The nodes must be able to list, read, \
+            "Where the leader [archives](../operations/archive.md) all audit logs. The nodes must be able to list, read, \
              write and delete there. \
              For a bucket, the environment has the credentials and the region, or the endpoint: `AWS_ACCESS_KEY_ID`, \
              `AWS_SECRET_ACCESS_KEY`, `AWS_REGION`, `AWS_ENDPOINT`.",
             |of, _| text(&of.archive.as_ref()?.url)),
     ], about: "With this table, an audit entry expires only when the archive has it, intact. It is a [setting of the \
-        cluster](operating.md#change-a-setting-of-the-cluster): only a new cluster takes it from the files. A folder must be one that all nodes share." },
+        cluster](../operations/configure.md#change-a-setting-of-the-cluster): only a new cluster takes it from the files. A folder must be one that all nodes share." },
     Table { name: "ledger", is_list: false, count: |_| 1, settings: &[
         setting("interval", Kind::Span, Default::InForce, Bounds::Spans(limits::LEDGER_INTERVAL_MS_MIN, limits::LEDGER_INTERVAL_MS_MAX),
             "The time from a log's first new entry until the ledger gets its size and root. Each time, the ledger grows \
              by about 250 bytes, and it never expires. The leader's value counts.",
             |of, _| text(&span(of.ledger.interval_ms))),
-    ], about: "The [ledger](evidence.md#the-ledger) vouches for all audit logs." },
+    ], about: "The [ledger](../guide/evidence.md#the-ledger) vouches for all audit logs." },
     Table { name: "ledger.witnesses", is_list: true, count: |of| of.ledger.witnesses.len(), settings: &[
         setting("url", Kind::Text, Default::Required, Bounds::Said("`http://…` or `https://…`, without a password"),
             "The witness's URL. Checkpoints are sent to `/add-checkpoint` below it. The system's CAs are trusted.",
@@ -292,7 +292,7 @@ pub const TABLES: &[Table] = &[
         setting("key", Kind::Text, Default::Required, Bounds::Said("`NAME+ID+KEY`, each name and key once"),
             "The witness's public key, as its operator publishes it: a vkey for Ed25519 cosignatures.",
             |of, at| text(&of.ledger.witnesses.get(at)?.key)),
-    ], about: "Up to 8 [outside witnesses](evidence.md#outside-witnesses) that cosign the ledger. Use the same list on \
+    ], about: "Up to 8 [outside witnesses](../guide/evidence.md#outside-witnesses) that cosign the ledger. Use the same list on \
         all nodes: a node's `/ledger/tlog/policy` demands a majority of those in its own file." },
     Table { name: "auth", is_list: false, count: |of| of.auth.iter().len(), settings: &[
         setting("operator_sha256", Kind::Texts, Default::Required,
@@ -301,7 +301,7 @@ pub const TABLES: &[Table] = &[
              allows everything. It works before any other token exists, and without a leader.",
             |of, _| Some(Value::Array(of.auth.as_ref()?.operator_sha256.iter().map(|hash| Value::String(hex::encode(hash))).collect()))),
         setting("record_reads", Kind::Switch, Default::InForce, Bounds::Any,
-            "Write to the [admin audit log](operating.md#who-did-what) who has read entries of audit logs, and which. \
+            "Write to the [admin audit log](../operations/tokens.md#who-did-what) who has read entries of audit logs, and which. \
              Each read then costs two entries.",
             |of, _| Some(Value::Boolean(of.auth.as_ref()?.record_reads))),
     ], about: "With this table, clients need API tokens, which `tallykeep tokens` creates. Use the same table on all \

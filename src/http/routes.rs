@@ -1,7 +1,7 @@
 //! All routes of a node: their handlers, who may use them, and their descriptions in `/openapi.json`.
 //!
 //! Routes are defined only here. Authentication, metrics, log lines, `/admin/tail`, the admin audit log,
-//! `/openapi.json` and the table in docs/api.md use this table. [`super::target`] matches each request with it once. So
+//! `/openapi.json` and the table in docs/reference/api.md use this table. [`super::target`] matches each request with it once. So
 //! a new endpoint is one entry here, and its handler.
 //!
 //! Single routes deliberately have no middleware, except for the compression of exports. `request.rs` has the steps of
@@ -50,7 +50,7 @@ const BACKUP: Access = Access::Scopes(Scopes::ADMIN.and(Scopes::BACKUP));
 /// data.
 const READ_OR_ADMIN: Access = Access::Scopes(Scopes::READ.and(Scopes::ADMIN));
 
-/// Every route, in the order of docs/api.md.
+/// Every route, in the order of docs/reference/api.md.
 pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     let mut routes = table();
     for (index, route) in routes.iter_mut().enumerate() {
@@ -111,31 +111,31 @@ fn table() -> Vec<Route> {
             .doc("proof", "Prove that the log has an entry", operations::proof),
         get("/do/{object}/tlog/checkpoint", VERIFY, proof::checkpoint).class(AuditLogger)
             .doc("checkpoint", "The size and the root of a log's Merkle tree, signed by the nodes",
-                |it| it.answers_text("text/plain", "A signed note; see docs/evidence.md.")),
+                |it| it.answers_text("text/plain", "A signed note; see docs/guide/evidence.md.")),
         get("/do/{object}/tlog/policy", VERIFY, proof::policy).class(AuditLogger)
             .doc("keys", "The keys that verify a log's checkpoints",
-                |it| it.answers_text("text/plain", "A policy file; see docs/evidence.md.")),
+                |it| it.answers_text("text/plain", "A policy file; see docs/guide/evidence.md.")),
         get("/do/{object}/tlog/bundle", READ, export::bundle.layer(export::gzip())).class(AuditLogger).shows_entries()
             .doc("bundle", "Export a whole log, with what is needed to verify it without a node",
-                |it| it.answers_text("application/x-ndjson", "An entry a line; see docs/evidence.md.")),
+                |it| it.answers_text("application/x-ndjson", "An entry a line; see docs/guide/evidence.md.")),
         get("/do/{object}/tlog/tile/{*tile}", VERIFY, proof::tile).class(AuditLogger).undocumented(),
         get("/ledger", VERIFY, export::ledger.layer(export::gzip()))
             .doc("ledger", "List which logs were opened and have expired, and with which Merkle trees",
-                |it| it.answers_text("application/x-ndjson", "An event a line; see docs/evidence.md.")),
+                |it| it.answers_text("application/x-ndjson", "An event a line; see docs/guide/evidence.md.")),
         get("/ledger/proof", VERIFY, proof::ledger_proof)
             .doc("ledgerProof", "Prove that the ledger has an event", |it| operations::proof(it).problems(&[404])),
         get("/ledger/tlog/bundle", VERIFY, export::bundle.layer(export::gzip()))
             .doc("ledgerBundle", "Export the ledger, with what is needed to verify it without a node",
-                |it| it.answers_text("application/x-ndjson", "An event a line; see docs/evidence.md.")),
+                |it| it.answers_text("application/x-ndjson", "An event a line; see docs/guide/evidence.md.")),
         get("/ledger/tlog/checkpoint", VERIFY, proof::checkpoint)
             .doc("ledgerCheckpoint", "The size and the root of the ledger's Merkle tree, signed by the nodes",
-                |it| it.answers_text("text/plain", "A signed note; see docs/evidence.md.")),
+                |it| it.answers_text("text/plain", "A signed note; see docs/guide/evidence.md.")),
         get("/ledger/tlog/witnessed", VERIFY, proof::witnessed)
             .doc("ledgerWitnessed", "The ledger's last checkpoint that outside witnesses have cosigned",
-                |it| it.answers_text("text/plain", "A signed note; see docs/evidence.md.").problems(&[404])),
+                |it| it.answers_text("text/plain", "A signed note; see docs/guide/evidence.md.").problems(&[404])),
         get("/ledger/tlog/policy", VERIFY, proof::policy)
             .doc("ledgerKeys", "The keys that verify the ledger's checkpoints",
-                |it| it.answers_text("text/plain", "A policy file; see docs/evidence.md.")),
+                |it| it.answers_text("text/plain", "A policy file; see docs/guide/evidence.md.")),
         get("/ledger/tlog/tile/{*tile}", VERIFY, proof::tile).undocumented(),
         get("/healthz", Open, admin::healthz)
             .doc("healthz", "Liveness", |it| it.answers::<api::Health>()),
@@ -146,7 +146,7 @@ fn table() -> Vec<Route> {
                 |it| it.answers_object("This description.")),
         get("/metrics", METRICS, metrics::metrics).of_node()
             .doc("metrics", "This node's metrics, for Prometheus",
-                |it| it.answers_text(common::metrics::CONTENT_TYPE, "The metrics; see docs/metrics.md.")),
+                |it| it.answers_text(common::metrics::CONTENT_TYPE, "The metrics; see docs/reference/metrics.md.")),
         get("/admin/bindings", READ_OR_ADMIN, inspect::bindings)
             .doc("bindings", "List the bindings, with the number and size of their objects",
                 |it| it.answers::<api::Bindings>()),

@@ -179,7 +179,7 @@ async fn a_ca_is_replaced_without_an_interruption() {
         nodes[usize::try_from(id - 1).unwrap()].reload(&files.read().unwrap())
     };
     let both = [&old, &new];
-    // In the order of docs/operating.md, a node at a time.
+    // In the order of docs/operations/tls.md, a node at a time.
     for (ca, trusted) in [(&old, &both[..]), (&new, &both[..]), (&new, &[&new][..])] {
         for id in [1, 2] {
             reload(id, ca, trusted).unwrap();

@@ -9,7 +9,7 @@ use std::{env, fs};
 
 use crate::support::{Setup, TestCluster};
 
-const PAGES: [&str; 2] = ["docs/limits.md", "docs/sources.md"];
+const PAGES: [&str; 2] = ["docs/guide/limits.md", "docs/guide/sources.md"];
 /// The node that the pages ask.
 const ADDRESS: &str = "127.0.0.1:7001";
 /// Those of `tallykeep dev` and `scripts/cluster.sh`. They use up the first revisions.

@@ -1,4 +1,4 @@
-"""Programs that we did not write verify the audit log, with the commands of docs/evidence.md."""
+"""Programs that we did not write verify the audit log, with the commands of docs/guide/evidence.md."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from support.cluster import BINARY, ROOT, Cluster, running_cluster
 from support.http import get, send
 from support.wait import wait_for
 
-PAGE = (ROOT / "docs/evidence.md").read_text()
+PAGE = (ROOT / "docs/guide/evidence.md").read_text()
 GET_POLICY, GET_RECEIPT, KEEP_DAY, GET_LEDGER, MIRROR_AND_CHECK, CHECK_AGAIN, FIND_LEAF = re.findall(
     r"```sh\n(.*?)```", PAGE, re.DOTALL
 )

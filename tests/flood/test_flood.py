@@ -1,4 +1,4 @@
-"""Whatever is wrong with the nodes, a flood gets at most one more limit, and other users pass (docs/clients.md).
+"""Whatever is wrong with the nodes, a flood gets at most one more limit, and other users pass (docs/guide/clients.md).
 
 Each client meets each scenario in a process of its own, several at a time, with default options. A slow machine only
 changes who decides a check, and no assertion depends on that."""

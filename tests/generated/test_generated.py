@@ -19,7 +19,7 @@ import pytest
 from support.cluster import BINARY, running_cluster
 
 HERE = Path(__file__).parent
-PAGE = (HERE.parents[1] / "docs/generated-clients.md").read_text()
+PAGE = (HERE.parents[1] / "docs/guide/generated-clients.md").read_text()
 GENERATOR = str(files("openapi_generator_cli") / "openapi-generator.jar")
 # These programs end before a better compiler would pay off.
 QUICK_JVM = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]

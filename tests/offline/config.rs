@@ -85,7 +85,7 @@ fn what_serve_would_refuse_is_told_with_its_place() {
 fn the_reference_is_the_page() {
     let output = tallykeep(&["config", "settings"]);
     assert_eq!(output.status.code(), Some(0));
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/settings.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/settings.md");
     let reference = String::from_utf8(output.stdout).unwrap();
     assert!(fs::read_to_string(page).unwrap().contains(&reference));
 }

@@ -11,9 +11,9 @@ fn read(path: &str) -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).unwrap()
 }
 
-/// The metrics of docs/metrics.md, which a test of `src/common/metrics` compares with the code.
+/// The metrics of docs/reference/metrics.md, which a test of `src/common/metrics` compares with the code.
 fn told() -> BTreeSet<String> {
-    let page = read("docs/metrics.md");
+    let page = read("docs/reference/metrics.md");
     let words = page.split('`').skip(1).step_by(2);
     let names = words.filter_map(|word| word.split('{').next());
     let is_metric = |name: &&str| name.starts_with("tallykeep_") || name.starts_with("process_");
@@ -52,7 +52,7 @@ fn what_is_asked_for_is_there() {
 fn every_alert_is_tested_and_has_its_heading() {
     let rules = read("cluster/prometheus/rules.yml");
     let tests = read("cluster/prometheus/rules_test.yml");
-    let book = read("docs/operating.md");
+    let book = read("docs/operations/alerts.md");
     let headings: BTreeSet<String> = book
         .lines()
         .filter(|line| line.starts_with('#'))
@@ -62,18 +62,21 @@ fn every_alert_is_tested_and_has_its_heading() {
     assert!(blocks.len() > 15, "the rules were not found");
     for block in &blocks {
         let name = block.lines().next().unwrap();
-        for part in ["severity: ", "summary: ", "runbook_url: docs/operating.md#"] {
+        for part in ["severity: ", "summary: ", "runbook_url: docs/operations/alerts.md#"] {
             assert_eq!(block.matches(part).count(), 1, "{name}: {part}");
         }
-        let anchor = block.split("operating.md#").nth(1).unwrap().lines().next().unwrap();
-        assert!(headings.contains(anchor), "{name}: docs/operating.md has no heading {anchor}");
+        let anchor = block.split("operations/alerts.md#").nth(1).unwrap().lines().next().unwrap();
+        assert!(
+            headings.contains(anchor),
+            "{name}: docs/operations/alerts.md has no heading {anchor}"
+        );
         assert!(tests.contains(&format!("- alertname: {name}\n")), "{name} is not tested");
         let quiet = format!("{{ alertname: {name}, eval_time: 2h, exp_alerts: [] }}");
         assert!(tests.contains(&quiet), "{name} is not tested where all is well");
     }
     // The guide has no headings of removed alerts.
     let alerts: Vec<&str> = blocks.iter().map(|block| block.lines().next().unwrap()).collect();
-    for heading in book.lines().filter_map(|line| line.strip_prefix("### Tallykeep")) {
+    for heading in book.lines().filter_map(|line| line.strip_prefix("## Tallykeep")) {
         assert!(alerts.contains(&&*format!("Tallykeep{heading}")), "there is no alert {heading}");
     }
 }

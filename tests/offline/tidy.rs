@@ -145,10 +145,10 @@ fn every_dependency_has_its_reason() {
     let all = manifest["workspace"]["dependencies"].as_table().unwrap();
     let wanted =
         all.iter().filter(|(_, how)| how.get("path").is_none()).map(|(name, _)| name.clone());
-    let text = fs::read_to_string(root().join("docs/dependencies.md")).unwrap();
+    let text = fs::read_to_string(root().join("docs/internals/dependencies.md")).unwrap();
     let rows = text.lines().filter(|line| line.starts_with("| ")).skip(1);
     let told: Vec<_> = rows.map(|row| row.split('|').nth(1).unwrap().trim().to_owned()).collect();
-    assert_eq!(told, wanted.collect::<Vec<_>>(), "docs/dependencies.md and Cargo.toml");
+    assert_eq!(told, wanted.collect::<Vec<_>>(), "docs/internals/dependencies.md and Cargo.toml");
 }
 
 /// All packages that are compiled for the tests of some packages, each with its version and features.

@@ -147,6 +147,6 @@ def a_bad_item_is_told_in_its_place(ctx: Any, response: Any, case: Any) -> None:
         # Such a parameter is not as described, but it is not sent either.
         return
     answer = response.json()
-    # An array, or an entry on each line, is logged as a whole: docs/sources.md.
+    # An array, or an entry on each line, is logged as a whole: docs/guide/sources.md.
     if "results" in answer and not any(result["status"] >= 400 for result in answer["results"]):
         raise AssertionError("a batch that is not as described was carried out")

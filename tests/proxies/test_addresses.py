@@ -13,7 +13,7 @@ from support.cluster import Cluster, running_cluster
 from support.http import send
 
 # Loopback has one IPv6 address. So clients with others come through a proxy at this address, and
-# the files are changed as docs/proxies.md says for that.
+# the files are changed as docs/guide/proxies.md says for that.
 OUTER = "127.0.2.1"
 CADDY_SERVERS = f"servers {{\ntrusted_proxies static {OUTER}\ntrusted_proxies_strict\n}}"
 BEHIND_OUTER = {

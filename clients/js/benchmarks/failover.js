@@ -1,7 +1,7 @@
 /**
  * Measures how long a count gets no answer after the process that leads it was killed: a Durable Object in workerd's
  * cluster mode, and a limiter in tallykeep. Both have three processes on this machine. Also tries how workerd's own
- * `ratelimits` binding counts. The results are in docs/workers.md.
+ * `ratelimits` binding counts. The results are in docs/guide/workers.md.
  *
  * `node benchmarks/failover.js [TRIALS]` needs a built client, a tallykeep node (`TALLYKEEP_BIN`), and `moto_server` of
  * the PyPI package `moto[server,s3]`, which stands in for the object store of workerd's cluster.

@@ -9,7 +9,7 @@ import { RULES, UNTESTED, UNTESTED_SECTIONS } from "./rules.js";
 import { Runner, Undecided } from "./runner.js";
 import { startSides } from "./sides.js";
 
-export const PAGE = new URL("../../../docs/compatibility.md", import.meta.url);
+export const PAGE = new URL("../../../docs/reference/compatibility.md", import.meta.url);
 
 /** Episodes at the same time: most of them wait for windows and clocks now and then. */
 const LANES = 4;
@@ -51,7 +51,7 @@ export async function strayRows() {
   const known = new Set([...RULES.map(({ row }) => row), ...Object.keys(UNTESTED)]);
   const isOfOthers = (row) => UNTESTED_SECTIONS.some((section) => row.startsWith(`${section}: `));
   return [
-    ...[...known].filter((row) => !rows.includes(row)).map((row) => `docs/compatibility.md has no row "${row}"`),
+    ...[...known].filter((row) => !rows.includes(row)).map((row) => `docs/reference/compatibility.md has no row "${row}"`),
     ...rows.filter((row) => !known.has(row) && !isOfOthers(row)).map((row) => `conformance/rules.js knows nothing of the row "${row}"`),
   ];
 }

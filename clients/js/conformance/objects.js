@@ -1,7 +1,7 @@
 /**
  * The guide's two objects, as its own implementation was seen to answer in workerd. Written from the
  * guide and from those answers: what looks like a fault below is one of the original's.
- * `docs/compatibility.md` has the list.
+ * `docs/reference/compatibility.md` has the list.
  */
 
 const DAY_MS = 24 * 60 * 60 * 1000;

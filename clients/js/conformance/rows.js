@@ -1,4 +1,4 @@
-/** The rows of `docs/compatibility.md`, and the part of it that a run writes. */
+/** The rows of `docs/reference/compatibility.md`, and the part of it that a run writes. */
 
 const MARKS = ["<!-- conformance -->", "<!-- /conformance -->"];
 

@@ -1,4 +1,4 @@
-/** A run in a few words and a table, as `docs/compatibility.md` has it; `order` are the page's rows. */
+/** A run in a few words and a table, as `docs/reference/compatibility.md` has it; `order` are the page's rows. */
 
 const number = (value) => value.toLocaleString("en-US");
 

@@ -1,5 +1,5 @@
 /**
- * One request, with as many attempts at the nodes as its deadline allows (docs/clients.md, "Nodes"). All attempts
+ * One request, with as many attempts at the nodes as its deadline allows (docs/guide/clients.md, "Nodes"). All attempts
  * have the same bytes and the same `Idempotency-Key`, so the cluster counts them once.
  */
 

@@ -1,4 +1,4 @@
-/** Decides checks for which no decision has arrived (docs/clients.md, "If no decision arrives"). */
+/** Decides checks for which no decision has arrived (docs/guide/clients.md, "If no decision arrives"). */
 
 import {
   type Check, costIn, hasUnknownName, type Limit, type LimitResult, type RateLimitResult, refused,

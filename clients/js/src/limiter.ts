@@ -1,4 +1,4 @@
-/** Gets the decisions of one binding: from the cluster, or else from the fallback (docs/clients.md). */
+/** Gets the decisions of one binding: from the cluster, or else from the fallback (docs/guide/clients.md). */
 
 import { type Check, type RateLimitResult, refused, resultOf } from "./check.js";
 import type { Routes } from "./cluster.js";

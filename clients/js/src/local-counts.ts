@@ -1,4 +1,4 @@
-/** The count in the process, in bounded memory (docs/clients.md). Times are in milliseconds since the Unix epoch. */
+/** The count in the process, in bounded memory (docs/guide/clients.md). Times are in milliseconds since the Unix epoch. */
 
 import { type Check, type Cost, costIn, type Limit, type LimitResult, windowOf } from "./check.js";
 

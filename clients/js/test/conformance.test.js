@@ -16,7 +16,7 @@ test("300 calls are answered as the guide's objects answer them, but for what th
   assert.deepEqual(report.unexplained.map(explain), []);
 });
 
-test("each row of docs/compatibility.md has a rule, and each rule a row", async () => {
+test("each row of docs/reference/compatibility.md has a rule, and each rule a row", async () => {
   assert.deepEqual(await strayRows(), []);
 });
 

@@ -70,7 +70,7 @@ test("the README links to nothing but its own headings and the design", async ()
   const readme = await readFile(join(root, "README.md"), "utf8");
   const links = [...readme.matchAll(/\]\(([^)]*)\)/g)].map(([, target]) => target);
   const headings = [...readme.matchAll(/^#+ (.*)$/gm)].map(([, text]) => `#${text.toLowerCase().replaceAll(" ", "-")}`);
-  assert.deepEqual(links.filter((link) => !headings.includes(link) && !link.startsWith("../../docs/clients.md")), []);
+  assert.deepEqual(links.filter((link) => !headings.includes(link) && !link.startsWith("../../docs/guide/clients.md")), []);
 });
 
 test("the README says why each of them is there", async () => {

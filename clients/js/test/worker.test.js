@@ -28,7 +28,7 @@ async function entriesOf(cluster) {
 test("the example Worker limits and logs, also while a node is dead", async (t) => {
   const cluster = await startCluster(t, 3);
   // The page has the Worker, and the commands to build and to start it.
-  const page = await readFile(new URL("../../../docs/workers.md", import.meta.url), "utf8");
+  const page = await readFile(new URL("../../../docs/guide/workers.md", import.meta.url), "utf8");
   assert.ok(page.includes(await readFile(join(EXAMPLE, "src/index.ts"), "utf8")));
   assert.match(page, /^TALLYKEEP_ENDPOINTS=\S+ npx workerd serve workerd\.capnp$/m);
   const [, build] = /^npx (esbuild .*)$/m.exec(page);

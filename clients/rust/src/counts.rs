@@ -1,4 +1,4 @@
-//! The count in the process, by the rules of `docs/clients.md`. No I/O, and no clock.
+//! The count in the process, by the rules of `docs/guide/clients.md`. No I/O, and no clock.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};

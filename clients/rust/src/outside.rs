@@ -1,6 +1,6 @@
 //! Converts texts that outsiders choose to names that the cluster accepts.
 //!
-//! The log and the other clients follow the same rule (`docs/api.md`), so an identifier has one
+//! The log and the other clients follow the same rule (`docs/reference/api.md`), so an identifier has one
 //! count, whichever client sends it.
 
 use std::borrow::Cow;

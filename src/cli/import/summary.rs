@@ -77,7 +77,7 @@ impl Summary {
         }
         if loaded.refused > 0 {
             advice.push(
-                "entries that no longer fit into their day were skipped: see docs/moving-in.md",
+                "entries that no longer fit into their day were skipped: see docs/guide/moving-in.md",
             );
         }
         Self {

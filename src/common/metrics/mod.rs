@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn the_page_of_metrics_has_each_and_no_other() {
-        let page = fs::read_to_string(Path::new("../../docs/metrics.md")).unwrap();
+        let page = fs::read_to_string(Path::new("../../docs/reference/metrics.md")).unwrap();
         let documented = page.lines().filter_map(|line| {
             let name = line.strip_prefix("| `")?.split(['`', '{']).next()?;
             name.starts_with("tallykeep_").then(|| name.to_owned())

@@ -158,7 +158,7 @@ fn what_is_in_force_is_a_file_that_means_the_same() {
 fn the_page_of_settings_is_made_of_them() {
     const BEGIN: &str = "<!-- from here it is what `tallykeep config settings` prints -->\n\n";
     const END: &str = "\n<!-- to here -->";
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/settings.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/settings.md");
     let text = fs::read_to_string(&path).unwrap();
     let (before, rest) = text.split_once(BEGIN).unwrap();
     let (told, after) = rest.split_once(END).unwrap();
@@ -167,7 +167,7 @@ fn the_page_of_settings_is_made_of_them() {
         fs::write(&path, format!("{before}{BEGIN}{}{END}{after}", page())).unwrap();
         return;
     }
-    assert_eq!(told, page(), "UPDATE_GOLDENFILES=1 writes docs/settings.md");
+    assert_eq!(told, page(), "UPDATE_GOLDENFILES=1 writes docs/reference/settings.md");
 }
 
 #[test]

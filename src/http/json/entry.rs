@@ -123,7 +123,7 @@ mod tests {
         assert_eq!(entry(b"{\"type\":\xff\"t\"}").unwrap_err().code, "malformed_json");
     }
 
-    /// Each rule of docs/api.md once.
+    /// Each rule of docs/reference/api.md once.
     #[test]
     fn what_cannot_be_kept_is_changed_and_listed() {
         let deep = |depth: usize| format!("{}1{}", "[".repeat(depth), "]".repeat(depth));

@@ -174,7 +174,7 @@ mod tests {
     /// Each event has the members of that program that its address names.
     #[test]
     fn the_addresses_of_docs_sources_find_their_values() {
-        let page = include_str!("../../../docs/sources.md");
+        let page = include_str!("../../../docs/guide/sources.md");
         for (program, event, found) in [
             (
                 "GitHub",

@@ -14,7 +14,7 @@ const fn code(status: u16, word: &'static str, meaning: &'static str) -> Code {
     Code { status, word, meaning }
 }
 
-/// Sorted by status. Tests check that the source code and the table in docs/api.md have exactly these codes.
+/// Sorted by status. Tests check that the source code and the table in docs/reference/api.md have exactly these codes.
 pub(super) const CODES: &[Code] = &[
     code(400, "bad_cursor", "the cursor is invalid, or belongs to another query or list"),
     code(400, "broken_body", "the body is incomplete, or is not valid gzip data"),

@@ -118,7 +118,7 @@ pub(crate) fn proof(operation: Operation<'_>) -> Operation<'_> {
              `tallykeep verify` checks it, and so do other programs for transparency logs.",
         )
         .query("timestamp", "The entry's time in ms, if the id was not made by tallykeep.", time)
-        .answers_text("text/plain", "A tlog-proof; see docs/evidence.md.");
+        .answers_text("text/plain", "A tlog-proof; see docs/guide/evidence.md.");
     operation.parameter(json!({
         "name": "id", "in": "query", "required": true, "description": "The entry's id.",
         "schema": {"type": "string"}, "example": api::EXAMPLE_RESERVATION,

@@ -1,4 +1,4 @@
-//! Rewrites schemas in forms that generators of clients understand (docs/generated-clients.md).
+//! Rewrites schemas in forms that generators of clients understand (docs/guide/generated-clients.md).
 //!
 //! Generators read `type`, `format`, `properties`, `required`, `items` and `enum`. They make poor code of `anyOf` and
 //! `oneOf`, or code that does not compile. They ignore `if`, `dependentRequired` and `unevaluatedProperties`, so those

@@ -1,4 +1,4 @@
-//! Tests that the document is complete, and that the tables in docs/api.md are too.
+//! Tests that the document is complete, and that the tables in docs/reference/api.md are too.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -349,7 +349,7 @@ fn the_page_has_every_route_and_every_code() {
         .iter()
         .map(|code| format!("| {} | `{}` | {} |", code.status, code.word, code.meaning))
         .collect();
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/api.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/api.md");
     let told = fs::read_to_string(&path).unwrap();
     let page = with_table(&told, "| route | what it does | scope |", &routes);
     let page = with_table(&page, "| status | `code` | what happened |", &codes);
@@ -358,5 +358,5 @@ fn the_page_has_every_route_and_every_code() {
         fs::write(&path, page).unwrap();
         return;
     }
-    assert!(told == page, "UPDATE_GOLDENFILES=1 writes the tables of docs/api.md");
+    assert!(told == page, "UPDATE_GOLDENFILES=1 writes the tables of docs/reference/api.md");
 }

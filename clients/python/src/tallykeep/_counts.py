@@ -1,4 +1,4 @@
-"""The count in the process. docs/clients.md has the rules. No I/O, and no clock."""
+"""The count in the process. docs/guide/clients.md has the rules. No I/O, and no clock."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What decides if the cluster does not. docs/clients.md has the rules. No I/O."""
+"""What decides if the cluster does not. docs/guide/clients.md has the rules. No I/O."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which node is asked when. docs/clients.md has the rules."""
+"""Which node is asked when. docs/guide/clients.md has the rules."""
 
 from __future__ import annotations
 

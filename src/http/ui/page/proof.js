@@ -1,4 +1,4 @@
-/** Verifies the proof of an audit entry in the browser. docs/evidence.md describes the formats. */
+/** Verifies the proof of an audit entry in the browser. docs/guide/evidence.md describes the formats. */
 
 import { request, withQuery } from "./api.js";
 import { parseExact } from "./exact.js";

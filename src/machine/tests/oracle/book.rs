@@ -1,4 +1,4 @@
-//! Everything that was admitted under one limit, and what `docs/limits.md` says that this adds up to.
+//! Everything that was admitted under one limit, and what `docs/guide/limits.md` says that this adds up to.
 //!
 //! Nothing is ever summed up in advance. A settlement corrects its reservation's line, as if the real cost had been known
 //! from the start, and each count is worked out anew from all lines.
