@@ -1,4 +1,4 @@
-//! The baseline for exports in `scripts/bench.sh --scale`. `GET /file` sends a file's bytes unchanged, in chunks as large as
+//! The baseline for exports in `tools/compare.sh --scale`. `GET /file` sends a file's bytes unchanged, in chunks as large as
 //! those of an export. It shows the cost of sending the bytes alone.
 //!
 //! `target/release/examples/echo HOST:PORT FILE`

@@ -2,7 +2,7 @@
 #
 # Breaks three real nodes and checks what clients saw. See --help.
 #
-# This file prepares: it builds, and looks at the command line. scripts/chaos/ does it.
+# This file prepares: it builds, and looks at the command line. tools/chaos/ does it.
 
 set -euo pipefail
 
@@ -14,7 +14,7 @@ source scripts/lib/toolchain.sh
 
 usage() {
   cat <<'USAGE'
-usage: scripts/chaos.sh [OPTION]...
+usage: tools/chaos.sh [OPTION]...
 
 Starts three nodes, injects one fault after the other, and checks every answer that clients got
 meanwhile. Without options: each fault once, about 15 minutes.
@@ -68,14 +68,14 @@ misuse() {
 check_faults() {
   local word known
   [ -n "$2" ] || misuse "$1 needs a name"
-  known=$(python3 -B scripts/chaos --list)
+  known=$(python3 -B tools/chaos --list)
   for word in ${2//,/ }; do
     grep -q "^$word " <<<"$known" || misuse "$1: '$word' is none of the faults of --list"
   done
 }
 
 [ -r /proc/self/stat ] || { say "error: this needs Linux"; exit 1; }
-have python3 || { say "error: no python3, which scripts/chaos/ is written in"; exit 1; }
+have python3 || { say "error: no python3, which tools/chaos/ is written in"; exit 1; }
 python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))' ||
   { say "error: python3 is older than 3.11"; exit 1; }
 
@@ -117,4 +117,4 @@ if [ "$building" = 1 ]; then
   [ -x "$binary" ] || { say "error: $binary is not an executable file"; exit 1; }
 fi
 
-exec python3 -B scripts/chaos "${options[@]}" --binary "$binary" --output "$(target_dir)/chaos"
+exec python3 -B tools/chaos "${options[@]}" --binary "$binary" --output "$(target_dir)/chaos"

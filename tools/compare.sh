@@ -2,8 +2,8 @@
 #
 # Measures tallykeep beside its peers, in one run on this machine. See --help.
 #
-# This file prepares: it installs what a run needs, and builds. scripts/bench/ measures: it starts,
-# loads and stops the systems, and makes the tables. benches/ has the applications that it measures.
+# This file prepares: it installs what a run needs, and builds. tools/compare/ measures: it starts,
+# loads and stops the systems, and makes the tables. tools/compare/applications/ has the applications that it measures.
 
 set -euo pipefail
 
@@ -20,7 +20,7 @@ source scripts/lib/peers.sh
 
 usage() {
   cat <<'USAGE'
-usage: scripts/bench.sh [OPTION]...
+usage: tools/compare.sh [OPTION]...
 
 Measures what applications get from three tallykeep nodes, beside Valkey, etcd and workerd, in turns of
 a few seconds. Prints tables, and writes them to docs/reference/benchmarks.md and README.md. Under 10 minutes
@@ -119,19 +119,19 @@ case $run in
     ensure_toolchain
     # The yardstick of exports is built as tallykeep is, in the same profile.
     cargo build --release --locked --quiet --example echo
-    exec python3 -B scripts/bench/scale.py "${measure[@]}" --output "$output/scale" \
+    exec python3 -B tools/compare/scale.py "${measure[@]}" --output "$output/scale" \
       --rows "${rows:-10000,100000,1000000,10000000}" --echo "$(target_dir)/release/examples/echo"
     ;;
   ceiling)
     install_programs
-    exec python3 -B scripts/bench/ceiling.py "${measure[@]}" --output "$output"
+    exec python3 -B tools/compare/ceiling.py "${measure[@]}" --output "$output"
     ;;
   peers)
     ensure_node
     install_programs
     install_node_application "$output/node"
     install_python_application "$output/python"
-    exec python3 -B scripts/bench "${measure[@]}" --output "$output" ${only:+--only "$only"} \
+    exec python3 -B tools/compare "${measure[@]}" --output "$output" ${only:+--only "$only"} \
       --node-application "$output/node" --python "$output/python/bin/python"
     ;;
 esac

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 #
 # Looks for inputs that a decoder, or the state machine, does not bear:
-#   scripts/fuzz.sh [--minutes N] [TARGET...]
+#   tools/fuzz.sh [--minutes N] [TARGET...]
 #
 # Runs libFuzzer for N minutes (5) on each target, all of them if none is named, one after the other
 # on one core. It begins with fuzz/corpus; what it finds beyond that is kept in target/fuzz/corpus, so

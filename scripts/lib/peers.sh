@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 #
-# What scripts/bench.sh runs beside the nodes, installed under target/. Source this file after toolchain.sh,
+# What tools/compare.sh runs beside the nodes, installed under target/. Source this file after toolchain.sh,
 # clients.sh and python.sh, from the repository's root.
 
 CONDA_PACKAGES=(valkey-server=9.1.0 etcd=3.4.16 wrk=4.2.0)
@@ -30,7 +30,7 @@ install_node_application() {
   build_js_client >&2
   rm -rf "$1"
   mkdir -p "$1"
-  cp benches/application.mjs benches/fixed_window.lua "$1"
+  cp tools/compare/applications/application.mjs tools/compare/applications/fixed_window.lua "$1"
   (cd clients/js && npm pack --silent --ignore-scripts --pack-destination "$1" >/dev/null)
   npm install --prefix "$1" --ignore-scripts --no-audit --no-fund --loglevel=error \
     "$1"/tallykeep-client-*.tgz "ioredis@$IOREDIS_VERSION" >&2
@@ -39,6 +39,6 @@ install_node_application() {
 # Makes the folder $1 an environment of Python with our client and redis-py.
 install_python_application() {
   local environment=$1
-  install_requirements benches/requirements.txt
+  install_requirements tools/compare/applications/requirements.txt
   in_environment install --force-reinstall --constraint clients/python/requirements.txt clients/python
 }

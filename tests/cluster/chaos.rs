@@ -1,4 +1,4 @@
-//! The short form of `scripts/chaos.sh`: real nodes, real faults, and judges that check every
+//! The short form of `tools/chaos.sh`: real nodes, real faults, and judges that check every
 //! answer of the clients. Also the Python tests of the judges, with planted violations.
 
 use std::path::Path;
@@ -18,12 +18,12 @@ fn succeeds(command: &mut Command) {
 
 #[test]
 fn the_judges_find_planted_violations() {
-    let discover = ["-B", "-m", "unittest", "discover", "-s", "scripts/chaos", "-p", "test_*.py"];
+    let discover = ["-B", "-m", "unittest", "discover", "-s", "tools/chaos", "-p", "test_*.py"];
     succeeds(Command::new("python3").args(discover));
 }
 
 #[test]
 fn no_promise_is_broken_by_four_faults() {
     let binary = env!("CARGO_BIN_EXE_tallykeep");
-    succeeds(Command::new("scripts/chaos.sh").arg("--quick").env("TALLYKEEP_BIN", binary));
+    succeeds(Command::new("tools/chaos.sh").arg("--quick").env("TALLYKEEP_BIN", binary));
 }

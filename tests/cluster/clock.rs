@@ -28,7 +28,7 @@ impl Shifted {
     async fn start() -> Self {
         let cluster = TestCluster::prepare(Setup { tokens: true, ..Setup::default() });
         let (api, shift) = (cluster.api().clone(), cluster.dir().join("clock"));
-        let shim = Shim::compile("../../scripts/bench/wallclock.c");
+        let shim = Shim::compile("../../tools/compare/wallclock.c");
         let mut shifted = Self { cluster, api, shim, shift };
         shifted.restart_all(0).await;
         shifted

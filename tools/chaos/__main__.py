@@ -1,6 +1,6 @@
 """Breaks three real nodes in every way it knows, and checks all that clients were told meanwhile.
 
-scripts/chaos.sh builds what this needs, and runs it."""
+tools/chaos.sh builds what this needs, and runs it."""
 
 import argparse
 import asyncio
@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 
 # What the benchmarks have already: processes, tables, the machine's description, a false clock.
-sys.path.append(str(Path(__file__).resolve().parents[1] / "bench"))
+sys.path.append(str(Path(__file__).resolve().parents[1] / "compare"))
 
 import fault_damage  # noqa: E402
 import fault_disk  # noqa: E402
@@ -46,7 +46,7 @@ QUICK_FAULTS = ("kill-leader", "pause-leader", "partition-leader", "kill-all")
 
 
 def arguments():
-    parser = argparse.ArgumentParser(prog="scripts/chaos.sh")
+    parser = argparse.ArgumentParser(prog="tools/chaos.sh")
     parser.add_argument("--minutes", type=float)
     parser.add_argument("--quick", action="store_true")
     parser.add_argument("--seed", type=int)
@@ -198,7 +198,7 @@ async def _run(options, seed, started, described, cluster, network, unavailable)
 
 def _command(options, seed):
     """The command that has the same faults meet the same nodes; not at the very same moments."""
-    parts = ["scripts/chaos.sh", "--seed", str(seed)]
+    parts = ["tools/chaos.sh", "--seed", str(seed)]
     if options.quick:
         parts.append("--quick")
     if options.only:

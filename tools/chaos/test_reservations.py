@@ -1,4 +1,4 @@
-"""Tests of the judge of reservations: python3 -m unittest discover scripts/chaos"""
+"""Tests of the judge of reservations: python3 -m unittest discover tools/chaos"""
 
 import unittest
 

@@ -1,4 +1,4 @@
-"""Measures tallykeep beside its peers. scripts/bench.sh prepares what this needs, and runs it."""
+"""Measures tallykeep beside its peers. tools/compare.sh prepares what this needs, and runs it."""
 
 import contextlib
 import dataclasses

@@ -1,4 +1,4 @@
-"""Computes what a cluster of larger machines can do. scripts/bench.sh --ceiling runs it.
+"""Computes what a cluster of larger machines can do. tools/compare.sh --ceiling runs it.
 
 Three nodes and the load share this machine, so checks/s say little about three machines. The
 processor time that each node takes for a check says more. The load goes to followers alone, so
@@ -23,7 +23,7 @@ from nodes import NODES, Nodes
 from processes import Failure, cpu_seconds
 from run import ROOT, say
 
-BEGIN = "<!-- scripts/bench.sh --ceiling writes from here -->"
+BEGIN = "<!-- tools/compare.sh --ceiling writes from here -->"
 END = "<!-- to here: ceiling -->"
 
 CONNECTIONS = 256

@@ -73,7 +73,7 @@ class Load:
 
 
 class Application:
-    """A process of benches/application.*, which verifies each answer."""
+    """A process of tools/compare/applications/application.*, which verifies each answer."""
 
     def __init__(self, command, environment):
         self.process = subprocess.Popen(
@@ -125,7 +125,7 @@ def wrk(nodes, load, identifiers=IDENTIFIERS, window_ms=WINDOW_MS):
 def pipelines(valkey, waitaof):
     """A run of `Load` by valkey-benchmark, which ends at the first error: pipelines of as many
     checks as a batch has, perhaps with one WAITAOF at the end of each."""
-    script = valkey.ask("SCRIPT", "LOAD", (ROOT / "benches/fixed_window.lua").read_text())
+    script = valkey.ask("SCRIPT", "LOAD", (ROOT / "tools/compare/applications/fixed_window.lua").read_text())
 
     def checks():
         found = re.search(r"evalsha:calls=(\d+)", valkey.ask("INFO", "commandstats"))

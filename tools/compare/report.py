@@ -4,7 +4,7 @@ import dataclasses
 
 from run import say
 
-BEGIN = "<!-- scripts/bench.sh writes from here -->"
+BEGIN = "<!-- tools/compare.sh writes from here -->"
 END = "<!-- to here -->"
 # Something else took so much of the machine that a row says little.
 OTHERS_SHARE_MAX = 0.15

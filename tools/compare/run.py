@@ -1,4 +1,4 @@
-"""What all runs of scripts/bench.sh have in common."""
+"""What all runs of tools/compare.sh have in common."""
 
 import argparse
 import sys
@@ -18,7 +18,7 @@ def absolute(text):
 
 def arguments():
     """A parser with the arguments that all runs have."""
-    parser = argparse.ArgumentParser(prog="scripts/bench.sh")
+    parser = argparse.ArgumentParser(prog="tools/compare.sh")
     parser.add_argument("--rounds", type=int, required=True)
     parser.add_argument("--seconds", type=int, required=True)
     parser.add_argument("--warm-up", type=int, required=True)

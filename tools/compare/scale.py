@@ -1,4 +1,4 @@
-"""Measures how tallykeep bears many identifiers and entries. scripts/bench.sh --scale runs it."""
+"""Measures how tallykeep bears many identifiers and entries. tools/compare.sh --scale runs it."""
 
 import datetime
 import json

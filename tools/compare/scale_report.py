@@ -2,7 +2,7 @@
 
 from report import Target, figure, table, targets_table
 
-BEGIN = "<!-- scripts/bench.sh --scale writes from here -->"
+BEGIN = "<!-- tools/compare.sh --scale writes from here -->"
 END = "<!-- to here: scale -->"
 
 # What stands in a line, and the figures of it.

@@ -61,7 +61,7 @@ class Stage:
         return self._application(["node", program, client, *addresses], environment or {})
 
     def python(self, client, addresses):
-        program = ROOT / "benches/application.py"
+        program = ROOT / "tools/compare/applications/application.py"
         return self._application([self.options.python, program, client, *addresses], {})
 
     def _application(self, command, environment):

@@ -1,4 +1,4 @@
--- What wrk sends, and what it reports, for scripts/bench.sh. load.py sets the environment:
+-- What wrk sends, and what it reports, for tools/compare.sh. load.py sets the environment:
 --
 --   BENCH_NODES        host:port,…: thread i loads the i-th of them, in turn
 --   BENCH_LOAD         check | keyed | batch | refused | log; a batch has a key too

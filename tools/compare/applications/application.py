@@ -1,4 +1,4 @@
-"""A Python application that does nothing but check limits, for scripts/bench.sh.
+"""A Python application that does nothing but check limits, for tools/compare.sh.
 
 `application.py CLIENT ADDRESS...` reads and prints what application.mjs does."""
 
