@@ -71,7 +71,7 @@ async fn each(
     items: Vec<Result<Check>>,
 ) -> Result<(Vec<CheckResult>, Vec<AppliedLimits>), Problem> {
     let types: Vec<_> = items.iter().flatten().map(check::policy_of).collect();
-    let policies = check::policies(api, items.iter().flatten())?;
+    let policies = check::policies(api, items.iter().flatten().collect()).await?;
     let answered = match <[_; 1]>::try_from(items) {
         // Clients send a lone check as a batch too. It may need no log entry.
         Ok([Ok(check)]) => match api.proposer.check(key, check).await? {

@@ -10,6 +10,7 @@ use axum::response::{IntoResponse, Response};
 use chrono::{DateTime, SecondsFormat};
 
 use api::Done;
+use common::deadline;
 use common::error::{Error, Result};
 use common::limit::Limit;
 use common::limits::TIME_MS_MAX;
@@ -160,20 +161,34 @@ pub(super) fn policy_of(check: &Check) -> Option<String> {
 }
 
 /// The limits that apply to those of `checks` that have none of their own: each type's once, and each identifier's
-/// exceptions once, from the top down. They are read from this node's state, which may be a moment behind.
-pub(super) fn policies<'a>(
-    api: &Api,
-    checks: impl Iterator<Item = &'a Check>,
-) -> Result<Vec<api::AppliedLimits>> {
+/// exceptions once, from the top down.
+///
+/// They are read from this node's state, which may be a moment behind. A client counts by them in an outage, so a policy
+/// that seems not to exist is looked up again, in the newest state.
+pub(super) async fn policies(api: &Api, checks: Vec<&Check>) -> Result<Vec<api::AppliedLimits>> {
+    let (applied, is_complete) = local_policies(api, &checks)?;
+    if is_complete {
+        return Ok(applied);
+    }
+    api.cluster.reads().barrier(deadline::current()).await?;
+    Ok(local_policies(api, &checks)?.0)
+}
+
+/// Also returns whether every type has a policy.
+fn local_policies(api: &Api, checks: &[&Check]) -> Result<(Vec<api::AppliedLimits>, bool)> {
     let (state, now_ms) = (api.cluster.state(), api.cluster.now_ms());
     let (mut applied, mut has_exceptions) = (BTreeMap::new(), BTreeMap::new());
+    let mut is_complete = true;
     for Check { object, identifier, limits, .. } in checks {
         let CheckLimits::Policy(type_) = limits else { continue };
         if has_exceptions.get(type_) == Some(&false) {
             continue;
         }
         let found = policy::layers(state, object.namespace, type_, identifier, now_ms);
-        let Some((policy, exceptions)) = found.map_err(Error::unreadable)? else { continue };
+        let Some((policy, exceptions)) = found.map_err(Error::unreadable)? else {
+            is_complete = false;
+            continue;
+        };
         has_exceptions.insert(type_, policy.exceptions > 0 && !policy.is_shadow);
         let element =
             |identifier: Option<&String>, limits: &[Limit], expires_time| api::AppliedLimits {
@@ -193,7 +208,7 @@ pub(super) fn policies<'a>(
             applied.entry((type_, Some(identifier))).or_insert_with(|| layers.collect());
         }
     }
-    Ok(applied.into_values().flatten().collect())
+    Ok((applied.into_values().flatten().collect(), is_complete))
 }
 
 /// The error for a check that has no limit, of a type that has no policy.

@@ -95,7 +95,7 @@ pub(super) async fn together(
     is_single: bool,
 ) -> Result<Response, Problem> {
     let types: Vec<_> = checks.iter().map(check::policy_of).collect();
-    let policies = check::policies(api, checks.iter())?;
+    let policies = check::policies(api, checks.iter().collect()).await?;
     let answered = api.proposer.check_all(key, CheckAll { checks, reserve }).await?;
     let Answered { outcome, replayed } = answered;
     let (decisions, reservation) = match outcome {

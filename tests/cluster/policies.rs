@@ -62,6 +62,25 @@ async fn answers_for_clients_list_the_limits_that_applied() {
     assert_eq!(listed(api.post(1, "/reserve", by_policy("bad", "login")).await), expected[..3]);
 }
 
+/// A client that was never told of a policy has nothing to count by in an outage.
+#[tokio::test]
+async fn a_follower_lists_a_policy_that_was_stored_a_moment_ago() {
+    let cluster = TestCluster::start().await;
+    let (api, leader, follower) =
+        (cluster.api(), cluster.leader().await, cluster.a_follower().await);
+    for round in 0..40 {
+        let type_ = format!("new{round}");
+        let check = by_policy("u", &type_);
+        let (path, body) = match round % 2 {
+            0 => ("/check/batch", format!(r#"{{"checks":[{check}]}}"#)),
+            _ => ("/reserve", check),
+        };
+        put(api, leader, &type_, 5, 60_000).await;
+        let answer = api.post(follower, path, body).await;
+        assert_eq!(answer.json()["policies"][0]["type"], type_, "{}", answer.text());
+    }
+}
+
 /// An acknowledged policy is in force on every node, for single checks, batches, objects and requests with a key.
 /// Refusals need no log entry, and still see each change.
 #[tokio::test]
