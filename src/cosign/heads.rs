@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
+use common::deadline;
 use common::error::{Error, Result};
 use machine::head::{self, Recorded};
 use machine::{ObjectRef, Operation, Outcome, Shard};
@@ -40,6 +41,19 @@ async fn record_due(cosign: &Cosign, interval_ms: u64) -> Result<bool> {
 }
 
 impl Cosign {
+    /// Has the ledger record all entries that were acknowledged before this call, and waits until this node has that.
+    pub(super) async fn record_pending(&self) -> Result<()> {
+        let node = self.node();
+        node.reads().barrier(deadline::current()).await?;
+        // Not later changes, or a busy cluster would keep this from ending.
+        let until_ms = node.steady_ms();
+        while head::is_due(node.state(), until_ms).map_err(Error::unreadable)? {
+            self.inner.proposer.execute(None, Operation::RecordHeads { until_ms }).await?;
+            node.reads().barrier(deadline::current()).await?;
+        }
+        Ok(())
+    }
+
     /// A head in the ledger that has everything that had happened to `shard` when it was read. It is recorded now if there
     /// is none. `None` if the shard has expired since.
     pub(super) async fn recorded(

@@ -221,6 +221,26 @@ async fn a_silent_witness_holds_up_nothing_and_one_that_is_ahead_is_reported() {
     .await;
 }
 
+/// The time of a cosignature tells an auditor until when the ledger is complete.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_a_witness_cosigns_after_an_outage_has_the_entries_from_before() {
+    let witness = TestWitness::start(1).await;
+    witness.set(Mode::Refusing(StatusCode::NOT_FOUND));
+    let settings = format!("[ledger]\ninterval = \"5m\"\n{}", witness.settings);
+    let mut cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::with(&settings) }).await;
+    let api = cluster.api().clone();
+    let policy = ledger_policy(&api, 1).await;
+    open_log(&api, 1, "a").await;
+    cluster.kill(1);
+    witness.set(Mode::Honest);
+    cluster.restart(1);
+    cluster.wait_ready().await;
+    let size = wait_witnessed(&api, 1, &policy).await.checkpoint.size;
+    let events = api.get(1, "/ledger").await.text();
+    let mut witnessed = events.lines().take(size as usize);
+    assert!(witnessed.any(|event| event.contains(r#""action":"head""#)), "{size} of {events}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn it_is_enough_that_a_follower_reaches_the_witness() {
     let witness = TestWitness::start(1).await;

@@ -133,7 +133,11 @@ async fn round(cosign: &Cosign, started: Instant) -> io::Result<()> {
     let Some(incarnation) = node.identity().incarnation().map(u128::from) else { return Ok(()) };
     // Before the ledger, so that no note is ahead of it.
     let notes = witnesses::notes(node.state(), incarnation)?;
-    let size = shards::read(node, &ledger::object(), ledger::NUMBER)?.1.next_sequence;
+    let ledger_size = || {
+        shards::read(node, &ledger::object(), ledger::NUMBER)
+            .map(|(_, ledger)| ledger.next_sequence)
+    };
+    let size = ledger_size()?;
     let delay = match node.leadership() {
         Leadership::Local { .. } => Duration::ZERO,
         _ => FOLLOWER_DELAY,
@@ -156,7 +160,10 @@ async fn round(cosign: &Cosign, started: Instant) -> io::Result<()> {
     if !is_due {
         return Ok(());
     }
-    let signed = cosign.signed(&ledger::object(), ledger::NUMBER, size).await;
+    // An auditor takes the time of a cosignature for that until which the ledger is complete. After an outage, heads
+    // would otherwise be missing that are much older.
+    cosign.record_pending().await.map_err(io::Error::other)?;
+    let signed = cosign.signed(&ledger::object(), ledger::NUMBER, ledger_size()?).await;
     let signed = signed.map_err(io::Error::other)?;
     let answers = asked.iter().map(|(witness, old)| ask(node, witness, *old, &signed));
     let mut notes = BTreeMap::new();
