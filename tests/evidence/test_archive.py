@@ -13,6 +13,7 @@ from pathlib import Path
 import boto3
 import pytest
 from moto.server import ThreadedMotoServer
+
 from support.cluster import BINARY, running_cluster
 from support.http import get, send
 from support.wait import wait_for

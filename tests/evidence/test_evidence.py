@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 from aics_tlog import HttpTileReader, audit_tiles, parse_checkpoint, parse_note
+
 from support.cluster import BINARY, ROOT, Cluster, running_cluster
 from support.http import get, send
 from support.wait import wait_for

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+
 from support.cluster import BINARY, Cluster
 from support.http import get, send
 from support.ports import free_ports

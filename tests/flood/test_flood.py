@@ -151,7 +151,7 @@ async def run_all(wanted, folder):
             async with contextlib.nullcontext() if one.scenario.crowd else turns:
                 return await one.flood()
 
-        return dict(zip(applications, await asyncio.gather(*map(in_turn, applications.values()))))
+        return dict(zip(applications, await asyncio.gather(*map(in_turn, applications.values())), strict=True))
 
 
 @pytest.fixture(scope="module")

@@ -16,6 +16,7 @@ from typing import Any
 from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
+
 from support.cluster import BINARY, running_cluster
 
 HERE = Path(__file__).parent

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+
 from provider import Provider
 from support.cluster import Cluster, running_cluster
 from support.http import get

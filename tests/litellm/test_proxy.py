@@ -10,12 +10,13 @@ from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPConnection
 
 import pytest
+from websockets import ConnectionClosed
+from websockets.sync.client import ClientConnection, connect
+
 from provider import TOKENS, Json, Provider
 from support.cluster import Cluster
 from support.http import send
 from support.wait import wait_for
-from websockets import ConnectionClosed
-from websockets.sync.client import ClientConnection, connect
 
 BUDGET = 4_000
 LIMITS = [

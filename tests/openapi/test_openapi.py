@@ -14,6 +14,7 @@ from typing import Any
 import httpx
 import pytest
 from openapi_spec_validator import OpenAPIV31SpecValidator
+
 from support.cluster import Cluster, running_cluster
 
 HERE = Path(__file__).parent

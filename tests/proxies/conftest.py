@@ -9,6 +9,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from itertools import count
 
 import pytest
+
 from examples import Answer, ask
 
 sources = (f"127.0.1.{last}" for last in count(1))

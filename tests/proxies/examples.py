@@ -17,6 +17,7 @@ from socket import SO_LINGER, SOL_SOCKET
 from tempfile import TemporaryDirectory
 
 import pytest
+
 from support.ports import free_ports
 from support.wait import wait_for
 

@@ -8,6 +8,7 @@ from ipaddress import IPv6Address
 from itertools import product
 
 import pytest
+
 from examples import EXAMPLES, Answer, ask, running
 from support.cluster import Cluster, running_cluster
 from support.http import send

@@ -11,6 +11,7 @@ from typing import Any
 
 import grpc
 import pytest
+
 from examples import CLUSTER, EXAMPLES, Answer, running
 from support.cluster import BINARY, Cluster, running_cluster
 from support.http import send

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from http.client import HTTPConnection
 
 import pytest
+
 from examples import CLUSTER, EXAMPLES, Answer, Example, ask, running
 from support.cluster import BINARY, Cluster, running_cluster
 from support.ports import free_ports

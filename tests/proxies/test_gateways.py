@@ -13,6 +13,7 @@ from urllib.request import urlopen
 
 import grpc
 import pytest
+
 from examples import CLUSTER, EXAMPLES, Answer, ask, running
 from support.cluster import BINARY, Cluster, running_cluster
 from support.http import send

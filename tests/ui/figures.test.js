@@ -25,7 +25,7 @@ function load() {
   const ended = (async () => {
     while (!isOver) await send(endpoint, "/check", body);
   })();
-  return () => ((isOver = true), ended);
+  return () => { isOver = true; return ended; };
 }
 
 test("traffic: requests, refusals and latencies come from the node's metrics", async () => {

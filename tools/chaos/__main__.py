@@ -67,7 +67,7 @@ def arguments():
 
 
 def say(text):
-    moment = datetime.datetime.now(datetime.timezone.utc)
+    moment = datetime.datetime.now(datetime.UTC)
     print(f"{moment:%H:%M:%S.%f}"[:-3], text, file=sys.stderr, flush=True)
 
 
@@ -81,7 +81,7 @@ def main():
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda caught, _: sys.exit(128 + caught))
     seed = random.SystemRandom().randrange(1, 1 << 31) if options.seed is None else options.seed
-    started = datetime.datetime.now(datetime.timezone.utc)
+    started = datetime.datetime.now(datetime.UTC)
     options.output.mkdir(parents=True, exist_ok=True)
     # Beside the build and not in /tmp, which may be memory: a sync has to reach a disk.
     folder = Path(tempfile.mkdtemp(prefix="run-", dir=options.output))

@@ -5,6 +5,7 @@ beginning of the log, for its filter, as long as it was at some moment between t
 answer."""
 
 import dataclasses
+from itertools import pairwise
 
 from history import CLOSED, Fate
 from limiter import CLOCK_TOLERANCE_S
@@ -53,7 +54,7 @@ def _unequal(exports):
     found = []
     for node, other in others:
         if other != entries:
-            pairs = enumerate(zip(entries, other))
+            pairs = enumerate(zip(entries, other, strict=False))
             position = next((i for i, (a, b) in pairs if a != b), min(len(entries), len(other)))
             found.append(
                 f"the logs of nodes {first} and {node} differ from entry {position} on:"
@@ -65,7 +66,7 @@ def _unequal(exports):
 
 def _disorder(entries):
     found = []
-    for before, after in zip(entries, entries[1:]):
+    for before, after in pairwise(entries):
         if before.id >= after.id:
             found.append(f"entry {after.id} stands after {before.id}")
         if before.timestamp_ms > after.timestamp_ms:

@@ -372,7 +372,7 @@ class Cluster:
             deadline = time.monotonic() + EQUAL_TIMEOUT_S
             while time.monotonic() < deadline:
                 reports = (self.get(node, path, READ_TIMEOUT_S) for node in NODES)
-                for node, report in zip(NODES, await asyncio.gather(*reports)):
+                for node, report in zip(NODES, await asyncio.gather(*reports), strict=True):
                     if report is not None:
                         state = pick(report)
                         states[node] = (state["applied"], state["hash"])

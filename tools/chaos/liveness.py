@@ -3,6 +3,8 @@
 The bounds are far above what a cluster needs, also on a busy machine. A cluster that waits for the end of the fault, or
 holds one election after the other, misses them."""
 
+from itertools import pairwise
+
 from history import Fate
 
 WRITE_PAUSE_S_MAX = 15.0
@@ -23,7 +25,7 @@ def longest_pause(calls, began, ended, wanted):
         if call.fate is Fate.DONE and began <= call.ended <= ended and wanted(call)
     )
     moments = [began, *answered, ended]
-    return max(after - before for before, after in zip(moments, moments[1:]))
+    return max(after - before for before, after in pairwise(moments))
 
 
 def violations(calls, healthy, began, ended, terms):
@@ -34,7 +36,7 @@ def violations(calls, healthy, began, ended, terms):
     """
     found = []
     for node in healthy:
-        pause_s = longest_pause(calls, began, ended, lambda call: call.node == node and is_change(call))
+        pause_s = longest_pause(calls, began, ended, lambda call, node=node: call.node == node and is_change(call))
         if pause_s > WRITE_PAUSE_S_MAX:
             found.append(f"node {node}, of a healthy majority, took no write for {pause_s:.1f} s")
     if healthy and terms > TERMS_MAX:

@@ -176,7 +176,7 @@ def simulated(seed, requests, unknown_share=0.1):
     """What clients see of a right limiter, each call carried out at one moment of its interval."""
     randomness = random.Random(seed)
     moments = []
-    for client in range(5):
+    for _ in range(5):
         now = randomness.random()
         for _ in range(12):
             began = now

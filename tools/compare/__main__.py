@@ -47,7 +47,7 @@ def main():
     options = arguments()
     # The with statements end what was started.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    started = datetime.datetime.now(datetime.timezone.utc)
+    started = datetime.datetime.now(datetime.UTC)
     try:
         # Beside the build and not in /tmp, which may be memory: a sync has to reach a disk.
         with tempfile.TemporaryDirectory(prefix="data-", dir=options.output) as data:

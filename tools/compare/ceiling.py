@@ -37,7 +37,7 @@ def main():
     # The finally clauses below end what was started.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     options.output.mkdir(parents=True, exist_ok=True)
-    started = datetime.datetime.now(datetime.timezone.utc)
+    started = datetime.datetime.now(datetime.UTC)
     # Beside the build and not in /tmp, which may be memory: a sync has to reach a disk.
     data = Path(tempfile.mkdtemp(prefix="data-", dir=options.output))
     described = machine.describe(data, options)

@@ -72,7 +72,7 @@ def table(header, rows, left):
     def joined(cells):
         padded = [
             cell.ljust(width) if i < left else cell.rjust(width)
-            for i, (cell, width) in enumerate(zip(cells, widths))
+            for i, (cell, width) in enumerate(zip(cells, widths, strict=False))
         ]
         return f"| {' | '.join(padded)} |"
 

@@ -48,7 +48,7 @@ def main():
         say("error: too little; fewer --rows need less")
         return 1
 
-    started = datetime.datetime.now(datetime.timezone.utc)
+    started = datetime.datetime.now(datetime.UTC)
     began = time.monotonic()
     # Beside the build and not in /tmp, which may be memory: a sync has to reach a disk.
     data = Path(tempfile.mkdtemp(prefix="data-", dir=options.output))

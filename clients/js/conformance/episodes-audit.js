@@ -23,15 +23,15 @@ function entryOf(random, texts = TEXTS) {
 /** Details that `JSON.parse` and `JSON.stringify` give back to the letter. */
 function detailsOf(random, depth) {
   const names = ["path", "method", "status", "tags", "ключ", "a.b", "nested", "", "constructor"].filter(() => random.chance(0.4));
-  return Object.fromEntries(names.map((name) => [name, valueOf(random, depth)]));
+  return Object.fromEntries(names.map((name) => [name, randomValue(random, depth)]));
 }
 
-function valueOf(random, depth) {
+function randomValue(random, depth) {
   const kind = random.int(0, depth > 0 ? 7 : 5);
   if (kind === 0) return random.int(-1_000, 1_000);
   if (kind === 1) return random.pick([0.1, 1.5, 1e21, 5e-324, 9007199254740991, 123456.789]);
   if (kind === 2) return random.pick([true, false, null]);
-  if (kind === 6) return Array.from({ length: random.int(0, 3) }, () => valueOf(random, depth - 1));
+  if (kind === 6) return Array.from({ length: random.int(0, 3) }, () => randomValue(random, depth - 1));
   if (kind === 7) return detailsOf(random, depth - 1);
   return random.pick(["/api/wix/content", "POST", "", 'q"q', "a,b", "l\nl", "\u0001", "\u2028", "😀", "é", "\\", "</script>"]);
 }

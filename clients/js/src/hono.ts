@@ -8,6 +8,7 @@ import { type Identifier, type LimitOptions, limiter } from "./middleware.js";
 export { type StoreOptions, TallykeepStore } from "./store.js";
 
 /** Options of {@link rateLimit}. */
+// biome-ignore lint/suspicious/noExplicitAny: Hono's own default
 export interface HonoRateLimitOptions<E extends Env = any>
   extends Omit<LimitOptions<Context<E>>, "env"> {
   /** The `env` with the limiter: the context's own by default. */
@@ -26,6 +27,7 @@ export interface HonoRateLimitOptions<E extends Env = any>
  *
  * @throws {TypeError} for options out of bounds.
  */
+// biome-ignore lint/suspicious/noExplicitAny: Hono's own default
 export function rateLimit<E extends Env = any>(
   options: HonoRateLimitOptions<E>,
 ): MiddlewareHandler<E> {

@@ -175,7 +175,7 @@ export class Limiter {
     this.#outage!.untilMs = Math.max(this.#outage!.untilMs, this.#nextProbeMs);
     // A Worker would drop a probe in the background as soon as it has answered its request. So the check is the probe.
     if (IS_WORKERS) return false;
-    const pause = () => void (this.#nextProbeMs = performance.now() + PROBE_PAUSE_MS);
+    const pause = () => { this.#nextProbeMs = performance.now() + PROBE_PAUSE_MS; };
     this.#postChecks(JSON.stringify({ type, identifier, ...PROBE }), deadlineMs).then(pause, pause);
     return true;
   }

@@ -158,7 +158,7 @@ test("a streamed body that does not come is not waited for beyond the deadline, 
   const node = await fakeNode(t, allow);
   const stub = stubOn([node.endpoint], { timeoutMs: 200 });
   let cancelled = 0;
-  const body = () => new ReadableStream({ cancel: () => void (cancelled += 1) });
+  const body = () => new ReadableStream({ cancel: () => { cancelled += 1; } });
   await assert.rejects(stub.fetch("https://any/check", { method: "POST", body: body() }), {
     name: "TallykeepError",
     message: "the request's body did not come in time",

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import redis
 import redis.asyncio
+
 import tallykeep
 
 CLIENT, *ADDRESSES = sys.argv[1:]

@@ -103,6 +103,7 @@ export function refreshTimes() {
 
 // Control characters, and characters that are invisible or change the direction of the text around them. Line breaks
 // and tabs are kept where `pre` shows them.
+// biome-ignore lint/suspicious/noControlCharactersInRegex: they are what it looks for
 const UNSEEN = /[\u0000-\u001f\u007f-\u009f\u00ad\u061c\u200b-\u200f\u2028-\u202e\u2060-\u2069\ufeff]/gu;
 const LINES = /[\n\t]/;
 

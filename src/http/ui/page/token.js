@@ -66,7 +66,7 @@ export function open(problem) {
   };
   dialog = h(
     "dialog",
-    { "aria-labelledby": "token-title", oncancel: (event) => (event.preventDefault(), close(false)) },
+    { "aria-labelledby": "token-title", oncancel: (event) => { event.preventDefault(); close(false); } },
     h(
       "form",
       { onsubmit: save },

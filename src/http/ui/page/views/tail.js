@@ -50,7 +50,7 @@ export function mount(container, { query: first }) {
   const scope = h("p", { class: "muted" });
   const form = h("div", {});
   const pause = h("button", { type: "button", "aria-pressed": "false", onclick: () => setPaused(pausedAt === undefined) }, "Pause");
-  const clear = h("button", { type: "button", onclick: () => (empty(), draw()) }, "Clear");
+  const clear = h("button", { type: "button", onclick: () => { empty(); draw(); } }, "Clear");
   const said = h("p", { class: "muted" });
   const note = h("div", {});
   const results = h("div", {});
@@ -150,7 +150,7 @@ export function mount(container, { query: first }) {
     } catch {}
   }
 
-  document.addEventListener("token", () => (follow(), offerBindings()), { signal: ended.signal });
+  document.addEventListener("token", () => { follow(); offerBindings(); }, { signal: ended.signal });
   start();
   offerBindings();
   const stop = listen(draw);

@@ -65,8 +65,8 @@ export function mount(container) {
       { title: "In all", kind: "number", cell: (row) => count(row.total) },
     ],
   });
-  const chooser = select({ name: "endpoint", onchange: (event) => ((endpoint = event.target.value), draw()) }, [[ALL, "all requests of clients"]], ALL);
-  const range = select({ name: "range", onchange: (event) => ((rangeS = Number(event.target.value)), draw()) }, RANGES, "300");
+  const chooser = select({ name: "endpoint", onchange: (event) => { endpoint = event.target.value; draw(); } }, [[ALL, "all requests of clients"]], ALL);
+  const range = select({ name: "range", onchange: (event) => { rangeS = Number(event.target.value); draw(); } }, RANGES, "300");
   const trouble = h("div", {});
   const scope = h("p", { class: "muted" });
   const tiles = h("dl", { class: "tiles" });
