@@ -57,7 +57,9 @@ def test_a_day_is_archived_redacted_and_read_back(bucket, tmp_path: Path) -> Non
             assert json.loads(answer.content)["results"][9]["imported"], answer.content
 
         def texts() -> bytes:
-            return b"".join(gzip.decompress(one.get()["Body"].read()) for one in bucket.objects.all())
+            return b"".join(
+                gzip.decompress(one.get()["Body"].read()) for one in bucket.objects.all()
+            )
 
         def command(*arguments: str) -> None:
             subprocess.run([BINARY, *arguments, "--endpoint", node], check=True, timeout=120)
@@ -65,13 +67,27 @@ def test_a_day_is_archived_redacted_and_read_back(bucket, tmp_path: Path) -> Non
         wait_for("the whole day is archived", lambda: b'"e399"' in texts())
         assert all(one.key.startswith("prod/python/") for one in bucket.objects.all())
         day = time.strftime("%Y-%m-%d", time.gmtime(at_ms / 1000))
-        command("redact", day, "--binding", "AUDIT_LOGGER", "--entry", "e007", "--at", str(at_ms), "--reason", "r")
+        command(
+            "redact",
+            day,
+            "--binding",
+            "AUDIT_LOGGER",
+            "--entry",
+            "e007",
+            "--at",
+            str(at_ms),
+            "--reason",
+            "r",
+        )
         assert entries[7]["details"]["text"].encode() not in texts()
 
         # The day is read back, and then expires.
         command("settings", "set", "--retention", "1d", "--yes")
         query = {"startTime": 0, "limit": 0}
-        wait_for("the day has expired", lambda: b"archivedUntil" in send("POST", f"{node}/query", query).content)
+        wait_for(
+            "the day has expired",
+            lambda: b"archivedUntil" in send("POST", f"{node}/query", query).content,
+        )
         (tmp_path / "policy").write_bytes(get(f"{node}/ledger/tlog/policy").content)
     for number, one in enumerate(bucket.objects.all()):
         (tmp_path / "archive").mkdir(exist_ok=True)

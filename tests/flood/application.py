@@ -22,7 +22,9 @@ ORDER = json.loads(sys.argv[1])
 IS_BLOCKING = sys.argv[2] == "threads"
 LIMIT = {} if ORDER["policy"] else {"requests": 100, "window_ms": 3_600_000}
 
-client = (tallykeep.Client if IS_BLOCKING else tallykeep.AsyncClient)(ORDER["endpoints"], token=ORDER["token"])
+client = (tallykeep.Client if IS_BLOCKING else tallykeep.AsyncClient)(
+    ORDER["endpoints"], token=ORDER["token"]
+)
 # Enough for the flood to keep its pace while answers take seconds.
 threads = ThreadPoolExecutor(1_000)
 outcomes = {role: collections.Counter() for role in ("attacker", "user", "crowd")}

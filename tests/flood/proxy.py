@@ -40,14 +40,19 @@ class Proxy:
 
     async def _serve(self, reader, writer):
         self._tasks.append(asyncio.current_task())
-        with contextlib.closing(writer), contextlib.suppress(OSError, EOFError, asyncio.CancelledError):
+        with (
+            contextlib.closing(writer),
+            contextlib.suppress(OSError, EOFError, asyncio.CancelledError),
+        ):
             while True:
                 request, fault = await _read_message(reader), self.fault
                 await asyncio.sleep(fault.delay_s)
                 async with self._turn:
                     if reader.at_eof():
                         return
-                    await asyncio.sleep(fault.request_s + fault.check_s * request.count(b'"identifier"'))
+                    await asyncio.sleep(
+                        fault.request_s + fault.check_s * request.count(b'"identifier"')
+                    )
                 self._requests += 1
                 fails = fault.error and self._requests % fault.error_every == 0
                 writer.write(_problem(*fault.error) if fails else await self._forward(request))
@@ -67,7 +72,16 @@ async def _read_message(reader):
 
 
 def _problem(status, code):
-    body = json.dumps({"type": "about:blank", "title": code, "status": status, "detail": code, "code": code, "error": code})
+    body = json.dumps(
+        {
+            "type": "about:blank",
+            "title": code,
+            "status": status,
+            "detail": code,
+            "code": code,
+            "error": code,
+        }
+    )
     retry = "Retry-After: 1\r\n" if status == 503 else ""
     head = f"HTTP/1.1 {status} Error\r\nContent-Type: application/problem+json\r\n{retry}Content-Length: {len(body)}"
     return f"{head}\r\n\r\n{body}".encode()

@@ -74,7 +74,9 @@ CLIENTS = {
 
 
 def tallykeep(*arguments):
-    return subprocess.run([BINARY, *map(str, arguments)], check=True, stdout=subprocess.PIPE, text=True).stdout
+    return subprocess.run(
+        [BINARY, *map(str, arguments)], check=True, stdout=subprocess.PIPE, text=True
+    ).stdout
 
 
 class Application:
@@ -98,7 +100,10 @@ class Application:
         }
         with self.log.open("wb") as log:
             self.process = await asyncio.create_subprocess_exec(
-                *CLIENTS[self.client](json.dumps(order)), stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log
+                *CLIENTS[self.client](json.dumps(order)),
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=log,
             )
         stack.push_async_callback(self._end)
 
@@ -128,16 +133,36 @@ class Application:
 async def run_all(wanted, folder):
     operator = folder / "operator.token"
     async with contextlib.AsyncExitStack() as stack, asyncio.timeout(TIMEOUT_S):
-        clusters = {name: stack.enter_context(running_cluster(3, POLICY)) for name in ("healthy", "two dead", "all dead")}
-        clusters["tokens"] = stack.enter_context(running_cluster(1, tallykeep("tokens", "operator", operator)))
+        clusters = {
+            name: stack.enter_context(running_cluster(3, POLICY))
+            for name in ("healthy", "two dead", "all dead")
+        }
+        clusters["tokens"] = stack.enter_context(
+            running_cluster(1, tallykeep("tokens", "operator", operator))
+        )
         tokens = {client: folder / f"{client}.token" for client in CLIENTS}
         for client, file in tokens.items():
             access = ["--endpoint", *clusters["tokens"].endpoints, "--token-file", operator]
-            tallykeep("tokens", "create", client, "--scope", "check", "--requests-per-second", 1, "--to", file, *access)
+            tallykeep(
+                "tokens",
+                "create",
+                client,
+                "--scope",
+                "check",
+                "--requests-per-second",
+                1,
+                "--to",
+                file,
+                *access,
+            )
 
-        applications = {(name, client): Application(name, client, folder) for name, client in wanted}
+        applications = {
+            (name, client): Application(name, client, folder) for name, client in wanted
+        }
         for one in applications.values():
-            token = tokens[one.client].read_text().strip() if one.scenario.cluster == "tokens" else None
+            token = (
+                tokens[one.client].read_text().strip() if one.scenario.cluster == "tokens" else None
+            )
             await one.start(clusters[one.scenario.cluster], token, stack)
         for one in applications.values():
             assert await one.read_line() == b"ready\n"
@@ -151,20 +176,31 @@ async def run_all(wanted, folder):
             async with contextlib.nullcontext() if one.scenario.crowd else turns:
                 return await one.flood()
 
-        return dict(zip(applications, await asyncio.gather(*map(in_turn, applications.values())), strict=True))
+        return dict(
+            zip(
+                applications,
+                await asyncio.gather(*map(in_turn, applications.values())),
+                strict=True,
+            )
+        )
 
 
 @pytest.fixture(scope="module")
 def reports(request, tmp_path_factory):
     """What the application of each selected test has printed, by scenario and client."""
-    wanted = [(item.callspec.params["name"], item.callspec.params["client"]) for item in request.session.items]
+    wanted = [
+        (item.callspec.params["name"], item.callspec.params["client"])
+        for item in request.session.items
+    ]
     return asyncio.run(run_all(wanted, tmp_path_factory.mktemp("flood")))
 
 
 def passed(outcomes, checks, scenario):
     """How many of the `checks` of a role were allowed. Fails if one has thrown."""
     deciders = ["process"] if scenario.is_outage else ["process", "cluster"]
-    assert set(outcomes) <= {f"{result} by the {who}" for result in ("allowed", "refused") for who in deciders}, outcomes
+    assert set(outcomes) <= {
+        f"{result} by the {who}" for result in ("allowed", "refused") for who in deciders
+    }, outcomes
     assert sum(outcomes.values()) == checks, outcomes
     return sum(count for outcome, count in outcomes.items() if outcome.startswith("allowed"))
 
@@ -174,7 +210,11 @@ def passed(outcomes, checks, scenario):
 def test_a_flood_gets_at_most_one_more_limit_and_others_pass(reports, name, client):
     report, scenario = reports[name, client], FLOODS[name]
     print(report)
-    assert LIMIT <= passed(report["attacker"], 5_001, scenario) <= (1 if scenario.is_outage else 2) * LIMIT
+    assert (
+        LIMIT
+        <= passed(report["attacker"], 5_001, scenario)
+        <= (1 if scenario.is_outage else 2) * LIMIT
+    )
     assert passed(report["user"], 10, scenario) == 10
 
 

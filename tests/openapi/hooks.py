@@ -105,7 +105,9 @@ def _is_beyond_schemas(problem: dict[str, Any], case: Any) -> bool:
     if "expected an integer" in detail:
         # `1.0` is an integer to JSON Schema.
         return any(isinstance(value, float) and value.is_integer() for value in sent)
-    if code == "unknown_member" and any(part in detail for part in ("limits.", "checks.", "config.")):
+    if code == "unknown_member" and any(
+        part in detail for part in ("limits.", "checks.", "config.")
+    ):
         # /check ignores other members of a check or a limit. Other routes refuse them, and all have one schema.
         return True
     if any(text in detail for text in BEYOND_SCHEMAS_TEXTS):

@@ -59,7 +59,10 @@ def channel(cluster: Cluster) -> Iterator[grpc.Channel]:
 
 def test_each_descriptor_has_its_status_and_all_are_counted_or_none(channel: grpc.Channel) -> None:
     ask = ENVOY.RateLimitServiceStub(channel).ShouldRateLimit
-    address, login = descriptor(("masked_remote_address", "10.0.0.1")), descriptor(("path", "/login"))
+    address, login = (
+        descriptor(("masked_remote_address", "10.0.0.1")),
+        descriptor(("path", "/login")),
+    )
     unlimited = descriptor(("path", "/other"))
     request = RLS.RateLimitRequest(domain="web", descriptors=[address, unlimited, login])
     for left in range(19, -1, -1):

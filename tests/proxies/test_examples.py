@@ -91,9 +91,7 @@ def test_pages_of_other_sites_can_read_a_refusal(
     assert "Access-Control-Allow-Origin" not in client(address).headers
 
 
-def test_live_requests_arrive_at_once(
-    example: Example, nodes: list[str], node: Cluster
-) -> None:
+def test_live_requests_arrive_at_once(example: Example, nodes: list[str], node: Cluster) -> None:
     with running(example, nodes, node.hosts[0]) as ports:
         connection = HTTPConnection(ports[example.port], timeout=3)
         connection.request("GET", "/admin/tail")

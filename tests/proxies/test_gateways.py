@@ -77,7 +77,9 @@ def costing(cost: int, *entries: tuple[str, str]) -> Any:
 
 
 @pytest.mark.parametrize(("tokens", "served"), [(1200, 1), (600, 2), (300, 4), (2**64 - 1, 1)])
-@pytest.mark.parametrize("limit", ["1000/1h", "1000/1h,sliding-window", "1000/300days,token-bucket"])
+@pytest.mark.parametrize(
+    "limit", ["1000/1h", "1000/1h,sliding-window", "1000/300days,token-bucket"]
+)
 def test_costs_after_the_response_exhaust_all_budgets(
     domain: Domain, limit: str, tokens: int, served: int
 ) -> None:
@@ -108,7 +110,9 @@ def test_a_look_is_refused_if_its_cost_could_not_be_counted(tmp_path: Path) -> N
 
 
 def test_nothing_in_a_request_switches_its_limits_off(domain: Domain) -> None:
-    domain.load(f"{{key: ip, {TWO}}}, {{key: any, rate_limit: {{unit: day, requests_per_unit: 999}}}}")
+    domain.load(
+        f"{{key: ip, {TWO}}}, {{key: any, rate_limit: {{unit: day, requests_per_unit: 999}}}}"
+    )
     domain.policy("put", "D/slots", "5,concurrency")
     others = [
         [descriptor(("any", value)) for value in ("", "\0\t\x7f", "x" * 60_000, "*", "%", "..")],
@@ -273,7 +277,9 @@ def test_a_budget_runs_out_behind_envoy_whatever_the_header_is(
             assert ask(ports[8088], headers=headers).status == 200
             # The cost is sent after the response. These requests add none.
             free = {"user": user, "tokens": "0"}
-            wait_for("the budget is spent", lambda h=free: ask(ports[8088], headers=h).status == 429)
+            wait_for(
+                "the budget is spent", lambda h=free: ask(ports[8088], headers=h).status == 429
+            )
             assert 3000 < int(ask(ports[8088], headers=free).headers["Retry-After"]) <= 3600
 
 
@@ -295,4 +301,10 @@ def test_the_example_counts_an_ipv6_prefix(domain: Domain, application: str) -> 
     addresses = ["2001:db8::1", "2001:db8::ffff:2", "2001:db8:0:1::1", "192.0.2.1", "192.0.2.2"]
     with running(EXAMPLES["envoy"], domain.cluster.hosts, application, change) as ports:
         answers = [ask(ports[8088], headers={"X-Forwarded-For": one}) for one in addresses]
-    assert [one.headers["X-RateLimit-Remaining"] for one in answers] == ["99", "98", "99", "99", "99"]
+    assert [one.headers["X-RateLimit-Remaining"] for one in answers] == [
+        "99",
+        "98",
+        "99",
+        "99",
+        "99",
+    ]

@@ -58,7 +58,10 @@ test("entries are found by type, user, ip and time, and the address says what wa
   await search();
   await page.locator(".empty", { hasText: "No entry is like that" }).waitFor();
   await page.goto(`${endpoint}/ui#/audit?range=custom&from=2020-01-01T00:00:30&to=2020-01-02T00:00:30`);
-  await waitFor("the form is that of the address", async () => (await field("From").count()) === 1 && (await field("From").inputValue()) !== "");
+  await waitFor(
+    "the form is that of the address",
+    async () => (await field("From").count()) === 1 && (await field("From").inputValue()) !== "",
+  );
   await page.locator(".empty").waitFor();
   assert.equal(await field("From").inputValue(), "2020-01-01T00:00:30");
   await page.goto(`${endpoint}/ui#/audit?range=custom&from=2020-01-02T00:00:30&to=2020-01-01T00:00:30`);
@@ -70,8 +73,13 @@ test("entries are found by type, user, ip and time, and the address says what wa
 test("a search goes on behind an empty page", async () => {
   const page = await openPage(browser, endpoint);
   // As a node answers that has read many entries for the first page, and found none.
-  const pages = { first: { entries: [], cursor: "second" }, second: { entries: [{ id: "a", timestamp: Date.now(), type: "rare" }] } };
-  await page.route("**/query", (route) => route.fulfill({ json: pages[route.request().postDataJSON().cursor ?? "first"] }));
+  const pages = {
+    first: { entries: [], cursor: "second" },
+    second: { entries: [{ id: "a", timestamp: Date.now(), type: "rare" }] },
+  };
+  await page.route("**/query", (route) =>
+    route.fulfill({ json: pages[route.request().postDataJSON().cursor ?? "first"] }),
+  );
   await page.getByRole("link", { name: "Audit log" }).click();
   await found(page, 1);
   assert.match(await rows(page).textContent(), /rare/);
@@ -149,8 +157,14 @@ test("a redacted entry is proven too", async () => {
   const forged = (text) => text.replace('"details":{', '"details":{"amount":900,');
   const decoded = (text) => Buffer.from(text, "base64").toString("latin1");
   const forgedProof = (text) =>
-    text.replace(/^extra (.*)$/m, (_, extra) => `extra ${Buffer.from(forged(decoded(extra)), "latin1").toString("base64")}`);
-  for (const [address, change] of [["**/query", forged], ["**/proof?*", forgedProof]]) {
+    text.replace(
+      /^extra (.*)$/m,
+      (_, extra) => `extra ${Buffer.from(forged(decoded(extra)), "latin1").toString("base64")}`,
+    );
+  for (const [address, change] of [
+    ["**/query", forged],
+    ["**/proof?*", forgedProof],
+  ]) {
     await page.route(address, async (route) => {
       const response = await route.fetch();
       await route.fulfill({ response, body: change(await response.text()) });
@@ -188,7 +202,10 @@ test("older entries come page by page", async () => {
     await page.getByRole("button", { name: "Older entries" }).click();
     await found(page, number);
   }
-  await waitFor("there is no more", async () => !(await page.getByRole("button", { name: "Older entries" }).isVisible()));
+  await waitFor(
+    "there is no more",
+    async () => !(await page.getByRole("button", { name: "Older entries" }).isVisible()),
+  );
   assert.deepEqual(page.faults, []);
   await page.context().close();
 });
@@ -230,7 +247,7 @@ test("hostile entries are texts and nothing else", async () => {
   const hostile = [
     "<img src=x onerror=alert(1)>",
     "<script>alert(2)</script>",
-    "\"><svg onload=alert(3)>",
+    '"><svg onload=alert(3)>',
     "javascript:alert(4)",
     "{{constructor.constructor('alert(5)')()}}",
     "\u202egnp.txe\u202c\u2066",
@@ -257,7 +274,10 @@ test("hostile entries are texts and nothing else", async () => {
     await dialog.locator("pre").waitFor();
     assert.equal(await dialog.locator("img, script, svg, b").count(), 0);
     const links = await dialog.locator("a").evaluateAll((all) => all.map((one) => one.getAttribute("href")));
-    assert.ok(links.every((href) => href.startsWith("#/audit?")), String(links));
+    assert.ok(
+      links.every((href) => href.startsWith("#/audit?")),
+      String(links),
+    );
     if (place === 0) {
       // The newest is the big one: all of it is there, and what would turn the text around is written out.
       const text = await dialog.locator("pre").textContent();

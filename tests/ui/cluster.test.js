@@ -52,7 +52,10 @@ test("a leader is killed, and the page tells who leads now, and when it is back"
   await told.waitFor();
   const leader = await cluster.leader();
   assert.match(await told.first().textContent(), new RegExp(`Node ${leader} leads now`));
-  assert.match(await page.locator(".health").textContent(), new RegExp(`Degraded Node ${killed} does not answer.*No further node may fail`));
+  assert.match(
+    await page.locator(".health").textContent(),
+    new RegExp(`Degraded Node ${killed} does not answer.*No further node may fail`),
+  );
   await page.locator(".health", { hasText: "All requests are served" }).waitFor();
   assert.equal(await page.locator(".node[data-state=ok]").count(), 2);
   await picture(page, "cluster-leader-killed");
@@ -70,7 +73,9 @@ test("changes are said to those who do not see the page", async () => {
   await page.locator(".health[data-state=ok]").waitFor();
   const other = (await cluster.leader()) === 3 ? 2 : 3;
   await cluster.signal(other, "SIGKILL");
-  await waitFor("it is said", async () => (await page.locator("#live").textContent()).includes(`Node ${other} does not answer any more`));
+  await waitFor("it is said", async () =>
+    (await page.locator("#live").textContent()).includes(`Node ${other} does not answer any more`),
+  );
   cluster.start(other);
   await cluster.waitReady(other);
   await waitFor("that too", async () => (await page.locator("#live").textContent()).includes(`Node ${other}`));

@@ -25,7 +25,10 @@ function load() {
   const ended = (async () => {
     while (!isOver) await send(endpoint, "/check", body);
   })();
-  return () => { isOver = true; return ended; };
+  return () => {
+    isOver = true;
+    return ended;
+  };
 }
 
 test("traffic: requests, refusals and latencies come from the node's metrics", async () => {
@@ -49,7 +52,10 @@ test("traffic: requests, refusals and latencies come from the node's metrics", a
   await page.getByLabel("Endpoint").selectOption({ label: "all requests of clients" });
   await waitFor("lines are drawn", async () => (await page.locator(".legend .figure").first().textContent()) !== "–");
   await page.getByRole("combobox", { name: "Time" }).selectOption("300");
-  await waitFor("some looks", async () => (await page.evaluate(async () => (await import("./ui/recorder.js")).recorded.points.length)) > 6);
+  await waitFor(
+    "some looks",
+    async () => (await page.evaluate(async () => (await import("./ui/recorder.js")).recorded.points.length)) > 6,
+  );
   await picture(page, "traffic");
   await page.emulateMedia({ colorScheme: "dark" });
   await picture(page, "traffic-busy-dark");
@@ -65,7 +71,10 @@ test("storage: disk, memory, tables and alarms of the node", async () => {
   await cells.waitFor();
   assert.match(await page.locator(".columns").textContent(), /Ticks[\d,]+.*Last entry[\d,]+.*Version\d+\.\d+\.\d+/s);
   assert.equal(await page.locator("tbody tr", { hasText: /^log/ }).count(), 1);
-  await waitFor("some looks", async () => (await page.evaluate(async () => (await import("./ui/recorder.js")).recorded.points.length)) > 2);
+  await waitFor(
+    "some looks",
+    async () => (await page.evaluate(async () => (await import("./ui/recorder.js")).recorded.points.length)) > 2,
+  );
   await picture(page, "storage");
   assert.deepEqual(page.faults, []);
   await page.context().close();
@@ -99,7 +108,16 @@ test("metrics are read as Prometheus reads them", async () => {
     };
   });
   const labels = { a: 'quo"te,le="1"', b: "" };
-  assert.deepEqual(found, { rate: 50, anew: 7, labels, gauge: 1500, none: "none", median: 0.1, p75: 0.55, silent: "none" });
+  assert.deepEqual(found, {
+    rate: 50,
+    anew: 7,
+    labels,
+    gauge: 1500,
+    none: "none",
+    median: 0.1,
+    p75: 0.55,
+    silent: "none",
+  });
   await page.context().close();
 });
 
@@ -132,14 +150,19 @@ test("objects are found by binding and name, looked into, and a limiter is given
   await page.getByRole("button", { name: "Reset…" }).click();
   await page.locator("dialog").getByRole("button", { name: "Reset" }).click();
   await page.getByText("Reset: the next check begins a new window.").waitFor();
-  const again = await send(endpoint, "/check", { identifier: "user-7", type: "wix", config: { requests: 5, windowMs: 3_600_000 } });
+  const again = await send(endpoint, "/check", {
+    identifier: "user-7",
+    type: "wix",
+    config: { requests: 5, windowMs: 3_600_000 },
+  });
   assert.equal(again.body.remaining, 4);
   assert.deepEqual(page.faults, []);
   await page.context().close();
 });
 
 test("who gives back again because the answer was lost gives back once", async () => {
-  const check = () => send(endpoint, "/check", { identifier: "lost", type: "gamma", config: { requests: 50, windowMs: 3_600_000 } });
+  const check = () =>
+    send(endpoint, "/check", { identifier: "lost", type: "gamma", config: { requests: 50, windowMs: 3_600_000 } });
   for (let sent = 0; sent < 5; sent += 1) await check();
   const page = await openPage(browser, endpoint, "#/objects/RATE_LIMITER/name/gamma%3Alost");
   const lose = async (route) => {
@@ -151,7 +174,10 @@ test("who gives back again because the answer was lost gives back once", async (
   await page.getByLabel("Requests").fill("2");
   const give = page.locator("dialog").getByRole("button", { name: "Give back" });
   await give.click();
-  await page.locator(".problem", { hasText: "Check before you do it again" }).getByRole("button", { name: "Try again" }).click();
+  await page
+    .locator(".problem", { hasText: "Check before you do it again" })
+    .getByRole("button", { name: "Try again" })
+    .click();
   await give.click();
   await page.getByText("2 given back.").waitFor();
   assert.equal((await check()).body.remaining, 50 - 4);

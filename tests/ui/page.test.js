@@ -23,7 +23,10 @@ before(async () => {
 
 /** The view is there, and what it asked for has come. */
 async function settled(page) {
-  await waitFor("the view has come", async () => (await page.locator("h1").count()) === 1 && (await page.locator(".loading").count()) === 0);
+  await waitFor(
+    "the view has come",
+    async () => (await page.locator("h1").count()) === 1 && (await page.locator(".loading").count()) === 0,
+  );
 }
 
 test("the page and its files forbid what they do not need, and are sent once", async () => {
@@ -72,7 +75,12 @@ test("every view is without barriers, light and dark", async () => {
 });
 
 test("on a phone nothing reaches over the edge", async () => {
-  const page = await openPage(browser, endpoint, "", { viewport: { width: 360, height: 740 }, deviceScaleFactor: 2, hasTouch: true, isMobile: true });
+  const page = await openPage(browser, endpoint, "", {
+    viewport: { width: 360, height: 740 },
+    deviceScaleFactor: 2,
+    hasTouch: true,
+    isMobile: true,
+  });
   for (const view of VIEWS) {
     await page.goto(`${endpoint}/ui#/${view}`);
     await settled(page);
@@ -119,7 +127,12 @@ test("everything is reached by keyboard, and what has the focus is seen", async 
   await page.getByRole("dialog").waitFor();
   await page.keyboard.press("Escape");
   await waitFor("it is closed", async () => (await page.getByRole("dialog").count()) === 0);
-  assert.ok(await page.locator("tbody button").first().evaluate((button) => button === document.activeElement));
+  assert.ok(
+    await page
+      .locator("tbody button")
+      .first()
+      .evaluate((button) => button === document.activeElement),
+  );
   assert.deepEqual(page.faults, []);
   await page.context().close();
 });

@@ -27,7 +27,11 @@ const press = (place, name) => place.getByRole("button", { name, exact: true }).
 async function put(body, identifier) {
   const path = identifier === undefined ? "api" : `api/identifiers/${identifier}`;
   const headers = { "Content-Type": "application/json" };
-  const answer = await fetch(`${endpoint}/admin/policies/${path}`, { method: "PUT", headers, body: JSON.stringify(body) });
+  const answer = await fetch(`${endpoint}/admin/policies/${path}`, {
+    method: "PUT",
+    headers,
+    body: JSON.stringify(body),
+  });
   assert.equal(answer.status, 200);
 }
 
@@ -61,10 +65,17 @@ test("limits are read and shown as the command line has them", async () => {
         return false;
       }
     };
-    return { parsed: parseLimits(texts[0]), formatted: texts.map((text) => formatLimits(parseLimits(text).map(complete))), wronglyRead: wrong.filter(isRead) };
+    return {
+      parsed: parseLimits(texts[0]),
+      formatted: texts.map((text) => formatLimits(parseLimits(text).map(complete))),
+      wronglyRead: wrong.filter(isRead),
+    };
   });
   assert.deepEqual(found, {
-    parsed: [{ name: undefined, requests: 100, windowMs: 60_000 }, { name: "day", requests: 1000, windowMs: 86_400_000 }],
+    parsed: [
+      { name: undefined, requests: 100, windowMs: 60_000 },
+      { name: "day", requests: 1000, windowMs: 86_400_000 },
+    ],
     formatted: [
       "100/1m day=1000/1day",
       "api=100/1m,token-bucket,burst=20 5/1s500ms,sliding-window",
@@ -143,7 +154,10 @@ test("what applies to an identifier is explained, and an exception from it is se
   };
   await except("limits", () => limitsIn(dialog(page)).fill("5/1h"));
   await rule.filter({ hasText: /5\/1h.*has an exception/s }).waitFor();
-  assert.deepEqual([(await check("user/2")).status, (await check("user-3")).status, (await check("user-3")).status], [200, 200, 429]);
+  assert.deepEqual(
+    [(await check("user/2")).status, (await check("user-3")).status, (await check("user-3")).status],
+    [200, 200, 429],
+  );
   await except("unlimited");
   await rule.filter({ hasText: /it has no limit/ }).waitFor();
   await except("blocked", async () => {

@@ -90,9 +90,16 @@ test("a tail is of the binding, name and status that is asked for, and the addre
   await all();
   await shown(page, 1);
   assert.match(await rows(page).textContent(), /429.*wix:user-7/);
-  assert.deepEqual(Object.fromEntries(new URLSearchParams(page.url().split("?")[1])), { binding: "RATE_LIMITER", name: "wix:*", status: "429, 5xx" });
+  assert.deepEqual(Object.fromEntries(new URLSearchParams(page.url().split("?")[1])), {
+    binding: "RATE_LIMITER",
+    name: "wix:*",
+    status: "429, 5xx",
+  });
   await page.goBack();
-  await waitFor("the filter before", async () => (await page.getByRole("textbox", { name: "Status" }).inputValue()) === "");
+  await waitFor(
+    "the filter before",
+    async () => (await page.getByRole("textbox", { name: "Status" }).inputValue()) === "",
+  );
   assert.equal(await chooser.inputValue(), "RATE_LIMITER");
   // What the node does not understand it says.
   await page.getByRole("textbox", { name: "Status" }).fill("many");
@@ -131,10 +138,24 @@ test("a pause keeps what is read where it is, and no more rows are kept than a p
 
 test("what was left out is said, and a stream that breaks off is taken up again", async () => {
   // Written as the node does it, for to make it drop requests takes a browser that reads nothing for minutes.
-  const event = { time: Date.now(), node: 1, method: "POST", endpoint: "/check", binding: "RATE_LIMITER", class: "RateLimiter", name: "wix:é", id: null, identifier: "é", status: 200, durationMs: 0.9 };
+  const event = {
+    time: Date.now(),
+    node: 1,
+    method: "POST",
+    endpoint: "/check",
+    binding: "RATE_LIMITER",
+    class: "RateLimiter",
+    name: "wix:é",
+    id: null,
+    identifier: "é",
+    status: 200,
+    durationMs: 0.9,
+  };
   const body = `:\n\nevent: request\ndata: ${JSON.stringify(event)}\n\nevent: dropped\ndata: {"count":1234}\n\nevent: dropped\ndata: {"cou`;
   const page = await openPage(browser, endpoint);
-  await page.route(/\/admin\/tail/, (route) => route.fulfill({ status: 200, contentType: "text/event-stream", body }), { times: 1 });
+  await page.route(/\/admin\/tail/, (route) => route.fulfill({ status: 200, contentType: "text/event-stream", body }), {
+    times: 1,
+  });
   await page.getByRole("link", { name: "Tail" }).click();
   await shown(page, 1);
   assert.match(await rows(page).textContent(), /900 µs.*wix:é/);
@@ -165,11 +186,14 @@ test("events are put together however their bytes arrive", async () => {
   const page = await openPage(browser, endpoint);
   const found = await page.evaluate(async () => {
     const { readEvents } = await import("./ui/events.js");
-    const text = ":\n\nevent: request\ndata: {\"name\":\"é日\"}\n\ndata:a\ndata: b\n\n:\n\nevent: none\n\nevent: dropped\ndata: cut";
+    const text =
+      ':\n\nevent: request\ndata: {"name":"é日"}\n\ndata:a\ndata: b\n\n:\n\nevent: none\n\nevent: dropped\ndata: cut';
     const bytes = new TextEncoder().encode(text);
     const seen = [];
     for (const size of [1, 2, 7, bytes.length]) {
-      const pieces = Array.from({ length: Math.ceil(bytes.length / size) }, (_, place) => bytes.slice(place * size, (place + 1) * size));
+      const pieces = Array.from({ length: Math.ceil(bytes.length / size) }, (_, place) =>
+        bytes.slice(place * size, (place + 1) * size),
+      );
       const body = new ReadableStream({
         pull: (controller) => (pieces.length ? controller.enqueue(pieces.shift()) : controller.close()),
       });
@@ -179,14 +203,22 @@ test("events are put together however their bytes arrive", async () => {
     }
     return seen;
   });
-  const expected = [{ type: "request", data: '{"name":"é日"}' }, { type: "message", data: "a\nb" }];
+  const expected = [
+    { type: "request", data: '{"name":"é日"}' },
+    { type: "message", data: "a\nb" },
+  ];
   assert.deepEqual(found, [expected, expected, expected, expected]);
   await page.context().close();
 });
 
 test("the tail comes back with its node, and fits a phone", async () => {
   const from = cluster.endpoint(3);
-  const page = await openPage(browser, from, "#/tail", { viewport: { width: 360, height: 740 }, deviceScaleFactor: 2, hasTouch: true, isMobile: true });
+  const page = await openPage(browser, from, "#/tail", {
+    viewport: { width: 360, height: 740 },
+    deviceScaleFactor: 2,
+    hasTouch: true,
+    isMobile: true,
+  });
   await live(page);
   await cluster.signal(3, "SIGTERM");
   await page.locator(".toolbar", { hasText: "trying again" }).waitFor();

@@ -49,7 +49,10 @@ async function create(name, scopes) {
     return JSON.parse(text);
   });
   const bearer = { Authorization: `Bearer ${made.token}` };
-  await waitFor("it is known", async () => (await fetch(`${endpoint}/openapi.json`, { headers: bearer })).status === 200);
+  await waitFor(
+    "it is known",
+    async () => (await fetch(`${endpoint}/openapi.json`, { headers: bearer })).status === 200,
+  );
   return made.token;
 }
 
@@ -117,7 +120,11 @@ test("a token is sent as a header, and is in no address, cookie or lasting stora
   const toNode = requests.filter(({ url }) => !url.startsWith("blob:") && !new URL(url).pathname.startsWith("/ui"));
   assert.ok(toNode.some(({ authorization }) => authorization === `Bearer ${token}`));
   assert.ok(requests.every(({ url, cookie }) => !url.includes(token) && cookie === undefined));
-  const kept = await page.evaluate(() => ({ session: { ...sessionStorage }, local: { ...localStorage }, cookie: document.cookie }));
+  const kept = await page.evaluate(() => ({
+    session: { ...sessionStorage },
+    local: { ...localStorage },
+    cookie: document.cookie,
+  }));
   assert.deepEqual(kept, { session: { "tallykeep-token": token }, local: {}, cookie: "" });
   assert.deepEqual(await page.context().cookies(), []);
   // The header's button forgets it, and the page asks anew.

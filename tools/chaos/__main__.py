@@ -37,7 +37,13 @@ from rounds import QUICK, Rounds, Timing  # noqa: E402
 FAULTS = {
     fault.name: fault
     for module in (
-        fault_processes, fault_network, fault_lasting, fault_disk, fault_damage, fault_folders, fault_settings,
+        fault_processes,
+        fault_network,
+        fault_lasting,
+        fault_disk,
+        fault_damage,
+        fault_folders,
+        fault_settings,
     )
     for fault in vars(module).values()
     if isinstance(fault, type) and issubclass(fault, Fault) and fault is not Fault
@@ -94,8 +100,12 @@ def main():
         say(f"no network namespaces ({why}): all nodes on loopback, no faults of the network")
         unavailable["network"] = unavailable["mount"] = f"no namespaces ({why})"
         network = Loopback()
-        taken = [port for node in NODES for _, port in (network.http(node), network.peer(node))
-                 if listens(port)]
+        taken = [
+            port
+            for node in NODES
+            for _, port in (network.http(node), network.peer(node))
+            if listens(port)
+        ]
         if taken:
             say(f"error: taken by another process: port {', '.join(map(str, taken))}")
             return 1

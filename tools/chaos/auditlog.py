@@ -58,7 +58,7 @@ def _unequal(exports):
             position = next((i for i, (a, b) in pairs if a != b), min(len(entries), len(other)))
             found.append(
                 f"the logs of nodes {first} and {node} differ from entry {position} on:"
-                f" {entries[position:position + 1]} and {other[position:position + 1]}"
+                f" {entries[position : position + 1]} and {other[position : position + 1]}"
                 f" ({len(entries)} and {len(other)} entries)"
             )
     return found

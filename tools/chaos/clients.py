@@ -102,7 +102,12 @@ class Clients:
         number = randomness.randrange(100)
         if number < LOGS:
             user = f"{self.name}-{generation}"
-            body = {"type": self.name, "action": "entry", "userId": user, "details": {"own": own_id}}
+            body = {
+                "type": self.name,
+                "action": "entry",
+                "userId": user,
+                "details": {"own": own_id},
+            }
             return "log", user, "/log", body, own_id
         if number < LOGS + QUERIES:
             user = f"{self.name}-{max(0, generation - randomness.randrange(2))}"

@@ -94,7 +94,9 @@ class Cluster:
             }
 
         listening = {"peer": f"{self.network.peer(node)[0]}:{self.peer_port(node)}"}
-        text = CONFIGURATION.format(data=self.data(node), settings=settings, **addresses(node) | listening)
+        text = CONFIGURATION.format(
+            data=self.data(node), settings=settings, **addresses(node) | listening
+        )
         text += "".join(MEMBER.format(**addresses(member)) for member in NODES)
         self.folder.joinpath(f"node{node}.toml").write_text(text, encoding="utf-8")
 
@@ -187,7 +189,9 @@ class Cluster:
         """Starts a node, which has to end by itself and say why."""
         offset = self.log_bytes(node)
         self.start(node)
-        await self._until(lambda: not self.runs(node), STOP_TIMEOUT_S, f"node {node} refuses its data")
+        await self._until(
+            lambda: not self.runs(node), STOP_TIMEOUT_S, f"node {node} refuses its data"
+        )
         said = self.log_since(node, offset)
         if self.processes[node].returncode == 0 or why not in said:
             raise Failure(f"node {node} did not say '{why}' but: {said}")
@@ -210,7 +214,9 @@ class Cluster:
         await self.command("members", "add", *address, "--endpoint", self.endpoint(member))
 
     async def transfer_leadership(self, node):
-        await self.command("members", "transfer-leader", str(node), "--endpoint", self.endpoint(node))
+        await self.command(
+            "members", "transfer-leader", str(node), "--endpoint", self.endpoint(node)
+        )
 
     def ended(self):
         """Those of the nodes that are not there, and how they ended."""
@@ -240,7 +246,9 @@ class Cluster:
     async def post(self, node, path, body, timeout_s=5.5):
         """As `get`."""
         try:
-            status, answer = await self.client.request("POST", node, path, json.dumps(body).encode(), timeout_s)
+            status, answer = await self.client.request(
+                "POST", node, path, json.dumps(body).encode(), timeout_s
+            )
             return json.loads(answer) if status == 200 else None
         except (NotSent, Lost):
             return None
@@ -271,7 +279,9 @@ class Cluster:
         wanted = {self._peer(node) for node in NODES}
         deadline = time.monotonic() + READY_TIMEOUT_S
         for node in NODES:
-            while {one["peer"] for one in (await self.report(node) or {}).get("nodes", ())} != wanted:
+            while {
+                one["peer"] for one in (await self.report(node) or {}).get("nodes", ())
+            } != wanted:
                 if time.monotonic() > deadline:
                     raise Failure(f"node {node} does not learn the addresses {wanted}")
                 await asyncio.sleep(POLL_S)
@@ -284,7 +294,9 @@ class Cluster:
             if await self.get(node, "/admin/hash", READ_TIMEOUT_S) and await self.is_ready(node):
                 return
             if time.monotonic() > deadline:
-                raise Failure(f"node {node} is ready, and cannot read its state{last_lines(self.log(node))}")
+                raise Failure(
+                    f"node {node} is ready, and cannot read its state{last_lines(self.log(node))}"
+                )
             await asyncio.sleep(POLL_S)
 
     async def is_ready(self, node):
@@ -324,8 +336,12 @@ class Cluster:
         while time.monotonic() < deadline:
             reports = [await self.report(node) for node in nodes]
             if all(reports) and (leader := reports[0]["leader"]) in nodes:
-                own = {node["id"]: node for report in reports for node in report["nodes"]
-                       if node["id"] == report["id"]}
+                own = {
+                    node["id"]: node
+                    for report in reports
+                    for node in report["nodes"]
+                    if node["id"] == report["id"]
+                }
                 # The leader has applied an entry of its own term when it serves, so its log holds all.
                 if wanted is None and own[leader]["ready"]:
                     wanted = own[leader]["lastLog"]

@@ -14,7 +14,13 @@ FILL_TIMEOUT_S = 60
 # From a read of damaged bytes until the node stops serving.
 NOTICE_S = 1.0
 # An import that fills the Raft log, and not the state: its entries have expired.
-EXPIRED = {"id": "x", "timestamp": 1_000_000_000_000, "type": "filling", "action": "entry", "details": {"text": "x" * 30_000}}
+EXPIRED = {
+    "id": "x",
+    "timestamp": 1_000_000_000_000,
+    "type": "filling",
+    "action": "entry",
+    "details": {"text": "x" * 30_000},
+}
 FILLING = {"entries": [EXPIRED] * 2}
 
 
@@ -86,7 +92,9 @@ class DamagedTable(Fault):
                 continue
             self.path, self.bit = path, self.random.randrange(8)
             self._toggle()
-            self.context.say(f"  bit {self.bit} of byte {self.position} of {path.relative_to(data)} is flipped")
+            self.context.say(
+                f"  bit {self.bit} of byte {self.position} of {path.relative_to(data)} is flipped"
+            )
             return
         raise Failure(f"node {node} has no file for {self.name}")
 
@@ -133,7 +141,9 @@ class DamagedCurrent(DamagedTable):
 
 class DamagedWal(DamagedTable):
     name = "damaged-wal"
-    what = "a node starts with a flipped bit in its write-ahead log, and another node needs a snapshot"
+    what = (
+        "a node starts with a flipped bit in its write-ahead log, and another node needs a snapshot"
+    )
 
     def files(self, data):
         return [wal.newest(data / "log")]

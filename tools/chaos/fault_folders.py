@@ -31,7 +31,9 @@ async def fail_all(fault, late):
 
 class LostPart(Fault):
     name = "lost-part"
-    what = "a node comes back without its log or its state: it refuses, and rejoins on an empty folder"
+    what = (
+        "a node comes back without its log or its state: it refuses, and rejoins on an empty folder"
+    )
     lasts_s = (0.5, 2.0)
 
     async def inject(self):
@@ -114,7 +116,9 @@ class OnlyHolderOff(Fault):
         self.cluster.start(self.node)
         await self.cluster.wait_ready(self.node, self.holder)
         for _ in range(self.entries):
-            if not await self.cluster.post(self.holder, "/log", {"type": self.type, "action": "entry"}):
+            if not await self.cluster.post(
+                self.holder, "/log", {"type": self.type, "action": "entry"}
+            ):
                 raise Failure("two nodes take no entry")
         await asyncio.sleep(HEARD_S)
         self.cluster.kill()
@@ -124,7 +128,9 @@ class OnlyHolderOff(Fault):
         await self.cluster.wait_ready(self.node, late)
 
     async def inject(self):
-        self.context.say(f"  node {self.node} has an old copy of its folder, and node {self.holder} is off")
+        self.context.say(
+            f"  node {self.node} has an old copy of its folder, and node {self.holder} is off"
+        )
 
     async def heal(self):
         self.cluster.start(self.holder)
@@ -142,13 +148,20 @@ class OnlyHolderOff(Fault):
             raise Failure(f"node {self.holder} has dropped the only copy of acknowledged entries")
         output = self.cluster.folder / self.type
         await self.cluster.command(
-            "salvage", copies[-1], output, "--skip-expired", "--endpoint", self.cluster.endpoint(self.holder)
+            "salvage",
+            copies[-1],
+            output,
+            "--skip-expired",
+            "--endpoint",
+            self.cluster.endpoint(self.holder),
         )
         lines = [line for file in output.iterdir() for line in file.read_text().splitlines()]
         if sum(self.type in line for line in lines) == self.entries:
             self.note("the holder has rebuilt itself, and `salvage` has exported what only it had")
         else:
-            self.fail(f"`salvage` exports {len(lines)} entries, and not the {self.entries} that the cluster lacks")
+            self.fail(
+                f"`salvage` exports {len(lines)} entries, and not the {self.entries} that the cluster lacks"
+            )
         self.cluster.remove_set_aside(self.holder)
 
 
@@ -187,8 +200,12 @@ class OldCluster(Fault):
         self.cluster.kill()
         held = {node: await self.cluster.command("recover", "--config", node) for node in NODES}
         # "node 1 has the log up to index 7 of term 3"
-        most = {node: tuple(int(word) for word in reversed(said.split("\n")[0].split()) if word.isdigit())
-                for node, said in held.items()}
+        most = {
+            node: tuple(
+                int(word) for word in reversed(said.split("\n")[0].split()) if word.isdigit()
+            )
+            for node, said in held.items()
+        }
         survivor = max(NODES, key=lambda node: most[node][:2])
         others = self.others(survivor)
         self.context.say(f"  node {survivor} goes on alone")
@@ -205,7 +222,9 @@ class OldCluster(Fault):
             await self.cluster.add(survivor, node)
         await self.cluster.wait_ready()
 
-        self.context.say(f"  node {back} comes back with its old folder, and node {survivor} is killed")
+        self.context.say(
+            f"  node {back} comes back with its old folder, and node {survivor} is killed"
+        )
         self.cluster.kill(back, survivor)
         self.cluster.wipe(back)
         shutil.copytree(old, folder, dirs_exist_ok=True)

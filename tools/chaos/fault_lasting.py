@@ -60,7 +60,11 @@ class LargePackets(RejectFollower):
         self.healthy = self.others(node)
         self.context.say(f"  packets of node {node} with more than 1,000 bytes are lost")
         self.network.set([(node, other) for other in self.healthy], above_bytes=1000, loss=1)
-        entry = {"type": "large", "action": "entry", "details": {"text": self.random.randbytes(1500).hex()}}
+        entry = {
+            "type": "large",
+            "action": "entry",
+            "details": {"text": self.random.randbytes(1500).hex()},
+        }
         await self.cluster.post(node, "/log", entry, timeout_s=0.5)
 
 

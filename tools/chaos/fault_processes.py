@@ -140,7 +140,9 @@ class ClockBehind(ClockAhead):
 
 class ClocksAhead(Fault):
     name = "clocks-ahead"
-    what = "the wall clocks of two or all nodes jump ahead by more than the retention, and back later"
+    what = (
+        "the wall clocks of two or all nodes jump ahead by more than the retention, and back later"
+    )
     lasts_s = (5.0, 20.0)
     needs = ("preload",)
     healthy = NODES

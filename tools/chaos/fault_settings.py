@@ -25,7 +25,12 @@ class OtherSettings(Fault):
         self.type = f"aged-{self.random.getrandbits(32)}"
         at_ms = int(time.time() * 1000) - AGE_MS
         entries = [
-            {"id": f"{self.type}-{number:02}", "timestamp": at_ms, "type": self.type, "action": "entry"}
+            {
+                "id": f"{self.type}-{number:02}",
+                "timestamp": at_ms,
+                "type": self.type,
+                "action": "entry",
+            }
             for number in range(ENTRIES)
         ]
         await self.cluster.post(self.node, "/admin/import", {"entries": entries})

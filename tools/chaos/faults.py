@@ -71,7 +71,9 @@ class Fault:
 
     async def called(self, node):
         """A node, with what it is, for people."""
-        return f"node {node}, which {'leads' if await self.cluster.leader() == node else 'follows'},"
+        return (
+            f"node {node}, which {'leads' if await self.cluster.leader() == node else 'follows'},"
+        )
 
     def note(self, text):
         self.context.notes.append(text)

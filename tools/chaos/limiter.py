@@ -80,9 +80,10 @@ def violation(calls, limiter):
             operation.start_ms = reset_ms - limiter.window_ms
         operations.append(operation)
     operations.sort(key=lambda operation: operation.began)
-    return _outlived(operations, limiter) or _Search(
-        operations, sorted(unknown_checks), sorted(unknown_resets), limiter
-    ).run()
+    return (
+        _outlived(operations, limiter)
+        or _Search(operations, sorted(unknown_checks), sorted(unknown_resets), limiter).run()
+    )
 
 
 def _outlived(operations, limiter):
@@ -186,7 +187,9 @@ class _Search:
             return
         start_ms, limit = operation.start_ms, self.limiter.requests
         is_told = state.start_ms != UNTOLD
-        if state.count and (start_ms == state.start_ms or (not is_told and start_ms >= state.clock_ms)):
+        if state.count and (
+            start_ms == state.start_ms or (not is_told and start_ms >= state.clock_ms)
+        ):
             # In the open window.
             if operation.allowed and operation.before == state.count < limit:
                 yield State(state.count + 1, start_ms, start_ms)

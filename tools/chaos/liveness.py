@@ -21,7 +21,8 @@ def is_change(call):
 def longest_pause(calls, began, ended, wanted):
     """The longest time between two good answers to the calls that are wanted."""
     answered = sorted(
-        call.ended for call in calls
+        call.ended
+        for call in calls
         if call.fate is Fate.DONE and began <= call.ended <= ended and wanted(call)
     )
     moments = [began, *answered, ended]
@@ -36,7 +37,9 @@ def violations(calls, healthy, began, ended, terms):
     """
     found = []
     for node in healthy:
-        pause_s = longest_pause(calls, began, ended, lambda call, node=node: call.node == node and is_change(call))
+        pause_s = longest_pause(
+            calls, began, ended, lambda call, node=node: call.node == node and is_change(call)
+        )
         if pause_s > WRITE_PAUSE_S_MAX:
             found.append(f"node {node}, of a healthy majority, took no write for {pause_s:.1f} s")
     if healthy and terms > TERMS_MAX:

@@ -25,7 +25,9 @@ class Namespaces:
     can_fail = True
 
     def __init__(self, seed):
-        self.attachments = {host: isolation.attach(host, here=host == CLIENTS) for host in EVERYBODY}
+        self.attachments = {
+            host: isolation.attach(host, here=host == CLIENTS) for host in EVERYBODY
+        }
         ours, theirs = socket.socketpair()
         devices = {host: self.attachments[host].device for host in EVERYBODY}
         self.switch = subprocess.Popen(

@@ -29,7 +29,9 @@ def checksum(content):
 def reset(packet):
     """What a closed port answers to a TCP packet; None if that is a reset itself."""
     segment = _segment(packet)
-    source, destination, sequence, acknowledged, offset, flags = struct.unpack_from("!HHIIBB", segment)
+    source, destination, sequence, acknowledged, offset, flags = struct.unpack_from(
+        "!HHIIBB", segment
+    )
     if flags & RST:
         return None
     if flags & ACK:

@@ -17,7 +17,13 @@ ENDED_S = 8.0
 
 def body(identifier):
     config = {"requests": LIMITER.requests, "windowMs": LIMITER.window_ms}
-    return {"identifier": identifier, "type": "chaos", "config": config, "cost": RESERVED, "ttlMs": TTL_MS}
+    return {
+        "identifier": identifier,
+        "type": "chaos",
+        "config": config,
+        "cost": RESERVED,
+        "ttlMs": TTL_MS,
+    }
 
 
 def expected(calls):

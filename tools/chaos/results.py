@@ -11,7 +11,14 @@ END = "<!-- /chaos -->"
 # Violations of one round; all of them are in the JSON.
 TOLD_MAX = 3
 HEADER = [
-    "fault", "result", "times", "operations", "longest pause", "of changes", "failed", "unknown",
+    "fault",
+    "result",
+    "times",
+    "operations",
+    "longest pause",
+    "of changes",
+    "failed",
+    "unknown",
     "violations",
 ]
 
@@ -27,15 +34,21 @@ def table(rounds, skipped, failed):
     notes = []
     for result in rounds:
         notes += [f"{result.fault}: {note}" for note in result.notes]
-        notes += [f"FAILED in round {result.number}, {result.fault}: {_first_line(why)}"
-                  for why in result.failures]
-        notes += [f"VIOLATION in round {result.number}, {result.fault}: {_first_line(why)}"
-                  for why in result.violations[:TOLD_MAX]]
+        notes += [
+            f"FAILED in round {result.number}, {result.fault}: {_first_line(why)}"
+            for why in result.failures
+        ]
+        notes += [
+            f"VIOLATION in round {result.number}, {result.fault}: {_first_line(why)}"
+            for why in result.violations[:TOLD_MAX]
+        ]
         if len(result.violations) > TOLD_MAX:
             more = len(result.violations) - TOLD_MAX
             notes.append(f"VIOLATION in round {result.number}, {result.fault}: and {more} more")
-        notes += [f"Undecided in round {result.number}, {result.fault}: {_first_line(why)}"
-                  for why in result.undecided]
+        notes += [
+            f"Undecided in round {result.number}, {result.fault}: {_first_line(why)}"
+            for why in result.undecided
+        ]
     notes += [f"FAILED: {_first_line(why)}" for why in failed]
     if notes:
         parts.append("\n".join(_told(notes)))
@@ -89,6 +102,4 @@ def save(path, started, minutes, described, seed, command, rounds, skipped, fail
 def section(started, minutes, seed, described, text):
     """What is written into the document."""
     machine = "\n".join(f"- {what}: {which}" for what, which in described.items())
-    return (
-        f"Run on {started:%-d %B %Y}, {minutes:.0f} minutes, seed {seed}:\n\n{machine}\n\n{text}"
-    )
+    return f"Run on {started:%-d %B %Y}, {minutes:.0f} minutes, seed {seed}:\n\n{machine}\n\n{text}"

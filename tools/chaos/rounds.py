@@ -110,7 +110,9 @@ class Rounds:
         await fault.restore()
         for node in NODES:
             if self.cluster.remove_set_aside(node):
-                result.failures.append(f"node {node} has set its data aside, which no fault had touched")
+                result.failures.append(
+                    f"node {node} has set its data aside, which no fault had touched"
+                )
         result.is_finished = True
         self._tell(result)
 
@@ -154,8 +156,12 @@ class Rounds:
         result.sent_elsewhere = clients.sent_elsewhere
         result.lasted_s = ended - began
         result.pause_s = liveness.longest_pause(clients.calls, began, ended, lambda _: True)
-        result.write_pause_s = liveness.longest_pause(clients.calls, began, ended, liveness.is_change)
-        result.violations += liveness.violations(clients.calls, fault.healthy, injected, healed, result.terms)
+        result.write_pause_s = liveness.longest_pause(
+            clients.calls, began, ended, liveness.is_change
+        )
+        result.violations += liveness.violations(
+            clients.calls, fault.healthy, injected, healed, result.terms
+        )
         return clients.calls, clients.limiters
 
     async def _all_return(self, result):
@@ -167,7 +173,9 @@ class Rounds:
                 return await self.cluster.wait_caught_up()
             except LeftBehind as failure:
                 result.failures.append(str(failure))
-                self.say(f"  FAILED: {failure}; it is {'started again' if not attempt else 'wiped'}")
+                self.say(
+                    f"  FAILED: {failure}; it is {'started again' if not attempt else 'wiped'}"
+                )
                 self.cluster.kill(failure.node)
                 if attempt:
                     self.cluster.wipe(failure.node)

@@ -70,7 +70,9 @@ class Right(unittest.TestCase):
         self.holds([check(0, 1, 2), unknown("reset", 2), check(3, 4, 1), check(5, 6, 2, START + 5)])
 
     def test_an_unknown_reset_and_an_unknown_check_of_a_new_window(self):
-        self.holds([check(0, 1, 2), unknown("reset", 2), unknown("check", 2), check(3, 4, 1, START + 9)])
+        self.holds(
+            [check(0, 1, 2), unknown("reset", 2), unknown("check", 2), check(3, 4, 1, START + 9)]
+        )
 
     def test_short_windows_end_by_themselves(self):
         calls = [check(0, 0.1, 0, window=200), check(0.1, 0.15, None, window=200)]
@@ -109,8 +111,16 @@ class Wrong(unittest.TestCase):
         self.fails([check(0, 1, 2), check(2, 3, 0)])
 
     def test_a_call_carried_out_twice(self):
-        self.fails([check(0, 1, 2), unknown("check", 2), check(3, 4, 0), check(5, 6, None),
-                    check(7, 8, None)], requests=4)
+        self.fails(
+            [
+                check(0, 1, 2),
+                unknown("check", 2),
+                check(3, 4, 0),
+                check(5, 6, None),
+                check(7, 8, None),
+            ],
+            requests=4,
+        )
 
     def test_refused_below_the_limit(self):
         self.fails([check(0, 1, 2), check(2, 3, None)])
@@ -197,7 +207,9 @@ def simulated(seed, requests, unknown_share=0.1):
             start = START + round(at * 1000)
         left = requests - count - 1 if count < requests else None
         count = min(count + 1, requests)
-        calls.append(unknown("check", began, ended) if is_lost else check(began, ended, left, start))
+        calls.append(
+            unknown("check", began, ended) if is_lost else check(began, ended, left, start)
+        )
     return calls
 
 

@@ -12,7 +12,12 @@ def commit(fate, own_id="a"):
 
 class Reservations(unittest.TestCase):
     def test_each_counts_once_however_often_it_was_sent(self):
-        calls = [commit(Fate.UNKNOWN), commit(Fate.DONE), commit(Fate.UNKNOWN), commit(Fate.DONE, "b")]
+        calls = [
+            commit(Fate.UNKNOWN),
+            commit(Fate.DONE),
+            commit(Fate.UNKNOWN),
+            commit(Fate.DONE, "b"),
+        ]
         self.assertEqual(expected(calls), {"k": (2, 2)})
 
     def test_one_of_unknown_fate_may_count(self):

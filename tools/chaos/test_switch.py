@@ -84,7 +84,12 @@ class Rules(unittest.TestCase):
 
     def test_one_port_is_rejected(self):
         self.tell([1, 2, {"reset": True, "port": 7101}])
-        for port, flags in ((7101, packets.RST), (7101, packets.SYN), (7101, packets.ACK), (7001, packets.SYN)):
+        for port, flags in (
+            (7101, packets.RST),
+            (7101, packets.SYN),
+            (7101, packets.ACK),
+            (7001, packets.SYN),
+        ):
             self.ours[1].send(segment(1, 2, port, flags))
         self.assertEqual(packets.port(self.ours[2].recv(2048)), 7001)
         for expected in ((0, 8, packets.RST | packets.ACK), (9, 0, packets.RST)):

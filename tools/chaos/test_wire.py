@@ -24,7 +24,9 @@ class Answers(unittest.IsolatedAsyncioTestCase):
             try:
                 while True:
                     head = await reader.readuntil(b"\r\n\r\n")
-                    await reader.readexactly(int(head.rpartition(b"content-length: ")[2].split()[0]))
+                    await reader.readexactly(
+                        int(head.rpartition(b"content-length: ")[2].split()[0])
+                    )
                     answer = left.pop(0)
                     if answer is None:
                         break

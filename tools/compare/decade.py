@@ -442,8 +442,9 @@ class Decade:
         mark = self.nodes.log_sizes()
         self.nodes.start(environment=environment)
         wait_until(
-            lambda: len([*self.nodes.events("all limiter counts are in memory", mark)])
-            == len(NODES),
+            lambda: (
+                len([*self.nodes.events("all limiter counts are in memory", mark)]) == len(NODES)
+            ),
             LOAD_TIMEOUT_S,
             "all nodes have read the counts",
         )

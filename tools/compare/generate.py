@@ -80,7 +80,9 @@ class Generator:
             nodes.check_alive()
             raise Failure(f"tallykeep bench did not end in time: {command}") from error
         nodes.check_alive()
-        cpu, own, machine, passed = (now - then for now, then in zip(_cpu(pids), before, strict=True))
+        cpu, own, machine, passed = (
+            now - then for now, then in zip(_cpu(pids), before, strict=True)
+        )
         if done.returncode != 0:
             raise Failure(f"tallykeep bench: {done.stderr.strip()[-500:] or done.stdout[-500:]}")
         summary = json.loads(done.stdout)

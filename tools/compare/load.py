@@ -125,7 +125,9 @@ def wrk(nodes, load, identifiers=IDENTIFIERS, window_ms=WINDOW_MS):
 def pipelines(valkey, waitaof):
     """A run of `Load` by valkey-benchmark, which ends at the first error: pipelines of as many
     checks as a batch has, perhaps with one WAITAOF at the end of each."""
-    script = valkey.ask("SCRIPT", "LOAD", (ROOT / "tools/compare/applications/fixed_window.lua").read_text())
+    script = valkey.ask(
+        "SCRIPT", "LOAD", (ROOT / "tools/compare/applications/fixed_window.lua").read_text()
+    )
 
     def checks():
         found = re.search(r"evalsha:calls=(\d+)", valkey.ask("INFO", "commandstats"))

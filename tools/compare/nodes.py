@@ -65,7 +65,9 @@ class Nodes:
         self.token = (self.folder / "operator.token").read_text(encoding="ascii").strip()
         for node in NODES:
             pair = f'certificate = "certs/node{node}.crt"\nkey = "certs/node{node}.key"\n'
-            self.texts[node] += f'[tls.peers]\nca = "certs/ca.crt"\n{pair}[tls.clients]\n{pair}{auth}'
+            self.texts[node] += (
+                f'[tls.peers]\nca = "certs/ca.crt"\n{pair}[tls.clients]\n{pair}{auth}'
+            )
 
     def urls(self):
         return [f"{'https' if self.ca else 'http'}://{address}" for address in self.http.values()]

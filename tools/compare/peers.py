@@ -84,7 +84,11 @@ class Workerd:
     def __init__(self, servers):
         self.pids = servers.pids
         address = free_address()
-        command = [self.program(), "serve", ROOT / "tools/compare/applications/workerd/config.capnp"]
+        command = [
+            self.program(),
+            "serve",
+            ROOT / "tools/compare/applications/workerd/config.capnp",
+        ]
         command += [f"--socket-addr=http={address}", f"--directory-path=objects={servers.folder}"]
         servers.spawn("workerd", command)
         servers.wait_until(lambda: listens(address), START_TIMEOUT_S, "workerd listens")

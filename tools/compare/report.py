@@ -76,9 +76,7 @@ def table(header, rows, left):
         ]
         return f"| {' | '.join(padded)} |"
 
-    rule = [
-        "-" * width if i < left else "-" * (width - 1) + ":" for i, width in enumerate(widths)
-    ]
+    rule = ["-" * width if i < left else "-" * (width - 1) + ":" for i, width in enumerate(widths)]
     return "\n".join([joined(header), joined(rule), *map(joined, rows)])
 
 

@@ -84,7 +84,9 @@ def main():
     print(text)
     if options.write:
         section = report.section(started, described, options, text)
-        report.write(ROOT / "docs/reference/benchmarks.md", section, scale_report.BEGIN, scale_report.END)
+        report.write(
+            ROOT / "docs/reference/benchmarks.md", section, scale_report.BEGIN, scale_report.END
+        )
     say(f"All figures: {raw}")
     return 1 if failures else 0
 

@@ -35,7 +35,9 @@ class Results:
 
     def ratios(self, name, scenario, ours, theirs, callers):
         """A figure of the first load over that of the second, in each round."""
-        pairs = zip(*(self.each(name, (scenario, load, callers)) for load in (ours, theirs)), strict=False)
+        pairs = zip(
+            *(self.each(name, (scenario, load, callers)) for load in (ours, theirs)), strict=False
+        )
         return [one / other for one, other in pairs]
 
     def round_trips(self, key):

@@ -59,12 +59,22 @@ class Workerd {
     await writeFile(file, `INSTANCE=${id}\n`);
     const peer = `127.0.0.1:${this.#ports[2 * id - 1]}`;
     const options = [
-      "--experimental", "--env-file", file, "--data-dir", join(this.#folder, `${id}`), "--cluster-addr", peer,
-      "--socket-addr", `http=127.0.0.1:${this.#ports[2 * id - 2]}`,
+      "--experimental",
+      "--env-file",
+      file,
+      "--data-dir",
+      join(this.#folder, `${id}`),
+      "--cluster-addr",
+      peer,
+      "--socket-addr",
+      `http=127.0.0.1:${this.#ports[2 * id - 2]}`,
     ];
     const config = fileURLToPath(new URL("wrangler.json", import.meta.url));
     const stdio = ["ignore", "ignore", "ignore"];
-    this.#processes.set(id, start(workerd.default ?? workerd, ["serve", ...options, config], { env: this.#environment, stdio }));
+    this.#processes.set(
+      id,
+      start(workerd.default ?? workerd, ["serve", ...options, config], { env: this.#environment, stdio }),
+    );
     await waitFor(`instance ${id} is ready`, async () => (await fetch(`http://${peer}/ready`)).ok);
   }
 
@@ -130,7 +140,10 @@ async function silenceS(cluster) {
     // Each request is sent without waiting for the last one, so that none which hangs delays the result.
     const timer = setInterval(() => {
       const id = survivors[sent++ % survivors.length];
-      cluster.count(id).then((count) => resolve(count, clearInterval(timer)), () => {});
+      cluster.count(id).then(
+        (count) => resolve(count, clearInterval(timer)),
+        () => {},
+      );
     }, EVERY_MS);
   });
   const durationS = (performance.now() - killedMs) / 1000;
@@ -155,13 +168,17 @@ for (const [name, System] of Object.entries({ tallykeep: Tallykeep, workerd: Wor
     for (let trial = 0; trial < trials; trial++) durationsS.push(await silenceS(cluster));
     durationsS.sort((a, b) => a - b);
     const [least, median, most] = [durationsS[0], durationsS[Math.floor(trials / 2)], durationsS.at(-1)];
-    console.log(`${name}: no answer for ${[least, median, most].map((s) => s.toFixed(2)).join(" / ")} s (least, median, most of ${trials})`);
+    console.log(
+      `${name}: no answer for ${[least, median, most].map((s) => s.toFixed(2)).join(" / ")} s (least, median, most of ${trials})`,
+    );
     if (System === Workerd) {
       const allowed = [await allowedByOwnLimits(cluster, 1), await allowedByOwnLimits(cluster, 2)];
       await cluster.kill(1);
       await cluster.run(1);
       allowed.push(await allowedByOwnLimits(cluster, 1));
-      console.log(`workerd's ratelimits, 5 a minute: allowed ${allowed.join(", ")} of 10 (instance 1, instance 2, instance 1 restarted)`);
+      console.log(
+        `workerd's ratelimits, 5 a minute: allowed ${allowed.join(", ")} of 10 (instance 1, instance 2, instance 1 restarted)`,
+      );
     }
   } finally {
     for (const end of ends) await end();

@@ -15,7 +15,8 @@ export function compare(original, ours) {
     if (original[part] !== ours[part]) note(part, original[part], ours[part]);
   }
   for (const name of new Set([...Object.keys(original.headers), ...Object.keys(ours.headers)])) {
-    if (original.headers[name] !== ours.headers[name]) note(`header ${name}`, original.headers[name], ours.headers[name]);
+    if (original.headers[name] !== ours.headers[name])
+      note(`header ${name}`, original.headers[name], ours.headers[name]);
   }
   compareTrees("body", original.body, ours.body, note);
   return found;
@@ -27,7 +28,8 @@ function compareTrees(where, a, b, note) {
   } else if (a instanceof Members && b instanceof Members) {
     const names = [...new Set([...a.names, ...b.names])];
     for (const name of names) {
-      if (a.names.includes(name) && b.names.includes(name)) compareTrees(`${where}.${name}`, a.get(name), b.get(name), note);
+      if (a.names.includes(name) && b.names.includes(name))
+        compareTrees(`${where}.${name}`, a.get(name), b.get(name), note);
       else note(`${where}.${name}`, a.get(name), b.get(name));
     }
     const shared = ({ names: own }, other) => own.filter((name) => other.names.includes(name)).join();

@@ -51,7 +51,11 @@ export async function strayRows() {
   const known = new Set([...RULES.map(({ row }) => row), ...Object.keys(UNTESTED)]);
   const isOfOthers = (row) => UNTESTED_SECTIONS.some((section) => row.startsWith(`${section}: `));
   return [
-    ...[...known].filter((row) => !rows.includes(row)).map((row) => `docs/reference/compatibility.md has no row "${row}"`),
-    ...rows.filter((row) => !known.has(row) && !isOfOthers(row)).map((row) => `conformance/rules.js knows nothing of the row "${row}"`),
+    ...[...known]
+      .filter((row) => !rows.includes(row))
+      .map((row) => `docs/reference/compatibility.md has no row "${row}"`),
+    ...rows
+      .filter((row) => !known.has(row) && !isOfOthers(row))
+      .map((row) => `conformance/rules.js knows nothing of the row "${row}"`),
   ];
 }

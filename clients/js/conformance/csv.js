@@ -20,9 +20,15 @@ export function csv(entries, styles) {
     return has("quoted details") ? `"${text}"` : text;
   };
   // `requestId` is the only other member that the episodes log.
-  const otherOf = (entry) => (entry.get("requestId") === undefined ? "" : `"{""requestId"":${writeJson(entry.get("requestId"))}}"`);
+  const otherOf = (entry) =>
+    entry.get("requestId") === undefined ? "" : `"{""requestId"":${writeJson(entry.get("requestId"))}}"`;
   const line = (cells, other) => (has("other members") ? [...cells, other] : cells).join(",");
-  const rows = entries.map((entry) => line(COLUMNS.map((column) => cellOf(column, entry.get(column))), otherOf(entry)));
+  const rows = entries.map((entry) =>
+    line(
+      COLUMNS.map((column) => cellOf(column, entry.get(column))),
+      otherOf(entry),
+    ),
+  );
   const head = line(COLUMNS, "other");
   return has("line ends") ? [head, ...rows].map((line) => `${line}\r\n`).join("") : `${head}\n${rows.join("\n")}`;
 }
@@ -30,5 +36,11 @@ export function csv(entries, styles) {
 /** Those of `STYLES` that these entries need: without one of them the text would be another. */
 export function stylesOf(entries) {
   const all = csv(entries, STYLES);
-  return STYLES.filter((style) => csv(entries, STYLES.filter((other) => other !== style)) !== all);
+  return STYLES.filter(
+    (style) =>
+      csv(
+        entries,
+        STYLES.filter((other) => other !== style),
+      ) !== all,
+  );
 }

@@ -22,7 +22,9 @@ function entryOf(random, texts = TEXTS) {
 
 /** Details that `JSON.parse` and `JSON.stringify` give back to the letter. */
 function detailsOf(random, depth) {
-  const names = ["path", "method", "status", "tags", "ключ", "a.b", "nested", "", "constructor"].filter(() => random.chance(0.4));
+  const names = ["path", "method", "status", "tags", "ключ", "a.b", "nested", "", "constructor"].filter(() =>
+    random.chance(0.4),
+  );
   return Object.fromEntries(names.map((name) => [name, randomValue(random, depth)]));
 }
 
@@ -33,7 +35,20 @@ function randomValue(random, depth) {
   if (kind === 2) return random.pick([true, false, null]);
   if (kind === 6) return Array.from({ length: random.int(0, 3) }, () => randomValue(random, depth - 1));
   if (kind === 7) return detailsOf(random, depth - 1);
-  return random.pick(["/api/wix/content", "POST", "", 'q"q', "a,b", "l\nl", "\u0001", "\u2028", "😀", "é", "\\", "</script>"]);
+  return random.pick([
+    "/api/wix/content",
+    "POST",
+    "",
+    'q"q',
+    "a,b",
+    "l\nl",
+    "\u0001",
+    "\u2028",
+    "😀",
+    "é",
+    "\\",
+    "</script>",
+  ]);
 }
 
 /** Logs entries, each with a time of its own. */
@@ -44,7 +59,8 @@ async function fill({ run }, object, entries) {
   }
 }
 
-const several = (least, most, random, texts) => Array.from({ length: random.int(least, most) }, () => entryOf(random, texts));
+const several = (least, most, random, texts) =>
+  Array.from({ length: random.int(least, most) }, () => entryOf(random, texts));
 
 /** Entries, queries of every sort, and exports. */
 async function days(episode) {
@@ -58,7 +74,13 @@ async function days(episode) {
   for (let step = random.int(8, 20); step > 0; step--) await run.call(query(object, filtersOf(random, entries.length)));
   await run.call(get(object, random.pick(["/export", "/export?format=json"])));
   await run.call(query(object, { order: "asc" }, { tag: "order" }));
-  await run.call(query(object, { [random.pick(["action", "userId", "ip"])]: random.pick([...ACTIONS, ...TEXTS]) }, { tag: "filter" }));
+  await run.call(
+    query(
+      object,
+      { [random.pick(["action", "userId", "ip"])]: random.pick([...ACTIONS, ...TEXTS]) },
+      { tag: "filter" },
+    ),
+  );
 }
 
 function filtersOf(random, count) {
@@ -89,7 +111,9 @@ async function ranges(episode) {
   for (let from = 0; from < count; from++) {
     for (let to = from; to < count; to++) {
       const [early, late] = [random.int(-1, 0), random.int(0, 1)];
-      await run.call(query(object, { startTime: (logs) => logs[from].timeMs + early, endTime: (logs) => logs[to].timeMs + late }));
+      await run.call(
+        query(object, { startTime: (logs) => logs[from].timeMs + early, endTime: (logs) => logs[to].timeMs + late }),
+      );
     }
   }
 }
@@ -127,7 +151,11 @@ async function csv(episode) {
 async function bigExport(episode) {
   const { random, run, name } = episode;
   const object = logger(name("big"));
-  await fill(episode, object, several(2, 3, random).map((entry) => ({ ...entry, details: { text: "abc ".repeat(5_000) } })));
+  await fill(
+    episode,
+    object,
+    several(2, 3, random).map((entry) => ({ ...entry, details: { text: "abc ".repeat(5_000) } })),
+  );
   await run.call(get(object, "/export"));
 }
 
@@ -139,18 +167,40 @@ async function oddEntries(episode) {
     "null member": { type: "t", action: "a", [random.pick(["userId", "ip"])]: null, details: {} },
     "no details": { type: "t", action: "a" },
     "member order": { details: { a: 1 }, ip: "1.2.3.4", more: 1, action: "a", type: "t" },
-    "numbers": '{"type":"t","action":"a","details":{"n":9007199254740993,"f":1.0,"e":1e2,"big":123456789012345678901234567890}}',
-    "escapes": '{"type":"t","action":"a","details":{"e":"\\u00e9","s":"\\/","u":"\\u0041"}}',
+    numbers:
+      '{"type":"t","action":"a","details":{"n":9007199254740993,"f":1.0,"e":1e2,"big":123456789012345678901234567890}}',
+    escapes: '{"type":"t","action":"a","details":{"e":"\\u00e9","s":"\\/","u":"\\u0041"}}',
     "number order": '{"type":"t","action":"a","details":{"b":1,"2":1,"1":1}}',
-    "control character": { type: "t", action: "a", [random.pick(["type", "action", "userId", "ip"])]: "a\u0007b\\", details: {} },
-    "long name": { type: "t", action: "a", [random.pick(["type", "action", "userId", "ip"])]: "é".repeat(257), details: {} },
-    "name no text": { type: "t", action: "a", [random.pick(["userId", "ip"])]: random.pick([7, true, {}, ["x"]]), details: {} },
+    "control character": {
+      type: "t",
+      action: "a",
+      [random.pick(["type", "action", "userId", "ip"])]: "a\u0007b\\",
+      details: {},
+    },
+    "long name": {
+      type: "t",
+      action: "a",
+      [random.pick(["type", "action", "userId", "ip"])]: "é".repeat(257),
+      details: {},
+    },
+    "name no text": {
+      type: "t",
+      action: "a",
+      [random.pick(["userId", "ip"])]: random.pick([7, true, {}, ["x"]]),
+      details: {},
+    },
     "details no object": { type: "t", action: "a", details: random.pick([7, "x", [], true]) },
     "details null": { type: "t", action: "a", details: null },
     "long details": { type: "t", action: "a", details: { path: "/", text: "x".repeat(256 * 1024) } },
-    "entry twice": random.pick(['{"type":"t","action":"a","details":{"a":{"b":1,"b":2}}}', '{"type":"t","action":"a","details":{},"m":1,"m":2}']),
-    "lone surrogate": random.pick(['{"type":"t\\ud800","action":"a","details":{}}', '{"type":"t","action":"a","details":{"a":"\\udc00"}}']),
-    "nesting": `{"type":"t","action":"a","details":{"a":${"[".repeat(70)}${"]".repeat(70)}}}`,
+    "entry twice": random.pick([
+      '{"type":"t","action":"a","details":{"a":{"b":1,"b":2}}}',
+      '{"type":"t","action":"a","details":{},"m":1,"m":2}',
+    ]),
+    "lone surrogate": random.pick([
+      '{"type":"t\\ud800","action":"a","details":{}}',
+      '{"type":"t","action":"a","details":{"a":"\\udc00"}}',
+    ]),
+    nesting: `{"type":"t","action":"a","details":{"a":${"[".repeat(70)}${"]".repeat(70)}}}`,
     "white space": '{ "type" : "t",\n "action": "a" , "details" : { "a" : [ 1 , 2 ] } }',
   };
   for (const [tag, entry] of Object.entries(odd)) {
@@ -164,7 +214,8 @@ async function oddEntries(episode) {
 /** Each kind of bad entry. The object is not looked at afterwards: the original has taken them. */
 async function badEntries({ run, name }) {
   const object = logger(name("bad"));
-  const bad = (tag, body) => run.call(post(object, "/log", typeof body === "string" ? body : JSON.stringify(body), { tag }));
+  const bad = (tag, body) =>
+    run.call(post(object, "/log", typeof body === "string" ? body : JSON.stringify(body), { tag }));
   const good = { type: "t", action: "a", details: {} };
   for (const text of ["", "{", '{"type":"t",}', "'x'", "\u0000"]) await bad("malformed entry", text);
   for (const text of ["null", "[]", "7", "true", '"x"']) await bad("entry of another type", text);
@@ -187,7 +238,8 @@ async function badQueries(episode) {
   const { random, run, name } = episode;
   const object = logger(name("query"));
   await fill(episode, object, several(2, 4, random));
-  const bad = (tag, body) => run.call(post(object, "/query", typeof body === "string" ? body : JSON.stringify(body), { tag }));
+  const bad = (tag, body) =>
+    run.call(post(object, "/query", typeof body === "string" ? body : JSON.stringify(body), { tag }));
   for (const text of ["{", '{"limit":1', "x"]) await bad("malformed query", text);
   await bad("empty query", "");
   for (const text of ["null", "[]", "7", '"x"']) await bad("query of another type", text);
@@ -205,8 +257,10 @@ async function badQueries(episode) {
   await bad("range", { startTime: 2_000, endTime: 1_000 });
   await bad("query twice", '{"limit":1,"limit":2}');
 
-  for (const path of ["/export?format=xml", "/export?format=", "/export?format=CSV"]) await run.call(get(object, path, { tag: "unknown format" }));
-  for (const path of ["/export?x=1", "/export?format=json&format=json", "/export?limit=1"]) await run.call(get(object, path, { tag: "unknown parameter" }));
+  for (const path of ["/export?format=xml", "/export?format=", "/export?format=CSV"])
+    await run.call(get(object, path, { tag: "unknown format" }));
+  for (const path of ["/export?x=1", "/export?format=json&format=json", "/export?limit=1"])
+    await run.call(get(object, path, { tag: "unknown parameter" }));
   await run.call(get(object, "/export?format=ndjson", { tag: "ndjson" }));
   await run.call(get(object, "/export?order=asc", { tag: "export order" }));
 }
@@ -216,9 +270,11 @@ async function routes(episode) {
   const { run, name } = episode;
   const object = logger(name("routes"));
   for (const path of ["/log", "/query"]) {
-    for (const method of ["GET", "HEAD", "OPTIONS", "PUT", "DELETE", "PATCH"]) await run.call({ object, method, path, tag: "other method" });
+    for (const method of ["GET", "HEAD", "OPTIONS", "PUT", "DELETE", "PATCH"])
+      await run.call({ object, method, path, tag: "other method" });
   }
-  for (const method of ["POST", "PUT", "DELETE", "OPTIONS"]) await run.call({ object, method, path: "/export", tag: "other method" });
+  for (const method of ["POST", "PUT", "DELETE", "OPTIONS"])
+    await run.call({ object, method, path: "/export", tag: "other method" });
   await run.call({ object, method: "HEAD", path: "/export", tag: "head" });
   for (const path of ["/", "/log/", "/Log", "/export/", "/export.csv", "/x"]) {
     await run.call(post(object, path, "{}", { tag: "unknown path" }));
@@ -240,5 +296,14 @@ async function routes(episode) {
 }
 
 export const auditEpisodes = {
-  days, ranges, manyEntries, csv, bigExport, oddEntries, badEntries, longBodies, badQueries, auditRoutes: routes,
+  days,
+  ranges,
+  manyEntries,
+  csv,
+  bigExport,
+  oddEntries,
+  badEntries,
+  longBodies,
+  badQueries,
+  auditRoutes: routes,
 };

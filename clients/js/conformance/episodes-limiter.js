@@ -7,8 +7,26 @@ const WINDOW_MS_MAX = 400 * DAY_MS;
 /** None of these ends while an episode runs. */
 const LONG_MS = [60_000, 61_000, 3_600_000, DAY_MS, 30 * DAY_MS, WINDOW_MS_MAX];
 const IDENTIFIERS = [
-  "user-123", "1.2.3.4", "::1", "ключ", "日本語", "😀", "a b", "a/b", "a%2Fb", '"', "\\", "é", "e\u0301", "ratelimit:x", "undefined",
-  "i".repeat(512), "null", "__proto__", "\u00a0", "'; --",
+  "user-123",
+  "1.2.3.4",
+  "::1",
+  "ключ",
+  "日本語",
+  "😀",
+  "a b",
+  "a/b",
+  "a%2Fb",
+  '"',
+  "\\",
+  "é",
+  "e\u0301",
+  "ratelimit:x",
+  "undefined",
+  "i".repeat(512),
+  "null",
+  "__proto__",
+  "\u00a0",
+  "'; --",
 ];
 
 const identifierOf = (random) => `${random.pick(IDENTIFIERS.slice(0, 15))} ${random.int(0, 9)}`;
@@ -35,7 +53,10 @@ function oddButGood(random, object, identifier, requests, windowMs) {
   const call = check(object, identifier, requests, windowMs);
   const body = JSON.parse(call.body);
   return random.pick([
-    { ...call, body: JSON.stringify({ more: [1, { a: null }], ...body, type: "gamma", config: { ...body.config, comment: 7 } }) },
+    {
+      ...call,
+      body: JSON.stringify({ more: [1, { a: null }], ...body, type: "gamma", config: { ...body.config, comment: 7 } }),
+    },
     { ...call, body: JSON.stringify(body, null, 2) },
     { ...call, body: JSON.stringify({ config: { windowMs, requests }, identifier }) },
     { ...call, headers: {} },
@@ -105,9 +126,11 @@ async function bursts({ random, run, name }) {
 async function badInput({ random, run, name }) {
   const object = limiter(name("bad"));
   let identifiers = 0;
-  const bad = (tag, body, path = "/check") => run.call(post(object, path, typeof body === "string" ? body : JSON.stringify(body), { tag }));
+  const bad = (tag, body, path = "/check") =>
+    run.call(post(object, path, typeof body === "string" ? body : JSON.stringify(body), { tag }));
   const withConfig = (own) => ({ identifier: `i${++identifiers}`, config: own });
-  const raw = (requests, windowMs) => `{"identifier":"i${++identifiers}","config":{"requests":${requests},"windowMs":${windowMs}}}`;
+  const raw = (requests, windowMs) =>
+    `{"identifier":"i${++identifiers}","config":{"requests":${requests},"windowMs":${windowMs}}}`;
 
   for (const text of ["", "null", "{", '{"identifier":', "{'a':1}", "\u0000", '{"identifier":"x",}', "NaN"]) {
     await bad("malformed", text, random.pick(["/check", "/reset"]));
@@ -131,7 +154,21 @@ async function badInput({ random, run, name }) {
     await run.call(check(object, body.identifier, 3, 60_000, { tag: "after windowMs missing" }));
   }
   await bad("windowMs missing", withConfig(config("2", "60000")));
-  for (const identifier of [undefined, null, 7, true, [], {}, "", "i".repeat(513), "é".repeat(257), "a\nb", "a\u0000", "a\u007f", "a\u0085"]) {
+  for (const identifier of [
+    undefined,
+    null,
+    7,
+    true,
+    [],
+    {},
+    "",
+    "i".repeat(513),
+    "é".repeat(257),
+    "a\nb",
+    "a\u0000",
+    "a\u007f",
+    "a\u0085",
+  ]) {
     await bad("identifier", { identifier, config: config(2, 60_000) });
     await bad("identifier", { identifier }, "/reset");
   }
@@ -151,7 +188,13 @@ async function routes({ random, run, name }) {
     for (const method of ["GET", "HEAD", "OPTIONS", "PUT", "DELETE", "PATCH"]) {
       await run.call({ object, method, path, tag: "other method" });
     }
-    await run.call({ ...good, check: undefined, path, method: random.pick(["PUT", "PATCH", "DELETE"]), tag: "other method" });
+    await run.call({
+      ...good,
+      check: undefined,
+      path,
+      method: random.pick(["PUT", "PATCH", "DELETE"]),
+      tag: "other method",
+    });
   }
   // A PUT that was carried out has counted.
   await run.call(reset(object, "r"));
@@ -178,7 +221,17 @@ async function keys({ random, run, name }) {
   await run.call(keyed("a", key));
   for (let again = random.int(1, 2); again > 0; again--) await run.call(keyed("a", key, "key again"));
   await run.call(keyed("b", key, "key of another call"));
-  for (const wrong of ["", '"open', "a b", "a,b", "k".repeat(256)]) await run.call(keyed("c", wrong, "key that is none"));
+  for (const wrong of ["", '"open', "a b", "a,b", "k".repeat(256)])
+    await run.call(keyed("c", wrong, "key that is none"));
 }
 
-export const limiterEpisodes = { longWindows, shortWindows, shrinkingWindows, growingWindows, bursts, badInput, routes, keys };
+export const limiterEpisodes = {
+  longWindows,
+  shortWindows,
+  shrinkingWindows,
+  growingWindows,
+  bursts,
+  badInput,
+  routes,
+  keys,
+};

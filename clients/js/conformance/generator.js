@@ -8,7 +8,17 @@ import { Random } from "./random.js";
 const EPISODES = { ...limiterEpisodes, ...auditEpisodes, ...objectEpisodes };
 const NAMES = Object.keys(EPISODES);
 /** How often an episode comes, after each has come once. Those of bad input say little when repeated. */
-const WEIGHTS = { longWindows: 8, shortWindows: 6, shrinkingWindows: 3, growingWindows: 3, bursts: 5, days: 8, ranges: 2, csv: 3, names: 3 };
+const WEIGHTS = {
+  longWindows: 8,
+  shortWindows: 6,
+  shrinkingWindows: 3,
+  growingWindows: 3,
+  bursts: 5,
+  days: 8,
+  ranges: 2,
+  csv: 3,
+  names: 3,
+};
 const BAG = NAMES.flatMap((name) => Array(WEIGHTS[name] ?? 1).fill(name));
 
 /** Episode `index` of the run with this seed: `{ title, play(run, attempt) }`. */

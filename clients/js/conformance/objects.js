@@ -22,7 +22,9 @@ export class RateLimiter {
     // Only the path is looked at: a PUT with a good body is carried out.
     try {
       const { identifier, config } = await request.json();
-      return await (pathname === "/check" ? this.check(`ratelimit:${identifier}`, config) : this.reset(`ratelimit:${identifier}`));
+      return await (pathname === "/check"
+        ? this.check(`ratelimit:${identifier}`, config)
+        : this.reset(`ratelimit:${identifier}`));
     } catch {
       return answer({ error: "Invalid request" }, 400);
     }
@@ -96,7 +98,9 @@ export class AuditLogger {
   async query({ startTime, endTime, type, limit = 100 }) {
     const entries = (await this.newestFirst()).filter(
       (entry) =>
-        !(startTime && entry.timestamp < startTime) && !(endTime && entry.timestamp > endTime) && !(type && entry.type !== type),
+        !(startTime && entry.timestamp < startTime) &&
+        !(endTime && entry.timestamp > endTime) &&
+        !(type && entry.type !== type),
     );
     const page = entries.slice(0, limit);
     return answer({ entries: page, count: page.length });

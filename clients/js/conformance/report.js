@@ -77,7 +77,9 @@ export function explain({ exchange: { episode, call, bodies, original, ours }, d
     return text.length > 600 ? `${text.slice(0, 600)}… (${text.length} characters)` : text;
   };
   const answer = (seen) =>
-    seen.threw !== undefined ? `threw ${seen.threw}` : `${seen.status} ${JSON.stringify(seen.headers)} ${short(show(seen.body))}`;
+    seen.threw !== undefined
+      ? `threw ${seen.threw}`
+      : `${seen.status} ${JSON.stringify(seen.headers)} ${short(show(seen.body))}`;
   const lines = [
     episode,
     `${call.method} ${call.path} of ${binding} ${short(id ?? name)}${call.by ? ` by ${call.by}` : ""}${call.tag ? ` (${call.tag})` : ""}`,
@@ -85,6 +87,7 @@ export function explain({ exchange: { episode, call, bodies, original, ours }, d
   ];
   if (bodies[0] !== bodies[1]) lines.push(`  and        ${short(bodies[0])} to the original`);
   lines.push(`  original   ${answer(original)}`, `  tallykeep  ${answer(ours)}`);
-  for (const { where, original: a, ours: b } of differences) lines.push(`  differ in ${where}: ${short(a)} / ${short(b)}`);
+  for (const { where, original: a, ours: b } of differences)
+    lines.push(`  differ in ${where}: ${short(a)} / ${short(b)}`);
   return lines.join("\n");
 }

@@ -25,19 +25,28 @@ function isProblem({ status, headers, body }, wanted, code, method) {
   if (method === "HEAD") return body === "";
   if (!(body instanceof Members) || body.names.join() !== "type,title,status,detail,code,error,requestId") return false;
   const is = (name, value) => textOf(body.get(name)) === value;
-  return is("code", code) && is("type", "about:blank") && body.get("status").text === `${wanted}` && is("error", textOf(body.get("title"))) && is("requestId", headers["x-request-id"]);
+  return (
+    is("code", code) &&
+    is("type", "about:blank") &&
+    body.get("status").text === `${wanted}` &&
+    is("error", textOf(body.get("title"))) &&
+    is("requestId", headers["x-request-id"])
+  );
 }
 
 /** The original answered with one of `statuses`, and we refuse calls with these tags. */
 function refused(row, tags, statuses, status, code) {
   const explains = (_, { call, original, ours }) =>
-    [tags].flat().includes(call.tag) && statuses.includes(original.status) && isProblem(ours, status, code, call.method);
+    [tags].flat().includes(call.tag) &&
+    statuses.includes(original.status) &&
+    isProblem(ours, status, code, call.method);
   return { row, explains, about: `${tags}` };
 }
 
 /** A header that only we send. */
 function further(row, name, value = /./) {
-  const explains = ({ where, original, ours }) => where === `header ${name}` && original === undefined && value.test(ours);
+  const explains = ({ where, original, ours }) =>
+    where === `header ${name}` && original === undefined && value.test(ours);
   return { row, explains, about: `header ${name}`, aside: true };
 }
 
@@ -54,13 +63,16 @@ function changed(row, tag, how) {
     const altered = entriesOf(ours)[0]?.get("altered");
     if (call.tag !== tag || altered === undefined) return false;
     const member = /^body\.entries\[0\]\.(\w+)/.exec(where)?.[1];
-    return altered.every((change) => textOf(change.get("how")) === how) &&
-      (member === "altered" || altered.some((change) => /^\/(\w+)/.exec(textOf(change.get("path")))?.[1] === member));
+    return (
+      altered.every((change) => textOf(change.get("how")) === how) &&
+      (member === "altered" || altered.some((change) => /^\/(\w+)/.exec(textOf(change.get("path")))?.[1] === member))
+    );
   };
   return { row, explains, about: tag };
 }
 
-const entriesOf = ({ body }) => (body instanceof Members && Array.isArray(body.get("entries")) ? body.get("entries") : []);
+const entriesOf = ({ body }) =>
+  body instanceof Members && Array.isArray(body.get("entries")) ? body.get("entries") : [];
 const same = (a, b) => writeJson(a) === writeJson(b);
 
 /** Part of a CSV's text, which has to be the original's but for the styles. */
@@ -85,9 +97,17 @@ export const RULES = [
   further(at(ALL, "`Tallykeep-Leader` header"), "tallykeep-leader", /^true$/),
   further(at(CHECK, "headers"), "x-ratelimit-limit", /^\d+$/),
   further(at(CHECK, "`Retry-After` on a 429"), "retry-after", /^as retryAfter$/),
-  further(at(EXPORT, "`Content-Disposition`"), "content-disposition", /^attachment; filename="audit-log\.(json|ndjson)"$/),
+  further(
+    at(EXPORT, "`Content-Disposition`"),
+    "content-disposition",
+    /^attachment; filename="audit-log\.(json|ndjson)"$/,
+  ),
   further(at(EXPORT, "compression"), "vary", /^accept-encoding$/),
-  further(at(EXPORT, "CSV cells that begin with `=`, `+`, `-`, `@`, tab and the like"), "x-csv-escape", /^apostrophe-v1$/),
+  further(
+    at(EXPORT, "CSV cells that begin with `=`, `+`, `-`, `@`, tab and the like"),
+    "x-csv-escape",
+    /^apostrophe-v1$/,
+  ),
   {
     row: at(LOG, "`id`"),
     explains: ({ where, original, ours }) =>
@@ -99,28 +119,50 @@ export const RULES = [
   {
     row: at(ALL, "body of an error"),
     explains: (_, { call, original, ours }) =>
-      call.tag === "malformed" && original.status === 400 && same(original.body, new Members([["error", { text: '"Invalid request"' }]])) &&
+      call.tag === "malformed" &&
+      original.status === 400 &&
+      same(original.body, new Members([["error", { text: '"Invalid request"' }]])) &&
       isProblem(ours, 400, "malformed_json"),
   },
   refused(at(ALL, "body of an error"), "config of another type", [400], 400, "invalid_field"),
-  refused(at(ALL, "malformed body of `/log`, `/query`"), ["malformed entry", "malformed query"], [500], 400, "malformed_json"),
+  refused(
+    at(ALL, "malformed body of `/log`, `/query`"),
+    ["malformed entry", "malformed query"],
+    [500],
+    400,
+    "malformed_json",
+  ),
   {
     row: at(ALL, "other method on `/check`, `/reset`"),
     explains: (_, { call, original, ours }) =>
-      call.tag === OTHER_METHOD && call.object.binding === "RATE_LIMITER" && [200, 400].includes(original.status) &&
-      ours.headers.allow === "POST" && isProblem(ours, 405, "method_not_allowed", call.method),
+      call.tag === OTHER_METHOD &&
+      call.object.binding === "RATE_LIMITER" &&
+      [200, 400].includes(original.status) &&
+      ours.headers.allow === "POST" &&
+      isProblem(ours, 405, "method_not_allowed", call.method),
   },
   {
     row: at(ALL, "other method on `/log`, `/query`, `/export`"),
     explains: (_, { call, original, ours }) =>
-      call.tag === OTHER_METHOD && call.object.binding === "AUDIT_LOGGER" && original.status === 404 &&
-      ours.headers.allow === (call.path === "/export" ? "GET,HEAD" : "POST") && isProblem(ours, 405, "method_not_allowed", call.method),
+      call.tag === OTHER_METHOD &&
+      call.object.binding === "AUDIT_LOGGER" &&
+      original.status === 404 &&
+      ours.headers.allow === (call.path === "/export" ? "GET,HEAD" : "POST") &&
+      isProblem(ours, 405, "method_not_allowed", call.method),
   },
-  odd(at(ALL, "other method on `/log`, `/query`, `/export`"), "head", /./, (_, { original, ours }) => original.status === 404 && ours.status === 200 && ours.body === ""),
+  odd(
+    at(ALL, "other method on `/log`, `/query`, `/export`"),
+    "head",
+    /./,
+    (_, { original, ours }) => original.status === 404 && ours.status === 200 && ours.body === "",
+  ),
   {
     row: at(ALL, "unknown path, `/check/`"),
     explains: (_, { call, original, ours }) =>
-      call.tag === "unknown path" && original.status === 404 && original.body === "Not Found" && isProblem(ours, 404, "not_found", call.method),
+      call.tag === "unknown path" &&
+      original.status === 404 &&
+      original.body === "Not Found" &&
+      isProblem(ours, 404, "not_found", call.method),
   },
   refused(at(ALL, "path of the other class"), "other class", [404], 404, "not_found"),
   // The original has counted once more for each time that the call came.
@@ -129,15 +171,30 @@ export const RULES = [
     "key again",
     /^(body\.remaining|header (x-ratelimit-remaining|idempotency-replayed))$/,
     (_, { original, ours }) =>
-      ours.status === 200 && ours.headers["idempotency-replayed"] === "true" && ours.headers["x-ratelimit-remaining"] === "4" &&
-      ours.body.get("remaining").text === "4" && Number(original.headers["x-ratelimit-remaining"]) < 4,
+      ours.status === 200 &&
+      ours.headers["idempotency-replayed"] === "true" &&
+      ours.headers["x-ratelimit-remaining"] === "4" &&
+      ours.body.get("remaining").text === "4" &&
+      Number(original.headers["x-ratelimit-remaining"]) < 4,
   ),
-  odd(at(ALL, "`Idempotency-Key` of a request"), "log with a key", /^header idempotency-replayed$/, ({ ours }) => ours === "true"),
+  odd(
+    at(ALL, "`Idempotency-Key` of a request"),
+    "log with a key",
+    /^header idempotency-replayed$/,
+    ({ ours }) => ours === "true",
+  ),
   refused(at(ALL, "`Idempotency-Key` of a request"), "key of another call", [200], 422, "idempotency_key_reused"),
   refused(at(ALL, "`Idempotency-Key` of a request"), "key that is none", [200], 400, "invalid_idempotency_key"),
-  odd(at(ALL, "`/check/batch`, `/log/batch`"), "batch", /./, (_, { call, original, ours }) =>
-    original.status === 404 && ours.status === 200 && ours.body.get("results").length === call.count &&
-    ours.body.get("results").every((result) => result.get("status").text === "200")),
+  odd(
+    at(ALL, "`/check/batch`, `/log/batch`"),
+    "batch",
+    /./,
+    (_, { call, original, ours }) =>
+      original.status === 404 &&
+      ours.status === 200 &&
+      ours.body.get("results").length === call.count &&
+      ours.body.get("results").every((result) => result.get("status").text === "200"),
+  ),
   refused(at(ALL, "body over 1 MiB"), "long body", [200], 413, "body_too_large"),
   refused(at(ALL, "object with the empty name"), "empty name", [200], 404, "not_found"),
   refused(at(ALL, "object name over 1,025 bytes in a path"), "long name", [200], 400, "name_too_long"),
@@ -152,10 +209,19 @@ export const RULES = [
     "after windowMs missing",
     /^(body\.remaining|body\.resetTime|header x-ratelimit-remaining)$/,
     (_, { original, ours }) =>
-      original.status === 200 && ours.status === 200 && Number(original.headers["x-ratelimit-remaining"]) === 1 &&
-      ours.headers["x-ratelimit-remaining"] === "2" && `${ours.body.get("resetTime")}` === "window from now",
+      original.status === 200 &&
+      ours.status === 200 &&
+      Number(original.headers["x-ratelimit-remaining"]) === 1 &&
+      ours.headers["x-ratelimit-remaining"] === "2" &&
+      `${ours.body.get("resetTime")}` === "window from now",
   ),
-  refused(at(CHECK, "`windowMs` of 0, or over 400 days"), "windowMs out of bounds", [200, 400, 429], 400, "invalid_field"),
+  refused(
+    at(CHECK, "`windowMs` of 0, or over 400 days"),
+    "windowMs out of bounds",
+    [200, 400, 429],
+    400,
+    "invalid_field",
+  ),
   refused(at(CHECK, "`config` missing"), "config missing", [400], 400, "config_required"),
   refused(at(CHECK, "`identifier` missing, `null`, a number"), "identifier", [200], 400, "invalid_field"),
   refused(at(CHECK, "`identifier` missing, `null`, a number"), "reset of another type", [200], 400, "malformed_json"),
@@ -165,29 +231,68 @@ export const RULES = [
     // The original goes on with the old count; we begin a window.
     row: at(CHECK, "`windowMs` that grows after the old window has ended, within that hour"),
     explains: ({ where }, { call, original, ours, window, sentMs }) =>
-      window !== undefined && sentMs > window.endMs && window.startMs + call.check?.windowMs > sentMs &&
+      window !== undefined &&
+      sentMs > window.endMs &&
+      window.startMs + call.check?.windowMs > sentMs &&
       /^(status|body\.\w+|body order|header (x-ratelimit-remaining))$/.test(where) &&
-      `${original.body.get("resetTime")}` === "window as before" && `${ours.body.get("resetTime")}` === "window from now" &&
+      `${original.body.get("resetTime")}` === "window as before" &&
+      `${ours.body.get("resetTime")}` === "window from now" &&
       ours.status === 200,
   },
 
   // /log.
-  odd(at(LOG, "client's own `id`, `timestamp`, `altered`"), "client's id and time", /^body\.entries\[0\]\.(timestamp|altered|client\w+)$/, (_, { original, ours }) => {
-    const [theirs, own] = [entriesOf(original)[0], entriesOf(ours)[0]];
-    return same(theirs.get("timestamp"), own.get("clientTime")) && same(theirs.get("altered"), own.get("clientAltered")) && textOf(own.get("clientId")) === "mine" && /^time of/.test(own.get("timestamp"));
-  }),
-  odd(at(LOG, "client's own `id`, `timestamp`, `altered`"), "client's id and time", /^body\.id$/, ({ original, ours }) => original === '"mine"' && ours === "<UUIDv7>"),
+  odd(
+    at(LOG, "client's own `id`, `timestamp`, `altered`"),
+    "client's id and time",
+    /^body\.entries\[0\]\.(timestamp|altered|client\w+)$/,
+    (_, { original, ours }) => {
+      const [theirs, own] = [entriesOf(original)[0], entriesOf(ours)[0]];
+      return (
+        same(theirs.get("timestamp"), own.get("clientTime")) &&
+        same(theirs.get("altered"), own.get("clientAltered")) &&
+        textOf(own.get("clientId")) === "mine" &&
+        /^time of/.test(own.get("timestamp"))
+      );
+    },
+  ),
+  odd(
+    at(LOG, "client's own `id`, `timestamp`, `altered`"),
+    "client's id and time",
+    /^body\.id$/,
+    ({ original, ours }) => original === '"mine"' && ours === "<UUIDv7>",
+  ),
   refused(at(LOG, "`{}`, no `type` or no `action`"), "type or action missing", [200], 400, "invalid_field"),
   refused(at(LOG, "`{}`, no `type` or no `action`"), "entry of another type", [200], 400, "malformed_json"),
   refused(at(LOG, "`type`, `action` that is empty or no string"), "type or action", [200], 400, "invalid_field"),
   changed(at(LOG, "long names, and control characters in them"), "control character", "escaped"),
   changed(at(LOG, "long names, and control characters in them"), "long name", "cut"),
   changed(at(LOG, "`userId`, `ip` that are no text"), "name no text", "quoted"),
-  refused(at(LOG, "an entry for the object `tallykeep.system` of the audit binding"), "reserved object", [200], 403, "reserved_object"),
-  odd(at(LOG, "`userId`, `ip` that are no text"), "null member", /\.entries\[0\]\.(userId|ip)$/, ({ original, ours }) => original === "null" && ours === undefined),
-  odd(at(LOG, "`details` left out"), "no details", /\.entries\[0\]\.details$/, ({ original, ours }) => original === undefined && ours === "{}"),
+  refused(
+    at(LOG, "an entry for the object `tallykeep.system` of the audit binding"),
+    "reserved object",
+    [200],
+    403,
+    "reserved_object",
+  ),
+  odd(
+    at(LOG, "`userId`, `ip` that are no text"),
+    "null member",
+    /\.entries\[0\]\.(userId|ip)$/,
+    ({ original, ours }) => original === "null" && ours === undefined,
+  ),
+  odd(
+    at(LOG, "`details` left out"),
+    "no details",
+    /\.entries\[0\]\.details$/,
+    ({ original, ours }) => original === undefined && ours === "{}",
+  ),
   changed(at(LOG, "`details` that is no object"), "details no object", "wrapped"),
-  odd(at(LOG, "`details` that is no object"), "details null", /\.entries\[0\]\.details$/, ({ original, ours }) => original === "null" && ours === "{}"),
+  odd(
+    at(LOG, "`details` that is no object"),
+    "details null",
+    /\.entries\[0\]\.details$/,
+    ({ original, ours }) => original === "null" && ours === "{}",
+  ),
   changed(at(LOG, "`details` over 256 KiB"), "long details", "cut"),
   odd(
     at(LOG, "numbers, order of members, escapes"),
@@ -195,11 +300,21 @@ export const RULES = [
     /\.entries\[0\]\.details\./,
     ({ original, ours }, { call }) => JSON.stringify(JSON.parse(ours)) === original && call.logged.includes(ours),
   ),
-  odd(at(LOG, "numbers, order of members, escapes"), "number order", /\.entries\[0\]\.details order$/, ({ ours }) => ours === "b,2,1"),
+  odd(
+    at(LOG, "numbers, order of members, escapes"),
+    "number order",
+    /\.entries\[0\]\.details order$/,
+    ({ ours }) => ours === "b,2,1",
+  ),
   changed(at(LOG, "a member twice, at any depth"), "entry twice", "renamed"),
   changed(at(LOG, "lone surrogates"), "lone surrogate", "escaped"),
   changed(at(LOG, "nesting over 64"), "nesting", "quoted"),
-  odd(at(LOG, "order of an entry's members"), "member order", /\.entries\[0\] order$/, ({ ours }) => ours === "id,timestamp,type,action,ip,details,more"),
+  odd(
+    at(LOG, "order of an entry's members"),
+    "member order",
+    /\.entries\[0\] order$/,
+    ({ ours }) => ours === "id,timestamp,type,action,ip,details,more",
+  ),
 
   // /query.
   {
@@ -208,15 +323,36 @@ export const RULES = [
       where === "body.cursor" && original === undefined && /^[0-9a-f]+$/.test(textOf(ours.body.get("cursor"))),
     aside: true,
   },
-  odd(at(QUERY, "order"), "order", /^body\.entries/, (_, { original, ours }) => same([...entriesOf(original)].reverse(), entriesOf(ours))),
+  odd(at(QUERY, "order"), "order", /^body\.entries/, (_, { original, ours }) =>
+    same([...entriesOf(original)].reverse(), entriesOf(ours)),
+  ),
   odd(at(QUERY, "filters"), "filter", /^body\.(entries|count)/, (_, { call, original, ours }) => {
     const [[name, value]] = Object.entries(call.query);
-    return same(entriesOf(original).filter((entry) => textOf(entry.get(name)) === value), entriesOf(ours));
+    return same(
+      entriesOf(original).filter((entry) => textOf(entry.get(name)) === value),
+      entriesOf(ours),
+    );
   }),
-  refused(at(QUERY, "`limit` of -1, `\"1\"`, over 10,000"), "limit", [200], 400, "invalid_field"),
-  odd(at(QUERY, "`limit: null`"), "limit null", /^body/, (_, { original, ours }) => entriesOf(original).length === 0 && entriesOf(ours).length > 0),
-  refused(at(QUERY, "`startTime`, `endTime`, `type` of other types"), ["time no integer", "type no text"], [200], 400, "invalid_field"),
-  odd(at(QUERY, "`type: \"\"`, `endTime: 0`"), "filter for nothing", /^body/, (_, { ours }) => ours.status === 200 && ours.body.get("count").text === "0"),
+  refused(at(QUERY, '`limit` of -1, `"1"`, over 10,000'), "limit", [200], 400, "invalid_field"),
+  odd(
+    at(QUERY, "`limit: null`"),
+    "limit null",
+    /^body/,
+    (_, { original, ours }) => entriesOf(original).length === 0 && entriesOf(ours).length > 0,
+  ),
+  refused(
+    at(QUERY, "`startTime`, `endTime`, `type` of other types"),
+    ["time no integer", "type no text"],
+    [200],
+    400,
+    "invalid_field",
+  ),
+  odd(
+    at(QUERY, '`type: ""`, `endTime: 0`'),
+    "filter for nothing",
+    /^body/,
+    (_, { ours }) => ours.status === 200 && ours.body.get("count").text === "0",
+  ),
   refused(at(QUERY, "a member twice"), "query twice", [200], 400, "duplicate_key"),
   refused(at(QUERY, "unknown member, `startTime` after `endTime`"), "unknown member", [200], 400, "unknown_member"),
   refused(at(QUERY, "unknown member, `startTime` after `endTime`"), "range", [200], 400, "invalid_range"),
@@ -226,18 +362,33 @@ export const RULES = [
   // /export.
   refused(at(EXPORT, "unknown `format`"), "unknown format", [200], 400, "invalid_parameter"),
   refused(at(EXPORT, "unknown or doubled parameter"), "unknown parameter", [200], 400, "invalid_parameter"),
-  odd(at(EXPORT, "`format=ndjson`, filters, `order`"), "ndjson", /^(body|header content-type)$/, (_, { original, ours }) => same(entriesOf(original), ours.body)),
-  odd(at(EXPORT, "`format=ndjson`, filters, `order`"), "export order", /^body/, (_, { original, ours }) => same([...entriesOf(original)].reverse(), entriesOf(ours))),
+  odd(
+    at(EXPORT, "`format=ndjson`, filters, `order`"),
+    "ndjson",
+    /^(body|header content-type)$/,
+    (_, { original, ours }) => same(entriesOf(original), ours.body),
+  ),
+  odd(at(EXPORT, "`format=ndjson`, filters, `order`"), "export order", /^body/, (_, { original, ours }) =>
+    same([...entriesOf(original)].reverse(), entriesOf(ours)),
+  ),
   csvStyle(at(EXPORT, "end of a CSV line"), "line ends"),
   csvStyle(at(EXPORT, "CSV cells with commas, quotes or line ends"), "quoted cells"),
   csvStyle(at(EXPORT, "CSV columns"), "other members"),
   csvStyle(at(EXPORT, "`details` in CSV"), "quoted details"),
   csvStyle(at(EXPORT, "CSV cells that begin with `=`, `+`, `-`, `@`, tab and the like"), "guarded formulas"),
-  odd(at(EXPORT, "an entry without `details` in CSV"), "csv without details", /./, (_, { original, ours }) => original.status === 500 && ours.status === 200),
+  odd(
+    at(EXPORT, "an entry without `details` in CSV"),
+    "csv without details",
+    /./,
+    (_, { original, ours }) => original.status === 500 && ours.status === 200,
+  ),
   {
     row: at(EXPORT, "`Content-Type` of CSV"),
     explains: ({ where, original, ours }, exchange) =>
-      isCsv(exchange) && where === "header content-type" && original === "text/csv" && ours === "text/csv; charset=utf-8; header=present",
+      isCsv(exchange) &&
+      where === "header content-type" &&
+      original === "text/csv" &&
+      ours === "text/csv; charset=utf-8; header=present",
   },
 
   // Bindings.

@@ -32,7 +32,9 @@ export class Runner {
    */
   async burst(call, count) {
     const sent = await this.#both((side) => Promise.all(Array.from({ length: count }, () => send(side, call))));
-    const [original, ours] = sent.map((answers, index) => answers.sort(byRemaining).map((answer) => see(this.#sides[index], call, answer)));
+    const [original, ours] = sent.map((answers, index) =>
+      answers.sort(byRemaining).map((answer) => see(this.#sides[index], call, answer)),
+    );
     // All of them met the same window, so the end of none of them was near.
     for (let index = 0; index < count; index++) this.#judge(call, original[index], ours[index]);
   }

@@ -78,7 +78,7 @@ function viewCheck(seen, { object, check: { identifier, windowMs } }, memory, { 
 /** Each side has its own form of ids. */
 const ID_FORMS = {
   "32 hexadecimal digits": /^[0-9a-f]{32}$/,
-  "UUIDv7": /^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$/,
+  UUIDv7: /^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$/,
 };
 
 function viewLog(seen, { object, log }, memory, { sentMs, receivedMs }) {
@@ -98,11 +98,16 @@ function viewEntries(seen, call, memory) {
     if (call.path.startsWith("/export")) memory.remember(call.object, entries);
     seen.body = seen.body.with("entries", call.countOnly ? { text: `${entries.length}` } : entries);
   } else if (seen.headers["content-type"]?.startsWith("application/x-ndjson")) {
-    seen.body = seen.body.split("\n").filter((line) => line !== "").map((line) => viewEntry(readJson(line), memory));
+    seen.body = seen.body
+      .split("\n")
+      .filter((line) => line !== "")
+      .map((line) => viewEntry(readJson(line), memory));
   } else if (seen.headers["content-type"]?.startsWith("text/csv")) {
     seen.body = seen.body.replace(/^([0-9a-f-]{32,36}),([^,\r\n]*),/gm, (line, id, time) => {
       const log = memory.logOf(id);
-      return log === undefined ? line : `${log.label},${isTimeOf(log, Date.parse(time)) ? `time of ${log.label}` : time},`;
+      return log === undefined
+        ? line
+        : `${log.label},${isTimeOf(log, Date.parse(time)) ? `time of ${log.label}` : time},`;
     });
   }
 }

@@ -71,8 +71,7 @@ export interface RateLimitResult {
 }
 
 /** The result of one of several limits. */
-export interface LimitResult
-  extends Pick<RateLimitResult, "allowed" | "remaining" | "resetTime" | "retryAfter"> {
+export interface LimitResult extends Pick<RateLimitResult, "allowed" | "remaining" | "resetTime" | "retryAfter"> {
   /** `null` for a limit without a name. */
   name: string | null;
   /** The most requests that are admitted at once. */

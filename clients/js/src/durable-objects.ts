@@ -3,9 +3,7 @@
 import { Cluster } from "./cluster.js";
 import type { LimiterStub } from "./limiter-stub.js";
 import { type DurableObjectNamespace, ObjectNamespace } from "./namespace.js";
-import {
-  type BindingOptions, type BindingsOptions, type DurableObjectsOptions, settings,
-} from "./options.js";
+import { type BindingOptions, type BindingsOptions, type DurableObjectsOptions, settings } from "./options.js";
 import type { DurableObjectStub } from "./stub.js";
 
 /** The guide's bindings. */
@@ -41,9 +39,6 @@ export function durableObjects(options: DurableObjectsOptions): GuideBindings;
 export function durableObjects(options: DurableObjectsOptions): object {
   const checked = settings(options);
   const cluster = new Cluster(checked);
-  const namespaces = checked.bindings.map((binding) => [
-    binding.name,
-    new ObjectNamespace(binding, cluster),
-  ]);
+  const namespaces = checked.bindings.map((binding) => [binding.name, new ObjectNamespace(binding, cluster)]);
   return Object.fromEntries(namespaces) as object;
 }

@@ -1,7 +1,13 @@
 /** Decides checks for which no decision has arrived (docs/guide/clients.md, "If no decision arrives"). */
 
 import {
-  type Check, costIn, hasUnknownName, type Limit, type LimitResult, type RateLimitResult, refused,
+  type Check,
+  costIn,
+  hasUnknownName,
+  type Limit,
+  type LimitResult,
+  type RateLimitResult,
+  refused,
 } from "./check.js";
 import { itemOf, type Reply } from "./error.js";
 import { FailureLog } from "./failure-log.js";

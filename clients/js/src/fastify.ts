@@ -48,7 +48,10 @@ class Store implements FastifyStore {
 
   decr(key: string, callback: Callback, timeWindow: number): void {
     const refund = this.#hits.giveBack(key);
-    tell(callback, refund.then(() => this.#hits.look(key, timeWindow)));
+    tell(
+      callback,
+      refund.then(() => this.#hits.look(key, timeWindow)),
+    );
   }
 
   /** The store of a route with its own settings, of a group of routes, or of all `createRateLimit`. */
@@ -74,12 +77,9 @@ export function tallykeepStore(options: StoreOptions): new (settings: object) =>
 }
 
 function tell(callback: Callback, hits: Promise<Hits>): void {
-  hits.then(
-    ({ totalHits, resetTime }) => {
-      // A key without hits has no window yet.
-      const ttl = totalHits === 0 ? 0 : Math.max(0, resetTime.getTime() - Date.now());
-      callback(null, { current: totalHits, ttl });
-    },
-    callback,
-  );
+  hits.then(({ totalHits, resetTime }) => {
+    // A key without hits has no window yet.
+    const ttl = totalHits === 0 ? 0 : Math.max(0, resetTime.getTime() - Date.now());
+    callback(null, { current: totalHits, ttl });
+  }, callback);
 }

@@ -9,8 +9,7 @@ export { type StoreOptions, TallykeepStore } from "./store.js";
 
 /** Options of {@link rateLimit}. */
 // biome-ignore lint/suspicious/noExplicitAny: Hono's own default
-export interface HonoRateLimitOptions<E extends Env = any>
-  extends Omit<LimitOptions<Context<E>>, "env"> {
+export interface HonoRateLimitOptions<E extends Env = any> extends Omit<LimitOptions<Context<E>>, "env"> {
   /** The `env` with the limiter: the context's own by default. */
   env?: RateLimiterEnv | undefined;
   /**
@@ -28,9 +27,7 @@ export interface HonoRateLimitOptions<E extends Env = any>
  * @throws {TypeError} for options out of bounds.
  */
 // biome-ignore lint/suspicious/noExplicitAny: Hono's own default
-export function rateLimit<E extends Env = any>(
-  options: HonoRateLimitOptions<E>,
-): MiddlewareHandler<E> {
+export function rateLimit<E extends Env = any>(options: HonoRateLimitOptions<E>): MiddlewareHandler<E> {
   const { env, identifier } = options;
   const check = limiter(options, identifier);
   if (env !== undefined) namespaceOf(env, "RATE_LIMITER");

@@ -109,12 +109,7 @@ export class IdFactory {
 }
 
 /** workerd's error for an argument of the wrong type. */
-export function notOfType(
-  method: string,
-  type: string,
-  position: number,
-  expected: string,
-): TypeError {
+export function notOfType(method: string, type: string, position: number, expected: string): TypeError {
   return new TypeError(
     `Failed to execute '${method}' on '${type}': parameter ${position} is not of type '${expected}'.`,
   );

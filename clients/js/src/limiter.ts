@@ -75,7 +75,10 @@ export class Limiter {
       const pending = { check, json: JSON.stringify(check), resolve, reject };
       if (this.#routes === undefined) {
         // The failure of one of Cloudflare's objects says nothing about the others, so it is no outage.
-        this.post("check", check).then((reply) => this.#settle(pending, reply), (error) => this.#fail(pending, error));
+        this.post("check", check).then(
+          (reply) => this.#settle(pending, reply),
+          (error) => this.#fail(pending, error),
+        );
       } else if (!this.#queue.add(pending, pending.json.length)) {
         this.#fail(pending, TOO_MANY_CALLS);
       }
@@ -119,7 +122,10 @@ export class Limiter {
       // An outage that became known while it waited. In a Worker no batch waits, and this one is the probe.
       if (this.#isOutageKnown() && !IS_WORKERS) throw this.#outage?.error;
       const reply = await this.#postChecks(batch.map(({ json }) => json).join(","), deadlineMs);
-      this.fallback.learn(batch.map(({ check }) => check), reply);
+      this.fallback.learn(
+        batch.map(({ check }) => check),
+        reply,
+      );
       batch.forEach((pending, index) => this.#settle(pending, itemOf(reply, index)));
     } catch (error) {
       for (const pending of batch) this.#fail(pending, error);
@@ -175,7 +181,9 @@ export class Limiter {
     this.#outage!.untilMs = Math.max(this.#outage!.untilMs, this.#nextProbeMs);
     // A Worker would drop a probe in the background as soon as it has answered its request. So the check is the probe.
     if (IS_WORKERS) return false;
-    const pause = () => { this.#nextProbeMs = performance.now() + PROBE_PAUSE_MS; };
+    const pause = () => {
+      this.#nextProbeMs = performance.now() + PROBE_PAUSE_MS;
+    };
     this.#postChecks(JSON.stringify({ type, identifier, ...PROBE }), deadlineMs).then(pause, pause);
     return true;
   }

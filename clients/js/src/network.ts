@@ -11,7 +11,11 @@ export function networkOf(address: string | null | undefined): string {
   const groups = groupsOf(text);
   if (groups === undefined) return "unknown";
   if (groups.slice(0, 6).join(":") !== "0:0:0:0:0:ffff") return `${groups.slice(0, 4).join(":")}::/64`;
-  return groups.slice(6).map((group) => parseInt(group, 16)).flatMap((bits) => [bits >> 8, bits & 0xff]).join(".");
+  return groups
+    .slice(6)
+    .map((group) => parseInt(group, 16))
+    .flatMap((bits) => [bits >> 8, bits & 0xff])
+    .join(".");
 }
 
 /** The eight groups of an IPv6 address, in lower case and without leading zeros. */

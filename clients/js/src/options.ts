@@ -46,8 +46,7 @@ export interface DurableObjectsOptions {
 }
 
 /** The same, with bindings other than the guide's. */
-export interface BindingsOptions<Bindings extends Record<string, BindingOptions>>
-  extends DurableObjectsOptions {
+export interface BindingsOptions<Bindings extends Record<string, BindingOptions>> extends DurableObjectsOptions {
   bindings: Bindings;
 }
 
@@ -74,9 +73,7 @@ export interface Settings {
   readonly fetch: typeof fetch | undefined;
 }
 
-const KNOWN = [
-  "endpoints", "token", "timeoutMs", "fallback", "fallbackLimit", "scriptName", "bindings", "fetch",
-];
+const KNOWN = ["endpoints", "token", "timeoutMs", "fallback", "fallbackLimit", "scriptName", "bindings", "fetch"];
 const CLASSES = ["RateLimiter", "AuditLogger"];
 export const DEFAULT_TIMEOUT_MS = 5_000;
 const TIMEOUT_MS_MAX = 600_000;
@@ -84,7 +81,7 @@ const TIMEOUT_MS_MAX = 600_000;
 /** @throws {TypeError} that names the wrong option and what it must be. */
 export function settings(options: AnyOptions): Settings {
   if (typeof options !== "object" || options === null || Array.isArray(options)) {
-    throw new TypeError("durableObjects takes an object: { endpoints: [\"http://10.0.0.1:7001\"] }");
+    throw new TypeError('durableObjects takes an object: { endpoints: ["http://10.0.0.1:7001"] }');
   }
   refuseUnknown(options, KNOWN);
   const { token, timeoutMs = DEFAULT_TIMEOUT_MS, fallback = "local", fallbackLimit } = options;

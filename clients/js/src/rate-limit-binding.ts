@@ -53,9 +53,7 @@ export function rateLimitBinding(
     checkName("namespaceId", namespaceId);
     checkConfig(config);
   } catch {
-    throw new TypeError(
-      "a rate limit needs a namespaceId, and simple: a limit of requests and a period in seconds",
-    );
+    throw new TypeError("a rate limit needs a namespaceId, and simple: a limit of requests and a period in seconds");
   }
   return {
     async limit({ key, delta }) {

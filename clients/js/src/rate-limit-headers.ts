@@ -1,8 +1,6 @@
 /** The headers that tell callers their limits: the guide's, and those of the IETF's draft. */
 
-import {
-  checkChoice, type LimitResult, type Limits, type RateLimitConfig, type RateLimitResult,
-} from "./check.js";
+import { checkChoice, type LimitResult, type Limits, type RateLimitConfig, type RateLimitResult } from "./check.js";
 
 /** A revision of draft-ietf-httpapi-ratelimit-headers. Its parameters were renamed more than once. */
 export type StandardHeaders = "draft-12";

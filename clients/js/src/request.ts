@@ -16,8 +16,16 @@ export interface AskedRequest extends WireRequest {
 
 /** Headers that belong to a connection or depend on the body. They are not forwarded. */
 const NOT_PASSED_ON = [
-  "connection", "content-length", "expect", "host", "keep-alive", "proxy-connection", "te",
-  "trailer", "transfer-encoding", "upgrade",
+  "connection",
+  "content-length",
+  "expect",
+  "host",
+  "keep-alive",
+  "proxy-connection",
+  "te",
+  "trailer",
+  "transfer-encoding",
+  "upgrade",
 ];
 
 /** Methods that change nothing, so they may be retried without a key (RFC 9110, 9.2.1). */

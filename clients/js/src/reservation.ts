@@ -1,7 +1,14 @@
 /** Several checks together, and reservations: requests whose real cost is known only when they end. */
 
 import {
-  type Check, checkChoice, checkCost, checkInteger, checkOf, type Cost, type Limits, type RateLimitResult,
+  type Check,
+  checkChoice,
+  checkCost,
+  checkInteger,
+  checkOf,
+  type Cost,
+  type Limits,
+  type RateLimitResult,
 } from "./check.js";
 import type { Routes } from "./cluster.js";
 import type { RateLimiterEnv } from "./env.js";

@@ -38,26 +38,29 @@ export function connect(endpoint: string): Transport {
       const chunks: Buffer[] = [];
       let status = 0;
       let fields: Buffer[] = [];
-      pool.dispatch({ method: method as "POST", path: prefix + path, headers, body }, {
-        onConnect(abortRequest) {
-          abort = abortRequest;
-          if (isCancelled) abort();
+      pool.dispatch(
+        { method: method as "POST", path: prefix + path, headers, body },
+        {
+          onConnect(abortRequest) {
+            abort = abortRequest;
+            if (isCancelled) abort();
+          },
+          onHeaders(statusCode, rawHeaders) {
+            status = statusCode;
+            fields = rawHeaders;
+            return true;
+          },
+          onData(chunk) {
+            chunks.push(chunk);
+            return true;
+          },
+          onComplete() {
+            const text = (chunks.length === 1 ? chunks[0]! : Buffer.concat(chunks)).toString();
+            resolve({ status, text, header: (name) => header(fields, name) });
+          },
+          onError: reject,
         },
-        onHeaders(statusCode, rawHeaders) {
-          status = statusCode;
-          fields = rawHeaders;
-          return true;
-        },
-        onData(chunk) {
-          chunks.push(chunk);
-          return true;
-        },
-        onComplete() {
-          const text = (chunks.length === 1 ? chunks[0]! : Buffer.concat(chunks)).toString();
-          resolve({ status, text, header: (name) => header(fields, name) });
-        },
-        onError: reject,
-      });
+      );
     });
     const end = () => {
       awaited.delete(answer);

@@ -6,7 +6,7 @@ declare module "undici/lib/core/connect.js" {
   import type { buildConnector } from "undici";
 
   /** undici's own types omit that a connector returns its socket. */
-  export default function build(options: buildConnector.BuildOptions): (
-    ...args: Parameters<buildConnector.connector>
-  ) => import("node:net").Socket;
+  export default function build(
+    options: buildConnector.BuildOptions,
+  ): (...args: Parameters<buildConnector.connector>) => import("node:net").Socket;
 }

@@ -24,23 +24,30 @@ test("a value that is no JSON is replaced by itself", () => {
     get broken() {
       throw new Error("mine");
     },
-    json: { toJSON: () => { throw new Error("its"); } },
+    json: {
+      toJSON: () => {
+        throw new Error("its");
+      },
+    },
     list: [1n, round],
     text: "kept",
     at: new Date(0),
   };
   const written = JSON.parse(entryJson(entry({ details })));
-  assert.deepEqual(written, entry({
-    details: {
-      big: "12",
-      round: { name: "round", self: "[circular]" },
-      broken: "[cannot be read: Error: mine]",
-      json: "[cannot be read: Error: its]",
-      list: ["1", { name: "round", self: "[circular]" }],
-      text: "kept",
-      at: "1970-01-01T00:00:00.000Z",
-    },
-  }));
+  assert.deepEqual(
+    written,
+    entry({
+      details: {
+        big: "12",
+        round: { name: "round", self: "[circular]" },
+        broken: "[cannot be read: Error: mine]",
+        json: "[cannot be read: Error: its]",
+        list: ["1", { name: "round", self: "[circular]" }],
+        text: "kept",
+        at: "1970-01-01T00:00:00.000Z",
+      },
+    }),
+  );
   assert.match(entryJson(entry({ details: { deep, text: "kept" } })), /\[too deep\].*"text":"kept"/);
 });
 

@@ -25,14 +25,21 @@ test("entries are read with every filter, in pages and all at once", async (t) =
   const ids = (await Promise.all(logged)).map(({ id }) => id);
 
   const newest = await queryAudit(env, { limit: 4 });
-  assert.deepEqual(newest.entries.map(({ id }) => id), ids.slice(2).reverse());
+  assert.deepEqual(
+    newest.entries.map(({ id }) => id),
+    ids.slice(2).reverse(),
+  );
   const rest = await queryAudit(env, { limit: 4, cursor: newest.cursor });
   assert.deepEqual([rest.entries.map(({ id }) => id), rest.cursor], [ids.slice(0, 2).reverse(), undefined]);
 
   const [{ timestamp }] = rest.entries.slice(-1);
   for (const [name, value] of Object.entries(common)) {
     const indexes = (await all(readAudit(env, { [name]: value, order: "asc" }))).map(({ details }) => details.index);
-    assert.deepEqual(indexes, [0, 1, 2, 3, 4, 5].filter((index) => (others[index - 1] ?? common)[name] === value), name);
+    assert.deepEqual(
+      indexes,
+      [0, 1, 2, 3, 4, 5].filter((index) => (others[index - 1] ?? common)[name] === value),
+      name,
+    );
   }
   const filter = { ...common, startTime: timestamp, endTime: Date.now() + 60_000 };
   assert.deepEqual(await all(readAudit(env, filter)), [
@@ -42,9 +49,15 @@ test("entries are read with every filter, in pages and all at once", async (t) =
   assert.deepEqual(await all(readAudit(env, { endTime: timestamp - 1 })), []);
 
   const lines = (await textOf(await exportAudit(env, "ndjson", filter))).trimEnd().split("\n");
-  assert.deepEqual(lines.map((line) => JSON.parse(line).id), [ids[5], ids[0]]);
+  assert.deepEqual(
+    lines.map((line) => JSON.parse(line).id),
+    [ids[5], ids[0]],
+  );
   assert.equal(JSON.parse(await textOf(await exportAudit(env, "json"))).count, 6);
-  assert.match(await textOf(await exportAudit(env, "csv", { ...filter, order: "asc" })), new RegExp(`^id,[^]*${ids[0]}[^]*${ids[5]}`));
+  assert.match(
+    await textOf(await exportAudit(env, "csv", { ...filter, order: "asc" })),
+    new RegExp(`^id,[^]*${ids[0]}[^]*${ids[5]}`),
+  );
 });
 
 test("all pages are read, and only as many as the caller wants", async (t) => {
@@ -65,7 +78,11 @@ test("text that the log has altered is found by what was sent", async (t) => {
   const env = durableObjects({ endpoints: cluster.endpoints });
   for (const userId of ["a b&c=é+", "mallory\n", "\ud800", "x".repeat(600)]) {
     const { id } = await logAudit(env, { type: "login", action: "failed", userId });
-    assert.deepEqual((await queryAudit(env, { userId })).entries.map((entry) => entry.id), [id], userId);
+    assert.deepEqual(
+      (await queryAudit(env, { userId })).entries.map((entry) => entry.id),
+      [id],
+      userId,
+    );
     assert.match(await textOf(await exportAudit(env, "csv", { userId })), new RegExp(`\r\n${id},`), userId);
   }
 });
@@ -75,12 +92,32 @@ test("no number loses digits", async (t) => {
   const env = durableObjects({ endpoints: cluster.endpoints });
   // JavaScript has these numbers, however they are written.
   const kept = [
-    "0", "-0", "0.0", "7", "-1.50", "10.50", "1e3", "1E+3", "100000000000000000000000", "9007199254740991", "9007199254740992",
-    "0.30000000000000004", "1.7976931348623157e308", "5e-324", "123456789012345.000", "0.000000100000000000000",
+    "0",
+    "-0",
+    "0.0",
+    "7",
+    "-1.50",
+    "10.50",
+    "1e3",
+    "1E+3",
+    "100000000000000000000000",
+    "9007199254740991",
+    "9007199254740992",
+    "0.30000000000000004",
+    "1.7976931348623157e308",
+    "5e-324",
+    "123456789012345.000",
+    "0.000000100000000000000",
   ];
   const lost = [
-    "9007199254740993", "-12345678901234567890", "0.1234567890123456789", "3.14159265358979323846", "1e400", "1e-400",
-    "123456789012345678e-3", `1${"0".repeat(100_000)}1`,
+    "9007199254740993",
+    "-12345678901234567890",
+    "0.1234567890123456789",
+    "3.14159265358979323846",
+    "1e400",
+    "1e-400",
+    "123456789012345678e-3",
+    `1${"0".repeat(100_000)}1`,
   ];
   const details = `{"kept":[${kept}],"lost":[${lost}],"text":"1e400 \\" 12345678901234567890","12345678901234567890":1}`;
   const quotes = '"'.repeat(200_000);
@@ -116,12 +153,18 @@ test("what is no answer is an error", async (t) => {
   const answering = async (answer) => durableObjects({ endpoints: [(await fakeNode(t, answer)).endpoint] });
   const refusing = await answering((_, response) => problem(response, 403, "scope_missing"));
   const foreign = await answering((_, response) => response.writeHead(404).end(`<h1 class="${"a".repeat(1_000)}`));
-  for (const [name, call] of [["query", queryAudit], ["export", (env) => exportAudit(env, "csv")]]) {
+  for (const [name, call] of [
+    ["query", queryAudit],
+    ["export", (env) => exportAudit(env, "csv")],
+  ]) {
     const message = `the ${name} was answered 403 detail of scope_missing`;
     await assert.rejects(call(refusing), { name: "TallykeepError", message, status: 403, code: "scope_missing" });
     await assert.rejects(call(foreign), { name: "TallykeepError", message: /is it a tallykeep node/ });
     for (const env of [undefined, {}, { AUDIT_LOGGER: {} }]) {
-      await assert.rejects(call(env), { name: "TypeError", message: /^env\.AUDIT_LOGGER must be a binding of durableObjects/ });
+      await assert.rejects(call(env), {
+        name: "TypeError",
+        message: /^env\.AUDIT_LOGGER must be a binding of durableObjects/,
+      });
     }
   }
   const breaking = await answering((request, response) => {

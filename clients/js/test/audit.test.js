@@ -32,7 +32,9 @@ function batchNode(t, statusOf = () => 200) {
   return fakeNode(t, (_, response, body) => {
     const result = (entry) => {
       const status = statusOf(entry);
-      return status === 200 ? { status, success: true, id: `id-${++count}` } : { status, code: "invalid_field", detail: "no" };
+      return status === 200
+        ? { status, success: true, id: `id-${++count}` }
+        : { status, code: "invalid_field", detail: "no" };
     };
     json(response, 200, { results: JSON.parse(body).entries.map(result) });
   });
@@ -57,10 +59,15 @@ test("the guide's sample is in the log, in today's object", async (t) => {
 test("many entries are all in the log of a real node, once", async (t) => {
   const cluster = await startCluster(t);
   const env = durableObjects({ endpoints: cluster.endpoints });
-  const results = await Promise.all(Array.from({ length: 500 }, (_, i) => logAudit(env, entry(`a${i}`, { details: { i } }))));
+  const results = await Promise.all(
+    Array.from({ length: 500 }, (_, i) => logAudit(env, entry(`a${i}`, { details: { i } }))),
+  );
   assert.ok(results.every(({ success }) => success));
   const stub = env.AUDIT_LOGGER.getByName(today());
-  const answer = await stub.fetch("https://audit-logger/query", { method: "POST", body: JSON.stringify({ limit: 10_000 }) });
+  const answer = await stub.fetch("https://audit-logger/query", {
+    method: "POST",
+    body: JSON.stringify({ limit: 10_000 }),
+  });
   const { entries } = await answer.json();
   assert.equal(entries.length, 500);
   const byId = new Map(entries.map((one) => [one.id, one.action]));
@@ -105,7 +112,10 @@ test("what cannot be logged goes to the console, as what POST /log takes, and no
       const shown = silence(t);
       const results = await Promise.all(Array.from({ length: count }, (_, i) => logAudit(env, entry(`${i}`))));
       assert.deepEqual(results, Array(count).fill({ success: false }));
-      assert.deepEqual(shown.lines().toSorted(), Array.from({ length: count }, (_, i) => JSON.stringify(entry(`${i}`))));
+      assert.deepEqual(
+        shown.lines().toSorted(),
+        Array.from({ length: count }, (_, i) => JSON.stringify(entry(`${i}`))),
+      );
       assert.equal(shown.errors().length, 1);
       assert.match(shown.errors()[0], why);
       t.mock.restoreAll();
@@ -134,15 +144,32 @@ test("nobody can choose a text that keeps an entry out of the log", async (t) =>
   let deep = {};
   for (let level = 0; level < 1_000; level++) deep = { deep };
   const more = [
-    { details: deep }, { trace: deep }, { details: { "\ud800": 1, "\\ud800": 2 } }, { "\ud800": 1 },
-    { userId: "mallory\n" }, { userId: "half \ud83d" }, { userId: "m".repeat(600) }, { ip: "\0" }, { details: round },
-    { details: { big: 1n } }, { details: { body: "x".repeat(3_000_000) } }, { details: { text: "\ud83d\0" } },
-    { details: { long: "x".repeat(300_000) } }, { trace: "\u0085" },
+    { details: deep },
+    { trace: deep },
+    { details: { "\ud800": 1, "\\ud800": 2 } },
+    { "\ud800": 1 },
+    { userId: "mallory\n" },
+    { userId: "half \ud83d" },
+    { userId: "m".repeat(600) },
+    { ip: "\0" },
+    { details: round },
+    { details: { big: 1n } },
+    { details: { body: "x".repeat(3_000_000) } },
+    { details: { text: "\ud83d\0" } },
+    { details: { long: "x".repeat(300_000) } },
+    { trace: "\u0085" },
   ];
   const results = await Promise.all(more.map((one) => logAudit(env, entry("failed", one))));
-  assert.deepEqual(results.map(({ success }) => success), more.map(() => true), shown.errors()[0]);
+  assert.deepEqual(
+    results.map(({ success }) => success),
+    more.map(() => true),
+    shown.errors()[0],
+  );
   const stub = env.AUDIT_LOGGER.getByName(today());
-  const found = await stub.fetch("https://any/query", { method: "POST", body: JSON.stringify({ action: "failed", limit: 100 }) });
+  const found = await stub.fetch("https://any/query", {
+    method: "POST",
+    body: JSON.stringify({ action: "failed", limit: 100 }),
+  });
   assert.equal((await found.json()).count, more.length);
 });
 
@@ -152,7 +179,10 @@ test("at most 100 batches wait, each within 1 MiB: the rest goes to the console"
   const shown = silence(t);
   const large = entry("a", { details: { x: "€".repeat(180_000) } });
   const results = await Promise.all(Array.from({ length: 101 }, () => logAudit(env, large)));
-  assert.deepEqual(results.map(({ success }) => success), [...Array(100).fill(true), false]);
+  assert.deepEqual(
+    results.map(({ success }) => success),
+    [...Array(100).fill(true), false],
+  );
   assert.deepEqual(shown.lines(), [JSON.stringify(large)]);
   for (const { body } of node.requests) assert.ok(Buffer.byteLength(body) <= 2 ** 20);
 });
@@ -166,14 +196,19 @@ test("ctx.waitUntil gets the entry, and the caller need not wait", async (t) => 
   logAudit(env, entry("b"), one);
   logAudit(env, entry("c"), two);
   two.waitUntil(logAudit(env, entry("d")));
-  assert.deepEqual(contexts.map(({ promises }) => promises.length), [2, 2]);
+  assert.deepEqual(
+    contexts.map(({ promises }) => promises.length),
+    [2, 2],
+  );
   const results = await Promise.all(contexts.flatMap(({ promises }) => promises));
   assert.ok(results.every(({ success }) => success));
 });
 
 const program = promisify(execFile);
 const run = (code, ...args) =>
-  program(process.execPath, ["--input-type=module", "-e", code, ...args], { cwd: fileURLToPath(new URL("..", import.meta.url)) });
+  program(process.execPath, ["--input-type=module", "-e", code, ...args], {
+    cwd: fileURLToPath(new URL("..", import.meta.url)),
+  });
 const LOG_ONE = `
   import { durableObjects, logAudit } from "tallykeep-client";
   const env = durableObjects({ endpoints: [process.argv[1]] });
@@ -183,7 +218,10 @@ test("a program that ends by itself sends what waits before", async (t) => {
   const node = await batchNode(t);
   const { stdout } = await run(LOG_ONE, node.endpoint);
   assert.equal(stdout, "");
-  assert.deepEqual(node.requests.map(({ body }) => JSON.parse(body)), [{ entries: [entry("last")] }]);
+  assert.deepEqual(
+    node.requests.map(({ body }) => JSON.parse(body)),
+    [{ entries: [entry("last")] }],
+  );
 });
 
 test("a program that is ended by process.exit writes what waits to the console", async (t) => {

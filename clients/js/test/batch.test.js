@@ -26,7 +26,10 @@ test("10,000 checks at once on three nodes: as many are allowed as the limit say
   const env = durableObjects({ endpoints: cluster.endpoints, timeoutMs: 60_000 });
   const results = await Promise.all(times(10_000, () => checkRateLimit(env, "a", "login", CONFIG)));
   const allowed = results.filter((result) => result.allowed).map(({ remaining }) => remaining);
-  assert.deepEqual(allowed.sort((a, b) => a - b), times(100, (index) => index));
+  assert.deepEqual(
+    allowed.sort((a, b) => a - b),
+    times(100, (index) => index),
+  );
   assert.ok(results.every(({ allowed, retryAfter, counted }) => counted === undefined && (allowed || retryAfter > 0)));
 });
 
@@ -38,14 +41,19 @@ test("checks of one turn of the event loop go together, and each gets its own re
   // Each in a callback of its own, as the requests of different users are.
   const check = (index) => new Promise(setImmediate).then(() => checkRateLimit(env, `${index}`, "api"));
   const ends = await Promise.allSettled(times(2_500, check));
-  assert.deepEqual(ends.map(({ value, reason }) => value?.remaining ?? reason.code), times(2_500, (at) => (at === 7 ? "no_policy" : at)));
+  assert.deepEqual(
+    ends.map(({ value, reason }) => value?.remaining ?? reason.code),
+    times(2_500, (at) => (at === 7 ? "no_policy" : at)),
+  );
   assert.deepEqual(sizesOf(node).sort(), [1_000, 1_000, 500]);
   assert.equal(new Set(node.requests.map(({ headers }) => headers["idempotency-key"])).size, 3);
 });
 
 test("four batches are in flight, and meanwhile the next one fills", async (t) => {
   const held = [];
-  const node = await checkingNode(t, () => (node.requests.length > 4 ? ALLOWED : new Promise((resolve) => held.push(resolve))));
+  const node = await checkingNode(t, () =>
+    node.requests.length > 4 ? ALLOWED : new Promise((resolve) => held.push(resolve)),
+  );
   const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000 });
   const checks = [];
   for (let turn = 0; turn < 10; turn++) {
@@ -67,7 +75,9 @@ test("batches stay within the bytes of a body", async (t) => {
 
 test("single requests wait while 64 are in flight, and a signal ends the wait", async (t) => {
   const held = [];
-  const node = await fakeNode(t, (_, response) => (held.length < 64 ? held.push(response) : json(response, 200, ALLOWED)));
+  const node = await fakeNode(t, (_, response) =>
+    held.length < 64 ? held.push(response) : json(response, 200, ALLOWED),
+  );
   const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000 });
   const charges = times(70, () => chargeRateLimit(env, "a", "api", CONFIG));
   const abort = new AbortController();
@@ -85,10 +95,14 @@ test("requests go from node to node until the leader answers, and then stay ther
   stopClock(t);
   let leader = 2;
   const asked = [];
-  const nodes = await Promise.all(times(3, (index) => fakeNode(t, (_, response) => {
-    asked.push(index);
-    allow(response, index === leader ? { "Tallykeep-Leader": "true" } : {});
-  })));
+  const nodes = await Promise.all(
+    times(3, (index) =>
+      fakeNode(t, (_, response) => {
+        asked.push(index);
+        allow(response, index === leader ? { "Tallykeep-Leader": "true" } : {});
+      }),
+    ),
+  );
   const env = durableObjects({ endpoints: nodes.map(({ endpoint }) => endpoint) });
   for (leader of [2, 2, 2, 2, 1, 1, 1, 1]) await checkRateLimit(env, "a", "api", CONFIG);
   assert.deepEqual(asked, [0, 1, 2, 2, 2, 0, 1, 1]);
@@ -99,7 +113,12 @@ test("a node that has failed is asked last for 5 s", async (t) => {
   const broken = await fakeNode(t, (request) => request.socket.destroy());
   const node = await checkingNode(t, () => ALLOWED);
   const env = durableObjects({ endpoints: [broken.endpoint, node.endpoint] });
-  for (const [durationMs, requests] of [[0, 1], [0, 1], [4_999, 1], [1, 2]]) {
+  for (const [durationMs, requests] of [
+    [0, 1],
+    [0, 1],
+    [4_999, 1],
+    [1, 2],
+  ]) {
     pass(durationMs);
     assert.deepEqual(await checkRateLimit(env, "a", "api", CONFIG), ALLOWED);
     assert.equal(broken.requests.length, requests);
@@ -166,7 +185,11 @@ test("neither an idle connection nor a timer keeps a program alive", async (t) =
     await new Promise(setImmediate);
     console.log(process.getActiveResourcesInfo().filter((name) => /TCP|Timeout/.test(name)).join());`;
   const cwd = fileURLToPath(new URL("..", import.meta.url));
-  const { stdout } = await promisify(execFile)(process.execPath, ["--input-type=module", "-e", program, node.endpoint], { cwd });
+  const { stdout } = await promisify(execFile)(
+    process.execPath,
+    ["--input-type=module", "-e", program, node.endpoint],
+    { cwd },
+  );
   assert.equal(stdout, "\n");
 });
 

@@ -9,8 +9,16 @@ import test from "node:test";
 import { promisify } from "node:util";
 
 import {
-  chargeRateLimit, checkRateLimit, checkRateLimits, durableObjects, exportAudit, logAudit, queryAudit, refundRateLimit,
-  reserveRateLimit, resetRateLimit,
+  chargeRateLimit,
+  checkRateLimit,
+  checkRateLimits,
+  durableObjects,
+  exportAudit,
+  logAudit,
+  queryAudit,
+  refundRateLimit,
+  reserveRateLimit,
+  resetRateLimit,
 } from "tallykeep-client";
 
 import { binary, startCluster } from "./support/cluster.js";
@@ -28,24 +36,37 @@ test("bindings of a team", async (t) => {
   const tables = Object.entries(BINDINGS).map(([name, { className, scriptName }]) => {
     return `\n[[durable_objects.bindings]]\nname = "${name}"\nclass_name = "${className}"\nscript_name = "${scriptName}"\n`;
   });
-  await writeFile(wrangler, (await readFile(new URL("../../../cluster/wrangler.toml", import.meta.url), "utf8")) + tables.join(""));
+  await writeFile(
+    wrangler,
+    (await readFile(new URL("../../../cluster/wrangler.toml", import.meta.url), "utf8")) + tables.join(""),
+  );
   const { stdout: settings } = await promisify(execFile)(binary, ["tokens", "operator", join(folder, "token")]);
   const { endpoints } = await startCluster(t, 1, { wrangler, settings });
   const operator = (await readFile(join(folder, "token"), "utf8")).trim();
   const connect = async (name, members, bindings) => {
     const headers = { Authorization: `Bearer ${operator}`, "Content-Type": "application/json" };
-    const answer = await fetch(`${endpoints[0]}/admin/tokens`, { method: "POST", headers, body: JSON.stringify({ name, ...members }) });
+    const answer = await fetch(`${endpoints[0]}/admin/tokens`, {
+      method: "POST",
+      headers,
+      body: JSON.stringify({ name, ...members }),
+    });
     const { token } = await answer.json();
     return durableObjects({ endpoints, token, bindings, fallback: "refuse", timeoutMs: 60_000 });
   };
   const guide = await connect("guide", { scopes: ["check", "read"] });
 
   await t.test("a token with a prefix can use all limiter functions, and another name fails alone", async () => {
-    const { LIMITS } = await connect("limits", { scopes: ["check"], bindings: ["LIMITS"], namePrefixes: ["a:"] }, BINDINGS);
+    const { LIMITS } = await connect(
+      "limits",
+      { scopes: ["check"], bindings: ["LIMITS"], namePrefixes: ["a:"] },
+      BINDINGS,
+    );
     const env = { RATE_LIMITER: LIMITS };
     const identifier = "bob\ufffd";
     const check = { identifier, type: "a", config: CONFIG };
-    const [own, other] = await Promise.allSettled(["a", "b"].map((type) => checkRateLimit(env, identifier, type, CONFIG)));
+    const [own, other] = await Promise.allSettled(
+      ["a", "b"].map((type) => checkRateLimit(env, identifier, type, CONFIG)),
+    );
     assert.deepEqual([own.value.remaining, other.reason.code], [9, "name_not_allowed"]);
     assert.equal((await checkRateLimits(env, [check])).remaining, 8);
     await (await reserveRateLimit(env, check)).reservation.commit(3);
@@ -60,7 +81,10 @@ test("bindings of a team", async (t) => {
   await t.test("its log is written and read", async () => {
     const env = { AUDIT_LOGGER: (await connect("log", { scopes: ["log", "read"], bindings: ["LOG"] }, BINDINGS)).LOG };
     const { id } = await logAudit(env, { type: "order", action: "paid" });
-    assert.deepEqual((await queryAudit(env)).entries.map((entry) => entry.id), [id]);
+    assert.deepEqual(
+      (await queryAudit(env)).entries.map((entry) => entry.id),
+      [id],
+    );
     assert.match(await new Response(await exportAudit(env, "csv")).text(), new RegExp(`\r\n${id},`));
     assert.deepEqual((await queryAudit(guide, { type: "order" })).entries, []);
   });

@@ -23,9 +23,14 @@ test("a real cluster", async (t) => {
     const names = ["wix:a", "a/b?c#d%2e", "日本 😀", "x".repeat(1_025), " ", "%", "...", "e\u0301"];
     for (const name of names) {
       const id = RATE_LIMITER.idFromName(name);
-      const stubs = [RATE_LIMITER.get(id), RATE_LIMITER.get(RATE_LIMITER.idFromString(`${id}`)), RATE_LIMITER.getByName(name)];
+      const stubs = [
+        RATE_LIMITER.get(id),
+        RATE_LIMITER.get(RATE_LIMITER.idFromString(`${id}`)),
+        RATE_LIMITER.getByName(name),
+      ];
       const remaining = [];
-      for (const stub of stubs) remaining.push((await (await stub.fetch("https://any/check", check("i", 10))).json()).remaining);
+      for (const stub of stubs)
+        remaining.push((await (await stub.fetch("https://any/check", check("i", 10))).json()).remaining);
       assert.deepEqual(remaining, [9, 8, 7], name);
     }
   });
@@ -36,15 +41,16 @@ test("a real cluster", async (t) => {
       const id = RATE_LIMITER.idFromName(name);
       const stubs = [RATE_LIMITER.get(id), RATE_LIMITER.get(RATE_LIMITER.idFromString(`${id}`))];
       const remaining = [];
-      for (const stub of stubs) remaining.push((await (await stub.fetch("https://any/check", check("i", 10))).json()).remaining);
+      for (const stub of stubs)
+        remaining.push((await (await stub.fetch("https://any/check", check("i", 10))).json()).remaining);
       assert.deepEqual(remaining, [9, 8], name);
     }
   });
 
   await t.test("an id of no name works", async () => {
     const stub = RATE_LIMITER.get(RATE_LIMITER.newUniqueId());
-    assert.equal((await (await stub.fetch("https://any/check", check("i", 1)))).status, 200);
-    assert.equal((await (await stub.fetch("https://any/check", check("i", 1)))).status, 429);
+    assert.equal((await await stub.fetch("https://any/check", check("i", 1))).status, 200);
+    assert.equal((await await stub.fetch("https://any/check", check("i", 1))).status, 429);
   });
 
   await t.test("the cluster refuses another namespace's id, as idFromString does", async () => {
@@ -68,7 +74,10 @@ test("a real cluster", async (t) => {
     assert.equal((await limiter.fetch("https://rate-limiter/check", check("user-123", 1))).status, 200);
 
     const logger = AUDIT_LOGGER.get(AUDIT_LOGGER.idFromName("2024-01-15"));
-    const logged = await logger.fetch("https://audit-logger/log", post({ type: "t", action: "a", details: { "a,b": '"' } }));
+    const logged = await logger.fetch(
+      "https://audit-logger/log",
+      post({ type: "t", action: "a", details: { "a,b": '"' } }),
+    );
     const { success, id } = await logged.json();
     assert.equal(success, true);
     const found = await (await logger.fetch("https://audit-logger/query", post({ type: "t", limit: 100 }))).json();
@@ -120,7 +129,10 @@ test("an answer that is lost on its way is asked for again, and is counted once"
   const entries = ["a", "b"].map((action) => ({ type: "lost", action }));
   const logged = await logger.fetch("https://any/log/batch", post({ entries }));
   assert.equal(lost, 2);
-  assert.deepEqual((await logged.json()).results.map(({ status }) => status), [200, 200]);
+  assert.deepEqual(
+    (await logged.json()).results.map(({ status }) => status),
+    [200, 200],
+  );
   const found = await AUDIT_LOGGER.getByName("lost").fetch("https://any/query", post({}));
   assert.equal((await found.json()).count, 2);
 });
@@ -141,7 +153,10 @@ for (const [what, fault] of [
     "a follower is killed",
     async (cluster) => {
       const leader = await cluster.leader();
-      await cluster.signal([1, 2, 3].find((id) => id !== leader), "SIGKILL");
+      await cluster.signal(
+        [1, 2, 3].find((id) => id !== leader),
+        "SIGKILL",
+      );
     },
   ],
   ["the leader is stopped gracefully", async (cluster) => cluster.signal(await cluster.leader(), "SIGTERM")],
@@ -156,18 +171,29 @@ for (const [what, fault] of [
     let isOver = false;
     const failures = t.mock.method(console, "error").mock;
     const loads = [
-      load(6, () => isOver, async () => {
-        const { counted, remaining } = await checkRateLimit(env, "load", "wix", { requests: 1_000_000, windowMs: 3_600_000 });
-        assert.equal(counted, undefined);
-        checks += 1;
-        return remaining;
-      }),
-      load(2, () => isOver, async (index) => {
-        const result = await logAudit(env, { type: "load", action: `${index}` });
-        assert.equal(result.success, true);
-        entries += 1;
-        return result.id;
-      }),
+      load(
+        6,
+        () => isOver,
+        async () => {
+          const { counted, remaining } = await checkRateLimit(env, "load", "wix", {
+            requests: 1_000_000,
+            windowMs: 3_600_000,
+          });
+          assert.equal(counted, undefined);
+          checks += 1;
+          return remaining;
+        },
+      ),
+      load(
+        2,
+        () => isOver,
+        async (index) => {
+          const result = await logAudit(env, { type: "load", action: `${index}` });
+          assert.equal(result.success, true);
+          entries += 1;
+          return result.id;
+        },
+      ),
     ];
     try {
       await waitFor("the load runs", () => checks >= 200 && entries >= 20);
@@ -178,7 +204,10 @@ for (const [what, fault] of [
       isOver = true;
     }
     const [remaining, ids] = await Promise.all(loads);
-    assert.deepEqual(failures.calls.map((call) => call.arguments), []);
+    assert.deepEqual(
+      failures.calls.map((call) => call.arguments),
+      [],
+    );
     // Every answer is a distinct grant, and every entry has a distinct id.
     assert.equal(new Set(remaining).size, remaining.length);
     assert.equal(new Set(ids).size, ids.length);

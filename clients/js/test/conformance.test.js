@@ -36,7 +36,10 @@ const json = (status, value, headers = {}) => ({
   body: typeof value === "string" ? value : JSON.stringify(value),
 });
 const withHeaders = (answer, headers) => ({ ...answer, headers: { ...answer.headers, ...headers } });
-const without = (answer, name) => ({ ...answer, headers: Object.fromEntries(Object.entries(answer.headers).filter(([own]) => own !== name)) });
+const without = (answer, name) => ({
+  ...answer,
+  headers: Object.fromEntries(Object.entries(answer.headers).filter(([own]) => own !== name)),
+});
 
 test("an answer that was altered is reported: of a check", async (t) => {
   // The clock stands still, so that the window does not move while the test runs.
@@ -58,11 +61,19 @@ test("an answer that was altered is reported: of a check", async (t) => {
     "another type": [withHeaders(ours, { "content-type": "application/json; charset=utf-8" }), ["header content-type"]],
     "a header that is missing": [without(ours, "x-ratelimit-reset"), ["header x-ratelimit-reset"]],
     "a header that is new": [withHeaders(ours, { server: "x" }), ["header server"]],
-    "a header of another time": [withHeaders(ours, { "x-ratelimit-reset": new Date(resetTime + 1).toISOString() }), ["header x-ratelimit-reset"]],
+    "a header of another time": [
+      withHeaders(ours, { "x-ratelimit-reset": new Date(resetTime + 1).toISOString() }),
+      ["header x-ratelimit-reset"],
+    ],
     "another number": [body({ allowed: true, remaining: 8, resetTime }), ["body.remaining"]],
     "a number as text": [body({ allowed: true, remaining: "9", resetTime }), ["body.remaining"]],
     "a number in another form": [{ ...ours, body: ours.body.replace(":9,", ":9.0,") }, ["body.remaining"]],
-    "another end": [withHeaders(body({ allowed: true, remaining: 9, resetTime: resetTime + 2_000 }), { "x-ratelimit-reset": new Date(resetTime + 2_000).toISOString() }), ["body.resetTime"]],
+    "another end": [
+      withHeaders(body({ allowed: true, remaining: 9, resetTime: resetTime + 2_000 }), {
+        "x-ratelimit-reset": new Date(resetTime + 2_000).toISOString(),
+      }),
+      ["body.resetTime"],
+    ],
     "a member more": [body({ allowed: true, remaining: 9, resetTime, limit: 10 }), ["body.limit"]],
     "a member less": [body({ allowed: true, resetTime }), ["body.remaining"]],
     "another order": [body({ remaining: 9, allowed: true, resetTime }), ["body order"]],
@@ -75,23 +86,34 @@ test("an answer that was altered is reported: of a check", async (t) => {
 
 test("an answer that was altered is reported: a window that is not the one before", async () => {
   const answer = (resetTime, remaining) =>
-    json(200, { allowed: true, remaining, resetTime }, { "x-ratelimit-remaining": `${remaining}`, "x-ratelimit-reset": new Date(resetTime).toISOString() });
+    json(
+      200,
+      { allowed: true, remaining, resetTime },
+      { "x-ratelimit-remaining": `${remaining}`, "x-ratelimit-reset": new Date(resetTime).toISOString() },
+    );
   const calls = [check(limiter("a"), "i", 10, 60_000), check(limiter("a"), "i", 10, 60_000)];
   const first = answer(Date.now() + 60_000, 9);
   const resetTime = JSON.parse(first.body).resetTime;
   assert.deepEqual(await differences(calls, [first, answer(resetTime, 8)], [first, answer(resetTime, 8)]), []);
-  assert.deepEqual(await differences(calls, [first, answer(resetTime, 8)], [first, answer(resetTime - 500, 8)]), ["body.resetTime"]);
+  assert.deepEqual(await differences(calls, [first, answer(resetTime, 8)], [first, answer(resetTime - 500, 8)]), [
+    "body.resetTime",
+  ]);
 });
 
 test("an answer that was altered is reported: of a log and a query", async (t) => {
   const ids = ["0".repeat(32), "01a21a24-1a3e-7000-8000-bbe8cacb8fcd"];
-  const calls = () => [log(logger("a"), { type: "t", action: "a" }), query(logger("a"), {}), get(logger("a"), "/export")];
+  const calls = () => [
+    log(logger("a"), { type: "t", action: "a" }),
+    query(logger("a"), {}),
+    get(logger("a"), "/export"),
+  ];
   const timestamp = Date.now();
   const page = (...entries) => json(200, { entries, count: entries.length });
   const entry = { id: ids[0], timestamp, type: "t", action: "a", details: { n: 1, e: "é" } };
   const ours = { ...entry, id: ids[1] };
   const original = [json(200, { success: true, id: ids[0] }), page(entry), page(entry)];
-  const reported = async (...pages) => differences(calls(), original, [json(200, { success: true, id: ids[1] }), ...pages]);
+  const reported = async (...pages) =>
+    differences(calls(), original, [json(200, { success: true, id: ids[1] }), ...pages]);
   assert.deepEqual(await reported(page(ours), page(ours)), []);
 
   const altered = {

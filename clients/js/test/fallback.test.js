@@ -6,7 +6,13 @@ import v8 from "node:v8";
 import vm from "node:vm";
 
 import {
-  chargeRateLimit, checkRateLimit, checkRateLimits, durableObjects, rateLimitBinding, Reservation, reserveRateLimit,
+  chargeRateLimit,
+  checkRateLimit,
+  checkRateLimits,
+  durableObjects,
+  rateLimitBinding,
+  Reservation,
+  reserveRateLimit,
   resetRateLimit,
 } from "tallykeep-client";
 
@@ -53,19 +59,29 @@ for (const [cause, answer] of Object.entries(CAUSES)) {
       (env) => checkRateLimits(env, [check("together")]),
       (env) => reserveRateLimit(env, check("reserved")),
     ];
-    const all = [[undefined, 2], ["allow", 5], ["refuse", 0]].flatMap(([fallback, wanted]) => calls.map(async (call) => {
-      const env = durableObjects({ endpoints: [endpoint], fallback, timeoutMs: 200 });
-      const results = await Promise.all(times(5, () => call(env)));
-      assert.equal(results.filter(({ allowed }) => allowed).length, wanted);
-      assert.ok(results.every(({ allowed, retryAfter, counted }) => counted === false && (allowed || retryAfter >= 1)));
-    }));
+    const all = [
+      [undefined, 2],
+      ["allow", 5],
+      ["refuse", 0],
+    ].flatMap(([fallback, wanted]) =>
+      calls.map(async (call) => {
+        const env = durableObjects({ endpoints: [endpoint], fallback, timeoutMs: 200 });
+        const results = await Promise.all(times(5, () => call(env)));
+        assert.equal(results.filter(({ allowed }) => allowed).length, wanted);
+        assert.ok(
+          results.every(({ allowed, retryAfter, counted }) => counted === false && (allowed || retryAfter >= 1)),
+        );
+      }),
+    );
     await Promise.all(all);
   });
 }
 
 test("a quota that is full for one identifier leaves the others to the cluster", async (t) => {
   errorLines(t);
-  const node = await checkingNode(t, ({ identifier }) => (identifier === "new" ? { status: 507, code: "objects_full" } : ALLOWED));
+  const node = await checkingNode(t, ({ identifier }) =>
+    identifier === "new" ? { status: 507, code: "objects_full" } : ALLOWED,
+  );
   const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000 });
   assert.equal(await passing(5, () => checkRateLimit(env, "new", "api", CONFIG)), 2);
   assert.deepEqual(await checkRateLimit(env, "old", "api", CONFIG), ALLOWED);
@@ -76,7 +92,10 @@ test("calls beyond 100 waiting batches are counted in the process", async (t) =>
   const node = await checkingNode(t, () => ({ ...ALLOWED, allowed: false }));
   const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 120_000 });
   const results = await Promise.all(times(100_005, () => checkRateLimit(env, "a", "api", CONFIG)));
-  assert.deepEqual(results.filter(({ counted }) => counted === false).map(({ allowed }) => allowed), [true, true, false, false, false]);
+  assert.deepEqual(
+    results.filter(({ counted }) => counted === false).map(({ allowed }) => allowed),
+    [true, true, false, false, false],
+  );
 });
 
 test("checks that a stall of the program has made late are counted in the process, and begin no outage", async (t) => {
@@ -143,7 +162,10 @@ test("a policy, an exception, a block and a shadow policy apply as the cluster h
   const passed = (identifier, type, of = env) => passing(10, () => checkRateLimit(of, identifier, type));
   const identifiers = ["anybody", "gold", "former", "evil", "trial"];
   assert.deepEqual(await Promise.all(identifiers.map((identifier) => passed(identifier, "api"))), [2, 5, 2, 0, 6]);
-  assert.deepEqual([await passed("a", "new"), await passed("a", "unknown"), await passed("a", "unknown", strict)], [10, 3, 0]);
+  assert.deepEqual(
+    [await passed("a", "new"), await passed("a", "unknown"), await passed("a", "unknown", strict)],
+    [10, 3, 0],
+  );
   const laterMs = Date.now() + 7_200_000;
   t.mock.method(Date, "now", () => laterMs);
   assert.equal(await passed("trial", "api"), 2);
@@ -153,9 +175,17 @@ test("checks together are counted in all, or in none, also if they have the same
   const env = await deadEnv(t);
   const user = { identifier: "user", type: "api", config: CONFIG };
   const company = { identifier: "company", type: "api", config: { ...CONFIG, requests: 3 } };
-  const left = async (checks) => (await checkRateLimits(env, checks)).results.map(({ allowed, remaining }) => [allowed, remaining]);
-  assert.deepEqual(await left([user, company]), [[true, 1], [true, 2]]);
-  assert.deepEqual(await left([company, user, user]), [[true, 2], [true, 1], [false, 1]]);
+  const left = async (checks) =>
+    (await checkRateLimits(env, checks)).results.map(({ allowed, remaining }) => [allowed, remaining]);
+  assert.deepEqual(await left([user, company]), [
+    [true, 1],
+    [true, 2],
+  ]);
+  assert.deepEqual(await left([company, user, user]), [
+    [true, 2],
+    [true, 1],
+    [false, 1],
+  ]);
   assert.equal((await checkRateLimit(env, "company", "api", company.config)).remaining, 1);
 });
 
@@ -164,7 +194,8 @@ test("settling a reservation corrects the count in the process, once", async (t)
   for (const algorithm of ["fixed-window", "token-bucket"]) {
     const tokens = { requests: 100, windowMs: 30_000_000_000, algorithm, name: "tokens" };
     const config = [{ requests: 1, algorithm: "concurrency" }, tokens];
-    const reserve = () => reserveRateLimit(env, { identifier: "a", type: algorithm, config, cost: 30 }, { ttlMs: 600_000 });
+    const reserve = () =>
+      reserveRateLimit(env, { identifier: "a", type: algorithm, config, cost: 30 }, { ttlMs: 600_000 });
     const left = async () => (await checkRateLimit(env, "a", algorithm, tokens, 0)).remaining;
     const { reservation } = await reserve();
     assert.deepEqual([(await reserve()).reservation, await left()], [undefined, 70]);
@@ -200,7 +231,10 @@ test("a reset deletes the count in the process, and still fails", async (t) => {
 test("Cloudflare's rate limiting binding has the fallback too", async (t) => {
   const { RATE_LIMITER } = await deadEnv(t);
   const limiter = rateLimitBinding(RATE_LIMITER, { namespaceId: "1001", simple: { limit: 1, period: 600 } });
-  assert.deepEqual([await limiter.limit({ key: "a" }), await limiter.limit({ key: "a" })], [{ success: true }, { success: false }]);
+  assert.deepEqual(
+    [await limiter.limit({ key: "a" }), await limiter.limit({ key: "a" })],
+    [{ success: true }, { success: false }],
+  );
 });
 
 test("a flood of identifiers takes bounded memory, evicts no count, and gets nobody more than the limit", async (t) => {
@@ -250,14 +284,21 @@ test("a cost with a name that no limit has is refused", async (t) => {
     await assert.rejects(chargeRateLimit(env, "a", "llm", config, { x: 1 }), { code: unknown.code });
   }
   for (isDown of [false, true]) {
-    for (const [config, cost] of [undefined, tokens].flatMap((config) => [[config, { x: 1 }], [config, {}]])) {
+    for (const [config, cost] of [undefined, tokens].flatMap((config) => [
+      [config, { x: 1 }],
+      [config, {}],
+    ])) {
       const checked = await checkRateLimit(env, "a", "llm", config, cost);
       const reserved = await reserveRateLimit(env, { identifier: "a", type: "llm", config, cost });
       for (const { allowed, counted } of [checked, reserved]) assert.deepEqual([allowed, counted], [false, false]);
     }
   }
   assert.ok(node.requests.every(({ body }) => body.includes('"cost":{"x":1}')));
-  for (const [identifier, type] of [["a", "llm"], ["vip", "llm"], ["a", "shadow"]]) {
+  for (const [identifier, type] of [
+    ["a", "llm"],
+    ["vip", "llm"],
+    ["a", "shadow"],
+  ]) {
     assert.ok((await checkRateLimit(env, identifier, type, undefined, { tokens: 2 })).allowed);
   }
 });

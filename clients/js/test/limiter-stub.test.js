@@ -71,7 +71,9 @@ test("a Worker gets the same results from its own class and from the cluster", a
   // The cluster's results also say when to come back.
   const pick = (result, { ...members }) => Object.fromEntries(Object.keys(members).map((name) => [name, result[name]]));
   for (const [call, results] of Object.entries(own)) {
-    const same = ours[call].map((result, index) => (typeof result === "boolean" ? result : pick(result, results[index])));
+    const same = ours[call].map((result, index) =>
+      typeof result === "boolean" ? result : pick(result, results[index]),
+    );
     assert.deepEqual(same, results, call);
   }
 });

@@ -41,7 +41,14 @@ test("Express", async (t) => {
   app.get("/ip", expressLimit({ env, type: "ip", config: CONFIG }), (_, response) => response.send("hello"));
   const byKey = expressLimit({ env, type: "key", config: CONFIG, identifier: (request) => request.get("X-Api-Key") });
   app.get("/key", byKey, (_, response) => response.send("hello"));
-  const broken = expressLimit({ env, type: "key", config: CONFIG, identifier: () => { throw new Error("mine"); } });
+  const broken = expressLimit({
+    env,
+    type: "key",
+    config: CONFIG,
+    identifier: () => {
+      throw new Error("mine");
+    },
+  });
   app.get("/broken", broken, (_, response) => response.send("hello"));
   // eslint-disable-next-line no-unused-vars
   app.use((error, request, response, next) => response.status(500).send(error.message));
@@ -68,14 +75,23 @@ test("Express counts an IPv6 network as one client, and each IPv4 address by its
     ["::ffff:1.2.3.5", "::ffff:102:305", "9.9.9.9, 1.2.3.5"],
   ];
   for (const addresses of clients) {
-    await assertLimited(() => fetch(`${url}/?${addresses.length}`, { headers: { "X-Forwarded-For": addresses.pop() } }));
+    await assertLimited(() =>
+      fetch(`${url}/?${addresses.length}`, { headers: { "X-Forwarded-For": addresses.pop() } }),
+    );
   }
 });
 
 test("Express 4, which does not look at promises, is told of errors", async () => {
   const env = durableObjects({ endpoints: ["http://127.0.0.1:1"] });
   const error = new Error("mine");
-  const limit = expressLimit({ env, type: "a", config: CONFIG, identifier: () => { throw error; } });
+  const limit = expressLimit({
+    env,
+    type: "a",
+    config: CONFIG,
+    identifier: () => {
+      throw error;
+    },
+  });
   const told = [];
   await limit({}, {}, (given) => told.push(given));
   assert.deepEqual(told, [error]);
@@ -87,7 +103,9 @@ const servers = {
     const app = express();
     app.get("/", expressLimit(options), (_, response) => response.send("hello"));
     // Express's own handler takes the status from the error too.
-    app.use((error, request, response, next) => response.status(error.status ?? error.statusCode ?? 500).send(`${error.name}: ${error.message}`));
+    app.use((error, request, response, next) =>
+      response.status(error.status ?? error.statusCode ?? 500).send(`${error.name}: ${error.message}`),
+    );
     const url = await serve(t, app);
     return (plan = "free") => fetch(url, { headers: { "X-Plan": plan } });
   },
@@ -112,18 +130,29 @@ for (const [name, start] of Object.entries(servers)) {
   test(`${name}: in an outage the fallback decides, and a refusal says when to come back`, async (t) => {
     errorLines(t);
     const endpoints = [await deadEndpoint()];
-    for (const [fallback, statuses] of [["local", [200, 200, 429]], ["allow", [200, 200, 200]], ["refuse", [429, 429, 429]]]) {
+    for (const [fallback, statuses] of [
+      ["local", [200, 200, 429]],
+      ["allow", [200, 200, 200]],
+      ["refuse", [429, 429, 429]],
+    ]) {
       const get = await start(t, { env: durableObjects({ endpoints, fallback }), type: "api", config: CONFIG });
       for (const status of statuses) {
         const { status: seen, headers } = await get();
         assert.deepEqual([seen, headers.has("retry-after")], [status, status === 429], fallback);
-        assert.deepEqual([...headers.keys()].filter((header) => header.includes("ratelimit")), []);
+        assert.deepEqual(
+          [...headers.keys()].filter((header) => header.includes("ratelimit")),
+          [],
+        );
       }
     }
   });
 
   test(`${name}: the application's own mistake is a 500 for its users`, async (t) => {
-    for (const [status, code] of [[400, "no_policy"], [401, "unauthenticated"], [403, "scope_missing"]]) {
+    for (const [status, code] of [
+      [400, "no_policy"],
+      [401, "unauthenticated"],
+      [403, "scope_missing"],
+    ]) {
       const node = await fakeNode(t, (_, response) => problem(response, status, code));
       const get = await start(t, { env: durableObjects({ endpoints: [node.endpoint] }), type: "api" });
       const answer = await get();
@@ -137,11 +166,18 @@ for (const [name, start] of Object.entries(servers)) {
     const env = durableObjects({ endpoints: cluster.endpoints });
     const config = [CONFIG, { requests: 9, windowMs: 3_600_000, name: "hour" }];
     const get = await start(t, { env, type: "api", config, standardHeaders: "draft-12" });
-    for (const [status, left] of [[200, 1], [200, 0], [429, 0]]) {
+    for (const [status, left] of [
+      [200, 1],
+      [200, 0],
+      [429, 0],
+    ]) {
       const { status: seen, headers } = await get();
       assert.equal(seen, status);
       assert.equal(headers.get("ratelimit-policy"), '"api";q=2;w=60, "hour";q=9;w=3600');
-      assert.match(headers.get("ratelimit"), new RegExp(`^"api";a=${left};w=(60|5\\d), "hour";a=${7 + left};w=3\\d{3}$`));
+      assert.match(
+        headers.get("ratelimit"),
+        new RegExp(`^"api";a=${left};w=(60|5\\d), "hour";a=${7 + left};w=3\\d{3}$`),
+      );
       assert.equal(headers.get("x-ratelimit-limit"), "2");
     }
   });
@@ -158,7 +194,10 @@ for (const [name, start] of Object.entries(servers)) {
     assert.match(refused.headers.get("content-type"), /^application\/json/);
     assert.equal(refused.headers.get("retry-after"), "45");
     const skipped = await get("gold");
-    assert.deepEqual([skipped.status, await skipped.text(), skipped.headers.get("x-ratelimit-limit")], [200, "hello", null]);
+    assert.deepEqual(
+      [skipped.status, await skipped.text(), skipped.headers.get("x-ratelimit-limit")],
+      [200, "hello", null],
+    );
     assert.equal(node.requests.length, 1);
 
     const getText = await start(t, { env, type: "api", config: CONFIG, message: "Slow down" });
@@ -171,8 +210,14 @@ for (const [name, start] of Object.entries(servers)) {
     const cost = async (request) => (planOf[name](request) === "gold" ? undefined : 5);
     const get = await start(t, { env: durableObjects({ endpoints: [node.endpoint] }), type: "api", config, cost });
     const [gold, free] = [await get("gold"), await get("free")];
-    assert.deepEqual([gold, free].map(({ headers }) => headers.get("x-ratelimit-limit")), ["2", null]);
-    assert.deepEqual([gold, free].map(({ headers }) => headers.get("x-ratelimit-remaining")), ["4", "4"]);
+    assert.deepEqual(
+      [gold, free].map(({ headers }) => headers.get("x-ratelimit-limit")),
+      ["2", null],
+    );
+    assert.deepEqual(
+      [gold, free].map(({ headers }) => headers.get("x-ratelimit-remaining")),
+      ["4", "4"],
+    );
     const [first, second] = node.requests.map(({ body }) => JSON.parse(body).checks[0]);
     assert.deepEqual([first.config, first.type, second.config, second.type], [CONFIG, "api", undefined, "api"]);
     assert.deepEqual([first.cost, second.cost], [undefined, 5]);

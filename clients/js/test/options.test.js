@@ -60,9 +60,15 @@ test("options out of bounds are TypeErrors that name them", () => {
   }
   const { RATE_LIMITER } = durableObjects(GOOD);
   for (const options of [
-    {}, { namespaceId: "a" }, { namespaceId: "", simple: { limit: 1, period: 1 } },
-    { namespaceId: "a", simple: { limit: -1, period: 1 } }, { namespaceId: "a", simple: { limit: 1, period: 0 } },
+    {},
+    { namespaceId: "a" },
+    { namespaceId: "", simple: { limit: 1, period: 1 } },
+    { namespaceId: "a", simple: { limit: -1, period: 1 } },
+    { namespaceId: "a", simple: { limit: 1, period: 0 } },
   ]) {
-    assert.throws(() => rateLimitBinding(RATE_LIMITER, options), { name: "TypeError", message: /namespaceId, and simple/ });
+    assert.throws(() => rateLimitBinding(RATE_LIMITER, options), {
+      name: "TypeError",
+      message: /namespaceId, and simple/,
+    });
   }
 });

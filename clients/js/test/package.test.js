@@ -38,9 +38,24 @@ test("the package can be installed and imported by itself", async (t) => {
   assert.ok(files.some(({ path }) => path === "LICENSE"));
   const { stdout } = await run(process.execPath, ["main.js"], { cwd: folder });
   const names = [
-    "LimiterStub", "Reservation", "TallykeepError", "chargeRateLimit", "checkRateLimit", "checkRateLimits", "durableObjects",
-    "exportAudit", "flushAudit", "logAudit", "networkOf", "queryAudit", "rateLimitBinding", "rateLimitHeaders", "readAudit",
-    "refundRateLimit", "reserveRateLimit", "resetRateLimit",
+    "LimiterStub",
+    "Reservation",
+    "TallykeepError",
+    "chargeRateLimit",
+    "checkRateLimit",
+    "checkRateLimits",
+    "durableObjects",
+    "exportAudit",
+    "flushAudit",
+    "logAudit",
+    "networkOf",
+    "queryAudit",
+    "rateLimitBinding",
+    "rateLimitHeaders",
+    "readAudit",
+    "refundRateLimit",
+    "reserveRateLimit",
+    "resetRateLimit",
   ];
   const both = ["TallykeepStore", "rateLimit"];
   assert.deepEqual(JSON.parse(stdout), [names, both, ["tallykeepStore"], both, ["TallykeepStorage"]]);
@@ -55,22 +70,40 @@ test("the package can be installed and imported by itself", async (t) => {
      // @ts-expect-error
      export const all = [rateLimit, TallykeepStore, tallykeepStore, SameStore, TallykeepStorage] satisfies number[];`,
   );
-  const settings = ["--module", "commonjs", "--moduleResolution", "node10", "--target", "es2022", "--skipLibCheck", "--noEmit"];
-  await run(process.execPath, [tsc, ...settings, "main.cts"], { cwd: folder }).catch(({ stdout }) => assert.fail(stdout));
+  const settings = [
+    "--module",
+    "commonjs",
+    "--moduleResolution",
+    "node10",
+    "--target",
+    "es2022",
+    "--skipLibCheck",
+    "--noEmit",
+  ];
+  await run(process.execPath, [tsc, ...settings, "main.cts"], { cwd: folder }).catch(({ stdout }) =>
+    assert.fail(stdout),
+  );
 });
 
 test("it depends on undici alone, and those of its tests are pinned", () => {
   assert.deepEqual(Object.keys(manifest.dependencies), ["undici"]);
   const optional = Object.entries(manifest.peerDependenciesMeta).map(([name, meta]) => [name, meta.optional]);
-  assert.deepEqual(optional, Object.keys(manifest.peerDependencies).map((name) => [name, true]));
-  for (const [name, version] of Object.entries(manifest.devDependencies)) assert.match(version, /^\d+\.\d+\.\d+$/, name);
+  assert.deepEqual(
+    optional,
+    Object.keys(manifest.peerDependencies).map((name) => [name, true]),
+  );
+  for (const [name, version] of Object.entries(manifest.devDependencies))
+    assert.match(version, /^\d+\.\d+\.\d+$/, name);
 });
 
 test("the README links to nothing but its own headings and the design", async () => {
   const readme = await readFile(join(root, "README.md"), "utf8");
   const links = [...readme.matchAll(/\]\(([^)]*)\)/g)].map(([, target]) => target);
   const headings = [...readme.matchAll(/^#+ (.*)$/gm)].map(([, text]) => `#${text.toLowerCase().replaceAll(" ", "-")}`);
-  assert.deepEqual(links.filter((link) => !headings.includes(link) && !link.startsWith("../../docs/guide/clients.md")), []);
+  assert.deepEqual(
+    links.filter((link) => !headings.includes(link) && !link.startsWith("../../docs/guide/clients.md")),
+    [],
+  );
 });
 
 test("the README says why each of them is there", async () => {
@@ -84,13 +117,24 @@ test("bundles for Workers and browsers have nothing of Node", async () => {
   const entryPoints = ["index", "express", "fastify", "hono", "nestjs"].map((name) => join(root, `dist/${name}.js`));
   // The conditions of wrangler, and none.
   for (const conditions of [["workerd", "worker", "browser"], []]) {
-    const { metafile } = await build({ entryPoints, conditions, bundle: true, write: false, metafile: true, outdir: "out" });
-    assert.deepEqual(Object.keys(metafile.inputs).filter((path) => /undici|transport-node/.test(path)), []);
+    const { metafile } = await build({
+      entryPoints,
+      conditions,
+      bundle: true,
+      write: false,
+      metafile: true,
+      outdir: "out",
+    });
+    assert.deepEqual(
+      Object.keys(metafile.inputs).filter((path) => /undici|transport-node/.test(path)),
+      [],
+    );
   }
 });
 
 test("importing it does not replace the dispatcher of the program's own fetch", async () => {
-  const program = 'await import("tallykeep-client"); console.log(Symbol.for("undici.globalDispatcher.1") in globalThis)';
+  const program =
+    'await import("tallykeep-client"); console.log(Symbol.for("undici.globalDispatcher.1") in globalThis)';
   assert.equal((await run(process.execPath, ["--input-type=module", "-e", program], { cwd: root })).stdout, "false\n");
 });
 
@@ -99,5 +143,8 @@ test("the lock file names no host", async () => {
   const hosts = [...lock.matchAll(/"resolved"|"https?:\/\/[^"]*"/g)].map(([text]) => text);
   // The funding pages of packages do not matter.
   const funding = [...lock.matchAll(/"url": ("https?:\/\/[^"]*")/g)].map(([, text]) => text);
-  assert.deepEqual(hosts.filter((text) => !funding.includes(text)), []);
+  assert.deepEqual(
+    hosts.filter((text) => !funding.includes(text)),
+    [],
+  );
 });

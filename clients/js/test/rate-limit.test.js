@@ -4,7 +4,13 @@ import assert from "node:assert/strict";
 import test from "node:test";
 
 import {
-  chargeRateLimit, checkRateLimit, durableObjects, rateLimitBinding, rateLimitHeaders, refundRateLimit, resetRateLimit,
+  chargeRateLimit,
+  checkRateLimit,
+  durableObjects,
+  rateLimitBinding,
+  rateLimitHeaders,
+  refundRateLimit,
+  resetRateLimit,
 } from "tallykeep-client";
 
 import { startCluster } from "./support/cluster.js";
@@ -18,10 +24,20 @@ test("the guide's sample: two requests are allowed, the third is not", async (t)
   const env = durableObjects({ endpoints: cluster.endpoints });
   const results = [];
   for (let call = 0; call < 3; call++) results.push(await checkRateLimit(env, "1.2.3.4", "login", CONFIG));
-  assert.deepEqual(results.map(({ allowed, remaining }) => [allowed, remaining]), [[true, 1], [true, 0], [false, 0]]);
+  assert.deepEqual(
+    results.map(({ allowed, remaining }) => [allowed, remaining]),
+    [
+      [true, 1],
+      [true, 0],
+      [false, 0],
+    ],
+  );
   const [{ resetTime }, , denied] = results;
   assert.ok(resetTime > Date.now() && resetTime <= Date.now() + 60_000);
-  assert.deepEqual(results.map((result) => result.resetTime), [resetTime, resetTime, resetTime]);
+  assert.deepEqual(
+    results.map((result) => result.resetTime),
+    [resetTime, resetTime, resetTime],
+  );
   assert.ok(Number.isInteger(denied.retryAfter) && denied.retryAfter >= 1 && denied.retryAfter <= 60);
   assert.ok(!("retryAfter" in results[0]));
   // Another type is another limiter. `/check` without an object uses the same limiter.
@@ -36,11 +52,20 @@ test("the guide's sample: two requests are allowed, the third is not", async (t)
 test("a check is counted in all of its limits, or in none", async (t) => {
   const cluster = await startCluster(t);
   const env = durableObjects({ endpoints: cluster.endpoints });
-  const limits = [{ requests: 5, windowMs: 60_000 }, { requests: 7, windowMs: 60_000, name: "tokens" }];
+  const limits = [
+    { requests: 5, windowMs: 60_000 },
+    { requests: 7, windowMs: 60_000, name: "tokens" },
+  ];
   for (const allowed of [true, false]) {
     const result = await checkRateLimit(env, "a", "login", limits, { tokens: 4 });
     assert.deepEqual([result.allowed, result.remaining], [allowed, 3]);
-    assert.deepEqual(result.limits.map(({ name, remaining }) => [name, remaining]), [[null, 4], ["tokens", 3]]);
+    assert.deepEqual(
+      result.limits.map(({ name, remaining }) => [name, remaining]),
+      [
+        [null, 4],
+        ["tokens", 3],
+      ],
+    );
     assert.equal(rateLimitHeaders(result, limits)["X-RateLimit-Limit"], "7");
   }
   // A charge is counted beyond the limit, and a refund gives back what was counted.
@@ -49,7 +74,10 @@ test("a check is counted in all of its limits, or in none", async (t) => {
   assert.equal((await checkRateLimit(env, "a", "login", limits)).allowed, false);
   assert.equal(await refundRateLimit(env, "a", "login", { tokens: 3 }), 3);
   const { limits: left } = await checkRateLimit(env, "a", "login", limits, 0);
-  assert.deepEqual(left.map(({ remaining }) => remaining), [4, 1]);
+  assert.deepEqual(
+    left.map(({ remaining }) => remaining),
+    [4, 1],
+  );
   assert.equal(await refundRateLimit(env, "a", "login", 100), 6);
   await chargeRateLimit(env, "a", "login", limits, 5);
   await resetRateLimit(env, "a", "login");
@@ -58,16 +86,22 @@ test("a check is counted in all of its limits, or in none", async (t) => {
 
 test("several limits and a cost are sent, and the result of each limit is returned", async (t) => {
   const denied = { allowed: false, remaining: 2, resetTime: 1634567890000, retryAfter: 1 };
-  const limits = [{ name: null, limit: 5, ...ALLOWED }, { name: "tokens", limit: 20, ...denied }];
+  const limits = [
+    { name: null, limit: 5, ...ALLOWED },
+    { name: "tokens", limit: 20, ...denied },
+  ];
   const node = await checkingNode(t, () => ({ ...denied, limits }));
   const env = durableObjects({ endpoints: [node.endpoint] });
   const config = [CONFIG, { ...CONFIG, algorithm: "token-bucket", burst: 20, name: "tokens" }];
   assert.deepEqual(await checkRateLimit(env, "a", "login", config, { tokens: 18 }), { ...denied, limits });
   await checkRateLimit(env, "a", "login", undefined, 0);
-  assert.deepEqual(node.requests.map(({ body }) => JSON.parse(body)), [
-    { checks: [{ identifier: "a", type: "login", config, cost: { tokens: 18 } }] },
-    { checks: [{ identifier: "a", type: "login", cost: 0 }] },
-  ]);
+  assert.deepEqual(
+    node.requests.map(({ body }) => JSON.parse(body)),
+    [
+      { checks: [{ identifier: "a", type: "login", config, cost: { tokens: 18 } }] },
+      { checks: [{ identifier: "a", type: "login", cost: 0 }] },
+    ],
+  );
 });
 
 test("a charge takes and returns what a check does, and a refund returns how many requests it gave back", async (t) => {
@@ -80,12 +114,15 @@ test("a charge takes and returns what a check does, and a refund returns how man
   await chargeRateLimit(env, "a\n", "login");
   assert.equal(await refundRateLimit(env, "a", "login", 3), 2);
   await refundRateLimit(env, "", "login", { tokens: 18 });
-  assert.deepEqual(node.requests.map(({ path, body }) => [path, JSON.parse(body)]), [
-    ["/charge?binding=RATE_LIMITER", { type: "login", identifier: "a", config: tokens, cost: { tokens: 18 } }],
-    ["/charge?binding=RATE_LIMITER", { type: "login", identifier: "a\\u000a" }],
-    ["/refund?binding=RATE_LIMITER", { type: "login", identifier: "a", amount: 3 }],
-    ["/refund?binding=RATE_LIMITER", { type: "login", identifier: "-", amount: { tokens: 18 } }],
-  ]);
+  assert.deepEqual(
+    node.requests.map(({ path, body }) => [path, JSON.parse(body)]),
+    [
+      ["/charge?binding=RATE_LIMITER", { type: "login", identifier: "a", config: tokens, cost: { tokens: 18 } }],
+      ["/charge?binding=RATE_LIMITER", { type: "login", identifier: "a\\u000a" }],
+      ["/refund?binding=RATE_LIMITER", { type: "login", identifier: "a", amount: 3 }],
+      ["/refund?binding=RATE_LIMITER", { type: "login", identifier: "-", amount: { tokens: 18 } }],
+    ],
+  );
   assert.equal(new Set(node.requests.map(({ headers }) => headers["idempotency-key"])).size, 4);
 });
 
@@ -102,7 +139,10 @@ test("a charge, a refund or a reset without a result is an error, also in an out
       return call(durableObjects({ endpoints: [node.endpoint] }));
     };
     const refused = answering((_, response) => problem(response, 400, "unknown_limit"));
-    await assert.rejects(refused, { message: `the ${name} was answered 400 detail of unknown_limit`, code: "unknown_limit" });
+    await assert.rejects(refused, {
+      message: `the ${name} was answered 400 detail of unknown_limit`,
+      code: "unknown_limit",
+    });
     const foreign = answering((_, response) => json(response, 200, {}));
     await assert.rejects(foreign, { name: "TallykeepError", message: /is it a tallykeep node/ });
     const unavailable = answering((_, response) => problem(response, 503, "no_leader", { "Retry-After": "9" }));
@@ -132,7 +172,13 @@ test("without a config the limit is the policy of the type", async (t) => {
   assert.equal(stored.status, 200);
   const results = [];
   for (let call = 0; call < 2; call++) results.push(await checkRateLimit(env, "1.2.3.4", "login"));
-  assert.deepEqual(results.map(({ allowed, remaining }) => [allowed, remaining]), [[true, 0], [false, 0]]);
+  assert.deepEqual(
+    results.map(({ allowed, remaining }) => [allowed, remaining]),
+    [
+      [true, 0],
+      [false, 0],
+    ],
+  );
   assert.equal(rateLimitHeaders(results[0])["X-RateLimit-Limit"], "1");
   // A check with its own config counts in the same limiter.
   assert.equal((await checkRateLimit(env, "1.2.3.4", "login", CONFIG)).remaining, 0);
@@ -143,9 +189,23 @@ test("no value of JSON, as an identifier or a cost, is an error or disturbs its 
   const env = durableObjects({ endpoints: cluster.endpoints, timeoutMs: 60_000 });
   let deep = [];
   for (let level = 0; level < 100_000; level++) deep = [deep];
-  for (const [index, identifier] of [null, 7, true, ["a"], {}, { toString: 1 }, { then: 1 }, [{ toString: 1 }], deep].entries()) {
+  for (const [index, identifier] of [
+    null,
+    7,
+    true,
+    ["a"],
+    {},
+    { toString: 1 },
+    { then: 1 },
+    [{ toString: 1 }],
+    deep,
+  ].entries()) {
     const results = await Promise.all([0, 1, 2].map(() => checkRateLimit(env, identifier, `odd${index}`, CONFIG)));
-    assert.deepEqual(results.map(({ allowed }) => allowed), [true, true, false], `${index}`);
+    assert.deepEqual(
+      results.map(({ allowed }) => allowed),
+      [true, true, false],
+      `${index}`,
+    );
   }
   const many = Object.fromEntries(Array.from({ length: 100_000 }, (_, index) => [`name${index}`, 1]));
   const odd = [null, { "\ud800": 1 }, { ["x".repeat(2_000_000)]: 1 }, many, { tokens: { a: 1 } }];
@@ -154,7 +214,10 @@ test("no value of JSON, as an identifier or a cost, is an error or disturbs its 
     checkRateLimit(env, "a", "costs", CONFIG, { toString: 1 }),
     checkRateLimit(env, "a", "costs", CONFIG),
   ]);
-  assert.deepEqual(results.map(({ allowed }) => allowed), [...odd.map(() => false), false, true]);
+  assert.deepEqual(
+    results.map(({ allowed }) => allowed),
+    [...odd.map(() => false), false, true],
+  );
 });
 
 test("what is the program's own mistake is an error, and no open door", async (t) => {
@@ -164,9 +227,17 @@ test("what is the program's own mistake is an error, and no open door", async (t
   };
   const lines = errorLines(t);
   for (const env of [undefined, null, {}, { RATE_LIMITER: undefined }, process.env, { RATE_LIMITER: {} }]) {
-    await assert.rejects(checkRateLimit(env, "a", "login", CONFIG), { name: "TypeError", message: /env has no RATE_LIMITER/ });
+    await assert.rejects(checkRateLimit(env, "a", "login", CONFIG), {
+      name: "TypeError",
+      message: /env has no RATE_LIMITER/,
+    });
   }
-  for (const [status, code] of [[400, "no_policy"], [401, "unauthenticated"], [403, "scope_missing"], [404, "not_found"]]) {
+  for (const [status, code] of [
+    [400, "no_policy"],
+    [401, "unauthenticated"],
+    [403, "scope_missing"],
+    [404, "not_found"],
+  ]) {
     const env = await answering((_, response) => problem(response, status, code));
     await assert.rejects(checkRateLimit(env, "a", "login", CONFIG), {
       name: "TallykeepError",
@@ -185,7 +256,10 @@ test("what is the program's own mistake is an error, and no open door", async (t
     (_, response) => response.writeHead(308, { Location: "https://elsewhere/" }).end(),
   ]) {
     const env = await answering(answer);
-    await assert.rejects(checkRateLimit(env, "a", "login", CONFIG), { name: "TallykeepError", message: /is it a tallykeep node/ });
+    await assert.rejects(checkRateLimit(env, "a", "login", CONFIG), {
+      name: "TallykeepError",
+      message: /is it a tallykeep node/,
+    });
     const limiter = rateLimitBinding(env.RATE_LIMITER, { namespaceId: "1001", simple: { limit: 1, period: 60 } });
     await assert.rejects(limiter.limit({ key: "a" }), { name: "TallykeepError" });
   }
@@ -195,14 +269,26 @@ test("what is the program's own mistake is an error, and no open door", async (t
 test("a config or a type out of bounds is the program's fault and thrown", async () => {
   const env = durableObjects({ endpoints: ["http://127.0.0.1:1"] });
   const configs = [
-    [null, /requests/], [{}, /requests/], [{ requests: -1, windowMs: 1 }, /requests/], [{ requests: 1.5, windowMs: 1 }, /requests/],
-    [{ requests: 2 ** 53, windowMs: 1 }, /requests/], [{ requests: "1", windowMs: 1 }, /requests/], [{ requests: 1 }, /windowMs/],
-    [{ requests: 1, windowMs: 0 }, /windowMs/], [{ requests: 1, windowMs: 34_560_000_001 }, /windowMs/], [{ requests: 1, window: "1s" }, /windowMs/],
+    [null, /requests/],
+    [{}, /requests/],
+    [{ requests: -1, windowMs: 1 }, /requests/],
+    [{ requests: 1.5, windowMs: 1 }, /requests/],
+    [{ requests: 2 ** 53, windowMs: 1 }, /requests/],
+    [{ requests: "1", windowMs: 1 }, /requests/],
+    [{ requests: 1 }, /windowMs/],
+    [{ requests: 1, windowMs: 0 }, /windowMs/],
+    [{ requests: 1, windowMs: 34_560_000_001 }, /windowMs/],
+    [{ requests: 1, window: "1s" }, /windowMs/],
     [{ requests: 1, period: "week" }, /period must be one of day, month/],
-    [{ ...CONFIG, algorithm: "leaky-bucket" }, /algorithm/], [{ ...CONFIG, burst: 1 }, /burst/], [{ ...CONFIG, name: "" }, /name/],
+    [{ ...CONFIG, algorithm: "leaky-bucket" }, /algorithm/],
+    [{ ...CONFIG, burst: 1 }, /burst/],
+    [{ ...CONFIG, name: "" }, /name/],
     [{ ...CONFIG, name: "é".repeat(33) }, /name must be a string of 1 to 64 bytes/],
-    [{ ...CONFIG, algorithm: "token-bucket", burst: 0 }, /burst/], [[CONFIG, {}], /requests/],
-    [[], /1 to 8 limits/], [Array(9).fill(CONFIG), /1 to 8 limits/], [[CONFIG, CONFIG], /different names/],
+    [{ ...CONFIG, algorithm: "token-bucket", burst: 0 }, /burst/],
+    [[CONFIG, {}], /requests/],
+    [[], /1 to 8 limits/],
+    [Array(9).fill(CONFIG), /1 to 8 limits/],
+    [[CONFIG, CONFIG], /different names/],
   ];
   for (const [config, message] of configs) {
     await assert.rejects(checkRateLimit(env, "a", "login", config), { name: "TypeError", message });
@@ -212,8 +298,14 @@ test("a config or a type out of bounds is the program's fault and thrown", async
     await assert.rejects(refundRateLimit(env, "a", "login", cost), { name: "TypeError", message: /amount/ });
   }
   for (const unresolved of [Promise.resolve(1), { then() {} }, () => 1]) {
-    await assert.rejects(checkRateLimit(env, unresolved, "login", CONFIG), { name: "TypeError", message: /^identifier/ });
-    await assert.rejects(checkRateLimit(env, "a", "login", CONFIG, unresolved), { name: "TypeError", message: /^cost/ });
+    await assert.rejects(checkRateLimit(env, unresolved, "login", CONFIG), {
+      name: "TypeError",
+      message: /^identifier/,
+    });
+    await assert.rejects(checkRateLimit(env, "a", "login", CONFIG, unresolved), {
+      name: "TypeError",
+      message: /^cost/,
+    });
   }
   for (const type of ["", undefined, "x".repeat(513), "a\n", "a\ud800"]) {
     await assert.rejects(checkRateLimit(env, "a", type, CONFIG), { name: "TypeError", message: /type/ });
@@ -224,10 +316,17 @@ test("the headers are the guide's", () => {
   const denied = { allowed: false, remaining: 0, resetTime: 1634567890000, retryAfter: 45 };
   const reset = "2021-10-18T14:38:10.000Z";
   assert.deepEqual(rateLimitHeaders(ALLOWED), { "X-RateLimit-Remaining": "95", "X-RateLimit-Reset": reset });
-  assert.deepEqual(rateLimitHeaders(denied), { "X-RateLimit-Remaining": "0", "X-RateLimit-Reset": reset, "Retry-After": "45" });
+  assert.deepEqual(rateLimitHeaders(denied), {
+    "X-RateLimit-Remaining": "0",
+    "X-RateLimit-Reset": reset,
+    "Retry-After": "45",
+  });
   assert.equal(rateLimitHeaders({ ...denied, retryAfter: undefined })["Retry-After"], "60");
   assert.equal(rateLimitHeaders(ALLOWED, CONFIG)["X-RateLimit-Limit"], "2");
-  const limits = [{ name: null, limit: 5, ...ALLOWED }, { name: "tokens", limit: 20, ...denied }];
+  const limits = [
+    { name: null, limit: 5, ...ALLOWED },
+    { name: "tokens", limit: 20, ...denied },
+  ];
   assert.equal(rateLimitHeaders({ ...denied, limits })["X-RateLimit-Limit"], "20");
 });
 
@@ -247,7 +346,10 @@ test("the headers of the IETF's draft name each limit, what is left of it, and f
   assert.deepEqual(standard(denied, { ...CONFIG, name: "burst" }), ['"burst";q=100;w=60', '"burst";a=0;w=1']);
   // The policy is the cluster's own.
   assert.deepEqual(standard(allowed), [undefined, '"api";a=99;w=42']);
-  const limits = [{ name: null, limit: 100, ...allowed }, { name: "tokens", limit: 20, ...denied }];
+  const limits = [
+    { name: null, limit: 100, ...allowed },
+    { name: "tokens", limit: 20, ...denied },
+  ];
   const [unnamed] = standard(allowed, [CONFIG, { requests: 900, windowMs: 3_600_000 }]);
   assert.equal(unnamed, '"api";q=100;w=60, "api-2";q=900;w=3600');
   const bucket = { requests: 9_000, windowMs: 60_000, algorithm: "token-bucket", burst: 20, name: "tokens" };
@@ -267,9 +369,15 @@ test("the headers of the IETF's draft name each limit, what is left of it, and f
   assert.equal(standard(allowed, { requests: 5, period: "month" })[0], '"api";q=5');
   assert.equal(standard(allowed, { requests: 4, algorithm: "concurrency" })[0], '"api";q=4;qu="concurrent-requests"');
 
-  assert.deepEqual(Object.keys(rateLimitHeaders(allowed, CONFIG, { type: "api" })).filter((name) => !name.startsWith("X-")), []);
+  assert.deepEqual(
+    Object.keys(rateLimitHeaders(allowed, CONFIG, { type: "api" })).filter((name) => !name.startsWith("X-")),
+    [],
+  );
   const draft8 = { standardHeaders: "draft-8", type: "api" };
-  assert.throws(() => rateLimitHeaders(allowed, CONFIG, draft8), { name: "TypeError", message: /standardHeaders must be one of draft-12/ });
+  assert.throws(() => rateLimitHeaders(allowed, CONFIG, draft8), {
+    name: "TypeError",
+    message: /standardHeaders must be one of draft-12/,
+  });
 });
 
 test("Cloudflare's rate limit binding", async (t) => {
@@ -283,7 +391,10 @@ test("Cloudflare's rate limit binding", async (t) => {
   assert.deepEqual(await env.MY_LIMITER.limit({ key: "user" }), { success: false });
   assert.deepEqual(await env.MY_LIMITER.limit({ key: "another" }), { success: true });
   assert.deepEqual(await other.limit({ key: "user" }), { success: true });
-  for (const keys of [[7, "7", 7], [undefined, null, ""]]) {
+  for (const keys of [
+    [7, "7", 7],
+    [undefined, null, ""],
+  ]) {
     for (const [index, key] of keys.entries()) assert.deepEqual(await other.limit({ key }), { success: index < 2 });
   }
   await assert.rejects(env.MY_LIMITER.limit({ key: "user", delta: 2 }), { name: "TypeError", message: /delta/ });

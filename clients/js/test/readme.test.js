@@ -15,7 +15,10 @@ import { waitFor } from "./support/wait.js";
 
 const readme = await readFile(new URL("../README.md", import.meta.url), "utf8");
 /** The samples, each with the output that follows it. */
-const samples = [...readme.matchAll(/```js\n(.*?)```\n(?:```text\n(.*?)```\n)?/gs)].map(([, code, output]) => ({ code, output }));
+const samples = [...readme.matchAll(/```js\n(.*?)```\n(?:```text\n(.*?)```\n)?/gs)].map(([, code, output]) => ({
+  code,
+  output,
+}));
 /** What differs from run to run. */
 const PLACEHOLDERS = { number: "\\d+", time: "\\d{4}-\\d\\d-\\d\\dT[\\d:.]{12}Z", id: "[0-9a-f-]{36}" };
 
@@ -49,7 +52,10 @@ test("the samples", async (t) => {
         const answer = await app.request("/", { headers: { "CF-Connecting-IP": "9.9.9.9" } });
         return assertHello(answer);
       }
-      const child = start(process.execPath, [file], { cwd: folder, env: { ...process.env, TALLYKEEP_TOKEN: "secret" } });
+      const child = start(process.execPath, [file], {
+        cwd: folder,
+        env: { ...process.env, TALLYKEEP_TOKEN: "secret" },
+      });
       t.after(() => stop(child));
       let stdout = "";
       let stderr = "";
@@ -60,7 +66,10 @@ test("the samples", async (t) => {
         return assertHello(answer);
       }
       const [status] = await once(child, "close");
-      assert.deepEqual([status, stderr.replace(/^tallykeep: a check got no decision.*\n/, (line) => (isDead ? "" : line))], [0, ""]);
+      assert.deepEqual(
+        [status, stderr.replace(/^tallykeep: a check got no decision.*\n/, (line) => (isDead ? "" : line))],
+        [0, ""],
+      );
       assert.ok(output, "a sample that is run has an output");
       const pattern = output
         .replace(/[.*+?^${}()|[\]\\]/g, "\\$&")

@@ -3,9 +3,7 @@
 import assert from "node:assert/strict";
 import test from "node:test";
 
-import {
-  checkRateLimit, checkRateLimits, durableObjects, Reservation, reserveRateLimit,
-} from "tallykeep-client";
+import { checkRateLimit, checkRateLimits, durableObjects, Reservation, reserveRateLimit } from "tallykeep-client";
 
 import { startCluster } from "./support/cluster.js";
 import { ALLOWED, deadEndpoint, fakeNode, json } from "./support/fake.js";
@@ -21,10 +19,19 @@ test("several checks are counted together, or none", async (t) => {
   const company = { identifier: "company", type: "api", config: { requests: 3, windowMs: 60_000 } };
   const both = await checkRateLimits(env, [user, company]);
   assert.deepEqual([both.allowed, both.remaining], [true, 1]);
-  assert.deepEqual(both.results.map(({ remaining }) => remaining), [1, 2]);
+  assert.deepEqual(
+    both.results.map(({ remaining }) => remaining),
+    [1, 2],
+  );
   const refused = await checkRateLimits(env, [company, { ...user, cost: 2 }]);
   assert.deepEqual([refused.allowed, refused.remaining, refused.retryAfter > 0], [false, 1, true]);
-  assert.deepEqual(refused.results.map(({ allowed, remaining }) => [allowed, remaining]), [[true, 2], [false, 1]]);
+  assert.deepEqual(
+    refused.results.map(({ allowed, remaining }) => [allowed, remaining]),
+    [
+      [true, 2],
+      [false, 1],
+    ],
+  );
   // They are the limiters of checkRateLimit.
   assert.equal((await checkRateLimit(env, "company", "api", company.config)).remaining, 1);
   for (const cost of [3, -1]) assert.equal((await checkRateLimits(env, [company, { ...user, cost }])).allowed, false);
@@ -35,7 +42,10 @@ test("several checks are counted together, or none", async (t) => {
 test("a reservation counts an estimate, and then the real cost", async (t) => {
   const cluster = await startCluster(t);
   const env = durableObjects({ endpoints: cluster.endpoints });
-  const config = [{ requests: 10, period: "day", timeZone: "Europe/Berlin" }, { requests: 100, windowMs: 60_000, name: "tokens" }];
+  const config = [
+    { requests: 10, period: "day", timeZone: "Europe/Berlin" },
+    { requests: 100, windowMs: 60_000, name: "tokens" },
+  ];
   const check = { identifier: "a", type: "chat", config, cost: { tokens: 60 } };
   const left = async () => (await checkRateLimit(env, "a", "chat", config, 0)).limits.map(({ remaining }) => remaining);
 
@@ -49,11 +59,18 @@ test("a reservation counts an estimate, and then the real cost", async (t) => {
   const same = new Reservation(env, reservation.id);
   await same.commit({ tokens: 25 });
   assert.deepEqual(await left(), [9, 75]);
-  await assert.rejects(same.commit({ tokens: 26 }), { name: "TallykeepError", status: 409, code: "reservation_settled" });
+  await assert.rejects(same.commit({ tokens: 26 }), {
+    name: "TallykeepError",
+    status: 409,
+    code: "reservation_settled",
+  });
   await assert.rejects(same.release(), { code: "reservation_settled" });
 
   const second = await reserveRateLimit(env, [check, { ...check, identifier: "b" }]);
-  assert.deepEqual(second.results.map(({ allowed }) => allowed), [true, true]);
+  assert.deepEqual(
+    second.results.map(({ allowed }) => allowed),
+    [true, true],
+  );
   await second.reservation.release();
   assert.deepEqual(await left(), [9, 75]);
   await assert.rejects(new Reservation(env, ID).commit(), { status: 404, code: "unknown_reservation" });
@@ -94,16 +111,29 @@ test("a shadow policy refuses nobody, and the result says whom it would refuse",
   assert.equal(stored.status, 200);
   const results = [];
   for (let call = 0; call < 2; call++) results.push(await checkRateLimit(env, "a", "new"));
-  assert.deepEqual(results.map(({ allowed, wouldRefuse }) => [allowed, wouldRefuse]), [[true, undefined], [true, true]]);
+  assert.deepEqual(
+    results.map(({ allowed, wouldRefuse }) => [allowed, wouldRefuse]),
+    [
+      [true, undefined],
+      [true, true],
+    ],
+  );
 });
 
 test("checks and reservations go to the cluster's own paths", async (t) => {
   const results = [{ status: 200, ...ALLOWED }];
   const node = await fakeNode(t, (request, response) => {
-    json(response, 200, { check: { ...ALLOWED, results }, reserve: { ...ALLOWED, ...HELD } }[request.url.split(/[/?]/)[1]] ?? HELD);
+    json(
+      response,
+      200,
+      { check: { ...ALLOWED, results }, reserve: { ...ALLOWED, ...HELD } }[request.url.split(/[/?]/)[1]] ?? HELD,
+    );
   });
   const env = durableObjects({ endpoints: [node.endpoint] });
-  assert.deepEqual(await checkRateLimits(env, [{ identifier: "a\n", type: "login", cost: 2 }]), { ...ALLOWED, results });
+  assert.deepEqual(await checkRateLimits(env, [{ identifier: "a\n", type: "login", cost: 2 }]), {
+    ...ALLOWED,
+    results,
+  });
   const check = { identifier: "a", type: "login", config: CONFIG };
   const { reservation, ...decision } = await reserveRateLimit(env, check, { ttlMs: 5_000, onExpiry: "charge" });
   assert.deepEqual([decision, reservation.id], [ALLOWED, ID]);
@@ -112,15 +142,18 @@ test("checks and reservations go to the cluster's own paths", async (t) => {
   await reservation.commit(3);
   await reservation.release();
   await reservation.extend(7_000);
-  assert.deepEqual(node.requests.map(({ path, body }) => [/^(.*)\?binding=RATE_LIMITER$/.exec(path)[1], JSON.parse(body)]), [
-    ["/check/batch", { checks: [{ identifier: "a\\u000a", type: "login", cost: 2 }], atomic: true }],
-    ["/reserve", { ...check, ttlMs: 5_000, onExpiry: "charge" }],
-    ["/reserve", { checks: [check] }],
-    [`/reservations/${ID}/commit`, {}],
-    [`/reservations/${ID}/commit`, { cost: 3 }],
-    [`/reservations/${ID}/release`, {}],
-    [`/reservations/${ID}/extend`, { ttlMs: 7_000 }],
-  ]);
+  assert.deepEqual(
+    node.requests.map(({ path, body }) => [/^(.*)\?binding=RATE_LIMITER$/.exec(path)[1], JSON.parse(body)]),
+    [
+      ["/check/batch", { checks: [{ identifier: "a\\u000a", type: "login", cost: 2 }], atomic: true }],
+      ["/reserve", { ...check, ttlMs: 5_000, onExpiry: "charge" }],
+      ["/reserve", { checks: [check] }],
+      [`/reservations/${ID}/commit`, {}],
+      [`/reservations/${ID}/commit`, { cost: 3 }],
+      [`/reservations/${ID}/release`, {}],
+      [`/reservations/${ID}/extend`, { ttlMs: 7_000 }],
+    ],
+  );
 });
 
 test("a commit and a release are tried even if all nodes refuse the connection", async () => {

@@ -28,9 +28,17 @@ test("HMAC-SHA-256 gives the vectors of RFC 4231", () => {
   const repeat = (byte, count) => new Uint8Array(count).fill(byte);
   const vectors = [
     [repeat(0x0b, 20), ascii("Hi There"), "b0344c61d8db38535ca8afceaf0bf12b881dc200c9833da726e9376c2e32cff7"],
-    [ascii("Jefe"), ascii("what do ya want for nothing?"), "5bdcc146bf60754e6a042426089575c75a003f089d2739839dec58b964ec3843"],
+    [
+      ascii("Jefe"),
+      ascii("what do ya want for nothing?"),
+      "5bdcc146bf60754e6a042426089575c75a003f089d2739839dec58b964ec3843",
+    ],
     [repeat(0xaa, 20), repeat(0xdd, 50), "773ea91e36800e46854db8ebd09181a72959098b3ef8c122d9635514ced565fe"],
-    [Uint8Array.from({ length: 25 }, (_, i) => i + 1), repeat(0xcd, 50), "82558a389a443c0ea4cc819899f2083a85f0faa3e578f8077a2e3ff46729665b"],
+    [
+      Uint8Array.from({ length: 25 }, (_, i) => i + 1),
+      repeat(0xcd, 50),
+      "82558a389a443c0ea4cc819899f2083a85f0faa3e578f8077a2e3ff46729665b",
+    ],
     [
       repeat(0xaa, 131),
       ascii("Test Using Larger Than Block-Size Key - Hash Key First"),

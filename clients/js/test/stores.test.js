@@ -100,10 +100,12 @@ test("exactly the limit passes in all processes together, while the leader is ki
     await t.test(name, async (t) => {
       const leader = await cluster.leader();
       // Like two processes: each has its own connections.
-      const gets = await Promise.all([0, 1].map(() => {
-        const env = durableObjects({ endpoints: cluster.endpoints, timeoutMs: 30_000 });
-        return start(t, { env, type: name }, { limit, windowMs: 600_000 });
-      }));
+      const gets = await Promise.all(
+        [0, 1].map(() => {
+          const env = durableObjects({ endpoints: cluster.endpoints, timeoutMs: 30_000 });
+          return start(t, { env, type: name }, { limit, windowMs: 600_000 });
+        }),
+      );
       let sent = 0;
       const counts = { 200: 0, 429: 0 };
       let killed;
@@ -133,7 +135,10 @@ test("what the limiters ask of their stores", async (t) => {
   await t.test("express-rate-limit: it has nothing to say against the store", async (t) => {
     const said = [];
     const logger = { warn: (...all) => said.push(all), error: (...all) => said.push(all) };
-    const get = await servers["express-rate-limit"](t, { env, type: "valid" }, two, { logger, standardHeaders: "draft-8" });
+    const get = await servers["express-rate-limit"](t, { env, type: "valid" }, two, {
+      logger,
+      standardHeaders: "draft-8",
+    });
     // A second limiter that counts the same request.
     const both = express().use(get.limiter);
     both.use(rateLimit({ logger, store: new TallykeepStore({ env, type: "valid too" }) }));
@@ -183,25 +188,33 @@ test("what the limiters ask of their stores", async (t) => {
     });
   }
 
-  await t.test("@fastify/rate-limit: routes with their own settings have their own counts, and groups share one", async (t) => {
-    const app = fastify();
-    t.after(() => app.close());
-    await app.register(fastifyRateLimit, { max: 2, timeWindow: 60_000, ban: 1, store: tallykeepStore({ env, type: "routes" }) });
-    const hello = async () => "hello";
-    const own = { max: 1, timeWindow: 60_000 };
-    app.get("/a", hello);
-    app.get("/b", hello);
-    app.get("/own", { config: { rateLimit: own } }, hello);
-    app.get("/too", { config: { rateLimit: own } }, hello);
-    app.get("/send", { config: { rateLimit: { ...own, groupId: "code" } } }, hello);
-    app.get("/resend", { config: { rateLimit: { ...own, groupId: "code" } } }, hello);
-    const get = async (path) => (await app.inject(path)).statusCode;
-    const paths = ["/a", "/b", "/own", "/too", "/send", "/resend", "/a", "/b"];
-    const all = [];
-    for (const path of paths) all.push(await get(path));
-    // The last one is banned.
-    assert.deepEqual(all, [200, 200, 200, 200, 200, 429, 429, 403]);
-  });
+  await t.test(
+    "@fastify/rate-limit: routes with their own settings have their own counts, and groups share one",
+    async (t) => {
+      const app = fastify();
+      t.after(() => app.close());
+      await app.register(fastifyRateLimit, {
+        max: 2,
+        timeWindow: 60_000,
+        ban: 1,
+        store: tallykeepStore({ env, type: "routes" }),
+      });
+      const hello = async () => "hello";
+      const own = { max: 1, timeWindow: 60_000 };
+      app.get("/a", hello);
+      app.get("/b", hello);
+      app.get("/own", { config: { rateLimit: own } }, hello);
+      app.get("/too", { config: { rateLimit: own } }, hello);
+      app.get("/send", { config: { rateLimit: { ...own, groupId: "code" } } }, hello);
+      app.get("/resend", { config: { rateLimit: { ...own, groupId: "code" } } }, hello);
+      const get = async (path) => (await app.inject(path)).statusCode;
+      const paths = ["/a", "/b", "/own", "/too", "/send", "/resend", "/a", "/b"];
+      const all = [];
+      for (const path of paths) all.push(await get(path));
+      // The last one is banned.
+      assert.deepEqual(all, [200, 200, 200, 200, 200, 429, 429, 403]);
+    },
+  );
 
   await t.test("@fastify/rate-limit: a request can be given back, and looked at", async (t) => {
     const app = fastify();
@@ -219,13 +232,24 @@ test("what the limiters ask of their stores", async (t) => {
       return all;
     });
     const answer = await app.inject("/");
-    assert.deepEqual(answer.json(), [[1, false], [0, false], [0, true], [0, true], [0, false], [1, false], [0, false]]);
+    assert.deepEqual(answer.json(), [
+      [1, false],
+      [0, false],
+      [0, true],
+      [0, true],
+      [0, false],
+      [1, false],
+      [0, false],
+    ]);
   });
 
   await t.test("@fastify/rate-limit: settings that the store cannot honour are refused", async () => {
     for (const setting of ["continueExceeding", "exponentialBackoff"]) {
       const options = { [setting]: true, store: tallykeepStore({ env, type: "refused" }) };
-      await assert.rejects(async () => fastify().register(fastifyRateLimit, options), { name: "TypeError", message: /continueExceeding/ });
+      await assert.rejects(async () => fastify().register(fastifyRateLimit, options), {
+        name: "TypeError",
+        message: /continueExceeding/,
+      });
     }
   });
 
@@ -266,7 +290,11 @@ for (const [name, start] of Object.entries(servers)) {
   test(`${name}: in an outage the fallback decides`, async (t) => {
     errorLines(t);
     const endpoints = [await deadEndpoint()];
-    for (const [fallback, wanted] of [["local", [200, 200, 429]], ["allow", [200, 200, 200]], ["refuse", [429, 429, 429]]]) {
+    for (const [fallback, wanted] of [
+      ["local", [200, 200, 429]],
+      ["allow", [200, 200, 200]],
+      ["refuse", [429, 429, 429]],
+    ]) {
       const get = await start(t, { env: durableObjects({ endpoints, fallback }), type: "a" }, LIMIT);
       assert.deepEqual(await statuses(get, 3), wanted, fallback);
     }
@@ -282,21 +310,34 @@ for (const [name, start] of Object.entries(servers)) {
 test("a hit without a decision is given back in the process, and never in the cluster", async (t) => {
   errorLines(t);
   const node = await checkingNode(t, () => ({ status: 507, code: "objects_full" }));
-  for (const [fallback, totalHits] of [["local", 1], ["allow", 1], ["refuse", Number.MAX_SAFE_INTEGER]]) {
+  for (const [fallback, totalHits] of [
+    ["local", 1],
+    ["allow", 1],
+    ["refuse", Number.MAX_SAFE_INTEGER],
+  ]) {
     const store = new TallykeepStore({ env: durableObjects({ endpoints: [node.endpoint], fallback }), type: "a" });
     for (const _ of [1, 2]) {
       assert.equal((await store.increment("a")).totalHits, totalHits);
       await store.decrement("a");
     }
   }
-  assert.deepEqual(node.requests.filter(({ path }) => !path.startsWith("/check/batch")), []);
+  assert.deepEqual(
+    node.requests.filter(({ path }) => !path.startsWith("/check/batch")),
+    [],
+  );
 });
 
 test("options out of bounds are TypeErrors", () => {
   const env = durableObjects({ endpoints: ["http://127.0.0.1:1"] });
   const makers = [(o) => new TallykeepStore(o), (o) => tallykeepStore(o), (o) => new TallykeepStorage(o)];
   for (const make of makers) {
-    for (const wrong of [{ env }, { type: "a" }, { env: {}, type: "a" }, { env, type: "" }, { env, type: "a", prefix: "b" }]) {
+    for (const wrong of [
+      { env },
+      { type: "a" },
+      { env: {}, type: "a" },
+      { env, type: "" },
+      { env, type: "a", prefix: "b" },
+    ]) {
       assert.throws(() => make(wrong), TypeError);
     }
   }

@@ -35,7 +35,10 @@ test("a call goes to the object's path, with the token, a key and the same body"
   assert.equal(request.body, CHECK.body);
   assert.equal(request.headers.authorization, "Bearer secret");
   assert.equal(request.headers["x-own"], "1");
-  assert.match(request.headers["idempotency-key"], /^"[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}";ttl=65$/);
+  assert.match(
+    request.headers["idempotency-key"],
+    /^"[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}";ttl=65$/,
+  );
   assert.equal(request.headers.host, new URL(node.endpoint).host);
 });
 
@@ -158,14 +161,21 @@ test("a streamed body that does not come is not waited for beyond the deadline, 
   const node = await fakeNode(t, allow);
   const stub = stubOn([node.endpoint], { timeoutMs: 200 });
   let cancelled = 0;
-  const body = () => new ReadableStream({ cancel: () => { cancelled += 1; } });
+  const body = () =>
+    new ReadableStream({
+      cancel: () => {
+        cancelled += 1;
+      },
+    });
   await assert.rejects(stub.fetch("https://any/check", { method: "POST", body: body() }), {
     name: "TallykeepError",
     message: "the request's body did not come in time",
   });
   const patient = stubOn([node.endpoint], { timeoutMs: 60_000 });
   for (const signal of [AbortSignal.timeout(50), AbortSignal.abort(new DOMException("now", "TimeoutError"))]) {
-    await assert.rejects(patient.fetch("https://any/check", { method: "POST", body: body(), signal }), { name: "TimeoutError" });
+    await assert.rejects(patient.fetch("https://any/check", { method: "POST", body: body(), signal }), {
+      name: "TimeoutError",
+    });
   }
   assert.ok(cancelled >= 2);
   assert.equal(node.requests.length, 0);
@@ -186,7 +196,10 @@ test("a single node has the whole deadline, and then the call fails", async (t) 
   const slow = await fakeNode(t, () => {});
   const stub = stubOn([slow.endpoint], { timeoutMs: 300 });
   const began = performance.now();
-  await assert.rejects(stub.fetch("https://any/check", CHECK), { name: "TallykeepError", message: /no answer within the timeout/ });
+  await assert.rejects(stub.fetch("https://any/check", CHECK), {
+    name: "TallykeepError",
+    message: /no answer within the timeout/,
+  });
   assert.ok(performance.now() - began >= 290);
   assert.equal(slow.requests.length, 1);
 });
@@ -201,7 +214,8 @@ test("a 503 is asked of the other nodes, and of the same one after its Retry-Aft
   const [one, two] = [await fakeNode(t, node(times[0])), await fakeNode(t, node(times[1]))];
   const stub = stubOn([one.endpoint, two.endpoint], { timeoutMs: 60_000 });
   assert.equal((await stub.fetch("https://any/check", CHECK)).status, 200);
-  for (const [first, second = Infinity] of times) assert.ok(second - first >= 990, "a node was asked before its Retry-After");
+  for (const [first, second = Infinity] of times)
+    assert.ok(second - first >= 990, "a node was asked before its Retry-After");
   const keys = [...one.requests, ...two.requests].map(({ headers }) => headers["idempotency-key"]);
   assert.equal(new Set(keys).size, 1);
 });
@@ -233,7 +247,9 @@ test("a token that asks a node too often asks the others, with the same key", as
     assert.deepEqual(await answer.json(), ALLOWED);
   }
   assert.deepEqual([busy.requests.length, good.requests.length], [2, 2]);
-  const [keyed, streamed] = [0, 1].map((call) => [busy, good].map(({ requests }) => requests[call].headers["idempotency-key"]));
+  const [keyed, streamed] = [0, 1].map((call) =>
+    [busy, good].map(({ requests }) => requests[call].headers["idempotency-key"]),
+  );
   assert.ok(keyed[0] !== undefined && keyed[0] === keyed[1]);
   assert.deepEqual(streamed, [undefined, undefined]);
 });
@@ -245,7 +261,10 @@ test("a token that asks every node too often until the deadline is an error, and
   const stub = stubOn([one.endpoint, two.endpoint], { timeoutMs: 500 });
   await assert.rejects(stub.fetch("https://any/check", CHECK), (error) => {
     assert.ok(error instanceof TallykeepError);
-    assert.equal(error.message, `tallykeep at ${two.endpoint} answered 429: detail of token_rate_limited (request r-1)`);
+    assert.equal(
+      error.message,
+      `tallykeep at ${two.endpoint} answered 429: detail of token_rate_limited (request r-1)`,
+    );
     assert.deepEqual([error.status, error.code], [429, "token_rate_limited"]);
     assert.deepEqual([error.retryable, error.overloaded, error.remote], [true, false, true]);
     return true;
@@ -317,7 +336,9 @@ test("what is below 500 is the answer, and is given with its body and headers", 
 
 test("a redirect is not followed, and the token stays here", async (t) => {
   const other = await fakeNode(t, allow);
-  const node = await fakeNode(t, (_, response) => response.writeHead(307, { Location: `${other.endpoint}/check` }).end());
+  const node = await fakeNode(t, (_, response) =>
+    response.writeHead(307, { Location: `${other.endpoint}/check` }).end(),
+  );
   const stub = stubOn([node.endpoint], { token: "secret" });
   assert.equal((await stub.fetch("https://any/check", CHECK)).status, 307);
   assert.equal(other.requests.length, 0);
@@ -337,10 +358,13 @@ test("connections are kept", async (t) => {
 test("a signal that aborts ends the call with its reason, at any moment", async (t) => {
   const slow = await fakeNode(t, () => {});
   const stub = stubOn([slow.endpoint], { timeoutMs: 60_000 });
-  await assert.rejects(stub.fetch("https://any/check", { ...CHECK, signal: AbortSignal.abort(new RangeError("before")) }), {
-    name: "RangeError",
-    message: "before",
-  });
+  await assert.rejects(
+    stub.fetch("https://any/check", { ...CHECK, signal: AbortSignal.abort(new RangeError("before")) }),
+    {
+      name: "RangeError",
+      message: "before",
+    },
+  );
   assert.equal(slow.requests.length, 0);
 
   const during = new AbortController();
@@ -351,7 +375,10 @@ test("a signal that aborts ends the call with its reason, at any moment", async 
 
   const waiting = new AbortController();
   const busy = await fakeNode(t, (_, response) => problem(response, 503, "overloaded", { "Retry-After": "30" }));
-  const paused = stubOn([busy.endpoint], { timeoutMs: 60_000 }).fetch("https://any/check", { ...CHECK, signal: waiting.signal });
+  const paused = stubOn([busy.endpoint], { timeoutMs: 60_000 }).fetch("https://any/check", {
+    ...CHECK,
+    signal: waiting.signal,
+  });
   await waitFor("the node was asked", () => busy.requests.length === 1);
   waiting.abort(new RangeError("waiting"));
   await assert.rejects(paused, { name: "RangeError", message: "waiting" });
@@ -388,7 +415,9 @@ test("an answer that is read late is whole, though nobody holds what the platfor
   const answers = await Promise.all(Array.from({ length: 20 }, () => stub.fetch("https://any/export")));
   // Garbage collection is complete once it reports this unreferenced object.
   let gone = false;
-  const registry = new FinalizationRegistry(() => { gone = true; });
+  const registry = new FinalizationRegistry(() => {
+    gone = true;
+  });
   registry.register({}, undefined);
   await waitFor("garbage is collected", () => {
     collect();
@@ -441,7 +470,10 @@ test("connect is refused", () => {
 });
 
 test("a request or an answer that was cut in transit is sent again", async (t) => {
-  const cut = (body) => ({ socket }) => socket.end(`HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n\r\n${body}`);
+  const cut =
+    (body) =>
+    ({ socket }) =>
+      socket.end(`HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n\r\n${body}`);
   const broken = (_, response) => problem(response, 400, "broken_body");
   for (const options of [{}, { fetch }]) {
     const answers = [broken, cut('{"entr'), cut(""), (_, response) => json(response, 200, { entries: [] })];

@@ -13,21 +13,37 @@ import { ALLOWED, checkingNode, deadEndpoint, fakeNode, json } from "./support/f
 
 /** The values that the file only describes. */
 const EXPANSIONS = {
-  $text: (parts) => parts.map((part) => {
-    if (typeof part === "number") return String.fromCharCode(part);
-    return Array.isArray(part) ? part[0].repeat(part[1]) : part;
-  }).join(""),
+  $text: (parts) =>
+    parts
+      .map((part) => {
+        if (typeof part === "number") return String.fromCharCode(part);
+        return Array.isArray(part) ? part[0].repeat(part[1]) : part;
+      })
+      .join(""),
   $array: ([value, length]) => Array(length).fill(value),
-  $object: ([value, length]) => Object.fromEntries(Array.from({ length }, (_, at) => [`m${`${at}`.padStart(6, "0")}`, value])),
+  $object: ([value, length]) =>
+    Object.fromEntries(Array.from({ length }, (_, at) => [`m${`${at}`.padStart(6, "0")}`, value])),
   $number: Number,
 };
-const vectors = JSON.parse(await readFile(new URL("../../../tests/vectors.json", import.meta.url), "utf8"), (_, value) => {
-  const [name] = Object.keys(value ?? {});
-  return name?.startsWith("$") ? EXPANSIONS[name](value[name]) : value;
-});
+const vectors = JSON.parse(
+  await readFile(new URL("../../../tests/vectors.json", import.meta.url), "utf8"),
+  (_, value) => {
+    const [name] = Object.keys(value ?? {});
+    return name?.startsWith("$") ? EXPANSIONS[name](value[name]) : value;
+  },
+);
 
 test("every part of the file has a test here", () => {
-  const parts = ["about", "names", "stored_entries", "shortened_entries", "networks", "retry_after", "costs", "fallback"];
+  const parts = [
+    "about",
+    "names",
+    "stored_entries",
+    "shortened_entries",
+    "networks",
+    "retry_after",
+    "costs",
+    "fallback",
+  ];
   assert.deepEqual(Object.keys(vectors), parts);
 });
 
@@ -75,7 +91,11 @@ test("costs", async (t) => {
   errorLines(t);
   const { limit, cases } = vectors.costs;
   const [live, dead] = [(await startCluster(t)).endpoints, [await deadEndpoint()]];
-  for (const [endpoints, fallback] of [[live, "refuse"], [dead, "local"], [dead, "allow"]]) {
+  for (const [endpoints, fallback] of [
+    [live, "refuse"],
+    [dead, "local"],
+    [dead, "allow"],
+  ]) {
     const env = durableObjects({ endpoints, fallback, timeoutMs: 60_000 });
     for (const [index, { cost, counts }] of cases.entries()) {
       const what = `${fallback}: ${JSON.stringify(cost)}`;

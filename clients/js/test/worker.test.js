@@ -21,7 +21,10 @@ const EXAMPLE = fileURLToPath(new URL("../examples/worker/", import.meta.url));
 
 /** All entries of the log. */
 async function entriesOf(cluster) {
-  const answer = await fetch(`${cluster.endpoints[0]}/query`, { method: "POST", body: JSON.stringify({ limit: 1000 }) });
+  const answer = await fetch(`${cluster.endpoints[0]}/query`, {
+    method: "POST",
+    body: JSON.stringify({ limit: 1000 }),
+  });
   return (await answer.json()).entries;
 }
 
@@ -60,9 +63,14 @@ test("the example Worker limits and logs, also while a node is dead", async (t) 
   assert.ok(Date.parse(denied.headers.get("x-ratelimit-reset")) > Date.now());
   assert.equal((await get(1, "127.0.0.3")).status, 200);
 
-  const survivor = durableObjects({ endpoints: cluster.endpoints }).AUDIT_LOGGER.getByName(new Date().toISOString().slice(0, 10));
+  const survivor = durableObjects({ endpoints: cluster.endpoints }).AUDIT_LOGGER.getByName(
+    new Date().toISOString().slice(0, 10),
+  );
   await waitFor("every request is in the log", async () => {
-    const answer = await survivor.fetch("https://audit-logger/query", { method: "POST", body: JSON.stringify({ limit: 1000 }) });
+    const answer = await survivor.fetch("https://audit-logger/query", {
+      method: "POST",
+      body: JSON.stringify({ limit: 1000 }),
+    });
     const { entries } = await answer.json();
     const seen = (ip, status) => entries.filter((one) => one.ip === ip && one.details.status === status).length;
     return seen("127.0.0.2", 200) >= 98 && seen("127.0.0.2", 429) >= 1 && seen("127.0.0.3", 200) >= 1;
@@ -120,7 +128,10 @@ test("a Worker's calls are carried out once each while the leader is killed, and
 
   // Every grant has its own place in the count, and the count equals the number of grants.
   const granted = [...results.values()].map(([{ allowed, remaining }]) => (allowed ? requests - remaining : undefined));
-  assert.deepEqual(granted.toSorted((a, b) => a - b), Array.from({ length: results.size }, (_, index) => index + 1));
+  assert.deepEqual(
+    granted.toSorted((a, b) => a - b),
+    Array.from({ length: results.size }, (_, index) => index + 1),
+  );
   const { RATE_LIMITER, AUDIT_LOGGER } = durableObjects({ endpoints: cluster.endpoints });
   const last = await RATE_LIMITER.getByName("wix:once").fetch("https://any/check", {
     method: "POST",
@@ -169,14 +180,21 @@ test("in a Worker: bindings made outside of requests, entries shared by a reques
 
   // Concurrent requests. None may wait for another one's timers.
   const together = await Promise.all([get("/many"), get("/alone"), get("/wait"), get("/alone"), get("/many")]);
-  assert.deepEqual(together.map(({ status }) => status), [200, 200, 200, 200, 200], worker.output());
+  assert.deepEqual(
+    together.map(({ status }) => status),
+    [200, 200, 200, 200, 200],
+    worker.output(),
+  );
   assert.equal((await together[1].json()).success, true);
   await waitFor("all entries are in the log", async () => (await entriesOf(cluster)).length === 43);
 
   const csv = await get("/export");
   assert.equal(csv.headers.get("content-disposition"), 'attachment; filename="audit-log.csv"');
   assert.equal(await csv.text(), "id,timestamp,type,action,userId,ip,details,other\r\n");
-  const forwarded = await get("/forward", { method: "POST", body: JSON.stringify({ identifier: "i", config: { requests: 2, windowMs: 60_000 } }) });
+  const forwarded = await get("/forward", {
+    method: "POST",
+    body: JSON.stringify({ identifier: "i", config: { requests: 2, windowMs: 60_000 } }),
+  });
   assert.equal((await forwarded.json()).remaining, 1);
 
   const [open, fallen] = await (await get("/dead")).json();
@@ -209,7 +227,10 @@ test("a Worker batches the checks of one request, and no request waits for anoth
     return ALLOWED;
   });
   const check = await checkingWorker(t, { endpoints: [node.endpoint], timeoutMs: 60_000 });
-  assert.deepEqual(await Promise.all(users.map((who) => check(who, 3))), users.map(() => [ALLOWED, ALLOWED, ALLOWED]));
+  assert.deepEqual(
+    await Promise.all(users.map((who) => check(who, 3))),
+    users.map(() => [ALLOWED, ALLOWED, ALLOWED]),
+  );
   const batches = node.requests.map(({ body }) => JSON.parse(body).checks.map(({ identifier }) => identifier));
   assert.deepEqual(batches.sort(), users.map((who) => [who, who, who]).sort());
 });
@@ -227,7 +248,9 @@ test("a Worker's requests share the count in the process, and notice the end of 
   assert.ok(results.every(({ counted }) => counted === false));
   assert.equal(results.filter(({ allowed }) => allowed).length, 3);
   isBack = true;
-  await waitFor("the cluster decides again", async () => (await check("a", 2)).every(({ counted }) => counted !== false));
+  await waitFor("the cluster decides again", async () =>
+    (await check("a", 2)).every(({ counted }) => counted !== false),
+  );
 });
 
 test("the helpers work on Cloudflare's own objects too", async (t) => {
@@ -265,9 +288,21 @@ test("the helpers work on Cloudflare's own objects too", async (t) => {
     };`;
   const worker = await startWorker(t, { "worker.js": source }, { objects: true });
   const { checks, limits, logs } = await (await fetch(worker.url)).json();
-  assert.deepEqual(checks.map(({ allowed }) => allowed), [true, false, true, true, false, true]);
-  assert.deepEqual(checks.map(({ counted }) => counted ?? true), [true, true, true, false, false, true]);
-  assert.deepEqual(checks.slice(0, 3).map(({ retryAfter }) => retryAfter ?? null), [null, 60, null]);
+  assert.deepEqual(
+    checks.map(({ allowed }) => allowed),
+    [true, false, true, true, false, true],
+  );
+  assert.deepEqual(
+    checks.map(({ counted }) => counted ?? true),
+    [true, true, true, false, false, true],
+  );
+  assert.deepEqual(
+    checks.slice(0, 3).map(({ retryAfter }) => retryAfter ?? null),
+    [null, 60, null],
+  );
   assert.deepEqual(limits, [{ success: true }, { success: false }]);
-  assert.deepEqual(logs, [{ success: true, id: "id of x" }, { success: true, id: "id of y" }]);
+  assert.deepEqual(logs, [
+    { success: true, id: "id of x" },
+    { success: true, id: "id of y" },
+  ]);
 });

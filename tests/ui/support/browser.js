@@ -16,7 +16,13 @@ const assets = join(root, "src/http/ui/page");
 const pictures = join(root, "target/ui");
 const axe = createRequire(import.meta.url).resolve("axe-core/axe.min.js");
 
-const TYPES = { ".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml", ".txt": "text/plain" };
+const TYPES = {
+  ".html": "text/html",
+  ".js": "text/javascript",
+  ".css": "text/css",
+  ".svg": "image/svg+xml",
+  ".txt": "text/plain",
+};
 
 /** What the browser says of any request that fails, which tests provoke; what matters is what the page makes of it. */
 const OF_THE_NETWORK = /^Failed to load resource: /;
@@ -89,7 +95,9 @@ export async function barriers(page) {
   const results = await page.evaluate(() =>
     window.axe.run(document, { runOnly: ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "best-practice"] }),
   );
-  return results.violations.flatMap(({ id, nodes }) => nodes.map(({ target, failureSummary }) => `${id}: ${target.join(" ")}: ${failureSummary}`));
+  return results.violations.flatMap(({ id, nodes }) =>
+    nodes.map(({ target, failureSummary }) => `${id}: ${target.join(" ")}: ${failureSummary}`),
+  );
 }
 
 /** How far the page reaches over its window to the right, in pixels. */

@@ -24,7 +24,11 @@ export async function clusterWithData(context) {
   const endpoint = cluster.endpoint(1);
   for (let sent = 0; sent < 12; sent += 1) {
     await send(endpoint, "/check", { identifier: "user-7", type: "wix", config: { requests: 5, windowMs: 3_600_000 } });
-    await send(endpoint, "/check", { identifier: `user-${sent}`, type: "gamma", config: { requests: 50, windowMs: 3_600_000 } });
+    await send(endpoint, "/check", {
+      identifier: `user-${sent}`,
+      type: "gamma",
+      config: { requests: 50, windowMs: 3_600_000 },
+    });
     await send(endpoint, "/log", {
       type: sent % 3 ? "wix_request" : "payment",
       action: sent % 3 ? "api_call" : "captured",

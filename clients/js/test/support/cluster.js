@@ -16,7 +16,11 @@ const root = fileURLToPath(new URL("../../../../", import.meta.url));
 export const binary = process.env.TALLYKEEP_BIN ?? join(root, "target/release/tallykeep");
 
 /** Starts `count` nodes and waits until all are ready; `context.after` ends them. `settings` are further tables of each node. */
-export async function startCluster(context, count = 1, { wrangler = join(root, "cluster/wrangler.toml"), settings = "" } = {}) {
+export async function startCluster(
+  context,
+  count = 1,
+  { wrangler = join(root, "cluster/wrangler.toml"), settings = "" } = {},
+) {
   accessSync(binary, constants.X_OK);
   const folder = await mkdtemp(join(tmpdir(), "tallykeep-js-"));
   const ports = await freePorts(count * 2);

@@ -65,7 +65,10 @@ export function checkingNode(context, decide, more = () => ({})) {
   return fakeNode(context, async (_, response, body) => {
     const { checks } = JSON.parse(body);
     const results = await Promise.all(checks.map(decide));
-    json(response, 200, { results: results.map((one) => ({ status: one.allowed ? 200 : 429, ...one })), ...more(checks) });
+    json(response, 200, {
+      results: results.map((one) => ({ status: one.allowed ? 200 : 429, ...one })),
+      ...more(checks),
+    });
   });
 }
 

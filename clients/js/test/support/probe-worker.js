@@ -7,7 +7,12 @@ import { calls, echo, local, observe } from "./probe.js";
 class Echo {
   async fetch(request) {
     const { pathname, search } = new URL(request.url);
-    const seen = { path: pathname + search, method: request.method, headers: request.headers, body: await request.text() };
+    const seen = {
+      path: pathname + search,
+      method: request.method,
+      headers: request.headers,
+      body: await request.text(),
+    };
     const { status, value } = echo(seen);
     return Response.json(value, { status });
   }

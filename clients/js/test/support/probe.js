@@ -6,8 +6,20 @@
 /** Calls of everything that does no I/O. `ns` and `other` are two namespaces. */
 export const local = {
   "ids of names": ({ ns }) =>
-    ["wix:a", "gamma:user-123", "2024-01-15", "a/b?c#d%", " ", "\0", "é", "e\u0301", "日本", "😀", "x".repeat(1_025), "x".repeat(5_000)]
-      .map((name) => [ns.idFromName(name).toString(), ns.idFromName(name).name]),
+    [
+      "wix:a",
+      "gamma:user-123",
+      "2024-01-15",
+      "a/b?c#d%",
+      " ",
+      "\0",
+      "é",
+      "e\u0301",
+      "日本",
+      "😀",
+      "x".repeat(1_025),
+      "x".repeat(5_000),
+    ].map((name) => [ns.idFromName(name).toString(), ns.idFromName(name).name]),
   "the id of the empty name": ({ ns }) => [ns.idFromName("").toString(), ns.idFromName("").name],
   "another namespace's ids": ({ other }) => ["wix:a", "2024-01-15"].map((name) => other.idFromName(name).toString()),
   "names with half surrogates": ({ ns }) =>
@@ -18,7 +30,9 @@ export const local = {
   "half surrogates are not U+FFFD": ({ ns }) =>
     ns.idFromName("a\ud800b").equals(ns.idFromName(ns.idFromName("a\ud800b").name)),
   "many names": ({ ns }) =>
-    Array.from({ length: 300 }, (_, i) => ns.idFromName("n".repeat(i) + String.fromCodePoint(0x20 + i * 37)).toString()),
+    Array.from({ length: 300 }, (_, i) =>
+      ns.idFromName("n".repeat(i) + String.fromCodePoint(0x20 + i * 37)).toString(),
+    ),
   "a number as a name": ({ ns }) => [ns.idFromName(7).toString(), ns.idFromName(7).name],
   "undefined as a name": ({ ns }) => ns.idFromName(undefined).name,
   "null as a name": ({ ns }) => ns.idFromName(null).name,
@@ -45,17 +59,24 @@ export const local = {
     const unique = ns.newUniqueId();
     const again = ns.idFromString(unique.toString());
     return [
-      /^[0-9a-f]{64}$/.test(unique.toString()), unique.name === undefined, "name" in unique, again.equals(unique),
+      /^[0-9a-f]{64}$/.test(unique.toString()),
+      unique.name === undefined,
+      "name" in unique,
+      again.equals(unique),
       ns.newUniqueId().equals(unique),
     ];
   },
   "unique ids of other arguments": ({ ns }) =>
-    [{}, null, undefined, { jurisdiction: undefined }, { jurisdiction: null }].map((o) => ns.newUniqueId(o).toString().length),
+    [{}, null, undefined, { jurisdiction: undefined }, { jurisdiction: null }].map(
+      (o) => ns.newUniqueId(o).toString().length,
+    ),
   "a unique id with a jurisdiction": ({ ns }) => ns.newUniqueId({ jurisdiction: "eu" }),
   "a unique id of a string": ({ ns }) => ns.newUniqueId("x"),
   "jurisdiction eu": ({ ns }) => ns.jurisdiction("eu"),
   "jurisdiction of nothing": ({ ns, id }) =>
-    [ns.jurisdiction(), ns.jurisdiction(undefined), ns.jurisdiction(null)].map((one) => one.idFromName("wix:a").equals(id)),
+    [ns.jurisdiction(), ns.jurisdiction(undefined), ns.jurisdiction(null)].map((one) =>
+      one.idFromName("wix:a").equals(id),
+    ),
   "equals of other things": ({ id, other }) => id.equals(other.idFromName("wix:a")),
   "equals of nothing": ({ id }) => id.equals(),
   "equals of a string": ({ id }) => id.equals(id.toString()),
@@ -69,26 +90,34 @@ export const local = {
   "get of another namespace's id": ({ ns, other }) => ns.get(other.idFromName("x")).name,
   "a stub's members": ({ ns, id }) => {
     const stub = ns.get(id);
-    return [stub.name, stub.id === id, stub.id.toString(), "name" in stub, "id" in stub, typeof stub.fetch, typeof stub.then];
+    return [
+      stub.name,
+      stub.id === id,
+      stub.id.toString(),
+      "name" in stub,
+      "id" in stub,
+      typeof stub.fetch,
+      typeof stub.then,
+    ];
   },
   "the stub of an id without a name": ({ ns, id }) => {
     const stub = ns.get(ns.idFromString(id.toString()));
     return [stub.name === undefined, "name" in stub];
   },
-  "getByName": ({ ns, id }) => {
+  getByName: ({ ns, id }) => {
     const stub = ns.getByName("wix:a");
     return [stub.name, stub.id.name, stub.id.equals(id)];
   },
   "getByName with options": ({ ns }) => ns.getByName("wix:a", { locationHint: "weur" }).name,
   "getByName without a name": ({ ns }) => ns.getByName(),
   "getByName of a number": ({ ns }) => ns.getByName(7).name,
-  "JSON": ({ ns, id }) => [id, ns.idFromString(id.toString()), ns, ns.get(id), ns.newUniqueId()].map((o) => JSON.stringify(o)),
-  "texts": ({ ns, id }) => [`${id}` === id.toString(), `${ns}`, `${ns.get(id)}`],
-  "tags": ({ ns, id }) => [id, ns, ns.get(id)].map((object) => Object.prototype.toString.call(object)),
+  JSON: ({ ns, id }) =>
+    [id, ns.idFromString(id.toString()), ns, ns.get(id), ns.newUniqueId()].map((o) => JSON.stringify(o)),
+  texts: ({ ns, id }) => [`${id}` === id.toString(), `${ns}`, `${ns.get(id)}`],
+  tags: ({ ns, id }) => [id, ns, ns.get(id)].map((object) => Object.prototype.toString.call(object)),
   "names of classes": ({ ns, id }) => [id, ns, ns.get(id)].map((object) => object.constructor.name),
   "own members": ({ ns, id }) => [id, ns, ns.get(id)].map((object) => Object.keys(object).sort()),
-  "methods": ({ ns, id }) =>
-    [id, ns].map((object) => Object.getOwnPropertyNames(Object.getPrototypeOf(object)).sort()),
+  methods: ({ ns, id }) => [id, ns].map((object) => Object.getOwnPropertyNames(Object.getPrototypeOf(object)).sort()),
   "a name cannot be changed": ({ id }) => {
     id.name = "other";
   },
@@ -105,10 +134,16 @@ export const calls = {
   "a post in lower case": ({ stub }) => stub.fetch("https://h/check", { method: "post", body: "text" }),
   "a patch in lower case": ({ stub }) => stub.fetch("https://h/check", { method: "patch", body: "text" }),
   "a POST of JSON": ({ stub }) =>
-    stub.fetch("https://h/check", { method: "POST", body: "{}", headers: { "Content-Type": "application/json", "X-A": "1" } }),
+    stub.fetch("https://h/check", {
+      method: "POST",
+      body: "{}",
+      headers: { "Content-Type": "application/json", "X-A": "1" },
+    }),
   "a POST of bytes": ({ stub }) => stub.fetch("https://h/check", { method: "POST", body: new Uint8Array([104, 105]) }),
-  "a POST of a form": ({ stub }) => stub.fetch("https://h/check", { method: "POST", body: new URLSearchParams({ a: "b c" }) }),
-  "a POST of a blob": ({ stub }) => stub.fetch("https://h/check", { method: "POST", body: new Blob(["hi"], { type: "text/x" }) }),
+  "a POST of a form": ({ stub }) =>
+    stub.fetch("https://h/check", { method: "POST", body: new URLSearchParams({ a: "b c" }) }),
+  "a POST of a blob": ({ stub }) =>
+    stub.fetch("https://h/check", { method: "POST", body: new Blob(["hi"], { type: "text/x" }) }),
   "a POST of a stream": ({ stub }) => {
     const { readable, writable } = new TransformStream();
     const writer = writable.getWriter();
@@ -116,14 +151,27 @@ export const calls = {
     return stub.fetch("https://h/check", { method: "POST", body: readable, duplex: "half" }).finally(() => written);
   },
   "a POST of nothing": ({ stub }) => stub.fetch("https://h/check", { method: "POST" }),
-  "a Request": ({ stub }) => stub.fetch(new Request("https://h/check", { method: "POST", body: "text", headers: { "X-A": "1" } })),
+  "a Request": ({ stub }) =>
+    stub.fetch(new Request("https://h/check", { method: "POST", body: "text", headers: { "X-A": "1" } })),
   "a Request and init": ({ stub }) =>
-    stub.fetch(new Request("https://h/check", { method: "POST", body: "text", headers: { "X-A": "1" } }), { headers: { "X-B": "2" } }),
+    stub.fetch(new Request("https://h/check", { method: "POST", body: "text", headers: { "X-A": "1" } }), {
+      headers: { "X-B": "2" },
+    }),
   "a Request as init": ({ stub }) =>
-    stub.fetch("https://h/other?q", new Request("https://h/check", { method: "POST", body: "text", headers: { "X-A": "1" } })),
-  "a GET Request as init": ({ stub }) => stub.fetch("https://h/other", new Request("https://h/check", { headers: { "X-A": "1" } })),
+    stub.fetch(
+      "https://h/other?q",
+      new Request("https://h/check", { method: "POST", body: "text", headers: { "X-A": "1" } }),
+    ),
+  "a GET Request as init": ({ stub }) =>
+    stub.fetch("https://h/other", new Request("https://h/check", { headers: { "X-A": "1" } })),
   "null as init": ({ stub }) => stub.fetch("https://h/check", null),
-  "headers as pairs": ({ stub }) => stub.fetch("https://h/check", { headers: [["X-A", "1"], ["x-a", "2"]] }),
+  "headers as pairs": ({ stub }) =>
+    stub.fetch("https://h/check", {
+      headers: [
+        ["X-A", "1"],
+        ["x-a", "2"],
+      ],
+    }),
   "a Request that was read": async ({ stub }) => {
     const request = new Request("https://h/check", { method: "POST", body: "text" });
     await request.text();
@@ -133,8 +181,8 @@ export const calls = {
   "a relative URL without a slash": ({ stub }) => stub.fetch("check"),
   "the empty URL": ({ stub }) => stub.fetch(""),
   "a URL without a host": ({ stub }) => stub.fetch("https://"),
-  "undefined": ({ stub }) => stub.fetch(undefined),
-  "null": ({ stub }) => stub.fetch(null),
+  undefined: ({ stub }) => stub.fetch(undefined),
+  null: ({ stub }) => stub.fetch(null),
   "a number": ({ stub }) => stub.fetch(7),
   "no argument": ({ stub }) => stub.fetch(),
   "another scheme": ({ stub }) => stub.fetch("ftp://h/check"),
@@ -149,7 +197,8 @@ export const calls = {
   "status 429": ({ stub }) => stub.fetch("https://h/status/429"),
   "status 400": ({ stub }) => stub.fetch("https://h/status/400"),
   "status 404": ({ stub }) => stub.fetch("https://h/status/404"),
-  "an aborted signal's reason": ({ stub }) => stub.fetch("https://h/check", { signal: AbortSignal.abort(new RangeError("why")) }),
+  "an aborted signal's reason": ({ stub }) =>
+    stub.fetch("https://h/check", { signal: AbortSignal.abort(new RangeError("why")) }),
   "an id of no name": ({ nameless }) => nameless.fetch("https://h/check"),
   "a stub that failed goes on": async ({ stub }) => {
     await stub.fetch("/check").catch(() => {});
@@ -176,7 +225,16 @@ export async function observe(cases, ns, other) {
 
 async function summary(response) {
   const { status, statusText, ok, url, redirected, type } = response;
-  return { status, statusText, ok, url, redirected, type, contentType: response.headers.get("content-type"), body: await response.json() };
+  return {
+    status,
+    statusText,
+    ok,
+    url,
+    redirected,
+    type,
+    contentType: response.headers.get("content-type"),
+    body: await response.json(),
+  };
 }
 
 /** The answer of an object, in workerd and in the fake node. It has only what a caller can choose. */

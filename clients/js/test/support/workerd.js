@@ -40,9 +40,14 @@ export async function startWorker(context, modules, { objects = false, onDisk = 
       return `(name = ${JSON.stringify(name)}, esModule = embed "${index}.js")`;
     }),
   );
-  const classes = [["RATE_LIMITER", "RateLimiter"], ["AUDIT_LOGGER", "AuditLogger"]];
+  const classes = [
+    ["RATE_LIMITER", "RateLimiter"],
+    ["AUDIT_LOGGER", "AuditLogger"],
+  ];
   const bindings = classes.map(([name, type]) => `(name = "${name}", durableObjectNamespace = "${type}")`);
-  const namespaces = classes.map(([, type]) => `(className = "${type}", uniqueKey = "wix-gamma-integration-${type}", enableSql = ${onDisk})`);
+  const namespaces = classes.map(
+    ([, type]) => `(className = "${type}", uniqueKey = "wix-gamma-integration-${type}", enableSql = ${onDisk})`,
+  );
   const storage = onDisk ? `localDisk = "storage"` : "inMemory = void";
   if (onDisk) await mkdir(join(folder, "storage"));
   const config = `

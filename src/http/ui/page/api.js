@@ -33,7 +33,8 @@ async function send(path, { method = "GET", body, revision, key, signal, timeout
     return await fetch(path, options);
   } catch (error) {
     if (signal?.aborted) throw error;
-    const detail = error.name === "TimeoutError" ? "The node did not answer in time." : "The node could not be reached.";
+    const detail =
+      error.name === "TimeoutError" ? "The node did not answer in time." : "The node could not be reached.";
     throw new Problem({ status: 0, code: "unreachable", title: "No answer", detail });
   }
 }
@@ -78,7 +79,8 @@ export async function nextPage(rows, cursor, read) {
 
 /** Names as a part of a path. Browsers drop the names `.` and `..`, even if they are percent-encoded. */
 export function pathOfNames(...names) {
-  if (names.some((name) => name === "." || name === "..")) throw new Error("the names . and .. cannot be a part of an address");
+  if (names.some((name) => name === "." || name === ".."))
+    throw new Error("the names . and .. cannot be a part of an address");
   return names.map(encodeURIComponent).join("/");
 }
 

@@ -62,12 +62,22 @@ function whereabouts(report, error) {
   }
   const role = report.nodes.find(({ id }) => id === report.id)?.role ?? "removed";
   const leads = report.leader === null ? "no leader" : `node ${report.leader} leads`;
-  return [node, h("span", { class: "pill", "data-role": role }, role), h("span", { class: "muted" }, `${leads}, term ${report.term}`)];
+  return [
+    node,
+    h("span", { class: "pill", "data-role": role }, role),
+    h("span", { class: "muted" }, `${leads}, term ${report.term}`),
+  ];
 }
 
 function otherNodes(report) {
   const others = report.nodes.filter((node) => node.id !== report.id);
-  return h("p", {}, "The same page on ", others.flatMap((node, place) => [place ? ", " : "", h("a", { href: watch.pageOn(node) }, `node ${node.id}`)]), `. Last answer at ${timeOfDay(watch.watched.atMs)}.`);
+  return h(
+    "p",
+    {},
+    "The same page on ",
+    others.flatMap((node, place) => [place ? ", " : "", h("a", { href: watch.pageOn(node) }, `node ${node.id}`)]),
+    `. Last answer at ${timeOfDay(watch.watched.atMs)}.`,
+  );
 }
 
 /** The button cycles through the system's theme, light and dark. */
@@ -92,7 +102,9 @@ function themes() {
 }
 
 function begin() {
-  const links = Object.keys(VIEWS).map((name) => h("li", {}, h("a", { href: link([name]), "data-view": name }, VIEWS[name].title)));
+  const links = Object.keys(VIEWS).map((name) =>
+    h("li", {}, h("a", { href: link([name]), "data-view": name }, VIEWS[name].title)),
+  );
   fill(document.getElementById("views"), links);
   fill(document.getElementById("foot"), "Your browser asks this node alone. Every node has this page at /ui.");
   document.getElementById("token").addEventListener("click", () => token.open());

@@ -36,14 +36,25 @@ export class Chart {
     this.#isBinary = isBinary;
     this.#legend = lines.map(({ label }, place) => {
       const value = h("span", { class: "figure" });
-      const item = h("li", {}, h("span", { class: `swatch line-${place + 1}`, "aria-hidden": true }), label, " ", value);
+      const item = h(
+        "li",
+        {},
+        h("span", { class: `swatch line-${place + 1}`, "aria-hidden": true }),
+        label,
+        " ",
+        value,
+      );
       return { item, value };
     });
     this.element = h(
       "figure",
       { class: "chart" },
       h("figcaption", {}, h("h2", {}, title), note && h("p", { class: "muted" }, note)),
-      h("ul", { class: "legend" }, this.#legend.map(({ item }) => item)),
+      h(
+        "ul",
+        { class: "legend" },
+        this.#legend.map(({ item }) => item),
+      ),
       this.#stage,
     );
     this.#observer.observe(this.#stage);
@@ -93,7 +104,12 @@ export class Chart {
     this.#drawn?.destroy();
     const style = getComputedStyle(document.documentElement);
     const colour = (name) => style.getPropertyValue(name).trim();
-    const axis = { stroke: colour("--muted"), grid: { stroke: colour("--line"), width: 1 }, ticks: { show: false }, font: AXIS_FONT };
+    const axis = {
+      stroke: colour("--muted"),
+      grid: { stroke: colour("--line"), width: 1 },
+      ticks: { show: false },
+      font: AXIS_FONT,
+    };
     const options = {
       width,
       height: HEIGHT_PX,

@@ -26,7 +26,8 @@ function present(children) {
   return children.flat().filter((child) => child !== undefined && child !== null && child !== false);
 }
 
-const nodesOf = (children) => present(children).map((child) => (child instanceof Node ? child : document.createTextNode(child)));
+const nodesOf = (children) =>
+  present(children).map((child) => (child instanceof Node ? child : document.createTextNode(child)));
 
 /** Replaces the children of `element` unless they are equal, so that focus and selection stay. */
 export function fill(element, ...children) {

@@ -72,7 +72,11 @@ export function absolute(ms) {
 
 /** `05:22:12`, in the reader's time zone. */
 export function timeOfDay(ms, withSeconds = true) {
-  return new Date(ms).toLocaleTimeString("en-GB", { hour: "2-digit", minute: "2-digit", second: withSeconds ? "2-digit" : undefined });
+  return new Date(ms).toLocaleTimeString("en-GB", {
+    hour: "2-digit",
+    minute: "2-digit",
+    second: withSeconds ? "2-digit" : undefined,
+  });
 }
 
 /** `05:22:12.214`, in the reader's time zone. */

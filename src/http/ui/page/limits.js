@@ -5,7 +5,15 @@ const PERIODS = ["day", "month"];
 /** The units that windows are shown in, with their lengths in ms. */
 const UNITS = { day: 86_400_000, h: 3_600_000, m: 60_000, s: 1_000, ms: 1 };
 /** All units that are understood. The command line shows long windows in months and years of average length. */
-const KNOWN_UNITS = { ...UNITS, d: 86_400_000, days: 86_400_000, min: 60_000, month: 2_630_016_000, months: 2_630_016_000, year: 31_557_600_000 };
+const KNOWN_UNITS = {
+  ...UNITS,
+  d: 86_400_000,
+  days: 86_400_000,
+  min: 60_000,
+  month: 2_630_016_000,
+  months: 2_630_016_000,
+  year: 31_557_600_000,
+};
 
 /** The limits in a text. The node checks whether their parts belong together. */
 export function parseLimits(text) {

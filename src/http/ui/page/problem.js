@@ -6,7 +6,8 @@ import * as token from "./token.js";
 
 const ADVICE = {
   unreachable: "It may be stopping, or the network between you and it is down. The page tries again by itself.",
-  no_leader: "Without a leader that reaches a majority of the nodes, nothing can be read or written. The cluster view shows which nodes do not answer.",
+  no_leader:
+    "Without a leader that reaches a majority of the nodes, nothing can be read or written. The cluster view shows which nodes do not answer.",
   overloaded: "The node is overloaded. Try again in a moment, or use another node.",
   insufficient_storage: "Too many nodes are low on disk space. Free space on them; writes then resume by themselves.",
   revision_changed: "Somebody else has changed or created it. The page shows it as it is now.",
@@ -28,14 +29,24 @@ export function problemBox(error, again, more) {
   return h(
     "div",
     { class: "problem", role: "alert" },
-    h("p", {}, h("strong", {}, error.title ?? "Something went wrong in this page"), error.status ? ` (${error.status})` : ""),
+    h(
+      "p",
+      {},
+      h("strong", {}, error.title ?? "Something went wrong in this page"),
+      error.status ? ` (${error.status})` : "",
+    ),
     h("p", {}, h("bdi", {}, sentence(visible(error.detail ?? error.message ?? "")))),
     advice(error) && h("p", {}, advice(error)),
     more,
     h(
       "div",
       { class: "actions" },
-      wantsToken && h("button", { type: "button", class: "main", onclick: () => token.open(error) }, error.status === 401 ? "Give a token" : "Give another token"),
+      wantsToken &&
+        h(
+          "button",
+          { type: "button", class: "main", onclick: () => token.open(error) },
+          error.status === 401 ? "Give a token" : "Give another token",
+        ),
       again && h("button", { type: "button", onclick: again }, "Try again"),
     ),
   );

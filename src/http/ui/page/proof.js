@@ -17,7 +17,8 @@ const unproven = (message) => Object.assign(new Error(message), { title: "Not pr
  * @throws {Error} if something is not proven, or if the browser cannot verify it
  */
 export async function prove(entry) {
-  if (!globalThis.crypto?.subtle) throw unproven("Browsers can verify this only over HTTPS, or on the node's own machine.");
+  if (!globalThis.crypto?.subtle)
+    throw unproven("Browsers can verify this only over HTTPS, or on the node's own machine.");
   const { id, timestamp } = entry;
   const [proof, policy] = await Promise.all([text(withQuery("proof", { id, timestamp })), text("ledger/tlog/policy")]);
   const [head, checkpoint, signatures] = proof.split("\n\n");
@@ -31,7 +32,9 @@ export async function prove(entry) {
   if (JSON.stringify(logged) !== JSON.stringify(entry)) throw unproven("The log has another text for this entry.");
   const isRedacted = payload.slice(0, 16).every((byte) => byte === 0);
   if (isRedacted && written !== redacted(entry)) throw unproven("The log has another text for this entry.");
-  const hash = isRedacted ? entry.details.payload : toBase64(await sha256(utf8("audit-payload/v1\n"), payload.slice(0, 16), utf8(written)));
+  const hash = isRedacted
+    ? entry.details.payload
+    : toBase64(await sha256(utf8("audit-payload/v1\n"), payload.slice(0, 16), utf8(written)));
   const imported = importedMs ? `imported ${importedMs}\n` : "";
   const leaf = await sha256(Uint8Array.of(0), utf8(`audit-leaf/v1\n${id}\n${timestamp}\n${hash}\n${imported}`));
   if (toBase64(await rootOf(leaf, Number(index), Number(size), hashes.map(fromBase64))) !== root) {
@@ -39,9 +42,19 @@ export async function prove(entry) {
   }
 
   const keys = policy.split("\n").filter((line) => /^witness node\d+ /.test(line));
-  const signers = (await Promise.all(keys.map((line) => signer(line.split(" ")[2], `${checkpoint}\n`, signatures)))).filter(Boolean);
+  const signers = (
+    await Promise.all(keys.map((line) => signer(line.split(" ")[2], `${checkpoint}\n`, signatures)))
+  ).filter(Boolean);
   if (signers.length <= keys.length / 2) throw unproven("Too few nodes have signed the log.");
-  return { origin, place: Number(index) + 1, size: Number(size), root, signers, isRedacted, importedMs: importedMs && Number(importedMs) };
+  return {
+    origin,
+    place: Number(index) + 1,
+    size: Number(size),
+    root,
+    signers,
+    isRedacted,
+    importedMs: importedMs && Number(importedMs),
+  };
 }
 
 /** The text of a redacted entry. Nothing in it is hashed, so any other text may be forged. */

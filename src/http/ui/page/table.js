@@ -20,7 +20,9 @@ export class Table {
     this.#columns = columns;
     this.#key = key;
     this.#body = h("tbody", { role: "rowgroup" });
-    const heads = columns.map(({ title, kind }) => h("th", { scope: "col", role: "columnheader", class: kind === "number" && kind }, title));
+    const heads = columns.map(({ title, kind }) =>
+      h("th", { scope: "col", role: "columnheader", class: kind === "number" && kind }, title),
+    );
     this.element = h(
       "table",
       { role: "table", class: kind },

@@ -45,7 +45,13 @@ function reason(problem) {
 /** Shows the dialog. `problem` is the reason. */
 export function open(problem) {
   if (dialog) return;
-  const input = h("input", { type: "password", name: "token", autocomplete: "off", spellcheck: "false", required: true });
+  const input = h("input", {
+    type: "password",
+    name: "token",
+    autocomplete: "off",
+    spellcheck: "false",
+    required: true,
+  });
   const why = reason(problem);
   const close = (answered) => {
     dialog.close();
@@ -66,14 +72,28 @@ export function open(problem) {
   };
   dialog = h(
     "dialog",
-    { "aria-labelledby": "token-title", oncancel: (event) => { event.preventDefault(); close(false); } },
+    {
+      "aria-labelledby": "token-title",
+      oncancel: (event) => {
+        event.preventDefault();
+        close(false);
+      },
+    },
     h(
       "form",
       { onsubmit: save },
       h("h2", { id: "token-title" }, "Token"),
       h("p", {}, visible(why)),
       h("label", { class: "field" }, h("span", {}, "API token"), input),
-      h("p", { class: "muted" }, "Kept by this tab alone, until it is closed. To look on, the scope ", h("code", {}, "read"), " is enough; an administrator makes one with ", h("code", {}, "tallykeep tokens create"), "."),
+      h(
+        "p",
+        { class: "muted" },
+        "Kept by this tab alone, until it is closed. To look on, the scope ",
+        h("code", {}, "read"),
+        " is enough; an administrator makes one with ",
+        h("code", {}, "tallykeep tokens create"),
+        ".",
+      ),
       h(
         "div",
         { class: "actions" },

@@ -8,7 +8,12 @@ import { link } from "../router.js";
 
 const KNOWN = ["id", "timestamp", "type", "action", "userId", "ip", "details"];
 /** The fields that a search can filter by. */
-const FIELDS = [["type", "Type"], ["action", "Action"], ["userId", "User"], ["ip", "IP"]];
+const FIELDS = [
+  ["type", "Type"],
+  ["action", "Action"],
+  ["userId", "User"],
+  ["ip", "IP"],
+];
 
 /** Shows an entry in a dialog. */
 export function showEntry(entry) {
@@ -65,7 +70,9 @@ function proven({ origin, place, size, root, signers, isRedacted, importedMs }) 
       ["Log", h("code", {}, origin)],
       ["Entry", `${place} of ${size}`],
       ...(importedMs ? [["Imported", `${absolute(importedMs)}. The entry's own time is not proven.`]] : []),
-      ...(isRedacted ? [["Redacted", "Only the id and the time are proven here. tallykeep verify checks the redaction."]] : []),
+      ...(isRedacted
+        ? [["Redacted", "Only the id and the time are proven here. tallykeep verify checks the redaction."]]
+        : []),
       ["Root", h("code", {}, root)],
       ["Signed by", h("div", {}, signed)],
     ]),
@@ -80,7 +87,12 @@ function value(name, text, leave) {
     {},
     foreign(text, 512),
     " ",
-    h("a", { href: link(["audit"], { [name]: text, range: "all" }), onclick: leave }, "find all", h("span", { class: "unseen" }, ` entries with this ${name}`)),
+    h(
+      "a",
+      { href: link(["audit"], { [name]: text, range: "all" }), onclick: leave },
+      "find all",
+      h("span", { class: "unseen" }, ` entries with this ${name}`),
+    ),
   );
 }
 

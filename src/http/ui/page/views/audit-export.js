@@ -26,12 +26,23 @@ export function exportButton(query) {
         length += value.length;
         fill(said, `${bytes(length)} so far…`);
       }
-      download(new Blob(pieces, { type: "text/csv" }), `audit-${new Date().toISOString().slice(0, 19).replaceAll(":", "")}.csv`);
+      download(
+        new Blob(pieces, { type: "text/csv" }),
+        `audit-${new Date().toISOString().slice(0, 19).replaceAll(":", "")}.csv`,
+      );
       fill(said, `Exported ${bytes(length)}.`);
     } catch (error) {
       if (running.signal.aborted) fill(said, "The export was cancelled; nothing was saved.");
       // An answer that breaks off has no problem document.
-      else fill(said, problemBox(error.status === undefined ? { title: "The export broke off", detail: "Nothing was saved. Try again." } : error));
+      else
+        fill(
+          said,
+          problemBox(
+            error.status === undefined
+              ? { title: "The export broke off", detail: "Nothing was saved. Try again." }
+              : error,
+          ),
+        );
     } finally {
       running = undefined;
       fill(button, "Export CSV");

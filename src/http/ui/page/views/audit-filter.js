@@ -11,7 +11,12 @@ export const RANGES = [
   ["custom", "from … to …"],
 ];
 const RANGE_DEFAULT = "86400000";
-const TEXTS = [["type", "Type"], ["action", "Action"], ["userId", "User"], ["ip", "IP"]];
+const TEXTS = [
+  ["type", "Type"],
+  ["action", "Action"],
+  ["userId", "User"],
+  ["ip", "IP"],
+];
 
 /** The last ms of the second that the form shows, or of the day, if the address has only a date. */
 const lastMs = (text) => Date.parse(text) + (text.includes("T") ? 999 : 86_399_999);
@@ -36,7 +41,10 @@ export function toQuery(parameters) {
 export function filterForm(parameters, search) {
   const range = parameters.range ?? RANGE_DEFAULT;
   const texts = TEXTS.map(([name, label]) =>
-    field(label, h("input", { name, value: parameters[name] ?? "", maxlength: 512, autocomplete: "off", spellcheck: "false" })),
+    field(
+      label,
+      h("input", { name, value: parameters[name] ?? "", maxlength: 512, autocomplete: "off", spellcheck: "false" }),
+    ),
   );
   const moment = (name, label) => {
     const shown = field(label, h("input", { name, type: "datetime-local", step: "1", value: parameters[name] ?? "" }));

@@ -36,12 +36,24 @@ export function mount(container, { query: first }) {
     key: (entry) => entry.id,
     kind: "lines entries",
     columns: [
-      { title: "Time", cell: (entry) => h("button", { type: "button", class: "link", title: absolute(entry.timestamp), "data-id": entry.id }, time(entry.timestamp)) },
+      {
+        title: "Time",
+        cell: (entry) =>
+          h(
+            "button",
+            { type: "button", class: "link", title: absolute(entry.timestamp), "data-id": entry.id },
+            time(entry.timestamp),
+          ),
+      },
       { title: "Type", cell: (entry) => foreign(entry.type, 60) },
       { title: "Action", cell: (entry) => foreign(entry.action, 60) },
       { title: "User", cell: (entry) => foreign(entry.userId, 60) },
       { title: "IP", kind: "code", cell: (entry) => foreign(entry.ip, 60) },
-      { title: "Details", kind: "preview", cell: (entry) => foreign(JSON.stringify(entry.details), PREVIEW_CHARACTERS) },
+      {
+        title: "Details",
+        kind: "preview",
+        cell: (entry) => foreign(JSON.stringify(entry.details), PREVIEW_CHARACTERS),
+      },
     ],
   });
   table.element.addEventListener("click", (event) => {
@@ -53,12 +65,23 @@ export function mount(container, { query: first }) {
   });
 
   const exporting = exportButton(() => toQuery(parameters));
-  const follow = h("button", { type: "button", "aria-pressed": "false", onclick: () => (following ? unfollow() : begin()) }, "Follow");
+  const follow = h(
+    "button",
+    { type: "button", "aria-pressed": "false", onclick: () => (following ? unfollow() : begin()) },
+    "Follow",
+  );
   const said = h("p", { class: "muted", role: "status" });
   const results = h("div", {});
   const more = h("button", { type: "button", onclick: () => load(true) }, "Older entries");
   const form = h("div", {});
-  fill(container, form, h("div", { class: "toolbar" }, follow, exporting.button, said), exporting.said, results, h("div", { class: "actions" }, more));
+  fill(
+    container,
+    form,
+    h("div", { class: "toolbar" }, follow, exporting.button, said),
+    exporting.said,
+    results,
+    h("div", { class: "actions" }, more),
+  );
   more.hidden = true;
 
   const page = (members, signal) => getExactJson("query", { method: "POST", body: members, signal });
@@ -83,7 +106,11 @@ export function mount(container, { query: first }) {
       cursor = found.cursor;
       show();
     } catch (error) {
-      if (!signal.aborted) fill(results, problemBox(error, () => load()));
+      if (!signal.aborted)
+        fill(
+          results,
+          problemBox(error, () => load()),
+        );
     } finally {
       more.disabled = false;
     }
@@ -93,11 +120,21 @@ export function mount(container, { query: first }) {
     more.hidden = !cursor || entries.length === 0 || following !== undefined;
     if (entries.length === 0) {
       fill(said, "");
-      return fill(results, emptyBox(following ? "Nothing yet. Entries appear here as they are logged." : "No entry is like that. A longer time or fewer words may find some."));
+      return fill(
+        results,
+        emptyBox(
+          following
+            ? "Nothing yet. Entries appear here as they are logged."
+            : "No entry is like that. A longer time or fewer words may find some.",
+        ),
+      );
     }
     table.update(entries);
     fill(results, table.element);
-    fill(said, `${entries.length}${cursor && !following ? " newest" : ""} ${entries.length === 1 ? "entry" : "entries"}`);
+    fill(
+      said,
+      `${entries.length}${cursor && !following ? " newest" : ""} ${entries.length === 1 ? "entry" : "entries"}`,
+    );
   }
 
   function begin() {

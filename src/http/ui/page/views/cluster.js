@@ -42,13 +42,20 @@ export function mount(container) {
     const { report, error } = watched;
     known.hidden = !report;
     if (!report) return fill(banner, emptyBox("Nothing is known of the cluster yet."));
-    const { state, title: name, text } = error
+    const {
+      state,
+      title: name,
+      text,
+    } = error
       ? { state: "warn", title: "Not up to date", text: `This is how it was at ${timeOfDay(watched.atMs)}.` }
       : health(report);
     refresh(banner, h("div", { class: "health", "data-state": state }, h("strong", {}, name), " ", text));
     container.classList.toggle("stale", error !== undefined);
     refresh(tiles, summary(report));
-    refresh(nodes, report.nodes.map((node) => card(node, report)));
+    refresh(
+      nodes,
+      report.nodes.map((node) => card(node, report)),
+    );
     refresh(changes, changeList());
     if (report.certificates.length === 0) {
       fill(certificates, emptyBox("This node does not speak TLS. That is for machines that nobody else reaches."));
@@ -63,10 +70,28 @@ export function mount(container) {
 function summary(report) {
   const answering = report.nodes.filter((node) => node.role !== "unreachable").length;
   return [
-    tile("Leader", report.leader === null ? "nobody" : `Node ${report.leader}`, undefined, report.leader === null ? "bad" : undefined),
+    tile(
+      "Leader",
+      report.leader === null ? "nobody" : `Node ${report.leader}`,
+      undefined,
+      report.leader === null ? "bad" : undefined,
+    ),
     tile("Term", count(report.term), "grows with each election"),
-    tile("Nodes that answer", `${answering} of ${report.nodes.length}`, undefined, answering < report.nodes.length ? health(report).state : undefined),
-    tile("Applied here", count(report.stateHash.applied), h("span", { class: "code", title: `hash of the state: ${report.stateHash.hash}` }, `hash ${report.stateHash.hash.slice(0, 12)}`)),
+    tile(
+      "Nodes that answer",
+      `${answering} of ${report.nodes.length}`,
+      undefined,
+      answering < report.nodes.length ? health(report).state : undefined,
+    ),
+    tile(
+      "Applied here",
+      count(report.stateHash.applied),
+      h(
+        "span",
+        { class: "code", title: `hash of the state: ${report.stateHash.hash}` },
+        `hash ${report.stateHash.hash.slice(0, 12)}`,
+      ),
+    ),
     tile("Command version", String(report.version), "of the log"),
   ];
 }
@@ -80,7 +105,12 @@ function card(node, report) {
   const healthy = isLost ? "does not answer" : node.ready ? "ready" : "not ready";
   return h(
     "li",
-    { class: "node", "data-state": isLost ? "bad" : node.ready ? "ok" : "warn", "data-role": node.role, "data-node": node.id },
+    {
+      class: "node",
+      "data-state": isLost ? "bad" : node.ready ? "ok" : "warn",
+      "data-role": node.role,
+      "data-node": node.id,
+    },
     h(
       "h3",
       {},
@@ -94,7 +124,14 @@ function card(node, report) {
       ["Health", h("span", { class: "state", "data-state": isLost ? "bad" : node.ready ? "ok" : "warn" }, healthy)],
       ["Behind", lag === undefined ? NONE : lag === 0 ? "not at all" : lag === 1 ? "1 entry" : `${count(lag)} entries`],
       ["Log / applied", isLost ? NONE : `${count(node.lastLog)} / ${count(node.applied)}`],
-      ["Disk", h("span", { class: node.disk && "state", "data-state": node.disk === "ample" ? "ok" : node.disk && "warn" }, disk)],
+      [
+        "Disk",
+        h(
+          "span",
+          { class: node.disk && "state", "data-state": node.disk === "ample" ? "ok" : node.disk && "warn" },
+          disk,
+        ),
+      ],
       ["Vote", node.voter ? "yes" : "no"],
       ["Clients", isOwn ? h("bdi", {}, node.http) : h("a", { href: pageOn(node) }, node.http)],
       ["Peers", h("bdi", {}, node.peer)],

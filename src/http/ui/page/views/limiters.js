@@ -20,11 +20,17 @@ export function mount(container) {
     caption: "Limiters by refusals",
     key: (row) => JSON.stringify([row.binding, row.id, row.identifier]),
     columns: [
-      { title: "Limiter", cell: (row) => h("a", { href: link(["objects", row.binding, "id", row.id]) }, foreign(row.name ?? row.id)) },
+      {
+        title: "Limiter",
+        cell: (row) => h("a", { href: link(["objects", row.binding, "id", row.id]) }, foreign(row.name ?? row.id)),
+      },
       { title: "Identifier", cell: (row) => foreign(row.identifier) },
       { title: "Binding", kind: "code", cell: (row) => row.binding },
       { title: "Refused", kind: "number", cell: (row) => count(row.refused) },
-      { title: "Share", cell: (row) => h("meter", { min: 0, max: most, value: row.refused, "aria-label": `${row.refused} refusals` }) },
+      {
+        title: "Share",
+        cell: (row) => h("meter", { min: 0, max: most, value: row.refused, "aria-label": `${row.refused} refusals` }),
+      },
     ],
   });
   const scope = h("p", { class: "muted" });
@@ -36,7 +42,11 @@ export function mount(container) {
       const { limiters, sinceTime } = await getJson(`admin/limiters/top?limit=${LIMITERS}`, { signal });
       most = Math.max(1, ...limiters.map(({ refused }) => refused));
       table.update(limiters);
-      fill(scope, `About how many checks this node has refused in the last ${span(Date.now() - sinceTime)}. `, ...otherPages());
+      fill(
+        scope,
+        `About how many checks this node has refused in the last ${span(Date.now() - sinceTime)}. `,
+        ...otherPages(),
+      );
       fill(results, limiters.length ? table.element : emptyBox("This node has refused nobody."));
     } catch (error) {
       if (signal.aborted) return;

@@ -18,18 +18,24 @@ export function mountObject(container, place) {
   const ended = new AbortController();
   const { signal } = ended;
   const live = [];
-  const back = h("p", {}, h("a", { href: link(["objects", place.binding]) }, "← all objects of ", h("bdi", {}, visible(place.binding))));
+  const back = h(
+    "p",
+    {},
+    h("a", { href: link(["objects", place.binding]) }, "← all objects of ", h("bdi", {}, visible(place.binding))),
+  );
   const body = h("div", { class: "stack" }, loadingBox());
   fill(container, back, body);
 
-  const page = (cursor) => getExactJson(withQuery(`admin/objects/${pathOf(place)}`, { limit: PAGE_KEYS, cursor }), { signal });
+  const page = (cursor) =>
+    getExactJson(withQuery(`admin/objects/${pathOf(place)}`, { limit: PAGE_KEYS, cursor }), { signal });
 
   async function load() {
     try {
       show(await page());
     } catch (error) {
       if (signal.aborted) return;
-      if (error.status === 404) fill(body, emptyBox("This object holds nothing. A limiter is gone when its windows are over."), again());
+      if (error.status === 404)
+        fill(body, emptyBox("This object holds nothing. A limiter is gone when its windows are over."), again());
       else fill(body, problemBox(error, load));
     }
   }
@@ -40,7 +46,8 @@ export function mountObject(container, place) {
     const storage = h("ul", { class: "storage" });
     const more = h("button", { type: "button" }, "More keys");
     let { cursor } = object;
-    const add = (items) => storage.append(...items.map((item) => (isLimiter ? limiterItem(object, item) : entryItem(item))));
+    const add = (items) =>
+      storage.append(...items.map((item) => (isLimiter ? limiterItem(object, item) : entryItem(item))));
     more.hidden = !cursor;
     more.onclick = async () => {
       more.disabled = true;
@@ -58,14 +65,22 @@ export function mountObject(container, place) {
     add(object.storage);
     fill(
       body,
-      facts([
-        ["Name", object.name === null ? NONE : foreign(object.name, 1024)],
-        ["Id", h("code", {}, object.id)],
-        ["Class", object.class],
-        ["Size", object.bytesMax ? `${bytes(object.bytes)} of ${bytes(object.bytesMax)}` : bytes(object.bytes)],
-        ["Alarm", object.alarmTime === null ? NONE : time(object.alarmTime)],
-      ], { class: "facts card" }),
-      h("section", { "aria-labelledby": "storage" }, h("h2", { id: "storage" }, "Storage"), object.storage.length ? storage : emptyBox("No keys.")),
+      facts(
+        [
+          ["Name", object.name === null ? NONE : foreign(object.name, 1024)],
+          ["Id", h("code", {}, object.id)],
+          ["Class", object.class],
+          ["Size", object.bytesMax ? `${bytes(object.bytes)} of ${bytes(object.bytesMax)}` : bytes(object.bytes)],
+          ["Alarm", object.alarmTime === null ? NONE : time(object.alarmTime)],
+        ],
+        { class: "facts card" },
+      ),
+      h(
+        "section",
+        { "aria-labelledby": "storage" },
+        h("h2", { id: "storage" }, "Storage"),
+        object.storage.length ? storage : emptyBox("No keys."),
+      ),
       h("div", { class: "actions" }, more, h("button", { type: "button", onclick: load }, "Look again")),
     );
   }
@@ -91,7 +106,14 @@ export function mountObject(container, place) {
     const change = (ask) => () => ask(object, identifier, said, () => polling?.again());
     const refund = h("button", { type: "button", onclick: change(askRefund) }, "Give back…");
     const reset = h("button", { type: "button", class: "danger", onclick: change(askReset) }, "Reset…");
-    return h("li", {}, h("h3", {}, foreign(identifier, 512)), json(value, `Value of ${visible(key)}`), h("div", { class: "actions" }, button, refund, reset, said), state);
+    return h(
+      "li",
+      {},
+      h("h3", {}, foreign(identifier, 512)),
+      json(value, `Value of ${visible(key)}`),
+      h("div", { class: "actions" }, button, refund, reset, said),
+      state,
+    );
   }
 
   load();
@@ -104,16 +126,25 @@ export function mountObject(container, place) {
 }
 
 function entryItem({ key, value }) {
-  return h("li", {}, h("details", {}, h("summary", {}, h("code", {}, visible(key))), json(value, `Value of ${visible(key)}`)));
+  return h(
+    "li",
+    {},
+    h("details", {}, h("summary", {}, h("code", {}, visible(key))), json(value, `Value of ${visible(key)}`)),
+  );
 }
 
 /** Polls and shows the state of a limiter, without counting anything. */
 function liveState(object, identifier, element) {
   return poll(LIVE_MS, async (signal) => {
-    const path = withQuery(`admin/limiters/${pathOf({ binding: object.binding, by: "id", name: object.id })}`, { identifier });
+    const path = withQuery(`admin/limiters/${pathOf({ binding: object.binding, by: "id", name: object.id })}`, {
+      identifier,
+    });
     try {
       const { limits, now } = await getJson(path, { signal });
-      fill(element, ...(limits.length ? limits.map((one) => limitState(one, now)) : [emptyBox("No requests are counted.")]));
+      fill(
+        element,
+        ...(limits.length ? limits.map((one) => limitState(one, now)) : [emptyBox("No requests are counted.")]),
+      );
     } catch (error) {
       if (!signal.aborted) fill(element, problemBox(error));
     }
@@ -125,7 +156,8 @@ function limitState({ name, algorithm, count: counted, limit, remaining, resetTi
   return h(
     "div",
     {},
-    limit !== null && h("meter", { min: 0, max: limit, value: Math.min(counted, limit), "aria-label": `${counted} of ${limit}` }),
+    limit !== null &&
+      h("meter", { min: 0, max: limit, value: Math.min(counted, limit), "aria-label": `${counted} of ${limit}` }),
     facts([
       ...(name === null ? [] : [["Name", foreign(name, 512)]]),
       ["Counted", count(counted)],

@@ -35,7 +35,10 @@ async function list(container, wanted, { prefix = "" }, signal) {
 
   const chooser = select(
     { name: "binding", onchange: (event) => go(link(["objects", event.target.value])) },
-    bindings.map(({ name, class: class_, objects }) => [name, `${name} (${class_}${objects === null ? "" : `, ${count(objects)}`})`]),
+    bindings.map(({ name, class: class_, objects }) => [
+      name,
+      `${name} (${class_}${objects === null ? "" : `, ${count(objects)}`})`,
+    ]),
     binding.name,
   );
   const search = (event) => {
@@ -54,7 +57,15 @@ async function list(container, wanted, { prefix = "" }, signal) {
     key: (row) => row.id,
     kind: "compact",
     columns: [
-      { title: "Name", cell: (row) => h("a", { href: link(["objects", row.binding, "id", row.id]) }, row.name === null ? h("code", {}, row.id) : foreign(row.name)) },
+      {
+        title: "Name",
+        cell: (row) =>
+          h(
+            "a",
+            { href: link(["objects", row.binding, "id", row.id]) },
+            row.name === null ? h("code", {}, row.id) : foreign(row.name),
+          ),
+      },
       { title: "Keys", kind: "number", cell: (row) => count(row.keys) },
       { title: "Size", kind: "number", cell: (row) => bytes(row.bytes) },
       { title: "Alarm", cell: (row) => (row.alarmTime === null ? NONE : time(row.alarmTime)) },

@@ -37,7 +37,12 @@ export function mount(container, { rest: [binding, type], query: { identifier } 
       { title: "Actions", cell: (row) => row.binding !== null && policyActions(row) },
     ],
   });
-  const form = h("form", { class: "toolbar", role: "search", "aria-label": "What applies, and why", onsubmit: explain });
+  const form = h("form", {
+    class: "toolbar",
+    role: "search",
+    "aria-label": "What applies, and why",
+    onsubmit: explain,
+  });
   const rule = h("div", {});
   const results = h("div", {}, loadingBox());
   const reservations = h("p", { class: "muted" });
@@ -69,7 +74,17 @@ export function mount(container, { rest: [binding, type], query: { identifier } 
     fill(
       form,
       field("Policy", select({ name: "policy" }, options, keyOf({ binding, type }))),
-      field("Identifier", h("input", { name: "identifier", value: identifier, required: true, maxlength: 512, autocomplete: "off", spellcheck: "false" })),
+      field(
+        "Identifier",
+        h("input", {
+          name: "identifier",
+          value: identifier,
+          required: true,
+          maxlength: 512,
+          autocomplete: "off",
+          spellcheck: "false",
+        }),
+      ),
       h("button", { type: "submit", class: "main" }, "Explain"),
     );
   }
@@ -84,14 +99,24 @@ export function mount(container, { rest: [binding, type], query: { identifier } 
       facts([
         ["Identifier", foreign(found.identifier, 512)],
         ["Type", foreign(found.type, 512)],
-        ["Applies", limits ? h("code", {}, foreign(formatLimits(limits), 4096)) : unlimited ? "no limit" : blocked ? "blocked" : NONE],
+        [
+          "Applies",
+          limits
+            ? h("code", {}, foreign(formatLimits(limits), 4096))
+            : unlimited
+              ? "no limit"
+              : blocked
+                ? "blocked"
+                : NONE,
+        ],
         ["Until", until ? time(until) : NONE],
         ["Why", h("bdi", {}, sentence(visible(explanation)))],
       ]),
       h(
         "div",
         { class: "actions" },
-        source !== "none" && button(isExcepted ? "Change the exception…" : "Set an exception…", () => askException(found, said, load)),
+        source !== "none" &&
+          button(isExcepted ? "Change the exception…" : "Set an exception…", () => askException(found, said, load)),
         isExcepted && button("Remove the exception…", () => askNoException(found, said, load), "danger"),
       ),
     );

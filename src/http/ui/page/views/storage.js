@@ -65,7 +65,11 @@ export function mount(container) {
       { title: "To compact", kind: "number", cell: (row) => bytes(row.pending) },
       { title: "Compactions", kind: "number", cell: (row) => count(row.compactions) },
       { title: "Flushes", kind: "number", cell: (row) => count(row.flushes) },
-      { title: "Writes", cell: (row) => h("span", { class: "state", "data-state": row.stopped ? "bad" : "ok" }, row.stopped ? "stopped" : "taken") },
+      {
+        title: "Writes",
+        cell: (row) =>
+          h("span", { class: "state", "data-state": row.stopped ? "bad" : "ok" }, row.stopped ? "stopped" : "taken"),
+      },
     ],
   });
   const trouble = h("div", {});
@@ -78,7 +82,11 @@ export function mount(container) {
     scope,
     trouble,
     tiles,
-    h("div", { class: "charts" }, charts.map(({ element }) => element)),
+    h(
+      "div",
+      { class: "charts" },
+      charts.map(({ element }) => element),
+    ),
     h(
       "div",
       { class: "columns" },
@@ -122,7 +130,12 @@ function figures(now) {
   const reserve = now.sum("tallykeep_disk_reserve_bytes");
   const overdue = now.sum("tallykeep_alarm_overdue_seconds");
   return [
-    tile("Disk, free", bytes(free), `${bytes(reserve)} in reserve`, free < reserve ? "bad" : free < 2 * reserve ? "warn" : undefined),
+    tile(
+      "Disk, free",
+      bytes(free),
+      `${bytes(reserve)} in reserve`,
+      free < reserve ? "bad" : free < 2 * reserve ? "warn" : undefined,
+    ),
     tile("State on disk", bytes(now.sum("tallykeep_state_bytes"))),
     tile("Memory", bytes(now.sum("process_resident_memory_bytes"))),
     tile("Open files", count(now.sum("process_open_fds")), `of ${count(now.sum("process_max_fds"))}`),
@@ -145,15 +158,22 @@ function logFacts(now) {
   const value = (name) => count(now.sum(name));
   const started = now.sum("process_start_time_seconds");
   const [build] = now.all("tallykeep_build_info");
-  return facts([
-    ["Last entry", value("tallykeep_raft_last_log_index")],
-    ["Applied", value("tallykeep_raft_applied_index")],
-    ["Newest snapshot up to", value("tallykeep_raft_snapshot_index")],
-    ["Dropped up to", value("tallykeep_raft_purged_index")],
-    ["Snapshots built, installed", ["built", "installed"].map((what) => measure(now.sum("tallykeep_snapshots_total", (labels) => labels.what === what) ?? 0)).join(", ")],
-    ["Node started", started ? time(started * 1000) : undefined],
-    ["Version", build?.labels.version],
-  ].filter(([, text]) => text !== undefined));
+  return facts(
+    [
+      ["Last entry", value("tallykeep_raft_last_log_index")],
+      ["Applied", value("tallykeep_raft_applied_index")],
+      ["Newest snapshot up to", value("tallykeep_raft_snapshot_index")],
+      ["Dropped up to", value("tallykeep_raft_purged_index")],
+      [
+        "Snapshots built, installed",
+        ["built", "installed"]
+          .map((what) => measure(now.sum("tallykeep_snapshots_total", (labels) => labels.what === what) ?? 0))
+          .join(", "),
+      ],
+      ["Node started", started ? time(started * 1000) : undefined],
+      ["Version", build?.labels.version],
+    ].filter(([, text]) => text !== undefined),
+  );
 }
 
 /** A row for each value of `label`, with a column for each metric. */

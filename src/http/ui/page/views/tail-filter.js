@@ -32,7 +32,14 @@ export function filterForm(parameters, bindings, follow) {
   const chooser = h("select", { name: "binding" });
   offer(chooser, bindings, parameters.binding ?? "");
   const text = (name, placeholder) =>
-    h("input", { name, placeholder, value: parameters[name] ?? "", maxlength: 1024, autocomplete: "off", spellcheck: "false" });
+    h("input", {
+      name,
+      placeholder,
+      value: parameters[name] ?? "",
+      maxlength: 1024,
+      autocomplete: "off",
+      spellcheck: "false",
+    });
   const submit = (event) => {
     event.preventDefault();
     follow(Object.fromEntries(new FormData(event.target)));

@@ -39,7 +39,10 @@ export function mount(container, { query: first }) {
     kind: "lines requests",
     columns: [
       { title: "Time", cell: ({ time }) => h("span", { title: absolute(time) }, timeOfDayMs(time)) },
-      { title: "Status", cell: ({ status }) => h("span", { class: "state", "data-state": stateOf(status) }, String(status)) },
+      {
+        title: "Status",
+        cell: ({ status }) => h("span", { class: "state", "data-state": stateOf(status) }, String(status)),
+      },
       { title: "Took", kind: "number", cell: ({ durationMs }) => took(durationMs / 1000) },
       { title: "Request", kind: "code", cell: ({ method, endpoint }) => foreign(`${method} ${endpoint}`) },
       { title: "Binding", kind: "code", cell: ({ binding }) => foreign(binding) },
@@ -49,8 +52,22 @@ export function mount(container, { query: first }) {
   });
   const scope = h("p", { class: "muted" });
   const form = h("div", {});
-  const pause = h("button", { type: "button", "aria-pressed": "false", onclick: () => setPaused(pausedAt === undefined) }, "Pause");
-  const clear = h("button", { type: "button", onclick: () => { empty(); draw(); } }, "Clear");
+  const pause = h(
+    "button",
+    { type: "button", "aria-pressed": "false", onclick: () => setPaused(pausedAt === undefined) },
+    "Pause",
+  );
+  const clear = h(
+    "button",
+    {
+      type: "button",
+      onclick: () => {
+        empty();
+        draw();
+      },
+    },
+    "Clear",
+  );
   const said = h("p", { class: "muted" });
   const note = h("div", {});
   const results = h("div", {});
@@ -121,9 +138,18 @@ export function mount(container, { query: first }) {
   function draw() {
     clearTimeout(drawing);
     drawing = undefined;
-    fill(scope, "What node ", watched.report ? String(watched.report.id) : "this", " answers, from now on. ", ...otherPages());
+    fill(
+      scope,
+      "What node ",
+      watched.report ? String(watched.report.id) : "this",
+      " answers, from now on. ",
+      ...otherPages(),
+    );
     const isPaused = pausedAt !== undefined;
-    const parts = [isPaused && state === "Live" ? "Paused" : state, `${count(came)} ${came === 1 ? "request" : "requests"}`];
+    const parts = [
+      isPaused && state === "Live" ? "Paused" : state,
+      `${count(came)} ${came === 1 ? "request" : "requests"}`,
+    ];
     if (came > ROWS_MAX) parts.push(`the newest ${ROWS_MAX} are shown`);
     if (isPaused) parts.push(`${count(came - pausedAt)} came meanwhile`);
     else table.update(rows.slice(-ROWS_MAX).toReversed());
@@ -150,7 +176,14 @@ export function mount(container, { query: first }) {
     } catch {}
   }
 
-  document.addEventListener("token", () => { follow(); offerBindings(); }, { signal: ended.signal });
+  document.addEventListener(
+    "token",
+    () => {
+      follow();
+      offerBindings();
+    },
+    { signal: ended.signal },
+  );
   start();
   offerBindings();
   const stop = listen(draw);
@@ -188,6 +221,10 @@ function droppedBox(dropped) {
     "div",
     { class: "problem", "data-state": "warn", role: "status" },
     h("p", {}, h("strong", {}, `${count(dropped)} ${dropped === 1 ? "request was" : "requests were"} left out`)),
-    h("p", {}, "The node answers more than this browser takes, and waits for nobody who watches. A filter is applied at the node: with one, less gets lost."),
+    h(
+      "p",
+      {},
+      "The node answers more than this browser takes, and waits for nobody who watches. A filter is applied at the node: with one, less gets lost.",
+    ),
   );
 }

@@ -10,7 +10,11 @@ import { otherPages, watched } from "../watch.js";
 
 export const title = "Traffic";
 
-const RANGES = [["300", "5 minutes"], ["900", "15 minutes"], ["3600", "1 hour"]];
+const RANGES = [
+  ["300", "5 minutes"],
+  ["900", "15 minutes"],
+  ["3600", "1 hour"],
+];
 
 export function mount(container) {
   let endpoint = ALL;
@@ -65,8 +69,28 @@ export function mount(container) {
       { title: "In all", kind: "number", cell: (row) => count(row.total) },
     ],
   });
-  const chooser = select({ name: "endpoint", onchange: (event) => { endpoint = event.target.value; draw(); } }, [[ALL, "all requests of clients"]], ALL);
-  const range = select({ name: "range", onchange: (event) => { rangeS = Number(event.target.value); draw(); } }, RANGES, "300");
+  const chooser = select(
+    {
+      name: "endpoint",
+      onchange: (event) => {
+        endpoint = event.target.value;
+        draw();
+      },
+    },
+    [[ALL, "all requests of clients"]],
+    ALL,
+  );
+  const range = select(
+    {
+      name: "range",
+      onchange: (event) => {
+        rangeS = Number(event.target.value);
+        draw();
+      },
+    },
+    RANGES,
+    "300",
+  );
   const trouble = h("div", {});
   const scope = h("p", { class: "muted" });
   const tiles = h("dl", { class: "tiles" });
@@ -77,7 +101,11 @@ export function mount(container) {
     trouble,
     h("div", { class: "toolbar" }, field("Endpoint", chooser), field("Time", range)),
     tiles,
-    h("div", { class: "charts" }, charts.map(({ element }) => element)),
+    h(
+      "div",
+      { class: "charts" },
+      charts.map(({ element }) => element),
+    ),
     below,
   );
 
@@ -91,10 +119,20 @@ export function mount(container) {
     for (const chart of charts) chart.update(points, rangeS);
     const rows = before ? endpointRows(before, latest) : [];
     const options = rows.map(({ binding, endpoint: path }) => [`${binding} ${path}`, `${path}, ${binding}`]);
-    fill(chooser, [[ALL, "all requests of clients"], ...options].map(([value, text]) => h("option", { value, selected: value === endpoint }, text)));
+    fill(
+      chooser,
+      [[ALL, "all requests of clients"], ...options].map(([value, text]) =>
+        h("option", { value, selected: value === endpoint }, text),
+      ),
+    );
     chooser.value = endpoint;
     table.update(rows);
-    fill(below, rows.length ? table.element : h("div", { class: "empty" }, h("p", {}, "No client has asked this node for anything yet.")));
+    fill(
+      below,
+      rows.length
+        ? table.element
+        : h("div", { class: "empty" }, h("p", {}, "No client has asked this node for anything yet.")),
+    );
   }
 
   const stop = listen(draw);
