@@ -34,7 +34,7 @@ async fn every_example_of(path: &Path) {
     let mut ids: Vec<(String, String)> = Vec::new();
     for block in page.split("```sh\n").skip(1) {
         let (example, below) = block.split_once("```\n").expect("the end of an example");
-        let answer = below.strip_prefix("```\n").and_then(|answer| answer.split_once("```\n"));
+        let answer = below.strip_prefix("```text\n").and_then(|answer| answer.split_once("```\n"));
         let answer = answer.map_or("", |(answer, _)| answer.trim_end());
         assert!(!answer.is_empty(), "no answer below this example:\n{example}");
 

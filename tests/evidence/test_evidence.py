@@ -20,7 +20,7 @@ from support.http import get, send
 from support.wait import wait_for
 
 PAGE = (ROOT / "docs/guide/evidence.md").read_text()
-GET_POLICY, GET_RECEIPT, KEEP_DAY, GET_LEDGER, MIRROR_AND_CHECK, CHECK_AGAIN, FIND_LEAF = (
+GET_POLICY, _, GET_RECEIPT, KEEP_DAY, GET_LEDGER, MIRROR_AND_CHECK, CHECK_AGAIN, FIND_LEAF = (
     re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
 )
 CHECK = MIRROR_AND_CHECK.partition("\n")[2]

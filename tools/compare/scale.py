@@ -85,7 +85,10 @@ def main():
     if options.write:
         section = report.section(started, described, options, text)
         report.write(
-            ROOT / "docs/reference/benchmarks-scale.md", section, scale_report.BEGIN, scale_report.END
+            ROOT / "docs/reference/benchmarks-scale.md",
+            section,
+            scale_report.BEGIN,
+            scale_report.END,
         )
     say(f"All figures: {raw}")
     return 1 if failures else 0
