@@ -1,28 +1,12 @@
 #!/usr/bin/env bash
 #
-# A local tallykeep cluster: one process for each cluster/node<N>.toml. See `help`.
+# A local cluster: one process for each cluster/node<N>.toml. See `help`.
 #
-# Beside node<N>/, the data of node N, its folder holds node<N>.log and node<N>.pid. A pid file
-# names a process by its pid and the moment it started, so a pid that the system gave to somebody
-# else since is never signalled. If there is a folder certs/, the nodes speak TLS with what is in it, and
-# ask for tokens if an operator's is there; their configurations are the copies node<N>.toml that say so.
-
-set -euo pipefail
+# The data folder holds node<N>/, node<N>.log and node<N>.pid. After `start --tls` it also holds certs/, and copies of the
+# configurations that use them.
 
 caller=$0
-root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
-cd "$root"
-# shellcheck source=scripts/lib/toolchain.sh
-source scripts/lib/toolchain.sh
-
-data=${TALLYKEEP_DATA:-cluster/data}
-case $data in /*) ;; *) data=$root/$data ;; esac
-binary=${TALLYKEEP_BIN:-$(target_dir)/release/tallykeep}
-
-# How long nodes may take to be ready, and to stop, before it is called a failure.
-ready_timeout_s=${TALLYKEEP_READY_TIMEOUT:-60}
-stop_timeout_s=10
-poll_s=0.1
+source "$(dirname "$0")/lib.sh"
 
 usage() {
   cat <<'USAGE'
@@ -42,537 +26,222 @@ usage: scripts/cluster.sh COMMAND
 
 Clients reach the nodes at http://127.0.0.1:7001, 7002, 7003 (https with --tls). cluster/node<N>.toml configures node N.
 
-  TALLYKEEP_DATA            the folder for data, logs and pid files (cluster/data);
-                            a relative path starts at the repository
+  TALLYKEEP_PROFILE         `release` builds optimised nodes (dev)
   TALLYKEEP_BIN             a tallykeep binary to run instead of building one
+  TALLYKEEP_DATA            the folder for data, logs and pid files, relative to the repository (cluster/data)
   TALLYKEEP_READY_TIMEOUT   seconds that start waits for the nodes (60)
   TOKIO_WORKER_THREADS      threads of each node (its share of the processors, at least 1)
 USAGE
 }
 
-fail() {
-  say "error: $*"
-  exit 1
-}
+data=$(realpath -ms "${TALLYKEEP_DATA:-cluster/data}")
+certs=$data/certs
+token=$certs/operator.token
+profile=${TALLYKEEP_PROFILE:-dev}
+ready_timeout_s=${TALLYKEEP_READY_TIMEOUT:-60}
+stop_timeout_s=10
+nodes=(cluster/node*.toml)
+nodes=("${nodes[@]//[^0-9]/}")
 
-# Ends with the usage error $1.
 misuse() {
-  say "error: $1"
-  say "Try: $caller help"
+  say "error: $1" "Try: $caller help"
   exit 2
 }
 
-# --- nodes and their processes ----------------------------------------------------------------
-
-nodes=()
-for file in cluster/node*.toml; do
-  name=${file##*/node}
-  nodes+=("${name%.toml}")
-done
-
-check_node() {
-  local node
-  for node in "${nodes[@]}"; do
-    [ "$node" = "$1" ] && return 0
+# Repeats the command $2... until it succeeds; fails after $1 seconds.
+within() {
+  local deadline=$((SECONDS + $1))
+  until "${@:2}"; do
+    [ "$SECONDS" -lt "$deadline" ] || return 1
+    sleep 0.1
   done
-  misuse "there is no node '$1'; nodes: ${nodes[*]}"
 }
 
-certs=$data/certs
-token=$certs/operator.token
 secured() { [ -e "$certs/ca.crt" ]; }
+# The first value of the key $2 in the configuration of node $1.
+setting() { sed -n "/^$2 *=/{s/^[^\"]*\"\([^\"]*\)\".*/\1/p;q;}" "cluster/node$1.toml"; }
+url() { echo "http$(! secured || echo s)://$(setting "$1" http)"; }
+urls() { for node; do url "$node"; done | paste -sd,; }
 
-config_file() {
-  if secured && [ -e "$data/node$1.toml" ]; then
-    printf '%s/node%s.toml\n' "$data" "$1"
-  else
-    printf 'cluster/node%s.toml\n' "$1"
-  fi
-}
-data_folder() { printf '%s/node%s\n' "$data" "$1"; }
-log_file() { printf '%s/node%s.log\n' "$data" "$1"; }
-pid_file() { printf '%s/node%s.pid\n' "$data" "$1"; }
-
-# The address of node $1 for clients (`http`) or peers (`peer`), $2, from its configuration, where
-# the node's own keys stand before those of the [[nodes]] tables.
-address() {
-  local line="s/^$2[[:space:]]*=[[:space:]]*\"\([^\"]*\)\".*/\1/p" found
-  found=$(sed -n "$line" "$(config_file "$1")" | sed -n 1p)
-  [ -n "$found" ] || fail "$(config_file "$1") has no line $2 = \"host:port\""
-  printf '%s\n' "$found"
+# Runs `tallykeep status` for the nodes with the URLs $1.
+ask_status() {
+  ! secured || export TALLYKEEP_CA=$certs/ca.crt TALLYKEEP_TOKEN_FILE=$token
+  TALLYKEEP_ENDPOINT=$1 "$TALLYKEEP_BIN" status "${@:2}"
 }
 
-url() {
-  local scheme=http
-  if secured; then scheme=https; fi
-  printf '%s://%s\n' "$scheme" "$(address "$1" http)"
-}
-
-# What the system says of the process with pid $1, as "STATE START": its state's letter, and when
-# it started. Fails if there is no such process. A zombie, which a container without an init never
-# loses, is no process any more.
+# Prints the state's letter and the start time of the process $1.
 process() {
-  local line state start
-  if [ -r /proc/self/stat ]; then
-    { line=$(<"/proc/$1/stat"); } 2>/dev/null || return 1
-    # The second field, the command's name, may hold blanks and brackets itself.
-    # shellcheck disable=SC2086
-    set -- ${line##*) }
-    # Ticks since the boot, so the boot is told apart too.
-    state=$1 start=${20}@$(<"/proc/sys/kernel/random/boot_id")
-  else
-    line=$(LC_ALL=C ps -o state=,lstart= -p "$1") || return 1
-    state=${line%%[[:space:]]*}
-    start=$(printf '%s\n' "${line#*[[:space:]]}" | tr -s ' ' '_')
-  fi
-  [ "${state:0:1}" != Z ] || return 1
-  printf '%s %s\n' "${state:0:1}" "$start"
+  sed 's/.*) //' "/proc/$1/stat" 2>/dev/null | awk -v boot="$(</proc/sys/kernel/random/boot_id)" '{ print $1, $20 "@" boot }'
 }
 
-# The pid of node $1, if this script started it and it runs; fails otherwise.
-node_pid() {
-  local pid started now
-  [ -r "$(pid_file "$1")" ] || return 1
-  read -r pid started <"$(pid_file "$1")" || return 1
-  [ -n "$started" ] && now=$(process "$pid") || return 1
-  [ "${now#* }" = "$started" ] || return 1
-  printf '%s\n' "$pid"
+# Whether node $1 runs. Sets `pid` and `state`. The start time keeps a reused pid from being signalled. A zombie, which a
+# container without an init never reaps, does not run.
+runs() {
+  local started now
+  [ -r "$data/node$1.pid" ] && read -r pid started <"$data/node$1.pid" && read -r state now < <(process "$pid") &&
+    [ "$now" = "$started" ] && [ "$state" != Z ]
+}
+ended() { ! runs "$1"; }
+paused() { runs "$1" && [ "$state" = T ]; }
+active() { runs "$1" && [ "$state" != T ]; }
+signal() { runs "$1" && kill "-$2" "$pid" 2>/dev/null; }
+
+need_stopped() {
+  for node in "${nodes[@]}"; do ended "$node" || fail "node $node is running; first: $caller stop"; done
 }
 
-runs() { node_pid "$1" >/dev/null; }
-
-paused() {
-  local pid now
-  pid=$(node_pid "$1") && now=$(process "$pid") && [ "${now%% *}" = T ]
+make_credentials() {
+  local options=()
+  need_stopped
+  for node in "${nodes[@]}"; do options+=(--node "$node=$(setting "$node" http | sed 's/:[0-9]*$//'),localhost"); done
+  "$TALLYKEEP_BIN" certs init "$certs" --cluster "$(setting "${nodes[0]}" cluster)" "${options[@]}" >/dev/null
+  "$TALLYKEEP_BIN" tokens operator "$token" >"$certs/auth.toml"
+  say "Made certificates and an operator's token in $certs"
 }
 
-# Sends signal $2 to node $1; fails if the node does not run.
-signal() {
-  local pid
-  pid=$(node_pid "$1") && kill "-$2" "$pid" 2>/dev/null
-}
-
-# Waits at most $1 seconds until the nodes $2... have ended; fails at the deadline.
-wait_ended() {
-  local deadline=$((SECONDS + $1)) node
-  shift
-  for node in "$@"; do
-    while runs "$node"; do
-      [ "$SECONDS" -lt "$deadline" ] || return 1
-      sleep "$poll_s"
-    done
-    rm -f "$(pid_file "$node")"
-  done
-}
-
-# --- start ------------------------------------------------------------------------------------
-
-build() {
-  if [ -n "${TALLYKEEP_BIN:-}" ]; then
-    [ -x "$binary" ] || fail "TALLYKEEP_BIN is $binary, which is not an executable file"
-    return 0
-  fi
-  build_program || fail "tallykeep does not build"
-}
-
-# Fails, naming the port, if somebody listens at an address of node $1, which does not run.
-check_ports() {
-  local kind endpoint port
-  for kind in http peer; do
-    endpoint=$(address "$1" "$kind")
-    port=${endpoint##*:}
-    if (exec 3<>"/dev/tcp/${endpoint%:*}/$port") 2>/dev/null; then
-      say "error: port $port, $kind of node $1 ($endpoint), is taken by another process."
-      say "It was not started by $caller, or with another TALLYKEEP_DATA. To see which process it is:"
-      say "  ss -ltnp 'sport = :$port'     or     lsof -iTCP:$port -sTCP:LISTEN"
-      exit 1
-    fi
-  done
-}
-
-# Makes an operator's token, if there is none, and keeps what the nodes' configurations say of it.
-make_token() {
-  local node
-  if [ -e "$token" ]; then return 0; fi
-  for node in "${nodes[@]}"; do
-    if runs "$node"; then fail "node $node runs without tokens; first: $caller stop"; fi
-  done
-  "$binary" tokens operator "$token" >"$certs/auth.toml" || fail "no token could be made"
-  say "Made an operator's token: $token"
-}
-
-# Makes a CA and a certificate for each node, if there are none.
-make_certificates() {
-  local node endpoint cluster options=()
-  if secured; then return 0; fi
-  for node in "${nodes[@]}"; do
-    if runs "$node"; then fail "node $node runs without TLS; first: $caller stop"; fi
-    endpoint=$(address "$node" http)
-    options+=(--node "$node=${endpoint%:*},localhost")
-  done
-  cluster=$(sed -n 's/^cluster[[:space:]]*=[[:space:]]*"\([^"]*\)".*/\1/p' "$(config_file "${nodes[0]}")")
-  mkdir -p "$data" || fail "cannot make the data folder $data"
-  "$binary" certs init "$certs" --cluster "$cluster" "${options[@]}" >/dev/null ||
-    fail "no certificates could be made"
-  say "Made certificates in $certs"
-}
-
-# Writes the configuration of node $1 with its certificates.
-secure_config() {
-  local pair
-  pair="certificate = \"$certs/node$1.crt\"
-key = \"$certs/node$1.key\""
-  {
-    sed "s|^wrangler[[:space:]]*=[[:space:]]*\"|&$root/cluster/|" "cluster/node$1.toml"
-    printf '\n[tls.peers]\nca = "%s/ca.crt"\n%s\n\n[tls.clients]\n%s\n' "$certs" "$pair" "$pair"
-    if [ -e "$token" ]; then
-      printf '\n'
-      cat "$certs/auth.toml"
-    fi
-  } >"$data/node$1.toml"
-}
-
-# Starts node $1 in the background, free of this shell: a session of its own, no input, its output
-# in its log.
+# Starts node $1 in a session of its own.
 spawn() {
-  local detach=nohup pid now threads
-  have setsid && detach=setsid
-  # The nodes share this machine. Each by default has a thread for every processor, as on a machine of
-  # its own, and three nodes would then wake and wait for each other's more than they work.
-  threads=$(($(getconf _NPROCESSORS_ONLN) / ${#nodes[@]}))
-  # 9 is the lock of `start_nodes`, which must not live on in the node.
+  local config=cluster/node$1.toml pair threads
+  if secured; then
+    pair=$(printf 'certificate = "%s.crt"\nkey = "%s.key"' "$certs/node$1" "$certs/node$1")
+    sed "s|^wrangler *= *\"|&$PWD/cluster/|" "$config" >"$data/node$1.toml"
+    config=$data/node$1.toml
+    printf '\n[tls.peers]\nca = "%s"\n%s\n\n[tls.clients]\n%s\n\n' "$certs/ca.crt" "$pair" "$pair" |
+      cat - "$certs/auth.toml" >>"$config"
+  fi
+  # With a thread for every processor each, the nodes would wait for each other more than they work.
+  threads=$(($(nproc) / ${#nodes[@]}))
+  # The node must not inherit the lock, 9.
   TOKIO_WORKER_THREADS=${TOKIO_WORKER_THREADS:-$((threads > 0 ? threads : 1))} \
-    "$detach" "$binary" serve --config "$(config_file "$1")" --data "$(data_folder "$1")" \
-    </dev/null >>"$(log_file "$1")" 2>&1 9>&- &
-  pid=$!
-  # A node that is gone already has no start time; the wait for readiness reports it.
-  now=$(process "$pid") || now="- ended"
-  printf '%s %s\n' "$pid" "${now#* }" >"$(pid_file "$1")"
+    setsid "$TALLYKEEP_BIN" serve --config "$config" --data "$data/node$1" </dev/null >>"$data/node$1.log" 2>&1 9>&- &
+  echo "$! $(process $! | cut -d' ' -f2)" >"$data/node$1.pid"
 }
 
-# Starts those of the nodes $@ that do not run, and resumes the paused ones. Two starts at once do
-# not both start a node (where there is flock).
-start_nodes() {
-  local node
-  mkdir -p "$data" || fail "cannot make the data folder $data"
-  (
-    if have flock; then flock 9; fi
-    # All ports before the first process, so that a taken one leaves nothing half started.
-    for node in "$@"; do
-      runs "$node" || check_ports "$node"
+# Starts or resumes the wanted nodes. The lock keeps two calls from starting the same node.
+spawn_wanted() {
+  flock 9
+  # All ports first, so that a taken one leaves nothing half started.
+  for node in "${wanted[@]}"; do
+    for address in "$(setting "$node" http)" "$(setting "$node" peer)"; do
+      runs "$node" || ! listens "$address" ||
+        fail "port ${address##*:} of node $node is taken by another process. To see which: ss -ltnp 'sport = :${address##*:}'"
     done
-    for node in "$@"; do
-      if ! runs "$node"; then
-        if secured; then secure_config "$node"; fi
-        spawn "$node"
-      elif paused "$node"; then
-        signal "$node" CONT
-        say "Node $node was paused: resumed."
-      fi
-    done
-  ) 9>"$data/.start.lock"
-}
-
-# Reports that node $1, just started, has ended.
-report_ended() {
-  say "error: node $1 ended while it started. The last lines of $(log_file "$1"):"
-  tail -n 20 "$(log_file "$1")" | sed 's/^/  | /' >&2
-}
-
-# Waits until the nodes $@ can serve; fails when one ends, or at the deadline.
-wait_ready() {
-  local deadline=$((SECONDS + ready_timeout_s)) node endpoints=()
-  for node in "$@"; do
-    endpoints+=(--endpoint "$(url "$node")")
   done
-  # A second at a time, to see in between whether a node has ended.
-  until "$binary" status "${endpoints[@]}" --wait-ready 1 >/dev/null 2>&1; do
-    for node in "$@"; do
-      if ! runs "$node"; then
-        report_ended "$node"
-        exit 1
-      fi
-    done
-    if [ "$SECONDS" -ge "$deadline" ]; then
-      say "error: not ready after $ready_timeout_s s. What the nodes say:"
-      "$binary" status "${endpoints[@]}" >&2 || true
-      for node in "$@"; do
-        say "The last lines of $(log_file "$node"):"
-        tail -n 5 "$(log_file "$node")" | sed 's/^/  | /' >&2
-      done
-      say "The nodes keep running; $caller stop stops them."
-      exit 1
-    fi
-    sleep "$poll_s"
-  done
-  # Something answers at every address; that it is these nodes is seen from their being alive.
-  for node in "$@"; do
-    if ! runs "$node"; then
-      report_ended "$node"
-      exit 1
-    fi
-  done
-}
+  for node in "${wanted[@]}"; do signal "$node" CONT || spawn "$node"; done
+} 9>"$data/.start.lock"
 
-# How many nodes can vote now.
-voters() {
-  local node count=0
-  for node in "${nodes[@]}"; do
-    if runs "$node" && ! paused "$node"; then count=$((count + 1)); fi
+# Whether the wanted nodes listen and, with a quorum, are ready. Exits if one has ended.
+are_up() {
+  local code=0
+  [ "$voters" -lt "$quorum" ] || ask_status "$(urls "${wanted[@]}")" --wait-ready 1 >/dev/null 2>&1 || code=1
+  for node in "${wanted[@]}"; do
+    listens "$(setting "$node" http)" || code=1
+    runs "$node" || fail "node $node ended while starting. The end of $data/node$node.log:" "$(tail -n 20 "$data/node$node.log")"
   done
-  printf '%s\n' "$count"
-}
-
-# Has the commands of tallykeep trust the nodes, and be trusted.
-trust() {
-  if secured; then export TALLYKEEP_CA=$certs/ca.crt; fi
-  if [ -e "$token" ]; then export TALLYKEEP_TOKEN_FILE=$token; fi
+  return "$code"
 }
 
 start() {
-  local wanted=("$@") node missing=0 quorum=$((${#nodes[@]} / 2 + 1)) first curl="curl -i" more=
-  [ $# -gt 0 ] || wanted=("${nodes[@]}")
-  for node in "${wanted[@]}"; do
-    runs "$node" || missing=1
-  done
-  if [ "$missing" = 1 ] || [ ! -x "$binary" ]; then
-    build
+  local voters=0 quorum=$((${#nodes[@]} / 2 + 1)) curl="curl -i" built=${TALLYKEEP_BIN:-$profile}
+  need_program "$profile"
+  mkdir -p "$data"
+  [ -z "$flag" ] || secured || make_credentials
+  spawn_wanted
+  for node in "${nodes[@]}"; do ! active "$node" || voters=$((voters + 1)); done
+  if ! within "$ready_timeout_s" are_up; then
+    ask_status "$(urls "${wanted[@]}")" >&2 || true
+    fail "not ready after $ready_timeout_s s. The nodes keep running: see $caller logs"
   fi
-  if [ "$tls" = 1 ]; then
-    make_certificates
-    make_token
-  fi
-  trust
-  start_nodes "${wanted[@]}"
-  if [ "$(voters)" -lt "$quorum" ]; then
-    # No node can be ready, but one that cannot even open its port or its data is seen here.
-    for node in "${wanted[@]}"; do wait_listening "$node"; done
+  if [ "$voters" -lt "$quorum" ]; then
     say "Started: ${wanted[*]}. Not ready yet: $quorum of ${#nodes[@]} nodes are needed."
-    return 0
-  fi
-  wait_ready "${wanted[@]}"
-  first=$(url "${wanted[0]}")
-  if [ $# -gt 0 ]; then
-    say "Node $1 is ready: $first"
-    return 0
-  fi
-  if secured; then curl="curl -i --cacert $certs/ca.crt"; fi
-  if [ -e "$token" ]; then
-    curl="$curl -H \"Authorization: Bearer \$(cat $token)\""
-    more="
+  elif [ -n "$one" ]; then
+    say "Node $one is ready: $(url "$one")"
+  else
+    echo "Ready:"
+    for node in "${nodes[@]}"; do echo "  node $node   $(url "$node")"; done
+    echo "Data and logs: $data"
+    [ "$built" != dev ] ||
+      echo "These nodes are not optimised. To measure, stop them and run: TALLYKEEP_PROFILE=release $caller start"
+    ! secured || curl="$curl --cacert $certs/ca.crt -H \"Authorization: Bearer \$(cat $token)\""
+    printf '\nTry:\n  %s\n' "$curl $(url "${nodes[0]}")/check -d '"'{"identifier":"user-123","config":{"requests":100,"windowMs":60000}}'"'"
+    ! secured || cat <<TOKEN
+
 This is an operator's token, which may do everything. To use it in commands, and to create one with fewer rights:
   export TALLYKEEP_CA=$certs/ca.crt TALLYKEEP_TOKEN_FILE=$token
-  export TALLYKEEP_ENDPOINT=$(endpoint_list)
-  $binary tokens create my-app --scope check --scope log"
-  fi
-  cat <<READY
-Ready:
-$(for node in "${nodes[@]}"; do printf '  node %s   %s\n' "$node" "$(url "$node")"; done)
-Data and logs: $data
-
-Try:
-  $curl $first/check -d '{"identifier":"user-123","config":{"requests":100,"windowMs":60000}}'
-$more
-READY
-}
-
-# The URLs of all nodes, with commas between them.
-endpoint_list() {
-  local node urls=
-  for node in "${nodes[@]}"; do urls=$urls${urls:+,}$(url "$node"); done
-  printf '%s\n' "$urls"
-}
-
-# Waits until node $1 answers connections; fails when it ends, or at the deadline.
-wait_listening() {
-  local deadline=$((SECONDS + ready_timeout_s)) endpoint
-  endpoint=$(address "$1" http)
-  until (exec 3<>"/dev/tcp/${endpoint%:*}/${endpoint##*:}") 2>/dev/null; do
-    if ! runs "$1"; then
-      report_ended "$1"
-      exit 1
-    fi
-    [ "$SECONDS" -lt "$deadline" ] ||
-      fail "node $1 does not listen at $endpoint after $ready_timeout_s s"
-    sleep "$poll_s"
-  done
-  if ! runs "$1"; then
-    report_ended "$1"
-    exit 1
+  export TALLYKEEP_ENDPOINT=$(urls "${nodes[@]}")
+  $TALLYKEEP_BIN tokens create my-app --scope check --scope log
+TOKEN
   fi
 }
-
-# --- the other commands -----------------------------------------------------------------------
 
 stop() {
-  local wanted=("$@") running=() late=() node
-  [ $# -gt 0 ] || wanted=("${nodes[@]}")
-  for node in "${wanted[@]}"; do
-    if runs "$node"; then
-      running+=("$node")
-    elif [ $# -gt 0 ]; then
-      say "Node $node is not running."
-    fi
-  done
-  if [ ${#running[@]} = 0 ]; then
-    [ $# -gt 0 ] || say "No node is running."
-    return 0
-  fi
-  # A paused node would not see SIGTERM; and none may be ended while another it needs is frozen.
-  for node in "${running[@]}"; do signal "$node" CONT || true; done
+  local running=()
+  # A paused node would not see SIGTERM, and the others may need it to stop.
+  for node in "${wanted[@]}"; do ! signal "$node" CONT || running+=("$node"); done
   for node in "${running[@]}"; do signal "$node" TERM || true; done
-  if wait_ended "$stop_timeout_s" "${running[@]}"; then
-    say "Stopped: ${running[*]}"
-    return 0
-  fi
   for node in "${running[@]}"; do
-    if runs "$node"; then late+=("$node"); else rm -f "$(pid_file "$node")"; fi
+    within "$stop_timeout_s" ended "$node" || fail "node $node still runs $stop_timeout_s s after SIGTERM. Try: $caller kill $node"
   done
-  [ ${#late[@]} -gt 0 ] || return 0
-  say "error: still running $stop_timeout_s s after SIGTERM: ${late[*]}. To kill them:"
-  for node in "${late[@]}"; do say "  $caller kill $node"; done
-  return 1
+  say "Stopped: ${running[*]:-no node was running}"
 }
 
-kill_node() {
-  runs "$1" || fail "node $1 is not running"
-  signal "$1" KILL || true
-  wait_ended "$stop_timeout_s" "$1" || fail "node $1 is still running $stop_timeout_s s after SIGKILL"
-  say "Killed: $1"
-}
-
-# Waits until node $1 is paused ($2 = yes) or not (no): a signal takes effect a moment later.
-wait_paused() {
-  local deadline=$((SECONDS + stop_timeout_s)) now
-  while runs "$1"; do
-    if paused "$1"; then now=yes; else now=no; fi
-    [ "$now" != "$2" ] || return 0
-    [ "$SECONDS" -lt "$deadline" ] || break
-    sleep "$poll_s"
-  done
-  fail "node $1 did not react to the signal"
-}
-
-pause() {
-  signal "$1" STOP || fail "node $1 is not running"
-  wait_paused "$1" yes
-  say "Paused: $1"
-}
-
-resume() {
-  signal "$1" CONT || fail "node $1 is not running"
-  wait_paused "$1" no
-  say "Resumed: $1"
+# Sends the signal $1 to the one node, waits for the condition $2, and reports $3.
+send() {
+  [ -n "$one" ] || misuse "$command needs the number of a node"
+  signal "$one" "$1" || fail "node $one is not running"
+  within "$stop_timeout_s" "$2" "$one" || fail "node $one did not react to SIG$1"
+  say "$3: $one"
 }
 
 status() {
-  local node endpoints=() code=0
-  trust
+  local code=0
+  for TALLYKEEP_BIN in "${TALLYKEEP_BIN:-}" "$target"/{debug,release}/tallykeep; do [ ! -x "$TALLYKEEP_BIN" ] || break; done
+  [ ! -x "$TALLYKEEP_BIN" ] || ask_status "$(urls "${nodes[@]}")" || code=$?
   for node in "${nodes[@]}"; do
-    endpoints+=(--endpoint "$(url "$node")")
-  done
-  if [ -x "$binary" ]; then
-    "$binary" status "${endpoints[@]}" || code=$?
-  else
-    say "tallykeep is not built yet ($caller start builds it)."
-  fi
-  for node in "${nodes[@]}"; do
-    if ! runs "$node"; then
-      printf 'node %s is not running\n' "$node"
-      code=1
-    elif paused "$node"; then
-      printf 'node %s is paused (pid %s)\n' "$node" "$(node_pid "$node")"
-      code=1
-    fi
+    runs "$node" || echo "node $node is not running"
+    ! paused "$node" || echo "node $node is paused (pid $pid)"
+    active "$node" || code=1
   done
   return "$code"
 }
 
 logs() {
-  local follow=0 wanted=() files=() node argument
-  for argument in "$@"; do
-    case $argument in
-      -f | --follow) follow=1 ;;
-      *) check_node "$argument" && wanted+=("$argument") ;;
-    esac
-  done
-  [ ${#wanted[@]} -gt 0 ] || wanted=("${nodes[@]}")
-  for node in "${wanted[@]}"; do
-    if [ -e "$(log_file "$node")" ]; then files+=("$(log_file "$node")"); fi
-  done
-  [ ${#files[@]} -gt 0 ] || fail "no logs yet in $data"
-  if [ "$follow" = 1 ]; then
-    exec tail -n 20 -F "${files[@]}"
-  elif [ ${#files[@]} = 1 ]; then
-    cat "${files[0]}"
-  else
-    tail -n 200 "${files[@]}"
-  fi
+  local files=() lines=${one:++1}
+  for node in "${wanted[@]}"; do [ ! -e "$data/node$node.log" ] || files+=("$data/node$node.log"); done
+  [ ${#files[@]} != 0 ] || fail "no logs yet in $data"
+  [ -z "$flag" ] || exec tail -n 20 -F "${files[@]}"
+  tail -n "${lines:-200}" "${files[@]}"
 }
 
+# Deletes only what this script has made.
 wipe() {
-  local node
-  for node in "${nodes[@]}"; do
-    ! runs "$node" || fail "node $node is running; first: $caller stop"
-  done
-  for node in "${nodes[@]}"; do
-    rm -rf "$(data_folder "$node")" "$(log_file "$node")" "$(pid_file "$node")"
-    rm -f "$data/node$node.toml"
-  done
-  rm -f "$data/.start.lock"
-  # What --tls has made, and nothing else that somebody put there.
-  if secured; then
-    rm -f "$certs"/ca.{crt,key} "$certs"/node*.{crt,key} "$token" "$certs/auth.toml"
-    rmdir "$certs" 2>/dev/null || true
-  fi
-  # The folder itself only when nothing else is in it.
-  rmdir "$data" 2>/dev/null || true
+  need_stopped
+  for node in "${nodes[@]}"; do rm -rf "$data/node$node"{,.log,.pid,.toml} "$certs/node$node".{crt,key}; done
+  rm -f "$data/.start.lock" "$certs"/{ca.crt,ca.key,auth.toml} "$token"
+  rmdir "$certs" "$data" 2>/dev/null || true
   say "Wiped: $data"
 }
 
-# --- the command line -------------------------------------------------------------------------
+command=${1:-} flag='' one=''
+for argument in "${@:2}"; do
+  case "$command $argument" in
+    "start --tls" | "logs -f" | "logs --follow") flag=$argument ;;
+    status\ * | wipe\ *) misuse "$command takes no arguments" ;;
+    *)
+      [ -z "$one" ] || misuse "$command: too many arguments"
+      [ -e "cluster/node$argument.toml" ] || misuse "there is no node '$argument'; nodes: ${nodes[*]}"
+      one=$argument
+      ;;
+  esac
+done
+wanted=("${nodes[@]}")
+[ -z "$one" ] || wanted=("$one")
 
-# Checks that $1, the arguments' number, is from $2 to $3.
-expect_arguments() {
-  [ "$1" -ge "$2" ] || misuse "$command needs the number of a node"
-  [ "$1" -le "$3" ] || misuse "$command: too many arguments"
-}
-
-[ $# -gt 0 ] || misuse "no command"
-command=$1
-shift
-tls=0
-if [ "$command" = start ]; then
-  arguments=()
-  for argument in "$@"; do
-    if [ "$argument" = --tls ]; then tls=1; else arguments+=("$argument"); fi
-  done
-  set -- ${arguments[@]+"${arguments[@]}"}
-fi
 case $command in
-  start | stop)
-    expect_arguments $# 0 1
-    [ $# = 0 ] || check_node "$1"
-    "$command" "$@"
-    ;;
-  pause | resume)
-    expect_arguments $# 1 1
-    check_node "$1"
-    "$command" "$1"
-    ;;
-  kill)
-    expect_arguments $# 1 1
-    check_node "$1"
-    kill_node "$1"
-    ;;
-  status | wipe)
-    expect_arguments $# 0 0
-    "$command"
-    ;;
-  logs)
-    expect_arguments $# 0 2
-    logs "$@"
-    ;;
+  start | stop | status | logs | wipe) "$command" ;;
+  kill) send KILL ended Killed ;;
+  pause) send STOP paused Paused ;;
+  resume) send CONT active Resumed ;;
   help | -h | --help) usage ;;
-  *) misuse "no command '$command'" ;;
+  *) misuse "there is no command '$command'" ;;
 esac

@@ -9,47 +9,35 @@
 # All of them if none is named. TALLYKEEP_BIN is packed, if it is set; else the program is built. Each is for this machine's
 # processor, and for its release of Linux or a later one. What is needed besides is built or fetched into target/tools, once.
 
-set -euo pipefail
-
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
-# shellcheck source=scripts/lib/toolchain.sh
-source scripts/lib/toolchain.sh
-# shellcheck source=scripts/lib/debian.sh
-source scripts/lib/debian.sh
-
-cargo_deb_version=3.8.0
+source "$(dirname "$0")/lib.sh"
 
 # cargo-deb looks below target/, wherever that is.
 made=target/package
 
 make_deb() {
   local options=(--no-build)
-  have dpkg-deb || { say "error: dpkg-deb is needed, and Debian or its like"; return 1; }
+  have dpkg-deb || fail "the Debian package can be built only on Debian or a derivative"
   rm -rf "$made/man" "$made/completions"
   mkdir -p "$made/completions"
   "$program" man --to "$made/man"
   "$program" completions bash >"$made/completions/tallykeep.bash"
   "$program" completions zsh >"$made/completions/_tallykeep"
-  install_cargo_tool cargo-deb "$cargo_deb_version"
+  cargo_install cargo-deb 3.8.0
   # cargo-deb is not optimised, and its own compression slow.
   ! have xz || options+=(--compress-system)
-  "$(tools_dir)/bin/cargo-deb" "${options[@]}"
+  cargo-deb "${options[@]}"
 }
 
 # The package `tallykeep` starts the program, which is in a package of its platform: as esbuild and workerd do it, so that npm
 # fetches none but the one that is needed.
 make_npm() {
   local platform folder=$made/npm
-  have npm || { say "error: npm is needed: https://nodejs.org"; return 1; }
-  platform=$(node -p '`${process.platform}-${process.arch}`')
+  have npm || fail "npm is needed: https://nodejs.org"
+  platform=$(node -p 'process.platform + "-" + process.arch')
   rm -rf "$folder"
-  mkdir -p "$folder"
+  mkdir -p "$folder/$platform"
   cp -r cluster/npm "$folder/tallykeep"
-  (
-    cd "$folder/tallykeep"
-    npm pkg set "version=$version" "optionalDependencies.tallykeep-$platform=$version"
-    mkdir "../$platform"
-  )
+  (cd "$folder/tallykeep" && npm pkg set "version=$version" "optionalDependencies.tallykeep-$platform=$version")
   cp "$program" "$folder/$platform/tallykeep"
   cat >"$folder/$platform/package.json" <<END
 {
@@ -72,7 +60,7 @@ END
 # The program with the libraries that it was linked with, and nothing else: no shell, no package manager.
 make_image() {
   local umoci library image=$made/image root=$made/root
-  umoci=$(debian_program umoci usr/bin/umoci) || { say "error: umoci is needed (Debian: umoci)"; return 1; }
+  umoci=$(debian_program umoci usr/bin/umoci) || fail "umoci is needed (Debian: umoci)"
   rm -rf "$image" "$root"
   mkdir -p "$root"/{etc/ssl/certs,etc/tallykeep,tmp,usr/bin,var/lib/tallykeep}
   cp "$program" "$root/usr/bin/tallykeep"
@@ -106,21 +94,13 @@ make_image() {
 }
 
 [ $# != 0 ] || set -- deb npm image
-for kind; do
-  case $kind in
-    deb | npm | image) ;;
-    *) say "usage: scripts/package.sh [deb|npm|image]..."; exit 2 ;;
-  esac
-done
+for kind; do declare -F "make_$kind" >/dev/null || fail "usage: scripts/package.sh [deb|npm|image]..."; done
 
-[ -n "${TALLYKEEP_BIN:-}" ] || build_program
+need_program release
 mkdir -p "$made"
 program=$made/tallykeep
-strip -o "$program" "${TALLYKEEP_BIN:-$(target_dir)/release/tallykeep}"
-version=$("$program" --version)
-version=${version#* }
-for kind; do
-  "make_$kind"
-done
+strip -o "$program" "$TALLYKEEP_BIN"
+version=$("$program" --version | cut -d' ' -f2)
+for kind; do "make_$kind"; done
 shopt -s nullglob
-ls -sh "$(target_dir)"/debian/*.deb "$made"/*.t*
+ls -sh "$target"/debian/*.deb "$made"/*.t*

@@ -9,7 +9,7 @@ RUN apt-get update && apt-get install -y --no-install-recommends clang libclang-
     && rm -rf /var/lib/apt/lists/*
 WORKDIR /build
 COPY . .
-RUN cargo build --release --locked --bin tallykeep && cp target/release/tallykeep /tallykeep
+RUN scripts/cargo.sh build --release --locked --bin tallykeep && cp target/release/tallykeep /tallykeep
 
 FROM debian:bookworm-slim
 # The CAs that a client in the container trusts, for `--endpoint https://…` with a public certificate.

@@ -50,25 +50,64 @@ FAULTS = {
 }
 QUICK_FAULTS = ("kill-leader", "pause-leader", "partition-leader", "kill-all")
 
+DESCRIPTION = """\
+Starts three nodes, injects one fault after the other, and checks every answer that clients got
+meanwhile. Without options: each fault once, about 15 minutes."""
+EPILOG = """\
+Each node runs in a network namespace of its own, and a program forwards their packets, and loses,
+delays or blocks them. This needs root, or permission to create user namespaces, and /dev/net/tun.
+Without it the nodes run on loopback (ports 7001 to 7003 and 7101 to 7103), and the table says which
+faults were skipped. Clock faults and slow disks need a C compiler. Namespaces, mounts and processes
+end with the run, however it ends.
+
+24 clients check, reset, reserve, log and query on all nodes all the time. After each fault it is verified, from
+every call and its time, that
+  - the answers of each limiter are linearizable: some order that agrees with real time explains them,
+    without exceeding the limit, a stale count or a lost reset;
+  - each reservation is settled exactly once, and nothing is held after its time;
+  - each acknowledged entry is in the log once, in order, on all nodes, and no refused one is;
+  - each query saw the log as it was at one moment between its request and its answer;
+  - the hashes of the nodes' states are equal, and no node panicked;
+  - while a majority is healthy and connected, its nodes take writes, and terms stay few.
+All nodes must recover by themselves, and a rolling restart must not fail a request.
+
+In the table, the longest pause is the longest time without a good answer to any client from any node,
+until two seconds after the fault; "of changes" ignores reads and refused checks. Failed requests changed
+nothing, and the node said so. Unknown ones got no answer.
+
+Exits 1 if a check failed. Each round is in target/chaos/chaos-*.json.
+
+  TALLYKEEP_BIN     a tallykeep binary to break instead of building one"""
+
 
 def arguments():
-    parser = argparse.ArgumentParser(prog="tools/chaos.sh")
-    parser.add_argument("--minutes", type=float)
-    parser.add_argument("--quick", action="store_true")
-    parser.add_argument("--seed", type=int)
-    parser.add_argument("--only", type=lambda text: text.split(","))
-    parser.add_argument("--list", action="store_true")
-    parser.add_argument("--keep", action="store_true")
-    parser.add_argument("--loopback", action="store_true")
-    parser.add_argument("--document", type=Path)
-    parser.add_argument("--binary", type=lambda text: Path(text).resolve())
-    parser.add_argument("--output", type=lambda text: Path(text).resolve())
+    parser = argparse.ArgumentParser(
+        prog="tools/chaos.sh",
+        description=DESCRIPTION,
+        epilog=EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    add = parser.add_argument
+    add("--minutes", type=float, help="repeat the faults in a random order for so many minutes")
+    add("--quick", action="store_true", help="four faults, in under a minute")
+    add("--seed", type=int, help="repeat the faults of an earlier run; the timing still differs")
+    add("--only", type=lambda text: text.split(","), metavar="FAULT,...", help="only these faults")
+    add("--list", action="store_true", help="list the faults")
+    add("--keep", action="store_true", help="keep the nodes' data and logs, even if all is well")
+    add("--loopback", action="store_true", help="all nodes on 127.0.0.1, without network faults")
+    add(
+        "--document", type=Path, metavar="FILE", help="write the table after <!-- chaos --> in FILE"
+    )
+    for name in ("--binary", "--output"):
+        add(name, type=lambda text: Path(text).resolve(), help=argparse.SUPPRESS)
     # What `machine` asks for.
     parser.set_defaults(systems=[], workerd=None)
     options = parser.parse_args()
     for name in options.only or ():
         if name not in FAULTS:
             parser.error(f"there is no fault '{name}'; --list tells them")
+    if options.document and not options.document.is_file():
+        parser.error(f"there is no file {options.document}")
     return options
 
 

@@ -20,11 +20,21 @@ from scenarios import SCENARIOS, Stage, versions
 
 
 def arguments():
-    parser = run.arguments()
-    parser.add_argument("--only", type=lambda text: text.split(","), default=list(SCENARIOS))
-    parser.add_argument("--node-application", type=run.absolute, required=True)
-    parser.add_argument("--python", type=run.absolute, required=True)
-    return parser.parse_args()
+    parser = run.arguments(
+        "Measures what applications get from three tallykeep nodes, beside Valkey, etcd and "
+        "workerd, in turns of a few seconds. Under 10 minutes after the build."
+    )
+    parser.add_argument("--only", metavar="NAME,...", help=f"of {', '.join(SCENARIOS)}")
+    run.add_path(parser, "--node-application")
+    run.add_path(parser, "--python")
+    options = parser.parse_args()
+    if options.only and options.write:
+        parser.error("--write needs all scenarios")
+    run.complete(options, options.only, rounds=5, seconds=2, warm_up=3)
+    options.only = options.only.split(",") if options.only else list(SCENARIOS)
+    if unknown := set(options.only) - set(SCENARIOS):
+        parser.error(f"there is no scenario {', '.join(sorted(unknown))}")
+    return options
 
 
 def measure(scenario, options, folder):

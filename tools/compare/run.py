@@ -6,6 +6,11 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 
+EPILOG = """Without options, writes its tables into the manual and README.md. Exits 1 if a request
+fails or a client's fallback decides a check. The servers' data and the single measurements are
+below target/, which must be on a disk. TALLYKEEP_BIN names a binary to measure instead of
+building one."""
+
 
 def say(text):
     print(text, file=sys.stderr, flush=True)
@@ -16,13 +21,39 @@ def absolute(text):
     return Path(text).absolute()
 
 
-def arguments():
+def positive(text):
+    """An argument that is a whole number from 1."""
+    if int(text) < 1:
+        raise ValueError(text)
+    return int(text)
+
+
+def arguments(description):
     """A parser with the arguments that all runs have."""
-    parser = argparse.ArgumentParser(prog="tools/compare.sh")
-    parser.add_argument("--rounds", type=int, required=True)
-    parser.add_argument("--seconds", type=int, required=True)
-    parser.add_argument("--warm-up", type=int, required=True)
-    parser.add_argument("--binary", type=absolute, required=True)
-    parser.add_argument("--output", type=absolute, required=True)
-    parser.add_argument("--write", action="store_true")
+    parser = argparse.ArgumentParser(
+        prog="tools/compare.sh", description=description, epilog=EPILOG
+    )
+    add = parser.add_argument
+    add("--scale", action="store_true", help="measure the cost of many identifiers and entries")
+    add("--rounds", type=positive, help="how often each row is measured")
+    add("--seconds", type=positive, help="how long each row is measured")
+    add("--quick", action="store_true", help="one round of short rows")
+    add("--write", action="store_true", help="write the documents in spite of other options")
+    add_path(parser, "--binary")
+    add_path(parser, "--output")
     return parser
+
+
+def add_path(parser, name):
+    """Adds an argument that tools/compare.sh passes."""
+    parser.add_argument(name, type=absolute, required=True, help=argparse.SUPPRESS)
+
+
+def complete(options, is_partial, rounds, seconds, warm_up):
+    """Fills in the defaults of a run. One that departs from them only prints, without --write."""
+    options.write |= not (is_partial or options.rounds or options.seconds or options.quick)
+    if options.quick:
+        rounds, seconds, warm_up = 1, 2, 1
+    options.rounds = options.rounds or rounds
+    options.seconds = options.seconds or seconds
+    options.warm_up = warm_up

@@ -24,16 +24,25 @@ ROW_DISK_BYTES = 3_000
 LEAST_DISK_BYTES = 3 * 1024**3
 
 
-def _numbers(text):
-    return sorted(int(number) for number in text.split(","))
+def row_counts(text):
+    counts = sorted(int(number) for number in text.split(","))
+    if counts[0] < 1_000:
+        raise ValueError(text)
+    return counts
 
 
 def arguments():
-    parser = run.arguments()
-    parser.add_argument("--rows", type=_numbers, required=True)
-    parser.add_argument("--queries", type=int, default=1_000)
-    parser.add_argument("--echo", type=run.absolute, required=True)
-    return parser.parse_args()
+    parser = run.arguments(
+        "Measures the cost of 10^4 to 10^7 identifiers and log entries: about an hour, and up to "
+        "32 GiB of disk. With --quick up to 10^5, in 4 minutes."
+    )
+    parser.add_argument("--rows", type=row_counts, metavar="N,...", help="other counts, from 1000")
+    parser.add_argument("--queries", type=run.positive, default=1_000, help="queries of each kind")
+    run.add_path(parser, "--echo")
+    options = parser.parse_args()
+    run.complete(options, options.rows, rounds=3, seconds=6, warm_up=2)
+    options.rows = options.rows or [10**power for power in range(4, 6 if options.quick else 8)]
+    return options
 
 
 def main():

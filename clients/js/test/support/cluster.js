@@ -13,7 +13,7 @@ import { waitFor } from "./wait.js";
 const root = fileURLToPath(new URL("../../../../", import.meta.url));
 
 /** The built binary. */
-export const binary = process.env.TALLYKEEP_BIN ?? join(root, "target/release/tallykeep");
+export const binary = process.env.TALLYKEEP_BIN ?? join(root, "target/debug/tallykeep");
 
 /** Starts `count` nodes and waits until all are ready; `context.after` ends them. `settings` are further tables of each node. */
 export async function startCluster(

@@ -17,7 +17,7 @@ from .ports import free_ports
 from .wait import wait_for
 
 ROOT = Path(__file__).parents[4]
-BINARY = os.environ.get("TALLYKEEP_BIN", str(ROOT / "target/release/tallykeep"))
+BINARY = os.environ.get("TALLYKEEP_BIN", str(ROOT / "target/debug/tallykeep"))
 
 
 class Cluster:

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 #
-# The Debian package under a real systemd, in a virtual machine: scripts/test-systemd.sh [PACKAGE]
+# The Debian package under a real systemd, in a virtual machine: tests/systemd/run.sh [PACKAGE]
 #
 # Boots a minimal Debian, in which tests/systemd/checks.sh installs the package and uses it as the manual says.
 # Without PACKAGE it is made first, from TALLYKEEP_BIN if that is set. The machine is emulated and has no network.
@@ -8,27 +8,21 @@
 # Needs root, on Debian for amd64. Nothing is installed: qemu, the kernel and the machine's files are fetched from this
 # machine's apt sources into target/tools, once. The journal and the console of the last run are in target/systemd.
 
-set -euo pipefail
-
 package=${1:+$(realpath "$1")}
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
-# shellcheck source=scripts/lib/toolchain.sh
-source scripts/lib/toolchain.sh
-# shellcheck source=scripts/lib/debian.sh
-source scripts/lib/debian.sh
+source "$(dirname "$0")/../../scripts/lib.sh"
 
 timeout_s=3600
 # What the package and the checks need. Not procps, which a minimal Debian lacks.
 packages=adduser,curl,iproute2,jq,libstdc++6,systemd
 
 if [ "$(id -u)" != 0 ] || ! have apt-get || [ "$(dpkg --print-architecture)" != amd64 ]; then
-  say "error: this needs root, on Debian for amd64"
-  exit 69
+  not_checked "the systemd unit: the test needs root, on Debian for amd64"
+  exit
 fi
 
-qemu=$(tools_dir)/qemu
-debian=$(tools_dir)/debian-${packages//,/-}
-run=$(target_dir)/systemd
+qemu=$tools/qemu
+debian=$tools/debian-${packages//,/-}
+run=$target/systemd
 
 # The same release as this machine's, for which the package is built.
 make_debian() {
@@ -58,7 +52,7 @@ make_disk() {
   mkdir "$root/test"
   cp tests/systemd/checks.sh "$root/test/"
   cp "$package" "$root/test/tallykeep.deb"
-  cp "$(command -v "$prometheus")" "$root/usr/local/bin/"
+  cp "$prometheus" "$root/usr/local/bin/"
   # A program that was linked with libraries outside the system's, such as a prebuilt RocksDB, needs them there too.
   dpkg-deb -x "$package" "$run/package"
   ldd "$run/package/usr/bin/tallykeep" | awk '$3 ~ /^\// && $3 !~ /^(\/usr)?\/lib/ { print $3 }' |
@@ -70,12 +64,14 @@ make_disk() {
 }
 
 [ -d "$qemu" ] && [ -d "$debian" ] || apt-get update -qq || say "apt-get update failed; trying with the lists at hand"
-debian_unpack "$qemu" qemu-system-x86 qemu-system-common qemu-system-data seabios
+wanted=(qemu-system-x86 qemu-system-common qemu-system-data seabios)
+mapfile -t lacking < <(apt-get --simulate install --no-install-recommends "${wanted[@]}" | awk '$1 == "Inst" { print $2 }')
+debian_unpack qemu "${wanted[@]}" "${lacking[@]}" || fail "cannot download qemu"
 [ -d "$debian" ] || make_debian
 prometheus=$(debian_program prometheus usr/bin/prometheus)
 if [ -z "$package" ]; then
   scripts/package.sh deb
-  package=$(echo "$(target_dir)"/debian/tallykeep_*.deb)
+  package=$(echo "$target"/debian/tallykeep_*.deb)
 fi
 
 rm -rf "$run"
@@ -94,4 +90,4 @@ LD_LIBRARY_PATH=$qemu/usr/lib/x86_64-linux-gnu:$qemu/lib/x86_64-linux-gnu QEMU_M
   -drive "file=$run/disk,format=raw,if=none,id=root,cache=unsafe" -device nvme,drive=root,serial=root \
   -serial "file:$run/console" -serial stdio -serial "file:$run/journal" </dev/null | tee "$run/checks"
 
-grep -q '^all checks hold' "$run/checks" || { say "error: a check failed; see $run/journal and $run/console"; exit 1; }
+grep -q '^all checks hold' "$run/checks" || fail "a check failed; see $run/journal and $run/console"

@@ -1,0 +1,71 @@
+#!/usr/bin/env bash
+#
+# cargo, with one RocksDB for all profiles: scripts/cargo.sh build|test|clippy|... [ARGUMENT...]
+#
+# Plain cargo compiles RocksDB for each profile. This links the first of:
+#   1. the library in ROCKSDB_LIB_DIR;
+#   2. the system's, if it has the version in Cargo.lock;
+#   3. conda-forge's, installed into target/tools, if there is micromamba, mamba or conda;
+#   4. one that is compiled from the crate's source into target/tools, once.
+# Release builds always take the last, which is static, so that the program runs on other machines.
+# TALLYKEEP_ROCKSDB=source takes it for every build.
+
+source "$(dirname "$0")/lib.sh"
+
+version=$(sed -n '/^name = "librocksdb-sys"/{n;s/.*+\(.*\)"/\1/p;}' Cargo.lock)
+compiled=$tools/rocksdb-$version-source
+
+# bindgen reads RocksDB's header with libclang. The PyPI wheel needs no root.
+find_libclang() {
+  local file
+  for file in "$tools"/libclang/clang/native/libclang.so /usr/lib/llvm*/lib/libclang.so* /usr/lib*/libclang.so*; do
+    [ ! -e "$file" ] || { echo "$file" && return; }
+  done
+  say "Installing libclang from PyPI into $tools/libclang"
+  python3 -m pip install --quiet --disable-pip-version-check --target "$tools/libclang" libclang==18.1.1 >&2 ||
+    fail "libclang is needed: install it (Debian: libclang-dev, Fedora: clang-devel), or set LIBCLANG_PATH"
+  echo "$tools/libclang/clang/native/libclang.so"
+}
+
+# Prints the folder of a prebuilt library, or fails.
+find_rocksdb() {
+  if [ -n "${ROCKSDB_LIB_DIR:-}" ]; then
+    echo "$ROCKSDB_LIB_DIR"
+  elif pkg-config --exact-version="$version" rocksdb 2>/dev/null; then
+    pkg-config --variable=libdir rocksdb
+  else
+    # A linker flag cannot contain a space. And if conda-forge could not be reached before, it is not asked again.
+    [[ $tools != *" "* ]] && { [ -e "$tools/rocksdb/installed" ] || [ ! -e "$compiled/librocksdb.a" ]; } &&
+      conda_install rocksdb "rocksdb=$version=*_default" && echo "$tools/rocksdb/lib"
+  fi
+}
+
+compile_rocksdb() {
+  # An old compiler would fail only after minutes, with pages of errors.
+  echo '#include <concepts>' | "${CXX:-c++}" -std=c++20 -x c++ -fsyntax-only - ||
+    fail "RocksDB needs a C++20 compiler: install g++ 11 or clang 14, or later"
+  say "Compiling RocksDB $version into $compiled, once: about 10 minutes on two cores."
+  CXX=${CXX:-$PWD/scripts/rocksdb-c++} ROCKSDB_COMPILE=1 \
+    cargo build --release --locked --package librocksdb-sys --target-dir "$compiled/build"
+  mv "$compiled"/build/release/build/librocksdb-sys-*/out/librocksdb.a "$compiled"
+  rm -rf "$compiled/build"
+}
+
+have cargo || fail "Rust is needed: https://rustup.rs"
+have cc || fail "a C compiler is needed (Debian: build-essential, Fedora: gcc-c++)"
+LIBCLANG_PATH=${LIBCLANG_PATH:-$(find_libclang)}
+# libclang without clang lacks stddef.h and stdbool.h.
+BINDGEN_EXTRA_CLANG_ARGS=${BINDGEN_EXTRA_CLANG_ARGS:--idirafter $(cc -print-file-name=include)}
+export LIBCLANG_PATH BINDGEN_EXTRA_CLANG_ARGS
+
+if [[ ${TALLYKEEP_ROCKSDB:-} != source && ! " $* " =~ \ (--release|-r|--profile[\ =]release)\  ]] &&
+  folder=$(find_rocksdb); then
+  # The program finds the library by its rpath. Unlike RUSTFLAGS, this variable adds to the flags of .cargo/config.toml.
+  flags=CARGO_TARGET_$(rustc --print host-tuple | tr a-z- A-Z_)_RUSTFLAGS
+  [ -z "${RUSTFLAGS+set}" ] || flags=RUSTFLAGS
+  export ROCKSDB_LIB_DIR=$folder "$flags=${!flags:-} -Clink-arg=-Wl,-rpath,$folder"
+else
+  [ -e "$compiled/librocksdb.a" ] || compile_rocksdb >&2
+  export ROCKSDB_LIB_DIR=$compiled ROCKSDB_STATIC=1
+fi
+exec cargo "$@"

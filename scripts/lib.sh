@@ -1,0 +1,94 @@
+# shellcheck shell=bash
+#
+# What the scripts share. Sourcing it changes to the repository's root. Nothing here installs outside `target`.
+
+set -euo pipefail
+
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+tools=$target/tools
+# rustup's folder, for a shell that is older than its installation.
+PATH=$PATH:${CARGO_HOME:-$HOME/.cargo}/bin
+
+say() { printf '%s\n' "$@" >&2; }
+have() { command -v "$1" >/dev/null; }
+listens() { (exec 3<>"/dev/tcp/${1%:*}/${1##*:}") 2>/dev/null; }
+step() { printf '\n== %d:%02d %s\n' $((SECONDS / 60)) $((SECONDS % 60)) "$*"; }
+
+fail() {
+  say "error: $1" "${@:2}"
+  exit 1
+}
+
+# Reports a check that cannot run here. .ci/run lists them at its end.
+not_checked() { echo "NOT CHECKED: $*" | tee -a "${NOT_CHECKED:-/dev/null}"; }
+
+# Exports TALLYKEEP_BIN as an absolute path. Unless it is set, builds the program with the cargo profile $1.
+need_program() {
+  if [ -z "${TALLYKEEP_BIN:-}" ]; then
+    scripts/cargo.sh build --locked --profile "$1" --bin tallykeep
+    TALLYKEEP_BIN=$target/debug/tallykeep
+    [ "$1" != release ] || TALLYKEEP_BIN=$target/release/tallykeep
+  fi
+  [ -x "$TALLYKEEP_BIN" ] || fail "TALLYKEEP_BIN is $TALLYKEEP_BIN, which is not an executable file"
+  TALLYKEEP_BIN=$(realpath "$TALLYKEEP_BIN")
+  export TALLYKEEP_BIN
+}
+
+# Real nodes mostly wait for the disk, and no test needs its files after a power cut. Takes /dev/shm if it has 4 GiB free
+# and allows programs to run, which it often does not in containers.
+keep_temporary_files_in_memory() {
+  if [ -z "${TMPDIR:-}" ] && [ -w /dev/shm ] && ! grep -q ' /dev/shm .*noexec' /proc/mounts &&
+    [ "$(df -Pk /dev/shm | awk 'END { print $4 }')" -gt $((4 << 20)) ]; then
+    export TMPDIR=/dev/shm
+  fi
+}
+
+# Installs conda-forge's packages $2... into $tools/$1, once. Fails without micromamba, mamba or conda.
+conda_install() {
+  local folder=$tools/$1 conda
+  shift
+  [ "$*" != "$(cat "$folder/installed" 2>/dev/null)" ] || return 0
+  conda=$(type -P micromamba || type -P mamba || type -P conda) || return 1
+  say "Installing $* from conda-forge into $folder"
+  rm -rf "$folder"
+  "$conda" create --quiet --yes --prefix "$folder" --override-channels --channel conda-forge "$@" >&2 &&
+    echo "$*" >"$folder/installed"
+}
+
+# Makes the folder $1 a virtual environment with exactly the packages of the requirements file $2, once.
+python_install() {
+  local wanted
+  python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))' || fail "Python 3.11 or later is needed"
+  wanted=$(python3 --version && cat "$2")
+  [ "$wanted" != "$(cat "$1/installed" 2>/dev/null)" ] || return 0
+  say "Installing $2 into $1"
+  python3 -m venv --clear "$1"
+  "$1/bin/pip" install --quiet --disable-pip-version-check --no-deps --no-compile --requirement "$2"
+  echo "$wanted" >"$1/installed"
+}
+
+# Installs the locked packages of the folder $1, without running their scripts, and builds it.
+npm_install() {
+  have npm || fail "Node 20.10 or later is needed: https://nodejs.org"
+  (cd "$1" && npm ci --ignore-scripts --no-audit --no-fund --loglevel=error && npm run --silent --if-present build)
+}
+
+# Unpacks Debian's packages $2... into $tools/$1, once. No service is started.
+debian_unpack() (
+  folder=$tools/$1
+  [ ! -d "$folder" ] || exit 0
+  have apt-get && rm -rf "$folder.partial" && mkdir -p "$folder.partial" && cd "$folder.partial" &&
+    apt-get download -qq "${@:2}" 2>/dev/null || exit 1
+  for file in *.deb; do dpkg-deb -x "$file" . && rm "$file" || exit 1; done
+  mv "$folder.partial" "$folder"
+)
+
+# Prints the path of a program: the one on the PATH, or else /$2 of Debian's package $1.
+debian_program() { type -P "${2##*/}" || { debian_unpack "$1" "$1" && echo "$tools/$1/$2"; }; }
+
+# Puts version $2 of the crate $1 on the PATH. Optimising it would take longer than it saves.
+cargo_install() {
+  cargo install "$1" --version "$2" --locked --quiet --debug --root "$tools" --target-dir "$tools/build"
+  PATH=$tools/bin:$PATH
+}

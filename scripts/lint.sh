@@ -1,0 +1,43 @@
+#!/usr/bin/env bash
+#
+# The checks that compile nothing: scripts/lint.sh [--fix]
+#
+# Formats and lints, the workflow, the manual, and the dependencies' licences and advisories. --fix formats first.
+
+source "$(dirname "$0")/lib.sh"
+
+if conda_install lint actionlint=1.7.12 biome=2.4.10 cargo-deny=0.19.0 go-shfmt=3.13.1 mdbook=0.5.2 ruff=0.16.9 \
+  shellcheck=0.11.0; then
+  PATH=$tools/lint/bin:$PATH
+fi
+
+code=0
+run() {
+  if have "$1"; then "$@" || code=1; else not_checked "$1 $2: install $1, or micromamba"; fi
+}
+
+shell=(.ci/* scripts/* tools/*.sh tests/*/*.sh cluster/debian/post*)
+if [ "${1:-}" = --fix ]; then
+  run cargo fmt --all
+  run ruff check --fix-only --quiet
+  run ruff format
+  run biome format --write
+  run shfmt --indent 2 --case-indent --write "${shell[@]}"
+fi
+run cargo fmt --all --check
+run cargo fmt --manifest-path fuzz/Cargo.toml --check
+run ruff format --check
+run ruff check
+run biome ci --error-on-warnings
+run shfmt --indent 2 --case-indent --diff "${shell[@]}"
+run shellcheck --external-sources "${shell[@]}"
+run actionlint .github/workflows/*.yml
+run mdbook build
+run cargo-deny --locked check bans licenses sources
+# Fetched apart from the check, to tell an unreachable network from an advisory.
+if have cargo-deny && timeout 120 cargo-deny fetch db >/dev/null 2>&1; then
+  run cargo-deny --locked --offline check advisories
+else
+  not_checked "security advisories: cargo-deny could not fetch their database"
+fi
+exit "$code"

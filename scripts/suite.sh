@@ -1,0 +1,92 @@
+#!/usr/bin/env bash
+#
+# A test suite that needs more than Rust: scripts/suite.sh NAME [ARGUMENT...]
+#
+# CONTRIBUTING.md lists the suites. Arguments go to the suite's runner, pytest or `node --test`. The nodes run
+# TALLYKEEP_BIN, or a build with cargo's test profile.
+
+source "$(dirname "$0")/lib.sh"
+
+export PYTHONDONTWRITEBYTECODE=1
+
+# Runs tests/$1 in the virtual environment target/$1. The nodes are started by the Python client's test support.
+pytest_in() {
+  [ ! -e "tests/$1/requirements.txt" ] || python_install "$target/$1" "tests/$1/requirements.txt"
+  "${python:-$target/$1/bin/python}" -m pytest -q -p no:cacheprovider -o pythonpath=clients/python/tests "tests/$1" "${@:2}"
+}
+
+# One file at a time: each starts nodes.
+node_test() { node --test --test-concurrency=1 --test-reporter=spec "$@"; }
+
+install_python_client() {
+  python_install "$target/clients/python" clients/python/requirements.txt
+  python=$target/clients/python/bin/python
+  "$python" -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation --force-reinstall clients/python
+}
+
+# Puts the program $1 on the PATH, from conda-forge's package $2 if the system lacks it.
+need() {
+  have "$1" || conda_install "$1" "$2" || fail "$1 is needed, or micromamba to install it"
+  PATH=$PATH:$tools/$1/bin
+}
+
+suite=${1:-}
+[[ $suite =~ ^(js|python|flood|conformance|ui|chaos|evidence|openapi|generated|litellm|proxies|monitoring)$ ]] ||
+  fail "usage: scripts/suite.sh NAME [ARGUMENT...]. CONTRIBUTING.md lists the names"
+shift
+[ "$suite" = monitoring ] || need_program test
+keep_temporary_files_in_memory
+
+case $suite in
+  js)
+    npm_install clients/js
+    cd clients/js
+    [ $# != 0 ] || set -- test/*.test.js
+    node_test "$@"
+    ;;
+  python)
+    install_python_client
+    cd clients/python
+    "$python" -m mypy
+    "$python" -m pytest "$@"
+    ;;
+  flood)
+    npm_install clients/js
+    install_python_client
+    pytest_in flood "$@"
+    ;;
+  conformance)
+    npm_install clients/js
+    node clients/js/conformance/main.js "$@"
+    ;;
+  ui)
+    CHROMIUM_BIN=${CHROMIUM_BIN:-$(type -P chromium || type -P chromium-browser || type -P google-chrome)} ||
+      { not_checked "the web page: install Chromium, or set CHROMIUM_BIN" && exit; }
+    export CHROMIUM_BIN
+    npm_install tests/ui
+    [ $# != 0 ] || set -- tests/ui/*.test.js
+    node_test "$@"
+    ;;
+  chaos)
+    python3 -m unittest discover tools/chaos
+    tools/chaos.sh --quick "$@"
+    ;;
+  # aics-tlog asks for Python 3.12, and runs with 3.11 too.
+  evidence) PIP_IGNORE_REQUIRES_PYTHON=1 pytest_in evidence "$@" ;;
+  openapi | litellm) pytest_in "$suite" "$@" ;;
+  generated)
+    need go go-nocgo=1.26.3
+    need javac openjdk=17.0.18
+    GOCACHE=$tools/go-cache pytest_in generated "$@"
+    ;;
+  proxies)
+    NGINX=$(debian_program nginx usr/sbin/nginx) || not_checked "nginx and Traefik: install nginx"
+    NGINX=$NGINX pytest_in proxies "$@"
+    ;;
+  monitoring)
+    promtool=$(debian_program prometheus usr/bin/promtool) || { not_checked "alert rules: install promtool" && exit; }
+    "$promtool" check config cluster/prometheus/prometheus.yml
+    "$promtool" check rules cluster/prometheus/rules.yml
+    "$promtool" test rules cluster/prometheus/rules_test.yml
+    ;;
+esac
