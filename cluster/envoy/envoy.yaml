@@ -1,4 +1,4 @@
-# Envoy with exact limits, by its rate limit service. limits.yaml has the limits. scripts/test-proxies.sh tests
+# Envoy with exact limits, by its rate limit service. limits.yaml has the limits. scripts/suite.sh proxies tests
 # both files.
 #
 # A request is counted in all limits, or refused with a 429 and counted in none. The nodes answer within a few

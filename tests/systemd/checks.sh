@@ -1,6 +1,6 @@
 #!/bin/bash
 #
-# Runs as root in the virtual machine of scripts/test-systemd.sh, and uses the package as docs/operations/install.md says.
+# Runs as root in the virtual machine of tests/systemd/run.sh, and uses the package as docs/operations/install.md says.
 # Each check begins where the one before has ended, so the first that fails ends the run.
 
 set -eEuo pipefail

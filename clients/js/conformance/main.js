@@ -1,4 +1,4 @@
-/** The command line of scripts/conformance.sh, which see. */
+/** The command line of `scripts/suite.sh conformance`. README.md lists the options. */
 
 import { readFile, writeFile } from "node:fs/promises";
 import { pathToFileURL } from "node:url";
