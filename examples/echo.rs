@@ -14,14 +14,15 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::get;
 use axum::serve::ListenerExt;
-use tallykeep::common::limits;
 use tokio::fs::File;
 use tokio::net::TcpListener;
 use tokio_util::io::ReaderStream;
 
+use tallykeep_http::bounds::EXPORT_CHUNK_BYTES;
+
 async fn file(State(path): State<Arc<PathBuf>>) -> Result<Body, StatusCode> {
     let file = File::open(path.as_path()).await.map_err(|_| StatusCode::NOT_FOUND)?;
-    Ok(Body::from_stream(ReaderStream::with_capacity(file, limits::EXPORT_CHUNK_BYTES)))
+    Ok(Body::from_stream(ReaderStream::with_capacity(file, EXPORT_CHUNK_BYTES)))
 }
 
 async fn serve(address: &str, path: PathBuf) -> io::Result<()> {

@@ -4,7 +4,7 @@
 //! ignored. Paths in the file are relative to the file.
 //!
 //! Retention, archive, idempotency keys, quotas and policies belong to the cluster. The file only seeds them, and one
-//! that it omits is `None`: see [`machine::Seed`].
+//! that it omits is `None`: see [`tallykeep_machine::Seed`].
 
 mod archive;
 mod auth;
@@ -22,12 +22,22 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Deserializer};
 
-use common::{limits, span};
-use http::StandardHeaders;
-use http::bindings::Bindings;
-use machine::{FileSettings, Stated, VERSION_MAX, VERSION_MIN};
-use peer::check_address;
-use propose::NodeFile;
+use tallykeep_http::StandardHeaders;
+use tallykeep_http::bindings::Bindings;
+use tallykeep_machine::{FileSettings, Stated, VERSION_MAX, VERSION_MIN};
+use tallykeep_peer::check_address;
+use tallykeep_propose::NodeFile;
+use tallykeep_raft::bounds::NODES_MAX;
+use tallykeep_types::bounds::{
+    CLIENT_CONNECTIONS_MAX, KEY_RETENTION_MS_MAX, KEY_RETENTION_MS_MIN, NAME_BYTES_MAX,
+    REQUEST_TIMEOUT, RETENTION_MS_MAX, RETENTION_MS_MIN,
+};
+use tallykeep_types::duration;
+
+use crate::bounds::{
+    BLOCK_CACHE_BYTES_DEFAULT, LIMITER_CACHE_BYTES_DEFAULT, SNAPSHOT_LOG_BYTES_MIN,
+    STORAGE_BYTES_MIN, WRITE_BUFFER_BYTES_DEFAULT,
+};
 
 pub use archive::ArchiveSettings;
 pub use auth::AuthSettings;
@@ -179,9 +189,9 @@ pub struct StorageSettings {
 impl Default for StorageSettings {
     fn default() -> Self {
         Self {
-            block_cache_bytes: limits::BLOCK_CACHE_BYTES_DEFAULT,
-            write_buffer_bytes: limits::WRITE_BUFFER_BYTES_DEFAULT,
-            limiter_cache_bytes: limits::LIMITER_CACHE_BYTES_DEFAULT,
+            block_cache_bytes: BLOCK_CACHE_BYTES_DEFAULT,
+            write_buffer_bytes: WRITE_BUFFER_BYTES_DEFAULT,
+            limiter_cache_bytes: LIMITER_CACHE_BYTES_DEFAULT,
             disk_reserve_bytes: 1024 * 1024 * 1024,
         }
     }
@@ -287,9 +297,9 @@ impl Settings {
     /// # Errors
     /// One sentence about the first error.
     pub fn validate(&self) -> Result<(), String> {
-        let names = 1..=limits::NAME_BYTES_MAX;
+        let names = 1..=NAME_BYTES_MAX;
         check(names.contains(&self.cluster.len()), || {
-            format!("cluster must have 1 to {} bytes", limits::NAME_BYTES_MAX)
+            format!("cluster must have 1 to {} bytes", NAME_BYTES_MAX)
         })?;
         check(!self.data.as_os_str().is_empty(), || "data must not be empty".into())?;
         check(self.environment.is_none() || self.wrangler.is_some(), || {
@@ -297,18 +307,18 @@ impl Settings {
         })?;
         policies::validate(&self.policies)?;
         quotas::validate(&self.quotas)?;
-        let retention = limits::RETENTION_MS_MIN..=limits::RETENTION_MS_MAX;
+        let retention = RETENTION_MS_MIN..=RETENTION_MS_MAX;
         check(self.retention_ms.is_none_or(|ms| retention.contains(&ms)), || {
             "retention must be from 1s to 10years".into()
         })?;
-        check(self.snapshot_log_bytes >= limits::SNAPSHOT_LOG_BYTES_MIN, || {
-            format!("snapshot_log_bytes must be at least {}", limits::SNAPSHOT_LOG_BYTES_MIN)
+        check(self.snapshot_log_bytes >= SNAPSHOT_LOG_BYTES_MIN, || {
+            format!("snapshot_log_bytes must be at least {}", SNAPSHOT_LOG_BYTES_MIN)
         })?;
         self.idempotency.validate()?;
         self.raft.validate()?;
         self.storage.validate()?;
         self.tls.validate(&self.cluster)?;
-        let most = limits::CLIENT_CONNECTIONS_MAX;
+        let most = CLIENT_CONNECTIONS_MAX;
         check(
             self.connections_per_address_max.is_none_or(|max| (1..=most).contains(&max)),
             || format!("connections_per_address_max must be 1 to {most}"),
@@ -328,8 +338,8 @@ impl Settings {
     }
 
     fn validate_nodes(&self) -> Result<(), String> {
-        check((1..=limits::NODES_MAX).contains(&self.nodes.len()), || {
-            format!("nodes must be 1 to {}", limits::NODES_MAX)
+        check((1..=NODES_MAX).contains(&self.nodes.len()), || {
+            format!("nodes must be 1 to {}", NODES_MAX)
         })?;
         check((VERSION_MIN..=VERSION_MAX).contains(&self.version_max), || {
             format!("version_max must be {VERSION_MIN} to {VERSION_MAX}")
@@ -418,7 +428,7 @@ impl Settings {
 
 impl IdempotencySettings {
     fn validate(&self) -> Result<(), String> {
-        let retention = limits::KEY_RETENTION_MS_MIN..=limits::KEY_RETENTION_MS_MAX;
+        let retention = KEY_RETENTION_MS_MIN..=KEY_RETENTION_MS_MAX;
         check(self.retention_ms.is_none_or(|ms| retention.contains(&ms)), || {
             "idempotency.retention must be from 1s to 30d".into()
         })
@@ -436,15 +446,15 @@ impl RaftSettings {
         check(election_min_ms < election_max_ms, || {
             "raft.election_min_ms must be less than raft.election_max_ms".into()
         })?;
-        check(u128::from(election_max_ms) < limits::REQUEST_TIMEOUT.as_millis(), || {
-            format!("raft.election_max_ms must be less than {:?}", limits::REQUEST_TIMEOUT)
+        check(u128::from(election_max_ms) < REQUEST_TIMEOUT.as_millis(), || {
+            format!("raft.election_max_ms must be less than {:?}", REQUEST_TIMEOUT)
         })
     }
 }
 
 impl StorageSettings {
     fn validate(&self) -> Result<(), String> {
-        let least = limits::STORAGE_BYTES_MIN;
+        let least = STORAGE_BYTES_MIN;
         for (name, bytes) in [
             ("block_cache_bytes", self.block_cache_bytes),
             ("write_buffer_bytes", self.write_buffer_bytes),
@@ -471,7 +481,7 @@ fn snapshot_log_bytes_default() -> u64 {
 /// Parses a duration like `30d` or `1h 30m`, as whole milliseconds.
 fn span_ms<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
     let text = String::deserialize(deserializer)?;
-    span::parse_ms(&text).map_err(serde::de::Error::custom)
+    duration::parse_ms(&text).map_err(serde::de::Error::custom)
 }
 
 fn some_span_ms<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
@@ -480,8 +490,9 @@ fn some_span_ms<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64
 
 #[cfg(test)]
 mod tests {
+    use tallykeep_types::limit::Limit;
+
     use super::*;
-    use common::limit::Limit;
 
     const FILE: &str = r#"
         cluster = "test"

@@ -23,14 +23,11 @@
 //! [`commands`] that need no running cluster, [`config`] and [`os`].
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
+pub mod bounds;
 pub mod commands;
 pub mod config;
 pub mod os;
 pub mod server;
 
 #[doc(hidden)]
-pub use http::fuzzing;
-pub use {
-    api, archive, cli, common, cosign, http, machine, peer, propose, query, raft, storage, tlog,
-    tls, trace,
-};
+pub use tallykeep_http::fuzzing;

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
-use tallykeep::cli::{self, exit};
+use tokio::signal::unix::{SignalKind, signal};
+
 use tallykeep::commands::{certs, check_config, manual, recover, restore, salvage};
 use tallykeep::config::Settings;
 use tallykeep::os::{
@@ -15,7 +16,7 @@ use tallykeep::os::{
     telemetry::{self, LogFormat},
 };
 use tallykeep::server::{self, ServeError};
-use tokio::signal::unix::{SignalKind, signal};
+use tallykeep_cli::{self as cli, exit};
 
 /// RocksDB uses it too, because it replaces the C library's allocator. A check allocates and frees a hundred small
 /// objects on three nodes, half of them on another thread.
@@ -89,7 +90,7 @@ enum Command {
     /// By default, each connection sends its next request as soon as it has an answer. This measures the maximum
     /// throughput. With `--rate`, requests are sent at a fixed rate. This measures the latency that users would see.
     /// The exit code is 1 if an answer was wrong.
-    Bench(Box<bench::Args>),
+    Bench(Box<tallykeep_bench::Args>),
     /// Create a new cluster from a backup.
     ///
     /// Run this command for each node of the new cluster, with the same backup, before you start any of them. The data
@@ -193,7 +194,7 @@ async fn run(command: Command) -> ExitCode {
             check_config::run(command).map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS)
         }
         Command::Cluster(command) => cli::run(*command).await,
-        Command::Bench(args) => cli::end(bench::run(*args).await),
+        Command::Bench(args) => cli::end(tallykeep_bench::run(*args).await),
         Command::Restore { file, config, data, any_cluster, check: _ } => {
             telemetry::init(LogFormat::Text);
             let Some(config) = config else {

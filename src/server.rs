@@ -17,24 +17,26 @@ use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
-use archive::Archive;
-use common::clock::SystemClock;
-use common::codec;
-use common::damage::Finding;
-use common::limits;
-use cosign::{Cosign, Witness};
-use http::bindings::Bindings;
-use http::{self, Api, Auth, Connections, HostNames, Telemetry};
-use peer::{
+use tallykeep_archive::Archive;
+use tallykeep_cosign::{Cosign, Witness};
+use tallykeep_http::bindings::Bindings;
+use tallykeep_http::{self, Api, Auth, Connections, HostNames, Telemetry};
+use tallykeep_peer::{
     self, Dial, Handler, Names, OrderedRequest, Reply, RequestKind, Resolving, Tcp, TlsDial,
     TlsListener,
 };
-use propose::{self, ForwardReply, LeaderQueue, NodeFile, SubmitError};
-use raft::{Ended, Node, NodeAddress, RaftSettings, Stores};
-use storage::{LogStore, Restoring, Snapshots, StateOptions, StateStorage, StateStore};
-use tls::{self, ClientTls, FileContents, PeerTls, Reloadable};
-use trace::{Exporter, Tracer};
+use tallykeep_propose::bounds::FORWARD_BYTES_MAX;
+use tallykeep_propose::{self, ForwardReply, LeaderQueue, NodeFile, SubmitError};
+use tallykeep_raft::{Ended, Node, NodeAddress, RaftSettings, Stores};
+use tallykeep_runtime::clock::SystemClock;
+use tallykeep_storage::{LogStore, Restoring, Snapshots, StateOptions, StateStorage, StateStore};
+use tallykeep_tls::{self, ClientTls, FileContents, PeerTls, Reloadable};
+use tallykeep_trace::{Exporter, Tracer};
+use tallykeep_types::bounds::REQUEST_TIMEOUT;
+use tallykeep_types::codec;
+use tallykeep_types::finding::Finding;
 
+use crate::bounds::SPANS_FLUSH_TIMEOUT;
 use crate::config::{self, Settings};
 use crate::os::descriptors;
 
@@ -69,7 +71,7 @@ pub enum ServeError {
         /// `clients` or `peers`.
         listener: &'static str,
         /// Why.
-        source: tls::Error,
+        source: tallykeep_tls::Error,
     },
     /// The archive cannot be used.
     #[error("[archive]: {0}")]
@@ -158,7 +160,7 @@ async fn serve_data(
     let clock = Arc::new(SystemClock::new());
     let node = open(settings, clock.clone(), certificates.dial(&names)).await;
     let node = node.map_err(|source| not_started(settings, source))?;
-    let proposals = propose::start(&node, file);
+    let proposals = tallykeep_propose::start(&node, file);
 
     let mut background = node.essential().tasks();
     background.spawn("addresses", addresses::keep(names, settings.data.clone()));
@@ -173,21 +175,25 @@ async fn serve_data(
     let cosign = cosign.map_err(|source| not_started(settings, source))?;
     let own_url = settings.archive.as_ref().map(|archive| archive.url.clone());
     let open = move |url: &str| Archive::for_node(url, own_url.as_deref());
-    background.spawn("archive", archive::run(cosign.clone(), proposals.proposer.clone(), open));
+    background
+        .spawn("archive", tallykeep_archive::run(cosign.clone(), proposals.proposer.clone(), open));
     let answers = PeerRequests { node: node.clone(), leader: proposals.leader };
     let answers = Arc::new(AllRequests { cosign: cosign.clone(), others: answers });
     let identity = node.identity();
     match certificates.peers.clone() {
         Some(tls) => {
             let peers = TlsListener::new(peers, tls);
-            background.spawn("listener for peers", peer::listen(peers, identity, answers));
+            background
+                .spawn("listener for peers", tallykeep_peer::listen(peers, identity, answers));
         }
-        None => background.spawn("listener for peers", peer::listen(peers, identity, answers)),
+        None => {
+            background.spawn("listener for peers", tallykeep_peer::listen(peers, identity, answers))
+        }
     }
     let reloadable: Vec<Arc<dyn Reloadable>> =
         certificates.watched.iter().map(|(one, _)| one.clone()).collect();
     if !certificates.watched.is_empty() {
-        background.spawn("certificates", tls::watch(certificates.watched, clock));
+        background.spawn("certificates", tallykeep_tls::watch(certificates.watched, clock));
     }
     let maintained = node.clone();
     background.spawn("maintenance", async move { maintained.maintain().await });
@@ -227,7 +233,8 @@ async fn serve_data(
     serving.spawn("listener for clients", async move {
         // The sender is dropped to stop the server.
         let shutdown = Box::pin(stopping.map(drop));
-        http::serve(clients, certificates.clients, connections, api, telemetry, shutdown).await;
+        tallykeep_http::serve(clients, certificates.clients, connections, api, telemetry, shutdown)
+            .await;
     });
     tracing::info!(id = node.id(), http = settings.http(), peer = settings.peer(), "serving");
 
@@ -267,7 +274,7 @@ async fn serve_data(
     drop(stop);
     serving.finished().await;
     // No more spans can come. Waits until the last ones are exported.
-    let _ = timeout(limits::SPANS_FLUSH_TIMEOUT, exporting.join_next()).await;
+    let _ = timeout(SPANS_FLUSH_TIMEOUT, exporting.join_next()).await;
     joined.abort();
     background.shutdown().await;
     let flushed = node.shutdown().await;
@@ -493,9 +500,9 @@ impl Handler for AllRequests {
         let cosign = self.cosign.clone();
         match kind {
             RequestKind::Head | RequestKind::Cosign | RequestKind::LogKey | RequestKind::Erased => {
-                Box::pin(async move {
-                    timeout(limits::REQUEST_TIMEOUT, cosign.answer(kind, &payload)).await?
-                })
+                Box::pin(
+                    async move { timeout(REQUEST_TIMEOUT, cosign.answer(kind, &payload)).await? },
+                )
             }
             _ => self.others.call(from, kind, payload),
         }
@@ -531,12 +538,12 @@ impl Handler for PeerRequests {
                 return node.answer(from, kind, &payload).await;
             }
             // A log entry that is too large for a frame could not be replicated.
-            if payload.len() > limits::FORWARD_BYTES_MAX {
+            if payload.len() > FORWARD_BYTES_MAX {
                 return Err(io::Error::other("a group larger than any node makes"));
             }
             // No caller waits longer than this timeout. It frees the connection's slot for other requests.
             let submitted = leader.submit(codec::decode(&payload)?);
-            let reply = match timeout(limits::REQUEST_TIMEOUT, submitted).await {
+            let reply = match timeout(REQUEST_TIMEOUT, submitted).await {
                 Ok(Ok(outcome)) => ForwardReply::Decided(outcome),
                 Ok(Err(error)) => ForwardReply::Refused(error),
                 Err(_) => ForwardReply::Refused(SubmitError::Unknown),

@@ -10,7 +10,7 @@ use serde::de::{Deserializer, Error, SeqAccess, Visitor};
 use serde_json::json;
 use serde_json::value::RawValue;
 
-use common::limits::{BATCH_ITEMS_MAX, IMPORT_CURSOR_CHARS_MAX};
+use tallykeep_types::bounds::{BATCH_ITEMS_MAX, IMPORT_CURSOR_CHARS_MAX};
 
 use super::{Check, ImportedEntry, LogEntry};
 

@@ -4,8 +4,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use common::bounded::TimeMs;
-use common::limits::CLOCK_SKEW_MS_MAX;
+use tallykeep_types::bounded::TimeMs;
+use tallykeep_types::bounds::CLOCK_SKEW_MS_MAX;
 
 /// The cluster's clock and the machines' wall clocks, as the answering node sees them.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]

@@ -4,8 +4,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::json;
 
-use common::bounded::Name;
-use common::limit::{Limit, Limits};
+use tallykeep_types::bounded::Name;
+use tallykeep_types::limit::{Limit, Limits};
 
 /// All policies that some of Envoy's domains shall have.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

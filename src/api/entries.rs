@@ -4,7 +4,7 @@
 use schemars::JsonSchema;
 use serde_json::{Map, Value, json};
 
-use common::bounded::TimeMs;
+use tallykeep_types::bounded::TimeMs;
 
 /// An entry for the audit log. The server refuses it only if `type` or `action` is missing, empty or not a string.
 /// Values that cannot be stored unchanged are changed, and the entry lists the changes in `altered`. The server sets

@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use common::bounded::{Name, TimeMs};
+use tallykeep_types::bounded::{Name, TimeMs};
 
 /// A legal hold to put into force: the audit entries of its time do not expire. By default, these are all entries.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]

@@ -5,9 +5,11 @@
 //! Unix epoch.
 //!
 //! Audit entries are an exception. Their bytes are kept as they came, so `http::json` parses them. The structs here
-//! only describe them.
+//! only describe them. [`backup`] is the body of a backup, and [`secret`] the text of a token.
 
+pub mod backup;
 mod batch;
+pub mod bounds;
 mod clock;
 mod cluster;
 mod domains;
@@ -18,6 +20,7 @@ mod log;
 mod objects;
 mod read;
 mod redactions;
+pub mod secret;
 mod settings;
 mod tokens;
 

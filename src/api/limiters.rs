@@ -4,9 +4,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use common::bounded::{Name, TimeMs, TtlMs};
-use common::cost::Cost;
-use common::limit::{Algorithm, Limit, Limits, OnExpiry};
+use tallykeep_types::bounded::{Name, TimeMs, TtlMs};
+use tallykeep_types::cost::Cost;
+use tallykeep_types::limit::{Algorithm, Limit, Limits, OnExpiry};
 
 use super::Problem;
 
@@ -390,7 +390,7 @@ pub struct Policy {
     pub r#type: String,
     /// The limits. An imported policy may have none: then it admits everything.
     #[serde(deserialize_with = "super::domains::limits_or_none")]
-    #[schemars(with = "Vec<common::limit::Limit>")]
+    #[schemars(with = "Vec<tallykeep_types::limit::Limit>")]
     pub limits: Limits,
     /// Whether the policy refuses nobody, and only reports which checks it would refuse.
     pub shadow: bool,

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use common::bounded::{Integer, TimeMs};
-use common::limits::{CURSOR_CHARS_MAX, QUERY_LIMIT_MAX};
+use tallykeep_types::bounded::{Integer, TimeMs};
+use tallykeep_types::bounds::{CURSOR_CHARS_MAX, QUERY_LIMIT_MAX};
 
 use super::{Done, Entry, Problem, Results};
 

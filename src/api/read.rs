@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use serde::de::{Deserialize, IgnoredAny};
 
-use common::error::{Error, Result};
+use tallykeep_types::error::{Error, Result};
 
 /// Parses a JSON object. Unknown fields are ignored.
 ///
@@ -92,10 +92,11 @@ fn explain<'de, T: Deserialize<'de>>(body: &'de [u8], error: &serde_json::Error)
 
 #[cfg(test)]
 mod tests {
+    use tallykeep_types::bounds::{NAME_BYTES_MAX, REQUESTS_MAX, WINDOW_MS_MAX, WINDOW_MS_MIN};
+    use tallykeep_types::limit::Limit;
+
     use super::*;
     use crate::{Check, NewPolicy};
-    use common::limit::Limit;
-    use common::limits;
 
     #[track_caller]
     fn refused<T: std::fmt::Debug>(read: Result<T>, code: &str, part: &str) {
@@ -119,10 +120,8 @@ mod tests {
 
     #[test]
     fn the_bounds_themselves_are_allowed() {
-        let name = "é".repeat(limits::NAME_BYTES_MAX / 2);
-        for (requests, window_ms) in
-            [(0, limits::WINDOW_MS_MIN), (limits::REQUESTS_MAX, limits::WINDOW_MS_MAX)]
-        {
+        let name = "é".repeat(NAME_BYTES_MAX / 2);
+        for (requests, window_ms) in [(0, WINDOW_MS_MIN), (REQUESTS_MAX, WINDOW_MS_MAX)] {
             let config = format!(r#"{{"requests":{requests},"windowMs":{window_ms}}}"#);
             let body = format!(r#"{{"identifier":"{name}","config":{config}}}"#);
             let limit = Limit::new(requests, window_ms);

@@ -4,8 +4,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::json;
 
-use common::bounded::{Integer, Name, TimeMs};
-use common::limits::BATCH_ITEMS_MAX;
+use tallykeep_types::bounded::{Integer, Name, TimeMs};
+use tallykeep_types::bounds::BATCH_ITEMS_MAX;
 
 /// An audit entry whose text is to be removed. Its id and its time stay, and all proofs remain valid.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]

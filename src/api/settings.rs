@@ -6,8 +6,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::json;
 
-use common::bounded::{Integer, Name};
-use common::limits::{
+use tallykeep_types::bounded::{Integer, Name};
+use tallykeep_types::bounds::{
     KEY_RETENTION_MS_MAX, KEY_RETENTION_MS_MIN, OBJECT_BYTES_MAX_MIN, RETENTION_MS_MAX,
     RETENTION_MS_MIN,
 };

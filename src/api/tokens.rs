@@ -4,11 +4,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use common::bounded::{Integer, Name};
-use common::limits::{
-    OBJECT_NAME_BYTES_MAX, TOKEN_PLACES_MAX, TOKEN_REQUESTS_PER_SECOND_MAX, TOKEN_TTL_MS_MAX,
-};
-use common::scopes::Scopes;
+use tallykeep_types::bounded::{Integer, Name};
+use tallykeep_types::bounds::OBJECT_NAME_BYTES_MAX;
+use tallykeep_types::scopes::Scopes;
+
+use crate::bounds::{TOKEN_PLACES_MAX, TOKEN_REQUESTS_PER_SECOND_MAX, TOKEN_TTL_MS_MAX};
 
 /// How long a token is valid, in ms.
 pub type TtlMs = Integer<1, TOKEN_TTL_MS_MAX>;

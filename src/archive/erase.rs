@@ -6,11 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use common::background::giving_way;
-use machine::archive::ArchiveStep;
-use query::{Opened, tree};
-use tlog::bundle::{Item, Line};
-use tlog::{Entry, Event, Extra, NO_SALT, Proof, RedactedEntry};
+use tallykeep_machine::archive::ArchiveStep;
+use tallykeep_query::{Opened, tree};
+use tallykeep_runtime::background::giving_way;
+use tallykeep_tlog::bundle::{Item, Line};
+use tallykeep_tlog::{Entry, Event, Extra, NO_SALT, Proof, RedactedEntry};
 
 use super::store::{Download, File, Unread, Upload, log_folder};
 use super::{Archiver, State};
@@ -26,7 +26,8 @@ impl Archiver {
     pub(super) async fn erase(&mut self) -> io::Result<()> {
         let State { snapshot, record, .. } = State::read(self.node()).await?;
         let from = std::mem::take(&mut self.erase_from).max(record.erased);
-        let events = query::events(&*snapshot, tlog::REDACTED, from, PASS_EVENTS_MAX)?;
+        let events =
+            tallykeep_query::events(&*snapshot, tallykeep_tlog::REDACTED, from, PASS_EVENTS_MAX)?;
         let Some(end) = events.last().map(|(sequence, _)| sequence + 1) else { return Ok(()) };
         let (mut until, has_more) = (end, events.len() == PASS_EVENTS_MAX);
         let mut logs = BTreeMap::<u64, Redactions>::new();
@@ -36,7 +37,8 @@ impl Archiver {
                 logs.entry(shard).or_default().entry(index).or_insert((id, sequence));
             }
         }
-        let opened = giving_way("archive", || query::opened(&*snapshot, logs.keys().copied()))?;
+        let opened =
+            giving_way("archive", || tallykeep_query::opened(&*snapshot, logs.keys().copied()))?;
         drop(snapshot);
         // First, so that a restored cluster finds the events, whatever happens next. It also fails if the folder is not
         // mounted, which would look like an archive without the texts.
@@ -125,7 +127,8 @@ impl Archiver {
                     && *id == leaf.id
                     && entry.redaction().is_none()
                 {
-                    let text = tlog::redacted(id, leaf.at_ms, *event, &leaf.payload).into();
+                    let text =
+                        tallykeep_tlog::redacted(id, leaf.at_ms, *event, &leaf.payload).into();
                     entry = Entry { salt: NO_SALT, text, ..entry };
                     events.insert(*event);
                 }
@@ -149,7 +152,7 @@ impl Archiver {
 /// The signatures are not verified.
 pub(super) fn redacted_by(receipt: &Proof, number: u64) -> Option<Vec<RedactedEntry>> {
     let Extra { entry, .. } = Extra::parse(&receipt.extra)?;
-    let origin = tlog::Origin::parse(&receipt.signed.checkpoint.origin)?;
+    let origin = tallykeep_tlog::Origin::parse(&receipt.signed.checkpoint.origin)?;
     let is_proven = origin.is_ledger() && receipt.has(entry.leaf().ok()?.to_text().as_bytes());
     match Event::parse(&entry.text)? {
         (_, Event::Redacted { shard, entries }) if is_proven && shard == number => Some(entries),

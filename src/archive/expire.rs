@@ -7,11 +7,11 @@ use std::ops::Range;
 use object_store::ObjectMeta;
 use object_store::path::Path;
 
-use common::background::giving_way;
-use machine::archive::ArchiveStep;
-use machine::{ObjectRef, Outcome, Shard, day_at, ledger};
-use query::{Chore, tree};
-use tlog::{Hash, Policy, Proof};
+use tallykeep_machine::archive::ArchiveStep;
+use tallykeep_machine::{ObjectRef, Outcome, Shard, day_at, ledger};
+use tallykeep_query::{Chore, tree};
+use tallykeep_runtime::background::giving_way;
+use tallykeep_tlog::{Hash, Policy, Proof};
 
 use super::erase::redacted_by;
 use super::store::{File, Unread, log_folder};

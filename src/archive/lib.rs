@@ -1,6 +1,6 @@
 //! Keeps a copy of every log in a folder or a bucket, as bundles that can be verified without a node.
 //!
-//! The leader does it, and reports each step to the state machine ([`machine::archive`]). Any step may be done twice, so a
+//! The leader does it, and reports each step to the state machine ([`tallykeep_machine::archive`]). Any step may be done twice, so a
 //! crash or a new leader leaves at most files that overlap.
 //!
 //! | when | what | where |
@@ -26,17 +26,17 @@ use std::time::Duration;
 use object_store::path::Path;
 use tokio::time::{Instant, sleep};
 
-use common::background::giving_way;
-use common::limits;
-use common::metrics::counted;
-use cosign::Cosign;
-use machine::archive::{ArchiveRecord, ArchiveReport, ArchiveStep};
-use machine::signers::signers;
-use machine::{Operation, Outcome, Settings, SettingsRecord, Shard, day_at, ledger};
-use propose::Proposer;
-use query::{Chore, Snapshot, tree};
-use raft::{Leadership, Node};
-use tlog::Origin;
+use tallykeep_cosign::Cosign;
+use tallykeep_machine::archive::{ArchiveRecord, ArchiveReport, ArchiveStep};
+use tallykeep_machine::signers::signers;
+use tallykeep_machine::{Operation, Outcome, Settings, SettingsRecord, Shard, day_at, ledger};
+use tallykeep_propose::Proposer;
+use tallykeep_query::bounds::DAY_OVER_MS;
+use tallykeep_query::{Chore, Snapshot, tree};
+use tallykeep_raft::{Leadership, Node};
+use tallykeep_runtime::background::giving_way;
+use tallykeep_runtime::metrics::counted;
+use tallykeep_tlog::Origin;
 
 use expire::Verdicts;
 use replay::Replay;
@@ -191,7 +191,7 @@ impl Archiver {
         let is_behind = archived < record.ledger_needed
             || self.renew_ledger.is_some_and(|at| at <= Instant::now())
             || (self.owes_ledger && archived < ledger.next_sequence);
-        let day = |at_ms: u64| day_at(at_ms.saturating_sub(limits::DAY_OVER_MS));
+        let day = |at_ms: u64| day_at(at_ms.saturating_sub(DAY_OVER_MS));
         if is_behind || day(record.ledger_ms) != day(self.node().now_ms()) {
             self.write_ledger().await?;
         }
@@ -241,7 +241,7 @@ impl Archiver {
         let cutoff_ms = SettingsRecord::load(state)?.cutoff_ms(clock.confirmed_ms(steady_ms));
         let (after, now_ms) = (self.position.as_deref(), clock.date_ms(steady_ms));
         giving_way("archive", || {
-            query::chores(&*snapshot, state, after, PASS_LOGS_MAX, now_ms, cutoff_ms)
+            tallykeep_query::chores(&*snapshot, state, after, PASS_LOGS_MAX, now_ms, cutoff_ms)
         })
     }
 

@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use common::background::giving_way;
-use common::limits;
-use machine::archive::ArchiveStep;
-use machine::{
+use tallykeep_machine::archive::ArchiveStep;
+use tallykeep_machine::format::REDACT_ENTRIES_MAX;
+use tallykeep_machine::{
     LegalHolds, Operation, Outcome, Redact, Redacted, Refusal, Settings, ledger, legal_hold,
 };
-use tlog::{Event, LEDGER, RedactedEntry};
+use tallykeep_runtime::background::giving_way;
+use tallykeep_tlog::{Event, LEDGER, RedactedEntry};
 
 use super::store::{File, Unread, log_folder};
 use super::{Archiver, State};
@@ -89,7 +89,7 @@ impl Archiver {
                         continue;
                     };
                     for entry in entries {
-                        if query::has_text(self.node().state(), shard, &entry)? {
+                        if tallykeep_query::has_text(self.node().state(), shard, &entry)? {
                             found.entry(shard).or_default().insert(entry.index, entry.id);
                         }
                     }
@@ -104,7 +104,8 @@ impl Archiver {
     async fn redact(&self, entries: &Entries) -> io::Result<bool> {
         let State { snapshot, .. } = State::read(self.node()).await?;
         let quotas = Settings::load(self.node().state())?.quotas;
-        let logs = giving_way("archive", || query::opened(&*snapshot, entries.keys().copied()))?;
+        let logs =
+            giving_way("archive", || tallykeep_query::opened(&*snapshot, entries.keys().copied()))?;
         drop(snapshot);
         let mut is_complete = true;
         for log in logs {
@@ -117,7 +118,7 @@ impl Archiver {
             while rest.len() > 0 {
                 let entries = rest
                     .clone()
-                    .take(limits::REDACT_ENTRIES_MAX)
+                    .take(REDACT_ENTRIES_MAX)
                     .map(|(&index, id)| RedactedEntry { index, id: id.clone() })
                     .collect();
                 let redact = Redact { object: log.object.clone(), entries };

@@ -23,9 +23,9 @@ use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, parse_url_opts};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use url::Url;
 
-use common::background::giving_way;
-use tlog::bundle::{Header, Item, LINE_BYTES_MAX, Reader};
-use tlog::{Hash, Origin, Proof};
+use tallykeep_runtime::background::giving_way;
+use tallykeep_tlog::bundle::{Header, Item, LINE_BYTES_MAX, Reader};
+use tallykeep_tlog::{Hash, Origin, Proof};
 
 const EXTENSION: &str = ".ndjson.gz";
 /// So much of a title is in the name of a folder, which can have 255 bytes.
@@ -128,7 +128,7 @@ impl Archive {
         if !is_known || has_more {
             return Err("expected file:///folder or s3://bucket/prefix, without credentials".into());
         }
-        tls::install_provider();
+        tallykeep_tls::install_provider();
         let environment = std::env::vars().filter(|(name, _)| name.starts_with("AWS_"));
         let environment = environment.map(|(name, value)| (name.to_ascii_lowercase(), value));
         let (store, prefix) = parse_url_opts(&parsed, environment)
@@ -232,7 +232,7 @@ impl Archive {
     }
 }
 
-/// The folder of a log in that of an incarnation. `title` is as [`machine::ObjectRef::title`] writes it.
+/// The folder of a log in that of an incarnation. `title` is as [`tallykeep_machine::ObjectRef::title`] writes it.
 pub(super) fn log_folder(incarnation: &Path, title: &str, shard: u64) -> io::Result<Path> {
     let title = title.get(..TITLE_BYTES_MAX).unwrap_or(title);
     Path::parse(format!("{incarnation}/{title}.{shard}")).map_err(io::Error::other)

@@ -6,12 +6,12 @@ use std::time::Duration;
 use object_store::path::Path;
 use tokio::time::Instant;
 
-use common::background::giving_way;
-use common::metrics::counted;
-use cosign::Bundle;
-use machine::archive::ArchiveStep;
-use machine::{ObjectRef, ledger};
-use tlog::Checkpoint;
+use tallykeep_cosign::Bundle;
+use tallykeep_machine::archive::ArchiveStep;
+use tallykeep_machine::{ObjectRef, ledger};
+use tallykeep_runtime::background::giving_way;
+use tallykeep_runtime::metrics::counted;
+use tallykeep_tlog::Checkpoint;
 
 use super::store::{File, Upload, log_folder};
 use super::{Archiver, State};

@@ -5,6 +5,8 @@ use std::time::Instant;
 
 use indicatif::ProgressBar;
 
+use tallykeep_cli::Latencies;
+
 use super::answer::{Expected, Verdict, judge};
 use super::connection::{Answer, Broken};
 use super::grants::Grants;
@@ -14,7 +16,6 @@ use super::pace::Turn;
 use super::request::Asked;
 use super::settled::Settled;
 use super::summary::{OperationSummary, Operations};
-use cli::Latencies;
 
 /// Errors of single answers that are printed. Further ones are only counted.
 const COMPLAINTS_MAX: u64 = 10;

@@ -11,8 +11,11 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use common::limits::{BENCH_ANSWER_BYTES_MAX, CLIENT_CONNECT_TIMEOUT, CLIENT_TIMEOUT};
-use tls::{Trust, TrustedStream};
+use tallykeep_cli::bounds::CLIENT_TIMEOUT;
+use tallykeep_tls::{Trust, TrustedStream};
+use tallykeep_types::bounds::CLIENT_CONNECT_TIMEOUT;
+
+use crate::bounds::BENCH_ANSWER_BYTES_MAX;
 
 /// Maximum number of headers in an answer.
 const HEADERS_MAX: usize = 32;

@@ -16,9 +16,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use common::limits::{BENCH_KEYS_TRACKED_MAX, CLIENT_TIMEOUT};
+use tallykeep_cli::bounds::CLIENT_TIMEOUT;
 
 use super::seen::Seen;
+use crate::bounds::BENCH_KEYS_TRACKED_MAX;
 
 /// After its end, a window may get answers for at most this long.
 const RETIRED: Duration = CLIENT_TIMEOUT.saturating_mul(2);

@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 
 use uuid::Uuid;
 
-use common::limits::{BENCH_IDS_MAX, CLIENT_TIMEOUT};
+use tallykeep_cli::bounds::CLIENT_TIMEOUT;
+
+use crate::bounds::BENCH_IDS_MAX;
 
 /// How long ids are added to a generation. It is longer than the client's timeout.
 const GENERATION: Duration = CLIENT_TIMEOUT.saturating_mul(2);

@@ -17,6 +17,7 @@
 
 mod answer;
 mod book;
+pub mod bounds;
 mod connection;
 mod grants;
 mod ids;
@@ -44,12 +45,14 @@ pub use mix::Mix;
 pub use summary::{Identifiers, OperationSummary, Operations, ScheduleSummary, Summary};
 use tokio::time::interval;
 
+use tallykeep_cli::bounds::CLIENT_RETRY_INTERVAL;
+use tallykeep_cli::{Endpoints, Error, exit, print_summary};
+use tallykeep_types::bounds::{CHECK_LIMITS_MAX, DETAILS_BYTES_MAX, NAME_BYTES_MAX, REQUESTS_MAX};
+
 use self::plan::{End, Plan};
-use cli::{Endpoints, Error, exit, print_summary};
-use common::limits::{
+use crate::bounds::{
     BENCH_CONNECTIONS_MAX, BENCH_DAYS_MAX, BENCH_DURATION_MAX, BENCH_KEYS_MAX, BENCH_RATE_MAX,
-    BENCH_REQUESTS_MAX, BENCH_TYPES_MAX, CHECK_LIMITS_MAX, CLIENT_RETRY_INTERVAL,
-    DETAILS_BYTES_MAX, NAME_BYTES_MAX, REQUESTS_MAX,
+    BENCH_REQUESTS_MAX, BENCH_TYPES_MAX,
 };
 
 /// The default duration of a run.
@@ -139,7 +142,7 @@ pub struct Args {
         long,
         value_name = "TIME",
         default_value = "60s",
-        value_parser = cli::replay::window,
+        value_parser = tallykeep_cli::replay::window,
         help_heading = "Checks"
     )]
     pub window: Duration,

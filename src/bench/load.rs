@@ -16,11 +16,10 @@ use rand::rngs::StdRng;
 use tokio::net::lookup_host;
 use tokio::time::sleep;
 
-use cli::{Endpoints, Error};
-use common::limits::{
-    BATCH_ITEMS_MAX, BENCH_RECONNECT_TIMEOUT, CLIENT_RETRY_INTERVAL, WINDOW_MS_MAX,
-};
-use tls::Trust;
+use tallykeep_cli::bounds::CLIENT_RETRY_INTERVAL;
+use tallykeep_cli::{Endpoints, Error};
+use tallykeep_tls::Trust;
+use tallykeep_types::bounds::{BATCH_ITEMS_MAX, WINDOW_MS_MAX};
 
 use super::Args;
 use super::answer::{self, Expected};
@@ -33,6 +32,7 @@ use super::pace::Pace;
 use super::request::{self, Asked, Composer, Subject};
 use super::settled::COST;
 use super::summary::{Identifiers, ScheduleSummary, Summary};
+use crate::bounds::BENCH_RECONNECT_TIMEOUT;
 
 /// What is needed to connect to a node.
 struct Node {

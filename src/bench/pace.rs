@@ -14,10 +14,10 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Semaphore;
 
-use common::limits::BENCH_TICK;
+use tallykeep_cli::Latencies;
 
 use super::plan::Plan;
-use cli::Latencies;
+use crate::bounds::BENCH_TICK;
 
 /// The permission to send one request.
 #[derive(Clone, Copy, Debug)]

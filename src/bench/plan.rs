@@ -3,7 +3,7 @@
 use std::num::NonZeroU64;
 use std::time::Duration;
 
-use common::limits::BENCH_GRACE;
+use crate::bounds::BENCH_GRACE;
 
 /// What ends a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -30,7 +30,7 @@ pub struct Summary {
 }
 
 /// How well an open loop kept its schedule: how late requests were sent. A few tenths of a
-/// millisecond come from the polling of the clock ([`common::limits::BENCH_TICK`]), and more from
+/// millisecond come from the polling of the clock ([`BENCH_TICK`](crate::bounds::BENCH_TICK)), and more from
 /// the wait for a free connection. The latencies include all of it.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct ScheduleSummary {

@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use bytes::Bytes;
-use client::Request;
 use futures_util::stream::try_unfold;
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
 use serde::Serialize;
@@ -17,11 +16,13 @@ use tokio::signal::ctrl_c;
 use tokio::time::Instant;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
-use common::archive::{Contents, Reader};
-use common::limits::{COMMAND_TIMEOUT, STREAM_STALL_TIMEOUT};
+use tallykeep_api::backup::{Contents, Reader};
+use tallykeep_client::Request;
+use tallykeep_types::bounds::STREAM_STALL_TIMEOUT;
 
 use super::partial::{Partial, check_free};
 use super::{Endpoints, Error};
+use crate::bounds::COMMAND_TIMEOUT;
 
 /// Arguments of `tallykeep backup`.
 #[derive(Clone, Debug, clap::Args)]
@@ -88,7 +89,10 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 }
 
 /// Copies the backup of the first node that can send one into the file. Once a node has begun, no other is asked.
-async fn save(client: &client::Client, partial: &Partial) -> Result<io::Result<Saved>, Error> {
+async fn save(
+    client: &tallykeep_client::Client,
+    partial: &Partial,
+) -> Result<io::Result<Saved>, Error> {
     let stream = client.stream(&Request::get(["admin", "backup"])).await?;
     let file = match partial.file.try_clone() {
         Ok(file) => file,
@@ -105,7 +109,7 @@ async fn save(client: &client::Client, partial: &Partial) -> Result<io::Result<S
 type Saved = (Contents, String, u64);
 
 fn body(
-    stream: client::Stream,
+    stream: tallykeep_client::Stream,
 ) -> impl futures_util::Stream<Item = io::Result<Bytes>> + Send + Unpin {
     Box::pin(try_unfold(stream, async |mut stream| {
         let part = stream.next().await.map_err(io::Error::other)?;

@@ -3,14 +3,13 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use client::Request;
-
-use api::{Clock, ConfirmClock};
-use common::bounded::TimeMs;
-use common::limits::COMMAND_TIMEOUT;
+use tallykeep_api::{Clock, ConfirmClock};
+use tallykeep_client::Request;
+use tallykeep_types::bounded::TimeMs;
 
 use super::terminal::columns;
 use super::{Endpoints, Error, time};
+use crate::bounds::COMMAND_TIMEOUT;
 
 pub(super) const PATH: [&str; 2] = ["admin", "clock"];
 

@@ -1,17 +1,17 @@
 //! `tallykeep policy import`: reads configurations of envoyproxy/ratelimit as policies, and shows what they change.
 //!
 //! A configuration is a tree of keys and values, with limits at its nodes. Each node with a limit, and each leaf, becomes
-//! the policy of a type that has the path to it ([`common::descriptor`]).
+//! the policy of a type that has the path to it ([`tallykeep_types::descriptor`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use api::{DomainPolicy, Domains, PolicyChange};
-use common::bounded::Name;
-use common::descriptor::{DescriptorType, Unit};
-use common::limit::{Limit, Limits};
+use tallykeep_api::{DomainPolicy, Domains, PolicyChange};
+use tallykeep_types::bounded::Name;
+use tallykeep_types::descriptor::{DescriptorType, Unit};
+use tallykeep_types::limit::{Limit, Limits};
 
 /// What some files say.
 #[derive(Debug, Default)]

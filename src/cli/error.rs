@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use client::ErrorKind;
+use tallykeep_client::ErrorKind;
 
 use super::exit;
 use super::terminal::plain;
@@ -58,7 +58,7 @@ impl Error {
 
     /// The error of a failed request. If no node answered it, the message is `what`, which says what this means for the
     /// command, followed by the error of each node.
-    pub(super) fn of_call(error: &client::Error, what: &str) -> Self {
+    pub(super) fn of_call(error: &tallykeep_client::Error, what: &str) -> Self {
         match error.kind() {
             ErrorKind::Argument => Self::Setting(error.to_string()),
             ErrorKind::Request if !error.is_retryable() => Self::Rejected(message(error)),
@@ -83,8 +83,8 @@ impl Error {
     }
 }
 
-impl From<client::Error> for Error {
-    fn from(error: client::Error) -> Self {
+impl From<tallykeep_client::Error> for Error {
+    fn from(error: tallykeep_client::Error) -> Self {
         let what = match error.idempotency_key() {
             Some(key) if error.may_be_carried_out() => &format!(
                 "no node answered in time, and the request may have been carried out: with \
@@ -98,7 +98,7 @@ impl From<client::Error> for Error {
 }
 
 /// The error message of a request, with its stable code.
-pub(super) fn message(error: &client::Error) -> String {
+pub(super) fn message(error: &tallykeep_client::Error) -> String {
     let code = error.code().map_or(String::new(), |code| format!(" [{}]", plain(code)));
     format!("{}{code}", plain(&error.to_string()))
 }

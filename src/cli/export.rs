@@ -8,11 +8,11 @@ use std::io::{self, ErrorKind, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use client::{Client, Request};
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 use tokio::signal::ctrl_c;
 
-use common::limits::STREAM_STALL_TIMEOUT;
+use tallykeep_client::{Client, Request};
+use tallykeep_types::bounds::STREAM_STALL_TIMEOUT;
 
 use super::filters::Filters;
 use super::nodes::Nodes;
@@ -88,11 +88,11 @@ impl Format {
     }
 
     /// The format for the client library.
-    fn of_cluster(self, escape: bool) -> client::Format {
+    fn of_cluster(self, escape: bool) -> tallykeep_client::Format {
         match self {
-            Self::Json => client::Format::Json,
-            Self::Csv => client::Format::Csv { escape },
-            Self::Ndjson => client::Format::Ndjson,
+            Self::Json => tallykeep_client::Format::Json,
+            Self::Csv => tallykeep_client::Format::Csv { escape },
+            Self::Ndjson => tallykeep_client::Format::Ndjson,
         }
     }
 }
@@ -134,7 +134,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 struct Export {
     client: Client,
     request: Request,
-    format: client::Format,
+    format: tallykeep_client::Format,
     bar: ProgressBar,
 }
 
@@ -143,7 +143,7 @@ enum Cut {
     /// No node began to send it.
     Unbegun(Error),
     /// The node or the connection broke it off.
-    Broken(client::Error),
+    Broken(tallykeep_client::Error),
     /// The output cannot be written.
     Unwritten(io::Error),
 }
@@ -197,7 +197,7 @@ impl Export {
         let begun = self.client.stream(&self.request).await;
         let stream = begun.map_err(|error| Cut::Unbegun(error.into()))?;
         let mut export =
-            client::Export::new(stream.stall_timeout(STREAM_STALL_TIMEOUT), self.format);
+            tallykeep_client::Export::new(stream.stall_timeout(STREAM_STALL_TIMEOUT), self.format);
         self.bar.suspend(|| note_archived(export.archived_until_ms()));
         let mut bytes = 0;
         while let Some(part) = export.next().await.map_err(Cut::Broken)? {

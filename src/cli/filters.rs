@@ -1,6 +1,6 @@
 //! The filters of `query`, `export` and `redact`.
 
-use client::Filter;
+use tallykeep_client::Filter;
 
 use super::time::{since, until};
 
@@ -68,8 +68,8 @@ impl Filters {
     /// The filter for the client library.
     pub(super) fn filter(&self) -> Filter {
         let order = match self.order {
-            Order::Desc => client::Order::Desc,
-            Order::Asc => client::Order::Asc,
+            Order::Desc => tallykeep_client::Order::Desc,
+            Order::Asc => tallykeep_client::Order::Asc,
         };
         Filter { order, ..self.conditions.filter() }
     }

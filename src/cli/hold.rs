@@ -2,15 +2,14 @@
 
 use std::process::ExitCode;
 
-use client::Request;
-
-use api::{Deleted, Done, LegalHold, LegalHolds, NewLegalHold};
-use common::bounded::{Name, TimeMs};
-use common::limits::COMMAND_TIMEOUT;
+use tallykeep_api::{Deleted, Done, LegalHold, LegalHolds, NewLegalHold};
+use tallykeep_client::Request;
+use tallykeep_types::bounded::{Name, TimeMs};
 
 use super::target::segment;
 use super::terminal::{columns, plain};
 use super::{Endpoints, Error, time};
+use crate::bounds::COMMAND_TIMEOUT;
 
 const PATH: [&str; 2] = ["admin", "holds"];
 

@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, HashSet};
 use std::ops::RangeInclusive;
 
-use client::{Client, Export, Filter, Format, Request};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use common::limits::IMPORT_TIMEOUT;
+use tallykeep_api as api;
+use tallykeep_client::{Client, Export, Filter, Format, Request};
 
 use super::{Endpoints, Error};
+use crate::bounds::IMPORT_TIMEOUT;
 
 /// The audit logs of a running cluster.
 pub struct Holdings {

@@ -5,6 +5,7 @@
 
 mod access_log;
 mod backup;
+pub mod bounds;
 mod clock;
 mod envoy;
 mod error;

@@ -2,14 +2,14 @@
 
 use std::process::ExitCode;
 
-use client::{Answer, Decision, Request};
 use serde::Serialize;
 use serde::de::IgnoredAny;
 
-use api::Refunded;
-use common::cost::Cost;
-use common::limit::{Limit, Limits, OnExpiry};
-use common::span;
+use tallykeep_api::Refunded;
+use tallykeep_client::{Answer, Decision, Request};
+use tallykeep_types::cost::Cost;
+use tallykeep_types::duration;
+use tallykeep_types::limit::{Limit, Limits, OnExpiry};
 
 use super::nodes::{Nodes, key};
 use super::target::Target;
@@ -40,7 +40,7 @@ pub struct Reserve {
     #[command(flatten)]
     check: Check,
     /// How long the requests are reserved; by default 1m.
-    #[arg(long, value_name = "TIME", value_parser = span::parse_ms)]
+    #[arg(long, value_name = "TIME", value_parser = duration::parse_ms)]
     ttl: Option<u64>,
     /// Keep the requests counted if the reservation expires, instead of giving them back.
     #[arg(long)]

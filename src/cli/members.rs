@@ -6,17 +6,17 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use client::{Client, Request};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use serde::de::IgnoredAny;
 use tokio::time::{Instant, sleep, timeout};
 
-use api::{Change, Changed, Member, View};
-use common::limits::{CLIENT_RETRY_INTERVAL, COMMAND_TIMEOUT};
+use tallykeep_api::{Change, Changed, Member, View};
+use tallykeep_client::{Client, Request};
 
 use super::terminal::columns;
 use super::{Endpoints, Error};
+use crate::bounds::{CLIENT_RETRY_INTERVAL, COMMAND_TIMEOUT};
 
 /// How long to wait for the other nodes once one has answered. It is longer than a node waits for a peer that does not
 /// answer.
@@ -157,7 +157,7 @@ async fn take(client: &Client, change: &Change) -> Result<String, Error> {
 
 /// Sends one step to any node that answers, and returns a table of the members. If the outcome is unknown, the step is
 /// sent again: it has no effect the second time.
-async fn step(client: &Client, change: &Change) -> client::Result<String> {
+async fn step(client: &Client, change: &Change) -> tallykeep_client::Result<String> {
     let body = serde_json::to_string(change).expect("a body is JSON");
     let request = Request::post(["admin", "members"], body);
     let request = match change {
@@ -169,7 +169,7 @@ async fn step(client: &Client, change: &Change) -> client::Result<String> {
     Ok(changes(&changed.members))
 }
 
-fn not_taken(error: client::Error) -> Error {
+fn not_taken(error: tallykeep_client::Error) -> Error {
     let what = match error.may_be_carried_out() {
         true => {
             "the change is not confirmed, and may still be carried out as soon as a majority of the nodes answers \
@@ -225,7 +225,7 @@ async fn views(client: &Client) -> Result<Vec<View>, Error> {
     }
 }
 
-fn statuses(nodes: &[api::Node]) -> String {
+fn statuses(nodes: &[tallykeep_api::Node]) -> String {
     let mut rows = vec![["NODE", "VOTE", "HTTP", "PEER", "ROLE", "APPLIED"].map(String::from)];
     rows.extend(nodes.iter().map(|node| {
         let [id, vote, http, peer] = cells(&node.member);

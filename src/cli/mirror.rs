@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use bytes::Bytes;
-use client::{Client, Request};
 
-use tlog::{
+use tallykeep_client::{Client, Request};
+use tallykeep_tlog::{
     Checkpoint, MemoryTree, Origin, Policy, SignedCheckpoint, TILE_WIDTH, Tile, read_tiles,
 };
 

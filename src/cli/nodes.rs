@@ -3,12 +3,13 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use client::{Client, Fallback};
 use reqwest::Url;
 
-use common::limits::{CLIENT_TIMEOUT, COMMAND_KEY_MARGIN, COMMAND_TIMEOUT_MAX};
+use tallykeep_client::{Client, Fallback};
+use tallykeep_types::bounds::IDEMPOTENCY_KEY_BYTES_MAX;
 
 use super::Error;
+use crate::bounds::{CLIENT_TIMEOUT, COMMAND_KEY_MARGIN, COMMAND_TIMEOUT_MAX};
 
 /// Where the nodes are.
 #[derive(Clone, Debug, clap::Args)]
@@ -150,12 +151,11 @@ fn timeout(text: &str) -> Result<Duration, String> {
 
 /// Parses an idempotency key.
 pub(super) fn key(text: &str) -> Result<String, String> {
-    use common::limits::IDEMPOTENCY_KEY_BYTES_MAX as BOUND;
     let is_printable = text.bytes().all(|byte| matches!(byte, b' '..=b'~'));
-    if is_printable && (1..=BOUND).contains(&text.len()) {
+    if is_printable && (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&text.len()) {
         Ok(text.to_owned())
     } else {
-        Err(format!("a key is 1 to {BOUND} printable characters of ASCII"))
+        Err(format!("a key is 1 to {IDEMPOTENCY_KEY_BYTES_MAX} printable characters of ASCII"))
     }
 }
 

@@ -7,16 +7,19 @@
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-use client::{Answer, Client, Request};
-
-use api::{Binding, Bindings, Limiter, Objects, Row, ShownObject, TopLimiter, TopLimiters};
-use common::limits::{COMMAND_CELL_COLUMNS, OBJECTS_LIMIT_MAX, TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX};
+use tallykeep_api as api;
+use tallykeep_api::{
+    Binding, Bindings, Limiter, Objects, Row, ShownObject, TopLimiter, TopLimiters,
+};
+use tallykeep_client::{Answer, Client, Request};
+use tallykeep_types::bounds::{OBJECTS_LIMIT_MAX, TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX};
 
 use super::error::message;
 use super::nodes::Nodes;
 use super::target::segment;
 use super::terminal::{self, Table, columns, cut, plain};
 use super::{Error, time};
+use crate::bounds::COMMAND_CELL_COLUMNS;
 
 /// Arguments of `tallykeep objects`.
 #[derive(Clone, Debug, clap::Args)]

@@ -4,23 +4,24 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use client::Request;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use api::{
+use tallykeep_api::{
     Deleted, ExceptedIdentifier, Exception, Exceptions, NewPolicy, Policies, Policy, PolicyChanges,
     Rule, Stored,
 };
-use common::bounded::TimeMs;
-use common::limit::{Limit, Limits};
-use common::limits::{CHECK_LIMITS_MAX, COMMAND_TIMEOUT};
-use common::span;
+use tallykeep_client::Request;
+use tallykeep_types::bounded::TimeMs;
+use tallykeep_types::bounds::CHECK_LIMITS_MAX;
+use tallykeep_types::duration;
+use tallykeep_types::limit::{Limit, Limits};
 
 use super::envoy::{self, Imported};
 use super::target::segment;
 use super::terminal::{columns, plain};
 use super::{Endpoints, Error, exit, time};
+use crate::bounds::COMMAND_TIMEOUT;
 
 /// Arguments of `tallykeep policy`.
 #[derive(Clone, Debug, clap::Args)]
@@ -92,7 +93,7 @@ enum Command {
         #[arg(long, group = "rule", conflicts_with_all = ["ttl", "dry_run"])]
         delete: bool,
         /// How long the exception applies, such as `24h`; by default until it is deleted.
-        #[arg(long = "for", id = "ttl", value_name = "TIME", value_parser = span::parse_ms)]
+        #[arg(long = "for", id = "ttl", value_name = "TIME", value_parser = duration::parse_ms)]
         ttl: Option<u64>,
         #[command(flatten)]
         caution: Caution,
@@ -222,7 +223,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 
 /// The client, and the binding of the policies.
 struct Asking {
-    client: client::Client,
+    client: tallykeep_client::Client,
     binding: Option<String>,
 }
 

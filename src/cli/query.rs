@@ -2,18 +2,19 @@
 
 use std::process::ExitCode;
 
-use client::{Query, Request};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use api::Page;
-use common::limits::{COMMAND_CELL_COLUMNS, COMMAND_PAGE_ENTRIES, QUERY_LIMIT_DEFAULT};
+use tallykeep_api::Page;
+use tallykeep_client::{Query, Request};
+use tallykeep_types::bounds::QUERY_LIMIT_DEFAULT;
 
 use super::filters::Filters;
 use super::nodes::Nodes;
 use super::target::Target;
 use super::terminal::{self, Table, cut, plain};
 use super::{Error, time};
+use crate::bounds::{COMMAND_CELL_COLUMNS, COMMAND_PAGE_ENTRIES};
 
 /// Arguments of `tallykeep query`.
 #[derive(Clone, Debug, clap::Args)]

@@ -7,24 +7,25 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use client::{Client, Request};
 use serde::Serialize;
 use tokio::time::sleep;
 
-use api::{
+use tallykeep_api::{
     Erasure, FilteredRedaction, NewRedaction, RedactedEntry, Redaction, Redactions,
     RepeatedRedactions,
 };
-use common::bounded::{Integer, Name, TimeMs};
-use common::limits::{BATCH_ITEMS_MAX, COMMAND_TIMEOUT_MAX};
-use tlog::Event;
-use tlog::bundle::{Header, Line};
+use tallykeep_client::{Client, Request};
+use tallykeep_tlog::Event;
+use tallykeep_tlog::bundle::{Header, Line};
+use tallykeep_types::bounded::{Integer, Name, TimeMs};
+use tallykeep_types::bounds::BATCH_ITEMS_MAX;
 
 use super::filters::Conditions;
 use super::nodes::Nodes;
 use super::target::segment;
 use super::terminal::{agrees, columns, plain};
 use super::{Error, exit, time};
+use crate::bounds::COMMAND_TIMEOUT_MAX;
 
 /// How often the nodes are asked whether they have erased the texts.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -176,7 +177,7 @@ fn redacted_in(file: &Path) -> io::Result<Vec<RedactedEntry>> {
             Event::Redacted { shard, entries } => {
                 let object =
                     objects.get(&shard).ok_or_else(|| wrong("no line has opened this log"))?;
-                for tlog::RedactedEntry { index, id } in entries {
+                for tallykeep_tlog::RedactedEntry { index, id } in entries {
                     let id = id.parse().map_err(|why: String| wrong(&why))?;
                     let index = Integer::new(index).map_err(|why| wrong(&why))?;
                     redacted.push(RedactedEntry { object: object.clone(), index, id });

@@ -12,7 +12,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use clap::builder::RangedU64ValueParser;
-use client::{Client, Decision, Filter, Limit, NewEntry, Query};
 use futures_util::StreamExt;
 use futures_util::stream;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -20,16 +19,15 @@ use serde::Serialize;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use common::limits::{
-    QUERY_LIMIT_MAX, REPLAY_CONCURRENCY_MAX, REPLAY_TIMEOUT, REQUESTS_MAX, WINDOW_MS_MAX,
-    WINDOW_MS_MIN,
-};
+use tallykeep_client::{Client, Decision, Filter, Limit, NewEntry, Query};
+use tallykeep_types::bounds::{QUERY_LIMIT_MAX, REQUESTS_MAX, WINDOW_MS_MAX, WINDOW_MS_MIN};
 
 use super::access_log::{self, Details, Request};
 use super::error::message;
 use super::summary::{Audit, Latencies, Latency, Summary};
 use super::terminal::print_summary;
 use super::{Endpoints, Error, exit};
+use crate::bounds::{REPLAY_CONCURRENCY_MAX, REPLAY_TIMEOUT};
 
 /// Errors of single lines that are printed. Further ones are only counted.
 pub(super) const COMPLAINTS_MAX: u64 = 10;
@@ -248,7 +246,7 @@ impl Run {
         }
     }
 
-    async fn check_and_log(&self, Line { number, request }: &Line) -> client::Result<()> {
+    async fn check_and_log(&self, Line { number, request }: &Line) -> tallykeep_client::Result<()> {
         let began = Instant::now();
         let decision =
             self.client.check(&request.address, self.kind.as_str(), self.limit.clone()).await?;

@@ -2,12 +2,12 @@
 
 use std::process::ExitCode;
 
-use client::Request;
 use serde_json::json;
 
-use api::Reservation;
-use common::cost::Cost;
-use common::span;
+use tallykeep_api::Reservation;
+use tallykeep_client::Request;
+use tallykeep_types::cost::Cost;
+use tallykeep_types::duration;
 
 use super::nodes::Nodes;
 use super::target::{Target, segment};
@@ -45,7 +45,7 @@ enum Command {
         #[command(flatten)]
         which: Which,
         /// The time from now on, such as `30s`.
-        #[arg(value_name = "TIME", value_parser = span::parse_ms)]
+        #[arg(value_name = "TIME", value_parser = duration::parse_ms)]
         ttl: u64,
     },
 }

@@ -3,18 +3,17 @@
 use std::process::ExitCode;
 use std::str::FromStr;
 
-use client::{Answer, Client, Request};
-
-use api::{
+use tallykeep_api::{
     AnswersMax, HOW_TO_CONFIRM, KeyRetentionMs, ObjectBytesMax, ObjectsMax, QuotaChange,
     RetentionMs, Settings, SettingsChange,
 };
-use common::bounded::{Integer, Name};
-use common::limits::COMMAND_TIMEOUT;
-use common::span::{format_ms, parse_ms};
+use tallykeep_client::{Answer, Client, Request};
+use tallykeep_types::bounded::{Integer, Name};
+use tallykeep_types::duration::{format_ms, parse_ms};
 
 use super::terminal::{self, agrees, columns, plain};
 use super::{Endpoints, Error, status};
+use crate::bounds::COMMAND_TIMEOUT;
 
 const PATH: [&str; 2] = ["admin", "settings"];
 

@@ -3,16 +3,16 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use client::{Client, ErrorKind, Request};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use api::{Cluster, Disk};
-use common::limits::{CLIENT_RETRY_INTERVAL, COMMAND_TIMEOUT};
+use tallykeep_api::{Cluster, Disk};
+use tallykeep_client::{Client, ErrorKind, Request};
 
 use super::error::message;
 use super::terminal::{columns, plain};
 use super::{Endpoints, Error, clock, exit};
+use crate::bounds::{CLIENT_RETRY_INTERVAL, COMMAND_TIMEOUT};
 
 /// Arguments of `tallykeep status`.
 #[derive(Clone, Debug, clap::Args)]
@@ -32,7 +32,7 @@ struct Row {
     endpoint: String,
     ready: bool,
     view: Option<Cluster>,
-    clock: Option<api::Clock>,
+    clock: Option<tallykeep_api::Clock>,
     /// Why a node that answers does not report its status.
     rejected: Option<String>,
 }
@@ -132,23 +132,24 @@ fn table(rows: &[Row]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use api::{Member, Membership, Role, StateHash, View};
+    use tallykeep_api::{Member, Membership, Role, StateHash, View};
 
     use super::*;
 
     #[test]
     fn a_table_of_a_leader_and_a_node_that_is_down() {
-        let node = |id: u64, role: Role, applied: Option<u64>, disk: Option<Disk>| api::Node {
-            member: Member { id, voter: true, http: "a".into(), peer: "b".into() },
-            role,
-            last_log: None,
-            applied,
-            ready: applied.is_some(),
-            disk,
-            version_max: None,
-            starts: None,
-            committed: None,
-        };
+        let node =
+            |id: u64, role: Role, applied: Option<u64>, disk: Option<Disk>| tallykeep_api::Node {
+                member: Member { id, voter: true, http: "a".into(), peer: "b".into() },
+                role,
+                last_log: None,
+                applied,
+                ready: applied.is_some(),
+                disk,
+                version_max: None,
+                starts: None,
+                committed: None,
+            };
         let view = View {
             id: 2,
             leader: Some(2),

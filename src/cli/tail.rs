@@ -6,19 +6,18 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use client::{Client, Request as Call, Stream};
 use serde::Deserialize;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use api::TailedRequest;
-use common::limits::{
-    COMMAND_TIMEOUT, STREAM_STALL_TIMEOUT, TAIL_LINE_BYTES_MAX, TAIL_RETRY_INTERVAL,
-};
+use tallykeep_api::TailedRequest;
+use tallykeep_client::{Client, Request as Call, Stream};
+use tallykeep_types::bounds::STREAM_STALL_TIMEOUT;
 
 use super::terminal::{self, plain};
 use super::{Endpoints, Error, time};
+use crate::bounds::{COMMAND_TIMEOUT, TAIL_LINE_BYTES_MAX, TAIL_RETRY_INTERVAL};
 
 /// Events that wait to be printed.
 const QUEUE: usize = 256;

@@ -1,6 +1,6 @@
 //! The object that a command is for, if it names one.
 
-use client::Request;
+use tallykeep_client::Request;
 
 /// One object, instead of the one that the endpoint at the root would choose.
 #[derive(Clone, Debug, clap::Args)]

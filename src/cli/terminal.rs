@@ -10,7 +10,7 @@ use std::io::{self, ErrorKind, IsTerminal, Write as _};
 use serde::Serialize;
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
-use client::Answer;
+use tallykeep_client::Answer;
 
 use super::Error;
 

@@ -2,8 +2,8 @@
 
 use chrono::{DateTime, NaiveDate, SecondsFormat};
 
-use common::clock::{Clock, SystemClock};
-use common::limits::TIME_MS_MAX;
+use tallykeep_runtime::clock::{Clock, SystemClock};
+use tallykeep_types::bounds::TIME_MS_MAX;
 
 /// How a time can be written, for messages.
 const FORMS: &str = "a time is `now`, a span like `90m` or `7d` before now, a date like 2021-10-18 \

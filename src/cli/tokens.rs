@@ -8,17 +8,17 @@ use std::process::ExitCode;
 
 use chrono::{DateTime, SecondsFormat};
 use clap::builder::PossibleValuesParser;
-use client::{Client, Request};
 use serde::Serialize;
 
-use api::{CreatedToken, Deleted, NewToken, RequestsPerSecond, Token, Tokens, TtlMs};
-use common::bounded::Name;
-use common::limits;
-use common::scopes::Scopes;
-use common::secret::{OPERATOR, Secret};
+use tallykeep_api::secret::{OPERATOR, Secret};
+use tallykeep_api::{CreatedToken, Deleted, NewToken, RequestsPerSecond, Token, Tokens, TtlMs};
+use tallykeep_client::{Client, Request};
+use tallykeep_types::bounded::Name;
+use tallykeep_types::scopes::Scopes;
 
 use super::terminal::{columns, plain};
 use super::{Endpoints, Error};
+use crate::bounds::COMMAND_TIMEOUT;
 
 const PATH: [&str; 2] = ["admin", "tokens"];
 /// Only the owner of the file can read the secret.
@@ -98,7 +98,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     if let Command::Operator { file } = &command {
         return operator(file).map(|()| ExitCode::SUCCESS);
     }
-    let client = endpoints.client(limits::COMMAND_TIMEOUT)?;
+    let client = endpoints.client(COMMAND_TIMEOUT)?;
     match command {
         Command::Create {
             name,
@@ -273,8 +273,9 @@ fn span_ms(text: &str) -> Result<TtlMs, String> {
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
+    use tallykeep_api::secret;
+
     use super::*;
-    use common::secret;
 
     #[test]
     fn tokens_are_shown_without_secrets() {

@@ -3,8 +3,8 @@
 use std::io;
 use std::sync::Arc;
 
-use common::damage::Finding;
-use storage::Quarantine;
+use tallykeep_storage::Quarantine;
+use tallykeep_types::finding::Finding;
 
 use crate::config::Settings;
 use crate::os;
@@ -23,7 +23,8 @@ pub async fn run(settings: Settings, forget: bool) -> io::Result<()> {
     }
     os::check_owner(&settings.data)?;
     let (log, state, snapshots) = open_stores(&settings).await?;
-    let survivor = raft::Survivor { log: Arc::new(log), state: Arc::new(state), snapshots };
+    let survivor =
+        tallykeep_raft::Survivor { log: Arc::new(log), state: Arc::new(state), snapshots };
     survivor.verify().await.map_err(|error| Finding::of(&error).map(unusable).unwrap_or(error))?;
     let id = settings.id;
     let held = survivor.last_entry().await?;

@@ -7,12 +7,13 @@ use std::path::Path;
 use chrono::{DateTime, SecondsFormat};
 use indicatif::HumanBytes;
 
-use common::archive::{Contents, Reader};
-use machine::check_version;
-use raft::{self, Stores};
-use storage::{Crc32c, FileEntry, LogStorage, Manifest, Restoring, StateStorage, disk_space};
-
-use cli::bar;
+use tallykeep_api::backup::{Contents, Reader};
+use tallykeep_cli::bar;
+use tallykeep_machine::check_version;
+use tallykeep_raft::{self, Stores};
+use tallykeep_storage::{
+    Crc32c, FileEntry, LogStorage, Manifest, Restoring, StateStorage, disk_space,
+};
 
 use crate::config::Settings;
 use crate::os;
@@ -70,7 +71,7 @@ pub async fn run(settings: Settings, file: &Path, any_cluster: bool) -> io::Resu
     let (node, nodes) = (settings.id, members(&settings));
     let ids: Vec<String> = nodes.keys().map(u64::to_string).collect();
     let whose = (settings.cluster.as_str(), node);
-    raft::initialize_restored(&stores, id.clone(), &contents, whose, nodes).await?;
+    tallykeep_raft::initialize_restored(&stores, id.clone(), &contents, whose, nodes).await?;
     let closed = tokio::task::spawn_blocking(move || {
         let (log, state, _) = stores;
         // Every row is read, so that none is damaged.

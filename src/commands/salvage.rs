@@ -5,10 +5,10 @@ use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use cli::{Endpoints, Error, Holdings, exit};
-use machine::{BindingKeys, Namespace, ObjectRef, day_at, id_in, named_day};
-use raft::Salvage;
-use storage::{Quarantine, Remains};
+use tallykeep_cli::{Endpoints, Error, Holdings, exit};
+use tallykeep_machine::{BindingKeys, Namespace, ObjectRef, day_at, id_in, named_day};
+use tallykeep_raft::Salvage;
+use tallykeep_storage::{Quarantine, Remains};
 
 /// Entries that are compared with the cluster's at once.
 const ENTRIES: u64 = 4096;
@@ -113,7 +113,7 @@ fn print_loading(file: &Output, object: &ObjectRef, bindings: &BindingKeys, is_o
         return;
     };
     println!("of {binding}");
-    if object.name.as_deref() == Some(http::bindings::RECORD) {
+    if object.name.as_deref() == Some(tallykeep_http::bindings::RECORD) {
         println!("  keep this file: only the nodes write to this log");
         return;
     }

@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 
 use serde::Deserialize;
 
-use common::limits;
-use cosign::{HttpWitness, Witness};
-use tlog::{KeyKind, Origin, VerifierKey};
+use tallykeep_cosign::{HttpWitness, Witness};
+use tallykeep_tlog::{KeyKind, Origin, VerifierKey};
+use tallykeep_types::bounds::{LEDGER_INTERVAL_MS_MAX, NAME_BYTES_MAX};
 
 use super::{check, span_ms};
+use crate::bounds::{LEDGER_INTERVAL_MS_DEFAULT, LEDGER_INTERVAL_MS_MIN, WITNESSES_MAX};
 
 /// The ledger, which vouches for all audit logs.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
@@ -33,13 +34,13 @@ pub struct WitnessSettings {
 
 impl Default for LedgerSettings {
     fn default() -> Self {
-        Self { interval_ms: limits::LEDGER_INTERVAL_MS_DEFAULT, witnesses: Vec::new() }
+        Self { interval_ms: LEDGER_INTERVAL_MS_DEFAULT, witnesses: Vec::new() }
     }
 }
 
 impl LedgerSettings {
     pub(super) fn validate(&self) -> Result<(), String> {
-        let intervals = limits::LEDGER_INTERVAL_MS_MIN..=limits::LEDGER_INTERVAL_MS_MAX;
+        let intervals = LEDGER_INTERVAL_MS_MIN..=LEDGER_INTERVAL_MS_MAX;
         check(intervals.contains(&self.interval_ms), || {
             "ledger.interval must be from 1s to 5m".into()
         })
@@ -50,13 +51,13 @@ impl LedgerSettings {
     /// # Errors
     /// One sentence, if there are too many, if one is there twice, or if a key or a URL cannot be used.
     pub fn witnesses(&self, cluster: &str) -> Result<Vec<Witness>, String> {
-        let most = limits::WITNESSES_MAX;
+        let most = WITNESSES_MAX;
         check(self.witnesses.len() <= most, || format!("there may be at most {most}"))?;
         let (mut names, mut keys) = (BTreeSet::new(), BTreeSet::new());
         let witness = |WitnessSettings { url, key }: &WitnessSettings| {
             let parsed = VerifierKey::parse(key).filter(|key| {
                 key.kind == KeyKind::Cosigner
-                    && (1..=limits::NAME_BYTES_MAX).contains(&key.name.len())
+                    && (1..=NAME_BYTES_MAX).contains(&key.name.len())
                     && key.name.bytes().all(|byte| byte.is_ascii_graphic())
             });
             let key = parsed.ok_or_else(|| {
@@ -77,7 +78,7 @@ impl LedgerSettings {
 
 #[cfg(test)]
 mod tests {
-    use tlog::SecretKey;
+    use tallykeep_tlog::SecretKey;
 
     use super::*;
 

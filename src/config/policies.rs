@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
 
-use common::limit::{Limit, Limits};
-use common::limits;
-use http::bindings::{Binding, Bindings, Class};
-use machine::{NewPolicy, SetPolicy};
+use tallykeep_http::bindings::{Binding, Bindings, Class};
+use tallykeep_machine::format::POLICIES_MAX;
+use tallykeep_machine::{NewPolicy, SetPolicy};
+use tallykeep_types::bounds::NAME_BYTES_MAX;
+use tallykeep_types::limit::{Limit, Limits};
 
 use super::check;
 
@@ -46,14 +47,14 @@ impl PolicySettings {
 
 /// Checks the bounds of each policy, and refuses duplicates.
 pub(super) fn validate(policies: &[PolicySettings]) -> Result<(), String> {
-    check(policies.len() as u64 <= limits::POLICIES_MAX, || {
-        format!("[[policies]] must be at most {}", limits::POLICIES_MAX)
+    check(policies.len() as u64 <= POLICIES_MAX, || {
+        format!("[[policies]] must be at most {}", POLICIES_MAX)
     })?;
     let mut seen = BTreeSet::new();
     for PolicySettings { binding, r#type, .. } in policies {
-        let name = 1..=limits::NAME_BYTES_MAX;
+        let name = 1..=NAME_BYTES_MAX;
         check(name.contains(&r#type.len()) && !r#type.contains(char::is_control), || {
-            let most = limits::NAME_BYTES_MAX;
+            let most = NAME_BYTES_MAX;
             format!("[[policies]] type must have 1 to {most} bytes and no control characters")
         })?;
         check(seen.insert((binding, r#type)), || format!("[[policies]] {type:?} is there twice"))?;

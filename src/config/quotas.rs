@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 
-use common::limits;
-use http::bindings::{Binding, Bindings, Class};
-use machine::{NamespaceId, Quota, Quotas, StatedQuota};
+use tallykeep_http::bindings::{Binding, Bindings, Class};
+use tallykeep_machine::{NamespaceId, Quota, Quotas, StatedQuota};
+use tallykeep_types::bounds::{NAME_BYTES_MAX, OBJECT_BYTES_MAX_MIN};
 
 use super::check;
+use crate::bounds::OBJECT_BYTES_MAX_DEFAULT;
 
 /// The quota of a binding. A binding without one has the default of its class.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
@@ -25,7 +26,7 @@ pub struct QuotaSettings {
 /// An audit log must accept all entries, so only the disk limits it.
 fn object_bytes_max_default(class: Class) -> Option<u64> {
     match class {
-        Class::RateLimiter => Some(limits::OBJECT_BYTES_MAX_DEFAULT),
+        Class::RateLimiter => Some(OBJECT_BYTES_MAX_DEFAULT),
         Class::AuditLogger => None,
     }
 }
@@ -34,11 +35,11 @@ fn object_bytes_max_default(class: Class) -> Option<u64> {
 pub(super) fn validate(quotas: &[QuotaSettings]) -> Result<(), String> {
     let mut seen = BTreeSet::new();
     for QuotaSettings { binding, object_bytes_max, objects_max } in quotas {
-        let name = 1..=limits::NAME_BYTES_MAX;
+        let name = 1..=NAME_BYTES_MAX;
         check(name.contains(&binding.len()), || {
-            format!("[[quotas]] binding must have 1 to {} bytes", limits::NAME_BYTES_MAX)
+            format!("[[quotas]] binding must have 1 to {} bytes", NAME_BYTES_MAX)
         })?;
-        let least = limits::OBJECT_BYTES_MAX_MIN;
+        let least = OBJECT_BYTES_MAX_MIN;
         check(object_bytes_max.is_none_or(|most| most >= least), || {
             format!("[[quotas]] {binding}: object_bytes_max must be at least {least}")
         })?;

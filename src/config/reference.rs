@@ -4,9 +4,16 @@
 
 use toml::Value;
 
-use common::limits;
+use tallykeep_types::bounds::{
+    CLIENT_CONNECTIONS_MAX, KEY_RETENTION_MS_MAX, KEY_RETENTION_MS_MIN, LEDGER_INTERVAL_MS_MAX,
+    NAME_BYTES_MAX, OBJECT_BYTES_MAX_MIN, RETENTION_MS_MAX, RETENTION_MS_MIN,
+};
 
 use super::Settings;
+use crate::bounds::{
+    LEDGER_INTERVAL_MS_MIN, SLOW_REQUEST_MS_MAX, SLOW_REQUEST_MS_MIN, SNAPSHOT_LOG_BYTES_MIN,
+    STORAGE_BYTES_MIN,
+};
 
 /// A table of the file, such as `[raft]` or `[[nodes]]`. The first one has no name, and is the top of the file.
 pub struct Table {
@@ -87,9 +94,9 @@ const fn setting(
     Setting { name, kind, default, bounds, about, value }
 }
 
-const NAME: Bounds = Bounds::Length(1, limits::NAME_BYTES_MAX as u64);
-const STORAGE: Bounds = Bounds::From(limits::STORAGE_BYTES_MIN as u64);
-const KEYS: Bounds = Bounds::Spans(limits::KEY_RETENTION_MS_MIN, limits::KEY_RETENTION_MS_MAX);
+const NAME: Bounds = Bounds::Length(1, NAME_BYTES_MAX as u64);
+const STORAGE: Bounds = Bounds::From(STORAGE_BYTES_MIN as u64);
+const KEYS: Bounds = Bounds::Spans(KEY_RETENTION_MS_MIN, KEY_RETENTION_MS_MAX);
 const ONCE: Bounds = Bounds::Said("each address once");
 
 /// All settings.
@@ -121,7 +128,7 @@ pub const TABLES: &[Table] = &[
             Bounds::Said("an `[env.NAME]` of the `wrangler` file"),
             "The environment of the `wrangler` file whose bindings are served.",
             |of, _| of.environment.as_deref().and_then(text)),
-        setting("retention", Kind::Span, Default::Said("`\"30d\"`"), Bounds::Spans(limits::RETENTION_MS_MIN, limits::RETENTION_MS_MAX),
+        setting("retention", Kind::Span, Default::Said("`\"30d\"`"), Bounds::Spans(RETENTION_MS_MIN, RETENTION_MS_MAX),
             "How long audit entries are kept. Older entries are deleted. A [setting of the \
              cluster](../operations/configure.md#change-a-setting-of-the-cluster): only a new cluster takes it from the files.",
             |of, _| text(&span(of.retention_ms?))),
@@ -129,7 +136,7 @@ pub const TABLES: &[Table] = &[
             "The retention can only be lengthened from now on. No command undoes this, but a restore of a backup \
              from before the lock does. A setting of the cluster, like `retention`.",
             |of, _| of.retention_locked.map(Value::Boolean)),
-        setting("snapshot_log_bytes", Kind::Bytes, Default::InForce, Bounds::From(limits::SNAPSHOT_LOG_BYTES_MIN),
+        setting("snapshot_log_bytes", Kind::Bytes, Default::InForce, Bounds::From(SNAPSHOT_LOG_BYTES_MIN),
             "After at most this many bytes of log, the node creates a snapshot, and deletes the log before it. Each node \
              has its own limit, at least half of this, so that not all create snapshots at the same time. A lower value \
              needs less disk space and makes restarts faster. With a higher value, nodes that were down need a \
@@ -142,7 +149,7 @@ pub const TABLES: &[Table] = &[
             |of, _| number(of.version_max.into())),
         setting("connections_per_address_max", Kind::Number,
             Default::Said("half of the connections that other addresses leave free"),
-            Bounds::Between(1, limits::CLIENT_CONNECTIONS_MAX as u64),
+            Bounds::Between(1, CLIENT_CONNECTIONS_MAX as u64),
             "Maximum number of client connections from one IPv4 address, or from one IPv6 /64 network. An address \
              never gets more than the default. Connections from loopback are not limited. Behind a proxy, all \
              connections come from the address of the proxy.",
@@ -194,7 +201,7 @@ pub const TABLES: &[Table] = &[
             |of, at| text(&of.quotas.get(at)?.binding)),
         setting("object_bytes_max", Kind::Bytes,
             Default::Said("`134217728` (128 MiB) for limiters, no limit for audit logs"),
-            Bounds::From(limits::OBJECT_BYTES_MAX_MIN),
+            Bounds::From(OBJECT_BYTES_MAX_MIN),
             "Maximum size of an object. Each key counts as 64 bytes, plus the bytes of its identifier or audit entry. \
              Writes that would exceed the quota are refused with status 507.",
             |of, at| number(of.quotas.get(at)?.object_bytes_max?)),
@@ -280,7 +287,7 @@ pub const TABLES: &[Table] = &[
     ], about: "With this table, an audit entry expires only when the archive has it, intact. It is a [setting of the \
         cluster](../operations/configure.md#change-a-setting-of-the-cluster): only a new cluster takes it from the files. A folder must be one that all nodes share." },
     Table { name: "ledger", is_list: false, count: |_| 1, settings: &[
-        setting("interval", Kind::Span, Default::InForce, Bounds::Spans(limits::LEDGER_INTERVAL_MS_MIN, limits::LEDGER_INTERVAL_MS_MAX),
+        setting("interval", Kind::Span, Default::InForce, Bounds::Spans(LEDGER_INTERVAL_MS_MIN, LEDGER_INTERVAL_MS_MAX),
             "The time from a log's first new entry until the ledger gets its size and root. Each time, the ledger grows \
              by about 250 bytes, and it never expires. The leader's value counts.",
             |of, _| text(&span(of.ledger.interval_ms))),
@@ -318,7 +325,7 @@ pub const TABLES: &[Table] = &[
             "The fraction of requests that have a span. If a request has a `traceparent` header, the client's sampling \
              decision applies instead.",
             |of, _| Some(Value::Float(of.telemetry.sampling_ratio))),
-        setting("slow_request", Kind::Span, Default::InForce, Bounds::Spans(limits::SLOW_REQUEST_MS_MIN, limits::SLOW_REQUEST_MS_MAX),
+        setting("slow_request", Kind::Span, Default::InForce, Bounds::Spans(SLOW_REQUEST_MS_MIN, SLOW_REQUEST_MS_MAX),
             "Requests that take at least this long are written to the node's log.",
             |of, _| text(&span(of.telemetry.slow_request_ms))),
     ], about: "Logs and traces of requests; [metrics](metrics.md) are always on." },

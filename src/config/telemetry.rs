@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use common::limits;
-use tls::Trust;
-use trace::{self, Export, Exporter, Tracer};
+use tallykeep_tls::Trust;
+use tallykeep_trace::{self, Export, Exporter, Tracer};
 
 use super::{Settings, check, span_ms};
+use crate::bounds::{SLOW_REQUEST_MS_DEFAULT, SLOW_REQUEST_MS_MAX, SLOW_REQUEST_MS_MIN};
 
 /// Logs and traces of requests.
 #[derive(Clone, Debug, Deserialize, PartialEq)]
@@ -33,7 +33,7 @@ impl Default for TelemetrySettings {
             endpoint: None,
             ca: None,
             sampling_ratio: 0.01,
-            slow_request_ms: limits::SLOW_REQUEST_MS_DEFAULT,
+            slow_request_ms: SLOW_REQUEST_MS_DEFAULT,
         }
     }
 }
@@ -52,13 +52,14 @@ impl TelemetrySettings {
 
     pub(super) fn validate(&self) -> Result<(), String> {
         if let Some(endpoint) = &self.endpoint {
-            trace::check_endpoint(endpoint).map_err(|why| format!("telemetry.endpoint: {why}"))?;
+            tallykeep_trace::check_endpoint(endpoint)
+                .map_err(|why| format!("telemetry.endpoint: {why}"))?;
         }
         // NaN is in no range.
         check((0.0..=1.0).contains(&self.sampling_ratio), || {
             "telemetry.sampling_ratio must be from 0 to 1".into()
         })?;
-        let slow = limits::SLOW_REQUEST_MS_MIN..=limits::SLOW_REQUEST_MS_MAX;
+        let slow = SLOW_REQUEST_MS_MIN..=SLOW_REQUEST_MS_MAX;
         check(slow.contains(&self.slow_request_ms), || {
             "telemetry.slow_request must be from 1ms to 10m".into()
         })
@@ -68,7 +69,7 @@ impl TelemetrySettings {
     fn trust(&self, endpoint: &str) -> Result<Trust, String> {
         match &self.ca {
             Some(ca) => Trust::file(ca).map_err(|error| error.to_string()),
-            None if trace::is_secure(endpoint) => Trust::system(),
+            None if tallykeep_trace::is_secure(endpoint) => Trust::system(),
             None => Ok(Trust::nobody()),
         }
     }
@@ -89,6 +90,6 @@ impl Settings {
             cluster: self.cluster.clone(),
             node: self.id,
         };
-        trace::start(export).map(Some)
+        tallykeep_trace::start(export).map(Some)
     }
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use tls::{Files, check_cluster_name};
+use tallykeep_tls::{Files, check_cluster_name};
 
 use super::Settings;
 

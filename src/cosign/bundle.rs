@@ -1,15 +1,15 @@
-//! Reads a log as a bundle ([`tlog::bundle`]). It ends at a head that the ledger has, so the ledger vouches for all of it.
+//! Reads a log as a bundle ([`tallykeep_tlog::bundle`]). It ends at a head that the ledger has, so the ledger vouches for all of it.
 
 use std::collections::BTreeSet;
 use std::io;
 
 use bytes::Bytes;
 
-use common::error::{Error, Result};
-use machine::{ObjectRef, Shard, ledger};
-use query::{Snapshot, tree};
-use tlog::bundle::{Header, Line};
-use tlog::{SignedCheckpoint, TILE_WIDTH};
+use tallykeep_machine::{ObjectRef, Shard, ledger};
+use tallykeep_query::{Snapshot, tree};
+use tallykeep_tlog::bundle::{Header, Line};
+use tallykeep_tlog::{SignedCheckpoint, TILE_WIDTH};
+use tallykeep_types::error::{Error, Result};
 
 use super::Cosign;
 
@@ -35,7 +35,7 @@ pub(super) struct SignedLedger {
 
 impl SignedLedger {
     /// The receipt of the event with this index.
-    pub(super) fn prove(&self, event: u64) -> io::Result<tlog::Proof> {
+    pub(super) fn prove(&self, event: u64) -> io::Result<tallykeep_tlog::Proof> {
         tree::receipt(&*self.snapshot, &self.shard, event, self.signed.clone(), |_| {
             Err(io::Error::new(io::ErrorKind::InvalidData, "an event of the ledger was redacted"))
         })

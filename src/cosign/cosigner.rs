@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use common::deadline;
-use machine::signers::signers;
-use machine::{Shard, head};
-use query::{Snapshot, tree};
-use raft::Node;
-use storage::Meta;
-use tlog::{Checkpoint, Hash, Signature};
+use tallykeep_machine::signers::signers;
+use tallykeep_machine::{Shard, head};
+use tallykeep_query::{Snapshot, tree};
+use tallykeep_raft::Node;
+use tallykeep_runtime::deadline;
+use tallykeep_storage::Meta;
+use tallykeep_tlog::{Checkpoint, Hash, Signature};
 
 use super::keys::Keys;
 use super::shards::{self, PerShard};

@@ -1,6 +1,6 @@
 //! Erases the text of redacted entries from this node's files. Until all nodes have done that, a redaction is pending.
 //!
-//! The machine decides when there is something to erase, and numbers these erasures: see [`machine::redaction`].
+//! The machine decides when there is something to erase, and numbers these erasures: see [`tallykeep_machine::redaction`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -9,12 +9,12 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use common::codec;
-use machine::{Table, keys, ledger, redaction};
-use peer::RequestKind;
-use query::Redaction;
-use raft::Node;
-use storage::{KeyRange, Meta};
+use tallykeep_machine::{Table, keys, ledger, redaction};
+use tallykeep_peer::RequestKind;
+use tallykeep_query::Redaction;
+use tallykeep_raft::Node;
+use tallykeep_storage::{KeyRange, Meta};
+use tallykeep_types::codec;
 
 use super::{Cosign, blocking, shards};
 
@@ -56,7 +56,8 @@ async fn erase(node: &Node) -> io::Result<()> {
         return Ok(());
     }
     let (snapshot, shard) = shards::read(node, &ledger::object(), ledger::NUMBER)?;
-    let redactions = blocking(move || query::redactions(&*snapshot, erased.ledger)).await?;
+    let redactions =
+        blocking(move || tallykeep_query::redactions(&*snapshot, erased.ledger)).await?;
     node.erase(ranges(&redactions)).await?;
     tracing::info!(erasure, entries = redactions.len(), "erased redacted audit entries");
     node.store(Meta::Erased, &Erased { state, ledger: shard.next_sequence, erasure }).await

@@ -1,14 +1,14 @@
-//! Has the ledger record the heads of the logs that have changed. See [`machine::head`].
+//! Has the ledger record the heads of the logs that have changed. See [`tallykeep_machine::head`].
 
 use std::time::Duration;
 
 use tokio::time::sleep;
 
-use common::deadline;
-use common::error::{Error, Result};
-use machine::head::{self, Recorded};
-use machine::{ObjectRef, Operation, Outcome, Shard};
-use raft::Leadership;
+use tallykeep_machine::head::{self, Recorded};
+use tallykeep_machine::{ObjectRef, Operation, Outcome, Shard};
+use tallykeep_raft::Leadership;
+use tallykeep_runtime::deadline;
+use tallykeep_types::error::{Error, Result};
 
 use super::Cosign;
 

@@ -15,14 +15,16 @@ use rand::rngs::OsRng;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
-use common::{codec, limits};
-use machine::signers::{SignersRecord, signers};
-use machine::{Enroll, Operation};
-use peer::RequestKind;
-use propose::Proposer;
-use raft::Node;
-use storage::Meta;
-use tlog::{SecretKey, Signature};
+use tallykeep_machine::signers::{SignersRecord, signers};
+use tallykeep_machine::{Enroll, Operation};
+use tallykeep_peer::RequestKind;
+use tallykeep_propose::Proposer;
+use tallykeep_raft::Node;
+use tallykeep_storage::Meta;
+use tallykeep_tlog::{SecretKey, Signature};
+use tallykeep_types::codec;
+
+use crate::bounds::LOG_KEYS_MAX;
 
 /// How often a node tries to announce its keys.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -103,7 +105,7 @@ impl Keys {
         let before = self.seeds().clone();
         let mut seeds = before.clone();
         change(&mut seeds.log);
-        if seeds.log.len() > limits::LOG_KEYS_MAX {
+        if seeds.log.len() > LOG_KEYS_MAX {
             return Err(io::Error::other("too many keys for the audit log"));
         }
         if seeds.log != before.log {

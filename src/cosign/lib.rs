@@ -20,6 +20,7 @@
 //! - A node whose tree differs from that of the majority is reported in the logs and in `/metrics`, and proves nothing.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
+pub mod bounds;
 mod bundle;
 mod cosigner;
 mod erase;
@@ -40,21 +41,21 @@ use futures_util::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use common::background::blocking;
-use common::codec;
-use common::deadline;
-use common::error::{Error, Kind, Result};
-use common::essential::Tasks;
-use common::metrics::counted;
-use machine::signers::{self, SignersRecord};
-use machine::{ObjectRef, Shard, head, ledger};
-use peer::RequestKind;
-use propose::Proposer;
-use query::tree::{self, Found};
-use raft::{Leadership, Node};
-use tlog::{
+use tallykeep_machine::signers::{self, SignersRecord};
+use tallykeep_machine::{ObjectRef, Shard, head, ledger};
+use tallykeep_peer::RequestKind;
+use tallykeep_propose::Proposer;
+use tallykeep_query::tree::{self, Found};
+use tallykeep_raft::{Leadership, Node};
+use tallykeep_runtime::background::blocking;
+use tallykeep_runtime::deadline;
+use tallykeep_runtime::essential::Tasks;
+use tallykeep_runtime::metrics::counted;
+use tallykeep_tlog::{
     Checkpoint, Hash, KeyKind, NO_SALT, Origin, Policy, Proof, SignedCheckpoint, VerifierKey,
 };
+use tallykeep_types::codec;
+use tallykeep_types::error::{Error, Kind, Result};
 
 pub use bundle::Bundle;
 use cosigner::{Cosigned, Cosigner};

@@ -10,15 +10,15 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
 
-use common::background;
-use common::damage::Finding;
-use common::limits::REQUEST_TIMEOUT;
-use common::metrics::counted;
-use machine::keys::{self, Alarm};
-use machine::{ObjectRef, SettingsRecord, Shard, Table, ledger};
-use query::tree;
-use raft::Node;
-use tlog::Frontier;
+use tallykeep_machine::keys::{self, Alarm};
+use tallykeep_machine::{ObjectRef, SettingsRecord, Shard, Table, ledger};
+use tallykeep_query::tree;
+use tallykeep_raft::Node;
+use tallykeep_runtime::background;
+use tallykeep_runtime::metrics::counted;
+use tallykeep_tlog::Frontier;
+use tallykeep_types::bounds::REQUEST_TIMEOUT;
+use tallykeep_types::finding::Finding;
 
 use super::cosigner::Signed;
 use super::{Cosign, blocking, report, shards};
@@ -68,7 +68,7 @@ async fn all(cosign: &Cosign, altered: &mut Option<String>) -> io::Result<()> {
         if is_configured && tree::shard(&*snapshot, &ledger::object())?.is_none() {
             return Ok(vec![("ledger".to_owned(), "the ledger was removed".to_owned())]);
         }
-        query::alterations(&*snapshot, state.now_ms() + CLOCK_DIFFERENCE_MS)
+        tallykeep_query::alterations(&*snapshot, state.now_ms() + CLOCK_DIFFERENCE_MS)
     };
     match blocking(compare).await {
         Err(error) if error.kind() == io::ErrorKind::InvalidData => report("ledger", &error),

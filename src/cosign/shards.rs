@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use common::limits;
-use machine::{ObjectRef, Shard};
-use query::{Snapshot, tree};
-use raft::Node;
+use tallykeep_machine::{ObjectRef, Shard};
+use tallykeep_query::{Snapshot, tree};
+use tallykeep_raft::Node;
+
+use crate::bounds::SIGNED_SHARDS_CACHED_MAX;
 
 /// The current state of this node, and a shard in it.
 pub(super) fn read(
@@ -64,7 +65,7 @@ impl<T: Default> PerShard<T> {
     /// The value of a shard. Values that nobody uses are forgotten when there are too many.
     pub(super) fn of(&self, shard: u64) -> Arc<tokio::sync::Mutex<T>> {
         let mut shards = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if shards.len() >= limits::SIGNED_SHARDS_CACHED_MAX && !shards.contains_key(&shard) {
+        if shards.len() >= SIGNED_SHARDS_CACHED_MAX && !shards.contains_key(&shard) {
             shards.retain(|_, value| Arc::strong_count(value) > 1);
         }
         shards.entry(shard).or_default().clone()

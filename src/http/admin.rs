@@ -7,8 +7,8 @@ use axum::response::Response;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use api::{Certificate, Change, Cluster, Health, StateHash};
-use common::error::{Error, Result};
+use tallykeep_api::{Certificate, Change, Cluster, Health, StateHash};
+use tallykeep_types::error::{Error, Result};
 
 use super::asker::Asker;
 use super::auth::with_details;
@@ -52,7 +52,7 @@ pub(super) async fn members(
     body: Payload,
 ) -> Result<Response, Problem> {
     let change: Change = body.read_exactly()?;
-    raft::check_change(&change).map_err(|why| Error::invalid("invalid_change", why))?;
+    tallykeep_raft::check_change(&change).map_err(|why| Error::invalid("invalid_change", why))?;
     let what = json!(change);
     let changed = api.cluster.change(change).await;
     Ok(with_details(changed.map(|changed| json_response(&changed)), what))

@@ -1,7 +1,7 @@
 //! The client of a request, and the memory that the request holds until its answer is sent.
 //!
 //! A short HTTP/1.1 request with a short answer fits into the buffers of its connection, and the number of connections
-//! is limited ([`limits::CLIENT_CONNECTIONS_MAX`]). All other memory is counted: long bodies, bodies in several pieces,
+//! is limited ([`CLIENT_CONNECTIONS_MAX`](tallykeep_types::bounds::CLIENT_CONNECTIONS_MAX)). All other memory is counted: long bodies, bodies in several pieces,
 //! long answers, and every HTTP/2 request, because one connection can carry many.
 
 use std::pin::Pin;
@@ -15,10 +15,10 @@ use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use hyper::body::{Frame, SizeHint};
 
-use common::error::{Error, Result};
-use common::limits;
+use tallykeep_types::error::{Error, Result};
 
 use super::budget::{Budget, Claim, Client};
+use crate::bounds::{ANSWER_BYTES_FREE, CLIENT_WINDOW_BYTES, REQUEST_BYTES};
 use crate::error::Problem;
 
 /// HTTP/2 adds this to the length of a header's name and value (RFC 9113, section 6.5.2).
@@ -59,10 +59,10 @@ impl Asker {
         let headers = headers.map(|(name, value)| name.as_str().len() + value.len() + HEADER_BYTES);
         // The handler of a GET does not read the body, so up to one HTTP/2 window of it stays in memory.
         let unread = match request.method().is_safe() && !request.body().is_end_stream() {
-            true => limits::CLIENT_WINDOW_BYTES as usize,
+            true => CLIENT_WINDOW_BYTES as usize,
             false => 0,
         };
-        self.memory.grow(limits::REQUEST_BYTES + target + headers.sum::<usize>() + unread)
+        self.memory.grow(REQUEST_BYTES + target + headers.sum::<usize>() + unread)
     }
 
     /// Counts an answer until its last byte is sent. With `may_refuse`, a long answer that exceeds the client's share
@@ -70,7 +70,7 @@ impl Asker {
     pub(super) fn hold(self, mut response: Response, may_refuse: bool) -> Response {
         let bytes = response.body().size_hint().exact().unwrap_or(0);
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
-        if bytes > limits::ANSWER_BYTES_FREE.max(self.memory.units()) {
+        if bytes > ANSWER_BYTES_FREE.max(self.memory.units()) {
             let more = bytes - self.memory.units();
             if may_refuse && let Err(error) = self.memory.grow(more) {
                 response = Problem(error).into_response();
@@ -141,7 +141,7 @@ mod tests {
 
     use super::*;
 
-    const MOST: usize = 16 * limits::ANSWER_BYTES_FREE;
+    const MOST: usize = 16 * ANSWER_BYTES_FREE;
 
     fn answer(bytes: usize) -> Response {
         Response::new(Body::from(vec![b'x'; bytes]))
@@ -168,7 +168,7 @@ mod tests {
         let memory = Budget::new("bytes", MOST);
         let client = Client::at([10, 0, 0, 1].into());
         let held = |bytes, may_refuse| Asker::new(client, &memory).hold(answer(bytes), may_refuse);
-        let short: Vec<_> = (0..100).map(|_| held(limits::ANSWER_BYTES_FREE, true)).collect();
+        let short: Vec<_> = (0..100).map(|_| held(ANSWER_BYTES_FREE, true)).collect();
         assert!(short.iter().all(|answer| answer.status() == StatusCode::OK));
         assert_eq!(held(MOST, true).status(), StatusCode::SERVICE_UNAVAILABLE);
         let changed = held(MOST, false);

@@ -16,11 +16,10 @@ use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use api::Logged;
-use common::error::{Error, Result};
-use common::limits;
-use machine::{Answered, IdempotencyKey, NewEntry, Operation, Outcome, ShardRef};
-use query::{Cursor, Page, Scope, page};
+use tallykeep_api::Logged;
+use tallykeep_machine::{Answered, IdempotencyKey, NewEntry, Operation, Outcome, ShardRef};
+use tallykeep_query::{Cursor, Page, Scope, page};
+use tallykeep_types::error::{Error, Result};
 
 use super::asker::Asker;
 use super::auth::{filter_details, with_details};
@@ -30,6 +29,7 @@ use super::cancellable::Cancellable;
 use super::idempotency::{KeyHeader, mark};
 use super::target::Place;
 use super::{Api, error, json, json_response, response_of};
+use crate::bounds::{ANSWER_BYTES_FREE, EXPORT_CHUNK_BYTES};
 use crate::error::Problem;
 
 /// `POST /log`: logs to the path's shard, or, at the root, to the shard of the day on which the leader stamps the
@@ -100,12 +100,16 @@ async fn read(
     let (reads, node) = (api.reads.clone(), api.cosign.node().clone());
     let work = |is_gone: CancellationToken| async move {
         let snapshot = Cancellable::new(reads.snapshot().await?, is_gone);
-        let mut room = Room { memory, bytes: limits::ANSWER_BYTES_FREE, refusal: None };
+        let mut room = Room { memory, bytes: ANSWER_BYTES_FREE, refusal: None };
         let read = spawn_blocking(move || {
             let cursor = cursor.as_ref();
             let page =
                 page(&snapshot, &scope, &filter, limit, cursor, &mut |bytes| room.is_for(bytes))?;
-            Ok((page, query::archived_until(node.state(), &scope, &filter)?, room.refusal))
+            Ok((
+                page,
+                tallykeep_query::archived_until(node.state(), &scope, &filter)?,
+                room.refusal,
+            ))
         });
         let read = read.await.map_err(io::Error::other).flatten();
         let (page, archived_ms, refusal) = read.map_err(Error::unreadable)?;
@@ -133,7 +137,7 @@ impl Room {
             return true;
         }
         // Claims memory in chunks, not for each entry.
-        let more = bytes.next_multiple_of(limits::EXPORT_CHUNK_BYTES) - self.bytes;
+        let more = bytes.next_multiple_of(EXPORT_CHUNK_BYTES) - self.bytes;
         self.refusal = self.memory.grow(more).err();
         if self.refusal.is_none() {
             self.bytes += more;
@@ -182,8 +186,8 @@ impl HttpBody for PageBody {
             return Poll::Ready(None);
         }
         let mut piece = std::mem::take(&mut self.begin);
-        piece.reserve(self.left.min(limits::EXPORT_CHUNK_BYTES));
-        while piece.len() < limits::EXPORT_CHUNK_BYTES
+        piece.reserve(self.left.min(EXPORT_CHUNK_BYTES));
+        while piece.len() < EXPORT_CHUNK_BYTES
             && let Some(entry) = self.entries.next()
         {
             piece.extend_from_slice(&entry);
@@ -224,7 +228,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_long_page_comes_whole() {
-        let entry = Bytes::from(format!("{:?}", "x".repeat(limits::EXPORT_CHUNK_BYTES / 3)));
+        let entry = Bytes::from(format!("{:?}", "x".repeat(EXPORT_CHUNK_BYTES / 3)));
         let response = page_response(Page { entries: vec![entry; 10], cursor: None }, None);
         let announced = response.body().size_hint().exact().unwrap();
         let body = text(response).await;

@@ -1,4 +1,4 @@
-//! `GET /admin/backup`: the state of this node as one file, see [`common::archive`].
+//! `GET /admin/backup`: the state of this node as one file, see [`tallykeep_api::backup`].
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -8,10 +8,10 @@ use axum::http::HeaderValue;
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_LENGTH, CONTENT_TYPE};
 use axum::response::Response;
 
-use common::archive;
-use common::error::Result;
-use common::limits;
-use raft::Backup;
+use tallykeep_api::backup;
+use tallykeep_api::bounds::BACKUP_PIECE_BYTES;
+use tallykeep_raft::Backup;
+use tallykeep_types::error::Result;
 
 use super::Api;
 use super::asker::Asker;
@@ -41,7 +41,7 @@ pub(super) async fn backup(State(api): State<Arc<Api>>, asker: Asker) -> Result<
 /// Sends the backup until its end, or until the client disconnects. Blocks.
 fn write(backup: &Backup, pieces: Pieces) {
     let mut written = Written { pieces, piece: Vec::new() };
-    match archive::write(backup.contents(), |file| backup.open(file), &mut written) {
+    match backup::write(backup.contents(), |file| backup.open(file), &mut written) {
         Ok(()) => {
             tracing::info!(applied = backup.contents().applied, "a backup was sent");
             // A client that has received all announced bytes may disconnect before this.
@@ -55,7 +55,7 @@ fn write(backup: &Backup, pieces: Pieces) {
     }
 }
 
-/// Sends what is written in pieces of at least [`limits::BACKUP_PIECE_BYTES`], except the last one.
+/// Sends what is written in pieces of at least [`BACKUP_PIECE_BYTES`], except the last one.
 struct Written {
     pieces: Pieces,
     piece: Vec<u8>,
@@ -64,7 +64,7 @@ struct Written {
 impl Write for Written {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.piece.extend_from_slice(bytes);
-        if self.piece.len() >= limits::BACKUP_PIECE_BYTES {
+        if self.piece.len() >= BACKUP_PIECE_BYTES {
             self.flush()?;
         }
         Ok(bytes.len())

@@ -13,20 +13,22 @@ use axum::extract::State;
 use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
 
-use api::{
+use tallykeep_api as api;
+use tallykeep_api::{
     AppliedLimits, CheckBatch, CheckResult, CheckResults, Done, LogResult, LogResults, Results,
     read_exactly,
 };
-use common::codec;
-use common::error::{Error, Result};
-use common::limits::{BATCH_ITEMS_MAX, BODY_BYTES_MAX, EVENTS_BYTES_MAX};
-use machine::{Answered, Check, IdempotencyKey, NewEntry, Operation, Outcome, Refusal};
+use tallykeep_machine::{Answered, Check, IdempotencyKey, NewEntry, Operation, Outcome, Refusal};
+use tallykeep_types::bounds::{BATCH_ITEMS_MAX, BODY_BYTES_MAX};
+use tallykeep_types::codec;
+use tallykeep_types::error::{Error, Result};
 
 use super::asker::Asker;
 use super::body::{Payload, too_large};
 use super::idempotency::KeyHeader;
 use super::target::Place;
 use super::{Api, audit, check, error, json, json_response, reserve, tail};
+use crate::bounds::EVENTS_BYTES_MAX;
 use crate::error::Problem;
 
 /// `POST /check/batch`.
@@ -254,8 +256,9 @@ fn logged(answered: Result<Answered>) -> Result<LogResult> {
 mod tests {
     use serde_json::json;
 
+    use tallykeep_machine::{Decision, Ruling};
+
     use super::*;
-    use machine::{Decision, Ruling};
 
     #[test]
     fn a_result_is_the_answer_that_the_item_would_have_alone_with_its_status() {

@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use jsonc_parser::{ParseOptions, parse_to_serde_value};
 use serde::Deserialize;
 
-use common::limits;
-use machine::{BindingKeys, Namespace, ObjectRef};
+use tallykeep_machine::{BindingKeys, Namespace, ObjectRef};
+use tallykeep_types::bounds::NAME_BYTES_MAX;
 
 /// The class of a namespace's objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,8 +103,8 @@ impl Bindings {
         let mut left_out = Vec::new();
         for one in declared {
             let name = one.name;
-            if name.is_empty() || name.len() > limits::NAME_BYTES_MAX {
-                let most = limits::NAME_BYTES_MAX;
+            if name.is_empty() || name.len() > NAME_BYTES_MAX {
+                let most = NAME_BYTES_MAX;
                 return Err(refused(format!("{table}: a name must have 1 to {most} bytes")));
             }
             if list.iter().any(|other| other.name == name) {

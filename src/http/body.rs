@@ -17,17 +17,19 @@ use flate2::read::MultiGzDecoder;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
-use common::background;
-use common::deadline;
-use common::error::{Error, Kind, Result};
-use common::limits;
+use tallykeep_api as api;
+use tallykeep_runtime::background;
+use tallykeep_runtime::deadline;
+use tallykeep_types::bounds::{BODY_BYTES_MAX, REQUEST_TIMEOUT};
+use tallykeep_types::error::{Error, Kind, Result};
 
 use super::asker::Asker;
 use super::budget::{Budget, Claim, Client};
+use crate::bounds::{BODY_BYTES_DISCARDED_MAX, BODY_BYTES_FREE, BODY_BYTES_SHORT};
 use crate::error::Problem;
 
 /// A request's body, of at most `MAX` bytes.
-pub(super) struct Payload<const MAX: usize = { limits::BODY_BYTES_MAX }>(Bytes);
+pub(super) struct Payload<const MAX: usize = { BODY_BYTES_MAX }>(Bytes);
 
 #[cfg(test)]
 impl Payload {
@@ -78,7 +80,7 @@ impl<const MAX: usize> Payload<MAX> {
         long_bodies: &Arc<Budget>,
         parse: impl FnOnce(&[u8]) -> Result<T> + Send,
     ) -> Result<T> {
-        if self.0.len() <= limits::BODY_BYTES_SHORT {
+        if self.0.len() <= BODY_BYTES_SHORT {
             return self.parse(parse);
         }
         let _turn = long_bodies.turn(client).await?;
@@ -103,13 +105,13 @@ impl<S: Send + Sync, const MAX: usize> FromRequest<S> for Payload<MAX> {
             return Err(Problem(too_large(MAX)));
         }
         let mut refusal = None;
-        let read = timeout(limits::REQUEST_TIMEOUT, read(body, MAX, &memory, &mut refusal));
+        let read = timeout(REQUEST_TIMEOUT, read(body, MAX, &memory, &mut refusal));
         let read = deadline::paused(read).await;
         match (refusal, read) {
             (_, Ok(Err(error))) | (Some(error), _) => Err(Problem(error)),
             (None, Ok(Ok(body))) => Ok(Self(decompressed(&head.headers, body, MAX, &memory)?)),
             (None, Err(_)) => {
-                let why = format!("the body did not come within {:?}", limits::REQUEST_TIMEOUT);
+                let why = format!("the body did not come within {:?}", REQUEST_TIMEOUT);
                 Err(Problem(Error::invalid("slow_body", why)))
             }
         }
@@ -133,11 +135,11 @@ async fn read(
         })?;
         let Ok(piece) = frame.into_data() else { continue };
         seen += piece.len();
-        let is_counted = !body.is_end_stream() || piece.len() > limits::BODY_BYTES_FREE;
+        let is_counted = !body.is_end_stream() || piece.len() > BODY_BYTES_FREE;
         if is_counted && refusal.is_none() && seen <= max {
             *refusal = memory.grow(piece.len()).err();
         }
-        if seen > limits::BODY_BYTES_DISCARDED_MAX {
+        if seen > BODY_BYTES_DISCARDED_MAX {
             break;
         } else if seen > max || refusal.is_some() {
             // Reads the rest and discards it. If the connection were closed while the client is still sending, the

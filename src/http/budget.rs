@@ -1,7 +1,7 @@
 //! Divides a node's memory and its concurrent work between clients.
 //!
 //! Each resource is a [`Budget`] of units: bytes, or running tasks. The same rule divides each budget: **a client may
-//! hold half of what the others leave** ([`limits::share`]). It needs no configuration, and no list of clients.
+//! hold half of what the others leave** ([`bounds::share`]). It needs no configuration, and no list of clients.
 //!
 //! A client holds units by a [`Claim`]. The claim lasts as long as the resource is used, even if the client has
 //! disconnected: for work until the work ends ([`Claim::run`]), for memory until its last byte is freed.
@@ -16,9 +16,11 @@ use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 use tokio_util::sync::CancellationToken;
 
-use common::deadline;
-use common::error::{Error, Result};
-use common::limits;
+use tallykeep_runtime::deadline;
+use tallykeep_types::bounds;
+use tallykeep_types::error::{Error, Result};
+
+use crate::bounds::TURNS_WAITING_MAX;
 
 /// A client: all requests with the same API token or, without tokens, from the same address.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -97,7 +99,7 @@ pub(super) struct Claim {
 
 /// Whether a client that holds `own` of `all` units may have `more`, while others hold `others`.
 fn may_have(all: usize, others: usize, own: usize, more: usize) -> bool {
-    own.saturating_add(more) as u64 <= limits::share(all as u64, others as u64)
+    own.saturating_add(more) as u64 <= bounds::share(all as u64, others as u64)
 }
 
 impl Held {
@@ -172,7 +174,7 @@ impl Budget {
             held.waiting.retain(|waiting| !waiting.reply.is_closed());
             let own = held.waiting.iter().filter(|waiting| waiting.client == client).count();
             let others = held.waiting.len() - own;
-            if !may_have(limits::TURNS_WAITING_MAX, others, own, 1) {
+            if !may_have(TURNS_WAITING_MAX, others, own, 1) {
                 return Err(self.refusal());
             }
             held.waiting.push_back(Waiting { client, reply });
@@ -360,7 +362,7 @@ mod tests {
         let _held = budget.turn(client(1)).await.unwrap();
         assert_eq!(budget.turn(client(2)).await.err().unwrap().code, "overloaded");
         let mut waiting: Vec<_> =
-            (0..limits::TURNS_WAITING_MAX / 2).map(|_| Box::pin(budget.turn(client(1)))).collect();
+            (0..TURNS_WAITING_MAX / 2).map(|_| Box::pin(budget.turn(client(1)))).collect();
         assert!(waiting.iter_mut().all(|turn| turn.as_mut().now_or_never().is_none()));
         let refused = budget.turn(client(1)).now_or_never().unwrap();
         assert_eq!(refused.err().unwrap().code, "overloaded");

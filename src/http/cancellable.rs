@@ -4,8 +4,8 @@ use std::io;
 
 use tokio_util::sync::CancellationToken;
 
-use machine::{Row, Table, View};
-use query::{Snapshot, Source};
+use tallykeep_machine::{Row, Table, View};
+use tallykeep_query::{Snapshot, Source};
 
 /// A snapshot, or a source of snapshots, whose reads fail once they are cancelled.
 pub(super) struct Cancellable<T> {

@@ -9,16 +9,17 @@ use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use chrono::{DateTime, SecondsFormat};
 
-use api::Done;
-use common::deadline;
-use common::error::{Error, Result};
-use common::limit::Limit;
-use common::limits::TIME_MS_MAX;
-use machine::policy::{self, Exception};
-use machine::{
+use tallykeep_api as api;
+use tallykeep_api::Done;
+use tallykeep_machine::policy::{self, Exception};
+use tallykeep_machine::{
     Answered, Check, CheckLimits, Decision, IdempotencyKey, Operation, Outcome, Refund,
     RefundScope, Refusal, Reset, Ruling,
 };
+use tallykeep_runtime::deadline;
+use tallykeep_types::bounds::TIME_MS_MAX;
+use tallykeep_types::error::{Error, Result};
+use tallykeep_types::limit::Limit;
 
 use super::body::Payload;
 use super::idempotency::{KeyHeader, mark};

@@ -6,11 +6,12 @@ use axum::extract::State;
 use axum::response::Response;
 use serde_json::json;
 
-use api::ConfirmClock;
-use common::deadline;
-use common::error::{Error, Kind, Result};
-use common::limits::{CLOCK_SET_SINCE_MS, CLOCK_SKEW_MS_MAX};
-use machine::{Operation, Outcome};
+use tallykeep_api::ConfirmClock;
+use tallykeep_machine::format::CLOCK_SET_SINCE_MS;
+use tallykeep_machine::{Operation, Outcome};
+use tallykeep_runtime::deadline;
+use tallykeep_types::bounds::CLOCK_SKEW_MS_MAX;
+use tallykeep_types::error::{Error, Kind, Result};
 
 use super::auth::with_details;
 use super::body::Payload;

@@ -8,9 +8,12 @@ use axum::http::header::{ALLOW, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 
-use common::error::{Error, Kind};
-use common::limits;
-use machine::{Outcome, Refusal};
+use tallykeep_api as api;
+use tallykeep_machine::format::{
+    COUNTS_MAX, EXCEPTION_LAYERS_MAX, EXCEPTIONS_MAX, LEGAL_HOLDS_MAX, POLICIES_MAX, TOKENS_MAX,
+};
+use tallykeep_machine::{Outcome, Refusal};
+use tallykeep_types::error::{Error, Kind};
 
 use super::request_id::{self, RequestId};
 use super::{json_response, request_log};
@@ -218,10 +221,7 @@ pub(super) fn unexpected(outcome: &Outcome) -> Error {
         ),
         Outcome::Refused(Refusal::LimitsFull) => Error::invalid(
             "too_many_limits",
-            format!(
-                "an identifier can have counts under at most {} limits at a time",
-                limits::COUNTS_MAX
-            ),
+            format!("an identifier can have counts under at most {} limits at a time", COUNTS_MAX),
         ),
         Outcome::Refused(Refusal::OnlyReserved) => Error::invalid(
             "only_reserved",
@@ -262,8 +262,7 @@ pub(super) fn unexpected(outcome: &Outcome) -> Error {
             "exceptions_full",
             format!(
                 "at most {} identifiers can have exceptions, and each at most {} at a time",
-                limits::EXCEPTIONS_MAX,
-                limits::EXCEPTION_LAYERS_MAX
+                EXCEPTIONS_MAX, EXCEPTION_LAYERS_MAX
             ),
         ),
         Outcome::Refused(Refusal::ClockDiffers) => Error::new(
@@ -274,10 +273,7 @@ pub(super) fn unexpected(outcome: &Outcome) -> Error {
         Outcome::Refused(Refusal::LegalHoldsFull) => Error::new(
             Kind::Conflict,
             "holds_full",
-            format!(
-                "there are already {} legal holds, which is the maximum",
-                limits::LEGAL_HOLDS_MAX
-            ),
+            format!("there are already {} legal holds, which is the maximum", LEGAL_HOLDS_MAX),
         ),
         Outcome::Refused(Refusal::LegalHoldNarrowed) => Error::new(
             Kind::Conflict,
@@ -294,7 +290,7 @@ pub(super) fn unexpected(outcome: &Outcome) -> Error {
         Outcome::Refused(Refusal::PoliciesFull) => Error::new(
             Kind::Conflict,
             "policies_full",
-            format!("there are already {} policies, which is the maximum", limits::POLICIES_MAX),
+            format!("there are already {} policies, which is the maximum", POLICIES_MAX),
         ),
         Outcome::Refused(Refusal::TokenExists) => Error::new(
             Kind::Conflict,
@@ -304,7 +300,7 @@ pub(super) fn unexpected(outcome: &Outcome) -> Error {
         Outcome::Refused(Refusal::TokensFull) => Error::new(
             Kind::Conflict,
             "tokens_full",
-            format!("there are already {} tokens, which is the maximum", limits::TOKENS_MAX),
+            format!("there are already {} tokens, which is the maximum", TOKENS_MAX),
         ),
         Outcome::Refused(Refusal::ObjectFull) => Error::new(
             Kind::StorageFull,

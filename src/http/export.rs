@@ -16,10 +16,10 @@ use bytes::Bytes;
 use tower_http::CompressionLevel;
 use tower_http::compression::CompressionLayer;
 
-use common::error::{Error, Result};
-use common::{background, limits};
-use machine::ledger;
-use query::{Csv, Filter, Order, Scope, Walk};
+use tallykeep_machine::ledger;
+use tallykeep_query::{Csv, Filter, Order, Scope, Walk};
+use tallykeep_runtime::background;
+use tallykeep_types::error::{Error, Result};
 
 use super::Api;
 use super::asker::Asker;
@@ -27,6 +27,7 @@ use super::parameters::{Format, Parameters, named, parameters};
 use super::proof::{self, Log};
 use super::stream::{self, Pieces, SeesEnds};
 use super::target::Place;
+use crate::bounds::EXPORT_CHUNK_BYTES;
 use crate::error::Problem;
 
 /// `X-Csv-Escape`: how cells that a spreadsheet would execute are escaped.
@@ -74,7 +75,7 @@ async fn start(
     let claim = api.work.exports.claim(asker.client, 1)?;
     let snapshot = api.reads.snapshot().await?;
     let Parameters { format, filter } = parameters;
-    let archived_ms = query::archived_until(api.cosign.node().state(), &scope, &filter);
+    let archived_ms = tallykeep_query::archived_until(api.cosign.node().state(), &scope, &filter);
     let archived_ms = archived_ms.map_err(Error::unreadable)?;
     let mut walk = Walk::new(&scope, filter);
     // The thread that reads may end after the one that writes, and must not outlive the claim.
@@ -213,7 +214,7 @@ where
             Format::Csv { escape, .. } => out.extend(Csv::new(escape).rows(&entries)?),
         }
         count += entries.len();
-        if out.len() >= limits::EXPORT_CHUNK_BYTES {
+        if out.len() >= EXPORT_CHUNK_BYTES {
             pieces.send(std::mem::take(&mut out))?;
         }
     }
@@ -238,6 +239,7 @@ mod tests {
 
     use super::super::tests::header;
     use super::*;
+    use crate::bounds::STREAM_QUEUE_MAX;
 
     /// What a client gets from an export whose walk returns `chunks`.
     async fn exported(
@@ -283,11 +285,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_long_export_comes_whole_through_the_short_queue() {
-        let entry = Bytes::from(vec![b'x'; limits::EXPORT_CHUNK_BYTES]);
-        let many = 3 * limits::STREAM_QUEUE_MAX;
+        let entry = Bytes::from(vec![b'x'; EXPORT_CHUNK_BYTES]);
+        let many = 3 * STREAM_QUEUE_MAX;
         let chunks = (0..many).map(|_| Ok(vec![entry.clone()])).collect();
         let whole = exported(Format::Ndjson, chunks).await.unwrap();
-        assert_eq!(whole.len(), many * (limits::EXPORT_CHUNK_BYTES + 1));
+        assert_eq!(whole.len(), many * (EXPORT_CHUNK_BYTES + 1));
     }
 
     #[tokio::test]
@@ -299,7 +301,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_export_ends_when_its_client_is_gone() {
-        for found in [vec![], vec![Bytes::from(vec![b'x'; limits::EXPORT_CHUNK_BYTES])]] {
+        for found in [vec![], vec![Bytes::from(vec![b'x'; EXPORT_CHUNK_BYTES])]] {
             let (ended, end) = oneshot::channel();
             let endless = move || Ok(Some(found.clone()));
             let body = stream::body(move |pieces| {

@@ -5,12 +5,12 @@ use std::io;
 
 use axum::http::Method;
 
-use common::codec;
-use common::error::Result;
-use machine::{Group, ObjectRef};
-use peer::RequestKind;
-use propose::ForwardReply;
-use query::Filter;
+use tallykeep_machine::{Group, ObjectRef};
+use tallykeep_peer::RequestKind;
+use tallykeep_propose::ForwardReply;
+use tallykeep_query::Filter;
+use tallykeep_types::codec;
+use tallykeep_types::error::Result;
 
 use crate::bindings::{Bindings, Class};
 use crate::parameters;
@@ -18,7 +18,7 @@ use crate::target::{Target, not_found};
 
 pub use crate::idempotency::parse as idempotency_key;
 pub use crate::json::{LogEntry, PastEntry, QueryBody, entry, imported, query};
-pub use raft::fuzzing::Stored;
+pub use tallykeep_raft::fuzzing::Stored;
 
 /// Parses the query string of `/export`. Returns the format as text, and the filter.
 ///
@@ -47,7 +47,7 @@ pub fn object(path: &str, bindings: &Bindings, class: Class) -> Result<ObjectRef
 pub fn request(kind: RequestKind, payload: &[u8]) -> io::Result<Vec<u8>> {
     match kind {
         RequestKind::Forward => Ok(codec::encode(&codec::decode::<Group>(payload)?)),
-        other => raft::fuzzing::request(other, payload),
+        other => tallykeep_raft::fuzzing::request(other, payload),
     }
 }
 
@@ -58,7 +58,7 @@ pub fn request(kind: RequestKind, payload: &[u8]) -> io::Result<Vec<u8>> {
 pub fn reply(kind: RequestKind, payload: &[u8]) -> io::Result<Vec<u8>> {
     match kind {
         RequestKind::Forward => Ok(codec::encode(&codec::decode::<ForwardReply>(payload)?)),
-        other => raft::fuzzing::reply(other, payload),
+        other => tallykeep_raft::fuzzing::reply(other, payload),
     }
 }
 
@@ -67,5 +67,5 @@ pub fn reply(kind: RequestKind, payload: &[u8]) -> io::Result<Vec<u8>> {
 /// # Errors
 /// If the bytes are not valid.
 pub fn stored(what: Stored, bytes: &[u8]) -> io::Result<Vec<u8>> {
-    raft::fuzzing::stored(what, bytes)
+    tallykeep_raft::fuzzing::stored(what, bytes)
 }

@@ -1,7 +1,7 @@
 //! `Idempotency-Key`, as defined by draft-ietf-httpapi-idempotency-key-header-07.
 //!
 //! A key belongs to its token, and to where it was sent: the path's object or, at the root, the endpoint and its binding.
-//! It is stored with a fingerprint of the whole request. [`machine::idempotency`] implements its effect.
+//! It is stored with a fingerprint of the whole request. [`tallykeep_machine::idempotency`] implements its effect.
 
 use std::sync::Arc;
 
@@ -11,9 +11,9 @@ use axum::http::{HeaderName, HeaderValue};
 use axum::response::Response;
 use sha2::{Digest, Sha256};
 
-use common::error::{Error, Result};
-use common::limits;
-use machine::{IdempotencyKey, NamespaceId, ObjectRef};
+use tallykeep_machine::{IdempotencyKey, NamespaceId, ObjectRef};
+use tallykeep_types::bounds::IDEMPOTENCY_KEY_BYTES_MAX;
+use tallykeep_types::error::{Error, Result};
 
 use super::Api;
 use super::asker::Asker;
@@ -21,6 +21,7 @@ use super::body::Payload;
 use super::budget::Client;
 use super::target::Target;
 use crate::bindings::Class;
+use crate::bounds::IDEMPOTENCY_TTL_S_MAX;
 use crate::error::Problem;
 
 const KEY: HeaderName = HeaderName::from_static("idempotency-key");
@@ -145,7 +146,7 @@ pub fn parse(value: &[u8]) -> Result<Key> {
         }
         None => Key { name: bare(value)?, ttl_s: None },
     };
-    if !(1..=limits::IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.name.len()) {
+    if !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.name.len()) {
         return Err(malformed());
     }
     Ok(key)
@@ -178,7 +179,7 @@ fn ttl_s(parameters: &[u8]) -> Result<u64> {
     let text = str::from_utf8(parameters).map_err(|_| malformed())?;
     let digits = text.strip_prefix(';').map(|text| text.trim_start_matches(' '));
     let digits = digits.and_then(|text| text.strip_prefix("ttl=")).ok_or_else(malformed)?;
-    let bound = limits::IDEMPOTENCY_TTL_S_MAX;
+    let bound = IDEMPOTENCY_TTL_S_MAX;
     let is_integer =
         (1..=15).contains(&digits.len()) && digits.bytes().all(|byte| byte.is_ascii_digit());
     let ttl_s = digits.parse().ok().filter(|ttl_s| is_integer && (1..=bound).contains(ttl_s));
@@ -196,7 +197,7 @@ fn bare(value: &[u8]) -> Result<String> {
 }
 
 fn malformed() -> Error {
-    let bound = limits::IDEMPOTENCY_KEY_BYTES_MAX;
+    let bound = IDEMPOTENCY_KEY_BYTES_MAX;
     invalid(&format!(
         "must be a string in double quotes, or without them and then without spaces, commas and \
          semicolons: 1 to {bound} characters of ASCII; behind the quotes nothing, or ;ttl=SECONDS"
@@ -217,12 +218,13 @@ pub(super) fn mark(mut response: Response, replayed: bool) -> Response {
 
 #[cfg(test)]
 mod tests {
+    use tallykeep_machine::Namespace;
+
     use super::*;
-    use machine::Namespace;
 
     #[test]
     fn a_key_is_a_quoted_string_or_the_same_without_quotes() {
-        let long = "k".repeat(limits::IDEMPOTENCY_KEY_BYTES_MAX);
+        let long = "k".repeat(IDEMPOTENCY_KEY_BYTES_MAX);
         let quoted = format!("\"{long}\"");
         for (value, key) in [
             (r#""8e03978e-40d5""#, "8e03978e-40d5"),
@@ -270,7 +272,7 @@ mod tests {
         for (value, ttl_s) in [
             (r#""k";ttl=1"#, 1),
             (r#""k"; ttl=060"#, 60),
-            (r#""k";ttl=2592000"#, limits::IDEMPOTENCY_TTL_S_MAX),
+            (r#""k";ttl=2592000"#, IDEMPOTENCY_TTL_S_MAX),
         ] {
             let key = Key { name: "k".to_owned(), ttl_s: Some(ttl_s) };
             assert_eq!(parse(value.as_bytes()).unwrap(), key, "{value}");

@@ -10,14 +10,14 @@ use axum::extract::State;
 use axum::http::Uri;
 use axum::response::Response;
 
-use api::{ImportBatch, ImportResult, ImportResults, read_exactly};
-use common::error::{Error, Result};
-use common::limits::IMPORT_CURSOR_CHARS_MAX;
-use machine::dry_run::{self, Progress};
-use machine::{
+use tallykeep_api::{ImportBatch, ImportResult, ImportResults, read_exactly};
+use tallykeep_machine::dry_run::{self, Progress};
+use tallykeep_machine::{
     Import, ImportedEntry, Namespace, Operation, Outcome, Placed, Row, Table, View, shard_of,
 };
-use query::opaque;
+use tallykeep_query::opaque;
+use tallykeep_types::bounds::IMPORT_CURSOR_CHARS_MAX;
+use tallykeep_types::error::{Error, Result};
 
 use super::asker::Asker;
 use super::body::Payload;
@@ -160,8 +160,9 @@ fn options(text: &str) -> Result<Options> {
 mod tests {
     use serde_json::{Value, json};
 
+    use tallykeep_machine::Refusal;
+
     use super::*;
-    use machine::Refusal;
 
     #[test]
     fn options_are_true_or_false() {

@@ -12,12 +12,12 @@ use serde_json::value::RawValue;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
-use api::{Bindings, Object, Objects, Row, ShownObject};
-use common::error::{Error, Result};
-use common::limits::{self, OBJECTS_LIMIT_DEFAULT, OBJECTS_LIMIT_MAX};
-use machine::{Quota, Settings, View as StateView, quota};
-use query::Source;
-use query::objects::{self, Cursor, List, Listed, Shown, Sizes};
+use tallykeep_api::{Bindings, Object, Objects, Row, ShownObject};
+use tallykeep_machine::{Quota, Settings, View as StateView, quota};
+use tallykeep_query::Source;
+use tallykeep_query::objects::{self, Cursor, List, Listed, Shown, Sizes};
+use tallykeep_types::bounds::{OBJECT_NAME_BYTES_MAX, OBJECTS_LIMIT_MAX};
+use tallykeep_types::error::{Error, Result};
 
 use super::asker::Asker;
 use super::cancellable::Cancellable;
@@ -25,6 +25,7 @@ use super::parameters::{invalid, limit, named};
 use super::target::{Target, not_found};
 use super::{Api, json_response};
 use crate::bindings::Binding;
+use crate::bounds::OBJECTS_LIMIT_DEFAULT;
 use crate::error::Problem;
 
 /// `GET /admin/bindings`.
@@ -36,7 +37,7 @@ pub(super) async fn bindings(State(api): State<Arc<Api>>, uri: Uri) -> Result<Re
         let namespace = binding.namespace.id();
         let usage = usage.get(&namespace).copied().unwrap_or_default();
         let quota = quotas.get(&namespace);
-        api::Binding {
+        tallykeep_api::Binding {
             name: binding.name.clone(),
             class: binding.class.name().to_owned(),
             objects: usage.objects,
@@ -59,8 +60,8 @@ pub(super) async fn list(
     let binding = binding.ok_or_else(|| invalid("binding must be given"))?;
     let binding = find(&api, &binding)?;
     let prefix = prefix.unwrap_or_default();
-    if prefix.len() > limits::OBJECT_NAME_BYTES_MAX {
-        let most = limits::OBJECT_NAME_BYTES_MAX;
+    if prefix.len() > OBJECT_NAME_BYTES_MAX {
+        let most = OBJECT_NAME_BYTES_MAX;
         return Err(Problem(invalid(format!("prefix may have at most {most} bytes"))));
     }
     let most = limit(most.as_deref(), OBJECTS_LIMIT_DEFAULT, OBJECTS_LIMIT_MAX)?;

@@ -7,11 +7,12 @@ use axum::http::Uri;
 use axum::response::Response;
 use serde_json::json;
 
-use api::{Deleted, Done, NewLegalHold};
-use common::bounded::TimeMs;
-use common::error::{Error, Result};
-use common::limits::TIME_MS_MAX;
-use machine::{LegalHold, Operation, Outcome, SetLegalHold, legal_hold};
+use tallykeep_api as api;
+use tallykeep_api::{Deleted, Done, NewLegalHold};
+use tallykeep_machine::{LegalHold, Operation, Outcome, SetLegalHold, legal_hold};
+use tallykeep_types::bounded::TimeMs;
+use tallykeep_types::bounds::TIME_MS_MAX;
+use tallykeep_types::error::{Error, Result};
 
 use super::auth::with_details;
 use super::body::Payload;

@@ -1,7 +1,7 @@
 //! The HTTP API: turns requests into commands and reads, and their results into answers.
 //!
 //! This is the only crate that uses axum. Every node serves every route; [`propose`] sends commands to the leader. All
-//! errors have the same form, and `error.rs` maps them. [`common::limits`] limits what a client may send.
+//! errors have the same form, and `error.rs` maps them. [`bounds`] has what a client may send.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 mod admin;
@@ -12,6 +12,7 @@ mod backup;
 mod batch;
 pub mod bindings;
 mod body;
+pub mod bounds;
 mod budget;
 mod cancellable;
 mod check;
@@ -64,13 +65,16 @@ use axum::response::Response;
 use futures_util::FutureExt;
 use serde::Serialize;
 
-use common::limits;
-use cosign::Cosign;
-use propose::Proposer;
-use raft::{Node, Reads};
-use tls::Reloadable;
+use tallykeep_cosign::Cosign;
+use tallykeep_propose::Proposer;
+use tallykeep_raft::{Node, Reads};
+use tallykeep_tls::Reloadable;
 
 use crate::bindings::Bindings;
+use crate::bounds::{
+    BACKUPS_MAX, EXPORTS_MAX, HASHES_MAX, INSPECTIONS_MAX, LONG_BODIES_MAX, METRICS_MAX,
+    QUERIES_MAX,
+};
 
 pub use auth::{Auth, Guard, HostNames};
 use budget::Budget;
@@ -130,13 +134,13 @@ struct Work {
 impl Default for Work {
     fn default() -> Self {
         Self {
-            long_bodies: Budget::new("long bodies", limits::LONG_BODIES_MAX),
-            queries: Budget::new("queries", limits::QUERIES_MAX),
-            inspections: Budget::new("looks at objects", limits::INSPECTIONS_MAX),
-            hashes: Budget::new("hashes of the state", limits::HASHES_MAX),
-            metrics: Budget::new("requests for metrics", limits::METRICS_MAX),
-            exports: Budget::new("exports", limits::EXPORTS_MAX),
-            backups: Budget::new("backups", limits::BACKUPS_MAX),
+            long_bodies: Budget::new("long bodies", LONG_BODIES_MAX),
+            queries: Budget::new("queries", QUERIES_MAX),
+            inspections: Budget::new("looks at objects", INSPECTIONS_MAX),
+            hashes: Budget::new("hashes of the state", HASHES_MAX),
+            metrics: Budget::new("requests for metrics", METRICS_MAX),
+            exports: Budget::new("exports", EXPORTS_MAX),
+            backups: Budget::new("backups", BACKUPS_MAX),
         }
     }
 }

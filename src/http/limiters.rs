@@ -6,12 +6,12 @@ use axum::extract::State;
 use axum::http::Uri;
 use axum::response::Response;
 
-use api::{LimitCount, Limiter, TopLimiter, TopLimiters};
-use common::error::{Error, Result};
-use common::limit::Limit;
-use common::limits::{TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX};
-use machine::limiter::{Count, Counters, Origin, Rule, Tally};
-use query::objects::{LimiterStatus, status};
+use tallykeep_api::{LimitCount, Limiter, TopLimiter, TopLimiters};
+use tallykeep_machine::limiter::{Count, Counters, Origin, Rule, Tally};
+use tallykeep_query::objects::{LimiterStatus, status};
+use tallykeep_types::bounds::{TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX};
+use tallykeep_types::error::{Error, Result};
+use tallykeep_types::limit::Limit;
 
 use super::asker::Asker;
 use super::inspect::{find, read};
@@ -146,8 +146,9 @@ fn counts(counters: &Counters, rule: Option<&Rule>, now_ms: u64) -> Vec<LimitCou
 
 #[cfg(test)]
 mod tests {
+    use tallykeep_machine::limiter::{Counter, Window};
+
     use super::*;
-    use machine::limiter::{Counter, Window};
 
     #[test]
     fn a_policy_says_when_the_window_ends_and_what_is_left() {
@@ -155,7 +156,7 @@ mod tests {
         let (limit, counter) = (Limit::new(5, 1_000), Counter::FixedWindow(window));
         let counters = Counters(vec![Tally { limit, origin: Origin::Config, counter }]);
         let numbers = |limits: &[Limit], now_ms| -> Vec<_> {
-            let limits = common::limit::Limits::new(limits.to_vec()).ok();
+            let limits = tallykeep_types::limit::Limits::new(limits.to_vec()).ok();
             let counts = counts(&counters, limits.as_ref().map(Rule::Own).as_ref(), now_ms);
             counts.iter().map(|one| (one.count, one.reset_time, one.remaining)).collect()
         };

@@ -9,9 +9,9 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::Response;
 use tokio::sync::Mutex;
 
-use common::error::{Error, Result};
-use common::metrics::{self, IntGaugeVec, gauges};
-use machine::{Settings, quota};
+use tallykeep_machine::{Settings, quota};
+use tallykeep_runtime::metrics::{self, IntGaugeVec, gauges};
+use tallykeep_types::error::{Error, Result};
 
 use super::Api;
 use super::asker::Asker;

@@ -2,10 +2,10 @@
 
 use std::str::FromStr;
 
-use common::altered::Name;
-use common::error::{Error, Result};
-use common::limits;
-use query::{Filter, Order};
+use tallykeep_query::{Filter, Order};
+use tallykeep_types::altered::Name;
+use tallykeep_types::bounds::TIME_MS_MAX;
+use tallykeep_types::error::{Error, Result};
 
 use super::percent::{percent_decode, percent_decode_bytes};
 
@@ -132,7 +132,7 @@ pub(super) fn time(name: &str, value: &str) -> Result<u64> {
         .filter(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()))
         .and_then(|digits| u64::from_str(digits).ok())
         .ok_or_else(|| {
-            invalid(format!("{name} must be an integer from 0 to {}, in ms", limits::TIME_MS_MAX))
+            invalid(format!("{name} must be an integer from 0 to {}, in ms", TIME_MS_MAX))
         })
 }
 

@@ -1,11 +1,11 @@
 //! Decodes the percent-encoding of paths and query strings.
 
-use common::error::{Error, Result};
+use tallykeep_types::error::{Error, Result};
 
 /// Decodes `%XX`; `what` names the text in an error.
 ///
 /// # Errors
-/// [`common::error::Kind::Invalid`] if an escape is broken or the bytes are not UTF-8.
+/// [`tallykeep_types::error::Kind::Invalid`] if an escape is broken or the bytes are not UTF-8.
 pub(super) fn percent_decode(text: &str, what: &str) -> Result<String> {
     String::from_utf8(percent_decode_bytes(text, what)?).map_err(|_| badly_encoded(what))
 }
@@ -13,7 +13,7 @@ pub(super) fn percent_decode(text: &str, what: &str) -> Result<String> {
 /// The same, but the bytes need not be UTF-8.
 ///
 /// # Errors
-/// [`common::error::Kind::Invalid`] if an escape is broken.
+/// [`tallykeep_types::error::Kind::Invalid`] if an escape is broken.
 pub(super) fn percent_decode_bytes(text: &str, what: &str) -> Result<Vec<u8>> {
     let broken = || badly_encoded(what);
     let mut bytes = Vec::with_capacity(text.len());

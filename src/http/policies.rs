@@ -11,16 +11,16 @@ use axum::http::{HeaderMap, HeaderValue, Uri};
 use axum::response::Response;
 use serde_json::json;
 
-use api::{
+use tallykeep_api::{
     Deleted, ExceptedIdentifier, Exception, Exceptions, NewPolicy, Policies, Policy, Rule,
     RuleSource,
 };
-use common::bounded::TimeMs;
-use common::descriptor;
-use common::error::{Error, Kind, Result};
-use common::limit::Limit;
-use machine::policy::{self, ExceptionRecord, StoredPolicy};
-use machine::{Operation, Outcome, Refusal, SetException, SetPolicy, View};
+use tallykeep_machine::policy::{self, ExceptionRecord, StoredPolicy};
+use tallykeep_machine::{Operation, Outcome, Refusal, SetException, SetPolicy, View};
+use tallykeep_types::bounded::TimeMs;
+use tallykeep_types::descriptor;
+use tallykeep_types::error::{Error, Kind, Result};
+use tallykeep_types::limit::Limit;
 
 use super::auth::with_details;
 use super::body::Payload;
@@ -71,7 +71,7 @@ pub(super) async fn put(
 ) -> Result<Response, Problem> {
     let policy: NewPolicy = body.read_exactly()?;
     let what = json!(&policy);
-    let policy = machine::NewPolicy { limits: policy.limits, is_shadow: policy.shadow };
+    let policy = tallykeep_machine::NewPolicy { limits: policy.limits, is_shadow: policy.shadow };
     let limits = policy.limits.clone();
     let response =
         store(&api, &uri, &headers, &limits, set(&api, &uri, &headers, Some(policy))).await;
@@ -140,7 +140,7 @@ async fn set(
     api: &Api,
     uri: &Uri,
     headers: &HeaderMap,
-    policy: Option<machine::NewPolicy>,
+    policy: Option<tallykeep_machine::NewPolicy>,
 ) -> Result<bool> {
     let (binding, type_, _) = target(api, uri)?;
     let revision = expected_revision(headers)?;

@@ -11,11 +11,11 @@ use axum::http::{HeaderValue, Uri};
 use axum::response::Response;
 use uuid::Uuid;
 
-use common::error::{Error, Kind, Result};
-use machine::{ObjectRef, Settings, Shard, ledger};
-use query::tree::{self, Found};
-use query::{Filter, Scope};
-use tlog::{TILE_WIDTH, Tile};
+use tallykeep_machine::{ObjectRef, Settings, Shard, ledger};
+use tallykeep_query::tree::{self, Found};
+use tallykeep_query::{Filter, Scope};
+use tallykeep_tlog::{TILE_WIDTH, Tile};
+use tallykeep_types::error::{Error, Kind, Result};
 
 use super::Api;
 use super::asker::Asker;
@@ -68,14 +68,14 @@ pub(super) async fn find(
         invalid("id is not one that tallykeep has made, so timestamp must be given too")
     })?;
     let (id, node) = (id.to_owned(), api.cosign.node().clone());
-    let find = move |source: &dyn query::Source, _| {
+    let find = move |source: &dyn tallykeep_query::Source, _| {
         let snapshot = source.with_cells(Vec::new());
         let found = tree::find(&*snapshot, &scope, at_ms, &id).map_err(Error::unreadable)?;
         if let Some(found) = found {
             return Ok(found);
         }
         let filter = Filter { start_ms: Some(at_ms), ..Filter::default() };
-        let archived_ms = query::archived_until(node.state(), &scope, &filter);
+        let archived_ms = tallykeep_query::archived_until(node.state(), &scope, &filter);
         let message = match archived_ms.map_err(Error::unreadable)? {
             Some(_) => {
                 "the cluster has no such entry: those of its time have expired into the archive"
@@ -136,7 +136,7 @@ pub(super) async fn tile(
 ) -> Result<Response, Problem> {
     let tile = uri.path().rsplit_once("/tlog/tile/").and_then(|(_, path)| Tile::parse(path));
     let tile = tile.ok_or_else(|| not_found("this is not the path of a tile".to_owned()))?;
-    let read_tile = move |source: &dyn query::Source, _| {
+    let read_tile = move |source: &dyn tallykeep_query::Source, _| {
         let snapshot = source.with_cells(Vec::new());
         let shard = tree::shard(&*snapshot, &object).map_err(Error::unreadable)?;
         let shard = shard.ok_or_else(no_shard)?;

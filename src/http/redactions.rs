@@ -11,16 +11,22 @@ use axum::http::Uri;
 use axum::response::Response;
 use serde_json::json;
 
-use api::{Erasure, FilteredRedaction, NewRedaction, RedactedLog, Redactions, RepeatedRedactions};
-use common::bounded::{Name, TimeMs};
-use common::error::{Error, Kind, Result};
-use common::{deadline, limits};
-use machine::{
+use tallykeep_api as api;
+use tallykeep_api::{
+    Erasure, FilteredRedaction, NewRedaction, RedactedLog, Redactions, RepeatedRedactions,
+};
+use tallykeep_machine::format::REDACT_ENTRIES_MAX;
+use tallykeep_machine::{
     Namespace, ObjectRef, Operation, Outcome, Redact, Redacted, Refusal, keys, legal_hold,
     redaction,
 };
-use query::{Filter, Scope, Selected, Selection};
-use tlog::RedactedEntry;
+use tallykeep_query::bounds::REDACT_LOGS_MAX;
+use tallykeep_query::{Filter, Scope, Selected, Selection};
+use tallykeep_runtime::deadline;
+use tallykeep_tlog::RedactedEntry;
+use tallykeep_types::bounded::{Name, TimeMs};
+use tallykeep_types::bounds::BATCH_ITEMS_MAX;
+use tallykeep_types::error::{Error, Kind, Result};
 
 use super::asker::Asker;
 use super::auth::{filter_details, with_details};
@@ -55,7 +61,8 @@ pub(super) async fn redact(
             }
         };
         let erasure = erase(&api).await.map_err(interrupted)?;
-        let pending_archive = api.cluster.read(query::is_erasing).await.map_err(interrupted)?;
+        let pending_archive =
+            api.cluster.read(tallykeep_query::is_erasing).await.map_err(interrupted)?;
         let pending_nodes = api.cosign.not_erased(erasure).await.into_iter().collect();
         Ok(json_response(&api::Redaction { ledger, erasure, pending_nodes, pending_archive }))
     };
@@ -84,8 +91,10 @@ pub(super) async fn redact_matching(
     let scope =
         Scope::Object(new.log.as_deref().map_or(any_log, |log| binding.namespace.object(log)));
     let mut tally = Tally::default();
-    tally.total.archived_until =
-        api.cluster.read(move |view| query::archived_until(view, &scope, &filter)).await?;
+    tally.total.archived_until = api
+        .cluster
+        .read(move |view| tallykeep_query::archived_until(view, &scope, &filter))
+        .await?;
     let done = redact_selected(&api, &asker, selection, new.dry_run, &mut tally).await;
     Ok(tally.answer(done, new.dry_run, what))
 }
@@ -98,8 +107,8 @@ pub(super) async fn repeat(
 ) -> Result<Response, Problem> {
     let [] = named(uri.query().unwrap_or_default(), [])?;
     let RepeatedRedactions { entries, reason } = body.read_exactly()?;
-    if entries.len() > limits::BATCH_ITEMS_MAX {
-        let why = format!("entries: expected at most {} items", limits::BATCH_ITEMS_MAX);
+    if entries.len() > BATCH_ITEMS_MAX {
+        let why = format!("entries: expected at most {} items", BATCH_ITEMS_MAX);
         return Err(Problem(Error::invalid("invalid_field", why)));
     }
     let mut logs = Vec::new();
@@ -133,7 +142,7 @@ pub(super) async fn erasure(State(api): State<Arc<Api>>, uri: Uri) -> Result<Res
             .ok_or_else(|| invalid("erasure must be a whole number"))?,
         None => api.cluster.read(redaction::newest_erasure).await?,
     };
-    let pending_archive = api.cluster.read(query::is_erasing).await?;
+    let pending_archive = api.cluster.read(tallykeep_query::is_erasing).await?;
     let pending_nodes = api.cosign.not_erased(erasure).await.into_iter().collect();
     Ok(json_response(&Erasure { erasure, pending_nodes, pending_archive }))
 }
@@ -212,7 +221,7 @@ async fn redact_all(
     tally: &mut Tally,
 ) -> Result<()> {
     while !entries.is_empty() {
-        let next = entries.iter().take(limits::REDACT_ENTRIES_MAX).cloned().collect();
+        let next = entries.iter().take(REDACT_ENTRIES_MAX).cloned().collect();
         let results = redact_first(api, object, next).await?;
         entries = &entries[results.len()..];
         for result in results {
@@ -268,7 +277,7 @@ impl Tally {
         if self.log.as_ref().is_none_or(|log| log.id != object.id) {
             self.log = Some(object.clone());
             total.log_count += 1;
-            if total.logs.len() < limits::REDACT_LOGS_MAX {
+            if total.logs.len() < REDACT_LOGS_MAX {
                 total.logs.push(RedactedLog { log: object.title(), redacted: 0, held: 0 });
             }
         }

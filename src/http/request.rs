@@ -15,8 +15,8 @@ use axum::extract::Request;
 use axum::http::{HeaderName, HeaderValue, Version};
 use axum::response::{IntoResponse, Response};
 
-use common::deadline;
-use common::error::Kind;
+use tallykeep_runtime::deadline;
+use tallykeep_types::error::Kind;
 
 use super::asker::Asker;
 use super::auth::{Admitted, Guard, NamePrefixes};

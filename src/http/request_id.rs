@@ -8,8 +8,9 @@ use std::future::Future;
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 
-use common::limits;
-use trace::TraceId;
+use tallykeep_trace::TraceId;
+
+use crate::bounds::REQUEST_ID_BYTES_MAX;
 
 /// The header, of requests and of answers.
 pub(super) const HEADER: HeaderName = HeaderName::from_static("x-request-id");
@@ -18,7 +19,7 @@ tokio::task_local! {
     static CURRENT: RequestId;
 }
 
-/// The id of a request: 1 to [`limits::REQUEST_ID_BYTES_MAX`] visible characters of ASCII.
+/// The id of a request: 1 to [`REQUEST_ID_BYTES_MAX`] visible characters of ASCII.
 #[derive(Clone, Debug)]
 pub(super) struct RequestId {
     value: HeaderValue,
@@ -68,8 +69,7 @@ impl RequestId {
 
 /// Whether a client's id can be used in headers, log lines and audit entries.
 fn is_sane(value: &[u8]) -> bool {
-    (1..=limits::REQUEST_ID_BYTES_MAX).contains(&value.len())
-        && value.iter().all(u8::is_ascii_graphic)
+    (1..=REQUEST_ID_BYTES_MAX).contains(&value.len()) && value.iter().all(u8::is_ascii_graphic)
 }
 
 /// The id of the request that this task answers; `None` outside of requests.
@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn a_clients_own_id_is_taken_if_it_can_stand_everywhere() {
-        let longest = "x".repeat(limits::REQUEST_ID_BYTES_MAX);
+        let longest = "x".repeat(REQUEST_ID_BYTES_MAX);
         for good in ["1", "01a208b0-f7c2-7000", "a/b:c=\"d\"\\<e>", &longest] {
             let id = of(&[good.as_bytes()]);
             assert_eq!((id.text(), id.own()), (good, None));

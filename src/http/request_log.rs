@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 
-use common::limits;
-use common::log_throttle::LogThrottle;
+use tallykeep_runtime::log_throttle::LogThrottle;
 
 use super::error::Cause;
 use super::request_id::{self, RequestId};
+use crate::bounds::{REQUEST_LINES_INTERVAL, REQUEST_LINES_MAX};
 
 /// Writes these lines.
 pub(super) struct RequestLog {
@@ -114,7 +114,7 @@ pub(super) fn item_failed(code: &str, fault: &str) {
 }
 
 const fn throttle() -> LogThrottle {
-    LogThrottle::new(limits::REQUEST_LINES_MAX, limits::REQUEST_LINES_INTERVAL)
+    LogThrottle::new(REQUEST_LINES_MAX, REQUEST_LINES_INTERVAL)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Reservations, and checks that are counted together: `POST /reserve`, `/reservations/{reservation}`, and
 //! `POST /check/batch` with `atomic`.
 //!
-//! A commit or a release has no `Idempotency-Key`. To repeat it changes nothing: see [`machine::reservation`].
+//! A commit or a release has no `Idempotency-Key`. To repeat it changes nothing: see [`tallykeep_machine::reservation`].
 
 use std::sync::Arc;
 
@@ -10,20 +10,22 @@ use axum::http::Uri;
 use axum::response::Response;
 use uuid::Uuid;
 
-use api::{CheckResult, Together};
-use common::error::{Error, Result};
-use common::limits::{ATOMIC_CHECKS_MAX, RESERVATION_KEPT_MS, RESERVATION_TTL_MS_DEFAULT};
-use machine::reservation::{Part, ReservationRecord};
-use machine::{
+use tallykeep_api as api;
+use tallykeep_api::{CheckResult, Together};
+use tallykeep_machine::format::RESERVATION_KEPT_MS;
+use tallykeep_machine::reservation::{Part, ReservationRecord};
+use tallykeep_machine::{
     Answered, Check, CheckAll, Decision, IdempotencyKey, NewReservation, Operation, Outcome,
     Refusal, ReservationState, Reserve, Ruling, Settle, Settlement, View, reservation,
 };
+use tallykeep_types::error::{Error, Result};
 
 use super::asker::Asker;
 use super::body::Payload;
 use super::idempotency::{KeyHeader, mark};
 use super::target::Place;
 use super::{Api, check, error, json_response, tail};
+use crate::bounds::{ATOMIC_CHECKS_MAX, RESERVATION_TTL_MS_DEFAULT};
 use crate::error::Problem;
 
 /// `POST /reserve`: counts like a check. The real cost is set later.
@@ -117,7 +119,7 @@ pub(super) async fn together(
         results: if is_single { Vec::new() } else { decisions.iter().map(result).collect() },
         policies,
         reservation: reservation.map(|NewReservation { id, expires_ms }| {
-            shown(id, machine::Reservation { state: ReservationState::Held, expires_ms })
+            shown(id, tallykeep_machine::Reservation { state: ReservationState::Held, expires_ms })
         }),
     };
     let response = json_response(&shown);
@@ -226,8 +228,8 @@ fn unknown() -> Error {
 }
 
 /// A reservation as clients see it.
-fn shown(id: [u8; 16], reservation: machine::Reservation) -> api::Reservation {
-    let machine::Reservation { state, expires_ms } = reservation;
+fn shown(id: [u8; 16], reservation: tallykeep_machine::Reservation) -> api::Reservation {
+    let tallykeep_machine::Reservation { state, expires_ms } = reservation;
     let (state, cost) = match state {
         ReservationState::Held => (api::ReservationState::Held, None),
         ReservationState::Expired => (api::ReservationState::Expired, None),

@@ -1,10 +1,10 @@
 //! Says which counts a change of a policy or an exception starts from zero, before it does.
 
-use api::Stored;
-use common::calendar::Period;
-use common::descriptor;
-use common::error::{Error, Kind, Result};
-use common::limit::{Algorithm, Limit};
+use tallykeep_api::Stored;
+use tallykeep_types::calendar::Period;
+use tallykeep_types::descriptor;
+use tallykeep_types::error::{Error, Kind, Result};
+use tallykeep_types::limit::{Algorithm, Limit};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// A count over no more than this time would soon start from zero anyway, in ms.

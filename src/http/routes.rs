@@ -15,7 +15,8 @@ use axum::handler::Handler;
 use axum::http::Method;
 use axum::response::Response;
 
-use common::scopes::Scopes;
+use tallykeep_api as api;
+use tallykeep_types::scopes::Scopes;
 
 use super::openapi::operation::Operation;
 use super::openapi::{self, operations};
@@ -146,7 +147,7 @@ fn table() -> Vec<Route> {
                 |it| it.answers_object("This description.")),
         get("/metrics", METRICS, metrics::metrics).of_node()
             .doc("metrics", "This node's metrics, for Prometheus",
-                |it| it.answers_text(common::metrics::CONTENT_TYPE, "The metrics; see docs/reference/metrics.md.")),
+                |it| it.answers_text(tallykeep_runtime::metrics::CONTENT_TYPE, "The metrics; see docs/reference/metrics.md.")),
         get("/admin/bindings", READ_OR_ADMIN, inspect::bindings)
             .doc("bindings", "List the bindings, with the number and size of their objects",
                 |it| it.answers::<api::Bindings>()),

@@ -11,13 +11,14 @@ use axum::http::{HeaderMap, HeaderValue, Uri};
 use axum::response::Response;
 use serde_json::json;
 
-use api::{HOW_TO_CONFIRM, SettingsChange};
-use archive::Archive;
-use common::bounded::Integer;
-use common::error::{Error, Kind, Result};
-use common::span::format_ms;
-use machine::{Outcome, Refusal, Settings, SettingsRecord};
-use query::Expiring;
+use tallykeep_api as api;
+use tallykeep_api::{HOW_TO_CONFIRM, SettingsChange};
+use tallykeep_archive::Archive;
+use tallykeep_machine::{Outcome, Refusal, Settings, SettingsRecord};
+use tallykeep_query::Expiring;
+use tallykeep_types::bounded::Integer;
+use tallykeep_types::duration::format_ms;
+use tallykeep_types::error::{Error, Kind, Result};
 
 use super::asker::Asker;
 use super::auth::with_details;
@@ -128,8 +129,8 @@ async fn irreversible(
     }
     if !said.is_empty() {
         let settings = after.clone();
-        let count = move |source: &dyn query::Source, now_ms| {
-            let count = || query::expiring(&*source.whole()?, &settings, now_ms);
+        let count = move |source: &dyn tallykeep_query::Source, now_ms| {
+            let count = || tallykeep_query::expiring(&*source.whole()?, &settings, now_ms);
             count().map_err(Error::unreadable)
         };
         let Expiring { until_ms, entries, logs, unarchived, held } =
@@ -151,7 +152,7 @@ async fn irreversible(
 
 fn answer(api: &Api, settings: &Settings, revision: u64) -> Response {
     let quotas = api.bindings.iter().map(|binding| {
-        let machine::Quota { object_bytes_max, objects_max, .. } =
+        let tallykeep_machine::Quota { object_bytes_max, objects_max, .. } =
             settings.quotas.get(&binding.namespace.id()).copied().unwrap_or_default();
         (binding.name.clone(), api::Quota { object_bytes_max, objects_max })
     });

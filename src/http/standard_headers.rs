@@ -6,6 +6,8 @@ use std::fmt::Write as _;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use serde::Deserialize;
 
+use tallykeep_api as api;
+
 /// `"minute";q=100`: the most requests that the limit `minute` admits at once.
 const POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");
 /// `"minute";a=99;w=42`: whoever sends at most 99 requests in the next 42 seconds is not refused.

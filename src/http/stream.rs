@@ -18,9 +18,11 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use common::error::Error;
-use common::{background, limits};
+use tallykeep_runtime::background;
+use tallykeep_types::bounds::STREAM_STALL_TIMEOUT;
+use tallykeep_types::error::Error;
 
+use crate::bounds::{STREAM_BYTES_PER_SECOND_MIN, STREAM_QUEUE_MAX};
 use crate::error::Problem;
 
 /// A client that notices if a body is cut off. With HTTP/1.0, the end of the connection is the end of the body.
@@ -52,8 +54,8 @@ pub(super) struct Pieces {
     pace: Pace,
 }
 
-/// How long the thread still waits for its client: [`limits::STREAM_STALL_TIMEOUT`] at most. The bytes that the client
-/// reads extend that time, at [`limits::STREAM_BYTES_PER_SECOND_MIN`].
+/// How long the thread still waits for its client: [`STREAM_STALL_TIMEOUT`] at most. The bytes that the client
+/// reads extend that time, at [`STREAM_BYTES_PER_SECOND_MIN`].
 struct Pace {
     most: Duration,
     left: Duration,
@@ -62,7 +64,7 @@ struct Pace {
 
 /// The body that `write` sends. If `write` returns before [`Pieces::end`], the body ends in an error.
 pub(super) fn body(write: impl FnOnce(Pieces) + Send + 'static) -> Body {
-    let (pieces, body) = queue(limits::STREAM_STALL_TIMEOUT, limits::STREAM_BYTES_PER_SECOND_MIN);
+    let (pieces, body) = queue(STREAM_STALL_TIMEOUT, STREAM_BYTES_PER_SECOND_MIN);
     let runtime = Handle::current();
     background::spawn("http-stream", move || {
         let _runtime = runtime.enter();
@@ -73,7 +75,7 @@ pub(super) fn body(write: impl FnOnce(Pieces) + Send + 'static) -> Body {
 
 /// A bounded queue and the body that is its other end.
 fn queue(most: Duration, bytes_per_second: u32) -> (Pieces, Body) {
-    let (sender, receiver) = mpsc::channel(limits::STREAM_QUEUE_MAX);
+    let (sender, receiver) = mpsc::channel(STREAM_QUEUE_MAX);
     let pieces = stream::unfold(Some(receiver), |receiver| async {
         let mut receiver = receiver?;
         match receiver.recv().await {

@@ -11,9 +11,9 @@ use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, Request, Uri};
 use axum::response::{IntoResponse, Response};
 
-use common::error::{Error, Kind, Result};
-use common::limits;
-use machine::{Namespace, ObjectRef, ShardRef};
+use tallykeep_machine::{Namespace, ObjectRef, ShardRef};
+use tallykeep_types::bounds::OBJECT_NAME_BYTES_MAX;
+use tallykeep_types::error::{Error, Kind, Result};
 
 use super::auth::NamePrefixes;
 use super::idempotency::Scope;
@@ -300,10 +300,10 @@ impl Place {
     }
 
     /// The entries to read: those of the path's shard, or of all shards.
-    pub(super) fn entries(self) -> query::Scope {
+    pub(super) fn entries(self) -> tallykeep_query::Scope {
         match self.object {
-            Some(object) => query::Scope::Object(object),
-            None => query::Scope::Namespace(self.namespace.id()),
+            Some(object) => tallykeep_query::Scope::Object(object),
+            None => tallykeep_query::Scope::Namespace(self.namespace.id()),
         }
     }
 
@@ -331,10 +331,10 @@ fn is_binding(pair: &str) -> bool {
 }
 
 fn by_name(binding: &Binding, name: &str) -> Result<ObjectRef> {
-    if name.len() > limits::OBJECT_NAME_BYTES_MAX {
+    if name.len() > OBJECT_NAME_BYTES_MAX {
         return Err(Error::invalid(
             "name_too_long",
-            format!("an object's name may have at most {} bytes", limits::OBJECT_NAME_BYTES_MAX),
+            format!("an object's name may have at most {} bytes", OBJECT_NAME_BYTES_MAX),
         ));
     }
     Ok(binding.namespace.object(name))
@@ -358,7 +358,7 @@ pub(super) fn not_found(message: String) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use common::scopes::Scopes;
+    use tallykeep_types::scopes::Scopes;
 
     use super::*;
     use crate::routes::Access;

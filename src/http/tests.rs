@@ -9,12 +9,13 @@ use futures_util::future::join_all;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use common::clock::SystemClock;
-use machine::{Namespace, VERSION_MAX};
-use peer::Tcp;
-use propose::NodeFile;
-use raft::{NodeAddress, RaftSettings};
-use storage::{LogStore, Snapshots, StateOptions, StateStore};
+use tallykeep_machine::{Namespace, VERSION_MAX};
+use tallykeep_peer::Tcp;
+use tallykeep_propose::NodeFile;
+use tallykeep_raft::{NodeAddress, RaftSettings};
+use tallykeep_runtime::clock::SystemClock;
+use tallykeep_storage::{LogStore, Snapshots, StateOptions, StateStore};
+use tallykeep_types::bounds::{BODY_BYTES_MAX, OBJECT_NAME_BYTES_MAX, REQUEST_TIMEOUT};
 
 use super::asker::Asker;
 use super::*;
@@ -66,7 +67,7 @@ pub(super) async fn lonely_node(dir: &Path) -> Node {
 pub(super) async fn ask(method: Method, path: &str, body: impl Into<Body>) -> Response {
     let dir = tempfile::tempdir().unwrap();
     let node = lonely_node(dir.path()).await;
-    let proposals = propose::start(&node, NodeFile::default());
+    let proposals = tallykeep_propose::start(&node, NodeFile::default());
     let bindings = Bindings::default_for("script");
     let hosts = HostNames::default();
     let mut tasks = node.essential().tasks();
@@ -156,7 +157,7 @@ async fn another_method_is_405_and_told_which_are_allowed() {
 
 #[tokio::test]
 async fn a_body_too_large_is_413_whether_it_says_its_length_or_not() {
-    let large = vec![b' '; limits::BODY_BYTES_MAX + 1];
+    let large = vec![b' '; BODY_BYTES_MAX + 1];
     for path in ["/check", "/reset", "/log", "/query", "/do/RATE_LIMITER/name/a/check"] {
         let whole = ask(Method::POST, path, large.clone()).await;
         assert_problem(whole, 413, "body_too_large").await;
@@ -190,7 +191,7 @@ async fn a_body_that_is_no_json_is_400() {
 async fn a_name_or_an_id_that_cannot_be_is_400() {
     let other = Namespace::new("other-RateLimiter");
     let foreign = other.hex(other.object("a").id);
-    let long = "x".repeat(limits::OBJECT_NAME_BYTES_MAX + 1);
+    let long = "x".repeat(OBJECT_NAME_BYTES_MAX + 1);
     for (which, code) in [
         ("name/%zz", "invalid_encoding"),
         ("name/%FF", "invalid_encoding"),
@@ -234,10 +235,10 @@ async fn a_bad_parameter_of_an_export_is_400() {
 async fn a_node_cannot_go_on_without_the_tasks_that_propose() {
     let dir = tempfile::tempdir().unwrap();
     let node = lonely_node(dir.path()).await;
-    let mut proposals = propose::start(&node, NodeFile::default());
+    let mut proposals = tallykeep_propose::start(&node, NodeFile::default());
     assert!(node.stopped().now_or_never().is_none());
     proposals.tasks.shutdown().await;
-    let reason = timeout(limits::REQUEST_TIMEOUT, node.stopped()).await.unwrap();
+    let reason = timeout(REQUEST_TIMEOUT, node.stopped()).await.unwrap();
     assert!(reason.ends_with("has ended"), "{reason}");
 }
 

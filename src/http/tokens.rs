@@ -12,12 +12,14 @@ use axum::http::{HeaderValue, Uri};
 use axum::response::Response;
 use serde_json::json;
 
-use api::{CreatedToken, Deleted, Tokens};
-use common::error::{Error, Result};
-use common::limits;
-use common::scopes::Scopes;
-use common::secret::{self, Secret};
-use machine::{NewToken, Operation, Outcome, StoredToken, Token, TokenId, token};
+use tallykeep_api as api;
+use tallykeep_api::bounds::TOKEN_PLACES_MAX;
+use tallykeep_api::secret::{self, Secret};
+use tallykeep_api::{CreatedToken, Deleted, Tokens};
+use tallykeep_machine::{NewToken, Operation, Outcome, StoredToken, Token, TokenId, token};
+use tallykeep_types::bounds::OBJECT_NAME_BYTES_MAX;
+use tallykeep_types::error::{Error, Result};
+use tallykeep_types::scopes::Scopes;
 
 use super::auth::with_details;
 use super::body::Payload;
@@ -100,8 +102,8 @@ fn token(api: &Api, wanted: api::NewToken, now_ms: u64) -> Result<Token> {
         return Err(invalid("scopes must name at least one"));
     }
     for (field, texts) in [("bindings", &bindings), ("namePrefixes", &name_prefixes)] {
-        if texts.len() > limits::TOKEN_PLACES_MAX {
-            let max = limits::TOKEN_PLACES_MAX;
+        if texts.len() > TOKEN_PLACES_MAX {
+            let max = TOKEN_PLACES_MAX;
             return Err(invalid(format!("{field} must be at most {max}")));
         }
     }
@@ -110,9 +112,9 @@ fn token(api: &Api, wanted: api::NewToken, now_ms: u64) -> Result<Token> {
     }
     check_aliases(api, &bindings)?;
     check_reach(api, scopes, &bindings, &name_prefixes)?;
-    let is_prefix = |text: &String| (1..=limits::OBJECT_NAME_BYTES_MAX).contains(&text.len());
+    let is_prefix = |text: &String| (1..=OBJECT_NAME_BYTES_MAX).contains(&text.len());
     if !name_prefixes.iter().all(is_prefix) {
-        let max = limits::OBJECT_NAME_BYTES_MAX;
+        let max = OBJECT_NAME_BYTES_MAX;
         return Err(invalid(format!("a prefix must have 1 to {max} bytes")));
     }
     Ok(Token {

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use axum::http::{HeaderMap, HeaderName, Method, Request, StatusCode};
 use axum::response::Response;
 
-use common::metrics::{Histogram, IntCounter, counted};
-use trace::{self, Context, RequestSpan, TraceId, Tracer};
+use tallykeep_runtime::metrics::{Histogram, IntCounter, counted};
+use tallykeep_trace::{self, Context, RequestSpan, TraceId, Tracer};
 
 use super::error::{Cause, MeantStatus};
 use super::request_id::{self, RequestId};
@@ -148,7 +148,7 @@ impl Traffic {
         }
         if let Some(traced) = traced {
             let names = || [binding, class].map(str::to_owned);
-            let answered = trace::RequestInfo {
+            let answered = tallykeep_trace::RequestInfo {
                 method: known(&method),
                 endpoint: name.to_owned(),
                 binding: (!binding.is_empty()).then(names),
@@ -272,7 +272,7 @@ mod tests {
                 assert_eq!((found.as_str(), place.as_str()), (binding, endpoint), "{path}");
             }
         }
-        let metrics = String::from_utf8(common::metrics::text().unwrap()).unwrap();
+        let metrics = String::from_utf8(tallykeep_runtime::metrics::text().unwrap()).unwrap();
         for endpoint in ["/export", "/admin"] {
             let series = format!(r#"endpoint="{endpoint}",status="503""#);
             assert!(metrics.contains(&series), "{series} is not in {metrics}");

@@ -8,8 +8,8 @@ use axum::extract::Request;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 
-use common::error::Error;
-use common::metrics::{self, gauges};
+use tallykeep_runtime::metrics::{self, gauges};
+use tallykeep_types::error::Error;
 
 use super::admin;
 use super::request::Answering;

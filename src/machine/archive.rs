@@ -10,14 +10,14 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use common::limits;
-use tlog::Event;
+use tallykeep_tlog::Event;
 
 use super::object::{NamespaceId, ObjectRef, ObjectState, Shard};
 use super::outcome::{self, Outcome, Ticked};
 use super::settings::SettingsRecord;
 use super::table::{Table, View, read};
 use super::{Transaction, audit, keys, ledger, legal_hold};
+use crate::format::EXPIRE_ENTRIES_MAX;
 
 /// The row of the archive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,7 +80,7 @@ pub enum ArchiveStep {
         size: u64,
     },
     /// The entries of a log before `until` were read back just now. Removes those that are due, at most
-    /// [`limits::EXPIRE_ENTRIES_MAX`] unless all are. The outcome is [`Outcome::Expired`].
+    /// [`EXPIRE_ENTRIES_MAX`] unless all are. The outcome is [`Outcome::Expired`].
     Expire {
         /// The log's object.
         object: ObjectRef,
@@ -227,7 +227,7 @@ fn expire(
         return Ok(None);
     }
     let mut done = Ticked::default();
-    let budget = limits::EXPIRE_ENTRIES_MAX;
+    let budget = EXPIRE_ENTRIES_MAX;
     let alarm_ms = audit::expire(tx, &alarm, &holds, cutoff_ms, until, budget, &mut done)?;
     if done.entries + done.shards == 0 {
         return Ok(None);

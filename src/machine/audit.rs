@@ -17,8 +17,7 @@ use std::io;
 
 use sha2::{Digest, Sha256};
 
-use common::limits;
-use tlog::{Event, Frontier, SALT_BYTES, Salt};
+use tallykeep_tlog::{Event, Frontier, SALT_BYTES, Salt};
 
 use super::command::{NewEntry, ShardRef, Terms};
 use super::entry::{day_at, id_in};
@@ -30,6 +29,7 @@ use super::quota::KEY_BYTES;
 use super::settings::SettingsRecord;
 use super::table::{Overlay, Table, View, damaged, read};
 use super::{Transaction, entry, head, ledger};
+use crate::format::{KEPT_INTERVAL_MS, TICK_READ_ENTRIES, TICK_SHARDS_MAX};
 
 /// The hash under which a field's value is indexed: the first 8 bytes of its SHA-256.
 pub fn term(value: &str) -> u64 {
@@ -50,7 +50,7 @@ pub struct EntryRecord<'a> {
     pub imported_ms: Option<u64>,
     /// The hashes for the index.
     pub terms: Terms,
-    /// Hashed with the body, see [`tlog::payload`].
+    /// Hashed with the body, see [`tallykeep_tlog::payload`].
     pub salt: Salt,
     /// The CRC-32 of the times, the salt and the body. It finds damage, and changes by somebody who does not know of it.
     /// Only the tree finds all others.
@@ -75,14 +75,18 @@ impl<'a> EntryRecord<'a> {
 
     /// The entry's leaf in the shard's tree.
     pub fn leaf(&self) -> Vec<u8> {
-        let payload = tlog::payload(&self.salt, self.body);
+        let payload = tallykeep_tlog::payload(&self.salt, self.body);
         let id = String::from_utf8_lossy(id_in(self.body));
-        tlog::leaf(&id, self.at_ms, &payload, self.imported_ms).into()
+        tallykeep_tlog::leaf(&id, self.at_ms, &payload, self.imported_ms).into()
     }
 
     /// The entry as receipts and bundles have it.
-    pub fn to_entry(&self) -> tlog::Entry {
-        tlog::Entry { salt: self.salt, text: self.body.to_vec(), imported_ms: self.imported_ms }
+    pub fn to_entry(&self) -> tallykeep_tlog::Entry {
+        tallykeep_tlog::Entry {
+            salt: self.salt,
+            text: self.body.to_vec(),
+            imported_ms: self.imported_ms,
+        }
     }
 
     /// Compares the entry with its checksum.
@@ -303,7 +307,7 @@ pub(super) fn add(
     }
     tx.rows.put(Table::Entry, keys::entry(shard.number, sequence), entry.encode());
     let number = shard.number;
-    shard.tree.push(sequence, tlog::leaf_hash(&entry.leaf()), |level, index, root| {
+    shard.tree.push(sequence, tallykeep_tlog::leaf_hash(&entry.leaf()), |level, index, root| {
         tx.rows.put(Table::Tree, keys::tree(number, level, index), root.to_vec());
     });
     shard.next_sequence += 1;
@@ -360,8 +364,8 @@ pub(super) fn tick(tx: &mut Transaction, entries_max: usize, done: &mut Ticked) 
     let cutoff_ms = SettingsRecord::load(&tx.rows)?.cutoff_ms(tx.confirmed_ms());
     let Some(cutoff_ms) = cutoff_ms else { return Ok(()) };
     let (from, to) = keys::alarms_between(Alarm::Shard, 0, cutoff_ms);
-    let due = tx.rows.scan(Table::Alarm, &from, &to, limits::TICK_SHARDS_MAX)?;
-    done.more |= due.len() == limits::TICK_SHARDS_MAX;
+    let due = tx.rows.scan(Table::Alarm, &from, &to, TICK_SHARDS_MAX)?;
+    done.more |= due.len() == TICK_SHARDS_MAX;
     let holds = if due.is_empty() { LegalHolds::new() } else { legal_hold::list(&tx.rows)? };
     let mut budget = entries_max as u64;
     for (alarm, _) in due {
@@ -402,7 +406,7 @@ pub(super) fn expire(
     };
     if legal_hold::keeps(holds, shard) {
         // Otherwise each tick would find the shards that are kept, and perhaps no others.
-        return set_alarm(tx, cutoff_ms.saturating_add(limits::KEPT_INTERVAL_MS));
+        return set_alarm(tx, cutoff_ms.saturating_add(KEPT_INTERVAL_MS));
     }
     let (runs, before) = (due_until(shard, tx.now_ms(), cutoff_ms), shard.bytes_taken());
     if until >= shard.next_sequence && runs.iter().all(|(run, due_ms)| run.last_ms <= *due_ms) {
@@ -461,7 +465,7 @@ fn trim(rows: &mut Overlay, shard: &mut Shard, cutoff_ms: u64, budget: u64) -> i
     let mut removed = 0;
     loop {
         let from = keys::entry(shard.number, shard.first_sequence);
-        let next = rows.scan(Table::Entry, &from, &to, limits::TICK_READ_ENTRIES)?;
+        let next = rows.scan(Table::Entry, &from, &to, TICK_READ_ENTRIES)?;
         if next.is_empty() {
             return Err(damaged("a shard without its last entry"));
         }
@@ -490,6 +494,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
+    use crate::format::TICK_ENTRIES_MAX;
     use crate::tests::memory::Memory;
     use crate::*;
 
@@ -575,7 +580,7 @@ mod tests {
         for (at_ms, group) in [
             (1, outside(vec![Command::OpenSession { node: 1 }, configure])),
             (1, group(1, vec![log.clone()])),
-            (2, group(2, vec![log; limits::TICK_ENTRIES_MAX])),
+            (2, group(2, vec![log; TICK_ENTRIES_MAX])),
         ] {
             let batch = Batch { at_ms, random: [0; RANDOM_BYTES], groups: vec![group] };
             let (_, effects) = machine.apply(&rows, &batch).unwrap();
@@ -588,7 +593,7 @@ mod tests {
         let ticked = Ticked { entries: 1, ..Ticked::default() };
         assert_eq!(outcomes, [GroupOutcome::Done(vec![Outcome::Ticked(ticked)])]);
         assert!(
-            view.entries.get() <= limits::TICK_READ_ENTRIES,
+            view.entries.get() <= TICK_READ_ENTRIES,
             "{} entries were read",
             view.entries.get()
         );

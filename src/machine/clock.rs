@@ -12,10 +12,11 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use common::limits::{CLOCK_ERROR_MS_MAX, CLOCK_SET_SINCE_MS, TIME_MS_MAX};
+use tallykeep_types::bounds::TIME_MS_MAX;
 
 use super::outcome::{Outcome, Refusal};
 use super::{Transaction, ledger, token};
+use crate::format::{CLOCK_ERROR_MS_MAX, CLOCK_SET_SINCE_MS};
 
 /// Short gaps, such as restarts, need no confirmation while they add up to no more than one part in this many of the time.
 const TOLERATED_ONE_IN: u64 = 100;
@@ -126,7 +127,7 @@ pub(super) fn set(tx: &mut Transaction, to_ms: u64) -> io::Result<Outcome> {
         }
     }
     let (from_time, to_time, confirmed_time) = (from_ms, to_ms, confirmed_ms);
-    ledger::log(tx, &tlog::Event::ClockMoved { from_time, to_time, confirmed_time })?;
+    ledger::log(tx, &tallykeep_tlog::Event::ClockMoved { from_time, to_time, confirmed_time })?;
     Ok(Outcome::Done)
 }
 
@@ -137,7 +138,7 @@ pub(super) fn confirm(tx: &mut Transaction, at_ms: u64) -> io::Result<Outcome> {
     }
     let skipped_ms = std::mem::take(&mut tx.registers.clock.unconfirmed_ms);
     if skipped_ms > 0 {
-        ledger::log(tx, &tlog::Event::ClockConfirmed { skipped_ms })?;
+        ledger::log(tx, &tallykeep_tlog::Event::ClockConfirmed { skipped_ms })?;
     }
     Ok(Outcome::Done)
 }

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use common::cost::Cost;
-use common::limit::{Limits, OnExpiry};
-use tlog::SALT_BYTES;
+use tallykeep_tlog::SALT_BYTES;
+use tallykeep_types::cost::Cost;
+use tallykeep_types::limit::{Limits, OnExpiry};
 
 use super::archive::ArchiveReport;
 use super::domain::SetDomains;
@@ -340,7 +340,7 @@ pub struct Redact {
     /// The log's object.
     pub object: ObjectRef,
     /// The entries. One is unknown unless both its index and its id match.
-    pub entries: Vec<tlog::RedactedEntry>,
+    pub entries: Vec<tallykeep_tlog::RedactedEntry>,
 }
 
 /// `POST /reserve`, and `POST /check/batch` with `atomic`.

@@ -1,4 +1,4 @@
-//! Replaces all policies of some of Envoy's domains at once: see [`common::descriptor`].
+//! Replaces all policies of some of Envoy's domains at once: see [`tallykeep_types::descriptor`].
 
 use std::collections::BTreeSet;
 use std::io;

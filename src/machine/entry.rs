@@ -7,7 +7,7 @@ use std::io::Write;
 use sha2::{Digest, Sha256};
 use uuid::Uuid;
 
-use tlog::{SALT_BYTES, Salt};
+use tallykeep_tlog::{SALT_BYTES, Salt};
 
 use super::object::{Namespace, ObjectRef};
 

@@ -12,14 +12,15 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use common::{codec, limits};
-use tlog::{Event, Head};
+use tallykeep_tlog::{Event, Head};
+use tallykeep_types::codec;
 
 use super::keys::{self, Alarm};
 use super::object::{ObjectRecord, ObjectRef, ObjectState, Shard};
 use super::outcome::{Outcome, Refusal};
 use super::table::{Table, View, damaged, read};
 use super::{Transaction, ledger};
+use crate::format::HEADS_MAX;
 
 /// What has happened to a shard since its last head.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,9 +129,9 @@ pub(super) fn record_one(tx: &mut Transaction, object: &ObjectRef) -> io::Result
     })
 }
 
-/// Records the heads of the logs that have changed until the steady time `until_ms`, up to [`limits::HEADS_MAX`].
+/// Records the heads of the logs that have changed until the steady time `until_ms`, up to [`HEADS_MAX`].
 pub(super) fn record_due(tx: &mut Transaction, until_ms: u64) -> io::Result<Outcome> {
-    record_until(tx, until_ms, limits::HEADS_MAX).map(|()| Outcome::Done)
+    record_until(tx, until_ms, HEADS_MAX).map(|()| Outcome::Done)
 }
 
 /// Records the heads of all logs that have changed, because the rules are about to change.

@@ -5,7 +5,7 @@
 //! batch completes it.
 //!
 //! The number of stored answers is limited. Each client may use half of the space that the other clients leave
-//! ([`limits::share`]). The space in use is computed from times ([`Room`]), not from what ticks have removed.
+//! ([`bounds::share`]). The space in use is computed from times ([`Room`]), not from what ticks have removed.
 //!
 //! Invariants:
 //! - A key has a row, and is listed in an alarm row at [`KeyRecord::removed_ms`]. It may be in others from previous uses.
@@ -21,7 +21,7 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use common::limits;
+use tallykeep_types::bounds;
 
 use super::command::{IdempotencyKey, Operation};
 use super::keys::{self, Alarm};
@@ -173,7 +173,7 @@ impl Keys {
         };
         let own = room.taken(now_ms);
         let others = self.totals.room.taken(now_ms).saturating_sub(own);
-        if to_come > 0 && own.saturating_add(to_come) > limits::share(settings.answers_max, others)
+        if to_come > 0 && own.saturating_add(to_come) > bounds::share(settings.answers_max, others)
         {
             return Ok(Outcome::Refused(Refusal::KeysFull));
         }

@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use tlog::Event;
+use tallykeep_tlog::Event;
 
 use super::audit::{self, EntryRecord};
 use super::command::{Import, ImportedEntry};

@@ -1,12 +1,12 @@
 //! The ledger: an audit shard that never expires, in which the machine itself logs what happens to all others. So no shard
-//! can vanish or change unnoticed, and an export of a day that has expired can still be verified. [`tlog::Event`] lists
+//! can vanish or change unnoticed, and an export of a day that has expired can still be verified. [`tallykeep_tlog::Event`] lists
 //! what it records.
 //!
 //! The ledger is the shard with the number 0. Its entries have ids of their own series.
 
 use std::io;
 
-use tlog::{Event, LEDGER};
+use tallykeep_tlog::{Event, LEDGER};
 
 use super::audit::{self, EntryRecord, term};
 use super::object::{NamespaceId, ObjectId, ObjectRef, ObjectState};

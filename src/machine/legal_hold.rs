@@ -5,14 +5,14 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use common::limits::LEGAL_HOLDS_MAX;
-use tlog::Event;
+use tallykeep_tlog::Event;
 
 use super::command::SetLegalHold;
 use super::object::{Shard, escaped};
 use super::outcome::{Outcome, Refusal};
 use super::table::{Table, View, read};
 use super::{Transaction, head, keys, ledger};
+use crate::format::LEGAL_HOLDS_MAX;
 
 /// The audit entries that must be kept, in all audit logs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

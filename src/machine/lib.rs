@@ -20,7 +20,7 @@
 
 // `tests/memory` is compiled here and as a separate crate. There it refers to this crate as `machine`.
 #[cfg(test)]
-extern crate self as machine;
+extern crate self as tallykeep_machine;
 
 pub mod archive;
 pub mod audit;
@@ -29,6 +29,7 @@ mod command;
 mod domain;
 pub mod dry_run;
 mod entry;
+pub mod format;
 pub mod head;
 mod hits;
 pub mod idempotency;
@@ -85,6 +86,12 @@ pub use table::{Row, Snapshot, Source, Table, View, Write, read};
 pub use token::{NewToken, StoredToken, Token, TokenId};
 pub use version::{VERSION_MAX, VERSION_MIN, check_version};
 
+use tallykeep_tlog::Salt;
+use tallykeep_types::codec;
+
+use crate::format::{
+    TICK_DOUBLINGS_MAX, TICK_ENTRIES_MAX, TICK_KEYS_MAX, TICK_RESERVATIONS_MAX, TICK_WINDOWS_MAX,
+};
 use idempotency::{Keys, KeysRecord};
 use limiter::{Count, Hold};
 use quota::Usage;
@@ -92,10 +99,6 @@ use reservation::Reservations;
 use session::{GroupStatus, Sessions};
 use table::Overlay;
 use token::TokensRecord;
-
-use common::codec;
-use common::limits;
-use tlog::Salt;
 
 /// What the machine keeps in memory; the rest of its state is in its tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -452,17 +455,17 @@ fn outside(
 /// Removes expired data, up to the limits of one tick.
 fn tick(tx: &mut Transaction, keys: &mut Keys) -> io::Result<Outcome> {
     let steady_ms = tx.steady_ms();
-    let doublings = tx.registers.tick_doublings.min(limits::TICK_DOUBLINGS_MAX);
-    let (windows, more) = limiter::tick(tx, limits::TICK_WINDOWS_MAX << doublings)?;
+    let doublings = tx.registers.tick_doublings.min(TICK_DOUBLINGS_MAX);
+    let (windows, more) = limiter::tick(tx, TICK_WINDOWS_MAX << doublings)?;
     let (reservations, more_reservations) =
-        reservation::tick(tx, limits::TICK_RESERVATIONS_MAX << doublings)?;
+        reservation::tick(tx, TICK_RESERVATIONS_MAX << doublings)?;
     let more = more || more_reservations;
     let mut done = Ticked { windows, reservations, more, ..Ticked::default() };
-    audit::tick(tx, limits::TICK_ENTRIES_MAX << doublings, &mut done)?;
-    done.more |= keys.tick(&mut tx.rows, steady_ms, limits::TICK_KEYS_MAX << doublings)?;
+    audit::tick(tx, TICK_ENTRIES_MAX << doublings, &mut done)?;
+    done.more |= keys.tick(&mut tx.rows, steady_ms, TICK_KEYS_MAX << doublings)?;
     // Data can expire as fast as it was written, so ticks must be able to remove it as fast.
     tx.registers.tick_doublings = match done.more {
-        true => (doublings + 1).min(limits::TICK_DOUBLINGS_MAX),
+        true => (doublings + 1).min(TICK_DOUBLINGS_MAX),
         false => 0,
     };
     tx.events.push(Event::Ticked(done));

@@ -10,8 +10,8 @@ use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use common::codec;
-use tlog::Frontier;
+use tallykeep_tlog::Frontier;
+use tallykeep_types::codec;
 
 use super::head::Unrecorded;
 use super::quota::KEY_BYTES;
@@ -43,7 +43,7 @@ impl ObjectRef {
     pub fn title(&self) -> String {
         match self.name.as_deref() {
             None => hex::encode(self.id.0),
-            Some(name @ (tlog::LEDGER | "." | "..")) if *self != ledger::object() => {
+            Some(name @ (tallykeep_tlog::LEDGER | "." | "..")) if *self != ledger::object() => {
                 format!("%{:02X}{}", name.as_bytes()[0], &name[1..])
             }
             Some(name) => escaped(name),

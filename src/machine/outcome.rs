@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use common::cost::Cost;
+use tallykeep_types::cost::Cost;
 
 use super::object::{NamespaceId, ObjectId};
 use super::table::Write;
@@ -47,7 +47,7 @@ pub enum Outcome {
         existed: bool,
     },
     /// The results of the first entries of a [`super::Redact`], in their order. A command ends early at
-    /// [`common::limits::REDACT_ENTRIES_MAX`] or [`common::limits::REDACT_BYTES_MAX`], after at least one entry. The caller
+    /// [`REDACT_ENTRIES_MAX`](crate::format::REDACT_ENTRIES_MAX) or [`REDACT_BYTES_MAX`](crate::format::REDACT_BYTES_MAX), after at least one entry. The caller
     /// sends the others again.
     Redacted(Vec<Redacted>),
     /// No node has a redacted text once all have done this erasure.
@@ -286,7 +286,7 @@ pub enum Refusal {
     ImportFuture,
     /// A check has no limit of its own, and no policy is stored for its type.
     NoPolicy,
-    /// A check has a limit of [`common::limit::Algorithm::Concurrency`], which only a reservation can use.
+    /// A check has a limit of [`tallykeep_types::limit::Algorithm::Concurrency`], which only a reservation can use.
     OnlyReserved,
     /// There is no such reservation (any more).
     UnknownReservation,

@@ -16,9 +16,8 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use common::codec;
-use common::limit::{Limit, Limits};
-use common::limits::{EXCEPTION_LAYERS_MAX, EXCEPTIONS_MAX, POLICIES_MAX};
+use tallykeep_types::codec;
+use tallykeep_types::limit::{Limit, Limits};
 
 use super::command::{SetException, SetPolicy};
 use super::limiter::{Rates, Source};
@@ -26,6 +25,7 @@ use super::object::NamespaceId;
 use super::outcome::{Outcome, Refusal};
 use super::table::{Table, View, damaged, read};
 use super::{Transaction, keys};
+use crate::format::{EXCEPTION_LAYERS_MAX, EXCEPTIONS_MAX, POLICIES_MAX};
 
 /// The stored record of a policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,6 +1,6 @@
 //! Redactions: the text of an audit entry is removed, and its leaf stays in the tree. So all proofs remain valid.
 //!
-//! Another entry takes its place, which has the hash that the leaf needs: [`tlog::redacted`]. The ledger has an event about
+//! Another entry takes its place, which has the hash that the leaf needs: [`tallykeep_tlog::redacted`]. The ledger has an event about
 //! it, so nobody can hide an entry by redacting it quietly.
 //!
 //! The files of the nodes still have the text then, so each node *erases* it. The machine numbers these erasures. A text
@@ -13,8 +13,7 @@ use std::io;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use common::limits;
-use tlog::{Event, NO_SALT, REDACTED, RedactedEntry, read_redacted};
+use tallykeep_tlog::{Event, NO_SALT, REDACTED, RedactedEntry, read_redacted};
 
 use super::audit::{self, EntryRecord, term};
 use super::command::{Command, NewEntry, Operation, Redact, ShardRef};
@@ -24,6 +23,7 @@ use super::object::{Namespace, ObjectState, Shard};
 use super::outcome::{Outcome, Placed, Redacted, Refusal};
 use super::table::{Overlay, Table, View, damaged};
 use super::{Registers, Transaction, keys, ledger, legal_hold};
+use crate::format::{REDACT_BYTES_MAX, REDACT_ENTRIES_MAX};
 
 /// What the nodes have to erase from their files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,8 +94,8 @@ pub(super) fn redact(tx: &mut Transaction, redact: &Redact) -> io::Result<Outcom
     let holds = legal_hold::list(&tx.rows)?;
     // The result of each entry that is left as it is, and the rows of the others by their indexes.
     let (mut results, mut rows, mut bytes) = (Vec::new(), BTreeMap::new(), 0);
-    for RedactedEntry { index, id } in entries.iter().take(limits::REDACT_ENTRIES_MAX) {
-        if bytes >= limits::REDACT_BYTES_MAX {
+    for RedactedEntry { index, id } in entries.iter().take(REDACT_ENTRIES_MAX) {
+        if bytes >= REDACT_BYTES_MAX {
             break;
         }
         let Some(row) = tx.rows.get(Table::Entry, &keys::entry(shard.number, *index))? else {
@@ -141,8 +141,8 @@ fn replace(
     ledger: u64,
 ) {
     let id = String::from_utf8_lossy(id_in(entry.body));
-    let payload = tlog::payload(&entry.salt, entry.body);
-    let body = tlog::redacted(&id, entry.at_ms, ledger, &payload);
+    let payload = tallykeep_tlog::payload(&entry.salt, entry.body);
+    let body = tallykeep_tlog::redacted(&id, entry.at_ms, ledger, &payload);
     let terms = [Some(term(REDACTED)), Some(term(REDACTED)), None, None];
     for key in keys::index_of(shard.number, index, entry.terms) {
         rows.delete(Table::Index, key);

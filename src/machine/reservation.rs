@@ -12,7 +12,7 @@
 //! - Its holds are settled at most once. An expired reservation can still be committed until its row is removed.
 //! - A reset cannot visit reservations. So whoever says that one is held asks its counters first.
 //! - The number of rows is bounded, and so is that of open reservations. Of those, each client may have half of what the
-//!   other clients leave ([`limits::share`]).
+//!   other clients leave ([`bounds::share`]).
 //! - A tick gives back what an expired reservation has counted. So that, and no other answer, may depend on when ticks
 //!   run.
 
@@ -21,11 +21,10 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use common::codec;
-use common::cost::Cost;
-use common::limit::{Algorithm, OnExpiry};
-use common::limits::{self, RESERVATION_KEPT_MS, RESERVATION_LATE_MS};
-use common::limits::{RESERVATIONS_MAX, RESERVATIONS_STORED_MAX};
+use tallykeep_types::bounds;
+use tallykeep_types::codec;
+use tallykeep_types::cost::Cost;
+use tallykeep_types::limit::{Algorithm, OnExpiry};
 
 use super::Transaction;
 use super::clock::Clock;
@@ -36,6 +35,9 @@ use super::limiter::{self, Count, Hold, Mark};
 use super::object::{NamespaceId, ObjectId, ObjectRef};
 use super::outcome::{Decision, NewReservation, Outcome, Refusal, Reservation, ReservationState};
 use super::table::{Overlay, Table, View, damaged, read};
+use crate::format::{
+    RESERVATION_KEPT_MS, RESERVATION_LATE_MS, RESERVATIONS_MAX, RESERVATIONS_STORED_MAX,
+};
 
 /// The stored record of a reservation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -504,7 +506,7 @@ impl Reservations {
         let own = self.open.get(client).copied().unwrap_or_default();
         let others = self.all.open.saturating_sub(own);
         self.all.reservations < RESERVATIONS_STORED_MAX
-            && own < limits::share(RESERVATIONS_MAX, others)
+            && own < bounds::share(RESERVATIONS_MAX, others)
     }
 
     /// Returns the number of the next reservation.

@@ -10,12 +10,12 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use common::codec;
-use common::limits;
+use tallykeep_types::codec;
 
 use super::keys;
 use super::outcome::Outcome;
 use super::table::{Overlay, Table, View, damaged, read};
+use crate::format::{SESSION_ANSWERS_MAX, SESSION_TTL_MS};
 
 /// The stored record of a session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,9 +64,9 @@ impl Sessions {
         self.open.insert(session, (record, BTreeSet::new()));
     }
 
-    /// Ends the sessions that were not used for [`limits::SESSION_TTL_MS`].
+    /// Ends the sessions that were not used for [`SESSION_TTL_MS`].
     pub(super) fn expire(&mut self, rows: &mut Overlay, now_ms: u64) {
-        self.end(rows, |record| record.used_ms.saturating_add(limits::SESSION_TTL_MS) <= now_ms);
+        self.end(rows, |record| record.used_ms.saturating_add(SESSION_TTL_MS) <= now_ms);
     }
 
     pub(super) fn standing(
@@ -86,7 +86,7 @@ impl Sessions {
         }
         // The oldest group must never be refused: the node can confirm the others only after it.
         let is_oldest = kept.first().is_none_or(|first| sequence < *first);
-        let has_room = kept.len() < limits::SESSION_ANSWERS_MAX;
+        let has_room = kept.len() < SESSION_ANSWERS_MAX;
         Ok(if has_room || is_oldest { GroupStatus::New } else { GroupStatus::Full })
     }
 

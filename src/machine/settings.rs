@@ -16,8 +16,6 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use common::limits;
-
 use super::command::SetPolicy;
 use super::entry::DAY_MS;
 use super::object::NamespaceId;
@@ -25,6 +23,7 @@ use super::outcome::{Event, Outcome, Refusal};
 use super::quota::{Quota, Quotas};
 use super::table::{Table, View, read};
 use super::{Transaction, archive, keys, ledger, policy};
+use crate::format::{KEY_ANSWERS_MAX_DEFAULT, KEY_RETENTION_MS_DEFAULT, RETENTION_MS_DEFAULT};
 
 /// The settings in force.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,10 +51,7 @@ pub struct KeySettings {
 
 impl Default for KeySettings {
     fn default() -> Self {
-        Self {
-            retention_ms: limits::KEY_RETENTION_MS_DEFAULT,
-            answers_max: limits::KEY_ANSWERS_MAX_DEFAULT,
-        }
+        Self { retention_ms: KEY_RETENTION_MS_DEFAULT, answers_max: KEY_ANSWERS_MAX_DEFAULT }
     }
 }
 
@@ -259,7 +255,7 @@ impl SettingsRecord {
 /// meant another one. Otherwise the node with the lowest id wins.
 fn merge(files: &BTreeMap<u64, Stated>, settings: &mut Settings) {
     let longest = files.values().filter_map(|file| file.retention_ms).max();
-    settings.retention_ms = longest.unwrap_or(limits::RETENTION_MS_DEFAULT);
+    settings.retention_ms = longest.unwrap_or(RETENTION_MS_DEFAULT);
     let locks = |file: &Stated| file.retention_locked == Some(true) && file.retention_ms == longest;
     settings.retention_locked = files.values().any(locks)
         && files.values().all(|file| file.retention_locked != Some(false));
@@ -321,7 +317,7 @@ fn store(
     if retention(&after) != retention(before) {
         let (retention_ms, locked) = retention(&after);
         super::head::record_all(tx)?;
-        ledger::log(tx, &tlog::Event::Retention { retention_ms, locked })?;
+        ledger::log(tx, &tallykeep_tlog::Event::Retention { retention_ms, locked })?;
     }
     if after.settings.archive.is_some() && after.settings.archive != before.settings.archive {
         archive::begin(tx)?;

@@ -8,7 +8,7 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use tlog::Event;
+use tallykeep_tlog::Event;
 
 use super::command::Enroll;
 use super::outcome::Outcome;

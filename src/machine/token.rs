@@ -13,14 +13,14 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use common::codec;
-use common::limits;
-use common::scopes::Scopes;
+use tallykeep_types::codec;
+use tallykeep_types::scopes::Scopes;
 
 use super::clock::Correction;
 use super::outcome::{Outcome, Refusal};
 use super::table::{Row, Table, View, damaged};
 use super::{Transaction, keys, table};
+use crate::format::TOKENS_MAX;
 
 /// Identifies a token. It is no secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -106,7 +106,7 @@ pub(super) fn create(tx: &mut Transaction, new: &NewToken) -> io::Result<Outcome
     if live.iter().any(is_taken) {
         return Ok(Outcome::Refused(Refusal::TokenExists));
     }
-    if live.len() as u64 >= limits::TOKENS_MAX {
+    if live.len() as u64 >= TOKENS_MAX {
         return Ok(Outcome::Refused(Refusal::TokensFull));
     }
     for stored in expired {

@@ -7,7 +7,7 @@
 
 use std::io;
 
-use common::codec;
+use tallykeep_types::codec;
 
 use super::command::Batch;
 use super::keys;

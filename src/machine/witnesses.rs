@@ -7,12 +7,11 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use common::limits;
-
 use super::command::Witnessed;
 use super::outcome::Outcome;
 use super::table::{Table, View, read};
 use super::{Transaction, keys};
+use crate::format::WITNESS_NOTES_MAX;
 
 /// What a witness has cosigned last.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,7 +51,7 @@ pub(super) fn witnessed(tx: &mut Transaction, new: &Witnessed) -> io::Result<Out
         }
     }
     // Witnesses that were removed from the nodes' files fall behind, and make room.
-    while notes.len() > limits::WITNESS_NOTES_MAX {
+    while notes.len() > WITNESS_NOTES_MAX {
         let oldest = notes.iter().min_by_key(|(_, note)| (note.size, note.at_ms));
         let oldest = oldest.map(|(name, _)| name.clone()).unwrap_or_default();
         notes.remove(&oldest);

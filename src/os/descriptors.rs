@@ -6,7 +6,9 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use common::limits::{CLIENT_CONNECTIONS_MAX, DESCRIPTORS_RESERVED};
+use tallykeep_types::bounds::CLIENT_CONNECTIONS_MAX;
+
+use crate::bounds::DESCRIPTORS_RESERVED;
 
 /// Raises this process's limit to its maximum, and returns how many clients may connect.
 pub fn raise() -> usize {

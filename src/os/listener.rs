@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use tokio::net::{TcpListener, TcpSocket, ToSocketAddrs, lookup_host};
 
-use common::limits;
+use crate::bounds::LISTEN_BACKLOG;
 
 /// Listens on the first address that `address` resolves to and that is available.
 ///
@@ -31,7 +31,7 @@ fn listen_at(address: SocketAddr) -> io::Result<TcpListener> {
     // So that a restarted node can use its port again immediately.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
-    socket.listen(limits::LISTEN_BACKLOG)
+    socket.listen(LISTEN_BACKLOG)
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@
 //! This crate only transports bytes. `raft` and `propose` interpret them.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
+pub mod bounds;
 mod identity;
 mod link;
 mod listen;
@@ -24,7 +25,9 @@ pub use names::{Lookup, Names, Resolved, Resolving, SystemLookup};
 pub use secure::{TlsDial, TlsListener};
 pub use transport::{Accept, Caller, Connection, Dial, Tcp};
 
-use common::limits;
+use tallykeep_types::bounds::FRAME_BYTES_MAX;
+
+use crate::bounds::GREETING_BYTES_MAX;
 
 /// The version of the frames and of what they carry.
 const PROTOCOL: u16 = 4;
@@ -123,10 +126,10 @@ const REPLY_FAILED: u8 = 255;
 /// has arrived, and the other side is not known yet.
 fn framed<C: Connection>(connection: C) -> Framed<C, LengthDelimitedCodec> {
     let mut codec = LengthDelimitedCodec::builder();
-    codec.max_frame_length(limits::GREETING_BYTES_MAX).new_framed(connection)
+    codec.max_frame_length(GREETING_BYTES_MAX).new_framed(connection)
 }
 
 /// Allows frames of full size, once both sides have said hello.
 fn allow_large_frames<C>(connection: &mut Framed<C, LengthDelimitedCodec>) {
-    connection.codec_mut().set_max_frame_length(limits::FRAME_BYTES_MAX);
+    connection.codec_mut().set_max_frame_length(FRAME_BYTES_MAX);
 }

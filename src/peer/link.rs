@@ -11,15 +11,15 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
-use common::codec;
-use common::essential::Essential;
-use common::limits;
-use common::log_throttle::LogThrottle;
+use tallykeep_runtime::essential::Essential;
+use tallykeep_runtime::log_throttle::LogThrottle;
+use tallykeep_types::codec;
 
 use super::{
     Connection, Dial, Hello, Identity, REPLY_DONE, Refusal, RequestKind, Start, allow_large_frames,
     framed,
 };
+use crate::bounds::{LINK_QUEUE_MAX, PEER_LINE_INTERVAL};
 
 /// The timeout for a new connection, including the hello.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1000);
@@ -53,8 +53,8 @@ impl Link {
         reply_timeout: Duration,
         essential: &Essential,
     ) -> Self {
-        let (calls, waiting) = mpsc::channel(limits::LINK_QUEUE_MAX);
-        let failure_lines = LogThrottle::new(1, limits::PEER_LINE_INTERVAL);
+        let (calls, waiting) = mpsc::channel(LINK_QUEUE_MAX);
+        let failure_lines = LogThrottle::new(1, PEER_LINE_INTERVAL);
         let peer = Peer { dial, identity, to, addresses, failure_lines };
         let running = run(peer, reply_timeout, waiting);
         tokio::spawn(essential.unless_panicked("link to a peer", running));

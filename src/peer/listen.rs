@@ -10,13 +10,15 @@ use futures_util::{SinkExt, StreamExt};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use common::codec;
-use common::limits;
-use common::log_throttle::LogThrottle;
+use tallykeep_runtime::log_throttle::LogThrottle;
+use tallykeep_types::codec;
 
 use super::{
     Accept, Caller, Connection, Hello, Identity, REPLY_DONE, REPLY_FAILED, Refusal, RequestKind,
     Start, allow_large_frames, framed,
+};
+use crate::bounds::{
+    APPENDS_IN_FLIGHT_MAX, PEER_CONNECTIONS_MAX, PEER_LINE_INTERVAL, PEER_REQUESTS_MAX,
 };
 
 /// The timeout for a caller's hello, including its TLS handshake.
@@ -67,8 +69,8 @@ pub trait Handler: Send + Sync + 'static {
 
 /// Serves the peers of the node `identity`, until dropped.
 pub async fn listen(mut listener: impl Accept, identity: Identity, handler: Arc<dyn Handler>) {
-    let places = Arc::new(Semaphore::new(limits::PEER_CONNECTIONS_MAX));
-    let refusal_lines = Arc::new(LogThrottle::new(1, limits::PEER_LINE_INTERVAL));
+    let places = Arc::new(Semaphore::new(PEER_CONNECTIONS_MAX));
+    let refusal_lines = Arc::new(LogThrottle::new(1, PEER_LINE_INTERVAL));
     let mut connections = tokio::task::JoinSet::new();
     loop {
         let Ok(place) = places.clone().acquire_owned().await else { return };
@@ -137,8 +139,8 @@ async fn serve_connection(
     allow_large_frames(&mut connection);
 
     let (mut sink, mut stream) = connection.split();
-    let (replies, mut done) = mpsc::channel::<Reply>(limits::PEER_REQUESTS_MAX);
-    let places = Arc::new(Semaphore::new(limits::PEER_REQUESTS_MAX));
+    let (replies, mut done) = mpsc::channel::<Reply>(PEER_REQUESTS_MAX);
+    let places = Arc::new(Semaphore::new(PEER_REQUESTS_MAX));
     let write = async {
         while let Some(reply) = done.recv().await {
             sink.feed(frame_of(reply)).await?;
@@ -152,7 +154,7 @@ async fn serve_connection(
     let read = async {
         // Dropped with the connection, which aborts the tasks.
         let mut tasks = tokio::task::JoinSet::new();
-        let (appends, ordered) = mpsc::channel(limits::APPENDS_IN_FLIGHT_MAX * 2);
+        let (appends, ordered) = mpsc::channel(APPENDS_IN_FLIGHT_MAX * 2);
         let mut ordered = Some(ordered);
         // A peer that vanished must not hold its connection for ever.
         while let Some(frame) = timeout(IDLE_TIMEOUT, stream.next()).await? {

@@ -15,10 +15,10 @@ use futures_util::future::{BoxFuture, Shared};
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-use common::limits;
-use common::log_throttle::LogThrottle;
+use tallykeep_runtime::log_throttle::LogThrottle;
 
 use super::transport::{Connection, Dial};
+use crate::bounds::{HOST_NAMES_MAX, PEER_LINE_INTERVAL};
 
 /// A name is not looked up more often than this.
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(250);
@@ -78,7 +78,7 @@ impl Names {
             lookup: Box::new(lookup),
             resolved: watch::Sender::new(resolved),
             lookups: Mutex::default(),
-            failure_lines: LogThrottle::new(1, limits::PEER_LINE_INTERVAL),
+            failure_lines: LogThrottle::new(1, PEER_LINE_INTERVAL),
         }))
     }
 
@@ -124,7 +124,7 @@ impl Names {
             Some((at, answer)) if answer.peek().is_none() || at.elapsed() < LOOKUP_INTERVAL => {
                 return Ok(answer.clone());
             }
-            None if lookups.len() >= limits::HOST_NAMES_MAX => {
+            None if lookups.len() >= HOST_NAMES_MAX => {
                 let ended = lookups.iter().filter(|(_, (_, answer))| answer.peek().is_some());
                 let oldest = ended.min_by_key(|(_, (at, _))| *at).map(|(name, _)| name.clone());
                 lookups.remove(&oldest.ok_or_else(|| io::Error::other("too many lookups wait"))?);
@@ -165,7 +165,7 @@ impl Names {
         let lookups = self.lookups();
         self.0.resolved.send_if_modified(|resolved| {
             let before = resolved.insert(name, found.to_vec());
-            if resolved.len() > limits::HOST_NAMES_MAX {
+            if resolved.len() > HOST_NAMES_MAX {
                 resolved.retain(|name, _| lookups.contains_key(name));
             }
             before.as_deref() != Some(found)
@@ -260,8 +260,8 @@ mod tests {
         let names = Names::new(server.clone(), Resolved::new());
         for round in 1..=3 {
             join_all((0..1000).map(|name| names.current(&format!("{round}-{name}:1")))).await;
-            assert_eq!(server.asked.load(Ordering::Relaxed), round * limits::HOST_NAMES_MAX);
-            assert_eq!(names.resolved().borrow().len(), limits::HOST_NAMES_MAX);
+            assert_eq!(server.asked.load(Ordering::Relaxed), round * HOST_NAMES_MAX);
+            assert_eq!(names.resolved().borrow().len(), HOST_NAMES_MAX);
         }
     }
 }

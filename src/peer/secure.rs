@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use tokio::net::{TcpListener, TcpStream};
 
-use tls::{CallerStream, PeerTls};
+use tallykeep_tls::{CallerStream, PeerTls};
 
 use super::transport::{Accept, Caller, Connection, Dial};
 

@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 
-use tls::PeerCertificate;
+use tallykeep_tls::PeerCertificate;
 
 /// A connection: bytes both ways, in order, until it breaks.
 pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin + 'static {}

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use common::error::{Error, Result};
-use machine::{Command, Outcome};
-use trace::RequestSpan;
+use tallykeep_machine::{Command, Outcome};
+use tallykeep_trace::RequestSpan;
+use tallykeep_types::error::{Error, Result};
 
 use super::Pending;
 

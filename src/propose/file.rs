@@ -1,6 +1,6 @@
 //! The cluster's settings in this node's files: they seed a new cluster, and give a warning where they differ from it.
 //!
-//! Each node sends its own, so nothing depends on which node leads. [`machine::Seed`] has the rules.
+//! Each node sends its own, so nothing depends on which node leads. [`tallykeep_machine::Seed`] has the rules.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -10,9 +10,11 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use common::span::format_ms;
-use machine::{BindingKeys, Command, FileSettings, NamespaceId, Seed, Settings, SettingsRecord};
-use raft::Node;
+use tallykeep_machine::{
+    BindingKeys, Command, FileSettings, NamespaceId, Seed, Settings, SettingsRecord,
+};
+use tallykeep_raft::Node;
+use tallykeep_types::duration::format_ms;
 
 use super::Proposer;
 

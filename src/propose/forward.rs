@@ -14,11 +14,11 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use common::codec;
-use common::error::{Error, Kind, Result};
-use machine::{Command, Group, GroupOutcome, Outcome};
-use peer::{RequestKind, may_have_arrived};
-use raft::{Leadership, Node};
+use tallykeep_machine::{Command, Group, GroupOutcome, Outcome};
+use tallykeep_peer::{RequestKind, may_have_arrived};
+use tallykeep_raft::{Leadership, Node};
+use tallykeep_types::codec;
+use tallykeep_types::error::{Error, Kind, Result};
 
 use super::callers::Callers;
 use super::file::NodeFile;

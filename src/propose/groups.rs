@@ -10,15 +10,17 @@ use futures_util::FutureExt;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-use common::error::Error;
-use common::limits;
-use common::metrics::counted;
-use raft::Node;
+use tallykeep_raft::Node;
+use tallykeep_runtime::metrics::counted;
+use tallykeep_types::error::Error;
 
 use super::Pending;
 use super::callers::Callers;
 use super::forward::Forwarder;
 use super::window::Window;
+use crate::bounds::{
+    GROUP_BYTES_MAX, GROUP_COMMANDS_MAX, PROPOSAL_QUEUE_BYTES_MAX, PROPOSAL_QUEUE_MAX,
+};
 
 /// How often the queue is checked for requests that have timed out, while the window has no room.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -35,8 +37,7 @@ impl Backlog {
     pub(super) fn enter(&self, bytes: usize) -> bool {
         let requests = self.requests.fetch_add(1, Ordering::Relaxed);
         let waiting = self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        let has_room = requests < limits::PROPOSAL_QUEUE_MAX
-            && waiting + bytes <= limits::PROPOSAL_QUEUE_BYTES_MAX;
+        let has_room = requests < PROPOSAL_QUEUE_MAX && waiting + bytes <= PROPOSAL_QUEUE_BYTES_MAX;
         if !has_room {
             self.leave(1, bytes);
         }
@@ -66,7 +67,7 @@ pub(super) struct Queue {
 
 /// Sends groups. Requests that arrive while the window has no room form the next one. Runs until the queue is closed.
 pub(super) async fn run(node: Node, forwarder: Forwarder, mut queue: Queue) {
-    let mut window = Window::new(limits::GROUP_BYTES_MAX);
+    let mut window = Window::new(GROUP_BYTES_MAX);
     while let Some(group) = window.during(queue.next_group()).await {
         if group.is_empty() {
             continue;
@@ -97,13 +98,11 @@ impl Queue {
         let mut bytes = first.bytes;
         let mut operations = first.operations();
         let mut group = vec![first];
-        while operations < limits::GROUP_COMMANDS_MAX {
+        while operations < GROUP_COMMANDS_MAX {
             let next = self.waiting.pop_front().or_else(|| self.arriving.try_recv().ok());
             let Some(next) = next else { break };
             let more = next.operations();
-            if bytes + next.bytes > limits::GROUP_BYTES_MAX
-                || operations + more > limits::GROUP_COMMANDS_MAX
-            {
+            if bytes + next.bytes > GROUP_BYTES_MAX || operations + more > GROUP_COMMANDS_MAX {
                 self.waiting.push_front(next);
                 break;
             }
@@ -160,8 +159,9 @@ fn dequeue(pending: Pending, now: Instant) -> Option<Pending> {
 mod tests {
     use tokio::sync::oneshot;
 
+    use tallykeep_machine::Command;
+
     use super::*;
-    use machine::Command;
 
     #[tokio::test(start_paused = true)]
     async fn a_request_that_times_out_in_the_queue_is_answered_while_a_group_is_in_flight() {
@@ -196,12 +196,12 @@ mod tests {
     #[test]
     fn the_backlog_is_bounded_in_number_and_in_bytes() {
         let backlog = Backlog::default();
-        assert!(!backlog.enter(limits::PROPOSAL_QUEUE_BYTES_MAX + 1));
-        assert!(backlog.enter(limits::PROPOSAL_QUEUE_BYTES_MAX));
+        assert!(!backlog.enter(PROPOSAL_QUEUE_BYTES_MAX + 1));
+        assert!(backlog.enter(PROPOSAL_QUEUE_BYTES_MAX));
         assert!(!backlog.enter(1));
-        backlog.leave(1, limits::PROPOSAL_QUEUE_BYTES_MAX);
-        assert!((0..limits::PROPOSAL_QUEUE_MAX).all(|_| backlog.enter(1)));
+        backlog.leave(1, PROPOSAL_QUEUE_BYTES_MAX);
+        assert!((0..PROPOSAL_QUEUE_MAX).all(|_| backlog.enter(1)));
         assert!(!backlog.enter(1));
-        assert_eq!(backlog.size(), (limits::PROPOSAL_QUEUE_MAX, limits::PROPOSAL_QUEUE_MAX));
+        assert_eq!(backlog.size(), (PROPOSAL_QUEUE_MAX, PROPOSAL_QUEUE_MAX));
     }
 }

@@ -7,16 +7,16 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
-use common::codec;
-use common::essential::Tasks;
-use common::limits;
-use common::metrics::counted;
-use machine::{
+use tallykeep_machine::{
     Batch, Command, Group, GroupOutcome, NO_SESSION, Operation, RANDOM_BYTES, VERSION_MIN,
 };
-use raft::{Leadership, Node, ProposeError, Stamp};
+use tallykeep_raft::{Leadership, Node, ProposeError, Stamp};
+use tallykeep_runtime::essential::Tasks;
+use tallykeep_runtime::metrics::counted;
+use tallykeep_types::codec;
 
 use super::window::Window;
+use crate::bounds::{BATCH_BYTES_MAX, BATCH_GROUPS_MAX, GATHER_TIMEOUT, LEADER_QUEUE_MAX};
 
 /// Why a group has no outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,7 +44,7 @@ pub struct LeaderQueue {
 
 impl LeaderQueue {
     pub(super) fn start(node: Node, tasks: &mut Tasks) -> Self {
-        let (queue, waiting) = mpsc::channel(limits::LEADER_QUEUE_MAX);
+        let (queue, waiting) = mpsc::channel(LEADER_QUEUE_MAX);
         tasks.spawn("log entries", run(node, waiting));
         Self { queue }
     }
@@ -65,8 +65,7 @@ impl LeaderQueue {
 
 /// Proposes batches. Groups that arrive while the window has no room form the next one.
 async fn run(node: Node, mut waiting: mpsc::Receiver<Submitted>) {
-    let (mut window, mut expected) =
-        (Window::new(limits::BATCH_BYTES_MAX), ExpectedGroups::default());
+    let (mut window, mut expected) = (Window::new(BATCH_BYTES_MAX), ExpectedGroups::default());
     while let Some(first) = window.during(waiting.recv()).await {
         let mut submitted = gather(first, &mut waiting, std::mem::take(&mut expected)).await;
         // Drops groups whose nodes have given up.
@@ -97,7 +96,7 @@ async fn run(node: Node, mut waiting: mpsc::Receiver<Submitted>) {
         }
         window.room(node.round_trip()).await;
         if window.is_empty() {
-            let deadline = Some(Instant::now() + limits::GATHER_TIMEOUT);
+            let deadline = Some(Instant::now() + GATHER_TIMEOUT);
             expected = ExpectedGroups { sessions, deadline };
         }
     }
@@ -128,7 +127,7 @@ async fn gather(
     let mut bytes = first.bytes;
     expected.sessions.remove(&first.group.session);
     let mut submitted = vec![first];
-    while submitted.len() < limits::BATCH_GROUPS_MAX && bytes < limits::BATCH_BYTES_MAX {
+    while submitted.len() < BATCH_GROUPS_MAX && bytes < BATCH_BYTES_MAX {
         let next = match (waiting.try_recv(), expected.deadline) {
             (Ok(next), _) => next,
             (Err(_), Some(deadline)) if !expected.sessions.is_empty() => {

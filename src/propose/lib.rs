@@ -14,6 +14,7 @@
 //! state machine applies it once. Each caller is answered by its own deadline.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
+pub mod bounds;
 mod callers;
 mod file;
 mod forward;
@@ -39,22 +40,22 @@ pub use forward::ForwardReply;
 pub use leader::{LeaderQueue, SubmitError};
 pub use top_k::LimiterRefusals;
 
+use tallykeep_machine::{
+    Answered, Check, CheckAll, Command, Decision, Hits, IdempotencyKey, NamespaceId, NewEntry,
+    ObjectRef, Operation, Outcome, Settings, SettingsRecord,
+};
+use tallykeep_raft::Node;
+use tallykeep_runtime::deadline;
+use tallykeep_runtime::essential::Tasks;
+use tallykeep_trace::{self, RequestSpan};
+use tallykeep_types::codec;
+use tallykeep_types::error::{Error, Kind, Result};
+
+use crate::bounds::{ANSWER_MARGIN, COMMAND_BYTES_MAX};
 use groups::{Backlog, Queue};
 use quota_warnings::QuotaWarnings;
 use refusals::Refusals;
 use top_k::TopK;
-
-use common::codec;
-use common::deadline;
-use common::error::{Error, Kind, Result};
-use common::essential::Tasks;
-use common::limits;
-use machine::{
-    Answered, Check, CheckAll, Command, Decision, Hits, IdempotencyKey, NamespaceId, NewEntry,
-    ObjectRef, Operation, Outcome, Settings, SettingsRecord,
-};
-use raft::Node;
-use trace::{self, RequestSpan};
 
 /// A command that waits for its outcome.
 struct Pending {
@@ -290,7 +291,7 @@ impl Proposer {
         }
         check_version(&command, self.node.progress().borrow().version)?;
         let bytes = codec::encoded_len(&command);
-        if bytes > limits::COMMAND_BYTES_MAX {
+        if bytes > COMMAND_BYTES_MAX {
             let message = "the request needs too much space in the log: send fewer entries at once";
             return Err(Error::new(Kind::TooLarge, "body_too_large", message));
         }
@@ -298,8 +299,8 @@ impl Proposer {
             return Err(Error::overloaded("this node's queue is full"));
         }
         let (reply, outcome) = oneshot::channel();
-        let (since, traced) = (Instant::now(), trace::current());
-        let deadline = deadline::current() - limits::ANSWER_MARGIN;
+        let (since, traced) = (Instant::now(), tallykeep_trace::current());
+        let deadline = deadline::current() - ANSWER_MARGIN;
         let pending = Pending { command, bytes, reply, since, deadline, traced };
         // Fails only if this node is stopping.
         self.queue.send(pending).map_err(|_| Error::unavailable("this node is stopping"))?;

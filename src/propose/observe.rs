@@ -2,11 +2,11 @@
 
 use std::sync::LazyLock;
 
-use common::metrics::{IntCounter, counted, gauges};
-use machine::{
+use tallykeep_machine::{
     Answered, Check, Decision, Event, Outcome, Placed, Refusal, next_alarm, reservation,
 };
-use raft::{Leadership, Node};
+use tallykeep_raft::{Leadership, Node};
+use tallykeep_runtime::metrics::{IntCounter, counted, gauges};
 
 /// Counters that are looked up only once, because every check uses them.
 struct Checks {

@@ -5,8 +5,9 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
-use common::limits;
-use machine::{Event, NamespaceId, NearQuota, ObjectId};
+use tallykeep_machine::{Event, NamespaceId, NearQuota, ObjectId};
+
+use crate::bounds::{QUOTA_WARNING_MS, QUOTA_WARNINGS_MAX};
 
 /// The objects and namespaces that were near their quotas when they were last written.
 #[derive(Default)]
@@ -39,9 +40,9 @@ impl QuotaWarnings {
     fn warn(&self, now_ms: u64, near: &NearQuota) {
         let mut warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
         let key = (near.namespace, near.object);
-        if warnings.len() >= limits::QUOTA_WARNINGS_MAX && !warnings.contains_key(&key) {
+        if warnings.len() >= QUOTA_WARNINGS_MAX && !warnings.contains_key(&key) {
             warnings.retain(|_, warning| warning.is_recent(now_ms));
-            if warnings.len() >= limits::QUOTA_WARNINGS_MAX {
+            if warnings.len() >= QUOTA_WARNINGS_MAX {
                 return;
             }
         }
@@ -68,7 +69,7 @@ impl QuotaWarnings {
 
 impl Warning {
     fn is_recent(&self, now_ms: u64) -> bool {
-        now_ms < self.at_ms.saturating_add(limits::QUOTA_WARNING_MS)
+        now_ms < self.at_ms.saturating_add(QUOTA_WARNING_MS)
     }
 }
 
@@ -122,12 +123,12 @@ mod tests {
         note(5, vec![near(1), near(2), NearQuota { object: None, ..near(0) }]);
         note(9, vec![NearQuota { is_refused: true, ..near(2) }]);
         assert_eq!(count(9), 2);
-        assert_eq!(count(5 + limits::QUOTA_WARNING_MS), 1);
-        assert_eq!(count(9 + limits::QUOTA_WARNING_MS), 0);
-        note(10, (0..limits::QUOTA_WARNINGS_MAX as u64 + 9).map(near).collect());
-        assert_eq!(count(10), limits::QUOTA_WARNINGS_MAX as u64);
+        assert_eq!(count(5 + QUOTA_WARNING_MS), 1);
+        assert_eq!(count(9 + QUOTA_WARNING_MS), 0);
+        note(10, (0..QUOTA_WARNINGS_MAX as u64 + 9).map(near).collect());
+        assert_eq!(count(10), QUOTA_WARNINGS_MAX as u64);
         // Old warnings make space for new ones.
-        let later_ms = 10 + limits::QUOTA_WARNING_MS;
+        let later_ms = 10 + QUOTA_WARNING_MS;
         note(later_ms, vec![near(u64::MAX)]);
         assert_eq!(count(later_ms), 1);
         warnings.note(later_ms, &[Event::Configured]);

@@ -1,6 +1,6 @@
 //! Checks that are decided by a read, without a log entry: refused ones, and those with cost 0.
 //!
-//! Such a check writes nothing. After [`Reads::barrier`](raft::Reads::barrier) this node's state holds everything that
+//! Such a check writes nothing. After [`Reads::barrier`](tallykeep_raft::Reads::barrier) this node's state holds everything that
 //! was acknowledged before the check arrived, including any `/reset`. So a decision from that state equals the one that
 //! a log entry would give.
 //!
@@ -13,10 +13,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::time::Instant;
 
-use common::error::{Error, Result};
-use common::limits;
-use machine::{Check, Decision, IdempotencyKey, idempotency, limiter};
-use raft::Node;
+use tallykeep_machine::{Check, Decision, IdempotencyKey, idempotency, limiter};
+use tallykeep_raft::Node;
+use tallykeep_types::error::{Error, Result};
+
+use crate::bounds::REFUSALS_REMEMBERED;
 
 /// Decides refused checks on this node.
 pub(super) struct Refusals {
@@ -26,7 +27,7 @@ pub(super) struct Refusals {
 
 impl Refusals {
     pub(super) fn new(node: Node) -> Self {
-        Self { node, cache: DenyCache::new(limits::REFUSALS_REMEMBERED) }
+        Self { node, cache: DenyCache::new(REFUSALS_REMEMBERED) }
     }
 
     /// The key of the check's cell in the cache.
@@ -38,7 +39,7 @@ impl Refusals {
     /// answer is stored under its idempotency `key`, or has to be.
     ///
     /// # Errors
-    /// As [`raft::Reads::barrier`]: nothing was changed.
+    /// As [`tallykeep_raft::Reads::barrier`]: nothing was changed.
     pub(super) async fn decide(
         &self,
         cell: CellHash,
@@ -51,7 +52,7 @@ impl Refusals {
         if !check.cost.is_zero() && !is_read() {
             return Ok(None);
         }
-        let now_ms = trace::timed("read", self.node.reads().barrier(deadline)).await?;
+        let now_ms = tallykeep_trace::timed("read", self.node.reads().barrier(deadline)).await?;
         let state = self.node.state();
         let Some(decision) = limiter::peek(state, now_ms, check).map_err(Error::unreadable)? else {
             self.cache.forget(cell);
@@ -130,10 +131,11 @@ impl DenyCache {
 
 #[cfg(test)]
 mod tests {
+    use tallykeep_machine::{CheckLimits, Namespace};
+    use tallykeep_types::cost::Cost;
+    use tallykeep_types::limit::Limit;
+
     use super::*;
-    use common::cost::Cost;
-    use common::limit::Limit;
-    use machine::{CheckLimits, Namespace};
 
     fn check(identifier: &str) -> Check {
         Check {

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use common::metrics::counted;
-use machine::{Command, Group, GroupOutcome, Outcome, next_alarm};
-use raft::{Leadership, Node};
+use tallykeep_machine::{Command, Group, GroupOutcome, Outcome, next_alarm};
+use tallykeep_raft::{Leadership, Node};
+use tallykeep_runtime::metrics::counted;
 
 use super::file;
 use super::leader::LeaderQueue;

@@ -12,8 +12,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use foldhash::fast::RandomState;
 
-use common::limits;
-use machine::{NamespaceId, ObjectRef};
+use tallykeep_machine::{NamespaceId, ObjectRef};
+
+use crate::bounds::{TOP_LIMITERS, TOP_PERIOD_MS};
 
 /// Limiters in one set.
 const SET_SLOTS: usize = 8;
@@ -62,7 +63,7 @@ pub struct LimiterRefusals {
 
 impl Default for TopK {
     fn default() -> Self {
-        let sets = (0..limits::TOP_LIMITERS / SET_SLOTS).map(|_| Mutex::default()).collect();
+        let sets = (0..TOP_LIMITERS / SET_SLOTS).map(|_| Mutex::default()).collect();
         Self { sets, hashes: RandomState::default() }
     }
 }
@@ -72,7 +73,7 @@ impl TopK {
     pub(super) fn refused(&self, object: &ObjectRef, identifier: &str, now_ms: u64) {
         let hash = self.hashes.hash_one((object.id, identifier));
         let mut set = lock(&self.sets[hash as usize % self.sets.len()]);
-        set.turn_to(now_ms / limits::TOP_PERIOD_MS);
+        set.turn_to(now_ms / TOP_PERIOD_MS);
         if let Some(slot) = set.slots.iter_mut().find(|slot| slot.hash == hash) {
             slot.now.count += 1;
             return;
@@ -102,7 +103,7 @@ impl TopK {
         limit: usize,
         now_ms: u64,
     ) -> (u64, Vec<LimiterRefusals>) {
-        let period = now_ms / limits::TOP_PERIOD_MS;
+        let period = now_ms / TOP_PERIOD_MS;
         let mut all = Vec::new();
         for set in &self.sets {
             let mut set = lock(set);
@@ -123,7 +124,7 @@ impl TopK {
             key(other).cmp(&key(one)).then_with(|| one.identifier.cmp(&other.identifier))
         });
         all.truncate(limit);
-        (period.saturating_sub(1) * limits::TOP_PERIOD_MS, all)
+        (period.saturating_sub(1) * TOP_PERIOD_MS, all)
     }
 }
 
@@ -157,8 +158,9 @@ fn lock(set: &Mutex<Set>) -> MutexGuard<'_, Set> {
 
 #[cfg(test)]
 mod tests {
+    use tallykeep_machine::Namespace;
+
     use super::*;
-    use machine::Namespace;
 
     fn object(namespace: &str, name: &str) -> ObjectRef {
         Namespace::new(namespace).object(name)
@@ -197,7 +199,7 @@ mod tests {
     #[test]
     fn counts_are_of_this_period_and_the_one_before() {
         let top = TopK::default();
-        let period = limits::TOP_PERIOD_MS;
+        let period = TOP_PERIOD_MS;
         let counts = |now_ms| {
             let (_, found) = top.list(None, 9, now_ms);
             found.into_iter().map(|one| (one.identifier, one.refused)).collect::<Vec<_>>()

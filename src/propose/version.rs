@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use machine::{Command, Group, GroupOutcome, Outcome};
-use raft::{Leadership, Node};
+use tallykeep_machine::{Command, Group, GroupOutcome, Outcome};
+use tallykeep_raft::{Leadership, Node};
 
 use super::leader::LeaderQueue;
 

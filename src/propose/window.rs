@@ -11,7 +11,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep_until};
 
-use common::limits;
+use crate::bounds::IN_FLIGHT_MAX;
 
 /// The resolution of timers.
 const INTERVAL_MIN: Duration = Duration::from_millis(1);
@@ -84,7 +84,7 @@ fn pace(round_trip: Duration) -> (usize, Duration) {
     if round_trip < 2 * INTERVAL_MIN {
         return (1, Duration::ZERO);
     }
-    let interval = (round_trip * 2 / u32::from(limits::IN_FLIGHT_MAX)).max(INTERVAL_MIN);
+    let interval = (round_trip * 2 / u32::from(IN_FLIGHT_MAX)).max(INTERVAL_MIN);
     let size = (round_trip * 2).as_nanos() / interval.as_nanos();
     (usize::try_from(size).expect("at most IN_FLIGHT_MAX"), interval)
 }
@@ -124,7 +124,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn distant_nodes_get_a_bounded_number_at_even_intervals() {
         assert_eq!(sent_ms(Duration::from_millis(2), 50, 6).await, [0, 1, 2, 3, 50, 51]);
-        let most = usize::from(limits::IN_FLIGHT_MAX);
+        let most = usize::from(IN_FLIGHT_MAX);
         let sent = sent_ms(Duration::from_millis(60), 1000, most + 1).await;
         assert_eq!((sent[1], sent[most - 1], sent[most]), (5, 115, 1000));
         assert_eq!(sent_within(2, Duration::from_millis(60), 1000, 3).await, [0, 5, 1000]);

@@ -2,16 +2,16 @@
 
 use std::io;
 
-use common::limits;
-use machine::archive::{ArchiveRecord, Watermark};
-use machine::audit::{self, EntryRecord};
-use machine::keys::{self, Alarm};
-use machine::{ObjectRef, Settings, Shard, Table, View, day_at, legal_hold, named_day};
+use tallykeep_machine::archive::{ArchiveRecord, Watermark};
+use tallykeep_machine::audit::{self, EntryRecord};
+use tallykeep_machine::keys::{self, Alarm};
+use tallykeep_machine::{ObjectRef, Settings, Shard, Table, View, day_at, legal_hold, named_day};
 
 use super::ledger::events;
 use super::shards::shard;
 use super::span::{Span, missing};
 use super::{Filter, Scope, Snapshot, inconsistent};
+use crate::bounds::DAY_OVER_MS;
 
 /// A log, and what the archive has to do for it.
 #[derive(Clone, Debug)]
@@ -109,7 +109,7 @@ fn has_past_day(
     let later_runs = shard.runs().filter(|run| run.first_sequence > first);
     let at_ms = later_runs.map(|run| run.first_ms).fold(EntryRecord::decode(&row)?.at_ms, u64::min);
     // An entry can still be logged to the day before, if the next leader's clock is behind.
-    Ok(day_at(at_ms) < day_at(now_ms.saturating_sub(limits::DAY_OVER_MS)))
+    Ok(day_at(at_ms) < day_at(now_ms.saturating_sub(DAY_OVER_MS)))
 }
 
 /// Whether the cluster has an archive, which has not followed all redactions yet.
@@ -119,7 +119,7 @@ fn has_past_day(
 pub fn is_erasing(view: &dyn View) -> io::Result<bool> {
     let erased = ArchiveRecord::load(view)?.erased;
     Ok(Settings::load(view)?.archive.is_some()
-        && !events(view, tlog::REDACTED, erased, 1)?.is_empty())
+        && !events(view, tallykeep_tlog::REDACTED, erased, 1)?.is_empty())
 }
 
 /// If entries in the time range of a query may have expired into an archive: the time of the last one or a later time,

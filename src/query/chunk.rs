@@ -5,16 +5,16 @@ use std::io;
 
 use bytes::Bytes;
 
-use common::limits;
-use machine::keys;
+use tallykeep_machine::keys;
 
 use super::{Order, inconsistent};
+use crate::bounds::READ_BYTES_MAX;
 
 /// An entry's sequence number and its row's value.
 pub(super) type EntryRow = (u64, Bytes);
 
 /// Rows are added in key order. The chunk keeps the first of them or, in descending order, the last: at least one row,
-/// and more up to [`limits::READ_BYTES_MAX`].
+/// and more up to [`READ_BYTES_MAX`].
 pub(super) struct Chunk {
     order: Order,
     /// The sequence number and the length of each row.
@@ -39,18 +39,18 @@ impl Chunk {
             self.is_damaged = true;
             return false;
         };
-        let has_room = self.bytes() + value.len() <= limits::READ_BYTES_MAX;
+        let has_room = self.bytes() + value.len() <= READ_BYTES_MAX;
         if self.order == Order::Asc && !has_room && !self.rows.is_empty() {
             self.is_cut = true;
             return false;
         }
         self.rows.push_back((sequence, value.len()));
         self.values.extend_from_slice(value);
-        while self.bytes() > limits::READ_BYTES_MAX && self.rows.len() > 1 {
+        while self.bytes() > READ_BYTES_MAX && self.rows.len() > 1 {
             self.is_cut = true;
             self.removed += self.rows.pop_front().map_or(0, |(_, length)| length);
         }
-        if self.removed > limits::READ_BYTES_MAX {
+        if self.removed > READ_BYTES_MAX {
             self.values.drain(..std::mem::take(&mut self.removed));
         }
         true
@@ -90,7 +90,7 @@ mod tests {
 
     #[test]
     fn a_chunk_has_the_rows_of_its_end_that_have_room() {
-        const MOST: usize = limits::READ_BYTES_MAX;
+        const MOST: usize = READ_BYTES_MAX;
         for (sizes, asc, desc) in [
             (vec![], vec![], vec![]),
             (vec![2 * MOST], vec![0], vec![0]),

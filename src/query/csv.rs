@@ -1,7 +1,7 @@
 //! Entries as CSV: RFC 4180 with a header, safe to open in a spreadsheet.
 //!
 //! The guide's seven columns come first. The eighth, `other`, is a JSON object with all members that they do not show.
-//! Cells that a spreadsheet would run as a formula are escaped ([`common::spreadsheet`]).
+//! Cells that a spreadsheet would run as a formula are escaped ([`tallykeep_types::spreadsheet`]).
 
 use std::borrow::Cow;
 use std::io;
@@ -11,8 +11,8 @@ use csv::{QuoteStyle, Terminator, WriterBuilder};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use common::altered::Source;
-use common::spreadsheet;
+use tallykeep_types::altered::Source;
+use tallykeep_types::spreadsheet;
 
 use super::filter::Text;
 use super::inconsistent;

@@ -3,8 +3,9 @@
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use common::error::{Error, Result};
-use common::{codec, limits};
+use tallykeep_types::bounds::CURSOR_CHARS_MAX;
+use tallykeep_types::codec;
+use tallykeep_types::error::{Error, Result};
 
 use super::filter::{Filter, Scope};
 use super::opaque;
@@ -40,7 +41,7 @@ impl Cursor {
     /// # Errors
     /// `bad_cursor` if the text is not a cursor, or belongs to another query.
     pub fn parse(text: &str, scope: &Scope, filter: &Filter) -> Result<Self> {
-        let cursor = opaque::from_text::<Self>(text, limits::CURSOR_CHARS_MAX)
+        let cursor = opaque::from_text::<Self>(text, CURSOR_CHARS_MAX)
             .ok_or_else(|| bad("cursor is not one that a page of this query has given"))?;
         let of_a_day = matches!(scope, Scope::Namespace(_));
         if cursor.query != fingerprint(scope, filter) || cursor.position.day.is_some() != of_a_day {
@@ -73,9 +74,10 @@ fn bad(message: &str) -> Error {
 
 #[cfg(test)]
 mod tests {
+    use tallykeep_machine::{NamespaceId, ObjectId, ObjectRef};
+
     use super::*;
     use crate::Order;
-    use machine::{NamespaceId, ObjectId, ObjectRef};
 
     fn object(name: Option<&str>) -> Scope {
         let (namespace, id) = (NamespaceId([1; 8]), ObjectId([2; 16]));

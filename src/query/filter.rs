@@ -5,10 +5,10 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use common::error::{Error, Result};
-use common::limits;
-use machine::audit::term;
-use machine::{Field, NamespaceId, ObjectRef, Run, Terms};
+use tallykeep_machine::audit::term;
+use tallykeep_machine::{Field, NamespaceId, ObjectRef, Run, Terms};
+use tallykeep_types::bounds::TIME_MS_MAX;
+use tallykeep_types::error::{Error, Result};
 
 use super::inconsistent;
 
@@ -80,8 +80,8 @@ impl Filter {
     /// starts.
     pub fn validate(&self) -> Result<()> {
         for (name, time) in [("startTime", self.start_ms), ("endTime", self.end_ms)] {
-            if time.is_some_and(|ms| ms > limits::TIME_MS_MAX) {
-                let bound = limits::TIME_MS_MAX;
+            if time.is_some_and(|ms| ms > TIME_MS_MAX) {
+                let bound = TIME_MS_MAX;
                 let message = format!("{name} must be an integer from 0 to {bound}");
                 return Err(Error::invalid("invalid_field", message));
             }

@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::io;
 
-use common::limits;
-use machine::{Field, Table, keys};
+use tallykeep_machine::{Field, Table, keys};
+use tallykeep_types::bounds::{READ_INDEX_ROWS_MAX, READ_ROWS_FIRST};
 
 use super::span::Span;
 use super::{Order, Snapshot, inconsistent, scan};
@@ -39,14 +39,14 @@ impl Intersection {
             field,
             term,
             ahead: VecDeque::new(),
-            rows: limits::READ_ROWS_FIRST,
+            rows: READ_ROWS_FIRST,
         });
         Self { number, order, streams: streams.collect() }
     }
 
     /// Returns the next matches, at most `limit`, and removes the searched part from `span`.
     ///
-    /// Stops early, possibly without a match, after reading about [`limits::READ_INDEX_ROWS_MAX`] rows. `looked_at`
+    /// Stops early, possibly without a match, after reading about [`READ_INDEX_ROWS_MAX`] rows. `looked_at`
     /// counts the rows.
     pub fn next(
         &mut self,
@@ -55,7 +55,7 @@ impl Intersection {
         limit: usize,
         looked_at: &mut usize,
     ) -> io::Result<Vec<u64>> {
-        let pause_at = *looked_at + limits::READ_INDEX_ROWS_MAX;
+        let pause_at = *looked_at + READ_INDEX_ROWS_MAX;
         let mut matches = Vec::new();
         let (mut candidate, mut agreeing) = (None, 0);
         for turn in (0..self.streams.len()).cycle() {
@@ -106,7 +106,7 @@ impl Stream {
             self.rows = if passed > self.rows / 2 {
                 (self.rows / 4).max(ROWS_MIN)
             } else {
-                (self.rows * 2).min(limits::READ_INDEX_ROWS_MAX)
+                (self.rows * 2).min(READ_INDEX_ROWS_MAX)
             };
             let (from, to) =
                 span.keys(|sequence| keys::index(number, self.field, self.term, sequence));

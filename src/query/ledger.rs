@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use machine::audit::{EntryRecord, term};
-use machine::keys::{self, Alarm};
-use machine::{Field, ObjectRef, Shard, Table, View, id_in, ledger, named_day};
-use tlog::{Event, Leaf, NO_SALT, RedactedEntry};
+use tallykeep_machine::audit::{EntryRecord, term};
+use tallykeep_machine::keys::{self, Alarm};
+use tallykeep_machine::{Field, ObjectRef, Shard, Table, View, id_in, ledger, named_day};
+use tallykeep_tlog::{Event, Leaf, NO_SALT, RedactedEntry};
 
 use super::tree::{leaves, shard};
 use super::{Snapshot, inconsistent};

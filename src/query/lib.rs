@@ -13,6 +13,7 @@
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 mod archive;
+pub mod bounds;
 mod chunk;
 mod csv;
 mod cursor;
@@ -37,7 +38,7 @@ mod tests;
 
 use std::io;
 
-use machine::{Row, Table};
+use tallykeep_machine::{Row, Table};
 
 pub use archive::{Chore, archived_until, chores, is_erasing};
 pub use csv::Csv;
@@ -45,10 +46,10 @@ pub use cursor::Cursor;
 pub use expiry::{Expiring, expiring};
 pub use filter::{Filter, Order, Scope};
 pub use ledger::{Opened, Redaction, alterations, events, has_text, opened, redactions};
-pub use machine::{Snapshot, Source};
 pub use page::{Page, page};
 pub use reader::Match;
 pub use selection::{Selected, Selection};
+pub use tallykeep_machine::{Snapshot, Source};
 pub use walk::Walk;
 
 /// The first `limit` rows from `from` (inclusive) to `to` (exclusive), as `order` reads them.

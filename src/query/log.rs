@@ -1,13 +1,13 @@
 //! An audit log in memory for tests, with a minimal writer.
 
-use common::codec;
-use machine::audit::{EntryRecord, term};
-use machine::{
+use tallykeep_machine::audit::{EntryRecord, term};
+use tallykeep_machine::{
     NamespaceId, ObjectId, ObjectRecord, ObjectRef, ObjectState, Shard, Table, Terms, View, keys,
     read,
 };
-use memory::Memory;
-use tlog::{Frontier, SALT_BYTES};
+use tallykeep_memory::Memory;
+use tallykeep_tlog::{Frontier, SALT_BYTES};
+use tallykeep_types::codec;
 
 use super::Filter;
 
@@ -76,14 +76,18 @@ impl Log {
         });
         if at_ms < shard.last_ms {
             let (sequence, from_ms) = (shard.next_sequence, shard.last_ms);
-            shard.steps_back.push(machine::StepBack { sequence, from_ms, to_ms: at_ms });
+            shard.steps_back.push(tallykeep_machine::StepBack { sequence, from_ms, to_ms: at_ms });
         }
         let sequence = shard.next_sequence;
         let entry = EntryRecord::new(at_ms, terms, [3; SALT_BYTES], &body);
         self.rows.put(Table::Entry, keys::entry(shard.number, sequence), entry.encode());
-        shard.tree.push(sequence, tlog::leaf_hash(&entry.leaf()), |level, index, root| {
-            self.rows.put(Table::Tree, keys::tree(shard.number, level, index), root.to_vec());
-        });
+        shard.tree.push(
+            sequence,
+            tallykeep_tlog::leaf_hash(&entry.leaf()),
+            |level, index, root| {
+                self.rows.put(Table::Tree, keys::tree(shard.number, level, index), root.to_vec());
+            },
+        );
         for key in keys::index_of(shard.number, sequence, terms) {
             self.rows.put(Table::Index, key, Vec::new());
         }

@@ -6,7 +6,7 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use common::codec;
+use tallykeep_types::codec;
 
 /// Bytes of the checksum at the end.
 const CHECKSUM_BYTES: usize = 4;

@@ -4,13 +4,14 @@ use std::io;
 
 use bytes::Bytes;
 
-use common::limits;
+use tallykeep_types::bounds::QUERY_BYTES_MAX;
 
 use super::Snapshot;
 use super::cursor::Cursor;
 use super::filter::{Filter, Scope};
 use super::reader::Match;
 use super::walk::Walk;
+use crate::bounds::QUERY_ROWS_MAX;
 
 /// One page of a query's results.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,7 +34,7 @@ pub(super) struct Budget {
 
 /// Returns the first `limit` entries that match a filter, or those that follow `cursor`.
 ///
-/// The page ends earlier at [`limits::QUERY_BYTES_MAX`] or [`limits::QUERY_ROWS_MAX`], and before an entry with which
+/// The page ends earlier at [`QUERY_BYTES_MAX`] or [`QUERY_ROWS_MAX`], and before an entry with which
 /// the page would have more bytes than `has_room` allows, possibly the first. With a limit of 0, the page is empty and
 /// has no cursor.
 ///
@@ -50,7 +51,7 @@ pub fn page(
     cursor: Option<&Cursor>,
     has_room: &mut dyn FnMut(usize) -> bool,
 ) -> io::Result<Page> {
-    let budget = Budget { bytes: limits::QUERY_BYTES_MAX, rows: limits::QUERY_ROWS_MAX };
+    let budget = Budget { bytes: QUERY_BYTES_MAX, rows: QUERY_ROWS_MAX };
     page_within(snapshot, scope, filter, limit, cursor, budget, has_room)
 }
 

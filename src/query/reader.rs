@@ -5,14 +5,15 @@ use std::io;
 
 use bytes::Bytes;
 
-use common::limits;
-use machine::audit::EntryRecord;
-use machine::{Field, Shard, Table, keys};
+use tallykeep_machine::audit::EntryRecord;
+use tallykeep_machine::{Field, Shard, Table, keys};
+use tallykeep_types::bounds::READ_ROWS_FIRST;
 
 use super::chunk::{Chunk, EntryRow};
 use super::index::Intersection;
 use super::span::{Span, missing};
 use super::{Filter, Order, Snapshot};
+use crate::bounds::{READ_BYTES_MAX, READ_ROWS_MAX};
 
 /// Entries that match are read one by one if they are further apart than this on average. Otherwise, all entries between
 /// them are read too: one long read from a disk is faster than many short ones.
@@ -38,7 +39,7 @@ pub(super) struct Reader {
     intersection: Option<Intersection>,
     /// Sequence numbers before the span that the intersection has found, in the query's order, and not read yet.
     found: VecDeque<u64>,
-    /// The number of entry rows to read at once, for half of [`limits::READ_BYTES_MAX`].
+    /// The number of entry rows to read at once, for half of [`READ_BYTES_MAX`].
     rows: usize,
 }
 
@@ -57,7 +58,7 @@ impl Reader {
             later.reverse();
         }
         let (span, terms) = (later.pop().unwrap_or_default(), terms.to_vec());
-        let (found, rows) = (VecDeque::new(), limits::READ_ROWS_FIRST);
+        let (found, rows) = (VecDeque::new(), READ_ROWS_FIRST);
         Ok(Self { number, order, span, later, terms, intersection, found, rows })
     }
 
@@ -122,7 +123,7 @@ impl Reader {
     ) -> io::Result<Vec<Match>> {
         let (from, to) = span.keys(|sequence| keys::entry(self.number, sequence));
         // Reads forwards even if the newest entries come first, because disks read ahead in that direction.
-        let many = span.len() >= limits::READ_ROWS_FIRST as u64;
+        let many = span.len() >= READ_ROWS_FIRST as u64;
         let mut chunk = Chunk::new(self.order);
         snapshot.each(Table::Entry, (&from, &to), many, &mut |key, value| chunk.add(key, value))?;
         let is_cut = chunk.is_cut();
@@ -185,8 +186,8 @@ impl Reader {
         let bytes: usize = rows.iter().map(|(_, value)| value.len()).sum();
         *looked_at += rows.len();
         if let Some(average) = bytes.checked_div(rows.len()) {
-            let most = (self.rows * 2).min(limits::READ_ROWS_MAX);
-            self.rows = (limits::READ_BYTES_MAX / 2 / average.max(1)).clamp(1, most);
+            let most = (self.rows * 2).min(READ_ROWS_MAX);
+            self.rows = (READ_BYTES_MAX / 2 / average.max(1)).clamp(1, most);
         }
         let found = |(sequence, row): EntryRow| {
             let entry = EntryRecord::decode(&row)?;

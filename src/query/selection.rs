@@ -2,12 +2,14 @@
 
 use std::io;
 
-use common::{codec, limits};
-use machine::{NamespaceId, ObjectRecord, ObjectRef, ObjectState, Table, keys};
-use tlog::{RedactedEntry, read_redacted};
+use tallykeep_machine::format::REDACT_ENTRIES_MAX;
+use tallykeep_machine::{NamespaceId, ObjectRecord, ObjectRef, ObjectState, Table, keys};
+use tallykeep_tlog::{RedactedEntry, read_redacted};
+use tallykeep_types::codec;
 
 use super::reader::{Match, Reader};
 use super::{Filter, Order, Snapshot, inconsistent};
+use crate::bounds::{QUERY_ROWS_MAX, REDACT_LOGS_MAX};
 
 /// A search in bounded steps. Each step may get another snapshot, so that none keeps the redacted texts on the disk.
 pub struct Selection {
@@ -50,14 +52,14 @@ impl Selection {
         self.from >= self.to
     }
 
-    /// Takes one step. Returns at most [`limits::REDACT_ENTRIES_MAX`] entries, or `None` if this step has found none.
+    /// Takes one step. Returns at most [`REDACT_ENTRIES_MAX`] entries, or `None` if this step has found none.
     ///
     /// # Errors
     /// If the state cannot be read or is damaged.
     pub fn step(&mut self, snapshot: &dyn Snapshot) -> io::Result<Option<Selected>> {
         let (terms, mut looked_at) = (self.filter.terms(), 0);
-        for _ in 0..limits::REDACT_LOGS_MAX {
-            if self.is_done() || looked_at >= limits::QUERY_ROWS_MAX {
+        for _ in 0..REDACT_LOGS_MAX {
+            if self.is_done() || looked_at >= QUERY_ROWS_MAX {
                 break;
             }
             let Some((key, row)) = snapshot.scan(Table::Object, &self.from, &self.to, 1)?.pop()
@@ -72,7 +74,7 @@ impl Selection {
                 if let Some((_, boundary)) = self.begun.filter(|begun| begun.0 == shard.number) {
                     reader.resume(boundary);
                 }
-                let wanted = limits::REDACT_ENTRIES_MAX;
+                let wanted = REDACT_ENTRIES_MAX;
                 matches = reader.next(snapshot, &self.filter, wanted, &mut looked_at)?;
                 self.begun = Some((shard.number, reader.boundary()));
             }

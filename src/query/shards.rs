@@ -3,8 +3,9 @@
 use std::collections::VecDeque;
 use std::io;
 
-use common::{codec, limits};
-use machine::{ObjectRecord, ObjectRef, ObjectState, Shard, Table, keys};
+use tallykeep_machine::{ObjectRecord, ObjectRef, ObjectState, Shard, Table, keys};
+use tallykeep_types::bounds::READ_ROWS_FIRST;
+use tallykeep_types::codec;
 
 use super::cursor::Position;
 use super::filter::{Filter, Order, Scope};
@@ -81,7 +82,7 @@ impl Days {
     ) -> io::Result<Option<(u32, ObjectRef)>> {
         if self.ahead.is_empty() {
             let range = (&self.from[..], &self.to[..]);
-            let rows = scan(snapshot, order, Table::Day, range, limits::READ_ROWS_FIRST)?;
+            let rows = scan(snapshot, order, Table::Day, range, READ_ROWS_FIRST)?;
             if let Some((key, _)) = rows.last() {
                 match order {
                     Order::Asc => self.from = behind(key.clone()),

@@ -2,8 +2,8 @@
 
 use std::io;
 
-use machine::audit::EntryRecord;
-use machine::{Run, Shard, Table, keys};
+use tallykeep_machine::audit::EntryRecord;
+use tallykeep_machine::{Run, Shard, Table, keys};
 
 use super::{Filter, Order, Snapshot, inconsistent};
 

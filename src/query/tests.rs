@@ -3,12 +3,13 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use common::limits;
-use machine::audit::term;
+use tallykeep_machine::audit::term;
+use tallykeep_types::bounds::TIME_MS_MAX;
 
 use super::log::{Log, NAMESPACE, Texts};
 use super::page::{Budget, page_within};
 use super::*;
+use crate::bounds::{READ_BYTES_MAX, READ_ROWS_MAX};
 
 /// A budget that no test exceeds.
 const ALL: Budget = Budget { bytes: usize::MAX, rows: usize::MAX };
@@ -214,7 +215,7 @@ fn a_page_ends_where_there_is_no_more_room() {
 #[test]
 fn entries_of_any_size_are_read_a_few_at_a_time() {
     let mut log = Log::default();
-    let large = "x".repeat(limits::READ_BYTES_MAX / 2);
+    let large = "x".repeat(READ_BYTES_MAX / 2);
     let large: &'static str = Box::leak(large.into_boxed_str());
     for number in 0..200u64 {
         let user = if number % 7 == 3 { large } else { "small" };
@@ -230,7 +231,7 @@ fn entries_of_any_size_are_read_a_few_at_a_time() {
             while let Some(chunk) = walk.next_chunk(&log.rows).unwrap() {
                 let chunk: Vec<_> = chunk.into_iter().map(|found| found.text).collect();
                 let bytes = chunk.iter().map(Bytes::len).sum::<usize>();
-                assert!(chunk.len() <= 1 || bytes <= limits::READ_BYTES_MAX, "{bytes}");
+                assert!(chunk.len() <= 1 || bytes <= READ_BYTES_MAX, "{bytes}");
                 all.extend(chunk);
             }
             assert_eq!(all, model(&log, None, &filter));
@@ -340,7 +341,7 @@ fn a_lost_entry_is_an_error_and_never_a_gap() {
 #[test]
 fn chunks_follow_the_size_of_the_entries() {
     let mut log = Log::default();
-    let large: &'static str = "x".repeat(limits::READ_BYTES_MAX / 4).leak();
+    let large: &'static str = "x".repeat(READ_BYTES_MAX / 4).leak();
     for at_ms in 0..200 {
         log.append(0, at_ms, TEXTS);
     }
@@ -356,14 +357,14 @@ fn chunks_follow_the_size_of_the_entries() {
     assert_eq!(sizes.iter().sum::<usize>(), 300);
     assert_eq!(sizes[..2], [32, 64]);
     assert_eq!(*sizes.last().unwrap(), 1);
-    assert!(sizes.iter().all(|size| *size <= limits::READ_ROWS_MAX));
+    assert!(sizes.iter().all(|size| *size <= READ_ROWS_MAX));
 }
 
 #[test]
 fn a_filter_out_of_bounds_is_refused() {
     let refused = [
         (Filter { start_ms: Some(2), end_ms: Some(1), ..Filter::default() }, "startTime"),
-        (Filter { end_ms: Some(limits::TIME_MS_MAX + 1), ..Filter::default() }, "endTime"),
+        (Filter { end_ms: Some(TIME_MS_MAX + 1), ..Filter::default() }, "endTime"),
     ];
     for (filter, name) in refused {
         assert!(filter.validate().unwrap_err().message.contains(name));

@@ -2,10 +2,10 @@
 
 use std::io;
 
-use machine::audit::EntryRecord;
-use machine::{ObjectRef, Shard, Table, Terms, id_in, keys, redaction};
-use tlog::bundle::Line;
-use tlog::{
+use tallykeep_machine::audit::EntryRecord;
+use tallykeep_machine::{ObjectRef, Shard, Table, Terms, id_in, keys, redaction};
+use tallykeep_tlog::bundle::Line;
+use tallykeep_tlog::{
     Extra, Hash, Hashes, Proof, Salt, SignedCheckpoint, TILE_HEIGHT, TILE_WIDTH, Tile, Tree,
     leaf_hash,
 };
@@ -174,7 +174,9 @@ pub fn lines(
     count: usize,
 ) -> io::Result<Vec<Line>> {
     let lines = each_checked(snapshot, shard, first, count, |leaf| match leaf {
-        Leaf::Expired(leaf) => tlog::Leaf::parse(&String::from_utf8_lossy(leaf)).map(Line::Expired),
+        Leaf::Expired(leaf) => {
+            tallykeep_tlog::Leaf::parse(&String::from_utf8_lossy(leaf)).map(Line::Expired)
+        }
         Leaf::Entry(entry) => Some(Line::Entry(entry.to_entry())),
     })?;
     lines.into_iter().collect::<Option<_>>().ok_or_else(|| inconsistent("a malformed leaf"))
@@ -307,7 +309,7 @@ impl ShardHashes<'_> {
 
 #[cfg(test)]
 mod tests {
-    use tlog::includes;
+    use tallykeep_tlog::includes;
 
     use super::super::log::Log;
     use super::*;
@@ -323,8 +325,8 @@ mod tests {
             let at_ms = 1000 + wanted as u64 / 3;
             let found = find(&log.rows, &scope, at_ms, &id).unwrap().expect("it is there");
             assert_eq!(found.text, entries[wanted]);
-            let payload = tlog::payload(&found.salt, &found.text);
-            let leaf = leaf_hash(tlog::leaf(&id, at_ms, &payload, None).as_bytes());
+            let payload = tallykeep_tlog::payload(&found.salt, &found.text);
+            let leaf = leaf_hash(tallykeep_tlog::leaf(&id, at_ms, &payload, None).as_bytes());
             for size in [found.sequence + 1, 700] {
                 let mut tree = tree(&log.rows, &found.shard, size);
                 let (root, proof) = (tree.root().unwrap(), tree.inclusion(found.sequence).unwrap());

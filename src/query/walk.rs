@@ -2,7 +2,7 @@
 
 use std::io;
 
-use machine::Field;
+use tallykeep_machine::Field;
 
 use super::Snapshot;
 use super::cursor::{Cursor, Position};
@@ -43,7 +43,7 @@ impl Walk {
         Self { filter, terms, shards, start, current: None, looked_at: 0 }
     }
 
-    /// Returns the next entries, usually about half of [`common::limits::READ_BYTES_MAX`]. The list may be empty if many
+    /// Returns the next entries, usually about half of [`READ_BYTES_MAX`](crate::bounds::READ_BYTES_MAX). The list may be empty if many
     /// rows were read without a match. `None` at the end.
     ///
     /// # Errors

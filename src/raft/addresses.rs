@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use common::limits;
-use peer::{Addresses, check_address};
+use tallykeep_peer::{Addresses, check_address};
 
 use super::types::NodeAddress;
+use crate::bounds::NODES_MAX;
 
 /// The known addresses. Clones share them.
 #[derive(Clone, Debug, Default)]
@@ -55,7 +55,7 @@ impl AddressBook {
         let mut known = self.known();
         if known.logged.contains_key(&id) || known.configured.contains_key(&id) {
             known.reported.insert(id, reported);
-        } else if known.strangers.len() < limits::NODES_MAX {
+        } else if known.strangers.len() < NODES_MAX {
             known.strangers.insert(id, reported);
         }
     }

@@ -10,11 +10,11 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::watch;
 
-use common::background::{blocking, giving_way};
-use common::codec;
-use common::metrics::counted;
-use machine::{Batch, Effects, Event, Machine, check_version};
-use storage::{Snapshots, StateStorage};
+use tallykeep_machine::{Batch, Effects, Event, Machine, check_version};
+use tallykeep_runtime::background::{blocking, giving_way};
+use tallykeep_runtime::metrics::counted;
+use tallykeep_storage::{Snapshots, StateStorage};
+use tallykeep_types::codec;
 
 use super::history::History;
 use super::read_ahead::ReadAhead;
@@ -34,7 +34,7 @@ pub struct Progress {
     /// The steady time of the last batch, in ms.
     pub steady_ms: u64,
     /// How the date relates to steady time.
-    pub clock: machine::Clock,
+    pub clock: tallykeep_machine::Clock,
     /// The newest command version that the log may hold.
     pub version: u8,
     /// The machine's hash.

@@ -2,17 +2,17 @@
 
 use std::io;
 
-use common::archive::{self, Contents};
-use common::background::blocking;
-use common::codec;
-use common::damage::Damage;
-use common::deadline;
-use common::error::{Error, Kind, Result};
-use storage::{FileEntry, TempCheckpoint, Verified};
+use tallykeep_api::Disk;
+use tallykeep_api::backup::{self, Contents};
+use tallykeep_runtime::background::blocking;
+use tallykeep_runtime::damage::Damage;
+use tallykeep_runtime::deadline;
+use tallykeep_storage::{FileEntry, TempCheckpoint, Verified};
+use tallykeep_types::codec;
+use tallykeep_types::error::{Error, Kind, Result};
 
 use super::node::Node;
 use super::types::LogId;
-use api::Disk;
 
 /// A backup. Its files are deleted when this is dropped.
 pub struct Backup {
@@ -45,7 +45,7 @@ impl Node {
             let files = checkpoint.files()?;
             let listed = files.iter().cloned();
             let contents = Contents {
-                format: archive::FORMAT,
+                format: backup::FORMAT,
                 tallykeep: env!("CARGO_PKG_VERSION").to_owned(),
                 cluster: inner.settings.cluster.clone(),
                 node: inner.settings.id,
@@ -55,7 +55,7 @@ impl Node {
                 state_hash: hex::encode(machine.hash()),
                 version: machine.version(),
                 files: listed
-                    .map(|FileEntry { name, bytes, .. }| archive::File { name, bytes })
+                    .map(|FileEntry { name, bytes, .. }| backup::File { name, bytes })
                     .collect(),
             };
             Ok(Backup { contents, checkpoint, files, damage: inner.damage.clone() })
@@ -81,7 +81,7 @@ impl Backup {
     ///
     /// # Errors
     /// If it cannot be opened.
-    pub fn open(&self, file: &archive::File) -> io::Result<Verified> {
+    pub fn open(&self, file: &backup::File) -> io::Result<Verified> {
         let at = self.files.binary_search_by(|entry| entry.name.cmp(&file.name));
         let at = at.map_err(|_| io::ErrorKind::NotFound)?;
         Verified::open(self.checkpoint.path(), &self.files[at], &self.damage)

@@ -16,16 +16,16 @@ use openraft::errors::{ClientWriteError, RaftError};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use api::{Change, Changed, Member, Role};
-use common::codec;
-use common::deadline;
-use common::error::{Error, Kind, Result};
-use common::limits;
+use tallykeep_api::{Change, Changed, Member, Role};
+use tallykeep_runtime::deadline;
+use tallykeep_types::codec;
+use tallykeep_types::error::{Error, Kind, Result};
 
 use super::join::Event;
 use super::members::Members;
 use super::node::{Inner, Leadership, Node};
 use super::types::{NodeAddress, TypeConfig};
+use crate::bounds::NODES_MAX;
 
 /// A new node gets a vote once it is at most this many entries behind.
 const BEHIND_MAX: u64 = 256;
@@ -88,8 +88,8 @@ pub fn check(change: &Change) -> std::result::Result<(), String> {
         if *id == 0 {
             return Err("id must be at least 1".to_owned());
         }
-        peer::check_address(http)?;
-        peer::check_address(peer)?;
+        tallykeep_peer::check_address(http)?;
+        tallykeep_peer::check_address(peer)?;
     }
     Ok(())
 }
@@ -121,12 +121,16 @@ impl Node {
                     .await
                     .unwrap_or(Err(Refused::Unknown)),
                 Leadership::Remote(leader) => {
-                    let call = self.call(leader, peer::RequestKind::Change, codec::encode(&change));
+                    let call = self.call(
+                        leader,
+                        tallykeep_peer::RequestKind::Change,
+                        codec::encode(&change),
+                    );
                     match timeout_at(deadline, call).await {
                         Ok(Ok(reply)) => codec::decode(&reply)
                             .map_err(|error| Error::internal(error.to_string()))?,
                         Ok(Err(error)) => {
-                            is_unknown |= peer::may_have_arrived(&error);
+                            is_unknown |= tallykeep_peer::may_have_arrived(&error);
                             Err(Refused::Unavailable(error.to_string()))
                         }
                         Err(_) => Err(Refused::Unknown),
@@ -196,8 +200,8 @@ impl Inner {
             let message = format!("node {other} at {} is a member", at.peer);
             return Err(conflict(Code::AlreadyMember, message));
         }
-        if members.nodes.len() >= limits::NODES_MAX {
-            let message = format!("a cluster has at most {} nodes", limits::NODES_MAX);
+        if members.nodes.len() >= NODES_MAX {
+            let message = format!("a cluster has at most {} nodes", NODES_MAX);
             return Err(conflict(Code::TooMany, message));
         }
         let status = self.peers.status_at(id, &node).await.map_err(|error| {

@@ -1,4 +1,4 @@
-//! The cluster's steady time, as this node measures it. [`machine::Clock`] makes the date of it.
+//! The cluster's steady time, as this node measures it. [`tallykeep_machine::Clock`] makes the date of it.
 //!
 //! Steady time advances with the monotonic clock. Followers take it from the leader's status, and a node that has just
 //! started takes it from any node that knows it. So it outlives leaders and restarts, and no jump of a wall clock moves
@@ -13,7 +13,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use common::limits::{CLOCK_ERROR_MS_MAX, CLOCK_SET_SINCE_MS, CLOCK_SKEW_MS_MAX};
+use tallykeep_api as api;
+use tallykeep_machine::format::{CLOCK_ERROR_MS_MAX, CLOCK_SET_SINCE_MS};
+use tallykeep_types::bounds::CLOCK_SKEW_MS_MAX;
 
 use super::apply::Progress;
 use super::members::Members;
@@ -31,7 +33,7 @@ const SAMPLE_ERROR_MS_MAX: u64 = 250;
 pub struct SteadyTime {
     /// The time, in ms.
     pub ms: u64,
-    /// See [`machine::Clock::moves`].
+    /// See [`tallykeep_machine::Clock::moves`].
     pub moves: u64,
     /// Whether it was measured without a gap. If not, it only goes on from the last stamp.
     pub is_known: bool,

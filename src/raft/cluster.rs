@@ -15,13 +15,13 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
-use api::{Disk, Role};
-use common::clock::Clock;
-use common::codec;
-use common::essential::Essential;
-use common::limits;
-use machine::VERSION_MIN;
-use peer::{Addresses, Dial, Identity, Link, RequestKind};
+use tallykeep_api::{Disk, Role};
+use tallykeep_machine::VERSION_MIN;
+use tallykeep_peer::{Addresses, Dial, Identity, Link, RequestKind};
+use tallykeep_runtime::clock::Clock;
+use tallykeep_runtime::essential::Essential;
+use tallykeep_types::bounds::REQUEST_TIMEOUT;
+use tallykeep_types::codec;
 
 use super::addresses::AddressBook;
 use super::clock::{PeerClock, SteadyTime};
@@ -340,7 +340,7 @@ impl Peers {
         payload: &[u8],
     ) -> Vec<io::Result<Bytes>> {
         let calls = self.links().into_values().map(|link| async move {
-            timeout(limits::REQUEST_TIMEOUT, link.call(kind, payload.to_vec()))
+            timeout(REQUEST_TIMEOUT, link.call(kind, payload.to_vec()))
                 .await
                 .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
         });
@@ -462,9 +462,10 @@ mod tests {
 
     use futures_util::future::BoxFuture;
 
+    use tallykeep_peer::{Connection, Tcp};
+    use tallykeep_storage::{Flushed, LogStore};
+
     use super::*;
-    use peer::{Connection, Tcp};
-    use storage::{Flushed, LogStore};
 
     /// Both clocks, in ms.
     #[derive(Default)]

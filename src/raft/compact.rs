@@ -10,13 +10,13 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::sleep;
 
-use common::background::blocking;
-use common::limits;
+use tallykeep_api::Disk;
+use tallykeep_runtime::background::blocking;
 
 use super::node::Inner;
 use super::snapshot;
 use super::types::LogId;
-use api::Disk;
+use crate::bounds::LOG_KEPT_BYTES_MAX;
 
 /// Entries before a snapshot that stay in the log, for followers that are slightly behind.
 pub(super) const KEEP_ENTRIES: u64 = 512;
@@ -42,7 +42,7 @@ impl Inner {
                 continue;
             }
             let behind = self.catching_up().filter(|_| !is_useless);
-            let is_room = grown < limits::LOG_KEPT_BYTES_MAX && self.disks.own().has_reserve();
+            let is_room = grown < LOG_KEPT_BYTES_MAX && self.disks.own().has_reserve();
             if is_room && let Some(node) = behind {
                 if !is_kept {
                     tracing::info!(node, "keeping the log for a follower that is catching up");

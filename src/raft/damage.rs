@@ -1,4 +1,4 @@
-//! What a node does once its data cannot be trusted ([`common::damage`]).
+//! What a node does once its data cannot be trusted ([`tallykeep_runtime::damage`]).
 //!
 //! 1. At once it answers no client, proposes nothing, and sends no snapshot.
 //! 2. It hands its leadership over, and stops Raft ([`Node::stand_down`]).
@@ -18,15 +18,16 @@ use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use common::background::blocking;
-use common::codec;
-use common::damage::{Damage, Finding};
-use common::error::{Error, Result};
-use common::essential::Essential;
-use common::limits;
-use common::metrics::gauges;
-use peer::{Dial, Identity, Link, RequestKind};
-use storage::Quarantine;
+use tallykeep_peer::{Dial, Identity, Link, RequestKind};
+use tallykeep_runtime::background::blocking;
+use tallykeep_runtime::damage::Damage;
+use tallykeep_runtime::essential::Essential;
+use tallykeep_runtime::metrics::gauges;
+use tallykeep_storage::Quarantine;
+use tallykeep_types::bounds::REQUEST_TIMEOUT;
+use tallykeep_types::codec;
+use tallykeep_types::error::{Error, Result};
+use tallykeep_types::finding::Finding;
 
 use super::RaftSettings;
 use super::cluster::Status;
@@ -189,7 +190,7 @@ impl Others {
             let is_confirmed = link.call(RequestKind::ReadIndex, Vec::new()).await.is_ok();
             io::Result::Ok((status, is_confirmed))
         });
-        let answers = join_all(asked.map(|asked| timeout(limits::REQUEST_TIMEOUT, asked))).await;
+        let answers = join_all(asked.map(|asked| timeout(REQUEST_TIMEOUT, asked))).await;
         let answers: Vec<_> = answers.into_iter().flatten().flatten().collect();
         if let Some((newest, _)) = answers.iter().max_by_key(|(it, _)| (it.term, it.last_log)) {
             self.named.clone_from(&newest.members);
@@ -207,7 +208,7 @@ impl Others {
                 let (dial, identity) = (self.dial.clone(), self.identity.clone());
                 let address = node.peer.clone();
                 let addresses = Arc::new(move || vec![address.clone()]);
-                let timeout = limits::REQUEST_TIMEOUT;
+                let timeout = REQUEST_TIMEOUT;
                 Link::new(dial, identity, *id, addresses, timeout, &Essential::default())
             });
             self.links.entry(key).or_insert(link);

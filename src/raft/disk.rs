@@ -19,10 +19,10 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use api::Disk;
-use common::background::blocking;
-use common::error::{Error, Kind, Result};
-use storage::{DiskSpace, disk_space};
+use tallykeep_api::Disk;
+use tallykeep_runtime::background::blocking;
+use tallykeep_storage::{DiskSpace, disk_space};
+use tallykeep_types::error::{Error, Kind, Result};
 
 use super::members::Members;
 use super::node::Inner;

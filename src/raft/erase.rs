@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use common::background::blocking;
-use storage::KeyRange;
+use tallykeep_runtime::background::blocking;
+use tallykeep_storage::KeyRange;
 
 use super::node::{Inner, Node};
 

@@ -10,9 +10,9 @@ use openraft::raft::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use api::{Change, Changed};
-use common::codec;
-use peer::RequestKind;
+use tallykeep_api::{Change, Changed};
+use tallykeep_peer::RequestKind;
+use tallykeep_types::codec;
 
 use super::change::Refused;
 use super::cluster::Status;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use api::Role;
-use common::background::blocking;
+use tallykeep_api::Role;
+use tallykeep_runtime::background::blocking;
 
 use super::cluster::Status;
 use super::node::{Inner, Leadership, Node};

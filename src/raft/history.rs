@@ -19,10 +19,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use common::codec;
-use common::damage::Finding;
-use machine::{Table, View, Write, keys};
-use peer::{Link, RequestKind};
+use tallykeep_machine::{Table, View, Write, keys};
+use tallykeep_peer::{Link, RequestKind};
+use tallykeep_types::codec;
+use tallykeep_types::finding::Finding;
 
 use super::cluster::Status;
 use super::join::JoinState;
@@ -112,7 +112,8 @@ impl History {
         applied: Option<LogId>,
         hash: [u8; 32],
     ) -> io::Result<()> {
-        let epochs = machine::read(state, Table::Register, keys::EPOCHS)?.unwrap_or_default();
+        let epochs =
+            tallykeep_machine::read(state, Table::Register, keys::EPOCHS)?.unwrap_or_default();
         let hashes = applied.map(|_| short(hash)).into_iter().collect();
         *self.applied() = Applied { epochs, hashes, last: applied.map_or(0, |id| id.index) };
         Ok(())

@@ -19,7 +19,7 @@ use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{sleep, timeout};
 
-use api::Role;
+use tallykeep_api::Role;
 
 use super::network::REPLY_TIMEOUT;
 use super::node::{Inner, Leadership, Node};

@@ -42,6 +42,7 @@
 mod addresses;
 mod apply;
 mod backup;
+pub mod bounds;
 mod change;
 mod clock;
 mod cluster;

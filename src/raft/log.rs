@@ -15,12 +15,12 @@ use serde::Serialize;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::sleep;
 
-use common::codec;
-use common::limits;
-use storage::{LogStorage, Meta};
+use tallykeep_storage::{LogStorage, Meta};
+use tallykeep_types::codec;
 
 use super::read_ahead::ReadAhead;
 use super::types::{Entry, LogId, TypeConfig, Vote};
+use crate::bounds::{APPEND_BYTES_MAX, LOG_RECENT_BYTES_MAX};
 
 /// A commit index that has not changed for this long gets a sync of its own.
 const COMMITTED_SAVE_DELAY: Duration = Duration::from_millis(20);
@@ -131,7 +131,7 @@ impl Recent {
         }
         self.bytes += bytes;
         self.entries.push_back((entry, bytes));
-        while self.bytes > limits::LOG_RECENT_BYTES_MAX && self.entries.len() > 1 {
+        while self.bytes > LOG_RECENT_BYTES_MAX && self.entries.len() > 1 {
             if let Some((_, bytes)) = self.entries.pop_front() {
                 self.bytes -= bytes;
             }
@@ -277,7 +277,7 @@ impl RaftLogReader<TypeConfig> for Log {
         let (from, to) = bounds(&range);
         let log = self.clone();
         let pieces = stream::try_unfold(from, move |next| {
-            let piece = log.read(next, to, limits::APPEND_BYTES_MAX);
+            let piece = log.read(next, to, APPEND_BYTES_MAX);
             std::future::ready(piece.map(|piece| {
                 let last = piece.last()?.index();
                 Some((stream::iter(piece.into_iter().map(Ok)), last + 1))
@@ -291,7 +291,7 @@ impl RaftLogReader<TypeConfig> for Log {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, io::Error> {
-        let entries = self.read(start, end, limits::APPEND_BYTES_MAX)?;
+        let entries = self.read(start, end, APPEND_BYTES_MAX)?;
         // The first entry may have been purged since openraft chose the range. openraft sends no entries then.
         let whole = entries.first().is_some_and(|first| first.index() == start);
         Ok(if whole { entries } else { Vec::new() })

@@ -11,7 +11,8 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::sleep;
 
-use common::background::blocking;
+use tallykeep_api as api;
+use tallykeep_runtime::background::blocking;
 
 use super::cluster::Status;
 use super::join::JoinState;

@@ -8,9 +8,9 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use common::codec;
-use common::damage::Finding;
-use storage::{LogStorage, Meta, REBUILD, Snapshots, StateStorage};
+use tallykeep_storage::{LogStorage, Meta, REBUILD, Snapshots, StateStorage};
+use tallykeep_types::codec;
+use tallykeep_types::finding::Finding;
 
 use super::Stores;
 use super::join::Record;
@@ -165,11 +165,12 @@ pub(super) mod tests {
     use std::fs;
     use std::path::Path;
 
+    use tallykeep_machine::Effects;
+    use tallykeep_storage::{LogStore, StateOptions, StateStore};
+
     use super::*;
     use crate::log::Log;
     use crate::types::Vote;
-    use machine::Effects;
-    use storage::{LogStore, StateOptions, StateStore};
 
     pub(crate) fn open(dir: &Path) -> Stores {
         let options = StateOptions {

@@ -1,4 +1,4 @@
-//! openraft's calls to other nodes, over [`peer::Link`]s.
+//! openraft's calls to other nodes, over [`tallykeep_peer::Link`]s.
 //!
 //! Entries and snapshots have connections of their own, so that nothing waits behind them. Heartbeats and votes use the
 //! link that is always connected (`cluster.rs`): a new connection takes three round trips, and an election cannot wait
@@ -27,17 +27,18 @@ use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use common::codec;
-use common::damage::Damage;
-use common::limits;
-use common::log_throttle::LogThrottle;
-use peer::{Link, RequestKind};
+use tallykeep_peer::bounds::{APPENDS_IN_FLIGHT_MAX, PEER_LINE_INTERVAL};
+use tallykeep_peer::{Link, RequestKind};
+use tallykeep_runtime::damage::Damage;
+use tallykeep_runtime::log_throttle::LogThrottle;
+use tallykeep_types::codec;
 
 use super::apply::Progress;
 use super::cluster::Peers;
 use super::leading::Leading;
 use super::snapshot::{self, Handle};
 use super::types::{LogId, NodeAddress, Snapshot, TypeConfig, Vote};
+use crate::bounds::COMMIT_UPDATE_DELAY;
 
 /// A connection is closed if a reply is pending and the peer has been silent for this long. For snapshots it is
 /// [`snapshot::INSTALL_TIMEOUT`].
@@ -63,7 +64,7 @@ impl Network {
         progress: watch::Receiver<Progress>,
         damage: Damage,
     ) -> Self {
-        let throttle = || LogThrottle::new(1, limits::PEER_LINE_INTERVAL).into();
+        let throttle = || LogThrottle::new(1, PEER_LINE_INTERVAL).into();
         Self {
             peers,
             leading,
@@ -245,7 +246,7 @@ impl NetStreamAppend<TypeConfig> for Peer {
                     (result, is_repeated)
                 }
             })
-            .buffered(limits::APPENDS_IN_FLIGHT_MAX);
+            .buffered(APPENDS_IN_FLIGHT_MAX);
         Box::pin(async move {
             let replies: BoxStream<'s, _> =
                 Box::pin(until_first_failure(without_repeated(replies)));
@@ -289,13 +290,13 @@ fn without_repeated<E>(
     })
 }
 
-/// Delays a request that only carries a new commit index, for up to [`limits::COMMIT_UPDATE_DELAY`]. The next request
+/// Delays a request that only carries a new commit index, for up to [`COMMIT_UPDATE_DELAY`]. The next request
 /// with entries carries it too. Otherwise each entry would cost two requests per follower under load. Readers do not
 /// wait for it, because their round of heartbeats carries the commit index as well.
 fn coalesce_commit_updates(input: impl Stream<Item = Sent> + Unpin) -> impl Stream<Item = Sent> {
     stream::unfold(input.fuse(), async |mut input| {
         let mut next = input.next().await?;
-        let deadline = Instant::now() + limits::COMMIT_UPDATE_DELAY;
+        let deadline = Instant::now() + COMMIT_UPDATE_DELAY;
         while next.request.entries.is_empty() {
             match timeout_at(deadline, input.next()).await {
                 // A later request of a stream has at least the commit index of an earlier one.

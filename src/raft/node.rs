@@ -20,17 +20,17 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
-use common::background::blocking;
-use common::clock::Clock;
-use common::codec;
-use common::damage::Damage;
-use common::deadline;
-use common::error::{Error, Result};
-use common::essential::Essential;
-use common::limits;
-use machine::{Event, GroupOutcome, View};
-use peer::{Dial, Identity, OrderedRequest, Reply, RequestKind};
-use storage::{LogStorage, Meta, Quarantine, Snapshots, StateStorage};
+use tallykeep_machine::{Event, GroupOutcome, View};
+use tallykeep_peer::{Dial, Identity, OrderedRequest, Reply, RequestKind};
+use tallykeep_runtime::background::blocking;
+use tallykeep_runtime::clock::Clock;
+use tallykeep_runtime::damage::Damage;
+use tallykeep_runtime::deadline;
+use tallykeep_runtime::essential::Essential;
+use tallykeep_storage::{LogStorage, Meta, Quarantine, Snapshots, StateStorage};
+use tallykeep_types::bounds::REQUEST_TIMEOUT;
+use tallykeep_types::codec;
+use tallykeep_types::error::{Error, Result};
 
 use super::addresses::AddressBook;
 use super::apply::{EventListener, Progress, StateMachine};
@@ -435,7 +435,7 @@ impl Node {
     /// Sends a request to a peer, over its link for everything except entries and snapshots.
     ///
     /// # Errors
-    /// See [`peer::Link::call`]; `NotFound` if there is no such node.
+    /// See [`tallykeep_peer::Link::call`]; `NotFound` if there is no such node.
     pub async fn call(&self, peer: u64, kind: RequestKind, payload: Vec<u8>) -> io::Result<Bytes> {
         let peers = &self.inner.peers;
         let link = peers.link(peer).or_else(|| {
@@ -470,8 +470,7 @@ impl Node {
                 };
                 // Shares a heartbeat round with other readers. Stops when this node loses leadership: a later round
                 // would ask the new leader, which may be asking this node.
-                let point =
-                    self.reads.read_index_for_peer(Instant::now() + limits::REQUEST_TIMEOUT);
+                let point = self.reads.read_index_for_peer(Instant::now() + REQUEST_TIMEOUT);
                 tokio::select! {
                     point = point => Ok(codec::encode(&point.map_err(io::Error::other)?)),
                     () = self.leadership_changed_from(was) => {
@@ -511,7 +510,7 @@ impl Node {
     }
 
     /// The cluster's status, for operators.
-    pub async fn report(&self) -> api::View {
+    pub async fn report(&self) -> tallykeep_api::View {
         self.inner.report().await
     }
 

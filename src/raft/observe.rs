@@ -2,11 +2,11 @@
 
 use openraft::async_runtime::watch::WatchReceiver;
 
-use api::Role;
-use common::background::blocking;
-use common::error::{Error, Result};
-use common::metrics::gauges;
-use storage::{Quarantine, disk_space};
+use tallykeep_api::Role;
+use tallykeep_runtime::background::blocking;
+use tallykeep_runtime::metrics::gauges;
+use tallykeep_storage::{Quarantine, disk_space};
+use tallykeep_types::error::{Error, Result};
 
 use super::damage::observe_damage;
 use super::node::{Inner, Node};
@@ -22,7 +22,7 @@ impl Node {
     pub async fn observe(&self) -> Result<()> {
         self.inner.observe_raft();
         self.inner.observe_peers();
-        let api::Clock { time, wall_time, unconfirmed_ms, .. } = self.clock_report();
+        let tallykeep_api::Clock { time, wall_time, unconfirmed_ms, .. } = self.clock_report();
         gauges().clock_offset_seconds.set((wall_time as f64 - time as f64) / 1000.0);
         gauges().clock_unconfirmed_seconds.set(unconfirmed_ms as f64 / 1000.0);
         let (dir, log, state) =

@@ -13,18 +13,18 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
-use common::codec;
-use common::deadline;
-use common::error::{Error, Result};
-use common::limits;
-use common::metrics::counted;
-use machine::{Snapshot, Source};
-use peer::RequestKind;
-use storage::StateStorage;
+use tallykeep_machine::{Snapshot, Source};
+use tallykeep_peer::RequestKind;
+use tallykeep_runtime::deadline;
+use tallykeep_runtime::metrics::counted;
+use tallykeep_storage::StateStorage;
+use tallykeep_types::codec;
+use tallykeep_types::error::{Error, Result};
 
 use super::clock::SteadyTime;
 use super::history::Position;
 use super::{Inner, Leadership, Progress};
+use crate::bounds::READS_WAITING_MAX;
 
 /// How long to wait after a failed round before the leader is asked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -59,7 +59,7 @@ pub(super) struct ReadIndex {
 
 impl Reads {
     pub(super) fn new(inner: Arc<Inner>) -> Self {
-        let (waiting, readers) = mpsc::channel(limits::READS_WAITING_MAX);
+        let (waiting, readers) = mpsc::channel(READS_WAITING_MAX);
         let rounds = answer_readers(inner.clone(), readers);
         tokio::spawn(inner.essential.unless_panicked("reads", rounds));
         Self { inner, waiting }
@@ -196,7 +196,7 @@ async fn answer_readers(
     mut readers: mpsc::Receiver<oneshot::Sender<ReadIndex>>,
 ) {
     let mut waiting = Vec::new();
-    while readers.recv_many(&mut waiting, limits::READS_WAITING_MAX).await > 0 {
+    while readers.recv_many(&mut waiting, READS_WAITING_MAX).await > 0 {
         let read_index = loop {
             let began = Instant::now();
             match timeout(ROUND_TIMEOUT, fetch_read_index(&inner)).await {

@@ -11,9 +11,9 @@ use std::sync::{Arc, PoisonError, RwLock};
 use openraft::EntryPayload;
 use tokio::task::spawn_blocking;
 
-use common::limits;
-use machine::Batch;
-use storage::StateStorage;
+use tallykeep_machine::Batch;
+use tallykeep_storage::StateStorage;
+use tallykeep_storage::bounds::READ_KEYS_MAX;
 
 use super::types::Entry;
 
@@ -59,7 +59,7 @@ impl ReadAhead {
                 // If it cannot be decoded, the state machine says so.
                 let Ok(batch) = Batch::decode(&batch, all.version_max) else { return };
                 let cells = batch.cells();
-                let share = cells.len().div_ceil(THREADS_MAX).max(limits::READ_KEYS_MAX);
+                let share = cells.len().div_ceil(THREADS_MAX).max(READ_KEYS_MAX);
                 for cells in cells.chunks(share) {
                     let (all, cells) = (all.clone(), cells.to_vec());
                     spawn_blocking(move || {

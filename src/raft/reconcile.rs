@@ -7,7 +7,7 @@ use std::io;
 
 use openraft::storage::{RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
 
-use common::background::blocking;
+use tallykeep_runtime::background::blocking;
 
 use super::apply::StateMachine;
 use super::log::Log;
@@ -44,9 +44,9 @@ mod tests {
     use openraft::entry::RaftEntry;
     use openraft::storage::RaftLogStorageExt;
 
-    use common::damage::Finding;
-    use machine::VERSION_MAX;
-    use storage::StateStorage;
+    use tallykeep_machine::VERSION_MAX;
+    use tallykeep_storage::StateStorage;
+    use tallykeep_types::finding::Finding;
 
     use super::*;
     use crate::Survivor;

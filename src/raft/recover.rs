@@ -13,9 +13,9 @@ use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use openraft::{Membership, RaftLogReader};
 
-use machine::VERSION_MAX;
-use peer::Incarnation;
-use storage::{LogStorage, Snapshots, StateStorage};
+use tallykeep_machine::VERSION_MAX;
+use tallykeep_peer::Incarnation;
+use tallykeep_storage::{LogStorage, Snapshots, StateStorage};
 
 use super::apply::{StateMachine, decode_applied};
 use super::join::JoinState;

@@ -18,10 +18,10 @@ use std::sync::Arc;
 use openraft::Membership;
 use openraft::storage::{RaftLogStorage, RaftSnapshotBuilder};
 
-use common::archive::Contents;
-use common::codec;
-use machine::{Effects, Machine};
-use storage::{LogStore, Snapshots, StateStorage, StateStore};
+use tallykeep_api::backup::Contents;
+use tallykeep_machine::{Effects, Machine};
+use tallykeep_storage::{LogStore, Snapshots, StateStorage, StateStore};
+use tallykeep_types::codec;
 
 use super::apply::decode_applied;
 use super::log::Log;

@@ -8,11 +8,13 @@ use openraft::raft::AppendEntriesRequest;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
-use common::codec;
-use common::damage::{Damage, Finding};
-use common::limits;
-use peer::{OrderedRequest, Reply, RequestKind};
-use storage::Snapshots;
+use tallykeep_api::Disk;
+use tallykeep_peer::bounds::APPENDS_IN_FLIGHT_MAX;
+use tallykeep_peer::{OrderedRequest, Reply, RequestKind};
+use tallykeep_runtime::damage::Damage;
+use tallykeep_storage::Snapshots;
+use tallykeep_types::codec;
+use tallykeep_types::finding::Finding;
 
 use super::disk::Disks;
 use super::join::Gate;
@@ -20,7 +22,6 @@ use super::network::Rivals;
 use super::snapshot::{Begin, End};
 use super::transfers::Transfers;
 use super::types::{Raft, Snapshot, TypeConfig};
-use api::Disk;
 
 /// Handles Raft's requests on one node.
 pub(super) struct Rpc {
@@ -90,7 +91,7 @@ impl Rpc {
                 let reply = self.append(&ordered.payload).await;
                 ordered.reply(reply)
             })
-            .buffered(limits::APPENDS_IN_FLIGHT_MAX);
+            .buffered(APPENDS_IN_FLIGHT_MAX);
         let mut answered = std::pin::pin!(answered);
         while let Some(reply) = answered.next().await {
             if replies.send(reply).await.is_err() {

@@ -13,15 +13,15 @@ use std::sync::Arc;
 
 use openraft::EntryPayload;
 
-use common::codec;
-use machine::audit::EntryRecord;
-use machine::keys::{self, Alarm};
-use machine::{
+use tallykeep_machine::audit::EntryRecord;
+use tallykeep_machine::keys::{self, Alarm};
+use tallykeep_machine::{
     Batch, BindingKeys, Command, Group, GroupOutcome, Machine, NO_SESSION, ObjectRecord, ObjectRef,
     ObjectState, Operation, Outcome, Row, SettingsRecord, Table, VERSION_MAX, View, Write, ledger,
     redaction,
 };
-use storage::{Base, Remains};
+use tallykeep_storage::{Base, Remains};
+use tallykeep_types::codec;
 
 use super::types::Entry;
 
@@ -271,7 +271,7 @@ impl<'a> Replay<'a> {
             self.each(Table::Object, Vec::new(), &[u8::MAX; 32], |(key, _)| objects.extend([key]))
         });
         for object in objects.iter().filter_map(|key| keys::split_object(key)) {
-            match machine::read(self, Table::Object, &keys::object(&object)) {
+            match tallykeep_machine::read(self, Table::Object, &keys::object(&object)) {
                 Ok(Some(ObjectRecord { name, created_ms, state: ObjectState::Shard(shard) })) => {
                     let (object, number) = (ObjectRef { name, ..object }, shard.number);
                     let sequences = shard.first_sequence..shard.next_sequence;

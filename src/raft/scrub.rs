@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 
-use common::background::blocking;
-use common::damage::{Damage, Finding};
-use common::metrics::counted;
-use storage::{FileEntry, LogStorage, StateStorage, TableFiles, Verified};
+use tallykeep_runtime::background::blocking;
+use tallykeep_runtime::damage::Damage;
+use tallykeep_runtime::metrics::counted;
+use tallykeep_storage::{FileEntry, LogStorage, StateStorage, TableFiles, Verified};
+use tallykeep_types::finding::Finding;
 
 use super::node::Inner;
 

@@ -15,16 +15,16 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use common::background::blocking;
-use common::codec;
-use common::damage::Damage;
-use common::limits;
-use common::metrics::counted;
-use peer::{Link, RequestKind};
-use storage::{Manifest, SnapshotDir, Snapshots, StateStorage, Verified};
+use tallykeep_peer::{Link, RequestKind};
+use tallykeep_runtime::background::blocking;
+use tallykeep_runtime::damage::Damage;
+use tallykeep_runtime::metrics::counted;
+use tallykeep_storage::{Manifest, SnapshotDir, Snapshots, StateStorage, Verified};
+use tallykeep_types::codec;
 
 use super::apply::Progress;
 use super::types::{Snapshot, SnapshotMeta, TypeConfig, Vote};
+use crate::bounds::SNAPSHOT_CHUNK_BYTES;
 
 /// How long a peer may take to answer [`Begin`] or a [`Chunk`].
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -103,7 +103,7 @@ pub(super) struct Chunk {
     pub file: String,
     /// Where in the file the bytes belong.
     pub offset: u64,
-    /// At most [`limits::SNAPSHOT_CHUNK_BYTES`].
+    /// At most [`SNAPSHOT_CHUNK_BYTES`].
     #[serde(with = "serde_bytes")]
     pub bytes: Vec<u8>,
 }
@@ -134,8 +134,7 @@ pub(super) async fn send(
         while offset < file.bytes {
             let began = Instant::now();
             let bytes;
-            (bytes, from) =
-                blocking(move || Ok((from.piece(limits::SNAPSHOT_CHUNK_BYTES)?, from))).await?;
+            (bytes, from) = blocking(move || Ok((from.piece(SNAPSHOT_CHUNK_BYTES)?, from))).await?;
             let sent = bytes.len() as u64;
             let chunk = Chunk { file: file.name.clone(), offset, bytes };
             let call = link.call(RequestKind::SnapshotChunk, codec::encode(&chunk));

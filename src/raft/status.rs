@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use api::{Member, Role, StateHash, View};
+use tallykeep_api::{Member, Role, StateHash, View};
 
 use super::cluster::Status;
 use super::join::Memory;
@@ -101,7 +101,7 @@ impl Inner {
                 true => Some(own.promises),
                 false => self.peers.remembered(*id),
             };
-            api::Node {
+            tallykeep_api::Node {
                 member: Member {
                     id: *id,
                     voter: members.is_voter(*id),

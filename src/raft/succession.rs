@@ -23,8 +23,8 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
 use tokio::time::{sleep, timeout};
 
-use api::Role;
-use peer::RequestKind;
+use tallykeep_api::Role;
+use tallykeep_peer::RequestKind;
 
 use super::cluster::Status;
 use super::node::{Inner, Leadership};

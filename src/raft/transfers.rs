@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use common::background::blocking;
-use storage::{Incoming, Manifest, SnapshotDir, Snapshots};
+use tallykeep_runtime::background::blocking;
+use tallykeep_storage::{Incoming, Manifest, SnapshotDir, Snapshots};
 
 use super::snapshot::Chunk;
 
@@ -102,7 +102,7 @@ fn no_transfer() -> io::Error {
 
 #[cfg(test)]
 mod tests {
-    use storage::FileEntry;
+    use tallykeep_storage::FileEntry;
 
     use super::*;
 

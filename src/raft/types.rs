@@ -5,7 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use machine::GroupOutcome;
+use tallykeep_machine::GroupOutcome;
 
 openraft::declare_raft_types!(
     /// Our types for openraft. Leader ids are as in standard Raft: one leader per term.
@@ -17,7 +17,7 @@ openraft::declare_raft_types!(
         LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>,
 );
 
-/// A [`machine::Batch`] as the leader encoded it. It stays encoded until it is applied.
+/// A [`tallykeep_machine::Batch`] as the leader encoded it. It stays encoded until it is applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EncodedBatch(pub Bytes);
 

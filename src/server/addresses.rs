@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 
-use peer::{Names, SystemLookup};
+use tallykeep_peer::{Names, SystemLookup};
 
 use crate::os::listener;
 
@@ -64,7 +64,7 @@ pub(super) async fn listen(names: &Names, name: &str) -> io::Result<TcpListener>
 mod tests {
     use std::net::SocketAddr;
 
-    use peer::{Lookup, Resolved};
+    use tallykeep_peer::{Lookup, Resolved};
 
     use super::*;
 

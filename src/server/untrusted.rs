@@ -8,10 +8,10 @@ use futures_util::future::BoxFuture;
 use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
 
-use common::damage::Finding;
-use http::Telemetry;
-use storage::Quarantine;
-use trace::Tracer;
+use tallykeep_http::Telemetry;
+use tallykeep_storage::Quarantine;
+use tallykeep_trace::Tracer;
+use tallykeep_types::finding::Finding;
 
 use super::{Checked, ServeError, addresses, connections, listen, raft_settings};
 use crate::config::Settings;
@@ -55,7 +55,7 @@ pub(super) async fn until_set_aside(
     tracing::warn!(reason = finding.reason(), "{}", finding.describe());
     let moving = async |waiting: &watch::Sender<String>, checked: &Checked| {
         let dial = checked.certificates.dial(&addresses::load(&settings.data).await);
-        raft::set_aside(&raft_settings(settings), dial, waiting).await;
+        tallykeep_raft::set_aside(&raft_settings(settings), dial, waiting).await;
     };
     refusing(settings, &finding, shutdown, moving).await
 }
@@ -68,14 +68,16 @@ async fn refusing(
     work: impl AsyncFnOnce(&watch::Sender<String>, &Checked),
 ) -> Result<bool, ServeError> {
     let mut checked = Checked::of(settings)?;
-    if let Err(error) = raft::observe_damage(&Quarantine::of(&settings.data), Some(finding)) {
+    if let Err(error) =
+        tallykeep_raft::observe_damage(&Quarantine::of(&settings.data), Some(finding))
+    {
         tracing::warn!(%error, "cannot count the copies that were set aside");
     }
     let (waiting, why) = watch::channel("it asks the other nodes".to_owned());
     let found = finding.describe();
     let why = Arc::new(move || format!("{found}; it waits to be rebuilt: {}", *why.borrow()));
     let (stop, stopping) = oneshot::channel::<()>();
-    let serving = http::serve_untrusted(
+    let serving = tallykeep_http::serve_untrusted(
         listen("clients", &addresses::load(&settings.data).await, settings.http()).await?,
         checked.certificates.clients.clone(),
         connections(settings),
@@ -88,7 +90,10 @@ async fn refusing(
     let mut renewing = tokio::task::JoinSet::new();
     let watched = std::mem::take(&mut checked.certificates.watched);
     if !watched.is_empty() {
-        renewing.spawn(tls::watch(watched, Arc::new(common::clock::SystemClock::new())));
+        renewing.spawn(tallykeep_tls::watch(
+            watched,
+            Arc::new(tallykeep_runtime::clock::SystemClock::new()),
+        ));
     }
     let working = async {
         let _stop = stop;

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::{self, JoinHandle};
 
-use common::limits;
+use crate::bounds::BACKGROUND_JOBS_MAX;
 
 /// A background job, or `None` to end the thread.
 type Job = Option<Box<dyn FnOnce() + Send>>;
@@ -21,7 +21,7 @@ pub(super) struct Jobs(SyncSender<Job>);
 
 impl Background {
     pub(super) fn start(name: &str) -> io::Result<Self> {
-        let (jobs, queue) = sync_channel::<Job>(limits::BACKGROUND_JOBS_MAX);
+        let (jobs, queue) = sync_channel::<Job>(BACKGROUND_JOBS_MAX);
         let thread = thread::Builder::new()
             .name(name.to_owned())
             .spawn(move || queue.into_iter().map_while(|job| job).for_each(|job| job()))?;

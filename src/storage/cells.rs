@@ -16,7 +16,7 @@ use std::io;
 use foldhash::fast::RandomState;
 use indexmap::IndexMap;
 
-use common::limits;
+use crate::bounds::CELLS_DIRTY_MAX;
 
 /// A cached row: its value, or `None` if there is no such row.
 type Row = Option<Vec<u8>>;
@@ -83,7 +83,7 @@ impl Cells {
         let parts = max_bytes.div_ceil(PART_BYTES).clamp(1, PARTS_MAX);
         let bounds = Bounds {
             generation_bytes: max_bytes / parts / 2,
-            dirty_max: limits::CELLS_DIRTY_MAX.div_ceil(parts),
+            dirty_max: CELLS_DIRTY_MAX.div_ceil(parts),
         };
         let parts = (0..parts).map(|_| Part::default()).collect();
         let hasher = RandomState::default();
@@ -323,7 +323,7 @@ mod tests {
 
     #[test]
     fn a_large_cache_has_few_dirty_cells() {
-        const CELLS: usize = 2 * limits::CELLS_DIRTY_MAX;
+        const CELLS: usize = 2 * CELLS_DIRTY_MAX;
         let mut cells = Cells::new(4 * CELLS * CELL_BYTES);
         let mut stored = BTreeMap::new();
         let mut sink = |key: &[u8], row: Option<&[u8]>| {
@@ -333,7 +333,7 @@ mod tests {
         for round in 0..2 {
             for number in 0..CELLS {
                 cells.put(key(number), Some(key(round)), true, &mut sink).unwrap();
-                assert!(cells.waiting <= limits::CELLS_DIRTY_MAX + cells.parts.len());
+                assert!(cells.waiting <= CELLS_DIRTY_MAX + cells.parts.len());
             }
         }
         assert_eq!(cells.forgotten(), 0);

@@ -6,8 +6,8 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use common::codec;
-use common::limits;
+use tallykeep_types::bounds::SNAPSHOT_FILES_MAX;
+use tallykeep_types::codec;
 
 use super::{files, verify};
 
@@ -54,7 +54,7 @@ impl Manifest {
     /// `InvalidData`.
     pub fn check(&self) -> io::Result<()> {
         let invalid = |message| Err(io::Error::new(io::ErrorKind::InvalidData, message));
-        if self.files.len() > limits::SNAPSHOT_FILES_MAX {
+        if self.files.len() > SNAPSHOT_FILES_MAX {
             return invalid(format!("a checkpoint of {} files", self.files.len()));
         }
         for file in &self.files {

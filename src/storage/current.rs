@@ -19,12 +19,12 @@ use std::sync::Arc;
 
 use rocksdb::ReadOptions;
 
-use common::limits;
-use machine::{Effects, Row, Table, Write};
+use tallykeep_machine::{Effects, Row, Table, Write};
 
 use super::cells::Cells;
 use super::resident::Resident;
 use super::state_db::{Batch, Direction, Due, Marks, StateDb};
+use crate::bounds::{RESERVATION_CACHE_BYTES, WRITE_BACK_CELLS};
 
 /// See the top of the file.
 pub(super) struct Current {
@@ -97,7 +97,7 @@ impl Current {
             db: Arc::new(db),
             // In the order of `CACHED`. Most reservations are settled soon, and then hardly read again. Memory that has
             // left the processor's caches costs more than a row in RocksDB.
-            cached: [limiter_cache_bytes, limits::RESERVATION_CACHE_BYTES].map(Cells::new),
+            cached: [limiter_cache_bytes, RESERVATION_CACHE_BYTES].map(Cells::new),
             residents,
             marks,
             is_marked: true,
@@ -304,7 +304,7 @@ impl Current {
             let mut batch = db.batch();
             let mut more = false;
             for (table, rows) in CACHED.into_iter().zip(cached) {
-                let most = limits::WRITE_BACK_CELLS;
+                let most = WRITE_BACK_CELLS;
                 more |= rows.write_back(most, &mut row_of(table, &mut batch))?;
             }
             if !more && !*is_marked {

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use rustix::io::Errno;
 
-use common::damage::Finding;
+use tallykeep_types::finding::Finding;
 
 use super::verify::Crc32c;
 

@@ -34,7 +34,7 @@
 //! 6. A folder is a snapshot, or the current state, only once it is complete and synced. The last step is the rename of
 //!    one file or folder.
 //! 7. A table file in a snapshot or a backup has the checksum from when it was written (`verify.rs`). A read that finds
-//!    damage reports it ([`common::damage`]).
+//!    damage reports it ([`tallykeep_runtime::damage`]).
 //!
 //! # Deliberately absent
 //!
@@ -43,6 +43,7 @@
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 mod background;
+pub mod bounds;
 mod cells;
 mod checkpoint;
 mod current;

@@ -14,9 +14,8 @@ use rocksdb::{
     IteratorMode, Options, ReadOptions, WriteBatch,
 };
 
-use common::damage::Damage;
-use common::limits;
-use common::metrics::counted;
+use tallykeep_runtime::damage::Damage;
+use tallykeep_runtime::metrics::counted;
 
 use super::background::Background;
 use super::files::{self, damaged};
@@ -29,6 +28,7 @@ use super::synced::Synced;
 use super::traits::LogStorage;
 use super::verify::{self, TableFiles};
 use super::wal;
+use crate::bounds::{LOG_CACHE_BYTES, LOG_WRITE_BUFFER_BYTES_MAX};
 
 const ENTRIES: &str = "entries";
 const META: &str = "meta";
@@ -124,7 +124,7 @@ impl LogStore {
         mut sync: impl FnMut(&DB) -> io::Result<()> + Send + 'static,
     ) -> io::Result<Self> {
         files::create_dirs(dir)?;
-        let most = limits::LOG_WRITE_BUFFER_BYTES_MAX / 2;
+        let most = LOG_WRITE_BUFFER_BYTES_MAX / 2;
         let purge_bytes = usize::try_from(purge_bytes).map_or(most, |bytes| bytes.min(most));
         rocks::check_current(dir)?;
         refuse_lost_writes(dir)?;
@@ -578,7 +578,7 @@ fn options(write_buffer_bytes: usize) -> (Options, [(&'static str, Options); 2])
 
     let mut tables = BlockBasedOptions::default();
     // Replication reads from the memtable. Only restarts and slow followers read files.
-    tables.set_block_cache(&Cache::new_lru_cache(limits::LOG_CACHE_BYTES));
+    tables.set_block_cache(&Cache::new_lru_cache(LOG_CACHE_BYTES));
     tables.set_block_size(64 * 1024);
 
     let mut entries = Options::default();

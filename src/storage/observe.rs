@@ -4,7 +4,7 @@ use std::io;
 
 use rocksdb::{ColumnFamily, DB, properties};
 
-use common::metrics::{IntGaugeVec, gauges};
+use tallykeep_runtime::metrics::{IntGaugeVec, gauges};
 
 use super::rocks;
 

@@ -14,11 +14,11 @@ use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use common::damage::Finding;
-use common::limits;
+use tallykeep_types::finding::Finding;
 
 use super::files;
 use super::space::disk_space;
+use crate::bounds::SET_ASIDE_COPIES_MAX;
 
 const COPIES: &str = "set-aside";
 const DAMAGED: &str = "DAMAGED";
@@ -98,7 +98,7 @@ impl Quarantine {
     /// One sentence that says what an operator has to do.
     pub fn check_room(&self, reserve_bytes: u64) -> io::Result<()> {
         let copies = self.copies()?.len();
-        if copies >= limits::SET_ASIDE_COPIES_MAX {
+        if copies >= SET_ASIDE_COPIES_MAX {
             return Err(io::Error::other(format!(
                 "{} has {copies} copies already: check the disk, and remove one",
                 self.data.join(COPIES).display()
@@ -211,7 +211,7 @@ mod tests {
     #[test]
     fn copies_are_bounded_by_number_and_by_space_and_never_replaced() {
         let data = TempDir::new().unwrap();
-        for number in 1..=limits::SET_ASIDE_COPIES_MAX {
+        for number in 1..=SET_ASIDE_COPIES_MAX {
             let quarantine = fill(data.path(), &Finding::Damaged(number.to_string()));
             let full = quarantine.check_room(u64::MAX).unwrap_err();
             assert!(full.to_string().contains("make room"), "{full}");

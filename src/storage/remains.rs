@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use rocksdb::{DB, DBRecoveryMode, Options, ReadOptions};
 use tempfile::TempDir;
 
-use machine::{Row, Table, View};
+use tallykeep_machine::{Row, Table, View};
 
 use super::state_db::StateDb;
 use super::synced::Synced;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::Bound;
 
-use machine::Row;
+use tallykeep_machine::Row;
 
 use super::cells::Sink;
 

@@ -12,7 +12,7 @@ use rocksdb::{
 };
 use rustix::process::{Pid, getpid, getpriority_process, setpriority_process};
 
-use common::damage::Finding;
+use tallykeep_types::finding::Finding;
 
 use super::files;
 

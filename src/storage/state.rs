@@ -12,10 +12,9 @@ use std::time::Instant;
 
 use rocksdb::ReadOptions;
 
-use common::damage::Damage;
-use common::limits;
-use common::metrics::gauges;
-use machine::{Effects, Machine, Row, Snapshot, Source, Table, View, Write};
+use tallykeep_machine::{Effects, Machine, Row, Snapshot, Source, Table, View, Write};
+use tallykeep_runtime::damage::Damage;
+use tallykeep_runtime::metrics::gauges;
 
 use super::background::Background;
 use super::checkpoint;
@@ -28,6 +27,7 @@ use super::state_db::{self, Direction, Due, Marks, Memory, StateDb};
 use super::state_snapshot::StateSnapshot;
 use super::traits::{KeyRange, StateStorage};
 use super::verify::{self, TableFiles};
+use crate::bounds::{LOAD_CELLS, WRITE_BACK_CELLS};
 
 /// The file that names the current state.
 const CURRENT: &str = "CURRENT_STATE";
@@ -417,7 +417,7 @@ impl Shared {
         let mut from = Vec::new();
         loop {
             let began = Instant::now();
-            let rows = db.next_rows(Table::Cell, &from, limits::LOAD_CELLS)?;
+            let rows = db.next_rows(Table::Cell, &from, LOAD_CELLS)?;
             let Some((last, _)) = rows.last() else {
                 let elapsed_ms = start.elapsed().as_millis() as u64;
                 tracing::info!(elapsed_ms, "all limiter counts are in memory");
@@ -428,7 +428,7 @@ impl Shared {
             let mut rows = rows.into_iter().map(|(key, value)| (key, Some(value))).peekable();
             while rows.peek().is_some() {
                 let began = Instant::now();
-                let some = rows.by_ref().take(limits::WRITE_BACK_CELLS);
+                let some = rows.by_ref().take(WRITE_BACK_CELLS);
                 if self.is_closing.load(Ordering::Acquire)
                     || !self.add_cells(&db, forgotten, some)?
                 {

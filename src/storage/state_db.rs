@@ -13,16 +13,16 @@ use rocksdb::{
     WriteBufferManager, properties,
 };
 
-use common::damage::Damage;
-use common::limits;
-use common::metrics::gauges;
-use machine::{Machine, Row, Table, View};
+use tallykeep_machine::{Machine, Row, Table, View};
+use tallykeep_runtime::damage::Damage;
+use tallykeep_runtime::metrics::gauges;
 
 use super::files;
 use super::observe;
 use super::rocks;
 use super::state::StateOptions;
 use super::traits::KeyRange;
+use crate::bounds::READ_KEYS_MAX;
 
 /// The column family of the store's own rows, which are not part of the machine's state.
 const RAFT: &str = "raft";
@@ -330,7 +330,7 @@ impl StateDb {
         options: &ReadOptions,
         show: &mut dyn FnMut(Option<&[u8]>) -> bool,
     ) -> io::Result<()> {
-        for some in keys.chunks(limits::READ_KEYS_MAX) {
+        for some in keys.chunks(READ_KEYS_MAX) {
             let rows = self.db.batched_multi_get_cf_opt(self.table(table), some, true, options);
             for row in rows {
                 let row = row.map_err(|error| self.fault("read the state in", &error))?;

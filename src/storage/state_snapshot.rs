@@ -7,11 +7,12 @@ use std::sync::Arc;
 use rocksdb::{ReadOptions, Snapshot as RocksSnapshot};
 use sha2::{Digest, Sha256};
 
-use common::limits;
-use machine::{Row, Snapshot, Table, View};
+use tallykeep_machine::{Row, Snapshot, Table, View};
+use tallykeep_types::bounds::{READ_INDEX_ROWS_MAX, READ_ROWS_FIRST};
 
 use super::current::is_held_back;
 use super::state_db::{Direction, Marks, StateDb};
+use crate::bounds::READ_AHEAD_BYTES;
 
 /// A consistent state that does not change while writes continue, or even while another state is installed. It keeps
 /// disk space in use, so it should not live for hours.
@@ -73,7 +74,7 @@ impl StateSnapshot {
                 add(&mut hash, key);
                 add(&mut hash, value);
                 rows += 1;
-                goes_on = rows % limits::READ_INDEX_ROWS_MAX != 0 || is_wanted();
+                goes_on = rows % READ_INDEX_ROWS_MAX != 0 || is_wanted();
                 goes_on
             })?;
             if !goes_on {
@@ -97,7 +98,7 @@ impl StateSnapshot {
     fn options_for(&self, many: bool) -> ReadOptions {
         let mut options = self.options();
         if many {
-            options.set_readahead_size(limits::READ_AHEAD_BYTES);
+            options.set_readahead_size(READ_AHEAD_BYTES);
         }
         options
     }
@@ -118,7 +119,7 @@ impl View for StateSnapshot {
 
     fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> io::Result<Vec<Row>> {
         self.check(table)?;
-        let options = self.options_for(limit >= limits::READ_ROWS_FIRST);
+        let options = self.options_for(limit >= READ_ROWS_FIRST);
         self.state.scan(table, (from, to), limit, Direction::Ascending, options)
     }
 

@@ -8,11 +8,10 @@ use std::time::Duration;
 use rustix::process::{Pid, getpid, getpriority_process, setpriority_process};
 use tempfile::TempDir;
 
-use common::limits;
-
 use super::super::checkpoint::{read_manifest, verify, write_manifest};
 use super::super::snapshots::Snapshots;
 use super::*;
+use crate::bounds::WRITE_BACK_CELLS;
 
 const OPTIONS: StateOptions = StateOptions {
     block_cache_bytes: 16 << 20,
@@ -132,7 +131,7 @@ fn a_flipped_bit_in_the_type_of_a_manifest_record_is_found() {
         let looked = crate::rocks::look_into(&instance, |_| Ok(()));
         for opened in [looked, StateStore::open(dir.path(), OPTIONS).map(drop)] {
             let error = opened.unwrap_err();
-            assert!(common::damage::Finding::of(&error).is_some(), "bit {bit}: {error}");
+            assert!(tallykeep_types::finding::Finding::of(&error).is_some(), "bit {bit}: {error}");
         }
     }
 }
@@ -535,7 +534,7 @@ fn a_crash_during_an_installation_leaves_the_old_state_or_the_new() {
 
 #[test]
 fn what_was_held_back_is_in_a_checkpoint_as_of_its_entry() {
-    const CELLS: u64 = 3 * limits::WRITE_BACK_CELLS as u64;
+    const CELLS: u64 = 3 * WRITE_BACK_CELLS as u64;
     let dir = TempDir::new().unwrap();
     let state = open(&dir.path().join("state"));
     let cell = |index: u64| format!("{:05}", index % CELLS);

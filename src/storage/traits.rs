@@ -8,8 +8,8 @@ use std::io;
 use std::ops::Range;
 use std::path::Path;
 
-use common::damage::Damage;
-use machine::{Effects, Machine, Source, Table, View};
+use tallykeep_machine::{Effects, Machine, Source, Table, View};
+use tallykeep_runtime::damage::Damage;
 
 use super::log::Meta;
 use super::state_db::Marks;

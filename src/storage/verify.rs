@@ -13,7 +13,7 @@ use crc_fast::{CrcAlgorithm, Digest};
 use librocksdb_sys as ffi;
 use rocksdb::{AsRawPtr, DB};
 
-use common::damage::Damage;
+use tallykeep_runtime::damage::Damage;
 
 use super::checkpoint::FileEntry;
 use super::{files, rocks};

@@ -9,7 +9,7 @@ use rustls::RootCertStore;
 use rustls::pki_types::pem::{Error as PemError, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-use common::limits;
+use crate::bounds::PEM_BYTES_MAX;
 
 /// The PEM files of a listener.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -85,13 +85,13 @@ impl Files {
     }
 }
 
-/// Reads a file of at most [`limits::PEM_BYTES_MAX`] bytes.
+/// Reads a file of at most [`PEM_BYTES_MAX`] bytes.
 fn read(path: &Path) -> Result<Vec<u8>, Error> {
     let mut bytes = Vec::new();
     File::open(path)
-        .and_then(|file| file.take(limits::PEM_BYTES_MAX + 1).read_to_end(&mut bytes))
-        .and_then(|_| match bytes.len() as u64 > limits::PEM_BYTES_MAX {
-            true => Err(io::Error::other(format!("more than {} bytes", limits::PEM_BYTES_MAX))),
+        .and_then(|file| file.take(PEM_BYTES_MAX + 1).read_to_end(&mut bytes))
+        .and_then(|_| match bytes.len() as u64 > PEM_BYTES_MAX {
+            true => Err(io::Error::other(format!("more than {} bytes", PEM_BYTES_MAX))),
             false => Ok(()),
         })
         .map_err(|error| Error::new(path, error))?;

@@ -10,6 +10,7 @@
 //! Decision 0030 has the reasons.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
+pub mod bounds;
 mod certificate;
 mod clients;
 mod configs;

@@ -1,6 +1,6 @@
 //! Reloads certificate files while the node runs.
 //!
-//! The files are read every [`limits::CERTIFICATE_POLL_INTERVAL`]. New contents are used once two reads in a row were
+//! The files are read every [`CERTIFICATE_POLL_INTERVAL`]. New contents are used once two reads in a row were
 //! equal, because a certificate and its key cannot be replaced in one step. SIGHUP reloads them immediately.
 
 use std::sync::Arc;
@@ -8,11 +8,11 @@ use std::sync::Arc;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{MissedTickBehavior, interval};
 
-use common::clock::Clock;
-use common::limits;
+use tallykeep_runtime::clock::Clock;
 
 use super::expiry::{Expiry, Urgency};
 use super::files::{Error, FileContents, Files};
+use crate::bounds::{CERTIFICATE_POLL_INTERVAL, CERTIFICATE_WARN_INTERVAL_MS};
 
 /// The TLS configuration of a listener, made from [`Files`].
 pub trait Reloadable: Send + Sync + 'static {
@@ -44,7 +44,7 @@ pub async fn watch(watched: Vec<(Arc<dyn Reloadable>, FileContents)>, clock: Arc
             tracing::warn!(key, "the private key is open to all users of this machine");
         }
     }
-    let mut ticks = interval(limits::CERTIFICATE_POLL_INTERVAL);
+    let mut ticks = interval(CERTIFICATE_POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let immediately = tokio::select! {
@@ -110,7 +110,7 @@ impl FileWatch {
         if now_ms < self.warn_at_ms {
             return;
         }
-        self.warn_at_ms = now_ms + limits::CERTIFICATE_WARN_INTERVAL_MS;
+        self.warn_at_ms = now_ms + CERTIFICATE_WARN_INTERVAL_MS;
         let (urgency, why) = self.watched.expiry().at(now_ms);
         let (whom, certificate) =
             (self.watched.listener(), self.watched.files().certificate.display().to_string());

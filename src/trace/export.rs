@@ -1,6 +1,6 @@
 //! Exports spans to the collector in the background: OTLP over HTTP, in batches.
 //!
-//! If the collector is unavailable, a batch is retried with exponential backoff for [`limits::SPANS_RETRY_TIMEOUT`]. A
+//! If the collector is unavailable, a batch is retried with exponential backoff for [`SPANS_RETRY_TIMEOUT`]. A
 //! `Retry-After` of the collector holds for later batches too. Meanwhile the queue fills, and further spans are
 //! dropped. The log has a line for the beginning and the end of an outage.
 
@@ -15,13 +15,17 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use common::limits;
-use common::metrics::counted;
+use tallykeep_runtime::metrics::counted;
+use tallykeep_types::bounds::CLIENT_CONNECT_TIMEOUT;
 
 use super::otlp;
 use super::outage::{Outage, truncated};
 use super::reply::{self, ExportError, Reply};
 use super::tracer::{Export, FinishedSpan};
+use crate::bounds::{
+    SPANS_BACKOFF_MAX, SPANS_BACKOFF_MIN, SPANS_BATCH_MAX, SPANS_EXPORT_TIMEOUT, SPANS_LINGER,
+    SPANS_RETRY_AFTER_MAX, SPANS_RETRY_TIMEOUT,
+};
 
 /// The path of OTLP, after the collector's base URL.
 const PATH: [&str; 2] = ["v1", "traces"];
@@ -77,8 +81,8 @@ impl Exporter {
     ) -> Result<Self, String> {
         let client = Client::builder()
             .tls_backend_preconfigured(export.trust.for_reqwest())
-            .connect_timeout(limits::CLIENT_CONNECT_TIMEOUT)
-            .timeout(limits::SPANS_EXPORT_TIMEOUT)
+            .connect_timeout(CLIENT_CONNECT_TIMEOUT)
+            .timeout(SPANS_EXPORT_TIMEOUT)
             .redirect(reqwest::redirect::Policy::none())
             .no_proxy()
             .build()
@@ -96,11 +100,11 @@ impl Exporter {
     /// Exports spans until all tracers are dropped and the queue is empty.
     pub async fn run(mut self) {
         let mut batch = Vec::new();
-        while self.queue.recv_many(&mut batch, limits::SPANS_BATCH_MAX).await > 0 {
+        while self.queue.recv_many(&mut batch, SPANS_BATCH_MAX).await > 0 {
             // Waits for more spans, so that a few requests share one export.
-            let until = Instant::now() + limits::SPANS_LINGER;
-            while batch.len() < limits::SPANS_BATCH_MAX {
-                let room = limits::SPANS_BATCH_MAX - batch.len();
+            let until = Instant::now() + SPANS_LINGER;
+            while batch.len() < SPANS_BATCH_MAX {
+                let room = SPANS_BATCH_MAX - batch.len();
                 match timeout_at(until, self.queue.recv_many(&mut batch, room)).await {
                     Ok(0) | Err(_) => break,
                     Ok(_) => {}
@@ -134,8 +138,8 @@ impl Exporter {
                 return spans;
             }
         };
-        let until = Instant::now() + limits::SPANS_RETRY_TIMEOUT;
-        let mut backoff = limits::SPANS_BACKOFF_MIN;
+        let until = Instant::now() + SPANS_RETRY_TIMEOUT;
+        let mut backoff = SPANS_BACKOFF_MIN;
         loop {
             match self.send(body.clone()).await {
                 Ok(Reply { partial_success: Some(partial) }) if partial.rejected() > 0 => {
@@ -155,14 +159,14 @@ impl Exporter {
                     self.refused(&why);
                     let now = Instant::now();
                     if let Some(wait) = said {
-                        self.not_before = now + wait.min(limits::SPANS_RETRY_AFTER_MAX);
+                        self.not_before = now + wait.min(SPANS_RETRY_AFTER_MAX);
                     }
                     let next = self.not_before.max(now + backoff);
                     if next >= until || self.queue.is_closed() {
                         return spans;
                     }
                     sleep_until(next).await;
-                    backoff = (backoff * 2).min(limits::SPANS_BACKOFF_MAX);
+                    backoff = (backoff * 2).min(SPANS_BACKOFF_MAX);
                 }
             }
         }

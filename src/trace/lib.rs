@@ -8,6 +8,7 @@
 //! Decision 0036 has the reasons.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
+pub mod bounds;
 mod context;
 mod export;
 mod otlp;

@@ -1,7 +1,8 @@
 //! Log lines about outages of the collector.
 
-use common::limits;
-use common::log_throttle::LogThrottle;
+use tallykeep_runtime::log_throttle::LogThrottle;
+
+use crate::bounds::{SPANS_LINE_INTERVAL, SPANS_REASON_CHARS_MAX};
 
 /// Decides when to log that an outage begins or ends.
 #[derive(Debug)]
@@ -14,13 +15,13 @@ pub(super) struct Outage {
 
 impl Default for Outage {
     fn default() -> Self {
-        Self { lines: LogThrottle::new(1, limits::SPANS_LINE_INTERVAL), is_open: false }
+        Self { lines: LogThrottle::new(1, SPANS_LINE_INTERVAL), is_open: false }
     }
 }
 
 impl Outage {
     /// Spans were refused. Returns whether to log it: once per outage, and at most once in
-    /// [`limits::SPANS_LINE_INTERVAL`].
+    /// [`SPANS_LINE_INTERVAL`].
     pub(super) fn begins(&mut self) -> bool {
         if self.is_open || self.lines.allow().is_none() {
             return false;
@@ -35,9 +36,9 @@ impl Outage {
     }
 }
 
-/// The reason, cut to [`limits::SPANS_REASON_CHARS_MAX`] characters.
+/// The reason, cut to [`SPANS_REASON_CHARS_MAX`] characters.
 pub(super) fn truncated(why: &str) -> &str {
-    let rest = why.char_indices().nth(limits::SPANS_REASON_CHARS_MAX);
+    let rest = why.char_indices().nth(SPANS_REASON_CHARS_MAX);
     rest.map_or(why, |(end, _)| &why[..end])
 }
 
@@ -55,9 +56,9 @@ mod tests {
         for _ in 0..100 {
             assert!(!outage.begins() && !outage.ends(), "neither, since it comes and goes");
         }
-        tokio::time::advance(limits::SPANS_LINE_INTERVAL).await;
+        tokio::time::advance(SPANS_LINE_INTERVAL).await;
         assert!(outage.begins());
-        tokio::time::advance(limits::SPANS_LINE_INTERVAL).await;
+        tokio::time::advance(SPANS_LINE_INTERVAL).await;
         assert!(!outage.begins(), "it goes on");
         assert!(outage.ends() && !outage.ends());
         assert!(outage.begins(), "the last line of one is old enough");
@@ -65,7 +66,7 @@ mod tests {
 
     #[test]
     fn a_reason_is_cut_between_characters() {
-        let whole = "é".repeat(limits::SPANS_REASON_CHARS_MAX);
+        let whole = "é".repeat(SPANS_REASON_CHARS_MAX);
         assert_eq!(truncated(&whole), whole);
         assert_eq!(truncated(&format!("{whole}é")), whole);
         assert_eq!(truncated(""), "");

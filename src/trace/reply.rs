@@ -8,8 +8,9 @@ use reqwest::{Response, StatusCode};
 use serde::Deserialize;
 use serde_json::Value;
 
-use common::clock;
-use common::limits;
+use tallykeep_runtime::clock;
+
+use crate::bounds::SPANS_REPLY_BYTES_MAX;
 
 /// Why a batch was refused.
 pub(super) enum ExportError {
@@ -68,7 +69,7 @@ async fn taken(mut response: Response) -> Reply {
     let mut body = Vec::new();
     while let Ok(Some(piece)) = response.chunk().await {
         body.extend_from_slice(&piece);
-        if body.len() > limits::SPANS_REPLY_BYTES_MAX {
+        if body.len() > SPANS_REPLY_BYTES_MAX {
             return Reply::default();
         }
     }

@@ -4,9 +4,8 @@ use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use common::limits;
-
 use super::context::{SpanId, TraceId};
+use crate::bounds::SPAN_CHILDREN_MAX;
 
 tokio::task_local! {
     /// The span of the request that this task answers, if it is sampled.
@@ -61,7 +60,7 @@ impl RequestSpan {
         CURRENT.scope(self, future).await
     }
 
-    /// Adds a child span. Only the first [`limits::SPAN_CHILDREN_MAX`] are kept.
+    /// Adds a child span. Only the first [`SPAN_CHILDREN_MAX`] are kept.
     pub fn add_child(
         &self,
         name: &'static str,
@@ -70,7 +69,7 @@ impl RequestSpan {
         leader: Option<u64>,
     ) {
         let mut children = self.0.children();
-        if children.len() < limits::SPAN_CHILDREN_MAX {
+        if children.len() < SPAN_CHILDREN_MAX {
             children.push(ChildSpan { name, began, ended, leader });
         }
     }

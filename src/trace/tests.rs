@@ -11,11 +11,11 @@ use axum::routing::post;
 use serde_json::Value;
 use tokio::net::TcpListener;
 
-use common::limits;
-use common::metrics::counted;
-use tls::Trust;
+use tallykeep_runtime::metrics::counted;
+use tallykeep_tls::Trust;
 
 use super::*;
+use crate::bounds::{SPAN_CHILDREN_MAX, SPANS_QUEUE_MAX, SPANS_RETRY_AFTER_MAX};
 
 /// A collector's answer: a status, `Retry-After` if it is not empty, and a body.
 type Said = (StatusCode, &'static str, &'static str);
@@ -155,7 +155,7 @@ async fn a_request_and_its_parts_arrive() {
         assert_eq!(attribute(child, "tallykeep.leader_id"), leader, "{child}");
     }
     // Within a minute of this machine's clock.
-    let now = common::clock::wall_at(Instant::now()).as_nanos();
+    let now = tallykeep_runtime::clock::wall_at(Instant::now()).as_nanos();
     assert!(now.abs_diff(time(request, "endTimeUnixNano")) < 60_000_000_000);
 }
 
@@ -189,25 +189,25 @@ async fn spans_are_dropped_and_counted_when_the_queue_is_full() {
     let end = || {
         let traced = tracer.begin(None, None).unwrap();
         let now = Instant::now();
-        for _ in 0..2 * limits::SPAN_CHILDREN_MAX {
+        for _ in 0..2 * SPAN_CHILDREN_MAX {
             traced.add_child("queue", now, now, None);
         }
         tracer.end(traced, request(200));
     };
-    for _ in 0..limits::SPANS_QUEUE_MAX {
+    for _ in 0..SPANS_QUEUE_MAX {
         end();
     }
     let dropped = spans("dropped");
     end();
     end();
-    let each = 1 + limits::SPAN_CHILDREN_MAX as u64;
+    let each = 1 + SPAN_CHILDREN_MAX as u64;
     assert!(spans("dropped") >= dropped + 2 * each);
     // No collector listens at that address. The exporter does not retry, because no more spans can
     // come.
     let failed = spans("failed");
     drop(tracer);
     exporter.run().await;
-    assert!(spans("failed") >= failed + limits::SPANS_QUEUE_MAX as u64 * each);
+    assert!(spans("failed") >= failed + SPANS_QUEUE_MAX as u64 * each);
 }
 
 #[tokio::test]
@@ -256,7 +256,7 @@ async fn retry_after_is_honoured() {
     // The next batch is sent after that time.
     end();
     tokio::time::pause();
-    tokio::time::advance(limits::SPANS_RETRY_AFTER_MAX).await;
+    tokio::time::advance(SPANS_RETRY_AFTER_MAX).await;
     tokio::time::resume();
     until("the second is sent", || received() == 3).await;
     // A stopping node does not wait for that time, and does not send before it.

@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 
-use common::clock;
-use common::limits;
-use common::metrics::{IntCounter, counted};
-use tls::Trust;
+use tallykeep_runtime::clock;
+use tallykeep_runtime::metrics::{IntCounter, counted};
+use tallykeep_tls::Trust;
 
 use super::context::{Context, TraceId};
 use super::export::Exporter;
 use super::span::{ChildSpan, RequestSpan};
+use crate::bounds::SPANS_QUEUE_MAX;
 
 /// Settings of the export.
 #[derive(Clone, Debug)]
@@ -78,7 +78,7 @@ impl FinishedSpan {
 /// # Errors
 /// One sentence, if the settings cannot be used.
 pub fn start(export: Export) -> Result<(Tracer, Exporter), String> {
-    let (queue, waiting) = mpsc::channel(limits::SPANS_QUEUE_MAX);
+    let (queue, waiting) = mpsc::channel(SPANS_QUEUE_MAX);
     let exporter = Exporter::new(&export, waiting)?;
     // Exact, because the factor is a power of two.
     let threshold = (export.sampling_ratio * 2_f64.powi(64)) as u128;

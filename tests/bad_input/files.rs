@@ -9,11 +9,12 @@ use std::sync::mpsc;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
-use tallykeep::machine::{Effects, Table, View, Write};
-use tallykeep::storage::{
+use tempfile::TempDir;
+
+use tallykeep_machine::{Effects, Table, View, Write};
+use tallykeep_storage::{
     Flushed, LogStorage, LogStore, Meta, Snapshots, StateOptions, StateStorage, StateStore,
 };
-use tempfile::TempDir;
 
 /// How many damaged data folders are tested, the same ones in every run.
 const FOLDERS: u64 = 60;

@@ -8,21 +8,22 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use tallykeep::common::calendar::Period;
-use tallykeep::common::codec;
-use tallykeep::common::cost::Cost;
-use tallykeep::common::limit::{Algorithm, Limit, Limits, OnExpiry};
-use tallykeep::common::scopes::Scopes;
-use tallykeep::machine::policy::Exception;
-use tallykeep::machine::{
+use tempfile::TempDir;
+
+use tallykeep_machine::policy::Exception;
+use tallykeep_machine::{
     Batch, Check, CheckAll, CheckLimits, Command, FileSettings, Group, GroupOutcome, Hits,
     IdempotencyKey, Import, ImportedEntry, KeySettings, Machine, NamespaceId, NewEntry, NewPolicy,
     NewToken, ObjectId, ObjectRef, Operation, Quota, Quotas, RANDOM_BYTES, Refund, RefundScope,
     Reserve, Reset, Seed, SetException, SetPolicy, Settings, ShardRef, Stated, Table, Token,
     TokenId, View,
 };
-use tallykeep::storage::{Snapshots, StateOptions, StateStorage, StateStore};
-use tempfile::TempDir;
+use tallykeep_storage::{Snapshots, StateOptions, StateStorage, StateStore};
+use tallykeep_types::calendar::Period;
+use tallykeep_types::codec;
+use tallykeep_types::cost::Cost;
+use tallykeep_types::limit::{Algorithm, Limit, Limits, OnExpiry};
+use tallykeep_types::scopes::Scopes;
 
 use super::targets::same_everywhere;
 

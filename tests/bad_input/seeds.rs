@@ -6,7 +6,6 @@ use std::fs;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use memory::Memory;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
     VoteRequest, VoteResponse,
@@ -14,26 +13,28 @@ use openraft::raft::{
 use openraft::type_config::alias::{EntryOf, LogIdOf, SnapshotMetaOf, StoredMembershipOf, VoteOf};
 use openraft::{EntryPayload, Membership};
 use serde::Serialize;
-use tallykeep::api::{Change, Changed, Disk, Member, Role};
-use tallykeep::common::archive;
-use tallykeep::common::codec;
-use tallykeep::common::cost::Cost;
-use tallykeep::common::limit::Limit;
-use tallykeep::machine::audit::EntryRecord;
-use tallykeep::machine::idempotency::{KeyRecord, KeysRecord};
-use tallykeep::machine::limiter::{Cell, Concurrency, Counter, Counters, Tally, Window};
-use tallykeep::machine::session::SessionRecord;
-use tallykeep::machine::{
+
+use tallykeep_api::backup;
+use tallykeep_api::{Change, Changed, Disk, Member, Role};
+use tallykeep_machine::audit::EntryRecord;
+use tallykeep_machine::idempotency::{KeyRecord, KeysRecord};
+use tallykeep_machine::limiter::{Cell, Concurrency, Counter, Counters, Tally, Window};
+use tallykeep_machine::session::SessionRecord;
+use tallykeep_machine::{
     Answered, Batch, Check, CheckLimits, Command, Decision, Group, GroupOutcome, IdempotencyKey,
     Import, ImportedEntry, KeySettings, LimiterUsage, Machine, Namespace, NamespaceUsage, NewEntry,
     ObjectRecord, ObjectState, Operation, Outcome, Placed, Quota, Quotas, RANDOM_BYTES, Refusal,
     Reset, Ruling, Settings, SettingsRecord, Shard, ShardRef, Table, Ticked, View, keys,
 };
-use tallykeep::peer::{Identity, RequestKind};
-use tallykeep::propose::{ForwardReply, SubmitError};
-use tallykeep::raft::{EncodedBatch, JoinState, NodeAddress, Promises, Report, Status, TypeConfig};
-use tallykeep::storage::{FileEntry, Manifest};
-use tallykeep::tlog::Frontier;
+use tallykeep_memory::Memory;
+use tallykeep_peer::{Identity, RequestKind};
+use tallykeep_propose::{ForwardReply, SubmitError};
+use tallykeep_raft::{EncodedBatch, JoinState, NodeAddress, Promises, Report, Status, TypeConfig};
+use tallykeep_storage::{FileEntry, Manifest};
+use tallykeep_tlog::Frontier;
+use tallykeep_types::codec;
+use tallykeep_types::cost::Cost;
+use tallykeep_types::limit::Limit;
 
 use super::corpus;
 
@@ -335,7 +336,7 @@ fn messages() -> Vec<Seed> {
         applied: Some(9),
         ready: true,
         wall_ms: 1_795_442_144_083,
-        steady: tallykeep::raft::SteadyTime::default(),
+        steady: tallykeep_raft::SteadyTime::default(),
         disk: Disk::Ample,
         is_stalled: false,
         reaches: [1, 3].into(),
@@ -403,9 +404,9 @@ fn archives() -> Vec<Seed> {
     let files = names
         .into_iter()
         .zip(BODIES)
-        .map(|(name, body)| archive::File { name: name.to_owned(), bytes: body.len() as u64 });
-    let contents = archive::Contents {
-        format: archive::FORMAT,
+        .map(|(name, body)| backup::File { name: name.to_owned(), bytes: body.len() as u64 });
+    let contents = backup::Contents {
+        format: backup::FORMAT,
         tallykeep: "0.1.0".to_owned(),
         cluster: "test".to_owned(),
         node: 2,
@@ -416,16 +417,16 @@ fn archives() -> Vec<Seed> {
         version: 3,
         files: files.collect(),
     };
-    let archive = |contents: &archive::Contents| {
+    let archive = |contents: &backup::Contents| {
         let mut bytes = Vec::new();
         let mut bodies = BODIES.into_iter();
-        archive::write(contents, |_| Ok(bodies.next().unwrap()), &mut bytes).unwrap();
+        backup::write(contents, |_| Ok(bodies.next().unwrap()), &mut bytes).unwrap();
         bytes
     };
     let whole = archive(&contents);
     let mut flipped = whole.clone();
     flipped[whole.len() / 2] ^= 1;
-    let later = archive::Contents { format: archive::FORMAT + 1, ..contents.clone() };
+    let later = backup::Contents { format: backup::FORMAT + 1, ..contents.clone() };
     let mut elsewhere = whole.clone();
     let name = whole.windows(7).position(|window| window == b"CURRENT").unwrap();
     elsewhere[name..name + 7].copy_from_slice(b"../../x");
@@ -490,7 +491,7 @@ fn values() -> Vec<Seed> {
     let tallies = [("5/1s", counter.clone()), ("day=9/day", counter), ("jobs=2,concurrency", jobs)];
     let tallies = tallies.map(|(limit, counter)| Tally {
         limit: limit.parse().expect("a limit"),
-        origin: tallykeep::machine::limiter::Origin::Config,
+        origin: tallykeep_machine::limiter::Origin::Config,
         counter,
     });
     let counters = Counters(tallies.into());

@@ -3,15 +3,16 @@
 use std::path::Path;
 
 use serde_json::json;
-use tallykeep::common::codec;
-use tallykeep::machine::audit::EntryRecord;
-use tallykeep::machine::keys::{self, Alarm};
-use tallykeep::machine::{
+
+use tallykeep_machine::audit::EntryRecord;
+use tallykeep_machine::keys::{self, Alarm};
+use tallykeep_machine::{
     Effects, Namespace, ObjectId, ObjectRecord, ObjectRef, ObjectState, Row, Shard, Source, Table,
     View, Write, id_in,
 };
-use tallykeep::storage::{LogStorage, LogStore, Meta, StateOptions, StateStorage, StateStore};
-use tallykeep::tlog::{Frontier, NO_SALT, SignedCheckpoint, leaf_hash, payload, redacted};
+use tallykeep_storage::{LogStorage, LogStore, Meta, StateOptions, StateStorage, StateStore};
+use tallykeep_tlog::{Frontier, NO_SALT, SignedCheckpoint, leaf_hash, payload, redacted};
+use tallykeep_types::codec;
 
 use crate::damage::is_rebuilt;
 use crate::support::{CLUSTER, TestCluster, wait_until};

@@ -8,18 +8,21 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::support::{CLUSTER, TestCluster, check_body};
-use mutation::mutated;
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore, SeedableRng};
 use reqwest::Method;
-use tallykeep::common::codec;
-use tallykeep::common::limits;
-use tallykeep::peer::{Identity, Refusal, RequestKind, Start};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+
+use tallykeep_peer::{Identity, Refusal, RequestKind, Start};
+use tallykeep_propose::bounds::FORWARD_BYTES_MAX;
+use tallykeep_types::bounds::FRAME_BYTES_MAX;
+use tallykeep_types::codec;
+
+use crate::support::{CLUSTER, TestCluster, check_body};
+use mutation::mutated;
 
 /// Inputs that are sent to each port.
 const INPUTS: u64 = 1_000;
@@ -221,8 +224,8 @@ async fn nothing_that_strangers_send_to_the_peers_port_ends_a_node() {
     exchange_all(&addresses, inputs.collect()).await;
 
     // Strangers that announce a large frame and send only a part of it.
-    let length = u32::try_from(limits::FRAME_BYTES_MAX / 2).expect("a frame's length");
-    let large = [&length.to_be_bytes()[..], &vec![7; limits::FRAME_BYTES_MAX / 4]].concat();
+    let length = u32::try_from(FRAME_BYTES_MAX / 2).expect("a frame's length");
+    let large = [&length.to_be_bytes()[..], &vec![7; FRAME_BYTES_MAX / 4]].concat();
     exchange_all(&addresses[..1], vec![large; 2 * CONNECTIONS]).await;
     assert_well(&mut cluster, &before).await;
 }
@@ -263,7 +266,7 @@ async fn whatever_a_peer_asks_for_it_gets_a_reply() {
         assert_eq!(answered, (0..kinds.len() as u64).collect::<Vec<_>>(), "a reply each");
 
         // A group that is too large for a log entry.
-        let large = vec![codec::VERSION; limits::FORWARD_BYTES_MAX + 1];
+        let large = vec![codec::VERSION; FORWARD_BYTES_MAX + 1];
         stream.write_all(&request(7, RequestKind::Forward as u8, &large)).await.expect("a request");
         let reply = timeout(PATIENCE, read_frame(&mut stream)).await.expect("a reply");
         assert!(reply.ends_with(b"a group larger than any node makes"), "{reply:?}");

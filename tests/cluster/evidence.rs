@@ -5,7 +5,8 @@ use std::path::Path;
 use std::{fs, io};
 
 use serde_json::json;
-use tallykeep::tlog::{
+
+use tallykeep_tlog::{
     Checkpoint, Extra, Frontier, Hash, Hashes, Policy, Proof, SALT_BYTES, SignedCheckpoint,
     TILE_WIDTH, Tile, Tree, is_prefix, leaf_hash, to_base64,
 };
@@ -384,7 +385,7 @@ async fn a_node_whose_data_are_replaced_signs_with_a_new_key() {
 /// While the disks are below their reserve, no node can announce a key: neither one that has lost its data, nor a new one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_key_that_is_not_announced_yet_is_not_a_wrong_key() {
-    let free = tallykeep::storage::disk_space(&std::env::temp_dir()).unwrap().free;
+    let free = tallykeep_storage::disk_space(&std::env::temp_dir()).unwrap().free;
     let (ample, full) = ("disk_reserve_bytes = 0", &format!("disk_reserve_bytes = {}", 2 * free));
     let setup = Setup { spares: 1, ..Setup::with(&format!("storage.{ample}")) };
     let mut cluster = TestCluster::start_as(setup).await;

@@ -11,11 +11,14 @@ use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use reqwest::Method;
 use serde_json::{Value, json};
-use tallykeep::common::limits;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
+
+use tallykeep::bounds::MEMORY_BYTES_MAX;
+use tallykeep_http::bounds::{CLIENTS_BYTES_MAX, EVENTS_MAX, EXPORTS_MAX, QUERIES_MAX};
+use tallykeep_types::bounds::{BATCH_ITEMS_MAX, NAME_BYTES_MAX};
 
 use crate::support::{Answer, Api, Setup, TestCluster, check_body, wait_until};
 
@@ -134,7 +137,7 @@ async fn work_that_nobody_waits_for_is_bounded_and_ends() {
         let (threads, ()) = most(|| cluster.threads(1), attack).await;
         // The greedy client may use half of each budget, and an export has two threads. The threads of queries stay for
         // a while, idle. The other client sends one request at a time, and the node has some work of its own.
-        let most = before + (limits::QUERIES_MAX + 2 * limits::EXPORTS_MAX) as u64;
+        let most = before + (QUERIES_MAX + 2 * EXPORTS_MAX) as u64;
         assert!(threads <= most, "{path}: {threads} threads, {before} before");
     }
 }
@@ -170,7 +173,7 @@ async fn answers_that_are_not_taken_have_their_share_of_memory() {
     let before = cluster.memory_bytes(1);
     let (after, held) = most(|| cluster.memory_bytes(1), take_nothing(to)).await;
     let grown = after.saturating_sub(before) / MIB;
-    assert!(grown < 2 * limits::CLIENTS_BYTES_MAX as u64 / MIB, "{grown} MiB more");
+    assert!(grown < 2 * CLIENTS_BYTES_MAX as u64 / MIB, "{grown} MiB more");
     // From now on, the greedy client gets short pages, and the other one full ones.
     let greedy = api.at(GREEDY);
     assert!(page(&greedy).await.expect("a page") < whole / 2);
@@ -219,13 +222,13 @@ async fn bodies_that_never_end_have_their_share_of_memory() {
     assert_eq!(of(400) + of(503), 1000, "{statuses:?}");
     assert!(of(503) > 0, "nothing was refused");
     let grown = after.saturating_sub(before) / MIB;
-    assert!(grown < 2 * limits::CLIENTS_BYTES_MAX as u64 / MIB, "{grown} MiB more");
+    assert!(grown < 2 * CLIENTS_BYTES_MAX as u64 / MIB, "{grown} MiB more");
 }
 
 /// Starts exports and reads only their statuses.
 async fn export_slowly(to: SocketAddr) -> Vec<TcpStream> {
     let mut held = Vec::new();
-    for _ in 0..2 * limits::EXPORTS_MAX {
+    for _ in 0..2 * EXPORTS_MAX {
         let mut stream = ask(to, "GET", "/export", "").await;
         if status(&mut stream).await == 200 {
             held.push(stream);
@@ -239,7 +242,7 @@ async fn one_client_holds_half_of_the_exports() {
     let cluster = filled("").await;
     let (api, to) = (cluster.api(), address(cluster.api()));
     let held = export_slowly(to).await;
-    assert_eq!(held.len(), limits::EXPORTS_MAX / 2);
+    assert_eq!(held.len(), EXPORTS_MAX / 2);
     is_served(api).await;
 }
 
@@ -248,18 +251,18 @@ async fn one_client_holds_half_of_the_exports() {
 async fn events_that_become_long_entries_are_bounded() {
     let cluster = TestCluster::start().await;
     let (api, follower) = (cluster.api(), cluster.a_follower().await);
-    let long = "%22".repeat(limits::NAME_BYTES_MAX);
+    let long = "%22".repeat(NAME_BYTES_MAX);
     let batch = async |events: String| {
-        let name = "x".repeat(limits::NAME_BYTES_MAX);
+        let name = "x".repeat(NAME_BYTES_MAX);
         let members = format!("type={long}&action={long}&userId={long}&ip={long}");
         let path = format!("/do/AUDIT_LOGGER/name/{name}/log/batch?{members}");
         api.post(follower, &path, events).await
     };
     // 200 MB of entries from 150 kB.
-    batch("{}\n".repeat(limits::EVENTS_MAX)).await.problem(503, "overloaded");
+    batch("{}\n".repeat(EVENTS_MAX)).await.problem(503, "overloaded");
     // As one command, they would be larger than what a node forwards to the leader.
     let event = format!("{{{}}}", vec![r#""":0"#; 209].join(","));
-    let events = vec![event; limits::BATCH_ITEMS_MAX].join(",");
+    let events = vec![event; BATCH_ITEMS_MAX].join(",");
     batch(format!(r#"{{"entries":[{events}]}}"#)).await.problem(413, "body_too_large");
     api.log(follower, r#"{"type":"t","action":"a"}"#).await;
 }
@@ -326,5 +329,5 @@ async fn all_greedy_clients_at_once_stop_nobody() {
         is_served(api).await;
     };
     let (memory, ()) = most(|| cluster.memory_bytes(1), attack).await;
-    assert!(memory < limits::MEMORY_BYTES_MAX as u64, "{} MiB", memory / MIB);
+    assert!(memory < MEMORY_BYTES_MAX as u64, "{} MiB", memory / MIB);
 }

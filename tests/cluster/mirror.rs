@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::json;
-use tallykeep::tlog::{Policy, SignedCheckpoint, read_tiles};
+
+use tallykeep_tlog::{Policy, SignedCheckpoint, read_tiles};
 
 use crate::support::{Setup, TestCluster, run};
 use crate::witnesses::{Mode, TestWitness, wait_witnessed};

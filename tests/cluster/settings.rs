@@ -180,7 +180,7 @@ async fn a_shorter_retention_says_what_it_deletes_and_needs_confirmation() {
 
 #[tokio::test]
 async fn the_retention_can_be_shortened_while_writes_are_refused() {
-    let free = tallykeep::storage::disk_space(&std::env::temp_dir()).unwrap().free;
+    let free = tallykeep_storage::disk_space(&std::env::temp_dir()).unwrap().free;
     let low = format!("storage.disk_reserve_bytes = {}", 2 * free);
     let mut cluster = TestCluster::prepare(Setup { nodes: 1, ..Setup::with(&low) });
     cluster.restart(1);

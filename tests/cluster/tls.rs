@@ -6,9 +6,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::support::{
-    CLUSTER, Load, Ports, Setup, TestCluster, make_certificates, run, run_to_end,
-};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use rcgen::{
@@ -21,16 +18,20 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
 use serde_json::json;
-use tallykeep::common::codec;
-use tallykeep::common::essential::Essential;
-use tallykeep::peer::{Connection, Dial, Identity, Link, RequestKind, Tcp};
-use tallykeep::raft::NodeAddress;
-use tallykeep::tls::{Certificate, node_name};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
+use tallykeep_peer::{Connection, Dial, Identity, Link, RequestKind, Tcp};
+use tallykeep_raft::NodeAddress;
+use tallykeep_runtime::essential::Essential;
+use tallykeep_tls::{Certificate, node_name};
+use tallykeep_types::codec;
+
 use crate::support::wait_until;
+use crate::support::{
+    CLUSTER, Load, Ports, Setup, TestCluster, make_certificates, run, run_to_end,
+};
 
 const SECURE: Setup =
     Setup { nodes: 3, spares: 0, settings: String::new(), tls: true, tokens: false };

@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use reqwest::Method;
 use serde_json::{Value, json};
-use tallykeep::common::limits;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
+
+use tallykeep_types::bounds::{BODY_BYTES_MAX, NAME_BYTES_MAX};
 
 use crate::support::{
     Answer, Api, CLUSTER, Ports, Setup, TestCluster, check_body, make_certificates, run,
@@ -379,7 +380,7 @@ async fn no_token_is_for_one_of_two_bindings_with_the_same_objects() {
 async fn what_is_no_token_is_told() {
     let cluster = TestCluster::start_as(Setup { nodes: 1, ..with_tokens() }).await;
     let api = cluster.api();
-    let long = "x".repeat(limits::NAME_BYTES_MAX + 1);
+    let long = "x".repeat(NAME_BYTES_MAX + 1);
     for (body, code) in [
         (json!([]), "malformed_json"),
         (json!({"name": "a"}), "invalid_field"),
@@ -646,7 +647,7 @@ async fn what_is_done_and_who_is_refused_is_recorded_and_no_secret_is() {
     for path in [format!("{RECORD}/log"), format!("{RECORD}/log/batch")] {
         send(&operator, Method::POST, 1, &path, &forged).await.problem(403, "reserved_object");
     }
-    let namespace = tallykeep::machine::Namespace::new(&format!("{CLUSTER}-AuditLogger"));
+    let namespace = tallykeep_machine::Namespace::new(&format!("{CLUSTER}-AuditLogger"));
     let hex = namespace.hex(namespace.object("tallykeep.system").id);
     let path = format!("/do/AUDIT_LOGGER/id/{hex}/log");
     send(&operator, Method::POST, 1, &path, &forged).await.problem(403, "reserved_object");
@@ -791,7 +792,7 @@ async fn a_node_with_tls_alone_is_not_open_to_other_machines() {
     assert!(stderr.contains("without tokens") && stderr.contains("[auth]"), "{stderr}");
     config(&auth);
     let node = run(&["serve", "--config", path]);
-    let trust = tallykeep::tls::Trust::file(&dir.path().join("certs/ca.crt")).expect("a CA");
+    let trust = tallykeep_tls::Trust::file(&dir.path().join("certs/ca.crt")).expect("a CA");
     let secret = fs::read_to_string(&token).expect("a token");
     let api = Api::trusting(&trust, vec![format!("https://127.0.0.1:{http}")]);
     let operator = api.with_token(Some(secret.trim_end()));
@@ -902,7 +903,7 @@ async fn a_refusal_leaves_the_connection_of_use_or_says_that_it_ends() {
         format!("{method_and_path} HTTP/1.1\r\nauthorization: Bearer {token}\r\n")
     };
     let full = check_body("none", 0, 600_000);
-    let large = " ".repeat(limits::BODY_BYTES_MAX + 1);
+    let large = " ".repeat(BODY_BYTES_MAX + 1);
     let cases = [
         (head("POST /check", &check), "{", 400),
         (head("POST /check", "tk_none"), "{}", 401),

@@ -10,9 +10,10 @@ use axum::extract::State;
 use axum::routing::post;
 use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json};
-use tallykeep::common::limits;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
+
+use tallykeep_http::bounds::REQUEST_ID_BYTES_MAX;
 
 use crate::support::{Answer, Api, Setup, TestCluster, check_body, wait_until};
 
@@ -69,7 +70,7 @@ async fn every_answer_has_the_id_of_its_request() {
             }
         }
         // An id that is not valid everywhere is replaced.
-        let longest = "x".repeat(limits::REQUEST_ID_BYTES_MAX);
+        let longest = "x".repeat(REQUEST_ID_BYTES_MAX);
         let sent = answer(get(node, "/nothing").header("x-request-id", &longest)).await;
         assert_eq!(sent.header("x-request-id"), longest);
         for bad in ["", "a b", "é", &format!("{longest}x")] {

@@ -7,12 +7,13 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::post;
 use serde_json::Value;
-use tallykeep::tlog::bundle::Header;
-use tallykeep::tlog::{
-    Checkpoint, Hash, KeyKind, Policy, Proof, SecretKey, SignedCheckpoint, from_base64, is_prefix,
-};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
+
+use tallykeep_tlog::bundle::Header;
+use tallykeep_tlog::{
+    Checkpoint, Hash, KeyKind, Policy, Proof, SecretKey, SignedCheckpoint, from_base64, is_prefix,
+};
 
 use crate::support::{Api, Setup, TestCluster, wait_until};
 

@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
-use tallykeep::machine::VERSION_MAX;
-use tallykeep::raft::log::Log;
-use tallykeep::raft::{StateMachine, TypeConfig};
-use tallykeep::storage::{Flushed, LogStore, Snapshots, StateOptions, StateStore};
 use tempfile::TempDir;
+
+use tallykeep_machine::VERSION_MAX;
+use tallykeep_raft::log::Log;
+use tallykeep_raft::{StateMachine, TypeConfig};
+use tallykeep_storage::{Flushed, LogStore, Snapshots, StateOptions, StateStore};
 
 struct Builder;
 

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use tallykeep::common::limits;
+use tallykeep_propose::bounds::{PROPOSAL_QUEUE_BYTES_MAX, PROPOSAL_QUEUE_MAX};
+use tallykeep_types::bounds::CLOCK_SKEW_MS_MAX;
 
 fn read(path: &str) -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).unwrap()
@@ -84,10 +85,10 @@ fn every_alert_is_tested_and_has_its_heading() {
 #[test]
 fn bounds_in_the_rules_are_those_of_the_code() {
     let rules = read("cluster/prometheus/rules.yml");
-    let requests = format!("queue_requests{{job=\"tallykeep\"}} / {}", limits::PROPOSAL_QUEUE_MAX);
-    let bytes = format!("queue_bytes{{job=\"tallykeep\"}} / {}", limits::PROPOSAL_QUEUE_BYTES_MAX);
+    let requests = format!("queue_requests{{job=\"tallykeep\"}} / {}", PROPOSAL_QUEUE_MAX);
+    let bytes = format!("queue_bytes{{job=\"tallykeep\"}} / {}", PROPOSAL_QUEUE_BYTES_MAX);
     assert!(rules.contains(&requests) && rules.contains(&bytes));
-    assert!(rules.contains(&format!("more than {} s", limits::CLOCK_SKEW_MS_MAX / 1000)));
+    assert!(rules.contains(&format!("more than {} s", CLOCK_SKEW_MS_MAX / 1000)));
 }
 
 #[test]

@@ -13,7 +13,8 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use serde_json::{Value, json};
-use tallykeep::cli::{Endpoints, Summary, replay};
+
+use tallykeep_cli::{Endpoints, Summary, replay};
 
 const LIMIT: u64 = 5;
 

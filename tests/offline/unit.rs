@@ -1,7 +1,7 @@
 //! Settings of the systemd unit that look harmless, and break a node. `scripts/test-systemd.sh` runs the unit, but
 //! takes too long for every change.
 
-use tallykeep::cli::exit;
+use tallykeep_cli::exit;
 
 const UNIT: &str = include_str!("../../cluster/systemd/tallykeep.service");
 

@@ -6,8 +6,9 @@ use std::io::Read;
 use std::time::Duration;
 
 use flate2::read::MultiGzDecoder;
-use tallykeep::machine::{Snapshot, Table, keys, ledger};
 use tokio::time::{Instant, sleep};
+
+use tallykeep_machine::{Snapshot, Table, keys, ledger};
 
 use crate::host::Host;
 use crate::trees::{self, Lines, shard_of};

@@ -13,18 +13,19 @@ use bytes::Bytes;
 use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
-use tallykeep::common::error::{Error, Kind, Result};
-use tallykeep::cosign::Cosign;
-use tallykeep::machine::archive::ArchiveRecord;
-use tallykeep::machine::{
+use tokio::time::{Instant, sleep};
+use uuid::Uuid;
+
+use tallykeep_cosign::Cosign;
+use tallykeep_machine::archive::ArchiveRecord;
+use tallykeep_machine::{
     Field, IdempotencyKey, Namespace, NewEntry, ObjectRef, Operation, Outcome, Redact, Redacted,
     Shard, ShardRef, Terms, audit, ledger,
 };
-use tallykeep::query::Scope;
-use tallykeep::query::tree::{self, Found};
-use tallykeep::tlog::{Entry, Extra, Policy, Proof, SignedCheckpoint};
-use tokio::time::{Instant, sleep};
-use uuid::Uuid;
+use tallykeep_query::Scope;
+use tallykeep_query::tree::{self, Found};
+use tallykeep_tlog::{Entry, Extra, Policy, Proof, SignedCheckpoint};
+use tallykeep_types::error::{Error, Kind, Result};
 
 use crate::clients::{internal, refused};
 use crate::host::{Host, Process};
@@ -378,7 +379,8 @@ impl Auditor<'_> {
 
     async fn redact(&self, secret: Secret) -> Result<Redaction> {
         let Found { object, sequence, .. } = self.find(secret).await?;
-        let entries = vec![tlog::RedactedEntry { index: sequence, id: secret.id.to_string() }];
+        let entries =
+            vec![tallykeep_tlog::RedactedEntry { index: sequence, id: secret.id.to_string() }];
         let execute = |operation| self.process.proposer.execute(None, operation);
         let redacted = execute(Operation::Redact(Redact { object, entries })).await?.outcome;
         match (redacted, execute(Operation::Erase).await?.outcome) {

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use rand::Rng;
 use rand::rngs::StdRng;
-use tallykeep::common::error::{Error, Kind, Result};
-use tallykeep::machine::limiter::Cell;
-use tallykeep::machine::{IdempotencyKey, Outcome, Refusal, Snapshot, Table, keys, read};
-use tallykeep::query::{Filter, page};
-use tallykeep::raft::Leadership;
 use tokio::time::sleep;
+
+use tallykeep_machine::limiter::Cell;
+use tallykeep_machine::{IdempotencyKey, Outcome, Refusal, Snapshot, Table, keys, read};
+use tallykeep_query::{Filter, page};
+use tallykeep_raft::Leadership;
+use tallykeep_types::error::{Error, Kind, Result};
 
 use crate::history::{Ask, Told};
 use crate::host::{Host, Process};

@@ -3,8 +3,9 @@
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use tallykeep::common::clock::Clock;
 use tokio::time::Instant;
+
+use tallykeep_runtime::clock::Clock;
 
 /// The true time when a simulation begins, in ms since the Unix epoch: twelve seconds before the end
 /// of a day, so that entries go to more than one shard.

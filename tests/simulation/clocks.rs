@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tallykeep::machine::Operation;
-use tallykeep::raft::Node;
+use tallykeep_machine::Operation;
+use tallykeep_raft::Node;
 
 use crate::clock::true_ms;
 use crate::history::{Ask, Call, History, Told};

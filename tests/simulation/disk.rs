@@ -8,12 +8,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use memory::Memory;
 use rand::Rng;
 use rand::rngs::StdRng;
-use tallykeep::machine::{Effects, Row, Table, View, Write};
-use tallykeep::storage::{Done, Marks};
 use tokio::time::Instant;
+
+use tallykeep_machine::{Effects, Row, Table, View, Write};
+use tallykeep_memory::Memory;
+use tallykeep_storage::{Done, Marks};
 
 use crate::world::{World, lock};
 

@@ -7,8 +7,9 @@ use std::fs;
 use std::path::Path;
 
 use memchr::memmem;
-use tallykeep::common::codec;
-use tallykeep::machine::Write;
+
+use tallykeep_machine::Write;
+use tallykeep_types::codec;
 
 use crate::archived;
 use crate::disk::{LogWrite, StateImage};

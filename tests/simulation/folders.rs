@@ -11,9 +11,10 @@ use std::time::Duration;
 
 use rand::Rng;
 use rand::rngs::StdRng;
-use tallykeep::raft::NodeAddress;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::sleep;
+
+use tallykeep_raft::NodeAddress;
 
 use crate::disk::Part;
 use crate::host::Host;

@@ -5,13 +5,14 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tallykeep::api::Change;
-use tallykeep::common::error::Kind;
-use tallykeep::common::limits;
-use tallykeep::machine::{Table, View};
-use tallykeep::raft::Leadership;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
+
+use tallykeep_api::Change;
+use tallykeep_machine::{Table, View};
+use tallykeep_raft::Leadership;
+use tallykeep_types::bounds::REQUEST_TIMEOUT;
+use tallykeep_types::error::Kind;
 
 use crate::host::{Host, NODES};
 use crate::liveness;
@@ -179,7 +180,7 @@ fn each_request_is_answered_by_its_own_deadline() {
         let (mut admitted, mut unknown) = (0, 0);
         while let Some(answered) = asked.join_next().await {
             let (elapsed, error) = answered.expect("no request panics");
-            assert!(elapsed <= limits::REQUEST_TIMEOUT, "{error:?} after {elapsed:?}");
+            assert!(elapsed <= REQUEST_TIMEOUT, "{error:?} after {elapsed:?}");
             match error {
                 None => admitted += 1,
                 Some(Kind::Unknown) => unknown += 1,

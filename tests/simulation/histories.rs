@@ -4,11 +4,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tallykeep::common::damage::Finding;
-use tallykeep::machine::{Snapshot, Table, keys};
-use tallykeep::query::{Filter, Walk};
-use tallykeep::storage::Quarantine;
 use tokio::time::{sleep, timeout};
+
+use tallykeep_machine::{Snapshot, Table, keys};
+use tallykeep_query::{Filter, Walk};
+use tallykeep_storage::Quarantine;
+use tallykeep_types::finding::Finding;
 
 use crate::health::{Cluster, becomes, happen};
 use crate::host::Host;

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use tallykeep::machine::Decision;
+use tallykeep_machine::Decision;
 
 /// A request.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,17 +8,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tallykeep::archive::{self, Archive};
-use tallykeep::common::damage::Finding;
-use tallykeep::common::essential::Tasks;
-use tallykeep::cosign::Cosign;
-use tallykeep::machine::VERSION_MAX;
-use tallykeep::peer::{self, Handler, Names, Resolved, Resolving};
-use tallykeep::propose::{self, Proposals, Proposer};
-use tallykeep::raft::{Ended, Node, NodeAddress, RaftSettings, Survivor};
-use tallykeep::server::{AllRequests, PeerRequests};
-use tallykeep::storage::Snapshots;
 use tokio::task::JoinSet;
+
+use tallykeep::server::{AllRequests, PeerRequests};
+use tallykeep_archive::{self as archive, Archive};
+use tallykeep_cosign::Cosign;
+use tallykeep_machine::VERSION_MAX;
+use tallykeep_peer::{self as peer, Handler, Names, Resolved, Resolving};
+use tallykeep_propose::{self as propose, Proposals, Proposer};
+use tallykeep_raft::{Ended, Node, NodeAddress, RaftSettings, Survivor};
+use tallykeep_runtime::essential::Tasks;
+use tallykeep_storage::Snapshots;
+use tallykeep_types::finding::Finding;
 
 use crate::clock::NodeClock;
 use crate::disk::Disk;
@@ -341,7 +342,7 @@ impl Host {
         let life = Arc::new(Life::new());
         let dialer = self.dialer(life.clone());
         let waiting = tokio::sync::watch::Sender::default();
-        tallykeep::raft::set_aside(&self.settings(), dialer, &waiting).await;
+        tallykeep_raft::set_aside(&self.settings(), dialer, &waiting).await;
         life.end();
         self.disk.wipe();
     }

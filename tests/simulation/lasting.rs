@@ -13,8 +13,9 @@ use futures_util::future::join_all;
 use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use tallykeep::raft::Leadership;
 use tokio::time::{Instant, sleep};
+
+use tallykeep_raft::Leadership;
 
 use crate::clients::ask_of;
 use crate::history::{Ask, Told};

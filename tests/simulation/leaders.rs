@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tallykeep::raft::{Leadership, Node};
+use tallykeep_raft::{Leadership, Node};
 
 use crate::world::{World, lock};
 

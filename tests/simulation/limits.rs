@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use tallykeep::machine::{Decision, Ruling};
+use tallykeep_machine::{Decision, Ruling};
 
 use crate::history::{Ask, History, Told};
 use crate::workload;

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tallykeep::query::{Filter, Order, Walk};
 use tokio::time::{sleep, timeout};
+
+use tallykeep_query::{Filter, Order, Walk};
 
 use crate::clients::{ask_of, count};
 use crate::history::{Ask, Told};

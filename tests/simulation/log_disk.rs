@@ -4,8 +4,8 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use tallykeep::common::damage::Damage;
-use tallykeep::storage::{Done, Flushed, LogStorage, Meta, StateStorage};
+use tallykeep_runtime::damage::Damage;
+use tallykeep_storage::{Done, Flushed, LogStorage, Meta, StateStorage};
 
 use crate::disk::{Disk, LogDisk, LogWrite, Part};
 use crate::life::Life;

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tallykeep::api::Change;
 use tokio::time::{Instant, sleep};
+
+use tallykeep_api::Change;
 
 use crate::health::{Cluster, becomes, happen, happen_after, ready, vacancy};
 use crate::host::{Host, NODES};

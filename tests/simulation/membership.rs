@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use rand::Rng;
 use rand::rngs::StdRng;
-use tallykeep::api::Change;
-use tallykeep::raft::Leadership;
 use tokio::time::{sleep, timeout};
+
+use tallykeep_api::Change;
+use tallykeep_raft::Leadership;
 
 use crate::host::Host;
 use crate::liveness::PATIENCE;

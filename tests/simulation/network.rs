@@ -13,9 +13,10 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use rand::Rng;
 use rand::rngs::StdRng;
-use tallykeep::peer::{Accept, Caller, Connection, Dial, Lookup};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
+
+use tallykeep_peer::{Accept, Caller, Connection, Dial, Lookup};
 
 use crate::life::Life;
 use crate::pipe::{End, Pipe};

@@ -6,13 +6,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use tallykeep::common::codec;
-use tallykeep::machine::{Command, Group, GroupOutcome, Outcome};
-use tallykeep::peer::{Handler, OrderedRequest, Reply, RequestKind};
-use tallykeep::propose::{ForwardReply, LeaderQueue, SubmitError};
-use tallykeep::raft::{NodeAddress, Status};
-use tallykeep::tlog::SignedCheckpoint;
 use tokio::sync::mpsc;
+
+use tallykeep_machine::{Command, Group, GroupOutcome, Outcome};
+use tallykeep_peer::{Handler, OrderedRequest, Reply, RequestKind};
+use tallykeep_propose::{ForwardReply, LeaderQueue, SubmitError};
+use tallykeep_raft::{NodeAddress, Status};
+use tallykeep_tlog::SignedCheckpoint;
+use tallykeep_types::codec;
 
 /// The planted bugs.
 #[derive(Clone, Copy, Debug, Default)]

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use tallykeep::machine::Write;
+use tallykeep_machine::Write;
 
 use crate::disk::Commit;
 

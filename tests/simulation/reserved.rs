@@ -4,10 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use tallykeep::common::codec;
-use tallykeep::machine::limiter::Cell;
-use tallykeep::machine::reservation::ReservationRecord;
-use tallykeep::machine::{ReservationState, Table, View, keys, read};
+use tallykeep_machine::limiter::Cell;
+use tallykeep_machine::reservation::ReservationRecord;
+use tallykeep_machine::{ReservationState, Table, View, keys, read};
+use tallykeep_types::codec;
 
 use crate::history::{Ask, History, Told};
 use crate::workload::{self, RESERVED, real_cost};

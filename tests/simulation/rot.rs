@@ -8,10 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rand::Rng;
-use tallykeep::common::damage::{Damage, Finding};
-use tallykeep::raft::Leadership;
-use tallykeep::storage::Quarantine;
 use tokio::time::{sleep, timeout};
+
+use tallykeep_raft::Leadership;
+use tallykeep_runtime::damage::Damage;
+use tallykeep_storage::Quarantine;
+use tallykeep_types::finding::Finding;
 
 use crate::disk::{Disk, Part};
 use crate::folders::Operator;

@@ -8,9 +8,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tallykeep::common::metrics::counted;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
+
+use tallykeep_runtime::metrics::counted;
 
 use crate::faults::Faults;
 use crate::history::Told;

@@ -6,9 +6,9 @@
 
 use rand::Rng;
 
-use tallykeep::common::codec;
-use tallykeep::machine::{FileSettings, Settings, SettingsRecord, Stated, Table, Write, keys};
-use tallykeep::propose::NodeFile;
+use tallykeep_machine::{FileSettings, Settings, SettingsRecord, Stated, Table, Write, keys};
+use tallykeep_propose::NodeFile;
+use tallykeep_types::codec;
 
 use crate::disk::Commit;
 use crate::world::{Plan, World, lock};

@@ -5,13 +5,14 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use memory::Memory;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use tallykeep::common::codec;
-use tallykeep::common::damage::Damage;
-use tallykeep::machine::{Effects, Machine, Row, Snapshot, Source, Table, View};
-use tallykeep::storage::{Flushed, KeyRange, Marks, StateStorage};
+
+use tallykeep_machine::{Effects, Machine, Row, Snapshot, Source, Table, View};
+use tallykeep_memory::Memory;
+use tallykeep_runtime::damage::Damage;
+use tallykeep_storage::{Flushed, KeyRange, Marks, StateStorage};
+use tallykeep_types::codec;
 
 use crate::disk::{Commit, Disk, Part, StateImage};
 use crate::life::Life;

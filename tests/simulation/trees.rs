@@ -6,10 +6,11 @@ use std::collections::BTreeMap;
 use std::{io, iter};
 
 use bytes::Bytes;
-use tallykeep::machine::audit::EntryRecord;
-use tallykeep::machine::{Table, Write, ledger};
-use tallykeep::tlog::bundle::{Header, Item, Reader};
-use tallykeep::tlog::{Checkpoint, Frontier, Hash, Proof, from_base64, leaf_hash};
+
+use tallykeep_machine::audit::EntryRecord;
+use tallykeep_machine::{Table, Write, ledger};
+use tallykeep_tlog::bundle::{Header, Item, Reader};
+use tallykeep_tlog::{Checkpoint, Frontier, Hash, Proof, from_base64, leaf_hash};
 
 use crate::disk::Commit;
 

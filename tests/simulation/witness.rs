@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 use std::io;
 
 use futures_util::future::BoxFuture;
-use tallykeep::cosign::{AddCheckpoint, Witness, WitnessClient};
-use tallykeep::tlog::{Hash, KeyKind, SecretKey, SignedCheckpoint, is_prefix};
+
+use tallykeep_cosign::{AddCheckpoint, Witness, WitnessClient};
+use tallykeep_tlog::{Hash, KeyKind, SecretKey, SignedCheckpoint, is_prefix};
 
 use crate::outside::{Route, Service};
 use crate::trees;

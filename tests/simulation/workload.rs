@@ -1,14 +1,15 @@
 //! The limiters and entries in the clients' requests.
 
 use bytes::Bytes;
-use tallykeep::common::cost::Cost;
-use tallykeep::common::limit::{Limit, OnExpiry};
-use tallykeep::machine::reservation::ReservationRecord;
-use tallykeep::machine::{
+
+use tallykeep_machine::reservation::ReservationRecord;
+use tallykeep_machine::{
     Check, CheckAll, CheckLimits, Field, Namespace, NewEntry, ObjectRef, Operation, Refund,
     RefundScope, Reserve, Reset, Settle, Settlement, ShardRef, Terms, audit,
 };
-use tallykeep::query::Scope;
+use tallykeep_query::Scope;
+use tallykeep_types::cost::Cost;
+use tallykeep_types::limit::{Limit, OnExpiry};
 
 /// A limit that is never reached.
 pub const COUNT_LIMIT: u64 = 1_000_000_000;

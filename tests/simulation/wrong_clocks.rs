@@ -6,10 +6,11 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tallykeep::machine::{Namespace, NewEntry, Operation, Outcome, ShardRef};
-use tallykeep::query::tree;
-use tallykeep::raft::Leadership;
 use tokio::time::sleep;
+
+use tallykeep_machine::{Namespace, NewEntry, Operation, Outcome, ShardRef};
+use tallykeep_query::tree;
+use tallykeep_raft::Leadership;
 
 use crate::clock::{BEGAN_MS, true_ms};
 use crate::host::{Host, NODES, Process};

@@ -5,8 +5,8 @@ use std::io::{self, BufRead};
 use csv::{ReaderBuilder, StringRecord, Terminator};
 use serde_json::value::RawValue;
 
-use common::altered::{Source, latin1};
-use common::spreadsheet;
+use tallykeep_types::altered::{Source, latin1};
+use tallykeep_types::spreadsheet;
 
 use super::rows::{CsvEscape, Each, Entry, Row, invalid, time_ms};
 

@@ -22,10 +22,11 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::Instant;
 
-use common::limits::{BATCH_ITEMS_MAX, IMPORT_BATCH_BYTES, IMPORT_TIMEOUT};
+use tallykeep_types::bounds::BATCH_ITEMS_MAX;
 
 use super::terminal::print_summary;
 use super::{Endpoints, Error, exit};
+use crate::bounds::{IMPORT_BATCH_BYTES, IMPORT_TIMEOUT};
 
 pub use rows::{CsvEscape, Format};
 pub use summary::{Input, Summary};

@@ -6,10 +6,11 @@ use std::io::{self, BufRead, BufReader, Error, ErrorKind, Read};
 use std::rc::Rc;
 
 use chrono::DateTime;
-use common::altered::Source;
-use common::limits::IMPORT_ROW_BYTES_MAX;
+
+use tallykeep_types::altered::Source;
 
 use super::{csv, json};
+use crate::bounds::IMPORT_ROW_BYTES_MAX;
 
 /// How an export is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]

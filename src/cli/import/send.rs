@@ -1,9 +1,10 @@
 //! Sends entries to `/admin/import`, a batch at a time, and counts the results.
 
-use client::{Client, Request};
 use indicatif::ProgressBar;
 use serde::Deserialize;
 use serde_json::json;
+
+use tallykeep_client::{Client, Request};
 
 use super::rows::{Entry, Row};
 use super::{Args, Batch};

@@ -7,9 +7,8 @@ use std::fs::File;
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Seek, Write};
 use std::vec;
 
-use common::limits::{IMPORT_RUNS_MAX, IMPORT_SORT_BYTES};
-
 use super::rows::Entry;
+use crate::bounds::{IMPORT_RUNS_MAX, IMPORT_SORT_BYTES};
 
 /// An entry, and the numbers of its file and row. It is ordered by its fields, in their order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

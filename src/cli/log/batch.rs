@@ -4,9 +4,10 @@ use std::io;
 use std::path::Path;
 use std::process::ExitCode;
 
-use client::{Client, Request};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::{Deserialize, Serialize};
+
+use tallykeep_client::{Client, Request};
 
 use super::Args;
 use super::lines::{Batches, Line, open};
@@ -74,7 +75,11 @@ pub(super) async fn run(args: &Args, file: &Path) -> Result<ExitCode, Error> {
 }
 
 /// Sends the lines that are JSON in one request. Returns the result of each line.
-async fn send(client: &Client, args: &Args, lines: &[Line]) -> client::Result<Vec<Outcome>> {
+async fn send(
+    client: &Client,
+    args: &Args,
+    lines: &[Line],
+) -> tallykeep_client::Result<Vec<Outcome>> {
     let entries: Vec<&[u8]> = lines.iter().filter_map(|line| line.json.as_deref().ok()).collect();
     let mut answered = Vec::new();
     if !entries.is_empty() {
@@ -107,7 +112,7 @@ async fn send(client: &Client, args: &Args, lines: &[Line]) -> client::Result<Ve
 }
 
 /// The error, and how to continue after it.
-fn stopped(error: &client::Error, args: &Args, last: u64, lines: &[Line]) -> Error {
+fn stopped(error: &tallykeep_client::Error, args: &Args, last: u64, lines: &[Line]) -> Error {
     let numbers = |line: Option<&Line>| line.map_or(0, |line| line.number);
     let (from, to) = (numbers(lines.first()), numbers(lines.last()));
     let go_on = match args.idempotency_key {

@@ -9,9 +9,11 @@ use serde_json::value::RawValue;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
-use common::altered::{Entry, Source};
-use common::limits::{
-    BATCH_ITEMS_MAX, IMPORT_BATCH_BYTES, IMPORT_ROW_BYTES_MAX, LOG_BATCH_LINGER, LOG_LINE_BYTES_MAX,
+use tallykeep_types::altered::{Entry, Source};
+use tallykeep_types::bounds::BATCH_ITEMS_MAX;
+
+use crate::bounds::{
+    IMPORT_BATCH_BYTES, IMPORT_ROW_BYTES_MAX, LOG_BATCH_LINGER, LOG_LINE_BYTES_MAX,
 };
 
 /// A line that is not blank.

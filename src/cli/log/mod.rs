@@ -8,11 +8,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
-use client::Request;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use common::altered::Source;
+use tallykeep_client::Request;
+use tallykeep_types::altered::Source;
 
 use super::nodes::{Nodes, key};
 use super::target::Target;

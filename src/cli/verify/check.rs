@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::Path;
 
-use tlog::bundle::Header;
-use tlog::{
+use tallykeep_tlog::bundle::Header;
+use tallykeep_tlog::{
     Checkpoint, Cosigned, Event, Extra, Hash, Leaf, Origin, Policy, Proof, SignedCheckpoint,
 };
 
@@ -258,7 +258,8 @@ impl<'a> Checker<'a> {
 
     fn mirror(&mut self, input: &'a Input, trust: Trust) -> Result<(), String> {
         let checkpoint = &input.signed().checkpoint;
-        let tree = tlog::read_tiles(checkpoint, |name| read_tile(&input.path.join(name)))?;
+        let tree =
+            tallykeep_tlog::read_tiles(checkpoint, |name| read_tile(&input.path.join(name)))?;
         let ledger = self.ledger_of(input.origin()).filter(|_| input.origin().is_ledger());
         if self.period.until_ms.is_none()
             && ledger.is_some_and(|ledger| ledger.size < checkpoint.size)
@@ -332,7 +333,7 @@ impl<'a> Checker<'a> {
             {
                 linked.push(((origin.shard, index + 1), Some((reader.root(), header.from))));
             }
-            let redaction = item.entry.as_ref().and_then(tlog::Entry::redaction);
+            let redaction = item.entry.as_ref().and_then(tallykeep_tlog::Entry::redaction);
             if let Some((records, log)) = recorded {
                 compared = compared.and_then(|()| {
                     let recorded = records.check_time(log, index, &leaf)?;

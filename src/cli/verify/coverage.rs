@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use tallykeep_types::bounds::LEDGER_INTERVAL_MS_MAX;
+
 use super::Period;
 use super::check::{Entries, LogKey};
 use super::ledger::Ledger;
@@ -10,7 +12,7 @@ use super::records::Log;
 use crate::time::show;
 
 /// This much later than an entry was logged, in ms, the ledger has it.
-pub(super) const RECORDED_WITHIN_MS: u64 = common::limits::LEDGER_INTERVAL_MS_MAX + 60 * 1000;
+pub(super) const RECORDED_WITHIN_MS: u64 = LEDGER_INTERVAL_MS_MAX + 60 * 1000;
 
 /// An entry is archived when its day is over. This much later than the ledger got it, in ms, it must be there.
 const ARCHIVED_WITHIN_MS: u64 = 2 * 24 * 60 * 60 * 1000;

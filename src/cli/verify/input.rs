@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use flate2::bufread::MultiGzDecoder;
 use tempfile::NamedTempFile;
 
-use tlog::bundle::{Header, LINE_BYTES_MAX, Reader};
-use tlog::{Origin, Proof, SignedCheckpoint};
+use tallykeep_tlog::bundle::{Header, LINE_BYTES_MAX, Reader};
+use tallykeep_tlog::{Origin, Proof, SignedCheckpoint};
 
 use super::about;
 

@@ -6,8 +6,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use tlog::bundle::Header;
-use tlog::{Checkpoint, Cosigned, Event, MemoryTree, Origin, Policy, SignedCheckpoint};
+use tallykeep_tlog::bundle::Header;
+use tallykeep_tlog::{Checkpoint, Cosigned, Event, MemoryTree, Origin, Policy, SignedCheckpoint};
 
 use super::input::{Input, Kind};
 use super::records::Records;

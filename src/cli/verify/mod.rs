@@ -27,7 +27,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use tlog::{Cosigned, Origin, Policy, SignedCheckpoint};
+use tallykeep_tlog::{Cosigned, Origin, Policy, SignedCheckpoint};
 
 use super::terminal::plain;
 use super::time;

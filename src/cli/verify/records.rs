@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeInclusive};
 
-use tlog::{Event, Head, Leaf};
+use tallykeep_tlog::{Event, Head, Leaf};
 
 use crate::time::show;
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use common::span::format_ms;
-use tlog::{Checkpoint, Cosigned, Origin};
+use tallykeep_tlog::{Checkpoint, Cosigned, Origin};
+use tallykeep_types::duration::format_ms;
 
 use super::Period;
 use super::check::{Checked, Entries, Receipt, Trust};

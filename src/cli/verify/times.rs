@@ -1,6 +1,6 @@
 //! Compares the dates of the ledger's events, which are the nodes' word, with the times at which witnesses have signed.
 
-use tlog::{Cosigned, Event, Origin};
+use tallykeep_tlog::{Cosigned, Event, Origin};
 
 use crate::time::show;
 

@@ -8,10 +8,10 @@ use rcgen::{
     Issuer, KeyPair, KeyUsagePurpose, date_time_ymd,
 };
 
-use common::limits::CA_DAYS;
-use tls::{Certificate, node_name};
+use tallykeep_tls::{Certificate, node_name};
 
 use super::Error;
+use crate::bounds::CA_DAYS;
 
 /// How a CA's own name begins; a random number makes it one that no other has, so that who does not
 /// know a CA says so, and does not take it for another with a bad signature.

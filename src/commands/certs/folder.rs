@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use tls::Certificate;
+use tallykeep_tls::Certificate;
 
 use super::Error;
 use super::authority::{self, Authority};

@@ -11,10 +11,10 @@ mod show;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use common::clock::{Clock, SystemClock};
-use common::limits::{CA_DAYS, CERTIFICATE_DAYS_DEFAULT};
-use tls::{self, check_cluster_name, check_host};
+use tallykeep_runtime::clock::{Clock, SystemClock};
+use tallykeep_tls::{self, check_cluster_name, check_host};
 
+use crate::bounds::{CA_DAYS, CERTIFICATE_DAYS_DEFAULT};
 use authority::Authority;
 use folder::Folder;
 
@@ -119,7 +119,7 @@ pub enum Error {
     },
     /// A file holds no certificate.
     #[error("{0}")]
-    Certificate(#[from] tls::Error),
+    Certificate(#[from] tallykeep_tls::Error),
     /// The CA cannot be used.
     #[error("{}: {why}", path.display())]
     Authority {
@@ -214,8 +214,9 @@ mod tests {
     use std::fs;
     use std::os::unix::fs::PermissionsExt;
 
+    use tallykeep_tls::Certificate;
+
     use super::*;
-    use tls::Certificate;
 
     const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 

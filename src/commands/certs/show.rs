@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use chrono::DateTime;
 
-use tls::Certificate;
+use tallykeep_tls::Certificate;
 
 use super::Error;
 

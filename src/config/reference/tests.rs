@@ -2,6 +2,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
+use tallykeep_types::bounds::RETENTION_MS_MAX;
+
 use super::*;
 
 /// A file with every setting.
@@ -183,7 +185,7 @@ fn spans_and_bytes_are_told_in_their_greatest_unit() {
         assert_eq!(span(ms), told);
         assert_eq!(humantime::parse_duration(told).unwrap().as_millis(), u128::from(ms));
     }
-    assert_eq!(span(limits::RETENTION_MS_MAX), "10years");
+    assert_eq!(span(RETENTION_MS_MAX), "10years");
     assert_eq!(bytes_in_words(1 << 26), "`67108864` (64 MiB)");
     assert_eq!(bytes_in_words(1000), "`1000`");
 }

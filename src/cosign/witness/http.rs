@@ -5,10 +5,10 @@ use std::io;
 use futures_util::future::BoxFuture;
 use reqwest::{Client, Url};
 
-use common::limits;
-use tls::Trust;
+use tallykeep_tls::Trust;
 
 use super::protocol::{AddCheckpoint, WitnessClient};
+use crate::bounds::WITNESS_ANSWER_BYTES_MAX;
 
 /// A witness at a URL.
 pub struct HttpWitness {
@@ -55,7 +55,7 @@ impl WitnessClient for HttpWitness {
             let mut response = sent.await.map_err(cause)?;
             let mut body = Vec::new();
             while let Some(chunk) = response.chunk().await.map_err(cause)? {
-                if body.len() + chunk.len() > limits::WITNESS_ANSWER_BYTES_MAX {
+                if body.len() + chunk.len() > WITNESS_ANSWER_BYTES_MAX {
                     return Err(io::Error::other("its answer is too long"));
                 }
                 body.extend_from_slice(&chunk);

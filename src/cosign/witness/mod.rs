@@ -1,7 +1,7 @@
 //! Has the ledger cosigned by outside witnesses: c2sp.org/tlog-witness.
 //!
 //! A witness cosigns a checkpoint only if it continues the last one. So even whoever has all nodes cannot replace what was
-//! witnessed. The cosignatures become state ([`machine::witnesses`]), and every node serves them. No write waits for this.
+//! witnessed. The cosignatures become state ([`tallykeep_machine::witnesses`]), and every node serves them. No write waits for this.
 //!
 //! Every node follows the ledger. The leader asks the witnesses at once, and a follower only if that has had no effect. So
 //! it is enough that one node reaches a witness.
@@ -18,13 +18,13 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
-use common::error::{Error, Result};
-use common::metrics::{counted, gauges};
-use machine::witnesses::{self, WitnessedNote};
-use machine::{Operation, Witnessed, ledger};
-use query::tree;
-use raft::{Leadership, Node};
-use tlog::{Signature, SignedCheckpoint, VerifierKey};
+use tallykeep_machine::witnesses::{self, WitnessedNote};
+use tallykeep_machine::{Operation, Witnessed, ledger};
+use tallykeep_query::tree;
+use tallykeep_raft::{Leadership, Node};
+use tallykeep_runtime::metrics::{counted, gauges};
+use tallykeep_tlog::{Signature, SignedCheckpoint, VerifierKey};
+use tallykeep_types::error::{Error, Result};
 
 pub use http::HttpWitness;
 pub use protocol::{AddCheckpoint, WitnessClient};
@@ -67,7 +67,7 @@ struct Status {
 }
 
 impl Witness {
-    /// The witness with this key of the kind [`tlog::KeyKind::Cosigner`].
+    /// The witness with this key of the kind [`tallykeep_tlog::KeyKind::Cosigner`].
     pub fn new(key: VerifierKey, client: impl WitnessClient + 'static) -> Self {
         Self { key, client: Box::new(client), status: Mutex::default() }
     }
@@ -246,7 +246,7 @@ impl Cosign {
             };
             witnesses.iter().filter(has_signed).count() >= majority(witnesses.len())
         };
-        self.node().reads().barrier(common::deadline::current()).await?;
+        self.node().reads().barrier(tallykeep_runtime::deadline::current()).await?;
         let notes = self.witnessed()?;
         Ok(notes.iter().find(has_quorum).or(notes.first()).cloned())
     }

@@ -4,7 +4,7 @@ use std::io;
 
 use futures_util::future::BoxFuture;
 
-use tlog::{Hash, Signature, SignedCheckpoint, VerifierKey, to_base64};
+use tallykeep_tlog::{Hash, Signature, SignedCheckpoint, VerifierKey, to_base64};
 
 /// Asks a witness to cosign a checkpoint.
 #[derive(Clone, Debug)]
@@ -98,7 +98,7 @@ pub(super) fn read_answer(
 
 #[cfg(test)]
 mod tests {
-    use tlog::{Checkpoint, KeyKind, SecretKey};
+    use tallykeep_tlog::{Checkpoint, KeyKind, SecretKey};
 
     use super::*;
 

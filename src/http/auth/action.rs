@@ -15,12 +15,12 @@ use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use uuid::Uuid;
 
-use common::error::{Error, Kind};
-use common::limits;
-use query::Filter;
+use tallykeep_query::Filter;
+use tallykeep_types::error::{Error, Kind};
 
 use super::record::Record;
 use super::table::Bearer;
+use crate::bounds::RECORDED_TARGET_BYTES_MAX;
 use crate::error::Problem;
 use crate::request_id::RequestId;
 use crate::routes::Route;
@@ -70,7 +70,7 @@ fn target(uri: &Uri) -> String {
         target.push(if place == 0 { '?' } else { '&' });
         target += &parameter(pair);
     }
-    target.chars().take(limits::RECORDED_TARGET_BYTES_MAX).collect()
+    target.chars().take(RECORDED_TARGET_BYTES_MAX).collect()
 }
 
 /// Details that a route adds to the audit entry of a request, through the response's extensions.
@@ -78,7 +78,10 @@ fn target(uri: &Uri) -> String {
 pub(crate) struct AuditDetails(pub(crate) Value);
 
 /// A response of a route under `/admin`, successful or not, with details for the audit entry.
-pub(crate) fn with_details(response: common::error::Result<Response>, what: Value) -> Response {
+pub(crate) fn with_details(
+    response: tallykeep_types::error::Result<Response>,
+    what: Value,
+) -> Response {
     let mut response = response.map_err(Problem).into_response();
     response.extensions_mut().insert(AuditDetails(what));
     response

@@ -14,10 +14,10 @@ use futures_util::{StreamExt, stream};
 use tokio::select;
 use tokio::time::sleep;
 
-use common::limits;
-use raft::Node;
+use tallykeep_raft::Node;
 
 use super::table::Bearer;
+use crate::bounds::TOKEN_EXPIRY_INTERVAL;
 
 /// Cuts off a streamed answer when the token of `bearer` ends. An answer that is not streamed is sent completely.
 pub(super) fn bound(response: Response, bearer: Arc<Bearer>, node: &Node) -> Response {
@@ -38,7 +38,7 @@ async fn over(bearer: &Bearer, now_ms: impl Fn() -> u64) {
                 return;
             }
             // The cluster's clock may differ from this machine's, so it is polled.
-            sleep(left.min(limits::TOKEN_EXPIRY_INTERVAL)).await;
+            sleep(left.min(TOKEN_EXPIRY_INTERVAL)).await;
         }
     };
     select! {
@@ -69,9 +69,10 @@ mod tests {
     use tokio::sync::oneshot;
     use tokio::time::timeout;
 
+    use tallykeep_machine::Token;
+    use tallykeep_types::scopes::Scopes;
+
     use super::*;
-    use common::scopes::Scopes;
-    use machine::Token;
 
     fn bearer(expires_ms: Option<u64>) -> Bearer {
         let token = Token {

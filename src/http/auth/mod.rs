@@ -2,7 +2,7 @@
 //! see [`NamePrefixes`].
 //!
 //! With `[auth]` in the configuration, a request needs a token: one of the configuration, or one that is stored in the
-//! cluster ([`machine::token`]) and replicated to this node. The tokens are in memory, so a request costs one hash and
+//! cluster ([`tallykeep_machine::token`]) and replicated to this node. The tokens are in memory, so a request costs one hash and
 //! one lookup, and an atomic update if its token has a rate limit. Without `[auth]`, every client that can connect may
 //! do everything, except web pages of other sites (`same_origin.rs`).
 //!
@@ -27,12 +27,12 @@ use axum::http::Request;
 use axum::response::Response;
 use tokio::time::sleep;
 
-use common::deadline;
-use common::error::{Error, Kind, Result};
-use common::metrics::counted;
-use machine::{Token, token};
-use propose::Proposer;
-use raft::{Leadership, Node};
+use tallykeep_machine::{Token, token};
+use tallykeep_propose::Proposer;
+use tallykeep_raft::{Leadership, Node};
+use tallykeep_runtime::deadline;
+use tallykeep_runtime::metrics::counted;
+use tallykeep_types::error::{Error, Kind, Result};
 
 use super::budget::Client;
 use super::request_id::RequestId;
@@ -191,7 +191,7 @@ impl Guard {
     /// leader has applied the change by then, but this node may not have.
     ///
     /// # Errors
-    /// As [`raft::Reads::barrier`]. [`Self::watch`] then updates the tokens later.
+    /// As [`tallykeep_raft::Reads::barrier`]. [`Self::watch`] then updates the tokens later.
     pub(super) async fn refresh(&self) -> Result<()> {
         let Some(table) = &self.table else { return Ok(()) };
         self.node.reads().barrier(deadline::current()).await?;
@@ -353,22 +353,23 @@ fn too_often(bearer: &Bearer, max: u32) -> Error {
 
 #[cfg(test)]
 mod tests {
+    use axum::http::Method;
     use axum::http::header::AUTHORIZATION;
+
+    use tallykeep_api::secret::{OPERATOR, Secret};
+    use tallykeep_machine::token::TokenRecord;
+    use tallykeep_machine::{StoredToken, TokenId};
+    use tallykeep_types::scopes::Scopes;
 
     use super::super::routes::ROUTES;
     use super::super::tests::lonely_node;
     use super::*;
-    use axum::http::Method;
-    use common::scopes::Scopes;
-    use common::secret::{OPERATOR, Secret};
-    use machine::token::TokenRecord;
-    use machine::{StoredToken, TokenId};
 
     const SOURCE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
     async fn guard(dir: &std::path::Path, operators: Option<&[[u8; 32]]>) -> Guard {
         let node = lonely_node(dir).await;
-        let proposals = propose::start(&node, propose::NodeFile::default());
+        let proposals = tallykeep_propose::start(&node, tallykeep_propose::NodeFile::default());
         let (bindings, hosts) = (Bindings::default_for("script"), HostNames::default());
         let auth = operators.map(|operators| Auth { operators, record_reads: true });
         Guard::new(node, proposals.proposer, bindings, auth, hosts)

@@ -6,9 +6,9 @@
 
 use serde_json::Value;
 
-use common::error::{Error, Kind, Result};
-use machine::{ObjectRef, Outcome, ShardRef};
-use propose::Proposer;
+use tallykeep_machine::{ObjectRef, Outcome, ShardRef};
+use tallykeep_propose::Proposer;
+use tallykeep_types::error::{Error, Kind, Result};
 
 use crate::bindings::{Bindings, RECORD};
 use crate::{audit, error, json};

@@ -11,10 +11,9 @@ use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use common::limits;
-
 use super::record::Record;
 use super::table::{Bearer, Unknown};
+use crate::bounds::{REFUSED_LOGINS_INTERVAL, REFUSED_LOGINS_LINGER, REFUSED_LOGINS_SOURCES_MAX};
 
 /// The refused requests of one source, by reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -61,13 +60,13 @@ impl Counts {
 #[derive(Default)]
 struct Seen {
     sources: HashMap<IpAddr, Counts>,
-    /// The counts of all sources beyond [`limits::REFUSED_LOGINS_SOURCES_MAX`].
+    /// The counts of all sources beyond [`REFUSED_LOGINS_SOURCES_MAX`].
     others: Counts,
 }
 
 impl Seen {
     fn add(&mut self, source: Option<IpAddr>, counts: Counts) {
-        let is_room = self.sources.len() < limits::REFUSED_LOGINS_SOURCES_MAX;
+        let is_room = self.sources.len() < REFUSED_LOGINS_SOURCES_MAX;
         match source.filter(|ip| is_room || self.sources.contains_key(ip)) {
             Some(ip) => self.sources.entry(ip).or_default().add(counts),
             None => self.others.add(counts),
@@ -119,7 +118,7 @@ impl Refused {
     pub(super) async fn record(&self, record: &Record) {
         loop {
             self.some.notified().await;
-            sleep(limits::REFUSED_LOGINS_LINGER).await;
+            sleep(REFUSED_LOGINS_LINGER).await;
             let seen = self.seen().take();
             for (source, counts) in seen {
                 let written = record.write(&counts.entry(source)).await;
@@ -128,7 +127,7 @@ impl Refused {
                     self.count(source, counts);
                 }
             }
-            sleep(limits::REFUSED_LOGINS_INTERVAL).await;
+            sleep(REFUSED_LOGINS_INTERVAL).await;
         }
     }
 }
@@ -149,7 +148,7 @@ mod tests {
             refused.login(ip(0), Unknown::Missing);
         }
         let seen = refused.seen().take();
-        assert_eq!(seen.len(), limits::REFUSED_LOGINS_SOURCES_MAX + 1);
+        assert_eq!(seen.len(), REFUSED_LOGINS_SOURCES_MAX + 1);
         let sum = |of: fn(&Counts) -> u64| seen.iter().map(|(_, counts)| of(counts)).sum::<u64>();
         assert_eq!((sum(|one| one.missing), sum(|one| one.invalid)), (1000, 1000));
         let first = seen.iter().find(|(source, _)| *source == Some(ip(0))).unwrap();

@@ -14,7 +14,7 @@ use axum::http::header::{HOST, ORIGIN};
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 
-use common::error::{Error, Kind, Result};
+use tallykeep_types::error::{Error, Kind, Result};
 
 /// Says whether the page that sends the request belongs to the same site (W3C Fetch Metadata). Set by the browser.
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");

@@ -8,10 +8,10 @@ use axum::http::header::AUTHORIZATION;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use common::limits;
-use common::scopes::Scopes;
-use common::secret;
-use machine::{StoredToken, Token, TokenId};
+use tallykeep_api::bounds::TOKEN_BYTES_MAX;
+use tallykeep_api::secret;
+use tallykeep_machine::{StoredToken, Token, TokenId};
+use tallykeep_types::scopes::Scopes;
 
 use super::pace::Pace;
 use crate::budget::Client;
@@ -175,7 +175,7 @@ fn bearer(headers: &HeaderMap) -> Result<&str, Unknown> {
     let text = value.to_str().map_err(|_| Unknown::Invalid)?;
     let (scheme, token) = text.split_once(' ').ok_or(Unknown::Invalid)?;
     let token = token.trim_matches(' ');
-    if !scheme.eq_ignore_ascii_case("bearer") || token.len() > limits::TOKEN_BYTES_MAX {
+    if !scheme.eq_ignore_ascii_case("bearer") || token.len() > TOKEN_BYTES_MAX {
         return Err(Unknown::Invalid);
     }
     Ok(token)
@@ -187,9 +187,10 @@ mod tests {
 
     use futures_util::FutureExt;
 
+    use tallykeep_api::secret::Secret;
+    use tallykeep_machine::token::TokenRecord;
+
     use super::*;
-    use common::secret::Secret;
-    use machine::token::TokenRecord;
 
     fn stored(id: [u8; 8], secret: &Secret, expires_ms: Option<u64>) -> StoredToken {
         let token = Token {
@@ -294,7 +295,7 @@ mod tests {
         }
         assert_eq!(find(&[]), Err(Unknown::Missing));
         let right = format!("Bearer {text}");
-        let long = format!("Bearer {}", "a".repeat(limits::TOKEN_BYTES_MAX + 1));
+        let long = format!("Bearer {}", "a".repeat(TOKEN_BYTES_MAX + 1));
         for wrong in [
             &[text][..],
             &["Bearer"],

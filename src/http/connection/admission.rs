@@ -8,9 +8,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 
-use common::log_throttle::LogThrottle;
-use common::metrics::counted;
-use tls::ClientTls;
+use tallykeep_runtime::log_throttle::LogThrottle;
+use tallykeep_runtime::metrics::counted;
+use tallykeep_tls::ClientTls;
 
 use super::protocol::Server;
 use super::{Bounds, Connections};

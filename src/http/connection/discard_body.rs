@@ -20,7 +20,7 @@ use hyper::body::{Frame, Incoming, SizeHint};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use common::limits;
+use crate::bounds::{CLIENT_LINGER_TIMEOUT, CLIENT_UNREAD_BYTES_MAX};
 
 /// A body that hands its unread rest to [`Unread`] when it is dropped.
 struct Lent {
@@ -64,7 +64,7 @@ impl Unread {
 async fn discard(rest: Incoming) -> bool {
     let mut pieces = Body::new(rest).into_data_stream();
     let to_the_end = async {
-        let mut left = limits::CLIENT_UNREAD_BYTES_MAX;
+        let mut left = CLIENT_UNREAD_BYTES_MAX;
         while let Some(piece) = pieces.next().await {
             match piece {
                 Ok(piece) if piece.len() < left => left -= piece.len(),
@@ -74,7 +74,7 @@ async fn discard(rest: Incoming) -> bool {
         true
     };
     // A client that sends too much or nothing at all still gets its answer.
-    timeout(limits::CLIENT_LINGER_TIMEOUT, to_the_end).await.unwrap_or(false)
+    timeout(CLIENT_LINGER_TIMEOUT, to_the_end).await.unwrap_or(false)
 }
 
 impl HttpBody for Lent {

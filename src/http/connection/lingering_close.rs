@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::time::{Sleep, sleep, timeout};
 
-use common::limits;
+use crate::bounds::CLIENT_LINGER_TIMEOUT;
 
 /// A stream that returns to its lender when its user drops it.
 pub(super) struct Lent {
@@ -35,7 +35,7 @@ pub(super) fn lend(stream: TcpStream, stall: Duration) -> (Lent, oneshot::Receiv
 }
 
 /// Closes the writing half of `stream`, and reads until the client closes the other, for at most
-/// [`limits::CLIENT_LINGER_TIMEOUT`].
+/// [`CLIENT_LINGER_TIMEOUT`].
 pub(super) async fn close(mut stream: TcpStream) {
     // Fails if the client has already disconnected. Then there is nothing to wait for.
     if stream.shutdown().await.is_err() {
@@ -46,7 +46,7 @@ pub(super) async fn close(mut stream: TcpStream) {
         while stream.read(&mut unheard).await.is_ok_and(|read| read > 0) {}
     };
     // The stream is dropped in any case, after a timeout too.
-    let _ = timeout(limits::CLIENT_LINGER_TIMEOUT, until_closed).await;
+    let _ = timeout(CLIENT_LINGER_TIMEOUT, until_closed).await;
 }
 
 impl Lent {

@@ -8,10 +8,10 @@
 //! A stop has three steps, so that no request fails:
 //!
 //! 1. The listener is closed. New connections are refused, so their clients know that nothing was sent.
-//! 2. For [`limits::DRAIN_BUSY`], connections are still served, but each HTTP/1.1 answer says `Connection: close`, so
+//! 2. For [`DRAIN_BUSY`], connections are still served, but each HTTP/1.1 answer says `Connection: close`, so
 //!    that busy clients switch to another node between two requests.
 //! 3. Idle connections are closed, and requests in flight are finished. A request that crosses the close finds a clean
-//!    end (`lingering_close.rs`). Connections that are still open after [`limits::DRAIN_TIMEOUT`] are cut.
+//!    end (`lingering_close.rs`). Connections that are still open after [`DRAIN_TIMEOUT`] are cut.
 //!
 //! The listener is closed first because the system then resets the connections that nobody has accepted, and one can
 //! always arrive between the last `accept` and the close. Clients that were told to close would reconnect at just that
@@ -38,8 +38,7 @@ use tokio::select;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use common::limits;
-use tls::ClientTls;
+use tallykeep_tls::ClientTls;
 
 use self::admission::Acceptor;
 use self::protocol::Server;
@@ -49,6 +48,10 @@ use super::tail::Tail;
 use super::traffic::{Telemetry, Traffic};
 use super::{Api, answering, untrusted};
 use crate::bindings::Bindings;
+use crate::bounds::{
+    CLIENT_FIRST_REQUEST_TIMEOUT, CLIENT_HANDSHAKE_TIMEOUT, CLIENT_IDLE_TIMEOUT,
+    CLIENT_STALL_TIMEOUT, CLIENTS_BYTES_MAX, DRAIN_BUSY, DRAIN_TIMEOUT,
+};
 
 /// How long to wait before accepting again when the system has no more sockets.
 const ACCEPT_RETRY: Duration = Duration::from_millis(50);
@@ -75,7 +78,7 @@ pub fn serve(
     let requests = Requests {
         traffic: Traffic::new(&api.bindings, api.tail.clone(), telemetry),
         guard: Some(api.guard.clone()),
-        memory: Budget::new("requests", limits::CLIENTS_BYTES_MAX),
+        memory: Budget::new("requests", CLIENTS_BYTES_MAX),
         answering: answering(api),
     };
     // Boxed, so that axum and hyper are compiled in this crate only, and not in each crate that awaits this.
@@ -97,7 +100,7 @@ pub fn serve_untrusted(
         // No client can follow this tail.
         traffic: Traffic::new(bindings, Tail::new(0, || 0), telemetry),
         guard: None,
-        memory: Budget::new("requests", limits::CLIENTS_BYTES_MAX),
+        memory: Budget::new("requests", CLIENTS_BYTES_MAX),
         answering: untrusted::answering(why),
     };
     Box::pin(serve_within(Bounds::of(connections), listener, tls, requests, shutdown))
@@ -120,10 +123,10 @@ impl Bounds {
         Self {
             connections,
             shares: has_a_share,
-            handshake: limits::CLIENT_HANDSHAKE_TIMEOUT,
-            first_request: limits::CLIENT_FIRST_REQUEST_TIMEOUT,
-            idle: limits::CLIENT_IDLE_TIMEOUT,
-            stall: limits::CLIENT_STALL_TIMEOUT,
+            handshake: CLIENT_HANDSHAKE_TIMEOUT,
+            first_request: CLIENT_FIRST_REQUEST_TIMEOUT,
+            idle: CLIENT_IDLE_TIMEOUT,
+            stall: CLIENT_STALL_TIMEOUT,
         }
     }
 }
@@ -155,15 +158,12 @@ async fn serve_within(
     server.requests.traffic.end_tail();
     server.draining.store(true, Ordering::Relaxed);
     // Returns earlier if all connections have ended.
-    let _ = timeout(limits::DRAIN_BUSY, all_ended(&mut acceptor.connections)).await;
+    let _ = timeout(DRAIN_BUSY, all_ended(&mut acceptor.connections)).await;
     server.stopping.store(true, Ordering::Release);
     server.stop.cancel();
-    if timeout(limits::DRAIN_TIMEOUT, all_ended(&mut acceptor.connections)).await.is_err() {
+    if timeout(DRAIN_TIMEOUT, all_ended(&mut acceptor.connections)).await.is_err() {
         let left = acceptor.connections.len();
-        tracing::warn!(
-            "{left} connections were still open {:?} after the stop",
-            limits::DRAIN_TIMEOUT
-        );
+        tracing::warn!("{left} connections were still open {:?} after the stop", DRAIN_TIMEOUT);
         acceptor.connections.shutdown().await;
     }
 }

@@ -22,12 +22,14 @@ use tokio::select;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use common::limits;
-use tls::{self, ClientTls};
+use tallykeep_tls::{self, ClientTls};
 
 use super::admission::Admission;
 use super::stalled_stream::Taken;
 use super::{Bounds, discard_body, lingering_close};
+use crate::bounds::{
+    CLIENT_HEAD_BYTES_MAX, CLIENT_IDLE_TIMEOUT, CLIENT_STREAMS_MAX, CLIENT_WINDOW_BYTES,
+};
 use crate::error;
 use crate::request::Requests;
 
@@ -37,15 +39,15 @@ fn builder() -> Builder<TokioExecutor> {
     builder
         .http1()
         .timer(TokioTimer::new())
-        .header_read_timeout(limits::CLIENT_IDLE_TIMEOUT)
-        .max_buf_size(limits::CLIENT_HEAD_BYTES_MAX as usize);
+        .header_read_timeout(CLIENT_IDLE_TIMEOUT)
+        .max_buf_size(CLIENT_HEAD_BYTES_MAX as usize);
     builder
         .http2()
         .timer(TokioTimer::new())
-        .keep_alive_interval(limits::CLIENT_IDLE_TIMEOUT)
-        .initial_stream_window_size(limits::CLIENT_WINDOW_BYTES)
-        .max_concurrent_streams(limits::CLIENT_STREAMS_MAX)
-        .max_header_list_size(limits::CLIENT_HEAD_BYTES_MAX);
+        .keep_alive_interval(CLIENT_IDLE_TIMEOUT)
+        .initial_stream_window_size(CLIENT_WINDOW_BYTES)
+        .max_concurrent_streams(CLIENT_STREAMS_MAX)
+        .max_header_list_size(CLIENT_HEAD_BYTES_MAX);
     builder
 }
 
@@ -151,7 +153,7 @@ impl Server {
             if stream.peek(&mut first).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            if !tls::speaks_tls(first[0]) {
+            if !tallykeep_tls::speaks_tls(first[0]) {
                 stream.write_all(&error::not_tls()).await?;
                 lingering_close::close(stream).await;
                 return Err(io::Error::other("not TLS"));

@@ -16,11 +16,12 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinHandle;
 use tower::ServiceExt;
 
-use common::metrics::counted;
-use trace::Tracer;
+use tallykeep_runtime::metrics::counted;
+use tallykeep_trace::Tracer;
 
 use super::*;
 use crate::bindings::Bindings;
+use crate::bounds::{CLIENT_HEAD_BYTES_MAX, CLIENT_UNREAD_BYTES_MAX};
 use crate::tail::Tail;
 use crate::target::Target;
 
@@ -208,7 +209,7 @@ async fn what_is_refused_at_its_head_leaves_the_connection_of_use_or_says_that_i
             assert!(!answers.contains("connection: close"), "{answers}");
         }
         // The body does not arrive, is too long to wait for, or waits for `100 Continue`.
-        let long = vec![b'x'; limits::CLIENT_UNREAD_BYTES_MAX + 1];
+        let long = vec![b'x'; CLIENT_UNREAD_BYTES_MAX + 1];
         for (headers, body) in [
             ("content-length: 4\r\n".to_owned(), &b"bo"[..]),
             (format!("content-length: {}\r\n", long.len()), &long),
@@ -317,7 +318,7 @@ async fn a_head_is_bounded() {
         client.read_exact(&mut status).await.unwrap();
         String::from_utf8(status.into()).unwrap()
     };
-    let max = limits::CLIENT_HEAD_BYTES_MAX as usize;
+    let max = CLIENT_HEAD_BYTES_MAX as usize;
     assert_eq!(ask(format!("x: {}\r\n", "x".repeat(max - 1024))).await, "HTTP/1.1 200");
     assert_eq!(ask(format!("x: {}\r\n", "x".repeat(max))).await, "HTTP/1.1 431");
     // hyper allows 100 headers, and the request has two others.
@@ -334,17 +335,17 @@ async fn a_client_that_says_nothing_is_not_kept() {
     assert_eq!(read_to_end(&mut client).await, "");
 }
 
-fn over_tls(handshake: Duration) -> (Bounds, Option<Arc<ClientTls>>, tls::Trust) {
+fn over_tls(handshake: Duration) -> (Bounds, Option<Arc<ClientTls>>, tallykeep_tls::Trust) {
     let dir = tempfile::tempdir().unwrap();
     let shown = rcgen::generate_simple_self_signed([Ipv4Addr::LOCALHOST.to_string()]).unwrap();
-    let files = tls::Files {
+    let files = tallykeep_tls::Files {
         ca: None,
         certificate: dir.path().join("node.crt"),
         key: dir.path().join("node.key"),
     };
     fs::write(&files.certificate, shown.cert.pem()).unwrap();
     fs::write(&files.key, shown.signing_key.serialize_pem()).unwrap();
-    let trust = tls::Trust::file(&files.certificate).unwrap();
+    let trust = tallykeep_tls::Trust::file(&files.certificate).unwrap();
     let clients = ClientTls::load(files).unwrap().0;
     (Bounds { handshake, ..bounds(10) }, Some(Arc::new(clients)), trust)
 }

@@ -12,8 +12,8 @@ use tonic::{Code, Status};
 use tonic_prost::ProstCodec;
 use tower::service_fn;
 
-use common::error::{Error, Kind, Result};
-use common::limits::BODY_BYTES_MAX;
+use tallykeep_types::bounds::BODY_BYTES_MAX;
+use tallykeep_types::error::{Error, Kind, Result};
 
 use super::messages::{self, CommitResponse, RateLimitResponse, ReserveResponse};
 use crate::body::Payload;

@@ -8,15 +8,15 @@ use axum::http::Uri;
 use axum::response::Response;
 use serde_json::json;
 
-use api::{Domains, PolicyChange, PolicyChanges};
-use common::descriptor::DescriptorType;
-use common::error::{Error, Result};
-use common::limit::{Limit, Limits};
-use common::limits::POLICIES_MAX;
-use machine::policy::{self, StoredPolicy};
-use machine::{
+use tallykeep_api::{Domains, PolicyChange, PolicyChanges};
+use tallykeep_machine::format::POLICIES_MAX;
+use tallykeep_machine::policy::{self, StoredPolicy};
+use tallykeep_machine::{
     DomainPolicy, NamespaceId, NewPolicy, Operation, Outcome, Refusal, SetDomains, View,
 };
+use tallykeep_types::descriptor::DescriptorType;
+use tallykeep_types::error::{Error, Result};
+use tallykeep_types::limit::{Limit, Limits};
 
 use super::rules::order;
 use crate::auth::with_details;
@@ -69,7 +69,7 @@ fn command(namespace: NamespaceId, domains: Domains) -> Result<SetDomains> {
     let prefixes = names.map(|name| DescriptorType::of_domain(name.as_bytes()).prefix());
     let mut set = SetDomains { namespace, prefixes: prefixes.collect(), policies: Vec::new() };
     let (mut seen, mut patterns) = (BTreeSet::new(), 0);
-    for api::DomainPolicy { r#type, limits, shadow } in domains.policies {
+    for tallykeep_api::DomainPolicy { r#type, limits, shadow } in domains.policies {
         let type_ = String::from(r#type);
         if !set.has(&type_) {
             return invalid(format!("policies: the type {type_:?} is in none of the domains"));

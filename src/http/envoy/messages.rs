@@ -44,7 +44,7 @@ pub struct Entry {
 pub struct Limit {
     #[prost(uint32, tag = "1")]
     pub requests_per_unit: u32,
-    /// The number of a [`common::descriptor::Unit`], or 0.
+    /// The number of a [`tallykeep_types::descriptor::Unit`], or 0.
     #[prost(int32, tag = "2")]
     pub unit: i32,
     #[prost(string, tag = "3")]

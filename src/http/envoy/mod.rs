@@ -1,7 +1,7 @@
 //! Envoy's rate limit service, and Kuadrant's, over gRPC.
 //!
 //! Envoy describes a request by descriptors: lists of keys with values. Each one is counted by the policy for its keys
-//! and values ([`common::descriptor`]). A descriptor without a policy is not limited.
+//! and values ([`tallykeep_types::descriptor`]). A descriptor without a policy is not limited.
 //!
 //! By default, Envoy lets a request through after an error. So nothing in a request's descriptors is one: what cannot be
 //! counted is over the limit. After the gRPC status `UNKNOWN`, Envoy does so whatever its `failure_mode_deny` says. So a
@@ -20,18 +20,16 @@ use axum::response::Response;
 use futures_util::future::try_join_all;
 use uuid::Uuid;
 
-use common::cost::Cost;
-use common::error::{Error, Kind, Result};
-use common::limit::OnExpiry;
-use common::limits::{
-    ATOMIC_CHECKS_MAX, HITS_MAX, REQUESTS_MAX, RESERVATION_TTL_MS_DEFAULT, RESERVATION_TTL_MS_MAX,
-};
-use common::log_throttle::LogThrottle;
-use common::metrics;
-use machine::{
+use tallykeep_machine::{
     Check, CheckAll, Decision, Hits, NamespaceId, Operation, Outcome, Refusal, Reserve, Settle,
     Settlement, View, policy,
 };
+use tallykeep_runtime::log_throttle::LogThrottle;
+use tallykeep_runtime::metrics;
+use tallykeep_types::bounds::{REQUESTS_MAX, RESERVATION_TTL_MS_MAX};
+use tallykeep_types::cost::Cost;
+use tallykeep_types::error::{Error, Kind, Result};
+use tallykeep_types::limit::OnExpiry;
 
 use self::grpc::Call;
 pub(super) use self::import::import;
@@ -44,6 +42,7 @@ pub(super) use self::rules::Trees;
 use super::asker::Asker;
 use super::target::Place;
 use super::{Api, error};
+use crate::bounds::{ATOMIC_CHECKS_MAX, HITS_MAX, RESERVATION_TTL_MS_DEFAULT};
 
 /// How often the policies of a request are looked for, if one of them is removed before the request is decided.
 const ATTEMPTS: usize = 3;

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use common::cost::Cost;
-use common::descriptor::{self, DescriptorType, Found, Tree, Unit};
-use common::limit::Limits;
-use common::limits::REQUESTS_MAX;
-use machine::policy::{self, PolicyRecord};
-use machine::{
+use tallykeep_machine::policy::{self, PolicyRecord};
+use tallykeep_machine::{
     Check, CheckLimits, Decision, NamespaceId, Operation, Refund, RefundScope, Ruling, View,
     limiter,
 };
+use tallykeep_types::bounds::REQUESTS_MAX;
+use tallykeep_types::cost::Cost;
+use tallykeep_types::descriptor::{self, DescriptorType, Found, Tree, Unit};
+use tallykeep_types::limit::Limits;
 
 use super::messages::{
     Code, Descriptor, DescriptorStatus, Duration, Limit, RateLimitRequest, RateLimitResponse,

@@ -1,8 +1,9 @@
 use axum::body::to_bytes;
 use axum::http::Method;
-use common::descriptor::Unit;
 use futures_util::future::join_all;
 use prost::Message;
+
+use tallykeep_types::descriptor::Unit;
 
 use super::messages::{Entry, Limit};
 use super::*;

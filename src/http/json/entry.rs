@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 
-use common::altered::{Entry, EntryError, Source};
-use common::error::{Error, Result};
-use machine::Terms;
-use machine::audit::term;
+use tallykeep_machine::Terms;
+use tallykeep_machine::audit::term;
+use tallykeep_types::altered::{Entry, EntryError, Source};
+use tallykeep_types::error::{Error, Result};
 
 /// The part of an audit entry that comes from the client, as it is stored, on one line.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub struct LogEntry {
 ///
 /// # Errors
 /// `malformed_json` if the body is not a JSON object; `invalid_field` if `type` or `action` is not a string, or is
-/// empty. Values that an outsider may have chosen never cause an error: see [`common::altered`].
+/// empty. Values that an outsider may have chosen never cause an error: see [`tallykeep_types::altered`].
 pub fn entry(body: &[u8]) -> Result<LogEntry> {
     let source = Source::new(body);
     let entry = Entry::logged(&source).map_err(refused)?;
@@ -37,7 +37,7 @@ pub(super) fn terms(entry: &Entry<'_>) -> Terms {
 /// The error for an entry that the client's program has built wrongly.
 pub(super) fn refused(mistake: EntryError) -> Error {
     match mistake {
-        EntryError::Malformed(error) => api::unreadable(error),
+        EntryError::Malformed(error) => tallykeep_api::unreadable(error),
         EntryError::Missing(_) => Error::invalid("invalid_field", mistake.to_string()),
     }
 }
@@ -46,8 +46,9 @@ pub(super) fn refused(mistake: EntryError) -> Error {
 mod tests {
     use proptest::prelude::*;
 
+    use tallykeep_types::bounds::{ALTERED_BYTES_MAX, BODY_BYTES_MAX, DETAILS_BYTES_MAX};
+
     use super::*;
-    use common::limits;
 
     fn members(body: &[u8]) -> String {
         String::from_utf8(entry(body).unwrap().members.to_vec()).unwrap()
@@ -224,13 +225,13 @@ mod tests {
             let text = "x".repeat(length - r#"{"a":"","b":"x"}"#.len());
             format!(r#"{{"type":"t","action":"a","details":{{ "a" : "{text}", "b":"x" }} }}"#)
         };
-        assert!(read(&body(limits::DETAILS_BYTES_MAX)).get("altered").is_none());
-        let entry = read(&body(limits::DETAILS_BYTES_MAX + 1));
+        assert!(read(&body(DETAILS_BYTES_MAX)).get("altered").is_none());
+        let entry = read(&body(DETAILS_BYTES_MAX + 1));
         assert_eq!(entry["details"]["b"], "x");
         let text = entry["details"]["a"].as_str().unwrap();
         assert!(text.starts_with(&("x".repeat(256) + "...sha256:")), "{text}");
         assert_eq!(entry["altered"][0]["path"], "/details/a");
-        assert_eq!(entry["altered"][0]["bytes"], limits::DETAILS_BYTES_MAX + 1 - 16);
+        assert_eq!(entry["altered"][0]["bytes"], DETAILS_BYTES_MAX + 1 - 16);
 
         // So many small members that cutting the largest does not help.
         let many: Vec<_> = (0..60_000).map(|number| format!(r#""{number}":0"#)).collect();
@@ -244,7 +245,7 @@ mod tests {
     #[test]
     fn of_a_long_entry_the_largest_further_members_are_cut() {
         let start = r#"{"type":"t","action":"a","small":1,"more":""#;
-        let body = format!("{start}{}\"}}", "\\\\".repeat((limits::BODY_BYTES_MAX - 50) / 2));
+        let body = format!("{start}{}\"}}", "\\\\".repeat((BODY_BYTES_MAX - 50) / 2));
         let entry = read(&body);
         assert_eq!((&entry["small"], &entry["type"]), (&1.into(), &"t".into()));
         assert_eq!(entry["altered"][0]["path"], "/more");
@@ -318,7 +319,7 @@ mod tests {
                 br#","details":"#, &details, br#","more":"#, &more, b"}",
             ].concat();
             let LogEntry { terms, members } = entry(&sent).unwrap();
-            prop_assert!(members.len() <= 9 * sent.len() / 4 + limits::ALTERED_BYTES_MAX + 64);
+            prop_assert!(members.len() <= 9 * sent.len() / 4 + ALTERED_BYTES_MAX + 64);
             let object = [b"{", &members[..], b"}"].concat();
             let texts: Texts = serde_json::from_slice(&object).unwrap();
             let is_object = texts.details.get().starts_with('{');

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 
-use common::altered::{Entry, Source};
-use common::error::{Error, Result};
-use common::limits;
-use machine::Terms;
+use tallykeep_machine::Terms;
+use tallykeep_types::altered::{Entry, Source};
+use tallykeep_types::bounds::{ENTRY_ID_BYTES_MAX, TIME_MS_MAX};
+use tallykeep_types::error::{Error, Result};
 
 use super::entry::{refused, terms};
 
@@ -24,17 +24,17 @@ pub struct PastEntry {
 /// Parses an entry with its `id` and `timestamp`. An entry that this log has exported stays as it is.
 ///
 /// # Errors
-/// Those of [`super::entry()`]; also `invalid_field` if `id` does not have 1 to [`limits::ENTRY_ID_BYTES_MAX`] letters,
-/// digits, `-` and `_`, or `timestamp` is not a JSON integer from 0 to [`limits::TIME_MS_MAX`].
+/// Those of [`super::entry()`]; also `invalid_field` if `id` does not have 1 to [`ENTRY_ID_BYTES_MAX`] letters,
+/// digits, `-` and `_`, or `timestamp` is not a JSON integer from 0 to [`TIME_MS_MAX`].
 pub fn imported(body: &[u8]) -> Result<PastEntry> {
     let source = Source::new(body);
     let (entry, [id, time]) = Entry::imported(&source).map_err(refused)?;
     let id = id.and_then(self::id).ok_or_else(|| {
-        let bound = limits::ENTRY_ID_BYTES_MAX;
+        let bound = ENTRY_ID_BYTES_MAX;
         invalid(format!("id: expected a string of 1 to {bound} letters, digits, - and _"))
     })?;
     let at_ms = time.and_then(self::time).ok_or_else(|| {
-        let bound = limits::TIME_MS_MAX;
+        let bound = TIME_MS_MAX;
         invalid(format!("timestamp: expected an integer from 0 to {bound}, in ms"))
     })?;
     let head = format!(r#"{{"id":"{id}","timestamp":{at_ms},"#);
@@ -49,18 +49,19 @@ fn invalid(message: String) -> Error {
 fn id(value: &str) -> Option<String> {
     let text: String = serde_json::from_str(value).ok()?;
     let is_word = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
-    let is_id = (1..=limits::ENTRY_ID_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_word);
+    let is_id = (1..=ENTRY_ID_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_word);
     is_id.then_some(text)
 }
 
 fn time(value: &str) -> Option<u64> {
-    serde_json::from_str(value).ok().filter(|ms| *ms <= limits::TIME_MS_MAX)
+    serde_json::from_str(value).ok().filter(|ms| *ms <= TIME_MS_MAX)
 }
 
 #[cfg(test)]
 mod tests {
+    use tallykeep_machine::audit::term;
+
     use super::*;
-    use machine::audit::term;
 
     const UUID: &str = "01a208b0-f3da-7000-8000-d7a1c3587c45";
     const DIGITS: &str = "0123456789abcdef0123456789ABCDEF";
@@ -108,7 +109,7 @@ mod tests {
     #[test]
     fn refuses_and_says_why() {
         let with = |rest: &str| format!(r#"{{"type":"t","action":"a",{rest}}}"#);
-        let long = "x".repeat(limits::ENTRY_ID_BYTES_MAX + 1);
+        let long = "x".repeat(ENTRY_ID_BYTES_MAX + 1);
         for (body, code, part) in [
             ("[]".into(), "malformed_json", "a JSON object"),
             (with(r#""id":"a""#), "invalid_field", "timestamp: expected an integer from 0"),

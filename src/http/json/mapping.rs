@@ -6,11 +6,11 @@
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use common::altered::{Source, is_nonempty_string};
-use common::error::{Error, Result};
-use common::limits::POINTER_STEPS_MAX;
+use tallykeep_types::altered::{Source, is_nonempty_string};
+use tallykeep_types::error::{Error, Result};
 
 use super::{LogEntry, check_name, entry};
+use crate::bounds::POINTER_STEPS_MAX;
 use crate::parameters::named;
 
 /// The members that an event may lack.

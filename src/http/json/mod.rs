@@ -2,7 +2,7 @@
 //! other bodies, [`api::read`] is enough.
 //!
 //! An audit entry is evidence. So [`entry()`], and [`imported()`] for entries with an id and a time, only remove white
-//! space, and alter only what cannot be stored ([`common::altered`]). [`query()`] alters its filters in the same way,
+//! space, and alter only what cannot be stored ([`tallykeep_types::altered`]). [`query()`] alters its filters in the same way,
 //! so that they find the stored texts.
 
 mod entry;
@@ -15,13 +15,15 @@ pub use imported::{PastEntry, imported};
 pub use mapping::Mapping;
 pub use query::{QueryBody, query};
 
-use api::{Items, LogBatch, read_exactly, unreadable};
 use serde_json::value::RawValue;
 
-use common::altered::Source;
-use common::bounded::Name;
-use common::error::{Error, Result};
-use common::limits::EVENTS_MAX;
+use tallykeep_api as api;
+use tallykeep_api::{Items, LogBatch, read_exactly, unreadable};
+use tallykeep_types::altered::Source;
+use tallykeep_types::bounded::Name;
+use tallykeep_types::error::{Error, Result};
+
+use crate::bounds::EVENTS_MAX;
 
 /// The items of a batch, as they are in its body, so that an invalid item does not affect the others. `read` parses the
 /// batch. Bytes that are not UTF-8 are only an error of the items that have them.
@@ -82,7 +84,7 @@ pub(super) fn check_name(what: &str, text: &str) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use api::{CheckBatch, read_exactly};
+    use tallykeep_api::{CheckBatch, read_exactly};
 
     use super::*;
 

@@ -2,20 +2,21 @@
 
 use serde_json::value::RawValue;
 
-use api::read_exactly;
-use common::altered::{Name, Source};
-use common::error::{Error, Result};
-use common::limits::QUERY_LIMIT_DEFAULT;
-use query::{Filter, Order};
+use tallykeep_api as api;
+use tallykeep_api::read_exactly;
+use tallykeep_query::{Filter, Order};
+use tallykeep_types::altered::{Name, Source};
+use tallykeep_types::bounds::QUERY_LIMIT_DEFAULT;
+use tallykeep_types::error::{Error, Result};
 
 /// The parsed body of a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueryBody {
     /// Which entries, in which order; validated.
     pub filter: Filter,
-    /// How many entries at most: 0 to [`common::limits::QUERY_LIMIT_MAX`].
+    /// How many entries at most: 0 to [`QUERY_LIMIT_MAX`](tallykeep_types::bounds::QUERY_LIMIT_MAX).
     pub limit: usize,
-    /// Where to continue, as text for [`query::Cursor::parse`].
+    /// Where to continue, as text for [`tallykeep_query::Cursor::parse`].
     pub cursor: Option<String>,
 }
 
@@ -54,8 +55,9 @@ pub fn query(body: &[u8]) -> Result<QueryBody> {
 
 #[cfg(test)]
 mod tests {
+    use tallykeep_types::bounds::TIME_MS_MAX;
+
     use super::*;
-    use common::limits;
 
     #[test]
     fn reads_what_is_there_and_the_defaults() {
@@ -67,7 +69,7 @@ mod tests {
             "userId":"","ip":"::1","limit":10000,"cursor":"c","order":"asc"}"#;
         let filter = Filter {
             start_ms: Some(0),
-            end_ms: Some(limits::TIME_MS_MAX),
+            end_ms: Some(TIME_MS_MAX),
             type_: Some("wix".into()),
             action: Some("a".into()),
             user_id: Some(String::new()),

@@ -20,7 +20,7 @@ use axum::response::Response;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
-use common::limits::{IDEMPOTENCY_KEY_BYTES_MAX, IDEMPOTENCY_TTL_S_MAX, OBJECT_NAME_BYTES_MAX};
+use tallykeep_types::bounds::{IDEMPOTENCY_KEY_BYTES_MAX, OBJECT_NAME_BYTES_MAX};
 
 use self::codes::{CODES, Code};
 use self::names::{Named, Names};
@@ -29,6 +29,7 @@ use super::Api;
 use super::routes::{Access, By, Doc, ROUTES, Route};
 use super::tagged::Tagged;
 use crate::bindings::{Bindings, Class};
+use crate::bounds::IDEMPOTENCY_TTL_S_MAX;
 
 /// The introduction of the document.
 const INTRODUCTION: &str = "Exact rate limits and an audit log on machines of your own. Every node \
@@ -65,7 +66,7 @@ pub(super) fn describe(bindings: &Bindings, needs_tokens: bool) -> Tagged {
     }
     let mut schemas = schemas.into_json();
     schemas.append(&mut bodies);
-    let problem = api::Problem::json_schema(&mut SchemaGenerator::default());
+    let problem = tallykeep_api::Problem::json_schema(&mut SchemaGenerator::default());
     schemas.insert("Problem".to_owned(), problem.to_value());
     let mut document = json!({
         "openapi": "3.1.0",

@@ -32,7 +32,9 @@ impl Names {
     pub(super) fn of(bindings: &Bindings) -> Self {
         let named = |class: Class, object: &'static str| {
             let bound = || bindings.iter().filter(|binding| binding.class == class);
-            let id = |namespace: &machine::Namespace| namespace.hex(namespace.object(object).id);
+            let id = |namespace: &tallykeep_machine::Namespace| {
+                namespace.hex(namespace.object(object).id)
+            };
             Named {
                 bindings: bound().map(|binding| binding.name.clone()).collect(),
                 object,

@@ -3,8 +3,11 @@
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Value, json};
 
-use common::bounded::Name;
-use common::limits::{OBJECT_NAME_BYTES_MAX, OBJECTS_LIMIT_MAX, TIME_MS_MAX, TOP_LIMIT_MAX};
+use tallykeep_api as api;
+use tallykeep_types::bounded::Name;
+use tallykeep_types::bounds::{
+    OBJECT_NAME_BYTES_MAX, OBJECTS_LIMIT_MAX, TIME_MS_MAX, TOP_LIMIT_MAX,
+};
 
 use super::operation::Operation;
 

@@ -9,7 +9,8 @@ use axum::http::HeaderValue;
 use axum::http::header::{ETAG, IF_NONE_MATCH};
 use serde_json::Value;
 
-use api::{
+use tallykeep_api as api;
+use tallykeep_api::{
     Change, Check, CheckBatch, Commit, Exception, Extend, ImportBatch, LogBatch, NewLegalHold,
     NewPolicy, NewRedaction, NewToken, Refund, Reserve, Reset, read_exactly,
 };

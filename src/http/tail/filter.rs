@@ -1,7 +1,7 @@
 //! Which requests a tail client wants.
 
-use api::TailedRequest;
-use common::error::Result;
+use tallykeep_api::TailedRequest;
+use tallykeep_types::error::Result;
 
 use crate::parameters::{invalid, named};
 

@@ -16,16 +16,17 @@ use axum::response::Response;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
-use api::TailedRequest;
-use common::error::Result;
-use common::limits;
-use common::metrics::counted;
-use machine::{Check, ObjectRef};
+use tallykeep_api::TailedRequest;
+use tallykeep_machine::{Check, ObjectRef};
+use tallykeep_runtime::metrics::counted;
+use tallykeep_types::bounds::OBJECT_NAME_BYTES_MAX;
+use tallykeep_types::error::Result;
 
 use super::budget::{Budget, Claim, Client};
 use super::error::MeantStatus;
 use super::request_id::RequestId;
 use super::target::Target;
+use crate::bounds::{TAIL_QUEUE_MAX, TAILS_MAX};
 
 pub(super) use stream::tail;
 
@@ -74,8 +75,8 @@ impl Tail {
     pub fn new(node: u64, now_ms: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
         let shared = Shared {
             watchers: AtomicUsize::new(0),
-            places: Budget::new("tails", limits::TAILS_MAX),
-            events: broadcast::Sender::new(limits::TAIL_QUEUE_MAX),
+            places: Budget::new("tails", TAILS_MAX),
+            events: broadcast::Sender::new(TAIL_QUEUE_MAX),
             ended: CancellationToken::new(),
             node,
             now_ms: Box::new(now_ms),
@@ -96,8 +97,7 @@ impl Tail {
     pub(super) fn see<B>(&self, request: &Request<B>, target: &Target) -> Option<Seen> {
         let is_told = self.is_watched() && request.uri().path() != "/admin/tail";
         // A longer name is not valid.
-        let name =
-            || target.object_name().filter(|name| name.len() <= limits::OBJECT_NAME_BYTES_MAX);
+        let name = || target.object_name().filter(|name| name.len() <= OBJECT_NAME_BYTES_MAX);
         let id = || target.object_id().filter(|id| id.len() == 64);
         is_told.then(|| Seen {
             method: request.method().clone(),
@@ -219,7 +219,7 @@ mod tests {
         let took = Duration::from_micros(1_500);
         let id = RequestId::new();
         tail.answered(seen, labels, took, &id, &mut Response::new(Body::empty()));
-        let object = machine::Namespace::new("a").object("wix:u");
+        let object = tallykeep_machine::Namespace::new("a").object("wix:u");
         let mut response = about(tail.subject(&object, "u"), Response::new(Body::empty()));
         *response.status_mut() = axum::http::StatusCode::TOO_MANY_REQUESTS;
         tail.answered(see("/check").unwrap(), labels, took, &id, &mut response);
@@ -249,7 +249,7 @@ mod tests {
         let tail = Tail::new(1, || 0);
         let watch = |client: u8| tail.watch(Client::at([10, 0, 0, client].into()));
         let mut watchers: Vec<_> = std::iter::from_fn(|| watch(1).ok()).collect();
-        assert_eq!(watchers.len(), limits::TAILS_MAX / 2);
+        assert_eq!(watchers.len(), TAILS_MAX / 2);
         assert_eq!(watch(1).err().unwrap().code, "overloaded");
         assert!(watch(2).is_ok());
         watchers.pop();

@@ -17,15 +17,16 @@ use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use api::TailedRequest;
-use common::error::Result;
-use common::limits;
-use common::metrics::counted;
+use tallykeep_api::TailedRequest;
+use tallykeep_runtime::metrics::counted;
+use tallykeep_types::bounds::STREAM_STALL_TIMEOUT;
+use tallykeep_types::error::Result;
 
 use super::Watcher;
 use super::filter::Filter;
 use crate::Api;
 use crate::asker::Asker;
+use crate::bounds::{STREAM_QUEUE_MAX, TAIL_HEARTBEAT_INTERVAL, TAIL_PIECE_BYTES, TAIL_QUEUE_MAX};
 use crate::error::Problem;
 use crate::inspect::find;
 
@@ -44,7 +45,7 @@ pub(crate) async fn tail(
         find(&api, name)?;
     }
     let watcher = api.tail.watch(asker.client)?;
-    let (sender, receiver) = mpsc::channel(limits::STREAM_QUEUE_MAX);
+    let (sender, receiver) = mpsc::channel(STREAM_QUEUE_MAX);
     tokio::spawn(follow(watcher, filter, sender));
     let pieces = stream::unfold(receiver, |mut receiver: mpsc::Receiver<Bytes>| async move {
         Some((Ok::<_, Infallible>(receiver.recv().await?), receiver))
@@ -69,10 +70,10 @@ async fn follow(mut watcher: Watcher, mut filter: Filter, sender: mpsc::Sender<B
             text.extend_from_slice(HEARTBEAT);
         }
         if !text.is_empty() {
-            heartbeat_at = Instant::now() + limits::TAIL_HEARTBEAT_INTERVAL;
+            heartbeat_at = Instant::now() + TAIL_HEARTBEAT_INTERVAL;
             let sent = select! {
                 () = ended.cancelled() => return,
-                sent = timeout(limits::STREAM_STALL_TIMEOUT, sender.send(text.into())) => sent,
+                sent = timeout(STREAM_STALL_TIMEOUT, sender.send(text.into())) => sent,
             };
             if !matches!(sent, Ok(Ok(()))) {
                 return;
@@ -91,8 +92,8 @@ async fn follow(mut watcher: Watcher, mut filter: Filter, sender: mpsc::Sender<B
             Ok(Err(RecvError::Closed)) => return,
         }
         // Adds the events that have arrived meanwhile.
-        for _ in 0..limits::TAIL_QUEUE_MAX {
-            if text.len() >= limits::TAIL_PIECE_BYTES {
+        for _ in 0..TAIL_QUEUE_MAX {
+            if text.len() >= TAIL_PIECE_BYTES {
                 break;
             }
             match watcher.events.try_recv() {
@@ -157,6 +158,6 @@ mod tests {
             () = requests => unreachable!(),
             elapsed = heartbeats => elapsed,
         };
-        assert_eq!(elapsed.as_secs(), 3 * limits::TAIL_HEARTBEAT_INTERVAL.as_secs());
+        assert_eq!(elapsed.as_secs(), 3 * TAIL_HEARTBEAT_INTERVAL.as_secs());
     }
 }

@@ -6,8 +6,8 @@
 use jiff::tz::{Offset, TimeZone};
 use jiff::{Timestamp, ToSpan};
 
-use common::calendar::{Deviation, Period};
-use common::limit::Limit;
+use tallykeep_types::calendar::{Deviation, Period};
+use tallykeep_types::limit::Limit;
 
 /// The start and the end of the limit's period at `now_ms`, in ms since the Unix epoch. `None` if the limit has no
 /// period.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use common::limit::Limit;
+use tallykeep_types::limit::Limit;
 
 use super::{Count, Mark, Request};
 use crate::outcome::Ruling;

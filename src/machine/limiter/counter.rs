@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use common::limit::{Algorithm, Limit};
+use tallykeep_types::limit::{Algorithm, Limit};
 
 use super::concurrency::{self, Concurrency};
 use super::fixed_window::{self, Window};

@@ -9,13 +9,13 @@
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use common::cost::Cost;
-use common::limit::{Algorithm, Limit};
-use common::limits::COUNTS_MAX;
+use tallykeep_types::cost::Cost;
+use tallykeep_types::limit::{Algorithm, Limit};
 
 use super::counter::{self, Counter};
 use super::rule::Rule;
 use super::{Count, Hold, Mark, Request};
+use crate::format::COUNTS_MAX;
 use crate::outcome::{Decision, Refusal, Ruling};
 
 /// The counters of one identifier. No two belong to the same limit.
@@ -26,7 +26,7 @@ pub struct Counters(pub Vec<Tally>);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tally {
     /// The limit that has last counted here.
-    #[serde(with = "common::limit::stored")]
+    #[serde(with = "tallykeep_types::limit::stored")]
     pub limit: Limit,
     /// Where that limit has come from. [`Origin::Guide`] only if all have, so that the next one may bring another window.
     pub origin: Origin,

@@ -26,8 +26,8 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use common::cost::Cost;
-use common::limit::{Algorithm, Limit};
+use tallykeep_types::cost::Cost;
+use tallykeep_types::limit::{Algorithm, Limit};
 
 use self::rule::Decided;
 use super::clock::Clock;
@@ -99,7 +99,7 @@ struct Request<'a> {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hold {
     /// The limit, as it was when the reservation was made.
-    #[serde(with = "common::limit::stored")]
+    #[serde(with = "tallykeep_types::limit::stored")]
     pub limit: Limit,
     /// Where that limit has come from.
     pub origin: Origin,

@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use common::limit::{Algorithm, Limit};
+use tallykeep_types::limit::{Algorithm, Limit};
 
 /// Rates that have ended, and that a policy remembers, or an identifier of its exceptions.
 const PAST_MAX: usize = 16;

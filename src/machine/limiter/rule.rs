@@ -2,9 +2,9 @@
 
 use std::io;
 
-use common::cost::Cost;
-use common::limit::{Algorithm, Limit, Limits};
-use common::limits::REQUESTS_MAX;
+use tallykeep_types::bounds::REQUESTS_MAX;
+use tallykeep_types::cost::Cost;
+use tallykeep_types::limit::{Algorithm, Limit, Limits};
 
 use super::counters::{Counters, Origin, Tally};
 use super::rates::{Rate, Source};

@@ -8,7 +8,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use common::limit::Limit;
+use tallykeep_types::limit::Limit;
 
 use super::holds::Holds;
 use super::{Count, Request, Rule, rates};

@@ -61,9 +61,9 @@ use bytes::Bytes;
 use goldenscript::{ArgumentConsumer, Context};
 use sha2::{Digest, Sha256};
 
-use common::cost::Cost;
-use common::limit::{Limit, Limits, OnExpiry};
-use common::scopes::Scopes;
+use tallykeep_types::cost::Cost;
+use tallykeep_types::limit::{Limit, Limits, OnExpiry};
+use tallykeep_types::scopes::Scopes;
 
 use super::invariants::assert_sound;
 use super::memory::Memory;
@@ -267,7 +267,7 @@ impl Runner {
                     Some(row) if id.is_empty() => id_in(EntryRecord::decode(&row)?.body).to_vec(),
                     _ => id.into(),
                 };
-                entries.push(tlog::RedactedEntry { index, id: String::from_utf8(id)? });
+                entries.push(tallykeep_tlog::RedactedEntry { index, id: String::from_utf8(id)? });
             }
             return Ok(vec![Command::One(Operation::Redact(Redact { object, entries }))]);
         }

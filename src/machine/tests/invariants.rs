@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use common::codec;
-use common::limits;
-use tlog::Frontier;
+use tallykeep_tlog::Frontier;
+use tallykeep_types::codec;
 
 use super::memory::Memory;
 use crate::audit::EntryRecord;
+use crate::format::{POLICIES_MAX, TOKENS_MAX};
 use crate::idempotency::{KeyRecord, Room};
 use crate::keys::Alarm;
 use crate::limiter::Cell;
@@ -127,7 +127,7 @@ fn assert_trees(rows: &Memory, shards: &Shards) {
     let mut heads = BTreeMap::new();
     for (event, (_, value)) in (0..).zip(rows.scan(Table::Entry, &from, &to, usize::MAX).unwrap()) {
         let (at_ms, parsed) =
-            tlog::Event::parse(EntryRecord::decode(&value).unwrap().body).unwrap();
+            tallykeep_tlog::Event::parse(EntryRecord::decode(&value).unwrap().body).unwrap();
         if let Some(head) = parsed.head() {
             let recorded = crate::head::Recorded { size: head.size, event, at_ms };
             heads.insert((head.shard, head.size), (*head, recorded));
@@ -155,7 +155,7 @@ fn assert_trees(rows: &Memory, shards: &Shards) {
                     leaf
                 }
             };
-            tree.push(sequence, tlog::leaf_hash(&leaf), |level, index, root| {
+            tree.push(sequence, tallykeep_tlog::leaf_hash(&leaf), |level, index, root| {
                 expected.insert(keys::tree(shard.number, level, index), root.to_vec());
             });
             if let Some((head, recorded)) = heads.get(&(shard.number, sequence + 1)) {
@@ -221,7 +221,7 @@ fn assert_policies(rows: &Memory) {
     let stored = policy::list(rows).unwrap();
     assert_eq!(stored.len() as u64, policies, "the policies are counted");
     assert!(stored.iter().all(|one| one.record.revision <= revision), "none is newer than all");
-    assert!(policies <= limits::POLICIES_MAX, "they are bounded");
+    assert!(policies <= POLICIES_MAX, "they are bounded");
     let own = stored.iter().map(|stored| stored.record.exceptions).sum::<u64>();
     let found = rows.table(Table::Register).filter(|(key, _)| key.starts_with(b"except"));
     assert_eq!((own, found.count() as u64), (exceptions, exceptions), "the exceptions are counted");
@@ -235,7 +235,7 @@ fn assert_tokens(machine: &Machine, rows: &Memory) {
     let TokensRecord { tokens, changes } = machine.tokens;
     let stored = token::list(rows).unwrap();
     assert_eq!(stored.len() as u64, tokens, "the tokens are counted");
-    assert!(tokens <= limits::TOKENS_MAX && tokens <= changes, "they are bounded");
+    assert!(tokens <= TOKENS_MAX && tokens <= changes, "they are bounded");
     let live = stored.iter().filter(|one| !one.record.token.is_expired(machine.now_ms()));
     let names: Vec<&String> = live.map(|one| &one.record.token.name).collect();
     let distinct: BTreeSet<_> = names.iter().collect();

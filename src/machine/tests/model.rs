@@ -7,12 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use common::codec;
-use common::cost::Cost;
-use common::limit::{Algorithm, Limit, OnExpiry};
+use tallykeep_types::codec;
+use tallykeep_types::cost::Cost;
+use tallykeep_types::limit::{Algorithm, Limit, OnExpiry};
 
 use super::memory::Memory;
 use crate::audit::{EntryRecord, term};
+use crate::format::WITNESS_NOTES_MAX;
 use crate::idempotency::{KeyRecord, Room};
 use crate::limiter::{Cell, Count, Hold, Mark, Origin};
 use crate::policy::Exception;
@@ -333,7 +334,7 @@ impl Model {
                 all.sort_by_key(|(_, note)| note.size);
                 let mut all = Vec::from_iter(BTreeMap::from_iter(all));
                 all.sort_by_key(|(_, note)| (note.size, note.at_ms));
-                let kept = all.into_iter().rev().take(common::limits::WITNESS_NOTES_MAX);
+                let kept = all.into_iter().rev().take(WITNESS_NOTES_MAX);
                 self.witnessed = (*incarnation, kept.collect());
                 Outcome::Done
             }
@@ -1041,7 +1042,12 @@ impl Model {
         Outcome::Redacted(results)
     }
 
-    fn redact_one(&mut self, of: &Redact, entry: &tlog::RedactedEntry, ledger: u64) -> Redacted {
+    fn redact_one(
+        &mut self,
+        of: &Redact,
+        entry: &tallykeep_tlog::RedactedEntry,
+        ledger: u64,
+    ) -> Redacted {
         let found = self.shards.get_mut(&of.object.id).and_then(|shard| {
             let place = (entry.index as usize).checked_sub(shard.removed)?;
             (id_in(&shard.entries.get(place)?.2) == entry.id.as_bytes()).then_some((shard, place))

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use common::cost::Cost;
-use common::limit::{Algorithm, Limit, Limits, OnExpiry};
-use common::scopes::Scopes;
+use tallykeep_types::cost::Cost;
+use tallykeep_types::limit::{Algorithm, Limit, Limits, OnExpiry};
+use tallykeep_types::scopes::Scopes;
 
+use crate::format::SESSION_ANSWERS_MAX;
 use crate::policy::Exception;
 use crate::*;
 
@@ -130,7 +131,7 @@ fn full_session() -> Plan {
         unanswered: None,
         commands: Vec::new(),
     };
-    let groups = (0..=common::limits::SESSION_ANSWERS_MAX).map(|_| unconfirmed());
+    let groups = (0..=SESSION_ANSWERS_MAX).map(|_| unconfirmed());
     Plan { clock: Clock::Forward(0), groups: groups.collect() }
 }
 
@@ -278,7 +279,7 @@ fn seldom() -> impl Strategy<Value = PlannedOperation> {
     // Only the ids of imported entries are known beforehand. The first entry is the likeliest to exist.
     let index = prop_oneof![3 => Just(0u64), 1 => 0..4u64];
     let entry = (index, prop::sample::select(vec!['a', 'b', 'c']))
-        .prop_map(|(index, id)| tlog::RedactedEntry { index, id: id.into() });
+        .prop_map(|(index, id)| tallykeep_tlog::RedactedEntry { index, id: id.into() });
     let redact = (1..5u8, prop::collection::vec(entry, 1..6)).prop_map(|(shard, entries)| {
         Operation::Redact(Redact { object: namespace().object(&format!("shard-{shard}")), entries })
     });

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use common::limits;
-use machine::limiter::{Cell, Counter, SlidingWindow, Tally, Window};
-use machine::{ObjectRef, Table, keys, read};
+use tallykeep_machine::limiter::{Cell, Counter, SlidingWindow, Tally, Window};
+use tallykeep_machine::{ObjectRef, Table, keys, read};
 
 use super::super::Snapshot;
 use super::Sizes;
+use crate::bounds::OBJECT_IDENTIFIERS_MAX;
 
 /// Cells with their identifiers, sorted by identifier.
 pub(super) type Cells = Vec<(String, Cell)>;
@@ -17,7 +17,7 @@ pub(super) type Cells = Vec<(String, Cell)>;
 /// like the identifier alone, and both parts may contain colons.
 pub(super) fn identifiers(name: &str) -> impl Iterator<Item = &str> {
     let behind_colons = name.match_indices(':').map(move |(at, _)| &name[at + 1..]);
-    std::iter::once(name).chain(behind_colons).take(limits::OBJECT_IDENTIFIERS_MAX)
+    std::iter::once(name).chain(behind_colons).take(OBJECT_IDENTIFIERS_MAX)
 }
 
 /// The keys of the cells that an object of this name may have.

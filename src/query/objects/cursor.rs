@@ -3,11 +3,12 @@
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use common::error::{Error, Result};
-use common::{codec, limits};
-use machine::{NamespaceId, ObjectId};
+use tallykeep_machine::{NamespaceId, ObjectId};
+use tallykeep_types::codec;
+use tallykeep_types::error::{Error, Result};
 
 use super::super::opaque;
+use crate::bounds::OBJECT_CURSOR_CHARS_MAX;
 
 /// The key after which a list continues.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,7 +38,7 @@ impl Cursor {
     /// # Errors
     /// `bad_cursor` if the text is not a cursor.
     pub fn parse(text: &str) -> Result<Self> {
-        opaque::from_text::<Self>(text, limits::OBJECT_CURSOR_CHARS_MAX)
+        opaque::from_text::<Self>(text, OBJECT_CURSOR_CHARS_MAX)
             .ok_or_else(|| bad("cursor is not one that a list has given"))
     }
 

@@ -1,8 +1,8 @@
 //! Reads the state of a limiter, without a check.
 
-use common::error::{Error, Result};
-use machine::ObjectRef;
-use machine::limiter::Cell;
+use tallykeep_machine::ObjectRef;
+use tallykeep_machine::limiter::Cell;
+use tallykeep_types::error::{Error, Result};
 
 use super::super::Source;
 use super::{cells, record};
@@ -37,7 +37,8 @@ pub fn status(
             (None, Some(name)) => cells::identifiers(name).collect(),
             (None, None) => Vec::new(),
         };
-        let keys = candidates.iter().map(|one| machine::keys::cell(object, one)).collect();
+        let keys =
+            candidates.iter().map(|one| tallykeep_machine::keys::cell(object, one)).collect();
         let snapshot = source.with_cells(keys);
         let mut found = None;
         for candidate in &candidates {

@@ -2,13 +2,14 @@
 
 use std::io;
 
-use common::error::{Error, Result};
-use common::{codec, limits};
-use machine::{NamespaceId, ObjectId, ObjectRecord, ObjectRef, ObjectState, Table, keys};
+use tallykeep_machine::{NamespaceId, ObjectId, ObjectRecord, ObjectRef, ObjectState, Table, keys};
+use tallykeep_types::codec;
+use tallykeep_types::error::{Error, Result};
 
 use super::super::{Snapshot, Source};
 use super::cursor::{Cursor, Of};
 use super::{Sizes, cells, id, sizes};
+use crate::bounds::{OBJECT_ROWS_MAX, READ_OBJECTS};
 
 /// A page of a list.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -74,8 +75,8 @@ fn find(
     let mut from = last.map(behind).unwrap_or_default().max(first);
     let (mut found, mut looked_at): (Vec<Found>, _) = (Vec::new(), 0);
     loop {
-        let rows = snapshot.scan(Table::Object, &from, &to, limits::READ_OBJECTS)?;
-        let is_last = rows.len() < limits::READ_OBJECTS;
+        let rows = snapshot.scan(Table::Object, &from, &to, READ_OBJECTS)?;
+        let is_last = rows.len() < READ_OBJECTS;
         looked_at += rows.len();
         for (key, value) in rows {
             from = behind(&key);
@@ -93,7 +94,7 @@ fn find(
         if is_last {
             return Ok((found, None));
         }
-        if looked_at >= limits::OBJECT_ROWS_MAX {
+        if looked_at >= OBJECT_ROWS_MAX {
             from.pop();
             return Ok((found, Some(from)));
         }

@@ -21,8 +21,10 @@ mod tests;
 
 use std::io;
 
-use common::codec;
-use machine::{LimiterUsage, ObjectId, ObjectRecord, ObjectRef, ObjectState, Table, keys};
+use tallykeep_machine::{
+    LimiterUsage, ObjectId, ObjectRecord, ObjectRef, ObjectState, Table, keys,
+};
+use tallykeep_types::codec;
 
 use super::Snapshot;
 
@@ -36,7 +38,7 @@ pub use show::{Shown, show};
 pub struct Sizes {
     /// The number of keys in its storage: identifiers of a limiter, entries of a shard.
     pub keys: u64,
-    /// Their size in bytes: see [`machine::quota`].
+    /// Their size in bytes: see [`tallykeep_machine::quota`].
     pub bytes: u64,
     /// The time of the object's alarm, in ms since the Unix epoch; `None` if it is not known.
     pub alarm_ms: Option<u64>,

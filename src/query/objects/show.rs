@@ -4,16 +4,19 @@ use std::io;
 
 use bytes::Bytes;
 
-use common::error::{Error, Result};
-use common::{codec, limits};
-use machine::audit::EntryRecord;
-use machine::{LimiterUsage, ObjectRecord, ObjectRef, ObjectState, Shard, Table, id_in, keys};
+use tallykeep_machine::audit::EntryRecord;
+use tallykeep_machine::{
+    LimiterUsage, ObjectRecord, ObjectRef, ObjectState, Shard, Table, id_in, keys,
+};
+use tallykeep_types::codec;
+use tallykeep_types::error::{Error, Result};
 
 use super::super::chunk::Chunk;
 use super::super::{Order, Snapshot, Source, inconsistent};
 use super::cells::{self, Cells};
 use super::cursor::{Cursor, Of};
 use super::{Sizes, record, sizes};
+use crate::bounds::{OBJECT_BYTES_SHOWN_MAX, OBJECT_CELLS_MAX};
 
 /// Keys and their values.
 pub type Storage = Vec<(String, Bytes)>;
@@ -33,7 +36,7 @@ pub struct Shown {
 }
 
 /// Returns an object with the first `limit` keys of its storage, or those that follow `cursor`; `None` if the object
-/// does not exist. A page ends earlier at [`limits::OBJECT_BYTES_SHOWN_MAX`].
+/// does not exist. A page ends earlier at [`OBJECT_BYTES_SHOWN_MAX`].
 ///
 /// # Errors
 /// `bad_cursor` if the cursor belongs to another object, `Internal` if the store cannot be read.
@@ -100,12 +103,12 @@ fn whole(
     let snapshot = source.whole()?;
     let Some(record) = record(&*snapshot, object)? else { return Ok(None) };
     let sizes = sizes(&record, 0);
-    let is_small = sizes.keys <= limits::OBJECT_CELLS_MAX;
+    let is_small = sizes.keys <= OBJECT_CELLS_MAX;
     let first = last.filter(|_| !is_small).map_or_else(Vec::new, |last| [last, &[0]].concat());
     let from = [&keys::object(object)[..], &first].concat();
     // UTF-8 has no byte as large as this.
     let to = [&keys::object(object)[..], &[0xff]].concat();
-    let most = if is_small { limits::OBJECT_CELLS_MAX as usize } else { limit + 1 };
+    let most = if is_small { OBJECT_CELLS_MAX as usize } else { limit + 1 };
     let mut cells = Cells::new();
     for (key, value) in snapshot.scan(Table::Cell, &from, &to, most)? {
         let identifier = String::from_utf8(key[keys::OBJECT_BYTES..].to_vec());
@@ -142,7 +145,7 @@ fn entries(
     }
     let (_, to) = keys::entries(shard.number);
     let (mut storage, mut bytes) = (Vec::new(), 0);
-    while storage.len() < limit && bytes < limits::OBJECT_BYTES_SHOWN_MAX {
+    while storage.len() < limit && bytes < OBJECT_BYTES_SHOWN_MAX {
         let (from, mut wanted) = (keys::entry(shard.number, next), limit - storage.len());
         let mut chunk = Chunk::new(Order::Asc);
         snapshot.each(Table::Entry, (&from, &to), false, &mut |key, value| {

@@ -5,14 +5,14 @@ use std::io;
 
 use bytes::Bytes;
 
-use common::limits;
-use machine::limiter::{Cell, Counter, Counters, Origin, Tally, Window};
-use machine::{Namespace, Row, View};
-use memory::Memory;
+use tallykeep_machine::limiter::{Cell, Counter, Counters, Origin, Tally, Window};
+use tallykeep_machine::{Namespace, Row, View};
+use tallykeep_memory::Memory;
 
 use super::super::log::{Log, NAMESPACE};
 use super::super::{Snapshot, Source};
 use super::*;
+use crate::bounds::{OBJECT_CURSOR_CHARS_MAX, OBJECT_ROWS_MAX};
 
 const RETENTION_MS: u64 = 1_000_000;
 
@@ -63,7 +63,8 @@ fn limiter(log: &mut Log, object: &ObjectRef, identifiers: &[&str]) {
     for (place, identifier) in identifiers.iter().enumerate() {
         let count = place as u64 + 1;
         let window = Window { count, start_ms: 7, ends_ms: 100 + count, ..Window::default() };
-        let (limit, counter) = (common::limit::Limit::new(1, 1), Counter::FixedWindow(window));
+        let (limit, counter) =
+            (tallykeep_types::limit::Limit::new(1, 1), Counter::FixedWindow(window));
         let counters = Counters(vec![Tally { limit, origin: Origin::Guide, counter }]);
         let cell = Cell { alarm_ms: 90 + count, offset_ms: 0, counters };
         log.rows.put(Table::Cell, keys::cell(object, identifier), codec::encode(&cell));
@@ -141,7 +142,7 @@ fn pages_hold_each_object_once_in_every_length() {
 #[test]
 fn a_page_looks_at_a_bounded_number_of_objects() {
     let mut log = Log::default();
-    for number in 0..limits::OBJECT_ROWS_MAX + 5_000 {
+    for number in 0..OBJECT_ROWS_MAX + 5_000 {
         limiter(&mut log, &namespace().object(&format!("many:{number}")), &[]);
     }
     limiter(&mut log, &namespace().object("wix:u"), &["u"]);
@@ -271,7 +272,7 @@ fn a_cursor_is_for_its_own_list_alone() {
         changed.replace_range(at..=at, digit);
         assert!(Cursor::parse(&changed).is_err(), "{changed}");
     }
-    for text in ["", "é", "zz", &text[2..], &"0".repeat(limits::OBJECT_CURSOR_CHARS_MAX + 2)] {
+    for text in ["", "é", "zz", &text[2..], &"0".repeat(OBJECT_CURSOR_CHARS_MAX + 2)] {
         assert_eq!(Cursor::parse(text).unwrap_err().code, "bad_cursor");
     }
 }

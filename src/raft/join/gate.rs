@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use tokio::sync::{Mutex, watch};
 
-use peer::Identity;
-use storage::LogStorage;
+use tallykeep_peer::Identity;
+use tallykeep_storage::LogStorage;
 
 use super::{Event, Join, Note, Phase, Promises};
 use crate::metadata::Metadata;

@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use peer::Incarnation;
+use tallykeep_peer::Incarnation;
 
 use super::members::Members;
 

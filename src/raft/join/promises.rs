@@ -13,9 +13,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use common::codec;
-use peer::{Identity, Start};
-use storage::{LogStorage, Meta};
+use tallykeep_peer::{Identity, Start};
+use tallykeep_storage::{LogStorage, Meta};
+use tallykeep_types::codec;
 
 use crate::log::put_synced;
 

@@ -9,10 +9,10 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{InitializeError, RaftError};
 use tokio::time::{Instant, sleep};
 
-use api::Role;
-use common::codec;
-use common::limits;
-use peer::RequestKind;
+use tallykeep_api::Role;
+use tallykeep_peer::RequestKind;
+use tallykeep_types::bounds::REQUEST_TIMEOUT;
+use tallykeep_types::codec;
 
 use super::{Action, Answer, End, Event, Grant, JoinState, Mismatch, Note, Round};
 use crate::members::{Members, last_members};
@@ -52,7 +52,7 @@ pub(crate) async fn run(inner: &Inner, reads: &Reads) -> io::Result<Ended> {
                 biased;
                 (later, message) = inner.identity.refused() => {
                     why = message;
-                    let deadline = Instant::now() + limits::REQUEST_TIMEOUT;
+                    let deadline = Instant::now() + REQUEST_TIMEOUT;
                     let has_majority = !later.is_running
                         && inner.ready().is_ok()
                         && reads.barrier(deadline).await.is_ok();

@@ -1,6 +1,6 @@
 //! A backup's file, which may come from anywhere.
 
-use tallykeep::common::archive::{File, Reader, write};
+use tallykeep_api::backup::{File, Reader, write};
 
 use super::allocation::{VALUE, bounded};
 use super::{Verdict, is_invalid_data};

@@ -1,13 +1,19 @@
 //! The JSON bodies of `/check`, `/refund`, `/reset`, `/log` and `/query`, and of a policy.
 
 use serde_json::{Value, json};
-use tallykeep::api::{self, Change, Check, CheckBatch, NewPolicy, Refund, Reset, read_exactly};
-use tallykeep::common::limit::Limit;
-use tallykeep::common::limits;
+
 use tallykeep::fuzzing::{self, LogEntry, PastEntry, QueryBody};
-use tallykeep::machine::audit::term;
-use tallykeep::query::Order;
-use tallykeep::raft;
+use tallykeep_api::{
+    self as api, Change, Check, CheckBatch, NewPolicy, Refund, Reset, read_exactly,
+};
+use tallykeep_machine::audit::term;
+use tallykeep_query::Order;
+use tallykeep_raft as raft;
+use tallykeep_types::bounds::{
+    ALTERED_BYTES_MAX, BATCH_ITEMS_MAX, NAME_BYTES_MAX, QUERY_LIMIT_MAX, REQUESTS_MAX, TIME_MS_MAX,
+    WINDOW_MS_MAX, WINDOW_MS_MIN,
+};
+use tallykeep_types::limit::Limit;
 
 use super::allocation::{TEXT, bounded};
 use super::{Verdict, cursors, refused};
@@ -32,11 +38,11 @@ pub fn check(body: &[u8]) -> Verdict {
     let names = Reset { identifier: identifier.clone(), r#type: r#type.clone() };
     assert_eq!(reset, Ok(names), "a check's names are a reset's");
     for name in [Some(identifier), r#type.as_ref()].into_iter().flatten() {
-        assert!((1..=limits::NAME_BYTES_MAX).contains(&name.len()));
+        assert!((1..=NAME_BYTES_MAX).contains(&name.len()));
         assert!(!name.chars().any(char::is_control), "{name:?}");
     }
     let costs = cost.iter().flat_map(|cost| cost.by_name.values().chain([&cost.requests]));
-    assert!(costs.into_iter().all(|cost| *cost <= limits::REQUESTS_MAX));
+    assert!(costs.into_iter().all(|cost| *cost <= REQUESTS_MAX));
     config.iter().flat_map(|limits| limits.iter()).for_each(assert_limit);
     let written = json!({"identifier": identifier, "type": r#type, "config": config, "cost": cost});
     assert_eq!(api::read(written.to_string().as_bytes()), Ok(check));
@@ -44,16 +50,16 @@ pub fn check(body: &[u8]) -> Verdict {
 }
 
 fn assert_limit(limit: &Limit) {
-    assert!(limit.requests <= limits::REQUESTS_MAX);
-    assert!((limits::WINDOW_MS_MIN..=limits::WINDOW_MS_MAX).contains(&limit.window_ms));
-    assert!(limit.burst.is_none_or(|burst| (1..=limits::REQUESTS_MAX).contains(&burst)));
+    assert!(limit.requests <= REQUESTS_MAX);
+    assert!((WINDOW_MS_MIN..=WINDOW_MS_MAX).contains(&limit.window_ms));
+    assert!(limit.burst.is_none_or(|burst| (1..=REQUESTS_MAX).contains(&burst)));
 }
 
 /// The body of `/log`. The body, and the entry made from it, are also read as entries of `/admin/import`.
 pub fn log(body: &[u8]) -> Verdict {
     if let Ok(past) = bounded(body, TEXT, || fuzzing::imported(body)) {
         assert_json(&past.body);
-        assert!(past.at_ms <= limits::TIME_MS_MAX);
+        assert!(past.at_ms <= TIME_MS_MAX);
         assert_eq!(fuzzing::imported(&past.body).as_ref(), Ok(&past));
     }
     let entry = match bounded(body, TEXT, || fuzzing::entry(body)) {
@@ -68,7 +74,7 @@ pub fn log(body: &[u8]) -> Verdict {
         }
     };
     let LogEntry { members, terms } = &entry;
-    let most = 9 * body.len() / 4 + limits::ALTERED_BYTES_MAX + 64;
+    let most = 9 * body.len() / 4 + ALTERED_BYTES_MAX + 64;
     assert!(members.len() <= most, "an entry is not much longer than its body");
     assert!(!members.contains(&b'\n'), "an entry is one line");
 
@@ -83,7 +89,7 @@ pub fn log(body: &[u8]) -> Verdict {
         for (name, found) in ["type", "action", "userId", "ip"].iter().zip(terms) {
             let text = value.get(name).and_then(Value::as_str);
             assert_eq!(text.map(term), *found, "{name}");
-            assert!(text.is_none_or(|text| text.len() <= limits::NAME_BYTES_MAX));
+            assert!(text.is_none_or(|text| text.len() <= NAME_BYTES_MAX));
             assert!(text.is_none_or(|text| !text.chars().any(char::is_control)));
         }
         assert!(value["details"].is_object());
@@ -98,7 +104,7 @@ pub fn query(body: &[u8]) -> Verdict {
         return refused(&read.expect_err("it is no body"), body);
     };
     filter.validate().expect("what was read is within its bounds");
-    assert!(*limit <= limits::QUERY_LIMIT_MAX);
+    assert!(*limit <= QUERY_LIMIT_MAX);
 
     let written = json!({
         "startTime": filter.start_ms,
@@ -123,7 +129,7 @@ pub fn batch(body: &[u8]) -> Verdict {
         Err(error) => return refused(&error, body),
     };
     let items: Vec<&[u8]> = batch.checks.0.iter().map(|item| item.get().as_bytes()).collect();
-    assert!((1..=limits::BATCH_ITEMS_MAX).contains(&items.len()));
+    assert!((1..=BATCH_ITEMS_MAX).contains(&items.len()));
     // Each item is JSON by itself, and together they form the same batch again.
     items.iter().for_each(|item| assert_json(item));
     let again = [&br#"{"checks":["#[..], &items.join(&b','), b"]}"].concat();

@@ -3,14 +3,15 @@
 use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
-use memory::Memory;
-use tallykeep::common::codec;
-use tallykeep::machine::audit::{EntryRecord, term};
-use tallykeep::machine::{
+
+use tallykeep_machine::audit::{EntryRecord, term};
+use tallykeep_machine::{
     Batch, Command, Group, Machine, Namespace, NewEntry, ObjectRef, Operation, RANDOM_BYTES,
     ShardRef, Table, ledger,
 };
-use tallykeep::query::{Cursor, Filter, Order, Scope, page};
+use tallykeep_memory::Memory;
+use tallykeep_query::{Cursor, Filter, Order, Scope, page};
+use tallykeep_types::codec;
 
 use super::allocation::{TEXT, bounded};
 use super::{Verdict, refused};

@@ -1,7 +1,8 @@
 //! `Idempotency-Key`.
 
-use tallykeep::common::limits;
 use tallykeep::fuzzing;
+use tallykeep_http::bounds::IDEMPOTENCY_TTL_S_MAX;
+use tallykeep_types::bounds::IDEMPOTENCY_KEY_BYTES_MAX;
 
 use super::allocation::{TEXT, bounded};
 use super::{Verdict, refused};
@@ -12,9 +13,9 @@ pub fn key(value: &[u8]) -> Verdict {
         Ok(key) => key,
         Err(error) => return refused(&error, value),
     };
-    assert!((1..=limits::IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.name.len()));
+    assert!((1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.name.len()));
     assert!(key.name.bytes().all(|byte| (b' '..=b'~').contains(&byte)), "{key:?}");
-    assert!(key.ttl_s.is_none_or(|ttl_s| (1..=limits::IDEMPOTENCY_TTL_S_MAX).contains(&ttl_s)));
+    assert!(key.ttl_s.is_none_or(|ttl_s| (1..=IDEMPOTENCY_TTL_S_MAX).contains(&ttl_s)));
     // In quotes, it is read as the same key.
     let escaped = key.name.replace('\\', "\\\\").replace('"', "\\\"");
     let ttl = key.ttl_s.map(|ttl_s| format!(";ttl={ttl_s}")).unwrap_or_default();

@@ -1,14 +1,15 @@
 //! The state machine, with any input that decodes as batches: commands that no node sends, times
 //! that no clock shows.
 
-use memory::Memory;
 use serde_bytes::ByteArray;
-use tallykeep::common::codec;
-use tallykeep::machine::Clock;
-use tallykeep::machine::{
+
+use tallykeep_machine::Clock;
+use tallykeep_machine::{
     Batch, Command, GroupOutcome, Machine, Operation, Table, View, idempotency, keys, limiter,
     next_alarm, policy, quota, token,
 };
+use tallykeep_memory::Memory;
+use tallykeep_types::codec;
 
 use super::allocation::{VALUE, bounded};
 use super::{Verdict, is_invalid_data};

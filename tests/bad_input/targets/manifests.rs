@@ -2,9 +2,9 @@
 
 use std::path::{Component, Path};
 
-use tallykeep::common::codec;
-use tallykeep::common::limits;
-use tallykeep::storage::Manifest;
+use tallykeep_storage::Manifest;
+use tallykeep_types::bounds::SNAPSHOT_FILES_MAX;
+use tallykeep_types::codec;
 
 use super::allocation::{VALUE, bounded};
 use super::{Verdict, is_invalid_data};
@@ -22,7 +22,7 @@ pub fn manifest(input: &[u8]) -> Verdict {
             return Verdict::Refused;
         }
     };
-    assert!(manifest.files.len() <= limits::SNAPSHOT_FILES_MAX);
+    assert!(manifest.files.len() <= SNAPSHOT_FILES_MAX);
     for file in &manifest.files {
         // Any other name could be written outside of the snapshot's folder.
         let path = Path::new(&file.name);

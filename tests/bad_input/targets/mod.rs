@@ -15,7 +15,7 @@ mod paths;
 mod peers;
 mod stored;
 
-use tallykeep::common::error::{Error, Kind};
+use tallykeep_types::error::{Error, Kind};
 
 pub use machine::same_everywhere;
 

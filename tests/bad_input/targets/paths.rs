@@ -3,10 +3,10 @@
 use std::fmt::Write;
 use std::sync::LazyLock;
 
-use tallykeep::common::limits;
 use tallykeep::fuzzing;
-use tallykeep::http::bindings::{Bindings, Class};
-use tallykeep::query::Order;
+use tallykeep_http::bindings::{Bindings, Class};
+use tallykeep_query::Order;
+use tallykeep_types::bounds::OBJECT_NAME_BYTES_MAX;
 
 use super::allocation::{TEXT, bounded};
 use super::{Verdict, refused};
@@ -26,7 +26,7 @@ pub fn object(path: &[u8]) -> Verdict {
     let binding = BINDINGS.limiter().expect("the default has one");
     assert_eq!(object.namespace, binding.namespace.id());
     if let Some(name) = &object.name {
-        assert!(name.len() <= limits::OBJECT_NAME_BYTES_MAX);
+        assert!(name.len() <= OBJECT_NAME_BYTES_MAX);
         assert_eq!(object, binding.namespace.object(name));
         let again = format!("/do/RATE_LIMITER/name/{}/check", percent_encoded(name));
         if !name.is_empty() {
@@ -40,7 +40,7 @@ pub fn object(path: &[u8]) -> Verdict {
     Verdict::Taken
 }
 
-fn object_at(path: &str) -> Option<tallykeep::machine::ObjectRef> {
+fn object_at(path: &str) -> Option<tallykeep_machine::ObjectRef> {
     fuzzing::object(path, &BINDINGS, Class::RateLimiter).ok()
 }
 

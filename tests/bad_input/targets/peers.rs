@@ -1,8 +1,8 @@
 //! Messages from other nodes.
 
-use tallykeep::common::codec;
 use tallykeep::fuzzing;
-use tallykeep::peer::{Hello, RequestKind};
+use tallykeep_peer::{Hello, RequestKind};
+use tallykeep_types::codec;
 
 use super::{Verdict, is_invalid_data, stable};
 

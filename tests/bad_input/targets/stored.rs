@@ -2,20 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use memory::Memory;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tallykeep::common::codec;
+
 use tallykeep::fuzzing::{self, Stored};
-use tallykeep::machine::audit::EntryRecord;
-use tallykeep::machine::idempotency::{KeyRecord, KeysRecord};
-use tallykeep::machine::limiter::Cell;
-use tallykeep::machine::policy::{PoliciesRecord, PolicyRecord};
-use tallykeep::machine::session::SessionRecord;
-use tallykeep::machine::token::{TokenRecord, TokensRecord};
-use tallykeep::machine::{
+use tallykeep_machine::audit::EntryRecord;
+use tallykeep_machine::idempotency::{KeyRecord, KeysRecord};
+use tallykeep_machine::limiter::Cell;
+use tallykeep_machine::policy::{PoliciesRecord, PolicyRecord};
+use tallykeep_machine::session::SessionRecord;
+use tallykeep_machine::token::{TokenRecord, TokensRecord};
+use tallykeep_machine::{
     Machine, NamespaceId, NamespaceUsage, ObjectRecord, Outcome, SettingsRecord, Table, keys,
 };
+use tallykeep_memory::Memory;
+use tallykeep_types::codec;
 
 use super::{Verdict, is_invalid_data, stable};
 

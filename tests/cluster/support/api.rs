@@ -7,7 +7,8 @@ use chrono::{DateTime, SecondsFormat};
 use reqwest::header::{CONTENT_TYPE, HeaderMap};
 use reqwest::{Body, Client, Method, RequestBuilder};
 use serde_json::{Value, json};
-use tallykeep::tls::Trust;
+
+use tallykeep_tls::Trust;
 
 /// Longer than the cluster may take for any request.
 const TIMEOUT: Duration = Duration::from_secs(20);

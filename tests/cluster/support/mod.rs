@@ -20,9 +20,10 @@ use std::process::ExitStatus;
 use std::time::Duration;
 
 use serde_json::Value;
-use tallykeep::common::secret::{OPERATOR, Secret};
-use tallykeep::tls::Trust;
 use tempfile::TempDir;
+
+use tallykeep_api::secret::{OPERATOR, Secret};
+use tallykeep_tls::Trust;
 
 pub use api::{Answer, Api, check_body, iso, now_ms};
 pub use load::{Failure, Load, Record, Why};

@@ -4,8 +4,8 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use tlog::bundle::{Header, Line};
-use tlog::{
+use tallykeep_tlog::bundle::{Header, Line};
+use tallykeep_tlog::{
     Checkpoint, Entry, Event, Extra, Head, KeyKind, MemoryTree, NO_SALT, Policy, Proof,
     RedactedEntry, SecretKey, SignedCheckpoint, Tree,
 };
@@ -146,7 +146,7 @@ impl Cluster {
         let entry = &mut self.logs[shard].entries[index as usize];
         let leaf = entry.leaf().unwrap();
         (entry.salt, entry.text) =
-            (NO_SALT, tlog::redacted(&leaf.id, leaf.at_ms, event, &leaf.payload).into());
+            (NO_SALT, tallykeep_tlog::redacted(&leaf.id, leaf.at_ms, event, &leaf.payload).into());
     }
 
     /// The checkpoint of a log, with the witness's cosignature if it has one.

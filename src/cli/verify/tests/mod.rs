@@ -5,7 +5,7 @@ mod mutations;
 
 use std::fs;
 
-use tlog::{Event, Head, Policy};
+use tallykeep_tlog::{Event, Head, Policy};
 
 use super::{Period, verify};
 use cluster::{Cluster, DAY_MS};

@@ -3,8 +3,8 @@
 
 use serde_json::{Value, json};
 
-use tlog::bundle::{Header, Line};
-use tlog::{Event, Extra, Policy, Proof};
+use tallykeep_tlog::bundle::{Header, Line};
+use tallykeep_tlog::{Event, Extra, Policy, Proof};
 
 use super::cluster::{Cluster, DAY_MS};
 use super::{Period, assert_proven, verdict};
@@ -168,11 +168,12 @@ fn an_edited_bundle_is_refused_or_means_the_same() {
             if let Some(Line::Entry(entry)) = Line::parse(line.as_bytes()) {
                 let leaf = entry.leaf().unwrap();
                 let mut others =
-                    vec![Line::Entry(tlog::Entry { imported_ms: None, ..entry.clone() })];
+                    vec![Line::Entry(tallykeep_tlog::Entry { imported_ms: None, ..entry.clone() })];
                 for event in 0..12 {
-                    let text = tlog::redacted(&leaf.id, leaf.at_ms, event, &leaf.payload).into();
-                    others.push(Line::Entry(tlog::Entry {
-                        salt: tlog::NO_SALT,
+                    let text =
+                        tallykeep_tlog::redacted(&leaf.id, leaf.at_ms, event, &leaf.payload).into();
+                    others.push(Line::Entry(tallykeep_tlog::Entry {
+                        salt: tallykeep_tlog::NO_SALT,
                         text,
                         ..entry.clone()
                     }));

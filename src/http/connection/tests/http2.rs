@@ -4,9 +4,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
-use common::limits;
-
 use super::{Bounds, Duration, LONG, bounds, start, start_as};
+use crate::bounds::CLIENT_HEAD_BYTES_MAX;
 
 /// The client's connection preface, with default settings.
 const HELLO: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
@@ -127,7 +126,7 @@ async fn a_head_is_bounded() {
     let mut client = TcpStream::connect(running.address).await.unwrap();
     client.write_all(HELLO).await.unwrap();
     // HTTP/2 counts each of the headers as 132 bytes.
-    let most = limits::CLIENT_HEAD_BYTES_MAX as usize;
+    let most = CLIENT_HEAD_BYTES_MAX as usize;
     // The last request shows that the connection survives. The refused one gets a 431.
     for (stream, further_bytes, is_taken) in [(1, most / 2, true), (3, most, false), (5, 0, true)] {
         client.write_all(&get_now(stream, further_bytes)).await.unwrap();

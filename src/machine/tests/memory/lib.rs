@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use machine::{Effects, Row, Snapshot, Table, View, Write};
+use tallykeep_machine::{Effects, Row, Snapshot, Table, View, Write};
 
 /// One map for each table. A clone is a snapshot: the two share a table until one of them writes to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -16,13 +16,13 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 
-use common::cost::Cost;
-use common::limit::{Algorithm, Limit, Limits, OnExpiry};
-use common::limits::RESERVATION_KEPT_MS;
+use tallykeep_types::cost::Cost;
+use tallykeep_types::limit::{Algorithm, Limit, Limits, OnExpiry};
 
 use self::book::{Between, Book, Title};
 use self::steps::{Request, Scenario, Step, scenario};
 use super::memory::Memory;
+use crate::format::RESERVATION_KEPT_MS;
 use crate::policy::Exception;
 use crate::*;
 

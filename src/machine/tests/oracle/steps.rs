@@ -4,8 +4,8 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use common::cost::Cost;
-use common::limit::{Limit, Limits, OnExpiry};
+use tallykeep_types::cost::Cost;
+use tallykeep_types::limit::{Limit, Limits, OnExpiry};
 
 use crate::Settlement;
 use crate::policy::Exception;

@@ -8,7 +8,7 @@ use std::future::Future;
 
 use tokio::time::Instant;
 
-use crate::limits;
+use tallykeep_types::bounds::REQUEST_TIMEOUT;
 
 tokio::task_local! {
     /// The deadline of the request that this task answers; `None` until it is first needed.
@@ -25,10 +25,10 @@ pub fn shared<F: Future>(future: F) -> impl Future<Output = F::Output> {
     CURRENT.scope(Cell::new(Some(current())), future)
 }
 
-/// The deadline of the request that this task answers: [`limits::REQUEST_TIMEOUT`] after this function was first
+/// The deadline of the request that this task answers: [`REQUEST_TIMEOUT`] after this function was first
 /// called for it. Outside of requests it is that long from now.
 pub fn current() -> Instant {
-    let fresh = || Instant::now() + limits::REQUEST_TIMEOUT;
+    let fresh = || Instant::now() + REQUEST_TIMEOUT;
     CURRENT
         .try_with(|current| {
             let deadline = current.get().unwrap_or_else(fresh);
@@ -62,7 +62,7 @@ mod tests {
         let request = async {
             paused(sleep(SECOND)).await;
             let deadline = current();
-            assert_eq!(deadline, Instant::now() + limits::REQUEST_TIMEOUT);
+            assert_eq!(deadline, Instant::now() + REQUEST_TIMEOUT);
             sleep(SECOND).await;
             assert_eq!(current(), deadline);
             paused(sleep(SECOND)).await;

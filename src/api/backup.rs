@@ -16,7 +16,9 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tar::{EntryType, Header};
 
-use crate::limits;
+use tallykeep_types::bounds::SNAPSHOT_FILES_MAX;
+
+use crate::bounds::{BACKUP_CONTENTS_BYTES_MAX, BACKUP_PIECE_BYTES};
 
 /// The version of this format.
 pub const FORMAT: u32 = 1;
@@ -108,7 +110,7 @@ impl Contents {
             return Err(format!("of format {format}, this build knows format {FORMAT}"));
         }
         let contents: Self = serde_json::from_slice(json).map_err(|error| error.to_string())?;
-        if contents.files.len() > limits::SNAPSHOT_FILES_MAX {
+        if contents.files.len() > SNAPSHOT_FILES_MAX {
             return Err(format!("{} files", contents.files.len()));
         }
         let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
@@ -184,10 +186,10 @@ fn write_part(
 ) -> io::Result<Sha256> {
     to.write_all(contents.header(name, bytes)?.as_bytes())?;
     let mut hash = Sha256::new();
-    let mut piece = vec![0; limits::BACKUP_PIECE_BYTES];
+    let mut piece = vec![0; BACKUP_PIECE_BYTES];
     let mut left = bytes;
     while left > 0 {
-        let piece = &mut piece[..limits::BACKUP_PIECE_BYTES.min(whole(left))];
+        let piece = &mut piece[..BACKUP_PIECE_BYTES.min(whole(left))];
         from.read_exact(piece).map_err(|error| {
             io::Error::new(error.kind(), format!("{name}, of {bytes} bytes: {error}"))
         })?;
@@ -240,15 +242,14 @@ impl<R: Read> Reader<R> {
         blocks.read(&mut block, CONTENTS)?;
         let header = Header::from_byte_slice(&block);
         let bytes = header.size().unwrap_or(u64::MAX);
-        if *header.path_bytes() != *CONTENTS.as_bytes() || bytes > limits::BACKUP_CONTENTS_BYTES_MAX
-        {
+        if *header.path_bytes() != *CONTENTS.as_bytes() || bytes > BACKUP_CONTENTS_BYTES_MAX {
             return Err(damaged(0, CONTENTS, "this is not a backup of tallykeep"));
         }
         let mut json = Vec::new();
         // Reads in pieces, because the length may be wrong.
         while (json.len() as u64) < bytes {
             let read = json.len();
-            json.resize(whole(bytes).min(read + limits::BACKUP_PIECE_BYTES), 0);
+            json.resize(whole(bytes).min(read + BACKUP_PIECE_BYTES), 0);
             blocks.read(&mut json[read..], CONTENTS)?;
         }
         let contents =
@@ -277,7 +278,7 @@ impl<R: Read> Reader<R> {
         mut take: impl FnMut(&File, u64, &[u8]) -> io::Result<()>,
     ) -> io::Result<String> {
         let Self { mut blocks, contents, mut sums } = self;
-        let mut piece = vec![0; limits::BACKUP_PIECE_BYTES];
+        let mut piece = vec![0; BACKUP_PIECE_BYTES];
         for file in &contents.files {
             let name = format!("{FOLDER}{}", file.name);
             blocks.expect(contents.header(&name, file.bytes)?.as_bytes(), &name)?;
@@ -286,7 +287,7 @@ impl<R: Read> Reader<R> {
             let mut offset = 0;
             while offset < file.bytes {
                 let left = whole(file.bytes - offset);
-                let piece = &mut piece[..limits::BACKUP_PIECE_BYTES.min(left)];
+                let piece = &mut piece[..BACKUP_PIECE_BYTES.min(left)];
                 blocks.read(piece, &name)?;
                 hash.update(&*piece);
                 take(file, offset, piece)?;

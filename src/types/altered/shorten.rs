@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 
 use super::name::{units, written_out};
 use super::{Alteration, Changes, Key, Pointer, Source, cut, json};
-use crate::limits;
+use crate::bounds::CUT_BYTES;
 
 /// Cuts the largest members of `object` until it has at most `bytes_max` bytes. Members in `kept` are not cut, and must
 /// be short enough. If there are too many members, one cut member, `value`, replaces all others.
@@ -37,7 +37,7 @@ pub(super) fn shorten(
     for &index in &by_size {
         let value = &members[index].1;
         // Cutting a short value would make it longer.
-        if bytes <= bytes_max || value.len() <= limits::CUT_BYTES {
+        if bytes <= bytes_max || value.len() <= CUT_BYTES {
             break;
         }
         let (short, original) = cut(&text_of(value));

@@ -7,11 +7,11 @@ use std::ops::Range;
 use super::source::latin1;
 use super::writer::compact;
 use super::{Alteration, Changes, Original, Pointer, Source, cut};
-use crate::limits;
+use crate::bounds::NAME_BYTES_MAX;
 
 /// The stored form of a text that filters can match.
 ///
-/// It has no control characters, and at most [`limits::NAME_BYTES_MAX`] bytes. Filters are converted in the same way,
+/// It has no control characters, and at most [`NAME_BYTES_MAX`] bytes. Filters are converted in the same way,
 /// so that the original text finds the entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Name<'a> {
@@ -77,7 +77,7 @@ impl<'a> Name<'a> {
             self.text = written_out(&units, false).0.into();
             self.changes.push((Alteration::Escaped, None));
         }
-        if self.text.len() > limits::NAME_BYTES_MAX {
+        if self.text.len() > NAME_BYTES_MAX {
             let (text, original) = cut(&self.text);
             self.text = text.into();
             self.changes.push((Alteration::Cut, Some(original)));

@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use crate::damage::Finding;
+use crate::finding::Finding;
 
 /// What a caller should do about an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

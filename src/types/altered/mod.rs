@@ -10,7 +10,7 @@
 //! - Altering is idempotent. Filters are altered in the same way, so both the original and the stored text find the
 //!   entry. And an exported entry can be imported unchanged.
 //! - The result depends only on the entry's bytes and on [`limits`].
-//! - An entry has at most [`limits::ENTRY_BYTES_MAX`] bytes, plus [`limits::ALTERED_BYTES_MAX`] for the list.
+//! - An entry has at most [`ENTRY_BYTES_MAX`](crate::bounds::ENTRY_BYTES_MAX) bytes, plus [`ALTERED_BYTES_MAX`] for the list.
 
 mod entry;
 mod name;
@@ -23,7 +23,7 @@ use std::fmt::Write as _;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::limits;
+use crate::bounds::{ALTERED_BYTES_MAX, CUT_BYTES};
 
 pub use entry::{Entry, EntryError, is_nonempty_string};
 pub use name::Name;
@@ -78,10 +78,10 @@ struct Original {
     sha256: String,
 }
 
-/// Cuts a text to at most [`limits::CUT_BYTES`], at the end of a character, and appends the hash of the original.
+/// Cuts a text to at most [`CUT_BYTES`], at the end of a character, and appends the hash of the original.
 fn cut(text: &str) -> (String, Original) {
     let sha256 = hex::encode(Sha256::digest(text.as_bytes()));
-    let beginning = &text[..text.floor_char_boundary(limits::CUT_BYTES)];
+    let beginning = &text[..text.floor_char_boundary(CUT_BYTES)];
     let original = Original { bytes: text.len(), sha256 };
     (format!("{beginning}...sha256:{}", original.sha256), original)
 }
@@ -140,7 +140,7 @@ impl Changes {
     /// Parses the value of `altered`. Returns `None` unless [`Changes::into_json`] could have written it.
     fn read(value: &str) -> Option<Self> {
         let mut list: Vec<Change> = serde_json::from_str(value).ok()?;
-        if list.is_empty() || value.len() > limits::ALTERED_BYTES_MAX || json(&list) != value {
+        if list.is_empty() || value.len() > ALTERED_BYTES_MAX || json(&list) != value {
             return None;
         }
         let last = list.pop_if(|last| last.how == Alteration::More);
@@ -158,7 +158,7 @@ impl Changes {
             let (bytes, sha256) =
                 original.map(|Original { bytes, sha256 }| (bytes, sha256)).unzip();
             let change = json(&Change { path, how, bytes, sha256, count: None });
-            if self.listed.len() + change.len() + LAST_BYTES_MAX <= limits::ALTERED_BYTES_MAX {
+            if self.listed.len() + change.len() + LAST_BYTES_MAX <= ALTERED_BYTES_MAX {
                 self.push(&change);
                 return;
             }

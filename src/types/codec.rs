@@ -9,7 +9,7 @@ use std::io;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::limits;
+use crate::bounds::FRAME_BYTES_MAX;
 
 /// The version of everything that this build writes: stored values, log entries and frames.
 pub const VERSION: u8 = 3;
@@ -109,7 +109,7 @@ fn decode_large<T: DeserializeOwned>(body: &[u8]) -> Decoded<T> {
     if body.len() <= MEDIUM {
         decode_within::<T, MEDIUM_CLAIM>(body)
     } else {
-        decode_within::<T, { limits::FRAME_BYTES_MAX }>(body)
+        decode_within::<T, { FRAME_BYTES_MAX }>(body)
     }
 }
 

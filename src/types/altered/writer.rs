@@ -7,13 +7,13 @@ use std::ops::Range;
 
 use super::name::{units, unquoted, written_out};
 use super::{Alteration, Changes, Pointer, Source, Step, json};
-use crate::limits;
+use crate::bounds::JSON_DEPTH_MAX;
 
 /// Writes values without the white space outside of strings. Number lexemes, escapes and the order of members do not
 /// change.
 ///
 /// These values do change: strings with an unpaired surrogate or with bytes that are not UTF-8, members with the same
-/// name, and values that are nested deeper than [`limits::JSON_DEPTH_MAX`].
+/// name, and values that are nested deeper than [`JSON_DEPTH_MAX`].
 pub(super) struct Writer<'a> {
     source: &'a Source<'a>,
     /// The output.
@@ -120,7 +120,7 @@ impl<'a> Writer<'a> {
                 self.string(at..end, place);
                 end
             }
-            b'{' | b'[' if place.depth == limits::JSON_DEPTH_MAX => {
+            b'{' | b'[' if place.depth == JSON_DEPTH_MAX => {
                 let end = value_end(text, at);
                 let (value, is_latin1) = self.source.part(at..end);
                 self.out.extend_from_slice(json(&compact(&value)).as_bytes());

@@ -14,7 +14,7 @@ use prometheus::{Encoder, Registry, TextEncoder};
 pub use handles::{Counted, Gauges};
 pub use prometheus::{Histogram, IntCounter, IntGaugeVec};
 
-use crate::error::Error;
+use tallykeep_types::error::Error;
 
 /// The `Content-Type` of [`text`].
 pub const CONTENT_TYPE: &str = prometheus::TEXT_FORMAT;

@@ -78,6 +78,7 @@ pub fn is_equal(one: &[u8; 32], other: &[u8; 32]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::bounds::TOKEN_BYTES_MAX;
 
     #[test]
     fn a_secret_is_its_id_and_256_random_bits() {
@@ -86,7 +87,7 @@ mod tests {
         assert_ne!(one.text(), other.text());
         assert_eq!(id_of(one.text()), Some("00ff00ff00ff00ff"));
         assert_eq!(one.text().len(), 3 + 16 + 1 + 64);
-        assert!(one.text().len() <= crate::limits::TOKEN_BYTES_MAX);
+        assert!(one.text().len() <= TOKEN_BYTES_MAX);
         assert!(is_equal(&one.sha256(), &sha256(one.text())));
         assert!(!is_equal(&one.sha256(), &other.sha256()));
         assert_eq!(format!("{one:?}"), "Secret");

@@ -13,9 +13,9 @@ use serde::de::{
 use serde::{Deserialize, Serialize, Serializer};
 
 use crate::bounded::{Integer, Name, Requests, WindowMs};
+use crate::bounds::{CHECK_LIMITS_MAX, LIMIT_NAME_BYTES_MAX, REQUESTS_MAX};
 use crate::calendar::{Period, TimeZone};
-use crate::limits::{CHECK_LIMITS_MAX, LIMIT_NAME_BYTES_MAX, REQUESTS_MAX};
-use crate::span;
+use crate::duration;
 
 /// How many requests are admitted in which time.
 ///
@@ -201,7 +201,7 @@ impl fmt::Display for Limit {
         write!(formatter, "{requests}")?;
         match period {
             Some(period) => write!(formatter, "/{period}")?,
-            None if *window_ms > 0 => write!(formatter, "/{}", span::format_ms(*window_ms))?,
+            None if *window_ms > 0 => write!(formatter, "/{}", duration::format_ms(*window_ms))?,
             None => {}
         }
         if *algorithm != Algorithm::default() {
@@ -231,7 +231,7 @@ impl FromStr for Limit {
         let mut limit = Self { name, ..Self::new(requests.get(), 0) };
         limit.period = window.and_then(Period::named);
         if let Some(window) = window.filter(|_| limit.period.is_none()) {
-            let window_ms = WindowMs::new(span::parse_ms(window)?);
+            let window_ms = WindowMs::new(duration::parse_ms(window)?);
             let wrong = |_| format!("{window}: a window is 1ms to 400days, or day or month");
             limit.window_ms = window_ms.map_err(wrong)?.get();
         }

@@ -9,8 +9,8 @@ use serde::de::{Deserializer, Error, MapAccess, Unexpected, Visitor};
 use serde::{Deserialize, Serialize, Serializer};
 
 use crate::bounded::{Name, Requests};
+use crate::bounds::{CHECK_LIMITS_MAX, REQUESTS_MAX};
 use crate::limit::{Algorithm, Limit, LimitName};
-use crate::limits::{CHECK_LIMITS_MAX, REQUESTS_MAX};
 
 /// How much a check counts in its limits.
 ///

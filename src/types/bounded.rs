@@ -10,7 +10,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::de::{Deserialize, Deserializer, Error, Unexpected, Visitor};
 use serde::{Deserialize as DeriveDeserialize, Serialize};
 
-use super::limits::{
+use crate::bounds::{
     NAME_BYTES_MAX, REQUESTS_MAX, RESERVATION_TTL_MS_MAX, TIME_MS_MAX, WINDOW_MS_MAX, WINDOW_MS_MIN,
 };
 

@@ -5,7 +5,7 @@ use std::fmt;
 use std::ops::Range;
 
 use super::{Alteration, Changes, Key, Name, Names, Pointer, Source, Writer, cut, json, shorten};
-use crate::limits;
+use crate::bounds::{BODY_BYTES_MAX, DETAILS_BYTES_MAX, ENTRY_BYTES_MAX};
 
 /// About how many values a huge entry may have to be converted member by member.
 const VALUES_MAX: usize = 100_000;
@@ -75,7 +75,7 @@ impl<'a> Entry<'a> {
             [const { None }; KNOWN_MEMBERS.len()];
         let mut further = Vec::new();
         let text = source.text();
-        let is_huge = text.len() > limits::BODY_BYTES_MAX
+        let is_huge = text.len() > BODY_BYTES_MAX
             && text.bytes().filter(|byte| b",[{".contains(byte)).nth(VALUES_MAX).is_some();
         for (name, value) in source.members().map_err(EntryError::Malformed)? {
             let key = Key::read(source, name);
@@ -238,10 +238,10 @@ impl<'a> Members<'a> {
             self.writer.value(at.start, &Pointer::member(Some(place), "value"));
             self.writer.out.push(b'}');
         }
-        if self.writer.out.len() - start > limits::DETAILS_BYTES_MAX {
+        if self.writer.out.len() - start > DETAILS_BYTES_MAX {
             let details = self.writer.out.split_off(start);
             let changes = &mut self.writer.changes;
-            let details = shorten(&details, limits::DETAILS_BYTES_MAX, &[], Some(place), changes);
+            let details = shorten(&details, DETAILS_BYTES_MAX, &[], Some(place), changes);
             self.writer.out.extend_from_slice(&details);
         }
     }
@@ -253,9 +253,9 @@ impl<'a> Members<'a> {
                 return Err(EntryError::Missing(name));
             }
         }
-        if members.len() > limits::ENTRY_BYTES_MAX {
+        if members.len() > ENTRY_BYTES_MAX {
             let entry = [b"{", &members[..], b"}"].concat();
-            let bytes_max = limits::ENTRY_BYTES_MAX + 2;
+            let bytes_max = ENTRY_BYTES_MAX + 2;
             let entry = shorten(&entry, bytes_max, &SHORT, None, &mut changes);
             members = entry[1..entry.len() - 1].to_vec();
         }

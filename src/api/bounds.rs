@@ -1,0 +1,21 @@
+//! This crate's bounds. Those that it shares with others are in [`tallykeep_types::bounds`].
+
+use tallykeep_types::bounds::{RETENTION_MS_MAX, SNAPSHOT_FILES_MAX};
+
+/// Bindings, and prefixes of objects' names, to which one API token may be restricted.
+pub const TOKEN_PLACES_MAX: usize = 16;
+/// Length of an API token. Those that this build creates have at most 84 bytes.
+pub const TOKEN_BYTES_MAX: usize = 128;
+/// Maximum lifetime of an expiring API token: ten years.
+pub const TOKEN_TTL_MS_MAX: u64 = RETENTION_MS_MAX;
+/// The greatest rate limit of an API token, in requests per second.
+pub const TOKEN_REQUESTS_PER_SECOND_MAX: u32 = 1_000_000;
+/// Bytes of a backup that are read and written at a time.
+pub const BACKUP_PIECE_BYTES: usize = 256 * 1024;
+/// `backup.json` in a backup, which lists its files.
+pub const BACKUP_CONTENTS_BYTES_MAX: u64 = 32 * 1024 * 1024;
+
+const _: () = assert!(
+    SNAPSHOT_FILES_MAX as u64 * 512 <= BACKUP_CONTENTS_BYTES_MAX,
+    "a backup must be able to say which files it has"
+);

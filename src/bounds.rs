@@ -1,0 +1,88 @@
+//! The bounds of the settings and of the process, and the relations between the bounds of different crates.
+
+use std::time::Duration;
+
+use tallykeep_api::bounds::BACKUP_PIECE_BYTES;
+use tallykeep_http::bounds::{
+    ANSWER_BYTES_FREE, BACKUPS_MAX, BODY_BYTES_FREE, CLIENT_HEAD_BYTES_MAX, CLIENTS_BYTES_MAX,
+    EXPORTS_MAX, INSPECTIONS_MAX, QUERIES_MAX, REQUEST_BYTES, STREAM_QUEUE_MAX,
+};
+use tallykeep_machine::format::{SESSION_ANSWERS_MAX, WITNESS_NOTES_MAX};
+use tallykeep_propose::bounds::{
+    BATCH_BYTES_MAX, FORWARD_BYTES_MAX, IN_FLIGHT_MAX, PROPOSAL_QUEUE_BYTES_MAX, PROPOSAL_QUEUE_MAX,
+};
+use tallykeep_query::bounds::READ_BYTES_MAX;
+use tallykeep_raft::bounds::APPEND_BYTES_MAX;
+use tallykeep_types::bounds::{CLIENT_CONNECTIONS_MAX, FRAME_BYTES_MAX};
+
+/// Connections that wait to be accepted. The system may have a lower bound (`net.core.somaxconn`).
+pub const LISTEN_BACKLOG: u32 = 4096;
+/// File descriptors that clients' connections leave for the database's files and for peers.
+pub const DESCRIPTORS_RESERVED: usize = 1024;
+/// The default `quotas.object_bytes_max` of limiters, from the original's "Storage Limits". A day of the audit log is
+/// one object, and has no such limit: it may grow until the disk is nearly full.
+pub const OBJECT_BYTES_MAX_DEFAULT: u64 = 128 * 1024 * 1024;
+/// The minimum of `snapshot_log_bytes`, so that a node does not make snapshots all the time.
+pub const SNAPSHOT_LOG_BYTES_MIN: u64 = 64 * 1024;
+/// The minimum of each memory in `[storage]`.
+pub const STORAGE_BYTES_MIN: usize = 1024 * 1024;
+/// Outside witnesses in a node's file.
+pub const WITNESSES_MAX: usize = 8;
+/// The default `ledger.interval`.
+pub const LEDGER_INTERVAL_MS_DEFAULT: u64 = 60 * 1000;
+/// The minimum of `ledger.interval`.
+pub const LEDGER_INTERVAL_MS_MIN: u64 = 1000;
+/// The default `telemetry.slow_request`.
+pub const SLOW_REQUEST_MS_DEFAULT: u64 = 1_000;
+/// The minimum of `telemetry.slow_request`.
+pub const SLOW_REQUEST_MS_MIN: u64 = 1;
+/// The maximum of `telemetry.slow_request`.
+pub const SLOW_REQUEST_MS_MAX: u64 = 10 * 60 * 1000;
+/// How long a stopping node waits until its last spans are exported.
+pub const SPANS_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// The default lifetime of a new node certificate, in days.
+pub const CERTIFICATE_DAYS_DEFAULT: u32 = 365;
+/// The lifetime of a new CA, in days.
+pub const CA_DAYS: u32 = 3652;
+/// The memory of a node with default settings, whatever its clients do. An assertion at the end of this file adds up
+/// the bounds, and `tests/cluster/greedy.rs` measures a node.
+pub const MEMORY_BYTES_MAX: usize = 1024 * 1024 * 1024;
+/// The default `storage.block_cache_bytes`.
+pub const BLOCK_CACHE_BYTES_DEFAULT: usize = 256 * 1024 * 1024;
+/// The default `storage.write_buffer_bytes`.
+pub const WRITE_BUFFER_BYTES_DEFAULT: usize = 128 * 1024 * 1024;
+/// The default `storage.limiter_cache_bytes`.
+pub const LIMITER_CACHE_BYTES_DEFAULT: usize = 64 * 1024 * 1024;
+/// The part of [`MEMORY_BYTES_MAX`] for the program itself, the log's memtable and cache, and requests between nodes.
+pub const MEMORY_BYTES_REST: usize = 128 * 1024 * 1024;
+
+const _: () = assert!(
+    APPEND_BYTES_MAX + BATCH_BYTES_MAX + FORWARD_BYTES_MAX < FRAME_BYTES_MAX,
+    "an append with one entry more than its budget must fit into a frame"
+);
+const _: () = assert!(
+    2 * IN_FLIGHT_MAX as usize <= SESSION_ANSWERS_MAX,
+    "a session keeps the outcomes of the groups in flight, and of those that are not confirmed yet"
+);
+const _: () = assert!(
+    BLOCK_CACHE_BYTES_DEFAULT
+        + WRITE_BUFFER_BYTES_DEFAULT
+        + LIMITER_CACHE_BYTES_DEFAULT
+        + CLIENT_CONNECTIONS_MAX * (CLIENT_HEAD_BYTES_MAX as usize + ANSWER_BYTES_FREE)
+        + CLIENTS_BYTES_MAX
+        + (QUERIES_MAX + INSPECTIONS_MAX) * 2 * READ_BYTES_MAX
+        + EXPORTS_MAX * (STREAM_QUEUE_MAX + 4) * READ_BYTES_MAX
+        + BACKUPS_MAX * (STREAM_QUEUE_MAX + 2) * BACKUP_PIECE_BYTES
+        + MEMORY_BYTES_REST
+        <= MEMORY_BYTES_MAX,
+    "all clients together must not take more than a node may have"
+);
+const _: () = assert!(
+    CLIENTS_BYTES_MAX / 2 + CLIENT_CONNECTIONS_MAX / 2 * BODY_BYTES_FREE < PROPOSAL_QUEUE_BYTES_MAX
+        && CLIENTS_BYTES_MAX / 2 / REQUEST_BYTES + CLIENT_CONNECTIONS_MAX / 2 < PROPOSAL_QUEUE_MAX,
+    "one client must not fill the queue of all"
+);
+const _: () = assert!(
+    2 * WITNESSES_MAX <= WITNESS_NOTES_MAX,
+    "while the nodes' files are changed, old and new witnesses must have room"
+);

@@ -1,0 +1,57 @@
+//! This crate's bounds. Those that it shares with others are in [`tallykeep_types::bounds`].
+
+use std::time::Duration;
+
+use tallykeep_types::bounds::{
+    ALTERED_BYTES_MAX, BATCH_ITEMS_MAX, BODY_BYTES_MAX, FRAME_BYTES_MAX, OBJECT_NAME_BYTES_MAX,
+};
+
+/// Limiters whose refusals a node counts, for `objects top`.
+pub const TOP_LIMITERS: usize = 2048;
+/// Objects near their quotas that a node keeps in memory.
+pub const QUOTA_WARNINGS_MAX: usize = 1024;
+/// How long an object near its quota is reported after it was last written.
+pub const QUOTA_WARNING_MS: u64 = 60 * 60 * 1000;
+/// The period over which refusals are counted. The refusals of the previous period are added.
+pub const TOP_PERIOD_MS: u64 = 5 * 60 * 1000;
+/// The pipeline answers this much earlier, so that the client gets a definite error instead of a timeout.
+pub const ANSWER_MARGIN: Duration = Duration::from_millis(250);
+/// Commands that wait on a node to be sent to the leader.
+pub const PROPOSAL_QUEUE_MAX: usize = 16 * 1024;
+/// Bytes of commands that wait on a node to be sent to the leader.
+pub const PROPOSAL_QUEUE_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Entries in the cache of refused checks, 8 bytes each.
+pub const REFUSALS_REMEMBERED: usize = 256 * 1024;
+/// Operations in one group.
+pub const GROUP_COMMANDS_MAX: usize = 1024;
+/// Bytes of commands in one group; a single command may exceed it.
+pub const GROUP_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// Bytes of a forwarded group: more than any node sends.
+pub const FORWARD_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// Bytes of a command: so many that the largest group can be forwarded, with what its size leaves out of each command.
+pub const COMMAND_BYTES_MAX: usize =
+    FORWARD_BYTES_MAX - GROUP_BYTES_MAX - GROUP_COMMANDS_MAX * 2 * OBJECT_NAME_BYTES_MAX;
+/// Groups of a node, and batches of the leader, that are in flight if the nodes are far apart.
+pub const IN_FLIGHT_MAX: u8 = 24;
+/// Groups that wait on the leader to be proposed.
+pub const LEADER_QUEUE_MAX: usize = 1024;
+/// Groups in one log entry.
+pub const BATCH_GROUPS_MAX: usize = 64;
+/// A log entry with this many bytes of commands gets no further group.
+pub const BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// How long the leader waits for further groups of the nodes that had groups in the previous log entry.
+pub const GATHER_TIMEOUT: Duration = Duration::from_millis(1);
+
+const _: () = assert!(
+    BATCH_BYTES_MAX + FORWARD_BYTES_MAX < FRAME_BYTES_MAX,
+    "the largest log entry must fit into a frame"
+);
+const _: () = assert!(
+    // They may need more than twice the bytes of their body because of escapes, and a list of changes for each entry.
+    9 * BODY_BYTES_MAX / 4 + BATCH_ITEMS_MAX * ALTERED_BYTES_MAX < COMMAND_BYTES_MAX,
+    "a batch of entries must fit into a command, unless a mapping makes them longer"
+);
+const _: () = assert!(
+    BATCH_ITEMS_MAX <= GROUP_COMMANDS_MAX,
+    "a batch is one command, whose changes a group must have room for"
+);

@@ -1,0 +1,27 @@
+//! This crate's bounds. Those that it shares with others are in [`tallykeep_types::bounds`].
+
+use tallykeep_types::bounds::NAME_BYTES_MAX;
+
+/// A page of `/query` ends, with a cursor, once this many index or entry rows were read.
+pub const QUERY_ROWS_MAX: usize = 1_000_000;
+/// Logs that the answer to a redaction lists, and that one step of its search looks at.
+pub const REDACT_LOGS_MAX: usize = 1000;
+/// Entry rows that a query or an export reads at once, within [`READ_BYTES_MAX`].
+pub const READ_ROWS_MAX: usize = 2048;
+/// Bytes of entries that a query or an export reads at once. A single entry may exceed it.
+pub const READ_BYTES_MAX: usize = 1024 * 1024;
+/// A page of objects ends, with a cursor, once about this many rows were read: some 20 ms of work.
+pub const OBJECT_ROWS_MAX: usize = 20_000;
+/// Rows of objects that are read at once.
+pub const READ_OBJECTS: usize = 1024;
+/// Ways to split an object's name into type and identifier that are tried, one per colon. An IPv6 address after a type
+/// has nine.
+pub const OBJECT_IDENTIFIERS_MAX: usize = 16;
+/// The counts of a limiter with more cells than this are not summed up.
+pub const OBJECT_CELLS_MAX: u64 = 10_000;
+/// Characters of a cursor of such a list: enough for the longest identifier.
+pub const OBJECT_CURSOR_CHARS_MAX: usize = 2 * (NAME_BYTES_MAX + 32);
+/// A page of an audit shard's entries ends, with a cursor, once they have this many bytes.
+pub const OBJECT_BYTES_SHOWN_MAX: usize = 1024 * 1024;
+/// The time from the end of a day of the audit log until it is archived, in ms.
+pub const DAY_OVER_MS: u64 = 10 * 60 * 1000;

@@ -1,0 +1,10 @@
+//! This crate's bounds. Those that it shares with others are in [`tallykeep_types::bounds`].
+
+use std::time::Duration;
+
+/// Bytes of a PEM file.
+pub const PEM_BYTES_MAX: u64 = 1024 * 1024;
+/// How often a node checks whether its certificate files have changed.
+pub const CERTIFICATE_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// How often a node warns that a certificate expires soon: every day.
+pub const CERTIFICATE_WARN_INTERVAL_MS: u64 = 24 * 60 * 60 * 1000;

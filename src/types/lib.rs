@@ -1,0 +1,19 @@
+//! The values that all parts of tallykeep exchange: limits, costs, audit entries, errors, and their encoding.
+//!
+//! Pure: no clock, no randomness, no I/O.
+#![cfg_attr(not(test), warn(clippy::unwrap_used))]
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
+pub mod altered;
+pub mod bounded;
+pub mod bounds;
+pub mod calendar;
+pub mod codec;
+pub mod cost;
+pub mod descriptor;
+pub mod duration;
+pub mod error;
+pub mod finding;
+pub mod limit;
+pub mod scopes;
+pub mod spreadsheet;
