@@ -150,7 +150,7 @@ groups:
           runbook_url: docs/operations/alerts.md#tallykeepchecksslow
 
       - alert: TallykeepProposalQueueFull
-        # Beyond 16,384 requests or 64 MiB a node answers 503 `overloaded` (src/limits.rs).
+        # Beyond 16,384 requests or 64 MiB a node answers 503 `overloaded` (src/propose/bounds.rs).
         expr: >-
           tallykeep_proposal_queue_requests{job="tallykeep"} / 16384 > 0.5
           or tallykeep_proposal_queue_bytes{job="tallykeep"} / 67108864 > 0.5

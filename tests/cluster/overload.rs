@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 
 use crate::support::{TestCluster, wait_until};
 
-/// Connections that a node accepts; see `limits.rs`.
+/// Connections that a node accepts; see `types/bounds.rs`.
 const CONNECTIONS_MAX: usize = 4096;
 /// Connections that the test tries to open, if this process may open that many.
 const CONNECTIONS_TRIED: usize = 10_000;

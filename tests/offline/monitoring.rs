@@ -12,7 +12,7 @@ fn read(path: &str) -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).unwrap()
 }
 
-/// The metrics of docs/reference/metrics.md, which a test of `src/common/metrics` compares with the code.
+/// The metrics of docs/reference/metrics.md, which a test of `src/runtime/metrics` compares with the code.
 fn told() -> BTreeSet<String> {
     let page = read("docs/reference/metrics.md");
     let words = page.split('`').skip(1).step_by(2);

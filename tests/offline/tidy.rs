@@ -47,8 +47,8 @@ fn code(path: &Path) -> Vec<(usize, String)> {
     lines
 }
 
-/// What a module of the program uses: those of the `rooms`, which are crates and modules, whose paths are in its code.
-fn imports(module: &str, rooms: &[(String, BTreeSet<String>)]) -> BTreeSet<String> {
+/// What a module of the program uses: those of the `parts`, which are crates and modules, whose paths are in its code.
+fn imports(module: &str, parts: &[(String, BTreeSet<String>)]) -> BTreeSet<String> {
     let src = root().join("src");
     let mut files = vec![src.join(format!("{module}.rs"))];
     files.retain(|file| file.exists());
@@ -58,19 +58,13 @@ fn imports(module: &str, rooms: &[(String, BTreeSet<String>)]) -> BTreeSet<Strin
     let mut used = BTreeSet::new();
     for file in files {
         let code = code(&file);
-        for (name, _) in rooms.iter().filter(|(name, _)| name != module) {
-            // A file's own submodule hides the crate of its name.
-            let hides = code.iter().any(|(_, line)| *line == format!("mod {name};"));
-            let names = |line: &str| {
-                line.match_indices(&format!("{name}::")).any(|(at, _)| {
-                    let before = &line[..at];
-                    let is_inside = |byte: char| byte.is_alphanumeric() || "_:".contains(byte);
-                    before.ends_with("crate::")
-                        || before.ends_with("tallykeep::")
-                        || !before.ends_with(is_inside)
-                })
+        for (name, _) in parts.iter().filter(|(name, _)| name != module) {
+            let paths = ["crate::", "tallykeep::", "tallykeep_"].map(|at| format!("{at}{name}"));
+            let is_named = |line: &str| {
+                let mut rests = paths.iter().flat_map(|path| line.split(path).skip(1));
+                rests.any(|rest| !rest.starts_with(char::is_alphanumeric))
             };
-            if !hides && code.iter().any(|(_, line)| names(line)) {
+            if code.iter().any(|(_, line)| is_named(line)) {
                 used.insert(name.clone());
             }
         }
@@ -82,7 +76,7 @@ fn imports(module: &str, rooms: &[(String, BTreeSet<String>)]) -> BTreeSet<Strin
 fn crates_and_modules_use_each_other_as_the_architecture_says() {
     let page = fs::read_to_string(root().join("docs/architecture.md")).unwrap();
     let rows = page.lines().filter_map(|line| line.strip_prefix("| `src/")?.split_once('`'));
-    let rooms: Vec<(String, BTreeSet<String>)> = rows
+    let parts: Vec<(String, BTreeSet<String>)> = rows
         .map(|(path, row)| {
             let uses = row.split('|').nth(2).expect("three columns");
             let uses = uses.split('`').skip(1).step_by(2).map(str::to_owned);
@@ -94,23 +88,23 @@ fn crates_and_modules_use_each_other_as_the_architecture_says() {
         let name = entry.unwrap().file_name().into_string().unwrap();
         name.trim_end_matches(".rs").to_owned()
     });
-    let listed = rooms.iter().map(|(name, _)| name.clone());
-    // lib.rs only re-exports.
-    let there: BTreeSet<_> = there.filter(|name| name != "lib").collect();
+    let listed = parts.iter().map(|(name, _)| name.clone());
+    let there: BTreeSet<_> = there.filter(|name| name != "lib" && name != "bounds").collect();
     assert_eq!(listed.collect::<BTreeSet<_>>(), there, "docs/architecture.md and src/");
 
-    for (position, (name, allowed)) in rooms.iter().enumerate() {
+    for (position, (name, allowed)) in parts.iter().enumerate() {
         let mut used = match fs::read_to_string(root().join("src").join(name).join("Cargo.toml")) {
             Ok(manifest) => {
                 let manifest: toml::Table = manifest.parse().unwrap();
                 let dependencies = manifest["dependencies"].as_table().unwrap();
-                dependencies.keys().filter(|name| there.contains(*name)).cloned().collect()
+                let own = dependencies.keys().filter_map(|name| name.strip_prefix("tallykeep-"));
+                own.filter(|name| there.contains(*name)).map(str::to_owned).collect()
             }
-            Err(_) => imports(name, &rooms),
+            Err(_) => imports(name, &parts),
         };
-        used.remove("common");
+        used.remove("types");
         assert_eq!(used, *allowed, "what src/{name} uses, and may use by docs/architecture.md");
-        let below: BTreeSet<_> = rooms[position + 1..].iter().map(|(name, _)| name).collect();
+        let below: BTreeSet<_> = parts[position + 1..].iter().map(|(name, _)| name).collect();
         assert!(used.iter().all(|one| below.contains(one)), "{name} uses one above it: {used:?}");
     }
 }
@@ -122,7 +116,7 @@ fn the_wall_clock_is_read_in_one_file() {
         .into_iter()
         .filter(|path| code(path).iter().any(|(_, line)| line.contains("SystemTime::now(")))
         .collect();
-    assert_eq!(readers, [src.join("common/clock.rs")]);
+    assert_eq!(readers, [src.join("runtime/clock.rs")]);
 }
 
 #[test]
@@ -151,33 +145,37 @@ fn every_dependency_has_its_reason() {
     assert_eq!(told, wanted.collect::<Vec<_>>(), "docs/internals/dependencies.md and Cargo.toml");
 }
 
-/// All packages that are compiled for the tests of some packages, each with its version and features.
-fn compiled(selection: &[&str]) -> BTreeSet<String> {
+/// What a package is built from, without its tests: each dependency with its version and features.
+fn dependencies(package: &str) -> BTreeSet<String> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let output = Command::new(cargo)
         .current_dir(root())
         .args(["tree", "--locked", "--prefix=none", "--no-dedupe", "--format={p} [{f}]"])
-        .args(selection)
+        .args(["--edges=normal", "--package", package])
         .output()
         .unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap().lines().map(str::to_owned).collect()
 }
 
-/// Otherwise `scripts/test.sh -p PACKAGE` would compile dependencies again, RocksDB among them.
 #[test]
-fn one_package_is_built_from_what_all_are_built_from() {
-    let all = compiled(&["--workspace"]);
-    for folder in fs::read_dir(root().join("src")).unwrap() {
-        let Ok(manifest) = fs::read_to_string(folder.unwrap().path().join("Cargo.toml")) else {
-            continue;
+fn the_pure_crates_depend_on_no_runtime() {
+    for name in ["types", "tlog", "machine", "query"] {
+        let all = dependencies(&format!("tallykeep-{name}"));
+        let is_impure = |line: &&String| {
+            ["tokio ", "rand ", "prometheus ", "tallykeep-runtime "]
+                .iter()
+                .any(|one| line.starts_with(one))
         };
-        let manifest: toml::Table = manifest.parse().unwrap();
-        let name = manifest["package"]["name"].as_str().unwrap();
-        let alone = compiled(&["-p", name]);
-        let others: Vec<_> = alone.difference(&all).collect();
-        assert!(others.is_empty(), "only for {name}, with other features: {others:#?}");
+        assert_eq!(all.iter().find(is_impure), None, "below {name}");
     }
+}
+
+#[test]
+fn the_program_has_no_features_for_tests() {
+    let all = dependencies("tallykeep");
+    let tokio = all.iter().find(|line| line.starts_with("tokio ")).expect("tokio");
+    assert!(!tokio.contains("test-util"), "{tokio}");
 }
 
 #[test]
