@@ -1,98 +1,207 @@
-//! The examples of some pages: each has the answer that stands below it.
+//! Follows `docs/guide` as a reader does: page by page, in a copy of the repository whose nodes have other ports.
 //!
-//! After an intended change, `UPDATE_GOLDENFILES=1 scripts/test.sh --test cluster examples::` writes the new answers
-//! into the pages.
+//! Each `sh` block must succeed. A `text` block right below it is its output, in which `…` stands for any text; ids and
+//! times may differ. A block that cannot run here has `<!-- not run: REASON -->` above it.
+//!
+//! After an intended change, `UPDATE_GOLDENFILES=1` writes the new outputs into the pages.
 
-use std::path::Path;
-use std::process::Command;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
 use std::{env, fs};
 
-use crate::support::{Setup, TestCluster};
+use pulldown_cmark::{CodeBlockKind, Event, Parser, Tag};
+use regex_lite::Regex;
+use tempfile::TempDir;
 
-const PAGES: [&str; 2] = ["docs/guide/limits.md", "docs/guide/sources.md"];
-/// The node that the pages ask.
-const ADDRESS: &str = "127.0.0.1:7001";
-/// Those of `tallykeep dev` and `scripts/cluster.sh`. They use up the first revisions.
-const POLICIES: &str = "policies = [{ type = \"wix\", limits = [\"100/60s\"] }, \
-                        { type = \"gamma\", limits = [\"50/60s\"] }]";
+use crate::support::Ports;
 
-#[tokio::test]
-async fn every_example_has_the_answer_below_it() {
-    for page in PAGES {
-        every_example_of(&Path::new(env!("CARGO_MANIFEST_DIR")).join(page)).await;
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+/// Those of `cluster/node*.toml`.
+const PORTS: [u16; 6] = [7001, 7002, 7003, 7101, 7102, 7103];
+const UUID: &str = "[0-9a-f]{8}-[0-9a-f-]{27}";
+/// What else differs from run to run: request ids, times, and durations.
+const VOLATILE: &str =
+    r#"[0-9a-f]{32}|\d{13}|[\d-]{10}T[\d:.]+Z|(retryAfter":|retry-after: )\d+|elapsed .*"#;
+
+#[test]
+fn every_command_of_the_guide_works_as_shown() {
+    let summary = fs::read_to_string(format!("{ROOT}/docs/SUMMARY.md")).unwrap();
+    let mut reader = Reader::new();
+    for page in Regex::new(r"guide/\S+\.md").unwrap().find_iter(&summary) {
+        follow(&format!("{ROOT}/docs/{}", page.as_str()), &mut reader);
     }
+    assert!(!reader.ids.is_empty(), "the guide's examples were not found");
 }
 
-async fn every_example_of(path: &Path) {
-    let setup = Setup { nodes: 1, ..Setup::with(POLICIES) };
-    let cluster = TestCluster::start_as(setup).await;
-    let url = cluster.api().url(1);
-    let is_updated = env::var("UPDATE_GOLDENFILES").as_deref() == Ok("1");
-    let page = fs::read_to_string(path).expect("the page");
+fn follow(path: &str, reader: &mut Reader) {
+    let page = fs::read_to_string(path).unwrap();
     let mut updated = page.clone();
-    // The ids on the page, and those of this run.
-    let mut ids: Vec<(String, String)> = Vec::new();
-    for block in page.split("```sh\n").skip(1) {
-        let (example, below) = block.split_once("```\n").expect("the end of an example");
-        let answer = below.strip_prefix("```text\n").and_then(|answer| answer.split_once("```\n"));
-        let answer = answer.map_or("", |(answer, _)| answer.trim_end());
-        assert!(!answer.is_empty(), "no answer below this example:\n{example}");
-
-        let replace = |script: String, (old, new): &(String, String)| script.replace(old, new);
-        let script = ids.iter().fold(example.to_owned(), replace);
-        let (given, errors) = run(&script, url);
-        let (wanted, wanted_ids) = comparable(answer);
-        let (told, told_ids) = comparable(&given);
-        ids.extend(wanted_ids.into_iter().zip(told_ids));
-        if told != wanted && is_updated {
-            let back = |text: String, (old, new): &(String, String)| text.replace(new, old);
-            let given = ids.iter().fold(given, back);
-            let below = |answer: &str| format!("{example}```\n```\n{answer}\n```\n");
-            updated = updated.replace(&below(answer), &below(&given));
-        } else {
-            assert_eq!(told, wanted, "UPDATE_GOLDENFILES=1 writes it:\n{example}{errors}");
+    for Example { commands, output } in examples(&page) {
+        let printed = reader.run(&commands);
+        let Some(shown) = output else {
+            let is_unchecked = commands.contains("curl") && !commands.contains("curl -f");
+            assert!(!is_unchecked, "{path}: show the output, or use curl -f:\n{commands}");
+            continue;
+        };
+        let printed = reader.with_the_pages_ids(&shown, printed);
+        if matches(&shown, &printed) {
+            continue;
         }
+        let below = |output: &str| format!("{commands}```\n```text\n{output}\n```");
+        let may_update = env::var("UPDATE_GOLDENFILES").as_deref() == Ok("1");
+        assert!(
+            may_update && updated.contains(&below(&shown)),
+            "{path}:\n{commands}\nprinted:\n{printed}\n\ninstead of:\n{shown}"
+        );
+        updated = updated.replace(&below(&shown), &below(&printed));
     }
-    assert!(!ids.is_empty(), "the page has examples");
     if updated != page {
-        fs::write(path, updated).expect("the page can be written");
+        fs::write(path, updated).unwrap();
+    }
+    let errors = reader.run("! grep -E ' ERROR |panicked' cluster/data/*.log\n");
+    assert_eq!(errors, "", "{path}: a node has logged an error");
+}
+
+struct Example {
+    commands: String,
+    output: Option<String>,
+}
+
+fn examples(page: &str) -> Vec<Example> {
+    let mut examples = Vec::new();
+    let mut events = Parser::new(page);
+    let (mut is_skipped, mut is_below_example) = (false, false);
+    while let Some(event) = events.next() {
+        match event {
+            Event::Html(comment) => is_skipped = comment.starts_with("<!-- not run: "),
+            Event::Start(Tag::CodeBlock(CodeBlockKind::Fenced(language))) => {
+                let lines = events.by_ref().map_while(|event| match event {
+                    Event::Text(text) => Some(text.into_string()),
+                    _ => None,
+                });
+                let text: String = lines.collect();
+                let is_example = ["sh", "bash", "console"].contains(&&*language) && !is_skipped;
+                if is_example {
+                    examples.push(Example { commands: text, output: None });
+                } else if is_below_example && &*language == "text" {
+                    examples.last_mut().unwrap().output = Some(text.trim_end().to_owned());
+                }
+                (is_skipped, is_below_example) = (false, is_example);
+            }
+            Event::Start(_) => (is_skipped, is_below_example) = (false, false),
+            _ => {}
+        }
+    }
+    examples
+}
+
+fn matches(shown: &str, printed: &str) -> bool {
+    let volatile = Regex::new(&format!("{UUID}|{VOLATILE}")).unwrap();
+    let pattern = regex_lite::escape(&volatile.replace_all(shown, "${1}_")).replace('…', ".*");
+    Regex::new(&format!("(?s)^{pattern}$"))
+        .unwrap()
+        .is_match(&volatile.replace_all(printed, "${1}_"))
+}
+
+/// A shell in a copy of the repository. Dropping it stops the nodes that the guide has started.
+struct Reader {
+    home: TempDir,
+    ports: Ports,
+    /// Each id on the pages, and the one that this run got instead.
+    ids: Vec<(String, String)>,
+}
+
+impl Reader {
+    fn new() -> Self {
+        let home = tempfile::tempdir().unwrap();
+        let reader = Self { home, ports: Ports::reserve(PORTS.len()), ids: Vec::new() };
+        let (root, copy) = (Path::new(ROOT), reader.repository());
+        fs::create_dir_all(copy.join("cluster")).unwrap();
+        // Real files, or the scripts would find and wipe the developer's own cluster.
+        assert!(
+            Command::new("cp")
+                .arg("-r")
+                .arg(root.join("scripts"))
+                .arg(&copy)
+                .status()
+                .unwrap()
+                .success()
+        );
+        symlink(root.join("examples"), copy.join("examples")).unwrap();
+        for entry in fs::read_dir(root.join("cluster")).unwrap() {
+            let from = entry.unwrap().path();
+            let to = copy.join(from.strip_prefix(root).unwrap());
+            if from.extension().is_some_and(|extension| extension == "toml") {
+                fs::write(to, reader.translate(&fs::read_to_string(from).unwrap())).unwrap();
+            } else if !from.ends_with("data") {
+                symlink(from, to).unwrap();
+            }
+        }
+        // Where the guide expects the program.
+        fs::create_dir_all(copy.join("target/debug")).unwrap();
+        symlink(env!("CARGO_BIN_EXE_tallykeep"), copy.join("target/debug/tallykeep")).unwrap();
+        fs::write(reader.home.path().join("variables"), "").unwrap();
+        reader
+    }
+
+    fn repository(&self) -> PathBuf {
+        self.home.path().join("tallykeep")
+    }
+
+    /// Replaces the ports and ids of the pages by those of this run.
+    fn translate(&self, text: &str) -> String {
+        let ports = Regex::new(r"\b7[01]0[123]\b").unwrap();
+        let text = ports.replace_all(text, |port: &regex_lite::Captures<'_>| {
+            let index = PORTS.iter().position(|known| known.to_string() == port[0]).unwrap();
+            self.ports.numbers()[index].to_string()
+        });
+        self.ids
+            .iter()
+            .rev()
+            .fold(text.into_owned(), |text, (shown, real)| text.replace(shown, real))
+    }
+
+    /// Remembers which real ids the shown ones stand for, and puts the shown ones into `printed`.
+    fn with_the_pages_ids(&mut self, shown: &str, printed: String) -> String {
+        let uuid = Regex::new(UUID).unwrap();
+        let pairs = uuid.find_iter(shown).zip(uuid.find_iter(&printed));
+        self.ids.extend(pairs.map(|(shown, real)| (shown.as_str().into(), real.as_str().into())));
+        self.ids.iter().fold(printed, |text, (shown, real)| text.replace(real, shown))
+    }
+
+    /// Returns the standard output of commands that must succeed. Variables last until the next call.
+    fn run(&self, commands: &str) -> String {
+        let commands = self.translate(commands);
+        let output =
+            self.bash(&format!(". ~/variables; set -ae\n{commands}export -p >~/variables"));
+        let text = |bytes| String::from_utf8_lossy(bytes).trim_end().replace('\r', "");
+        let (printed, errors) = (text(&output.stdout), text(&output.stderr));
+        assert!(output.status.success(), "failed:\n{commands}\n{printed}\n{errors}");
+        printed
+    }
+
+    fn bash(&self, script: &str) -> Output {
+        Command::new("bash")
+            .args(["-c", script])
+            .current_dir(self.repository())
+            .env_clear()
+            // The second is for a program that was built with a shared RocksDB.
+            .envs(env::vars().filter(|(name, _)| name == "PATH" || name == "LD_LIBRARY_PATH"))
+            .env("HOME", self.home.path())
+            .env("TALLYKEEP_BIN", env!("CARGO_BIN_EXE_tallykeep"))
+            .output()
+            .expect("bash starts")
     }
 }
 
-/// Runs an example with the node at `url`. Returns its output without the end of the last line, and its errors.
-fn run(example: &str, url: &str) -> (String, String) {
-    let program = Path::new(env!("CARGO_BIN_EXE_tallykeep")).parent().expect("its folder");
-    let path = format!("{}:{}", program.display(), env::var("PATH").expect("a path"));
-    let output = Command::new("bash")
-        .args(["-c", &example.replace(ADDRESS, url)])
-        .env_clear()
-        // For a program that was built with a shared RocksDB.
-        .envs(env::vars().filter(|(name, _)| name == "LD_LIBRARY_PATH"))
-        .envs([("PATH", path.as_str()), ("TALLYKEEP_ENDPOINT", url)])
-        .output()
-        .expect("bash starts");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end().to_owned();
-    (text(&output.stdout), text(&output.stderr))
-}
-
-/// An answer without what differs from run to run: times in ms, ids, and how long to wait. Also returns the ids of
-/// reservations.
-fn comparable(answer: &str) -> (String, Vec<String>) {
-    let ends_word = |letter: char| !letter.is_ascii_alphanumeric() && letter != '-';
-    let (mut text, mut ids, mut last) = (String::new(), Vec::new(), "");
-    for piece in answer.split_inclusive(ends_word) {
-        let word = piece.trim_end_matches(ends_word);
-        let is_id = |byte: u8| byte.is_ascii_hexdigit() || byte == b'-';
-        let is_long = word.len() >= 13 && word.bytes().all(is_id);
-        let differs = is_long || (last == "retryAfter" && !word.is_empty());
-        text.push_str(if differs { "…" } else { word });
-        text.push_str(&piece[word.len()..]);
-        if word.len() == 36 && is_long {
-            ids.push(word.to_owned());
-        }
-        if !word.is_empty() {
-            last = word;
+impl Drop for Reader {
+    fn drop(&mut self) {
+        let logs = self.bash(
+            "for node in 1 2 3; do scripts/cluster.sh kill $node; done; cat cluster/data/*.log",
+        );
+        if std::thread::panicking() {
+            eprintln!("--- the nodes' logs ---\n{}", String::from_utf8_lossy(&logs.stdout));
         }
     }
-    (text, ids)
 }

@@ -2,6 +2,7 @@
 
 mod config;
 mod conformance;
+mod manual;
 mod monitoring;
 mod replay;
 mod tidy;

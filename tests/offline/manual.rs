@@ -1,0 +1,167 @@
+//! The manual in `docs/`: its links work both in the repository and in the built book, and the files that it names exist.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Component, Path, PathBuf};
+
+use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
+use regex_lite::Regex;
+
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+
+/// All files of the repository, relative to its root, without what builds and tests leave there.
+fn files() -> Vec<PathBuf> {
+    const GENERATED: [&str; 6] = ["target", "node_modules", "dist", "build", "data", "corpus"];
+    let (mut files, mut folders) = (Vec::new(), vec![PathBuf::new(), PathBuf::from(".ci")]);
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(Path::new(ROOT).join(&folder)).unwrap() {
+            let entry = entry.unwrap();
+            let name = entry.file_name().into_string().unwrap();
+            if entry.file_type().unwrap().is_file() {
+                files.push(folder.join(name));
+            } else if entry.path().is_dir()
+                && !name.starts_with('.')
+                && !GENERATED.contains(&&*name)
+            {
+                folders.push(folder.join(name));
+            }
+        }
+    }
+    files
+}
+
+fn has_extension(file: &Path, extensions: &[&str]) -> bool {
+    extensions.iter().any(|extension| file.extension() == Some(extension.as_ref()))
+}
+
+fn read(file: &Path) -> String {
+    fs::read_to_string(Path::new(ROOT).join(file)).unwrap()
+}
+
+#[derive(Default)]
+struct Page {
+    anchors: BTreeSet<String>,
+    /// Links and images within the repository: the file, relative to the root, and the anchor or "".
+    links: Vec<(PathBuf, String)>,
+    code_spans: Vec<String>,
+}
+
+impl Page {
+    fn read(file: &Path) -> Self {
+        let (mut page, mut heading) = (Self::default(), String::new());
+        for event in Parser::new_ext(&read(file), Options::ENABLE_TABLES) {
+            match event {
+                Event::Start(Tag::Heading { .. }) => heading.clear(),
+                Event::End(TagEnd::Heading(_)) => _ = page.anchors.insert(anchor(&heading)),
+                Event::Text(text) => heading.push_str(&text),
+                Event::Code(code) => {
+                    heading.push_str(&code);
+                    page.code_spans.push(code.into_string());
+                }
+                Event::Start(
+                    Tag::Link { dest_url: url, .. } | Tag::Image { dest_url: url, .. },
+                ) if !url.contains("://") => {
+                    let (path, anchor) = url.split_once('#').unwrap_or((&url, ""));
+                    page.links.push((resolve(file, path), anchor.to_owned()));
+                }
+                _ => {}
+            }
+        }
+        page
+    }
+}
+
+/// As GitHub and mdBook derive it.
+fn anchor(heading: &str) -> String {
+    let kept = heading.replace(|c: char| !c.is_alphanumeric() && !" -_".contains(c), "");
+    kept.to_lowercase().replace(' ', "-")
+}
+
+fn resolve(page: &Path, link: &str) -> PathBuf {
+    let mut target = page.to_owned();
+    if !link.is_empty() {
+        target.pop();
+    }
+    for component in Path::new(link).components() {
+        if component != Component::ParentDir || !target.pop() {
+            target.push(component);
+        }
+    }
+    target
+}
+
+/// Whether there is such a file or folder, with such a heading.
+fn exists(target: &Path, anchor: &str) -> bool {
+    Path::new(ROOT).join(target).exists()
+        && (anchor.is_empty() || Page::read(target).anchors.contains(anchor))
+}
+
+fn pages() -> impl Iterator<Item = PathBuf> {
+    files().into_iter().filter(|file| has_extension(file, &["md"]))
+}
+
+#[test]
+fn every_link_has_its_target() {
+    let mut broken = Vec::new();
+    for file in pages() {
+        for (target, anchor) in Page::read(&file).links {
+            let (file_name, target_name) = (file.display(), target.display());
+            let is_in_book = target.starts_with("docs") && target.extension().is_some();
+            if !exists(&target, &anchor) {
+                broken.push(format!("{file_name}: there is no {target_name}#{anchor}"));
+            } else if file.starts_with("docs") && !is_in_book {
+                broken
+                    .push(format!("{file_name}: the book cannot link to `{target_name}`; name it"));
+            }
+        }
+    }
+    assert!(broken.is_empty(), "{broken:#?}");
+}
+
+#[test]
+fn every_page_is_in_the_summary() {
+    let summary = Path::new("docs/SUMMARY.md");
+    let listed: BTreeSet<_> = Page::read(summary).links.into_iter().map(|link| link.0).collect();
+    let there = pages().filter(|page| page.starts_with("docs") && page != summary).collect();
+    let differing: Vec<_> = listed.symmetric_difference(&there).collect();
+    assert!(!listed.is_empty() && differing.is_empty(), "{differing:?}");
+}
+
+/// A page may shorten a path from the left, as in `storage/log.rs`.
+#[test]
+fn source_files_that_the_manual_names_exist() {
+    let path =
+        r"^((src|tests|scripts|tools|clients|examples|\.ci)/[\w./+-]*|[\w./-]+\.(rs|sh))($|[ :])";
+    let (path, files) = (Regex::new(path).unwrap(), files());
+    let mut missing = Vec::new();
+    // The comparison cites the sources of other projects.
+    for page in pages().filter(|page| page.starts_with("docs") && !page.ends_with("comparison.md"))
+    {
+        for span in Page::read(&page).code_spans {
+            let Some(named) = path.captures(&span) else { continue };
+            if !files.iter().any(|file| file.ancestors().any(|part| part.ends_with(&named[1]))) {
+                missing.push(format!("{}: {}", page.display(), &named[1]));
+            }
+        }
+    }
+    assert!(missing.is_empty(), "{missing:#?}");
+}
+
+#[test]
+fn pages_that_comments_and_messages_name_exist() {
+    let reference = Regex::new(r"[^/\w](docs/[\w/-]+\.md)(?:#([\w-]+))?").unwrap();
+    let sources = ["rs", "py", "js", "ts", "sh", "toml", "yml", "yaml", "json"];
+    let mut missing = Vec::new();
+    for file in files().into_iter().filter(|file| has_extension(file, &sources)) {
+        let text = read(&file);
+        for line in text.lines().filter(|line| line.contains("docs/")) {
+            for named in reference.captures_iter(line) {
+                if !exists(Path::new(&named[1]), named.get(2).map_or("", |anchor| anchor.as_str()))
+                {
+                    missing.push(format!("{}: {}", file.display(), &named[0]));
+                }
+            }
+        }
+    }
+    assert!(missing.is_empty(), "{missing:#?}");
+}
