@@ -1,4 +1,5 @@
-//! An oracle that knows what `docs/guide/limits.md` promises, and sees only requests and answers.
+//! An oracle that knows what `docs/guide/limits.md` and `docs/reference/counting.md` promise, and sees only requests and
+//! answers.
 //!
 //! - No request is admitted beyond a limit, and none is refused while there is room. `remaining` is true.
 //! - So units are conserved, and looks and refusals change nothing: the oracle notes neither ([`book`]).
