@@ -61,7 +61,7 @@ def _told(notes):
     for note in notes:
         alike.setdefault(re.sub(r"\d+", "0", note), []).append(note)
     for first, *others in alike.values():
-        more = f" (and {len(others)} more, alike but for numbers)" if others else ""
+        more = f" (and {len(others)} similar)" if others else ""
         yield f"- {first}{more}"
 
 

@@ -75,11 +75,11 @@ def tables(results):
         if keys := results.of(scenario):
             if maker == "application":
                 keys.sort(key=lambda key: key[2])
-            header = ["", "callers", "checks/s", "least to most", "p50 ms", "p99 ms"]
+            header = ["", "callers", "checks/s", "range", "p50 ms", "p99 ms"]
             header += [f"{maker}'s CPU µs", "servers' CPU µs"]
             parts += [f"### {title}", table(header, [_speed(results, key) for key in keys], left=1)]
     if keys := results.of("apart"):
-        header = ["", "p50 in round trips", "least to most", "p50 ms", "p99 ms"]
+        header = ["", "p50 in round trips", "range", "p50 ms", "p99 ms"]
         rows = [_latency(results, key) for key in keys]
         parts += [f"### Nodes {ROUND_TRIP_MS} ms apart", table(header, rows, left=1)]
     shares = [results.median("others_share", key) for key in results.rounds]
