@@ -12,12 +12,12 @@ use tallykeep_query::Filter;
 use tallykeep_types::codec;
 use tallykeep_types::error::Result;
 
+use crate::base::parameters;
 use crate::bindings::{Bindings, Class};
-use crate::parameters;
-use crate::target::{Target, not_found};
+use crate::routing::target::{Target, not_found};
 
-pub use crate::idempotency::parse as idempotency_key;
-pub use crate::json::{LogEntry, PastEntry, QueryBody, entry, imported, query};
+pub use crate::base::json::{LogEntry, PastEntry, QueryBody, entry, imported, query};
+pub use crate::handlers::idempotency::parse as idempotency_key;
 pub use tallykeep_raft::fuzzing::Stored;
 
 /// Parses the query string of `/export`. Returns the format as text, and the filter.

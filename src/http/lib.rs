@@ -1,58 +1,22 @@
 //! The HTTP API: turns requests into commands and reads, and their results into answers.
 //!
 //! This is the only crate that uses axum. Every node serves every route; [`propose`] sends commands to the leader. All
-//! errors have the same form, and `error.rs` maps them. [`bounds`] has what a client may send.
+//! errors have the same form, and `base/error.rs` maps them. [`bounds`] has what a client may send.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
-mod admin;
-mod asker;
-mod audit;
-mod auth;
-mod backup;
-mod batch;
+mod base;
 pub mod bindings;
-mod body;
 pub mod bounds;
-mod budget;
-mod cancellable;
-mod check;
-mod clock;
 mod connection;
-mod envoy;
-mod error;
-mod export;
 #[doc(hidden)]
 pub mod fuzzing;
-mod idempotency;
-mod import;
-mod inspect;
-mod json;
-mod legal_holds;
-mod limiters;
-mod metrics;
+mod handlers;
+mod middleware;
 mod openapi;
-mod parameters;
-mod percent;
-mod policies;
-mod proof;
-mod redactions;
-mod request;
-mod request_id;
-mod request_log;
-mod reserve;
-mod restarts;
 mod routes;
-mod settings;
-mod standard_headers;
-mod stream;
-mod tagged;
-mod tail;
-mod target;
+mod routing;
 #[cfg(test)]
 mod tests;
-mod tokens;
-mod traffic;
-mod ui;
 mod untrusted;
 
 use std::sync::Arc;
@@ -76,16 +40,17 @@ use crate::bounds::{
     QUERIES_MAX,
 };
 
-pub use auth::{Auth, Guard, HostNames};
-use budget::Budget;
+use base::budget::Budget;
+use base::tagged::Tagged;
 pub use connection::{Connections, serve, serve_untrusted};
-use request::Answering;
+use handlers::envoy;
+pub use handlers::limits::standard_headers::StandardHeaders;
+pub use middleware::auth::{Auth, Guard, HostNames};
+use middleware::request::Answering;
+use middleware::tail::Tail;
+pub use middleware::traffic::Telemetry;
 use routes::Answer;
-pub use standard_headers::StandardHeaders;
-use tagged::Tagged;
-use tail::Tail;
-use target::Target;
-pub use traffic::Telemetry;
+use routing::target::Target;
 
 /// What all routes share.
 pub struct Api {

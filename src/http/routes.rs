@@ -1,10 +1,10 @@
 //! All routes of a node: their handlers, who may use them, and their descriptions in `/openapi.json`.
 //!
 //! Routes are defined only here. Authentication, metrics, log lines, `/admin/tail`, the admin audit log,
-//! `/openapi.json` and the table in docs/reference/api.md use this table. [`super::target`] matches each request with it once. So
+//! `/openapi.json` and the table in docs/reference/api.md use this table. [`crate::routing::target`] matches each request with it once. So
 //! a new endpoint is one entry here, and its handler.
 //!
-//! Single routes deliberately have no middleware, except for the compression of exports. `request.rs` has the steps of
+//! Single routes deliberately have no middleware, except for the compression of exports. `middleware/request.rs` has the steps of
 //! every request, in their order.
 
 use std::pin::Pin;
@@ -18,13 +18,17 @@ use axum::response::Response;
 use tallykeep_api as api;
 use tallykeep_types::scopes::Scopes;
 
-use super::openapi::operation::Operation;
-use super::openapi::{self, operations};
-use super::{
-    Api, admin, audit, backup, batch, check, clock, envoy, export, import, inspect, legal_holds,
-    limiters, metrics, policies, proof, redactions, reserve, settings, tail, tokens, ui,
-};
+use crate::Api;
 use crate::bindings::Class::{self, AuditLogger, RateLimiter};
+use crate::handlers::admin::{
+    backup, clock, cluster, inspect, limiters, metrics, policies, settings, tokens,
+};
+use crate::handlers::audit::{entries, export, import, legal_holds, proof, redactions};
+use crate::handlers::limits::{check, reserve};
+use crate::handlers::{batch, envoy, ui};
+use crate::middleware::tail;
+use crate::openapi::operation::Operation;
+use crate::openapi::{self, operations};
 
 /// What a client needs for a route, if the node needs tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,12 +103,12 @@ fn table() -> Vec<Route> {
             .class(RateLimiter).undocumented(),
         post("/kuadrant.service.ratelimit.v1.RateLimitService/Commit", CHECK, envoy::commit)
             .class(RateLimiter).undocumented(),
-        post("/log", LOG, audit::log).on(AuditLogger).idempotent()
+        post("/log", LOG, entries::log).on(AuditLogger).idempotent()
             .doc("log", "Log an entry", |it| operations::logged(it).takes::<api::LogEntry>().answers::<api::Logged>()),
         post("/log/batch", LOG, batch::log).on(AuditLogger).idempotent()
             .doc("logBatch", "Log several entries, in order",
                 |it| operations::logged(it).takes::<api::LogBatch<'_>>().answers::<api::LogResults>()),
-        post("/query", READ, audit::query).on(AuditLogger).shows_entries()
+        post("/query", READ, entries::query).on(AuditLogger).shows_entries()
             .doc("query", "Read entries, page by page", |it| it.takes::<api::Query<'_>>().answers::<api::Page>()),
         get("/export", READ, export::export.layer(export::gzip())).on(AuditLogger).shows_entries()
             .doc("export", "Export the entries of a period", operations::export),
@@ -138,9 +142,9 @@ fn table() -> Vec<Route> {
             .doc("ledgerKeys", "The keys that verify the ledger's checkpoints",
                 |it| it.answers_text("text/plain", "A policy file; see docs/guide/evidence.md.")),
         get("/ledger/tlog/tile/{*tile}", VERIFY, proof::tile).undocumented(),
-        get("/healthz", Open, admin::healthz)
+        get("/healthz", Open, cluster::healthz)
             .doc("healthz", "Liveness", |it| it.answers::<api::Health>()),
-        get("/readyz", Open, admin::readyz)
+        get("/readyz", Open, cluster::readyz)
             .doc("readyz", "Readiness", |it| it.answers::<api::Health>()),
         get("/openapi.json", AnyToken, openapi::serve).of_node()
             .doc("openapi", "This API, as an OpenAPI 3.1 document",
@@ -161,14 +165,14 @@ fn table() -> Vec<Route> {
             .doc("limiter", "Show a limiter, without counting a request", operations::limiter),
         get("/admin/tail", READ_OR_ADMIN, tail::tail).of_node()
             .doc("tail", "Stream this node's requests, as they are answered", operations::tail),
-        get("/admin/cluster", READ_OR_ADMIN, admin::cluster).of_node()
+        get("/admin/cluster", READ_OR_ADMIN, cluster::cluster).of_node()
             .doc("cluster", "Show the cluster's status, as this node sees it", |it| it.answers::<api::Cluster>()),
-        get("/admin/hash", READ_OR_ADMIN, admin::hash).of_node()
+        get("/admin/hash", READ_OR_ADMIN, cluster::hash).of_node()
             .doc("hash", "SHA-256 of this node's whole state", |it| it.answers::<api::StateHash>()),
         get("/admin/backup", BACKUP, backup::backup).recorded()
             .doc("backup", "Back up the cluster's state as one file",
                 |it| it.answers_text("application/x-tar", "A tar file, for `tallykeep restore`.")),
-        post("/admin/members", ADMIN, admin::members)
+        post("/admin/members", ADMIN, cluster::members)
             .doc("members", "Change the cluster's members, one step at a time",
                 |it| it.takes::<api::Change>().answers::<api::Changed>()),
         post("/admin/import", ADMIN, import::import)

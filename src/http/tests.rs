@@ -17,8 +17,8 @@ use tallykeep_runtime::clock::SystemClock;
 use tallykeep_storage::{LogStore, Snapshots, StateOptions, StateStore};
 use tallykeep_types::bounds::{BODY_BYTES_MAX, OBJECT_NAME_BYTES_MAX, REQUEST_TIMEOUT};
 
-use super::asker::Asker;
-use super::*;
+use crate::base::asker::Asker;
+use crate::*;
 
 /// A response's header, or nothing.
 pub(super) fn header<'a>(response: &'a Response, name: &str) -> &'a str {

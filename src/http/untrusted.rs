@@ -11,10 +11,10 @@ use axum::response::IntoResponse;
 use tallykeep_runtime::metrics::{self, gauges};
 use tallykeep_types::error::Error;
 
-use super::admin;
-use super::request::Answering;
-use super::target::Target;
-use crate::error::Problem;
+use crate::base::error::Problem;
+use crate::handlers::admin::cluster;
+use crate::middleware::request::Answering;
+use crate::routing::target::Target;
 
 const METRICS: [&str; 4] = [
     "tallykeep_build_info",
@@ -31,7 +31,7 @@ pub(super) fn answering(why: Arc<dyn Fn() -> String + Send + Sync>) -> Answering
         let why = why.clone();
         Box::pin(async move {
             match request.uri().path() {
-                "/healthz" => admin::healthz().await,
+                "/healthz" => cluster::healthz().await,
                 "/metrics" => metrics::text_of(|name| METRICS.contains(&name))
                     .map(|text| ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], text))
                     .map_err(Problem)

@@ -1,7 +1,7 @@
 //! The errors that clients get.
 //!
 //! A refused check is not an error, but an outcome of the state machine. A failure to apply an entry is not one either:
-//! it stops the node. `http/error.rs` chooses the HTTP status of each kind.
+//! it stops the node. `http/base/error.rs` chooses the HTTP status of each kind.
 
 use std::fmt;
 

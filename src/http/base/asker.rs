@@ -18,19 +18,19 @@ use hyper::body::{Frame, SizeHint};
 use tallykeep_types::error::{Error, Result};
 
 use super::budget::{Budget, Claim, Client};
+use super::error::Problem;
 use crate::bounds::{ANSWER_BYTES_FREE, CLIENT_WINDOW_BYTES, REQUEST_BYTES};
-use crate::error::Problem;
 
 /// HTTP/2 adds this to the length of a header's name and value (RFC 9113, section 6.5.2).
 const HEADER_BYTES: usize = 32;
 
 /// The client and the memory of a request.
 #[derive(Clone)]
-pub(super) struct Asker {
+pub(crate) struct Asker {
     /// The client whose share of each resource the request uses.
-    pub(super) client: Client,
+    pub(crate) client: Client,
     /// The node's memory that the request holds, in bytes.
-    pub(super) memory: Arc<Claim>,
+    pub(crate) memory: Arc<Claim>,
 }
 
 impl<S: Send + Sync> FromRequestParts<S> for Asker {
@@ -45,7 +45,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Asker {
 
 impl Asker {
     /// The client of a request that holds no memory yet.
-    pub(super) fn new(client: Client, memory: &Arc<Budget>) -> Self {
+    pub(crate) fn new(client: Client, memory: &Arc<Budget>) -> Self {
         Self { client, memory: memory.nothing(client) }
     }
 
@@ -53,7 +53,7 @@ impl Asker {
     ///
     /// # Errors
     /// `Overloaded` if that exceeds the client's share.
-    pub(super) fn take_request<B: HttpBody>(&self, request: &Request<B>) -> Result<()> {
+    pub(crate) fn take_request<B: HttpBody>(&self, request: &Request<B>) -> Result<()> {
         let target = request.uri().path_and_query().map_or(0, |target| target.as_str().len());
         let headers = request.headers().iter();
         let headers = headers.map(|(name, value)| name.as_str().len() + value.len() + HEADER_BYTES);
@@ -67,7 +67,7 @@ impl Asker {
 
     /// Counts an answer until its last byte is sent. With `may_refuse`, a long answer that exceeds the client's share
     /// is replaced by an error. Only a request that has changed nothing may be refused.
-    pub(super) fn hold(self, mut response: Response, may_refuse: bool) -> Response {
+    pub(crate) fn hold(self, mut response: Response, may_refuse: bool) -> Response {
         let bytes = response.body().size_hint().exact().unwrap_or(0);
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
         if bytes > ANSWER_BYTES_FREE.max(self.memory.units()) {
@@ -129,7 +129,7 @@ impl HttpBody for Held {
 #[cfg(test)]
 impl Asker {
     /// A client with enough memory for every test.
-    pub(super) fn any() -> Self {
+    pub(crate) fn any() -> Self {
         Self::new(Client::at([127, 0, 0, 1].into()), &Budget::new("bytes", usize::MAX / 2))
     }
 }

@@ -25,22 +25,22 @@ use tallykeep_types::error::{Error, Kind, Result};
 
 use super::asker::Asker;
 use super::budget::{Budget, Claim, Client};
+use super::error::Problem;
 use crate::bounds::{BODY_BYTES_DISCARDED_MAX, BODY_BYTES_FREE, BODY_BYTES_SHORT};
-use crate::error::Problem;
 
 /// A request's body, of at most `MAX` bytes.
-pub(super) struct Payload<const MAX: usize = { BODY_BYTES_MAX }>(Bytes);
+pub(crate) struct Payload<const MAX: usize = { BODY_BYTES_MAX }>(Bytes);
 
 #[cfg(test)]
 impl Payload {
-    pub(super) fn of(text: &'static str) -> Self {
+    pub(crate) fn of(text: &'static str) -> Self {
         Self(Bytes::from_static(text.as_bytes()))
     }
 }
 
 impl<const MAX: usize> Payload<MAX> {
     /// The body as it was received.
-    pub(super) fn bytes(&self) -> &[u8] {
+    pub(crate) fn bytes(&self) -> &[u8] {
         &self.0
     }
 
@@ -48,7 +48,7 @@ impl<const MAX: usize> Payload<MAX> {
     ///
     /// # Errors
     /// Those of [`api::read`].
-    pub(super) fn read<T: DeserializeOwned>(self) -> Result<T> {
+    pub(crate) fn read<T: DeserializeOwned>(self) -> Result<T> {
         self.parse(|body| api::read(body))
     }
 
@@ -56,7 +56,7 @@ impl<const MAX: usize> Payload<MAX> {
     ///
     /// # Errors
     /// Those of [`api::read_exactly`].
-    pub(super) fn read_exactly<T: DeserializeOwned>(self) -> Result<T> {
+    pub(crate) fn read_exactly<T: DeserializeOwned>(self) -> Result<T> {
         self.parse(|body| api::read_exactly(body))
     }
 
@@ -65,7 +65,7 @@ impl<const MAX: usize> Payload<MAX> {
     ///
     /// # Errors
     /// Those of `parse`.
-    pub(super) fn parse<T>(self, parse: impl FnOnce(&[u8]) -> Result<T>) -> Result<T> {
+    pub(crate) fn parse<T>(self, parse: impl FnOnce(&[u8]) -> Result<T>) -> Result<T> {
         parse(&self.0)
     }
 
@@ -74,7 +74,7 @@ impl<const MAX: usize> Payload<MAX> {
     ///
     /// # Errors
     /// Those of `parse` and [`Budget::turn`].
-    pub(super) async fn parse_entries<T: Send>(
+    pub(crate) async fn parse_entries<T: Send>(
         self,
         client: Client,
         long_bodies: &Arc<Budget>,
@@ -190,7 +190,7 @@ fn is_json(headers: &HeaderMap) -> bool {
     essence.trim().eq_ignore_ascii_case("application/json")
 }
 
-pub(super) fn too_large(max: usize) -> Error {
+pub(crate) fn too_large(max: usize) -> Error {
     let detail = format!("the body is larger than {max} bytes");
     Error::new(Kind::TooLarge, "body_too_large", detail)
 }

@@ -24,18 +24,18 @@ use crate::bounds::TURNS_WAITING_MAX;
 
 /// A client: all requests with the same API token or, without tokens, from the same address.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct Client([u8; 16]);
+pub(crate) struct Client([u8; 16]);
 
 impl Client {
     /// The holder of the token with this id.
-    pub(super) fn of_token(id: [u8; 8]) -> Self {
+    pub(crate) fn of_token(id: [u8; 8]) -> Self {
         let mut client = *b"token:\0\0\0\0\0\0\0\0\0\0";
         client[8..].copy_from_slice(&id);
         Self(client)
     }
 
     /// All requests from this address, or from the same [`network`].
-    pub(super) fn at(address: IpAddr) -> Self {
+    pub(crate) fn at(address: IpAddr) -> Self {
         Self(match network(address) {
             IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
             IpAddr::V6(ip) => ip.octets(),
@@ -43,7 +43,7 @@ impl Client {
     }
 
     /// Identifies the client, with the same bytes on every node.
-    pub(super) fn bytes(self) -> [u8; 16] {
+    pub(crate) fn bytes(self) -> [u8; 16] {
         self.0
     }
 }
@@ -56,7 +56,7 @@ impl fmt::Debug for Client {
 
 /// The addresses that a provider usually gives to one customer: an IPv4 address, or the first 64 bits of an IPv6
 /// address.
-pub(super) fn network(address: IpAddr) -> IpAddr {
+pub(crate) fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V4(ip) => ip.into(),
         IpAddr::V6(ip) => {
@@ -67,7 +67,7 @@ pub(super) fn network(address: IpAddr) -> IpAddr {
 }
 
 /// A resource that clients share.
-pub(super) struct Budget {
+pub(crate) struct Budget {
     /// The resource's name in errors, such as `exports`.
     what: &'static str,
     units: usize,
@@ -90,7 +90,7 @@ struct Waiting {
 }
 
 /// Units of a budget that a client holds until this is dropped.
-pub(super) struct Claim {
+pub(crate) struct Claim {
     budget: Arc<Budget>,
     client: Client,
     /// Changed only under the budget's lock.
@@ -130,12 +130,12 @@ impl Held {
 
 impl Budget {
     /// A resource of this many units, all of them free. `what` is its name in errors, such as `exports`.
-    pub(super) fn new(what: &'static str, units: usize) -> Arc<Self> {
+    pub(crate) fn new(what: &'static str, units: usize) -> Arc<Self> {
         Arc::new(Self { what, units, held: Mutex::default() })
     }
 
     /// How many units a client holds.
-    pub(super) fn held_by(&self, client: Client) -> usize {
+    pub(crate) fn held_by(&self, client: Client) -> usize {
         self.held().of(client)
     }
 
@@ -143,14 +143,14 @@ impl Budget {
     ///
     /// # Errors
     /// `Overloaded` if the client may not have them.
-    pub(super) fn claim(self: &Arc<Self>, client: Client, units: usize) -> Result<Arc<Claim>> {
+    pub(crate) fn claim(self: &Arc<Self>, client: Client, units: usize) -> Result<Arc<Claim>> {
         let claim = self.nothing(client);
         claim.grow(units)?;
         Ok(claim)
     }
 
     /// A claim that holds nothing yet.
-    pub(super) fn nothing(self: &Arc<Self>, client: Client) -> Arc<Claim> {
+    pub(crate) fn nothing(self: &Arc<Self>, client: Client) -> Arc<Claim> {
         self.taken(client, 0)
     }
 
@@ -163,7 +163,7 @@ impl Budget {
     ///
     /// # Errors
     /// `Overloaded` if the request's deadline passes before that, or too many requests wait.
-    pub(super) async fn turn(self: &Arc<Self>, client: Client) -> Result<Arc<Claim>> {
+    pub(crate) async fn turn(self: &Arc<Self>, client: Client) -> Result<Arc<Claim>> {
         let (reply, turn) = oneshot::channel();
         {
             let mut held = self.held();
@@ -213,7 +213,7 @@ impl Budget {
 
 impl Claim {
     /// How many units it holds.
-    pub(super) fn units(&self) -> usize {
+    pub(crate) fn units(&self) -> usize {
         self.units.load(Ordering::Relaxed)
     }
 
@@ -221,7 +221,7 @@ impl Claim {
     ///
     /// # Errors
     /// `Overloaded` if the client may not have them. The claim is then unchanged.
-    pub(super) fn grow(&self, units: usize) -> Result<()> {
+    pub(crate) fn grow(&self, units: usize) -> Result<()> {
         let mut held = self.budget.held();
         if !held.may_take(self.budget.units, self.client, units) {
             return Err(self.budget.refusal());
@@ -233,7 +233,7 @@ impl Claim {
 
     /// Takes more units even if the client may not have them, for memory that is already in use. Further claims may
     /// then be refused.
-    pub(super) fn grow_anyway(&self, units: usize) {
+    pub(crate) fn grow_anyway(&self, units: usize) {
         self.budget.held().take(self.client, units);
         self.units.fetch_add(units, Ordering::Relaxed);
     }
@@ -243,7 +243,7 @@ impl Claim {
     ///
     /// # Errors
     /// `Internal` if `work` panics.
-    pub(super) async fn run<T, W>(
+    pub(crate) async fn run<T, W>(
         self: &Arc<Self>,
         work: impl FnOnce(CancellationToken) -> W,
     ) -> Result<T>

@@ -8,14 +8,14 @@ use tallykeep_machine::{Row, Table, View};
 use tallykeep_query::{Snapshot, Source};
 
 /// A snapshot, or a source of snapshots, whose reads fail once they are cancelled.
-pub(super) struct Cancellable<T> {
+pub(crate) struct Cancellable<T> {
     read: T,
     is_gone: CancellationToken,
 }
 
 impl<T> Cancellable<T> {
     /// Reads from `read` until `is_gone` is cancelled.
-    pub(super) fn new(read: T, is_gone: CancellationToken) -> Self {
+    pub(crate) fn new(read: T, is_gone: CancellationToken) -> Self {
         Self { read, is_gone }
     }
 

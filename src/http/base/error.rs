@@ -16,13 +16,14 @@ use tallykeep_machine::{Outcome, Refusal};
 use tallykeep_types::error::{Error, Kind};
 
 use super::request_id::{self, RequestId};
-use super::{json_response, request_log};
+use super::request_log;
+use crate::json_response;
 
 /// Seconds after which a client may retry a request that was refused temporarily.
 const RETRY_AFTER_SECONDS: &str = "1";
 
 /// The status of each kind of error. A refused check is not an error but an answer, so its status is not here.
-pub(super) fn status(kind: Kind) -> StatusCode {
+pub(crate) fn status(kind: Kind) -> StatusCode {
     match kind {
         Kind::Invalid => StatusCode::BAD_REQUEST,
         Kind::Unauthenticated => StatusCode::UNAUTHORIZED,
@@ -42,15 +43,15 @@ pub(super) fn status(kind: Kind) -> StatusCode {
 
 /// The cause of an error, stored with the answer for the node's log.
 #[derive(Clone, Debug)]
-pub(super) struct Cause {
+pub(crate) struct Cause {
     /// The problem's `code`.
-    pub(super) code: &'static str,
+    pub(crate) code: &'static str,
     /// The message of an internal error.
-    pub(super) fault: Option<String>,
+    pub(crate) fault: Option<String>,
 }
 
 impl Cause {
-    pub(super) fn of(error: &Error) -> Self {
+    pub(crate) fn of(error: &Error) -> Self {
         let fault = (error.kind == Kind::Internal).then(|| error.message.clone());
         Self { code: error.code, fault }
     }
@@ -58,11 +59,11 @@ impl Cause {
 
 /// The status for logs and metrics, in an answer that has another one: gRPC answers always have 200.
 #[derive(Clone, Copy)]
-pub(super) struct MeantStatus(pub(super) StatusCode);
+pub(crate) struct MeantStatus(pub(crate) StatusCode);
 
 impl MeantStatus {
     /// The status of an answer for logs and metrics.
-    pub(super) fn of(response: &Response) -> StatusCode {
+    pub(crate) fn of(response: &Response) -> StatusCode {
         response.extensions().get().map_or(response.status(), |Self(status)| *status)
     }
 }
@@ -122,7 +123,7 @@ impl IntoResponse for Problem {
 }
 
 /// The problem of one item of a batch.
-pub(super) fn of_item(error: &Error) -> api::Problem {
+pub(crate) fn of_item(error: &Error) -> api::Problem {
     if error.kind == Kind::Internal {
         request_log::item_failed(error.code, &error.message);
     }
@@ -130,12 +131,12 @@ pub(super) fn of_item(error: &Error) -> api::Problem {
 }
 
 /// The answer to a path without a route.
-pub(super) fn no_route(uri: &Uri) -> Problem {
+pub(crate) fn no_route(uri: &Uri) -> Problem {
     Problem(Error::new(Kind::NotFound, "not_found", format!("there is no route {}", uri.path())))
 }
 
 /// The answer to a method that a path does not support. `allow` has those that it supports.
-pub(super) fn no_method(method: &Method, uri: &Uri, allow: &HeaderValue) -> Response {
+pub(crate) fn no_method(method: &Method, uri: &Uri, allow: &HeaderValue) -> Response {
     let detail = format!("{} does not support {method}", uri.path());
     let mut response = respond(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", &detail);
     response.headers_mut().insert(ALLOW, allow.clone());
@@ -144,7 +145,7 @@ pub(super) fn no_method(method: &Method, uri: &Uri, allow: &HeaderValue) -> Resp
 
 /// The bytes of the answer to a connection that exceeds the limit, in total or for its address. There is no request yet
 /// that a router could answer.
-pub(super) fn too_many_connections(is_of_address: bool) -> Vec<u8> {
+pub(crate) fn too_many_connections(is_of_address: bool) -> Vec<u8> {
     let (status, id) = (StatusCode::SERVICE_UNAVAILABLE, RequestId::new());
     let detail = match is_of_address {
         false => "this node has too many connections",
@@ -155,7 +156,7 @@ pub(super) fn too_many_connections(is_of_address: bool) -> Vec<u8> {
 }
 
 /// The bytes of the answer to a client that does not use TLS on a TLS port.
-pub(super) fn not_tls() -> Vec<u8> {
+pub(crate) fn not_tls() -> Vec<u8> {
     let (status, id) = (StatusCode::BAD_REQUEST, RequestId::new());
     let detail = "this port uses TLS: use https://";
     on_the_wire(status, "", &id, &problem(status, "not_tls", detail, Some(&id)))
@@ -179,7 +180,7 @@ fn on_the_wire(
 }
 
 /// The error for an outcome that the command's caller does not handle itself.
-pub(super) fn unexpected(outcome: &Outcome) -> Error {
+pub(crate) fn unexpected(outcome: &Outcome) -> Error {
     match outcome {
         Outcome::Refused(Refusal::OtherClass) => {
             Error::invalid("other_class", "the object belongs to another class")

@@ -93,7 +93,7 @@ pub(crate) fn parameters(text: &str) -> Result<Parameters> {
 }
 
 /// The values of these parameters in a form-encoded query string. Unknown and repeated parameters are refused.
-pub(super) fn named<const N: usize>(text: &str, names: [&str; N]) -> Result<[Option<String>; N]> {
+pub(crate) fn named<const N: usize>(text: &str, names: [&str; N]) -> Result<[Option<String>; N]> {
     let mut values: [Option<String>; N] = [const { None }; N];
     for pair in text.split('&').filter(|pair| !pair.is_empty()) {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -112,12 +112,12 @@ pub(super) fn named<const N: usize>(text: &str, names: [&str; N]) -> Result<[Opt
 }
 
 /// A parameter that is `true` or `false`; by default `false`.
-pub(super) fn flag(name: &str, text: Option<&str>) -> Result<bool> {
+pub(crate) fn flag(name: &str, text: Option<&str>) -> Result<bool> {
     text.map_or(Ok(false), str::parse).map_err(|_| invalid(format!("{name} must be true or false")))
 }
 
 /// `limit`: from 1 to `most`.
-pub(super) fn limit(text: Option<&str>, default: usize, most: usize) -> Result<usize> {
+pub(crate) fn limit(text: Option<&str>, default: usize, most: usize) -> Result<usize> {
     let Some(text) = text else { return Ok(default) };
     Some(text)
         .filter(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()))
@@ -127,7 +127,7 @@ pub(super) fn limit(text: Option<&str>, default: usize, most: usize) -> Result<u
 }
 
 /// A time in ms since the Unix epoch.
-pub(super) fn time(name: &str, value: &str) -> Result<u64> {
+pub(crate) fn time(name: &str, value: &str) -> Result<u64> {
     Some(value)
         .filter(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()))
         .and_then(|digits| u64::from_str(digits).ok())
@@ -136,7 +136,7 @@ pub(super) fn time(name: &str, value: &str) -> Result<u64> {
         })
 }
 
-pub(super) fn invalid(message: impl Into<String>) -> Error {
+pub(crate) fn invalid(message: impl Into<String>) -> Error {
     Error::invalid("invalid_parameter", message)
 }
 

@@ -6,7 +6,7 @@ use tallykeep_types::error::{Error, Result};
 ///
 /// # Errors
 /// [`tallykeep_types::error::Kind::Invalid`] if an escape is broken or the bytes are not UTF-8.
-pub(super) fn percent_decode(text: &str, what: &str) -> Result<String> {
+pub(crate) fn percent_decode(text: &str, what: &str) -> Result<String> {
     String::from_utf8(percent_decode_bytes(text, what)?).map_err(|_| badly_encoded(what))
 }
 
@@ -14,7 +14,7 @@ pub(super) fn percent_decode(text: &str, what: &str) -> Result<String> {
 ///
 /// # Errors
 /// [`tallykeep_types::error::Kind::Invalid`] if an escape is broken.
-pub(super) fn percent_decode_bytes(text: &str, what: &str) -> Result<Vec<u8>> {
+pub(crate) fn percent_decode_bytes(text: &str, what: &str) -> Result<Vec<u8>> {
     let broken = || badly_encoded(what);
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();

@@ -13,7 +13,7 @@ use tallykeep_trace::TraceId;
 use crate::bounds::REQUEST_ID_BYTES_MAX;
 
 /// The header, of requests and of answers.
-pub(super) const HEADER: HeaderName = HeaderName::from_static("x-request-id");
+pub(crate) const HEADER: HeaderName = HeaderName::from_static("x-request-id");
 
 tokio::task_local! {
     static CURRENT: RequestId;
@@ -21,7 +21,7 @@ tokio::task_local! {
 
 /// The id of a request: 1 to [`REQUEST_ID_BYTES_MAX`] visible characters of ASCII.
 #[derive(Clone, Debug)]
-pub(super) struct RequestId {
+pub(crate) struct RequestId {
     value: HeaderValue,
     /// The trace id that it was made from. `None` if the client sent the id.
     own: Option<TraceId>,
@@ -29,7 +29,7 @@ pub(super) struct RequestId {
 
 impl RequestId {
     /// The client's id if the headers have a valid one, and a new one otherwise.
-    pub(super) fn of(headers: &HeaderMap) -> Self {
+    pub(crate) fn of(headers: &HeaderMap) -> Self {
         let mut sent = headers.get_all(HEADER).iter();
         match (sent.next(), sent.next()) {
             (Some(value), None) if is_sane(value.as_bytes()) => {
@@ -40,29 +40,29 @@ impl RequestId {
     }
 
     /// A new, unique id: 32 hexadecimal digits. A trace that begins with the request has the same id.
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let own = TraceId::unique();
         let value = HeaderValue::from_bytes(&own.digits()).expect("digits can stand in a header");
         Self { value, own: Some(own) }
     }
 
     /// The id as text.
-    pub(super) fn text(&self) -> &str {
+    pub(crate) fn text(&self) -> &str {
         self.value.to_str().expect("it was looked at, or made of digits")
     }
 
     /// The id as a header's value.
-    pub(super) fn into_value(self) -> HeaderValue {
+    pub(crate) fn into_value(self) -> HeaderValue {
         self.value
     }
 
     /// The trace id that it was made from. `None` if the client sent the id.
-    pub(super) fn own(&self) -> Option<TraceId> {
+    pub(crate) fn own(&self) -> Option<TraceId> {
         self.own
     }
 
     /// Runs `future` with this as the [`current`] id.
-    pub(super) fn scope<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
+    pub(crate) fn scope<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
         CURRENT.scope(self, future)
     }
 }
@@ -73,7 +73,7 @@ fn is_sane(value: &[u8]) -> bool {
 }
 
 /// The id of the request that this task answers; `None` outside of requests.
-pub(super) fn current() -> Option<RequestId> {
+pub(crate) fn current() -> Option<RequestId> {
     CURRENT.try_with(RequestId::clone).ok()
 }
 

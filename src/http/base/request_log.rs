@@ -15,7 +15,7 @@ use super::request_id::{self, RequestId};
 use crate::bounds::{REQUEST_LINES_INTERVAL, REQUEST_LINES_MAX};
 
 /// Writes these lines.
-pub(super) struct RequestLog {
+pub(crate) struct RequestLog {
     /// A request that takes at least this long is slow.
     slow: Duration,
     /// Internal errors of this node. They have their own throttle, because clients can cause many lines of the other
@@ -27,19 +27,19 @@ pub(super) struct RequestLog {
 }
 
 /// A request that was answered.
-pub(super) struct Answered<'a> {
-    pub(super) method: &'a str,
+pub(crate) struct Answered<'a> {
+    pub(crate) method: &'a str,
     /// The endpoint: the path without the parts that clients choose.
-    pub(super) endpoint: &'a str,
+    pub(crate) endpoint: &'a str,
     /// Empty if the request has no binding.
-    pub(super) binding: &'a str,
-    pub(super) status: StatusCode,
-    pub(super) elapsed: Duration,
-    pub(super) request_id: &'a str,
+    pub(crate) binding: &'a str,
+    pub(crate) status: StatusCode,
+    pub(crate) elapsed: Duration,
+    pub(crate) request_id: &'a str,
     /// The client's trace, if it sent one.
-    pub(super) trace_id: Option<&'a str>,
+    pub(crate) trace_id: Option<&'a str>,
     /// The cause, if the request failed.
-    pub(super) cause: Option<&'a Cause>,
+    pub(crate) cause: Option<&'a Cause>,
 }
 
 /// Writes a line with the fields that all lines have.
@@ -62,17 +62,17 @@ macro_rules! write_line {
 
 impl RequestLog {
     /// Requests that take at least `slow` are logged.
-    pub(super) fn new(slow: Duration) -> Self {
+    pub(crate) fn new(slow: Duration) -> Self {
         Self { slow, faulty: throttle(), failed: throttle(), late: throttle(), refused: throttle() }
     }
 
     /// Whether a request has to be logged. Called for every request.
-    pub(super) fn is_notable(&self, status: StatusCode, elapsed: Duration, endpoint: &str) -> bool {
+    pub(crate) fn is_notable(&self, status: StatusCode, elapsed: Duration, endpoint: &str) -> bool {
         is_failed(status, endpoint) || elapsed >= self.slow || is_refused(status, endpoint)
     }
 
     /// Writes the line of a request, if it has to be logged.
-    pub(super) fn answered(&self, answered: &Answered<'_>) {
+    pub(crate) fn answered(&self, answered: &Answered<'_>) {
         let Answered { status, elapsed, endpoint, cause, .. } = *answered;
         if is_failed(status, endpoint) {
             if let Some(fault) = cause.and_then(|cause| cause.fault.as_deref()) {
@@ -104,7 +104,7 @@ fn is_refused(status: StatusCode, endpoint: &str) -> bool {
 }
 
 /// Logs an internal error of one item of a batch. The callers have no [`RequestLog`].
-pub(super) fn item_failed(code: &str, fault: &str) {
+pub(crate) fn item_failed(code: &str, fault: &str) {
     static ITEMS: LogThrottle = throttle();
     let Some(left_out) = ITEMS.allow() else { return };
     let left_out = Some(left_out).filter(|left_out| *left_out > 0);

@@ -22,11 +22,11 @@ use tallykeep_runtime::background;
 use tallykeep_types::bounds::STREAM_STALL_TIMEOUT;
 use tallykeep_types::error::Error;
 
+use super::error::Problem;
 use crate::bounds::{STREAM_BYTES_PER_SECOND_MIN, STREAM_QUEUE_MAX};
-use crate::error::Problem;
 
 /// A client that notices if a body is cut off. With HTTP/1.0, the end of the connection is the end of the body.
-pub(super) struct SeesEnds;
+pub(crate) struct SeesEnds;
 
 impl<S: Send + Sync> FromRequestParts<S> for SeesEnds {
     type Rejection = Problem;
@@ -49,7 +49,7 @@ enum Piece {
 }
 
 /// The thread's end of the queue.
-pub(super) struct Pieces {
+pub(crate) struct Pieces {
     sender: mpsc::Sender<Piece>,
     pace: Pace,
 }
@@ -63,7 +63,7 @@ struct Pace {
 }
 
 /// The body that `write` sends. If `write` returns before [`Pieces::end`], the body ends in an error.
-pub(super) fn body(write: impl FnOnce(Pieces) + Send + 'static) -> Body {
+pub(crate) fn body(write: impl FnOnce(Pieces) + Send + 'static) -> Body {
     let (pieces, body) = queue(STREAM_STALL_TIMEOUT, STREAM_BYTES_PER_SECOND_MIN);
     let runtime = Handle::current();
     background::spawn("http-stream", move || {
@@ -94,7 +94,7 @@ impl Pieces {
     ///
     /// # Errors
     /// `BrokenPipe` if the client has disconnected, `TimedOut` if it reads nothing, or too slowly.
-    pub(super) fn send(&mut self, bytes: Vec<u8>) -> io::Result<()> {
+    pub(crate) fn send(&mut self, bytes: Vec<u8>) -> io::Result<()> {
         self.push(bytes.len(), Piece::Bytes(bytes.into()))
     }
 
@@ -102,12 +102,12 @@ impl Pieces {
     ///
     /// # Errors
     /// As [`Self::send`].
-    pub(super) fn end(&mut self) -> io::Result<()> {
+    pub(crate) fn end(&mut self) -> io::Result<()> {
         self.push(0, Piece::End)
     }
 
     /// Whether the client has disconnected.
-    pub(super) fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.sender.is_closed()
     }
 

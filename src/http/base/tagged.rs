@@ -9,14 +9,14 @@ use sha2::{Digest, Sha256};
 
 /// A body with its entity tag, made once.
 #[derive(Clone)]
-pub(super) struct Tagged {
+pub(crate) struct Tagged {
     body: Bytes,
     content_type: &'static str,
     etag: HeaderValue,
 }
 
 impl Tagged {
-    pub(super) fn new(body: impl Into<Bytes>, content_type: &'static str) -> Self {
+    pub(crate) fn new(body: impl Into<Bytes>, content_type: &'static str) -> Self {
         let body = body.into();
         let hash = hex::encode(&Sha256::digest(&body)[..16]);
         let etag = HeaderValue::try_from(format!("\"{hash}\"")).expect("letters and digits");
@@ -24,7 +24,7 @@ impl Tagged {
     }
 
     /// The body, or 304 if the client has it already. Clients may cache it, but have to revalidate it each time.
-    pub(super) fn answer(&self, headers: &HeaderMap) -> Response {
+    pub(crate) fn answer(&self, headers: &HeaderMap) -> Response {
         let mut response = Response::new(Body::empty());
         if headers.get_all(IF_NONE_MATCH).iter().any(|value| self.is_among(value)) {
             *response.status_mut() = StatusCode::NOT_MODIFIED;

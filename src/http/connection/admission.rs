@@ -14,8 +14,8 @@ use tallykeep_tls::ClientTls;
 
 use super::protocol::Server;
 use super::{Bounds, Connections};
-use crate::budget::{Budget, Claim, Client};
-use crate::error;
+use crate::base::budget::{Budget, Claim, Client};
+use crate::base::error;
 
 /// A node that was full counts as full until more than this part (1/n) of its connections is free. Otherwise it would
 /// be full again with the next client, and log that each time.

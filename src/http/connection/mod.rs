@@ -1,4 +1,4 @@
-//! Client connections: accepts, limits and ends them, with or without TLS. [`crate::request`] handles the requests on
+//! Client connections: accepts, limits and ends them, with or without TLS. [`crate::middleware::request`] handles the requests on
 //! them.
 //!
 //! Everything that a client could hold at no cost is limited. The handshake, the first request, a head, a body and an
@@ -42,16 +42,16 @@ use tallykeep_tls::ClientTls;
 
 use self::admission::Acceptor;
 use self::protocol::Server;
-use super::budget::Budget;
-use super::request::Requests;
-use super::tail::Tail;
-use super::traffic::{Telemetry, Traffic};
-use super::{Api, answering, untrusted};
+use crate::base::budget::Budget;
 use crate::bindings::Bindings;
 use crate::bounds::{
     CLIENT_FIRST_REQUEST_TIMEOUT, CLIENT_HANDSHAKE_TIMEOUT, CLIENT_IDLE_TIMEOUT,
     CLIENT_STALL_TIMEOUT, CLIENTS_BYTES_MAX, DRAIN_BUSY, DRAIN_TIMEOUT,
 };
+use crate::middleware::request::Requests;
+use crate::middleware::tail::Tail;
+use crate::middleware::traffic::{Telemetry, Traffic};
+use crate::{Api, answering, untrusted};
 
 /// How long to wait before accepting again when the system has no more sockets.
 const ACCEPT_RETRY: Duration = Duration::from_millis(50);

@@ -27,11 +27,11 @@ use tallykeep_tls::{self, ClientTls};
 use super::admission::Admission;
 use super::stalled_stream::Taken;
 use super::{Bounds, discard_body, lingering_close};
+use crate::base::error;
 use crate::bounds::{
     CLIENT_HEAD_BYTES_MAX, CLIENT_IDLE_TIMEOUT, CLIENT_STREAMS_MAX, CLIENT_WINDOW_BYTES,
 };
-use crate::error;
-use crate::request::Requests;
+use crate::middleware::request::Requests;
 
 fn builder() -> Builder<TokioExecutor> {
     let mut builder = Builder::new(TokioExecutor::new());

@@ -22,8 +22,8 @@ use tallykeep_trace::Tracer;
 use super::*;
 use crate::bindings::Bindings;
 use crate::bounds::{CLIENT_HEAD_BYTES_MAX, CLIENT_UNREAD_BYTES_MAX};
-use crate::tail::Tail;
-use crate::target::Target;
+use crate::middleware::tail::Tail;
+use crate::routing::target::Target;
 
 const ASK: &[u8] = b"GET /now HTTP/1.1\r\nhost: x\r\n\r\n";
 const ASK_SLOW: &[u8] = b"GET /slow HTTP/1.1\r\nhost: x\r\n\r\n";

@@ -23,16 +23,20 @@ use tallykeep_types::bounds::{BATCH_ITEMS_MAX, BODY_BYTES_MAX};
 use tallykeep_types::codec;
 use tallykeep_types::error::{Error, Result};
 
-use super::asker::Asker;
-use super::body::{Payload, too_large};
+use super::audit::entries;
 use super::idempotency::KeyHeader;
-use super::target::Place;
-use super::{Api, audit, check, error, json, json_response, reserve, tail};
+use super::limits::{check, reserve};
+use crate::base::asker::Asker;
+use crate::base::body::{Payload, too_large};
+use crate::base::error::Problem;
+use crate::base::{error, json};
 use crate::bounds::EVENTS_BYTES_MAX;
-use crate::error::Problem;
+use crate::middleware::tail;
+use crate::routing::target::Place;
+use crate::{Api, json_response};
 
 /// `POST /check/batch`.
-pub(super) async fn check(
+pub(crate) async fn check(
     State(api): State<Arc<Api>>,
     place: Place,
     header: KeyHeader,
@@ -104,7 +108,7 @@ async fn each(
 /// Log shippers send an array, or an entry on each line, and only look at the status of the answer. So for them, an
 /// invalid entry is an error of the whole request, and so is a full quota. They cannot be told how much to send at once, so
 /// their requests may be larger. Some of them accept only short answers.
-pub(super) async fn log(
+pub(crate) async fn log(
     State(api): State<Arc<Api>>,
     place: Place,
     header: KeyHeader,
@@ -122,7 +126,7 @@ pub(super) async fn log(
             return Err(too_large(BODY_BYTES_MAX));
         }
         let log = |item: &[u8]| {
-            let entry = mapping.entry(item).map(|entry| audit::entry(shard.clone(), entry));
+            let entry = mapping.entry(item).map(|entry| entries::entry(shard.clone(), entry));
             // A mapping can make long entries of short events.
             let bytes = entry.as_ref().map_or(0, codec::encoded_len);
             asker.memory.grow(bytes.saturating_sub(item.len()))?;
@@ -246,7 +250,7 @@ fn check_result(answered: Result<Answered>, type_: Option<&str>) -> CheckResult 
 fn logged(answered: Result<Answered>) -> Result<LogResult> {
     match answered? {
         Answered { outcome: Outcome::Logged { id }, replayed } => {
-            Ok(LogResult::Logged { status: 200, logged: audit::logged(id), replayed })
+            Ok(LogResult::Logged { status: 200, logged: entries::logged(id), replayed })
         }
         Answered { outcome, .. } => Err(error::unexpected(&outcome)),
     }

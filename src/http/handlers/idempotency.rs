@@ -15,21 +15,21 @@ use tallykeep_machine::{IdempotencyKey, NamespaceId, ObjectRef};
 use tallykeep_types::bounds::IDEMPOTENCY_KEY_BYTES_MAX;
 use tallykeep_types::error::{Error, Result};
 
-use super::Api;
-use super::asker::Asker;
-use super::body::Payload;
-use super::budget::Client;
-use super::target::Target;
+use crate::Api;
+use crate::base::asker::Asker;
+use crate::base::body::Payload;
+use crate::base::budget::Client;
+use crate::base::error::Problem;
 use crate::bindings::Class;
 use crate::bounds::IDEMPOTENCY_TTL_S_MAX;
-use crate::error::Problem;
+use crate::routing::target::Target;
 
 const KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// `Idempotency-Replayed: true`: the request was carried out before, and this is its stored result.
 const REPLAYED: HeaderName = HeaderName::from_static("idempotency-replayed");
 
 /// The `Idempotency-Key` of a request, if it has one and its route supports it.
-pub(super) struct KeyHeader(Option<Box<Sent>>);
+pub(crate) struct KeyHeader(Option<Box<Sent>>);
 
 struct Sent {
     key: Key,
@@ -51,7 +51,7 @@ pub struct Key {
 }
 
 /// Where a key was sent.
-pub(super) enum Scope<'a> {
+pub(crate) enum Scope<'a> {
     /// To this endpoint of the root, for objects of this namespace.
     Root(NamespaceId, &'static str),
     /// To this object.
@@ -85,7 +85,7 @@ impl FromRequestParts<Arc<Api>> for KeyHeader {
 
 impl KeyHeader {
     /// The key in the form that the state machine uses.
-    pub(super) fn key<'a, const MAX: usize>(
+    pub(crate) fn key<'a, const MAX: usize>(
         &self,
         scope: impl FnOnce() -> Scope<'a>,
         body: &Payload<MAX>,
@@ -209,7 +209,7 @@ fn invalid(rule: &str) -> Error {
 }
 
 /// Marks a response that repeats a stored result.
-pub(super) fn mark(mut response: Response, replayed: bool) -> Response {
+pub(crate) fn mark(mut response: Response, replayed: bool) -> Response {
     if replayed {
         response.headers_mut().insert(REPLAYED, HeaderValue::from_static("true"));
     }

@@ -12,16 +12,16 @@ use axum::http::header::{
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 
-use super::error;
-use super::tagged::Tagged;
+use crate::base::error;
+use crate::base::tagged::Tagged;
 
 /// The file that `/ui` itself returns.
 const PAGE: &str = "index.html";
 
-/// The files of `page/`, each under its name.
+/// The files of the folder `ui`, each under its name.
 macro_rules! files {
     ($($name:literal,)*) => {
-        &[$(($name, include_bytes!(concat!("page/", $name)).as_slice())),*]
+        &[$(($name, include_bytes!(concat!("../../../ui/", $name)).as_slice())),*]
     };
 }
 
@@ -89,17 +89,17 @@ static SERVED: LazyLock<Vec<(&str, Tagged)>> = LazyLock::new(|| {
 });
 
 /// `GET /ui`.
-pub(super) async fn page(headers: HeaderMap) -> Response {
+pub(crate) async fn page(headers: HeaderMap) -> Response {
     answer(PAGE, &headers).expect("the page is a file")
 }
 
 /// `GET /ui/`: redirects to `/ui`. The page's links are relative to `/ui`, so that it works behind a proxy's prefix.
-pub(super) async fn away_from_slash() -> Response {
+pub(crate) async fn away_from_slash() -> Response {
     (StatusCode::PERMANENT_REDIRECT, [(LOCATION, "../ui")]).into_response()
 }
 
 /// `GET /ui/…`.
-pub(super) async fn file(headers: HeaderMap, uri: Uri) -> Response {
+pub(crate) async fn file(headers: HeaderMap, uri: Uri) -> Response {
     let name = uri.path().strip_prefix("/ui/").unwrap_or_default();
     match answer(name, &headers) {
         Some(response) => response,
@@ -151,7 +151,7 @@ mod tests {
 
     #[tokio::test]
     async fn every_file_is_served_as_it_is() {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("ui/page");
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../ui");
         let served: BTreeSet<String> = FILES.iter().map(|(name, _)| (*name).to_owned()).collect();
         assert_eq!(served, names(&folder, ""));
         for name in served {

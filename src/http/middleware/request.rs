@@ -18,33 +18,33 @@ use axum::response::{IntoResponse, Response};
 use tallykeep_runtime::deadline;
 use tallykeep_types::error::Kind;
 
-use super::asker::Asker;
 use super::auth::{Admitted, Guard, NamePrefixes};
-use super::budget::{Budget, Client};
-use super::routes::Answer;
-use super::target::Target;
 use super::traffic::Traffic;
-use crate::error::Problem;
+use crate::base::asker::Asker;
+use crate::base::budget::{Budget, Client};
+use crate::base::error::Problem;
+use crate::routes::Answer;
+use crate::routing::target::Target;
 
 /// `Tallykeep-Leader: true`: this node leads. A client that stays with it saves a round trip between the nodes.
 const LEADER: HeaderName = HeaderName::from_static("tallykeep-leader");
 
 /// Answers a request for a [`Target`].
-pub(super) type Answering = Arc<dyn Fn(Target, Request) -> Answer + Send + Sync>;
+pub(crate) type Answering = Arc<dyn Fn(Target, Request) -> Answer + Send + Sync>;
 
 /// What the requests of all connections share.
-pub(super) struct Requests {
-    pub(super) answering: Answering,
-    pub(super) traffic: Traffic,
+pub(crate) struct Requests {
+    pub(crate) answering: Answering,
+    pub(crate) traffic: Traffic,
     /// Without it, every request is allowed.
-    pub(super) guard: Option<Arc<Guard>>,
+    pub(crate) guard: Option<Arc<Guard>>,
     /// The memory of all requests in flight, in bytes.
-    pub(super) memory: Arc<Budget>,
+    pub(crate) memory: Arc<Budget>,
 }
 
 impl Requests {
     /// Answers a request of the client at `from`.
-    pub(super) async fn answer(&self, mut request: Request, from: IpAddr) -> Response {
+    pub(crate) async fn answer(&self, mut request: Request, from: IpAddr) -> Response {
         let target = Target::of_request(&request);
 
         let mut in_flight = self.traffic.begin(&request, &target);

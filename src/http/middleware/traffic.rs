@@ -12,13 +12,13 @@ use axum::response::Response;
 use tallykeep_runtime::metrics::{Histogram, IntCounter, counted};
 use tallykeep_trace::{self, Context, RequestSpan, TraceId, Tracer};
 
-use super::error::{Cause, MeantStatus};
-use super::request_id::{self, RequestId};
-use super::request_log::{self, RequestLog};
-use super::routes::ROUTES;
 use super::tail::{self, Tail};
-use super::target::Target;
+use crate::base::error::{Cause, MeantStatus};
+use crate::base::request_id::{self, RequestId};
+use crate::base::request_log::{self, RequestLog};
 use crate::bindings::Bindings;
+use crate::routes::ROUTES;
+use crate::routing::target::Target;
 
 /// The header that says to which trace a request belongs (W3C Trace Context).
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
@@ -32,7 +32,7 @@ pub struct Telemetry {
 }
 
 /// Counts, times, traces and logs the requests of each endpoint of each binding.
-pub(super) struct Traffic {
+pub(crate) struct Traffic {
     bindings: Bindings,
     /// The endpoints of each route in [`ROUTES`]: one per binding of its class, or a single one if it has no class.
     routes: Vec<Vec<Endpoint>>,
@@ -54,7 +54,7 @@ struct Endpoint {
 }
 
 /// A request that is being answered.
-pub(super) struct InFlight {
+pub(crate) struct InFlight {
     /// The indexes of the route and its endpoint in [`Traffic::routes`]. `None` for [`Traffic::other`].
     endpoint: Option<(usize, usize)>,
     method: Method,
@@ -69,24 +69,24 @@ pub(super) struct InFlight {
 
 impl InFlight {
     /// The request's id.
-    pub(super) fn id(&self) -> &RequestId {
+    pub(crate) fn id(&self) -> &RequestId {
         &self.id
     }
 
     /// The request's span, if it is sampled.
-    pub(super) fn traced(&self) -> Option<RequestSpan> {
+    pub(crate) fn traced(&self) -> Option<RequestSpan> {
         self.traced.clone()
     }
 
     /// Removes the request's span. The client is unknown, so it must not decide which spans are stored.
-    pub(super) fn withdraw_span(&mut self) {
+    pub(crate) fn withdraw_span(&mut self) {
         self.traced = None;
     }
 }
 
 impl Traffic {
     /// Looks up the metrics of each route and binding.
-    pub(super) fn new(bindings: &Bindings, tail: Tail, telemetry: Telemetry) -> Self {
+    pub(crate) fn new(bindings: &Bindings, tail: Tail, telemetry: Telemetry) -> Self {
         let routes = ROUTES.iter().map(|route| match route.object_class() {
             None => vec![Endpoint::new(["", "", route.label()], route.endpoint())],
             Some(class) => {
@@ -107,7 +107,7 @@ impl Traffic {
     }
 
     /// Starts the timer of a request for `target`, and assigns its id and span.
-    pub(super) fn begin<B>(&self, request: &Request<B>, target: &Target) -> InFlight {
+    pub(crate) fn begin<B>(&self, request: &Request<B>, target: &Target) -> InFlight {
         let began = Instant::now();
         let headers = request.headers();
         let (id, parent) = (RequestId::of(headers), parent(headers));
@@ -124,7 +124,7 @@ impl Traffic {
     }
 
     /// Counts, traces and logs an answered request, and adds its id to the answer.
-    pub(super) fn end(&self, in_flight: InFlight, response: &mut Response) {
+    pub(crate) fn end(&self, in_flight: InFlight, response: &mut Response) {
         let InFlight { endpoint, method, id, began, trace, traced, seen } = in_flight;
         let endpoint = self.endpoint(endpoint);
         let (elapsed, status) = (began.elapsed(), MeantStatus::of(response));
@@ -166,7 +166,7 @@ impl Traffic {
     }
 
     /// Ends the answers to all tail clients.
-    pub(super) fn end_tail(&self) {
+    pub(crate) fn end_tail(&self) {
         self.tail.end();
     }
 

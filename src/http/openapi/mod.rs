@@ -25,11 +25,11 @@ use tallykeep_types::bounds::{IDEMPOTENCY_KEY_BYTES_MAX, OBJECT_NAME_BYTES_MAX};
 use self::codes::{CODES, Code};
 use self::names::{Named, Names};
 use self::operation::{Operation, Schemas};
-use super::Api;
-use super::routes::{Access, By, Doc, ROUTES, Route};
-use super::tagged::Tagged;
+use crate::Api;
+use crate::base::tagged::Tagged;
 use crate::bindings::{Bindings, Class};
 use crate::bounds::IDEMPOTENCY_TTL_S_MAX;
+use crate::routes::{Access, By, Doc, ROUTES, Route};
 
 /// The introduction of the document.
 const INTRODUCTION: &str = "Exact rate limits and an audit log on machines of your own. Every node \

@@ -15,8 +15,8 @@ use tallykeep_api::{
     NewPolicy, NewRedaction, NewToken, Refund, Reserve, Reset, read_exactly,
 };
 
-use super::super::json as readers;
 use super::*;
+use crate::base::json as readers;
 
 /// The document of a node with the bindings of the guide, as it is served.
 fn served() -> Tagged {

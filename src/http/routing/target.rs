@@ -15,14 +15,15 @@ use tallykeep_machine::{Namespace, ObjectRef, ShardRef};
 use tallykeep_types::bounds::OBJECT_NAME_BYTES_MAX;
 use tallykeep_types::error::{Error, Kind, Result};
 
-use super::auth::NamePrefixes;
-use super::idempotency::Scope;
-use super::parameters::named;
-use super::percent::percent_decode;
-use super::routes::{By, ROUTES, Route};
-use super::{Api, error};
+use crate::Api;
+use crate::base::error;
+use crate::base::error::Problem;
+use crate::base::parameters::named;
+use crate::base::percent::percent_decode;
 use crate::bindings::{Binding, Bindings, Class};
-use crate::error::Problem;
+use crate::handlers::idempotency::Scope;
+use crate::middleware::auth::NamePrefixes;
+use crate::routes::{By, ROUTES, Route};
 
 /// The route and the object of a request.
 #[derive(Clone, Default)]
@@ -110,7 +111,7 @@ impl Target {
     }
 
     /// Removes what [`Self::of_request`] has read from a query string, so that handlers see only their own parameters.
-    pub(super) fn consume(&self, uri: &mut Uri) {
+    pub(crate) fn consume(&self, uri: &mut Uri) {
         if self.chosen.is_some() {
             let pairs = uri.query().unwrap_or_default().split('&');
             let rest = pairs.filter(|pair| !is_binding(pair)).collect::<Vec<_>>().join("&");
@@ -130,7 +131,7 @@ impl Target {
     }
 
     /// The answer to a request that has no route.
-    pub(super) fn refuse(&self, method: &Method, uri: &Uri, bindings: &Bindings) -> Response {
+    pub(crate) fn refuse(&self, method: &Method, uri: &Uri, bindings: &Bindings) -> Response {
         let Some(path) = self.path else { return error::no_route(uri).into_response() };
         // If the object has no such route, the path is unknown for every method.
         if self.object.is_some()
@@ -220,14 +221,14 @@ impl<S: Send + Sync> FromRequestParts<S> for Target {
 }
 
 /// Where the objects of a request are: the path names one, or they are in the root's binding.
-pub(super) struct Place {
-    pub(super) namespace: Namespace,
+pub(crate) struct Place {
+    pub(crate) namespace: Namespace,
     /// The path's object.
-    pub(super) object: Option<ObjectRef>,
+    pub(crate) object: Option<ObjectRef>,
     /// The route's path at the root.
-    pub(super) endpoint: &'static str,
+    pub(crate) endpoint: &'static str,
     /// The names that the request's token allows.
-    pub(super) prefixes: NamePrefixes,
+    pub(crate) prefixes: NamePrefixes,
 }
 
 impl FromRequestParts<Arc<Api>> for Place {
@@ -256,7 +257,7 @@ impl FromRequestParts<Arc<Api>> for Place {
 impl Place {
     /// The limiter of a request: the path's, or the one named `type:identifier`, or by the identifier alone (Guide,
     /// "Naming Strategies").
-    pub(super) fn limiter(&self, type_: Option<&str>, identifier: &str) -> ObjectRef {
+    pub(crate) fn limiter(&self, type_: Option<&str>, identifier: &str) -> ObjectRef {
         match (&self.object, type_) {
             (Some(object), _) => object.clone(),
             (None, Some(type_)) => self.namespace.object(&format!("{type_}:{identifier}")),
@@ -268,7 +269,7 @@ impl Place {
     ///
     /// # Errors
     /// `name_not_allowed`.
-    pub(super) fn allowed_limiter(
+    pub(crate) fn allowed_limiter(
         &self,
         type_: Option<&str>,
         identifier: &str,
@@ -283,7 +284,7 @@ impl Place {
     ///
     /// # Errors
     /// `name_not_allowed`.
-    pub(super) fn check_policy(&self, type_: &str, identifier: &str) -> Result<()> {
+    pub(crate) fn check_policy(&self, type_: &str, identifier: &str) -> Result<()> {
         match self.object {
             Some(_) => self.prefixes.check(Some(&format!("{type_}:{identifier}"))),
             None => Ok(()),
@@ -291,7 +292,7 @@ impl Place {
     }
 
     /// The shard for new entries: the path's, or that of the day on which the leader stamps them.
-    pub(super) fn shard(&self) -> ShardRef {
+    pub(crate) fn shard(&self) -> ShardRef {
         let key = *self.namespace.key();
         match &self.object {
             Some(object) => ShardRef::Object { object: object.clone(), key },
@@ -300,7 +301,7 @@ impl Place {
     }
 
     /// The entries to read: those of the path's shard, or of all shards.
-    pub(super) fn entries(self) -> tallykeep_query::Scope {
+    pub(crate) fn entries(self) -> tallykeep_query::Scope {
         match self.object {
             Some(object) => tallykeep_query::Scope::Object(object),
             None => tallykeep_query::Scope::Namespace(self.namespace.id()),
@@ -308,7 +309,7 @@ impl Place {
     }
 
     /// The scope of an `Idempotency-Key`.
-    pub(super) fn scope(&self) -> Scope<'_> {
+    pub(crate) fn scope(&self) -> Scope<'_> {
         match &self.object {
             Some(object) => Scope::Object(object),
             None => Scope::Root(self.namespace.id(), self.endpoint),
@@ -320,7 +321,7 @@ impl Place {
 ///
 /// # Errors
 /// [`Kind::NotFound`] if there is none.
-pub(super) fn at_root(bindings: &Bindings, class: Class) -> Result<&Binding> {
+pub(crate) fn at_root(bindings: &Bindings, class: Class) -> Result<&Binding> {
     let missing = || not_found(format!("no binding of the class {}", class.name()));
     bindings.at_root(class).ok_or_else(missing)
 }
@@ -352,7 +353,7 @@ fn by_id(binding: &Binding, id: &str) -> Result<ObjectRef> {
     })
 }
 
-pub(super) fn not_found(message: String) -> Error {
+pub(crate) fn not_found(message: String) -> Error {
     Error::new(Kind::NotFound, "not_found", message)
 }
 

@@ -12,7 +12,7 @@ import { fileURLToPath } from "node:url";
 import { chromium } from "playwright-core";
 
 const root = fileURLToPath(new URL("../../../", import.meta.url));
-const assets = join(root, "src/http/ui/page");
+const assets = join(root, "ui");
 const pictures = join(root, "target/ui");
 const axe = createRequire(import.meta.url).resolve("axe-core/axe.min.js");
 

@@ -10,8 +10,8 @@ use tallykeep_types::altered::{Source, is_nonempty_string};
 use tallykeep_types::error::{Error, Result};
 
 use super::{LogEntry, check_name, entry};
+use crate::base::parameters::named;
 use crate::bounds::POINTER_STEPS_MAX;
-use crate::parameters::named;
 
 /// The members that an event may lack.
 const MEMBERS: [&str; 4] = ["type", "action", "userId", "ip"];
@@ -174,7 +174,7 @@ mod tests {
     /// Each event has the members of that program that its address names.
     #[test]
     fn the_addresses_of_docs_sources_find_their_values() {
-        let page = include_str!("../../../docs/guide/sources.md");
+        let page = include_str!("../../../../docs/guide/sources.md");
         for (program, event, found) in [
             (
                 "GitHub",

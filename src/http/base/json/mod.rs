@@ -78,7 +78,7 @@ fn lines(text: &[u8]) -> Result<Vec<&RawValue>> {
 }
 
 /// Checks that a text from a path or a query string is a valid [`Name`].
-pub(super) fn check_name(what: &str, text: &str) -> Result<()> {
+pub(crate) fn check_name(what: &str, text: &str) -> Result<()> {
     Name::check(text).map_err(|why| Error::invalid("invalid_field", format!("{what}: {why}")))
 }
 

@@ -13,13 +13,13 @@ use tallykeep_api::bounds::BACKUP_PIECE_BYTES;
 use tallykeep_raft::Backup;
 use tallykeep_types::error::Result;
 
-use super::Api;
-use super::asker::Asker;
-use super::stream::{self, Pieces};
-use crate::error::Problem;
+use crate::Api;
+use crate::base::asker::Asker;
+use crate::base::error::Problem;
+use crate::base::stream::{self, Pieces};
 
 /// Makes a backup and starts to stream it. Its disk space is freed when it is sent, or the client has disconnected.
-pub(super) async fn backup(State(api): State<Arc<Api>>, asker: Asker) -> Result<Response, Problem> {
+pub(crate) async fn backup(State(api): State<Arc<Api>>, asker: Asker) -> Result<Response, Problem> {
     let claim = api.work.backups.claim(asker.client, 1)?;
     let cluster = api.cluster.clone();
     let backup = claim.run(|_| async move { cluster.backup().await }).await?;

@@ -13,18 +13,19 @@ use tallykeep_runtime::deadline;
 use tallykeep_types::bounds::CLOCK_SKEW_MS_MAX;
 use tallykeep_types::error::{Error, Kind, Result};
 
-use super::auth::with_details;
-use super::body::Payload;
-use super::{Api, error, json_response};
-use crate::error::Problem;
+use crate::base::body::Payload;
+use crate::base::error;
+use crate::base::error::Problem;
+use crate::middleware::auth::with_details;
+use crate::{Api, json_response};
 
 /// `GET /admin/clock`. It needs no leader.
-pub(super) async fn show(State(api): State<Arc<Api>>) -> Response {
+pub(crate) async fn show(State(api): State<Arc<Api>>) -> Response {
     json_response(&api.cluster.clock_report())
 }
 
 /// `POST /admin/clock/set`.
-pub(super) async fn set(State(api): State<Arc<Api>>) -> Result<Response, Problem> {
+pub(crate) async fn set(State(api): State<Arc<Api>>) -> Result<Response, Problem> {
     api.reads.barrier(deadline::current()).await?;
     let before = api.cluster.fresh_clock_report().await;
     let Some(to_ms) = before.majority_time.filter(|ms| *ms >= CLOCK_SET_SINCE_MS) else {
@@ -40,7 +41,7 @@ pub(super) async fn set(State(api): State<Arc<Api>>) -> Result<Response, Problem
 }
 
 /// `POST /admin/clock/confirm`.
-pub(super) async fn confirm(
+pub(crate) async fn confirm(
     State(api): State<Arc<Api>>,
     body: Payload,
 ) -> Result<Response, Problem> {

@@ -1,4 +1,4 @@
-//! Routes for operators and their probes.
+//! `/healthz`, `/readyz`, `/admin/cluster`, `/admin/hash` and `/admin/members`.
 
 use std::sync::Arc;
 
@@ -10,26 +10,26 @@ use tokio_util::sync::CancellationToken;
 use tallykeep_api::{Certificate, Change, Cluster, Health, StateHash};
 use tallykeep_types::error::{Error, Result};
 
-use super::asker::Asker;
-use super::auth::with_details;
-use super::body::Payload;
-use super::{Api, json_response};
-use crate::error::Problem;
+use crate::base::asker::Asker;
+use crate::base::body::Payload;
+use crate::base::error::Problem;
+use crate::middleware::auth::with_details;
+use crate::{Api, json_response};
 
 /// `GET /healthz`: the process is alive.
-pub(super) async fn healthz() -> Response {
+pub(crate) async fn healthz() -> Response {
     json_response(&Health { status: "ok" })
 }
 
 /// `GET /readyz`: the node can serve requests, or an error says why not.
-pub(super) async fn readyz(State(api): State<Arc<Api>>) -> Result<Response, Problem> {
+pub(crate) async fn readyz(State(api): State<Arc<Api>>) -> Result<Response, Problem> {
     api.cluster.ready().map_err(Error::unavailable)?;
     api.guard.ready()?;
     Ok(json_response(&Health { status: "ready" }))
 }
 
 /// `GET /admin/cluster`: the cluster as this node sees it, and this node's own certificates.
-pub(super) async fn cluster(State(api): State<Arc<Api>>) -> Response {
+pub(crate) async fn cluster(State(api): State<Arc<Api>>) -> Response {
     let certificates = api.certificates.iter().map(|one| {
         let expiry = one.expiry();
         Certificate {
@@ -47,7 +47,7 @@ pub(super) async fn cluster(State(api): State<Arc<Api>>) -> Response {
 }
 
 /// `POST /admin/members`: one step of a membership change, see [`Change`]. Returns the members after that step.
-pub(super) async fn members(
+pub(crate) async fn members(
     State(api): State<Arc<Api>>,
     body: Payload,
 ) -> Result<Response, Problem> {
@@ -60,7 +60,7 @@ pub(super) async fn members(
 
 /// `GET /admin/hash`: SHA-256 of this node's whole state, and the log index up to which it was applied. This is a full
 /// scan: for comparing replicas, not for health probes.
-pub(super) async fn hash(State(api): State<Arc<Api>>, asker: Asker) -> Result<Response, Problem> {
+pub(crate) async fn hash(State(api): State<Arc<Api>>, asker: Asker) -> Result<Response, Problem> {
     let turn = api.work.hashes.turn(asker.client).await?;
     let cluster = api.cluster.clone();
     let work = |is_gone: CancellationToken| async move {

@@ -19,17 +19,17 @@ use tallykeep_query::objects::{self, Cursor, List, Listed, Shown, Sizes};
 use tallykeep_types::bounds::{OBJECT_NAME_BYTES_MAX, OBJECTS_LIMIT_MAX};
 use tallykeep_types::error::{Error, Result};
 
-use super::asker::Asker;
-use super::cancellable::Cancellable;
-use super::parameters::{invalid, limit, named};
-use super::target::{Target, not_found};
-use super::{Api, json_response};
+use crate::base::asker::Asker;
+use crate::base::cancellable::Cancellable;
+use crate::base::error::Problem;
+use crate::base::parameters::{invalid, limit, named};
 use crate::bindings::Binding;
 use crate::bounds::OBJECTS_LIMIT_DEFAULT;
-use crate::error::Problem;
+use crate::routing::target::{Target, not_found};
+use crate::{Api, json_response};
 
 /// `GET /admin/bindings`.
-pub(super) async fn bindings(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
+pub(crate) async fn bindings(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
     let [] = named(uri.query().unwrap_or_default(), [])?;
     let read = |view: &dyn StateView| Ok((quota::usage(view)?, Settings::load(view)?.quotas));
     let (usage, quotas) = api.cluster.read(read).await?;
@@ -50,7 +50,7 @@ pub(super) async fn bindings(State(api): State<Arc<Api>>, uri: Uri) -> Result<Re
 }
 
 /// `GET /admin/objects`: the objects of a binding, in the order of their ids.
-pub(super) async fn list(
+pub(crate) async fn list(
     State(api): State<Arc<Api>>,
     asker: Asker,
     uri: Uri,
@@ -81,7 +81,7 @@ pub(super) async fn list(
 }
 
 /// `GET /admin/objects/{binding}/…`: one object, with a page of its storage.
-pub(super) async fn show(
+pub(crate) async fn show(
     State(api): State<Arc<Api>>,
     asker: Asker,
     target: Target,
@@ -145,12 +145,12 @@ fn view(
 }
 
 /// The binding of this name.
-pub(super) fn find<'a>(api: &'a Api, name: &str) -> Result<&'a Binding> {
+pub(crate) fn find<'a>(api: &'a Api, name: &str) -> Result<&'a Binding> {
     api.bindings.get(name).ok_or_else(|| not_found(format!("there is no binding {name:?}")))
 }
 
 /// Waits for the client's turn, and calls `read` with the state and the cluster's time.
-pub(super) async fn read<T: Send + 'static>(
+pub(crate) async fn read<T: Send + 'static>(
     api: &Api,
     asker: &Asker,
     read: impl FnOnce(&dyn Source, u64) -> Result<T> + Send + 'static,

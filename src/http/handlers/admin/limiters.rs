@@ -13,20 +13,20 @@ use tallykeep_types::bounds::{TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX};
 use tallykeep_types::error::{Error, Result};
 use tallykeep_types::limit::Limit;
 
-use super::asker::Asker;
 use super::inspect::{find, read};
-use super::json::check_name;
-use super::parameters::{limit, named};
-use super::target::{Target, not_found};
-use super::{Api, json_response};
+use crate::base::asker::Asker;
+use crate::base::error::Problem;
+use crate::base::json::check_name;
+use crate::base::parameters::{limit, named};
 use crate::bindings::{Binding, Class};
-use crate::error::Problem;
+use crate::routing::target::{Target, not_found};
+use crate::{Api, json_response};
 
 /// `GET /admin/limiters/{binding}/…`: shows a limiter without counting a request.
 ///
 /// The limit is the policy of `type` or, without a `type`, of the part of the object's name before the identifier, with the
 /// identifier's exceptions. Other counts are shown with the limit that has last counted there.
-pub(super) async fn show(
+pub(crate) async fn show(
     State(api): State<Arc<Api>>,
     asker: Asker,
     target: Target,
@@ -73,7 +73,7 @@ pub(super) async fn show(
 }
 
 /// `GET /admin/limiters/top`: the limiters that have refused most on this node, approximately.
-pub(super) async fn top(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
+pub(crate) async fn top(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
     let [binding, most] = named(uri.query().unwrap_or_default(), ["binding", "limit"])?;
     let binding = binding.map(|name| limiters(&api, &name)).transpose()?;
     let most = limit(most.as_deref(), TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX)?;

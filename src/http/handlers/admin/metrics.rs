@@ -13,16 +13,16 @@ use tallykeep_machine::{Settings, quota};
 use tallykeep_runtime::metrics::{self, IntGaugeVec, gauges};
 use tallykeep_types::error::{Error, Result};
 
-use super::Api;
-use super::asker::Asker;
-use crate::error::Problem;
+use crate::Api;
+use crate::base::asker::Asker;
+use crate::base::error::Problem;
 
 /// Held while metrics are collected and written. Some gauges are reset each time, so if two servers asked at once, one
 /// of them could miss these gauges.
 static LOOKING: Mutex<()> = Mutex::const_new(());
 
 /// Updates the gauges, and returns all metrics.
-pub(super) async fn metrics(
+pub(crate) async fn metrics(
     State(api): State<Arc<Api>>,
     asker: Asker,
 ) -> Result<Response, Problem> {

@@ -22,22 +22,25 @@ use tallykeep_types::descriptor;
 use tallykeep_types::error::{Error, Kind, Result};
 use tallykeep_types::limit::Limit;
 
-use super::auth::with_details;
-use super::body::Payload;
-use super::check::iso;
-use super::json::check_name;
-use super::parameters::{flag, named};
-use super::percent::percent_decode;
-use super::target::at_root;
-use super::{Api, envoy, error, json_response, restarts};
+use super::restarts;
+use crate::base::body::Payload;
+use crate::base::error;
+use crate::base::error::Problem;
+use crate::base::json::check_name;
+use crate::base::parameters::{flag, named};
+use crate::base::percent::percent_decode;
 use crate::bindings::{Binding, Class};
-use crate::error::Problem;
+use crate::handlers::envoy;
+use crate::handlers::limits::check::iso;
+use crate::middleware::auth::with_details;
+use crate::routing::target::at_root;
+use crate::{Api, json_response};
 
 /// The parameters of these routes. All but the first are only for `PUT`.
 const PARAMETERS: [&str; 3] = ["binding", "dryRun", "confirm"];
 
 /// `GET /admin/policies`: the policies of all bindings, or of one.
-pub(super) async fn list(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
+pub(crate) async fn list(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
     let wanted = binding_named(&uri)?.map(|name| find(&api, &name)).transpose()?;
     let stored = api.cluster.read(policy::list).await?;
     let stored = stored
@@ -48,7 +51,7 @@ pub(super) async fn list(State(api): State<Arc<Api>>, uri: Uri) -> Result<Respon
 }
 
 /// `GET /admin/policies/{type}`.
-pub(super) async fn show(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
+pub(crate) async fn show(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
     let (binding, type_, _) = target(&api, &uri)?;
     let stored = api.cluster.read(policy::list).await?;
     let stored = stored
@@ -63,7 +66,7 @@ pub(super) async fn show(State(api): State<Arc<Api>>, uri: Uri) -> Result<Respon
 
 /// `PUT /admin/policies/{type}`: `{"limits":[{"requests":100,"windowMs":60000}]}`. From the answer on, checks without
 /// limits of their own use them on every node.
-pub(super) async fn put(
+pub(crate) async fn put(
     State(api): State<Arc<Api>>,
     uri: Uri,
     headers: HeaderMap,
@@ -79,7 +82,7 @@ pub(super) async fn put(
 }
 
 /// `DELETE /admin/policies/{type}`.
-pub(super) async fn delete(
+pub(crate) async fn delete(
     State(api): State<Arc<Api>>,
     uri: Uri,
     headers: HeaderMap,
@@ -152,7 +155,7 @@ async fn set(
 }
 
 /// The revision in `If-Match`, such as `"7"`.
-pub(super) fn expected_revision(headers: &HeaderMap) -> Result<Option<u64>> {
+pub(crate) fn expected_revision(headers: &HeaderMap) -> Result<Option<u64>> {
     let Some(value) = headers.get(IF_MATCH) else { return Ok(None) };
     let text = value.to_str().unwrap_or_default();
     let digits = text.strip_prefix('"').and_then(|text| text.strip_suffix('"'));
@@ -162,7 +165,7 @@ pub(super) fn expected_revision(headers: &HeaderMap) -> Result<Option<u64>> {
 }
 
 /// `GET /admin/policies/{type}/identifiers`: the identifiers that have exceptions.
-pub(super) async fn exceptions(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
+pub(crate) async fn exceptions(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
     let (binding, type_, _) = target(&api, &uri)?;
     let (namespace, now_ms) = (binding.namespace.id(), api.cluster.now_ms());
     let read = |view: &dyn View| policy::exceptions(view, namespace, &type_, now_ms);
@@ -175,7 +178,7 @@ pub(super) async fn exceptions(State(api): State<Arc<Api>>, uri: Uri) -> Result<
 }
 
 /// `GET /admin/policies/{type}/identifiers/{identifier}`: what applies to the identifier, and why.
-pub(super) async fn explain(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
+pub(crate) async fn explain(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
     let (binding, type_, identifier) = target(&api, &uri)?;
     let (namespace, now_ms) = (binding.namespace.id(), api.cluster.now_ms());
     let read = |view: &dyn View| policy::layers(view, namespace, &type_, &identifier, now_ms);
@@ -233,7 +236,7 @@ pub(super) async fn explain(State(api): State<Arc<Api>>, uri: Uri) -> Result<Res
 
 /// `PUT /admin/policies/{type}/identifiers/{identifier}`: `{"limits":…}`, `{"unlimited":true}`, or
 /// `{"blocked":true,"until":…}`.
-pub(super) async fn put_exception(
+pub(crate) async fn put_exception(
     State(api): State<Arc<Api>>,
     uri: Uri,
     headers: HeaderMap,
@@ -260,7 +263,7 @@ pub(super) async fn put_exception(
 }
 
 /// `DELETE /admin/policies/{type}/identifiers/{identifier}`: deletes the exception that applies. One beneath it applies again.
-pub(super) async fn delete_exception(
+pub(crate) async fn delete_exception(
     State(api): State<Arc<Api>>,
     uri: Uri,
     headers: HeaderMap,
@@ -309,7 +312,7 @@ fn target<'a>(api: &'a Api, uri: &Uri) -> Result<(&'a Binding, String, String)> 
 }
 
 /// The binding that a request is about.
-pub(super) fn binding<'a>(api: &'a Api, uri: &Uri) -> Result<&'a Binding> {
+pub(crate) fn binding<'a>(api: &'a Api, uri: &Uri) -> Result<&'a Binding> {
     match binding_named(uri)? {
         Some(name) => find(api, &name),
         None => at_root(&api.bindings, Class::RateLimiter),
@@ -325,7 +328,7 @@ fn find<'a>(api: &'a Api, name: &str) -> Result<&'a Binding> {
 }
 
 /// Refuses the parameters of `PUT` in another change, which must not ignore a `dryRun`.
-pub(super) fn refuse_flags(uri: &Uri) -> Result<()> {
+pub(crate) fn refuse_flags(uri: &Uri) -> Result<()> {
     named(uri.query().unwrap_or_default(), ["binding"]).map(drop)
 }
 

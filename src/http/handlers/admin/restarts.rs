@@ -17,7 +17,7 @@ const BRIEF_MS: u64 = 60_000;
 ///
 /// # Errors
 /// [`Kind::Conflict`] in that case, unless it `is_confirmed`.
-pub(super) fn judge(before: &[Limit], after: &[Limit], is_confirmed: bool) -> Result<Stored> {
+pub(crate) fn judge(before: &[Limit], after: &[Limit], is_confirmed: bool) -> Result<Stored> {
     let is_in = |limits: &[Limit], limit| limits.iter().any(|one| one.shares_count(limit));
     let new = after.iter().filter(|limit| !before.is_empty() && !is_in(before, limit));
     for new in new.clone().filter(|_| !is_confirmed) {
@@ -35,7 +35,7 @@ pub(super) fn judge(before: &[Limit], after: &[Limit], is_confirmed: bool) -> Re
 
 /// The answer to the first policy of a type. Its limits go on with what configs have counted, except for token buckets. A
 /// type that requires a value takes descriptors from another type, and none of their counts.
-pub(super) fn first(type_: &str, limits: &[Limit]) -> Stored {
+pub(crate) fn first(type_: &str, limits: &[Limit]) -> Stored {
     let is_new =
         |limit: &&Limit| limit.algorithm == Algorithm::TokenBucket || descriptor::has_value(type_);
     Stored {

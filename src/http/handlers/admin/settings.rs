@@ -20,24 +20,26 @@ use tallykeep_types::bounded::Integer;
 use tallykeep_types::duration::format_ms;
 use tallykeep_types::error::{Error, Kind, Result};
 
-use super::asker::Asker;
-use super::auth::with_details;
-use super::body::Payload;
-use super::check::iso;
-use super::parameters::named;
+use super::inspect;
 use super::policies::expected_revision;
-use super::{Api, error, inspect, json_response};
-use crate::error::Problem;
+use crate::base::asker::Asker;
+use crate::base::body::Payload;
+use crate::base::error;
+use crate::base::error::Problem;
+use crate::base::parameters::named;
+use crate::handlers::limits::check::iso;
+use crate::middleware::auth::with_details;
+use crate::{Api, json_response};
 
 /// `GET /admin/settings`.
-pub(super) async fn show(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
+pub(crate) async fn show(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
     let [] = named(uri.query().unwrap_or_default(), [])?;
     let record = read(&api).await?;
     Ok(answer(&api, &record.settings, record.revision))
 }
 
 /// `POST /admin/settings`. Returns the settings after the change.
-pub(super) async fn change(
+pub(crate) async fn change(
     State(api): State<Arc<Api>>,
     asker: Asker,
     uri: Uri,

@@ -21,14 +21,15 @@ use tallykeep_types::bounds::OBJECT_NAME_BYTES_MAX;
 use tallykeep_types::error::{Error, Result};
 use tallykeep_types::scopes::Scopes;
 
-use super::auth::with_details;
-use super::body::Payload;
-use super::{Api, error, json_response};
+use crate::base::body::Payload;
+use crate::base::error;
+use crate::base::error::Problem;
 use crate::bindings::Class;
-use crate::error::Problem;
+use crate::middleware::auth::with_details;
+use crate::{Api, json_response};
 
 /// `GET /admin/tokens`: all tokens, including expired ones.
-pub(super) async fn list(State(api): State<Arc<Api>>) -> Result<Response, Problem> {
+pub(crate) async fn list(State(api): State<Arc<Api>>) -> Result<Response, Problem> {
     let stored = api.cluster.read(token::list).await?;
     let views = stored
         .into_iter()
@@ -37,7 +38,7 @@ pub(super) async fn list(State(api): State<Arc<Api>>) -> Result<Response, Proble
 }
 
 /// `POST /admin/tokens`: the token, with its secret as `token`, which is never shown again.
-pub(super) async fn create(State(api): State<Arc<Api>>, body: Payload) -> Response {
+pub(crate) async fn create(State(api): State<Arc<Api>>, body: Payload) -> Response {
     match make(&api, body).await {
         Ok((view, secret)) => {
             let what = json!(view);
@@ -79,7 +80,7 @@ async fn make(
 
 /// `DELETE /admin/tokens/{id}`. From the answer on, this node refuses the token. Other nodes refuse it as soon as they
 /// have applied the change.
-pub(super) async fn revoke(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
+pub(crate) async fn revoke(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
     let id = uri.path().rsplit('/').next().unwrap_or_default();
     let mut bytes = [0; 8];
     hex::decode_to_slice(id, &mut bytes)

@@ -21,22 +21,23 @@ use tallykeep_machine::{Answered, IdempotencyKey, NewEntry, Operation, Outcome, 
 use tallykeep_query::{Cursor, Page, Scope, page};
 use tallykeep_types::error::{Error, Result};
 
-use super::asker::Asker;
-use super::auth::{filter_details, with_details};
-use super::body::Payload;
-use super::budget::Claim;
-use super::cancellable::Cancellable;
-use super::idempotency::{KeyHeader, mark};
-use super::target::Place;
-use super::{Api, error, json, json_response, response_of};
+use crate::base::asker::Asker;
+use crate::base::body::Payload;
+use crate::base::budget::Claim;
+use crate::base::cancellable::Cancellable;
+use crate::base::error::Problem;
+use crate::base::{error, json};
 use crate::bounds::{ANSWER_BYTES_FREE, EXPORT_CHUNK_BYTES};
-use crate::error::Problem;
+use crate::handlers::idempotency::{KeyHeader, mark};
+use crate::middleware::auth::{filter_details, with_details};
+use crate::routing::target::Place;
+use crate::{Api, json_response, response_of};
 
 /// `POST /log`: logs to the path's shard, or, at the root, to the shard of the day on which the leader stamps the
 /// entry.
 ///
 /// At the root, the scope of an `Idempotency-Key` is not that shard, so a retry after midnight is still recognized.
-pub(super) async fn log(
+pub(crate) async fn log(
     State(api): State<Arc<Api>>,
     place: Place,
     header: KeyHeader,
@@ -53,7 +54,7 @@ pub(super) async fn log(
 }
 
 /// `POST /query`: reads the path's shard, or all shards in the time range.
-pub(super) async fn query(
+pub(crate) async fn query(
     State(api): State<Arc<Api>>,
     place: Place,
     asker: Asker,
@@ -66,7 +67,7 @@ pub(super) async fn query(
 }
 
 /// An entry for `shard`.
-pub(super) fn entry(shard: ShardRef, entry: json::LogEntry) -> NewEntry {
+pub(crate) fn entry(shard: ShardRef, entry: json::LogEntry) -> NewEntry {
     NewEntry { shard, terms: entry.terms, members: entry.members }
 }
 
@@ -83,7 +84,7 @@ async fn append(
 }
 
 /// The answer to a logged entry.
-pub(super) fn logged(id: [u8; 16]) -> Logged {
+pub(crate) fn logged(id: [u8; 16]) -> Logged {
     Logged { success: true, id: Uuid::from_bytes(id).hyphenated().to_string() }
 }
 
@@ -213,8 +214,8 @@ impl HttpBody for PageBody {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::text;
     use super::*;
+    use crate::tests::text;
 
     #[tokio::test]
     async fn a_page_is_the_entries_their_number_and_perhaps_a_cursor() {

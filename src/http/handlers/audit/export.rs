@@ -1,7 +1,7 @@
 //! `GET /export`: an audit log, or one shard of it, as JSON, NDJSON or CSV.
 //!
 //! One thread reads a snapshot. Another formats the entries, and sends them through a short queue to the response
-//! (`stream.rs`). So memory use is constant, however long the log and however slow the client.
+//! (`base/stream.rs`). So memory use is constant, however long the log and however slow the client.
 
 use std::io;
 use std::sync::Arc;
@@ -21,14 +21,14 @@ use tallykeep_query::{Csv, Filter, Order, Scope, Walk};
 use tallykeep_runtime::background;
 use tallykeep_types::error::{Error, Result};
 
-use super::Api;
-use super::asker::Asker;
-use super::parameters::{Format, Parameters, named, parameters};
 use super::proof::{self, Log};
-use super::stream::{self, Pieces, SeesEnds};
-use super::target::Place;
+use crate::Api;
+use crate::base::asker::Asker;
+use crate::base::error::Problem;
+use crate::base::parameters::{Format, Parameters, named, parameters};
+use crate::base::stream::{self, Pieces, SeesEnds};
 use crate::bounds::EXPORT_CHUNK_BYTES;
-use crate::error::Problem;
+use crate::routing::target::Place;
 
 /// `X-Csv-Escape`: how cells that a spreadsheet would execute are escaped.
 const CSV_ESCAPE: HeaderName = HeaderName::from_static("x-csv-escape");
@@ -36,7 +36,7 @@ const CSV_ESCAPE: HeaderName = HeaderName::from_static("x-csv-escape");
 const ARCHIVED_UNTIL: HeaderName = HeaderName::from_static("x-archived-until");
 
 /// `GET /export`: exports the path's shard, or all shards in the time range.
-pub(super) async fn export(
+pub(crate) async fn export(
     State(api): State<Arc<Api>>,
     place: Place,
     asker: Asker,
@@ -48,7 +48,7 @@ pub(super) async fn export(
 }
 
 /// `GET /ledger`: the whole ledger, oldest entry first.
-pub(super) async fn ledger(
+pub(crate) async fn ledger(
     State(api): State<Arc<Api>>,
     asker: Asker,
     _: SeesEnds,
@@ -61,7 +61,7 @@ pub(super) async fn ledger(
 }
 
 /// Compresses exports for clients that accept it. Uses the fastest level, because checks need the same CPU cores.
-pub(super) fn gzip() -> CompressionLayer {
+pub(crate) fn gzip() -> CompressionLayer {
     CompressionLayer::new().quality(CompressionLevel::Fastest)
 }
 
@@ -114,7 +114,7 @@ fn ahead<T: Send + 'static>(
 }
 
 /// `…/tlog/bundle`: a whole log, with what is needed to verify it without a node.
-pub(super) async fn bundle(
+pub(crate) async fn bundle(
     State(api): State<Arc<Api>>,
     Log(object): Log,
     asker: Asker,
@@ -237,9 +237,9 @@ mod tests {
     use tokio::sync::oneshot;
     use tower::ServiceExt;
 
-    use super::super::tests::header;
     use super::*;
     use crate::bounds::STREAM_QUEUE_MAX;
+    use crate::tests::header;
 
     /// What a client gets from an export whose walk returns `chunks`.
     async fn exported(

@@ -19,14 +19,15 @@ use tallykeep_query::opaque;
 use tallykeep_types::bounds::IMPORT_CURSOR_CHARS_MAX;
 use tallykeep_types::error::{Error, Result};
 
-use super::asker::Asker;
-use super::body::Payload;
-use super::inspect::read;
-use super::parameters::{flag, named};
-use super::target::at_root;
-use super::{Api, error, json, json_response};
+use crate::base::asker::Asker;
+use crate::base::body::Payload;
+use crate::base::error::Problem;
+use crate::base::parameters::{flag, named};
+use crate::base::{error, json};
 use crate::bindings::Class;
-use crate::error::Problem;
+use crate::handlers::admin::inspect::read;
+use crate::routing::target::at_root;
+use crate::{Api, json_response};
 
 /// The options in the query string.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,7 +39,7 @@ struct Options {
 }
 
 /// `POST /admin/import[?keepExpired=true][&dryRun=true]`.
-pub(super) async fn import(
+pub(crate) async fn import(
     State(api): State<Arc<Api>>,
     asker: Asker,
     uri: Uri,

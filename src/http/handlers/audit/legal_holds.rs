@@ -14,15 +14,16 @@ use tallykeep_types::bounded::TimeMs;
 use tallykeep_types::bounds::TIME_MS_MAX;
 use tallykeep_types::error::{Error, Result};
 
-use super::auth::with_details;
-use super::body::Payload;
-use super::json::check_name;
-use super::percent::percent_decode;
-use super::{Api, error, json_response};
-use crate::error::Problem;
+use crate::base::body::Payload;
+use crate::base::error;
+use crate::base::error::Problem;
+use crate::base::json::check_name;
+use crate::base::percent::percent_decode;
+use crate::middleware::auth::with_details;
+use crate::{Api, json_response};
 
 /// `GET /admin/holds`.
-pub(super) async fn list(State(api): State<Arc<Api>>) -> Result<Response, Problem> {
+pub(crate) async fn list(State(api): State<Arc<Api>>) -> Result<Response, Problem> {
     let holds = api.cluster.read(legal_hold::list).await?;
     let holds = holds.into_iter().map(|(name, hold)| {
         let LegalHold { reason, start_ms: start_time, end_ms: end_time } = hold;
@@ -32,7 +33,7 @@ pub(super) async fn list(State(api): State<Arc<Api>>) -> Result<Response, Proble
 }
 
 /// `PUT /admin/holds/{name}`.
-pub(super) async fn put(
+pub(crate) async fn put(
     State(api): State<Arc<Api>>,
     uri: Uri,
     body: Payload,
@@ -51,7 +52,7 @@ pub(super) async fn put(
 }
 
 /// `DELETE /admin/holds/{name}`.
-pub(super) async fn delete(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
+pub(crate) async fn delete(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
     let existed = set(&api, &uri, None).await?;
     Ok(json_response(&Deleted { success: true, existed }))
 }

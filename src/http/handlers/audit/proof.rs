@@ -17,19 +17,19 @@ use tallykeep_query::{Filter, Scope};
 use tallykeep_tlog::{TILE_WIDTH, Tile};
 use tallykeep_types::error::{Error, Kind, Result};
 
-use super::Api;
-use super::asker::Asker;
-use super::inspect::read;
-use super::parameters::{invalid, named, time};
-use super::target::{Place, Target, not_found};
-use crate::error::Problem;
+use crate::Api;
+use crate::base::asker::Asker;
+use crate::base::error::Problem;
+use crate::base::parameters::{invalid, named, time};
+use crate::handlers::admin::inspect::read;
+use crate::routing::target::{Place, Target, not_found};
 
 /// The longest time that is usual for caches, in seconds.
 const YEAR_S: u64 = 365 * 24 * 60 * 60;
 const TEXT: &str = "text/plain; charset=utf-8";
 
 /// `GET /proof`: the proof that the log has the entry with this id.
-pub(super) async fn proof(
+pub(crate) async fn proof(
     State(api): State<Arc<Api>>,
     place: Place,
     asker: Asker,
@@ -39,7 +39,7 @@ pub(super) async fn proof(
 }
 
 /// `GET /ledger/proof`: the same for an event of the ledger.
-pub(super) async fn ledger_proof(
+pub(crate) async fn ledger_proof(
     State(api): State<Arc<Api>>,
     asker: Asker,
     uri: Uri,
@@ -57,7 +57,7 @@ async fn prove(api: &Api, asker: &Asker, scope: Scope, uri: &Uri) -> Result<Resp
 }
 
 /// Finds the entry with this id. `at_ms` is its time, in ms since the Unix epoch, if the id does not have it.
-pub(super) async fn find(
+pub(crate) async fn find(
     api: &Api,
     asker: &Asker,
     scope: Scope,
@@ -94,7 +94,7 @@ fn time_of(id: &str) -> Option<u64> {
 }
 
 /// `…/tlog/checkpoint`: the size and the root of a shard's tree, signed.
-pub(super) async fn checkpoint(
+pub(crate) async fn checkpoint(
     State(api): State<Arc<Api>>,
     Log(object): Log,
     asker: Asker,
@@ -109,7 +109,7 @@ pub(super) async fn checkpoint(
 }
 
 /// `/ledger/tlog/witnessed`: the ledger's last checkpoint that outside witnesses have cosigned.
-pub(super) async fn witnessed(State(api): State<Arc<Api>>) -> Result<Response, Problem> {
+pub(crate) async fn witnessed(State(api): State<Arc<Api>>) -> Result<Response, Problem> {
     let signed = api.cosign.last_witnessed().await?;
     let signed =
         signed.ok_or_else(|| not_found("no witness has cosigned the ledger".to_owned()))?;
@@ -117,7 +117,7 @@ pub(super) async fn witnessed(State(api): State<Arc<Api>>) -> Result<Response, P
 }
 
 /// `…/tlog/policy`: the keys that verify a shard's checkpoints.
-pub(super) async fn policy(
+pub(crate) async fn policy(
     State(api): State<Arc<Api>>,
     Log(object): Log,
     asker: Asker,
@@ -128,7 +128,7 @@ pub(super) async fn policy(
 
 /// `…/tlog/tile/…`: hashes of a shard's tree, or its leaves. A complete tile never changes. It can be cached as long as no
 /// other log can have its address, which is at least until the last entry has reached the retention.
-pub(super) async fn tile(
+pub(crate) async fn tile(
     State(api): State<Arc<Api>>,
     Log(object): Log,
     asker: Asker,
@@ -161,7 +161,7 @@ pub(super) async fn tile(
 }
 
 /// The audit shard of a request: the path's, or the ledger.
-pub(super) struct Log(pub(super) ObjectRef);
+pub(crate) struct Log(pub(crate) ObjectRef);
 
 impl FromRequestParts<Arc<Api>> for Log {
     type Rejection = Problem;
@@ -185,7 +185,7 @@ async fn shard(api: &Api, object: ObjectRef, asker: &Asker) -> Result<(ObjectRef
     .await
 }
 
-pub(super) fn no_shard() -> Error {
+pub(crate) fn no_shard() -> Error {
     not_found("there is no such audit log, or all of its entries have expired".to_owned())
 }
 

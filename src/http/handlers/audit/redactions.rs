@@ -28,18 +28,20 @@ use tallykeep_types::bounded::{Name, TimeMs};
 use tallykeep_types::bounds::BATCH_ITEMS_MAX;
 use tallykeep_types::error::{Error, Kind, Result};
 
-use super::asker::Asker;
-use super::auth::{filter_details, with_details};
-use super::body::Payload;
-use super::parameters::{invalid, named};
 use super::proof::{Log, find};
-use super::target::{at_root, not_found};
-use super::{Api, error, inspect, json_response};
+use crate::base::asker::Asker;
+use crate::base::body::Payload;
+use crate::base::error;
+use crate::base::error::Problem;
+use crate::base::parameters::{invalid, named};
 use crate::bindings::{Binding, Class};
-use crate::error::Problem;
+use crate::handlers::admin::inspect;
+use crate::middleware::auth::{filter_details, with_details};
+use crate::routing::target::{at_root, not_found};
+use crate::{Api, json_response};
 
 /// `POST /admin/redactions/{object}`: redacts one entry. A repetition erases its text again, if that may have come back.
-pub(super) async fn redact(
+pub(crate) async fn redact(
     State(api): State<Arc<Api>>,
     Log(object): Log,
     asker: Asker,
@@ -70,7 +72,7 @@ pub(super) async fn redact(
 }
 
 /// `POST /admin/redactions`: redacts all entries that match a filter, or counts them.
-pub(super) async fn redact_matching(
+pub(crate) async fn redact_matching(
     State(api): State<Arc<Api>>,
     asker: Asker,
     uri: Uri,
@@ -100,7 +102,7 @@ pub(super) async fn redact_matching(
 }
 
 /// `POST /admin/redactions/repeat`: redacts the entries that an earlier ledger names.
-pub(super) async fn repeat(
+pub(crate) async fn repeat(
     State(api): State<Arc<Api>>,
     uri: Uri,
     body: Payload,
@@ -135,7 +137,7 @@ pub(super) async fn repeat(
 }
 
 /// `GET /admin/redactions[?erasure=N]`: the nodes that have not done an erasure, by default the newest.
-pub(super) async fn erasure(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
+pub(crate) async fn erasure(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
     let [erasure] = named(uri.query().unwrap_or_default(), ["erasure"])?;
     let erasure = match erasure {
         Some(text) => (text.parse::<i64>().ok().and_then(|number| number.try_into().ok()))

@@ -16,8 +16,8 @@ use tallykeep_types::bounds::BODY_BYTES_MAX;
 use tallykeep_types::error::{Error, Kind, Result};
 
 use super::messages::{self, CommitResponse, RateLimitResponse, ReserveResponse};
-use crate::body::Payload;
-use crate::error::{self, Cause, MeantStatus, Problem};
+use crate::base::body::Payload;
+use crate::base::error::{self, Cause, MeantStatus, Problem};
 
 /// An answer's message.
 pub(super) trait Answer: Message + Sized + 'static {

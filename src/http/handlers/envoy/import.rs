@@ -19,10 +19,11 @@ use tallykeep_types::error::{Error, Result};
 use tallykeep_types::limit::{Limit, Limits};
 
 use super::rules::order;
-use crate::auth::with_details;
-use crate::body::Payload;
-use crate::error::{self, Problem};
-use crate::{Api, json_response, policies};
+use crate::base::body::Payload;
+use crate::base::error::{self, Problem};
+use crate::handlers::admin::policies;
+use crate::middleware::auth::with_details;
+use crate::{Api, json_response};
 
 /// Answers with the difference.
 pub(crate) async fn import(

@@ -32,24 +32,25 @@ use tallykeep_types::error::{Error, Kind, Result};
 use tallykeep_types::limit::OnExpiry;
 
 use self::grpc::Call;
-pub(super) use self::import::import;
+pub(crate) use self::import::import;
 use self::messages::{
     Code, CommitRequest, CommitResponse, Descriptor, Duration, RateLimitRequest, RateLimitResponse,
     ReserveRequest, ReserveResponse,
 };
 use self::rules::Rules;
-pub(super) use self::rules::Trees;
-use super::asker::Asker;
-use super::target::Place;
-use super::{Api, error};
+pub(crate) use self::rules::Trees;
+use crate::Api;
+use crate::base::asker::Asker;
+use crate::base::error;
 use crate::bounds::{ATOMIC_CHECKS_MAX, HITS_MAX, RESERVATION_TTL_MS_DEFAULT};
+use crate::routing::target::Place;
 
 /// How often the policies of a request are looked for, if one of them is removed before the request is decided.
 const ATTEMPTS: usize = 3;
 
 /// `envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit`. A request is counted in all its limits or in none. One
 /// that states a cost is always counted: gateways send what a response has cost in the same way, and ignore the answer.
-pub(super) async fn should_rate_limit(
+pub(crate) async fn should_rate_limit(
     State(api): State<Arc<Api>>,
     place: Place,
     headers: HeaderMap,
@@ -65,7 +66,7 @@ pub(super) async fn should_rate_limit(
 }
 
 /// `kuadrant.service.ratelimit.v1.RateLimitService/CheckRateLimit`: whether a request would be admitted. Counts nothing.
-pub(super) async fn check(
+pub(crate) async fn check(
     State(api): State<Arc<Api>>,
     place: Place,
     headers: HeaderMap,
@@ -79,7 +80,7 @@ pub(super) async fn check(
 }
 
 /// `…/Report`: counts also what is over the limits, and refuses nothing.
-pub(super) async fn report(
+pub(crate) async fn report(
     State(api): State<Arc<Api>>,
     place: Place,
     headers: HeaderMap,
@@ -96,7 +97,7 @@ pub(super) async fn report(
 }
 
 /// `…/Reserve`: counts an estimate, until [`commit`] sets the real amount.
-pub(super) async fn reserve(
+pub(crate) async fn reserve(
     State(api): State<Arc<Api>>,
     place: Place,
     asker: Asker,
@@ -135,7 +136,7 @@ pub(super) async fn reserve(
 }
 
 /// `…/Commit`: sets the real amount of a reservation. That of an unknown one is counted as in [`report`].
-pub(super) async fn commit(
+pub(crate) async fn commit(
     State(api): State<Arc<Api>>,
     place: Place,
     headers: HeaderMap,
@@ -165,17 +166,17 @@ pub(super) async fn commit(
 }
 
 /// An identifier that no descriptor has under a policy.
-pub(super) struct Mismatch {
-    pub(super) why: String,
+pub(crate) struct Mismatch {
+    pub(crate) why: String,
     /// Whether the policy is for descriptors. An application's own type may have a `/`, too.
-    pub(super) is_certain: bool,
+    pub(crate) is_certain: bool,
 }
 
 /// Tells if an exception for this identifier would apply to no request of Envoy.
 ///
 /// # Errors
 /// If the newest state cannot be read.
-pub(super) async fn mismatch(
+pub(crate) async fn mismatch(
     api: &Api,
     namespace: NamespaceId,
     type_: &str,

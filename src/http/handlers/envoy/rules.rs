@@ -17,7 +17,7 @@ use tallykeep_types::limit::Limits;
 use super::messages::{
     Code, Descriptor, DescriptorStatus, Duration, Limit, RateLimitRequest, RateLimitResponse,
 };
-use crate::target::Place;
+use crate::routing::target::Place;
 
 /// The policies of each namespace as a tree, with the [`policy::revision`] that it was made after.
 #[derive(Default)]

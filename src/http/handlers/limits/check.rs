@@ -21,11 +21,13 @@ use tallykeep_types::bounds::TIME_MS_MAX;
 use tallykeep_types::error::{Error, Result};
 use tallykeep_types::limit::Limit;
 
-use super::body::Payload;
-use super::idempotency::{KeyHeader, mark};
-use super::target::Place;
-use super::{Api, StandardHeaders, error, json_response, tail};
-use crate::error::Problem;
+use crate::base::body::Payload;
+use crate::base::error;
+use crate::base::error::Problem;
+use crate::handlers::idempotency::{KeyHeader, mark};
+use crate::middleware::tail;
+use crate::routing::target::Place;
+use crate::{Api, StandardHeaders, json_response};
 
 /// `X-RateLimit-Limit`: the limit that was applied.
 const LIMIT: HeaderName = HeaderName::from_static("x-ratelimit-limit");
@@ -38,7 +40,7 @@ const EXISTED: HeaderName = HeaderName::from_static("x-ratelimit-existed");
 
 /// `POST /check`: checks the path's limiter, or the one of the body's `type` and `identifier`. Without a `config`, the
 /// policy of the `type` is the limit.
-pub(super) async fn check(
+pub(crate) async fn check(
     State(api): State<Arc<Api>>,
     place: Place,
     header: KeyHeader,
@@ -51,7 +53,7 @@ pub(super) async fn check(
 }
 
 /// `POST /charge`: counts like a check, but also beyond the limits.
-pub(super) async fn charge(
+pub(crate) async fn charge(
     State(api): State<Arc<Api>>,
     place: Place,
     header: KeyHeader,
@@ -67,7 +69,7 @@ pub(super) async fn charge(
 }
 
 /// `POST /refund`: gives back requests that a check or a charge has counted.
-pub(super) async fn refund(
+pub(crate) async fn refund(
     State(api): State<Arc<Api>>,
     place: Place,
     header: KeyHeader,
@@ -90,7 +92,7 @@ pub(super) async fn refund(
 }
 
 /// `POST /reset`: resets the limiter that a check would use.
-pub(super) async fn reset(
+pub(crate) async fn reset(
     State(api): State<Arc<Api>>,
     place: Place,
     header: KeyHeader,
@@ -134,7 +136,7 @@ fn refunded(answered: Result<Answered>) -> Result<Response, Problem> {
 }
 
 /// Makes the command for a check or a charge.
-pub(super) fn command(place: &Place, body: api::Check) -> Result<Check> {
+pub(crate) fn command(place: &Place, body: api::Check) -> Result<Check> {
     let api::Check { identifier, r#type, config, cost } = body;
     let object = place.allowed_limiter(r#type.as_deref(), &identifier)?;
     let limits = match (config, r#type) {
@@ -154,7 +156,7 @@ pub(super) fn command(place: &Place, body: api::Check) -> Result<Check> {
 }
 
 /// The type whose policy is the limit, if the check has no limit of its own.
-pub(super) fn policy_of(check: &Check) -> Option<String> {
+pub(crate) fn policy_of(check: &Check) -> Option<String> {
     match &check.limits {
         CheckLimits::Policy(type_) => Some(type_.clone()),
         CheckLimits::Own(_) => None,
@@ -166,7 +168,7 @@ pub(super) fn policy_of(check: &Check) -> Option<String> {
 ///
 /// They are read from this node's state, which may be a moment behind. A client counts by them in an outage, so a policy
 /// that seems not to exist is looked up again, in the newest state.
-pub(super) async fn policies(api: &Api, checks: Vec<&Check>) -> Result<Vec<api::AppliedLimits>> {
+pub(crate) async fn policies(api: &Api, checks: Vec<&Check>) -> Result<Vec<api::AppliedLimits>> {
     let (applied, is_complete) = local_policies(api, &checks)?;
     if is_complete {
         return Ok(applied);
@@ -213,7 +215,7 @@ fn local_policies(api: &Api, checks: &[&Check]) -> Result<(Vec<api::AppliedLimit
 }
 
 /// The error for a check that has no limit, of a type that has no policy.
-pub(super) fn no_policy(type_: &str) -> Error {
+pub(crate) fn no_policy(type_: &str) -> Error {
     let message = format!(
         "no policy is stored for the type {type_:?}: send a config, or store one with \
          PUT /admin/policies"
@@ -246,7 +248,7 @@ fn answer(standard: Option<StandardHeaders>, decision: &Decision) -> Result<Resp
 }
 
 /// Adds the status and the headers of a decision to its answer.
-pub(super) fn with_headers(
+pub(crate) fn with_headers(
     standard: Option<StandardHeaders>,
     mut response: Response,
     decision: &Decision,
@@ -269,7 +271,7 @@ pub(super) fn with_headers(
 }
 
 /// A decision as clients see it.
-pub(super) fn shown(decision: &Decision) -> api::Decision {
+pub(crate) fn shown(decision: &Decision) -> api::Decision {
     let shown = |ruling: &Ruling| {
         let Ruling { allowed, remaining, reset_ms, retry_ms, .. } = *ruling;
         // Rounded up, and at least one second.
@@ -293,7 +295,7 @@ pub(super) fn shown(decision: &Decision) -> api::Decision {
 }
 
 /// `2021-10-18T12:00:00.000Z`.
-pub(super) fn iso(ms: u64) -> Result<String> {
+pub(crate) fn iso(ms: u64) -> Result<String> {
     i64::try_from(ms)
         .ok()
         .and_then(DateTime::from_timestamp_millis)
@@ -305,8 +307,8 @@ pub(super) fn iso(ms: u64) -> Result<String> {
 mod tests {
     use serde_json::json;
 
-    use super::super::tests::{header, text};
     use super::*;
+    use crate::tests::{header, text};
 
     const ALLOWED: Decision = Decision {
         ruling: Ruling {

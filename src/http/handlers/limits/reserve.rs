@@ -20,16 +20,19 @@ use tallykeep_machine::{
 };
 use tallykeep_types::error::{Error, Result};
 
-use super::asker::Asker;
-use super::body::Payload;
-use super::idempotency::{KeyHeader, mark};
-use super::target::Place;
-use super::{Api, check, error, json_response, tail};
+use super::check;
+use crate::base::asker::Asker;
+use crate::base::body::Payload;
+use crate::base::error;
+use crate::base::error::Problem;
 use crate::bounds::{ATOMIC_CHECKS_MAX, RESERVATION_TTL_MS_DEFAULT};
-use crate::error::Problem;
+use crate::handlers::idempotency::{KeyHeader, mark};
+use crate::middleware::tail;
+use crate::routing::target::Place;
+use crate::{Api, json_response};
 
 /// `POST /reserve`: counts like a check. The real cost is set later.
-pub(super) async fn reserve(
+pub(crate) async fn reserve(
     State(api): State<Arc<Api>>,
     place: Place,
     header: KeyHeader,
@@ -69,7 +72,7 @@ pub(super) async fn reserve(
 }
 
 /// The commands for checks that are counted together.
-pub(super) fn commands(
+pub(crate) fn commands(
     place: &Place,
     checks: impl ExactSizeIterator<Item = Result<api::Check>>,
 ) -> Result<Vec<Check>> {
@@ -89,7 +92,7 @@ fn of_check(at: usize, error: Error) -> Error {
 }
 
 /// Counts all checks or none, and answers like a single check.
-pub(super) async fn together(
+pub(crate) async fn together(
     api: &Api,
     key: Option<IdempotencyKey>,
     checks: Vec<Check>,
@@ -130,7 +133,7 @@ pub(super) async fn together(
 }
 
 /// `GET /reservations/{reservation}`.
-pub(super) async fn show(
+pub(crate) async fn show(
     State(api): State<Arc<Api>>,
     place: Place,
     uri: Uri,
@@ -146,7 +149,7 @@ pub(super) async fn show(
 }
 
 /// `POST /reservations/{reservation}/commit`: sets what the request has really cost.
-pub(super) async fn commit(
+pub(crate) async fn commit(
     State(api): State<Arc<Api>>,
     place: Place,
     uri: Uri,
@@ -162,7 +165,7 @@ pub(super) async fn commit(
 }
 
 /// `POST /reservations/{reservation}/release`: gives everything back.
-pub(super) async fn release(
+pub(crate) async fn release(
     State(api): State<Arc<Api>>,
     place: Place,
     uri: Uri,
@@ -171,7 +174,7 @@ pub(super) async fn release(
 }
 
 /// `POST /reservations/{reservation}/extend`.
-pub(super) async fn extend(
+pub(crate) async fn extend(
     State(api): State<Arc<Api>>,
     place: Place,
     uri: Uri,

@@ -32,7 +32,7 @@ impl StandardHeaders {
     }
 
     /// Adds the headers of a decision at `now_ms`. `limit` is the one of the deciding limit.
-    pub(super) fn add(
+    pub(crate) fn add(
         self,
         headers: &mut HeaderMap,
         limit: u64,

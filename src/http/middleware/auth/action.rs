@@ -20,9 +20,9 @@ use tallykeep_types::error::{Error, Kind};
 
 use super::record::Record;
 use super::table::Bearer;
+use crate::base::error::Problem;
+use crate::base::request_id::RequestId;
 use crate::bounds::RECORDED_TARGET_BYTES_MAX;
-use crate::error::Problem;
-use crate::request_id::RequestId;
 use crate::routes::Route;
 
 /// Stands for a value that is not recorded.

@@ -34,13 +34,13 @@ use tallykeep_runtime::deadline;
 use tallykeep_runtime::metrics::counted;
 use tallykeep_types::error::{Error, Kind, Result};
 
-use super::budget::Client;
-use super::request_id::RequestId;
-use super::routes::{Access, Route};
-use super::target::Target;
+use crate::base::budget::Client;
+use crate::base::request_id::RequestId;
 use crate::bindings::{Bindings, Class, RECORD};
+use crate::routes::{Access, Route};
+use crate::routing::target::Target;
 
-pub(super) use action::{filter_details, with_details};
+pub(crate) use action::{filter_details, with_details};
 pub use same_origin::HostNames;
 
 use action::Action;
@@ -53,30 +53,30 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result for an allowed request.
 #[derive(Default)]
-pub(super) struct Admitted {
+pub(crate) struct Admitted {
     /// Present if the request is to be recorded.
-    pub(super) action: Option<Box<Action>>,
+    pub(crate) action: Option<Box<Action>>,
     /// The holder of the request's token. `None` if the request needs no token.
-    pub(super) bearer: Option<Arc<Bearer>>,
+    pub(crate) bearer: Option<Arc<Bearer>>,
 }
 
 /// The names of objects that a request's token allows: by default all.
 #[derive(Clone, Default)]
-pub(super) struct NamePrefixes(Option<Arc<Bearer>>);
+pub(crate) struct NamePrefixes(Option<Arc<Bearer>>);
 
 impl NamePrefixes {
     /// `None` if the token allows all names.
-    pub(super) fn of(bearer: &Arc<Bearer>) -> Option<Self> {
+    pub(crate) fn of(bearer: &Arc<Bearer>) -> Option<Self> {
         (!bearer.token.name_prefixes.is_empty()).then(|| Self(Some(bearer.clone())))
     }
 
     /// Empty if all names are allowed.
-    pub(super) fn all(&self) -> &[String] {
+    pub(crate) fn all(&self) -> &[String] {
         self.0.as_ref().map_or(&[], |bearer| &bearer.token.name_prefixes)
     }
 
     /// The holder of the token, if that does not allow all names.
-    pub(super) fn client(&self) -> Option<Client> {
+    pub(crate) fn client(&self) -> Option<Client> {
         self.0.as_ref().map(|bearer| bearer.client)
     }
 
@@ -84,7 +84,7 @@ impl NamePrefixes {
     ///
     /// # Errors
     /// `name_not_allowed`.
-    pub(super) fn check(&self, name: Option<&str>) -> Result<()> {
+    pub(crate) fn check(&self, name: Option<&str>) -> Result<()> {
         self.0.as_ref().map_or(Ok(()), |bearer| check_name(&bearer.token, name))
     }
 }
@@ -112,12 +112,12 @@ pub struct Guard {
     is_current: AtomicBool,
     refused: Refused,
     /// The admin audit log.
-    pub(super) record: Arc<Record>,
+    pub(crate) record: Arc<Record>,
 }
 
 impl Guard {
     /// Clients need tokens if there is an `auth`.
-    pub(super) fn new(
+    pub(crate) fn new(
         node: Node,
         proposer: Proposer,
         bindings: Bindings,
@@ -140,12 +140,12 @@ impl Guard {
     }
 
     /// Whether clients need tokens.
-    pub(super) fn needs_tokens(&self) -> bool {
+    pub(crate) fn needs_tokens(&self) -> bool {
         self.table.is_some()
     }
 
     /// Whether this node is the leader.
-    pub(super) fn leads(&self) -> bool {
+    pub(crate) fn leads(&self) -> bool {
         matches!(self.node.leadership(), Leadership::Local { .. })
     }
 
@@ -153,7 +153,7 @@ impl Guard {
     ///
     /// # Errors
     /// [`Kind::Unavailable`] if the node has just started, or has other bindings.
-    pub(super) fn ready(&self) -> Result<()> {
+    pub(crate) fn ready(&self) -> Result<()> {
         if self.needs_tokens() && !self.is_current.load(Ordering::Acquire) {
             return Err(not_current());
         }
@@ -192,7 +192,7 @@ impl Guard {
     ///
     /// # Errors
     /// As [`tallykeep_raft::Reads::barrier`]. [`Self::watch`] then updates the tokens later.
-    pub(super) async fn refresh(&self) -> Result<()> {
+    pub(crate) async fn refresh(&self) -> Result<()> {
         let Some(table) = &self.table else { return Ok(()) };
         self.node.reads().barrier(deadline::current()).await?;
         self.replace(table);
@@ -211,7 +211,7 @@ impl Guard {
     /// # Errors
     /// [`Kind::Unauthenticated`], [`Kind::TooOften`], [`Kind::Forbidden`]; [`Kind::Unavailable`] if this node
     /// may not know all tokens, or has other bindings than the cluster.
-    pub(super) fn admit<B>(
+    pub(crate) fn admit<B>(
         &self,
         request: &Request<B>,
         target: &Target,
@@ -239,7 +239,7 @@ impl Guard {
     }
 
     /// The answer to a request of `bearer`. If it is streamed, it is cut off when the token ends.
-    pub(super) fn bound(&self, response: Response, bearer: Arc<Bearer>) -> Response {
+    pub(crate) fn bound(&self, response: Response, bearer: Arc<Bearer>) -> Response {
         lifetime::bound(response, bearer, &self.node)
     }
 
@@ -361,9 +361,9 @@ mod tests {
     use tallykeep_machine::{StoredToken, TokenId};
     use tallykeep_types::scopes::Scopes;
 
-    use super::super::routes::ROUTES;
-    use super::super::tests::lonely_node;
     use super::*;
+    use crate::routes::ROUTES;
+    use crate::tests::lonely_node;
 
     const SOURCE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 

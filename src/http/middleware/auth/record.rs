@@ -10,8 +10,9 @@ use tallykeep_machine::{ObjectRef, Outcome, ShardRef};
 use tallykeep_propose::Proposer;
 use tallykeep_types::error::{Error, Kind, Result};
 
+use crate::base::{error, json};
 use crate::bindings::{Bindings, RECORD};
-use crate::{audit, error, json};
+use crate::handlers::audit::entries;
 
 /// Writes the admin audit log.
 pub(crate) struct Record {
@@ -36,7 +37,7 @@ impl Record {
         let Some((object, key)) = &self.shard else { return Ok(()) };
         let entry = json::entry(&serde_json::to_vec(entry).expect("a value is JSON"))?;
         let shard = ShardRef::Object { object: object.clone(), key: *key };
-        match self.proposer.record(audit::entry(shard, entry)).await? {
+        match self.proposer.record(entries::entry(shard, entry)).await? {
             Outcome::Logged { .. } => Ok(()),
             other => Err(error::unexpected(&other)),
         }

@@ -14,7 +14,7 @@ use tallykeep_machine::{StoredToken, Token, TokenId};
 use tallykeep_types::scopes::Scopes;
 
 use super::pace::Pace;
-use crate::budget::Client;
+use crate::base::budget::Client;
 
 /// The holder of a token.
 #[derive(Debug)]

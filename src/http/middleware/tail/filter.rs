@@ -3,7 +3,7 @@
 use tallykeep_api::TailedRequest;
 use tallykeep_types::error::Result;
 
-use crate::parameters::{invalid, named};
+use crate::base::parameters::{invalid, named};
 
 /// The conditions for events.
 pub(super) struct Filter {

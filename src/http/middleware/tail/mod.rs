@@ -22,13 +22,13 @@ use tallykeep_runtime::metrics::counted;
 use tallykeep_types::bounds::OBJECT_NAME_BYTES_MAX;
 use tallykeep_types::error::Result;
 
-use super::budget::{Budget, Claim, Client};
-use super::error::MeantStatus;
-use super::request_id::RequestId;
-use super::target::Target;
+use crate::base::budget::{Budget, Claim, Client};
+use crate::base::error::MeantStatus;
+use crate::base::request_id::RequestId;
 use crate::bounds::{TAIL_QUEUE_MAX, TAILS_MAX};
+use crate::routing::target::Target;
 
-pub(super) use stream::tail;
+pub(crate) use stream::tail;
 
 /// A cheap handle to publish requests to tail clients.
 #[derive(Clone)]
@@ -47,7 +47,7 @@ struct Shared {
 }
 
 /// A request in flight, which is shown to tail clients.
-pub(super) struct Seen {
+pub(crate) struct Seen {
     method: Method,
     /// The object's name and id, if the path has them.
     name: Option<String>,
@@ -56,11 +56,11 @@ pub(super) struct Seen {
 
 /// What a request, or one of its checks, is about, if its path does not say so. Stored with the answer.
 #[derive(Clone, Default)]
-pub(super) struct Subject {
+pub(crate) struct Subject {
     name: Option<String>,
     identifier: Option<String>,
     /// The status of a check that has its own result.
-    pub(super) status: Option<u16>,
+    pub(crate) status: Option<u16>,
 }
 
 /// A tail client, until this is dropped.
@@ -85,7 +85,7 @@ impl Tail {
     }
 
     /// Ends the answers to all tail clients.
-    pub(super) fn end(&self) {
+    pub(crate) fn end(&self) {
         self.shared.ended.cancel();
     }
 
@@ -94,7 +94,7 @@ impl Tail {
     }
 
     /// Remembers a request if there are tail clients. The requests of tail clients themselves are left out.
-    pub(super) fn see<B>(&self, request: &Request<B>, target: &Target) -> Option<Seen> {
+    pub(crate) fn see<B>(&self, request: &Request<B>, target: &Target) -> Option<Seen> {
         let is_told = self.is_watched() && request.uri().path() != "/admin/tail";
         // A longer name is not valid.
         let name = || target.object_name().filter(|name| name.len() <= OBJECT_NAME_BYTES_MAX);
@@ -107,12 +107,12 @@ impl Tail {
     }
 
     /// What a request is about, if there are tail clients.
-    pub(super) fn subject(&self, object: &ObjectRef, identifier: &str) -> Option<Subject> {
+    pub(crate) fn subject(&self, object: &ObjectRef, identifier: &str) -> Option<Subject> {
         self.is_watched().then(|| Subject::new(object, identifier))
     }
 
     /// What each check of a request is about, if there are tail clients. An invalid check is `None`.
-    pub(super) fn subjects<'a>(
+    pub(crate) fn subjects<'a>(
         &self,
         checks: impl Iterator<Item = Option<&'a Check>>,
     ) -> Vec<Subject> {
@@ -124,7 +124,7 @@ impl Tail {
     }
 
     /// Sends an answered request to the tail clients. `labels` are its binding, class and endpoint.
-    pub(super) fn answered(
+    pub(crate) fn answered(
         &self,
         seen: Seen,
         labels: [&str; 3],
@@ -188,7 +188,7 @@ impl Drop for Watcher {
 }
 
 /// Stores with an answer what its request is about.
-pub(super) fn about(
+pub(crate) fn about(
     subjects: impl IntoIterator<Item = Subject>,
     mut response: Response,
 ) -> Response {

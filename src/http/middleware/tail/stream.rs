@@ -25,10 +25,10 @@ use tallykeep_types::error::Result;
 use super::Watcher;
 use super::filter::Filter;
 use crate::Api;
-use crate::asker::Asker;
+use crate::base::asker::Asker;
+use crate::base::error::Problem;
 use crate::bounds::{STREAM_QUEUE_MAX, TAIL_HEARTBEAT_INTERVAL, TAIL_PIECE_BYTES, TAIL_QUEUE_MAX};
-use crate::error::Problem;
-use crate::inspect::find;
+use crate::handlers::admin::inspect::find;
 
 /// A comment in the stream, which clients ignore.
 const HEARTBEAT: &[u8] = b":\n\n";
@@ -126,10 +126,10 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
-    use crate::budget::Client;
-    use crate::request_id::RequestId;
-    use crate::tail::Tail;
-    use crate::target::Target;
+    use crate::base::budget::Client;
+    use crate::base::request_id::RequestId;
+    use crate::middleware::tail::Tail;
+    use crate::routing::target::Target;
 
     #[tokio::test(start_paused = true)]
     async fn a_client_whose_filter_rejects_all_requests_gets_heartbeats() {

@@ -1,0 +1,14 @@
+//! What all other layers use: errors, bodies, JSON, query strings and budgets. It knows no route.
+
+pub(crate) mod asker;
+pub(crate) mod body;
+pub(crate) mod budget;
+pub(crate) mod cancellable;
+pub(crate) mod error;
+pub(crate) mod json;
+pub(crate) mod parameters;
+pub(crate) mod percent;
+pub(crate) mod request_id;
+pub(crate) mod request_log;
+pub(crate) mod stream;
+pub(crate) mod tagged;

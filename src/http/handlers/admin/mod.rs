@@ -1,0 +1,12 @@
+//! Routes for operators and their probes.
+
+pub(crate) mod backup;
+pub(crate) mod clock;
+pub(crate) mod cluster;
+pub(crate) mod inspect;
+pub(crate) mod limiters;
+pub(crate) mod metrics;
+pub(crate) mod policies;
+pub(crate) mod restarts;
+pub(crate) mod settings;
+pub(crate) mod tokens;

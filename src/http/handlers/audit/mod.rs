@@ -1,0 +1,8 @@
+//! Audit logs: entries, exports, proofs, imports, redactions and legal holds.
+
+pub(crate) mod entries;
+pub(crate) mod export;
+pub(crate) mod import;
+pub(crate) mod legal_holds;
+pub(crate) mod proof;
+pub(crate) mod redactions;

@@ -1,0 +1,5 @@
+//! Rate limits: checks and reservations.
+
+pub(crate) mod check;
+pub(crate) mod reserve;
+pub(crate) mod standard_headers;

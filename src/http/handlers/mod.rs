@@ -1,0 +1,9 @@
+//! The handlers of the routes, by subject.
+
+pub(crate) mod admin;
+pub(crate) mod audit;
+pub(crate) mod batch;
+pub(crate) mod envoy;
+pub(crate) mod idempotency;
+pub(crate) mod limits;
+pub(crate) mod ui;

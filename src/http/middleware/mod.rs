@@ -1,0 +1,6 @@
+//! What happens to every request before and after its handler. [`request`] has the steps in their order.
+
+pub(crate) mod auth;
+pub(crate) mod request;
+pub(crate) mod tail;
+pub(crate) mod traffic;

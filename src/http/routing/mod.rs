@@ -1,0 +1,3 @@
+//! Finds the route and the object of a request.
+
+pub(crate) mod target;
