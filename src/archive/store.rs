@@ -1,12 +1,4 @@
-//! The files of an archive: their names, and how their lines are read and written.
-//!
-//! ```text
-//! PREFIX/prod/5f1c…/2026-12-21.17/0-301.b05a1d22e7c09f43.ndjson.gz
-//!        │    │     │          │  │ │   └ the beginning of the tree's root, so that no other history has this name
-//!        │    │     │          │  └─┴ the entries 0 to 300
-//!        │    │     └──────────┴ the log's title and the number of its shard
-//!        └────┴ the cluster and its incarnation
-//! ```
+//! The files of an archive: how they are listed, read and written. [`tallykeep_tlog::archive`] has their names.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -24,14 +16,10 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use url::Url;
 
 use tallykeep_runtime::background::giving_way;
+use tallykeep_tlog::archive::{EXTENSION, ROOT_BYTES, file_name, folder_name};
 use tallykeep_tlog::bundle::{Header, Item, LINE_BYTES_MAX, Reader};
 use tallykeep_tlog::{Hash, Origin, Proof};
 
-const EXTENSION: &str = ".ndjson.gz";
-/// So much of a title is in the name of a folder, which can have 255 bytes.
-const TITLE_BYTES_MAX: usize = 200;
-/// So much of a root is in the name of a file.
-const ROOT_BYTES: usize = 8;
 /// Bytes that one request reads of a file.
 const REQUEST_BYTES: usize = 8 << 20;
 /// A download returns its lines in chunks of about this many bytes.
@@ -60,8 +48,7 @@ pub(super) struct File {
 impl File {
     /// The path of the file with these entries of a tree.
     pub fn path(log: &Path, entries: &Range<u64>, root: &Hash) -> Path {
-        let (Range { start, end }, root) = (entries, hex::encode(&root[..ROOT_BYTES]));
-        log.clone().join(format!("{start}-{end}.{root}{EXTENSION}"))
+        log.clone().join(file_name(entries, root))
     }
 
     fn parse(meta: ObjectMeta) -> Option<Self> {
@@ -234,8 +221,7 @@ impl Archive {
 
 /// The folder of a log in that of an incarnation. `title` is as [`tallykeep_machine::ObjectRef::title`] writes it.
 pub(super) fn log_folder(incarnation: &Path, title: &str, shard: u64) -> io::Result<Path> {
-    let title = title.get(..TITLE_BYTES_MAX).unwrap_or(title);
-    Path::parse(format!("{incarnation}/{title}.{shard}")).map_err(io::Error::other)
+    Path::parse(format!("{incarnation}/{}", folder_name(title, shard))).map_err(io::Error::other)
 }
 
 type Text = BufReader<GzipDecoder<buffered::BufReader>>;

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use tallykeep_tlog::Event;
 
 use super::command::SetLegalHold;
-use super::object::{Shard, escaped};
+use super::object::Shard;
 use super::outcome::{Outcome, Refusal};
 use super::table::{Table, View, read};
 use super::{Transaction, head, keys, ledger};
@@ -58,7 +58,7 @@ pub(super) fn set(tx: &mut Transaction, set: &SetLegalHold) -> io::Result<Outcom
     if before.zip(hold.as_ref()).is_some_and(|(before, hold)| !hold.covers(before)) {
         return Ok(Outcome::Refused(Refusal::LegalHoldNarrowed));
     }
-    let shown = escaped(name);
+    let shown = tallykeep_tlog::escaped(name);
     match hold {
         Some(hold) => {
             let (start_time, end_time) = (hold.start_ms, hold.end_ms);

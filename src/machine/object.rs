@@ -10,7 +10,7 @@ use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use tallykeep_tlog::Frontier;
+use tallykeep_tlog::{Frontier, LEDGER, Origin};
 use tallykeep_types::codec;
 
 use super::head::Unrecorded;
@@ -38,27 +38,14 @@ pub struct ObjectRef {
 }
 
 impl ObjectRef {
-    /// The object's name or, without one, its id. Characters that the name of a signed log may not have are escaped as in
-    /// a URL. So is the first one of a name that would pass for the ledger's, or for a relative path in the archive.
+    /// The object's name, as [`Origin::title`] escapes it, or without one its id.
     pub fn title(&self) -> String {
         match self.name.as_deref() {
             None => hex::encode(self.id.0),
-            Some(name @ (tallykeep_tlog::LEDGER | "." | "..")) if *self != ledger::object() => {
-                format!("%{:02X}{}", name.as_bytes()[0], &name[1..])
-            }
-            Some(name) => escaped(name),
+            Some(LEDGER) if *self == ledger::object() => LEDGER.to_owned(),
+            Some(name) => Origin::title(name),
         }
     }
-}
-
-/// Escapes a name like a part of a URL, so that it is valid in JSON and in the name of a signed log.
-pub(super) fn escaped(name: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    let escaped = name.bytes().map(|byte| match is_plain(byte) {
-        true => char::from(byte).to_string(),
-        false => format!("%{byte:02X}"),
-    });
-    escaped.collect()
 }
 
 /// The key of a namespace, from which object ids are derived.

@@ -19,12 +19,14 @@
 //! | `event.rs` | the entries of the ledger |
 //! | `receipt.rs` | an entry in a proof |
 //! | `bundle.rs` | the entries of a log in one file |
+//! | `archive.rs` | the names of such files in an archive |
 //!
 //! Everything here is pure: it opens no file, and uses no clock and no randomness. `src/machine` grows the trees, `src/cosign` signs them, and
 //! `tallykeep verify` checks them.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types, clippy::float_arithmetic)]
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
+pub mod archive;
 pub mod bundle;
 mod checkpoint;
 mod entry;
@@ -43,7 +45,7 @@ pub use entry::{
 };
 pub use event::{Event, Head, LEDGER, RedactedEntry};
 pub use note::{KeyKind, SecretKey, Signature, VerifierKey};
-pub use origin::Origin;
+pub use origin::{Origin, escaped};
 pub use policy::{Cosigned, Policy};
 pub use proof::Proof;
 pub use receipt::Extra;

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+
 use super::event::LEDGER;
 use super::number;
 
@@ -20,14 +22,30 @@ pub struct Origin<'a> {
 }
 
 impl<'a> Origin<'a> {
-    /// Parses an origin. No other log can have the ledger's title or number.
+    /// Parses an origin. No other log can have the ledger's title or number, and a title has only one spelling.
     pub fn parse(text: &'a str) -> Option<Self> {
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-%/".contains(&byte);
         let [cluster, incarnation, title, shard] = text.split('/').collect::<Vec<_>>()[..] else {
             return None;
         };
         let origin = Self { cluster, incarnation, title, shard: number(shard)? };
-        (text.bytes().all(is_plain) && (title == LEDGER) == origin.is_ledger()).then_some(origin)
+        let has_title = if origin.is_ledger() { title == LEDGER } else { Self::is_title(title) };
+        (text.bytes().all(is_plain) && has_title).then_some(origin)
+    }
+
+    /// The title of a log with this name, other than the ledger. It is [`escaped`], and so is the first character of a
+    /// name that would pass for the ledger's, or for a relative path in the archive.
+    pub fn title(name: &str) -> String {
+        match name {
+            LEDGER | "." | ".." => format!("%{:02X}{}", name.as_bytes()[0], &name[1..]),
+            _ => escaped(name),
+        }
+    }
+
+    /// Whether [`Self::title`] writes this. With a second spelling, one log could pass for another.
+    pub fn is_title(text: &str) -> bool {
+        let name = percent_decode_str(text).decode_utf8();
+        name.is_ok_and(|name| Self::title(&name) == text)
     }
 
     /// Whether this is a ledger.
@@ -53,6 +71,12 @@ impl<'a> Origin<'a> {
     }
 }
 
+/// Escapes a name like a part of a URL, so that it is valid in JSON and in an origin.
+pub fn escaped(name: &str) -> String {
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'_').remove(b'-');
+    utf8_percent_encode(name, ESCAPED).to_string()
+}
+
 impl fmt::Display for Origin<'_> {
     fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(to, "{}/{}/{}/{}", self.cluster, self.incarnation, self.title, self.shard)
@@ -71,6 +95,17 @@ mod tests {
         for other in ["c/i/ledger/2", "c/i/a/0", "c/i/a/01", "c/a/1", "c/i/a/b/1", "c/i/\u{202e}/1"]
         {
             assert_eq!(Origin::parse(other), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn a_title_has_one_spelling() {
+        for (name, title) in [("a:é~", "a%3A%C3%A9%7E"), ("ledger", "%6Cedger"), ("..", "%2E.")] {
+            assert_eq!(Origin::title(name), title);
+            assert!(Origin::parse(&format!("c/i/{title}/1")).is_some(), "{title}");
+        }
+        for title in ["a%3a", "%61", "a%", "a%FF", "%6cedger", "l%65dger", ".."] {
+            assert_eq!(Origin::parse(&format!("c/i/{title}/1")), None, "{title}");
         }
     }
 }

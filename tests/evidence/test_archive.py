@@ -89,9 +89,10 @@ def test_a_day_is_archived_redacted_and_read_back(bucket, tmp_path: Path) -> Non
             lambda: b"archivedUntil" in send("POST", f"{node}/query", query).content,
         )
         (tmp_path / "policy").write_bytes(get(f"{node}/ledger/tlog/policy").content)
-    for number, one in enumerate(bucket.objects.all()):
-        (tmp_path / "archive").mkdir(exist_ok=True)
-        (tmp_path / "archive" / f"{number}.ndjson.gz").write_bytes(one.get()["Body"].read())
+    for one in bucket.objects.all():
+        path = tmp_path / "archive" / one.key
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(one.get()["Body"].read())
     verify = [BINARY, "verify", "--policy", tmp_path / "policy", tmp_path / "archive"]
     verified = subprocess.run(verify, capture_output=True, text=True)
     assert verified.returncode == 0, verified

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use tallykeep_types::bounds::LEDGER_INTERVAL_MS_MAX;
+use tallykeep_types::duration::format_ms;
 
 use super::Period;
 use super::check::{Entries, LogKey};
@@ -51,16 +52,27 @@ pub(super) fn check(
     {
         let (signed, until) = (show(ledger.as_of_ms), show(until_ms));
         findings.push(format!(
-            "the ledger has a cut end, or is too old: it was signed at {signed}, and may lack entries until {until}"
+            "the ledger has a cut end, or is too old: it was signed at {signed}, and must be signed {} after {until}", format_ms(RECORDED_WITHIN_MS)
         ));
     }
     // The nodes could date their signatures back.
     let newest_ms =
         ledger.signers.iter().map(|one| one.at_s.saturating_mul(1000)).max().unwrap_or(0);
+    let given = logs.keys().filter(|(of, _)| *of == own);
+    let given: Vec<_> = given.filter_map(|(_, shard)| ledger.records.logs.get(shard)).collect();
     let mut unarchived = 0;
     for (shard, log) in &ledger.records.logs {
         let entries = logs.get(&(own.clone(), *shard));
         if entries.is_none() && !is_archive {
+            // Two bindings can each have a log of one name. So can an operator, to show one in place of the other.
+            if given.iter().any(|given| log.is_confusable_with(given))
+                && in_period(log, period).iter().any(|range| !range.is_empty())
+            {
+                findings.push(format!(
+                    "the ledger has another log with the same name: {}/{shard}, at {}. Give its bundle too",
+                    log.title, log.place
+                ));
+            }
             continue;
         }
         let has = entries.map(has).unwrap_or_default();

@@ -1,4 +1,5 @@
-//! Finds the files to verify, and reads the checkpoint of each. No file's name is trusted.
+//! Finds the files to verify, and reads the checkpoint of each. A name proves nothing, but in an archive
+//! it must be true: people find entries by it.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read};
@@ -7,8 +8,9 @@ use std::path::{Path, PathBuf};
 use flate2::bufread::MultiGzDecoder;
 use tempfile::NamedTempFile;
 
+use tallykeep_tlog::archive::{file_name, folder_name};
 use tallykeep_tlog::bundle::{Header, LINE_BYTES_MAX, Reader};
-use tallykeep_tlog::{Origin, Proof, SignedCheckpoint};
+use tallykeep_tlog::{Checkpoint, Origin, Proof, SignedCheckpoint};
 
 use super::about;
 
@@ -97,8 +99,11 @@ impl Inputs {
             } else {
                 // Or a forged mirror could excuse an archive from being complete.
                 self.has_archive = true;
-                Input::read(&path)
-                    .map(|input| self.files.push(Input { is_in_folder: true, ..input }))
+                Input::read(&path).and_then(|input| {
+                    let is_named = input.check_name();
+                    self.files.push(Input { is_in_folder: true, ..input });
+                    is_named
+                })
             };
             findings.extend(found.err().map(|error| about(&path, error)));
         }
@@ -138,6 +143,23 @@ impl Input {
             }
         };
         Self::new(path, copy, kind)
+    }
+
+    /// Checks that this file and its folder have the names that an archive gives them.
+    fn check_name(&self) -> io::Result<()> {
+        let Kind::Bundle(Header { from, signed, .. }) = &self.kind else {
+            return Err(invalid("an archive has only bundles. Give a receipt by its own path"));
+        };
+        let (origin, Checkpoint { size, root, .. }) = (self.origin(), &signed.checkpoint);
+        let name = Path::new(&folder_name(origin.title, origin.shard))
+            .join(file_name(&(*from..*size), root));
+        match self.path.canonicalize()?.ends_with(&name) {
+            true => Ok(()),
+            false => Err(invalid(format!(
+                "the file was moved or renamed: in an archive it is {}. Give other files by their own paths",
+                name.display()
+            ))),
+        }
     }
 
     /// The checkpoint that the file is for.

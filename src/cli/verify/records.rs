@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeInclusive};
 
-use tallykeep_tlog::{Event, Head, Leaf};
+use tallykeep_tlog::{Event, Head, Leaf, Origin};
 
 use crate::time::show;
 
@@ -40,7 +40,8 @@ pub(super) struct Log {
     pub archived: u64,
     /// The indexes of the redacted entries.
     pub redacted: BTreeSet<u64>,
-    has_expired: bool,
+    /// The index of the event with which the whole log has expired.
+    expired: Option<u64>,
 }
 
 /// An event's index and time.
@@ -100,18 +101,13 @@ impl Records {
                 if !is_new || !self.places.insert(place.clone()) {
                     return Err(format!("fork: it opens the log {title} a second time"));
                 }
+                if !Origin::is_title(&title) {
+                    return Err(format!("it opens a log with the malformed name {title}"));
+                }
                 let (heads, redacted) = (Vec::new(), BTreeSet::new());
                 self.logs.insert(
                     shard,
-                    Log {
-                        title,
-                        place,
-                        opened: now,
-                        heads,
-                        archived: 0,
-                        redacted,
-                        has_expired: false,
-                    },
+                    Log { title, place, opened: now, heads, archived: 0, redacted, expired: None },
                 );
             }
             Event::Head(head) | Event::Imported(head) | Event::Sealed(head) => {
@@ -120,7 +116,7 @@ impl Records {
             Event::Expired(head) => {
                 self.add(now, Head { expired: head.size, ..head })?;
                 let log = self.open(head.shard)?;
-                log.has_expired = true;
+                log.expired = Some(now.event);
                 let place = log.place.clone();
                 self.places.remove(&place);
             }
@@ -164,7 +160,7 @@ impl Records {
     }
 
     fn open(&mut self, shard: u64) -> Result<&mut Log, String> {
-        let log = self.logs.get_mut(&shard).filter(|log| !log.has_expired);
+        let log = self.logs.get_mut(&shard).filter(|log| log.expired.is_none());
         log.ok_or_else(|| format!("it is about the log {shard}, which is not open"))
     }
 
@@ -292,6 +288,13 @@ impl Log {
         }
         self.heads.push((now, head));
         Ok(())
+    }
+
+    /// Whether this log still exists, and `other` could be taken for it: they have had the same name at the same time.
+    pub fn is_confusable_with(&self, other: &Self) -> bool {
+        self.title == other.title
+            && self.expired.is_none()
+            && other.expired.is_none_or(|event| self.opened.event < event)
     }
 
     pub fn last(&self) -> Option<&Head> {

@@ -107,8 +107,12 @@ impl Report<'_> {
 
     fn archive(&self) -> Vec<String> {
         let (logs, period) = (self.checked.logs.len(), self.period());
+        let except = match self.unarchived {
+            0 => String::new(),
+            count => format!(", except for {count} newer entries that are not archived yet"),
+        };
         let mut lines = vec![format!(
-            "Proven: the archive has {logs} logs, as they were logged, and no entry{period} is missing."
+            "Proven: the archive has {logs} logs, as they were logged, and no entry{period} is missing{except}."
         )];
         for ((_, shard), entries) in &self.checked.logs {
             let title = Origin::parse(&entries.checkpoint.origin).map_or("", |origin| origin.title);
@@ -119,9 +123,6 @@ impl Report<'_> {
                 has.iter().map(|range| format!("{} to {}", range.start + 1, range.end)).collect();
             let has = if has.is_empty() { "without texts".to_owned() } else { has.join(", ") };
             lines.push(format!("  {title}/{shard}: entries {has}.{}", remarks(entries)));
-        }
-        if self.unarchived > 0 {
-            lines.push(format!("{} newer entries are not archived yet.", self.unarchived));
         }
         lines
     }

@@ -5,7 +5,9 @@ mod mutations;
 
 use std::fs;
 
-use tallykeep_tlog::{Event, Head, Policy};
+use tallykeep_tlog::archive::{file_name, folder_name};
+use tallykeep_tlog::bundle::{Header, Reader};
+use tallykeep_tlog::{Checkpoint, Event, Head, Origin, Policy};
 
 use super::{Period, verify};
 use cluster::{Cluster, DAY_MS};
@@ -17,12 +19,21 @@ fn verdict(policy: &str, files: &[impl AsRef<[u8]>], is_archive: bool, period: P
     let folder = tempfile::tempdir().unwrap();
     let mut paths = Vec::new();
     for (number, file) in files.iter().enumerate() {
-        paths.push(folder.path().join(number.to_string()));
+        let name = if is_archive { name_in_archive(file.as_ref()) } else { number.to_string() };
+        paths.push(folder.path().join(name));
+        fs::create_dir_all(paths[number].parent().unwrap()).unwrap();
         fs::write(&paths[number], file).unwrap();
     }
     let paths = if is_archive { vec![folder.path().to_owned()] } else { paths };
     let verified = verify(&Policy::parse(policy)?, &paths, period);
     verified.map(|lines| lines.join("\n")).map_err(|findings| findings.join("\n"))
+}
+
+fn name_in_archive(bundle: &[u8]) -> String {
+    let Header { from, signed, .. } = Reader::new(bundle).unwrap().header().clone();
+    let Checkpoint { origin, size, root } = signed.checkpoint;
+    let Origin { incarnation, title, shard, .. } = Origin::parse(&origin).unwrap();
+    format!("{incarnation}/{}/{}", folder_name(title, shard), file_name(&(from..size), &root))
 }
 
 /// Has the ledger witnessed if the witness agrees, and verifies it with these files.
@@ -212,10 +223,17 @@ fn a_log_cannot_be_replaced_by_another_of_its_name() {
     let mut backdated = cluster.clone();
     cluster.log(other, &["first"]);
     cluster.witness(0);
-    assert_proven(
-        witnessed(&cluster, &[cluster.bundle(other, 0)]),
+    let (bundle, receipt) = (cluster.bundle(other, 0), cluster.receipt(other, 0).to_text());
+    assert_refused(
+        witnessed(&cluster, std::slice::from_ref(&bundle)),
         "another log with the same name: day/1",
     );
+    assert_proven(witnessed(&cluster, &[bundle, cluster.bundle(1, 0)]), "day/2 had 1 entries");
+    assert_proven(witnessed(&cluster, &[receipt]), "another log with the same name: day/1");
+
+    let mut misspelt = same_place.clone().with_new_witness();
+    misspelt.open("d%61y", "b");
+    assert_refused(witnessed(&misspelt, &[]), "the malformed name d%61y");
 
     backdated.logs[other].entries = vec![backdated.logs[1].entries[0].clone()];
     backdated.head(other, Event::Head);
@@ -368,7 +386,7 @@ fn an_archive_has_every_log_of_the_period() {
         };
         verdict(&cluster.policy(true), &files, true, period)
     };
-    assert_proven(without(&[], None, None), "1 newer entries are not archived yet");
+    assert_proven(without(&[], None, None), "except for 1 newer entries that are not archived yet");
     assert_proven(without(&[], Some(100), Some(102)), "the archive has 4 logs");
     assert_refused(without(&[3], None, None), "the log day1/3 is missing");
     assert_refused(
@@ -390,6 +408,28 @@ fn an_archive_has_every_log_of_the_period() {
         verdict(&cluster.policy(true), &files, true, Period::default()),
         "entries 4 to 4",
     );
+}
+
+#[test]
+fn the_files_of_an_archive_cannot_change_places() {
+    let (mut cluster, _) = theft();
+    let other = cluster.open("next", "b");
+    cluster.log(other, &["first", "second"]);
+    cluster.witness(0);
+    let bundles = [0, 1, 2].map(|shard| cluster.bundle(shard, 0));
+    let check = |places: [usize; 3]| {
+        let folder = tempfile::tempdir().unwrap();
+        for (bundle, place) in bundles.iter().zip(places) {
+            let path = folder.path().join(name_in_archive(bundles[place].as_bytes()));
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, bundle).unwrap();
+        }
+        let policy = Policy::parse(&cluster.policy(true)).unwrap();
+        let verified = verify(&policy, &[folder.path().to_owned()], Period::default());
+        verified.map(|lines| lines.join("\n")).map_err(|findings| findings.join("\n"))
+    };
+    assert_proven(check([0, 1, 2]), "the archive has 2 logs");
+    assert_refused(check([0, 2, 1]), "moved or renamed: in an archive it is day.1/0-2.");
 }
 
 #[test]
