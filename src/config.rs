@@ -14,6 +14,7 @@ mod quotas;
 mod reference;
 mod telemetry;
 mod tls;
+mod wrangler;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -396,7 +397,7 @@ impl Settings {
         };
         let refused = |message| SettingsError { path: path.clone(), message };
         let text = fs::read_to_string(path).map_err(|error| refused(error.to_string()))?;
-        Bindings::from_wrangler(&text, self.environment.as_deref())
+        wrangler::parse(&text, self.environment.as_deref())
             .map_err(|error| refused(error.to_string()))
     }
 

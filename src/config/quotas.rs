@@ -122,7 +122,7 @@ mod tests {
             tag = "v1"
             new_classes = ["RateLimiter"]
         "#;
-        let bindings = Bindings::from_wrangler(file, None).unwrap();
+        let bindings = crate::config::wrangler::parse(file, None).unwrap();
         let two = [settings("A", 70_000, None), settings("B", 70_000, None)];
         assert!(validate(&two).is_ok());
         assert!(resolve(&two, &bindings).unwrap_err().contains("another binding"));

@@ -8,7 +8,7 @@ const GOOD = { endpoints: ["http://127.0.0.1:7001"] };
 test("the guide's bindings are there by default, and nothing else", () => {
   const env = { OTHER: "x", ...durableObjects(GOOD) };
   assert.deepEqual(Object.keys(env), ["OTHER", "RATE_LIMITER", "AUDIT_LOGGER"]);
-  // src/bindings.rs and workerd make the same id: test/workerd.test.js.
+  // src/http/bindings.rs and workerd make the same id: test/workerd.test.js.
   assert.equal(
     env.RATE_LIMITER.idFromName("wix:a").toString(),
     "e318b287ece8fa9ceb8725ac41cc8c6f64201c41d6af06be1188c03425065f4c",

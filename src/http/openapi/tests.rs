@@ -17,6 +17,7 @@ use tallykeep_api::{
 
 use super::*;
 use crate::base::json as readers;
+use crate::bindings::Binding;
 
 /// The document of a node with the bindings of the guide, as it is served.
 fn served() -> Tagged {
@@ -204,12 +205,8 @@ async fn the_examples_are_what_the_readers_take() {
 
 #[tokio::test]
 async fn the_bindings_are_those_of_the_node() {
-    let wrangler = r#"
-        name = "gate"
-        durable_objects.bindings = [{ name = "LIMITS", class_name = "RateLimiter" }]
-        migrations = [{ tag = "v1", new_classes = ["RateLimiter"] }]
-    "#;
-    let bindings = Bindings::from_wrangler(wrangler, None).unwrap();
+    let limits = Binding::new("LIMITS".to_owned(), Class::RateLimiter, "gate");
+    let bindings = Bindings::new(vec![limits], Vec::new());
     let document = read(&describe(&bindings, true)).await;
     let parameter = |path: &str, name: &str| {
         let parameters = document["paths"][path]["post"]["parameters"].as_array().unwrap();

@@ -1,0 +1,476 @@
+//! Reads the bindings of an unmodified `wrangler.toml`, `wrangler.json` or `wrangler.jsonc`.
+//!
+//! wrangler's own rules apply: an environment's bindings replace the top level's, its migrations or exports replace
+//! them only if it has some, and its script is `{name}-{environment}` unless it has a name. Everything else in the file
+//! is ignored.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use jsonc_parser::{ParseOptions, parse_to_serde_value};
+use serde::Deserialize;
+
+use tallykeep_http::bindings::{Binding, Bindings, Class};
+use tallykeep_types::bounds::NAME_BYTES_MAX;
+
+/// Why a wrangler file cannot be used, in one sentence.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct BindingsError(String);
+
+type Result<T> = std::result::Result<T, BindingsError>;
+
+/// The bindings of a wrangler file, for one of its environments or its top level. Those of other classes are left
+/// out.
+///
+/// # Errors
+/// If the text is neither TOML nor JSON of this form, or the environment does not exist or has no bindings that are
+/// served. If a binding appears twice, or has a class that its script does not have.
+pub(super) fn parse(text: &str, environment: Option<&str>) -> Result<Bindings> {
+    let script = WranglerFile::read(text)?.script(environment)?;
+    let declared = script.bindings;
+    let table = match environment {
+        Some(name) => format!("env.{name}.durable_objects.bindings"),
+        None => "durable_objects.bindings".to_owned(),
+    };
+    if declared.is_empty() {
+        let hint = match environment {
+            Some(_) => ": an environment does not inherit the top level's",
+            None => "",
+        };
+        return Err(refused(format!("there is no {table}{hint}")));
+    }
+    let mut list: Vec<Binding> = Vec::with_capacity(declared.len());
+    let mut left_out = Vec::new();
+    for one in declared {
+        let name = one.name;
+        if name.is_empty() || name.len() > NAME_BYTES_MAX {
+            let most = NAME_BYTES_MAX;
+            return Err(refused(format!("{table}: a name must have 1 to {most} bytes")));
+        }
+        if list.iter().any(|other| other.name == name) {
+            return Err(refused(format!("{table}: the binding {name} is there twice")));
+        }
+        let Some(class) = Class::from_name(&one.class_name) else {
+            left_out.push(format!("{name} of the class {}", one.class_name));
+            continue;
+        };
+        if one.environment.is_some() {
+            return Err(refused(format!(
+                "{table}: the binding {name} has an environment; name the script that it is \
+                 deployed as instead: script_name = \"SCRIPT-ENVIRONMENT\""
+            )));
+        }
+        script
+            .classes
+            .check(class, one.script_name.as_deref(), script.name.as_deref())
+            .map_err(|why| refused(format!("{table}: the binding {name} {why}")))?;
+        let script_name = one.script_name.or_else(|| script.name.clone()).ok_or_else(|| {
+            refused(format!("{table}: the binding {name} has no script_name, and the file no name"))
+        })?;
+        list.push(Binding::new(name, class, &script_name));
+    }
+    if list.is_empty() {
+        let (left_out, served) = (left_out.join(", "), Class::ALL_NAMES);
+        return Err(refused(format!(
+            "{table}: there is only {left_out}, and tallykeep serves {served}"
+        )));
+    }
+    Ok(Bindings::new(list, left_out))
+}
+
+fn refused(message: impl Into<String>) -> BindingsError {
+    BindingsError(message.into())
+}
+
+/// The part of a wrangler file that is used.
+#[derive(Deserialize)]
+struct WranglerFile {
+    #[serde(flatten)]
+    top: WranglerScript,
+    #[serde(default)]
+    env: BTreeMap<String, WranglerScript>,
+}
+
+/// The top level, or one environment.
+#[derive(Deserialize)]
+struct WranglerScript {
+    name: Option<String>,
+    #[serde(default)]
+    durable_objects: DurableObjects,
+    migrations: Option<Vec<Migration>>,
+    /// By the name of the class. It replaces the migrations in newer files.
+    exports: Option<BTreeMap<String, Export>>,
+}
+
+#[derive(Default, Deserialize)]
+struct DurableObjects {
+    #[serde(default)]
+    bindings: Vec<WranglerBinding>,
+}
+
+#[derive(Deserialize)]
+struct WranglerBinding {
+    name: String,
+    class_name: String,
+    script_name: Option<String>,
+    environment: Option<String>,
+}
+
+/// One step in the history of a script's classes.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Migration {
+    tag: Option<String>,
+    new_classes: Vec<String>,
+    new_sqlite_classes: Vec<String>,
+    renamed_classes: Vec<Renamed>,
+    transferred_classes: Vec<Transferred>,
+    deleted_classes: Vec<String>,
+}
+
+#[derive(Deserialize)]
+struct Renamed {
+    from: String,
+    to: String,
+}
+
+#[derive(Deserialize)]
+struct Transferred {
+    to: String,
+}
+
+/// What has become of a class.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Export {
+    /// `created`, which is the default, `expecting-transfer`, `deleted`, `renamed` or `transferred`.
+    state: Option<String>,
+}
+
+/// A script as one environment deploys it.
+struct Script {
+    name: Option<String>,
+    bindings: Vec<WranglerBinding>,
+    classes: Classes,
+}
+
+impl WranglerFile {
+    fn read(text: &str) -> Result<Self> {
+        let text = text.trim_start_matches('\u{feff}');
+        // TOML begins with neither a brace nor a slash.
+        if text.trim_start().starts_with(['{', '/']) {
+            parse_to_serde_value(text, &ParseOptions::default())
+                .map_err(|error| refused(error.to_string()))
+        } else {
+            toml::from_str(text).map_err(|error| refused(error.to_string()))
+        }
+    }
+
+    fn script(mut self, environment: Option<&str>) -> Result<Script> {
+        let Some(environment) = environment else {
+            return Ok(Script {
+                classes: self.top.classes().unwrap_or_default(),
+                name: self.top.name,
+                bindings: self.top.durable_objects.bindings,
+            });
+        };
+        let own = self.env.remove(environment).ok_or_else(|| {
+            let known: Vec<_> = self.env.keys().map(String::as_str).collect();
+            let known = if known.is_empty() { "none".into() } else { known.join(", ") };
+            refused(format!("there is no env.{environment}; there are: {known}"))
+        })?;
+        Ok(Script {
+            classes: own.classes().or_else(|| self.top.classes()).unwrap_or_default(),
+            name: own.name.or_else(|| Some(format!("{}-{environment}", self.top.name?))),
+            bindings: own.durable_objects.bindings,
+        })
+    }
+}
+
+impl WranglerScript {
+    /// The script's classes, if it says anything about them.
+    fn classes(&self) -> Option<Classes> {
+        let exported = self.exports.as_ref().map(Classes::exported);
+        exported.or_else(|| self.migrations.as_deref().map(Classes::after))
+    }
+}
+
+/// A script's classes.
+#[derive(Default)]
+struct Classes {
+    living: BTreeSet<String>,
+    /// The classes that were deleted or renamed, each with what did it.
+    deleted: BTreeMap<String, String>,
+}
+
+impl Classes {
+    fn exported(exports: &BTreeMap<String, Export>) -> Self {
+        let mut classes = Self::default();
+        for (name, export) in exports {
+            match export.state.as_deref() {
+                None | Some("created" | "expecting-transfer") => classes.begin(name),
+                Some(_) => classes.end(name, &format!("exports.{name}")),
+            }
+        }
+        classes
+    }
+
+    fn after(migrations: &[Migration]) -> Self {
+        let mut classes = Self::default();
+        for (number, migration) in migrations.iter().enumerate() {
+            let which = match &migration.tag {
+                Some(tag) => format!("the migration {tag:?}"),
+                None => format!("migration {}", number + 1),
+            };
+            let renamed = &migration.renamed_classes;
+            migration.deleted_classes.iter().for_each(|name| classes.end(name, &which));
+            renamed.iter().for_each(|step| classes.end(&step.from, &which));
+            renamed.iter().for_each(|step| classes.begin(&step.to));
+            migration.transferred_classes.iter().for_each(|step| classes.begin(&step.to));
+            migration.new_classes.iter().for_each(|name| classes.begin(name));
+            migration.new_sqlite_classes.iter().for_each(|name| classes.begin(name));
+        }
+        classes
+    }
+
+    fn begin(&mut self, name: &str) {
+        self.deleted.remove(name);
+        self.living.insert(name.to_owned());
+    }
+
+    fn end(&mut self, name: &str, migration: &str) {
+        self.living.remove(name);
+        self.deleted.insert(name.to_owned(), migration.to_owned());
+    }
+
+    /// Checks that a bound class exists. The classes of other scripts are unknown, so they are accepted. But the
+    /// guide's own file has no `name`: its migrations create the classes of a script that seems to be another one. So
+    /// in a file without a `name`, a deleted class is refused for every script.
+    fn check(
+        &self,
+        class: Class,
+        script_name: Option<&str>,
+        own_name: Option<&str>,
+    ) -> std::result::Result<(), String> {
+        let class = class.name();
+        let own = script_name.is_none() || script_name == own_name;
+        match self.deleted.get(class) {
+            Some(migration) if own || own_name.is_none() => {
+                Err(format!("is of the class {class}, which {migration} deletes"))
+            }
+            _ if own && !self.living.contains(class) => {
+                Err(format!("is of the class {class}, which neither migrations nor exports create"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Guide, "wrangler.toml Configuration", both of its parts.
+    const GUIDE: &str = r#"
+        # Durable Objects bindings
+        [[durable_objects.bindings]]
+        name = "RATE_LIMITER"
+        class_name = "RateLimiter"
+        script_name = "wix-gamma-integration"
+
+        [[durable_objects.bindings]]
+        name = "AUDIT_LOGGER"
+        class_name = "AuditLogger"
+        script_name = "wix-gamma-integration"
+
+        # Migrations
+        [[migrations]]
+        tag = "v1"
+        new_classes = ["RateLimiter", "AuditLogger"]
+
+        [env.production]
+        # ...
+
+        [[env.production.durable_objects.bindings]]
+        name = "RATE_LIMITER"
+        class_name = "RateLimiter"
+        script_name = "wix-gamma-integration-prod"
+
+        [[env.production.durable_objects.bindings]]
+        name = "AUDIT_LOGGER"
+        class_name = "AuditLogger"
+        script_name = "wix-gamma-integration-prod"
+    "#;
+
+    /// A script with both classes of its own, followed by `rest`.
+    fn own(rest: &str) -> String {
+        format!(
+            r#"
+            name = "gate"
+            main = "src/index.ts"
+            compatibility_date = "2024-01-01"
+            kv_namespaces = [{{ binding = "KV", id = "1" }}]
+            durable_objects.bindings = [
+                {{ name = "LIMITS", class_name = "RateLimiter" }},
+                {{ name = "LOG", class_name = "AuditLogger" }},
+            ]
+            {rest}
+            "#
+        )
+    }
+
+    const MIGRATIONS: &str = r#"
+        [[migrations]]
+        tag = "v1"
+        new_classes = ["RateLimiter"]
+        new_sqlite_classes = ["AuditLogger"]
+    "#;
+
+    fn keys(text: &str, environment: Option<&str>) -> Vec<(String, String)> {
+        let bindings = parse(text, environment).unwrap();
+        bindings.iter().map(|one| (one.name.clone(), one.unique_key.clone())).collect()
+    }
+
+    fn refusal(text: &str, environment: Option<&str>) -> String {
+        parse(text, environment).unwrap_err().to_string()
+    }
+
+    fn pairs(list: [(&str, &str); 2]) -> Vec<(String, String)> {
+        list.map(|(name, key)| (name.to_owned(), key.to_owned())).into()
+    }
+
+    #[test]
+    fn the_guides_file_is_read_as_it_stands() {
+        let top = pairs([
+            ("RATE_LIMITER", "wix-gamma-integration-RateLimiter"),
+            ("AUDIT_LOGGER", "wix-gamma-integration-AuditLogger"),
+        ]);
+        assert_eq!(keys(GUIDE, None), top);
+        let production = pairs([
+            ("RATE_LIMITER", "wix-gamma-integration-prod-RateLimiter"),
+            ("AUDIT_LOGGER", "wix-gamma-integration-prod-AuditLogger"),
+        ]);
+        assert_eq!(keys(GUIDE, Some("production")), production);
+        let bindings = parse(GUIDE, None).unwrap();
+        let default = Bindings::default_for("wix-gamma-integration");
+        for (one, other) in bindings.iter().zip(default.iter()) {
+            assert_eq!(one.namespace.id(), other.namespace.id());
+            assert_eq!((&one.name, one.class), (&other.name, other.class));
+        }
+    }
+
+    #[test]
+    fn a_class_without_a_script_name_is_the_files_own() {
+        let text = own(MIGRATIONS);
+        let top = pairs([("LIMITS", "gate-RateLimiter"), ("LOG", "gate-AuditLogger")]);
+        assert_eq!(keys(&text, None), top);
+    }
+
+    #[test]
+    fn an_environment_is_a_script_of_its_own() {
+        let staging = r#"
+            [env.staging]
+            durable_objects.bindings = [{ name = "LIMITS", class_name = "RateLimiter" }]
+            [env.named]
+            name = "other"
+            durable_objects.bindings = [{ name = "LIMITS", class_name = "RateLimiter" }]
+            [env.empty]
+        "#;
+        let text = own(&format!("{MIGRATIONS}{staging}"));
+        let key = |environment| keys(&text, Some(environment))[0].1.clone();
+        assert_eq!(key("staging"), "gate-staging-RateLimiter");
+        assert_eq!(key("named"), "other-RateLimiter");
+        // As in wrangler, bindings are not inherited.
+        let empty = refusal(&text, Some("empty"));
+        assert!(empty.contains("env.empty.durable_objects.bindings"), "{empty}");
+        let unknown = refusal(&text, Some("prod"));
+        assert!(unknown.contains("env.prod") && unknown.contains("staging"), "{unknown}");
+    }
+
+    #[test]
+    fn the_roots_bindings_are_the_guides_if_they_are_there() {
+        let text = r#"
+            name = "gate"
+            [durable_objects]
+            bindings = [
+                { name = "RATE_LIMITER_PROD", class_name = "RateLimiter", script_name = "prod" },
+                { name = "RATE_LIMITER", class_name = "RateLimiter", script_name = "dev" },
+            ]
+        "#;
+        let bindings = parse(text, None).unwrap();
+        assert_eq!(bindings.limiter().unwrap().unique_key, "dev-RateLimiter");
+        assert!(bindings.audit().is_none());
+        let own = parse(&own(MIGRATIONS), None).unwrap();
+        assert_eq!(own.limiter().unwrap().name, "LIMITS");
+        assert_eq!(own.audit().unwrap().name, "LOG");
+    }
+
+    #[test]
+    fn a_class_must_be_there_after_all_migrations() {
+        assert!(refusal(&own(""), None).contains("neither migrations nor exports"));
+        let deleted = own(&format!(
+            "{MIGRATIONS}[[migrations]]\ntag = \"v2\"\ndeleted_classes = [\"AuditLogger\"]"
+        ));
+        let deleted = refusal(&deleted, None);
+        assert!(deleted.contains("LOG is of the class AuditLogger"), "{deleted}");
+        assert!(deleted.contains("which the migration \"v2\" deletes"), "{deleted}");
+        let away = r#"renamed_classes = [{ from = "RateLimiter", to = "Old" }]"#;
+        let renamed = own(&format!("{MIGRATIONS}[[migrations]]\ntag = \"v2\"\n{away}"));
+        assert!(refusal(&renamed, None).contains("\"v2\" deletes"));
+        let back = own(r#"
+            [[migrations]]
+            tag = "v1"
+            new_classes = ["Limiter", "AuditLogger"]
+            [[migrations]]
+            tag = "v2"
+            renamed_classes = [{ from = "Limiter", to = "RateLimiter" }]
+            "#);
+        assert_eq!(keys(&back, None).len(), 2);
+        let guide = format!("{GUIDE}\n[[migrations]]\ndeleted_classes = [\"AuditLogger\"]");
+        assert!(refusal(&guide, None).contains("migration 2 deletes"));
+    }
+
+    #[test]
+    fn json_with_comments_and_exports_is_read_and_other_classes_are_left_out() {
+        let text = r#"// wrangler.jsonc
+            {
+              "name": "gate", /* deployed */
+              "durable_objects": { "bindings": [
+                { "name": "LIMITS", "class_name": "RateLimiter" },
+                { "name": "LOG", "class_name": "AuditLogger" },
+                { "name": "KEYS", "class_name": "KeyStore" },
+              ] },
+              "exports": {
+                "RateLimiter": { "type": "durable-object", "storage": "sqlite" },
+                "AuditLogger": { "type": "durable-object", "state": "created" },
+              },
+            }"#;
+        let both = pairs([("LIMITS", "gate-RateLimiter"), ("LOG", "gate-AuditLogger")]);
+        assert_eq!(keys(text, None), both);
+        let bindings = parse(text, None).unwrap();
+        assert_eq!(bindings.left_out(), ["KEYS of the class KeyStore"]);
+        let deleted = refusal(&text.replace("created", "deleted"), None);
+        assert!(deleted.contains("which exports.AuditLogger deletes"), "{deleted}");
+    }
+
+    #[test]
+    fn what_cannot_be_meant_is_refused() {
+        assert!(refusal("name = ", None).contains("TOML"));
+        assert!(refusal("name = \"gate\"", None).contains("no durable_objects.bindings"));
+        let one = r#"[[durable_objects.bindings]]
+            name = "A"
+            class_name = "RateLimiter"
+            script_name = "gate"
+            "#;
+        let twice = refusal(&one.repeat(2), None);
+        assert_eq!(twice, "durable_objects.bindings: the binding A is there twice");
+        let elsewhere = format!("{one}environment = \"production\"");
+        assert!(refusal(&elsewhere, None).contains("script_name = "));
+        let unknown = one.replace("RateLimiter", "Counter");
+        assert!(refusal(&unknown, None).contains("only A of the class Counter"));
+        assert!(refusal("{\"name\": }", None).contains("line 1"));
+        let nameless = one.replace("script_name = \"gate\"", "");
+        let nameless = format!("{nameless}[[migrations]]\nnew_classes = [\"RateLimiter\"]");
+        assert!(refusal(&nameless, None).contains("no script_name"));
+    }
+}
