@@ -9,7 +9,6 @@ mod backup;
 mod bad_input;
 mod bench;
 mod bindings;
-mod chaos;
 mod cli;
 mod clock;
 mod crash_points;

@@ -1,9 +1,9 @@
-//! `tallykeep replay` of a real access log through three real nodes: exact numbers, whatever
+//! `tallykeep replay` of an access log through three real nodes: exact numbers, whatever
 //! happens to the nodes meanwhile.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
@@ -15,23 +15,21 @@ const LINES: u64 = 10_000;
 const ADMITTED: u64 = 8_909;
 const REFUSED: u64 = 1_091;
 
-/// The access log in `shared/data` or, if it is missing, a generated one with the same counts.
+/// A generated access log, or the file that `ACCESS_LOG` names: the real one whose counts it copies.
 struct AccessLog {
     path: PathBuf,
     _dir: tempfile::TempDir,
 }
 
 impl AccessLog {
-    fn find() -> Self {
+    fn new() -> Self {
         let dir = tempfile::tempdir().expect("a temporary folder");
-        let real = Path::new(env!("CARGO_MANIFEST_DIR")).join("../shared/data/access.log");
-        let path = if real.exists() {
-            real
-        } else {
+        let generate = || {
             let path = dir.path().join("access.log");
             std::fs::write(&path, Self::make()).expect("a temporary file");
             path
         };
+        let path = std::env::var_os("ACCESS_LOG").map_or_else(generate, PathBuf::from);
         Self { path, _dir: dir }
     }
 
@@ -76,7 +74,7 @@ impl AccessLog {
 fn the_access_log_has_the_counts_that_are_expected() {
     for text in [
         AccessLog::make(),
-        std::fs::read_to_string(AccessLog::find().path).expect("the access log is UTF-8"),
+        std::fs::read_to_string(AccessLog::new().path).expect("the access log is UTF-8"),
     ] {
         let mut counts = BTreeMap::<&str, u64>::new();
         for line in text.lines() {
@@ -90,7 +88,7 @@ fn the_access_log_has_the_counts_that_are_expected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replay_has_its_exact_numbers() {
     let cluster = TestCluster::start().await;
-    let log = AccessLog::find();
+    let log = AccessLog::new();
     let mut replay = log.replay(&cluster, "64");
     let summary = whole(&mut replay).await;
     assert_eq!(summary["identifiersCountedBefore"], 0, "{summary}");
@@ -102,7 +100,7 @@ async fn a_replay_has_its_exact_numbers() {
 async fn a_replay_has_its_exact_numbers_though_the_leader_is_killed() {
     let mut cluster = TestCluster::start().await;
     let api = cluster.api().clone();
-    let log = AccessLog::find();
+    let log = AccessLog::new();
     // With few lines at a time, it lasts long enough to be interrupted.
     let mut replay = log.replay(&cluster, "16");
     let killed = cluster.leader().await;

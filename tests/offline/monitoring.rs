@@ -1,5 +1,5 @@
 //! The dashboard and the alert rules of `cluster/`: they use metrics that exist, and every alert has its heading in the
-//! operators' guide. promtool tests the rules themselves (`scripts/test-monitoring.sh`).
+//! operators' guide. promtool tests the rules themselves (`scripts/suite.sh monitoring`).
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,4 +1,4 @@
-//! Floods one identifier, for the flood test of `scripts/test-clients.sh`.
+//! Floods one identifier, for the flood test of `scripts/suite.sh flood`.
 //!
 //! Usage: `flood ENDPOINTS IDENTIFIER STALL_S`. Makes 5,001 checks in 10 s against a limit of 100, and
 //! blocks once for `STALL_S` seconds. Prints the results as JSON.

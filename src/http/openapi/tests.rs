@@ -132,7 +132,7 @@ async fn every_reference_leads_somewhere() {
     assert!(references > 50);
 }
 
-/// Each of these breaks a generated client. `scripts/test-generated.sh` tries only those for Go and Java.
+/// Each of these breaks a generated client. `scripts/suite.sh generated` tries only those for Go and Java.
 #[tokio::test]
 async fn generators_of_clients_can_read_every_schema() {
     let document = document().await;
