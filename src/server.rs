@@ -238,7 +238,7 @@ async fn serve_data(
     });
     tracing::info!(id = node.id(), http = settings.http(), peer = settings.peer(), "serving");
 
-    let (mut is_announced, mut standing_down) = (false, pin!(node.stand_down()));
+    let (mut is_announced, mut standing_down) = (false, pin!(node.step_down_after_damage()));
     let failure = loop {
         tokio::select! {
             () = &mut *shutdown => break None,

@@ -34,9 +34,9 @@ pub use entries::{Alteration, Entry, ImportedEntry, LogEntry};
 pub use legal_holds::{LegalHold, LegalHolds, NewLegalHold};
 pub use limiters::{
     AppliedLimits, Check, CheckResult, CheckResults, Commit, Decision, EXAMPLE_RESERVATION,
-    ExceptedIdentifier, Exception, Exceptions, Extend, LimitCount, Limiter, NamedRuling, NewPolicy,
-    Policies, Policy, Refund, Refunded, Reservation, ReservationState, Reserve, Reset, Rule,
-    RuleSource, Ruling, Stored, Together, TopLimiter, TopLimiters,
+    ExceptedIdentifier, Exception, Exceptions, Extend, LimitCount, LimitDecision, Limiter,
+    NamedLimitDecision, NewPolicy, Policies, Policy, Refund, Refunded, Reservation,
+    ReservationState, Reserve, Reset, Rule, RuleSource, Stored, Together, TopLimiter, TopLimiters,
 };
 pub use log::{
     ImportResult, ImportResults, LogResult, LogResults, Logged, Order, Page, Query, TailedRequest,

@@ -46,10 +46,10 @@ pub struct Decision {
     /// Of several limits, the one with the longest wait if the check is refused, else the one with the fewest requests
     /// left.
     #[serde(flatten)]
-    pub ruling: Ruling,
+    pub limit_decision: LimitDecision,
     /// Each limit, if the check has several.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub limits: Vec<NamedRuling>,
+    pub limits: Vec<NamedLimitDecision>,
     /// Whether the limits refuse the request, and it is only admitted because they are those of a shadow policy.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub would_refuse: bool,
@@ -90,10 +90,10 @@ pub struct AppliedLimits {
     pub expires_time: Option<u64>,
 }
 
-/// How a limit rules on a check.
+/// The decision of one limit on a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct Ruling {
+pub struct LimitDecision {
     /// Whether the request is admitted.
     pub allowed: bool,
     /// How many more requests are admitted now.
@@ -105,16 +105,17 @@ pub struct Ruling {
     pub retry_after: Option<u64>,
 }
 
-/// How one of several limits rules on a check.
+/// The decision of one of several limits on a check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct NamedRuling {
+#[schemars(rename = "NamedRuling")] // Generated clients take a type's name from the schema.
+pub struct NamedLimitDecision {
     /// The limit's name; null if it has none.
     pub name: Option<String>,
     /// The most requests that are admitted at once.
     pub limit: u64,
-    /// The ruling.
+    /// The decision.
     #[serde(flatten)]
-    pub ruling: Ruling,
+    pub limit_decision: LimitDecision,
 }
 
 /// The result of one check of a batch.
@@ -142,7 +143,7 @@ pub enum CheckResult {
 impl CheckResult {
     /// The result of an executed check.
     pub fn decided(limit: u64, decision: Decision, replayed: bool) -> Self {
-        let status = if decision.ruling.allowed { 200 } else { 429 };
+        let status = if decision.limit_decision.allowed { 200 } else { 429 };
         Self::Decided { status, limit, decision, replayed }
     }
 

@@ -8,7 +8,7 @@ use std::io;
 
 use tallykeep_machine::archive::ArchiveStep;
 use tallykeep_query::{Opened, tree};
-use tallykeep_runtime::background::giving_way;
+use tallykeep_runtime::background::run_blocking;
 use tallykeep_tlog::bundle::{Item, Line};
 use tallykeep_tlog::{Entry, Event, Extra, NO_SALT, Proof, RedactedEntry};
 
@@ -38,7 +38,7 @@ impl Archiver {
             }
         }
         let opened =
-            giving_way("archive", || tallykeep_query::opened(&*snapshot, logs.keys().copied()))?;
+            run_blocking("archive", || tallykeep_query::opened(&*snapshot, logs.keys().copied()))?;
         drop(snapshot);
         // First, so that a restored cluster finds the events, whatever happens next. It also fails if the folder is not
         // mounted, which would look like an archive without the texts.

@@ -9,8 +9,8 @@ use object_store::path::Path;
 
 use tallykeep_machine::archive::ArchiveStep;
 use tallykeep_machine::{ObjectRef, Outcome, Shard, day_at, ledger};
-use tallykeep_query::{Chore, tree};
-use tallykeep_runtime::background::giving_way;
+use tallykeep_query::{ArchiveTask, tree};
+use tallykeep_runtime::background::run_blocking;
 use tallykeep_tlog::{Hash, Policy, Proof};
 
 use super::erase::redacted_by;
@@ -47,8 +47,8 @@ struct Faults {
 
 impl Archiver {
     /// Removes the entries of a log before `until` from the cluster, if the archive has them and the ledger.
-    pub(super) async fn expire(&mut self, chore: &Chore, until: u64) -> io::Result<()> {
-        let Chore { object, shard, .. } = chore;
+    pub(super) async fn expire(&mut self, task: &ArchiveTask, until: u64) -> io::Result<()> {
+        let ArchiveTask { object, shard, .. } = task;
         // Also for the ledger, whose own policy has the outside witnesses. A silent one must not fill the disks.
         let policy = self.cosign.policy(shard).await.map_err(io::Error::other)?;
         self.secure(object, shard, &policy, shard.first_sequence..until).await?;
@@ -59,7 +59,7 @@ impl Archiver {
             self.secure(&ledger::object(), &ledger, &policy, 0..archived).await?;
             self.ledger_files.checked = archived;
         }
-        let mut next_ms = Some(chore.alarm_ms);
+        let mut next_ms = Some(task.alarm_ms);
         while let Some(alarm_ms) = next_ms {
             let step = ArchiveStep::Expire {
                 object: object.clone(),
@@ -181,7 +181,7 @@ impl Archiver {
         let State { snapshot, .. } = State::read(self.node()).await?;
         let shard = tree::shard(&*snapshot, object)?;
         let shard = shard.filter(|shard| shard.number == number && size <= shard.next_sequence);
-        let root = |shard| giving_way("archive", || tree::tree(&*snapshot, &shard, size).root());
+        let root = |shard| run_blocking("archive", || tree::tree(&*snapshot, &shard, size).root());
         shard.map(root).transpose()
     }
 

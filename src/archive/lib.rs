@@ -32,10 +32,10 @@ use tallykeep_machine::signers::signers;
 use tallykeep_machine::{Operation, Outcome, Settings, SettingsRecord, Shard, day_at, ledger};
 use tallykeep_propose::Proposer;
 use tallykeep_query::bounds::DAY_OVER_MS;
-use tallykeep_query::{Chore, Snapshot, tree};
+use tallykeep_query::{ArchiveTask, Snapshot, tree};
 use tallykeep_raft::{Leadership, Node};
-use tallykeep_runtime::background::giving_way;
-use tallykeep_runtime::metrics::counted;
+use tallykeep_runtime::background::run_blocking;
+use tallykeep_runtime::metrics::metrics;
 use tallykeep_tlog::Origin;
 
 use expire::Verdicts;
@@ -68,7 +68,7 @@ pub async fn run(
         } else if let Err(error) = lead(&mut archiver, &cosign, &proposer, &open).await
             && cosign.node().leadership() == leadership
         {
-            counted().archive_failures.inc();
+            metrics().archive_failures.inc();
             tracing::warn!(%error, "the audit log is not archived yet");
             sleep(RETRY_INTERVAL - POLL_INTERVAL).await;
         }
@@ -205,43 +205,41 @@ impl Archiver {
             return Ok(());
         }
         self.ledger_files.checked = 0;
-        let mut chores = self.chores().await?;
-        let (mut is_last, mut result) = (chores.len() < PASS_LOGS_MAX, Ok(()));
+        let mut tasks = self.tasks().await?;
+        let (mut is_last, mut result) = (tasks.len() < PASS_LOGS_MAX, Ok(()));
         // All are written first, so that one segment of the ledger covers them.
         for phase in [Phase::Write, Phase::Expire] {
             let deadline = Instant::now() + PHASE_TIME_MAX;
-            for (place, chore) in chores.iter_mut().enumerate() {
-                let done = match (phase, chore.write_from, chore.expire_until) {
-                    (Phase::Write, Some(from), _) => {
-                        self.write(&chore.object, from).await.map(drop)
-                    }
-                    (Phase::Expire, _, Some(until)) => self.expire(chore, until).await,
+            for (place, task) in tasks.iter_mut().enumerate() {
+                let done = match (phase, task.write_from, task.expire_until) {
+                    (Phase::Write, Some(from), _) => self.write(&task.object, from).await.map(drop),
+                    (Phase::Expire, _, Some(until)) => self.expire(task, until).await,
                     _ => continue,
                 };
                 if let Err(error) = done {
-                    let error = io::Error::other(format!("{}: {error}", chore.shard.title));
-                    (result, chore.expire_until) = (result.and(Err(error)), None);
+                    let error = io::Error::other(format!("{}: {error}", task.shard.title));
+                    (result, task.expire_until) = (result.and(Err(error)), None);
                 } else if Instant::now() < deadline {
                     continue;
                 }
-                is_last &= place + 1 == chores.len();
-                chores.truncate(place + 1);
+                is_last &= place + 1 == tasks.len();
+                tasks.truncate(place + 1);
                 break;
             }
         }
-        self.position = chores.last().filter(|_| !is_last).map(Chore::position);
+        self.position = tasks.last().filter(|_| !is_last).map(ArchiveTask::position);
         self.next_sweep = Instant::now() + SWEEP_INTERVAL;
         result
     }
 
-    async fn chores(&self) -> io::Result<Vec<Chore>> {
+    async fn tasks(&self) -> io::Result<Vec<ArchiveTask>> {
         let State { snapshot, .. } = State::read(self.node()).await?;
         let state = self.node().state();
         let (clock, steady_ms) = (self.node().progress().borrow().clock, self.node().steady_ms());
         let cutoff_ms = SettingsRecord::load(state)?.cutoff_ms(clock.confirmed_ms(steady_ms));
         let (after, now_ms) = (self.position.as_deref(), clock.date_ms(steady_ms));
-        giving_way("archive", || {
-            tallykeep_query::chores(&*snapshot, state, after, PASS_LOGS_MAX, now_ms, cutoff_ms)
+        run_blocking("archive", || {
+            tallykeep_query::tasks(&*snapshot, state, after, PASS_LOGS_MAX, now_ms, cutoff_ms)
         })
     }
 

@@ -9,7 +9,7 @@ use tallykeep_machine::format::REDACT_ENTRIES_MAX;
 use tallykeep_machine::{
     LegalHolds, Operation, Outcome, Redact, Redacted, Refusal, Settings, ledger, legal_hold,
 };
-use tallykeep_runtime::background::giving_way;
+use tallykeep_runtime::background::run_blocking;
 use tallykeep_tlog::{Event, LEDGER, RedactedEntry};
 
 use super::store::{File, Unread, log_folder};
@@ -82,7 +82,7 @@ impl Archiver {
     async fn collect(&self, file: &File, found: &mut Entries) -> Result<(), Unread> {
         let mut download = self.archive.read(file).await?;
         while let Some(chunk) = download.next().await? {
-            giving_way("archive", || {
+            run_blocking("archive", || {
                 for entry in chunk.items.into_iter().filter_map(|item| item.entry) {
                     let Some((_, Event::Redacted { shard, entries })) = Event::parse(&entry.text)
                     else {
@@ -104,8 +104,9 @@ impl Archiver {
     async fn redact(&self, entries: &Entries) -> io::Result<bool> {
         let State { snapshot, .. } = State::read(self.node()).await?;
         let quotas = Settings::load(self.node().state())?.quotas;
-        let logs =
-            giving_way("archive", || tallykeep_query::opened(&*snapshot, entries.keys().copied()))?;
+        let logs = run_blocking("archive", || {
+            tallykeep_query::opened(&*snapshot, entries.keys().copied())
+        })?;
         drop(snapshot);
         let mut is_complete = true;
         for log in logs {

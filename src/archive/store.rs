@@ -15,7 +15,7 @@ use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, parse_url_opts};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use url::Url;
 
-use tallykeep_runtime::background::giving_way;
+use tallykeep_runtime::background::run_blocking;
 use tallykeep_tlog::archive::{EXTENSION, ROOT_BYTES, file_name, folder_name};
 use tallykeep_tlog::bundle::{Header, Item, LINE_BYTES_MAX, Reader};
 use tallykeep_tlog::{Hash, Origin, Proof};
@@ -146,7 +146,7 @@ impl Archive {
         let Some(folder) = self.folder.as_ref().filter(|_| !self.makes_folder) else {
             return Ok(());
         };
-        match giving_way("archive", || folder.is_dir()) {
+        match run_blocking("archive", || folder.is_dir()) {
             true => Ok(()),
             false => Err(format!("the folder {} does not exist on this node", folder.display())),
         }
@@ -177,7 +177,7 @@ impl Archive {
             return Ok(());
         }
         let folder = LocalFileSystem::new().path_to_filesystem(log)?;
-        giving_way("archive", || {
+        run_blocking("archive", || {
             let files = match fs::read_dir(folder) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
                 files => files?,
@@ -256,7 +256,7 @@ impl Download {
             self.is_at_end = line.is_empty();
             self.reader.get_mut().extend(line);
         }
-        giving_way("archive", || self.parse()).map(Some).map_err(Unread::damaged)
+        run_blocking("archive", || self.parse()).map(Some).map_err(Unread::damaged)
     }
 
     fn parse(&mut self) -> io::Result<Chunk> {

@@ -9,8 +9,8 @@ use tokio::time::Instant;
 use tallykeep_cosign::Bundle;
 use tallykeep_machine::archive::ArchiveStep;
 use tallykeep_machine::{ObjectRef, ledger};
-use tallykeep_runtime::background::giving_way;
-use tallykeep_runtime::metrics::counted;
+use tallykeep_runtime::background::run_blocking;
+use tallykeep_runtime::metrics::metrics;
 use tallykeep_tlog::Checkpoint;
 
 use super::store::{File, Upload, log_folder};
@@ -54,7 +54,7 @@ impl Archiver {
         }
         let object = object.clone();
         self.report(ArchiveStep::Written { object, shard: shard.number, from, size }).await?;
-        counted().audit_archived.inc();
+        metrics().audit_archived.inc();
         Ok(path)
     }
 
@@ -70,7 +70,7 @@ impl Archiver {
 }
 
 async fn copy(bundle: &mut Bundle, upload: &mut Upload) -> io::Result<()> {
-    while let Some(lines) = giving_way("archive", || bundle.read())? {
+    while let Some(lines) = run_blocking("archive", || bundle.read())? {
         upload.write(&lines).await?;
     }
     Ok(())

@@ -29,7 +29,7 @@ use super::grants::Grants;
 use super::keys::Keys;
 use super::mix::Operation;
 use super::pace::Pace;
-use super::request::{self, Asked, Composer, Subject};
+use super::request::{self, Asked, RequestBuilder, Subject};
 use super::settled::COST;
 use super::summary::{Identifiers, ScheduleSummary, Summary};
 use crate::bounds::BENCH_RECONNECT_TIMEOUT;
@@ -55,7 +55,7 @@ impl Node {
 /// A run in progress.
 struct Load<'a> {
     pace: Pace,
-    composer: RefCell<Composer>,
+    composer: RefCell<RequestBuilder>,
     book: RefCell<Book<'a>>,
 }
 
@@ -86,7 +86,7 @@ pub(super) async fn run(
         let (node, connection) = &mut connections[0];
         let keys = Keys::new(args.distribution, args.keys, args.skew).map_err(Error::Cluster)?;
         let subject = subject(args, keys, &prefix, node, connection).await;
-        Composer::new(subject.map_err(Error::Cluster)?, StdRng::from_os_rng())
+        RequestBuilder::new(subject.map_err(Error::Cluster)?, StdRng::from_os_rng())
     };
 
     let expected =

@@ -81,7 +81,7 @@ impl Subject {
 }
 
 /// Composes one request after the other.
-pub(super) struct Composer {
+pub(super) struct RequestBuilder {
     subject: Subject,
     rng: StdRng,
     text: String,
@@ -92,7 +92,7 @@ pub(super) struct Composer {
     body: Vec<u8>,
 }
 
-impl Composer {
+impl RequestBuilder {
     /// Composes random requests about a subject.
     pub(super) fn new(subject: Subject, mut rng: StdRng) -> Self {
         let bytes = if subject.mix.has(Operation::Log) { TEXT_BYTES } else { 0 };
@@ -272,7 +272,7 @@ mod tests {
     /// 2024-03-01T12:00:00Z.
     const NOW_MS: u64 = 1_709_294_400_000;
 
-    fn composer(mix: &str, days: u32) -> Composer {
+    fn composer(mix: &str, days: u32) -> RequestBuilder {
         let subject = Subject {
             mix: mix.parse().unwrap(),
             keys: Keys::new(Distribution::Sequential, 1_000_000, 0.0).unwrap(),
@@ -286,11 +286,11 @@ mod tests {
             now_ms: NOW_MS,
             hour_end_ms: NOW_MS,
         };
-        Composer::new(subject, StdRng::seed_from_u64(1))
+        RequestBuilder::new(subject, StdRng::seed_from_u64(1))
     }
 
     /// What was asked, the head's lines and the body of the next request.
-    fn next(composer: &mut Composer) -> (Asked, Vec<String>, String) {
+    fn next(composer: &mut RequestBuilder) -> (Asked, Vec<String>, String) {
         let mut request = b"left over".to_vec();
         let asked = composer.compose(&headers("127.0.0.1:7001", None), &mut request);
         let text = String::from_utf8(request).unwrap();

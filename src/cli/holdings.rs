@@ -13,7 +13,7 @@ use super::{Endpoints, Error};
 use crate::bounds::IMPORT_TIMEOUT;
 
 /// The audit logs of a running cluster.
-pub struct Holdings {
+pub struct ClusterLogs {
     client: Client,
     /// The binding of each log, by the log's id.
     logs: BTreeMap<String, String>,
@@ -32,7 +32,7 @@ struct Event {
     details: serde_json::Value,
 }
 
-impl Holdings {
+impl ClusterLogs {
     /// Those of the cluster at `endpoints`.
     ///
     /// # Errors

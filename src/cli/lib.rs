@@ -43,7 +43,7 @@ use futures_util::future::BoxFuture;
 
 pub use backup::bar;
 pub use error::Error;
-pub use holdings::Holdings;
+pub use holdings::ClusterLogs;
 pub use nodes::Endpoints;
 pub use summary::{Audit, Latencies, Latency, Percentiles, Summary};
 pub use terminal::{plain, print_summary};
@@ -118,7 +118,7 @@ pub enum Command {
 /// Runs a command, and returns the exit code: see [`exit::HELP`].
 pub fn run(command: Command) -> BoxFuture<'static, ExitCode> {
     // Boxed, so that the commands are compiled in this crate, and not again in the binary.
-    Box::pin(async { end(carry_out(command).await) })
+    Box::pin(async { end(execute(command).await) })
 }
 
 /// Returns the exit code of a command that has ended, and prints its error.
@@ -129,7 +129,7 @@ pub fn end(ended: Result<ExitCode, Error>) -> ExitCode {
     })
 }
 
-async fn carry_out(command: Command) -> Result<ExitCode, Error> {
+async fn execute(command: Command) -> Result<ExitCode, Error> {
     match command {
         Command::Check(args) => limiter::check(args).await,
         Command::Charge(args) => limiter::charge(args).await,

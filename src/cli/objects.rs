@@ -125,7 +125,7 @@ struct Pages {
 /// # Errors
 /// If the request was refused, such as for an unknown object, or no node answered in time.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
-    let asking = Asking { client: args.nodes.client()?, as_json: args.json };
+    let asking = Context { client: args.nodes.client()?, as_json: args.json };
     match args.command {
         Command::Bindings => {
             let answer = asking.client.call(&Request::get(["admin", "bindings"])).await?;
@@ -183,12 +183,12 @@ impl Object {
 }
 
 /// The client, and the format of the output.
-struct Asking {
+struct Context {
     client: Client,
     as_json: bool,
 }
 
-impl Asking {
+impl Context {
     /// Prints the objects of a binding whose names begin with `prefix`.
     async fn list(&self, binding: &str, prefix: &str, pages: Pages) -> Result<(), Error> {
         let list = Request::get(["admin", "objects"])

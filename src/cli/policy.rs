@@ -72,7 +72,7 @@ enum Command {
         #[arg(long, value_name = "N")]
         revision: Option<u64>,
         #[command(flatten)]
-        caution: Caution,
+        caution: ChangeFlags,
     },
     /// Except an identifier from the policy of its type.
     ///
@@ -96,7 +96,7 @@ enum Command {
         #[arg(long = "for", id = "ttl", value_name = "TIME", value_parser = duration::parse_ms)]
         ttl: Option<u64>,
         #[command(flatten)]
-        caution: Caution,
+        caution: ChangeFlags,
     },
     /// List the identifiers that have exceptions.
     Exceptions {
@@ -130,7 +130,7 @@ enum Command {
 }
 
 #[derive(Clone, Copy, Debug, clap::Args)]
-struct Caution {
+struct ChangeFlags {
     /// Only say which limits would start counting from zero.
     #[arg(long)]
     dry_run: bool,
@@ -154,7 +154,7 @@ struct Which {
 /// # Errors
 /// If it was refused, or no node answered in time.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
-    let asking = Asking { client: args.endpoints.client(COMMAND_TIMEOUT)?, binding: args.binding };
+    let asking = Context { client: args.endpoints.client(COMMAND_TIMEOUT)?, binding: args.binding };
     let path = |type_: &str| ["admin", "policies", type_].map(str::to_owned);
     let get = async |type_: &str| asking.ask::<Policy>(Request::get(path(type_))).await;
     match &args.command {
@@ -222,7 +222,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 }
 
 /// The client, and the binding of the policies.
-struct Asking {
+struct Context {
     client: tallykeep_client::Client,
     binding: Option<String>,
 }
@@ -234,9 +234,14 @@ impl Which {
     }
 }
 
-impl Asking {
+impl Context {
     /// Says which limits `put` starts from zero, and sends it. Returns false after a dry run.
-    async fn store(&self, put: Request, caution: Caution, as_json: bool) -> Result<bool, Error> {
+    async fn store(
+        &self,
+        put: Request,
+        caution: ChangeFlags,
+        as_json: bool,
+    ) -> Result<bool, Error> {
         let with = |name, is_set: bool| {
             put.clone().parameters([(name, is_set.then(|| "true".to_owned()))])
         };

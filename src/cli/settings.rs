@@ -45,7 +45,7 @@ enum Command {
 struct Set {
     /// How long audit entries are kept, such as `90d` or `7years`.
     #[arg(long, value_name = "SPAN", group = "change")]
-    retention: Option<Span<RetentionMs>>,
+    retention: Option<DurationMs<RetentionMs>>,
     /// Lock the retention: it can only be lengthened from now on. This cannot be undone.
     #[arg(long, group = "change")]
     lock_retention: bool,
@@ -54,7 +54,7 @@ struct Set {
     archive: Option<OrNone<Name>>,
     /// How long answers are kept for new idempotency keys.
     #[arg(long, value_name = "SPAN", group = "change")]
-    idempotency_retention: Option<Span<KeyRetentionMs>>,
+    idempotency_retention: Option<DurationMs<KeyRetentionMs>>,
     /// The maximum number of these answers.
     #[arg(long, value_name = "NUMBER", group = "change")]
     idempotency_answers_max: Option<AnswersMax>,
@@ -77,9 +77,9 @@ struct Set {
 
 /// A length of time, as bounded ms.
 #[derive(Clone, Debug)]
-struct Span<T>(T);
+struct DurationMs<T>(T);
 
-impl<const MIN: u64, const MAX: u64> FromStr for Span<Integer<MIN, MAX>> {
+impl<const MIN: u64, const MAX: u64> FromStr for DurationMs<Integer<MIN, MAX>> {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {

@@ -5,10 +5,10 @@ use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use tallykeep_cli::{Endpoints, Error, Holdings, exit};
+use tallykeep_cli::{ClusterLogs, Endpoints, Error, exit};
 use tallykeep_machine::{BindingKeys, Namespace, ObjectRef, day_at, id_in, named_day};
 use tallykeep_raft::Salvage;
-use tallykeep_storage::{Quarantine, Remains};
+use tallykeep_storage::{Quarantine, SalvageReader};
 
 /// Entries that are compared with the cluster's at once.
 const ENTRIES: u64 = 4096;
@@ -46,11 +46,11 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         is_whole = false;
         eprintln!("tallykeep: unreadable: {what}");
     };
-    let remains = Remains::open(&args.folder, &mut lost);
+    let remains = SalvageReader::open(&args.folder, &mut lost);
     let remains = remains.map_err(|source| Error::File { path: args.folder.clone(), source })?;
     let copy = Salvage::new(&remains, &mut lost);
     let bindings = copy.bindings();
-    let cluster = Holdings::of(&args.endpoints).await?;
+    let cluster = ClusterLogs::of(&args.endpoints).await?;
     let is_expired = cluster.expiry().await?;
     fs::create_dir(&args.output).map_err(unwritten(&args.output))?;
     let (mut exported, mut expired) = (0, 0);
@@ -144,7 +144,7 @@ fn quoted(text: &str) -> String {
 
 /// Those of the `entries` of a log, each with its time, that the cluster does not have.
 async fn lacking(
-    cluster: &Holdings,
+    cluster: &ClusterLogs,
     object: &ObjectRef,
     mut entries: Vec<(u64, Vec<u8>)>,
 ) -> Result<Vec<(u64, Vec<u8>)>, Error> {

@@ -50,7 +50,7 @@ use tallykeep_raft::{Leadership, Node};
 use tallykeep_runtime::background::blocking;
 use tallykeep_runtime::deadline;
 use tallykeep_runtime::essential::Tasks;
-use tallykeep_runtime::metrics::counted;
+use tallykeep_runtime::metrics::metrics;
 use tallykeep_tlog::{
     Checkpoint, Hash, KeyKind, NO_SALT, Origin, Policy, Proof, SignedCheckpoint, VerifierKey,
 };
@@ -423,7 +423,7 @@ impl Inner {
             return Compared { same, is_outvoted };
         }
         for (id, _) in others {
-            counted().audit_differences.inc();
+            metrics().audit_differences.inc();
             if same.len() >= needed {
                 tracing::error!(
                     node = id,
@@ -479,6 +479,6 @@ fn cluster_name(node: &Node) -> String {
 
 /// Reports that this node's copy of a log is not the one that was logged.
 fn report(log: &str, error: &io::Error) {
-    counted().audit_differences.inc();
+    metrics().audit_differences.inc();
     tracing::error!(log, %error, "an audit log on this node's disk was altered");
 }

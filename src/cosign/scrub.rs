@@ -15,7 +15,7 @@ use tallykeep_machine::{ObjectRef, SettingsRecord, Shard, Table, ledger};
 use tallykeep_query::tree;
 use tallykeep_raft::Node;
 use tallykeep_runtime::background;
-use tallykeep_runtime::metrics::counted;
+use tallykeep_runtime::metrics::metrics;
 use tallykeep_tlog::Frontier;
 use tallykeep_types::bounds::REQUEST_TIMEOUT;
 use tallykeep_types::finding::Finding;
@@ -112,7 +112,7 @@ async fn verify(cosign: &Cosign, object: ObjectRef, altered: &mut Option<String>
         }
         Ok(entries) => {
             let is_outvoted = compare(cosign, &object, shard.number, pauses).await;
-            counted().audit_verified.inc_by(entries);
+            metrics().audit_verified.inc_by(entries);
             is_outvoted
         }
     };

@@ -241,7 +241,7 @@ fn table() -> Vec<Route> {
             .doc("revokeToken", "Revoke an API token", operations::revoke),
         // The page is the same for everybody. It asks its user for a token, and sends it with each request.
         get("/ui", Open, ui::page).undocumented(),
-        get("/ui/", Open, ui::away_from_slash).undocumented(),
+        get("/ui/", Open, ui::redirect_trailing_slash).undocumented(),
         get("/ui/{*file}", Open, ui::file).undocumented(),
     ]
 }
@@ -342,7 +342,7 @@ impl Route {
 }
 
 /// A route that cannot be in the table until it is described, or marked as undocumented.
-struct Undescribed(Route);
+struct UndocumentedRoute(Route);
 
 macro_rules! methods {
     ($($name:ident: $method:ident,)*) => {$(
@@ -350,7 +350,7 @@ macro_rules! methods {
             path: &'static str,
             access: Access,
             handler: H,
-        ) -> Undescribed {
+        ) -> UndocumentedRoute {
             route(Method::$method, path, access, handler)
         }
     )*};
@@ -363,8 +363,8 @@ fn route<H: Handler<T, Arc<Api>>, T: 'static>(
     path: &'static str,
     access: Access,
     handler: H,
-) -> Undescribed {
-    Undescribed(Route {
+) -> UndocumentedRoute {
+    UndocumentedRoute(Route {
         is_recorded: path.starts_with("/admin/") && method != Method::GET,
         method,
         path,
@@ -383,7 +383,7 @@ fn route<H: Handler<T, Arc<Api>>, T: 'static>(
     })
 }
 
-impl Undescribed {
+impl UndocumentedRoute {
     /// The route exists for every object of this class, and at the root for the class's binding.
     fn on(mut self, class: Class) -> Self {
         self.0.is_of_objects = true;

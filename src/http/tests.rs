@@ -17,7 +17,7 @@ use tallykeep_runtime::clock::SystemClock;
 use tallykeep_storage::{LogStore, Snapshots, StateOptions, StateStore};
 use tallykeep_types::bounds::{BODY_BYTES_MAX, OBJECT_NAME_BYTES_MAX, REQUEST_TIMEOUT};
 
-use crate::base::asker::Asker;
+use crate::base::client_budget::ClientBudget;
 use crate::*;
 
 /// A response's header, or nothing.
@@ -76,7 +76,7 @@ pub(super) async fn ask(method: Method, path: &str, body: impl Into<Body>) -> Re
         .unwrap();
     let api = Api::new(proposals.proposer, cosign, bindings, Vec::new(), None, hosts, None);
     let mut request = Request::builder().method(method).uri(path).body(body.into()).unwrap();
-    request.extensions_mut().insert(Asker::any());
+    request.extensions_mut().insert(ClientBudget::any());
     let target = Target::of(request.method(), request.uri().path());
     answering(api)(target, request).await
 }

@@ -23,7 +23,9 @@ use super::command::{NewEntry, ShardRef, Terms};
 use super::entry::{day_at, id_in};
 use super::keys::{self, Alarm};
 use super::legal_hold::{self, LegalHolds};
-use super::object::{NamespaceId, ObjectRecord, ObjectRef, ObjectState, Run, Shard, StepBack};
+use super::object::{
+    NamespaceId, ObjectRecord, ObjectRef, ObjectState, Run, Shard, TimeRegression,
+};
 use super::outcome::{Outcome, Refusal, Ticked};
 use super::quota::KEY_BYTES;
 use super::settings::SettingsRecord;
@@ -297,7 +299,11 @@ pub(super) fn add(
     let before = (shard.entries() > 0).then(|| shard.bytes_taken());
     let sequence = shard.next_sequence;
     if entry.at_ms < shard.last_ms {
-        shard.steps_back.push(StepBack { sequence, from_ms: shard.last_ms, to_ms: entry.at_ms });
+        shard.steps_back.push(TimeRegression {
+            sequence,
+            from_ms: shard.last_ms,
+            to_ms: entry.at_ms,
+        });
         if entry.at_ms < shard.first_ms {
             move_alarm(&mut tx.rows, object, shard, entry.at_ms)?;
         }

@@ -160,19 +160,19 @@ mod tests {
             let configure = Command::Configure { settings, revision: None };
             apply(&mut rows, Group::outside_session(vec![Command::OpenSession { node: 1 }, configure]));
             let mut sequence = 0;
-            let mut carry_out = |rows: &mut Memory, import| {
+            let mut apply = |rows: &mut Memory, import| {
                 sequence += 1;
                 let commands = Arc::new(vec![Command::One(Operation::Import(import))]);
                 apply(rows, Group { session: 1, sequence, answered_below: sequence, commands })
             };
             let entries = there.into_iter().rev().step_by(3).take(kept).rev().collect();
-            carry_out(&mut rows, Import { keep_expired, entries });
+            apply(&mut rows, Import { keep_expired, entries });
             let (unchanged, mut progress) = (rows.clone(), None);
             for entries in file.chunks(request_entries) {
                 let request = Import { keep_expired, entries: entries.to_vec() };
                 let placed;
                 (placed, progress) = import(&unchanged, NOW_MS, &namespace, &request, progress)?;
-                prop_assert_eq!(vec![Outcome::Imported(placed)], carry_out(&mut rows, request));
+                prop_assert_eq!(vec![Outcome::Imported(placed)], apply(&mut rows, request));
             }
         }
     }

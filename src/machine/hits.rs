@@ -21,7 +21,7 @@ pub struct Hits {
     pub is_charged: bool,
 }
 
-/// Decides the checks together. In a refusal, each ruling has what is left afterwards, and when its check is admitted
+/// Decides the checks together. In a refusal, each decision has what is left afterwards, and when its check is admitted
 /// if it is sent again. The longest wait is that of the whole request.
 pub(super) fn hit(tx: &mut Transaction, hits: &Hits) -> io::Result<Outcome> {
     let Hits { checks, is_charged } = hits;
@@ -30,7 +30,7 @@ pub(super) fn hit(tx: &mut Transaction, hits: &Hits) -> io::Result<Outcome> {
         let decided = decided.collect::<io::Result<Vec<_>>>()?;
         let is_counted = decided.iter().all(|one| match one {
             // A shadow policy has not counted what it would refuse.
-            Ok((one, _)) => one.ruling.allowed && !(*is_charged && one.would_refuse),
+            Ok((one, _)) => one.limit_decision.allowed && !(*is_charged && one.would_refuse),
             Err(_) => false,
         });
         Ok(((decided, is_counted), is_counted))
@@ -56,9 +56,9 @@ pub(super) fn hit(tx: &mut Transaction, hits: &Hits) -> io::Result<Outcome> {
             }
         }
     }
-    if decisions.iter().any(|decision| !decision.ruling.allowed) {
+    if decisions.iter().any(|decision| !decision.limit_decision.allowed) {
         for (check, decision) in checks.iter().zip(&mut decisions) {
-            if let Some(next) = next(tx, check, decision.ruling.allowed)? {
+            if let Some(next) = next(tx, check, decision.limit_decision.allowed)? {
                 *decision = next;
             }
         }
@@ -82,9 +82,9 @@ fn decide(tx: &mut Transaction, check: &Check) -> io::Result<Decided> {
         CheckLimits::Own(_) => false,
     };
     Ok(limiter::look(tx, check)?.map(|mut decision| {
-        (decision.ruling.allowed, decision.would_refuse) = (is_shadow, is_shadow);
-        decision.ruling.retry_ms =
-            if is_shadow { decision.now_ms } else { decision.ruling.reset_ms };
+        (decision.limit_decision.allowed, decision.would_refuse) = (is_shadow, is_shadow);
+        decision.limit_decision.retry_ms =
+            if is_shadow { decision.now_ms } else { decision.limit_decision.reset_ms };
         (decision, Some(refusal))
     }))
 }
@@ -94,17 +94,17 @@ fn next(tx: &mut Transaction, check: &Check, was_allowed: bool) -> io::Result<Op
     // As if there were several parts, so that it is undone.
     let again = tx.all_or_none(usize::MAX, |tx| Ok((decide(tx, check)?, false)))?;
     let next = match again {
-        Ok((again, _)) if !again.ruling.allowed => Some(again),
+        Ok((again, _)) if !again.limit_decision.allowed => Some(again),
         _ => limiter::look(tx, check)?.ok().map(|mut look| {
             if !was_allowed {
                 // It fits alone, but the request has it more than once.
-                look.ruling.retry_ms = look.ruling.reset_ms;
+                look.limit_decision.retry_ms = look.limit_decision.reset_ms;
             }
             look
         }),
     };
     Ok(next.map(|mut next| {
-        next.ruling.allowed = was_allowed;
+        next.limit_decision.allowed = was_allowed;
         next
     }))
 }

@@ -181,13 +181,13 @@ impl Keys {
         for (place, operation) in (0..).zip(operations) {
             if let Some(outcome) = record.answers.get(&place) {
                 if let (Operation::Log(new), Outcome::Logged { id }) = (operation, outcome) {
-                    redaction::sent_again(tx, new, *id)?;
+                    redaction::note_duplicate(tx, new, *id)?;
                 }
                 let outcome = reservation::replayed(tx, outcome.clone())?;
                 answered.push(Answered { outcome, replayed: true });
                 continue;
             }
-            let outcome = operation.carry_out(tx)?;
+            let outcome = operation.apply(tx)?;
             if outcome.is_kept() {
                 record.answers.insert(place, outcome.clone());
             }

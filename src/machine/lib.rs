@@ -4,7 +4,7 @@
 //! point, no hash order, and no IO except the [`View`] that it is passed. The time and random bits are part of the
 //! batch. So the same log produces the same bytes on every replica, and the [`Machine::hash`] of all effects proves it.
 //!
-//! To add an operation, add a variant to [`Operation`], a line to `Operation::carry_out`, and its function.
+//! To add an operation, add a variant to [`Operation`], a line to `Operation::apply`, and its function.
 //!
 //! Invariants:
 //! - Steady time never goes back: a batch with an earlier stamp is not applied. [`Clock`] makes the date of it.
@@ -72,11 +72,11 @@ pub use hits::Hits;
 pub use legal_hold::{LegalHold, LegalHolds};
 pub use object::{
     LimiterUsage, Namespace, NamespaceId, ObjectId, ObjectRecord, ObjectRef, ObjectState, Run,
-    Shard, StepBack,
+    Shard, TimeRegression,
 };
 pub use outcome::{
-    Answered, Decision, Effects, Event, GroupOutcome, NearQuota, NewReservation, Outcome, Placed,
-    Redacted, Refusal, Reservation, ReservationState, Ruling, Ticked,
+    Answered, Decision, Effects, Event, GroupOutcome, LimitDecision, NearQuota, NewReservation,
+    Outcome, Placed, Redacted, Refusal, Reservation, ReservationState, Ticked,
 };
 pub use quota::{NamespaceUsage, Quota, Quotas};
 pub use settings::{
@@ -235,7 +235,7 @@ impl Transaction<'_> {
 }
 
 impl Operation {
-    fn carry_out(&self, tx: &mut Transaction) -> io::Result<Outcome> {
+    fn apply(&self, tx: &mut Transaction) -> io::Result<Outcome> {
         match self {
             Self::Check(check) => limiter::check(tx, check, Count::Checked).map(checked),
             Self::Charge(check) => limiter::check(tx, check, Count::Charged).map(checked),
@@ -355,7 +355,8 @@ impl Machine {
             outcomes.push(match group.session {
                 NO_SESSION => {
                     let commands = group.commands.iter();
-                    let done = commands.map(|own| outside(&mut tx, sessions, keys, version, own));
+                    let done = commands
+                        .map(|own| apply_system_command(&mut tx, sessions, keys, version, own));
                     GroupOutcome::Done(done.collect::<io::Result<_>>()?)
                 }
                 _ => in_session(&mut tx, sessions, keys, group)?,
@@ -398,12 +399,12 @@ fn in_session(
         GroupStatus::Full => return Ok(GroupOutcome::SessionFull),
     }
     let outcomes = commands.iter().map(|command| match command {
-        Command::One(operation) => operation.carry_out(tx),
+        Command::One(operation) => operation.apply(tx),
         Command::Several { key: Some(key), operations } => keys.once(tx, key, operations),
         Command::Several { key: None, operations } => {
-            let answered = operations.iter().map(|operation| {
-                Ok(Answered { outcome: operation.carry_out(tx)?, replayed: false })
-            });
+            let answered = operations
+                .iter()
+                .map(|operation| Ok(Answered { outcome: operation.apply(tx)?, replayed: false }));
             Ok(Outcome::Several(answered.collect::<io::Result<_>>()?))
         }
         Command::Seed(seed) => settings::seed(tx, seed),
@@ -419,7 +420,7 @@ fn in_session(
 
 /// Applies a command of the cluster itself. It may be applied twice: a second tick finds nothing left to do, the same
 /// seed changes nothing, and a second `OpenSession` ends the first session, whose node then opens another.
-fn outside(
+fn apply_system_command(
     tx: &mut Transaction,
     sessions: &mut Sessions,
     keys: &mut Keys,

@@ -196,12 +196,12 @@ pub struct Shard {
     /// The Merkle tree of all entries since the shard's first one. An entry's leaf has its sequence number.
     pub tree: Frontier,
     /// Where the time steps back, in order. There is at most one step for each time that the clock was set back.
-    pub steps_back: Vec<StepBack>,
+    pub steps_back: Vec<TimeRegression>,
 }
 
 /// An entry with an earlier time than the one before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StepBack {
+pub struct TimeRegression {
     /// The entry's sequence number.
     pub sequence: u64,
     /// The time of the entry before, in ms since the Unix epoch.

@@ -124,9 +124,9 @@ impl Outcome {
     /// Refused operations are decided again, and an import recognises existing entries itself.
     pub fn is_kept(&self) -> bool {
         match self {
-            Self::Checked(decision) => decision.ruling.allowed,
+            Self::Checked(decision) => decision.limit_decision.allowed,
             Self::CheckedAll { decisions, .. } => {
-                decisions.iter().all(|decision| decision.ruling.allowed)
+                decisions.iter().all(|decision| decision.limit_decision.allowed)
             }
             Self::Refused(_) | Self::CheckRefused { .. } | Self::Imported(_) => false,
             _ => true,
@@ -174,20 +174,20 @@ pub enum Redacted {
 /// The decision on one check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decision {
-    /// The ruling of the limit that decided: the one with the longest wait if the check was refused, else the one with
+    /// The decision of the limit that decided: the one with the longest wait if the check was refused, else the one with
     /// the fewest requests left.
-    pub ruling: Ruling,
-    /// The name and the ruling of each limit; empty if the check has only one.
-    pub limits: Vec<(Option<String>, Ruling)>,
+    pub limit_decision: LimitDecision,
+    /// The name and the decision of each limit; empty if the check has only one.
+    pub limits: Vec<(Option<String>, LimitDecision)>,
     /// Whether a shadow policy has admitted a request that its limits refuse.
     pub would_refuse: bool,
     /// The machine's clock at the decision, in ms since the Unix epoch.
     pub now_ms: u64,
 }
 
-/// How one limit rules on a check.
+/// The decision of one limit on a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ruling {
+pub struct LimitDecision {
     /// Whether the limit admits the request.
     pub allowed: bool,
     /// The most requests that the limit admits at once.
@@ -200,18 +200,18 @@ pub struct Ruling {
     pub retry_ms: u64,
 }
 
-impl Ruling {
-    /// Which of several rulings decides: the one with the longest wait if any refuses, else the one with the fewest
+impl LimitDecision {
+    /// Which of several decisions decides: the one with the longest wait if any refuses, else the one with the fewest
     /// requests left.
     ///
     /// # Panics
     /// If there is none.
-    pub fn deciding<T>(all: &[T], ruling: impl Fn(&T) -> &Self) -> &T {
-        let refused = all.iter().filter(|one| !ruling(one).allowed);
+    pub fn deciding<T>(all: &[T], limit_decision: impl Fn(&T) -> &Self) -> &T {
+        let refused = all.iter().filter(|one| !limit_decision(one).allowed);
         refused
-            .max_by_key(|one| ruling(one).retry_ms)
-            .or_else(|| all.iter().min_by_key(|one| ruling(one).remaining))
-            .expect("at least one ruling")
+            .max_by_key(|one| limit_decision(one).retry_ms)
+            .or_else(|| all.iter().min_by_key(|one| limit_decision(one).remaining))
+            .expect("at least one decision")
     }
 }
 

@@ -158,7 +158,7 @@ fn replace(
 }
 
 /// A client has sent an entry again that was logged with this id. Begins an erasure if it is redacted.
-pub(super) fn sent_again(tx: &mut Transaction, new: &NewEntry, id: [u8; 16]) -> io::Result<()> {
+pub(super) fn note_duplicate(tx: &mut Transaction, new: &NewEntry, id: [u8; 16]) -> io::Result<()> {
     let at_ms = time_of(id);
     let object = match &new.shard {
         ShardRef::Day { key } => shard_of(&Namespace::from_key(*key), at_ms).0,

@@ -122,14 +122,15 @@ pub(super) fn check_all(tx: &mut Transaction, all: &CheckAll) -> io::Result<Outc
         until_ms.map_or(Count::Checked, |until_ms| Count::Reserved(Mark { number, until_ms }));
     let counted = tx.all_or_none(all.checks.len(), |tx| {
         let counted = each(tx, &all.checks, count)?;
-        let is_kept = matches!(&counted, Ok((all, _)) if all.iter().all(|one| one.ruling.allowed));
+        let is_kept =
+            matches!(&counted, Ok((all, _)) if all.iter().all(|one| one.limit_decision.allowed));
         Ok((counted, is_kept))
     })?;
     let (mut decisions, holds) = match counted {
         Ok(counted) => counted,
         Err((position, refusal)) => return Ok(Outcome::CheckRefused { position, refusal }),
     };
-    if !decisions.iter().all(|decision| decision.ruling.allowed) {
+    if !decisions.iter().all(|decision| decision.limit_decision.allowed) {
         if let Some(position) = limiter::never_fits(&tx.rows, &all.checks, count, tx.now_ms())? {
             return Ok(Outcome::CheckRefused { position, refusal: Refusal::CostExceedsLimit });
         }
@@ -196,7 +197,7 @@ fn look_again(
     for (check, decision) in checks.iter().zip(decisions) {
         let next = limiter::refuse(tx, check, count)?;
         if let Ok(next) = next
-            && decision.ruling.allowed
+            && decision.limit_decision.allowed
         {
             *decision = next;
         }

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 use tallykeep_raft::Node;
-use tallykeep_runtime::metrics::counted;
+use tallykeep_runtime::metrics::metrics;
 use tallykeep_types::error::Error;
 
 use super::Pending;
@@ -72,7 +72,7 @@ pub(super) async fn run(node: Node, forwarder: Forwarder, mut queue: Queue) {
         if group.is_empty() {
             continue;
         }
-        counted().group_requests.observe(group.len() as f64);
+        metrics().group_requests.observe(group.len() as f64);
         let bytes = group.iter().map(|pending| pending.bytes).sum();
         window.push(bytes, forwarder.deliver(Callers::new(group)).map(move |()| bytes));
         tokio::select! {
@@ -142,7 +142,7 @@ impl Queue {
 /// Records the end of a request's time in the queue. Answers it and returns `None` if it has timed out, or its caller
 /// is gone.
 fn dequeue(pending: Pending, now: Instant) -> Option<Pending> {
-    counted().queue_seconds.observe(now.duration_since(pending.since).as_secs_f64());
+    metrics().queue_seconds.observe(now.duration_since(pending.since).as_secs_f64());
     if let Some(traced) = &pending.traced {
         traced.add_child("queue", pending.since.into_std(), now.into_std(), None);
     }

@@ -12,7 +12,7 @@ use tallykeep_machine::{
 };
 use tallykeep_raft::{Leadership, Node, ProposeError, Stamp};
 use tallykeep_runtime::essential::Tasks;
-use tallykeep_runtime::metrics::counted;
+use tallykeep_runtime::metrics::metrics;
 use tallykeep_types::codec;
 
 use super::window::Window;
@@ -178,7 +178,7 @@ async fn append(
     let commands = batch.groups.iter().flat_map(|group| group.commands.iter());
     let version = commands.map(Command::since).max().unwrap_or(VERSION_MIN);
     let batch = codec::encode_as(version, &batch);
-    counted().batch_bytes.inc_by(batch.len() as u64);
+    metrics().batch_bytes.inc_by(batch.len() as u64);
     let applied = node.propose(term, batch).await?;
     Ok((stamp, async move {
         let mut outcomes = applied.await?;
@@ -191,17 +191,17 @@ async fn append(
 }
 
 fn count<T>(groups: usize, began: Instant, outcome: &Result<T, ProposeError>) {
-    let counted = counted();
+    let metrics = metrics();
     let label = match outcome {
         Ok(_) => {
-            counted.batch_groups.observe(groups as f64);
-            counted.batch_seconds.observe(began.elapsed().as_secs_f64());
+            metrics.batch_groups.observe(groups as f64);
+            metrics.batch_seconds.observe(began.elapsed().as_secs_f64());
             "applied"
         }
         Err(ProposeError::Unknown) => "unknown",
         Err(ProposeError::NotLeader | ProposeError::Stopped) => "refused",
     };
-    counted.batches.with_label_values(&[label]).inc();
+    metrics.batches.with_label_values(&[label]).inc();
 }
 
 fn answer(submitted: Vec<Submitted>, outcome: Result<Vec<GroupOutcome>, ProposeError>) {

@@ -162,7 +162,7 @@ impl Proposer {
 
     /// Counts a refused check for the list of limiters that refuse most.
     fn count_refusal(&self, (object, identifier): &(ObjectRef, String), decision: &Decision) {
-        if !decision.ruling.allowed {
+        if !decision.limit_decision.allowed {
             self.top.refused(object, identifier, decision.now_ms);
         }
     }

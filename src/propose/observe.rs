@@ -6,7 +6,7 @@ use tallykeep_machine::{
     Answered, Check, Decision, Event, Outcome, Placed, Refusal, next_alarm, reservation,
 };
 use tallykeep_raft::{Leadership, Node};
-use tallykeep_runtime::metrics::{IntCounter, counted, gauges};
+use tallykeep_runtime::metrics::{IntCounter, gauges, metrics};
 
 /// Counters that are looked up only once, because every check uses them.
 struct Checks {
@@ -17,7 +17,7 @@ struct Checks {
 }
 
 static CHECKS: LazyLock<Checks> = LazyLock::new(|| {
-    let of = |outcome| counted().checks.with_label_values(&[outcome]);
+    let of = |outcome| metrics().checks.with_label_values(&[outcome]);
     Checks {
         admitted: of("admitted"),
         admitted_by_shadow: of("admitted_by_shadow"),
@@ -33,7 +33,7 @@ struct Quotas {
 }
 
 static QUOTAS: LazyLock<Quotas> = LazyLock::new(|| {
-    let of = |quota| counted().quota_refusals.with_label_values(&[quota]);
+    let of = |quota| metrics().quota_refusals.with_label_values(&[quota]);
     Quotas { object_bytes: of("object_bytes"), objects: of("objects") }
 });
 
@@ -66,8 +66,9 @@ pub(super) fn count(outcome: &Outcome) {
 
 /// Of checks that are refused together, the others are not counted.
 fn count_together(decisions: &[Decision]) {
-    let is_admitted = decisions.iter().all(|decision| decision.ruling.allowed);
-    let decided = decisions.iter().filter(|decision| is_admitted || !decision.ruling.allowed);
+    let is_admitted = decisions.iter().all(|decision| decision.limit_decision.allowed);
+    let decided =
+        decisions.iter().filter(|decision| is_admitted || !decision.limit_decision.allowed);
     decided.for_each(count_check);
 }
 
@@ -81,7 +82,7 @@ fn count_refusal(refusal: Refusal) {
 
 /// Counts a check that was decided by a read, unless it only looked.
 pub(super) fn count_read(check: &Check, decision: &Decision) {
-    match decision.ruling.allowed {
+    match decision.limit_decision.allowed {
         false => CHECKS.refused_by_read.inc(),
         true if check.cost.is_zero() => {}
         true => count_check(decision),
@@ -89,7 +90,7 @@ pub(super) fn count_read(check: &Check, decision: &Decision) {
 }
 
 fn count_check(decision: &Decision) {
-    let counter = match (decision.ruling.allowed, decision.would_refuse) {
+    let counter = match (decision.limit_decision.allowed, decision.would_refuse) {
         (true, false) => &CHECKS.admitted,
         (true, true) => &CHECKS.admitted_by_shadow,
         (false, _) => &CHECKS.refused,
@@ -101,12 +102,12 @@ fn count_check(decision: &Decision) {
 pub(super) fn count_events(events: &[Event]) {
     for event in events {
         if let Event::Ticked(done) = event {
-            let counted = counted();
-            counted.ticks.inc();
-            counted.alarm_windows.inc_by(done.windows);
-            counted.alarm_reservations.inc_by(done.reservations);
-            counted.alarm_entries.inc_by(done.entries);
-            counted.alarm_shards.inc_by(done.shards);
+            let metrics = metrics();
+            metrics.ticks.inc();
+            metrics.alarm_windows.inc_by(done.windows);
+            metrics.alarm_reservations.inc_by(done.reservations);
+            metrics.alarm_entries.inc_by(done.entries);
+            metrics.alarm_shards.inc_by(done.shards);
         }
     }
 }

@@ -61,7 +61,7 @@ impl Refusals {
         // This comes after the limiter, because a first attempt under this key may just have used up the limit.
         let is_kept = |key| idempotency::is_kept(state, now_ms, key).map_err(Error::unreadable);
         let has_to_be_kept = match key {
-            Some(key) => decision.ruling.allowed || is_kept(key)?,
+            Some(key) => decision.limit_decision.allowed || is_kept(key)?,
             None => false,
         };
         Ok((!has_to_be_kept).then_some(decision))
@@ -69,7 +69,7 @@ impl Refusals {
 
     /// Caches the decision of a log entry.
     pub(super) fn learn(&self, cell: CellHash, decision: &Decision) {
-        if decision.ruling.remaining == 0 {
+        if decision.limit_decision.remaining == 0 {
             self.cache.remember(cell);
         }
     }

@@ -6,7 +6,7 @@ use tokio::time::{sleep, timeout};
 
 use tallykeep_machine::{Command, Group, GroupOutcome, Outcome, next_alarm};
 use tallykeep_raft::{Leadership, Node};
-use tallykeep_runtime::metrics::counted;
+use tallykeep_runtime::metrics::metrics;
 
 use super::file;
 use super::leader::LeaderQueue;
@@ -57,7 +57,7 @@ pub(super) async fn run(node: Node, leader: LeaderQueue) {
             sleep(POLL_INTERVAL.min(Duration::from_millis(due - now_ms))).await;
             continue;
         }
-        counted().alarm_lateness.observe((now_ms - due) as f64 / 1000.0);
+        metrics().alarm_lateness.observe((now_ms - due) as f64 / 1000.0);
         if now_ms >= latest_ms {
             latest_ms = now_ms + TICK_INTERVAL_MS_MAX;
         }

@@ -9,13 +9,13 @@ use tallykeep_machine::{ObjectRef, Settings, Shard, Table, View, day_at, legal_h
 
 use super::ledger::events;
 use super::shards::shard;
-use super::span::{Span, missing};
+use super::span::{SequenceRange, missing};
 use super::{Filter, Scope, Snapshot, inconsistent};
 use crate::bounds::DAY_OVER_MS;
 
 /// A log, and what the archive has to do for it.
 #[derive(Clone, Debug)]
-pub struct Chore {
+pub struct ArchiveTask {
     /// The log's object.
     pub object: ObjectRef,
     /// Its shard.
@@ -28,7 +28,7 @@ pub struct Chore {
     pub expire_until: Option<u64>,
 }
 
-impl Chore {
+impl ArchiveTask {
     /// Where a sweep goes on after this log.
     pub fn position(&self) -> Vec<u8> {
         keys::alarm(Alarm::Shard, self.alarm_ms, &keys::object(&self.object))
@@ -40,19 +40,19 @@ impl Chore {
 ///
 /// # Errors
 /// If the state cannot be read.
-pub fn chores(
+pub fn tasks(
     snapshot: &dyn Snapshot,
     registers: &dyn View,
     after: Option<&[u8]>,
     limit: usize,
     now_ms: u64,
     cutoff_ms: Option<u64>,
-) -> io::Result<Vec<Chore>> {
+) -> io::Result<Vec<ArchiveTask>> {
     let (archive, holds) = (ArchiveRecord::load(registers)?, legal_hold::list(registers)?);
     let (first, to) = keys::alarms_between(Alarm::Shard, 0, u64::MAX);
     let from = after.map_or(first, |after| [after, &[0]].concat());
     let alarms = snapshot.scan(Table::Alarm, &from, &to, limit)?;
-    let chores = alarms.iter().map(|(alarm, _)| {
+    let tasks = alarms.iter().map(|(alarm, _)| {
         let (alarm_ms, object, shard) = of_alarm(snapshot, alarm)?;
         let cutoff_ms = cutoff_ms.filter(|cutoff_ms| alarm_ms <= *cutoff_ms);
         let cutoff_ms = cutoff_ms.filter(|_| !legal_hold::keeps(&holds, &shard));
@@ -61,9 +61,15 @@ pub fn chores(
         let first = archive.first_unarchived(&shard);
         let is_written =
             expire_until > Some(first) || has_past_day(snapshot, &shard, first, now_ms)?;
-        Ok(Chore { object, shard, alarm_ms, write_from: is_written.then_some(first), expire_until })
+        Ok(ArchiveTask {
+            object,
+            shard,
+            alarm_ms,
+            write_from: is_written.then_some(first),
+            expire_until,
+        })
     });
-    chores.collect()
+    tasks.collect()
 }
 
 /// The time in the key of a shard's alarm, in ms since the Unix epoch, and the shard with its object.
@@ -90,7 +96,8 @@ fn due_until(
         return Ok(shard.next_sequence);
     }
     let (run, due_ms) = runs[0];
-    Span::of_run(run).first_where(snapshot, (shard.number, run), due_ms, |it| it.at_ms > due_ms)
+    SequenceRange::of_run(run)
+        .first_where(snapshot, (shard.number, run), due_ms, |it| it.at_ms > due_ms)
 }
 
 /// Whether an entry from `first` on was logged on a day that is over. A client can log to any day by its name, so the name
@@ -105,7 +112,7 @@ fn has_past_day(
         return Ok(false);
     }
     let row = snapshot.get(Table::Entry, &keys::entry(shard.number, first))?;
-    let row = row.ok_or_else(|| missing(shard.number, Span::of(first)))?;
+    let row = row.ok_or_else(|| missing(shard.number, SequenceRange::of(first)))?;
     let later_runs = shard.runs().filter(|run| run.first_sequence > first);
     let at_ms = later_runs.map(|run| run.first_ms).fold(EntryRecord::decode(&row)?.at_ms, u64::min);
     // An entry can still be logged to the day before, if the next leader's clock is behind.

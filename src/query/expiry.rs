@@ -8,7 +8,7 @@ use tallykeep_machine::keys::{self, Alarm};
 use tallykeep_machine::{Settings, Table, legal_hold};
 
 use super::archive::of_alarm;
-use super::span::Span;
+use super::span::SequenceRange;
 use super::{Filter, Snapshot};
 
 /// How many alarms are read at once.
@@ -50,8 +50,10 @@ pub fn expiring(snapshot: &dyn Snapshot, settings: &Settings, now_ms: u64) -> io
                 continue;
             }
             let filter = Filter { end_ms: Some(until_ms), ..Filter::default() };
-            let due: u64 =
-                Span::within(snapshot, &shard, &filter)?.into_iter().map(Span::len).sum();
+            let due: u64 = SequenceRange::within(snapshot, &shard, &filter)?
+                .into_iter()
+                .map(SequenceRange::len)
+                .sum();
             if legal_hold::keeps(&holds, &shard) {
                 all.held += due;
                 continue;

@@ -6,7 +6,7 @@ use std::io;
 use tallykeep_machine::{Field, Table, keys};
 use tallykeep_types::bounds::{READ_INDEX_ROWS_MAX, READ_ROWS_FIRST};
 
-use super::span::Span;
+use super::span::SequenceRange;
 use super::{Order, Snapshot, inconsistent, scan};
 
 /// The least number of index rows that a stream reads at once. Used where most rows are skipped.
@@ -51,7 +51,7 @@ impl Intersection {
     pub fn next(
         &mut self,
         snapshot: &dyn Snapshot,
-        span: &mut Span,
+        span: &mut SequenceRange,
         limit: usize,
         looked_at: &mut usize,
     ) -> io::Result<Vec<u64>> {
@@ -93,7 +93,7 @@ impl Stream {
         snapshot: &dyn Snapshot,
         number: u64,
         order: Order,
-        span: Span,
+        span: SequenceRange,
         looked_at: &mut usize,
     ) -> io::Result<Option<u64>> {
         let mut passed = 0;

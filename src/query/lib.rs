@@ -40,7 +40,7 @@ use std::io;
 
 use tallykeep_machine::{Row, Table};
 
-pub use archive::{Chore, archived_until, chores, is_erasing};
+pub use archive::{ArchiveTask, archived_until, is_erasing, tasks};
 pub use csv::Csv;
 pub use cursor::Cursor;
 pub use expiry::{Expiring, expiring};

@@ -76,7 +76,11 @@ impl Log {
         });
         if at_ms < shard.last_ms {
             let (sequence, from_ms) = (shard.next_sequence, shard.last_ms);
-            shard.steps_back.push(tallykeep_machine::StepBack { sequence, from_ms, to_ms: at_ms });
+            shard.steps_back.push(tallykeep_machine::TimeRegression {
+                sequence,
+                from_ms,
+                to_ms: at_ms,
+            });
         }
         let sequence = shard.next_sequence;
         let entry = EntryRecord::new(at_ms, terms, [3; SALT_BYTES], &body);

@@ -11,7 +11,7 @@ use tallykeep_types::bounds::READ_ROWS_FIRST;
 
 use super::chunk::{Chunk, EntryRow};
 use super::index::Intersection;
-use super::span::{Span, missing};
+use super::span::{SequenceRange, missing};
 use super::{Filter, Order, Snapshot};
 use crate::bounds::{READ_BYTES_MAX, READ_ROWS_MAX};
 
@@ -31,9 +31,9 @@ pub struct Match {
 pub(super) struct Reader {
     number: u64,
     order: Order,
-    span: Span,
+    span: SequenceRange,
     /// The spans to read after it, the next one last. There are any only if the clock was set back.
-    later: Vec<Span>,
+    later: Vec<SequenceRange>,
     terms: Vec<(Field, u64)>,
     /// Present if there are equality filters.
     intersection: Option<Intersection>,
@@ -53,7 +53,7 @@ impl Reader {
     ) -> io::Result<Self> {
         let (number, order) = (shard.number, filter.order);
         let intersection = (!terms.is_empty()).then(|| Intersection::new(number, order, terms));
-        let mut later = Span::within(snapshot, shard, filter)?;
+        let mut later = SequenceRange::within(snapshot, shard, filter)?;
         if order == Order::Asc {
             later.reverse();
         }
@@ -118,7 +118,7 @@ impl Reader {
     fn read_span(
         &mut self,
         snapshot: &dyn Snapshot,
-        span: Span,
+        span: SequenceRange,
         looked_at: &mut usize,
     ) -> io::Result<Vec<Match>> {
         let (from, to) = span.keys(|sequence| keys::entry(self.number, sequence));
@@ -129,7 +129,8 @@ impl Reader {
         let is_cut = chunk.is_cut();
         let matches = self.matches(snapshot, chunk.into_rows()?, looked_at)?;
         let read = matches.first().zip(matches.last());
-        let read = read.and_then(|(first, last)| Span::around(&[first.sequence, last.sequence]));
+        let read =
+            read.and_then(|(first, last)| SequenceRange::around(&[first.sequence, last.sequence]));
         let whole = if is_cut { span.head(self.order, matches.len()) } else { span };
         if read.unwrap_or_default() != whole || whole.len() != matches.len() as u64 {
             return Err(missing(self.number, span));
@@ -143,7 +144,9 @@ impl Reader {
         snapshot: &dyn Snapshot,
         looked_at: &mut usize,
     ) -> io::Result<Vec<Match>> {
-        let Some(span) = Span::around(self.found.make_contiguous()) else { return Ok(Vec::new()) };
+        let Some(span) = SequenceRange::around(self.found.make_contiguous()) else {
+            return Ok(Vec::new());
+        };
         let mut ascending: Vec<_> = self.found.iter().copied().collect();
         ascending.sort_unstable();
         let mut chunk = Chunk::new(self.order);
@@ -169,7 +172,7 @@ impl Reader {
             })?;
         }
         if goes_on && let Some(lost) = wanted.next() {
-            return Err(missing(self.number, Span::of(lost)));
+            return Err(missing(self.number, SequenceRange::of(lost)));
         }
         let matches = self.matches(snapshot, chunk.into_rows()?, looked_at)?;
         self.found.drain(..matches.len());

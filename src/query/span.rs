@@ -14,12 +14,12 @@ const GUESSES_MAX: usize = 8;
 ///
 /// A span shrinks at the end where it is read, so the rest is a span again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Span {
+pub(super) struct SequenceRange {
     low: u64,
     high: u64,
 }
 
-impl Span {
+impl SequenceRange {
     /// The entries of a shard that are within a filter's time range: a span for each run that has any, in order.
     pub fn within(
         snapshot: &dyn Snapshot,
@@ -156,7 +156,7 @@ impl Span {
 }
 
 /// The error for a missing entry. Sequence numbers are dense, so the store must have lost it.
-pub(super) fn missing(number: u64, Span { low, high }: Span) -> io::Error {
+pub(super) fn missing(number: u64, SequenceRange { low, high }: SequenceRange) -> io::Error {
     inconsistent(format!("of shard {number}, an entry from {low} up to {high} is missing"))
 }
 
@@ -181,8 +181,12 @@ mod tests {
             {
                 let passes = |entry: &EntryRecord<'_>| entry.at_ms >= wanted;
                 let run = shard.runs().next().unwrap();
-                let found =
-                    Span::of_run(run).first_where(&log.rows, (shard.number, run), wanted, passes);
+                let found = SequenceRange::of_run(run).first_where(
+                    &log.rows,
+                    (shard.number, run),
+                    wanted,
+                    passes,
+                );
                 let expected = times.partition_point(|at_ms| *at_ms < wanted);
                 assert_eq!(found.unwrap(), expected as u64, "{wanted}");
             }

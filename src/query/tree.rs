@@ -14,7 +14,7 @@ use super::filter::terms_of;
 use super::ledger::{self, Redaction};
 use super::shards::Shards;
 pub use super::shards::shard;
-use super::span::{Span, missing};
+use super::span::{SequenceRange, missing};
 use super::{Filter, Order, Scope, Snapshot, inconsistent};
 
 /// An entry of a shard.
@@ -48,9 +48,10 @@ pub fn find(
         for run in shard.runs().filter(|run| filter.touches(run)) {
             // Entries are sorted by time, and those with the same time by id.
             let (wanted, of) = ((at_ms, id.as_bytes()), (shard.number, run));
-            let sequence = Span::of_run(run).first_where(snapshot, of, at_ms, |entry| {
-                (entry.at_ms, id_in(entry.body)) >= wanted
-            })?;
+            let sequence =
+                SequenceRange::of_run(run).first_where(snapshot, of, at_ms, |entry| {
+                    (entry.at_ms, id_in(entry.body)) >= wanted
+                })?;
             let value = snapshot.get(Table::Entry, &keys::entry(shard.number, sequence))?;
             let Some(value) = value else { continue };
             let entry = EntryRecord::decode(&value)?;
@@ -301,7 +302,7 @@ impl ShardHashes<'_> {
         })?;
         match damaged {
             Some(error) => Err(error),
-            None if shown != count => Err(missing(self.number, Span::of(first))),
+            None if shown != count => Err(missing(self.number, SequenceRange::of(first))),
             None => Ok(()),
         }
     }

@@ -61,7 +61,7 @@ impl AddressBook {
     }
 
     /// The unknown nodes that have called since this was last asked.
-    pub(super) fn take_strangers(&self) -> BTreeMap<u64, NodeAddress> {
+    pub(super) fn take_unknown_callers(&self) -> BTreeMap<u64, NodeAddress> {
         std::mem::take(&mut self.known().strangers)
     }
 

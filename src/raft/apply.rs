@@ -11,8 +11,8 @@ use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::watch;
 
 use tallykeep_machine::{Batch, Effects, Event, Machine, check_version};
-use tallykeep_runtime::background::{blocking, giving_way};
-use tallykeep_runtime::metrics::counted;
+use tallykeep_runtime::background::{blocking, run_blocking};
+use tallykeep_runtime::metrics::metrics;
 use tallykeep_storage::{Snapshots, StateStorage};
 use tallykeep_types::codec;
 
@@ -168,7 +168,7 @@ impl StateMachine {
                 Vec::new()
             }
             EntryPayload::Normal(batch) => {
-                let timer = counted().apply_seconds.start_timer();
+                let timer = metrics().apply_seconds.start_timer();
                 let batch = Batch::decode(&batch.0, self.version_max)?;
                 self.read_ahead.finish(&batch)?;
                 let (outcomes, mut effects) = self.machine.apply(&*self.store, &batch)?;
@@ -232,7 +232,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         {
             // Clients use the other nodes meanwhile, which may run on the same processors.
             match ready.len() {
-                ENTRIES_BEHIND => giving_way("raft-catch-up", || self.apply_all(ready))?,
+                ENTRIES_BEHIND => run_blocking("raft-catch-up", || self.apply_all(ready))?,
                 _ => self.apply_all(ready)?,
             }
         }
@@ -259,7 +259,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             ));
         }
         self.history.load(&*self.store, applied, self.machine.hash())?;
-        counted().snapshots.with_label_values(&["installed"]).inc();
+        metrics().snapshots.with_label_values(&["installed"]).inc();
         self.publish(applied);
         // A snapshot that this node received is already its newest one.
         let newest = self.snapshots.newest();

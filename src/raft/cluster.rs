@@ -26,7 +26,7 @@ use tallykeep_types::codec;
 use super::addresses::AddressBook;
 use super::clock::{PeerClock, SteadyTime};
 use super::history::History;
-use super::join::{Memory, PeerPromises, Promises, Report};
+use super::join::{DurableWatermark, Memory, PeerWatermarks, Report};
 use super::members::Members;
 use super::types::NodeAddress;
 
@@ -85,7 +85,7 @@ pub struct Status {
     /// How far it has joined.
     pub join: Report,
     /// What is durable on its disk.
-    pub promises: Promises,
+    pub watermark: DurableWatermark,
     /// What it knows of the requesting node.
     pub memory: Memory,
 }
@@ -142,7 +142,7 @@ pub(super) struct Peers {
     own: NodeAddress,
     addresses: AddressBook,
     /// What this node remembers of each peer's disk.
-    remembered: PeerPromises,
+    remembered: PeerWatermarks,
     pub(super) history: Arc<History>,
     peers: Mutex<BTreeMap<u64, Peer>>,
     members: Mutex<Members>,
@@ -161,7 +161,7 @@ impl Peers {
         identity: Identity,
         members: &Members,
         addresses: AddressBook,
-        remembered: PeerPromises,
+        remembered: PeerWatermarks,
         history: Arc<History>,
         clock: Arc<dyn Clock>,
         dial: Arc<dyn Dial>,
@@ -247,7 +247,7 @@ impl Peers {
     /// Asks every peer for its status, now, compares their histories, and records the answers.
     pub(super) async fn ask_all(&self) -> Vec<Option<Status>> {
         let answers = join_all(self.links().into_keys().map(|peer| self.refresh(peer))).await;
-        let said = answers.iter().flatten().map(|status| (status.id, status.promises)).collect();
+        let said = answers.iter().flatten().map(|status| (status.id, status.watermark)).collect();
         self.remembered.add(&said);
         let members = self.members.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let lost = !members.has_quorum(|id| self.is_lost(id));
@@ -329,7 +329,7 @@ impl Peers {
     }
 
     /// What this node remembers of `peer`.
-    pub(super) fn remembered(&self, peer: u64) -> Option<Promises> {
+    pub(super) fn remembered(&self, peer: u64) -> Option<DurableWatermark> {
         self.remembered.of(peer)
     }
 
@@ -502,7 +502,7 @@ mod tests {
             reported_addresses: BTreeMap::new(),
             version_max: VERSION_MIN,
             join: Report::default(),
-            promises: Promises::default(),
+            watermark: DurableWatermark::default(),
             memory: Memory::default(),
         }
     }
@@ -512,7 +512,7 @@ mod tests {
         let nodes = (1..=3).map(|id| (id, NodeAddress::default())).collect();
         let log = LogStore::open(dir, Flushed::default(), 1 << 20).unwrap();
         let identity = Identity::new("test", 1, None);
-        let remembered = PeerPromises::open(Arc::new(log), &identity).unwrap();
+        let remembered = PeerWatermarks::open(Arc::new(log), &identity).unwrap();
         Peers::new(
             identity,
             &Members::all(&nodes),

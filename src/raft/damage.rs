@@ -1,7 +1,7 @@
 //! What a node does once its data cannot be trusted ([`tallykeep_runtime::damage`]).
 //!
 //! 1. At once it answers no client, proposes nothing, and sends no snapshot.
-//! 2. It hands its leadership over, and stops Raft ([`Node::stand_down`]).
+//! 2. It hands its leadership over, and stops Raft ([`Node::step_down_after_damage`]).
 //! 3. It waits until a leader has confirmed a majority, which this node cannot be part of. Then it moves its data aside
 //!    ([`set_aside`]).
 //! 4. It rejoins like a node that has lost its disk.
@@ -52,7 +52,7 @@ impl Node {
     ///
     /// A damaged node goes on voting and storing entries for as long as the others are no majority without it. Damage is
     /// often found while a snapshot is sent to a node that has no vote yet, and that node needs a leader to catch up.
-    pub async fn stand_down(&self) {
+    pub async fn step_down_after_damage(&self) {
         let inner = &self.inner;
         let mut is_logged = false;
         loop {
@@ -101,7 +101,7 @@ pub async fn set_aside(
     while let Some(finding) = quarantine.finding() {
         if retried.elapsed() >= RETRY_INTERVAL {
             let quarantine = quarantine.clone();
-            if blocking(move || quarantine.lift_if_readable())
+            if blocking(move || quarantine.clear_if_readable())
                 .await
                 .is_ok_and(|is_lifted| is_lifted)
             {

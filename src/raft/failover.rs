@@ -41,7 +41,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Inner {
     /// Answers a follower once this node does not lead any more.
-    pub(super) async fn until_resigned(&self) -> io::Result<Vec<u8>> {
+    pub(super) async fn wait_for_step_down(&self) -> io::Result<Vec<u8>> {
         while let was @ Leadership::Local { .. } = self.leadership() {
             self.leadership_changed_from(was).await;
         }

@@ -84,7 +84,7 @@ impl Inner {
     }
 
     /// Keeps this node from leading while its disk is low, and another node is fit.
-    pub(super) async fn keep_unfit_from_leading(&self) {
+    pub(super) async fn avoid_leading_on_low_disk(&self) {
         loop {
             sleep(FITNESS_INTERVAL).await;
             let another = self.peers.reachable().values().any(|status| {

@@ -111,7 +111,7 @@ impl Inner {
     }
 
     /// Watches this node in each term in which it leads. Runs until dropped.
-    pub(super) async fn step_down_when_useless(&self) {
+    pub(super) async fn step_down_when_stalled(&self) {
         loop {
             let was = self.leadership();
             if let Leadership::Local { term } = was {

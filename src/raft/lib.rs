@@ -32,7 +32,7 @@
 //! | `status.rs` | | readiness, and the report for operators |
 //! | `leading.rs` | | heartbeats, and stepping down when the leader cannot serve |
 //! | `handover.rs` | | leadership transfer, and stopping |
-//! | `succession.rs` | | elections as soon as the leader's process has ended |
+//! | `failover.rs` | | elections as soon as the leader's process has ended |
 //! | `erase.rs` | | erasure of redacted entries from all files |
 //!
 //! Invariants: a node does not vote before its gate is open. A proposal is appended in the term in which it was
@@ -50,6 +50,7 @@ mod compact;
 mod damage;
 mod disk;
 mod erase;
+mod failover;
 #[doc(hidden)]
 pub mod fuzzing;
 mod handover;
@@ -72,7 +73,6 @@ mod salvage;
 mod scrub;
 mod snapshot;
 mod status;
-mod succession;
 mod transfers;
 mod types;
 
@@ -88,7 +88,7 @@ pub use change::check as check_change;
 pub use clock::{Stamp, SteadyTime};
 pub use cluster::Status;
 pub use damage::{observe_damage, set_aside};
-pub use join::{Ended, Founders, JoinState, Memory, Promises, Report};
+pub use join::{DurableWatermark, Ended, Founders, JoinState, Memory, Report};
 pub use node::{Leadership, Node, ProposeError};
 pub use read::Reads;
 pub use recover::{LastEntry, Survivor};

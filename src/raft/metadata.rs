@@ -97,7 +97,7 @@ impl Metadata {
         if log.purged_to() > applied {
             return Err(damaged("state/ is older than the log begins: it has lost its end"));
         }
-        snapshots.keep_own(self.join.folder)
+        snapshots.remove_foreign(self.join.folder)
     }
 
     /// Marks these stores as the data folder of node `node` of `cluster`, restored from the backup with this id.
@@ -112,7 +112,7 @@ impl Metadata {
     ) -> io::Result<()> {
         let mut new = Self::new(cluster, node);
         new.join.restored = Some(backup);
-        snapshots.keep_own(new.join.folder)?;
+        snapshots.remove_foreign(new.join.folder)?;
         state.set_folder_id(new.join.folder)?;
         new.write(log).await
     }

@@ -49,7 +49,7 @@ pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Network {
     peers: Arc<Peers>,
     leading: Arc<Leading>,
-    rivals: Arc<Rivals>,
+    tie_breaker: Arc<PreVoteTieBreaker>,
     progress: watch::Receiver<Progress>,
     damage: Damage,
     snapshot_failures: Arc<LogThrottle>,
@@ -60,7 +60,7 @@ impl Network {
     pub(super) fn new(
         peers: Arc<Peers>,
         leading: Arc<Leading>,
-        rivals: Arc<Rivals>,
+        tie_breaker: Arc<PreVoteTieBreaker>,
         progress: watch::Receiver<Progress>,
         damage: Damage,
     ) -> Self {
@@ -68,7 +68,7 @@ impl Network {
         Self {
             peers,
             leading,
-            rivals,
+            tie_breaker,
             progress,
             damage,
             snapshot_failures: throttle(),
@@ -91,13 +91,13 @@ impl Network {
 ///
 /// Otherwise both would stand, and neither would be elected. Random timeouts make that rare only if a round trip is much
 /// shorter than they are.
-pub(super) struct Rivals {
+pub(super) struct PreVoteTieBreaker {
     id: u64,
     /// How many pre-votes this node has granted to nodes with smaller ids.
     granted: AtomicU64,
 }
 
-impl Rivals {
+impl PreVoteTieBreaker {
     /// For the node `id`.
     pub(super) fn new(id: u64) -> Self {
         Self { id, granted: AtomicU64::new(0) }
@@ -355,9 +355,9 @@ impl NetVote<TypeConfig> for Peer {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        let rivals = self.network.rivals.count();
+        let tie_breaker = self.network.tie_breaker.count();
         let answer: VoteResponse<_> = self.rpc(RequestKind::PreVote, &request, &option).await?;
-        if answer.vote_granted && self.network.rivals.count() != rivals {
+        if answer.vote_granted && self.network.tie_breaker.count() != tie_breaker {
             return Err(unreachable_peer(io::Error::other("another node stands first")));
         }
         Ok(answer)

@@ -38,12 +38,12 @@ use super::clock::Timekeeper;
 use super::cluster::{Peers, Status};
 use super::disk::Disks;
 use super::history::History;
-use super::join::{self, Ended, Gate, JoinState, Memory, PeerPromises, Promises};
+use super::join::{self, DurableWatermark, Ended, Gate, JoinState, Memory, PeerWatermarks};
 use super::leading::Leading;
 use super::log::{Log, Synced, put_synced};
 use super::members::Members;
 use super::metadata::Metadata;
-use super::network::{Network, Rivals};
+use super::network::{Network, PreVoteTieBreaker};
 use super::read::{LastRead, Reads};
 use super::reconcile::reconcile;
 use super::rpc::Rpc;
@@ -163,7 +163,7 @@ impl Node {
         let essential = Essential::default();
         // The membership in the log replaces this one before the first round.
         let members = Members::all(&settings.members);
-        let remembered = PeerPromises::open(log.clone(), &identity)?;
+        let remembered = PeerWatermarks::open(log.clone(), &identity)?;
         let peers = Arc::new(Peers::new(
             identity.clone(),
             &members,
@@ -175,11 +175,11 @@ impl Node {
             essential.clone(),
         ));
         let leading = Arc::new(Leading::default());
-        let rivals = Arc::new(Rivals::new(id));
+        let tie_breaker = Arc::new(PreVoteTieBreaker::new(id));
         let network = Network::new(
             peers.clone(),
             leading.clone(),
-            rivals.clone(),
+            tie_breaker.clone(),
             progress.clone(),
             damage.clone(),
         );
@@ -194,7 +194,7 @@ impl Node {
             raft.clone(),
             gate.clone(),
             disks.clone(),
-            rivals,
+            tie_breaker,
             snapshots.clone(),
             damage.clone(),
         );
@@ -255,9 +255,9 @@ impl Node {
                 self.inner.synced.keep_committed(&*self.inner.log),
                 self.inner.compact_when_due(),
                 self.inner.send_heartbeats(),
-                self.inner.step_down_when_useless(),
+                self.inner.step_down_when_stalled(),
                 self.inner.replace_dead_leaders(),
-                self.inner.keep_unfit_from_leading(),
+                self.inner.avoid_leading_on_low_disk(),
                 self.inner.watch_disk(),
                 self.inner.scrub(),
                 self.inner.rpc.transfers.remove_idle(),
@@ -481,7 +481,7 @@ impl Node {
             RequestKind::Compare => {
                 Ok(codec::encode(&inner.history.answer(codec::decode(payload)?)))
             }
-            RequestKind::Resigned => inner.until_resigned().await,
+            RequestKind::Resigned => inner.wait_for_step_down().await,
             RequestKind::LeaderGone => inner.confirm_leader_gone().await,
             RequestKind::Rejoin => {
                 let version_max = codec::decode(payload)?;
@@ -563,10 +563,14 @@ impl Inner {
     }
 
     /// What is durable on this node's disk.
-    pub(super) fn promises(&self) -> Promises {
+    pub(super) fn watermark(&self) -> DurableWatermark {
         let (term, last) = self.synced.get();
         let applied = self.progress.borrow().applied.unwrap_or(0);
-        Promises { starts: self.gate.join().record.starts, term, committed: applied.min(last) }
+        DurableWatermark {
+            starts: self.gate.join().record.starts,
+            term,
+            committed: applied.min(last),
+        }
     }
 
     /// What this node knows of another node. A leader also knows what that node has acknowledged since its last report.
@@ -577,7 +581,7 @@ impl Inner {
         let acknowledged = matching.map_or(0, |last| last.index.min(applied));
         let known = self.peers.remembered(node).unwrap_or_default();
         Memory {
-            promises: Promises { committed: known.committed.max(acknowledged), ..known },
+            watermark: DurableWatermark { committed: known.committed.max(acknowledged), ..known },
             start: self.identity.starts_of(node),
             displaced: self.identity.displaced(node),
             may_run_twice: self.identity.may_run_twice(node),
@@ -590,12 +594,12 @@ async fn stored_promises(
     metadata: &Metadata,
     log: &dyn LogStorage,
     state: &dyn StateStorage,
-) -> io::Result<Promises> {
+) -> io::Result<DurableWatermark> {
     metadata.write(log).await?;
     let vote: Option<Vote> =
         log.get_meta(Meta::Vote)?.map(|bytes| codec::decode(&bytes)).transpose()?;
     let last = log.last()?.map(|(index, _)| index);
-    Ok(Promises {
+    Ok(DurableWatermark {
         starts: metadata.join.starts,
         term: vote.map_or(0, |vote| vote.leader_id.term),
         committed: last.max(state.marks().index).max(log.purged_to()).unwrap_or(0),

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tallykeep_machine::{Snapshot, Source};
 use tallykeep_peer::RequestKind;
 use tallykeep_runtime::deadline;
-use tallykeep_runtime::metrics::counted;
+use tallykeep_runtime::metrics::metrics;
 use tallykeep_storage::StateStorage;
 use tallykeep_types::codec;
 use tallykeep_types::error::{Error, Result};
@@ -201,7 +201,7 @@ async fn answer_readers(
             let began = Instant::now();
             match timeout(ROUND_TIMEOUT, fetch_read_index(&inner)).await {
                 Ok(Ok(read_index)) => {
-                    counted().read_rounds.observe(began.elapsed().as_secs_f64());
+                    metrics().read_rounds.observe(began.elapsed().as_secs_f64());
                     break Some(read_index);
                 }
                 Ok(Err(error)) => tracing::debug!(%error, "a read index was not to be had"),

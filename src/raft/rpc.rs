@@ -18,9 +18,9 @@ use tallykeep_types::finding::Finding;
 
 use super::disk::Disks;
 use super::join::Gate;
-use super::network::Rivals;
+use super::network::PreVoteTieBreaker;
 use super::snapshot::{Begin, End};
-use super::transfers::Transfers;
+use super::transfers::IncomingSnapshots;
 use super::types::{Raft, Snapshot, TypeConfig};
 
 /// Handles Raft's requests on one node.
@@ -29,8 +29,8 @@ pub(super) struct Rpc {
     gate: Arc<Gate>,
     disks: Arc<Disks>,
     damage: Damage,
-    rivals: Arc<Rivals>,
-    pub(super) transfers: Transfers,
+    tie_breaker: Arc<PreVoteTieBreaker>,
+    pub(super) transfers: IncomingSnapshots,
 }
 
 impl Rpc {
@@ -38,11 +38,18 @@ impl Rpc {
         raft: Raft,
         gate: Arc<Gate>,
         disks: Arc<Disks>,
-        rivals: Arc<Rivals>,
+        tie_breaker: Arc<PreVoteTieBreaker>,
         snapshots: Snapshots,
         damage: Damage,
     ) -> Self {
-        Self { raft, gate, disks, damage, rivals, transfers: Transfers::new(snapshots) }
+        Self {
+            raft,
+            gate,
+            disks,
+            damage,
+            tie_breaker,
+            transfers: IncomingSnapshots::new(snapshots),
+        }
     }
 
     /// Handles one request other than an append.
@@ -60,7 +67,7 @@ impl Rpc {
             RequestKind::PreVote => {
                 self.gate.check_may_vote()?;
                 let voted = self.raft.pre_vote(codec::decode(payload)?).await;
-                answer(voted.inspect(|voted| self.rivals.answered(from, voted)))
+                answer(voted.inspect(|voted| self.tie_breaker.answered(from, voted)))
             }
             RequestKind::TransferLeader => {
                 self.gate.check_may_vote()?;

@@ -20,7 +20,7 @@ use tallykeep_machine::{
     ObjectState, Operation, Outcome, Row, SettingsRecord, Table, VERSION_MAX, View, Write, ledger,
     redaction,
 };
-use tallykeep_storage::{Base, Remains};
+use tallykeep_storage::{Base, SalvageReader};
 use tallykeep_types::codec;
 
 use super::types::Entry;
@@ -67,7 +67,7 @@ struct Listed {
 
 impl<'a> Salvage<'a> {
     /// Applies the log of `remains`, and tells `lost` where it has gaps.
-    pub fn new(remains: &'a Remains, lost: Lost<'_>) -> Self {
+    pub fn new(remains: &'a SalvageReader, lost: Lost<'_>) -> Self {
         let bases = remains.bases.iter().map(Some).chain([None]);
         let mut replays: Vec<_> = bases.map(|base| Replay::of(base, &remains.entries)).collect();
         replays.sort_by_key(|replay| Reverse(replay.next));

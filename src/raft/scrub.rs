@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use tallykeep_runtime::background::blocking;
 use tallykeep_runtime::damage::Damage;
-use tallykeep_runtime::metrics::counted;
+use tallykeep_runtime::metrics::metrics;
 use tallykeep_storage::{FileEntry, LogStorage, StateStorage, TableFiles, Verified};
 use tallykeep_types::finding::Finding;
 
@@ -89,7 +89,7 @@ async fn verify(dir: std::path::PathBuf, file: FileEntry, pauses: u32) -> io::Re
         let (bytes, took);
         (file, bytes, took) = blocking(read).await?;
         left -= bytes;
-        counted().scrubbed_bytes.inc_by(bytes);
+        metrics().scrubbed_bytes.inc_by(bytes);
         sleep(took * pauses).await;
     }
     Ok(())

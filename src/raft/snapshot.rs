@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tallykeep_peer::{Link, RequestKind};
 use tallykeep_runtime::background::blocking;
 use tallykeep_runtime::damage::Damage;
-use tallykeep_runtime::metrics::counted;
+use tallykeep_runtime::metrics::metrics;
 use tallykeep_storage::{Manifest, SnapshotDir, Snapshots, StateStorage, Verified};
 use tallykeep_types::codec;
 
@@ -70,8 +70,8 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let snapshot = describe(handle)?;
         let applied = snapshot.meta.last_log_id.map(|id| id.index);
         let elapsed_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        counted().snapshot_seconds.observe(began.elapsed().as_secs_f64());
-        counted().snapshots.with_label_values(&["built"]).inc();
+        metrics().snapshot_seconds.observe(began.elapsed().as_secs_f64());
+        metrics().snapshots.with_label_values(&["built"]).inc();
         tracing::info!(applied, elapsed_ms, bytes, copied_bytes, "built a snapshot");
         Ok(snapshot)
     }

@@ -71,7 +71,7 @@ impl Inner {
             reported_addresses: self.addresses.reported(),
             version_max: self.settings.version_max,
             join,
-            promises: self.promises(),
+            watermark: self.watermark(),
             memory: Memory::default(),
         }
     }
@@ -98,7 +98,7 @@ impl Inner {
         let nodes = members.nodes.iter().map(|(id, node)| {
             let status = of(*id);
             let known = match *id == own.id {
-                true => Some(own.promises),
+                true => Some(own.watermark),
                 false => self.peers.remembered(*id),
             };
             tallykeep_api::Node {

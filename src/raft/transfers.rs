@@ -17,18 +17,18 @@ use super::snapshot::Chunk;
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
 /// The snapshot that each peer is sending. A new transfer of a peer replaces its previous one.
-pub(super) struct Transfers {
+pub(super) struct IncomingSnapshots {
     snapshots: Snapshots,
-    by_peer: Mutex<BTreeMap<u64, Transfer>>,
+    by_peer: Mutex<BTreeMap<u64, IncomingSnapshot>>,
 }
 
-struct Transfer {
+struct IncomingSnapshot {
     incoming: Arc<Mutex<Incoming>>,
     /// When the last piece arrived.
     changed: Instant,
 }
 
-impl Transfers {
+impl IncomingSnapshots {
     pub(super) fn new(snapshots: Snapshots) -> Self {
         Self { snapshots, by_peer: Mutex::default() }
     }
@@ -37,7 +37,7 @@ impl Transfers {
         let snapshots = self.snapshots.clone();
         let incoming = blocking(move || snapshots.receive(manifest)).await?;
         let transfer =
-            Transfer { incoming: Arc::new(Mutex::new(incoming)), changed: Instant::now() };
+            IncomingSnapshot { incoming: Arc::new(Mutex::new(incoming)), changed: Instant::now() };
         self.by_peer().insert(from, transfer);
         Ok(())
     }
@@ -77,7 +77,8 @@ impl Transfers {
     pub(super) async fn remove_idle(&self) {
         loop {
             sleep(IDLE_MAX).await;
-            let is_idle = |_: &u64, transfer: &mut Transfer| transfer.changed.elapsed() >= IDLE_MAX;
+            let is_idle =
+                |_: &u64, transfer: &mut IncomingSnapshot| transfer.changed.elapsed() >= IDLE_MAX;
             let idle: Vec<_> = self.by_peer().extract_if(.., is_idle).collect();
             for (from, transfer) in idle {
                 tracing::info!(from, "a snapshot has stopped coming: its files are removed");
@@ -91,7 +92,7 @@ impl Transfers {
         }
     }
 
-    fn by_peer(&self) -> MutexGuard<'_, BTreeMap<u64, Transfer>> {
+    fn by_peer(&self) -> MutexGuard<'_, BTreeMap<u64, IncomingSnapshot>> {
         self.by_peer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -110,7 +111,7 @@ mod tests {
     async fn files_of_a_transfer_that_has_stopped_are_removed() {
         let dir = tempfile::tempdir().unwrap();
         let snapshots = Snapshots::open(dir.path()).unwrap();
-        let transfers = Transfers::new(snapshots.clone());
+        let transfers = IncomingSnapshots::new(snapshots.clone());
         let file = FileEntry { name: "a".to_owned(), bytes: 2, crc32c: 0 };
         let manifest = Manifest { meta: Vec::new(), files: vec![file] };
         let chunk = |offset| Chunk { file: "a".to_owned(), offset, bytes: vec![0] };

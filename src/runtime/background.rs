@@ -59,7 +59,7 @@ pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) {
 ///
 /// # Panics
 /// As [`wait_for`].
-pub fn giving_way<T: Send>(name: &str, work: impl FnOnce() -> T + Send) -> T {
+pub fn run_blocking<T: Send>(name: &str, work: impl FnOnce() -> T + Send) -> T {
     if runs_in_place() { work() } else { block_in_place(|| wait_for(name, work)) }
 }
 

@@ -63,7 +63,7 @@ fn resident(table: Table) -> Option<usize> {
 }
 
 /// Whether RocksDB may lack rows of `table`.
-pub(super) fn is_held_back(table: Table) -> bool {
+pub(super) fn is_write_back(table: Table) -> bool {
     cached(table).is_some() || resident(table).is_some()
 }
 
@@ -150,12 +150,12 @@ impl Current {
     }
 
     /// How many times cells were forgotten.
-    pub(super) fn cells_forgotten(&self) -> u64 {
+    pub(super) fn cell_evictions(&self) -> u64 {
         self.cached[0].forgotten()
     }
 
     /// Caches cells that were read from RocksDB, except those of which there is a newer version. `forgotten` is
-    /// [`Self::cells_forgotten`] before the read. Returns false once cells have been forgotten since, also by this call:
+    /// [`Self::cell_evictions`] before the read. Returns false once cells have been forgotten since, also by this call:
     /// they may have been newer than the rest of `rows`, which is not cached.
     pub(super) fn add_cells(
         &mut self,
@@ -235,7 +235,7 @@ impl Current {
                 let (table, key, value) = match write {
                     Write::Put { table, key, value } => (table, key, Some(value)),
                     Write::Delete { table, key } => (table, key, None),
-                    Write::DeleteRange { table, .. } if is_held_back(table) => {
+                    Write::DeleteRange { table, .. } if is_write_back(table) => {
                         let message = "rows that are held back go one by one";
                         return Err(io::Error::new(io::ErrorKind::Unsupported, message));
                     }
@@ -287,12 +287,12 @@ impl Current {
     }
 
     /// From now on, every write goes to RocksDB. [`Self::write_back`] writes the rows that were held back.
-    pub(super) fn want_whole(&mut self) {
+    pub(super) fn begin_write_through(&mut self) {
         self.whole += 1;
     }
 
-    /// The opposite of [`Self::want_whole`].
-    pub(super) fn want_no_longer(&mut self) {
+    /// The opposite of [`Self::begin_write_through`].
+    pub(super) fn end_write_through(&mut self) {
         self.whole -= 1;
     }
 

@@ -15,7 +15,7 @@ use rocksdb::{
 };
 
 use tallykeep_runtime::damage::Damage;
-use tallykeep_runtime::metrics::counted;
+use tallykeep_runtime::metrics::metrics;
 
 use super::background::Background;
 use super::files::{self, damaged};
@@ -143,7 +143,7 @@ impl LogStore {
                 // Mentioned first in the closure, so that `db` is dropped first when the thread ends.
                 let db = &*db;
                 let sequence = db.latest_sequence_number();
-                let timer = counted().sync_seconds.start_timer();
+                let timer = metrics().sync_seconds.start_timer();
                 sync(db)?;
                 timer.observe_duration();
                 synced.note(sequence)
@@ -179,7 +179,7 @@ impl LogStorage for LogStore {
             bytes += value.len() as u64;
             batch.put_cf(log.entries(), key, value);
         }
-        counted().log_bytes.inc_by(bytes);
+        metrics().log_bytes.inc_by(bytes);
         let mut bounds = log.bounds();
         if let Some((first, next)) = range {
             if bounds.first == bounds.next && !bounds.purged {
@@ -463,7 +463,7 @@ impl Bounds {
 /// the first damaged one, of which this may be the only copy.
 fn refuse_lost_writes(dir: &Path) -> io::Result<()> {
     match Synced::read(dir)? {
-        Some(_) => rocks::look_into(dir, |db| check_synced(&db, dir)),
+        Some(_) => rocks::inspect(dir, |db| check_synced(&db, dir)),
         None => Ok(()),
     }
 }

@@ -66,7 +66,7 @@ impl Quarantine {
     ///
     /// # Errors
     /// If a file still cannot be read, or the mark cannot be removed.
-    pub fn lift_if_readable(&self) -> io::Result<bool> {
+    pub fn clear_if_readable(&self) -> io::Result<bool> {
         let is_io_error = |finding: &Finding| matches!(finding, Finding::Damaged(what) if what.contains(files::IO_ERROR));
         // A move that has begun is finished first.
         let is_whole = PARTS.iter().all(|part| self.data.join(part).exists());

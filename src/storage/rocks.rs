@@ -21,7 +21,7 @@ use super::files;
 const NICE: i32 = 5;
 /// How long [`erase`] waits for readers of older rows.
 const READERS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Files that [`look_into`] keeps open.
+/// Files that [`inspect`] keeps open.
 const LOOK_FILES_MAX: i32 = 64;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -77,12 +77,12 @@ fn check_record_types(dir: &Path) -> io::Result<()> {
 }
 
 /// Opens the instance in `dir`, which no process writes to, and reads from it without changing it.
-pub(super) fn look_into<T>(dir: &Path, look: impl FnOnce(DB) -> io::Result<T>) -> io::Result<T> {
-    look(open_read_only(&looking_options(), dir)?)
+pub(super) fn inspect<T>(dir: &Path, look: impl FnOnce(DB) -> io::Result<T>) -> io::Result<T> {
+    look(open_read_only(&inspect_options(), dir)?)
 }
 
 /// Options with which tables are opened only when they are read.
-pub(super) fn looking_options() -> Options {
+pub(super) fn inspect_options() -> Options {
     let mut options = Options::default();
     options.set_max_open_files(LOOK_FILES_MAX);
     options.set_skip_stats_update_on_db_open(true);

@@ -23,7 +23,7 @@ const WAL_HEADER_BYTES: usize = 11;
 type Entries = BTreeMap<u64, Vec<u8>>;
 
 /// The states and the log in a data folder.
-pub struct Remains {
+pub struct SalvageReader {
     /// Each state that can be opened: those in `state/`, then the snapshots, then those whose `MANIFEST` was rebuilt.
     pub bases: Vec<Base>,
     /// The readable entries of the Raft log, by index. There may be gaps.
@@ -40,7 +40,7 @@ pub struct Base {
     state: StateDb,
 }
 
-impl Remains {
+impl SalvageReader {
     /// Opens as much as possible in the data folder `data`, and tells `lost` what is not. Gaps in the log are not told,
     /// because a state may cover them.
     ///
@@ -146,7 +146,7 @@ impl View for Base {
 }
 
 fn options() -> Options {
-    let mut options = rocks::looking_options();
+    let mut options = rocks::inspect_options();
     options.set_paranoid_checks(false);
     options.set_wal_recovery_mode(DBRecoveryMode::SkipAnyCorruptedRecord);
     options

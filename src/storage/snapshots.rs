@@ -123,7 +123,7 @@ impl Snapshots {
     ///
     /// # Errors
     /// If a folder cannot be read or written.
-    pub fn keep_own(&self, id: u128) -> io::Result<()> {
+    pub fn remove_foreign(&self, id: u128) -> io::Result<()> {
         let folder = &self.shared.complete;
         let known = match folder_id::read(folder) {
             Err(error) if Finding::of(&error).is_some() => None,

@@ -82,7 +82,7 @@ struct Shared {
 }
 
 /// Keeps the state in `shared` whole, see `current.rs`, until it is dropped.
-struct Whole<'a> {
+struct WriteThroughGuard<'a> {
     shared: &'a Shared,
     db: Arc<StateDb>,
     /// The state's position in the log when it had become whole.
@@ -216,7 +216,7 @@ impl StateStorage for StateStore {
             if cells.len() < 2 {
                 return Ok(cells.len());
             }
-            (current.db().clone(), current.cells_forgotten())
+            (current.db().clone(), current.cell_evictions())
         };
         let rows = db.latest_of(Table::Cell, &cells)?;
         let missed = cells.len();
@@ -373,12 +373,12 @@ impl Shared {
     }
 
     /// Makes the state whole, piece by piece. Commits continue between the pieces.
-    fn whole(&self) -> io::Result<Whole<'_>> {
-        self.write().want_whole();
-        // Dropping it calls `want_no_longer`, also after an error.
+    fn whole(&self) -> io::Result<WriteThroughGuard<'_>> {
+        self.write().begin_write_through();
+        // Dropping it calls `end_write_through`, also after an error.
         let mut whole = {
             let current = self.read();
-            Whole { shared: self, db: current.db().clone(), marks: Marks::default() }
+            WriteThroughGuard { shared: self, db: current.db().clone(), marks: Marks::default() }
         };
         loop {
             let mut current = self.write();
@@ -412,7 +412,7 @@ impl Shared {
         let start = Instant::now();
         let (db, forgotten) = {
             let current = self.read();
-            (current.db().clone(), current.cells_forgotten())
+            (current.db().clone(), current.cell_evictions())
         };
         let mut from = Vec::new();
         loop {
@@ -482,24 +482,24 @@ impl Shared {
     }
 }
 
-impl Whole<'_> {
+impl WriteThroughGuard<'_> {
     /// Runs `flush`. If it fails, RocksDB may retry by itself at any time, so the state then stays whole until a flush
     /// succeeds.
     fn flushing<T>(&self, flush: impl FnOnce(&StateDb) -> io::Result<T>) -> io::Result<T> {
         let mut has_failed = self.shared.flush.lock().unwrap_or_else(PoisonError::into_inner);
         let done = flush(&self.db);
         match (std::mem::replace(&mut *has_failed, done.is_err()), &done) {
-            (false, Err(_)) => self.shared.write().want_whole(),
-            (true, Ok(_)) => self.shared.write().want_no_longer(),
+            (false, Err(_)) => self.shared.write().begin_write_through(),
+            (true, Ok(_)) => self.shared.write().end_write_through(),
             _ => {}
         }
         done
     }
 }
 
-impl Drop for Whole<'_> {
+impl Drop for WriteThroughGuard<'_> {
     fn drop(&mut self) {
-        self.shared.write().want_no_longer();
+        self.shared.write().end_write_through();
     }
 }
 

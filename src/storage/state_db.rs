@@ -421,7 +421,7 @@ impl StateDb {
     pub(super) fn checkpoint(&self, into: &Path) -> io::Result<Marks> {
         let failed = |error| self.fault("make a checkpoint of the state in", &error);
         Checkpoint::new(&self.db).and_then(|of| of.create_checkpoint(into)).map_err(failed)?;
-        look_into(into, |checkpoint| checkpoint.marks(ReadOptions::default()))
+        inspect(into, |checkpoint| checkpoint.marks(ReadOptions::default()))
     }
 
     /// Frees the disk space of a deleted range.
@@ -525,12 +525,12 @@ impl View for StateDb {
 
 /// Loads the machine from a checkpoint.
 pub(super) fn machine_at(checkpoint: &Path) -> io::Result<Machine> {
-    look_into(checkpoint, |checkpoint| Machine::load(checkpoint))
+    inspect(checkpoint, |checkpoint| Machine::load(checkpoint))
 }
 
 /// Reads from a checkpoint without changing it.
-fn look_into<T>(checkpoint: &Path, look: impl FnOnce(&StateDb) -> io::Result<T>) -> io::Result<T> {
-    rocks::look_into(checkpoint, |db| look(&StateDb::read_only(db)?))
+fn inspect<T>(checkpoint: &Path, look: impl FnOnce(&StateDb) -> io::Result<T>) -> io::Result<T> {
+    rocks::inspect(checkpoint, |db| look(&StateDb::read_only(db)?))
 }
 
 impl Drop for Folder {

@@ -10,7 +10,7 @@ use sha2::{Digest, Sha256};
 use tallykeep_machine::{Row, Snapshot, Table, View};
 use tallykeep_types::bounds::{READ_INDEX_ROWS_MAX, READ_ROWS_FIRST};
 
-use super::current::is_held_back;
+use super::current::is_write_back;
 use super::state_db::{Direction, Marks, StateDb};
 use crate::bounds::READ_AHEAD_BYTES;
 
@@ -42,7 +42,7 @@ impl StateSnapshot {
     }
 
     fn check(&self, table: Table) -> io::Result<()> {
-        if self.cells.is_some() && is_held_back(table) { Err(unsupported()) } else { Ok(()) }
+        if self.cells.is_some() && is_write_back(table) { Err(unsupported()) } else { Ok(()) }
     }
 
     /// The position of this state in the log.

@@ -128,7 +128,7 @@ fn a_flipped_bit_in_the_type_of_a_manifest_record_is_found() {
         let mut bytes = intact.clone();
         bytes[at] ^= 1 << bit;
         fs::write(&path, bytes).unwrap();
-        let looked = crate::rocks::look_into(&instance, |_| Ok(()));
+        let looked = crate::rocks::inspect(&instance, |_| Ok(()));
         for opened in [looked, StateStore::open(dir.path(), OPTIONS).map(drop)] {
             let error = opened.unwrap_err();
             assert!(tallykeep_types::finding::Finding::of(&error).is_some(), "bit {bit}: {error}");
@@ -725,7 +725,7 @@ fn after_a_start_cells_are_read_into_memory_while_they_have_room() {
             let found = (0..20_000).filter(|number| current.has_cell(&key(*number))).count() as u64;
             if found >= enough {
                 assert_eq!(current.cell(&key(7)), Some(Some(key(7))));
-                return (found, current.cells_forgotten());
+                return (found, current.cell_evictions());
             }
             drop(current);
             assert!(Instant::now() < deadline, "{found} of {enough}");
@@ -744,7 +744,7 @@ fn loading_more_cells_than_have_room_never_brings_back_an_older_version() {
     let key = |number: u64| number.to_be_bytes().to_vec();
     let (db, forgotten) = {
         let current = state.shared().read();
-        (current.db().clone(), current.cells_forgotten())
+        (current.db().clone(), current.cell_evictions())
     };
     let put = Write::Put { table: Table::Cell, key: key(0), value: b"new".to_vec() };
     state.commit(effects([put]), 1, Vec::new(), None).unwrap();

@@ -133,7 +133,7 @@ pub(super) fn tables_at(dir: &Path) -> io::Result<Vec<FileEntry>> {
     if there.is_empty() {
         return Ok(Vec::new());
     }
-    let listed = rocks::look_into(dir, |db| Ok(tables_of(&db)?.files))?;
+    let listed = rocks::inspect(dir, |db| Ok(tables_of(&db)?.files))?;
     // A `MANIFEST` that has lost its end is valid, and describes an earlier state.
     if listed.len() != there.len() || listed.iter().any(|table| !there.contains(&table.name)) {
         return Err(files::damaged(dir, "its MANIFEST does not list its table files"));

@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use tallykeep_runtime::metrics::counted;
+use tallykeep_runtime::metrics::metrics;
 use tallykeep_types::bounds::CLIENT_CONNECT_TIMEOUT;
 
 use super::otlp;
@@ -117,7 +117,7 @@ impl Exporter {
     async fn deliver(&mut self, batch: Vec<FinishedSpan>) {
         let spans: u64 = batch.iter().map(FinishedSpan::spans).sum();
         let failed = self.send_with_retries(batch, spans).await;
-        let count = |what| counted().spans.with_label_values(&[what]);
+        let count = |what| metrics().spans.with_label_values(&[what]);
         count("exported").inc_by(spans - failed);
         count("failed").inc_by(failed);
     }

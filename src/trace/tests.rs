@@ -11,7 +11,7 @@ use axum::routing::post;
 use serde_json::Value;
 use tokio::net::TcpListener;
 
-use tallykeep_runtime::metrics::counted;
+use tallykeep_runtime::metrics::metrics;
 use tallykeep_tls::Trust;
 
 use super::*;
@@ -82,7 +82,7 @@ async fn until(what: &str, is_so: impl Fn() -> bool) {
 
 /// The number of spans with this outcome so far.
 fn spans(outcome: &str) -> u64 {
-    counted().spans.with_label_values(&[outcome]).get()
+    metrics().spans.with_label_values(&[outcome]).get()
 }
 
 /// The text of an attribute, or its integer.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
 use tallykeep_runtime::clock;
-use tallykeep_runtime::metrics::{IntCounter, counted};
+use tallykeep_runtime::metrics::{IntCounter, metrics};
 use tallykeep_tls::Trust;
 
 use super::context::{Context, TraceId};
@@ -82,7 +82,7 @@ pub fn start(export: Export) -> Result<(Tracer, Exporter), String> {
     let exporter = Exporter::new(&export, waiting)?;
     // Exact, because the factor is a power of two.
     let threshold = (export.sampling_ratio * 2_f64.powi(64)) as u128;
-    let dropped = counted().spans.with_label_values(&["dropped"]);
+    let dropped = metrics().spans.with_label_values(&["dropped"]);
     Ok((Tracer(Some(Arc::new(Shared { threshold, queue, dropped }))), exporter))
 }
 

@@ -29,7 +29,7 @@ pub enum Kind {
     /// The route does not accept the body's content type.
     WrongType,
     /// The token has exceeded its rate limit on this node. Nothing was changed.
-    TooOften,
+    RateLimited,
     /// This node is overloaded: try again, here or at another node. Nothing was changed.
     Overloaded,
     /// No leader could be reached in time. Nothing was changed.

@@ -22,14 +22,17 @@ use tallykeep_machine::limiter::{Cell, Concurrency, Counter, Counters, Tally, Wi
 use tallykeep_machine::session::SessionRecord;
 use tallykeep_machine::{
     Answered, Batch, Check, CheckLimits, Command, Decision, Group, GroupOutcome, IdempotencyKey,
-    Import, ImportedEntry, KeySettings, LimiterUsage, Machine, Namespace, NamespaceUsage, NewEntry,
-    ObjectRecord, ObjectState, Operation, Outcome, Placed, Quota, Quotas, RANDOM_BYTES, Refusal,
-    Reset, Ruling, Settings, SettingsRecord, Shard, ShardRef, Table, Ticked, View, keys,
+    Import, ImportedEntry, KeySettings, LimitDecision, LimiterUsage, Machine, Namespace,
+    NamespaceUsage, NewEntry, ObjectRecord, ObjectState, Operation, Outcome, Placed, Quota, Quotas,
+    RANDOM_BYTES, Refusal, Reset, Settings, SettingsRecord, Shard, ShardRef, Table, Ticked, View,
+    keys,
 };
 use tallykeep_memory::Memory;
 use tallykeep_peer::{Identity, RequestKind};
 use tallykeep_propose::{ForwardReply, SubmitError};
-use tallykeep_raft::{EncodedBatch, JoinState, NodeAddress, Promises, Report, Status, TypeConfig};
+use tallykeep_raft::{
+    DurableWatermark, EncodedBatch, JoinState, NodeAddress, Report, Status, TypeConfig,
+};
 use tallykeep_storage::{FileEntry, Manifest};
 use tallykeep_tlog::Frontier;
 use tallykeep_types::codec;
@@ -349,7 +352,7 @@ fn messages() -> Vec<Seed> {
             state: JoinState::Member,
             founders: [(1, u128::MAX), (2, 0xa5)].into(),
         },
-        promises: Promises { starts: 4, term: 3, committed: 9 },
+        watermark: DurableWatermark { starts: 4, term: 3, committed: 9 },
         memory: Default::default(),
     };
     let status = serde_json::to_vec(&status).expect("a status is JSON");
@@ -443,15 +446,15 @@ fn archives() -> Vec<Seed> {
 
 fn outcomes() -> Vec<Outcome> {
     let now_ms = 1_000_000_000;
-    let ruling = Ruling {
+    let limit_decision = LimitDecision {
         allowed: true,
         limit: 5,
         remaining: 4,
         reset_ms: now_ms + 60_000,
         retry_ms: now_ms,
     };
-    let limits = vec![(None, ruling), (Some("day".to_owned()), ruling)];
-    let decision = Decision { ruling, limits, would_refuse: false, now_ms };
+    let limits = vec![(None, limit_decision), (Some("day".to_owned()), limit_decision)];
+    let decision = Decision { limit_decision, limits, would_refuse: false, now_ms };
     vec![
         Outcome::SessionOpened { session: 4 },
         Outcome::Checked(decision.clone()),

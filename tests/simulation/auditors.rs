@@ -141,7 +141,7 @@ pub async fn ask_of(world: &World, hosts: &[Host], host: &Host, ask: Ask) -> boo
     let told = tokio::select! {
         biased;
         () = process.life.ended() => return false,
-        told = auditor.carry_out(ask) => match told {
+        told = auditor.execute(ask) => match told {
             Err(error) if error.code == EXPIRED => Ok(true),
             told => told.map_err(|error| refused(world, &error)),
         },
@@ -208,7 +208,7 @@ struct Auditor<'a> {
 }
 
 impl Auditor<'_> {
-    async fn carry_out(&self, ask: Ask) -> Result<bool> {
+    async fn execute(&self, ask: Ask) -> Result<bool> {
         match ask {
             Ask::Log { is_named } => {
                 let secret = self.log(self.next_number(), is_named).await?;

@@ -60,7 +60,7 @@ async fn ask_once(world: &World, hosts: &[&Host], client: u64, ask: Ask, rng: &m
             Some(process) => tokio::select! {
                 biased;
                 () = process.life.ended() => Told::Unknown,
-                told = carry_out(world, &process, &ask, Some(key)) => {
+                told = execute(world, &process, &ask, Some(key)) => {
                     told.unwrap_or_else(|error| refused(world, &error))
                 }
             },
@@ -68,7 +68,8 @@ async fn ask_once(world: &World, hosts: &[&Host], client: u64, ask: Ask, rng: &m
         let node = host.id;
         world.note(format_args!("client {client} at node {node}: {ask:?} once: {told:?}"));
         // A key stores no refusals, so the outcome of an earlier try stays unknown.
-        let is_refused = matches!(&told, Told::Decided(decision) if !decision.ruling.allowed);
+        let is_refused =
+            matches!(&told, Told::Decided(decision) if !decision.limit_decision.allowed);
         if is_unknown && is_refused {
             break;
         }
@@ -117,7 +118,7 @@ pub async fn ask_of(world: &World, host: &Host, client: u64, ask: Ask) -> Option
         biased;
         // The process was killed, so no answer will come.
         () = process.life.ended() => Told::Unknown,
-        told = carry_out(world, &process, &ask, None) => told.unwrap_or_else(|error| refused(world, &error)),
+        told = execute(world, &process, &ask, None) => told.unwrap_or_else(|error| refused(world, &error)),
     };
     let node = host.id;
     world.note(format_args!("client {client} at node {node}: {ask:?} {told:?}"));
@@ -139,7 +140,7 @@ pub fn refused(world: &World, error: &Error) -> Told {
         | Kind::Conflict
         | Kind::KeyReused
         | Kind::Changed
-        | Kind::TooOften
+        | Kind::RateLimited
         | Kind::Internal => {
             world.violate("no other error than those that are promised", error.message.clone());
             Told::Unknown
@@ -147,7 +148,7 @@ pub fn refused(world: &World, error: &Error) -> Told {
     }
 }
 
-async fn carry_out(
+async fn execute(
     world: &World,
     process: &Process,
     ask: &Ask,

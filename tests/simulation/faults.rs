@@ -278,7 +278,7 @@ impl Faults {
             kind => Plan::Replace { going, coming: spares[0], is_dead: kind == 1 },
         };
         let (world, hosts, rng) = (self.world.clone(), self.hosts.clone(), self.world.fork_rng());
-        self.changes.spawn(membership::carry_out(world, hosts, rng, plan));
+        self.changes.spawn(membership::execute(world, hosts, rng, plan));
     }
 
     /// An operator of the machines, unless one is already at work.

@@ -72,7 +72,7 @@ async fn is_found(cluster: &Cluster, host: &Host, look: impl AsyncFn()) -> BTree
         () = looking => unreachable!("it runs for ever"),
     };
     assert!(matches!(finding, Finding::Diverged(_)), "{finding}");
-    node.stand_down().await;
+    node.step_down_after_damage().await;
     let mut kept = numbers(&*node.state().with_cells(Vec::new()));
     // After a crash it may not know that its last entry was committed. `tallykeep salvage` reads that from the log.
     let last = lock(&host.disk.log).read.entries.values().next_back().cloned().unwrap_or_default();

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use tallykeep_machine::{Decision, Ruling};
+use tallykeep_machine::{Decision, LimitDecision};
 
 use crate::history::{Ask, History, Told};
 use crate::workload;
@@ -67,7 +67,7 @@ fn note(
     window_ms: u64,
 ) -> Result<(), String> {
     let now_ms = decision.now_ms;
-    let Ruling { allowed, remaining, reset_ms, .. } = decision.ruling;
+    let LimitDecision { allowed, remaining, reset_ms, .. } = decision.limit_decision;
     let window = windows.entry(reset_ms).or_default();
     if !allowed {
         window.refused += 1;

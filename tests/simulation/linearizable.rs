@@ -17,7 +17,7 @@ pub fn check_counters(history: &History) -> Result<(), String> {
         for call in &history.calls {
             match (&call.ask, &call.told) {
                 (Ask::Count { key: of }, Told::Decided(decision)) if *of == key => {
-                    known.push((call, COUNT_LIMIT - decision.ruling.remaining, true));
+                    known.push((call, COUNT_LIMIT - decision.limit_decision.remaining, true));
                 }
                 (Ask::ReadCount { key: of }, Told::Count(count)) if *of == key => {
                     known.push((call, *count, false));

@@ -29,7 +29,7 @@ pub enum Plan {
 }
 
 /// Carries out a plan, as far as the cluster allows it.
-pub async fn carry_out(world: Arc<World>, hosts: Arc<Vec<Host>>, mut rng: StdRng, plan: Plan) {
+pub async fn execute(world: Arc<World>, hosts: Arc<Vec<Host>>, mut rng: StdRng, plan: Plan) {
     let mut steps = Steps { world: &world, hosts: hosts.clone(), rng: &mut rng };
     match plan {
         Plan::Replace { going, coming, is_dead } => {

@@ -17,7 +17,7 @@ pub fn check_counts(history: &History, counts: &[u64]) -> Result<(), String> {
         let mut places = BTreeMap::new();
         for call in &calls {
             let Told::Decided(decision) = &call.told else { continue };
-            let place = COUNT_LIMIT - decision.ruling.remaining;
+            let place = COUNT_LIMIT - decision.limit_decision.remaining;
             if let Some(other) = places.insert(place, call) {
                 return Err(format!(
                     "counter {key}: place {place} was given twice: {other}; {call}"

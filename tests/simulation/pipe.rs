@@ -128,13 +128,13 @@ impl AsyncRead for End {
         loop {
             let mut wires = lock(&network.wires);
             let wires = &mut *wires;
-            let is_held_back = wires.holds_back(*reads);
+            let is_write_back = wires.holds_back(*reads);
             let Some(pipe) = wires.pipes.get_mut(reads) else { return Poll::Ready(Ok(())) };
             if pipe.is_broken {
                 return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
             }
             pipe.reader = Some(context.waker().clone());
-            if is_held_back {
+            if is_write_back {
                 return Poll::Pending;
             }
             let Some((at, piece)) = pipe.pieces.front_mut() else {

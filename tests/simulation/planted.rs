@@ -110,7 +110,7 @@ impl Handler for Faulty {
                 let answer = self.requests.call(from, kind, payload);
                 Box::pin(async move {
                     let mut status: Status = serde_json::from_slice(&answer.await?)?;
-                    (status.memory.promises, status.memory.displaced) = Default::default();
+                    (status.memory.watermark, status.memory.displaced) = Default::default();
                     Ok(serde_json::to_vec(&status)?)
                 })
             }

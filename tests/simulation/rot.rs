@@ -95,7 +95,7 @@ impl Operator {
             late.release().await;
         };
         let rebuilding = async {
-            let is_found = self.stand_down(host, rot).await;
+            let is_found = self.step_down_after_damage(host, rot).await;
             *lock(&host.disk.rotten) = None;
             if is_found {
                 host.set_aside().await;
@@ -112,7 +112,7 @@ impl Operator {
     }
 
     /// Does what `server.rs` does until its process ends. Returns false if the damage is not found.
-    async fn stand_down(&self, host: &Host, rot: Rot) -> bool {
+    async fn step_down_after_damage(&self, host: &Host, rot: Rot) -> bool {
         let Some(process) = host.process() else { return false };
         let (node, quarantine) = (&process.node, Quarantine::of(host.dir()));
         let finding = match rot {
@@ -130,7 +130,7 @@ impl Operator {
             tokio::select! {
                 biased;
                 _ = node.stopped() => {}
-                () = node.stand_down() => {}
+                () = node.step_down_after_damage() => {}
             }
         }
         host.kill_and_hold(false);
@@ -219,8 +219,8 @@ fn two_damaged_nodes_serve_nobody_and_keep_their_data_and_their_votes() {
         nodes.iter().for_each(|node| node.damage().report(Finding::Damaged("a test".to_owned())));
         tokio::select! {
             biased;
-            () = nodes[0].stand_down() => panic!("the others are no majority"),
-            () = nodes[1].stand_down() => panic!("the others are no majority"),
+            () = nodes[0].step_down_after_damage() => panic!("the others are no majority"),
+            () = nodes[1].step_down_after_damage() => panic!("the others are no majority"),
             () = async {
                 sleep(Duration::from_secs(10)).await;
                 assert!(leads(intact) && write(intact).await);

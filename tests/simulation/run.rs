@@ -11,7 +11,7 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use tallykeep_runtime::metrics::counted;
+use tallykeep_runtime::metrics::metrics;
 
 use crate::faults::Faults;
 use crate::history::Told;
@@ -194,12 +194,12 @@ async fn go_through(world: &Arc<World>) -> Result<u64, (&'static str, String)> {
 
 /// Checks that no node has reported a forgery. The counters are those of the process, which has only this run.
 fn check_alarms(world: &World) -> Result<(), String> {
-    let conflicts = counted().witness_requests.with_label_values(&[witness::NAME, "conflict"]);
+    let conflicts = metrics().witness_requests.with_label_values(&[witness::NAME, "conflict"]);
     if conflicts.get() > 0 {
         return Err("a node has reported a conflict with the witness".to_owned());
     }
     // A file that cannot be read is reported in the same way.
-    if counted().audit_differences.get() > 0 && !world.faults().contains_key("damaged file") {
+    if metrics().audit_differences.get() > 0 && !world.faults().contains_key("damaged file") {
         return Err("a node has reported that an audit log differs".to_owned());
     }
     Ok(())

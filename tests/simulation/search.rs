@@ -79,7 +79,7 @@ fn search(steps: &[Step], limit: u64) -> Option<bool> {
                 }
                 unknown.push(&step.call.ask);
             }
-            let Some(next) = carry_out(step.call, cell, limit) else { continue };
+            let Some(next) = execute(step.call, cell, limit) else { continue };
             let mut rest = left.clone();
             rest.remove(place);
             let next = (rest, next);
@@ -92,7 +92,7 @@ fn search(steps: &[Step], limit: u64) -> Option<bool> {
 }
 
 /// The state of the limiter after a request, if it explains the answer.
-fn carry_out(call: &Call, cell: Cell, limit: u64) -> Option<Cell> {
+fn execute(call: &Call, cell: Cell, limit: u64) -> Option<Cell> {
     if matches!(call.ask, Ask::Reset { .. }) {
         return Some(None);
     }
@@ -104,7 +104,7 @@ fn carry_out(call: &Call, cell: Cell, limit: u64) -> Option<Cell> {
         // The outcome is unknown. A refusal would change nothing.
         return (count < limit).then_some(Some((end, count + 1)));
     };
-    let decision = decision.ruling;
+    let decision = decision.limit_decision;
     let is_same = end.is_none_or(|end| end == decision.reset_ms);
     let is_right = match decision.allowed {
         true => count < limit && decision.remaining == limit - count - 1,

@@ -162,7 +162,7 @@ fn read(
     args: &Args,
 ) -> (Batches, JoinHandle<io::Result<(Format, Sorter)>>) {
     let (format, escape) = (args.format, args.csv_escape);
-    let (mut gather, batches) = Gather::new();
+    let (mut gather, batches) = Batcher::new();
     let reading = spawn_blocking(move || {
         let format = rows::read(input, format, escape, &mut |row| {
             if let Ok(entry) = &row.entry {
@@ -178,7 +178,7 @@ fn read(
 
 /// Returns the entries in order, from a separate thread.
 fn merge(sorter: Sorter) -> (Batches, JoinHandle<io::Result<()>>) {
-    let (mut gather, batches) = Gather::new();
+    let (mut gather, batches) = Batcher::new();
     let merging = spawn_blocking(move || {
         let sorted: Sorted = sorter.finish()?;
         for entry in sorted {
@@ -191,13 +191,13 @@ fn merge(sorter: Sorter) -> (Batches, JoinHandle<io::Result<()>>) {
 }
 
 /// Collects rows into batches.
-struct Gather {
+struct Batcher {
     rows: Batch,
     bytes: usize,
     to: mpsc::Sender<Batch>,
 }
 
-impl Gather {
+impl Batcher {
     fn new() -> (Self, Batches) {
         let (to, batches) = mpsc::channel(2);
         (Self { rows: Vec::new(), bytes: 0, to }, batches)

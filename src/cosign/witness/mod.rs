@@ -22,7 +22,7 @@ use tallykeep_machine::witnesses::{self, WitnessedNote};
 use tallykeep_machine::{Operation, Witnessed, ledger};
 use tallykeep_query::tree;
 use tallykeep_raft::{Leadership, Node};
-use tallykeep_runtime::metrics::{counted, gauges};
+use tallykeep_runtime::metrics::{gauges, metrics};
 use tallykeep_tlog::{Signature, SignedCheckpoint, VerifierKey};
 use tallykeep_types::error::{Error, Result};
 
@@ -96,7 +96,7 @@ impl Witness {
     fn ended(&self, failure: Option<&Failure>) {
         let (witness, mut status) = (&self.key.name, self.status());
         let outcome = failure.map_or("cosigned", Failure::outcome);
-        counted().witness_requests.with_label_values(&[witness, outcome]).inc();
+        metrics().witness_requests.with_label_values(&[witness, outcome]).inc();
         status.is_confirmed = failure.is_none();
         status.backoff = failure.map(|_| {
             let pause = status.backoff.map_or(POLL_INTERVAL, |(last, _)| BACKOFF_MAX.min(last * 2));

@@ -23,8 +23,8 @@ use tallykeep_runtime::deadline;
 use tallykeep_types::bounds::{BODY_BYTES_MAX, REQUEST_TIMEOUT};
 use tallykeep_types::error::{Error, Kind, Result};
 
-use super::asker::Asker;
 use super::budget::{Budget, Claim, Client};
+use super::client_budget::ClientBudget;
 use super::error::Problem;
 use crate::bounds::{BODY_BYTES_DISCARDED_MAX, BODY_BYTES_FREE, BODY_BYTES_SHORT};
 
@@ -84,7 +84,7 @@ impl<const MAX: usize> Payload<MAX> {
             return self.parse(parse);
         }
         let _turn = long_bodies.turn(client).await?;
-        background::giving_way("long-body", || self.parse(parse))
+        background::run_blocking("long-body", || self.parse(parse))
     }
 }
 
@@ -97,7 +97,8 @@ impl<S: Send + Sync, const MAX: usize> FromRequest<S> for Payload<MAX> {
             let why = "the routes under /admin take JSON alone: Content-Type: application/json";
             return Err(Problem(Error::new(Kind::WrongType, "not_json", why)));
         }
-        let Asker { memory, .. } = Asker::from_request_parts(&mut head, state).await?;
+        let ClientBudget { memory, .. } =
+            ClientBudget::from_request_parts(&mut head, state).await?;
         let length = head.headers.get(CONTENT_LENGTH).and_then(|value| value.to_str().ok());
         let announced = length.and_then(|digits| digits.parse::<usize>().ok()).unwrap_or(0);
         if announced > MAX && head.headers.contains_key(EXPECT) {

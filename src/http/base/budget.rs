@@ -233,7 +233,7 @@ impl Claim {
 
     /// Takes more units even if the client may not have them, for memory that is already in use. Further claims may
     /// then be refused.
-    pub(crate) fn grow_anyway(&self, units: usize) {
+    pub(crate) fn force_grow(&self, units: usize) {
         self.budget.held().take(self.client, units);
         self.units.fetch_add(units, Ordering::Relaxed);
     }
@@ -331,7 +331,7 @@ mod tests {
         claim.grow(20).unwrap();
         assert!(claim.grow(1).is_err());
         assert_eq!(claim.units(), 50);
-        claim.grow_anyway(30);
+        claim.force_grow(30);
         assert!(budget.claim(client(2), 11).is_err());
         let other = budget.claim(client(2), 10).unwrap();
         drop((claim, other));

@@ -26,24 +26,24 @@ const HEADER_BYTES: usize = 32;
 
 /// The client and the memory of a request.
 #[derive(Clone)]
-pub(crate) struct Asker {
+pub(crate) struct ClientBudget {
     /// The client whose share of each resource the request uses.
     pub(crate) client: Client,
     /// The node's memory that the request holds, in bytes.
     pub(crate) memory: Arc<Claim>,
 }
 
-impl<S: Send + Sync> FromRequestParts<S> for Asker {
+impl<S: Send + Sync> FromRequestParts<S> for ClientBudget {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
-        let asker = parts.extensions.get().cloned();
+        let client_budget = parts.extensions.get().cloned();
         let missing = "the request reached its handler without its client";
-        asker.ok_or_else(|| Problem(Error::internal(missing)))
+        client_budget.ok_or_else(|| Problem(Error::internal(missing)))
     }
 }
 
-impl Asker {
+impl ClientBudget {
     /// The client of a request that holds no memory yet.
     pub(crate) fn new(client: Client, memory: &Arc<Budget>) -> Self {
         Self { client, memory: memory.nothing(client) }
@@ -75,7 +75,7 @@ impl Asker {
             if may_refuse && let Err(error) = self.memory.grow(more) {
                 response = Problem(error).into_response();
             } else if !may_refuse {
-                self.memory.grow_anyway(more);
+                self.memory.force_grow(more);
             }
         }
         if self.memory.units() == 0 {
@@ -127,7 +127,7 @@ impl HttpBody for Held {
 }
 
 #[cfg(test)]
-impl Asker {
+impl ClientBudget {
     /// A client with enough memory for every test.
     pub(crate) fn any() -> Self {
         Self::new(Client::at([127, 0, 0, 1].into()), &Budget::new("bytes", usize::MAX / 2))
@@ -151,7 +151,7 @@ mod tests {
     async fn an_answer_is_counted_until_its_last_byte_is_gone() {
         let memory = Budget::new("bytes", MOST);
         let client = Client::at([10, 0, 0, 1].into());
-        let response = Asker::new(client, &memory).hold(answer(MOST / 2), true);
+        let response = ClientBudget::new(client, &memory).hold(answer(MOST / 2), true);
         assert_eq!(response.body().size_hint().exact(), Some(MOST as u64 / 2));
         let mut pieces = response.into_body().into_data_stream();
         let piece = pieces.next().await.unwrap().unwrap();
@@ -167,7 +167,8 @@ mod tests {
     async fn a_long_answer_is_refused_only_if_nothing_was_changed() {
         let memory = Budget::new("bytes", MOST);
         let client = Client::at([10, 0, 0, 1].into());
-        let held = |bytes, may_refuse| Asker::new(client, &memory).hold(answer(bytes), may_refuse);
+        let held =
+            |bytes, may_refuse| ClientBudget::new(client, &memory).hold(answer(bytes), may_refuse);
         let short: Vec<_> = (0..100).map(|_| held(ANSWER_BYTES_FREE, true)).collect();
         assert!(short.iter().all(|answer| answer.status() == StatusCode::OK));
         assert_eq!(held(MOST, true).status(), StatusCode::SERVICE_UNAVAILABLE);

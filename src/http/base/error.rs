@@ -34,7 +34,7 @@ pub(crate) fn status(kind: Kind) -> StatusCode {
         Kind::WrongType => StatusCode::UNSUPPORTED_MEDIA_TYPE,
         Kind::KeyReused => StatusCode::UNPROCESSABLE_ENTITY,
         Kind::Changed => StatusCode::PRECONDITION_FAILED,
-        Kind::TooOften => StatusCode::TOO_MANY_REQUESTS,
+        Kind::RateLimited => StatusCode::TOO_MANY_REQUESTS,
         Kind::Overloaded | Kind::Unavailable | Kind::Unknown => StatusCode::SERVICE_UNAVAILABLE,
         Kind::StorageFull => StatusCode::INSUFFICIENT_STORAGE,
         Kind::Internal => StatusCode::INTERNAL_SERVER_ERROR,
@@ -59,9 +59,9 @@ impl Cause {
 
 /// The status for logs and metrics, in an answer that has another one: gRPC answers always have 200.
 #[derive(Clone, Copy)]
-pub(crate) struct MeantStatus(pub(crate) StatusCode);
+pub(crate) struct LoggedStatus(pub(crate) StatusCode);
 
-impl MeantStatus {
+impl LoggedStatus {
     /// The status of an answer for logs and metrics.
     pub(crate) fn of(response: &Response) -> StatusCode {
         response.extensions().get().map_or(response.status(), |Self(status)| *status)

@@ -1,9 +1,9 @@
 //! What all other layers use: errors, bodies, JSON, query strings and budgets. It knows no route.
 
-pub(crate) mod asker;
 pub(crate) mod body;
 pub(crate) mod budget;
 pub(crate) mod cancellable;
+pub(crate) mod client_budget;
 pub(crate) mod error;
 pub(crate) mod json;
 pub(crate) mod parameters;

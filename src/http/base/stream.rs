@@ -26,9 +26,9 @@ use super::error::Problem;
 use crate::bounds::{STREAM_BYTES_PER_SECOND_MIN, STREAM_QUEUE_MAX};
 
 /// A client that notices if a body is cut off. With HTTP/1.0, the end of the connection is the end of the body.
-pub(crate) struct SeesEnds;
+pub(crate) struct DetectsTruncation;
 
-impl<S: Send + Sync> FromRequestParts<S> for SeesEnds {
+impl<S: Send + Sync> FromRequestParts<S> for DetectsTruncation {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
@@ -147,7 +147,8 @@ mod tests {
             [(Version::HTTP_10, true), (Version::HTTP_11, false), (Version::HTTP_2, false)]
         {
             let request = Request::builder().version(version).body(()).unwrap();
-            let refused = SeesEnds::from_request_parts(&mut request.into_parts().0, &()).await;
+            let refused =
+                DetectsTruncation::from_request_parts(&mut request.into_parts().0, &()).await;
             assert_eq!(refused.is_err(), is_refused, "{version:?}");
         }
     }

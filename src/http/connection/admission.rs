@@ -9,7 +9,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 
 use tallykeep_runtime::log_throttle::LogThrottle;
-use tallykeep_runtime::metrics::counted;
+use tallykeep_runtime::metrics::metrics;
 use tallykeep_tls::ClientTls;
 
 use super::protocol::Server;
@@ -68,7 +68,7 @@ impl Acceptor {
                 tracing::warn!("connection limit of {max} reached: refusing more");
             }
             self.full = true;
-            counted().http_refused_connections.inc();
+            metrics().http_refused_connections.inc();
             self.refuse(&stream, false);
             return;
         };
@@ -102,7 +102,7 @@ impl Acceptor {
         {
             return Ok(Some(place));
         }
-        counted().http_address_refused_connections.inc();
+        metrics().http_address_refused_connections.inc();
         if self.address_lines.allow().is_some() {
             tracing::warn!("{from} has reached the connection limit of one address: refusing more");
         }
@@ -118,7 +118,7 @@ impl Acceptor {
 
     /// Updates the metric of open connections.
     pub(super) fn count(&self) {
-        counted().http_connections.set(i64::try_from(self.connections.len()).unwrap_or(i64::MAX));
+        metrics().http_connections.set(i64::try_from(self.connections.len()).unwrap_or(i64::MAX));
     }
 
     /// Closes `listener`, but first accepts the connections in its backlog, which may have sent requests. This asks the

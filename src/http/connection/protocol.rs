@@ -59,7 +59,7 @@ struct ConnectionActivity {
     /// The connection uses HTTP/2.
     is_http2: AtomicBool,
     /// There was an HTTP/2 request since the last check.
-    lately: AtomicBool,
+    was_polled: AtomicBool,
     /// Whether the client reads its HTTP/2 answers.
     taken: Taken,
     /// Shared with each request that has no answer yet.
@@ -71,13 +71,13 @@ impl ConnectionActivity {
         self.any.store(true, Ordering::Relaxed);
         if version == Version::HTTP_2 {
             self.is_http2.store(true, Ordering::Relaxed);
-            self.lately.store(true, Ordering::Relaxed);
+            self.was_polled.store(true, Ordering::Relaxed);
         }
     }
 }
 
 /// Why the server ends a connection.
-enum Over {
+enum CloseReason {
     /// The server stops.
     Stopping,
     /// No first request arrived in time.
@@ -222,15 +222,15 @@ impl Server {
             match self.unless_over(serving.as_mut(), &activity).await {
                 Ok(ended) => ended,
                 // Requests in flight are finished. A stop has its own timeout for that.
-                Err(Over::Stopping) => {
+                Err(CloseReason::Stopping) => {
                     serving.as_mut().graceful_shutdown();
                     serving.await
                 }
-                Err(Over::Idle) => {
+                Err(CloseReason::Idle) => {
                     serving.as_mut().graceful_shutdown();
                     self.unless_stalled(serving, &activity.taken).await.unwrap_or(Ok(()))
                 }
-                Err(Over::Silent) => Ok(()),
+                Err(CloseReason::Silent) => Ok(()),
             }
         };
         if let Err(error) = ended.await {
@@ -247,7 +247,7 @@ impl Server {
         loop {
             match timeout(self.stall, serving.as_mut()).await {
                 Ok(ended) => return Some(ended),
-                Err(_) if taken.lately() => {}
+                Err(_) if taken.was_polled() => {}
                 Err(_) => return None,
             }
         }
@@ -264,7 +264,7 @@ impl Server {
         &self,
         mut serving: Pin<&mut impl Future<Output = T>>,
         activity: &ConnectionActivity,
-    ) -> Result<T, Over> {
+    ) -> Result<T, CloseReason> {
         let mut stop = pin!(self.stop.cancelled());
         let mut silence = pin!(sleep(self.first_request));
         let mut idleness = pin!(sleep(self.idle));
@@ -274,24 +274,24 @@ impl Server {
                 return Poll::Ready(Ok(ended));
             }
             if self.stopping.load(Ordering::Acquire) {
-                return Poll::Ready(Err(Over::Stopping));
+                return Poll::Ready(Err(CloseReason::Stopping));
             }
             if !activity.any.load(Ordering::Relaxed) {
                 if silence.as_mut().poll(context).is_ready() {
-                    return Poll::Ready(Err(Over::Silent));
+                    return Poll::Ready(Err(CloseReason::Silent));
                 }
             } else if activity.is_http2.load(Ordering::Relaxed) {
                 while idleness.as_mut().poll(context).is_ready() {
                     let is_answered = Arc::strong_count(&activity.unanswered) == 1;
-                    if !activity.lately.swap(false, Ordering::Relaxed) && is_answered {
-                        return Poll::Ready(Err(Over::Idle));
+                    if !activity.was_polled.swap(false, Ordering::Relaxed) && is_answered {
+                        return Poll::Ready(Err(CloseReason::Idle));
                     }
                     idleness.as_mut().reset(Instant::now() + self.idle);
                 }
             }
             if !woken_as.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
                 woken_as = Some(context.waker().clone());
-                return stop.as_mut().poll(context).map(|()| Err(Over::Stopping));
+                return stop.as_mut().poll(context).map(|()| Err(CloseReason::Stopping));
             }
             Poll::Pending
         })

@@ -28,7 +28,7 @@ impl Taken {
     }
 
     /// Whether a body was polled since the last call.
-    pub(super) fn lately(&self) -> bool {
+    pub(super) fn was_polled(&self) -> bool {
         self.0.swap(false, Ordering::Relaxed)
     }
 }

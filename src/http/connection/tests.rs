@@ -16,7 +16,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinHandle;
 use tower::ServiceExt;
 
-use tallykeep_runtime::metrics::counted;
+use tallykeep_runtime::metrics::metrics;
 use tallykeep_trace::Tracer;
 
 use super::*;
@@ -261,7 +261,7 @@ async fn an_address_has_its_share_of_connections() {
     for (max, max_per_address, share) in [(10, Some(2), 2), (6, None, 3), (6, Some(5), 3)] {
         let connections = Connections { max, max_per_address };
         let running = start_as(Bounds { connections, shares: |_| true, ..bounds(10) }, None).await;
-        let refused = || counted().http_address_refused_connections.get();
+        let refused = || metrics().http_address_refused_connections.get();
         let before = refused();
         let mut held = Vec::new();
         for _ in 0..share {

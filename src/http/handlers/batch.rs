@@ -26,8 +26,8 @@ use tallykeep_types::error::{Error, Result};
 use super::audit::entries;
 use super::idempotency::KeyHeader;
 use super::limits::{check, reserve};
-use crate::base::asker::Asker;
 use crate::base::body::{Payload, too_large};
+use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
 use crate::base::{error, json};
 use crate::bounds::EVENTS_BYTES_MAX;
@@ -92,7 +92,7 @@ async fn each(
         Ok([Err(error)]) => vec![Err(error)],
         Err(items) => {
             let items = items.into_iter().map(|check| check.map(Operation::Check));
-            carry_out(api, key, items.collect()).await?
+            execute(api, key, items.collect()).await?
         }
     };
     let mut types = types.into_iter();
@@ -112,7 +112,7 @@ pub(crate) async fn log(
     State(api): State<Arc<Api>>,
     place: Place,
     header: KeyHeader,
-    asker: Asker,
+    client_budget: ClientBudget,
     uri: Uri,
     body: Payload<EVENTS_BYTES_MAX>,
 ) -> Result<Response, Problem> {
@@ -129,19 +129,20 @@ pub(crate) async fn log(
             let entry = mapping.entry(item).map(|entry| entries::entry(shard.clone(), entry));
             // A mapping can make long entries of short events.
             let bytes = entry.as_ref().map_or(0, codec::encoded_len);
-            asker.memory.grow(bytes.saturating_sub(item.len()))?;
+            client_budget.memory.grow(bytes.saturating_sub(item.len()))?;
             Ok(entry)
         };
         Ok((items.into_iter().map(log).collect::<Result<Vec<_>>>()?, is_batch))
     };
-    let (items, is_batch) = body.parse_entries(asker.client, &api.work.long_bodies, parse).await?;
+    let (items, is_batch) =
+        body.parse_entries(client_budget.client, &api.work.long_bodies, parse).await?;
     if !is_batch {
         check_all(&items)?;
         log_in_parts(&api, key, items.into_iter().flatten()).await?;
         return Ok(json_response(&LogResults::All(Done { success: true })));
     }
     let items = items.into_iter().map(|item| item.map(Operation::Log)).collect();
-    let results = carry_out(&api, key, items).await?.into_iter().map(|answered| {
+    let results = execute(&api, key, items).await?.into_iter().map(|answered| {
         let failed = |error| LogResult::Failed(error::of_item(&error));
         logged(answered).unwrap_or_else(failed)
     });
@@ -173,7 +174,7 @@ async fn log_in_parts(
             break;
         }
         let key = key.map(|key| key.of_part(number));
-        let answered = carry_out(api, key, part).await;
+        let answered = execute(api, key, part).await;
         let done = answered.and_then(|answered| {
             let results: Vec<_> = answered.into_iter().map(logged).collect();
             logged_count += results.iter().flatten().count();
@@ -210,7 +211,7 @@ fn check_all<T>(items: &[Result<T>]) -> Result<()> {
 }
 
 /// Carries out the valid items. Returns the result of each item, in order.
-async fn carry_out(
+async fn execute(
     api: &Api,
     key: Option<IdempotencyKey>,
     items: Vec<Result<Operation>>,
@@ -237,7 +238,7 @@ fn check_result(answered: Result<Answered>, type_: Option<&str>) -> CheckResult 
     let failed = |error: Error| CheckResult::Failed(error::of_item(&error));
     match answered {
         Ok(Answered { outcome: Outcome::Checked(decision), replayed }) => {
-            CheckResult::decided(decision.ruling.limit, check::shown(&decision), replayed)
+            CheckResult::decided(decision.limit_decision.limit, check::shown(&decision), replayed)
         }
         Ok(Answered { outcome: Outcome::Refused(Refusal::NoPolicy), .. }) => {
             failed(check::no_policy(type_.unwrap_or_default()))
@@ -260,17 +261,26 @@ fn logged(answered: Result<Answered>) -> Result<LogResult> {
 mod tests {
     use serde_json::json;
 
-    use tallykeep_machine::{Decision, Ruling};
+    use tallykeep_machine::{Decision, LimitDecision};
 
     use super::*;
 
     #[test]
     fn a_result_is_the_answer_that_the_item_would_have_alone_with_its_status() {
-        let ruling =
-            Ruling { allowed: true, limit: 2, remaining: 1, reset_ms: 5_000, retry_ms: 5_000 };
-        let decision =
-            |ruling| Decision { ruling, limits: Vec::new(), would_refuse: false, now_ms: 1_000 };
-        let refused = Ruling { allowed: false, remaining: 0, ..ruling };
+        let limit_decision = LimitDecision {
+            allowed: true,
+            limit: 2,
+            remaining: 1,
+            reset_ms: 5_000,
+            retry_ms: 5_000,
+        };
+        let decision = |limit_decision| Decision {
+            limit_decision,
+            limits: Vec::new(),
+            would_refuse: false,
+            now_ms: 1_000,
+        };
+        let refused = LimitDecision { allowed: false, remaining: 0, ..limit_decision };
         let answered = |outcome, replayed| Ok(Answered { outcome, replayed });
         let problem = |status: u16, title: &str, code: &str, detail: &str| {
             json!({"type": "about:blank", "title": title, "status": status, "detail": detail, "code": code,
@@ -280,7 +290,7 @@ mod tests {
         let no_policy = check::no_policy("wix").message;
         for (result, expected) in [
             (
-                answered(Outcome::Checked(decision(ruling)), true),
+                answered(Outcome::Checked(decision(limit_decision)), true),
                 json!({"status": 200, "limit": 2, "allowed": true, "remaining": 1, "resetTime": 5000, "replayed": true}),
             ),
             (

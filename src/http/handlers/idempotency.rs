@@ -16,9 +16,9 @@ use tallykeep_types::bounds::IDEMPOTENCY_KEY_BYTES_MAX;
 use tallykeep_types::error::{Error, Result};
 
 use crate::Api;
-use crate::base::asker::Asker;
 use crate::base::body::Payload;
 use crate::base::budget::Client;
+use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
 use crate::bindings::Class;
 use crate::bounds::IDEMPOTENCY_TTL_S_MAX;
@@ -72,7 +72,7 @@ impl FromRequestParts<Arc<Api>> for KeyHeader {
         }
         let key = parse(value.as_bytes())?;
         let target = parts.uri.path_and_query().map_or("", |target| target.as_str()).to_owned();
-        let Asker { client, .. } = Asker::from_request_parts(parts, api).await?;
+        let ClientBudget { client, .. } = ClientBudget::from_request_parts(parts, api).await?;
         let owner = api.guard.needs_tokens().then_some(client);
         let mut client = client.bytes();
         // A client's entries have a share of their own, so that no flood of checks keeps them out of the log.

@@ -94,7 +94,7 @@ pub(crate) async fn page(headers: HeaderMap) -> Response {
 }
 
 /// `GET /ui/`: redirects to `/ui`. The page's links are relative to `/ui`, so that it works behind a proxy's prefix.
-pub(crate) async fn away_from_slash() -> Response {
+pub(crate) async fn redirect_trailing_slash() -> Response {
     (StatusCode::PERMANENT_REDIRECT, [(LOCATION, "../ui")]).into_response()
 }
 

@@ -3,7 +3,7 @@
 //! 1. [`Target`]: finds the route and the object.
 //! 2. [`Traffic::begin`]: starts the timer, and assigns an id and, if the request is sampled, a span.
 //! 3. [`Guard::admit`]: authenticates and authorizes the client.
-//! 4. [`Asker`]: counts the request's memory towards its client's share.
+//! 4. [`ClientBudget`]: counts the request's memory towards its client's share.
 //! 5. The route's handler runs. If the request is recorded, the admin audit log gets an entry before and one after.
 //! 6. The answer is counted towards the client's share of memory. If it is streamed, it is cut off when its token ends.
 //! 7. [`Traffic::end`]: counts and times the request, sends it to tail clients, and logs it if it failed or was slow.
@@ -20,8 +20,8 @@ use tallykeep_types::error::Kind;
 
 use super::auth::{Admitted, Guard, NamePrefixes};
 use super::traffic::Traffic;
-use crate::base::asker::Asker;
 use crate::base::budget::{Budget, Client};
+use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
 use crate::routes::Answer;
 use crate::routing::target::Target;
@@ -63,14 +63,14 @@ impl Requests {
         };
 
         let client = bearer.as_ref().map_or_else(|| Client::at(from), |bearer| bearer.client);
-        let asker = Asker::new(client, &self.memory);
+        let client_budget = ClientBudget::new(client, &self.memory);
         // A short HTTP/1.1 request fits into the buffers of its connection.
         let held = match request.version() {
-            Version::HTTP_2 => asker.take_request(&request),
+            Version::HTTP_2 => client_budget.take_request(&request),
             _ => Ok(()),
         };
         let action = action.and_then(|action| held.map(|()| action));
-        request.extensions_mut().insert(asker.clone());
+        request.extensions_mut().insert(client_budget.clone());
         if let Some(prefixes) = bearer.as_ref().and_then(NamePrefixes::of) {
             request.extensions_mut().insert(prefixes);
         }
@@ -92,7 +92,7 @@ impl Requests {
                 }
                 Err(error) => Problem(error).into_response(),
             };
-            asker.hold(response, is_safe)
+            client_budget.hold(response, is_safe)
         };
         let mut response = deadline::scope(id.scope(answered)).await;
         if let (Some(guard), Some(bearer)) = (&self.guard, bearer) {

@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use axum::http::{HeaderMap, HeaderName, Method, Request, StatusCode};
 use axum::response::Response;
 
-use tallykeep_runtime::metrics::{Histogram, IntCounter, counted};
+use tallykeep_runtime::metrics::{Histogram, IntCounter, metrics};
 use tallykeep_trace::{self, Context, RequestSpan, TraceId, Tracer};
 
 use super::tail::{self, Tail};
-use crate::base::error::{Cause, MeantStatus};
+use crate::base::error::{Cause, LoggedStatus};
 use crate::base::request_id::{self, RequestId};
 use crate::base::request_log::{self, RequestLog};
 use crate::bindings::Bindings;
@@ -127,7 +127,7 @@ impl Traffic {
     pub(crate) fn end(&self, in_flight: InFlight, response: &mut Response) {
         let InFlight { endpoint, method, id, began, trace, traced, seen } = in_flight;
         let endpoint = self.endpoint(endpoint);
-        let (elapsed, status) = (began.elapsed(), MeantStatus::of(response));
+        let (elapsed, status) = (began.elapsed(), LoggedStatus::of(response));
         endpoint.seconds.observe(elapsed.as_secs_f64());
         let [binding, class, path] = endpoint.labels.each_ref().map(String::as_str);
         if let Some(seen) = seen {
@@ -210,7 +210,7 @@ impl Endpoint {
     fn new(labels: [&str; 3], name: &'static str) -> Self {
         let [binding, class, endpoint] = labels;
         let count =
-            |status| counted().http_requests.with_label_values(&[binding, class, endpoint, status]);
+            |status| metrics().http_requests.with_label_values(&[binding, class, endpoint, status]);
         // An alert counts how many more there are than before, so it needs the 0.
         if ["/export", "/admin"].contains(&endpoint) {
             for status in ["500", "503", "507"] {
@@ -220,7 +220,7 @@ impl Endpoint {
         Self {
             labels: labels.map(str::to_owned),
             name,
-            seconds: counted().http_seconds.with_label_values(&labels),
+            seconds: metrics().http_seconds.with_label_values(&labels),
             ok: count(StatusCode::OK.as_str()),
             too_many: count(StatusCode::TOO_MANY_REQUESTS.as_str()),
         }
@@ -228,7 +228,7 @@ impl Endpoint {
 
     fn answered(&self, status: StatusCode) -> IntCounter {
         let [binding, class, endpoint] = self.labels.each_ref().map(String::as_str);
-        counted().http_requests.with_label_values(&[binding, class, endpoint, status.as_str()])
+        metrics().http_requests.with_label_values(&[binding, class, endpoint, status.as_str()])
     }
 }
 

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tallykeep_types::limit::Limit;
 
 use super::{Count, Mark, Request};
-use crate::outcome::Ruling;
+use crate::outcome::LimitDecision;
 
 /// A refused client may try again so soon, in ms. A request can end at any moment. To wait until its reservation expires
 /// would be certain, but often far too long.
@@ -68,7 +68,7 @@ pub(super) fn take(
     state: Option<Concurrency>,
     limit: &Limit,
     Request { cost, count, now_ms, .. }: Request,
-) -> (Ruling, Option<Concurrency>) {
+) -> (LimitDecision, Option<Concurrency>) {
     let new = Concurrency { first: count.reservation().unwrap_or(0), ..Concurrency::default() };
     let mut state = state.unwrap_or(new);
     // A charge counts nothing here: the request is over.
@@ -86,6 +86,7 @@ pub(super) fn take(
     }
     let remaining = limit.requests.saturating_sub(state.count_at(now_ms));
     let reset_ms = state.ends_ms().max(now_ms);
-    let ruling = Ruling { allowed, limit: limit.requests, remaining, reset_ms, retry_ms };
-    (ruling, until_ms.map(|_| state))
+    let limit_decision =
+        LimitDecision { allowed, limit: limit.requests, remaining, reset_ms, retry_ms };
+    (limit_decision, until_ms.map(|_| state))
 }

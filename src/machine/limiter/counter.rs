@@ -10,7 +10,7 @@ use super::sliding_window::{self, SlidingWindow};
 use super::token_bucket::{self, TokenBucket};
 use super::{Mark, Request};
 use crate::clock::Correction;
-use crate::outcome::Ruling;
+use crate::outcome::LimitDecision;
 
 /// The stored state of one limit, as its algorithm defines it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,15 +107,15 @@ pub(super) fn take(
     counter: Option<&Counter>,
     limit: &Limit,
     request: Request,
-) -> (Ruling, Option<Counter>) {
+) -> (LimitDecision, Option<Counter>) {
     macro_rules! take {
         ($algorithm:ident, $module:ident) => {{
             let state = match counter {
                 Some(Counter::$algorithm(state)) => Some(state.clone()),
                 _ => None,
             };
-            let (ruling, state) = $module::take(state, limit, request);
-            (ruling, state.map(Counter::$algorithm))
+            let (limit_decision, state) = $module::take(state, limit, request);
+            (limit_decision, state.map(Counter::$algorithm))
         }};
     }
     match limit.algorithm {

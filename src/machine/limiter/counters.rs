@@ -16,7 +16,7 @@ use super::counter::{self, Counter};
 use super::rule::Rule;
 use super::{Count, Hold, Mark, Request};
 use crate::format::COUNTS_MAX;
-use crate::outcome::{Decision, Refusal, Ruling};
+use crate::outcome::{Decision, LimitDecision, Refusal};
 
 /// The counters of one identifier. No two belong to the same limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,14 +73,14 @@ impl Counters {
         find(&|one| one.belongs_to(limit, origin)).or_else(|| find(&are_guides))
     }
 
-    /// The ruling of one limit of `rule` on a request, and its counter afterwards if that changes.
-    pub(super) fn ruling(
+    /// The decision of one limit of `rule` on a request, and its counter afterwards if that changes.
+    pub(super) fn limit_decision(
         &self,
         rule: &Rule,
         limit: &Limit,
         (cost, count): (u64, Count),
         now_ms: u64,
-    ) -> (Ruling, Option<Counter>) {
+    ) -> (LimitDecision, Option<Counter>) {
         let counter = self.get(limit, rule.origin(count), now_ms).map(|tally| &tally.counter);
         counter::take(counter, limit, Request { cost, count, now_ms, rule: Some(rule) })
     }
@@ -96,29 +96,34 @@ impl Counters {
         now_ms: u64,
     ) -> Result<(Decision, bool), Refusal> {
         let origin = rule.origin(count);
-        let ruling_of = |limit: &Limit, cost| self.ruling(rule, limit, (cost, count), now_ms);
+        let decide = |limit: &Limit, cost| self.limit_decision(rule, limit, (cost, count), now_ms);
         if let [limit] = limits {
             // Most checks have one limit. They need no lists.
-            let (ruling, counter) = ruling_of(limit, cost.of(limit));
+            let (limit_decision, counter) = decide(limit, cost.of(limit));
             let is_changed = counter.is_some();
             counter.map(|counter| self.set(limit, origin, counter, now_ms)).transpose()?;
-            let decision = Decision { ruling, limits: Vec::new(), would_refuse: false, now_ms };
+            let decision =
+                Decision { limit_decision, limits: Vec::new(), would_refuse: false, now_ms };
             return Ok((decision, is_changed));
         }
-        let mut all: Vec<_> = limits.iter().map(|limit| ruling_of(limit, cost.of(limit))).collect();
-        if all.iter().any(|(ruling, _)| !ruling.allowed) {
+        let mut all: Vec<_> = limits.iter().map(|limit| decide(limit, cost.of(limit))).collect();
+        if all.iter().any(|(limit_decision, _)| !limit_decision.allowed) {
             for (limit, one) in limits.iter().zip(&mut all).filter(|(_, one)| one.0.allowed) {
-                *one = ruling_of(limit, 0);
+                *one = decide(limit, 0);
             }
         }
-        let (mut rulings, mut is_changed) = (Vec::with_capacity(limits.len()), false);
-        for (limit, (ruling, counter)) in limits.iter().zip(all) {
-            rulings.push((limit.name.clone(), ruling));
+        let (mut limit_decisions, mut is_changed) = (Vec::with_capacity(limits.len()), false);
+        for (limit, (limit_decision, counter)) in limits.iter().zip(all) {
+            limit_decisions.push((limit.name.clone(), limit_decision));
             is_changed |= counter.is_some();
             counter.map(|counter| self.set(limit, origin, counter, now_ms)).transpose()?;
         }
-        let (_, ruling) = *Ruling::deciding(&rulings, |(_, ruling)| ruling);
-        Ok((Decision { ruling, limits: rulings, would_refuse: false, now_ms }, is_changed))
+        let (_, limit_decision) =
+            *LimitDecision::deciding(&limit_decisions, |(_, limit_decision)| limit_decision);
+        Ok((
+            Decision { limit_decision, limits: limit_decisions, would_refuse: false, now_ms },
+            is_changed,
+        ))
     }
 
     fn set(

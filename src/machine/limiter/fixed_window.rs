@@ -10,7 +10,7 @@ use tallykeep_types::limit::Limit;
 
 use super::holds::Holds;
 use super::{Count, Request, calendar};
-use crate::outcome::Ruling;
+use crate::outcome::LimitDecision;
 
 /// The stored state of a window.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,7 +77,7 @@ pub(super) fn take(
     window: Option<Window>,
     limit: &Limit,
     Request { cost, count, now_ms, .. }: Request,
-) -> (Ruling, Option<Window>) {
+) -> (LimitDecision, Option<Window>) {
     let open = window.filter(|window| window.is_open(limit, now_ms));
     let new = Window::new(limit, now_ms);
     let reset_ms = match (limit.period, &open) {
@@ -96,6 +96,7 @@ pub(super) fn take(
     }
     let remaining = limit.requests.saturating_sub(window.count);
     let retry_ms = if allowed { now_ms } else { reset_ms };
-    let ruling = Ruling { allowed, limit: limit.requests, remaining, reset_ms, retry_ms };
-    (ruling, (is_counted || is_longer).then_some(window))
+    let limit_decision =
+        LimitDecision { allowed, limit: limit.requests, remaining, reset_ms, retry_ms };
+    (limit_decision, (is_counted || is_longer).then_some(window))
 }

@@ -336,7 +336,7 @@ impl<'a> Place<'a> {
             rule.decide(&mut self.cell.counters, &Cost::new(1), Count::Hit, now_ms)?;
         let before = self.stored.map_or(0, |(_, bytes)| bytes);
         let growth = self.cell.bytes(self.identifier).saturating_sub(before);
-        Ok((decision.ruling.allowed && is_changed && growth > 0).then_some(growth))
+        Ok((decision.limit_decision.allowed && is_changed && growth > 0).then_some(growth))
     }
 
     /// Stores the cell, or removes it if nothing counts. Returns the reason if that is refused.

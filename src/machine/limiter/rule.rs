@@ -11,7 +11,7 @@ use super::rates::{Rate, Source};
 use super::{Count, Hold};
 use crate::command::{Check, CheckLimits};
 use crate::object::NamespaceId;
-use crate::outcome::{Decision, Refusal, Ruling};
+use crate::outcome::{Decision, LimitDecision, Refusal};
 use crate::policy::{self, Exception, Exceptions, PolicyRecord};
 use crate::table::View;
 
@@ -133,9 +133,9 @@ impl<'a> Rule<'a> {
     }
 
     /// The limits that apply, or that would without a block, and what each would say to the next request at `now_ms`.
-    pub fn look(&self, counters: &Counters, now_ms: u64) -> Vec<(&Limit, Ruling)> {
+    pub fn look(&self, counters: &Counters, now_ms: u64) -> Vec<(&Limit, LimitDecision)> {
         let Effect::Limits(limits) = self.beneath_blocks().effect else { return Vec::new() };
-        let look = |limit| counters.ruling(self, limit, (0, Count::Checked), now_ms).0;
+        let look = |limit| counters.limit_decision(self, limit, (0, Count::Checked), now_ms).0;
         limits.iter().map(|limit| (limit, look(limit))).collect()
     }
 
@@ -184,9 +184,14 @@ impl<'a> Rule<'a> {
         // What has happened is charged beneath a block.
         let top = if count == Count::Charged { self.beneath_blocks() } else { self.top() };
         let fixed = |allowed, limit, at_ms| {
-            let ruling =
-                Ruling { allowed, limit, remaining: limit, reset_ms: at_ms, retry_ms: at_ms };
-            (Decision { ruling, limits: Vec::new(), would_refuse: false, now_ms }, false)
+            let limit_decision = LimitDecision {
+                allowed,
+                limit,
+                remaining: limit,
+                reset_ms: at_ms,
+                retry_ms: at_ms,
+            };
+            (Decision { limit_decision, limits: Vec::new(), would_refuse: false, now_ms }, false)
         };
         let mut holds = Vec::new();
         let (mut decision, is_changed) = match top.effect {
@@ -195,7 +200,7 @@ impl<'a> Rule<'a> {
             Effect::Limits(limits) => {
                 self.check(limits, cost, count)?;
                 let taken = counters.take(self, limits, cost, count, now_ms)?;
-                if let (Count::Reserved(mark), true) = (count, taken.0.ruling.allowed) {
+                if let (Count::Reserved(mark), true) = (count, taken.0.limit_decision.allowed) {
                     let origin = self.origin(count);
                     let hold = |limit| counters.hold((limit, origin), cost.of(limit), mark, now_ms);
                     holds.extend(limits.iter().map(hold));
@@ -203,11 +208,13 @@ impl<'a> Rule<'a> {
                 taken
             }
         };
-        let Decision { ruling, would_refuse, .. } = &mut decision;
-        if !ruling.allowed && self.is_shadow() {
-            (ruling.allowed, ruling.retry_ms, *would_refuse) = (true, now_ms, true);
-        } else if !ruling.allowed && comeback_ms(ruling.retry_ms, now_ms) >= top.until_ms {
-            ruling.retry_ms = self.retry_ms(counters, (cost, count), top.until_ms, now_ms);
+        let Decision { limit_decision, would_refuse, .. } = &mut decision;
+        if !limit_decision.allowed && self.is_shadow() {
+            (limit_decision.allowed, limit_decision.retry_ms, *would_refuse) = (true, now_ms, true);
+        } else if !limit_decision.allowed
+            && retry_at_ms(limit_decision.retry_ms, now_ms) >= top.until_ms
+        {
+            limit_decision.retry_ms = self.retry_ms(counters, (cost, count), top.until_ms, now_ms);
         }
         Ok(Decided { decision, is_changed, holds })
     }
@@ -228,12 +235,13 @@ impl<'a> Rule<'a> {
                 // Waiting does not help a cost that can never fit. It gets its error then.
                 Effect::Limits(limits) if !can_admit(limits, cost) => from_ms,
                 Effect::Limits(limits) => {
-                    let rule =
-                        |limit| counters.ruling(self, limit, (cost.of(limit), count), from_ms);
+                    let rule = |limit| {
+                        counters.limit_decision(self, limit, (cost.of(limit), count), from_ms)
+                    };
                     limits.iter().map(|limit| rule(limit).0.retry_ms).fold(from_ms, u64::max)
                 }
             };
-            if comeback_ms(retry_ms, now_ms) < until_ms {
+            if retry_at_ms(retry_ms, now_ms) < until_ms {
                 return retry_ms;
             }
             from_ms = until_ms;
@@ -261,7 +269,7 @@ impl<'a> Rule<'a> {
 }
 
 /// The time at which a client retries: `now_ms` plus `Retry-After`, which rounds the wait until `retry_ms` up to seconds.
-pub(super) fn comeback_ms(retry_ms: u64, now_ms: u64) -> u64 {
+pub(super) fn retry_at_ms(retry_ms: u64, now_ms: u64) -> u64 {
     let seconds = retry_ms.saturating_sub(now_ms).div_ceil(1000).max(1);
     now_ms.saturating_add(seconds.saturating_mul(1000))
 }

@@ -11,7 +11,7 @@ use tallykeep_types::limit::Limit;
 
 use super::holds::Holds;
 use super::{Count, Request};
-use crate::outcome::Ruling;
+use crate::outcome::LimitDecision;
 
 /// The stored state of a sliding window.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,7 +97,7 @@ pub(super) fn take(
     state: Option<SlidingWindow>,
     limit: &Limit,
     Request { cost, count, now_ms, .. }: Request,
-) -> (Ruling, Option<SlidingWindow>) {
+) -> (LimitDecision, Option<SlidingWindow>) {
     let mut state = state.and_then(|state| state.at(now_ms)).unwrap_or_else(|| SlidingWindow {
         start_ms: now_ms,
         // The bounds of limits in the log are not checked again.
@@ -121,8 +121,8 @@ pub(super) fn take(
     let remaining = u64::try_from(room / u128::from(window_ms)).expect("at most `requests`");
     let remaining = remaining.saturating_sub(counted);
     let reset_ms = if (state.previous, state.count) == (0, 0) { now_ms } else { state.ends_ms() };
-    let ruling = Ruling { allowed, limit: requests, remaining, reset_ms, retry_ms };
-    (ruling, is_counted.then_some(state))
+    let limit_decision = LimitDecision { allowed, limit: requests, remaining, reset_ms, retry_ms };
+    (limit_decision, is_counted.then_some(state))
 }
 
 /// When `cost` requests, which are refused at `now_ms`, are admitted if no others come.

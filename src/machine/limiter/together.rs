@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use super::rule::comeback_ms;
+use super::rule::retry_at_ms;
 use super::{Count, Counter, Counters, Place, Rule};
 use crate::Transaction;
 use crate::command::Check;
@@ -59,11 +59,13 @@ pub(crate) fn wait_for_all(
         counters.0.retain(|tally| !matches!(tally.counter, Counter::Concurrency(_)));
         cells.insert(cell(check), counters);
     }
-    let rulings = decisions.iter_mut().map(|decision| &mut decision.ruling);
-    let refused = rulings.filter(|ruling| !ruling.allowed);
-    let Some(longest) = refused.max_by_key(|ruling| ruling.retry_ms) else { return Ok(()) };
+    let limit_decisions = decisions.iter_mut().map(|decision| &mut decision.limit_decision);
+    let refused = limit_decisions.filter(|limit_decision| !limit_decision.allowed);
+    let Some(longest) = refused.max_by_key(|limit_decision| limit_decision.retry_ms) else {
+        return Ok(());
+    };
     for trials in 0..2 * EXACT_TRIALS_MAX {
-        let at_ms = comeback_ms(longest.retry_ms, tx.now_ms());
+        let at_ms = retry_at_ms(longest.retry_ms, tx.now_ms());
         let waits = trial(&tx.rows, checks, cells.clone(), count, at_ms)?;
         let next_ms = waits.iter().map(|wait| wait.retry_ms).fold(at_ms, u64::max);
         // Waiting does not help what can never fit. It gets its error then.
@@ -95,11 +97,11 @@ fn trial<'a>(
         let Ok(decided) = rule.decide(counters, &check.cost, count, at_ms) else {
             return Ok(Vec::new());
         };
-        let (ruling, is_blocked) = (decided.decision.ruling, rule.is_blocked());
-        if ruling.allowed || (ruling.limit == 0 && !is_blocked) {
+        let (limit_decision, is_blocked) = (decided.decision.limit_decision, rule.is_blocked());
+        if limit_decision.allowed || (limit_decision.limit == 0 && !is_blocked) {
             continue;
         }
-        waits.push(Wait { position, retry_ms: ruling.retry_ms, is_blocked });
+        waits.push(Wait { position, retry_ms: limit_decision.retry_ms, is_blocked });
         // The later checks wait for its cost too. If it cannot be counted, the next trial finds that.
         if !is_blocked {
             drop(rule.decide(counters, &check.cost, Count::Charged, at_ms));

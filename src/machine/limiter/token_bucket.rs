@@ -12,7 +12,7 @@ use tallykeep_types::limit::Limit;
 
 use super::holds::Holds;
 use super::{Count, Request, Rule, rates};
-use crate::outcome::Ruling;
+use crate::outcome::LimitDecision;
 
 /// The longest time for which a refilled bucket is kept in case its rate is lowered, in ms. See [`TokenBucket::is_kept`].
 const KEPT_MS_MAX: u64 = 24 * 60 * 60 * 1000;
@@ -92,7 +92,7 @@ pub(super) fn take(
     state: Option<TokenBucket>,
     limit: &Limit,
     Request { cost, count, now_ms, rule }: Request,
-) -> (Ruling, Option<TokenBucket>) {
+) -> (LimitDecision, Option<TokenBucket>) {
     let mut bucket = state.unwrap_or_default();
     let ends_ms = bucket.ends_ms().max(now_ms);
     // The bounds of limits in the log are not checked again.
@@ -130,9 +130,10 @@ pub(super) fn take(
     let reset_ms = if is_counted { refilled_ms(after) } else { refilled_ms(before).min(ends_ms) };
     let remaining = capacity.saturating_sub(bucket.used) / u128::from(window_ms);
     let remaining = u64::try_from(remaining).expect("at most the capacity");
-    let ruling = Ruling { allowed, limit: limit.capacity(), remaining, reset_ms, retry_ms };
+    let limit_decision =
+        LimitDecision { allowed, limit: limit.capacity(), remaining, reset_ms, retry_ms };
     if is_counted {
         bucket.holds.rise(before, after - before, count.reservation());
     }
-    (ruling, is_counted.then_some(bucket))
+    (limit_decision, is_counted.then_some(bucket))
 }

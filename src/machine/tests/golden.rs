@@ -1034,7 +1034,7 @@ fn show_outcome(outcome: &Outcome) -> String {
         }
         Outcome::Hit { decisions, refusal, uncounted } => {
             let lines = decisions.iter().map(|decision| {
-                let Ruling { allowed, remaining, retry_ms, .. } = decision.ruling;
+                let LimitDecision { allowed, remaining, retry_ms, .. } = decision.limit_decision;
                 let verdict = if allowed { "fits" } else { "over" };
                 format!("{verdict}, {remaining} left, again from {retry_ms}")
             });
@@ -1110,13 +1110,17 @@ fn show_outcome(outcome: &Outcome) -> String {
     }
 }
 
-fn show_decision(Decision { ruling, limits, would_refuse, now_ms }: &Decision) -> String {
-    let named = limits.iter().map(|(name, ruling)| {
+fn show_decision(Decision { limit_decision, limits, would_refuse, now_ms }: &Decision) -> String {
+    let named = limits.iter().map(|(name, limit_decision)| {
         let name = name.as_deref().unwrap_or("without a name");
-        format!("\n  {name}: {}", show_ruling(ruling))
+        format!("\n  {name}: {}", show_limit_decision(limit_decision))
     });
     let shadow = if *would_refuse { ", by a shadow policy that would refuse it" } else { "" };
-    format!("{now_ms}: {}{shadow}{}", show_ruling(ruling), named.collect::<String>())
+    format!(
+        "{now_ms}: {}{shadow}{}",
+        show_limit_decision(limit_decision),
+        named.collect::<String>()
+    )
 }
 
 fn show_state(state: &ReservationState) -> String {
@@ -1145,8 +1149,8 @@ fn show_reservation(record: &ReservationRecord) -> String {
     format!("{state} expires={}{alarm}{parts}", record.expires_ms)
 }
 
-fn show_ruling(ruling: &Ruling) -> String {
-    let Ruling { allowed, limit, remaining, reset_ms, retry_ms } = ruling;
+fn show_limit_decision(limit_decision: &LimitDecision) -> String {
+    let LimitDecision { allowed, limit, remaining, reset_ms, retry_ms } = limit_decision;
     let allowed = if *allowed { "admitted" } else { "refused" };
     let is_later = allowed == "refused" && retry_ms != reset_ms;
     let again = if is_later { format!(", again at {retry_ms}") } else { String::new() };

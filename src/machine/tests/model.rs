@@ -130,7 +130,7 @@ impl History {
     }
 
     /// Rules on a request, and counts it if it is admitted.
-    fn rule(&mut self, limit: &Limit, cost: u64, count: Count, now_ms: u64) -> Ruling {
+    fn rule(&mut self, limit: &Limit, cost: u64, count: Count, now_ms: u64) -> LimitDecision {
         let allowed = count == Count::Charged || self.count(now_ms) + cost.max(1) <= limit.requests;
         if allowed && cost > 0 {
             let mark = if let Count::Reserved(mark) = count { Some(mark) } else { None };
@@ -147,7 +147,7 @@ impl History {
         };
         let remaining = limit.requests.saturating_sub(self.count(now_ms));
         let retry_ms = if allowed { now_ms } else { retry_ms };
-        Ruling { allowed, limit: limit.requests, remaining, reset_ms, retry_ms }
+        LimitDecision { allowed, limit: limit.requests, remaining, reset_ms, retry_ms }
     }
 }
 
@@ -201,7 +201,7 @@ impl Model {
 
     fn group(&mut self, group: &Group) -> GroupOutcome {
         if group.session == 0 {
-            let outcomes = group.commands.iter().map(|command| self.outside(command));
+            let outcomes = group.commands.iter().map(|command| self.apply_system_command(command));
             return GroupOutcome::Done(outcomes.collect());
         }
         let id = (group.session, group.sequence);
@@ -237,7 +237,7 @@ impl Model {
         GroupOutcome::Done(outcomes)
     }
 
-    fn outside(&mut self, command: &Command) -> Outcome {
+    fn apply_system_command(&mut self, command: &Command) -> Outcome {
         match command {
             Command::OpenSession { node } => self.open(*node),
             Command::Tick => self.tick(),
@@ -394,9 +394,9 @@ impl Model {
             let replayed = before.is_some();
             let outcome = before.unwrap_or_else(|| self.operation(operation));
             let is_kept = match &outcome {
-                Outcome::Checked(decision) => decision.ruling.allowed,
+                Outcome::Checked(decision) => decision.limit_decision.allowed,
                 Outcome::CheckedAll { decisions, .. } => {
-                    decisions.iter().all(|decision| decision.ruling.allowed)
+                    decisions.iter().all(|decision| decision.limit_decision.allowed)
                 }
                 other => !matches!(other, Outcome::Refused(_) | Outcome::CheckRefused { .. }),
             };
@@ -531,7 +531,7 @@ impl Model {
         for (position, check) in (0..).zip(&all.checks) {
             match self.check(check, count) {
                 Outcome::Checked(decision) => {
-                    let mark = mark.filter(|_| decision.ruling.allowed);
+                    let mark = mark.filter(|_| decision.limit_decision.allowed);
                     parts.extend(mark.map(|mark| self.part(check, mark)));
                     decisions.push(decision);
                 }
@@ -542,7 +542,7 @@ impl Model {
                 other => panic!("{other:?}"),
             }
         }
-        if decisions.iter().any(|decision| !decision.ruling.allowed) {
+        if decisions.iter().any(|decision| !decision.limit_decision.allowed) {
             // A single one leaves what a refused check leaves: the window may have got another length.
             if decisions.len() > 1 {
                 self.cells = before;
@@ -550,7 +550,7 @@ impl Model {
             for (check, decision) in all.checks.iter().zip(&mut decisions) {
                 let look = Check { cost: Cost::new(0), ..check.clone() };
                 if let Outcome::Checked(seen) = self.decide(&look, count)
-                    && decision.ruling.allowed
+                    && decision.limit_decision.allowed
                 {
                     *decision = seen;
                 }
@@ -767,7 +767,7 @@ impl Model {
                     None => policy.limits.clone(),
                     Some(_) => {
                         let (limit, remaining) = ((1 << 53) - 1, (1 << 53) - 1);
-                        let ruling = Ruling {
+                        let limit_decision = LimitDecision {
                             allowed: true,
                             limit,
                             remaining,
@@ -775,7 +775,7 @@ impl Model {
                             retry_ms: now_ms,
                         };
                         return Outcome::Checked(Decision {
-                            ruling,
+                            limit_decision,
                             limits: Vec::new(),
                             would_refuse: false,
                             now_ms,
@@ -804,37 +804,41 @@ impl Model {
             known.filter(|known| known.is_open(now_ms, limit)).unwrap_or_default()
         });
         let histories: Vec<History> = histories.collect();
-        let rule = |costs: &[u64]| -> Vec<(History, Ruling)> {
+        let rule = |costs: &[u64]| -> Vec<(History, LimitDecision)> {
             let each = histories.iter().cloned().zip(limits.iter().zip(costs));
             each.map(|(mut history, (limit, cost))| {
-                let ruling = history.rule(limit, *cost, count, now_ms);
-                (history, ruling)
+                let limit_decision = history.rule(limit, *cost, count, now_ms);
+                (history, limit_decision)
             })
             .collect()
         };
         let mut ruled = rule(&costs);
-        if ruled.iter().any(|(_, ruling)| !ruling.allowed) {
+        if ruled.iter().any(|(_, limit_decision)| !limit_decision.allowed) {
             let costs = ruled.iter().zip(&costs);
-            let costs = costs.map(|((_, ruling), cost)| if ruling.allowed { 0 } else { *cost });
+            let costs = costs
+                .map(|((_, limit_decision), cost)| if limit_decision.allowed { 0 } else { *cost });
             ruled = rule(&costs.collect::<Vec<_>>());
         }
-        let rulings: Vec<Ruling> = ruled.iter().map(|(_, ruling)| *ruling).collect();
-        let longest =
-            rulings.iter().filter(|ruling| !ruling.allowed).max_by_key(|ruling| ruling.retry_ms);
-        let least = rulings.iter().min_by_key(|ruling| ruling.remaining);
+        let limit_decisions: Vec<LimitDecision> =
+            ruled.iter().map(|(_, limit_decision)| *limit_decision).collect();
+        let longest = limit_decisions
+            .iter()
+            .filter(|limit_decision| !limit_decision.allowed)
+            .max_by_key(|limit_decision| limit_decision.retry_ms);
+        let least = limit_decisions.iter().min_by_key(|limit_decision| limit_decision.remaining);
         let names = limits.iter().map(|limit| limit.name.clone());
         let mut decision = Decision {
-            ruling: *longest.or(least).unwrap(),
+            limit_decision: *longest.or(least).unwrap(),
             would_refuse: false,
             limits: if limits.len() > 1 {
-                names.zip(rulings.clone()).collect()
+                names.zip(limit_decisions.clone()).collect()
             } else {
                 Vec::new()
             },
             now_ms,
         };
-        if is_shadow && !decision.ruling.allowed {
-            (decision.ruling.allowed, decision.ruling.retry_ms) = (true, now_ms);
+        if is_shadow && !decision.limit_decision.allowed {
+            (decision.limit_decision.allowed, decision.limit_decision.retry_ms) = (true, now_ms);
             decision.would_refuse = true;
         }
         let changed =

@@ -238,7 +238,7 @@ fn observe(
                 panic!("a limiter of its own limit")
             };
             let (limit, now_ms) = (&limits[0], decision.now_ms);
-            let Ruling { allowed, remaining, reset_ms, .. } = decision.ruling;
+            let LimitDecision { allowed, remaining, reset_ms, .. } = decision.limit_decision;
             let start_ms = reset_ms - limit.window_ms;
             prop_assert!(
                 start_ms <= now_ms && now_ms < reset_ms,
@@ -381,10 +381,10 @@ fn kinds(outcome: &Outcome) -> Vec<String> {
         }
         Outcome::SessionOpened { .. } => "session",
         Outcome::Checked(decision) if decision.would_refuse => "admitted by a shadow policy",
-        Outcome::Checked(decision) if decision.ruling.allowed => "admitted",
+        Outcome::Checked(decision) if decision.limit_decision.allowed => "admitted",
         Outcome::CheckedAll { reservation: Some(_), .. } => "reserved",
         Outcome::CheckedAll { decisions, .. } => {
-            match decisions.iter().all(|decision| decision.ruling.allowed) {
+            match decisions.iter().all(|decision| decision.limit_decision.allowed) {
                 true => "all admitted",
                 false => "none admitted",
             }

@@ -9,7 +9,7 @@ use tokio::sync::{Mutex, watch};
 use tallykeep_peer::Identity;
 use tallykeep_storage::LogStorage;
 
-use super::{Event, Join, Note, Phase, Promises};
+use super::{DurableWatermark, Event, Join, Note, Phase};
 use crate::metadata::Metadata;
 
 /// Refuses votes and entries until the node has joined its cluster.
@@ -25,7 +25,7 @@ impl Gate {
     /// The gate of the node `identity`, which has `found` these promises and this `metadata` in its log.
     pub(crate) fn new(
         metadata: Metadata,
-        found: Promises,
+        found: DurableWatermark,
         log: Arc<dyn LogStorage>,
         identity: Identity,
     ) -> Self {

@@ -9,16 +9,16 @@
 //! | `mod.rs` | [`Join::step`], without I/O, time or randomness |
 //! | `gate.rs` | the current [`Join`]: each step is stored before anybody sees it |
 //! | `run.rs` | does what [`Join::action`] asks for, and turns the result into an [`Event`] |
-//! | `promises.rs` | what nodes remember of their peers' disks |
+//! | `watermark.rs` | what nodes remember of their peers' disks |
 //! | `model.rs` | three nodes, in every order of steps and faults, for a model checker |
 
 mod gate;
 #[cfg(test)]
 mod model;
-mod promises;
 mod run;
 #[cfg(test)]
 mod tests;
+mod watermark;
 
 use std::collections::BTreeMap;
 
@@ -29,10 +29,10 @@ use tallykeep_peer::Incarnation;
 use super::members::Members;
 
 pub(super) use gate::Gate;
-pub(super) use promises::PeerPromises;
-pub use promises::{Memory, Promises};
 pub use run::Ended;
 pub(super) use run::run;
+pub(super) use watermark::PeerWatermarks;
+pub use watermark::{DurableWatermark, Memory};
 
 /// How many rounds a node waits for a silent peer, if a majority answers.
 const ROUNDS_MAX: u8 = 3;
@@ -64,7 +64,7 @@ pub(super) struct Record {
     pub incarnation: Option<Incarnation>,
     /// Empty unless this folder is one of them.
     pub founders: Founders,
-    /// The number of the last start in which the node could vote, see [`Promises::starts`].
+    /// The number of the last start in which the node could vote, see [`DurableWatermark::starts`].
     pub starts: u64,
     /// The greatest start number that the node may have announced. It may have stopped before it could vote, so this
     /// says nothing about its votes and entries.
@@ -91,7 +91,7 @@ pub struct Report {
 pub(super) struct Join {
     id: u64,
     /// What was on the disk when the process started.
-    found: Promises,
+    found: DurableWatermark,
     /// Must be on disk before anything else of this value is acted on.
     pub record: Record,
     /// The start number that this process announces. Peers then refuse processes of this node with a smaller one.
@@ -243,7 +243,7 @@ pub(super) enum Mismatch {
 
 impl Join {
     /// A process of node `id` that has just started.
-    pub(super) fn new(id: u64, record: Record, found: Promises) -> Self {
+    pub(super) fn new(id: u64, record: Record, found: DurableWatermark) -> Self {
         let phase = match record.state {
             JoinState::New => Phase::Founding { seen: None },
             JoinState::Rejoining => Phase::Rejoining { is_led: false },

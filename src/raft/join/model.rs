@@ -59,7 +59,7 @@ struct Disk {
     /// The term of each entry.
     log: Vec<u8>,
     /// What it remembers of the node with the faulty disk.
-    memory: Promises,
+    memory: DurableWatermark,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -138,15 +138,15 @@ impl Disk {
         Self { record: Record { folder, ..Record::default() }, ..Self::default() }
     }
 
-    fn promises(&self) -> Promises {
+    fn watermark(&self) -> DurableWatermark {
         let (term, committed) = (self.term.into(), self.log.len() as u64);
-        Promises { starts: self.record.starts, term, committed }
+        DurableWatermark { starts: self.record.starts, term, committed }
     }
 }
 
 impl Node {
     fn start(id: usize, disk: Disk) -> Self {
-        let join = Join::new(id as u64, disk.record.clone(), disk.promises());
+        let join = Join::new(id as u64, disk.record.clone(), disk.watermark());
         Self { disk, join, asked: None, role: Role::Follower, committed: 0 }
     }
 
@@ -187,11 +187,11 @@ impl World {
     /// What `peer` answers to `node`.
     fn answer(&self, node: usize, peer: usize) -> Option<Answer> {
         let peer = &self.nodes[peer];
-        let promises =
-            if self.faulty == Some(node) { peer.disk.memory } else { Promises::default() };
+        let watermark =
+            if self.faulty == Some(node) { peer.disk.memory } else { DurableWatermark::default() };
         peer.reaches(&self.nodes[node]).then(|| Answer {
             report: peer.join.report(),
-            memory: Memory { promises, start: promises.starts, ..Memory::default() },
+            memory: Memory { watermark, start: watermark.starts, ..Memory::default() },
             has_same_members: true,
             is_leader: peer.is_leader(),
             is_ready: peer.is_leader(),
@@ -280,9 +280,9 @@ impl Scenario {
                     DiskFault::Wiped => Disk::empty(1 << NODES.len()),
                     DiskFault::OldCopy => self.first().nodes[node].disk.clone(),
                 };
-                let had = nodes[node].disk.promises();
+                let had = nodes[node].disk.watermark();
                 if let DiskFault::OldCopy = self.fault {
-                    only_if(had.exceed(&disk.promises()))?;
+                    only_if(had.exceed(&disk.watermark()))?;
                     if self.planted != Some(Planted::NoMemory) {
                         peers(node).into_iter().for_each(|peer| nodes[peer].disk.memory = had);
                     }

@@ -189,7 +189,7 @@ impl Runner<'_> {
             // It begins a cluster with the nodes of its file, even if some of the old cluster still call.
             return;
         }
-        let mut strangers = addresses.take_strangers();
+        let mut strangers = addresses.take_unknown_callers();
         strangers.retain(|id, _| !self.named.contains_key(id));
         let statuses = join_all(strangers.iter().map(|(id, node)| peers.status_at(*id, node)));
         for status in statuses.await.into_iter().flatten() {

@@ -11,7 +11,7 @@ fn members(ids: &[u64]) -> Members {
 fn node(state: JoinState, restored: Option<&str>) -> Join {
     let restored = restored.map(str::to_owned);
     let record = Record { folder: 1, restored, state, starts: 4, claimed: 4, ..Record::default() };
-    Join::new(1, record, Promises { starts: 4, term: 2, committed: 9 })
+    Join::new(1, record, DurableWatermark { starts: 4, term: 2, committed: 9 })
 }
 
 fn peer(id: u64, state: JoinState, restored: Option<&str>) -> (u64, Answer) {
@@ -78,8 +78,8 @@ fn a_log_from_a_time_alone_needs_the_listed_nodes_unless_an_operator_left_it_alo
 
 #[test]
 fn a_peer_with_another_history_is_neither_believed_nor_counted() {
-    let promises = Promises { starts: 7, term: 9, committed: 99 };
-    let memory = Memory { promises, start: 7, ..Memory::default() };
+    let watermark = DurableWatermark { starts: 7, term: 9, committed: 99 };
+    let memory = Memory { watermark, start: 7, ..Memory::default() };
     let other = (3, Answer { memory, differs: true, ..peer(3, JoinState::Member, None).1 });
     let own = node(JoinState::Member, None);
     assert_eq!(after(&own, 9, std::slice::from_ref(&other)).1, Some(Note::WaitsForMajority));

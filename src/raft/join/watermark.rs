@@ -21,7 +21,7 @@ use crate::log::put_synced;
 
 /// What is durable on a node's disk. Later data of the same node never holds less.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Promises {
+pub struct DurableWatermark {
     /// The number of its last start in which it could vote.
     pub starts: u64,
     /// The term of its vote.
@@ -30,7 +30,7 @@ pub struct Promises {
     pub committed: u64,
 }
 
-impl Promises {
+impl DurableWatermark {
     /// Whether a disk that holds `found` lacks some of these promises.
     pub(super) fn exceed(&self, found: &Self) -> bool {
         self.starts > found.starts
@@ -52,7 +52,7 @@ impl Promises {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Memory {
     /// The most that the peer has had on its disk.
-    pub promises: Promises,
+    pub watermark: DurableWatermark,
     /// The greatest start number that the peer has announced.
     pub start: u64,
     /// The start number of the peer's last process that still ran when a later one replaced it.
@@ -64,41 +64,41 @@ pub struct Memory {
 impl Memory {
     /// Whether a disk that holds `found` lacks something. A process that was displaced has gone on after its disk was
     /// copied, so the copy lacks something even if no report shows that.
-    pub(super) fn exceeds(&self, found: &Promises) -> bool {
-        self.promises.exceed(found) || self.displaced >= Some(found.starts)
+    pub(super) fn exceeds(&self, found: &DurableWatermark) -> bool {
+        self.watermark.exceed(found) || self.displaced >= Some(found.starts)
     }
 }
 
 /// What this node remembers of its peers' disks.
-pub(crate) struct PeerPromises {
+pub(crate) struct PeerWatermarks {
     log: Arc<dyn LogStorage>,
     /// What peers have reported.
-    reported: watch::Sender<BTreeMap<u64, Promises>>,
+    reported: watch::Sender<BTreeMap<u64, DurableWatermark>>,
     /// The part of that which is synced here. Only this counts.
-    stored: Mutex<BTreeMap<u64, Promises>>,
+    stored: Mutex<BTreeMap<u64, DurableWatermark>>,
 }
 
-impl PeerPromises {
+impl PeerWatermarks {
     /// Reads the promises in `log`. Records the peers' starts in `identity`, which then refuses outdated processes.
     ///
     /// # Errors
     /// If it cannot be read.
     pub(crate) fn open(log: Arc<dyn LogStorage>, identity: &Identity) -> io::Result<Self> {
         let nodes = log.get_meta(Meta::Peers)?.map(|bytes| codec::decode(&bytes)).transpose()?;
-        let nodes: BTreeMap<u64, Promises> = nodes.unwrap_or_default();
-        for (node, promises) in &nodes {
-            identity.record_start(*node, Start::earliest(promises.starts));
+        let nodes: BTreeMap<u64, DurableWatermark> = nodes.unwrap_or_default();
+        for (node, watermark) in &nodes {
+            identity.record_start(*node, Start::earliest(watermark.starts));
         }
         Ok(Self { log, reported: watch::Sender::new(nodes.clone()), stored: Mutex::new(nodes) })
     }
 
     /// The last promises that `node` has reported, if any.
-    pub(crate) fn of(&self, node: u64) -> Option<Promises> {
+    pub(crate) fn of(&self, node: u64) -> Option<DurableWatermark> {
         self.stored().get(&node).copied()
     }
 
     /// Adds what nodes have reported. Does not wait for the disk: a node whose disk hangs still has to watch its peers.
-    pub(crate) fn add(&self, said: &BTreeMap<u64, Promises>) {
+    pub(crate) fn add(&self, said: &BTreeMap<u64, DurableWatermark>) {
         self.reported.send_modify(|reported| {
             said.iter().for_each(|(node, said)| reported.entry(*node).or_default().add(said));
         });
@@ -120,7 +120,7 @@ impl PeerPromises {
         }
     }
 
-    fn stored(&self) -> MutexGuard<'_, BTreeMap<u64, Promises>> {
+    fn stored(&self) -> MutexGuard<'_, BTreeMap<u64, DurableWatermark>> {
         self.stored.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -129,29 +129,29 @@ impl PeerPromises {
 mod tests {
     use super::*;
 
-    fn promises(starts: u64, term: u64, committed: u64) -> Promises {
-        Promises { starts, term, committed }
+    fn watermark(starts: u64, term: u64, committed: u64) -> DurableWatermark {
+        DurableWatermark { starts, term, committed }
     }
 
     #[test]
     fn data_of_an_earlier_start_or_with_less_of_the_same_is_old() {
-        let known = promises(3, 7, 100);
-        for old in [promises(2, 9, 900), promises(3, 6, 100), promises(3, 7, 99)] {
+        let known = watermark(3, 7, 100);
+        for old in [watermark(2, 9, 900), watermark(3, 6, 100), watermark(3, 7, 99)] {
             assert!(known.exceed(&old), "{old:?}");
         }
-        for good in [known, promises(3, 8, 120), promises(4, 0, 0)] {
+        for good in [known, watermark(3, 8, 120), watermark(4, 0, 0)] {
             assert!(!known.exceed(&good), "{good:?}");
         }
     }
 
     #[test]
     fn what_is_remembered_never_shrinks_within_a_start() {
-        let mut known = promises(3, 7, 100);
-        known.add(&promises(3, 8, 50));
-        assert_eq!(known, promises(3, 8, 100));
-        known.add(&promises(2, 9, 900));
-        assert_eq!(known, promises(3, 8, 100), "an old copy says nothing new");
-        known.add(&promises(4, 8, 60));
-        assert_eq!(known, promises(4, 8, 60), "it began anew");
+        let mut known = watermark(3, 7, 100);
+        known.add(&watermark(3, 8, 50));
+        assert_eq!(known, watermark(3, 8, 100));
+        known.add(&watermark(2, 9, 900));
+        assert_eq!(known, watermark(3, 8, 100), "an old copy says nothing new");
+        known.add(&watermark(4, 8, 60));
+        assert_eq!(known, watermark(4, 8, 60), "it began anew");
     }
 }

@@ -45,7 +45,7 @@ macro_rules! metrics {
 
 metrics! {
     /// Counters and histograms.
-    Counted {
+    Metrics {
         http_requests: IntCounterVec = counters("tallykeep_http_requests_total",
             "Answered requests, by binding, class, endpoint and status.",
             &["binding", "class", "endpoint", "status"]);

@@ -1,6 +1,6 @@
 //! The metrics that Prometheus reads at `/metrics`.
 //!
-//! There is one registry per process, because a process is one node. Counters and histograms ([`Counted`]) are updated
+//! There is one registry per process, because a process is one node. Counters and histograms ([`Metrics`]) are updated
 //! where something happens. Gauges ([`Gauges`]) are set when the metrics are read. Names have base units. Labels have
 //! few values, and none that clients choose, such as identifiers or names of objects.
 
@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 
 use prometheus::{Encoder, Registry, TextEncoder};
 
-pub use handles::{Counted, Gauges};
+pub use handles::{Gauges, Metrics};
 pub use prometheus::{Histogram, IntCounter, IntGaugeVec};
 
 use tallykeep_types::error::Error;
@@ -28,12 +28,12 @@ static REGISTRY: LazyLock<Registry> = LazyLock::new(|| {
         .expect("the first of its names");
     registry
 });
-static COUNTED: LazyLock<Counted> = LazyLock::new(|| Counted::new(&REGISTRY));
+static METRICS: LazyLock<Metrics> = LazyLock::new(|| Metrics::new(&REGISTRY));
 static GAUGES: LazyLock<Gauges> = LazyLock::new(|| Gauges::new(&REGISTRY));
 
 /// Counters and histograms.
-pub fn counted() -> &'static Counted {
-    &COUNTED
+pub fn metrics() -> &'static Metrics {
+    &METRICS
 }
 
 /// Gauges, which are set when the metrics are read.
@@ -55,7 +55,7 @@ pub fn text() -> Result<Vec<u8>, Error> {
 /// As [`text`].
 pub fn text_of(is_wanted: impl Fn(&str) -> bool) -> Result<Vec<u8>, Error> {
     // Registers all metrics, so that unused ones appear with 0.
-    let _ = (counted(), gauges());
+    let _ = (metrics(), gauges());
     let mut metrics = REGISTRY.gather();
     metrics.retain(|metric| is_wanted(metric.name()));
     let mut text = Vec::new();
@@ -75,7 +75,7 @@ mod tests {
 
     /// The names of all metrics.
     fn names() -> BTreeSet<String> {
-        let (counted, gauges) = (Counted::new(&Registry::new()), Gauges::new(&Registry::new()));
+        let (counted, gauges) = (Metrics::new(&Registry::new()), Gauges::new(&Registry::new()));
         counted.names().into_iter().chain(gauges.names()).collect()
     }
 

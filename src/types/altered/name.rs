@@ -47,7 +47,7 @@ impl<'a> Name<'a> {
             changes.push((Alteration::Quoted, None));
             compact(&value).into()
         } else if value.contains('\\') {
-            let (text, is_escaped) = written_out(&units(&value), false);
+            let (text, is_escaped) = escape_units(&units(&value), false);
             if is_escaped {
                 changes.push((Alteration::Escaped, None));
             }
@@ -74,7 +74,7 @@ impl<'a> Name<'a> {
     fn fit(mut self) -> Self {
         if self.text.chars().any(char::is_control) {
             let units: Vec<u16> = self.text.encode_utf16().collect();
-            self.text = written_out(&units, false).0.into();
+            self.text = escape_units(&units, false).0.into();
             self.changes.push((Alteration::Escaped, None));
         }
         if self.text.len() > NAME_BYTES_MAX {
@@ -124,7 +124,7 @@ pub(super) fn units(lexeme: &str) -> Vec<u16> {
 
 /// Converts code units to text, and returns whether anything was escaped: unpaired surrogates and, unless they are
 /// kept, control characters. If so, `\` is doubled, so that the original can be restored.
-pub(super) fn written_out(units: &[u16], keeps_controls: bool) -> (String, bool) {
+pub(super) fn escape_units(units: &[u16], keeps_controls: bool) -> (String, bool) {
     let is_kept = |character: char| keeps_controls || !character.is_control();
     let characters = || char::decode_utf16(units.iter().copied());
     let is_whole = characters().all(|character| character.is_ok_and(is_kept));

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::cmp::Reverse;
 
-use super::name::{units, written_out};
+use super::name::{escape_units, units};
 use super::{Alteration, Changes, Key, Pointer, Source, cut, json};
 use crate::bounds::CUT_BYTES;
 
@@ -70,7 +70,7 @@ pub(super) fn shorten(
 /// The content of a string, or the JSON of any other value.
 fn text_of(value: &str) -> Cow<'_, str> {
     match value.starts_with('"') {
-        true => written_out(&units(value), true).0.into(),
+        true => escape_units(&units(value), true).0.into(),
         false => Cow::Borrowed(value),
     }
 }

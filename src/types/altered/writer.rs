@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::ops::Range;
 
-use super::name::{units, unquoted, written_out};
+use super::name::{escape_units, units, unquoted};
 use super::{Alteration, Changes, Pointer, Source, Step, json};
 use crate::bounds::JSON_DEPTH_MAX;
 
@@ -42,7 +42,7 @@ impl<'a> Key<'a> {
     pub fn read(source: &'a Source<'_>, at: Range<usize>) -> Self {
         let (lexeme, is_latin1) = source.part(at);
         let (text, is_escaped) = if lexeme.contains('\\') {
-            let (text, is_escaped) = written_out(&units(&lexeme), true);
+            let (text, is_escaped) = escape_units(&units(&lexeme), true);
             (text.into(), is_escaped)
         } else {
             (unquoted(lexeme.clone()), false)
@@ -182,7 +182,7 @@ impl<'a> Writer<'a> {
         // This also finds complete surrogate pairs.
         let has_surrogates = lexeme.contains("\\ud") || lexeme.contains("\\uD");
         if is_latin1 || has_surrogates {
-            let (text, is_escaped) = written_out(&units(&lexeme), true);
+            let (text, is_escaped) = escape_units(&units(&lexeme), true);
             if is_latin1 || is_escaped {
                 self.out.extend_from_slice(json(&text).as_bytes());
                 for (is_changed, how) in

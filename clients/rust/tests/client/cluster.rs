@@ -362,7 +362,7 @@ async fn an_answer_that_is_lost_on_its_way_is_asked_for_again_and_counted_once()
 
 /// A proxy that has a node carry the request out, and breaks off instead of answering.
 fn lose(url: String, asked: Asked) -> Reply {
-    let carry_out = async move {
+    let execute = async move {
         let http = web();
         let key = asked.key().unwrap();
         let request = http.post(url).header("Idempotency-Key", key).body(asked.body.clone());
@@ -371,7 +371,7 @@ fn lose(url: String, asked: Asked) -> Reply {
     // A separate thread, because the answer function of a fake node is not async.
     let carried_out = std::thread::spawn(|| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(carry_out)
+        runtime.block_on(execute)
     });
     assert_eq!(carried_out.join().unwrap(), 200);
     Reply::Drop

@@ -14,13 +14,16 @@ use tallykeep_raft::Backup;
 use tallykeep_types::error::Result;
 
 use crate::Api;
-use crate::base::asker::Asker;
+use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
 use crate::base::stream::{self, Pieces};
 
 /// Makes a backup and starts to stream it. Its disk space is freed when it is sent, or the client has disconnected.
-pub(crate) async fn backup(State(api): State<Arc<Api>>, asker: Asker) -> Result<Response, Problem> {
-    let claim = api.work.backups.claim(asker.client, 1)?;
+pub(crate) async fn backup(
+    State(api): State<Arc<Api>>,
+    client_budget: ClientBudget,
+) -> Result<Response, Problem> {
+    let claim = api.work.backups.claim(client_budget.client, 1)?;
     let cluster = api.cluster.clone();
     let backup = claim.run(|_| async move { cluster.backup().await }).await?;
     let contents = backup.contents();

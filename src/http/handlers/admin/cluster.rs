@@ -10,8 +10,8 @@ use tokio_util::sync::CancellationToken;
 use tallykeep_api::{Certificate, Change, Cluster, Health, StateHash};
 use tallykeep_types::error::{Error, Result};
 
-use crate::base::asker::Asker;
 use crate::base::body::Payload;
+use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
 use crate::middleware::auth::with_details;
 use crate::{Api, json_response};
@@ -60,8 +60,11 @@ pub(crate) async fn members(
 
 /// `GET /admin/hash`: SHA-256 of this node's whole state, and the log index up to which it was applied. This is a full
 /// scan: for comparing replicas, not for health probes.
-pub(crate) async fn hash(State(api): State<Arc<Api>>, asker: Asker) -> Result<Response, Problem> {
-    let turn = api.work.hashes.turn(asker.client).await?;
+pub(crate) async fn hash(
+    State(api): State<Arc<Api>>,
+    client_budget: ClientBudget,
+) -> Result<Response, Problem> {
+    let turn = api.work.hashes.turn(client_budget.client).await?;
     let cluster = api.cluster.clone();
     let work = |is_gone: CancellationToken| async move {
         cluster.content_hash(move || !is_gone.is_cancelled()).await

@@ -19,8 +19,8 @@ use tallykeep_query::objects::{self, Cursor, List, Listed, Shown, Sizes};
 use tallykeep_types::bounds::{OBJECT_NAME_BYTES_MAX, OBJECTS_LIMIT_MAX};
 use tallykeep_types::error::{Error, Result};
 
-use crate::base::asker::Asker;
 use crate::base::cancellable::Cancellable;
+use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
 use crate::base::parameters::{invalid, limit, named};
 use crate::bindings::Binding;
@@ -52,7 +52,7 @@ pub(crate) async fn bindings(State(api): State<Arc<Api>>, uri: Uri) -> Result<Re
 /// `GET /admin/objects`: the objects of a binding, in the order of their ids.
 pub(crate) async fn list(
     State(api): State<Arc<Api>>,
-    asker: Asker,
+    client_budget: ClientBudget,
     uri: Uri,
 ) -> Result<Response, Problem> {
     let names = ["binding", "prefix", "limit", "cursor"];
@@ -69,7 +69,7 @@ pub(crate) async fn list(
     let namespace = binding.namespace.id();
     let Settings { retention_ms, quotas, .. } = api.cluster.read(Settings::load).await?;
     let quota = quotas.get(&namespace).copied();
-    let List { objects, cursor } = read(&api, &asker, move |source, _| {
+    let List { objects, cursor } = read(&api, &client_budget, move |source, _| {
         objects::list(source, namespace, &prefix, most, cursor.as_ref(), retention_ms)
     })
     .await?;
@@ -83,7 +83,7 @@ pub(crate) async fn list(
 /// `GET /admin/objects/{binding}/…`: one object, with a page of its storage.
 pub(crate) async fn show(
     State(api): State<Arc<Api>>,
-    asker: Asker,
+    client_budget: ClientBudget,
     target: Target,
     uri: Uri,
 ) -> Result<Response, Problem> {
@@ -95,7 +95,7 @@ pub(crate) async fn show(
     let asked = object.name.clone();
     let Settings { retention_ms, quotas, .. } = api.cluster.read(Settings::load).await?;
     let quota = quotas.get(&object.namespace).copied();
-    let shown = read(&api, &asker, move |source, _| {
+    let shown = read(&api, &client_budget, move |source, _| {
         objects::show(source, &object, most, cursor.as_ref(), retention_ms)
     })
     .await?;
@@ -152,10 +152,10 @@ pub(crate) fn find<'a>(api: &'a Api, name: &str) -> Result<&'a Binding> {
 /// Waits for the client's turn, and calls `read` with the state and the cluster's time.
 pub(crate) async fn read<T: Send + 'static>(
     api: &Api,
-    asker: &Asker,
+    client_budget: &ClientBudget,
     read: impl FnOnce(&dyn Source, u64) -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    let turn = api.work.inspections.turn(asker.client).await?;
+    let turn = api.work.inspections.turn(client_budget.client).await?;
     let reads = api.reads.clone();
     let work = |is_gone: CancellationToken| async move {
         let (now_ms, source) = reads.objects().await?;

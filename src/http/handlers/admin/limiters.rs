@@ -14,7 +14,7 @@ use tallykeep_types::error::{Error, Result};
 use tallykeep_types::limit::Limit;
 
 use super::inspect::{find, read};
-use crate::base::asker::Asker;
+use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
 use crate::base::json::check_name;
 use crate::base::parameters::{limit, named};
@@ -28,7 +28,7 @@ use crate::{Api, json_response};
 /// identifier's exceptions. Other counts are shown with the limit that has last counted there.
 pub(crate) async fn show(
     State(api): State<Arc<Api>>,
-    asker: Asker,
+    client_budget: ClientBudget,
     target: Target,
     uri: Uri,
 ) -> Result<Response, Problem> {
@@ -41,7 +41,7 @@ pub(crate) async fn show(
         check_name("type", type_)?;
     }
     let asked = object.clone();
-    let (now_ms, status) = read(&api, &asker, move |source, now_ms| {
+    let (now_ms, status) = read(&api, &client_budget, move |source, now_ms| {
         Ok((now_ms, status(source, &asked, identifier.as_deref())?))
     })
     .await?;
@@ -125,15 +125,18 @@ fn counts(counters: &Counters, rule: Option<&Rule>, now_ms: u64) -> Vec<LimitCou
     };
     let policy = rule.map_or_else(Vec::new, |rule| rule.look(counters, now_ms));
     let origin = rule.map_or(Origin::Config, |rule| rule.origin(Count::Checked));
-    let of_policy = policy.iter().map(|(limit, ruling)| {
+    let of_policy = policy.iter().map(|(limit, limit_decision)| {
         let shown = shown(limit, counters.get(limit, origin, now_ms));
-        let count =
-            if ruling.remaining > 0 { ruling.limit - ruling.remaining } else { shown.count };
+        let count = if limit_decision.remaining > 0 {
+            limit_decision.limit - limit_decision.remaining
+        } else {
+            shown.count
+        };
         LimitCount {
             count,
-            reset_time: shown.reset_time.filter(|_| count > 0).map(|_| ruling.reset_ms),
-            limit: Some(ruling.limit),
-            remaining: Some(ruling.remaining),
+            reset_time: shown.reset_time.filter(|_| count > 0).map(|_| limit_decision.reset_ms),
+            limit: Some(limit_decision.limit),
+            remaining: Some(limit_decision.remaining),
             ..shown
         }
     });

@@ -14,7 +14,7 @@ use tallykeep_runtime::metrics::{self, IntGaugeVec, gauges};
 use tallykeep_types::error::{Error, Result};
 
 use crate::Api;
-use crate::base::asker::Asker;
+use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
 
 /// Held while metrics are collected and written. Some gauges are reset each time, so if two servers asked at once, one
@@ -24,9 +24,9 @@ static LOOKING: Mutex<()> = Mutex::const_new(());
 /// Updates the gauges, and returns all metrics.
 pub(crate) async fn metrics(
     State(api): State<Arc<Api>>,
-    asker: Asker,
+    client_budget: ClientBudget,
 ) -> Result<Response, Problem> {
-    let turn = api.work.metrics.turn(asker.client).await?;
+    let turn = api.work.metrics.turn(client_budget.client).await?;
     let text = turn.run(|_| async move { look(&api).await }).await?;
     let mut response = Response::new(Body::from(text));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(metrics::CONTENT_TYPE));

@@ -129,7 +129,7 @@ async fn store(
         return Err(invalid(mismatch.why));
     }
     let stored = match before {
-        Some(before) => restarts::judge(&before, limits, is_confirmed || is_dry_run)?,
+        Some(before) => restarts::check_change(&before, limits, is_confirmed || is_dry_run)?,
         None => restarts::first(&type_, limits),
     };
     if !is_dry_run {

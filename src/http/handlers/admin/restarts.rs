@@ -17,7 +17,11 @@ const BRIEF_MS: u64 = 60_000;
 ///
 /// # Errors
 /// [`Kind::Conflict`] in that case, unless it `is_confirmed`.
-pub(crate) fn judge(before: &[Limit], after: &[Limit], is_confirmed: bool) -> Result<Stored> {
+pub(crate) fn check_change(
+    before: &[Limit],
+    after: &[Limit],
+    is_confirmed: bool,
+) -> Result<Stored> {
     let is_in = |limits: &[Limit], limit| limits.iter().any(|one| one.shares_count(limit));
     let new = after.iter().filter(|limit| !before.is_empty() && !is_in(before, limit));
     for new in new.clone().filter(|_| !is_confirmed) {
@@ -84,7 +88,7 @@ mod tests {
             ("1/day", "1/day,timezone=Asia/Tokyo", "1/day,timezone=Asia/Tokyo", true),
             ("1/1h", "1/1h,token-bucket", "1/1h,token-bucket", true),
         ] {
-            let judged = |is_confirmed| judge(&limits(before), &limits(after), is_confirmed);
+            let judged = |is_confirmed| check_change(&limits(before), &limits(after), is_confirmed);
             assert_eq!(judged(true).unwrap().from_zero.join(" "), from_zero);
             assert_eq!(judged(false).is_err(), needs_confirmation, "{before} to {after}");
         }

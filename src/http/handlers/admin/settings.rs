@@ -22,8 +22,8 @@ use tallykeep_types::error::{Error, Kind, Result};
 
 use super::inspect;
 use super::policies::expected_revision;
-use crate::base::asker::Asker;
 use crate::base::body::Payload;
+use crate::base::client_budget::ClientBudget;
 use crate::base::error;
 use crate::base::error::Problem;
 use crate::base::parameters::named;
@@ -41,7 +41,7 @@ pub(crate) async fn show(State(api): State<Arc<Api>>, uri: Uri) -> Result<Respon
 /// `POST /admin/settings`. Returns the settings after the change.
 pub(crate) async fn change(
     State(api): State<Arc<Api>>,
-    asker: Asker,
+    client_budget: ClientBudget,
     uri: Uri,
     headers: HeaderMap,
     body: Payload,
@@ -53,12 +53,12 @@ pub(crate) async fn change(
         let invalid = |why| Error::invalid("invalid_field", format!("archiveUrl: {why}"));
         Archive::at(url).map_err(invalid)?.check_folder().map_err(invalid)?;
     }
-    Ok(with_details(apply(&api, &asker, &change, expected).await, json!(&change)))
+    Ok(with_details(apply(&api, &client_budget, &change, expected).await, json!(&change)))
 }
 
 async fn apply(
     api: &Api,
-    asker: &Asker,
+    client_budget: &ClientBudget,
     change: &SettingsChange,
     expected: Option<u64>,
 ) -> Result<Response> {
@@ -71,7 +71,7 @@ async fn apply(
         return Err(error::unexpected(&Outcome::Refused(Refusal::RetentionLocked)));
     }
     let is_confirmed = change.confirm && expected.is_some();
-    if !is_confirmed && let Some(what) = irreversible(api, asker, &before, &after).await? {
+    if !is_confirmed && let Some(what) = irreversible(api, client_budget, &before, &after).await? {
         let how = format!("send it with \"confirm\":true and If-Match: \"{}\".", before.revision);
         let message = format!("{what}{HOW_TO_CONFIRM}{how}");
         return Err(Error::new(Kind::Conflict, "confirmation_required", message));
@@ -117,7 +117,7 @@ fn changed(api: &Api, mut settings: Settings, change: &SettingsChange) -> Result
 /// What a change does that cannot be undone, in sentences; `None` if there is nothing.
 async fn irreversible(
     api: &Api,
-    asker: &Asker,
+    client_budget: &ClientBudget,
     before: &SettingsRecord,
     after: &Settings,
 ) -> Result<Option<String>> {
@@ -136,7 +136,7 @@ async fn irreversible(
             count().map_err(Error::unreadable)
         };
         let Expiring { until_ms, entries, logs, unarchived, held } =
-            inspect::read(api, asker, count).await?;
+            inspect::read(api, client_budget, count).await?;
         let until = iso(until_ms)?;
         said.push(format!(
             "This deletes {entries} entries in {logs} logs now, up to {until}; {unarchived} of them are in no archive."

@@ -21,10 +21,10 @@ use tallykeep_machine::{Answered, IdempotencyKey, NewEntry, Operation, Outcome, 
 use tallykeep_query::{Cursor, Page, Scope, page};
 use tallykeep_types::error::{Error, Result};
 
-use crate::base::asker::Asker;
 use crate::base::body::Payload;
 use crate::base::budget::Claim;
 use crate::base::cancellable::Cancellable;
+use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
 use crate::base::{error, json};
 use crate::bounds::{ANSWER_BYTES_FREE, EXPORT_CHUNK_BYTES};
@@ -41,7 +41,7 @@ pub(crate) async fn log(
     State(api): State<Arc<Api>>,
     place: Place,
     header: KeyHeader,
-    asker: Asker,
+    client_budget: ClientBudget,
     uri: Uri,
     body: Payload,
 ) -> Result<Response, Problem> {
@@ -49,7 +49,7 @@ pub(crate) async fn log(
     let key = header.key(|| place.scope(), &body);
     let mapping = json::Mapping::of_one(uri.query().unwrap_or_default())?;
     let read = |body: &[u8]| mapping.entry(body);
-    let logged = body.parse_entries(asker.client, &api.work.long_bodies, read).await?;
+    let logged = body.parse_entries(client_budget.client, &api.work.long_bodies, read).await?;
     append(&api, key, entry(place.shard(), logged)).await
 }
 
@@ -57,12 +57,12 @@ pub(crate) async fn log(
 pub(crate) async fn query(
     State(api): State<Arc<Api>>,
     place: Place,
-    asker: Asker,
+    client_budget: ClientBudget,
     body: Payload,
 ) -> Result<Response, Problem> {
     let query = body.parse(json::query)?;
     let what = filter_details(&query.filter);
-    let page = read(&api, asker, place.entries(), query).await;
+    let page = read(&api, client_budget, place.entries(), query).await;
     Ok(with_details(page, what))
 }
 
@@ -90,7 +90,7 @@ pub(crate) fn logged(id: [u8; 16]) -> Logged {
 
 async fn read(
     api: &Api,
-    Asker { client, memory }: Asker,
+    ClientBudget { client, memory }: ClientBudget,
     scope: Scope,
     body: json::QueryBody,
 ) -> Result<Response> {

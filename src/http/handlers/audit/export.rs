@@ -23,10 +23,10 @@ use tallykeep_types::error::{Error, Result};
 
 use super::proof::{self, Log};
 use crate::Api;
-use crate::base::asker::Asker;
+use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
 use crate::base::parameters::{Format, Parameters, named, parameters};
-use crate::base::stream::{self, Pieces, SeesEnds};
+use crate::base::stream::{self, DetectsTruncation, Pieces};
 use crate::bounds::EXPORT_CHUNK_BYTES;
 use crate::routing::target::Place;
 
@@ -39,25 +39,25 @@ const ARCHIVED_UNTIL: HeaderName = HeaderName::from_static("x-archived-until");
 pub(crate) async fn export(
     State(api): State<Arc<Api>>,
     place: Place,
-    asker: Asker,
-    _: SeesEnds,
+    client_budget: ClientBudget,
+    _: DetectsTruncation,
     uri: Uri,
 ) -> Result<Response, Problem> {
     let parameters = parameters(uri.query().unwrap_or_default())?;
-    start(&api, &asker, place.entries(), parameters).await
+    start(&api, &client_budget, place.entries(), parameters).await
 }
 
 /// `GET /ledger`: the whole ledger, oldest entry first.
 pub(crate) async fn ledger(
     State(api): State<Arc<Api>>,
-    asker: Asker,
-    _: SeesEnds,
+    client_budget: ClientBudget,
+    _: DetectsTruncation,
     uri: Uri,
 ) -> Result<Response, Problem> {
     let [] = named(uri.query().unwrap_or_default(), [])?;
     let filter = Filter { order: Order::Asc, ..Filter::default() };
     let parameters = Parameters { format: Format::Ndjson, filter };
-    start(&api, &asker, Scope::Object(ledger::object()), parameters).await
+    start(&api, &client_budget, Scope::Object(ledger::object()), parameters).await
 }
 
 /// Compresses exports for clients that accept it. Uses the fastest level, because checks need the same CPU cores.
@@ -68,11 +68,11 @@ pub(crate) fn gzip() -> CompressionLayer {
 /// Opens a snapshot and starts to stream its entries.
 async fn start(
     api: &Api,
-    asker: &Asker,
+    client_budget: &ClientBudget,
     scope: Scope,
     parameters: Parameters,
 ) -> Result<Response, Problem> {
-    let claim = api.work.exports.claim(asker.client, 1)?;
+    let claim = api.work.exports.claim(client_budget.client, 1)?;
     let snapshot = api.reads.snapshot().await?;
     let Parameters { format, filter } = parameters;
     let archived_ms = tallykeep_query::archived_until(api.cosign.node().state(), &scope, &filter);
@@ -117,10 +117,10 @@ fn ahead<T: Send + 'static>(
 pub(crate) async fn bundle(
     State(api): State<Arc<Api>>,
     Log(object): Log,
-    asker: Asker,
-    _: SeesEnds,
+    client_budget: ClientBudget,
+    _: DetectsTruncation,
 ) -> Result<Response, Problem> {
-    let claim = api.work.exports.claim(asker.client, 1)?;
+    let claim = api.work.exports.claim(client_budget.client, 1)?;
     let bundle = api.cosign.bundle(&object, 0).await?;
     let mut bundle = bundle.ok_or_else(proof::no_shard)?;
     Ok(stream(claim, Format::Ndjson, move || bundle.read()))

@@ -19,8 +19,8 @@ use tallykeep_query::opaque;
 use tallykeep_types::bounds::IMPORT_CURSOR_CHARS_MAX;
 use tallykeep_types::error::{Error, Result};
 
-use crate::base::asker::Asker;
 use crate::base::body::Payload;
+use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
 use crate::base::parameters::{flag, named};
 use crate::base::{error, json};
@@ -41,7 +41,7 @@ struct Options {
 /// `POST /admin/import[?keepExpired=true][&dryRun=true]`.
 pub(crate) async fn import(
     State(api): State<Arc<Api>>,
-    asker: Asker,
+    client_budget: ClientBudget,
     uri: Uri,
     body: Payload,
 ) -> Result<Response, Problem> {
@@ -65,8 +65,8 @@ pub(crate) async fn import(
     let import = Import { keep_expired, entries };
     let (placed, progress) = match import.entries.len() {
         0 => (Vec::new(), progress),
-        _ if dry_run => try_out(&api, &asker, namespace.clone(), import, progress).await?,
-        _ => (carry_out(&api, import).await?, None),
+        _ if dry_run => try_out(&api, &client_budget, namespace.clone(), import, progress).await?,
+        _ => (execute(&api, import).await?, None),
     };
     let mut results = placed.into_iter().map(result);
     let in_place = |item: Result<()>| match item {
@@ -90,7 +90,7 @@ fn placed_by_day(namespace: &Namespace, entry: json::PastEntry) -> ImportedEntry
     ImportedEntry { object, day, at_ms, terms, body }
 }
 
-async fn carry_out(api: &Api, import: Import) -> Result<Vec<Placed>> {
+async fn execute(api: &Api, import: Import) -> Result<Vec<Placed>> {
     let count = import.entries.len();
     match api.proposer.execute(None, Operation::Import(import)).await?.outcome {
         Outcome::Imported(placed) if placed.len() == count => Ok(placed),
@@ -100,13 +100,13 @@ async fn carry_out(api: &Api, import: Import) -> Result<Vec<Placed>> {
 
 async fn try_out(
     api: &Api,
-    asker: &Asker,
+    client_budget: &ClientBudget,
     namespace: Namespace,
     import: Import,
     before: Option<Progress>,
 ) -> Result<(Vec<Placed>, Option<Progress>)> {
     let node = api.cluster.clone();
-    read(api, asker, move |source, now_ms| {
+    read(api, client_budget, move |source, now_ms| {
         let view = WithRegisters { snapshot: &*source.with_cells(Vec::new()), state: node.state() };
         dry_run::import(&view, now_ms, &namespace, &import, before).map_err(Error::unreadable)
     })

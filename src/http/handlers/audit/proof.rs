@@ -18,7 +18,7 @@ use tallykeep_tlog::{TILE_WIDTH, Tile};
 use tallykeep_types::error::{Error, Kind, Result};
 
 use crate::Api;
-use crate::base::asker::Asker;
+use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
 use crate::base::parameters::{invalid, named, time};
 use crate::handlers::admin::inspect::read;
@@ -32,26 +32,31 @@ const TEXT: &str = "text/plain; charset=utf-8";
 pub(crate) async fn proof(
     State(api): State<Arc<Api>>,
     place: Place,
-    asker: Asker,
+    client_budget: ClientBudget,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    prove(&api, &asker, place.entries(), &uri).await
+    prove(&api, &client_budget, place.entries(), &uri).await
 }
 
 /// `GET /ledger/proof`: the same for an event of the ledger.
 pub(crate) async fn ledger_proof(
     State(api): State<Arc<Api>>,
-    asker: Asker,
+    client_budget: ClientBudget,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    prove(&api, &asker, Scope::Object(ledger::object()), &uri).await
+    prove(&api, &client_budget, Scope::Object(ledger::object()), &uri).await
 }
 
-async fn prove(api: &Api, asker: &Asker, scope: Scope, uri: &Uri) -> Result<Response, Problem> {
+async fn prove(
+    api: &Api,
+    client_budget: &ClientBudget,
+    scope: Scope,
+    uri: &Uri,
+) -> Result<Response, Problem> {
     let [id, at_ms] = named(uri.query().unwrap_or_default(), ["id", "timestamp"])?;
     let id = id.ok_or_else(|| invalid("id must be given"))?;
     let at_ms = at_ms.map(|text| time("timestamp", &text)).transpose()?;
-    let found = find(api, asker, scope, &id, at_ms).await?;
+    let found = find(api, client_budget, scope, &id, at_ms).await?;
     let proof = api.cosign.prove(found).await?;
     Ok(file(TEXT, proof.to_text().into()))
 }
@@ -59,7 +64,7 @@ async fn prove(api: &Api, asker: &Asker, scope: Scope, uri: &Uri) -> Result<Resp
 /// Finds the entry with this id. `at_ms` is its time, in ms since the Unix epoch, if the id does not have it.
 pub(crate) async fn find(
     api: &Api,
-    asker: &Asker,
+    client_budget: &ClientBudget,
     scope: Scope,
     id: &str,
     at_ms: Option<u64>,
@@ -84,7 +89,7 @@ pub(crate) async fn find(
         };
         Err(Error::new(Kind::NotFound, "unknown_entry", message))
     };
-    read(api, asker, find).await
+    read(api, client_budget, find).await
 }
 
 /// The time in a UUIDv7, in ms since the Unix epoch.
@@ -97,9 +102,9 @@ fn time_of(id: &str) -> Option<u64> {
 pub(crate) async fn checkpoint(
     State(api): State<Arc<Api>>,
     Log(object): Log,
-    asker: Asker,
+    client_budget: ClientBudget,
 ) -> Result<Response, Problem> {
-    let (object, shard) = shard(&api, object, &asker).await?;
+    let (object, shard) = shard(&api, object, &client_budget).await?;
     let signed = api.cosign.signed(&object, shard.number, shard.next_sequence).await?;
     let signed = match shard.number {
         ledger::NUMBER => api.cosign.with_cosignatures(signed)?,
@@ -120,9 +125,9 @@ pub(crate) async fn witnessed(State(api): State<Arc<Api>>) -> Result<Response, P
 pub(crate) async fn policy(
     State(api): State<Arc<Api>>,
     Log(object): Log,
-    asker: Asker,
+    client_budget: ClientBudget,
 ) -> Result<Response, Problem> {
-    let (_, shard) = shard(&api, object, &asker).await?;
+    let (_, shard) = shard(&api, object, &client_budget).await?;
     Ok(file(TEXT, api.cosign.policy(&shard).await?.to_text().into()))
 }
 
@@ -131,7 +136,7 @@ pub(crate) async fn policy(
 pub(crate) async fn tile(
     State(api): State<Arc<Api>>,
     Log(object): Log,
-    asker: Asker,
+    client_budget: ClientBudget,
     uri: Uri,
 ) -> Result<Response, Problem> {
     let tile = uri.path().rsplit_once("/tlog/tile/").and_then(|(_, path)| Tile::parse(path));
@@ -143,7 +148,7 @@ pub(crate) async fn tile(
         let bytes = tree::tile(&*snapshot, &shard, tile).map_err(Error::unreadable)?;
         Ok(bytes.map(|bytes| (bytes, shard)))
     };
-    let found = read(&api, &asker, read_tile).await?;
+    let found = read(&api, &client_budget, read_tile).await?;
     let (bytes, shard) =
         found.ok_or_else(|| not_found("the tree does not have this tile yet".to_owned()))?;
     let mut response = file("application/octet-stream", bytes);
@@ -176,8 +181,12 @@ impl FromRequestParts<Arc<Api>> for Log {
 }
 
 /// Reads an audit shard, which must exist.
-async fn shard(api: &Api, object: ObjectRef, asker: &Asker) -> Result<(ObjectRef, Shard)> {
-    read(api, asker, move |source, _| {
+async fn shard(
+    api: &Api,
+    object: ObjectRef,
+    client_budget: &ClientBudget,
+) -> Result<(ObjectRef, Shard)> {
+    read(api, client_budget, move |source, _| {
         let shard = tree::shard(&*source.with_cells(Vec::new()), &object);
         let shard = shard.map_err(Error::unreadable)?.ok_or_else(no_shard)?;
         Ok((object, shard))

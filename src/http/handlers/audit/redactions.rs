@@ -29,8 +29,8 @@ use tallykeep_types::bounds::BATCH_ITEMS_MAX;
 use tallykeep_types::error::{Error, Kind, Result};
 
 use super::proof::{Log, find};
-use crate::base::asker::Asker;
 use crate::base::body::Payload;
+use crate::base::client_budget::ClientBudget;
 use crate::base::error;
 use crate::base::error::Problem;
 use crate::base::parameters::{invalid, named};
@@ -44,7 +44,7 @@ use crate::{Api, json_response};
 pub(crate) async fn redact(
     State(api): State<Arc<Api>>,
     Log(object): Log,
-    asker: Asker,
+    client_budget: ClientBudget,
     uri: Uri,
     body: Payload,
 ) -> Result<Response, Problem> {
@@ -54,7 +54,7 @@ pub(crate) async fn redact(
     let what = json!(&new);
     let redaction = async {
         let at_ms = new.timestamp.map(TimeMs::get);
-        let found = find(&api, &asker, Scope::Object(object), &new.id, at_ms).await?;
+        let found = find(&api, &client_budget, Scope::Object(object), &new.id, at_ms).await?;
         let entry = RedactedEntry { index: found.sequence, id: new.id.to_string() };
         let ledger = match redact_first(&api, &found.object, vec![entry]).await?[0] {
             Redacted::Now { ledger } | Redacted::Earlier { ledger } => ledger,
@@ -74,7 +74,7 @@ pub(crate) async fn redact(
 /// `POST /admin/redactions`: redacts all entries that match a filter, or counts them.
 pub(crate) async fn redact_matching(
     State(api): State<Arc<Api>>,
-    asker: Asker,
+    client_budget: ClientBudget,
     uri: Uri,
     body: Payload,
 ) -> Result<Response, Problem> {
@@ -97,7 +97,7 @@ pub(crate) async fn redact_matching(
         .cluster
         .read(move |view| tallykeep_query::archived_until(view, &scope, &filter))
         .await?;
-    let done = redact_selected(&api, &asker, selection, new.dry_run, &mut tally).await;
+    let done = redact_selected(&api, &client_budget, selection, new.dry_run, &mut tally).await;
     Ok(tally.answer(done, new.dry_run, what))
 }
 
@@ -185,14 +185,14 @@ fn select(
 /// Redacts or counts all entries of a selection. Returns the number of the erasure, unless it is a dry run.
 async fn redact_selected(
     api: &Api,
-    asker: &Asker,
+    client_budget: &ClientBudget,
     mut selection: Selection,
     is_dry_run: bool,
     tally: &mut Tally,
 ) -> Result<Option<u64>> {
     let holds = api.cluster.read(legal_hold::list).await?;
     while !selection.is_done() {
-        let step = inspect::read(api, asker, move |source, _| {
+        let step = inspect::read(api, client_budget, move |source, _| {
             let selected = selection.step(&*source.with_cells(Vec::new()));
             Ok((selected.map_err(Error::unreadable)?, selection))
         });

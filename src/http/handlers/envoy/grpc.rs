@@ -17,7 +17,7 @@ use tallykeep_types::error::{Error, Kind, Result};
 
 use super::messages::{self, CommitResponse, RateLimitResponse, ReserveResponse};
 use crate::base::body::Payload;
-use crate::base::error::{self, Cause, MeantStatus, Problem};
+use crate::base::error::{self, Cause, LoggedStatus, Problem};
 
 /// An answer's message.
 pub(super) trait Answer: Message + Sized + 'static {
@@ -106,7 +106,7 @@ where
     let mut response = grpc.unary(service, request).await.map(Body::new);
     // A message that cannot be read is not handled.
     let (meant, cause) = meant.into_inner().unwrap_or((StatusCode::BAD_REQUEST, None));
-    response.extensions_mut().insert(MeantStatus(meant));
+    response.extensions_mut().insert(LoggedStatus(meant));
     if let Some(cause) = cause {
         response.extensions_mut().insert(cause);
     }
@@ -121,7 +121,7 @@ fn status(error: Error) -> Status {
         Kind::Forbidden => Code::PermissionDenied,
         Kind::NotFound => Code::NotFound,
         Kind::Conflict | Kind::KeyReused | Kind::Changed => Code::FailedPrecondition,
-        Kind::TooOften => Code::ResourceExhausted,
+        Kind::RateLimited => Code::ResourceExhausted,
         Kind::Overloaded
         | Kind::Unavailable
         | Kind::StorageFull

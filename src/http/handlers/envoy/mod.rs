@@ -40,7 +40,7 @@ use self::messages::{
 use self::rules::Rules;
 pub(crate) use self::rules::Trees;
 use crate::Api;
-use crate::base::asker::Asker;
+use crate::base::client_budget::ClientBudget;
 use crate::base::error;
 use crate::bounds::{ATOMIC_CHECKS_MAX, HITS_MAX, RESERVATION_TTL_MS_DEFAULT};
 use crate::routing::target::Place;
@@ -100,7 +100,7 @@ pub(crate) async fn report(
 pub(crate) async fn reserve(
     State(api): State<Arc<Api>>,
     place: Place,
-    asker: Asker,
+    client_budget: ClientBudget,
     headers: HeaderMap,
     body: Call,
 ) -> Response {
@@ -108,7 +108,7 @@ pub(crate) async fn reserve(
     grpc::answer(headers, body, |request: ReserveRequest| async move {
         let ReserveRequest { domain, descriptors, amount, ttl } = request;
         let reserve = Some(Reserve {
-            client: asker.client.bytes(),
+            client: client_budget.client.bytes(),
             ttl_ms: ttl
                 .map(Duration::ms)
                 .filter(|ttl_ms| *ttl_ms > 0)
@@ -230,7 +230,7 @@ async fn count(
 /// Reports a cost that could not be counted, in the log and a metric. The gateway would ignore an error: its response is sent.
 fn report_uncounted(limiter: Option<&str>, error: &Error) {
     static LINES: LogThrottle = LogThrottle::new(10, std::time::Duration::from_secs(60));
-    metrics::counted().envoy_uncounted.inc();
+    metrics::metrics().envoy_uncounted.inc();
     if let Some(left_out) = LINES.allow() {
         let why = error.message.as_str();
         tracing::warn!(limiter, why, left_out, "a cost that a gateway has sent may not be counted");

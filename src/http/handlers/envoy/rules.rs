@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use tallykeep_machine::policy::{self, PolicyRecord};
 use tallykeep_machine::{
-    Check, CheckLimits, Decision, NamespaceId, Operation, Refund, RefundScope, Ruling, View,
+    Check, CheckLimits, Decision, LimitDecision, NamespaceId, Operation, Refund, RefundScope, View,
     limiter,
 };
 use tallykeep_types::bounds::REQUESTS_MAX;
@@ -137,8 +137,9 @@ impl Rules {
 
     /// The answer, by the decisions on [`Self::checks`].
     pub(super) fn answer(&self, decisions: &[Decision]) -> RateLimitResponse {
-        let is_allowed = decisions.iter().all(|decision| decision.ruling.allowed);
-        let waits = decisions.iter().map(|one| one.ruling.retry_ms.saturating_sub(one.now_ms));
+        let is_allowed = decisions.iter().all(|decision| decision.limit_decision.allowed);
+        let waits =
+            decisions.iter().map(|one| one.limit_decision.retry_ms.saturating_sub(one.now_ms));
         let wait_ms = waits.max().filter(|_| !is_allowed);
         let mut decisions = decisions.iter();
         let statuses = self.all.iter().map(|rules| {
@@ -146,7 +147,8 @@ impl Rules {
             if decided.is_empty() {
                 return DescriptorStatus { code: code(true), ..DescriptorStatus::default() };
             }
-            let (rule, decision) = Ruling::deciding(&decided, |(_, decision)| &decision.ruling);
+            let (rule, decision) =
+                LimitDecision::deciding(&decided, |(_, decision)| &decision.limit_decision);
             status(&rule.limits, decision, wait_ms)
         });
         RateLimitResponse { statuses: statuses.collect(), overall_code: code(is_allowed) }
@@ -184,9 +186,10 @@ fn code(is_allowed: bool) -> i32 {
 
 /// `wait_ms` is the time after which the whole request is admitted, if it is refused.
 fn status(limits: &Limits, decision: &Decision, wait_ms: Option<u64>) -> DescriptorStatus {
-    let Decision { ruling, limits: each, now_ms, .. } = decision;
-    let counts = |one: &Ruling| (one.limit, one.remaining, one.reset_ms);
-    let deciding = each.iter().position(|(_, one)| counts(one) == counts(ruling)).unwrap_or(0);
+    let Decision { limit_decision, limits: each, now_ms, .. } = decision;
+    let counts = |one: &LimitDecision| (one.limit, one.remaining, one.reset_ms);
+    let deciding =
+        each.iter().position(|(_, one)| counts(one) == counts(limit_decision)).unwrap_or(0);
     let number = |number| u32::try_from(number).unwrap_or(u32::MAX);
     let limit = limits.get(deciding).map(|limit| Limit {
         requests_per_unit: number(limit.requests),
@@ -194,14 +197,14 @@ fn status(limits: &Limits, decision: &Decision, wait_ms: Option<u64>) -> Descrip
         name: limit.name.clone().unwrap_or_default(),
     });
     // Envoy tells the client the time of the status with the least left, among those that have a limit.
-    let remaining = if ruling.allowed { ruling.remaining } else { 0 };
+    let remaining = if limit_decision.allowed { limit_decision.remaining } else { 0 };
     let until_ms = match wait_ms {
         Some(wait_ms) if remaining == 0 => wait_ms.max(1),
-        _ => ruling.reset_ms.saturating_sub(*now_ms),
+        _ => limit_decision.reset_ms.saturating_sub(*now_ms),
     };
     DescriptorStatus {
-        code: code(ruling.allowed),
-        current_limit: limit.or_else(|| (!ruling.allowed).then(Limit::default)),
+        code: code(limit_decision.allowed),
+        current_limit: limit.or_else(|| (!limit_decision.allowed).then(Limit::default)),
         limit_remaining: number(remaining),
         duration_until_reset: Some(Duration::at_least(until_ms)),
     }

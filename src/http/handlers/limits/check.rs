@@ -13,8 +13,8 @@ use tallykeep_api as api;
 use tallykeep_api::Done;
 use tallykeep_machine::policy::{self, Exception};
 use tallykeep_machine::{
-    Answered, Check, CheckLimits, Decision, IdempotencyKey, Operation, Outcome, Refund,
-    RefundScope, Refusal, Reset, Ruling,
+    Answered, Check, CheckLimits, Decision, IdempotencyKey, LimitDecision, Operation, Outcome,
+    Refund, RefundScope, Refusal, Reset,
 };
 use tallykeep_runtime::deadline;
 use tallykeep_types::bounds::TIME_MS_MAX;
@@ -255,15 +255,15 @@ pub(crate) fn with_headers(
     shown: &api::Decision,
 ) -> Result<Response, Problem> {
     let headers = response.headers_mut();
-    let limit = decision.ruling.limit;
+    let limit = decision.limit_decision.limit;
     if let Some(standard) = standard {
         standard.add(headers, limit, shown, decision.now_ms);
     }
     headers.insert(LIMIT, limit.into());
-    headers.insert(REMAINING, shown.ruling.remaining.into());
-    let reset = iso(shown.ruling.reset_time)?;
+    headers.insert(REMAINING, shown.limit_decision.remaining.into());
+    let reset = iso(shown.limit_decision.reset_time)?;
     headers.insert(RESET, HeaderValue::try_from(reset).expect("a date is ASCII"));
-    if let Some(seconds) = shown.ruling.retry_after {
+    if let Some(seconds) = shown.limit_decision.retry_after {
         headers.insert(RETRY_AFTER, seconds.into());
         *response.status_mut() = StatusCode::TOO_MANY_REQUESTS;
     }
@@ -272,23 +272,23 @@ pub(crate) fn with_headers(
 
 /// A decision as clients see it.
 pub(crate) fn shown(decision: &Decision) -> api::Decision {
-    let shown = |ruling: &Ruling| {
-        let Ruling { allowed, remaining, reset_ms, retry_ms, .. } = *ruling;
+    let shown = |limit_decision: &LimitDecision| {
+        let LimitDecision { allowed, remaining, reset_ms, retry_ms, .. } = *limit_decision;
         // Rounded up, and at least one second.
         let seconds =
             || retry_ms.min(TIME_MS_MAX).saturating_sub(decision.now_ms).div_ceil(1000).max(1);
         let retry_after = (!allowed).then(seconds);
         // After a large charge, a limit may need longer than a calendar has years.
         let reset_time = reset_ms.min(TIME_MS_MAX);
-        api::Ruling { allowed, remaining, reset_time, retry_after }
+        api::LimitDecision { allowed, remaining, reset_time, retry_after }
     };
-    let named = decision.limits.iter().map(|(name, ruling)| api::NamedRuling {
+    let named = decision.limits.iter().map(|(name, limit_decision)| api::NamedLimitDecision {
         name: name.clone(),
-        limit: ruling.limit,
-        ruling: shown(ruling),
+        limit: limit_decision.limit,
+        limit_decision: shown(limit_decision),
     });
     api::Decision {
-        ruling: shown(&decision.ruling),
+        limit_decision: shown(&decision.limit_decision),
         limits: named.collect(),
         would_refuse: decision.would_refuse,
     }
@@ -311,7 +311,7 @@ mod tests {
     use crate::tests::{header, text};
 
     const ALLOWED: Decision = Decision {
-        ruling: Ruling {
+        limit_decision: LimitDecision {
             allowed: true,
             limit: 100,
             remaining: 95,
@@ -323,9 +323,9 @@ mod tests {
         now_ms: 1_634_567_845_001,
     };
 
-    fn refused() -> Ruling {
-        let retry_ms = ALLOWED.ruling.reset_ms;
-        Ruling { allowed: false, remaining: 0, retry_ms, ..ALLOWED.ruling }
+    fn refused() -> LimitDecision {
+        let retry_ms = ALLOWED.limit_decision.reset_ms;
+        LimitDecision { allowed: false, remaining: 0, retry_ms, ..ALLOWED.limit_decision }
     }
 
     #[tokio::test]
@@ -343,7 +343,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_refused_check_is_a_429_with_whole_seconds_rounded_up() {
-        let refused = Decision { ruling: refused(), ..ALLOWED };
+        let refused = Decision { limit_decision: refused(), ..ALLOWED };
         let response = answer(None, &refused).unwrap();
         assert_eq!(response.status(), 429);
         assert_eq!(header(&response, "x-ratelimit-limit"), "100");
@@ -356,17 +356,17 @@ mod tests {
 
     #[test]
     fn a_client_is_never_told_to_wait_less_than_a_second() {
-        let reset_ms = ALLOWED.ruling.reset_ms;
+        let reset_ms = ALLOWED.limit_decision.reset_ms;
         for now_ms in [reset_ms - 1, reset_ms, reset_ms + 5_000] {
-            let refused = Decision { ruling: refused(), now_ms, ..ALLOWED };
+            let refused = Decision { limit_decision: refused(), now_ms, ..ALLOWED };
             assert_eq!(header(&answer(None, &refused).unwrap(), "retry-after"), "1");
         }
     }
 
     #[tokio::test]
     async fn several_limits_are_shown_by_name() {
-        let limits = vec![(None, ALLOWED.ruling), (Some("day".to_owned()), refused())];
-        let decision = Decision { ruling: refused(), limits, ..ALLOWED };
+        let limits = vec![(None, ALLOWED.limit_decision), (Some("day".to_owned()), refused())];
+        let decision = Decision { limit_decision: refused(), limits, ..ALLOWED };
         let body = json!({
             "allowed": false, "remaining": 0, "resetTime": 1_634_567_890_000_u64, "retryAfter": 45,
             "limits": [

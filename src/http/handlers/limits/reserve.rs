@@ -15,14 +15,14 @@ use tallykeep_api::{CheckResult, Together};
 use tallykeep_machine::format::RESERVATION_KEPT_MS;
 use tallykeep_machine::reservation::{Part, ReservationRecord};
 use tallykeep_machine::{
-    Answered, Check, CheckAll, Decision, IdempotencyKey, NewReservation, Operation, Outcome,
-    Refusal, ReservationState, Reserve, Ruling, Settle, Settlement, View, reservation,
+    Answered, Check, CheckAll, Decision, IdempotencyKey, LimitDecision, NewReservation, Operation,
+    Outcome, Refusal, ReservationState, Reserve, Settle, Settlement, View, reservation,
 };
 use tallykeep_types::error::{Error, Result};
 
 use super::check;
-use crate::base::asker::Asker;
 use crate::base::body::Payload;
+use crate::base::client_budget::ClientBudget;
 use crate::base::error;
 use crate::base::error::Problem;
 use crate::bounds::{ATOMIC_CHECKS_MAX, RESERVATION_TTL_MS_DEFAULT};
@@ -36,7 +36,7 @@ pub(crate) async fn reserve(
     State(api): State<Arc<Api>>,
     place: Place,
     header: KeyHeader,
-    asker: Asker,
+    client_budget: ClientBudget,
     body: Payload,
 ) -> Result<Response, Problem> {
     let mut key = header.key(|| place.scope(), &body);
@@ -57,7 +57,7 @@ pub(crate) async fn reserve(
         }
     };
     let reserve = Reserve {
-        client: asker.client.bytes(),
+        client: client_budget.client.bytes(),
         ttl_ms: ttl_ms.map_or(RESERVATION_TTL_MS_DEFAULT, |ttl_ms| ttl_ms.get()),
         on_expiry: on_expiry.unwrap_or_default(),
     };
@@ -115,8 +115,9 @@ pub(crate) async fn together(
         }
         other => return Err(Problem(error::unexpected(&other))),
     };
-    let deciding = Ruling::deciding(&decisions, |decision| &decision.ruling);
-    let result = |one: &Decision| CheckResult::decided(one.ruling.limit, check::shown(one), false);
+    let deciding = LimitDecision::deciding(&decisions, |decision| &decision.limit_decision);
+    let result =
+        |one: &Decision| CheckResult::decided(one.limit_decision.limit, check::shown(one), false);
     let shown = Together {
         decision: check::shown(deciding),
         results: if is_single { Vec::new() } else { decisions.iter().map(result).collect() },

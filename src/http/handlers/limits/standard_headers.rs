@@ -41,26 +41,27 @@ impl StandardHeaders {
     ) {
         let (mut policy, mut available) = (String::new(), String::new());
         let mut unnamed = 0;
-        let mut add = |name: Option<&str>, limit: u64, ruling: &api::Ruling| {
+        let mut add = |name: Option<&str>, limit: u64, limit_decision: &api::LimitDecision| {
             unnamed += usize::from(name.is_none());
             let name = match (name, unnamed) {
                 (Some(name), _) => quoted(name),
                 (None, 1) => quoted("default"),
                 (None, _) => quoted(&format!("default-{unnamed}")),
             };
-            let wait_ms = ruling.reset_time.saturating_sub(now_ms);
-            let seconds = ruling.retry_after.unwrap_or_else(|| wait_ms.div_ceil(1000).max(1));
+            let wait_ms = limit_decision.reset_time.saturating_sub(now_ms);
+            let seconds =
+                limit_decision.retry_after.unwrap_or_else(|| wait_ms.div_ceil(1000).max(1));
             let comma = if policy.is_empty() { "" } else { ", " };
             let [limit, remaining, seconds] =
-                [limit, ruling.remaining, seconds].map(|number| number.min(INTEGER_MAX));
+                [limit, limit_decision.remaining, seconds].map(|number| number.min(INTEGER_MAX));
             write!(policy, "{comma}{name};q={limit}").expect("a string takes everything");
             write!(available, "{comma}{name};a={remaining};w={seconds}").expect("as above");
         };
         if shown.limits.is_empty() {
-            add(None, limit, &shown.ruling);
+            add(None, limit, &shown.limit_decision);
         }
         for one in &shown.limits {
-            add(one.name.as_deref(), one.limit, &one.ruling);
+            add(one.name.as_deref(), one.limit, &one.limit_decision);
         }
         for (name, value) in [(POLICY, policy), (AVAILABLE, available)] {
             headers.insert(name, HeaderValue::try_from(value).expect("it is ASCII"));
@@ -87,28 +88,28 @@ mod tests {
 
     #[test]
     fn each_limit_is_in_both_headers() {
-        let ruling = |remaining, reset_time, retry_after: Option<u64>| api::Ruling {
+        let limit_decision = |remaining, reset_time, retry_after: Option<u64>| api::LimitDecision {
             allowed: retry_after.is_none(),
             remaining,
             reset_time,
             retry_after,
         };
-        let one = ruling(99, 61_001, None);
+        let one = limit_decision(99, 61_001, None);
         let mut headers = HeaderMap::new();
-        let shown = api::Decision { ruling: one, limits: Vec::new(), would_refuse: false };
+        let shown = api::Decision { limit_decision: one, limits: Vec::new(), would_refuse: false };
         StandardHeaders::Draft12.add(&mut headers, 100, &shown, 1_000);
         assert_eq!(headers[POLICY], r#""default";q=100"#);
         assert_eq!(headers[AVAILABLE], r#""default";a=99;w=61"#);
 
-        let named = |name: Option<&str>, limit, ruling| api::NamedRuling {
+        let named = |name: Option<&str>, limit, limit_decision| api::NamedLimitDecision {
             name: name.map(Into::into),
             limit,
-            ruling,
+            limit_decision,
         };
         let limits = vec![
-            named(Some("a\"é"), u64::MAX, ruling(0, 9_000, Some(3))),
-            named(None, 5, ruling(5, 0, None)),
-            named(None, 7, ruling(6, 0, None)),
+            named(Some("a\"é"), u64::MAX, limit_decision(0, 9_000, Some(3))),
+            named(None, 5, limit_decision(5, 0, None)),
+            named(None, 7, limit_decision(6, 0, None)),
         ];
         let shown = api::Decision { limits, ..shown };
         StandardHeaders::Draft12.add(&mut headers, 100, &shown, 1_000);

@@ -31,7 +31,7 @@ use tallykeep_machine::{Token, token};
 use tallykeep_propose::Proposer;
 use tallykeep_raft::{Leadership, Node};
 use tallykeep_runtime::deadline;
-use tallykeep_runtime::metrics::counted;
+use tallykeep_runtime::metrics::metrics;
 use tallykeep_types::error::{Error, Kind, Result};
 
 use crate::base::budget::Client;
@@ -209,7 +209,7 @@ impl Guard {
     /// Checks that a request for `target` is allowed. `id` is the request's id.
     ///
     /// # Errors
-    /// [`Kind::Unauthenticated`], [`Kind::TooOften`], [`Kind::Forbidden`]; [`Kind::Unavailable`] if this node
+    /// [`Kind::Unauthenticated`], [`Kind::RateLimited`], [`Kind::Forbidden`]; [`Kind::Unavailable`] if this node
     /// may not know all tokens, or has other bindings than the cluster.
     pub(crate) fn admit<B>(
         &self,
@@ -265,7 +265,7 @@ impl Guard {
         };
         // Refused requests count towards the rate limit too, because checking them costs work.
         if let Err(most) = bearer.take() {
-            counted().http_token_limited.inc();
+            metrics().http_token_limited.inc();
             return Err(too_often(&bearer, most));
         }
         if let Some(route) = target.nearest()
@@ -348,7 +348,7 @@ fn unauthenticated() -> Error {
 fn too_often(bearer: &Bearer, max: u32) -> Error {
     let name = &bearer.token.name;
     let message = format!("the token {name:?} is limited to {max} requests a second on each node");
-    Error::new(Kind::TooOften, "token_rate_limited", message)
+    Error::new(Kind::RateLimited, "token_rate_limited", message)
 }
 
 #[cfg(test)]

@@ -18,12 +18,12 @@ use tokio_util::sync::CancellationToken;
 
 use tallykeep_api::TailedRequest;
 use tallykeep_machine::{Check, ObjectRef};
-use tallykeep_runtime::metrics::counted;
+use tallykeep_runtime::metrics::metrics;
 use tallykeep_types::bounds::OBJECT_NAME_BYTES_MAX;
 use tallykeep_types::error::Result;
 
 use crate::base::budget::{Budget, Claim, Client};
-use crate::base::error::MeantStatus;
+use crate::base::error::LoggedStatus;
 use crate::base::request_id::RequestId;
 use crate::bounds::{TAIL_QUEUE_MAX, TAILS_MAX};
 use crate::routing::target::Target;
@@ -146,7 +146,7 @@ impl Tail {
             name,
             id,
             identifier: None,
-            status: MeantStatus::of(response).as_u16(),
+            status: LoggedStatus::of(response).as_u16(),
             duration_ms: elapsed.as_micros() as f64 / 1000.0,
             request_id: request_id.text().to_owned(),
         };
@@ -169,7 +169,7 @@ impl Tail {
         let place = self.shared.places.claim(client, 1)?;
         let events = self.shared.events.subscribe();
         self.shared.watchers.fetch_add(1, Ordering::Relaxed);
-        counted().tail_clients.inc();
+        metrics().tail_clients.inc();
         Ok(Watcher { tail: self.clone(), events, _place: place })
     }
 }
@@ -183,7 +183,7 @@ impl Subject {
 impl Drop for Watcher {
     fn drop(&mut self) {
         self.tail.shared.watchers.fetch_sub(1, Ordering::Relaxed);
-        counted().tail_clients.dec();
+        metrics().tail_clients.dec();
     }
 }
 

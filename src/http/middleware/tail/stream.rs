@@ -18,14 +18,14 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use tallykeep_api::TailedRequest;
-use tallykeep_runtime::metrics::counted;
+use tallykeep_runtime::metrics::metrics;
 use tallykeep_types::bounds::STREAM_STALL_TIMEOUT;
 use tallykeep_types::error::Result;
 
 use super::Watcher;
 use super::filter::Filter;
 use crate::Api;
-use crate::base::asker::Asker;
+use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
 use crate::bounds::{STREAM_QUEUE_MAX, TAIL_HEARTBEAT_INTERVAL, TAIL_PIECE_BYTES, TAIL_QUEUE_MAX};
 use crate::handlers::admin::inspect::find;
@@ -36,7 +36,7 @@ const HEARTBEAT: &[u8] = b":\n\n";
 /// `GET /admin/tail`.
 pub(crate) async fn tail(
     State(api): State<Arc<Api>>,
-    asker: Asker,
+    client_budget: ClientBudget,
     uri: Uri,
 ) -> Result<Response, Problem> {
     let filter = Filter::parse(uri.query().unwrap_or_default())?;
@@ -44,7 +44,7 @@ pub(crate) async fn tail(
         // With a mistyped name, the client would wait forever.
         find(&api, name)?;
     }
-    let watcher = api.tail.watch(asker.client)?;
+    let watcher = api.tail.watch(client_budget.client)?;
     let (sender, receiver) = mpsc::channel(STREAM_QUEUE_MAX);
     tokio::spawn(follow(watcher, filter, sender));
     let pieces = stream::unfold(receiver, |mut receiver: mpsc::Receiver<Bytes>| async move {
@@ -114,7 +114,7 @@ fn tell(text: &mut Vec<u8>, filter: &mut Filter, event: &TailedRequest) {
 }
 
 fn dropped(text: &mut Vec<u8>, count: u64) {
-    counted().tail_dropped.inc_by(count);
+    metrics().tail_dropped.inc_by(count);
     text.extend_from_slice(format!("event: dropped\ndata: {{\"count\":{count}}}\n\n").as_bytes());
 }
 

@@ -402,14 +402,14 @@ impl Oracle {
             return Ok(());
         }
         let decisions = decisions(&outcome);
-        let is_admitted = decisions.iter().all(|decision| decision.ruling.allowed);
+        let is_admitted = decisions.iter().all(|decision| decision.limit_decision.allowed);
         let (mut holds, mut counts_until_ms) = (Vec::new(), [0; 2]);
         for (position, (request, decision)) in requests.iter().zip(decisions).enumerate() {
             let is_again =
                 requests[..position].iter().any(|one| one.identifier == request.identifier);
             let (rule, is_shadow) = self.rule(request, is_charge).expect("a policy");
-            let has_room = decision.ruling.allowed && !decision.would_refuse;
-            prop_assert!(decision.ruling.allowed || !is_shadow, "a shadow policy refuses");
+            let has_room = decision.limit_decision.allowed && !decision.would_refuse;
+            prop_assert!(decision.limit_decision.allowed || !is_shadow, "a shadow policy refuses");
             prop_assert!(is_shadow || !decision.would_refuse);
             let Exception::Limits(limits) = &rule else {
                 prop_assert_eq!(has_room, rule == Exception::Unlimited);
@@ -429,13 +429,20 @@ impl Oracle {
                 }
                 let (cost, most) = (request.cost.of(limit), limit.capacity().cast_signed());
                 // With another identifier's refusal, the answer shows what the next request would get.
-                let wanted = if is_admitted || !decision.ruling.allowed { cost.max(1) } else { 1 };
+                let wanted =
+                    if is_admitted || !decision.limit_decision.allowed { cost.max(1) } else { 1 };
                 let count = book.count(now_ms);
                 may_fit &= is_charge || count.least + wanted.cast_signed() <= most;
                 must_fit &= is_charge || count.most + wanted.cast_signed() <= most;
-                let ruling = decision.limits.get(at).map_or(decision.ruling, |(_, one)| *one);
+                let limit_decision =
+                    decision.limits.get(at).map_or(decision.limit_decision, |(_, one)| *one);
                 if limit.algorithm == Algorithm::FixedWindow {
-                    prop_assert_eq!(ruling.reset_ms, book.window_ends_ms(now_ms), "{}", limit);
+                    prop_assert_eq!(
+                        limit_decision.reset_ms,
+                        book.window_ends_ms(now_ms),
+                        "{}",
+                        limit
+                    );
                 }
                 if is_admitted && has_room && (reserve.is_some() || !is_concurrent(limit)) {
                     book.add(now_ms, cost.into(), reserve.map(|_| number));
@@ -459,10 +466,10 @@ impl Oracle {
                 }
                 let count = book.count(now_ms);
                 let left = (most - count.most).max(0)..=(most - count.least).max(0);
-                let told = ruling.remaining.cast_signed();
+                let told = limit_decision.remaining.cast_signed();
                 prop_assert!(left.contains(&told), "{limit}: {told} remain, and not {left:?}");
             }
-            let is_look = !is_admitted && decision.ruling.allowed;
+            let is_look = !is_admitted && decision.limit_decision.allowed;
             prop_assert!(may_fit || !has_room || is_look, "admitted beyond {limits}");
             prop_assert!(!must_fit || has_room, "refused while {limits} has room");
         }
@@ -485,8 +492,8 @@ impl Oracle {
             };
             self.reservations.push(made);
         } else if !is_admitted {
-            let deciding = Ruling::deciding(decisions, |decision| &decision.ruling);
-            self.judge_retry(&operation, requests, deciding.ruling.retry_ms)?;
+            let deciding = LimitDecision::deciding(decisions, |decision| &decision.limit_decision);
+            self.judge_retry(&operation, requests, deciding.limit_decision.retry_ms)?;
         }
         Ok(())
     }
@@ -530,7 +537,7 @@ impl Oracle {
             let mut server = self.server.clone();
             server.wait_until(at_ms);
             let outcome = server.ask(None, operation.clone());
-            decisions(&outcome).iter().map(|one| one.ruling.allowed).min()
+            decisions(&outcome).iter().map(|one| one.limit_decision.allowed).min()
         };
         let exceptions =
             requests.iter().flat_map(|one| &self.exceptions[usize::from(one.identifier)]);

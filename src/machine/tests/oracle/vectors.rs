@@ -26,13 +26,14 @@ fn the_fallback_of_the_clients_answers_as_the_machine_does() {
                 cost: from_value(step["cost"].clone()).unwrap(),
                 limits: CheckLimits::Own(from_value(limits).unwrap()),
             };
-            let ruling = decisions(&server.ask(None, Operation::Check(check)))[0].ruling;
-            let wait_s = || (ruling.retry_ms - now_ms).div_ceil(1000).max(1);
+            let limit_decision =
+                decisions(&server.ask(None, Operation::Check(check)))[0].limit_decision;
+            let wait_s = || (limit_decision.retry_ms - now_ms).div_ceil(1000).max(1);
             let got = json!([
-                ruling.allowed,
-                ruling.remaining,
-                ruling.reset_ms - START_MS,
-                (!ruling.allowed).then(wait_s),
+                limit_decision.allowed,
+                limit_decision.remaining,
+                limit_decision.reset_ms - START_MS,
+                (!limit_decision.allowed).then(wait_s),
             ]);
             let names = ["allowed", "remaining", "reset_ms", "retry_after_s"];
             let expected = Value::from_iter(names.map(|name| step[name].clone()));
