@@ -1,6 +1,7 @@
 //! Bindings: the names under which clients know namespaces of objects.
 
 use tallykeep_machine::{BindingKeys, Namespace, ObjectRef};
+use tallykeep_types::error::{Error, Result};
 
 /// The class of a namespace's objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,6 +85,26 @@ impl Bindings {
     /// The binding of this name.
     pub fn get(&self, name: &str) -> Option<&Binding> {
         self.list.iter().find(|binding| binding.name == name)
+    }
+
+    /// As [`Self::get`], for a name from a request.
+    ///
+    /// # Errors
+    /// `not_found`.
+    pub(crate) fn find(&self, name: &str) -> Result<&Binding> {
+        self.get(name).ok_or_else(|| Error::not_found(format!("there is no binding {name:?}")))
+    }
+
+    /// The binding of `class` that a request names or, if it names none, the one at the root.
+    ///
+    /// # Errors
+    /// `not_found`.
+    pub(crate) fn choose(&self, class: Class, name: Option<&str>) -> Result<&Binding> {
+        let found = name.map_or_else(|| self.at_root(class), |name| self.get(name));
+        found.filter(|binding| binding.class == class).ok_or_else(|| {
+            let name = name.map(|name| format!(" {name:?}")).unwrap_or_default();
+            Error::not_found(format!("there is no binding{name} of the class {}", class.name()))
+        })
     }
 
     /// All bindings, in the order in which they were written.

@@ -10,14 +10,14 @@ use tallykeep_peer::RequestKind;
 use tallykeep_propose::ForwardReply;
 use tallykeep_query::Filter;
 use tallykeep_types::codec;
-use tallykeep_types::error::Result;
+use tallykeep_types::error::{Error, Result};
 
 use crate::base::parameters;
 use crate::bindings::{Bindings, Class};
-use crate::routing::target::{Target, not_found};
+use crate::routes::ROUTER;
 
 pub use crate::base::json::{LogEntry, PastEntry, QueryBody, entry, imported, query};
-pub use crate::handlers::idempotency::parse as idempotency_key;
+pub use crate::context::idempotency::parse as idempotency_key;
 pub use tallykeep_raft::fuzzing::Stored;
 
 /// Parses the query string of `/export`. Returns the format as text, and the filter.
@@ -34,10 +34,10 @@ pub fn parameters(text: &str) -> Result<(String, Filter)> {
 /// # Errors
 /// The error that the client would get.
 pub fn object(path: &str, bindings: &Bindings, class: Class) -> Result<ObjectRef> {
-    let target = Target::of(&Method::POST, path);
+    let target = ROUTER.find(&Method::POST, path);
     let (object, binding) = target.object(bindings)?;
     let is_wanted = binding.class == class;
-    is_wanted.then_some(object).ok_or_else(|| not_found("an object of another class".to_owned()))
+    is_wanted.then_some(object).ok_or_else(|| Error::not_found("an object of another class"))
 }
 
 /// Decodes the payload of a peer's request of `kind`, and encodes it again.

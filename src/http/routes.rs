@@ -1,47 +1,36 @@
 //! All routes of a node: their handlers, who may use them, and their descriptions in `/openapi.json`.
 //!
-//! Routes are defined only here. Authentication, metrics, log lines, `/admin/tail`, the admin audit log,
-//! `/openapi.json` and the table in docs/reference/api.md use this table. [`crate::routing::target`] matches each request with it once. So
-//! a new endpoint is one entry here, and its handler.
+//! Routes are defined only here. `serve.rs` passes this table to the router, the metrics and `/openapi.json`, and
+//! authentication, log lines and the admin audit log get a request's route from the router. So a new endpoint is one entry
+//! here, and its handler.
 //!
 //! Single routes deliberately have no middleware, except for the compression of exports. `middleware/request.rs` has the steps of
 //! every request, in their order.
 
-use std::pin::Pin;
+mod entry;
+
 use std::sync::{Arc, LazyLock};
 
 use axum::extract::Request;
 use axum::handler::Handler;
-use axum::http::Method;
-use axum::response::Response;
 
 use tallykeep_api as api;
 use tallykeep_types::scopes::Scopes;
 
-use crate::Api;
-use crate::bindings::Class::{self, AuditLogger, RateLimiter};
+use self::entry::{Entry, delete, get, post, put};
+use crate::bindings::Class::{AuditLogger, RateLimiter};
+use crate::context::api::Api;
 use crate::handlers::admin::{
-    backup, clock, cluster, inspect, limiters, metrics, policies, settings, tokens,
+    backup, clock, cluster, domains, inspect, limiters, metrics, policies, settings, tail, tokens,
 };
 use crate::handlers::audit::{entries, export, import, legal_holds, proof, redactions};
 use crate::handlers::limits::{check, reserve};
 use crate::handlers::{batch, envoy, ui};
-use crate::middleware::tail;
-use crate::openapi::operation::Operation;
-use crate::openapi::{self, operations};
-
-/// What a client needs for a route, if the node needs tokens.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Access {
-    /// Nothing.
-    Open,
-    /// Any token.
-    AnyToken,
-    /// A token with one of these scopes.
-    Scopes(Scopes),
-}
-
-use Access::{AnyToken, Open};
+use crate::middleware::request::Answer;
+use crate::openapi::{self, Doc, operations};
+use crate::routing::route::Access::{self, AnyToken, Open};
+use crate::routing::route::Route;
+use crate::routing::target::Router;
 
 const CHECK: Access = Access::Scopes(Scopes::CHECK);
 const LOG: Access = Access::Scopes(Scopes::LOG);
@@ -55,18 +44,35 @@ const BACKUP: Access = Access::Scopes(Scopes::ADMIN.and(Scopes::BACKUP));
 /// data.
 const READ_OR_ADMIN: Access = Access::Scopes(Scopes::READ.and(Scopes::ADMIN));
 
-/// Every route, in the order of docs/reference/api.md.
-pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
-    let mut routes = table();
-    for (index, route) in routes.iter_mut().enumerate() {
-        route.index = index;
+static TABLE: LazyLock<Vec<Entry>> = LazyLock::new(|| {
+    let mut entries = table();
+    for (index, entry) in entries.iter_mut().enumerate() {
+        entry.route.index = index;
     }
-    routes
+    entries
 });
+
+/// Finds the routes of requests.
+pub(crate) static ROUTER: LazyLock<Router> = LazyLock::new(|| Router::new(routes()));
+
+/// Every route, in the order of docs/reference/api.md.
+pub(crate) fn routes() -> impl Iterator<Item = &'static Route> {
+    TABLE.iter().map(|entry| &entry.route)
+}
+
+/// The routes that `/openapi.json` describes.
+pub(crate) fn documented() -> impl Iterator<Item = (&'static Route, &'static Doc)> {
+    TABLE.iter().filter_map(|entry| Some((&entry.route, entry.doc.as_ref()?)))
+}
+
+/// Calls the handler of a route.
+pub(crate) fn answer(route: &Route, request: Request, api: Arc<Api>) -> Answer {
+    (TABLE[route.index].handler)(request, api)
+}
 
 /// `{object}` in a path stands for `{binding}/name/{name}` and for `{binding}/id/{id}`.
 #[rustfmt::skip] // As a table: a route is two lines.
-fn table() -> Vec<Route> {
+fn table() -> Vec<Entry> {
     vec![
         post("/check", CHECK, check::check).on(RateLimiter).idempotent()
             .doc("check", "Count a request against a limit", operations::check),
@@ -208,7 +214,7 @@ fn table() -> Vec<Route> {
                 |it| it.takes_exactly::<api::NewRedaction>().answers::<api::Redaction>()),
         get("/admin/policies", READ_OR_ADMIN, policies::list)
             .doc("policies", "List the policies", |it| operations::policies(it).answers::<api::Policies>()),
-        post("/admin/policies", ADMIN, envoy::import)
+        post("/admin/policies", ADMIN, domains::import)
             .doc("importPolicies", "Replace all policies of some of Envoy's domains, in one step",
                 |it| operations::policies(it).takes_exactly::<api::Domains>().answers::<api::PolicyChanges>().problems(&[409])),
         get("/admin/policies/{type}", READ_OR_ADMIN, policies::show)
@@ -244,196 +250,4 @@ fn table() -> Vec<Route> {
         get("/ui/", Open, ui::redirect_trailing_slash).undocumented(),
         get("/ui/{*file}", Open, ui::file).undocumented(),
     ]
-}
-
-/// The future answer to a request. The handler does not run until this is polled.
-pub(crate) type Answer = Pin<Box<dyn Future<Output = Response> + Send>>;
-
-/// One method of one path, or of the paths at which objects have it.
-pub(crate) struct Route {
-    pub(crate) method: Method,
-    pub(crate) path: &'static str,
-    pub(crate) access: Access,
-    /// The class of the objects that the route is about. `None` if it is about no object, or about objects of any
-    /// class.
-    pub(crate) class: Option<Class>,
-    /// Its place in [`ROUTES`].
-    pub(crate) index: usize,
-    /// Whether the route also exists under `/do/{object}`.
-    pub(crate) is_of_objects: bool,
-    /// Whether the handler checks the names of the limiters that it touches against the token's prefixes.
-    pub(crate) checks_names: bool,
-    /// Whether a request is carried out once per `Idempotency-Key`.
-    pub(crate) is_idempotent: bool,
-    /// Whether the admin audit log records each request.
-    pub(crate) is_recorded: bool,
-    /// Whether the answer is what this node knows by itself, and not from the cluster.
-    pub(crate) is_of_node: bool,
-    /// Whether the route shows entries of audit logs. With `auth.record_reads`, it is recorded, too.
-    pub(crate) shows_entries: bool,
-    /// `None` if `/openapi.json` does not describe the route.
-    pub(crate) doc: Option<Doc>,
-    handler: Box<dyn Fn(Request, Arc<Api>) -> Answer + Send + Sync>,
-}
-
-/// What `/openapi.json` says of a route.
-pub(crate) struct Doc {
-    /// The `operationId`, without `ByName` and `ById`.
-    pub(crate) id: &'static str,
-    pub(crate) summary: &'static str,
-    /// Adds the route's own parameters, body and answers.
-    pub(crate) describe: fn(Operation<'_>) -> Operation<'_>,
-}
-
-/// How a path names its object.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum By {
-    Name,
-    Id,
-}
-
-impl Route {
-    /// The route's paths, as OpenAPI writes them, and how each names its object.
-    pub(crate) fn paths(&self) -> Vec<(String, Option<By>)> {
-        let root = self.path;
-        let (root, objects) = match (self.is_of_objects, root.contains("{object}")) {
-            (false, false) => (Some(root), None),
-            (true, _) => (Some(root), Some(format!("/do/{{object}}{root}"))),
-            (false, true) => (None, Some(root.to_owned())),
-        };
-        let object = |by, which| {
-            let path = objects.as_ref()?.replace("{object}", &format!("{{binding}}/{which}"));
-            Some((path, Some(by)))
-        };
-        let named = [object(By::Name, "name/{name}"), object(By::Id, "id/{id}")];
-        root.map(|root| (root.to_owned(), None))
-            .into_iter()
-            .chain(named.into_iter().flatten())
-            .collect()
-    }
-
-    /// The class of the objects that clients reach by this route. `None` under `/admin`, which is about the whole
-    /// cluster.
-    pub(crate) fn object_class(&self) -> Option<Class> {
-        self.class.filter(|_| self.admin_subject().is_none())
-    }
-
-    /// The part of the path after `/admin/`, such as `policies`.
-    pub(crate) fn admin_subject(&self) -> Option<&'static str> {
-        self.path.strip_prefix("/admin/")?.split('/').next()
-    }
-
-    /// The route's label in metrics. All routes under `/admin` share a label, and so do those under `/ui`.
-    pub(crate) fn label(&self) -> &'static str {
-        ["/admin", "/ui"].into_iter().find(|all| self.path.starts_with(all)).unwrap_or(self.path)
-    }
-
-    /// The route's name in log lines and spans. For `/admin`, it is more detailed than the label.
-    pub(crate) fn endpoint(&self) -> &'static str {
-        match self.admin_subject() {
-            Some(subject) => &self.path[.."/admin/".len() + subject.len()],
-            None => self.label(),
-        }
-    }
-
-    pub(super) fn answer(&self, request: Request, api: Arc<Api>) -> Answer {
-        (self.handler)(request, api)
-    }
-}
-
-/// A route that cannot be in the table until it is described, or marked as undocumented.
-struct UndocumentedRoute(Route);
-
-macro_rules! methods {
-    ($($name:ident: $method:ident,)*) => {$(
-        fn $name<H: Handler<T, Arc<Api>>, T: 'static>(
-            path: &'static str,
-            access: Access,
-            handler: H,
-        ) -> UndocumentedRoute {
-            route(Method::$method, path, access, handler)
-        }
-    )*};
-}
-
-methods! { get: GET, post: POST, put: PUT, delete: DELETE, }
-
-fn route<H: Handler<T, Arc<Api>>, T: 'static>(
-    method: Method,
-    path: &'static str,
-    access: Access,
-    handler: H,
-) -> UndocumentedRoute {
-    UndocumentedRoute(Route {
-        is_recorded: path.starts_with("/admin/") && method != Method::GET,
-        method,
-        path,
-        access,
-        class: None,
-        index: 0,
-        is_of_objects: false,
-        checks_names: false,
-        is_idempotent: false,
-        is_of_node: false,
-        shows_entries: false,
-        doc: None,
-        handler: Box::new(move |request: Request, api: Arc<Api>| -> Answer {
-            Box::pin(handler.clone().call(request, api))
-        }),
-    })
-}
-
-impl UndocumentedRoute {
-    /// The route exists for every object of this class, and at the root for the class's binding.
-    fn on(mut self, class: Class) -> Self {
-        self.0.is_of_objects = true;
-        self.0.checks_names = class == RateLimiter;
-        self.class(class)
-    }
-
-    fn checks_names(mut self) -> Self {
-        self.0.checks_names = true;
-        self
-    }
-
-    /// The route is about objects of this class, but exists only at its own path.
-    fn class(mut self, class: Class) -> Self {
-        self.0.class = Some(class);
-        self
-    }
-
-    fn idempotent(mut self) -> Self {
-        self.0.is_idempotent = true;
-        self
-    }
-
-    /// The admin audit log records the route although it changes nothing.
-    fn recorded(mut self) -> Self {
-        self.0.is_recorded = true;
-        self
-    }
-
-    fn of_node(mut self) -> Self {
-        self.0.is_of_node = true;
-        self
-    }
-
-    fn shows_entries(mut self) -> Self {
-        self.0.shows_entries = true;
-        self
-    }
-
-    fn doc(
-        mut self,
-        id: &'static str,
-        summary: &'static str,
-        describe: fn(Operation<'_>) -> Operation<'_>,
-    ) -> Route {
-        self.0.doc = Some(Doc { id, summary, describe });
-        self.0
-    }
-
-    fn undocumented(self) -> Route {
-        self.0
-    }
 }

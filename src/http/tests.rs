@@ -1,24 +1,31 @@
 //! Tests of the routes, as far as they need no cluster.
 
 use std::path::Path;
+use std::sync::Arc;
 
-use axum::body::to_bytes;
+use axum::body::{Body, to_bytes};
 use axum::http::{Method, Request};
+use axum::response::Response;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use serde_json::Value;
 use tokio::time::timeout;
 
+use tallykeep_cosign::Cosign;
 use tallykeep_machine::{Namespace, VERSION_MAX};
 use tallykeep_peer::Tcp;
 use tallykeep_propose::NodeFile;
-use tallykeep_raft::{NodeAddress, RaftSettings};
+use tallykeep_raft::{Node, NodeAddress, RaftSettings};
 use tallykeep_runtime::clock::SystemClock;
 use tallykeep_storage::{LogStore, Snapshots, StateOptions, StateStore};
 use tallykeep_types::bounds::{BODY_BYTES_MAX, OBJECT_NAME_BYTES_MAX, REQUEST_TIMEOUT};
 
 use crate::base::client_budget::ClientBudget;
-use crate::*;
+use crate::bindings::Bindings;
+use crate::context::api::Api;
+use crate::middleware::auth::HostNames;
+use crate::routes::ROUTER;
+use crate::serve::answering;
 
 /// A response's header, or nothing.
 pub(super) fn header<'a>(response: &'a Response, name: &str) -> &'a str {
@@ -77,7 +84,7 @@ pub(super) async fn ask(method: Method, path: &str, body: impl Into<Body>) -> Re
     let api = Api::new(proposals.proposer, cosign, bindings, Vec::new(), None, hosts, None);
     let mut request = Request::builder().method(method).uri(path).body(body.into()).unwrap();
     request.extensions_mut().insert(ClientBudget::any());
-    let target = Target::of(request.method(), request.uri().path());
+    let target = ROUTER.find(request.method(), request.uri().path());
     answering(api)(target, request).await
 }
 

@@ -67,6 +67,11 @@ impl Error {
         Self::new(Kind::Invalid, code, message)
     }
 
+    /// [`Kind::NotFound`], with the code `not_found`.
+    pub fn not_found(message: impl Into<String>) -> Self {
+        Self::new(Kind::NotFound, "not_found", message)
+    }
+
     /// [`Kind::Overloaded`]: a bounded queue is full.
     pub fn overloaded(what: &str) -> Self {
         Self::new(Kind::Overloaded, "overloaded", format!("{what}; try again shortly"))

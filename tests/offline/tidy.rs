@@ -110,6 +110,31 @@ fn crates_and_modules_use_each_other_as_the_architecture_says() {
 }
 
 #[test]
+fn each_layer_of_http_uses_only_those_below_it() {
+    let page = fs::read_to_string(root().join("docs/architecture.md")).unwrap();
+    let rows = page.lines().filter_map(|line| line.strip_prefix("| `http/")?.split_once('`'));
+    let layers: Vec<&str> = rows.map(|(path, _)| path.trim_end_matches(".rs")).collect();
+    let http = root().join("src/http");
+    for file in sources(&http) {
+        let path = file.strip_prefix(&http).unwrap().with_extension("");
+        let parts: Vec<_> = path.iter().map(|part| part.to_str().unwrap()).collect();
+        if parts.contains(&"tests") || ["lib", "fuzzing"].contains(&parts[0]) {
+            continue;
+        }
+        let position = layers.iter().position(|layer| *layer == parts[0]);
+        let allowed = &layers[position.expect("a layer of docs/architecture.md")..];
+        let depth = parts.iter().filter(|part| **part != "mod").count();
+        for (number, line) in code(&file) {
+            let line = line.replace(&"super::".repeat(depth), "crate::");
+            for rest in line.split("crate::").skip(1) {
+                let used = rest.split([':', ';']).next().unwrap();
+                assert!(allowed.contains(&used), "{}:{number} uses {used}", file.display());
+            }
+        }
+    }
+}
+
+#[test]
 fn the_wall_clock_is_read_in_one_file() {
     let src = root().join("src");
     let readers: Vec<PathBuf> = sources(&src)

@@ -13,11 +13,12 @@ use tallykeep_machine::format::{
     COUNTS_MAX, EXCEPTION_LAYERS_MAX, EXCEPTIONS_MAX, LEGAL_HOLDS_MAX, POLICIES_MAX, TOKENS_MAX,
 };
 use tallykeep_machine::{Outcome, Refusal};
+use tallykeep_runtime::log_throttle::LogThrottle;
 use tallykeep_types::error::{Error, Kind};
 
 use super::request_id::{self, RequestId};
-use super::request_log;
-use crate::json_response;
+use super::response::json_response;
+use crate::bounds::{REQUEST_LINES_INTERVAL, REQUEST_LINES_MAX};
 
 /// Seconds after which a client may retry a request that was refused temporarily.
 const RETRY_AFTER_SECONDS: &str = "1";
@@ -125,14 +126,24 @@ impl IntoResponse for Problem {
 /// The problem of one item of a batch.
 pub(crate) fn of_item(error: &Error) -> api::Problem {
     if error.kind == Kind::Internal {
-        request_log::item_failed(error.code, &error.message);
+        item_failed(error.code, &error.message);
     }
     problem(status(error.kind), error.code, &error.message, None)
 }
 
+/// Logs an internal error of one item of a batch. Its request may succeed, and then has no log line.
+fn item_failed(code: &str, fault: &str) {
+    static ITEMS: LogThrottle = LogThrottle::new(REQUEST_LINES_MAX, REQUEST_LINES_INTERVAL);
+    let Some(left_out) = ITEMS.allow() else { return };
+    let left_out = Some(left_out).filter(|left_out| *left_out > 0);
+    let id = request_id::current();
+    let request_id = id.as_ref().map(RequestId::text);
+    tracing::error!(code, request_id, left_out, "an item of a batch failed: {fault}");
+}
+
 /// The answer to a path without a route.
 pub(crate) fn no_route(uri: &Uri) -> Problem {
-    Problem(Error::new(Kind::NotFound, "not_found", format!("there is no route {}", uri.path())))
+    Problem(Error::not_found(format!("there is no route {}", uri.path())))
 }
 
 /// The answer to a method that a path does not support. `allow` has those that it supports.

@@ -9,6 +9,6 @@ pub(crate) mod json;
 pub(crate) mod parameters;
 pub(crate) mod percent;
 pub(crate) mod request_id;
-pub(crate) mod request_log;
+pub(crate) mod response;
 pub(crate) mod stream;
 pub(crate) mod tagged;

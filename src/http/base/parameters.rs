@@ -4,6 +4,7 @@ use std::str::FromStr;
 
 use tallykeep_query::{Filter, Order};
 use tallykeep_types::altered::Name;
+use tallykeep_types::bounded;
 use tallykeep_types::bounds::TIME_MS_MAX;
 use tallykeep_types::error::{Error, Result};
 
@@ -32,37 +33,17 @@ pub(crate) struct Parameters {
 /// Unknown and repeated parameters are refused. Otherwise an auditor who mistypes a filter could take the whole log for
 /// the filtered part.
 pub(crate) fn parameters(text: &str) -> Result<Parameters> {
-    let (mut format, mut csv_escape, mut csv_bom, mut order) = (None, None, None, None);
-    let (mut start_ms, mut end_ms) = (None, None);
-    let (mut type_, mut action, mut user_id, mut ip) = (None, None, None, None);
-    for pair in text.split('&').filter(|pair| !pair.is_empty()) {
-        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        let name = percent_decode(&name.replace('+', " "), "a parameter's name")?;
-        let value = value.replace('+', " ");
-        let value = match name.as_str() {
-            // Altered like the texts of a logged entry.
-            "type" | "action" | "userId" | "ip" => {
-                Name::of_bytes(&percent_decode_bytes(&value, &name)?).text.into_owned()
-            }
-            _ => percent_decode(&value, &name)?,
-        };
-        let slot = match name.as_str() {
-            "format" => &mut format,
-            "csvEscape" => &mut csv_escape,
-            "csvBom" => &mut csv_bom,
-            "order" => &mut order,
-            "startTime" => &mut start_ms,
-            "endTime" => &mut end_ms,
-            "type" => &mut type_,
-            "action" => &mut action,
-            "userId" => &mut user_id,
-            "ip" => &mut ip,
-            _ => return Err(invalid(format!("there is no parameter {name:?}"))),
-        };
-        if slot.replace(value).is_some() {
-            return Err(invalid(format!("{name} appears twice")));
+    let decode = |value: &str, name: &str| match name {
+        // Altered like the texts of a logged entry.
+        "type" | "action" | "userId" | "ip" => {
+            Ok(Name::of_bytes(&percent_decode_bytes(value, name)?).text.into_owned())
         }
-    }
+        _ => percent_decode(value, name),
+    };
+    #[rustfmt::skip]
+    let names = ["format", "csvEscape", "csvBom", "order", "startTime", "endTime", "type", "action", "userId", "ip"];
+    let [format, csv_escape, csv_bom, order, start_ms, end_ms, type_, action, user_id, ip] =
+        decoded(text, names, decode)?;
 
     let escape = match csv_escape.as_deref() {
         None => true,
@@ -94,11 +75,20 @@ pub(crate) fn parameters(text: &str) -> Result<Parameters> {
 
 /// The values of these parameters in a form-encoded query string. Unknown and repeated parameters are refused.
 pub(crate) fn named<const N: usize>(text: &str, names: [&str; N]) -> Result<[Option<String>; N]> {
+    decoded(text, names, percent_decode)
+}
+
+/// The same, with `decode(value, name)` for the values.
+fn decoded<const N: usize>(
+    text: &str,
+    names: [&str; N],
+    decode: fn(&str, &str) -> Result<String>,
+) -> Result<[Option<String>; N]> {
     let mut values: [Option<String>; N] = [const { None }; N];
     for pair in text.split('&').filter(|pair| !pair.is_empty()) {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         let name = percent_decode(&name.replace('+', " "), "a parameter's name")?;
-        let value = percent_decode(&value.replace('+', " "), &name)?;
+        let value = decode(&value.replace('+', " "), &name)?;
         let place = names.iter().position(|known| *known == name);
         let place = place.ok_or_else(|| {
             let known = names.join(", ");
@@ -134,6 +124,12 @@ pub(crate) fn time(name: &str, value: &str) -> Result<u64> {
         .ok_or_else(|| {
             invalid(format!("{name} must be an integer from 0 to {}, in ms", TIME_MS_MAX))
         })
+}
+
+/// Checks that a text from a path or a query string is a valid [`bounded::Name`].
+pub(crate) fn check_name(what: &str, text: &str) -> Result<()> {
+    bounded::Name::check(text)
+        .map_err(|why| Error::invalid("invalid_field", format!("{what}: {why}")))
 }
 
 pub(crate) fn invalid(message: impl Into<String>) -> Error {

@@ -12,8 +12,8 @@ use tallykeep_runtime::log_throttle::LogThrottle;
 use tallykeep_runtime::metrics::metrics;
 use tallykeep_tls::ClientTls;
 
+use super::limits::{Bounds, Connections};
 use super::protocol::Server;
-use super::{Bounds, Connections};
 use crate::base::budget::{Budget, Claim, Client};
 use crate::base::error;
 

@@ -19,6 +19,7 @@
 
 mod admission;
 mod discard_body;
+mod limits;
 mod lingering_close;
 mod protocol;
 mod stalled_stream;
@@ -26,7 +27,6 @@ mod stalled_stream;
 mod tests;
 
 use std::io;
-use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -41,94 +41,25 @@ use tokio::time::{sleep, timeout};
 use tallykeep_tls::ClientTls;
 
 use self::admission::Acceptor;
+use self::limits::Bounds;
+pub use self::limits::Connections;
 use self::protocol::Server;
-use crate::base::budget::Budget;
-use crate::bindings::Bindings;
-use crate::bounds::{
-    CLIENT_FIRST_REQUEST_TIMEOUT, CLIENT_HANDSHAKE_TIMEOUT, CLIENT_IDLE_TIMEOUT,
-    CLIENT_STALL_TIMEOUT, CLIENTS_BYTES_MAX, DRAIN_BUSY, DRAIN_TIMEOUT,
-};
+use crate::bounds::{DRAIN_BUSY, DRAIN_TIMEOUT};
 use crate::middleware::request::Requests;
-use crate::middleware::tail::Tail;
-use crate::middleware::traffic::{Telemetry, Traffic};
-use crate::{Api, answering, untrusted};
 
 /// How long to wait before accepting again when the system has no more sockets.
 const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 
-/// How many client connections a node accepts.
-#[derive(Clone, Copy, Debug)]
-pub struct Connections {
-    /// From all addresses together.
-    pub max: usize,
-    /// From one address, if that is less than its share.
-    pub max_per_address: Option<usize>,
-}
-
-/// Serves the routes of `api` on connections of `listener`, over TLS if there is `tls`. When `shutdown` completes,
-/// finishes the requests in flight and returns.
-pub fn serve(
+/// Passes the requests on connections of `listener` to `requests`, until `shutdown` completes and the stop is over.
+pub(crate) fn serve(
     listener: TcpListener,
     tls: Option<Arc<ClientTls>>,
     connections: Connections,
-    api: Arc<Api>,
-    telemetry: Telemetry,
+    requests: Requests,
     shutdown: BoxFuture<'static, ()>,
 ) -> BoxFuture<'static, ()> {
-    let requests = Requests {
-        traffic: Traffic::new(&api.bindings, api.tail.clone(), telemetry),
-        guard: Some(api.guard.clone()),
-        memory: Budget::new("requests", CLIENTS_BYTES_MAX),
-        answering: answering(api),
-    };
     // Boxed, so that axum and hyper are compiled in this crate only, and not in each crate that awaits this.
     Box::pin(serve_within(Bounds::of(connections), listener, tls, requests, shutdown))
-}
-
-/// As [`serve`], for a node whose data cannot be trusted: answers `/healthz` and `/metrics`, and all other requests with a
-/// 503 that says `why`.
-pub fn serve_untrusted(
-    listener: TcpListener,
-    tls: Option<Arc<ClientTls>>,
-    connections: Connections,
-    bindings: &Bindings,
-    why: Arc<dyn Fn() -> String + Send + Sync>,
-    telemetry: Telemetry,
-    shutdown: BoxFuture<'static, ()>,
-) -> BoxFuture<'static, ()> {
-    let requests = Requests {
-        // No client can follow this tail.
-        traffic: Traffic::new(bindings, Tail::new(0, || 0), telemetry),
-        guard: None,
-        memory: Budget::new("requests", CLIENTS_BYTES_MAX),
-        answering: untrusted::answering(why),
-    };
-    Box::pin(serve_within(Bounds::of(connections), listener, tls, requests, shutdown))
-}
-
-/// The limits for which tests have their own values.
-struct Bounds {
-    connections: Connections,
-    /// Whether the connections of an address are limited.
-    shares: fn(IpAddr) -> bool,
-    handshake: Duration,
-    first_request: Duration,
-    /// For HTTP/2. hyper has its own timeout for HTTP/1.1.
-    idle: Duration,
-    stall: Duration,
-}
-
-impl Bounds {
-    fn of(connections: Connections) -> Self {
-        Self {
-            connections,
-            shares: has_a_share,
-            handshake: CLIENT_HANDSHAKE_TIMEOUT,
-            first_request: CLIENT_FIRST_REQUEST_TIMEOUT,
-            idle: CLIENT_IDLE_TIMEOUT,
-            stall: CLIENT_STALL_TIMEOUT,
-        }
-    }
 }
 
 async fn serve_within(
@@ -166,12 +97,6 @@ async fn serve_within(
         tracing::warn!("{left} connections were still open {:?} after the stop", DRAIN_TIMEOUT);
         acceptor.connections.shutdown().await;
     }
-}
-
-/// Whether an address has a limit. This machine itself has none: its connections usually come from a proxy, and a local
-/// attacker has better ways to harm the node.
-fn has_a_share(address: IpAddr) -> bool {
-    !address.is_loopback()
 }
 
 async fn all_ended(connections: &mut JoinSet<()>) {

@@ -25,8 +25,9 @@ use tokio_util::sync::CancellationToken;
 use tallykeep_tls::{self, ClientTls};
 
 use super::admission::Admission;
+use super::limits::Bounds;
 use super::stalled_stream::Taken;
-use super::{Bounds, discard_body, lingering_close};
+use super::{discard_body, lingering_close};
 use crate::base::error;
 use crate::bounds::{
     CLIENT_HEAD_BYTES_MAX, CLIENT_IDLE_TIMEOUT, CLIENT_STREAMS_MAX, CLIENT_WINDOW_BYTES,

@@ -19,10 +19,14 @@ use tower::ServiceExt;
 use tallykeep_runtime::metrics::metrics;
 use tallykeep_trace::Tracer;
 
+use super::limits::has_a_share;
 use super::*;
+use crate::base::budget::Budget;
 use crate::bindings::Bindings;
 use crate::bounds::{CLIENT_HEAD_BYTES_MAX, CLIENT_UNREAD_BYTES_MAX};
 use crate::middleware::tail::Tail;
+use crate::middleware::traffic::{Telemetry, Traffic};
+use crate::routes::{ROUTER, routes};
 use crate::routing::target::Target;
 
 const ASK: &[u8] = b"GET /now HTTP/1.1\r\nhost: x\r\n\r\n";
@@ -91,10 +95,16 @@ async fn start_as(bounds: Bounds, tls: Option<Arc<ClientTls>>) -> Running {
         .route("/broken", get(broken));
     let telemetry = Telemetry { tracer: Tracer::default(), slow_request: LONG };
     let requests = Requests {
+        router: &ROUTER,
         answering: Arc::new(move |_: Target, request: Request| {
             Box::pin(router.clone().oneshot(request).map(Result::unwrap))
         }),
-        traffic: Traffic::new(&Bindings::default_for("test"), Tail::new(1, || 0), telemetry),
+        traffic: Traffic::new(
+            routes(),
+            &Bindings::default_for("test"),
+            Tail::new(1, || 0),
+            telemetry,
+        ),
         guard: None,
         memory: Budget::new("requests", 4 * LARGE_BYTES),
     };

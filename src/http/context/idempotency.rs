@@ -15,7 +15,7 @@ use tallykeep_machine::{IdempotencyKey, NamespaceId, ObjectRef};
 use tallykeep_types::bounds::IDEMPOTENCY_KEY_BYTES_MAX;
 use tallykeep_types::error::{Error, Result};
 
-use crate::Api;
+use super::api::Api;
 use crate::base::body::Payload;
 use crate::base::budget::Client;
 use crate::base::client_budget::ClientBudget;

@@ -24,16 +24,17 @@ use tallykeep_types::codec;
 use tallykeep_types::error::{Error, Result};
 
 use super::audit::entries;
-use super::idempotency::KeyHeader;
 use super::limits::{check, reserve};
 use crate::base::body::{Payload, too_large};
 use crate::base::client_budget::ClientBudget;
-use crate::base::error::Problem;
-use crate::base::{error, json};
+use crate::base::error::{self, Problem};
+use crate::base::json;
+use crate::base::response::json_response;
 use crate::bounds::EVENTS_BYTES_MAX;
+use crate::context::api::Api;
+use crate::context::idempotency::KeyHeader;
+use crate::context::place::Place;
 use crate::middleware::tail;
-use crate::routing::target::Place;
-use crate::{Api, json_response};
 
 /// `POST /check/batch`.
 pub(crate) async fn check(
@@ -126,7 +127,7 @@ pub(crate) async fn log(
             return Err(too_large(BODY_BYTES_MAX));
         }
         let log = |item: &[u8]| {
-            let entry = mapping.entry(item).map(|entry| entries::entry(shard.clone(), entry));
+            let entry = mapping.entry(item).map(|entry| entry.for_shard(shard.clone()));
             // A mapping can make long entries of short events.
             let bytes = entry.as_ref().map_or(0, codec::encoded_len);
             client_budget.memory.grow(bytes.saturating_sub(item.len()))?;

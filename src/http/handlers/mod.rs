@@ -4,6 +4,5 @@ pub(crate) mod admin;
 pub(crate) mod audit;
 pub(crate) mod batch;
 pub(crate) mod envoy;
-pub(crate) mod idempotency;
 pub(crate) mod limits;
 pub(crate) mod ui;

@@ -1,6 +1,6 @@
 //! The steps of every request, in their order:
 //!
-//! 1. [`Target`]: finds the route and the object.
+//! 1. [`Router::target`]: finds the route and the object.
 //! 2. [`Traffic::begin`]: starts the timer, and assigns an id and, if the request is sampled, a span.
 //! 3. [`Guard::admit`]: authenticates and authorizes the client.
 //! 4. [`ClientBudget`]: counts the request's memory towards its client's share.
@@ -9,6 +9,7 @@
 //! 7. [`Traffic::end`]: counts and times the request, sends it to tail clients, and logs it if it failed or was slow.
 
 use std::net::IpAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 
 use axum::extract::Request;
@@ -23,17 +24,20 @@ use super::traffic::Traffic;
 use crate::base::budget::{Budget, Client};
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
-use crate::routes::Answer;
-use crate::routing::target::Target;
+use crate::routing::target::{Router, Target};
 
 /// `Tallykeep-Leader: true`: this node leads. A client that stays with it saves a round trip between the nodes.
 const LEADER: HeaderName = HeaderName::from_static("tallykeep-leader");
+
+/// The future answer to a request. The handler does not run until this is polled.
+pub(crate) type Answer = Pin<Box<dyn Future<Output = Response> + Send>>;
 
 /// Answers a request for a [`Target`].
 pub(crate) type Answering = Arc<dyn Fn(Target, Request) -> Answer + Send + Sync>;
 
 /// What the requests of all connections share.
 pub(crate) struct Requests {
+    pub(crate) router: &'static Router,
     pub(crate) answering: Answering,
     pub(crate) traffic: Traffic,
     /// Without it, every request is allowed.
@@ -45,7 +49,7 @@ pub(crate) struct Requests {
 impl Requests {
     /// Answers a request of the client at `from`.
     pub(crate) async fn answer(&self, mut request: Request, from: IpAddr) -> Response {
-        let target = Target::of_request(&request);
+        let target = self.router.target(&request);
 
         let mut in_flight = self.traffic.begin(&request, &target);
         let id = in_flight.id().clone();

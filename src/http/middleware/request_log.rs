@@ -10,8 +10,7 @@ use axum::http::StatusCode;
 
 use tallykeep_runtime::log_throttle::LogThrottle;
 
-use super::error::Cause;
-use super::request_id::{self, RequestId};
+use crate::base::error::Cause;
 use crate::bounds::{REQUEST_LINES_INTERVAL, REQUEST_LINES_MAX};
 
 /// Writes these lines.
@@ -101,16 +100,6 @@ fn is_failed(status: StatusCode, endpoint: &str) -> bool {
 fn is_refused(status: StatusCode, endpoint: &str) -> bool {
     matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
         && endpoint.starts_with("/admin")
-}
-
-/// Logs an internal error of one item of a batch. The callers have no [`RequestLog`].
-pub(crate) fn item_failed(code: &str, fault: &str) {
-    static ITEMS: LogThrottle = throttle();
-    let Some(left_out) = ITEMS.allow() else { return };
-    let left_out = Some(left_out).filter(|left_out| *left_out > 0);
-    let id = request_id::current();
-    let request_id = id.as_ref().map(RequestId::text);
-    tracing::error!(code, request_id, left_out, "an item of a batch failed: {fault}");
 }
 
 const fn throttle() -> LogThrottle {

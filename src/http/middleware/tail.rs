@@ -1,11 +1,8 @@
-//! `GET /admin/tail`: the requests that this node answers, as it answers them.
+//! Publishes the requests that this node answers to the clients of `GET /admin/tail`.
 //!
 //! Without tail clients, a request only reads one counter. With them, an event for each request, or for each check of a
 //! request, goes into a queue of fixed length. A slow client loses the oldest events and gets their number, so no
 //! request ever waits for a tail client. Events are not stored: a client gets none from before it connected.
-
-mod filter;
-mod stream;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -27,8 +24,6 @@ use crate::base::error::LoggedStatus;
 use crate::base::request_id::RequestId;
 use crate::bounds::{TAIL_QUEUE_MAX, TAILS_MAX};
 use crate::routing::target::Target;
-
-pub(crate) use stream::tail;
 
 /// A cheap handle to publish requests to tail clients.
 #[derive(Clone)]
@@ -64,9 +59,9 @@ pub(crate) struct Subject {
 }
 
 /// A tail client, until this is dropped.
-struct Watcher {
+pub(crate) struct Watcher {
     tail: Tail,
-    events: broadcast::Receiver<Arc<TailedRequest>>,
+    pub(crate) events: broadcast::Receiver<Arc<TailedRequest>>,
     _place: Arc<Claim>,
 }
 
@@ -165,7 +160,8 @@ impl Tail {
         }
     }
 
-    fn watch(&self, client: Client) -> Result<Watcher> {
+    /// Adds a tail client.
+    pub(crate) fn watch(&self, client: Client) -> Result<Watcher> {
         let place = self.shared.places.claim(client, 1)?;
         let events = self.shared.events.subscribe();
         self.shared.watchers.fetch_add(1, Ordering::Relaxed);
@@ -177,6 +173,13 @@ impl Tail {
 impl Subject {
     fn new(object: &ObjectRef, identifier: &str) -> Self {
         Self { name: object.name.clone(), identifier: Some(identifier.to_owned()), status: None }
+    }
+}
+
+impl Watcher {
+    /// Cancelled when the node stops.
+    pub(crate) fn ended(&self) -> CancellationToken {
+        self.tail.shared.ended.clone()
     }
 }
 
@@ -204,13 +207,14 @@ mod tests {
     use axum::body::Body;
 
     use super::*;
+    use crate::routes::ROUTER;
 
     #[test]
     fn requests_are_told_of_while_somebody_watches() {
         let tail = Tail::new(7, || 1_000);
         let see = |path: &str| {
             let request = Request::post(path).body(()).unwrap();
-            tail.see(&request, &Target::of(request.method(), path))
+            tail.see(&request, &ROUTER.find(request.method(), path))
         };
         assert!(see("/check").is_none());
         let mut watcher = tail.watch(Client::at([10, 0, 0, 1].into())).unwrap();

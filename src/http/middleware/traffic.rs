@@ -12,12 +12,12 @@ use axum::response::Response;
 use tallykeep_runtime::metrics::{Histogram, IntCounter, metrics};
 use tallykeep_trace::{self, Context, RequestSpan, TraceId, Tracer};
 
+use super::request_log::{self, RequestLog};
 use super::tail::{self, Tail};
 use crate::base::error::{Cause, LoggedStatus};
 use crate::base::request_id::{self, RequestId};
-use crate::base::request_log::{self, RequestLog};
 use crate::bindings::Bindings;
-use crate::routes::ROUTES;
+use crate::routing::route::Route;
 use crate::routing::target::Target;
 
 /// The header that says to which trace a request belongs (W3C Trace Context).
@@ -34,7 +34,7 @@ pub struct Telemetry {
 /// Counts, times, traces and logs the requests of each endpoint of each binding.
 pub(crate) struct Traffic {
     bindings: Bindings,
-    /// The endpoints of each route in [`ROUTES`]: one per binding of its class, or a single one if it has no class.
+    /// The endpoints of each route by its index: one per binding of its class, or a single one if it has no class.
     routes: Vec<Vec<Endpoint>>,
     /// Requests without a route.
     other: Endpoint,
@@ -86,8 +86,13 @@ impl InFlight {
 
 impl Traffic {
     /// Looks up the metrics of each route and binding.
-    pub(crate) fn new(bindings: &Bindings, tail: Tail, telemetry: Telemetry) -> Self {
-        let routes = ROUTES.iter().map(|route| match route.object_class() {
+    pub(crate) fn new(
+        routes: impl Iterator<Item = &'static Route>,
+        bindings: &Bindings,
+        tail: Tail,
+        telemetry: Telemetry,
+    ) -> Self {
+        let routes = routes.map(|route| match route.object_class() {
             None => vec![Endpoint::new(["", "", route.label()], route.endpoint())],
             Some(class) => {
                 let of_class = bindings.iter().filter(|binding| binding.class == class);
@@ -235,11 +240,17 @@ impl Endpoint {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::routes::{ROUTER, routes};
 
     fn traffic() -> Traffic {
         let telemetry =
             Telemetry { tracer: Tracer::default(), slow_request: Duration::from_secs(3600) };
-        Traffic::new(&Bindings::default_for("traffic-test"), Tail::new(1, || 0), telemetry)
+        Traffic::new(
+            routes(),
+            &Bindings::default_for("traffic-test"),
+            Tail::new(1, || 0),
+            telemetry,
+        )
     }
 
     #[test]
@@ -267,7 +278,7 @@ mod tests {
             ("", "", "other"),
         ] {
             for method in [Method::GET, Method::POST] {
-                let place = traffic.place(&Target::of(&method, path));
+                let place = traffic.place(&ROUTER.find(&method, path));
                 let [found, _, place] = &traffic.endpoint(place).labels;
                 assert_eq!((found.as_str(), place.as_str()), (binding, endpoint), "{path}");
             }
@@ -280,7 +291,7 @@ mod tests {
         // The registry belongs to the process, so other tests count in it too.
         let begin = |path: &str| {
             let request = Request::post(path).body(()).unwrap();
-            traffic.begin(&request, &Target::of(request.method(), path))
+            traffic.begin(&request, &ROUTER.find(request.method(), path))
         };
         let answer = |status| {
             let mut response = Response::new(axum::body::Body::empty());
@@ -341,7 +352,7 @@ mod tests {
             ("/admin/secret", "other"),
             ("/check", "/check"),
         ] {
-            let place = traffic.place(&Target::of(&Method::GET, path));
+            let place = traffic.place(&ROUTER.find(&Method::GET, path));
             assert_eq!(traffic.endpoint(place).name, told, "{path}");
         }
         assert_eq!(known(&Method::PUT), "PUT");

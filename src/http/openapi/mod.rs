@@ -25,11 +25,11 @@ use tallykeep_types::bounds::{IDEMPOTENCY_KEY_BYTES_MAX, OBJECT_NAME_BYTES_MAX};
 use self::codes::{CODES, Code};
 use self::names::{Named, Names};
 use self::operation::{Operation, Schemas};
-use crate::Api;
 use crate::base::tagged::Tagged;
 use crate::bindings::{Bindings, Class};
 use crate::bounds::IDEMPOTENCY_TTL_S_MAX;
-use crate::routes::{Access, By, Doc, ROUTES, Route};
+use crate::context::api::Api;
+use crate::routing::route::{Access, By, Route};
 
 /// The introduction of the document.
 const INTRODUCTION: &str = "Exact rate limits and an audit log on machines of your own. Every node \
@@ -45,18 +45,30 @@ const TOKEN: &str = "An API token, `tk_…`, made by `POST /admin/tokens` or an 
     configuration has `[auth]`. What stands beside it at each operation are the scopes of which the token \
     needs one. A token may be for some bindings and some prefixes of objects' names alone.";
 
+/// What `/openapi.json` says of a route.
+pub(crate) struct Doc {
+    /// The `operationId`, without `ByName` and `ById`.
+    pub(crate) id: &'static str,
+    pub(crate) summary: &'static str,
+    /// Adds the route's own parameters, body and answers.
+    pub(crate) describe: fn(Operation<'_>) -> Operation<'_>,
+}
+
 /// `GET /openapi.json`.
 pub(super) async fn serve(State(api): State<Arc<Api>>, headers: HeaderMap) -> Response {
     api.description.answer(&headers)
 }
 
-/// The description of a node with these bindings.
-pub(super) fn describe(bindings: &Bindings, needs_tokens: bool) -> Tagged {
+/// The description of a node with these routes and bindings.
+pub(super) fn describe<'a>(
+    routes: impl Iterator<Item = (&'a Route, &'a Doc)>,
+    bindings: &Bindings,
+    needs_tokens: bool,
+) -> Tagged {
     let names = Names::of(bindings);
     let mut schemas = Schemas::new();
     let (mut paths, mut bodies) = (json!({}), Map::new());
-    for route in ROUTES.iter() {
-        let Some(doc) = &route.doc else { continue };
+    for (route, doc) in routes {
         for (path, by) in route.paths() {
             let mut operation = operation(route, doc, by, Operation::new(&names, &mut schemas));
             secure(&mut operation, route.access, needs_tokens);

@@ -18,10 +18,11 @@ use tallykeep_api::{
 use super::*;
 use crate::base::json as readers;
 use crate::bindings::Binding;
+use crate::routes::documented;
 
 /// The document of a node with the bindings of the guide, as it is served.
 fn served() -> Tagged {
-    describe(&Bindings::default_for("script"), true)
+    describe(documented(), &Bindings::default_for("script"), true)
 }
 
 async fn document() -> Value {
@@ -114,7 +115,7 @@ async fn every_route_says_what_of_a_token_it_needs() {
     assert_eq!(*cluster, serde_json::json!([{"token": ["read"]}, {"token": ["admin"]}]));
     assert_eq!(document["components"]["securitySchemes"]["token"]["scheme"], "bearer");
     // A token is optional if the node needs none.
-    let open = read(&describe(&Bindings::default_for("script"), false)).await;
+    let open = read(&describe(documented(), &Bindings::default_for("script"), false)).await;
     let check = &open["paths"]["/check"]["post"]["security"];
     assert_eq!(*check, serde_json::json!([{"token": ["check"]}, {}]));
 }
@@ -207,7 +208,7 @@ async fn the_examples_are_what_the_readers_take() {
 async fn the_bindings_are_those_of_the_node() {
     let limits = Binding::new("LIMITS".to_owned(), Class::RateLimiter, "gate");
     let bindings = Bindings::new(vec![limits], Vec::new());
-    let document = read(&describe(&bindings, true)).await;
+    let document = read(&describe(documented(), &bindings, true)).await;
     let parameter = |path: &str, name: &str| {
         let parameters = document["paths"][path]["post"]["parameters"].as_array().unwrap();
         parameters.iter().find(|parameter| parameter["name"] == name).unwrap().clone()
@@ -330,17 +331,16 @@ fn needed(access: Access) -> String {
 
 #[test]
 fn the_page_has_every_route_and_every_code() {
-    let routes: Vec<String> = ROUTES
-        .iter()
-        .filter_map(|route| {
-            let (Doc { summary, .. }, path) = (route.doc.as_ref()?, route.path);
+    let routes: Vec<String> = documented()
+        .map(|(route, Doc { summary, .. })| {
+            let path = route.path;
             let objects = if route.is_of_objects {
                 format!(", `/do/{{object}}{path}`")
             } else {
                 String::new()
             };
             let needed = needed(route.access);
-            Some(format!("| {} `{path}`{objects} | {summary} | {needed} |", route.method))
+            format!("| {} `{path}`{objects} | {summary} | {needed} |", route.method)
         })
         .collect();
     let codes: Vec<String> = CODES

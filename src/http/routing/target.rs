@@ -4,26 +4,20 @@
 //! is matched before it is decoded, so a name may have any character, including `/`. Decoding is strict: a broken
 //! escape is refused, and not passed on unchanged.
 
-use std::sync::{Arc, LazyLock};
-
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, Request, Uri};
 use axum::response::{IntoResponse, Response};
 
-use tallykeep_machine::{Namespace, ObjectRef, ShardRef};
+use tallykeep_machine::ObjectRef;
 use tallykeep_types::bounds::OBJECT_NAME_BYTES_MAX;
 use tallykeep_types::error::{Error, Kind, Result};
 
-use crate::Api;
-use crate::base::error;
-use crate::base::error::Problem;
+use super::route::{By, Route};
+use crate::base::error::{self, Problem};
 use crate::base::parameters::named;
 use crate::base::percent::percent_decode;
-use crate::bindings::{Binding, Bindings, Class};
-use crate::handlers::idempotency::Scope;
-use crate::middleware::auth::NamePrefixes;
-use crate::routes::{By, ROUTES, Route};
+use crate::bindings::{Binding, Bindings};
 
 /// The route and the object of a request.
 #[derive(Clone, Default)]
@@ -54,37 +48,43 @@ struct Named {
     text: Result<String>,
 }
 
-static PATHS: LazyLock<matchit::Router<PathRoutes>> = LazyLock::new(|| {
-    let mut paths: Vec<(String, Option<By>, Vec<&'static Route>)> = Vec::new();
-    for route in ROUTES.iter() {
-        for (path, by) in route.paths() {
-            match paths.iter_mut().find(|(known, ..)| *known == path) {
-                Some((_, _, routes)) => routes.push(route),
-                None => paths.push((path, by, vec![route])),
+/// Finds the targets of requests among a list of routes.
+pub(crate) struct Router(matchit::Router<PathRoutes>);
+
+impl Router {
+    /// # Panics
+    /// If the paths of the routes contradict each other.
+    pub(crate) fn new(routes: impl Iterator<Item = &'static Route>) -> Self {
+        let mut paths: Vec<(String, Option<By>, Vec<&'static Route>)> = Vec::new();
+        for route in routes {
+            for (path, by) in route.paths() {
+                match paths.iter_mut().find(|(known, ..)| *known == path) {
+                    Some((_, _, routes)) => routes.push(route),
+                    None => paths.push((path, by, vec![route])),
+                }
             }
         }
+        let mut router = matchit::Router::new();
+        for (path, by, routes) in paths {
+            let methods = routes.iter().map(|route| match route.method {
+                Method::GET => "GET,HEAD",
+                ref other => other.as_str(),
+            });
+            let methods = methods.collect::<Vec<_>>().join(",");
+            let methods = HeaderValue::try_from(methods).expect("methods are ASCII");
+            let all = PathRoutes { routes, by, methods };
+            router.insert(path, all).expect("the table's paths do not contradict each other");
+        }
+        Self(router)
     }
-    let mut router = matchit::Router::new();
-    for (path, by, routes) in paths {
-        let methods = routes.iter().map(|route| match route.method {
-            Method::GET => "GET,HEAD",
-            ref other => other.as_str(),
-        });
-        let methods = methods.collect::<Vec<_>>().join(",");
-        let methods = HeaderValue::try_from(methods).expect("methods are ASCII");
-        let all = PathRoutes { routes, by, methods };
-        router.insert(path, all).expect("the table's paths do not contradict each other");
-    }
-    router
-});
 
-impl Target {
-    pub(crate) fn of(method: &Method, path: &str) -> Self {
-        let Ok(matched) = PATHS.at(path) else { return Self::default() };
+    /// The target of a method and a path.
+    pub(crate) fn find(&'static self, method: &Method, path: &str) -> Target {
+        let Ok(matched) = self.0.at(path) else { return Target::default() };
         let (path, params) = (matched.value, matched.params);
         // A path with `//` in it has no route, because proxies shorten such paths.
         if params.iter().any(|(_, value)| value.is_empty()) {
-            return Self::default();
+            return Target::default();
         }
         let method = if method == Method::HEAD { &Method::GET } else { method };
         let route = path.routes.iter().copied().find(|route| route.method == *method);
@@ -96,12 +96,12 @@ impl Target {
             let text = |key, what| percent_decode(params.get(key).unwrap_or_default(), what);
             Named { binding: text("binding", "the binding's name"), by, text: text(key, what) }
         });
-        Self { path: Some(path), route, object, chosen: None }
+        Target { path: Some(path), route, object, chosen: None }
     }
 
     /// The target of a request, with the binding that its query string chooses.
-    pub(crate) fn of_request<B>(request: &Request<B>) -> Self {
-        let mut target = Self::of(request.method(), request.uri().path());
+    pub(crate) fn target<B>(&'static self, request: &Request<B>) -> Target {
+        let mut target = self.find(request.method(), request.uri().path());
         if target.object.is_none() && target.nearest().and_then(Route::object_class).is_some() {
             let pairs = request.uri().query().unwrap_or_default().split('&');
             let pairs = pairs.filter(|pair| is_binding(pair)).collect::<Vec<_>>().join("&");
@@ -109,8 +109,10 @@ impl Target {
         }
         target
     }
+}
 
-    /// Removes what [`Self::of_request`] has read from a query string, so that handlers see only their own parameters.
+impl Target {
+    /// Removes what [`Router::target`] has read from a query string, so that handlers see only their own parameters.
     pub(crate) fn consume(&self, uri: &mut Uri) {
         if self.chosen.is_some() {
             let pairs = uri.query().unwrap_or_default().split('&');
@@ -167,6 +169,11 @@ impl Target {
         binding.as_deref().map(Some).map_err(Error::clone)
     }
 
+    /// Whether the path names an object.
+    pub(crate) fn names_object(&self) -> bool {
+        self.object.is_some()
+    }
+
     /// The name of the object, if the path has it.
     pub(crate) fn object_name(&self) -> Option<&str> {
         self.text(By::Name)
@@ -190,14 +197,13 @@ impl Target {
     pub(crate) fn object<'a>(&self, bindings: &'a Bindings) -> Result<(ObjectRef, &'a Binding)> {
         let named = self.object.as_ref();
         let Named { binding, by, text } =
-            named.ok_or_else(|| not_found("the path names no object".to_owned()))?;
+            named.ok_or_else(|| Error::not_found("the path names no object"))?;
         let name = binding.as_deref().map_err(Error::clone)?;
-        let binding =
-            bindings.get(name).ok_or_else(|| not_found(format!("there is no binding {name:?}")))?;
+        let binding = bindings.find(name)?;
         let class = self.nearest().and_then(|route| route.class);
         if class.is_some_and(|class| class != binding.class) {
             let class = binding.class.name();
-            return Err(not_found(format!(
+            return Err(Error::not_found(format!(
                 "{name} binds the class {class}, which has no such route"
             )));
         }
@@ -218,112 +224,6 @@ impl<S: Send + Sync> FromRequestParts<S> for Target {
         let missing = "the request reached its handler without its target";
         target.ok_or_else(|| Problem(Error::internal(missing)))
     }
-}
-
-/// Where the objects of a request are: the path names one, or they are in the root's binding.
-pub(crate) struct Place {
-    pub(crate) namespace: Namespace,
-    /// The path's object.
-    pub(crate) object: Option<ObjectRef>,
-    /// The route's path at the root.
-    pub(crate) endpoint: &'static str,
-    /// The names that the request's token allows.
-    pub(crate) prefixes: NamePrefixes,
-}
-
-impl FromRequestParts<Arc<Api>> for Place {
-    type Rejection = Problem;
-
-    async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, Problem> {
-        let target = parts.extensions.get::<Target>();
-        let found = target.and_then(|target| Some((target, target.route?, target.route?.class?)));
-        let (target, route, class) = found
-            .ok_or_else(|| Problem(Error::internal("the route says nothing of its objects")))?;
-        let (object, binding) = match (&target.object, &target.chosen) {
-            (Some(_), _) => target.object(&api.bindings).map(|(object, of)| (Some(object), of))?,
-            (None, None) => (None, at_root(&api.bindings, class)?),
-            (None, Some(name)) => {
-                let (name, class) = (name.clone()?, class.name());
-                let missing =
-                    || not_found(format!("there is no binding {name:?} of the class {class}"));
-                (None, target.binding(&api.bindings).ok_or_else(missing)?)
-            }
-        };
-        let prefixes = parts.extensions.get().cloned().unwrap_or_default();
-        Ok(Self { namespace: binding.namespace.clone(), object, endpoint: route.path, prefixes })
-    }
-}
-
-impl Place {
-    /// The limiter of a request: the path's, or the one named `type:identifier`, or by the identifier alone (Guide,
-    /// "Naming Strategies").
-    pub(crate) fn limiter(&self, type_: Option<&str>, identifier: &str) -> ObjectRef {
-        match (&self.object, type_) {
-            (Some(object), _) => object.clone(),
-            (None, Some(type_)) => self.namespace.object(&format!("{type_}:{identifier}")),
-            (None, None) => self.namespace.object(identifier),
-        }
-    }
-
-    /// The same, if the request's token allows it.
-    ///
-    /// # Errors
-    /// `name_not_allowed`.
-    pub(crate) fn allowed_limiter(
-        &self,
-        type_: Option<&str>,
-        identifier: &str,
-    ) -> Result<ObjectRef> {
-        let object = self.limiter(type_, identifier);
-        self.prefixes.check(object.name.as_deref())?;
-        Ok(object)
-    }
-
-    /// Checks that the request's token allows the policy of `type_` for an identifier. Otherwise, with an object in the
-    /// path, it could learn the limits of somebody else's customer.
-    ///
-    /// # Errors
-    /// `name_not_allowed`.
-    pub(crate) fn check_policy(&self, type_: &str, identifier: &str) -> Result<()> {
-        match self.object {
-            Some(_) => self.prefixes.check(Some(&format!("{type_}:{identifier}"))),
-            None => Ok(()),
-        }
-    }
-
-    /// The shard for new entries: the path's, or that of the day on which the leader stamps them.
-    pub(crate) fn shard(&self) -> ShardRef {
-        let key = *self.namespace.key();
-        match &self.object {
-            Some(object) => ShardRef::Object { object: object.clone(), key },
-            None => ShardRef::Day { key },
-        }
-    }
-
-    /// The entries to read: those of the path's shard, or of all shards.
-    pub(crate) fn entries(self) -> tallykeep_query::Scope {
-        match self.object {
-            Some(object) => tallykeep_query::Scope::Object(object),
-            None => tallykeep_query::Scope::Namespace(self.namespace.id()),
-        }
-    }
-
-    /// The scope of an `Idempotency-Key`.
-    pub(crate) fn scope(&self) -> Scope<'_> {
-        match &self.object {
-            Some(object) => Scope::Object(object),
-            None => Scope::Root(self.namespace.id(), self.endpoint),
-        }
-    }
-}
-
-/// The binding that the root's routes use for this class.
-///
-/// # Errors
-/// [`Kind::NotFound`] if there is none.
-pub(crate) fn at_root(bindings: &Bindings, class: Class) -> Result<&Binding> {
-    let missing = || not_found(format!("no binding of the class {}", class.name()));
-    bindings.at_root(class).ok_or_else(missing)
 }
 
 fn is_binding(pair: &str) -> bool {
@@ -353,19 +253,16 @@ fn by_id(binding: &Binding, id: &str) -> Result<ObjectRef> {
     })
 }
 
-pub(crate) fn not_found(message: String) -> Error {
-    Error::new(Kind::NotFound, "not_found", message)
-}
-
 #[cfg(test)]
 mod tests {
     use tallykeep_types::scopes::Scopes;
 
     use super::*;
-    use crate::routes::Access;
+    use crate::routes::{ROUTER, routes};
+    use crate::routing::route::Access;
 
     fn access(method: Method, path: &str) -> Option<Access> {
-        Target::of(&method, path).route().map(|route| route.access)
+        ROUTER.find(&method, path).route().map(|route| route.access)
     }
 
     #[test]
@@ -401,17 +298,17 @@ mod tests {
             "/admin/secret",
         ] {
             assert!(post(path).is_none() && get(path).is_none(), "{path}");
-            assert!(Target::of(&Method::POST, path).nearest().is_none(), "{path}");
+            assert!(ROUTER.find(&Method::POST, path).nearest().is_none(), "{path}");
         }
         // An unsupported method needs the same access as the path's routes.
-        let patch = Target::of(&Method::PATCH, "/check");
+        let patch = ROUTER.find(&Method::PATCH, "/check");
         assert!(patch.route().is_none());
         assert_eq!(patch.nearest().unwrap().access, Access::Scopes(Scopes::CHECK));
     }
 
     #[test]
     fn what_changes_something_under_admin_is_recorded_and_needs_admin() {
-        for route in ROUTES.iter() {
+        for route in routes() {
             let changes = route.method != Method::GET && route.admin_subject().is_some();
             assert_eq!(
                 route.is_recorded,
@@ -427,7 +324,7 @@ mod tests {
 
     #[test]
     fn an_object_is_what_its_path_names() {
-        let target = |path: &str| Target::of(&Method::POST, path);
+        let target = |path: &str| ROUTER.find(&Method::POST, path);
         let named = target("/do/B%31/name/a%3Ab/log/batch");
         assert_eq!((named.binding_name(), named.object_name()), (Ok(Some("B1")), Some("a:b")));
         assert_eq!(named.object_id(), None);

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
-use tallykeep_machine::Terms;
 use tallykeep_machine::audit::term;
+use tallykeep_machine::{NewEntry, ShardRef, Terms};
 use tallykeep_types::altered::{Entry, EntryError, Source};
 use tallykeep_types::error::{Error, Result};
 
@@ -16,6 +16,13 @@ pub struct LogEntry {
     /// `"type":…,"action":…[,"userId":…][,"ip":…],"details":{…}[,"clientTime":…][,"clientId":…]`,
     /// then the client's further members in their order and, if something was altered, `"altered":[…]`.
     pub members: Bytes,
+}
+
+impl LogEntry {
+    /// The command that appends this entry to `shard`.
+    pub(crate) fn for_shard(self, shard: ShardRef) -> NewEntry {
+        NewEntry { shard, terms: self.terms, members: self.members }
+    }
 }
 
 /// Parses the body of `/log`.

@@ -9,8 +9,8 @@ use serde_json::value::RawValue;
 use tallykeep_types::altered::{Source, is_nonempty_string};
 use tallykeep_types::error::{Error, Result};
 
-use super::{LogEntry, check_name, entry};
-use crate::base::parameters::named;
+use super::{LogEntry, entry};
+use crate::base::parameters::{check_name, named};
 use crate::bounds::POINTER_STEPS_MAX;
 
 /// The members that an event may lack.

@@ -20,7 +20,6 @@ use serde_json::value::RawValue;
 use tallykeep_api as api;
 use tallykeep_api::{Items, LogBatch, read_exactly, unreadable};
 use tallykeep_types::altered::Source;
-use tallykeep_types::bounded::Name;
 use tallykeep_types::error::{Error, Result};
 
 use crate::bounds::EVENTS_MAX;
@@ -75,11 +74,6 @@ fn lines(text: &[u8]) -> Result<Vec<&RawValue>> {
         return Err(Error::invalid("invalid_field", why));
     }
     Ok(values)
-}
-
-/// Checks that a text from a path or a query string is a valid [`Name`].
-pub(crate) fn check_name(what: &str, text: &str) -> Result<()> {
-    Name::check(text).map_err(|why| Error::invalid("invalid_field", format!("{what}: {why}")))
 }
 
 #[cfg(test)]

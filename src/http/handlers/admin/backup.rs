@@ -13,10 +13,10 @@ use tallykeep_api::bounds::BACKUP_PIECE_BYTES;
 use tallykeep_raft::Backup;
 use tallykeep_types::error::Result;
 
-use crate::Api;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
 use crate::base::stream::{self, Pieces};
+use crate::context::api::Api;
 
 /// Makes a backup and starts to stream it. Its disk space is freed when it is sent, or the client has disconnected.
 pub(crate) async fn backup(

@@ -14,10 +14,10 @@ use tallykeep_types::bounds::CLOCK_SKEW_MS_MAX;
 use tallykeep_types::error::{Error, Kind, Result};
 
 use crate::base::body::Payload;
-use crate::base::error;
-use crate::base::error::Problem;
+use crate::base::error::{self, Problem};
+use crate::base::response::json_response;
+use crate::context::api::Api;
 use crate::middleware::auth::with_details;
-use crate::{Api, json_response};
 
 /// `GET /admin/clock`. It needs no leader.
 pub(crate) async fn show(State(api): State<Arc<Api>>) -> Response {
@@ -26,7 +26,7 @@ pub(crate) async fn show(State(api): State<Arc<Api>>) -> Response {
 
 /// `POST /admin/clock/set`.
 pub(crate) async fn set(State(api): State<Arc<Api>>) -> Result<Response, Problem> {
-    api.reads.barrier(deadline::current()).await?;
+    api.cluster.reads().barrier(deadline::current()).await?;
     let before = api.cluster.fresh_clock_report().await;
     let Some(to_ms) = before.majority_time.filter(|ms| *ms >= CLOCK_SET_SINCE_MS) else {
         let why = "no majority of the nodes' wall clocks is set, and agrees within 5 s: correct them first";
@@ -56,6 +56,6 @@ async fn change(api: &Api, operation: Operation) -> Result<Response> {
         Outcome::Done => {}
         other => return Err(error::unexpected(&other)),
     }
-    api.reads.barrier(deadline::current()).await.map_err(|_| Error::unknown())?;
+    api.cluster.reads().barrier(deadline::current()).await.map_err(|_| Error::unknown())?;
     Ok(json_response(&api.cluster.clock_report()))
 }

@@ -13,8 +13,9 @@ use tallykeep_types::error::{Error, Result};
 use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
+use crate::base::response::json_response;
+use crate::context::api::Api;
 use crate::middleware::auth::with_details;
-use crate::{Api, json_response};
 
 /// `GET /healthz`: the process is alive.
 pub(crate) async fn healthz() -> Response {

@@ -18,12 +18,13 @@ use tallykeep_types::descriptor::DescriptorType;
 use tallykeep_types::error::{Error, Result};
 use tallykeep_types::limit::{Limit, Limits};
 
-use super::rules::order;
+use super::policies;
 use crate::base::body::Payload;
 use crate::base::error::{self, Problem};
-use crate::handlers::admin::policies;
+use crate::base::response::json_response;
+use crate::context::api::Api;
+use crate::context::trees::order;
 use crate::middleware::auth::with_details;
-use crate::{Api, json_response};
 
 /// Answers with the difference.
 pub(crate) async fn import(

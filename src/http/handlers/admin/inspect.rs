@@ -9,24 +9,21 @@ use axum::http::Uri;
 use axum::response::Response;
 use bytes::Bytes;
 use serde_json::value::RawValue;
-use tokio::task::spawn_blocking;
-use tokio_util::sync::CancellationToken;
 
 use tallykeep_api::{Bindings, Object, Objects, Row, ShownObject};
 use tallykeep_machine::{Quota, Settings, View as StateView, quota};
-use tallykeep_query::Source;
 use tallykeep_query::objects::{self, Cursor, List, Listed, Shown, Sizes};
 use tallykeep_types::bounds::{OBJECT_NAME_BYTES_MAX, OBJECTS_LIMIT_MAX};
 use tallykeep_types::error::{Error, Result};
 
-use crate::base::cancellable::Cancellable;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
 use crate::base::parameters::{invalid, limit, named};
+use crate::base::response::json_response;
 use crate::bindings::Binding;
 use crate::bounds::OBJECTS_LIMIT_DEFAULT;
-use crate::routing::target::{Target, not_found};
-use crate::{Api, json_response};
+use crate::context::api::Api;
+use crate::routing::target::Target;
 
 /// `GET /admin/bindings`.
 pub(crate) async fn bindings(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
@@ -58,7 +55,7 @@ pub(crate) async fn list(
     let names = ["binding", "prefix", "limit", "cursor"];
     let [binding, prefix, most, cursor] = named(uri.query().unwrap_or_default(), names)?;
     let binding = binding.ok_or_else(|| invalid("binding must be given"))?;
-    let binding = find(&api, &binding)?;
+    let binding = api.bindings.find(&binding)?;
     let prefix = prefix.unwrap_or_default();
     if prefix.len() > OBJECT_NAME_BYTES_MAX {
         let most = OBJECT_NAME_BYTES_MAX;
@@ -69,10 +66,11 @@ pub(crate) async fn list(
     let namespace = binding.namespace.id();
     let Settings { retention_ms, quotas, .. } = api.cluster.read(Settings::load).await?;
     let quota = quotas.get(&namespace).copied();
-    let List { objects, cursor } = read(&api, &client_budget, move |source, _| {
-        objects::list(source, namespace, &prefix, most, cursor.as_ref(), retention_ms)
-    })
-    .await?;
+    let List { objects, cursor } = api
+        .inspect(&client_budget, move |source, _| {
+            objects::list(source, namespace, &prefix, most, cursor.as_ref(), retention_ms)
+        })
+        .await?;
     let views = objects.into_iter().map(|Listed { id, name, sizes }| {
         view(binding, binding.namespace.hex(id), name, sizes, quota)
     });
@@ -95,15 +93,20 @@ pub(crate) async fn show(
     let asked = object.name.clone();
     let Settings { retention_ms, quotas, .. } = api.cluster.read(Settings::load).await?;
     let quota = quotas.get(&object.namespace).copied();
-    let shown = read(&api, &client_budget, move |source, _| {
-        objects::show(source, &object, most, cursor.as_ref(), retention_ms)
-    })
-    .await?;
+    let shown = api
+        .inspect(&client_budget, move |source, _| {
+            objects::show(source, &object, most, cursor.as_ref(), retention_ms)
+        })
+        .await?;
     let Shown { name, sizes, storage, cursor } = shown.ok_or_else(|| {
         let is_id =
             asked.as_ref().is_some_and(|name| name.len() == 64 && hex::decode(name).is_ok());
         let hint = if is_id { "; for an id, use --id, or /id/ in the path" } else { "" };
-        not_found(format!("{} has no object of this {}{hint}", binding.name, by(asked.as_deref())))
+        Error::not_found(format!(
+            "{} has no object of this {}{hint}",
+            binding.name,
+            by(asked.as_deref())
+        ))
     })?;
     let object = view(binding, id, name.or(asked), sizes, quota);
     let storage = storage.into_iter().map(row).collect::<Result<_>>()?;
@@ -142,27 +145,4 @@ fn view(
         alarm_time: alarm_ms,
         bytes_max: quota.and_then(|quota| quota.object_bytes_max),
     }
-}
-
-/// The binding of this name.
-pub(crate) fn find<'a>(api: &'a Api, name: &str) -> Result<&'a Binding> {
-    api.bindings.get(name).ok_or_else(|| not_found(format!("there is no binding {name:?}")))
-}
-
-/// Waits for the client's turn, and calls `read` with the state and the cluster's time.
-pub(crate) async fn read<T: Send + 'static>(
-    api: &Api,
-    client_budget: &ClientBudget,
-    read: impl FnOnce(&dyn Source, u64) -> Result<T> + Send + 'static,
-) -> Result<T> {
-    let turn = api.work.inspections.turn(client_budget.client).await?;
-    let reads = api.reads.clone();
-    let work = |is_gone: CancellationToken| async move {
-        let (now_ms, source) = reads.objects().await?;
-        let source = Cancellable::new(source, is_gone);
-        spawn_blocking(move || read(&source, now_ms))
-            .await
-            .map_err(|error| Error::internal(format!("reading the objects failed: {error}")))?
-    };
-    turn.run(work).await
 }

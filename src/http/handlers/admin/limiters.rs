@@ -13,14 +13,13 @@ use tallykeep_types::bounds::{TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX};
 use tallykeep_types::error::{Error, Result};
 use tallykeep_types::limit::Limit;
 
-use super::inspect::{find, read};
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
-use crate::base::json::check_name;
-use crate::base::parameters::{limit, named};
-use crate::bindings::{Binding, Class};
-use crate::routing::target::{Target, not_found};
-use crate::{Api, json_response};
+use crate::base::parameters::{check_name, limit, named};
+use crate::base::response::json_response;
+use crate::bindings::Class;
+use crate::context::api::Api;
+use crate::routing::target::Target;
 
 /// `GET /admin/limiters/{binding}/…`: shows a limiter without counting a request.
 ///
@@ -41,10 +40,11 @@ pub(crate) async fn show(
         check_name("type", type_)?;
     }
     let asked = object.clone();
-    let (now_ms, status) = read(&api, &client_budget, move |source, now_ms| {
-        Ok((now_ms, status(source, &asked, identifier.as_deref())?))
-    })
-    .await?;
+    let (now_ms, status) = api
+        .inspect(&client_budget, move |source, now_ms| {
+            Ok((now_ms, status(source, &asked, identifier.as_deref())?))
+        })
+        .await?;
     let LimiterStatus { name, identifier, cell } = status;
     let type_ = type_.or_else(|| type_of(name.as_deref()?, identifier.as_deref()?));
     let rule = match &type_ {
@@ -75,7 +75,8 @@ pub(crate) async fn show(
 /// `GET /admin/limiters/top`: the limiters that have refused most on this node, approximately.
 pub(crate) async fn top(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
     let [binding, most] = named(uri.query().unwrap_or_default(), ["binding", "limit"])?;
-    let binding = binding.map(|name| limiters(&api, &name)).transpose()?;
+    let binding = binding.map(|name| api.bindings.choose(Class::RateLimiter, Some(&name)));
+    let binding = binding.transpose()?;
     let most = limit(most.as_deref(), TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX)?;
     let (since_ms, top) = api.proposer.top(binding.map(|binding| binding.namespace.id()), most);
     let views = top.iter().filter_map(|one| {
@@ -93,18 +94,6 @@ pub(crate) async fn top(State(api): State<Arc<Api>>, uri: Uri) -> Result<Respons
     let limiters = views.collect();
     let node = Some(api.cluster.id());
     Ok(json_response(&TopLimiters { node, since_time: since_ms, limiters }))
-}
-
-/// The binding of this name, if it binds limiters.
-fn limiters<'a>(api: &'a Api, name: &str) -> Result<&'a Binding> {
-    let binding = find(api, name)?;
-    match binding.class {
-        Class::RateLimiter => Ok(binding),
-        class => {
-            let class = class.name();
-            Err(not_found(format!("{name} binds the class {class}, which has no limiters")))
-        }
-    }
 }
 
 /// `type` of the name `type:identifier`.

@@ -13,9 +13,9 @@ use tallykeep_machine::{Settings, quota};
 use tallykeep_runtime::metrics::{self, IntGaugeVec, gauges};
 use tallykeep_types::error::{Error, Result};
 
-use crate::Api;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
+use crate::context::api::Api;
 
 /// Held while metrics are collected and written. Some gauges are reset each time, so if two servers asked at once, one
 /// of them could miss these gauges.

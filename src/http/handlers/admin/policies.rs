@@ -6,8 +6,7 @@
 use std::sync::Arc;
 
 use axum::extract::State;
-use axum::http::header::{ETAG, IF_MATCH};
-use axum::http::{HeaderMap, HeaderValue, Uri};
+use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
 use serde_json::json;
 
@@ -19,29 +18,29 @@ use tallykeep_machine::policy::{self, ExceptionRecord, StoredPolicy};
 use tallykeep_machine::{Operation, Outcome, Refusal, SetException, SetPolicy, View};
 use tallykeep_types::bounded::TimeMs;
 use tallykeep_types::descriptor;
-use tallykeep_types::error::{Error, Kind, Result};
+use tallykeep_types::error::{Error, Result};
 use tallykeep_types::limit::Limit;
 
 use super::restarts;
+use super::revision::{expected_revision, with_revision};
 use crate::base::body::Payload;
-use crate::base::error;
-use crate::base::error::Problem;
-use crate::base::json::check_name;
-use crate::base::parameters::{flag, named};
+use crate::base::error::{self, Problem};
+use crate::base::parameters::{check_name, flag, named};
 use crate::base::percent::percent_decode;
+use crate::base::response::{iso, json_response};
 use crate::bindings::{Binding, Class};
+use crate::context::api::Api;
 use crate::handlers::envoy;
-use crate::handlers::limits::check::iso;
 use crate::middleware::auth::with_details;
-use crate::routing::target::at_root;
-use crate::{Api, json_response};
 
 /// The parameters of these routes. All but the first are only for `PUT`.
 const PARAMETERS: [&str; 3] = ["binding", "dryRun", "confirm"];
 
 /// `GET /admin/policies`: the policies of all bindings, or of one.
 pub(crate) async fn list(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
-    let wanted = binding_named(&uri)?.map(|name| find(&api, &name)).transpose()?;
+    let wanted =
+        binding_named(&uri)?.map(|name| api.bindings.choose(Class::RateLimiter, Some(&name)));
+    let wanted = wanted.transpose()?;
     let stored = api.cluster.read(policy::list).await?;
     let stored = stored
         .into_iter()
@@ -58,10 +57,7 @@ pub(crate) async fn show(State(api): State<Arc<Api>>, uri: Uri) -> Result<Respon
         .into_iter()
         .find(|stored| stored.namespace == binding.namespace.id() && stored.type_ == type_);
     let stored = stored.ok_or_else(|| no_policy(&type_, binding))?;
-    let etag = HeaderValue::try_from(format!("\"{}\"", stored.record.revision));
-    let mut response = json_response(&view(&api, stored));
-    response.headers_mut().insert(ETAG, etag.expect("digits in quotes"));
-    Ok(response)
+    Ok(with_revision(stored.record.revision, json_response(&view(&api, stored))))
 }
 
 /// `PUT /admin/policies/{type}`: `{"limits":[{"requests":100,"windowMs":60000}]}`. From the answer on, checks without
@@ -152,16 +148,6 @@ async fn set(
         Outcome::Set { existed } => Ok(existed),
         other => Err(error::unexpected(&other)),
     }
-}
-
-/// The revision in `If-Match`, such as `"7"`.
-pub(crate) fn expected_revision(headers: &HeaderMap) -> Result<Option<u64>> {
-    let Some(value) = headers.get(IF_MATCH) else { return Ok(None) };
-    let text = value.to_str().unwrap_or_default();
-    let digits = text.strip_prefix('"').and_then(|text| text.strip_suffix('"'));
-    let wrong = "If-Match: expected a revision in quotes, such as \"7\"";
-    let revision = digits.and_then(|digits| digits.parse().ok());
-    revision.map(Some).ok_or_else(|| Error::invalid("invalid_header", wrong))
 }
 
 /// `GET /admin/policies/{type}/identifiers`: the identifiers that have exceptions.
@@ -294,7 +280,7 @@ async fn set_exception(
 
 fn no_policy(type_: &str, binding: &Binding) -> Error {
     let message = format!("no policy is stored for the type {type_:?} of {}", binding.name);
-    Error::new(Kind::NotFound, "not_found", message)
+    Error::not_found(message)
 }
 
 /// The binding, the type and the identifier that a request is about. The identifier is empty if the path has none.
@@ -313,18 +299,7 @@ fn target<'a>(api: &'a Api, uri: &Uri) -> Result<(&'a Binding, String, String)> 
 
 /// The binding that a request is about.
 pub(crate) fn binding<'a>(api: &'a Api, uri: &Uri) -> Result<&'a Binding> {
-    match binding_named(uri)? {
-        Some(name) => find(api, &name),
-        None => at_root(&api.bindings, Class::RateLimiter),
-    }
-}
-
-fn find<'a>(api: &'a Api, name: &str) -> Result<&'a Binding> {
-    let binding = api.bindings.get(name).filter(|binding| binding.class == Class::RateLimiter);
-    binding.ok_or_else(|| {
-        let message = format!("there is no binding {name:?} of the class RateLimiter");
-        Error::new(Kind::NotFound, "not_found", message)
-    })
+    api.bindings.choose(Class::RateLimiter, binding_named(uri)?.as_deref())
 }
 
 /// Refuses the parameters of `PUT` in another change, which must not ignore a `dryRun`.

@@ -6,8 +6,7 @@
 use std::sync::Arc;
 
 use axum::extract::State;
-use axum::http::header::ETAG;
-use axum::http::{HeaderMap, HeaderValue, Uri};
+use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
 use serde_json::json;
 
@@ -20,16 +19,14 @@ use tallykeep_types::bounded::Integer;
 use tallykeep_types::duration::format_ms;
 use tallykeep_types::error::{Error, Kind, Result};
 
-use super::inspect;
-use super::policies::expected_revision;
+use super::revision::{expected_revision, with_revision};
 use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
-use crate::base::error;
-use crate::base::error::Problem;
+use crate::base::error::{self, Problem};
 use crate::base::parameters::named;
-use crate::handlers::limits::check::iso;
+use crate::base::response::{iso, json_response};
+use crate::context::api::Api;
 use crate::middleware::auth::with_details;
-use crate::{Api, json_response};
 
 /// `GET /admin/settings`.
 pub(crate) async fn show(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
@@ -103,7 +100,7 @@ fn changed(api: &Api, mut settings: Settings, change: &SettingsChange) -> Result
     keys.retention_ms = change.idempotency_retention_ms.map_or(keys.retention_ms, Integer::get);
     keys.answers_max = change.idempotency_answers_max.map_or(keys.answers_max, Integer::get);
     for (binding, change) in &change.quotas {
-        let quota = settings.quotas.entry(inspect::find(api, binding)?.namespace.id()).or_default();
+        let quota = settings.quotas.entry(api.bindings.find(binding)?.namespace.id()).or_default();
         if let Some(max) = change.object_bytes_max {
             quota.object_bytes_max = max.map(Integer::get);
         }
@@ -136,7 +133,7 @@ async fn irreversible(
             count().map_err(Error::unreadable)
         };
         let Expiring { until_ms, entries, logs, unarchived, held } =
-            inspect::read(api, client_budget, count).await?;
+            api.inspect(client_budget, count).await?;
         let until = iso(until_ms)?;
         said.push(format!(
             "This deletes {entries} entries in {logs} logs now, up to {until}; {unarchived} of them are in no archive."
@@ -158,7 +155,7 @@ fn answer(api: &Api, settings: &Settings, revision: u64) -> Response {
             settings.quotas.get(&binding.namespace.id()).copied().unwrap_or_default();
         (binding.name.clone(), api::Quota { object_bytes_max, objects_max })
     });
-    let mut response = json_response(&api::Settings {
+    let response = json_response(&api::Settings {
         revision,
         retention_ms: settings.retention_ms,
         retention_locked: settings.retention_locked,
@@ -167,7 +164,5 @@ fn answer(api: &Api, settings: &Settings, revision: u64) -> Response {
         idempotency_answers_max: settings.idempotency.answers_max,
         quotas: quotas.collect(),
     });
-    let etag = HeaderValue::try_from(format!("\"{revision}\"")).expect("digits in quotes");
-    response.headers_mut().insert(ETAG, etag);
-    response
+    with_revision(revision, response)
 }

@@ -22,11 +22,11 @@ use tallykeep_types::error::{Error, Result};
 use tallykeep_types::scopes::Scopes;
 
 use crate::base::body::Payload;
-use crate::base::error;
-use crate::base::error::Problem;
+use crate::base::error::{self, Problem};
+use crate::base::response::json_response;
 use crate::bindings::Class;
+use crate::context::api::Api;
 use crate::middleware::auth::with_details;
-use crate::{Api, json_response};
 
 /// `GET /admin/tokens`: all tokens, including expired ones.
 pub(crate) async fn list(State(api): State<Arc<Api>>) -> Result<Response, Problem> {

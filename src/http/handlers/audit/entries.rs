@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use tallykeep_api::Logged;
-use tallykeep_machine::{Answered, IdempotencyKey, NewEntry, Operation, Outcome, ShardRef};
+use tallykeep_machine::{Answered, IdempotencyKey, NewEntry, Operation, Outcome};
 use tallykeep_query::{Cursor, Page, Scope, page};
 use tallykeep_types::error::{Error, Result};
 
@@ -25,13 +25,14 @@ use crate::base::body::Payload;
 use crate::base::budget::Claim;
 use crate::base::cancellable::Cancellable;
 use crate::base::client_budget::ClientBudget;
-use crate::base::error::Problem;
-use crate::base::{error, json};
+use crate::base::error::{self, Problem};
+use crate::base::json;
+use crate::base::response::{json_response, response_of};
 use crate::bounds::{ANSWER_BYTES_FREE, EXPORT_CHUNK_BYTES};
-use crate::handlers::idempotency::{KeyHeader, mark};
+use crate::context::api::Api;
+use crate::context::idempotency::{KeyHeader, mark};
+use crate::context::place::Place;
 use crate::middleware::auth::{filter_details, with_details};
-use crate::routing::target::Place;
-use crate::{Api, json_response, response_of};
 
 /// `POST /log`: logs to the path's shard, or, at the root, to the shard of the day on which the leader stamps the
 /// entry.
@@ -50,7 +51,7 @@ pub(crate) async fn log(
     let mapping = json::Mapping::of_one(uri.query().unwrap_or_default())?;
     let read = |body: &[u8]| mapping.entry(body);
     let logged = body.parse_entries(client_budget.client, &api.work.long_bodies, read).await?;
-    append(&api, key, entry(place.shard(), logged)).await
+    append(&api, key, logged.for_shard(place.shard())).await
 }
 
 /// `POST /query`: reads the path's shard, or all shards in the time range.
@@ -64,11 +65,6 @@ pub(crate) async fn query(
     let what = filter_details(&query.filter);
     let page = read(&api, client_budget, place.entries(), query).await;
     Ok(with_details(page, what))
-}
-
-/// An entry for `shard`.
-pub(crate) fn entry(shard: ShardRef, entry: json::LogEntry) -> NewEntry {
-    NewEntry { shard, terms: entry.terms, members: entry.members }
 }
 
 async fn append(
@@ -98,7 +94,7 @@ async fn read(
     let cursor = cursor.map(|text| Cursor::parse(&text, &scope, &filter)).transpose()?;
     // A page may be large, so the number of concurrent queries is limited.
     let turn = api.work.queries.turn(client).await?;
-    let (reads, node) = (api.reads.clone(), api.cosign.node().clone());
+    let (reads, node) = (api.cluster.reads().clone(), api.cluster.clone());
     let work = |is_gone: CancellationToken| async move {
         let snapshot = Cancellable::new(reads.snapshot().await?, is_gone);
         let mut room = Room { memory, bytes: ANSWER_BYTES_FREE, refusal: None };

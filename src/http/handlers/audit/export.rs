@@ -22,13 +22,13 @@ use tallykeep_runtime::background;
 use tallykeep_types::error::{Error, Result};
 
 use super::proof::{self, Log};
-use crate::Api;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
 use crate::base::parameters::{Format, Parameters, named, parameters};
 use crate::base::stream::{self, DetectsTruncation, Pieces};
 use crate::bounds::EXPORT_CHUNK_BYTES;
-use crate::routing::target::Place;
+use crate::context::api::Api;
+use crate::context::place::Place;
 
 /// `X-Csv-Escape`: how cells that a spreadsheet would execute are escaped.
 const CSV_ESCAPE: HeaderName = HeaderName::from_static("x-csv-escape");
@@ -73,9 +73,9 @@ async fn start(
     parameters: Parameters,
 ) -> Result<Response, Problem> {
     let claim = api.work.exports.claim(client_budget.client, 1)?;
-    let snapshot = api.reads.snapshot().await?;
+    let snapshot = api.cluster.reads().snapshot().await?;
     let Parameters { format, filter } = parameters;
-    let archived_ms = tallykeep_query::archived_until(api.cosign.node().state(), &scope, &filter);
+    let archived_ms = tallykeep_query::archived_until(api.cluster.state(), &scope, &filter);
     let archived_ms = archived_ms.map_err(Error::unreadable)?;
     let mut walk = Walk::new(&scope, filter);
     // The thread that reads may end after the one that writes, and must not outlive the claim.

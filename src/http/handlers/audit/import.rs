@@ -21,13 +21,12 @@ use tallykeep_types::error::{Error, Result};
 
 use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
-use crate::base::error::Problem;
+use crate::base::error::{self, Problem};
+use crate::base::json;
 use crate::base::parameters::{flag, named};
-use crate::base::{error, json};
+use crate::base::response::json_response;
 use crate::bindings::Class;
-use crate::handlers::admin::inspect::read;
-use crate::routing::target::at_root;
-use crate::{Api, json_response};
+use crate::context::api::Api;
 
 /// The options in the query string.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,7 +44,7 @@ pub(crate) async fn import(
     uri: Uri,
     body: Payload,
 ) -> Result<Response, Problem> {
-    let namespace = &at_root(&api.bindings, Class::AuditLogger)?.namespace;
+    let namespace = &api.bindings.choose(Class::AuditLogger, None)?.namespace;
     let Options { keep_expired, dry_run } = options(uri.query().unwrap_or_default())?;
     let mut cursor = None;
     let items = body.parse(|body| {
@@ -106,7 +105,7 @@ async fn try_out(
     before: Option<Progress>,
 ) -> Result<(Vec<Placed>, Option<Progress>)> {
     let node = api.cluster.clone();
-    read(api, client_budget, move |source, now_ms| {
+    api.inspect(client_budget, move |source, now_ms| {
         let view = WithRegisters { snapshot: &*source.with_cells(Vec::new()), state: node.state() };
         dry_run::import(&view, now_ms, &namespace, &import, before).map_err(Error::unreadable)
     })

@@ -15,12 +15,12 @@ use tallykeep_types::bounds::TIME_MS_MAX;
 use tallykeep_types::error::{Error, Result};
 
 use crate::base::body::Payload;
-use crate::base::error;
-use crate::base::error::Problem;
-use crate::base::json::check_name;
+use crate::base::error::{self, Problem};
+use crate::base::parameters::check_name;
 use crate::base::percent::percent_decode;
+use crate::base::response::json_response;
+use crate::context::api::Api;
 use crate::middleware::auth::with_details;
-use crate::{Api, json_response};
 
 /// `GET /admin/holds`.
 pub(crate) async fn list(State(api): State<Arc<Api>>) -> Result<Response, Problem> {

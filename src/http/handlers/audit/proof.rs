@@ -17,12 +17,12 @@ use tallykeep_query::{Filter, Scope};
 use tallykeep_tlog::{TILE_WIDTH, Tile};
 use tallykeep_types::error::{Error, Kind, Result};
 
-use crate::Api;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
 use crate::base::parameters::{invalid, named, time};
-use crate::handlers::admin::inspect::read;
-use crate::routing::target::{Place, Target, not_found};
+use crate::context::api::Api;
+use crate::context::place::Place;
+use crate::routing::target::Target;
 
 /// The longest time that is usual for caches, in seconds.
 const YEAR_S: u64 = 365 * 24 * 60 * 60;
@@ -72,7 +72,7 @@ pub(crate) async fn find(
     let at_ms = at_ms.or_else(|| time_of(id)).ok_or_else(|| {
         invalid("id is not one that tallykeep has made, so timestamp must be given too")
     })?;
-    let (id, node) = (id.to_owned(), api.cosign.node().clone());
+    let (id, node) = (id.to_owned(), api.cluster.clone());
     let find = move |source: &dyn tallykeep_query::Source, _| {
         let snapshot = source.with_cells(Vec::new());
         let found = tree::find(&*snapshot, &scope, at_ms, &id).map_err(Error::unreadable)?;
@@ -89,7 +89,7 @@ pub(crate) async fn find(
         };
         Err(Error::new(Kind::NotFound, "unknown_entry", message))
     };
-    read(api, client_budget, find).await
+    api.inspect(client_budget, find).await
 }
 
 /// The time in a UUIDv7, in ms since the Unix epoch.
@@ -116,8 +116,7 @@ pub(crate) async fn checkpoint(
 /// `/ledger/tlog/witnessed`: the ledger's last checkpoint that outside witnesses have cosigned.
 pub(crate) async fn witnessed(State(api): State<Arc<Api>>) -> Result<Response, Problem> {
     let signed = api.cosign.last_witnessed().await?;
-    let signed =
-        signed.ok_or_else(|| not_found("no witness has cosigned the ledger".to_owned()))?;
+    let signed = signed.ok_or_else(|| Error::not_found("no witness has cosigned the ledger"))?;
     Ok(file(TEXT, signed.to_text().into()))
 }
 
@@ -140,7 +139,7 @@ pub(crate) async fn tile(
     uri: Uri,
 ) -> Result<Response, Problem> {
     let tile = uri.path().rsplit_once("/tlog/tile/").and_then(|(_, path)| Tile::parse(path));
-    let tile = tile.ok_or_else(|| not_found("this is not the path of a tile".to_owned()))?;
+    let tile = tile.ok_or_else(|| Error::not_found("this is not the path of a tile"))?;
     let read_tile = move |source: &dyn tallykeep_query::Source, _| {
         let snapshot = source.with_cells(Vec::new());
         let shard = tree::shard(&*snapshot, &object).map_err(Error::unreadable)?;
@@ -148,9 +147,9 @@ pub(crate) async fn tile(
         let bytes = tree::tile(&*snapshot, &shard, tile).map_err(Error::unreadable)?;
         Ok(bytes.map(|bytes| (bytes, shard)))
     };
-    let found = read(&api, &client_budget, read_tile).await?;
+    let found = api.inspect(&client_budget, read_tile).await?;
     let (bytes, shard) =
-        found.ok_or_else(|| not_found("the tree does not have this tile yet".to_owned()))?;
+        found.ok_or_else(|| Error::not_found("the tree does not have this tile yet"))?;
     let mut response = file("application/octet-stream", bytes);
     if tile.width == TILE_WIDTH {
         let Settings { retention_ms, .. } = api.cluster.read(Settings::load).await?;
@@ -186,7 +185,7 @@ async fn shard(
     object: ObjectRef,
     client_budget: &ClientBudget,
 ) -> Result<(ObjectRef, Shard)> {
-    read(api, client_budget, move |source, _| {
+    api.inspect(client_budget, move |source, _| {
         let shard = tree::shard(&*source.with_cells(Vec::new()), &object);
         let shard = shard.map_err(Error::unreadable)?.ok_or_else(no_shard)?;
         Ok((object, shard))
@@ -195,7 +194,7 @@ async fn shard(
 }
 
 pub(crate) fn no_shard() -> Error {
-    not_found("there is no such audit log, or all of its entries have expired".to_owned())
+    Error::not_found("there is no such audit log, or all of its entries have expired")
 }
 
 /// A file that caches must ask for again: when a log has expired, another one may have its address.

@@ -31,14 +31,12 @@ use tallykeep_types::error::{Error, Kind, Result};
 use super::proof::{Log, find};
 use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
-use crate::base::error;
-use crate::base::error::Problem;
+use crate::base::error::{self, Problem};
 use crate::base::parameters::{invalid, named};
+use crate::base::response::json_response;
 use crate::bindings::{Binding, Class};
-use crate::handlers::admin::inspect;
+use crate::context::api::Api;
 use crate::middleware::auth::{filter_details, with_details};
-use crate::routing::target::{at_root, not_found};
-use crate::{Api, json_response};
 
 /// `POST /admin/redactions/{object}`: redacts one entry. A repetition erases its text again, if that may have come back.
 pub(crate) async fn redact(
@@ -165,9 +163,9 @@ fn filter(new: &FilteredRedaction) -> Result<Filter> {
 
 /// The binding of audit logs with this name, or the one at the root.
 fn binding<'a>(api: &'a Api, name: Option<&str>) -> Result<&'a Binding> {
-    let Some(name) = name else { return at_root(&api.bindings, Class::AuditLogger) };
+    let Some(name) = name else { return api.bindings.choose(Class::AuditLogger, None) };
     let binding = api.bindings.get(name).filter(|binding| binding.class == Class::AuditLogger);
-    binding.ok_or_else(|| not_found(format!("there is no binding {name:?} of audit logs")))
+    binding.ok_or_else(|| Error::not_found(format!("there is no binding {name:?} of audit logs")))
 }
 
 fn select(
@@ -192,7 +190,7 @@ async fn redact_selected(
 ) -> Result<Option<u64>> {
     let holds = api.cluster.read(legal_hold::list).await?;
     while !selection.is_done() {
-        let step = inspect::read(api, client_budget, move |source, _| {
+        let step = api.inspect(client_budget, move |source, _| {
             let selected = selection.step(&*source.with_cells(Vec::new()));
             Ok((selected.map_err(Error::unreadable)?, selection))
         });

@@ -8,7 +8,6 @@
 //! node that cannot decide answers `UNAVAILABLE`.
 
 mod grpc;
-mod import;
 mod messages;
 mod rules;
 
@@ -32,18 +31,16 @@ use tallykeep_types::error::{Error, Kind, Result};
 use tallykeep_types::limit::OnExpiry;
 
 use self::grpc::Call;
-pub(crate) use self::import::import;
 use self::messages::{
     Code, CommitRequest, CommitResponse, Descriptor, Duration, RateLimitRequest, RateLimitResponse,
     ReserveRequest, ReserveResponse,
 };
 use self::rules::Rules;
-pub(crate) use self::rules::Trees;
-use crate::Api;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error;
 use crate::bounds::{ATOMIC_CHECKS_MAX, HITS_MAX, RESERVATION_TTL_MS_DEFAULT};
-use crate::routing::target::Place;
+use crate::context::api::Api;
+use crate::context::place::Place;
 
 /// How often the policies of a request are looked for, if one of them is removed before the request is decided.
 const ATTEMPTS: usize = 3;

@@ -7,7 +7,6 @@ use axum::extract::State;
 use axum::http::header::RETRY_AFTER;
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use chrono::{DateTime, SecondsFormat};
 
 use tallykeep_api as api;
 use tallykeep_api::Done;
@@ -22,12 +21,13 @@ use tallykeep_types::error::{Error, Result};
 use tallykeep_types::limit::Limit;
 
 use crate::base::body::Payload;
-use crate::base::error;
-use crate::base::error::Problem;
-use crate::handlers::idempotency::{KeyHeader, mark};
+use crate::base::error::{self, Problem};
+use crate::base::response::{iso, json_response};
+use crate::context::api::Api;
+use crate::context::idempotency::{KeyHeader, mark};
+use crate::context::place::Place;
+use crate::context::standard_headers::StandardHeaders;
 use crate::middleware::tail;
-use crate::routing::target::Place;
-use crate::{Api, StandardHeaders, json_response};
 
 /// `X-RateLimit-Limit`: the limit that was applied.
 const LIMIT: HeaderName = HeaderName::from_static("x-ratelimit-limit");
@@ -292,15 +292,6 @@ pub(crate) fn shown(decision: &Decision) -> api::Decision {
         limits: named.collect(),
         would_refuse: decision.would_refuse,
     }
-}
-
-/// `2021-10-18T12:00:00.000Z`.
-pub(crate) fn iso(ms: u64) -> Result<String> {
-    i64::try_from(ms)
-        .ok()
-        .and_then(DateTime::from_timestamp_millis)
-        .map(|time| time.to_rfc3339_opts(SecondsFormat::Millis, true))
-        .ok_or_else(|| Error::internal(format!("no calendar has the time {ms} ms")))
 }
 
 #[cfg(test)]

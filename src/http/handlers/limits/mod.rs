@@ -2,4 +2,3 @@
 
 pub(crate) mod check;
 pub(crate) mod reserve;
-pub(crate) mod standard_headers;

@@ -23,13 +23,13 @@ use tallykeep_types::error::{Error, Result};
 use super::check;
 use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
-use crate::base::error;
-use crate::base::error::Problem;
+use crate::base::error::{self, Problem};
+use crate::base::response::json_response;
 use crate::bounds::{ATOMIC_CHECKS_MAX, RESERVATION_TTL_MS_DEFAULT};
-use crate::handlers::idempotency::{KeyHeader, mark};
+use crate::context::api::Api;
+use crate::context::idempotency::{KeyHeader, mark};
+use crate::context::place::Place;
 use crate::middleware::tail;
-use crate::routing::target::Place;
-use crate::{Api, json_response};
 
 /// `POST /reserve`: counts like a check. The real cost is set later.
 pub(crate) async fn reserve(

@@ -23,7 +23,7 @@ use super::table::Bearer;
 use crate::base::error::Problem;
 use crate::base::request_id::RequestId;
 use crate::bounds::RECORDED_TARGET_BYTES_MAX;
-use crate::routes::Route;
+use crate::routing::route::Route;
 
 /// Stands for a value that is not recorded.
 const HIDDEN: &str = "hidden";

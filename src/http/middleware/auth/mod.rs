@@ -37,7 +37,7 @@ use tallykeep_types::error::{Error, Kind, Result};
 use crate::base::budget::Client;
 use crate::base::request_id::RequestId;
 use crate::bindings::{Bindings, Class, RECORD};
-use crate::routes::{Access, Route};
+use crate::routing::route::{Access, Route};
 use crate::routing::target::Target;
 
 pub(crate) use action::{filter_details, with_details};
@@ -362,7 +362,7 @@ mod tests {
     use tallykeep_types::scopes::Scopes;
 
     use super::*;
-    use crate::routes::ROUTES;
+    use crate::routes::{ROUTER, routes};
     use crate::tests::lonely_node;
 
     const SOURCE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
@@ -403,7 +403,7 @@ mod tests {
     }
 
     fn passes(guard: &Guard, request: &Request<()>) -> Result<Admitted> {
-        let target = Target::of(request.method(), request.uri().path());
+        let target = ROUTER.find(request.method(), request.uri().path());
         guard.admit(request, &target, SOURCE, &RequestId::new())
     }
 
@@ -464,10 +464,10 @@ mod tests {
         let id = namespace.hex(namespace.object(RECORD).id);
         let restricted =
             [token(Scopes::ALL, &["AUDIT_LOGGER"], &[]), token(Scopes::ALL, &[], &["tally"])];
-        for route in ROUTES.iter().filter(|route| route.class != Some(Class::RateLimiter)) {
+        for route in routes().filter(|route| route.class != Some(Class::RateLimiter)) {
             for (path, _) in route.paths().into_iter().filter(|(_, by)| by.is_some()) {
                 let path = path.replace("{binding}", "AUDIT_LOGGER").replace("{id}", &id);
-                let target = Target::of(&route.method, &path.replace("{name}", RECORD));
+                let target = ROUTER.find(&route.method, &path.replace("{name}", RECORD));
                 assert_eq!(guard.check(&token(Scopes::ALL, &[], &[]), route, &target), Ok(()));
                 for token in &restricted {
                     assert!(guard.check(token, route, &target).is_err(), "{path}");
@@ -482,7 +482,7 @@ mod tests {
         let guard = guard(dir.path(), Some(&[])).await;
         for (scope, path) in [(Scopes::METRICS, "/metrics"), (Scopes::BACKUP, "/admin/backup")] {
             let token = token(scope, &[], &[]);
-            let closed = ROUTES.iter().filter(|route| matches!(route.access, Access::Scopes(_)));
+            let closed = routes().filter(|route| matches!(route.access, Access::Scopes(_)));
             let opened =
                 closed.filter(|route| guard.check(&token, route, &Target::default()).is_ok());
             assert_eq!(opened.map(|route| route.path).collect::<Vec<_>>(), [path]);
@@ -494,7 +494,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let guard = guard(dir.path(), Some(&[])).await;
         let check = |token: &Token, method: Method, path: &str| {
-            let target = Target::of(&method, path);
+            let target = ROUTER.find(&method, path);
             let route = target.route().unwrap();
             guard.check(token, route, &target).err().map(|error| error.code)
         };

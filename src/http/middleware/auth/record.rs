@@ -12,7 +12,6 @@ use tallykeep_types::error::{Error, Kind, Result};
 
 use crate::base::{error, json};
 use crate::bindings::{Bindings, RECORD};
-use crate::handlers::audit::entries;
 
 /// Writes the admin audit log.
 pub(crate) struct Record {
@@ -37,7 +36,7 @@ impl Record {
         let Some((object, key)) = &self.shard else { return Ok(()) };
         let entry = json::entry(&serde_json::to_vec(entry).expect("a value is JSON"))?;
         let shard = ShardRef::Object { object: object.clone(), key: *key };
-        match self.proposer.record(entries::entry(shard, entry)).await? {
+        match self.proposer.record(entry.for_shard(shard)).await? {
             Outcome::Logged { .. } => Ok(()),
             other => Err(error::unexpected(&other)),
         }

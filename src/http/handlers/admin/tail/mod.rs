@@ -1,7 +1,9 @@
-//! The answer to a tail client: server-sent events (WHATWG HTML, section 9.2).
+//! `GET /admin/tail`: the requests that this node answers, as server-sent events (WHATWG HTML, section 9.2).
 //!
 //! A `request` event is a request as JSON. A `dropped` event is `{"count":n}`: the number of lost events, before any
 //! filter. While the node answers no requests, comments show that it is still there.
+
+mod filter;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -22,13 +24,12 @@ use tallykeep_runtime::metrics::metrics;
 use tallykeep_types::bounds::STREAM_STALL_TIMEOUT;
 use tallykeep_types::error::Result;
 
-use super::Watcher;
-use super::filter::Filter;
-use crate::Api;
+use self::filter::Filter;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
 use crate::bounds::{STREAM_QUEUE_MAX, TAIL_HEARTBEAT_INTERVAL, TAIL_PIECE_BYTES, TAIL_QUEUE_MAX};
-use crate::handlers::admin::inspect::find;
+use crate::context::api::Api;
+use crate::middleware::tail::Watcher;
 
 /// A comment in the stream, which clients ignore.
 const HEARTBEAT: &[u8] = b":\n\n";
@@ -42,7 +43,7 @@ pub(crate) async fn tail(
     let filter = Filter::parse(uri.query().unwrap_or_default())?;
     if let Some(name) = filter.binding() {
         // With a mistyped name, the client would wait forever.
-        find(&api, name)?;
+        api.bindings.find(name)?;
     }
     let watcher = api.tail.watch(client_budget.client)?;
     let (sender, receiver) = mpsc::channel(STREAM_QUEUE_MAX);
@@ -61,7 +62,7 @@ pub(crate) async fn tail(
 
 /// Sends the events that pass `filter`, until the client disconnects or reads nothing for too long, or the node stops.
 async fn follow(mut watcher: Watcher, mut filter: Filter, sender: mpsc::Sender<Bytes>) {
-    let ended = watcher.tail.shared.ended.clone();
+    let ended = watcher.ended();
     // Sent at once, so that the client knows that it gets every request from now on.
     let mut text = HEARTBEAT.to_vec();
     let mut heartbeat_at = Instant::now();
@@ -129,7 +130,7 @@ mod tests {
     use crate::base::budget::Client;
     use crate::base::request_id::RequestId;
     use crate::middleware::tail::Tail;
-    use crate::routing::target::Target;
+    use crate::routes::ROUTER;
 
     #[tokio::test(start_paused = true)]
     async fn a_client_whose_filter_rejects_all_requests_gets_heartbeats() {
@@ -140,7 +141,7 @@ mod tests {
             let request = Request::post("/check").body(()).unwrap();
             loop {
                 sleep(Duration::from_secs(1)).await;
-                let seen = tail.see(&request, &Target::of(request.method(), "/check")).unwrap();
+                let seen = tail.see(&request, &ROUTER.find(request.method(), "/check")).unwrap();
                 let labels = ["", "", "/check"];
                 let mut response = Response::new(Body::empty());
                 tail.answered(seen, labels, Duration::ZERO, &RequestId::new(), &mut response);

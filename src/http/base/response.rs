@@ -1,0 +1,34 @@
+//! Successful answers.
+
+use axum::body::Body;
+use axum::http::HeaderValue;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::Response;
+use chrono::{DateTime, SecondsFormat};
+use serde::Serialize;
+
+use tallykeep_types::error::{Error, Result};
+
+/// A 200 with a JSON body.
+pub(crate) fn json_response(body: &impl Serialize) -> Response {
+    // Most answers are to checks, and are shorter.
+    let mut json = Vec::with_capacity(128);
+    serde_json::to_writer(&mut json, body).expect("a body of the API is JSON");
+    response_of(json)
+}
+
+/// A 200 whose body is already JSON.
+pub(crate) fn response_of(json: impl Into<Body>) -> Response {
+    let mut response = Response::new(json.into());
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
+}
+
+/// `2021-10-18T12:00:00.000Z`.
+pub(crate) fn iso(ms: u64) -> Result<String> {
+    i64::try_from(ms)
+        .ok()
+        .and_then(DateTime::from_timestamp_millis)
+        .map(|time| time.to_rfc3339_opts(SecondsFormat::Millis, true))
+        .ok_or_else(|| Error::internal(format!("no calendar has the time {ms} ms")))
+}

@@ -1,0 +1,103 @@
+//! The state that all handlers share.
+
+use std::sync::Arc;
+
+use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
+
+use tallykeep_cosign::Cosign;
+use tallykeep_propose::Proposer;
+use tallykeep_query::Source;
+use tallykeep_raft::Node;
+use tallykeep_tls::Reloadable;
+use tallykeep_types::error::{Error, Result};
+
+use super::standard_headers::StandardHeaders;
+use super::trees::Trees;
+use crate::base::budget::Budget;
+use crate::base::cancellable::Cancellable;
+use crate::base::client_budget::ClientBudget;
+use crate::base::tagged::Tagged;
+use crate::bindings::Bindings;
+use crate::bounds::{
+    BACKUPS_MAX, EXPORTS_MAX, HASHES_MAX, INSPECTIONS_MAX, LONG_BODIES_MAX, METRICS_MAX,
+    QUERIES_MAX,
+};
+use crate::middleware::auth::Guard;
+use crate::middleware::tail::Tail;
+
+/// What all routes share.
+pub struct Api {
+    /// The only way to change the state.
+    pub(crate) proposer: Proposer,
+    /// This node, as a member of the cluster.
+    pub(crate) cluster: Node,
+    /// Proves what the audit log contains.
+    pub(crate) cosign: Cosign,
+    /// The namespaces, by the names that clients use for them.
+    pub(crate) bindings: Bindings,
+    /// The certificates that this node uses.
+    pub(crate) certificates: Vec<Arc<dyn Reloadable>>,
+    /// Decides which requests are allowed.
+    pub guard: Arc<Guard>,
+    /// Further headers of decisions.
+    pub(crate) standard_headers: Option<StandardHeaders>,
+    /// The answer of `/openapi.json`.
+    pub(crate) description: Tagged,
+    /// Sends requests to clients of `/admin/tail`.
+    pub(crate) tail: Tail,
+    /// The budgets for concurrent work.
+    pub(crate) work: Work,
+    /// Finds the policies for descriptors of Envoy.
+    pub(crate) trees: Trees,
+}
+
+/// Limits how much work this node does at once for all clients together. Each running task takes one unit.
+pub(crate) struct Work {
+    /// Long bodies with audit entries.
+    pub(crate) long_bodies: Arc<Budget>,
+    /// Pages of `/query`.
+    pub(crate) queries: Arc<Budget>,
+    /// Pages of objects.
+    inspections: Arc<Budget>,
+    /// Hashes of the whole state.
+    pub(crate) hashes: Arc<Budget>,
+    /// Answers of `/metrics`.
+    pub(crate) metrics: Arc<Budget>,
+    pub(crate) exports: Arc<Budget>,
+    pub(crate) backups: Arc<Budget>,
+}
+
+impl Default for Work {
+    fn default() -> Self {
+        Self {
+            long_bodies: Budget::new("long bodies", LONG_BODIES_MAX),
+            queries: Budget::new("queries", QUERIES_MAX),
+            inspections: Budget::new("looks at objects", INSPECTIONS_MAX),
+            hashes: Budget::new("hashes of the state", HASHES_MAX),
+            metrics: Budget::new("requests for metrics", METRICS_MAX),
+            exports: Budget::new("exports", EXPORTS_MAX),
+            backups: Budget::new("backups", BACKUPS_MAX),
+        }
+    }
+}
+
+impl Api {
+    /// Waits for the client's turn, and calls `read` with the state and the cluster's time.
+    pub(crate) async fn inspect<T: Send + 'static>(
+        &self,
+        client_budget: &ClientBudget,
+        read: impl FnOnce(&dyn Source, u64) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let turn = self.work.inspections.turn(client_budget.client).await?;
+        let reads = self.cluster.reads().clone();
+        let work = |is_gone: CancellationToken| async move {
+            let (now_ms, source) = reads.objects().await?;
+            let source = Cancellable::new(source, is_gone);
+            spawn_blocking(move || read(&source, now_ms))
+                .await
+                .map_err(|error| Error::internal(format!("reading the objects failed: {error}")))?
+        };
+        turn.run(work).await
+    }
+}

@@ -1,0 +1,7 @@
+//! What handlers work with: the node ([`api::Api`]), and the objects and the idempotency key of a request.
+
+pub(crate) mod api;
+pub(crate) mod idempotency;
+pub(crate) mod place;
+pub(crate) mod standard_headers;
+pub(crate) mod trees;

@@ -1,0 +1,163 @@
+//! Puts the layers together: the table of routes, the steps of a request, and the connections.
+
+use std::sync::Arc;
+
+use axum::body::{Body, HttpBody};
+use axum::extract::Request;
+use axum::http::Method;
+use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use axum::response::{IntoResponse, Response};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use tokio::net::TcpListener;
+
+use tallykeep_cosign::Cosign;
+use tallykeep_propose::Proposer;
+use tallykeep_runtime::metrics::{self, gauges};
+use tallykeep_tls::{ClientTls, Reloadable};
+use tallykeep_types::error::Error;
+
+use crate::base::budget::Budget;
+use crate::base::error::Problem;
+use crate::bindings::Bindings;
+use crate::bounds::CLIENTS_BYTES_MAX;
+use crate::connection::{self, Connections};
+use crate::context::api::{Api, Work};
+use crate::context::standard_headers::StandardHeaders;
+use crate::context::trees::Trees;
+use crate::handlers::admin::cluster;
+use crate::middleware::auth::{Auth, Guard, HostNames};
+use crate::middleware::request::{Answer, Answering, Requests};
+use crate::middleware::tail::Tail;
+use crate::middleware::traffic::{Telemetry, Traffic};
+use crate::openapi;
+use crate::routes::{self, ROUTER, documented, routes};
+use crate::routing::target::Target;
+
+/// The metrics of a node whose data cannot be trusted.
+const UNTRUSTED_METRICS: [&str; 4] = [
+    "tallykeep_build_info",
+    "tallykeep_ready",
+    "tallykeep_data_untrusted",
+    "tallykeep_set_aside_copies",
+];
+
+impl Api {
+    /// Clients need tokens if there is an `auth`. Otherwise, browsers may reach this node only by the names in `hosts`.
+    pub fn new(
+        proposer: Proposer,
+        cosign: Cosign,
+        bindings: Bindings,
+        certificates: Vec<Arc<dyn Reloadable>>,
+        auth: Option<Auth<'_>>,
+        hosts: HostNames,
+        standard_headers: Option<StandardHeaders>,
+    ) -> Arc<Self> {
+        let cluster = cosign.node().clone();
+        let guard = Guard::new(cluster.clone(), proposer.clone(), bindings.clone(), auth, hosts);
+        let description = openapi::describe(documented(), &bindings, guard.needs_tokens());
+        let clocked = cluster.clone();
+        let tail = Tail::new(cluster.id(), move || clocked.now_ms());
+        Arc::new(Self {
+            proposer,
+            cluster,
+            cosign,
+            bindings,
+            certificates,
+            guard: Arc::new(guard),
+            standard_headers,
+            description,
+            tail,
+            work: Work::default(),
+            trees: Trees::default(),
+        })
+    }
+}
+
+/// Serves the routes of `api` on connections of `listener`, over TLS if there is `tls`. When `shutdown` completes,
+/// finishes the requests in flight and returns.
+pub fn serve(
+    listener: TcpListener,
+    tls: Option<Arc<ClientTls>>,
+    connections: Connections,
+    api: Arc<Api>,
+    telemetry: Telemetry,
+    shutdown: BoxFuture<'static, ()>,
+) -> BoxFuture<'static, ()> {
+    let requests = Requests {
+        router: &ROUTER,
+        traffic: Traffic::new(routes(), &api.bindings, api.tail.clone(), telemetry),
+        guard: Some(api.guard.clone()),
+        memory: Budget::new("requests", CLIENTS_BYTES_MAX),
+        answering: answering(api),
+    };
+    connection::serve(listener, tls, connections, requests, shutdown)
+}
+
+/// As [`serve`], for a node whose data cannot be trusted: answers `/healthz` and `/metrics`, and all other requests with a
+/// 503 that says `why`.
+///
+/// Tokens are in that data, so none is checked. The metrics therefore say no more than `/readyz`, which is open anyway.
+pub fn serve_untrusted(
+    listener: TcpListener,
+    tls: Option<Arc<ClientTls>>,
+    connections: Connections,
+    bindings: &Bindings,
+    why: Arc<dyn Fn() -> String + Send + Sync>,
+    telemetry: Telemetry,
+    shutdown: BoxFuture<'static, ()>,
+) -> BoxFuture<'static, ()> {
+    let requests = Requests {
+        router: &ROUTER,
+        // No client can follow this tail.
+        traffic: Traffic::new(routes(), bindings, Tail::new(0, || 0), telemetry),
+        guard: None,
+        memory: Budget::new("requests", CLIENTS_BYTES_MAX),
+        answering: answering_untrusted(why),
+    };
+    connection::serve(listener, tls, connections, requests, shutdown)
+}
+
+/// Answers requests by the table of routes.
+pub(crate) fn answering(api: Arc<Api>) -> Answering {
+    Arc::new(move |target: Target, mut request: Request| {
+        let is_head = request.method() == Method::HEAD;
+        let api = Arc::clone(&api);
+        let answer: Answer = if let Some(route) = target.route() {
+            target.consume(request.uri_mut());
+            request.extensions_mut().insert(target);
+            routes::answer(route, request, api)
+        } else {
+            // Made when it is polled, because only then the request's id is known, which a problem contains.
+            Box::pin(async move { target.refuse(request.method(), request.uri(), &api.bindings) })
+        };
+        if is_head { Box::pin(answer.map(without_body)) } else { answer }
+    })
+}
+
+/// Turns the answer to a GET into the answer to a HEAD.
+fn without_body(mut response: Response) -> Response {
+    if let Some(bytes) = response.body().size_hint().exact() {
+        response.headers_mut().entry(CONTENT_LENGTH).or_insert(bytes.into());
+    }
+    response.map(|_| Body::empty())
+}
+
+/// Answers `/healthz` and `/metrics`, and all other requests with a 503 that says `why`.
+fn answering_untrusted(why: Arc<dyn Fn() -> String + Send + Sync>) -> Answering {
+    gauges().build.with_label_values(&[env!("CARGO_PKG_VERSION")]).set(1);
+    gauges().ready.set(0);
+    Arc::new(move |_: Target, request: Request| {
+        let why = why.clone();
+        Box::pin(async move {
+            match request.uri().path() {
+                "/healthz" => cluster::healthz().await,
+                "/metrics" => metrics::text_of(|name| UNTRUSTED_METRICS.contains(&name))
+                    .map(|text| ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], text))
+                    .map_err(Problem)
+                    .into_response(),
+                _ => Problem(Error::unavailable(why())).into_response(),
+            }
+        })
+    })
+}
