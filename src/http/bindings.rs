@@ -131,7 +131,7 @@ impl Bindings {
     }
 
     /// The binding that the root's routes of this class use.
-    pub fn at_root(&self, class: Class) -> Option<&Binding> {
+    pub(crate) fn at_root(&self, class: Class) -> Option<&Binding> {
         match class {
             Class::RateLimiter => self.limiter(),
             Class::AuditLogger => self.audit(),

@@ -56,7 +56,7 @@ impl fmt::Debug for Client {
 
 /// The addresses that a provider usually gives to one customer: an IPv4 address, or the first 64 bits of an IPv6
 /// address.
-pub(crate) fn network(address: IpAddr) -> IpAddr {
+fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V4(ip) => ip.into(),
         IpAddr::V6(ip) => {
@@ -213,7 +213,7 @@ impl Budget {
 
 impl Claim {
     /// How many units it holds.
-    pub(crate) fn units(&self) -> usize {
+    pub(super) fn units(&self) -> usize {
         self.units.load(Ordering::Relaxed)
     }
 
@@ -233,7 +233,7 @@ impl Claim {
 
     /// Takes more units even if the client may not have them, for memory that is already in use. Further claims may
     /// then be refused.
-    pub(crate) fn force_grow(&self, units: usize) {
+    pub(super) fn force_grow(&self, units: usize) {
         self.budget.held().take(self.client, units);
         self.units.fetch_add(units, Ordering::Relaxed);
     }

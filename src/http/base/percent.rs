@@ -14,7 +14,7 @@ pub(crate) fn percent_decode(text: &str, what: &str) -> Result<String> {
 ///
 /// # Errors
 /// [`tallykeep_types::error::Kind::Invalid`] if an escape is broken.
-pub(crate) fn percent_decode_bytes(text: &str, what: &str) -> Result<Vec<u8>> {
+pub(super) fn percent_decode_bytes(text: &str, what: &str) -> Result<Vec<u8>> {
     let broken = || badly_encoded(what);
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();

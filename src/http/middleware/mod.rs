@@ -2,6 +2,6 @@
 
 pub(crate) mod auth;
 pub(crate) mod request;
-pub(crate) mod request_log;
+mod request_log;
 pub(crate) mod tail;
 pub(crate) mod traffic;

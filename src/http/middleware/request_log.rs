@@ -14,7 +14,7 @@ use crate::base::error::Cause;
 use crate::bounds::{REQUEST_LINES_INTERVAL, REQUEST_LINES_MAX};
 
 /// Writes these lines.
-pub(crate) struct RequestLog {
+pub(super) struct RequestLog {
     /// A request that takes at least this long is slow.
     slow: Duration,
     /// Internal errors of this node. They have their own throttle, because clients can cause many lines of the other
@@ -36,7 +36,7 @@ pub(crate) struct Answered<'a> {
     pub(crate) elapsed: Duration,
     pub(crate) request_id: &'a str,
     /// The client's trace, if it sent one.
-    pub(crate) trace_id: Option<&'a str>,
+    pub(super) trace_id: Option<&'a str>,
     /// The cause, if the request failed.
     pub(crate) cause: Option<&'a Cause>,
 }
@@ -66,7 +66,7 @@ impl RequestLog {
     }
 
     /// Whether a request has to be logged. Called for every request.
-    pub(crate) fn is_notable(&self, status: StatusCode, elapsed: Duration, endpoint: &str) -> bool {
+    pub(super) fn is_notable(&self, status: StatusCode, elapsed: Duration, endpoint: &str) -> bool {
         is_failed(status, endpoint) || elapsed >= self.slow || is_refused(status, endpoint)
     }
 

@@ -27,7 +27,7 @@ use crate::routing::target::Target;
 
 /// A cheap handle to publish requests to tail clients.
 #[derive(Clone)]
-pub struct Tail {
+pub(crate) struct Tail {
     shared: Arc<Shared>,
 }
 
@@ -67,7 +67,7 @@ pub(crate) struct Watcher {
 
 impl Tail {
     /// For the node with this id. `now_ms` is the cluster's clock.
-    pub fn new(node: u64, now_ms: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
+    pub(crate) fn new(node: u64, now_ms: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
         let shared = Shared {
             watchers: AtomicUsize::new(0),
             places: Budget::new("tails", TAILS_MAX),

@@ -74,12 +74,12 @@ impl InFlight {
     }
 
     /// The request's span, if it is sampled.
-    pub(crate) fn traced(&self) -> Option<RequestSpan> {
+    pub(super) fn traced(&self) -> Option<RequestSpan> {
         self.traced.clone()
     }
 
     /// Removes the request's span. The client is unknown, so it must not decide which spans are stored.
-    pub(crate) fn withdraw_span(&mut self) {
+    pub(super) fn withdraw_span(&mut self) {
         self.traced = None;
     }
 }

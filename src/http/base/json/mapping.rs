@@ -20,7 +20,7 @@ const UNKNOWN: &str = "\"unknown\"";
 
 /// The parameters of the query string.
 #[derive(Clone, Debug, Default)]
-pub struct Mapping {
+pub(crate) struct Mapping {
     /// For each of [`MEMBERS`]: a text or, if it begins with `/`, a JSON Pointer to the value in the event.
     members: [Option<String>; 4],
     /// A JSON Pointer to the array of events in the body of a batch.
@@ -32,7 +32,7 @@ impl Mapping {
     ///
     /// # Errors
     /// `invalid_parameter`, `invalid_encoding`; `invalid_field` if a text cannot be a name.
-    pub fn of_one(query: &str) -> Result<Self> {
+    pub(crate) fn of_one(query: &str) -> Result<Self> {
         match Self::of_batch(query)? {
             Self { entries: Some(_), .. } => {
                 let why = "entries is a parameter of /log/batch";
@@ -46,7 +46,7 @@ impl Mapping {
     ///
     /// # Errors
     /// As [`Self::of_one`].
-    pub fn of_batch(query: &str) -> Result<Self> {
+    pub(crate) fn of_batch(query: &str) -> Result<Self> {
         let [type_, action, user_id, ip, entries] =
             named(query, ["type", "action", "userId", "ip", "entries"])?;
         let members = [type_, action, user_id, ip];
@@ -73,7 +73,7 @@ impl Mapping {
     ///
     /// # Errors
     /// `invalid_field` if `entries` is the place of no array.
-    pub fn entries_of<'a>(&self, body: &'a [u8]) -> Result<&'a [u8]> {
+    pub(crate) fn entries_of<'a>(&self, body: &'a [u8]) -> Result<&'a [u8]> {
         let Some(pointer) = &self.entries else { return Ok(body) };
         let array = value_at(body, pointer).filter(|value| value.starts_with(b"["));
         let why = || Error::invalid("invalid_field", format!("there is no array at {pointer}"));
@@ -84,7 +84,7 @@ impl Mapping {
     ///
     /// # Errors
     /// As [`entry`].
-    pub fn entry(&self, event: &[u8]) -> Result<LogEntry> {
+    pub(crate) fn entry(&self, event: &[u8]) -> Result<LogEntry> {
         if self.members.iter().all(Option::is_none) {
             return entry(event);
         }

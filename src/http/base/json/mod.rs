@@ -12,7 +12,7 @@ mod query;
 
 pub use entry::{LogEntry, entry};
 pub use imported::{PastEntry, imported};
-pub use mapping::Mapping;
+pub(crate) use mapping::Mapping;
 pub use query::{QueryBody, query};
 
 use serde_json::value::RawValue;
@@ -29,7 +29,7 @@ use crate::bounds::EVENTS_MAX;
 ///
 /// # Errors
 /// Those of `read`.
-pub fn items<'a>(
+pub(crate) fn items<'a>(
     body: &'a [u8],
     read: impl for<'b> FnOnce(&'b [u8]) -> Result<Vec<&'b RawValue>>,
 ) -> Result<Vec<&'a [u8]>> {
@@ -39,7 +39,7 @@ pub fn items<'a>(
 }
 
 /// The entries of a `/log/batch`.
-pub struct Entries<'a> {
+pub(crate) struct Entries<'a> {
     /// Each of them, as it is in the body.
     pub items: Vec<&'a [u8]>,
     /// Whether the body has the form of the API, and not one that log shippers send: a JSON array, or an entry on each
@@ -51,7 +51,7 @@ pub struct Entries<'a> {
 ///
 /// # Errors
 /// `malformed_json`; `invalid_field` if there is no entry, or there are too many; `unknown_member`.
-pub fn entries(body: &[u8]) -> Result<Entries<'_>> {
+pub(crate) fn entries(body: &[u8]) -> Result<Entries<'_>> {
     let mut is_batch = false;
     let items = items(body, |text| match text.trim_ascii_start() {
         [b'[', ..] => Ok(api::read_any::<Items<'_, api::LogEntry, EVENTS_MAX>>(text)?.0),

@@ -8,7 +8,7 @@ pub(crate) mod inspect;
 pub(crate) mod limiters;
 pub(crate) mod metrics;
 pub(crate) mod policies;
-pub(crate) mod restarts;
+mod restarts;
 pub(crate) mod revision;
 pub(crate) mod settings;
 pub(crate) mod tail;

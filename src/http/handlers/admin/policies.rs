@@ -303,7 +303,7 @@ pub(crate) fn binding<'a>(api: &'a Api, uri: &Uri) -> Result<&'a Binding> {
 }
 
 /// Refuses the parameters of `PUT` in another change, which must not ignore a `dryRun`.
-pub(crate) fn refuse_flags(uri: &Uri) -> Result<()> {
+pub(super) fn refuse_flags(uri: &Uri) -> Result<()> {
     named(uri.query().unwrap_or_default(), ["binding"]).map(drop)
 }
 

@@ -17,7 +17,7 @@ const BRIEF_MS: u64 = 60_000;
 ///
 /// # Errors
 /// [`Kind::Conflict`] in that case, unless it `is_confirmed`.
-pub(crate) fn check_change(
+pub(super) fn check_change(
     before: &[Limit],
     after: &[Limit],
     is_confirmed: bool,

@@ -193,7 +193,7 @@ async fn shard(
     .await
 }
 
-pub(crate) fn no_shard() -> Error {
+pub(super) fn no_shard() -> Error {
     Error::not_found("there is no such audit log, or all of its entries have expired")
 }
 

@@ -4,7 +4,7 @@
 
 /// `envoy.service.ratelimit.v3.RateLimitRequest`
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct RateLimitRequest {
+pub(super) struct RateLimitRequest {
     #[prost(bytes = "vec", tag = "1")]
     pub domain: Vec<u8>,
     #[prost(message, repeated, tag = "2")]
@@ -16,7 +16,7 @@ pub struct RateLimitRequest {
 
 /// `envoy.extensions.common.ratelimit.v3.RateLimitDescriptor`
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Descriptor {
+pub(super) struct Descriptor {
     #[prost(message, repeated, tag = "1")]
     pub entries: Vec<Entry>,
     /// The limit, instead of that of a policy.
@@ -32,7 +32,7 @@ pub struct Descriptor {
 
 /// `envoy.extensions.common.ratelimit.v3.RateLimitDescriptor.Entry`
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Entry {
+pub(super) struct Entry {
     #[prost(bytes = "vec", tag = "1")]
     pub key: Vec<u8>,
     #[prost(bytes = "vec", tag = "2")]
@@ -41,7 +41,7 @@ pub struct Entry {
 
 /// `RateLimitResponse.RateLimit`, and `RateLimitDescriptor.RateLimitOverride`, which has no name.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Limit {
+pub(super) struct Limit {
     #[prost(uint32, tag = "1")]
     pub requests_per_unit: u32,
     /// The number of a [`tallykeep_types::descriptor::Unit`], or 0.
@@ -53,7 +53,7 @@ pub struct Limit {
 
 /// `envoy.service.ratelimit.v3.RateLimitResponse`
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct RateLimitResponse {
+pub(super) struct RateLimitResponse {
     #[prost(enumeration = "Code", tag = "1")]
     pub overall_code: i32,
     /// One for each descriptor, in the same order.
@@ -63,7 +63,7 @@ pub struct RateLimitResponse {
 
 /// `envoy.service.ratelimit.v3.RateLimitResponse.Code`
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
-pub enum Code {
+pub(super) enum Code {
     Unknown = 0,
     Ok = 1,
     OverLimit = 2,
@@ -71,7 +71,7 @@ pub enum Code {
 
 /// `envoy.service.ratelimit.v3.RateLimitResponse.DescriptorStatus`
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct DescriptorStatus {
+pub(super) struct DescriptorStatus {
     #[prost(enumeration = "Code", tag = "1")]
     pub code: i32,
     #[prost(message, optional, tag = "2")]
@@ -84,7 +84,7 @@ pub struct DescriptorStatus {
 
 /// `google.protobuf.Duration`
 #[derive(Clone, Copy, PartialEq, prost::Message)]
-pub struct Duration {
+pub(super) struct Duration {
     #[prost(int64, tag = "1")]
     pub seconds: i64,
     #[prost(int32, tag = "2")]
@@ -93,7 +93,7 @@ pub struct Duration {
 
 /// `kuadrant.service.ratelimit.v1.ReserveRequest`
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct ReserveRequest {
+pub(super) struct ReserveRequest {
     #[prost(bytes = "vec", tag = "1")]
     pub domain: Vec<u8>,
     #[prost(message, repeated, tag = "2")]
@@ -106,7 +106,7 @@ pub struct ReserveRequest {
 
 /// `kuadrant.service.ratelimit.v1.ReserveResponse`
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct ReserveResponse {
+pub(super) struct ReserveResponse {
     #[prost(enumeration = "Code", tag = "1")]
     pub code: i32,
     /// Only with [`Code::Ok`], and empty if no policy applies.
@@ -116,7 +116,7 @@ pub struct ReserveResponse {
 
 /// `kuadrant.service.ratelimit.v1.CommitRequest`. The reservation knows its domain and descriptors.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct CommitRequest {
+pub(super) struct CommitRequest {
     #[prost(bytes = "vec", tag = "1")]
     pub domain: Vec<u8>,
     #[prost(message, repeated, tag = "2")]
@@ -129,21 +129,21 @@ pub struct CommitRequest {
 
 /// `kuadrant.service.ratelimit.v1.CommitResponse`
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct CommitResponse {
+pub(super) struct CommitResponse {
     #[prost(bool, tag = "1")]
     pub reservation_released: bool,
 }
 
 impl Duration {
     /// A length in ms, rounded up to whole seconds: Envoy drops a fraction.
-    pub fn at_least(ms: u64) -> Self {
+    pub(super) fn at_least(ms: u64) -> Self {
         /// The longest that protobuf allows: 10,000 years.
         const SECONDS_MAX: u64 = 315_576_000_000;
         Self { seconds: ms.div_ceil(1000).min(SECONDS_MAX).cast_signed(), nanos: 0 }
     }
 
     /// In ms; 0 if it is negative.
-    pub fn ms(self) -> u64 {
+    pub(super) fn ms(self) -> u64 {
         let part = |number: i64| u64::try_from(number).unwrap_or(0);
         part(self.seconds).saturating_mul(1000).saturating_add(part(self.nanos.into()) / 1_000_000)
     }

@@ -166,14 +166,14 @@ pub(crate) async fn commit(
 pub(crate) struct Mismatch {
     pub(crate) why: String,
     /// Whether the policy is for descriptors. An application's own type may have a `/`, too.
-    pub(crate) is_certain: bool,
+    pub(super) is_certain: bool,
 }
 
 /// Tells if an exception for this identifier would apply to no request of Envoy.
 ///
 /// # Errors
 /// If the newest state cannot be read.
-pub(crate) async fn mismatch(
+pub(super) async fn mismatch(
     api: &Api,
     namespace: NamespaceId,
     type_: &str,

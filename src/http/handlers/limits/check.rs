@@ -248,7 +248,7 @@ fn answer(standard: Option<StandardHeaders>, decision: &Decision) -> Result<Resp
 }
 
 /// Adds the status and the headers of a decision to its answer.
-pub(crate) fn with_headers(
+pub(super) fn with_headers(
     standard: Option<StandardHeaders>,
     mut response: Response,
     decision: &Decision,

@@ -75,7 +75,7 @@ fn target(uri: &Uri) -> String {
 
 /// Details that a route adds to the audit entry of a request, through the response's extensions.
 #[derive(Clone)]
-pub(crate) struct AuditDetails(pub(crate) Value);
+struct AuditDetails(pub(crate) Value);
 
 /// A response of a route under `/admin`, successful or not, with details for the audit entry.
 pub(crate) fn with_details(

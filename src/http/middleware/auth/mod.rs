@@ -145,7 +145,7 @@ impl Guard {
     }
 
     /// Whether this node is the leader.
-    pub(crate) fn leads(&self) -> bool {
+    pub(super) fn leads(&self) -> bool {
         matches!(self.node.leadership(), Leadership::Local { .. })
     }
 
