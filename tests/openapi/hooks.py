@@ -48,7 +48,7 @@ BEYOND_SCHEMAS_TEXTS = (
     "no witness has cosigned the ledger",
     "so timestamp must be given too",
     "a redaction needs a filter",
-    "of audit logs",
+    "of the class AuditLogger",
     # schemathesis also sends it empty, whatever its pattern is.
     "If-Match: expected",
     "limits have the name",

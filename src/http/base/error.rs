@@ -193,83 +193,89 @@ fn on_the_wire(
 /// The error for an outcome that the command's caller does not handle itself.
 pub(crate) fn unexpected(outcome: &Outcome) -> Error {
     match outcome {
-        Outcome::Refused(Refusal::OtherClass) => {
-            Error::invalid("other_class", "the object belongs to another class")
-        }
-        Outcome::Refused(Refusal::KeyReused) => Error::new(
+        Outcome::Refused(refusal) => refused(*refusal),
+        _ => Error::internal(format!("unexpected outcome {outcome:?}")),
+    }
+}
+
+/// The error for a refusal of the state machine.
+pub(crate) fn refused(refusal: Refusal) -> Error {
+    match refusal {
+        Refusal::OtherClass => Error::invalid("other_class", "the object belongs to another class"),
+        Refusal::KeyReused => Error::new(
             Kind::KeyReused,
             "idempotency_key_reused",
             "the idempotency key was used for another request; nothing was changed",
         ),
-        Outcome::Refused(Refusal::KeysFull) => Error::new(
+        Refusal::KeysFull => Error::new(
             Kind::StorageFull,
             "idempotency_keys_full",
             "this client has too many stored idempotency keys (idempotency.answers_max); nothing was \
              changed",
         ),
-        Outcome::Refused(Refusal::ImportOrder) => Error::new(
+        Refusal::ImportOrder => Error::new(
             Kind::Conflict,
             "import_order",
             "the entry's day already has later entries: import the entries of a day in the order of \
              their timestamps and ids, before others are logged on that day",
         ),
-        Outcome::Refused(Refusal::ImportConflict) => Error::new(
+        Refusal::ImportConflict => Error::new(
             Kind::Conflict,
             "import_conflict",
             "a different entry with this id and timestamp exists",
         ),
-        Outcome::Refused(Refusal::ImportExpired) => {
+        Refusal::ImportExpired => {
             Error::invalid("import_expired", "the entry is older than the log's retention")
         }
-        Outcome::Refused(Refusal::ImportFuture) => {
+        Refusal::ImportFuture => {
             Error::invalid("import_future", "the entry's timestamp is in the future")
         }
-        Outcome::Refused(Refusal::UnknownLimit) => {
+        Refusal::UnknownLimit => {
             Error::invalid("unknown_limit", "cost or amount has a name that none of the limits has")
         }
-        Outcome::Refused(Refusal::CostExceedsLimit) => Error::invalid(
+        Refusal::CostExceedsLimit => Error::invalid(
             "cost_exceeds_limit",
             "the cost is higher than the limit that applies, so waiting for room would not help",
         ),
-        Outcome::Refused(Refusal::LimitsFull) => Error::invalid(
+        Refusal::LimitsFull => Error::invalid(
             "too_many_limits",
             format!("an identifier can have counts under at most {} limits at a time", COUNTS_MAX),
         ),
-        Outcome::Refused(Refusal::OnlyReserved) => Error::invalid(
+        Refusal::OnlyReserved => Error::invalid(
             "only_reserved",
             "a limit of concurrent requests needs POST /reserve: a check has no end",
         ),
-        Outcome::Refused(Refusal::UnknownReservation) => Error::new(
+        Refusal::UnknownReservation => Error::new(
             Kind::NotFound,
             "unknown_reservation",
             "there is no such reservation; nothing was changed",
         ),
-        Outcome::Refused(Refusal::ReservationSettled) => Error::new(
+        Refusal::ReservationSettled => Error::new(
             Kind::Conflict,
             "reservation_settled",
             "the reservation is settled already; nothing was changed",
         ),
-        Outcome::Refused(Refusal::ReservationExpired) => Error::new(
+        Refusal::ReservationExpired => Error::new(
             Kind::Conflict,
             "reservation_expired",
             "the reservation has expired, or its count was reset: reserve again, with a new idempotency key",
         ),
-        Outcome::Refused(Refusal::ReservationsFull) => Error::new(
+        Refusal::ReservationsFull => Error::new(
             Kind::StorageFull,
             "reservations_full",
             "this client has too many reservations that are not settled; nothing was changed",
         ),
-        Outcome::Refused(Refusal::RevisionChanged) => Error::new(
+        Refusal::RevisionChanged => Error::new(
             Kind::Changed,
             "revision_changed",
             "it has another revision than If-Match; nothing was changed",
         ),
-        Outcome::Refused(Refusal::RetentionLocked) => Error::new(
+        Refusal::RetentionLocked => Error::new(
             Kind::Conflict,
             "retention_locked",
             "the retention is locked: it can only be lengthened; nothing was changed",
         ),
-        Outcome::Refused(Refusal::ExceptionsFull) => Error::new(
+        Refusal::ExceptionsFull => Error::new(
             Kind::Conflict,
             "exceptions_full",
             format!(
@@ -277,55 +283,53 @@ pub(crate) fn unexpected(outcome: &Outcome) -> Error {
                 EXCEPTIONS_MAX, EXCEPTION_LAYERS_MAX
             ),
         ),
-        Outcome::Refused(Refusal::ClockDiffers) => Error::new(
+        Refusal::ClockDiffers => Error::new(
             Kind::Conflict,
             "clock_differs",
             "the cluster's clock is more than 15 minutes from this time: nothing was confirmed",
         ),
-        Outcome::Refused(Refusal::LegalHoldsFull) => Error::new(
+        Refusal::LegalHoldsFull => Error::new(
             Kind::Conflict,
             "holds_full",
             format!("there are already {} legal holds, which is the maximum", LEGAL_HOLDS_MAX),
         ),
-        Outcome::Refused(Refusal::LegalHoldNarrowed) => Error::new(
+        Refusal::LegalHoldNarrowed => Error::new(
             Kind::Conflict,
             "hold_exists",
             "a legal hold of this name is in force, and this one would release some of its entries: \
              use another name",
         ),
-        Outcome::Refused(Refusal::Held) => {
-            Error::new(Kind::Conflict, "held", "a legal hold protects the entry")
-        }
-        Outcome::Refused(Refusal::UnknownEntry) => {
+        Refusal::Held => Error::new(Kind::Conflict, "held", "a legal hold protects the entry"),
+        Refusal::UnknownEntry => {
             Error::new(Kind::NotFound, "unknown_entry", "the entry has expired meanwhile")
         }
-        Outcome::Refused(Refusal::PoliciesFull) => Error::new(
+        Refusal::PoliciesFull => Error::new(
             Kind::Conflict,
             "policies_full",
             format!("there are already {} policies, which is the maximum", POLICIES_MAX),
         ),
-        Outcome::Refused(Refusal::TokenExists) => Error::new(
+        Refusal::TokenExists => Error::new(
             Kind::Conflict,
             "token_exists",
             "an active token has this name: revoke it first, or choose another name",
         ),
-        Outcome::Refused(Refusal::TokensFull) => Error::new(
+        Refusal::TokensFull => Error::new(
             Kind::Conflict,
             "tokens_full",
             format!("there are already {} tokens, which is the maximum", TOKENS_MAX),
         ),
-        Outcome::Refused(Refusal::ObjectFull) => Error::new(
+        Refusal::ObjectFull => Error::new(
             Kind::StorageFull,
             "object_full",
             "the object would exceed its quota (quotas.object_bytes_max); nothing was changed, and what \
              it already holds still works",
         ),
-        Outcome::Refused(Refusal::ObjectsFull) => Error::new(
+        Refusal::ObjectsFull => Error::new(
             Kind::StorageFull,
             "objects_full",
             "the binding has reached its quota of objects (quotas.objects_max), and this object is new; \
              nothing was changed, and existing objects still work",
         ),
-        _ => Error::internal(format!("unexpected outcome {outcome:?}")),
+        _ => Error::internal(format!("unexpected refusal {refusal:?}")),
     }
 }

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use tallykeep_runtime::log_throttle::LogThrottle;
 use tallykeep_runtime::metrics::metrics;
 use tallykeep_tls::ClientTls;
 
-use super::limits::{Bounds, Connections};
+use super::limits::{Admission, Bounds, Connections};
 use super::protocol::Server;
 use crate::base::budget::{Budget, Claim, Client};
 use crate::base::error;
@@ -133,10 +133,4 @@ impl Acceptor {
             }
         }
     }
-}
-
-/// What a connection holds while it is open.
-pub(super) struct Admission {
-    _permit: OwnedSemaphorePermit,
-    _place: Option<Arc<Claim>>,
 }

@@ -1,8 +1,12 @@
 //! The limits of client connections.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::base::budget::Claim;
 use crate::bounds::{
     CLIENT_FIRST_REQUEST_TIMEOUT, CLIENT_HANDSHAKE_TIMEOUT, CLIENT_IDLE_TIMEOUT,
     CLIENT_STALL_TIMEOUT,
@@ -15,6 +19,12 @@ pub struct Connections {
     pub max: usize,
     /// From one address, if that is less than its share.
     pub max_per_address: Option<usize>,
+}
+
+/// What a connection holds while it is open.
+pub(super) struct Admission {
+    pub(super) _permit: OwnedSemaphorePermit,
+    pub(super) _place: Option<Arc<Claim>>,
 }
 
 /// The limits for which tests have their own values.

@@ -24,8 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use tallykeep_tls::{self, ClientTls};
 
-use super::admission::Admission;
-use super::limits::Bounds;
+use super::limits::{Admission, Bounds};
 use super::stalled_stream::Taken;
 use super::{discard_body, lingering_close};
 use crate::base::error;

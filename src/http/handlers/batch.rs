@@ -287,7 +287,7 @@ mod tests {
             json!({"type": "about:blank", "title": title, "status": status, "detail": detail, "code": code,
                 "error": title})
         };
-        let full = error::unexpected(&Outcome::Refused(Refusal::ObjectFull)).message;
+        let full = error::refused(Refusal::ObjectFull).message;
         let no_policy = check::no_policy("wix").message;
         for (result, expected) in [
             (

@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 use tallykeep_types::altered::{Source, is_nonempty_string};
 use tallykeep_types::error::{Error, Result};
 
-use super::{LogEntry, entry};
+use super::entry::{LogEntry, entry};
 use crate::base::parameters::{check_name, named};
 use crate::bounds::POINTER_STEPS_MAX;
 

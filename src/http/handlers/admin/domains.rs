@@ -50,7 +50,7 @@ async fn replace(api: &Api, uri: &Uri, domains: Domains) -> Result<Vec<PolicyCha
     stored.retain(|one| set.replaces(one));
     // The machine would refuse it, too. But a dry run has to say so.
     if (all - stored.len() + set.policies.len()) as u64 > POLICIES_MAX {
-        return Err(error::unexpected(&Outcome::Refused(Refusal::PoliciesFull)));
+        return Err(error::refused(Refusal::PoliciesFull));
     }
     let changes = difference(stored, &set.policies);
     if dry_run {

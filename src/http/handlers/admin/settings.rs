@@ -61,11 +61,11 @@ async fn apply(
 ) -> Result<Response> {
     let before = read(api).await?;
     if expected.is_some_and(|expected| expected != before.revision) {
-        return Err(error::unexpected(&Outcome::Refused(Refusal::RevisionChanged)));
+        return Err(error::refused(Refusal::RevisionChanged));
     }
     let after = changed(api, before.settings.clone(), change)?;
     if before.settings.forbids(&after) {
-        return Err(error::unexpected(&Outcome::Refused(Refusal::RetentionLocked)));
+        return Err(error::refused(Refusal::RetentionLocked));
     }
     let is_confirmed = change.confirm && expected.is_some();
     if !is_confirmed && let Some(what) = irreversible(api, client_budget, &before, &after).await? {

@@ -141,9 +141,7 @@ fn result(placed: Placed) -> ImportResult {
     match placed {
         Placed::Added => ImportResult::Imported { status: 200, imported: true },
         Placed::Present => ImportResult::Imported { status: 200, imported: false },
-        Placed::Refused(refusal) => {
-            ImportResult::Failed(error::of_item(&error::unexpected(&Outcome::Refused(refusal))))
-        }
+        Placed::Refused(refusal) => ImportResult::Failed(error::of_item(&error::refused(refusal))),
     }
 }
 

@@ -34,7 +34,7 @@ use crate::base::client_budget::ClientBudget;
 use crate::base::error::{self, Problem};
 use crate::base::parameters::{invalid, named};
 use crate::base::response::json_response;
-use crate::bindings::{Binding, Class};
+use crate::bindings::Class;
 use crate::context::api::Api;
 use crate::middleware::auth::{filter_details, with_details};
 
@@ -57,7 +57,7 @@ pub(crate) async fn redact(
         let ledger = match redact_first(&api, &found.object, vec![entry]).await?[0] {
             Redacted::Now { ledger } | Redacted::Earlier { ledger } => ledger,
             Redacted::Refused(refusal) => {
-                return Err(error::unexpected(&Outcome::Refused(refusal)));
+                return Err(error::refused(refusal));
             }
         };
         let erasure = erase(&api).await.map_err(interrupted)?;
@@ -79,7 +79,7 @@ pub(crate) async fn redact_matching(
     let [] = named(uri.query().unwrap_or_default(), [])?;
     let new: FilteredRedaction = body.read_exactly()?;
     let filter = filter(&new)?;
-    let binding = binding(&api, new.binding.as_deref())?;
+    let binding = api.bindings.choose(Class::AuditLogger, new.binding.as_deref())?;
     let mut what = filter_details(&filter);
     what["reason"] = json!(new.reason);
     what["dryRun"] = json!(new.dry_run);
@@ -159,13 +159,6 @@ fn filter(new: &FilteredRedaction) -> Result<Filter> {
     let filter = Filter { start_ms, end_ms, type_, action, user_id, ip, ..Filter::default() };
     filter.validate()?;
     Ok(filter)
-}
-
-/// The binding of audit logs with this name, or the one at the root.
-fn binding<'a>(api: &'a Api, name: Option<&str>) -> Result<&'a Binding> {
-    let Some(name) = name else { return api.bindings.choose(Class::AuditLogger, None) };
-    let binding = api.bindings.get(name).filter(|binding| binding.class == Class::AuditLogger);
-    binding.ok_or_else(|| Error::not_found(format!("there is no binding {name:?} of audit logs")))
 }
 
 fn select(

@@ -1,8 +1,10 @@
 //! gRPC calls with one message and one answer.
 
+use std::convert::Infallible;
 use std::sync::OnceLock;
 
 use axum::body::Body;
+use axum::extract::FromRequest;
 use axum::http::{HeaderMap, Request, StatusCode};
 use axum::response::Response;
 use bytes::Bytes;
@@ -58,14 +60,26 @@ impl Answer for CommitResponse {
     }
 }
 
-/// The body of a call, or why it was not read.
-pub(crate) type Call = Result<Payload, Problem>;
+/// A call that is not yet decoded.
+pub(crate) struct Call {
+    headers: HeaderMap,
+    /// The body, or why it was not read.
+    body: Result<Payload, Problem>,
+}
+
+impl<S: Send + Sync> FromRequest<S> for Call {
+    type Rejection = Infallible;
+
+    async fn from_request(request: Request<Body>, state: &S) -> Result<Self, Infallible> {
+        let headers = request.headers().clone();
+        Ok(Self { headers, body: Payload::from_request(request, state).await })
+    }
+}
 
 /// Answers a call with the result of `handle`. A call that is too large is over the limit, because an end user's headers
 /// can make it so. Logs and metrics have the error.
 pub(super) async fn answer<M, A, F>(
-    headers: HeaderMap,
-    body: Call,
+    Call { headers, body }: Call,
     handle: impl Fn(M) -> F,
 ) -> Response
 where

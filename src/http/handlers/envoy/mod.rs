@@ -14,7 +14,6 @@ mod rules;
 use std::sync::Arc;
 
 use axum::extract::State;
-use axum::http::HeaderMap;
 use axum::response::Response;
 use futures_util::future::try_join_all;
 use uuid::Uuid;
@@ -50,11 +49,10 @@ const ATTEMPTS: usize = 3;
 pub(crate) async fn should_rate_limit(
     State(api): State<Arc<Api>>,
     place: Place,
-    headers: HeaderMap,
-    body: Call,
+    call: Call,
 ) -> Response {
     let (api, place) = (&*api, &place);
-    grpc::answer(headers, body, |request: RateLimitRequest| async move {
+    grpc::answer(call, |request: RateLimitRequest| async move {
         let states_cost = |one: &Descriptor| !one.is_negative_hits && one.hits_addend > Some(0);
         let is_charged = request.hits_addend > 1 || request.descriptors.iter().any(states_cost);
         count(api, place, &request, is_charged).await
@@ -63,28 +61,18 @@ pub(crate) async fn should_rate_limit(
 }
 
 /// `kuadrant.service.ratelimit.v1.RateLimitService/CheckRateLimit`: whether a request would be admitted. Counts nothing.
-pub(crate) async fn check(
-    State(api): State<Arc<Api>>,
-    place: Place,
-    headers: HeaderMap,
-    body: Call,
-) -> Response {
+pub(crate) async fn check(State(api): State<Arc<Api>>, place: Place, call: Call) -> Response {
     let (api, place) = (&*api, &place);
-    grpc::answer(headers, body, |request: RateLimitRequest| async move {
+    grpc::answer(call, |request: RateLimitRequest| async move {
         count(api, place, &counted(request.domain, request.descriptors, 0), false).await
     })
     .await
 }
 
 /// `…/Report`: counts also what is over the limits, and refuses nothing.
-pub(crate) async fn report(
-    State(api): State<Arc<Api>>,
-    place: Place,
-    headers: HeaderMap,
-    body: Call,
-) -> Response {
+pub(crate) async fn report(State(api): State<Arc<Api>>, place: Place, call: Call) -> Response {
     let (api, place) = (&*api, &place);
-    grpc::answer(headers, body, |request| async move {
+    grpc::answer(call, |request| async move {
         let mut answer = count(api, place, &request, true).await?;
         answer.set_overall_code(Code::Ok);
         answer.statuses.iter_mut().for_each(|status| status.set_code(Code::Ok));
@@ -98,11 +86,10 @@ pub(crate) async fn reserve(
     State(api): State<Arc<Api>>,
     place: Place,
     client_budget: ClientBudget,
-    headers: HeaderMap,
-    body: Call,
+    call: Call,
 ) -> Response {
     let (api, place) = (&*api, &place);
-    grpc::answer(headers, body, |request: ReserveRequest| async move {
+    grpc::answer(call, |request: ReserveRequest| async move {
         let ReserveRequest { domain, descriptors, amount, ttl } = request;
         let reserve = Some(Reserve {
             client: client_budget.client.bytes(),
@@ -133,14 +120,9 @@ pub(crate) async fn reserve(
 }
 
 /// `…/Commit`: sets the real amount of a reservation. That of an unknown one is counted as in [`report`].
-pub(crate) async fn commit(
-    State(api): State<Arc<Api>>,
-    place: Place,
-    headers: HeaderMap,
-    body: Call,
-) -> Response {
+pub(crate) async fn commit(State(api): State<Arc<Api>>, place: Place, call: Call) -> Response {
     let (api, place) = (&*api, &place);
-    grpc::answer(headers, body, |request: CommitRequest| async move {
+    grpc::answer(call, |request: CommitRequest| async move {
         let CommitRequest { domain, descriptors, reservation_id, actual_amount } = request;
         if let Ok(id) = Uuid::try_parse(&reservation_id) {
             let cost = Some(Cost::new(actual_amount.min(REQUESTS_MAX)));
@@ -253,7 +235,7 @@ async fn decide(api: &Api, hits: Hits) -> Result<Option<Vec<Decision>>> {
     match api.proposer.hit(hits).await? {
         Outcome::Hit { decisions, uncounted, .. } => {
             if let Some((position, refusal)) = uncounted {
-                let error = error::unexpected(&Outcome::Refused(refusal));
+                let error = error::refused(refusal);
                 report_uncounted(names[position as usize].as_deref(), &error);
             }
             Ok(Some(decisions))

@@ -109,7 +109,7 @@ pub(crate) async fn together(
             let at = position as usize;
             let error = match refusal {
                 Refusal::NoPolicy => check::no_policy(types[at].as_deref().unwrap_or_default()),
-                refusal => error::unexpected(&Outcome::Refused(refusal)),
+                refusal => error::refused(refusal),
             };
             return Err(Problem(if is_single { error } else { of_check(at, error) }));
         }
@@ -228,7 +228,7 @@ fn id(uri: &Uri) -> Result<[u8; 16]> {
 }
 
 fn unknown() -> Error {
-    error::unexpected(&Outcome::Refused(Refusal::UnknownReservation))
+    error::refused(Refusal::UnknownReservation)
 }
 
 /// A reservation as clients see it.
