@@ -129,6 +129,15 @@ impl<'a> Checker<'a> {
         let trust = trust?;
         let checkpoint = &input.signed().checkpoint;
         self.compare(checkpoint, checkpoint.size, || Some(checkpoint.root))?;
+        let ledger = self.ledger_of(input.origin()).filter(|_| input.origin().is_ledger());
+        if self.period.until_ms.is_none()
+            && ledger.is_some_and(|ledger| ledger.size < checkpoint.size)
+        {
+            return Err(
+                "the ledger has a cut end: this has more events. Give a newer ledger, or --until"
+                    .to_owned(),
+            );
+        }
         match &input.kind {
             Kind::Receipt(proof) => self.receipt(input.origin(), proof, trust),
             Kind::Bundle(header) => self.bundle(input, header, trust),
@@ -260,12 +269,6 @@ impl<'a> Checker<'a> {
         let checkpoint = &input.signed().checkpoint;
         let tree =
             tallykeep_tlog::read_tiles(checkpoint, |name| read_tile(&input.path.join(name)))?;
-        let ledger = self.ledger_of(input.origin()).filter(|_| input.origin().is_ledger());
-        if self.period.until_ms.is_none()
-            && ledger.is_some_and(|ledger| ledger.size < checkpoint.size)
-        {
-            return Err("the ledger has a cut end: this mirror has more events. Give a newer ledger, or --until".to_owned());
-        }
         let log = self.recorded(input.origin()).map(|(_, log)| log);
         (1..checkpoint.size)
             .try_for_each(|size| self.compare_all(checkpoint, log, size, || tree.root_at(size)))?;

@@ -10,7 +10,7 @@ use tempfile::NamedTempFile;
 
 use tallykeep_tlog::archive::{file_name, folder_name};
 use tallykeep_tlog::bundle::{Header, LINE_BYTES_MAX, Reader};
-use tallykeep_tlog::{Checkpoint, Origin, Proof, SignedCheckpoint};
+use tallykeep_tlog::{Checkpoint, Origin, Proof, SignedCheckpoint, Tile};
 
 use super::about;
 
@@ -50,7 +50,7 @@ impl Inputs {
         for path in paths {
             let found = if path.is_dir() {
                 inputs.has_archive |= !is_mirror(path);
-                inputs.add_folder(path, 0, findings)
+                inputs.add_folder(path, None, 0, findings)
             } else {
                 Input::read(path).map(|input| inputs.files.push(input))
             };
@@ -63,9 +63,11 @@ impl Inputs {
         inputs
     }
 
+    /// `mirror` is the folder of the mirror that this folder is in, if any.
     fn add_folder(
         &mut self,
         folder: &Path,
+        mirror: Option<&Path>,
         depth: usize,
         findings: &mut Vec<String>,
     ) -> io::Result<()> {
@@ -74,25 +76,21 @@ impl Inputs {
         }
         let mut entries = fs::read_dir(folder)?.collect::<io::Result<Vec<_>>>()?;
         entries.sort_by_key(fs::DirEntry::file_name);
-        if is_mirror(folder) {
+        let mirror = is_mirror(folder).then_some(folder).or(mirror);
+        if mirror == Some(folder) {
             let signed =
                 SignedCheckpoint::parse(&read_text(File::open(folder.join("checkpoint"))?)?);
             let kind = Kind::Mirror(signed.ok_or_else(|| invalid("malformed checkpoint"))?);
             self.files.push(Input::new(folder, None, kind)?);
-            // `mirror` gives a file its name when it is complete.
-            entries.retain(|entry| {
-                let name = entry.file_name();
-                let name = name.to_string_lossy();
-                !["checkpoint", "policy", "tile", "incoming", "lock"]
-                    .contains(&name.trim_end_matches(".partial"))
-            });
         }
         for entry in entries {
             let (path, kind) = (entry.path(), entry.file_type()?);
             let found = if kind.is_dir() {
-                self.add_folder(&path, depth + 1, findings)
+                self.add_folder(&path, mirror, depth + 1, findings)
             } else if !kind.is_file() {
                 Err(invalid("neither a file nor a folder"))
+            } else if mirror.is_some_and(|mirror| is_part_of(mirror, &path)) {
+                continue;
             } else if is_unfinished(&path) {
                 self.unfinished.push(path);
                 continue;
@@ -113,6 +111,14 @@ impl Inputs {
 
 fn is_mirror(folder: &Path) -> bool {
     folder.join("checkpoint").is_file()
+}
+
+/// Whether `tallykeep mirror` writes a file with this path. It gives a file its name when it is complete.
+fn is_part_of(mirror: &Path, path: &Path) -> bool {
+    let name = path.strip_prefix(mirror).ok().and_then(Path::to_str).unwrap_or_default();
+    let name = name.strip_suffix(".partial").unwrap_or(name);
+    let tile = name.strip_prefix("incoming/").unwrap_or(name).strip_prefix("tile/");
+    ["checkpoint", "policy", "lock"].contains(&name) || tile.and_then(Tile::parse).is_some()
 }
 
 /// A file in an archive's folder is called `NAME#1` while it is written.

@@ -24,7 +24,6 @@ pub(super) struct Ledger {
     pub signers: Vec<Cosigned>,
     /// A quorum had seen no later event at this time, in ms since the Unix epoch.
     pub as_of_ms: u64,
-    pub witnessed: Witnessed,
     /// See [`Witnessed::longest_wait`].
     pub longest_wait: Option<(u64, u64)>,
     pub records: Records,
@@ -90,15 +89,13 @@ impl Ledger {
         let signed_ms = if signers.is_empty() { u64::MAX } else { as_of_ms };
         witnessed.check(&events, signed_ms, since_ms, findings);
         let longest_wait = witnessed.longest_wait(&events, since_ms);
-        let latest_times = witnessed.latest_times(&events, signed_ms);
-        let records = Records::replay(events, &latest_times, since_ms, findings);
+        let records = Records::replay(events, &witnessed, signed_ms, since_ms, findings);
         Some(Self {
             origin: origin.to_owned(),
             tree,
             size,
             signers,
             as_of_ms,
-            witnessed,
             longest_wait,
             records,
         })

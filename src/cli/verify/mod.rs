@@ -32,7 +32,7 @@ use tallykeep_tlog::{Cosigned, Origin, Policy, SignedCheckpoint};
 use super::terminal::plain;
 use super::time;
 use check::Checker;
-use input::Inputs;
+use input::{Inputs, Kind};
 use ledger::Ledger;
 
 /// How many reasons are printed why something is not proven.
@@ -103,7 +103,13 @@ fn read_policy(path: &Path) -> Result<Policy, String> {
 /// Returns the lines that say what is proven, or else the reasons why not. Both may have any character.
 fn verify(policy: &Policy, paths: &[PathBuf], period: Period) -> Result<Vec<String>, Vec<String>> {
     let mut findings = Vec::new();
-    let inputs = Inputs::find(paths, &mut findings);
+    let mut inputs = Inputs::find(paths, &mut findings);
+    // A period is about the logs that are given. If none is, it must not be proven of nothing.
+    inputs.has_archive |= period != Period::default()
+        && inputs
+            .files
+            .iter()
+            .all(|input| input.origin().is_ledger() || matches!(input.kind, Kind::Mirror(_)));
     let ledger = Ledger::join(policy, &inputs.files, period.since_ms.unwrap_or(0), &mut findings);
     if ledger.is_none() && (inputs.has_archive || period != Period::default()) {
         findings

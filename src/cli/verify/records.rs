@@ -7,6 +7,7 @@ use std::ops::{Range, RangeInclusive};
 
 use tallykeep_tlog::{Event, Head, Leaf, Origin};
 
+use super::times::{DIFFERENCE_MS_MAX, Witnessed};
 use crate::time::show;
 
 /// What the ledger says. All times are in ms since the Unix epoch.
@@ -23,7 +24,11 @@ pub(super) struct Records {
     /// When the retention was shortened, and the retentions before and after, in ms.
     pub shortenings: Vec<(u64, u64, u64)>,
     is_locked: bool,
+    /// When each legal hold was released, and its name.
+    pub releases: Vec<(u64, String)>,
     since_ms: u64,
+    /// When the policy's quorum has signed the ledger.
+    as_of_ms: u64,
     holds: Vec<Hold>,
     /// The places of the logs that have not expired.
     places: BTreeSet<String>,
@@ -49,8 +54,10 @@ pub(super) struct Log {
 pub(super) struct Moment {
     pub event: u64,
     pub at_ms: u64,
-    /// See [`super::times::Witnessed::latest_times`].
+    /// See [`Witnessed::latest_times`].
     latest_ms: u64,
+    /// See [`Witnessed::at_ms`].
+    pub witnessed_ms: Option<u64>,
 }
 
 struct Hold {
@@ -62,16 +69,23 @@ struct Hold {
 }
 
 impl Records {
-    /// `latest_times` has a time for each event. The expiry of entries from before `since_ms` is not checked.
+    /// `as_of_ms` is when all events were signed. The expiry of entries from before `since_ms` is not checked.
     pub fn replay(
         events: Vec<(u64, Event)>,
-        latest_times: &[u64],
+        witnessed: &Witnessed,
+        as_of_ms: u64,
         since_ms: u64,
         findings: &mut Vec<String>,
     ) -> Self {
-        let (mut records, mut latest_ms) = (Self { since_ms, ..Self::default() }, 0);
+        let latest_times = witnessed.latest_times(&events, as_of_ms);
+        let (mut records, mut latest_ms) = (Self { since_ms, as_of_ms, ..Self::default() }, 0);
         for (index, (at_ms, event)) in (0..).zip(events) {
-            let now = Moment { event: index, at_ms, latest_ms: latest_times[index as usize] };
+            let now = Moment {
+                event: index,
+                at_ms,
+                latest_ms: latest_times[index as usize],
+                witnessed_ms: witnessed.at_ms(index),
+            };
             if let Event::ClockMoved { from_time, to_time, .. } = event
                 && to_time < from_time
             {
@@ -148,6 +162,7 @@ impl Records {
                 for hold in self.holds.iter_mut().filter(|hold| hold.name == name) {
                     hold.events.end = hold.events.end.min(now.event);
                 }
+                self.releases.push((now.at_ms, name));
             }
             Event::Cluster { incarnation } => self.incarnations.push((now.at_ms, incarnation)),
             Event::Reopened { .. }
@@ -245,8 +260,14 @@ impl Records {
         let added = log.around(|head| head.size > index).1.unwrap_or(expired);
         let at_ms =
             self.set_back_to(added.event..=expired.event).unwrap_or(u64::MAX).min(*times_ms.end());
+        // But an operator can set the clock back as far as he likes. Only a witness shows that the entry's time was too late.
+        let witnessed_ms = added.witnessed_ms.map(|witnessed_ms| witnessed_ms.min(*times_ms.end()));
         match retention.is_some_and(|(_, retention_ms)| {
-            at_ms.saturating_add(*retention_ms) <= expired.latest_ms
+            let is_due = |at_ms: u64, now_ms| at_ms.saturating_add(*retention_ms) <= now_ms;
+            is_due(at_ms, expired.latest_ms)
+                && witnessed_ms.is_none_or(|at_ms| {
+                    is_due(at_ms, self.as_of_ms.saturating_add(DIFFERENCE_MS_MAX))
+                })
         }) {
             true => Ok(()),
             false => {

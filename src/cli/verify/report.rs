@@ -30,7 +30,7 @@ impl Report<'_> {
         }
         for (Checkpoint { origin, size, .. }, trust) in &self.checked.mirrors {
             lines.push(format!(
-                "Proven: the log {origin} had {size} entries, and this folder has the hashes of all of them, in their order, \
+                "Proven: the log {origin} had {size} entries, and its mirror has the hashes of all of them, in their order, \
                  but not their texts."
             ));
             lines.extend(trusted(origin, trust));
@@ -73,11 +73,10 @@ impl Report<'_> {
                 .redaction()
                 .map(|event| format!(" Event {event} of the ledger has redacted its text.")),
         );
-        if let Some((head, ledger)) = recorded.zip(self.ledger) {
+        if let Some(head) = recorded {
             what += &format!(" The ledger got it at {}, by the nodes' clock.", show(head.at_ms));
-            let witnessed_ms = ledger.witnessed.at_ms(head.event);
             what.extend(
-                witnessed_ms.map(|at_ms| {
+                head.witnessed_ms.map(|at_ms| {
                     format!(" A witness shows only that it existed at {}.", show(at_ms))
                 }),
             );
@@ -161,6 +160,9 @@ impl Report<'_> {
                 show(*at_ms)
             ));
         }
+        for (at_ms, name) in &records.releases {
+            lines.push(format!("Note: the legal hold {name} was released at {}.", show(*at_ms)));
+        }
         if let Some((dated_ms, signed_ms)) = ledger.longest_wait {
             lines.push(format!(
                 "Note: in these files, no witness has signed the events from {} on until {}. Entries with a time in between \
@@ -174,7 +176,7 @@ impl Report<'_> {
             self.inputs.files.iter().map(|input| input.origin().shard).collect();
         let titles: BTreeSet<_> =
             given.iter().filter_map(|shard| Some(&records.logs.get(shard)?.title)).collect();
-        for (shard, log) in records.logs.iter().filter(|_| !self.inputs.has_archive) {
+        for (shard, log) in &records.logs {
             if titles.contains(&log.title) && !given.contains(shard) {
                 lines.push(format!(
                     "Note: the ledger has another log with the same name: {}/{shard}, at {}.",

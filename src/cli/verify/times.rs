@@ -5,7 +5,7 @@ use tallykeep_tlog::{Cosigned, Event, Origin};
 use crate::time::show;
 
 /// How far two clocks may differ, in ms.
-const DIFFERENCE_MS_MAX: u64 = 60 * 60 * 1000;
+pub(super) const DIFFERENCE_MS_MAX: u64 = 60 * 60 * 1000;
 /// An archive has a witness's signature of each day. A longer time without one, in ms, is worth a remark.
 const UNWITNESSED_MS_USUAL: u64 = 26 * 60 * 60 * 1000;
 
@@ -58,13 +58,22 @@ impl Witnessed {
         since_ms: u64,
         findings: &mut Vec<String>,
     ) {
-        for (size, signed_ms) in self.marks.iter().filter(|(_, signed_ms)| *signed_ms >= since_ms) {
-            // The nodes send a ledger as it is, so the next event comes later.
-            let Some((at_ms, _)) = events.get(*size as usize) else { continue };
+        // The nodes send a ledger as it is, so all further events come later.
+        let (mut further, mut earliest) = (events.iter().enumerate().rev().peekable(), None);
+        for (size, signed_ms) in
+            self.marks.iter().rev().filter(|(_, signed_ms)| *signed_ms >= since_ms)
+        {
+            while let Some((index, (at_ms, _))) =
+                further.next_if(|(index, _)| *index as u64 >= *size)
+            {
+                earliest = earliest.into_iter().chain([(*at_ms, index)]).min();
+            }
+            let Some((at_ms, index)) = earliest else { continue };
             if at_ms.saturating_add(DIFFERENCE_MS_MAX) < *signed_ms {
-                let (dated, signed) = (show(*at_ms), show(*signed_ms));
+                let (dated, signed) = (show(at_ms), show(*signed_ms));
+                earliest = None;
                 findings.push(format!(
-                    "event {size} of the ledger is backdated to {dated}: a witness has signed the ledger without it at {signed}"
+                    "event {index} of the ledger is backdated to {dated}: a witness has signed the ledger without it at {signed}"
                 ));
             }
         }

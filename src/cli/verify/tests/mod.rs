@@ -171,6 +171,77 @@ fn the_witnesss_clock_bounds_the_nodes() {
 }
 
 #[test]
+fn setting_the_clock_back_makes_no_entry_older() {
+    let (mut cluster, _) = theft();
+    let (kept, now_ms) = (cluster.bundle(0, 0), cluster.now_ms);
+    // With a true date, so that the first event after the kept ledger is not backdated.
+    cluster.head(1, Event::Head);
+    cluster.now_ms -= 31 * DAY_MS;
+    let (from_time, to_time) = (now_ms, cluster.now_ms);
+    cluster.event(&Event::ClockMoved { from_time, to_time, confirmed_time: to_time });
+    cluster.log(1, &["old"]);
+    cluster.now_ms = now_ms;
+    assert_refused(witnessed(&cluster, &[kept]), "is backdated");
+    cluster.expire(1, 3);
+    assert_refused(witnessed(&cluster, &[]), "before it had reached the retention");
+}
+
+#[test]
+fn entries_from_a_clock_that_was_ahead_are_as_old_as_a_witness_shows() {
+    let mut cluster = Cluster::new(10);
+    let (day, now_ms) = (cluster.open("day", "a"), cluster.now_ms);
+    cluster.now_ms += 900 * DAY_MS;
+    cluster.log(day, &["from the future"]);
+    let from_time = std::mem::replace(&mut cluster.now_ms, now_ms);
+    cluster.event(&Event::ClockMoved { from_time, to_time: now_ms, confirmed_time: now_ms });
+    cluster.log(day, &["later"]);
+    cluster.witness(0);
+    let kept = cluster.bundle(0, 0);
+    cluster.now_ms += 31 * DAY_MS;
+    cluster.expire(day, 2);
+    assert_refused(witnessed(&cluster, &[]), "before it had reached the retention");
+    assert_proven(witnessed(&cluster, &[kept]), "clock was set back");
+    assert_proven(by_nodes(&cluster, &[cluster.bundle(0, 0)]), "clock was set back");
+}
+
+#[test]
+fn a_receipt_shows_that_a_ledger_is_not_the_newest() {
+    let (mut cluster, _) = theft();
+    let old = cluster.bundle(0, 0);
+    let event = cluster.event(&Event::Held { hold: "case".to_owned(), start_time: 0, end_time: 1 });
+    cluster.event(&Event::Released { hold: "case".to_owned() });
+    assert_proven(witnessed(&cluster, &[]), "the legal hold case was released at");
+    let files = [old, cluster.receipt(0, event).to_text()];
+    assert_refused(
+        verdict(&cluster.policy(true), &files, false, Period::default()),
+        "has more events",
+    );
+}
+
+#[test]
+fn an_archive_cannot_pass_for_a_mirror() {
+    let mut cluster = Cluster::new(10);
+    let day = cluster.open("day", "a");
+    cluster.log(day, &["theft"]);
+    cluster.now_ms += DAY_MS;
+    cluster.witness(0);
+    let (policy, ledger) = (cluster.policy(true), cluster.bundle(0, 0));
+    let period = Period { since_ms: None, until_ms: Some(cluster.now_ms - DAY_MS / 2) };
+    assert_refused(verdict(&policy, &[&ledger], false, period), "the log day/1 is missing");
+
+    let folder = tempfile::tempdir().unwrap();
+    let checkpoint = Reader::new(ledger.as_bytes()).unwrap().header().signed.to_text();
+    fs::write(folder.path().join("checkpoint"), checkpoint).unwrap();
+    for path in ["tile/day.1/0-1.ndjson.gz", "incoming/day.1/0-1.ndjson.gz", "lock/0-1.ndjson.gz"] {
+        fs::create_dir_all(folder.path().join(path).parent().unwrap()).unwrap();
+        fs::write(folder.path().join(path), "forged").unwrap();
+        let paths = [folder.path().to_owned()];
+        let findings = verify(&Policy::parse(&policy).unwrap(), &paths, Period::default());
+        assert!(findings.unwrap_err().iter().any(|finding| finding.contains(path)), "{path}");
+    }
+}
+
+#[test]
 fn a_head_cannot_talk_its_entries_out_of_a_period() {
     let mut cluster = Cluster::new(10);
     let log = cluster.open("tenant", "a");
@@ -230,6 +301,10 @@ fn a_log_cannot_be_replaced_by_another_of_its_name() {
     );
     assert_proven(witnessed(&cluster, &[bundle, cluster.bundle(1, 0)]), "day/2 had 1 entries");
     assert_proven(witnessed(&cluster, &[receipt]), "another log with the same name: day/1");
+
+    let files = [cluster.bundle(other, 0), cluster.bundle(0, 0)];
+    let archive = verdict(&cluster.policy(true), &files, true, Period::default());
+    assert_proven(archive, "another log with the same name: day/1");
 
     let mut misspelt = same_place.clone().with_new_witness();
     misspelt.open("d%61y", "b");
