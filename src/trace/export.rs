@@ -44,7 +44,8 @@ pub fn is_secure(endpoint: &str) -> bool {
 }
 
 fn url(endpoint: &str) -> Result<Url, String> {
-    let wrong = |why: &str| format!("the collector's URL {endpoint:?} {why}");
+    // Without the URL, which may have a password.
+    let wrong = |why: &str| format!("the collector's URL {why}");
     let mut url = Url::parse(endpoint).map_err(|error| wrong(&format!("is none: {error}")))?;
     if !matches!(url.scheme(), "http" | "https") {
         return Err(wrong("must begin with http:// or https://"));

@@ -22,9 +22,7 @@ impl HttpWitness {
     /// # Errors
     /// One sentence, if the URL cannot be used, or needs TLS and the system has no CAs.
     pub fn at(prefix: &str) -> Result<Self, String> {
-        let wrong = || {
-            format!("expected http://… or https://…, without a password or a query, not {prefix:?}")
-        };
+        let wrong = || "expected http://… or https://…, without a password or a query".to_owned();
         let mut url = Url::parse(prefix).map_err(|_| wrong())?;
         // Whoever may read the settings sees the URL.
         if url.authority().contains('@') || prefix.contains(['?', '#']) {
