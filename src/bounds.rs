@@ -22,22 +22,8 @@ pub const DESCRIPTORS_RESERVED: usize = 1024;
 /// The default `quotas.object_bytes_max` of limiters, from the original's "Storage Limits". A day of the audit log is
 /// one object, and has no such limit: it may grow until the disk is nearly full.
 pub const OBJECT_BYTES_MAX_DEFAULT: u64 = 128 * 1024 * 1024;
-/// The minimum of `snapshot_log_bytes`, so that a node does not make snapshots all the time.
-pub const SNAPSHOT_LOG_BYTES_MIN: u64 = 64 * 1024;
-/// The minimum of each memory in `[storage]`.
-pub const STORAGE_BYTES_MIN: usize = 1024 * 1024;
 /// Outside witnesses in a node's file.
 pub const WITNESSES_MAX: usize = 8;
-/// The default `ledger.interval`.
-pub const LEDGER_INTERVAL_MS_DEFAULT: u64 = 60 * 1000;
-/// The minimum of `ledger.interval`.
-pub const LEDGER_INTERVAL_MS_MIN: u64 = 1000;
-/// The default `telemetry.slow_request`.
-pub const SLOW_REQUEST_MS_DEFAULT: u64 = 1_000;
-/// The minimum of `telemetry.slow_request`.
-pub const SLOW_REQUEST_MS_MIN: u64 = 1;
-/// The maximum of `telemetry.slow_request`.
-pub const SLOW_REQUEST_MS_MAX: u64 = 10 * 60 * 1000;
 /// How long a stopping node waits until its last spans are exported.
 pub const SPANS_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The default lifetime of a new node certificate, in days.

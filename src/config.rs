@@ -1,7 +1,8 @@
-//! The settings of one node: a TOML file, and the rules between its settings.
+//! The settings of one node, and the rules between them.
 //!
-//! Each setting has its default here or is required. An unknown setting is an error, so that a misspelt one is not
-//! ignored. Paths in the file are relative to the file.
+//! A setting is one field, with its description, its default and its bounds. From these, `schema` checks the bounds,
+//! `reference` writes docs/reference/settings.md, and `sources` knows the setting's environment variable. So the doc
+//! comments of the fields are written for operators, and their links are relative to that page.
 //!
 //! Retention, archive, idempotency keys, quotas and policies belong to the cluster. The file only seeds them, and one
 //! that it omits is `None`: see [`tallykeep_machine::Seed`].
@@ -12,19 +13,27 @@ mod ledger;
 mod policies;
 mod quotas;
 mod reference;
+mod schema;
+mod sources;
 mod telemetry;
 mod tls;
 mod wrangler;
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use serde::{Deserialize, Deserializer};
+use schemars::JsonSchema;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_inline_default::serde_inline_default;
 
 use tallykeep_http::StandardHeaders;
 use tallykeep_http::bindings::Bindings;
+use tallykeep_machine::format::{
+    KEY_ANSWERS_MAX_DEFAULT, KEY_RETENTION_MS_DEFAULT, POLICIES_MAX, RETENTION_MS_DEFAULT,
+};
 use tallykeep_machine::{FileSettings, Stated, VERSION_MAX, VERSION_MIN};
 use tallykeep_peer::check_address;
 use tallykeep_propose::NodeFile;
@@ -33,11 +42,9 @@ use tallykeep_types::bounds::{
     CLIENT_CONNECTIONS_MAX, KEY_RETENTION_MS_MAX, KEY_RETENTION_MS_MIN, NAME_BYTES_MAX,
     REQUEST_TIMEOUT, RETENTION_MS_MAX, RETENTION_MS_MIN,
 };
-use tallykeep_types::duration;
 
 use crate::bounds::{
-    BLOCK_CACHE_BYTES_DEFAULT, LIMITER_CACHE_BYTES_DEFAULT, SNAPSHOT_LOG_BYTES_MIN,
-    STORAGE_BYTES_MIN, WRITE_BUFFER_BYTES_DEFAULT,
+    BLOCK_CACHE_BYTES_DEFAULT, LIMITER_CACHE_BYTES_DEFAULT, WRITE_BUFFER_BYTES_DEFAULT,
 };
 
 pub use archive::ArchiveSettings;
@@ -46,229 +53,239 @@ pub use ledger::{LedgerSettings, WitnessSettings};
 pub use policies::PolicySettings;
 pub use quotas::QuotaSettings;
 pub use reference::page;
+pub use schema::Millis;
+pub use sources::Overrides;
 pub use telemetry::TelemetrySettings;
 pub use tls::{CertificateFiles, Exposed, PeerFiles, TlsSettings};
 
 /// The settings of one node.
-#[derive(Clone, Debug, Deserialize, PartialEq)]
+#[serde_inline_default]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
-    /// The cluster's name: nodes of another cluster are refused. Without a `wrangler` file it is
-    /// also the script's name, from which object ids are derived.
+    /// The cluster's name. Nodes of clusters with other names are refused. With `[tls.peers]`, the name must be valid
+    /// as part of a DNS name. Without a `wrangler` file, it is also the script name, from which the ids of objects are
+    /// derived.
+    #[schemars(length(min = 1, max = NAME_BYTES_MAX))]
     pub cluster: String,
-    /// This node's id, one of `nodes`.
+    /// The id of this node, one of `nodes`. Never start a node with the data of another node.
     pub id: u64,
-    /// The folder of this node's data.
+    /// The folder for this node's log and state.
+    #[schemars(length(min = 1))]
     pub data: PathBuf,
-    /// The address to listen on for clients. By default it is this node's address in `nodes`.
-    #[serde(default)]
+    /// The `host:port` to listen on for clients (HTTP/1.1 and HTTP/2). By default, it is this node's `http` in `nodes`.
+    /// Set it if clients reach the node at another address, for example to `0.0.0.0:7001`.
     http: Option<String>,
-    /// The address to listen on for peers. By default it is this node's address in `nodes`.
-    #[serde(default)]
+    /// The `host:port` to listen on for other nodes. It must differ from `http`. By default, it is this node's `peer`
+    /// in `nodes`.
     peer: Option<String>,
-    /// A `wrangler.toml` whose bindings are served; by default the guide's two.
-    #[serde(default)]
+    /// The path of a `wrangler.toml`, `wrangler.json` or `wrangler.jsonc`. The node serves its bindings of the classes
+    /// `RateLimiter` and `AuditLogger`. Without it, the bindings are `RATE_LIMITER` and `AUDIT_LOGGER`.
     pub wrangler: Option<PathBuf>,
-    /// The environment of the `wrangler` file whose bindings are served; by default its top level.
-    #[serde(default)]
+    /// The `[env.NAME]` of the `wrangler` file whose bindings are served. By default, those at its top level are.
     pub environment: Option<String>,
-    /// The policies of a new cluster.
-    #[serde(default)]
-    pub policies: Vec<PolicySettings>,
-    /// Limits on the size and number of objects that differ from the defaults.
-    #[serde(default)]
-    pub quotas: Vec<QuotaSettings>,
-    /// The retention of audit entries, in ms: older ones are deleted. In the file a duration: `retention = "30d"`.
-    #[serde(default, rename = "retention", deserialize_with = "some_span_ms")]
-    pub retention_ms: Option<u64>,
-    /// Whether the retention can only be lengthened from now on.
-    #[serde(default)]
+    /// How long audit entries are kept. Older entries are deleted. A [setting of the
+    /// cluster](../operations/configure.md#change-a-setting-of-the-cluster): only a new cluster takes it from the
+    /// files.
+    #[schemars(extend("default" = Millis(RETENTION_MS_DEFAULT)))]
+    #[schemars(range(min = RETENTION_MS_MIN, max = RETENTION_MS_MAX))]
+    pub retention: Option<Millis>,
+    /// The retention can only be lengthened from now on. No command undoes this, but a restore of a backup from before
+    /// the lock does. A setting of the cluster, like `retention`.
+    #[schemars(extend("default" = false))]
     pub retention_locked: Option<bool>,
-    /// After this many bytes of log, the node takes a snapshot and purges the log before it.
-    #[serde(default = "snapshot_log_bytes_default")]
+    /// After at most this many bytes of log, the node creates a snapshot, and deletes the log before it. Each node has
+    /// its own limit, at least half of this, so that not all create snapshots at the same time. A lower value needs
+    /// less disk space and makes restarts faster. With a higher value, nodes that were down need a snapshot less often.
+    #[serde_inline_default(64 * 1024 * 1024)]
+    #[schemars(range(min = 64 * 1024))]
     pub snapshot_log_bytes: u64,
-    /// The newest version of commands that this node supports, so that an upgrade can be reverted: as long as one node
-    /// keeps it low, the log has no commands that an earlier build does not know.
-    #[serde(default = "version_max_default")]
+    /// The newest version of commands that this node supports. The cluster uses only versions that all nodes support.
+    /// So if one node keeps the version from before an upgrade, you can still go back to the old build.
+    #[serde_inline_default(VERSION_MAX)]
+    #[schemars(range(min = VERSION_MIN, max = VERSION_MAX))]
     pub version_max: u8,
-    /// How long idempotency keys are kept, and how many.
-    #[serde(default)]
-    pub idempotency: IdempotencySettings,
-    /// Heartbeats and elections.
-    #[serde(default)]
-    pub raft: RaftSettings,
-    /// Limits of memory and disk.
-    #[serde(default)]
-    pub storage: StorageSettings,
-    /// The certificates of the two listeners. A listener without one is not encrypted.
-    #[serde(default)]
-    pub tls: TlsSettings,
-    /// The limit of connections from one client address. An address never gets more than half of what the others leave.
-    #[serde(default)]
+    /// Maximum number of client connections from one IPv4 address, or from one IPv6 /64 network. With or without it, an
+    /// address gets at most half of the connections that other addresses leave free. Connections from loopback are not
+    /// limited. Behind a proxy, all connections come from the address of the proxy.
+    #[schemars(range(min = 1, max = CLIENT_CONNECTIONS_MAX))]
     pub connections_per_address_max: Option<usize>,
-    /// If present, an audit entry expires only when it is archived.
-    #[serde(default)]
-    pub archive: Option<ArchiveSettings>,
-    /// The ledger, which vouches for all audit logs.
-    #[serde(default)]
-    pub ledger: LedgerSettings,
-    /// If present, clients need API tokens.
-    #[serde(default)]
-    pub auth: Option<AuthSettings>,
-    /// Logs and traces of requests.
-    #[serde(default)]
-    pub telemetry: TelemetrySettings,
-    /// Host names by which clients reach this node, besides those in `nodes`, such as a proxy's. Without `auth`,
-    /// requests to other names are refused.
+    /// More host names, without ports, by which clients reach this node, such as the name of a proxy or a service.
+    /// Without `[auth]`, requests to unknown host names are refused ([why](../operations/security.md#web-pages)). The
+    /// names in `nodes`, IP addresses, `localhost` and names without a dot are always allowed.
     #[serde(default)]
     pub allowed_hosts: Vec<String>,
-    /// Further headers in the answers to checks.
-    #[serde(default)]
+    /// With `draft-12`, answers to checks have the headers `RateLimit` and `RateLimit-Policy`, as this revision of the
+    /// IETF's draft defines them, besides the `X-RateLimit-` headers. In them, a limit without a name is called
+    /// `default`, a second one `default-2`.
+    #[schemars(with = "Option<String>")]
     pub standard_headers: Option<StandardHeaders>,
-    /// Allow other machines to connect without TLS or tokens.
+    /// Allow other machines to connect without TLS or tokens, as `serve --insecure` does.
     #[serde(default)]
     pub insecure: bool,
-    /// All nodes of the cluster, this one included.
+    /// All nodes of the cluster, including this one, with the same list on each. No address may occur twice. The list
+    /// decides which nodes belong to the cluster only while a node has no log yet. Afterwards, `tallykeep members`
+    /// shows and changes the members.
+    #[schemars(length(min = 1, max = NODES_MAX))]
     pub nodes: Vec<Node>,
+    /// The policies of a new cluster. A policy is the limit of checks that do not specify one. The policies are stored
+    /// in the cluster once. Afterwards, `tallykeep policy` shows and changes them.
+    #[serde(default)]
+    #[schemars(length(max = POLICIES_MAX))]
+    pub policies: Vec<PolicySettings>,
+    /// Limits for the size and the number of a binding's objects. A day of the audit log is one object. Without a
+    /// quota, it can grow until the disk is nearly full. These are [settings of the
+    /// cluster](../operations/configure.md#change-a-setting-of-the-cluster): only a new cluster or a new binding takes
+    /// them from the files.
+    #[serde(default)]
+    pub quotas: Vec<QuotaSettings>,
+    /// Heartbeats and elections. Use the same values on all nodes. With short election timeouts, a new leader is
+    /// elected sooner after a failure. With long ones, a leader on a busy or distant machine is not replaced without
+    /// need.
+    #[serde(default = "defaults::<RaftSettings>")]
+    pub raft: RaftSettings,
+    /// Stored answers to requests with an `Idempotency-Key`. These are [settings of the
+    /// cluster](../operations/configure.md#change-a-setting-of-the-cluster): only a new cluster takes them from the
+    /// files.
+    #[serde(default = "defaults::<IdempotencySettings>")]
+    pub idempotency: IdempotencySettings,
+    /// Memory for the state, and disk space. The log uses additional memory: up to twice `snapshot_log_bytes`, but at
+    /// most 128 MiB.
+    #[serde(default = "defaults::<StorageSettings>")]
+    pub storage: StorageSettings,
+    /// The certificates of the two listeners.
+    #[serde(default = "defaults::<TlsSettings>")]
+    pub tls: TlsSettings,
+    /// With this table, an audit entry expires only when the archive has it, intact. It is a [setting of the
+    /// cluster](../operations/configure.md#change-a-setting-of-the-cluster): only a new cluster takes it from the
+    /// files. A folder must be one that all nodes share.
+    pub archive: Option<ArchiveSettings>,
+    /// The [ledger](../guide/evidence.md#the-ledger) vouches for all audit logs.
+    #[serde(default = "defaults::<LedgerSettings>")]
+    pub ledger: LedgerSettings,
+    /// With this table, clients need API tokens, which `tallykeep tokens` creates. Use the same table on all nodes.
+    /// Without it, a node listens for clients only on loopback, unless `insecure` is set.
+    pub auth: Option<AuthSettings>,
+    /// Logs and traces of requests; [metrics](metrics.md) are always on.
+    #[serde(default = "defaults::<TelemetrySettings>")]
+    pub telemetry: TelemetrySettings,
 }
 
-/// One node, with the addresses at which clients and peers reach it.
-#[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
+/// One of `[[nodes]]`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Node {
-    /// Its id, from 1.
+    /// The node's id. No other node of the cluster may ever have had it.
+    #[schemars(range(min = 1))]
     pub id: u64,
-    /// `host:port` for clients.
+    /// The `host:port` at which clients reach the node.
     pub http: String,
-    /// `host:port` for its peers.
+    /// The `host:port` at which other nodes reach the node.
     pub peer: String,
 }
 
-/// How long, and how many, answers to requests with an `Idempotency-Key` are kept.
-#[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq)]
-#[serde(deny_unknown_fields, default)]
+/// `[idempotency]`
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct IdempotencySettings {
-    /// How long an answer is kept, in ms. In the file a duration: `retention = "24h"`.
-    #[serde(rename = "retention", deserialize_with = "some_span_ms")]
-    pub retention_ms: Option<u64>,
-    /// The limit of stored answers. Each item of a batch has its own. At the limit, new keys are refused.
+    /// How long an answer is kept, unless the key has its own `ttl`.
+    #[schemars(extend("default" = Millis(KEY_RETENTION_MS_DEFAULT)))]
+    #[schemars(range(min = KEY_RETENTION_MS_MIN, max = KEY_RETENTION_MS_MAX))]
+    pub retention: Option<Millis>,
+    /// Maximum number of stored answers. Each needs about 150 bytes of disk space, or up to 900 if a check has several
+    /// limits. One client can use half of what the other clients leave free, once for its checks and once for its
+    /// entries. Beyond that, its requests with new keys are refused with status 507.
+    #[schemars(extend("default" = KEY_ANSWERS_MAX_DEFAULT))]
     pub answers_max: Option<u64>,
 }
 
-/// Heartbeats and elections. All times are in ms.
-#[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
-#[serde(deny_unknown_fields, default)]
+/// `[raft]`
+#[serde_inline_default]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct RaftSettings {
-    /// How often the leader sends heartbeats.
+    /// How often the leader sends heartbeats. At most a third of `election_min_ms`.
+    #[serde_inline_default(50)]
+    #[schemars(range(min = 1))]
     pub heartbeat_ms: u64,
-    /// The minimum election timeout: a follower that gets no heartbeat for this long may start an election.
+    /// Minimum election timeout, less than `election_max_ms`. A follower starts an election if it gets no heartbeat for
+    /// a random time between the two.
+    #[serde_inline_default(250)]
     pub election_min_ms: u64,
-    /// The maximum election timeout. Each node chooses a random time between the two.
+    /// Maximum election timeout. It is less than the time that a request may take.
+    #[serde_inline_default(450)]
+    #[schemars(range(min = 1, max = REQUEST_TIMEOUT.as_millis() as u64 - 1))]
     pub election_max_ms: u64,
 }
 
-impl Default for RaftSettings {
-    fn default() -> Self {
-        Self { heartbeat_ms: 50, election_min_ms: 250, election_max_ms: 450 }
-    }
-}
-
-/// Limits of the memory for this node's state, and the reserve of its disk.
-#[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
-#[serde(deny_unknown_fields, default)]
+/// `[storage]`
+#[serde_inline_default]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct StorageSettings {
-    /// RocksDB's block cache. Memtables are charged to it too.
+    /// Size of RocksDB's block cache, for data that was read from disk. The memory of `write_buffer_bytes` is part of
+    /// it.
+    #[serde_inline_default(BLOCK_CACHE_BYTES_DEFAULT)]
+    #[schemars(range(min = 1024 * 1024))]
     pub block_cache_bytes: usize,
-    /// Memtables: writes that are not yet in a table file. During a flush, up to half as much again is in use.
+    /// Maximum size of RocksDB's memtables, for writes that are not in a file yet. Each node has its own limit, at
+    /// least half of this, so that not all flush at the same time. During a flush, they can use half as much again.
+    #[serde_inline_default(WRITE_BUFFER_BYTES_DEFAULT)]
+    #[schemars(range(min = 1024 * 1024))]
     pub write_buffer_bytes: usize,
-    /// Limiter cells in memory.
+    /// Memory for the counts of limiters. An identifier takes about 200 bytes, and its own length. If all have room in
+    /// half of this memory, no check has to read a file.
+    #[serde_inline_default(LIMITER_CACHE_BYTES_DEFAULT)]
+    #[schemars(range(min = 1024 * 1024))]
     pub limiter_cache_bytes: usize,
-    /// Bytes of disk that clients' writes leave free for the node's own writes; 0 for no reserve.
+    /// Disk space that is reserved for the node itself. While no majority of the nodes has this much free space,
+    /// clients' writes are refused with status 507. 0 means no reserve.
+    #[serde_inline_default(1024 * 1024 * 1024)]
     pub disk_reserve_bytes: u64,
 }
 
-impl Default for StorageSettings {
-    fn default() -> Self {
-        Self {
-            block_cache_bytes: BLOCK_CACHE_BYTES_DEFAULT,
-            write_buffer_bytes: WRITE_BUFFER_BYTES_DEFAULT,
-            limiter_cache_bytes: LIMITER_CACHE_BYTES_DEFAULT,
-            disk_reserve_bytes: 1024 * 1024 * 1024,
-        }
-    }
-}
-
-/// Why settings cannot be used: the file and the reason.
+/// Why settings cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{}: {message}", .path.display())]
+#[error("{origin}: {message}")]
 pub struct SettingsError {
-    path: PathBuf,
+    /// The file or the variables.
+    origin: String,
     message: String,
 }
 
-impl Settings {
-    /// Reads a node's file.
-    ///
-    /// # Errors
-    /// If the file cannot be read, has a setting that is unknown, missing or out of bounds, or
-    /// settings that contradict each other ([`Self::validate`]).
-    pub fn load(path: &Path) -> Result<Self, SettingsError> {
-        let refused = |message| SettingsError { path: path.to_owned(), message };
-        let text = fs::read_to_string(path).map_err(|error| refused(error.to_string()))?;
-        let folder = path.parent().unwrap_or(Path::new(""));
-        Self::parse(&text, folder).map_err(refused)
+impl SettingsError {
+    fn in_file(path: &Path, message: String) -> Self {
+        Self { origin: path.display().to_string(), message }
     }
+}
 
+impl Settings {
     /// A single node for developers, with its data in `data`. It listens for clients at `listen`.
     pub fn dev(data: PathBuf, listen: SocketAddr) -> Self {
         let port = listen.port();
+        // No peer connects to it, but two nodes on one machine need different ports.
         let peer_port = port.checked_add(100).unwrap_or_else(|| port - 100);
-        Self {
-            cluster: "tallykeep".into(),
-            id: 1,
-            data,
-            http: None,
-            peer: None,
-            wrangler: None,
-            environment: None,
-            policies: PolicySettings::guide(),
-            quotas: Vec::new(),
-            retention_ms: None,
-            retention_locked: None,
-            archive: None,
-            ledger: LedgerSettings::default(),
-            snapshot_log_bytes: snapshot_log_bytes_default(),
-            version_max: VERSION_MAX,
-            idempotency: IdempotencySettings::default(),
-            raft: RaftSettings::default(),
-            storage: StorageSettings::default(),
-            tls: TlsSettings::default(),
-            connections_per_address_max: None,
-            auth: None,
-            telemetry: TelemetrySettings::default(),
-            allowed_hosts: Vec::new(),
-            standard_headers: None,
-            insecure: false,
-            nodes: vec![Node {
-                id: 1,
-                http: listen.to_string(),
-                // No peer connects to it, but two nodes on one machine need different ports.
-                peer: SocketAddr::from((Ipv4Addr::LOCALHOST, peer_port)).to_string(),
-            }],
-        }
+        let file = format!(
+            r#"
+            cluster = "tallykeep"
+            id = 1
+            data = ""
+            nodes = [{{ id = 1, http = "{listen}", peer = "127.0.0.1:{peer_port}" }}]
+            # The guide's `RATE_LIMITS`.
+            policies = [{{ type = "wix", limits = ["100/60s"] }}, {{ type = "gamma", limits = ["50/60s"] }}]
+            "#
+        );
+        Self { data, ..toml::from_str(&file).expect("a test reads it") }
     }
 
-    /// A single node with only the required settings.
-    fn shortest() -> Self {
-        let file = "cluster = \"tallykeep\"\nid = 1\ndata = \"data\"\n[[nodes]]\nid = 1\n\
-                    http = \"127.0.0.1:7001\"\npeer = \"127.0.0.1:7101\"\n";
-        Self::parse(file, Path::new("")).expect("a test reads it")
-    }
-
-    /// Replaces the data folder, if `data` is given.
-    #[must_use]
-    pub fn with_data(self, data: Option<PathBuf>) -> Self {
-        Self { data: data.unwrap_or(self.data), ..self }
+    /// A file that is equivalent to these settings. It leaves nothing to defaults, except for the cluster's settings: a
+    /// running cluster has its own.
+    ///
+    /// # Errors
+    /// If a path is not UTF-8.
+    pub fn in_force(&self) -> Result<String, toml::ser::Error> {
+        let (http, peer) = (Some(self.http().to_owned()), Some(self.peer().to_owned()));
+        toml::to_string(&Self { http, peer, ..self.clone() })
     }
 
     /// Allows other machines to connect without TLS or tokens, if `insecure`.
@@ -283,47 +300,24 @@ impl Settings {
         Self { wrangler, environment, ..self }
     }
 
-    fn parse(text: &str, folder: &Path) -> Result<Self, String> {
-        let mut settings: Self = toml::from_str(text).map_err(|error| error.to_string())?;
-        settings.data = folder.join(&settings.data);
-        settings.wrangler = settings.wrangler.map(|path| folder.join(path));
-        settings.tls.relative_to(folder);
-        settings.telemetry.relative_to(folder);
-        settings.validate()?;
-        Ok(settings)
+    /// Makes all relative paths start at `folder`.
+    fn relative_to(&mut self, folder: &Path) {
+        let paths = [Some(&mut self.data), self.wrangler.as_mut(), self.telemetry.ca.as_mut()];
+        for path in paths.into_iter().flatten().chain(self.tls.paths()) {
+            *path = folder.join(&*path);
+        }
     }
 
-    /// Checks the bounds of each setting, and the rules between settings.
-    ///
-    /// # Errors
-    /// One sentence about the first error.
-    pub fn validate(&self) -> Result<(), String> {
-        let names = 1..=NAME_BYTES_MAX;
-        check(names.contains(&self.cluster.len()), || {
-            format!("cluster must have 1 to {} bytes", NAME_BYTES_MAX)
-        })?;
-        check(!self.data.as_os_str().is_empty(), || "data must not be empty".into())?;
+    /// Checks the bounds of each setting, and the rules that bounds cannot express. Returns the first error.
+    fn validate(&self) -> Result<(), String> {
+        schema::check_bounds(self)?;
         check(self.environment.is_none() || self.wrangler.is_some(), || {
             "environment needs a wrangler file".into()
         })?;
         policies::validate(&self.policies)?;
         quotas::validate(&self.quotas)?;
-        let retention = RETENTION_MS_MIN..=RETENTION_MS_MAX;
-        check(self.retention_ms.is_none_or(|ms| retention.contains(&ms)), || {
-            "retention must be from 1s to 10years".into()
-        })?;
-        check(self.snapshot_log_bytes >= SNAPSHOT_LOG_BYTES_MIN, || {
-            format!("snapshot_log_bytes must be at least {}", SNAPSHOT_LOG_BYTES_MIN)
-        })?;
-        self.idempotency.validate()?;
         self.raft.validate()?;
-        self.storage.validate()?;
         self.tls.validate(&self.cluster)?;
-        let most = CLIENT_CONNECTIONS_MAX;
-        check(
-            self.connections_per_address_max.is_none_or(|max| (1..=most).contains(&max)),
-            || format!("connections_per_address_max must be 1 to {most}"),
-        )?;
         let is_name = |name: &String| {
             !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
         };
@@ -334,22 +328,14 @@ impl Settings {
         }
         self.auth.as_ref().map_or(Ok(()), AuthSettings::validate)?;
         self.telemetry.validate()?;
-        self.ledger.validate()?;
         self.validate_nodes()
     }
 
     fn validate_nodes(&self) -> Result<(), String> {
-        check((1..=NODES_MAX).contains(&self.nodes.len()), || {
-            format!("nodes must be 1 to {}", NODES_MAX)
-        })?;
-        check((VERSION_MIN..=VERSION_MAX).contains(&self.version_max), || {
-            format!("version_max must be {VERSION_MIN} to {VERSION_MAX}")
-        })?;
         let mut ids = BTreeSet::new();
         let mut addresses = BTreeSet::new();
         for node in &self.nodes {
             let id = node.id;
-            check(id > 0, || "the id of a node must be at least 1".into())?;
             check(ids.insert(id), || format!("two nodes have the id {id}"))?;
             for address in [&node.http, &node.peer] {
                 check_address(address)?;
@@ -395,7 +381,7 @@ impl Settings {
         let Some(path) = &self.wrangler else {
             return Ok(Bindings::default_for(&self.cluster));
         };
-        let refused = |message| SettingsError { path: path.clone(), message };
+        let refused = |message| SettingsError::in_file(path, message);
         let text = fs::read_to_string(path).map_err(|error| refused(error.to_string()))?;
         wrangler::parse(&text, self.environment.as_deref())
             .map_err(|error| refused(error.to_string()))
@@ -406,15 +392,13 @@ impl Settings {
     /// # Errors
     /// If a policy or a quota names an unknown binding, or two quotas apply to the same objects.
     pub fn for_cluster(&self, bindings: &Bindings) -> Result<NodeFile, SettingsError> {
-        let error = |message| {
-            let path = self.wrangler.clone().unwrap_or_else(|| "configuration".into());
-            SettingsError { path, message }
-        };
+        let path = self.wrangler.as_deref().unwrap_or(Path::new("configuration"));
+        let error = |message| SettingsError::in_file(path, message);
         let stated = Stated {
-            retention_ms: self.retention_ms,
+            retention_ms: self.retention.map(|Millis(ms)| ms),
             retention_locked: self.retention_locked,
             archive: self.archive.as_ref().map(|archive| archive.url.clone()),
-            key_retention_ms: self.idempotency.retention_ms,
+            key_retention_ms: self.idempotency.retention.map(|Millis(ms)| ms),
             answers_max: self.idempotency.answers_max,
             quotas: quotas::resolve(&self.quotas, bindings).map_err(error)?,
         };
@@ -427,43 +411,16 @@ impl Settings {
     }
 }
 
-impl IdempotencySettings {
-    fn validate(&self) -> Result<(), String> {
-        let retention = KEY_RETENTION_MS_MIN..=KEY_RETENTION_MS_MAX;
-        check(self.retention_ms.is_none_or(|ms| retention.contains(&ms)), || {
-            "idempotency.retention must be from 1s to 30d".into()
-        })
-    }
-}
-
 impl RaftSettings {
     fn validate(&self) -> Result<(), String> {
         let Self { heartbeat_ms, election_min_ms, election_max_ms } = *self;
-        check(heartbeat_ms > 0, || "raft.heartbeat_ms must be at least 1".into())?;
         // One lost heartbeat and one late heartbeat must not cause an election.
         check(election_min_ms >= heartbeat_ms.saturating_mul(3), || {
             "raft.election_min_ms must be at least three times raft.heartbeat_ms".into()
         })?;
         check(election_min_ms < election_max_ms, || {
             "raft.election_min_ms must be less than raft.election_max_ms".into()
-        })?;
-        check(u128::from(election_max_ms) < REQUEST_TIMEOUT.as_millis(), || {
-            format!("raft.election_max_ms must be less than {:?}", REQUEST_TIMEOUT)
         })
-    }
-}
-
-impl StorageSettings {
-    fn validate(&self) -> Result<(), String> {
-        let least = STORAGE_BYTES_MIN;
-        for (name, bytes) in [
-            ("block_cache_bytes", self.block_cache_bytes),
-            ("write_buffer_bytes", self.write_buffer_bytes),
-            ("limiter_cache_bytes", self.limiter_cache_bytes),
-        ] {
-            check(bytes >= least, || format!("storage.{name} must be at least {least}"))?;
-        }
-        Ok(())
     }
 }
 
@@ -471,22 +428,9 @@ fn check(holds: bool, message: impl FnOnce() -> String) -> Result<(), String> {
     if holds { Ok(()) } else { Err(message()) }
 }
 
-fn version_max_default() -> u8 {
-    VERSION_MAX
-}
-
-fn snapshot_log_bytes_default() -> u64 {
-    64 * 1024 * 1024
-}
-
-/// Parses a duration like `30d` or `1h 30m`, as whole milliseconds.
-fn span_ms<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
-    let text = String::deserialize(deserializer)?;
-    duration::parse_ms(&text).map_err(serde::de::Error::custom)
-}
-
-fn some_span_ms<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
-    span_ms(deserializer).map(Some)
+/// A table in which each setting has its default.
+fn defaults<T: DeserializeOwned>() -> T {
+    toml::Table::new().try_into().expect("the table has no required setting")
 }
 
 #[cfg(test)]
@@ -510,8 +454,9 @@ mod tests {
         peer = "[::1]:7102"
     "#;
 
-    fn parse(text: &str) -> Result<Settings, String> {
-        Settings::parse(text, Path::new("/etc/tallykeep"))
+    pub(super) fn parse(text: &str) -> Result<Settings, String> {
+        let path = Path::new("/etc/tallykeep/node.toml");
+        Settings::parse(path, text, &[]).map_err(|error| error.message)
     }
 
     /// The error for [`FILE`] with `more` before it.
@@ -528,7 +473,7 @@ mod tests {
         assert_eq!(settings.snapshot_log_bytes, 67_108_864);
         let raft = RaftSettings { heartbeat_ms: 50, election_min_ms: 250, election_max_ms: 450 };
         assert_eq!(settings.raft, raft);
-        assert_eq!(settings.storage, StorageSettings::default());
+        assert_eq!(settings.storage.block_cache_bytes, BLOCK_CACHE_BYTES_DEFAULT);
         let bindings = settings.bindings().unwrap();
         assert_eq!(bindings.limiter().unwrap().unique_key, "test-RateLimiter");
         let stated = settings.for_cluster(&bindings).unwrap().settings.stated;
@@ -560,11 +505,11 @@ mod tests {
             Path::new("/etc/tallykeep/../wrangler.toml")
         );
         assert_eq!(settings.environment.as_deref(), Some("production"));
-        assert_eq!(settings.retention_ms, Some(5_400_005));
+        assert_eq!(settings.retention, Some(Millis(5_400_005)));
         assert_eq!(settings.snapshot_log_bytes, 1_000_000);
         assert_eq!(settings.raft.heartbeat_ms, 100);
-        let IdempotencySettings { retention_ms, answers_max } = settings.idempotency;
-        assert_eq!((retention_ms, answers_max), (Some(172_800_000), Some(7)));
+        let IdempotencySettings { retention, answers_max } = settings.idempotency;
+        assert_eq!((retention, answers_max), (Some(Millis(172_800_000)), Some(7)));
         assert_eq!(settings.storage.block_cache_bytes, 2_000_000);
         assert_eq!(settings.policies[0].limits.to_string(), "100/1m day=1000/1day");
         let PolicySettings { binding, r#type, limits } = &settings.policies[1];
@@ -574,14 +519,7 @@ mod tests {
         let refusal = settings.for_cluster(&bindings).unwrap_err().to_string();
         assert!(refusal.contains("wrangler.toml: [[policies]] \"wix\""), "{refusal}");
         assert!(refusal.contains("no binding OTHER"), "{refusal}");
-        let default = StorageSettings::default().write_buffer_bytes;
-        assert_eq!(settings.storage.write_buffer_bytes, default);
-    }
-
-    #[test]
-    fn an_argument_moves_the_data() {
-        let moved = parse(FILE).unwrap().with_data(Some("here".into()));
-        assert_eq!(moved.data, Path::new("here"));
+        assert_eq!(settings.storage.write_buffer_bytes, WRITE_BUFFER_BYTES_DEFAULT);
     }
 
     #[test]
@@ -660,6 +598,9 @@ mod tests {
             let said = refusal(more);
             assert!(said.contains(named), "{more}: {said}");
         }
+        let witnesses = r#"{ url = "u", key = "k" },"#.repeat(9);
+        let said = refusal(&format!("ledger.witnesses = [{witnesses}]"));
+        assert_eq!(said, "ledger.witnesses must have at most 8 items");
     }
 
     #[test]
@@ -680,17 +621,17 @@ mod tests {
         let many = (3..=8)
             .map(|id| format!("[[nodes]]\nid = {id}\nhttp = \"a:{id}\"\npeer = \"b:{id}\"\n"));
         let text = format!("{FILE}\n{}", many.collect::<String>());
-        assert!(parse(&text).unwrap_err().contains("nodes must be 1 to 7"));
+        assert!(parse(&text).unwrap_err().contains("nodes must have from 1 to 7 items"));
     }
 
     #[test]
     fn an_error_names_its_file() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("node.toml");
-        let missing = Settings::load(&path).unwrap_err().to_string();
+        let missing = Settings::load(&path, Overrides::default()).unwrap_err().to_string();
         assert!(missing.contains("node.toml"), "{missing}");
         fs::write(&path, format!("wrangler = \"none.toml\"\n{FILE}")).unwrap();
-        let settings = Settings::load(&path).unwrap();
+        let settings = Settings::load(&path, Overrides::default()).unwrap();
         let missing = settings.bindings().unwrap_err().to_string();
         assert!(missing.contains("none.toml"), "{missing}");
     }

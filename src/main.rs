@@ -10,7 +10,7 @@ use clap_complete::Shell;
 use tokio::signal::unix::{SignalKind, signal};
 
 use tallykeep::commands::{certs, check_config, manual, recover, restore, salvage};
-use tallykeep::config::Settings;
+use tallykeep::config::{Overrides, Settings};
 use tallykeep::os::{
     self,
     telemetry::{self, LogFormat},
@@ -37,13 +37,15 @@ struct Arguments {
 #[derive(Subcommand)]
 enum Command {
     /// Run a node of a cluster.
+    ///
+    /// An environment variable overrides a setting of the file: `TALLYKEEP__ID` is `id`, and
+    /// `TALLYKEEP__RAFT__HEARTBEAT_MS` is `heartbeat_ms` in `[raft]`. See docs/reference/settings.md.
     Serve {
         /// The node's configuration file; `cluster/node1.toml` is an example with comments.
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
-        /// The node's data folder, instead of the one in the configuration.
-        #[arg(long, value_name = "FOLDER")]
-        data: Option<PathBuf>,
+        #[command(flatten)]
+        overrides: Overrides,
         /// Allow other machines to connect without TLS or tokens.
         #[arg(long)]
         insecure: bool,
@@ -101,14 +103,13 @@ enum Command {
         /// The new node's configuration file, which lists all nodes of the new cluster.
         #[arg(long, value_name = "FILE", required_unless_present = "check")]
         config: Option<PathBuf>,
-        /// The node's data folder, instead of the one in the configuration.
-        #[arg(long, value_name = "FOLDER", requires = "config")]
-        data: Option<PathBuf>,
+        #[command(flatten)]
+        overrides: Overrides,
         /// Accept a backup of a cluster with another name.
         #[arg(long, requires = "config")]
         any_cluster: bool,
         /// Only verify the backup, and show what it contains.
-        #[arg(long, conflicts_with = "config")]
+        #[arg(long, conflicts_with_all = ["config", "id", "data"])]
         check: bool,
     },
     /// Continue with one node after a majority is lost permanently.
@@ -120,9 +121,8 @@ enum Command {
         /// The node's configuration file.
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
-        /// The node's data folder, instead of the one in the configuration.
-        #[arg(long, value_name = "FOLDER")]
-        data: Option<PathBuf>,
+        #[command(flatten)]
+        overrides: Overrides,
         /// Make this node the only member of the cluster.
         ///
         /// Changes that were acknowledged without this node are lost. Never start the other nodes again with their old
@@ -170,14 +170,14 @@ fn main() -> ExitCode {
 
 async fn run(command: Command) -> ExitCode {
     match command {
-        Command::Serve { config, data, insecure, log_format } => {
+        Command::Serve { config, overrides, insecure, log_format } => {
             telemetry::init(log_format);
             // From here on it does not end the process. It only reloads certificates, if there are any.
             if let Err(error) = signal(SignalKind::hangup()) {
                 return fail(&error);
             }
-            match Settings::load(&config) {
-                Ok(settings) => serve(settings.with_data(data).with_insecure(insecure)).await,
+            match Settings::load(&config, overrides) {
+                Ok(settings) => serve(settings.with_insecure(insecure)).await,
                 Err(error) => fail(&error),
             }
         }
@@ -195,22 +195,22 @@ async fn run(command: Command) -> ExitCode {
         }
         Command::Cluster(command) => cli::run(*command).await,
         Command::Bench(args) => cli::end(tallykeep_bench::run(*args).await),
-        Command::Restore { file, config, data, any_cluster, check: _ } => {
+        Command::Restore { file, config, overrides, any_cluster, check: _ } => {
             telemetry::init(LogFormat::Text);
             let Some(config) = config else {
                 return restore::check(&file)
                     .map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS);
             };
-            let restored = match Settings::load(&config) {
-                Ok(settings) => restore::run(settings.with_data(data), &file, any_cluster).await,
+            let restored = match Settings::load(&config, overrides) {
+                Ok(settings) => restore::run(settings, &file, any_cluster).await,
                 Err(error) => return fail(&error),
             };
             restored.map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS)
         }
-        Command::Recover { config, data, unsafe_forget_others } => {
+        Command::Recover { config, overrides, unsafe_forget_others } => {
             telemetry::init(LogFormat::Text);
-            let recovered = match Settings::load(&config) {
-                Ok(settings) => recover::run(settings.with_data(data), unsafe_forget_others).await,
+            let recovered = match Settings::load(&config, overrides) {
+                Ok(settings) => recover::run(settings, unsafe_forget_others).await,
                 Err(error) => return fail(&error),
             };
             recovered.map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS)

@@ -167,7 +167,7 @@ async fn serve_data(
     let cosign = Cosign::start(
         &node,
         proposals.proposer.clone(),
-        settings.ledger.interval_ms,
+        settings.ledger.interval.0,
         witnesses,
         &mut background,
     )

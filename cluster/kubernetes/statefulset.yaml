@@ -8,6 +8,8 @@ metadata:
   labels: { app.kubernetes.io/name: tallykeep }
 spec:
   replicas: 3
+  # A pod's number is its node's id.
+  ordinals: { start: 1 }
   serviceName: tallykeep-peers
   # At the first start all pods start together, because no node is ready alone. Updates go one by one.
   podManagementPolicy: Parallel
@@ -43,11 +45,15 @@ spec:
       containers:
         - name: tallykeep
           image: tallykeep:0.1.0 # built from cluster/docker/Dockerfile, in your registry
-          args: [serve, --config, /etc/tallykeep/$(POD_NAME).toml, --log-format, json]
+          args: [serve, --config, /etc/tallykeep/node.toml, --log-format, json]
           env:
-            - name: POD_NAME
+            - name: TALLYKEEP__ID
               valueFrom:
-                fieldRef: { fieldPath: metadata.name }
+                fieldRef: { fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']" }
+            - { name: TALLYKEEP__TLS__PEERS__CERTIFICATE, value: "/etc/tallykeep-certs/node$(TALLYKEEP__ID).crt" }
+            - { name: TALLYKEEP__TLS__PEERS__KEY, value: "/etc/tallykeep-certs/node$(TALLYKEEP__ID).key" }
+            - { name: TALLYKEEP__TLS__CLIENTS__CERTIFICATE, value: "/etc/tallykeep-certs/node$(TALLYKEEP__ID).crt" }
+            - { name: TALLYKEEP__TLS__CLIENTS__KEY, value: "/etc/tallykeep-certs/node$(TALLYKEEP__ID).key" }
           ports:
             - { name: https, containerPort: 7001 }
             - { name: peer, containerPort: 7101 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use chrono::{DateTime, SecondsFormat};
 
-use crate::config::{self, Settings, SettingsError};
+use crate::config::{self, Overrides, Settings, SettingsError};
 use crate::server::{self, ServeError};
 
 /// The commands.
@@ -13,15 +13,15 @@ use crate::server::{self, ServeError};
 pub enum Command {
     /// Check a configuration file, and print all settings, including defaults.
     ///
-    /// The file is checked as `serve` does when it starts, with the `wrangler` file and the certificates. No port is
-    /// opened, and the data folder is not used. The output is a configuration file with the same meaning. The exit code
-    /// is 1 if `serve` would not start with this file.
+    /// The file is checked as `serve` does when it starts, with the `TALLYKEEP__…` variables, the `wrangler` file and the
+    /// certificates. No port is opened, and the data folder is not used. The output is a configuration file with the same
+    /// meaning. The exit code is 1 if `serve` would not start with this file.
     Check {
         /// The node's configuration file.
         file: PathBuf,
-        /// The node's data folder, instead of the one in the configuration.
-        #[arg(long, value_name = "FOLDER")]
-        data: Option<PathBuf>,
+        /// Settings that override the file and the environment.
+        #[command(flatten)]
+        overrides: Overrides,
         /// Allow other machines to connect without TLS or tokens, as in `serve`.
         #[arg(long)]
         insecure: bool,
@@ -59,11 +59,11 @@ pub enum Error {
 pub fn run(command: Command) -> Result<(), Error> {
     let text = match command {
         Command::Settings => config::page(),
-        Command::Check { file, data, insecure, json } => {
-            let settings = Settings::load(&file)?.with_data(data).with_insecure(insecure);
+        Command::Check { file, overrides, insecure, json } => {
+            let settings = Settings::load(&file, overrides)?.with_insecure(insecure);
             let certificates = server::check(&settings)
                 .map_err(|source| Error::Refused { file: file.clone(), source })?;
-            let in_force = settings.in_force();
+            let in_force = settings.in_force().map_err(io::Error::other)?;
             if json {
                 as_json(&in_force)?
             } else {

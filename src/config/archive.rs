@@ -1,11 +1,14 @@
 //! `[archive]`: where the audit logs are archived.
 
-use serde::Deserialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
-/// A folder or a bucket for the audit logs.
-#[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
+/// `[archive]`
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ArchiveSettings {
-    /// `file:///folder` or `s3://bucket/prefix`.
+    /// Where the leader [archives](../operations/archive.md) all audit logs: `file:///folder` or `s3://bucket/prefix`.
+    /// The nodes must be able to list, read, write and delete there. For a bucket, the environment has the credentials
+    /// and the region, or the endpoint: `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, `AWS_REGION`, `AWS_ENDPOINT`.
     pub url: String,
 }

@@ -1,23 +1,22 @@
 //! `[auth]`: requires API tokens from clients, and lists the operators' tokens, which a node accepts without its
 //! cluster.
 
-use serde::{Deserialize, Deserializer};
+use schemars::JsonSchema;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::check;
 
-/// The limit of operators' tokens. A token that an operator sends is compared with each of them.
-const OPERATORS_MAX: usize = 8;
-
-/// If this table is present, clients need tokens.
-#[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
+/// `[auth]`
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AuthSettings {
-    /// The SHA-256 hashes of operators' tokens. Such a token allows everything. It is needed to create the first
-    /// tokens, and to inspect a cluster without a leader. In the file the hashes are in hexadecimal, as printed by
-    /// `tallykeep tokens operator`.
-    #[serde(deserialize_with = "hashes")]
+    /// The SHA-256 hashes of operators' tokens, each 64 hexadecimal digits, as printed by `tallykeep tokens operator`.
+    /// An operator's token allows everything. It works before any other token exists, and without a leader.
+    #[serde(serialize_with = "write_hashes", deserialize_with = "read_hashes")]
+    #[schemars(with = "Vec<String>", length(min = 1, max = 8))]
     pub operator_sha256: Vec<[u8; 32]>,
-    /// Whether the admin audit log records who has read entries.
+    /// Write to the [admin audit log](../operations/tokens.md#who-did-what) who has read entries of audit logs, and
+    /// which. Each read then costs two entries.
     #[serde(default)]
     pub record_reads: bool,
 }
@@ -25,9 +24,6 @@ pub struct AuthSettings {
 impl AuthSettings {
     pub(super) fn validate(&self) -> Result<(), String> {
         let hashes = &self.operator_sha256;
-        check((1..=OPERATORS_MAX).contains(&hashes.len()), || {
-            format!("auth.operator_sha256 must be 1 to {OPERATORS_MAX} hashes")
-        })?;
         let mut distinct = hashes.clone();
         distinct.sort_unstable();
         distinct.dedup();
@@ -37,7 +33,11 @@ impl AuthSettings {
     }
 }
 
-fn hashes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<[u8; 32]>, D::Error> {
+fn write_hashes<S: Serializer>(hashes: &[[u8; 32]], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(hashes.iter().map(hex::encode))
+}
+
+fn read_hashes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<[u8; 32]>, D::Error> {
     let texts = Vec::<String>::deserialize(deserializer)?;
     let read = |text: &String| -> Result<[u8; 32], D::Error> {
         hex::decode(text).ok().and_then(|bytes| bytes.try_into().ok()).ok_or_else(|| {

@@ -2,57 +2,52 @@
 
 use std::collections::BTreeSet;
 
-use serde::Deserialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_inline_default::serde_inline_default;
 
 use tallykeep_cosign::{HttpWitness, Witness};
 use tallykeep_tlog::{KeyKind, Origin, VerifierKey};
 use tallykeep_types::bounds::{LEDGER_INTERVAL_MS_MAX, NAME_BYTES_MAX};
 
-use super::{check, span_ms};
-use crate::bounds::{LEDGER_INTERVAL_MS_DEFAULT, LEDGER_INTERVAL_MS_MIN, WITNESSES_MAX};
+use super::{Millis, check};
+use crate::bounds::WITNESSES_MAX;
 
-/// The ledger, which vouches for all audit logs.
-#[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
-#[serde(deny_unknown_fields, default)]
+/// `[ledger]`
+#[serde_inline_default]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct LedgerSettings {
-    /// The time from a change of a log until the ledger gets its head, in ms. In the file a duration.
-    #[serde(rename = "interval", deserialize_with = "span_ms")]
-    pub interval_ms: u64,
-    /// The outside witnesses.
+    /// The time from a log's first new entry until the ledger gets its size and root. Each time, the ledger grows by
+    /// about 250 bytes, and it never expires. The leader's value counts.
+    #[serde_inline_default(Millis(60_000))]
+    #[schemars(range(min = 1000, max = LEDGER_INTERVAL_MS_MAX))]
+    pub interval: Millis,
+    /// The [outside witnesses](../guide/evidence.md#outside-witnesses) that cosign the ledger. Use the same list on all
+    /// nodes: a node's `/ledger/tlog/policy` demands a majority of those in its own file.
+    #[serde(default)]
+    #[schemars(length(max = WITNESSES_MAX))]
     pub witnesses: Vec<WitnessSettings>,
 }
 
-/// A witness that follows c2sp.org/tlog-witness.
-#[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
+/// One of `[[ledger.witnesses]]`: a witness that follows c2sp.org/tlog-witness.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct WitnessSettings {
-    /// Its URL, without `/add-checkpoint`.
+    /// The witness's URL, `http://…` or `https://…`, without a password. Checkpoints are sent to `/add-checkpoint`
+    /// below it. The system's CAs are trusted.
     pub url: String,
-    /// Its public key, as `name+id+key`.
+    /// The witness's public key, as its operator publishes it: a vkey for Ed25519 cosignatures, `NAME+ID+KEY`. No name
+    /// and no key may occur twice.
     pub key: String,
 }
 
-impl Default for LedgerSettings {
-    fn default() -> Self {
-        Self { interval_ms: LEDGER_INTERVAL_MS_DEFAULT, witnesses: Vec::new() }
-    }
-}
-
 impl LedgerSettings {
-    pub(super) fn validate(&self) -> Result<(), String> {
-        let intervals = LEDGER_INTERVAL_MS_MIN..=LEDGER_INTERVAL_MS_MAX;
-        check(intervals.contains(&self.interval_ms), || {
-            "ledger.interval must be from 1s to 5m".into()
-        })
-    }
-
     /// The witnesses of the cluster with this name, ready to be asked. Does not connect to them.
     ///
     /// # Errors
-    /// One sentence, if there are too many, if one is there twice, or if a key or a URL cannot be used.
+    /// One sentence, if one is there twice, or if a key or a URL cannot be used.
     pub fn witnesses(&self, cluster: &str) -> Result<Vec<Witness>, String> {
-        let most = WITNESSES_MAX;
-        check(self.witnesses.len() <= most, || format!("there may be at most {most}"))?;
         let (mut names, mut keys) = (BTreeSet::new(), BTreeSet::new());
         let witness = |WitnessSettings { url, key }: &WitnessSettings| {
             let parsed = VerifierKey::parse(key).filter(|key| {
@@ -92,7 +87,7 @@ mod tests {
         let good = |name: &str, seed| one("http://w/prefix/", key(name, seed, KeyKind::Cosigner));
         let at = |url| vec![WitnessSettings { url: String::from(url), ..good("w", 1) }];
         let count = |witnesses| {
-            LedgerSettings { witnesses, ..LedgerSettings::default() }
+            LedgerSettings { witnesses, ..crate::config::defaults() }
                 .witnesses("prod")
                 .map(|all| all.len())
         };
@@ -106,7 +101,6 @@ mod tests {
             (at("w.example"), "url"),
             (at("file:///w"), "url"),
             (at("http://user:secret@w"), "url"),
-            ((0..9).map(|seed| good(&format!("w{seed}"), seed)).collect(), "at most 8"),
         ] {
             let said = count(witnesses).unwrap_err();
             assert!(said.contains(named), "{said}");

@@ -2,60 +2,50 @@
 
 use std::collections::BTreeSet;
 
+use schemars::JsonSchema;
 use serde::de::Error;
-use serde::{Deserialize, Deserializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use tallykeep_http::bindings::{Binding, Bindings, Class};
-use tallykeep_machine::format::POLICIES_MAX;
 use tallykeep_machine::{NewPolicy, SetPolicy};
-use tallykeep_types::bounds::NAME_BYTES_MAX;
-use tallykeep_types::limit::{Limit, Limits};
+use tallykeep_types::bounds::{CHECK_LIMITS_MAX, NAME_BYTES_MAX};
+use tallykeep_types::limit::Limits;
 
 use super::check;
 
-/// One policy. The policies of a file are stored once, in a new cluster. After that
-/// only `tallykeep policy` changes them.
-#[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
+/// One of `[[policies]]`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PolicySettings {
-    /// The binding whose limiters it applies to; by default the one that `/check` uses.
+    /// The binding, of the class `RateLimiter`, whose limiters the policy applies to. By default, it is the binding
+    /// that `/check` uses.
     pub binding: Option<String>,
-    /// The type, as in `/check`.
+    /// The `type` of the checks that the policy applies to. A binding can have one policy for each type.
+    #[schemars(length(min = 1, max = NAME_BYTES_MAX))]
     pub r#type: String,
-    /// The limits. In the file as text: `limits = ["100/60s", "day=1000/24h"]`.
-    #[serde(deserialize_with = "limits")]
+    /// The limits, with different names, such as `["100/60s", "day=1000/24h"]`. A limit is
+    /// `[NAME=]REQUESTS/WINDOW[,ALGORITHM][,burst=N]`. A check is counted in all of them, or in none.
+    #[serde(serialize_with = "write_limits", deserialize_with = "read_limits")]
+    #[schemars(with = "Vec<String>", length(min = 1, max = CHECK_LIMITS_MAX))]
     pub limits: Limits,
 }
 
-fn limits<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Limits, D::Error> {
+fn write_limits<S: Serializer>(limits: &Limits, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(limits.iter().map(ToString::to_string))
+}
+
+fn read_limits<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Limits, D::Error> {
     let texts: Vec<String> = Vec::deserialize(deserializer)?;
     let limits = texts.iter().map(|text| text.parse()).collect::<Result<_, _>>();
     limits.and_then(Limits::new).map_err(D::Error::custom)
 }
 
-impl PolicySettings {
-    /// The guide's `RATE_LIMITS`, with the types that its code uses.
-    pub(super) fn guide() -> Vec<Self> {
-        let policy = |type_: &str, requests| Self {
-            binding: None,
-            r#type: type_.to_owned(),
-            limits: Limit::new(requests, 60_000).into(),
-        };
-        vec![policy("wix", 100), policy("gamma", 50)]
-    }
-}
-
-/// Checks the bounds of each policy, and refuses duplicates.
+/// Refuses invalid types and duplicates.
 pub(super) fn validate(policies: &[PolicySettings]) -> Result<(), String> {
-    check(policies.len() as u64 <= POLICIES_MAX, || {
-        format!("[[policies]] must be at most {}", POLICIES_MAX)
-    })?;
     let mut seen = BTreeSet::new();
     for PolicySettings { binding, r#type, .. } in policies {
-        let name = 1..=NAME_BYTES_MAX;
-        check(name.contains(&r#type.len()) && !r#type.contains(char::is_control), || {
-            let most = NAME_BYTES_MAX;
-            format!("[[policies]] type must have 1 to {most} bytes and no control characters")
+        check(!r#type.contains(char::is_control), || {
+            format!("[[policies]] type {type:?} must have no control characters")
         })?;
         check(seen.insert((binding, r#type)), || format!("[[policies]] {type:?} is there twice"))?;
     }

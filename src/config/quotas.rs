@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::Deserialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use tallykeep_http::bindings::{Binding, Bindings, Class};
 use tallykeep_machine::{NamespaceId, Quota, Quotas, StatedQuota};
@@ -11,15 +12,21 @@ use tallykeep_types::bounds::{NAME_BYTES_MAX, OBJECT_BYTES_MAX_MIN};
 use super::check;
 use crate::bounds::OBJECT_BYTES_MAX_DEFAULT;
 
-/// The quota of a binding. A binding without one has the default of its class.
-#[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
+/// One of `[[quotas]]`. A binding without one has the default of its class.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct QuotaSettings {
-    /// The binding.
+    /// The binding whose objects the quota applies to. A binding can have one quota.
+    #[schemars(length(min = 1, max = NAME_BYTES_MAX))]
     pub binding: String,
-    /// Maximum bytes of one object; by default that of the binding's class.
+    /// Maximum size of an object. The default is for limiters; audit logs have no limit by default. Each key counts as
+    /// 64 bytes, plus the bytes of its identifier or audit entry. Writes that would exceed the quota are refused with
+    /// status 507.
+    #[schemars(extend("default" = OBJECT_BYTES_MAX_DEFAULT), range(min = OBJECT_BYTES_MAX_MIN))]
     pub object_bytes_max: Option<u64>,
-    /// Maximum number of objects; by default only the disk limits them.
+    /// Maximum number of objects. By default, there is no limit. Writes that would create more are refused with status
+    /// 507.
+    #[schemars(range(min = 1))]
     pub objects_max: Option<u64>,
 }
 
@@ -31,21 +38,10 @@ fn object_bytes_max_default(class: Class) -> Option<u64> {
     }
 }
 
-/// Checks the bounds of each quota, and refuses duplicates.
+/// Refuses duplicates.
 pub(super) fn validate(quotas: &[QuotaSettings]) -> Result<(), String> {
     let mut seen = BTreeSet::new();
-    for QuotaSettings { binding, object_bytes_max, objects_max } in quotas {
-        let name = 1..=NAME_BYTES_MAX;
-        check(name.contains(&binding.len()), || {
-            format!("[[quotas]] binding must have 1 to {} bytes", NAME_BYTES_MAX)
-        })?;
-        let least = OBJECT_BYTES_MAX_MIN;
-        check(object_bytes_max.is_none_or(|most| most >= least), || {
-            format!("[[quotas]] {binding}: object_bytes_max must be at least {least}")
-        })?;
-        check(objects_max.is_none_or(|most| most > 0), || {
-            format!("[[quotas]] {binding}: objects_max must be at least 1")
-        })?;
+    for QuotaSettings { binding, .. } in quotas {
         check(seen.insert(binding), || format!("[[quotas]] {binding} is there twice"))?;
     }
     Ok(())

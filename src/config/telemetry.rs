@@ -1,68 +1,48 @@
 //! `[telemetry]`: logs and traces of requests.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use serde::Deserialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_inline_default::serde_inline_default;
 
 use tallykeep_tls::Trust;
 use tallykeep_trace::{self, Export, Exporter, Tracer};
 
-use super::{Settings, check, span_ms};
-use crate::bounds::{SLOW_REQUEST_MS_DEFAULT, SLOW_REQUEST_MS_MAX, SLOW_REQUEST_MS_MIN};
+use super::{Millis, Settings};
 
-/// Logs and traces of requests.
-#[derive(Clone, Debug, Deserialize, PartialEq)]
-#[serde(deny_unknown_fields, default)]
+/// `[telemetry]`
+#[serde_inline_default]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct TelemetrySettings {
-    /// The base URL of an OpenTelemetry collector, which gets the spans of requests by OTLP over HTTP. By default there
-    /// are no spans.
+    /// The base URL of an OpenTelemetry collector, such as `http://127.0.0.1:4318`, without a password. Spans of
+    /// requests are sent to `/v1/traces` below this URL, as OTLP over HTTP in JSON. Without it, spans are not exported.
     pub endpoint: Option<String>,
-    /// The CAs to trust for a collector at `https://`; by default those of the system.
+    /// The path of the CAs to trust for a collector at `https://…`. By default, the system's CAs are trusted.
     pub ca: Option<PathBuf>,
-    /// The share of requests that are sampled if the client does not decide, from 0 to 1.
+    /// The fraction of requests that have a span. If a request has a `traceparent` header, the client's sampling
+    /// decision applies instead.
+    #[serde_inline_default(0.01)]
+    #[schemars(range(min = 0, max = 1))]
     pub sampling_ratio: f64,
-    /// Requests that take at least this long are logged, in ms. In the file a duration.
-    #[serde(rename = "slow_request", deserialize_with = "span_ms")]
-    pub slow_request_ms: u64,
-}
-
-impl Default for TelemetrySettings {
-    fn default() -> Self {
-        Self {
-            endpoint: None,
-            ca: None,
-            sampling_ratio: 0.01,
-            slow_request_ms: SLOW_REQUEST_MS_DEFAULT,
-        }
-    }
+    /// Requests that take at least this long are written to the node's log.
+    #[serde_inline_default(Millis(1000))]
+    #[schemars(range(min = 1, max = 10 * 60 * 1000))]
+    slow_request: Millis,
 }
 
 impl TelemetrySettings {
     /// A request that takes at least this long is slow.
     pub fn slow_request(&self) -> Duration {
-        Duration::from_millis(self.slow_request_ms)
-    }
-
-    pub(super) fn relative_to(&mut self, folder: &Path) {
-        if let Some(ca) = &mut self.ca {
-            *ca = folder.join(&*ca);
-        }
+        Duration::from_millis(self.slow_request.0)
     }
 
     pub(super) fn validate(&self) -> Result<(), String> {
-        if let Some(endpoint) = &self.endpoint {
-            tallykeep_trace::check_endpoint(endpoint)
-                .map_err(|why| format!("telemetry.endpoint: {why}"))?;
-        }
-        // NaN is in no range.
-        check((0.0..=1.0).contains(&self.sampling_ratio), || {
-            "telemetry.sampling_ratio must be from 0 to 1".into()
-        })?;
-        let slow = SLOW_REQUEST_MS_MIN..=SLOW_REQUEST_MS_MAX;
-        check(slow.contains(&self.slow_request_ms), || {
-            "telemetry.slow_request must be from 1ms to 10m".into()
-        })
+        let Some(endpoint) = &self.endpoint else { return Ok(()) };
+        tallykeep_trace::check_endpoint(endpoint)
+            .map_err(|why| format!("telemetry.endpoint: {why}"))
     }
 
     /// The CAs to trust for the collector; none without TLS.

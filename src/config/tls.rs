@@ -1,48 +1,52 @@
 //! The TLS settings, and which listeners are exposed without TLS or tokens.
 
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use serde::Deserialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use tallykeep_tls::{Files, check_cluster_name};
 
 use super::Settings;
 
-/// The certificates of the two listeners. Their files may be replaced while the node runs.
-#[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq)]
-#[serde(deny_unknown_fields, default)]
+/// `[tls]`
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct TlsSettings {
-    /// For peers, on both sides of a connection.
+    /// PEM files for TLS between nodes. With them, each node proves to the others which node it is. You can replace the
+    /// files while the node runs. Without this table, a node listens for other nodes only on loopback, unless
+    /// `insecure` is set.
     pub peers: Option<PeerFiles>,
-    /// For clients.
+    /// PEM files for TLS with clients, which then connect to `https://`. You can replace the files while the node runs.
+    /// Without this table, a node listens for clients only on loopback, unless `insecure` is set.
     pub clients: Option<CertificateFiles>,
 }
 
-/// PEM files with which this node and its peers verify each other.
-#[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
+/// `[tls.peers]`
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PeerFiles {
-    /// The cluster's CA, or several CAs.
+    /// The path of the certificate of the cluster's CA, or of several CAs.
     pub ca: PathBuf,
-    /// This node's certificate.
+    /// The path of this node's certificate, for the name `node-<id>.<cluster>.tallykeep.internal`.
     pub certificate: PathBuf,
-    /// Its private key.
+    /// The path of the certificate's private key.
     pub key: PathBuf,
 }
 
-/// PEM files with which clients verify this node.
-#[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
+/// `[tls.clients]`
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CertificateFiles {
-    /// The certificate, followed by any intermediate certificates.
+    /// The path of the certificate, which any intermediate certificates follow.
     pub certificate: PathBuf,
-    /// Its private key.
+    /// The path of the certificate's private key.
     pub key: PathBuf,
 }
 
 impl TlsSettings {
-    pub(super) fn relative_to(&mut self, folder: &Path) {
+    pub(super) fn paths(&mut self) -> impl Iterator<Item = &mut PathBuf> {
         let peers = self
             .peers
             .iter_mut()
@@ -51,9 +55,7 @@ impl TlsSettings {
             .clients
             .iter_mut()
             .flat_map(|clients| [&mut clients.certificate, &mut clients.key]);
-        for path in peers.chain(clients) {
-            *path = folder.join(&*path);
-        }
+        peers.chain(clients)
     }
 
     pub(super) fn validate(&self, cluster: &str) -> Result<(), String> {
@@ -114,6 +116,8 @@ fn is_loopback(address: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
 
     fn settings(text: &str) -> Settings {
@@ -121,7 +125,7 @@ mod tests {
             "cluster = \"test\"\nid = 1\ndata = \"data\"\n{text}\n\
              [[nodes]]\nid = 1\nhttp = \"127.0.0.1:1\"\npeer = \"[::1]:2\"\n"
         );
-        Settings::parse(&file, Path::new("/etc/tallykeep")).unwrap()
+        crate::config::tests::parse(&file).unwrap()
     }
 
     #[test]
@@ -171,6 +175,6 @@ mod tests {
         for bad in ["my cluster", "dot.", "ä", &"a".repeat(64)] {
             assert!(tls.validate(bad).unwrap_err().contains("DNS name"), "{bad}");
         }
-        TlsSettings::default().validate("my cluster").unwrap();
+        settings("").tls.validate("my cluster").unwrap();
     }
 }

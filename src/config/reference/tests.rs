@@ -1,10 +1,13 @@
-use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::fs;
 use std::path::Path;
 
-use tallykeep_types::bounds::RETENTION_MS_MAX;
+use toml::Value;
 
 use super::*;
+use crate::config::Settings;
+use crate::config::sources::{from_environment, variable};
+use crate::config::tests::parse;
 
 /// A file with every setting.
 const FULL: &str = r#"
@@ -41,115 +44,65 @@ const FULL: &str = r#"
     telemetry = { endpoint = "http://collector:4318", ca = "/c", sampling_ratio = 0.5, slow_request = "5s" }
 "#;
 
-fn parse(text: &str) -> Result<Settings, String> {
-    Settings::parse(text, Path::new("/etc"))
-}
-
-/// The table of this name in a file; the first one if there are several.
-fn table<'a>(file: &'a mut toml::Table, name: &str) -> &'a mut toml::Table {
-    name.split('.').filter(|part| !part.is_empty()).fold(file, |table, part| {
-        match table.get_mut(part).unwrap() {
-            Value::Array(list) => list[0].as_table_mut().unwrap(),
-            one => one.as_table_mut().unwrap(),
-        }
+/// The value of a setting in a file. Of a list of tables, the first is used.
+fn value<'a>(file: &'a mut Value, name: &str) -> &'a mut Value {
+    name.split('.').fold(file, |table, key| {
+        let table = if table.is_array() { &mut table[0] } else { table };
+        table.get_mut(key).unwrap_or_else(|| panic!("add {name} to FULL"))
     })
 }
 
-/// Parses the full file after `change` has changed one of its tables.
-fn changed(name: &str, change: impl FnOnce(&mut toml::Table)) -> Result<Settings, String> {
-    let mut file: toml::Table = FULL.parse().unwrap();
-    // With TLS the cluster's name has other bounds, because it must fit into a certificate.
-    if !name.starts_with("tls") {
-        file.remove("tls");
+#[test]
+fn bounds_are_where_the_page_has_them() {
+    let mut checked = 0;
+    for (name, setting) in Schema::of_settings().descendants("", true) {
+        let of_size: fn(u64) -> Value = match setting.kind() {
+            Kind::Number => |number| Value::Integer(number.try_into().unwrap()),
+            Kind::Duration => |ms| format!("{ms}ms").into(),
+            Kind::String => |bytes| "x".repeat(bytes.try_into().unwrap()).into(),
+            _ => continue,
+        };
+        let is_refused = |size: f64| {
+            let mut file: Value = toml::from_str(FULL).unwrap();
+            *value(&mut file, &name) = of_size(size as u64);
+            // A value within the bounds may still break a rule between settings.
+            parse(&toml::to_string(&file).unwrap()).is_err_and(|error| {
+                error.replace("[0]", "").starts_with(&format!("{name} must"))
+                    && error.ends_with(&setting.bounds().unwrap())
+            })
+        };
+        for (bound, beyond) in [(setting.min(), -1.0), (setting.maximum, 1.0)] {
+            let Some(bound) = bound else { continue };
+            assert!(!is_refused(bound) && is_refused(bound + beyond), "{name}: {bound}");
+            checked += 1;
+        }
     }
-    change(table(&mut file, name));
-    parse(&file.to_string())
+    assert!(checked > 20, "only {checked} bounds");
 }
 
 #[test]
-fn every_setting_is_told_and_no_other() {
-    let mut told = BTreeSet::new();
-    for Table { name, settings, .. } in TABLES {
-        let parts: Vec<&str> = name.split('.').filter(|part| !part.is_empty()).collect();
-        for end in 0..parts.len() {
-            told.insert((parts[..end].join("."), parts[end].to_owned()));
-        }
-        told.extend(settings.iter().map(|one| ((*name).to_owned(), one.name.to_owned())));
-    }
-    // When the parser finds an unknown setting, its error lists all known ones.
-    let mut known = BTreeSet::new();
-    for name in TABLES.iter().map(|table| table.name).chain(["tls"]) {
-        let said = changed(name, |table| {
-            table.insert("no_such_setting".into(), Value::Integer(1));
-        });
-        let said = said.unwrap_err();
-        let (_, expected) = said.split_once("expected").expect("which there are");
-        for setting in expected.split('`').skip(1).step_by(2) {
-            known.insert((name.to_owned(), setting.to_owned()));
-        }
-    }
-    assert_eq!(told, known);
-}
-
-#[test]
-fn what_must_be_set_is_told() {
-    for table in TABLES {
-        for Setting { name, default, .. } in table.settings {
-            let without = changed(table.name, |of| {
-                of.remove(*name).expect("a full file has it");
-                // It is an error without `wrangler`.
-                if *name == "wrangler" {
-                    of.remove("environment");
-                }
-            });
-            let is_required = matches!(default, Default::Required);
-            assert_eq!(without.is_err(), is_required, "{}.{name}: {without:?}", table.name);
-        }
-    }
-}
-
-#[test]
-fn bounds_are_where_they_are_told() {
-    for table in TABLES {
-        for Setting { name, bounds, .. } in table.settings {
-            let integer = |number: u64| Value::Integer(number.try_into().unwrap());
-            let length = |bytes: u64| Value::String("x".repeat(bytes.try_into().unwrap()));
-            let in_ms = |ms: u64| Value::String(format!("{ms}ms"));
-            let (edges, value): (_, &dyn Fn(u64) -> Value) = match *bounds {
-                Bounds::Any | Bounds::Said(_) => continue,
-                Bounds::From(least) => ([least, i64::MAX.unsigned_abs()], &integer),
-                Bounds::Between(least, most) => ([least, most], &integer),
-                Bounds::Length(least, most) => ([least, most], &length),
-                Bounds::Spans(least, most) => ([least, most], &in_ms),
-            };
-            let set = |number| {
-                changed(table.name, |of| {
-                    of.insert((*name).into(), value(number));
-                })
-            };
-            let [least, most] = edges;
-            for good in edges {
-                set(good).unwrap_or_else(|said| panic!("{}.{name} {good}: {said}", table.name));
-            }
-            let beyond = (most < i64::MAX.unsigned_abs()).then_some(most + 1);
-            for bad in least.checked_sub(1).into_iter().chain(beyond) {
-                assert!(set(bad).is_err(), "{}.{name} {bad}", table.name);
-            }
-        }
-    }
+fn every_setting_can_be_given_by_the_environment() {
+    let mut file: Value = toml::from_str(FULL).unwrap();
+    let settings = Schema::of_settings().descendants("", false).into_iter();
+    let settings = settings.filter(|(_, setting)| setting.kind() != Kind::Table);
+    let environment = settings.map(|(name, _)| {
+        let text = match value(&mut file, &name) {
+            Value::String(text) => text.clone(),
+            other => other.to_string(),
+        };
+        (OsString::from(variable(&name)), OsString::from(text))
+    });
+    let given = from_environment(&environment.collect()).unwrap();
+    assert_eq!(Settings::parse(Path::new("node.toml"), "", &given), Ok(parse(FULL).unwrap()));
 }
 
 #[test]
 fn what_is_in_force_is_a_file_that_means_the_same() {
-    for settings in [
-        Settings::shortest(),
-        Settings::dev("/data".into(), "127.0.0.1:7001".parse().unwrap()),
-        parse(FULL).unwrap(),
-    ] {
-        let file = settings.in_force();
-        let again = Settings::parse(&file, Path::new(""));
-        let again = again.unwrap_or_else(|said| panic!("{said}\n{file}"));
-        assert_eq!(again.in_force(), file);
+    let dev = Settings::dev("/data".into(), "127.0.0.1:7001".parse().unwrap());
+    for settings in [dev, parse(FULL).unwrap()] {
+        let file = settings.in_force().unwrap();
+        let again = parse(&file).unwrap_or_else(|said| panic!("{said}\n{file}"));
+        assert_eq!(again.in_force().unwrap(), file);
         // The file has the listen addresses even if they came from `nodes`.
         let as_told = Settings { http: again.http.clone(), peer: again.peer.clone(), ..settings };
         assert_eq!(again, as_told);
@@ -173,19 +126,7 @@ fn the_page_of_settings_is_made_of_them() {
 }
 
 #[test]
-fn spans_and_bytes_are_told_in_their_greatest_unit() {
-    for (ms, told) in [
-        (0, "0ms"),
-        (1, "1ms"),
-        (1_500, "1500ms"),
-        (60_000, "1m"),
-        (5_400_000, "90m"),
-        (172_800_000, "2d"),
-    ] {
-        assert_eq!(span(ms), told);
-        assert_eq!(humantime::parse_duration(told).unwrap().as_millis(), u128::from(ms));
-    }
-    assert_eq!(span(RETENTION_MS_MAX), "10years");
-    assert_eq!(bytes_in_words(1 << 26), "`67108864` (64 MiB)");
-    assert_eq!(bytes_in_words(1000), "`1000`");
+fn bytes_are_shown_in_their_largest_unit() {
+    assert_eq!(readable(1 << 26).as_deref(), Some("64 MiB"));
+    assert_eq!(readable(1000), None);
 }

@@ -4,7 +4,7 @@
 use std::fmt::Write as _;
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use tallykeep_api as api;
 
@@ -16,7 +16,7 @@ const AVAILABLE: HeaderName = HeaderName::from_static("ratelimit");
 const INTEGER_MAX: u64 = 999_999_999_999_999;
 
 /// A revision of draft-ietf-httpapi-ratelimit-headers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StandardHeaders {
     /// The revision of November 2026.
     #[serde(rename = "draft-12")]
@@ -24,13 +24,6 @@ pub enum StandardHeaders {
 }
 
 impl StandardHeaders {
-    /// The revision's name in the configuration.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Draft12 => "draft-12",
-        }
-    }
-
     /// Adds the headers of a decision at `now_ms`. `limit` is the one of the deciding limit.
     pub(crate) fn add(
         self,

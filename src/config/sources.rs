@@ -1,0 +1,203 @@
+//! Where settings come from: options override environment variables, which override the file.
+//!
+//! Variables and options are written into the parsed file before it is deserialized. So one set of rules applies to all
+//! three, and errors in the file keep their line numbers.
+
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::{env, fs};
+
+use toml::Spanned;
+use toml::de::{DeTable, DeValue, Deserializer};
+
+use super::schema::{Kind, Schema};
+use super::{Settings, SettingsError};
+
+/// Every variable with this prefix must be a setting. With a single underscore, that could not be demanded: commands
+/// and scripts use `TALLYKEEP_TOKEN` and `TALLYKEEP_DATA`, and Kubernetes sets `TALLYKEEP_PORT` for a service.
+const PREFIX: &str = "TALLYKEEP__";
+
+/// The position of what is not in the file.
+const NOWHERE: Range<usize> = usize::MAX..usize::MAX;
+
+/// The options of all commands that read a node's settings.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct Overrides {
+    /// The node's id, instead of the one in the configuration.
+    #[arg(long, value_name = "ID")]
+    pub id: Option<u64>,
+    /// The node's data folder, instead of the one in the configuration.
+    #[arg(long, value_name = "FOLDER")]
+    pub data: Option<PathBuf>,
+}
+
+/// A setting from outside the file. It has no `Debug`, because a secret may have been put into the value by mistake.
+pub(super) struct Given {
+    /// The variable or the option.
+    origin: String,
+    /// Such as `tls.peers.ca`.
+    name: String,
+    kind: Kind,
+    /// A string or a duration without quotes; anything else in TOML.
+    value: String,
+}
+
+impl Settings {
+    /// Reads a node's file, and applies the environment and `overrides`.
+    ///
+    /// # Errors
+    /// If the file cannot be read, if a setting is unknown, missing or out of bounds, or if settings contradict each
+    /// other.
+    pub fn load(path: &Path, overrides: Overrides) -> Result<Self, SettingsError> {
+        let text = fs::read_to_string(path)
+            .map_err(|error| SettingsError::in_file(path, error.to_string()))?;
+        let environment = env::vars_os().collect();
+        let mut given = from_environment(&environment)?;
+        let id = overrides.id.map(|id| ("id", Kind::Number, id.to_string()));
+        let data =
+            overrides.data.as_ref().map(|to| ("data", Kind::String, to.display().to_string()));
+        for (name, kind, value) in id.into_iter().chain(data) {
+            given.retain(|other| other.name != name);
+            given.push(Given { origin: format!("--{name}"), name: name.to_owned(), kind, value });
+        }
+        log_variables(&environment, &given);
+        let settings = Self::parse(path, &text, &given)?;
+        // Like any argument, `--data` is relative to the working directory.
+        Ok(Self { data: overrides.data.unwrap_or(settings.data), ..settings })
+    }
+
+    /// The settings of the file at `path`, whose contents are `text`, with those that are `given`.
+    pub(super) fn parse(path: &Path, text: &str, given: &[Given]) -> Result<Self, SettingsError> {
+        let in_file = |mut error: toml::de::Error| {
+            error.set_input(Some(text));
+            SettingsError::in_file(path, error.to_string())
+        };
+        let mut file = DeTable::parse(text).map_err(in_file)?;
+        for one in given {
+            one.write(file.get_mut())?;
+        }
+        let parsed = serde_path_to_error::deserialize(Deserializer::from(file));
+        let mut settings: Self = parsed.map_err(|error| {
+            let (at, error) = (error.path().to_string(), error.into_inner());
+            // A table that only variables have made may lack a setting.
+            let is_made = error.span() == Some(NOWHERE);
+            let is_cause =
+                |one: &&Given| is_within(&at, &one.name) || (is_made && is_within(&one.name, &at));
+            match given.iter().find(is_cause) {
+                Some(one) => one.error(format!("{at}: {}", without_value(error.message()))),
+                None => in_file(error),
+            }
+        })?;
+        settings.validate().map_err(|message| {
+            let mut origins = vec![path.display().to_string()];
+            origins.extend(given.iter().map(|one| one.origin.clone()));
+            SettingsError { origin: origins.join(", "), message }
+        })?;
+        settings.relative_to(path.parent().unwrap_or(Path::new("")));
+        Ok(settings)
+    }
+}
+
+impl Given {
+    /// Sets the value in a parsed file, and creates the tables on its way.
+    fn write<'a>(&'a self, mut table: &mut DeTable<'a>) -> Result<(), SettingsError> {
+        let value = match self.kind {
+            Kind::String | Kind::Duration => {
+                Spanned::new(NOWHERE, DeValue::String(self.value.as_str().into()))
+            }
+            _ => DeValue::parse(&self.value).map_err(|_| {
+                let expected = match self.kind {
+                    Kind::Boolean => "true or false",
+                    Kind::Number => "a number",
+                    Kind::Strings => r#"a list in TOML, such as ["a", "b"]"#,
+                    _ => r#"a list of tables in TOML, such as [{ key = "value" }]"#,
+                };
+                self.error(format!("expected {expected}"))
+            })?,
+        };
+        let mut keys = self.name.split('.').map(|key| Spanned::new(NOWHERE, key.into()));
+        let last = keys.next_back().expect("a split has a part");
+        for key in keys {
+            let empty = Spanned::new(NOWHERE, DeValue::Table(DeTable::new()));
+            match table.entry(key).or_insert(empty).get_mut() {
+                DeValue::Table(inner) => table = inner,
+                // The file has something else there, which the deserializer reports.
+                _ => return Ok(()),
+            }
+        }
+        table.insert(last, value);
+        Ok(())
+    }
+
+    fn error(&self, message: String) -> SettingsError {
+        SettingsError { origin: self.origin.clone(), message }
+    }
+}
+
+/// The variable of a setting: `raft.heartbeat_ms` has `TALLYKEEP__RAFT__HEARTBEAT_MS`.
+pub(super) fn variable(name: &str) -> String {
+    format!("{PREFIX}{}", name.replace('.', "__").to_uppercase())
+}
+
+/// The name and the kind of each setting, by its variable. A list of tables is one setting.
+fn variables() -> BTreeMap<String, (String, Kind)> {
+    let all = Schema::of_settings().descendants("", false).into_iter();
+    let settings = all.filter(|(_, setting)| setting.kind() != Kind::Table);
+    settings.map(|(name, setting)| (variable(&name), (name, setting.kind()))).collect()
+}
+
+/// The settings in an environment. Fails if a variable with the prefix is no setting, or has no text.
+pub(super) fn from_environment(
+    environment: &BTreeMap<OsString, OsString>,
+) -> Result<Vec<Given>, SettingsError> {
+    let known = variables();
+    let mut given = Vec::new();
+    for (variable, value) in environment {
+        let origin = variable.to_string_lossy().into_owned();
+        if !origin.starts_with(PREFIX) {
+            continue;
+        }
+        let Some((name, kind)) = known.get(&origin).cloned() else {
+            let upper = origin.to_uppercase();
+            let distances = known.keys().map(|known| (strsim::osa_distance(known, &upper), known));
+            let message = match distances.min() {
+                Some((..=3, similar)) => format!("unknown setting; did you mean {similar}?"),
+                _ => "unknown setting; `tallykeep config settings` lists all".to_owned(),
+            };
+            return Err(SettingsError { origin, message });
+        };
+        let Some(value) = value.to_str().filter(|value| !value.is_empty()) else {
+            let message =
+                "the value is empty or not UTF-8; correct it, or unset the variable".into();
+            return Err(SettingsError { origin, message });
+        };
+        given.push(Given { origin, name, kind, value: value.to_owned() });
+    }
+    Ok(given)
+}
+
+/// Logs the names of the variables that apply, and of those that lack only an underscore. Values are never logged.
+fn log_variables(environment: &BTreeMap<OsString, OsString>, given: &[Given]) {
+    for (variable, (name, _)) in variables() {
+        let similar = variable.replacen("__", "_", 1);
+        match given.iter().find(|one| one.name == name) {
+            Some(one) if one.origin == variable => tracing::info!("{name} is set by {variable}"),
+            None if environment.contains_key(OsStr::new(&similar)) => {
+                tracing::warn!("{similar} is ignored; to set {name}, use {variable}");
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Whether `name` is `outer` or a part of it, as `nodes[0].id` is of `nodes`.
+fn is_within(name: &str, outer: &str) -> bool {
+    name.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
+}
+
+/// Cuts the value from serde's `invalid type: string "…", expected a sequence`.
+fn without_value(message: &str) -> &str {
+    message.rfind(", expected ").map_or(message, |at| &message[at + ", ".len()..])
+}
