@@ -94,7 +94,7 @@ impl Contents {
     }
 
     fn to_json(&self) -> Vec<u8> {
-        let mut json = serde_json::to_vec_pretty(self).expect("contents are JSON");
+        let mut json = serde_json::to_vec_pretty(self).expect("contents serialize to JSON");
         json.push(b'\n');
         json
     }
@@ -107,11 +107,13 @@ impl Contents {
         // The format is read first, because the other fields of a later format are unknown.
         let Format { format } = serde_json::from_slice(json).map_err(|error| error.to_string())?;
         if format != FORMAT {
-            return Err(format!("of format {format}, this build knows format {FORMAT}"));
+            return Err(format!(
+                "unsupported backup format {format}: this build supports format {FORMAT}"
+            ));
         }
         let contents: Self = serde_json::from_slice(json).map_err(|error| error.to_string())?;
         if contents.files.len() > SNAPSHOT_FILES_MAX {
-            return Err(format!("{} files", contents.files.len()));
+            return Err(format!("too many files: {}", contents.files.len()));
         }
         let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         let is_plain = |name: &str| {
@@ -119,7 +121,7 @@ impl Contents {
             fits && name.bytes().all(plain)
         };
         if let Some(file) = contents.files.iter().find(|file| !is_plain(&file.name)) {
-            return Err(format!("a file named {:?}", file.name));
+            return Err(format!("invalid file name {:?}", file.name));
         }
         Ok(contents)
     }
@@ -243,7 +245,7 @@ impl<R: Read> Reader<R> {
         let header = Header::from_byte_slice(&block);
         let bytes = header.size().unwrap_or(u64::MAX);
         if *header.path_bytes() != *CONTENTS.as_bytes() || bytes > BACKUP_CONTENTS_BYTES_MAX {
-            return Err(damaged(0, CONTENTS, "this is not a backup of tallykeep"));
+            return Err(damaged(0, CONTENTS, "not a tallykeep backup"));
         }
         let mut json = Vec::new();
         // Reads in pieces, because the length may be wrong.
@@ -255,7 +257,7 @@ impl<R: Read> Reader<R> {
         let contents =
             Contents::from_json(&json).map_err(|why| damaged(BLOCK as u64, CONTENTS, &why))?;
         if block != *contents.header(CONTENTS, bytes)?.as_bytes() {
-            return Err(damaged(0, CONTENTS, "a damaged header"));
+            return Err(damaged(0, CONTENTS, "invalid header"));
         }
         blocks.expect(padding(bytes), CONTENTS)?;
         let mut sums = Sums::default();
@@ -303,12 +305,12 @@ impl<R: Read> Reader<R> {
         let mut found = found.split_inclusive(|byte| *byte == b'\n');
         for Sum { name, position, hex } in &sums.lines {
             if found.next() != Some(format!("{hex}  {name}\n").as_bytes()) {
-                return Err(damaged(*position, name, "a wrong checksum"));
+                return Err(damaged(*position, name, "checksum mismatch"));
             }
         }
         blocks.expect(padding(text.len() as u64), SUMS)?;
         for _ in 0..END_BLOCKS {
-            blocks.expect(&ZEROS, "its end")?;
+            blocks.expect(&ZEROS, "the trailer")?;
         }
         blocks.end()?;
         Ok(hex::encode(Sha256::digest(text)))
@@ -330,7 +332,7 @@ impl<R: Read> Blocks<R> {
                 read => read?,
             };
             if read == 0 {
-                return Err(damaged(self.position, part, "it ends here, before its end"));
+                return Err(damaged(self.position, part, "unexpected end of file"));
             }
             self.position += read as u64;
             bytes = &mut bytes[read..];
@@ -346,7 +348,7 @@ impl<R: Read> Blocks<R> {
         self.read(found, part)?;
         match found.iter().zip(bytes).position(|(found, byte)| found != byte) {
             None => Ok(()),
-            Some(at) => Err(damaged(position + at as u64, part, "a damaged byte")),
+            Some(at) => Err(damaged(position + at as u64, part, "unexpected byte")),
         }
     }
 
@@ -354,7 +356,7 @@ impl<R: Read> Blocks<R> {
     fn end(&mut self) -> io::Result<()> {
         match io::copy(&mut self.from.by_ref().take(1), &mut io::sink())? {
             0 => Ok(()),
-            _ => Err(damaged(self.position, "its end", "something follows")),
+            _ => Err(damaged(self.position, "the trailer", "unexpected trailing data")),
         }
     }
 }
@@ -444,11 +446,11 @@ mod tests {
         let mut bytes = good.clone();
         let body = good.windows(1025).position(|window| window == [9; 1025]).unwrap();
         bytes[body + 1000] ^= 1;
-        let message = format!("at byte {body}, in state/000003.sst: a wrong checksum");
+        let message = format!("at byte {body}, in state/000003.sst: checksum mismatch");
         assert_eq!(refusal(&bytes), message);
         bytes[body + 1000] ^= 1;
         bytes[body + 1025] ^= 1;
-        let message = format!("at byte {}, in state/000003.sst: a damaged byte", body + 1025);
+        let message = format!("at byte {}, in state/000003.sst: unexpected byte", body + 1025);
         assert_eq!(refusal(&bytes), message);
     }
 
@@ -458,18 +460,18 @@ mod tests {
         for bytes in 0..good.len() {
             let message = refusal(&good[..bytes]);
             assert!(message.starts_with(&format!("at byte {bytes}, in ")), "{bytes}: {message}");
-            assert!(message.ends_with("it ends here, before its end"), "{bytes}: {message}");
+            assert!(message.ends_with("unexpected end of file"), "{bytes}: {message}");
         }
         let message = refusal(&[&good[..], &[0]].concat());
-        assert!(message.ends_with("in its end: something follows"), "{message}");
+        assert!(message.ends_with("in the trailer: unexpected trailing data"), "{message}");
     }
 
     #[test]
     fn another_file_or_a_later_format_is_distinguished_from_a_damaged_backup() {
         let message = refusal(&[b'x'; 4096]);
-        assert!(message.contains("not a backup of tallykeep"), "{message}");
+        assert!(message.contains("not a tallykeep backup"), "{message}");
         let message = refusal(&archive(&Contents { format: FORMAT + 1, ..contents() }));
-        assert!(message.contains("of format 2, this build knows format 1"), "{message}");
+        assert!(message.contains("format 2: this build supports format 1"), "{message}");
     }
 
     #[test]

@@ -17,5 +17,5 @@ pub const BACKUP_CONTENTS_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
 const _: () = assert!(
     SNAPSHOT_FILES_MAX as u64 * 512 <= BACKUP_CONTENTS_BYTES_MAX,
-    "a backup must be able to say which files it has"
+    "a backup's list of files must fit into its size limit"
 );

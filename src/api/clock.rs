@@ -30,10 +30,10 @@ impl Clock {
     pub fn warnings(&self) -> Vec<&'static str> {
         let differs = |ms: u64| ms.abs_diff(self.time) > CLOCK_SKEW_MS_MAX;
         let clocks = match self.majority_time {
-            None => Some("no majority of the wall clocks is known to agree"),
+            None => Some("no majority of the nodes' wall clocks is known to agree"),
             Some(ms) if differs(ms) => Some(
-                "the cluster's clock differs from the wall clocks: correct those, or if they are right, run \
-                 `tallykeep clock set`",
+                "the cluster's clock differs from the wall clocks: correct them, or run `tallykeep clock \
+                 set` if they are right",
             ),
             Some(_) if differs(self.wall_time) => {
                 Some("this node's wall clock differs from the others, and is ignored")
@@ -41,8 +41,8 @@ impl Clock {
             Some(_) => None,
         };
         let deletion = (self.unconfirmed_ms > 0).then_some(
-            "deletion waits, because the cluster's clock has skipped time: if it is right, run \
-             `tallykeep clock confirm`",
+            "deletion is paused because the cluster's clock jumped forward: run `tallykeep clock confirm` if \
+             the time is right",
         );
         clocks.into_iter().chain(deletion).collect()
     }

@@ -135,7 +135,7 @@ impl<'a> EntryRecord<'a> {
     /// # Errors
     /// `InvalidData` if the value is shorter than its header, or has a field of unknown number.
     pub fn decode(value: &'a [u8]) -> io::Result<Self> {
-        Self::split(value).ok_or_else(|| damaged("an entry's header"))
+        Self::split(value).ok_or_else(|| damaged("invalid entry header"))
     }
 
     fn split(value: &'a [u8]) -> Option<Self> {
@@ -350,7 +350,7 @@ fn seal_before(tx: &mut Transaction, namespace: NamespaceId, day: u32) -> io::Re
     for (_, id) in tx.rows.scan(Table::Day, &from, &to, usize::MAX)? {
         let key = [&namespace.0[..], &id].concat();
         let record: Option<ObjectRecord> = read(&tx.rows, Table::Object, &key)?;
-        let mut record = record.ok_or_else(|| damaged("a day without its log"))?;
+        let mut record = record.ok_or_else(|| damaged("the day index refers to a missing log"))?;
         if let ObjectState::Shard(shard) = &mut record.state
             && !std::mem::replace(&mut shard.is_sealed, true)
         {
@@ -397,13 +397,13 @@ pub(super) fn expire(
     budget: u64,
     done: &mut Ticked,
 ) -> io::Result<Option<u64>> {
-    let (_, object) = keys::split_alarm(alarm).ok_or_else(|| damaged("an alarm's key"))?;
-    let namespace = object.first_chunk().ok_or_else(|| damaged("an object's key"))?;
+    let (_, object) = keys::split_alarm(alarm).ok_or_else(|| damaged("invalid alarm key"))?;
+    let namespace = object.first_chunk().ok_or_else(|| damaged("invalid object key"))?;
     let namespace = NamespaceId(*namespace);
     let record: Option<ObjectRecord> = read(&tx.rows, Table::Object, object)?;
-    let mut record = record.ok_or_else(|| damaged("a due shard"))?;
+    let mut record = record.ok_or_else(|| damaged("an alarm refers to a missing shard"))?;
     let ObjectState::Shard(shard) = &mut record.state else {
-        return Err(damaged("a shard's alarm for a limiter"));
+        return Err(damaged("a shard's alarm refers to a limiter"));
     };
     tx.rows.delete(Table::Alarm, alarm.to_vec());
     let set_alarm = |tx: &mut Transaction, at_ms| {
@@ -473,7 +473,7 @@ fn trim(rows: &mut Overlay, shard: &mut Shard, cutoff_ms: u64, budget: u64) -> i
         let from = keys::entry(shard.number, shard.first_sequence);
         let next = rows.scan(Table::Entry, &from, &to, TICK_READ_ENTRIES)?;
         if next.is_empty() {
-            return Err(damaged("a shard without its last entry"));
+            return Err(damaged("the last entry of a shard is missing"));
         }
         for (key, value) in next {
             let entry = EntryRecord::decode(&value)?;
@@ -481,7 +481,7 @@ fn trim(rows: &mut Overlay, shard: &mut Shard, cutoff_ms: u64, budget: u64) -> i
             if entry.at_ms > cutoff_ms || removed == budget {
                 return Ok(removed);
             }
-            let sequence = keys::sequence(&key).ok_or_else(|| damaged("an entry's key"))?;
+            let sequence = keys::sequence(&key).ok_or_else(|| damaged("invalid entry key"))?;
             for key in keys::index_of(shard.number, sequence, entry.terms) {
                 rows.delete(Table::Index, key);
             }

@@ -46,7 +46,7 @@ pub fn id_in(body: &[u8]) -> &[u8] {
 pub(super) fn body(id: [u8; 16], at_ms: u64, members: &[u8]) -> Vec<u8> {
     let mut body = Vec::with_capacity(members.len() + 80);
     write!(body, "{{\"id\":\"{}\",\"timestamp\":{at_ms},", Uuid::from_bytes(id))
-        .expect("a Vec takes every write");
+        .expect("writing to a Vec cannot fail");
     body.extend_from_slice(members);
     body.push(b'}');
     body

@@ -142,8 +142,9 @@ pub(super) fn record_all(tx: &mut Transaction) -> io::Result<()> {
 fn record_until(tx: &mut Transaction, until_ms: u64, limit: usize) -> io::Result<()> {
     let (from, to) = keys::alarms_between(Alarm::Head, 0, until_ms);
     for (alarm, _) in tx.rows.scan(Table::Alarm, &from, &to, limit)? {
-        let (_, key) = keys::split_alarm(&alarm).ok_or_else(|| damaged("an alarm's key"))?;
-        record_if_changed(tx, key, Event::Head)?.ok_or_else(|| damaged("a changed shard"))?;
+        let (_, key) = keys::split_alarm(&alarm).ok_or_else(|| damaged("invalid alarm key"))?;
+        record_if_changed(tx, key, Event::Head)?
+            .ok_or_else(|| damaged("an alarm refers to a missing shard"))?;
     }
     Ok(())
 }

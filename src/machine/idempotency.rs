@@ -237,7 +237,7 @@ impl Keys {
         let mut removed = 0;
         for (alarm, ids) in rows.scan(Table::Alarm, &from, &to, limit)? {
             let (at_ms, client) =
-                keys::split_key_alarm(&alarm).ok_or_else(|| damaged("an alarm's key"))?;
+                keys::split_key_alarm(&alarm).ok_or_else(|| damaged("invalid alarm key"))?;
             for id in ids.chunks(16) {
                 // The key may have been used again since.
                 let record: Option<KeyRecord> = read(rows, Table::Key, id)?;

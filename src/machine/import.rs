@@ -80,7 +80,10 @@ pub(super) fn import(tx: &mut Transaction, import: &Import) -> io::Result<Vec<Pl
         }
         let ImportedEntry { object, day, at_ms, terms, body } = entry;
         let entry = EntryRecord::new(*at_ms, *terms, tx.salt(body), body).imported(Some(now_ms));
-        assert!(audit::add(tx, &mut record, object, Some(*day), entry)?, "it is a shard");
+        assert!(
+            audit::add(tx, &mut record, object, Some(*day), entry)?,
+            "the object must be a shard"
+        );
         grown.insert(keys::object(object));
         Ok(Placed::Added)
     });
@@ -156,7 +159,7 @@ fn standing_in(
     }
     let read = |sequence| {
         let value = rows.get(Table::Entry, &keys::entry(shard, sequence))?;
-        value.ok_or_else(|| damaged("a shard without one of its entries"))
+        value.ok_or_else(|| damaged("an entry of a shard is missing"))
     };
     if place(&read(run.next_sequence - 1)?)? < wanted {
         return Ok(Standing::After);

@@ -64,7 +64,7 @@ impl Namespace {
 
     /// The namespace with the key `SHA-256(uniqueKey)`.
     pub fn from_key(key: [u8; 32]) -> Self {
-        Self { key, mac: Hmac::new_from_slice(&key).expect("any key length does") }
+        Self { key, mac: Hmac::new_from_slice(&key).expect("HMAC accepts any key length") }
     }
 
     /// `SHA-256(uniqueKey)`.

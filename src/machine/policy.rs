@@ -261,7 +261,7 @@ pub(super) fn set_exception(tx: &mut Transaction, set: &SetException) -> io::Res
         return Ok(Outcome::Refused(Refusal::ExceptionsFull));
     }
     let policy = find(&tx.rows, *namespace, type_)?;
-    let mut policy = policy.ok_or_else(|| damaged("a policy that has just been there"))?;
+    let mut policy = policy.ok_or_else(|| damaged("the policy of an exception is missing"))?;
     let mut all = all(&tx.rows)?;
     all.changes = revision;
     for count in [&mut all.exceptions, &mut policy.exceptions] {
@@ -360,7 +360,7 @@ pub fn exceptions(
     let mut all = Vec::new();
     for (key, value) in view.scan(Table::Register, &from, &to, usize::MAX)? {
         let identifier = keys::split_exception(&key, type_);
-        let identifier = identifier.ok_or_else(|| damaged("an exception's key"))?;
+        let identifier = identifier.ok_or_else(|| damaged("invalid exception key"))?;
         let layers = codec::decode::<Exceptions>(&value)?.at(now_ms).layers;
         all.extend(layers.into_iter().map(|layer| (identifier.to_owned(), layer)));
     }
@@ -376,7 +376,7 @@ pub fn list(view: &dyn View) -> io::Result<Vec<StoredPolicy>> {
     let rows = view.scan(Table::Register, &from, &to, usize::MAX)?;
     let stored = rows.into_iter().map(|(key, value)| {
         let (namespace, type_) =
-            keys::split_policy(&key).ok_or_else(|| damaged("a policy's key"))?;
+            keys::split_policy(&key).ok_or_else(|| damaged("invalid policy key"))?;
         Ok(StoredPolicy { namespace, type_: type_.to_owned(), record: codec::decode(&value)? })
     });
     stored.collect()

@@ -184,6 +184,6 @@ pub fn event_of(entry: &EntryRecord<'_>) -> io::Result<Option<u64>> {
     if entry.salt != NO_SALT {
         return Ok(None);
     }
-    let (ledger, _) = read_redacted(entry.body).ok_or_else(|| damaged("a redacted entry"))?;
+    let (ledger, _) = read_redacted(entry.body).ok_or_else(|| damaged("invalid redacted entry"))?;
     Ok(Some(ledger))
 }

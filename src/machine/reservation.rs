@@ -496,7 +496,7 @@ impl Reservations {
         let rows = view.scan(Table::Register, &from, &to, usize::MAX)?;
         let open = rows.iter().map(|(key, own)| {
             let client =
-                keys::split_reservations_of(key).ok_or_else(|| damaged("a client's key"))?;
+                keys::split_reservations_of(key).ok_or_else(|| damaged("invalid client key"))?;
             Ok((client, codec::decode(own)?))
         });
         let open = open.collect::<io::Result<_>>()?;
@@ -580,9 +580,10 @@ pub(super) fn tick(tx: &mut Transaction, max: usize) -> io::Result<(u64, bool)> 
         if left == 0 {
             break;
         }
-        let (alarm_ms, id) = keys::split_alarm(&alarm).ok_or_else(|| damaged("an alarm's key"))?;
+        let (alarm_ms, id) =
+            keys::split_alarm(&alarm).ok_or_else(|| damaged("invalid alarm key"))?;
         let record: Option<ReservationRecord> = read(&tx.rows, Table::Reservation, id)?;
-        let record = record.ok_or_else(|| damaged("an alarm without its reservation"))?;
+        let record = record.ok_or_else(|| damaged("an alarm refers to a missing reservation"))?;
         all.from_ms = alarm_ms;
         let id = id_of(id)?;
         if record.state == ReservationState::Held {
@@ -634,7 +635,7 @@ fn in_order(
 }
 
 fn id_of(key: &[u8]) -> io::Result<[u8; 16]> {
-    key.try_into().map_err(|_| damaged("a reservation's id"))
+    key.try_into().map_err(|_| damaged("invalid reservation id"))
 }
 
 /// Lets a reservation expire if its time has come, and else sets its alarm for then. Returns whether it has expired.

@@ -82,7 +82,9 @@ impl Sessions {
         if kept.contains(&sequence) {
             let key = keys::answer(session, sequence);
             let outcomes = read(rows, Table::Answer, &key)?;
-            return Ok(GroupStatus::Answered(outcomes.ok_or_else(|| damaged("an answer"))?));
+            return Ok(GroupStatus::Answered(
+                outcomes.ok_or_else(|| damaged("a stored answer is missing"))?,
+            ));
         }
         // The oldest group must never be refused: the node can confirm the others only after it.
         let is_oldest = kept.first().is_none_or(|first| sequence < *first);

@@ -157,7 +157,7 @@ pub fn list(view: &dyn View) -> io::Result<Vec<StoredToken>> {
     let (from, to) = keys::tokens();
     let stored = view.scan(Table::Register, &from, &to, usize::MAX)?;
     let stored = stored.into_iter().map(|(key, value): Row| {
-        let id = keys::split_token(&key).ok_or_else(|| damaged("a token's key"))?;
+        let id = keys::split_token(&key).ok_or_else(|| damaged("invalid token key"))?;
         Ok(StoredToken { id, record: codec::decode(&value)? })
     });
     stored.collect()

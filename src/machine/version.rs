@@ -31,7 +31,7 @@ impl Batch {
     /// `InvalidData`, with the required version or a description of the damage.
     pub fn decode(bytes: &[u8], max: u8) -> io::Result<Self> {
         match bytes.first() {
-            Some(version) if *version > max => Err(newer("the log has an entry", *version, max)),
+            Some(version) if *version > max => Err(newer("a log entry", *version, max)),
             Some(version) if *version >= VERSION_MIN => codec::decode_as(*version, bytes),
             _ => codec::decode(bytes),
         }
@@ -43,13 +43,13 @@ impl Batch {
 /// # Errors
 /// `InvalidData`, with both versions and what to do.
 pub fn check_version(version: u8, max: u8) -> io::Result<()> {
-    if version <= max { Ok(()) } else { Err(newer("the state is", version, max)) }
+    if version <= max { Ok(()) } else { Err(newer("the state", version, max)) }
 }
 
 fn newer(what: &str, version: u8, max: u8) -> io::Error {
     let message = format!(
-        "{what} of version {version}, and this node takes part in versions up to {max}: \
-         start a build that knows more, or raise its version_max"
+        "{what} has version {version}, but this node supports versions up to {max}: upgrade this node, or \
+         raise its version_max"
     );
     io::Error::new(io::ErrorKind::InvalidData, message)
 }

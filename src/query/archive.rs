@@ -35,7 +35,7 @@ impl ArchiveTask {
     }
 }
 
-/// The next `limit` logs after a [position](Chore::position), the oldest first. The ledger is not among them. `now_ms` is
+/// The next `limit` logs after a [position](ArchiveTask::position), oldest first. The ledger is left out. `now_ms` is
 /// the date, and entries up to `cutoff_ms` are due; both in ms since the Unix epoch.
 ///
 /// # Errors
@@ -77,7 +77,7 @@ pub(super) fn of_alarm(
     snapshot: &dyn Snapshot,
     alarm: &[u8],
 ) -> io::Result<(u64, ObjectRef, Shard)> {
-    let orphan = || inconsistent("an alarm without a shard");
+    let orphan = || inconsistent("an alarm refers to a missing shard");
     let (alarm_ms, object) = keys::split_alarm(alarm).ok_or_else(orphan)?;
     let object = keys::split_object(object).ok_or_else(orphan)?;
     let shard = shard(snapshot, &object)?.ok_or_else(orphan)?;

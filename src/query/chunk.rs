@@ -71,7 +71,7 @@ impl Chunk {
     /// If a key is not that of an entry.
     pub fn into_rows(self) -> io::Result<Vec<EntryRow>> {
         if self.is_damaged {
-            return Err(inconsistent("a short entry key"));
+            return Err(inconsistent("invalid entry key"));
         }
         let mut values = Bytes::from(self.values).split_off(self.removed);
         let rows = self.rows.into_iter();

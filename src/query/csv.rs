@@ -70,10 +70,11 @@ impl Csv {
         let mut rows = Vec::new();
         let mut written = 0;
         for body in bodies {
-            let entry: Columns<'_> = serde_json::from_slice(body.as_ref())
-                .map_err(|error| inconsistent(format!("an entry without its columns: {error}")))?;
+            let entry: Columns<'_> = serde_json::from_slice(body.as_ref()).map_err(|error| {
+                inconsistent(format!("cannot convert an entry to CSV: {error}"))
+            })?;
             let time = DateTime::from_timestamp_millis(entry.timestamp)
-                .ok_or_else(|| inconsistent("an entry whose time is out of bounds"))?
+                .ok_or_else(|| inconsistent("an entry's timestamp is out of range"))?
                 .to_rfc3339_opts(SecondsFormat::Millis, true);
             let texts = [&entry.type_, &entry.action, &entry.user_id, &entry.ip]
                 .map(|text| self.cell(text.as_ref().map_or("", |text| &text.0)));

@@ -42,12 +42,10 @@ impl Cursor {
     /// `bad_cursor` if the text is not a cursor, or belongs to another query.
     pub fn parse(text: &str, scope: &Scope, filter: &Filter) -> Result<Self> {
         let cursor = opaque::from_text::<Self>(text, CURSOR_CHARS_MAX)
-            .ok_or_else(|| bad("cursor is not one that a page of this query has given"))?;
+            .ok_or_else(|| bad("invalid cursor: use one that this query returned"))?;
         let of_a_day = matches!(scope, Scope::Namespace(_));
         if cursor.query != fingerprint(scope, filter) || cursor.position.day.is_some() != of_a_day {
-            return Err(bad(
-                "cursor belongs to a query with another scope, other filters or another order",
-            ));
+            return Err(bad("cursor belongs to a query with a different scope, filters or order"));
         }
         Ok(cursor)
     }

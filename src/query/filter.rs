@@ -149,7 +149,7 @@ struct Texts<'a> {
 impl<'a> Texts<'a> {
     fn read(body: &'a [u8]) -> io::Result<Self> {
         serde_json::from_slice(body)
-            .map_err(|error| inconsistent(format!("an entry that is not JSON: {error}")))
+            .map_err(|error| inconsistent(format!("an entry is not valid JSON: {error}")))
     }
 }
 

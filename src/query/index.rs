@@ -114,7 +114,7 @@ impl Stream {
             *looked_at += rows.len().max(1);
             for (key, _) in rows {
                 let sequence =
-                    keys::sequence(&key).ok_or_else(|| inconsistent("a short index key"))?;
+                    keys::sequence(&key).ok_or_else(|| inconsistent("invalid index key"))?;
                 self.ahead.push_back(sequence);
             }
         }

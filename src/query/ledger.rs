@@ -23,7 +23,7 @@ pub struct Redaction {
 /// Reads a row of the ledger: the time in ms since the Unix epoch, and the event.
 fn event(value: &[u8]) -> io::Result<(u64, Event)> {
     let event = Event::parse(EntryRecord::decode(value)?.body);
-    event.ok_or_else(|| inconsistent("an event of the ledger is malformed"))
+    event.ok_or_else(|| inconsistent("malformed ledger event"))
 }
 
 /// The redactions in a row of the ledger.
@@ -59,7 +59,7 @@ pub fn events(
     let key = |sequence| keys::index(ledger::NUMBER, Field::Action, term(action), sequence);
     let rows = view.scan(Table::Index, &key(first), &key(u64::MAX), limit)?;
     let events = rows.iter().map(|(key, _)| {
-        let missing = || inconsistent("the ledger lacks an event of its index");
+        let missing = || inconsistent("an indexed ledger event is missing");
         let sequence = keys::sequence(key).ok_or_else(missing)?;
         let row = view.get(Table::Entry, &keys::entry(ledger::NUMBER, sequence))?;
         Ok((sequence, event(&row.ok_or_else(missing)?)?.1))
@@ -95,7 +95,8 @@ pub fn opened(
             match events(snapshot, "opened", middle, 1)?.pop() {
                 Some((_, Event::Opened { shard, log, object })) if shard == wanted => {
                     let object = ledger::object_at(&object);
-                    let object = object.ok_or_else(|| inconsistent("a log without a place"))?;
+                    let object =
+                        object.ok_or_else(|| inconsistent("invalid log location in the ledger"))?;
                     return Ok(Opened { shard, title: log, object });
                 }
                 Some((sequence, Event::Opened { shard, .. })) if shard < wanted => {
@@ -104,7 +105,7 @@ pub fn opened(
                 _ => high = middle,
             }
         }
-        Err(inconsistent(format!("the ledger has not opened shard {wanted}")))
+        Err(inconsistent(format!("the ledger has no record of shard {wanted}")))
     };
     shards.filter(|shard| *shard != ledger::NUMBER).map(find).collect()
 }
@@ -183,7 +184,10 @@ pub fn alterations(snapshot: &dyn Snapshot, now_ms: u64) -> io::Result<Vec<(Stri
     let unreadable = |error: io::Error| ("ledger".to_owned(), error.to_string());
     let mut found: Vec<_> = errors.into_iter().map(unreadable).collect();
     if shard(snapshot, &ledger::object())?.is_some_and(|ledger| ledger.first_sequence > 0) {
-        found.push(("ledger".to_owned(), "events are hidden as if they had expired".to_owned()));
+        found.push((
+            "ledger".to_owned(),
+            "events are marked as expired, but must never expire".to_owned(),
+        ));
     }
     // Each shard has an alarm.
     let (from, to) = keys::alarms_between(Alarm::Shard, 0, u64::MAX - 1);
@@ -210,7 +214,8 @@ pub fn alterations(snapshot: &dyn Snapshot, now_ms: u64) -> io::Result<Vec<(Stri
     }
     if !known.open.is_empty() {
         let missing: Vec<_> = known.open.into_keys().collect();
-        let what = format!("the ledger has the shards {missing:?}, and this node does not");
+        let what =
+            format!("the ledger lists the shards {missing:?}, which are missing on this node");
         found.push(("ledger".to_owned(), what));
     }
     Ok(found)
@@ -233,14 +238,14 @@ fn compare(
     let mut day = shard.day;
     match known.open.remove(&shard.number) {
         Some((log, place)) if place == ledger::place(object) => day = named_day(&log).or(day),
-        _ => wrong.push("the ledger has not opened this log here"),
+        _ => wrong.push("the ledger has no record of this log at this location"),
     }
     if let Some(day) = day
         && (shard.day != Some(day)
             || snapshot.get(Table::Day, &keys::day(object.namespace, day))?.as_deref()
                 != Some(&object.id.0[..]))
     {
-        wrong.push("the index of days lacks this log, so queries miss it");
+        wrong.push("this log is missing from the day index, so queries miss it");
     }
     let ends = shard.runs().flat_map(|run| {
         [(run.first_sequence, run.first_ms), (run.next_sequence.saturating_sub(1), run.last_ms)]
@@ -248,7 +253,7 @@ fn compare(
     for (sequence, at_ms) in ends {
         let leaf = leaves(snapshot, shard, sequence, 1)?;
         if leaf.first().and_then(|leaf| time_in(leaf)) != Some(at_ms) {
-            wrong.push("its time is not that of its entries, so queries miss some");
+            wrong.push("its time range does not match its entries, so queries miss some");
         }
     }
     if let Some(last) = shard.first_sequence.checked_sub(1) {
@@ -257,7 +262,7 @@ fn compare(
         let next_ms = shard.runs().map(|run| run.first_ms).min().unwrap_or(u64::MAX);
         let at_ms = expired.first().and_then(|leaf| time_in(leaf)).map(|at_ms| at_ms.min(next_ms));
         if !at_ms.is_some_and(|at_ms| known.may_have_expired(at_ms, now_ms)) {
-            wrong.push("entries are hidden as if they had expired");
+            wrong.push("entries are marked as expired, but have not expired");
         }
     }
     Ok(wrong)

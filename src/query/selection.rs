@@ -82,7 +82,8 @@ impl Selection {
                 self.from = [&key[..], &[0]].concat();
                 continue;
             };
-            let object = keys::split_object(&key).ok_or_else(|| inconsistent("an object's key"))?;
+            let object =
+                keys::split_object(&key).ok_or_else(|| inconsistent("invalid object key"))?;
             // An object that is created meanwhile must not come before this one.
             self.from = key;
             let matches = matches.iter().filter(|found| read_redacted(&found.text).is_none());

@@ -91,7 +91,7 @@ impl Days {
             }
             for (key, id) in rows {
                 let day = keys::split_day(&key, &id);
-                let day = day.ok_or_else(|| inconsistent("a day that names no object"))?;
+                let day = day.ok_or_else(|| inconsistent("invalid day index key"))?;
                 self.ahead.push_back(day);
             }
         }

@@ -157,7 +157,7 @@ impl SequenceRange {
 
 /// The error for a missing entry. Sequence numbers are dense, so the store must have lost it.
 pub(super) fn missing(number: u64, SequenceRange { low, high }: SequenceRange) -> io::Error {
-    inconsistent(format!("of shard {number}, an entry from {low} up to {high} is missing"))
+    inconsistent(format!("shard {number} is missing an entry in the range {low}..{high}"))
 }
 
 #[cfg(test)]

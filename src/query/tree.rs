@@ -96,7 +96,10 @@ impl Hashes for ShardHashes<'_> {
             let end = first + count as u64;
             let (from, to) = [first, end].map(|index| keys::tree(self.number, level, index)).into();
             for (_, root) in self.snapshot.scan(Table::Tree, &from, &to, count)? {
-                hashes.push(root.try_into().map_err(|_| inconsistent("a subtree without a root"))?);
+                hashes.push(
+                    root.try_into()
+                        .map_err(|_| inconsistent("the root of a subtree is missing"))?,
+                );
             }
         }
         if hashes.len() != count {
@@ -146,9 +149,7 @@ pub fn verify(
         if let Some(event) = event?
             && !ledger::has(snapshot, event, redaction)?
         {
-            return Err(inconsistent(
-                "an entry was redacted, and the ledger has no event about it",
-            ));
+            return Err(inconsistent("an entry is redacted, but the ledger has no event for it"));
         }
         indexed.extend(keys::index_of(shard.number, sequence, terms?));
     }
@@ -160,7 +161,7 @@ pub fn verify(
     })?;
     match is_complete {
         true => Ok(hashes),
-        false => Err(inconsistent("the index lacks entries, so queries miss them")),
+        false => Err(inconsistent("entries are missing from the index, so queries miss them")),
     }
 }
 
@@ -180,7 +181,7 @@ pub fn lines(
         }
         Leaf::Entry(entry) => Some(Line::Entry(entry.to_entry())),
     })?;
-    lines.into_iter().collect::<Option<_>>().ok_or_else(|| inconsistent("a malformed leaf"))
+    lines.into_iter().collect::<Option<_>>().ok_or_else(|| inconsistent("malformed leaf"))
 }
 
 /// The receipt for the entry with this index in a signed tree of the shard. If it was redacted, `prove_event` gives the
@@ -255,7 +256,8 @@ pub fn tile(snapshot: &dyn Snapshot, shard: &Shard, tile: Tile) -> io::Result<Op
     let count = usize::try_from(width).expect("at most 256");
     let Some(level) = level else {
         let leaves = leaves(snapshot, shard, first, count)?.into_iter().map(|leaf| {
-            let length = u16::try_from(leaf.len()).map_err(|_| inconsistent("an endless id"))?;
+            let length =
+                u16::try_from(leaf.len()).map_err(|_| inconsistent("a leaf is too long"))?;
             Ok([&length.to_be_bytes()[..], &leaf].concat())
         });
         return Ok(Some(leaves.collect::<io::Result<Vec<_>>>()?.concat()));

@@ -86,7 +86,7 @@ fn runs_in_place() -> bool {
 fn give_way(nice: i32) {
     // On Linux, this applies to the calling thread alone.
     if let Err(error) = rustix::process::nice(nice) {
-        tracing::debug!(%error, "background work has the priority of requests");
+        tracing::debug!(%error, "cannot lower the priority of background work");
     }
 }
 

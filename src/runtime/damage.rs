@@ -42,6 +42,6 @@ impl Damage {
     pub async fn found(&self) -> Finding {
         let mut first = self.first.subscribe();
         let found = first.wait_for(Option::is_some).await.map(|found| found.clone());
-        found.ok().flatten().expect("the sender lives as long as this, and the finding is there")
+        found.ok().flatten().expect("the sender is alive, and the finding is set")
     }
 }

@@ -35,7 +35,7 @@ impl Essential {
     pub async fn ended(&self) -> String {
         let mut ended = self.ended.subscribe();
         let reason = ended.wait_for(Option::is_some).await.map(|reason| reason.clone());
-        reason.ok().flatten().expect("the sender lives as long as this, and the reason is there")
+        reason.ok().flatten().expect("the sender is alive, and the reason is set")
     }
 
     fn watched<F: Future>(

@@ -39,7 +39,7 @@ impl Jobs {
     pub(super) fn offer(&self, job: impl FnOnce() + Send + 'static) -> bool {
         let is_accepted = self.0.try_send(Some(Box::new(job))).is_ok();
         if !is_accepted {
-            tracing::debug!("a queue of background work is full");
+            tracing::debug!("the background queue is full");
         }
         is_accepted
     }

@@ -55,20 +55,20 @@ impl Manifest {
     pub fn check(&self) -> io::Result<()> {
         let invalid = |message| Err(io::Error::new(io::ErrorKind::InvalidData, message));
         if self.files.len() > SNAPSHOT_FILES_MAX {
-            return invalid(format!("a checkpoint of {} files", self.files.len()));
+            return invalid(format!("too many files in a checkpoint: {}", self.files.len()));
         }
         for file in &self.files {
             let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
             let fits = (1..=NAME_BYTES_MAX).contains(&file.name.len());
             if !fits || !file.name.bytes().all(plain) || file.name.starts_with('.') {
-                return invalid(format!("a checkpoint's file named {:?}", file.name));
+                return invalid(format!("invalid checkpoint file name {:?}", file.name));
             }
             if file.name == MANIFEST {
-                return invalid("a checkpoint's manifest that lists itself".to_owned());
+                return invalid("the checkpoint's manifest lists itself".to_owned());
             }
         }
         if !self.files.is_sorted_by(|a, b| a.name < b.name) {
-            return invalid("a checkpoint's files that are not in order".to_owned());
+            return invalid("the checkpoint's files are not sorted".to_owned());
         }
         Ok(())
     }
@@ -123,7 +123,7 @@ pub(super) fn read_manifest(dir: &Path) -> io::Result<Manifest> {
         Some((body, crc)) if crc32fast::hash(body).to_le_bytes() == *crc => {
             codec::decode::<Manifest>(body).map_err(|error| files::damaged(&path, error))?
         }
-        _ => return Err(files::damaged(&path, "a wrong checksum")),
+        _ => return Err(files::damaged(&path, "checksum mismatch")),
     };
     manifest.check().map_err(|error| files::damaged(&path, error))?;
     Ok(manifest)
@@ -145,20 +145,21 @@ pub(super) fn verify(dir: &Path, manifest: &Manifest) -> io::Result<()> {
     for file in &manifest.files {
         let path = dir.join(&file.name);
         if !names.contains(&file.name) {
-            return Err(files::damaged(&path, "it is missing"));
+            return Err(files::damaged(&path, "file is missing"));
         }
         let (bytes, crc32c) = files::checksum(&path)?;
         if bytes != file.bytes {
-            let message = format!("{bytes} bytes, the manifest says {}", file.bytes);
+            let message =
+                format!("size mismatch: {bytes} bytes, but the manifest says {}", file.bytes);
             return Err(files::damaged(&path, message));
         }
         if crc32c != file.crc32c {
-            return Err(files::damaged(&path, "a wrong checksum"));
+            return Err(files::damaged(&path, "checksum mismatch"));
         }
     }
     let tables = verify::tables_at(dir)?;
     match tables.iter().find(|table| manifest.file(&table.name) != Some(table)) {
-        Some(table) => Err(files::damaged(&dir.join(&table.name), "it is not as it was written")),
+        Some(table) => Err(files::damaged(&dir.join(&table.name), "checksum mismatch")),
         None => Ok(()),
     }
 }
@@ -202,7 +203,7 @@ mod tests {
         let mut bytes = fs::read(&table).unwrap();
         bytes[299_999] ^= 1;
         fs::write(&table, &bytes).unwrap();
-        assert!(check().contains("000012.dat: a wrong checksum"));
+        assert!(check().contains("000012.dat: checksum mismatch"));
         fs::write(&table, &bytes[..299_999]).unwrap();
         assert!(check().contains("299999 bytes"));
         fs::remove_file(&table).unwrap();
@@ -217,7 +218,7 @@ mod tests {
         let mut bytes = fs::read(&path).unwrap();
         bytes[5] ^= 1;
         fs::write(&path, bytes).unwrap();
-        assert!(refusal(read_manifest(dir.path()).map(drop)).contains("a wrong checksum"));
+        assert!(refusal(read_manifest(dir.path()).map(drop)).contains("checksum mismatch"));
     }
 
     #[test]

@@ -236,7 +236,7 @@ impl Current {
                     Write::Put { table, key, value } => (table, key, Some(value)),
                     Write::Delete { table, key } => (table, key, None),
                     Write::DeleteRange { table, .. } if is_write_back(table) => {
-                        let message = "rows that are held back go one by one";
+                        let message = "range deletes are not supported in write-back tables";
                         return Err(io::Error::new(io::ErrorKind::Unsupported, message));
                     }
                     Write::DeleteRange { table, from, to } => {
@@ -326,7 +326,7 @@ impl Current {
     /// Runs `write`, unless an earlier write has failed.
     fn unbroken<T>(&mut self, write: impl FnOnce(&mut Self) -> io::Result<T>) -> io::Result<T> {
         if self.is_broken {
-            return Err(io::Error::other("a write to the state has failed before"));
+            return Err(io::Error::other("an earlier write to the state failed"));
         }
         // Stays true if `write` fails or panics.
         self.is_broken = true;

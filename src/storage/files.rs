@@ -19,8 +19,8 @@ pub(super) fn fault(attempt: &str, path: &Path, error: io::Error) -> io::Error {
 }
 
 /// What to do if a part of a node's data is gone for good.
-pub const REBUILD: &str = "to rebuild this node from its peers end it, remove its data folder \
-    and start it again, while a majority of the others runs";
+pub const REBUILD: &str = "to rebuild this node from its peers, stop it, remove its data folder and start it again \
+    while a majority of the other nodes is running";
 
 /// An `InvalidData` error about `path`.
 pub(super) fn invalid(path: &Path, message: impl std::fmt::Display) -> io::Error {
@@ -53,7 +53,7 @@ pub(super) fn lock_dir(path: &Path) -> io::Result<File> {
     let dir = File::open(path).map_err(|error| fault("open", path, error))?;
     match dir.try_lock() {
         Err(TryLockError::WouldBlock) => {
-            let message = format!("another process uses {}: stop it first", path.display());
+            let message = format!("{} is in use by another process: stop it first", path.display());
             Err(io::Error::new(io::ErrorKind::WouldBlock, message))
         }
         // Some file systems cannot lock folders. RocksDB also locks a file of its own.
@@ -121,7 +121,10 @@ pub(super) fn names(dir: &Path) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(dir).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name();
-        names.push(name.into_string().map_err(|name| invalid(dir, format!("a name {name:?}")))?);
+        names.push(
+            name.into_string()
+                .map_err(|name| invalid(dir, format!("invalid file name {name:?}")))?,
+        );
     }
     names.sort_unstable();
     Ok(names)

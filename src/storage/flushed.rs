@@ -42,7 +42,9 @@ impl Flushed {
         let next = self.next();
         Err(io::Error::new(
             io::ErrorKind::InvalidInput,
-            format!("the log may not be purged to entry {index}: the state on disk lacks {next}"),
+            format!(
+                "cannot purge the log up to entry {index}: entry {next} is not flushed to the state yet"
+            ),
         ))
     }
 }
@@ -61,6 +63,6 @@ mod tests {
         assert!(flushed.allow_purge(7).is_ok());
         let refusal = flushed.allow_purge(8).unwrap_err();
         assert_eq!(refusal.kind(), io::ErrorKind::InvalidInput);
-        assert!(refusal.to_string().contains("lacks 8"), "{refusal}");
+        assert!(refusal.to_string().contains("entry 8 is not flushed"), "{refusal}");
     }
 }

@@ -17,7 +17,7 @@ pub(super) fn read(dir: &Path) -> io::Result<Option<u128>> {
     let id = std::str::from_utf8(&bytes).ok().and_then(|text| text.split(' ').next());
     let id = id.and_then(|id| u128::from_str_radix(id, 16).ok());
     let id = id.filter(|id| line(*id).as_bytes() == bytes);
-    id.map(Some).ok_or_else(|| files::damaged(&path, "not the id of a data folder"))
+    id.map(Some).ok_or_else(|| files::damaged(&path, "invalid data folder id"))
 }
 
 /// Durably writes the id into `dir`.

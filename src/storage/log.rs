@@ -289,7 +289,7 @@ impl LogStorage for LogStore {
         if meta == Meta::Purged {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                "the mark of the purged entries is written by a purge alone",
+                "only a purge may write the purge marker",
             ));
         }
         let log = &*self.log;
@@ -347,7 +347,7 @@ impl LogStorage for LogStore {
 
 impl Log {
     fn bounds(&self) -> MutexGuard<'_, Bounds> {
-        self.bounds.lock().expect("no holder panics")
+        self.bounds.lock().expect("the lock is not poisoned")
     }
 
     fn entries(&self) -> &ColumnFamily {
@@ -370,7 +370,7 @@ impl Log {
 
     fn entry(&self, index: u64, value: Vec<u8>) -> io::Result<Vec<u8>> {
         unseal(&index.to_be_bytes(), value)
-            .ok_or_else(|| self.damaged(format!("entry {index} has a wrong checksum")))
+            .ok_or_else(|| self.damaged(format!("checksum mismatch in entry {index}")))
     }
 
     fn fault(&self, attempt: &str, error: &rocksdb::Error) -> io::Error {
@@ -391,7 +391,7 @@ impl Log {
     fn misplaced(&self, index: u64, expected: u64) -> io::Error {
         io::Error::new(
             io::ErrorKind::InvalidInput,
-            format!("{}: entry {index} where {expected} must come", self.path.display()),
+            format!("{}: expected entry {expected}, got entry {index}", self.path.display()),
         )
     }
 }
@@ -405,7 +405,7 @@ impl Bounds {
             Some(mark) => {
                 let index = mark
                     .first_chunk()
-                    .ok_or_else(|| damaged(path, "the mark of the purged is too short"))?;
+                    .ok_or_else(|| damaged(path, "the purge marker is truncated"))?;
                 Some(u64::from_be_bytes(*index))
             }
         };
@@ -421,12 +421,11 @@ impl Bounds {
         let mut rows = db.raw_iterator_cf(family);
         let index = |item: Option<(&[u8], &[u8])>| -> io::Result<Option<u64>> {
             let Some((key, value)) = item else { return Ok(None) };
-            let number =
-                <[u8; 8]>::try_from(key).map_err(|_| damaged(path, "a key that is no entry's"))?;
+            let number = <[u8; 8]>::try_from(key).map_err(|_| damaged(path, "invalid log key"))?;
             let number = u64::from_be_bytes(number);
             match unseal(key, value.to_vec()) {
                 Some(_) => Ok(Some(number)),
-                None => Err(damaged(path, format!("entry {number} has a wrong checksum"))),
+                None => Err(damaged(path, format!("checksum mismatch in entry {number}"))),
             }
         };
         // The tombstones of older purges may be lost with deleted files. So rows before the first entry do not count,
@@ -471,12 +470,12 @@ fn refuse_lost_writes(dir: &Path) -> io::Result<()> {
 /// Checks that `db` has all writes that the log in `dir` has synced.
 pub(super) fn check_synced(db: &DB, dir: &Path) -> io::Result<()> {
     if [ENTRIES, META].iter().any(|name| db.cf_handle(name).is_none()) {
-        return Err(damaged(dir, "its MANIFEST has lost its end"));
+        return Err(damaged(dir, "the MANIFEST is truncated"));
     }
     let left = db.latest_sequence_number();
     let Some(synced) = Synced::read(dir)?.filter(|synced| *synced > left) else { return Ok(()) };
     let next = Bounds::read(db, dir)?.next;
-    let lost = format!("{synced} writes were on disk, and {left} are left");
+    let lost = format!("{synced} writes were synced, but only {left} remain");
     Err(damaged(dir, format!("the write-ahead log is damaged from entry {next} on: {lost}")))
 }
 
@@ -504,7 +503,7 @@ pub(super) fn remaining(db: &DB, found: &mut BTreeMap<u64, Vec<u8>>) -> io::Resu
     let last = db.iterator_cf(family, IteratorMode::End).next().transpose();
     match last.map_err(|error| rocks::fault("read the log in", db.path(), &error))? {
         Some((key, value)) if unseal(&key, value.to_vec()).is_none() => {
-            Err(damaged(db.path(), "its last entry has a wrong checksum"))
+            Err(damaged(db.path(), "checksum mismatch in the last entry"))
         }
         _ => Ok(()),
     }
@@ -522,7 +521,7 @@ fn get_meta(db: &DB, path: &Path, meta: Meta) -> io::Result<Option<Vec<u8>>> {
     let Some(value) = value else { return Ok(None) };
     unseal(&meta.key(), value)
         .map(Some)
-        .ok_or_else(|| damaged(path, format!("{meta:?} has a wrong checksum")))
+        .ok_or_else(|| damaged(path, format!("checksum mismatch in {meta:?}")))
 }
 
 /// Frees the space of the purged entries up to `index`. Deletes the files that hold no other entries. Then flushes the

@@ -54,7 +54,12 @@ fn what_is_appended_truncated_and_purged_is_there_after_a_restart() {
     assert_eq!(log.last().unwrap(), Some(entry(6)));
     append(&log, vec![(7, b"another seven".to_vec())]).unwrap();
     log.purge_to(2, b"two").unwrap();
-    assert!(append(&log, entries(9..10)).unwrap_err().to_string().contains("entry 9 where 8"));
+    assert!(
+        append(&log, entries(9..10))
+            .unwrap_err()
+            .to_string()
+            .contains("expected entry 8, got entry 9")
+    );
     assert!(log.truncate_from(2).is_err());
 
     let mut expected = entries(3..7);
@@ -183,7 +188,7 @@ fn damage_and_holes_are_found_and_name_the_entry() {
     assert_eq!(log.read(1..3, 1000).unwrap(), entries(1..3));
     let error = log.read(1..6, 1000).unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::InvalidData);
-    assert!(error.to_string().contains("entry 3 has a wrong checksum"), "{error}");
+    assert!(error.to_string().contains("checksum mismatch in entry 3"), "{error}");
     raw.db.delete_cf(raw.entries(), 4u64.to_be_bytes()).unwrap();
     let error = log.read(4..6, 1000).unwrap_err();
     assert!(error.to_string().contains("entry 4 is missing"), "{error}");

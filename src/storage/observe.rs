@@ -44,6 +44,6 @@ pub(super) fn table(name: &str, db: &DB, family: &ColumnFamily) -> io::Result<()
 
 fn property_of(db: &DB, family: &ColumnFamily, property: &properties::PropName) -> io::Result<u64> {
     let value = db.property_int_value_cf(family, property);
-    let value = value.map_err(|error| rocks::fault("look at", db.path(), &error))?;
+    let value = value.map_err(|error| rocks::fault("read a property of", db.path(), &error))?;
     Ok(value.unwrap_or(0))
 }

@@ -56,7 +56,7 @@ impl Quarantine {
             let path = self.data.join(name);
             let text = path.exists().then(|| fs::read_to_string(path).unwrap_or_default())?;
             let what = Some(text.trim()).filter(|what| !what.is_empty());
-            Some(what.unwrap_or("the log of an earlier start says why").to_owned())
+            Some(what.unwrap_or("see the log of an earlier start for the cause").to_owned())
         };
         what(DIVERGED).map(Finding::Diverged).or_else(|| what(DAMAGED).map(Finding::Damaged))
     }
@@ -100,7 +100,7 @@ impl Quarantine {
         let copies = self.copies()?.len();
         if copies >= SET_ASIDE_COPIES_MAX {
             return Err(io::Error::other(format!(
-                "{} has {copies} copies already: check the disk, and remove one",
+                "{} already has {copies} copies: check the disk, and remove one",
                 self.data.join(COPIES).display()
             )));
         }
@@ -108,7 +108,7 @@ impl Quarantine {
         let free = disk_space(&self.data)?.free;
         if free < needed {
             return Err(io::Error::other(format!(
-                "a new copy beside the old one needs {needed} bytes, and {free} are free: make room"
+                "not enough disk space for a new copy: {needed} bytes needed, {free} free"
             )));
         }
         Ok(())
@@ -119,7 +119,8 @@ impl Quarantine {
     /// # Errors
     /// If it is not marked, is in use, or cannot be moved. A later call goes on where this one has failed.
     pub fn set_aside(&self) -> io::Result<PathBuf> {
-        let finding = self.finding().ok_or_else(|| io::Error::other("the data is not marked"))?;
+        let finding =
+            self.finding().ok_or_else(|| io::Error::other("the data is not marked as damaged"))?;
         let state = self.data.join("state");
         let _lock = state.exists().then(|| files::lock_dir(&state)).transpose()?;
         let last = self.numbers()?.last().copied();
@@ -214,7 +215,7 @@ mod tests {
         for number in 1..=SET_ASIDE_COPIES_MAX {
             let quarantine = fill(data.path(), &Finding::Damaged(number.to_string()));
             let full = quarantine.check_room(u64::MAX).unwrap_err();
-            assert!(full.to_string().contains("make room"), "{full}");
+            assert!(full.to_string().contains("not enough disk space"), "{full}");
             quarantine.check_room(0).unwrap();
             quarantine.set_aside().unwrap();
         }

@@ -41,7 +41,7 @@ impl Restoring {
         let names = names(dir)?;
         if !names.is_empty() && !names.iter().any(|name| name == MARKER) {
             let message = format!(
-                "{} is not empty: a backup is put in an empty data folder, of a node that is new",
+                "{} is not empty: a backup must be restored into an empty data folder",
                 dir.display()
             );
             return Err(io::Error::new(ErrorKind::AlreadyExists, message));
@@ -49,7 +49,7 @@ impl Restoring {
         let path = dir.join(MARKER);
         let marker = File::create(&path).map_err(|error| files::fault("create", &path, error))?;
         marker.try_lock().map_err(|_| {
-            let message = format!("another restore is under way in {}", dir.display());
+            let message = format!("another restore is in progress in {}", dir.display());
             io::Error::new(ErrorKind::WouldBlock, message)
         })?;
         files::sync_file(&path)?;
@@ -78,7 +78,7 @@ impl Restoring {
         if dir.join(MARKER).exists() {
             return Err(files::invalid(
                 dir,
-                "a backup was being restored here and that did not come to its end: restore it again",
+                "a restore into this folder was interrupted: restore the backup again",
             ));
         }
         Ok(())
@@ -141,7 +141,7 @@ mod tests {
         let restoring = Restoring::begin(&dir).unwrap();
         fs::create_dir(dir.join("state")).unwrap();
         let refused = Restoring::refuse(&dir).unwrap_err();
-        assert!(refused.to_string().contains("restore it again"), "{refused}");
+        assert!(refused.to_string().contains("restore the backup again"), "{refused}");
         let second = Restoring::begin(&dir).err().unwrap();
         assert_eq!(second.kind(), ErrorKind::WouldBlock);
         restoring.finish().unwrap();

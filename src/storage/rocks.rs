@@ -47,7 +47,7 @@ fn is_unreadable(message: &str) -> bool {
 /// tables. Also refuses what [`check_record_types`] does.
 pub(super) fn check_current(dir: &Path) -> io::Result<()> {
     if dir.exists() && !dir.join("CURRENT").exists() && !tables_in(dir)?.is_empty() {
-        return Err(files::damaged(&dir.join("CURRENT"), "it is missing"));
+        return Err(files::damaged(&dir.join("CURRENT"), "file is missing"));
     }
     check_record_types(dir)
 }
@@ -68,7 +68,7 @@ fn check_record_types(dir: &Path) -> io::Result<()> {
             && *kind != PADDING
         {
             if *kind > TYPE_MAX {
-                return Err(files::damaged(&path, format!("a record of type {kind}")));
+                return Err(files::damaged(&path, format!("unknown record type {kind}")));
             }
             block = rest.get(usize::from(u16::from_le_bytes([*low, *high]))..).unwrap_or_default();
         }
@@ -143,7 +143,10 @@ fn wait_until(mut is_so: impl FnMut() -> io::Result<bool>) -> io::Result<()> {
     let deadline = Instant::now() + READERS_TIMEOUT;
     while !is_so()? {
         if Instant::now() > deadline {
-            return Err(io::Error::new(io::ErrorKind::WouldBlock, "older rows are still read"));
+            return Err(io::Error::new(
+                io::ErrorKind::WouldBlock,
+                "older rows are still being read",
+            ));
         }
         sleep(POLL_INTERVAL);
     }

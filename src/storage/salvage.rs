@@ -57,7 +57,7 @@ impl SalvageReader {
         let mut remains = Self { bases, entries, scratch: TempDir::new()?, _lock: lock };
         let mut dirs = numbered(&states, lost);
         if dirs.is_empty() {
-            lost(format!("the whole state: there is none in {}", states.display()));
+            lost(format!("the whole state: none was found in {}", states.display()));
         }
         dirs.extend(numbered(&snapshots, lost));
         let bases: Vec<_> = dirs.iter().map(|dir| Base::open(dir)).collect();
@@ -70,7 +70,10 @@ impl SalvageReader {
             if next.is_none() || first > next {
                 let newer = remains.repair(dir).and_then(|dir| Base::open(&dir)).ok();
                 if let Some(newer) = newer.filter(|newer| Some(newer.next) > next) {
-                    lost(format!("the list of files in {}, so all there are read", dir.display()));
+                    lost(format!(
+                        "the list of files in {}, so all files found there are read",
+                        dir.display()
+                    ));
                     repaired.push(newer);
                 }
             }
@@ -85,7 +88,7 @@ impl SalvageReader {
         let read = rocks::open_read_only(&options(), dir).and_then(|db| {
             log::remaining(&db, &mut self.entries)?;
             log::check_synced(&db, dir)?;
-            let unmarked = || files::damaged(dir, "its file SYNCED is missing or damaged");
+            let unmarked = || files::damaged(dir, "the SYNCED file is missing or damaged");
             Synced::read(dir)?.map(drop).ok_or_else(unmarked)
         });
         let indexes = self.entries.range(needed.unwrap_or(0)..).map(|(index, _)| *index);
@@ -107,7 +110,7 @@ impl SalvageReader {
         match read {
             // Files may still have entries that a later leader has replaced or cut off.
             Ok(()) => found.retain(|index, _| *index < end && !self.entries.contains_key(index)),
-            Err(error) => lost(format!("perhaps the end of the log: {error}")),
+            Err(error) => lost(format!("possibly the end of the log: {error}")),
         }
         self.entries.extend(found);
     }

@@ -99,7 +99,7 @@ impl Snapshots {
                 }
                 // A damaged snapshot is not needed, because the state has its data.
                 Err(error) if snapshot.is_none() => {
-                    tracing::warn!(%error, "a damaged snapshot is removed");
+                    tracing::warn!(%error, "removing a damaged snapshot");
                 }
                 // An older snapshot. It may be incomplete, if the node stopped while it removed it.
                 _ => {}
@@ -222,7 +222,7 @@ impl Snapshots {
     }
 
     fn newest_lock(&self) -> MutexGuard<'_, Newest> {
-        self.shared.newest.lock().expect("no holder panics")
+        self.shared.newest.lock().expect("the lock is not poisoned")
     }
 }
 
@@ -316,7 +316,8 @@ impl Incoming {
         let fits =
             self.manifest.file(name).is_some_and(|file| end.is_some_and(|end| end <= file.bytes));
         if !fits {
-            let message = format!("{} bytes at {offset} are not of the manifest", piece.len());
+            let message =
+                format!("{} bytes at offset {offset} do not match the manifest", piece.len());
             return Err(files::invalid(&path, message));
         }
         let failed = |error| files::fault("write", &path, error);
@@ -348,7 +349,7 @@ impl Incoming {
 impl Drop for Draft {
     fn drop(&mut self) {
         if let Err(error) = files::remove_dir(&self.path) {
-            tracing::warn!(%error, "an incomplete snapshot stays until the next start");
+            tracing::warn!(%error, "cannot remove an incomplete snapshot: it stays until the next start");
         }
     }
 }
@@ -359,7 +360,7 @@ impl Drop for Folder {
             && let Err(error) = fs::remove_dir_all(&self.path)
         {
             let path = self.path.display();
-            tracing::warn!(%error, %path, "an old snapshot stays until the next start");
+            tracing::warn!(%error, %path, "cannot remove an old snapshot: it stays until the next start");
         }
     }
 }
@@ -503,7 +504,7 @@ mod tests {
         incoming.write("text", 0, b"swords".split_at(1).1).unwrap();
         incoming.write("text", 0, b"W").unwrap();
         let error = incoming.finish().unwrap_err();
-        assert!(error.to_string().contains("text: a wrong checksum"), "{error}");
+        assert!(error.to_string().contains("text: checksum mismatch"), "{error}");
         assert!(snapshots.newest().is_none());
         assert_eq!(files::names(&here.path().join(INCOMING)).unwrap(), [""; 0]);
     }

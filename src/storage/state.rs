@@ -104,10 +104,10 @@ impl StateStore {
             Some(bytes) => std::str::from_utf8(&bytes)
                 .ok()
                 .and_then(|text| text.trim_end().parse().ok())
-                .ok_or_else(|| files::damaged(&dir.join(CURRENT), "not the number of a state"))?,
+                .ok_or_else(|| files::damaged(&dir.join(CURRENT), "invalid state number"))?,
             None => {
                 if !there.is_empty() {
-                    let message = format!("there are states and no {CURRENT}");
+                    let message = format!("state folders exist, but {CURRENT} is missing");
                     return Err(files::damaged(dir, message));
                 }
                 // Written before the state is created, so that a state that is not named is always a leftover.
@@ -117,7 +117,7 @@ impl StateStore {
         };
         // Checked before anything is removed. Otherwise a wrong number in the file would delete the current state.
         if (number != FIRST || !there.is_empty()) && !there.contains(&number) {
-            let message = format!("names state {number}, which is not there");
+            let message = format!("refers to state {number}, which does not exist");
             return Err(files::damaged(&dir.join(CURRENT), message));
         }
         for other in there.into_iter().filter(|other| *other != number) {
@@ -128,7 +128,7 @@ impl StateStore {
         let db = StateDb::open(&folder(dir, number), number == FIRST, &memory, damage.clone())?;
         let current = Current::new(db, options.limiter_cache_bytes)?;
         if let Err(error) = rocks::lower_priority() {
-            tracing::warn!(%error, "flushes and compactions have the priority of requests");
+            tracing::warn!(%error, "cannot lower the priority of flushes and compactions");
         }
         files::sync_dir(dir)?;
         let flushed = Flushed::default();
@@ -258,7 +258,7 @@ impl StateStorage for StateStore {
         let whole = self.shared().whole()?;
         let marks = whole.flushing(|db| db.checkpoint(into))?;
         if marks.index < whole.marks.index {
-            return Err(files::damaged(into, "the state's MANIFEST has lost its end"));
+            return Err(files::damaged(into, "the state's MANIFEST is truncated"));
         }
         if let Some(index) = marks.index {
             self.shared().flushed.raise(index);
@@ -272,7 +272,7 @@ impl StateStorage for StateStore {
 
     fn install(&self, verified: &Path) -> io::Result<()> {
         let shared = self.shared();
-        let mut number = shared.number.lock().expect("no holder panics");
+        let mut number = shared.number.lock().expect("the lock is not poisoned");
         let path = folder(&shared.dir, *number + 1);
         files::remove_dir(&path)?;
         let installed = match shared.prepare(verified, &path) {
@@ -299,7 +299,7 @@ impl StateStorage for StateStore {
     }
 
     fn number(&self) -> u64 {
-        *self.shared().number.lock().expect("no holder panics")
+        *self.shared().number.lock().expect("the lock is not poisoned")
     }
 
     fn erase(&self, ranges: &[KeyRange]) -> io::Result<()> {
@@ -332,7 +332,7 @@ impl State {
                 && let Err(error) = shared.flush()
             {
                 // Later commits retry the flush. Once the memtables are full, its failure fails the commit.
-                tracing::error!(%error, "the state could not be flushed");
+                tracing::error!(%error, "cannot flush the state");
             }
             shared.is_flushing.store(false, Ordering::Release);
         });
@@ -346,7 +346,7 @@ impl State {
         let shared = self.shared.clone();
         self.loader.jobs().offer(move || {
             if let Err(error) = shared.load_all_cells() {
-                tracing::warn!(%error, "limiter counts are read from the disk when they are needed");
+                tracing::warn!(%error, "cannot preload limiter counts: they are read from disk on demand");
             }
         });
     }
@@ -357,7 +357,7 @@ impl State {
             // The compaction also flushes the range's rows in memory.
             Ok(whole) => whole.db.compact(table, &from, &to),
             Err(error) => {
-                tracing::warn!(%error, "the disk space of removed entries is not freed yet")
+                tracing::warn!(%error, "cannot free the disk space of removed entries yet")
             }
         });
     }
@@ -365,11 +365,11 @@ impl State {
 
 impl Shared {
     fn read(&self) -> RwLockReadGuard<'_, Current> {
-        self.current.read().expect("no holder panics")
+        self.current.read().expect("the lock is not poisoned")
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, Current> {
-        self.current.write().expect("no holder panics")
+        self.current.write().expect("the lock is not poisoned")
     }
 
     /// Makes the state whole, piece by piece. Commits continue between the pieces.
@@ -471,8 +471,7 @@ impl Shared {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
                 format!(
-                    "{}: this checkpoint ends before entry {next}, the state here is on disk up \
-                     to {}",
+                    "{}: the checkpoint ends before entry {next}, but the state is already flushed up to {}",
                     verified.display(),
                     self.flushed.next()
                 ),

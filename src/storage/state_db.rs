@@ -198,7 +198,7 @@ impl StateDb {
     /// The state in an instance that is open for reading.
     pub(super) fn read_only(db: DB) -> io::Result<Self> {
         if db.cf_handle(RAFT).is_none() {
-            return Err(files::damaged(db.path(), "it has no marks"));
+            return Err(files::damaged(db.path(), "the Raft metadata is missing"));
         }
         let folder = Folder { path: db.path().to_owned(), superseded: AtomicBool::new(false) };
         Ok(Self { db, latest: ReadOptions::default(), folder, damage: Damage::default() })
@@ -352,16 +352,16 @@ impl StateDb {
             match key {
                 APPLIED => {
                     let (index, applied) = value.split_first_chunk().ok_or_else(|| {
-                        files::damaged(&self.folder.path, "the applied mark is too short")
+                        files::damaged(&self.folder.path, "the applied marker is truncated")
                     })?;
                     marks.index = Some(u64::from_be_bytes(*index));
                     marks.applied = Some(applied.to_vec());
                 }
                 MEMBERSHIP => marks.membership = Some(value.to_vec()),
                 PARTIAL => {
-                    return Err(files::damaged(&self.folder.path, "it is the state of no entry"));
+                    return Err(files::damaged(&self.folder.path, "the state is incomplete"));
                 }
-                _ => return Err(files::damaged(&self.folder.path, "a mark of unknown name")),
+                _ => return Err(files::damaged(&self.folder.path, "unknown Raft metadata key")),
             }
             rows.next();
         }
@@ -538,7 +538,7 @@ impl Drop for Folder {
         if *self.superseded.get_mut()
             && let Err(error) = files::remove_dir(&self.path)
         {
-            tracing::warn!(%error, "the folder of a replaced state stays until the next start");
+            tracing::warn!(%error, "cannot remove the folder of a replaced state: it stays until the next start");
         }
     }
 }

@@ -78,10 +78,7 @@ impl StateSnapshot {
                 goes_on
             })?;
             if !goes_on {
-                return Err(io::Error::new(
-                    io::ErrorKind::Interrupted,
-                    "nobody waits for the hash",
-                ));
+                return Err(io::Error::new(io::ErrorKind::Interrupted, "the hash was cancelled"));
             }
             hash.update([0]);
         }
@@ -167,7 +164,7 @@ impl Snapshot for StateSnapshot {
 }
 
 fn unsupported() -> io::Error {
-    let message = "a snapshot that is not whole has no other rows of this table";
+    let message = "a partial snapshot cannot read other rows of this table";
     io::Error::new(io::ErrorKind::Unsupported, message)
 }
 

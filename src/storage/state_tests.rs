@@ -94,7 +94,7 @@ fn a_table_that_was_damaged_before_its_snapshot_is_neither_sent_nor_accepted() {
     assert_eq!(sent.manifest().file(&table.name), Some(table));
     assert_eq!(state.damage().finding(), None);
     read(sent.path()).unwrap_err();
-    assert!(state.damage().finding().unwrap().what().contains("a wrong checksum"));
+    assert!(state.damage().finding().unwrap().what().contains("checksum mismatch"));
 
     // Also if the manifest has a checksum of the damaged bytes, as that of a backup would.
     for crc32c in [table.crc32c, files::checksum(&dir.join(&table.name)).unwrap().1] {
@@ -254,7 +254,7 @@ fn a_state_that_lacks_rows_is_refused() {
     let copy = killed(&state, dir.path());
     let error = StateStore::open(copy.path(), OPTIONS).err().unwrap();
     assert_eq!(error.kind(), io::ErrorKind::InvalidData);
-    assert!(error.to_string().contains("the state of no entry"), "{error}");
+    assert!(error.to_string().contains("the state is incomplete"), "{error}");
     // Once the state is whole again, it is accepted.
     state.flush().unwrap();
     let after = open(killed(&state, dir.path()).path());

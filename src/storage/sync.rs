@@ -84,13 +84,13 @@ impl Syncer {
             }
             self.shared.changed.notify_one();
         }
-        let thread = self.thread.lock().expect("no holder panics").take();
+        let thread = self.thread.lock().expect("the lock is not poisoned").take();
         // A `Done` may drop the last handle on the sync thread itself, which cannot join itself and just ends.
         if let Some(thread) = thread
             && thread.thread().id() != thread::current().id()
             && thread.join().is_err()
         {
-            return Err(io::Error::other("the log's sync thread has panicked"));
+            return Err(io::Error::other("the log's sync thread panicked"));
         }
         self.shared.lock().failed()
     }
@@ -106,7 +106,7 @@ impl Drop for Syncer {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().expect("no holder panics")
+        self.queue.lock().expect("the lock is not poisoned")
     }
 
     /// Waits for submissions for the next sync. `None` once the log is closed and nothing waits.
@@ -115,7 +115,7 @@ impl Shared {
         let mut queue = self
             .changed
             .wait_while(queue, |queue| queue.waiting.is_empty() && !queue.closed)
-            .expect("no holder panics");
+            .expect("the lock is not poisoned");
         (!queue.waiting.is_empty()).then(|| std::mem::take(&mut queue.waiting))
     }
 
@@ -140,7 +140,7 @@ impl Queue {
         match &self.failure {
             None => Ok(()),
             Some((kind, message)) => {
-                Err(io::Error::new(*kind, format!("the log has failed before: {message}")))
+                Err(io::Error::new(*kind, format!("an earlier write to the log failed: {message}")))
             }
         }
     }

@@ -41,7 +41,7 @@ impl Synced {
     /// With a finding if more writes were on disk before. Also if the mark cannot be read or written.
     pub(super) fn open(dir: &Path, sequence: u64) -> io::Result<Self> {
         if let Some(synced) = Self::read(dir)?.filter(|synced| *synced > sequence) {
-            let lost = format!("{synced} writes were on disk, and {sequence} are left");
+            let lost = format!("{synced} writes were synced, but only {sequence} remain");
             return Err(files::damaged(dir, lost));
         }
         let path = dir.join(NAME);
@@ -85,7 +85,7 @@ mod tests {
         drop(synced);
         let error = Synced::open(dir.path(), 6).err().unwrap();
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
-        assert!(error.to_string().contains("7 writes were on disk, and 6 are left"), "{error}");
+        assert!(error.to_string().contains("7 writes were synced, but only 6 remain"), "{error}");
         Synced::open(dir.path(), 7).unwrap();
         // More than was recorded: the node stopped between a sync and the write of its mark.
         Synced::open(dir.path(), 9).unwrap();

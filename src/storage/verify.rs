@@ -70,11 +70,12 @@ impl Verified {
                     damage: damage.clone(),
                 });
             }
-            Ok((bytes, _)) => {
-                files::damaged(&path, format!("{bytes} bytes, and {} were written", entry.bytes))
-            }
+            Ok((bytes, _)) => files::damaged(
+                &path,
+                format!("size mismatch: {bytes} bytes, but {} were written", entry.bytes),
+            ),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                files::damaged(&path, "it is missing")
+                files::damaged(&path, "file is missing")
             }
             Err(error) => files::unreadable(&path, error),
         };
@@ -107,7 +108,7 @@ impl Read for Verified {
                 if self.left > 0 || self.found.value() == self.expected {
                     return Ok(bytes);
                 }
-                files::damaged(&self.path, "a wrong checksum")
+                files::damaged(&self.path, "checksum mismatch")
             }
             Err(error) => files::unreadable(&self.path, error),
         };
@@ -136,7 +137,7 @@ pub(super) fn tables_at(dir: &Path) -> io::Result<Vec<FileEntry>> {
     let listed = rocks::inspect(dir, |db| Ok(tables_of(&db)?.files))?;
     // A `MANIFEST` that has lost its end is valid, and describes an earlier state.
     if listed.len() != there.len() || listed.iter().any(|table| !there.contains(&table.name)) {
-        return Err(files::damaged(dir, "its MANIFEST does not list its table files"));
+        return Err(files::damaged(dir, "the MANIFEST does not list the table files"));
     }
     Ok(listed)
 }

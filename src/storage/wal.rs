@@ -44,7 +44,7 @@ pub(super) fn overwrite(db: &DB, families: &[&ColumnFamily]) -> io::Result<()> {
 /// # Errors
 /// If they cannot be written.
 pub(super) fn lengthen(db: &DB, families: &[&ColumnFamily], bytes: usize) -> io::Result<()> {
-    let failed = |error| rocks::fault("lengthen the write-ahead logs of", db.path(), &error);
+    let failed = |error| rocks::fault("extend the write-ahead logs of", db.path(), &error);
     let blank = vec![0; PIECE_BYTES.min(bytes)];
     for _ in 0..RECYCLED {
         for number in 1..=bytes.div_ceil(PIECE_BYTES) {

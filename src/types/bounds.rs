@@ -137,7 +137,7 @@ pub const fn share(all: u64, others: u64) -> u64 {
 
 const _: () = assert!(
     DETAILS_BYTES_MAX + 64 * NAME_BYTES_MAX < ENTRY_BYTES_MAX,
-    "an entry must have room for what is not cut in it: details, and four names, every byte of them escaped"
+    "an entry must have room for details and four fully escaped names"
 );
-const _: () = assert!(CUT_BYTES + 128 < NAME_BYTES_MAX, "a name that was cut is short enough");
+const _: () = assert!(CUT_BYTES + 128 < NAME_BYTES_MAX, "a shortened name must fit the size limit");
 const _: () = assert!(WINDOW_MS_MAX < TIME_MS_MAX && REQUESTS_MAX < u64::MAX / 2);

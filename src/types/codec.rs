@@ -53,13 +53,15 @@ pub fn encode_as<T: Serialize>(version: u8, value: &T) -> Vec<u8> {
 
 /// Appends `value`, without a version byte, to `bytes`.
 pub fn encode_into<T: Serialize>(value: &T, bytes: &mut Vec<u8>) {
-    bincode::serde::encode_into_std_write(value, bytes, CONFIG).expect("our own types encode");
+    bincode::serde::encode_into_std_write(value, bytes, CONFIG)
+        .expect("encoding our own types cannot fail");
 }
 
 /// The length of what [`encode`] returns.
 pub fn encoded_len<T: Serialize>(value: &T) -> usize {
     let mut size = bincode::enc::write::SizeWriter::default();
-    bincode::serde::encode_into_writer(value, &mut size, CONFIG).expect("our own types encode");
+    bincode::serde::encode_into_writer(value, &mut size, CONFIG)
+        .expect("encoding our own types cannot fail");
     1 + size.bytes_written
 }
 
@@ -76,10 +78,10 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
 /// # Errors
 /// As [`decode`].
 pub fn decode_as<T: DeserializeOwned>(known: u8, bytes: &[u8]) -> io::Result<T> {
-    let (version, body) = bytes.split_first().ok_or_else(|| invalid("an empty value"))?;
+    let (version, body) = bytes.split_first().ok_or_else(|| invalid("empty value"))?;
     if *version != known {
         return Err(invalid(format!(
-            "a value of version {version}, this build knows version {known}"
+            "unsupported value version {version}: this build supports version {known}"
         )));
     }
     let decoded = if body.len() <= SMALL {
@@ -87,9 +89,10 @@ pub fn decode_as<T: DeserializeOwned>(known: u8, bytes: &[u8]) -> io::Result<T> 
     } else {
         decode_large(body)
     };
-    let (value, read) = decoded.map_err(|error| invalid(format!("undecodable value: {error}")))?;
+    let (value, read) =
+        decoded.map_err(|error| invalid(format!("cannot decode a value: {error}")))?;
     if read != body.len() {
-        return Err(invalid(format!("{} bytes left over behind a value", body.len() - read)));
+        return Err(invalid(format!("{} trailing bytes after a value", body.len() - read)));
     }
     Ok(value)
 }

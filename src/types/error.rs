@@ -87,7 +87,7 @@ impl Error {
         Self::new(
             Kind::Unknown,
             "unknown_outcome",
-            "the answer did not come in time; the request may have been carried out",
+            "the request timed out, and may have been applied",
         )
     }
 
@@ -96,7 +96,7 @@ impl Error {
     pub fn unreadable(error: std::io::Error) -> Self {
         match Finding::of(&error) {
             Some(finding) => Self::unavailable(finding.describe()),
-            None => Self::internal(format!("the state could not be read: {error}")),
+            None => Self::internal(format!("cannot read the state: {error}")),
         }
     }
 

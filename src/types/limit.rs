@@ -143,16 +143,18 @@ impl Limit {
             (Algorithm::Concurrency, false, None) | (_, true, None) => None,
             (Algorithm::FixedWindow, false, Some(_)) => None,
             (_, false, None) => Some("missing field `windowMs`"),
-            (_, false, Some(_)) => Some("period: only a fixed-window has one"),
-            (_, true, Some(_)) => Some("windowMs: a limit with a period has none"),
+            (_, false, Some(_)) => Some("period: only allowed with fixed-window"),
+            (_, true, Some(_)) => Some("windowMs: not allowed with a period"),
         };
         let wrong = wrong.or(match algorithm {
-            Algorithm::Concurrency if *window_ms > 0 => Some("windowMs: concurrency has none"),
+            Algorithm::Concurrency if *window_ms > 0 => {
+                Some("windowMs: not allowed with concurrency")
+            }
             Algorithm::TokenBucket => None,
-            _ => burst.map(|_| "burst: only a token-bucket has one"),
+            _ => burst.map(|_| "burst: only allowed with token-bucket"),
         });
         let has_period = time_zone.is_none() || period.is_some();
-        let wrong = wrong.or((!has_period).then_some("timeZone: only a period has one"));
+        let wrong = wrong.or((!has_period).then_some("timeZone: only allowed with a period"));
         if name.as_ref().is_some_and(|name| name.len() > LIMIT_NAME_BYTES_MAX) {
             return Err(format!("name: expected a string of 1 to {LIMIT_NAME_BYTES_MAX} bytes"));
         }
@@ -232,7 +234,7 @@ impl FromStr for Limit {
         limit.period = window.and_then(Period::named);
         if let Some(window) = window.filter(|_| limit.period.is_none()) {
             let window_ms = WindowMs::new(duration::parse_ms(window)?);
-            let wrong = |_| format!("{window}: a window is 1ms to 400days, or day or month");
+            let wrong = |_| format!("{window}: a window must be 1ms to 400days, day or month");
             limit.window_ms = window_ms.map_err(wrong)?.get();
         }
         for part in parts {
@@ -578,11 +580,11 @@ mod tests {
             ("=1/60s", "1 to 512 bytes"),
             ("1/60s,leaky-bucket", "or one of fixed-window"),
             ("1/60s,token-bucket,burst=0", "burst: expected an integer from 1"),
-            ("1/60s,burst=2", "only a token-bucket"),
-            ("1/60s,concurrency", "concurrency has none"),
-            ("1/day,token-bucket", "only a fixed-window"),
-            ("1/60s,timezone=UTC", "only a period"),
-            ("1/day,timezone=Mars", "not a time zone"),
+            ("1/60s,burst=2", "only allowed with token-bucket"),
+            ("1/60s,concurrency", "not allowed with concurrency"),
+            ("1/day,token-bucket", "only allowed with fixed-window"),
+            ("1/60s,timezone=UTC", "only allowed with a period"),
+            ("1/day,timezone=Mars", "unknown time zone"),
         ] {
             let error = text.parse::<Limit>().unwrap_err();
             assert!(error.contains(part), "{text}: {error}");
@@ -617,7 +619,7 @@ mod tests {
             (r#"{"requests":1,"window":"1m"}"#, "window: invalid type"),
             (r#"{"requests":1,"window":0}"#, "window: invalid value"),
             (r#"{"requests":1,"window":5,"window":6}"#, "duplicate field"),
-            (r#"{"requests":1,"window":5,"period":"day"}"#, "a limit with a period has none"),
+            (r#"{"requests":1,"window":5,"period":"day"}"#, "not allowed with a period"),
             ("7", "expected a limit, or an array of 1 to 8 limits"),
             ("[[1,5]]", "invalid type: sequence, expected a limit"),
             (r#"[{"requests":1,"windowMs":5},{"requests":2,"windowMs":5}]"#, "need names"),
@@ -625,11 +627,11 @@ mod tests {
                 r#"[{"requests":1,"windowMs":5,"name":"a"},{"requests":2,"windowMs":6,"name":"a"}]"#,
                 "have the name \"a\"",
             ),
-            (r#"{"requests":1,"windowMs":5,"burst":2}"#, "only a token-bucket"),
+            (r#"{"requests":1,"windowMs":5,"burst":2}"#, "only allowed with token-bucket"),
             (r#"{"requests":1}"#, "missing field `windowMs`"),
             (r#"{"requests":1,"windowMs":0}"#, "expected an integer from 1"),
-            (r#"{"requests":1,"windowMs":5,"period":"day"}"#, "with a period has none"),
-            (r#"{"requests":1,"period":"day","timeZone":"Mars"}"#, "not a time zone"),
+            (r#"{"requests":1,"windowMs":5,"period":"day"}"#, "not allowed with a period"),
+            (r#"{"requests":1,"period":"day","timeZone":"Mars"}"#, "unknown time zone"),
             (
                 r#"{"requests":1,"period":"day","timezone":"Asia/Tokyo"}"#,
                 "unknown field \"timezone\"",

@@ -479,11 +479,11 @@ pub(super) fn tick(tx: &mut Transaction, max: usize) -> io::Result<(u64, bool)> 
     tx.registers.windows_from_ms = now_ms.saturating_add(1);
     let mut ended = 0;
     for (alarm, _) in &due {
-        let (_, key) = keys::split_alarm(alarm).ok_or_else(|| damaged("an alarm's key"))?;
+        let (_, key) = keys::split_alarm(alarm).ok_or_else(|| damaged("invalid alarm key"))?;
         let before: Option<Cell> = read(&tx.rows, Table::Cell, key)?;
-        let before = before.ok_or_else(|| damaged("an alarm without its cell"))?;
+        let before = before.ok_or_else(|| damaged("an alarm refers to a missing cell"))?;
         tx.rows.delete(Table::Alarm, alarm.clone());
-        let (_, _, identifier) = split_cell(key).ok_or_else(|| damaged("a cell's key"))?;
+        let (_, _, identifier) = split_cell(key).ok_or_else(|| damaged("invalid cell key"))?;
         let bytes = before.bytes(identifier);
         let mut cell = before;
         cell.correct(tx.clock());
@@ -506,7 +506,7 @@ pub(super) fn tick(tx: &mut Transaction, max: usize) -> io::Result<(u64, bool)> 
     }
     let more = due.len() == max;
     if let Some((last, _)) = due.last().filter(|_| more) {
-        let (last_ms, _) = keys::split_alarm(last).ok_or_else(|| damaged("an alarm's key"))?;
+        let (last_ms, _) = keys::split_alarm(last).ok_or_else(|| damaged("invalid alarm key"))?;
         tx.registers.windows_from_ms = last_ms;
     }
     Ok((ended, more))
@@ -549,7 +549,7 @@ fn grow(
         state: ObjectState::Limiter(LimiterUsage::default()),
     });
     let ObjectState::Limiter(usage) = &mut record.state else {
-        unreachable!("only a limiter has room");
+        unreachable!("only limiters have cells");
     };
     usage.cells += u64::from(cell_before.is_none());
     usage.bytes = usage.bytes.saturating_add(bytes);
@@ -571,11 +571,11 @@ fn shrink(
     if after == Some(before) {
         return Ok(());
     }
-    let (object, namespace, _) = split_cell(cell_key).ok_or_else(|| damaged("a cell's key"))?;
+    let (object, namespace, _) = split_cell(cell_key).ok_or_else(|| damaged("invalid cell key"))?;
     let record: Option<ObjectRecord> = read(&tx.rows, Table::Object, object)?;
-    let mut record = record.ok_or_else(|| damaged("a cell without its object"))?;
+    let mut record = record.ok_or_else(|| damaged("the object of a cell is missing"))?;
     let ObjectState::Limiter(usage) = &mut record.state else {
-        return Err(damaged("a cell in an audit shard"));
+        return Err(damaged("a cell belongs to an audit shard"));
     };
     let object_before = usage.bytes;
     usage.cells -= u64::from(after.is_none());

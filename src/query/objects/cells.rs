@@ -79,7 +79,7 @@ pub(super) fn value(cell: &Cell) -> String {
             format!(r#""count":{},"countTime":{at_ms}"#, bucket.count_at(at_ms))
         }
         Counter::Concurrency(state) => {
-            let until = serde_json::to_string(&state.until_ms).expect("numbers are JSON");
+            let until = serde_json::to_string(&state.until_ms).expect("numbers serialize to JSON");
             format!(r#""countUntil":{until}"#)
         }
     };

@@ -39,14 +39,16 @@ impl Cursor {
     /// `bad_cursor` if the text is not a cursor.
     pub fn parse(text: &str) -> Result<Self> {
         opaque::from_text::<Self>(text, OBJECT_CURSOR_CHARS_MAX)
-            .ok_or_else(|| bad("cursor is not one that a list has given"))
+            .ok_or_else(|| bad("invalid cursor: use one that this list returned"))
     }
 
     /// The key after which the list continues, if the cursor belongs to this list.
     pub(super) fn last(&self, of: Of<'_>) -> Result<&[u8]> {
         match self.of == fingerprint(of) {
             true => Ok(&self.last),
-            false => Err(bad("cursor belongs to a list of another binding, prefix or object")),
+            false => {
+                Err(bad("cursor belongs to a list with a different binding, prefix or object"))
+            }
         }
     }
 

@@ -68,5 +68,5 @@ fn sizes(record: &ObjectRecord, retention_ms: u64) -> Sizes {
 /// The id in the key of an object's row.
 fn id(key: &[u8]) -> io::Result<ObjectId> {
     let id = key.last_chunk::<16>().filter(|_| key.len() == keys::OBJECT_BYTES);
-    id.map(|id| ObjectId(*id)).ok_or_else(|| super::inconsistent("a short object key"))
+    id.map(|id| ObjectId(*id)).ok_or_else(|| super::inconsistent("invalid object key"))
 }

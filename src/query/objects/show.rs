@@ -112,7 +112,8 @@ fn whole(
     let mut cells = Cells::new();
     for (key, value) in snapshot.scan(Table::Cell, &from, &to, most)? {
         let identifier = String::from_utf8(key[keys::OBJECT_BYTES..].to_vec());
-        let identifier = identifier.map_err(|_| inconsistent("an identifier that is no text"))?;
+        let identifier =
+            identifier.map_err(|_| inconsistent("an identifier is not valid UTF-8"))?;
         cells.push((identifier, codec::decode(&value)?));
     }
     let sizes = if is_small { cells::sizes(&cells) } else { sizes };

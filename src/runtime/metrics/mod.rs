@@ -25,7 +25,7 @@ static REGISTRY: LazyLock<Registry> = LazyLock::new(|| {
     #[cfg(target_os = "linux")]
     registry
         .register(Box::new(prometheus::process_collector::ProcessCollector::for_self()))
-        .expect("the first of its names");
+        .expect("the collector is registered only once");
     registry
 });
 static METRICS: LazyLock<Metrics> = LazyLock::new(|| Metrics::new(&REGISTRY));
@@ -61,7 +61,7 @@ pub fn text_of(is_wanted: impl Fn(&str) -> bool) -> Result<Vec<u8>, Error> {
     let mut text = Vec::new();
     TextEncoder::new()
         .encode(&metrics, &mut text)
-        .map_err(|error| Error::internal(format!("the metrics cannot be written: {error}")))?;
+        .map_err(|error| Error::internal(format!("cannot encode the metrics: {error}")))?;
     Ok(text)
 }
 

@@ -122,7 +122,7 @@ impl<'a> Pointer<'a> {
                 to.push('/');
                 to.push_str(&name.replace('~', "~0").replace('/', "~1"));
             }
-            Step::Item(index) => write!(to, "/{index}").expect("a string takes everything"),
+            Step::Item(index) => write!(to, "/{index}").expect("writing to a String cannot fail"),
         }
     }
 }
@@ -194,5 +194,5 @@ impl Changes {
 const LAST_BYTES_MAX: usize = 64;
 
 fn json(value: &impl Serialize) -> String {
-    serde_json::to_string(value).expect("it is plain data")
+    serde_json::to_string(value).expect("it serializes to JSON")
 }

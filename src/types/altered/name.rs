@@ -143,7 +143,7 @@ pub(super) fn escape_units(units: &[u16], keeps_controls: bool) -> (String, bool
             Ok(control) => u32::from(control),
             Err(half) => u32::from(half.unpaired_surrogate()),
         };
-        write!(text, "\\u{unit:04x}").expect("a string takes everything");
+        write!(text, "\\u{unit:04x}").expect("writing to a String cannot fail");
     }
     (text, !is_whole)
 }

@@ -170,7 +170,7 @@ impl Unit {
 fn escape(bytes: &[u8]) -> String {
     fn encode(bytes: &[u8], text: &mut String) {
         for byte in bytes {
-            write!(text, "%{byte:02X}").expect("a string takes any text");
+            write!(text, "%{byte:02X}").expect("writing to a String cannot fail");
         }
     }
     let mut text = String::with_capacity(bytes.len());

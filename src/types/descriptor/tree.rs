@@ -92,14 +92,18 @@ impl Tree {
         let open = match count {
             _ if steps.is_empty() || (is_hash && count > 0) => return Ok(()),
             0 if identifier == ONLY => Vec::new(),
-            0 => return Err(format!("the type leaves no value open: its identifier is {ONLY:?}")),
+            0 => {
+                return Err(format!(
+                    "the type has no variable value, so its identifier must be {ONLY:?}"
+                ));
+            }
             1 => vec![identifier.as_bytes().to_vec()],
             _ => identifier.split('/').map(unescape).collect(),
         };
         let spelt = super::identifier(&open.iter().map(Vec::as_slice).collect::<Vec<_>>());
         if open.len() != count || spelt != identifier {
             return Err(format!(
-                "expected {count} values with / between them, and %2F, %3D and %25 for /, = and % in them"
+                "expected {count} values separated by /, with /, = and % escaped as %2F, %3D and %25"
             ));
         }
         let mut open = open.into_iter();
@@ -115,7 +119,7 @@ impl Tree {
         match self.domains.get(&domain).and_then(|top| top.follow(&entries)) {
             Some(found) if found.type_ == type_ => Ok(()),
             Some(found) => Err(format!("the policy of {:?} applies to it instead", found.type_)),
-            None => Err("its values do not lead to this policy".to_owned()),
+            None => Err("its values do not match this policy".to_owned()),
         }
     }
 }
@@ -348,7 +352,7 @@ mod tests {
             ("d/ip=1", "1", Some("\"all\"")),
             ("d/path=%2Fa*", "/abc", None),
             ("d/path=%2Fa*", &hash, None),
-            ("d/path=%2Fa*", "/c", Some("do not lead")),
+            ("d/path=%2Fa*", "/c", Some("do not match")),
             ("d/path==%2Fb*/user", "7", None),
             ("d/path/user", "%2Fc/7", None),
             ("d/path/user", "/c/7", Some("2 values")),
