@@ -102,11 +102,11 @@ pub(super) fn judge<'a>(
         (Asked::Reserve { .. }, 429) => check(status, read(body)?),
         (Asked::Reserve { .. }, 200) => match read::<Reservation<'_>>(body)?.state.as_ref() {
             "committed" => Ok(Verdict::Committed),
-            state => Err(format!("a commit has made a reservation {state}")),
+            state => Err(format!("a commit left a reservation {state}")),
         },
         (Asked::Log, 200) => match read::<Logged<'_>>(body)? {
             Logged { success: true, id } => Ok(Verdict::Logged { id }),
-            Logged { success: false, .. } => Err("a 200 that says no success".into()),
+            Logged { success: false, .. } => Err("status 200 without success".into()),
         },
         (Asked::Query { type_number }, 200) => page(type_number, expected, &read(body)?),
         (_, 503) => {
@@ -175,7 +175,7 @@ fn page(
     for entry in entries {
         if entry.r#type != kind || !(start_ms..=end_ms).contains(&entry.timestamp) {
             return Err(format!(
-                "an entry of type {:?} at {} where {kind:?} from {start_ms} to {end_ms} was asked for",
+                "got an entry of type {:?} at {}, expected {kind:?} from {start_ms} to {end_ms}",
                 entry.r#type, entry.timestamp
             ));
         }
@@ -188,7 +188,7 @@ fn page(
 
 fn read<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, String> {
     serde_json::from_slice(body)
-        .map_err(|error| format!("the answer is not understood: {error}: {}", excerpt(body)))
+        .map_err(|error| format!("malformed answer: {error}: {}", excerpt(body)))
 }
 
 fn problem(body: &[u8]) -> Problem<'_> {

@@ -35,5 +35,5 @@ const _: () = assert!(
     (BENCH_REQUESTS_MAX as u128) < (usize::MAX >> 3) as u128
         && BENCH_DURATION_MAX.as_secs() as u128 * 2 * (BENCH_RATE_MAX as u128)
             < (usize::MAX >> 3) as u128,
-    "a schedule must not have more requests than a semaphore takes permits"
+    "a schedule's requests must fit into a semaphore's permits"
 );

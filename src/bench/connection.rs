@@ -32,7 +32,7 @@ pub(super) enum Broken {
     #[error("no answer within {} s", CLIENT_TIMEOUT.as_secs())]
     TimedOut,
     /// The received bytes are not a valid answer.
-    #[error("the answer is not HTTP as a node speaks it: {0}")]
+    #[error("invalid HTTP response: {0}")]
     Malformed(&'static str),
 }
 
@@ -128,7 +128,7 @@ async fn exchange(
         }
         if let Some(head) = head.take_if(|head| head.whole_len <= received.len()) {
             if head.whole_len < received.len() {
-                return Err(Broken::Malformed("more bytes than its length"));
+                return Err(Broken::Malformed("more bytes than Content-Length"));
             }
             return Ok(head);
         }
@@ -144,8 +144,8 @@ fn parse(received: &[u8]) -> Result<Option<Head>, Broken> {
         Ok(httparse::Status::Partial) if received.len() < BENCH_ANSWER_BYTES_MAX => {
             return Ok(None);
         }
-        Ok(httparse::Status::Partial) => return Err(Broken::Malformed("a head without an end")),
-        Err(_) => return Err(Broken::Malformed("no status line, or a broken header")),
+        Ok(httparse::Status::Partial) => return Err(Broken::Malformed("the headers are too long")),
+        Err(_) => return Err(Broken::Malformed("invalid status line or header")),
     };
     let (mut body_len, mut is_last) = (None, response.version == Some(0));
     for header in response.headers.iter() {
@@ -156,7 +156,7 @@ fn parse(received: &[u8]) -> Result<Option<Head>, Broken> {
             is_last |= header.value.eq_ignore_ascii_case(b"close");
         }
     }
-    let body_len = body_len.ok_or(Broken::Malformed("no Content-Length within bounds"))?;
+    let body_len = body_len.ok_or(Broken::Malformed("Content-Length is missing or too large"))?;
     let status = response.code.ok_or(Broken::Malformed("no status"))?;
     Ok(Some(Head { status, is_last, head_len, whole_len: head_len + body_len }))
 }

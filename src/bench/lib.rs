@@ -228,7 +228,7 @@ fn rate(text: &str) -> Result<NonZeroU64, String> {
     text.parse()
         .ok()
         .filter(|rate: &NonZeroU64| rate.get() <= BENCH_RATE_MAX)
-        .ok_or_else(|| format!("a rate is an integer from 1 to {BENCH_RATE_MAX}"))
+        .ok_or_else(|| format!("the rate must be an integer from 1 to {BENCH_RATE_MAX}"))
 }
 
 /// Parses the duration of a run.
@@ -247,7 +247,7 @@ fn text(text: &str) -> Result<String, String> {
     if plain && (1..=TEXT_BYTES_MAX).contains(&text.len()) {
         Ok(text.to_owned())
     } else {
-        Err(format!("1 to {TEXT_BYTES_MAX} letters, digits and signs, but no \", \\ or blank"))
+        Err(format!("expected 1 to {TEXT_BYTES_MAX} visible ASCII characters, without \" or \\"))
     }
 }
 
@@ -278,7 +278,7 @@ pub async fn bench(args: Args) -> Result<Summary, Error> {
         move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let runtime =
-                runtime.map_err(|error| Error::Cluster(format!("cannot begin: {error}")))?;
+                runtime.map_err(|error| Error::Cluster(format!("cannot start: {error}")))?;
             // Unconstrained, because all connections are one task, and would share tokio's budget
             // for one task.
             runtime.block_on(tokio::task::unconstrained(load::run(&args, &done, &bar)))
@@ -302,7 +302,7 @@ pub async fn bench(args: Args) -> Result<Summary, Error> {
         }
     };
     bar.finish_and_clear();
-    summary.map_err(|error| Error::Cluster(format!("the load did not end: {error}")))?
+    summary.map_err(|error| Error::Cluster(format!("the load did not finish: {error}")))?
 }
 
 /// The progress bar: of the time, or of the requests.

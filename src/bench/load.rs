@@ -74,7 +74,7 @@ pub(super) async fn run(
     // accepted yet.
     for node in nodes.iter().cycle().take(args.connections) {
         let connection = node.open().await.map_err(|error| {
-            Error::Cluster(format!("no node can be connected to at {}: {error}", node.host))
+            Error::Cluster(format!("cannot connect to any node at {}: {error}", node.host))
         })?;
         connections.push((node, connection));
     }

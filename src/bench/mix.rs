@@ -65,19 +65,18 @@ impl FromStr for Mix {
         let mut weights = [None; Operation::ALL.len()];
         for part in text.split(',') {
             let (name, weight) = part.split_once('=').ok_or_else(|| {
-                format!("{part:?} is not like check=80; an example: check=1,log=1")
+                format!("invalid weight {part:?}: expected a list such as check=80,log=20")
             })?;
             let operation =
-                Operation::ALL
-                    .into_iter()
-                    .find(|operation| operation.name() == name)
-                    .ok_or_else(|| format!("{name:?} is none of check, reserve, log and query"))?;
+                Operation::ALL.into_iter().find(|operation| operation.name() == name).ok_or_else(
+                    || format!("unknown operation {name:?}: expected check, reserve, log or query"),
+                )?;
             // Sixteen bits, so that no sum of weights overflows.
             let weight: u16 = weight.parse().map_err(|_| {
-                format!("the weight of {name} is an integer from 0 to {}", u16::MAX)
+                format!("the weight of {name} must be an integer from 0 to {}", u16::MAX)
             })?;
             if weights[operation as usize].replace(weight.into()).is_some() {
-                return Err(format!("{name} is there twice"));
+                return Err(format!("{name} appears twice"));
             }
         }
         let weights = weights.map(Option::unwrap_or_default);

@@ -243,7 +243,7 @@ pub(super) fn frame(request: &mut Vec<u8>, headers: &str, path: &[&str], body: &
 }
 
 fn write(bytes: &mut Vec<u8>, text: Arguments<'_>) {
-    bytes.write_fmt(text).expect("a Vec takes every write");
+    bytes.write_fmt(text).expect("writing to a Vec cannot fail");
 }
 
 /// The paths before `/log` and `/query`: an empty one for a single shard, else those of the last

@@ -68,16 +68,16 @@ pub(super) fn parse(line: &str) -> Result<Request, &'static str> {
     // A user's name may contain spaces, so it ends only where the time begins.
     let (before, rest) = line.split_once(" [").ok_or("no time")?;
     let (address, user) = client(before).ok_or("no address")?;
-    let (time, rest) = rest.split_once(']').ok_or("the time does not end")?;
+    let (time, rest) = rest.split_once(']').ok_or("the time has no closing bracket")?;
     let time = DateTime::parse_from_str(time, "%d/%b/%Y:%H:%M:%S %z")
-        .map_err(|_| "the time is not like 17/May/2015:10:05:03 +0000")?
+        .map_err(|_| "the time must look like 17/May/2015:10:05:03 +0000")?
         .to_rfc3339_opts(SecondsFormat::Secs, true);
     let (request, rest) = quoted(rest).ok_or("the request is not in quotes")?;
     let rest = rest.strip_prefix(' ').ok_or("no status")?;
     let (status, rest) = rest.split_once(' ').ok_or("nothing after the status")?;
     let status = number(status, "the status is not a number")?;
     let (bytes, rest) = rest.split_at(rest.find(' ').unwrap_or(rest.len()));
-    let bytes = number(bytes, "the bytes are not a number")?;
+    let bytes = number(bytes, "the size is not a number")?;
     let (referrer, rest) = quoted(rest).unwrap_or(("-", rest));
     let (agent, rest) = quoted(rest).unwrap_or(("-", rest));
     let more = rest.trim_ascii();
@@ -318,7 +318,7 @@ mod tests {
             (r#" - - [17/May/2015:10:05:03 +0000] "GET /" 200 1"#, "no address"),
             (
                 r#"h - - [yesterday] "GET /" 200 1"#,
-                "the time is not like 17/May/2015:10:05:03 +0000",
+                "the time must look like 17/May/2015:10:05:03 +0000",
             ),
             (r#"h - - [17/May/2015:10:05:03 +0000] GET 200 1"#, "the request is not in quotes"),
             (r#"h - - [17/May/2015:10:05:03 +0000] "GET /" OK 1"#, "the status is not a number"),

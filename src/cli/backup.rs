@@ -66,7 +66,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let partial = Partial::create(&file).map_err(failed)?;
     let saved = tokio::select! {
         saved = save(&client, &partial) => saved?,
-        _ = ctrl_c() => return Err(failed(io::Error::new(ErrorKind::Interrupted, "given up"))),
+        _ = ctrl_c() => return Err(failed(io::Error::new(ErrorKind::Interrupted, "interrupted"))),
     };
     let (contents, id, bytes) = saved.map_err(failed)?;
     check_free(&file, force).and_then(|()| partial.finish()).map_err(failed)?;
@@ -74,7 +74,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     if json {
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
         let summary = Summary { file: &file, bytes, id: &id, elapsed_ms, contents };
-        println!("{}", serde_json::to_string(&summary).expect("a summary is plain data"));
+        println!("{}", serde_json::to_string(&summary).expect("a summary serializes to JSON"));
     } else {
         let Contents { cluster, node, term, applied, state_hash, .. } = contents;
         let file = file.display();

@@ -56,5 +56,5 @@ const _: () = assert!(
 const _: () = assert!(COMMAND_PAGE_ENTRIES <= QUERY_LIMIT_MAX as u64);
 const _: () = assert!(
     CLIENT_TIMEOUT.as_millis() > REQUEST_TIMEOUT.as_millis(),
-    "a node must be able to say that it gave up before the client does"
+    "a node must time out before its client does"
 );

@@ -51,7 +51,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::Set => Request::post([PATH[0], PATH[1], "set"], Vec::new()),
         Command::Confirm { time } => {
             let confirm = ConfirmClock { time: TimeMs::new(time).map_err(Error::Rejected)? };
-            let body = serde_json::to_vec(&confirm).expect("a time is JSON");
+            let body = serde_json::to_vec(&confirm).expect("a time serializes to JSON");
             Request::post([PATH[0], PATH[1], "confirm"], body)
         }
     };

@@ -138,14 +138,14 @@ impl Imported {
                 let nameless = Limit { name: None, ..limit.clone() };
                 let is_name = limit.name.as_deref().is_none_or(|name| Name::check(name).is_ok());
                 Limits::new(vec![limit]).ok().filter(|_| is_name).unwrap_or_else(|| {
-                    lost.push("a limit cannot have this name: it would have none");
+                    lost.push("invalid limit name: the limit would be unnamed");
                     nameless.into()
                 })
             });
             let shadow = node.shadow_mode == Some(true) && !limits.is_empty();
             match type_.to_string().parse() {
                 Ok(r#type) => self.domains.policies.push(DomainPolicy { r#type, limits, shadow }),
-                Err(_) => lost.push("a type cannot be so long: it would be left out"),
+                Err(_) => lost.push("the type is too long: it would be left out"),
             }
         }
         self.lost.extend(lost.into_iter().map(|why| format!("{type_}: {why}")));
@@ -164,8 +164,8 @@ impl Node {
                 "replaces: the replaced limits would apply, too",
             ),
             (self.quota_mode == Some(true), "quota_mode: this limit alone would refuse a request"),
-            (has_metadata, "metadata: answers would not have it"),
-            (self.key.contains('*'), "a * in a key would stand for itself"),
+            (has_metadata, "metadata: it would be missing from answers"),
+            (self.key.contains('*'), "a * in a key would be matched literally"),
         ];
         all.into_iter().filter_map(|(is_there, why)| is_there.then_some(why)).collect()
     }
@@ -177,9 +177,9 @@ impl RateLimit {
         let unit = self.unit.as_deref().unwrap_or_default();
         match (Unit::named(unit), self.unlimited == Some(true)) {
             (None, true) => Ok(None),
-            (Some(_), true) => Err("unit: what is unlimited has none".to_owned()),
+            (Some(_), true) => Err("unit: not allowed with unlimited".to_owned()),
             (None, false) => Err(format!(
-                "unit: {unit:?} is none of second, minute, hour, day, week, month, year"
+                "unit: expected second, minute, hour, day, week, month or year, not {unit:?}"
             )),
             (Some(unit), false) => {
                 let name = self.name.clone().filter(|name| !name.is_empty());
@@ -308,8 +308,8 @@ data:
             ("key: b, quota_mode: true", "quota_mode"),
             ("key: b, metadata: {c: {d: 1}}", "metadata"),
             ("key: 'b*'", "in a key"),
-            (&format!("key: b, rate_limit: {{unit: day, name: {name}}}"), "this name"),
-            (&format!("key: b, value: {value}"), "so long"),
+            (&format!("key: b, rate_limit: {{unit: day, name: {name}}}"), "invalid limit name"),
+            (&format!("key: b, value: {value}"), "too long"),
         ] {
             let lines = read(&format!("domain: a\ndescriptors: [{{{node}}}]")).unwrap();
             assert!(lines.last().unwrap().contains(why), "{node}: {lines:?}");
@@ -328,7 +328,10 @@ data:
             ("- namespace: a", "envoyproxy/ratelimit"),
             ("domain: [", ""),
             (&nodes("{key: b, rate_limit: {unit: eon}}"), "eon"),
-            (&nodes("{key: b, rate_limit: {unit: day, unlimited: true}}"), "has none"),
+            (
+                &nodes("{key: b, rate_limit: {unit: day, unlimited: true}}"),
+                "not allowed with unlimited",
+            ),
             (&nodes("{key: b, ratelimit: {unit: day}}"), "ratelimit"),
             (&nodes("{key: ''}"), "empty"),
             (&nodes("{key: b, value: c, share_threshold: true}"), "share_threshold"),

@@ -20,7 +20,7 @@ pub enum Error {
         source: std::io::Error,
     },
     /// The file has no valid line of an access log.
-    #[error("{} has no line of a known access log format", path.display())]
+    #[error("{} has no line in a known access log format", path.display())]
     NoLines {
         /// The path, as given.
         path: PathBuf,
@@ -74,8 +74,8 @@ impl Error {
                     message.push_str(&plain(line));
                 }
                 message.push_str(
-                    "\nThe nodes are named by --endpoint or TALLYKEEP_ENDPOINT; `tallykeep status` shows \
-                     how they are, `tallykeep serve` starts one.",
+                    "\nSet the nodes with --endpoint or TALLYKEEP_ENDPOINT. `tallykeep status` shows their \
+                     state, and `tallykeep serve` starts one.",
                 );
                 Self::Cluster(message)
             }
@@ -87,8 +87,8 @@ impl From<tallykeep_client::Error> for Error {
     fn from(error: tallykeep_client::Error) -> Self {
         let what = match error.idempotency_key() {
             Some(key) if error.may_be_carried_out() => &format!(
-                "no node answered in time, and the request may have been carried out: with \
-                 --idempotency-key {key} it can be sent again and counts once"
+                "no node answered in time, and the request may have been applied: retry with \
+                 --idempotency-key {key}, so that it counts only once"
             ),
             Some(_) => "no node accepted the request in time; nothing was changed",
             None => "no node answered in time",

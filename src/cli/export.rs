@@ -122,7 +122,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let mut partial = Partial::create(&args.file).map_err(failed)?;
     let bytes = tokio::select! {
         saved = export.save(&mut partial.file) => saved?.map_err(failed)?,
-        _ = ctrl_c() => return Err(failed(io::Error::new(ErrorKind::Interrupted, "given up"))),
+        _ = ctrl_c() => return Err(failed(io::Error::new(ErrorKind::Interrupted, "interrupted"))),
     };
     let synced = partial.file.sync_all().and_then(|()| check_free(&args.file, args.force));
     synced.and_then(|()| partial.finish()).map_err(failed)?;
@@ -160,7 +160,7 @@ impl Export {
                 Err(Cut::Unbegun(error)) => return Err(error),
                 Err(Cut::Unwritten(error)) => return Ok(Err(error)),
                 Err(Cut::Broken(error)) if left == 0 => {
-                    let what = "no node sent the export whole; nothing is kept";
+                    let what = "no node sent the complete export; nothing was saved";
                     return Err(Error::of_call(&error, what));
                 }
                 Err(Cut::Broken(_)) => self.bar.reset(),
@@ -186,7 +186,7 @@ impl Export {
                 Err(Error::Write { path: "standard output".into(), source })
             }
             Err(Cut::Broken(error)) => {
-                let what = "the export broke off; what was written is a part of it";
+                let what = "the export was interrupted; the output is incomplete";
                 Err(Error::of_call(&error, what))
             }
         }

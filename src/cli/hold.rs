@@ -64,7 +64,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::Put { name, reason, since, until } => {
             let time = |ms: Option<u64>| ms.map(TimeMs::new).transpose().map_err(Error::Rejected);
             let new = NewLegalHold { reason, start_time: time(since)?, end_time: time(until)? };
-            let body = serde_json::to_vec(&new).expect("a hold is JSON");
+            let body = serde_json::to_vec(&new).expect("a hold serializes to JSON");
             let put = Request::put([PATH[0], PATH[1], &name], body);
             let _: Done = client.call(&put).await?.json()?;
         }

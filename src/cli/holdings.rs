@@ -113,7 +113,7 @@ impl ClusterLogs {
             text.extend_from_slice(&piece);
             let whole = text.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
             for line in serde_json::Deserializer::from_slice(&text[..whole]).into_iter() {
-                show(line.map_err(|error| Error::Cluster(format!("a malformed export: {error}")))?);
+                show(line.map_err(|error| Error::Cluster(format!("malformed export: {error}")))?);
             }
             text.drain(..whole);
         }

@@ -110,7 +110,7 @@ impl Limiter {
     /// Sends `body`, with the identifier and the type, to an endpoint.
     async fn ask(&self, endpoint: &str, body: Body<'_>) -> Result<Answer, Error> {
         let body = Body { identifier: &self.identifier, kind: self.kind.as_deref(), ..body };
-        let body = serde_json::to_vec(&body).expect("a body is plain data");
+        let body = serde_json::to_vec(&body).expect("a body serializes to JSON");
         let client = self.nodes.client_with_key(self.idempotency_key.as_ref())?;
         Ok(client.call(&self.target.address(Request::post([endpoint], body))).await?)
     }

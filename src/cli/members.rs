@@ -158,7 +158,7 @@ async fn take(client: &Client, change: &Change) -> Result<String, Error> {
 /// Sends one step to any node that answers, and returns a table of the members. If the outcome is unknown, the step is
 /// sent again: it has no effect the second time.
 async fn step(client: &Client, change: &Change) -> tallykeep_client::Result<String> {
-    let body = serde_json::to_string(change).expect("a body is JSON");
+    let body = serde_json::to_string(change).expect("a body serializes to JSON");
     let request = Request::post(["admin", "members"], body);
     let request = match change {
         // It is not retried: no majority is expected to answer, so waiting for one would be in vain.
@@ -172,8 +172,8 @@ async fn step(client: &Client, change: &Change) -> tallykeep_client::Result<Stri
 fn not_taken(error: tallykeep_client::Error) -> Error {
     let what = match error.may_be_carried_out() {
         true => {
-            "the change is not confirmed, and may still be carried out as soon as a majority of the nodes answers \
-             (`tallykeep members list` shows it then)"
+            "the change is not confirmed, and may still be applied once a majority of the nodes answers: \
+             check with `tallykeep members list`"
         }
         false => "no node accepted the change in time; nothing was changed",
     };
@@ -221,7 +221,7 @@ async fn views(client: &Client) -> Result<Vec<View>, Error> {
         }
         // Waits until one answers.
         let answer = client.call(&request).await.and_then(|answer| answer.json::<IgnoredAny>());
-        answer.map_err(|error| Error::of_call(&error, "no node says how the cluster is"))?;
+        answer.map_err(|error| Error::of_call(&error, "no node reported the cluster's status"))?;
     }
 }
 

@@ -170,7 +170,9 @@ impl Mirror<'_> {
         let names = fs::read_dir(folder).map_err(not_written(folder))?.flatten();
         let forks = names.filter(|one| one.file_name().to_string_lossy().starts_with(FORK));
         if !fork.exists() && forks.count() >= FORKS_MAX {
-            self.say(&format!("the node's version is not kept, because {FORKS_MAX} others are"));
+            self.say(&format!(
+                "the node's version was not saved, because {FORKS_MAX} others are saved already"
+            ));
             return Ok(());
         }
         if !fork.join("checkpoint").exists() {
@@ -239,7 +241,7 @@ fn continues(
 type Parse<T> = fn(&str) -> Result<T, String>;
 
 fn parse_checkpoint(text: &str) -> Result<SignedCheckpoint, String> {
-    SignedCheckpoint::parse(text).ok_or_else(|| "it is malformed".to_owned())
+    SignedCheckpoint::parse(text).ok_or_else(|| "malformed checkpoint".to_owned())
 }
 
 fn name_of(tile: &Tile) -> String {

@@ -87,7 +87,7 @@ impl Endpoints {
         let is_token =
             |token: &String| !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
         // The message does not contain the text, because it may still be a secret.
-        let wrong = || Error::Setting("the token must be visible characters of ASCII".into());
+        let wrong = || Error::Setting("the token must consist of visible ASCII characters".into());
         if token.as_ref().is_none_or(is_token) { Ok(token) } else { Err(wrong()) }
     }
 
@@ -99,13 +99,16 @@ impl Endpoints {
 
 /// Parses an endpoint: `http://host:port` or `https://host:port`, with at most a slash after it.
 fn endpoint(text: &str) -> Result<Url, String> {
-    let url =
-        Url::parse(text).map_err(|error| format!("{error}; an example: http://127.0.0.1:7001"))?;
+    let url = Url::parse(text)
+        .map_err(|error| format!("{error}; expected a URL such as http://127.0.0.1:7001"))?;
     if !["http", "https"].contains(&url.scheme()) || !url.has_host() {
-        return Err("an endpoint is like http://127.0.0.1:7001 or https://127.0.0.1:7001".into());
+        return Err(
+            "an endpoint must be a URL such as http://127.0.0.1:7001 or https://127.0.0.1:7001"
+                .into(),
+        );
     }
     if url.path() != "/" || url.query().is_some() || url.fragment().is_some() {
-        return Err("an endpoint is a host and a port, without a path".into());
+        return Err("an endpoint must have a host and a port, and no path".into());
     }
     Ok(url)
 }
@@ -145,7 +148,7 @@ fn timeout(text: &str) -> Result<Duration, String> {
     if (Duration::from_millis(1)..=COMMAND_TIMEOUT_MAX).contains(&timeout) {
         Ok(timeout)
     } else {
-        Err(format!("at least 1ms and at most {}", humantime::format_duration(COMMAND_TIMEOUT_MAX)))
+        Err(format!("must be from 1ms to {}", humantime::format_duration(COMMAND_TIMEOUT_MAX)))
     }
 }
 
@@ -155,7 +158,7 @@ pub(super) fn key(text: &str) -> Result<String, String> {
     if is_printable && (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&text.len()) {
         Ok(text.to_owned())
     } else {
-        Err(format!("a key is 1 to {IDEMPOTENCY_KEY_BYTES_MAX} printable characters of ASCII"))
+        Err(format!("a key must be 1 to {IDEMPOTENCY_KEY_BYTES_MAX} printable ASCII characters"))
     }
 }
 

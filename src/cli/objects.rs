@@ -137,7 +137,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         }
         Command::List { binding: None, prefix, pages } => {
             if pages.cursor.is_some() {
-                return Err(Error::Rejected("--cursor needs its --binding".to_owned()));
+                return Err(Error::Rejected("--cursor requires --binding".to_owned()));
             }
             let answer = asking.client.call(&Request::get(["admin", "bindings"])).await?;
             for Binding { name, .. } in answer.json::<Bindings>()?.bindings {
@@ -226,7 +226,7 @@ impl Context {
             let Some(next) = next else { return Ok(()) };
             if left == 0 {
                 if !self.as_json {
-                    eprintln!("there may be more: go on with --cursor {next}");
+                    eprintln!("there may be more: continue with --cursor {next}");
                 }
                 return Ok(());
             }
@@ -243,7 +243,7 @@ impl Context {
         for (node, client) in self.client.nodes() {
             match client.call(&top).await {
                 Ok(answer) => tops.push(answer.json::<TopLimiters>()?),
-                Err(error) => eprintln!("tallykeep: without {node}: {}", message(&error)),
+                Err(error) => eprintln!("tallykeep: skipping {node}: {}", message(&error)),
             }
         }
         if tops.is_empty() {
@@ -254,7 +254,7 @@ impl Context {
         let text = match self.as_json {
             true => {
                 let all = TopLimiters { node: None, since_time, limiters };
-                serde_json::to_string(&all).expect("an answer is JSON") + "\n"
+                serde_json::to_string(&all).expect("an answer serializes to JSON") + "\n"
             }
             false => table_of_refused(since_time, &limiters),
         };

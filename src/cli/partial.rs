@@ -38,7 +38,8 @@ impl Partial {
         // written.
         let options = File::options().write(true).create(true).truncate(false).open(&path);
         let file = options.map_err(named)?;
-        file.try_lock().map_err(|_| named(io::Error::other("another run writes it")))?;
+        file.try_lock()
+            .map_err(|_| named(io::Error::other("another process is writing this file")))?;
         file.set_len(0).map_err(named)?;
         Ok(Self { file, path, wanted: wanted.to_owned() })
     }

@@ -169,7 +169,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::Put { r#type, limits, shadow, revision, caution } => {
             let limits = Limits::new(limits.clone()).map_err(Error::Rejected)?;
             let body = serde_json::to_vec(&NewPolicy { limits, shadow: *shadow });
-            let put = Request::put(path(r#type), body.expect("a policy is JSON"));
+            let put = Request::put(path(r#type), body.expect("a policy serializes to JSON"));
             let put = match revision {
                 Some(revision) => put.if_revision(*revision),
                 None => put,
@@ -192,7 +192,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             let until = ttl.map(|ttl| TimeMs::new(time::now_ms().saturating_add(ttl)));
             let until = until.transpose().map_err(Error::Rejected)?;
             let exception = Exception { limits, unlimited: *unlimited, blocked: *blocked, until };
-            let body = serde_json::to_vec(&exception).expect("an exception is JSON");
+            let body = serde_json::to_vec(&exception).expect("an exception serializes to JSON");
             if asking.store(Request::put(which.path(), body), *caution, args.json).await? {
                 asking.explain(which, args.json).await?;
             }
@@ -214,7 +214,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             match (args.json, deleted.existed) {
                 (true, _) => print_json(&deleted),
                 (false, true) => println!("the policy of {type:?} is removed"),
-                (false, false) => println!("there is no policy of {type:?}"),
+                (false, false) => println!("there is no policy for {type:?}"),
             }
         }
     }
@@ -287,7 +287,7 @@ impl Context {
         let Imported { mut domains, lost, .. } = imported;
         let may_change = lost.is_empty() || force;
         domains.dry_run = dry_run || !may_change;
-        let body = serde_json::to_vec(&domains).expect("policies are JSON");
+        let body = serde_json::to_vec(&domains).expect("policies serialize to JSON");
         let answer: PolicyChanges =
             self.ask(Request::post(["admin", "policies"], body).repeatable()).await?;
         match (as_json, &answer.changes[..]) {
@@ -296,12 +296,12 @@ impl Context {
             (false, changes) => changes.iter().for_each(|one| println!("{}", envoy::line(one))),
         }
         for line in &lost {
-            eprintln!("not as in the file: {line}");
+            eprintln!("differs from the file: {line}");
         }
         if !may_change {
             eprintln!("nothing was changed; --force imports the policies as they are shown");
         } else if dry_run {
-            eprintln!("a dry run: nothing was changed");
+            eprintln!("dry run: nothing was changed");
         }
         Ok(exit::of(may_change))
     }
@@ -320,7 +320,7 @@ fn print(policy: &Policy, as_json: bool) {
 }
 
 fn print_json(value: &impl Serialize) {
-    println!("{}", serde_json::to_string(value).expect("an answer is JSON"));
+    println!("{}", serde_json::to_string(value).expect("an answer serializes to JSON"));
 }
 
 fn table(policies: &[Policy]) -> String {

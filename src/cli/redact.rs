@@ -172,11 +172,11 @@ fn redacted_in(file: &Path) -> io::Result<Vec<RedactedEntry>> {
             Some(Line::Entry(entry)) => Event::parse(&entry.text),
             _ => Event::parse(line.trim_ascii_end()),
         };
-        match event.ok_or_else(|| wrong("this is not an event of /ledger"))?.1 {
+        match event.ok_or_else(|| wrong("not an event of /ledger"))?.1 {
             Event::Opened { shard, object, .. } => drop(objects.insert(shard, object)),
             Event::Redacted { shard, entries } => {
                 let object =
-                    objects.get(&shard).ok_or_else(|| wrong("no line has opened this log"))?;
+                    objects.get(&shard).ok_or_else(|| wrong("no earlier line opens this log"))?;
                 for tallykeep_tlog::RedactedEntry { index, id } in entries {
                     let id = id.parse().map_err(|why: String| wrong(&why))?;
                     let index = Integer::new(index).map_err(|why| wrong(&why))?;
@@ -241,5 +241,5 @@ fn time_ms(ms: Option<u64>) -> Result<Option<TimeMs>, Error> {
 }
 
 fn body(value: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(value).expect("a redaction is JSON")
+    serde_json::to_vec(value).expect("a redaction serializes to JSON")
 }

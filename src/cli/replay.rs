@@ -71,7 +71,7 @@ pub fn window(text: &str) -> Result<Duration, String> {
     if (WINDOW_MS_MIN.into()..=WINDOW_MS_MAX.into()).contains(&window.as_millis()) {
         Ok(window)
     } else {
-        Err("a window is 1 ms to 400 days long".into())
+        Err("a window must be from 1 ms to 400 days".into())
     }
 }
 
@@ -153,7 +153,7 @@ async fn read(path: &Path) -> Result<(Vec<Line>, u64), Error> {
             Err(wrong) => {
                 malformed += 1;
                 if malformed <= COMPLAINTS_MAX {
-                    eprintln!("line {number} is left out: {wrong}");
+                    eprintln!("skipping line {number}: {wrong}");
                 }
             }
         }

@@ -87,13 +87,14 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 }
 
 fn table(Reservation { reservation, state, expires_time, cost }: &Reservation) -> String {
-    let state = serde_json::to_value(state).expect("a state is JSON");
+    let state = serde_json::to_value(state).expect("a state serializes to JSON");
     let mut rows = vec![
         ["reservation".to_owned(), reservation.clone()],
         ["state".to_owned(), state.as_str().unwrap_or_default().to_owned()],
         ["expires".to_owned(), time::show(*expires_time)],
     ];
-    let cost = cost.as_ref().map(|cost| serde_json::to_string(cost).expect("a cost is JSON"));
+    let cost =
+        cost.as_ref().map(|cost| serde_json::to_string(cost).expect("a cost serializes to JSON"));
     rows.extend(cost.map(|cost| ["cost".to_owned(), cost]));
     terminal::columns(&rows)
 }

@@ -133,7 +133,7 @@ async fn change(client: &Client, set: Set, revision: u64) -> Result<Answer, Erro
         confirm: false,
     };
     let send = async |change: &SettingsChange| {
-        let body = serde_json::to_vec(change).expect("a change is JSON");
+        let body = serde_json::to_vec(change).expect("a change serializes to JSON");
         // A retry would find another revision, although the change is its own.
         let sent = client.call(&Request::post(PATH, body).if_revision(revision).once()).await;
         sent.map_err(|error| match error.may_be_carried_out() {

@@ -112,7 +112,7 @@ impl Latencies {
     #[expect(clippy::new_without_default, reason = "it is made once")]
     pub fn new() -> Self {
         let histogram = Histogram::new_with_bounds(1, LATENCY_US_MAX, 3);
-        Self(histogram.expect("the bounds and the precision are constants that it takes"))
+        Self(histogram.expect("the bounds and the precision are valid"))
     }
 
     /// Adds a latency.

@@ -95,7 +95,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             Update::Request(json) => match serde_json::from_str(&json) {
                 Ok(request) => line(&request),
                 Err(error) => {
-                    return Err(Error::Cluster(format!("an event is not understood: {error}")));
+                    return Err(Error::Cluster(format!("malformed event: {error}")));
                 }
             },
             Update::Notice(node, what) => {
@@ -152,11 +152,11 @@ async fn listen(stream: Stream, node: &str, sender: &mpsc::Sender<Update>) -> Op
     loop {
         let piece = match stream.next().await {
             Ok(Some(piece)) => piece,
-            Ok(None) => return Some("it has ended the stream".to_owned()),
+            Ok(None) => return Some("the node closed the stream".to_owned()),
             Err(error) => return Some(error.to_string()),
         };
         let Some(found) = events.read(&piece) else {
-            return Some("what it sends is no stream of events".to_owned());
+            return Some("the answer is not an event stream".to_owned());
         };
         for (event, data) in found {
             let update = match event.as_str() {

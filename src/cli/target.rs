@@ -33,7 +33,7 @@ pub(super) fn segment(text: &str) -> Result<String, String> {
     match text {
         "" => Err("it must not be empty".into()),
         // URL parsers drop these segments, even if they are percent-encoded.
-        "." | ".." => Err("an object of this name can be reached by its id alone".into()),
+        "." | ".." => Err("an object with this name can only be addressed by its id".into()),
         _ => Ok(text.to_owned()),
     }
 }

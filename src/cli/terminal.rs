@@ -30,7 +30,8 @@ pub fn plain(text: &str) -> Cow<'_, str> {
             '\r' => plain.push_str("\\r"),
             '\t' => plain.push_str("\\t"),
             hidden if is_hidden(hidden) => {
-                write!(plain, "\\u{{{:x}}}", u32::from(hidden)).expect("a string takes all");
+                write!(plain, "\\u{{{:x}}}", u32::from(hidden))
+                    .expect("writing to a String cannot fail");
             }
             shown => plain.push(shown),
         }
@@ -121,7 +122,7 @@ pub(super) fn print(bytes: &[u8]) -> Result<bool, Error> {
 /// If standard output cannot be written, except if nobody reads it any more.
 pub fn print_summary(summary: &(impl Serialize + Display), as_json: bool) -> Result<(), Error> {
     let text = match as_json {
-        true => serde_json::to_string(summary).expect("a summary is plain data") + "\n",
+        true => serde_json::to_string(summary).expect("a summary serializes to JSON") + "\n",
         false => summary.to_string(),
     };
     print(text.as_bytes()).map(drop)
@@ -146,7 +147,7 @@ pub(super) fn answer(
 pub(super) fn agrees() -> bool {
     let mut line = String::new();
     io::stdin().is_terminal() && {
-        eprint!("Type yes to go on: ");
+        eprint!("Type yes to continue: ");
         io::stdin().read_line(&mut line).is_ok() && line.trim() == "yes"
     }
 }

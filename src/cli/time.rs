@@ -6,8 +6,8 @@ use tallykeep_runtime::clock::{Clock, SystemClock};
 use tallykeep_types::bounds::TIME_MS_MAX;
 
 /// How a time can be written, for messages.
-const FORMS: &str = "a time is `now`, a span like `90m` or `7d` before now, a date like 2021-10-18 \
-    (UTC), RFC 3339 like 2021-10-18T12:00:00Z, or ms since the Unix epoch";
+const FORMS: &str = "expected `now`, a duration before now like `90m` or `7d`, a date like 2021-10-18 (UTC), \
+    RFC 3339 like 2021-10-18T12:00:00Z, or ms since the Unix epoch";
 
 /// Parses the beginning of a time range.
 ///

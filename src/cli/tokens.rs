@@ -190,13 +190,13 @@ async fn revoke(client: &Client, wanted: &str, as_json: bool) -> Result<(), Erro
 /// Creates a token. The request is not retried once the token may exist: a second one would be refused, because the
 /// name is taken, and the secret of the first one is lost.
 async fn make(client: &Client, new: &NewToken) -> Result<CreatedToken, Error> {
-    let body = serde_json::to_string(new).expect("a body is JSON");
+    let body = serde_json::to_string(new).expect("a body serializes to JSON");
     let made = client.call(&Request::post(PATH, body).once()).await;
     let made = made.map_err(|error| match error.may_be_carried_out() {
         true => Error::of_call(
             &error,
-            "the token may exist, but its secret is lost: `tallykeep tokens list` shows whether it exists. \
-             If so, revoke it and make another one",
+            "the token may have been created, but its secret is lost: if `tallykeep tokens list` shows it, \
+             revoke it and create another one",
         ),
         false => error.into(),
     })?;
@@ -230,7 +230,7 @@ fn write_secret(path: &Path, file: &mut std::fs::File, secret: &str) -> Result<(
 }
 
 fn print_json(value: &impl Serialize) {
-    println!("{}", serde_json::to_string(value).expect("an answer is JSON"));
+    println!("{}", serde_json::to_string(value).expect("an answer serializes to JSON"));
 }
 
 fn table(tokens: &[Token]) -> String {
@@ -266,7 +266,7 @@ fn time(ms: u64) -> String {
 fn span_ms(text: &str) -> Result<TtlMs, String> {
     let span = humantime::parse_duration(text).map_err(|error| error.to_string())?;
     TtlMs::new(u64::try_from(span.as_millis()).unwrap_or(u64::MAX))
-        .map_err(|_| "a token lasts at least 1ms and at most ten years".to_owned())
+        .map_err(|_| "a token's lifetime must be from 1ms to ten years".to_owned())
 }
 
 #[cfg(test)]

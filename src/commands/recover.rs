@@ -16,7 +16,10 @@ use crate::server::{members, open_stores};
 /// If the node runs, has no whole data, or its data cannot be read or written.
 pub async fn run(settings: Settings, forget: bool) -> io::Result<()> {
     if !settings.data.is_dir() {
-        return Err(io::Error::other(format!("there is no folder {}", settings.data.display())));
+        return Err(io::Error::other(format!(
+            "the folder {} does not exist",
+            settings.data.display()
+        )));
     }
     if let Some(finding) = Quarantine::of(&settings.data).finding() {
         return Err(unusable(&finding));
@@ -33,16 +36,17 @@ pub async fn run(settings: Settings, forget: bool) -> io::Result<()> {
         let node = members(&settings).remove(&id).unwrap_or_default();
         survivor.force_new_cluster(id, node).await?;
         println!(
-            "node {id} is a cluster of its own now: start it, and add new nodes to it.\n\
-             The others are not believed any more, should they start again with the data that they have:\n\
+            "node {id} is now a single-node cluster: start it, and add new nodes to it.\n\
+             The former members are rejected if they start with their old data:\n\
              move their data folders aside first."
         );
     } else {
         println!(
-            "Nothing was changed. With --unsafe-forget-others this node goes on alone with these \
-             entries:\nwhat a majority without it has acknowledged beyond them is lost, and the \
-             others must never\ncome back. If several nodes are left, compare: the greatest term, \
-             and then the greatest\nindex, has the most."
+            "Nothing was changed. With --unsafe-forget-others, this node continues alone with these \
+             entries.\n\
+             Later entries that a majority acknowledged without it are lost, and the other nodes must never\n\
+             return. If several nodes are left, choose the one with the highest term, and then the highest\n\
+             index."
         );
     }
     let closed = tokio::task::spawn_blocking(move || survivor.log.close());

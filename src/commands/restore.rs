@@ -34,7 +34,7 @@ pub fn check(file: &Path) -> io::Result<()> {
     println!("state       {}", HumanBytes(contents.state_bytes()));
     println!("made by     node {}, tallykeep {}", contents.node, contents.tallykeep);
     println!("id          {id}");
-    println!("The backup is whole.");
+    println!("The backup is intact.");
     Ok(())
 }
 
@@ -54,7 +54,7 @@ pub async fn run(settings: Settings, file: &Path, any_cluster: bool) -> io::Resu
     let (free, wanted) = (disk_space(&settings.data)?.free, contents.state_bytes());
     if free < wanted {
         let message = format!(
-            "the state takes {}, and {} has {} left",
+            "not enough disk space: the state needs {}, and {} has {} free",
             HumanBytes(wanted),
             settings.data.display(),
             HumanBytes(free)
@@ -108,9 +108,8 @@ pub async fn run(settings: Settings, file: &Path, any_cluster: bool) -> io::Resu
 fn check_fit(settings: &Settings, contents: &Contents, any_cluster: bool) -> io::Result<()> {
     if settings.cluster != contents.cluster && !any_cluster {
         let message = format!(
-            "this is a backup of cluster {:?}, and the configuration is of {:?}; with --any-cluster it is \
-             restored all the same. Without a `wrangler` file the names of objects then lead to other \
-             objects",
+            "this is a backup of cluster {:?}, but the configuration is for {:?}: use --any-cluster to \
+             restore it anyway. Without a `wrangler` file, object names then refer to different objects",
             contents.cluster, settings.cluster
         );
         return Err(io::Error::new(ErrorKind::InvalidInput, message));

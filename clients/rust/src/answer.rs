@@ -110,7 +110,9 @@ impl Answer {
         let Results { results, policies } = self.any_json()?;
         match results.len() == count {
             true => Ok((results, policies)),
-            false => Err(self.foreign("has not as many results as the batch has items")),
+            false => {
+                Err(self.foreign("has a different number of results than the batch has items"))
+            }
         }
     }
 
@@ -128,12 +130,12 @@ impl Answer {
     /// Parses the body, whatever the status.
     pub(crate) fn any_json<'a, T: Deserialize<'a>>(&'a self) -> Result<T> {
         serde_json::from_slice(&self.body)
-            .map_err(|error| self.foreign("is not of the expected form").with_source(error))
+            .map_err(|error| self.foreign("has an unexpected format").with_source(error))
     }
 
     /// The error of an answer that no tallykeep node sends.
     pub(crate) fn foreign(&self, what: &str) -> Error {
-        let message = format!("the answer {what}: something else than tallykeep sent it");
+        let message = format!("the answer {what}: it did not come from tallykeep");
         Error::of_foreign(message, self.status)
     }
 

@@ -40,9 +40,7 @@ impl<'a> Check<'a> {
         let limits: Vec<_> = limits.into_iter().collect();
         check_limits(&limits)?;
         if limits.is_empty() && type_.is_none() {
-            return Err(Error::argument(
-                "without a limit there must be a type, which has a policy",
-            ));
+            return Err(Error::argument("a check needs a limit, or a type that has a policy"));
         }
         Ok(Self { identifier: limiter(identifier, type_)?, type_, limits, cost, ttl_ms: None })
     }
@@ -137,7 +135,7 @@ pub(crate) fn success(answer: &Answer) -> Result<()> {
     }
     match answer.json::<Success>()?.success {
         true => Ok(()),
-        false => Err(answer.foreign("has no success")),
+        false => Err(answer.foreign("does not report success")),
     }
 }
 

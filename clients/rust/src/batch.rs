@@ -52,7 +52,10 @@ impl Queue {
             return Ok(false);
         }
         if self.waiting.len() == WAITING_MAX {
-            return Err(Error::new(ErrorKind::NoAnswer, "too many calls wait for tallykeep"));
+            return Err(Error::new(
+                ErrorKind::NoAnswer,
+                "too many calls are waiting for tallykeep",
+            ));
         }
         self.waiting.push_back(Batch { items: vec![item], deadline, bytes });
         let needs_sender = self.senders < IN_FLIGHT_MAX;

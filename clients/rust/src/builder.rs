@@ -134,7 +134,7 @@ impl Builder {
         for text in &self.endpoints {
             let endpoint = endpoint(text)?;
             if endpoints.contains(&endpoint) {
-                return Err(Error::argument("an endpoint is there twice"));
+                return Err(Error::argument("duplicate endpoint"));
             }
             endpoints.push(endpoint);
         }
@@ -154,7 +154,7 @@ impl Builder {
         let key_ttl = self.timeout + self.key_margin;
         let new_transport = move || {
             let http = configure(default_http()).build().map_err(|error| {
-                Error::argument("the HTTP client cannot be made").with_source(error)
+                Error::argument("cannot create the HTTP client").with_source(error)
             })?;
             Ok(Transport::new(http, self.token.clone(), key_ttl))
         };
@@ -211,7 +211,7 @@ fn endpoint(text: &str) -> Result<String> {
     let has_user = !url.username().is_empty() || url.password().is_some();
     if has_user || url.query().is_some() || url.fragment().is_some() {
         return Err(Error::argument(
-            "an endpoint must have no user, query or fragment; there is token for a secret",
+            "an endpoint must have no user, query or fragment; pass a secret as token",
         ));
     }
     Ok(url.as_str().trim_end_matches('/').to_owned())
@@ -227,7 +227,7 @@ mod tests {
         let good = "http://10.0.0.1:7001";
         let wrong = [
             (Client::builder([""; 0]), "at least one endpoint"),
-            (Client::builder([good, "http://10.0.0.1:7001/"]), "is there twice"),
+            (Client::builder([good, "http://10.0.0.1:7001/"]), "duplicate endpoint"),
             (Client::builder(["10.0.0.1:7001"]), "must be a URL like"),
             (Client::builder(["ftp://a"]), "must be a URL like"),
             (Client::builder(["http://"]), "must be a URL like"),

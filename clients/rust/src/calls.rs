@@ -57,7 +57,7 @@ impl Calls {
     /// Fails after a fork: the parent has the same connections, and could read the child's answers.
     pub(crate) fn check_process(&self) -> Result<()> {
         let message =
-            "this client was made before the process forked: make a new one after the fork";
+            "this client was created before the process forked: create a new one after the fork";
         if std::process::id() == self.process_id { Ok(()) } else { Err(Error::argument(message)) }
     }
 

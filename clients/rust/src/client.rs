@@ -81,7 +81,7 @@ impl Client {
         let is_printable = key.bytes().all(|byte| matches!(byte, b' '..=b'~'));
         if !is_printable || !(1..=KEY_BYTES_MAX).contains(&key.len()) {
             return Err(Error::argument(format!(
-                "an idempotency key must be 1 to {KEY_BYTES_MAX} printable characters of ASCII"
+                "an idempotency key must be 1 to {KEY_BYTES_MAX} printable ASCII characters"
             )));
         }
         Ok(Self { key: Some(key.to_owned()), ..self.clone() })

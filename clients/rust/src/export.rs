@@ -96,10 +96,11 @@ impl Export {
     /// [`ErrorKind::NoAnswer`]: the export broke off, or no chunk arrived within the client's
     /// `timeout`. The client does not restart it, because the rest would come from another snapshot.
     pub async fn next(&mut self) -> Result<Option<Bytes>> {
-        let broke_off =
-            |why: &str| Error::new(ErrorKind::NoAnswer, format!("the export broke off: {why}"));
+        let broke_off = |why: &str| {
+            Error::new(ErrorKind::NoAnswer, format!("the export was interrupted: {why}"))
+        };
         if !self.stream.has_end() {
-            return Err(broke_off("it came without a length, and may have ended anywhere"));
+            return Err(broke_off("it has no length, so truncation cannot be detected"));
         }
         let part = self.stream.next().await;
         match part.map_err(|error| broke_off(&error.to_string()).with_source(error))? {
@@ -109,7 +110,7 @@ impl Export {
                 Ok(Some(part))
             }
             None if self.format.is_end(&self.tail) => Ok(None),
-            None => Err(broke_off("its end is missing")),
+            None => Err(broke_off("unexpected end of data")),
         }
     }
 }

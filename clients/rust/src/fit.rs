@@ -66,7 +66,7 @@ pub(crate) fn fit(entry: &mut Members) {
 fn shorten(path: String, value: &mut Box<RawValue>, is_name: bool) -> Altered {
     let text = serde_json::from_str(value.get()).unwrap_or_else(|_| value.get().to_owned());
     let short = if is_name { name(&text).into_owned() } else { cut(&text) };
-    *value = to_raw_value(&short).expect("a text becomes JSON");
+    *value = to_raw_value(&short).expect("a text serializes to JSON");
     Altered { path, how: "cut", bytes: text.len(), sha256: sha256(&text) }
 }
 

@@ -72,6 +72,6 @@ impl<'de> Visitor<'de> for MembersVisitor {
 fn raw(value: &impl Serialize) -> Box<RawValue> {
     to_raw_value(value).unwrap_or_else(|error| {
         to_raw_value(&format!("not logged, because it is no JSON: {error}"))
-            .expect("a text becomes JSON")
+            .expect("a text serializes to JSON")
     })
 }

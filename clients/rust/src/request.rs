@@ -143,7 +143,7 @@ impl Request {
 
 /// Serializes a body of texts, numbers and JSON.
 pub(crate) fn json(body: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(body).expect("texts, numbers and JSON are JSON")
+    serde_json::to_vec(body).expect("texts, numbers and JSON serialize to JSON")
 }
 
 fn encoded_path(path: impl IntoIterator<Item: AsRef<str>>) -> String {

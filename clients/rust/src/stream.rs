@@ -37,7 +37,7 @@ impl Stream {
                 Err(Error::new(ErrorKind::NoAnswer, reason(&error)).with_source(error))
             }
             Err(_) => {
-                let message = format!("no part within {} ms", self.stall_timeout.as_millis());
+                let message = format!("no data within {} ms", self.stall_timeout.as_millis());
                 Err(Error::new(ErrorKind::NoAnswer, message))
             }
         }

@@ -27,7 +27,7 @@ pub(crate) fn nobody() -> ClientConfig {
 
 fn of_system() -> Result<ConfigBuilder<ClientConfig, WantsClientCert>> {
     let verifier = Verifier::new(provider()).map_err(|error| {
-        Error::argument("the system's CA certificates cannot be read").with_source(error)
+        Error::argument("cannot read the system's CA certificates").with_source(error)
     })?;
     Ok(builder().dangerous().with_custom_certificate_verifier(Arc::new(verifier)))
 }

@@ -77,7 +77,7 @@ impl Transport {
         }
         answer.body = body.freeze();
         if answer.status == 200 && is_cut_short(response.headers(), &answer.body) {
-            let message = format!("the answer of tallykeep at {endpoint} broke off");
+            let message = format!("the answer of tallykeep at {endpoint} was interrupted");
             let error = Error::new(ErrorKind::NoAnswer, message).with_unknown_outcome(true);
             return Err(Failure { error, retry: Retry::After(Duration::ZERO) });
         }

@@ -57,7 +57,7 @@ fn entry(cells: &StringRecord, columns: usize, escape: CsvEscape) -> Result<Entr
     }
     let [id, time, kind, action, user_id, ip, details, other] =
         std::array::from_fn(|column| cells.get(column).unwrap_or_default());
-    let quoted = |text| serde_json::to_string(text).expect("a text is JSON");
+    let quoted = |text| serde_json::to_string(text).expect("a text serializes to JSON");
     let text = |cell| match escape {
         CsvEscape::ApostropheV1 => quoted(spreadsheet::unescape(cell)),
         CsvEscape::None => quoted(cell),

@@ -60,15 +60,19 @@ impl<'de> Visitor<'de> for Export<'_, '_> {
                 }
                 "count" => count = Some(map.next_value::<u64>()?),
                 // A page of a query is not an export, and the log has more entries.
-                "cursor" => return Err(A::Error::custom("a page of /query, with a cursor")),
+                "cursor" => {
+                    return Err(A::Error::custom(
+                        "this is a page of /query with a cursor, not an export",
+                    ));
+                }
                 _ => drop(map.next_value::<IgnoredAny>()?),
             }
         }
         let number = number.ok_or_else(|| A::Error::missing_field("entries"))?;
         match count {
-            Some(count) if count != number => {
-                Err(A::Error::custom(format_args!("count is {count} and there are {number}")))
-            }
+            Some(count) if count != number => Err(A::Error::custom(format_args!(
+                "count is {count}, but there are {number} entries"
+            ))),
             _ => Ok(()),
         }
     }
@@ -103,7 +107,7 @@ impl<'de> Visitor<'de> for Entries<'_, '_> {
                 (self.each)(Row { number, entry: Entry::parse(text.get().as_bytes()) })
             {
                 *self.failed = Some(error);
-                return Err(A::Error::custom("given up"));
+                return Err(A::Error::custom("interrupted"));
             }
         }
         Ok(number)
@@ -127,7 +131,7 @@ mod tests {
     fn what_is_not_whole_is_refused() {
         for (text, why) in [
             (r#"{"entries":[{"id":"a","timestamp":1}"#, "EOF"),
-            (r#"{"entries":[{"id":"a","timestamp":1}],"count":2}"#, "count is 2 and there are 1"),
+            (r#"{"entries":[{"id":"a","timestamp":1}],"count":2}"#, "count is 2, but there are 1"),
             (r#"{"entries":[],"cursor":"x"}"#, "a page of /query"),
             (r#"{"entries":[],"entries":[]}"#, "duplicate field"),
             (r#"{"entries":[]} x"#, "trailing"),

@@ -59,7 +59,7 @@ impl Entry {
             return Err(format!("it is longer than {IMPORT_ROW_BYTES_MAX} bytes"));
         }
         let source = Source::new(text);
-        let wrong = |error| format!("no entry with its id and timestamp: {error}");
+        let wrong = |error| format!("expected an entry with an id and a timestamp: {error}");
         let values = source.values(["id", "timestamp"]).map_err(wrong)?;
         let [id, timestamp] = values.map(|value| value.unwrap_or("null"));
         let id = serde_json::from_str(id).map_err(wrong)?;
@@ -78,7 +78,8 @@ impl Entry {
 
 /// Parses `2021-10-18T12:00:00.000Z` into ms since the Unix epoch.
 pub(super) fn time_ms(text: &str) -> Result<u64, String> {
-    let wrong = || format!("its timestamp is {text:?} and not like 2021-10-18T12:00:00.000Z");
+    let wrong =
+        || format!("invalid timestamp {text:?}: expected one like 2021-10-18T12:00:00.000Z");
     let time = DateTime::parse_from_rfc3339(text).map_err(|_| wrong())?;
     let ns = time.timestamp_subsec_nanos();
     if ns >= 1_000_000_000 || !ns.is_multiple_of(1_000_000) {
@@ -178,7 +179,7 @@ impl<R: Read> Read for Metered<R> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         let left = self.room.0.get();
         if left == 0 {
-            return Err(invalid("a row has no end; a quote or a bracket is open, perhaps"));
+            return Err(invalid("unterminated row: check for an unclosed quote or bracket"));
         }
         let most = left.min(bytes.len());
         let read = self.input.read(&mut bytes[..most])?;
@@ -241,7 +242,7 @@ pub(super) mod tests {
     #[test]
     fn a_row_without_an_end_is_an_error() {
         let endless = format!("{{\"id\":\"{}", "x".repeat(5 * IMPORT_ROW_BYTES_MAX));
-        assert!(rows(&endless).unwrap_err().contains("no end"));
+        assert!(rows(&endless).unwrap_err().contains("unterminated row"));
         let many = "{\"id\":\"a\",\"timestamp\":1}\n".repeat(1_000_000);
         assert!(many.len() > 4 * IMPORT_ROW_BYTES_MAX);
         assert_eq!(rows(&many).unwrap().1.len(), 1_000_000);

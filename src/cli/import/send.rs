@@ -120,8 +120,8 @@ impl<'a> Sender<'a> {
                 .parameter("dryRun", is_dry_run)
                 .repeatable();
             let answer = self.client.call(&request).await.map_err(|error| {
-                let go_on = if is_dry_run { "" } else { ", so run it again to go on" };
-                Error::of_call(&error, &format!("no node took the entries in time{go_on}"))
+                let go_on = if is_dry_run { "" } else { ", so run it again to continue" };
+                Error::of_call(&error, &format!("no node accepted the entries in time{go_on}"))
             })?;
             for (row, placed) in sent.iter().zip(answer.results(sent.len())?) {
                 self.count(*row, &placed);

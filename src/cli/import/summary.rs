@@ -109,7 +109,7 @@ impl fmt::Display for Summary {
         let seconds = Duration::from_millis(self.elapsed_ms).as_secs_f64();
         writeln!(f, "elapsed       {seconds:>10.2} s")?;
         if self.dry_run {
-            writeln!(f, "a dry run: nothing was changed")?;
+            writeln!(f, "dry run: nothing was changed")?;
         }
         self.advice.iter().try_for_each(|advice| writeln!(f, "{advice}"))
     }

@@ -58,7 +58,7 @@ pub(super) async fn run(args: &Args, file: &Path) -> Result<ExitCode, Error> {
                 complain(&bar, refused, &outcome);
             }
             if args.json {
-                text += &serde_json::to_string(&outcome).expect("an outcome is plain data");
+                text += &serde_json::to_string(&outcome).expect("an outcome serializes to JSON");
                 text.push('\n');
             } else if let Some(id) = &outcome.id {
                 text += id;

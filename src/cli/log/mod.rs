@@ -106,7 +106,7 @@ fn entry(args: &Args) -> Vec<u8> {
 fn string(text: &OsStr) -> Vec<u8> {
     let mut string = vec![b'"'];
     for chunk in text.as_encoded_bytes().utf8_chunks() {
-        let valid = serde_json::to_vec(chunk.valid()).expect("a text is JSON");
+        let valid = serde_json::to_vec(chunk.valid()).expect("a text serializes to JSON");
         string.extend_from_slice(&valid[1..valid.len() - 1]);
         string.extend_from_slice(chunk.invalid());
     }

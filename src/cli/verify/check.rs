@@ -134,7 +134,7 @@ impl<'a> Checker<'a> {
             && ledger.is_some_and(|ledger| ledger.size < checkpoint.size)
         {
             return Err(
-                "the ledger has a cut end: this has more events. Give a newer ledger, or --until"
+                "the ledger is truncated: this has more events. Give a newer ledger, or --until"
                     .to_owned(),
             );
         }
@@ -205,7 +205,9 @@ impl<'a> Checker<'a> {
                 self.policy.clone().for_log(&signed.checkpoint.origin).check_signatures(signed)?;
                 return Ok(Trust::Ledger);
             }
-            Some(false) => return Err(format!("fork: the ledger has another history of {origin}")),
+            Some(false) => {
+                return Err(format!("fork: the ledger has a different history of {origin}"));
+            }
             None if ledger.is_some_and(|ledger| ledger.origin() != origin.ledger()) => {
                 return Err(format!(
                     "fork: the cluster was restored, and its ledger lacks this checkpoint of {origin}"
@@ -239,7 +241,7 @@ impl<'a> Checker<'a> {
         let mut others = self.roots.get(&(of.origin.as_str(), size)).into_iter().flatten();
         match others.find(|(other, _)| Some(*other) != root()) {
             Some((_, path)) => Err(format!(
-                "fork: {} has another history of {}, by entry {size}",
+                "fork: {} has a different history of {}, by entry {size}",
                 path.display(),
                 of.origin
             )),
@@ -258,7 +260,7 @@ impl<'a> Checker<'a> {
         let head = log.and_then(|log| log.first_with(size));
         if head.is_some_and(|head| head.size == size && Some(head.root) != root()) {
             return Err(format!(
-                "fork: the ledger has another history of {}, by entry {size}",
+                "fork: the ledger has a different history of {}, by entry {size}",
                 of.origin
             ));
         }

@@ -52,7 +52,9 @@ pub(super) fn check(
     {
         let (signed, until) = (show(ledger.as_of_ms), show(until_ms));
         findings.push(format!(
-            "the ledger has a cut end, or is too old: it was signed at {signed}, and must be signed {} after {until}", format_ms(RECORDED_WITHIN_MS)
+            "the ledger is truncated, or is too old: it was signed at {signed}, and must be \
+                signed {} after {until}",
+            format_ms(RECORDED_WITHIN_MS)
         ));
     }
     // The nodes could date their signatures back.
@@ -86,7 +88,7 @@ pub(super) fn check(
             unarchived += gap.end - due.clamp(gap.start, gap.end);
             let what = match end {
                 None => "is missing",
-                Some(end) if end <= gap.start => "has a cut end",
+                Some(end) if end <= gap.start => "is truncated",
                 Some(_) => "has a gap",
             };
             if gap.start < due {

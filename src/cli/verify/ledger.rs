@@ -135,7 +135,7 @@ impl History {
     /// Adds a bundle, which must begin within the events so far, or right after them.
     fn add(&mut self, policy: &Policy, input: &Input, header: &Header) -> Result<(), String> {
         let fork = |index: u64| {
-            format!("fork: another file has another history of the ledger, by event {index}")
+            format!("fork: another file has a different history of the ledger, by event {index}")
         };
         let (known, from) = (self.tree.size(), header.from);
         match self.tree.root_at(from) {

@@ -305,7 +305,7 @@ impl Log {
                 && last.expired <= head.expired
         });
         if !continues || head.expired > head.size {
-            return Err(format!("fork: it has another history of the log {}", self.title));
+            return Err(format!("fork: it has a different history of the log {}", self.title));
         }
         self.heads.push((now, head));
         Ok(())

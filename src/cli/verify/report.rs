@@ -41,8 +41,7 @@ impl Report<'_> {
             lines.extend(self.checked.logs.values().flat_map(|entries| self.bundles(entries)));
         }
         lines.extend(self.ledger.into_iter().flat_map(|ledger| self.ledger(ledger)));
-        let unchecked =
-            self.inputs.unfinished.iter().map(|path| (&**path, "it was not written to its end"));
+        let unchecked = self.inputs.unfinished.iter().map(|path| (&**path, "it is incomplete"));
         let unchecked = unchecked.chain(
             self.checked
                 .skipped

@@ -58,11 +58,11 @@ impl Authority {
         let name = certificate.common_name.filter(|name| name.starts_with(NAME));
         let (Some(name), Some(cluster), true) = (name, certificate.organization, certificate.is_ca)
         else {
-            return Err(refused("is no CA of tallykeep certs init"));
+            return Err(refused("is not a CA created by `tallykeep certs init`"));
         };
         let key = KeyPair::from_pem(&pair.key)?;
         if key.public_key_raw() != certificate.public_key {
-            return Err(refused("is not of the key beside it"));
+            return Err(refused("does not match the private key"));
         }
         if certificate.not_after_ms <= now_ms {
             return Err(refused("has expired"));

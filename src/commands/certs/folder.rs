@@ -70,7 +70,7 @@ impl Folder {
         if names.iter().any(|name| name == own_name) {
             return Ok(names);
         }
-        Err(Error::Authority { path, why: format!("is not made out to {own_name}") })
+        Err(Error::Authority { path, why: format!("is not issued to {own_name}") })
     }
 
     /// Writes new files; if one of them is there already, none.

@@ -90,7 +90,7 @@ fn days() -> clap::builder::RangedI64ValueParser<u32> {
 
 /// Reads `1=one.example,10.0.0.1`.
 fn node(text: &str) -> Result<Node, String> {
-    let example = "an example: 1=one.example,10.0.0.1";
+    let example = "expected ID=HOSTS, such as 1=one.example,10.0.0.1";
     let (id, hosts) = text.split_once('=').ok_or(example)?;
     let id = id.parse().ok().filter(|id| *id > 0).ok_or(example)?;
     let hosts: Vec<String> = hosts.split(',').map(|host| host.trim().to_owned()).collect();
@@ -107,7 +107,7 @@ pub enum Error {
     #[error("{0}")]
     Arguments(String),
     /// A file would be overwritten.
-    #[error("{} is there already: nothing was made", .0.display())]
+    #[error("{} already exists; nothing was changed", .0.display())]
     Exists(PathBuf),
     /// A file cannot be read or written.
     #[error("{}: {source}", path.display())]
@@ -129,7 +129,7 @@ pub enum Error {
         why: String,
     },
     /// A certificate cannot be made.
-    #[error("cannot make a certificate: {0}")]
+    #[error("cannot create a certificate: {0}")]
     Make(#[from] rcgen::Error),
 }
 
@@ -182,7 +182,7 @@ fn issued(
         .iter()
         .map(|Node { id, hosts }| {
             if !ids.insert(*id) {
-                return Err(Error::Arguments(format!("node {id} is named twice")));
+                return Err(Error::Arguments(format!("node {id} appears twice")));
             }
             let name = authority.node_name(*id);
             let names = std::iter::once(name.clone()).chain(hosts.iter().cloned()).collect();
@@ -196,7 +196,7 @@ fn renew(path: &Path, ids: Vec<u64>, days: u32, now_ms: u64) -> Result<(), Error
     let authority = folder.load_ca(now_ms)?;
     let ids = if ids.is_empty() { folder.node_ids()? } else { ids };
     if ids.is_empty() {
-        return Err(Error::Arguments(format!("{} has no node's certificate", path.display())));
+        return Err(Error::Arguments(format!("{} has no node certificates", path.display())));
     }
     let mut files = Vec::new();
     for id in ids {

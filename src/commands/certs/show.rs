@@ -56,7 +56,7 @@ fn describe(text: &mut String, file: &Path, certificate: &Certificate, now_ms: u
         day(*not_before_ms),
         day(*not_after_ms),
     )
-    .expect("text can be written");
+    .expect("writing to a String cannot fail");
 }
 
 fn day(ms: u64) -> String {

@@ -288,7 +288,7 @@ async fn what_is_out_of_bounds_is_an_error_also_in_an_outage() {
     let named = |name: &str| Limit { name: Some(name.to_owned()), ..LIMIT };
     let bucket = || Limit { algorithm: Algorithm::TokenBucket, ..LIMIT };
     for (limits, what) in [
-        (vec![], "there must be a type"),
+        (vec![], "needs a limit, or a type"),
         (vec![Limit::new(1 << 53, 1)], "requests must be an integer from 0"),
         (vec![Limit::new(1, 0)], "window_ms must be an integer from 1"),
         (vec![Limit::new(1, 34_560_000_001)], "window_ms must be an integer from 1"),
@@ -561,7 +561,7 @@ async fn an_export_that_breaks_off_or_stalls_is_an_error_of_its_reader() {
         assert_eq!(export.next().await.unwrap().as_deref(), Some(b"first\n".as_slice()));
         let error = export.next().await.unwrap_err();
         assert_eq!((error.kind(), error.is_retryable()), (ErrorKind::NoAnswer, true));
-        assert!(error.to_string().starts_with("the export broke off: "), "{error}");
+        assert!(error.to_string().starts_with("the export was interrupted: "), "{error}");
         assert_eq!(cut.requests().len(), 1);
     }
 }
@@ -570,8 +570,8 @@ async fn an_export_that_breaks_off_or_stalls_is_an_error_of_its_reader() {
 async fn an_export_without_its_end_is_not_taken_for_a_whole_one() {
     let without_length = "HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n{}\n";
     let cases = [
-        (Reply::Whole(200, String::new(), "{}\n{".to_owned()), "its end is missing"),
-        (Reply::Raw(without_length), "without a length"),
+        (Reply::Whole(200, String::new(), "{}\n{".to_owned()), "unexpected end of data"),
+        (Reply::Raw(without_length), "has no length"),
     ];
     for (reply, why) in cases {
         let cut = node(move |_, _| reply.clone()).await;

@@ -81,10 +81,10 @@ fn a_rollback_is_caught_by_the_witness_or_by_a_kept_file() {
     copy.log(1, &["harmless"]);
     assert!(!copy.witness(0));
     assert_refused(witnessed(&copy, &[copy.bundle(1, 0)]), "fork");
-    assert_refused(witnessed(&cluster, &[copy.bundle(1, 0)]), "the ledger has another history");
+    assert_refused(witnessed(&cluster, &[copy.bundle(1, 0)]), "the ledger has a different history");
     assert_refused(
         witnessed(&cluster, &[copy.receipt(1, 1).to_text()]),
-        "the ledger has another history",
+        "the ledger has a different history",
     );
 
     assert_proven(
@@ -330,7 +330,7 @@ fn the_end_or_the_beginning_cannot_be_cut_off() {
     let (mut cluster, copy) = theft();
     assert_refused(
         witnessed(&cluster, &[copy.bundle(1, 0)]),
-        "has a cut end: no valid file has its entries 2 to 2",
+        "is truncated: no valid file has its entries 2 to 2",
     );
     assert_refused(witnessed(&cluster, &[cluster.bundle(1, 1)]), "entries 1 to 1");
     assert_refused(by_nodes(&cluster, &[cluster.bundle(1, 1)]), "entries 1 to 1");
@@ -468,10 +468,10 @@ fn an_archive_has_every_log_of_the_period() {
         without(&[4], None, None),
         "the log tenant/1 has a gap: no valid file has its entries 2 to 2",
     );
-    assert_refused(without(&[7], None, None), "the log tenant/1 has a cut end");
+    assert_refused(without(&[7], None, None), "the log tenant/1 is truncated");
     assert_refused(without(&[5], None, None), "the ledger's events");
     assert_refused(without(&[2, 5, 8], None, None), "no file has the ledger");
-    assert_refused(without(&[6, 7, 8], None, Some(102)), "the ledger has a cut end");
+    assert_refused(without(&[6, 7, 8], None, Some(102)), "the ledger is truncated");
     assert_proven(without(&[4], Some(102), Some(102)), "tenant/1: entries 1 to 1, 3 to 3.");
     assert_proven(without(&[0, 1, 6, 7], Some(101), Some(101)), "the archive has 2 logs");
 
