@@ -323,7 +323,7 @@ impl Settings {
         };
         if let Some(other) = self.allowed_hosts.iter().find(|name| !is_name(name)) {
             return Err(format!(
-                "allowed_hosts: {other:?} is no host name, without a port, as tally.example is"
+                "allowed_hosts: {other:?} must be a host name without a port, such as tally.example"
             ));
         }
         self.auth.as_ref().map_or(Ok(()), AuthSettings::validate)?;
@@ -339,10 +339,10 @@ impl Settings {
             check(ids.insert(id), || format!("two nodes have the id {id}"))?;
             for address in [&node.http, &node.peer] {
                 check_address(address)?;
-                check(addresses.insert(address), || format!("{address} is there twice"))?;
+                check(addresses.insert(address), || format!("{address} appears twice"))?;
             }
         }
-        check(ids.contains(&self.id), || format!("id {} is not among nodes", self.id))?;
+        check(ids.contains(&self.id), || format!("id {} is not listed in [[nodes]]", self.id))?;
         check_address(self.http())?;
         check_address(self.peer())?;
         check(self.http() != self.peer(), || {
@@ -586,7 +586,7 @@ mod tests {
             ("allowed_hosts = [\"*.example\"]", "allowed_hosts"),
             ("telemetry = { endpoint = \"collector:4318\" }", "telemetry.endpoint"),
             ("telemetry = { endpoint = \"https://u:p@collector\" }", "password"),
-            ("telemetry = { endpoint = \"http://collector/?a=b\" }", "end with its path"),
+            ("telemetry = { endpoint = \"http://collector/?a=b\" }", "must not have a query"),
             ("telemetry = { sampling_ratio = 1.1 }", "sampling_ratio"),
             ("telemetry = { sampling_ratio = nan }", "sampling_ratio"),
             ("telemetry = { slow_request = \"0s\" }", "slow_request"),
@@ -606,10 +606,10 @@ mod tests {
     #[test]
     fn nodes_that_contradict_each_other_are_refused() {
         for (from, to, named) in [
-            ("id = 2\n        data", "id = 3\n        data", "id 3 is not among nodes"),
+            ("id = 2\n        data", "id = 3\n        data", "id 3 is not listed in [[nodes]]"),
             ("id = 1", "id = 2", "two nodes have the id 2"),
             ("id = 1", "id = 0", "at least 1"),
-            ("127.0.0.1:7101", "two.example:7002", "two.example:7002 is there twice"),
+            ("127.0.0.1:7101", "two.example:7002", "two.example:7002 appears twice"),
             ("cluster = \"test\"", "cluster = \"\"", "cluster"),
             ("data = \"data\"", "", "data"),
         ] {

@@ -237,7 +237,7 @@ async fn serve(settings: Settings) -> ExitCode {
     let (Ok(mut terminate), Ok(mut interrupt)) =
         (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
     else {
-        return fail(&"signals cannot be caught");
+        return fail(&"cannot install signal handlers");
     };
     let shutdown = Box::pin(async move {
         tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} }
@@ -245,7 +245,7 @@ async fn serve(settings: Settings) -> ExitCode {
     let code = match server::run(settings, shutdown).await {
         Ok(()) => exit::DONE,
         Err(ServeError::Untrusted(_)) => {
-            tracing::error!(error = %os::restart(), "cannot start this program again");
+            tracing::error!(error = %os::restart(), "cannot restart the process");
             exit::FAILED
         }
         Err(error) => {

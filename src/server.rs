@@ -104,7 +104,7 @@ pub enum ServeError {
     #[error("this node stopped: {0}")]
     Stopped(String),
     /// A newer process has run as this node since this process's data was copied. The next start catches up.
-    #[error("this process stopped, and has to be started again: {0}")]
+    #[error("this process stopped, and must be restarted: {0}")]
     Outdated(String),
     /// A newer process runs as this node.
     #[error("this process stopped: {0}")]
@@ -212,7 +212,7 @@ async fn serve_data(
         if let Some(alias) = bindings.aliases(binding).find(|alias| alias.name > binding.name) {
             let (one, other) = (&binding.name, &alias.name);
             tracing::warn!(
-                "the bindings {one} and {other} have the same objects, which a token for either reaches"
+                "the bindings {one} and {other} share their objects, so a token for either one can access them"
             );
         }
     }
@@ -539,7 +539,7 @@ impl Handler for PeerRequests {
             }
             // A log entry that is too large for a frame could not be replicated.
             if payload.len() > FORWARD_BYTES_MAX {
-                return Err(io::Error::other("a group larger than any node makes"));
+                return Err(io::Error::other("the forwarded group is too large"));
             }
             // No caller waits longer than this timeout. It frees the connection's slot for other requests.
             let submitted = leader.submit(codec::decode(&payload)?);

@@ -94,7 +94,7 @@ impl Archiver {
         tracing::warn!(
             log = shard.title,
             from,
-            "the archive lacks entries, which are written again"
+            "entries are missing from the archive: writing them again"
         );
         let path = self.write(object, from).await?;
         for file in damaged.iter().filter(|file| file.meta.location != path) {
@@ -196,14 +196,15 @@ impl Archiver {
         let mut download = self.archive.read(file).await?;
         let signed = &download.header().signed;
         if signed.checkpoint.root != *root {
-            return Err(Unread::damaged("it has another tree than the cluster"));
+            return Err(Unread::damaged("its tree differs from the cluster's"));
         }
         let mut is_signed = policy.check(signed).is_ok();
         // The events that must be proven, each with an entry that it must name.
         let mut unproven = BTreeSet::new();
         while let Some(chunk) = download.next().await? {
             for item in chunk.items {
-                let entry = item.entry.ok_or_else(|| Unread::damaged("it lacks a text"))?;
+                let entry =
+                    item.entry.ok_or_else(|| Unread::damaged("an entry's text is missing"))?;
                 unproven.extend(entry.redaction().map(|event| (event, item.index)));
             }
             for receipt in chunk.receipts {
@@ -211,13 +212,13 @@ impl Archiver {
                 let policy = policy.clone().for_log(&signed.checkpoint.origin);
                 is_signed &= policy.check(signed).is_ok();
                 let entries = redacted_by(&receipt, shard);
-                for entry in entries.ok_or_else(|| Unread::damaged("a receipt is wrong"))? {
+                for entry in entries.ok_or_else(|| Unread::damaged("invalid receipt"))? {
                     unproven.remove(&(*index, entry.index));
                 }
             }
         }
         if !unproven.is_empty() {
-            return Err(Unread::damaged("an entry is hidden, as if it were redacted"));
+            return Err(Unread::damaged("an entry is marked as redacted, but was not redacted"));
         }
         Ok(if is_signed { Verdict::Intact } else { Verdict::Unsigned })
     }

@@ -248,7 +248,7 @@ impl Archiver {
         self.node().reads().snapshot().await.map_err(io::Error::other)?;
         match self.node().leadership() == self.leadership {
             true => Ok(()),
-            false => Err(io::Error::other("this node has lost its leadership")),
+            false => Err(io::Error::other("this node is no longer the leader")),
         }
     }
 

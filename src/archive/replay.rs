@@ -71,7 +71,7 @@ impl Archiver {
             let root = self.own_root(&ledger::object(), ledger::NUMBER, file.entries.end).await?;
             if !root.is_some_and(|root| file.is_named_for(&root)) {
                 let path = &file.meta.location;
-                tracing::error!(%path, "the archive has another history of the ledger, which is kept");
+                tracing::error!(%path, "the archive has a different history of the ledger: keeping it");
                 forks.push(file);
             }
         }
@@ -134,7 +134,7 @@ impl Archiver {
                 }
                 rest.nth(results.len() - 1);
             }
-            tracing::info!(log = log.title, "redactions from the archive are applied again");
+            tracing::info!(log = log.title, "reapplying redactions from the archive");
         }
         Ok(is_complete)
     }

@@ -209,7 +209,7 @@ impl Archive {
         let Header { from, signed, .. } = reader.header();
         let entries = *from..signed.checkpoint.size;
         if entries != file.entries || !file.is_named_for(&signed.checkpoint.root) {
-            return Err(Unread::damaged("it has other entries than its name says"));
+            return Err(Unread::damaged("its entries do not match its name"));
         }
         Ok(Download { text, reader, is_at_end: false })
     }
@@ -307,7 +307,7 @@ impl Upload {
     /// Removes the parts that a bucket has got so far.
     pub async fn abort(mut self) {
         if let Err(error) = self.0.get_mut().abort().await {
-            tracing::warn!(%error, "the archive keeps parts of an unfinished file");
+            tracing::warn!(%error, "cannot remove the parts of an unfinished file from the archive");
         }
     }
 }

@@ -32,7 +32,7 @@ impl Archiver {
         let bundle = self.cosign.bundle(object, from).await.map_err(io::Error::other)?;
         let bundle = bundle.filter(|bundle| bundle.shard().first_sequence <= from);
         let mut bundle =
-            bundle.ok_or_else(|| io::Error::other("entries have expired meanwhile"))?;
+            bundle.ok_or_else(|| io::Error::other("entries expired in the meantime"))?;
         let (shard, signed) = (bundle.shard().clone(), bundle.signed().clone());
         let Checkpoint { size, root, .. } = signed.checkpoint;
         let folder = log_folder(&self.home, &shard.title, shard.number)?;

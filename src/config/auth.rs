@@ -28,7 +28,7 @@ impl AuthSettings {
         distinct.sort_unstable();
         distinct.dedup();
         check(distinct.len() == hashes.len(), || {
-            "auth.operator_sha256: a hash is there twice".into()
+            "auth.operator_sha256: a hash appears twice".into()
         })
     }
 }
@@ -41,7 +41,9 @@ fn read_hashes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<[u8; 32
     let texts = Vec::<String>::deserialize(deserializer)?;
     let read = |text: &String| -> Result<[u8; 32], D::Error> {
         hex::decode(text).ok().and_then(|bytes| bytes.try_into().ok()).ok_or_else(|| {
-            serde::de::Error::custom("a hash is 64 hexadecimal digits, and not the token itself")
+            serde::de::Error::custom(
+                "expected a hash of 64 hexadecimal digits, not the token itself",
+            )
         })
     };
     texts.iter().map(read).collect()

@@ -63,7 +63,7 @@ impl LedgerSettings {
             check(!ledger.is_node(&key.name), || format!("{} is the name of a node", key.name))?;
             // It would count twice towards the quorum.
             check(names.insert(key.name.clone()) && keys.insert(key.public), || {
-                format!("the name or the key of {} is there twice", key.name)
+                format!("the name or the key of {} appears twice", key.name)
             })?;
             Ok(Witness::new(key, HttpWitness::at(url).map_err(|why| format!("url: {why}"))?))
         };

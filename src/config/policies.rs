@@ -47,7 +47,7 @@ pub(super) fn validate(policies: &[PolicySettings]) -> Result<(), String> {
         check(!r#type.contains(char::is_control), || {
             format!("[[policies]] type {type:?} must have no control characters")
         })?;
-        check(seen.insert((binding, r#type)), || format!("[[policies]] {type:?} is there twice"))?;
+        check(seen.insert((binding, r#type)), || format!("[[policies]] {type:?} appears twice"))?;
     }
     Ok(())
 }

@@ -42,7 +42,7 @@ fn object_bytes_max_default(class: Class) -> Option<u64> {
 pub(super) fn validate(quotas: &[QuotaSettings]) -> Result<(), String> {
     let mut seen = BTreeSet::new();
     for QuotaSettings { binding, .. } in quotas {
-        check(seen.insert(binding), || format!("[[quotas]] {binding} is there twice"))?;
+        check(seen.insert(binding), || format!("[[quotas]] {binding} appears twice"))?;
     }
     Ok(())
 }
@@ -73,7 +73,7 @@ pub(super) fn resolve(
         let quota = StatedQuota { object_bytes_max: *object_bytes_max, objects_max: *objects_max };
         // Two bindings may have the same class of the same script, and so the same objects.
         check(resolved.insert(found.namespace.id(), quota).is_none(), || {
-            format!("[[quotas]] {binding}: its objects have the quota of another binding already")
+            format!("[[quotas]] {binding}: its objects already have the quota of another binding")
         })?;
     }
     Ok(resolved)

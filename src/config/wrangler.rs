@@ -48,7 +48,7 @@ pub(super) fn parse(text: &str, environment: Option<&str>) -> Result<Bindings> {
             return Err(refused(format!("{table}: a name must have 1 to {most} bytes")));
         }
         if list.iter().any(|other| other.name == name) {
-            return Err(refused(format!("{table}: the binding {name} is there twice")));
+            return Err(refused(format!("{table}: the binding {name} appears twice")));
         }
         let Some(class) = Class::from_name(&one.class_name) else {
             left_out.push(format!("{name} of the class {}", one.class_name));
@@ -65,7 +65,9 @@ pub(super) fn parse(text: &str, environment: Option<&str>) -> Result<Bindings> {
             .check(class, one.script_name.as_deref(), script.name.as_deref())
             .map_err(|why| refused(format!("{table}: the binding {name} {why}")))?;
         let script_name = one.script_name.or_else(|| script.name.clone()).ok_or_else(|| {
-            refused(format!("{table}: the binding {name} has no script_name, and the file no name"))
+            refused(format!(
+                "{table}: the binding {name} has no script_name, and the file has no name"
+            ))
         })?;
         list.push(Binding::new(name, class, &script_name));
     }
@@ -463,7 +465,7 @@ mod tests {
             script_name = "gate"
             "#;
         let twice = refusal(&one.repeat(2), None);
-        assert_eq!(twice, "durable_objects.bindings: the binding A is there twice");
+        assert_eq!(twice, "durable_objects.bindings: the binding A appears twice");
         let elsewhere = format!("{one}environment = \"production\"");
         assert!(refusal(&elsewhere, None).contains("script_name = "));
         let unknown = one.replace("RateLimiter", "Counter");

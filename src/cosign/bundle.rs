@@ -37,7 +37,7 @@ impl SignedLedger {
     /// The receipt of the event with this index.
     pub(super) fn prove(&self, event: u64) -> io::Result<tallykeep_tlog::Proof> {
         tree::receipt(&*self.snapshot, &self.shard, event, self.signed.clone(), |_| {
-            Err(io::Error::new(io::ErrorKind::InvalidData, "an event of the ledger was redacted"))
+            Err(io::Error::new(io::ErrorKind::InvalidData, "a ledger event is redacted"))
         })
     }
 }

@@ -59,7 +59,7 @@ impl Signed {
         if is_there && tree::tree(snapshot, shard, self.size).root()? == self.root {
             return Ok(());
         }
-        let message = "the audit log was changed since this node signed it";
+        let message = "the audit log has changed since this node signed it";
         Err(io::Error::new(io::ErrorKind::InvalidData, message))
     }
 }

@@ -22,7 +22,7 @@ pub(super) async fn run(cosign: Cosign, interval_ms: u64) {
             // One command records a limited number.
             Ok(true) => continue,
             Ok(false) => {}
-            Err(error) => tracing::debug!(%error, "the heads of audit logs are not recorded yet"),
+            Err(error) => tracing::debug!(%error, "cannot record the heads of the audit logs yet"),
         }
         sleep(POLL_INTERVAL).await;
     }

@@ -130,7 +130,7 @@ fn random() -> io::Result<Seed> {
 pub(super) async fn announce(node: Node, proposer: Proposer, keys: Arc<Keys>) {
     loop {
         let is_announced = update(&node, &proposer, &keys).await.unwrap_or_else(|error| {
-            tracing::debug!(%error, "this node's signing keys are not announced yet");
+            tracing::debug!(%error, "cannot announce this node's signing keys yet");
             false
         });
         sleep(if is_announced { ANNOUNCED_INTERVAL } else { POLL_INTERVAL }).await;
@@ -175,10 +175,10 @@ async fn update(node: &Node, proposer: &Proposer, keys: &Keys) -> io::Result<boo
         return Ok(false);
     }
     if log.is_some() {
-        tracing::warn!("no node has the key of the audit log any more: it gets a new one");
+        tracing::warn!("no node has the audit log's key any more: generating a new one");
     }
     let first = keys.seeds().log.first().map(SecretKey::new);
-    let first = first.ok_or_else(|| io::Error::other("this node knows no key for the log"))?;
+    let first = first.ok_or_else(|| io::Error::other("this node has no key for the log"))?;
     propose(proposer, Enroll { node: id, key, log: first.public(), replaces: log, incarnation })
         .await
 }

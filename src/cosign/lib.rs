@@ -191,7 +191,7 @@ impl Cosign {
             })
         });
         read.await.map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => Error::unavailable("the entry was removed meanwhile"),
+            io::ErrorKind::NotFound => Error::unavailable("the entry was removed in the meantime"),
             io::ErrorKind::InvalidData => {
                 report(&shard.title, &error);
                 Error::internal(error.to_string())
@@ -264,7 +264,9 @@ impl Cosign {
             }
             RequestKind::Erased => Ok(codec::encode(&erase::erased(&self.inner.node)?.erasure)),
             RequestKind::LogKey => self.inner.keys.exchange(&self.inner.node, payload).await,
-            other => Err(io::Error::other(format!("{other:?} is not about signatures"))),
+            other => {
+                Err(io::Error::other(format!("unexpected request kind {other:?} for signing")))
+            }
         }
     }
 }
@@ -272,7 +274,7 @@ impl Cosign {
 /// Tries until it succeeds, or until the request's deadline.
 async fn in_time<'a, T>(attempt: impl Fn() -> BoxFuture<'a, io::Result<T>>) -> Result<T> {
     let deadline = deadline::current();
-    let mut why = "no answer in time".to_owned();
+    let mut why = "timed out".to_owned();
     while let Ok(done) = timeout_at(deadline, attempt()).await {
         match done {
             Ok(done) => return Ok(done),
@@ -417,7 +419,7 @@ impl Inner {
         }
         let log = &shard.title;
         if others.len() >= needed {
-            report(log, &io::Error::other("most nodes have other entries"));
+            report(log, &io::Error::other("a majority of the nodes has different entries"));
             // A log that the others lack may just have expired.
             let is_outvoted = others.iter().filter(|(_, root)| root.is_some()).count() >= needed;
             return Compared { same, is_outvoted };

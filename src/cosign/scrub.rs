@@ -171,6 +171,6 @@ async fn verified(node: &Node, object: &ObjectRef, shard: &Shard, pauses: u32) -
 }
 
 fn differs(shard: u64) -> io::Error {
-    let message = format!("the entries of shard {shard} are not those of its tree");
+    let message = format!("the entries of shard {shard} do not match its tree");
     io::Error::new(io::ErrorKind::InvalidData, message)
 }

@@ -21,7 +21,7 @@ pub fn raise() -> usize {
         tracing::warn!(
             limit,
             connections,
-            "low limit of file descriptors (ulimit -n): fewer clients can connect"
+            "the file descriptor limit (ulimit -n) is low: raise it, or fewer clients can connect"
         );
     }
     connections

@@ -23,7 +23,9 @@ pub(crate) async fn listen(address: impl ToSocketAddrs) -> io::Result<TcpListene
             Err(refused) => error = Some(refused),
         }
     }
-    Err(error.unwrap_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "no such address")))
+    Err(error.unwrap_or_else(|| {
+        io::Error::new(io::ErrorKind::InvalidInput, "the address does not resolve")
+    }))
 }
 
 fn listen_at(address: SocketAddr) -> io::Result<TcpListener> {

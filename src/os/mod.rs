@@ -38,8 +38,8 @@ pub fn check_owner(data: &Path) -> io::Result<()> {
     let owner = owner(&data.join("log")).or_else(|| owner(data).filter(|_| user == 0));
     let Some(owner) = owner.filter(|owner| *owner != user) else { return Ok(()) };
     let message = format!(
-        "{} belongs to the user with the id {owner}, and the node could not read what this command writes as user {user}: \
-         run it as that user, for example with `runuser -u tallykeep -- tallykeep …`",
+        "{} is owned by user {owner}, so the node could not read files written by user {user}: run this \
+         command as the owner, for example with `runuser -u tallykeep -- tallykeep …`",
         data.display()
     );
     Err(io::Error::new(io::ErrorKind::PermissionDenied, message))

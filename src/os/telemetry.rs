@@ -37,6 +37,6 @@ pub fn init(format: LogFormat) {
         LogFormat::Json => lines.json().init(),
     }
     if let Some(error) = wrong {
-        tracing::warn!(%error, "{FILTER_VARIABLE} is not a filter; using {FILTER_DEFAULT}");
+        tracing::warn!(%error, "{FILTER_VARIABLE} is not a valid filter; using {FILTER_DEFAULT}");
     }
 }

@@ -258,7 +258,11 @@ impl Identity {
     /// Why the caller is refused.
     pub fn admit(&self, hello: &Hello) -> Result<Option<Start>, Refusal> {
         if hello.protocol != PROTOCOL {
-            return Err(format!("protocol {PROTOCOL} here, {} there", hello.protocol).into());
+            return Err(format!(
+                "protocol version mismatch: {PROTOCOL} on this node, {} on the peer",
+                hello.protocol
+            )
+            .into());
         }
         if *hello.cluster != *self.cluster {
             let why = format!("this is cluster {:?}, not {:?}", self.cluster, hello.cluster);
@@ -269,9 +273,9 @@ impl Identity {
         }
         if self.known.borrow().is_of_another_cluster(hello) {
             let why = format!(
-                "cluster {:?} began anew, from a backup, by `recover` or from empty disks, and one of nodes {} and {} \
-                 still has data from before, which may be the only copy. If the new beginning was meant, move that \
-                 node's data folder aside, and start it again",
+                "cluster {:?} was recreated (from a backup, by `recover` or on empty disks), and one of \
+                 nodes {} and {} still has data from before, which may be the only copy. If this was \
+                 intended, move that node's data folder aside, and restart it",
                 self.cluster, self.id, hello.from
             );
             return Err(why.into());
@@ -283,9 +287,9 @@ impl Identity {
             let is_running = heard.is_some_and(|at| at.elapsed() < CALLS_AGAIN);
             let what = match is_running {
                 true => {
-                    "another process runs as that node, on a copy of its data. Stop one of the two for good"
+                    "another process runs as that node, on a copy of its data. Stop one of the two permanently"
                 }
-                false => "this data is an old copy. The node gets what is missing from the others",
+                false => "this data is an old copy. The node will catch up from the others",
             };
             let why = format!("node {id} knows of a later start of node {from}: {what}");
             let later = Some(Later { start: self.starts_of(from), is_running });
@@ -306,7 +310,7 @@ impl Identity {
     ) -> Result<Option<Start>, String> {
         match welcome {
             Ok(Some(start)) if !self.record_start(hello.to, start) => {
-                Err(format!("node {} has started again elsewhere since", hello.to))
+                Err(format!("node {} has since been restarted elsewhere", hello.to))
             }
             Ok(start) => Ok(start),
             Err(refusal) => {

@@ -77,7 +77,10 @@ impl Link {
         let sent = self.calls.try_send(Call { kind, payload: payload.into(), reply });
         async move {
             sent.map_err(|_| {
-                io::Error::new(io::ErrorKind::WouldBlock, "too many requests wait for the peer")
+                io::Error::new(
+                    io::ErrorKind::WouldBlock,
+                    "too many requests are waiting for the peer",
+                )
             })?;
             answer.await.unwrap_or_else(|_| Err(broken("the link was closed")))
         }
@@ -127,7 +130,7 @@ async fn run(peer: Peer, reply_timeout: Duration, mut waiting: mpsc::Receiver<Ca
                     Ok(Err(error)) => error,
                     _ => io::Error::new(io::ErrorKind::TimedOut, "the peer did not answer"),
                 };
-                tracing::debug!(peer = peer.to, address, %error, "peer not reached");
+                tracing::debug!(peer = peer.to, address, %error, "cannot reach a peer");
                 // The next attempt goes to the next address, if there is another one.
                 attempt += 1;
                 let fail = |call: Call| {
@@ -262,7 +265,7 @@ async fn run_connection(
             pending.replies.retain(|_, reply| !reply.is_closed());
             let silent = pending.silent_since.map_or(Duration::ZERO, |since| since.elapsed());
             if silent > reply_timeout {
-                return Err(broken(format!("the peer was silent for {} ms", silent.as_millis())));
+                return Err(broken(format!("the peer sent nothing for {} ms", silent.as_millis())));
             }
         }
     };

@@ -98,7 +98,7 @@ pub async fn listen(mut listener: impl Accept, identity: Identity, handler: Arc<
                     }
                 }
                 Ok(Err(error)) => log_refusal(&refusal_lines, None, &error.to_string()),
-                Err(_) => log_refusal(&refusal_lines, None, "no TLS handshake in time"),
+                Err(_) => log_refusal(&refusal_lines, None, "TLS handshake timed out"),
             }
             drop(place);
         });
@@ -160,7 +160,10 @@ async fn serve_connection(
         while let Some(frame) = timeout(IDLE_TIMEOUT, stream.next()).await? {
             let mut frame = frame?;
             if frame.len() < 9 {
-                return Err(io::Error::new(io::ErrorKind::InvalidData, "a frame without a header"));
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "received a frame without a header",
+                ));
             }
             let (id, kind) = (frame.get_u64(), frame.get_u8());
             let payload = frame.freeze();
@@ -211,7 +214,7 @@ async fn serve_connection(
 fn admit(hello: &Hello, caller: &Caller, identity: &Identity) -> Result<Option<Start>, Refusal> {
     caller
         .is_node(hello.from)
-        .map_err(|why| format!("not proved to be node {}: {why}", hello.from))?;
+        .map_err(|why| format!("cannot authenticate the peer as node {}: {why}", hello.from))?;
     identity.admit(hello)
 }
 

@@ -127,7 +127,9 @@ impl Names {
             None if lookups.len() >= HOST_NAMES_MAX => {
                 let ended = lookups.iter().filter(|(_, (_, answer))| answer.peek().is_some());
                 let oldest = ended.min_by_key(|(_, (at, _))| *at).map(|(name, _)| name.clone());
-                lookups.remove(&oldest.ok_or_else(|| io::Error::other("too many lookups wait"))?);
+                lookups.remove(
+                    &oldest.ok_or_else(|| io::Error::other("too many pending DNS lookups"))?,
+                );
             }
             _ => {}
         }
@@ -152,7 +154,7 @@ impl Names {
                 elapsed_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX),
                 error = found.as_ref().err(),
                 left_out,
-                "a name resolves slowly or not at all: its last addresses are used, if it had any"
+                "DNS lookup is slow or failing: using the last known addresses, if any"
             );
         }
         if let Ok(found) = &found {

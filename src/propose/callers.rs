@@ -91,9 +91,9 @@ impl Callers {
             tracing::error!(
                 expected,
                 got = outcomes.len(),
-                "a group has a wrong number of outcomes"
+                "a group has the wrong number of outcomes"
             );
-            Err(Error::internal("a group has a wrong number of outcomes"))
+            Err(Error::internal("a group has the wrong number of outcomes"))
         });
         match result {
             Ok(outcomes) => {

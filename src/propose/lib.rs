@@ -292,7 +292,7 @@ impl Proposer {
         check_version(&command, self.node.progress().borrow().version)?;
         let bytes = codec::encoded_len(&command);
         if bytes > COMMAND_BYTES_MAX {
-            let message = "the request needs too much space in the log: send fewer entries at once";
+            let message = "the request is too large for the log: send fewer entries at once";
             return Err(Error::new(Kind::TooLarge, "body_too_large", message));
         }
         if !self.backlog.enter(bytes) {

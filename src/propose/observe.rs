@@ -126,7 +126,7 @@ pub(super) fn reservations(node: &Node) {
             let reservations = i64::try_from(all.open).unwrap_or(i64::MAX);
             gauges().reservations.set(reservations);
         }
-        Err(error) => tracing::error!(%error, "the reservations cannot be read"),
+        Err(error) => tracing::error!(%error, "cannot read the reservations"),
     }
 }
 
@@ -136,7 +136,7 @@ pub(super) fn alarms(node: &Node) {
         Leadership::Local { .. } => match next_alarm(node.state(), node.steady_ms()) {
             Ok(alarm) => alarm.map_or(0, |at_ms| node.steady_ms().saturating_sub(at_ms)),
             Err(error) => {
-                tracing::error!(%error, "the alarms cannot be read");
+                tracing::error!(%error, "cannot read the alarms");
                 return;
             }
         },

@@ -47,7 +47,7 @@ pub(super) async fn run(node: Node, leader: LeaderQueue) {
         let due = match next_alarm(node.state(), node.steady_ms() + POLL_INTERVAL_MS) {
             Ok(alarm) => alarm.map_or(latest_ms, |at_ms| at_ms.min(latest_ms)),
             Err(error) => {
-                tracing::error!(%error, "the alarms cannot be read");
+                tracing::error!(%error, "cannot read the alarms");
                 sleep(POLL_INTERVAL).await;
                 continue;
             }

@@ -255,7 +255,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if applied != meta.last_log_id {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("a snapshot of {:?} holds {applied:?}", meta.last_log_id),
+                format!(
+                    "the snapshot for {:?} contains the state at {applied:?}",
+                    meta.last_log_id
+                ),
             ));
         }
         self.history.load(&*self.store, applied, self.machine.hash())?;

@@ -40,7 +40,7 @@ impl Node {
                 let marks = inner.state.checkpoint(path)?;
                 Ok((marks, inner.state.machine_at(path)?))
             })?;
-            let applied = marks.applied.ok_or_else(|| io::Error::other("an empty state"))?;
+            let applied = marks.applied.ok_or_else(|| io::Error::other("the state is empty"))?;
             let applied: LogId = codec::decode(&applied)?;
             let files = checkpoint.files()?;
             let listed = files.iter().cloned();
@@ -66,7 +66,7 @@ impl Node {
             _ => Error::unreadable(error),
         })?;
         let (applied, bytes) = (backup.contents.applied, backup.contents.state_bytes());
-        tracing::info!(applied, bytes, "a backup begins");
+        tracing::info!(applied, bytes, "starting a backup");
         Ok(backup)
     }
 }

@@ -96,8 +96,8 @@ pub fn check(change: &Change) -> std::result::Result<(), String> {
 
 /// The error for a step that no majority has confirmed in time. The leader may have appended it.
 fn unconfirmed() -> Error {
-    let message = "no majority of the nodes has confirmed the step in time. It may still take effect, as soon as \
-        one answers";
+    let message = "a majority of the nodes did not confirm the step in time. It may still take \
+        effect once a majority answers";
     Error::new(Kind::Unknown, "unknown_outcome", message)
 }
 
@@ -156,10 +156,12 @@ impl Inner {
     /// Makes one membership change, if this node leads.
     pub(super) async fn change(&self, change: Change) -> std::result::Result<Changed, Refused> {
         let Leadership::Local { .. } = self.leadership() else {
-            return Err(Refused::Unavailable("this node does not lead".to_owned()));
+            return Err(Refused::Unavailable("this node is not the leader".to_owned()));
         };
         let Ok(_changing) = self.changing.try_lock() else {
-            return Err(Refused::Unavailable("another change is under way".to_owned()));
+            return Err(Refused::Unavailable(
+                "another membership change is in progress".to_owned(),
+            ));
         };
         match change {
             Change::Add { id, http, peer } => self.add(id, NodeAddress { http, peer }).await,
@@ -197,7 +199,7 @@ impl Inner {
             .iter()
             .find(|(other, at)| **other == id || at.http == node.http || at.peer == node.peer);
         if let Some((other, at)) = taken {
-            let message = format!("node {other} at {} is a member", at.peer);
+            let message = format!("node {other} at {} is already a member", at.peer);
             return Err(conflict(Code::AlreadyMember, message));
         }
         if members.nodes.len() >= NODES_MAX {
@@ -212,7 +214,10 @@ impl Inner {
             conflict(Code::NotReached, message)
         })?;
         if status.role != Role::Joining {
-            let message = format!("node {id} at {} has data of its own", node.peer);
+            let message = format!(
+                "node {id} at {} already has data: start it on an empty data folder",
+                node.peer
+            );
             return Err(conflict(Code::NotEmpty, message));
         }
         let version = self.progress.borrow().version;
@@ -249,7 +254,7 @@ impl Inner {
             voters.retain(|voter| Some(*voter) != instead_of);
         }
         self.must_have_quorum(&members, force).await?;
-        tracing::info!(id, ?instead_of, "giving a vote");
+        tracing::info!(id, ?instead_of, "promoting a learner to voter");
         let mut changes = vec![ChangeMembers::AddVoterIds(BTreeSet::from([id]))];
         changes.extend(instead_of.map(|other| ChangeMembers::RemoveVoters([other].into())));
         self.write(ChangeMembers::Batch(changes)).await
@@ -261,7 +266,7 @@ impl Inner {
             return Ok(());
         }
         if !members.is_voter(id) {
-            tracing::info!(id, "removing a node that has no vote");
+            tracing::info!(id, "removing a learner");
             return self.write(ChangeMembers::RemoveNodes([id].into())).await;
         }
         for voters in &mut members.voters {
@@ -282,7 +287,7 @@ impl Inner {
         }
         self.must_be_member(id)?;
         if !self.members().is_voter(id) {
-            return Err(conflict(Code::NotMember, format!("node {id} has no vote")));
+            return Err(conflict(Code::NotMember, format!("node {id} is not a voter")));
         }
         // Asked now, because a node that has just become ready must not be refused.
         match self.peers.ask_status(id).await {
@@ -311,7 +316,7 @@ impl Inner {
             return Ok(());
         }
         self.transfer_leadership(STEP_TIMEOUT, false).await;
-        Err(Refused::Unavailable("another node is to lead first".to_owned()))
+        Err(Refused::Unavailable("leadership must be transferred to another node first".to_owned()))
     }
 
     fn must_be_member(&self, id: u64) -> Step {
@@ -329,7 +334,7 @@ impl Inner {
         if force || members.has_quorum(is_out) {
             return Ok(());
         }
-        let message = "no majority of the nodes that would be left answers";
+        let message = "a majority of the remaining nodes does not answer";
         Err(conflict(Code::LosesQuorum, message))
     }
 
@@ -402,7 +407,7 @@ impl Inner {
                 tracing::info!(id, http = node.http, peer = node.peer, "a node has a new address");
                 let moved = ChangeMembers::SetNodes(BTreeMap::from([(id, node)]));
                 if let Err(refused) = self.write(moved).await {
-                    tracing::warn!(?refused, "the new address is not in the log yet");
+                    tracing::warn!(?refused, "cannot write the new address to the log yet");
                 }
             }
             if !members.is_joint() {
@@ -414,10 +419,7 @@ impl Inner {
                 && let Ok(_changing) = self.changing.try_lock()
                 && let Err(refused) = self.finish().await
             {
-                tracing::warn!(
-                    ?refused,
-                    "the membership change is incomplete for now: it will be retried"
-                );
+                tracing::warn!(?refused, "the membership change is incomplete: retrying");
             }
         }
     }
@@ -427,7 +429,7 @@ fn refusal(error: ClientWriteError<TypeConfig>) -> Refused {
     match error {
         ClientWriteError::LogEntryDiscarded(_) => Refused::Unknown,
         ClientWriteError::ForwardToLeader(_) => {
-            Refused::Unavailable("this node does not lead any more".to_owned())
+            Refused::Unavailable("this node is no longer the leader".to_owned())
         }
         other => Refused::Unavailable(other.to_string()),
     }

@@ -309,7 +309,7 @@ fn log(report: &api::Clock, logged: &mut Vec<&'static str>) {
         tracing::warn!(cluster_ms = time, wall_ms = wall_time, unconfirmed_ms, "{warning}");
     }
     if warnings.is_empty() && !logged.is_empty() {
-        tracing::info!("the clocks are in order again");
+        tracing::info!("the clocks agree again");
     }
     *logged = warnings;
 }

@@ -98,7 +98,7 @@ fn version_min() -> u8 {
 impl Status {
     /// JSON and not bincode, so that builds with more or fewer fields understand each other.
     pub(super) fn to_wire(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("a status is JSON")
+        serde_json::to_vec(self).expect("a status serializes to JSON")
     }
 
     /// # Errors

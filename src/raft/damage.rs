@@ -65,9 +65,7 @@ impl Node {
                 return;
             }
             if !std::mem::replace(&mut is_logged, true) {
-                tracing::warn!(
-                    "this node goes on voting until the others are a majority without it"
-                );
+                tracing::warn!("this node keeps voting until the others are a majority without it");
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -106,7 +104,7 @@ pub async fn set_aside(
                 .is_ok_and(|is_lifted| is_lifted)
             {
                 tracing::warn!(
-                    "the disk can be read again: this node starts on its data, and verifies it"
+                    "the disk is readable again: starting on the existing data, and verifying it"
                 );
                 return;
             }
@@ -128,7 +126,8 @@ pub async fn set_aside(
         match moved {
             Ok(copy) => {
                 let (reason, what, copy) = (finding.reason(), finding.what(), copy.display());
-                tracing::warn!(reason, what, %copy, "set this node's data aside: it gets a new copy from the others");
+                tracing::warn!(reason, what, %copy, "moved this node's data aside: it will get \
+                    a new copy from the others");
                 return;
             }
             Err(error) => {

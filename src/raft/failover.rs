@@ -57,7 +57,7 @@ impl Inner {
             {
                 Ok(self.status().to_wire())
             }
-            _ => Err(io::Error::other("this node does not find its leader gone")),
+            _ => Err(io::Error::other("this node does not consider its leader dead")),
         }
     }
 
@@ -130,7 +130,7 @@ impl Inner {
         if !is_fittest || !members.has_quorum(|node| agreeing.iter().all(|it| it.id != node)) {
             return false;
         }
-        tracing::warn!(leader, "the leader's process has ended: this node stands for election");
+        tracing::warn!(leader, "the leader's process has exited: starting an election");
         // openraft ignores this if the vote has changed meanwhile.
         let request = TransferLeaderRequest::new(vote, id, None);
         matches!(self.raft.handle_transfer_leader(request).await, Ok(Ok(())))

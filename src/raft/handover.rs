@@ -59,7 +59,7 @@ impl Inner {
                 to = self.successor(asked.iter().flatten(), to_fit);
             }
             let Some(to) = to else { return };
-            tracing::info!(to, "handing leadership over");
+            tracing::info!(to, "transferring leadership");
             if self.raft.trigger().transfer_leader(to).await.is_err() {
                 return;
             }

@@ -177,7 +177,7 @@ impl History {
         let before = self.peers().insert(peer, (asked, differs));
         if differs && before.is_none_or(|(_, differed)| !differed) {
             let (own, other) = (self.position().map(|it| it.index), position.map(|it| it.index));
-            tracing::error!(peer, own, other, "a peer has another history than this node");
+            tracing::error!(peer, own, other, "a peer has a different history than this node");
         }
         Ok(())
     }
@@ -198,7 +198,7 @@ impl History {
         }
         match self.differs_from(peer) {
             Some(false) => Ok(()),
-            Some(true) => Err(io::Error::other("the peer has another history")),
+            Some(true) => Err(io::Error::other("the peer has a different history")),
             None => Err(io::ErrorKind::TimedOut.into()),
         }
     }
@@ -229,7 +229,7 @@ impl Inner {
             if self.members().has_quorum(|node| !differs(node)) || self.is_left_out(differs) {
                 let index = self.progress.borrow().applied.unwrap_or(0);
                 let what =
-                    format!("a majority of the nodes has another history, up to entry {index}");
+                    format!("a majority of the nodes has a different history, up to entry {index}");
                 self.damage.report(Finding::Diverged(what));
                 return;
             }

@@ -101,7 +101,7 @@ impl Inner {
     pub(super) fn check_leader_commits(&self) -> Result<(), String> {
         match self.leadership() {
             Leadership::Local { .. } if self.leading.is_stalled() => {
-                Err("this node leads, but cannot commit".to_owned())
+                Err("this node is the leader, but cannot commit".to_owned())
             }
             Leadership::Remote(leader) if self.peers.is_stalled(leader) => {
                 Err("the leader cannot commit".to_owned())
@@ -137,14 +137,14 @@ impl Inner {
             let is_stalled = stalled.add(obstacle.is_some()) >= self.patience();
             match (self.leading.is_stalled.swap(is_stalled, Ordering::Relaxed), is_stalled) {
                 (false, true) => {
-                    tracing::warn!(why = obstacle, "this node leads, but cannot commit")
+                    tracing::warn!(why = obstacle, "this node is the leader, but cannot commit")
                 }
                 (true, false) => tracing::info!("this node can commit again"),
                 _ => {}
             }
             let why = obstacle.or((!self.is_reached()).then_some("no majority can connect to it"));
             if useless.add(why.is_some() && self.others_may_elect()) >= self.patience() {
-                tracing::warn!(why, "this node steps down, so that another one can lead");
+                tracing::warn!(why, "stepping down, so that another node can lead");
                 self.step_down(term).await;
                 useless = Streak::default();
             }

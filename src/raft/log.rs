@@ -205,7 +205,10 @@ impl Log {
         if self.last_after(applied).await? != last_log_id
             && let Some(applied) = applied
         {
-            tracing::info!(applied = applied.index, "the log is behind the state: it begins again");
+            tracing::info!(
+                applied = applied.index,
+                "the log is behind the state: resetting the log"
+            );
             self.truncate_after(last_purged_log_id).await?;
             self.purge(applied).await?;
         }

@@ -50,8 +50,7 @@ impl Metadata {
             None if snapshots.were_used()? => return Err(missing("log/ and state/ are")),
             None if is_used(log)? || state.marks().index.is_some() => {
                 return Err(refused(
-                    "it was written by an earlier build, whose data this one does not read: start on an \
-                     empty data folder",
+                    "it was written by an earlier build in an unsupported format: start on an empty data folder",
                 ));
             }
             None => {
@@ -95,7 +94,7 @@ impl Metadata {
             None => return Err(missing("state/ is")),
         }
         if log.purged_to() > applied {
-            return Err(damaged("state/ is older than the log begins: it has lost its end"));
+            return Err(damaged("state/ is older than the first log entry: it has lost writes"));
         }
         snapshots.remove_foreign(self.join.folder)
     }
@@ -134,7 +133,7 @@ pub(super) fn read(log: &dyn LogStorage) -> io::Result<Option<Metadata>> {
     let Some(bytes) = log.get_meta(Meta::Node)? else { return Ok(None) };
     codec::decode(&bytes).map(Some).map_err(|error| {
         refused(format!(
-            "it was written by another build, whose formats this one does not read ({error}): start on an empty data \
+            "it was written by another build in an unsupported format ({error}): start on an empty data \
              folder, or with that build"
         ))
     })
@@ -263,7 +262,7 @@ pub(super) mod tests {
         metadata(dir.path(), "c", 1).await.unwrap();
         fs::remove_dir_all(&state).unwrap();
         fs::rename(&old, &state).unwrap();
-        refused(dir.path(), "state/ is older than the log begins").await;
+        refused(dir.path(), "state/ is older than the first log entry").await;
     }
 
     #[tokio::test]

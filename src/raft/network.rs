@@ -159,8 +159,8 @@ impl Peer {
                 peer = self.id,
                 timeout_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX),
                 left_out,
-                "a peer did not answer in time for an election. If this repeats, the round trip and a sync of its \
-                 disk take too long: raise raft.election_min_ms and raft.election_max_ms on all nodes"
+                "a vote request timed out. If this repeats, the round trip and the peer's disk sync take too \
+                 long: raise raft.election_min_ms and raft.election_max_ms on all nodes"
             );
         }
     }
@@ -358,7 +358,7 @@ impl NetVote<TypeConfig> for Peer {
         let tie_breaker = self.network.tie_breaker.count();
         let answer: VoteResponse<_> = self.rpc(RequestKind::PreVote, &request, &option).await?;
         if answer.vote_granted && self.network.tie_breaker.count() != tie_breaker {
-            return Err(unreachable_peer(io::Error::other("another node stands first")));
+            return Err(unreachable_peer(io::Error::other("yielding to another candidate")));
         }
         Ok(answer)
     }
@@ -388,7 +388,7 @@ impl NetSnapshot<TypeConfig> for Peer {
         };
         reply.and_then(|reply| codec::decode(&reply)).map_err(|error| {
             if let Some(left_out) = self.network.snapshot_failures.allow() {
-                tracing::warn!(peer = self.id, %error, left_out, "a snapshot did not reach its follower");
+                tracing::warn!(peer = self.id, %error, left_out, "cannot send a snapshot to a follower");
             }
             StreamingError::Unreachable(Unreachable::new(&error))
         })

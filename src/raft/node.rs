@@ -286,7 +286,7 @@ impl Node {
             }
             // If Raft panicked, the channel is closed.
             if let Some(Err(_)) = metrics.changed().now_or_never() {
-                return "Raft has ended without a reason; it may have panicked".to_owned();
+                return "Raft stopped unexpectedly; it may have panicked".to_owned();
             }
             // Polled, because the metrics change several times with every entry, and waking up for each change is
             // expensive.
@@ -466,7 +466,7 @@ impl Node {
             RequestKind::ReadIndex => {
                 let was = self.leadership();
                 let Leadership::Local { .. } = was else {
-                    return Err(io::Error::other("this node does not lead"));
+                    return Err(io::Error::other("this node is not the leader"));
                 };
                 // Shares a heartbeat round with other readers. Stops when this node loses leadership: a later round
                 // would ask the new leader, which may be asking this node.
@@ -474,7 +474,7 @@ impl Node {
                 tokio::select! {
                     point = point => Ok(codec::encode(&point.map_err(io::Error::other)?)),
                     () = self.leadership_changed_from(was) => {
-                        Err(io::Error::other("this node does not lead any more"))
+                        Err(io::Error::other("this node is no longer the leader"))
                     }
                 }
             }

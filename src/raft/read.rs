@@ -98,7 +98,7 @@ impl Reads {
         let ReadIndex { index, steady_ms, position, .. } = self.read_index(deadline).await?;
         let applied = self.until_applied(index, deadline).await?;
         if self.inner.history.contradicts(position) {
-            return Err(Error::unavailable("this node has another history than the leader"));
+            return Err(Error::unavailable("this node has a different history than the leader"));
         }
         // A new leader's clock may be behind until it has applied its predecessors' entries. The time applied here is
         // never behind anything that was acknowledged.
@@ -151,7 +151,7 @@ impl Reads {
     /// The read index of a round that begins after this was called.
     async fn read_index(&self, deadline: Instant) -> Result<ReadIndex> {
         let (reply, read_index) = oneshot::channel();
-        self.waiting.try_send(reply).map_err(|_| Error::overloaded("too many readers wait"))?;
+        self.waiting.try_send(reply).map_err(|_| Error::overloaded("too many pending reads"))?;
         match timeout_at(deadline, read_index).await {
             Ok(Ok(read_index)) => Ok(read_index),
             _ => Err(Error::unavailable("no leader answered in time")),
@@ -204,8 +204,8 @@ async fn answer_readers(
                     metrics().read_rounds.observe(began.elapsed().as_secs_f64());
                     break Some(read_index);
                 }
-                Ok(Err(error)) => tracing::debug!(%error, "a read index was not to be had"),
-                Err(_) => tracing::debug!("a read index did not come in time"),
+                Ok(Err(error)) => tracing::debug!(%error, "read index failed"),
+                Err(_) => tracing::debug!("read index timed out"),
             }
             waiting.retain(|reader: &oneshot::Sender<ReadIndex>| !reader.is_closed());
             if inner.check_quorum().is_err() {
@@ -232,7 +232,7 @@ async fn fetch_read_index(inner: &Inner) -> io::Result<ReadIndex> {
             let index = inner.read_index_as_leader().await?;
             let steady_ms = inner.steady_ms_for_reads(term);
             let steady_ms =
-                steady_ms.ok_or_else(|| io::Error::other("the time is not known yet"))?;
+                steady_ms.ok_or_else(|| io::Error::other("the cluster's time is not known yet"))?;
             Ok(ReadIndex { index, steady_ms, position: None, time: None })
         }
         Leadership::Remote(leader) => {
@@ -264,7 +264,7 @@ impl Inner {
             return Ok(());
         }
         let error = last.error.clone();
-        Err(error.unwrap_or_else(|| "this node has not heard from a majority lately".to_owned()))
+        Err(error.unwrap_or_else(|| "this node has not heard from a majority recently".to_owned()))
     }
 
     fn last_read(&self) -> MutexGuard<'_, LastRead> {

@@ -98,7 +98,7 @@ impl Survivor {
         let metadata = metadata::read(&*self.log)?.ok_or_else(no_data)?;
         if metadata.join.state == JoinState::Rejoining {
             return Err(io::Error::other(
-                "this node has lost its data before, and has not got all of it back",
+                "this node lost its data earlier, and has not fully caught up",
             ));
         }
         metadata.check_parts(&*self.log, &*self.state, &self.snapshots)?;

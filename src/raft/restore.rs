@@ -50,8 +50,10 @@ pub async fn initialize_restored(
 ) -> io::Result<()> {
     let (log, state, snapshots) = stores;
     check(state, contents)?;
-    let term =
-        contents.term.checked_add(TERM_GAP).ok_or_else(|| invalid("a term past all terms"))?;
+    let term = contents
+        .term
+        .checked_add(TERM_GAP)
+        .ok_or_else(|| invalid("the backup's term is too large"))?;
     let start = LogId::new_term_index(term, contents.applied);
     let voters = vec![members.keys().copied().collect()];
     let membership = Membership::new(voters, members).map_err(io::Error::other)?;
@@ -70,11 +72,11 @@ pub async fn initialize_restored(
 
 /// Checks that the state is the one that the backup's contents describe.
 fn check(state: &StateStore, contents: &Contents) -> io::Result<()> {
-    let applied = decode_applied(state)?.ok_or_else(|| invalid("a backup without a state"))?;
+    let applied = decode_applied(state)?.ok_or_else(|| invalid("the backup has no state"))?;
     let machine = Machine::load(state)?;
     let found = (applied.leader_id.term, applied.index, hex::encode(machine.hash()));
     if found != (contents.term, contents.applied, contents.state_hash.clone()) {
-        return Err(invalid("the state in the backup is not the one that it says to hold"));
+        return Err(invalid("the state in the backup does not match its description"));
     }
     Ok(())
 }

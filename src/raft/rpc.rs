@@ -78,7 +78,7 @@ impl Rpc {
                 self.transfers.write(from, codec::decode(payload)?).await.map(|()| Vec::new())
             }
             RequestKind::SnapshotEnd => self.end(from, codec::decode(payload)?).await,
-            other => Err(io::Error::other(format!("{other:?} is not a request of Raft"))),
+            other => Err(io::Error::other(format!("unexpected request kind {other:?} for Raft"))),
         }
     }
 
@@ -136,7 +136,7 @@ impl Rpc {
     async fn begin(&self, from: u64, begin: Begin) -> io::Result<Vec<u8>> {
         self.gate.check_may_follow(begin.vote.leader_id.term)?;
         self.check_disk()?;
-        tracing::info!(from, files = begin.manifest.files.len(), "a snapshot is coming");
+        tracing::info!(from, files = begin.manifest.files.len(), "receiving a snapshot");
         self.transfers.begin(from, begin.manifest).await?;
         Ok(Vec::new())
     }

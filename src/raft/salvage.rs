@@ -184,7 +184,7 @@ impl<'a> Replay<'a> {
         let mut rest = Self { next, ..Self::default() };
         rest.changes.insert((Table::Register, keys::MACHINE.to_vec()), registers);
         if entries.contains_key(&next) {
-            lost(format!("the state for log entry {next}, so the log is read on without one"));
+            lost(format!("the state before log entry {next}, so the log is read without it"));
         }
         let mut seen = BTreeSet::new();
         for (index, entry) in entries.range(next..) {

@@ -83,7 +83,7 @@ impl Inner {
         }
         self.gate.check_open()?;
         if self.is_removed() {
-            return Err("this node is not a member of its cluster any more".to_owned());
+            return Err("this node is no longer a member of its cluster".to_owned());
         }
         self.check_quorum().map_err(|error| error.message)?;
         self.check_leader_commits()?;

@@ -81,7 +81,7 @@ impl IncomingSnapshots {
                 |_: &u64, transfer: &mut IncomingSnapshot| transfer.changed.elapsed() >= IDLE_MAX;
             let idle: Vec<_> = self.by_peer().extract_if(.., is_idle).collect();
             for (from, transfer) in idle {
-                tracing::info!(from, "a snapshot has stopped coming: its files are removed");
+                tracing::info!(from, "a snapshot transfer stalled: removing its files");
                 // Large files take a while. It fails only if the node is being stopped.
                 let remove = move || {
                     drop(transfer);
@@ -98,7 +98,7 @@ impl IncomingSnapshots {
 }
 
 fn no_transfer() -> io::Error {
-    io::Error::new(io::ErrorKind::NotFound, "no such snapshot transfer; begin again")
+    io::Error::new(io::ErrorKind::NotFound, "unknown snapshot transfer: start it again")
 }
 
 #[cfg(test)]

@@ -73,7 +73,7 @@ async fn refusing(
     {
         tracing::warn!(%error, "cannot count the copies that were set aside");
     }
-    let (waiting, why) = watch::channel("it asks the other nodes".to_owned());
+    let (waiting, why) = watch::channel("asking the other nodes".to_owned());
     let found = finding.describe();
     let why = Arc::new(move || format!("{found}; it waits to be rebuilt: {}", *why.borrow()));
     let (stop, stopping) = oneshot::channel::<()>();

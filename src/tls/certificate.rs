@@ -47,7 +47,7 @@ impl Certificate {
     }
 
     pub(super) fn of(der: &CertificateDer<'_>) -> Result<Self, String> {
-        let broken = |error| format!("holds what is no certificate: {error}");
+        let broken = |error| format!("invalid certificate: {error}");
         let certificate = x509_cert::Certificate::from_der(der).map_err(broken)?;
         let certificate = certificate.tbs_certificate();
         let names = certificate.get_extension::<SubjectAltName>().map_err(broken)?;

@@ -129,9 +129,9 @@ fn authorities(path: &Path, pem: &[u8]) -> Result<Ca, Error> {
 /// Describes a parse error of a file that should hold a `what`, without quoting the file.
 fn describe(error: &PemError, what: &str) -> String {
     match error {
-        PemError::NoItemsFound => format!("holds no {what} in PEM"),
-        PemError::Base64Decode(_) => format!("holds a {what} that is not Base64"),
-        PemError::MissingSectionEnd { .. } => format!("holds a {what} without an end"),
-        _ => "is not PEM".to_owned(),
+        PemError::NoItemsFound => format!("contains no {what} in PEM format"),
+        PemError::Base64Decode(_) => format!("contains a {what} with invalid Base64"),
+        PemError::MissingSectionEnd { .. } => format!("contains a truncated {what}"),
+        _ => "is not in PEM format".to_owned(),
     }
 }

@@ -19,8 +19,8 @@ pub fn node_name(cluster: &str, id: u64) -> String {
 pub fn check_cluster_name(cluster: &str) -> Result<(), String> {
     server_name(cluster, u64::MAX).map(|_| ()).map_err(|()| {
         format!(
-            "the cluster's name {cluster:?} cannot be part of a DNS name, which nodes' certificates \
-             need: letters, digits, - and _, at most 63 of them between dots"
+            "the cluster name {cluster:?} must be valid in a DNS name, for the nodes' certificates: letters, \
+             digits, - and _, at most 63 between dots"
         )
     })
 }

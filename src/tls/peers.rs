@@ -38,8 +38,9 @@ impl PeerTls {
     /// # Errors
     /// If a file cannot be read, or peers would refuse the certificate.
     pub fn load(files: Files, cluster: &str, id: u64) -> Result<(Self, FileContents), Error> {
-        let name = server_name(cluster, id)
-            .map_err(|()| Error::new(&files.certificate, "the cluster's name is no DNS name"))?;
+        let name = server_name(cluster, id).map_err(|()| {
+            Error::new(&files.certificate, "the cluster name is not a valid DNS name")
+        })?;
         let contents = files.read()?;
         let current = make(&files, &contents, &name)?;
         let cluster = cluster.to_owned();
@@ -62,7 +63,7 @@ impl PeerTls {
         let stream = TlsAcceptor::from(self.configs().server.clone()).accept(stream).await?;
         let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let certificate =
-            shown.ok_or_else(|| io::Error::other("no certificate was shown"))?.clone();
+            shown.ok_or_else(|| io::Error::other("the peer presented no certificate"))?.clone();
         Ok((stream, PeerCertificate { certificate, cluster: self.cluster.clone() }))
     }
 
@@ -77,7 +78,7 @@ impl PeerTls {
         stream: S,
     ) -> io::Result<CalledStream<S>> {
         let name = server_name(&self.cluster, to)
-            .map_err(|()| io::Error::other("the cluster's name is no DNS name"))?;
+            .map_err(|()| io::Error::other("the cluster name is not a valid DNS name"))?;
         TlsConnector::from(self.configs().client.clone()).connect(name, stream).await
     }
 }
@@ -128,7 +129,7 @@ impl PeerCertificate {
     /// The expected name, and the names that the certificate has instead.
     pub fn is_node(&self, id: u64) -> Result<(), String> {
         let name = server_name(&self.cluster, id)
-            .map_err(|()| "the cluster's name is no DNS name".to_owned())?;
+            .map_err(|()| "the cluster name is not a valid DNS name".to_owned())?;
         check_name(&self.certificate, &name)
     }
 }

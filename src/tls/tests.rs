@@ -146,7 +146,7 @@ fn an_invalid_file_is_named() {
         ("node.key", "", "node.key: holds no private key"),
         ("ca.crt", "", "ca.crt: holds no certificate"),
         ("node.key", "-----BEGIN PRIVATE KEY-----\n!\n-----END PRIVATE KEY-----\n", "Base64"),
-        ("node.crt", "-----BEGIN CERTIFICATE-----\nAAAA\n", "without an end"),
+        ("node.crt", "-----BEGIN CERTIFICATE-----\nAAAA\n", "truncated"),
         ("node.crt", "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n", "node.crt"),
     ] {
         let dir = tempfile::tempdir().unwrap();

@@ -41,7 +41,10 @@ pub async fn watch(watched: Vec<(Arc<dyn Reloadable>, FileContents)>, clock: Arc
     for watch in &watches {
         if watch.watched.files().key_is_open() {
             let key = watch.watched.files().key.display().to_string();
-            tracing::warn!(key, "the private key is open to all users of this machine");
+            tracing::warn!(
+                key,
+                "the private key is accessible to all users of this machine: restrict its permissions"
+            );
         }
     }
     let mut ticks = interval(CERTIFICATE_POLL_INTERVAL);

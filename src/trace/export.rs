@@ -46,7 +46,7 @@ pub fn is_secure(endpoint: &str) -> bool {
 fn url(endpoint: &str) -> Result<Url, String> {
     // Without the URL, which may have a password.
     let wrong = |why: &str| format!("the collector's URL {why}");
-    let mut url = Url::parse(endpoint).map_err(|error| wrong(&format!("is none: {error}")))?;
+    let mut url = Url::parse(endpoint).map_err(|error| wrong(&format!("is invalid: {error}")))?;
     if !matches!(url.scheme(), "http" | "https") {
         return Err(wrong("must begin with http:// or https://"));
     }
@@ -55,7 +55,7 @@ fn url(endpoint: &str) -> Result<Url, String> {
         return Err(wrong("must not have a user or a password"));
     }
     if url.query().is_some() || url.fragment().is_some() {
-        return Err(wrong("must end with its path"));
+        return Err(wrong("must not have a query or a fragment"));
     }
     {
         let mut segments = url.path_segments_mut().map_err(|()| wrong("has no host"))?;
@@ -87,7 +87,9 @@ impl Exporter {
             .redirect(reqwest::redirect::Policy::none())
             .no_proxy()
             .build()
-            .map_err(|error| format!("no client for the collector: {}", reasons(&error)))?;
+            .map_err(|error| {
+                format!("cannot create the HTTP client for the collector: {}", reasons(&error))
+            })?;
         Ok(Self {
             queue,
             client,
@@ -135,7 +137,7 @@ impl Exporter {
         let body = match spawn_blocking(move || otlp::body(&resource, &batch)).await {
             Ok(body) => Bytes::from(body),
             Err(error) => {
-                self.refused(&format!("they were not made ready: {error}"));
+                self.refused(&format!("encoding failed: {error}"));
                 return spans;
             }
         };
@@ -145,7 +147,7 @@ impl Exporter {
             match self.send(body.clone()).await {
                 Ok(Reply { partial_success: Some(partial) }) if partial.rejected() > 0 => {
                     let (count, why) = (partial.rejected(), partial.error_message.escape_debug());
-                    self.refused(&format!("of {spans} it refuses {count}: {why}"));
+                    self.refused(&format!("it rejected {count} of {spans} spans: {why}"));
                     return count.min(spans);
                 }
                 Ok(_) => {
@@ -192,7 +194,7 @@ impl Exporter {
 
     fn taken(&mut self) {
         if self.outage.ends() {
-            tracing::info!("the collector takes spans again");
+            tracing::info!("the collector accepts spans again");
         }
     }
 }

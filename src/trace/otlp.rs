@@ -38,7 +38,7 @@ pub(super) fn body(resource: &Value, batch: &[FinishedSpan]) -> Vec<u8> {
     let scope = json!({"name": "tallykeep", "version": env!("CARGO_PKG_VERSION")});
     let scoped = json!([{"scope": scope, "spans": spans}]);
     let body = json!({"resourceSpans": [{"resource": resource, "scopeSpans": scoped}]});
-    serde_json::to_vec(&body).expect("a value is JSON")
+    serde_json::to_vec(&body).expect("a value serializes to JSON")
 }
 
 /// A request's span, and its child spans.

@@ -54,7 +54,7 @@ impl WitnessClient for HttpWitness {
             let mut body = Vec::new();
             while let Some(chunk) = response.chunk().await.map_err(cause)? {
                 if body.len() + chunk.len() > WITNESS_ANSWER_BYTES_MAX {
-                    return Err(io::Error::other("its answer is too long"));
+                    return Err(io::Error::other("the answer is too long"));
                 }
                 body.extend_from_slice(&chunk);
             }

@@ -104,12 +104,15 @@ impl Witness {
         });
         match failure {
             None => {}
-            Some(Failure::Silent(why)) => tracing::warn!(witness, why, "a witness is silent"),
-            Some(Failure::Refused(why)) => tracing::warn!(witness, why, "a witness refuses"),
+            Some(Failure::Silent(why)) => tracing::warn!(witness, why, "a witness does not answer"),
+            Some(Failure::Refused(why)) => {
+                tracing::warn!(witness, why, "a witness refuses to cosign")
+            }
             Some(Failure::Conflict(why)) => tracing::error!(
                 witness,
                 why,
-                "the ledger does not continue what a witness has cosigned: it was rolled back or rewritten"
+                "the ledger is inconsistent with a checkpoint that a witness has cosigned: it was rolled \
+                 back or rewritten"
             ),
         }
     }
@@ -176,13 +179,13 @@ async fn round(cosign: &Cosign, started: Instant) -> io::Result<()> {
                 notes.insert(witness.key.name.clone(), note.to_text());
             }
             Ok(Err(failure)) => witness.ended(Some(&failure)),
-            Err(error) => tracing::debug!(%error, "a witness is asked again"),
+            Err(error) => tracing::debug!(%error, "retrying a witness"),
         }
     }
     if !notes.is_empty() {
         let witnessed = Witnessed { incarnation, size: signed.checkpoint.size, notes };
         if let Err(error) = proposer.execute(None, Operation::Witnessed(witnessed)).await {
-            tracing::warn!(%error, "the witnesses' cosignatures are not stored yet");
+            tracing::warn!(%error, "cannot store the witnesses' cosignatures yet");
             sleep(RETRY_INTERVAL).await;
         }
     }
@@ -228,7 +231,7 @@ async fn ask(
             return Ok(Err(Failure::Conflict(why)));
         }
     }
-    Err(io::Error::other("another node has sent a checkpoint meanwhile"))
+    Err(io::Error::other("another node has sent a checkpoint in the meantime"))
 }
 
 impl Cosign {

@@ -72,7 +72,7 @@ pub(super) fn read_answer(
     (status, body): (u16, &str),
 ) -> Result<Answer, Failure> {
     let refused = |why: &str| Failure::Refused(format!("{status}: {why}"));
-    let forked = || Failure::Conflict(format!("{status}: it has cosigned other events"));
+    let forked = || Failure::Conflict(format!("{status}: it has cosigned different events"));
     match status {
         200 => {
             let text = signed.checkpoint.text();
@@ -80,19 +80,21 @@ pub(super) fn read_answer(
             let note = SignedCheckpoint::parse(&format!("{text}\n{body}"));
             let mut signatures = note.into_iter().flat_map(|note| note.signatures);
             let signature = signatures.find(|signature| key.has_signed(&text, signature));
-            signature.map(Answer::Cosigned).ok_or_else(|| refused("no cosignature by its key"))
+            signature
+                .map(Answer::Cosigned)
+                .ok_or_else(|| refused("the answer has no cosignature by the witness's key"))
         }
         409 => match body.trim_end().parse() {
             // Before version 1.1 of the protocol, this is the answer to another root of the same size.
             Ok(size) if size == old => Err(forked()),
             Ok(size) => Ok(Answer::HasSize(size)),
-            Err(_) => Err(refused("the answer is no size")),
+            Err(_) => Err(refused("the answer is not a tree size")),
         },
         422 => Err(forked()),
         403 => Err(refused("it does not know the log's key")),
         404 => Err(refused("it does not know this log")),
         408 | 429 | 500.. => Err(Failure::Silent(format!("it answers {status}"))),
-        _ => Err(refused("this is no answer of a witness")),
+        _ => Err(refused("unexpected status for a witness")),
     }
 }
 

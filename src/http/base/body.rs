@@ -94,7 +94,7 @@ impl<S: Send + Sync, const MAX: usize> FromRequest<S> for Payload<MAX> {
     async fn from_request(request: Request, state: &S) -> Result<Self, Problem> {
         let (mut head, body) = request.into_parts();
         if head.uri.path().starts_with("/admin/") && !is_json(&head.headers) {
-            let why = "the routes under /admin take JSON alone: Content-Type: application/json";
+            let why = "the routes under /admin accept only Content-Type: application/json";
             return Err(Problem(Error::new(Kind::WrongType, "not_json", why)));
         }
         let ClientBudget { memory, .. } =
@@ -112,7 +112,7 @@ impl<S: Send + Sync, const MAX: usize> FromRequest<S> for Payload<MAX> {
             (_, Ok(Err(error))) | (Some(error), _) => Err(Problem(error)),
             (None, Ok(Ok(body))) => Ok(Self(decompressed(&head.headers, body, MAX, &memory)?)),
             (None, Err(_)) => {
-                let why = format!("the body did not come within {:?}", REQUEST_TIMEOUT);
+                let why = format!("the body did not arrive within {:?}", REQUEST_TIMEOUT);
                 Err(Problem(Error::invalid("slow_body", why)))
             }
         }
@@ -132,7 +132,7 @@ async fn read(
     let mut seen = 0;
     while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
         let frame = frame.map_err(|error| {
-            Error::invalid("broken_body", format!("the body could not be read: {error}"))
+            Error::invalid("broken_body", format!("cannot read the body: {error}"))
         })?;
         let Ok(piece) = frame.into_data() else { continue };
         seen += piece.len();
@@ -168,14 +168,17 @@ fn decompressed(headers: &HeaderMap, body: Bytes, max: usize, memory: &Claim) ->
         return Ok(body);
     }
     if !encoding.eq_ignore_ascii_case(b"gzip") {
-        let why = "a body can be compressed with gzip only: Content-Encoding: gzip";
+        let why = "unsupported Content-Encoding: only gzip is accepted";
         return Err(Error::new(Kind::WrongType, "unknown_encoding", why));
     }
     // A small body may decompress to gigabytes, so one byte more than the limit is enough.
     let mut decoder = MultiGzDecoder::new(&*body).take(max as u64 + 1);
     let mut plain = Vec::new();
     decoder.read_to_end(&mut plain).map_err(|error| {
-        Error::invalid("broken_body", format!("the body is not complete gzip data: {error}"))
+        Error::invalid(
+            "broken_body",
+            format!("the body is invalid or truncated gzip data: {error}"),
+        )
     })?;
     if plain.len() > max {
         return Err(too_large(max));

@@ -185,7 +185,7 @@ impl Budget {
 
     fn refusal(&self) -> Error {
         let what = self.what;
-        Error::overloaded(&format!("too many {what} are running, on this node or for this client"))
+        Error::overloaded(&format!("too many concurrent {what} on this node or for this client"))
     }
 
     /// Gives units to the waiting requests whose clients may have one, the oldest first.

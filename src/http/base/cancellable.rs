@@ -21,7 +21,7 @@ impl<T> Cancellable<T> {
 
     fn check(&self) -> io::Result<()> {
         if self.is_gone.is_cancelled() {
-            return Err(io::Error::new(io::ErrorKind::Interrupted, "the client has gone"));
+            return Err(io::Error::new(io::ErrorKind::Interrupted, "the client disconnected"));
         }
         Ok(())
     }

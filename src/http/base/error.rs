@@ -179,7 +179,7 @@ fn on_the_wire(
     id: &RequestId,
     problem: &api::Problem,
 ) -> Vec<u8> {
-    let body = serde_json::to_vec(problem).expect("a problem is JSON");
+    let body = serde_json::to_vec(problem).expect("a problem serializes to JSON");
     let head = format!(
         "HTTP/1.1 {status}\r\n{CONTENT_TYPE}: application/problem+json\r\n{headers}\
          {}: {}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n",
@@ -235,7 +235,7 @@ pub(crate) fn refused(refusal: Refusal) -> Error {
         }
         Refusal::CostExceedsLimit => Error::invalid(
             "cost_exceeds_limit",
-            "the cost is higher than the limit that applies, so waiting for room would not help",
+            "the cost exceeds the limit that applies, so it can never be admitted",
         ),
         Refusal::LimitsFull => Error::invalid(
             "too_many_limits",
@@ -243,7 +243,7 @@ pub(crate) fn refused(refusal: Refusal) -> Error {
         ),
         Refusal::OnlyReserved => Error::invalid(
             "only_reserved",
-            "a limit of concurrent requests needs POST /reserve: a check has no end",
+            "a concurrency limit requires POST /reserve, because a check is never released",
         ),
         Refusal::UnknownReservation => Error::new(
             Kind::NotFound,
@@ -253,7 +253,7 @@ pub(crate) fn refused(refusal: Refusal) -> Error {
         Refusal::ReservationSettled => Error::new(
             Kind::Conflict,
             "reservation_settled",
-            "the reservation is settled already; nothing was changed",
+            "the reservation is already settled; nothing was changed",
         ),
         Refusal::ReservationExpired => Error::new(
             Kind::Conflict,
@@ -263,12 +263,12 @@ pub(crate) fn refused(refusal: Refusal) -> Error {
         Refusal::ReservationsFull => Error::new(
             Kind::StorageFull,
             "reservations_full",
-            "this client has too many reservations that are not settled; nothing was changed",
+            "this client has too many open reservations; nothing was changed",
         ),
         Refusal::RevisionChanged => Error::new(
             Kind::Changed,
             "revision_changed",
-            "it has another revision than If-Match; nothing was changed",
+            "the revision does not match If-Match; nothing was changed",
         ),
         Refusal::RetentionLocked => Error::new(
             Kind::Conflict,
@@ -301,7 +301,7 @@ pub(crate) fn refused(refusal: Refusal) -> Error {
         ),
         Refusal::Held => Error::new(Kind::Conflict, "held", "a legal hold protects the entry"),
         Refusal::UnknownEntry => {
-            Error::new(Kind::NotFound, "unknown_entry", "the entry has expired meanwhile")
+            Error::new(Kind::NotFound, "unknown_entry", "the entry expired in the meantime")
         }
         Refusal::PoliciesFull => Error::new(
             Kind::Conflict,

@@ -92,7 +92,7 @@ fn decoded<const N: usize>(
         let place = names.iter().position(|known| *known == name);
         let place = place.ok_or_else(|| {
             let known = names.join(", ");
-            invalid(format!("there is no parameter {name:?} here; there are: {known}"))
+            invalid(format!("unknown parameter {name:?}; expected one of: {known}"))
         })?;
         if values[place].replace(value).is_some() {
             return Err(invalid(format!("{name} appears twice")));

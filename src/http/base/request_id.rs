@@ -42,13 +42,14 @@ impl RequestId {
     /// A new, unique id: 32 hexadecimal digits. A trace that begins with the request has the same id.
     pub(crate) fn new() -> Self {
         let own = TraceId::unique();
-        let value = HeaderValue::from_bytes(&own.digits()).expect("digits can stand in a header");
+        let value =
+            HeaderValue::from_bytes(&own.digits()).expect("digits are a valid header value");
         Self { value, own: Some(own) }
     }
 
     /// The id as text.
     pub(crate) fn text(&self) -> &str {
-        self.value.to_str().expect("it was looked at, or made of digits")
+        self.value.to_str().expect("the id was validated or generated")
     }
 
     /// The id as a header's value.

@@ -13,7 +13,7 @@ use tallykeep_types::error::{Error, Result};
 pub(crate) fn json_response(body: &impl Serialize) -> Response {
     // Most answers are to checks, and are shorter.
     let mut json = Vec::with_capacity(128);
-    serde_json::to_writer(&mut json, body).expect("a body of the API is JSON");
+    serde_json::to_writer(&mut json, body).expect("a body of the API serializes to JSON");
     response_of(json)
 }
 
@@ -30,5 +30,5 @@ pub(crate) fn iso(ms: u64) -> Result<String> {
         .ok()
         .and_then(DateTime::from_timestamp_millis)
         .map(|time| time.to_rfc3339_opts(SecondsFormat::Millis, true))
-        .ok_or_else(|| Error::internal(format!("no calendar has the time {ms} ms")))
+        .ok_or_else(|| Error::internal(format!("the time {ms} ms is out of range")))
 }

@@ -129,7 +129,7 @@ impl Acceptor {
             let stream = stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream));
             match stream {
                 Ok(stream) => self.admit(stream, from),
-                Err(error) => tracing::debug!("a client's connection was gone at once: {error}"),
+                Err(error) => tracing::debug!("a client disconnected immediately: {error}"),
             }
         }
     }

@@ -129,7 +129,7 @@ impl Server {
         _admission: Admission,
     ) {
         if let Err(error) = stream.set_nodelay(true) {
-            tracing::debug!("a client's connection was gone at once: {error}");
+            tracing::debug!("a client disconnected immediately: {error}");
             return;
         }
         let (stream, returned) = lingering_close::lend(stream, self.stall);
@@ -183,7 +183,7 @@ impl Server {
                 }
             }
             Ok(Err(error)) => tracing::debug!("a client's TLS handshake failed: {error}"),
-            Err(_) => tracing::debug!("a client's TLS handshake took too long"),
+            Err(_) => tracing::debug!("a client's TLS handshake timed out"),
         }
     }
 

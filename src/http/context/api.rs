@@ -71,11 +71,11 @@ pub(crate) struct Work {
 impl Default for Work {
     fn default() -> Self {
         Self {
-            long_bodies: Budget::new("long bodies", LONG_BODIES_MAX),
+            long_bodies: Budget::new("large uploads", LONG_BODIES_MAX),
             queries: Budget::new("queries", QUERIES_MAX),
-            inspections: Budget::new("looks at objects", INSPECTIONS_MAX),
-            hashes: Budget::new("hashes of the state", HASHES_MAX),
-            metrics: Budget::new("requests for metrics", METRICS_MAX),
+            inspections: Budget::new("inspections", INSPECTIONS_MAX),
+            hashes: Budget::new("state hashes", HASHES_MAX),
+            metrics: Budget::new("metrics requests", METRICS_MAX),
             exports: Budget::new("exports", EXPORTS_MAX),
             backups: Budget::new("backups", BACKUPS_MAX),
         }
@@ -96,7 +96,7 @@ impl Api {
             let source = Cancellable::new(source, is_gone);
             spawn_blocking(move || read(&source, now_ms))
                 .await
-                .map_err(|error| Error::internal(format!("reading the objects failed: {error}")))?
+                .map_err(|error| Error::internal(format!("cannot read the objects: {error}")))?
         };
         turn.run(work).await
     }

@@ -199,8 +199,8 @@ fn bare(value: &[u8]) -> Result<String> {
 fn malformed() -> Error {
     let bound = IDEMPOTENCY_KEY_BYTES_MAX;
     invalid(&format!(
-        "must be a string in double quotes, or without them and then without spaces, commas and \
-         semicolons: 1 to {bound} characters of ASCII; behind the quotes nothing, or ;ttl=SECONDS"
+        "must be 1 to {bound} ASCII characters: either in double quotes, optionally followed by \
+         ;ttl=SECONDS, or unquoted without spaces, commas and semicolons"
     ))
 }
 

@@ -33,7 +33,7 @@ impl FromRequestParts<Arc<Api>> for Place {
         let found =
             target.and_then(|target| Some((target, target.route()?, target.route()?.class?)));
         let (target, route, class) = found
-            .ok_or_else(|| Problem(Error::internal("the route says nothing of its objects")))?;
+            .ok_or_else(|| Problem(Error::internal("the route does not declare its objects")))?;
         let (object, binding) = if target.names_object() {
             target.object(&api.bindings).map(|(object, binding)| (Some(object), binding))?
         } else {

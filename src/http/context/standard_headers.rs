@@ -47,7 +47,7 @@ impl StandardHeaders {
             let comma = if policy.is_empty() { "" } else { ", " };
             let [limit, remaining, seconds] =
                 [limit, limit_decision.remaining, seconds].map(|number| number.min(INTEGER_MAX));
-            write!(policy, "{comma}{name};q={limit}").expect("a string takes everything");
+            write!(policy, "{comma}{name};q={limit}").expect("writing to a String cannot fail");
             write!(available, "{comma}{name};a={remaining};w={seconds}").expect("as above");
         };
         if shown.limits.is_empty() {
@@ -69,7 +69,7 @@ fn quoted(name: &str) -> String {
         match byte {
             b'"' | b'\\' => quoted.extend(['\\', byte.into()]),
             b' '..=b'~' => quoted.push(byte.into()),
-            _ => write!(quoted, "%{byte:02X}").expect("a string takes everything"),
+            _ => write!(quoted, "%{byte:02X}").expect("writing to a String cannot fail"),
         }
     }
     quoted + "\""

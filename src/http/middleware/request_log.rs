@@ -79,11 +79,11 @@ impl RequestLog {
                 write_line!(error, answered, left_out, "a request failed: {fault}");
             } else {
                 let Some(left_out) = self.failed.allow() else { return };
-                write_line!(warn, answered, left_out, "a request could not be carried out");
+                write_line!(warn, answered, left_out, "a request could not be served");
             }
         } else if is_refused(status, endpoint) {
             let Some(left_out) = self.refused.allow() else { return };
-            write_line!(warn, answered, left_out, "administration was refused");
+            write_line!(warn, answered, left_out, "an admin request was refused");
         } else if elapsed >= self.slow {
             let Some(left_out) = self.late.allow() else { return };
             write_line!(warn, answered, left_out, "a request was slow");
@@ -200,8 +200,8 @@ mod tests {
             told,
             [
                 "ERROR 500 1.0 POST /query B internal r - a request failed: the disk",
-                "WARN 503 1.0 POST /check - overloaded r t a request could not be carried out",
-                "WARN 403 1.0 POST /admin/members - scope_missing r - administration was refused",
+                "WARN 503 1.0 POST /check - overloaded r t a request could not be served",
+                "WARN 403 1.0 POST /admin/members - scope_missing r - an admin request was refused",
                 "WARN 200 100.0 POST /export - - r - a request was slow",
             ]
         );

@@ -243,12 +243,12 @@ fn by_name(binding: &Binding, name: &str) -> Result<ObjectRef> {
 
 fn by_id(binding: &Binding, id: &str) -> Result<ObjectRef> {
     if id.len() != 64 || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        return Err(Error::invalid("invalid_id", "an object's id is 64 hexadecimal digits"));
+        return Err(Error::invalid("invalid_id", "an object id must be 64 hexadecimal digits"));
     }
     binding.namespace.object_from_hex(id).ok_or_else(|| {
         Error::invalid(
             "foreign_id",
-            format!("the id belongs to another binding than {}", binding.name),
+            format!("the id does not belong to the binding {}", binding.name),
         )
     })
 }

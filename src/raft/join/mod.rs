@@ -315,9 +315,12 @@ impl Join {
         };
         assert!(
             next.start <= Some(next.record.claimed),
-            "a start is stored before it is announced"
+            "a start must be stored before it is announced"
         );
-        assert!(!next.may_vote() || next.start == Some(next.record.starts), "a voter has claimed");
+        assert!(
+            !next.may_vote() || next.start == Some(next.record.starts),
+            "a voter must have stored its current start"
+        );
         (next, note)
     }
 

@@ -213,13 +213,13 @@ impl Runner<'_> {
             }
             Note::NoData => tracing::warn!(
                 id,
-                "this node has no data, but its cluster does: it will get everything from the others"
+                "this node has no data, but its cluster does: it will catch up from the others"
             ),
             Note::OldData { peer } => tracing::warn!(
                 id,
                 peer,
-                "this node's data is older than a peer remembers, as if its disk came from an old copy, or from \
-                 a machine that still ran: it gets what is missing from the others before it votes"
+                "this node's data is older than a peer remembers (its disk may be an old copy, or a copy of \
+                 a running machine): it will catch up from the others before it votes"
             ),
             Note::Admitted => {
                 tracing::info!(
@@ -241,14 +241,14 @@ impl Runner<'_> {
                         "another node was restored from a backup, but this one was not"
                     }
                     Mismatch::NotRestored => "the peer has not been restored from the backup",
-                    Mismatch::OtherBackup => "the peer was restored from another backup",
-                    Mismatch::OtherMembers => "the peer has another list of nodes",
+                    Mismatch::OtherBackup => "the peer was restored from a different backup",
+                    Mismatch::OtherMembers => "the peer has a different list of nodes",
                 };
                 tracing::warn!(id, peer, "the cluster cannot start: {why}");
             }
             Note::WaitsForMajority => tracing::info!(
                 id,
-                "waiting for a majority of the nodes, also of those that only the configuration lists"
+                "waiting for a majority of the nodes, including those that only the configuration lists"
             ),
             Note::WaitsForLeader => tracing::warn!(
                 id,
@@ -282,7 +282,12 @@ impl Inner {
         let version = self.progress.borrow().version;
         if version_max < version {
             let node = from;
-            tracing::warn!(node, version_max, version, "a node does not know all commands in use");
+            tracing::warn!(
+                node,
+                version_max,
+                version,
+                "a node is too old for the cluster's version: upgrade it"
+            );
             return Ok(None);
         }
         let committed = self.read_index_as_leader().await?;
@@ -294,7 +299,7 @@ impl Inner {
         if self.leadership() != was {
             return Ok(None);
         }
-        tracing::warn!(node = from, "a node that has lost data rejoins");
+        tracing::warn!(node = from, "a node that lost data is rejoining");
         Ok(Some(Grant { term, index, incarnation: self.identity.incarnation() }))
     }
 }

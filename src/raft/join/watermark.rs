@@ -115,7 +115,7 @@ impl PeerWatermarks {
             match put_synced(&*self.log, Meta::Peers, &next).await {
                 Ok(()) => *self.stored() = next,
                 // The log cannot be written, so the node stops by itself.
-                Err(error) => tracing::warn!(%error, "cannot store what the peers reported"),
+                Err(error) => tracing::warn!(%error, "cannot store the peers' watermarks"),
             }
         }
     }

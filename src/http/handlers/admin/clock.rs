@@ -29,7 +29,7 @@ pub(crate) async fn set(State(api): State<Arc<Api>>) -> Result<Response, Problem
     api.cluster.reads().barrier(deadline::current()).await?;
     let before = api.cluster.fresh_clock_report().await;
     let Some(to_ms) = before.majority_time.filter(|ms| *ms >= CLOCK_SET_SINCE_MS) else {
-        let why = "no majority of the nodes' wall clocks is set, and agrees within 5 s: correct them first";
+        let why = "no majority of the nodes' wall clocks is set and agrees within 5 s: correct them first";
         return Err(Problem(Error::new(Kind::Conflict, "clocks_disagree", why)));
     };
     // Slewing removes a small difference, without a step back.

@@ -54,7 +54,7 @@ pub(crate) async fn list(
 ) -> Result<Response, Problem> {
     let names = ["binding", "prefix", "limit", "cursor"];
     let [binding, prefix, most, cursor] = named(uri.query().unwrap_or_default(), names)?;
-    let binding = binding.ok_or_else(|| invalid("binding must be given"))?;
+    let binding = binding.ok_or_else(|| invalid("binding is required"))?;
     let binding = api.bindings.find(&binding)?;
     let prefix = prefix.unwrap_or_default();
     if prefix.len() > OBJECT_NAME_BYTES_MAX {
@@ -123,8 +123,8 @@ fn row((key, value): (String, Bytes)) -> Result<Row> {
     let value = String::from_utf8(value.into()).map_err(|error| error.to_string());
     let value =
         value.and_then(|text| RawValue::from_string(text).map_err(|error| error.to_string()));
-    let value =
-        value.map_err(|why| Error::internal(format!("{key} is stored as no JSON: {why}")))?;
+    let value = value
+        .map_err(|why| Error::internal(format!("{key} is not stored as valid JSON: {why}")))?;
     Ok(Row { key, value })
 }
 

@@ -239,7 +239,7 @@ pub(crate) async fn put_exception(
         (Some(limits), false, false, _) => policy::Exception::Limits(limits),
         (None, true, false, _) => policy::Exception::Unlimited,
         (None, false, true, Some(until_ms)) => policy::Exception::Blocked { until_ms },
-        (None, false, true, None) => return Err(invalid("until: blocked needs it")),
+        (None, false, true, None) => return Err(invalid("until: required with blocked")),
         _ => return Err(invalid("expected one of limits, unlimited and blocked")),
     };
     let limits = exception.limits().to_vec();

@@ -28,8 +28,8 @@ pub(super) fn check_change(
         let mut gone = before.iter().filter(|old| !is_in(after, old));
         if let Some(old) = gone.find(|old| are_similar(old, new)) {
             let message = format!(
-                "{new} would start from zero, because it has another name, window or algorithm than {old}. \
-                 Nothing was changed. If that is meant, confirm it: --confirm, or ?confirm=true"
+                "{new} would start from zero, because its name, window or algorithm differs from {old}. \
+                 Nothing was changed. If this is intended, confirm it: --confirm, or ?confirm=true"
             );
             return Err(Error::new(Kind::Conflict, "confirmation_required", message));
         }

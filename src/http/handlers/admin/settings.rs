@@ -76,7 +76,7 @@ async fn apply(
     match api.proposer.configure(after.clone(), before.revision).await? {
         Outcome::Configured { revision } => Ok(answer(api, &after, revision)),
         Outcome::Refused(Refusal::RevisionChanged) => {
-            let message = "somebody else has changed the settings meanwhile; nothing was changed";
+            let message = "the settings were changed in the meantime; nothing was changed";
             Err(Error::new(Kind::Changed, "revision_changed", message))
         }
         other => Err(error::unexpected(&other)),

@@ -84,7 +84,7 @@ pub(crate) async fn revoke(State(api): State<Arc<Api>>, uri: Uri) -> Result<Resp
     let id = uri.path().rsplit('/').next().unwrap_or_default();
     let mut bytes = [0; 8];
     hex::decode_to_slice(id, &mut bytes)
-        .map_err(|_| invalid("a token's id is 16 hexadecimal digits"))?;
+        .map_err(|_| invalid("a token id must be 16 hexadecimal digits"))?;
     match api.proposer.execute(None, Operation::RevokeToken(TokenId(bytes))).await?.outcome {
         Outcome::TokenRevoked { existed } => {
             // The token is revoked, but this node may still accept it.
@@ -100,7 +100,7 @@ fn token(api: &Api, wanted: api::NewToken, now_ms: u64) -> Result<Token> {
     let api::NewToken { name, scopes, bindings, name_prefixes, ttl_ms, requests_per_second } =
         wanted;
     if scopes == Scopes::default() {
-        return Err(invalid("scopes must name at least one"));
+        return Err(invalid("scopes must not be empty"));
     }
     for (field, texts) in [("bindings", &bindings), ("namePrefixes", &name_prefixes)] {
         if texts.len() > TOKEN_PLACES_MAX {

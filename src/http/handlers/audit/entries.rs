@@ -148,7 +148,7 @@ fn page_response(Page { entries, cursor }: Page, archived_ms: Option<u64>) -> Re
     let begin = br#"{"entries":["#.to_vec();
     let mut end = format!(r#"],"count":{}"#, entries.len());
     if let Some(cursor) = cursor {
-        let cursor = serde_json::to_string(&cursor).expect("a string is JSON");
+        let cursor = serde_json::to_string(&cursor).expect("a string serializes to JSON");
         end += &format!(r#","cursor":{cursor}"#);
     }
     if let Some(archived_ms) = archived_ms {

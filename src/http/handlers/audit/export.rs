@@ -108,9 +108,7 @@ fn ahead<T: Send + 'static>(
             }
         }
     });
-    move || {
-        chunks.recv().unwrap_or_else(|_| Err(io::Error::other("the thread that reads has ended")))
-    }
+    move || chunks.recv().unwrap_or_else(|_| Err(io::Error::other("the reader thread stopped")))
 }
 
 /// `…/tlog/bundle`: a whole log, with what is needed to verify it without a node.
@@ -167,7 +165,7 @@ where
         Ok(()) => {}
         // A client may disconnect early. That is not an error.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
-            tracing::debug!("an export's client hung up");
+            tracing::debug!("the client of an export disconnected");
         }
         Err(error) if error.kind() == io::ErrorKind::TimedOut => {
             tracing::warn!("an export was cut off: {error}");

@@ -78,7 +78,10 @@ pub(crate) async fn import(
 
 fn progress(cursor: &str, dry_run: bool) -> Result<Progress> {
     opaque::from_text(cursor, IMPORT_CURSOR_CHARS_MAX).filter(|_| dry_run).ok_or_else(|| {
-        Error::invalid("bad_cursor", "a cursor must be from a dry run, and is for a dry run")
+        Error::invalid(
+            "bad_cursor",
+            "cursor must come from a dry run, and is only allowed in a dry run",
+        )
     })
 }
 

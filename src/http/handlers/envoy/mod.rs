@@ -212,7 +212,12 @@ fn report_uncounted(limiter: Option<&str>, error: &Error) {
     metrics::metrics().envoy_uncounted.inc();
     if let Some(left_out) = LINES.allow() {
         let why = error.message.as_str();
-        tracing::warn!(limiter, why, left_out, "a cost that a gateway has sent may not be counted");
+        tracing::warn!(
+            limiter,
+            why,
+            left_out,
+            "a cost reported by a gateway may not have been counted"
+        );
     }
 }
 
@@ -259,7 +264,7 @@ async fn by_rules<T, F: Future<Output = Result<Option<T>>>>(
             return Ok((rules, decided));
         }
     }
-    Err(Error::unavailable("the policies are changing all the time; try again"))
+    Err(Error::unavailable("the policies changed repeatedly during the request; try again"))
 }
 
 /// Finds what applies to a request, which may be `max` policies.

@@ -52,7 +52,7 @@ pub(crate) async fn reserve(
         (None, Some(checks)) if !has_more => (commands(&place, checks.into_iter().map(Ok))?, false),
         (None, None) => return Err(invalid("missing field `identifier`, or `checks`")),
         (_, Some(_)) => {
-            let why = "checks: not together with identifier, type, config or cost";
+            let why = "checks: not allowed with identifier, type, config or cost";
             return Err(invalid(why));
         }
     };

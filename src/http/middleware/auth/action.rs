@@ -149,7 +149,7 @@ fn refused(error: Error) -> Error {
         Kind::Unavailable | Kind::Overloaded => error,
         _ => {
             let message = format!(
-                "the admin audit log cannot be written, so nothing was done: {}",
+                "cannot write the admin audit log, so nothing was changed: {}",
                 error.message
             );
             Error::new(Kind::Unavailable, "not_recorded", message)

@@ -54,7 +54,7 @@ fn until(body: Body, over: impl Future<Output = ()> + Send + 'static) -> Body {
         let (mut pieces, mut over) = state?;
         select! {
             biased;
-            () = &mut over => Some((Err(axum::Error::new("the token is not valid any more")), None)),
+            () = &mut over => Some((Err(axum::Error::new("the token is no longer valid")), None)),
             piece = pieces.next() => piece.map(|piece| (piece, Some((pieces, over)))),
         }
     });

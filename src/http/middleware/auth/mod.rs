@@ -202,7 +202,7 @@ impl Guard {
     fn replace(&self, table: &Table) {
         if let Err(error) = table.replace(|| token::list(self.node.state())) {
             // Other code stops the node if its state cannot be read.
-            tracing::error!(%error, "the tokens cannot be read");
+            tracing::error!(%error, "cannot read the tokens");
         }
     }
 
@@ -309,7 +309,7 @@ impl Guard {
             && target.object(&self.bindings).is_ok_and(|(object, _)| self.record.is(&object))
         {
             let message = format!(
-                "{RECORD} is about the whole cluster, and the token {:?} is for some bindings or names",
+                "{RECORD} covers the whole cluster, but the token {:?} is limited to some bindings or names",
                 token.name
             );
             return Err(Error::new(Kind::Forbidden, "reserved_object", message));
@@ -335,7 +335,7 @@ fn check_name(token: &Token, name: Option<&str>) -> Result<()> {
 }
 
 fn not_current() -> Error {
-    let message = "this node is behind the cluster, and does not know which tokens are in force";
+    let message = "this node is behind the cluster, and cannot tell which tokens are valid";
     Error::unavailable(message)
 }
 

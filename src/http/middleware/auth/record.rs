@@ -34,7 +34,7 @@ impl Record {
     pub(super) async fn write(&self, entry: &Value) -> Result<()> {
         tracing::info!(target: "tallykeep::record", "{entry}");
         let Some((object, key)) = &self.shard else { return Ok(()) };
-        let entry = json::entry(&serde_json::to_vec(entry).expect("a value is JSON"))?;
+        let entry = json::entry(&serde_json::to_vec(entry).expect("a value serializes to JSON"))?;
         let shard = ShardRef::Object { object: object.clone(), key: *key };
         match self.proposer.record(entry.for_shard(shard)).await? {
             Outcome::Logged { .. } => Ok(()),
@@ -54,7 +54,7 @@ impl Record {
     /// [`Kind::Forbidden`] if `object` is the admin audit log.
     pub(crate) fn check_foreign(&self, object: Option<&ObjectRef>) -> Result<()> {
         if object.is_some_and(|object| self.is(object)) {
-            let message = format!("{RECORD} is written by the nodes alone");
+            let message = format!("only the nodes can write to {RECORD}");
             return Err(Error::new(Kind::Forbidden, "reserved_object", message));
         }
         Ok(())

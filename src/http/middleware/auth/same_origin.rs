@@ -109,8 +109,7 @@ fn shown(text: &str) -> String {
 
 fn host_not_allowed(host: &str) -> Error {
     let message = format!(
-        "the request is to the host {:?}, which this node does not know as its own. Add the name to \
-         allowed_hosts in the node's configuration, or use API tokens ([auth])",
+        "unknown host {:?}: add the name to allowed_hosts in the node's configuration, or use API tokens ([auth])",
         shown(host)
     );
     Error::new(Kind::Forbidden, "host_not_allowed", message)

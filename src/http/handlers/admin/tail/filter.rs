@@ -98,7 +98,7 @@ fn status(text: &str) -> Result<Status> {
         [b'1'..=b'5', b'0'..=b'9', b'0'..=b'9'] => text.parse().ok().map(Status::One),
         _ => None,
     };
-    status.ok_or_else(|| invalid("status must be a list of such as 429 or 4xx"))
+    status.ok_or_else(|| invalid("status must be a list of codes or classes, such as 429 or 4xx"))
 }
 
 /// Whether `text` matches `pattern`, in which `*` stands for any characters.

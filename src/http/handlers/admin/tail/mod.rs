@@ -109,7 +109,7 @@ async fn follow(mut watcher: Watcher, mut filter: Filter, sender: mpsc::Sender<B
 fn tell(text: &mut Vec<u8>, filter: &mut Filter, event: &TailedRequest) {
     if filter.takes(event) {
         text.extend_from_slice(b"event: request\ndata: ");
-        serde_json::to_writer(&mut *text, event).expect("an event is JSON");
+        serde_json::to_writer(&mut *text, event).expect("an event serializes to JSON");
         text.extend_from_slice(b"\n\n");
     }
 }
