@@ -11,7 +11,7 @@ const ADVICE = {
   overloaded: "The node is overloaded. Try again in a moment, or use another node.",
   insufficient_storage: "Too many nodes are low on disk space. Free space on them; writes then resume by themselves.",
   revision_changed: "Somebody else has changed or created it. The page shows it as it is now.",
-  unknown_outcome: "It may have been carried out or not. Check before you do it again.",
+  unknown_outcome: "It may or may not have been applied. Check before you do it again.",
 };
 
 function advice({ status, code }) {

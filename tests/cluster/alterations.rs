@@ -34,9 +34,9 @@ struct Alteration {
 }
 
 const CHANGED: By = By::Itself("an audit entry was changed after it was logged");
-const OTHER_TREE: By = By::Itself("are not those of its tree");
-const SIGNED: By = By::Itself("the audit log was changed since this node signed it");
-const OTHERS: By = By::Itself("most nodes have other entries");
+const OTHER_TREE: By = By::Itself("do not match its tree");
+const SIGNED: By = By::Itself("the audit log has changed since this node signed it");
+const OTHERS: By = By::Itself("a majority of the nodes has different entries");
 
 const ALTERATIONS: &[Alteration] = &[
     Alteration {
@@ -82,7 +82,7 @@ const ALTERATIONS: &[Alteration] = &[
                 .map(|key| delete(Table::Index, &key))
                 .collect()
         },
-        by: By::Itself("the index lacks entries"),
+        by: By::Itself("entries are missing from the index"),
     },
     Alteration {
         name: "an-entry-hidden-as-redacted",
@@ -94,7 +94,7 @@ const ALTERATIONS: &[Alteration] = &[
             let redacted = EntryRecord::new(at_ms, entry.terms, NO_SALT, body.as_bytes());
             vec![put(Table::Entry, key.clone(), redacted.encode())]
         },
-        by: By::Itself("the ledger has no event about it"),
+        by: By::Itself("the ledger has no event for it"),
     },
     Alteration {
         name: "entries-hidden-as-expired",
@@ -112,7 +112,7 @@ const ALTERATIONS: &[Alteration] = &[
             writes.push(log.record());
             writes
         },
-        by: By::Itself("entries are hidden as if they had expired"),
+        by: By::Itself("entries are marked as expired"),
     },
     Alteration {
         name: "entries-hidden-without-their-hashes",
@@ -156,7 +156,7 @@ const ALTERATIONS: &[Alteration] = &[
             let alarm = keys::alarm(Alarm::Shard, log.shard().first_ms, &object);
             [removed, vec![log.record(), put(Table::Alarm, alarm, Vec::new())]].concat()
         },
-        by: By::Itself("the ledger has not opened this log here"),
+        by: By::Itself("the ledger has no record of this log"),
     },
     Alteration {
         name: "a-hash-of-the-tree",
@@ -215,7 +215,7 @@ const ALTERATIONS: &[Alteration] = &[
             removed.push(Write::DeleteRange { table: Table::Entry, from, to });
             removed
         },
-        by: By::Itself("and this node does not"),
+        by: By::Itself("which are missing on this node"),
     },
 ];
 
@@ -349,7 +349,7 @@ async fn each_alteration_of_a_nodes_disk_is_found() {
     cluster.expect("an audit log on this node's disk was altered");
     cluster.expect("this node's data is damaged");
     cluster.expect("a node's audit log differs from that of the others");
-    cluster.expect("another history");
+    cluster.expect("a different history");
     let api = cluster.api().clone();
     let path = |name: &str, rest: &str| format!("/do/AUDIT_LOGGER/name/{name}/{rest}");
     let log = async |name: &str, entries: usize| {
@@ -387,7 +387,9 @@ async fn each_alteration_of_a_nodes_disk_is_found() {
 
         for Alteration { name, by, .. } in alterations {
             let (log_name, error) = match by {
-                By::Itself("and this node does not") => ("ledger", "and this node does not"),
+                By::Itself("which are missing on this node") => {
+                    ("ledger", "which are missing on this node")
+                }
                 By::Itself(error) => (*name, *error),
                 By::Histories => {
                     log(name, 1).await;

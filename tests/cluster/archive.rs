@@ -141,7 +141,7 @@ async fn every_log_expires_into_the_archive_and_queries_say_so() {
         let export = api.get(2, &format!("{log}/export?startTime={until_ms}")).await;
         assert!(export.header("x-archived-until").parse::<u64>().unwrap() >= until_ms);
         let proof = api.get(3, &format!("{log}/proof?id={id}")).await;
-        assert!(proof.problem(404, "unknown_entry").contains("into the archive"));
+        assert!(proof.problem(404, "unknown_entry").contains("are in the archive"));
         let later = json!({"startTime": until_ms + DAY_MS});
         let later = api.query_at(3, &format!("{log}/query"), &later).await;
         assert_eq!(later, json!({"entries": [], "count": 0}));
@@ -248,7 +248,7 @@ async fn an_old_disk_overwrites_no_history_and_brings_no_text_back() {
     let archive = Archive::new();
     let (folder, at_ms) = (archive.folder(), midnight_ms(3));
     let mut cluster = TestCluster::start_as(archive.setup(1, "")).await;
-    cluster.expect("another history of the ledger");
+    cluster.expect("a different history of the ledger");
     let (api, old) = (cluster.api().clone(), cluster.dir().join("old"));
     for id in ["a", "b"] {
         import(&api, id, at_ms, 0).await;

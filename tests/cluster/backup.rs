@@ -121,7 +121,7 @@ async fn a_new_cluster_begins_as_the_old_one_was() {
     fs::rename(files.path().join(format!("of-{follower}.tar")), &file).expect("the file");
     let check = run(&["restore".as_ref(), file.as_path(), "--check".as_ref()]).output().await;
     assert_eq!(check.0, Some(0), "{check:?}");
-    assert!(check.1.contains("The backup is whole."), "{check:?}");
+    assert!(check.1.contains("The backup is intact."), "{check:?}");
     for node in old.ids() {
         old.terminate(node).await;
     }
@@ -225,11 +225,11 @@ async fn what_is_no_whole_backup_or_no_new_node_is_refused_and_changes_nothing()
     let bytes = fs::read(&good).expect("the backup");
     let bad = files.path().join("bad.tar");
     for (kept, flipped, why) in [
-        (bytes.len() - 1, None, "it ends here, before its end"),
-        (bytes.len() / 2, None, "it ends here, before its end"),
+        (bytes.len() - 1, None, "unexpected end of file"),
+        (bytes.len() / 2, None, "unexpected end of file"),
         (bytes.len(), Some(bytes.len() / 2), "at byte"),
         (bytes.len(), Some(700), "at byte"),
-        (0, None, "it ends here, before its end"),
+        (0, None, "unexpected end of file"),
     ] {
         let mut bytes = bytes[..kept].to_vec();
         if let Some(flipped) = flipped {
@@ -268,7 +268,7 @@ async fn what_is_no_whole_backup_or_no_new_node_is_refused_and_changes_nothing()
     // Files that the node's user could not read. Only root can give a folder away.
     fs::create_dir_all(new.data(1)).expect("a folder");
     if chown(new.data(1), Some(12_345), None).is_ok() {
-        refused(&mut new, 1, &good, "belongs to the user with the id 12345").await;
+        refused(&mut new, 1, &good, "is owned by user 12345").await;
     }
     new.wipe(1);
 
@@ -278,7 +278,7 @@ async fn what_is_no_whole_backup_or_no_new_node_is_refused_and_changes_nothing()
     let config = new.config(1).to_str().expect("a path").to_owned();
     let (code, _, complaint) = run(&["serve", "--config", &config]).output().await;
     assert_eq!(code, Some(1), "{complaint}");
-    assert!(complaint.contains("restore it again"), "{complaint}");
+    assert!(complaint.contains("restore the backup again"), "{complaint}");
     restored(&mut new, &[1], &good).await;
     // A single node forms a cluster of one.
     new.restart(1);
@@ -320,8 +320,8 @@ async fn nodes_of_two_backups_or_of_none_do_not_mix() {
         new.restart(node);
     }
     log_said(&new, 1, "another node was restored from a backup, but this one was not").await;
-    log_said(&new, 2, "was restored from another backup").await;
-    log_said(&new, 3, "was restored from another backup").await;
+    log_said(&new, 2, "was restored from a different backup").await;
+    log_said(&new, 3, "was restored from a different backup").await;
     let answer = new.api().get(2, "/readyz").await;
     assert!(answer.problem(503, "no_leader").contains("waits for all others"));
     for node in [1, 3] {

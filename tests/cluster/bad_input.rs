@@ -269,7 +269,7 @@ async fn whatever_a_peer_asks_for_it_gets_a_reply() {
         let large = vec![codec::VERSION; FORWARD_BYTES_MAX + 1];
         stream.write_all(&request(7, RequestKind::Forward as u8, &large)).await.expect("a request");
         let reply = timeout(PATIENCE, read_frame(&mut stream)).await.expect("a reply");
-        assert!(reply.ends_with(b"a group larger than any node makes"), "{reply:?}");
+        assert!(reply.ends_with(b"the forwarded group is too large"), "{reply:?}");
 
         // A frame without a header ends the connection.
         stream.write_all(&frame(b"short")).await.expect("a frame");

@@ -102,6 +102,6 @@ async fn endpoints_where_nobody_listens_are_told() {
     let endpoint = format!("http://{free}");
     let (code, stdout, stderr) = run(&["bench", "--endpoint", &endpoint]).output().await;
     assert_eq!((code, stdout.as_str()), (Some(3), ""));
-    let expected = format!("no node can be connected to at {free}: ");
+    let expected = format!("cannot connect to any node at {free}: ");
     assert!(stderr.contains(&expected), "{stderr}");
 }

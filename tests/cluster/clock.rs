@@ -178,7 +178,7 @@ async fn after_a_start_in_the_future_the_clock_is_set_back_and_nothing_is_lost()
     ids.push(it.log(NAMED, "during").await);
     it.log("", "during").await;
     it.tick().await;
-    it.status_says("deletion waits").await;
+    it.status_says("deletion is paused").await;
 
     // Corrected wall clocks and a restart do not move the cluster's clock back, and deletion still waits.
     it.restart_all(0).await;

@@ -20,7 +20,7 @@ async fn start(setup: Setup) -> TestCluster {
         cluster.expect(error);
     }
     // A compaction may find it first.
-    cluster.expect("a write to the state has failed before");
+    cluster.expect("an earlier write to the state failed");
     let entry = |_| json!({"type": "kept", "action": "a", "userId": uuid::Uuid::from_bytes(rand::random()).to_string()});
     let body = json!({"entries": (0..ENTRIES).map(entry).collect::<Vec<_>>()});
     assert_eq!(cluster.api().post(1, "/log/batch", body.to_string()).await.status, 200);
@@ -348,7 +348,7 @@ fn without_ids<'a>(lines: &[&'a str]) -> Vec<&'a str> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn entries_that_an_old_disk_has_lost_are_set_aside_and_can_be_salvaged() {
     let mut cluster = TestCluster::start().await;
-    cluster.expect("another history");
+    cluster.expect("a different history");
     // If it is asked to sign before it has stopped.
     cluster.expect("audit log");
     let (api, old) = (cluster.api().clone(), cluster.dir().join("old"));

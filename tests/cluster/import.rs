@@ -219,7 +219,9 @@ async fn bad_rows_are_told_by_their_lines(cluster: &TestCluster, dir: &TempDir) 
         assert_eq!(code, Some(1), "{summary} {complaints}");
         assert_counts(&summary, &[("bad", 3)]);
         assert_eq!(summary["read"], 5);
-        for (row, why) in [(3, "id and timestamp"), (4, "id and timestamp"), (5, "id: expected")] {
+        for (row, why) in
+            [(3, "an id and a timestamp"), (4, "an id and a timestamp"), (5, "id: expected")]
+        {
             let told = complaints.lines().find(|line| line.starts_with(&format!("row {row}: ")));
             assert!(told.is_some_and(|line| line.contains(why)), "{row}: {complaints}");
         }
@@ -248,7 +250,7 @@ async fn a_file_that_is_not_whole_is_refused(cluster: &TestCluster, dir: &TempDi
     let entry = line("whole-1", ago(2), "");
     for (text, why) in [
         (format!(r#"{{"entries":[{entry}"#), "EOF"),
-        (format!(r#"{{"entries":[{entry}],"count":2}}"#), "count is 2 and there are 1"),
+        (format!(r#"{{"entries":[{entry}],"count":2}}"#), "count is 2, but there are 1"),
         ("id,timestamp\n".to_owned(), "the first line must be"),
     ] {
         let (code, summary, complaints) = import(cluster, &write(dir, "cut", text), &[]).await;

@@ -120,7 +120,7 @@ async fn a_cluster_that_was_stopped_keeps_its_data() {
     record.verify(cluster.api(), 1, true).await;
     for id in cluster.ids() {
         let log = cluster.log(id);
-        assert_eq!(log.matches("anew").count(), 0, "a node with data goes on: {log}");
+        assert_eq!(log.matches("was recreated").count(), 0, "a node with data goes on: {log}");
     }
 }
 
@@ -180,7 +180,7 @@ async fn a_node_that_may_not_set_priorities_serves() {
     cluster.kill(1);
     cluster.restart_with(1, &[("LD_PRELOAD", shim.path().as_os_str())]);
     cluster.wait_ready().await;
-    assert!(cluster.log(1).contains("have the priority of requests"));
+    assert!(cluster.log(1).contains("cannot lower the priority"));
     cluster.api().check(1, "u", 3, 600_000).await.admitted(3, 2);
 }
 

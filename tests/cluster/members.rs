@@ -95,7 +95,7 @@ async fn a_cluster_grows_to_five_nodes_and_shrinks_to_three_under_load() {
         wait_until(&format!("node {gone} knows that it was removed"), async || {
             let answer = api.try_get(gone, "/readyz").await.map_err(|error| error.to_string())?;
             let text = answer.text();
-            if text.contains("not a member") { Ok(()) } else { Err(text) }
+            if text.contains("no longer a member") { Ok(()) } else { Err(text) }
         })
         .await;
         cluster.terminate(gone).await;
@@ -240,7 +240,7 @@ async fn one_node_goes_on_when_the_others_are_gone_for_good() {
     let force = ["recover", "--config", &config, "--unsafe-forget-others"];
     let (code, told, complaint) = run(&force).output().await;
     assert_eq!(code, Some(0), "{complaint}");
-    assert!(told.contains("a cluster of its own now"), "{told}");
+    assert!(told.contains("now a single-node cluster"), "{told}");
 
     cluster.restart(3);
     cluster.wait_ready_one(3).await;
@@ -354,7 +354,7 @@ async fn a_step_that_no_majority_confirms_is_said_to_be_open() {
     let remove = ["remove", &gone.to_string(), "--unsafe-without-quorum"];
     let (code, told, complaint) = members(&cluster, &[leader], &remove).await;
     assert_eq!((code, told.as_str()), (Some(3), ""), "{complaint}");
-    assert!(complaint.contains("may still be carried out"), "{complaint}");
+    assert!(complaint.contains("may still be applied"), "{complaint}");
     let (code, _, complaint) = members(&cluster, &[leader], &["list"]).await;
     assert_eq!(code, Some(0), "{complaint}");
     assert!(complaint.contains("not confirmed yet"), "{complaint}");

@@ -197,5 +197,5 @@ async fn the_redactions_of_a_kept_ledger_are_repeated_after_a_restore() {
     assert!(!contains(&new.data(1), USER));
     assert_eq!(count(new.api(), TENANT, "bob").await, 1);
     let (code, said) = redact(&new, &format!("--from-ledger {}", file.display())).await;
-    assert!(code != Some(0) && said.contains("line 1: this is not an event"), "{said}");
+    assert!(code != Some(0) && said.contains("line 1: not an event"), "{said}");
 }

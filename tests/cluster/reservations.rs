@@ -104,7 +104,7 @@ async fn a_reservation_ends_by_itself_and_belongs_to_its_limiter() {
         (json!({"checks": []}), "checks: expected 1 to 16"),
         (
             json!({"checks": [costing("u", 1)], "identifier": "u"}),
-            "checks: not together with identifier",
+            "checks: not allowed with identifier",
         ),
         (
             json!({"checks": [costing("u", 1), {"identifier": "u"}]}),

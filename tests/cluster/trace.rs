@@ -119,7 +119,7 @@ async fn log_lines_and_the_record_lead_to_the_request() {
     let stranger = api.with_token(Some("tk_0011223344556677_00"));
     let refused = answer(put(&stranger).header("x-request-id", "refused-4711")).await;
     refused.problem(401, "unauthenticated");
-    let told = line(&cluster, node, &["administration was refused", "refused-4711"]).await;
+    let told = line(&cluster, node, &["an admin request was refused", "refused-4711"]).await;
     for part in ["WARN", "method=\"PUT\"", "endpoint=\"/admin/policies\"", "status=401"] {
         assert!(told.contains(part), "{part} in {told}");
     }
@@ -140,7 +140,7 @@ async fn log_lines_and_the_record_lead_to_the_request() {
     let parent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-00";
     let failed = answer(request.header("traceparent", parent)).await;
     assert_eq!(failed.status, 503, "{}", failed.text());
-    let told = line(&cluster, node, &["a request could not be carried out", "failed-4711"]).await;
+    let told = line(&cluster, node, &["a request could not be served", "failed-4711"]).await;
     for part in ["status=503", "trace_id=\"4bf92f3577b34da6a3ce929d0e0e4736\"", "code="] {
         assert!(told.contains(part), "{part} in {told}");
     }

@@ -70,14 +70,14 @@ async fn a_node_that_does_not_know_the_commands_in_use_says_so() {
     let config = cluster.config(3).to_string_lossy().into_owned();
     let (code, _, complaint) = run(&["serve", "--config", &config]).output().await;
     assert_eq!(code, Some(1), "{complaint}");
-    assert!(complaint.contains("of version 2") && complaint.contains("up to 1"), "{complaint}");
+    assert!(complaint.contains("has version 2") && complaint.contains("up to 1"), "{complaint}");
 
     // An old node without data is refused, and the others continue.
     cluster.wipe(3);
     cluster.restart(3);
     wait_until("a leader refuses the old node", async || {
         let told = cluster.log(1) + &cluster.log(2);
-        let words = "a node does not know all commands in use node=3";
+        let words = "a node is too old for the cluster's version: upgrade it node=3";
         if told.contains(words) { Ok(()) } else { Err(told) }
     })
     .await;

@@ -183,7 +183,7 @@ async fn a_silent_witness_holds_up_nothing_and_one_that_is_ahead_is_reported() {
     let witness = TestWitness::start(1).await;
     let setup = Setup { nodes: 1, ..Setup::with(&witness.settings) };
     let mut cluster = TestCluster::start_as(setup).await;
-    cluster.expect("the ledger does not continue what a witness has cosigned");
+    cluster.expect("the ledger is inconsistent with a checkpoint that a witness has cosigned");
     let api = cluster.api().clone();
     let policy = ledger_policy(&api, 1).await;
     wait_witnessed(&api, 1, &policy).await;

@@ -145,7 +145,7 @@ fn an_error_names_its_variable_and_shows_no_secret() {
         ("TOKEN", "secret", "unknown setting"),
         ("ID", "", "empty"),
         ("ID", "secret", "expected a number"),
-        ("ID", "2", "id 2 is not among nodes"),
+        ("ID", "2", "id 2 is not listed in [[nodes]]"),
         ("INSECURE", "1", "expected a boolean"),
         ("RETENTION", "soon", "retention"),
         ("STORAGE__BLOCK_CACHE_BYTES", "1", "block_cache_bytes must be at least 1048576"),
@@ -183,7 +183,10 @@ fn all_commands_with_a_configuration_see_the_same_settings() {
         let variables = [("TALLYKEEP__CLUSTER", "test")];
         let output = tallykeep(&arguments.collect::<Vec<_>>(), &variables);
         let said = String::from_utf8(output.stderr).unwrap();
-        assert!(said.contains("TALLYKEEP__CLUSTER, --id: id 9 is not among nodes"), "{said}");
+        assert!(
+            said.contains("TALLYKEEP__CLUSTER, --id: id 9 is not listed in [[nodes]]"),
+            "{said}"
+        );
     }
 }
 

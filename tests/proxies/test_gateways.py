@@ -211,7 +211,7 @@ def test_an_import_makes_the_domain_equal_to_the_file_or_changes_nothing(domain:
         "- D/ip=blocked  0/1h",
         "- D/ip=free  unlimited",
     ]
-    assert domain.load(new, "--dry-run") == [*difference, "a dry run: nothing was changed"]
+    assert domain.load(new, "--dry-run") == [*difference, "dry run: nothing was changed"]
     lossy = f"{new}, {{key: model, quota_mode: true, {TWO}}}"
     assert "D/model: quota_mode" in domain.load(lossy, code=1)[-2]
     many = ", ".join(f"{{key: ip, value: v{number}}}" for number in range(1001))

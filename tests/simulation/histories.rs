@@ -164,7 +164,7 @@ fn a_node_that_applies_an_entry_differently_is_outvoted() {
             // Whichever of the two is wrong, they do not both answer.
             let reads = follower.process().expect("the node runs").node.reads().clone();
             let refused = reads.snapshot().await.err().expect("it differs from the leader");
-            assert!(refused.message.contains("another history"), "{refused}");
+            assert!(refused.message.contains("a different history"), "{refused}");
             is_found(&cluster, odd, async || {}).await;
         });
     }

@@ -102,7 +102,7 @@ test("a policy is created, changed and deleted, and nobody overwrites what they 
   await limits.fill("2/1h,burst=5");
   await press(dialog(page), "Create");
   // The node says what is wrong with it, and what was typed is still there.
-  await page.getByText("only a token-bucket has one").waitFor();
+  await page.getByText("only allowed with token-bucket").waitFor();
   await press(page, "Try again");
   assert.equal(await limits.inputValue(), "2/1h,burst=5");
   await limits.fill(limitsText);

@@ -104,7 +104,8 @@ test("a tail is of the binding, name and status that is asked for, and the addre
   // What the node does not understand it says.
   await page.getByRole("textbox", { name: "Status" }).fill("many");
   await page.getByRole("button", { name: "Filter" }).click();
-  await page.locator(".problem", { hasText: "Status must be a list of such as 429 or 4xx" }).waitFor();
+  const hasText = "Status must be a list of codes or classes, such as 429 or 4xx";
+  await page.locator(".problem", { hasText }).waitFor();
   assert.deepEqual(await barriers(page), []);
   // With everything the page sees itself.
   await page.goto(`${endpoint}/ui#/tail?binding=*`);

@@ -270,18 +270,21 @@ pub async fn an_export_that_breaks_off_is_begun_again_or_leaves_nothing(
     let file = folder.join("log.ndjson");
     let export = ["export", file.to_str().expect("a path"), "--type", "one"];
     for (stub, why) in [
-        (stubs::breaks_off().await, "the export broke off: "),
-        (stubs::without_length().await, "came without a length"),
-        (stubs::without_end().await, "its end is missing"),
+        (stubs::breaks_off().await, "the export was interrupted: "),
+        (stubs::without_length().await, "has no length"),
+        (stubs::without_end().await, "unexpected end of data"),
     ] {
         let (code, told, complaint) = asking(&[stub.url()], &export).await;
         assert_eq!((code, told.as_str()), (Some(3), ""), "{complaint}");
-        assert!(complaint.contains(why) && complaint.contains("nothing is kept"), "{complaint}");
+        assert!(complaint.contains(why) && complaint.contains("nothing was saved"), "{complaint}");
         assert_eq!(names(&folder), [""; 0]);
         let printed = ["export", "--format", "ndjson", "--type", "one"];
         let (code, told, complaint) = asking(&[stub.url()], &printed).await;
         assert_eq!(code, Some(3), "{complaint}");
-        assert!(told.is_empty() || complaint.contains("a part of it"), "{told} {complaint}");
+        assert!(
+            told.is_empty() || complaint.contains("the output is incomplete"),
+            "{told} {complaint}"
+        );
         // The next node sends the whole export.
         let (code, _, complaint) = asking(&[stub.url(), cluster.api().url(2)], &export).await;
         assert_eq!(code, Some(0), "{complaint}");

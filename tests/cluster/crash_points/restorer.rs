@@ -81,7 +81,7 @@ impl Subject for Restorer {
             let [_, _, option, config] = self.arguments();
             let (code, _, complaint) = run(&["serve", &option, &config]).output().await;
             assert_eq!(code, Some(1), "{complaint}");
-            assert!(complaint.contains("restore it again"), "{complaint}");
+            assert!(complaint.contains("restore the backup again"), "{complaint}");
         }
         // Without the marker, the data is complete or there is none.
         if is_marked || !data.join("state").exists() {
