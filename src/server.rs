@@ -10,30 +10,23 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::net::TcpListener;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use tallykeep_archive::Archive;
 use tallykeep_cosign::{Cosign, Witness};
 use tallykeep_http::bindings::Bindings;
 use tallykeep_http::{self, Api, Auth, Connections, HostNames, Telemetry};
-use tallykeep_peer::{
-    self, Dial, Handler, Names, OrderedRequest, Reply, RequestKind, Resolving, Tcp, TlsDial,
-    TlsListener,
-};
-use tallykeep_propose::bounds::FORWARD_BYTES_MAX;
-use tallykeep_propose::{self, ForwardReply, LeaderQueue, NodeFile, SubmitError};
+use tallykeep_peer::{self, Dial, Names, Resolving, Router, Tcp, TlsDial, TlsListener};
+use tallykeep_propose::{self, NodeFile};
 use tallykeep_raft::{Ended, Node, NodeAddress, RaftSettings, Stores};
 use tallykeep_runtime::clock::SystemClock;
 use tallykeep_storage::{LogStore, Restoring, Snapshots, StateOptions, StateStorage, StateStore};
 use tallykeep_tls::{self, ClientTls, FileContents, PeerTls, Reloadable};
 use tallykeep_trace::{Exporter, Tracer};
-use tallykeep_types::bounds::REQUEST_TIMEOUT;
-use tallykeep_types::codec;
 use tallykeep_types::finding::Finding;
 
 use crate::bounds::SPANS_FLUSH_TIMEOUT;
@@ -177,17 +170,18 @@ async fn serve_data(
     let open = move |url: &str| Archive::for_node(url, own_url.as_deref());
     background
         .spawn("archive", tallykeep_archive::run(cosign.clone(), proposals.proposer.clone(), open));
-    let answers = PeerRequests { node: node.clone(), leader: proposals.leader };
-    let answers = Arc::new(AllRequests { cosign: cosign.clone(), others: answers });
+    let mut router = Router::default();
+    tallykeep_raft::calls::route(&mut router, &node);
+    tallykeep_propose::calls::route(&mut router, &proposals.leader);
+    tallykeep_cosign::calls::route(&mut router, &cosign);
     let identity = node.identity();
     match certificates.peers.clone() {
         Some(tls) => {
             let peers = TlsListener::new(peers, tls);
-            background
-                .spawn("listener for peers", tallykeep_peer::listen(peers, identity, answers));
+            background.spawn("listener for peers", tallykeep_peer::listen(peers, identity, router));
         }
         None => {
-            background.spawn("listener for peers", tallykeep_peer::listen(peers, identity, answers))
+            background.spawn("listener for peers", tallykeep_peer::listen(peers, identity, router))
         }
     }
     let reloadable: Vec<Arc<dyn Reloadable>> =
@@ -480,84 +474,4 @@ pub(crate) async fn open_any_stores(settings: &Settings) -> io::Result<Stores> {
         Ok((log, state, Snapshots::open(&dir)?))
     };
     tokio::task::spawn_blocking(open).await.map_err(io::Error::other)?
-}
-
-/// Handles all requests of peers.
-pub struct AllRequests {
-    /// For those about signatures and erasure.
-    pub cosign: Cosign,
-    /// For all others.
-    pub others: PeerRequests,
-}
-
-impl Handler for AllRequests {
-    fn call(
-        &self,
-        from: u64,
-        kind: RequestKind,
-        payload: Bytes,
-    ) -> BoxFuture<'static, io::Result<Vec<u8>>> {
-        let cosign = self.cosign.clone();
-        match kind {
-            RequestKind::Head | RequestKind::Cosign | RequestKind::LogKey | RequestKind::Erased => {
-                Box::pin(
-                    async move { timeout(REQUEST_TIMEOUT, cosign.answer(kind, &payload)).await? },
-                )
-            }
-            _ => self.others.call(from, kind, payload),
-        }
-    }
-
-    fn appends(
-        &self,
-        requests: mpsc::Receiver<OrderedRequest>,
-        replies: mpsc::Sender<Reply>,
-    ) -> BoxFuture<'static, ()> {
-        self.others.appends(requests, replies)
-    }
-}
-
-/// Handles peers' requests: Raft's, and groups for the leader.
-pub struct PeerRequests {
-    /// For Raft's requests.
-    pub node: Node,
-    /// For the groups.
-    pub leader: LeaderQueue,
-}
-
-impl Handler for PeerRequests {
-    fn call(
-        &self,
-        from: u64,
-        kind: RequestKind,
-        payload: Bytes,
-    ) -> BoxFuture<'static, io::Result<Vec<u8>>> {
-        let (node, leader) = (self.node.clone(), self.leader.clone());
-        Box::pin(async move {
-            if kind != RequestKind::Forward {
-                return node.answer(from, kind, &payload).await;
-            }
-            // A log entry that is too large for a frame could not be replicated.
-            if payload.len() > FORWARD_BYTES_MAX {
-                return Err(io::Error::other("the forwarded group is too large"));
-            }
-            // No caller waits longer than this timeout. It frees the connection's slot for other requests.
-            let submitted = leader.submit(codec::decode(&payload)?);
-            let reply = match timeout(REQUEST_TIMEOUT, submitted).await {
-                Ok(Ok(outcome)) => ForwardReply::Decided(outcome),
-                Ok(Err(error)) => ForwardReply::Refused(error),
-                Err(_) => ForwardReply::Refused(SubmitError::Unknown),
-            };
-            Ok(codec::encode(&reply))
-        })
-    }
-
-    fn appends(
-        &self,
-        requests: mpsc::Receiver<OrderedRequest>,
-        replies: mpsc::Sender<Reply>,
-    ) -> BoxFuture<'static, ()> {
-        let node = self.node.clone();
-        Box::pin(async move { node.answer_appends(requests, replies).await })
-    }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use tallykeep_machine::signers::signers;
-use tallykeep_machine::{Shard, head};
+use tallykeep_machine::{ObjectRef, Shard, head};
 use tallykeep_query::{Snapshot, tree};
 use tallykeep_raft::Node;
 use tallykeep_runtime::deadline;
@@ -15,11 +15,24 @@ use tallykeep_tlog::{Checkpoint, Hash, Signature};
 
 use super::keys::Keys;
 use super::shards::{self, PerShard};
-use super::{Wanted, blocking, cosigner_name, origin, report};
+use super::{blocking, cosigner_name, origin, report};
+
+/// The tree of a shard, with at least `size` leaves.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Wanted {
+    pub(super) object: ObjectRef,
+    /// The shard's number.
+    pub(super) shard: u64,
+    pub(super) size: u64,
+    /// Whether the tree must have exactly that many, because it is a head that the ledger has.
+    pub(super) is_exact: bool,
+    /// The index of a log entry after which every node's shard has that many leaves, if the sender knows one.
+    pub(super) since: Option<u64>,
+}
 
 /// What a node has of a tree.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Cosigned {
+pub struct Cosigned {
     /// `None` if it has fewer entries than it should.
     pub(super) root: Option<Hash>,
     /// `None` if it has signed a larger tree before and this is not a head of the ledger, or if it has a new key that it has not announced yet.

@@ -10,12 +10,11 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use tallykeep_machine::{Table, keys, ledger, redaction};
-use tallykeep_peer::RequestKind;
 use tallykeep_query::Redaction;
 use tallykeep_raft::Node;
 use tallykeep_storage::{KeyRange, Meta};
-use tallykeep_types::codec;
 
+use super::calls::ERASED;
 use super::{Cosign, blocking, shards};
 
 /// How often a node looks for new redactions.
@@ -92,10 +91,7 @@ impl Cosign {
         let ask = async |id: u64| {
             let erased = match id == node.id() {
                 true => erased(node).map(|erased| erased.erasure),
-                false => match node.call(id, RequestKind::Erased, Vec::new()).await {
-                    Ok(answer) => codec::decode(&answer),
-                    Err(error) => Err(error),
-                },
+                false => node.call(id, ERASED, &()).await,
             };
             (!erased.is_ok_and(|erased| erased >= erasure)).then_some(id)
         };

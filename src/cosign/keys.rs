@@ -17,12 +17,12 @@ use tokio::time::{sleep, timeout};
 
 use tallykeep_machine::signers::{SignersRecord, signers};
 use tallykeep_machine::{Enroll, Operation};
-use tallykeep_peer::RequestKind;
 use tallykeep_propose::Proposer;
 use tallykeep_raft::Node;
 use tallykeep_storage::Meta;
 use tallykeep_tlog::{SecretKey, Signature};
-use tallykeep_types::codec;
+
+use super::calls::LOG_KEY;
 
 use crate::bounds::LOG_KEYS_MAX;
 
@@ -34,7 +34,7 @@ const ANNOUNCED_INTERVAL: Duration = Duration::from_secs(5);
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Random bytes from which a secret key is made.
-type Seed = [u8; 32];
+pub(super) type Seed = [u8; 32];
 
 /// This node's secret keys, as they are stored.
 #[derive(Clone, Serialize, Deserialize)]
@@ -89,11 +89,14 @@ impl Keys {
     /// Stores the keys that a peer knows for the log. Returns those that this node knows.
     ///
     /// # Errors
-    /// If they are malformed, too many, or cannot be stored.
-    pub(super) async fn exchange(&self, node: &Node, theirs: &[u8]) -> io::Result<Vec<u8>> {
-        let theirs: BTreeSet<Seed> = codec::decode(theirs)?;
+    /// If they are too many, or cannot be stored.
+    pub(super) async fn exchange(
+        &self,
+        node: &Node,
+        theirs: BTreeSet<Seed>,
+    ) -> io::Result<BTreeSet<Seed>> {
         self.change(node, |log| log.extend(theirs)).await?;
-        Ok(codec::encode(&self.seeds().log))
+        Ok(self.seeds().log.clone())
     }
 
     async fn change(
@@ -157,14 +160,13 @@ async fn update(node: &Node, proposer: &Proposer, keys: &Keys) -> io::Result<boo
         return propose(proposer, enroll).await;
     }
     let peers: Vec<_> = node.voters().into_iter().filter(|peer| *peer != id).collect();
-    let own = codec::encode(&keys.seeds().log);
-    let answers = peers
-        .iter()
-        .map(|peer| timeout(EXCHANGE_TIMEOUT, node.call(*peer, RequestKind::LogKey, own.clone())));
+    let own = keys.seeds().log.clone();
+    let answers =
+        peers.iter().map(|peer| timeout(EXCHANGE_TIMEOUT, node.call(*peer, LOG_KEY, &own)));
     let answers = join_all(answers).await.into_iter().filter_map(|answer| answer.ok()?.ok());
     let answers: Vec<_> = answers.collect();
     for theirs in &answers {
-        keys.exchange(node, theirs).await?;
+        keys.exchange(node, theirs.clone()).await?;
     }
     let has_stored = match log {
         // A majority has stored the accepted key, so it is lost only if no node has it any more.

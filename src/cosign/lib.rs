@@ -1,7 +1,7 @@
 //! Signs the trees of audit shards, so that an auditor can verify them.
 //!
 //! ```text
-//! a client ── /proof ──► any node ── Head ──► the leader ── Cosign ──► all nodes
+//! a client ── /proof ──► any node ── HEAD ──► the leader ── COSIGN ──► all nodes
 //! ```
 //!
 //! The leader signs the size and the root of a shard's tree with the key of the log, and asks all nodes to cosign them.
@@ -22,6 +22,7 @@
 
 pub mod bounds;
 mod bundle;
+pub mod calls;
 mod cosigner;
 mod erase;
 mod heads;
@@ -38,12 +39,10 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use tallykeep_machine::signers::{self, SignersRecord};
 use tallykeep_machine::{ObjectRef, Shard, head, ledger};
-use tallykeep_peer::RequestKind;
 use tallykeep_propose::Proposer;
 use tallykeep_query::tree::{self, Found};
 use tallykeep_raft::{Leadership, Node};
@@ -54,11 +53,10 @@ use tallykeep_runtime::metrics::metrics;
 use tallykeep_tlog::{
     Checkpoint, Hash, KeyKind, NO_SALT, Origin, Policy, Proof, SignedCheckpoint, VerifierKey,
 };
-use tallykeep_types::codec;
 use tallykeep_types::error::{Error, Kind, Result};
 
 pub use bundle::Bundle;
-use cosigner::{Cosigned, Cosigner};
+use cosigner::{Cosigned, Cosigner, Wanted};
 use keys::Keys;
 use shards::PerShard;
 pub use witness::{AddCheckpoint, HttpWitness, Witness, WitnessClient};
@@ -71,19 +69,6 @@ const ALL_TIMEOUT: Duration = Duration::from_millis(50);
 const CHECKPOINT_AGE_MAX: Duration = Duration::from_secs(10 * 60);
 /// How long to wait after a failure before the leader is asked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-
-/// The tree of a shard, with at least `size` leaves.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-struct Wanted {
-    object: ObjectRef,
-    /// The shard's number.
-    shard: u64,
-    size: u64,
-    /// Whether the tree must have exactly that many, because it is a head that the ledger has.
-    is_exact: bool,
-    /// The index of a log entry after which every node's shard has that many leaves, if the sender knows one.
-    since: Option<u64>,
-}
 
 /// A checkpoint, and whose signatures it needed when it was made.
 #[derive(Clone)]
@@ -247,28 +232,6 @@ impl Cosign {
             _ => policy,
         })
     }
-
-    /// Handles a peer's request.
-    ///
-    /// # Errors
-    /// Sent back to the peer as text.
-    pub async fn answer(&self, kind: RequestKind, payload: &[u8]) -> io::Result<Vec<u8>> {
-        match kind {
-            RequestKind::Head => {
-                let signed = self.inner.head(&codec::decode(payload)?, false).await?;
-                Ok(signed.to_text().into_bytes())
-            }
-            RequestKind::Cosign => {
-                let cosigned = self.inner.cosigner.cosign(codec::decode(payload)?).await?;
-                Ok(codec::encode(&cosigned))
-            }
-            RequestKind::Erased => Ok(codec::encode(&erase::erased(&self.inner.node)?.erasure)),
-            RequestKind::LogKey => self.inner.keys.exchange(&self.inner.node, payload).await,
-            other => {
-                Err(io::Error::other(format!("unexpected request kind {other:?} for signing")))
-            }
-        }
-    }
 }
 
 /// Tries until it succeeds, or until the request's deadline.
@@ -307,9 +270,8 @@ impl Inner {
         let signed = match self.node.leadership() {
             Leadership::Local { .. } => self.make(wanted).await?,
             Leadership::Remote(leader) if may_ask => {
-                let answer =
-                    self.node.call(leader, RequestKind::Head, codec::encode(wanted)).await?;
-                let signed = std::str::from_utf8(&answer).ok().and_then(SignedCheckpoint::parse);
+                let signed =
+                    SignedCheckpoint::parse(&self.node.call(leader, calls::HEAD, wanted).await?);
                 signed.ok_or_else(|| io::Error::other("the leader's checkpoint is malformed"))?
             }
             _ => return Err(io::Error::other("there is no leader")),
@@ -447,8 +409,7 @@ impl Inner {
         if id == self.node.id() {
             return (id, self.cosigner.cosign(wanted.clone()).await);
         }
-        let answer = self.node.call(id, RequestKind::Cosign, codec::encode(wanted)).await;
-        (id, answer.and_then(|answer| codec::decode(&answer)))
+        (id, self.node.call(id, calls::COSIGN, wanted).await)
     }
 }
 

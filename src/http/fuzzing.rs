@@ -1,15 +1,10 @@
 //! Decoders that are private to their crates, for the fuzz targets in `tests/bad_input/targets`, which `fuzz/` and
 //! `tests/bad_input` share. Not part of the interface, and not used elsewhere.
 
-use std::io;
-
 use axum::http::Method;
 
-use tallykeep_machine::{Group, ObjectRef};
-use tallykeep_peer::RequestKind;
-use tallykeep_propose::ForwardReply;
+use tallykeep_machine::ObjectRef;
 use tallykeep_query::Filter;
-use tallykeep_types::codec;
 use tallykeep_types::error::{Error, Result};
 
 use crate::base::parameters;
@@ -18,7 +13,7 @@ use crate::routes::ROUTER;
 
 pub use crate::base::json::{LogEntry, PastEntry, QueryBody, entry, imported, query};
 pub use crate::context::idempotency::parse as idempotency_key;
-pub use tallykeep_raft::fuzzing::Stored;
+pub use tallykeep_raft::fuzzing::{Stored, stored};
 
 /// Parses the query string of `/export`. Returns the format as text, and the filter.
 ///
@@ -38,34 +33,4 @@ pub fn object(path: &str, bindings: &Bindings, class: Class) -> Result<ObjectRef
     let (object, binding) = target.object(bindings)?;
     let is_wanted = binding.class == class;
     is_wanted.then_some(object).ok_or_else(|| Error::not_found("an object of another class"))
-}
-
-/// Decodes the payload of a peer's request of `kind`, and encodes it again.
-///
-/// # Errors
-/// If the payload is not valid for that kind.
-pub fn request(kind: RequestKind, payload: &[u8]) -> io::Result<Vec<u8>> {
-    match kind {
-        RequestKind::Forward => Ok(codec::encode(&codec::decode::<Group>(payload)?)),
-        other => tallykeep_raft::fuzzing::request(other, payload),
-    }
-}
-
-/// Decodes the payload of the reply to a request of `kind`, and encodes it again.
-///
-/// # Errors
-/// If the payload is not a valid reply to that kind.
-pub fn reply(kind: RequestKind, payload: &[u8]) -> io::Result<Vec<u8>> {
-    match kind {
-        RequestKind::Forward => Ok(codec::encode(&codec::decode::<ForwardReply>(payload)?)),
-        other => tallykeep_raft::fuzzing::reply(other, payload),
-    }
-}
-
-/// Decodes what Raft stores on disk, and encodes it again.
-///
-/// # Errors
-/// If the bytes are not valid.
-pub fn stored(what: Stored, bytes: &[u8]) -> io::Result<Vec<u8>> {
-    tallykeep_raft::fuzzing::stored(what, bytes)
 }

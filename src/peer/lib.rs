@@ -5,10 +5,11 @@
 //! addresses that may be wrong. With TLS, the names must match the certificates of both sides. Requests of one
 //! connection are answered in any order, except appends, which are answered in the order of their arrival.
 //!
-//! This crate only transports bytes. `raft` and `propose` interpret them.
+//! This crate knows no particular call. `raft`, `propose` and `cosign` declare theirs with [`calls!`].
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 pub mod bounds;
+mod call;
 mod identity;
 mod link;
 mod listen;
@@ -18,9 +19,10 @@ mod transport;
 
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
+pub use call::{Call, Decoders, Message, Router};
 pub use identity::{Hello, Identity, Incarnation, Later, Refusal, Start};
 pub use link::{Addresses, Link, may_have_arrived};
-pub use listen::{Handler, OrderedRequest, Reply, listen};
+pub use listen::listen;
 pub use names::{Lookup, Names, Resolved, Resolving, SystemLookup};
 pub use secure::{TlsDial, TlsListener};
 pub use transport::{Accept, Caller, Connection, Dial, Tcp};
@@ -30,51 +32,7 @@ use tallykeep_types::bounds::FRAME_BYTES_MAX;
 use crate::bounds::GREETING_BYTES_MAX;
 
 /// The version of the frames and of what they carry.
-const PROTOCOL: u16 = 4;
-
-/// What a request asks for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u8)]
-pub enum RequestKind {
-    /// Raft: entries, or a heartbeat.
-    Append = 1,
-    /// Raft: a vote.
-    Vote = 2,
-    /// Raft: a pre-vote.
-    PreVote = 3,
-    /// Raft: start an election now, to take over leadership.
-    TransferLeader = 4,
-    /// A snapshot follows.
-    SnapshotBegin = 5,
-    /// A piece of a snapshot's file.
-    SnapshotChunk = 6,
-    /// The snapshot is complete: install it.
-    SnapshotEnd = 7,
-    /// The node's status.
-    Status = 8,
-    /// The log index that a linearizable read has to see applied.
-    ReadIndex = 9,
-    /// A group of commands for the leader.
-    Forward = 10,
-    /// Compares the sender's history with the peer's.
-    Compare = 11,
-    /// The sender has lost its data and asks to rejoin; carries the newest command version that it supports.
-    Rejoin = 12,
-    /// A change of the cluster's members, for the leader.
-    Change = 13,
-    /// The newest signed checkpoint of an audit shard, from the leader.
-    Head = 15,
-    /// A signature of an audit shard's tree, as the peer has it.
-    Cosign = 16,
-    /// The secret key of the audit log, which all nodes share.
-    LogKey = 17,
-    /// The number of the last erasure of redacted entries that the peer has done.
-    Erased = 18,
-    /// Answered once the peer does not lead any more. So its followers learn from the connection when its process ends.
-    Resigned = 19,
-    /// The peer's status, if the machine of its leader refuses its connections too.
-    LeaderGone = 20,
-}
+const PROTOCOL: u16 = 5;
 
 /// Checks that an address is `host:port`. Does not look the host up.
 ///
@@ -85,36 +43,6 @@ pub fn check_address(address: &str) -> Result<(), String> {
     match host_and_port.map(|(_, port)| port.parse::<u16>()) {
         Some(Ok(1..)) => Ok(()),
         _ => Err(format!("{address:?} is not host:port")),
-    }
-}
-
-impl RequestKind {
-    /// The kind with this byte.
-    pub fn from_byte(byte: u8) -> Option<Self> {
-        use RequestKind::*;
-        [
-            Append,
-            Vote,
-            PreVote,
-            TransferLeader,
-            SnapshotBegin,
-            SnapshotChunk,
-            SnapshotEnd,
-            Status,
-            ReadIndex,
-            Forward,
-            Compare,
-            Rejoin,
-            Change,
-            Head,
-            Cosign,
-            LogKey,
-            Erased,
-            Resigned,
-            LeaderGone,
-        ]
-        .into_iter()
-        .find(|kind| *kind as u8 == byte)
     }
 }
 

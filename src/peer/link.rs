@@ -16,8 +16,8 @@ use tallykeep_runtime::log_throttle::LogThrottle;
 use tallykeep_types::codec;
 
 use super::{
-    Connection, Dial, Hello, Identity, REPLY_DONE, Refusal, RequestKind, Start, allow_large_frames,
-    framed,
+    Call, Connection, Dial, Hello, Identity, Message, REPLY_DONE, Refusal, Start,
+    allow_large_frames, framed,
 };
 use crate::bounds::{LINK_QUEUE_MAX, PEER_LINE_INTERVAL};
 
@@ -31,12 +31,12 @@ pub type Addresses = Arc<dyn Fn() -> Vec<String> + Send + Sync>;
 /// Requests are sent in the order of the calls of [`Link::call`].
 #[derive(Clone, Debug)]
 pub struct Link {
-    calls: mpsc::Sender<Call>,
+    calls: mpsc::Sender<Request>,
 }
 
 #[derive(Debug)]
-struct Call {
-    kind: RequestKind,
+struct Request {
+    kind: u8,
     payload: Bytes,
     reply: oneshot::Sender<io::Result<Bytes>>,
 }
@@ -67,14 +67,20 @@ impl Link {
     /// # Errors
     /// (of the future) `ConnectionRefused` or `TimedOut` if the peer was not reached, and `WouldBlock` if too many
     /// requests wait: nothing was sent then. Any other kind if the request may have been sent: `ConnectionReset` if the
-    /// connection broke afterwards, `Other` with the peer's message if the peer could not carry it out.
-    pub fn call(
+    /// connection broke afterwards, `Other` with the peer's message if its handler failed,
+    /// `InvalidData` if the reply cannot be decoded.
+    pub fn call<Q: Message, R: Message>(
         &self,
-        kind: RequestKind,
-        payload: Vec<u8>,
-    ) -> impl Future<Output = io::Result<Bytes>> + Send + use<> {
+        call: Call<Q, R>,
+        request: &Q,
+    ) -> impl Future<Output = io::Result<R>> + Send + use<Q, R> {
+        let reply = self.send(call.kind(), codec::encode(request));
+        async move { codec::decode(&reply.await?) }
+    }
+
+    fn send(&self, kind: u8, payload: Vec<u8>) -> impl Future<Output = io::Result<Bytes>> + use<> {
         let (reply, answer) = oneshot::channel();
-        let sent = self.calls.try_send(Call { kind, payload: payload.into(), reply });
+        let sent = self.calls.try_send(Request { kind, payload: payload.into(), reply });
         async move {
             sent.map_err(|_| {
                 io::Error::new(
@@ -106,7 +112,7 @@ struct Peer {
     failure_lines: LogThrottle,
 }
 
-async fn run(peer: Peer, reply_timeout: Duration, mut waiting: mpsc::Receiver<Call>) {
+async fn run(peer: Peer, reply_timeout: Duration, mut waiting: mpsc::Receiver<Request>) {
     let mut attempt = 0;
     while let Some(first) = waiting.recv().await {
         if first.reply.is_closed() {
@@ -133,7 +139,7 @@ async fn run(peer: Peer, reply_timeout: Duration, mut waiting: mpsc::Receiver<Ca
                 tracing::debug!(peer = peer.to, address, %error, "cannot reach a peer");
                 // The next attempt goes to the next address, if there is another one.
                 attempt += 1;
-                let fail = |call: Call| {
+                let fail = |call: Request| {
                     let error = io::Error::new(error.kind(), error.to_string());
                     let _ = call.reply.send(Err(error));
                 };
@@ -199,8 +205,8 @@ struct PendingReplies {
 async fn run_connection(
     connection: Framed<Box<dyn Connection>, LengthDelimitedCodec>,
     reply_timeout: Duration,
-    first: Call,
-    waiting: &mut mpsc::Receiver<Call>,
+    first: Request,
+    waiting: &mut mpsc::Receiver<Request>,
 ) {
     let (mut sink, mut stream) = connection.split();
     let pending = Mutex::new(PendingReplies { replies: BTreeMap::new(), silent_since: None });
@@ -208,7 +214,7 @@ async fn run_connection(
         let mut next_id = 0u64;
         let mut call = Some(first);
         loop {
-            let Some(Call { kind, payload, reply }) = call.take() else {
+            let Some(Request { kind, payload, reply }) = call.take() else {
                 timeout(reply_timeout, sink.flush()).await??;
                 call = waiting.recv().await;
                 if call.is_none() {
@@ -229,7 +235,7 @@ async fn run_connection(
             }
             let mut frame = BytesMut::with_capacity(9 + payload.len());
             frame.put_u64(next_id);
-            frame.put_u8(kind as u8);
+            frame.put_u8(kind);
             frame.put(payload);
             timeout(reply_timeout, sink.feed(frame.freeze())).await??;
             // Queued calls are fed before the flush, so that many small frames share one write.
@@ -295,7 +301,7 @@ mod tests {
         let (calls, mut waiting) = mpsc::channel(1);
         let calling = async {
             for _ in 0..20 {
-                let call = Link { calls: calls.clone() }.call(RequestKind::Status, Vec::new());
+                let call = Link { calls: calls.clone() }.send(1, Vec::new());
                 let _ = timeout(reply_timeout / 10, call).await;
                 tokio::time::sleep(reply_timeout / 4).await;
             }

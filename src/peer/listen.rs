@@ -1,12 +1,11 @@
-//! The server side: accepts peers, and hands their requests to a [`Handler`].
+//! The server side: accepts peers, and hands their requests to a [`Router`].
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use futures_util::future::BoxFuture;
-use futures_util::{SinkExt, StreamExt};
+use futures_util::{FutureExt, SinkExt, StreamExt, stream};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -14,8 +13,8 @@ use tallykeep_runtime::log_throttle::LogThrottle;
 use tallykeep_types::codec;
 
 use super::{
-    Accept, Caller, Connection, Hello, Identity, REPLY_DONE, REPLY_FAILED, Refusal, RequestKind,
-    Start, allow_large_frames, framed,
+    Accept, Caller, Connection, Hello, Identity, REPLY_DONE, REPLY_FAILED, Refusal, Router, Start,
+    allow_large_frames, framed,
 };
 use crate::bounds::{
     APPENDS_IN_FLIGHT_MAX, PEER_CONNECTIONS_MAX, PEER_LINE_INTERVAL, PEER_REQUESTS_MAX,
@@ -28,47 +27,15 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long to wait after a failed accept before the next one.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A request that is answered in order.
-pub struct OrderedRequest {
-    /// What the caller sent.
-    pub payload: Bytes,
-    id: u64,
-}
-
-impl OrderedRequest {
-    /// The reply to this request, for the channel of [`Handler::appends`].
-    pub fn reply(self, answer: io::Result<Vec<u8>>) -> Reply {
-        Reply { id: self.id, answer }
-    }
-}
-
-/// The answer to an [`OrderedRequest`].
-pub struct Reply {
+/// The reply to the request with this id.
+struct Reply {
     id: u64,
     answer: io::Result<Vec<u8>>,
 }
 
-/// Handles peers' requests.
-pub trait Handler: Send + Sync + 'static {
-    /// Handles one request of node `from`. An error is sent back as text.
-    fn call(
-        &self,
-        from: u64,
-        kind: RequestKind,
-        payload: Bytes,
-    ) -> BoxFuture<'static, io::Result<Vec<u8>>>;
-
-    /// Handles the appends of one connection, in order, until `requests` ends. If one gets no reply, the
-    /// connection breaks.
-    fn appends(
-        &self,
-        requests: mpsc::Receiver<OrderedRequest>,
-        replies: mpsc::Sender<Reply>,
-    ) -> BoxFuture<'static, ()>;
-}
-
 /// Serves the peers of the node `identity`, until dropped.
-pub async fn listen(mut listener: impl Accept, identity: Identity, handler: Arc<dyn Handler>) {
+pub async fn listen(mut listener: impl Accept, identity: Identity, router: Router) {
+    let router = Arc::new(router);
     let places = Arc::new(Semaphore::new(PEER_CONNECTIONS_MAX));
     let refusal_lines = Arc::new(LogThrottle::new(1, PEER_LINE_INTERVAL));
     let mut connections = tokio::task::JoinSet::new();
@@ -84,15 +51,15 @@ pub async fn listen(mut listener: impl Accept, identity: Identity, handler: Arc<
                 continue;
             }
         };
-        let (identity, handler, refusal_lines) =
-            (identity.clone(), handler.clone(), refusal_lines.clone());
+        let (identity, router, refusal_lines) =
+            (identity.clone(), router.clone(), refusal_lines.clone());
         connections.spawn(async move {
             let deadline = Instant::now() + HELLO_TIMEOUT;
             match timeout_at(deadline, handshake).await {
                 Ok(Ok((connection, caller))) => {
                     let local = Local { identity: &identity, refusal_lines: &refusal_lines };
                     if let Err(error) =
-                        serve_connection(connection, caller, deadline, local, handler).await
+                        serve_connection(connection, caller, deadline, local, &router).await
                     {
                         tracing::debug!(%error, "a peer's connection ended");
                     }
@@ -123,7 +90,7 @@ async fn serve_connection(
     caller: Caller,
     deadline: Instant,
     local: Local<'_>,
-    handler: Arc<dyn Handler>,
+    router: &Router,
 ) -> io::Result<()> {
     let mut connection = framed(connection);
     let Ok(Some(frame)) = timeout_at(deadline, connection.next()).await else { return Ok(()) };
@@ -154,7 +121,7 @@ async fn serve_connection(
     let read = async {
         // Dropped with the connection, which aborts the tasks.
         let mut tasks = tokio::task::JoinSet::new();
-        let (appends, ordered) = mpsc::channel(APPENDS_IN_FLIGHT_MAX * 2);
+        let (in_order, ordered) = mpsc::channel(APPENDS_IN_FLIGHT_MAX * 2);
         let mut ordered = Some(ordered);
         // A peer that vanished must not hold its connection for ever.
         while let Some(frame) = timeout(IDLE_TIMEOUT, stream.next()).await? {
@@ -166,35 +133,26 @@ async fn serve_connection(
                 ));
             }
             let (id, kind) = (frame.get_u64(), frame.get_u8());
-            let payload = frame.freeze();
             while tasks.try_join_next().is_some() {}
-            match RequestKind::from_byte(kind) {
-                Some(RequestKind::Append) => {
-                    if let Some(ordered) = ordered.take() {
-                        tasks.spawn(handler.appends(ordered, replies.clone()));
-                    }
-                    appends
-                        .send(OrderedRequest { payload, id })
-                        .await
-                        .map_err(|_| io::Error::other("the append stream ended"))?;
+            let options = router.options(kind);
+            let reply = router.answer(hello.from, kind, frame.freeze());
+            let reply = reply.map(move |answer| Reply { id, answer });
+            if options.is_some_and(|options| options.is_periodic) {
+                local.identity.heard_from(&hello);
+            }
+            if options.is_some_and(|options| options.is_ordered) {
+                if let Some(ordered) = ordered.take() {
+                    tasks.spawn(answer_in_order(ordered, replies.clone()));
                 }
-                Some(kind) => {
-                    if kind == RequestKind::Status {
-                        local.identity.heard_from(&hello);
-                    }
-                    let place = places.clone().acquire_owned().await;
-                    let call = handler.call(hello.from, kind, payload);
-                    let replies = replies.clone();
-                    tasks.spawn(async move {
-                        let answer = call.await;
-                        replies.send(Reply { id, answer }).await.ok();
-                        drop(place);
-                    });
-                }
-                None => {
-                    let answer = Err(io::Error::other(format!("unknown request kind {kind}")));
-                    replies.send(Reply { id, answer }).await.ok();
-                }
+                let sent = in_order.send(reply).await;
+                sent.map_err(|_| io::Error::other("the append stream ended"))?;
+            } else {
+                let place = places.clone().acquire_owned().await;
+                let replies = replies.clone();
+                tasks.spawn(async move {
+                    replies.send(reply.await).await.ok();
+                    drop(place);
+                });
             }
         }
         Ok(())
@@ -207,6 +165,22 @@ async fn serve_connection(
         () = local.identity.wait_until_refused(&hello) => {
             local.identity.displace(&hello, false);
             Ok(())
+        }
+    }
+}
+
+/// Runs the handlers of one connection's ordered requests.
+async fn answer_in_order(
+    mut handlers: mpsc::Receiver<impl Future<Output = Reply>>,
+    replies: mpsc::Sender<Reply>,
+) {
+    // `buffered` polls new futures in order. So openraft gets the appends in the connection's order, but one does not
+    // wait until the previous one is synced.
+    let handlers = stream::poll_fn(|context| handlers.poll_recv(context));
+    let mut answered = handlers.buffered(APPENDS_IN_FLIGHT_MAX);
+    while let Some(reply) = answered.next().await {
+        if replies.send(reply).await.is_err() {
+            return;
         }
     }
 }

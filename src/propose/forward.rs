@@ -11,37 +11,23 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use tallykeep_machine::{Command, Group, GroupOutcome, Outcome};
-use tallykeep_peer::{RequestKind, may_have_arrived};
+use tallykeep_peer::may_have_arrived;
 use tallykeep_raft::{Leadership, Node};
-use tallykeep_types::codec;
 use tallykeep_types::error::{Error, Kind, Result};
 
 use super::callers::Callers;
+use super::calls::FORWARD;
 use super::file::NodeFile;
 use super::leader::{LeaderQueue, SubmitError};
 
 /// How long to wait before a retry, unless a new leader is known earlier.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The leader's answer to a forwarded group.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ForwardReply {
-    /// The state machine's outcome.
-    Decided(GroupOutcome),
-    /// Nothing was appended.
-    Refused(SubmitError),
-}
-
 /// How an attempt ended.
-enum Attempt {
-    Decided(GroupOutcome),
-    Refused(SubmitError),
-    Unknown,
-}
+type Attempt = std::result::Result<GroupOutcome, SubmitError>;
 
 /// Forwards this node's groups to the leader. Several may be in flight, and be applied in any order.
 pub(super) struct Forwarder {
@@ -98,22 +84,22 @@ impl Forwarder {
             let was = self.node.leadership();
             callers.leader = self.id_of(was);
             match callers.wait_for(self.attempt(was, group), Error::unknown).await? {
-                Attempt::Decided(GroupOutcome::Done(outcomes)) => return Ok(outcomes),
-                Attempt::Decided(GroupOutcome::SessionUnknown) if !unknown => {
+                Ok(GroupOutcome::Done(outcomes)) => return Ok(outcomes),
+                Ok(GroupOutcome::SessionUnknown) if !unknown => {
                     // This group was never applied, so a new session is safe.
                     group_id = self.next_group_id(callers, Some(group_id.session.number)).await?;
                     continue;
                 }
-                Attempt::Decided(GroupOutcome::SessionUnknown | GroupOutcome::Forgotten) => {
+                Ok(GroupOutcome::SessionUnknown | GroupOutcome::Forgotten) => {
                     return Err(Error::unknown());
                 }
-                Attempt::Decided(GroupOutcome::Stale) => continue,
-                Attempt::Decided(GroupOutcome::SessionFull) => {}
-                Attempt::Refused(SubmitError::Overloaded) if !unknown => {
+                Ok(GroupOutcome::Stale) => continue,
+                Ok(GroupOutcome::SessionFull) => {}
+                Err(SubmitError::Overloaded) if !unknown => {
                     return Err(Error::overloaded("the leader's queue is full"));
                 }
-                Attempt::Refused(_) => {}
-                Attempt::Unknown => unknown = true,
+                Err(SubmitError::Overloaded | SubmitError::NotLeader) => {}
+                Err(SubmitError::Unknown) => unknown = true,
             }
             if let Err(error) = self.node.check_quorum() {
                 return Err(if unknown { Error::unknown() } else { error });
@@ -143,35 +129,25 @@ impl Forwarder {
     async fn attempt(&self, leadership: Leadership, group: Group) -> Attempt {
         let answer = async {
             match leadership {
-                Leadership::Local { .. } => match self.leader.submit(group).await {
-                    Ok(outcome) => Attempt::Decided(outcome),
-                    Err(SubmitError::Unknown) => Attempt::Unknown,
-                    Err(error) => Attempt::Refused(error),
-                },
+                Leadership::Local { .. } => self.leader.submit(group).await,
                 Leadership::Remote(leader) => self.forward(leader, &group).await,
-                Leadership::Unknown => Attempt::Refused(SubmitError::NotLeader),
+                Leadership::Unknown => Err(SubmitError::NotLeader),
             }
         };
         tokio::select! {
             biased;
             attempt = answer => attempt,
             // A partitioned or paused leader does not answer, but its successor will.
-            () = self.node.leadership_changed_from(leadership) => Attempt::Unknown,
+            () = self.node.leadership_changed_from(leadership) => Err(SubmitError::Unknown),
         }
     }
 
     async fn forward(&self, leader: u64, group: &Group) -> Attempt {
-        let reply = self.node.call(leader, RequestKind::Forward, codec::encode(group)).await;
-        match reply.and_then(|reply| codec::decode(&reply)) {
-            Ok(ForwardReply::Decided(outcome)) => Attempt::Decided(outcome),
-            Ok(ForwardReply::Refused(SubmitError::Unknown)) => Attempt::Unknown,
-            Ok(ForwardReply::Refused(error)) => Attempt::Refused(error),
-            Err(error) if may_have_arrived(&error) => Attempt::Unknown,
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                Attempt::Refused(SubmitError::Overloaded)
-            }
-            Err(_) => Attempt::Refused(SubmitError::NotLeader),
-        }
+        self.node.call(leader, FORWARD, group).await.map_err(|error| match error.kind() {
+            _ if may_have_arrived(&error) => SubmitError::Unknown,
+            io::ErrorKind::WouldBlock => SubmitError::Overloaded,
+            _ => SubmitError::NotLeader,
+        })?
     }
 
     /// The next id in this node's session. Opens a session if there is none, or it is the one that has `ended`.
@@ -192,7 +168,7 @@ impl Forwarder {
             // A second session does no harm, so an unknown outcome is treated like a refusal.
             let group = Group::outside_session(commands.collect());
             let attempt = callers.wait_for(self.attempt(was, group), no_leader).await?;
-            if let Attempt::Decided(GroupOutcome::Done(outcomes)) = &attempt
+            if let Ok(GroupOutcome::Done(outcomes)) = &attempt
                 && let Some(Outcome::SessionOpened { session }) = outcomes.last()
             {
                 tracing::debug!(session, "opened a session");

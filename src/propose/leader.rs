@@ -25,7 +25,7 @@ pub enum SubmitError {
     NotLeader,
     /// The leader's queue is full: nothing was appended.
     Overloaded,
-    /// The group was appended, and leadership lost: it may or may not be applied.
+    /// The group may or may not be applied: leadership was lost after it was appended, or no reply arrived.
     Unknown,
 }
 

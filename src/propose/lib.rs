@@ -16,6 +16,7 @@
 
 pub mod bounds;
 mod callers;
+pub mod calls;
 mod file;
 mod forward;
 mod groups;
@@ -36,7 +37,6 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 pub use file::NodeFile;
-pub use forward::ForwardReply;
 pub use leader::{LeaderQueue, SubmitError};
 pub use top_k::LimiterRefusals;
 

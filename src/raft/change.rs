@@ -18,9 +18,9 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use tallykeep_api::{Change, Changed, Member, Role};
 use tallykeep_runtime::deadline;
-use tallykeep_types::codec;
 use tallykeep_types::error::{Error, Kind, Result};
 
+use super::calls::CHANGE;
 use super::join::Event;
 use super::members::Members;
 use super::node::{Inner, Leadership, Node};
@@ -38,7 +38,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An error of a membership change, as nodes send it to each other.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) enum Refused {
+pub enum Refused {
     /// The cluster's current state does not allow the change.
     Conflict { code: Code, message: String },
     /// Retry later: this node does not lead, or another change is in progress.
@@ -49,7 +49,7 @@ pub(super) enum Refused {
 
 /// Why the cluster's current state does not allow a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Code {
+pub enum Code {
     AlreadyMember,
     NotMember,
     NotEmpty,
@@ -121,14 +121,8 @@ impl Node {
                     .await
                     .unwrap_or(Err(Refused::Unknown)),
                 Leadership::Remote(leader) => {
-                    let call = self.call(
-                        leader,
-                        tallykeep_peer::RequestKind::Change,
-                        codec::encode(&change),
-                    );
-                    match timeout_at(deadline, call).await {
-                        Ok(Ok(reply)) => codec::decode(&reply)
-                            .map_err(|error| Error::internal(error.to_string()))?,
+                    match timeout_at(deadline, self.call(leader, CHANGE, &change)).await {
+                        Ok(Ok(step)) => step,
                         Ok(Err(error)) => {
                             is_unknown |= tallykeep_peer::may_have_arrived(&error);
                             Err(Refused::Unavailable(error.to_string()))

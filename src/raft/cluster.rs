@@ -9,24 +9,22 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::TryFutureExt;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
 use tallykeep_api::{Disk, Role};
-use tallykeep_machine::VERSION_MIN;
-use tallykeep_peer::{Addresses, Dial, Identity, Link, RequestKind};
+use tallykeep_peer::{Addresses, Dial, Identity, Link};
 use tallykeep_runtime::clock::Clock;
 use tallykeep_runtime::essential::Essential;
 use tallykeep_types::bounds::REQUEST_TIMEOUT;
-use tallykeep_types::codec;
 
 use super::addresses::AddressBook;
+use super::calls::{REJOIN, STATUS};
 use super::clock::{PeerClock, SteadyTime};
 use super::history::History;
-use super::join::{DurableWatermark, Memory, PeerWatermarks, Report};
+use super::join::{DurableWatermark, Grant, Memory, PeerWatermarks, Report};
 use super::members::Members;
 use super::types::NodeAddress;
 
@@ -74,13 +72,10 @@ pub struct Status {
     /// The peers that answer it, and that could vote for it and store its entries.
     pub reaches: BTreeSet<u64>,
     /// The members of the cluster, according to its log.
-    #[serde(default)]
     pub members: BTreeMap<u64, NodeAddress>,
     /// The addresses that nodes have reported to it.
-    #[serde(default)]
     pub reported_addresses: BTreeMap<u64, NodeAddress>,
     /// The newest command version that it supports.
-    #[serde(default = "version_min")]
     pub version_max: u8,
     /// How far it has joined.
     pub join: Report,
@@ -90,24 +85,7 @@ pub struct Status {
     pub memory: Memory,
 }
 
-/// The version of a build that does not report one.
-fn version_min() -> u8 {
-    VERSION_MIN
-}
-
 impl Status {
-    /// JSON and not bincode, so that builds with more or fewer fields understand each other.
-    pub(super) fn to_wire(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("a status serializes to JSON")
-    }
-
-    /// # Errors
-    /// `InvalidData` if it is not a status.
-    pub(super) fn from_wire(bytes: &[u8]) -> io::Result<Self> {
-        serde_json::from_slice(bytes)
-            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
-    }
-
     /// Whether this node is fit to lead: its disk has enough space.
     pub(super) fn is_fit(&self) -> bool {
         self.disk.has_reserve()
@@ -333,18 +311,13 @@ impl Peers {
         self.remembered.of(peer)
     }
 
-    /// Sends the same request to every peer.
-    pub(super) async fn call_all(
-        &self,
-        kind: RequestKind,
-        payload: &[u8],
-    ) -> Vec<io::Result<Bytes>> {
-        let calls = self.links().into_values().map(|link| async move {
-            timeout(REQUEST_TIMEOUT, link.call(kind, payload.to_vec()))
-                .await
-                .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
-        });
-        join_all(calls).await
+    /// Asks every peer for permission to rejoin, and returns the grant of the latest term.
+    pub(super) async fn ask_to_rejoin(&self, version_max: u8) -> Option<Grant> {
+        let links = self.links();
+        let calls =
+            links.values().map(|link| timeout(REQUEST_TIMEOUT, link.call(REJOIN, &version_max)));
+        let grants = join_all(calls).await.into_iter().filter_map(|reply| reply.ok()?.ok()?);
+        grants.max_by_key(|grant| grant.term)
     }
 
     /// The term in the last status of `peer`, however old.
@@ -445,9 +418,7 @@ impl Peers {
     }
 
     async fn status_within(&self, limit: Duration, link: &Link) -> io::Result<Status> {
-        let call = link.call(RequestKind::Status, codec::encode(&self.own));
-        let reply = timeout(limit, call).await;
-        Status::from_wire(&reply.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??)
+        Ok(timeout(limit, link.call(STATUS, &self.own)).await??.0)
     }
 
     fn peers(&self) -> MutexGuard<'_, BTreeMap<u64, Peer>> {
@@ -500,7 +471,7 @@ mod tests {
             reaches: BTreeSet::new(),
             members: BTreeMap::new(),
             reported_addresses: BTreeMap::new(),
-            version_max: VERSION_MIN,
+            version_max: tallykeep_machine::VERSION_MIN,
             join: Report::default(),
             watermark: DurableWatermark::default(),
             memory: Memory::default(),

@@ -18,19 +18,18 @@ use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use tallykeep_peer::{Dial, Identity, Link, RequestKind};
+use tallykeep_peer::{Dial, Identity, Link};
 use tallykeep_runtime::background::blocking;
 use tallykeep_runtime::damage::Damage;
 use tallykeep_runtime::essential::Essential;
 use tallykeep_runtime::metrics::gauges;
 use tallykeep_storage::Quarantine;
 use tallykeep_types::bounds::REQUEST_TIMEOUT;
-use tallykeep_types::codec;
 use tallykeep_types::error::{Error, Result};
 use tallykeep_types::finding::Finding;
 
 use super::RaftSettings;
-use super::cluster::Status;
+use super::calls::{Json, READ_INDEX, STATUS};
 use super::members::last_members;
 use super::node::{Inner, Node};
 use super::types::NodeAddress;
@@ -181,12 +180,11 @@ impl Others {
     /// Whether one of them leads, and a majority has confirmed that since this was called.
     async fn have_leader(&mut self) -> bool {
         self.connect();
-        let own = self.configured.get(&self.identity.id()).cloned().unwrap_or_default();
-        let own = &codec::encode(&own);
+        let own = &self.configured.get(&self.identity.id()).cloned().unwrap_or_default();
         let asked = self.links.values().map(|link| async move {
-            let status = Status::from_wire(&link.call(RequestKind::Status, own.clone()).await?)?;
+            let Json(status) = link.call(STATUS, own).await?;
             // Only a leader answers it, after a round of heartbeats.
-            let is_confirmed = link.call(RequestKind::ReadIndex, Vec::new()).await.is_ok();
+            let is_confirmed = link.call(READ_INDEX, &()).await.is_ok();
             io::Result::Ok((status, is_confirmed))
         });
         let answers = join_all(asked.map(|asked| timeout(REQUEST_TIMEOUT, asked))).await;

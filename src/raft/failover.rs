@@ -24,8 +24,8 @@ use openraft::raft::TransferLeaderRequest;
 use tokio::time::{sleep, timeout};
 
 use tallykeep_api::Role;
-use tallykeep_peer::RequestKind;
 
+use super::calls::{LEADER_GONE, RESIGNED};
 use super::cluster::Status;
 use super::node::{Inner, Leadership};
 
@@ -40,22 +40,21 @@ const TURN: Duration = Duration::from_millis(100);
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Inner {
-    /// Answers a follower once this node does not lead any more.
-    pub(super) async fn wait_for_step_down(&self) -> io::Result<Vec<u8>> {
+    /// Returns once this node does not lead any more.
+    pub(super) async fn wait_for_step_down(&self) {
         while let was @ Leadership::Local { .. } = self.leadership() {
             self.leadership_changed_from(was).await;
         }
-        Ok(Vec::new())
     }
 
     /// Answers another follower with this node's status, if this node's connections to its leader are refused.
-    pub(super) async fn confirm_leader_gone(&self) -> io::Result<Vec<u8>> {
+    pub(super) async fn confirm_leader_gone(&self) -> io::Result<Status> {
         let was = self.leadership();
         match was {
             Leadership::Remote(leader)
                 if self.is_gone(leader).await && self.leadership() == was =>
             {
-                Ok(self.status().to_wire())
+                Ok(self.status())
             }
             _ => Err(io::Error::other("this node does not consider its leader dead")),
         }
@@ -89,7 +88,7 @@ impl Inner {
         loop {
             // A new member has no link for a moment.
             if let Some(link) = self.peers.link(leader) {
-                if link.call(RequestKind::Resigned, Vec::new()).await.is_ok() {
+                if link.call(RESIGNED, &()).await.is_ok() {
                     // Its successor is being elected.
                     sleep(TURN).await;
                     continue;
@@ -115,8 +114,8 @@ impl Inner {
         let others =
             others.filter(|other| ![id, leader].contains(other) && members.is_voter(*other));
         let answers = join_all(others.map(async |other| {
-            let call = self.peers.link(other)?.call(RequestKind::LeaderGone, Vec::new());
-            Status::from_wire(&timeout(CONFIRM_TIMEOUT, call).await.ok()?.ok()?).ok()
+            let call = self.peers.link(other)?.call(LEADER_GONE, &());
+            Some(timeout(CONFIRM_TIMEOUT, call).await.ok()?.ok()?.0)
         }));
         // This node's status comes last. If it were older than the others', two nodes could leave it to each other.
         let mut agreeing: Vec<Status> = answers.await.into_iter().flatten().collect();

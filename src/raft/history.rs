@@ -20,10 +20,11 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use tallykeep_machine::{Table, View, Write, keys};
-use tallykeep_peer::{Link, RequestKind};
+use tallykeep_peer::Link;
 use tallykeep_types::codec;
 use tallykeep_types::finding::Finding;
 
+use super::calls::COMPARE;
 use super::cluster::Status;
 use super::join::JoinState;
 use super::members::Members;
@@ -54,17 +55,17 @@ struct Epoch {
 
 /// An applied entry, which stands for the history up to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Position {
+pub struct Position {
     index: u64,
     /// The first 8 bytes of the machine's hash after it.
     hash: u64,
     epoch: Epoch,
 }
 
-/// The reply to [`RequestKind::Compare`], which carries the caller's position. Only the node that is further ahead can
+/// The reply to [`COMPARE`], which carries the caller's position. Only the node that is further ahead can
 /// judge, so both do.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct Compared {
+pub struct Compared {
     position: Option<Position>,
     /// Whether the caller's position is not in this node's history.
     differs: bool,
@@ -160,7 +161,7 @@ impl History {
         })
     }
 
-    /// Answers [`RequestKind::Compare`].
+    /// Answers [`COMPARE`].
     pub(super) fn answer(&self, other: Option<Position>) -> Compared {
         Compared { position: self.position(), differs: self.contradicts(other) }
     }
@@ -171,8 +172,7 @@ impl History {
     /// If the peer does not answer.
     pub(super) async fn compare(&self, peer: u64, link: &Link) -> io::Result<()> {
         let asked = Instant::now();
-        let reply = link.call(RequestKind::Compare, codec::encode(&self.position())).await?;
-        let Compared { position, differs } = codec::decode(&reply)?;
+        let Compared { position, differs } = link.call(COMPARE, &self.position()).await?;
         let differs = differs || self.contradicts(position);
         let before = self.peers().insert(peer, (asked, differs));
         if differs && before.is_none_or(|(_, differed)| !differed) {

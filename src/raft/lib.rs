@@ -8,7 +8,9 @@
 //! | `log.rs` | log storage | the newest entries in memory |
 //! | `apply.rs` | the state machine | progress that can be watched |
 //! | `snapshot.rs` | a snapshot builder | transfer of checkpoint directories as files |
-//! | `network.rs`, `rpc.rs` | requests to peers, and their handlers | pipelined appends |
+//! | `network.rs` | requests to peers | pipelined appends |
+//! | `calls.rs` | their handlers | the calls of the protocol around Raft |
+//! | `follow.rs` | | when a node refuses entries and snapshots |
 //! | `transfers.rs` | | snapshots that are being received |
 //! | `read.rs` | | linearizable reads on every node, with a shared read index |
 //! | `metadata.rs` | | which node a data folder belongs to |
@@ -27,7 +29,7 @@
 //! | `scrub.rs` | | verification of files at rest |
 //! | `salvage.rs` | | the audit entries of a data folder that may be damaged |
 //! | `disk.rs` | | free disk space |
-//! | `node.rs` | | the handle: propose, read, answer peers |
+//! | `node.rs` | | the handle: propose, read, call peers |
 //! | `observe.rs` | | metrics |
 //! | `status.rs` | | readiness, and the report for operators |
 //! | `leading.rs` | | heartbeats, and stepping down when the leader cannot serve |
@@ -43,6 +45,7 @@ mod addresses;
 mod apply;
 mod backup;
 pub mod bounds;
+pub mod calls;
 mod change;
 mod clock;
 mod cluster;
@@ -51,6 +54,7 @@ mod damage;
 mod disk;
 mod erase;
 mod failover;
+mod follow;
 #[doc(hidden)]
 pub mod fuzzing;
 mod handover;
@@ -68,7 +72,6 @@ mod read_ahead;
 mod reconcile;
 mod recover;
 mod restore;
-mod rpc;
 mod salvage;
 mod scrub;
 mod snapshot;

@@ -13,27 +13,25 @@ use std::time::Duration;
 use futures_util::{Stream, StreamExt, stream};
 use openraft::OptionalSend;
 use openraft::base::{BoxFuture, BoxStream};
-use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{
     Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption,
     RaftNetworkFactory,
 };
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use tallykeep_peer::bounds::{APPENDS_IN_FLIGHT_MAX, PEER_LINE_INTERVAL};
-use tallykeep_peer::{Link, RequestKind};
+use tallykeep_peer::{Call, Link, Message};
 use tallykeep_runtime::damage::Damage;
 use tallykeep_runtime::log_throttle::LogThrottle;
-use tallykeep_types::codec;
 
 use super::apply::Progress;
+use super::calls::{APPEND, PRE_VOTE, TRANSFER_LEADER, VOTE};
 use super::cluster::Peers;
 use super::leading::Leading;
 use super::snapshot::{self, Handle};
@@ -165,27 +163,24 @@ impl Peer {
         }
     }
 
-    async fn rpc<Q: Serialize, A: DeserializeOwned>(
+    async fn rpc<Q: Message, R: Message>(
         &self,
-        kind: RequestKind,
+        call: Call<Q, R>,
         request: &Q,
         option: &RPCOption,
-    ) -> Result<A, RpcError> {
-        let (link, request) = (self.shared_link(), codec::encode(request));
-        let call = async {
+    ) -> Result<R, RpcError> {
+        let link = self.shared_link();
+        let reply = async {
             self.network.check_same(self.id, &link).await?;
-            link.call(kind, request).await
+            link.call(call, request).await
         };
         // All of the election timeout, but for a moment: after it, openraft drops this future.
         let limit = option.hard_ttl() * 19 / 20;
-        let reply = match tokio::time::timeout(limit, call).await {
-            Ok(reply) => reply.map_err(unreachable_peer)?,
-            Err(_) => {
-                self.log_late_vote(limit);
-                return Err(unreachable_peer(io::ErrorKind::TimedOut.into()));
-            }
-        };
-        codec::decode(&reply).map_err(|error| RPCError::Network(NetworkError::new(&error)))
+        let reply = tokio::time::timeout(limit, reply).await.unwrap_or_else(|elapsed| {
+            self.log_late_vote(limit);
+            Err(elapsed.into())
+        });
+        reply.map_err(unreachable_peer)
     }
 }
 
@@ -231,19 +226,14 @@ impl NetStreamAppend<TypeConfig> for Peer {
                 let last = request.entries.last().map(|entry| entry.log_id).or(previous);
                 // Called outside of the future, so that requests are sent in order.
                 let call = (compared.is_ok() && !network.leading.has_stepped_down())
-                    .then(|| link.call(RequestKind::Append, codec::encode(&request)));
+                    .then(|| link.call(APPEND, &request));
                 async move {
                     let call = async { call.ok_or(io::ErrorKind::NotConnected)?.await };
                     let reply = tokio::time::timeout(reply_timeout, call)
                         .await
-                        .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+                        .unwrap_or_else(|elapsed| Err(elapsed.into()))
                         .map_err(unreachable_peer);
-                    let result = reply.and_then(|reply| {
-                        let reply: AppendEntriesResponse<TypeConfig> = codec::decode(&reply)
-                            .map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
-                        Ok(reply.into_stream_result(previous, last))
-                    });
-                    (result, is_repeated)
+                    (reply.map(|reply| reply.into_stream_result(previous, last)), is_repeated)
                 }
             })
             .buffered(APPENDS_IN_FLIGHT_MAX);
@@ -347,7 +337,7 @@ impl NetVote<TypeConfig> for Peer {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        self.rpc(RequestKind::Vote, &request, &option).await
+        self.rpc(VOTE, &request, &option).await
     }
 
     async fn pre_vote(
@@ -356,7 +346,7 @@ impl NetVote<TypeConfig> for Peer {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let tie_breaker = self.network.tie_breaker.count();
-        let answer: VoteResponse<_> = self.rpc(RequestKind::PreVote, &request, &option).await?;
+        let answer = self.rpc(PRE_VOTE, &request, &option).await?;
         if answer.vote_granted && self.network.tie_breaker.count() != tie_breaker {
             return Err(unreachable_peer(io::Error::other("yielding to another candidate")));
         }
@@ -386,7 +376,7 @@ impl NetSnapshot<TypeConfig> for Peer {
             finding = damage.found() => Err(finding.into()),
             sent = send => sent,
         };
-        reply.and_then(|reply| codec::decode(&reply)).map_err(|error| {
+        reply.map_err(|error| {
             if let Some(left_out) = self.network.snapshot_failures.allow() {
                 tracing::warn!(peer = self.id, %error, left_out, "cannot send a snapshot to a follower");
             }
@@ -401,7 +391,7 @@ impl NetTransferLeader<TypeConfig> for Peer {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
-        self.rpc(RequestKind::TransferLeader, &request, &option).await
+        self.rpc(TRANSFER_LEADER, &request, &option).await
     }
 }
 

@@ -1,4 +1,4 @@
-//! The handle of a Raft node, for the other crates: proposals, reads, and peers' requests.
+//! The handle of a Raft node, for the other crates: proposals, reads, and calls to peers.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,25 +17,24 @@ use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::alias::WatchReceiverOf;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep};
+use tokio::sync::watch;
+use tokio::time::sleep;
 
 use tallykeep_machine::{Event, GroupOutcome, View};
-use tallykeep_peer::{Dial, Identity, OrderedRequest, Reply, RequestKind};
+use tallykeep_peer::{Call, Dial, Identity, Message};
 use tallykeep_runtime::background::blocking;
 use tallykeep_runtime::clock::Clock;
 use tallykeep_runtime::damage::Damage;
 use tallykeep_runtime::deadline;
 use tallykeep_runtime::essential::Essential;
 use tallykeep_storage::{LogStorage, Meta, Quarantine, Snapshots, StateStorage};
-use tallykeep_types::bounds::REQUEST_TIMEOUT;
 use tallykeep_types::codec;
 use tallykeep_types::error::{Error, Result};
 
 use super::addresses::AddressBook;
 use super::apply::{EventListener, Progress, StateMachine};
 use super::clock::Timekeeper;
-use super::cluster::{Peers, Status};
+use super::cluster::Peers;
 use super::disk::Disks;
 use super::history::History;
 use super::join::{self, DurableWatermark, Ended, Gate, JoinState, Memory, PeerWatermarks};
@@ -46,7 +45,7 @@ use super::metadata::Metadata;
 use super::network::{Network, PreVoteTieBreaker};
 use super::read::{LastRead, Reads};
 use super::reconcile::reconcile;
-use super::rpc::Rpc;
+use super::transfers::IncomingSnapshots;
 use super::types::{EncodedBatch, Raft, TypeConfig, Vote};
 use super::{RaftSettings, config};
 
@@ -94,12 +93,12 @@ pub(crate) struct Inner {
     pub(super) damage: Damage,
     pub(super) raft: Raft,
     pub(super) identity: Identity,
-    pub(super) gate: Arc<Gate>,
+    pub(super) gate: Gate,
     pub(super) history: Arc<History>,
     pub(super) addresses: AddressBook,
     pub(super) peers: Arc<Peers>,
     pub(super) leading: Arc<Leading>,
-    pub(super) disks: Arc<Disks>,
+    pub(super) disks: Disks,
     pub(super) log: Arc<dyn LogStorage>,
     pub(super) synced: Arc<Synced>,
     pub(super) state: Arc<dyn StateStorage>,
@@ -113,7 +112,8 @@ pub(crate) struct Inner {
     pub(super) last_read: Mutex<LastRead>,
     /// Held during a membership change.
     pub(super) changing: tokio::sync::Mutex<()>,
-    rpc: Rpc,
+    pub(super) tie_breaker: Arc<PreVoteTieBreaker>,
+    pub(super) transfers: IncomingSnapshots,
     server: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
 }
 
@@ -159,7 +159,7 @@ impl Node {
         let mut raft_log = Log::new(log.clone()).reading_ahead(machine.read_ahead());
         reconcile(&mut raft_log, &mut machine).await?;
         let found = stored_promises(&metadata, &*log, &*state).await?;
-        let gate = Arc::new(Gate::new(metadata, found, log.clone(), identity.clone()));
+        let gate = Gate::new(metadata, found, log.clone(), identity.clone());
         let essential = Essential::default();
         // The membership in the log replaces this one before the first round.
         let members = Members::all(&settings.members);
@@ -189,15 +189,7 @@ impl Node {
         let raft = Raft::new(settings.id, config, network, raft_log, machine)
             .await
             .map_err(io::Error::other)?;
-        let disks = Arc::new(Disks::default());
-        let rpc = Rpc::new(
-            raft.clone(),
-            gate.clone(),
-            disks.clone(),
-            tie_breaker,
-            snapshots.clone(),
-            damage.clone(),
-        );
+        let transfers = IncomingSnapshots::new(snapshots.clone());
         let draining = AtomicBool::new(false);
         let server = raft.server_metrics();
         let inner = Arc::new(Inner {
@@ -211,7 +203,7 @@ impl Node {
             addresses,
             peers,
             leading,
-            disks,
+            disks: Disks::default(),
             log,
             synced,
             state,
@@ -224,7 +216,8 @@ impl Node {
             draining,
             last_read: Mutex::default(),
             changing: tokio::sync::Mutex::default(),
-            rpc,
+            tie_breaker,
+            transfers,
             server,
         });
         let reads = Reads::new(inner.clone());
@@ -260,7 +253,7 @@ impl Node {
                 self.inner.avoid_leading_on_low_disk(),
                 self.inner.watch_disk(),
                 self.inner.scrub(),
-                self.inner.rpc.transfers.remove_idle(),
+                self.inner.transfers.remove_idle(),
             );
         })
     }
@@ -436,7 +429,12 @@ impl Node {
     ///
     /// # Errors
     /// See [`tallykeep_peer::Link::call`]; `NotFound` if there is no such node.
-    pub async fn call(&self, peer: u64, kind: RequestKind, payload: Vec<u8>) -> io::Result<Bytes> {
+    pub async fn call<Q: Message, R: Message>(
+        &self,
+        peer: u64,
+        call: Call<Q, R>,
+        request: &Q,
+    ) -> io::Result<R> {
         let peers = &self.inner.peers;
         let link = peers.link(peer).or_else(|| {
             // The peer may have been added a moment ago.
@@ -444,61 +442,7 @@ impl Node {
             peers.link(peer)
         });
         let link = link.ok_or(io::ErrorKind::NotFound)?;
-        link.call(kind, payload).await
-    }
-
-    /// Handles a peer's request, except appends and requests for the proposal pipeline.
-    ///
-    /// # Errors
-    /// Sent back to the peer as text.
-    pub async fn answer(
-        &self,
-        from: u64,
-        kind: RequestKind,
-        payload: &[u8],
-    ) -> io::Result<Vec<u8>> {
-        let inner = &self.inner;
-        match kind {
-            RequestKind::Status => {
-                inner.addresses.set_reported(from, codec::decode(payload)?);
-                Ok(Status { memory: inner.memory_of(from), ..inner.status() }.to_wire())
-            }
-            RequestKind::ReadIndex => {
-                let was = self.leadership();
-                let Leadership::Local { .. } = was else {
-                    return Err(io::Error::other("this node is not the leader"));
-                };
-                // Shares a heartbeat round with other readers. Stops when this node loses leadership: a later round
-                // would ask the new leader, which may be asking this node.
-                let point = self.reads.read_index_for_peer(Instant::now() + REQUEST_TIMEOUT);
-                tokio::select! {
-                    point = point => Ok(codec::encode(&point.map_err(io::Error::other)?)),
-                    () = self.leadership_changed_from(was) => {
-                        Err(io::Error::other("this node is no longer the leader"))
-                    }
-                }
-            }
-            RequestKind::Compare => {
-                Ok(codec::encode(&inner.history.answer(codec::decode(payload)?)))
-            }
-            RequestKind::Resigned => inner.wait_for_step_down().await,
-            RequestKind::LeaderGone => inner.confirm_leader_gone().await,
-            RequestKind::Rejoin => {
-                let version_max = codec::decode(payload)?;
-                Ok(codec::encode(&inner.grant_rejoin(from, version_max).await?))
-            }
-            RequestKind::Change => Ok(codec::encode(&inner.change(codec::decode(payload)?).await)),
-            _ => inner.rpc.call(from, kind, payload).await,
-        }
-    }
-
-    /// Handles the appends of one peer's connection.
-    pub async fn answer_appends(
-        &self,
-        requests: mpsc::Receiver<OrderedRequest>,
-        replies: mpsc::Sender<Reply>,
-    ) {
-        self.inner.rpc.appends(requests, replies).await;
+        link.call(call, request).await
     }
 
     /// Checks that this node can serve clients, by the last readiness probe.
@@ -574,7 +518,7 @@ impl Inner {
     }
 
     /// What this node knows of another node. A leader also knows what that node has acknowledged since its last report.
-    fn memory_of(&self, node: u64) -> Memory {
+    pub(super) fn memory_of(&self, node: u64) -> Memory {
         let replication = self.raft.metrics().borrow_watched().replication.clone();
         let matching = replication.and_then(|matching| matching.get(&node).copied().flatten());
         let applied = self.progress.borrow().applied.unwrap_or(0);

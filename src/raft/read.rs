@@ -14,13 +14,13 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use tallykeep_machine::{Snapshot, Source};
-use tallykeep_peer::RequestKind;
 use tallykeep_runtime::deadline;
 use tallykeep_runtime::metrics::metrics;
 use tallykeep_storage::StateStorage;
-use tallykeep_types::codec;
+use tallykeep_types::bounds::REQUEST_TIMEOUT;
 use tallykeep_types::error::{Error, Result};
 
+use super::calls::READ_INDEX;
 use super::clock::SteadyTime;
 use super::history::Position;
 use super::{Inner, Leadership, Progress};
@@ -46,7 +46,7 @@ pub struct Reads {
 
 /// What a read that starts now has to see.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ReadIndex {
+pub struct ReadIndex {
     /// The log index that has to be applied.
     pub(super) index: u64,
     /// The steady time on the leader, in ms.
@@ -105,12 +105,29 @@ impl Reads {
         Ok(applied.clock.date_ms(steady_ms.max(applied.steady_ms)))
     }
 
-    /// The read index for another node, with this node's position there. Call this only on the leader.
-    pub(super) async fn read_index_for_peer(&self, deadline: Instant) -> Result<ReadIndex> {
-        let read_index = self.read_index(deadline).await?;
-        self.until_applied(read_index.index, deadline).await?;
-        let position = self.inner.history.position_at(read_index.index);
-        Ok(ReadIndex { position, time: Some(self.inner.steady_time()), ..read_index })
+    /// The read index for another node, with this node's position there. Shares a heartbeat round with other readers.
+    pub(super) async fn read_index_for_peer(&self) -> io::Result<ReadIndex> {
+        let was @ Leadership::Local { .. } = self.inner.leadership() else {
+            return Err(io::Error::other("this node is not the leader"));
+        };
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        let read = async {
+            let read_index = self.read_index(deadline).await?;
+            self.until_applied(read_index.index, deadline).await?;
+            let position = self.inner.history.position_at(read_index.index);
+            Ok::<_, Error>(ReadIndex {
+                position,
+                time: Some(self.inner.steady_time()),
+                ..read_index
+            })
+        };
+        tokio::select! {
+            read_index = read => read_index.map_err(io::Error::other),
+            // A later round would ask the new leader, which may be asking this node.
+            () = self.inner.leadership_changed_from(was) => {
+                Err(io::Error::other("this node is no longer the leader"))
+            }
+        }
     }
 
     async fn until_applied(&self, index: u64, deadline: Instant) -> Result<Progress> {
@@ -238,8 +255,8 @@ async fn fetch_read_index(inner: &Inner) -> io::Result<ReadIndex> {
         Leadership::Remote(leader) => {
             let link = inner.peers.link(leader).ok_or(io::ErrorKind::NotFound)?;
             tokio::select! {
-                reply = link.call(RequestKind::ReadIndex, Vec::new()) => {
-                    let read_index: ReadIndex = codec::decode(&reply?)?;
+                reply = link.call(READ_INDEX, &()) => {
+                    let read_index = reply?;
                     if let Some(time) = read_index.time { inner.learn_time(leader, time); }
                     Ok(read_index)
                 }

@@ -4,18 +4,17 @@
 //! the snapshot is installed. The sender verifies each file while it reads it, and the receiver all of them before it
 //! replaces its state: both against the checksums from when the files were written.
 
-use std::future::Future;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use openraft::raft::SnapshotResponse;
 use openraft::storage::RaftSnapshotBuilder;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use tallykeep_peer::{Link, RequestKind};
+use tallykeep_peer::Link;
 use tallykeep_runtime::background::blocking;
 use tallykeep_runtime::damage::Damage;
 use tallykeep_runtime::metrics::metrics;
@@ -23,6 +22,7 @@ use tallykeep_storage::{Manifest, SnapshotDir, Snapshots, StateStorage, Verified
 use tallykeep_types::codec;
 
 use super::apply::Progress;
+use super::calls::{SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END};
 use super::types::{Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::bounds::SNAPSHOT_CHUNK_BYTES;
 
@@ -82,14 +82,14 @@ pub(super) fn current(snapshots: &Snapshots) -> io::Result<Option<Snapshot>> {
     snapshots.newest().map(describe).transpose()
 }
 
-fn describe(handle: Handle) -> io::Result<Snapshot> {
+pub(super) fn describe(handle: Handle) -> io::Result<Snapshot> {
     let meta: SnapshotMeta = codec::decode(handle.meta())?;
     Ok(Snapshot { meta, snapshot: handle })
 }
 
 /// A snapshot follows.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Begin {
+pub struct Begin {
     /// The leader's vote.
     pub vote: Vote,
     /// The snapshot's files and metadata.
@@ -98,7 +98,7 @@ pub(super) struct Begin {
 
 /// A piece of a file.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Chunk {
+pub struct Chunk {
     /// The file, as the manifest names it.
     pub file: String,
     /// Where in the file the bytes belong.
@@ -110,7 +110,7 @@ pub(super) struct Chunk {
 
 /// Every file was sent: check and install.
 #[derive(Serialize, Deserialize)]
-pub(super) struct End {
+pub struct End {
     /// The leader's vote.
     pub vote: Vote,
 }
@@ -123,10 +123,10 @@ pub(super) async fn send(
     snapshot: &Handle,
     progress: &mut watch::Receiver<Progress>,
     damage: &Damage,
-) -> io::Result<Vec<u8>> {
+) -> io::Result<SnapshotResponse<TypeConfig>> {
     let manifest = snapshot.manifest().clone();
-    let begin = codec::encode(&Begin { vote, manifest: manifest.clone() });
-    within(CHUNK_TIMEOUT, link.call(RequestKind::SnapshotBegin, begin)).await?;
+    let begin = Begin { vote, manifest: manifest.clone() };
+    timeout(CHUNK_TIMEOUT, link.call(SNAPSHOT_BEGIN, &begin)).await??;
     for file in &manifest.files {
         let (handle, entry, damage) = (snapshot.clone(), file.clone(), damage.clone());
         let mut from = blocking(move || Verified::open(handle.path(), &entry, &damage)).await?;
@@ -137,8 +137,7 @@ pub(super) async fn send(
             (bytes, from) = blocking(move || Ok((from.piece(SNAPSHOT_CHUNK_BYTES)?, from))).await?;
             let sent = bytes.len() as u64;
             let chunk = Chunk { file: file.name.clone(), offset, bytes };
-            let call = link.call(RequestKind::SnapshotChunk, codec::encode(&chunk));
-            within(CHUNK_TIMEOUT, call).await?;
+            timeout(CHUNK_TIMEOUT, link.call(SNAPSHOT_CHUNK, &chunk)).await??;
             offset += sent;
             if progress.has_changed().is_ok_and(|has_changed| has_changed) {
                 progress.mark_unchanged();
@@ -146,13 +145,5 @@ pub(super) async fn send(
             }
         }
     }
-    let end = link.call(RequestKind::SnapshotEnd, codec::encode(&End { vote }));
-    Ok(within(INSTALL_TIMEOUT, end).await?.to_vec())
-}
-
-async fn within(
-    limit: Duration,
-    call: impl Future<Output = io::Result<Bytes>>,
-) -> io::Result<Bytes> {
-    timeout(limit, call).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    timeout(INSTALL_TIMEOUT, link.call(SNAPSHOT_END, &End { vote })).await?
 }

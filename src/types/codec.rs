@@ -97,6 +97,14 @@ pub fn decode_as<T: DeserializeOwned>(known: u8, bytes: &[u8]) -> io::Result<T> 
     Ok(value)
 }
 
+/// Decodes a `T` and encodes it again. For the fuzz targets.
+///
+/// # Errors
+/// As [`decode`].
+pub fn recode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> io::Result<Vec<u8>> {
+    Ok(encode(&decode::<T>(bytes)?))
+}
+
 /// A value, and the number of bytes that were read.
 type Decoded<T> = Result<(T, usize), bincode::error::DecodeError>;
 

@@ -28,8 +28,10 @@ use tallykeep_machine::{
     keys,
 };
 use tallykeep_memory::Memory;
-use tallykeep_peer::{Identity, RequestKind};
-use tallykeep_propose::{ForwardReply, SubmitError};
+use tallykeep_peer::{Identity, Start};
+use tallykeep_propose::SubmitError;
+use tallykeep_propose::calls::FORWARD;
+use tallykeep_raft::calls::{self, Json};
 use tallykeep_raft::{
     DurableWatermark, EncodedBatch, JoinState, NodeAddress, Report, Status, TypeConfig,
 };
@@ -266,62 +268,59 @@ fn messages() -> Vec<Seed> {
         ]),
     };
     add("hello", 0, codec::encode(&Identity::new("black-box", 2, None).hello(1)));
-    add("welcome", REPLY, codec::encode(&Ok::<(), String>(())));
-    add("unwelcome", REPLY, codec::encode(&Err::<(), String>("this is node 1".to_owned())));
+    add("welcome", REPLY, codec::encode(&Ok::<Option<Start>, tallykeep_peer::Refusal>(None)));
+    let refusal = tallykeep_peer::Refusal::from("this is node 1".to_owned());
+    add("unwelcome", REPLY, codec::encode(&Err::<Option<Start>, _>(refusal)));
     let append = AppendEntriesRequest::<TypeConfig> {
         vote: vote(),
         prev_log_id: Some(log_id(6)),
         entries: entries(),
         leader_commit: Some(log_id(5)),
     };
-    add("append", RequestKind::Append as u8, codec::encode(&append));
+    add("append", calls::APPEND.kind(), codec::encode(&append));
     let heartbeat = AppendEntriesRequest::<TypeConfig> {
         vote: vote(),
         prev_log_id: None,
         entries: Vec::new(),
         leader_commit: None,
     };
-    add("heartbeat", RequestKind::Append as u8, codec::encode(&heartbeat));
+    add("heartbeat", calls::APPEND.kind(), codec::encode(&heartbeat));
     let ask = VoteRequest::<TypeConfig>::new(VoteOf::<TypeConfig>::new(4, 2), Some(log_id(9)));
-    add("vote", RequestKind::Vote as u8, codec::encode(&ask));
+    add("vote", calls::VOTE.kind(), codec::encode(&ask));
     let transfer = TransferLeaderRequest::<TypeConfig>::new(vote(), 2, Some(log_id(9)));
-    add("transfer", RequestKind::TransferLeader as u8, codec::encode(&transfer));
-    add("snapshot-begin", RequestKind::SnapshotBegin as u8, codec::encode(&(vote(), files())));
+    add("transfer", calls::TRANSFER_LEADER.kind(), codec::encode(&transfer));
+    add("snapshot-begin", calls::SNAPSHOT_BEGIN.kind(), codec::encode(&(vote(), files())));
     let chunk = ("000012.sst", 1_048_576u64, Bytes::from_static(b"a piece of a table"));
-    add("snapshot-chunk", RequestKind::SnapshotChunk as u8, codec::encode(&chunk));
-    add("snapshot-end", RequestKind::SnapshotEnd as u8, codec::encode(&vote()));
-    add("forward", RequestKind::Forward as u8, codec::encode(&forwarded));
+    add("snapshot-chunk", calls::SNAPSHOT_CHUNK.kind(), codec::encode(&chunk));
+    add("snapshot-end", calls::SNAPSHOT_END.kind(), codec::encode(&vote()));
+    add("forward", FORWARD.kind(), codec::encode(&forwarded));
     let members: BTreeMap<u64, NodeAddress> =
         membership().nodes().map(|(id, node)| (*id, node.clone())).collect();
-    add("asks", RequestKind::Status as u8, codec::encode(&members[&2]));
+    add("asks", calls::STATUS.kind(), codec::encode(&members[&2]));
     let change = Change::Promote { id: 4, instead_of: Some(2), force: false };
-    add("change", RequestKind::Change as u8, codec::encode(&change));
+    add("change", calls::CHANGE.kind(), codec::encode(&change));
     add("unknown-kind", 99, Vec::new());
     // Its length field claims a name of 2^30 bytes.
     add(
         "claims-a-gigabyte",
-        RequestKind::SnapshotChunk as u8,
+        calls::SNAPSHOT_CHUNK.kind(),
         vec![codec::VERSION, 252, 0, 0, 0, 64, 1],
     );
     // It claims 32 MiB: a frame could hold that, but this one does not.
-    add(
-        "claims-a-frame",
-        RequestKind::SnapshotChunk as u8,
-        vec![codec::VERSION, 252, 0, 0, 0, 2, 1],
-    );
+    add("claims-a-frame", calls::SNAPSHOT_CHUNK.kind(), vec![codec::VERSION, 252, 0, 0, 0, 2, 1]);
 
-    let reply = |kind: RequestKind| kind as u8 | REPLY;
+    let reply = |kind: u8| kind | REPLY;
     for (name, answer) in [
         ("append-done", AppendEntriesResponse::<TypeConfig>::Success),
         ("append-part", AppendEntriesResponse::PartialSuccess(Some(log_id(7)))),
         ("append-late", AppendEntriesResponse::HigherVote(vote())),
     ] {
-        add(name, reply(RequestKind::Append), codec::encode(&answer));
+        add(name, reply(calls::APPEND.kind()), codec::encode(&answer));
     }
     let voted = VoteResponse::<TypeConfig>::new(vote(), Some(log_id(9)), true);
-    add("voted", reply(RequestKind::Vote), codec::encode(&voted));
+    add("voted", reply(calls::VOTE.kind()), codec::encode(&voted));
     let installed = SnapshotResponse::<TypeConfig>::new(vote());
-    add("installed", reply(RequestKind::SnapshotEnd), codec::encode(&installed));
+    add("installed", reply(calls::SNAPSHOT_END.kind()), codec::encode(&installed));
     let member = Member {
         id: 4,
         voter: true,
@@ -329,7 +328,7 @@ fn messages() -> Vec<Seed> {
         peer: "127.0.0.1:7104".to_owned(),
     };
     let changed = Ok::<_, ()>(Changed { members: vec![member] });
-    add("changed", reply(RequestKind::Change), codec::encode(&changed));
+    add("changed", reply(calls::CHANGE.kind()), codec::encode(&changed));
     let status = Status {
         id: 2,
         role: Role::Follower,
@@ -355,22 +354,22 @@ fn messages() -> Vec<Seed> {
         watermark: DurableWatermark { starts: 4, term: 3, committed: 9 },
         memory: Default::default(),
     };
-    let status = serde_json::to_vec(&status).expect("a status is JSON");
+    let status = codec::encode(&Json(status));
     let position = Some((9u64, u64::MAX, (3u64, true, 7u64, 0xa5u64)));
-    add("status", reply(RequestKind::Status), status);
+    add("status", reply(calls::STATUS.kind()), status);
     add(
         "read-index",
-        reply(RequestKind::ReadIndex),
+        reply(calls::READ_INDEX.kind()),
         codec::encode(&(9u64, 1_795_442_144_083u64, position, Some((1_795_442_144_083u64, 2u64)))),
     );
-    add("compare", RequestKind::Compare as u8, codec::encode(&position));
-    add("compared", reply(RequestKind::Compare), codec::encode(&(position, false)));
-    add("rejoins", RequestKind::Rejoin as u8, codec::encode(&3u8));
-    add("rejoin", reply(RequestKind::Rejoin), codec::encode(&Some((3u64, 9u64, Some(0xa5u128)))));
-    let decided = ForwardReply::Decided(GroupOutcome::Done(outcomes()));
-    add("decided", reply(RequestKind::Forward), codec::encode(&decided));
-    let refused = ForwardReply::Refused(SubmitError::NotLeader);
-    add("refused", reply(RequestKind::Forward), codec::encode(&refused));
+    add("compare", calls::COMPARE.kind(), codec::encode(&position));
+    add("compared", reply(calls::COMPARE.kind()), codec::encode(&(position, false)));
+    add("rejoins", calls::REJOIN.kind(), codec::encode(&3u8));
+    add("rejoin", reply(calls::REJOIN.kind()), codec::encode(&Some((3u64, 9u64, Some(0xa5u128)))));
+    let decided = Ok::<_, SubmitError>(GroupOutcome::Done(outcomes()));
+    add("decided", reply(FORWARD.kind()), codec::encode(&decided));
+    let refused = Err::<GroupOutcome, _>(SubmitError::NotLeader);
+    add("refused", reply(FORWARD.kind()), codec::encode(&refused));
     seeds
 }
 

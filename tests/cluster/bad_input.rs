@@ -16,8 +16,10 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use tallykeep_peer::{Identity, Refusal, RequestKind, Start};
+use tallykeep_peer::{Identity, Refusal, Start};
 use tallykeep_propose::bounds::FORWARD_BYTES_MAX;
+use tallykeep_propose::calls::FORWARD;
+use tallykeep_raft::calls::{REJOIN, RESIGNED};
 use tallykeep_types::bounds::FRAME_BYTES_MAX;
 use tallykeep_types::codec;
 
@@ -247,7 +249,7 @@ async fn whatever_a_peer_asks_for_it_gets_a_reply() {
         assert!(welcome.is_ok(), "{welcome:?}");
 
         // The leader answers the second one only when it resigns.
-        let others = [RequestKind::Rejoin, RequestKind::Resigned].map(|kind| kind as u8);
+        let others = [REJOIN.kind(), RESIGNED.kind()];
         let kinds: Vec<u8> = (0..=255).filter(|kind| !others.contains(kind)).collect();
         for (number, kind) in (0..).zip(&kinds) {
             // Every second payload starts with the version byte.
@@ -267,9 +269,10 @@ async fn whatever_a_peer_asks_for_it_gets_a_reply() {
 
         // A group that is too large for a log entry.
         let large = vec![codec::VERSION; FORWARD_BYTES_MAX + 1];
-        stream.write_all(&request(7, RequestKind::Forward as u8, &large)).await.expect("a request");
+        stream.write_all(&request(7, FORWARD.kind(), &large)).await.expect("a request");
         let reply = timeout(PATIENCE, read_frame(&mut stream)).await.expect("a reply");
-        assert!(reply.ends_with(b"the forwarded group is too large"), "{reply:?}");
+        let refusal = format!("FORWARD request exceeds {FORWARD_BYTES_MAX} bytes");
+        assert!(reply.ends_with(refusal.as_bytes()), "{reply:?}");
 
         // A frame without a header ends the connection.
         stream.write_all(&frame(b"short")).await.expect("a frame");

@@ -6,7 +6,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair,
@@ -22,11 +21,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use tallykeep_peer::{Connection, Dial, Identity, Link, RequestKind, Tcp};
+use tallykeep_peer::{Call, Connection, Dial, Identity, Link, Tcp};
 use tallykeep_raft::NodeAddress;
+use tallykeep_raft::calls::{APPEND, READ_INDEX, SNAPSHOT_BEGIN, STATUS, VOTE};
 use tallykeep_runtime::essential::Essential;
 use tallykeep_tls::{Certificate, node_name};
-use tallykeep_types::codec;
 
 use crate::support::wait_until;
 use crate::support::{
@@ -290,21 +289,17 @@ fn issue(
 }
 
 /// Sends the requests of a peer to node 2, as node 1, and returns the answers.
-async fn ask_all(dial: Arc<dyn Dial>, address: &str) -> Vec<io::Result<Bytes>> {
+async fn ask_all(dial: Arc<dyn Dial>, address: &str) -> Vec<io::Result<String>> {
     let mut answers = Vec::new();
-    for kind in [
-        RequestKind::Status,
-        RequestKind::Vote,
-        RequestKind::Append,
-        RequestKind::ReadIndex,
-        RequestKind::SnapshotBegin,
-    ] {
+    for kind in
+        [STATUS.kind(), VOTE.kind(), APPEND.kind(), READ_INDEX.kind(), SNAPSHOT_BEGIN.kind()]
+    {
         let (identity, address) = (Identity::new(CLUSTER, 1, None), address.to_owned());
         let there = Arc::new(move || vec![address.clone()]);
         let (silence, essential) = (Duration::from_secs(2), Essential::default());
         let link = Link::new(dial.clone(), identity, 2, there, silence, &essential);
         // An empty address: node 1 keeps its known one.
-        answers.push(link.call(kind, codec::encode(&NodeAddress::default())).await);
+        answers.push(link.call(Call::new("ANY", kind), &NodeAddress::default()).await);
     }
     answers
 }

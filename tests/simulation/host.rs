@@ -10,11 +10,10 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
-use tallykeep::server::{AllRequests, PeerRequests};
 use tallykeep_archive::{self as archive, Archive};
 use tallykeep_cosign::Cosign;
 use tallykeep_machine::VERSION_MAX;
-use tallykeep_peer::{self as peer, Handler, Names, Resolved, Resolving};
+use tallykeep_peer::{self as peer, Names, Resolved, Resolving, Router};
 use tallykeep_propose::{self as propose, Proposals, Proposer};
 use tallykeep_raft::{Ended, Node, NodeAddress, RaftSettings, Survivor};
 use tallykeep_runtime::essential::Tasks;
@@ -27,7 +26,6 @@ use crate::life::Life;
 use crate::log_disk::ProcessLog;
 use crate::network::{Network, address};
 use crate::outside::Route;
-use crate::planted::Faulty;
 use crate::state_disk::ProcessState;
 use crate::world::{World, lock};
 use crate::{bucket, clocks, leaders, settings, witness};
@@ -202,18 +200,21 @@ impl Host {
         let node = Node::start(self.settings(), clock, dialer, log, state, snapshots).await?;
         let Proposals { proposer, leader, tasks: mut essential } =
             propose::start(&node, settings::file(world, self.id));
-        let others = PeerRequests { node: node.clone(), leader: leader.clone() };
-        let (cosign, requests): (_, Box<dyn Handler>) = if world.plan.has_evidence {
+        let mut router = Router::default();
+        tallykeep_raft::calls::route(&mut router, &node);
+        propose::calls::route(&mut router, &leader);
+        let cosign = if world.plan.has_evidence {
             let route = Route { world: world.clone(), life: life.clone() };
             let cosign = start_evidence(&node, &proposer, route, &mut essential).await?;
-            (Some(cosign.clone()), Box::new(AllRequests { cosign, others }))
+            tallykeep_cosign::calls::route(&mut router, &cosign);
+            Some(cosign)
         } else {
-            (None, Box::new(others))
+            None
         };
+        world.planted.replace_handlers(&mut router, leader);
 
-        let handler: Arc<dyn Handler> = Arc::new(Faulty::new(requests, leader, world.planted));
         let mut tasks = JoinSet::new();
-        tasks.spawn(peer::listen(listener, node.identity(), handler));
+        tasks.spawn(peer::listen(listener, node.identity(), router));
         let maintained = node.clone();
         tasks.spawn(async move { maintained.maintain().await });
         tasks.spawn(must_go_on(world.clone(), node.clone(), life.clone()));

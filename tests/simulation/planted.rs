@@ -2,16 +2,16 @@
 //! node, so the product has no switch for any of them.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use bytes::Bytes;
-use futures_util::future::BoxFuture;
-use tokio::sync::mpsc;
-
+use tallykeep_cosign::calls::{COSIGN, HEAD};
 use tallykeep_machine::{Command, Group, GroupOutcome, Outcome};
-use tallykeep_peer::{Handler, OrderedRequest, Reply, RequestKind};
-use tallykeep_propose::{ForwardReply, LeaderQueue, SubmitError};
-use tallykeep_raft::{NodeAddress, Status};
+use tallykeep_peer::{Call, Message, Router};
+use tallykeep_propose::calls::FORWARD;
+use tallykeep_propose::{LeaderQueue, SubmitError};
+use tallykeep_raft::NodeAddress;
+use tallykeep_raft::calls::{Json, LEADER_GONE, STATUS};
 use tallykeep_tlog::SignedCheckpoint;
 use tallykeep_types::codec;
 
@@ -66,89 +66,62 @@ impl Planted {
             ..Self::default()
         }
     }
-}
 
-/// Answers peers like the node, except for the planted bugs.
-pub struct Faulty {
-    requests: Box<dyn Handler>,
-    leader: LeaderQueue,
-    planted: Planted,
-    opened: AtomicU64,
-}
-
-impl Faulty {
-    pub fn new(requests: Box<dyn Handler>, leader: LeaderQueue, planted: Planted) -> Self {
-        Self { requests, leader, planted, opened: AtomicU64::new(0) }
-    }
-
-    /// Gives each group a new session, so that a group that is sent again is carried out again.
-    fn forward(&self, from: u64, payload: Bytes) -> BoxFuture<'static, io::Result<Vec<u8>>> {
-        // A new, invented node each time: a second session of the same node would end the first.
-        let node = from * 1_000_000 + self.opened.fetch_add(1, Ordering::Relaxed);
-        let leader = self.leader.clone();
-        Box::pin(async move {
-            let group: Group = codec::decode(&payload)?;
-            let reply = match anew(&leader, node, group).await {
-                Ok(outcome) => ForwardReply::Decided(outcome),
-                Err(error) => ForwardReply::Refused(error),
-            };
-            Ok(codec::encode(&reply))
-        })
-    }
-}
-
-impl Handler for Faulty {
-    fn call(
-        &self,
-        from: u64,
-        kind: RequestKind,
-        payload: Bytes,
-    ) -> BoxFuture<'static, io::Result<Vec<u8>>> {
-        match kind {
-            RequestKind::Forward if self.planted.forgets_sessions => self.forward(from, payload),
-            RequestKind::Status if self.planted.remembers_nothing => {
-                let answer = self.requests.call(from, kind, payload);
-                Box::pin(async move {
-                    let mut status: Status = serde_json::from_slice(&answer.await?)?;
-                    (status.memory.watermark, status.memory.displaced) = Default::default();
-                    Ok(serde_json::to_vec(&status)?)
-                })
-            }
-            RequestKind::Status if self.planted.never_steps_down => {
-                let answer = self.requests.call(from, kind, payload);
-                Box::pin(async move {
-                    let mut status: Status = serde_json::from_slice(&answer.await?)?;
-                    status.reaches.clear();
-                    Ok(serde_json::to_vec(&status)?)
-                })
-            }
-            RequestKind::LeaderGone if self.planted.trusts_one_guess => {
-                let nowhere = codec::encode(&NodeAddress::default());
-                self.requests.call(from, RequestKind::Status, nowhere.into())
-            }
-            RequestKind::Head if self.planted.signs_alone => {
-                let answer = self.requests.call(from, kind, payload);
-                Box::pin(async move {
-                    let text = String::from_utf8(answer.await?).expect("a checkpoint is text");
-                    let mut signed = SignedCheckpoint::parse(&text).expect("a checkpoint");
-                    signed.signatures.truncate(2);
-                    Ok(signed.to_text().into_bytes())
-                })
-            }
-            RequestKind::Cosign if self.planted.never_cosigns => Box::pin(std::future::pending()),
-            _ => self.requests.call(from, kind, payload),
+    /// Plants the bugs that are in a node's answers to its peers.
+    pub fn replace_handlers(self, router: &mut Router, leader: LeaderQueue) {
+        let real = &Arc::new(router.clone());
+        if self.forgets_sessions {
+            let state = (leader, Arc::new(AtomicU64::new(0)));
+            router.add(FORWARD, &state, async |(leader, opened), from, group| {
+                // A new, invented node each time: a second session of the same node would end the first.
+                let node = from * 1_000_000 + opened.fetch_add(1, Ordering::Relaxed);
+                Ok(anew(&leader, node, group).await)
+            });
+        }
+        if self.remembers_nothing {
+            router.add(STATUS, real, async |real, from, address| {
+                let Json(mut status) = ask(&real, from, STATUS, &address).await?;
+                (status.memory.watermark, status.memory.displaced) = Default::default();
+                Ok(Json(status))
+            });
+        }
+        if self.never_steps_down {
+            router.add(STATUS, real, async |real, from, address| {
+                let Json(mut status) = ask(&real, from, STATUS, &address).await?;
+                status.reaches.clear();
+                Ok(Json(status))
+            });
+        }
+        if self.trusts_one_guess {
+            router.add(LEADER_GONE, real, async |real, from, ()| {
+                ask(&real, from, STATUS, &NodeAddress::default()).await
+            });
+        }
+        if self.signs_alone {
+            router.add(HEAD, real, async |real, from, wanted| {
+                let text = ask(&real, from, HEAD, &wanted).await?;
+                let mut signed = SignedCheckpoint::parse(&text).expect("a checkpoint");
+                signed.signatures.truncate(2);
+                Ok(signed.to_text())
+            });
+        }
+        if self.never_cosigns {
+            router.add(COSIGN, &(), |(), _, _| std::future::pending());
         }
     }
-
-    fn appends(
-        &self,
-        requests: mpsc::Receiver<OrderedRequest>,
-        replies: mpsc::Sender<Reply>,
-    ) -> BoxFuture<'static, ()> {
-        self.requests.appends(requests, replies)
-    }
 }
 
+/// What `router` answers to a call of node `from`.
+async fn ask<Q: Message, R: Message>(
+    router: &Router,
+    from: u64,
+    call: Call<Q, R>,
+    request: &Q,
+) -> io::Result<R> {
+    codec::decode(&router.answer(from, call.kind(), codec::encode(request).into()).await?)
+}
+
+/// Gives the group a new session, so that a group that is sent again is applied again.
 async fn anew(
     leader: &LeaderQueue,
     node: u64,

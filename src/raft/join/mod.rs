@@ -135,7 +135,7 @@ pub(super) enum End {
 
 /// A leader's permission to rejoin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub(super) struct Grant {
+pub struct Grant {
     /// The leader's term.
     pub term: u64,
     /// The last index of the leader's log. Not its commit index: it may still count acknowledgements of the lost disk.

@@ -10,9 +10,7 @@ use openraft::errors::{InitializeError, RaftError};
 use tokio::time::{Instant, sleep};
 
 use tallykeep_api::Role;
-use tallykeep_peer::RequestKind;
 use tallykeep_types::bounds::REQUEST_TIMEOUT;
-use tallykeep_types::codec;
 
 use super::{Action, Answer, End, Event, Grant, JoinState, Mismatch, Note, Round};
 use crate::members::{Members, last_members};
@@ -90,11 +88,7 @@ impl Runner<'_> {
             Action::AskLeader => {
                 // Meanwhile, `Peers::watch` may have forgotten the nodes that are not in this node's log.
                 inner.peers.set_members(&self.members().0);
-                let request = codec::encode(&inner.settings.version_max);
-                let replies = inner.peers.call_all(RequestKind::Rejoin, &request).await;
-                let grants = replies.into_iter().flatten();
-                let grants = grants.filter_map(|it| codec::decode::<Option<Grant>>(&it).ok()?);
-                Ok(Performed::Granted(grants.max_by_key(|grant| grant.term)))
+                Ok(Performed::Granted(inner.peers.ask_to_rejoin(inner.settings.version_max).await))
             }
             Action::CatchUp(grant) => {
                 let is_met = |at: &Progress| at.applied.is_some_and(|it| grant.is_met(at.term, it));

@@ -1,8 +1,7 @@
 //! Messages from other nodes.
 
-use tallykeep::fuzzing;
-use tallykeep_peer::{Hello, RequestKind};
-use tallykeep_types::codec;
+use tallykeep_peer::{Hello, Refusal, Start};
+use tallykeep_types::codec::recode;
 
 use super::{Verdict, is_invalid_data, stable};
 
@@ -13,30 +12,18 @@ const REPLY: u8 = 0x80;
 /// [`REPLY`], its answer.
 pub fn message(input: &[u8]) -> Verdict {
     let Some((kind, payload)) = input.split_first() else { return Verdict::Refused };
-    match (kind & !REPLY, kind & REPLY) {
-        (0, 0) => stable(payload, again::<Hello>, is_invalid_data),
-        (0, _) => stable(payload, again::<Result<(), String>>, is_invalid_data),
-        (kind, direction) => match RequestKind::from_byte(kind) {
-            None => Verdict::Refused,
-            // `cosign` handles these, and has a target of its own.
-            Some(
-                RequestKind::Head | RequestKind::Cosign | RequestKind::LogKey | RequestKind::Erased,
-            ) => Verdict::Refused,
-            Some(RequestKind::ReadIndex) if direction == 0 => Verdict::Taken,
-            Some(RequestKind::SnapshotBegin | RequestKind::SnapshotChunk) if direction != 0 => {
-                Verdict::Taken
-            }
-            Some(kind) if direction == 0 => {
-                stable(payload, |bytes| fuzzing::request(kind, bytes), is_invalid_data)
-            }
-            Some(kind) => stable(payload, |bytes| fuzzing::reply(kind, bytes), is_invalid_data),
-        },
-    }
-}
-
-fn again<T>(bytes: &[u8]) -> std::io::Result<Vec<u8>>
-where
-    T: serde::Serialize + serde::de::DeserializeOwned,
-{
-    Ok(codec::encode(&codec::decode::<T>(bytes)?))
+    let (kind, is_reply) = (kind & !REPLY, kind & REPLY != 0);
+    let services = [
+        tallykeep_raft::calls::DECODERS,
+        tallykeep_propose::calls::DECODERS,
+        tallykeep_cosign::calls::DECODERS,
+    ];
+    let decoder = match (services.into_iter().flatten().find(|call| call.kind == kind), is_reply) {
+        (Some(call), false) => call.request,
+        (Some(call), true) => call.reply,
+        (None, false) if kind == 0 => recode::<Hello>,
+        (None, true) if kind == 0 => recode::<Result<Option<Start>, Refusal>>,
+        (None, _) => return Verdict::Refused,
+    };
+    stable(payload, decoder, is_invalid_data)
 }

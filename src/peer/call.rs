@@ -1,0 +1,185 @@
+//! Typed calls. A service declares each of its calls once, with [`calls!`](crate::calls). [`Link::call`](crate::Link::call)
+//! and [`Router::add`] take that declaration, so the compiler checks both ends against it.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use tallykeep_types::bounds::FRAME_BYTES_MAX;
+use tallykeep_types::codec;
+
+/// Declares the calls of a service, each as `NAME = kind: Request => Reply, options;`. The options are methods of
+/// [`Call`].
+///
+/// The kind is the call's number in a frame. `raft` has the numbers from 1, `propose` from 32, and `cosign` from 64.
+#[macro_export]
+macro_rules! calls {
+    ($($(#[$doc:meta])* $name:ident = $kind:literal: $request:ty => $reply:ty $(, $option:ident($($value:expr)?))*;)*) => {
+        $(
+            $(#[$doc])*
+            pub const $name: $crate::Call<$request, $reply> =
+                $crate::Call::new(stringify!($name), $kind)$(.$option($($value)?))*;
+        )*
+
+        /// The decoders of all calls above, for the fuzz target.
+        pub const DECODERS: &[$crate::Decoders] = &[$($name.decoders()),*];
+    };
+}
+
+/// What a request or a reply can be.
+pub trait Message: Serialize + DeserializeOwned + Send + Sync + 'static {}
+
+impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Message for T {}
+
+/// A call whose request is a `Q`, and whose reply is an `R`.
+pub struct Call<Q, R> {
+    options: Options,
+    types: PhantomData<fn(Q) -> R>,
+}
+
+/// All of a [`Call`] but its types.
+#[derive(Clone, Copy)]
+pub(super) struct Options {
+    name: &'static str,
+    kind: u8,
+    request_bytes_max: usize,
+    pub(super) is_ordered: bool,
+    pub(super) is_periodic: bool,
+}
+
+impl<Q: Message, R: Message> Call<Q, R> {
+    #[doc(hidden)]
+    pub const fn new(name: &'static str, kind: u8) -> Self {
+        let request_bytes_max = FRAME_BYTES_MAX;
+        let options =
+            Options { name, kind, request_bytes_max, is_ordered: false, is_periodic: false };
+        Self { options, types: PhantomData }
+    }
+
+    /// Refuses a request of more than `bytes` without decoding it. The default is a whole frame.
+    pub const fn request_bytes_max(mut self, bytes: usize) -> Self {
+        self.options.request_bytes_max = bytes;
+        self
+    }
+
+    /// The handlers of one connection's requests start in the order of arrival, and their replies are sent in that order.
+    pub const fn ordered(mut self) -> Self {
+        self.options.is_ordered = true;
+        self
+    }
+
+    /// Every running node makes this call regularly, so it tells the peer that the caller's process is alive.
+    pub const fn periodic(mut self) -> Self {
+        self.options.is_periodic = true;
+        self
+    }
+
+    /// The call's number in a frame.
+    pub const fn kind(&self) -> u8 {
+        self.options.kind
+    }
+
+    #[doc(hidden)]
+    pub const fn decoders(&self) -> Decoders {
+        Decoders { kind: self.kind(), request: codec::recode::<Q>, reply: codec::recode::<R> }
+    }
+}
+
+/// Functions that decode the payloads of a call, and encode them again.
+pub struct Decoders {
+    /// The call's number in a frame.
+    pub kind: u8,
+    /// For its request.
+    pub request: fn(&[u8]) -> io::Result<Vec<u8>>,
+    /// For its reply.
+    pub reply: fn(&[u8]) -> io::Result<Vec<u8>>,
+}
+
+/// An encoded reply, once the handler has returned.
+type Answer = BoxFuture<'static, io::Result<Vec<u8>>>;
+
+/// The handlers of a node's calls.
+#[derive(Clone, Default)]
+pub struct Router {
+    routes: BTreeMap<u8, Route>,
+}
+
+#[derive(Clone)]
+struct Route {
+    options: Options,
+    handler: Arc<dyn Fn(u64, Bytes) -> Answer + Send + Sync>,
+}
+
+impl Router {
+    /// Makes `handler` answer `call`, instead of any earlier one. It gets a clone of `state`, the caller's node id, and
+    /// the request. An error is sent back as text.
+    ///
+    /// # Panics
+    /// If another call has the same kind.
+    pub fn add<S, Q: Message, R: Message, F>(
+        &mut self,
+        call: Call<Q, R>,
+        state: &S,
+        handler: impl Fn(S, u64, Q) -> F + Copy + Send + Sync + 'static,
+    ) where
+        S: Clone + Send + Sync + 'static,
+        F: Future<Output = io::Result<R>> + Send,
+    {
+        let options @ Options { name, kind, request_bytes_max, .. } = call.options;
+        let state = state.clone();
+        let handler = move |from, payload: Bytes| -> Answer {
+            let state = state.clone();
+            // Decoded in the future, so that a large request does not hold up its connection.
+            Box::pin(async move {
+                if payload.len() > request_bytes_max {
+                    let message = format!("{name} request exceeds {request_bytes_max} bytes");
+                    return Err(io::Error::other(message));
+                }
+                let request = codec::decode(&payload)?;
+                Ok(codec::encode(&handler(state, from, request).await?))
+            })
+        };
+        if let Some(old) = self.routes.insert(kind, Route { options, handler: Arc::new(handler) }) {
+            assert_eq!(old.options.name, name, "two calls have the kind {kind}");
+        }
+    }
+
+    /// Answers an encoded request of node `from`.
+    ///
+    /// # Errors
+    /// (of the future) If the kind is unknown, the request is invalid, or the handler fails.
+    pub fn answer(&self, from: u64, kind: u8, payload: Bytes) -> Answer {
+        match self.routes.get(&kind) {
+            Some(route) => (route.handler)(from, payload),
+            None => {
+                Box::pin(
+                    async move { Err(io::Error::other(format!("unknown request kind {kind}"))) },
+                )
+            }
+        }
+    }
+
+    pub(super) fn options(&self, kind: u8) -> Option<Options> {
+        self.routes.get(&kind).map(|route| route.options)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[should_panic(expected = "two calls have the kind 7")]
+    fn two_calls_cannot_share_a_kind() {
+        let mut router = Router::default();
+        for name in ["ONE", "OTHER"] {
+            router.add(Call::<(), ()>::new(name, 7), &(), async |(), _, ()| Ok(()));
+        }
+    }
+}

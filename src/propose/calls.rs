@@ -1,0 +1,25 @@
+//! The calls between nodes that the proposal pipeline makes.
+
+use tokio::time::timeout;
+
+use tallykeep_machine::{Group, GroupOutcome};
+use tallykeep_peer::Router;
+use tallykeep_types::bounds::REQUEST_TIMEOUT;
+
+use super::leader::{LeaderQueue, SubmitError};
+use crate::bounds::FORWARD_BYTES_MAX;
+
+tallykeep_peer::calls! {
+    /// A group of commands for the leader. Bounded, because a log entry that exceeds a frame could not be replicated.
+    FORWARD = 32: Group => Result<GroupOutcome, SubmitError>, request_bytes_max(FORWARD_BYTES_MAX);
+}
+
+/// Adds the handlers of these calls.
+pub fn route(router: &mut Router, leader: &LeaderQueue) {
+    router.add(FORWARD, leader, async |leader, _, group| {
+        // No caller waits longer than this timeout. It frees the connection's slot for other requests.
+        Ok(timeout(REQUEST_TIMEOUT, leader.submit(group))
+            .await
+            .unwrap_or(Err(SubmitError::Unknown)))
+    });
+}

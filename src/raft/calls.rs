@@ -1,0 +1,113 @@
+//! The calls between the nodes of a cluster: openraft's, and those of the protocol around it.
+
+use std::io;
+
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use serde::de::{self, DeserializeOwned};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, ser};
+
+use tallykeep_api::{Change, Changed};
+use tallykeep_peer::Router;
+
+use super::change::Refused;
+use super::cluster::Status;
+use super::history::{Compared, Position};
+use super::join::Grant;
+use super::node::Node;
+use super::read::ReadIndex;
+use super::snapshot::{Begin, Chunk, End};
+use super::types::{NodeAddress, TypeConfig};
+
+tallykeep_peer::calls! {
+    /// Entries, or a heartbeat.
+    APPEND = 1: AppendEntriesRequest<TypeConfig> => AppendEntriesResponse<TypeConfig>, ordered();
+    /// A vote.
+    VOTE = 2: VoteRequest<TypeConfig> => VoteResponse<TypeConfig>;
+    /// A pre-vote.
+    PRE_VOTE = 3: VoteRequest<TypeConfig> => VoteResponse<TypeConfig>;
+    /// Start an election now, to take over leadership.
+    TRANSFER_LEADER = 4: TransferLeaderRequest<TypeConfig> => TransferLeaderResponse<TypeConfig>;
+    /// A snapshot follows.
+    SNAPSHOT_BEGIN = 5: Begin => ();
+    /// A piece of a snapshot's file.
+    SNAPSHOT_CHUNK = 6: Chunk => ();
+    /// The snapshot is complete: install it.
+    SNAPSHOT_END = 7: End => SnapshotResponse<TypeConfig>;
+    /// The peer's status. The request says where the caller listens.
+    STATUS = 8: NodeAddress => Json<Status>, periodic();
+    /// The log index that a linearizable read has to see applied, from the leader.
+    READ_INDEX = 9: () => ReadIndex;
+    /// Compares the caller's history with the peer's.
+    COMPARE = 11: Option<Position> => Compared;
+    /// The caller has lost its data and asks to rejoin. The request is the newest command version that it supports.
+    REJOIN = 12: u8 => Option<Grant>;
+    /// A change of the cluster's members, for the leader.
+    CHANGE = 13: Change => Result<Changed, Refused>;
+    /// Answered once the peer does not lead any more. So its followers learn from the connection when its process ends.
+    RESIGNED = 19: () => ();
+    /// The peer's status, if the machine of its leader refuses its connections too.
+    LEADER_GONE = 20: () => Json<Status>;
+}
+
+/// Adds the handlers of these calls.
+pub fn route(router: &mut Router, node: &Node) {
+    let inner = &node.inner;
+    router.add(APPEND, inner, async |inner, _, request| inner.append(request).await);
+    router.add(VOTE, inner, async |inner, _, request| {
+        inner.gate.check_may_vote()?;
+        inner.raft.vote(request).await.map_err(io::Error::other)
+    });
+    router.add(PRE_VOTE, inner, async |inner, from, request| {
+        inner.gate.check_may_vote()?;
+        let voted = inner.raft.pre_vote(request).await.map_err(io::Error::other)?;
+        inner.tie_breaker.answered(from, &voted);
+        Ok(voted)
+    });
+    router.add(TRANSFER_LEADER, inner, async |inner, _, request| {
+        inner.gate.check_may_vote()?;
+        inner.raft.handle_transfer_leader(request).await.map_err(io::Error::other)
+    });
+    router.add(SNAPSHOT_BEGIN, inner, async |inner, from, begin| {
+        inner.begin_snapshot(from, begin).await
+    });
+    router.add(SNAPSHOT_CHUNK, inner, async |inner, from, chunk| {
+        inner.transfers.write(from, chunk).await
+    });
+    router.add(SNAPSHOT_END, inner, async |inner, from, end| inner.end_snapshot(from, end).await);
+    router.add(STATUS, inner, async |inner, from, address| {
+        inner.addresses.set_reported(from, address);
+        Ok(Json(Status { memory: inner.memory_of(from), ..inner.status() }))
+    });
+    router.add(READ_INDEX, node.reads(), async |reads, _, ()| reads.read_index_for_peer().await);
+    router.add(COMPARE, inner, async |inner, _, position| Ok(inner.history.answer(position)));
+    router.add(REJOIN, inner, async |inner, from, version_max| {
+        inner.grant_rejoin(from, version_max).await
+    });
+    router.add(CHANGE, inner, async |inner, _, change| Ok(inner.change(change).await));
+    router.add(RESIGNED, inner, async |inner, _, ()| {
+        inner.wait_for_step_down().await;
+        Ok(())
+    });
+    router
+        .add(LEADER_GONE, inner, async |inner, _, ()| inner.confirm_leader_gone().await.map(Json));
+}
+
+/// A value that is sent as JSON, so that builds with more or fewer fields understand each other.
+#[derive(Debug)]
+pub struct Json<T>(pub T);
+
+impl<T: Serialize> Serialize for Json<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serde_json::to_string(&self.0).map_err(ser::Error::custom)?.serialize(serializer)
+    }
+}
+
+impl<'de, T: DeserializeOwned> Deserialize<'de> for Json<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        serde_json::from_str(&text).map(Self).map_err(de::Error::custom)
+    }
+}
