@@ -64,7 +64,7 @@ async fn all(cosign: &Cosign, altered: &mut Option<String>) -> io::Result<()> {
     let is_configured = !SettingsRecord::load(node.state())?.is_seeding();
     let state = node.clone();
     let compare = move || {
-        let snapshot = state.state().with_cells(Vec::new());
+        let snapshot = state.state().without_cells();
         if is_configured && tree::shard(&*snapshot, &ledger::object())?.is_none() {
             return Ok(vec![("ledger".to_owned(), "the ledger was removed".to_owned())]);
         }
@@ -98,7 +98,7 @@ async fn all(cosign: &Cosign, altered: &mut Option<String>) -> io::Result<()> {
 async fn verify(cosign: &Cosign, object: ObjectRef, altered: &mut Option<String>) {
     let pauses = if altered.is_some() { 0 } else { PAUSES };
     let node = cosign.node();
-    let shard = match tree::shard(&*node.state().with_cells(Vec::new()), &object) {
+    let shard = match tree::shard(&*node.state().without_cells(), &object) {
         Ok(Some(shard)) => shard,
         Ok(None) => return,
         Err(error) => return report(&object.title(), &error),

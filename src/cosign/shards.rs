@@ -16,7 +16,7 @@ pub(super) fn read(
     object: &ObjectRef,
     number: u64,
 ) -> io::Result<(Box<dyn Snapshot>, Shard)> {
-    let snapshot = node.state().with_cells(Vec::new());
+    let snapshot = node.state().without_cells();
     // A shard that was removed may exist again, with another number.
     let shard = tree::shard(&*snapshot, object)?.filter(|shard| shard.number == number);
     let shard =

@@ -82,7 +82,7 @@ pub use quota::{NamespaceUsage, Quota, Quotas};
 pub use settings::{
     BindingKeys, FileSettings, KeySettings, Seed, Settings, SettingsRecord, Stated, StatedQuota,
 };
-pub use table::{Row, Snapshot, Source, Table, View, Write, read};
+pub use table::{CellSnapshot, Row, Snapshot, Source, Table, View, Write, read};
 pub use token::{NewToken, StoredToken, Token, TokenId};
 pub use version::{VERSION_MAX, VERSION_MIN, check_version};
 

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Deref;
 
 use foldhash::fast::RandomState;
 use indexmap::IndexMap;
@@ -181,11 +182,28 @@ pub trait Snapshot: View + Send + Sync {
     }
 }
 
+/// A snapshot that has the cells of some limiters. Functions that read a cell take this type, so they cannot be given
+/// a snapshot [without cells](Source::without_cells).
+pub struct CellSnapshot(pub Box<dyn Snapshot>);
+
+impl Deref for CellSnapshot {
+    type Target = dyn Snapshot;
+
+    fn deref(&self) -> &Self::Target {
+        &*self.0
+    }
+}
+
 /// Creates snapshots of the state.
 pub trait Source: Send + Sync + 'static {
-    /// Returns the current audit log, objects, and cells under `keys`. It costs next to nothing. Reading another cell,
-    /// or a table whose newest rows the store has only in memory, returns an error.
-    fn with_cells(&self, keys: Vec<Vec<u8>>) -> Box<dyn Snapshot>;
+    /// Returns the current audit log and objects. It costs next to nothing. Reading a cell, or another table whose
+    /// newest rows the store has only in memory, returns an error.
+    fn without_cells(&self) -> Box<dyn Snapshot> {
+        self.with_cells(Vec::new()).0
+    }
+
+    /// The same, and the cells under `keys`.
+    fn with_cells(&self, keys: Vec<Vec<u8>>) -> CellSnapshot;
 
     /// Returns the whole current state. The store first writes the rows that it has only in memory.
     ///

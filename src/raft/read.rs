@@ -16,7 +16,6 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tallykeep_machine::{Snapshot, Source};
 use tallykeep_runtime::deadline;
 use tallykeep_runtime::metrics::metrics;
-use tallykeep_storage::StateStorage;
 use tallykeep_types::bounds::REQUEST_TIMEOUT;
 use tallykeep_types::error::{Error, Result};
 
@@ -73,7 +72,7 @@ impl Reads {
     /// ([`deadline::current`]), or at once if this node knows that there is no quorum.
     pub async fn snapshot(&self) -> Result<Box<dyn Snapshot>> {
         self.barrier(deadline::current()).await?;
-        Ok(self.inner.state.with_cells(Vec::new()))
+        Ok(self.inner.state.without_cells())
     }
 
     /// The cluster's clock, in ms since the Unix epoch, and a source of snapshots of this node's state, from which
@@ -81,10 +80,9 @@ impl Reads {
     ///
     /// # Errors
     /// As [`Reads::snapshot`].
-    pub async fn objects(&self) -> Result<(u64, Box<dyn Source>)> {
+    pub async fn objects(&self) -> Result<(u64, Arc<dyn Source>)> {
         let now_ms = self.barrier(deadline::current()).await?;
-        let source: Box<dyn Source> = Box::new(LocalState(self.inner.state.clone()));
-        Ok((now_ms, source))
+        Ok((now_ms, self.inner.state.clone()))
     }
 
     /// Waits until this node has applied everything that any node had acknowledged when this was called. Returns the
@@ -191,19 +189,6 @@ impl LastRead {
             self.began = Some(began);
         }
         self.error = error;
-    }
-}
-
-/// The state of this node.
-struct LocalState(Arc<dyn StateStorage>);
-
-impl Source for LocalState {
-    fn with_cells(&self, keys: Vec<Vec<u8>>) -> Box<dyn Snapshot> {
-        self.0.with_cells(keys)
-    }
-
-    fn whole(&self) -> io::Result<Box<dyn Snapshot>> {
-        self.0.whole()
     }
 }
 

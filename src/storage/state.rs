@@ -12,7 +12,9 @@ use std::time::Instant;
 
 use rocksdb::ReadOptions;
 
-use tallykeep_machine::{Effects, Machine, Row, Snapshot, Source, Table, View, Write};
+use tallykeep_machine::{
+    CellSnapshot, Effects, Machine, Row, Snapshot, Source, Table, View, Write,
+};
 use tallykeep_runtime::damage::Damage;
 use tallykeep_runtime::metrics::gauges;
 
@@ -543,7 +545,7 @@ impl View for StateStore {
 }
 
 impl Source for StateStore {
-    fn with_cells(&self, keys: Vec<Vec<u8>>) -> Box<dyn Snapshot> {
+    fn with_cells(&self, keys: Vec<Vec<u8>>) -> CellSnapshot {
         let current = self.shared().read();
         let held = keys.into_iter().map(|key| {
             let held = current.cell(&key);
@@ -551,7 +553,7 @@ impl Source for StateStore {
         });
         let held = held.collect();
         // Made under the same lock, so that nothing is committed in between.
-        Box::new(StateSnapshot::new(current.db().clone(), Some(held)))
+        CellSnapshot(Box::new(StateSnapshot::new(current.db().clone(), Some(held))))
     }
 
     fn whole(&self) -> io::Result<Box<dyn Snapshot>> {

@@ -578,7 +578,7 @@ fn what_was_held_back_is_in_a_checkpoint_as_of_its_entry() {
     commit(index);
     let after = open(killed(&state, &dir.path().join("state")).path());
     assert!(after.marks().index < Some(index));
-    assert!(state.with_cells(Vec::new()).get(Table::Cell, b"00001").is_err());
+    assert!(state.without_cells().get(Table::Cell, b"00001").is_err());
     assert!(state.with_cells(vec![b"0".to_vec()]).get(Table::Cell, b"00001").is_err());
 }
 

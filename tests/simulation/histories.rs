@@ -73,7 +73,7 @@ async fn is_found(cluster: &Cluster, host: &Host, look: impl AsyncFn()) -> BTree
     };
     assert!(matches!(finding, Finding::Diverged(_)), "{finding}");
     node.step_down_after_damage().await;
-    let mut kept = numbers(&*node.state().with_cells(Vec::new()));
+    let mut kept = numbers(&*node.state().without_cells());
     // After a crash it may not know that its last entry was committed. `tallykeep salvage` reads that from the log.
     let last = lock(&host.disk.log).read.entries.values().next_back().cloned().unwrap_or_default();
     let last = String::from_utf8_lossy(&last);

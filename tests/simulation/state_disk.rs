@@ -8,7 +8,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use tallykeep_machine::{Effects, Machine, Row, Snapshot, Source, Table, View};
+use tallykeep_machine::{CellSnapshot, Effects, Machine, Row, Snapshot, Source, Table, View};
 use tallykeep_memory::Memory;
 use tallykeep_runtime::damage::Damage;
 use tallykeep_storage::{Flushed, KeyRange, Marks, StateStorage};
@@ -78,8 +78,8 @@ impl View for ProcessState {
 }
 
 impl Source for ProcessState {
-    fn with_cells(&self, _: Vec<Vec<u8>>) -> Box<dyn Snapshot> {
-        Box::new(self.rows())
+    fn with_cells(&self, _: Vec<Vec<u8>>) -> CellSnapshot {
+        CellSnapshot(Box::new(self.rows()))
     }
 
     fn whole(&self) -> io::Result<Box<dyn Snapshot>> {

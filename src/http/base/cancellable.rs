@@ -1,10 +1,11 @@
 //! Reads of the state that end early when their client has disconnected.
 
 use std::io;
+use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 
-use tallykeep_machine::{Row, Table, View};
+use tallykeep_machine::{CellSnapshot, Row, Table, View};
 use tallykeep_query::{Snapshot, Source};
 
 /// A snapshot, or a source of snapshots, whose reads fail once they are cancelled.
@@ -77,9 +78,10 @@ impl Snapshot for Cancellable<Box<dyn Snapshot>> {
     }
 }
 
-impl Source for Cancellable<Box<dyn Source>> {
-    fn with_cells(&self, keys: Vec<Vec<u8>>) -> Box<dyn Snapshot> {
-        Box::new(Cancellable::new(self.read.with_cells(keys), self.is_gone.clone()))
+impl Source for Cancellable<Arc<dyn Source>> {
+    fn with_cells(&self, keys: Vec<Vec<u8>>) -> CellSnapshot {
+        let CellSnapshot(snapshot) = self.read.with_cells(keys);
+        CellSnapshot(Box::new(Cancellable::new(snapshot, self.is_gone.clone())))
     }
 
     fn whole(&self) -> io::Result<Box<dyn Snapshot>> {

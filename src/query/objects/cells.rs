@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::io;
 
 use tallykeep_machine::limiter::{Cell, Counter, SlidingWindow, Tally, Window};
-use tallykeep_machine::{ObjectRef, Table, keys, read};
+use tallykeep_machine::{CellSnapshot, ObjectRef, Table, keys, read};
 
-use super::super::Snapshot;
 use super::Sizes;
 use crate::bounds::OBJECT_IDENTIFIERS_MAX;
 
@@ -27,7 +26,7 @@ pub(super) fn keys_by_name(object: &ObjectRef, name: &str) -> Vec<Vec<u8>> {
 
 /// Reads the cells of [`keys_by_name`] that exist.
 pub(super) fn by_name(
-    snapshot: &dyn Snapshot,
+    snapshot: &CellSnapshot,
     object: &ObjectRef,
     name: &str,
 ) -> io::Result<Cells> {
@@ -44,11 +43,11 @@ pub(super) fn by_name(
 
 /// The cell of an identifier.
 pub(super) fn cell(
-    snapshot: &dyn Snapshot,
+    snapshot: &CellSnapshot,
     object: &ObjectRef,
     identifier: &str,
 ) -> io::Result<Option<Cell>> {
-    read(snapshot, Table::Cell, &keys::cell(object, identifier))
+    read(&**snapshot, Table::Cell, &keys::cell(object, identifier))
 }
 
 /// The sizes of an object that has exactly these cells.

@@ -30,7 +30,7 @@ pub fn status(
     let read = || -> std::io::Result<_> {
         let name = match &object.name {
             Some(name) => Some(name.clone()),
-            None => record(&*source.with_cells(Vec::new()), object)?.and_then(|found| found.name),
+            None => record(&*source.without_cells(), object)?.and_then(|found| found.name),
         };
         let candidates: Vec<&str> = match (identifier, &name) {
             (Some(identifier), _) => vec![identifier],
@@ -42,7 +42,7 @@ pub fn status(
         let snapshot = source.with_cells(keys);
         let mut found = None;
         for candidate in &candidates {
-            if let Some(cell) = cells::cell(&*snapshot, object, candidate)? {
+            if let Some(cell) = cells::cell(&snapshot, object, candidate)? {
                 found = Some(((*candidate).to_owned(), cell));
                 break;
             }

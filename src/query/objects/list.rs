@@ -49,7 +49,7 @@ pub fn list(
 ) -> Result<List> {
     let of = Of::Objects(namespace, prefix);
     let last = cursor.map(|cursor| cursor.last(of)).transpose()?;
-    let (found, position) = find(&*source.with_cells(Vec::new()), namespace, prefix, limit, last)
+    let (found, position) = find(&*source.without_cells(), namespace, prefix, limit, last)
         .map_err(Error::unreadable)?;
     let cursor = position.map(|last| Cursor::new(of, last));
     let objects = measure(source, found, retention_ms).map_err(Error::unreadable)?;
@@ -121,7 +121,7 @@ fn measure(source: &dyn Source, found: Vec<Found>, retention_ms: u64) -> io::Res
         if matches!(record.state, ObjectState::Limiter(_))
             && let Some((object, name)) = reference(&found.key).zip(found.name.as_deref())
         {
-            let cells = cells::by_name(&*snapshot, &object, name)?;
+            let cells = cells::by_name(&snapshot, &object, name)?;
             if cells.len() as u64 == sizes.keys {
                 sizes = cells::sizes(&cells);
             }

@@ -70,7 +70,7 @@ fn read(
     last: Option<&[u8]>,
     retention_ms: u64,
 ) -> io::Result<Option<(ObjectRecord, Page)>> {
-    let Some(before) = record(&*source.with_cells(Vec::new()), object)? else { return Ok(None) };
+    let Some(before) = record(&*source.without_cells(), object)? else { return Ok(None) };
     let name = before.name.or_else(|| object.name.clone()).unwrap_or_default();
     let snapshot = source.with_cells(cells::keys_by_name(object, &name));
     let Some(record) = record(&*snapshot, object)? else { return Ok(None) };
@@ -81,7 +81,7 @@ fn read(
             Page { sizes, storage, last }
         }
         ObjectState::Limiter(LimiterUsage { cells, .. }) => {
-            let known = cells::by_name(&*snapshot, object, &name)?;
+            let known = cells::by_name(&snapshot, object, &name)?;
             if known.len() as u64 == *cells {
                 identifiers(cells::sizes(&known), known, limit, last)
             } else {

@@ -6,7 +6,7 @@ use std::io;
 use bytes::Bytes;
 
 use tallykeep_machine::limiter::{Cell, Counter, Counters, Origin, Tally, Window};
-use tallykeep_machine::{Namespace, Row, View};
+use tallykeep_machine::{CellSnapshot, Namespace, Row, View};
 use tallykeep_memory::Memory;
 
 use super::super::log::{Log, NAMESPACE};
@@ -20,8 +20,8 @@ const RETENTION_MS: u64 = 1_000_000;
 struct Store(Log);
 
 impl Source for Store {
-    fn with_cells(&self, keys: Vec<Vec<u8>>) -> Box<dyn Snapshot> {
-        Box::new(With { rows: self.0.rows.clone(), keys: keys.into_iter().collect() })
+    fn with_cells(&self, keys: Vec<Vec<u8>>) -> CellSnapshot {
+        CellSnapshot(Box::new(With { rows: self.0.rows.clone(), keys: keys.into_iter().collect() }))
     }
 
     fn whole(&self) -> io::Result<Box<dyn Snapshot>> {

@@ -109,7 +109,7 @@ async fn try_out(
 ) -> Result<(Vec<Placed>, Option<Progress>)> {
     let node = api.cluster.clone();
     api.inspect(client_budget, move |source, now_ms| {
-        let view = WithRegisters { snapshot: &*source.with_cells(Vec::new()), state: node.state() };
+        let view = WithRegisters { snapshot: &*source.without_cells(), state: node.state() };
         dry_run::import(&view, now_ms, &namespace, &import, before).map_err(Error::unreadable)
     })
     .await

@@ -74,7 +74,7 @@ pub(crate) async fn find(
     })?;
     let (id, node) = (id.to_owned(), api.cluster.clone());
     let find = move |source: &dyn tallykeep_query::Source, _| {
-        let snapshot = source.with_cells(Vec::new());
+        let snapshot = source.without_cells();
         let found = tree::find(&*snapshot, &scope, at_ms, &id).map_err(Error::unreadable)?;
         if let Some(found) = found {
             return Ok(found);
@@ -141,7 +141,7 @@ pub(crate) async fn tile(
     let tile = uri.path().rsplit_once("/tlog/tile/").and_then(|(_, path)| Tile::parse(path));
     let tile = tile.ok_or_else(|| Error::not_found("invalid tile path"))?;
     let read_tile = move |source: &dyn tallykeep_query::Source, _| {
-        let snapshot = source.with_cells(Vec::new());
+        let snapshot = source.without_cells();
         let shard = tree::shard(&*snapshot, &object).map_err(Error::unreadable)?;
         let shard = shard.ok_or_else(no_shard)?;
         let bytes = tree::tile(&*snapshot, &shard, tile).map_err(Error::unreadable)?;
@@ -186,7 +186,7 @@ async fn shard(
     client_budget: &ClientBudget,
 ) -> Result<(ObjectRef, Shard)> {
     api.inspect(client_budget, move |source, _| {
-        let shard = tree::shard(&*source.with_cells(Vec::new()), &object);
+        let shard = tree::shard(&*source.without_cells(), &object);
         let shard = shard.map_err(Error::unreadable)?.ok_or_else(no_shard)?;
         Ok((object, shard))
     })

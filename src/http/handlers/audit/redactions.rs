@@ -184,7 +184,7 @@ async fn redact_selected(
     let holds = api.cluster.read(legal_hold::list).await?;
     while !selection.is_done() {
         let step = api.inspect(client_budget, move |source, _| {
-            let selected = selection.step(&*source.with_cells(Vec::new()));
+            let selected = selection.step(&*source.without_cells());
             Ok((selected.map_err(Error::unreadable)?, selection))
         });
         let selected;
