@@ -406,8 +406,8 @@ impl<'a> Checker<'a> {
                     if !named.contains(&(index, &leaf.id)) {
                         return Err(wrong(&format!("it has not redacted entry {}", index + 1)));
                     }
-                    if let Some((records, _)) = self.recorded(of) {
-                        records.check_holds(index, leaf.at_ms..=leaf.at_ms, proof.index)?;
+                    if let Some((records, log)) = self.recorded(of) {
+                        records.check_redaction(log, index, leaf.at_ms, proof.index)?;
                     }
                 }
                 Ok(())

@@ -69,7 +69,8 @@ struct Hold {
 }
 
 impl Records {
-    /// `as_of_ms` is when all events were signed. The expiry of entries from before `since_ms` is not checked.
+    /// `as_of_ms` is when all events were signed. The expiry of entries that the ledger got before `since_ms` is not
+    /// checked.
     pub fn replay(
         events: Vec<(u64, Event)>,
         witnessed: &Witnessed,
@@ -187,6 +188,12 @@ impl Records {
         let log = &self.logs[&head.shard];
         let first = log.heads.partition_point(|(_, known)| known.size <= before);
         let mut start = first.checked_sub(1).map_or(0, |last| log.heads[last].1.size);
+        if head.expired > before {
+            // Not the new head: its entries may have come after the others had expired.
+            let kept = log.heads.get(first..log.heads.len() - 1).unwrap_or_default();
+            self.check_whole(kept, start < before, (before, now.event))
+                .map_err(|why| format!("in the log {}, {why}", log.title))?;
+        }
         for (_, Head { size, first_time, last_time, .. }) in &log.heads[first..] {
             // The head has added the entries `start..size`.
             let first_ms = first_time.filter(|_| start >= before);
@@ -205,6 +212,43 @@ impl Records {
             start = *size;
         }
         Ok(())
+    }
+
+    /// Checks that no legal hold has kept a log whole when an event removed the entry with an index. The log had the entries
+    /// of these `heads`, except for the first ones if it `is_trimmed`.
+    fn check_whole(
+        &self,
+        mut heads: &[(Moment, Head)],
+        mut is_trimmed: bool,
+        (index, event): (u64, u64),
+    ) -> Result<(), String> {
+        // Between two steps back of the clock, a log is sorted by time.
+        for end in self.set_backs.iter().map(|(event, ..)| *event).chain([u64::MAX]) {
+            let (run, rest) = heads.split_at(heads.partition_point(|(at, _)| at.event < end));
+            heads = rest;
+            let (Some((_, first)), Some((_, last))) = (run.first(), run.last()) else { continue };
+            let is_cut = std::mem::take(&mut is_trimmed);
+            let first_ms = first.first_time.filter(|_| !is_cut).unwrap_or(first.last_time);
+            if last.last_time >= self.since_ms {
+                self.check_holds(index, first_ms..=last.last_time, event)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that no legal hold has kept the entry with this index and time when `event` redacted it. An event that comes
+    /// before the entry's head takes effect only with that.
+    pub fn check_redaction(
+        &self,
+        log: &Log,
+        index: u64,
+        at_ms: u64,
+        event: u64,
+    ) -> Result<(), String> {
+        let added = log.around(|head| head.size > index).1.map_or(u64::MAX - 1, |head| head.event);
+        [event, event.max(added)]
+            .into_iter()
+            .try_for_each(|event| self.check_holds(index, at_ms..=at_ms, event))
     }
 
     /// The earliest time to which the clock was set back between these events, if it was.
@@ -251,13 +295,13 @@ impl Records {
         times_ms: RangeInclusive<u64>,
     ) -> Result<(), String> {
         let (_, Some(expired)) = log.around(|head| head.expired > index) else { return Ok(()) };
-        if *times_ms.end() < self.since_ms {
+        let added = log.around(|head| head.size > index).1.unwrap_or(expired);
+        if added.at_ms.max(*times_ms.end()) < self.since_ms {
             return Ok(());
         }
         self.check_holds(index, times_ms.clone(), expired.event)?;
         let retention = self.retentions.iter().rfind(|(event, _)| *event < expired.event);
         // An entry from before the clock was set back is not younger than the ones after it, whatever its time.
-        let added = log.around(|head| head.size > index).1.unwrap_or(expired);
         let at_ms =
             self.set_back_to(added.event..=expired.event).unwrap_or(u64::MAX).min(*times_ms.end());
         // But an operator can set the clock back as far as he likes. Only a witness shows that the entry's time was too late.
@@ -277,7 +321,7 @@ impl Records {
     }
 
     /// Checks that no legal hold has kept entries with these times at an event. `index` is that of one of them.
-    pub fn check_holds(
+    fn check_holds(
         &self,
         index: u64,
         times_ms: RangeInclusive<u64>,

@@ -196,8 +196,11 @@ impl Report<'_> {
         } else {
             " Without an outside witness, whoever controls the nodes could have rewritten all of this."
         };
+        let unchecked = self.period.since_ms.map_or(String::new(), |since_ms| {
+            format!(" that entries from before {} were allowed to expire,", show(since_ms))
+        });
         format!(
-            "Not proven: that what the entries say is true, that the nodes' clocks were right, and that no entry came later.{operator}"
+            "Not proven: that what the entries say is true, that the nodes' clocks were right,{unchecked} and that no entry came later.{operator}"
         )
     }
 }

@@ -7,7 +7,7 @@ use std::fs;
 
 use tallykeep_tlog::archive::{file_name, folder_name};
 use tallykeep_tlog::bundle::{Header, Reader};
-use tallykeep_tlog::{Checkpoint, Event, Head, Origin, Policy};
+use tallykeep_tlog::{Checkpoint, Event, Head, Origin, Policy, RedactedEntry};
 
 use super::{Period, verify};
 use cluster::{Cluster, DAY_MS};
@@ -239,6 +239,48 @@ fn an_archive_cannot_pass_for_a_mirror() {
         let findings = verify(&Policy::parse(&policy).unwrap(), &paths, Period::default());
         assert!(findings.unwrap_err().iter().any(|finding| finding.contains(path)), "{path}");
     }
+}
+
+#[test]
+fn a_hold_keeps_a_log_whole_and_voids_a_redaction_in_advance() {
+    let hold = |cluster: &mut Cluster| {
+        let (start_time, end_time) = (cluster.now_ms, u64::MAX);
+        cluster.event(&Event::Held { hold: "case".to_owned(), start_time, end_time });
+    };
+    let (mut cluster, _) = theft();
+    cluster.now_ms += 31 * DAY_MS;
+    let mut planted = cluster.clone().with_new_witness();
+    hold(&mut cluster);
+    let mut without_held_entries = cluster.clone().with_new_witness();
+    cluster.log(1, &["held"]);
+    cluster.expire(1, 1);
+    assert_refused(witnessed(&cluster, &[]), "during the legal hold case");
+    without_held_entries.expire(1, 1);
+    assert_proven(witnessed(&without_held_entries, &[]), "the ledger");
+
+    let entries = vec![RedactedEntry { index: 2, id: "e2".to_owned() }];
+    let event = planted.event(&Event::Redacted { shard: 1, entries });
+    hold(&mut planted);
+    planted.log(1, &["held"]);
+    planted.hide(1, 2, event);
+    assert_refused(witnessed(&planted, &[planted.bundle(1, 0)]), "during the legal hold case");
+}
+
+#[test]
+fn a_period_excuses_only_what_has_happened_before_it() {
+    let (mut cluster, _) = theft();
+    cluster.now_ms += DAY_MS;
+    let period = Period { since_ms: Some(cluster.now_ms - 1000), until_ms: None };
+    let mut early = cluster.clone().with_new_witness();
+    let check = |cluster: &mut Cluster, entries| {
+        cluster.expire(1, entries);
+        cluster.witness(0);
+        verdict(&cluster.policy(true), &[cluster.bundle(1, 0), cluster.bundle(0, 0)], false, period)
+    };
+    assert_proven(check(&mut early, 1), "were allowed to expire");
+    cluster.add(1, cluster.now_ms - 2000, r#""type":"t""#, Some(cluster.now_ms));
+    cluster.head(1, Event::Imported);
+    assert_refused(check(&mut cluster, 3), "entry 3 was removed before");
 }
 
 #[test]
