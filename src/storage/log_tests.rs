@@ -172,7 +172,7 @@ fn after_a_failed_sync_nothing_is_accepted() {
         log.close(),
     ] {
         let refusal = refusal.unwrap_err().to_string();
-        assert!(refusal.contains("failed before: the disk is gone"), "{refusal}");
+        assert!(refusal.contains("log failed: the disk is gone"), "{refusal}");
     }
 }
 

@@ -229,7 +229,7 @@ mod tests {
         syncer.submit(first).unwrap();
         assert!(result.recv().unwrap().unwrap_err().to_string().contains("the disk is gone"));
         let refusal = syncer.submit(done().0).unwrap_err().to_string();
-        assert!(refusal.contains("failed before: the disk is gone"), "{refusal}");
+        assert!(refusal.contains("log failed: the disk is gone"), "{refusal}");
         assert!(syncer.check().is_err());
         assert!(syncer.stop().is_err());
     }

@@ -142,9 +142,9 @@ fn a_certificate_that_peers_would_refuse_is_not_used() {
 fn an_invalid_file_is_named() {
     let one = ca("one");
     for (name, text, said) in [
-        ("node.crt", "", "node.crt: holds no certificate"),
-        ("node.key", "", "node.key: holds no private key"),
-        ("ca.crt", "", "ca.crt: holds no certificate"),
+        ("node.crt", "", "node.crt: contains no certificate"),
+        ("node.key", "", "node.key: contains no private key"),
+        ("ca.crt", "", "ca.crt: contains no certificate"),
         ("node.key", "-----BEGIN PRIVATE KEY-----\n!\n-----END PRIVATE KEY-----\n", "Base64"),
         ("node.crt", "-----BEGIN CERTIFICATE-----\nAAAA\n", "truncated"),
         ("node.crt", "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n", "node.crt"),
