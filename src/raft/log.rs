@@ -12,6 +12,7 @@ use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::sleep;
 
@@ -24,6 +25,17 @@ use crate::bounds::{APPEND_BYTES_MAX, LOG_RECENT_BYTES_MAX};
 
 /// A commit index that has not changed for this long gets a sync of its own.
 const COMMITTED_SAVE_DELAY: Duration = Duration::from_millis(20);
+
+/// Reads what [`put_synced`] wrote.
+///
+/// # Errors
+/// If it cannot be read or decoded.
+pub(super) fn get_stored<T: DeserializeOwned>(
+    log: &dyn LogStorage,
+    meta: Meta,
+) -> io::Result<Option<T>> {
+    log.get_meta(meta)?.as_deref().map(codec::decode).transpose()
+}
 
 /// Writes `value` beside the entries, and syncs the log.
 ///
@@ -230,10 +242,6 @@ impl Log {
         let rows = self.store.read(from..to, max_bytes)?;
         rows.into_iter().map(|(_, bytes)| codec::decode(&bytes)).collect()
     }
-
-    fn meta<T: serde::de::DeserializeOwned>(&self, meta: Meta) -> io::Result<Option<T>> {
-        self.store.get_meta(meta)?.map(|bytes| codec::decode(&bytes)).transpose()
-    }
 }
 
 /// A range of indexes, from inclusive to exclusive.
@@ -301,7 +309,7 @@ impl RaftLogReader<TypeConfig> for Log {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        self.meta(Meta::Vote)
+        get_stored(&*self.store, Meta::Vote)
     }
 }
 
@@ -309,7 +317,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
-        let last_purged_log_id: Option<LogId> = self.meta(Meta::Purged)?;
+        let last_purged_log_id: Option<LogId> = get_stored(&*self.store, Meta::Purged)?;
         let last = self.store.last()?.map(|(_, bytes)| codec::decode::<Entry>(&bytes));
         let last_log_id = match last.transpose()? {
             Some(entry) => Some(entry.log_id()),
@@ -337,7 +345,7 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
         let newest = self.synced.marks().committed;
-        newest.map_or_else(|| self.meta(Meta::Committed), |newest| Ok(Some(newest)))
+        newest.map_or_else(|| get_stored(&*self.store, Meta::Committed), |newest| Ok(Some(newest)))
     }
 
     async fn append<I>(

@@ -28,7 +28,6 @@ use tallykeep_runtime::damage::Damage;
 use tallykeep_runtime::deadline;
 use tallykeep_runtime::essential::Essential;
 use tallykeep_storage::{LogStorage, Meta, Quarantine, Snapshots, StateStorage};
-use tallykeep_types::codec;
 use tallykeep_types::error::{Error, Result};
 
 use super::addresses::AddressBook;
@@ -39,7 +38,7 @@ use super::disk::Disks;
 use super::history::History;
 use super::join::{self, DurableWatermark, Ended, Gate, JoinState, Memory, PeerWatermarks};
 use super::leading::Leading;
-use super::log::{Log, Synced, put_synced};
+use super::log::{Log, Synced, get_stored, put_synced};
 use super::members::Members;
 use super::metadata::Metadata;
 use super::network::{Network, PreVoteTieBreaker};
@@ -341,7 +340,7 @@ impl Node {
     /// # Errors
     /// If it cannot be read.
     pub fn stored<T: DeserializeOwned>(&self, meta: Meta) -> io::Result<Option<T>> {
-        self.inner.log.get_meta(meta)?.map(|bytes| codec::decode(&bytes)).transpose()
+        get_stored(&*self.inner.log, meta)
     }
 
     /// Stores such a value. It is on disk when this returns.
@@ -540,8 +539,7 @@ async fn stored_promises(
     state: &dyn StateStorage,
 ) -> io::Result<DurableWatermark> {
     metadata.write(log).await?;
-    let vote: Option<Vote> =
-        log.get_meta(Meta::Vote)?.map(|bytes| codec::decode(&bytes)).transpose()?;
+    let vote: Option<Vote> = get_stored(log, Meta::Vote)?;
     let last = log.last()?.map(|(index, _)| index);
     Ok(DurableWatermark {
         starts: metadata.join.starts,

@@ -15,9 +15,8 @@ use tokio::sync::watch;
 
 use tallykeep_peer::{Identity, Start};
 use tallykeep_storage::{LogStorage, Meta};
-use tallykeep_types::codec;
 
-use crate::log::put_synced;
+use crate::log::{get_stored, put_synced};
 
 /// What is durable on a node's disk. Later data of the same node never holds less.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -84,7 +83,7 @@ impl PeerWatermarks {
     /// # Errors
     /// If it cannot be read.
     pub(crate) fn open(log: Arc<dyn LogStorage>, identity: &Identity) -> io::Result<Self> {
-        let nodes = log.get_meta(Meta::Peers)?.map(|bytes| codec::decode(&bytes)).transpose()?;
+        let nodes = get_stored(&*log, Meta::Peers)?;
         let nodes: BTreeMap<u64, DurableWatermark> = nodes.unwrap_or_default();
         for (node, watermark) in &nodes {
             identity.record_start(*node, Start::earliest(watermark.starts));
