@@ -10,6 +10,7 @@ use super::Period;
 use super::check::{Entries, LogKey};
 use super::ledger::Ledger;
 use super::records::Log;
+use super::times::DIFFERENCE_MS_MAX;
 use crate::time::show;
 
 /// This much later than an entry was logged, in ms, the ledger has it.
@@ -126,7 +127,13 @@ fn in_period(log: &Log, period: Period) -> Vec<Range<u64>> {
         let new = std::mem::replace(&mut before, head.size)..head.size;
         let opened_ms = if new.start == 0 { log.opened.at_ms } else { u64::MAX };
         let first_ms = head.first_time.unwrap_or(0).min(opened_ms);
-        let is_within = (first_ms.max(head.last_time) >= since_ms && first_ms <= until_ms)
+        // If a witness had the head before its date, its entries may be from any time until then.
+        let is_postdated = recorded.witnessed_ms.is_some_and(|at_ms| {
+            at_ms >= since_ms
+                && at_ms.saturating_add(DIFFERENCE_MS_MAX) < recorded.at_ms.max(first_ms)
+        });
+        let is_within = is_postdated
+            || (first_ms.max(head.last_time) >= since_ms && first_ms <= until_ms)
             || (since_ms + RECORDED_WITHIN_MS..=until_ms).contains(&recorded.at_ms);
         match ranges.last_mut() {
             _ if !is_within => {}

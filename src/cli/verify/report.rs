@@ -34,6 +34,12 @@ impl Report<'_> {
                  but not their texts."
             ));
             lines.extend(trusted(origin, trust));
+            let recorded = Origin::parse(origin).zip(self.ledger).and_then(|(origin, ledger)| {
+                Some(ledger.records.logs.get(&origin.shard)?.last()?.size)
+            });
+            if let Some(recorded) = recorded.filter(|recorded| recorded > size) {
+                lines.push(format!("Note: the mirror is behind: the log has {recorded} entries."));
+            }
         }
         if self.inputs.has_archive {
             lines.extend(self.archive());

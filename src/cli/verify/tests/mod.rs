@@ -317,6 +317,24 @@ fn a_late_head_cannot_either() {
 }
 
 #[test]
+fn nor_can_one_that_a_witness_has_seen_before_its_date() {
+    let mut cluster = Cluster::new(10);
+    let tenant = cluster.open("tenant", "a");
+    cluster.log(tenant, &["first"]);
+    let (first, now_ms) = (cluster.bundle(tenant, 0), cluster.now_ms);
+    cluster.now_ms += 3 * DAY_MS;
+    cluster.log(tenant, &["theft"]);
+    cluster.now_ms = now_ms + DAY_MS;
+    cluster.witness(0);
+    let kept = cluster.bundle(0, 0);
+    cluster.now_ms += 9 * DAY_MS;
+    cluster.witness(0);
+    let period = Period { since_ms: Some(100 * DAY_MS), until_ms: Some(101 * DAY_MS - 1) };
+    let files = [first, kept, cluster.bundle(0, 0)];
+    assert_refused(verdict(&cluster.policy(true), &files, false, period), "entries 2 to 2");
+}
+
+#[test]
 fn an_empty_ledger_proves_nothing() {
     let mut cluster = Cluster::new(10);
     cluster.logs[0].entries.clear();
