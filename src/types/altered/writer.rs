@@ -2,7 +2,7 @@
 //! `action`, `userId` and `ip` are [names](super::Name).
 
 use std::borrow::Cow;
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::name::{escape_units, units, unquoted};
@@ -54,7 +54,7 @@ impl<'a> Key<'a> {
 
 /// The names of an object's members.
 #[derive(Default)]
-pub(super) struct Names<'a>(HashMap<Cow<'a, str>, u64>);
+pub(super) struct Names<'a>(BTreeMap<Cow<'a, str>, u64>);
 
 impl<'a> Names<'a> {
     /// Returns a name that the object does not have yet: this one or, if it is taken, this one with a number appended.
