@@ -113,7 +113,7 @@ fn due_in_archive(log: &Log, now_ms: u64) -> u64 {
     let old = log
         .heads
         .iter()
-        .filter(|(recorded, _)| recorded.at_ms.saturating_add(ARCHIVED_WITHIN_MS) < now_ms);
+        .filter(|(recorded, _)| recorded.latest_ms.saturating_add(ARCHIVED_WITHIN_MS) < now_ms);
     let overdue = old.map(|(_, head)| head.size).max().unwrap_or(0);
     overdue.max(log.archived).max(log.last().map_or(0, |head| head.expired))
 }
@@ -134,7 +134,7 @@ fn in_period(log: &Log, period: Period) -> Vec<Range<u64>> {
         });
         let is_within = is_postdated
             || (first_ms.max(head.last_time) >= since_ms && first_ms <= until_ms)
-            || (since_ms + RECORDED_WITHIN_MS..=until_ms).contains(&recorded.at_ms);
+            || (recorded.at_ms >= since_ms + RECORDED_WITHIN_MS && recorded.latest_ms <= until_ms);
         match ranges.last_mut() {
             _ if !is_within => {}
             Some(last) if last.end == new.start => last.end = new.end,

@@ -55,7 +55,7 @@ pub(super) struct Moment {
     pub event: u64,
     pub at_ms: u64,
     /// See [`Witnessed::latest_times`].
-    latest_ms: u64,
+    pub latest_ms: u64,
     /// See [`Witnessed::at_ms`].
     pub witnessed_ms: Option<u64>,
 }

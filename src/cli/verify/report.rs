@@ -189,6 +189,11 @@ impl Report<'_> {
                 ));
             }
         }
+        let has_bundle = |shard: &&u64| self.checked.logs.keys().any(|(_, given)| given == *shard);
+        let others = records.logs.keys().filter(|shard| !has_bundle(shard)).count();
+        if others > 0 && !self.inputs.has_archive {
+            lines.push(format!("Not checked: no archive was given, so {others} of the ledger's logs may be missing or incomplete."));
+        }
         lines
     }
 

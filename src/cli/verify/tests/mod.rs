@@ -335,6 +335,21 @@ fn nor_can_one_that_a_witness_has_seen_before_its_date() {
 }
 
 #[test]
+fn a_date_in_the_future_keeps_no_entry_out_of_the_archive() {
+    let mut cluster = Cluster::new(10);
+    let (tenant, now_ms) = (cluster.open("tenant", "a"), cluster.now_ms);
+    cluster.add(tenant, now_ms, r#""type":"theft""#, None);
+    cluster.now_ms += 400 * DAY_MS;
+    cluster.head(tenant, Event::Head);
+    let from_time = std::mem::replace(&mut cluster.now_ms, now_ms);
+    cluster.event(&Event::ClockMoved { from_time, to_time: now_ms, confirmed_time: now_ms });
+    cluster.now_ms += 10 * DAY_MS;
+    assert_proven(witnessed(&cluster, &[]), "no archive was given, so 1 of the ledger's logs");
+    let archive = verdict(&cluster.policy(true), &[cluster.bundle(0, 0)], true, Period::default());
+    assert_refused(archive, "the log tenant/1 is missing");
+}
+
+#[test]
 fn an_empty_ledger_proves_nothing() {
     let mut cluster = Cluster::new(10);
     cluster.logs[0].entries.clear();
