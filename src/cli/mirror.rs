@@ -22,7 +22,7 @@ use super::terminal::plain;
 use super::{Error, exit};
 
 /// The folder for the tiles of one run.
-const INCOMING: &str = "incoming.partial";
+pub(super) const INCOMING: &str = "incoming.partial";
 /// How the folders of other versions begin.
 const FORK: &str = "fork-";
 /// The most that are kept. A forked log goes on growing, and each run would add one.

@@ -13,6 +13,7 @@ use tallykeep_tlog::bundle::{Header, LINE_BYTES_MAX, Reader};
 use tallykeep_tlog::{Checkpoint, Origin, Proof, SignedCheckpoint, Tile};
 
 use super::about;
+use crate::mirror::INCOMING;
 
 /// How deep folders may be nested.
 const DEPTH_MAX: usize = 32;
@@ -117,7 +118,7 @@ fn is_mirror(folder: &Path) -> bool {
 fn is_part_of(mirror: &Path, path: &Path) -> bool {
     let name = path.strip_prefix(mirror).ok().and_then(Path::to_str).unwrap_or_default();
     let name = name.strip_suffix(".partial").unwrap_or(name);
-    let tile = name.strip_prefix("incoming/").unwrap_or(name).strip_prefix("tile/");
+    let tile = name.strip_prefix(&format!("{INCOMING}/")).unwrap_or(name).strip_prefix("tile/");
     ["checkpoint", "policy", "lock"].contains(&name) || tile.and_then(Tile::parse).is_some()
 }
 

@@ -232,12 +232,18 @@ fn an_archive_cannot_pass_for_a_mirror() {
     let folder = tempfile::tempdir().unwrap();
     let checkpoint = Reader::new(ledger.as_bytes()).unwrap().header().signed.to_text();
     fs::write(folder.path().join("checkpoint"), checkpoint).unwrap();
-    for path in ["tile/day.1/0-1.ndjson.gz", "incoming/day.1/0-1.ndjson.gz", "lock/0-1.ndjson.gz"] {
+    // `mirror` is downloading.
+    fs::create_dir_all(folder.path().join("incoming.partial/tile/0")).unwrap();
+    fs::write(folder.path().join("incoming.partial/tile/0/000"), "").unwrap();
+    for path in
+        ["tile/day.1/0-1.ndjson.gz", "incoming.partial/day.1/0-1.ndjson.gz", "lock/0-1.ndjson.gz"]
+    {
         fs::create_dir_all(folder.path().join(path).parent().unwrap()).unwrap();
         fs::write(folder.path().join(path), "forged").unwrap();
         let paths = [folder.path().to_owned()];
         let findings = verify(&Policy::parse(&policy).unwrap(), &paths, Period::default());
-        assert!(findings.unwrap_err().iter().any(|finding| finding.contains(path)), "{path}");
+        let findings = findings.unwrap_err().join("\n");
+        assert!(findings.contains(path) && !findings.contains("partial/tile"), "{findings}");
     }
 }
 
