@@ -60,7 +60,7 @@ pub fn tasks(
         let expire_until = until.transpose()?.filter(|until| *until > shard.first_sequence);
         let first = archive.first_unarchived(&shard);
         let is_written =
-            expire_until > Some(first) || has_past_day(snapshot, &shard, first, now_ms)?;
+            expire_until > Some(first) || has_other_day(snapshot, &shard, first, now_ms)?;
         Ok(ArchiveTask {
             object,
             shard,
@@ -100,9 +100,9 @@ fn due_until(
         .first_where(snapshot, (shard.number, run), due_ms, |it| it.at_ms > due_ms)
 }
 
-/// Whether an entry from `first` on was logged on a day that is over. A client can log to any day by its name, so the name
-/// of the log does not say that.
-fn has_past_day(
+/// Whether an entry from `first` on was logged on a day that is over, or on a future one, by a clock that was ahead.
+/// A client can log to any day by its name, so the name of the log does not say that.
+fn has_other_day(
     snapshot: &dyn Snapshot,
     shard: &Shard,
     first: u64,
@@ -116,7 +116,9 @@ fn has_past_day(
     let later_runs = shard.runs().filter(|run| run.first_sequence > first);
     let at_ms = later_runs.map(|run| run.first_ms).fold(EntryRecord::decode(&row)?.at_ms, u64::min);
     // An entry can still be logged to the day before, if the next leader's clock is behind.
-    Ok(day_at(at_ms) < day_at(now_ms.saturating_sub(DAY_OVER_MS)))
+    let is_past = day_at(at_ms) < day_at(now_ms.saturating_sub(DAY_OVER_MS));
+    // `verify` goes by the corrected clock, and would miss the entry until its date has come.
+    Ok(is_past || day_at(at_ms) > day_at(now_ms))
 }
 
 /// Whether the cluster has an archive, which has not followed all redactions yet.
@@ -148,4 +150,21 @@ pub fn archived_until(view: &dyn View, scope: &Scope, filter: &Filter) -> io::Re
         }
     };
     Ok(until_ms.filter(|until_ms| filter.start_ms <= Some(*until_ms)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::Log;
+
+    const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+
+    #[test]
+    fn only_the_entries_of_today_wait_for_the_archive() {
+        let mut log = Log::default();
+        log.append(30, 30 * DAY_MS, [Some("t"), Some("a"), None, None]);
+        let shard = log.shard(30).unwrap();
+        let is_written = |day| has_other_day(&log.rows, &shard, 0, day * DAY_MS + DAY_MS / 2);
+        assert_eq!([2, 30, 31].map(|day| is_written(day).unwrap()), [true, false, true]);
+    }
 }

@@ -175,7 +175,7 @@ impl Log {
         found
     }
 
-    fn shard(&self, day: u32) -> Option<Shard> {
+    pub fn shard(&self, day: u32) -> Option<Shard> {
         let key = keys::object(&Self::object(day));
         match read::<ObjectRecord>(&self.rows, Table::Object, &key).unwrap()?.state {
             ObjectState::Shard(shard) => Some(shard),
