@@ -88,7 +88,7 @@ impl From<tallykeep_client::Error> for Error {
         let what = match error.idempotency_key() {
             Some(key) if error.may_be_carried_out() => &format!(
                 "no node answered in time, and the request may have been applied: retry with \
-                 --idempotency-key {key}, so that it counts only once"
+                 --idempotency-key {key} so that it counts only once"
             ),
             Some(_) => "no node accepted the request in time; nothing was changed",
             None => "no node answered in time",
