@@ -116,8 +116,9 @@ async fn rewrite_history(cluster: &Cluster) {
     cluster.log_secret().await;
     cluster.finish().await;
     cluster.while_down(|host| host.disk.put(copies.remove(0))).await;
-    // The ledger has to grow as long as it was, or the nodes see the conflict without sending it to the witness.
-    for _ in 0..10 {
+    // The ledger has to grow as long as it was, or the nodes see the conflict without sending it to the witness. After
+    // that, they may still wait for up to 30 s before they ask again.
+    for _ in 0..20 {
         cluster.log_secret().await;
         sleep(4 * SECOND).await;
     }
