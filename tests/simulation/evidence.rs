@@ -114,6 +114,8 @@ async fn rewrite_history(cluster: &Cluster) {
     let mut copies = Vec::new();
     cluster.while_down(|host| copies.push(host.disk.copy())).await;
     cluster.log_secret().await;
+    // Until the ledger has its head. Otherwise the rollback removes nothing that was witnessed.
+    sleep(4 * SECOND).await;
     cluster.finish().await;
     cluster.while_down(|host| host.disk.put(copies.remove(0))).await;
     // The ledger has to grow as long as it was, or the nodes see the conflict without sending it to the witness. After
