@@ -10,7 +10,7 @@
 //!   which the entry is due, so a change of the retention rewrites no alarms. An entry is due when
 //!   `time + retention <= now`, by the confirmed date ([`super::Clock`]), or somewhat later with an archive
 //!   ([`super::Settings::cutoff_ms`]).
-//! - Each entry is a leaf of its shard's Merkle tree ([`tlog`]). When the entry expires, its leaf stays until the whole
+//! - Each entry is a leaf of its shard's Merkle tree ([`tallykeep_tlog`]). When the entry expires, its leaf stays until the whole
 //!   shard has expired. So the proofs of later entries stay valid.
 
 use std::io;

@@ -9,7 +9,7 @@
 //! Invariants:
 //! - Altering is idempotent. Filters are altered in the same way, so both the original and the stored text find the
 //!   entry. And an exported entry can be imported unchanged.
-//! - The result depends only on the entry's bytes and on [`limits`].
+//! - The result depends only on the entry's bytes and on [`crate::bounds`].
 //! - An entry has at most [`ENTRY_BYTES_MAX`](crate::bounds::ENTRY_BYTES_MAX) bytes, plus [`ALTERED_BYTES_MAX`] for the list.
 
 mod entry;
