@@ -28,7 +28,7 @@ pub const GROUP_COMMANDS_MAX: usize = 1024;
 pub const GROUP_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Bytes of a forwarded group: more than any node sends.
 pub const FORWARD_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Bytes of a command: so many that the largest group can be forwarded, with what its size leaves out of each command.
+/// Bytes of a command. A full group can still be forwarded with it, including the names that a group's size does not count.
 pub const COMMAND_BYTES_MAX: usize =
     FORWARD_BYTES_MAX - GROUP_BYTES_MAX - GROUP_COMMANDS_MAX * 2 * OBJECT_NAME_BYTES_MAX;
 /// Groups of a node, and batches of the leader, that are in flight if the nodes are far apart.

@@ -58,7 +58,7 @@ impl Witnessed {
         since_ms: u64,
         findings: &mut Vec<String>,
     ) {
-        // The nodes send a ledger as it is, so all further events come later.
+        // The nodes send a witness the whole ledger, so an event that a cosignature lacks happened after it.
         let (mut further, mut earliest) = (events.iter().enumerate().rev().peekable(), None);
         for (size, signed_ms) in
             self.marks.iter().rev().filter(|(_, signed_ms)| *signed_ms >= since_ms)
