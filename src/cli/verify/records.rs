@@ -7,7 +7,7 @@ use std::ops::{Range, RangeInclusive};
 
 use tallykeep_tlog::{Event, Head, Leaf, Origin};
 
-use super::times::{DIFFERENCE_MS_MAX, Witnessed};
+use super::times::{DIFFERENCE_MS_MAX, Witnessed, live_head};
 use crate::time::show;
 
 /// What the ledger says. All times are in ms since the Unix epoch.
@@ -26,6 +26,9 @@ pub(super) struct Records {
     is_locked: bool,
     /// When each legal hold was released, and its name.
     pub releases: Vec<(u64, String)>,
+    /// By the number of a log: the shortest time, in ms, from the ledger's getting entries until they expired, if that is
+    /// less than the retention. Then only their dates have allowed it.
+    pub short_stays: BTreeMap<u64, u64>,
     since_ms: u64,
     /// When the policy's quorum has signed the ledger.
     as_of_ms: u64,
@@ -98,7 +101,8 @@ impl Records {
             } else {
                 Ok(())
             };
-            let broken = records.apply(now, event).and(in_order);
+            let dated = live_head(&event).map_or(Ok(()), |head| records.check_dates(now, head));
+            let broken = records.apply(now, event).and(in_order).and(dated);
             findings.extend(
                 broken
                     .err()
@@ -141,6 +145,9 @@ impl Records {
             }
             Event::Redacted { shard, entries } => {
                 self.open(shard)?.redacted.extend(entries.iter().map(|entry| entry.index));
+                for entry in &entries {
+                    self.check_unheld(&self.logs[&shard], entry.index, now.event)?;
+                }
             }
             Event::Retention { retention_ms, locked } => {
                 let longer = self.retentions.last().filter(|(_, last_ms)| retention_ms < *last_ms);
@@ -180,6 +187,26 @@ impl Records {
         log.ok_or_else(|| format!("it is about the log {shard}, which is not open"))
     }
 
+    /// Checks that the entries that a head adds are not dated before their log's last event.
+    fn check_dates(&self, now: Moment, head: &Head) -> Result<(), String> {
+        let Some(log) = self.logs.get(&head.shard) else { return Ok(()) };
+        let (before, size) =
+            log.heads.last().map_or((log.opened, 0), |(before, last)| (*before, last.size));
+        let from_ms = self.earliest_between(before, now);
+        let is_possible = |first_ms| from_ms <= first_ms && first_ms <= head.last_time;
+        if head.size > size && !head.first_time.is_some_and(is_possible) {
+            return Err(format!("it has false times for new entries of the log {}", log.title));
+        }
+        Ok(())
+    }
+
+    /// Checks that no legal hold has kept the entry with this index at an event, as far as its head shows its time.
+    fn check_unheld(&self, log: &Log, index: u64, event: u64) -> Result<(), String> {
+        let Some(head) = log.first_with(index.saturating_add(1)) else { return Ok(()) };
+        let times_ms = [head.first_time.unwrap_or(0), head.last_time];
+        self.find_hold(index, event, |held_ms| times_ms.iter().all(|ms| held_ms.contains(ms)))
+    }
+
     /// Adds a head, and checks the expiry of entries as far as the heads show their times.
     fn add(&mut self, now: Moment, head: Head) -> Result<(), String> {
         let log = self.open(head.shard)?;
@@ -194,7 +221,7 @@ impl Records {
             self.check_whole(kept, start < before, (before, now.event))
                 .map_err(|why| format!("in the log {}, {why}", log.title))?;
         }
-        for (_, Head { size, first_time, last_time, .. }) in &log.heads[first..] {
+        for (added, Head { size, first_time, last_time, .. }) in &log.heads[first..] {
             // The head has added the entries `start..size`.
             let first_ms = first_time.filter(|_| start >= before);
             let gone = match first_ms {
@@ -208,6 +235,14 @@ impl Records {
             if let Some((index, times_ms)) = gone {
                 self.check_expiry(log, index, times_ms)
                     .map_err(|why| format!("in the log {}, {why}", log.title))?;
+                let stay_ms = now.latest_ms.saturating_sub(added.latest_ms);
+                let retention_ms = self.retentions.last().map_or(0, |(_, last_ms)| *last_ms);
+                if now.at_ms >= self.since_ms
+                    && stay_ms.saturating_add(DIFFERENCE_MS_MAX) < retention_ms
+                {
+                    let shortest_ms = self.short_stays.entry(head.shard).or_insert(stay_ms);
+                    *shortest_ms = stay_ms.min(*shortest_ms);
+                }
             }
             start = *size;
         }
@@ -260,6 +295,11 @@ impl Records {
             .min()
     }
 
+    /// The earliest time that the clock has shown between two events.
+    fn earliest_between(&self, first: Moment, last: Moment) -> u64 {
+        self.set_back_to(first.event..=last.event).unwrap_or(u64::MAX).min(first.at_ms)
+    }
+
     /// Checks that the log has got the entry with this index when its leaf says: after the last head without it, and before
     /// the first one with it. Returns that one, if there is one.
     pub fn check_time(&self, log: &Log, index: u64, leaf: &Leaf) -> Result<Option<Moment>, String> {
@@ -275,8 +315,7 @@ impl Records {
             ));
         }
         let added_ms = leaf.added_ms();
-        let from_ms =
-            self.set_back_to(before.event..=first.event).unwrap_or(u64::MAX).min(before.at_ms);
+        let from_ms = self.earliest_between(before, first);
         if (from_ms..=first.at_ms).contains(&added_ms) {
             return Ok(Some(first));
         }
@@ -327,11 +366,19 @@ impl Records {
         times_ms: RangeInclusive<u64>,
         event: u64,
     ) -> Result<(), String> {
-        let keeps = |hold: &&Hold| {
-            hold.events.contains(&event)
-                && hold.times_ms.start() <= times_ms.end()
-                && times_ms.start() <= hold.times_ms.end()
-        };
+        self.find_hold(index, event, |held_ms| {
+            held_ms.start() <= times_ms.end() && times_ms.start() <= held_ms.end()
+        })
+    }
+
+    /// Fails if a legal hold is in force at an event, and its times cover the entry with this index.
+    fn find_hold(
+        &self,
+        index: u64,
+        event: u64,
+        covers: impl Fn(&RangeInclusive<u64>) -> bool,
+    ) -> Result<(), String> {
+        let keeps = |hold: &&Hold| hold.events.contains(&event) && covers(&hold.times_ms);
         match self.holds.iter().find(keeps) {
             Some(hold) => {
                 Err(format!("entry {} was removed during the legal hold {}", index + 1, hold.name))

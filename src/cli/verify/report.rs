@@ -168,6 +168,14 @@ impl Report<'_> {
         for (at_ms, name) in &records.releases {
             lines.push(format!("Note: the legal hold {name} was released at {}.", show(*at_ms)));
         }
+        for (shard, stay_ms) in &records.short_stays {
+            lines.push(format!(
+                "Note: entries of the log {}/{shard} have expired {} after the ledger got them, because they were dated \
+                 earlier, as by an import. Nothing proves those dates.",
+                records.logs[shard].title,
+                format_ms(stay_ms / 1000 * 1000)
+            ));
+        }
         if let Some((dated_ms, signed_ms)) = ledger.longest_wait {
             lines.push(format!(
                 "Note: in these files, no witness has signed the events from {} on until {}. Entries with a time in between \

@@ -1,6 +1,6 @@
 //! Compares the dates of the ledger's events, which are the nodes' word, with the times at which witnesses have signed.
 
-use tallykeep_tlog::{Cosigned, Event, Origin};
+use tallykeep_tlog::{Cosigned, Event, Head, Origin};
 
 use crate::time::show;
 
@@ -8,6 +8,14 @@ use crate::time::show;
 pub(super) const DIFFERENCE_MS_MAX: u64 = 60 * 60 * 1000;
 /// An archive has a witness's signature of each day. A longer time without one, in ms, is worth a remark.
 const UNWITNESSED_MS_USUAL: u64 = 26 * 60 * 60 * 1000;
+
+/// The head of an event whose new entries cannot be imported ones. An import can also seal a day.
+pub(super) fn live_head(event: &Event) -> Option<&Head> {
+    match event {
+        Event::Head(head) | Event::Expired(head) => Some(head),
+        _ => None,
+    }
+}
 
 /// When outside witnesses have signed the ledger, as far as the files show it. Times are in ms since the Unix epoch.
 pub(super) struct Witnessed {
@@ -49,7 +57,7 @@ impl Witnessed {
         times
     }
 
-    /// Reports events that are dated long before a witness has signed the ledger without them, if that was at `since_ms`
+    /// Reports events that are dated, or add entries that are, long before a witness has signed the ledger without them, if that was at `since_ms`
     /// or later, and a ledger that ends with a date in the future.
     pub fn check(
         &self,
@@ -58,15 +66,17 @@ impl Witnessed {
         since_ms: u64,
         findings: &mut Vec<String>,
     ) {
-        // The nodes send a witness the whole ledger, so an event that a cosignature lacks happened after it.
+        // The nodes record all heads, and send a witness the whole ledger. So what a cosignature lacks happened after it.
         let (mut further, mut earliest) = (events.iter().enumerate().rev().peekable(), None);
         for (size, signed_ms) in
             self.marks.iter().rev().filter(|(_, signed_ms)| *signed_ms >= since_ms)
         {
-            while let Some((index, (at_ms, _))) =
+            while let Some((index, (at_ms, event))) =
                 further.next_if(|(index, _)| *index as u64 >= *size)
             {
-                earliest = earliest.into_iter().chain([(*at_ms, index)]).min();
+                let first_ms = live_head(event).and_then(|head| head.first_time);
+                let at_ms = first_ms.unwrap_or(u64::MAX).min(*at_ms);
+                earliest = earliest.into_iter().chain([(at_ms, index)]).min();
             }
             let Some((at_ms, index)) = earliest else { continue };
             if at_ms.saturating_add(DIFFERENCE_MS_MAX) < *signed_ms {

@@ -306,7 +306,44 @@ fn a_head_cannot_talk_its_entries_out_of_a_period() {
 }
 
 #[test]
-fn a_late_head_cannot_either() {
+fn a_false_date_in_a_head_lets_no_entry_expire() {
+    let expire_at_once = |mut cluster: Cluster, log, event: fn(Head) -> Event, kept: &[String]| {
+        cluster.add(log, cluster.now_ms - 31 * DAY_MS, r#""type":"theft""#, None);
+        cluster.head(log, event);
+        cluster.expire(log, 1);
+        witnessed(&cluster, kept)
+    };
+    let mut cluster = Cluster::new(10);
+    let log = cluster.open("tenant", "a");
+    let new = || cluster.clone().with_new_witness();
+    assert_refused(expire_at_once(new(), log, Event::Head, &[]), "false times");
+    let undated = |head| Event::Head(Head { first_time: None, ..head });
+    assert_refused(expire_at_once(new(), log, undated, &[]), "false times");
+    for import in [Event::Imported, Event::Sealed] {
+        let said = "entries of the log tenant/1 have expired 0ms after the ledger got them";
+        assert_proven(expire_at_once(new(), log, import, &[]), said);
+    }
+
+    // The log has been quiet for long enough, but a witness has signed the ledger since.
+    cluster.now_ms += 40 * DAY_MS;
+    cluster.witness(0);
+    let kept = [cluster.bundle(0, 0)];
+    assert_refused(expire_at_once(cluster, log, Event::Head, &kept), "is backdated");
+}
+
+#[test]
+fn the_ledger_alone_shows_a_redaction_during_a_hold() {
+    let (mut cluster, _) = theft();
+    let (start_time, end_time) = (cluster.now_ms, u64::MAX);
+    cluster.event(&Event::Held { hold: "case".to_owned(), start_time, end_time });
+    cluster.redact(1, 0);
+    assert_proven(witnessed(&cluster, &[]), "the ledger");
+    cluster.redact(1, 1);
+    assert_refused(witnessed(&cluster, &[]), "entry 2 was removed during the legal hold case");
+}
+
+#[test]
+fn a_late_head_cannot_move_its_entries_out_of_a_period() {
     let mut cluster = Cluster::new(10);
     let log = cluster.open("tenant", "a");
     cluster.add(log, cluster.now_ms, r#""type":"theft""#, None);
