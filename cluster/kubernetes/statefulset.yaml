@@ -1,5 +1,5 @@
 # Three nodes on three machines. Before it: config.yaml, services.yaml, and the Secret of certificates
-# (docs/operations/install.md, "On Kubernetes").
+# (docs/operations/kubernetes.md).
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
