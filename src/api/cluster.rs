@@ -21,6 +21,24 @@ pub struct Cluster {
     /// waits for a node's file. A sentence each.
     #[serde(rename = "settingsWarnings")]
     pub settings_warnings: Vec<String>,
+    /// The answering node's scheduled backups. Missing if its file has no `[backups]`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backups: Option<Backups>,
+}
+
+/// The scheduled backups of a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Backups {
+    /// The folder or the bucket.
+    pub url: String,
+    /// When the newest verified backup of this cluster in that place was made, by any node, in ms since the Unix epoch
+    /// by the cluster's clock. Null if the node has found none: the first one can take some minutes.
+    pub newest_time: Option<u64>,
+    /// The time between two backups, in ms. A backup is overdue after twice this time.
+    pub interval_ms: u64,
+    /// Why the last attempt failed. Null if it did not, or if another node has made the backup since.
+    pub error: Option<String>,
 }
 
 /// The cluster, as Raft on the answering node sees it.

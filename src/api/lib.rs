@@ -27,7 +27,8 @@ mod tokens;
 pub use batch::{CheckBatch, ImportBatch, Items, LogBatch};
 pub use clock::{Clock, ConfirmClock};
 pub use cluster::{
-    Certificate, Change, Changed, Cluster, Disk, Member, Membership, Node, Role, StateHash, View,
+    Backups, Certificate, Change, Changed, Cluster, Disk, Member, Membership, Node, Role,
+    StateHash, View,
 };
 pub use domains::{DomainPolicy, Domains, PolicyChange, PolicyChanges};
 pub use entries::{Alteration, Entry, ImportedEntry, LogEntry};

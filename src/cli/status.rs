@@ -163,7 +163,12 @@ mod tests {
             ],
             state_hash: StateHash { applied: 40, hash: "00".into() },
         };
-        let view = Cluster { view, certificates: Vec::new(), settings_warnings: Vec::new() };
+        let view = Cluster {
+            view,
+            certificates: Vec::new(),
+            settings_warnings: Vec::new(),
+            backups: None,
+        };
         let rows = [
             Row {
                 endpoint: "http://127.0.0.1:7001".into(),

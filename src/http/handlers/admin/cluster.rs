@@ -44,7 +44,8 @@ pub(crate) async fn cluster(State(api): State<Arc<Api>>) -> Response {
     // The rest of the report is needed most when the state cannot be read.
     let settings_warnings =
         api.proposer.settings_warnings().unwrap_or_else(|error| vec![error.message]);
-    json_response(&Cluster { view: api.cluster.report().await, certificates, settings_warnings })
+    let view = api.cluster.report().await;
+    json_response(&Cluster { view, certificates, settings_warnings, backups: None })
 }
 
 /// `POST /admin/members`: one step of a membership change, see [`Change`]. Returns the members after that step.
