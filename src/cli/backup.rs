@@ -18,9 +18,9 @@ use tokio_util::io::{StreamReader, SyncIoBridge};
 
 use tallykeep_api::backup::{Contents, Reader};
 use tallykeep_client::Request;
+use tallykeep_runtime::partial::{Partial, check_free};
 use tallykeep_types::bounds::STREAM_STALL_TIMEOUT;
 
-use super::partial::{Partial, check_free};
 use super::{Endpoints, Error};
 use crate::bounds::COMMAND_TIMEOUT;
 

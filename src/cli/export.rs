@@ -12,11 +12,11 @@ use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 use tokio::signal::ctrl_c;
 
 use tallykeep_client::{Client, Request};
+use tallykeep_runtime::partial::{Partial, check_free};
 use tallykeep_types::bounds::STREAM_STALL_TIMEOUT;
 
 use super::filters::Filters;
 use super::nodes::Nodes;
-use super::partial::{Partial, check_free};
 use super::query::note_archived;
 use super::target::Target;
 use super::{Error, exit};

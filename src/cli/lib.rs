@@ -21,7 +21,6 @@ mod members;
 mod mirror;
 mod nodes;
 mod objects;
-mod partial;
 mod policy;
 mod query;
 mod redact;

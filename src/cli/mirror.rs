@@ -11,12 +11,12 @@ use std::process::ExitCode;
 use bytes::Bytes;
 
 use tallykeep_client::{Client, Request};
+use tallykeep_runtime::partial::Partial;
 use tallykeep_tlog::{
     Checkpoint, MemoryTree, Origin, Policy, SignedCheckpoint, TILE_WIDTH, Tile, read_tiles,
 };
 
 use super::nodes::Nodes;
-use super::partial::Partial;
 use super::target::Target;
 use super::terminal::plain;
 use super::{Error, exit};

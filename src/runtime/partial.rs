@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 ///
 /// # Errors
 /// `AlreadyExists`.
-pub(super) fn check_free(file: &Path, force: bool) -> io::Result<()> {
+pub fn check_free(file: &Path, force: bool) -> io::Result<()> {
     if !force && file.symlink_metadata().is_ok() {
         let message = "the file exists; use --force to replace it";
         return Err(io::Error::new(ErrorKind::AlreadyExists, message));
@@ -17,8 +17,8 @@ pub(super) fn check_free(file: &Path, force: bool) -> io::Result<()> {
 }
 
 /// A file that does not have its final name yet. If it is dropped before that, it is removed.
-pub(super) struct Partial {
-    pub(super) file: File,
+pub struct Partial {
+    pub file: File,
     path: PathBuf,
     wanted: PathBuf,
 }
@@ -28,7 +28,7 @@ impl Partial {
     ///
     /// # Errors
     /// If it cannot be written, or another process is writing it.
-    pub(super) fn create(wanted: &Path) -> io::Result<Self> {
+    pub fn create(wanted: &Path) -> io::Result<Self> {
         let mut path = wanted.as_os_str().to_owned();
         path.push(".partial");
         let path = PathBuf::from(path);
@@ -48,7 +48,7 @@ impl Partial {
     ///
     /// # Errors
     /// The system's error.
-    pub(super) fn finish(self) -> io::Result<()> {
+    pub fn finish(self) -> io::Result<()> {
         fs::rename(&self.path, &self.wanted)?;
         let folder = self.wanted.parent().filter(|folder| !folder.as_os_str().is_empty());
         File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
