@@ -27,7 +27,7 @@ use crate::bounds::COMMAND_TIMEOUT;
 /// Arguments of `tallykeep backup`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
-    /// The file to create; it is called FILE.partial until the backup is complete.
+    /// The file to create, with mode 0600; it is called FILE.partial until the backup is complete.
     pub file: PathBuf,
     /// Replace the file if it exists.
     #[arg(long)]
@@ -63,7 +63,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     check_free(&file, force).map_err(failed)?;
     let client = endpoints.client(COMMAND_TIMEOUT)?;
     let began = Instant::now();
-    let partial = Partial::create(&file).map_err(failed)?;
+    let partial = Partial::create_private(&file).map_err(failed)?;
     let saved = tokio::select! {
         saved = save(&client, &partial) => saved?,
         _ = ctrl_c() => return Err(failed(io::Error::new(ErrorKind::Interrupted, "interrupted"))),

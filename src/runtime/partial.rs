@@ -1,8 +1,12 @@
 //! Files that get their names only once they are complete and synced to disk.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+
+/// The end of a file's name until it is complete.
+pub const SUFFIX: &str = ".partial";
 
 /// Refuses to replace an existing file, unless `force` is set.
 ///
@@ -18,6 +22,7 @@ pub fn check_free(file: &Path, force: bool) -> io::Result<()> {
 
 /// A file that does not have its final name yet. If it is dropped before that, it is removed.
 pub struct Partial {
+    /// Open for writing, and locked.
     pub file: File,
     path: PathBuf,
     wanted: PathBuf,
@@ -29,19 +34,40 @@ impl Partial {
     /// # Errors
     /// If it cannot be written, or another process is writing it.
     pub fn create(wanted: &Path) -> io::Result<Self> {
+        Self::with_mode(wanted, 0o666)
+    }
+
+    /// As [`Partial::create`], for a file that only its owner may read.
+    ///
+    /// # Errors
+    /// As [`Partial::create`].
+    pub fn create_private(wanted: &Path) -> io::Result<Self> {
+        let partial = Self::with_mode(wanted, 0o600)?;
+        // A file that was left keeps its mode. Some file systems have no modes, and refuse this.
+        let _ = partial.file.set_permissions(Permissions::from_mode(0o600));
+        Ok(partial)
+    }
+
+    fn with_mode(wanted: &Path, mode: u32) -> io::Result<Self> {
         let mut path = wanted.as_os_str().to_owned();
-        path.push(".partial");
+        path.push(SUFFIX);
         let path = PathBuf::from(path);
         let named =
             |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
         // A file that another process has left is overwritten, but not one that is still being
         // written.
-        let options = File::options().write(true).create(true).truncate(false).open(&path);
+        let options =
+            File::options().write(true).create(true).truncate(false).mode(mode).open(&path);
         let file = options.map_err(named)?;
         file.try_lock()
             .map_err(|_| named(io::Error::other("another process is writing this file")))?;
         file.set_len(0).map_err(named)?;
         Ok(Self { file, path, wanted: wanted.to_owned() })
+    }
+
+    /// Where the file is until it is finished.
+    pub fn path(&self) -> &Path {
+        &self.path
     }
 
     /// Gives the file its final name. It must be synced already.

@@ -1,7 +1,7 @@
 //! Backups of a running cluster, and new clusters that start from them.
 
 use std::fs;
-use std::os::unix::fs::chown;
+use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
@@ -116,6 +116,7 @@ async fn a_new_cluster_begins_as_the_old_one_was() {
         state_hash = summary["stateHash"].clone();
         let bytes = file.metadata().expect("the file").len();
         assert_eq!(summary["bytes"].as_u64(), Some(bytes), "{summary}");
+        assert_eq!(file.metadata().expect("the file").mode() & 0o777, 0o600);
         nothing_left(&old, node).await;
     }
     fs::rename(files.path().join(format!("of-{follower}.tar")), &file).expect("the file");
