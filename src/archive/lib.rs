@@ -16,6 +16,7 @@
 
 mod erase;
 mod expire;
+mod location;
 mod replay;
 mod store;
 mod write;
@@ -39,6 +40,7 @@ use tallykeep_runtime::metrics::metrics;
 use tallykeep_tlog::Origin;
 
 use expire::Verdicts;
+pub use location::Location;
 use replay::Replay;
 pub use store::Archive;
 

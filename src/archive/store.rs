@@ -11,14 +11,15 @@ use async_compression::tokio::write::GzipEncoder;
 use object_store::buffered::{self, BufWriter};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, parse_url_opts};
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use url::Url;
 
 use tallykeep_runtime::background::run_blocking;
 use tallykeep_tlog::archive::{EXTENSION, ROOT_BYTES, file_name, folder_name};
 use tallykeep_tlog::bundle::{Header, Item, LINE_BYTES_MAX, Reader};
 use tallykeep_tlog::{Hash, Origin, Proof};
+
+use super::location::Location;
 
 /// Bytes that one request reads of a file.
 const REQUEST_BYTES: usize = 8 << 20;
@@ -102,30 +103,12 @@ impl Archive {
         Self { store, prefix: Path::default(), folder: None, makes_folder: false }
     }
 
-    /// Parses `file:///folder` or `s3://bucket/prefix`. The credentials for a bucket, and its region or endpoint, come from
-    /// the environment: `AWS_ACCESS_KEY_ID` and others.
+    /// The archive at `url`.
     ///
     /// # Errors
-    /// One sentence, if the URL or the environment cannot be used.
+    /// As [`Location::at`].
     pub fn at(url: &str) -> Result<Self, String> {
-        let parsed = Url::parse(url).map_err(|error| format!("{url:?} is not a URL: {error}"))?;
-        // Others, such as `memory:`, would keep nothing. Whoever may read the settings sees the URL.
-        let is_known = url.starts_with("file:///") || url.starts_with("s3://");
-        let has_more = parsed.authority().contains('@') || url.contains(['?', '#']);
-        if !is_known || has_more {
-            return Err("expected file:///folder or s3://bucket/prefix, without credentials".into());
-        }
-        tallykeep_tls::install_provider();
-        let environment = std::env::vars().filter(|(name, _)| name.starts_with("AWS_"));
-        let environment = environment.map(|(name, value)| (name.to_ascii_lowercase(), value));
-        let (store, prefix) = parse_url_opts(&parsed, environment)
-            .map_err(|error| format!("{url:?} cannot be used: {error}"))?;
-        let store: Arc<dyn ObjectStore> = match parsed.scheme() {
-            // The cluster's copy of an entry may go once this one is there, also after a power failure.
-            "file" => Arc::new(LocalFileSystem::new().with_fsync(true)),
-            _ => store.into(),
-        };
-        let folder = parsed.to_file_path().ok().filter(|_| parsed.scheme() == "file");
+        let Location { store, prefix, folder } = Location::at(url)?;
         Ok(Self { store, prefix, folder, makes_folder: false })
     }
 

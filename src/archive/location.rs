@@ -1,0 +1,49 @@
+//! The URL of a folder or a bucket, for the archive and for backups.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::{ObjectStore, parse_url_opts};
+use url::Url;
+
+/// A folder, or a prefix in a bucket.
+#[derive(Clone)]
+pub struct Location {
+    /// The bucket, or the whole file system.
+    pub store: Arc<dyn ObjectStore>,
+    /// Where the files are in `store`.
+    pub prefix: Path,
+    /// `None` for a bucket.
+    pub folder: Option<PathBuf>,
+}
+
+impl Location {
+    /// Parses `file:///folder` or `s3://bucket/prefix`. The credentials for a bucket, and its region or endpoint, come from
+    /// the environment: `AWS_ACCESS_KEY_ID` and others.
+    ///
+    /// # Errors
+    /// One sentence, if the URL or the environment cannot be used.
+    pub fn at(url: &str) -> Result<Self, String> {
+        let parsed = Url::parse(url).map_err(|error| format!("{url:?} is not a URL: {error}"))?;
+        // Others, such as `memory:`, would keep nothing. Whoever may read the settings sees the URL.
+        let is_known = url.starts_with("file:///") || url.starts_with("s3://");
+        let has_more = parsed.authority().contains('@') || url.contains(['?', '#']);
+        if !is_known || has_more {
+            return Err("expected file:///folder or s3://bucket/prefix, without credentials".into());
+        }
+        tallykeep_tls::install_provider();
+        let environment = std::env::vars().filter(|(name, _)| name.starts_with("AWS_"));
+        let environment = environment.map(|(name, value)| (name.to_ascii_lowercase(), value));
+        let (store, prefix) = parse_url_opts(&parsed, environment)
+            .map_err(|error| format!("{url:?} cannot be used: {error}"))?;
+        let store: Arc<dyn ObjectStore> = match parsed.scheme() {
+            // The cluster's copy of an entry may go once this one is there, also after a power failure.
+            "file" => Arc::new(LocalFileSystem::new().with_fsync(true)),
+            _ => store.into(),
+        };
+        let folder = parsed.to_file_path().ok().filter(|_| parsed.scheme() == "file");
+        Ok(Self { store, prefix, folder })
+    }
+}
