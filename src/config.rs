@@ -9,6 +9,7 @@
 
 mod archive;
 mod auth;
+mod backups;
 mod ledger;
 mod policies;
 mod quotas;
@@ -49,6 +50,7 @@ use crate::bounds::{
 
 pub use archive::ArchiveSettings;
 pub use auth::AuthSettings;
+pub use backups::BackupSettings;
 pub use ledger::{LedgerSettings, WitnessSettings};
 pub use policies::PolicySettings;
 pub use quotas::QuotaSettings;
@@ -160,6 +162,9 @@ pub struct Settings {
     /// cluster](../operations/configure.md#change-a-setting-of-the-cluster): only a new cluster takes it from the
     /// files. A folder must be one that all nodes share.
     pub archive: Option<ArchiveSettings>,
+    /// With this table, the node makes [scheduled backups](../operations/backup.md#scheduled-backups). Use the same
+    /// table on all nodes.
+    pub backups: Option<BackupSettings>,
     /// The [ledger](../guide/evidence.md#the-ledger) vouches for all audit logs.
     #[serde(default = "defaults::<LedgerSettings>")]
     pub ledger: LedgerSettings,

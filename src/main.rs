@@ -98,8 +98,8 @@ enum Command {
     /// Run this command for each node of the new cluster, with the same backup, before you start any of them. The data
     /// folder must be empty, or must not exist. See docs/operations/backup.md.
     Restore {
-        /// The backup file.
-        file: PathBuf,
+        /// The backup file; or the folder or the URL of scheduled backups, of which the newest intact one is used.
+        backup: PathBuf,
         /// The new node's configuration file, which lists all nodes of the new cluster.
         #[arg(long, value_name = "FILE", required_unless_present = "check")]
         config: Option<PathBuf>,
@@ -195,14 +195,15 @@ async fn run(command: Command) -> ExitCode {
         }
         Command::Cluster(command) => cli::run(*command).await,
         Command::Bench(args) => cli::end(tallykeep_bench::run(*args).await),
-        Command::Restore { file, config, overrides, any_cluster, check: _ } => {
+        Command::Restore { backup, config, overrides, any_cluster, check: _ } => {
             telemetry::init(LogFormat::Text);
             let Some(config) = config else {
-                return restore::check(&file)
+                return restore::check(&backup)
+                    .await
                     .map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS);
             };
             let restored = match Settings::load(&config, overrides) {
-                Ok(settings) => restore::run(settings, &file, any_cluster).await,
+                Ok(settings) => restore::run(settings, &backup, any_cluster).await,
                 Err(error) => return fail(&error),
             };
             restored.map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS)

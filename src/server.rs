@@ -17,9 +17,10 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use tallykeep_archive::Archive;
+use tallykeep_backups::Backups;
 use tallykeep_cosign::{Cosign, Witness};
 use tallykeep_http::bindings::Bindings;
-use tallykeep_http::{self, Api, Auth, Connections, HostNames, Telemetry};
+use tallykeep_http::{self, Api, Auth, Connections, HostNames, Monitored, Telemetry};
 use tallykeep_peer::{self, Dial, Names, Resolving, Router, Tcp, TlsDial, TlsListener};
 use tallykeep_propose::{self, NodeFile};
 use tallykeep_raft::{Ended, Node, NodeAddress, RaftSettings, Stores};
@@ -69,6 +70,9 @@ pub enum ServeError {
     /// The archive cannot be used.
     #[error("[archive]: {0}")]
     Archive(String),
+    /// The place of the backups cannot be used.
+    #[error("[backups]: {0}")]
+    Backups(String),
     /// A witness cannot be used.
     #[error("[[ledger.witnesses]]: {0}")]
     Witness(String),
@@ -139,7 +143,7 @@ async fn serve_data(
     settings: &Settings,
     shutdown: &mut BoxFuture<'static, ()>,
 ) -> Result<(), ServeError> {
-    let Checked { bindings, file, certificates, witnesses, tracer, exporter } =
+    let Checked { bindings, file, certificates, backups, witnesses, tracer, exporter } =
         Checked::of(settings)?;
     let connections = connections(settings);
     let names = addresses::load(&settings.data).await;
@@ -213,7 +217,13 @@ async fn serve_data(
     let hosts = HostNames { nodes: settings.hosts(), allowed: settings.allowed_hosts.clone() };
     let headers = settings.standard_headers;
     let proposer = proposals.proposer;
-    let api = Api::new(proposer, cosign, bindings, reloadable, auth, hosts, headers);
+    let monitored = Monitored { certificates: reloadable, backups: backups.clone() };
+    let api = Api::new(proposer, cosign, bindings, monitored, auth, hosts, headers);
+    if let Some(backups) = backups {
+        let (node, guard) = (node.clone(), api.guard.clone());
+        let run = async move { backups.run(&node, |entry| guard.record_own(entry)).await };
+        background.spawn("backups", run);
+    }
     let guard = api.guard.clone();
     background.spawn("tokens", async move { guard.watch().await });
     let telemetry = Telemetry { tracer, slow_request: settings.telemetry.slow_request() };
@@ -314,6 +324,7 @@ struct Checked {
     bindings: Bindings,
     file: NodeFile,
     certificates: Certificates,
+    backups: Option<Arc<Backups>>,
     witnesses: Vec<Witness>,
     tracer: Tracer,
     exporter: Option<Exporter>,
@@ -328,6 +339,7 @@ impl Checked {
         if let Some(archive) = &settings.archive {
             Archive::at(&archive.url).map_err(ServeError::Archive)?;
         }
+        let backups = settings.backups().map_err(ServeError::Backups)?.map(Arc::new);
         let witnesses =
             settings.ledger.witnesses(&settings.cluster).map_err(ServeError::Witness)?;
         let traces = settings.traces().map_err(ServeError::Telemetry)?;
@@ -335,7 +347,7 @@ impl Checked {
             Some((tracer, exporter)) => (tracer, Some(exporter)),
             None => (Tracer::default(), None),
         };
-        Ok(Self { bindings, file, certificates, witnesses, tracer, exporter })
+        Ok(Self { bindings, file, certificates, backups, witnesses, tracer, exporter })
     }
 }
 

@@ -226,6 +226,16 @@ impl Sums {
     }
 }
 
+/// Reads and verifies a whole archive. Returns its description and its id.
+///
+/// # Errors
+/// As [`Reader::open`].
+pub fn verify(from: impl Read) -> io::Result<(Contents, String)> {
+    let reader = Reader::open(from)?;
+    let contents = reader.contents().clone();
+    Ok((contents, reader.read_all(|_, _, _| Ok(()))?))
+}
+
 /// Reads an archive and refuses it at the first byte that is not as [`write()`] writes it.
 pub struct Reader<R> {
     blocks: Blocks<R>,

@@ -16,7 +16,7 @@ use tokio::signal::ctrl_c;
 use tokio::time::Instant;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
-use tallykeep_api::backup::{Contents, Reader};
+use tallykeep_api::backup::{Contents, verify};
 use tallykeep_client::Request;
 use tallykeep_runtime::partial::{Partial, check_free};
 use tallykeep_types::bounds::STREAM_STALL_TIMEOUT;
@@ -120,9 +120,7 @@ fn body(
 /// Reads and verifies the whole backup, and so copies it into the file.
 fn receive(copied: Copied<impl Read>) -> io::Result<Saved> {
     let (file, bar) = (copied.to.try_clone()?, copied.bar.clone());
-    let reader = Reader::open(BufReader::new(copied))?;
-    let contents = reader.contents().clone();
-    let id = reader.read_all(|_, _, _| Ok(()))?;
+    let (contents, id) = verify(BufReader::new(copied))?;
     file.sync_all()?;
     Ok((contents, id, bar.position()))
 }

@@ -1,16 +1,17 @@
 //! `tallykeep restore`: nodes that are new begin with the state of a backup.
 
-use std::fs::File;
 use std::io::{self, BufReader, ErrorKind, Read};
 use std::path::Path;
 
 use chrono::{DateTime, SecondsFormat};
 use indicatif::HumanBytes;
 
-use tallykeep_api::backup::{Contents, Reader};
+use tallykeep_api::backup::{Contents, Reader, verify};
+use tallykeep_backups::{BackupFile, find};
 use tallykeep_cli::bar;
 use tallykeep_machine::check_version;
 use tallykeep_raft::{self, Stores};
+use tallykeep_runtime::background::blocking;
 use tallykeep_storage::{
     Crc32c, FileEntry, LogStorage, Manifest, Restoring, StateStorage, disk_space,
 };
@@ -19,14 +20,14 @@ use crate::config::Settings;
 use crate::os;
 use crate::server::{members, open_any_stores};
 
-/// Reads all of a backup, and says what it holds.
+/// Reads all of a backup, and says what it holds. `source` is a file, a folder or a URL: see [`find`].
 ///
 /// # Errors
 /// If it cannot be read; `InvalidData`, with the place, if it is not whole and unaltered.
-pub fn check(file: &Path) -> io::Result<()> {
-    let reader = open(file)?;
-    let contents = reader.contents().clone();
-    let id = reader.read_all(|_, _, _| Ok(())).map_err(|error| of(file, &error))?;
+pub async fn check(source: &Path) -> io::Result<()> {
+    let file = find(source, None).await?;
+    let (contents, id) = read(&file, verify).await?;
+    println!("file        {file}");
     println!("cluster     {}", contents.cluster);
     println!("entry       {} of term {}", contents.applied, contents.term);
     println!("clock       {}", time(contents.clock_ms));
@@ -39,14 +40,15 @@ pub fn check(file: &Path) -> io::Result<()> {
 }
 
 /// Puts the state of a backup in the data folder of a node that is new, as one of a cluster of all the
-/// nodes that the settings list.
+/// nodes that the settings list. `source` is a file, a folder or a URL: see [`find`].
 ///
 /// # Errors
 /// If there is data already, the backup is not whole and unaltered or not of the cluster that the
 /// settings name (unless `any_cluster`), or something cannot be written. The data folder is then as it
 /// was.
-pub async fn run(settings: Settings, file: &Path, any_cluster: bool) -> io::Result<()> {
-    let reader = open(file)?;
+pub async fn run(settings: Settings, source: &Path, any_cluster: bool) -> io::Result<()> {
+    let file = find(source, (!any_cluster).then_some(&settings.cluster)).await?;
+    let reader = read(&file, Reader::open).await?;
     let contents = reader.contents().clone();
     check_fit(&settings, &contents, any_cluster)?;
     os::check_owner(&settings.data)?;
@@ -67,7 +69,7 @@ pub async fn run(settings: Settings, file: &Path, any_cluster: bool) -> io::Resu
         Ok::<_, io::Error>((id, stores))
     });
     let unpacked = unpacked.await.map_err(io::Error::other)?;
-    let (id, stores) = unpacked.map_err(|error| of(file, &error))?;
+    let (id, stores) = unpacked.map_err(|error| of(&file, &error))?;
     let (node, nodes) = (settings.id, members(&settings));
     let ids: Vec<String> = nodes.keys().map(u64::to_string).collect();
     let whose = (settings.cluster.as_str(), node);
@@ -88,6 +90,7 @@ pub async fn run(settings: Settings, file: &Path, any_cluster: bool) -> io::Resu
         contents.term,
         time(contents.clock_ms)
     );
+    println!("file        {file}");
     println!("backup      {id}");
     println!("state hash  {}", contents.state_hash);
     println!("hash        {}", hex::encode(hash));
@@ -139,15 +142,22 @@ fn unpack(reader: Reader<impl Read>, (_, state, snapshots): &Stores) -> io::Resu
     Ok(id)
 }
 
-fn open(path: &Path) -> io::Result<Reader<impl Read + Send + 'static>> {
-    let file = File::open(path).map_err(|error| of(path, &error))?;
-    let bytes = file.metadata().map_err(|error| of(path, &error))?.len();
-    Reader::open(BufReader::new(bar(bytes).wrap_read(file))).map_err(|error| of(path, &error))
+/// Opens a backup, and calls `with` where it may block. Progress goes to stderr.
+async fn read<T: Send + 'static>(
+    file: &BackupFile,
+    with: fn(Box<dyn Read + Send>) -> io::Result<T>,
+) -> io::Result<T> {
+    let opened = file.clone();
+    let read = blocking(move || {
+        let (from, bytes) = opened.open()?;
+        with(Box::new(BufReader::new(bar(bytes).wrap_read(from))))
+    });
+    read.await.map_err(|error| of(file, &error))
 }
 
 /// `error`, with the file that it is about.
-fn of(file: &Path, error: &io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("{}: {error}", file.display()))
+fn of(file: &BackupFile, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{file}: {error}"))
 }
 
 fn time(ms: u64) -> String {

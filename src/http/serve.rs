@@ -14,7 +14,7 @@ use tokio::net::TcpListener;
 use tallykeep_cosign::Cosign;
 use tallykeep_propose::Proposer;
 use tallykeep_runtime::metrics::{self, gauges};
-use tallykeep_tls::{ClientTls, Reloadable};
+use tallykeep_tls::ClientTls;
 use tallykeep_types::error::Error;
 
 use crate::base::budget::Budget;
@@ -22,7 +22,7 @@ use crate::base::error::Problem;
 use crate::bindings::Bindings;
 use crate::bounds::CLIENTS_BYTES_MAX;
 use crate::connection::{self, Connections};
-use crate::context::api::{Api, Work};
+use crate::context::api::{Api, Monitored, Work};
 use crate::context::standard_headers::StandardHeaders;
 use crate::context::trees::Trees;
 use crate::handlers::admin::cluster;
@@ -48,7 +48,7 @@ impl Api {
         proposer: Proposer,
         cosign: Cosign,
         bindings: Bindings,
-        certificates: Vec<Arc<dyn Reloadable>>,
+        monitored: Monitored,
         auth: Option<Auth<'_>>,
         hosts: HostNames,
         standard_headers: Option<StandardHeaders>,
@@ -63,7 +63,7 @@ impl Api {
             cluster,
             cosign,
             bindings,
-            certificates,
+            monitored,
             guard: Arc::new(guard),
             standard_headers,
             description,

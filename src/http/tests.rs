@@ -81,7 +81,15 @@ pub(super) async fn ask(method: Method, path: &str, body: impl Into<Body>) -> Re
     let cosign = Cosign::start(&node, proposals.proposer.clone(), 60_000, Vec::new(), &mut tasks)
         .await
         .unwrap();
-    let api = Api::new(proposals.proposer, cosign, bindings, Vec::new(), None, hosts, None);
+    let api = Api::new(
+        proposals.proposer,
+        cosign,
+        bindings,
+        crate::Monitored::default(),
+        None,
+        hosts,
+        None,
+    );
     let mut request = Request::builder().method(method).uri(path).body(body.into()).unwrap();
     request.extensions_mut().insert(ClientBudget::any());
     let target = ROUTER.find(request.method(), request.uri().path());

@@ -31,6 +31,7 @@ mod quotas;
 mod redaction;
 mod replay;
 mod reservations;
+mod scheduled_backups;
 mod settings;
 mod support;
 mod tail;

@@ -38,6 +38,7 @@ const FULL: &str = r#"
     tls.peers = { ca = "/c", certificate = "/p", key = "/k" }
     tls.clients = { certificate = "/p", key = "/k" }
     archive.url = "file:///archive"
+    backups = { url = "file:///backups", interval = "1h", keep = 3 }
     ledger.interval = "7s"
     ledger.witnesses = [{ url = "https://witness.example", key = "witness.example+01234567+BA" }]
     auth = { operator_sha256 = ["00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff"], record_reads = true }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
+use tallykeep_backups::Backups;
 use tallykeep_cosign::Cosign;
 use tallykeep_propose::Proposer;
 use tallykeep_query::Source;
@@ -36,8 +37,8 @@ pub struct Api {
     pub(crate) cosign: Cosign,
     /// The namespaces, by the names that clients use for them.
     pub(crate) bindings: Bindings,
-    /// The certificates that this node uses.
-    pub(crate) certificates: Vec<Arc<dyn Reloadable>>,
+    /// What else the status and the metrics show.
+    pub(crate) monitored: Monitored,
     /// Decides which requests are allowed.
     pub guard: Arc<Guard>,
     /// Further headers of decisions.
@@ -50,6 +51,15 @@ pub struct Api {
     pub(crate) work: Work,
     /// Finds the policies for descriptors of Envoy.
     pub(crate) trees: Trees,
+}
+
+/// The parts of a node that the routes only report on.
+#[derive(Default)]
+pub struct Monitored {
+    /// The certificates that this node uses.
+    pub certificates: Vec<Arc<dyn Reloadable>>,
+    /// Its scheduled backups.
+    pub backups: Option<Arc<Backups>>,
 }
 
 /// Limits how much work this node does at once for all clients together. Each running task takes one unit.

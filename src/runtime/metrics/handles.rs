@@ -64,6 +64,10 @@ metrics! {
             "Segments of audit logs that this node has written to the archive.");
         archive_failures: IntCounter = counter("tallykeep_audit_archive_failures_total",
             "Times that this node could not write, read back or edit the archive.");
+        backups: IntCounter = counter("tallykeep_backups_total",
+            "Scheduled backups that this node has made and verified.");
+        backup_failures: IntCounter = counter("tallykeep_backup_failures_total",
+            "Times that this node could not list, make, verify or remove scheduled backups.");
         witness_requests: IntCounterVec = counters("tallykeep_witness_requests_total",
             "Times that this node asked an outside witness to cosign the ledger, by outcome: cosigned, silent, refused \
              or conflict.",
@@ -213,6 +217,10 @@ metrics! {
             "Size in bytes of the limiter counts in memory.");
         block_cache_bytes: IntGauge = gauge("tallykeep_rocksdb_block_cache_bytes",
             "Size in bytes of the state's block cache, including memtables.");
+        backup_age_seconds: Gauge = float_gauge("tallykeep_backup_age_seconds",
+            "Age of the newest scheduled backup in this node's folder or bucket; without one, the node's uptime.");
+        backup_interval_seconds: Gauge = float_gauge("tallykeep_backup_interval_seconds",
+            "Setting backups.interval; 0 if this node makes no scheduled backups.");
         certificate_expiry: IntGaugeVec = gauge_vec("tallykeep_certificate_expiry_timestamp_seconds",
             "When the certificate in use expires, in seconds since the Unix epoch.", &["listener"]);
     }

@@ -29,9 +29,9 @@ pub(crate) async fn readyz(State(api): State<Arc<Api>>) -> Result<Response, Prob
     Ok(json_response(&Health { status: "ready" }))
 }
 
-/// `GET /admin/cluster`: the cluster as this node sees it, and this node's own certificates.
+/// `GET /admin/cluster`: the cluster as this node sees it, and this node's own certificates and backups.
 pub(crate) async fn cluster(State(api): State<Arc<Api>>) -> Response {
-    let certificates = api.certificates.iter().map(|one| {
+    let certificates = api.monitored.certificates.iter().map(|one| {
         let expiry = one.expiry();
         Certificate {
             r#for: one.listener().to_owned(),
@@ -44,8 +44,9 @@ pub(crate) async fn cluster(State(api): State<Arc<Api>>) -> Response {
     // The rest of the report is needed most when the state cannot be read.
     let settings_warnings =
         api.proposer.settings_warnings().unwrap_or_else(|error| vec![error.message]);
+    let backups = api.monitored.backups.as_ref().map(|backups| backups.report());
     let view = api.cluster.report().await;
-    json_response(&Cluster { view, certificates, settings_warnings, backups: None })
+    json_response(&Cluster { view, certificates, settings_warnings, backups })
 }
 
 /// `POST /admin/members`: one step of a membership change, see [`Change`]. Returns the members after that step.

@@ -42,11 +42,14 @@ async fn look(api: &Api) -> Result<Vec<u8>> {
     observe_objects(api)?;
     let warnings = api.proposer.settings_warnings()?.len();
     gauges.settings_warnings.set(i64::try_from(warnings).unwrap_or(i64::MAX));
-    for certificate in &api.certificates {
+    for certificate in &api.monitored.certificates {
         let ends_s = certificate.expiry().certificate_ms / 1000;
         let listener = certificate.listener();
         let ends_s = i64::try_from(ends_s).unwrap_or(i64::MAX);
         gauges.certificate_expiry.with_label_values(&[listener]).set(ends_s);
+    }
+    if let Some(backups) = &api.monitored.backups {
+        backups.observe(api.cluster.now_ms());
     }
     metrics::text()
 }

@@ -166,6 +166,13 @@ impl Guard {
         tokio::join!(self.follow(table), self.refused.record(&self.record));
     }
 
+    /// Writes an entry about something that the node did by itself to the admin audit log. Warns if that fails.
+    pub async fn record_own(&self, entry: serde_json::Value) {
+        if let Err(error) = self.record.write(&entry).await {
+            tracing::warn!(%error, "cannot write to the admin audit log: {entry}");
+        }
+    }
+
     async fn follow(&self, table: &Table) {
         let mut changes = self.node.token_changes();
         loop {

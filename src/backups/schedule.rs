@@ -1,0 +1,101 @@
+//! When a backup is due, and which files may be removed. Times are by the cluster's clock, in ms since the Unix epoch.
+
+use std::time::Duration;
+
+use crate::name::Name;
+
+/// The maximum of [`Schedule::turn`].
+const TURN_MAX: Duration = Duration::from_secs(120);
+/// The minimum of [`Schedule::write_timeout`].
+const WRITE_TIMEOUT_MIN: Duration = Duration::from_secs(3600);
+
+/// How often backups are made, and how many are kept.
+#[derive(Clone, Copy, Debug)]
+pub struct Schedule {
+    /// One backup is made in each period of this many ms, counted from the Unix epoch. Not 0.
+    pub interval_ms: u64,
+    /// How many backups are kept. Not 0.
+    pub keep: usize,
+}
+
+/// The backups in a folder or a bucket, each list in the order of [`Name::position`].
+#[derive(Debug, Default)]
+pub(crate) struct Listing {
+    pub verified: Vec<Name>,
+    /// A node is writing these, or has crashed while it did.
+    pub partial: Vec<Name>,
+}
+
+impl Schedule {
+    /// How long a node waits for each node before it, once a backup is due. Seven nodes need under half an interval.
+    pub(crate) fn turn(self) -> Duration {
+        Duration::from_millis(self.interval_ms / 16).min(TURN_MAX)
+    }
+
+    /// How long a node may take to write a backup.
+    pub(crate) fn write_timeout(self) -> Duration {
+        Duration::from_millis(self.interval_ms).max(WRITE_TIMEOUT_MIN)
+    }
+
+    /// Whether the current period has its backup. One from the near future counts, because nodes differ a little in
+    /// their time. One from the far future does not: the clock was wrong then.
+    pub(crate) fn is_met(self, own: &Listing, now_ms: u64) -> bool {
+        let current = now_ms - now_ms % self.interval_ms..now_ms.saturating_add(self.interval_ms);
+        own.verified.last().is_some_and(|newest| current.contains(&newest.time_ms))
+    }
+
+    /// Whether another node seems to be writing a backup. If it has died, the others wait for half an interval.
+    pub(crate) fn is_in_progress(self, own: &Listing, node: u64, now_ms: u64) -> bool {
+        let is_recent = |name: &Name| name.time_ms.abs_diff(now_ms) < self.interval_ms / 2;
+        own.partial.iter().any(|name| name.node != node && is_recent(name))
+    }
+
+    /// The files that `node` removes while it is not writing: old backups, and partial ones that nobody will finish.
+    pub(crate) fn obsolete(self, own: &Listing, node: u64, now_ms: u64) -> Vec<&Name> {
+        let old = &own.verified[..own.verified.len().saturating_sub(self.keep)];
+        let abandoned = own.partial.iter().filter(|name| {
+            let age = Duration::from_millis(name.time_ms.abs_diff(now_ms));
+            name.node == node || age > 2 * self.write_timeout()
+        });
+        old.iter().chain(abandoned).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR_MS: u64 = 3_600_000;
+    const SCHEDULE: Schedule = Schedule { interval_ms: 6 * HOUR_MS, keep: 2 };
+
+    fn name(hour: u64, node: u64) -> Name {
+        Name { cluster: "c".into(), time_ms: hour * HOUR_MS, incarnation: 1, applied: 1, node }
+    }
+
+    #[test]
+    fn each_period_needs_a_backup_whatever_the_clock_said_before() {
+        let is_met = |made, now| {
+            let own = Listing { verified: vec![name(made, 1)], partial: vec![name(now, 1)] };
+            SCHEDULE.is_met(&own, now * HOUR_MS)
+        };
+        assert!(is_met(6, 11));
+        assert!(!is_met(11, 12));
+        assert!(is_met(12, 11), "the writer's time was a little ahead");
+        assert!(!is_met(1000, 11), "the clock was set back");
+    }
+
+    #[test]
+    fn a_partial_backup_is_left_to_its_writer_for_a_while_and_replaces_no_other() {
+        let own = Listing {
+            verified: vec![name(0, 1), name(6, 2), name(12, 3)],
+            partial: vec![name(18, 2)],
+        };
+        assert!(SCHEDULE.is_in_progress(&own, 1, 20 * HOUR_MS));
+        assert!(!SCHEDULE.is_in_progress(&own, 1, 21 * HOUR_MS));
+        assert!(!SCHEDULE.is_in_progress(&own, 2, 20 * HOUR_MS));
+        let (oldest, partial) = (&own.verified[0], &own.partial[0]);
+        assert_eq!(SCHEDULE.obsolete(&own, 1, 30 * HOUR_MS), [oldest]);
+        assert_eq!(SCHEDULE.obsolete(&own, 1, 31 * HOUR_MS), [oldest, partial]);
+        assert_eq!(SCHEDULE.obsolete(&own, 2, 18 * HOUR_MS), [oldest, partial]);
+    }
+}
