@@ -7,34 +7,13 @@ import json
 import os
 import subprocess
 import time
-from collections.abc import Iterator
 from pathlib import Path
-
-import boto3
-import pytest
-from moto.server import ThreadedMotoServer
 
 from support.cluster import BINARY, running_cluster
 from support.http import get, send
 from support.wait import wait_for
 
 DAY_MS = 24 * 60 * 60 * 1000
-
-
-@pytest.fixture
-def bucket(monkeypatch: pytest.MonkeyPatch) -> Iterator[object]:
-    """An empty bucket. The environment has what nodes need to write to it."""
-    server = ThreadedMotoServer(ip_address="127.0.0.1", port=0, verbose=False)
-    server.start()
-    host, port = server.get_host_and_port()
-    monkeypatch.setenv("AWS_ENDPOINT", f"http://{host}:{port}")
-    monkeypatch.setenv("AWS_ALLOW_HTTP", "true")
-    monkeypatch.setenv("AWS_REGION", "us-east-1")
-    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "key")
-    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret")
-    s3 = boto3.resource("s3", endpoint_url=f"http://{host}:{port}", region_name="us-east-1")
-    yield s3.create_bucket(Bucket="audit")
-    server.stop()
 
 
 def test_a_day_is_archived_redacted_and_read_back(bucket, tmp_path: Path) -> None:
