@@ -253,6 +253,15 @@ groups:
           summary: "{{ $labels.instance }} cannot archive the audit log, so it does not expire."
           runbook_url: docs/operations/alerts.md#tallykeeparchivefails
 
+      # Without [backups], both gauges are 0.
+      - alert: TallykeepBackupOld
+        expr: tallykeep_backup_age_seconds{job="tallykeep"} > 2 * tallykeep_backup_interval_seconds
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has had no new backup for {{ $value | humanizeDuration }}."
+          runbook_url: docs/operations/alerts.md#tallykeepbackupold
+
       - alert: TallykeepSettingsDiffer
         expr: tallykeep_settings_warnings{job="tallykeep"} > 0
         for: 30m

@@ -128,6 +128,24 @@ tests:
               summary: 'a:7001 cannot archive the audit log, so it does not expire.'
               runbook_url: docs/operations/alerts.md#tallykeeparchivefails
 
+  - name: TallykeepBackupOld
+    interval: 1m
+    input_series:
+      - { series: 'tallykeep_backup_age_seconds{job="tallykeep", instance="a:7001"}', values: '0+60x180' }
+      - { series: 'tallykeep_backup_interval_seconds{job="tallykeep", instance="a:7001"}', values: '3600x180' }
+      # This node has no [backups].
+      - { series: 'tallykeep_backup_age_seconds{job="tallykeep", instance="b:7001"}', values: '0x180' }
+      - { series: 'tallykeep_backup_interval_seconds{job="tallykeep", instance="b:7001"}', values: '0x180' }
+    alert_rule_test:
+      - { alertname: TallykeepBackupOld, eval_time: 130m, exp_alerts: [] }
+      - alertname: TallykeepBackupOld
+        eval_time: 150m
+        exp_alerts:
+          - exp_labels: { severity: 'warning', job: 'tallykeep', instance: 'a:7001' }
+            exp_annotations:
+              summary: 'a:7001 has had no new backup for 2h 30m 0s.'
+              runbook_url: docs/operations/alerts.md#tallykeepbackupold
+
   - name: TallykeepNoLeader
     interval: 15s
     input_series:
@@ -623,6 +641,8 @@ tests:
       - { series: 'tallykeep_disk_size_bytes{job="tallykeep", instance="c:7001"}', values: '200000000000x480' }
       - { series: 'tallykeep_disk_reserve_bytes{job="tallykeep", instance="c:7001"}', values: '1073741824x480' }
       - { series: 'tallykeep_rocksdb_write_stopped{job="tallykeep", instance="c:7001", db="state"}', values: '0x480' }
+      - { series: 'tallykeep_backup_age_seconds{job="tallykeep", instance="c:7001"}', values: '15000+15x480' }
+      - { series: 'tallykeep_backup_interval_seconds{job="tallykeep", instance="c:7001"}', values: '21600x480' }
       - { series: 'process_open_fds{job="tallykeep", instance="c:7001"}', values: '300x480' }
       - { series: 'process_max_fds{job="tallykeep", instance="c:7001"}', values: '65536x480' }
       - { series: 'tallykeep_certificate_expiry_timestamp_seconds{job="tallykeep", instance="c:7001", listener="peers"}', values: '31536000x480' }
@@ -656,6 +676,7 @@ tests:
       - { alertname: TallykeepWitnessSilent, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepWitnessRefuses, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepArchiveFails, eval_time: 2h, exp_alerts: [] }
+      - { alertname: TallykeepBackupOld, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepSettingsDiffer, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepQuotaNear, eval_time: 2h, exp_alerts: [] }
       - { alertname: TallykeepQuotaReached, eval_time: 2h, exp_alerts: [] }
