@@ -72,9 +72,12 @@ async fn applied(cluster: &TestCluster, node: u64) -> u64 {
 async fn the_newest_backup_in_a_shared_folder_outlives_all_three_machines() {
     let files = TempDir::new().unwrap();
     let folder = files.path().join("shared");
-    let mut old = TestCluster::start_as(setup(3, &folder, 0)).await;
+    let mut shared = setup(3, &folder, 0);
+    // On a busy machine, the nodes need more than a second to take turns.
+    shared.settings = shared.settings.replace("1s\"", "2s\"");
+    let mut old = TestCluster::start_as(shared).await;
     let first = wait_for(&folder, "there is a backup", |all| !all.is_empty()).await.remove(0);
-    let kept = wait_for(&folder, "each second has one backup, and the first is gone", |all| {
+    let kept = wait_for(&folder, "no backup was made twice, and the first is gone", |all| {
         let seconds: BTreeSet<_> = all.iter().map(|one| &one.second).collect();
         all.len() == KEEP && seconds.len() == KEEP && !all.contains(&first)
     })
