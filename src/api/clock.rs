@@ -30,14 +30,16 @@ impl Clock {
     pub fn warnings(&self) -> Vec<&'static str> {
         let differs = |ms: u64| ms.abs_diff(self.time) > CLOCK_SKEW_MS_MAX;
         let clocks = match self.majority_time {
-            None => Some("no majority of the nodes' wall clocks is known to agree"),
+            None => Some(
+                "no majority of the nodes' wall clocks is known to agree: synchronise them with NTP",
+            ),
             Some(ms) if differs(ms) => Some(
                 "the cluster's clock differs from the wall clocks: correct them, or run `tallykeep clock \
                  set` if they are right",
             ),
-            Some(_) if differs(self.wall_time) => {
-                Some("this node's wall clock differs from the others, and is ignored")
-            }
+            Some(_) if differs(self.wall_time) => Some(
+                "this node's wall clock differs from the others, and is ignored: synchronise it with NTP",
+            ),
             Some(_) => None,
         };
         let deletion = (self.unconfirmed_ms > 0).then_some(

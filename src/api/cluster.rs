@@ -10,13 +10,18 @@ use serde_json::json;
     "membership": {"term": 1, "index": 1, "committed": true},
     "nodes": [{"id": 1, "voter": true, "http": "10.0.0.1:7001", "peer": "10.0.0.1:7101", "role": "leader",
         "lastLog": 42, "applied": 42, "ready": true, "disk": "ample", "versionMax": 1, "starts": 3, "committed": 42}],
-    "stateHash": {"applied": 42, "hash": "9f86d081884c7d65"}, "certificates": [], "settingsWarnings": []}))]
+    "stateHash": {"applied": 42, "hash": "9f86d081884c7d65"}, "release": "0.1.0", "certificates": [],
+    "witnesses": [], "settingsWarnings": []}))]
 pub struct Cluster {
     /// The state of Raft.
     #[serde(flatten)]
     pub view: View,
+    /// The version of tallykeep that the answering node runs.
+    pub release: String,
     /// The answering node's own certificates; empty without TLS.
     pub certificates: Vec<Certificate>,
+    /// The outside witnesses in the answering node's file.
+    pub witnesses: Vec<Witness>,
     /// Where the answering node's file differs from the cluster's settings, and whether the expiry of audit entries
     /// waits for a node's file. A sentence each.
     #[serde(rename = "settingsWarnings")]
@@ -203,6 +208,41 @@ pub struct Certificate {
     /// When the CA for the other side's certificates expires, in ms since the Unix epoch. Null if the other side needs
     /// no certificate.
     pub ca_not_after: Option<u64>,
+}
+
+/// An outside witness, as the answering node sees it.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Witness {
+    /// The name of its key.
+    pub name: String,
+    /// How long the ledger has waited for its cosignature, in ms; 0 if none is due.
+    pub lag_ms: u64,
+    /// Why this node's last request to it has failed; null if it has not.
+    pub failure: Option<WitnessFailure>,
+}
+
+/// A failed request to a witness.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct WitnessFailure {
+    /// How it has failed.
+    pub outcome: WitnessOutcome,
+    /// The details, for people.
+    pub reason: String,
+}
+
+/// How a request to a witness has failed, from the mildest to the worst.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
+#[serde(rename_all = "lowercase")]
+pub enum WitnessOutcome {
+    /// The witness does not answer, or cannot work now.
+    Silent,
+    /// The witness does not know the ledger, or has another key than the node's file says.
+    Refused,
+    /// The witness has cosigned a ledger that this one does not continue.
+    Conflict,
 }
 
 /// One step of a membership change.

@@ -28,7 +28,7 @@ pub use batch::{CheckBatch, ImportBatch, Items, LogBatch};
 pub use clock::{Clock, ConfirmClock};
 pub use cluster::{
     Backups, Certificate, Change, Changed, Cluster, Disk, Member, Membership, Node, Role,
-    StateHash, View,
+    StateHash, View, Witness, WitnessFailure, WitnessOutcome,
 };
 pub use domains::{DomainPolicy, Domains, PolicyChange, PolicyChanges};
 pub use entries::{Alteration, Entry, ImportedEntry, LogEntry};

@@ -19,6 +19,8 @@ pub const CLIENT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub const COMMAND_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 /// The default `--timeout` of a command.
 pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long `tallykeep status` waits for a node. The node itself waits up to a second for its peers.
+pub const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// After a command has timed out, its request can be retried with the same idempotency key for this long.
 pub const COMMAND_KEY_MARGIN: Duration = Duration::from_secs(600);
 /// Entries that `tallykeep query` requests at once.

@@ -68,7 +68,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 }
 
 /// A line for each of a node's warnings.
-pub(super) fn warnings(clock: &Clock) -> String {
+fn warnings(clock: &Clock) -> String {
     let line = |warning| format!("warning: node {}: {warning}\n", clock.node);
     clock.warnings().into_iter().map(line).collect()
 }

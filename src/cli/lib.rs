@@ -77,7 +77,10 @@ pub enum Command {
     Export(export::Args),
     /// Replay a web server's access log: one check and one log entry per line.
     Replay(replay::Args),
-    /// Show the status of each node.
+    /// Show the nodes, what is wrong and what to do, and whether the cluster can lose a node.
+    ///
+    /// One endpoint is enough: the other members are asked too. The exit code is 1 if there is a problem, and 0 if there
+    /// are only warnings. See docs/operations/inspect.md.
     Status(status::Args),
     /// Show or change the members of the cluster.
     Members(members::Args),

@@ -18,6 +18,7 @@ mod expiry;
 mod files;
 mod name;
 mod peers;
+mod refusal;
 #[cfg(test)]
 mod tests;
 mod trust;
@@ -30,5 +31,6 @@ pub use expiry::Expiry;
 pub use files::{Error, FileContents, Files};
 pub use name::{check_cluster_name, check_host, node_name};
 pub use peers::{CalledStream, CallerStream, PeerCertificate, PeerTls};
+pub use refusal::Refusal;
 pub use trust::{Trust, TrustedStream};
 pub use watch::{Reloadable, watch};

@@ -127,12 +127,12 @@ async fn nodes_that_are_down_are_passed_over_and_told() {
         assert!(complaint.contains("TALLYKEEP_ENDPOINT"), "{complaint}");
     }
     let (code, _, _) = tallykeep(&cluster, &nodes, &["status"]).await;
-    assert_eq!(code, Some(0), "a node answers");
+    assert_eq!(code, Some(1), "a node answers, and has a problem");
     let (code, _, _) = tallykeep(&cluster, &nodes, &["status", "--wait-ready", "0"]).await;
     assert_eq!(code, Some(1), "not all are ready");
     cluster.kill(others[1]);
     let (code, told, _) = tallykeep(&cluster, &nodes, &["status"]).await;
-    assert_eq!((code, told.lines().count()), (Some(3), 4), "{told}");
+    assert_eq!((code, told.matches(" unreachable ").count()), (Some(3), 3), "{told}");
     let (code, _, complaint) =
         tallykeep(&cluster, &nodes[..1], &["export", "--timeout", "1s"]).await;
     assert_eq!(code, Some(3), "{complaint}");

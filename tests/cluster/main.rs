@@ -33,6 +33,7 @@ mod replay;
 mod reservations;
 mod scheduled_backups;
 mod settings;
+mod status;
 mod support;
 mod tail;
 mod tls;

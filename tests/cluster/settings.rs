@@ -107,12 +107,15 @@ async fn no_leader_deletes_by_its_own_file() {
         let metrics = api.get(id, "/metrics").await.text();
         assert!(metrics.contains(&format!("tallykeep_settings_warnings {warnings}\n")), "{id}");
     }
-    for line in ["status", "settings"] {
-        let (code, _, warned) = command(&api, line).await;
-        let quota = "objects_max of RATE_LIMITER is 1 in the node's file, but the cluster has none";
-        let expected = format!("warning: node 3: {warning}\nwarning: node 3: {quota}\n");
-        assert_eq!((code, warned), (Some(0), expected));
-    }
+    let (code, _, warned) = command(&api, "settings").await;
+    let quota = "objects_max of RATE_LIMITER is 1 in the node's file, but the cluster has none";
+    let expected = format!("warning: node 3: {warning}\nwarning: node 3: {quota}\n");
+    assert_eq!((code, warned), (Some(0), expected));
+    wait_until("the status has the warning", async || {
+        let (_, status, _) = command(&api, "status").await;
+        if status.contains(&format!("warning: node 3: {warning}: ")) { Ok(()) } else { Err(status) }
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -724,7 +724,7 @@ async fn operators_keep_tokens_by_the_command() {
     let (code, _, stderr) = run_as(token, &["query"]).await;
     assert_eq!(code, Some(4), "{stderr}");
     assert!(stderr.contains("scope_missing"), "{stderr}");
-    let (code, _, stderr) = run_as("tk_0011223344556677_00", &["status"]).await;
+    let (code, _, stderr) = run_as("tk_0011223344556677_00", &["query"]).await;
     assert_eq!(code, Some(4), "{stderr}");
     assert!(stderr.contains("unauthenticated"), "{stderr}");
 

@@ -124,7 +124,7 @@ impl Answer {
         }
         let (detail, code) = self.problem();
         let message = format!("tallykeep answered {status}: {detail}");
-        Err(Error::of_answer(message, status, code))
+        Err(Error::of_answer(message, status, code).with_detail(detail))
     }
 
     /// Parses the body, whatever the status.

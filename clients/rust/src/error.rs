@@ -36,6 +36,7 @@ pub struct Error {
     message: String,
     status: Option<u16>,
     code: Option<String>,
+    detail: Option<Box<str>>,
     is_retryable: bool,
     may_be_carried_out: bool,
     /// What is known of the call's attempts.
@@ -59,6 +60,7 @@ impl Error {
             message: message.into(),
             status: None,
             code: None,
+            detail: None,
             is_retryable: kind == ErrorKind::NoAnswer,
             may_be_carried_out: false,
             attempts: None,
@@ -89,6 +91,10 @@ impl Error {
     /// The error of an answer that tallykeep does not send.
     pub(crate) fn of_foreign(message: impl Into<String>, status: u16) -> Self {
         Self { status: Some(status), ..Self::new(ErrorKind::Protocol, message) }
+    }
+
+    pub(crate) fn with_detail(self, detail: String) -> Self {
+        Self { detail: Some(detail.into()), ..self }
     }
 
     pub(crate) fn with_retryable(mut self, is_retryable: bool) -> Self {
@@ -148,6 +154,11 @@ impl Error {
     /// The stable code of the last answer's problem (RFC 9457): `no_leader`, `overloaded`, …
     pub fn code(&self) -> Option<&str> {
         self.code.as_deref()
+    }
+
+    /// The `detail` of the last answer's problem: the node's own words, without the endpoint and the status.
+    pub fn detail(&self) -> Option<&str> {
+        self.detail.as_deref()
     }
 
     /// Whether a retry may succeed later. The first call may have been carried out by now: send both

@@ -146,7 +146,7 @@ fn refused(endpoint: &str, answer: &Answer, response: &Response) -> Failure {
     let is_unchanged = code
         .as_deref()
         .is_some_and(|code| UNCHANGED_CODES.contains(&code) || TRANSIT_CODES.contains(&code));
-    let error = Error::of_answer(message, status, code);
+    let error = Error::of_answer(message, status, code).with_detail(detail);
     if status == 507 {
         return Failure { error, retry: Retry::Nowhere };
     }

@@ -18,6 +18,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
+use tallykeep_api::WitnessFailure;
 use tallykeep_machine::witnesses::{self, WitnessedNote};
 use tallykeep_machine::{Operation, Witnessed, ledger};
 use tallykeep_query::tree;
@@ -60,6 +61,8 @@ struct Status {
     /// Whether it has answered the last request. At the start it has not, so that a node asks once: the state may be from
     /// a disk that has gone back in time, and not show that anything is missing.
     is_confirmed: bool,
+    /// Why the last request has failed, if it has.
+    failure: Option<WitnessFailure>,
     /// After a failure: how long to pause, and until when.
     backoff: Option<(Duration, Instant)>,
     /// Since when it has had to be asked, and the ledger's size then.
@@ -98,6 +101,7 @@ impl Witness {
         let outcome = failure.map_or("cosigned", Failure::outcome);
         metrics().witness_requests.with_label_values(&[witness, outcome]).inc();
         status.is_confirmed = failure.is_none();
+        status.failure = failure.map(Failure::report);
         status.backoff = failure.map(|_| {
             let pause = status.backoff.map_or(POLL_INTERVAL, |(last, _)| BACKOFF_MAX.min(last * 2));
             (pause, Instant::now() + pause)
@@ -235,6 +239,20 @@ async fn ask(
 }
 
 impl Cosign {
+    /// What this node knows of its witnesses, for operators.
+    pub fn witness_reports(&self) -> Vec<tallykeep_api::Witness> {
+        let report = |witness: &Witness| {
+            let status = witness.status();
+            let lag = status.due.map(|(since, _)| since.elapsed()).unwrap_or_default();
+            tallykeep_api::Witness {
+                name: witness.key.name.clone(),
+                lag_ms: u64::try_from(lag.as_millis()).unwrap_or(u64::MAX),
+                failure: status.failure.clone(),
+            }
+        };
+        self.inner.witnesses.iter().map(report).collect()
+    }
+
     /// The ledger's last checkpoint that a majority of this node's witnesses have cosigned. If the state has none, the
     /// last that any witness has cosigned. `None` if no witness has.
     ///

@@ -4,6 +4,7 @@ use std::io;
 
 use futures_util::future::BoxFuture;
 
+use tallykeep_api::{WitnessFailure, WitnessOutcome};
 use tallykeep_tlog::{Hash, Signature, SignedCheckpoint, VerifierKey, to_base64};
 
 /// Asks a witness to cosign a checkpoint.
@@ -46,6 +47,16 @@ pub(super) enum Failure {
 }
 
 impl Failure {
+    /// As `/admin/cluster` shows it.
+    pub(super) fn report(&self) -> WitnessFailure {
+        let (outcome, reason) = match self {
+            Self::Silent(why) => (WitnessOutcome::Silent, why),
+            Self::Refused(why) => (WitnessOutcome::Refused, why),
+            Self::Conflict(why) => (WitnessOutcome::Conflict, why),
+        };
+        WitnessFailure { outcome, reason: reason.clone() }
+    }
+
     /// The label `outcome` of the metric.
     pub(super) fn outcome(&self) -> &'static str {
         match self {

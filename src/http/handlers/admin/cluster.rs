@@ -29,7 +29,7 @@ pub(crate) async fn readyz(State(api): State<Arc<Api>>) -> Result<Response, Prob
     Ok(json_response(&Health { status: "ready" }))
 }
 
-/// `GET /admin/cluster`: the cluster as this node sees it, and this node's own certificates and backups.
+/// `GET /admin/cluster`: the cluster as this node sees it, and what only this node knows of itself.
 pub(crate) async fn cluster(State(api): State<Arc<Api>>) -> Response {
     let certificates = api.monitored.certificates.iter().map(|one| {
         let expiry = one.expiry();
@@ -44,9 +44,14 @@ pub(crate) async fn cluster(State(api): State<Arc<Api>>) -> Response {
     // The rest of the report is needed most when the state cannot be read.
     let settings_warnings =
         api.proposer.settings_warnings().unwrap_or_else(|error| vec![error.message]);
-    let backups = api.monitored.backups.as_ref().map(|backups| backups.report());
-    let view = api.cluster.report().await;
-    json_response(&Cluster { view, certificates, settings_warnings, backups })
+    json_response(&Cluster {
+        view: api.cluster.report().await,
+        release: env!("CARGO_PKG_VERSION").to_owned(),
+        certificates,
+        witnesses: api.cosign.witness_reports(),
+        settings_warnings,
+        backups: api.monitored.backups.as_ref().map(|backups| backups.report()),
+    })
 }
 
 /// `POST /admin/members`: one step of a membership change, see [`Change`]. Returns the members after that step.
