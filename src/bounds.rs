@@ -5,7 +5,7 @@ use std::time::Duration;
 use tallykeep_api::bounds::BACKUP_PIECE_BYTES;
 use tallykeep_http::bounds::{
     ANSWER_BYTES_FREE, BACKUPS_MAX, BODY_BYTES_FREE, CLIENT_HEAD_BYTES_MAX, CLIENTS_BYTES_MAX,
-    EXPORTS_MAX, INSPECTIONS_MAX, QUERIES_MAX, REQUEST_BYTES, STREAM_QUEUE_MAX,
+    INSPECTIONS_MAX, REQUEST_BYTES, STREAM_QUEUE_MAX,
 };
 use tallykeep_machine::format::{SESSION_ANSWERS_MAX, WITNESS_NOTES_MAX};
 use tallykeep_propose::bounds::{
@@ -30,8 +30,8 @@ pub const SPANS_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 pub const CERTIFICATE_DAYS_DEFAULT: u32 = 365;
 /// The lifetime of a new CA, in days.
 pub const CA_DAYS: u32 = 3652;
-/// The memory of a node with default settings, whatever its clients do. An assertion at the end of this file adds up
-/// the bounds, and `tests/cluster/greedy.rs` measures a node.
+/// The memory of a node with default settings, whatever its clients do. `config/memory.rs` adds up the parts, and
+/// `tests/cluster/greedy.rs` measures a node.
 pub const MEMORY_BYTES_MAX: usize = 1024 * 1024 * 1024;
 /// The default `storage.block_cache_bytes`.
 pub const BLOCK_CACHE_BYTES_DEFAULT: usize = 256 * 1024 * 1024;
@@ -39,8 +39,19 @@ pub const BLOCK_CACHE_BYTES_DEFAULT: usize = 256 * 1024 * 1024;
 pub const WRITE_BUFFER_BYTES_DEFAULT: usize = 128 * 1024 * 1024;
 /// The default `storage.limiter_cache_bytes`.
 pub const LIMITER_CACHE_BYTES_DEFAULT: usize = 64 * 1024 * 1024;
-/// The part of [`MEMORY_BYTES_MAX`] for the program itself, the log's memtable and cache, and requests between nodes.
-pub const MEMORY_BYTES_REST: usize = 128 * 1024 * 1024;
+/// The default `snapshot_log_bytes`.
+pub const SNAPSHOT_LOG_BYTES_DEFAULT: usize = 64 * 1024 * 1024;
+/// The memory that no limit reduces: inspections, backups, and 80 MiB for the program itself, the log's caches, and requests
+/// between nodes.
+pub const MEMORY_BYTES_FIXED: usize = INSPECTIONS_MAX * QUERY_BYTES
+    + BACKUPS_MAX * (STREAM_QUEUE_MAX + 2) * BACKUP_PIECE_BYTES
+    + 80 * 1024 * 1024;
+/// The memory of a client's connection.
+pub const CONNECTION_BYTES: usize = CLIENT_HEAD_BYTES_MAX as usize + ANSWER_BYTES_FREE;
+/// The memory of a running query, without its answer.
+pub const QUERY_BYTES: usize = 2 * READ_BYTES_MAX;
+/// The memory of a running export.
+pub const EXPORT_BYTES: usize = (STREAM_QUEUE_MAX + 4) * READ_BYTES_MAX;
 
 const _: () = assert!(
     APPEND_BYTES_MAX + BATCH_BYTES_MAX + FORWARD_BYTES_MAX < FRAME_BYTES_MAX,
@@ -49,19 +60,6 @@ const _: () = assert!(
 const _: () = assert!(
     2 * IN_FLIGHT_MAX as usize <= SESSION_ANSWERS_MAX,
     "a session keeps the outcomes of the groups in flight, and of those that are not confirmed yet"
-);
-const _: () = assert!(
-    BLOCK_CACHE_BYTES_DEFAULT
-        + WRITE_BUFFER_BYTES_DEFAULT
-        + LIMITER_CACHE_BYTES_DEFAULT
-        + CLIENT_CONNECTIONS_MAX * (CLIENT_HEAD_BYTES_MAX as usize + ANSWER_BYTES_FREE)
-        + CLIENTS_BYTES_MAX
-        + (QUERIES_MAX + INSPECTIONS_MAX) * 2 * READ_BYTES_MAX
-        + EXPORTS_MAX * (STREAM_QUEUE_MAX + 4) * READ_BYTES_MAX
-        + BACKUPS_MAX * (STREAM_QUEUE_MAX + 2) * BACKUP_PIECE_BYTES
-        + MEMORY_BYTES_REST
-        <= MEMORY_BYTES_MAX,
-    "all clients together must not take more than a node may have"
 );
 const _: () = assert!(
     CLIENTS_BYTES_MAX / 2 + CLIENT_CONNECTIONS_MAX / 2 * BODY_BYTES_FREE < PROPOSAL_QUEUE_BYTES_MAX

@@ -11,6 +11,7 @@ mod archive;
 mod auth;
 mod backups;
 mod ledger;
+mod memory;
 mod policies;
 mod quotas;
 mod reference;
@@ -45,13 +46,15 @@ use tallykeep_types::bounds::{
 };
 
 use crate::bounds::{
-    BLOCK_CACHE_BYTES_DEFAULT, LIMITER_CACHE_BYTES_DEFAULT, WRITE_BUFFER_BYTES_DEFAULT,
+    BLOCK_CACHE_BYTES_DEFAULT, LIMITER_CACHE_BYTES_DEFAULT, SNAPSHOT_LOG_BYTES_DEFAULT,
+    WRITE_BUFFER_BYTES_DEFAULT,
 };
 
 pub use archive::ArchiveSettings;
 pub use auth::AuthSettings;
 pub use backups::BackupSettings;
 pub use ledger::{LedgerSettings, WitnessSettings};
+pub use memory::Memory;
 pub use policies::PolicySettings;
 pub use quotas::QuotaSettings;
 pub use reference::page;
@@ -99,9 +102,10 @@ pub struct Settings {
     /// After at most this many bytes of log, the node creates a snapshot, and deletes the log before it. Each node has
     /// its own limit, at least half of this, so that not all create snapshots at the same time. A lower value needs
     /// less disk space and makes restarts faster. With a higher value, nodes that were down need a snapshot less often.
-    #[serde_inline_default(64 * 1024 * 1024)]
+    /// The default is lower under a [memory limit](../operations/sizing.md#memory-limits).
+    #[schemars(extend("default" = SNAPSHOT_LOG_BYTES_DEFAULT))]
     #[schemars(range(min = 64 * 1024))]
-    pub snapshot_log_bytes: u64,
+    pub snapshot_log_bytes: Option<u64>,
     /// The newest version of commands that this node supports. The cluster uses only versions that all nodes support.
     /// So if one node keeps the version from before an upgrade, you can still go back to the old build.
     #[serde_inline_default(VERSION_MAX)]
@@ -152,7 +156,8 @@ pub struct Settings {
     #[serde(default = "defaults::<IdempotencySettings>")]
     pub idempotency: IdempotencySettings,
     /// Memory for the state, and disk space. The log uses additional memory: up to twice `snapshot_log_bytes`, but at
-    /// most 128 MiB.
+    /// most 128 MiB. Under a [memory limit](../operations/sizing.md#memory-limits), the three defaults of memory shrink to
+    /// fit.
     #[serde(default = "defaults::<StorageSettings>")]
     pub storage: StorageSettings,
     /// The certificates of the two listeners.
@@ -230,19 +235,19 @@ pub struct RaftSettings {
 pub struct StorageSettings {
     /// Size of RocksDB's block cache, for data that was read from disk. The memory of `write_buffer_bytes` is part of
     /// it.
-    #[serde_inline_default(BLOCK_CACHE_BYTES_DEFAULT)]
+    #[schemars(extend("default" = BLOCK_CACHE_BYTES_DEFAULT))]
     #[schemars(range(min = 1024 * 1024))]
-    pub block_cache_bytes: usize,
+    pub block_cache_bytes: Option<usize>,
     /// Maximum size of RocksDB's memtables, for writes that are not in a file yet. Each node has its own limit, at
     /// least half of this, so that not all flush at the same time. During a flush, they can use half as much again.
-    #[serde_inline_default(WRITE_BUFFER_BYTES_DEFAULT)]
+    #[schemars(extend("default" = WRITE_BUFFER_BYTES_DEFAULT))]
     #[schemars(range(min = 1024 * 1024))]
-    pub write_buffer_bytes: usize,
+    pub write_buffer_bytes: Option<usize>,
     /// Memory for the counts of limiters. An identifier takes about 200 bytes, and its own length. If all have room in
     /// half of this memory, no check has to read a file.
-    #[serde_inline_default(LIMITER_CACHE_BYTES_DEFAULT)]
+    #[schemars(extend("default" = LIMITER_CACHE_BYTES_DEFAULT))]
     #[schemars(range(min = 1024 * 1024))]
-    pub limiter_cache_bytes: usize,
+    pub limiter_cache_bytes: Option<usize>,
     /// Disk space that is reserved for the node itself. While no majority of the nodes has this much free space,
     /// clients' writes are refused with status 507. 0 means no reserve.
     #[serde_inline_default(1024 * 1024 * 1024)]
@@ -283,8 +288,8 @@ impl Settings {
         Self { data, ..toml::from_str(&file).expect("a test reads it") }
     }
 
-    /// A file that is equivalent to these settings. It leaves nothing to defaults, except for the cluster's settings: a
-    /// running cluster has its own.
+    /// A file that is equivalent to these settings. It leaves nothing to defaults, except for the cluster's settings, since a
+    /// running cluster has its own, and for sizes that depend on the node's memory limit.
     ///
     /// # Errors
     /// If a path is not UTF-8.
@@ -475,10 +480,10 @@ mod tests {
         assert_eq!(settings.data, Path::new("/etc/tallykeep/data"));
         assert_eq!((settings.http(), settings.peer()), ("two.example:7002", "[::1]:7102"));
         assert!(settings.hosts().contains(&"two.example".to_owned()));
-        assert_eq!(settings.snapshot_log_bytes, 67_108_864);
+        assert_eq!(Memory::within(&settings, None).snapshot_log_bytes, 67_108_864);
         let raft = RaftSettings { heartbeat_ms: 50, election_min_ms: 250, election_max_ms: 450 };
         assert_eq!(settings.raft, raft);
-        assert_eq!(settings.storage.block_cache_bytes, BLOCK_CACHE_BYTES_DEFAULT);
+        assert_eq!(settings.storage.block_cache_bytes, None);
         let bindings = settings.bindings().unwrap();
         assert_eq!(bindings.limiter().unwrap().unique_key, "test-RateLimiter");
         let stated = settings.for_cluster(&bindings).unwrap().settings.stated;
@@ -511,11 +516,11 @@ mod tests {
         );
         assert_eq!(settings.environment.as_deref(), Some("production"));
         assert_eq!(settings.retention, Some(Millis(5_400_005)));
-        assert_eq!(settings.snapshot_log_bytes, 1_000_000);
+        assert_eq!(settings.snapshot_log_bytes, Some(1_000_000));
         assert_eq!(settings.raft.heartbeat_ms, 100);
         let IdempotencySettings { retention, answers_max } = settings.idempotency;
         assert_eq!((retention, answers_max), (Some(Millis(172_800_000)), Some(7)));
-        assert_eq!(settings.storage.block_cache_bytes, 2_000_000);
+        assert_eq!(settings.storage.block_cache_bytes, Some(2_000_000));
         assert_eq!(settings.policies[0].limits.to_string(), "100/1m day=1000/1day");
         let PolicySettings { binding, r#type, limits } = &settings.policies[1];
         assert_eq!((binding.as_deref(), r#type.as_str()), (Some("OTHER"), "wix"));
@@ -524,7 +529,7 @@ mod tests {
         let refusal = settings.for_cluster(&bindings).unwrap_err().to_string();
         assert!(refusal.contains("wrangler.toml: [[policies]] \"wix\""), "{refusal}");
         assert!(refusal.contains("no binding OTHER"), "{refusal}");
-        assert_eq!(settings.storage.write_buffer_bytes, WRITE_BUFFER_BYTES_DEFAULT);
+        assert_eq!(settings.storage.write_buffer_bytes, None);
     }
 
     #[test]

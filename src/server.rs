@@ -2,6 +2,7 @@
 //! gracefully, so that no request fails because of it.
 
 mod addresses;
+mod memory;
 mod untrusted;
 
 use std::collections::BTreeMap;
@@ -125,6 +126,7 @@ pub fn run(
 }
 
 async fn serve(settings: Settings, mut shutdown: BoxFuture<'static, ()>) -> Result<(), ServeError> {
+    memory::announce(&settings);
     if !untrusted::until_set_aside(&settings, &mut shutdown).await? {
         return Ok(());
     }
@@ -218,7 +220,8 @@ async fn serve_data(
     let headers = settings.standard_headers;
     let proposer = proposals.proposer;
     let monitored = Monitored { certificates: reloadable, backups: backups.clone() };
-    let api = Api::new(proposer, cosign, bindings, monitored, auth, hosts, headers);
+    let budgets = memory::of(settings).budgets;
+    let api = Api::new(proposer, cosign, bindings, monitored, auth, hosts, headers, budgets);
     if let Some(backups) = backups {
         let (node, guard) = (node.clone(), api.guard.clone());
         let run = async move { backups.run(&node, |entry| guard.record_own(entry)).await };
@@ -304,7 +307,8 @@ fn not_started(settings: &Settings, source: io::Error) -> ServeError {
 }
 
 fn connections(settings: &Settings) -> Connections {
-    Connections { max: descriptors::raise(), max_per_address: settings.connections_per_address_max }
+    let max = descriptors::raise().min(memory::of(settings).connections);
+    Connections { max, max_per_address: settings.connections_per_address_max }
 }
 
 /// Checks the settings and the files that they name, as [`run`] does first. Binds no port, and does not open the data
@@ -439,7 +443,7 @@ fn raft_settings(settings: &Settings) -> RaftSettings {
         heartbeat_ms: settings.raft.heartbeat_ms,
         election_min_ms: settings.raft.election_min_ms,
         election_max_ms: settings.raft.election_max_ms,
-        snapshot_log_bytes: staggered(settings, settings.snapshot_log_bytes),
+        snapshot_log_bytes: staggered(settings, memory::of(settings).snapshot_log_bytes),
         disk_reserve_bytes: settings.storage.disk_reserve_bytes,
         version_max: settings.version_max,
     }
@@ -471,13 +475,13 @@ pub(crate) async fn open_stores(settings: &Settings) -> io::Result<Stores> {
 /// As [`open_stores`], even if a restore of a backup is incomplete.
 pub(crate) async fn open_any_stores(settings: &Settings) -> io::Result<Stores> {
     let dir = settings.data.clone();
+    let memory = memory::of(settings);
     let options = StateOptions {
-        block_cache_bytes: settings.storage.block_cache_bytes,
-        write_buffer_bytes: staggered(settings, settings.storage.write_buffer_bytes as u64)
-            as usize,
-        limiter_cache_bytes: settings.storage.limiter_cache_bytes,
+        block_cache_bytes: memory.block_cache_bytes,
+        write_buffer_bytes: staggered(settings, memory.write_buffer_bytes as u64) as usize,
+        limiter_cache_bytes: memory.limiter_cache_bytes,
     };
-    let purge_bytes = settings.snapshot_log_bytes;
+    let purge_bytes = memory.snapshot_log_bytes;
     let open = move || {
         std::fs::create_dir_all(&dir)?;
         let state = StateStore::open(&dir.join("state"), options)?;

@@ -98,6 +98,8 @@ pub(crate) const CLIENT_WINDOW_BYTES: u32 = 64 * 1024;
 /// Memory of all requests in flight: long bodies, long answers until they are sent, and requests over HTTP/2. One
 /// client may use half of what the others leave.
 pub const CLIENTS_BYTES_MAX: usize = 96 * 1024 * 1024;
+/// The least that a memory limit reduces [`CLIENTS_BYTES_MAX`] to.
+pub const CLIENTS_BYTES_MIN: usize = 40 * 1024 * 1024;
 /// Memory that is counted for a request over HTTP/2, in addition to its head, its body and its answer.
 pub const REQUEST_BYTES: usize = 8 * 1024;
 /// A body that arrives in one piece of up to this length is not counted.
@@ -145,6 +147,11 @@ const _: () = assert!(
 const _: () = assert!(
     QUERY_BYTES_MAX + 2 * BODY_BYTES_MAX <= CLIENTS_BYTES_MAX / 4,
     "a client must have room for more than one page"
+);
+const _: () = assert!(
+    QUERY_BYTES_MAX + 2 * BODY_BYTES_MAX <= CLIENTS_BYTES_MIN / 2
+        && 2 * EVENTS_BYTES_MAX < CLIENTS_BYTES_MIN / 2,
+    "under a memory limit, a client must still have room for the longest page or body"
 );
 const _: () = assert!(
     LONG_BODIES_MAX

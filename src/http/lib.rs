@@ -24,7 +24,7 @@ mod serve;
 mod tests;
 
 pub use connection::Connections;
-pub use context::api::{Api, Monitored};
+pub use context::api::{Api, Budgets, Monitored};
 pub use context::standard_headers::StandardHeaders;
 pub use middleware::auth::{Auth, Guard, HostNames};
 pub use middleware::traffic::Telemetry;

@@ -20,9 +20,9 @@ use tallykeep_types::error::Error;
 use crate::base::budget::Budget;
 use crate::base::error::Problem;
 use crate::bindings::Bindings;
-use crate::bounds::CLIENTS_BYTES_MAX;
+use crate::bounds::CLIENTS_BYTES_MIN;
 use crate::connection::{self, Connections};
-use crate::context::api::{Api, Monitored, Work};
+use crate::context::api::{Api, Budgets, Monitored, Work};
 use crate::context::standard_headers::StandardHeaders;
 use crate::context::trees::Trees;
 use crate::handlers::admin::cluster;
@@ -44,6 +44,7 @@ const UNTRUSTED_METRICS: [&str; 4] = [
 
 impl Api {
     /// Clients need tokens if there is an `auth`. Otherwise, browsers may reach this node only by the names in `hosts`.
+    #[expect(clippy::too_many_arguments, reason = "each is another part of the node")]
     pub fn new(
         proposer: Proposer,
         cosign: Cosign,
@@ -52,6 +53,7 @@ impl Api {
         auth: Option<Auth<'_>>,
         hosts: HostNames,
         standard_headers: Option<StandardHeaders>,
+        budgets: Budgets,
     ) -> Arc<Self> {
         let cluster = cosign.node().clone();
         let guard = Guard::new(cluster.clone(), proposer.clone(), bindings.clone(), auth, hosts);
@@ -68,7 +70,8 @@ impl Api {
             standard_headers,
             description,
             tail,
-            work: Work::default(),
+            memory: Budget::new("requests", budgets.request_bytes),
+            work: Work::new(budgets),
             trees: Trees::default(),
         })
     }
@@ -88,7 +91,7 @@ pub fn serve(
         router: &ROUTER,
         traffic: Traffic::new(routes(), &api.bindings, api.tail.clone(), telemetry),
         guard: Some(api.guard.clone()),
-        memory: Budget::new("requests", CLIENTS_BYTES_MAX),
+        memory: api.memory.clone(),
         answering: answering(api),
     };
     connection::serve(listener, tls, connections, requests, shutdown)
@@ -112,7 +115,7 @@ pub fn serve_untrusted(
         // No client can follow this tail.
         traffic: Traffic::new(routes(), bindings, Tail::new(0, || 0), telemetry),
         guard: None,
-        memory: Budget::new("requests", CLIENTS_BYTES_MAX),
+        memory: Budget::new("requests", CLIENTS_BYTES_MIN),
         answering: answering_untrusted(why),
     };
     connection::serve(listener, tls, connections, requests, shutdown)

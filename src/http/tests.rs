@@ -89,6 +89,7 @@ pub(super) async fn ask(method: Method, path: &str, body: impl Into<Body>) -> Re
         None,
         hosts,
         None,
+        crate::Budgets::default(),
     );
     let mut request = Request::builder().method(method).uri(path).body(body.into()).unwrap();
     request.extensions_mut().insert(ClientBudget::any());

@@ -1,4 +1,5 @@
-//! What a node needs from the operating system: file descriptors, sockets, log output, the owner of its data, and an end.
+//! What a node needs from the operating system: file descriptors, its memory limit, sockets, log output, the owner of its
+//! data, and an end.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -6,6 +7,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
+pub(crate) mod cgroup;
 pub mod descriptors;
 pub(crate) mod listener;
 pub mod telemetry;

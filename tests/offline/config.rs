@@ -56,7 +56,7 @@ fn what_is_in_force_is_printed_as_a_file_that_means_the_same() {
     assert_eq!(output.status.code(), Some(0));
     let text = String::from_utf8(output.stdout).unwrap();
     for line in
-        ["cluster = \"test\"", "snapshot_log_bytes = 67108864", "[raft]", "election_max_ms = 450"]
+        ["cluster = \"test\"", "disk_reserve_bytes = 1073741824", "[raft]", "election_max_ms = 450"]
     {
         assert!(text.lines().any(|told| told == line), "no {line} in\n{text}");
     }

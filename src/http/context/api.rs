@@ -21,8 +21,8 @@ use crate::base::client_budget::ClientBudget;
 use crate::base::tagged::Tagged;
 use crate::bindings::Bindings;
 use crate::bounds::{
-    BACKUPS_MAX, EXPORTS_MAX, HASHES_MAX, INSPECTIONS_MAX, LONG_BODIES_MAX, METRICS_MAX,
-    QUERIES_MAX,
+    BACKUPS_MAX, CLIENTS_BYTES_MAX, EXPORTS_MAX, HASHES_MAX, INSPECTIONS_MAX, LONG_BODIES_MAX,
+    METRICS_MAX, QUERIES_MAX,
 };
 use crate::middleware::auth::Guard;
 use crate::middleware::tail::Tail;
@@ -47,6 +47,8 @@ pub struct Api {
     pub(crate) description: Tagged,
     /// Sends requests to clients of `/admin/tail`.
     pub(crate) tail: Tail,
+    /// The budget for the memory of requests, in bytes.
+    pub(crate) memory: Arc<Budget>,
     /// The budgets for concurrent work.
     pub(crate) work: Work,
     /// Finds the policies for descriptors of Envoy.
@@ -60,6 +62,23 @@ pub struct Monitored {
     pub certificates: Vec<Arc<dyn Reloadable>>,
     /// Its scheduled backups.
     pub backups: Option<Arc<Backups>>,
+}
+
+/// The budgets of all clients together that a memory limit reduces. The default is for a node without one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Budgets {
+    /// Memory of requests in flight.
+    pub request_bytes: usize,
+    /// Concurrent pages of `/query`.
+    pub queries: usize,
+    /// Concurrent exports.
+    pub exports: usize,
+}
+
+impl Default for Budgets {
+    fn default() -> Self {
+        Self { request_bytes: CLIENTS_BYTES_MAX, queries: QUERIES_MAX, exports: EXPORTS_MAX }
+    }
 }
 
 /// Limits how much work this node does at once for all clients together. Each running task takes one unit.
@@ -78,15 +97,15 @@ pub(crate) struct Work {
     pub(crate) backups: Arc<Budget>,
 }
 
-impl Default for Work {
-    fn default() -> Self {
+impl Work {
+    pub(crate) fn new(budgets: Budgets) -> Self {
         Self {
             long_bodies: Budget::new("large uploads", LONG_BODIES_MAX),
-            queries: Budget::new("queries", QUERIES_MAX),
+            queries: Budget::new("queries", budgets.queries),
             inspections: Budget::new("inspections", INSPECTIONS_MAX),
             hashes: Budget::new("state hashes", HASHES_MAX),
             metrics: Budget::new("metrics requests", METRICS_MAX),
-            exports: Budget::new("exports", EXPORTS_MAX),
+            exports: Budget::new("exports", budgets.exports),
             backups: Budget::new("backups", BACKUPS_MAX),
         }
     }

@@ -1,0 +1,142 @@
+//! Divides a node's memory between its caches and its clients, so that it fits a limit.
+//!
+//! What the settings state is kept. Each other part gets its minimum, and the same fraction of what its default has more.
+//! Nothing here decides replicated state, so nodes may differ.
+
+use tallykeep_http::Budgets;
+use tallykeep_http::bounds::{CLIENTS_BYTES_MAX, CLIENTS_BYTES_MIN, EXPORTS_MAX, QUERIES_MAX};
+use tallykeep_storage::bounds::LOG_WRITE_BUFFER_BYTES_MAX;
+use tallykeep_types::bounds::CLIENT_CONNECTIONS_MAX;
+
+use super::Settings;
+use crate::bounds::{
+    BLOCK_CACHE_BYTES_DEFAULT, CONNECTION_BYTES, EXPORT_BYTES, LIMITER_CACHE_BYTES_DEFAULT,
+    MEMORY_BYTES_FIXED, QUERY_BYTES, SNAPSHOT_LOG_BYTES_DEFAULT, WRITE_BUFFER_BYTES_DEFAULT,
+};
+
+const MIB: usize = 1024 * 1024;
+/// How many sizes are tried between the minimums and the defaults.
+const STEPS: usize = 256;
+
+/// The sizes of all that a node's memory depends on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Memory {
+    /// `storage.block_cache_bytes`
+    pub block_cache_bytes: usize,
+    /// `storage.write_buffer_bytes`
+    pub write_buffer_bytes: usize,
+    /// `storage.limiter_cache_bytes`
+    pub limiter_cache_bytes: usize,
+    /// `snapshot_log_bytes`
+    pub snapshot_log_bytes: u64,
+    /// Connections of clients.
+    pub connections: usize,
+    /// What all clients' requests may use together.
+    pub budgets: Budgets,
+}
+
+impl Memory {
+    /// The largest sizes, up to the defaults, with which a node needs at most `limit_bytes`. If there are none, the
+    /// smallest.
+    pub fn within(settings: &Settings, limit_bytes: Option<u64>) -> Self {
+        let fits = |memory: &Self| limit_bytes.is_none_or(|limit| memory.bytes() <= limit);
+        let mut sizes = (1..=STEPS).rev().map(|step| Self::at(settings, step));
+        sizes.find(fits).unwrap_or_else(|| Self::at(settings, 0))
+    }
+
+    /// From the minimums at step 0 to the defaults at [`STEPS`].
+    fn at(settings: &Settings, step: usize) -> Self {
+        let between = |min: usize, default: usize| min + (default - min) * step / STEPS;
+        let or_between =
+            |stated: Option<usize>, min, default| stated.unwrap_or_else(|| between(min, default));
+        let storage = &settings.storage;
+        Self {
+            block_cache_bytes: or_between(
+                storage.block_cache_bytes,
+                8 * MIB,
+                BLOCK_CACHE_BYTES_DEFAULT,
+            ),
+            write_buffer_bytes: or_between(
+                storage.write_buffer_bytes,
+                4 * MIB,
+                WRITE_BUFFER_BYTES_DEFAULT,
+            ),
+            limiter_cache_bytes: or_between(
+                storage.limiter_cache_bytes,
+                2 * MIB,
+                LIMITER_CACHE_BYTES_DEFAULT,
+            ),
+            snapshot_log_bytes: settings
+                .snapshot_log_bytes
+                .unwrap_or_else(|| between(4 * MIB, SNAPSHOT_LOG_BYTES_DEFAULT) as u64),
+            connections: between(256, CLIENT_CONNECTIONS_MAX),
+            // A client gets half of a budget, so there are at least two of each.
+            budgets: Budgets {
+                request_bytes: between(CLIENTS_BYTES_MIN, CLIENTS_BYTES_MAX),
+                queries: between(2, QUERIES_MAX),
+                exports: between(2, EXPORTS_MAX),
+            },
+        }
+    }
+
+    /// What a node needs with these sizes, whatever its clients do.
+    pub fn bytes(&self) -> u64 {
+        let parts = [
+            MEMORY_BYTES_FIXED,
+            self.block_cache_bytes,
+            self.write_buffer_bytes,
+            self.limiter_cache_bytes,
+            self.connections * CONNECTION_BYTES,
+            self.budgets.request_bytes,
+            self.budgets.queries * QUERY_BYTES,
+            self.budgets.exports * EXPORT_BYTES,
+        ];
+        let log_bytes = self.snapshot_log_bytes.min(LOG_WRITE_BUFFER_BYTES_MAX as u64);
+        parts.into_iter().fold(log_bytes, |sum, part| sum.saturating_add(part as u64))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::bounds::MEMORY_BYTES_MAX;
+
+    fn settings() -> Settings {
+        Settings::dev("data".into(), "127.0.0.1:7001".parse().unwrap())
+    }
+
+    fn within_mib(settings: &Settings, mib: usize) -> Memory {
+        Memory::within(settings, Some((mib * MIB) as u64))
+    }
+
+    #[test]
+    fn the_defaults_fit_the_documented_memory_and_do_not_grow() {
+        let defaults = Memory::within(&settings(), None);
+        assert_eq!(defaults.block_cache_bytes, BLOCK_CACHE_BYTES_DEFAULT);
+        assert_eq!(defaults.budgets, Budgets::default());
+        for limit in [MEMORY_BYTES_MAX as u64, u64::MAX] {
+            assert_eq!(Memory::within(&settings(), Some(limit)), defaults);
+        }
+    }
+
+    #[test]
+    fn a_lower_limit_is_used_but_not_exceeded() {
+        for mib in 176..1024 {
+            let used_mib = within_mib(&settings(), mib).bytes().div_ceil(MIB as u64) as usize;
+            assert!((mib - 16..=mib).contains(&used_mib), "{used_mib} of {mib} MiB");
+        }
+    }
+
+    #[test]
+    fn a_stated_size_is_kept_and_the_others_make_room() {
+        let mut stated = settings();
+        stated.storage.limiter_cache_bytes = Some(700 * MIB);
+        let memory = within_mib(&stated, 1024);
+        assert_eq!(memory.limiter_cache_bytes, 700 * MIB);
+        assert!(memory.bytes() <= 1024 * MIB as u64);
+        let memory = within_mib(&stated, 512);
+        assert_eq!((memory.limiter_cache_bytes, memory.block_cache_bytes), (700 * MIB, 8 * MIB));
+        stated.storage.block_cache_bytes = Some(usize::MAX);
+        assert_eq!(within_mib(&stated, 512).bytes(), u64::MAX);
+    }
+}
