@@ -39,7 +39,12 @@ async fn one_endpoint_shows_the_faults_of_all_members() {
     let mut cluster = TestCluster::start_as(Setup::with(NO_RESERVE)).await;
     let api = cluster.api().clone();
     let first = ["--endpoint", api.url(1)];
-    says(&first, 0, &[api.url(2), api.url(3), "\nThe cluster can lose a node.\n"]).await;
+    says(
+        &first,
+        0,
+        &[api.url(2), api.url(3), "no backups are scheduled", "\nThe cluster can lose a node.\n"],
+    )
+    .await;
     let https = api.url(1).replace("http:", "https:");
     make_certificates(&cluster.dir().join("certs"), 1);
     let ca = cluster.dir().join("certs/ca.crt");
@@ -147,4 +152,14 @@ async fn a_witness_that_refuses_until_it_cosigns() {
         if output.contains("witness") { Err(output) } else { Ok(()) }
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backups_that_cannot_be_written() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let url = format!("file://{}", file.path().display());
+    let settings = format!("{NO_RESERVE}\nbackups = {{ url = \"{url}\", interval = \"1s\" }}");
+    let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::with(&settings) }).await;
+    let line = "problem: node 1: the last backup has failed (cannot create the folder";
+    says(&["--endpoint", cluster.api().url(1)], 1, &[line]).await;
 }

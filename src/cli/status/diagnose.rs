@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tallykeep_api::{Cluster, Disk, Member, Node, Role, View, Witness, WitnessOutcome};
+use tallykeep_api::{Backups, Cluster, Disk, Member, Node, Role, View, Witness, WitnessOutcome};
 use tallykeep_tls::Refusal;
 
 use super::probe::{self, Failure, Probe};
@@ -58,6 +58,7 @@ pub(super) fn diagnose(probes: &[Probe], context: Context) -> Report {
         certificates(&mut findings, cluster, context.now_ms);
         settings(&mut findings, cluster);
     }
+    backups(&mut findings, &members, context.now_ms);
     witnesses(&mut findings, &clusters);
     versions(&mut findings, &members);
 
@@ -417,6 +418,39 @@ fn settings(findings: &mut Findings, cluster: &Cluster) {
     for warning in &cluster.settings_warnings {
         let message = format!("{warning}: see docs/operations/alerts.md#tallykeepsettingsdiffer");
         findings.add(Warning, Kind::Settings, Subject::Node(cluster.view.id), message);
+    }
+}
+
+fn backups(findings: &mut Findings, members: &[Known<'_>], now_ms: u64) {
+    // A member that has not answered may be the one with a schedule.
+    let has_none = |known: &Known<'_>| known.cluster().is_some_and(|it| it.backups.is_none());
+    if !members.is_empty() && members.iter().all(has_none) {
+        let message = "no backups are scheduled: add [backups] to the nodes' files \
+            (docs/operations/backup.md#scheduled-backups)";
+        findings.add(Warning, Kind::Backup, Subject::Cluster, message);
+    }
+    for known in members {
+        let Some(backups) = known.cluster().and_then(|it| it.backups.as_ref()) else { continue };
+        let Backups { url, newest_time, interval_ms, error } = backups;
+        // Backups are dated by the cluster's clock.
+        let now_ms = known.probe.and_then(|probe| probe.clock).map_or(now_ms, |clock| clock.time);
+        let is_overdue = |ms: u64| now_ms.saturating_sub(ms) > interval_ms.saturating_mul(2);
+        let (severity, state) = match (*newest_time, error) {
+            (Some(ms), _) if is_overdue(ms) => {
+                (Problem, format!("the newest backup in {url} is overdue, from {}", time::show(ms)))
+            }
+            (Some(_), None) => continue,
+            (Some(_), Some(_)) => (Warning, format!("the newest in {url} is not overdue yet")),
+            (None, None) => (Warning, format!("there is no backup in {url} yet")),
+            (None, Some(_)) => (Problem, format!("there is no backup in {url}")),
+        };
+        let advice = "see docs/operations/alerts.md#tallykeepbackupold";
+        let message = match error {
+            Some(error) => format!("the last backup has failed ({error}), and {state}: {advice}"),
+            None if newest_time.is_none() => format!("{state}: wait a few minutes, then {advice}"),
+            None => format!("{state}: {advice}"),
+        };
+        findings.add(severity, Kind::Backup, Subject::Node(known.member.id), message);
     }
 }
 

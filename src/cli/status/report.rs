@@ -71,6 +71,7 @@ pub(super) enum Kind {
     Disk,
     Clock,
     Certificate,
+    Backup,
     Witness,
     Version,
     Settings,

@@ -23,6 +23,7 @@ fn healthy(count: u64) -> Vec<Probe> {
         let cluster = json!({"id": id, "leader": 1, "term": 3, "version": 2, "removed": false,
             "membership": {"term": 1, "index": 1, "committed": true},
             "nodes": (1..=count).map(node).collect::<Vec<_>>(), "stateHash": {"applied": 40, "hash": "00"},
+            "backups": {"url": "b", "newestTime": NOW_MS - 2 * DAY_MS, "intervalMs": DAY_MS},
             "release": "0.1.0", "certificates": [], "witnesses": [], "settingsWarnings": []});
         let (time, majority_time) = (NOW_MS, Some(NOW_MS));
         Probe {
@@ -249,6 +250,35 @@ fn certificates_and_the_ca_expire() {
     let lines =
         ["problem: node 2: the certificate expired at", "problem: node 2: the CA expires at", CAN];
     assert_says(&expiring(NOW_MS - 1, days(6)), 1, &lines);
+}
+
+#[test]
+fn backups_are_missing_overdue_or_failing() {
+    let mut probes = healthy(3);
+    (1..=2).for_each(|id| cluster(&mut probes, id).backups = None);
+    assert_says(&probes, 0, &[CAN]);
+    for (newest_time, error, code, line) in [
+        (
+            Some(NOW_MS - 2 * DAY_MS - 1),
+            None,
+            1,
+            "problem: node 3: the newest backup in b is overdue",
+        ),
+        (Some(NOW_MS), Some("full"), 0, "warning: node 3: the last backup has failed (full)"),
+        (
+            None,
+            Some("full"),
+            1,
+            "problem: node 3: the last backup has failed (full), and there is no",
+        ),
+        (None, None, 0, "warning: node 3: there is no backup in b yet"),
+    ] {
+        let backups = cluster(&mut probes, 3).backups.as_mut().unwrap();
+        (backups.newest_time, backups.error) = (newest_time, error.map(str::to_owned));
+        assert_says(&probes, code, &[line, CAN]);
+    }
+    cluster(&mut probes, 3).backups = None;
+    assert_says(&probes, 0, &["warning: no backups are scheduled", CAN]);
 }
 
 #[test]
