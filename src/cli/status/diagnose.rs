@@ -171,8 +171,10 @@ impl Findings {
         finding.severity = severity.max(finding.severity);
         match about {
             Subject::Node(id) if !finding.nodes.contains(&id) => finding.nodes.push(id),
-            Subject::Endpoint(url) => finding.endpoints.push(url.to_owned()),
-            Subject::Node(_) | Subject::Cluster => {}
+            Subject::Endpoint(url) if !finding.endpoints.iter().any(|it| it == url) => {
+                finding.endpoints.push(url.to_owned());
+            }
+            _ => {}
         }
     }
 }
