@@ -212,30 +212,3 @@ fn every_example_is_good() {
         in_force(&root.join("docker/node.toml"), &[], &[("TALLYKEEP__ID", id)]);
     }
 }
-
-#[test]
-fn each_pod_on_kubernetes_has_its_own_id_and_certificate() {
-    let folder = tempfile::tempdir().unwrap();
-    let (path, certs) = (folder.path().join("node.toml"), folder.path().join("certs"));
-    let certs = certs.to_str().unwrap();
-    let nodes = ["--node", "1=a", "--node", "2=b", "--node", "3=c"];
-    let made =
-        tallykeep(&[&["certs", "init", certs, "--cluster", "prod"], &nodes[..]].concat(), &[]);
-    assert!(made.status.success(), "{made:?}");
-    let read = |name: &str| {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("cluster/kubernetes").join(name);
-        fs::read_to_string(path).unwrap().replace("/etc/tallykeep-certs", certs)
-    };
-    fs::write(&path, read("config.yaml").split_once("node.toml: |").unwrap().1).unwrap();
-    for id in ["1", "2", "3"] {
-        let pod = read("statefulset.yaml").replace("$(TALLYKEEP__ID)", id);
-        let variables = pod.lines().filter_map(|line| {
-            line.trim().strip_prefix("- { name: ")?.strip_suffix("\" }")?.split_once(", value: \"")
-        });
-        let variables: Vec<_> = variables.chain([("TALLYKEEP__ID", id)]).collect();
-        let (json, _) = in_force(&path, &[], &variables);
-        for listener in ["peers", "clients"] {
-            assert_eq!(json["tls"][listener]["key"], format!("{certs}/node{id}.key"));
-        }
-    }
-}

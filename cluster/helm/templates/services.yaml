@@ -2,11 +2,14 @@
 apiVersion: v1
 kind: Service
 metadata:
-  name: tallykeep
-  namespace: tallykeep
-  labels: { app.kubernetes.io/name: tallykeep }
+  name: {{ include "tallykeep.name" . }}
+  {{- include "tallykeep.metadata" . | nindent 2 }}
+  {{- with .Values.service.annotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
 spec:
-  selector: { app.kubernetes.io/name: tallykeep }
+  type: {{ .Values.service.type }}
+  selector: {{- include "tallykeep.selector" . | nindent 4 }}
   ports:
     - { name: https, port: 7001, targetPort: https }
 ---
@@ -14,43 +17,12 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: tallykeep-peers
-  namespace: tallykeep
-  labels: { app.kubernetes.io/name: tallykeep }
+  name: {{ include "tallykeep.name" . }}-peers
+  {{- include "tallykeep.metadata" . | nindent 2 }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
-  selector: { app.kubernetes.io/name: tallykeep }
+  selector: {{- include "tallykeep.selector" . | nindent 4 }}
   ports:
     - { name: https, port: 7001, targetPort: https }
     - { name: peer, port: 7101, targetPort: peer }
----
-# Only one node at a time is down when machines are drained.
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: tallykeep
-  namespace: tallykeep
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels: { app.kubernetes.io/name: tallykeep }
----
-# Only nodes may connect to the port for nodes.
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata:
-  name: tallykeep
-  namespace: tallykeep
-spec:
-  podSelector:
-    matchLabels: { app.kubernetes.io/name: tallykeep }
-  policyTypes: [Ingress]
-  ingress:
-    - ports:
-        - { port: https }
-    - from:
-        - podSelector:
-            matchLabels: { app.kubernetes.io/name: tallykeep }
-      ports:
-        - { port: peer }

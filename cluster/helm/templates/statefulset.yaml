@@ -1,62 +1,74 @@
-# Three nodes on three machines. Before it: config.yaml, services.yaml, and the Secret of certificates
-# (docs/operations/kubernetes.md).
+{{- $name := include "tallykeep.name" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: tallykeep
-  namespace: tallykeep
-  labels: { app.kubernetes.io/name: tallykeep }
+  name: {{ $name }}
+  {{- include "tallykeep.metadata" . | nindent 2 }}
 spec:
-  replicas: 3
+  replicas: {{ .Values.replicas }}
   # A pod's number is its node's id.
   ordinals: { start: 1 }
-  serviceName: tallykeep-peers
+  serviceName: {{ $name }}-peers
   # At the first start all pods start together, because no node is ready alone. Updates go one by one.
   podManagementPolicy: Parallel
-  updateStrategy: { type: RollingUpdate }
+  # Without a partition, a pod that is deleted during an update would come back unchanged.
+  updateStrategy: { type: RollingUpdate, rollingUpdate: { partition: 0 } }
   selector:
-    matchLabels: { app.kubernetes.io/name: tallykeep }
+    matchLabels: {{- include "tallykeep.selector" . | nindent 6 }}
   template:
     metadata:
-      labels: { app.kubernetes.io/name: tallykeep }
+      labels: {{- include "tallykeep.selector" . | nindent 8 }}
+      annotations:
+        # A node reads its configuration only when it starts.
+        checksum/config: {{ include "tallykeep.config" . | sha256sum | quote }}
+        {{- with .Values.podAnnotations }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
     spec:
       automountServiceAccountToken: false
-      # Time to give leadership away, finish requests and flush.
-      terminationGracePeriodSeconds: 60
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: { type: RuntimeDefault }
+      enableServiceLinks: false
+      # Time to give leadership away, finish requests and flush. `sleep` ignores SIGTERM as process 1.
+      terminationGracePeriodSeconds: {{ .Values.maintenance | ternary 1 60 }}
+      securityContext: {{- toYaml .Values.podSecurityContext | nindent 8 }}
+      {{- range $key, $value := pick .Values "imagePullSecrets" "nodeSelector" "priorityClassName" "tolerations" }}
+      {{- with $value }}
+      {{ $key }}: {{ toJson . }}
+      {{- end }}
+      {{- end }}
       affinity:
         podAntiAffinity:
+          {{- if eq .Values.podAntiAffinity "required" }}
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
-                matchLabels: { app.kubernetes.io/name: tallykeep }
+                matchLabels: {{- include "tallykeep.selector" . | nindent 18 }}
+          {{- else }}
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels: {{- include "tallykeep.selector" . | nindent 20 }}
+          {{- end }}
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
-            matchLabels: { app.kubernetes.io/name: tallykeep }
+            matchLabels: {{- include "tallykeep.selector" . | nindent 14 }}
       containers:
         - name: tallykeep
-          image: tallykeep:0.1.0 # built from cluster/docker/Dockerfile, in your registry
+          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- if .Values.maintenance }}
+          command: [sleep, infinity]
+          {{- else }}
           args: [serve, --config, /etc/tallykeep/node.toml, --log-format, json]
-          env:
-            - name: TALLYKEEP__ID
-              valueFrom:
-                fieldRef: { fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']" }
-            - { name: TALLYKEEP__TLS__PEERS__CERTIFICATE, value: "/etc/tallykeep-certs/node$(TALLYKEEP__ID).crt" }
-            - { name: TALLYKEEP__TLS__PEERS__KEY, value: "/etc/tallykeep-certs/node$(TALLYKEEP__ID).key" }
-            - { name: TALLYKEEP__TLS__CLIENTS__CERTIFICATE, value: "/etc/tallykeep-certs/node$(TALLYKEEP__ID).crt" }
-            - { name: TALLYKEEP__TLS__CLIENTS__KEY, value: "/etc/tallykeep-certs/node$(TALLYKEEP__ID).key" }
-          ports:
-            - { name: https, containerPort: 7001 }
-            - { name: peer, containerPort: 7101 }
+          # A start applies the log since the last flush.
+          startupProbe:
+            httpGet: { path: /healthz, port: https, scheme: HTTPS }
+            periodSeconds: 2
+            failureThreshold: 150
           # Only whether the process runs. If it also asked whether it can serve, a cluster without a majority would
           # restart for ever.
           livenessProbe:
@@ -64,39 +76,79 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
+          {{- end }}
           readinessProbe:
             httpGet: { path: /readyz, port: https, scheme: HTTPS }
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 2
-          # A start applies the log since the last flush.
-          startupProbe:
-            httpGet: { path: /healthz, port: https, scheme: HTTPS }
-            periodSeconds: 2
-            failureThreshold: 150
+          ports:
+            - { name: https, containerPort: 7001 }
+            - { name: peer, containerPort: 7101 }
+          env:
+            - name: TALLYKEEP__ID
+              valueFrom:
+                fieldRef: { fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']" }
+            {{- if not .Values.operatorSha256 }}
+            - name: TALLYKEEP__AUTH__OPERATOR_SHA256
+              valueFrom:
+                secretKeyRef: { name: {{ $name }}-operator, key: operator_sha256 }
+            {{- end }}
+            {{- if .Values.tls.certificatesSecret }}
+            - { name: TALLYKEEP__TLS__PEERS__CA, value: /etc/tallykeep-tls/ca.crt }
+            - { name: TALLYKEEP__TLS__PEERS__CERTIFICATE, value: /etc/tallykeep-tls/node$(TALLYKEEP__ID).crt }
+            - { name: TALLYKEEP__TLS__PEERS__KEY, value: /etc/tallykeep-tls/node$(TALLYKEEP__ID).key }
+            {{- if not (dig "tls" "clients" "" (.Values.settings | default dict)) }}
+            - { name: TALLYKEEP__TLS__CLIENTS__CERTIFICATE, value: /etc/tallykeep-tls/node$(TALLYKEEP__ID).crt }
+            - { name: TALLYKEEP__TLS__CLIENTS__KEY, value: /etc/tallykeep-tls/node$(TALLYKEEP__ID).key }
+            {{- end }}
+            {{- end }}
+            # For commands that `kubectl exec` runs.
+            - { name: TALLYKEEP_CA, value: /etc/tallykeep-tls/ca.crt }
+            - name: TALLYKEEP_ENDPOINT
+              value: https://{{ $name }}-$(TALLYKEEP__ID).{{ $name }}-peers.{{ .Release.Namespace }}.svc:7001
+            {{- with .Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          {{- with .Values.envSecret }}
+          envFrom:
+            - secretRef: { name: {{ quote . }} }
+          {{- end }}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
-          resources:
-            # docs/operations/sizing.md: block cache and write buffer are 256 and 128 MiB by default.
-            requests: { cpu: "1", memory: 1Gi }
-            limits: { memory: 2Gi }
+          resources: {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
             - { name: data, mountPath: /var/lib/tallykeep }
             - { name: config, mountPath: /etc/tallykeep, readOnly: true }
-            - { name: certs, mountPath: /etc/tallykeep-certs, readOnly: true }
+            - { name: tls, mountPath: /etc/tallykeep-tls, readOnly: true }
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         - name: config
-          configMap: { name: tallykeep }
-        # All pods of a StatefulSet see the same Secret, so each node can read the others' keys. If you do not want
-        # that, use a CSI driver that issues a certificate for each pod.
-        - name: certs
-          secret: { secretName: tallykeep-certs, defaultMode: 0440 }
+          configMap: { name: {{ $name }} }
+        - name: tls
+          secret:
+            secretName: {{ .Values.tls.caSecret | default .Values.tls.certificatesSecret | quote }}
+            defaultMode: 0440
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
   volumeClaimTemplates:
-    - metadata:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
         name: data
+        # For checks.yaml. Where that cannot look up the claims, Kubernetes refuses a change of this template.
+        annotations:
+          tallykeep/cluster: {{ .Values.cluster | quote }}
+          tallykeep/replicas: {{ .Values.replicas | quote }}
       spec:
-        accessModes: [ReadWriteOncePod]
+        accessModes: [{{ .Values.persistence.accessMode }}]
+        {{- with .Values.persistence.storageClass }}
+        storageClassName: {{ quote . }}
+        {{- end }}
         resources:
-          requests: { storage: 20Gi }
+          requests: { storage: {{ .Values.persistence.size }} }

@@ -1,0 +1,72 @@
+{{/* The name of the release's objects. That of a StatefulSet has at most 52 characters. */}}
+{{- define "tallykeep.name" -}}
+{{- $name := contains "tallykeep" .Release.Name | ternary .Release.Name (print .Release.Name "-tallykeep") -}}
+{{- $name | trunc 52 | trimSuffix "-" -}}
+{{- end }}
+
+{{- define "tallykeep.selector" -}}
+app.kubernetes.io/name: tallykeep
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
+{{/* The namespace and the labels of an object. */}}
+{{- define "tallykeep.metadata" -}}
+namespace: {{ .Release.Namespace | quote }}
+labels:
+  {{- include "tallykeep.selector" . | nindent 2 }}
+  app.kubernetes.io/managed-by: {{ .Release.Service }}
+  helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
+{{- end }}
+
+{{/* A value as inline TOML. Helm reads all numbers as floats, and its toToml would write 100 as 100.0. */}}
+{{- define "tallykeep.toml" -}}
+  {{- $items := list -}}
+  {{- if kindIs "map" . -}}
+    {{- range $key, $value := . -}}
+      {{- $items = append $items (printf "%s = %s" $key (include "tallykeep.toml" $value)) -}}
+    {{- end -}}
+    { {{ join ", " $items }} }
+  {{- else if kindIs "slice" . -}}
+    {{- range . -}}
+      {{- $items = append $items (include "tallykeep.toml" .) -}}
+    {{- end -}}
+    [{{ join ", " $items }}]
+  {{- else -}}
+    {{- toJson . -}}
+  {{- end -}}
+{{- end }}
+
+{{/* The configuration file of all pods. Their environment adds the id, and what depends on it. */}}
+{{- define "tallykeep.config" -}}
+  {{- $name := include "tallykeep.name" . -}}
+  {{- $namespace := .Release.Namespace -}}
+  {{- $settings := deepCopy (.Values.settings | default dict) -}}
+
+  {{- $nodes := list -}}
+  {{- range $id := untilStep 1 (int (add1 .Values.replicas)) 1 -}}
+    {{- $host := printf "%s-%d.%s-peers.%s.svc" $name $id $name $namespace -}}
+    {{- $nodes = append $nodes (dict "id" $id "http" (print $host ":7001") "peer" (print $host ":7101")) -}}
+  {{- end -}}
+
+  {{- /* The names in the nodes' certificates. localhost is for `kubectl port-forward`. */ -}}
+  {{- $service := printf "%s.%s" $name $namespace -}}
+  {{- $hosts := list $name $service (print $service ".svc") (print $service ".svc." .Values.clusterDomain) "localhost" -}}
+  {{- $_ := set $settings "allowed_hosts" (concat $hosts ($settings.allowed_hosts | default list) | uniq) -}}
+
+  {{- /* The data has its own folder, because a restore needs an empty one, and a volume may have lost+found. */ -}}
+  {{- $own := dict "cluster" .Values.cluster "nodes" $nodes "data" "/var/lib/tallykeep/data" -}}
+  {{- $own = merge $own (dict "http" "0.0.0.0:7001" "peer" "0.0.0.0:7101") -}}
+  {{- if .Values.tls.caSecret -}}
+    {{- $ca := dict "certificate" "/etc/tallykeep-tls/ca.crt" "key" "/etc/tallykeep-tls/ca.key" -}}
+    {{- $_ := set $own "tls" (dict "ca" $ca) -}}
+  {{- end -}}
+  {{- with .Values.operatorSha256 -}}
+    {{- $_ := set $own "auth" (dict "operator_sha256" .) -}}
+  {{- end -}}
+
+  {{- range $key, $value := merge $own $settings -}}
+    {{- if not (kindIs "invalid" $value) -}}
+      {{- printf "%s = %s\n" $key (include "tallykeep.toml" $value) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end }}
