@@ -57,14 +57,15 @@ END
   done
 }
 
-# The program with the libraries that it was linked with, and nothing else: no shell, no package manager.
+# The program with the libraries that it was linked with: no shell, no package manager. `kubectl cp` needs tar, and the
+# Helm chart's `maintenance` needs sleep.
 make_image() {
   local umoci library image=$made/image root=$made/root
   umoci=$(debian_program umoci usr/bin/umoci) || fail "umoci is needed (Debian: umoci)"
   rm -rf "$image" "$root"
   mkdir -p "$root"/{etc/ssl/certs,etc/tallykeep,tmp,usr/bin,var/lib/tallykeep}
-  cp "$program" "$root/usr/bin/tallykeep"
-  ldd "$program" | grep -o '/[^ ]*' | while read -r library; do
+  cp "$program" "$(type -P sleep)" "$(type -P tar)" "$root/usr/bin/"
+  ldd "$root"/usr/bin/* | grep -o '/[^ ]* (' | sort -u | while read -r library _; do
     mkdir -p "$root${library%/*}"
     cp -L "$library" "$root$library"
   done
