@@ -8,11 +8,13 @@
 source "$(dirname "$0")/lib.sh"
 
 export PYTHONDONTWRITEBYTECODE=1
+# A command that runs pytest in namespaces of its own, if a suite needs them.
+isolated=()
 
 # Runs tests/$1 in the virtual environment target/$1. The nodes are started by the Python client's test support.
 pytest_in() {
   [ ! -e "tests/$1/requirements.txt" ] || python_install "$target/$1" "tests/$1/requirements.txt"
-  "${python:-$target/$1/bin/python}" -m pytest -q -p no:cacheprovider -o pythonpath=clients/python/tests "tests/$1" "${@:2}"
+  "${isolated[@]}" "${python:-$target/$1/bin/python}" -m pytest -q -p no:cacheprovider -o pythonpath=clients/python/tests "tests/$1" "${@:2}"
 }
 
 # One file at a time: each starts nodes.
@@ -31,7 +33,7 @@ need() {
 }
 
 suite=${1:-}
-[[ $suite =~ ^(js|python|flood|conformance|ui|chaos|evidence|openapi|generated|litellm|proxies|monitoring)$ ]] ||
+[[ $suite =~ ^(js|python|flood|conformance|ui|chaos|evidence|openapi|generated|litellm|proxies|monitoring|helm)$ ]] ||
   fail "usage: scripts/suite.sh NAME [ARGUMENT...]. CONTRIBUTING.md lists the names"
 shift
 [ "$suite" = monitoring ] || need_program test
@@ -88,5 +90,12 @@ case $suite in
     "$promtool" check config cluster/prometheus/prometheus.yml
     "$promtool" check rules cluster/prometheus/rules.yml
     "$promtool" test rules cluster/prometheus/rules_test.yml
+    ;;
+  helm)
+    isolated=(unshare --map-root-user --net --mount --pid --kill-child --mount-proc)
+    "${isolated[@]}" true || { not_checked "the Helm chart: allow user namespaces" && exit; }
+    conda_install kubernetes bubblewrap=0.11.1 etcd=3.4.16 kubernetes-{client,server}=1.34.3 kubernetes-helm=4.2.0 ||
+      fail "micromamba is needed, to install helm and Kubernetes"
+    PATH=$tools/kubernetes/bin:$PATH pytest_in helm "$@"
     ;;
 esac
