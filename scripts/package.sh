@@ -60,7 +60,7 @@ END
 # The program with the libraries that it was linked with: no shell, no package manager. `kubectl cp` needs tar, and the
 # Helm chart's `maintenance` needs sleep.
 make_image() {
-  local umoci library image=$made/image root=$made/root
+  local umoci library image=$made/image root=$made/root name=tallykeep:$version
   umoci=$(debian_program umoci usr/bin/umoci) || fail "umoci is needed (Debian: umoci)"
   rm -rf "$image" "$root"
   mkdir -p "$root"/{etc/ssl/certs,etc/tallykeep,tmp,usr/bin,var/lib/tallykeep}
@@ -78,9 +78,9 @@ make_image() {
   tar -C "$root" --owner=65532 --group=65532 --mode=0700 -rf "$made/layer.tar" ./var/lib/tallykeep
   tar -C "$root" --owner=0 --group=0 --mode=1777 -rf "$made/layer.tar" ./tmp
   "$umoci" init --layout "$image"
-  "$umoci" new --image "$image:$version"
-  "$umoci" raw add-layer --image "$image:$version" "$made/layer.tar"
-  "$umoci" config --image "$image:$version" \
+  "$umoci" new --image "$image:$name"
+  "$umoci" raw add-layer --image "$image:$name" "$made/layer.tar"
+  "$umoci" config --image "$image:$name" \
     --config.user 65532:65532 \
     --config.env PATH=/usr/bin \
     --config.entrypoint tallykeep \
