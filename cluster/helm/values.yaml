@@ -27,7 +27,7 @@ operatorSha256: []
 
 # Any setting of docs/reference/settings.md, except those that follow from the other values.
 settings:
-  # On the nodes' volumes, or s3://bucket/prefix. `backups: null` turns them off.
+  # On the nodes' volumes, or s3://bucket/prefix. It also takes `interval` and `keep`. `backups: null` turns them off.
   backups:
     url: file:///var/lib/tallykeep/backups
 
@@ -41,7 +41,8 @@ extraVolumeMounts: []
 # Pods mount their volumes, but start no node, so that you can run `tallykeep restore` in them.
 maintenance: false
 
-# The volume of each node. Kubernetes refuses to change these after the installation.
+# The volume of each node. It has the backups too, unless they go to a bucket. These values cannot change after the
+# installation.
 persistence:
   size: 20Gi
   # By default, the default storage class.

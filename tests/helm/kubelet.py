@@ -19,7 +19,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
-from urllib.request import ProxyHandler, HTTPSHandler, build_opener
+from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 
 from pyroute2 import IPRoute, netns
 
@@ -58,8 +58,8 @@ class Pod:
 
     def __init__(self, release: Release, pod: Any) -> None:
         self.release = release
-        self.name = pod["metadata"]["name"]
-        self.labels = pod["metadata"]["labels"]
+        self.metadata = pod["metadata"]
+        self.labels = self.metadata["labels"]
         self.spec = pod["spec"]
         (self.container,) = self.spec["containers"]
         self.address = f"10.0.0.{self.labels[INDEX]}"
@@ -67,18 +67,23 @@ class Pod:
         self.environment = self._environment()
         self.command = self.container.get("command", ["tallykeep"]) + self.container.get("args", [])
 
+    def _field(self, reference: Any) -> str:
+        """A label or an annotation, from a path such as `metadata.labels['a']`."""
+        kind, key = re.findall(r"metadata\.(\w+)\['(.+)'\]", reference["fieldPath"])[0]
+        return self.metadata[kind][key]
+
     def _volume(self, volume: Any) -> Path:
         folder = self.release.folder / self.release.namespace
         if claim := volume.get("persistentVolumeClaim"):
             folder /= claim["claimName"]
             (folder / "lost+found").mkdir(parents=True, exist_ok=True)
             return folder
-        if source := volume.get("configMap"):
-            files = self.release.get("configmap", source["name"])["data"]
+        if source := volume.get("downwardAPI"):
+            files = {item["path"]: self._field(item["fieldRef"]) for item in source["items"]}
         else:
             source = volume["secret"]
             files = self.release.secret(source["secretName"])
-        folder = folder / self.name / volume["name"]
+        folder = folder / self.metadata["name"] / volume["name"]
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(parents=True)
         for name, text in files.items():
@@ -97,8 +102,8 @@ class Pod:
                     value = re.sub(r"\$\((\w+)\)", lambda name: variables[name[1]], text)
                 case {"valueFrom": {"secretKeyRef": {"name": name, "key": key}}}:
                     value = self.release.secret(name)[key]
-                case {"valueFrom": {"fieldRef": {"fieldPath": path}}}:
-                    value = self.labels[path.removeprefix("metadata.labels['").removesuffix("']")]
+                case {"valueFrom": {"fieldRef": reference}}:
+                    value = self._field(reference)
                 case _:
                     raise NotImplementedError(variable)
             variables[variable["name"]] = value
@@ -148,7 +153,9 @@ class Pod:
         request = self.container[probe]["httpGet"]
         ports = {port["name"]: port["containerPort"] for port in self.container["ports"]}
         url = f"{request['scheme']}://{self.address}:{ports[request['port']]}{request['path']}"
-        opener = build_opener(ProxyHandler({}), HTTPSHandler(context=ssl._create_unverified_context()))
+        opener = build_opener(
+            ProxyHandler({}), HTTPSHandler(context=ssl._create_unverified_context())
+        )
         try:
             opener.open(url, timeout=5).close()
         except OSError:

@@ -116,17 +116,14 @@ def test_token_and_data_outlive_upgrade_and_uninstall(release: Release) -> None:
             client(release, "tk_operator_" + "0" * 64, "policy list")
         pods[0].exec("tallykeep status --wait-ready 60 --token-file /dev/stdin", token.encode())
 
-    revision = pods[0].labels["controller-revision-hash"]
     more = {"storage": {"block_cache_bytes": 1 << 29}, "telemetry": {"sampling_ratio": 0.5}}
     release.helm("upgrade", REQUIRED | {"settings": more | {"allowed_hosts": ["tally.example"]}})
     assert operator_token(release) == token
     # A rolling update would wait for a kubelet's reports.
     release.kubectl("delete", "pods", "--all")
-    pod = Pod(release, release.pods()[0])
-    assert pod.labels["controller-revision-hash"] != revision
-    in_force = settings(pod)
+    in_force = settings(Pod(release, release.pods()[0]))
     assert all(more[table].items() <= in_force[table].items() for table in more)
-    assert {"tally.example", "localhost"} < set(in_force["allowed_hosts"])
+    assert {"tally.example", "tallykeep"} < set(in_force["allowed_hosts"])
 
     release.uninstall()
     release.helm("install", REQUIRED)
@@ -151,7 +148,9 @@ def test_own_certificates_token_and_environment(release: Release, tmp_path: Path
     nodes = (f"--node={n}=tallykeep-{n}.tallykeep-peers.{domain},tallykeep.{domain}" for n in "123")
     run(TALLYKEEP, "certs", "init", certs, "--cluster=prod", *nodes)
     release.create_secret("certificates", certs / "ca.crt", *certs.glob("node*"))
-    release.kubectl("create", "secret", "generic", "more", "--from-literal=TALLYKEEP__VERSION_MAX=1")
+    release.kubectl(
+        "create", "secret", "generic", "more", "--from-literal=TALLYKEEP__VERSION_MAX=1"
+    )
     printed = run(TALLYKEEP, "tokens", "operator", tmp_path / "token")
     values = {
         "tls": {"certificatesSecret": "certificates"},

@@ -18,12 +18,22 @@ labels:
   helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end }}
 
-{{/* A value as inline TOML. Helm reads all numbers as floats, and its toToml would write 100 as 100.0. */}}
+{{/* The host names of the nodes, in the order of their ids, as a YAML list. */}}
+{{- define "tallykeep.hosts" -}}
+{{- $name := include "tallykeep.name" . -}}
+{{- range until (int .Values.replicas) }}
+- {{ $name }}-{{ add1 . }}.{{ $name }}-peers.{{ $.Release.Namespace }}.svc
+{{- end }}
+{{- end }}
+
+{{/* A value as inline TOML, without nulls. Helm reads all numbers as floats, and its toToml would write 100 as 100.0. */}}
 {{- define "tallykeep.toml" -}}
   {{- $items := list -}}
   {{- if kindIs "map" . -}}
     {{- range $key, $value := . -}}
-      {{- $items = append $items (printf "%s = %s" $key (include "tallykeep.toml" $value)) -}}
+      {{- if not (kindIs "invalid" $value) -}}
+        {{- $items = append $items (printf "%s = %s" $key (include "tallykeep.toml" $value)) -}}
+      {{- end -}}
     {{- end -}}
     { {{ join ", " $items }} }
   {{- else if kindIs "slice" . -}}
@@ -39,18 +49,16 @@ labels:
 {{/* The configuration file of all pods. Their environment adds the id, and what depends on it. */}}
 {{- define "tallykeep.config" -}}
   {{- $name := include "tallykeep.name" . -}}
-  {{- $namespace := .Release.Namespace -}}
   {{- $settings := deepCopy (.Values.settings | default dict) -}}
 
   {{- $nodes := list -}}
-  {{- range $id := untilStep 1 (int (add1 .Values.replicas)) 1 -}}
-    {{- $host := printf "%s-%d.%s-peers.%s.svc" $name $id $name $namespace -}}
-    {{- $nodes = append $nodes (dict "id" $id "http" (print $host ":7001") "peer" (print $host ":7101")) -}}
+  {{- range $index, $host := include "tallykeep.hosts" . | fromYamlArray -}}
+    {{- $nodes = append $nodes (dict "id" (add1 $index) "http" (print $host ":7001") "peer" (print $host ":7101")) -}}
   {{- end -}}
 
-  {{- /* The names in the nodes' certificates. localhost is for `kubectl port-forward`. */ -}}
-  {{- $service := printf "%s.%s" $name $namespace -}}
-  {{- $hosts := list $name $service (print $service ".svc") (print $service ".svc." .Values.clusterDomain) "localhost" -}}
+  {{- /* The names in the nodes' certificates. */ -}}
+  {{- $service := printf "%s.%s" $name .Release.Namespace -}}
+  {{- $hosts := list $name $service (print $service ".svc") (print $service ".svc." .Values.clusterDomain) -}}
   {{- $_ := set $settings "allowed_hosts" (concat $hosts ($settings.allowed_hosts | default list) | uniq) -}}
 
   {{- /* The data has its own folder, because a restore needs an empty one, and a volume may have lost+found. */ -}}

@@ -19,8 +19,10 @@ spec:
     metadata:
       labels: {{- include "tallykeep.selector" . | nindent 8 }}
       annotations:
-        # A node reads its configuration only when it starts.
-        checksum/config: {{ include "tallykeep.config" . | sha256sum | quote }}
+        # Not in a ConfigMap, which all pods share: a wrong setting then could stop each node that restarts, and not only
+        # the first pod of a rolling update.
+        tallykeep/config: |
+          {{- include "tallykeep.config" . | trim | nindent 10 }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
@@ -106,7 +108,7 @@ spec:
             # For commands that `kubectl exec` runs.
             - { name: TALLYKEEP_CA, value: /etc/tallykeep-tls/ca.crt }
             - name: TALLYKEEP_ENDPOINT
-              value: https://{{ $name }}-$(TALLYKEEP__ID).{{ $name }}-peers.{{ .Release.Namespace }}.svc:7001
+              value: https://{{ include "tallykeep.hosts" . | fromYamlArray | join ":7001,https://" }}:7001
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -128,7 +130,9 @@ spec:
             {{- end }}
       volumes:
         - name: config
-          configMap: { name: {{ $name }} }
+          downwardAPI:
+            items:
+              - { path: node.toml, fieldRef: { fieldPath: "metadata.annotations['tallykeep/config']" } }
         - name: tls
           secret:
             secretName: {{ .Values.tls.caSecret | default .Values.tls.certificatesSecret | quote }}
