@@ -168,10 +168,18 @@ def test_own_certificates_token_and_environment(release: Release, tmp_path: Path
 
 def test_a_scheduled_backup_restores_into_another_namespace(release: Release) -> None:
     create_ca(release)
-    seed = {"policies": [{"type": "login", "limits": ["5/1m"]}]}
-    release.helm("install", REQUIRED | {"replicas": 1, "settings": seed})
+    release.helm("install", REQUIRED | {"replicas": 1, "settings": {"backups": {"interval": "1s"}}})
     with running(release) as (pod,):
-        backup = max(wait_for(lambda: list(pod.volumes["data"].glob("backups/*.tar")))).read_bytes()
+
+        def backups() -> set[Path]:
+            files = pod.volumes["data"].glob("backups/*.tar")
+            return {file for file in files if not Path(f"{file}.partial").exists()}
+
+        client(release, operator_token(release), "policy put login 5/1m")
+        # The next backup may have begun before the policy.
+        earlier = backups()
+        wait_for(lambda: len(backups() - earlier) >= 2)
+    backup = max(backups()).read_bytes()
 
     new = Release(f"{release.namespace}-restored", release.folder)
     create_ca(new)
