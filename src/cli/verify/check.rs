@@ -395,6 +395,10 @@ impl<'a> Checker<'a> {
             return Err(wrong("it is of another log"));
         }
         self.trust(&proof.signed).map_err(|why| wrong(&why))?;
+        // Only the events before it show whether it was allowed.
+        if self.ledger_of(origin).is_some_and(|ledger| ledger.size <= proof.index) {
+            return Err(wrong("the ledger is truncated before it. Give a newer ledger"));
+        }
         let (extra, _) = entry_of(proof).map_err(|why| wrong(&why))?;
         let event = Event::parse(&extra.entry.text).filter(|_| extra.redaction.is_none());
         match event.ok_or_else(|| wrong("unknown event"))?.1 {

@@ -219,6 +219,21 @@ fn a_receipt_shows_that_a_ledger_is_not_the_newest() {
 }
 
 #[test]
+fn an_event_that_the_ledger_lacks_explains_no_missing_text() {
+    let removals: [fn(&mut Cluster); 2] = [|it| it.expire(1, 1), |it| it.redact(1, 1)];
+    for remove in removals {
+        let (mut cluster, _) = theft();
+        let before = cluster.bundle(0, 0);
+        cluster.event(&Event::Held { hold: "case".to_owned(), start_time: 0, end_time: u64::MAX });
+        remove(&mut cluster);
+        cluster.witness(0);
+        let files = [cluster.bundle(1, 0), before];
+        let verified = verdict(&cluster.policy(true), &files, false, Period::default());
+        assert_refused(verified, "the ledger is truncated");
+    }
+}
+
+#[test]
 fn an_archive_cannot_pass_for_a_mirror() {
     let mut cluster = Cluster::new(10);
     let day = cluster.open("day", "a");
