@@ -165,7 +165,7 @@ async fn a_log_can_be_verified_from_its_files_alone() {
     copy(&ledger, &[]).await;
     let verify = async |said: &str, code: i32| {
         let files = [&policy, &big, &ledger].map(|path| path.to_str().unwrap());
-        let command = ["verify", "--policy", files[0], files[1], files[2]];
+        let command = ["verify", "--policy", files[0], "--mirror", files[1], "--mirror", files[2]];
         let (ended, out, err) = run(&command).output().await;
         assert_eq!(ended, Some(code), "{out}{err}");
         assert!(format!("{out}{err}").contains(said), "{out}{err}");

@@ -46,14 +46,26 @@ pub(super) enum Kind {
 }
 
 impl Inputs {
-    pub fn find(paths: &[PathBuf], findings: &mut Vec<String>) -> Self {
+    /// Whether a folder is a mirror is the auditor's word, and not the folder's: a mirror has no texts.
+    pub fn find(paths: &[PathBuf], mirrors: &[PathBuf], findings: &mut Vec<String>) -> Self {
         let mut inputs = Self::default();
         for path in paths {
-            let found = if path.is_dir() {
-                inputs.has_archive |= !is_mirror(path);
+            let found = if is_mirror(path) {
+                Err(invalid(
+                    "this is a mirror, and not an archive. To check it, give it with --mirror",
+                ))
+            } else if path.is_dir() {
+                inputs.has_archive = true;
                 inputs.add_folder(path, None, 0, findings)
             } else {
                 Input::read(path).map(|input| inputs.files.push(input))
+            };
+            findings.extend(found.err().map(|error| about(path, error)));
+        }
+        for path in mirrors {
+            let found = match is_mirror(path) {
+                true => inputs.add_folder(path, None, 0, findings),
+                false => Err(invalid("not a mirror: it has no checkpoint")),
             };
             findings.extend(found.err().map(|error| about(path, error)));
         }

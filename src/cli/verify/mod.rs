@@ -41,12 +41,15 @@ const FINDINGS_SHOWN_MAX: usize = 100;
 /// Arguments of `tallykeep verify`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
-    /// Receipts of `GET /proof`, bundles of `tallykeep export --bundle`, folders of `tallykeep mirror`, or the folder of
-    /// an archive; `-` for standard input.
+    /// Receipts of `GET /proof`, bundles of `tallykeep export --bundle`, or the folder of an archive; `-` for standard
+    /// input.
     ///
     /// They are compared with each other. If the policy demands outside witnesses, one of them must have the ledger.
-    #[arg(required = true)]
+    #[arg(required_unless_present = "mirrors")]
     files: Vec<PathBuf>,
+    /// A folder of `tallykeep mirror`; repeat the option for several.
+    #[arg(long = "mirror", value_name = "FOLDER")]
+    mirrors: Vec<PathBuf>,
     /// The keys of the cluster and of its witnesses, as `GET /ledger/tlog/policy` has returned them.
     ///
     /// Get this file from somebody whom you trust, and keep it: whoever can replace it can forge a proof.
@@ -77,15 +80,19 @@ pub fn run(args: &Args) -> Result<bool, String> {
     }
     let policy =
         read_policy(&args.policy).map_err(|why| plain(&about(&args.policy, why)).into_owned())?;
-    let findings =
-        match verify(&policy, &args.files, Period { since_ms: args.since, until_ms: args.until }) {
-            Ok(lines) => {
-                // Whoever reads the output may have seen enough.
-                let _ = lines.iter().try_for_each(|line| writeln!(io::stdout(), "{}", plain(line)));
-                return Ok(true);
-            }
-            Err(findings) => findings,
-        };
+    let findings = match verify(
+        &policy,
+        &args.files,
+        &args.mirrors,
+        Period { since_ms: args.since, until_ms: args.until },
+    ) {
+        Ok(lines) => {
+            // Whoever reads the output may have seen enough.
+            let _ = lines.iter().try_for_each(|line| writeln!(io::stdout(), "{}", plain(line)));
+            return Ok(true);
+        }
+        Err(findings) => findings,
+    };
     for finding in findings.iter().take(FINDINGS_SHOWN_MAX) {
         eprintln!("tallykeep: NOT PROVEN: {}", plain(finding));
     }
@@ -101,9 +108,14 @@ fn read_policy(path: &Path) -> Result<Policy, String> {
 }
 
 /// Returns the lines that say what is proven, or else the reasons why not. Both may have any character.
-fn verify(policy: &Policy, paths: &[PathBuf], period: Period) -> Result<Vec<String>, Vec<String>> {
+fn verify(
+    policy: &Policy,
+    paths: &[PathBuf],
+    mirrors: &[PathBuf],
+    period: Period,
+) -> Result<Vec<String>, Vec<String>> {
     let mut findings = Vec::new();
-    let mut inputs = Inputs::find(paths, &mut findings);
+    let mut inputs = Inputs::find(paths, mirrors, &mut findings);
     // A period is about the logs that are given. If none is, it must not be proven of nothing.
     inputs.has_archive |= period != Period::default()
         && inputs

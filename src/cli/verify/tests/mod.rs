@@ -25,7 +25,7 @@ fn verdict(policy: &str, files: &[impl AsRef<[u8]>], is_archive: bool, period: P
         fs::write(&paths[number], file).unwrap();
     }
     let paths = if is_archive { vec![folder.path().to_owned()] } else { paths };
-    let verified = verify(&Policy::parse(policy)?, &paths, period);
+    let verified = verify(&Policy::parse(policy)?, &paths, &[], period);
     verified.map(|lines| lines.join("\n")).map_err(|findings| findings.join("\n"))
 }
 
@@ -247,6 +247,9 @@ fn an_archive_cannot_pass_for_a_mirror() {
     let folder = tempfile::tempdir().unwrap();
     let checkpoint = Reader::new(ledger.as_bytes()).unwrap().header().signed.to_text();
     fs::write(folder.path().join("checkpoint"), checkpoint).unwrap();
+    let as_archive = [folder.path().to_owned()];
+    let findings = verify(&Policy::parse(&policy).unwrap(), &as_archive, &[], Period::default());
+    assert!(findings.unwrap_err()[0].contains("this is a mirror, and not an archive"));
     // `mirror` is downloading.
     fs::create_dir_all(folder.path().join("incoming.partial/tile/0")).unwrap();
     fs::write(folder.path().join("incoming.partial/tile/0/000"), "").unwrap();
@@ -256,7 +259,7 @@ fn an_archive_cannot_pass_for_a_mirror() {
         fs::create_dir_all(folder.path().join(path).parent().unwrap()).unwrap();
         fs::write(folder.path().join(path), "forged").unwrap();
         let paths = [folder.path().to_owned()];
-        let findings = verify(&Policy::parse(&policy).unwrap(), &paths, Period::default());
+        let findings = verify(&Policy::parse(&policy).unwrap(), &[], &paths, Period::default());
         let findings = findings.unwrap_err().join("\n");
         assert!(findings.contains(path) && !findings.contains("partial/tile"), "{findings}");
     }
@@ -633,7 +636,7 @@ fn the_files_of_an_archive_cannot_change_places() {
             fs::write(path, bundle).unwrap();
         }
         let policy = Policy::parse(&cluster.policy(true)).unwrap();
-        let verified = verify(&policy, &[folder.path().to_owned()], Period::default());
+        let verified = verify(&policy, &[folder.path().to_owned()], &[], Period::default());
         verified.map(|lines| lines.join("\n")).map_err(|findings| findings.join("\n"))
     };
     assert_proven(check([0, 1, 2]), "the archive has 2 logs");
