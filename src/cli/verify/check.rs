@@ -288,6 +288,7 @@ impl<'a> Checker<'a> {
         let mut recorded = None;
         if let (Trust::Ledger, Some((records, log))) = (&trust, self.recorded(origin)) {
             recorded = records.check_time(log, proof.index, &leaf)?;
+            records.check_expiry(log, proof.index, leaf.at_ms..=leaf.at_ms)?;
         }
         let mut missing = Missing::default();
         missing

@@ -61,6 +61,8 @@ pub(super) struct Moment {
     pub latest_ms: u64,
     /// See [`Witnessed::at_ms`].
     pub witnessed_ms: Option<u64>,
+    /// See [`Witnessed::lacked_at_ms`].
+    lacked_ms: Option<u64>,
 }
 
 struct Hold {
@@ -89,6 +91,7 @@ impl Records {
                 at_ms,
                 latest_ms: latest_times[index as usize],
                 witnessed_ms: witnessed.at_ms(index),
+                lacked_ms: witnessed.lacked_at_ms(index).filter(|at_ms| *at_ms >= since_ms),
             };
             if let Event::ClockMoved { from_time, to_time, .. } = event
                 && to_time < from_time
@@ -315,6 +318,15 @@ impl Records {
             ));
         }
         let added_ms = leaf.added_ms();
+        if let Some(lacked_ms) =
+            first.lacked_ms.filter(|at_ms| added_ms.saturating_add(DIFFERENCE_MS_MAX) < *at_ms)
+        {
+            let [dated, signed] = [added_ms, lacked_ms].map(show);
+            return Err(format!(
+                "entry {} is backdated to {dated}: a witness has signed the ledger without it at {signed}",
+                index + 1
+            ));
+        }
         let from_ms = self.earliest_between(before, first);
         if (from_ms..=first.at_ms).contains(&added_ms) {
             return Ok(Some(first));

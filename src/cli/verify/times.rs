@@ -23,6 +23,8 @@ pub(super) struct Witnessed {
     marks: Vec<(u64, u64)>,
     /// For each of them, the earliest time of that one and all larger ones.
     earliest_ms: Vec<u64>,
+    /// For each of them, the latest time of that one and all smaller ones.
+    latest_ms: Vec<u64>,
 }
 
 impl Witnessed {
@@ -38,7 +40,18 @@ impl Witnessed {
         for at in (1..earliest_ms.len()).rev() {
             earliest_ms[at - 1] = earliest_ms[at - 1].min(earliest_ms[at]);
         }
-        Self { marks, earliest_ms }
+        let latest = |latest_ms: &mut u64, (_, at_ms): &(u64, u64)| {
+            *latest_ms = *at_ms.max(latest_ms);
+            Some(*latest_ms)
+        };
+        let latest_ms = marks.iter().scan(0, latest).collect();
+        Self { marks, earliest_ms, latest_ms }
+    }
+
+    /// When a witness has last signed the ledger without the event with this index.
+    pub fn lacked_at_ms(&self, event: u64) -> Option<u64> {
+        let lacking = self.marks.partition_point(|(size, _)| *size <= event);
+        self.latest_ms[..lacking].last().copied()
     }
 
     /// When a witness had the event with this index, at the latest.

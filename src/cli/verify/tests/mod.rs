@@ -350,6 +350,34 @@ fn a_false_date_in_a_head_lets_no_entry_expire() {
 }
 
 #[test]
+fn a_live_entry_cannot_be_backdated_by_an_event_that_allows_imports() {
+    for event in [Event::Imported, Event::Sealed] {
+        let (mut cluster, _) = theft();
+        let old_ms = cluster.now_ms;
+        cluster.now_ms += 5 * DAY_MS;
+        cluster.witness(0);
+        let kept = cluster.bundle(0, 0);
+        cluster.add(1, old_ms, r#""type":"made up""#, None);
+        cluster.head(1, event);
+        for file in [cluster.bundle(1, 0), cluster.receipt(1, 2).to_text()] {
+            assert_refused(witnessed(&cluster, &[file, kept.clone()]), "entry 3 is backdated");
+        }
+    }
+}
+
+#[test]
+fn a_receipt_shows_that_its_entry_has_expired_early() {
+    let mut cluster = Cluster::new(10);
+    let log = cluster.open("tenant", "a");
+    cluster.add(log, cluster.now_ms, r#""type":"old""#, None);
+    cluster.now_ms += 31 * DAY_MS;
+    cluster.log(log, &["theft", "later"]);
+    let receipt = cluster.receipt(log, 1).to_text();
+    cluster.expire(log, 2);
+    assert_refused(witnessed(&cluster, &[receipt]), "entry 2 was removed before");
+}
+
+#[test]
 fn the_ledger_alone_shows_a_redaction_during_a_hold() {
     let (mut cluster, _) = theft();
     let (start_time, end_time) = (cluster.now_ms, u64::MAX);
