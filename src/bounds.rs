@@ -28,8 +28,8 @@ pub const WITNESSES_MAX: usize = 8;
 pub const SPANS_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The default lifetime of a new node certificate, in days.
 pub const CERTIFICATE_DAYS_DEFAULT: u32 = 365;
-/// The lifetime of a new CA, in days.
-pub const CA_DAYS: u32 = 3652;
+/// The least `tls.ca.lifetime`, in ms. A third of it is twice the time between two looks at the certificates.
+pub const CERTIFICATE_LIFETIME_MS_MIN: u64 = 30 * 1000;
 /// The memory of a node with default settings, whatever its clients do. `config/memory.rs` adds up the parts, and
 /// `tests/cluster/greedy.rs` measures a node.
 pub const MEMORY_BYTES_MAX: usize = 1024 * 1024 * 1024;

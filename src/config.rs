@@ -16,6 +16,7 @@ mod policies;
 mod quotas;
 mod reference;
 mod schema;
+mod shared;
 mod sources;
 mod telemetry;
 mod tls;
@@ -59,9 +60,10 @@ pub use policies::PolicySettings;
 pub use quotas::QuotaSettings;
 pub use reference::page;
 pub use schema::Millis;
+pub use shared::{CA_CERTIFICATE, CA_KEY, OPERATOR_TOKEN, wrangler_name};
 pub use sources::Overrides;
 pub use telemetry::TelemetrySettings;
-pub use tls::{CertificateFiles, Exposed, PeerFiles, TlsSettings};
+pub use tls::{CaFiles, CertificateFiles, Exposed, PeerFiles, TlsSettings};
 
 /// The settings of one node.
 #[serde_inline_default]
@@ -118,7 +120,8 @@ pub struct Settings {
     pub connections_per_address_max: Option<usize>,
     /// More host names, without ports, by which clients reach this node, such as the name of a proxy or a service.
     /// Without `[auth]`, requests to unknown host names are refused ([why](../operations/security.md#web-pages)). The
-    /// names in `nodes`, IP addresses, `localhost` and names without a dot are always allowed.
+    /// names in `nodes`, IP addresses, `localhost` and names without a dot are always allowed. With `[tls.ca]`, these
+    /// names are in the node's certificate.
     #[serde(default)]
     pub allowed_hosts: Vec<String>,
     /// With `draft-12`, answers to checks have the headers `RateLimit` and `RateLimit-Policy`, as this revision of the
@@ -129,6 +132,11 @@ pub struct Settings {
     /// Allow other machines to connect without TLS or tokens, as `serve --insecure` does.
     #[serde(default)]
     pub insecure: bool,
+    /// Whether nodes with empty data folders start a new cluster, once all of `nodes` answer. With `false`, which
+    /// `tallykeep init` and `join` write, such a node waits for a cluster that has it as a member. `nodes` then need not
+    /// be complete.
+    #[serde_inline_default(true)]
+    pub bootstrap: bool,
     /// All nodes of the cluster, including this one, with the same list on each. No address may occur twice. The list
     /// decides which nodes belong to the cluster only while a node has no log yet. Afterwards, `tallykeep members`
     /// shows and changes the members.
@@ -312,7 +320,9 @@ impl Settings {
 
     /// Makes all relative paths start at `folder`.
     fn relative_to(&mut self, folder: &Path) {
-        let paths = [Some(&mut self.data), self.wrangler.as_mut(), self.telemetry.ca.as_mut()];
+        let token = self.auth.as_mut().and_then(|auth| auth.operator_token_file.as_mut());
+        let paths =
+            [Some(&mut self.data), self.wrangler.as_mut(), self.telemetry.ca.as_mut(), token];
         for path in paths.into_iter().flatten().chain(self.tls.paths()) {
             *path = folder.join(&*path);
         }

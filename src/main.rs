@@ -9,7 +9,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 use tokio::signal::unix::{SignalKind, signal};
 
-use tallykeep::commands::{certs, check_config, manual, recover, restore, salvage};
+use tallykeep::commands::{certs, check_config, manual, recover, restore, salvage, setup};
 use tallykeep::config::{Overrides, Settings};
 use tallykeep::os::{
     self,
@@ -36,6 +36,16 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
+    /// Make this machine the first node of a new cluster, with TLS, tokens and backups.
+    ///
+    /// The command writes the configuration, starts the node, and prints the `tallykeep join` commands for the other
+    /// machines. If it is interrupted, run it again. See docs/operations/install.md.
+    Init(setup::Init),
+    /// Make this machine a node of a running cluster.
+    ///
+    /// The command writes the configuration, starts the node, and waits until it has a vote. If it is interrupted, run
+    /// it again. See docs/operations/install.md.
+    Join(setup::Join),
     /// Run a node of a cluster.
     ///
     /// An environment variable overrides a setting of the file: `TALLYKEEP__ID` is `id`, and
@@ -157,6 +167,9 @@ enum Command {
 }
 
 fn main() -> ExitCode {
+    if let Some(node) = setup::local_node() {
+        node.make_default();
+    }
     let command = Arguments::parse().command;
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
@@ -170,6 +183,11 @@ fn main() -> ExitCode {
 
 async fn run(command: Command) -> ExitCode {
     match command {
+        Command::Init(args) => {
+            telemetry::init(LogFormat::Text);
+            cli::end(setup::init(args).await)
+        }
+        Command::Join(args) => cli::end(setup::join(args).await),
         Command::Serve { config, overrides, insecure, log_format } => {
             telemetry::init(log_format);
             // From here on it does not end the process. It only reloads certificates, if there are any.

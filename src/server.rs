@@ -200,10 +200,12 @@ async fn serve_data(
     let joining = node.clone();
     let mut joined = tokio::spawn(async move { joining.join().await });
 
-    let auth = settings
-        .auth
-        .as_ref()
-        .map(|auth| Auth { operators: &auth.operator_sha256, record_reads: auth.record_reads });
+    let shared = settings.tls.ca.as_ref().and_then(|_| settings.shared().ok());
+    let auth = settings.auth.as_ref().map(|auth| Auth {
+        operators: &auth.operator_sha256,
+        record_reads: auth.record_reads,
+        shared: shared.as_ref(),
+    });
     for binding in bindings.left_out() {
         tracing::warn!("the wrangler file also binds {binding}, which tallykeep does not serve");
     }
@@ -385,15 +387,15 @@ impl Certificates {
     fn load(settings: &Settings) -> Result<Self, ServeError> {
         let refused = |listener| move |source| ServeError::Tls { listener, source };
         let mut certificates = Self { peers: None, clients: None, watched: Vec::new() };
-        if let Some(files) = settings.tls.peers.clone() {
-            let (peers, contents) = PeerTls::load(files.into(), &settings.cluster, settings.id)
-                .map_err(refused("peers"))?;
+        if let Some(files) = settings.peer_files() {
+            let (peers, contents) =
+                PeerTls::load(files, &settings.cluster, settings.id).map_err(refused("peers"))?;
             let peers = Arc::new(peers);
             certificates.watched.push((peers.clone(), contents));
             certificates.peers = Some(peers);
         }
-        if let Some(files) = settings.tls.clients.clone() {
-            let (clients, contents) = ClientTls::load(files.into()).map_err(refused("clients"))?;
+        if let Some(files) = settings.client_files() {
+            let (clients, contents) = ClientTls::load(files).map_err(refused("clients"))?;
             let clients = Arc::new(clients);
             certificates.watched.push((clients.clone(), contents));
             certificates.clients = Some(clients);
@@ -439,6 +441,7 @@ fn raft_settings(settings: &Settings) -> RaftSettings {
         cluster: settings.cluster.clone(),
         id: settings.id,
         members: members(settings),
+        bootstrap: settings.bootstrap,
         dir: settings.data.clone(),
         heartbeat_ms: settings.raft.heartbeat_ms,
         election_min_ms: settings.raft.election_min_ms,

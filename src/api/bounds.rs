@@ -8,6 +8,12 @@ pub const TOKEN_PLACES_MAX: usize = 16;
 pub const TOKEN_BYTES_MAX: usize = 128;
 /// Maximum lifetime of an expiring API token: ten years.
 pub const TOKEN_TTL_MS_MAX: u64 = RETENTION_MS_MAX;
+/// The default lifetime of a join token: one hour.
+pub const JOIN_TOKEN_TTL_MS_DEFAULT: u64 = 60 * 60 * 1000;
+/// Maximum lifetime of a join token: a week.
+pub const JOIN_TOKEN_TTL_MS_MAX: u64 = 7 * 24 * JOIN_TOKEN_TTL_MS_DEFAULT;
+/// Minimum length of the secret by which a machine shows that it is the one that has used a join token.
+pub const JOIN_SECRET_BYTES_MIN: usize = 32;
 /// The greatest rate limit of an API token, in requests per second.
 pub const TOKEN_REQUESTS_PER_SECOND_MAX: u32 = 1_000_000;
 /// Bytes of a backup that are read and written at a time.

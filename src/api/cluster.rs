@@ -208,6 +208,8 @@ pub struct Certificate {
     /// When the CA for the other side's certificates expires, in ms since the Unix epoch. Null if the other side needs
     /// no certificate.
     pub ca_not_after: Option<u64>,
+    /// Whether the node renews the certificate by itself. If so, `caNotAfter` is of the CA that issues it.
+    pub renews: bool,
 }
 
 /// An outside witness, as the answering node sees it.

@@ -14,6 +14,7 @@ mod clock;
 mod cluster;
 mod domains;
 mod entries;
+mod join;
 mod legal_holds;
 mod limiters;
 mod log;
@@ -32,6 +33,7 @@ pub use cluster::{
 };
 pub use domains::{DomainPolicy, Domains, PolicyChange, PolicyChanges};
 pub use entries::{Alteration, Entry, ImportedEntry, LogEntry};
+pub use join::{Admission, Candidate, CreatedJoinToken, JoinToken, JoinTtlMs, NewJoinToken};
 pub use legal_holds::{LegalHold, LegalHolds, NewLegalHold};
 pub use limiters::{
     AppliedLimits, Check, CheckResult, CheckResults, Commit, Decision, EXAMPLE_RESERVATION,

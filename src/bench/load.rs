@@ -224,7 +224,7 @@ async fn nodes(endpoints: &Endpoints) -> Result<Vec<Node>, Error> {
 
 /// The trusted CAs. Reads the file, or the system's CAs, only if an endpoint uses TLS.
 fn trust(endpoints: &Endpoints) -> Result<Trust, Error> {
-    let trust = match &endpoints.ca {
+    let trust = match endpoints.ca() {
         _ if !endpoints.has_tls() => Ok(Trust::nobody()),
         Some(path) => Trust::file(path).map_err(|error| error.to_string()),
         None => Trust::system(),

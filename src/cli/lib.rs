@@ -15,6 +15,7 @@ mod filters;
 mod hold;
 mod holdings;
 mod import;
+pub mod join;
 mod limiter;
 mod log;
 mod members;
@@ -43,7 +44,7 @@ use futures_util::future::BoxFuture;
 pub use backup::bar;
 pub use error::Error;
 pub use holdings::ClusterLogs;
-pub use nodes::Endpoints;
+pub use nodes::{Endpoints, LocalNode};
 pub use summary::{Audit, Latencies, Latency, Percentiles, Summary};
 pub use terminal::{plain, print_summary};
 

@@ -11,9 +11,11 @@ use futures_util::stream::FuturesUnordered;
 use serde::de::IgnoredAny;
 use tokio::time::{Instant, sleep, timeout};
 
-use tallykeep_api::{Change, Changed, Member, View};
+use tallykeep_api::{Change, Changed, JoinTtlMs, Member, NewJoinToken, View};
 use tallykeep_client::{Client, Request};
+use tallykeep_types::duration;
 
+use super::join::Cluster;
 use super::terminal::columns;
 use super::{Endpoints, Error};
 use crate::bounds::{CLIENT_RETRY_INTERVAL, COMMAND_TIMEOUT};
@@ -36,7 +38,19 @@ pub struct Args {
 enum Command {
     /// List the nodes of the cluster.
     List,
-    /// Add a node, which gets a vote once it has caught up.
+    /// Print the `tallykeep join` command for one more machine.
+    ///
+    /// It works once. Whoever runs it gets the CA's key and the operator's token, so only that token can create it. Until
+    /// it expires, `tallykeep tokens` lists and revokes it.
+    JoinToken {
+        /// The id of a node that the new one replaces, for example after its machine was lost.
+        #[arg(long, value_name = "ID")]
+        replace: Option<u64>,
+        /// How long the token is valid, at most a week; by default an hour.
+        #[arg(long, value_name = "TIME", value_parser = lifetime)]
+        expires_in: Option<JoinTtlMs>,
+    },
+    /// Add a node with a hand-written configuration, which gets a vote once it has caught up.
     ///
     /// Start the new node first, with an empty data folder. Its configuration must list the new node and at least one
     /// node of the cluster.
@@ -52,7 +66,7 @@ enum Command {
         #[arg(long)]
         unsafe_without_quorum: bool,
     },
-    /// Replace a node with a new one, for example after its machine was lost.
+    /// Replace a node with a new one that has a hand-written configuration, for example after its machine was lost.
     Replace {
         /// The id of the node to replace.
         old: u64,
@@ -82,6 +96,10 @@ struct NewNode {
     timeout: u64,
 }
 
+fn lifetime(text: &str) -> Result<JoinTtlMs, String> {
+    JoinTtlMs::new(duration::parse_ms(text)?).map_err(|_| "must be from 1ms to 7days".to_owned())
+}
+
 /// Runs the command, and prints the nodes of the cluster after it.
 ///
 /// After a change, the leader's list is printed: another node may not have it yet.
@@ -92,6 +110,10 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let client = args.endpoints.client(COMMAND_TIMEOUT)?;
     let table = match &args.command {
         Command::List => list(&client).await?,
+        Command::JoinToken { replace, expires_in } => {
+            let wanted = NewJoinToken { replaces: *replace, ttl_ms: *expires_in };
+            Cluster(client).join_command(&wanted).await? + "\n"
+        }
         Command::Add(new) => {
             add(&client, new).await?;
             promote(&client, new, None).await?
@@ -129,9 +151,9 @@ async fn promote(client: &Client, new: &NewNode, old: Option<u64>) -> Result<Str
 }
 
 /// The error code of a step for a node that does not answer yet.
-const NOT_REACHED: &str = "node_not_reached";
+pub(super) const NOT_REACHED: &str = "node_not_reached";
 /// The error code of a step for a node that has not caught up yet.
-const NOT_CAUGHT_UP: &str = "not_caught_up";
+pub(super) const NOT_CAUGHT_UP: &str = "not_caught_up";
 
 /// Executes a step, and retries it as long as it fails with the temporary error `passing`.
 async fn take_when(
@@ -235,7 +257,7 @@ fn statuses(nodes: &[tallykeep_api::Node]) -> String {
     columns(&rows)
 }
 
-fn changes(members: &[Member]) -> String {
+pub(super) fn changes(members: &[Member]) -> String {
     let mut rows = vec![["NODE", "VOTE", "HTTP", "PEER"].map(String::from)];
     rows.extend(members.iter().map(cells));
     columns(&rows)

@@ -1,6 +1,7 @@
 //! The addresses of the nodes, and the client for them.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use reqwest::Url;
@@ -11,10 +12,36 @@ use tallykeep_types::bounds::IDEMPOTENCY_KEY_BYTES_MAX;
 use super::Error;
 use crate::bounds::{CLIENT_TIMEOUT, COMMAND_KEY_MARGIN, COMMAND_TIMEOUT_MAX};
 
+/// The nodes of `scripts/cluster.sh`.
+const DEVELOPMENT: [&str; 3] =
+    ["http://127.0.0.1:7001", "http://127.0.0.1:7002", "http://127.0.0.1:7003"];
+
+static LOCAL: OnceLock<LocalNode> = OnceLock::new();
+
+/// The node that `tallykeep init` or `join` has set up on this machine.
+#[derive(Clone, Debug)]
+pub struct LocalNode {
+    /// `https://host:port`
+    pub url: String,
+    /// The path of its CA's certificate; `None` for the system's CAs.
+    pub ca: Option<PathBuf>,
+    /// The path of the operator's token.
+    pub token_file: PathBuf,
+}
+
+impl LocalNode {
+    /// Makes this node the default of [`Endpoints`] that are parsed from now on. Only the first call counts.
+    pub fn make_default(self) {
+        LOCAL.get_or_init(|| self);
+    }
+}
+
 /// Where the nodes are.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Endpoints {
     /// URL of a node; separate several with commas, or repeat the option.
+    ///
+    /// After `tallykeep init` or `join`, the default is this machine's node, with its CA and the operator's token.
     #[arg(
         long = "endpoint",
         global = true,
@@ -22,7 +49,7 @@ pub struct Endpoints {
         env = "TALLYKEEP_ENDPOINT",
         value_delimiter = ',',
         value_parser = endpoint,
-        default_values = ["http://127.0.0.1:7001", "http://127.0.0.1:7002", "http://127.0.0.1:7003"]
+        default_values = LOCAL.get().map_or(DEVELOPMENT.to_vec(), |local| vec![&local.url])
     )]
     pub urls: Vec<Url>,
     /// PEM file with the CA to trust for https://, instead of the system's CAs.
@@ -62,10 +89,11 @@ impl Endpoints {
         if let Some(token) = self.token()? {
             client = client.token(token);
         }
-        if let Some(path) = self.ca.as_ref().filter(|_| self.has_tls()) {
+        if let Some(path) = self.ca().filter(|_| self.has_tls()) {
             let read = std::fs::read(path);
-            client = client
-                .ca_certificate(read.map_err(|source| Error::File { path: path.clone(), source })?);
+            client = client.ca_certificate(
+                read.map_err(|source| Error::File { path: path.to_owned(), source })?,
+            );
         }
         Ok(client.build()?)
     }
@@ -75,7 +103,7 @@ impl Endpoints {
     /// # Errors
     /// If its file cannot be read, or it is not a valid token.
     pub fn token(&self) -> Result<Option<String>, Error> {
-        let token = match &self.token_file {
+        let token = match self.token_file() {
             Some(path) => {
                 let read = std::fs::read_to_string(path);
                 let text = read.map_err(|source| Error::File { path: path.clone(), source })?;
@@ -89,6 +117,27 @@ impl Endpoints {
         // The message does not contain the text, because it may still be a secret.
         let wrong = || Error::Setting("the token must consist of visible ASCII characters".into());
         if token.as_ref().is_none_or(is_token) { Ok(token) } else { Err(wrong()) }
+    }
+
+    /// The file with the CA to trust, if there is one.
+    pub fn ca(&self) -> Option<&Path> {
+        self.ca.as_ref().or_else(|| self.local()?.ca.as_ref()).map(PathBuf::as_path)
+    }
+
+    fn token_file(&self) -> Option<&PathBuf> {
+        let own = self.local().filter(|_| self.token.is_none()).map(|local| &local.token_file);
+        self.token_file.as_ref().or(own)
+    }
+
+    /// Another member of the same cluster, with the same CA and token.
+    pub(super) fn of_member(&self, url: Url) -> Self {
+        let (ca, token_file) = (self.ca().map(Path::to_owned), self.token_file().cloned());
+        Self { urls: vec![url], ca, token_file, token: self.token.clone() }
+    }
+
+    /// This machine's node, if no other is asked: its token must not go anywhere else.
+    fn local(&self) -> Option<&'static LocalNode> {
+        LOCAL.get().filter(|local| endpoint(&local.url).is_ok_and(|url| self.urls == [url]))
     }
 
     /// Whether an endpoint uses TLS.

@@ -44,7 +44,7 @@ enum Command {
         /// The token's name, which no other active token may have.
         name: Name,
         /// What the token allows; repeat the option for several scopes.
-        #[arg(long = "scope", value_name = "SCOPE", required = true, value_parser = PossibleValuesParser::new(Scopes::NAMES))]
+        #[arg(long = "scope", value_name = "SCOPE", required = true, value_parser = PossibleValuesParser::new(Scopes::NAMES.iter().filter(|name| **name != "join")))]
         scopes: Vec<String>,
         /// Restrict the token to this binding; repeat the option for several bindings.
         ///

@@ -6,3 +6,4 @@ pub mod manual;
 pub mod recover;
 pub mod restore;
 pub mod salvage;
+pub mod setup;

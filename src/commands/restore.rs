@@ -20,6 +20,11 @@ use crate::config::Settings;
 use crate::os;
 use crate::server::{members, open_any_stores};
 
+/// What an operator must know after a restore.
+pub(super) const AFTERWARDS: &str = "Texts that were redacted after this backup are back, and later legal holds are gone. \
+    Before clients return, run `tallykeep redact --from-ledger FILE` with the newest copy of the old cluster's /ledger. See \
+    docs/operations/backup.md.";
+
 /// Reads all of a backup, and says what it holds. `source` is a file, a folder or a URL: see [`find`].
 ///
 /// # Errors
@@ -48,41 +53,9 @@ pub async fn check(source: &Path) -> io::Result<()> {
 /// was.
 pub async fn run(settings: Settings, source: &Path, any_cluster: bool) -> io::Result<()> {
     let file = find(source, (!any_cluster).then_some(&settings.cluster)).await?;
-    let reader = read(&file, Reader::open).await?;
-    let contents = reader.contents().clone();
-    check_fit(&settings, &contents, any_cluster)?;
-    os::check_owner(&settings.data)?;
-    let restoring = Restoring::begin(&settings.data)?;
-    let (free, wanted) = (disk_space(&settings.data)?.free, contents.state_bytes());
-    if free < wanted {
-        let message = format!(
-            "not enough disk space: the state needs {}, and {} has {} free",
-            HumanBytes(wanted),
-            settings.data.display(),
-            HumanBytes(free)
-        );
-        return Err(io::Error::new(ErrorKind::StorageFull, message));
-    }
-    let stores = open_any_stores(&settings).await?;
-    let unpacked = tokio::task::spawn_blocking(move || {
-        let id = unpack(reader, &stores)?;
-        Ok::<_, io::Error>((id, stores))
-    });
-    let unpacked = unpacked.await.map_err(io::Error::other)?;
-    let (id, stores) = unpacked.map_err(|error| of(&file, &error))?;
-    let (node, nodes) = (settings.id, members(&settings));
-    let ids: Vec<String> = nodes.keys().map(u64::to_string).collect();
-    let whose = (settings.cluster.as_str(), node);
-    tallykeep_raft::initialize_restored(&stores, id.clone(), &contents, whose, nodes).await?;
-    let closed = tokio::task::spawn_blocking(move || {
-        let (log, state, _) = stores;
-        // Every row is read, so that none is damaged.
-        let (_, hash) = state.content_hash(&|| true)?;
-        log.close()?;
-        Ok::<_, io::Error>(hash)
-    });
-    let hash = closed.await.map_err(io::Error::other)??;
-    restoring.finish()?;
+    let (contents, id, hash) = restore(&settings, &file, any_cluster).await?;
+    let ids: Vec<String> = members(&settings).keys().map(u64::to_string).collect();
+    let node = settings.id;
     println!(
         "node {node} has the state of cluster {:?} at entry {} of term {}, {}",
         contents.cluster,
@@ -99,12 +72,56 @@ pub async fn run(settings: Settings, source: &Path, any_cluster: bool) -> io::Re
          this backup and started.",
         ids.join(", ")
     );
-    println!(
-        "Texts that were redacted after this backup are back, and later legal holds are gone. Before clients return, \
-         run `tallykeep redact --from-ledger FILE` with the newest copy of the old cluster's /ledger. See \
-         docs/operations/backup.md."
-    );
+    println!("{AFTERWARDS}");
     Ok(())
+}
+
+/// Fills the data folder from `file`. Returns what the backup holds, its id, and the hash of the restored state.
+pub(super) async fn restore(
+    settings: &Settings,
+    file: &BackupFile,
+    any_cluster: bool,
+) -> io::Result<(Contents, String, [u8; 32])> {
+    let reader = read(file, Reader::open).await?;
+    let contents = reader.contents().clone();
+    check_fit(settings, &contents, any_cluster)?;
+    os::check_owner(&settings.data)?;
+    let restoring = Restoring::begin(&settings.data)?;
+    let (free, wanted) = (disk_space(&settings.data)?.free, contents.state_bytes());
+    if free < wanted {
+        let message = format!(
+            "not enough disk space: the state needs {}, and {} has {} free",
+            HumanBytes(wanted),
+            settings.data.display(),
+            HumanBytes(free)
+        );
+        return Err(io::Error::new(ErrorKind::StorageFull, message));
+    }
+    let stores = open_any_stores(settings).await?;
+    let unpacked = tokio::task::spawn_blocking(move || {
+        let id = unpack(reader, &stores)?;
+        Ok::<_, io::Error>((id, stores))
+    });
+    let unpacked = unpacked.await.map_err(io::Error::other)?;
+    let (id, stores) = unpacked.map_err(|error| of(file, &error))?;
+    let (node, nodes) = (settings.id, members(settings));
+    let whose = (settings.cluster.as_str(), node);
+    tallykeep_raft::initialize_restored(&stores, id.clone(), &contents, whose, nodes).await?;
+    let closed = tokio::task::spawn_blocking(move || {
+        let (log, state, _) = stores;
+        // Every row is read, so that none is damaged.
+        let (_, hash) = state.content_hash(&|| true)?;
+        log.close()?;
+        Ok::<_, io::Error>(hash)
+    });
+    let hash = closed.await.map_err(io::Error::other)??;
+    restoring.finish()?;
+    Ok((contents, id, hash))
+}
+
+/// The name of the cluster whose backup this is.
+pub(super) async fn cluster_of(file: &BackupFile) -> io::Result<String> {
+    Ok(read(file, Reader::open).await?.contents().cluster.clone())
 }
 
 /// Whether a backup is for the cluster of these settings.

@@ -1,6 +1,8 @@
 //! `[auth]`: requires API tokens from clients, and lists the operators' tokens, which a node accepts without its
 //! cluster.
 
+use std::path::PathBuf;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -15,6 +17,9 @@ pub struct AuthSettings {
     #[serde(serialize_with = "write_hashes", deserialize_with = "read_hashes")]
     #[schemars(with = "Vec<String>", length(min = 1, max = 8))]
     pub operator_sha256: Vec<[u8; 32]>,
+    /// The path of a file with an operator's token. `tallykeep join` copies it to new machines, and commands on this
+    /// machine use it. The node accepts the token only if `operator_sha256` has its hash.
+    pub operator_token_file: Option<PathBuf>,
     /// Write to the [admin audit log](../operations/tokens.md#who-did-what) who has read entries of audit logs, and
     /// which. Each read then costs two entries.
     #[serde(default)]

@@ -68,6 +68,11 @@ impl Settings {
         Ok(Self { data: overrides.data.unwrap_or(settings.data), ..settings })
     }
 
+    /// The settings that the file at `path` would have with the contents `text`, without the environment.
+    pub(crate) fn from_text(path: &Path, text: &str) -> Result<Self, SettingsError> {
+        Self::parse(path, text, &[])
+    }
+
     /// The settings of the file at `path`, whose contents are `text`, with those that are `given`.
     pub(super) fn parse(path: &Path, text: &str, given: &[Given]) -> Result<Self, SettingsError> {
         let in_file = |mut error: toml::de::Error| {

@@ -1,26 +1,51 @@
 //! The TLS settings, and which listeners are exposed without TLS or tokens.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use serde_inline_default::serde_inline_default;
 
-use tallykeep_tls::{Files, check_cluster_name};
+use tallykeep_tls::bounds::CA_DAYS;
+use tallykeep_tls::{Files, Issuance, check_cluster_name};
 
-use super::Settings;
+use super::{Millis, Settings};
+use crate::bounds::{CERTIFICATE_DAYS_DEFAULT, CERTIFICATE_LIFETIME_MS_MIN};
+
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// `[tls]`
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TlsSettings {
+    /// The cluster's own CA, from `tallykeep init` or `tallykeep certs init`. With it, the node issues and renews the
+    /// certificate of each listener that has no table of its own. The certificate is for the hosts in this node's `http`
+    /// and in `allowed_hosts`, and for localhost. You can replace the files while the node runs.
+    pub ca: Option<CaFiles>,
     /// PEM files for TLS between nodes. With them, each node proves to the others which node it is. You can replace the
-    /// files while the node runs. Without this table, a node listens for other nodes only on loopback, unless
+    /// files while the node runs. Without this table or `[tls.ca]`, a node listens for other nodes only on loopback, unless
     /// `insecure` is set.
     pub peers: Option<PeerFiles>,
     /// PEM files for TLS with clients, which then connect to `https://`. You can replace the files while the node runs.
-    /// Without this table, a node listens for clients only on loopback, unless `insecure` is set.
+    /// Without this table or `[tls.ca]`, a node listens for clients only on loopback, unless `insecure` is set.
     pub clients: Option<CertificateFiles>,
+}
+
+/// `[tls.ca]`
+#[serde_inline_default]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CaFiles {
+    /// The path of the CA's certificate. Other nodes may have certificates of any CA in this file.
+    pub certificate: PathBuf,
+    /// The path of the CA's private key.
+    pub key: PathBuf,
+    /// How long the node's certificates are valid. It renews them after a third of that time, and at each start.
+    #[serde_inline_default(Millis(u64::from(CERTIFICATE_DAYS_DEFAULT) * DAY_MS))]
+    #[schemars(range(min = CERTIFICATE_LIFETIME_MS_MIN, max = CA_DAYS as u64 * DAY_MS))]
+    pub lifetime: Millis,
 }
 
 /// `[tls.peers]`
@@ -55,23 +80,12 @@ impl TlsSettings {
             .clients
             .iter_mut()
             .flat_map(|clients| [&mut clients.certificate, &mut clients.key]);
-        peers.chain(clients)
+        let ca = self.ca.iter_mut().flat_map(|ca| [&mut ca.certificate, &mut ca.key]);
+        peers.chain(clients).chain(ca)
     }
 
     pub(super) fn validate(&self, cluster: &str) -> Result<(), String> {
-        if self.peers.is_some() { check_cluster_name(cluster) } else { Ok(()) }
-    }
-}
-
-impl From<PeerFiles> for Files {
-    fn from(PeerFiles { ca, certificate, key }: PeerFiles) -> Self {
-        Self { ca: Some(ca), certificate, key }
-    }
-}
-
-impl From<CertificateFiles> for Files {
-    fn from(CertificateFiles { certificate, key }: CertificateFiles) -> Self {
-        Self { ca: None, certificate, key }
+        if self.peers.is_some() || self.ca.is_some() { check_cluster_name(cluster) } else { Ok(()) }
     }
 }
 
@@ -87,10 +101,40 @@ pub struct Exposed<'a> {
 }
 
 impl Settings {
+    /// The files for TLS between nodes, if they use it.
+    pub fn peer_files(&self) -> Option<Files> {
+        let Some(PeerFiles { ca, certificate, key }) = self.tls.peers.clone() else {
+            return self
+                .ca_files()
+                .map(|files| Files { ca: Some(files.certificate.clone()), ..files });
+        };
+        Some(Files { ca: Some(ca), certificate, key, issuance: None })
+    }
+
+    /// The files for TLS with clients, if they use it.
+    pub fn client_files(&self) -> Option<Files> {
+        let Some(CertificateFiles { certificate, key }) = self.tls.clients.clone() else {
+            return self.ca_files();
+        };
+        Some(Files { ca: None, certificate, key, issuance: None })
+    }
+
+    fn ca_files(&self) -> Option<Files> {
+        let CaFiles { certificate, key, lifetime: Millis(lifetime_ms) } = self.tls.ca.clone()?;
+        let own = [host(&self.node().http), host(self.http()), "localhost", "127.0.0.1"];
+        let own = own
+            .into_iter()
+            .filter(|host| !host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()));
+        let hosts: BTreeSet<_> = own.map(str::to_owned).chain(self.allowed_hosts.clone()).collect();
+        let (cluster, hosts) = (self.cluster.clone(), hosts.into_iter().collect());
+        let issuance = Some(Issuance { cluster, id: self.id, hosts, lifetime_ms });
+        Some(Files { ca: None, certificate, key, issuance })
+    }
+
     /// The listeners that other machines can reach without TLS or, for clients, without tokens. Peers need no tokens,
     /// because their certificates identify them.
     pub fn exposed(&self) -> Vec<Exposed<'_>> {
-        let missing = match (self.tls.clients.is_some(), self.auth.is_some()) {
+        let missing = match (self.client_files().is_some(), self.auth.is_some()) {
             (true, true) => None,
             (false, true) => Some("TLS"),
             (true, false) => Some("tokens"),
@@ -98,7 +142,7 @@ impl Settings {
         };
         let clients =
             missing.map(|missing| Exposed { listener: "clients", address: self.http(), missing });
-        let peers = self.tls.peers.is_none();
+        let peers = self.peer_files().is_none();
         let peers =
             peers.then(|| Exposed { listener: "peers", address: self.peer(), missing: "TLS" });
         let listeners = clients.into_iter().chain(peers);
@@ -109,9 +153,14 @@ impl Settings {
 /// Whether only this machine can connect to `host:port`. Host names other than `localhost` count as reachable, because
 /// DNS decides what they mean.
 fn is_loopback(address: &str) -> bool {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    let host = host.trim_start_matches('[').trim_end_matches(']');
+    let host = host(address);
     host.parse::<IpAddr>().map_or(host == "localhost", |ip| ip.is_loopback())
+}
+
+/// The host of `host:port`; an IPv6 address without its brackets.
+fn host(address: &str) -> &str {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    host.trim_start_matches('[').trim_end_matches(']')
 }
 
 #[cfg(test)]

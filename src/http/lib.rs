@@ -26,6 +26,6 @@ mod tests;
 pub use connection::Connections;
 pub use context::api::{Api, Budgets, Monitored};
 pub use context::standard_headers::StandardHeaders;
-pub use middleware::auth::{Auth, Guard, HostNames};
+pub use middleware::auth::{Auth, Guard, HostNames, SharedFiles};
 pub use middleware::traffic::Telemetry;
 pub use serve::{serve, serve_untrusted};

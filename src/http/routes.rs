@@ -21,7 +21,8 @@ use self::entry::{Entry, delete, get, post, put};
 use crate::bindings::Class::{AuditLogger, RateLimiter};
 use crate::context::api::Api;
 use crate::handlers::admin::{
-    backup, clock, cluster, domains, inspect, limiters, metrics, policies, settings, tail, tokens,
+    backup, clock, cluster, domains, inspect, join, limiters, metrics, policies, settings, tail,
+    tokens,
 };
 use crate::handlers::audit::{entries, export, import, legal_holds, proof, redactions};
 use crate::handlers::limits::{check, reserve};
@@ -40,6 +41,7 @@ const VERIFY: Access = Access::Scopes(Scopes::READ.and(Scopes::VERIFY));
 /// `read` too, because the page shows metrics.
 const METRICS: Access = Access::Scopes(Scopes::READ.and(Scopes::METRICS));
 const BACKUP: Access = Access::Scopes(Scopes::ADMIN.and(Scopes::BACKUP));
+const JOIN: Access = Access::Scopes(Scopes::JOIN);
 /// For routes under `/admin` that change nothing. Not for the list of tokens, nor for a backup, which contains all
 /// data.
 const READ_OR_ADMIN: Access = Access::Scopes(Scopes::READ.and(Scopes::ADMIN));
@@ -181,6 +183,15 @@ fn table() -> Vec<Entry> {
         post("/admin/members", ADMIN, cluster::members)
             .doc("members", "Change the cluster's members, one step at a time",
                 |it| it.takes::<api::Change>().answers::<api::Changed>()),
+        post("/admin/join-tokens", ADMIN, join::create_token)
+            .doc("createJoinToken", "Create a token with which one machine can become a node; only for the operator",
+                |it| it.takes::<api::NewJoinToken>().answers::<api::CreatedJoinToken>()),
+        post("/admin/join", JOIN, join::admit)
+            .doc("join", "Get the id, the settings and the files of a new node",
+                |it| it.takes::<api::Candidate>().answers::<api::Admission>()),
+        post("/admin/join/promote", JOIN, join::promote)
+            .doc("promoteJoined", "Give the new node a vote, once it runs and has caught up",
+                |it| it.takes::<api::Candidate>().answers::<api::Changed>()),
         post("/admin/import", ADMIN, import::import)
             .doc("import", "Import exported entries", operations::import),
         get("/admin/settings", READ_OR_ADMIN, settings::show)

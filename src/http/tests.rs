@@ -46,6 +46,7 @@ pub(super) async fn lonely_node(dir: &Path) -> Node {
         peer: "127.0.0.1:1".to_owned(),
     };
     let settings = RaftSettings {
+        bootstrap: true,
         cluster: "test".to_owned(),
         id: 1,
         members: (1..=3).map(|id| (u64::from(id), address(id))).collect(),

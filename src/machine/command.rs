@@ -21,7 +21,7 @@ use super::legal_hold::LegalHold;
 use super::object::{NamespaceId, ObjectId, ObjectRef};
 use super::policy::Exception;
 use super::settings::{Seed, Settings};
-use super::token::{NewToken, TokenId};
+use super::token::{Claim, NewToken, TokenId};
 use super::version::VERSION_MIN;
 
 /// One log entry: everything that the leader proposed together.
@@ -188,6 +188,8 @@ pub enum Operation {
     Erase,
     /// Stores what outside witnesses have cosigned.
     Witnessed(Witnessed),
+    /// Binds a join token to a machine.
+    ClaimToken(Claim),
 }
 
 impl Command {

@@ -253,6 +253,7 @@ impl Operation {
             Self::Redact(redact) => redaction::redact(tx, redact),
             Self::Erase => Ok(redaction::erase(tx)),
             Self::CreateToken(new) => token::create(tx, new),
+            Self::ClaimToken(claim) => token::claim(tx, claim),
             Self::RevokeToken(id) => token::revoke(tx, *id),
             Self::Archive(report) => archive::report(tx, report),
             Self::RecordHead(object) => head::record_one(tx, object),

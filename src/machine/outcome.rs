@@ -60,6 +60,11 @@ pub enum Outcome {
         /// The time, in ms since the Unix epoch.
         created_ms: u64,
     },
+    /// A join token belongs to the machine.
+    TokenClaimed {
+        /// The id of the machine's node.
+        node: u64,
+    },
     /// The token does not exist any more.
     TokenRevoked {
         /// Whether it existed before.
@@ -322,6 +327,8 @@ pub enum Refusal {
     TokenExists,
     /// The maximum number of tokens is stored.
     TokensFull,
+    /// Another machine has used the join token, or it is not valid any more.
+    TokenUsed,
     /// The object would exceed its quota.
     ObjectFull,
     /// The object is new, and its namespace has the maximum number of objects.

@@ -8,6 +8,7 @@
 //! - [`TokensRecord::changes`] grows with every change of a row. So a reader can check whether cached rows are still
 //!   valid.
 //! - No two unexpired tokens have the same name.
+//! - A join token has one holder, and no two get the same new id.
 
 use std::io;
 
@@ -27,7 +28,7 @@ use crate::format::TOKENS_MAX;
 pub struct TokenId(#[serde(with = "serde_bytes")] pub [u8; 8]);
 
 /// The properties of a token.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
     /// The token's name, for people.
     pub name: String,
@@ -44,6 +45,43 @@ pub struct Token {
     /// The SHA-256 of the secret in the form in which clients send it.
     #[serde(with = "serde_bytes")]
     pub sha256: [u8; 32],
+    /// Present if the token lets a machine become a node.
+    pub join: Option<Join>,
+}
+
+/// What a join token is for, and who has used it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Join {
+    /// The incarnation of the cluster. A backup may have the token from before it was used.
+    pub incarnation: u128,
+    /// The id of the node that the new one replaces.
+    pub replaces: Option<u64>,
+    /// `None` until a machine has used the token.
+    pub holder: Option<Holder>,
+}
+
+/// The only machine that may use a join token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Holder {
+    /// The SHA-256 of a secret of the machine.
+    #[serde(with = "serde_bytes")]
+    pub sha256: [u8; 32],
+    /// The id of its node.
+    pub node: u64,
+}
+
+/// A machine uses a join token.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claim {
+    /// The token's id.
+    pub token: TokenId,
+    /// The SHA-256 of a secret of the machine.
+    #[serde(with = "serde_bytes")]
+    pub sha256: [u8; 32],
+    /// The node's id, if the machine has one from another token.
+    pub node: Option<u64>,
+    /// The greatest id of a node that the sender knows.
+    pub known_max: u64,
 }
 
 impl Token {
@@ -78,6 +116,8 @@ pub struct TokensRecord {
     pub tokens: u64,
     /// The number of times that a token was stored or revoked.
     pub changes: u64,
+    /// The greatest id that a join token has given to a node.
+    pub node_max: u64,
 }
 
 /// A stored token with its id.
@@ -132,6 +172,29 @@ pub(super) fn correct(tx: &mut Transaction, correction: Correction) -> io::Resul
     Ok(())
 }
 
+/// Binds a join token to the first machine that uses it, and gives that an id. The same machine gets the same id again.
+pub(super) fn claim(tx: &mut Transaction, claim: &Claim) -> io::Result<Outcome> {
+    let key = keys::token(claim.token);
+    let record: Option<TokenRecord> = table::read(&tx.rows, Table::Register, &key)?;
+    let Some(mut record) = record.filter(|record| !record.token.is_expired(tx.now_ms())) else {
+        return Ok(Outcome::Refused(Refusal::TokenUsed));
+    };
+    let node = match &mut record.token.join {
+        Some(Join { holder: Some(holder), .. }) if holder.sha256 == claim.sha256 => holder.node,
+        Some(Join { holder: unused @ None, .. }) => {
+            let new = tx.tokens.node_max.max(claim.known_max).saturating_add(1);
+            let node = claim.node.filter(|node| *node <= tx.tokens.node_max).unwrap_or(new);
+            *unused = Some(Holder { sha256: claim.sha256, node });
+            tx.tokens.node_max = tx.tokens.node_max.max(node);
+            tx.rows.write(Table::Register, key, &record);
+            changed(tx, tx.tokens.tokens);
+            node
+        }
+        _ => return Ok(Outcome::Refused(Refusal::TokenUsed)),
+    };
+    Ok(Outcome::TokenClaimed { node })
+}
+
 /// Removes a token.
 pub(super) fn revoke(tx: &mut Transaction, id: TokenId) -> io::Result<Outcome> {
     let key = keys::token(id);
@@ -145,7 +208,7 @@ pub(super) fn revoke(tx: &mut Transaction, id: TokenId) -> io::Result<Outcome> {
 }
 
 fn changed(tx: &mut Transaction, tokens: u64) {
-    *tx.tokens = TokensRecord { tokens, changes: tx.tokens.changes + 1 };
+    *tx.tokens = TokensRecord { tokens, changes: tx.tokens.changes + 1, ..*tx.tokens };
     tx.rows.write(Table::Register, keys::TOKENS.to_vec(), tx.tokens);
 }
 

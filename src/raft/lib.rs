@@ -92,6 +92,7 @@ pub use clock::{Stamp, SteadyTime};
 pub use cluster::Status;
 pub use damage::{observe_damage, set_aside};
 pub use join::{DurableWatermark, Ended, Founders, JoinState, Memory, Report};
+pub use metadata::initialize_founder;
 pub use node::{Leadership, Node, ProposeError};
 pub use read::Reads;
 pub use recover::{LastEntry, Survivor};
@@ -110,6 +111,8 @@ pub struct RaftSettings {
     pub id: u64,
     /// All nodes, this one included.
     pub members: BTreeMap<u64, NodeAddress>,
+    /// Whether an empty data folder may begin a new cluster with `members`.
+    pub bootstrap: bool,
     /// The node's data folder.
     pub dir: PathBuf,
     /// The leader's heartbeat interval, in ms.

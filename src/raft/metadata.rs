@@ -13,7 +13,7 @@ use tallykeep_types::codec;
 use tallykeep_types::finding::Finding;
 
 use super::Stores;
-use super::join::Record;
+use super::join::{Founders, JoinState, Record};
 use super::log::put_synced;
 
 /// Which node of which cluster a data folder belongs to, and how far that node has joined.
@@ -123,6 +123,19 @@ impl Metadata {
     pub(super) async fn write(&self, log: &dyn LogStorage) -> io::Result<()> {
         put_synced(log, Meta::Node, self).await
     }
+}
+
+/// Makes empty stores those of node `node`, which is the only founder of the new cluster `cluster`.
+///
+/// # Errors
+/// If they belong to another node, or cannot be written.
+pub async fn initialize_founder(stores: &Stores, cluster: &str, node: u64) -> io::Result<()> {
+    let (log, state, snapshots) = stores;
+    let mut metadata = Metadata::open(cluster, node, log, state, snapshots).await?;
+    if metadata.join.state == JoinState::New {
+        metadata.join.begin(Founders::from([(node, metadata.join.folder)]));
+    }
+    metadata.write(log).await
 }
 
 /// Reads the metadata in a log, if it has any.

@@ -145,7 +145,9 @@ impl Node {
         let damage = state.damage().clone();
         let mut metadata = Metadata::open(cluster, id, &*log, &*state, &snapshots).await?;
         // A node that has set data aside has belonged to a cluster, so it never helps to start an empty one.
-        if metadata.join.state == JoinState::New && Quarantine::of(&settings.dir).was_used() {
+        let may_found = (settings.bootstrap || metadata.join.restored.is_some())
+            && !Quarantine::of(&settings.dir).was_used();
+        if metadata.join.state == JoinState::New && !may_found {
             metadata.join.state = JoinState::Rejoining;
         }
         let identity = Identity::new(cluster, id, metadata.join.incarnation);

@@ -38,7 +38,7 @@ impl PeerConfigs {
     /// # Errors
     /// One sentence.
     pub(super) fn new(parsed: Parsed, name: &ServerName<'static>) -> Result<Self, String> {
-        let Parsed { ca, chain, key } = parsed;
+        let Parsed { ca, chain, key, .. } = parsed;
         let Ca { roots, .. } = ca.ok_or("peers need a CA")?;
         let provider = provider();
         let text = |error: rustls::Error| error.to_string();

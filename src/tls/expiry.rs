@@ -2,6 +2,7 @@
 
 use super::certificate::Certificate;
 use super::files::{Error, Files, Parsed};
+use super::pin::Fingerprint;
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// With less than this many days left, the log has a warning …
@@ -14,10 +15,21 @@ const ERROR_DAYS: u64 = 7;
 pub struct Expiry {
     /// The certificate, or an intermediate one that expires earlier.
     pub certificate_ms: u64,
-    /// The CA; of several, the one that expires last.
+    /// The CA; of several, the one that issues the node's certificates, or else the one that expires last.
     pub ca_ms: Option<u64>,
     /// The certificate's serial number, in hexadecimal.
     pub serial: String,
+    /// Present if the node has issued the certificate to itself.
+    pub issued: Option<Issued>,
+}
+
+/// A certificate that a node has issued to itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Issued {
+    /// When the node renews it, in ms since the Unix epoch.
+    pub renew_ms: u64,
+    /// The CA that has signed it.
+    pub ca_sha256: Fingerprint,
 }
 
 /// How urgent a renewal is.
@@ -34,6 +46,7 @@ impl Expiry {
         let chain = parsed.chain.iter().map(Certificate::of).collect::<Result<Vec<_>, _>>();
         let chain = chain.map_err(refused)?;
         let certificate_ms = chain.iter().map(|one| one.not_after_ms).min().unwrap_or(0);
+        let issuer_ms = parsed.issued.and(chain.last()).map(|issuer| issuer.not_after_ms);
         let serial = chain.into_iter().next().map_or_else(String::new, |own| own.serial);
         let mut ca_ms = None;
         if let (Some(ca), Some(path)) = (&parsed.ca, &files.ca) {
@@ -42,12 +55,13 @@ impl Expiry {
                 ca_ms = ca_ms.max(Some(one.not_after_ms));
             }
         }
-        Ok(Self { certificate_ms, ca_ms, serial })
+        let ca_ms = issuer_ms.or(ca_ms);
+        Ok(Self { certificate_ms, ca_ms, serial, issued: parsed.issued })
     }
 
     /// How urgent a renewal is at `now_ms`, with a message.
     pub(super) fn at(&self, now_ms: u64) -> (Urgency, String) {
-        let ca = self.ca_ms.filter(|ca_ms| *ca_ms < self.certificate_ms);
+        let ca = self.ca_ms.filter(|ca_ms| *ca_ms < self.certificate_ms || self.issued.is_some());
         let (what, end_ms) = match ca {
             Some(ca_ms) => ("the CA", ca_ms),
             None => ("the certificate", self.certificate_ms),
@@ -77,6 +91,7 @@ mod tests {
                 certificate_ms: at + certificate_days * DAY_MS,
                 ca_ms: ca_days.map(|days| at + days * DAY_MS),
                 serial: String::new(),
+                issued: None,
             };
             expiry.at(at)
         };
@@ -85,7 +100,8 @@ mod tests {
         assert_eq!(ends(7, Some(365)).0, Urgency::Warn);
         assert_eq!(ends(6, Some(365)).0, Urgency::Error);
         assert_eq!(ends(365, Some(6)), (Urgency::Error, "the CA expires in 6 days".into()));
-        let over = Expiry { certificate_ms: at - 1, ca_ms: None, serial: String::new() };
+        let over =
+            Expiry { certificate_ms: at - 1, ca_ms: None, serial: String::new(), issued: None };
         assert_eq!(over.at(at), (Urgency::Error, "the certificate has expired".into()));
     }
 }

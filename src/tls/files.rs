@@ -9,6 +9,11 @@ use rustls::RootCertStore;
 use rustls::pki_types::pem::{Error as PemError, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
+use tallykeep_runtime::clock::{Clock, SystemClock};
+
+use super::authority::Authority;
+use super::expiry::Issued;
+use super::pin::fingerprint;
 use crate::bounds::PEM_BYTES_MAX;
 
 /// The PEM files of a listener.
@@ -20,6 +25,21 @@ pub struct Files {
     pub certificate: PathBuf,
     /// The certificate's private key.
     pub key: PathBuf,
+    /// If present, `certificate` and `key` are those of a CA, and the listener's own certificate is issued by that.
+    pub issuance: Option<Issuance>,
+}
+
+/// The certificate that a node issues to itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Issuance {
+    /// The cluster's name.
+    pub cluster: String,
+    /// The node's id.
+    pub id: u64,
+    /// The names and addresses at which clients reach the node.
+    pub hosts: Vec<String>,
+    /// How long the certificate is valid, in ms.
+    pub lifetime_ms: u64,
 }
 
 /// Why a file cannot be used.
@@ -40,8 +60,8 @@ impl Error {
 #[derive(Clone, PartialEq, Eq)]
 pub struct FileContents {
     ca: Option<Vec<u8>>,
-    certificate: Vec<u8>,
-    key: Vec<u8>,
+    pub(super) certificate: Vec<u8>,
+    pub(super) key: Vec<u8>,
 }
 
 /// Parsed [`FileContents`].
@@ -49,6 +69,7 @@ pub(super) struct Parsed {
     pub(super) ca: Option<Ca>,
     pub(super) chain: Vec<CertificateDer<'static>>,
     pub(super) key: PrivateKeyDer<'static>,
+    pub(super) issued: Option<Issued>,
 }
 
 /// The CAs of a file.
@@ -67,15 +88,36 @@ impl Files {
         })
     }
 
-    /// Parses the files' contents.
+    /// Parses the files' contents. With an issuance, each call makes a new key and certificate.
     pub(super) fn parse(&self, contents: &FileContents) -> Result<Parsed, Error> {
         let ca = match (&self.ca, &contents.ca) {
             (Some(path), Some(bytes)) => Some(authorities(path, bytes)?),
             _ => None,
         };
-        let key = PrivateKeyDer::from_pem_slice(&contents.key)
+        let Some(Issuance { cluster, id, hosts, lifetime_ms }) = &self.issuance else {
+            let (chain, key) = self.pair(&contents.certificate, &contents.key)?;
+            return Ok(Parsed { ca, chain, key, issued: None });
+        };
+        let now_ms = SystemClock::new().wall_ms();
+        let authority = Authority::parse(self, contents, now_ms)?;
+        let own = authority.issue((cluster, *id), hosts, now_ms + lifetime_ms);
+        let own = own.map_err(|why| Error::new(&self.certificate, why))?;
+        let (mut chain, key) = self.pair(own.certificate.as_bytes(), own.key.as_bytes())?;
+        // Early, so that the clock may be behind by two thirds of the lifetime.
+        let renew_ms = now_ms + lifetime_ms / 3;
+        let issued = Issued { renew_ms, ca_sha256: fingerprint(&authority.certificate) };
+        chain.push(authority.certificate);
+        Ok(Parsed { ca, chain, key, issued: Some(issued) })
+    }
+
+    fn pair(
+        &self,
+        certificate: &[u8],
+        key: &[u8],
+    ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), Error> {
+        let key = PrivateKeyDer::from_pem_slice(key)
             .map_err(|error| Error::new(&self.key, describe(&error, "private key")))?;
-        Ok(Parsed { ca, chain: certificates(&self.certificate, &contents.certificate)?, key })
+        Ok((certificates(&self.certificate, certificate)?, key))
     }
 
     /// Whether other users than the key file's owner and group can access it.
@@ -108,7 +150,7 @@ pub(super) fn load_authorities(path: &Path) -> Result<Ca, Error> {
     authorities(path, &read(path)?)
 }
 
-fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, Error> {
+pub(super) fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, Error> {
     let read = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
     match read {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),

@@ -5,11 +5,13 @@
 //! are refused. Clients verify the node's certificate and need none themselves ([`ClientTls`]).
 //!
 //! Certificates are PEM files ([`Files`]), which may be replaced while the node runs: [`watch`] reloads them, and keeps
-//! the old ones if the new ones are invalid.
+//! the old ones if the new ones are invalid. A node that has the key of the cluster's own CA ([`Authority`]) needs no
+//! certificate: it issues one to itself, keeps it only in memory, and renews it in time.
 //!
-//! Decision 0030 has the reasons.
+//! Decisions 0030 and 0066 have the reasons.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
+mod authority;
 pub mod bounds;
 mod certificate;
 mod clients;
@@ -18,19 +20,22 @@ mod expiry;
 mod files;
 mod name;
 mod peers;
+mod pin;
 mod refusal;
 #[cfg(test)]
 mod tests;
 mod trust;
 mod watch;
 
+pub use authority::{Authority, Pair};
 pub use certificate::Certificate;
 pub use clients::{ClientStream, ClientTls, speaks_tls};
 pub use configs::install_provider;
-pub use expiry::Expiry;
-pub use files::{Error, FileContents, Files};
+pub use expiry::{Expiry, Issued};
+pub use files::{Error, FileContents, Files, Issuance};
 pub use name::{check_cluster_name, check_host, node_name};
 pub use peers::{CalledStream, CallerStream, PeerCertificate, PeerTls};
+pub use pin::{Fingerprint, pinned_ca};
 pub use refusal::Refusal;
 pub use trust::{Trust, TrustedStream};
 pub use watch::{Reloadable, watch};

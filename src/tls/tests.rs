@@ -38,6 +38,7 @@ fn write(dir: &Path, params: CertificateParams, ca: &Issuer, trusted: &[&Issuer]
     let key = KeyPair::generate().unwrap();
     let certificate = params.signed_by(&key, ca).unwrap();
     let files = Files {
+        issuance: None,
         ca: Some(dir.join("ca.crt")),
         certificate: dir.join("node.crt"),
         key: dir.join("node.key"),

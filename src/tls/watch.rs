@@ -30,7 +30,7 @@ pub trait Reloadable: Send + Sync + 'static {
 }
 
 /// Reloads the files of all `watched` listeners when they change, for ever. Each comes with its current contents. Also
-/// warns before a certificate expires, at the start and then every day.
+/// renews what the node has issued, and warns before a certificate expires, at the start and then every day.
 pub async fn watch(watched: Vec<(Arc<dyn Reloadable>, FileContents)>, clock: Arc<dyn Clock>) {
     let mut watches: Vec<FileWatch> =
         watched.into_iter().map(|(one, used)| FileWatch::new(one, used)).collect();
@@ -59,6 +59,7 @@ pub async fn watch(watched: Vec<(Arc<dyn Reloadable>, FileContents)>, clock: Arc
             let read = tokio::task::spawn_blocking(move || watched.files().read()).await;
             let Ok(read) = read else { return };
             watch.update(read, immediately);
+            watch.renew(clock.wall_ms());
             watch.warn(clock.wall_ms());
         }
     }
@@ -109,6 +110,20 @@ impl FileWatch {
         }
     }
 
+    /// Issues a new certificate, if the node has issued the one in use and that is due.
+    fn renew(&self, now_ms: u64) {
+        let is_due = self.watched.expiry().issued.is_some_and(|issued| issued.renew_ms <= now_ms);
+        let whom = self.watched.listener();
+        match is_due.then(|| self.watched.reload(&self.used)) {
+            None => {}
+            Some(Ok(())) => {
+                let serial = self.watched.expiry().serial;
+                tracing::info!(whom, serial, "renewed the certificate");
+            }
+            Some(Err(error)) => tracing::error!(whom, %error, "cannot renew the certificate"),
+        }
+    }
+
     fn warn(&mut self, now_ms: u64) {
         if now_ms < self.warn_at_ms {
             return;
@@ -156,7 +171,7 @@ mod tests {
         }
 
         fn expiry(&self) -> Expiry {
-            Expiry { certificate_ms: 0, ca_ms: None, serial: String::new() }
+            Expiry { certificate_ms: 0, ca_ms: None, serial: String::new(), issued: None }
         }
     }
 
@@ -167,6 +182,7 @@ mod tests {
             ca: None,
             certificate: dir.path().join("certificate"),
             key: dir.path().join("key"),
+            issuance: None,
         };
         let put = |text: &str| fs::write(&files.certificate, text).unwrap();
         put("one");

@@ -25,12 +25,14 @@ impl Scopes {
     pub const METRICS: Self = Self(32);
     /// Backups, which contain all data.
     pub const BACKUP: Self = Self(64);
+    /// One machine may become a node. Only join tokens have it.
+    pub const JOIN: Self = Self(128);
     /// All scopes.
-    pub const ALL: Self = Self(127);
+    pub const ALL: Self = Self(255);
 
     /// The names of the scopes, in the order of their bits.
     pub const NAMES: &'static [&'static str] =
-        &["check", "log", "read", "admin", "verify", "metrics", "backup"];
+        &["check", "log", "read", "admin", "verify", "metrics", "backup", "join"];
 
     /// The union of the two sets.
     #[must_use]

@@ -220,6 +220,7 @@ fn token() -> BoxedStrategy<Operation> {
             expires_ms,
             requests_per_second,
             sha256: [scopes; 32],
+            join: None,
         },
     );
     let new = (id(), token).prop_map(|(id, token)| Operation::CreateToken(NewToken { id, token }));

@@ -33,6 +33,7 @@ mod replay;
 mod reservations;
 mod scheduled_backups;
 mod settings;
+mod setup;
 mod status;
 mod support;
 mod tail;

@@ -240,6 +240,7 @@ impl Host {
         // A node that is added later lists itself too.
         let listed = (1..=NODES).chain((self.id > NODES).then_some(self.id));
         RaftSettings {
+            bootstrap: true,
             cluster: CLUSTER.to_owned(),
             id: self.id,
             members: listed.map(node).collect::<BTreeMap<_, _>>(),

@@ -409,7 +409,9 @@ fn certificates(findings: &mut Findings, cluster: &Cluster, now_ms: u64) {
     };
     for certificate in &cluster.certificates {
         let renew = "renew it (docs/operations/alerts.md#tallykeepcertificateexpires)";
-        check("the certificate", certificate.not_after, renew);
+        if !certificate.renews || certificate.not_after < now_ms {
+            check("the certificate", certificate.not_after, renew);
+        }
         if let Some(not_after_ms) = certificate.ca_not_after {
             check("the CA", not_after_ms, "replace it (docs/operations/tls.md#replace-the-ca)");
         }

@@ -148,8 +148,7 @@ pub(super) async fn other_members(
         let failure = match Url::parse(&endpoint) {
             Ok(url) if exposes_token && !is_loopback(&url) => Failure::Withheld,
             Ok(url) => {
-                let client =
-                    Endpoints { urls: vec![url], ..named.clone() }.client(STATUS_TIMEOUT)?;
+                let client = named.of_member(url).client(STATUS_TIMEOUT)?;
                 let probe = one(&endpoint, client).await;
                 match probe.view().filter(|view| view.id != member.id) {
                     Some(other) => Failure::NoAnswer(format!("node {} answers there", other.id)),

@@ -250,6 +250,9 @@ fn certificates_and_the_ca_expire() {
     let lines =
         ["problem: node 2: the certificate expired at", "problem: node 2: the CA expires at", CAN];
     assert_says(&expiring(NOW_MS - 1, days(6)), 1, &lines);
+    let mut renewing = expiring(days(1), days(30));
+    cluster(&mut renewing, 2).certificates.iter_mut().for_each(|one| one.renews = true);
+    assert_says(&renewing, 0, &[CAN]);
 }
 
 #[test]

@@ -5,10 +5,9 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use tallykeep_tls::Certificate;
+use tallykeep_tls::{Authority, Certificate, Files};
 
 use super::Error;
-use super::authority::{self, Authority};
 
 /// Readable by all: a certificate is shown to anybody who connects.
 const CERTIFICATE_MODE: u32 = 0o644;
@@ -23,7 +22,7 @@ pub(super) struct Folder {
 pub(super) struct Pair {
     certificate: PathBuf,
     key: PathBuf,
-    content: authority::Pair,
+    content: tallykeep_tls::Pair,
 }
 
 impl Folder {
@@ -31,24 +30,22 @@ impl Folder {
         Self { path: path.to_owned() }
     }
 
-    fn pair(&self, stem: &str, content: authority::Pair) -> Pair {
+    fn pair(&self, stem: &str, content: tallykeep_tls::Pair) -> Pair {
         let file = |extension: &str| self.path.join(format!("{stem}.{extension}"));
         Pair { certificate: file("crt"), key: file("key"), content }
     }
 
-    pub(super) fn ca(&self, content: authority::Pair) -> Pair {
+    pub(super) fn ca(&self, content: tallykeep_tls::Pair) -> Pair {
         self.pair("ca", content)
     }
 
-    pub(super) fn node(&self, id: u64, content: authority::Pair) -> Pair {
+    pub(super) fn node(&self, id: u64, content: tallykeep_tls::Pair) -> Pair {
         self.pair(&format!("node{id}"), content)
     }
 
     pub(super) fn load_ca(&self, now_ms: u64) -> Result<Authority, Error> {
         let (certificate, key) = (self.path.join("ca.crt"), self.path.join("ca.key"));
-        let read = |path: &Path| fs::read_to_string(path).map_err(failed(path));
-        let pair = authority::Pair { certificate: read(&certificate)?, key: read(&key)? };
-        Authority::load(&certificate, pair, now_ms)
+        Ok(Authority::load(&Files { ca: None, certificate, key, issuance: None }, now_ms)?)
     }
 
     /// The ids of the nodes that have a certificate here.

@@ -4,7 +4,6 @@
 //! that [`node_name`](tallykeep_tls::node_name) gives, and needs none of this. Nothing here talks to a
 //! node.
 
-mod authority;
 mod folder;
 mod show;
 
@@ -12,20 +11,21 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use tallykeep_runtime::clock::{Clock, SystemClock};
-use tallykeep_tls::{self, check_cluster_name, check_host};
+use tallykeep_tls::bounds::CA_DAYS;
+use tallykeep_tls::{self, Authority, check_cluster_name, check_host, node_name};
 
-use crate::bounds::{CA_DAYS, CERTIFICATE_DAYS_DEFAULT};
-use authority::Authority;
+use crate::bounds::CERTIFICATE_DAYS_DEFAULT;
 use folder::Folder;
+
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// The commands.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Command {
-    /// Create a CA, and a certificate for each node.
+    /// Create a CA, and a certificate for each node that is named.
     ///
     /// The command writes ca.crt and ca.key to FOLDER, and `node<ID>.crt` and `node<ID>.key` for each node. A node
-    /// needs ca.crt and its own two files. Do not store ca.key on a node, because it can issue certificates for new
-    /// nodes.
+    /// needs ca.crt and its own two files, or else ca.crt and ca.key in `[tls.ca]`. See docs/operations/tls.md.
     Init {
         /// The folder for the files, which is created if it does not exist.
         ///
@@ -39,6 +39,7 @@ pub enum Command {
         nodes: Nodes,
     },
     /// Create certificates for more nodes, with the CA in FOLDER.
+    #[command(mut_arg("nodes", |nodes| nodes.required(true)))]
     Issue {
         /// The folder that `init` created.
         folder: PathBuf,
@@ -70,7 +71,7 @@ pub struct Nodes {
     /// A node's id, and the host names and IP addresses at which clients reach it.
     ///
     /// Repeat the option for each node.
-    #[arg(long = "node", value_name = "ID=HOST,…", required = true, value_parser = node)]
+    #[arg(long = "node", value_name = "ID=HOST,…", value_parser = node)]
     nodes: Vec<Node>,
     /// How many days the certificates are valid.
     #[arg(long, value_name = "DAYS", default_value_t = CERTIFICATE_DAYS_DEFAULT, value_parser = days())]
@@ -129,8 +130,8 @@ pub enum Error {
         why: String,
     },
     /// A certificate cannot be made.
-    #[error("cannot create a certificate: {0}")]
-    Make(#[from] rcgen::Error),
+    #[error("{0}")]
+    Make(String),
 }
 
 /// Carries a command out, and prints which files it has made, or what is in them.
@@ -152,9 +153,9 @@ pub fn run(command: Command) -> Result<(), Error> {
 
 fn init(path: &Path, cluster: &str, nodes: &Nodes, now_ms: u64) -> Result<(), Error> {
     check_cluster_name(cluster).map_err(Error::Arguments)?;
-    let authority = Authority::new(cluster, now_ms)?;
+    let (authority, pair) = Authority::create(cluster, now_ms).map_err(Error::Make)?;
     let folder = Folder::new(path);
-    let mut files = vec![folder.ca(authority.pair())];
+    let mut files = vec![folder.ca(pair)];
     files.extend(issued(&folder, &authority, nodes, now_ms)?);
     folder.create(&files)?;
     folder.announce(&files);
@@ -184,11 +185,20 @@ fn issued(
             if !ids.insert(*id) {
                 return Err(Error::Arguments(format!("node {id} appears twice")));
             }
-            let name = authority.node_name(*id);
-            let names = std::iter::once(name.clone()).chain(hosts.iter().cloned()).collect();
-            Ok(folder.node(*id, authority.issue(&name, names, *days, now_ms)?))
+            Ok(folder.node(*id, issue_one(authority, *id, hosts, *days, now_ms)?))
         })
         .collect()
+}
+
+fn issue_one(
+    authority: &Authority,
+    id: u64,
+    hosts: &[String],
+    days: u32,
+    now_ms: u64,
+) -> Result<tallykeep_tls::Pair, Error> {
+    let not_after_ms = now_ms + u64::from(days) * DAY_MS;
+    authority.issue((authority.cluster(), id), hosts, not_after_ms).map_err(Error::Make)
 }
 
 fn renew(path: &Path, ids: Vec<u64>, days: u32, now_ms: u64) -> Result<(), Error> {
@@ -200,9 +210,8 @@ fn renew(path: &Path, ids: Vec<u64>, days: u32, now_ms: u64) -> Result<(), Error
     }
     let mut files = Vec::new();
     for id in ids {
-        let name = authority.node_name(id);
-        let names = folder.names_of(id, &name)?;
-        files.push(folder.node(id, authority.issue(&name, names, days, now_ms)?));
+        let names = folder.names_of(id, &node_name(authority.cluster(), id))?;
+        files.push(folder.node(id, issue_one(&authority, id, &names, days, now_ms)?));
     }
     folder.replace(&files)?;
     folder.announce(&files);
@@ -217,8 +226,6 @@ mod tests {
     use tallykeep_tls::Certificate;
 
     use super::*;
-
-    const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
     fn nodes(texts: &[&str]) -> Nodes {
         Nodes { nodes: texts.iter().map(|text| node(text).unwrap()).collect(), days: 30 }

@@ -8,9 +8,7 @@ use chrono::DateTime;
 
 use tallykeep_tls::Certificate;
 
-use super::Error;
-
-const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+use super::{DAY_MS, Error};
 
 /// What stands in a file, or in all files of a folder that end in `.crt`.
 pub(super) fn show(path: &Path, now_ms: u64) -> Result<String, Error> {

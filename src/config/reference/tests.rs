@@ -26,6 +26,7 @@ const FULL: &str = r#"
     allowed_hosts = ["tally.example"]
     standard_headers = "draft-12"
     insecure = true
+    bootstrap = false
     policies = [{ binding = "LIMITS", type = "wix", limits = ["1/1500ms"] }]
     quotas = [{ binding = "LIMITS", object_bytes_max = 70000, objects_max = 8 }]
     nodes = [
@@ -35,13 +36,14 @@ const FULL: &str = r#"
     raft = { heartbeat_ms = 80, election_min_ms = 400, election_max_ms = 900 }
     idempotency = { retention = "7d", answers_max = 5 }
     storage = { block_cache_bytes = 2000000, write_buffer_bytes = 3000000, limiter_cache_bytes = 2500000, disk_reserve_bytes = 4 }
+    tls.ca = { certificate = "/c", key = "/k", lifetime = "1h" }
     tls.peers = { ca = "/c", certificate = "/p", key = "/k" }
     tls.clients = { certificate = "/p", key = "/k" }
     archive.url = "file:///archive"
     backups = { url = "file:///backups", interval = "1h", keep = 3 }
     ledger.interval = "7s"
     ledger.witnesses = [{ url = "https://witness.example", key = "witness.example+01234567+BA" }]
-    auth = { operator_sha256 = ["00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff"], record_reads = true }
+    auth = { operator_sha256 = ["00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff"], operator_token_file = "/t", record_reads = true }
     telemetry = { endpoint = "http://collector:4318", ca = "/c", sampling_ratio = 0.5, slow_request = "5s" }
 "#;
 

@@ -313,6 +313,7 @@ pub(crate) fn refused(refusal: Refusal) -> Error {
             "token_exists",
             "an active token has this name: revoke it first, or choose another name",
         ),
+        Refusal::TokenUsed => token_used(),
         Refusal::TokensFull => Error::new(
             Kind::Conflict,
             "tokens_full",
@@ -332,4 +333,9 @@ pub(crate) fn refused(refusal: Refusal) -> Error {
         ),
         _ => Error::internal(format!("unexpected refusal {refusal:?}")),
     }
+}
+
+pub(crate) fn token_used() -> Error {
+    let message = "this join token has already been used, or is from before a restore: get a new one from `tallykeep members join-token`";
+    Error::new(Kind::Conflict, "token_used", message)
 }

@@ -349,6 +349,7 @@ fn over_tls(handshake: Duration) -> (Bounds, Option<Arc<ClientTls>>, tallykeep_t
     let dir = tempfile::tempdir().unwrap();
     let shown = rcgen::generate_simple_self_signed([Ipv4Addr::LOCALHOST.to_string()]).unwrap();
     let files = tallykeep_tls::Files {
+        issuance: None,
         ca: None,
         certificate: dir.path().join("node.crt"),
         key: dir.path().join("node.key"),

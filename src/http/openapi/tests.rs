@@ -195,6 +195,8 @@ async fn the_examples_are_what_the_readers_take() {
             "putPolicy" => read_exactly::<NewPolicy>(body).err(),
             "putException" => read_exactly::<Exception>(body).err(),
             "importPolicies" => read_exactly::<api::Domains>(body).err(),
+            "createJoinToken" => read_exactly::<api::NewJoinToken>(body).err(),
+            "join" | "promoteJoined" => read_exactly::<api::Candidate>(body).err(),
             "createToken" => read_exactly::<NewToken>(body).err(),
             _ => panic!("{route} takes a body that nobody tries"),
         };

@@ -316,7 +316,7 @@ mod tests {
                 "{}",
                 route.path
             );
-            if changes {
+            if changes && route.admin_subject() != Some("join") {
                 assert_eq!(route.access, Access::Scopes(Scopes::ADMIN), "{}", route.path);
             }
         }

@@ -30,7 +30,8 @@
 //! | `except ID type=TYPE [LIMIT…] [is=unlimited] [is=blocked] [until=ms]` | the same, for one identifier |
 //! | `configure [retention=ms] [keep=ms] [answers=n] [locked=BOOL] [archive=URL] [revision=n]` | others stay; the URL `none` removes it |
 //! | `seed node=n [of=n] [cluster=n] [space=NAME] [objects=n] [TYPE:LIMIT…]` | a file, also with the settings of `configure`; `of` nodes vote |
-//! | `token NAME id=n [scopes=bits] [expires=ms] [binding=NAME] [prefix=TEXT] [rate=n]` | its secret is NAME |
+//! | `token NAME id=n [scopes=bits] [expires=ms] [binding=NAME] [prefix=TEXT] [rate=n]` | its secret is NAME; with the scope 128, a join token |
+//! | `claim ID by=n known=n [node=n]` | a machine uses a join token |
 //! | `revoke ID` | |
 //! | `quotas [bytes=n] [objects=n] [exempt=NAME]` | without arguments: no quotas |
 //! | `tick` | |
@@ -76,7 +77,7 @@ use crate::limiter::{
 use crate::policy::{Exception, ExceptionRecord, Exceptions, PoliciesRecord, PolicyRecord};
 use crate::reservation::{Part, ReservationRecord, ReservationsRecord};
 use crate::session::SessionRecord;
-use crate::token::{TokenRecord, TokensRecord};
+use crate::token::{Claim, Join, TokenRecord, TokensRecord};
 use crate::*;
 
 #[test]
@@ -279,6 +280,13 @@ impl Runner {
             });
             let set = SetLegalHold { name: subject.to_owned(), hold };
             return Ok(vec![Command::One(Operation::SetLegalHold(set))]);
+        }
+        if name == "claim" {
+            let by = u8::try_from(number(args, "by")?.ok_or("by which machine?")?)?;
+            let (node, known_max) = (number(args, "node")?, number(args, "known")?.unwrap_or(0));
+            let claim =
+                Claim { token: token_id(subject.parse()?), sha256: [by; 32], node, known_max };
+            return Ok(vec![Command::One(Operation::ClaimToken(claim))]);
         }
         if name == "revoke" {
             return Ok(vec![Command::One(Operation::RevokeToken(token_id(subject.parse()?)))]);
@@ -763,7 +771,7 @@ impl Runner {
                 codec::decode::<u64>(value)?.to_string()
             }
             Table::Register if key == "tokens" => {
-                let TokensRecord { tokens, changes } = codec::decode(value)?;
+                let TokensRecord { tokens, changes, .. } = codec::decode(value)?;
                 format!("tokens={tokens} changes={changes}")
             }
             Table::Register if key == "holds" => {
@@ -944,9 +952,15 @@ fn token_id(number: u64) -> TokenId {
 
 fn new_token(name: &str, args: &mut ArgumentConsumer) -> Result<Operation> {
     let some = |text: Option<&str>| text.map(str::to_owned).into_iter().collect();
+    let scopes = Scopes(u8::try_from(number(args, "scopes")?.unwrap_or(1))?);
     let token = Token {
         name: name.to_owned(),
-        scopes: Scopes(u8::try_from(number(args, "scopes")?.unwrap_or(1))?),
+        scopes,
+        join: (scopes == Scopes::JOIN).then_some(Join {
+            incarnation: 0,
+            replaces: None,
+            holder: None,
+        }),
         bindings: some(args.take_key("binding")),
         name_prefixes: some(args.take_key("prefix")),
         expires_ms: number(args, "expires")?,
@@ -1094,6 +1108,7 @@ fn show_outcome(outcome: &Outcome) -> String {
         }
         Outcome::Erasing { erasure } => format!("erasure {erasure}"),
         Outcome::TokenCreated { created_ms } => format!("{created_ms}: created"),
+        Outcome::TokenClaimed { node } => format!("node {node}"),
         Outcome::TokenRevoked { existed } => {
             format!("revoked, {}", if *existed { "one" } else { "where there was none" })
         }

@@ -232,7 +232,7 @@ fn assert_policies(rows: &Memory) {
 
 /// The number of tokens is right, and unexpired tokens have different names.
 fn assert_tokens(machine: &Machine, rows: &Memory) {
-    let TokensRecord { tokens, changes } = machine.tokens;
+    let TokensRecord { tokens, changes, .. } = machine.tokens;
     let stored = token::list(rows).unwrap();
     assert_eq!(stored.len() as u64, tokens, "the tokens are counted");
     assert!(tokens <= TOKENS_MAX && tokens <= changes, "they are bounded");

@@ -318,6 +318,7 @@ impl Model {
             Operation::Redact(redact) => self.redact(redact),
             Operation::Erase => unreachable!("no plan asks for an erasure"),
             Operation::CreateToken(new) => self.create_token(new),
+            Operation::ClaimToken(_) => unreachable!("no plan has a join token"),
             Operation::RevokeToken(id) => {
                 let existed = self.tokens.remove(id).is_some();
                 self.token_changes += u64::from(existed);

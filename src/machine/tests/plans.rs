@@ -253,6 +253,7 @@ fn seldom() -> impl Strategy<Value = PlannedOperation> {
             expires_ms: None,
             requests_per_second: rate,
             sha256: [id; 32],
+            join: None,
         };
         PlannedOperation::CreateToken { new: NewToken { id: TokenId([id; 8]), token }, ttl_ms }
     });

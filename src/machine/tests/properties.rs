@@ -403,6 +403,7 @@ fn kinds(outcome: &Outcome) -> Vec<String> {
         Outcome::Configured { .. } => "configured",
         Outcome::Done => "enrolled",
         Outcome::TokenCreated { .. } => "token created",
+        Outcome::TokenClaimed { .. } => "token claimed",
         Outcome::TokenRevoked { existed: true } => "token revoked",
         Outcome::TokenRevoked { existed: false } => return Vec::new(),
         Outcome::Set { .. } => "policy set",

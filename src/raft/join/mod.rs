@@ -73,6 +73,17 @@ pub(super) struct Record {
     pub is_alone: bool,
 }
 
+impl Record {
+    /// Makes this folder one of those with which a cluster begins.
+    pub fn begin(&mut self, founders: Founders) {
+        // All founders arrive at the same id, and it is as random as their folders' ids.
+        let incarnation = founders.values().fold(0, |id, folder| id ^ folder);
+        self.incarnation = Some(incarnation.into());
+        self.founders = founders;
+        self.state = JoinState::Member;
+    }
+}
+
 /// What a node reports to its peers about joining.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Report {
@@ -368,11 +379,7 @@ impl Join {
     }
 
     fn begin(&mut self, founders: Founders) -> Option<Note> {
-        // All founders arrive at the same id, and it is as random as their folders' ids.
-        let incarnation = founders.values().fold(0, |id, folder| id ^ folder);
-        self.record.incarnation = Some(incarnation.into());
-        self.record.founders = founders;
-        self.record.state = JoinState::Member;
+        self.record.begin(founders);
         // The folder may be an old copy, from before the cluster began.
         self.phase = Phase::Returning { rounds: 0 };
         Some(Note::Founded)

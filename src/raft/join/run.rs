@@ -247,7 +247,7 @@ impl Runner<'_> {
             Note::WaitsForLeader => tracing::warn!(
                 id,
                 "no leader has admitted this node yet: start the other nodes, if they are down. A new node has to \
-                 be added (tallykeep members add). With more than three voters, a node that lost its data \
+                 be added (tallykeep join, or tallykeep members add). With more than three voters, a node that lost its data \
                  has to be added under a new id"
             ),
         }

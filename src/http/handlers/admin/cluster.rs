@@ -38,6 +38,7 @@ pub(crate) async fn cluster(State(api): State<Arc<Api>>) -> Response {
             serial: expiry.serial,
             not_after: expiry.certificate_ms,
             ca_not_after: expiry.ca_ms,
+            renews: expiry.issued.is_some(),
         }
     });
     let certificates = certificates.collect();

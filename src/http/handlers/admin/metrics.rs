@@ -43,7 +43,9 @@ async fn look(api: &Api) -> Result<Vec<u8>> {
     let warnings = api.proposer.settings_warnings()?.len();
     gauges.settings_warnings.set(i64::try_from(warnings).unwrap_or(i64::MAX));
     for certificate in &api.monitored.certificates {
-        let ends_s = certificate.expiry().certificate_ms / 1000;
+        let expiry = certificate.expiry();
+        // Nobody has to renew what the node issues, until its CA expires.
+        let ends_s = expiry.issued.and(expiry.ca_ms).unwrap_or(expiry.certificate_ms) / 1000;
         let listener = certificate.listener();
         let ends_s = i64::try_from(ends_s).unwrap_or(i64::MAX);
         gauges.certificate_expiry.with_label_values(&[listener]).set(ends_s);

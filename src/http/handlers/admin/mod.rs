@@ -5,6 +5,7 @@ pub(crate) mod clock;
 pub(crate) mod cluster;
 pub(crate) mod domains;
 pub(crate) mod inspect;
+pub(crate) mod join;
 pub(crate) mod limiters;
 pub(crate) mod metrics;
 pub(crate) mod policies;

@@ -10,6 +10,7 @@ use axum::extract::State;
 use axum::http::header::CACHE_CONTROL;
 use axum::http::{HeaderValue, Uri};
 use axum::response::Response;
+use serde::Serialize;
 use serde_json::json;
 
 use tallykeep_api as api;
@@ -43,9 +44,7 @@ pub(crate) async fn create(State(api): State<Arc<Api>>, body: Payload) -> Respon
         Ok((view, secret)) => {
             let what = json!(view);
             let created = CreatedToken { view, token: Some(secret.text().to_owned()) };
-            let mut response = json_response(&created);
-            response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-            with_details(Ok(response), what)
+            with_details(Ok(secret_response(&created)), what)
         }
         Err((what, error)) => with_details(Err(error), json!(what)),
     }
@@ -59,23 +58,38 @@ async fn make(
     let now_ms = api.cluster.now_ms();
     let wanted = body.read_exactly().map_err(|error| (None, error))?;
     let token = token(api, wanted, now_ms).map_err(|error| (None, error))?;
-    let id = secret::new_id().map_err(|error| (None, randomness(&error)))?;
-    let what = |created_ms| view(TokenId(id), token.clone(), created_ms);
-    let secret = Secret::generate(&hex::encode(id))
-        .map_err(|error| (Some(what(now_ms)), randomness(&error)))?;
-    let token = Token { sha256: secret.sha256(), ..token.clone() };
-    let new = NewToken { id: TokenId(id), token };
-    let created = api.proposer.execute(None, Operation::CreateToken(new)).await;
-    match created.map(|created| created.outcome) {
-        Ok(Outcome::TokenCreated { created_ms }) => {
+    let id = new_id().map_err(|error| (None, error))?;
+    let what = |created_ms| view(id, token.clone(), created_ms);
+    match store(api, id, token.clone()).await {
+        Ok((created_ms, secret)) => Ok((what(created_ms), secret)),
+        Err(error) => Err((Some(what(now_ms)), error)),
+    }
+}
+
+pub(super) fn new_id() -> Result<TokenId> {
+    secret::new_id().map(TokenId).map_err(|error| randomness(&error))
+}
+
+/// Stores a token with a new secret. Returns when it was stored, in ms since the Unix epoch, and the secret.
+pub(super) async fn store(api: &Api, id: TokenId, token: Token) -> Result<(u64, Secret)> {
+    let secret = Secret::generate(&hex::encode(id.0)).map_err(|error| randomness(&error))?;
+    let new = NewToken { id, token: Token { sha256: secret.sha256(), ..token } };
+    match api.proposer.execute(None, Operation::CreateToken(new)).await?.outcome {
+        Outcome::TokenCreated { created_ms } => {
             // Lets the client use the token on this node at once. If this fails, the secret is returned all the same,
             // because it cannot be shown again.
             let _ = api.guard.refresh().await;
-            Ok((what(created_ms), secret))
+            Ok((created_ms, secret))
         }
-        Ok(other) => Err((Some(what(now_ms)), error::unexpected(&other))),
-        Err(error) => Err((Some(what(now_ms)), error)),
+        other => Err(error::unexpected(&other)),
     }
+}
+
+/// An answer with a secret, which no cache may keep.
+pub(super) fn secret_response(body: &impl Serialize) -> Response {
+    let mut response = json_response(body);
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
 }
 
 /// `DELETE /admin/tokens/{id}`. From the answer on, this node refuses the token. Other nodes refuse it as soon as they
@@ -102,6 +116,11 @@ fn token(api: &Api, wanted: api::NewToken, now_ms: u64) -> Result<Token> {
     if scopes == Scopes::default() {
         return Err(invalid("scopes must not be empty"));
     }
+    if scopes.has_any_of(Scopes::JOIN) {
+        return Err(invalid(
+            "the scope join is only for the tokens of `tallykeep members join-token`",
+        ));
+    }
     for (field, texts) in [("bindings", &bindings), ("namePrefixes", &name_prefixes)] {
         if texts.len() > TOKEN_PLACES_MAX {
             let max = TOKEN_PLACES_MAX;
@@ -125,7 +144,7 @@ fn token(api: &Api, wanted: api::NewToken, now_ms: u64) -> Result<Token> {
         name_prefixes,
         expires_ms: ttl_ms.map(|ttl_ms| now_ms.saturating_add(ttl_ms.get())),
         requests_per_second: requests_per_second.map(|rate| rate.get() as u32),
-        sha256: [0; 32],
+        ..Token::default()
     })
 }
 

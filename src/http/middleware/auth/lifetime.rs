@@ -76,6 +76,7 @@ mod tests {
 
     fn bearer(expires_ms: Option<u64>) -> Bearer {
         let token = Token {
+            join: None,
             name: "n".to_owned(),
             scopes: Scopes::READ,
             bindings: Vec::new(),

@@ -16,6 +16,7 @@ mod pace;
 mod record;
 mod refused;
 mod same_origin;
+mod shared;
 mod table;
 
 use std::net::IpAddr;
@@ -23,11 +24,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use axum::http::Request;
+use axum::http::{HeaderMap, Request};
 use axum::response::Response;
 use tokio::time::sleep;
 
-use tallykeep_machine::{Token, token};
+use tallykeep_machine::{Token, TokenId, token};
 use tallykeep_propose::Proposer;
 use tallykeep_raft::{Leadership, Node};
 use tallykeep_runtime::deadline;
@@ -42,6 +43,7 @@ use crate::routing::target::Target;
 
 pub(crate) use action::{filter_details, with_details};
 pub use same_origin::HostNames;
+pub use shared::SharedFiles;
 
 use action::Action;
 use record::Record;
@@ -96,6 +98,8 @@ pub struct Auth<'a> {
     pub operators: &'a [[u8; 32]],
     /// Whether the admin audit log records who has read entries.
     pub record_reads: bool,
+    /// What the holder of a join token gets; `None` if machines cannot join through this node.
+    pub shared: Option<&'a SharedFiles>,
 }
 
 /// Decides which requests are allowed, and records admin requests and refused logins.
@@ -111,6 +115,8 @@ pub struct Guard {
     /// Whether this node has applied everything that was acknowledged before it started.
     is_current: AtomicBool,
     refused: Refused,
+    /// See [`Auth::shared`].
+    pub(crate) shared: Option<SharedFiles>,
     /// The admin audit log.
     pub(crate) record: Arc<Record>,
 }
@@ -135,6 +141,7 @@ impl Guard {
             hosts,
             is_current: AtomicBool::new(false),
             refused: Refused::default(),
+            shared: auth.and_then(|auth| auth.shared.cloned()),
             record,
         }
     }
@@ -142,6 +149,21 @@ impl Guard {
     /// Whether clients need tokens.
     pub(crate) fn needs_tokens(&self) -> bool {
         self.table.is_some()
+    }
+
+    /// Whether a request has a token of the configuration.
+    pub(crate) fn is_operator(&self, headers: &HeaderMap) -> bool {
+        matches!(self.find(headers), Some(Found::Operator(_)))
+    }
+
+    /// The join token of a request, if it has one.
+    pub(crate) fn join_token(&self, headers: &HeaderMap) -> Option<(TokenId, token::Join)> {
+        let Found::Stored(bearer) = self.find(headers)? else { return None };
+        Some((TokenId(hex::FromHex::from_hex(&bearer.id).ok()?), bearer.token.join?))
+    }
+
+    fn find(&self, headers: &HeaderMap) -> Option<Found> {
+        self.table.as_ref()?.find(headers, || self.node.now_ms()).ok()
     }
 
     /// Whether this node is the leader.
@@ -364,8 +386,8 @@ mod tests {
     use axum::http::header::AUTHORIZATION;
 
     use tallykeep_api::secret::{OPERATOR, Secret};
+    use tallykeep_machine::StoredToken;
     use tallykeep_machine::token::TokenRecord;
-    use tallykeep_machine::{StoredToken, TokenId};
     use tallykeep_types::scopes::Scopes;
 
     use super::*;
@@ -378,7 +400,7 @@ mod tests {
         let node = lonely_node(dir).await;
         let proposals = tallykeep_propose::start(&node, tallykeep_propose::NodeFile::default());
         let (bindings, hosts) = (Bindings::default_for("script"), HostNames::default());
-        let auth = operators.map(|operators| Auth { operators, record_reads: true });
+        let auth = operators.map(|operators| Auth { operators, record_reads: true, shared: None });
         Guard::new(node, proposals.proposer, bindings, auth, hosts)
     }
 
@@ -392,6 +414,7 @@ mod tests {
             expires_ms: None,
             requests_per_second: None,
             sha256: [0; 32],
+            join: None,
         }
     }
 

@@ -90,6 +90,7 @@ impl Table {
     pub(super) fn new(operators: &[[u8; 32]]) -> Self {
         let bearer = |sha256: &[u8; 32]| {
             let token = Token {
+                join: None,
                 // The beginning of the hash in the configuration, to tell several operators' tokens apart.
                 name: format!("{}-{}", secret::OPERATOR, hex::encode(&sha256[..4])),
                 scopes: Scopes::ALL,
@@ -194,6 +195,7 @@ mod tests {
 
     fn stored(id: [u8; 8], secret: &Secret, expires_ms: Option<u64>) -> StoredToken {
         let token = Token {
+            join: None,
             name: "n".to_owned(),
             scopes: Scopes::CHECK,
             bindings: Vec::new(),

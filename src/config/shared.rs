@@ -1,0 +1,105 @@
+//! The settings that a joining machine takes over from the node that admits it.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use toml::{Table, Value};
+
+use tallykeep_http::SharedFiles;
+
+use super::{Settings, TlsSettings};
+
+/// The settings that describe one machine.
+const OWN: [&str; 7] = ["id", "data", "http", "peer", "nodes", "storage", "insecure"];
+
+impl Settings {
+    /// What new nodes get from this one. It has no setting that is at its default, so that upgrades can change those.
+    ///
+    /// # Errors
+    /// If a path is not UTF-8.
+    pub fn shared(&self) -> Result<SharedFiles, toml::ser::Error> {
+        let tls = TlsSettings { ca: self.tls.ca.clone(), peers: None, clients: None };
+        let (mut shared, mut paths) =
+            (Self { tls, bootstrap: false, ..self.clone() }, BTreeMap::new());
+        let mut rename = |path: &mut PathBuf, name: &str| {
+            paths.insert(name.to_owned(), std::mem::replace(path, name.into()));
+        };
+        if let Some(ca) = &mut shared.tls.ca {
+            rename(&mut ca.certificate, CA_CERTIFICATE);
+            rename(&mut ca.key, CA_KEY);
+        }
+        if let Some(path) = shared.auth.as_mut().and_then(|auth| auth.operator_token_file.as_mut())
+        {
+            rename(path, OPERATOR_TOKEN);
+        }
+        if let Some(path) = &mut shared.wrangler {
+            let name = wrangler_name(path);
+            rename(path, &name);
+        }
+        if let Some(path) = &mut shared.telemetry.ca {
+            rename(path, "telemetry-ca.crt");
+        }
+        let defaults = "cluster = ''\nid = 0\ndata = ''\nnodes = []";
+        let defaults: Self = toml::from_str(defaults).expect("it has the required settings");
+        let mut table = Table::try_from(shared)?;
+        table.retain(|name, _| !OWN.contains(&name));
+        remove_equal(&mut table, &Table::try_from(defaults)?);
+        Ok(SharedFiles { settings: toml::to_string(&table)?, paths })
+    }
+}
+
+/// The name of the CA's certificate, beside the configuration that `init` or `join` writes.
+pub const CA_CERTIFICATE: &str = "ca.crt";
+/// The name of the CA's key there.
+pub const CA_KEY: &str = "ca.key";
+/// The name of the operator's token there.
+pub const OPERATOR_TOKEN: &str = "operator.token";
+
+/// The name there of a copy of this wrangler file.
+pub fn wrangler_name(path: &Path) -> String {
+    format!("wrangler.{}", path.extension().unwrap_or_default().display())
+}
+
+fn remove_equal(table: &mut Table, defaults: &Table) {
+    table.retain(|name, value| match (value, defaults.get(name)) {
+        (Value::Table(inner), Some(Value::Table(defaults))) => {
+            remove_equal(inner, defaults);
+            !inner.is_empty()
+        }
+        (value, default) => Some(&*value) != default,
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_node_gets_what_is_neither_a_default_nor_about_this_machine() {
+        let own = r#"
+            cluster = "prod"
+            id = 1
+            data = "/data"
+            http = "0.0.0.0:1"
+            nodes = [{ id = 1, http = "a:1", peer = "a:2" }]
+            wrangler = "../app/bindings.jsonc"
+            storage.block_cache_bytes = 2000000
+            raft.heartbeat_ms = 60
+            tls.ca = { certificate = "certs/both.crt", key = "/keys/ca.pem" }
+            tls.peers = { ca = "a", certificate = "b", key = "c" }
+        "#;
+        let SharedFiles { settings, paths } =
+            crate::config::tests::parse(own).unwrap().shared().unwrap();
+        let expected = r#"
+            cluster = "prod"
+            bootstrap = false
+            wrangler = "wrangler.jsonc"
+            raft.heartbeat_ms = 60
+            tls.ca = { certificate = "ca.crt", key = "ca.key", lifetime = "365days" }
+        "#;
+        assert_eq!(settings.parse::<Table>().unwrap(), expected.parse::<Table>().unwrap());
+        let paths: Vec<_> = paths.values().map(|path| path.to_str().unwrap()).collect();
+        let wrangler = "/etc/tallykeep/../app/bindings.jsonc";
+        assert_eq!(paths, ["/etc/tallykeep/certs/both.crt", "/keys/ca.pem", wrangler]);
+    }
+}

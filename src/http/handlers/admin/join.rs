@@ -1,0 +1,219 @@
+//! `/admin/join-tokens` and `/admin/join`: makes a machine a node. Decision 0066 has the reasons.
+//!
+//! The machine first gets its id and its files. It then starts its node, and asks to be promoted until that has caught
+//! up. Both requests can be repeated, but only by the machine that has used the token first.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::HeaderMap;
+use axum::response::Response;
+use serde_json::json;
+
+use tallykeep_api::bounds::{JOIN_SECRET_BYTES_MIN, JOIN_TOKEN_TTL_MS_DEFAULT};
+use tallykeep_api::secret;
+use tallykeep_api::{Admission, Candidate, Change, Changed, CreatedJoinToken, JoinToken};
+use tallykeep_api::{Member, NewJoinToken};
+use tallykeep_machine::signers::signers;
+use tallykeep_machine::token::{Claim, Join};
+use tallykeep_machine::{Operation, Outcome, Token};
+use tallykeep_raft::bounds::NODES_MAX;
+use tallykeep_types::error::{Error, Kind, Result};
+use tallykeep_types::scopes::Scopes;
+
+use super::tokens;
+use crate::base::body::Payload;
+use crate::base::error;
+use crate::base::response::json_response;
+use crate::context::api::Api;
+use crate::middleware::auth::{SharedFiles, with_details};
+
+/// `POST /admin/join-tokens`
+pub(crate) async fn create_token(
+    State(api): State<Arc<Api>>,
+    headers: HeaderMap,
+    body: Payload,
+) -> Response {
+    let mut what = json!({});
+    let created = async {
+        let NewJoinToken { replaces, ttl_ms } = body.read_exactly()?;
+        let (_, ca_sha256) = shared(&api)?;
+        // Whoever joins gets the CA's key, and with it more than the scope `admin` allows.
+        if !api.guard.is_operator(&headers) {
+            let message = "only the operator's token can create a join token";
+            return Err(Error::new(Kind::Forbidden, "operator_needed", message));
+        }
+        let members = members(&api).await?;
+        if let Some(id) = replaces.filter(|id| members.iter().all(|member| member.id != *id)) {
+            return Err(Error::new(
+                Kind::Conflict,
+                "not_a_member",
+                format!("node {id} is not a member"),
+            ));
+        }
+        // The node that is replaced stops answering before the new one has its last answer.
+        let rank = |member: &Member| (Some(member.id) == replaces, member.id != api.cluster.id());
+        let address = members.into_iter().min_by_key(rank).map(|member| member.http);
+
+        let ttl_ms = ttl_ms.map_or(JOIN_TOKEN_TTL_MS_DEFAULT, |ttl_ms| ttl_ms.get());
+        let expires_time = api.cluster.now_ms().saturating_add(ttl_ms);
+        let id = tokens::new_id()?;
+        let token = Token {
+            name: format!("join-{}", hex::encode(id.0)),
+            scopes: Scopes::JOIN,
+            expires_ms: Some(expires_time),
+            join: Some(Join { incarnation: incarnation(&api), replaces, holder: None }),
+            ..Token::default()
+        };
+        what = json!({"name": token.name, "replaces": replaces, "expiresTime": expires_time});
+        let (_, secret) = tokens::store(&api, id, token).await?;
+        let token = JoinToken { secret: secret.text().to_owned(), ca_sha256 }.to_string();
+        let address = address.unwrap_or_default();
+        Ok(tokens::secret_response(&CreatedJoinToken { address, token, expires_time }))
+    };
+    let created = created.await;
+    with_details(created, what)
+}
+
+/// `POST /admin/join`: uses the token up, and changes nothing else.
+pub(crate) async fn admit(
+    State(api): State<Arc<Api>>,
+    headers: HeaderMap,
+    body: Payload,
+) -> Response {
+    let mut what = json!({});
+    let admitted = async {
+        let candidate: Candidate = body.read_exactly()?;
+        what = json!({"http": candidate.http, "peer": candidate.peer});
+        let (shared, _) = shared(&api)?;
+        let files =
+            shared.read().await.map_err(|why| Error::new(Kind::Conflict, "cannot_join", why))?;
+        let Place { id, replaces, mut members } = claim(&api, &headers, &candidate).await?;
+        what["id"] = id.into();
+        members.retain(|member| member.id != id && Some(member.id) != replaces);
+        let settings = shared.settings.clone();
+        Ok(tokens::secret_response(&Admission { id, members, settings, files }))
+    };
+    let admitted = admitted.await;
+    with_details(admitted, what)
+}
+
+/// `POST /admin/join/promote`: adds the machine's node, gives it a vote, and removes the node that it replaces.
+pub(crate) async fn promote(
+    State(api): State<Arc<Api>>,
+    headers: HeaderMap,
+    body: Payload,
+) -> Response {
+    let mut what = json!({});
+    let promoted = async {
+        let candidate: Candidate = body.read_exactly()?;
+        let Place { id, replaces, members } = claim(&api, &headers, &candidate).await?;
+        what = json!({"id": id, "replaces": replaces});
+        let remove = replaces.map(|id| Change::Remove { id, force: false });
+        // No address may occur twice.
+        let has_address =
+            members.iter().any(|old| Some(old.id) == replaces && shares_address(old, &candidate));
+        let Candidate { http, peer, .. } = candidate;
+        let steps = [
+            remove.clone().filter(|_| has_address),
+            Some(Change::Add { id, http, peer }),
+            Some(Change::Promote { id, instead_of: replaces, force: false }),
+            // It is still there if it had no vote.
+            remove,
+        ];
+        let mut changed = Changed { members };
+        for step in steps.into_iter().flatten() {
+            changed = api.cluster.change(step).await?;
+        }
+        Ok(json_response(&changed))
+    };
+    let promoted = promoted.await;
+    with_details(promoted, what)
+}
+
+/// A machine's place in the cluster.
+struct Place {
+    id: u64,
+    replaces: Option<u64>,
+    members: Vec<Member>,
+}
+
+/// Binds the request's join token to the candidate, if there is a place for it.
+async fn claim(api: &Api, headers: &HeaderMap, candidate: &Candidate) -> Result<Place> {
+    let (token, Join { incarnation: made_in, replaces, holder }) =
+        api.guard.join_token(headers).ok_or_else(|| {
+            Error::new(Kind::Forbidden, "scope_missing", "only a join token lets a machine join")
+        })?;
+    check(candidate).map_err(|why| Error::invalid("invalid_change", why))?;
+    let sha256 = secret::sha256(&candidate.secret);
+    let is_of_another = holder.is_some_and(|holder| !secret::is_equal(&holder.sha256, &sha256));
+    if is_of_another || made_in != incarnation(api) {
+        return Err(error::token_used());
+    }
+    let (members, own) = (members(api).await?, holder.map(|holder| holder.node).or(candidate.id));
+    let others = || members.iter().filter(|it| Some(it.id) != own && Some(it.id) != replaces);
+    if let Some(Member { id, peer, .. }) = others().find(|it| shares_address(it, candidate)) {
+        let message = format!(
+            "node {id} at {peer} is already a member. To replace it, get a token from `tallykeep members join-token \
+             --replace {id}`"
+        );
+        return Err(Error::new(Kind::Conflict, "already_member", message));
+    }
+    if members.iter().filter(|it| Some(it.id) != own).count() >= NODES_MAX {
+        return Err(Error::new(
+            Kind::Conflict,
+            "too_many_nodes",
+            format!("a cluster has at most {NODES_MAX} nodes"),
+        ));
+    }
+    // Nodes that were added by hand and removed again have left their keys.
+    let enrolled = api.cluster.read(signers).await?.nodes.into_keys();
+    let known_max = enrolled.chain(members.iter().map(|member| member.id)).max().unwrap_or(0);
+    let claim = Claim { token, sha256, node: candidate.id, known_max };
+    match api.proposer.execute(None, Operation::ClaimToken(claim)).await?.outcome {
+        Outcome::TokenClaimed { node } if Some(node) != replaces => {
+            // So that a repeated request finds the holder.
+            api.guard.refresh().await?;
+            Ok(Place { id: node, replaces, members })
+        }
+        Outcome::TokenClaimed { .. } => Err(Error::new(
+            Kind::Conflict,
+            "already_member",
+            "this machine is the node that the token replaces: use a token without --replace",
+        )),
+        other => Err(error::unexpected(&other)),
+    }
+}
+
+fn check(Candidate { secret, id, http, peer }: &Candidate) -> std::result::Result<(), String> {
+    if secret.len() < JOIN_SECRET_BYTES_MIN {
+        return Err(format!("secret must have at least {JOIN_SECRET_BYTES_MIN} bytes"));
+    }
+    let (id, http, peer) = (id.unwrap_or(1), http.clone(), peer.clone());
+    tallykeep_raft::check_change(&Change::Add { id, http, peer })
+}
+
+/// What new nodes get from this one, and the fingerprint of the CA by which they recognize it.
+fn shared(api: &Api) -> Result<(&SharedFiles, [u8; 32])> {
+    let clients = api.monitored.certificates.iter().find(|one| one.listener() == "clients");
+    let pin = clients.and_then(|clients| clients.expiry().issued).map(|issued| issued.ca_sha256);
+    api.guard.shared.as_ref().zip(pin).ok_or_else(|| {
+        let message = "machines can join only through a node with [auth] and [tls.ca], and without [tls.clients]: \
+            use `tallykeep members add` instead";
+        Error::new(Kind::Conflict, "cannot_join", message)
+    })
+}
+
+/// The members, with all changes that were acknowledged.
+async fn members(api: &Api) -> Result<Vec<Member>> {
+    api.cluster.read(|_| Ok(())).await?;
+    Ok(api.cluster.report().await.nodes.into_iter().map(|node| node.member).collect())
+}
+
+fn incarnation(api: &Api) -> u128 {
+    api.cluster.identity().incarnation().map_or(0, u128::from)
+}
+
+fn shares_address(member: &Member, candidate: &Candidate) -> bool {
+    [&member.http, &member.peer].iter().any(|it| **it == candidate.http || **it == candidate.peer)
+}

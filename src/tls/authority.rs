@@ -1,0 +1,147 @@
+//! A cluster's own CA, and what it signs: ECDSA on P-256, which every TLS library supports.
+
+use std::time::Duration;
+
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose, date_time_ymd,
+};
+use rustls::pki_types::CertificateDer;
+
+use super::certificate::Certificate;
+use super::files::{Error, FileContents, Files, certificates};
+use super::name::node_name;
+use crate::bounds::CA_DAYS;
+
+/// How a CA's common name begins. A random number follows, so that a client that does not know the CA reports an unknown
+/// issuer, and not a bad signature.
+const NAME: &str = "tallykeep CA ";
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+/// A CA is valid from so long before it was created, for machines whose clocks are behind.
+const BACKDATED_MS: u64 = 60 * 60 * 1000;
+
+/// A certificate and its private key, as PEM.
+#[derive(Clone)]
+pub struct Pair {
+    /// The certificate.
+    pub certificate: String,
+    /// The private key.
+    pub key: String,
+}
+
+/// A CA with its private key.
+pub struct Authority {
+    issuer: Issuer<'static, KeyPair>,
+    pub(super) certificate: CertificateDer<'static>,
+    cluster: String,
+    not_before_ms: u64,
+    not_after_ms: u64,
+}
+
+impl Authority {
+    /// Creates a CA for the nodes of `cluster`. Also returns the contents of its files.
+    ///
+    /// # Errors
+    /// One sentence, if no key can be generated.
+    pub fn create(cluster: &str, now_ms: u64) -> Result<(Self, Pair), String> {
+        let key = KeyPair::generate().map_err(not_created)?;
+        let name = format!("{NAME}{:08x}", rand::random::<u32>());
+        let not_before_ms = now_ms.saturating_sub(BACKDATED_MS);
+        let not_after_ms = now_ms + u64::from(CA_DAYS) * DAY_MS;
+        let mut params = params(&name, cluster, not_before_ms, not_after_ms);
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        let signed = params.self_signed(&key).map_err(not_created)?;
+        let pair = Pair { certificate: signed.pem(), key: key.serialize_pem() };
+        let (issuer, cluster) = (Issuer::new(params, key), cluster.to_owned());
+        Ok((
+            Self { issuer, certificate: signed.into(), cluster, not_before_ms, not_after_ms },
+            pair,
+        ))
+    }
+
+    /// Reads a CA that [`Self::create`] has made. The certificate's file may have other CAs too.
+    ///
+    /// # Errors
+    /// If the files cannot be read, do not belong together, or the CA has expired at `now_ms`.
+    pub fn load(files: &Files, now_ms: u64) -> Result<Self, Error> {
+        Self::parse(files, &files.read()?, now_ms)
+    }
+
+    pub(super) fn parse(
+        files: &Files,
+        contents: &FileContents,
+        now_ms: u64,
+    ) -> Result<Self, Error> {
+        let refused = |why: &str| Error::new(&files.certificate, why);
+        let key = KeyPair::from_pem(&String::from_utf8_lossy(&contents.key))
+            .map_err(|_| Error::new(&files.key, "contains no private key of a CA in PEM format"))?;
+        let all = certificates(&files.certificate, &contents.certificate)?.into_iter();
+        let mut all = all.filter_map(|der| Some((Certificate::of(&der).ok()?, der)));
+        let (found, certificate) = all
+            .find(|(one, _)| one.public_key == key.public_key_raw())
+            .ok_or_else(|| refused("does not match the private key"))?;
+        let Certificate { common_name, organization, is_ca, not_before_ms, not_after_ms, .. } =
+            found;
+        let name = common_name.filter(|name| is_ca && name.starts_with(NAME));
+        let (Some(name), Some(cluster)) = (name, organization) else {
+            return Err(refused(
+                "is not a CA created by `tallykeep init` or `tallykeep certs init`",
+            ));
+        };
+        if not_after_ms <= now_ms {
+            return Err(refused("has expired"));
+        }
+        // Only the name goes into what it signs.
+        let issuer = Issuer::new(params(&name, &cluster, not_before_ms, not_after_ms), key);
+        Ok(Self { issuer, certificate, cluster, not_before_ms, not_after_ms })
+    }
+
+    /// The name of the cluster for which the CA was created.
+    pub fn cluster(&self) -> &str {
+        &self.cluster
+    }
+
+    /// A new key and certificate for node `id` of `cluster`, for both sides of a connection. Clients can reach the node at
+    /// `hosts`. It expires at `not_after_ms`, in ms since the Unix epoch, or with the CA.
+    ///
+    /// It is valid since the CA is. So a clock that is ahead does no harm.
+    ///
+    /// # Errors
+    /// One sentence, if a host is not ASCII or no key can be generated.
+    pub fn issue(
+        &self,
+        (cluster, id): (&str, u64),
+        hosts: &[String],
+        not_after_ms: u64,
+    ) -> Result<Pair, String> {
+        let key = KeyPair::generate().map_err(not_created)?;
+        let name = node_name(cluster, id);
+        let not_after_ms = not_after_ms.min(self.not_after_ms);
+        let mut params = params(&name, cluster, self.not_before_ms, not_after_ms);
+        let names = [&name].into_iter().chain(hosts.iter().filter(|host| **host != name));
+        let names = CertificateParams::new(names.cloned().collect::<Vec<_>>());
+        params.subject_alt_names = names.map_err(not_created)?.subject_alt_names;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages =
+            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        params.use_authority_key_identifier_extension = true;
+        let certificate = params.signed_by(&key, &self.issuer).map_err(not_created)?;
+        Ok(Pair { certificate: certificate.pem(), key: key.serialize_pem() })
+    }
+}
+
+fn params(subject: &str, cluster: &str, from_ms: u64, to_ms: u64) -> CertificateParams {
+    let at = |ms: u64| date_time_ymd(1970, 1, 1) + Duration::from_secs(ms / 1000);
+    let mut params = CertificateParams::default();
+    params.not_before = at(from_ms);
+    params.not_after = at(to_ms);
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::OrganizationName, cluster);
+    params.distinguished_name.push(DnType::CommonName, subject);
+    params
+}
+
+fn not_created(error: rcgen::Error) -> String {
+    format!("cannot create a certificate: {error}")
+}

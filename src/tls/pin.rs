@@ -1,0 +1,98 @@
+//! Gets a cluster's CA from a node that is not trusted yet, by the CA's fingerprint.
+//!
+//! A node that issues its own certificate sends the CA after it. This proves nothing about the node: anybody can send
+//! that CA. So the connection is dropped, and the caller makes a new one that is verified as usual.
+
+use std::io;
+use std::sync::{Arc, OnceLock};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, SignatureScheme};
+use sha2::{Digest, Sha256};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::TlsConnector;
+
+use super::configs::provider;
+
+/// The SHA-256 of a certificate in DER.
+pub type Fingerprint = [u8; 32];
+
+pub(super) fn fingerprint(certificate: &CertificateDer<'_>) -> Fingerprint {
+    Sha256::digest(certificate).into()
+}
+
+/// Begins a handshake on `stream`, and returns the certificate with this fingerprint as PEM, if the other side sends it.
+///
+/// # Errors
+/// If the other side sends no certificate at all.
+pub async fn pinned_ca<S: AsyncRead + AsyncWrite + Unpin>(
+    stream: S,
+    pin: Fingerprint,
+) -> io::Result<Option<String>> {
+    let finder = Arc::new(Finder { pin, found: OnceLock::new() });
+    let config = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .map_err(io::Error::other)?
+        .dangerous()
+        .with_custom_certificate_verifier(finder.clone())
+        .with_no_client_auth();
+    let anybody = ServerName::from(std::net::Ipv4Addr::UNSPECIFIED);
+    let ended = TlsConnector::from(Arc::new(config)).connect(anybody, stream).await;
+    let pem = |der: &CertificateDer<'_>| {
+        format!(
+            "-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n",
+            STANDARD.encode(der)
+        )
+    };
+    match finder.found.get() {
+        Some(found) => Ok(found.as_ref().map(pem)),
+        None => ended.map(|_| None),
+    }
+}
+
+/// Looks at a server's certificates, and accepts none.
+#[derive(Debug)]
+struct Finder {
+    pin: Fingerprint,
+    found: OnceLock<Option<CertificateDer<'static>>>,
+}
+
+impl ServerCertVerifier for Finder {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        issuers: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        let found = issuers.iter().find(|one| fingerprint(one) == self.pin);
+        self.found.get_or_init(|| found.map(|one| one.clone().into_owned()));
+        Err(CertificateError::UnknownIssuer.into())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Err(CertificateError::UnknownIssuer.into())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Err(CertificateError::UnknownIssuer.into())
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        provider().signature_verification_algorithms.supported_schemes()
+    }
+}

@@ -1,0 +1,319 @@
+//! `tallykeep init` and `join`, with a folder and two ports for each machine. `tests/install` has real hosts, and load.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use tallykeep_tls::Trust;
+
+use crate::support::{Api, Exit, Ports, is_free, run, wait_until};
+
+/// A machine. Dropping it kills its node.
+struct Host {
+    root: TempDir,
+    ports: Ports,
+}
+
+impl Host {
+    fn new() -> Self {
+        Self { root: tempfile::tempdir().unwrap(), ports: Ports::reserve(2) }
+    }
+
+    /// The first machine of a new cluster, and the commands that it has printed for two more.
+    async fn first() -> (Self, Vec<String>) {
+        let host = Self::new();
+        let printed = succeeds(host.start("init")).await;
+        let commands = printed.lines().filter_map(|line| line.trim().strip_prefix("tallykeep "));
+        (host, commands.map(str::to_owned).collect())
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.root.path().join(name)
+    }
+
+    fn http(&self) -> String {
+        format!("127.0.0.1:{}", self.ports.numbers()[0])
+    }
+
+    /// Starts `init …` or `join …`.
+    fn start(&self, command: &str) -> Exit {
+        let (root, ports) = (self.root.path().display(), self.ports.numbers());
+        let line = format!(
+            "{command} --address 127.0.0.1 --http-port {} --peer-port {} --config {root}/etc/node.toml --data {root}/lib/data",
+            ports[0], ports[1]
+        );
+        run(&line.split(' ').collect::<Vec<_>>())
+    }
+
+    /// Starts a command as the operator on this machine.
+    fn operate(&self, command: &str) -> Exit {
+        let (root, http) = (self.root.path().display(), self.http());
+        let line = format!(
+            "{command} --endpoint https://{http} --ca {root}/etc/ca.crt --token-file {root}/etc/operator.token"
+        );
+        run(&line.split(' ').collect::<Vec<_>>())
+    }
+
+    async fn join_command(&self, options: &str) -> String {
+        let printed = succeeds(self.operate(format!("members join-token {options}").trim())).await;
+        printed.trim().strip_prefix("tallykeep ").unwrap().to_owned()
+    }
+
+    /// The operator's client of this node, which it calls node 1.
+    fn api(&self) -> Api {
+        let trust = Trust::file(&self.path("etc/ca.crt")).unwrap();
+        let token = fs::read_to_string(self.path("etc/operator.token")).unwrap();
+        Api::trusting(&trust, vec![format!("https://{}", self.http())])
+            .with_token(Some(token.trim()))
+    }
+
+    /// Waits until this node has these members, and all of them vote.
+    async fn has_voters(&self, ids: &[u64]) {
+        wait_until("the members are as expected", async || {
+            let cluster =
+                self.api().try_get(1, "/admin/cluster").await.map_err(|it| it.to_string())?.json();
+            let nodes = cluster["nodes"].as_array().cloned().unwrap_or_default();
+            let seen: Value = nodes.iter().map(|node| json!([node["id"], node["voter"]])).collect();
+            let expected: Value = ids.iter().map(|id| json!([id, true])).collect();
+            if seen == expected { Ok(()) } else { Err(seen.to_string()) }
+        })
+        .await;
+    }
+
+    fn signal(&self, signal: Signal) {
+        let pid = fs::read_to_string(self.path("lib/tallykeep.pid")).unwrap_or_default();
+        if let Some(pid) = pid.trim().parse().ok().and_then(Pid::from_raw) {
+            kill_process(pid, signal).ok();
+        }
+    }
+
+    async fn kill(&self) {
+        self.signal(Signal::KILL);
+        fs::remove_file(self.path("lib/tallykeep.pid")).unwrap();
+        wait_until("the node has ended", async || {
+            let are_free = self.ports.numbers().iter().all(|port| is_free(*port));
+            are_free.then_some(()).ok_or_else(|| "it listens".to_owned())
+        })
+        .await;
+    }
+
+    fn serve(&self) -> Exit {
+        run(&["serve".as_ref(), "--config".as_ref(), self.path("etc/node.toml").as_os_str()])
+    }
+
+    /// The command must fail with this message, and leave nothing behind.
+    async fn is_refused(&self, command: &str, why: &str) {
+        fails(self.start(command), why).await;
+        assert_eq!(fs::read_dir(self.root.path()).unwrap().count(), 0, "{why}");
+    }
+}
+
+impl Drop for Host {
+    fn drop(&mut self) {
+        self.signal(Signal::KILL);
+        if std::thread::panicking() {
+            eprintln!("{}", fs::read_to_string(self.path("lib/tallykeep.log")).unwrap_or_default());
+        }
+    }
+}
+
+async fn succeeds(mut command: Exit) -> String {
+    let (code, printed, errors) = command.output().await;
+    assert_eq!(code, Some(0), "{errors}");
+    printed
+}
+
+async fn fails(mut command: Exit, why: &str) {
+    let (code, _, errors) = command.output().await;
+    assert!(code != Some(0) && errors.contains(why), "expected {why:?}, got {code:?}: {errors}");
+}
+
+/// A cluster of three, with one entry.
+async fn three() -> [Host; 3] {
+    let (first, commands) = Host::first().await;
+    first.api().log(1, r#"{"type":"t","action":"kept"}"#).await;
+    let hosts = [first, Host::new(), Host::new()];
+    assert_eq!(commands.len(), 2);
+    // At once, as configuration management does it.
+    for join in [hosts[1].start(&commands[0]), hosts[2].start(&commands[1])] {
+        succeeds(join).await;
+    }
+    hosts[0].has_voters(&[1, 2, 3]).await;
+    hosts
+}
+
+async fn has_the_entry(host: &Host) {
+    wait_until("the node has the entry", async || {
+        let answer = host.api().try_post(1, "/query", r#"{"action":"kept"}"#).await;
+        let answer = answer.map_err(|error| error.to_string())?;
+        if answer.status != 200 {
+            return Err(answer.text());
+        }
+        assert_eq!(answer.json()["count"], 1, "it serves another cluster");
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn three_commands_give_a_secured_cluster_that_outlives_its_first_machine() {
+    let [first, second, third] = three().await;
+    third.api().with_token(None).get(1, "/admin/cluster").await.problem(401, "unauthenticated");
+    for secret in ["etc/ca.key", "etc/operator.token"] {
+        assert_eq!(third.path(secret).metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    }
+    fails(first.start("init"), "already has a node").await;
+
+    first.kill().await;
+    let (command, fourth) = (third.join_command("--replace 1").await, Host::new());
+    succeeds(fourth.start(&command)).await;
+    second.has_voters(&[2, 3, 4]).await;
+    has_the_entry(&fourth).await;
+
+    // A new machine with the address of the dead one.
+    fourth.kill().await;
+    for folder in ["etc", "lib"] {
+        fs::remove_dir_all(fourth.path(folder)).unwrap();
+    }
+    fourth.is_refused(&second.join_command("").await, "--replace 4").await;
+    succeeds(fourth.start(&second.join_command("--replace 4").await)).await;
+    second.has_voters(&[2, 3, 5]).await;
+    has_the_entry(&fourth).await;
+}
+
+/// Its configuration lists only itself.
+#[tokio::test]
+async fn the_first_node_starts_no_new_cluster_after_it_has_lost_its_disk() {
+    let [first, _second, _third] = &three().await;
+    first.kill().await;
+    fs::remove_dir_all(first.path("lib/data")).unwrap();
+    let _node = first.serve();
+    has_the_entry(first).await;
+}
+
+#[tokio::test]
+async fn nobody_joins_without_a_valid_token() {
+    let ((first, commands), (_other, foreign)) = (Host::first().await, Host::first().await);
+    let (second, stranger, api) = (Host::new(), Host::new(), first.api());
+    let token = |command: &str| command.rsplit_once(' ').unwrap().1.to_owned();
+    let (valid, foreign) = (token(&commands[0]), token(&foreign[0]));
+    let ((secret, pin), (foreign_secret, _)) =
+        (valid.split_once('.').unwrap(), foreign.split_once('.').unwrap());
+    let admin = succeeds(first.operate("tokens create admin --scope admin")).await;
+    let admin = admin.split_whitespace().find(|word| word.starts_with("tk_")).unwrap();
+    let operator = fs::read_to_string(first.path("etc/operator.token")).unwrap();
+    let expired = token(&first.join_command("--expires-in 1ms").await);
+    for (token, why) in [
+        (secret.to_owned(), "not a whole join token"),
+        (foreign.clone(), "the token is for another cluster"),
+        (format!("{foreign_secret}.{pin}"), "is wrong, has expired"),
+        (expired, "is wrong, has expired"),
+        (format!("{admin}.{pin}"), "scope_missing"),
+        (format!("{}.{pin}", operator.trim()), "only a join token"),
+    ] {
+        stranger.is_refused(&format!("join {} {token}", first.http()), why).await;
+    }
+    stranger.is_refused(&format!("join {} {valid}", stranger.http()), "cannot connect").await;
+
+    let as_admin = api.with_token(Some(admin));
+    as_admin.post(1, "/admin/join-tokens", "{}").await.problem(403, "operator_needed");
+    let own_scope = r#"{"name":"n","scopes":["join"]}"#;
+    as_admin.post(1, "/admin/tokens", own_scope).await.problem(400, "invalid_token");
+    api.with_token(Some(secret)).get(1, "/admin/cluster").await.problem(403, "scope_missing");
+    first.has_voters(&[1]).await;
+
+    succeeds(second.start(&commands[0])).await;
+    stranger.is_refused(&commands[0], "already been used").await;
+    let peer = format!("127.0.0.1:{}", second.ports.numbers()[1]);
+    let impostor = json!({"secret": "x".repeat(32), "id": 2, "http": second.http(), "peer": peer});
+    for path in ["/admin/join", "/admin/join/promote"] {
+        let answer = api.with_token(Some(secret)).post(1, path, impostor.to_string()).await;
+        answer.problem(409, "token_used");
+    }
+    first.has_voters(&[1, 2]).await;
+}
+
+#[tokio::test]
+async fn an_interrupted_join_is_repeated() {
+    let (first, commands) = Host::first().await;
+    let mut voters = vec![1];
+    let mut hosts = Vec::new();
+    // It fails before it has written the configuration, or after. Then it is killed while the node runs.
+    for (obstacle, needs_new_token) in [("etc/ca.crt", false), ("lib/tallykeep.pid", true)] {
+        let (host, mut command) = (Host::new(), commands[hosts.len()].clone());
+        fs::create_dir_all(host.path(obstacle)).unwrap();
+        fails(host.start(&command), obstacle).await;
+        first.has_voters(&voters).await;
+        Host::new().is_refused(&command, "already been used").await;
+
+        fs::remove_dir(host.path(obstacle)).unwrap();
+        if needs_new_token {
+            command = first.join_command("").await;
+        }
+        let interrupted = host.start(&command);
+        wait_until("the node runs", async || {
+            if is_free(host.ports.numbers()[0]) { Err("nobody listens".to_owned()) } else { Ok(()) }
+        })
+        .await;
+        drop(interrupted);
+        // The interrupted command may have been faster.
+        let (code, _, errors) = host.start(&command).output().await;
+        assert!(code == Some(0) || errors.contains("already has a node"), "{errors}");
+        voters.push(voters.len() as u64 + 1);
+        first.has_voters(&voters).await;
+        hosts.push(host);
+    }
+}
+
+#[tokio::test]
+async fn init_restores_a_backup_without_its_join_tokens() {
+    let (old, commands) = Host::first().await;
+    old.api().log(1, r#"{"type":"t","action":"kept"}"#).await;
+    let (backup, new) = (old.path("backup.tar").display().to_string(), Host::new());
+    new.is_refused(&format!("init --restore {backup}"), "backup.tar").await;
+    succeeds(old.operate(&format!("backup {backup}"))).await;
+    old.kill().await;
+
+    fs::create_dir(new.path("etc")).unwrap();
+    for kept in ["etc/ca.crt", "etc/ca.key"] {
+        fs::copy(old.path(kept), new.path(kept)).unwrap();
+    }
+    succeeds(new.start(&format!("init --restore {backup}"))).await;
+    has_the_entry(&new).await;
+    // It has got past the CA.
+    Host::new()
+        .is_refused(&commands[0].replace(&old.http(), &new.http()), "before a restore")
+        .await;
+}
+
+#[tokio::test]
+async fn a_node_gets_a_certificate_for_its_new_address_and_renews_it() {
+    let (host, _) = Host::first().await;
+    host.kill().await;
+    let config = fs::read_to_string(host.path("etc/node.toml")).unwrap();
+    let config = config
+        .replace("127.0.0.1", "127.0.0.9")
+        .replace("[tls.ca]", "[tls.ca]\nlifetime = \"30s\"");
+    fs::write(host.path("etc/node.toml"), config).unwrap();
+    let _node = host.serve();
+    let token = fs::read_to_string(host.path("etc/operator.token")).unwrap();
+    let url = format!("https://127.0.0.9:{}", host.ports.numbers()[0]);
+    let trust = Trust::file(&host.path("etc/ca.crt")).unwrap();
+    let expiry_ms = async || {
+        let api = Api::trusting(&trust, vec![url.clone()]).with_token(Some(token.trim()));
+        let cluster =
+            api.try_get(1, "/admin/cluster").await.map_err(|error| error.to_string())?.json();
+        let certificates = cluster["certificates"].as_array().unwrap();
+        assert!(certificates.len() == 2 && certificates.iter().all(|one| one["renews"] == true));
+        Ok(certificates.iter().map(|one| one["notAfter"].as_u64().unwrap()).min().unwrap())
+    };
+    let first_ms = wait_until("the node answers at its new address", expiry_ms).await;
+    wait_until("both certificates are renewed", async || {
+        if expiry_ms().await? > first_ms + 5000 { Ok(()) } else { Err("not yet".to_owned()) }
+    })
+    .await;
+}
