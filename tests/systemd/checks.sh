@@ -1,6 +1,7 @@
 #!/bin/bash
 #
-# Runs as root in the virtual machine of tests/systemd/run.sh, and uses the package as docs/operations/install.md says.
+# Runs as root in the virtual machine of tests/systemd/run.sh, and uses the package as docs/operations/install.md and
+# package.md say.
 # Each check begins where the one before has ended, so the first that fails ends the run.
 
 set -eEuo pipefail
@@ -11,7 +12,6 @@ cd /root
 
 patience_s=120
 configuration=/etc/tallykeep/node.toml
-export TALLYKEEP_ENDPOINT=http://127.0.0.1:7001
 curl_options=()
 
 eventually() {
@@ -50,14 +50,50 @@ reload_keeps_the_process() {
   [ "$(unit MainPID)" = "$before" ]
 }
 
-# --- one node, with the configuration of the package ------------------------------------------------------------------
+# --- init and join: the unit's node, and one without systemd that stands for another machine --------------------------
 
 the_package_installs_and_starts_nothing() {
   dpkg -i /test/tallykeep.deb >/dev/null
   [ "$(unit ActiveState)" = inactive ]
 }
 
+other=(--address 127.0.0.1 --http-port 7002 --peer-port 7102 --config /root/other/node.toml --data /root/other/data)
+has_voters() { [ "$(tallykeep members list | grep -c ' yes ')" = "$1" ]; }
+has_a_backup() { find /var/lib/tallykeep/backups -name '*.tar' | grep .; }
+
+forget_both_nodes() {
+  systemctl disable --quiet --now tallykeep
+  kill -KILL "$(cat other/tallykeep.pid)"
+  rm -r other /etc/tallykeep/{node.toml,ca.*,operator.token} /var/lib/tallykeep/*
+}
+
+init_starts_the_unit() {
+  # The emulated machine is slow.
+  export TALLYKEEP__RAFT__HEARTBEAT_MS=1000 TALLYKEEP__RAFT__ELECTION_MIN_MS=4000 TALLYKEEP__RAFT__ELECTION_MAX_MS=4900
+  env | grep ^TALLYKEEP__ >/etc/default/tallykeep
+  tallykeep init --address 127.0.0.1 --nodes 2 >printed
+  [ "$(unit ActiveState) $(unit UnitFileState)" = 'active enabled' ]
+  eval "$(grep 'tallykeep join' printed) ${other[*]}"
+  has_voters 2
+  eventually has_a_backup
+  forget_both_nodes
+}
+
+join_starts_the_unit() {
+  tallykeep init --nodes 2 "${other[@]}" >printed
+  eval "$(grep 'tallykeep join' printed)"
+  [ "$(unit ActiveState) $(unit UnitFileState)" = 'active enabled' ]
+  has_voters 2
+  forget_both_nodes
+  rm /etc/default/tallykeep
+  unset "${!TALLYKEEP__@}"
+}
+
+# --- one node, with the example of the package ------------------------------------------------------------------------
+
 the_log_is_in_the_journal() {
+  export TALLYKEEP_ENDPOINT=http://127.0.0.1:7001
+  cp /usr/share/doc/tallykeep/node.toml $configuration
   systemctl enable --quiet --now tallykeep
   eventually is_ready
   eventually journal_has 'INFO tallykeep::server: serving'
@@ -279,6 +315,8 @@ purge_keeps_data_and_keys() {
 
 for check in \
   the_package_installs_and_starts_nothing \
+  init_starts_the_unit \
+  join_starts_the_unit \
   the_log_is_in_the_journal \
   reload_needs_no_procps \
   a_killed_node_comes_back \

@@ -1,0 +1,192 @@
+"""Follows docs/operations/install.md on hosts that are namespaces, with the Debian package: scripts/suite.sh install
+
+This process has a network of its own. A host has its own network, processes, /etc, /usr and /var, and no systemd.
+"""
+
+import http.client
+import json
+import os
+import re
+import shutil
+import ssl
+import subprocess
+import tempfile
+import textwrap
+import threading
+import time
+import unittest
+import uuid
+from pathlib import Path
+
+PAGE = Path(__file__).parents[2] / "docs/operations/install.md"
+INSTALL, INIT, JOIN, USE, REPLACE, RESTORE = (
+    textwrap.dedent(block) for block in re.findall(r"```sh\n(.*?) *```", PAGE.read_text(), re.S)
+)
+LIFETIME_S = 30
+# The only difference from the page: a year and six hours pass in seconds.
+ENVIRONMENT = {
+    "PATH": "/usr/sbin:/usr/bin:/sbin:/bin",
+    "TALLYKEEP__TLS__CA__LIFETIME": f"{LIFETIME_S}s",
+    "TALLYKEEP__BACKUPS__INTERVAL": "5s",
+}
+LIMIT = 10**9
+PATIENCE_S = 120
+
+
+def sh(script):
+    subprocess.run(["bash", "-euc", script], check=True)
+
+
+def wait_until(what, is_so):
+    deadline = time.monotonic() + PATIENCE_S
+    while not (result := is_so()):
+        assert time.monotonic() < deadline, f"waited in vain until {what}"
+        time.sleep(0.2)
+    return result
+
+
+class Host:
+    def __init__(self, test, number):
+        self.address, self.folder = f"10.0.0.{number}", Path(test.enterContext(tempfile.TemporaryDirectory()))
+        shutil.copy(os.environ["TALLYKEEP_DEB"], self.folder)
+        boot = """
+            for part in etc usr var; do
+              mkdir $part $part.work
+              mount -t overlay overlay -o lowerdir=/$part,upperdir=$part,workdir=$part.work /$part
+            done
+            mount -t tmpfs run /run
+            echo && exec sleep infinity"""
+        unshare = ["unshare", "--net", "--mount", "--pid", "--kill-child", "--mount-proc", "bash", "-euc", boot]
+        self.process = subprocess.Popen(unshare, cwd=self.folder, stdout=subprocess.PIPE)
+        test.addCleanup(self.destroy)
+        assert self.process.stdout.readline(), "the host did not start"
+        self.pid = Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children").read_text().strip()
+        sh(f"ip link add v{number} type veth peer name eth0 netns {self.pid}; ip link set v{number} master switch up")
+        self.run(f"ip link set lo up; ip address add {self.address}/24 dev eth0; ip link set eth0 up")
+        self.run("ip route add default via 10.0.0.254")
+        self.run(INSTALL)
+
+    def run(self, script):
+        enter = ["nsenter", "--target", self.pid, "--net", "--mount", "--pid", "--wd", "bash", "-euc", script]
+        done = subprocess.run(enter, env=ENVIRONMENT, capture_output=True, text=True, timeout=PATIENCE_S)
+        log = self.folder / "var/lib/tallykeep/tallykeep.log"
+        assert done.returncode == 0, f"{script}\n{done.stdout}{done.stderr}{log.read_text() if log.exists() else ''}"
+        return done.stdout
+
+    def destroy(self):
+        self.process.kill()
+        self.process.communicate()
+
+
+class Application:
+    """Makes a new connection for each request, so that it verifies each certificate. Retries as our clients do."""
+
+    def __init__(self, host, token):
+        self.tls = ssl.create_default_context(cafile=host.folder / "etc/tallykeep/ca.crt")
+        self.token, self.addresses, self.bad_certificates = token.strip(), [], []
+        self.serials = {}
+
+    def post(self, path, body):
+        headers = {"Authorization": f"Bearer {self.token}", "Idempotency-Key": uuid.uuid4().hex}
+
+        def attempt():
+            self.addresses = self.addresses[1:] + self.addresses[:1]
+            address = self.addresses[0]
+            connection = http.client.HTTPSConnection(address, 7001, timeout=1, context=self.tls)
+            try:
+                connection.request("POST", path, json.dumps(body), headers)
+                self.serials.setdefault(address, set()).add(connection.sock.getpeercert()["serialNumber"])
+                answer = connection.getresponse()
+                assert answer.status in (200, 503), answer.read()
+                return json.load(answer) if answer.status == 200 else None
+            except ssl.SSLCertVerificationError as error:
+                self.bad_certificates.append(error)
+            except (OSError, http.client.HTTPException):
+                pass
+            finally:
+                connection.close()
+
+        return wait_until(f"a node answers {path}", attempt)
+
+    def check(self, cost=1):
+        config = {"requests": LIMIT, "windowMs": 86_400_000}
+        return LIMIT - self.post("/check", {"identifier": "load", "config": config, "cost": cost})["remaining"]
+
+
+class Load(threading.Thread):
+    def __init__(self, application):
+        super().__init__(daemon=True)
+        self.application, self.counts, self.ids, self.is_over = application, [], [], False
+
+    def run(self):
+        while not self.is_over:
+            self.counts.append(self.application.check())
+            self.ids.append(self.application.post("/log", {"type": "load", "action": "step"})["id"])
+
+    def goes_on(self):
+        before = len(self.ids)
+        wait_until("the load goes on", lambda: len(self.ids) > before + 10)
+
+
+def join_commands(printed):
+    commands = re.findall(r"tallykeep join \S+ \S+", printed)
+    assert all(re.fullmatch(JOIN.strip().replace("…", ".*").replace("10.0.0.1", ".*"), one) for one in commands)
+    return commands
+
+
+class Install(unittest.TestCase):
+    def form(self, hosts, first_command):
+        for host, command in zip(hosts[1:], join_commands(hosts[0].run(first_command)), strict=True):
+            host.run(command)
+
+    def assert_has(self, host, load):
+        exported = host.run("tallykeep query --type load --all --json").splitlines()
+        self.assertEqual(sorted(json.loads(line)["id"] for line in exported), sorted(load.ids))
+
+    def test_the_page_fits_on_a_screen(self):
+        self.assertLessEqual(len(PAGE.read_text().splitlines()), 50)
+
+    def test_the_page(self):
+        sh("ip link add switch type bridge; ip address add 10.0.0.254/24 dev switch; ip link set switch up")
+        hosts = [Host(self, number) for number in (1, 2, 3)]
+        self.form(hosts, INIT)
+        self.assertIn('"allowed":true', hosts[2].run(USE))
+        self.assertEqual(hosts[1].run("stat -c %U /proc/$(cat /var/lib/tallykeep/tallykeep.pid)"), "tallykeep\n")
+        application = Application(hosts[2], (hosts[2].folder / "checkout.token").read_text())
+        application.addresses = [host.address for host in hosts]
+        load, began = Load(application), time.monotonic()
+        load.start()
+        load.goes_on()
+
+        # The nodes that stay must outlive the certificates that they have now, before a new one connects to them.
+        wait_until("the first certificates have expired", lambda: time.monotonic() > began + LIFETIME_S + 1)
+        hosts.pop(0).destroy()
+        load.goes_on()
+        hosts.append(Host(self, 4))
+        (command,) = join_commands(hosts[0].run(REPLACE))
+        hosts[2].run(command)
+        # Without the new node, there is no majority now.
+        hosts.pop(0).destroy()
+        application.addresses = [host.address for host in hosts]
+        load.goes_on()
+        load.is_over = True
+        load.join()
+        self.assertEqual(load.counts, list(range(1, len(load.ids) + 1)))
+        self.assert_has(hosts[1], load)
+        self.assertEqual(application.bad_certificates, [])
+        self.assertGreater(len(application.serials["10.0.0.3"]), 2)
+
+        # The first backup from now on may have begun earlier.
+        backups = hosts[1].folder / "var/lib/tallykeep/backups"
+        for _ in range(2):
+            known = set(backups.rglob("*.tar"))
+            wait_until("there is a new backup", lambda known=known: set(backups.rglob("*.tar")) - known)
+        for host in hosts:
+            host.destroy()
+        hosts = [Host(self, number) for number in (5, 6, 7)]
+        shutil.copytree(backups, hosts[0].folder / "backups")
+        self.form(hosts, RESTORE)
+        self.assert_has(hosts[2], load)
+        application = Application(hosts[2], application.token)
+        application.addresses = [hosts[2].address]
+        self.assertEqual(application.check(), len(load.ids) + 1)
