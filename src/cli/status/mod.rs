@@ -42,7 +42,10 @@ pub struct Args {
 ///
 /// # Errors
 /// If the token or the CA cannot be read, or the output cannot be written. A node that does not answer is a finding.
-pub async fn run(args: Args) -> Result<ExitCode, Error> {
+pub async fn run(mut args: Args) -> Result<ExitCode, Error> {
+    // The file may be a pipe, which can be read only once.
+    args.endpoints.token = args.endpoints.token()?;
+    args.endpoints.token_file = None;
     let client = args.endpoints.client(STATUS_TIMEOUT)?;
     let deadline = Instant::now() + Duration::from_secs(args.wait_ready.unwrap_or(0));
     let mut probes = loop {
