@@ -33,7 +33,7 @@ need() {
 }
 
 suite=${1:-}
-[[ $suite =~ ^(js|python|flood|conformance|ui|chaos|evidence|openapi|generated|litellm|proxies|monitoring|helm)$ ]] ||
+[[ $suite =~ ^(js|python|flood|conformance|ui|chaos|evidence|openapi|generated|litellm|proxies|monitoring|helm|install)$ ]] ||
   fail "usage: scripts/suite.sh NAME [ARGUMENT...]. CONTRIBUTING.md lists the names"
 shift
 [ "$suite" = monitoring ] || need_program test
@@ -90,6 +90,11 @@ case $suite in
     "$promtool" check config cluster/prometheus/prometheus.yml
     "$promtool" check rules cluster/prometheus/rules.yml
     "$promtool" test rules cluster/prometheus/rules_test.yml
+    ;;
+  install)
+    if [ "$(id -u)" != 0 ] || ! have dpkg; then not_checked "the installation page: the test needs root, on Debian" && exit; fi
+    scripts/package.sh deb
+    TALLYKEEP_DEB=$(echo "$target"/debian/tallykeep_*.deb) unshare --net python3 -m unittest discover tests/install "$@"
     ;;
   helm)
     isolated=(unshare --map-root-user --net --mount --pid --kill-child --mount-proc)
