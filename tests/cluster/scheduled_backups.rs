@@ -27,7 +27,7 @@ fn setup(nodes: u64, folder: &Path, reserve_bytes: u64) -> Setup {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Backup {
     applied: u64,
-    second: String,
+    time: String,
     node: u64,
     path: PathBuf,
 }
@@ -40,8 +40,8 @@ fn backups(folder: &Path) -> Vec<Backup> {
         let [_, time, _, applied, node] = name.split('_').collect::<Vec<_>>()[..] else {
             return None;
         };
-        let (second, node) = (time.split_once('.')?.0.to_owned(), node[4..].parse().ok()?);
-        Some(Backup { applied: applied.parse().ok()?, second, node, path })
+        let (time, node) = (time.to_owned(), node[4..].parse().ok()?);
+        Some(Backup { applied: applied.parse().ok()?, time, node, path })
     });
     backups.collect::<BTreeSet<_>>().into_iter().collect()
 }
@@ -78,7 +78,7 @@ async fn the_newest_backup_in_a_shared_folder_outlives_all_three_machines() {
     let mut old = TestCluster::start_as(shared).await;
     let first = wait_for(&folder, "there is a backup", |all| !all.is_empty()).await.remove(0);
     let kept = wait_for(&folder, "no backup was made twice, and the first is gone", |all| {
-        let seconds: BTreeSet<_> = all.iter().map(|one| &one.second).collect();
+        let seconds: BTreeSet<_> = all.iter().map(|one| one.time.split('.').next()).collect();
         all.len() == KEEP && seconds.len() == KEEP && !all.contains(&first)
     })
     .await;
