@@ -47,19 +47,29 @@ pub struct Candidate {
     /// A random text that only this machine knows. A join token works only with the first secret that it is used with.
     #[schemars(length(min = JOIN_SECRET_BYTES_MIN))]
     pub secret: String,
-    /// The id that the machine got in an attempt with another join token.
-    pub id: Option<u64>,
+    /// What an earlier attempt has given to the machine, perhaps with another join token.
+    pub place: Option<Place>,
     /// Its address for clients: `host:port`.
     pub http: String,
     /// Its address for other nodes: `host:port`.
     pub peer: String,
 }
 
+/// Which node of which cluster a machine is.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "NodePlace")]
+pub struct Place {
+    /// The node's id.
+    pub id: u64,
+    /// The cluster's incarnation, in hexadecimal.
+    pub incarnation: String,
+}
+
 /// What a machine needs to start as a node.
 #[derive(Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Admission {
-    /// The new node's id.
-    pub id: u64,
+    /// The new node's place.
+    pub place: Place,
     /// The other nodes.
     pub members: Vec<Member>,
     /// The settings that all nodes share, in TOML.

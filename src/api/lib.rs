@@ -33,7 +33,7 @@ pub use cluster::{
 };
 pub use domains::{DomainPolicy, Domains, PolicyChange, PolicyChanges};
 pub use entries::{Alteration, Entry, ImportedEntry, LogEntry};
-pub use join::{Admission, Candidate, CreatedJoinToken, JoinToken, JoinTtlMs, NewJoinToken};
+pub use join::{Admission, Candidate, CreatedJoinToken, JoinToken, JoinTtlMs, NewJoinToken, Place};
 pub use legal_holds::{LegalHold, LegalHolds, NewLegalHold};
 pub use limiters::{
     AppliedLimits, Check, CheckResult, CheckResults, Commit, Decision, EXAMPLE_RESERVATION,

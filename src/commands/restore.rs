@@ -53,6 +53,7 @@ pub async fn check(source: &Path) -> io::Result<()> {
 /// was.
 pub async fn run(settings: Settings, source: &Path, any_cluster: bool) -> io::Result<()> {
     let file = find(source, (!any_cluster).then_some(&settings.cluster)).await?;
+    os::check_owner(&settings.data)?;
     let (contents, id, hash) = restore(&settings, &file, any_cluster).await?;
     let ids: Vec<String> = members(&settings).keys().map(u64::to_string).collect();
     let node = settings.id;
@@ -85,7 +86,6 @@ pub(super) async fn restore(
     let reader = read(file, Reader::open).await?;
     let contents = reader.contents().clone();
     check_fit(settings, &contents, any_cluster)?;
-    os::check_owner(&settings.data)?;
     let restoring = Restoring::begin(&settings.data)?;
     let (free, wanted) = (disk_space(&settings.data)?.free, contents.state_bytes());
     if free < wanted {

@@ -1,6 +1,7 @@
 //! `tallykeep init` and `join`, with a folder and two ports for each machine. `tests/install` has real hosts, and load.
 
 use std::fs;
+use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
@@ -229,7 +230,7 @@ async fn nobody_joins_without_a_valid_token() {
     succeeds(second.start(&commands[0])).await;
     stranger.is_refused(&commands[0], "already been used").await;
     let peer = format!("127.0.0.1:{}", second.ports.numbers()[1]);
-    let impostor = json!({"secret": "x".repeat(32), "id": 2, "http": second.http(), "peer": peer});
+    let impostor = json!({"secret": "x".repeat(32), "http": second.http(), "peer": peer});
     for path in ["/admin/join", "/admin/join/promote"] {
         let answer = api.with_token(Some(secret)).post(1, path, impostor.to_string()).await;
         answer.problem(409, "token_used");
@@ -252,11 +253,13 @@ async fn an_interrupted_join_is_repeated() {
 
         fs::remove_dir(host.path(obstacle)).unwrap();
         if needs_new_token {
+            let (_other, foreign) = Host::first().await;
+            fails(host.start(&foreign[0]), "for another cluster").await;
             command = first.join_command("").await;
         }
         let interrupted = host.start(&command);
         wait_until("the node runs", async || {
-            if is_free(host.ports.numbers()[0]) { Err("nobody listens".to_owned()) } else { Ok(()) }
+            TcpStream::connect(host.http()).map(drop).map_err(|error| error.to_string())
         })
         .await;
         drop(interrupted);
@@ -282,6 +285,11 @@ async fn init_restores_a_backup_without_its_join_tokens() {
     for kept in ["etc/ca.crt", "etc/ca.key"] {
         fs::copy(old.path(kept), new.path(kept)).unwrap();
     }
+    let obstacle = new.path("lib/tallykeep.pid");
+    fs::create_dir_all(&obstacle).unwrap();
+    fails(new.start(&format!("init --restore {backup}")), "tallykeep.pid").await;
+    fs::remove_dir(obstacle).unwrap();
+    fails(new.start("init"), "has begun with the backup").await;
     succeeds(new.start(&format!("init --restore {backup}"))).await;
     has_the_entry(&new).await;
     // It has got past the CA.

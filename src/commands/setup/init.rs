@@ -39,7 +39,7 @@ pub struct Init {
     nodes: u64,
     /// Where all nodes keep their scheduled backups: `file:///folder` or `s3://bucket/prefix`.
     ///
-    /// By default, it is the folder `backups` beside the data, on each machine.
+    /// By default, it is the folder `backups` beside this node's data, and the same path on each other machine.
     #[arg(long, value_name = "URL")]
     backups: Option<String>,
     /// Begin with the state of a backup: a file, or the newest one in a folder or at a URL.
@@ -52,12 +52,28 @@ pub struct Init {
     options: Options,
 }
 
+impl Init {
+    /// What the cluster begins with, in one line.
+    fn origin(&self) -> String {
+        self.restore
+            .as_ref()
+            .map_or("no backup".to_owned(), |source| format!("the backup {source:?}"))
+    }
+}
+
 /// Makes this machine the first node of a new cluster.
 ///
 /// # Errors
 /// If the machine already has a node, or the new one does not start. The command can then be repeated.
 pub async fn init(args: Init) -> Result<ExitCode, Error> {
     let mut machine = Machine::inspect(&args.options, "init")?;
+    if let Some(origin) = machine.note()?.filter(|noted| *noted != args.origin()) {
+        return Err(Error::Setting(format!(
+            "an unfinished init has begun with {origin}: repeat that command, or stop the node, and move the folder of {} \
+             and the data away",
+            machine.config.display()
+        )));
+    }
     let settings = match machine.settings()? {
         Some(earlier) => {
             eprintln!(
@@ -131,13 +147,15 @@ async fn prepare(machine: &mut Machine, args: &Init) -> Result<Settings, Error> 
     }
     let (text, settings) = machine.compose(node.id, &[node], &shared.to_string())?;
     match backup {
+        _ if machine.note()?.is_some() => {}
         None => found(&settings).await.map_err(failed(&machine.data))?,
         Some(file) => {
             restore::restore(&settings, &file, false).await.map_err(unusable)?;
             eprintln!("Restored {file}.");
         }
     }
-    machine.hand_over(&machine.data).map_err(failed(&machine.data))?;
+    machine.set_note(&args.origin())?;
+    machine.hand_over().map_err(failed(&machine.data))?;
     machine.write_config(&text)?;
     Ok(settings)
 }

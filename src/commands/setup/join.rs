@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use tallykeep_api::{Admission, Candidate, JoinToken, Member};
+use tallykeep_api::{Admission, Candidate, JoinToken, Member, Place};
 use tallykeep_cli::Error;
 use tallykeep_cli::bounds::CLIENT_TIMEOUT;
 use tallykeep_cli::join::Cluster;
@@ -66,29 +66,23 @@ pub async fn join(args: Join) -> Result<ExitCode, Error> {
     }
 
     let cluster = Cluster::new(&[&args.cluster], &ca, &token.secret)?;
-    let (id, secret) = (earlier.as_ref().map(|earlier| earlier.id), machine.mark()?);
-    let candidate = Candidate { secret, id, http: own.http.clone(), peer: own.peer.clone() };
-    let Admission { id, members, settings, files } = match cluster.admit(&candidate).await {
+    let place = earlier.as_ref().zip(machine.note()?);
+    let place = place.map(|(earlier, incarnation)| Place { id: earlier.id, incarnation });
+    let secret = machine.mark()?;
+    let candidate = Candidate { secret, place, http: own.http.clone(), peer: own.peer.clone() };
+    let Admission { place, members, settings, files } = match cluster.admit(&candidate).await {
         Err(error @ Error::Rejected(_)) => {
             machine.unmark();
             return Err(error);
         }
         admitted => admitted?,
     };
+    let id = place.id;
     own.id = id;
     let settings = match earlier {
-        Some(earlier)
-            if earlier.id == id && files.get(CA_KEY) == machine.read_file(CA_KEY).ok().as_ref() =>
-        {
-            earlier
-        }
-        Some(_) => {
-            return Err(Error::Setting(format!(
-                "an unfinished join has set this node up for another cluster: stop the node, and remove {} and its data",
-                machine.config.display()
-            )));
-        }
+        Some(earlier) => earlier,
         None => {
+            machine.set_note(&place.incarnation)?;
             for (name, text) in &files {
                 if name.contains('/') || name.starts_with('.') {
                     return Err(Error::Cluster(format!("the cluster sent a file named {name:?}")));

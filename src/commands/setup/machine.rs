@@ -1,16 +1,21 @@
 //! The files that `init` and `join` write.
 
+use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, ErrorKind, Write};
 use std::net::TcpListener;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, fchown, lchown};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf, absolute};
 
+use rustix::fs::{CWD, Dir, Mode, OFlags, openat};
 use serde::Serialize;
 
 use tallykeep_api::secret::Secret;
 use tallykeep_cli::Error;
 
+use super::service::has_unit;
 use super::{Options, failed};
 use crate::config::{CA_CERTIFICATE, Node, Overrides, Settings};
 
@@ -24,7 +29,8 @@ const SECRET: u32 = 0o600;
 pub(super) struct Machine {
     pub config: PathBuf,
     pub data: PathBuf,
-    /// Exists until the command has finished, and holds a secret by which the cluster recognizes this machine.
+    /// Exists until the command has finished, and holds a secret by which the cluster recognizes this machine. Its
+    /// second line is a note for a later attempt.
     marker: PathBuf,
     /// Whether an earlier attempt has left the marker.
     pub is_resumed: bool,
@@ -37,7 +43,7 @@ impl Machine {
     pub fn inspect(options: &Options, command: &str) -> Result<Self, Error> {
         let config = absolute(&options.config).map_err(failed(&options.config))?;
         let data = absolute(&options.data).map_err(failed(&options.data))?;
-        let marker = config.with_file_name(format!("{command}.unfinished"));
+        let marker = marker(&config, command);
         let is_resumed = marker.exists();
         if config.exists() && !is_resumed {
             return Err(Error::Setting(format!(
@@ -50,7 +56,15 @@ impl Machine {
             let message = format!("{} is not empty: move it away, or give --data", data.display());
             return Err(Error::Setting(message));
         }
-        Ok(Self { config, data, marker, is_resumed, created: Vec::new() })
+        let machine = Self { config, data, marker, is_resumed, created: Vec::new() };
+        if machine.other_owner().is_none() && has_unit(&machine.config) {
+            let home = machine.home().display();
+            return Err(Error::Setting(format!(
+                "run this command as root. The folder above the data, {home}, must belong to the node's user, as after \
+                 `install -d -o tallykeep -g tallykeep -m 0700 /srv/tallykeep` and with `--data /srv/tallykeep/data`"
+            )));
+        }
+        Ok(machine)
     }
 
     /// The path of a file beside the configuration.
@@ -89,7 +103,23 @@ impl Machine {
             let secret = Secret::generate("machine").map_err(failed(&self.marker))?;
             self.write(&self.marker, SECRET, secret.text())?;
         }
-        fs::read_to_string(&self.marker).map_err(failed(&self.marker))
+        Ok(self.marker_line(0)?.unwrap_or_default())
+    }
+
+    /// What an earlier attempt has noted.
+    pub fn note(&self) -> Result<Option<String>, Error> {
+        if self.is_resumed { self.marker_line(1) } else { Ok(None) }
+    }
+
+    /// Leaves one line for a later attempt. The machine must be marked.
+    pub fn set_note(&self, note: &str) -> Result<(), Error> {
+        let secret = self.marker_line(0)?.unwrap_or_default();
+        self.write(&self.marker, SECRET, &format!("{secret}\n{note}\n"))
+    }
+
+    fn marker_line(&self, index: usize) -> Result<Option<String>, Error> {
+        let text = fs::read_to_string(&self.marker).map_err(failed(&self.marker))?;
+        Ok(text.lines().nth(index).map(str::to_owned))
     }
 
     /// Undoes [`Self::mark`], if this attempt is the first.
@@ -101,9 +131,11 @@ impl Machine {
         }
     }
 
-    /// From now on the command refuses to run again.
+    /// From now on both commands refuse to run.
     pub fn finish(self) -> Result<(), Error> {
-        fs::remove_file(&self.marker).map_err(failed(&self.marker))
+        let markers = ["init", "join"].map(|command| marker(&self.config, command));
+        let mut left = markers.iter().filter(|path| path.exists());
+        left.try_for_each(|path| fs::remove_file(path).map_err(failed(path)))
     }
 
     /// Reads a file beside the configuration.
@@ -170,15 +202,30 @@ impl Machine {
         write().map_err(failed(path))
     }
 
-    /// Gives a folder, and all that is in it, to the node's user.
-    pub fn hand_over(&self, path: &Path) -> io::Result<()> {
-        let Some((user, group)) = self.other_owner() else { return Ok(()) };
-        // The folder last: until then, that user cannot put a link into it.
-        if path.symlink_metadata()?.is_dir() {
-            fs::read_dir(path)?.try_for_each(|entry| self.hand_over(&entry?.path()))?;
-        }
-        lchown(path, Some(user), Some(group))
+    /// Gives the data folder, and all that is in it, to the node's user.
+    pub fn hand_over(&self) -> io::Result<()> {
+        self.other_owner().map_or(Ok(()), |owner| change_owner(CWD, &self.data, owner))
     }
+}
+
+fn marker(config: &Path, command: &str) -> PathBuf {
+    config.with_file_name(format!("{command}.unfinished"))
+}
+
+/// Follows no link: the new owner could put one there meanwhile.
+fn change_owner(parent: BorrowedFd<'_>, name: &Path, (user, group): (u32, u32)) -> io::Result<()> {
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = File::from(openat(parent, name, flags, Mode::empty())?);
+    if file.metadata()?.is_dir() {
+        for entry in Dir::read_from(&file)? {
+            let entry = entry?;
+            let name = OsStr::from_bytes(entry.file_name().to_bytes());
+            if name != "." && name != ".." {
+                change_owner(file.as_fd(), Path::new(name), (user, group))?;
+            }
+        }
+    }
+    fchown(&file, Some(user), Some(group))
 }
 
 /// Whether a folder does not exist, or is as empty as a new file system.

@@ -23,9 +23,7 @@ pub(super) async fn start(
     token: &str,
 ) -> Result<Cluster, Error> {
     let log = machine.home().join("tallykeep.log");
-    let has_unit = machine.config == Path::new(CONFIG)
-        && Path::new("/run/systemd/system").exists()
-        && systemctl(&["cat"], Stdio::null()).is_ok();
+    let has_unit = has_unit(&machine.config);
     if has_unit {
         systemctl(&["enable", "--now", "--quiet"], Stdio::inherit())?;
     } else if !machine.is_resumed || check_free(settings.node()).is_ok() {
@@ -38,6 +36,13 @@ pub(super) async fn start(
     }
     let log = if has_unit { "`journalctl -u tallykeep`".into() } else { log.display().to_string() };
     Err(Error::Cluster(format!("the node did not start: see {log}, and run this command again")))
+}
+
+/// Whether systemd runs, and has the package's unit, which starts a node with this configuration.
+pub(super) fn has_unit(config: &Path) -> bool {
+    config == Path::new(CONFIG)
+        && Path::new("/run/systemd/system").exists()
+        && systemctl(&["cat"], Stdio::null()).is_ok()
 }
 
 fn systemctl(arguments: &[&str], errors: Stdio) -> Result<(), Error> {

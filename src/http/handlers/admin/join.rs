@@ -13,7 +13,7 @@ use serde_json::json;
 use tallykeep_api::bounds::{JOIN_SECRET_BYTES_MIN, JOIN_TOKEN_TTL_MS_DEFAULT};
 use tallykeep_api::secret;
 use tallykeep_api::{Admission, Candidate, Change, Changed, CreatedJoinToken, JoinToken};
-use tallykeep_api::{Member, NewJoinToken};
+use tallykeep_api::{Member, NewJoinToken, Place};
 use tallykeep_machine::signers::signers;
 use tallykeep_machine::token::{Claim, Join};
 use tallykeep_machine::{Operation, Outcome, Token};
@@ -88,11 +88,12 @@ pub(crate) async fn admit(
         let (shared, _) = shared(&api)?;
         let files =
             shared.read().await.map_err(|why| Error::new(Kind::Conflict, "cannot_join", why))?;
-        let Place { id, replaces, mut members } = claim(&api, &headers, &candidate).await?;
+        let Claimed { id, replaces, mut members } = claim(&api, &headers, &candidate).await?;
         what["id"] = id.into();
         members.retain(|member| member.id != id && Some(member.id) != replaces);
         let settings = shared.settings.clone();
-        Ok(tokens::secret_response(&Admission { id, members, settings, files }))
+        let place = Place { id, incarnation: format!("{:032x}", incarnation(&api)) };
+        Ok(tokens::secret_response(&Admission { place, members, settings, files }))
     };
     let admitted = admitted.await;
     with_details(admitted, what)
@@ -107,7 +108,7 @@ pub(crate) async fn promote(
     let mut what = json!({});
     let promoted = async {
         let candidate: Candidate = body.read_exactly()?;
-        let Place { id, replaces, members } = claim(&api, &headers, &candidate).await?;
+        let Claimed { id, replaces, members } = claim(&api, &headers, &candidate).await?;
         what = json!({"id": id, "replaces": replaces});
         let remove = replaces.map(|id| Change::Remove { id, force: false });
         // No address may occur twice.
@@ -131,15 +132,15 @@ pub(crate) async fn promote(
     with_details(promoted, what)
 }
 
-/// A machine's place in the cluster.
-struct Place {
+/// What a join token gives to its holder.
+struct Claimed {
     id: u64,
     replaces: Option<u64>,
     members: Vec<Member>,
 }
 
 /// Binds the request's join token to the candidate, if there is a place for it.
-async fn claim(api: &Api, headers: &HeaderMap, candidate: &Candidate) -> Result<Place> {
+async fn claim(api: &Api, headers: &HeaderMap, candidate: &Candidate) -> Result<Claimed> {
     let (token, Join { incarnation: made_in, replaces, holder }) =
         api.guard.join_token(headers).ok_or_else(|| {
             Error::new(Kind::Forbidden, "scope_missing", "only a join token lets a machine join")
@@ -150,7 +151,17 @@ async fn claim(api: &Api, headers: &HeaderMap, candidate: &Candidate) -> Result<
     if is_of_another || made_in != incarnation(api) {
         return Err(error::token_used());
     }
-    let (members, own) = (members(api).await?, holder.map(|holder| holder.node).or(candidate.id));
+    let asked = candidate.place.as_ref().map(|place| place.id);
+    let own = holder.map(|holder| holder.node).or(asked);
+    let is_of_this = |place: &Place| {
+        own == Some(place.id) && u128::from_str_radix(&place.incarnation, 16) == Ok(made_in)
+    };
+    if !candidate.place.as_ref().is_none_or(is_of_this) {
+        let message = "an unfinished join has set this machine up for another cluster: stop its node, and move its \
+            configuration's folder and its data away";
+        return Err(Error::new(Kind::Conflict, "node_not_empty", message));
+    }
+    let members = members(api).await?;
     let others = || members.iter().filter(|it| Some(it.id) != own && Some(it.id) != replaces);
     if let Some(Member { id, peer, .. }) = others().find(|it| shares_address(it, candidate)) {
         let message = format!(
@@ -169,12 +180,12 @@ async fn claim(api: &Api, headers: &HeaderMap, candidate: &Candidate) -> Result<
     // Nodes that were added by hand and removed again have left their keys.
     let enrolled = api.cluster.read(signers).await?.nodes.into_keys();
     let known_max = enrolled.chain(members.iter().map(|member| member.id)).max().unwrap_or(0);
-    let claim = Claim { token, sha256, node: candidate.id, known_max };
+    let claim = Claim { token, sha256, node: asked, known_max };
     match api.proposer.execute(None, Operation::ClaimToken(claim)).await?.outcome {
         Outcome::TokenClaimed { node } if Some(node) != replaces => {
             // So that a repeated request finds the holder.
             api.guard.refresh().await?;
-            Ok(Place { id: node, replaces, members })
+            Ok(Claimed { id: node, replaces, members })
         }
         Outcome::TokenClaimed { .. } => Err(Error::new(
             Kind::Conflict,
@@ -185,11 +196,11 @@ async fn claim(api: &Api, headers: &HeaderMap, candidate: &Candidate) -> Result<
     }
 }
 
-fn check(Candidate { secret, id, http, peer }: &Candidate) -> std::result::Result<(), String> {
+fn check(Candidate { secret, place, http, peer }: &Candidate) -> std::result::Result<(), String> {
     if secret.len() < JOIN_SECRET_BYTES_MIN {
         return Err(format!("secret must have at least {JOIN_SECRET_BYTES_MIN} bytes"));
     }
-    let (id, http, peer) = (id.unwrap_or(1), http.clone(), peer.clone());
+    let (id, http, peer) = (place.as_ref().map_or(1, |place| place.id), http.clone(), peer.clone());
     tallykeep_raft::check_change(&Change::Add { id, http, peer })
 }
 
