@@ -23,7 +23,7 @@ const AVOID_MS = 5_000;
 /** Node's codes for an untrusted certificate, and for a server without TLS or HTTP. With `EOF` the node has died. */
 const FOREIGN_CODES = /^ERR_SSL_(?!.*EOF)|CERT|^UNABLE_TO_|^INVALID_(CA|PURPOSE)$|^PATH_LENGTH|^HPE_(?!.*EOF)/;
 /** With a code, so that it is not taken for a refused connection. */
-const CUT = Object.assign(new Error("its answer broke off"), { code: "ECONNRESET" });
+const CUT = Object.assign(new Error("its answer was cut off"), { code: "ECONNRESET" });
 
 export interface Node {
   readonly endpoint: string;

@@ -115,7 +115,7 @@ function endpoints(list: readonly string[]): string[] {
     throw new TypeError("endpoints must be a list of at least one URL");
   }
   const clean = list.map(endpoint);
-  if (new Set(clean).size < clean.length) throw new TypeError("an endpoint is there twice");
+  if (new Set(clean).size < clean.length) throw new TypeError("an endpoint appears twice");
   return clean;
 }
 

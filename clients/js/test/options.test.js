@@ -41,7 +41,7 @@ test("options out of bounds are TypeErrors that name them", () => {
     [{ endpoints: [7] }, /endpoint 7 must be a URL like/],
     [{ endpoints: ["http://u:p@a"] }, /no user, query or fragment/],
     [{ endpoints: ["http://a?b"] }, /no user, query or fragment/],
-    [{ endpoints: ["http://a", "http://a/"] }, /an endpoint is there twice/],
+    [{ endpoints: ["http://a", "http://a/"] }, /an endpoint appears twice/],
     [{ ...GOOD, timeout: 5 }, /there is no option timeout/],
     [{ ...GOOD, timeoutMs: 0 }, /timeoutMs must be an integer from 1 to 600000/],
     [{ ...GOOD, timeoutMs: "5" }, /timeoutMs must be an integer/],

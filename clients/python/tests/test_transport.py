@@ -327,7 +327,7 @@ def test_an_export_that_breaks_off_or_stalls_is_an_error_of_its_reader(
 
     node, other = nodes(cut, allow)
     client = connect([node.endpoint, other.endpoint], timeout_s=0.5)
-    with pytest.raises(NoAnswerError, match="the export broke off") as caught:  # noqa: PT012, SIM117
+    with pytest.raises(NoAnswerError, match="the export was cut off") as caught:  # noqa: PT012, SIM117
         with client.export() as stream:
             assert next(stream) == b"first\n"
             next(stream)

@@ -162,7 +162,7 @@ class Connection(asyncio.Protocol):
         """The next part of a streamed body; an empty one at its end.
 
         Raises:
-            NoAnswerError: it broke off, or no part came within ``timeout_s``.
+            NoAnswerError: it was cut off, or no part came within ``timeout_s``.
         """
         if not self._body and self.transport is not None:
             self.transport.resume_reading()
@@ -171,7 +171,7 @@ class Connection(asyncio.Protocol):
             await self._has_news.wait()
             timer.cancel()
         if not self._body and not self._is_whole:
-            raise NoAnswerError("the export broke off", retryable=True)
+            raise NoAnswerError("the export was cut off", retryable=True)
         part, self._body = bytes(self._body), bytearray()
         return part
 

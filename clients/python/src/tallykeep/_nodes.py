@@ -199,7 +199,7 @@ def _failure(answer: Answer) -> OutageError | None:
     """The error of an answer after which another attempt may do better."""
     if answer.status == 200:
         if _is_cut(answer):
-            return NoAnswerError(f"the answer of {answer.endpoint} broke off", retryable=True)
+            return NoAnswerError(f"the answer of {answer.endpoint} was cut off", retryable=True)
         return None
     error = error_of(answer)
     return error if isinstance(error, OutageError) and error.retryable else None

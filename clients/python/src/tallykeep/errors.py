@@ -40,7 +40,7 @@ class OutageError(TallykeepError):
 
 
 class NoAnswerError(OutageError):
-    """No node could be reached, none answered in time, an export broke off, or too many calls of
+    """No node could be reached, none answered in time, an export was cut off, or too many calls of
     this program wait (``too_many_calls``). Has no status.
     """
 
