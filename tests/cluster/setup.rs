@@ -171,7 +171,9 @@ async fn three_commands_give_a_secured_cluster_that_outlives_its_first_machine()
 
     first.kill().await;
     let (command, fourth) = (third.join_command("--replace 1").await, Host::new());
+    let spare = third.join_command("--replace 1").await;
     succeeds(fourth.start(&command)).await;
+    Host::new().is_refused(&spare, "node 1 is not a member").await;
     second.has_voters(&[2, 3, 4]).await;
     has_the_entry(&fourth).await;
 
@@ -244,7 +246,7 @@ async fn an_interrupted_join_is_repeated() {
     let mut voters = vec![1];
     let mut hosts = Vec::new();
     // It fails before it has written the configuration, or after. Then it is killed while the node runs.
-    for (obstacle, needs_new_token) in [("etc/ca.crt", false), ("lib/tallykeep.pid", true)] {
+    for (obstacle, needs_new_token) in [("etc/ca.crt", false), ("lib/tallykeep.log", true)] {
         let (host, mut command) = (Host::new(), commands[hosts.len()].clone());
         fs::create_dir_all(host.path(obstacle)).unwrap();
         fails(host.start(&command), obstacle).await;
@@ -285,9 +287,10 @@ async fn init_restores_a_backup_without_its_join_tokens() {
     for kept in ["etc/ca.crt", "etc/ca.key"] {
         fs::copy(old.path(kept), new.path(kept)).unwrap();
     }
-    let obstacle = new.path("lib/tallykeep.pid");
+    fails(new.start("init"), "has the CA of a cluster").await;
+    let obstacle = new.path("lib/tallykeep.log");
     fs::create_dir_all(&obstacle).unwrap();
-    fails(new.start(&format!("init --restore {backup}")), "tallykeep.pid").await;
+    fails(new.start(&format!("init --restore {backup}")), "tallykeep.log").await;
     fs::remove_dir(obstacle).unwrap();
     fails(new.start("init"), "has begun with the backup").await;
     succeeds(new.start(&format!("init --restore {backup}"))).await;

@@ -10,6 +10,7 @@ use url::Url;
 
 use tallykeep_api::NewJoinToken;
 use tallykeep_api::secret::{self, OPERATOR, Secret};
+use tallykeep_archive::Location;
 use tallykeep_backups::find;
 use tallykeep_cli::Error;
 use tallykeep_raft::bounds::NODES_MAX;
@@ -40,7 +41,7 @@ pub struct Init {
     /// Where all nodes keep their scheduled backups: `file:///folder` or `s3://bucket/prefix`.
     ///
     /// By default, it is the folder `backups` beside this node's data, and the same path on each other machine.
-    #[arg(long, value_name = "URL")]
+    #[arg(long, value_name = "URL", value_parser = |url: &str| Location::at(url).map(|_| url.to_owned()))]
     backups: Option<String>,
     /// Begin with the state of a backup: a file, or the newest one in a folder or at a URL.
     #[arg(long, value_name = "BACKUP")]
@@ -67,6 +68,9 @@ impl Init {
 /// If the machine already has a node, or the new one does not start. The command can then be repeated.
 pub async fn init(args: Init) -> Result<ExitCode, Error> {
     let mut machine = Machine::inspect(&args.options, "init")?;
+    if args.restore.is_none() {
+        machine.check_no_ca()?;
+    }
     if let Some(origin) = machine.note()?.filter(|noted| *noted != args.origin()) {
         return Err(Error::Setting(format!(
             "an unfinished init has begun with {origin}: repeat that command, or stop the node, and move the folder of {} \
@@ -160,7 +164,8 @@ async fn prepare(machine: &mut Machine, args: &Init) -> Result<Settings, Error> 
     Ok(settings)
 }
 
-/// Returns the hash of the operator's token. A CA and a token that are there are kept, so that clients need no new ones.
+/// Returns the hash of the operator's token. A CA and a token that are there are kept, so that clients of a restored cluster
+/// need no new ones.
 fn write_secrets(machine: &Machine, cluster: &str) -> Result<String, Error> {
     if !machine.file(CA_KEY).exists() {
         let created = Authority::create(cluster, SystemClock::new().wall_ms());

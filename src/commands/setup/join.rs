@@ -16,7 +16,7 @@ use tallykeep_tls::pinned_ca;
 
 use super::machine::{Machine, check_free};
 use super::{Options, service};
-use crate::config::{CA_KEY, Node};
+use crate::config::Node;
 
 /// Arguments of `tallykeep join`.
 #[derive(Clone, clap::Args)]
@@ -44,10 +44,7 @@ pub async fn join(args: Join) -> Result<ExitCode, Error> {
     let token: JoinToken =
         args.token.parse().map_err(|why: &str| Error::Setting(why.to_owned()))?;
     let mut machine = Machine::inspect(&args.options, "join")?;
-    if !machine.is_resumed && machine.file(CA_KEY).exists() {
-        let key = machine.file(CA_KEY);
-        return Err(Error::Setting(format!("{} already exists: move it away", key.display())));
-    }
+    machine.check_no_ca()?;
     let (ca, towards) = trust(&args.cluster, &token).await?;
     let earlier = machine.settings()?;
     let mut own = args.options.node(0, towards)?;

@@ -17,7 +17,7 @@ use tallykeep_cli::Error;
 
 use super::service::has_unit;
 use super::{Options, failed};
-use crate::config::{CA_CERTIFICATE, Node, Overrides, Settings};
+use crate::config::{CA_CERTIFICATE, CA_KEY, Node, Overrides, Settings};
 
 /// Readable by everybody.
 const PUBLIC: u32 = 0o644;
@@ -65,6 +65,19 @@ impl Machine {
             )));
         }
         Ok(machine)
+    }
+
+    /// Checks that no other command has left a CA's key here.
+    pub fn check_no_ca(&self) -> Result<(), Error> {
+        let key = self.file(CA_KEY);
+        if self.is_resumed || !key.exists() {
+            return Ok(());
+        }
+        Err(Error::Setting(format!(
+            "this machine has the CA of a cluster, in {}: move that folder away first. If that cluster still runs, use \
+             `tallykeep join`, because `init` starts another one",
+            key.display()
+        )))
     }
 
     /// The path of a file beside the configuration.

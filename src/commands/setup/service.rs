@@ -1,7 +1,6 @@
 //! Starts the node: with the package's systemd unit, or else as a process in the background.
 
 use std::fs::OpenOptions;
-use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -59,29 +58,20 @@ fn systemctl(arguments: &[&str], errors: Stdio) -> Result<(), Error> {
 fn spawn(machine: &Machine, log: &Path) -> Result<(), Error> {
     let program = std::env::current_exe().map_err(failed(Path::new("this program")))?;
     // The folder may belong to another user, who could have put a link there.
-    let open = |path: &Path, options: &mut OpenOptions| {
-        options
-            .create(true)
-            .mode(0o600)
-            .custom_flags(libc::O_NOFOLLOW)
-            .open(path)
-            .map_err(failed(path))
-    };
-    let pid_path = log.with_extension("pid");
-    let mut pid_file = open(&pid_path, OpenOptions::new().write(true).truncate(true))?;
-    let mut command = Command::new(&program);
-    command.args(["serve", "--config"]).arg(&machine.config).current_dir("/");
-    command
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(open(log, OpenOptions::new().append(true))?);
+    let mut options = OpenOptions::new();
+    options.append(true).create(true).mode(0o600).custom_flags(libc::O_NOFOLLOW);
+    let errors = options.open(log).map_err(failed(log))?;
+    // The process writes its own id, so that none runs without that file.
+    let mut command = Command::new("sh");
+    command.args(["-c", r#"echo $$ >"$1" && exec "$2" serve --config "$3""#, "sh"]);
+    command.args([&log.with_extension("pid"), &program, &machine.config]).current_dir("/");
+    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(errors);
     // So that Ctrl-C does not end it.
     command.process_group(0);
     if let Some((user, group)) = machine.other_owner() {
         command.uid(user).gid(group);
     }
     let pid = command.spawn().map_err(failed(&program))?.id();
-    writeln!(pid_file, "{pid}").map_err(failed(&pid_path))?;
     eprintln!(
         "There is no systemd unit for this node, so it runs in the background, as process {pid}. It logs to {}.\n\
          To start it after a crash or a reboot, have your service manager run: tallykeep serve --config {}",

@@ -44,13 +44,7 @@ pub(crate) async fn create_token(
             return Err(Error::new(Kind::Forbidden, "operator_needed", message));
         }
         let members = members(&api).await?;
-        if let Some(id) = replaces.filter(|id| members.iter().all(|member| member.id != *id)) {
-            return Err(Error::new(
-                Kind::Conflict,
-                "not_a_member",
-                format!("node {id} is not a member"),
-            ));
-        }
+        check_member(&members, replaces)?;
         // The node that is replaced stops answering before the new one has its last answer.
         let rank = |member: &Member| (Some(member.id) == replaces, member.id != api.cluster.id());
         let address = members.into_iter().min_by_key(rank).map(|member| member.http);
@@ -162,6 +156,10 @@ async fn claim(api: &Api, headers: &HeaderMap, candidate: &Candidate) -> Result<
         return Err(Error::new(Kind::Conflict, "node_not_empty", message));
     }
     let members = members(api).await?;
+    // Later, the holder may have removed it.
+    if own.is_none() {
+        check_member(&members, replaces)?;
+    }
     let others = || members.iter().filter(|it| Some(it.id) != own && Some(it.id) != replaces);
     if let Some(Member { id, peer, .. }) = others().find(|it| shares_address(it, candidate)) {
         let message = format!(
@@ -193,6 +191,17 @@ async fn claim(api: &Api, headers: &HeaderMap, candidate: &Candidate) -> Result<
             "this machine is the node that the token replaces: use a token without --replace",
         )),
         other => Err(error::unexpected(&other)),
+    }
+}
+
+fn check_member(members: &[Member], id: Option<u64>) -> Result<()> {
+    match id.filter(|id| members.iter().all(|member| member.id != *id)) {
+        Some(id) => Err(Error::new(
+            Kind::Conflict,
+            "not_a_member",
+            format!("node {id} is not a member, so it cannot be replaced"),
+        )),
+        None => Ok(()),
     }
 }
 
