@@ -45,8 +45,8 @@ pub struct Token {
     /// The SHA-256 of the secret in the form in which clients send it.
     #[serde(with = "serde_bytes")]
     pub sha256: [u8; 32],
-    /// Present if the token lets a machine become a node.
-    pub join: Option<Join>,
+    /// Present if the token lets a machine become a node. Boxed, because every command is as large as the largest.
+    pub join: Option<Box<Join>>,
 }
 
 /// What a join token is for, and who has used it.
@@ -179,7 +179,7 @@ pub(super) fn claim(tx: &mut Transaction, claim: &Claim) -> io::Result<Outcome> 
     let Some(mut record) = record.filter(|record| !record.token.is_expired(tx.now_ms())) else {
         return Ok(Outcome::Refused(Refusal::TokenUsed));
     };
-    let node = match &mut record.token.join {
+    let node = match record.token.join.as_deref_mut() {
         Some(Join { holder: Some(holder), .. }) if holder.sha256 == claim.sha256 => holder.node,
         Some(Join { holder: unused @ None, .. }) => {
             let new = tx.tokens.node_max.max(claim.known_max).saturating_add(1);

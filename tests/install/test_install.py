@@ -47,7 +47,10 @@ def wait_until(what, is_so):
 
 class Host:
     def __init__(self, test, number):
-        self.address, self.folder = f"10.0.0.{number}", Path(test.enterContext(tempfile.TemporaryDirectory()))
+        self.address, self.folder = (
+            f"10.0.0.{number}",
+            Path(test.enterContext(tempfile.TemporaryDirectory())),
+        )
         shutil.copy(os.environ["TALLYKEEP_DEB"], self.folder)
         boot = """
             for part in etc usr var; do
@@ -56,21 +59,52 @@ class Host:
             done
             mount -t tmpfs run /run
             echo && exec sleep infinity"""
-        unshare = ["unshare", "--net", "--mount", "--pid", "--kill-child", "--mount-proc", "bash", "-euc", boot]
+        unshare = [
+            "unshare",
+            "--net",
+            "--mount",
+            "--pid",
+            "--kill-child",
+            "--mount-proc",
+            "bash",
+            "-euc",
+            boot,
+        ]
         self.process = subprocess.Popen(unshare, cwd=self.folder, stdout=subprocess.PIPE)
         test.addCleanup(self.destroy)
         assert self.process.stdout.readline(), "the host did not start"
-        self.pid = Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children").read_text().strip()
-        sh(f"ip link add v{number} type veth peer name eth0 netns {self.pid}; ip link set v{number} master switch up")
-        self.run(f"ip link set lo up; ip address add {self.address}/24 dev eth0; ip link set eth0 up")
+        self.pid = (
+            Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children").read_text().strip()
+        )
+        sh(
+            f"ip link add v{number} type veth peer name eth0 netns {self.pid}; ip link set v{number} master switch up"
+        )
+        self.run(
+            f"ip link set lo up; ip address add {self.address}/24 dev eth0; ip link set eth0 up"
+        )
         self.run("ip route add default via 10.0.0.254")
         self.run(INSTALL)
 
     def run(self, script):
-        enter = ["nsenter", "--target", self.pid, "--net", "--mount", "--pid", "--wd", "bash", "-euc", script]
-        done = subprocess.run(enter, env=ENVIRONMENT, capture_output=True, text=True, timeout=PATIENCE_S)
+        enter = [
+            "nsenter",
+            "--target",
+            self.pid,
+            "--net",
+            "--mount",
+            "--pid",
+            "--wd",
+            "bash",
+            "-euc",
+            script,
+        ]
+        done = subprocess.run(
+            enter, env=ENVIRONMENT, capture_output=True, text=True, timeout=PATIENCE_S
+        )
         log = self.folder / "var/lib/tallykeep/tallykeep.log"
-        assert done.returncode == 0, f"{script}\n{done.stdout}{done.stderr}{log.read_text() if log.exists() else ''}"
+        assert done.returncode == 0, (
+            f"{script}\n{done.stdout}{done.stderr}{log.read_text() if log.exists() else ''}"
+        )
         return done.stdout
 
     def destroy(self):
@@ -95,7 +129,9 @@ class Application:
             connection = http.client.HTTPSConnection(address, 7001, timeout=1, context=self.tls)
             try:
                 connection.request("POST", path, json.dumps(body), headers)
-                self.serials.setdefault(address, set()).add(connection.sock.getpeercert()["serialNumber"])
+                self.serials.setdefault(address, set()).add(
+                    connection.sock.getpeercert()["serialNumber"]
+                )
                 answer = connection.getresponse()
                 assert answer.status in (200, 503), answer.read()
                 return json.load(answer) if answer.status == 200 else None
@@ -110,7 +146,12 @@ class Application:
 
     def check(self, cost=1):
         config = {"requests": LIMIT, "windowMs": 86_400_000}
-        return LIMIT - self.post("/check", {"identifier": "load", "config": config, "cost": cost})["remaining"]
+        return (
+            LIMIT
+            - self.post("/check", {"identifier": "load", "config": config, "cost": cost})[
+                "remaining"
+            ]
+        )
 
 
 class Load(threading.Thread):
@@ -130,13 +171,18 @@ class Load(threading.Thread):
 
 def join_commands(printed):
     commands = re.findall(r"tallykeep join \S+ \S+", printed)
-    assert all(re.fullmatch(JOIN.strip().replace("…", ".*").replace("10.0.0.1", ".*"), one) for one in commands)
+    assert all(
+        re.fullmatch(JOIN.strip().replace("…", ".*").replace("10.0.0.1", ".*"), one)
+        for one in commands
+    )
     return commands
 
 
 class Install(unittest.TestCase):
     def form(self, hosts, first_command):
-        for host, command in zip(hosts[1:], join_commands(hosts[0].run(first_command)), strict=True):
+        for host, command in zip(
+            hosts[1:], join_commands(hosts[0].run(first_command)), strict=True
+        ):
             host.run(command)
 
     def assert_has(self, host, load):
@@ -147,11 +193,15 @@ class Install(unittest.TestCase):
         self.assertLessEqual(len(PAGE.read_text().splitlines()), 50)
 
     def test_the_page(self):
-        sh("ip link add switch type bridge; ip address add 10.0.0.254/24 dev switch; ip link set switch up")
+        sh(
+            "ip link add switch type bridge; ip address add 10.0.0.254/24 dev switch; ip link set switch up"
+        )
         hosts = [Host(self, number) for number in (1, 2, 3)]
         self.form(hosts, INIT)
         self.assertIn('"allowed":true', hosts[2].run(USE))
-        self.assertEqual(hosts[1].run("stat -c %U /proc/$(cat /var/lib/tallykeep/tallykeep.pid)"), "tallykeep\n")
+        self.assertEqual(
+            hosts[1].run("stat -c %U /proc/$(cat /var/lib/tallykeep/tallykeep.pid)"), "tallykeep\n"
+        )
         application = Application(hosts[2], (hosts[2].folder / "checkout.token").read_text())
         application.addresses = [host.address for host in hosts]
         load, began = Load(application), time.monotonic()
@@ -159,7 +209,9 @@ class Install(unittest.TestCase):
         load.goes_on()
 
         # The nodes that stay must outlive the certificates that they have now, before a new one connects to them.
-        wait_until("the first certificates have expired", lambda: time.monotonic() > began + LIFETIME_S + 1)
+        wait_until(
+            "the first certificates have expired", lambda: time.monotonic() > began + LIFETIME_S + 1
+        )
         hosts.pop(0).destroy()
         load.goes_on()
         hosts.append(Host(self, 4))
@@ -180,7 +232,9 @@ class Install(unittest.TestCase):
         backups = hosts[1].folder / "var/lib/tallykeep/backups"
         for _ in range(2):
             known = set(backups.rglob("*.tar"))
-            wait_until("there is a new backup", lambda known=known: set(backups.rglob("*.tar")) - known)
+            wait_until(
+                "there is a new backup", lambda known=known: set(backups.rglob("*.tar")) - known
+            )
         for host in hosts:
             host.destroy()
         hosts = [Host(self, number) for number in (5, 6, 7)]

@@ -1,7 +1,7 @@
 //! `tallykeep certs`: a private CA for one cluster, certificates of its nodes, and a look at them.
 //!
 //! A convenience, and no service: who has a CA of their own has it issue certificates with the names
-//! that [`node_name`](tallykeep_tls::node_name) gives, and needs none of this. Nothing here talks to a
+//! that [`node_name`] gives, and needs none of this. Nothing here talks to a
 //! node.
 
 mod folder;

@@ -956,11 +956,8 @@ fn new_token(name: &str, args: &mut ArgumentConsumer) -> Result<Operation> {
     let token = Token {
         name: name.to_owned(),
         scopes,
-        join: (scopes == Scopes::JOIN).then_some(Join {
-            incarnation: 0,
-            replaces: None,
-            holder: None,
-        }),
+        join: (scopes == Scopes::JOIN)
+            .then(|| Box::new(Join { incarnation: 0, replaces: None, holder: None })),
         bindings: some(args.take_key("binding")),
         name_prefixes: some(args.take_key("prefix")),
         expires_ms: number(args, "expires")?,

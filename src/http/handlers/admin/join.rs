@@ -56,7 +56,7 @@ pub(crate) async fn create_token(
             name: format!("join-{}", hex::encode(id.0)),
             scopes: Scopes::JOIN,
             expires_ms: Some(expires_time),
-            join: Some(Join { incarnation: incarnation(&api), replaces, holder: None }),
+            join: Some(Box::new(Join { incarnation: incarnation(&api), replaces, holder: None })),
             ..Token::default()
         };
         what = json!({"name": token.name, "replaces": replaces, "expiresTime": expires_time});

@@ -159,7 +159,7 @@ impl Guard {
     /// The join token of a request, if it has one.
     pub(crate) fn join_token(&self, headers: &HeaderMap) -> Option<(TokenId, token::Join)> {
         let Found::Stored(bearer) = self.find(headers)? else { return None };
-        Some((TokenId(hex::FromHex::from_hex(&bearer.id).ok()?), bearer.token.join?))
+        Some((TokenId(hex::FromHex::from_hex(&bearer.id).ok()?), *bearer.token.join.as_deref()?))
     }
 
     fn find(&self, headers: &HeaderMap) -> Option<Found> {
