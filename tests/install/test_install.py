@@ -109,7 +109,8 @@ class Host:
 
     def destroy(self):
         self.process.kill()
-        self.process.communicate()
+        self.process.wait()
+        self.process.stdout.close()
 
 
 class Application:
