@@ -40,11 +40,14 @@ BEYOND_SCHEMAS = {
     "clock_differs",
     # Which holds are in force.
     "hold_exists",
+    # These nodes have no CA and no tokens.
+    "cannot_join",
 }
 
 # Parts of messages about members that do not belong together, or whose values JSON Schema does not know.
 BEYOND_SCHEMAS_TEXTS = (
     "there is no such audit log",
+    "only a join token",
     "no witness has cosigned the ledger",
     "so timestamp is required too",
     "a redaction needs a filter",
