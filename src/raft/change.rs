@@ -347,6 +347,11 @@ impl Inner {
         while !self.membership().committed && server.changed().await.is_ok() {}
     }
 
+    async fn membership_reaches(&self, index: u64) {
+        let mut server = self.raft.server_metrics();
+        while self.membership().index < index && server.changed().await.is_ok() {}
+    }
+
     /// Leaves the old set of voters of a change that is half done.
     async fn finish(&self) -> Step {
         tracing::info!("finishing a membership change");
@@ -357,7 +362,11 @@ impl Inner {
         // `false`: a removed voter does not stay as a learner.
         let written = timeout(STEP_TIMEOUT, self.raft.change_membership(change, false)).await;
         match written {
-            Ok(Ok(_)) => Ok(()),
+            Ok(Ok(written)) => {
+                // openraft answers before its metrics have the change, and the next step reads them.
+                let seen = self.membership_reaches(written.log_id.index);
+                timeout(STEP_TIMEOUT, seen).await.map_err(|_| Refused::Unknown)
+            }
             Ok(Err(RaftError::APIError(error))) => Err(refusal(error)),
             Ok(Err(RaftError::Fatal(error))) => Err(Refused::Unavailable(error.to_string())),
             Err(_) => Err(Refused::Unknown),
