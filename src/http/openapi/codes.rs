@@ -62,12 +62,12 @@ pub(super) const CODES: &[Code] = &[
     code(403, "cross_origin", "a request from another site's web page, to a node without `[auth]`"),
     code(403, "host_not_allowed", "a request to an unknown host name, to a node without `[auth]`"),
     code(403, "name_not_allowed", "the token does not allow objects with this name"),
+    code(403, "operator_needed", "only the operator's token may do this"),
     code(
         403,
         "reserved_object",
         "only the nodes write to the admin audit log, and only tokens for the whole cluster read it",
     ),
-    code(403, "operator_needed", "only the operator's token may do this"),
     code(403, "scope_missing", "the token does not have the scope that the route needs"),
     code(404, "not_found", "no such route or binding, or the binding is of another class"),
     code(404, "unknown_entry", "there is no such entry, or it has expired"),
