@@ -107,7 +107,9 @@ test("an answer that was altered is reported: of a log and a query", async (t) =
     query(logger("a"), {}),
     get(logger("a"), "/export"),
   ];
+  // The clock stands still, so that this time lies within each call.
   const timestamp = Date.now();
+  t.mock.method(Date, "now", () => timestamp);
   const page = (...entries) => json(200, { entries, count: entries.length });
   const entry = { id: ids[0], timestamp, type: "t", action: "a", details: { n: 1, e: "é" } };
   const ours = { ...entry, id: ids[1] };
