@@ -179,6 +179,7 @@ nodes = [
 ]
 raft = { heartbeat_ms = 1000, election_min_ms = 4000, election_max_ms = 4900 }
 archive = { url = "file:///mnt/audit-logs" }
+ledger.witnesses = [{ url = "http://127.0.0.1:1", key = "wit/w1+339a5652+BAMx3FI2U6JVe/td/V1XnrVB4nMzad3Oy3Oc6BS6+Tp6" }]
 quotas = [{ binding = "RATE_LIMITER", objects_max = 1000 }]
 tls.peers = { ca = "certs/ca.crt", certificate = "certs/node$1.crt", key = "certs/node$1.key" }
 tls.clients = { certificate = "certs/node$1.crt", key = "certs/node$1.key" }
@@ -272,8 +273,8 @@ the_node_has_every_metric_of_the_rules() {
   eventually has_all_metrics
   eventually finds 'time() - process_start_time_seconds{instance="one.example:7001"} < 3600'
   eventually finds 'process_max_fds{instance="one.example:7001"} == 65536'
-  # Those about speed may be right on this machine.
-  eventually finds 'absent(ALERTS{alertname!~".*Slow|.*Elections|.*Errors|.*ExportsFail"})'
+  # Those about speed may be right on this machine, and the witness does not exist.
+  eventually finds 'absent(ALERTS{alertname!~".*Slow|.*Elections|.*Errors|.*ExportsFail|.*WitnessSilent"})'
 }
 
 restarts_raise_their_alert() {
