@@ -12,6 +12,7 @@ use tallykeep_raft::Node;
 use tallykeep_runtime::deadline;
 use tallykeep_storage::Meta;
 use tallykeep_tlog::{Checkpoint, Hash, Signature};
+use tallykeep_types::codec::Format;
 
 use super::keys::Keys;
 use super::shards::{self, PerShard};
@@ -55,6 +56,8 @@ pub(super) struct Signed {
     #[serde(with = "serde_bytes")]
     root: Hash,
 }
+
+tallykeep_types::records! { Signed = Format::new("the last signed tree"); }
 
 impl Signed {
     /// What this node has signed last of a shard, if anything.

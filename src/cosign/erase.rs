@@ -13,6 +13,7 @@ use tallykeep_machine::{Table, keys, ledger, redaction};
 use tallykeep_query::Redaction;
 use tallykeep_raft::Node;
 use tallykeep_storage::{KeyRange, Meta};
+use tallykeep_types::codec::Format;
 
 use super::calls::ERASED;
 use super::{Cosign, blocking, shards};
@@ -32,6 +33,8 @@ pub(super) struct Erased {
     /// The number of the last erasure.
     pub(super) erasure: u64,
 }
+
+tallykeep_types::records! { Erased = Format::new("the record of erasures"); }
 
 /// Runs for ever.
 pub(super) async fn run(node: Node) {

@@ -21,6 +21,7 @@ use tallykeep_propose::Proposer;
 use tallykeep_raft::Node;
 use tallykeep_storage::Meta;
 use tallykeep_tlog::{SecretKey, Signature};
+use tallykeep_types::codec::Format;
 
 use super::calls::LOG_KEY;
 
@@ -43,6 +44,8 @@ struct Seeds {
     /// The proposed keys of the log, until one of them is accepted.
     log: BTreeSet<Seed>,
 }
+
+tallykeep_types::records! { Seeds = Format::new("the signing keys"); }
 
 pub(super) struct Keys {
     seeds: Mutex<Seeds>,

@@ -41,9 +41,12 @@ pub fn term(value: &str) -> u64 {
 /// The bit of an [`EntryRecord`]'s `fields` that is set if it was imported.
 const IMPORTED: u8 = 0x80;
 
-/// A row of [`Table::Entry`]: `ms (8, big-endian) ‖ salt (16) ‖ checksum (4) ‖ fields (1) ‖ terms (8 each) ‖ body`. Each
-/// bit of `fields` is set if the entry has the field with that number, and so a term for it. If the highest bit is set, the
-/// time of the import (8) follows `fields`.
+/// The version of an [`EntryRecord`]'s layout.
+const ENTRY_VERSION: u8 = 1;
+
+/// A row of [`Table::Entry`]: `version (1) ‖ ms (8, big-endian) ‖ salt (16) ‖ checksum (4) ‖ fields (1) ‖ terms (8 each) ‖
+/// body`. Each bit of `fields` is set if the entry has the field with that number, and so a term for it. If the highest bit
+/// is set, the time of the import (8) follows `fields`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryRecord<'a> {
     /// The entry's timestamp, in ms since the Unix epoch.
@@ -115,8 +118,10 @@ impl<'a> EntryRecord<'a> {
 
     /// The row's value.
     pub fn encode(&self) -> Vec<u8> {
-        let header = 8 + SALT_BYTES + size_of::<u32>() + 1 + size_of::<u64>() * self.terms.len();
+        let header =
+            1 + 8 + SALT_BYTES + size_of::<u32>() + 1 + size_of::<u64>() * self.terms.len();
         let mut value = Vec::with_capacity(header + self.body.len());
+        value.push(ENTRY_VERSION);
         value.extend_from_slice(&self.at_ms.to_be_bytes());
         value.extend_from_slice(&self.salt);
         value.extend_from_slice(&self.checksum.to_be_bytes());
@@ -133,13 +138,13 @@ impl<'a> EntryRecord<'a> {
     /// Reads a row's value.
     ///
     /// # Errors
-    /// `InvalidData` if the value is shorter than its header, or has a field of unknown number.
+    /// `InvalidData` if the value is shorter than its header, or has an unknown version or field.
     pub fn decode(value: &'a [u8]) -> io::Result<Self> {
         Self::split(value).ok_or_else(|| damaged("invalid entry header"))
     }
 
     fn split(value: &'a [u8]) -> Option<Self> {
-        let (ms, value) = value.split_first_chunk()?;
+        let (ms, value) = value.strip_prefix(&[ENTRY_VERSION])?.split_first_chunk()?;
         let (salt, value) = value.split_first_chunk()?;
         let (checksum, value) = value.split_first_chunk()?;
         let (fields, mut body) = value.split_first()?;
@@ -511,7 +516,8 @@ mod tests {
         let value = record.encode();
         assert_eq!(
             hex::encode(&value),
-            "0000000000000102\
+            "01\
+             0000000000000102\
              05050505050505050505050505050505"
                 .to_owned()
                 + &hex::encode(record.checksum.to_be_bytes())
@@ -538,7 +544,12 @@ mod tests {
         for length in 0..header {
             assert!(EntryRecord::decode(&value[..length]).is_err(), "{length} bytes");
         }
-        assert!(EntryRecord::decode(&[16; 100]).is_err(), "there is no fifth field");
+        let of_version = |version: u8, rest: &[u8]| [&[version], rest].concat();
+        assert!(
+            EntryRecord::decode(&of_version(1, &[16; 100])).is_err(),
+            "there is no fifth field"
+        );
+        assert!(EntryRecord::decode(&of_version(2, &value[1..])).is_err(), "nor a second version");
     }
 
     /// A view that counts the entries that are read.

@@ -10,7 +10,8 @@ use tallykeep_tlog::Event;
 use super::command::SetLegalHold;
 use super::object::Shard;
 use super::outcome::{Outcome, Refusal};
-use super::table::{Table, View, read};
+use super::records::LEGAL_HOLDS;
+use super::table::{Table, View, read_as};
 use super::{Transaction, head, keys, ledger};
 use crate::format::LEGAL_HOLDS_MAX;
 
@@ -40,7 +41,7 @@ pub type LegalHolds = BTreeMap<String, LegalHold>;
 /// # Errors
 /// If the view cannot be read or is damaged.
 pub fn list(view: &dyn View) -> io::Result<LegalHolds> {
-    Ok(read(view, Table::Register, keys::LEGAL_HOLDS)?.unwrap_or_default())
+    Ok(read_as(&LEGAL_HOLDS, view, Table::Register, keys::LEGAL_HOLDS)?.unwrap_or_default())
 }
 
 /// Puts a legal hold into force, or ends it. The ledger has both. Only its end releases entries.
@@ -71,7 +72,7 @@ pub(super) fn set(tx: &mut Transaction, set: &SetLegalHold) -> io::Result<Outcom
             holds.remove(name);
         }
     }
-    tx.rows.write(Table::Register, keys::LEGAL_HOLDS.to_vec(), &holds);
+    tx.rows.put(Table::Register, keys::LEGAL_HOLDS.to_vec(), LEGAL_HOLDS.encode(&holds));
     Ok(Outcome::Set { existed })
 }
 

@@ -42,6 +42,7 @@ pub mod object;
 mod outcome;
 pub mod policy;
 pub mod quota;
+pub mod records;
 pub mod redaction;
 pub mod reservation;
 pub mod session;
@@ -82,7 +83,7 @@ pub use quota::{NamespaceUsage, Quota, Quotas};
 pub use settings::{
     BindingKeys, FileSettings, KeySettings, Seed, Settings, SettingsRecord, Stated, StatedQuota,
 };
-pub use table::{CellSnapshot, Row, Snapshot, Source, Table, View, Write, read};
+pub use table::{CellSnapshot, Row, Snapshot, Source, Table, View, Write, read, read_as};
 pub use token::{NewToken, StoredToken, Token, TokenId};
 pub use version::{VERSION_MAX, VERSION_MIN, check_version};
 
@@ -446,7 +447,11 @@ fn apply_system_command(
         Command::Raise { version } => {
             if version > known_version {
                 *known_version = *version;
-                tx.rows.write(Table::Register, keys::VERSION.to_vec(), version);
+                tx.rows.put(
+                    Table::Register,
+                    keys::VERSION.to_vec(),
+                    records::VERSION.encode(version),
+                );
             }
             Ok(Outcome::Raised { version: *known_version })
         }

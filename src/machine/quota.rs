@@ -21,7 +21,8 @@ use serde::{Deserialize, Serialize};
 use super::keys;
 use super::object::{NamespaceId, ObjectId, ObjectRef};
 use super::outcome::{NearQuota, Refusal};
-use super::table::{Overlay, Table, View, read};
+use super::records::USAGE;
+use super::table::{Overlay, Table, View, read_as};
 
 /// Bytes of a key in addition to its identifier or entry: the rest of the documented key (`ratelimit:`, or
 /// `log:{timestamp}:{id}`) and of its value.
@@ -59,7 +60,7 @@ pub struct NamespaceUsage {
 /// # Errors
 /// If the view cannot be read or is damaged.
 pub fn usage(view: &dyn View) -> io::Result<BTreeMap<NamespaceId, NamespaceUsage>> {
-    Ok(read(view, Table::Register, keys::USAGE)?.unwrap_or_default())
+    Ok(read_as(&USAGE, view, Table::Register, keys::USAGE)?.unwrap_or_default())
 }
 
 /// The sums in memory, as a copy of their row.
@@ -171,7 +172,7 @@ impl Usage {
     /// Writes the row if the sums have changed. Returns the quotas that the batch found nearly used up.
     pub(super) fn finish(&mut self, rows: &mut Overlay) -> impl Iterator<Item = NearQuota> {
         if std::mem::take(&mut self.has_changed) {
-            rows.write(Table::Register, keys::USAGE.to_vec(), &self.namespaces);
+            rows.put(Table::Register, keys::USAGE.to_vec(), USAGE.encode(&self.namespaces));
         }
         std::mem::take(&mut self.near).into_values()
     }

@@ -34,6 +34,7 @@ use super::keys::{self, Alarm};
 use super::limiter::{self, Count, Hold, Mark};
 use super::object::{NamespaceId, ObjectId, ObjectRef};
 use super::outcome::{Decision, NewReservation, Outcome, Refusal, Reservation, ReservationState};
+use super::records::OPEN_RESERVATIONS;
 use super::table::{Overlay, Table, View, damaged, read};
 use crate::format::{
     RESERVATION_KEPT_MS, RESERVATION_LATE_MS, RESERVATIONS_MAX, RESERVATIONS_STORED_MAX,
@@ -497,7 +498,7 @@ impl Reservations {
         let open = rows.iter().map(|(key, own)| {
             let client =
                 keys::split_reservations_of(key).ok_or_else(|| damaged("invalid client key"))?;
-            Ok((client, codec::decode(own)?))
+            Ok((client, OPEN_RESERVATIONS.decode(own)?))
         });
         let open = open.collect::<io::Result<_>>()?;
         Ok(Self { all: totals(view)?, open, ..Self::default() })
@@ -543,7 +544,7 @@ impl Reservations {
         for client in std::mem::take(&mut self.changed) {
             let key = keys::reservations_of(&client);
             match self.open.get(&client) {
-                Some(own) => rows.write(Table::Register, key, own),
+                Some(own) => rows.put(Table::Register, key, OPEN_RESERVATIONS.encode(own)),
                 None => rows.delete(Table::Register, key),
             }
         }

@@ -14,7 +14,8 @@ use tallykeep_types::codec;
 
 use super::keys;
 use super::outcome::Outcome;
-use super::table::{Overlay, Table, View, damaged, read};
+use super::records::ANSWER;
+use super::table::{Overlay, Table, View, damaged, read_as};
 use crate::format::{SESSION_ANSWERS_MAX, SESSION_TTL_MS};
 
 /// The stored record of a session.
@@ -81,7 +82,7 @@ impl Sessions {
         }
         if kept.contains(&sequence) {
             let key = keys::answer(session, sequence);
-            let outcomes = read(rows, Table::Answer, &key)?;
+            let outcomes = read_as(&ANSWER, rows, Table::Answer, &key)?;
             return Ok(GroupStatus::Answered(
                 outcomes.ok_or_else(|| damaged("a stored answer is missing"))?,
             ));
@@ -102,7 +103,7 @@ impl Sessions {
         outcomes: &Vec<Outcome>,
     ) {
         let Some((record, kept)) = self.open.get_mut(&session) else { return };
-        rows.write(Table::Answer, keys::answer(session, sequence), outcomes);
+        rows.put(Table::Answer, keys::answer(session, sequence), ANSWER.encode(outcomes));
         kept.insert(sequence);
         record.used_ms = now_ms;
         rows.write(Table::Session, keys::session(session), record);

@@ -13,7 +13,7 @@ use indexmap::IndexMap;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use tallykeep_types::codec;
+use tallykeep_types::codec::{self, Format, Record};
 
 /// A table of the machine's state: an ordered map from bytes to bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -240,12 +240,21 @@ struct Replaced {
 ///
 /// # Errors
 /// If the store cannot be read, or the row cannot be decoded.
-pub fn read<T: DeserializeOwned>(
+pub fn read<T: Record>(view: &dyn View, table: Table, key: &[u8]) -> io::Result<Option<T>> {
+    read_as(&T::FORMAT, view, table, key)
+}
+
+/// [`read`] for a value that is not a [`Record`].
+///
+/// # Errors
+/// As that.
+pub fn read_as<T: Serialize + DeserializeOwned>(
+    format: &Format<T>,
     view: &dyn View,
     table: Table,
     key: &[u8],
 ) -> io::Result<Option<T>> {
-    view.get(table, key)?.map(|value| codec::decode(&value)).transpose()
+    view.get(table, key)?.map(|value| format.decode(&value)).transpose()
 }
 
 /// The error for a state that no batch can have produced.
@@ -294,7 +303,7 @@ impl<'a> Overlay<'a> {
     }
 
     /// Encodes a value and puts it into a row.
-    pub(super) fn write<T: Serialize>(&mut self, table: Table, key: Vec<u8>, value: &T) {
+    pub(super) fn write<T: Record>(&mut self, table: Table, key: Vec<u8>, value: &T) {
         self.put(table, key, codec::encode(value));
     }
 

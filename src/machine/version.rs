@@ -11,7 +11,8 @@ use tallykeep_types::codec;
 
 use super::command::Batch;
 use super::keys;
-use super::table::{Table, View, read};
+use super::records::VERSION;
+use super::table::{Table, View, read_as};
 
 /// The log version of a new cluster.
 pub const VERSION_MIN: u8 = 1;
@@ -21,7 +22,7 @@ pub const VERSION_MAX: u8 = 2;
 
 /// Reads the newest version that the log may use.
 pub(super) fn load(view: &dyn View) -> io::Result<u8> {
-    Ok(read(view, Table::Register, keys::VERSION)?.unwrap_or(VERSION_MIN))
+    Ok(read_as(&VERSION, view, Table::Register, keys::VERSION)?.unwrap_or(VERSION_MIN))
 }
 
 impl Batch {
@@ -30,11 +31,11 @@ impl Batch {
     /// # Errors
     /// `InvalidData`, with the required version or a description of the damage.
     pub fn decode(bytes: &[u8], max: u8) -> io::Result<Self> {
-        match bytes.first() {
-            Some(version) if *version > max => Err(newer("a log entry", *version, max)),
-            Some(version) if *version >= VERSION_MIN => codec::decode_as(*version, bytes),
-            _ => codec::decode(bytes),
+        let version = bytes.first().map_or(VERSION_MIN, |version| VERSION_MIN.max(*version));
+        if version > max {
+            return Err(newer("a log entry", version, max));
         }
+        codec::decode_as(version, bytes)
     }
 }
 

@@ -25,7 +25,7 @@ pub struct WitnessedNote {
 }
 
 #[derive(Default, Serialize, Deserialize)]
-struct WitnessesRecord {
+pub(super) struct WitnessesRecord {
     /// The ledger of another incarnation is another log to a witness.
     incarnation: u128,
     /// By the name of the witness's key.

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::marker::PhantomData;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,7 +11,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use tallykeep_types::bounds::FRAME_BYTES_MAX;
-use tallykeep_types::codec;
+use tallykeep_types::codec::Format;
 
 /// Declares the calls of a service, each as `NAME = kind: Request => Reply, options;`. The options are methods of
 /// [`Call`].
@@ -28,7 +27,11 @@ macro_rules! calls {
         )*
 
         /// The decoders of all calls above, for the fuzz target.
-        pub const DECODERS: &[$crate::Decoders] = &[$($name.decoders()),*];
+        pub const DECODERS: &[$crate::Decoders] = &[$($crate::Decoders {
+            kind: $name.kind(),
+            request: |bytes| $name.request.recode(bytes),
+            reply: |bytes| $name.reply.recode(bytes),
+        }),*];
     };
 }
 
@@ -40,7 +43,10 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Message for T {}
 /// A call whose request is a `Q`, and whose reply is an `R`.
 pub struct Call<Q, R> {
     options: Options,
-    types: PhantomData<fn(Q) -> R>,
+    /// The format of its request.
+    pub request: Format<Q>,
+    /// The format of its reply.
+    pub reply: Format<R>,
 }
 
 /// All of a [`Call`] but its types.
@@ -59,7 +65,19 @@ impl<Q: Message, R: Message> Call<Q, R> {
         let request_bytes_max = FRAME_BYTES_MAX;
         let options =
             Options { name, kind, request_bytes_max, is_ordered: false, is_periodic: false };
-        Self { options, types: PhantomData }
+        Self { options, request: Format::new("a request"), reply: Format::new("a reply") }
+    }
+
+    /// Gives the request a later version than 1.
+    pub const fn request(mut self, format: Format<Q>) -> Self {
+        self.request = format;
+        self
+    }
+
+    /// Gives the reply a later version than 1.
+    pub const fn reply(mut self, format: Format<R>) -> Self {
+        self.reply = format;
+        self
     }
 
     /// Refuses a request of more than `bytes` without decoding it. The default is a whole frame.
@@ -83,11 +101,6 @@ impl<Q: Message, R: Message> Call<Q, R> {
     /// The call's number in a frame.
     pub const fn kind(&self) -> u8 {
         self.options.kind
-    }
-
-    #[doc(hidden)]
-    pub const fn decoders(&self) -> Decoders {
-        Decoders { kind: self.kind(), request: codec::recode::<Q>, reply: codec::recode::<R> }
     }
 }
 
@@ -132,7 +145,7 @@ impl Router {
         F: Future<Output = io::Result<R>> + Send,
     {
         let options @ Options { name, kind, request_bytes_max, .. } = call.options;
-        let state = state.clone();
+        let (state, request_format, reply_format) = (state.clone(), call.request, call.reply);
         let handler = move |from, payload: Bytes| -> Answer {
             let state = state.clone();
             // Decoded in the future, so that a large request does not hold up its connection.
@@ -141,8 +154,8 @@ impl Router {
                     let message = format!("{name} request exceeds {request_bytes_max} bytes");
                     return Err(io::Error::other(message));
                 }
-                let request = codec::decode(&payload)?;
-                Ok(codec::encode(&handler(state, from, request).await?))
+                let request = request_format.decode(&payload)?;
+                Ok(reply_format.encode(&handler(state, from, request).await?))
             })
         };
         if let Some(old) = self.routes.insert(kind, Route { options, handler: Arc::new(handler) }) {

@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use tallykeep_types::codec::Format;
+
 use super::PROTOCOL;
 
 /// A running process calls each peer again within this time, because it asks for their status twice a second.
@@ -81,6 +83,11 @@ pub struct Hello {
     /// The node id that the caller means to reach.
     pub to: u64,
 }
+
+tallykeep_types::records! { Hello = Format::new("a hello"); }
+
+/// The answer to a [`Hello`].
+pub const WELCOME: Format<Result<Option<Start>, Refusal>> = Format::new("the answer to a hello");
 
 /// Why a node does not accept a caller.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -20,7 +20,7 @@ mod transport;
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
 pub use call::{Call, Decoders, Message, Router};
-pub use identity::{Hello, Identity, Incarnation, Later, Refusal, Start};
+pub use identity::{Hello, Identity, Incarnation, Later, Refusal, Start, WELCOME};
 pub use link::{Addresses, Link, may_have_arrived};
 pub use listen::listen;
 pub use names::{Lookup, Names, Resolved, Resolving, SystemLookup};
@@ -31,8 +31,8 @@ use tallykeep_types::bounds::FRAME_BYTES_MAX;
 
 use crate::bounds::GREETING_BYTES_MAX;
 
-/// The version of the frames and of what they carry.
-const PROTOCOL: u16 = 5;
+/// The version of the frames. What they carry has versions of its own.
+const PROTOCOL: u16 = 1;
 
 /// Checks that an address is `host:port`. Does not look the host up.
 ///

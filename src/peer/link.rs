@@ -15,9 +15,10 @@ use tallykeep_runtime::essential::Essential;
 use tallykeep_runtime::log_throttle::LogThrottle;
 use tallykeep_types::codec;
 
+use crate::WELCOME;
+
 use super::{
-    Call, Connection, Dial, Hello, Identity, Message, REPLY_DONE, Refusal, Start,
-    allow_large_frames, framed,
+    Call, Connection, Dial, Hello, Identity, Message, REPLY_DONE, Start, allow_large_frames, framed,
 };
 use crate::bounds::{LINK_QUEUE_MAX, PEER_LINE_INTERVAL};
 
@@ -74,8 +75,8 @@ impl Link {
         call: Call<Q, R>,
         request: &Q,
     ) -> impl Future<Output = io::Result<R>> + Send + use<Q, R> {
-        let reply = self.send(call.kind(), codec::encode(request));
-        async move { codec::decode(&reply.await?) }
+        let reply = self.send(call.kind(), call.request.encode(request));
+        async move { call.reply.decode(&reply.await?) }
     }
 
     fn send(&self, kind: u8, payload: Vec<u8>) -> impl Future<Output = io::Result<Bytes>> + use<> {
@@ -173,7 +174,7 @@ impl Peer {
             Some(frame) => frame.map_err(unreached)?,
             None => return Err(unreached(broken("the peer closed the connection"))),
         };
-        let welcome: Result<Option<Start>, Refusal> = codec::decode(&welcome).map_err(unreached)?;
+        let welcome = WELCOME.decode(&welcome).map_err(unreached)?;
         let start = self.identity.accept_welcome(hello, welcome).map_err(|refusal| {
             let error = io::Error::new(io::ErrorKind::ConnectionRefused, refusal);
             self.log_failure(address, &error);

@@ -12,6 +12,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tallykeep_runtime::log_throttle::LogThrottle;
 use tallykeep_types::codec;
 
+use crate::WELCOME;
+
 use super::{
     Accept, Caller, Connection, Hello, Identity, REPLY_DONE, REPLY_FAILED, Refusal, Router, Start,
     allow_large_frames, framed,
@@ -96,7 +98,7 @@ async fn serve_connection(
     let Ok(Some(frame)) = timeout_at(deadline, connection.next()).await else { return Ok(()) };
     let hello: Hello = codec::decode(&frame?)?;
     let welcome = admit(&hello, &caller, local.identity);
-    connection.send(Bytes::from(codec::encode(&welcome))).await?;
+    connection.send(Bytes::from(WELCOME.encode(&welcome))).await?;
     if let Err(refusal) = welcome {
         log_refusal(local.refusal_lines, Some(hello.from), &refusal.why);
         return Ok(());

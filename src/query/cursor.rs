@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use tallykeep_types::bounds::CURSOR_CHARS_MAX;
-use tallykeep_types::codec;
+use tallykeep_types::codec::{self, Format};
 use tallykeep_types::error::{Error, Result};
 
 use super::filter::{Filter, Scope};
@@ -29,6 +29,8 @@ pub(super) struct Position {
     /// The boundary in the shard, as [`super::Order::before`] returns it.
     pub boundary: u64,
 }
+
+tallykeep_types::records! { Cursor = Format::new("a cursor of entries"); }
 
 impl Cursor {
     /// The cursor for the rest of a query.
@@ -63,7 +65,9 @@ fn fingerprint(scope: &Scope, filter: &Filter) -> [u8; 8] {
         Scope::Namespace(namespace) => (*namespace, None),
         Scope::Object(object) => (object.namespace, Some(object.id)),
     };
-    *Sha256::digest(codec::encode(&(place, filter))).first_chunk().expect("a digest has 32 bytes")
+    *Sha256::digest(codec::encode_as(1, &(place, filter)))
+        .first_chunk()
+        .expect("a digest has 32 bytes")
 }
 
 fn bad(message: &str) -> Error {

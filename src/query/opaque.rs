@@ -3,23 +3,20 @@
 //! A cursor contains a position but no permissions, which come with each request. So a forged cursor shows nothing that
 //! a request without it would not. That is why cursors have a checksum, against accidents, and no MAC.
 
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-
-use tallykeep_types::codec;
+use tallykeep_types::codec::{self, Record};
 
 /// Bytes of the checksum at the end.
 const CHECKSUM_BYTES: usize = 4;
 
 /// Encodes a value as text.
-pub fn to_text(value: &impl Serialize) -> String {
+pub fn to_text(value: &impl Record) -> String {
     let mut bytes = codec::encode(value);
     bytes.extend_from_slice(&crc32fast::hash(&bytes).to_be_bytes());
     hex::encode(bytes)
 }
 
 /// Decodes a text of at most `chars_max` characters. Returns `None` if it is not from [`to_text`].
-pub fn from_text<T: DeserializeOwned>(text: &str, chars_max: usize) -> Option<T> {
+pub fn from_text<T: Record>(text: &str, chars_max: usize) -> Option<T> {
     if text.len() > chars_max {
         return None;
     }

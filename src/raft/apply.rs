@@ -14,10 +14,10 @@ use tallykeep_machine::{Batch, Effects, Event, Machine, check_version};
 use tallykeep_runtime::background::{blocking, run_blocking};
 use tallykeep_runtime::metrics::metrics;
 use tallykeep_storage::{Snapshots, StateStorage};
-use tallykeep_types::codec;
 
 use super::history::History;
 use super::read_ahead::ReadAhead;
+use super::records::{LOG_ID, MEMBERSHIP};
 use super::snapshot::{self, Builder, Handle};
 use super::types::{Applied, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 
@@ -163,7 +163,7 @@ impl StateMachine {
             }
             EntryPayload::Membership(membership) => {
                 let membership = StoredMembership::new(Some(log_id), membership);
-                let membership = codec::encode(&membership);
+                let membership = MEMBERSHIP.encode(&membership);
                 self.commit(log_id, None, Some(membership))?;
                 Vec::new()
             }
@@ -197,7 +197,7 @@ impl StateMachine {
         let epoch = self.history.extend(id, effects.is_some(), self.machine.hash());
         let mut effects = effects.unwrap_or_default();
         effects.writes.extend(epoch);
-        self.store.commit(effects, id.index, codec::encode(&id), membership)
+        self.store.commit(effects, id.index, LOG_ID.encode(&id), membership)
     }
 }
 
@@ -209,7 +209,7 @@ fn load(store: &dyn StateStorage, version_max: u8) -> io::Result<Machine> {
 
 /// The log id that the store was last committed with.
 pub(super) fn decode_applied(store: &dyn StateStorage) -> io::Result<Option<LogId>> {
-    store.marks().applied.map(|bytes| codec::decode(&bytes)).transpose()
+    store.marks().applied.map(|bytes| LOG_ID.decode(&bytes)).transpose()
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
@@ -218,7 +218,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         let membership = self.store.marks().membership;
-        let membership = membership.map(|bytes| codec::decode(&bytes)).transpose()?;
+        let membership = membership.map(|bytes| MEMBERSHIP.decode(&bytes)).transpose()?;
         Ok((decode_applied(&*self.store)?, membership.unwrap_or_default()))
     }
 

@@ -8,11 +8,10 @@ use tallykeep_runtime::background::blocking;
 use tallykeep_runtime::damage::Damage;
 use tallykeep_runtime::deadline;
 use tallykeep_storage::{FileEntry, TempCheckpoint, Verified};
-use tallykeep_types::codec;
 use tallykeep_types::error::{Error, Kind, Result};
 
 use super::node::Node;
-use super::types::LogId;
+use super::records::LOG_ID;
 
 /// A backup. Its files are deleted when this is dropped.
 pub struct Backup {
@@ -41,7 +40,7 @@ impl Node {
                 Ok((marks, inner.state.machine_at(path)?))
             })?;
             let applied = marks.applied.ok_or_else(|| io::Error::other("the state is empty"))?;
-            let applied: LogId = codec::decode(&applied)?;
+            let applied = LOG_ID.decode(&applied)?;
             let files = checkpoint.files()?;
             let listed = files.iter().cloned();
             let contents = Contents {

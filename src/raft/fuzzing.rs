@@ -2,9 +2,7 @@
 
 use std::io;
 
-use tallykeep_types::codec::recode;
-
-use super::types::{Entry, LogId, SnapshotMeta, StoredMembership, Vote};
+use super::records::{ENTRY, LOG_ID, MEMBERSHIP, SNAPSHOT, VOTE};
 
 /// A kind of value that Raft stores on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,10 +22,10 @@ pub enum Stored {
 /// Decodes a stored value and encodes it again.
 pub fn stored(what: Stored, bytes: &[u8]) -> io::Result<Vec<u8>> {
     match what {
-        Stored::Entry => recode::<Entry>(bytes),
-        Stored::Vote => recode::<Vote>(bytes),
-        Stored::LogId => recode::<LogId>(bytes),
-        Stored::Membership => recode::<StoredMembership>(bytes),
-        Stored::SnapshotMeta => recode::<SnapshotMeta>(bytes),
+        Stored::Entry => ENTRY.recode(bytes),
+        Stored::Vote => VOTE.recode(bytes),
+        Stored::LogId => LOG_ID.recode(bytes),
+        Stored::Membership => MEMBERSHIP.recode(bytes),
+        Stored::SnapshotMeta => SNAPSHOT.recode(bytes),
     }
 }

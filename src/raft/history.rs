@@ -21,7 +21,6 @@ use tokio::time::{Instant, sleep};
 
 use tallykeep_machine::{Table, View, Write, keys};
 use tallykeep_peer::Link;
-use tallykeep_types::codec;
 use tallykeep_types::finding::Finding;
 
 use super::calls::COMPARE;
@@ -29,6 +28,7 @@ use super::cluster::Status;
 use super::join::JoinState;
 use super::members::Members;
 use super::node::Inner;
+use super::records::EPOCHS;
 use super::types::LogId;
 
 /// How many of the latest entries' hashes are kept: half a minute at full load.
@@ -44,7 +44,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A run of entries from one leader. It begins with the first entry of a term, and again with its first batch: two
 /// histories may have the same term, but the batch's time is in the hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Epoch {
+pub(super) struct Epoch {
     term: u64,
     has_batch: bool,
     /// The index of its first entry.
@@ -113,8 +113,8 @@ impl History {
         applied: Option<LogId>,
         hash: [u8; 32],
     ) -> io::Result<()> {
-        let epochs =
-            tallykeep_machine::read(state, Table::Register, keys::EPOCHS)?.unwrap_or_default();
+        let epochs = tallykeep_machine::read_as(&EPOCHS, state, Table::Register, keys::EPOCHS)?
+            .unwrap_or_default();
         let hashes = applied.map(|_| short(hash)).into_iter().collect();
         *self.applied() = Applied { epochs, hashes, last: applied.map_or(0, |id| id.index) };
         Ok(())
@@ -138,7 +138,7 @@ impl History {
             applied.epochs.pop_front();
         }
         applied.epochs.push_back(Epoch { term, has_batch: is_batch, index, hash });
-        let (key, value) = (keys::EPOCHS.to_vec(), codec::encode(&applied.epochs));
+        let (key, value) = (keys::EPOCHS.to_vec(), EPOCHS.encode(&applied.epochs));
         Some(Write::Put { table: Table::Register, key, value })
     }
 

@@ -70,6 +70,7 @@ mod observe;
 mod read;
 mod read_ahead;
 mod reconcile;
+mod records;
 mod recover;
 mod restore;
 mod salvage;

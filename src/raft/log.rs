@@ -17,9 +17,10 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::sleep;
 
 use tallykeep_storage::{LogStorage, Meta};
-use tallykeep_types::codec;
+use tallykeep_types::codec::Format;
 
 use super::read_ahead::ReadAhead;
+use super::records::{ENTRY, LOG_ID, VOTE};
 use super::types::{Entry, LogId, TypeConfig, Vote};
 use crate::bounds::{APPEND_BYTES_MAX, LOG_RECENT_BYTES_MAX};
 
@@ -30,28 +31,30 @@ const COMMITTED_SAVE_DELAY: Duration = Duration::from_millis(20);
 ///
 /// # Errors
 /// If it cannot be read or decoded.
-pub(super) fn get_stored<T: DeserializeOwned>(
+pub(super) fn get_stored<T: Serialize + DeserializeOwned>(
     log: &dyn LogStorage,
     meta: Meta,
+    format: Format<T>,
 ) -> io::Result<Option<T>> {
-    log.get_meta(meta)?.as_deref().map(codec::decode).transpose()
+    log.get_meta(meta)?.map(|bytes| format.decode(&bytes)).transpose()
 }
 
 /// Writes `value` beside the entries, and syncs the log.
 ///
 /// # Errors
 /// If it cannot be written.
-pub(super) async fn put_synced(
+pub(super) async fn put_synced<T: Serialize + DeserializeOwned>(
     log: &dyn LogStorage,
     meta: Meta,
-    value: &impl Serialize,
+    format: Format<T>,
+    value: &T,
 ) -> io::Result<()> {
     let (done, synced) = oneshot::channel();
     let done = Box::new(move |result| {
         // The receiver is gone only if the node is being stopped.
         let _ = done.send(result);
     });
-    log.put_meta_synced(meta, &codec::encode(value), done)?;
+    log.put_meta_synced(meta, &format.encode(value), done)?;
     synced.await.map_err(|_| io::Error::other("the sync thread ended"))?
 }
 
@@ -110,7 +113,7 @@ impl Synced {
             }
             if let Some(committed) = self.unwritten_committed() {
                 // If the log cannot be written, the node stops by itself.
-                let _ = put_synced(log, Meta::Committed, &committed).await;
+                let _ = put_synced(log, Meta::Committed, LOG_ID, &committed).await;
             }
         }
     }
@@ -240,7 +243,7 @@ impl Log {
             return Ok(entries);
         }
         let rows = self.store.read(from..to, max_bytes)?;
-        rows.into_iter().map(|(_, bytes)| codec::decode(&bytes)).collect()
+        rows.into_iter().map(|(_, bytes)| ENTRY.decode(&bytes)).collect()
     }
 }
 
@@ -309,7 +312,7 @@ impl RaftLogReader<TypeConfig> for Log {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        get_stored(&*self.store, Meta::Vote)
+        get_stored(&*self.store, Meta::Vote, VOTE)
     }
 }
 
@@ -317,8 +320,8 @@ impl RaftLogStorage<TypeConfig> for Log {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
-        let last_purged_log_id: Option<LogId> = get_stored(&*self.store, Meta::Purged)?;
-        let last = self.store.last()?.map(|(_, bytes)| codec::decode::<Entry>(&bytes));
+        let last_purged_log_id: Option<LogId> = get_stored(&*self.store, Meta::Purged, LOG_ID)?;
+        let last = self.store.last()?.map(|(_, bytes)| ENTRY.decode(&bytes));
         let last_log_id = match last.transpose()? {
             Some(entry) => Some(entry.log_id()),
             None => last_purged_log_id,
@@ -331,7 +334,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        put_synced(&*self.store, Meta::Vote, vote).await?;
+        put_synced(&*self.store, Meta::Vote, VOTE, vote).await?;
         self.synced.marks().term = vote.leader_id.term;
         Ok(())
     }
@@ -345,7 +348,10 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
         let newest = self.synced.marks().committed;
-        newest.map_or_else(|| get_stored(&*self.store, Meta::Committed), |newest| Ok(Some(newest)))
+        newest.map_or_else(
+            || get_stored(&*self.store, Meta::Committed, LOG_ID),
+            |newest| Ok(Some(newest)),
+        )
     }
 
     async fn append<I>(
@@ -359,7 +365,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
         let rows: Vec<(u64, Vec<u8>)> =
-            entries.iter().map(|entry| (entry.index(), codec::encode(entry))).collect();
+            entries.iter().map(|entry| (entry.index(), ENTRY.encode(entry))).collect();
         let sizes: Vec<usize> = rows.iter().map(|(_, bytes)| bytes.len()).collect();
         let (synced, truncations) = (self.synced.clone(), self.synced.marks().truncations);
         let last = entries.last().map_or(0, |last| last.index());
@@ -374,7 +380,7 @@ impl RaftLogStorage<TypeConfig> for Log {
             callback.io_completed(result);
         };
         if let Some(committed) = self.synced.unwritten_committed() {
-            self.store.put_meta(Meta::Committed, &codec::encode(&committed))?;
+            self.store.put_meta(Meta::Committed, &LOG_ID.encode(&committed))?;
         }
         self.store.append(rows, Box::new(done))?;
         if let Some(read_ahead) = &self.read_ahead {
@@ -400,6 +406,6 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         self.recent().clear();
-        self.store.purge_to(log_id.index, &codec::encode(&log_id))
+        self.store.purge_to(log_id.index, &LOG_ID.encode(&log_id))
     }
 }

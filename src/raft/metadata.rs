@@ -9,12 +9,12 @@ use std::io;
 use serde::{Deserialize, Serialize};
 
 use tallykeep_storage::{LogStorage, Meta, REBUILD, Snapshots, StateStorage};
-use tallykeep_types::codec;
 use tallykeep_types::finding::Finding;
 
 use super::Stores;
 use super::join::{Founders, JoinState, Record};
 use super::log::put_synced;
+use super::records::METADATA;
 
 /// Which node of which cluster a data folder belongs to, and how far that node has joined.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -121,7 +121,7 @@ impl Metadata {
     /// # Errors
     /// If the log cannot be written.
     pub(super) async fn write(&self, log: &dyn LogStorage) -> io::Result<()> {
-        put_synced(log, Meta::Node, self).await
+        put_synced(log, Meta::Node, METADATA, self).await
     }
 }
 
@@ -144,7 +144,7 @@ pub async fn initialize_founder(stores: &Stores, cluster: &str, node: u64) -> io
 /// If it cannot be read.
 pub(super) fn read(log: &dyn LogStorage) -> io::Result<Option<Metadata>> {
     let Some(bytes) = log.get_meta(Meta::Node)? else { return Ok(None) };
-    codec::decode(&bytes).map(Some).map_err(|error| {
+    METADATA.decode(&bytes).map(Some).map_err(|error| {
         refused(format!(
             "it was written by another build in an unsupported format ({error}): start on an empty data \
              folder, or with that build"
@@ -282,7 +282,7 @@ pub(super) mod tests {
     async fn data_of_another_builds_formats_is_refused_with_what_to_do() {
         let dir = used(1).await;
         let (log, state, snapshots) = open(dir.path());
-        log.put_meta(Meta::Node, &codec::encode_as(codec::VERSION + 1, &1u8)).unwrap();
+        log.put_meta(Meta::Node, &[u8::MAX, 1]).unwrap();
         drop((log, state, snapshots));
         refused(dir.path(), "another build").await;
     }

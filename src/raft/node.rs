@@ -15,8 +15,6 @@ use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::alias::WatchReceiverOf;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -28,6 +26,7 @@ use tallykeep_runtime::damage::Damage;
 use tallykeep_runtime::deadline;
 use tallykeep_runtime::essential::Essential;
 use tallykeep_storage::{LogStorage, Meta, Quarantine, Snapshots, StateStorage};
+use tallykeep_types::codec::Record;
 use tallykeep_types::error::{Error, Result};
 
 use super::addresses::AddressBook;
@@ -44,8 +43,9 @@ use super::metadata::Metadata;
 use super::network::{Network, PreVoteTieBreaker};
 use super::read::{LastRead, Reads};
 use super::reconcile::reconcile;
+use super::records::VOTE;
 use super::transfers::IncomingSnapshots;
-use super::types::{EncodedBatch, Raft, TypeConfig, Vote};
+use super::types::{EncodedBatch, Raft, TypeConfig};
 use super::{RaftSettings, config};
 
 /// How often a node checks whether Raft still runs.
@@ -341,16 +341,16 @@ impl Node {
     ///
     /// # Errors
     /// If it cannot be read.
-    pub fn stored<T: DeserializeOwned>(&self, meta: Meta) -> io::Result<Option<T>> {
-        get_stored(&*self.inner.log, meta)
+    pub fn stored<T: Record>(&self, meta: Meta) -> io::Result<Option<T>> {
+        get_stored(&*self.inner.log, meta, T::FORMAT)
     }
 
     /// Stores such a value. It is on disk when this returns.
     ///
     /// # Errors
     /// If it cannot be written.
-    pub async fn store<T: Serialize>(&self, meta: Meta, value: &T) -> io::Result<()> {
-        put_synced(&*self.inner.log, meta, value).await
+    pub async fn store<T: Record>(&self, meta: Meta, value: &T) -> io::Result<()> {
+        put_synced(&*self.inner.log, meta, T::FORMAT, value).await
     }
 
     /// Calls `on_events` with the steady time, in ms, and the events of each batch that is applied here
@@ -541,7 +541,7 @@ async fn stored_promises(
     state: &dyn StateStorage,
 ) -> io::Result<DurableWatermark> {
     metadata.write(log).await?;
-    let vote: Option<Vote> = get_stored(log, Meta::Vote)?;
+    let vote = get_stored(log, Meta::Vote, VOTE)?;
     let last = log.last()?.map(|(index, _)| index);
     Ok(DurableWatermark {
         starts: metadata.join.starts,

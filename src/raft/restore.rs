@@ -21,11 +21,11 @@ use openraft::storage::{RaftLogStorage, RaftSnapshotBuilder};
 use tallykeep_api::backup::Contents;
 use tallykeep_machine::{Effects, Machine};
 use tallykeep_storage::{LogStore, Snapshots, StateStorage, StateStore};
-use tallykeep_types::codec;
 
 use super::apply::decode_applied;
 use super::log::Log;
 use super::metadata::Metadata;
+use super::records::{LOG_ID, MEMBERSHIP};
 use super::snapshot::Builder;
 use super::types::{LogId, NodeAddress, StoredMembership, Vote};
 
@@ -57,8 +57,8 @@ pub async fn initialize_restored(
     let start = LogId::new_term_index(term, contents.applied);
     let voters = vec![members.keys().copied().collect()];
     let membership = Membership::new(voters, members).map_err(io::Error::other)?;
-    let membership = codec::encode(&StoredMembership::new(Some(start), membership));
-    let mark = codec::encode(&start);
+    let membership = MEMBERSHIP.encode(&StoredMembership::new(Some(start), membership));
+    let mark = LOG_ID.encode(&start);
     state.commit(Effects::default(), start.index, mark, Some(membership))?;
     state.flush()?;
     let mut raft_log = Log::new(Arc::new(log.clone()));

@@ -21,9 +21,8 @@ use tallykeep_machine::{
     redaction,
 };
 use tallykeep_storage::{Base, SalvageReader};
-use tallykeep_types::codec;
 
-use super::types::Entry;
+use super::records::ENTRY;
 
 /// Rows that are read at once.
 const ROWS: usize = 1024;
@@ -339,7 +338,7 @@ impl<'a> Replay<'a> {
 
 /// The batch in an entry of the Raft log, if it has one.
 fn batch_in(entry: &[u8]) -> io::Result<Option<Batch>> {
-    match codec::decode::<Entry>(entry)?.payload {
+    match ENTRY.decode(entry)?.payload {
         EntryPayload::Normal(batch) => Batch::decode(&batch.0, VERSION_MAX).map(Some),
         _ => Ok(None),
     }

@@ -19,10 +19,10 @@ use tallykeep_runtime::background::blocking;
 use tallykeep_runtime::damage::Damage;
 use tallykeep_runtime::metrics::metrics;
 use tallykeep_storage::{Manifest, SnapshotDir, Snapshots, StateStorage, Verified};
-use tallykeep_types::codec;
 
 use super::apply::Progress;
 use super::calls::{SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END};
+use super::records::{LOG_ID, MEMBERSHIP, SNAPSHOT};
 use super::types::{Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::bounds::SNAPSHOT_CHUNK_BYTES;
 
@@ -58,9 +58,17 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
             snapshots.build(|path| {
                 // The checkpoint's own marks, because apply continues meanwhile.
                 let marks = store.checkpoint(path)?;
-                let membership = marks.membership.as_deref().map(codec::decode).transpose()?;
-                Ok(codec::encode(&SnapshotMeta {
-                    last_log_id: marks.applied.as_deref().map(codec::decode).transpose()?,
+                let membership = marks
+                    .membership
+                    .as_deref()
+                    .map(|bytes| MEMBERSHIP.decode(bytes))
+                    .transpose()?;
+                Ok(SNAPSHOT.encode(&SnapshotMeta {
+                    last_log_id: marks
+                        .applied
+                        .as_deref()
+                        .map(|bytes| LOG_ID.decode(bytes))
+                        .transpose()?,
                     last_membership: membership.unwrap_or_default(),
                 }))
             })
@@ -83,7 +91,7 @@ pub(super) fn current(snapshots: &Snapshots) -> io::Result<Option<Snapshot>> {
 }
 
 pub(super) fn describe(handle: Handle) -> io::Result<Snapshot> {
-    let meta: SnapshotMeta = codec::decode(handle.meta())?;
+    let meta = SNAPSHOT.decode(handle.meta())?;
     Ok(Snapshot { meta, snapshot: handle })
 }
 

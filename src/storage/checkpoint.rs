@@ -7,7 +7,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use tallykeep_types::bounds::SNAPSHOT_FILES_MAX;
-use tallykeep_types::codec;
+use tallykeep_types::codec::{self, Format};
 
 use super::{files, verify};
 
@@ -34,6 +34,8 @@ pub struct FileEntry {
     /// The CRC-32C of all its bytes. For a table file it is the one from when the file was written.
     pub crc32c: u32,
 }
+
+tallykeep_types::records! { Manifest = Format::new("the manifest of a checkpoint"); }
 
 impl Manifest {
     /// Bytes of all files together.

@@ -162,8 +162,8 @@ mod tests {
     fn clients_send_the_name_and_the_log_has_the_rule() {
         let zone: TimeZone = serde_json::from_str("\"Asia/Kolkata\"").unwrap();
         assert_eq!(serde_json::to_string(&zone).unwrap(), "\"Asia/Kolkata\"");
-        let stored = crate::codec::encode(&zone);
+        let stored = crate::codec::encode_as(1, &zone);
         assert!(stored.ends_with(b"IST-5:30\0"));
-        assert_eq!(crate::codec::decode::<TimeZone>(&stored).unwrap(), zone);
+        assert_eq!(crate::codec::decode_as::<TimeZone>(1, &stored).unwrap(), zone);
     }
 }

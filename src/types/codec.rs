@@ -1,6 +1,9 @@
 //! Encodes stored values, log entries and frames: a version byte, and then bincode 2, little-endian, with
 //! variable-length integers.
 //!
+//! Each kind of value has a [`Format`], with a version of its own. A value is written in the oldest version that can
+//! hold it. So a new build writes the same bytes as an old one, until a new command has put something new into a value.
+//!
 //! A value of an unknown version is an error. Decoding is bounded: if a length inside a value claims far more than the
 //! value's own bytes, that is an error and not an allocation.
 
@@ -10,9 +13,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::bounds::FRAME_BYTES_MAX;
-
-/// The version of everything that this build writes: stored values, log entries and frames.
-pub const VERSION: u8 = 3;
 
 const CONFIG: bincode::config::Configuration = bincode::config::standard();
 
@@ -27,18 +27,109 @@ const MEDIUM_CLAIM: usize = 16 * MEDIUM;
 /// Values up to this size are encoded on the stack.
 const STACK_BYTES: usize = 256;
 
-/// Encodes `value` after the version byte.
+/// How one kind of value is encoded. Its layout is that of `T` and of all types inside `T`. To change the layout, other
+/// than by a variant at the end of an enum, keep the old type and use [`Format::after`].
+pub struct Format<T> {
+    name: &'static str,
+    version: u8,
+    earlier: Option<Earlier<T>>,
+}
+
+// Derived, these would require that `T` can be copied.
+impl<T> Copy for Format<T> {}
+
+impl<T> Clone for Format<T> {
+    fn clone(&self) -> Self {
+        *self
+    }
+}
+
+/// Encodes a value in an earlier version, if one can hold it, and decodes those versions.
+type Earlier<T> = (fn(&T) -> Option<Vec<u8>>, fn(&[u8]) -> io::Result<T>);
+
+impl<T: Serialize + DeserializeOwned> Format<T> {
+    /// Version 1 of a kind of value. `name` appears in errors.
+    pub const fn new(name: &'static str) -> Self {
+        Self { name, version: 1, earlier: None }
+    }
+
+    /// The version after that of `Old`. A value is still written as an `Old` if it converts to one, so the conversion
+    /// must fail if it would lose something.
+    pub const fn after<Old>() -> Self
+    where
+        Old: Record + Into<T> + for<'a> TryFrom<&'a T>,
+    {
+        let earlier: Earlier<T> = (
+            |value| Old::try_from(value).ok().map(|old| encode(&old)),
+            |bytes| decode::<Old>(bytes).map(Old::into),
+        );
+        Self { name: Old::FORMAT.name, version: Old::FORMAT.version + 1, earlier: Some(earlier) }
+    }
+
+    /// Encodes `value` in the oldest version that can hold it.
+    ///
+    /// # Panics
+    /// As [`encode_as`].
+    pub fn encode(&self, value: &T) -> Vec<u8> {
+        let earlier = self.earlier.and_then(|(encode, _)| encode(value));
+        earlier.unwrap_or_else(|| encode_as(self.version, value))
+    }
+
+    /// Decodes a value of this version or an earlier one.
+    ///
+    /// # Errors
+    /// `InvalidData` if the version is a later one, the bytes are not such a value, or bytes are left over.
+    pub fn decode(&self, bytes: &[u8]) -> io::Result<T> {
+        match (self.earlier, bytes.first()) {
+            (Some((_, decode)), Some(version)) if *version < self.version => decode(bytes),
+            _ => decode_as(self.version, bytes)
+                .map_err(|error| invalid(format!("cannot decode {}: {error}", self.name))),
+        }
+    }
+
+    /// Decodes a value and encodes it again. For the fuzz targets.
+    ///
+    /// # Errors
+    /// As [`Self::decode`].
+    pub fn recode(&self, bytes: &[u8]) -> io::Result<Vec<u8>> {
+        Ok(self.encode(&self.decode(bytes)?))
+    }
+}
+
+/// A type that is one kind of value. Where a type is not ours, or is used for several kinds, each has a constant
+/// [`Format`] instead.
+pub trait Record: Serialize + DeserializeOwned {
+    /// Its format.
+    const FORMAT: Format<Self>;
+}
+
+/// Implements [`Record`] for types, each given as `Type = format;`.
+#[macro_export]
+macro_rules! records {
+    ($($record:ty = $format:expr;)*) => {
+        $(impl $crate::codec::Record for $record {
+            const FORMAT: $crate::codec::Format<Self> = $format;
+        })*
+    };
+}
+
+/// [`Format::encode`] for a record.
+pub fn encode<T: Record>(value: &T) -> Vec<u8> {
+    T::FORMAT.encode(value)
+}
+
+/// [`Format::decode`] for a record.
 ///
-/// # Panics
-/// If `value` cannot be encoded. Our own types never cause this, because all of them have a known length.
-pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    encode_as(VERSION, value)
+/// # Errors
+/// As that.
+pub fn decode<T: Record>(bytes: &[u8]) -> io::Result<T> {
+    T::FORMAT.decode(bytes)
 }
 
 /// Encodes `value` after the version byte `version`.
 ///
 /// # Panics
-/// As [`encode`].
+/// If `value` cannot be encoded. Our own types never cause this, because all of them have a known length.
 pub fn encode_as<T: Serialize>(version: u8, value: &T) -> Vec<u8> {
     // Most values are small. Written here first, they get as much memory as they need, and at once.
     let mut small = [version; STACK_BYTES];
@@ -57,7 +148,7 @@ pub fn encode_into<T: Serialize>(value: &T, bytes: &mut Vec<u8>) {
         .expect("encoding our own types cannot fail");
 }
 
-/// The length of what [`encode`] returns.
+/// The length of what [`encode_as`] returns.
 pub fn encoded_len<T: Serialize>(value: &T) -> usize {
     let mut size = bincode::enc::write::SizeWriter::default();
     bincode::serde::encode_into_writer(value, &mut size, CONFIG)
@@ -65,23 +156,15 @@ pub fn encoded_len<T: Serialize>(value: &T) -> usize {
     1 + size.bytes_written
 }
 
-/// Decodes what [`encode`] wrote.
-///
-/// # Errors
-/// `InvalidData` if the version is not this build's, the bytes are not such a value, or bytes are left over.
-pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
-    decode_as(VERSION, bytes)
-}
-
 /// Decodes what [`encode_as`] wrote with this version.
 ///
 /// # Errors
-/// As [`decode`].
+/// `InvalidData` if the version is another, the bytes are not such a value, or bytes are left over.
 pub fn decode_as<T: DeserializeOwned>(known: u8, bytes: &[u8]) -> io::Result<T> {
     let (version, body) = bytes.split_first().ok_or_else(|| invalid("empty value"))?;
     if *version != known {
         return Err(invalid(format!(
-            "unsupported value version {version}: this build supports version {known}"
+            "unsupported version {version}: this build supports versions up to {known}"
         )));
     }
     let decoded = if body.len() <= SMALL {
@@ -89,20 +172,11 @@ pub fn decode_as<T: DeserializeOwned>(known: u8, bytes: &[u8]) -> io::Result<T> 
     } else {
         decode_large(body)
     };
-    let (value, read) =
-        decoded.map_err(|error| invalid(format!("cannot decode a value: {error}")))?;
+    let (value, read) = decoded.map_err(|error| invalid(error.to_string()))?;
     if read != body.len() {
         return Err(invalid(format!("{} trailing bytes after a value", body.len() - read)));
     }
     Ok(value)
-}
-
-/// Decodes a `T` and encodes it again. For the fuzz targets.
-///
-/// # Errors
-/// As [`decode`].
-pub fn recode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> io::Result<Vec<u8>> {
-    Ok(encode(&decode::<T>(bytes)?))
 }
 
 /// A value, and the number of bytes that were read.
@@ -130,26 +204,64 @@ fn invalid(message: impl Into<String>) -> io::Error {
 
 #[cfg(test)]
 mod tests {
+    use serde::Deserialize;
+
     use super::*;
 
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct First(u64);
+
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Second(u64, Option<String>);
+
+    impl From<First> for Second {
+        fn from(first: First) -> Self {
+            Self(first.0, None)
+        }
+    }
+
+    impl TryFrom<&Second> for First {
+        type Error = ();
+
+        fn try_from(second: &Second) -> Result<Self, ()> {
+            if second.1.is_none() { Ok(Self(second.0)) } else { Err(()) }
+        }
+    }
+
+    records! {
+        First = Format::new("a sample");
+        Second = Format::after::<First>();
+    }
+
     #[test]
-    fn round_trips_and_refuses_newer_versions_and_trailing_bytes() {
-        let mut bytes = encode(&(7u64, "seven".to_owned()));
-        assert_eq!(encoded_len(&(7u64, "seven")), bytes.len());
-        assert_eq!(decode::<(u64, String)>(&bytes).unwrap(), (7, "seven".to_owned()));
-        bytes.push(0);
-        assert!(decode::<(u64, String)>(&bytes).is_err());
-        bytes.pop();
-        bytes[0] = VERSION + 1;
-        assert!(decode::<(u64, String)>(&bytes).unwrap_err().to_string().contains("version 3"));
-        assert!(decode::<u64>(&[]).is_err());
+    fn a_value_is_written_in_the_oldest_version_that_holds_it() {
+        assert_eq!(encode(&First(7)), [1, 7]);
+        assert_eq!(encode(&Second(7, None)), [1, 7]);
+        assert_eq!(decode::<Second>(&[1, 7]).unwrap(), Second(7, None));
+
+        let new = Second(7, Some("a".to_owned()));
+        assert_eq!(encode(&new), [2, 7, 1, 1, b'a']);
+        assert_eq!(encoded_len(&new), 5);
+        assert_eq!(decode::<Second>(&encode(&new)).unwrap(), new);
+        assert_eq!(
+            decode::<First>(&encode(&new)).unwrap_err().to_string(),
+            "cannot decode a sample: unsupported version 2: this build supports versions up to 1"
+        );
+    }
+
+    #[test]
+    fn unknown_versions_and_missing_or_trailing_bytes_are_errors() {
+        for bytes in [&[][..], &[0, 7], &[3, 7, 0], &[1], &[1, 7, 0], &[2, 7], &[2, 7, 0, 0]] {
+            let error = decode::<Second>(bytes).unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{bytes:?}");
+        }
     }
 
     #[test]
     fn a_claimed_length_does_not_allocate() {
         // The length claims a string of 2^62 bytes.
-        let mut bytes = vec![VERSION, 253];
+        let mut bytes = vec![1, 253];
         bytes.extend_from_slice(&(1u64 << 62).to_le_bytes());
-        assert!(decode::<String>(&bytes).is_err());
+        assert!(decode_as::<String>(1, &bytes).is_err());
     }
 }

@@ -609,7 +609,8 @@ mod tests {
         let both = r#"[{"requests":1,"windowMs":5},{"requests":1,"windowMs":5,"name":"day"}]"#;
         assert_eq!(*read(both).unwrap(), [one.clone(), named("day")]);
         assert_eq!(
-            crate::codec::decode::<Limits>(&crate::codec::encode(&read(both).unwrap())).unwrap(),
+            crate::codec::decode_as::<Limits>(1, &crate::codec::encode_as(1, &read(both).unwrap()))
+                .unwrap(),
             read(both).unwrap()
         );
         let many = format!("[{}]", [r#"{"requests":1,"windowMs":5}"#; 9].join(","));

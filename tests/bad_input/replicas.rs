@@ -339,12 +339,12 @@ proptest! {
         batches in batches(),
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
     ) {
-        let mut bytes = codec::encode(&batches);
+        let mut bytes = codec::encode_as(1, &batches);
         for (at, byte) in changes {
             let at = at.index(bytes.len());
             bytes[at] = byte;
         }
-        if let Ok(batches) = codec::decode::<Vec<Batch>>(&bytes) {
+        if let Ok(batches) = codec::decode_as::<Vec<Batch>>(1, &bytes) {
             same_everywhere(&batches);
         }
     }

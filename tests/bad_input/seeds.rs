@@ -230,7 +230,7 @@ fn membership() -> Membership<u64, NodeAddress> {
 }
 
 fn entries() -> Vec<EntryOf<TypeConfig>> {
-    let batch = EncodedBatch(codec::encode(&plain()).into());
+    let batch = EncodedBatch(encoded(&plain()).into());
     [EntryPayload::Blank, EntryPayload::Normal(batch), EntryPayload::Membership(membership())]
         .into_iter()
         .zip(7..)
@@ -267,47 +267,43 @@ fn messages() -> Vec<Seed> {
             Command::One(import(false, &[(900, "a"), (900, "b")])),
         ]),
     };
-    add("hello", 0, codec::encode(&Identity::new("black-box", 2, None).hello(1)));
-    add("welcome", REPLY, codec::encode(&Ok::<Option<Start>, tallykeep_peer::Refusal>(None)));
+    add("hello", 0, encoded(&Identity::new("black-box", 2, None).hello(1)));
+    add("welcome", REPLY, encoded(&Ok::<Option<Start>, tallykeep_peer::Refusal>(None)));
     let refusal = tallykeep_peer::Refusal::from("this is node 1".to_owned());
-    add("unwelcome", REPLY, codec::encode(&Err::<Option<Start>, _>(refusal)));
+    add("unwelcome", REPLY, encoded(&Err::<Option<Start>, _>(refusal)));
     let append = AppendEntriesRequest::<TypeConfig> {
         vote: vote(),
         prev_log_id: Some(log_id(6)),
         entries: entries(),
         leader_commit: Some(log_id(5)),
     };
-    add("append", calls::APPEND.kind(), codec::encode(&append));
+    add("append", calls::APPEND.kind(), encoded(&append));
     let heartbeat = AppendEntriesRequest::<TypeConfig> {
         vote: vote(),
         prev_log_id: None,
         entries: Vec::new(),
         leader_commit: None,
     };
-    add("heartbeat", calls::APPEND.kind(), codec::encode(&heartbeat));
+    add("heartbeat", calls::APPEND.kind(), encoded(&heartbeat));
     let ask = VoteRequest::<TypeConfig>::new(VoteOf::<TypeConfig>::new(4, 2), Some(log_id(9)));
-    add("vote", calls::VOTE.kind(), codec::encode(&ask));
+    add("vote", calls::VOTE.kind(), encoded(&ask));
     let transfer = TransferLeaderRequest::<TypeConfig>::new(vote(), 2, Some(log_id(9)));
-    add("transfer", calls::TRANSFER_LEADER.kind(), codec::encode(&transfer));
-    add("snapshot-begin", calls::SNAPSHOT_BEGIN.kind(), codec::encode(&(vote(), files())));
+    add("transfer", calls::TRANSFER_LEADER.kind(), encoded(&transfer));
+    add("snapshot-begin", calls::SNAPSHOT_BEGIN.kind(), encoded(&(vote(), files())));
     let chunk = ("000012.sst", 1_048_576u64, Bytes::from_static(b"a piece of a table"));
-    add("snapshot-chunk", calls::SNAPSHOT_CHUNK.kind(), codec::encode(&chunk));
-    add("snapshot-end", calls::SNAPSHOT_END.kind(), codec::encode(&vote()));
-    add("forward", FORWARD.kind(), codec::encode(&forwarded));
+    add("snapshot-chunk", calls::SNAPSHOT_CHUNK.kind(), encoded(&chunk));
+    add("snapshot-end", calls::SNAPSHOT_END.kind(), encoded(&vote()));
+    add("forward", FORWARD.kind(), encoded(&forwarded));
     let members: BTreeMap<u64, NodeAddress> =
         membership().nodes().map(|(id, node)| (*id, node.clone())).collect();
-    add("asks", calls::STATUS.kind(), codec::encode(&members[&2]));
+    add("asks", calls::STATUS.kind(), encoded(&members[&2]));
     let change = Change::Promote { id: 4, instead_of: Some(2), force: false };
-    add("change", calls::CHANGE.kind(), codec::encode(&change));
+    add("change", calls::CHANGE.kind(), encoded(&change));
     add("unknown-kind", 99, Vec::new());
     // Its length field claims a name of 2^30 bytes.
-    add(
-        "claims-a-gigabyte",
-        calls::SNAPSHOT_CHUNK.kind(),
-        vec![codec::VERSION, 252, 0, 0, 0, 64, 1],
-    );
+    add("claims-a-gigabyte", calls::SNAPSHOT_CHUNK.kind(), vec![1, 252, 0, 0, 0, 64, 1]);
     // It claims 32 MiB: a frame could hold that, but this one does not.
-    add("claims-a-frame", calls::SNAPSHOT_CHUNK.kind(), vec![codec::VERSION, 252, 0, 0, 0, 2, 1]);
+    add("claims-a-frame", calls::SNAPSHOT_CHUNK.kind(), vec![1, 252, 0, 0, 0, 2, 1]);
 
     let reply = |kind: u8| kind | REPLY;
     for (name, answer) in [
@@ -315,12 +311,12 @@ fn messages() -> Vec<Seed> {
         ("append-part", AppendEntriesResponse::PartialSuccess(Some(log_id(7)))),
         ("append-late", AppendEntriesResponse::HigherVote(vote())),
     ] {
-        add(name, reply(calls::APPEND.kind()), codec::encode(&answer));
+        add(name, reply(calls::APPEND.kind()), encoded(&answer));
     }
     let voted = VoteResponse::<TypeConfig>::new(vote(), Some(log_id(9)), true);
-    add("voted", reply(calls::VOTE.kind()), codec::encode(&voted));
+    add("voted", reply(calls::VOTE.kind()), encoded(&voted));
     let installed = SnapshotResponse::<TypeConfig>::new(vote());
-    add("installed", reply(calls::SNAPSHOT_END.kind()), codec::encode(&installed));
+    add("installed", reply(calls::SNAPSHOT_END.kind()), encoded(&installed));
     let member = Member {
         id: 4,
         voter: true,
@@ -328,7 +324,7 @@ fn messages() -> Vec<Seed> {
         peer: "127.0.0.1:7104".to_owned(),
     };
     let changed = Ok::<_, ()>(Changed { members: vec![member] });
-    add("changed", reply(calls::CHANGE.kind()), codec::encode(&changed));
+    add("changed", reply(calls::CHANGE.kind()), encoded(&changed));
     let status = Status {
         id: 2,
         role: Role::Follower,
@@ -354,22 +350,22 @@ fn messages() -> Vec<Seed> {
         watermark: DurableWatermark { starts: 4, term: 3, committed: 9 },
         memory: Default::default(),
     };
-    let status = codec::encode(&Json(status));
+    let status = encoded(&Json(status));
     let position = Some((9u64, u64::MAX, (3u64, true, 7u64, 0xa5u64)));
     add("status", reply(calls::STATUS.kind()), status);
     add(
         "read-index",
         reply(calls::READ_INDEX.kind()),
-        codec::encode(&(9u64, 1_795_442_144_083u64, position, Some((1_795_442_144_083u64, 2u64)))),
+        encoded(&(9u64, 1_795_442_144_083u64, position, Some((1_795_442_144_083u64, 2u64)))),
     );
-    add("compare", calls::COMPARE.kind(), codec::encode(&position));
-    add("compared", reply(calls::COMPARE.kind()), codec::encode(&(position, false)));
-    add("rejoins", calls::REJOIN.kind(), codec::encode(&3u8));
-    add("rejoin", reply(calls::REJOIN.kind()), codec::encode(&Some((3u64, 9u64, Some(0xa5u128)))));
+    add("compare", calls::COMPARE.kind(), encoded(&position));
+    add("compared", reply(calls::COMPARE.kind()), encoded(&(position, false)));
+    add("rejoins", calls::REJOIN.kind(), encoded(&3u8));
+    add("rejoin", reply(calls::REJOIN.kind()), encoded(&Some((3u64, 9u64, Some(0xa5u128)))));
     let decided = Ok::<_, SubmitError>(GroupOutcome::Done(outcomes()));
-    add("decided", reply(FORWARD.kind()), codec::encode(&decided));
+    add("decided", reply(FORWARD.kind()), encoded(&decided));
     let refused = Err::<GroupOutcome, _>(SubmitError::NotLeader);
-    add("refused", reply(FORWARD.kind()), codec::encode(&refused));
+    add("refused", reply(FORWARD.kind()), encoded(&refused));
     seeds
 }
 
@@ -380,17 +376,17 @@ fn files() -> Manifest {
         last_membership: StoredMembershipOf::<TypeConfig>::new(Some(log_id(0)), membership()),
     };
     let files = vec![file("000012.sst", 300_000), file("CURRENT", 16), file("MANIFEST-000005", 99)];
-    Manifest { meta: codec::encode(&meta), files }
+    Manifest { meta: encoded(&meta), files }
 }
 
 fn lists() -> Vec<Seed> {
     let other = |change: fn(&mut Manifest)| {
         let mut manifest = files();
         change(&mut manifest);
-        codec::encode(&manifest)
+        encoded(&manifest)
     };
     vec![
-        ("manifest", "plain", codec::encode(&files())),
+        ("manifest", "plain", encoded(&files())),
         ("manifest", "empty", other(|list| list.files.clear())),
         ("manifest", "large", other(|list| list.files.iter_mut().for_each(|f| f.bytes = u64::MAX))),
         ("manifest", "twice", other(|list| list.files.push(list.files[2].clone()))),
@@ -497,10 +493,10 @@ fn values() -> Vec<Seed> {
         counter,
     });
     let counters = Counters(tallies.into());
-    add("cell", 0, codec::encode(&Cell { alarm_ms: 61_000, offset_ms: 0, counters }));
+    add("cell", 0, encoded(&Cell { alarm_ms: 61_000, offset_ms: 0, counters }));
     let record = |state| ObjectRecord { name: Some("wix:1".into()), created_ms: 1_000, state };
     let limiter = LimiterUsage { cells: 2, bytes: 150 };
-    add("limiter", 1, codec::encode(&record(ObjectState::Limiter(limiter))));
+    add("limiter", 1, encoded(&record(ObjectState::Limiter(limiter))));
     let shard = Shard {
         number: 1,
         title: "a".to_owned(),
@@ -518,9 +514,9 @@ fn values() -> Vec<Seed> {
         archive_generation: 1,
         tree: Frontier::default(),
     };
-    add("shard", 1, codec::encode(&record(ObjectState::Shard(shard))));
-    add("session", 2, codec::encode(&SessionRecord { node: 1, used_ms: 1_000, answered_below: 7 }));
-    add("answer", 3, codec::encode(&outcomes()));
+    add("shard", 1, encoded(&record(ObjectState::Shard(shard))));
+    add("session", 2, encoded(&SessionRecord { node: 1, used_ms: 1_000, answered_below: 7 }));
+    add("answer", 3, encoded(&outcomes()));
     let terms = [Some(1), None, Some(u64::MAX), None];
     add("entry", 4, EntryRecord::new(258, terms, [5; 16], br#"{"id":"a"}"#).encode());
     add("short-entry", 4, vec![0; 10]);
@@ -528,11 +524,11 @@ fn values() -> Vec<Seed> {
     let registers = store.get(Table::Register, keys::MACHINE).unwrap().expect("registers");
     add("registers", 5, registers);
     for (name, entry) in ["blank", "batch", "membership"].into_iter().zip(entries()) {
-        add(name, 6, codec::encode(&entry));
+        add(name, 6, encoded(&entry));
     }
     let namespace = Namespace::new("n").id();
     let usage = BTreeMap::from([(namespace, NamespaceUsage { objects: 2, bytes: 300 })]);
-    add("usage", 17, codec::encode(&usage));
+    add("usage", 17, encoded(&usage));
     let quota = Quota { object_bytes_max: Some(70_000), objects_max: Some(9), exempt: None };
     let quotas = Quotas::from([(namespace, quota)]);
     let idempotency = KeySettings { retention_ms: 100, answers_max: 9 };
@@ -544,11 +540,11 @@ fn values() -> Vec<Seed> {
         quotas,
     };
     let record = SettingsRecord { settings, revision: 2, ..SettingsRecord::default() };
-    add("settings", 18, codec::encode(&record));
-    add("vote", 7, codec::encode(&vote()));
-    add("applied", 8, codec::encode(&log_id(9)));
+    add("settings", 18, encoded(&record));
+    add("vote", 7, encoded(&vote()));
+    add("applied", 8, encoded(&log_id(9)));
     let membership = StoredMembershipOf::<TypeConfig>::new(Some(log_id(0)), membership());
-    add("stored-membership", 9, codec::encode(&membership));
+    add("stored-membership", 9, encoded(&membership));
     add("snapshot-meta", 10, files().meta);
     let kept = KeyRecord {
         fingerprint: [2; 16],
@@ -561,10 +557,10 @@ fn values() -> Vec<Seed> {
             (2, Outcome::Reset { existed: true }),
         ]),
     };
-    add("kept", 11, codec::encode(&kept));
+    add("kept", 11, encoded(&kept));
     let keys = KeysRecord { alarms: 3, from_ms: 1_000, ..KeysRecord::default() };
-    add("keys", 12, codec::encode(&keys));
-    add("other-version", 0, vec![codec::VERSION + 1, 0]);
+    add("keys", 12, encoded(&keys));
+    add("other-version", 0, vec![u8::MAX, 0]);
     for (name, batches) in batches() {
         seeds.push(("machine", name, encoded(&batches)));
     }
@@ -572,8 +568,9 @@ fn values() -> Vec<Seed> {
     seeds
 }
 
+/// Encodes a value as version 1, which all kinds have so far.
 fn encoded<T: Serialize>(value: &T) -> Vec<u8> {
-    codec::encode(value)
+    codec::encode_as(1, value)
 }
 
 fn sessions() -> Memory {

@@ -48,7 +48,7 @@ const ALTERATIONS: &[Alteration] = &[
         name: "an-entrys-time",
         alter: |log| {
             let (key, mut value) = log.entries[17].clone();
-            value[7] ^= 1;
+            value[8] ^= 1;
             vec![put(Table::Entry, key, value)]
         },
         by: CHANGED,
@@ -332,9 +332,9 @@ fn alter_disk(data: &Path, alterations: &[&Alteration]) {
         if log.is_signed {
             let (meta, shard) = (Meta::Signed(log.shard().number), log.shard());
             let known = log_store.get_meta(meta).unwrap().expect("the node has signed the log");
-            let (origin, ..): (String, u64, Vec<u8>) = codec::decode(&known).unwrap();
+            let (origin, ..): (String, u64, Vec<u8>) = codec::decode_as(1, &known).unwrap();
             let signed = (origin, shard.next_sequence, shard.tree.root().to_vec());
-            log_store.put_meta(meta, &codec::encode(&signed)).unwrap();
+            log_store.put_meta(meta, &codec::encode_as(1, &signed)).unwrap();
         }
     }
     let marks = state.marks();

@@ -245,7 +245,7 @@ async fn whatever_a_peer_asks_for_it_gets_a_reply() {
         stream.write_all(&frame(&codec::encode(&greeting))).await.expect("a greeting");
         let welcome = timeout(PATIENCE, read_frame(&mut stream)).await.expect("a welcome");
         let welcome: Result<Option<Start>, Refusal> =
-            codec::decode(&welcome).expect("an answer to a greeting");
+            tallykeep_peer::WELCOME.decode(&welcome).expect("an answer to a greeting");
         assert!(welcome.is_ok(), "{welcome:?}");
 
         // The leader answers the second one only when it resigns.
@@ -255,7 +255,7 @@ async fn whatever_a_peer_asks_for_it_gets_a_reply() {
             // Every second payload starts with the version byte.
             let mut payload = random_bytes(&mut random);
             if number % 2 == 0 && !payload.is_empty() {
-                payload[0] = codec::VERSION;
+                payload[0] = 1;
             }
             stream.write_all(&request(number, *kind, &payload)).await.expect("a request");
         }
@@ -268,7 +268,7 @@ async fn whatever_a_peer_asks_for_it_gets_a_reply() {
         assert_eq!(answered, (0..kinds.len() as u64).collect::<Vec<_>>(), "a reply each");
 
         // A group that is too large for a log entry.
-        let large = vec![codec::VERSION; FORWARD_BYTES_MAX + 1];
+        let large = vec![1; FORWARD_BYTES_MAX + 1];
         stream.write_all(&request(7, FORWARD.kind(), &large)).await.expect("a request");
         let reply = timeout(PATIENCE, read_frame(&mut stream)).await.expect("a reply");
         let refusal = format!("FORWARD request exceeds {FORWARD_BYTES_MAX} bytes");

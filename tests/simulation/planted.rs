@@ -13,7 +13,6 @@ use tallykeep_propose::{LeaderQueue, SubmitError};
 use tallykeep_raft::NodeAddress;
 use tallykeep_raft::calls::{Json, LEADER_GONE, STATUS};
 use tallykeep_tlog::SignedCheckpoint;
-use tallykeep_types::codec;
 
 /// The planted bugs.
 #[derive(Clone, Copy, Debug, Default)]
@@ -118,7 +117,7 @@ async fn ask<Q: Message, R: Message>(
     call: Call<Q, R>,
     request: &Q,
 ) -> io::Result<R> {
-    codec::decode(&router.answer(from, call.kind(), codec::encode(request).into()).await?)
+    call.reply.decode(&router.answer(from, call.kind(), call.request.encode(request).into()).await?)
 }
 
 /// Gives the group a new session, so that a group that is sent again is applied again.

@@ -137,7 +137,7 @@ impl StateStorage for ProcessState {
     fn content_hash(&self, _: &dyn Fn() -> bool) -> io::Result<(Marks, [u8; 32])> {
         self.life.check()?;
         let StateImage { rows, marks, .. } = self.image();
-        Ok((marks, Sha256::digest(codec::encode(&rows)).into()))
+        Ok((marks, Sha256::digest(codec::encode_as(1, &rows)).into()))
     }
 
     fn flush(&self) -> io::Result<()> {
@@ -157,18 +157,18 @@ impl StateStorage for ProcessState {
         let Marks { index, applied, membership } = marks.clone();
         fs::create_dir_all(into)?;
         let checkpoint = Checkpoint { rows, remains, index, applied, membership };
-        fs::write(into.join(FILE), codec::encode(&checkpoint))?;
+        fs::write(into.join(FILE), codec::encode_as(1, &checkpoint))?;
         Ok(marks)
     }
 
     fn machine_at(&self, checkpoint: &Path) -> io::Result<Machine> {
-        let checkpoint: Checkpoint = codec::decode(&fs::read(checkpoint.join(FILE))?)?;
+        let checkpoint: Checkpoint = codec::decode_as(1, &fs::read(checkpoint.join(FILE))?)?;
         Machine::load(&checkpoint.rows)
     }
 
     fn install(&self, verified: &Path) -> io::Result<()> {
         self.life.check()?;
-        let checkpoint: Checkpoint = codec::decode(&fs::read(verified.join(FILE))?)?;
+        let checkpoint: Checkpoint = codec::decode_as(1, &fs::read(verified.join(FILE))?)?;
         let Checkpoint { rows, remains, index, applied, membership } = checkpoint;
         if index.is_none_or(|index| lock(&self.disk.state).durable.marks.index > Some(index)) {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "an old checkpoint"));

@@ -768,21 +768,23 @@ impl Runner {
                 format!("reservations={reservations}")
             }
             Table::Register if key.starts_with("reservations of ") => {
-                codec::decode::<u64>(value)?.to_string()
+                crate::records::OPEN_RESERVATIONS.decode(value)?.to_string()
             }
             Table::Register if key == "tokens" => {
                 let TokensRecord { tokens, changes, .. } = codec::decode(value)?;
                 format!("tokens={tokens} changes={changes}")
             }
             Table::Register if key == "holds" => {
-                let holds: LegalHolds = codec::decode(value)?;
+                let holds = crate::records::LEGAL_HOLDS.decode(value)?;
                 let shown = holds
                     .iter()
                     .map(|(name, hold)| format!("{name}:{}..={}", hold.start_ms, hold.end_ms));
                 shown.collect::<Vec<_>>().join(" ")
             }
-            Table::Register if key == "version" => codec::decode::<u8>(value)?.to_string(),
-            Table::Register if key == "usage" => show_usage(&codec::decode(value)?),
+            Table::Register if key == "version" => {
+                crate::records::VERSION.decode(value)?.to_string()
+            }
+            Table::Register if key == "usage" => show_usage(&crate::records::USAGE.decode(value)?),
             Table::Register if key == "settings" => show_settings(&codec::decode(value)?),
             Table::Register if key.starts_with("token ") => show_token(&codec::decode(value)?),
             Table::Register if key == "archive" => {
@@ -822,7 +824,7 @@ impl Runner {
                 format!("node={node} used={used_ms} below={answered_below}")
             }
             Table::Answer => {
-                let outcomes: Vec<Outcome> = codec::decode(value)?;
+                let outcomes = crate::records::ANSWER.decode(value)?;
                 outcomes.iter().map(show_outcome).collect::<Vec<_>>().join("; ")
             }
             Table::Tree if key.contains("/255/") => {

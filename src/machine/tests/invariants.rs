@@ -294,6 +294,8 @@ fn assert_reservations(rows: &Memory) {
         "a tick sees all"
     );
     let counted = rows.table(Table::Register).filter(|(key, _)| key.starts_with(b"reservation/"));
-    let counted = counted.map(|(key, value)| (key.to_vec(), codec::decode(value).unwrap()));
+    let counted = counted.map(|(key, value)| {
+        (key.to_vec(), crate::records::OPEN_RESERVATIONS.decode(value).unwrap())
+    });
     assert_eq!(counted.collect::<BTreeMap<_, u64>>(), clients, "also by client");
 }

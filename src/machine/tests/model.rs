@@ -1157,7 +1157,9 @@ impl Model {
             .collect();
         let found: Vec<(u64, u64, Vec<Outcome>)> = rows
             .table(Table::Answer)
-            .map(|(key, value)| (number(key), number(&key[8..]), codec::decode(value).unwrap()))
+            .map(|(key, value)| {
+                (number(key), number(&key[8..]), crate::records::ANSWER.decode(value).unwrap())
+            })
             .collect();
         assert_eq!(found, kept, "the outcomes that are kept for a retry");
 

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use tallykeep_machine::{NamespaceId, ObjectId};
-use tallykeep_types::codec;
+use tallykeep_types::codec::{self, Format};
 use tallykeep_types::error::{Error, Result};
 
 use super::super::opaque;
@@ -27,6 +27,8 @@ pub(super) enum Of<'a> {
     /// The storage of an object.
     Storage(NamespaceId, ObjectId),
 }
+
+tallykeep_types::records! { Cursor = Format::new("a cursor of objects"); }
 
 impl Cursor {
     pub(super) fn new(of: Of<'_>, last: Vec<u8>) -> Self {
@@ -59,7 +61,7 @@ impl Cursor {
 }
 
 fn fingerprint(of: Of<'_>) -> [u8; 8] {
-    *Sha256::digest(codec::encode(&of)).first_chunk().expect("a digest has 32 bytes")
+    *Sha256::digest(codec::encode_as(1, &of)).first_chunk().expect("a digest has 32 bytes")
 }
 
 fn bad(message: &str) -> Error {

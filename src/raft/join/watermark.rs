@@ -17,6 +17,7 @@ use tallykeep_peer::{Identity, Start};
 use tallykeep_storage::{LogStorage, Meta};
 
 use crate::log::{get_stored, put_synced};
+use crate::records::PEERS;
 
 /// What is durable on a node's disk. Later data of the same node never holds less.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -83,7 +84,7 @@ impl PeerWatermarks {
     /// # Errors
     /// If it cannot be read.
     pub(crate) fn open(log: Arc<dyn LogStorage>, identity: &Identity) -> io::Result<Self> {
-        let nodes = get_stored(&*log, Meta::Peers)?;
+        let nodes = get_stored(&*log, Meta::Peers, PEERS)?;
         let nodes: BTreeMap<u64, DurableWatermark> = nodes.unwrap_or_default();
         for (node, watermark) in &nodes {
             identity.record_start(*node, Start::earliest(watermark.starts));
@@ -111,7 +112,7 @@ impl PeerWatermarks {
             if *self.stored() == next {
                 continue;
             }
-            match put_synced(&*self.log, Meta::Peers, &next).await {
+            match put_synced(&*self.log, Meta::Peers, PEERS, &next).await {
                 Ok(()) => *self.stored() = next,
                 // The log cannot be written, so the node stops by itself.
                 Err(error) => tracing::warn!(%error, "cannot store the peers' watermarks"),

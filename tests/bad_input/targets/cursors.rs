@@ -163,7 +163,7 @@ fn forged(scope: &Scope, filter: &Filter, position: &[u8]) -> String {
         page(&LOG.store, scope, filter, 1, None, &mut |_| true).expect("the log can be read");
     let genuine = hex::decode(genuine.cursor.expect("there is more")).expect("digits");
     let (value, _) = genuine.split_last_chunk::<4>().expect("a checksum");
-    let (query, _): Parts = codec::decode(value).expect("a cursor's parts");
+    let (query, _): Parts = codec::decode_as(1, value).expect("a cursor's parts");
 
     let mut position = position.iter().copied().chain(std::iter::repeat(0));
     let mut number = |bytes: usize| {
@@ -172,7 +172,7 @@ fn forged(scope: &Scope, filter: &Filter, position: &[u8]) -> String {
     let (has_day, day) = (number(1) & 1 == 1, number(4));
     let day = has_day.then(|| u32::try_from(day).expect("four bytes"));
     let parts: Parts = (query, (day, number(8), number(8)));
-    let mut value = codec::encode(&parts);
+    let mut value = codec::encode_as(1, &parts);
     value.extend_from_slice(&crc32fast::hash(&value).to_be_bytes());
     hex::encode(value)
 }

@@ -16,7 +16,7 @@ use super::{Verdict, is_invalid_data};
 
 /// A list of batches, in the encoding of the log.
 pub fn batches(input: &[u8]) -> Verdict {
-    match bounded(input, VALUE, || codec::decode::<Vec<Batch>>(input)) {
+    match bounded(input, VALUE, || codec::decode_as::<Vec<Batch>>(1, input)) {
         Ok(batches) => {
             same_everywhere(&batches);
             Verdict::Taken
@@ -116,7 +116,7 @@ impl Replica {
     fn registers(&self) -> Option<Registers> {
         let value = self.store.get(Table::Register, keys::MACHINE).expect("it is in memory")?;
         let (registers, _): (Registers, ByteArray<32>) =
-            codec::decode(&value).expect("the registers");
+            codec::decode_as(1, &value).expect("the registers");
         Some(registers)
     }
 }

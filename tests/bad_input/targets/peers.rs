@@ -1,7 +1,7 @@
 //! Messages from other nodes.
 
-use tallykeep_peer::{Hello, Refusal, Start};
-use tallykeep_types::codec::recode;
+use tallykeep_peer::{Hello, WELCOME};
+use tallykeep_types::codec::Record;
 
 use super::{Verdict, is_invalid_data, stable};
 
@@ -18,12 +18,13 @@ pub fn message(input: &[u8]) -> Verdict {
         tallykeep_propose::calls::DECODERS,
         tallykeep_cosign::calls::DECODERS,
     ];
-    let decoder = match (services.into_iter().flatten().find(|call| call.kind == kind), is_reply) {
-        (Some(call), false) => call.request,
-        (Some(call), true) => call.reply,
-        (None, false) if kind == 0 => recode::<Hello>,
-        (None, true) if kind == 0 => recode::<Result<Option<Start>, Refusal>>,
-        (None, _) => return Verdict::Refused,
-    };
+    let decoder: fn(&[u8]) -> _ =
+        match (services.into_iter().flatten().find(|call| call.kind == kind), is_reply) {
+            (Some(call), false) => call.request,
+            (Some(call), true) => call.reply,
+            (None, false) if kind == 0 => |bytes| Hello::FORMAT.recode(bytes),
+            (None, true) if kind == 0 => |bytes| WELCOME.recode(bytes),
+            (None, _) => return Verdict::Refused,
+        };
     stable(payload, decoder, is_invalid_data)
 }

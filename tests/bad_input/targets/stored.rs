@@ -1,7 +1,5 @@
 //! Values on a node's disk.
 
-use std::collections::BTreeMap;
-
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -12,11 +10,9 @@ use tallykeep_machine::limiter::Cell;
 use tallykeep_machine::policy::{PoliciesRecord, PolicyRecord};
 use tallykeep_machine::session::SessionRecord;
 use tallykeep_machine::token::{TokenRecord, TokensRecord};
-use tallykeep_machine::{
-    Machine, NamespaceId, NamespaceUsage, ObjectRecord, Outcome, SettingsRecord, Table, keys,
-};
+use tallykeep_machine::{Machine, ObjectRecord, SettingsRecord, Table, keys, records};
 use tallykeep_memory::Memory;
-use tallykeep_types::codec;
+use tallykeep_types::codec::{Format, Record};
 
 use super::{Verdict, is_invalid_data, stable};
 
@@ -24,10 +20,10 @@ use super::{Verdict, is_invalid_data, stable};
 pub fn value(input: &[u8]) -> Verdict {
     let Some((sort, value)) = input.split_first() else { return Verdict::Refused };
     match sort {
-        0 => again::<Cell>(value),
-        1 => again::<ObjectRecord>(value),
-        2 => again::<SessionRecord>(value),
-        3 => again::<Vec<Outcome>>(value),
+        0 => again(Cell::FORMAT, value),
+        1 => again(ObjectRecord::FORMAT, value),
+        2 => again(SessionRecord::FORMAT, value),
+        3 => again(records::ANSWER, value),
         4 => entry(value),
         5 => registers(value),
         6 => stored(Stored::Entry, value),
@@ -35,20 +31,20 @@ pub fn value(input: &[u8]) -> Verdict {
         8 => stored(Stored::LogId, value),
         9 => stored(Stored::Membership, value),
         10 => stored(Stored::SnapshotMeta, value),
-        11 => again::<KeyRecord>(value),
-        12 => again::<KeysRecord>(value),
-        13 => again::<PolicyRecord>(value),
-        14 => again::<PoliciesRecord>(value),
-        15 => again::<TokenRecord>(value),
-        16 => again::<TokensRecord>(value),
-        17 => again::<BTreeMap<NamespaceId, NamespaceUsage>>(value),
-        18 => again::<SettingsRecord>(value),
+        11 => again(KeyRecord::FORMAT, value),
+        12 => again(KeysRecord::FORMAT, value),
+        13 => again(PolicyRecord::FORMAT, value),
+        14 => again(PoliciesRecord::FORMAT, value),
+        15 => again(TokenRecord::FORMAT, value),
+        16 => again(TokensRecord::FORMAT, value),
+        17 => again(records::USAGE, value),
+        18 => again(SettingsRecord::FORMAT, value),
         _ => Verdict::Refused,
     }
 }
 
-fn again<T: Serialize + DeserializeOwned>(value: &[u8]) -> Verdict {
-    stable(value, |bytes| Ok(codec::encode(&codec::decode::<T>(bytes)?)), is_invalid_data)
+fn again<T: Serialize + DeserializeOwned>(format: Format<T>, value: &[u8]) -> Verdict {
+    stable(value, |bytes| format.recode(bytes), is_invalid_data)
 }
 
 fn stored(what: Stored, value: &[u8]) -> Verdict {

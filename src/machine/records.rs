@@ -1,0 +1,57 @@
+//! The formats of the values in the machine's tables. [`EntryRecord`](super::audit::EntryRecord) encodes itself.
+//!
+//! The state hash covers these bytes. So a later version of a record must be needed only after a command of a later
+//! [log version](super::VERSION_MAX).
+
+use std::collections::BTreeMap;
+
+use tallykeep_types::codec::Format;
+
+use super::archive::{ArchiveRecord, Watermark};
+use super::dry_run::Progress;
+use super::head::Recorded;
+use super::idempotency::{KeyRecord, KeysRecord, Room};
+use super::legal_hold::LegalHolds;
+use super::limiter::Cell;
+use super::policy::{Exceptions, PoliciesRecord, PolicyRecord};
+use super::reservation::{ReservationRecord, ReservationsRecord};
+use super::session::SessionRecord;
+use super::signers::SignersRecord;
+use super::token::{TokenRecord, TokensRecord};
+use super::witnesses::WitnessesRecord;
+use super::{NamespaceId, NamespaceUsage, ObjectRecord, Outcome, Registers, SettingsRecord};
+
+tallykeep_types::records! {
+    ArchiveRecord = Format::new("the archive's record");
+    Cell = Format::new("a limiter cell");
+    Exceptions = Format::new("the exceptions of an identifier");
+    KeyRecord = Format::new("an idempotency key");
+    KeysRecord = Format::new("the totals of idempotency keys");
+    ObjectRecord = Format::new("an object");
+    PoliciesRecord = Format::new("the totals of policies");
+    PolicyRecord = Format::new("a policy");
+    Progress = Format::new("the cursor of a dry run");
+    Recorded = Format::new("a recorded head");
+    Registers = Format::new("the machine's registers");
+    ReservationRecord = Format::new("a reservation");
+    ReservationsRecord = Format::new("the totals of reservations");
+    Room = Format::new("the space of a client's idempotency keys");
+    SessionRecord = Format::new("a session");
+    SettingsRecord = Format::new("the cluster's settings");
+    SignersRecord = Format::new("the signers");
+    TokenRecord = Format::new("an API token");
+    TokensRecord = Format::new("the totals of API tokens");
+    Watermark = Format::new("the archive's watermark");
+    WitnessesRecord = Format::new("the witnesses");
+}
+
+/// The outcomes of a group.
+pub const ANSWER: Format<Vec<Outcome>> = Format::new("the outcomes of a group");
+/// The legal holds in force.
+pub const LEGAL_HOLDS: Format<LegalHolds> = Format::new("the legal holds");
+/// The number of a client's reservations that are not settled.
+pub const OPEN_RESERVATIONS: Format<u64> = Format::new("the number of a client's reservations");
+/// The objects and bytes of each namespace.
+pub const USAGE: Format<BTreeMap<NamespaceId, NamespaceUsage>> = Format::new("the usage");
+/// The newest version that the log may use.
+pub const VERSION: Format<u8> = Format::new("the log's version");

@@ -1,0 +1,23 @@
+//! The formats of the values that this crate stores. Most are types of openraft, so a new release of it may need new
+//! versions here.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use tallykeep_types::codec::Format;
+
+use super::history::Epoch;
+use super::join::DurableWatermark;
+use super::metadata::Metadata;
+use super::types::{Entry, LogId, SnapshotMeta, StoredMembership, Vote};
+
+/// An entry of the log. A batch inside it has a version of its own.
+pub(super) const ENTRY: Format<Entry> = Format::new("a log entry");
+pub(super) const EPOCHS: Format<VecDeque<Epoch>> = Format::new("the history of the state");
+/// What is applied, committed or purged.
+pub(super) const LOG_ID: Format<LogId> = Format::new("a position in the log");
+pub(super) const MEMBERSHIP: Format<StoredMembership> = Format::new("the membership");
+pub(super) const METADATA: Format<Metadata> = Format::new("the node's metadata");
+pub(super) const PEERS: Format<BTreeMap<u64, DurableWatermark>> =
+    Format::new("the peers' watermarks");
+pub(super) const SNAPSHOT: Format<SnapshotMeta> = Format::new("the metadata of a snapshot");
+pub(super) const VOTE: Format<Vote> = Format::new("the vote");
