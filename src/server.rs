@@ -177,7 +177,8 @@ async fn serve_data(
     background
         .spawn("archive", tallykeep_archive::run(cosign.clone(), proposals.proposer.clone(), open));
     let mut router = Router::default();
-    tallykeep_raft::calls::route(&mut router, &node);
+    let signer = cosign.clone();
+    tallykeep_raft::calls::route(&mut router, &node, move || signer.remember_logs());
     tallykeep_propose::calls::route(&mut router, &proposals.leader);
     tallykeep_cosign::calls::route(&mut router, &cosign);
     let identity = node.identity();

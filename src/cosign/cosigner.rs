@@ -47,7 +47,8 @@ impl Cosigned {
     }
 }
 
-/// The last tree of a shard that this node has signed.
+/// The last tree of a shard that this node has signed, or has had before a snapshot replaced its state. It signs only
+/// trees that begin with this one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Signed {
     /// The name of the log. It is another one if this node's data were restored or recovered since.
@@ -90,6 +91,25 @@ pub(super) struct Cosigner {
 impl Cosigner {
     pub(super) fn new(node: Node, keys: Arc<Keys>) -> Self {
         Self { node, keys, signing: PerShard::default() }
+    }
+
+    /// Remembers a log's current tree, as if this node had signed it.
+    pub(super) async fn remember(&self, object: &ObjectRef) -> io::Result<()> {
+        let node = &self.node;
+        let Some(shard) = tree::shard(&*node.state().without_cells(), object)? else {
+            return Ok(());
+        };
+        let signing = self.signing.of(shard.number);
+        let _signing = signing.lock().await;
+        let (size, root) = (shard.next_sequence, shard.tree.root());
+        if let Some(last) = Signed::last(node, &shard)? {
+            // A log that was altered already must not replace what shows that.
+            if last.size >= size || last.check(&*node.state().without_cells(), &shard).is_err() {
+                return Ok(());
+            }
+        }
+        node.store(Meta::Signed(shard.number), &Signed { origin: origin(node, &shard), size, root })
+            .await
     }
 
     /// Signs the first `size` entries of a shard. Waits until this node has them.

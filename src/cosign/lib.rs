@@ -37,8 +37,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, try_join_all};
 use futures_util::stream::FuturesUnordered;
+use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use tallykeep_machine::signers::{self, SignersRecord};
@@ -140,6 +141,20 @@ impl Cosign {
     /// The node that this is for.
     pub fn node(&self) -> &Node {
         &self.inner.node
+    }
+
+    /// Remembers the trees of all audit logs on this node, before a snapshot replaces them. Raft trusts the sender. Without
+    /// this, one lying node could make another one sign a changed log that nobody had signed yet, and so have a majority.
+    pub fn remember_logs(&self) -> BoxFuture<'static, io::Result<()>> {
+        let inner = self.inner.clone();
+        Box::pin(async move {
+            for page in shards::all(&inner.node) {
+                // Together, they share an fsync.
+                try_join_all(page?.iter().map(|object| inner.cosigner.remember(object))).await?;
+                yield_now().await;
+            }
+            Ok(())
+        })
     }
 
     /// The name of a shard's log. See [`Origin`].

@@ -1,7 +1,9 @@
 //! The calls between the nodes of a cluster: openraft's, and those of the protocol around it.
 
 use std::io;
+use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
@@ -52,8 +54,12 @@ tallykeep_peer::calls! {
     LEADER_GONE = 20: () => Json<Status>;
 }
 
-/// Adds the handlers of these calls.
-pub fn route(router: &mut Router, node: &Node) {
+/// Adds the handlers of these calls. A snapshot replaces the state only after `before_install` has succeeded.
+pub fn route(
+    router: &mut Router,
+    node: &Node,
+    before_install: impl Fn() -> BoxFuture<'static, io::Result<()>> + Send + Sync + 'static,
+) {
     let inner = &node.inner;
     router.add(APPEND, inner, async |inner, _, request| inner.append(request).await);
     router.add(VOTE, inner, async |inner, _, request| {
@@ -76,7 +82,11 @@ pub fn route(router: &mut Router, node: &Node) {
     router.add(SNAPSHOT_CHUNK, inner, async |inner, from, chunk| {
         inner.transfers.write(from, chunk).await
     });
-    router.add(SNAPSHOT_END, inner, async |inner, from, end| inner.end_snapshot(from, end).await);
+    let installing = (inner.clone(), Arc::new(before_install));
+    router.add(SNAPSHOT_END, &installing, async |(inner, before_install), from, end| {
+        before_install().await?;
+        inner.end_snapshot(from, end).await
+    });
     router.add(STATUS, inner, async |inner, from, address| {
         inner.addresses.set_reported(from, address);
         Ok(Json(Status { memory: inner.memory_of(from), ..inner.status() }))

@@ -15,7 +15,7 @@ use tallykeep_tlog::{Frontier, NO_SALT, SignedCheckpoint, leaf_hash, payload, re
 use tallykeep_types::codec;
 
 use crate::damage::is_rebuilt;
-use crate::support::{CLUSTER, TestCluster, wait_until};
+use crate::support::{CLUSTER, Load, Setup, TestCluster, wait_until};
 
 /// Who finds an alteration, as its line in the log says.
 #[derive(Clone, Copy)]
@@ -456,4 +456,45 @@ async fn an_alteration_of_a_log_that_nobody_has_verified_is_found() {
         assert!(blames.all(|line| line.contains(&format!("node={altered} "))), "{log}");
         assert_eq!(log.contains("was altered"), node == altered, "{log}");
     }
+}
+
+/// The thief of one node can pose as the leader, and send a snapshot. Here two altered nodes stand in for him.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_does_not_make_a_node_sign_a_changed_log() {
+    let alterations: Vec<_> =
+        ALTERATIONS.iter().filter(|one| one.name == "an-entry-and-all-hashes").collect();
+    let name = alterations[0].name;
+    let mut cluster = TestCluster::start_as(Setup::with("snapshot_log_bytes = 65536")).await;
+    cluster.expect("an audit log on this node's disk was altered");
+    cluster.expect("this node's data is damaged");
+    cluster.expect("a node's audit log differs");
+    let api = cluster.api().clone();
+    let entry = json!({"type": "t", "action": "a", "details": {"amount": 100}});
+    let body = json!({"entries": vec![entry; 300]}).to_string();
+    let path = format!("/do/AUDIT_LOGGER/name/{name}/log/batch");
+    assert_eq!(api.post(1, &path, body).await.status, 200);
+    cluster.equal_state().await;
+
+    // Node 3 has the entries, and has never signed them.
+    for id in [3, 2, 1] {
+        cluster.terminate(id).await;
+    }
+    for id in [1, 2] {
+        alter_disk(&cluster.data(id), &alterations);
+        cluster.restart(id);
+    }
+    let load = Load::start(&api, &[1, 2], 4);
+    for id in [1, 2] {
+        cluster.wait_log_cut(id).await;
+    }
+    load.stop().await;
+
+    cluster.restart(3);
+    wait_until("node 3 finds that the snapshot has changed the log", async || {
+        let log = cluster.log(3);
+        let is_found = |line: &str| line.contains(name) && line.contains("has changed since");
+        let after = log.split_once("installed a snapshot").map(|(_, after)| after);
+        if after.is_some_and(|after| after.lines().any(is_found)) { Ok(()) } else { Err(log) }
+    })
+    .await;
 }

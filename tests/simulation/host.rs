@@ -201,7 +201,6 @@ impl Host {
         let Proposals { proposer, leader, tasks: mut essential } =
             propose::start(&node, settings::file(world, self.id));
         let mut router = Router::default();
-        tallykeep_raft::calls::route(&mut router, &node);
         propose::calls::route(&mut router, &leader);
         let cosign = if world.plan.has_evidence {
             let route = Route { world: world.clone(), life: life.clone() };
@@ -211,6 +210,11 @@ impl Host {
         } else {
             None
         };
+        let signer = cosign.clone();
+        tallykeep_raft::calls::route(&mut router, &node, move || match &signer {
+            Some(cosign) => cosign.remember_logs(),
+            None => Box::pin(async { Ok(()) }),
+        });
         world.planted.replace_handlers(&mut router, leader);
 
         let mut tasks = JoinSet::new();
