@@ -9,7 +9,8 @@ use serde_json::json;
 #[schemars(example = json!({"id": 1, "leader": 1, "term": 3, "version": 1, "removed": false,
     "membership": {"term": 1, "index": 1, "committed": true},
     "nodes": [{"id": 1, "voter": true, "http": "10.0.0.1:7001", "peer": "10.0.0.1:7101", "role": "leader",
-        "lastLog": 42, "applied": 42, "ready": true, "disk": "ample", "versionMax": 1, "starts": 3, "committed": 42}],
+        "lastLog": 42, "applied": 42, "ready": true, "disk": "ample", "diskHangs": false, "reaches": [],
+        "versionMax": 1, "starts": 3, "committed": 42}],
     "stateHash": {"applied": 42, "hash": "9f86d081884c7d65"}, "release": "0.1.0", "certificates": [],
     "witnesses": [], "settingsWarnings": []}))]
 pub struct Cluster {
@@ -111,6 +112,10 @@ pub struct Node {
     pub ready: bool,
     /// How much free space the node's disk has.
     pub disk: Option<Disk>,
+    /// Whether the node's log has been waiting for an fsync for seconds.
+    pub disk_hangs: Option<bool>,
+    /// The ids of the other nodes that answer it, and that could vote for it.
+    pub reaches: Option<Vec<u64>>,
     /// The newest version of commands that the node supports.
     pub version_max: Option<u8>,
     /// How many times the node has started, as far as the answering node knows.

@@ -44,7 +44,7 @@ const CLOCKS_AGE_MAX: Duration = Duration::from_secs(2);
 /// The maximum age of the statuses in `/admin/cluster`.
 const STATUSES_AGE_MAX: Duration = Duration::from_millis(100);
 
-/// A node's status, as the node reports it.
+/// A node's status, as the node reports it. A new field needs a default, for the status of an earlier build.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// Its id.
@@ -67,6 +67,9 @@ pub struct Status {
     pub steady: SteadyTime,
     /// How much space its disk has left.
     pub disk: Disk,
+    /// Whether its log has been waiting for an fsync for seconds.
+    #[serde(default)]
+    pub disk_hangs: bool,
     /// Whether it leads, and its log has stood still for some time.
     pub is_stalled: bool,
     /// The peers that answer it, and that could vote for it and store its entries.
@@ -467,6 +470,7 @@ mod tests {
             wall_ms,
             steady: SteadyTime::default(),
             disk: Disk::Ample,
+            disk_hangs: false,
             is_stalled: false,
             reaches: BTreeSet::new(),
             members: BTreeMap::new(),

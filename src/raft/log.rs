@@ -14,7 +14,7 @@ use openraft::{OptionalSend, RaftLogReader};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use tallykeep_storage::{LogStorage, Meta};
 use tallykeep_types::codec::Format;
@@ -26,6 +26,9 @@ use crate::bounds::{APPEND_BYTES_MAX, LOG_RECENT_BYTES_MAX};
 
 /// A commit index that has not changed for this long gets a sync of its own.
 const COMMITTED_SAVE_DELAY: Duration = Duration::from_millis(20);
+
+/// An fsync that takes this long is reported as a disk that hangs.
+const SYNC_HANGS_AFTER: Duration = Duration::from_secs(2);
 
 /// Reads what [`put_synced`] wrote.
 ///
@@ -81,6 +84,8 @@ struct Marks {
     term: u64,
     last: u64,
     truncations: u64,
+    /// When each append began that is not synced yet, the oldest first.
+    unsynced: VecDeque<Instant>,
     /// The newest commit index, and the last one that was written to the log.
     committed: Option<LogId>,
     committed_written: Option<LogId>,
@@ -91,6 +96,11 @@ impl Synced {
     pub(super) fn get(&self) -> (u64, u64) {
         let marks = self.marks();
         (marks.term, marks.last)
+    }
+
+    /// Whether an append has been waiting for its fsync for so long that requests which need this disk would fail.
+    pub(super) fn hangs(&self) -> bool {
+        self.marks().unsynced.front().is_some_and(|began| began.elapsed() >= SYNC_HANGS_AFTER)
     }
 
     /// Adds what was in the log when the node started, once it is synced.
@@ -370,18 +380,19 @@ impl RaftLogStorage<TypeConfig> for Log {
         let (synced, truncations) = (self.synced.clone(), self.synced.marks().truncations);
         let last = entries.last().map_or(0, |last| last.index());
         let done = move |result: io::Result<()>| {
-            if result.is_ok() {
-                let mut marks = synced.marks();
-                // Entries that were truncated meanwhile do not count.
-                if marks.truncations == truncations {
-                    marks.last = marks.last.max(last);
-                }
+            let mut marks = synced.marks();
+            marks.unsynced.pop_front();
+            // Entries that were truncated meanwhile do not count.
+            if result.is_ok() && marks.truncations == truncations {
+                marks.last = marks.last.max(last);
             }
+            drop(marks);
             callback.io_completed(result);
         };
         if let Some(committed) = self.synced.unwritten_committed() {
             self.store.put_meta(Meta::Committed, &LOG_ID.encode(&committed))?;
         }
+        self.synced.marks().unsynced.push_back(Instant::now());
         self.store.append(rows, Box::new(done))?;
         if let Some(read_ahead) = &self.read_ahead {
             read_ahead.start(&entries);

@@ -336,6 +336,7 @@ fn messages() -> Vec<Seed> {
         wall_ms: 1_795_442_144_083,
         steady: tallykeep_raft::SteadyTime::default(),
         disk: Disk::Ample,
+        disk_hangs: false,
         is_stalled: false,
         reaches: [1, 3].into(),
         members: membership().nodes().map(|(id, node)| (*id, node.clone())).collect(),

@@ -83,6 +83,27 @@ async fn a_peer_that_is_reached_in_one_direction_only() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_whose_disk_hangs_is_no_redundancy() {
+    let mut cluster = TestCluster::start_as(Setup::with(NO_RESERVE)).await;
+    let (shim, switch) = (Shim::compile("hanging_disk.c"), cluster.dir().join("hangs"));
+    let hanging = cluster.a_follower().await;
+    cluster.terminate(hanging).await;
+    let environment =
+        [("LD_PRELOAD", shim.path().as_os_str()), ("HANGS_WHILE", switch.as_os_str())];
+    cluster.restart_with(hanging, &environment);
+    cluster.wait_ready().await;
+    let leader = cluster.leader().await;
+    let endpoint = ["--endpoint", cluster.api().url(leader)];
+
+    fs::write(&switch, "").unwrap();
+    cluster.api().check(leader, "u", 5, 60_000).await.admitted(5, 4);
+    let line = format!("problem: node {hanging}: the disk hangs");
+    says(&endpoint, 1, &[&line, "cannot lose a node now"]).await;
+    fs::remove_file(&switch).unwrap();
+    says(&endpoint, 0, &["The cluster can lose a node."]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mixed_versions_are_a_warning() {
     let mut cluster = TestCluster::prepare(Setup::with(&format!("version_max = 2\n{NO_RESERVE}")));
     cluster.reconfigure(2, "version_max = 2", "version_max = 1");

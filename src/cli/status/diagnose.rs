@@ -100,13 +100,24 @@ impl<'a> Known<'a> {
 
     /// Whether it can be part of a majority that stores clients' writes.
     fn is_healthy(&self) -> bool {
-        self.is_ready() && self.status.and_then(|status| status.disk).is_some_and(Disk::has_reserve)
+        let has_reserve = self.status.and_then(|status| status.disk).is_some_and(Disk::has_reserve);
+        self.is_ready() && has_reserve && !self.disk_hangs()
     }
 
-    /// Whether it says that it cannot reach `other`.
+    fn disk_hangs(&self) -> bool {
+        self.status.is_some_and(|status| status.disk_hangs == Some(true))
+    }
+
+    /// Whether it says that it cannot reach `other`: to this command, or else to a peer.
     fn misses(&self, other: &Self) -> bool {
-        let seen = self.cluster().and_then(|cluster| entry(&cluster.view, other.member.id));
-        seen.is_some_and(|node| node.role == Role::Unreachable)
+        let id = other.member.id;
+        if let Some(cluster) = self.cluster() {
+            return entry(&cluster.view, id).is_some_and(|node| node.role == Role::Unreachable);
+        }
+        // The list also lacks the nodes that cannot vote.
+        let is_expected = id != self.member.id && other.member.voter && other.is_ready();
+        let reaches = self.status.and_then(|status| status.reaches.as_ref());
+        is_expected && reaches.is_some_and(|reaches| !reaches.contains(&id))
     }
 
     fn row(&self) -> Row {
@@ -364,6 +375,11 @@ fn refused(refusal: Refusal, why: &str) -> String {
 }
 
 fn disk(findings: &mut Findings, known: &Known<'_>) {
+    if known.disk_hangs() {
+        let message = "the disk hangs, so this node stores no writes: check the disk, or replace the \
+            node (docs/operations/alerts.md#tallykeepsyncslow)";
+        findings.add(Problem, Kind::Disk, Subject::Node(known.member.id), message);
+    }
     let (severity, state) = match known.status.and_then(|status| status.disk) {
         None | Some(Disk::Ample) => return,
         Some(Disk::Filling) => (Warning, "is filling up"),
@@ -436,9 +452,9 @@ fn backups(findings: &mut Findings, members: &[Known<'_>], now_ms: u64) {
     for known in members {
         let Some(backups) = known.cluster().and_then(|it| it.backups.as_ref()) else { continue };
         let Backups { url, newest_time, interval_ms, error } = backups;
-        // Backups are dated by the cluster's clock.
+        // Backups are dated by the cluster's clock. One from the future would hide that no other is made.
         let now_ms = known.probe.and_then(|probe| probe.clock).map_or(now_ms, |clock| clock.time);
-        let is_overdue = |ms: u64| now_ms.saturating_sub(ms) > interval_ms.saturating_mul(2);
+        let is_overdue = |ms: u64| now_ms.abs_diff(ms) > interval_ms.saturating_mul(2);
         let (severity, state) = match (*newest_time, error) {
             (Some(ms), _) if is_overdue(ms) => {
                 (Problem, format!("the newest backup in {url} is overdue, from {}", time::show(ms)))

@@ -145,6 +145,25 @@ fn a_broken_link_makes_the_third_node_indispensable() {
 }
 
 #[test]
+fn a_broken_link_is_found_through_the_only_node_that_answers() {
+    let mut probes = healthy(3);
+    probes.truncate(1);
+    seen(&mut probes, 2, 1).reaches = Some(vec![1, 3]);
+    seen(&mut probes, 3, 1).reaches = Some(vec![1, 2]);
+    assert_says(&probes, 0, &[CAN]);
+    seen(&mut probes, 2, 1).reaches = Some(vec![1]);
+    let needs = "The cluster cannot lose a node now: it needs node 1.";
+    assert_says(&probes, 1, &["problem: node 2: cannot reach node 3", needs]);
+}
+
+#[test]
+fn a_backup_from_the_future_does_not_count_as_recent() {
+    let mut probes = healthy(3);
+    cluster(&mut probes, 1).backups.as_mut().unwrap().newest_time = Some(NOW_MS + 40 * DAY_MS);
+    assert_says(&probes, 1, &["problem: node 1: the newest backup", CAN]);
+}
+
+#[test]
 fn a_member_that_only_its_peers_reach_is_not_down() {
     let mut probes = healthy(3);
     fail(&mut probes[2], refused());
