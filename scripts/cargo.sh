@@ -13,7 +13,7 @@
 source "$(dirname "$0")/lib.sh"
 
 version=$(sed -n '/^name = "librocksdb-sys"/{n;s/.*+\(.*\)"/\1/p;}' Cargo.lock)
-compiled=$tools/rocksdb-$version-source
+compiled=$tools/rocksdb-$version-${CARGO_BUILD_TARGET:-source}
 
 # bindgen reads RocksDB's header with libclang. The PyPI wheel needs no root.
 find_libclang() {
@@ -45,9 +45,9 @@ compile_rocksdb() {
   echo '#include <concepts>' | "${CXX:-c++}" -std=c++20 -x c++ -fsyntax-only - ||
     fail "RocksDB needs a C++20 compiler: install g++ 11 or clang 14, or later"
   say "Compiling RocksDB $version into $compiled, once: about 10 minutes on two cores."
-  CXX=${CXX:-$PWD/scripts/rocksdb-c++} ROCKSDB_COMPILE=1 \
+  ROCKSDB_CXX=${CXX:-c++} CXX=$PWD/scripts/rocksdb-c++ ROCKSDB_COMPILE=1 \
     cargo build --release --locked --package librocksdb-sys --target-dir "$compiled/build"
-  mv "$compiled"/build/release/build/librocksdb-sys-*/out/librocksdb.a "$compiled"
+  mv "$compiled/build/${CARGO_BUILD_TARGET:-}"/release/build/librocksdb-sys-*/out/librocksdb.a "$compiled"
   rm -rf "$compiled/build"
 }
 
@@ -60,7 +60,7 @@ export LIBCLANG_PATH BINDGEN_EXTRA_CLANG_ARGS
 
 if [[ ${TALLYKEEP_ROCKSDB:-} != source && ! " $* " =~ \ (--release|-r|--profile[\ =]release)\  ]] &&
   folder=$(find_rocksdb); then
-  # The program finds the library by its rpath. Unlike RUSTFLAGS, this variable adds to the flags of .cargo/config.toml.
+  # The program finds the library by its rpath. Unlike RUSTFLAGS, this variable adds to the flags of cargo's configuration.
   flags=CARGO_TARGET_$(rustc --print host-tuple | tr a-z- A-Z_)_RUSTFLAGS
   [ -z "${RUSTFLAGS+set}" ] || flags=RUSTFLAGS
   export ROCKSDB_LIB_DIR=$folder "$flags=${!flags:-} -Clink-arg=-Wl,-rpath,$folder"

@@ -92,3 +92,17 @@ cargo_install() {
   cargo install "$1" --version "$2" --locked --quiet --debug --root "$tools" --target-dir "$tools/build"
   PATH=$tools/bin:$PATH
 }
+
+# Installs GCC and glibc 2.28 for the architecture $1 (x86_64 or aarch64) into $tools/gcc-$1, once. Sets $sysroot, $cross
+# (the prefix of its programs' paths), and $emulate: a command that runs a program with that glibc, on an early processor.
+# shellcheck disable=SC2034 # For the callers.
+need_cross_tools() {
+  local platform=linux-${1/x86_64/64} cpu=cortex-a53 qemu
+  conda_install "gcc-$1" "gxx_impl_$platform=14" "sysroot_$platform=2.28" || fail "micromamba, mamba or conda is needed"
+  qemu=$(debian_program qemu-user-static "usr/bin/qemu-$1-static") || fail "qemu is needed (Debian: qemu-user-static)"
+  sysroot=$tools/gcc-$1/$1-conda-linux-gnu/sysroot
+  cross=$tools/gcc-$1/bin/$1-conda-linux-gnu-
+  [ "$1" != x86_64 ] || cpu=qemu64
+  # By its loader, because qemu's own option for a sysroot falls back to this machine's libraries.
+  emulate=("$qemu" -cpu "$cpu" "$sysroot/lib64/ld-2.28.so" --inhibit-cache --library-path "$sysroot/lib64")
+}

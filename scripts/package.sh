@@ -1,27 +1,35 @@
 #!/usr/bin/env bash
 #
-# Packages with the program inside: scripts/package.sh [deb|npm|image]...
+# Packages with the program inside: scripts/package.sh [archive|deb|npm|image]...
 #
-#   deb     target/debian/tallykeep_VERSION_ARCH.deb, with manual pages, completions and a systemd unit
+#   archive target/package/tallykeep-VERSION-ARCH-linux.tar.gz, with manual pages, completions and a systemd unit
+#   deb     target/debian/tallykeep_VERSION_ARCH.deb, with the same
 #   npm     target/package/tallykeep-VERSION.tgz and one for this platform: `npx tallykeep dev`
 #   image   target/package/tallykeep-VERSION-oci.tar, a container image, for `docker load` or `podman load`
 #
 # All of them if none is named. TALLYKEEP_BIN is packed, if it is set; else the program is built. Each is for this machine's
-# processor, and for its release of Linux or a later one. What is needed besides is built or fetched into target/tools, once.
+# processor, and for its release of Linux or a later one: scripts/release.sh makes files for others. What is needed besides is
+# built or fetched into target/tools, once.
 
 source "$(dirname "$0")/lib.sh"
 
 # cargo-deb looks below target/, wherever that is.
 made=target/package
 
+make_archive() {
+  local name=tallykeep-$version-${RELEASE_ARCH:-$(uname -m)}-linux
+  rm -rf "${made:?}/$name"
+  mkdir "$made/$name"
+  cp -r "$program" "$made"/{man,completions} cluster/systemd/tallykeep.service cluster/debian/node.toml \
+    LICENSE README.md CHANGELOG.md "$made/$name"
+  tar -C "$made" --owner=0 --group=0 --sort=name -czf "$made/$name.tar.gz" "$name"
+  rm -r "${made:?}/$name"
+}
+
 make_deb() {
   local options=(--no-build)
   have dpkg-deb || fail "the Debian package can be built only on Debian or a derivative"
-  rm -rf "$made/man" "$made/completions"
-  mkdir -p "$made/completions"
-  "$program" man --to "$made/man"
-  "$program" completions bash >"$made/completions/tallykeep.bash"
-  "$program" completions zsh >"$made/completions/_tallykeep"
+  [ -z "${RELEASE_ARCH:-}" ] || options+=(--no-strip --variant release --target "$RELEASE_ARCH-unknown-linux-gnu")
   cargo_install cargo-deb 3.8.0
   # cargo-deb is not optimised, and its own compression slow.
   ! have xz || options+=(--compress-system)
@@ -94,14 +102,23 @@ make_image() {
   rm -rf "$root" "$image" "$made/layer.tar"
 }
 
-[ $# != 0 ] || set -- deb npm image
-for kind; do declare -F "make_$kind" >/dev/null || fail "usage: scripts/package.sh [deb|npm|image]..."; done
+[ $# != 0 ] || set -- archive deb npm image
+for kind; do declare -F "make_$kind" >/dev/null || fail "usage: scripts/package.sh [archive|deb|npm|image]..."; done
 
 need_program release
 mkdir -p "$made"
 program=$made/tallykeep
-strip -o "$program" "$TALLYKEEP_BIN"
-version=$("$program" --version | cut -d' ' -f2)
+# scripts/release.sh sets RELEASE_ARCH, and its programs may be for another processor.
+cross='' emulate=()
+[ -z "${RELEASE_ARCH:-}" ] || need_cross_tools "$RELEASE_ARCH"
+"${cross}strip" -o "$program" "$TALLYKEEP_BIN"
+run=("${emulate[@]}" "$program")
+version=$("${run[@]}" --version | cut -d' ' -f2)
+rm -rf "$made/man" "$made/completions"
+mkdir "$made/completions"
+"${run[@]}" man --to "$made/man"
+"${run[@]}" completions bash >"$made/completions/tallykeep.bash"
+"${run[@]}" completions zsh >"$made/completions/_tallykeep"
 for kind; do "make_$kind"; done
 shopt -s nullglob
 ls -sh "$target"/debian/*.deb "$made"/*.t*
