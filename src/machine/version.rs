@@ -1,7 +1,7 @@
 //! Versions of the log, so that a cluster can be upgraded one node at a time.
 //!
 //! A build knows the commands up to [`VERSION_MAX`]. The state contains the newest version that the cluster's log may
-//! use now. The leader raises it ([`super::Command::Raise`]) once every node accepts a newer one. The first byte of a
+//! use now. The leader raises it ([`Command::Raise`]) once every node accepts a newer one. The first byte of a
 //! batch is the newest version among its commands, so a build that does not know it returns an error instead of
 //! guessing.
 
@@ -9,7 +9,7 @@ use std::io;
 
 use tallykeep_types::codec;
 
-use super::command::Batch;
+use super::command::{Batch, Command};
 use super::keys;
 use super::records::VERSION;
 use super::table::{Table, View, read_as};
@@ -26,6 +26,12 @@ pub(super) fn load(view: &dyn View) -> io::Result<u8> {
 }
 
 impl Batch {
+    /// Encodes the batch, in the oldest version that has all of its commands.
+    pub fn encode(&self) -> Vec<u8> {
+        let commands = self.groups.iter().flat_map(|group| group.commands.iter());
+        codec::encode_as(commands.map(Command::since).max().unwrap_or(VERSION_MIN), self)
+    }
+
     /// Decodes a batch that the leader encoded. Fails if the batch has a later version than `max`.
     ///
     /// # Errors
@@ -59,7 +65,7 @@ fn newer(what: &str, version: u8, max: u8) -> io::Error {
 mod tests {
     use super::*;
     use crate::tests::memory::Memory;
-    use crate::{Command, Group, GroupOutcome, Machine, Outcome, RANDOM_BYTES};
+    use crate::{Group, GroupOutcome, Machine, Outcome, RANDOM_BYTES};
 
     fn raise(to: u8) -> Batch {
         let group = Group::outside_session(vec![Command::Raise { version: to }]);

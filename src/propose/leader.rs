@@ -7,9 +7,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
-use tallykeep_machine::{
-    Batch, Command, Group, GroupOutcome, NO_SESSION, Operation, RANDOM_BYTES, VERSION_MIN,
-};
+use tallykeep_machine::{Batch, Command, Group, GroupOutcome, NO_SESSION, Operation, RANDOM_BYTES};
 use tallykeep_raft::{Leadership, Node, ProposeError, Stamp};
 use tallykeep_runtime::essential::Tasks;
 use tallykeep_runtime::metrics::metrics;
@@ -174,10 +172,7 @@ async fn append(
     }
     let mut random = [0; RANDOM_BYTES];
     rand::rng().fill(&mut random);
-    let batch = Batch { at_ms: stamp.steady_ms, random, groups };
-    let commands = batch.groups.iter().flat_map(|group| group.commands.iter());
-    let version = commands.map(Command::since).max().unwrap_or(VERSION_MIN);
-    let batch = codec::encode_as(version, &batch);
+    let batch = Batch { at_ms: stamp.steady_ms, random, groups }.encode();
     metrics().batch_bytes.inc_by(batch.len() as u64);
     let applied = node.propose(term, batch).await?;
     Ok((stamp, async move {

@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::io::Write as _;
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -42,6 +44,7 @@ use tallykeep_types::cost::Cost;
 use tallykeep_types::limit::Limit;
 
 use super::corpus;
+use super::targets::{TARGETS, Verdict};
 
 /// A seed: its target, its name, and its bytes.
 type Seed = (&'static str, &'static str, Vec<u8>);
@@ -64,9 +67,45 @@ fn the_corpus_holds_the_seeds_as_they_are_now() {
     }
 }
 
+/// The samples of all releases: see `tests/formats/README.md`.
+const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats");
+/// A line for each seed: its target, its name, and its bytes in hexadecimal digits.
+const SAMPLES: &str = "messages.txt";
+
+fn is_read(target: &str, bytes: &[u8]) -> bool {
+    let (_, read) = TARGETS.iter().find(|(name, _)| *name == target).expect("a target");
+    read(bytes) == Verdict::Taken
+}
+
+#[test]
+#[ignore = "writes tests/formats"]
+fn write_samples() {
+    let path = Path::new(RELEASES).join(env!("CARGO_PKG_VERSION")).join(SAMPLES);
+    let mut file = fs::File::create_new(path).unwrap();
+    for (target, name, bytes) in all() {
+        if ["peer_message", "stored_value"].contains(&target) && is_read(target, &bytes) {
+            writeln!(file, "{target} {name} {}", hex::encode(bytes)).unwrap();
+        }
+    }
+}
+
+#[test]
+fn the_messages_and_values_of_every_release_are_read() {
+    let folders = fs::read_dir(RELEASES).unwrap().map(|entry| entry.unwrap().path());
+    let files = folders.filter(|path| path.is_dir()).map(|folder| folder.join(SAMPLES));
+    let lines: String = files.map(|file| fs::read_to_string(file).unwrap()).collect();
+    assert!(!lines.is_empty());
+    for line in lines.lines() {
+        let [target, name, bytes] = line.split(' ').collect::<Vec<_>>()[..] else {
+            panic!("{line}")
+        };
+        assert!(is_read(target, &hex::decode(bytes).unwrap()), "{target} {name}");
+    }
+}
+
 #[test]
 fn the_corpus_stays_small() {
-    let targets = super::targets::TARGETS.into_iter().map(|(target, _)| target);
+    let targets = TARGETS.into_iter().map(|(target, _)| target);
     let inputs = targets.flat_map(corpus::kept);
     let bytes: usize = inputs.map(|(_, input)| input.len()).sum();
     assert!(bytes <= 200 * 1024, "{bytes} bytes");

@@ -16,6 +16,7 @@ mod damage;
 mod evidence;
 mod faults;
 mod folders;
+mod formats;
 mod greedy;
 mod guide;
 mod idempotency;

@@ -1,9 +1,12 @@
 //! Builds of different versions in one cluster. With `version_max`, a node accepts the commands of an earlier build and
 //! refuses all others, as that build would. Version 2 has the commands of version 1.
 
+use std::path::{Path, PathBuf};
+
 use serde_json::Value;
 
-use crate::support::{Load, Setup, TestCluster, run, wait_until};
+use crate::formats::use_features;
+use crate::support::{Load, PROGRAM, Setup, TestCluster, Why, run, wait_until};
 
 /// Workers of a load.
 const WORKERS: usize = 8;
@@ -96,4 +99,70 @@ async fn a_node_that_does_not_know_the_commands_in_use_says_so() {
     let (code, _, complaint) = run(&arguments).output().await;
     assert_eq!(code, Some(4), "{complaint}");
     assert!(complaint.contains("node_too_old"), "{complaint}");
+}
+
+/// `tools/upgrade.sh` sets `TALLYKEEP_OLD_BIN` to an earlier build. Without it, this build plays both parts.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn from_an_earlier_build_and_back_and_forward_again() {
+    let old = PathBuf::from(std::env::var_os("TALLYKEEP_OLD_BIN").unwrap_or(PROGRAM.into()));
+    let new = Path::new(PROGRAM);
+    let setup = Setup { tokens: true, ..Setup::with("snapshot_log_bytes = 65536") };
+    let mut cluster = TestCluster::prepare(setup);
+    for id in cluster.ids() {
+        cluster.install(id, &old);
+        cluster.restart(id);
+    }
+    cluster.wait_ready().await;
+    let version_max = async |cluster: &TestCluster| {
+        let report = cluster.report(1).await.expect("a report");
+        report["nodes"][0]["versionMax"].as_u64().expect("a version")
+    };
+    let before = version_max(&cluster).await;
+    all_are_at(&cluster, before).await;
+    let pinned = before.to_string();
+    let pinned = [("TALLYKEEP__VERSION_MAX", pinned.as_ref())];
+
+    let api = cluster.api().clone();
+    let mut exchanges = use_features(&api, 1, "before").await;
+    let load = Load::start(&api, &cluster.ids(), WORKERS);
+    for (round, program, environment) in
+        [("up", new, &pinned[..]), ("back", &old, &[]), ("switched", new, &[])]
+    {
+        for id in cluster.ids() {
+            println!("{round}: node {id} runs {}", program.display());
+            load.progress(SOME).await;
+            cluster.terminate(id).await;
+            cluster.install(id, program);
+            // The other two run the other build, and send this one a snapshot.
+            let is_replaced = id == 1 && round != "switched";
+            if is_replaced {
+                cluster.wipe(id);
+            }
+            let snapshots =
+                |cluster: &TestCluster| cluster.log(id).matches("installed a snapshot").count();
+            let installed = snapshots(&cluster);
+            cluster.restart_with(id, environment);
+            cluster.wait_ready().await;
+            assert!(!is_replaced || snapshots(&cluster) > installed, "no snapshot was needed");
+            exchanges.extend(use_features(&api, id, &format!("{round}-{id}")).await);
+            for exchange in &exchanges {
+                exchange.assert_repeats(&api, id).await;
+            }
+            if round != "switched" || id < 3 {
+                all_are_at(&cluster, before).await;
+            }
+        }
+    }
+    let after = version_max(&cluster).await;
+    all_are_at(&cluster, after).await;
+    load.progress(SOME).await;
+    let record = load.stop().await;
+
+    // A client of a node that stops asks the next one.
+    let is_stop = |why: &Why| matches!(why, Why::NotConnected | Why::Closed);
+    let failed: Vec<_> = record.failures.iter().filter(|failure| !is_stop(&failure.why)).collect();
+    assert!(failed.is_empty(), "{failed:?}");
+    record.verify(&api, 1, true).await;
+    cluster.equal_state().await;
+    println!("The log had version {before}, and has version {after}.");
 }

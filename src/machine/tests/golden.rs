@@ -82,14 +82,21 @@ use crate::*;
 
 #[test]
 fn scripts() {
+    run_scripts().for_each(drop);
+}
+
+/// Runs all scripts. Returns the name of each, the batches that it has applied, and the machine after them.
+pub(super) fn run_scripts() -> impl Iterator<Item = (String, Vec<Batch>, Machine)> {
     let mut paths: Vec<_> =
         std::fs::read_dir("tests/scripts").unwrap().map(|entry| entry.unwrap().path()).collect();
     paths.sort();
     assert!(!paths.is_empty());
-    for path in paths {
+    paths.into_iter().map(|path| {
         println!("{}", path.display());
-        goldenscript::run(&mut Runner::new(), &path).unwrap();
-    }
+        let mut runner = Runner::new();
+        goldenscript::run(&mut runner, &path).unwrap();
+        (path.display().to_string(), runner.applied, runner.machine)
+    })
 }
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
@@ -103,6 +110,7 @@ struct Runner {
     session: u64,
     /// The last sequence number of each session.
     sequences: BTreeMap<u64, u64>,
+    applied: Vec<Batch>,
     /// The batch that `begin` has started.
     batch: Option<Batch>,
     /// The texts behind the hashes in keys, so that people can read a dump.
@@ -162,6 +170,7 @@ impl Runner {
             at_ms: 0,
             session: 0,
             sequences: BTreeMap::new(),
+            applied: Vec::new(),
             batch: None,
             names: BTreeMap::from([([0; 16], "ledger".to_owned())]),
             reservations: Vec::new(),
@@ -614,6 +623,7 @@ impl Runner {
 
     fn apply(&mut self, batch: Batch, context: &Context) -> Result<String> {
         let (outcomes, effects) = self.machine.apply(&self.rows, &batch)?;
+        self.applied.push(batch.clone());
         self.rows.make(&effects);
         assert_sound(&self.machine, &self.rows);
         let mut output = String::new();
