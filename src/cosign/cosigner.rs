@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 
 use tallykeep_machine::signers::signers;
 use tallykeep_machine::{ObjectRef, Shard, head};
@@ -11,7 +12,7 @@ use tallykeep_query::{Snapshot, tree};
 use tallykeep_raft::Node;
 use tallykeep_runtime::deadline;
 use tallykeep_storage::Meta;
-use tallykeep_tlog::{Checkpoint, Hash, Signature};
+use tallykeep_tlog::{Checkpoint, Hash, Hashes, Signature, Tree, is_prefix};
 use tallykeep_types::codec::Format;
 
 use super::keys::Keys;
@@ -51,8 +52,6 @@ impl Cosigned {
 /// trees that begin with this one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Signed {
-    /// The name of the log. It is another one if this node's data were restored or recovered since.
-    origin: String,
     size: u64,
     #[serde(with = "serde_bytes")]
     root: Hash,
@@ -61,10 +60,14 @@ pub(super) struct Signed {
 tallykeep_types::records! { Signed = Format::new("the last signed tree"); }
 
 impl Signed {
+    /// Where it is stored: under all of the name that is signed, because a snapshot can give two logs the same number.
+    fn meta(node: &Node, shard: &Shard) -> Meta {
+        Meta::Signed(Sha256::digest(origin(node, shard)).into())
+    }
+
     /// What this node has signed last of a shard, if anything.
     pub(super) fn last(node: &Node, shard: &Shard) -> io::Result<Option<Self>> {
-        let last: Option<Self> = node.stored(Meta::Signed(shard.number))?;
-        Ok(last.filter(|last| last.origin == origin(node, shard)))
+        node.stored(Self::meta(node, shard))
     }
 
     /// Checks that a shard still begins with what this node has signed.
@@ -76,9 +79,34 @@ impl Signed {
         if is_there && tree::tree(snapshot, shard, self.size).root()? == self.root {
             return Ok(());
         }
-        let message = "the audit log has changed since this node signed it";
-        Err(io::Error::new(io::ErrorKind::InvalidData, message))
+        Err(changed())
     }
+
+    /// Checks that one of the two trees begins with the other. That takes a proof: the stored hashes of subtrees may come
+    /// from a snapshot, and need not belong to the stored entries.
+    fn check_consistent<H: Hashes>(
+        &self,
+        other: &Self,
+        tree: impl Fn(u64) -> Tree<H>,
+    ) -> io::Result<()> {
+        let (old, new) = if self.size <= other.size { (self, other) } else { (other, self) };
+        let proof = tree(new.size).consistency(old.size)?;
+        match is_prefix((old.size, &old.root), (new.size, &new.root), &proof) {
+            true => Ok(()),
+            false => Err(changed()),
+        }
+    }
+
+    /// Both checks, for a tree of the shard.
+    fn check_with(&self, other: &Self, snapshot: &dyn Snapshot, shard: &Shard) -> io::Result<()> {
+        self.check(snapshot, shard)?;
+        self.check_consistent(other, |size| tree::tree(snapshot, shard, size))
+    }
+}
+
+fn changed() -> io::Error {
+    let message = "the audit log has changed since this node signed it";
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
 pub(super) struct Cosigner {
@@ -101,15 +129,16 @@ impl Cosigner {
         };
         let signing = self.signing.of(shard.number);
         let _signing = signing.lock().await;
-        let (size, root) = (shard.next_sequence, shard.tree.root());
+        let current = Signed { size: shard.next_sequence, root: shard.tree.root() };
         if let Some(last) = Signed::last(node, &shard)? {
             // A log that was altered already must not replace what shows that.
-            if last.size >= size || last.check(&*node.state().without_cells(), &shard).is_err() {
+            let continues =
+                || last.check_with(&current, &*node.state().without_cells(), &shard).is_ok();
+            if last.size >= current.size || !continues() {
                 return Ok(());
             }
         }
-        node.store(Meta::Signed(shard.number), &Signed { origin: origin(node, &shard), size, root })
-            .await
+        node.store(Signed::meta(node, &shard), &current).await
     }
 
     /// Signs the first `size` entries of a shard. Waits until this node has them.
@@ -140,17 +169,18 @@ impl Cosigner {
         }
         // Read again, because another request may have signed a larger tree meanwhile.
         let (snapshot, shard) = shards::read(node, &object, number)?;
-        let (meta, origin) = (Meta::Signed(number), origin(node, &shard));
+        let (meta, origin) = (Signed::meta(node, &shard), origin(node, &shard));
         let (known, title) = (last.clone(), shard.title.clone());
         let read = blocking(move || {
-            known.map_or(Ok(()), |known| known.check(&*snapshot, &shard))?;
-            tree::tree(&*snapshot, &shard, size).root()
+            let signed = Signed { size, root: tree::tree(&*snapshot, &shard, size).root()? };
+            known.map_or(Ok(()), |known| known.check_with(&signed, &*snapshot, &shard))?;
+            Ok(signed)
         });
-        let root = read.await.inspect_err(|error| altered(&title, error))?;
+        let signed = read.await.inspect_err(|error| altered(&title, error))?;
+        let root = signed.root;
         // A node that has lost its disk has a new key.
         let announced = signers(node.state())?.nodes.remove(&node.id());
         let has_new_key = announced.is_some_and(|key| key != self.keys.public());
-        let signed = Signed { origin, size, root };
         // A cosignature says that this was the largest tree at its time. A head of the ledger was, when it was recorded.
         let at_ms = match &last {
             Some(last) if last.size > size => head::first_with(node.state(), number, size)?
@@ -165,8 +195,45 @@ impl Cosigner {
             // On disk before the signature leaves this node.
             node.store(meta, &signed).await?;
         }
-        let text = Checkpoint { origin: signed.origin, size, root }.text();
+        let text = Checkpoint { origin, size, root }.text();
         let signature = self.keys.cosign(cosigner_name(node, node.id()), &text, at_ms / 1000);
         Ok(Cosigned { root: Some(root), signature: Some(signature.bytes) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tallykeep_tlog::{MemoryTree, leaf_hash};
+
+    use super::*;
+
+    /// The leaves of one tree, and the larger subtrees of another.
+    struct Mixed<'a>(&'a MemoryTree, &'a MemoryTree);
+
+    impl Hashes for Mixed<'_> {
+        fn read(&self, level: u8, first: u64, count: usize) -> io::Result<Vec<Hash>> {
+            if level == 0 { self.0 } else { self.1 }.read(level, first, count)
+        }
+    }
+
+    #[test]
+    fn a_changed_entry_cannot_hide_in_the_hash_of_a_subtree() {
+        let (mut real, mut forged) = (MemoryTree::default(), MemoryTree::default());
+        for index in 0..512u64 {
+            real.push(leaf_hash(&index.to_be_bytes()));
+            forged.push(leaf_hash(&if index == 280 { 0 } else { index }.to_be_bytes()));
+        }
+        let stored = |size| Tree::new(Mixed(&real, &forged), size);
+        let signed = Signed { size: 300, root: real.root_at(300).unwrap() };
+        let wanted = Signed { size: 512, root: stored(512).root().unwrap() };
+        // Each root alone looks right.
+        assert_eq!(stored(300).root().unwrap(), signed.root);
+        assert_eq!(Some(wanted.root), forged.root_at(512));
+        assert!(signed.check_consistent(&wanted, stored).is_err());
+        assert!(wanted.check_consistent(&signed, stored).is_err());
+
+        let grown = Signed { size: 512, root: real.root_at(512).unwrap() };
+        signed.check_consistent(&grown, |size| Tree::new(&real, size)).unwrap();
+        grown.check_consistent(&signed, |size| Tree::new(&real, size)).unwrap();
     }
 }

@@ -84,8 +84,7 @@ pub fn route(
     });
     let installing = (inner.clone(), Arc::new(before_install));
     router.add(SNAPSHOT_END, &installing, async |(inner, before_install), from, end| {
-        before_install().await?;
-        inner.end_snapshot(from, end).await
+        inner.end_snapshot(from, end, before_install()).await
     });
     router.add(STATUS, inner, async |inner, from, address| {
         inner.addresses.set_reported(from, address);

@@ -35,11 +35,12 @@ impl Inner {
         &self,
         from: u64,
         end: End,
+        before_install: impl Future<Output = io::Result<()>>,
     ) -> io::Result<SnapshotResponse<TypeConfig>> {
         self.gate.check_may_follow(end.vote.leader_id.term)?;
         // Before, because the next start installs a stored snapshot, and after, because storing takes time.
         self.check_not_diverged()?;
-        let handle = self.transfers.finish(from).await?;
+        let handle = self.transfers.finish(from, before_install).await?;
         self.check_not_diverged()?;
         let snapshot = snapshot::describe(handle)?;
         self.raft.install_full_snapshot(end.vote, snapshot).await.map_err(io::Error::other)

@@ -60,12 +60,18 @@ impl IncomingSnapshots {
         .await
     }
 
-    /// Makes the transferred files the newest snapshot of this node.
+    /// Makes the transferred files the newest snapshot of this node, once `before` has succeeded. However long that takes, the
+    /// transfer is not idle.
     ///
     /// # Errors
     /// As [`Self::write`]; `InvalidData` if a file is not as its manifest says.
-    pub(super) async fn finish(&self, from: u64) -> io::Result<SnapshotDir> {
+    pub(super) async fn finish(
+        &self,
+        from: u64,
+        before: impl Future<Output = io::Result<()>>,
+    ) -> io::Result<SnapshotDir> {
         let transfer = self.by_peer().remove(&from).ok_or_else(no_transfer)?;
+        before.await?;
         blocking(move || {
             let incoming = Arc::into_inner(transfer.incoming).ok_or_else(no_transfer)?;
             incoming.into_inner().unwrap_or_else(PoisonError::into_inner).finish()

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use rocksdb::{
-    BlockBasedOptions, Cache, ColumnFamily, DB, DBCompressionType, DBRecoveryMode, FlushOptions,
-    IteratorMode, Options, ReadOptions, WriteBatch,
+    Cache, ColumnFamily, DB, DBCompressionType, DBRecoveryMode, FlushOptions, IteratorMode,
+    Options, ReadOptions, WriteBatch,
 };
 
 use tallykeep_runtime::damage::Damage;
@@ -20,6 +20,7 @@ use tallykeep_runtime::metrics::metrics;
 use super::background::Background;
 use super::files::{self, damaged};
 use super::flushed::Flushed;
+use super::format::table_options;
 use super::observe;
 use super::rocks;
 use super::sizes::Sizes;
@@ -49,8 +50,8 @@ pub enum Meta {
     Peers,
     /// The secret keys with which this node signs. They are here because they must not be in snapshots and backups.
     SigningKeys,
-    /// The last head that this node has signed of the audit shard with this number.
-    Signed(u64),
+    /// The last head that this node has signed of the audit log whose name has this SHA-256.
+    Signed([u8; 32]),
     /// Which redacted entries this node has erased from its files.
     Erased,
 }
@@ -66,7 +67,7 @@ impl Meta {
             Meta::Peers => "peers",
             Meta::SigningKeys => "signing-keys",
             Meta::Erased => "erased",
-            Meta::Signed(shard) => return format!("signed/{shard}").into_bytes(),
+            Meta::Signed(log) => return [&b"signed/"[..], &log].concat(),
         };
         name.into()
     }
@@ -575,7 +576,7 @@ fn options(write_buffer_bytes: usize) -> (Options, [(&'static str, Options); 2])
     // A completed write-ahead log that is now missing or shorter is an error.
     instance.set_track_and_verify_wals_in_manifest(true);
 
-    let mut tables = BlockBasedOptions::default();
+    let mut tables = table_options();
     // Replication reads from the memtable. Only restarts and slow followers read files.
     tables.set_block_cache(&Cache::new_lru_cache(LOG_CACHE_BYTES));
     tables.set_block_size(64 * 1024);

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use serde_json::json;
+use sha2::{Digest, Sha256};
 
 use tallykeep_machine::audit::EntryRecord;
 use tallykeep_machine::keys::{self, Alarm};
@@ -11,7 +12,7 @@ use tallykeep_machine::{
     View, Write, id_in,
 };
 use tallykeep_storage::{LogStorage, LogStore, Meta, StateOptions, StateStorage, StateStore};
-use tallykeep_tlog::{Frontier, NO_SALT, SignedCheckpoint, leaf_hash, payload, redacted};
+use tallykeep_tlog::{Frontier, NO_SALT, Origin, SignedCheckpoint, leaf_hash, payload, redacted};
 use tallykeep_types::codec;
 
 use crate::damage::is_rebuilt;
@@ -316,8 +317,15 @@ impl Log {
     }
 }
 
+/// The incarnation in the names of a cluster's logs.
+async fn incarnation(cluster: &TestCluster) -> String {
+    let checkpoint = cluster.api().get(1, "/ledger/tlog/checkpoint").await.text();
+    let origin = checkpoint.lines().next().and_then(Origin::parse);
+    origin.expect("a checkpoint").incarnation.to_owned()
+}
+
 /// Alters logs on the disk of a node that does not run.
-fn alter_disk(data: &Path, alterations: &[&Alteration]) {
+fn alter_disk(data: &Path, incarnation: &str, alterations: &[&Alteration]) {
     let options = StateOptions {
         block_cache_bytes: 8 << 20,
         write_buffer_bytes: 8 << 20,
@@ -330,10 +338,13 @@ fn alter_disk(data: &Path, alterations: &[&Alteration]) {
         let mut log = Log::read(&state, name);
         writes.extend(alter(&mut log));
         if log.is_signed {
-            let (meta, shard) = (Meta::Signed(log.shard().number), log.shard());
-            let known = log_store.get_meta(meta).unwrap().expect("the node has signed the log");
-            let (origin, ..): (String, u64, Vec<u8>) = codec::decode_as(1, &known).unwrap();
-            let signed = (origin, shard.next_sequence, shard.tree.root().to_vec());
+            let shard = log.shard();
+            let title = Origin::title(name);
+            let origin =
+                Origin { cluster: CLUSTER, incarnation, title: &title, shard: shard.number };
+            let meta = Meta::Signed(Sha256::digest(origin.to_string()).into());
+            assert!(log_store.get_meta(meta).unwrap().is_some(), "the node has signed the log");
+            let signed = (shard.next_sequence, shard.tree.root().to_vec());
             log_store.put_meta(meta, &codec::encode_as(1, &signed)).unwrap();
         }
     }
@@ -350,7 +361,7 @@ async fn each_alteration_of_a_nodes_disk_is_found() {
     cluster.expect("this node's data is damaged");
     cluster.expect("a node's audit log differs from that of the others");
     cluster.expect("a different history");
-    let api = cluster.api().clone();
+    let (api, incarnation) = (cluster.api().clone(), incarnation(&cluster).await);
     let path = |name: &str, rest: &str| format!("/do/AUDIT_LOGGER/name/{name}/{rest}");
     let log = async |name: &str, entries: usize| {
         let entry = json!({"type": "t", "action": "a", "details": {"amount": 100}});
@@ -381,7 +392,7 @@ async fn each_alteration_of_a_nodes_disk_is_found() {
             log_and_sign(name).await;
         }
         cluster.terminate(altered).await;
-        alter_disk(&cluster.data(altered), &alterations);
+        alter_disk(&cluster.data(altered), &incarnation, &alterations);
         cluster.restart(altered);
         cluster.wait_ready_one(altered).await;
 
@@ -431,7 +442,7 @@ async fn an_alteration_of_a_log_that_nobody_has_verified_is_found() {
     cluster.expect("this node's data is damaged");
     // Another node may compare the logs first.
     cluster.expect("a node's audit log differs");
-    let api = cluster.api().clone();
+    let (api, incarnation) = (cluster.api().clone(), incarnation(&cluster).await);
     let entry = json!({"type": "t", "action": "a", "details": {"amount": 100}});
     let body = json!({"entries": vec![entry; 300]}).to_string();
     let path = format!("/do/AUDIT_LOGGER/name/{name}/log/batch");
@@ -439,7 +450,7 @@ async fn an_alteration_of_a_log_that_nobody_has_verified_is_found() {
 
     let altered = cluster.a_follower().await;
     cluster.terminate(altered).await;
-    alter_disk(&cluster.data(altered), &alterations);
+    alter_disk(&cluster.data(altered), &incarnation, &alterations);
     cluster.restart(altered);
     wait_until("the node reports the alteration", async || {
         let log = cluster.log(altered);
@@ -461,14 +472,23 @@ async fn an_alteration_of_a_log_that_nobody_has_verified_is_found() {
 /// The thief of one node can pose as the leader, and send a snapshot. Here two altered nodes stand in for him.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_does_not_make_a_node_sign_a_changed_log() {
-    let alterations: Vec<_> =
-        ALTERATIONS.iter().filter(|one| one.name == "an-entry-and-all-hashes").collect();
-    let name = alterations[0].name;
+    let name = "payments";
+    let alter = |log: &mut Log| {
+        log.rewrite(17);
+        let mut writes = log.rebuild();
+        // A decoy with the same number and another name, which nodes verify and sign first.
+        log.object.id = ObjectId([0; 16]);
+        log.shard_mut().title = "decoy".to_owned();
+        let alarm = keys::alarm(Alarm::Shard, log.shard().first_ms, &keys::object(&log.object));
+        writes.extend([log.record(), put(Table::Alarm, alarm, Vec::new())]);
+        writes
+    };
+    let alterations = [&Alteration { name, alter, by: SIGNED }];
     let mut cluster = TestCluster::start_as(Setup::with("snapshot_log_bytes = 65536")).await;
     cluster.expect("an audit log on this node's disk was altered");
     cluster.expect("this node's data is damaged");
     cluster.expect("a node's audit log differs");
-    let api = cluster.api().clone();
+    let (api, incarnation) = (cluster.api().clone(), incarnation(&cluster).await);
     let entry = json!({"type": "t", "action": "a", "details": {"amount": 100}});
     let body = json!({"entries": vec![entry; 300]}).to_string();
     let path = format!("/do/AUDIT_LOGGER/name/{name}/log/batch");
@@ -480,7 +500,7 @@ async fn a_snapshot_does_not_make_a_node_sign_a_changed_log() {
         cluster.terminate(id).await;
     }
     for id in [1, 2] {
-        alter_disk(&cluster.data(id), &alterations);
+        alter_disk(&cluster.data(id), &incarnation, &alterations);
         cluster.restart(id);
     }
     let load = Load::start(&api, &[1, 2], 4);
