@@ -26,7 +26,9 @@ use tallykeep_peer::{self, Dial, Names, Resolving, Router, Tcp, TlsDial, TlsList
 use tallykeep_propose::{self, NodeFile};
 use tallykeep_raft::{Ended, Node, NodeAddress, RaftSettings, Stores};
 use tallykeep_runtime::clock::SystemClock;
-use tallykeep_storage::{LogStore, Restoring, Snapshots, StateOptions, StateStorage, StateStore};
+use tallykeep_storage::{
+    LogStore, Restoring, Snapshots, StateOptions, StateStorage, StateStore, check_format,
+};
 use tallykeep_tls::{self, ClientTls, FileContents, PeerTls, Reloadable};
 use tallykeep_trace::{Exporter, Tracer};
 use tallykeep_types::finding::Finding;
@@ -127,6 +129,7 @@ pub fn run(
 
 async fn serve(settings: Settings, mut shutdown: BoxFuture<'static, ()>) -> Result<(), ServeError> {
     memory::announce(&settings);
+    check_format(&settings.data).map_err(|source| not_started(&settings, source))?;
     if !untrusted::until_set_aside(&settings, &mut shutdown).await? {
         return Ok(());
     }
@@ -487,6 +490,7 @@ pub(crate) async fn open_any_stores(settings: &Settings) -> io::Result<Stores> {
     };
     let purge_bytes = memory.snapshot_log_bytes;
     let open = move || {
+        check_format(&dir)?;
         std::fs::create_dir_all(&dir)?;
         let state = StateStore::open(&dir.join("state"), options)?;
         let log = LogStore::open(&dir.join("log"), state.flushed(), purge_bytes)?;

@@ -10,7 +10,8 @@ use tallykeep_http::SharedFiles;
 use super::{Settings, TlsSettings};
 
 /// The settings that describe one machine.
-const OWN: [&str; 7] = ["id", "data", "http", "peer", "nodes", "storage", "insecure"];
+const OWN: [&str; 8] =
+    ["id", "data", "http", "peer", "nodes", "storage", "insecure", "version_max"];
 
 impl Settings {
     /// What new nodes get from this one. It has no setting that is at its default, so that upgrades can change those.
@@ -80,6 +81,7 @@ mod tests {
             cluster = "prod"
             id = 1
             data = "/data"
+            version_max = 1
             http = "0.0.0.0:1"
             nodes = [{ id = 1, http = "a:1", peer = "a:2" }]
             wrangler = "../app/bindings.jsonc"

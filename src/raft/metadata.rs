@@ -146,8 +146,8 @@ pub(super) fn read(log: &dyn LogStorage) -> io::Result<Option<Metadata>> {
     let Some(bytes) = log.get_meta(Meta::Node)? else { return Ok(None) };
     METADATA.decode(&bytes).map(Some).map_err(|error| {
         refused(format!(
-            "it was written by another build in an unsupported format ({error}): start on an empty data \
-             folder, or with that build"
+            "it was written by another build in an unsupported format ({error}): start the node \
+             with that build"
         ))
     })
 }

@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
-    BlockBasedIndexType, BlockBasedOptions, BlockBasedTablePinningTier, Cache, ColumnFamily,
-    CompactOptions, DB, DBCompressionType, FlushOptions, Options, ReadOptions, WriteBatch,
-    WriteBufferManager, properties,
+    BlockBasedIndexType, BlockBasedTablePinningTier, Cache, ColumnFamily, CompactOptions, DB,
+    DBCompressionType, FlushOptions, Options, ReadOptions, WriteBatch, WriteBufferManager,
+    properties,
 };
 
 use tallykeep_machine::{Machine, Row, Table, View};
@@ -18,6 +18,7 @@ use tallykeep_runtime::damage::Damage;
 use tallykeep_runtime::metrics::gauges;
 
 use super::files;
+use super::format::table_options;
 use super::observe;
 use super::rocks;
 use super::state::StateOptions;
@@ -115,7 +116,7 @@ impl Memory {
 
     fn families(&self) -> Vec<(&'static str, Options)> {
         let tables = |block_bytes| {
-            let mut tables = BlockBasedOptions::default();
+            let mut tables = table_options();
             tables.set_block_cache(&self.cache);
             tables.set_block_size(block_bytes);
             tables.set_bloom_filter(10.0, false);

@@ -92,6 +92,25 @@ async fn a_folder_that_lacks_a_part_or_has_anothers_is_refused_and_nothing_is_lo
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_folder_of_a_later_format_is_not_taken_for_damage() {
+    let mut cluster = TestCluster::start().await;
+    let ids = [log(&cluster, 1, "first").await];
+    cluster.terminate(2).await;
+    let (format, current) = (cluster.data(2).join("FORMAT"), cluster.data(2).join("log/CURRENT"));
+    let kept = fs::read(&current).unwrap();
+    fs::write(&format, "2\n").unwrap();
+    fs::write(&current, "a later format").unwrap();
+    refuses(&mut cluster, 2, "has format 2, but this build supports format 1: upgrade").await;
+
+    fs::remove_file(format).unwrap();
+    fs::write(current, kept).unwrap();
+    cluster.restart(2);
+    cluster.wait_ready().await;
+    assert!(!cluster.data(2).join("set-aside").exists());
+    holds(&cluster, 2, &ids).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_old_copy_of_a_folder_is_found_out_by_what_a_peer_remembers() {
     let mut cluster = TestCluster::start().await;
     let mut ids = vec![log(&cluster, 1, "first").await];
