@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
-    VoteRequest, VoteResponse,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::{EntryOf, LogIdOf, SnapshotMetaOf, StoredMembershipOf, VoteOf};
 use openraft::{EntryPayload, Membership};
@@ -18,6 +18,7 @@ use serde::Serialize;
 
 use tallykeep_api::backup;
 use tallykeep_api::{Change, Changed, Disk, Member, Role};
+use tallykeep_cosign::calls::{COSIGN, ERASED, HEAD, LOG_KEY};
 use tallykeep_machine::audit::EntryRecord;
 use tallykeep_machine::idempotency::{KeyRecord, KeysRecord};
 use tallykeep_machine::limiter::{Cell, Concurrency, Counter, Counters, Tally, Window};
@@ -85,6 +86,21 @@ fn write_samples() {
     for (target, name, bytes) in all() {
         if ["peer_message", "stored_value"].contains(&target) && is_read(target, &bytes) {
             writeln!(file, "{target} {name} {}", hex::encode(bytes)).unwrap();
+        }
+    }
+}
+
+#[test]
+fn every_request_and_reply_with_content_has_a_valid_seed() {
+    let seeds = all();
+    let services =
+        [calls::DECODERS, tallykeep_propose::calls::DECODERS, tallykeep_cosign::calls::DECODERS];
+    for call in services.into_iter().flatten() {
+        for (kind, decode) in [(call.kind, call.request), (call.kind | 0x80, call.reply)] {
+            let is_seed = |(target, _, bytes): &Seed| {
+                *target == "peer_message" && bytes[0] == kind && is_read(target, bytes)
+            };
+            assert!(decode(&encoded(&())).is_ok() || seeds.iter().any(is_seed), "kind {kind}");
         }
     }
 }
@@ -392,11 +408,11 @@ fn messages() -> Vec<Seed> {
     };
     let status = encoded(&Json(status));
     let position = Some((9u64, u64::MAX, (3u64, true, 7u64, 0xa5u64)));
-    add("status", reply(calls::STATUS.kind()), status);
+    add("status", reply(calls::STATUS.kind()), status.clone());
     add(
         "read-index",
         reply(calls::READ_INDEX.kind()),
-        encoded(&(9u64, 1_795_442_144_083u64, position, Some((1_795_442_144_083u64, 2u64)))),
+        encoded(&(9u64, 1_795_442_144_083u64, position, Some((1_795_442_144_083u64, 2u64, true)))),
     );
     add("compare", calls::COMPARE.kind(), encoded(&position));
     add("compared", reply(calls::COMPARE.kind()), encoded(&(position, false)));
@@ -406,6 +422,20 @@ fn messages() -> Vec<Seed> {
     add("decided", reply(FORWARD.kind()), encoded(&decided));
     let refused = Err::<GroupOutcome, _>(SubmitError::NotLeader);
     add("refused", reply(FORWARD.kind()), encoded(&refused));
+    add("pre-vote", calls::PRE_VOTE.kind(), encoded(&ask));
+    add("pre-voted", reply(calls::PRE_VOTE.kind()), encoded(&voted));
+    let transferred: TransferLeaderResponse<TypeConfig> = Ok(());
+    add("transferred", reply(calls::TRANSFER_LEADER.kind()), encoded(&transferred));
+    add("leader-gone", reply(calls::LEADER_GONE.kind()), status);
+
+    let wanted = (Namespace::new("n").object("log"), 7u64, 300u64, true, Some(9u64));
+    add("head", HEAD.kind(), encoded(&wanted));
+    add("headed", reply(HEAD.kind()), encoded(&"a checkpoint"));
+    add("cosign", COSIGN.kind(), encoded(&wanted));
+    add("cosigned", reply(COSIGN.kind()), encoded(&(Some([1u8; 32]), Some(vec![2u8; 76]))));
+    add("log-key", LOG_KEY.kind(), encoded(&vec![[3u8; 32]]));
+    add("log-keys", reply(LOG_KEY.kind()), encoded(&vec![[3u8; 32], [4; 32]]));
+    add("erased", reply(ERASED.kind()), encoded(&5u64));
     seeds
 }
 

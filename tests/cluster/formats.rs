@@ -85,7 +85,11 @@ pub async fn use_features(api: &Api, node: u64, name: &str) -> Vec<Exchange> {
     ]);
     let policy = format!("/admin/policies/{name}");
     send(&format!("PUT {policy}"), json!({"limits": limits})).await;
-    send(&format!("PUT {policy}/identifiers/mallory"), json!({"blocked": true, "until": now_ms() + DAY_MS})).await;
+    send(
+        &format!("PUT {policy}/identifiers/mallory"),
+        json!({"blocked": true, "until": now_ms() + DAY_MS}),
+    )
+    .await;
     let check = |who: &str, cost: u64| json!({"type": name, "identifier": who, "cost": cost});
     send("POST /check", check("alice", 7)).await;
     send("POST /charge", check("bob", 100)).await;
