@@ -503,6 +503,17 @@ async fn a_snapshot_does_not_make_a_node_sign_a_changed_log() {
         alter_disk(&cluster.data(id), &incarnation, &alterations);
         cluster.restart(id);
     }
+    // Otherwise their own verification may ask node 3 about the log before the decoy.
+    for id in [1, 2] {
+        cluster.wait_ready_one(id).await;
+        wait_until(&format!("node {id} has verified both logs"), async || {
+            let text = api.get(id, "/metrics").await.text();
+            let name = "tallykeep_audit_verified_entries_total ";
+            let verified = text.lines().find_map(|line| line.strip_prefix(name)?.parse().ok());
+            if verified >= Some(600) { Ok(()) } else { Err(format!("{verified:?} entries")) }
+        })
+        .await;
+    }
     let load = Load::start(&api, &[1, 2], 4);
     for id in [1, 2] {
         cluster.wait_log_cut(id).await;
