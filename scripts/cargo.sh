@@ -45,7 +45,8 @@ compile_rocksdb() {
   echo '#include <concepts>' | "${CXX:-c++}" -std=c++20 -x c++ -fsyntax-only - ||
     fail "RocksDB needs a C++20 compiler: install g++ 11 or clang 14, or later"
   say "Compiling RocksDB $version into $compiled, once: about 10 minutes on two cores."
-  ROCKSDB_CXX=${CXX:-c++} CXX=$PWD/scripts/rocksdb-c++ ROCKSDB_COMPILE=1 \
+  export ROCKSDB_CXX=${CXX:-c++}
+  CXX=$PWD/scripts/rocksdb-c++ ROCKSDB_COMPILE=1 \
     cargo build --release --locked --package librocksdb-sys --target-dir "$compiled/build"
   mv "$compiled/build/${CARGO_BUILD_TARGET:-}"/release/build/librocksdb-sys-*/out/librocksdb.a "$compiled"
   rm -rf "$compiled/build"

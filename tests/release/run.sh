@@ -36,7 +36,7 @@ for arch in x86_64 aarch64; do
   mkdir "$folder/$arch"
   tar -C "$folder/$arch" --strip-components=1 -xf tallykeep-*-$arch-linux.tar.gz
   dpkg-deb -x tallykeep_*_$debian.deb "$folder/$debian"
-  fields=$(dpkg-deb --show --showformat='${Package} ${Architecture} ${Depends}' tallykeep_*_$debian.deb)
+  fields=$(dpkg-deb --field tallykeep_*_$debian.deb Package Architecture Depends | cut -d' ' -f2- | xargs)
   [[ $fields == "tallykeep $debian "*"libc6 (>= 2.28)"* ]] || fail "the package for $arch says: $fields"
   test -s "$folder/$arch/man/tallykeep.1" -a -s "$folder/$debian/usr/share/man/man1/tallykeep.1.gz"
   test -n "$(find "$folder/$debian" -name tallykeep.service)"
