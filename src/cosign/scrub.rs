@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
 
-use tallykeep_machine::{ObjectRef, SettingsRecord, Shard, ledger};
+use tallykeep_machine::keys::{self, Alarm};
+use tallykeep_machine::{ObjectRef, SettingsRecord, Shard, Table, ledger};
 use tallykeep_query::tree;
 use tallykeep_raft::Node;
 use tallykeep_runtime::background;
@@ -31,6 +32,8 @@ const PAUSES: u32 = 49;
 const ENTRIES: u64 = 64;
 /// The cluster's clock may be ahead of this node's by less than this.
 const CLOCK_DIFFERENCE_MS: u64 = 60_000;
+/// Shards that are listed at once.
+const SHARDS: usize = 256;
 /// How long to wait before this node tries again to catch up with the cluster.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -75,12 +78,21 @@ async fn all(cosign: &Cosign, altered: &mut Option<String>) -> io::Result<()> {
             }
         }
     }
-    for page in shards::all(node) {
-        for object in page? {
-            verify(cosign, object, altered).await;
+    verify(cosign, ledger::object(), altered).await;
+    // Each shard has an alarm.
+    let (mut from, to) = keys::alarms_between(Alarm::Shard, 0, u64::MAX - 1);
+    loop {
+        let alarms = node.state().scan(Table::Alarm, &from, &to, SHARDS)?;
+        let Some((last, _)) = alarms.last() else { return Ok(()) };
+        from = [&last[..], &[0]].concat();
+        for (alarm, _) in &alarms {
+            let object =
+                keys::split_alarm(alarm).and_then(|(_, object)| keys::split_object(object));
+            if let Some(object) = object {
+                verify(cosign, object, altered).await;
+            }
         }
     }
-    Ok(())
 }
 
 async fn verify(cosign: &Cosign, object: ObjectRef, altered: &mut Option<String>) {

@@ -1,18 +1,14 @@
 //! Reads shards, and keeps something for each of them.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::{io, iter};
 
-use tallykeep_machine::keys::{self, Alarm};
-use tallykeep_machine::{ObjectRef, Shard, Table, ledger};
+use tallykeep_machine::{ObjectRef, Shard};
 use tallykeep_query::{Snapshot, tree};
 use tallykeep_raft::Node;
 
 use crate::bounds::SIGNED_SHARDS_CACHED_MAX;
-
-/// Shards that are listed at once.
-const PAGE: usize = 256;
 
 /// The current state of this node, and a shard in it.
 pub(super) fn read(
@@ -54,23 +50,6 @@ pub(super) async fn read_with(
             _ => progress.changed().await.map_err(io::Error::other)?,
         }
     }
-}
-
-/// Lists the objects of all audit logs on this node, the ledger first, a page at a time.
-pub(super) fn all(node: &Node) -> impl Iterator<Item = io::Result<Vec<ObjectRef>>> {
-    // Each shard but the ledger has an alarm.
-    let (from, to) = keys::alarms_between(Alarm::Shard, 0, u64::MAX - 1);
-    let mut next = Some(from);
-    let pages = iter::from_fn(move || {
-        let alarms = match node.state().scan(Table::Alarm, &next.take()?, &to, PAGE) {
-            Ok(alarms) => alarms,
-            Err(error) => return Some(Err(error)),
-        };
-        next = Some([&alarms.last()?.0[..], &[0]].concat());
-        let object = |alarm: &[u8]| keys::split_object(keys::split_alarm(alarm)?.1);
-        Some(Ok(alarms.iter().filter_map(|(alarm, _)| object(alarm)).collect()))
-    });
-    iter::once(Ok(vec![ledger::object()])).chain(pages)
 }
 
 /// A value for each shard, with a lock of its own.
