@@ -4,7 +4,7 @@
 #
 # One node at a time, it upgrades with `version_max`, goes back, and upgrades for good. Meanwhile each build sends the other
 # a snapshot. No request may fail, and no answer change. The default is the last tag `v…` before HEAD or, without one, the
-# commit that has added the samples of 0.1.0 to tests/formats. Builds before 0.1.0 have other formats.
+# commit that has written the samples of 0.1.0 in tests/formats. Builds before 0.1.0 have other formats.
 
 source "$(dirname "$0")/../scripts/lib.sh"
 

@@ -12,7 +12,7 @@ use tallykeep_query::{Snapshot, tree};
 use tallykeep_raft::Node;
 use tallykeep_runtime::deadline;
 use tallykeep_storage::Meta;
-use tallykeep_tlog::{Checkpoint, Hash, Hashes, Signature, Tree, is_prefix};
+use tallykeep_tlog::{Checkpoint, Hash, Hashes, Origin, Signature, Tree, is_prefix};
 use tallykeep_types::codec::Format;
 
 use super::keys::Keys;
@@ -162,6 +162,7 @@ impl Cosigner {
         };
         let signing = self.signing.of(number);
         let _signing = signing.lock().await;
+        let (meta, name) = (Signed::meta(node, &shard), origin(node, &shard));
         let last = Signed::last(node, &shard)?;
         if last.as_ref().is_some_and(|last| last.size > shard.next_sequence) {
             // After a crash, this node may not have applied again all that it has signed.
@@ -169,7 +170,10 @@ impl Cosigner {
         }
         // Read again, because another request may have signed a larger tree meanwhile.
         let (snapshot, shard) = shards::read(node, &object, number)?;
-        let (meta, origin) = (Signed::meta(node, &shard), origin(node, &shard));
+        // A snapshot can change the name meanwhile, or put lines of a checkpoint into it.
+        if origin(node, &shard) != name || Origin::parse(&name).is_none() {
+            return Err(io::Error::other("the name of the audit log is invalid, or has changed"));
+        }
         let (known, title) = (last.clone(), shard.title.clone());
         let read = blocking(move || {
             let signed = Signed { size, root: tree::tree(&*snapshot, &shard, size).root()? };
@@ -195,7 +199,7 @@ impl Cosigner {
             // On disk before the signature leaves this node.
             node.store(meta, &signed).await?;
         }
-        let text = Checkpoint { origin, size, root }.text();
+        let text = Checkpoint { origin: name, size, root }.text();
         let signature = self.keys.cosign(cosigner_name(node, node.id()), &text, at_ms / 1000);
         Ok(Cosigned { root: Some(root), signature: Some(signature.bytes) })
     }

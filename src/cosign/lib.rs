@@ -39,7 +39,6 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, try_join_all};
 use futures_util::stream::FuturesUnordered;
-use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use tallykeep_machine::signers::{self, SignersRecord};
@@ -148,10 +147,14 @@ impl Cosign {
     pub fn remember_logs(&self) -> BoxFuture<'static, io::Result<()>> {
         let inner = self.inner.clone();
         Box::pin(async move {
-            for page in shards::all(&inner.node) {
+            // All objects, because commands can move the alarms by which logs are listed elsewhere.
+            let mut from = Some(Vec::new());
+            while let Some(first) = from {
+                let snapshot = inner.node.state().without_cells();
+                let logs;
+                (logs, from) = blocking(move || shards::page(&*snapshot, &first)).await?;
                 // Together, they share an fsync.
-                try_join_all(page?.iter().map(|object| inner.cosigner.remember(object))).await?;
-                yield_now().await;
+                try_join_all(logs.iter().map(|object| inner.cosigner.remember(object))).await?;
             }
             Ok(())
         })

@@ -4,11 +4,17 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use tallykeep_machine::{ObjectRef, Shard};
+use tallykeep_machine::{ObjectRecord, ObjectRef, ObjectState, Shard, Table, keys};
 use tallykeep_query::{Snapshot, tree};
 use tallykeep_raft::Node;
+use tallykeep_types::codec;
 
 use crate::bounds::SIGNED_SHARDS_CACHED_MAX;
+
+/// Objects that are read at once.
+const PAGE_OBJECTS: usize = 1024;
+/// Greater than the key of any object.
+const AFTER_OBJECTS: [u8; 32] = [0xff; 32];
 
 /// The current state of this node, and a shard in it.
 pub(super) fn read(
@@ -50,6 +56,21 @@ pub(super) async fn read_with(
             _ => progress.changed().await.map_err(io::Error::other)?,
         }
     }
+}
+
+/// The audit logs among the next objects from the key `from` on, and the key at which the next page begins.
+pub(super) fn page(
+    snapshot: &dyn Snapshot,
+    from: &[u8],
+) -> io::Result<(Vec<ObjectRef>, Option<Vec<u8>>)> {
+    let rows = snapshot.scan(Table::Object, from, &AFTER_OBJECTS, PAGE_OBJECTS)?;
+    let mut logs = Vec::new();
+    for (key, value) in &rows {
+        if let ObjectState::Shard(_) = codec::decode::<ObjectRecord>(value)?.state {
+            logs.extend(keys::split_object(key));
+        }
+    }
+    Ok((logs, rows.last().map(|(key, _)| [&key[..], &[0]].concat())))
 }
 
 /// A value for each shard, with a lock of its own.
