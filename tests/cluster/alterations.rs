@@ -16,7 +16,7 @@ use tallykeep_tlog::{Frontier, NO_SALT, Origin, SignedCheckpoint, leaf_hash, pay
 use tallykeep_types::codec;
 
 use crate::damage::is_rebuilt;
-use crate::support::{CLUSTER, Load, Setup, TestCluster, wait_until};
+use crate::support::{Api, CLUSTER, Load, Setup, TestCluster, wait_until};
 
 /// Who finds an alteration, as its line in the log says.
 #[derive(Clone, Copy)]
@@ -469,6 +469,17 @@ async fn an_alteration_of_a_log_that_nobody_has_verified_is_found() {
     }
 }
 
+/// Waits until a node has verified so many entries since its start.
+async fn has_verified(api: &Api, id: u64, entries: u64) {
+    wait_until(&format!("node {id} has verified {entries} entries"), async || {
+        let text = api.get(id, "/metrics").await.text();
+        let name = "tallykeep_audit_verified_entries_total ";
+        let verified = text.lines().find_map(|line| line.strip_prefix(name)?.parse().ok());
+        if verified >= Some(entries) { Ok(()) } else { Err(format!("{verified:?}")) }
+    })
+    .await;
+}
+
 /// The thief of one node can pose as the leader, and send a snapshot. Here two altered nodes stand in for him.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_does_not_make_a_node_sign_a_changed_log() {
@@ -489,6 +500,13 @@ async fn a_snapshot_does_not_make_a_node_sign_a_changed_log() {
     cluster.expect("this node's data is damaged");
     cluster.expect("a node's audit log differs");
     let (api, incarnation) = (cluster.api().clone(), incarnation(&cluster).await);
+    // A node verifies and signs all logs when it has started. That must be over, so it needs the ledger to count.
+    for id in cluster.ids() {
+        cluster.terminate(id).await;
+        cluster.restart(id);
+        cluster.wait_ready().await;
+        has_verified(&api, id, 1).await;
+    }
     let entry = json!({"type": "t", "action": "a", "details": {"amount": 100}});
     let body = json!({"entries": vec![entry; 300]}).to_string();
     let path = format!("/do/AUDIT_LOGGER/name/{name}/log/batch");
@@ -506,13 +524,7 @@ async fn a_snapshot_does_not_make_a_node_sign_a_changed_log() {
     // Otherwise their own verification may ask node 3 about the log before the decoy.
     for id in [1, 2] {
         cluster.wait_ready_one(id).await;
-        wait_until(&format!("node {id} has verified both logs"), async || {
-            let text = api.get(id, "/metrics").await.text();
-            let name = "tallykeep_audit_verified_entries_total ";
-            let verified = text.lines().find_map(|line| line.strip_prefix(name)?.parse().ok());
-            if verified >= Some(600) { Ok(()) } else { Err(format!("{verified:?} entries")) }
-        })
-        .await;
+        has_verified(&api, id, 600).await;
     }
     let load = Load::start(&api, &[1, 2], 4);
     for id in [1, 2] {

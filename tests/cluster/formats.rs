@@ -106,6 +106,12 @@ pub async fn use_features(api: &Api, node: u64, name: &str) -> Vec<Exchange> {
     let id = send(&format!("POST {log}/log"), entry("erin")).await["id"].take();
     let redaction = format!("POST /admin/redactions/AUDIT_LOGGER/name/{name}");
     send(&redaction, json!({"id": id, "reason": "asked for"})).await;
+    // The erasure makes a snapshot, and purges the log up to it.
+    wait_until("the redacted entry is erased", async || {
+        let pending = api.get(node, "/admin/redactions").await.json();
+        if pending["pendingNodes"] == json!([]) { Ok(()) } else { Err(pending.to_string()) }
+    })
+    .await;
     let hold = json!({"reason": "a case", "startTime": 0, "endTime": 1});
     send(&format!("PUT /admin/holds/{name}"), hold).await;
 
@@ -222,12 +228,7 @@ async fn write_samples() {
     let api = cluster.api().clone();
     let mut exchanges = use_features(&api, 1, "first").await;
     exchanges.extend(use_features(&api, 1, "second").await);
-    // The erasure of redacted entries makes a snapshot. The last entry is only in the log.
-    wait_until("the redacted entries are erased", async || {
-        let pending = api.get(1, "/admin/redactions").await.json();
-        if pending["pendingNodes"] == json!([]) { Ok(()) } else { Err(pending.to_string()) }
-    })
-    .await;
+    // The last entry is only in the log.
     api.log(1, json!({"type": "last", "action": "a"}).to_string()).await;
     exchanges.push(Exchange::new("POST /query", json!({"type": "last"})).record(&api, 1).await);
     let backup = api.get(1, "/admin/backup").await;

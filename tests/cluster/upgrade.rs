@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 
 use crate::formats::use_features;
-use crate::support::{Load, PROGRAM, Setup, TestCluster, Why, run, wait_until};
+use crate::support::{Failure, Load, PROGRAM, Setup, TestCluster, Why, run, wait_until};
 
 /// Workers of a load.
 const WORKERS: usize = 8;
@@ -158,9 +158,12 @@ async fn from_an_earlier_build_and_back_and_forward_again() {
     load.progress(SOME).await;
     let record = load.stop().await;
 
-    // A client of a node that stops asks the next one.
-    let is_stop = |why: &Why| matches!(why, Why::NotConnected | Why::Closed);
-    let failed: Vec<_> = record.failures.iter().filter(|failure| !is_stop(&failure.why)).collect();
+    // A client of a node that stops asks the next one. So does one of the emptied node, which has no data for a while.
+    let is_expected = |failure: &&Failure| match &failure.why {
+        Why::NotConnected | Why::Closed => true,
+        why => failure.node == 1 && *why == Why::Problem("no_leader".to_owned()),
+    };
+    let failed: Vec<_> = record.failures.iter().filter(|failure| !is_expected(failure)).collect();
     assert!(failed.is_empty(), "{failed:?}");
     record.verify(&api, 1, true).await;
     cluster.equal_state().await;
