@@ -21,7 +21,9 @@ make_archive() {
   rm -rf "${made:?}/$name"
   mkdir "$made/$name"
   cp -r "$program" "$made"/{man,completions} cluster/systemd/tallykeep.service cluster/debian/node.toml \
-    LICENSE README.md CHANGELOG.md "$made/$name"
+    LICENSE CHANGELOG.md "$made/$name"
+  cp -r docs/{guide,operations,reference} "$made/$name"
+  echo "To install this, see operations/package.md. Then follow operations/install.md from step 2." >"$made/$name/README"
   tar -C "$made" --owner=0 --group=0 --sort=name -czf "$made/$name.tar.gz" "$name"
   rm -r "${made:?}/$name"
 }
