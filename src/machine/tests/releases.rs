@@ -1,4 +1,5 @@
 //! The log of every release gives the state that it gave then. See `tests/formats/README.md` at the repository's root.
+#![allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "the samples are files")]
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
