@@ -548,7 +548,12 @@ async fn salvage_takes_each_entry_from_the_state_the_snapshot_or_the_log() {
     let (whole, damaged) = (start_anew(&mut cluster).await, cluster.dir().join("damaged"));
     let tables = |dir: &Path| -> Vec<PathBuf> {
         let paths = contents(dir).into_iter().map(|(path, _)| path);
-        paths.filter(|path| path.extension().is_some_and(|it| it == "sst")).collect()
+        // A compaction that the kill has interrupted leaves an empty table, which no manifest names.
+        let is_written = |path: &PathBuf| path.metadata().unwrap().len() > 0;
+        paths
+            .filter(|path| path.extension().is_some_and(|it| it == "sst"))
+            .filter(is_written)
+            .collect()
     };
 
     copy(&whole, &damaged);
