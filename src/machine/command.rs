@@ -22,7 +22,7 @@ use super::object::{NamespaceId, ObjectId, ObjectRef};
 use super::policy::Exception;
 use super::settings::{Seed, Settings};
 use super::token::{Claim, NewToken, TokenId};
-use super::version::VERSION_MIN;
+use super::version::{VERSION_3, VERSION_MIN};
 
 /// One log entry: everything that the leader proposed together.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -192,13 +192,24 @@ pub enum Operation {
     ClaimToken(Claim),
 }
 
+impl Operation {
+    /// The first version of the log that may contain this operation.
+    fn since(&self) -> u8 {
+        let needs_version_3 = match self {
+            Self::Erase => false,
+            _ => false,
+        };
+        if needs_version_3 { VERSION_3 } else { VERSION_MIN }
+    }
+}
+
 impl Command {
     /// The first version of the log that may contain this command.
     pub fn since(&self) -> u8 {
         match self {
             // A node that does not support the new version must stop here.
             Self::Raise { version } => *version,
-            _ => VERSION_MIN,
+            _ => self.operations().iter().map(Operation::since).max().unwrap_or(VERSION_MIN),
         }
     }
 

@@ -85,7 +85,7 @@ pub use settings::{
 };
 pub use table::{CellSnapshot, Row, Snapshot, Source, Table, View, Write, read, read_as};
 pub use token::{NewToken, StoredToken, Token, TokenId};
-pub use version::{VERSION_MAX, VERSION_MIN, check_version};
+pub use version::{VERSION_3, VERSION_MAX, VERSION_MIN, check_version};
 
 use tallykeep_tlog::Salt;
 use tallykeep_types::codec;
@@ -158,6 +158,8 @@ struct Transaction<'a> {
     tokens: &'a mut TokensRecord,
     usage: &'a mut Usage,
     reservations: &'a mut Reservations,
+    /// The newest version that the log may use. Old commands have new effects only from a new version on.
+    version: &'a mut u8,
     random: [u8; RANDOM_BYTES],
     /// The audit shard of the batch's day, and the day, by namespace key. Filled when an entry needs it.
     today: BTreeMap<[u8; 32], (ObjectRef, u32)>,
@@ -348,6 +350,7 @@ impl Machine {
             tokens,
             usage,
             reservations,
+            version,
             random: batch.random,
             today: BTreeMap::new(),
             events: Vec::new(),
@@ -357,8 +360,8 @@ impl Machine {
             outcomes.push(match group.session {
                 NO_SESSION => {
                     let commands = group.commands.iter();
-                    let done = commands
-                        .map(|own| apply_system_command(&mut tx, sessions, keys, version, own));
+                    let done =
+                        commands.map(|own| apply_system_command(&mut tx, sessions, keys, own));
                     GroupOutcome::Done(done.collect::<io::Result<_>>()?)
                 }
                 _ => in_session(&mut tx, sessions, keys, group)?,
@@ -426,7 +429,6 @@ fn apply_system_command(
     tx: &mut Transaction,
     sessions: &mut Sessions,
     keys: &mut Keys,
-    known_version: &mut u8,
     command: &Command,
 ) -> io::Result<Outcome> {
     let steady_ms = tx.steady_ms();
@@ -444,17 +446,7 @@ fn apply_system_command(
         Command::Seed(seed) => settings::seed(tx, seed),
         Command::Configure { settings, revision } => settings::configure(tx, settings, *revision),
         Command::StartClock { at_ms } => clock::set(tx, tx.now_ms().max(*at_ms)),
-        Command::Raise { version } => {
-            if version > known_version {
-                *known_version = *version;
-                tx.rows.put(
-                    Table::Register,
-                    keys::VERSION.to_vec(),
-                    records::VERSION.encode(version),
-                );
-            }
-            Ok(Outcome::Raised { version: *known_version })
-        }
+        Command::Raise { version } => version::raise(tx, *version),
         Command::One(_) | Command::Several { .. } => Ok(Outcome::Refused(Refusal::Misplaced)),
     }
 }

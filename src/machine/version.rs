@@ -10,19 +10,31 @@ use std::io;
 use tallykeep_types::codec;
 
 use super::command::{Batch, Command};
-use super::keys;
+use super::outcome::Outcome;
 use super::records::VERSION;
 use super::table::{Table, View, read_as};
+use super::{Transaction, keys};
 
 /// The log version of a new cluster.
 pub const VERSION_MIN: u8 = 1;
-/// The newest version that this build knows. Version 2 has the same commands as version 1. It exists so that every
-/// cluster and every test goes through an upgrade.
-pub const VERSION_MAX: u8 = 2;
+/// The first version after release 0.1.0, whose versions 1 and 2 have the same commands. It adds metered limits, billing
+/// periods, tenants and the feed.
+pub const VERSION_3: u8 = 3;
+/// The newest version that this build knows.
+pub const VERSION_MAX: u8 = VERSION_3;
 
 /// Reads the newest version that the log may use.
 pub(super) fn load(view: &dyn View) -> io::Result<u8> {
     Ok(read_as(&VERSION, view, Table::Register, keys::VERSION)?.unwrap_or(VERSION_MIN))
+}
+
+/// Allows commands up to `version` from here on.
+pub(super) fn raise(tx: &mut Transaction, version: u8) -> io::Result<Outcome> {
+    if version > *tx.version {
+        *tx.version = version;
+        tx.rows.put(Table::Register, keys::VERSION.to_vec(), VERSION.encode(&version));
+    }
+    Ok(Outcome::Raised { version: *tx.version })
 }
 
 impl Batch {
@@ -65,7 +77,7 @@ fn newer(what: &str, version: u8, max: u8) -> io::Error {
 mod tests {
     use super::*;
     use crate::tests::memory::Memory;
-    use crate::{Group, GroupOutcome, Machine, Outcome, RANDOM_BYTES};
+    use crate::{Group, GroupOutcome, Machine, RANDOM_BYTES};
 
     fn raise(to: u8) -> Batch {
         let group = Group::outside_session(vec![Command::Raise { version: to }]);
