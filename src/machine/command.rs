@@ -513,4 +513,14 @@ pub enum Field {
 impl Field {
     /// All fields, in the order of [`Terms`].
     pub const ALL: [Field; 4] = [Field::Type, Field::Action, Field::UserId, Field::Ip];
+
+    /// The name of the member in an entry, and of the filter.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Field::Type => "type",
+            Field::Action => "action",
+            Field::UserId => "userId",
+            Field::Ip => "ip",
+        }
+    }
 }

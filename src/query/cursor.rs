@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use tallykeep_machine::Field;
 use tallykeep_types::bounds::CURSOR_CHARS_MAX;
 use tallykeep_types::codec::{self, Format};
 use tallykeep_types::error::{Error, Result};
@@ -65,9 +66,17 @@ fn fingerprint(scope: &Scope, filter: &Filter) -> [u8; 8] {
         Scope::Namespace(namespace) => (*namespace, None),
         Scope::Object(object) => (object.namespace, Some(object.id)),
     };
-    *Sha256::digest(codec::encode_as(1, &(place, filter)))
-        .first_chunk()
-        .expect("a digest has 32 bytes")
+    // Version 0.1.0 has at most one text for each of these fields. Such a query keeps the fingerprint that it has there,
+    // so that a client can go from node to node during an upgrade.
+    let plain = [Field::Type, Field::Action, Field::UserId, Field::Ip]
+        .map(|field| filter.texts.get(&field).filter(|texts| texts.len() == 1)?.first());
+    let query = (place, filter.start_ms, filter.end_ms, plain, filter.order);
+    let mut bytes = codec::encode_as(1, &query);
+    if plain.iter().flatten().count() < filter.texts.len() {
+        let texts: Vec<_> = filter.texts.iter().map(|(field, all)| (field.name(), all)).collect();
+        bytes.extend(codec::encode_as(1, &texts));
+    }
+    *Sha256::digest(bytes).first_chunk().expect("a digest has 32 bytes")
 }
 
 fn bad(message: &str) -> Error {
@@ -88,7 +97,7 @@ mod tests {
 
     #[test]
     fn is_for_its_own_query_alone() {
-        let filter = Filter { type_: Some("a".into()), ..Filter::default() };
+        let filter = Filter::default().with(Field::Type, "a");
         let position = Position { day: None, shard: 7, boundary: u64::MAX };
         let text = Cursor::new(&object(None), &filter, position).to_text();
         // By name or by id, it is the same shard.
@@ -97,7 +106,8 @@ mod tests {
 
         let others = [
             (object(None), Filter { order: Order::Asc, ..filter.clone() }),
-            (object(None), Filter { action: Some("a".into()), ..Filter::default() }),
+            (object(None), Filter::default().with(Field::Action, "a")),
+            (object(None), filter.clone().with(Field::Type, "b")),
             (object(None), Filter { start_ms: Some(0), ..filter.clone() }),
             (Scope::Namespace(NamespaceId([1; 8])), filter.clone()),
         ];

@@ -1,6 +1,7 @@
 //! The filter and the scope of a query.
 
 use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use serde::{Deserialize, Serialize};
@@ -54,25 +55,26 @@ impl Order {
 
 /// Selects the entries that match every field that is set. Texts have the form that entries store, which may differ
 /// from what the client sent.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Filter {
     /// Not before this time, in ms since the Unix epoch.
     pub start_ms: Option<u64>,
     /// Not after this time, in ms since the Unix epoch.
     pub end_ms: Option<u64>,
-    /// The entry's `type`.
-    pub type_: Option<String>,
-    /// The entry's `action`.
-    pub action: Option<String>,
-    /// The entry's `userId`.
-    pub user_id: Option<String>,
-    /// The entry's `ip`.
-    pub ip: Option<String>,
+    /// For each of these fields, the entry has one of these texts. An empty set matches no entry.
+    pub texts: BTreeMap<Field, BTreeSet<String>>,
     /// The order of the results.
     pub order: Order,
 }
 
 impl Filter {
+    /// The same filter, with `text` as one more of the texts that `field` may have.
+    #[must_use]
+    pub fn with(mut self, field: Field, text: impl Into<String>) -> Self {
+        self.texts.entry(field).or_default().insert(text.into());
+        self
+    }
+
     /// Refuses a filter with invalid times, wherever it comes from.
     ///
     /// # Errors
@@ -95,12 +97,6 @@ impl Filter {
         Ok(())
     }
 
-    /// The index terms of the filter.
-    pub(super) fn terms(&self) -> Vec<(Field, u64)> {
-        let wanted = Field::ALL.into_iter().zip(self.wanted());
-        wanted.filter_map(|(field, text)| Some((field, term(text?)))).collect()
-    }
-
     /// Whether the run can have an entry in the time range.
     pub(super) fn touches(&self, run: &Run) -> bool {
         self.start_ms.is_none_or(|start| start <= run.last_ms)
@@ -111,16 +107,11 @@ impl Filter {
     ///
     /// The indexes contain hashes, which may collide, so the texts have to be compared too.
     pub(super) fn accepts(&self, body: &[u8]) -> io::Result<bool> {
-        let texts = Texts::read(body)?;
-        let found = [texts.type_, texts.action, texts.user_id, texts.ip];
-        Ok(self.wanted().into_iter().zip(&found).all(|(wanted, found)| {
-            wanted.is_none_or(|wanted| found.as_ref().is_some_and(|found| found.0 == wanted))
-        }))
-    }
-
-    /// The filter's texts, in the order of [`Field`].
-    fn wanted(&self) -> [Option<&str>; 4] {
-        [&self.type_, &self.action, &self.user_id, &self.ip].map(Option::as_deref)
+        let found = Texts::read(body)?;
+        let is_wanted = |(field, wanted): (&Field, &BTreeSet<String>)| {
+            found.get(*field).is_some_and(|text| wanted.contains(text))
+        };
+        Ok(self.texts.iter().all(is_wanted))
     }
 }
 
@@ -130,7 +121,7 @@ impl Filter {
 /// If the body is not that of an entry.
 pub(super) fn terms_of(body: &[u8]) -> io::Result<Terms> {
     let texts = Texts::read(body)?;
-    Ok([texts.type_, texts.action, texts.user_id, texts.ip].map(|text| Some(term(&text?.0))))
+    Ok(Field::ALL.map(|field| texts.get(field).map(term)))
 }
 
 /// The members of an entry that a filter can match.
@@ -150,6 +141,16 @@ impl<'a> Texts<'a> {
     fn read(body: &'a [u8]) -> io::Result<Self> {
         serde_json::from_slice(body)
             .map_err(|error| inconsistent(format!("an entry is not valid JSON: {error}")))
+    }
+
+    fn get(&self, field: Field) -> Option<&str> {
+        let text = match field {
+            Field::Type => &self.type_,
+            Field::Action => &self.action,
+            Field::UserId => &self.user_id,
+            Field::Ip => &self.ip,
+        };
+        text.as_ref().map(|text| &*text.0)
     }
 }
 

@@ -1,26 +1,30 @@
-//! Equality filters: the intersection of index streams.
+//! Equality filters: the intersection of unions of index streams.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 
+use tallykeep_machine::audit::term;
 use tallykeep_machine::{Field, Table, keys};
 use tallykeep_types::bounds::{READ_INDEX_ROWS_MAX, READ_ROWS_FIRST};
 
 use super::span::SequenceRange;
-use super::{Order, Snapshot, inconsistent, scan};
+use super::{Filter, Order, Snapshot, inconsistent, scan};
 
 /// The least number of index rows that a stream reads at once. Used where most rows are skipped.
 const ROWS_MIN: usize = 8;
 
-/// The sequence numbers of a shard that are indexed under all given terms.
+/// The sequence numbers of a shard that are indexed, for each field of a filter, under one of its texts.
 ///
-/// This is a leapfrog join: each stream in turn skips to the furthest sequence number that another one has reached.
-/// Where all streams agree, there is a match. So the rarest term determines how much is read.
+/// This is a leapfrog join: each field in turn skips to the furthest sequence number that another one has reached.
+/// Where all fields agree, there is a match. So the rarest field determines how much is read.
 pub(super) struct Intersection {
     number: u64,
     order: Order,
-    streams: Vec<Stream>,
+    fields: Vec<Union>,
 }
+
+/// The sequence numbers under any of the terms of one field. A stream is removed at its end.
+struct Union(Vec<Stream>);
 
 /// The sequence numbers under one term.
 struct Stream {
@@ -33,15 +37,15 @@ struct Stream {
 }
 
 impl Intersection {
-    /// `terms` must not be empty.
-    pub fn new(number: u64, order: Order, terms: &[(Field, u64)]) -> Self {
-        let streams = terms.iter().map(|&(field, term)| Stream {
-            field,
-            term,
-            ahead: VecDeque::new(),
-            rows: READ_ROWS_FIRST,
-        });
-        Self { number, order, streams: streams.collect() }
+    /// `None` if the filter has no texts.
+    pub fn new(number: u64, filter: &Filter) -> Option<Self> {
+        let union = |(&field, texts): (&Field, &BTreeSet<String>)| {
+            let stream =
+                |term| Stream { field, term, ahead: VecDeque::new(), rows: READ_ROWS_FIRST };
+            Union(texts.iter().map(|text| stream(term(text))).collect())
+        };
+        let fields: Vec<_> = filter.texts.iter().map(union).collect();
+        (!fields.is_empty()).then_some(Self { number, order: filter.order, fields })
     }
 
     /// Returns the next matches, at most `limit`, and removes the searched part from `span`.
@@ -55,12 +59,14 @@ impl Intersection {
         limit: usize,
         looked_at: &mut usize,
     ) -> io::Result<Vec<u64>> {
-        let pause_at = *looked_at + READ_INDEX_ROWS_MAX;
+        // The first read of each stream is extra. Otherwise a search that starts anew in each step might never advance.
+        let streams: usize = self.fields.iter().map(|union| union.0.len()).sum();
+        let pause_at = *looked_at + READ_INDEX_ROWS_MAX + streams * 2 * READ_ROWS_FIRST;
         let mut matches = Vec::new();
         let (mut candidate, mut agreeing) = (None, 0);
-        for turn in (0..self.streams.len()).cycle() {
-            let stream = &mut self.streams[turn];
-            let found = stream.seek(snapshot, self.number, self.order, *span, looked_at)?;
+        for turn in (0..self.fields.len()).cycle() {
+            let union = &mut self.fields[turn];
+            let found = union.seek(snapshot, self.number, self.order, *span, looked_at)?;
             let Some(found) = found else {
                 span.finish(self.order);
                 break;
@@ -70,7 +76,7 @@ impl Intersection {
                 span.resume(self.order, self.order.before(found));
             }
             agreeing += 1;
-            if agreeing == self.streams.len() {
+            if agreeing == self.fields.len() {
                 matches.push(found);
                 span.resume(self.order, self.order.behind(found));
                 (candidate, agreeing) = (None, 0);
@@ -86,8 +92,8 @@ impl Intersection {
     }
 }
 
-impl Stream {
-    /// Returns the stream's first sequence number in `span`. The spans of later calls only shrink.
+impl Union {
+    /// Returns the first sequence number in `span` that any stream has. The spans of later calls only shrink.
     fn seek(
         &mut self,
         snapshot: &dyn Snapshot,
@@ -96,6 +102,28 @@ impl Stream {
         span: SequenceRange,
         looked_at: &mut usize,
     ) -> io::Result<Option<u64>> {
+        for stream in &mut self.0 {
+            stream.seek(snapshot, number, order, span, looked_at)?;
+        }
+        self.0.retain(|stream| !stream.ahead.is_empty());
+        let firsts = self.0.iter().map(|stream| stream.ahead[0]);
+        Ok(match order {
+            Order::Asc => firsts.min(),
+            Order::Desc => firsts.max(),
+        })
+    }
+}
+
+impl Stream {
+    /// Advances until `ahead` begins with the stream's first sequence number in `span`, or is empty if there is none.
+    fn seek(
+        &mut self,
+        snapshot: &dyn Snapshot,
+        number: u64,
+        order: Order,
+        span: SequenceRange,
+        looked_at: &mut usize,
+    ) -> io::Result<()> {
         let mut passed = 0;
         while self.ahead.front().is_some_and(|sequence| !span.contains(*sequence)) {
             self.ahead.pop_front();
@@ -118,6 +146,6 @@ impl Stream {
                 self.ahead.push_back(sequence);
             }
         }
-        Ok(self.ahead.front().copied())
+        Ok(())
     }
 }

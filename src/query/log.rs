@@ -152,7 +152,6 @@ impl Log {
     pub fn naive(&self, day: Option<u32>, filter: &Filter) -> Vec<Vec<u8>> {
         let days = self.rows.table(Table::Day);
         let days = days.map(|(key, _)| u32::from_be_bytes(*key.last_chunk().unwrap()));
-        let wanted = [&filter.type_, &filter.action, &filter.user_id, &filter.ip];
         let mut found = Vec::new();
         for day in days.filter(|of| day.is_none_or(|day| day == *of)) {
             let number = self.shard(day).unwrap().number;
@@ -160,13 +159,11 @@ impl Log {
             for (_, value) in self.rows.scan(Table::Entry, &from, &to, usize::MAX).unwrap() {
                 let entry = EntryRecord::decode(&value).unwrap();
                 let json: serde_json::Value = serde_json::from_slice(entry.body).unwrap();
-                let texts = ["type", "action", "userId", "ip"].map(|name| json[name].as_str());
                 if filter.start_ms.is_none_or(|start| entry.at_ms >= start)
                     && filter.end_ms.is_none_or(|end| entry.at_ms <= end)
-                    && wanted
-                        .iter()
-                        .zip(texts)
-                        .all(|(wanted, text)| wanted.is_none() || wanted.as_deref() == text)
+                    && filter.texts.iter().all(|(field, wanted)| {
+                        wanted.iter().any(|text| json[field.name()] == **text)
+                    })
                 {
                     found.push(entry.body.to_vec());
                 }

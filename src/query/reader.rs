@@ -6,7 +6,7 @@ use std::io;
 use bytes::Bytes;
 
 use tallykeep_machine::audit::EntryRecord;
-use tallykeep_machine::{Field, Shard, Table, keys};
+use tallykeep_machine::{Shard, Table, keys};
 use tallykeep_types::bounds::READ_ROWS_FIRST;
 
 use super::chunk::{Chunk, EntryRow};
@@ -34,7 +34,6 @@ pub(super) struct Reader {
     span: SequenceRange,
     /// The spans to read after it, the next one last. There are any only if the clock was set back.
     later: Vec<SequenceRange>,
-    terms: Vec<(Field, u64)>,
     /// Present if there are equality filters.
     intersection: Option<Intersection>,
     /// Sequence numbers before the span that the intersection has found, in the query's order, and not read yet.
@@ -44,22 +43,17 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    /// Reads the entries of `shard` that are within the filter's times and under all `terms`.
-    pub fn new(
-        snapshot: &dyn Snapshot,
-        shard: &Shard,
-        filter: &Filter,
-        terms: &[(Field, u64)],
-    ) -> io::Result<Self> {
+    /// Reads the entries of `shard` that are within the filter's times.
+    pub fn new(snapshot: &dyn Snapshot, shard: &Shard, filter: &Filter) -> io::Result<Self> {
         let (number, order) = (shard.number, filter.order);
-        let intersection = (!terms.is_empty()).then(|| Intersection::new(number, order, terms));
+        let intersection = Intersection::new(number, filter);
         let mut later = SequenceRange::within(snapshot, shard, filter)?;
         if order == Order::Asc {
             later.reverse();
         }
-        let (span, terms) = (later.pop().unwrap_or_default(), terms.to_vec());
+        let span = later.pop().unwrap_or_default();
         let (found, rows) = (VecDeque::new(), READ_ROWS_FIRST);
-        Ok(Self { number, order, span, later, terms, intersection, found, rows })
+        Ok(Self { number, order, span, later, intersection, found, rows })
     }
 
     /// The boundary that reading has reached.
@@ -88,9 +82,7 @@ impl Reader {
         while self.span.is_empty() && self.found.is_empty() {
             let Some(next) = self.later.pop() else { return Ok(None) };
             self.span = next;
-            if let Some(intersection) = &mut self.intersection {
-                *intersection = Intersection::new(self.number, self.order, &self.terms);
-            }
+            self.intersection = Intersection::new(self.number, filter);
         }
         let rows = self.rows.min(wanted);
         let Some(intersection) = &mut self.intersection else {

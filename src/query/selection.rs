@@ -57,7 +57,7 @@ impl Selection {
     /// # Errors
     /// If the state cannot be read or is damaged.
     pub fn step(&mut self, snapshot: &dyn Snapshot) -> io::Result<Option<Selected>> {
-        let (terms, mut looked_at) = (self.filter.terms(), 0);
+        let mut looked_at = 0;
         for _ in 0..REDACT_LOGS_MAX {
             if self.is_done() || looked_at >= QUERY_ROWS_MAX {
                 break;
@@ -70,7 +70,7 @@ impl Selection {
             let ObjectRecord { name, state, .. } = codec::decode(&row)?;
             let mut matches = None;
             if let ObjectState::Shard(shard) = state {
-                let mut reader = Reader::new(snapshot, &shard, &self.filter, &terms)?;
+                let mut reader = Reader::new(snapshot, &shard, &self.filter)?;
                 if let Some((_, boundary)) = self.begun.filter(|begun| begun.0 == shard.number) {
                     reader.resume(boundary);
                 }

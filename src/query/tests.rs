@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 
+use tallykeep_machine::Field;
 use tallykeep_machine::audit::term;
 use tallykeep_types::bounds::TIME_MS_MAX;
 
@@ -87,28 +88,24 @@ fn logs() -> impl Strategy<Value = Log> {
 }
 
 fn filter() -> impl Strategy<Value = Filter> {
-    let text = |values: &'static [&'static str]| {
-        prop_oneof![2 => Just(None), 1 => prop::sample::select(values).prop_map(Some)]
-            .prop_map(|text| text.map(str::to_owned))
+    let texts = |field: Field, all: &'static [&'static str]| {
+        let some = prop::sample::subsequence(all, 1..=all.len());
+        prop_oneof![2 => Just(Vec::new()), 1 => some].prop_map(move |texts| (field, texts))
     };
-    (
-        prop::option::of(0u64..200),
-        prop::option::of(0u64..200),
-        text(&["a", "b", "none"]),
-        text(&["a", "é\"\\", "rare"]),
-        text(&["u1", "u2"]),
-        text(&["", "::1"]),
-        prop::bool::ANY,
-    )
-        .prop_map(|(start_ms, end_ms, type_, action, user_id, ip, ascending)| Filter {
-            start_ms,
-            end_ms,
-            type_,
-            action,
-            user_id,
-            ip,
-            order: if ascending { Order::Asc } else { Order::Desc },
+    let texts = [
+        texts(Field::Type, &["a", "b", "none"]),
+        texts(Field::Action, &["a", "é\"\\", "rare"]),
+        texts(Field::UserId, &["u1", "u2"]),
+        texts(Field::Ip, &["", "::1"]),
+    ];
+    let time = || prop::option::of(0u64..200);
+    (time(), time(), texts, prop::bool::ANY).prop_map(|(start_ms, end_ms, texts, ascending)| {
+        let order = if ascending { Order::Asc } else { Order::Desc };
+        let filter = Filter { start_ms, end_ms, order, ..Filter::default() };
+        texts.into_iter().fold(filter, |filter, (field, texts)| {
+            texts.into_iter().fold(filter, |filter, text| filter.with(field, text))
         })
+    })
 }
 
 fn budget() -> impl Strategy<Value = Budget> {
@@ -224,8 +221,8 @@ fn entries_of_any_size_are_read_a_few_at_a_time() {
         log.append(0, number, [Some(type_), None, Some(user), None]);
     }
     for order in [Order::Asc, Order::Desc] {
-        for type_ in [None, Some("t".to_owned())] {
-            let filter = Filter { order, type_, ..Filter::default() };
+        let any = Filter { order, ..Filter::default() };
+        for filter in [any.clone(), any.with(Field::Type, "t")] {
             let mut walk = Walk::new(&namespace(), filter.clone());
             let mut all = Vec::new();
             while let Some(chunk) = walk.next_chunk(&log.rows).unwrap() {
@@ -298,7 +295,7 @@ fn an_entry_under_a_colliding_term_is_not_taken_for_a_match() {
     let mut log = Log::default();
     let right = log.append(0, 1, TEXTS);
     log.append_under(0, 2, [Some("other"), None, None, None], [Some(term("t")), None, None, None]);
-    let filter = Filter { type_: Some("t".into()), ..Filter::default() };
+    let filter = Filter::default().with(Field::Type, "t");
     assert_eq!(first_page(&log, &filter, 10).entries, [right]);
 }
 
@@ -315,8 +312,8 @@ fn a_rare_term_is_found_among_many_common_ones() {
         }
     }
     for order in [Order::Asc, Order::Desc] {
-        let (type_, action) = (Some("t".into()), Some("rare".into()));
-        let filter = Filter { type_, action, order, ..Filter::default() };
+        let filter = Filter { order, ..Filter::default() };
+        let filter = filter.with(Field::Type, "t").with(Field::Action, "rare");
         assert_eq!(walked(&log, &namespace(), &filter), expected);
         // The budget is far below the number of rows, but it suffices.
         let budget = Budget { rows: 2_000, ..ALL };
@@ -331,8 +328,7 @@ fn a_rare_term_is_found_among_many_common_ones() {
 fn a_lost_entry_is_an_error_and_never_a_gap() {
     let mut log = days(1, 50);
     log.lose_entry(0, 20);
-    for type_ in [None, Some("t".to_owned())] {
-        let filter = Filter { type_, ..Filter::default() };
+    for filter in [Filter::default(), Filter::default().with(Field::Type, "t")] {
         let error = page(&log.rows, &namespace(), &filter, 100, None, &mut |_| true).unwrap_err();
         assert_eq!(error.kind(), std::io::ErrorKind::InvalidData);
     }

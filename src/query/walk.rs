@@ -2,8 +2,6 @@
 
 use std::io;
 
-use tallykeep_machine::Field;
-
 use super::Snapshot;
 use super::cursor::{Cursor, Position};
 use super::filter::{Filter, Order, Scope};
@@ -14,7 +12,6 @@ use super::shards::Shards;
 /// does not change during the walk.
 pub struct Walk {
     filter: Filter,
-    terms: Vec<(Field, u64)>,
     shards: Shards,
     /// Where to start in the shard of the same day.
     start: Option<Position>,
@@ -39,8 +36,7 @@ impl Walk {
     pub(super) fn starting_at(scope: &Scope, filter: Filter, cursor: Option<&Cursor>) -> Self {
         let start = cursor.map(|cursor| cursor.position);
         let shards = Shards::new(scope, filter.order, start.as_ref());
-        let terms = filter.terms();
-        Self { filter, terms, shards, start, current: None, looked_at: 0 }
+        Self { filter, shards, start, current: None, looked_at: 0 }
     }
 
     /// Returns the next entries, usually about half of [`READ_BYTES_MAX`](crate::bounds::READ_BYTES_MAX). The list may be empty if many
@@ -98,7 +94,7 @@ impl Walk {
             if is_newer && self.filter.order == Order::Desc {
                 continue;
             }
-            let mut reader = Reader::new(snapshot, &shard, &self.filter, &self.terms)?;
+            let mut reader = Reader::new(snapshot, &shard, &self.filter)?;
             if let Some(start) = start.filter(|start| start.shard == shard.number) {
                 reader.resume(start.boundary);
             }

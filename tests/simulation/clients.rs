@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 use tokio::time::sleep;
 
 use tallykeep_machine::limiter::Cell;
-use tallykeep_machine::{IdempotencyKey, Outcome, Refusal, Snapshot, Table, keys, read};
+use tallykeep_machine::{Field, IdempotencyKey, Outcome, Refusal, Snapshot, Table, keys, read};
 use tallykeep_query::{Filter, page};
 use tallykeep_raft::Leadership;
 use tallykeep_types::error::{Error, Kind, Result};
@@ -168,7 +168,7 @@ async fn execute(
             return Ok(Told::Count(count(&*snapshot(world, process).await?, key)?));
         }
         Ask::ReadLog { number } => {
-            let filter = Filter { action: Some(workload::action(number)), ..Filter::default() };
+            let filter = Filter::default().with(Field::Action, workload::action(number));
             let snapshot = snapshot(world, process).await?;
             let found = page(&*snapshot, &workload::all_entries(), &filter, 2, None, &mut |_| true);
             return Ok(Told::Found(!found.map_err(internal)?.entries.is_empty()));

@@ -2,6 +2,7 @@
 
 use std::str::FromStr;
 
+use tallykeep_machine::Field;
 use tallykeep_query::{Filter, Order};
 use tallykeep_types::altered::Name;
 use tallykeep_types::bounded;
@@ -68,7 +69,9 @@ pub(crate) fn parameters(text: &str) -> Result<Parameters> {
     };
     let start_ms = start_ms.map(|value| time("startTime", &value)).transpose()?;
     let end_ms = end_ms.map(|value| time("endTime", &value)).transpose()?;
-    let filter = Filter { start_ms, end_ms, type_, action, user_id, ip, order };
+    let texts = Field::ALL.into_iter().zip([type_, action, user_id, ip]);
+    let texts = texts.filter_map(|(field, text)| Some((field, [text?].into()))).collect();
+    let filter = Filter { start_ms, end_ms, texts, order };
     filter.validate()?;
     Ok(Parameters { format, filter })
 }
@@ -148,24 +151,24 @@ mod tests {
         assert_eq!(format, Format::Csv { escape: false, bom: true });
         assert_eq!((filter.start_ms, filter.end_ms), (Some(1), Some(2)));
         assert!(matches!(filter.order, Order::Asc));
-        assert_eq!(filter.type_.as_deref(), Some("a b"));
-        assert_eq!(filter.action.as_deref(), Some("c+d"));
-        assert_eq!(filter.user_id.as_deref(), Some("é"));
-        assert_eq!(filter.ip.as_deref(), Some("::1"));
+        assert!(filter.texts[&Field::Type].contains("a b"));
+        assert!(filter.texts[&Field::Action].contains("c+d"));
+        assert!(filter.texts[&Field::UserId].contains("é"));
+        assert!(filter.texts[&Field::Ip].contains("::1"));
         let Parameters { format, filter } = parameters("").unwrap();
         assert_eq!(format, Format::Json);
         assert!(matches!(filter.order, Order::Desc));
-        assert!(filter.start_ms.is_none() && filter.type_.is_none());
+        assert!(filter.start_ms.is_none() && filter.texts.is_empty());
     }
 
     #[test]
     fn filters_become_what_entries_texts_have_become() {
         let text = "userId=mallory%0A&ip=M%FCller&type=a%5Cb&action=%7F";
         let Parameters { filter, .. } = parameters(text).unwrap();
-        assert_eq!(filter.user_id.as_deref(), Some(r"mallory\u000a"));
-        assert_eq!(filter.ip.as_deref(), Some("Müller"));
-        assert_eq!(filter.type_.as_deref(), Some(r"a\b"));
-        assert_eq!(filter.action.as_deref(), Some(r"\u007f"));
+        assert!(filter.texts[&Field::UserId].contains(r"mallory\u000a"));
+        assert!(filter.texts[&Field::Ip].contains("Müller"));
+        assert!(filter.texts[&Field::Type].contains(r"a\b"));
+        assert!(filter.texts[&Field::Action].contains(r"\u007f"));
     }
 
     #[test]

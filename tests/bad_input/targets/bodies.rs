@@ -106,17 +106,16 @@ pub fn query(body: &[u8]) -> Verdict {
     filter.validate().expect("what was read is within its bounds");
     assert!(*limit <= QUERY_LIMIT_MAX);
 
-    let written = json!({
+    let mut written = json!({
         "startTime": filter.start_ms,
         "endTime": filter.end_ms,
-        "type": filter.type_,
-        "action": filter.action,
-        "userId": filter.user_id,
-        "ip": filter.ip,
         "order": match filter.order { Order::Asc => "asc", Order::Desc => "desc" },
         "limit": limit,
         "cursor": cursor,
     });
+    for (field, texts) in &filter.texts {
+        written[field.name()] = json!(texts.first());
+    }
     assert_eq!(fuzzing::query(written.to_string().as_bytes()), read);
     cursors::assert_pages(filter, *limit, cursor.as_deref());
     Verdict::Taken

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use tallykeep_machine::audit::{EntryRecord, term};
 use tallykeep_machine::{
-    Batch, Command, Group, Machine, Namespace, NewEntry, ObjectRef, Operation, RANDOM_BYTES,
+    Batch, Command, Field, Group, Machine, Namespace, NewEntry, ObjectRef, Operation, RANDOM_BYTES,
     ShardRef, Table, ledger,
 };
 use tallykeep_memory::Memory;
@@ -76,7 +76,7 @@ impl Log {
     fn naive(&self, day: Option<u32>, filter: &Filter) -> Vec<Bytes> {
         let wanted = self.entries.iter().filter(|(of, kind, _)| {
             day.is_none_or(|day| day == *of)
-                && filter.type_.as_ref().is_none_or(|wanted| wanted == kind)
+                && filter.texts.get(&Field::Type).is_none_or(|wanted| wanted.contains(*kind))
         });
         let mut bodies: Vec<Bytes> = wanted.map(|(_, _, body)| body.clone()).collect();
         if filter.order == Order::Desc {
@@ -129,9 +129,10 @@ pub fn cursor(input: &[u8]) -> Verdict {
         Some(day) => Scope::Object(shard(&LOG.namespace, day)),
         None => Scope::Namespace(LOG.namespace.id()),
     };
+    let kind = TYPES.get(usize::from(what >> 2) % 4);
     let filter = Filter {
         order: if what & 2 == 2 { Order::Asc } else { Order::Desc },
-        type_: TYPES.get(usize::from(what >> 2) % 4).map(|kind| (*kind).to_owned()),
+        texts: kind.map(|kind| (Field::Type, [(*kind).to_owned()].into())).into_iter().collect(),
         ..Filter::default()
     };
     let limit = usize::from(entries % 8) + 1;

@@ -63,14 +63,9 @@ pub fn parameters(text: &[u8]) -> Verdict {
         other => panic!("a format that is not documented: {other}"),
     }
     .to_owned();
-    let texts = [
-        ("type", &filter.type_),
-        ("action", &filter.action),
-        ("userId", &filter.user_id),
-        ("ip", &filter.ip),
-    ];
-    for (name, value) in texts {
-        if let Some(value) = value {
+    for (field, texts) in &filter.texts {
+        let name = field.name();
+        for value in texts {
             write!(again, "&{name}={}", percent_encoded(value)).expect("a String takes it");
         }
     }

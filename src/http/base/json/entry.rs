@@ -337,7 +337,7 @@ mod tests {
             {
                 let query = [b"{\"", name.as_bytes(), b"\":", value, b"}"].concat();
                 let filter = super::super::query(&query).unwrap().filter;
-                let wanted = if name == "ip" { filter.ip } else { filter.user_id };
+                let wanted = filter.texts.into_values().flatten().next();
                 prop_assert_eq!(wanted.as_deref().map(self::term), term);
                 prop_assert_eq!(wanted, kept);
             }

@@ -4,6 +4,7 @@ use serde_json::value::RawValue;
 
 use tallykeep_api as api;
 use tallykeep_api::read_exactly;
+use tallykeep_machine::Field;
 use tallykeep_query::{Filter, Order};
 use tallykeep_types::altered::{Name, Source};
 use tallykeep_types::bounds::QUERY_LIMIT_DEFAULT;
@@ -36,13 +37,19 @@ pub fn query(body: &[u8]) -> Result<QueryBody> {
         }
         value => Ok(value.map(text)),
     };
+    let texts = [
+        (Field::Type, string("type", query.r#type)?),
+        (Field::Action, string("action", query.action)?),
+        (Field::UserId, query.user_id.map(text)),
+        (Field::Ip, query.ip.map(text)),
+    ];
     let filter = Filter {
         start_ms: query.start_time.map(|time| time.get()),
         end_ms: query.end_time.map(|time| time.get()),
-        type_: string("type", query.r#type)?,
-        action: string("action", query.action)?,
-        user_id: query.user_id.map(text),
-        ip: query.ip.map(text),
+        texts: texts
+            .into_iter()
+            .filter_map(|(field, text)| Some((field, [text?].into())))
+            .collect(),
         order: match query.order {
             None | Some(api::Order::Desc) => Order::Desc,
             Some(api::Order::Asc) => Order::Asc,
@@ -70,12 +77,11 @@ mod tests {
         let filter = Filter {
             start_ms: Some(0),
             end_ms: Some(TIME_MS_MAX),
-            type_: Some("wix".into()),
-            action: Some("a".into()),
-            user_id: Some(String::new()),
-            ip: Some("::1".into()),
             order: Order::Asc,
+            ..Filter::default()
         };
+        let filter = filter.with(Field::Type, "wix").with(Field::Action, "a");
+        let filter = filter.with(Field::UserId, "").with(Field::Ip, "::1");
         let cursor = Some("c".to_owned());
         assert_eq!(query(body).unwrap(), QueryBody { filter, limit: 10_000, cursor });
         assert_eq!(query(br#"{"limit":0}"#).unwrap().limit, 0);
@@ -94,10 +100,10 @@ mod tests {
             (long.as_bytes(), &format!("{}...sha256:{M600}", "m".repeat(256))),
         ];
         for (body, kept) in cases {
-            let found = query(body).unwrap().filter.user_id.unwrap();
-            assert_eq!(found, kept);
+            let expected = Filter::default().with(Field::UserId, kept);
+            assert_eq!(query(body).unwrap().filter, expected);
             let again = serde_json::json!({"userId": kept}).to_string();
-            assert_eq!(query(again.as_bytes()).unwrap().filter.user_id.unwrap(), kept);
+            assert_eq!(query(again.as_bytes()).unwrap().filter, expected);
         }
     }
 

@@ -17,7 +17,7 @@ use tallykeep_api::{
 };
 use tallykeep_machine::format::REDACT_ENTRIES_MAX;
 use tallykeep_machine::{
-    Namespace, ObjectRef, Operation, Outcome, Redact, Redacted, Refusal, keys, legal_hold,
+    Field, Namespace, ObjectRef, Operation, Outcome, Redact, Redacted, Refusal, keys, legal_hold,
     redaction,
 };
 use tallykeep_query::bounds::REDACT_LOGS_MAX;
@@ -154,9 +154,11 @@ fn filter(new: &FilteredRedaction) -> Result<Filter> {
         let why = "a redaction needs a filter: type, action, userId, ip, or startTime and endTime";
         return Err(Error::invalid("invalid_field", why));
     }
-    let [type_, action, user_id, ip] =
-        texts.map(|text| text.as_ref().map(|it: &Name| it.to_string()));
-    let filter = Filter { start_ms, end_ms, type_, action, user_id, ip, ..Filter::default() };
+    let texts = Field::ALL.into_iter().zip(texts);
+    let texts = texts.filter_map(|(field, text)| {
+        Some((field, [text.as_ref().map(|it: &Name| it.to_string())?].into()))
+    });
+    let filter = Filter { start_ms, end_ms, texts: texts.collect(), ..Filter::default() };
     filter.validate()?;
     Ok(filter)
 }

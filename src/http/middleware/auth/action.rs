@@ -50,10 +50,7 @@ const RECORDED_PARAMETERS: [&str; 14] = [
 pub(crate) fn filter_details(filter: &Filter) -> Value {
     let times = [("startTime", filter.start_ms), ("endTime", filter.end_ms)];
     let times = times.into_iter().filter_map(|(name, ms)| Some((name, json!(ms?))));
-    let Filter { type_, action, user_id, ip, .. } = filter;
-    let texts = [("type", type_), ("action", action), ("userId", user_id), ("ip", ip)];
-    let texts = texts.into_iter().filter(|(_, text)| text.is_some());
-    times.chain(texts.map(|(name, _)| (name, json!(HIDDEN)))).collect()
+    times.chain(filter.texts.keys().map(|field| (field.name(), json!(HIDDEN)))).collect()
 }
 
 /// The path and the parameters of a request, as they are recorded. That is before the route has checked them.
