@@ -42,8 +42,15 @@ pub fn import(
     import: &Import,
     before: Option<Progress>,
 ) -> io::Result<(Vec<Placed>, Option<Progress>)> {
-    let Machine { mut registers, mut settings, mut tokens, mut usage, mut reservations, .. } =
-        Machine::load(view)?;
+    let Machine {
+        mut registers,
+        mut settings,
+        mut tokens,
+        mut usage,
+        mut reservations,
+        mut version,
+        ..
+    } = Machine::load(view)?;
     registers.steady_ms = registers.steady_ms.max(registers.clock.steady_ms(now_ms));
     let tx = &mut Transaction {
         rows: Overlay::new(view, import.entries.len()),
@@ -52,6 +59,7 @@ pub fn import(
         tokens: &mut tokens,
         usage: &mut usage,
         reservations: &mut reservations,
+        version: &mut version,
         random: [0; RANDOM_BYTES],
         today: BTreeMap::new(),
         events: Vec::new(),
