@@ -4,9 +4,10 @@
 use schemars::JsonSchema;
 use serde_json::{Map, Value, json};
 
-use tallykeep_types::bounded::TimeMs;
+use tallykeep_types::bounded::{Name, TimeMs};
 
-/// An entry for the audit log. The server refuses it only if `type` or `action` is missing, empty or not a string.
+/// An entry for the audit log. The server refuses it only if `type` or `action` is missing, empty or not a string,
+/// or if `tenant` is invalid.
 /// Values that cannot be stored unchanged are changed, and the entry lists the changes in `altered`. The server sets
 /// `id` and `timestamp`, and keeps those of the client as `clientId` and `clientTime`. All other fields are kept.
 #[derive(Debug, JsonSchema)]
@@ -29,6 +30,8 @@ pub struct LogEntry {
     /// Further details. Usually an object.
     #[serde(default)]
     pub details: Value,
+    /// The customer whose entry it is. A token that is bound to a tenant fills it in.
+    pub tenant: Option<Name>,
 }
 
 /// An entry that already has an id and a time, from another log or from an export of this one.
@@ -71,6 +74,9 @@ pub struct Entry {
     /// Further details.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub details: Option<Map<String, Value>>,
+    /// The customer whose entry it is.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
     /// The changes that were necessary to store the entry.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub altered: Vec<Alteration>,

@@ -35,6 +35,10 @@ pub struct Query<'a> {
     #[serde(borrow)]
     #[schemars(with = "Option<Value>")]
     pub ip: Option<&'a RawValue>,
+    /// Only entries of this tenant.
+    #[serde(borrow)]
+    #[schemars(with = "Option<String>")]
+    pub tenant: Option<&'a RawValue>,
     /// The order of the entries. By default the newest is first.
     pub order: Option<Order>,
     /// The maximum number of entries; 100 by default.

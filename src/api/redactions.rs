@@ -65,6 +65,10 @@ pub struct FilteredRedaction {
     #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Name")]
     pub ip: Option<Name>,
+    /// Only entries of this tenant.
+    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Name")]
+    pub tenant: Option<Name>,
     /// The binding whose logs are searched; by default the one that `/log` writes to.
     #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Name")]
@@ -80,7 +84,7 @@ pub struct FilteredRedaction {
     pub dry_run: bool,
 }
 
-fn not_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+pub(crate) fn not_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     from: D,
 ) -> Result<Option<T>, D::Error> {
     T::deserialize(from).map(Some)

@@ -9,6 +9,7 @@ use tallykeep_types::bounds::OBJECT_NAME_BYTES_MAX;
 use tallykeep_types::scopes::Scopes;
 
 use crate::bounds::{TOKEN_PLACES_MAX, TOKEN_REQUESTS_PER_SECOND_MAX, TOKEN_TTL_MS_MAX};
+use crate::redactions::not_null;
 
 /// How long a token is valid, in ms.
 pub type TtlMs = Integer<1, TOKEN_TTL_MS_MAX>;
@@ -35,6 +36,11 @@ pub struct NewToken {
     #[serde(default)]
     #[schemars(length(max = TOKEN_PLACES_MAX), inner(length(min = 1, max = OBJECT_NAME_BYTES_MAX)))]
     pub name_prefixes: Vec<String>,
+    /// Binds the token to this tenant: it only writes and reads the audit entries of that tenant. Only for the scopes
+    /// `log` and `read`.
+    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Name")]
+    pub tenant: Option<Name>,
     /// How long the token is valid, in ms. By default it never expires.
     pub ttl_ms: Option<TtlMs>,
     /// How many requests per second each node accepts with the token. By default there is no limit.
@@ -59,6 +65,9 @@ pub struct Token {
     /// The token is limited to objects whose names have one of these prefixes. If empty, it is
     /// valid for all objects.
     pub name_prefixes: Vec<String>,
+    /// The tenant that the token is bound to, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
     /// When the token was created, in ms since the Unix epoch.
     pub created_time: u64,
     /// When the token expires, in ms since the Unix epoch; null if it never expires.

@@ -20,6 +20,9 @@ pub(super) struct Conditions {
     /// Only entries with this IP address.
     #[arg(long, value_name = "ADDRESS", allow_hyphen_values = true)]
     ip: Option<String>,
+    /// Only entries of this tenant.
+    #[arg(long, value_name = "TENANT", allow_hyphen_values = true)]
+    tenant: Option<String>,
     /// Only entries from this time on.
     ///
     /// The time is a span before now (`1h`, `7d`), a date (UTC), RFC 3339, or ms since the Unix epoch.
@@ -59,6 +62,7 @@ impl Conditions {
             action: self.action.clone(),
             user_id: self.user.clone(),
             ip: self.ip.clone(),
+            tenant: self.tenant.clone(),
             ..Filter::default()
         }
     }

@@ -31,7 +31,8 @@ use crate::bounds::COMMAND_TIMEOUT_MAX;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const PATH: [&str; 2] = ["admin", "redactions"];
 /// The arguments that are only for a redaction by filters.
-const FILTERED: [&str; 8] = ["kind", "action", "user", "ip", "since", "until", "dry_run", "yes"];
+const FILTERED: [&str; 9] =
+    ["kind", "action", "user", "ip", "tenant", "since", "until", "dry_run", "yes"];
 
 /// Arguments of `tallykeep redact`.
 #[derive(Clone, Debug, clap::Args)]
@@ -120,6 +121,7 @@ async fn redact_matching(args: &Args) -> Result<Redactions, Error> {
         action: name(&filter.action)?,
         user_id: name(&filter.user_id)?,
         ip: name(&filter.ip)?,
+        tenant: name(&filter.tenant)?,
         binding: name(&args.binding)?,
         log: name(&args.name)?,
         reason: args.reason.clone(),

@@ -57,6 +57,11 @@ enum Command {
         /// Repeat the option for several prefixes. By default, the token is valid for all names.
         #[arg(long = "name-prefix", value_name = "TEXT")]
         name_prefixes: Vec<String>,
+        /// Bind the token to this tenant: it only writes and reads the audit entries of that tenant.
+        ///
+        /// Only for the scopes log and read.
+        #[arg(long, value_name = "TENANT", conflicts_with = "name_prefixes")]
+        tenant: Option<Name>,
         /// How long the token is valid, such as 12h or 90days.
         ///
         /// By default, it is valid until it is revoked.
@@ -105,6 +110,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
             scopes,
             bindings,
             name_prefixes,
+            tenant,
             expires_in,
             requests_per_second,
             to,
@@ -115,6 +121,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
                 scopes: scopes.fold(Scopes::default(), Scopes::and),
                 bindings,
                 name_prefixes,
+                tenant,
                 ttl_ms: expires_in,
                 requests_per_second,
             };
@@ -234,7 +241,8 @@ fn print_json(value: &impl Serialize) {
 }
 
 fn table(tokens: &[Token]) -> String {
-    let heading = ["ID", "NAME", "SCOPES", "BINDINGS", "NAMES", "CREATED", "EXPIRES", "RATE/S"];
+    let heading =
+        ["ID", "NAME", "SCOPES", "BINDINGS", "NAMES", "TENANT", "CREATED", "EXPIRES", "RATE/S"];
     let mut rows = vec![heading.map(String::from)];
     let any = |texts: Vec<String>| match texts.is_empty() {
         true => "any".to_owned(),
@@ -248,6 +256,7 @@ fn table(tokens: &[Token]) -> String {
             token.scopes.names().collect::<Vec<_>>().join(","),
             any(token.bindings.iter().map(|binding| plain(binding).into_owned()).collect()),
             any(prefixes.collect()),
+            token.tenant.as_deref().map_or("-".to_owned(), |tenant| plain(tenant).into_owned()),
             time(token.created_time),
             token.expires_time.map_or("never".to_owned(), time),
             token.requests_per_second.map_or("-".to_owned(), |rate| rate.to_string()),
@@ -279,12 +288,13 @@ mod tests {
 
     #[test]
     fn tokens_are_shown_without_secrets() {
-        let token = |name: &str, bindings: &[&str], expires_time| Token {
+        let token = |name: &str, bindings: &[&str], expires_time: Option<u64>| Token {
             id: "0011223344556677".to_owned(),
             name: name.to_owned(),
             scopes: Scopes::CHECK.and(Scopes::LOG),
             bindings: bindings.iter().map(|name| (*name).to_owned()).collect(),
             name_prefixes: bindings.iter().map(|_| "wix:".to_owned()).collect(),
+            tenant: expires_time.map(|_| "acme".to_owned()),
             created_time: 1_709_294_400_000,
             expires_time,
             requests_per_second: expires_time.map(|_| 50),
@@ -294,9 +304,9 @@ mod tests {
             token("\u{1b}[2J", &[], Some(1_709_294_401_000)),
         ];
         let shown = table(&tokens);
-        let row = "0011223344556677  ci         check,log  RATE_LIMITER  wix:*  2024-03-01T12:00:00Z  never                 -";
+        let row = "0011223344556677  ci         check,log  RATE_LIMITER  wix:*  -       2024-03-01T12:00:00Z  never                 -";
         assert_eq!(shown.lines().nth(1), Some(row));
-        let row = "0011223344556677  \\u{1b}[2J  check,log  any           any    2024-03-01T12:00:00Z  2024-03-01T12:00:01Z  50";
+        let row = "0011223344556677  \\u{1b}[2J  check,log  any           any    acme    2024-03-01T12:00:00Z  2024-03-01T12:00:01Z  50";
         assert_eq!(shown.lines().nth(2), Some(row));
     }
 

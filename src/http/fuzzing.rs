@@ -1,5 +1,5 @@
 //! Decoders that are private to their crates, for the fuzz targets in `tests/bad_input/targets`, which `fuzz/` and
-//! `tests/bad_input` share. Not part of the interface, and not used elsewhere.
+//! `tests/bad_input` share, and the table of routes for `tests/cluster/tenants.rs`. Not part of the interface.
 
 use axum::http::Method;
 
@@ -10,6 +10,7 @@ use tallykeep_types::error::{Error, Result};
 use crate::base::parameters;
 use crate::bindings::{Bindings, Class};
 use crate::routes::ROUTER;
+use crate::routing::route::Access;
 
 pub use crate::base::json::{LogEntry, PastEntry, QueryBody, entry, imported, query};
 pub use crate::context::idempotency::parse as idempotency_key;
@@ -33,4 +34,13 @@ pub fn object(path: &str, bindings: &Bindings, class: Class) -> Result<ObjectRef
     let (object, binding) = target.object(bindings)?;
     let is_wanted = binding.class == class;
     is_wanted.then_some(object).ok_or_else(|| Error::not_found("an object of another class"))
+}
+
+/// Each method and path of every route, and whether the table opens it to tenants.
+pub fn routes() -> impl Iterator<Item = (Method, String, bool)> {
+    crate::routes::routes().flat_map(|route| {
+        let is_open = route.is_for_tenants || route.access == Access::Open;
+        let paths = route.paths().into_iter();
+        paths.map(move |(path, by)| (route.method.clone(), path, is_open && by.is_none()))
+    })
 }

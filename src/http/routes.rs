@@ -111,16 +111,16 @@ fn table() -> Vec<Entry> {
             .class(RateLimiter).undocumented(),
         post("/kuadrant.service.ratelimit.v1.RateLimitService/Commit", CHECK, envoy::commit)
             .class(RateLimiter).undocumented(),
-        post("/log", LOG, entries::log).on(AuditLogger).idempotent()
+        post("/log", LOG, entries::log).on(AuditLogger).idempotent().for_tenants()
             .doc("log", "Log an entry", |it| operations::logged(it).takes::<api::LogEntry>().answers::<api::Logged>()),
-        post("/log/batch", LOG, batch::log).on(AuditLogger).idempotent()
+        post("/log/batch", LOG, batch::log).on(AuditLogger).idempotent().for_tenants()
             .doc("logBatch", "Log several entries, in order",
                 |it| operations::logged(it).takes::<api::LogBatch<'_>>().answers::<api::LogResults>()),
-        post("/query", READ, entries::query).on(AuditLogger).shows_entries()
+        post("/query", READ, entries::query).on(AuditLogger).shows_entries().for_tenants()
             .doc("query", "Read entries, page by page", |it| it.takes::<api::Query<'_>>().answers::<api::Page>()),
-        get("/export", READ, export::export.layer(export::gzip())).on(AuditLogger).shows_entries()
+        get("/export", READ, export::export.layer(export::gzip())).on(AuditLogger).shows_entries().for_tenants()
             .doc("export", "Export the entries of a period", operations::export),
-        get("/proof", READ, proof::proof).on(AuditLogger).shows_entries()
+        get("/proof", READ, proof::proof).on(AuditLogger).shows_entries().for_tenants()
             .doc("proof", "Prove that the log has an entry", operations::proof),
         get("/do/{object}/tlog/checkpoint", VERIFY, proof::checkpoint).class(AuditLogger)
             .doc("checkpoint", "The size and the root of a log's Merkle tree, signed by the nodes",
@@ -146,7 +146,7 @@ fn table() -> Vec<Entry> {
         get("/ledger/tlog/witnessed", VERIFY, proof::witnessed)
             .doc("ledgerWitnessed", "The ledger's last checkpoint that outside witnesses have cosigned",
                 |it| it.answers_text("text/plain", "A signed note; see docs/guide/evidence.md.").problems(&[404])),
-        get("/ledger/tlog/policy", VERIFY, proof::policy)
+        get("/ledger/tlog/policy", VERIFY, proof::policy).for_tenants()
             .doc("ledgerKeys", "The keys that verify the ledger's checkpoints",
                 |it| it.answers_text("text/plain", "A policy file; see docs/guide/evidence.md.")),
         get("/ledger/tlog/tile/{*tile}", VERIFY, proof::tile).undocumented(),
@@ -154,7 +154,7 @@ fn table() -> Vec<Entry> {
             .doc("healthz", "Liveness", |it| it.answers::<api::Health>()),
         get("/readyz", Open, cluster::readyz)
             .doc("readyz", "Readiness", |it| it.answers::<api::Health>()),
-        get("/openapi.json", AnyToken, openapi::serve).of_node()
+        get("/openapi.json", AnyToken, openapi::serve).of_node().for_tenants()
             .doc("openapi", "This API, as an OpenAPI 3.1 document",
                 |it| it.answers_object("This description.")),
         get("/metrics", METRICS, metrics::metrics).of_node()

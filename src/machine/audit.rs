@@ -19,7 +19,7 @@ use sha2::{Digest, Sha256};
 
 use tallykeep_tlog::{Event, Frontier, SALT_BYTES, Salt};
 
-use super::command::{NewEntry, ShardRef, Terms};
+use super::command::{NewEntry, ShardRef};
 use super::entry::{day_at, id_in};
 use super::keys::{self, Alarm};
 use super::legal_hold::{self, LegalHolds};
@@ -30,6 +30,7 @@ use super::outcome::{Outcome, Refusal, Ticked};
 use super::quota::KEY_BYTES;
 use super::settings::SettingsRecord;
 use super::table::{Overlay, Table, View, damaged, read};
+use super::terms::Terms;
 use super::{Transaction, entry, head, ledger};
 use crate::format::{KEPT_INTERVAL_MS, TICK_READ_ENTRIES, TICK_SHARDS_MAX};
 
@@ -511,7 +512,7 @@ mod tests {
 
     #[test]
     fn an_entry_record_has_the_documented_bytes() {
-        let terms = [Some(1), None, Some(u64::MAX), None];
+        let terms = [Some(1), None, Some(u64::MAX), None, None];
         let record = EntryRecord::new(258, terms, [5; SALT_BYTES], br#"{"id":"a"}"#);
         let value = record.encode();
         assert_eq!(
@@ -546,8 +547,8 @@ mod tests {
         }
         let of_version = |version: u8, rest: &[u8]| [&[version], rest].concat();
         assert!(
-            EntryRecord::decode(&of_version(1, &[16; 100])).is_err(),
-            "there is no fifth field"
+            EntryRecord::decode(&of_version(1, &[32; 100])).is_err(),
+            "there is no sixth field"
         );
         assert!(EntryRecord::decode(&of_version(2, &value[1..])).is_err(), "nor a second version");
     }

@@ -21,6 +21,7 @@ use super::legal_hold::LegalHold;
 use super::object::{NamespaceId, ObjectId, ObjectRef};
 use super::policy::Exception;
 use super::settings::{Seed, Settings};
+use super::terms::{self, Field, Terms};
 use super::token::{Claim, NewToken, TokenId};
 use super::version::{VERSION_3, VERSION_MIN};
 
@@ -196,7 +197,11 @@ impl Operation {
     /// The first version of the log that may contain this operation.
     fn since(&self) -> u8 {
         let needs_version_3 = match self {
-            Self::Erase => false,
+            Self::Log(entry) => entry.terms[Field::Tenant as usize].is_some(),
+            Self::Import(Import { entries, .. }) => {
+                entries.iter().any(|entry| entry.terms[Field::Tenant as usize].is_some())
+            }
+            Self::CreateToken(new) => new.token.tenant().is_some(),
             _ => false,
         };
         if needs_version_3 { VERSION_3 } else { VERSION_MIN }
@@ -445,6 +450,7 @@ pub struct NewEntry {
     /// The shard to append to.
     pub shard: ShardRef,
     /// Hashes for the index: one for each [`Field`] that the entry has.
+    #[serde(with = "terms")]
     pub terms: Terms,
     /// The members that follow `id` and `timestamp` in the entry's JSON object, without braces:
     /// `"type":"api_request","action":"api_call",…`.
@@ -489,38 +495,8 @@ pub struct ImportedEntry {
     /// The entry's time, in ms since the Unix epoch.
     pub at_ms: u64,
     /// See [`NewEntry::terms`].
+    #[serde(with = "terms")]
     pub terms: Terms,
     /// The entry's JSON object, stored unchanged. It begins with the id: `{"id":"…",…`.
     pub body: Bytes,
-}
-
-/// The hash of each [`Field`]'s value, in the order of [`Field`]; see [`super::audit::term`].
-pub type Terms = [Option<u64>; 4];
-
-/// The indexed fields of an entry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Field {
-    /// `type`
-    Type = 0,
-    /// `action`
-    Action = 1,
-    /// `userId`
-    UserId = 2,
-    /// `ip`
-    Ip = 3,
-}
-
-impl Field {
-    /// All fields, in the order of [`Terms`].
-    pub const ALL: [Field; 4] = [Field::Type, Field::Action, Field::UserId, Field::Ip];
-
-    /// The name of the member in an entry, and of the filter.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Field::Type => "type",
-            Field::Action => "action",
-            Field::UserId => "userId",
-            Field::Ip => "ip",
-        }
-    }
 }

@@ -8,11 +8,12 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use super::command::{Import, ImportedEntry, RANDOM_BYTES, Terms};
+use super::command::{Import, ImportedEntry, RANDOM_BYTES};
 use super::entry::{id_in, shard_of};
 use super::object::{Namespace, ObjectState};
 use super::outcome::Placed;
 use super::table::{Overlay, Table, View};
+use super::terms::Terms;
 use super::{Machine, Transaction, audit, import, keys};
 
 /// What the earlier requests of a dry run would have changed, as far as later entries depend on it.

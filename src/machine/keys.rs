@@ -27,8 +27,8 @@
 //! | session | session | 8 |
 //! | answer | session ‖ sequence | 8 + 8 |
 
-use super::command::{Field, Terms};
 use super::object::{NamespaceId, ObjectId, ObjectRef};
+use super::terms::{Field, Terms};
 use super::token::TokenId;
 
 /// The machine's registers.

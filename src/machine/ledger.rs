@@ -35,7 +35,7 @@ pub(super) fn log(tx: &mut Transaction, event: &Event) -> io::Result<u64> {
     let action = members.split('"').nth(7).expect("an event has an action");
     // The part of the number that fits into an id is enough to sort the entries of one millisecond.
     let body = entry::body(tx.id(now_ms, sequence as u32), now_ms, members.as_bytes());
-    let terms = [Some(term(LEDGER)), Some(term(action)), None, None];
+    let terms = [Some(term(LEDGER)), Some(term(action)), None, None, None];
     let entry = EntryRecord::new(now_ms, terms, tx.salt(&body), &body);
     // No client can make a limiter there, because no name has this id.
     audit::add(tx, &mut record, &object, None, entry)?;

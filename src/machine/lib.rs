@@ -49,6 +49,7 @@ pub mod session;
 mod settings;
 pub mod signers;
 mod table;
+mod terms;
 #[cfg(test)]
 mod tests;
 pub mod token;
@@ -62,10 +63,10 @@ use serde::{Deserialize, Serialize};
 
 pub use clock::Clock;
 pub use command::{
-    Batch, Check, CheckAll, CheckLimits, Command, Enroll, Field, Group, IdempotencyKey, Import,
+    Batch, Check, CheckAll, CheckLimits, Command, Enroll, Group, IdempotencyKey, Import,
     ImportedEntry, NO_SESSION, NewEntry, NewPolicy, Operation, RANDOM_BYTES, Redact, Refund,
     RefundScope, Reserve, Reset, SetException, SetLegalHold, SetPolicy, Settle, Settlement,
-    ShardRef, Terms, Witnessed,
+    ShardRef, Witnessed,
 };
 pub use domain::{DomainPolicy, SetDomains};
 pub use entry::{day_at, id_in, named_day, shard_of};
@@ -84,7 +85,8 @@ pub use settings::{
     BindingKeys, FileSettings, KeySettings, Seed, Settings, SettingsRecord, Stated, StatedQuota,
 };
 pub use table::{CellSnapshot, Row, Snapshot, Source, Table, View, Write, read, read_as};
-pub use token::{NewToken, StoredToken, Token, TokenId};
+pub use terms::{Field, Terms};
+pub use token::{NewToken, Purpose, StoredToken, Token, TokenId};
 pub use version::{VERSION_3, VERSION_MAX, VERSION_MIN, check_version};
 
 use tallykeep_tlog::Salt;

@@ -143,7 +143,7 @@ fn replace(
     let id = String::from_utf8_lossy(id_in(entry.body));
     let payload = tallykeep_tlog::payload(&entry.salt, entry.body);
     let body = tallykeep_tlog::redacted(&id, entry.at_ms, ledger, &payload);
-    let terms = [Some(term(REDACTED)), Some(term(REDACTED)), None, None];
+    let terms = [Some(term(REDACTED)), Some(term(REDACTED)), None, None, None];
     for key in keys::index_of(shard.number, index, entry.terms) {
         rows.delete(Table::Index, key);
     }

@@ -45,8 +45,21 @@ pub struct Token {
     /// The SHA-256 of the secret in the form in which clients send it.
     #[serde(with = "serde_bytes")]
     pub sha256: [u8; 32],
-    /// Present if the token lets a machine become a node. Boxed, because every command is as large as the largest.
-    pub join: Option<Box<Join>>,
+    /// Whom the token is for.
+    pub purpose: Purpose,
+}
+
+/// Whom a token is for. The first two variants are encoded like an `Option`, as they are before log version 3. An older
+/// node cannot decode the third, so it never takes a tenant's token for an unrestricted one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Purpose {
+    /// Any client.
+    #[default]
+    General,
+    /// A machine that is to become a node. Boxed, because every command is as large as the largest.
+    Join(Box<Join>),
+    /// This tenant, who can only write and read its own audit entries.
+    Tenant(Box<str>),
 }
 
 /// What a join token is for, and who has used it.
@@ -85,6 +98,14 @@ pub struct Claim {
 }
 
 impl Token {
+    /// The tenant that the token is bound to, if any.
+    pub fn tenant(&self) -> Option<&str> {
+        match &self.purpose {
+            Purpose::Tenant(tenant) => Some(tenant),
+            Purpose::General | Purpose::Join(_) => None,
+        }
+    }
+
     /// Whether the token has expired at `now_ms`.
     pub fn is_expired(&self, now_ms: u64) -> bool {
         self.expires_ms.is_some_and(|expires_ms| expires_ms <= now_ms)
@@ -179,9 +200,12 @@ pub(super) fn claim(tx: &mut Transaction, claim: &Claim) -> io::Result<Outcome> 
     let Some(mut record) = record.filter(|record| !record.token.is_expired(tx.now_ms())) else {
         return Ok(Outcome::Refused(Refusal::TokenUsed));
     };
-    let node = match record.token.join.as_deref_mut() {
-        Some(Join { holder: Some(holder), .. }) if holder.sha256 == claim.sha256 => holder.node,
-        Some(Join { holder: unused @ None, .. }) => {
+    let Purpose::Join(join) = &mut record.token.purpose else {
+        return Ok(Outcome::Refused(Refusal::TokenUsed));
+    };
+    let node = match &mut join.holder {
+        Some(holder) if holder.sha256 == claim.sha256 => holder.node,
+        unused @ None => {
             let new = tx.tokens.node_max.max(claim.known_max).saturating_add(1);
             let node = claim.node.filter(|node| *node <= tx.tokens.node_max).unwrap_or(new);
             *unused = Some(Holder { sha256: claim.sha256, node });
@@ -190,7 +214,7 @@ pub(super) fn claim(tx: &mut Transaction, claim: &Claim) -> io::Result<Outcome> 
             changed(tx, tx.tokens.tokens);
             node
         }
-        _ => return Ok(Outcome::Refused(Refusal::TokenUsed)),
+        Some(_) => return Ok(Outcome::Refused(Refusal::TokenUsed)),
     };
     Ok(Outcome::TokenClaimed { node })
 }

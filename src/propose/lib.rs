@@ -283,12 +283,29 @@ impl Proposer {
         self.quota_warnings.count(self.node.steady_ms())
     }
 
+    /// Whether the log has this version, or is about to get it because all nodes support it.
+    pub fn supports(&self, version: u8) -> bool {
+        self.node.progress().borrow().version >= version
+            || self.node.common_version() >= Some(version)
+    }
+
+    /// Waits for a version that the log is about to get: in a new cluster, or at the end of an upgrade.
+    async fn wait_for_version(&self, version: u8) {
+        if self.node.progress().borrow().version < version && self.supports(version) {
+            let mut progress = self.node.progress();
+            let raised = progress.wait_for(|progress| progress.version >= version);
+            // If it does not come in time, the command is refused.
+            let _ = tokio::time::timeout_at(deadline::current() - ANSWER_MARGIN, raised).await;
+        }
+    }
+
     /// Queues a command and waits for its outcome, until the request's deadline.
     async fn propose(&self, command: Command, needs_room: bool) -> Result<Outcome> {
         self.node.check_quorum()?;
         if needs_room {
             self.node.check_disks()?;
         }
+        self.wait_for_version(command.since()).await;
         check_version(&command, self.node.progress().borrow().version)?;
         let bytes = codec::encoded_len(&command);
         if bytes > COMMAND_BYTES_MAX {

@@ -4,9 +4,10 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::value::RawValue;
 
-use tallykeep_machine::audit::term;
+use tallykeep_machine::audit::{EntryRecord, term};
 use tallykeep_machine::{Field, NamespaceId, ObjectRef, Run, Terms};
 use tallykeep_types::bounds::TIME_MS_MAX;
 use tallykeep_types::error::{Error, Result};
@@ -115,12 +116,14 @@ impl Filter {
     }
 }
 
-/// The terms under which the index must have the entry with this body.
+/// The terms under which the index must have an entry.
 ///
 /// # Errors
 /// If the body is not that of an entry.
-pub(super) fn terms_of(body: &[u8]) -> io::Result<Terms> {
-    let texts = Texts::read(body)?;
+pub(super) fn terms_of(entry: &EntryRecord<'_>) -> io::Result<Terms> {
+    let mut texts = Texts::read(entry.body)?;
+    // The body does not show whether its member `tenant` was taken as one: see `Field::Tenant`.
+    texts.tenant.take_if(|_| entry.terms[Field::Tenant as usize].is_none());
     Ok(Field::ALL.map(|field| texts.get(field).map(term)))
 }
 
@@ -135,6 +138,15 @@ struct Texts<'a> {
     user_id: Option<Text<'a>>,
     #[serde(borrow)]
     ip: Option<Text<'a>>,
+    #[serde(borrow, default, deserialize_with = "if_string")]
+    tenant: Option<Text<'a>>,
+}
+
+/// Reads any value, and returns it if it is a string.
+fn if_string<'de: 'a, 'a, D: Deserializer<'de>>(
+    from: D,
+) -> std::result::Result<Option<Text<'a>>, D::Error> {
+    Ok(serde_json::from_str(<&RawValue>::deserialize(from)?.get()).ok())
 }
 
 impl<'a> Texts<'a> {
@@ -149,6 +161,7 @@ impl<'a> Texts<'a> {
             Field::Action => &self.action,
             Field::UserId => &self.user_id,
             Field::Ip => &self.ip,
+            Field::Tenant => &self.tenant,
         };
         text.as_ref().map(|text| &*text.0)
     }

@@ -37,7 +37,8 @@ impl Log {
 
     /// Appends an entry as the machine does, and returns its body.
     pub fn append(&mut self, day: u32, at_ms: u64, texts: Texts) -> Vec<u8> {
-        self.append_under(day, at_ms, texts, texts.map(|text| text.map(term)))
+        let [type_, action, user_id, ip] = texts.map(|text| text.map(term));
+        self.append_under(day, at_ms, texts, [type_, action, user_id, ip, None])
     }
 
     /// Appends an entry that is indexed under the given terms.

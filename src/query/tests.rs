@@ -294,7 +294,12 @@ fn a_time_range_finds_entries_outside_their_shards_day() {
 fn an_entry_under_a_colliding_term_is_not_taken_for_a_match() {
     let mut log = Log::default();
     let right = log.append(0, 1, TEXTS);
-    log.append_under(0, 2, [Some("other"), None, None, None], [Some(term("t")), None, None, None]);
+    log.append_under(
+        0,
+        2,
+        [Some("other"), None, None, None],
+        [Some(term("t")), None, None, None, None],
+    );
     let filter = Filter::default().with(Field::Type, "t");
     assert_eq!(first_page(&log, &filter, 10).entries, [right]);
 }

@@ -29,6 +29,18 @@ pub struct Found {
     pub salt: Salt,
     /// The entry's JSON object.
     pub text: Vec<u8>,
+    terms: Terms,
+}
+
+impl Found {
+    /// Whether a query for the texts of `filter` finds this entry.
+    ///
+    /// # Errors
+    /// If the entry is damaged.
+    pub fn has_texts_of(&self, filter: &Filter) -> io::Result<bool> {
+        let is_indexed = filter.texts.keys().all(|field| self.terms[*field as usize].is_some());
+        Ok(is_indexed && filter.accepts(&self.text)?)
+    }
 }
 
 /// Returns the entry with this id and this time, in ms since the Unix epoch, if there is one.
@@ -57,8 +69,15 @@ pub fn find(
             let entry = EntryRecord::decode(&value)?;
             if (entry.at_ms, id_in(entry.body)) == wanted {
                 entry.check()?;
-                let (salt, text) = (entry.salt, entry.body.to_vec());
-                return Ok(Some(Found { object, shard: shard.clone(), sequence, salt, text }));
+                let (salt, text, terms) = (entry.salt, entry.body.to_vec(), entry.terms);
+                return Ok(Some(Found {
+                    object,
+                    shard: shard.clone(),
+                    sequence,
+                    salt,
+                    text,
+                    terms,
+                }));
             }
         }
     }
@@ -139,7 +158,7 @@ pub fn verify(
     let leaves = each_checked(snapshot, shard, first, count, |leaf| match leaf {
         Leaf::Expired(leaf) => (leaf_hash(leaf), Ok(Terms::default()), Ok(None)),
         Leaf::Entry(entry) => {
-            (leaf_hash(&entry.leaf()), terms_of(entry.body), redaction::event_of(entry))
+            (leaf_hash(&entry.leaf()), terms_of(entry), redaction::event_of(entry))
         }
     })?;
     let (mut hashes, mut indexed) = (Vec::with_capacity(count), Vec::new());
@@ -342,6 +361,19 @@ mod tests {
                 assert!(find(&log.rows, &scope, at_ms, id).unwrap().is_none());
             }
         }
+    }
+
+    #[test]
+    fn the_index_must_have_a_tenant_only_if_the_entry_was_stored_with_one() {
+        let terms_of = |tenant: &str, term| {
+            let body = format!(r#"{{"id":"a","timestamp":1,"tenant":{tenant}}}"#);
+            let terms = [None, None, None, None, term];
+            terms_of(&EntryRecord::new(1, terms, [3; 16], body.as_bytes())).unwrap()[4]
+        };
+        let acme = Some(tallykeep_machine::audit::term("acme"));
+        assert_eq!(terms_of(r#""acme""#, acme), acme);
+        assert_eq!(terms_of(r#""acme""#, None), None);
+        assert_eq!(terms_of(r#"{"id":7}"#, None), None);
     }
 
     #[test]

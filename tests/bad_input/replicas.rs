@@ -14,9 +14,9 @@ use tallykeep_machine::policy::Exception;
 use tallykeep_machine::{
     Batch, Check, CheckAll, CheckLimits, Command, FileSettings, Group, GroupOutcome, Hits,
     IdempotencyKey, Import, ImportedEntry, KeySettings, Machine, NamespaceId, NewEntry, NewPolicy,
-    NewToken, ObjectId, ObjectRef, Operation, Quota, Quotas, RANDOM_BYTES, Refund, RefundScope,
-    Reserve, Reset, Seed, SetException, SetPolicy, Settings, ShardRef, Stated, Table, Token,
-    TokenId, View,
+    NewToken, ObjectId, ObjectRef, Operation, Purpose, Quota, Quotas, RANDOM_BYTES, Refund,
+    RefundScope, Reserve, Reset, Seed, SetException, SetPolicy, Settings, ShardRef, Stated, Table,
+    Token, TokenId, View,
 };
 use tallykeep_storage::{Snapshots, StateOptions, StateStorage, StateStore};
 use tallykeep_types::calendar::Period;
@@ -131,7 +131,7 @@ fn often() -> BoxedStrategy<Operation> {
         })
     });
     let term = || prop::option::of(prop::sample::select(vec![0, 1, u64::MAX]));
-    let terms = [term(), term(), term(), term()];
+    let terms = [term(), term(), term(), term(), term()];
     let members = prop::collection::vec(any::<u8>(), 0..20);
     let log = (object(), any::<bool>(), 0..2u8, terms, members).prop_map(
         |(object, by_day, key, terms, members)| {
@@ -196,7 +196,7 @@ fn import() -> BoxedStrategy<Operation> {
         1 => prop::collection::vec(any::<u8>(), 0..20).prop_map(Bytes::from),
     ];
     let at_ms = prop_oneof![8 => 0..20u64, 2 => number()];
-    let terms = prop::option::of(Just(1u64)).prop_map(|term| [term, None, None, term]);
+    let terms = prop::option::of(Just(1u64)).prop_map(|term| [term, None, None, term, None]);
     let entry =
         (object(), 0..3u32, at_ms, terms, body).prop_map(|(object, day, at_ms, terms, body)| {
             ImportedEntry { object, day, at_ms, terms, body }
@@ -220,7 +220,7 @@ fn token() -> BoxedStrategy<Operation> {
             expires_ms,
             requests_per_second,
             sha256: [scopes; 32],
-            join: None,
+            purpose: Purpose::General,
         },
     );
     let new = (id(), token).prop_map(|(id, token)| Operation::CreateToken(NewToken { id, token }));

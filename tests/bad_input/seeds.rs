@@ -587,7 +587,7 @@ fn values() -> Vec<Seed> {
     add("shard", 1, encoded(&record(ObjectState::Shard(shard))));
     add("session", 2, encoded(&SessionRecord { node: 1, used_ms: 1_000, answered_below: 7 }));
     add("answer", 3, encoded(&outcomes()));
-    let terms = [Some(1), None, Some(u64::MAX), None];
+    let terms = [Some(1), None, Some(u64::MAX), None, None];
     add("entry", 4, EntryRecord::new(258, terms, [5; 16], br#"{"id":"a"}"#).encode());
     add("short-entry", 4, vec![0; 10]);
     let store = sessions();
@@ -678,7 +678,7 @@ fn log_to(name: &str) -> Operation {
 
 fn entry(shard: ShardRef) -> Operation {
     let members = Bytes::from_static(br#""type":"t","action":"a","details":{}"#);
-    Operation::Log(NewEntry { shard, terms: [Some(1), Some(2), None, None], members })
+    Operation::Log(NewEntry { shard, terms: [Some(1), Some(2), None, None, None], members })
 }
 
 fn import(keep_expired: bool, entries: &[(u64, &str)]) -> Operation {
@@ -686,7 +686,7 @@ fn import(keep_expired: bool, entries: &[(u64, &str)]) -> Operation {
         object: Namespace::new("script-AuditLogger").object("1970-01-01"),
         day: 0,
         at_ms: *at_ms,
-        terms: [Some(1), Some(2), None, None],
+        terms: [Some(1), Some(2), None, None, None],
         body: format!(r#"{{"id":"{id}","timestamp":{at_ms},"type":"t","action":"a"}}"#).into(),
     });
     Operation::Import(Import { keep_expired, entries: entries.collect() })

@@ -18,6 +18,7 @@ export interface AuditFilter {
   action?: string | undefined;
   userId?: string | undefined;
   ip?: string | undefined;
+  tenant?: string | undefined;
   /** `desc`, the default, has the newest entries first. */
   order?: "asc" | "desc" | undefined;
 }

@@ -21,6 +21,8 @@ export interface AuditEntry {
   action: string;
   userId?: string | undefined;
   ip?: string | undefined;
+  /** The customer whose entry it is: 1 to 512 bytes without control characters. */
+  tenant?: string | undefined;
   details?: object | undefined;
   [member: string]: unknown;
 }

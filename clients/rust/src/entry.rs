@@ -35,6 +35,12 @@ impl NewEntry {
         self.member("ip", &ip.into())
     }
 
+    /// The customer whose entry it is. The cluster refuses the entry unless this has 1 to 512 bytes and no
+    /// control characters.
+    pub fn tenant(self, tenant: impl Into<String>) -> Self {
+        self.member("tenant", &tenant.into())
+    }
+
     /// Details that serialize to a JSON object.
     pub fn details(self, details: &impl Serialize) -> Self {
         self.member("details", details)

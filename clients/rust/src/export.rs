@@ -66,6 +66,7 @@ impl Request {
             ("action", filter.action.clone()),
             ("userId", filter.user_id.clone()),
             ("ip", filter.ip.clone()),
+            ("tenant", filter.tenant.clone()),
             ("order", Some(order.to_owned())),
         ])
     }

@@ -37,6 +37,9 @@ pub struct Filter {
     /// The user's IP address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ip: Option<String>,
+    /// The tenant.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
     /// Newest first by default.
     pub order: Order,
 }
@@ -80,6 +83,7 @@ mod tests {
                 action: text("a"),
                 user_id: text("u"),
                 ip: text("1"),
+                tenant: text("n"),
                 order: Order::Asc,
             },
             limit: Some(3),
@@ -87,7 +91,7 @@ mod tests {
         };
         let expected = concat!(
             r#"{"startTime":1,"endTime":2,"type":"t","action":"a","userId":"u","ip":"1","#,
-            r#""order":"asc","limit":3,"cursor":"c"}"#
+            r#""tenant":"n","order":"asc","limit":3,"cursor":"c"}"#
         );
         assert_eq!(json(&whole), expected);
     }

@@ -136,7 +136,8 @@ fn json(text: &[u8]) -> Result<Vec<u8>, String> {
     if value.len() <= IMPORT_ROW_BYTES_MAX {
         return Ok(value.to_owned());
     }
-    let entry = Entry::logged(&source).map_err(|mistake| mistake.to_string())?;
+    let entry = Entry::logged(&source, None).map_err(|mistake| mistake.to_string())?;
+    entry.tenant.map_err(|why| format!("tenant: {why}"))?;
     Ok([b"{", &entry.members[..], b"}"].concat())
 }
 

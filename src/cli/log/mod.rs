@@ -44,6 +44,9 @@ pub struct Args {
     /// The IP address of the user.
     #[arg(long, value_name = "ADDRESS", allow_hyphen_values = true)]
     ip: Option<OsString>,
+    /// The tenant whose entry it is; by default that of the token, if it is bound to one.
+    #[arg(long, value_name = "TENANT", allow_hyphen_values = true)]
+    tenant: Option<OsString>,
     /// More details, as a JSON object, which is stored as it is written.
     #[arg(long, value_name = "JSON", value_parser = OsStringValueParser::new().try_map(details))]
     details: Option<Details>,
@@ -55,7 +58,7 @@ pub struct Args {
     #[arg(
         long,
         value_name = "FILE",
-        conflicts_with_all = ["kind", "action", "user", "ip", "details"]
+        conflicts_with_all = ["kind", "action", "user", "ip", "tenant", "details"]
     )]
     batch: Option<PathBuf>,
     /// Idempotency key, to log the entry only once if you repeat the command.
@@ -93,8 +96,13 @@ fn details(text: OsString) -> Result<Details, String> {
 
 /// The body of `POST /log`.
 fn entry(args: &Args) -> Vec<u8> {
-    let texts =
-        [("type", &args.kind), ("action", &args.action), ("userId", &args.user), ("ip", &args.ip)];
+    let texts = [
+        ("type", &args.kind),
+        ("action", &args.action),
+        ("userId", &args.user),
+        ("ip", &args.ip),
+        ("tenant", &args.tenant),
+    ];
     let texts = texts.into_iter().filter_map(|(name, text)| Some((name, string(text.as_ref()?))));
     let details = args.details.iter().map(|details| ("details", details.0.clone()));
     let members = texts.chain(details);

@@ -335,6 +335,12 @@ pub(crate) fn refused(refusal: Refusal) -> Error {
     }
 }
 
+/// The error for a request about another tenant than `own`, to which its token is bound. It is the same for any other.
+pub(crate) fn other_tenant(own: &str) -> Error {
+    let message = format!("the token is bound to the tenant {own:?}, and allows no other");
+    Error::new(Kind::Forbidden, "tenant_not_allowed", message)
+}
+
 pub(crate) fn token_used() -> Error {
     let message = "this join token has already been used, or is from before a restore: get a new one from `tallykeep members join-token`";
     Error::new(Kind::Conflict, "token_used", message)

@@ -42,8 +42,8 @@ pub(crate) fn parameters(text: &str) -> Result<Parameters> {
         _ => percent_decode(value, name),
     };
     #[rustfmt::skip]
-    let names = ["format", "csvEscape", "csvBom", "order", "startTime", "endTime", "type", "action", "userId", "ip"];
-    let [format, csv_escape, csv_bom, order, start_ms, end_ms, type_, action, user_id, ip] =
+    let names = ["format", "csvEscape", "csvBom", "order", "startTime", "endTime", "type", "action", "userId", "ip", "tenant"];
+    let [format, csv_escape, csv_bom, order, start_ms, end_ms, type_, action, user_id, ip, tenant] =
         decoded(text, names, decode)?;
 
     let escape = match csv_escape.as_deref() {
@@ -69,7 +69,8 @@ pub(crate) fn parameters(text: &str) -> Result<Parameters> {
     };
     let start_ms = start_ms.map(|value| time("startTime", &value)).transpose()?;
     let end_ms = end_ms.map(|value| time("endTime", &value)).transpose()?;
-    let texts = Field::ALL.into_iter().zip([type_, action, user_id, ip]);
+    tenant.as_deref().map_or(Ok(()), |tenant| check_name("tenant", tenant))?;
+    let texts = Field::ALL.into_iter().zip([type_, action, user_id, ip, tenant]);
     let texts = texts.filter_map(|(field, text)| Some((field, [text?].into()))).collect();
     let filter = Filter { start_ms, end_ms, texts, order };
     filter.validate()?;

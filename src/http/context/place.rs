@@ -5,13 +5,15 @@ use std::sync::Arc;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 
-use tallykeep_machine::{Namespace, ObjectRef, ShardRef};
+use tallykeep_machine::{Field, Namespace, ObjectRef, ShardRef, VERSION_3};
+use tallykeep_query::Filter;
 use tallykeep_types::error::{Error, Result};
 
 use super::api::Api;
 use super::idempotency::Scope;
-use crate::base::error::Problem;
-use crate::middleware::auth::NamePrefixes;
+use crate::base::error::{self, Problem};
+use crate::base::json::Tenants;
+use crate::middleware::auth::{BoundTenant, NamePrefixes};
 use crate::routing::target::Target;
 
 /// Where the objects of a request are: the path names one, or they are in the root's binding.
@@ -23,6 +25,8 @@ pub(crate) struct Place {
     pub(crate) endpoint: &'static str,
     /// The names that the request's token allows.
     pub(crate) prefixes: NamePrefixes,
+    /// The tenant that the request's token is bound to.
+    tenant: BoundTenant,
 }
 
 impl FromRequestParts<Arc<Api>> for Place {
@@ -40,7 +44,14 @@ impl FromRequestParts<Arc<Api>> for Place {
             (None, api.bindings.choose(class, target.binding_name()?)?)
         };
         let prefixes = parts.extensions.get().cloned().unwrap_or_default();
-        Ok(Self { namespace: binding.namespace.clone(), object, endpoint: route.path, prefixes })
+        let tenant = parts.extensions.get().cloned().unwrap_or_default();
+        Ok(Self {
+            namespace: binding.namespace.clone(),
+            object,
+            endpoint: route.path,
+            prefixes,
+            tenant,
+        })
     }
 }
 
@@ -90,12 +101,31 @@ impl Place {
         }
     }
 
-    /// The entries to read: those of the path's shard, or of all shards.
-    pub(crate) fn entries(self) -> tallykeep_query::Scope {
-        match self.object {
+    /// The tenants that new entries may have.
+    pub(crate) fn tenants(&self, api: &Api) -> Tenants<'_> {
+        match self.tenant.get() {
+            Some(own) => Tenants::Only(own),
+            None if api.proposer.supports(VERSION_3) => Tenants::Any,
+            None => Tenants::Unsupported,
+        }
+    }
+
+    /// The entries to read: those of the path's shard, or of all shards. If the request's token is bound to a tenant,
+    /// restricts `filter` to that one. So every handler that reads entries goes through here.
+    ///
+    /// # Errors
+    /// `tenant_not_allowed` if the filter asks for another tenant.
+    pub(crate) fn entries(self, filter: &mut Filter) -> Result<tallykeep_query::Scope> {
+        if let Some(own) = self.tenant.get() {
+            let asked = filter.texts.insert(Field::Tenant, [own.to_owned()].into());
+            if asked.iter().flatten().any(|tenant| tenant != own) {
+                return Err(error::other_tenant(own));
+            }
+        }
+        Ok(match self.object {
             Some(object) => tallykeep_query::Scope::Object(object),
             None => tallykeep_query::Scope::Namespace(self.namespace.id()),
-        }
+        })
     }
 
     /// The scope of an `Idempotency-Key`.

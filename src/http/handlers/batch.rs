@@ -120,14 +120,14 @@ pub(crate) async fn log(
     api.guard.record.check_foreign(place.object.as_ref())?;
     let key = header.key(|| place.scope(), &body);
     let mapping = json::Mapping::of_batch(uri.query().unwrap_or_default())?;
-    let shard = place.shard();
+    let (shard, tenants) = (place.shard(), place.tenants(&api));
     let parse = |body: &[u8]| {
         let json::Entries { items, is_batch } = json::entries(mapping.entries_of(body)?)?;
         if is_batch && body.len() > BODY_BYTES_MAX {
             return Err(too_large(BODY_BYTES_MAX));
         }
         let log = |item: &[u8]| {
-            let entry = mapping.entry(item).map(|entry| entry.for_shard(shard.clone()));
+            let entry = mapping.entry(item, tenants).map(|entry| entry.for_shard(shard.clone()));
             // A mapping can make long entries of short events.
             let bytes = entry.as_ref().map_or(0, codec::encoded_len);
             client_budget.memory.grow(bytes.saturating_sub(item.len()))?;

@@ -69,6 +69,11 @@ pub(super) const CODES: &[Code] = &[
         "only the nodes write to the admin audit log, and only tokens for the whole cluster read it",
     ),
     code(403, "scope_missing", "the token does not have the scope that the route needs"),
+    code(
+        403,
+        "tenant_not_allowed",
+        "the token is bound to a tenant, and does not allow this route or another tenant",
+    ),
     code(404, "not_found", "no such route or binding, or the binding is of another class"),
     code(404, "unknown_entry", "there is no such entry, or it has expired"),
     code(404, "unknown_reservation", "there is no such reservation, or it was forgotten"),

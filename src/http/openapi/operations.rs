@@ -77,7 +77,7 @@ fn decided<T: JsonSchema>(operation: Operation<'_>) -> Operation<'_> {
 
 pub(crate) fn logged(operation: Operation<'_>) -> Operation<'_> {
     operation.note(
-        "The parameters `type`, `action`, `userId` and `ip` of the query string are for entries that lack them: a text, \
+        "The parameters `type`, `action`, `userId`, `ip` and `tenant` of the query string are for entries that lack them: a text, \
          or a JSON Pointer to a value in the entry. A batch can also be an array of entries, or an entry on each line \
          (NDJSON). If one of these is invalid, none is logged.",
     )
@@ -105,6 +105,7 @@ pub(crate) fn export(operation: Operation<'_>) -> Operation<'_> {
         .query("action", "Entries of this `action`.", text())
         .query("userId", "Entries of this `userId`, as it was sent or as it is kept.", text())
         .query("ip", "Entries of this `ip`, as it was sent or as it is kept.", text())
+        .query("tenant", "Entries of this `tenant`.", text())
         .answers::<api::Page>()
         .answers_text("application/x-ndjson", "An entry a line.")
         .answers_text("text/csv", "RFC 4180, with a header line.")

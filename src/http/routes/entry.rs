@@ -56,6 +56,7 @@ fn route<H: Handler<T, Arc<Api>>, T: 'static>(
         is_idempotent: false,
         is_of_node: false,
         shows_entries: false,
+        is_for_tenants: false,
     };
     UndocumentedRoute(Entry {
         route,
@@ -103,6 +104,12 @@ impl UndocumentedRoute {
 
     pub(super) fn shows_entries(mut self) -> Self {
         self.0.route.shows_entries = true;
+        self
+    }
+
+    /// Opens the route to tokens that are bound to a tenant. tests/cluster/tenants.rs then needs a request for it.
+    pub(super) fn for_tenants(mut self) -> Self {
+        self.0.route.is_for_tenants = true;
         self
     }
 

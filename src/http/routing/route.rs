@@ -39,6 +39,8 @@ pub(crate) struct Route {
     pub(crate) is_of_node: bool,
     /// Whether the route shows entries of audit logs. With `auth.record_reads`, it is recorded, too.
     pub(crate) shows_entries: bool,
+    /// Whether a token that is bound to a tenant may use the route, at the root. The handler keeps it to its tenant.
+    pub(crate) is_for_tenants: bool,
 }
 
 /// How a path names its object.

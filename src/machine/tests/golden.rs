@@ -565,7 +565,7 @@ impl Runner {
                 object: object.clone(),
                 day: u32::try_from(day)?,
                 at_ms: at_ms.parse()?,
-                terms: [Some(audit::term("imported")), None, None, None],
+                terms: [Some(audit::term("imported")), None, None, None, None],
                 body: format!(r#"{{"id":"{id}"{padding}}}"#).into(),
             });
         }
@@ -911,7 +911,7 @@ impl Runner {
 }
 
 /// The indexed fields, in the order of [`Field::ALL`].
-const FIELDS: [&str; 4] = ["type", "action", "user", "ip"];
+const FIELDS: [&str; 5] = ["type", "action", "user", "ip", "tenant"];
 
 fn batch(at_ms: u64, groups: Vec<Group>) -> Batch {
     Batch { at_ms, random: [0; RANDOM_BYTES], groups }
@@ -968,8 +968,12 @@ fn new_token(name: &str, args: &mut ArgumentConsumer) -> Result<Operation> {
     let token = Token {
         name: name.to_owned(),
         scopes,
-        join: (scopes == Scopes::JOIN)
-            .then(|| Box::new(Join { incarnation: 0, replaces: None, holder: None })),
+        purpose: match scopes {
+            Scopes::JOIN => {
+                Purpose::Join(Box::new(Join { incarnation: 0, replaces: None, holder: None }))
+            }
+            _ => Purpose::General,
+        },
         bindings: some(args.take_key("binding")),
         name_prefixes: some(args.take_key("prefix")),
         expires_ms: number(args, "expires")?,

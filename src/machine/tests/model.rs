@@ -1073,7 +1073,7 @@ impl Model {
         let details = format!(r#"{{"ledger":{ledger},"payload":"{payload}"}}"#);
         let members = format!(r#""type":"redacted","action":"redacted","details":{details}"#);
         *body = format!(r#"{{"id":"{id}","timestamp":{at_ms},{members}}}"#).into();
-        *terms = [Some(term("redacted")), Some(term("redacted")), None, None];
+        *terms = [Some(term("redacted")), Some(term("redacted")), None, None, None];
         Redacted::Now { ledger }
     }
 

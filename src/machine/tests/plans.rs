@@ -253,7 +253,7 @@ fn seldom() -> impl Strategy<Value = PlannedOperation> {
             expires_ms: None,
             requests_per_second: rate,
             sha256: [id; 32],
-            join: None,
+            purpose: Purpose::General,
         };
         PlannedOperation::CreateToken { new: NewToken { id: TokenId([id; 8]), token }, ttl_ms }
     });
@@ -438,7 +438,7 @@ fn import() -> impl Strategy<Value = PlannedOperation> {
 
 fn terms() -> impl Strategy<Value = Terms> {
     let term = || prop::option::of(0..3u64);
-    [term(), term(), term(), term()]
+    [term(), term(), term(), term(), term()]
 }
 
 fn key() -> impl Strategy<Value = PlannedKey> {

@@ -5,30 +5,33 @@ use std::fmt;
 use std::ops::Range;
 
 use super::{Alteration, Changes, Key, Name, Names, Pointer, Source, Writer, cut, json, shorten};
+use crate::bounded;
 use crate::bounds::{BODY_BYTES_MAX, DETAILS_BYTES_MAX, ENTRY_BYTES_MAX};
 
 /// About how many values a huge entry may have to be converted member by member.
 const VALUES_MAX: usize = 100_000;
 
 /// Members with a fixed position: the name that clients use, and the name in the stored entry.
-const KNOWN_MEMBERS: [(&str, &str); 8] = [
+const KNOWN_MEMBERS: [(&str, &str); 9] = [
     ("type", "type"),
     ("action", "action"),
     ("userId", "userId"),
     ("ip", "ip"),
     (DETAILS, DETAILS),
+    (TENANT, TENANT),
     // The server sets these members itself. Values from a client are stored under the second name.
     ("timestamp", "clientTime"),
     ("id", "clientId"),
     (ALTERED, "clientAltered"),
 ];
-/// The members that filters can match.
+/// The members that are stored as a [`Name`].
 const TEXTS: [&str; 4] = ["type", "action", "userId", "ip"];
 /// Members that may be `null`, which means the same as a missing member.
-const OPTIONAL: [&str; 3] = ["userId", "ip", DETAILS];
-/// Members that are not cut if an entry is too long, because they are always short enough.
-const SHORT: [&str; 5] = ["type", "action", "userId", "ip", DETAILS];
+const OPTIONAL: [&str; 4] = ["userId", "ip", DETAILS, TENANT];
+/// Members that are not cut if an entry is too long, because they are short enough. The last one only if it is valid.
+const SHORT: [&str; 6] = ["type", "action", "userId", "ip", DETAILS, TENANT];
 const DETAILS: &str = "details";
+const TENANT: &str = "tenant";
 /// The member that lists the changes.
 const ALTERED: &str = "altered";
 
@@ -37,6 +40,8 @@ const ALTERED: &str = "altered";
 pub struct Entry<'a> {
     /// `type`, `action`, `userId` and `ip`.
     pub texts: [Option<Cow<'a, str>>; 4],
+    /// `tenant`, or what is expected of it: see [`tenant`]. An invalid one is stored like any further member.
+    pub tenant: Result<Option<String>, String>,
     /// All members except `id` and `timestamp`, without braces. If there are changes, the last member is
     /// `"altered":[…]`.
     pub members: Vec<u8>,
@@ -64,12 +69,16 @@ impl fmt::Display for EntryError {
 
 impl<'a> Entry<'a> {
     /// Converts an entry from a client. Members with a fixed position come first. The others follow in their own order. Of
-    /// an entry that is longer than any body of `/log` and has very many values, only `type`, `action`, `userId` and `ip` are members, and all of it
-    /// is one text, which is cut: to convert millions of members would take seconds.
+    /// an entry that is longer than any body of `/log` and has very many values, only `type`, `action`, `userId`, `ip` and `tenant` are members, and all of it
+    /// is one text, which is cut: to convert millions of members would take seconds. An entry without a tenant gets
+    /// `default_tenant`, which must be valid.
     ///
     /// # Errors
     /// See [`EntryError`].
-    pub fn logged(source: &'a Source<'a>) -> Result<Self, EntryError> {
+    pub fn logged(
+        source: &'a Source<'a>,
+        default_tenant: Option<&str>,
+    ) -> Result<Self, EntryError> {
         let mut members = Members::new(source);
         let mut places: [Option<Range<usize>>; KNOWN_MEMBERS.len()] =
             [const { None }; KNOWN_MEMBERS.len()];
@@ -79,7 +88,7 @@ impl<'a> Entry<'a> {
             && text.bytes().filter(|byte| b",[{".contains(byte)).nth(VALUES_MAX).is_some();
         for (name, value) in source.members().map_err(EntryError::Malformed)? {
             let key = Key::read(source, name);
-            if is_huge && !TEXTS.contains(&&*key.text) {
+            if is_huge && !TEXTS.contains(&&*key.text) && key.text != TENANT {
                 continue;
             }
             let place = KNOWN_MEMBERS.iter().position(|(theirs, _)| *theirs == key.text);
@@ -108,6 +117,7 @@ impl<'a> Entry<'a> {
             match value {
                 Some(value) => members.add(Key::named(ours), value)?,
                 None if ours == DETAILS => members.add_no_details(),
+                None if ours == TENANT => members.add_tenant(default_tenant),
                 None => {}
             }
         }
@@ -161,12 +171,13 @@ struct Members<'a> {
     writer: Writer<'a>,
     names: Names<'a>,
     texts: [Option<Cow<'a, str>>; 4],
+    tenant: Result<Option<String>, String>,
 }
 
 impl<'a> Members<'a> {
     fn new(source: &'a Source<'a>) -> Self {
         let (writer, names) = (Writer::new(source), Names::default());
-        Self { source, writer, names, texts: [const { None }; 4] }
+        Self { source, writer, names, texts: [const { None }; 4], tenant: Ok(None) }
     }
 
     /// Adds a member. If its name is already taken, the member gets another name.
@@ -181,6 +192,9 @@ impl<'a> Members<'a> {
         } else if name == DETAILS {
             self.details(value, &place);
         } else {
+            if name == TENANT {
+                self.tenant = tenant(self.source.bytes_of(&self.source.text()[value.clone()]));
+            }
             self.writer.value(value.start, &place);
         }
         Ok(())
@@ -190,6 +204,14 @@ impl<'a> Members<'a> {
         self.writer.out.push(b',');
         self.writer.name(Key::named(DETAILS), &mut self.names, None);
         self.writer.out.extend_from_slice(b"{}");
+    }
+
+    fn add_tenant(&mut self, tenant: Option<&str>) {
+        let Some(tenant) = tenant else { return };
+        self.writer.out.push(b',');
+        self.writer.name(Key::named(TENANT), &mut self.names, None);
+        self.writer.out.extend_from_slice(json(&tenant).as_bytes());
+        self.tenant = Ok(Some(tenant.to_owned()));
     }
 
     /// Adds the member `value` with the beginning of a text.
@@ -247,7 +269,7 @@ impl<'a> Members<'a> {
     }
 
     fn finish(self) -> Result<Entry<'a>, EntryError> {
-        let Self { writer: Writer { out: mut members, mut changes, .. }, texts, .. } = self;
+        let Self { writer: Writer { out: mut members, mut changes, .. }, texts, tenant, .. } = self;
         for (name, text) in TEXTS.into_iter().zip(&texts) {
             if text.is_none() && !OPTIONAL.contains(&name) {
                 return Err(EntryError::Missing(name));
@@ -256,15 +278,27 @@ impl<'a> Members<'a> {
         if members.len() > ENTRY_BYTES_MAX {
             let entry = [b"{", &members[..], b"}"].concat();
             let bytes_max = ENTRY_BYTES_MAX + 2;
-            let entry = shorten(&entry, bytes_max, &SHORT, None, &mut changes);
+            let kept = &SHORT[..SHORT.len() - usize::from(tenant.is_err())];
+            let entry = shorten(&entry, bytes_max, kept, None, &mut changes);
             members = entry[1..entry.len() - 1].to_vec();
         }
         if !changes.is_empty() {
             let list = format!(r#","{ALTERED}":{}"#, changes.into_json());
             members.extend_from_slice(list.as_bytes());
         }
-        Ok(Entry { texts, members })
+        Ok(Entry { texts, tenant, members })
     }
+}
+
+/// Parses the JSON of a tenant; `None` for `null`. A tenant is never altered, because that could make two of them equal.
+///
+/// # Errors
+/// A message that says what is expected, unless it is a string that is a valid [`bounded::Name`].
+pub fn tenant(json: &[u8]) -> Result<Option<String>, String> {
+    let text: Option<String> =
+        serde_json::from_slice(json).map_err(|_| "expected a string of valid Unicode")?;
+    text.as_deref().map_or(Ok(()), bounded::Name::check)?;
+    Ok(text)
 }
 
 /// Whether a value can be a `type` or `action`.

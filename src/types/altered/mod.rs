@@ -6,6 +6,8 @@
 //! - other values: see `writer.rs`;
 //! - values that are too long: see `shorten.rs`.
 //!
+//! A `tenant` is the exception. It decides who may read the entry, so it has to be valid as it is: see [`tenant`].
+//!
 //! Invariants:
 //! - Altering is idempotent. Filters are altered in the same way, so both the original and the stored text find the
 //!   entry. And an exported entry can be imported unchanged.
@@ -25,7 +27,7 @@ use sha2::{Digest, Sha256};
 
 use crate::bounds::{ALTERED_BYTES_MAX, CUT_BYTES};
 
-pub use entry::{Entry, EntryError, is_nonempty_string};
+pub use entry::{Entry, EntryError, is_nonempty_string, tenant};
 pub use name::Name;
 pub use source::{Source, latin1};
 

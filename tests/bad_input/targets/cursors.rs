@@ -50,7 +50,7 @@ static LOG: LazyLock<Log> = LazyLock::new(|| {
         written.push((day, kind));
         let log = Command::One(Operation::Log(NewEntry {
             shard: ShardRef::Object { object: shard(&namespace, day), key: *namespace.key() },
-            terms: [Some(term(kind)), Some(term("act")), None, None],
+            terms: [Some(term(kind)), Some(term("act")), None, None, None],
             members: Bytes::from(format!(r#""type":"{kind}","action":"act","details":{{}}"#)),
         }));
         // Two entries share each millisecond. The session keeps up to 64 unconfirmed answers, enough for all.

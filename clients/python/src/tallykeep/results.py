@@ -128,6 +128,7 @@ class Filters(TypedDict, total=False):
     action: str | None
     user_id: str | None
     ip: str | None
+    tenant: str | None
     order: Literal["desc", "asc"] | None
     """By default ``"desc"``, newest first."""
 

@@ -7,13 +7,15 @@ use tallykeep_machine::{NewEntry, ShardRef, Terms};
 use tallykeep_types::altered::{Entry, EntryError, Source};
 use tallykeep_types::error::{Error, Result};
 
+use crate::base::error;
+
 /// The part of an audit entry that comes from the client, as it is stored, on one line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
-    /// The terms of `type`, `action`, `userId` and `ip`.
+    /// The terms of `type`, `action`, `userId`, `ip` and `tenant`.
     pub terms: Terms,
     /// The members of the entry's JSON object after `id` and `timestamp`, without braces:
-    /// `"type":…,"action":…[,"userId":…][,"ip":…],"details":{…}[,"clientTime":…][,"clientId":…]`,
+    /// `"type":…,"action":…[,"userId":…][,"ip":…],"details":{…}[,"tenant":…][,"clientTime":…][,"clientId":…]`,
     /// then the client's further members in their order and, if something was altered, `"altered":[…]`.
     pub members: Bytes,
 }
@@ -25,20 +27,54 @@ impl LogEntry {
     }
 }
 
+/// Which tenants the entries of a request may have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Tenants<'a> {
+    /// Any, or none. An invalid one is refused.
+    Any,
+    /// The same, but an invalid `tenant` is a member like any other. For entries that their sender cannot change.
+    AnyValid,
+    /// Only this one, which an entry without a tenant gets.
+    Only(&'a str),
+    /// None, because the cluster does not support them yet: `tenant` is a member like any other.
+    Unsupported,
+}
+
+impl Tenants<'_> {
+    /// The terms of an entry in the index.
+    ///
+    /// # Errors
+    /// `invalid_field`, `tenant_not_allowed`.
+    pub(super) fn terms(self, entry: &Entry<'_>) -> Result<Terms> {
+        let tenant = match (self, &entry.tenant) {
+            (Self::Unsupported, _) | (Self::AnyValid, Err(_)) => None,
+            (_, Err(why)) => return Err(Error::invalid("invalid_field", format!("tenant: {why}"))),
+            (Self::Only(own), Ok(tenant)) if tenant.as_deref() != Some(own) => {
+                return Err(error::other_tenant(own));
+            }
+            (_, Ok(tenant)) => tenant.as_deref(),
+        };
+        let [type_, action, user_id, ip] = entry.texts.each_ref().map(Option::as_deref);
+        Ok([type_, action, user_id, ip, tenant].map(|text| text.map(term)))
+    }
+}
+
 /// Parses the body of `/log`.
 ///
 /// # Errors
 /// `malformed_json` if the body is not a JSON object; `invalid_field` if `type` or `action` is not a string, or is
-/// empty. Values that an outsider may have chosen never cause an error: see [`tallykeep_types::altered`].
+/// empty, or if `tenant` is invalid. Values that an outsider may have chosen never cause an error: see
+/// [`tallykeep_types::altered`].
 pub fn entry(body: &[u8]) -> Result<LogEntry> {
-    let source = Source::new(body);
-    let entry = Entry::logged(&source).map_err(refused)?;
-    Ok(LogEntry { terms: terms(&entry), members: entry.members.into() })
+    entry_of(body, Tenants::Any)
 }
 
-/// The terms of an entry in the index.
-pub(super) fn terms(entry: &Entry<'_>) -> Terms {
-    entry.texts.each_ref().map(|text| text.as_deref().map(term))
+/// As [`entry`], with these tenants.
+pub(super) fn entry_of(body: &[u8], tenants: Tenants<'_>) -> Result<LogEntry> {
+    let source = Source::new(body);
+    let own = if let Tenants::Only(own) = tenants { Some(own) } else { None };
+    let entry = Entry::logged(&source, own).map_err(refused)?;
+    Ok(LogEntry { terms: tenants.terms(&entry)?, members: entry.members.into() })
 }
 
 /// The error for an entry that the client's program has built wrongly.
@@ -79,7 +115,7 @@ mod tests {
             r#""type":"wix","action":"a\/b","userId":"","ip":"::1","details":{"n":9007199254740993,"t":"\n \u0007","f":1.0},"clientTime":17.50,"clientId":{"a":1},"z":[1,{"é":2}],"\u0061":null,"err":{"stack":"TypeError\n  at"}"#
         );
         let terms = entry(body.as_bytes()).unwrap().terms;
-        assert_eq!(terms, ["wix", "a/b", "", "::1"].map(|text| Some(term(text))));
+        assert_eq!(terms[..4], ["wix", "a/b", "", "::1"].map(|text| Some(term(text))));
     }
 
     #[test]
@@ -99,7 +135,7 @@ mod tests {
         ] {
             assert_eq!(members(body.as_bytes()), expected);
             let terms = entry(body.as_bytes()).unwrap().terms;
-            assert_eq!(terms, [Some(term("t")), Some(term("a")), None, None]);
+            assert_eq!(terms, [Some(term("t")), Some(term("a")), None, None, None]);
         }
     }
 
@@ -219,6 +255,15 @@ mod tests {
             kept(format!(r#""ip":"x{}""#, "é".repeat(300)))
                 .contains(&format!(r#""x{}...sha256:"#, "é".repeat(127)))
         );
+    }
+
+    #[test]
+    fn a_tenant_survives_when_an_entry_is_cut() {
+        for count in [200_000, 300_000] {
+            let many = r#""":0,"#.repeat(count);
+            let body = format!(r#"{{{many}"type":"t","action":"a","tenant":"acme"}}"#);
+            assert_eq!(read(&body)["tenant"], "acme");
+        }
     }
 
     /// The members of an entry as JSON.

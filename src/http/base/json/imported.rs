@@ -7,21 +7,22 @@ use tallykeep_types::altered::{Entry, Source};
 use tallykeep_types::bounds::{ENTRY_ID_BYTES_MAX, TIME_MS_MAX};
 use tallykeep_types::error::{Error, Result};
 
-use super::entry::{refused, terms};
+use super::entry::{Tenants, refused};
 
 /// An entry that this or another log has exported, as it is stored, on one line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PastEntry {
     /// Its `timestamp`, in ms since the Unix epoch.
     pub at_ms: u64,
-    /// The terms of `type`, `action`, `userId` and `ip`.
+    /// The terms of `type`, `action`, `userId`, `ip` and `tenant`.
     pub terms: Terms,
     /// `{"id":…,"timestamp":…,`, the other members in their order and, if something was altered now or before,
     /// `"altered":[…]`.
     pub body: Bytes,
 }
 
-/// Parses an entry with its `id` and `timestamp`. An entry that this log has exported stays as it is.
+/// Parses an entry with its `id` and `timestamp`. An entry that this log has exported stays as it is. It may be
+/// from before there were tenants, so an invalid `tenant` is no error.
 ///
 /// # Errors
 /// Those of [`super::entry()`]; also `invalid_field` if `id` does not have 1 to [`ENTRY_ID_BYTES_MAX`] letters,
@@ -39,7 +40,7 @@ pub fn imported(body: &[u8]) -> Result<PastEntry> {
     })?;
     let head = format!(r#"{{"id":"{id}","timestamp":{at_ms},"#);
     let body = [head.as_bytes(), &entry.members, b"}"].concat();
-    Ok(PastEntry { at_ms, terms: terms(&entry), body: body.into() })
+    Ok(PastEntry { at_ms, terms: Tenants::AnyValid.terms(&entry)?, body: body.into() })
 }
 
 fn invalid(message: String) -> Error {
@@ -81,7 +82,7 @@ mod tests {
         let entry = imported(spaced.as_bytes()).unwrap();
         assert_eq!(entry.body, r#"{"id":"a","timestamp":5,"ty\u0070e":"t","action":"a"}"#);
         assert_eq!(entry.at_ms, 5);
-        assert_eq!(entry.terms, [Some(term("t")), Some(term("a")), None, None]);
+        assert_eq!(entry.terms, [Some(term("t")), Some(term("a")), None, None, None]);
     }
 
     /// An entry that this log has altered stays as it is. An entry of another log is altered now.

@@ -9,12 +9,12 @@ use serde_json::value::RawValue;
 use tallykeep_types::altered::{Source, is_nonempty_string};
 use tallykeep_types::error::{Error, Result};
 
-use super::entry::{LogEntry, entry};
+use super::entry::{LogEntry, Tenants, entry_of};
 use crate::base::parameters::{check_name, named};
 use crate::bounds::POINTER_STEPS_MAX;
 
 /// The members that an event may lack.
-const MEMBERS: [&str; 4] = ["type", "action", "userId", "ip"];
+const MEMBERS: [&str; 5] = ["type", "action", "userId", "ip", "tenant"];
 /// The value of `type` and `action` if the event has none where the mapping says.
 const UNKNOWN: &str = "\"unknown\"";
 
@@ -22,7 +22,7 @@ const UNKNOWN: &str = "\"unknown\"";
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Mapping {
     /// For each of [`MEMBERS`]: a text or, if it begins with `/`, a JSON Pointer to the value in the event.
-    members: [Option<String>; 4],
+    members: [Option<String>; MEMBERS.len()],
     /// A JSON Pointer to the array of events in the body of a batch.
     entries: Option<String>,
 }
@@ -47,9 +47,9 @@ impl Mapping {
     /// # Errors
     /// As [`Self::of_one`].
     pub(crate) fn of_batch(query: &str) -> Result<Self> {
-        let [type_, action, user_id, ip, entries] =
-            named(query, ["type", "action", "userId", "ip", "entries"])?;
-        let members = [type_, action, user_id, ip];
+        let [type_, action, user_id, ip, tenant, entries] =
+            named(query, ["type", "action", "userId", "ip", "tenant", "entries"])?;
+        let members = [type_, action, user_id, ip, tenant];
         for (name, text) in MEMBERS.into_iter().zip(&members) {
             text.as_deref().map_or(Ok(()), |text| check_name(name, text))?;
         }
@@ -83,13 +83,16 @@ impl Mapping {
     /// Parses an event as an entry. Members that the event has itself are not replaced.
     ///
     /// # Errors
-    /// As [`entry`].
-    pub(crate) fn entry(&self, event: &[u8]) -> Result<LogEntry> {
-        if self.members.iter().all(Option::is_none) {
-            return entry(event);
-        }
+    /// As [`entry_of`].
+    pub(crate) fn entry(&self, event: &[u8], tenants: Tenants<'_>) -> Result<LogEntry> {
+        let tenants = match (&self.members, tenants) {
+            ([None, None, None, None, None], _) => return entry_of(event, tenants),
+            // Other software may mean something else by `tenant`.
+            ([.., None], Tenants::Any) => Tenants::AnyValid,
+            _ => tenants,
+        };
         let source = Source::new(event);
-        let Ok(own) = source.values(MEMBERS) else { return entry(event) };
+        let Ok(own) = source.values(MEMBERS) else { return entry_of(event, tenants) };
         let mut object = event.trim_ascii_end().strip_suffix(b"}").unwrap_or_default().to_vec();
         let mut is_empty = object.trim_ascii() == b"{";
         let rules = MEMBERS.into_iter().zip(&self.members).zip(own);
@@ -117,7 +120,7 @@ impl Mapping {
             object.extend([format!("{comma}\"{name}\":").as_bytes(), &value].concat());
         }
         object.push(b'}');
-        entry(&object)
+        entry_of(&object, tenants)
     }
 }
 
@@ -142,7 +145,8 @@ mod tests {
     use super::*;
 
     fn mapped(query: &str, event: &str) -> String {
-        let entry = Mapping::of_batch(query).unwrap().entry(event.as_bytes()).unwrap();
+        let entry =
+            Mapping::of_batch(query).unwrap().entry(event.as_bytes(), Tenants::Any).unwrap();
         String::from_utf8(entry.members.to_vec()).unwrap()
     }
 
@@ -166,8 +170,10 @@ mod tests {
             mapped("type=t&action=/a~1b/c", r#"{"a/b":{"c":{"d":7}}}"#),
             r#""type":"t","action":"{\"d\":7}","details":{},"a/b":{"c":{"d":7}}"#
         );
-        let latin1 =
-            Mapping::of_batch("type=t&action=/a").unwrap().entry(b"{\"a\":\"\xfc\"}").unwrap();
+        let latin1 = Mapping::of_batch("type=t&action=/a")
+            .unwrap()
+            .entry(b"{\"a\":\"\xfc\"}", Tenants::Any)
+            .unwrap();
         assert!(latin1.members.starts_with("\"type\":\"t\",\"action\":\"ü\"".as_bytes()));
     }
 
@@ -226,7 +232,10 @@ mod tests {
         ] {
             assert!(Mapping::of_batch(query).is_err(), "{query}");
         }
-        assert!(Mapping::of_batch("type=a").unwrap().entry(b"{}").is_err(), "there is no action");
-        assert!(Mapping::of_batch("type=a&action=b").unwrap().entry(b"7").is_err());
+        assert!(
+            Mapping::of_batch("type=a").unwrap().entry(b"{}", Tenants::Any).is_err(),
+            "there is no action"
+        );
+        assert!(Mapping::of_batch("type=a&action=b").unwrap().entry(b"7", Tenants::Any).is_err());
     }
 }

@@ -10,6 +10,7 @@ mod imported;
 mod mapping;
 mod query;
 
+pub(crate) use entry::Tenants;
 pub use entry::{LogEntry, entry};
 pub use imported::{PastEntry, imported};
 pub(crate) use mapping::Mapping;

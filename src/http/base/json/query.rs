@@ -6,7 +6,7 @@ use tallykeep_api as api;
 use tallykeep_api::read_exactly;
 use tallykeep_machine::Field;
 use tallykeep_query::{Filter, Order};
-use tallykeep_types::altered::{Name, Source};
+use tallykeep_types::altered::{self, Name, Source};
 use tallykeep_types::bounds::QUERY_LIMIT_DEFAULT;
 use tallykeep_types::error::{Error, Result};
 
@@ -37,11 +37,16 @@ pub fn query(body: &[u8]) -> Result<QueryBody> {
         }
         value => Ok(value.map(text)),
     };
+    let tenant = |value: &RawValue| {
+        altered::tenant(source.bytes_of(value.get()))
+            .map_err(|why| Error::invalid("invalid_field", format!("tenant: {why}")))
+    };
     let texts = [
         (Field::Type, string("type", query.r#type)?),
         (Field::Action, string("action", query.action)?),
         (Field::UserId, query.user_id.map(text)),
         (Field::Ip, query.ip.map(text)),
+        (Field::Tenant, query.tenant.map_or(Ok(None), tenant)?),
     ];
     let filter = Filter {
         start_ms: query.start_time.map(|time| time.get()),

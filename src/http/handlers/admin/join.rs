@@ -15,7 +15,7 @@ use tallykeep_api::secret;
 use tallykeep_api::{Admission, Candidate, Change, Changed, CreatedJoinToken, JoinToken};
 use tallykeep_api::{Member, NewJoinToken, Place};
 use tallykeep_machine::signers::signers;
-use tallykeep_machine::token::{Claim, Join};
+use tallykeep_machine::token::{Claim, Join, Purpose};
 use tallykeep_machine::{Operation, Outcome, Token};
 use tallykeep_raft::bounds::NODES_MAX;
 use tallykeep_types::error::{Error, Kind, Result};
@@ -56,7 +56,11 @@ pub(crate) async fn create_token(
             name: format!("join-{}", hex::encode(id.0)),
             scopes: Scopes::JOIN,
             expires_ms: Some(expires_time),
-            join: Some(Box::new(Join { incarnation: incarnation(&api), replaces, holder: None })),
+            purpose: Purpose::Join(Box::new(Join {
+                incarnation: incarnation(&api),
+                replaces,
+                holder: None,
+            })),
             ..Token::default()
         };
         what = json!({"name": token.name, "replaces": replaces, "expiresTime": expires_time});

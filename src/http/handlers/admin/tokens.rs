@@ -17,7 +17,9 @@ use tallykeep_api as api;
 use tallykeep_api::bounds::TOKEN_PLACES_MAX;
 use tallykeep_api::secret::{self, Secret};
 use tallykeep_api::{CreatedToken, Deleted, Tokens};
-use tallykeep_machine::{NewToken, Operation, Outcome, StoredToken, Token, TokenId, token};
+use tallykeep_machine::{
+    NewToken, Operation, Outcome, Purpose, StoredToken, Token, TokenId, token,
+};
 use tallykeep_types::bounds::OBJECT_NAME_BYTES_MAX;
 use tallykeep_types::error::{Error, Result};
 use tallykeep_types::scopes::Scopes;
@@ -111,8 +113,15 @@ pub(crate) async fn revoke(State(api): State<Arc<Api>>, uri: Uri) -> Result<Resp
 
 /// The requested token, without its secret.
 fn token(api: &Api, wanted: api::NewToken, now_ms: u64) -> Result<Token> {
-    let api::NewToken { name, scopes, bindings, name_prefixes, ttl_ms, requests_per_second } =
-        wanted;
+    let api::NewToken {
+        name,
+        scopes,
+        bindings,
+        name_prefixes,
+        tenant,
+        ttl_ms,
+        requests_per_second,
+    } = wanted;
     if scopes == Scopes::default() {
         return Err(invalid("scopes must not be empty"));
     }
@@ -137,7 +146,14 @@ fn token(api: &Api, wanted: api::NewToken, now_ms: u64) -> Result<Token> {
         let max = OBJECT_NAME_BYTES_MAX;
         return Err(invalid(format!("a prefix must have 1 to {max} bytes")));
     }
+    let others = Scopes(!Scopes::LOG.and(Scopes::READ).0);
+    if tenant.is_some() && (scopes.has_any_of(others) || !name_prefixes.is_empty()) {
+        return Err(invalid(
+            "a token with a tenant can only have the scopes log and read, and no namePrefixes",
+        ));
+    }
     Ok(Token {
+        purpose: tenant.map_or(Purpose::General, |name| Purpose::Tenant(String::from(name).into())),
         name: name.into(),
         scopes,
         bindings,
@@ -195,6 +211,7 @@ fn check_reach(api: &Api, scopes: Scopes, bindings: &[String], prefixes: &[Strin
 fn view(id: TokenId, token: Token, created_ms: u64) -> api::Token {
     api::Token {
         id: hex::encode(id.0),
+        tenant: token.tenant().map(str::to_owned),
         name: token.name,
         scopes: token.scopes,
         bindings: token.bindings,

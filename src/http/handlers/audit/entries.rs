@@ -49,7 +49,8 @@ pub(crate) async fn log(
     api.guard.record.check_foreign(place.object.as_ref())?;
     let key = header.key(|| place.scope(), &body);
     let mapping = json::Mapping::of_one(uri.query().unwrap_or_default())?;
-    let read = |body: &[u8]| mapping.entry(body);
+    let tenants = place.tenants(&api);
+    let read = |body: &[u8]| mapping.entry(body, tenants);
     let logged = body.parse_entries(client_budget.client, &api.work.long_bodies, read).await?;
     append(&api, key, logged.for_shard(place.shard())).await
 }
@@ -61,9 +62,10 @@ pub(crate) async fn query(
     client_budget: ClientBudget,
     body: Payload,
 ) -> Result<Response, Problem> {
-    let query = body.parse(json::query)?;
+    let mut query = body.parse(json::query)?;
+    let scope = place.entries(&mut query.filter)?;
     let what = filter_details(&query.filter);
-    let page = read(&api, client_budget, place.entries(), query).await;
+    let page = read(&api, client_budget, scope, query).await;
     Ok(with_details(page, what))
 }
 

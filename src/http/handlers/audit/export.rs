@@ -43,8 +43,9 @@ pub(crate) async fn export(
     _: DetectsTruncation,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    let parameters = parameters(uri.query().unwrap_or_default())?;
-    start(&api, &client_budget, place.entries(), parameters).await
+    let mut parameters = parameters(uri.query().unwrap_or_default())?;
+    let scope = place.entries(&mut parameters.filter)?;
+    start(&api, &client_budget, scope, parameters).await
 }
 
 /// `GET /ledger`: the whole ledger, oldest entry first.

@@ -35,7 +35,9 @@ pub(crate) async fn proof(
     client_budget: ClientBudget,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    prove(&api, &client_budget, place.entries(), &uri).await
+    let mut filter = Filter::default();
+    let scope = place.entries(&mut filter)?;
+    prove(&api, &client_budget, scope, filter, &uri).await
 }
 
 /// `GET /ledger/proof`: the same for an event of the ledger.
@@ -44,28 +46,31 @@ pub(crate) async fn ledger_proof(
     client_budget: ClientBudget,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    prove(&api, &client_budget, Scope::Object(ledger::object()), &uri).await
+    prove(&api, &client_budget, Scope::Object(ledger::object()), Filter::default(), &uri).await
 }
 
 async fn prove(
     api: &Api,
     client_budget: &ClientBudget,
     scope: Scope,
+    filter: Filter,
     uri: &Uri,
 ) -> Result<Response, Problem> {
     let [id, at_ms] = named(uri.query().unwrap_or_default(), ["id", "timestamp"])?;
     let id = id.ok_or_else(|| invalid("id is required"))?;
     let at_ms = at_ms.map(|text| time("timestamp", &text)).transpose()?;
-    let found = find(api, client_budget, scope, &id, at_ms).await?;
+    let found = find(api, client_budget, scope, filter, &id, at_ms).await?;
     let proof = api.cosign.prove(found).await?;
     Ok(file(TEXT, proof.to_text().into()))
 }
 
-/// Finds the entry with this id. `at_ms` is its time, in ms since the Unix epoch, if the id does not have it.
+/// Finds the entry with this id. `at_ms` is its time, in ms since the Unix epoch, if the id does not have it. An entry
+/// without the texts of `filter` gets the same error as one that does not exist.
 pub(crate) async fn find(
     api: &Api,
     client_budget: &ClientBudget,
     scope: Scope,
+    filter: Filter,
     id: &str,
     at_ms: Option<u64>,
 ) -> Result<Found> {
@@ -76,7 +81,9 @@ pub(crate) async fn find(
     let find = move |source: &dyn tallykeep_query::Source, _| {
         let snapshot = source.without_cells();
         let found = tree::find(&*snapshot, &scope, at_ms, &id).map_err(Error::unreadable)?;
-        if let Some(found) = found {
+        if let Some(found) = found
+            && found.has_texts_of(&filter).map_err(Error::unreadable)?
+        {
             return Ok(found);
         }
         let filter = Filter { start_ms: Some(at_ms), ..Filter::default() };

@@ -52,7 +52,9 @@ pub(crate) async fn redact(
     let what = json!(&new);
     let redaction = async {
         let at_ms = new.timestamp.map(TimeMs::get);
-        let found = find(&api, &client_budget, Scope::Object(object), &new.id, at_ms).await?;
+        let found =
+            find(&api, &client_budget, Scope::Object(object), Filter::default(), &new.id, at_ms)
+                .await?;
         let entry = RedactedEntry { index: found.sequence, id: new.id.to_string() };
         let ledger = match redact_first(&api, &found.object, vec![entry]).await?[0] {
             Redacted::Now { ledger } | Redacted::Earlier { ledger } => ledger,
@@ -148,10 +150,10 @@ pub(crate) async fn erasure(State(api): State<Arc<Api>>, uri: Uri) -> Result<Res
 }
 
 fn filter(new: &FilteredRedaction) -> Result<Filter> {
-    let texts = [&new.r#type, &new.action, &new.user_id, &new.ip];
+    let texts = [&new.r#type, &new.action, &new.user_id, &new.ip, &new.tenant];
     let (start_ms, end_ms) = (new.start_time.map(TimeMs::get), new.end_time.map(TimeMs::get));
     if texts.iter().all(|text| text.is_none()) && start_ms.and(end_ms).is_none() {
-        let why = "a redaction needs a filter: type, action, userId, ip, or startTime and endTime";
+        let why = "a redaction needs a filter: type, action, userId, ip, tenant, or startTime and endTime";
         return Err(Error::invalid("invalid_field", why));
     }
     let texts = Field::ALL.into_iter().zip(texts);

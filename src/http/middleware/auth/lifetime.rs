@@ -69,14 +69,14 @@ mod tests {
     use tokio::sync::oneshot;
     use tokio::time::timeout;
 
-    use tallykeep_machine::Token;
+    use tallykeep_machine::{Purpose, Token};
     use tallykeep_types::scopes::Scopes;
 
     use super::*;
 
     fn bearer(expires_ms: Option<u64>) -> Bearer {
         let token = Token {
-            join: None,
+            purpose: Purpose::General,
             name: "n".to_owned(),
             scopes: Scopes::READ,
             bindings: Vec::new(),

@@ -1,5 +1,5 @@
-//! Authenticates and authorizes requests by their heads. Only the names of limiters in a body are left to the handlers:
-//! see [`NamePrefixes`].
+//! Authenticates and authorizes requests by their heads. Only the names of limiters and the tenants of entries are
+//! left to the handlers: see [`NamePrefixes`] and [`BoundTenant`].
 //!
 //! With `[auth]` in the configuration, a request needs a token: one of the configuration, or one that is stored in the
 //! cluster ([`tallykeep_machine::token`]) and replicated to this node. The tokens are in memory, so a request costs one hash and
@@ -28,7 +28,7 @@ use axum::http::{HeaderMap, Request};
 use axum::response::Response;
 use tokio::time::sleep;
 
-use tallykeep_machine::{Token, TokenId, token};
+use tallykeep_machine::{Purpose, Token, TokenId, token};
 use tallykeep_propose::Proposer;
 use tallykeep_raft::{Leadership, Node};
 use tallykeep_runtime::deadline;
@@ -88,6 +88,21 @@ impl NamePrefixes {
     /// `name_not_allowed`.
     pub(crate) fn check(&self, name: Option<&str>) -> Result<()> {
         self.0.as_ref().map_or(Ok(()), |bearer| check_name(&bearer.token, name))
+    }
+}
+
+/// The tenant that a request's token is bound to: by default none.
+#[derive(Clone, Default)]
+pub(crate) struct BoundTenant(Option<Arc<Bearer>>);
+
+impl BoundTenant {
+    /// `None` if the token is not bound to a tenant.
+    pub(crate) fn of(bearer: &Arc<Bearer>) -> Option<Self> {
+        bearer.token.tenant().map(|_| Self(Some(bearer.clone())))
+    }
+
+    pub(crate) fn get(&self) -> Option<&str> {
+        self.0.as_ref()?.token.tenant()
     }
 }
 
@@ -159,7 +174,8 @@ impl Guard {
     /// The join token of a request, if it has one.
     pub(crate) fn join_token(&self, headers: &HeaderMap) -> Option<(TokenId, token::Join)> {
         let Found::Stored(bearer) = self.find(headers)? else { return None };
-        Some((TokenId(hex::FromHex::from_hex(&bearer.id).ok()?), *bearer.token.join.as_deref()?))
+        let Purpose::Join(join) = &bearer.token.purpose else { return None };
+        Some((TokenId(hex::FromHex::from_hex(&bearer.id).ok()?), **join))
     }
 
     fn find(&self, headers: &HeaderMap) -> Option<Found> {
@@ -306,8 +322,16 @@ impl Guard {
         Ok(bearer)
     }
 
-    /// Checks that a token has the scope for a route, and allows the binding and the object of the request.
+    /// Checks that a token has the scope for a route, and allows the route, the binding and the object of the request.
     fn check(&self, token: &Token, route: &Route, target: &Target) -> Result<()> {
+        // A tenant names no log: it could find out which ones exist, and use up the quota of objects.
+        if token.tenant().is_some() && (!route.is_for_tenants || target.names_object()) {
+            let message = format!(
+                "the token {:?} is bound to a tenant, and cannot use this route",
+                token.name
+            );
+            return Err(Error::new(Kind::Forbidden, "tenant_not_allowed", message));
+        }
         let Access::Scopes(scopes) = route.access else { return Ok(()) };
         if !token.scopes.has_any_of(scopes) {
             let scopes = scopes.names().collect::<Vec<_>>().join(" or ");
@@ -414,7 +438,7 @@ mod tests {
             expires_ms: None,
             requests_per_second: None,
             sha256: [0; 32],
-            join: None,
+            purpose: Purpose::General,
         }
     }
 

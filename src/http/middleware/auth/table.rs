@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use tallykeep_api::bounds::TOKEN_BYTES_MAX;
 use tallykeep_api::secret;
-use tallykeep_machine::{StoredToken, Token, TokenId};
+use tallykeep_machine::{Purpose, StoredToken, Token, TokenId};
 use tallykeep_types::scopes::Scopes;
 
 use super::pace::Pace;
@@ -90,7 +90,7 @@ impl Table {
     pub(super) fn new(operators: &[[u8; 32]]) -> Self {
         let bearer = |sha256: &[u8; 32]| {
             let token = Token {
-                join: None,
+                purpose: Purpose::General,
                 // The beginning of the hash in the configuration, to tell several operators' tokens apart.
                 name: format!("{}-{}", secret::OPERATOR, hex::encode(&sha256[..4])),
                 scopes: Scopes::ALL,
@@ -195,7 +195,7 @@ mod tests {
 
     fn stored(id: [u8; 8], secret: &Secret, expires_ms: Option<u64>) -> StoredToken {
         let token = Token {
-            join: None,
+            purpose: Purpose::General,
             name: "n".to_owned(),
             scopes: Scopes::CHECK,
             bindings: Vec::new(),
