@@ -38,6 +38,7 @@ mod setup;
 mod status;
 mod support;
 mod tail;
+mod tenants;
 mod tls;
 mod tokens;
 mod trace;
