@@ -6,11 +6,14 @@ source "$(dirname "$0")/../scripts/lib.sh"
 
 program=tools/compare
 [[ " $* " != *" --scale "* ]] || program=tools/compare/scale.py
+[[ " $* " != *" --tenants "* ]] || program=tools/compare/tenants.py
 [[ ! " $* " =~ \ (-h|--help)\  ]] || exec python3 -B "$program" --help
 need_program release
 output=$target/bench
 
-if [ "$program" != tools/compare ]; then
+if [ "$program" = tools/compare/tenants.py ]; then
+  exec python3 -B "$program" "$@" --binary "$TALLYKEEP_BIN" --output "$output"
+elif [ "$program" != tools/compare ]; then
   scripts/cargo.sh build --release --locked --example echo
   exec python3 -B "$program" "$@" --binary "$TALLYKEEP_BIN" --output "$output/scale" --echo "$target/release/examples/echo"
 fi
