@@ -24,6 +24,7 @@ mod redactions;
 pub mod secret;
 mod settings;
 mod tokens;
+mod usage;
 
 pub use batch::{CheckBatch, ImportBatch, Items, LogBatch};
 pub use clock::{Clock, ConfirmClock};
@@ -55,6 +56,7 @@ pub use settings::{
     RetentionMs, Settings, SettingsChange,
 };
 pub use tokens::{CreatedToken, NewToken, RequestsPerSecond, Token, Tokens, TtlMs};
+pub use usage::{UsagePage, UsagePeriod, UsageStatus};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

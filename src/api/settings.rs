@@ -33,6 +33,7 @@ pub const HOW_TO_CONFIRM: &str = " To confirm, ";
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(example = json!({"revision": 3, "retentionMs": 2_592_000_000_u64, "retentionLocked": false,
+    "usageRetentionMs": 34_560_000_000_u64,
     "archiveUrl": "s3://audit-logs/prod", "idempotencyRetentionMs": 86_400_000, "idempotencyAnswersMax": 20_000_000,
     "quotas": {"RATE_LIMITER": {"objectBytesMax": 134_217_728, "objectsMax": null}}}))]
 pub struct Settings {
@@ -40,7 +41,10 @@ pub struct Settings {
     pub revision: u64,
     /// How long audit entries are kept, in ms.
     pub retention_ms: u64,
-    /// Whether the retention can only be lengthened.
+    /// How long usage statements are kept, in ms. Nodes of 0.1.0 leave it out.
+    #[serde(default)]
+    pub usage_retention_ms: Option<u64>,
+    /// Whether the retentions can only be lengthened.
     pub retention_locked: bool,
     /// Where the audit logs are archived; null if there is no archive.
     pub archive_url: Option<String>,
@@ -70,7 +74,10 @@ pub struct SettingsChange {
     /// How long audit entries are kept, in ms. A shorter time needs `confirm`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retention_ms: Option<RetentionMs>,
-    /// Whether the retention can only be lengthened. This cannot be undone, so it needs `confirm`, and so does each later
+    /// How long usage statements are kept, in ms. A shorter time needs `confirm`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub usage_retention_ms: Option<RetentionMs>,
+    /// Whether the retentions can only be lengthened. This cannot be undone, so it needs `confirm`, and so does each later
     /// change of the retention.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retention_locked: Option<bool>,

@@ -30,7 +30,7 @@ use tokio::time::{Instant, sleep};
 use tallykeep_cosign::Cosign;
 use tallykeep_machine::archive::{ArchiveRecord, ArchiveReport, ArchiveStep};
 use tallykeep_machine::signers::signers;
-use tallykeep_machine::{Operation, Outcome, Settings, SettingsRecord, Shard, day_at, ledger};
+use tallykeep_machine::{Cutoffs, Operation, Outcome, Settings, Shard, day_at, ledger};
 use tallykeep_propose::Proposer;
 use tallykeep_query::bounds::DAY_OVER_MS;
 use tallykeep_query::{ArchiveTask, Snapshot, tree};
@@ -238,10 +238,10 @@ impl Archiver {
         let State { snapshot, .. } = State::read(self.node()).await?;
         let state = self.node().state();
         let (clock, steady_ms) = (self.node().progress().borrow().clock, self.node().steady_ms());
-        let cutoff_ms = SettingsRecord::load(state)?.cutoff_ms(clock.confirmed_ms(steady_ms));
+        let cutoffs = Cutoffs::load(state, clock.confirmed_ms(steady_ms))?;
         let (after, now_ms) = (self.position.as_deref(), clock.date_ms(steady_ms));
         run_blocking("archive", || {
-            tallykeep_query::tasks(&*snapshot, state, after, PASS_LOGS_MAX, now_ms, cutoff_ms)
+            tallykeep_query::tasks(&*snapshot, state, after, PASS_LOGS_MAX, now_ms, cutoffs)
         })
     }
 

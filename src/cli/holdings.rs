@@ -41,12 +41,15 @@ impl ClusterLogs {
         let client = endpoints.client(IMPORT_TIMEOUT)?;
         let all: api::Bindings = client.call(&Request::get(["admin", "bindings"])).await?.json()?;
         let mut logs = BTreeMap::new();
-        for binding in all.bindings.iter().filter(|binding| binding.class == "AuditLogger") {
-            let first = Request::get(["admin", "objects"]).parameter("binding", &binding.name);
+        let bindings = all.bindings.iter().filter(|binding| binding.class == "AuditLogger");
+        for binding in
+            bindings.map(|binding| &*binding.name).chain([tallykeep_tlog::usage::BINDING])
+        {
+            let first = Request::get(["admin", "objects"]).parameter("binding", binding);
             let mut next = Some(first.clone());
             while let Some(request) = next {
                 let page: api::Objects = client.call(&request).await?.json()?;
-                logs.extend(page.objects.into_iter().map(|log| (log.id, binding.name.clone())));
+                logs.extend(page.objects.into_iter().map(|log| (log.id, binding.to_owned())));
                 next = page.cursor.map(|cursor| first.clone().parameter("cursor", cursor));
             }
         }

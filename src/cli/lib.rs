@@ -35,6 +35,7 @@ mod target;
 mod terminal;
 mod time;
 mod tokens;
+mod usage;
 pub mod verify;
 
 use std::process::ExitCode;
@@ -67,6 +68,10 @@ pub enum Command {
     Reservation(reservation::Args),
     /// Reset the counts of an identifier.
     Reset(limiter::Reset),
+    /// Show what identifiers have used of metered limits, in the current period and in past ones.
+    ///
+    /// See docs/guide/usage.md.
+    Usage(usage::Args),
     /// Write one or more entries to the audit log.
     Log(log::Args),
     /// Show entries of the audit log.
@@ -140,6 +145,7 @@ async fn execute(command: Command) -> Result<ExitCode, Error> {
         Command::Reserve(args) => limiter::reserve(args).await,
         Command::Reservation(args) => reservation::run(args).await,
         Command::Reset(args) => limiter::reset(args).await,
+        Command::Usage(args) => usage::run(args).await,
         Command::Log(args) => log::run(args).await,
         Command::Query(args) => query::run(args).await,
         Command::Export(args) => export::run(args).await,

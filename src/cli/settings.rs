@@ -46,7 +46,10 @@ struct Set {
     /// How long audit entries are kept, such as `90d` or `7years`.
     #[arg(long, value_name = "SPAN", group = "change")]
     retention: Option<DurationMs<RetentionMs>>,
-    /// Lock the retention: it can only be lengthened from now on. This cannot be undone.
+    /// How long usage statements are kept.
+    #[arg(long, value_name = "SPAN", group = "change")]
+    usage_retention: Option<DurationMs<RetentionMs>>,
+    /// Lock both retentions: they can only be lengthened from now on. This cannot be undone.
     #[arg(long, group = "change")]
     lock_retention: bool,
     /// Where finished days of the audit log are written: `file:///folder`, `s3://bucket/prefix`, or `none`.
@@ -125,6 +128,7 @@ async fn change(client: &Client, set: Set, revision: u64) -> Result<Answer, Erro
     };
     let change = SettingsChange {
         retention_ms: set.retention.map(|span| span.0),
+        usage_retention_ms: set.usage_retention.map(|span| span.0),
         retention_locked: set.lock_retention.then_some(true),
         archive_url: set.archive.map(|url| url.0),
         idempotency_retention_ms: set.idempotency_retention.map(|span| span.0),
@@ -168,6 +172,7 @@ fn table(settings: &Settings) -> String {
         row("idempotency.retention", format_ms(settings.idempotency_retention_ms)),
         row("idempotency.answers_max", settings.idempotency_answers_max.to_string()),
     ];
+    rows.extend(settings.usage_retention_ms.map(|ms| row("usage_retention", format_ms(ms))));
     for (binding, quota) in &settings.quotas {
         rows.push(row(&format!("object_bytes_max of {binding}"), limit(quota.object_bytes_max)));
         rows.push(row(&format!("objects_max of {binding}"), limit(quota.objects_max)));

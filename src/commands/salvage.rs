@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use tallykeep_cli::{ClusterLogs, Endpoints, Error, exit};
-use tallykeep_machine::{BindingKeys, Namespace, ObjectRef, day_at, id_in, named_day};
+use tallykeep_machine::{BindingKeys, Namespace, ObjectRef, day_at, id_in, named_day, usage_log};
 use tallykeep_raft::Salvage;
 use tallykeep_storage::{Quarantine, SalvageReader};
 
@@ -61,6 +61,8 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         let day = log.object.name.as_deref().and_then(named_day);
         // `import` goes by an entry's time, and a client may log to any day.
         let mut is_of_day = true;
+        // Statements have another retention.
+        let is_expired = |at_ms| log.object.namespace != usage_log::NAMESPACE && is_expired(at_ms);
         for part in &log.parts {
             for first in part.sequences.clone().step_by(ENTRIES as usize) {
                 let wanted = first..part.sequences.end.min(first + ENTRIES);
@@ -108,6 +110,10 @@ fn print_loading(file: &Output, object: &ObjectRef, bindings: &BindingKeys, is_o
         .partition(|(name, _)| *name == "/log");
     let (path, title) = (file.path.display().to_string(), object.title());
     print!("{path}: {} entries of the log {title} ", file.entries);
+    if object.namespace == usage_log::NAMESPACE {
+        println!("with usage statements\n  keep this file: only the nodes write to this log");
+        return;
+    }
     let Some((binding, namespace)) = own.first() else {
         println!("of an unknown binding, in the namespace {}", hex::encode(object.namespace.0));
         return;

@@ -1,6 +1,8 @@
 //! Bindings: the names under which clients know namespaces of objects.
 
-use tallykeep_machine::{BindingKeys, Namespace, ObjectRef};
+use std::sync::LazyLock;
+
+use tallykeep_machine::{BindingKeys, Namespace, ObjectRef, usage_log};
 use tallykeep_types::error::{Error, Result};
 
 /// The class of a namespace's objects.
@@ -32,6 +34,14 @@ impl Class {
 
 /// The name of the object that holds the admin audit log.
 pub const RECORD: &str = "tallykeep.system";
+
+/// The usage logs. Every node has this binding, and lists it nowhere.
+static USAGE: LazyLock<Binding> = LazyLock::new(|| Binding {
+    name: usage_log::NAME.to_owned(),
+    class: Class::AuditLogger,
+    unique_key: usage_log::NAME.to_owned(),
+    namespace: Namespace::new(usage_log::NAME),
+});
 
 /// A name for a namespace.
 #[derive(Clone, Debug)]
@@ -84,7 +94,7 @@ impl Bindings {
 
     /// The binding of this name.
     pub fn get(&self, name: &str) -> Option<&Binding> {
-        self.list.iter().find(|binding| binding.name == name)
+        self.list.iter().chain([&*USAGE]).find(|binding| binding.name == name)
     }
 
     /// As [`Self::get`], for a name from a request.

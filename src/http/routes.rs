@@ -25,7 +25,7 @@ use crate::handlers::admin::{
     tokens,
 };
 use crate::handlers::audit::{entries, export, import, legal_holds, proof, redactions};
-use crate::handlers::limits::{check, reserve};
+use crate::handlers::limits::{check, reserve, usage};
 use crate::handlers::{batch, envoy, ui};
 use crate::middleware::request::Answer;
 use crate::openapi::{self, Doc, operations};
@@ -101,6 +101,8 @@ fn table() -> Vec<Entry> {
         post("/reset", CHECK, check::reset).on(RateLimiter).idempotent()
             .doc("reset", "Reset a count", |it| it.takes::<api::Reset>().answers::<api::Done>()
                 .header(200, "X-RateLimit-Existed", "Only at the root: whether there was a count.", "boolean")),
+        get("/usage", READ, usage::usage).class(RateLimiter).checks_names()
+            .doc("usage", "Show what identifiers have used of metered limits, period by period", operations::usage),
         post("/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit", CHECK, envoy::should_rate_limit)
             .class(RateLimiter).undocumented(),
         post("/kuadrant.service.ratelimit.v1.RateLimitService/CheckRateLimit", CHECK, envoy::check)

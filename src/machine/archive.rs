@@ -14,7 +14,7 @@ use tallykeep_tlog::Event;
 
 use super::object::{NamespaceId, ObjectRef, ObjectState, Shard};
 use super::outcome::{self, Outcome, Ticked};
-use super::settings::SettingsRecord;
+use super::settings::Cutoffs;
 use super::table::{Table, View, read};
 use super::{Transaction, audit, keys, ledger, legal_hold};
 use crate::format::EXPIRE_ENTRIES_MAX;
@@ -208,7 +208,7 @@ fn expire(
     alarm_ms: u64,
     until: u64,
 ) -> io::Result<Option<u64>> {
-    let Some(cutoff_ms) = SettingsRecord::load(&tx.rows)?.cutoff_ms(tx.confirmed_ms()) else {
+    let Some(cutoff_ms) = Cutoffs::load(&tx.rows, tx.confirmed_ms())?.of(object.namespace) else {
         return Ok(None);
     };
     let state = |object| Ok::<_, io::Error>(audit::find(&tx.rows, object)?.map(|it| it.state));
@@ -217,7 +217,7 @@ fn expire(
     else {
         return Ok(None);
     };
-    let alarm = keys::alarm(keys::Alarm::Shard, alarm_ms, &keys::object(object));
+    let alarm = keys::shard_alarm(alarm_ms, &keys::object(object));
     let is_due = alarm_ms <= cutoff_ms && tx.rows.get(Table::Alarm, &alarm)?.is_some();
     let is_archived = shard.number == number
         && (shard.first_sequence + 1..=archive.first_unarchived(&shard)).contains(&until)

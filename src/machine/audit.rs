@@ -21,17 +21,16 @@ use tallykeep_tlog::{Event, Frontier, SALT_BYTES, Salt};
 
 use super::command::{NewEntry, ShardRef};
 use super::entry::{day_at, id_in};
-use super::keys::{self, Alarm};
 use super::legal_hold::{self, LegalHolds};
 use super::object::{
     NamespaceId, ObjectRecord, ObjectRef, ObjectState, Run, Shard, TimeRegression,
 };
 use super::outcome::{Outcome, Refusal, Ticked};
 use super::quota::KEY_BYTES;
-use super::settings::SettingsRecord;
+use super::settings::Cutoffs;
 use super::table::{Overlay, Table, View, damaged, read};
 use super::terms::Terms;
-use super::{Transaction, entry, head, ledger};
+use super::{Transaction, entry, head, keys, ledger};
 use crate::format::{KEPT_INTERVAL_MS, TICK_READ_ENTRIES, TICK_SHARDS_MAX};
 
 /// The hash under which a field's value is indexed: the first 8 bytes of its SHA-256.
@@ -237,7 +236,7 @@ pub(super) fn open(
 ) -> io::Result<ObjectRecord> {
     tx.registers.shards += 1;
     let number = tx.registers.shards;
-    let alarm = keys::alarm(Alarm::Shard, first_ms, &keys::object(object));
+    let alarm = keys::shard_alarm(first_ms, &keys::object(object));
     tx.rows.put(Table::Alarm, alarm, Vec::new());
     ledger::opened(tx, number, object)?;
     Ok(record(tx.now_ms(), number, object, first_ms))
@@ -342,10 +341,10 @@ pub(super) fn move_alarm(
     to_ms: u64,
 ) -> io::Result<()> {
     let object = keys::object(object);
-    let alarm = keys::alarm(Alarm::Shard, shard.first_ms, &object);
+    let alarm = keys::shard_alarm(shard.first_ms, &object);
     if rows.get(Table::Alarm, &alarm)?.is_some() {
         rows.delete(Table::Alarm, alarm);
-        rows.put(Table::Alarm, keys::alarm(Alarm::Shard, to_ms, &object), Vec::new());
+        rows.put(Table::Alarm, keys::shard_alarm(to_ms, &object), Vec::new());
     }
     Ok(())
 }
@@ -373,14 +372,18 @@ pub(super) fn tick(tx: &mut Transaction, entries_max: usize, done: &mut Ticked) 
     if tx.settings.archive.is_some() {
         return Ok(());
     }
-    let cutoff_ms = SettingsRecord::load(&tx.rows)?.cutoff_ms(tx.confirmed_ms());
-    let Some(cutoff_ms) = cutoff_ms else { return Ok(()) };
-    let (from, to) = keys::alarms_between(Alarm::Shard, 0, cutoff_ms);
-    let due = tx.rows.scan(Table::Alarm, &from, &to, TICK_SHARDS_MAX)?;
-    done.more |= due.len() == TICK_SHARDS_MAX;
+    let Cutoffs { logs_ms, usage_ms } = Cutoffs::load(&tx.rows, tx.confirmed_ms())?;
+    let mut due = Vec::new();
+    for (of_usage, cutoff_ms) in [(false, logs_ms), (true, usage_ms)] {
+        let Some(cutoff_ms) = cutoff_ms else { continue };
+        let (from, to) = keys::shard_alarms(of_usage, cutoff_ms);
+        let alarms = tx.rows.scan(Table::Alarm, &from, &to, TICK_SHARDS_MAX)?;
+        done.more |= alarms.len() == TICK_SHARDS_MAX;
+        due.extend(alarms.into_iter().map(|(alarm, _)| (alarm, cutoff_ms)));
+    }
     let holds = if due.is_empty() { LegalHolds::new() } else { legal_hold::list(&tx.rows)? };
     let mut budget = entries_max as u64;
-    for (alarm, _) in due {
+    for (alarm, cutoff_ms) in due {
         if budget == 0 {
             break;
         }
@@ -413,7 +416,7 @@ pub(super) fn expire(
     };
     tx.rows.delete(Table::Alarm, alarm.to_vec());
     let set_alarm = |tx: &mut Transaction, at_ms| {
-        tx.rows.put(Table::Alarm, keys::alarm(Alarm::Shard, at_ms, object), Vec::new());
+        tx.rows.put(Table::Alarm, keys::shard_alarm(at_ms, object), Vec::new());
         Ok(Some(at_ms))
     };
     if legal_hold::keeps(holds, shard) {

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use tallykeep_tlog::SALT_BYTES;
 use tallykeep_types::cost::Cost;
-use tallykeep_types::limit::{Limits, OnExpiry};
+use tallykeep_types::limit::{Limit, Limits, OnExpiry};
 
 use super::archive::ArchiveReport;
 use super::domain::SetDomains;
@@ -127,6 +127,15 @@ pub enum Command {
         /// The wall clock of a majority, in ms since the Unix epoch.
         at_ms: u64,
     },
+    /// [`Command::Configure`], with a new retention of the usage logs. Valid only in a session.
+    ConfigureUsage {
+        /// The other settings.
+        settings: Settings,
+        /// The revision that the stored settings must have.
+        revision: u64,
+        /// The age at which entries of the usage logs expire, in ms.
+        retention_ms: u64,
+    },
 }
 
 /// An operation that a client or an operator requests.
@@ -202,6 +211,21 @@ impl Operation {
                 entries.iter().any(|entry| entry.terms[Field::Tenant as usize].is_some())
             }
             Self::CreateToken(new) => new.token.tenant().is_some(),
+            Self::Check(Check { limits, .. })
+            | Self::Charge(Check { limits, .. })
+            | Self::Refund(Refund { scope: RefundScope::Charged(limits), .. }) => {
+                limits.is_for_billing()
+            }
+            Self::CheckAll(CheckAll { checks, .. }) | Self::Hit(Hits { checks, .. }) => {
+                checks.iter().any(|check| check.limits.is_for_billing())
+            }
+            Self::SetPolicy(set) => set.is_for_billing(),
+            Self::SetException(set) => {
+                set.exception.iter().flat_map(Exception::limits).any(Limit::is_for_billing)
+            }
+            Self::SetDomains(set) => {
+                set.policies.iter().any(|new| new.policy.limits.iter().any(Limit::is_for_billing))
+            }
             _ => false,
         };
         if needs_version_3 { VERSION_3 } else { VERSION_MIN }
@@ -214,6 +238,10 @@ impl Command {
         match self {
             // A node that does not support the new version must stop here.
             Self::Raise { version } => *version,
+            Self::ConfigureUsage { .. } => VERSION_3,
+            Self::Seed(seed) if seed.file.policies.iter().any(SetPolicy::is_for_billing) => {
+                VERSION_3
+            }
             _ => self.operations().iter().map(Operation::since).max().unwrap_or(VERSION_MIN),
         }
     }
@@ -276,6 +304,12 @@ pub enum CheckLimits {
     Policy(String),
 }
 
+impl CheckLimits {
+    fn is_for_billing(&self) -> bool {
+        matches!(self, Self::Own(limits) if limits.iter().any(Limit::is_for_billing))
+    }
+}
+
 /// A policy to store or remove.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetPolicy {
@@ -287,6 +321,12 @@ pub struct SetPolicy {
     pub policy: Option<NewPolicy>,
     /// The revision that the stored policy must have, or 0 if there must be none; `None` if that does not matter.
     pub revision: Option<u64>,
+}
+
+impl SetPolicy {
+    fn is_for_billing(&self) -> bool {
+        self.policy.as_ref().is_some_and(|policy| policy.limits.iter().any(Limit::is_for_billing))
+    }
 }
 
 /// The content of a policy.

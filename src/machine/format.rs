@@ -62,6 +62,10 @@ pub const TICK_RESERVATIONS_MAX: usize = 256;
 pub const TOKENS_MAX: u64 = 1000;
 /// The default retention of audit entries: 30 days.
 pub const RETENTION_MS_DEFAULT: u64 = 30 * 24 * 60 * 60 * 1000;
+/// The default retention of the usage logs: 400 days, so that the same month of the last year is there.
+pub const USAGE_RETENTION_MS_DEFAULT: u64 = 400 * 24 * 60 * 60 * 1000;
+/// Identifiers whose statements a tick writes, without doublings.
+pub const TICK_METERS_MAX: usize = 64;
 /// The greatest difference between the cluster's clock and the wall clocks that is removed without an operator, and the
 /// longest gap that needs no confirmation.
 pub const CLOCK_ERROR_MS_MAX: u64 = 15 * 60 * 1000;

@@ -45,6 +45,11 @@ pub(super) fn hit(tx: &mut Transaction, hits: &Hits) -> io::Result<Outcome> {
             Err(refusal) => return Ok(Outcome::CheckRefused { position, refusal }),
         }
     }
+    for (check, _) in
+        checks.iter().zip(&decisions).filter(|(_, one)| is_counted && one.would_refuse)
+    {
+        limiter::meter_hit(tx, check)?;
+    }
     let mut uncounted = None;
     if *is_charged && !is_counted {
         for (position, check) in (0..).zip(checks) {

@@ -3,7 +3,7 @@
 //!
 //! | table | key | bytes |
 //! |---|---|---|
-//! | register | `"machine"`, `"version"`, `"settings"`, `"archive"`, `"holds"`, `"keys"`, `"policies"`, `"reservations"`, `"signers"`, `"tokens"`, `"usage"`, `"witnesses"` | 4 to 12 |
+//! | register | `"machine"`, `"version"`, `"settings"`, `"archive"`, `"holds"`, `"keys"`, `"meters"`, `"policies"`, `"reservations"`, `"signers"`, `"tokens"`, `"usage"`, `"witnesses"` | 4 to 12 |
 //! | register (policy) | `"policy"` ‖ namespace ‖ type | 6 + 8 + n |
 //! | register (exception) | `"except"` ‖ namespace ‖ bytes of the type ‖ type ‖ identifier | 6 + 8 + 2 + n + m |
 //! | register (watermark) | `"watermark"` ‖ namespace | 9 + 8 |
@@ -12,11 +12,13 @@
 //! | register (a client's reservations) | `"reservation/"` ‖ client | 12 + 16 |
 //! | object | namespace ‖ id | 8 + 16 |
 //! | cell | namespace ‖ id ‖ identifier | 8 + 16 + n |
+//! | cell (meters) | usage namespace ‖ namespace ‖ hash of the type ‖ identifier | 8 + 8 + 8 + n |
 //! | alarm (window) | `0` ‖ due ms ‖ cell key | 1 + 8 + 24 + n |
 //! | alarm (shard) | `1` ‖ oldest entry's ms ‖ object key | 1 + 8 + 24 |
 //! | alarm (idempotency key) | `2` ‖ due ms ‖ key ‖ client | 1 + 8 + 16 + 16 |
 //! | alarm (reservation, but for its first one) | `3` ‖ due ms ‖ id | 1 + 8 + 16 |
 //! | alarm (head) | `4` ‖ ms of the first change ‖ object key | 1 + 8 + 24 |
+//! | alarm (meters) | `5` ‖ end of the first period ‖ cell key | 1 + 8 + 24 + n |
 //! | key | idempotency key | 16 |
 //! | reservation | id, which begins with when it expires | 16 |
 //! | entry | shard ‖ sequence | 8 + 8 |
@@ -30,6 +32,7 @@
 use super::object::{NamespaceId, ObjectId, ObjectRef};
 use super::terms::{Field, Terms};
 use super::token::TokenId;
+use super::usage_log;
 
 /// The machine's registers.
 pub const MACHINE: &[u8] = b"machine";
@@ -47,6 +50,8 @@ pub const LEGAL_HOLDS: &[u8] = b"holds";
 pub const KEYS: &[u8] = b"keys";
 /// The prefix of the rows of clients with idempotency keys.
 const CLIENT: &[u8] = b"keys/";
+/// The register of the meters. Without it, nothing was ever metered.
+pub const METERS: &[u8] = b"meters";
 /// The register of the policies. Without it, no policy was ever stored or removed.
 pub const POLICIES: &[u8] = b"policies";
 /// The prefix of the policies' rows.
@@ -68,7 +73,7 @@ pub const USAGE: &[u8] = b"usage";
 /// The register of what outside witnesses have cosigned. Without it, none has.
 pub const WITNESSES: &[u8] = b"witnesses";
 
-/// The kind of an alarm row. The time of a shard's alarm is a date. All others are in steady time.
+/// The kind of an alarm row. The time of a shard's or a meter's alarm is a date. All others are in steady time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Alarm {
     /// A limiter cell, whose windows are checked at the row's time.
@@ -81,6 +86,8 @@ pub enum Alarm {
     Reservation = 3,
     /// A shard that has changed at the row's time, and whose head the ledger does not have yet.
     Head = 4,
+    /// An identifier's meters, of which the first one ends at the row's time.
+    Meter = 5,
 }
 
 /// Bytes of an object's key.
@@ -115,6 +122,23 @@ pub fn split_cell(key: &[u8]) -> Option<(&[u8], NamespaceId, &str)> {
     let (object, identifier) = key.split_at_checked(OBJECT_BYTES)?;
     let namespace = NamespaceId(*object.first_chunk()?);
     Some((object, namespace, std::str::from_utf8(identifier).ok()?))
+}
+
+/// `usage namespace ‖ namespace ‖ hash of the type ‖ identifier`. That namespace has no limiters.
+pub fn meters(namespace: NamespaceId, type_hash: u64, identifier: &str) -> Vec<u8> {
+    [&usage_log::NAMESPACE.0, &namespace.0, &type_hash.to_be_bytes()[..], identifier.as_bytes()]
+        .concat()
+}
+
+/// Splits a key of [`meters`] into its arguments.
+pub fn split_meters(key: &[u8]) -> Option<(NamespaceId, u64, &str)> {
+    let (namespace, key) = key.strip_prefix(&usage_log::NAMESPACE.0)?.split_first_chunk()?;
+    let (type_hash, identifier) = key.split_first_chunk()?;
+    Some((
+        NamespaceId(*namespace),
+        u64::from_be_bytes(*type_hash),
+        std::str::from_utf8(identifier).ok()?,
+    ))
 }
 
 /// `"policy" ‖ namespace ‖ type`
@@ -206,6 +230,26 @@ pub fn alarm(kind: Alarm, at_ms: u64, subject: &[u8]) -> Vec<u8> {
 /// The alarms of `kind` from `from_ms` up to and including `to_ms`, as a range.
 pub fn alarms_between(kind: Alarm, from_ms: u64, to_ms: u64) -> (Vec<u8>, Vec<u8>) {
     (alarm(kind, from_ms, &[]), alarm(kind, to_ms.saturating_add(1), &[]))
+}
+
+/// Added to the times in the alarms of the usage logs, so that each retention has a range of keys.
+const USAGE_ALARMS_MS: u64 = 1 << 62;
+
+/// The alarm of the shard whose object has this key.
+pub fn shard_alarm(at_ms: u64, object: &[u8]) -> Vec<u8> {
+    let first_ms = if object.starts_with(&usage_log::NAMESPACE.0) { USAGE_ALARMS_MS } else { 0 };
+    alarm(Alarm::Shard, first_ms | at_ms, object)
+}
+
+/// The alarms up to and including `to_ms` of the usage logs, or of the other shards, as a range.
+pub fn shard_alarms(of_usage: bool, to_ms: u64) -> (Vec<u8>, Vec<u8>) {
+    let first_ms = if of_usage { USAGE_ALARMS_MS } else { 0 };
+    alarms_between(Alarm::Shard, first_ms, first_ms + to_ms.min(USAGE_ALARMS_MS - 1))
+}
+
+/// Splits a key of [`shard_alarm`] into its arguments.
+pub fn split_shard_alarm(key: &[u8]) -> Option<(u64, &[u8])> {
+    split_alarm(key).map(|(at_ms, object)| (at_ms & !USAGE_ALARMS_MS, object))
 }
 
 /// Splits an alarm key into its time and its subject.

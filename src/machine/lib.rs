@@ -53,6 +53,7 @@ mod terms;
 #[cfg(test)]
 mod tests;
 pub mod token;
+pub mod usage_log;
 mod version;
 pub mod witnesses;
 
@@ -82,7 +83,8 @@ pub use outcome::{
 };
 pub use quota::{NamespaceUsage, Quota, Quotas};
 pub use settings::{
-    BindingKeys, FileSettings, KeySettings, Seed, Settings, SettingsRecord, Stated, StatedQuota,
+    BindingKeys, Cutoffs, FileSettings, KeySettings, Seed, Settings, SettingsRecord, Stated,
+    StatedQuota,
 };
 pub use table::{CellSnapshot, Row, Snapshot, Source, Table, View, Write, read, read_as};
 pub use terms::{Field, Terms};
@@ -93,7 +95,8 @@ use tallykeep_tlog::Salt;
 use tallykeep_types::codec;
 
 use crate::format::{
-    TICK_DOUBLINGS_MAX, TICK_ENTRIES_MAX, TICK_KEYS_MAX, TICK_RESERVATIONS_MAX, TICK_WINDOWS_MAX,
+    TICK_DOUBLINGS_MAX, TICK_ENTRIES_MAX, TICK_KEYS_MAX, TICK_METERS_MAX, TICK_RESERVATIONS_MAX,
+    TICK_WINDOWS_MAX,
 };
 use idempotency::{Keys, KeysRecord};
 use limiter::{Count, Hold};
@@ -198,12 +201,13 @@ impl Transaction<'_> {
         if parts == 1 {
             return Ok(work(self)?.0);
         }
-        let usage = self.usage.clone();
+        let (usage, shards) = (self.usage.clone(), self.registers.shards);
         self.rows.set_savepoint();
         let (done, is_kept) = work(self)?;
         self.rows.end_savepoint(is_kept);
         if !is_kept {
             self.usage.restore(usage);
+            self.registers.shards = shards;
         }
         Ok(done)
     }
@@ -416,6 +420,9 @@ fn in_session(
         }
         Command::Seed(seed) => settings::seed(tx, seed),
         Command::Configure { settings, revision } => settings::configure(tx, settings, *revision),
+        Command::ConfigureUsage { settings, revision, retention_ms } => {
+            settings::configure_usage(tx, settings, *revision, *retention_ms)
+        }
         _ => Ok(Outcome::Refused(Refusal::Misplaced)),
     });
     let outcomes = outcomes.collect::<io::Result<Vec<_>>>()?;
@@ -449,7 +456,9 @@ fn apply_system_command(
         Command::Configure { settings, revision } => settings::configure(tx, settings, *revision),
         Command::StartClock { at_ms } => clock::set(tx, tx.now_ms().max(*at_ms)),
         Command::Raise { version } => version::raise(tx, *version),
-        Command::One(_) | Command::Several { .. } => Ok(Outcome::Refused(Refusal::Misplaced)),
+        Command::One(_) | Command::Several { .. } | Command::ConfigureUsage { .. } => {
+            Ok(Outcome::Refused(Refusal::Misplaced))
+        }
     }
 }
 
@@ -460,7 +469,8 @@ fn tick(tx: &mut Transaction, keys: &mut Keys) -> io::Result<Outcome> {
     let (windows, more) = limiter::tick(tx, TICK_WINDOWS_MAX << doublings)?;
     let (reservations, more_reservations) =
         reservation::tick(tx, TICK_RESERVATIONS_MAX << doublings)?;
-    let more = more || more_reservations;
+    let more_meters = limiter::meter::tick(tx, TICK_METERS_MAX << doublings)?;
+    let more = more || more_reservations || more_meters;
     let mut done = Ticked { windows, reservations, more, ..Ticked::default() };
     audit::tick(tx, TICK_ENTRIES_MAX << doublings, &mut done)?;
     done.more |= keys.tick(&mut tx.rows, steady_ms, TICK_KEYS_MAX << doublings)?;
@@ -489,12 +499,22 @@ pub fn next_alarm(view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
     let window = first(keys::Alarm::Window, windows_from_ms, until_ms)?;
     // The alarms of shards are dates. With an archive, they are not for ticks.
     let settings = SettingsRecord::load(view)?;
-    let kept_ms = settings.expiry_ms().saturating_add(clock.unconfirmed_ms);
-    let shard = match settings.settings.archive {
-        Some(_) => None,
-        None => first(keys::Alarm::Shard, 0, clock.date_ms(until_ms).saturating_sub(kept_ms))?,
+    let meters = limiter::MetersRecord::load(view)?;
+    let confirmed_ms = clock.confirmed_ms(until_ms);
+    let when_confirmed = |at_ms: u64| clock.steady_ms(at_ms.saturating_add(clock.unconfirmed_ms));
+    let shard = |of_usage, kept_ms: Option<u64>| -> io::Result<Option<u64>> {
+        let Some(kept_ms) =
+            kept_ms.filter(|_| settings.settings.archive.is_none() && settings.awaited.is_empty())
+        else {
+            return Ok(None);
+        };
+        let (from, to) = keys::shard_alarms(of_usage, confirmed_ms.saturating_sub(kept_ms));
+        let rows = view.scan(Table::Alarm, &from, &to, 1)?;
+        let found = rows.first().and_then(|(key, _)| keys::split_shard_alarm(key));
+        Ok(found.map(|(at_ms, _)| when_confirmed(at_ms.saturating_add(kept_ms))))
     };
-    let shard = shard.map(|at_ms| clock.steady_ms(at_ms.saturating_add(kept_ms)));
+    let shards = [shard(false, Some(settings.expiry_ms()))?, shard(true, meters.retention_ms)?];
+    let meter = meters.first_end_ms(view, confirmed_ms)?.map(when_confirmed);
     let known = KeysRecord::load(view)?;
     let key = match known.alarms {
         0 => None,
@@ -508,7 +528,7 @@ pub fn next_alarm(view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
             first(keys::Alarm::Reservation, reserved.from_ms, until_ms)?,
         ],
     };
-    Ok([window, shard, key].into_iter().chain(reservations).flatten().min())
+    Ok([window, meter, key].into_iter().chain(shards).chain(reservations).flatten().min())
 }
 
 /// Extends the hash chain by a batch's time and writes. Each key and each value is preceded by its length.

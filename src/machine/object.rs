@@ -10,13 +10,13 @@ use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use tallykeep_tlog::{Frontier, LEDGER, Origin};
+use tallykeep_tlog::{Frontier, LEDGER, Origin, USAGE_TITLE};
 use tallykeep_types::codec;
 
 use super::head::Unrecorded;
 use super::quota::KEY_BYTES;
 use super::table::{Table, View};
-use super::{keys, ledger};
+use super::{keys, ledger, usage_log};
 
 /// A namespace of objects: the first 8 bytes of its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -43,6 +43,9 @@ impl ObjectRef {
         match self.name.as_deref() {
             None => hex::encode(self.id.0),
             Some(LEDGER) if *self == ledger::object() => LEDGER.to_owned(),
+            Some(name) if self.namespace == usage_log::NAMESPACE => {
+                USAGE_TITLE.to_owned() + &Origin::title(name)
+            }
             Some(name) => Origin::title(name),
         }
     }

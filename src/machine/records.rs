@@ -12,7 +12,7 @@ use super::dry_run::Progress;
 use super::head::Recorded;
 use super::idempotency::{KeyRecord, KeysRecord, Room};
 use super::legal_hold::LegalHolds;
-use super::limiter::Cell;
+use super::limiter::{Cell, Meters, MetersRecord};
 use super::policy::{Exceptions, PoliciesRecord, PolicyRecord};
 use super::reservation::{ReservationRecord, ReservationsRecord};
 use super::session::SessionRecord;
@@ -27,6 +27,8 @@ tallykeep_types::records! {
     Exceptions = Format::new("the exceptions of an identifier");
     KeyRecord = Format::new("an idempotency key");
     KeysRecord = Format::new("the totals of idempotency keys");
+    Meters = Format::new("the meters of an identifier");
+    MetersRecord = Format::new("the register of the meters");
     ObjectRecord = Format::new("an object");
     PoliciesRecord = Format::new("the totals of policies");
     PolicyRecord = Format::new("a policy");

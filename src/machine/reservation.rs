@@ -81,7 +81,7 @@ pub struct Part {
     pub identifier: String,
     /// The type whose policy had the limits, if any. A commit may then name limits that this identifier does not have.
     pub policy: Option<String>,
-    /// What was counted in each limit. Empty if the identifier has no limit, or a shadow policy has admitted it.
+    /// What was counted in each limit and meter. No limit has one if the identifier is unlimited, or a shadow policy has admitted it.
     pub holds: Vec<Hold>,
 }
 
@@ -399,11 +399,15 @@ impl Open {
 
 /// Gives back what an expired reservation has counted, unless it asked to be charged.
 fn expire(tx: &mut Transaction, id: &[u8; 16], record: &mut ReservationRecord) -> io::Result<()> {
-    if let Some(open) = &mut record.open
-        && open.on_expiry == OnExpiry::Release
-    {
+    match &mut record.open {
         // Nothing is charged, so no quota can refuse it.
-        open.end(tx, |_| 0)?;
+        Some(open) if open.on_expiry == OnExpiry::Release => drop(open.end(tx, |_| 0)?),
+        Some(open) => {
+            for part in &mut open.parts {
+                limiter::meter::settle(tx, part, |hold| hold.reserved)?;
+            }
+        }
+        None => {}
     }
     record.state = ReservationState::Expired;
     keep(tx, id, record);

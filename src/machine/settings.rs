@@ -18,11 +18,12 @@ use serde::{Deserialize, Serialize};
 
 use super::command::SetPolicy;
 use super::entry::DAY_MS;
+use super::limiter::MetersRecord;
 use super::object::NamespaceId;
 use super::outcome::{Event, Outcome, Refusal};
 use super::quota::{Quota, Quotas};
 use super::table::{Table, View, read};
-use super::{Transaction, archive, keys, ledger, policy};
+use super::{Transaction, archive, keys, ledger, policy, usage_log};
 use crate::format::{KEY_ANSWERS_MAX_DEFAULT, KEY_RETENTION_MS_DEFAULT, RETENTION_MS_DEFAULT};
 
 /// The settings in force.
@@ -85,6 +86,38 @@ impl Settings {
     /// Whether a locked retention forbids a change to `after`.
     pub fn forbids(&self, after: &Self) -> bool {
         self.retention_locked && (!after.retention_locked || after.retention_ms < self.retention_ms)
+    }
+}
+
+/// The times up to which entries are due, if any are, in ms since the Unix epoch. See [`Settings::cutoff_ms`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Cutoffs {
+    /// In the logs of clients.
+    pub logs_ms: Option<u64>,
+    /// In the usage logs.
+    pub usage_ms: Option<u64>,
+}
+
+impl Cutoffs {
+    /// Those at the date `now_ms`. Nothing is due while files are awaited.
+    ///
+    /// # Errors
+    /// If the view cannot be read or is damaged.
+    pub fn load(view: &dyn View, now_ms: u64) -> io::Result<Self> {
+        let SettingsRecord { settings, awaited, .. } = SettingsRecord::load(view)?;
+        if !awaited.is_empty() {
+            return Ok(Self::default());
+        }
+        let logs_ms = settings.cutoff_ms(now_ms);
+        let usage = MetersRecord::load(view)?
+            .retention_ms
+            .map(|retention_ms| Settings { retention_ms, ..settings });
+        Ok(Self { logs_ms, usage_ms: usage.and_then(|usage| usage.cutoff_ms(now_ms)) })
+    }
+
+    /// That of a namespace's logs.
+    pub fn of(self, namespace: NamespaceId) -> Option<u64> {
+        if namespace == usage_log::NAMESPACE { self.usage_ms } else { self.logs_ms }
     }
 }
 
@@ -195,11 +228,6 @@ impl SettingsRecord {
         if self.awaited.is_empty() { self.settings.retention_ms } else { u64::MAX }
     }
 
-    /// As [`Settings::cutoff_ms`]; `None` while files are awaited.
-    pub fn cutoff_ms(&self, now_ms: u64) -> Option<u64> {
-        self.settings.cutoff_ms(now_ms).filter(|_| self.awaited.is_empty())
-    }
-
     /// Whether this is a new cluster whose settings a file may still change.
     pub fn is_seeding(&self) -> bool {
         self.revision == 0 || !self.files.is_empty()
@@ -297,6 +325,30 @@ pub(super) fn configure(
     }
     let (settings, awaited, files) = (settings.clone(), BTreeSet::new(), BTreeMap::new());
     store(tx, &before, SettingsRecord { settings, awaited, files, ..before.clone() })
+}
+
+/// The same, and sets the retention of the usage logs, in ms.
+pub(super) fn configure_usage(
+    tx: &mut Transaction,
+    settings: &Settings,
+    revision: u64,
+    retention_ms: u64,
+) -> io::Result<Outcome> {
+    let mut record = SettingsRecord::load(&tx.rows)?;
+    let before = &record.settings;
+    if revision != record.revision {
+        return Ok(Outcome::Refused(Refusal::RevisionChanged));
+    }
+    if before.forbids(settings)
+        || (before.retention_locked && retention_ms < usage_log::retention_ms(&tx.rows)?)
+    {
+        return Ok(Outcome::Refused(Refusal::RetentionLocked));
+    }
+    // Before the other settings, which may lock it.
+    usage_log::set_retention(tx, retention_ms)?;
+    record.revision += 1;
+    tx.rows.write(Table::Register, keys::SETTINGS.to_vec(), &record);
+    configure(tx, settings, None)
 }
 
 fn store(

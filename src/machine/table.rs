@@ -22,7 +22,8 @@ pub enum Table {
     Register,
     /// Objects: `namespace ‖ id` → [`super::object::ObjectRecord`].
     Object,
-    /// Limiter cells: `namespace ‖ id ‖ identifier` → [`super::limiter::Cell`].
+    /// Limiter cells: `namespace ‖ id ‖ identifier` → [`super::limiter::Cell`]. And, cached like them,
+    /// [`super::limiter::Meters`].
     Cell,
     /// Times at which something is due: see [`super::keys::alarm`].
     Alarm,

@@ -239,8 +239,17 @@ impl Proposer {
     ///
     /// # Errors
     /// As [`Proposer::execute`], but not `StorageFull`.
-    pub async fn configure(&self, settings: Settings, revision: u64) -> Result<Outcome> {
-        self.propose(Command::Configure { settings, revision: Some(revision) }, false).await
+    pub async fn configure(
+        &self,
+        settings: Settings,
+        usage_retention_ms: Option<u64>,
+        revision: u64,
+    ) -> Result<Outcome> {
+        let command = match usage_retention_ms {
+            Some(retention_ms) => Command::ConfigureUsage { settings, revision, retention_ms },
+            None => Command::Configure { settings, revision: Some(revision) },
+        };
+        self.propose(command, false).await
     }
 
     /// Tells the cluster what this node's files say, unless that would change nothing.

@@ -5,7 +5,9 @@ use std::io;
 use tallykeep_machine::archive::{ArchiveRecord, Watermark};
 use tallykeep_machine::audit::{self, EntryRecord};
 use tallykeep_machine::keys::{self, Alarm};
-use tallykeep_machine::{ObjectRef, Settings, Shard, Table, View, day_at, legal_hold, named_day};
+use tallykeep_machine::{
+    Cutoffs, ObjectRef, Settings, Shard, Table, View, day_at, legal_hold, named_day,
+};
 
 use super::ledger::events;
 use super::shards::shard;
@@ -31,12 +33,12 @@ pub struct ArchiveTask {
 impl ArchiveTask {
     /// Where a sweep goes on after this log.
     pub fn position(&self) -> Vec<u8> {
-        keys::alarm(Alarm::Shard, self.alarm_ms, &keys::object(&self.object))
+        keys::shard_alarm(self.alarm_ms, &keys::object(&self.object))
     }
 }
 
 /// The next `limit` logs after a [position](ArchiveTask::position), oldest first. The ledger is left out. `now_ms` is
-/// the date, and entries up to `cutoff_ms` are due; both in ms since the Unix epoch.
+/// the date, in ms since the Unix epoch.
 ///
 /// # Errors
 /// If the state cannot be read.
@@ -46,7 +48,7 @@ pub fn tasks(
     after: Option<&[u8]>,
     limit: usize,
     now_ms: u64,
-    cutoff_ms: Option<u64>,
+    cutoffs: Cutoffs,
 ) -> io::Result<Vec<ArchiveTask>> {
     let (archive, holds) = (ArchiveRecord::load(registers)?, legal_hold::list(registers)?);
     let (first, to) = keys::alarms_between(Alarm::Shard, 0, u64::MAX);
@@ -54,7 +56,7 @@ pub fn tasks(
     let alarms = snapshot.scan(Table::Alarm, &from, &to, limit)?;
     let tasks = alarms.iter().map(|(alarm, _)| {
         let (alarm_ms, object, shard) = of_alarm(snapshot, alarm)?;
-        let cutoff_ms = cutoff_ms.filter(|cutoff_ms| alarm_ms <= *cutoff_ms);
+        let cutoff_ms = cutoffs.of(object.namespace).filter(|cutoff_ms| alarm_ms <= *cutoff_ms);
         let cutoff_ms = cutoff_ms.filter(|_| !legal_hold::keeps(&holds, &shard));
         let until = cutoff_ms.map(|cutoff_ms| due_until(snapshot, &shard, now_ms, cutoff_ms));
         let expire_until = until.transpose()?.filter(|until| *until > shard.first_sequence);
@@ -78,7 +80,7 @@ pub(super) fn of_alarm(
     alarm: &[u8],
 ) -> io::Result<(u64, ObjectRef, Shard)> {
     let orphan = || inconsistent("an alarm refers to a missing shard");
-    let (alarm_ms, object) = keys::split_alarm(alarm).ok_or_else(orphan)?;
+    let (alarm_ms, object) = keys::split_shard_alarm(alarm).ok_or_else(orphan)?;
     let object = keys::split_object(object).ok_or_else(orphan)?;
     let shard = shard(snapshot, &object)?.ok_or_else(orphan)?;
     Ok((alarm_ms, object, shard))

@@ -25,3 +25,7 @@ pub const OBJECT_CURSOR_CHARS_MAX: usize = 2 * (NAME_BYTES_MAX + 32);
 pub const OBJECT_BYTES_SHOWN_MAX: usize = 1024 * 1024;
 /// The time from the end of a day of the audit log until it is archived, in ms.
 pub const DAY_OVER_MS: u64 = 10 * 60 * 1000;
+/// A page of `/usage` ends, with a cursor, once about this many rows were read.
+pub const USAGE_ROWS_MAX: usize = 100_000;
+/// Entries that are listed for one period: its statement, and its first late corrections.
+pub const USAGE_ENTRIES_MAX: usize = 1000;

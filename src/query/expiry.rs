@@ -1,11 +1,10 @@
-//! Counts the audit entries that other settings would delete, by the rules of a tick ([`tallykeep_machine::audit`]).
+//! Counts the entries of clients that other settings would delete, by the rules of a tick ([`tallykeep_machine::audit`]).
 
 use std::io;
 
 use tallykeep_machine::archive::ArchiveRecord;
 use tallykeep_machine::format::KEPT_INTERVAL_MS;
-use tallykeep_machine::keys::{self, Alarm};
-use tallykeep_machine::{Settings, Table, legal_hold};
+use tallykeep_machine::{Settings, Table, keys, legal_hold};
 
 use super::archive::of_alarm;
 use super::span::SequenceRange;
@@ -39,7 +38,7 @@ pub fn expiring(snapshot: &dyn Snapshot, settings: &Settings, now_ms: u64) -> io
     let mut all = Expiring { until_ms, ..Expiring::default() };
     // A tick that had to keep a shard has put its alarm off by this interval.
     let last_ms = until_ms.saturating_add(KEPT_INTERVAL_MS);
-    let (mut from, to) = keys::alarms_between(Alarm::Shard, 0, last_ms);
+    let (mut from, to) = keys::shard_alarms(false, last_ms);
     loop {
         let alarms = snapshot.scan(Table::Alarm, &from, &to, ALARMS_READ)?;
         let Some((last, _)) = alarms.last() else { return Ok(all) };

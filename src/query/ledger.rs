@@ -5,7 +5,9 @@ use std::io;
 
 use tallykeep_machine::audit::{EntryRecord, term};
 use tallykeep_machine::keys::{self, Alarm};
-use tallykeep_machine::{Field, ObjectRef, Shard, Table, View, id_in, ledger, named_day};
+use tallykeep_machine::{
+    Field, ObjectRef, Shard, Table, View, id_in, ledger, named_day, usage_log,
+};
 use tallykeep_tlog::{Event, Leaf, NO_SALT, RedactedEntry};
 
 use super::tree::{leaves, shard};
@@ -132,15 +134,19 @@ pub(super) fn has(snapshot: &dyn Snapshot, sequence: u64, wanted: Redaction) -> 
 struct Known {
     /// The title and the place of each shard that was opened and has not expired, by its number. See [`ledger::place`].
     open: BTreeMap<u64, (String, String)>,
-    /// Each retention that was ever in force, in ms, and since when, in ms since the Unix epoch.
-    retentions: Vec<(u64, u64)>,
+    /// Each retention that was ever in force, in ms, and since when, in ms since the Unix epoch: for the logs of clients,
+    /// and for the usage logs.
+    retentions: [Vec<(u64, u64)>; 2],
 }
 
 impl Known {
     /// Also returns why events cannot be read.
     fn read(snapshot: &dyn Snapshot) -> io::Result<(Self, Vec<io::Error>)> {
         // Entries do not expire until the cluster has its settings.
-        let mut known = Self { open: BTreeMap::new(), retentions: vec![(0, u64::MAX)] };
+        let mut known = Self {
+            open: BTreeMap::new(),
+            retentions: std::array::from_fn(|_| vec![(0, u64::MAX)]),
+        };
         let (from, to) = keys::entries(ledger::NUMBER);
         let mut errors = Vec::new();
         snapshot.each(Table::Entry, (&from, &to), false, &mut |_, value| {
@@ -155,21 +161,29 @@ impl Known {
         match event {
             Event::Opened { shard, log, object } => drop(self.open.insert(shard, (log, object))),
             Event::Expired(head) => drop(self.open.remove(&head.shard)),
-            Event::Retention { retention_ms, .. } => self.retentions.push((since_ms, retention_ms)),
+            Event::Retention { retention_ms, .. } => {
+                self.retentions[0].push((since_ms, retention_ms))
+            }
+            Event::UsageRetention { retention_ms } => {
+                self.retentions[1].push((since_ms, retention_ms))
+            }
             // Entries may have expired by a later date than today's.
             Event::ClockMoved { confirmed_time: confirmed_ms, .. } => {
-                let last = self.retentions.last().map(|(_, retention_ms)| *retention_ms);
-                self.retentions.extend(last.map(|retention_ms| (confirmed_ms, retention_ms)));
+                for retentions in &mut self.retentions {
+                    let last = retentions.last().map(|(_, retention_ms)| *retention_ms);
+                    retentions.extend(last.map(|retention_ms| (confirmed_ms, retention_ms)));
+                }
             }
             _ => {}
         }
         Ok(())
     }
 
-    /// Whether an entry with the time `at_ms` may have expired before `now_ms`.
-    fn may_have_expired(&self, at_ms: u64, now_ms: u64) -> bool {
-        let ends = self.retentions.iter().skip(1).map(|(since_ms, _)| *since_ms).chain([now_ms]);
-        let mut periods = self.retentions.iter().zip(ends);
+    /// Whether an entry of a log with the time `at_ms` may have expired before `now_ms`.
+    fn may_have_expired(&self, log: &ObjectRef, at_ms: u64, now_ms: u64) -> bool {
+        let retentions = &self.retentions[usize::from(log.namespace == usage_log::NAMESPACE)];
+        let ends = retentions.iter().skip(1).map(|(since_ms, _)| *since_ms).chain([now_ms]);
+        let mut periods = retentions.iter().zip(ends);
         periods.any(|((_, retention_ms), end_ms)| at_ms.saturating_add(*retention_ms) <= end_ms)
     }
 }
@@ -261,7 +275,7 @@ fn compare(
         // An entry is not younger than the ones after it, whatever its time.
         let next_ms = shard.runs().map(|run| run.first_ms).min().unwrap_or(u64::MAX);
         let at_ms = expired.first().and_then(|leaf| time_in(leaf)).map(|at_ms| at_ms.min(next_ms));
-        if !at_ms.is_some_and(|at_ms| known.may_have_expired(at_ms, now_ms)) {
+        if !at_ms.is_some_and(|at_ms| known.may_have_expired(object, at_ms, now_ms)) {
             wrong.push("entries are marked as expired, but have not expired");
         }
     }

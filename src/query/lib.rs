@@ -29,6 +29,7 @@ mod selection;
 mod shards;
 mod span;
 pub mod tree;
+pub mod usage;
 mod walk;
 
 #[cfg(test)]

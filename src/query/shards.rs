@@ -34,13 +34,23 @@ pub(super) struct Days {
 impl Shards {
     /// The shards of `scope`, starting with the shard of `position`.
     pub fn new(scope: &Scope, order: Order, position: Option<&Position>) -> Self {
-        let namespace = match scope {
-            Scope::Object(object) => return Self::One(Some(object.clone())),
-            Scope::Namespace(namespace) => *namespace,
-        };
+        match scope {
+            Scope::Object(object) => Self::One(Some(object.clone())),
+            Scope::Namespace(namespace) => {
+                Self::from_day(*namespace, order, position.and_then(|position| position.day))
+            }
+        }
+    }
+
+    /// The shards of a namespace's days, starting with `day`.
+    pub fn from_day(
+        namespace: tallykeep_machine::NamespaceId,
+        order: Order,
+        day: Option<u32>,
+    ) -> Self {
         let mut from = keys::day(namespace, 0);
         let mut to = behind(keys::day(namespace, u32::MAX));
-        if let Some(day) = position.and_then(|position| position.day) {
+        if let Some(day) = day {
             match order {
                 Order::Asc => from = keys::day(namespace, day),
                 Order::Desc => to = behind(keys::day(namespace, day)),

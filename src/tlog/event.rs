@@ -108,6 +108,11 @@ pub enum Event {
         /// 32 hexadecimal digits, which are part of the origins of its logs.
         incarnation: String,
     },
+    /// The retention of the usage logs is set for the first time, or has changed. The lock of the other one covers it too.
+    UsageRetention {
+        /// The age at which their entries expire from now on, in ms.
+        retention_ms: u64,
+    },
 }
 
 /// A log's tree at one moment.

@@ -17,6 +17,7 @@
 //! | `origin.rs` | the name of a log |
 //! | `entry.rs` | an audit entry as a leaf of its tree |
 //! | `event.rs` | the entries of the ledger |
+//! | `usage.rs` | the entries of the usage logs |
 //! | `receipt.rs` | an entry in a proof |
 //! | `bundle.rs` | the entries of a log in one file |
 //! | `archive.rs` | the names of such files in an archive |
@@ -38,6 +39,7 @@ mod proof;
 mod receipt;
 mod tiles;
 mod tree;
+pub mod usage;
 
 pub use checkpoint::{Checkpoint, SignedCheckpoint};
 pub use entry::{
@@ -45,7 +47,7 @@ pub use entry::{
 };
 pub use event::{Event, Head, LEDGER, RedactedEntry};
 pub use note::{KeyKind, SecretKey, Signature, VerifierKey};
-pub use origin::{Origin, escaped};
+pub use origin::{Origin, USAGE_TITLE, escaped};
 pub use policy::{Cosigned, Policy};
 pub use proof::Proof;
 pub use receipt::Extra;

@@ -7,6 +7,9 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_perc
 use super::event::LEDGER;
 use super::number;
 
+/// What the titles of the usage logs begin with. Only the nodes write to those. `@` is escaped in all other titles.
+pub const USAGE_TITLE: &str = "usage@";
+
 /// The name of a log, such as `prod/5f1c…/2026-12-21/7`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin<'a> {
@@ -24,7 +27,7 @@ pub struct Origin<'a> {
 impl<'a> Origin<'a> {
     /// Parses an origin. No other log can have the ledger's title or number, and a title has only one spelling.
     pub fn parse(text: &'a str) -> Option<Self> {
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-%/".contains(&byte);
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-%/@".contains(&byte);
         let [cluster, incarnation, title, shard] = text.split('/').collect::<Vec<_>>()[..] else {
             return None;
         };
@@ -42,8 +45,9 @@ impl<'a> Origin<'a> {
         }
     }
 
-    /// Whether [`Self::title`] writes this. With a second spelling, one log could pass for another.
+    /// Whether [`Self::title`] writes this, perhaps after [`USAGE_TITLE`]. With a second spelling, one log could pass for another.
     pub fn is_title(text: &str) -> bool {
+        let text = text.strip_prefix(USAGE_TITLE).unwrap_or(text);
         let name = percent_decode_str(text).decode_utf8();
         name.is_ok_and(|name| Self::title(&name) == text)
     }
@@ -100,7 +104,12 @@ mod tests {
 
     #[test]
     fn a_title_has_one_spelling() {
-        for (name, title) in [("a:é~", "a%3A%C3%A9%7E"), ("ledger", "%6Cedger"), ("..", "%2E.")] {
+        for (name, title) in [
+            ("a:é~", "a%3A%C3%A9%7E"),
+            ("ledger", "%6Cedger"),
+            ("..", "%2E."),
+            ("usage@1", "usage%401"),
+        ] {
             assert_eq!(Origin::title(name), title);
             assert!(Origin::parse(&format!("c/i/{title}/1")).is_some(), "{title}");
         }

@@ -40,6 +40,12 @@ pub const REQUESTS_MAX: u64 = (1 << 53) - 1;
 pub const WINDOW_MS_MIN: u64 = 1;
 /// `config.windowMs`: at most 400 days.
 pub const WINDOW_MS_MAX: u64 = 400 * 24 * 60 * 60 * 1000;
+/// The shortest window of a metered limit, in ms. Each window writes a statement.
+pub const METERED_WINDOW_MS_MIN: u64 = 1000;
+/// Alerts of one metered limit.
+pub const ALERTS_MAX: usize = 8;
+/// The greatest share of a limit for an alert, in percent. Charges can exceed the limit.
+pub const ALERT_PERCENT_MAX: u16 = 1000;
 /// Limits of one check, and of one policy.
 pub const CHECK_LIMITS_MAX: usize = 8;
 /// The name of a limit. Answers of checks with several limits contain the names, and some answers are stored.
@@ -68,6 +74,8 @@ pub const STREAM_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The greatest `limit` of these.
 pub const OBJECTS_LIMIT_MAX: usize = 1000;
+/// Periods in a page of `/usage`.
+pub const USAGE_LIMIT_MAX: usize = 1000;
 /// The greatest `limit` of a list of these limiters.
 pub const TOP_LIMIT_MAX: usize = 100;
 /// The default `limit` of a list of these limiters.

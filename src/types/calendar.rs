@@ -19,12 +19,23 @@ pub enum Period {
     Day,
     /// From midnight on the first day of a month to midnight on the first day of the next one.
     Month,
+    /// From midnight on Monday to midnight on the next Monday.
+    Week,
 }
 
 impl Period {
     /// The period with this name, if there is one.
     pub fn named(text: &str) -> Option<Self> {
-        [Self::Day, Self::Month].into_iter().find(|period| period.to_string() == text)
+        [Self::Day, Self::Week, Self::Month].into_iter().find(|period| period.to_string() == text)
+    }
+
+    /// The number of days in the longest such period.
+    pub fn days_max(self) -> u64 {
+        match self {
+            Self::Day => 1,
+            Self::Week => 7,
+            Self::Month => 31,
+        }
     }
 }
 

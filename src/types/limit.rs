@@ -13,7 +13,10 @@ use serde::de::{
 use serde::{Deserialize, Serialize, Serializer};
 
 use crate::bounded::{Integer, Name, Requests, WindowMs};
-use crate::bounds::{CHECK_LIMITS_MAX, LIMIT_NAME_BYTES_MAX, REQUESTS_MAX};
+use crate::bounds::{
+    ALERT_PERCENT_MAX, ALERTS_MAX, CHECK_LIMITS_MAX, LIMIT_NAME_BYTES_MAX, METERED_WINDOW_MS_MIN,
+    REQUESTS_MAX,
+};
 use crate::calendar::{Period, TimeZone};
 use crate::duration;
 
@@ -21,10 +24,10 @@ use crate::duration;
 ///
 /// As text, it is `[NAME=]REQUESTS/WINDOW[,ALGORITHM][,burst=N]`: `100/60s`, or `api=100/60s,token-bucket,burst=20`. A
 /// window can be a calendar period, `1000/day,timezone=Europe/Berlin`. A limit of concurrent requests has none:
-/// `10,concurrency`.
+/// `10,concurrency`. One that is billed: `calls=1000/month,anchor=31,metered,alert=80%`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-#[schemars(example = Self::new(100, 60_000))]
+#[serde(rename_all = "camelCase", remote = "Self")]
+#[schemars(rename = "Limit", example = Self::new(100, 60_000))]
 pub struct Limit {
     /// Requests that are admitted in `windowMs`.
     #[serde(deserialize_with = "Requests::number")]
@@ -53,26 +56,86 @@ pub struct Limit {
     #[serde(default, deserialize_with = "Name::text")]
     #[schemars(with = "Option<LimitName>")]
     pub name: Option<String>,
+    /// The day on which the `period` begins: 1 to 31 for a month, and 1 (Monday) to 7 for a week; by default 1. In a month
+    /// that is too short, it begins on the last day.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 31))]
+    pub anchor_day: Option<u8>,
+    /// Whether each identifier gets a usage statement when a period ends. Only in a policy or an exception, for a
+    /// `fixed-window` with a `name`, and a `period` or a window of at least a second.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub metered: bool,
+    /// Shares of a `metered` limit, in percent, in ascending order. The usage log gets an entry when an identifier reaches one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = ALERTS_MAX), inner(range(min = 1, max = ALERT_PERCENT_MAX)))]
+    pub alert_percents: Vec<u16>,
 }
 
 type Burst = Integer<1, REQUESTS_MAX>;
+
+/// The place of [`Limit::period`] in the log and in the store. A limit that log version 1 knows is stored as it was then.
+#[derive(Serialize, Deserialize)]
+enum StoredPeriod {
+    Day,
+    Month,
+    /// `period`, `anchor_day`, `metered` and `alert_percents`.
+    Billing(Option<Period>, Option<u8>, bool, Vec<u16>),
+}
+
+impl Serialize for Limit {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if serializer.is_human_readable() {
+            return Self::serialize(self, serializer);
+        }
+        let Self { requests, window_ms, period, time_zone, algorithm, burst, name, .. } = self;
+        let period = match period {
+            _ if self.is_for_billing() => {
+                let alerts = self.alert_percents.clone();
+                Some(StoredPeriod::Billing(*period, self.anchor_day, self.metered, alerts))
+            }
+            Some(Period::Day) => Some(StoredPeriod::Day),
+            other => other.map(|_| StoredPeriod::Month),
+        };
+        (requests, window_ms, period, time_zone, algorithm, burst, name).serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Limit {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        if deserializer.is_human_readable() {
+            return Self::deserialize(deserializer);
+        }
+        let (requests, window_ms, period, time_zone, algorithm, burst, name): (
+            _,
+            _,
+            Option<StoredPeriod>,
+            _,
+            _,
+            _,
+            _,
+        ) = Deserialize::deserialize(deserializer)?;
+        let limit = Self { time_zone, algorithm, burst, name, ..Self::new(requests, window_ms) };
+        Ok(match period {
+            None => limit,
+            Some(StoredPeriod::Day) => Self { period: Some(Period::Day), ..limit },
+            Some(StoredPeriod::Month) => Self { period: Some(Period::Month), ..limit },
+            Some(StoredPeriod::Billing(period, anchor_day, metered, alert_percents)) => {
+                Self { period, anchor_day, metered, alert_percents, ..limit }
+            }
+        })
+    }
+}
 
 /// A length that may be missing. 0 stands for none.
 mod or_zero {
     use super::*;
 
     pub(super) fn serialize<S: Serializer>(ms: &u64, serializer: S) -> Result<S::Ok, S::Error> {
-        match serializer.is_human_readable() {
-            true => (*ms > 0).then_some(ms).serialize(serializer),
-            false => ms.serialize(serializer),
-        }
+        (*ms > 0).then_some(ms).serialize(serializer)
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
-        match deserializer.is_human_readable() {
-            true => Ok(WindowMs::option(deserializer)?.unwrap_or(0)),
-            false => u64::deserialize(deserializer),
-        }
+        Ok(WindowMs::option(deserializer)?.unwrap_or(0))
     }
 }
 
@@ -133,7 +196,43 @@ impl Limit {
             algorithm,
             burst: None,
             name: None,
+            anchor_day: None,
+            metered: false,
+            alert_percents: Vec::new(),
         }
+    }
+
+    /// Whether it has anything that log version 3 has added.
+    pub fn is_for_billing(&self) -> bool {
+        self.period == Some(Period::Week)
+            || self.anchor_day.is_some()
+            || self.metered
+            || !self.alert_percents.is_empty()
+    }
+
+    /// Checks the members that [`Self::is_for_billing`] is about.
+    fn check_billing(&self) -> Result<(), String> {
+        let Self { window_ms, period, anchor_day, metered, alert_percents: alerts, .. } = self;
+        let last_day = period.filter(|period| *period != Period::Day).map_or(0, Period::days_max);
+        let is_long = period.is_some() || *window_ms >= METERED_WINDOW_MS_MIN;
+        let are_valid = alerts.len() <= ALERTS_MAX
+            && alerts.is_sorted_by(|one, next| one < next)
+            && alerts.iter().all(|percent| (1..=ALERT_PERCENT_MAX).contains(percent));
+        Err(if anchor_day.is_some_and(|day| !(1..=last_day).contains(&day.into())) {
+            "anchorDay: expected 1 to 31 with a month, or 1 to 7 with a week".to_owned()
+        } else if *metered && !(is_long && self.algorithm == Algorithm::FixedWindow) {
+            "metered: only allowed with a period, or a fixed window of at least 1s".to_owned()
+        } else if *metered && self.name.is_none() {
+            "metered: the limit needs a name".to_owned()
+        } else if !metered && !alerts.is_empty() {
+            "alertPercents: only allowed with metered".to_owned()
+        } else if !are_valid {
+            format!(
+                "alertPercents: expected up to {ALERTS_MAX} ascending integers from 1 to {ALERT_PERCENT_MAX}"
+            )
+        } else {
+            return Ok(());
+        })
     }
 
     /// Checks that the members belong together.
@@ -158,7 +257,7 @@ impl Limit {
         if name.as_ref().is_some_and(|name| name.len() > LIMIT_NAME_BYTES_MAX) {
             return Err(format!("name: expected a string of 1 to {LIMIT_NAME_BYTES_MAX} bytes"));
         }
-        wrong.map_or(Ok(()), |wrong| Err(wrong.to_owned()))
+        wrong.map_or_else(|| self.check_billing(), |wrong| Err(wrong.to_owned()))
     }
 
     /// Whether it has the form of the guide's limits: that of [`Self::new`].
@@ -166,11 +265,12 @@ impl Limit {
         *self == Self::new(self.requests, self.window_ms)
     }
 
-    /// Whether both limits use the same count of an identifier: they differ at most in `requests` and `burst`.
+    /// Whether both limits use the same count of an identifier: they have the same name, algorithm and window.
     pub fn shares_count(&self, other: &Self) -> bool {
         fn title(limit: &Limit) -> impl PartialEq {
             let zone = limit.time_zone.as_ref().map_or("UTC", TimeZone::name);
-            (limit.window_ms, limit.period, limit.algorithm, &limit.name, zone)
+            let period = (limit.period, limit.anchor_day.unwrap_or(1), zone);
+            (limit.window_ms, limit.algorithm, &limit.name, period)
         }
         title(self) == title(other)
     }
@@ -196,7 +296,7 @@ impl Limit {
 
 impl fmt::Display for Limit {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { requests, window_ms, period, time_zone, algorithm, burst, name } = self;
+        let Self { requests, window_ms, period, time_zone, algorithm, burst, name, .. } = self;
         if let Some(name) = name {
             write!(formatter, "{name}=")?;
         }
@@ -211,6 +311,15 @@ impl fmt::Display for Limit {
         }
         if let Some(zone) = time_zone {
             write!(formatter, ",timezone={zone}")?;
+        }
+        if let Some(day) = self.anchor_day {
+            write!(formatter, ",anchor={day}")?;
+        }
+        if self.metered {
+            formatter.write_str(",metered")?;
+        }
+        for percent in &self.alert_percents {
+            write!(formatter, ",alert={percent}%")?;
         }
         burst.map_or(Ok(()), |burst| write!(formatter, ",burst={burst}"))
     }
@@ -234,7 +343,8 @@ impl FromStr for Limit {
         limit.period = window.and_then(Period::named);
         if let Some(window) = window.filter(|_| limit.period.is_none()) {
             let window_ms = WindowMs::new(duration::parse_ms(window)?);
-            let wrong = |_| format!("{window}: a window must be 1ms to 400days, day or month");
+            let wrong =
+                |_| format!("{window}: a window must be 1ms to 400days, day, week or month");
             limit.window_ms = window_ms.map_err(wrong)?.get();
         }
         for part in parts {
@@ -243,11 +353,22 @@ impl FromStr for Limit {
                 limit.burst = Some(burst.get());
             } else if let Some(zone) = part.strip_prefix("timezone=") {
                 limit.time_zone = Some(zone.parse()?);
+            } else if let Some(day) = part.strip_prefix("anchor=") {
+                limit.anchor_day =
+                    Some(day.parse().map_err(|_| "anchor: expected a day from 1 to 31")?);
+            } else if let Some(share) = part.strip_prefix("alert=") {
+                let percent = share.strip_suffix('%').and_then(|number| number.parse().ok());
+                limit.alert_percents.push(percent.ok_or("alert: expected a share such as 80%")?);
+            } else if part == "metered" {
+                limit.metered = true;
             } else {
                 let found = Algorithm::ALL.into_iter().find(|one| one.to_string() == part);
                 let names = Algorithm::ALL.map(|one| one.to_string()).join(", ");
-                let unknown =
-                    || format!("{part:?}: expected burst=N, timezone=ZONE, or one of {names}");
+                let unknown = || {
+                    format!(
+                        "{part:?}: expected burst=N, timezone=ZONE, anchor=DAY, metered, alert=N%, or one of {names}"
+                    )
+                };
                 limit.algorithm = found.ok_or_else(unknown)?;
             }
         }
@@ -423,7 +544,16 @@ struct Members<A> {
 }
 
 impl<'de, A: MapAccess<'de>> Members<A> {
-    const OPTIONAL: [&'static str; 5] = ["period", "timeZone", "algorithm", "burst", "name"];
+    const OPTIONAL: [&'static str; 8] = [
+        "period",
+        "timeZone",
+        "algorithm",
+        "burst",
+        "name",
+        "anchorDay",
+        "metered",
+        "alertPercents",
+    ];
 
     fn read(map: A) -> Result<Limit, A::Error> {
         let mut members = Self { map, unknown: None, window: None };
@@ -585,9 +715,31 @@ mod tests {
             ("1/day,token-bucket", "only allowed with fixed-window"),
             ("1/60s,timezone=UTC", "only allowed with a period"),
             ("1/day,timezone=Mars", "unknown time zone"),
+            ("1/month,anchor=32", "anchorDay: expected"),
+            ("1/week,anchor=8", "anchorDay: expected"),
+            ("1/day,anchor=1", "anchorDay: expected"),
+            ("1/month,metered", "needs a name"),
+            ("a=1/999ms,metered", "at least 1s"),
+            ("a=1/1h,token-bucket,metered", "fixed window"),
+            ("a=1/month,alert=80%", "only allowed with metered"),
+            ("a=1/month,metered,alert=80", "such as 80%"),
+            ("a=1/month,metered,alert=90%,alert=80%", "ascending"),
         ] {
             let error = text.parse::<Limit>().unwrap_err();
             assert!(error.contains(part), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_limit_for_billing_survives_each_encoding() {
+        for text in ["1/week", "a=9/month,anchor=31,metered,alert=80%,alert=100%", "a=1/2s,metered"]
+        {
+            let limits = Limits::from(text.parse::<Limit>().unwrap());
+            assert_eq!(limits.to_string(), text);
+            let stored = crate::codec::encode_as(1, &limits);
+            assert_eq!(crate::codec::decode_as::<Limits>(1, &stored).unwrap(), limits);
+            let json = serde_json::to_string(&limits).unwrap();
+            assert_eq!(serde_json::from_str::<Limits>(&json).unwrap(), limits);
         }
     }
 

@@ -43,6 +43,7 @@ mod tls;
 mod tokens;
 mod trace;
 mod upgrade;
+mod usage;
 #[path = "../vectors/mod.rs"]
 mod vectors;
 mod verification;

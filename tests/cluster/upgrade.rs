@@ -1,9 +1,9 @@
 //! Builds of different versions in one cluster. With `version_max`, a node accepts the commands of an earlier build and
-//! refuses all others, as that build would. Version 2 has the commands of version 1.
+//! refuses all others, as that build would.
 
 use std::path::{Path, PathBuf};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::formats::use_features;
 use crate::support::{Failure, Load, PROGRAM, Setup, TestCluster, Why, run, wait_until};
@@ -13,8 +13,8 @@ const WORKERS: usize = 8;
 /// Requests that must be acknowledged between two events.
 const SOME: u64 = 500;
 /// Makes a node an old one.
-const OLD: &str = "version_max = 1";
-const NEW: &str = "version_max = 2";
+const OLD: &str = "version_max = 2";
+const NEW: &str = "version_max = 3";
 
 /// Waits until every active node reports that the log may hold commands up to `version`.
 async fn all_are_at(cluster: &TestCluster, version: u64) {
@@ -43,29 +43,36 @@ async fn new_commands_are_used_once_every_node_knows_them_and_no_sooner() {
     for (id, from, to) in [(1, OLD, NEW), (2, OLD, NEW), (1, NEW, OLD), (1, OLD, NEW)] {
         restart_as(&mut cluster, id, from, to).await;
         load.progress(SOME).await;
-        all_are_at(&cluster, 1).await;
+        all_are_at(&cluster, 2).await;
+    }
+    for limit in [
+        json!({"requests": 1, "period": "week"}),
+        json!({"requests": 1, "period": "month", "anchorDay": 2}),
+    ] {
+        let body = json!({"identifier": "new", "config": limit}).to_string();
+        cluster.api().post(1, "/check", body).await.problem(503, "not_yet_supported");
     }
     // A new node that leads respects the old one, even while that is down.
     cluster.kill(3);
     load.progress(SOME).await;
-    all_are_at(&cluster, 1).await;
+    all_are_at(&cluster, 2).await;
     cluster.reconfigure(3, OLD, NEW);
     cluster.restart(3);
     cluster.wait_ready_one(3).await;
-    all_are_at(&cluster, 2).await;
+    all_are_at(&cluster, 3).await;
     load.progress(SOME).await;
     let record = load.stop().await;
     cluster.equal_state().await;
     record.verify(cluster.api(), 1, false).await;
     let report = cluster.report(2).await.expect("a report");
     let nodes = report["nodes"].as_array().expect("nodes");
-    assert!(nodes.iter().all(|node| node["versionMax"] == 2), "{report}");
+    assert!(nodes.iter().all(|node| node["versionMax"] == 3), "{report}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_does_not_know_the_commands_in_use_says_so() {
     let mut cluster = TestCluster::start_as(Setup { spares: 1, ..Setup::with(NEW) }).await;
-    all_are_at(&cluster, 2).await;
+    all_are_at(&cluster, 3).await;
 
     // An old node with data does not start.
     cluster.terminate(3).await;
@@ -73,7 +80,7 @@ async fn a_node_that_does_not_know_the_commands_in_use_says_so() {
     let config = cluster.config(3).to_string_lossy().into_owned();
     let (code, _, complaint) = run(&["serve", "--config", &config]).output().await;
     assert_eq!(code, Some(1), "{complaint}");
-    assert!(complaint.contains("has version 2") && complaint.contains("up to 1"), "{complaint}");
+    assert!(complaint.contains("has version 3") && complaint.contains("up to 2"), "{complaint}");
 
     // An old node without data is refused, and the others continue.
     cluster.wipe(3);

@@ -117,7 +117,7 @@ impl Answer {
     }
 
     /// Returns the answer's error, unless its status is 200.
-    pub(crate) fn refuse(&self) -> Result<()> {
+    pub fn refuse(&self) -> Result<()> {
         let status = self.status;
         if status == 200 {
             return Ok(());

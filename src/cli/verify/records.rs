@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeInclusive};
 
-use tallykeep_tlog::{Event, Head, Leaf, Origin};
+use tallykeep_tlog::{Event, Head, Leaf, Origin, USAGE_TITLE};
 
 use super::times::{DIFFERENCE_MS_MAX, Witnessed, live_head};
 use crate::time::show;
@@ -19,10 +19,10 @@ pub(super) struct Records {
     pub incarnations: Vec<(u64, String)>,
     /// When the clock was set back: the event's index, and the times before and after.
     pub set_backs: Vec<(u64, u64, u64)>,
-    /// Each retention in ms, and the index of its event.
-    retentions: Vec<(u64, u64)>,
-    /// When the retention was shortened, and the retentions before and after, in ms.
-    pub shortenings: Vec<(u64, u64, u64)>,
+    /// The index of each event with a retention, and that in ms: for the logs of clients, and for the usage logs.
+    retentions: [Vec<(u64, u64)>; 2],
+    /// When a retention was shortened, whether it is that of the usage logs, and its lengths before and after, in ms.
+    pub shortenings: Vec<(u64, bool, u64, u64)>,
     is_locked: bool,
     /// When each legal hold was released, and its name.
     pub releases: Vec<(u64, String)>,
@@ -153,14 +153,10 @@ impl Records {
                 }
             }
             Event::Retention { retention_ms, locked } => {
-                let longer = self.retentions.last().filter(|(_, last_ms)| retention_ms < *last_ms);
-                self.shortenings
-                    .extend(longer.map(|(_, last_ms)| (now.at_ms, *last_ms, retention_ms)));
-                if self.is_locked && (longer.is_some() || !locked) {
-                    return Err("it undoes a locked retention".to_owned());
-                }
-                self.is_locked = locked;
-                self.retentions.push((now.event, retention_ms));
+                self.retain(now, false, retention_ms, locked)?
+            }
+            Event::UsageRetention { retention_ms } => {
+                self.retain(now, true, retention_ms, self.is_locked)?
             }
             Event::Held { hold: name, start_time, end_time } => {
                 self.holds.push(Hold {
@@ -183,6 +179,29 @@ impl Records {
             | Event::LogKey { .. } => {}
         }
         Ok(())
+    }
+
+    fn retain(
+        &mut self,
+        now: Moment,
+        of_usage: bool,
+        retention_ms: u64,
+        locked: bool,
+    ) -> Result<(), String> {
+        let retentions = &mut self.retentions[usize::from(of_usage)];
+        let longer = retentions.last().filter(|(_, last_ms)| retention_ms < *last_ms);
+        self.shortenings
+            .extend(longer.map(|(_, last_ms)| (now.at_ms, of_usage, *last_ms, retention_ms)));
+        if self.is_locked && (longer.is_some() || !locked) {
+            return Err("it undoes a locked retention".to_owned());
+        }
+        self.is_locked = locked;
+        retentions.push((now.event, retention_ms));
+        Ok(())
+    }
+
+    fn retentions(&self, log: &Log) -> &[(u64, u64)] {
+        &self.retentions[usize::from(log.title.starts_with(USAGE_TITLE))]
     }
 
     fn open(&mut self, shard: u64) -> Result<&mut Log, String> {
@@ -239,7 +258,7 @@ impl Records {
                 self.check_expiry(log, index, times_ms)
                     .map_err(|why| format!("in the log {}, {why}", log.title))?;
                 let stay_ms = now.latest_ms.saturating_sub(added.latest_ms);
-                let retention_ms = self.retentions.last().map_or(0, |(_, last_ms)| *last_ms);
+                let retention_ms = self.retentions(log).last().map_or(0, |(_, last_ms)| *last_ms);
                 if now.at_ms >= self.since_ms
                     && stay_ms.saturating_add(DIFFERENCE_MS_MAX) < retention_ms
                 {
@@ -351,7 +370,7 @@ impl Records {
             return Ok(());
         }
         self.check_holds(index, times_ms.clone(), expired.event)?;
-        let retention = self.retentions.iter().rfind(|(event, _)| *event < expired.event);
+        let retention = self.retentions(log).iter().rfind(|(event, _)| *event < expired.event);
         // An entry from before the clock was set back is not younger than the ones after it, whatever its time.
         let at_ms =
             self.set_back_to(added.event..=expired.event).unwrap_or(u64::MAX).min(*times_ms.end());

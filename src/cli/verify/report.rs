@@ -78,6 +78,11 @@ impl Report<'_> {
                 .redaction()
                 .map(|event| format!(" Event {event} of the ledger has redacted its text.")),
         );
+        if Origin::parse(origin)
+            .is_some_and(|origin| origin.title.starts_with(tallykeep_tlog::USAGE_TITLE))
+        {
+            what += " This is a usage log: the nodes have written the entry, and no client.";
+        }
         if let Some(head) = recorded {
             what += &format!(" The ledger got it at {}, by the nodes' clock.", show(head.at_ms));
             what.extend(
@@ -158,10 +163,11 @@ impl Report<'_> {
                 show(*to_ms)
             ));
         }
-        for (at_ms, from_ms, to_ms) in &records.shortenings {
+        for (at_ms, of_usage, from_ms, to_ms) in &records.shortenings {
+            let which = if *of_usage { "usage " } else { "" };
             let (from, to) = (format_ms(*from_ms), format_ms(*to_ms));
             lines.push(format!(
-                "Note: the retention was shortened from {from} to {to} at {}.",
+                "Note: the {which}retention was shortened from {from} to {to} at {}.",
                 show(*at_ms)
             ));
         }

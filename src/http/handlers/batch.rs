@@ -117,7 +117,7 @@ pub(crate) async fn log(
     uri: Uri,
     body: Payload<EVENTS_BYTES_MAX>,
 ) -> Result<Response, Problem> {
-    api.guard.record.check_foreign(place.object.as_ref())?;
+    api.guard.record.check_foreign(Some(place.namespace.id()), place.object.as_ref())?;
     let key = header.key(|| place.scope(), &body);
     let mapping = json::Mapping::of_batch(uri.query().unwrap_or_default())?;
     let (shard, tenants) = (place.shard(), place.tenants(&api));

@@ -6,7 +6,8 @@ use serde_json::{Value, json};
 use tallykeep_api as api;
 use tallykeep_types::bounded::Name;
 use tallykeep_types::bounds::{
-    OBJECT_NAME_BYTES_MAX, OBJECTS_LIMIT_MAX, TIME_MS_MAX, TOP_LIMIT_MAX,
+    ALERT_PERCENT_MAX, OBJECT_NAME_BYTES_MAX, OBJECTS_LIMIT_MAX, TIME_MS_MAX, TOP_LIMIT_MAX,
+    USAGE_LIMIT_MAX,
 };
 
 use super::operation::Operation;
@@ -160,6 +161,22 @@ pub(crate) fn limiter(operation: Operation<'_>) -> Operation<'_> {
             name(),
         )
         .answers::<api::Limiter>()
+}
+
+pub(crate) fn usage(operation: Operation<'_>) -> Operation<'_> {
+    let integer = |max: u64| json!({"type": "integer", "minimum": 0, "maximum": max});
+    let time = || integer(tallykeep_types::bounds::TIME_MS_MAX);
+    operation
+        .note("With `format=csv`, the answer is `text/csv` with all periods. See docs/guide/usage.md.")
+        .query("type", "Only the policy of this type.", name())
+        .query("identifier", "Only this identifier.", name())
+        .query("status", "Only open periods, or only closed ones.", json!({"type": "string", "enum": ["open", "closed"]}))
+        .query("minPercent", "Only open periods that have reached this share of their quota.", integer(ALERT_PERCENT_MAX.into()))
+        .query("startTime", "Only periods whose last millisecond is this one or later.", time())
+        .query("endTime", "Only periods whose last millisecond is this one or earlier.", time())
+        .query("limit", "How many periods. An identifier's open periods are never split.", limit(USAGE_LIMIT_MAX))
+        .query("cursor", CURSOR, json!({"type": "string"}))
+        .answers::<api::UsagePage>()
 }
 
 pub(crate) fn top(operation: Operation<'_>) -> Operation<'_> {

@@ -7,12 +7,12 @@
 //! window without a name applies its own `windowMs` to the count of the last such check.
 
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 
 use tallykeep_types::cost::Cost;
 use tallykeep_types::limit::{Algorithm, Limit};
 
 use super::counter::{self, Counter};
+use super::meter::{Span, type_hash};
 use super::rule::Rule;
 use super::{Count, Hold, Mark, Request};
 use crate::format::COUNTS_MAX;
@@ -43,11 +43,13 @@ pub enum Origin {
     Config,
     /// A policy, or an exception from it, with a hash of its type. Several types meet in an object that the client names.
     Policy(u64),
+    /// Only in a [`Hold`]: it is for a meter, and not for a counter.
+    Meter(Span),
 }
 
 impl Origin {
     pub(super) fn policy(type_: &str) -> Self {
-        Self::Policy(u64::from_be_bytes(*Sha256::digest(type_).first_chunk().expect("32 bytes")))
+        Self::Policy(type_hash(type_))
     }
 }
 

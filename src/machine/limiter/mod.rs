@@ -2,7 +2,7 @@
 //!
 //! A cell has the counters of one identifier. `rule.rs` says which limits apply to a check, and `counters.rs` which counter
 //! belongs to a limit. Each algorithm has a file of its own, and computes a counter's new state. This file stores the cells,
-//! and removes them when they expire.
+//! and removes them when they expire. `meter.rs` adds up what metered limits have granted.
 //!
 //! Invariants:
 //! - A cell exists exactly while one alarm row names it, at [`Cell::alarm_ms`].
@@ -16,6 +16,7 @@ mod counter;
 mod counters;
 mod fixed_window;
 mod holds;
+pub(crate) mod meter;
 mod rates;
 mod rule;
 mod sliding_window;
@@ -46,6 +47,7 @@ pub use counter::Counter;
 pub use counters::{Counters, Origin, Tally};
 pub use fixed_window::Window;
 pub use holds::Holds;
+pub use meter::{Meter, Meters, MetersRecord, Span, type_hash};
 pub use rates::{Rates, Source};
 pub use rule::Rule;
 pub use sliding_window::SlidingWindow;
@@ -156,7 +158,7 @@ type Counted = Result<(Decision, Vec<Hold>), Refusal>;
 /// A check with cost 0 changes nothing. But its real cost may be charged later, so it needs the room to count one request.
 pub(super) fn check(tx: &mut Transaction, check: &Check, count: Count) -> io::Result<Counted> {
     let is_look = matches!(count, Count::Checked | Count::Hit) && check.cost.is_zero();
-    decide(tx, check, count, if is_look { Access::Probe } else { Access::Write })
+    decide(tx, check, count, if is_look { Access::Probe } else { Access::Grant })
 }
 
 /// What the limits say to the next request, whether or not there is room to count it. Changes nothing.
@@ -182,6 +184,8 @@ enum Access {
     /// Reads it, and is refused if a request could not be written.
     Probe,
     Write,
+    /// Writes it, and meters a request that is admitted.
+    Grant,
 }
 
 fn decide(
@@ -195,14 +199,26 @@ fn decide(
         return Ok(Err(Refusal::NoPolicy));
     };
     let mut place = Place::read(tx, &check.object, &check.identifier)?;
-    let Decided { decision, is_changed, holds } =
+    let Decided { decision, is_changed, mut holds } =
         match rule.decide(&mut place.cell.counters, &check.cost, count, now_ms) {
             Ok(decided) => decided,
             Err(refusal) => return Ok(Err(refusal)),
         };
+    // If a shadow policy would refuse a hit, the caller decides how it is counted.
+    let is_granted = matches!(access, Access::Grant)
+        && decision.limit_decision.allowed
+        && !(count == Count::Hit && decision.would_refuse);
+    let grant = match is_granted
+        .then(|| meter::Grant::prepare(tx, check, &rule))
+        .transpose()?
+        .transpose()
+    {
+        Ok(grant) => grant.flatten(),
+        Err(refusal) => return Ok(Err(refusal)),
+    };
     let refusal = match access {
-        Access::Write if is_changed => place.write(tx)?,
-        Access::Write | Access::Read => None,
+        Access::Write | Access::Grant if is_changed => place.write(tx)?,
+        Access::Write | Access::Grant | Access::Read => None,
         Access::Probe => match place.growth(&rule, now_ms) {
             Ok(Some(bytes)) => {
                 room(&tx.rows, tx.usage, &tx.settings.quotas, &check.object, bytes)?.err()
@@ -210,7 +226,20 @@ fn decide(
             other => other.err(),
         },
     };
+    if let Some(grant) = grant.filter(|_| refusal.is_none()) {
+        holds.extend(grant.apply(tx, count)?);
+    }
     Ok(refusal.map_or(Ok((decision, holds)), Err))
+}
+
+/// Meters a hit that only its shadow policy has admitted.
+pub(super) fn meter_hit(tx: &mut Transaction, check: &Check) -> io::Result<()> {
+    if let Some(rule) = Rule::read(&tx.rows, check, tx.now_ms())?
+        && let Ok(Some(grant)) = meter::Grant::prepare(tx, check, &rule)?
+    {
+        grant.apply(tx, Count::Hit)?;
+    }
+    Ok(())
 }
 
 /// Ends what a reservation holds of an identifier: `cost` is what it really costs in each limit. Requests that it has
@@ -219,11 +248,25 @@ fn decide(
 /// Returns the reason if that is refused.
 pub(super) fn end_reservation(
     tx: &mut Transaction,
+    part: &mut Part,
+    cost: impl Fn(&Hold) -> u64,
+) -> io::Result<Option<Refusal>> {
+    let refusal = end_in_counters(tx, part, &cost)?;
+    if refusal.is_none() {
+        meter::settle(tx, part, cost)?;
+    }
+    Ok(refusal)
+}
+
+fn end_in_counters(
+    tx: &mut Transaction,
     Part { object, identifier, policy, holds }: &mut Part,
     cost: impl Fn(&Hold) -> u64,
 ) -> io::Result<Option<Refusal>> {
     let now_ms = tx.now_ms();
     let mut place = Place::read(tx, object, identifier)?;
+    let holds = holds.iter_mut().filter(|hold| !matches!(hold.origin, Origin::Meter(_)));
+    let holds: Vec<_> = holds.collect();
     let has_more = holds.iter().any(|hold| cost(hold) > hold.requests);
     let rule = match policy.as_ref().filter(|_| has_more) {
         Some(type_) => Rule::stored(&tx.rows, object.namespace, type_, identifier, now_ms)?,
@@ -421,6 +464,7 @@ pub(super) fn reset(tx: &mut Transaction, reset: &Reset) -> io::Result<Outcome> 
     if let Some((alarm_ms, bytes)) = stored {
         remove(tx, key, alarm_ms, bytes)?;
     }
+    meter::reset(tx, reset, &cell.counters)?;
     Ok(Outcome::Reset { existed: cell.counters.ends_ms() > Some(tx.now_ms()) })
 }
 
@@ -442,7 +486,7 @@ pub(super) fn refund(tx: &mut Transaction, refund: &Refund) -> io::Result<Outcom
     // Otherwise the answer would depend on when ticks run.
     counters.remove_ended(now_ms);
     let has_count = |name| counters.0.iter().any(|tally| tally.limit.name.as_ref() == Some(name));
-    let unmatched: Vec<_> =
+    let mut unmatched: Vec<_> =
         amount.by_name.keys().filter(|name| !has_count(name)).cloned().collect();
     let stored = |type_| Rule::stored(&tx.rows, object.namespace, type_, identifier, now_ms);
     let rule = match scope {
@@ -467,7 +511,10 @@ pub(super) fn refund(tx: &mut Transaction, refund: &Refund) -> io::Result<Outcom
             return Ok(Outcome::Refused(refusal));
         }
     }
-    Ok(Outcome::Refunded { requests, unmatched })
+    // Without a limit, and beyond a shadow policy's, only the meter has counted.
+    let metered = meter::refund(tx, refund, &before)?;
+    unmatched.retain(|name| !metered.contains_key(name));
+    Ok(Outcome::Refunded { requests: metered.into_values().fold(requests, u64::max), unmatched })
 }
 
 /// Handles at most `max` due alarms. Returns how many cells ended, and whether more alarms may be due.

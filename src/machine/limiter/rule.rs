@@ -147,6 +147,27 @@ impl<'a> Rule<'a> {
         }
     }
 
+    /// The limits that say in which periods requests are metered: one for each name that a layer marks as metered. It is
+    /// the topmost one of that name that has a period, so a customer's plan can have its own anchor day.
+    pub(super) fn metered(&self) -> Vec<&Limit> {
+        let mut found = Vec::<&Limit>::new();
+        for Limit { name, .. } in self.limits().filter(|limit| limit.metered) {
+            if found.iter().all(|limit| limit.name != *name) {
+                found.extend(
+                    self.limits()
+                        .find(|one| one.name == *name && (one.metered || one.period.is_some())),
+                );
+            }
+        }
+        found
+    }
+
+    /// The requests that are admitted in a period of this limit; `None` if no such limit applies.
+    pub fn quota(&self, limit: &Limit) -> Option<u64> {
+        let Effect::Limits(limits) = self.beneath_blocks().effect else { return None };
+        limits.iter().find(|one| one.shares_count(limit)).map(|one| one.requests)
+    }
+
     /// Whether a charge counts in `tally`.
     pub(super) fn charges(&self, tally: &Tally) -> bool {
         let Effect::Limits(limits) = self.beneath_blocks().effect else { return false };

@@ -39,6 +39,7 @@
 //! | `groups N` | N groups without commands |
 //! | `begin`, `apply` | the commands between them are one batch |
 //! | `dump [TABLE…]` | the rows of these tables; default: all but `register` and `answer` |
+//! | `usage` | the new entries of the usage logs |
 //! | `count` | the number of rows per table |
 //! | `alarm` | when the next tick is due |
 //! | `raw` | all rows in hexadecimal digits, as they are on disk |
@@ -53,7 +54,7 @@
 //!
 //! After every batch the tables must be sound ([`assert_sound`]).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -62,6 +63,7 @@ use bytes::Bytes;
 use goldenscript::{ArgumentConsumer, Context};
 use sha2::{Digest, Sha256};
 
+use tallykeep_tlog::usage::UsageEntry;
 use tallykeep_types::cost::Cost;
 use tallykeep_types::limit::{Limit, Limits, OnExpiry};
 use tallykeep_types::scopes::Scopes;
@@ -72,7 +74,7 @@ use crate::archive::{ArchiveRecord, ArchiveReport, ArchiveStep};
 use crate::audit::EntryRecord;
 use crate::idempotency::{KeyRecord, KeysRecord, Room};
 use crate::limiter::{
-    Cell, Concurrency, Counter, Counters, Hold, SlidingWindow, Tally, TokenBucket, Window,
+    Cell, Concurrency, Counter, Counters, Hold, Meters, SlidingWindow, Tally, TokenBucket, Window,
 };
 use crate::policy::{Exception, ExceptionRecord, Exceptions, PoliciesRecord, PolicyRecord};
 use crate::reservation::{Part, ReservationRecord, ReservationsRecord};
@@ -118,6 +120,8 @@ struct Runner {
     /// The ids of the reservations, in the order in which they were made.
     reservations: Vec<[u8; 16]>,
     values: BTreeMap<u64, String>,
+    /// The keys of the entries that `usage` has shown.
+    shown_usage: BTreeSet<Vec<u8>>,
 }
 
 impl goldenscript::Runner for Runner {
@@ -128,6 +132,7 @@ impl goldenscript::Runner for Runner {
         let at_ms = number(&mut args, "at")?.unwrap_or(self.at_ms);
         self.at_ms = self.at_ms.max(at_ms);
         let output = match command.name.as_str() {
+            "usage" => self.usage()?,
             "begin" => {
                 self.batch = Some(batch(at_ms, Vec::new()));
                 String::new()
@@ -175,6 +180,7 @@ impl Runner {
             names: BTreeMap::from([([0; 16], "ledger".to_owned())]),
             reservations: Vec::new(),
             values: BTreeMap::new(),
+            shown_usage: BTreeSet::new(),
         }
     }
 
@@ -820,6 +826,19 @@ impl Runner {
             }
             Table::Reservation => show_reservation(&codec::decode(value)?),
             Table::Object => show_object(&codec::decode(value)?),
+            Table::Cell if key.starts_with("meters ") => {
+                let Meters { type_, open } = codec::decode(value)?;
+                let shown = open.iter().map(|one| {
+                    format!(
+                        " {} {}..{} total={}",
+                        one.limit,
+                        one.span.start_ms,
+                        one.span.end_ms,
+                        one.total()
+                    )
+                });
+                type_ + &shown.collect::<String>()
+            }
             Table::Cell => {
                 let cell: Cell = codec::decode(value)?;
                 format!("{} alarm={}", show_counters(&cell.counters), cell.alarm_ms)
@@ -847,6 +866,19 @@ impl Runner {
         Ok(format!("{} {key} {value}", table.name()).trim_end().to_owned())
     }
 
+    /// The entries of the usage logs that it has not shown before.
+    fn usage(&mut self) -> Result<String> {
+        let mut shown = String::new();
+        for (key, value) in self.rows.table(Table::Entry) {
+            let entry = UsageEntry::parse(EntryRecord::decode(value)?.body);
+            if let Some(entry) = entry.filter(|_| self.shown_usage.insert(key.to_vec())) {
+                let namespace = format!("namespace:{},", entry.action.period().namespace);
+                writeln!(shown, "{}", entry.members().replace('"', "").replace(&namespace, ""))?;
+            }
+        }
+        Ok(shown)
+    }
+
     /// Formats a key for people.
     fn key(&self, table: Table, key: &[u8]) -> String {
         let number = |at: usize| u64::from_be_bytes(*key[at..].first_chunk().unwrap());
@@ -870,7 +902,8 @@ impl Runner {
             },
             Table::Object | Table::Cell => self.subject(key),
             Table::Alarm => {
-                let kind = ["window", "shard", "key", "reservation", "head"][usize::from(key[0])];
+                let kind =
+                    ["window", "shard", "key", "reservation", "head", "meter"][usize::from(key[0])];
                 let (at_ms, subject) = keys::split_alarm(key).unwrap();
                 let subject = match kind {
                     "key" => format!("of {}", text(&subject[8..])),
@@ -902,6 +935,11 @@ impl Runner {
     /// An object's name, and the identifier in it if there is one.
     fn subject(&self, key: &[u8]) -> String {
         let (object, identifier) = key.split_at(keys::OBJECT_BYTES);
+        match keys::split_meters(key) {
+            Some((.., "")) => return "usage".to_owned(),
+            Some((.., identifier)) => return format!("meters of {identifier}"),
+            None => {}
+        }
         let name = &self.names[&object[8..]];
         match identifier {
             [] => name.clone(),

@@ -52,8 +52,15 @@ fn objects(rows: &Memory) -> (Limiters, Shards) {
 /// Each cell has one alarm, and each alarm one cell. A limiter has a row while it has cells, with their total size.
 fn assert_cells(rows: &Memory, limiters: &Limiters, steady_ms: u64) {
     let mut counted = Limiters::new();
-    let mut expected = BTreeSet::new();
+    let (mut expected, mut of_meters) = (BTreeSet::new(), BTreeSet::new());
     for (key, value) in rows.table(Table::Cell) {
+        if keys::split_meters(key).is_some() {
+            let crate::limiter::Meters { open, .. } = codec::decode(value).unwrap();
+            let end_ms =
+                open.iter().map(|meter| meter.span.end_ms).min().expect("a row has a meter");
+            of_meters.insert(keys::alarm(Alarm::Meter, end_ms, key));
+            continue;
+        }
         let cell: Cell = codec::decode(value).unwrap();
         let ends_ms = cell.counters.ends_ms();
         let ends_ms =
@@ -66,6 +73,12 @@ fn assert_cells(rows: &Memory, limiters: &Limiters, steady_ms: u64) {
         expected.insert(keys::alarm(Alarm::Window, cell.alarm_ms, key));
     }
     assert_eq!(alarms(rows, Alarm::Window), expected, "a cell has one alarm, an alarm one cell");
+    assert_eq!(alarms(rows, Alarm::Meter), of_meters, "meters have one alarm, at their first end");
+    let from = crate::limiter::MetersRecord::load(rows).unwrap().from;
+    assert!(
+        of_meters.iter().all(|alarm| from.as_ref().is_some_and(|from| from <= alarm)),
+        "ticks find them"
+    );
     assert_eq!(counted, *limiters, "a limiter has a row while it has cells, and measures them");
 }
 
@@ -107,7 +120,7 @@ fn assert_shards(rows: &Memory, shards: &Shards, moves: u64) {
     }
     assert!(entries.is_empty(), "entries without a shard: {entries:?}");
     for alarm in alarms(rows, Alarm::Shard) {
-        let (at_ms, object) = keys::split_alarm(&alarm).unwrap();
+        let (at_ms, object) = keys::split_shard_alarm(&alarm).unwrap();
         let first_ms = oldest.remove(object).expect("an alarm has one shard, a shard one alarm");
         assert!(first_ms <= at_ms, "no alarm is before the oldest entry");
     }

@@ -247,7 +247,9 @@ impl Model {
             }
             Command::Configure { settings, revision } => self.configure(settings, *revision),
             Command::Seed(_) => unreachable!("the golden scripts test seeds"),
-            Command::One(_) | Command::Several { .. } => Outcome::Refused(Refusal::Misplaced),
+            Command::One(_) | Command::Several { .. } | Command::ConfigureUsage { .. } => {
+                Outcome::Refused(Refusal::Misplaced)
+            }
             Command::StartClock { .. } => unreachable!("no plan moves the clock"),
         }
     }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use serde_json::value::RawValue;
 
 use tallykeep_api::{Bindings, Object, Objects, Row, ShownObject};
-use tallykeep_machine::{Quota, Settings, View as StateView, quota};
+use tallykeep_machine::{NamespaceId, Quota, Settings, View, View as StateView, quota, usage_log};
 use tallykeep_query::objects::{self, Cursor, List, Listed, Shown, Sizes};
 use tallykeep_types::bounds::{OBJECT_NAME_BYTES_MAX, OBJECTS_LIMIT_MAX};
 use tallykeep_types::error::{Error, Result};
@@ -64,8 +64,7 @@ pub(crate) async fn list(
     let most = limit(most.as_deref(), OBJECTS_LIMIT_DEFAULT, OBJECTS_LIMIT_MAX)?;
     let cursor = cursor.as_deref().map(Cursor::parse).transpose()?;
     let namespace = binding.namespace.id();
-    let Settings { retention_ms, quotas, .. } = api.cluster.read(Settings::load).await?;
-    let quota = quotas.get(&namespace).copied();
+    let (retention_ms, quota) = settings_of(&api, namespace).await?;
     let List { objects, cursor } = api
         .inspect(&client_budget, move |source, _| {
             objects::list(source, namespace, &prefix, most, cursor.as_ref(), retention_ms)
@@ -76,6 +75,13 @@ pub(crate) async fn list(
     });
     let cursor = cursor.map(|cursor| cursor.to_text());
     Ok(json_response(&Objects { objects: views.collect(), cursor }))
+}
+
+/// The retention of a namespace in ms, and its quota.
+async fn settings_of(api: &Api, namespace: NamespaceId) -> Result<(u64, Option<Quota>), Error> {
+    let quota =
+        |view: &dyn View| Settings::load(view).map(|all| all.quotas.get(&namespace).copied());
+    api.cluster.read(|view| Ok((usage_log::retention_ms_of(view, namespace)?, quota(view)?))).await
 }
 
 /// `GET /admin/objects/{binding}/…`: one object, with a page of its storage.
@@ -91,8 +97,7 @@ pub(crate) async fn show(
     let cursor = cursor.as_deref().map(Cursor::parse).transpose()?;
     let id = binding.namespace.hex(object.id);
     let asked = object.name.clone();
-    let Settings { retention_ms, quotas, .. } = api.cluster.read(Settings::load).await?;
-    let quota = quotas.get(&object.namespace).copied();
+    let (retention_ms, quota) = settings_of(&api, object.namespace).await?;
     let shown = api
         .inspect(&client_budget, move |source, _| {
             objects::show(source, &object, most, cursor.as_ref(), retention_ms)

@@ -1,7 +1,6 @@
 //! Says which counts a change of a policy or an exception starts from zero, before it does.
 
 use tallykeep_api::Stored;
-use tallykeep_types::calendar::Period;
 use tallykeep_types::descriptor;
 use tallykeep_types::error::{Error, Kind, Result};
 use tallykeep_types::limit::{Algorithm, Limit};
@@ -50,11 +49,8 @@ pub(crate) fn first(type_: &str, limits: &[Limit]) -> Stored {
 
 /// Whether both windows are long, and neither is more than twice as long as the other.
 fn are_similar(one: &Limit, other: &Limit) -> bool {
-    let length_ms = |limit: &Limit| match limit.period {
-        Some(Period::Day) => DAY_MS,
-        Some(Period::Month) => 30 * DAY_MS,
-        None => limit.window_ms,
-    };
+    let length_ms =
+        |limit: &Limit| limit.period.map_or(limit.window_ms, |period| period.days_max() * DAY_MS);
     let (one_ms, other_ms) = (length_ms(one), length_ms(other));
     one_ms.min(other_ms) > BRIEF_MS && one_ms.max(other_ms) <= 2 * one_ms.min(other_ms)
 }

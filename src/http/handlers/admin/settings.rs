@@ -13,7 +13,7 @@ use serde_json::json;
 use tallykeep_api as api;
 use tallykeep_api::{HOW_TO_CONFIRM, SettingsChange};
 use tallykeep_archive::Archive;
-use tallykeep_machine::{Outcome, Refusal, Settings, SettingsRecord};
+use tallykeep_machine::{Outcome, Refusal, Settings, SettingsRecord, usage_log};
 use tallykeep_query::Expiring;
 use tallykeep_types::bounded::Integer;
 use tallykeep_types::duration::format_ms;
@@ -31,8 +31,8 @@ use crate::middleware::auth::with_details;
 /// `GET /admin/settings`.
 pub(crate) async fn show(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
     let [] = named(uri.query().unwrap_or_default(), [])?;
-    let record = read(&api).await?;
-    Ok(answer(&api, &record.settings, record.revision))
+    let (record, usage_ms) = read(&api).await?;
+    Ok(answer(&api, &record.settings, usage_ms, record.revision))
 }
 
 /// `POST /admin/settings`. Returns the settings after the change.
@@ -59,22 +59,29 @@ async fn apply(
     change: &SettingsChange,
     expected: Option<u64>,
 ) -> Result<Response> {
-    let before = read(api).await?;
+    let (before, usage_before_ms) = read(api).await?;
     if expected.is_some_and(|expected| expected != before.revision) {
         return Err(error::refused(Refusal::RevisionChanged));
     }
     let after = changed(api, before.settings.clone(), change)?;
-    if before.settings.forbids(&after) {
+    let usage_ms = change.usage_retention_ms.map_or(usage_before_ms, Integer::get);
+    if before.settings.forbids(&after)
+        || (before.settings.retention_locked && usage_ms < usage_before_ms)
+    {
         return Err(error::refused(Refusal::RetentionLocked));
     }
     let is_confirmed = change.confirm && expected.is_some();
-    if !is_confirmed && let Some(what) = irreversible(api, client_budget, &before, &after).await? {
+    if !is_confirmed
+        && let Some(what) =
+            irreversible(api, client_budget, &before, &after, [usage_before_ms, usage_ms]).await?
+    {
         let how = format!("send it with \"confirm\":true and If-Match: \"{}\".", before.revision);
         let message = format!("{what}{HOW_TO_CONFIRM}{how}");
         return Err(Error::new(Kind::Conflict, "confirmation_required", message));
     }
-    match api.proposer.configure(after.clone(), before.revision).await? {
-        Outcome::Configured { revision } => Ok(answer(api, &after, revision)),
+    let new_usage_ms = (usage_ms != usage_before_ms).then_some(usage_ms);
+    match api.proposer.configure(after.clone(), new_usage_ms, before.revision).await? {
+        Outcome::Configured { revision } => Ok(answer(api, &after, usage_ms, revision)),
         Outcome::Refused(Refusal::RevisionChanged) => {
             let message = "the settings were changed in the meantime; nothing was changed";
             Err(Error::new(Kind::Changed, "revision_changed", message))
@@ -83,10 +90,10 @@ async fn apply(
     }
 }
 
-/// The settings in force. This node's files have had their say, so there is a quota for each of its bindings.
-async fn read(api: &Api) -> Result<SettingsRecord> {
+/// The settings in force, and the retention of the usage logs in ms. This node's files have had their say, so there is a quota for each of its bindings.
+async fn read(api: &Api) -> Result<(SettingsRecord, u64)> {
     api.proposer.seed().await?;
-    api.cluster.read(SettingsRecord::load).await
+    api.cluster.read(|view| Ok((SettingsRecord::load(view)?, usage_log::retention_ms(view)?))).await
 }
 
 /// `settings` with a change.
@@ -117,6 +124,7 @@ async fn irreversible(
     client_budget: &ClientBudget,
     before: &SettingsRecord,
     after: &Settings,
+    [usage_before_ms, usage_ms]: [u64; 2],
 ) -> Result<Option<String>> {
     let retention = format_ms(after.retention_ms);
     let mut said = Vec::new();
@@ -146,10 +154,18 @@ async fn irreversible(
     if lock(after) != lock(&before.settings) {
         said.push(format!("Nobody can ever make the retention shorter than {retention} again."));
     }
+    let usage_retention = format_ms(usage_ms);
+    if usage_ms < usage_before_ms {
+        said.push(format!("Usage statements will be deleted when they are {usage_retention} old."));
+    }
+    if after.retention_locked && (usage_ms != usage_before_ms || !before.settings.retention_locked)
+    {
+        said.push(format!("Usage statements can never be kept for less than {usage_retention}."));
+    }
     Ok((!said.is_empty()).then(|| said.join(" ")))
 }
 
-fn answer(api: &Api, settings: &Settings, revision: u64) -> Response {
+fn answer(api: &Api, settings: &Settings, usage_retention_ms: u64, revision: u64) -> Response {
     let quotas = api.bindings.iter().map(|binding| {
         let tallykeep_machine::Quota { object_bytes_max, objects_max, .. } =
             settings.quotas.get(&binding.namespace.id()).copied().unwrap_or_default();
@@ -158,6 +174,7 @@ fn answer(api: &Api, settings: &Settings, revision: u64) -> Response {
     let response = json_response(&api::Settings {
         revision,
         retention_ms: settings.retention_ms,
+        usage_retention_ms: Some(usage_retention_ms),
         retention_locked: settings.retention_locked,
         archive_url: settings.archive.clone(),
         idempotency_retention_ms: settings.idempotency.retention_ms,

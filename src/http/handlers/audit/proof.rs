@@ -11,7 +11,7 @@ use axum::http::{HeaderValue, Uri};
 use axum::response::Response;
 use uuid::Uuid;
 
-use tallykeep_machine::{ObjectRef, Settings, Shard, ledger};
+use tallykeep_machine::{ObjectRef, Shard, ledger, usage_log};
 use tallykeep_query::tree::{self, Found};
 use tallykeep_query::{Filter, Scope};
 use tallykeep_tlog::{TILE_WIDTH, Tile};
@@ -147,6 +147,7 @@ pub(crate) async fn tile(
 ) -> Result<Response, Problem> {
     let tile = uri.path().rsplit_once("/tlog/tile/").and_then(|(_, path)| Tile::parse(path));
     let tile = tile.ok_or_else(|| Error::not_found("invalid tile path"))?;
+    let namespace = object.namespace;
     let read_tile = move |source: &dyn tallykeep_query::Source, _| {
         let snapshot = source.without_cells();
         let shard = tree::shard(&*snapshot, &object).map_err(Error::unreadable)?;
@@ -159,7 +160,8 @@ pub(crate) async fn tile(
         found.ok_or_else(|| Error::not_found("the tree does not have this tile yet"))?;
     let mut response = file("application/octet-stream", bytes);
     if tile.width == TILE_WIDTH {
-        let Settings { retention_ms, .. } = api.cluster.read(Settings::load).await?;
+        let retention_ms =
+            api.cluster.read(|view| usage_log::retention_ms_of(view, namespace)).await?;
         let until_ms = match shard.number {
             ledger::NUMBER => u64::MAX,
             _ => shard.last_ms.saturating_add(retention_ms),

@@ -46,7 +46,7 @@ pub(crate) async fn redact(
     uri: Uri,
     body: Payload,
 ) -> Result<Response, Problem> {
-    api.guard.record.check_foreign(Some(&object))?;
+    api.guard.record.check_foreign(None, Some(&object))?;
     let [] = named(uri.query().unwrap_or_default(), [])?;
     let new: NewRedaction = body.read_exactly()?;
     let what = json!(&new);
@@ -118,7 +118,7 @@ pub(crate) async fn repeat(
         let object = hex::decode(&entries[0].object).ok().and_then(|key| keys::split_object(&key));
         let why = "object: expected 48 hexadecimal digits";
         let object = object.ok_or_else(|| Error::invalid("invalid_field", why))?;
-        api.guard.record.check_foreign(Some(&object))?;
+        api.guard.record.check_foreign(None, Some(&object))?;
         let entry = |it: &api::RedactedEntry| RedactedEntry {
             index: it.index.get(),
             id: it.id.to_string(),
@@ -173,7 +173,7 @@ fn select(
 ) -> Result<Selection> {
     let Some(log) = log else { return Ok(Selection::in_namespace(namespace.id(), filter)) };
     let object = namespace.object(log);
-    api.guard.record.check_foreign(Some(&object))?;
+    api.guard.record.check_foreign(None, Some(&object))?;
     Ok(Selection::in_log(&object, filter))
 }
 
@@ -195,7 +195,7 @@ async fn redact_selected(
         // Each step has the time of a whole request.
         (selected, selection) = deadline::scope(step).await?;
         let Some(Selected { object, entries }) = selected else { continue };
-        if api.guard.record.check_foreign(Some(&object)).is_err() {
+        if api.guard.record.check_foreign(None, Some(&object)).is_err() {
             continue;
         }
         if is_dry_run {

@@ -140,6 +140,12 @@ pub(crate) fn command(place: &Place, body: api::Check) -> Result<Check> {
     let api::Check { identifier, r#type, config, cost } = body;
     let object = place.allowed_limiter(r#type.as_deref(), &identifier)?;
     let limits = match (config, r#type) {
+        (Some(limits), _) if limits.iter().any(|limit| limit.metered) => {
+            return Err(Error::invalid(
+                "invalid_field",
+                "config: only a policy's limit can be metered",
+            ));
+        }
         (Some(limits), _) => CheckLimits::Own(limits),
         (None, Some(type_)) => {
             place.check_policy(&type_, &identifier)?;

@@ -6,7 +6,7 @@
 
 use serde_json::Value;
 
-use tallykeep_machine::{ObjectRef, Outcome, ShardRef};
+use tallykeep_machine::{NamespaceId, ObjectRef, Outcome, ShardRef, usage_log};
 use tallykeep_propose::Proposer;
 use tallykeep_types::error::{Error, Kind, Result};
 
@@ -48,15 +48,24 @@ impl Record {
         self.shard.as_ref().is_some_and(|(own, _)| id(own) == id(object))
     }
 
-    /// Keeps clients from writing to the admin audit log, whatever their tokens allow.
+    /// Keeps clients from writing to the admin audit log and the usage logs, whatever their tokens allow.
     ///
     /// # Errors
-    /// [`Kind::Forbidden`] if `object` is the admin audit log.
-    pub(crate) fn check_foreign(&self, object: Option<&ObjectRef>) -> Result<()> {
-        if object.is_some_and(|object| self.is(object)) {
-            let message = format!("only the nodes can write to {RECORD}");
-            return Err(Error::new(Kind::Forbidden, "reserved_object", message));
-        }
-        Ok(())
+    /// [`Kind::Forbidden`] if `object` is the admin audit log, or `namespace` is that of the usage logs.
+    pub(crate) fn check_foreign(
+        &self,
+        namespace: Option<NamespaceId>,
+        object: Option<&ObjectRef>,
+    ) -> Result<()> {
+        let name = match object {
+            Some(object) if self.is(object) => RECORD,
+            _ if namespace == Some(usage_log::NAMESPACE) => usage_log::NAME,
+            _ => return Ok(()),
+        };
+        Err(Error::new(
+            Kind::Forbidden,
+            "reserved_object",
+            format!("only the nodes can write to {name}"),
+        ))
     }
 }

@@ -1,0 +1,167 @@
+//! `GET /usage`: what identifiers have used of metered limits, in open and closed periods.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::extract::{FromRequestParts, Request, State};
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
+use futures_util::{StreamExt, stream};
+
+use tallykeep_api::{UsagePage, UsagePeriod, UsageStatus};
+use tallykeep_machine::{Namespace, shard_of, usage_log};
+use tallykeep_query::usage::{self, Cursor, Period, Query};
+use tallykeep_runtime::deadline;
+use tallykeep_types::bounds::{ALERT_PERCENT_MAX, QUERY_LIMIT_DEFAULT, USAGE_LIMIT_MAX};
+use tallykeep_types::error::{Error, Result};
+
+use crate::base::client_budget::ClientBudget;
+use crate::base::error::Problem;
+use crate::base::parameters::{check_name, invalid, limit, named, time};
+use crate::base::response::{iso, json_response};
+use crate::base::stream::DetectsTruncation;
+use crate::context::api::Api;
+use crate::context::place::Place;
+
+/// A page as JSON, or all periods as CSV.
+pub(crate) async fn usage(
+    State(api): State<Arc<Api>>,
+    place: Place,
+    client_budget: ClientBudget,
+    request: Request,
+) -> Result<Response, Problem> {
+    let (mut parts, _) = request.into_parts();
+    #[rustfmt::skip]
+    let names = ["type", "identifier", "status", "minPercent", "startTime", "endTime", "format", "limit", "cursor"];
+    let [type_, identifier, status, percent, start, end, format, most, cursor] =
+        named(parts.uri.query().unwrap_or_default(), names)?;
+    for (name, value) in [("type", &type_), ("identifier", &identifier)] {
+        value.as_ref().map_or(Ok(()), |value| check_name(name, value))?;
+    }
+    let name = type_
+        .as_ref()
+        .zip(identifier.as_ref())
+        .map(|(type_, identifier)| format!("{type_}:{identifier}"));
+    place.prefixes.check(name.as_deref())?;
+    let is_open = match status.as_deref() {
+        None => None,
+        Some("open") => Some(true),
+        Some("closed") if percent.is_none() => Some(false),
+        Some(_) => {
+            return Err(invalid("status must be open or closed, and open with minPercent").into());
+        }
+    };
+    let percent_min = percent.map(|text| {
+        let percent = text.parse().ok().filter(|percent| *percent <= u64::from(ALERT_PERCENT_MAX));
+        percent.ok_or_else(|| {
+            invalid(format!("minPercent must be an integer from 0 to {ALERT_PERCENT_MAX}"))
+        })
+    });
+    let start_ms = start.map_or(Ok(0), |text| time("startTime", &text))?;
+    let last_ms = start_ms..=end.map_or(Ok(u64::MAX), |text| time("endTime", &text))?;
+    if last_ms.is_empty() {
+        return Err(Error::invalid("invalid_range", "startTime is after endTime").into());
+    }
+    let (namespace, percent_min) = (place.namespace.id(), percent_min.transpose()?);
+    let pages = Pages {
+        api,
+        client_budget,
+        query: Query { namespace, type_, identifier, last_ms, is_open, percent_min },
+    };
+    match format.as_deref() {
+        None | Some("json") => {
+            let most = limit(most.as_deref(), QUERY_LIMIT_DEFAULT, USAGE_LIMIT_MAX)?;
+            let bad =
+                || Error::invalid("bad_cursor", "invalid cursor: use one that /usage returned");
+            let cursor = cursor.map(|text| Cursor::parse(&text).ok_or_else(bad)).transpose()?;
+            let (periods, cursor) = pages.read(most, cursor).await?;
+            Ok(json_response(&UsagePage { periods, cursor: cursor.as_ref().map(Cursor::to_text) }))
+        }
+        Some("csv") if most.is_none() && cursor.is_none() => {
+            DetectsTruncation::from_request_parts(&mut parts, &pages.api).await?;
+            Ok(([(CONTENT_TYPE, "text/csv; charset=utf-8")], pages.into_csv().await?)
+                .into_response())
+        }
+        Some(_) => Err(invalid("format must be json, or csv without limit and cursor").into()),
+    }
+}
+
+struct Pages {
+    api: Arc<Api>,
+    client_budget: ClientBudget,
+    query: Query,
+}
+
+impl Pages {
+    async fn read(
+        &self,
+        limit: usize,
+        cursor: Option<Cursor>,
+    ) -> Result<(Vec<UsagePeriod>, Option<Cursor>)> {
+        let (query, node) = (self.query.clone(), self.api.cluster.clone());
+        let read = move |source: &dyn tallykeep_query::Source, now_ms| {
+            let page = usage::page((source, node.state(), now_ms), &query, limit, cursor);
+            let (periods, cursor) = page.map_err(Error::unreadable)?;
+            Ok((periods.into_iter().map(shown).collect(), cursor))
+        };
+        self.api.inspect(&self.client_budget, read).await
+    }
+
+    /// After the first page, an error cuts the body off. Each page is read when the client has taken the one before.
+    async fn into_csv(self) -> Result<Body> {
+        let (periods, cursor) = self.read(USAGE_LIMIT_MAX, None).await?;
+        let first = csv(Some(UsagePeriod::COLUMNS), &periods);
+        let rest = stream::try_unfold((self, cursor), async |(pages, cursor)| {
+            let Some(cursor) = cursor else { return Ok::<_, Error>(None) };
+            let (periods, cursor) =
+                deadline::scope(pages.read(USAGE_LIMIT_MAX, Some(cursor))).await?;
+            Ok(Some((csv(None, &periods), (pages, cursor))))
+        });
+        Ok(Body::from_stream(stream::iter([Ok(first)]).chain(rest)))
+    }
+}
+
+fn csv(header: Option<[&str; 12]>, periods: &[UsagePeriod]) -> Vec<u8> {
+    let mut writer =
+        csv::WriterBuilder::new().terminator(csv::Terminator::CRLF).from_writer(Vec::new());
+    let rows = periods.iter().map(|period| period.cells(|ms| iso(ms).unwrap_or_default()));
+    for row in header.map(|names| names.map(str::to_owned)).into_iter().chain(rows) {
+        writer.write_record(row).expect("writing to a Vec cannot fail");
+    }
+    writer.into_inner().expect("writing to a Vec cannot fail")
+}
+
+fn shown(period: Period) -> UsagePeriod {
+    let Period {
+        type_,
+        identifier,
+        limit,
+        start_ms,
+        end_ms,
+        quota,
+        granted,
+        refunded,
+        reset,
+        late,
+        entries,
+    } = period;
+    let receipts = entries.iter().map(|id| {
+        let day = shard_of(&Namespace::new(usage_log::NAME), end_ms).0.name.unwrap_or_default();
+        format!("/do/{}/name/{day}/proof?id={id}", usage_log::NAME)
+    });
+    UsagePeriod {
+        r#type: type_,
+        identifier,
+        limit,
+        start_time: start_ms,
+        end_time: end_ms,
+        status: if entries.is_empty() { UsageStatus::Open } else { UsageStatus::Closed },
+        quota,
+        granted,
+        refunded,
+        reset,
+        late,
+        total: granted.saturating_sub(refunded + reset).cast_signed().saturating_add(late),
+        receipts: receipts.collect(),
+    }
+}

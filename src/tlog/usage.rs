@@ -1,0 +1,129 @@
+//! The entries of the usage logs, in which the nodes record what metered limits have granted.
+//!
+//! One is an audit entry whose `type` is the policy's type, whose `userId` is the identifier, and whose `action` is the name
+//! of a variant of [`Action`]. Its `details` have the fields of the [`Period`] and of that variant.
+
+use serde::{Deserialize, Serialize};
+
+/// The binding under which clients read the usage logs.
+pub const BINDING: &str = "tallykeep.usage";
+
+/// The members of an entry after `id` and `timestamp`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct UsageEntry {
+    /// The policy's type.
+    pub r#type: String,
+    /// What has happened.
+    #[serde(flatten)]
+    pub action: Action,
+    /// The identifier.
+    pub user_id: String,
+}
+
+/// One period of one limit. With the type and the identifier, it names a statement.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Period {
+    /// The namespace of the limiters' binding, in hexadecimal digits.
+    pub namespace: String,
+    /// The limit's name.
+    pub limit: String,
+    /// When the period begins, in ms since the Unix epoch.
+    pub start_time: u64,
+    /// When the next one begins.
+    pub end_time: u64,
+}
+
+/// What an entry records.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "action", content = "details", rename_all = "lowercase")]
+pub enum Action {
+    /// A period is over. There is one for each period in which the identifier was granted a request.
+    Statement {
+        /// The period.
+        #[serde(flatten)]
+        period: Period,
+        /// The limit at the last request; `None` if the identifier had none.
+        quota: Option<u64>,
+        /// The cost of all admitted checks, charges and committed reservations.
+        granted: u64,
+        /// The sum of the corrections for [`Reason::Refund`], without its sign.
+        refunded: u64,
+        /// The same for [`Reason::Reset`].
+        reset: u64,
+        /// `granted - refunded - reset`.
+        total: u64,
+    },
+    /// The total of a period has changed other than by a request in it.
+    Correction {
+        /// The period.
+        #[serde(flatten)]
+        period: Period,
+        /// Why.
+        reason: Reason,
+        /// What is added to the total.
+        amount: i64,
+    },
+    /// The total has reached a share of the limit.
+    Threshold {
+        /// The period.
+        #[serde(flatten)]
+        period: Period,
+        /// The share.
+        percent: u16,
+        /// The limit.
+        quota: u64,
+        /// The total after the request that has reached it.
+        total: u64,
+    },
+}
+
+/// Why a total was corrected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Reason {
+    /// Requests were given back. The statement includes this.
+    Refund,
+    /// The count was reset. The statement includes this.
+    Reset,
+    /// After the statement, a reservation was settled, or the clock was set back into the period. This adds to the statement.
+    Late,
+}
+
+impl Action {
+    /// The entry's `action`.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Statement { .. } => STATEMENT,
+            Self::Correction { .. } => CORRECTION,
+            Self::Threshold { .. } => "threshold",
+        }
+    }
+
+    /// The period that it is about.
+    pub fn period(&self) -> &Period {
+        let (Self::Statement { period, .. }
+        | Self::Correction { period, .. }
+        | Self::Threshold { period, .. }) = self;
+        period
+    }
+}
+
+/// The `action` of an [`Action::Statement`].
+pub const STATEMENT: &str = "statement";
+/// That of an [`Action::Correction`].
+pub const CORRECTION: &str = "correction";
+
+impl UsageEntry {
+    /// The members, without braces.
+    pub fn members(&self) -> String {
+        let object = serde_json::to_string(self).expect("an entry has only numbers and strings");
+        object[1..object.len() - 1].to_owned()
+    }
+
+    /// Reads the text of an entry. `None` if it is not one of these, such as a redacted one.
+    pub fn parse(text: &[u8]) -> Option<Self> {
+        serde_json::from_slice(text).ok()
+    }
+}

@@ -1,0 +1,231 @@
+//! Usage statements, from requests and answers alone.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use futures_util::future::join_all;
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use crate::support::{Answer, Api, Setup, TestCluster, run, wait_until};
+
+const LOG: &str = "binding=tallykeep.usage";
+
+/// Stores the policy `api`, once the cluster has raised its version.
+async fn meter(api: &Api, limit: Value) {
+    wait_until("the policy is stored", async || {
+        let put = api
+            .request(Method::PUT, 1, "/admin/policies/api")
+            .body(json!({"limits": [limit]}).to_string());
+        let answer = Answer::of(put).await.unwrap();
+        if answer.status == 200 { Ok(()) } else { Err(answer.text()) }
+    })
+    .await;
+}
+
+fn calls(window_ms: u64) -> Value {
+    json!({"name": "calls", "requests": 100, "windowMs": window_ms, "metered": true})
+}
+
+async fn charge(api: &Api, identifier: &str, cost: u64) {
+    let body = json!({"type": "api", "identifier": identifier, "cost": cost}).to_string();
+    assert_eq!(api.post(1, "/charge", body).await.status, 200);
+}
+
+/// All periods, from pages of two.
+async fn periods(api: &Api, node: u64, query: &str) -> Vec<Value> {
+    let (mut all, mut cursor) = (Vec::new(), String::new());
+    loop {
+        let answer = api.get(node, &format!("/usage?limit=2&{query}{cursor}")).await;
+        assert_eq!(answer.status, 200, "{}", answer.text());
+        let page = answer.json();
+        all.extend(page["periods"].as_array().unwrap().iter().cloned());
+        let Some(next) = page["cursor"].as_str() else { return all };
+        cursor = format!("&cursor={next}");
+    }
+}
+
+async fn all_closed(api: &Api, node: u64) -> Vec<Value> {
+    wait_until("all periods are closed", async || {
+        match &periods(api, node, "status=open").await[..] {
+            [] => Ok(()),
+            open => Err(format!("{open:?}")),
+        }
+    })
+    .await;
+    periods(api, node, "").await
+}
+
+/// Repeats a request with its key, on one node after another, until it is decided.
+async fn decided(api: &Api, path: &str, key: &str, body: Value) -> Answer {
+    let mut nodes = api.ids().cycle();
+    wait_until(path, async || {
+        let request =
+            api.request(Method::POST, nodes.next().unwrap(), path).header("Idempotency-Key", key);
+        match Answer::of(request.body(body.to_string())).await {
+            Ok(answer) if answer.status < 500 => Ok(answer),
+            Ok(answer) => Err(answer.text()),
+            Err(error) => Err(error.to_string()),
+        }
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn statements_equal_what_was_granted_while_leaders_die() {
+    let mut cluster = TestCluster::start().await;
+    let api = cluster.api().clone();
+    meter(&api, calls(1000)).await;
+    let is_over = AtomicBool::new(false);
+    let client = async |number: u64| {
+        let (identifier, mut granted) = (format!("c{}", number % 3), 0);
+        for round in (0_u64..).take_while(|_| !is_over.load(Ordering::Relaxed)) {
+            let (key, cost) = (format!("{number}-{round}"), 1 + round % 7);
+            let body = json!({"type": "api", "identifier": identifier, "cost": cost});
+            let path = ["/check", "/check", "/reserve", "/charge"][round as usize % 4];
+            let answer = decided(&api, path, &key, body).await;
+            assert!([200, 429].contains(&answer.status), "{}", answer.text());
+            if let Some(id) = answer.json()["reservation"].as_str() {
+                let commit = format!("/reservations/{id}/commit");
+                assert_eq!(decided(&api, &commit, &key, json!({"cost": 3})).await.status, 200);
+                granted += 3;
+            } else if answer.status == 200 {
+                granted += cost;
+            }
+        }
+        (identifier, granted)
+    };
+    let faults = async {
+        for _ in 0..3 {
+            let before = periods(&api, 1, "status=closed").await.len();
+            wait_until("a period ends", async || {
+                let has_grown = periods(&api, 1, "status=closed").await.len() > before;
+                has_grown.then_some(()).ok_or(String::new())
+            })
+            .await;
+            let leader = cluster.leader().await;
+            cluster.kill(leader);
+            cluster.leader().await;
+            cluster.restart(leader);
+            cluster.wait_ready().await;
+        }
+        is_over.store(true, Ordering::Relaxed);
+    };
+    let (clients, ()) = tokio::join!(join_all((0..6).map(client)), faults);
+    let mut granted = BTreeMap::<String, u64>::new();
+    clients
+        .into_iter()
+        .for_each(|(identifier, cost)| *granted.entry(identifier).or_default() += cost);
+    for node in cluster.ids() {
+        let (mut stated, mut seen) = (BTreeMap::<String, u64>::new(), BTreeSet::new());
+        for period in all_closed(&api, node).await {
+            let identifier = period["identifier"].as_str().unwrap().to_owned();
+            assert!(
+                seen.insert((identifier.clone(), period["startTime"].as_u64())),
+                "twice: {period}"
+            );
+            *stated.entry(identifier).or_default() += period["total"].as_u64().unwrap();
+        }
+        assert_eq!(stated, granted);
+    }
+    cluster.equal_state().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn open_periods_are_found_by_identifier_and_by_share() {
+    let cluster = TestCluster::start_as(Setup { nodes: 1, tokens: true, ..Setup::default() }).await;
+    let api = cluster.api();
+    meter(api, calls(3_600_000)).await;
+    for (identifier, cost) in [("a", 79), ("b", 80), ("=c", 150), ("d", 1), ("e", 1)] {
+        charge(api, identifier, cost).await;
+    }
+    let found = async |query| -> Vec<_> {
+        periods(api, 1, query)
+            .await
+            .iter()
+            .map(|one| format!("{}:{}", one["identifier"].as_str().unwrap(), one["total"]))
+            .collect()
+    };
+    assert_eq!(found("").await, ["=c:150", "a:79", "b:80", "d:1", "e:1"]);
+    assert_eq!(found("minPercent=80").await, ["=c:150", "b:80"]);
+    assert_eq!(found("identifier=b").await, ["b:80"]);
+    assert_eq!(found("identifier=b&type=api").await, ["b:80"]);
+    for nothing in ["identifier=c", "type=other", "status=closed", "endTime=5"] {
+        assert_eq!(found(nothing).await, [""; 0], "{nothing}");
+    }
+    let csv = api.get(1, "/usage?format=csv").await.text();
+    assert!(csv.lines().count() == 6 && csv.contains("\r\napi,'=c,calls,"), "{csv}");
+    for bad in
+        ["status=all", "minPercent=x", "limit=0", "cursor=00", "format=csv&limit=5", "user=a"]
+    {
+        assert_eq!(api.get(1, &format!("/usage?{bad}")).await.status, 400, "{bad}");
+    }
+
+    let new = json!({"name": "b", "scopes": ["read"], "namePrefixes": ["api:b"]});
+    let created = api.post(1, "/admin/tokens", new.to_string()).await.json();
+    let limited = api.with_token(created["token"].as_str());
+    assert_eq!(periods(&limited, 1, "type=api&identifier=b").await.len(), 1);
+    for other in ["", "type=api", "identifier=b", "type=api&identifier=a"] {
+        limited.get(1, &format!("/usage?{other}")).await.problem(403, "name_not_allowed");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_client_can_write_a_statement() {
+    let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
+    let (api, entry) = (cluster.api(), json!({"type": "api", "action": "statement"}));
+    for (path, body) in [("log", entry.clone()), ("log/batch", json!({"entries": [entry]}))] {
+        for path in
+            [format!("/{path}?{LOG}"), format!("/do/tallykeep.usage/name/2027-01-01/{path}")]
+        {
+            api.post(1, &path, body.to_string()).await.problem(403, "reserved_object");
+        }
+    }
+    let check = json!({"identifier": "a", "config": calls(1000)}).to_string();
+    api.post(1, "/check", check.clone()).await.problem(400, "invalid_field");
+    assert_eq!(api.post(1, &format!("/check?{LOG}"), check).await.status, 404);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn statements_have_their_own_retention_and_the_ledger_knows_it() {
+    let cluster =
+        TestCluster::start_as(Setup { nodes: 1, ..Setup::with("retention = \"1s\"") }).await;
+    let api = cluster.api();
+    let command = async |line: &str| {
+        let mut arguments: Vec<_> = line.split(' ').collect();
+        if arguments[0] != "verify" {
+            arguments.extend(["--endpoint", api.url(1)]);
+        }
+        let (code, printed, complaint) = run(&arguments).output().await;
+        (code, printed + &complaint)
+    };
+    let is_gone = async |path: &str| {
+        wait_until("the entries expire", async || {
+            let page = api.post(1, path, "{}").await.json();
+            if page["count"] == 0 { Ok(()) } else { Err(page.to_string()) }
+        })
+        .await;
+    };
+    meter(api, calls(1000)).await;
+    charge(api, "a", 5).await;
+    assert_eq!(all_closed(api, 1).await.len(), 1);
+    api.log(1, json!({"type": "t", "action": "a"}).to_string()).await;
+    is_gone("/query").await;
+    assert_eq!(all_closed(api, 1).await.len(), 1, "it is older than an entry that has expired");
+
+    let (code, printed) = command("settings set --usage-retention 2s").await;
+    assert!(code != Some(0) && printed.contains("Usage statements will be deleted"), "{printed}");
+    assert_eq!(command("settings set --usage-retention 2s --retention 1h --yes").await.0, Some(0));
+    is_gone(&format!("/query?{LOG}")).await;
+
+    let dir = cluster.dir().display();
+    std::fs::write(cluster.dir().join("policy"), api.get(1, "/ledger/tlog/policy").await.text())
+        .unwrap();
+    assert_eq!(command(&format!("export --bundle {dir}/ledger")).await.0, Some(0));
+    let (code, printed) = command(&format!("verify --policy {dir}/policy {dir}/ledger")).await;
+    assert!(code == Some(0) && printed.contains("the usage retention was shortened"), "{printed}");
+
+    assert_eq!(command("settings set --lock-retention --yes").await.0, Some(0));
+    let (code, printed) = command("settings set --usage-retention 1s --yes").await;
+    assert!(code != Some(0) && printed.contains("locked"), "{printed}");
+}
