@@ -18,6 +18,7 @@ from faults import Context
 from history import CLOSED, Fate
 from network import NODES
 from processes import Failure
+from usage import Customers
 
 
 @dataclasses.dataclass(frozen=True)
@@ -131,6 +132,7 @@ class Rounds:
         gc.collect()
         gc.disable()
         clients = Clients(self.network, result.name, self.seed)
+        customers = Customers(self.network, result.name)
         try:
             await asyncio.sleep(self.timing.before_s)
             clients.check_alive()
@@ -148,8 +150,10 @@ class Rounds:
             ended = time.monotonic()
             result.terms = await self.cluster.term() - term
             clients.check_alive()
+            result.violations += await customers.violations()
         finally:
             gc.enable()
+            customers.cancel()
             await clients.stop()
         await clients.look_again()
         result.violations += await clients.reservations_violations()

@@ -32,11 +32,12 @@ class Client:
     async def get(self, node, path, timeout_s=CALL_TIMEOUT_S):
         return await self.request("GET", node, path, b"", timeout_s)
 
-    async def request(self, method, node, path, body, timeout_s=CALL_TIMEOUT_S):
+    async def request(self, method, node, path, body, timeout_s=CALL_TIMEOUT_S, key=None):
         """The status and the body of the answer. Fails with `NotSent` or `Lost`."""
         reader, writer = await self._connection(node)
         host = "%s:%d" % self.network.http(node)
         head = f"{method} {path} HTTP/1.1\r\nhost: {host}\r\ncontent-length: {len(body)}\r\n"
+        head += f"idempotency-key: {key}\r\n" if key else ""
         head += "content-type: application/json\r\n\r\n" if body else "\r\n"
         try:
             async with asyncio.timeout(timeout_s):
