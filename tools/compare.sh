@@ -7,11 +7,12 @@ source "$(dirname "$0")/../scripts/lib.sh"
 program=tools/compare
 [[ " $* " != *" --scale "* ]] || program=tools/compare/scale.py
 [[ " $* " != *" --tenants "* ]] || program=tools/compare/tenants.py
+[[ " $* " != *" --metering "* ]] || program=tools/compare/metering.py
 [[ ! " $* " =~ \ (-h|--help)\  ]] || exec python3 -B "$program" --help
 need_program release
 output=$target/bench
 
-if [ "$program" = tools/compare/tenants.py ]; then
+if [[ $program =~ (tenants|metering).py ]]; then
   exec python3 -B "$program" "$@" --binary "$TALLYKEEP_BIN" --output "$output"
 elif [ "$program" != tools/compare ]; then
   scripts/cargo.sh build --release --locked --example echo

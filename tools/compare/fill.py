@@ -46,6 +46,11 @@ def identifiers(count):
             f'"config":{{"requests":1000000,"windowMs":{WINDOW_MS}}}}}'
         )
 
+    checks(count, check)
+
+
+def checks(count, check):
+    """Sends `check(number)` for `count` numbers. Each must be admitted."""
     _send("/check/batch", "checks", check, range(count), b'"allowed":true')
 
 
