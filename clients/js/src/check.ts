@@ -12,10 +12,12 @@ interface LimitMembers {
   windowMs?: number | undefined;
   /** The same as `windowMs`, as the guide's `RATE_LIMITS` call it. */
   window?: number | undefined;
-  /** Instead of `windowMs`: a day or a month of the calendar. */
-  period?: "day" | "month" | undefined;
+  /** Instead of `windowMs`: a day, a week or a month of the calendar. */
+  period?: "day" | "week" | "month" | undefined;
   /** The time zone of the `period`, such as `Europe/Berlin`: `UTC` by default. */
   timeZone?: string | undefined;
+  /** The day on which the `period` begins: 1 to 31 of a month, or 1 (Monday) to 7 of a week. 1 by default. */
+  anchorDay?: number | undefined;
   /**
    * How requests are counted: `fixed-window` by default. `concurrency` limits the requests at the same
    * time. Only `reserveRateLimit` can use it, because a request counts until its reservation ends.
@@ -29,7 +31,7 @@ interface LimitMembers {
 
 /** How many requests are admitted in which time, or at the same time. */
 export type RateLimitConfig = LimitMembers &
-  ({ windowMs: number } | { window: number } | { period: "day" | "month" } | { algorithm: "concurrency" });
+  ({ windowMs: number } | { window: number } | { period: "day" | "week" | "month" } | { algorithm: "concurrency" });
 
 /** A limit, or 1 to 8 with different names or windows. */
 export type Limits = RateLimitConfig | readonly RateLimitConfig[];
@@ -92,7 +94,7 @@ export interface Check {
 }
 
 const ALGORITHMS = ["fixed-window", "sliding-window", "token-bucket", "concurrency"];
-const PERIODS = ["day", "month"];
+const PERIODS = ["day", "week", "month"];
 const WINDOW_MS_MAX = 400 * 24 * 60 * 60 * 1000;
 /** The most limits of one check. */
 const LIMITS_MAX = 8;
@@ -183,23 +185,28 @@ export function checkConfig(config: Limits): Limit | Limit[] {
 }
 
 function checkLimit(limit: RateLimitConfig): Limit {
-  const { requests, window, windowMs = window, period, timeZone, algorithm, burst, name } = limit ?? {};
+  const { requests, window, windowMs = window, period, timeZone, anchorDay, algorithm, burst, name } = limit ?? {};
   checkInteger("config.requests", requests, 0);
   if (period !== undefined) checkChoice("config.period", period, PERIODS);
   else if (algorithm !== "concurrency") checkInteger("config.windowMs", windowMs as number, 1, WINDOW_MS_MAX);
   if (timeZone !== undefined) checkName("config.timeZone", timeZone);
+  if (anchorDay !== undefined) {
+    if (period !== "week" && period !== "month") throw new TypeError("config.anchorDay is only for a week or a month");
+    checkInteger("config.anchorDay", anchorDay, 1, period === "week" ? 7 : 31);
+  }
   if (algorithm !== undefined) checkChoice("config.algorithm", algorithm, ALGORITHMS);
   if (burst !== undefined) checkInteger("config.burst", burst, 1);
   if (burst !== undefined && algorithm !== "token-bucket") {
     throw new TypeError("config.burst is only for a token-bucket");
   }
   if (name !== undefined) checkName("config.name", name, LIMIT_NAME_BYTES_MAX);
-  return { requests, windowMs, period, timeZone, algorithm, burst, name };
+  return { requests, windowMs, period, timeZone, anchorDay, algorithm, burst, name };
 }
 
 /** The algorithm and window of a limit. Limits share a count if these and their names are the same. */
-export function windowOf({ algorithm = "fixed-window", windowMs, period, timeZone = "UTC" }: Limit): string {
-  return [algorithm, windowMs, period, timeZone].join();
+export function windowOf(limit: Limit): string {
+  const { algorithm = "fixed-window", windowMs, period, timeZone = "UTC", anchorDay = 1 } = limit;
+  return [algorithm, windowMs, period, timeZone, anchorDay].join();
 }
 
 export function checkChoice(name: string, value: string, choices: readonly string[]): void {

@@ -8,7 +8,8 @@ const COUNTS_MAX = 100_000;
 const SHARED_COUNTS = 16_384;
 /** The least time between two searches for counts that have ended. */
 const SWEEP_MS = 1_000;
-const PERIODS_MS = { day: 24 * 60 * 60 * 1000, month: 31 * 24 * 60 * 60 * 1000 };
+const DAY_MS = 24 * 60 * 60 * 1000;
+const PERIODS_MS = { day: DAY_MS, week: 7 * DAY_MS, month: 31 * DAY_MS };
 
 /** Sets the real cost of what {@link LocalCounts.take} has counted. Undefined: it is what was counted. */
 export type Settle = (cost: Cost | undefined, nowMs: number) => void;

@@ -35,6 +35,14 @@ async function deadEnv(t, options) {
   return durableObjects({ endpoints: [await deadEndpoint()], ...options });
 }
 
+test("each anchor day of a week has its own count in the process", async (t) => {
+  const env = await deadEnv(t);
+  const check = (anchorDay) => checkRateLimit(env, "a", "login", { requests: 1, period: "week", anchorDay });
+  assert.equal((await check()).allowed, true);
+  assert.equal((await check(7)).allowed, true);
+  assert.equal(Math.round((await check(1)).retryAfter / 86_400), 7);
+});
+
 const failing = (status, code) => (_, response) => problem(response, status, code, { "Retry-After": "9" });
 const CAUSES = {
   silence: () => {},

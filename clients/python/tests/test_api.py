@@ -100,6 +100,14 @@ def test_a_limit_may_be_of_a_period_or_of_requests_at_the_same_time() -> None:
     ]
 
 
+def test_limits_may_differ_only_in_their_anchor_day() -> None:
+    limits = [Limit(1, period="week"), Limit(1, period="week", anchor_day=7)]
+    assert checked("i", None, None, None, limits)["config"] == [
+        {"requests": 1, "period": "week"},
+        {"requests": 1, "period": "week", "anchorDay": 7},
+    ]
+
+
 def test_a_charge_sends_and_gives_what_a_check_does() -> None:
     check = valid("i", "login", 5, 1, None, 1800)
     charge = _api.charge(check, None)
@@ -207,9 +215,14 @@ PENDING = Pending()
             "algorithm must be one of fixed-window, sliding-window, token-bucket, concurrency",
         ),
         (
-            ("i", "t", None, None, [Limit(1, period="week")]),  # type: ignore[arg-type]
+            ("i", "t", None, None, [Limit(1, period="year")]),  # type: ignore[arg-type]
             ValueError,
-            "period must be one of day, month",
+            "period must be one of day, week, month",
+        ),
+        (
+            ("i", "t", None, None, [Limit(1, period="week", anchor_day=8)]),
+            ValueError,
+            "anchor_day must be an integer from 1 to 7",
         ),
         (
             ("i", "t", None, None, [Limit(1, period="day", time_zone="")]),

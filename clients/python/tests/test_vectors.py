@@ -43,7 +43,7 @@ def cases(section: str) -> pytest.MarkDecorator:
 
 
 def limit_of(members: dict[str, Any]) -> Limit:
-    names = {"windowMs": "window_ms", "timeZone": "time_zone"}
+    names = {"windowMs": "window_ms", "timeZone": "time_zone", "anchorDay": "anchor_day"}
     return Limit(**{names.get(name, name): value for name, value in members.items()})
 
 

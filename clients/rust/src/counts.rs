@@ -209,6 +209,7 @@ fn rate(limit: &Limit) -> u64 {
 fn window_ms(limit: &Limit, ttl_ms: Option<u64>) -> u64 {
     match (limit.period, limit.algorithm) {
         (Some(Period::Day), _) => DAY_MS,
+        (Some(Period::Week), _) => 7 * DAY_MS,
         (Some(Period::Month), _) => 31 * DAY_MS,
         // A check has no end. If it counts at all, it does so like a reservation by default.
         (None, Algorithm::Concurrency) => ttl_ms.unwrap_or(60_000),

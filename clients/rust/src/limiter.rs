@@ -30,6 +30,9 @@ pub struct Limit {
     /// The time zone of the `period`, such as `Europe/Berlin`; by default UTC.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub time_zone: Option<String>,
+    /// The day on which the `period` begins: 1 to 31 of a month, or 1 (Monday) to 7 of a week; by default 1.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub anchor_day: Option<u8>,
     /// How requests are counted.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub algorithm: Algorithm,
@@ -63,6 +66,8 @@ pub enum Algorithm {
 pub enum Period {
     /// A day.
     Day,
+    /// A week.
+    Week,
     /// A month.
     Month,
 }
@@ -87,6 +92,7 @@ impl Limit {
             window_ms,
             period: None,
             time_zone: None,
+            anchor_day: None,
             algorithm,
             burst: None,
             name: None,
@@ -94,8 +100,9 @@ impl Limit {
     }
 
     /// What a count belongs to, beside the name.
-    pub(crate) fn window(&self) -> (Algorithm, u64, Option<Period>, &str) {
-        (self.algorithm, self.window_ms, self.period, self.time_zone.as_deref().unwrap_or("UTC"))
+    pub(crate) fn window(&self) -> (Algorithm, u64, Option<Period>, &str, u8) {
+        let zone = self.time_zone.as_deref().unwrap_or("UTC");
+        (self.algorithm, self.window_ms, self.period, zone, self.anchor_day.unwrap_or(1))
     }
 
     /// The most requests that are admitted at once.
@@ -124,6 +131,14 @@ impl Limit {
         }
         if self.time_zone.is_some() && self.period.is_none() {
             return Err(Error::argument("only a period can have a time_zone"));
+        }
+        if let Some(day) = self.anchor_day {
+            let last_day = match self.period {
+                Some(Period::Week) => 7,
+                Some(Period::Month) => 31,
+                _ => return Err(Error::argument("only a week or a month can have an anchor_day")),
+            };
+            check_integer("anchor_day", u64::from(day), 1..=last_day)?;
         }
         match &self.name {
             Some(name) => check_name("name", name, LIMIT_NAME_BYTES_MAX),

@@ -77,7 +77,8 @@ def config_of(limits: Sequence[Limit]) -> Config:
     """Validates the limits of one check."""
     config = [_limit(one) for one in _tuple(limits)]
     keys = {
-        one.name or (one.algorithm, one.window_ms, one.period, one.time_zone or "UTC")
+        one.name
+        or (one.algorithm, one.window_ms, one.period, one.time_zone or "UTC", one.anchor_day or 1)
         for one in limits
     }
     if len(keys) < len(limits):
@@ -153,6 +154,11 @@ def _limit(limit: Limit) -> dict[str, Any]:
         members["period"] = one_of("period", limit.period, Period)
     if limit.time_zone is not None:
         members["timeZone"] = own_name("time_zone", limit.time_zone)
+    if limit.anchor_day is not None:
+        if limit.period not in ("week", "month"):
+            raise ValueError("anchor_day must not be given where period is not week or month")
+        last_day = 7 if limit.period == "week" else 31
+        members["anchorDay"] = integer("anchor_day", limit.anchor_day, 1, last_day)
     if one_of("algorithm", limit.algorithm, Algorithm) != "fixed-window":
         members["algorithm"] = limit.algorithm
     if limit.burst is not None:

@@ -16,7 +16,7 @@ SHARED_PER_LIMIT = 16_384
 SHARED_MAX = 100_000
 # How often a full table is searched for counts that have ended.
 SWEEP_MS = 1_000
-_PERIOD_MS = {"day": 86_400_000, "month": 31 * 86_400_000}
+_PERIOD_MS = {"day": 86_400_000, "week": 7 * 86_400_000, "month": 31 * 86_400_000}
 
 
 class _Count(NamedTuple):
@@ -33,7 +33,8 @@ class Rule:
         algorithm = limit.get("algorithm") or "fixed-window"
         window_ms = limit.get("windowMs") or _PERIOD_MS.get(limit.get("period") or "")
         self.name: str | None = limit.get("name")
-        self.key = (type, self.name, algorithm, window_ms)
+        period = (limit.get("period"), limit.get("timeZone") or "UTC", limit.get("anchorDay") or 1)
+        self.key = (type, self.name, algorithm, window_ms, period)
         self.is_bucket = algorithm == "token-bucket"
         self.is_concurrency = algorithm == "concurrency"
         self.window_ms: int = window_ms or ttl_ms

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, TypedDict
 
 Algorithm = Literal["fixed-window", "sliding-window", "token-bucket", "concurrency"]
-Period = Literal["day", "month"]
+Period = Literal["day", "week", "month"]
 OnExpiry = Literal["release", "charge"]
 Fallback = Literal["local", "allow", "refuse"]
 
@@ -29,9 +29,11 @@ class Limit:
     name: str | None = None
     """Each name has its own count. 1 to 64 bytes."""
     period: Period | None = None
-    """In the place of ``window_ms``: a day or a month of the calendar, in a fixed window."""
+    """Instead of ``window_ms``: a day, a week or a month of the calendar, in a fixed window."""
     time_zone: str | None = None
     """Of the ``period``, such as ``"Europe/Berlin"``; by default UTC."""
+    anchor_day: int | None = None
+    """The ``period``'s first day: 1 to 31 of a month, or 1 (Monday) to 7 of a week; default 1."""
 
 
 @dataclass(frozen=True)

@@ -287,6 +287,7 @@ async fn what_is_out_of_bounds_is_an_error_also_in_an_outage() {
     let client = Client::new([dead_endpoint().await]).unwrap();
     let named = |name: &str| Limit { name: Some(name.to_owned()), ..LIMIT };
     let bucket = || Limit { algorithm: Algorithm::TokenBucket, ..LIMIT };
+    let week = |anchor_day| Limit { period: Some(Period::Week), anchor_day, ..Limit::new(1, 0) };
     for (limits, what) in [
         (vec![], "needs a limit, or a type"),
         (vec![Limit::new(1 << 53, 1)], "requests must be an integer from 0"),
@@ -299,6 +300,9 @@ async fn what_is_out_of_bounds_is_an_error_also_in_an_outage() {
             "only a fixed window",
         ),
         (vec![Limit { time_zone: Some("UTC".to_owned()), ..LIMIT }], "only a period"),
+        (vec![Limit { anchor_day: Some(1), ..LIMIT }], "only a week or a month"),
+        (vec![week(None), week(Some(8))], "anchor_day must be an integer from 1 to 7"),
+        (vec![week(None), week(Some(1))], "different names"),
         (vec![named("")], "name must be a string of 1 to 64 bytes"),
         (vec![named(&"é".repeat(33))], "name must be a string of 1 to 64 bytes"),
         (vec![LIMIT, LIMIT], "different names"),
