@@ -1,6 +1,6 @@
-//! Small tables that are completely in memory. RocksDB has them as of their last write-back.
+//! Tables that are completely in memory. RocksDB has them as of their last write-back.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Bound;
 
@@ -12,14 +12,13 @@ use super::cells::Sink;
 #[derive(Default)]
 pub(super) struct Resident {
     rows: BTreeMap<Vec<u8>, Slot>,
-    is_dirty: bool,
+    /// The keys of the rows whose version RocksDB lacks, so that a write-back need not look at the others.
+    dirty: BTreeSet<Vec<u8>>,
 }
 
 struct Slot {
     /// `None` if the row was deleted, and RocksDB still has it.
     value: Option<Vec<u8>>,
-    /// Whether RocksDB lacks this version.
-    is_dirty: bool,
     /// Whether RocksDB has a row with this key.
     is_stored: bool,
 }
@@ -27,9 +26,9 @@ struct Slot {
 impl Resident {
     /// A table with the rows that RocksDB has.
     pub(super) fn new(rows: Vec<Row>) -> Self {
-        let stored = |value| Slot { value: Some(value), is_dirty: false, is_stored: true };
+        let stored = |value| Slot { value: Some(value), is_stored: true };
         let rows = rows.into_iter().map(|(key, value)| (key, stored(value))).collect();
-        Self { rows, is_dirty: false }
+        Self { rows, dirty: BTreeSet::new() }
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
@@ -53,10 +52,13 @@ impl Resident {
         if value.is_none() && !is_stored {
             // RocksDB has never had this row.
             self.rows.remove(&key);
+            self.dirty.remove(&key);
             return;
         }
-        self.is_dirty = true;
-        self.rows.insert(key, Slot { value, is_dirty: true, is_stored });
+        if !self.dirty.contains(&key) {
+            self.dirty.insert(key.clone());
+        }
+        self.rows.insert(key, Slot { value, is_stored });
     }
 
     /// Writes to `sink` what RocksDB lacks.
@@ -64,16 +66,14 @@ impl Resident {
     /// # Errors
     /// Those of `sink`.
     pub(super) fn write_back(&mut self, sink: &mut impl Sink) -> io::Result<()> {
-        if !self.is_dirty {
-            return Ok(());
-        }
-        for (key, slot) in self.rows.iter_mut().filter(|(_, slot)| slot.is_dirty) {
-            sink(key, slot.value.as_deref())?;
-            slot.is_dirty = false;
+        for key in std::mem::take(&mut self.dirty) {
+            let slot = self.rows.get_mut(&key).expect("a dirty row is in the table");
+            sink(&key, slot.value.as_deref())?;
             slot.is_stored = true;
+            if slot.value.is_none() {
+                self.rows.remove(&key);
+            }
         }
-        self.rows.retain(|_, slot| slot.value.is_some());
-        self.is_dirty = false;
         Ok(())
     }
 }
