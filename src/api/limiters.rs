@@ -439,6 +439,9 @@ pub struct ExceptedIdentifier {
 pub struct Exceptions {
     /// The exceptions that apply now.
     pub exceptions: Vec<ExceptedIdentifier>,
+    /// Gets the next page; left out on the last one. A page can be short or empty, and still have a cursor.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cursor: Option<String>,
 }
 
 /// What applies to checks of an identifier that have no limits of their own, and why.

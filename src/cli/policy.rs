@@ -199,7 +199,13 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         }
         Command::Exceptions { r#type } => {
             let path = ["admin", "policies", r#type, "identifiers"];
-            let all: Exceptions = asking.ask(Request::get(path)).await?;
+            let page = |cursor| Request::get(path).parameters([("cursor", cursor)]);
+            let mut all: Exceptions = asking.ask(page(None)).await?;
+            while let Some(cursor) = all.cursor.take() {
+                let next: Exceptions = asking.ask(page(Some(cursor))).await?;
+                all.exceptions.extend(next.exceptions);
+                all.cursor = next.cursor;
+            }
             match args.json {
                 true => print_json(&all),
                 false => print!("{}", exceptions(&all.exceptions)),

@@ -57,6 +57,8 @@ pub(crate) const TURNS_WAITING_MAX: usize = 1024;
 
 // --- what operators inspect -------------------------------------------------------------------
 
+/// The default and the largest `limit` of a list of exceptions.
+pub(crate) const EXCEPTIONS_LIMIT_MAX: usize = 10_000;
 /// The default `limit` of a list of objects, or of one object's contents.
 pub(crate) const OBJECTS_LIMIT_DEFAULT: usize = 100;
 /// Such pages that one node reads at once; further ones wait.

@@ -39,8 +39,12 @@ pub const KEY_RETENTION_MS_DEFAULT: u64 = 24 * 60 * 60 * 1000;
 pub const KEY_ANSWERS_MAX_DEFAULT: u64 = 20_000_000;
 /// Policies of all bindings together.
 pub const POLICIES_MAX: u64 = 1000;
-/// Exceptions of all policies together.
-pub const EXCEPTIONS_MAX: u64 = 10_000;
+/// Identifiers with exceptions, of all policies together: about 250 bytes of memory each.
+pub const EXCEPTIONS_MAX: u64 = 1_000_000;
+/// Identifiers whose exceptions one command looks at. Before log version 3, no more can be stored.
+pub const SWEEP_ROWS_MAX: usize = 10_000;
+/// Identifiers whose exceptions are looked at for each new one, while there is room.
+pub const SWEEP_ROWS_EACH: usize = 16;
 /// Legal holds in force at once.
 pub const LEGAL_HOLDS_MAX: usize = 100;
 /// How often a due shard is looked at while a legal hold keeps it, in ms.

@@ -3,7 +3,7 @@
 //!
 //! | table | key | bytes |
 //! |---|---|---|
-//! | register | `"machine"`, `"version"`, `"settings"`, `"archive"`, `"holds"`, `"keys"`, `"meters"`, `"policies"`, `"reservations"`, `"signers"`, `"tokens"`, `"usage"`, `"witnesses"` | 4 to 12 |
+//! | register | `"machine"`, `"version"`, `"settings"`, `"archive"`, `"holds"`, `"keys"`, `"meters"`, `"policies"`, `"reservations"`, `"signers"`, `"sweep"`, `"tokens"`, `"usage"`, `"witnesses"` | 4 to 12 |
 //! | register (policy) | `"policy"` ‖ namespace ‖ type | 6 + 8 + n |
 //! | register (exception) | `"except"` ‖ namespace ‖ bytes of the type ‖ type ‖ identifier | 6 + 8 + 2 + n + m |
 //! | register (watermark) | `"watermark"` ‖ namespace | 9 + 8 |
@@ -64,6 +64,8 @@ pub const RESERVATIONS: &[u8] = b"reservations";
 const RESERVATIONS_OF: &[u8] = b"reservation/";
 /// The register of the keys that verify signatures. Without it, no node has enrolled.
 pub const SIGNERS: &[u8] = b"signers";
+/// The register of the exceptions that are left to remove. Without it, there were never many.
+pub const SWEEP: &[u8] = b"sweep";
 /// The register of the tokens. Without it, no token was ever stored.
 pub const TOKENS: &[u8] = b"tokens";
 /// The prefix of the tokens' rows. [`TOKENS`] does not begin with it.
@@ -164,6 +166,19 @@ pub fn exceptions(namespace: NamespaceId, type_: &str) -> (Vec<u8>, Vec<u8>) {
     // No byte of a text in UTF-8 is 0xff.
     let to = [&from[..], &[0xff]].concat();
     (from, to)
+}
+
+/// The exceptions of all policies, as a range.
+pub fn all_exceptions() -> (Vec<u8>, Vec<u8>) {
+    // No type is 0xffff bytes long.
+    (EXCEPTION.to_vec(), [EXCEPTION, &[0xff; 10]].concat())
+}
+
+/// Returns the key of the policy to which a key of [`exception`] belongs.
+pub fn policy_of_exception(key: &[u8]) -> Option<Vec<u8>> {
+    let (namespace, rest) = key.strip_prefix(EXCEPTION)?.split_first_chunk::<8>()?;
+    let (bytes, rest) = rest.split_first_chunk()?;
+    Some([POLICY, namespace, rest.get(..usize::from(u16::from_be_bytes(*bytes)))?].concat())
 }
 
 /// Returns the identifier in a key of [`exception`].

@@ -48,6 +48,7 @@ pub mod reservation;
 pub mod session;
 mod settings;
 pub mod signers;
+pub mod sweep;
 mod table;
 mod terms;
 #[cfg(test)]
@@ -474,6 +475,7 @@ fn tick(tx: &mut Transaction, keys: &mut Keys) -> io::Result<Outcome> {
     let mut done = Ticked { windows, reservations, more, ..Ticked::default() };
     audit::tick(tx, TICK_ENTRIES_MAX << doublings, &mut done)?;
     done.more |= keys.tick(&mut tx.rows, steady_ms, TICK_KEYS_MAX << doublings)?;
+    done.more |= sweep::tick(tx)?;
     // Data can expire as fast as it was written, so ticks must be able to remove it as fast.
     tx.registers.tick_doublings = match done.more {
         true => (doublings + 1).min(TICK_DOUBLINGS_MAX),
@@ -495,7 +497,10 @@ pub fn next_alarm(view: &dyn View, until_ms: u64) -> io::Result<Option<u64>> {
         let at_ms = rows.first().and_then(|(key, _)| keys::split_alarm(key));
         Ok(at_ms.map(|(at_ms, _)| at_ms))
     };
-    let Registers { windows_from_ms, clock, .. } = Registers::load(view)?;
+    let Registers { steady_ms, windows_from_ms, clock, .. } = Registers::load(view)?;
+    if !sweep::SweepRecord::load(view)?.deleted.is_empty() {
+        return Ok(Some(steady_ms));
+    }
     let window = first(keys::Alarm::Window, windows_from_ms, until_ms)?;
     // The alarms of shards are dates. With an archive, they are not for ticks.
     let settings = SettingsRecord::load(view)?;

@@ -4,7 +4,9 @@ use serde::{Deserialize, Serialize};
 
 use tallykeep_types::cost::Cost;
 
+use super::command::NewPolicy;
 use super::object::{NamespaceId, ObjectId};
+use super::policy::Exception;
 use super::table::Write;
 
 /// The result of a command.
@@ -41,7 +43,7 @@ pub enum Outcome {
     },
     /// The result of each entry of an import, in order.
     Imported(Vec<Placed>),
-    /// A policy, an exception or a legal hold was stored or removed.
+    /// A legal hold was stored or removed; before log version 3, also a policy or an exception.
     Set {
         /// Whether there was one before.
         existed: bool,
@@ -120,6 +122,16 @@ pub enum Outcome {
         shard: u64,
         /// The head.
         head: super::head::Recorded,
+    },
+    /// A policy was stored or removed.
+    PolicySet {
+        /// The policy that was there.
+        before: Option<NewPolicy>,
+    },
+    /// An exception was stored or removed.
+    ExceptionSet {
+        /// The exception that was replaced, covered or removed, and its end in ms since the Unix epoch.
+        before: Option<(Exception, Option<u64>)>,
     },
 }
 
@@ -335,6 +347,8 @@ pub enum Refusal {
     ObjectsFull,
     /// The retention is locked, and the new settings shorten or unlock it.
     RetentionLocked,
+    /// Ticks have not yet removed all exceptions of the deleted policy of this type.
+    ExceptionsLeft,
 }
 
 /// The result of a group of commands.

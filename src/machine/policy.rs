@@ -8,9 +8,11 @@
 //!
 //! Invariants:
 //! - [`PoliciesRecord`] has the numbers of rows, and [`PolicyRecord::exceptions`] the number of a policy's exceptions.
+//!   Only the former counts those of deleted policies.
 //! - Each change of a row has its own revision, even if it restores an earlier limit. So a reader who finds the same
 //!   revision twice knows that nothing has changed in between.
-//! - An identifier's exceptions are one row, and count as one. When they are over, it is stored until its place is needed.
+//! - An identifier's exceptions are one row, and count as one. When they are over, it is stored until its place is needed:
+//!   see [`sweep`].
 
 use std::io;
 
@@ -19,13 +21,16 @@ use serde::{Deserialize, Serialize};
 use tallykeep_types::codec;
 use tallykeep_types::limit::{Limit, Limits};
 
-use super::command::{SetException, SetPolicy};
+use super::command::{NewPolicy, SetException, SetPolicy};
 use super::limiter::{Rates, Source};
 use super::object::NamespaceId;
 use super::outcome::{Outcome, Refusal};
+use super::sweep::{self, SweepRecord};
 use super::table::{Table, View, damaged, read};
-use super::{Transaction, keys};
-use crate::format::{EXCEPTION_LAYERS_MAX, EXCEPTIONS_MAX, POLICIES_MAX};
+use super::{Transaction, VERSION_3, keys};
+use crate::format::{
+    EXCEPTION_LAYERS_MAX, EXCEPTIONS_MAX, POLICIES_MAX, SWEEP_ROWS_EACH, SWEEP_ROWS_MAX,
+};
 
 /// The stored record of a policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -118,7 +123,7 @@ pub struct Exceptions {
 
 impl Exceptions {
     /// The row without the exceptions that are over at `now_ms`.
-    fn at(mut self, now_ms: u64) -> Self {
+    pub(super) fn at(mut self, now_ms: u64) -> Self {
         self.end(now_ms, |layer| layer.until_ms.is_some_and(|until_ms| until_ms <= now_ms));
         self
     }
@@ -176,11 +181,19 @@ pub(super) fn set_at(
     let key = keys::policy(*namespace, type_);
     let before = find(&tx.rows, *namespace, type_)?;
     let existed = before.is_some();
+    let done = match *tx.version >= VERSION_3 {
+        true => Outcome::PolicySet {
+            before: before
+                .as_ref()
+                .map(|old| NewPolicy { limits: old.limits.clone(), is_shadow: old.is_shadow }),
+        },
+        false => Outcome::Set { existed },
+    };
     let position = position.or(before.as_ref().and_then(|before| before.position));
     let stored = before.as_ref().map(|before| (&before.limits, before.is_shadow, before.position));
     if stored == policy.as_ref().map(|new| (&new.limits, new.is_shadow, position)) {
         // Perhaps this change was sent before, and its answer was lost. Then the revision has changed, too.
-        return Ok(Outcome::Set { existed });
+        return Ok(done);
     }
     if revision.is_some_and(|wanted| before.as_ref().map_or(0, |before| before.revision) != wanted)
     {
@@ -189,7 +202,11 @@ pub(super) fn set_at(
     let mut all = all(&tx.rows)?;
     all.changes += 1;
     all.revision = all.changes;
+    let (mut sweep, name) = (SweepRecord::load(&tx.rows)?, (*namespace, type_.clone()));
     match policy {
+        Some(_) if sweep.deleted.contains(&name) => {
+            return Ok(Outcome::Refused(Refusal::ExceptionsLeft));
+        }
         Some(new) => {
             if !existed && all.policies >= POLICIES_MAX {
                 return Ok(Outcome::Refused(Refusal::PoliciesFull));
@@ -212,12 +229,18 @@ pub(super) fn set_at(
         }
         None => {
             all.policies -= 1;
-            all.exceptions -= remove_exceptions(tx, *namespace, type_, |_| true)?;
+            // By the total, because one command can delete many policies.
+            if all.exceptions <= SWEEP_ROWS_MAX as u64 {
+                all.exceptions -= remove_exceptions(tx, *namespace, type_, |_| true)?;
+            } else if before.is_some_and(|old| old.exceptions > 0) {
+                sweep.deleted.insert(name);
+                sweep.store(tx);
+            }
             tx.rows.delete(Table::Register, key);
         }
     }
     tx.rows.write(Table::Register, keys::POLICIES.to_vec(), &all);
-    Ok(Outcome::Set { existed })
+    Ok(done)
 }
 
 /// Stores an exception, or removes the top one. The type must have a policy. Storing the same one again changes nothing.
@@ -231,12 +254,21 @@ pub(super) fn set_exception(tx: &mut Transaction, set: &SetException) -> io::Res
     let was_stored = u64::from(stored.is_some());
     let mut row = stored.unwrap_or_default().at(now_ms);
     let layers = &row.layers;
-    let existed = !layers.is_empty();
+    let before = match (exception, until_ms) {
+        (Some(_), None) => layers.last().filter(|last| last.until_ms.is_none()),
+        _ => layers.first(),
+    };
+    let done = match *tx.version >= VERSION_3 {
+        true => Outcome::ExceptionSet {
+            before: before.map(|old| (old.exception.clone(), old.until_ms)),
+        },
+        false => Outcome::Set { existed: !layers.is_empty() },
+    };
     let place = if until_ms.is_some() { layers.first() } else { layers.last() };
     let there = place.map(|there| (&there.exception, there.until_ms));
     if there == exception.as_ref().map(|new| (new, *until_ms)) {
         // As for a policy, this change may have been sent before.
-        return Ok(Outcome::Set { existed });
+        return Ok(done);
     }
     if revision.is_some_and(|wanted| revision_of(layers) != wanted) {
         return Ok(Outcome::Refused(Refusal::RevisionChanged));
@@ -255,9 +287,7 @@ pub(super) fn set_exception(tx: &mut Transaction, set: &SetException) -> io::Res
         row.end(now_ms, |layer| layer.revision == top);
     }
     let is_stored = row != Exceptions::default();
-    if row.layers.len() > EXCEPTION_LAYERS_MAX
-        || (was_stored == 0 && all(&tx.rows)?.exceptions >= EXCEPTIONS_MAX && !remove_ended(tx)?)
-    {
+    if row.layers.len() > EXCEPTION_LAYERS_MAX || (was_stored == 0 && !make_room(tx)?) {
         return Ok(Outcome::Refused(Refusal::ExceptionsFull));
     }
     let policy = find(&tx.rows, *namespace, type_)?;
@@ -273,7 +303,20 @@ pub(super) fn set_exception(tx: &mut Transaction, set: &SetException) -> io::Res
     }
     tx.rows.write(Table::Register, keys::policy(*namespace, type_), &policy);
     tx.rows.write(Table::Register, keys::POLICIES.to_vec(), &all);
-    Ok(Outcome::Set { existed })
+    Ok(done)
+}
+
+/// Removes exceptions that are over, if many are stored. Returns whether there is room for another identifier's.
+fn make_room(tx: &mut Transaction) -> io::Result<bool> {
+    let stored = all(&tx.rows)?.exceptions;
+    if stored < SWEEP_ROWS_MAX as u64 {
+        return Ok(true);
+    }
+    if *tx.version < VERSION_3 {
+        return remove_ended(tx);
+    }
+    sweep::ended(tx, if stored < EXCEPTIONS_MAX { SWEEP_ROWS_EACH } else { SWEEP_ROWS_MAX })?;
+    Ok(all(&tx.rows)?.exceptions < EXCEPTIONS_MAX)
 }
 
 /// Removes the exceptions of all policies that are over. Returns whether there were any.
@@ -343,7 +386,16 @@ pub fn layers(
     Ok(Some((policy, row.unwrap_or_default().at(now_ms))))
 }
 
-/// Lists the exceptions of a policy at `now_ms`, by identifier and from the top down. `None` if the type has no policy.
+/// A part of a policy's exceptions.
+#[derive(Debug, Default)]
+pub struct ExceptionsPage {
+    /// By identifier, and from the top down.
+    pub exceptions: Vec<(String, ExceptionRecord)>,
+    /// The identifier with which the next page begins, if there is one.
+    pub next: Option<String>,
+}
+
+/// Lists the exceptions at `now_ms` of `limit` stored identifiers, from `first` on. `None` if the type has no policy.
 ///
 /// # Errors
 /// If the view cannot be read or is damaged.
@@ -351,20 +403,28 @@ pub fn exceptions(
     view: &dyn View,
     namespace: NamespaceId,
     type_: &str,
+    (first, limit): (&str, usize),
     now_ms: u64,
-) -> io::Result<Option<Vec<(String, ExceptionRecord)>>> {
+) -> io::Result<Option<ExceptionsPage>> {
     if find(view, namespace, type_)?.is_none() {
         return Ok(None);
     }
-    let (from, to) = keys::exceptions(namespace, type_);
-    let mut all = Vec::new();
-    for (key, value) in view.scan(Table::Register, &from, &to, usize::MAX)? {
-        let identifier = keys::split_exception(&key, type_);
+    let (from, (_, to)) =
+        (keys::exception(namespace, type_, first), keys::exceptions(namespace, type_));
+    let mut page = ExceptionsPage::default();
+    for (place, (key, value)) in
+        view.scan(Table::Register, &from, &to, limit + 1)?.iter().enumerate()
+    {
+        let identifier = keys::split_exception(key, type_);
         let identifier = identifier.ok_or_else(|| damaged("invalid exception key"))?;
-        let layers = codec::decode::<Exceptions>(&value)?.at(now_ms).layers;
-        all.extend(layers.into_iter().map(|layer| (identifier.to_owned(), layer)));
+        if place == limit {
+            page.next = Some(identifier.to_owned());
+            break;
+        }
+        let layers = codec::decode::<Exceptions>(value)?.at(now_ms).layers;
+        page.exceptions.extend(layers.into_iter().map(|layer| (identifier.to_owned(), layer)));
     }
-    Ok(Some(all))
+    Ok(Some(page))
 }
 
 /// Lists all policies by namespace and type.
@@ -398,6 +458,6 @@ pub fn revision(view: &dyn View) -> io::Result<u64> {
     Ok(all(view)?.revision)
 }
 
-fn all(view: &dyn View) -> io::Result<PoliciesRecord> {
+pub(super) fn all(view: &dyn View) -> io::Result<PoliciesRecord> {
     Ok(read(view, Table::Register, keys::POLICIES)?.unwrap_or_default())
 }

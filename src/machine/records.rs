@@ -17,6 +17,7 @@ use super::policy::{Exceptions, PoliciesRecord, PolicyRecord};
 use super::reservation::{ReservationRecord, ReservationsRecord};
 use super::session::SessionRecord;
 use super::signers::SignersRecord;
+use super::sweep::SweepRecord;
 use super::token::{TokenRecord, TokensRecord};
 use super::witnesses::WitnessesRecord;
 use super::{NamespaceId, NamespaceUsage, ObjectRecord, Outcome, Registers, SettingsRecord};
@@ -41,6 +42,7 @@ tallykeep_types::records! {
     SessionRecord = Format::new("a session");
     SettingsRecord = Format::new("the cluster's settings");
     SignersRecord = Format::new("the signers");
+    SweepRecord = Format::new("the exceptions that are left to remove");
     TokenRecord = Format::new("an API token");
     TokensRecord = Format::new("the totals of API tokens");
     Watermark = Format::new("the archive's watermark");

@@ -448,3 +448,71 @@ async fn nothing_temporary_and_no_forgotten_name_loses_a_quota() {
     let misspelt = json!({"identifier": "u", "config": {"requests": 1, "period": "day", "timezone": "Asia/Tokyo"}});
     api.post(1, "/check", misspelt.to_string()).await.problem(400, "invalid_field");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn exceptions_are_listed_in_pages() {
+    let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
+    let api = cluster.api();
+    put(api, 1, "api", 5, 60_000).await;
+    let path = format!("{PATH}/api/identifiers");
+    for identifier in ["c", "a", "b"] {
+        let path = format!("{path}/{identifier}");
+        assert_eq!(send(api, Method::PUT, 1, &path, r#"{"unlimited":true}"#).await.status, 200);
+    }
+    let identifiers = |page: &Value| -> Vec<Value> {
+        page["exceptions"].as_array().unwrap().iter().map(|one| one["identifier"].clone()).collect()
+    };
+    let first = api.get(1, &format!("{path}?limit=2")).await.json();
+    assert_eq!(identifiers(&first), ["a", "b"]);
+    let cursor = first["cursor"].as_str().unwrap();
+    let last = api.get(1, &format!("{path}?limit=1&cursor={cursor}")).await.json();
+    assert_eq!((identifiers(&last), last.get("cursor")), (vec![json!("c")], None));
+    api.get(1, &format!("{path}?limit=10001")).await.problem(400, "invalid_parameter");
+}
+
+/// Changes that race each other form one chain: each has replaced what exactly one other has stored.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_admin_audit_log_has_what_each_change_replaced() {
+    let cluster = TestCluster::start().await;
+    let api = cluster.api();
+    let recorded = async |type_: &str, count: usize| {
+        wait_until("the changes are recorded", async || {
+            let path = "/do/AUDIT_LOGGER/name/tallykeep.system/query";
+            let found = api.query_at(1, path, &json!({"limit": 10_000})).await;
+            let all = found["entries"].as_array().unwrap().iter();
+            let all = all.map(|entry| entry["details"]["what"].clone());
+            let all: Vec<_> = all.filter(|what| what["changed"]["type"] == type_).collect();
+            if all.len() == count { Ok(all) } else { Err(format!("{all:?}")) }
+        })
+        .await
+    };
+    wait_until("the log has version 3", async || {
+        let report = api.get(1, "/admin/cluster").await.json();
+        if report["version"].as_u64() >= Some(3) { Ok(()) } else { Err(report.to_string()) }
+    })
+    .await;
+
+    let puts = (1..=9).map(|requests| put(api, 1 + requests % 3, "api", requests, 60_000));
+    futures_util::future::join_all(puts).await;
+    send(api, Method::DELETE, 2, &format!("{PATH}/api"), "").await;
+    let changes = recorded("api", 10).await;
+    let requests = |policy: &Value| policy["limits"][0]["requests"].as_u64();
+    let mut stored = None;
+    for _ in &changes {
+        let next: Vec<_> = changes.iter().filter(|it| requests(&it["before"]) == stored).collect();
+        assert_eq!(next.len(), 1, "{changes:?}");
+        stored = requests(next[0]);
+    }
+    assert_eq!(stored, None);
+
+    put(api, 1, "web", 1, 60_000).await;
+    let path = format!("{PATH}/web/identifiers/u");
+    send(api, Method::PUT, 1, &path, r#"{"unlimited":true}"#).await;
+    send(api, Method::PUT, 1, &format!("{path}?dryRun=true"), r#"{"unlimited":true}"#).await;
+    send(api, Method::DELETE, 1, &path, "").await;
+    let changed =
+        json!({"kind": "exception", "binding": "RATE_LIMITER", "type": "web", "identifier": "u"});
+    let changes = recorded("web", 3).await;
+    assert!(changes.contains(&json!({"changed": changed, "before": null, "unlimited": true})));
+    assert!(changes.contains(&json!({"changed": changed, "before": {"unlimited": true}})));
+}

@@ -26,7 +26,7 @@ public class More {
     var stored = admin.policy("llm", null).getLimits().get(0);
     print("policy", stored.getName(), stored.getRequests(), stored.getAlgorithm());
     admin.putException("llm", "dave", new PutExceptionRequest().limits(tokens.requests(7L)), null, null, null, null);
-    print("exception", admin.exceptions("llm", null).getExceptions().get(0).getLimits().get(0).getRequests());
+    print("exception", admin.exceptions("llm", null, null, null).getExceptions().get(0).getLimits().get(0).getRequests());
 
     var free = limits.check(check("llm", 0), null, null);
     print("cost 0", free.getAllowed(), free.getRemaining());

@@ -10,7 +10,8 @@ use axum::response::{IntoResponse, Response};
 
 use tallykeep_api as api;
 use tallykeep_machine::format::{
-    COUNTS_MAX, EXCEPTION_LAYERS_MAX, EXCEPTIONS_MAX, LEGAL_HOLDS_MAX, POLICIES_MAX, TOKENS_MAX,
+    COUNTS_MAX, EXCEPTION_LAYERS_MAX, EXCEPTIONS_MAX, LEGAL_HOLDS_MAX, POLICIES_MAX,
+    SWEEP_ROWS_MAX, TOKENS_MAX,
 };
 use tallykeep_machine::{Outcome, Refusal};
 use tallykeep_runtime::log_throttle::LogThrottle;
@@ -279,9 +280,12 @@ pub(crate) fn refused(refusal: Refusal) -> Error {
             Kind::Conflict,
             "exceptions_full",
             format!(
-                "at most {} identifiers can have exceptions, and each at most {} at a time",
-                EXCEPTIONS_MAX, EXCEPTION_LAYERS_MAX
+                "at most {EXCEPTIONS_MAX} identifiers can have exceptions ({SWEEP_ROWS_MAX} before log \
+                 version 3), and each at most {EXCEPTION_LAYERS_MAX} at a time"
             ),
+        ),
+        Refusal::ExceptionsLeft => Error::overloaded(
+            "the exceptions of a deleted policy of this type are still being removed",
         ),
         Refusal::ClockDiffers => Error::new(
             Kind::Conflict,

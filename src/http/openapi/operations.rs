@@ -11,6 +11,7 @@ use tallykeep_types::bounds::{
 };
 
 use super::operation::Operation;
+use crate::bounds::EXCEPTIONS_LIMIT_MAX;
 
 fn limit(max: usize) -> Value {
     json!({"type": "integer", "minimum": 1, "maximum": max})
@@ -227,7 +228,14 @@ pub(crate) fn policy(operation: Operation<'_>) -> Operation<'_> {
     policies(operation).path("type", "The type, percent-encoded.", name(), "wix")
 }
 
-/// The same for a route that changes the policy.
+pub(crate) fn exceptions(operation: Operation<'_>) -> Operation<'_> {
+    policy(operation)
+        .query("limit", "How many identifiers at most.", limit(EXCEPTIONS_LIMIT_MAX))
+        .query("cursor", CURSOR, json!({"type": "string"}))
+        .answers::<api::Exceptions>()
+}
+
+/// Adds the parameters of a route that changes one policy.
 pub(crate) fn changed_policy(operation: Operation<'_>) -> Operation<'_> {
     if_match(policy(operation))
 }

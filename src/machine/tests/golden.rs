@@ -748,6 +748,9 @@ impl Runner {
             Table::Register if key.starts_with("keys of ") => {
                 format!("{:?}", codec::decode::<Room>(value)?)
             }
+            Table::Register if key == "sweep" => {
+                format!("{:?}", codec::decode::<crate::sweep::SweepRecord>(value)?)
+            }
             Table::Register if key == "policies" => {
                 let PoliciesRecord { policies, exceptions, changes, .. } = codec::decode(value)?;
                 let exceptions = match exceptions {
@@ -1143,6 +1146,12 @@ fn show_outcome(outcome: &Outcome) -> String {
         Outcome::Raised { version } => format!("raised to {version}"),
         Outcome::Set { existed } => {
             format!("set, {}", if *existed { "in place of one" } else { "where there was none" })
+        }
+        Outcome::PolicySet { before: None } | Outcome::ExceptionSet { before: None } => {
+            "set, where there was none".to_owned()
+        }
+        Outcome::PolicySet { .. } | Outcome::ExceptionSet { .. } => {
+            "set, in place of one".to_owned()
         }
         Outcome::Recorded { shard, head } => {
             format!("shard {shard} had {} entries, see ledger {}", head.size, head.event)

@@ -449,7 +449,10 @@ impl Model {
         let SetPolicy { namespace, type_, policy, .. } = set;
         let place = (*namespace, type_.clone());
         let before = self.policies.remove(&place);
-        let existed = before.is_some();
+        let outcome = match self.version >= VERSION_3 {
+            true => Outcome::PolicySet { before: before.clone().map(|(policy, _)| policy) },
+            false => Outcome::Set { existed: before.is_some() },
+        };
         match policy {
             Some(policy) => {
                 let since_ms = match before {
@@ -461,7 +464,7 @@ impl Model {
             }
             None => self.exceptions.retain(|(space, of, _), _| (*space, of) != (*namespace, type_)),
         }
-        Outcome::Set { existed }
+        outcome
     }
 
     fn set_exception(&mut self, set: &SetException) -> Outcome {
@@ -474,7 +477,10 @@ impl Model {
         if let Some(exception) = exception {
             self.exceptions.insert(place, exception.clone());
         }
-        Outcome::Set { existed: before.is_some() }
+        match self.version >= VERSION_3 {
+            true => Outcome::ExceptionSet { before: before.map(|exception| (exception, None)) },
+            false => Outcome::Set { existed: before.is_some() },
+        }
     }
 
     fn create_token(&mut self, NewToken { id, token }: &NewToken) -> Outcome {

@@ -406,7 +406,9 @@ fn kinds(outcome: &Outcome) -> Vec<String> {
         Outcome::TokenClaimed { .. } => "token claimed",
         Outcome::TokenRevoked { existed: true } => "token revoked",
         Outcome::TokenRevoked { existed: false } => return Vec::new(),
-        Outcome::Set { .. } => "policy set",
+        Outcome::Set { .. } | Outcome::PolicySet { .. } | Outcome::ExceptionSet { .. } => {
+            "policy set"
+        }
         Outcome::Raised { .. } => "raised",
         Outcome::Redacted(results) => {
             let kind = |result: &Redacted| match result {

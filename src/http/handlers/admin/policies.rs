@@ -8,7 +8,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use tallykeep_api::{
     Deleted, ExceptedIdentifier, Exception, Exceptions, NewPolicy, Policies, Policy, Rule,
@@ -25,10 +25,11 @@ use super::restarts;
 use super::revision::{expected_revision, with_revision};
 use crate::base::body::Payload;
 use crate::base::error::{self, Problem};
-use crate::base::parameters::{check_name, flag, named};
+use crate::base::parameters::{check_name, flag, limit, named};
 use crate::base::percent::percent_decode;
 use crate::base::response::{iso, json_response};
 use crate::bindings::{Binding, Class};
+use crate::bounds::EXCEPTIONS_LIMIT_MAX;
 use crate::context::api::Api;
 use crate::handlers::envoy;
 use crate::middleware::auth::with_details;
@@ -69,11 +70,12 @@ pub(crate) async fn put(
     body: Payload,
 ) -> Result<Response, Problem> {
     let policy: NewPolicy = body.read_exactly()?;
-    let what = json!(&policy);
+    let mut what = json!(&policy);
     let policy = tallykeep_machine::NewPolicy { limits: policy.limits, is_shadow: policy.shadow };
     let limits = policy.limits.clone();
     let response =
-        store(&api, &uri, &headers, &limits, set(&api, &uri, &headers, Some(policy))).await;
+        store(&api, &uri, &headers, &limits, set(&api, &uri, &headers, Some(policy), &mut what))
+            .await;
     Ok(with_details(response, what))
 }
 
@@ -84,8 +86,9 @@ pub(crate) async fn delete(
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     refuse_flags(&uri)?;
-    let existed = set(&api, &uri, &headers, None).await?;
-    Ok(json_response(&Deleted { success: true, existed }))
+    let mut what = json!({});
+    let existed = set(&api, &uri, &headers, None, &mut what).await?;
+    Ok(with_details(Ok(json_response(&Deleted { success: true, existed })), what))
 }
 
 /// Carries out `set`, which stores `limits`, unless it is a dry run or has to be confirmed: see [`restarts`].
@@ -134,33 +137,48 @@ async fn store(
     Ok(json_response(&stored))
 }
 
-/// Stores or removes a policy. Returns whether there was one before.
+/// Stores or removes a policy. Returns whether there was one before. `what`, for the admin audit log, gets the policy's
+/// name and what it was.
 async fn set(
     api: &Api,
     uri: &Uri,
     headers: &HeaderMap,
     policy: Option<tallykeep_machine::NewPolicy>,
+    what: &mut Value,
 ) -> Result<bool> {
     let (binding, type_, _) = target(api, uri)?;
+    let changed = json!({"kind": "policy", "binding": binding.name, "type": type_});
     let revision = expected_revision(headers)?;
     let set = SetPolicy { namespace: binding.namespace.id(), type_, policy, revision };
-    match api.proposer.execute(None, Operation::SetPolicy(set)).await?.outcome {
-        Outcome::Set { existed } => Ok(existed),
-        other => Err(error::unexpected(&other)),
-    }
+    let existed = match api.proposer.execute(None, Operation::SetPolicy(set)).await?.outcome {
+        Outcome::Set { existed } => existed,
+        Outcome::PolicySet { before } => {
+            let before = before.map(|old| NewPolicy { limits: old.limits, shadow: old.is_shadow });
+            what["before"] = json!(before);
+            before.is_some()
+        }
+        other => return Err(error::unexpected(&other)),
+    };
+    what["changed"] = changed;
+    Ok(existed)
 }
 
-/// `GET /admin/policies/{type}/identifiers`: the identifiers that have exceptions.
+/// `GET /admin/policies/{type}/identifiers`: a page of the identifiers that have exceptions.
 pub(crate) async fn exceptions(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
-    let (binding, type_, _) = target(&api, &uri)?;
+    let [binding, most, cursor] =
+        named(uri.query().unwrap_or_default(), ["binding", "limit", "cursor"])?;
+    let binding = api.bindings.choose(Class::RateLimiter, binding.as_deref())?;
+    let (type_, _) = names(&uri)?;
+    let most = limit(most.as_deref(), EXCEPTIONS_LIMIT_MAX, EXCEPTIONS_LIMIT_MAX)?;
+    let range = (cursor.as_deref().unwrap_or_default(), most);
     let (namespace, now_ms) = (binding.namespace.id(), api.cluster.now_ms());
-    let read = |view: &dyn View| policy::exceptions(view, namespace, &type_, now_ms);
-    let all = api.cluster.read(read).await?.ok_or_else(|| no_policy(&type_, binding))?.into_iter();
-    let exceptions = all.map(|(identifier, record)| {
+    let read = |view: &dyn View| policy::exceptions(view, namespace, &type_, range, now_ms);
+    let page = api.cluster.read(read).await?.ok_or_else(|| no_policy(&type_, binding))?;
+    let exceptions = page.exceptions.into_iter().map(|(identifier, record)| {
         let revision = record.revision;
         ExceptedIdentifier { identifier, revision, exception: shown(record) }
     });
-    Ok(json_response(&Exceptions { exceptions: exceptions.collect() }))
+    Ok(json_response(&Exceptions { exceptions: exceptions.collect(), cursor: page.next }))
 }
 
 /// `GET /admin/policies/{type}/identifiers/{identifier}`: what applies to the identifier, and why.
@@ -229,7 +247,7 @@ pub(crate) async fn put_exception(
     body: Payload,
 ) -> Result<Response, Problem> {
     let new: Exception = body.read_exactly()?;
-    let what = json!(&new);
+    let mut what = json!(&new);
     let until_ms = new.until.map(TimeMs::get);
     let invalid = |why| Problem(Error::invalid("invalid_field", why));
     let exception = match (new.limits, new.unlimited, new.blocked, until_ms) {
@@ -243,7 +261,7 @@ pub(crate) async fn put_exception(
         _ => return Err(invalid("expected one of limits, unlimited and blocked")),
     };
     let limits = exception.limits().to_vec();
-    let set = set_exception(&api, &uri, &headers, Some(exception), until_ms);
+    let set = set_exception(&api, &uri, &headers, Some(exception), until_ms, &mut what);
     let response = store(&api, &uri, &headers, &limits, set).await;
     Ok(with_details(response, what))
 }
@@ -255,27 +273,37 @@ pub(crate) async fn delete_exception(
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     refuse_flags(&uri)?;
-    let existed = set_exception(&api, &uri, &headers, None, None).await?;
-    Ok(json_response(&Deleted { success: true, existed }))
+    let mut what = json!({});
+    let existed = set_exception(&api, &uri, &headers, None, None, &mut what).await?;
+    Ok(with_details(Ok(json_response(&Deleted { success: true, existed })), what))
 }
 
-/// Stores or removes an exception. Returns whether there was one before.
+/// Stores or removes an exception, as [`set`] does with a policy.
 async fn set_exception(
     api: &Api,
     uri: &Uri,
     headers: &HeaderMap,
     exception: Option<policy::Exception>,
     until_ms: Option<u64>,
+    what: &mut Value,
 ) -> Result<bool> {
     let (binding, type_, identifier) = target(api, uri)?;
     let missing = no_policy(&type_, binding);
+    let changed = json!({"kind": "exception", "binding": binding.name, "type": type_, "identifier": identifier});
     let (namespace, revision) = (binding.namespace.id(), expected_revision(headers)?);
     let set = SetException { namespace, type_, identifier, exception, until_ms, revision };
-    match api.proposer.execute(None, Operation::SetException(set)).await?.outcome {
-        Outcome::Set { existed } => Ok(existed),
-        Outcome::Refused(Refusal::NoPolicy) => Err(missing),
-        other => Err(error::unexpected(&other)),
-    }
+    let existed = match api.proposer.execute(None, Operation::SetException(set)).await?.outcome {
+        Outcome::Set { existed } => existed,
+        Outcome::ExceptionSet { before } => {
+            let before = before.map(|(exception, until_ms)| shown_until(exception, until_ms));
+            what["before"] = json!(before);
+            before.is_some()
+        }
+        Outcome::Refused(Refusal::NoPolicy) => return Err(missing),
+        other => return Err(error::unexpected(&other)),
+    };
+    what["changed"] = changed;
+    Ok(existed)
 }
 
 fn no_policy(type_: &str, binding: &Binding) -> Error {
@@ -285,6 +313,12 @@ fn no_policy(type_: &str, binding: &Binding) -> Error {
 
 /// The binding, the type and the identifier that a request is about. The identifier is empty if the path has none.
 fn target<'a>(api: &'a Api, uri: &Uri) -> Result<(&'a Binding, String, String)> {
+    let (type_, identifier) = names(uri)?;
+    Ok((binding(api, uri)?, type_, identifier))
+}
+
+/// The type and the identifier of [`target`].
+fn names(uri: &Uri) -> Result<(String, String)> {
     let path = uri.path().strip_prefix("/admin/policies/").unwrap_or_default();
     let listed = || (path.strip_suffix("/identifiers").unwrap_or(path), "");
     let (type_, identifier) = path.split_once("/identifiers/").unwrap_or_else(listed);
@@ -294,7 +328,7 @@ fn target<'a>(api: &'a Api, uri: &Uri) -> Result<(&'a Binding, String, String)> 
     if path.contains("/identifiers/") {
         check_name("identifier", &identifier)?;
     }
-    Ok((binding(api, uri)?, type_, identifier))
+    Ok((type_, identifier))
 }
 
 /// The binding that a request is about.
@@ -327,6 +361,10 @@ fn view(api: &Api, StoredPolicy { namespace, type_, record }: StoredPolicy) -> P
 }
 
 fn shown(ExceptionRecord { exception, until_ms, .. }: ExceptionRecord) -> Exception {
+    shown_until(exception, until_ms)
+}
+
+fn shown_until(exception: policy::Exception, until_ms: Option<u64>) -> Exception {
     let until = until_ms.and_then(|until_ms| TimeMs::new(until_ms).ok());
     let shown = Exception { until, ..Exception::default() };
     match exception {
