@@ -14,6 +14,7 @@ mod clock;
 mod cluster;
 mod domains;
 mod entries;
+mod filter;
 mod join;
 mod legal_holds;
 mod limiters;
@@ -34,6 +35,7 @@ pub use cluster::{
 };
 pub use domains::{DomainPolicy, Domains, PolicyChange, PolicyChanges};
 pub use entries::{Alteration, Entry, ImportedEntry, LogEntry};
+pub use filter::RawFilter;
 pub use join::{Admission, Candidate, CreatedJoinToken, JoinToken, JoinTtlMs, NewJoinToken, Place};
 pub use legal_holds::{LegalHold, LegalHolds, NewLegalHold};
 pub use limiters::{
@@ -43,7 +45,8 @@ pub use limiters::{
     ReservationState, Reserve, Reset, Rule, RuleSource, Stored, Together, TopLimiter, TopLimiters,
 };
 pub use log::{
-    ImportResult, ImportResults, LogResult, LogResults, Logged, Order, Page, Query, TailedRequest,
+    Count, Counts, GroupCount, ImportResult, ImportResults, LogResult, LogResults, Logged, Order,
+    Page, Query, TailedRequest,
 };
 pub use objects::{Binding, Bindings, Object, Objects, Row, ShownObject};
 pub use read::{read, read_any, read_exactly, unreadable};

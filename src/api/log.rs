@@ -1,51 +1,77 @@
-//! `/log`, `/query`, `/admin/import` and `/admin/tail`, without the entries themselves.
+//! `/log`, `/query`, `/count`, `/admin/import` and `/admin/tail`, without the entries themselves.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use tallykeep_types::bounded::{Integer, TimeMs};
-use tallykeep_types::bounds::{CURSOR_CHARS_MAX, QUERY_LIMIT_MAX};
+use tallykeep_types::bounded::Integer;
+use tallykeep_types::bounds::{CURSOR_CHARS_MAX, QUERY_LIMIT_MAX, TIME_MS_MAX};
 
+use super::filter::with_filter;
 use super::{Done, Entry, Problem, Results};
 
-/// The body of `/query`. A field that is missing or null does not filter.
-#[derive(Debug, Deserialize, JsonSchema)]
+with_filter! {
+    /// The body of `/query`. An entry must match all filters that are present. None may be null.
+    #[derive(Debug, Deserialize, JsonSchema)]
+    #[serde(rename_all = "camelCase")]
+    #[schemars(deny_unknown_fields, example = json!({"type": "wix_request", "limit": 100}))]
+    pub struct Query<'a> {
+        /// The order of the entries. By default the newest is first.
+        pub order: Option<Order>,
+        /// The maximum number of entries; 100 by default.
+        pub limit: Option<Integer<0, { QUERY_LIMIT_MAX as u64 }>>,
+        /// The `cursor` of the previous page of the same query.
+        #[schemars(length(max = CURSOR_CHARS_MAX))]
+        pub cursor: Option<String>,
+    }
+}
+
+with_filter! {
+    /// The body of `/count`. The filters are those of `/query`.
+    #[derive(Debug, Deserialize, JsonSchema)]
+    #[serde(rename_all = "camelCase")]
+    #[schemars(deny_unknown_fields, example = json!({"type": "login", "by": "action", "intervalMs": 3_600_000}))]
+    pub struct Count<'a> {
+        /// Count each value of this field: the name of a filter, such as `userId`, or `details.` and a path.
+        #[schemars(pattern(r"^(type|action|userId|ip|tenant|details(\.[^.]+)+)$"))]
+        pub by: Option<String>,
+        /// Count each interval of this length, in ms. Intervals begin at its multiples since the Unix epoch.
+        pub interval_ms: Option<Integer<1, TIME_MS_MAX>>,
+        /// The `cursor` of the previous page of the same count.
+        #[schemars(length(max = CURSOR_CHARS_MAX))]
+        pub cursor: Option<String>,
+    }
+}
+
+/// The counts of a part of the log. If there is a cursor, ask again with it, and add up the counts of equal groups.
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-#[schemars(deny_unknown_fields, example = json!({"type": "wix_request", "limit": 100}))]
-pub struct Query<'a> {
-    /// Only entries from this time on, in ms since the Unix epoch.
-    pub start_time: Option<TimeMs>,
-    /// Only entries up to and including this time, in ms since the Unix epoch. It must not be before `startTime`.
-    pub end_time: Option<TimeMs>,
-    /// Only entries with this `type`.
-    #[serde(borrow)]
-    #[schemars(with = "Option<String>")]
-    pub r#type: Option<&'a RawValue>,
-    /// Only entries with this `action`.
-    #[serde(borrow)]
-    #[schemars(with = "Option<String>")]
-    pub action: Option<&'a RawValue>,
-    /// Only entries with this `userId`, as the client sent it or as it is stored.
-    #[serde(borrow)]
-    #[schemars(with = "Option<Value>")]
-    pub user_id: Option<&'a RawValue>,
-    /// Only entries with this `ip`, as the client sent it or as it is stored.
-    #[serde(borrow)]
-    #[schemars(with = "Option<Value>")]
-    pub ip: Option<&'a RawValue>,
-    /// Only entries of this tenant.
-    #[serde(borrow)]
-    #[schemars(with = "Option<String>")]
-    pub tenant: Option<&'a RawValue>,
-    /// The order of the entries. By default the newest is first.
-    pub order: Option<Order>,
-    /// The maximum number of entries; 100 by default.
-    pub limit: Option<Integer<0, { QUERY_LIMIT_MAX as u64 }>>,
-    /// The `cursor` of the previous page of the same query.
-    #[schemars(length(max = CURSOR_CHARS_MAX))]
+pub struct Counts {
+    /// The groups that have entries, oldest first.
+    pub counts: Vec<GroupCount>,
+    /// The sum of the counts on this page.
+    pub total: u64,
+    /// The cursor for the next page. Missing on the last page.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub cursor: Option<String>,
+    /// Entries up to this time, in ms since the Unix epoch, may be only in the archive, and are then not counted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub archived_until: Option<u64>,
+}
+
+/// The number of entries in one interval and with one value.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct GroupCount {
+    /// The start of the interval, in ms since the Unix epoch. Missing without `intervalMs`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub time: Option<u64>,
+    /// The value of the field in `by`: a string, a number or a boolean. Missing for the entries that have none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<Value>")]
+    pub value: Option<Box<RawValue>>,
+    /// The number of entries.
+    pub count: u64,
 }
 
 /// The order of entries.

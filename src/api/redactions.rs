@@ -1,11 +1,13 @@
 //! `/admin/redactions`.
 
 use schemars::JsonSchema;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use tallykeep_types::bounded::{Integer, Name, TimeMs};
 use tallykeep_types::bounds::BATCH_ITEMS_MAX;
+
+use super::filter::{not_null, with_filter};
 
 /// An audit entry whose text is to be removed. Its id and its time stay, and all proofs remain valid.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -35,59 +37,27 @@ pub struct Redaction {
     pub pending_archive: bool,
 }
 
-/// The audit entries whose texts are to be removed: those that match all filters, which are as in `/query`. At least one
-/// text must be given, or both times. No member may be null or empty, because the request would then select more.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-#[schemars(deny_unknown_fields, example = json!({"userId": "alice@example.com", "reason": "erasure request 17", "dryRun": true}))]
-pub struct FilteredRedaction {
-    /// Only entries from this time on, in ms since the Unix epoch.
-    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "TimeMs")]
-    pub start_time: Option<TimeMs>,
-    /// Only entries up to and including this time, in ms since the Unix epoch.
-    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "TimeMs")]
-    pub end_time: Option<TimeMs>,
-    /// Only entries with this `type`.
-    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "Name")]
-    pub r#type: Option<Name>,
-    /// Only entries with this `action`.
-    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "Name")]
-    pub action: Option<Name>,
-    /// Only entries with this `userId`, as it is stored.
-    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "Name")]
-    pub user_id: Option<Name>,
-    /// Only entries with this `ip`, as it is stored.
-    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "Name")]
-    pub ip: Option<Name>,
-    /// Only entries of this tenant.
-    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "Name")]
-    pub tenant: Option<Name>,
-    /// The binding whose logs are searched; by default the one that `/log` writes to.
-    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "Name")]
-    pub binding: Option<Name>,
-    /// Only entries of the log with this name; by default those of the days and of all named logs.
-    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "Name")]
-    pub log: Option<Name>,
-    /// Why, for people. It stays in the admin audit log, so it must not name the person.
-    pub reason: Name,
-    /// Only count the entries, and change nothing.
-    #[serde(default)]
-    pub dry_run: bool,
-}
-
-pub(crate) fn not_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
-    from: D,
-) -> Result<Option<T>, D::Error> {
-    T::deserialize(from).map(Some)
+with_filter! {
+    /// The audit entries whose texts are to be removed: those that match all filters, which are as in `/query`. Both times
+    /// must be given, or another filter. No member may be null or empty, because the request would then select more.
+    #[derive(Debug, Deserialize, JsonSchema)]
+    #[serde(rename_all = "camelCase")]
+    #[schemars(deny_unknown_fields, example = json!({"userId": "alice@example.com", "reason": "erasure request 17", "dryRun": true}))]
+    pub struct FilteredRedaction<'a> {
+        /// The binding whose logs are searched; by default the one that `/log` writes to.
+        #[serde(default, deserialize_with = "not_null")]
+        #[schemars(with = "Name")]
+        pub binding: Option<Name>,
+        /// Only entries of the log with this name; by default those of the days and of all named logs.
+        #[serde(default, deserialize_with = "not_null")]
+        #[schemars(with = "Name")]
+        pub log: Option<Name>,
+        /// Why, for people. It stays in the admin audit log, so it must not name the person.
+        pub reason: Name,
+        /// Only count the entries, and change nothing.
+        #[serde(default)]
+        pub dry_run: bool,
+    }
 }
 
 /// Redactions of an earlier ledger, which a restore has undone.

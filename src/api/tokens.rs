@@ -9,7 +9,7 @@ use tallykeep_types::bounds::OBJECT_NAME_BYTES_MAX;
 use tallykeep_types::scopes::Scopes;
 
 use crate::bounds::{TOKEN_PLACES_MAX, TOKEN_REQUESTS_PER_SECOND_MAX, TOKEN_TTL_MS_MAX};
-use crate::redactions::not_null;
+use crate::filter::not_null;
 
 /// How long a token is valid, in ms.
 pub type TtlMs = Integer<1, TOKEN_TTL_MS_MAX>;

@@ -40,7 +40,7 @@ pub struct Args {
     /// Export a whole log, with what `tallykeep verify` needs to check it without a node; by default the ledger.
     #[arg(
         long,
-        conflicts_with_all = ["format", "csv_unescaped", "kind", "action", "user", "ip", "since", "until"]
+        conflicts_with_all = ["format", "csv_unescaped", "kind", "action", "user", "ip", "tenant", "detail", "since", "until"]
     )]
     bundle: bool,
     /// Replace the file if it exists.

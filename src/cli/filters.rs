@@ -1,4 +1,8 @@
-//! The filters of `query`, `export` and `redact`.
+//! The filters of `query`, `count`, `export` and `redact`.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
 
 use tallykeep_client::Filter;
 
@@ -8,21 +12,26 @@ use super::time::{since, until};
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Filters")]
 pub(super) struct Conditions {
-    /// Only entries of this type.
+    /// Only entries of this type. Repeat a filter to allow several values.
     #[arg(long = "type", value_name = "TYPE", allow_hyphen_values = true)]
-    kind: Option<String>,
+    kind: Vec<String>,
     /// Only entries with this action.
     #[arg(long, value_name = "ACTION", allow_hyphen_values = true)]
-    action: Option<String>,
+    action: Vec<String>,
     /// Only entries of this user.
     #[arg(long, value_name = "ID", allow_hyphen_values = true)]
-    user: Option<String>,
+    user: Vec<String>,
     /// Only entries with this IP address.
     #[arg(long, value_name = "ADDRESS", allow_hyphen_values = true)]
-    ip: Option<String>,
+    ip: Vec<String>,
     /// Only entries of this tenant.
     #[arg(long, value_name = "TENANT", allow_hyphen_values = true)]
-    tenant: Option<String>,
+    tenant: Vec<String>,
+    /// Only entries with this value in their details, such as `order.status=paid`.
+    ///
+    /// `17` and `true` match the number or the boolean, and also the string.
+    #[arg(long, value_name = "PATH=VALUE", value_parser = detail, allow_hyphen_values = true)]
+    detail: Vec<(String, String)>,
     /// Only entries from this time on.
     ///
     /// The time is a span before now (`1h`, `7d`), a date (UTC), RFC 3339, or ms since the Unix epoch.
@@ -52,9 +61,27 @@ enum Order {
     Asc,
 }
 
+fn detail(text: &str) -> Result<(String, String), &'static str> {
+    let (path, value) = text.split_once('=').ok_or("expected PATH=VALUE")?;
+    Ok((path.to_owned(), value.to_owned()))
+}
+
 impl Conditions {
+    /// The filters as a JSON object, for a body that has no order.
+    pub(super) fn json(&self) -> Value {
+        let mut body = json!(self.filter());
+        body.as_object_mut().expect("a filter is an object").remove("order");
+        body
+    }
+
     /// The filter for the client library.
     pub(super) fn filter(&self) -> Filter {
+        let mut details = BTreeMap::<_, Vec<_>>::new();
+        for (path, text) in &self.detail {
+            // A command line has no types.
+            let typed = text.parse().ok().filter(|it: &Value| it.is_number() || it.is_boolean());
+            details.entry(path.clone()).or_default().extend(typed.into_iter().chain([json!(text)]));
+        }
         Filter {
             start_time_ms: self.since,
             end_time_ms: self.until,
@@ -63,6 +90,7 @@ impl Conditions {
             user_id: self.user.clone(),
             ip: self.ip.clone(),
             tenant: self.tenant.clone(),
+            details,
             ..Filter::default()
         }
     }

@@ -7,6 +7,7 @@ mod access_log;
 mod backup;
 pub mod bounds;
 mod clock;
+mod count;
 mod envoy;
 mod error;
 pub mod exit;
@@ -76,6 +77,8 @@ pub enum Command {
     Log(log::Args),
     /// Show entries of the audit log.
     Query(query::Args),
+    /// Count entries of the audit log, by time and by a field.
+    Count(count::Args),
     /// Export the audit log, or a part of it, to a file.
     ///
     /// The export shows the log at one moment. The file appears only when the export is complete. If the export goes to
@@ -148,6 +151,7 @@ async fn execute(command: Command) -> Result<ExitCode, Error> {
         Command::Usage(args) => usage::run(args).await,
         Command::Log(args) => log::run(args).await,
         Command::Query(args) => query::run(args).await,
+        Command::Count(args) => count::run(args).await,
         Command::Export(args) => export::run(args).await,
         Command::Replay(args) => replay::run(args).await,
         Command::Status(args) => status::run(args).await,

@@ -8,11 +8,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use serde::Serialize;
+use serde_json::json;
 use tokio::time::sleep;
 
 use tallykeep_api::{
-    Erasure, FilteredRedaction, NewRedaction, RedactedEntry, Redaction, Redactions,
-    RepeatedRedactions,
+    Erasure, NewRedaction, RedactedEntry, Redaction, Redactions, RepeatedRedactions,
 };
 use tallykeep_client::{Client, Request};
 use tallykeep_tlog::Event;
@@ -31,8 +31,8 @@ use crate::bounds::COMMAND_TIMEOUT_MAX;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const PATH: [&str; 2] = ["admin", "redactions"];
 /// The arguments that are only for a redaction by filters.
-const FILTERED: [&str; 9] =
-    ["kind", "action", "user", "ip", "tenant", "since", "until", "dry_run", "yes"];
+const FILTERED: [&str; 10] =
+    ["kind", "action", "user", "ip", "tenant", "detail", "since", "until", "dry_run", "yes"];
 
 /// Arguments of `tallykeep redact`.
 #[derive(Clone, Debug, clap::Args)]
@@ -110,27 +110,19 @@ async fn redact_one(client: &Client, args: &Args, entry: &Name) -> Result<u64, E
 }
 
 async fn redact_matching(args: &Args) -> Result<Redactions, Error> {
-    let filter = args.conditions.filter();
-    let name = |text: &Option<String>| {
-        text.as_deref().map(str::parse).transpose().map_err(Error::Rejected)
-    };
-    let new = FilteredRedaction {
-        start_time: time_ms(filter.start_time_ms)?,
-        end_time: time_ms(filter.end_time_ms)?,
-        r#type: name(&filter.type_)?,
-        action: name(&filter.action)?,
-        user_id: name(&filter.user_id)?,
-        ip: name(&filter.ip)?,
-        tenant: name(&filter.tenant)?,
-        binding: name(&args.binding)?,
-        log: name(&args.name)?,
-        reason: args.reason.clone(),
-        dry_run: false,
-    };
+    let mut new = args.conditions.json();
+    new["reason"] = json!(args.reason);
+    for (name, value) in [("binding", &args.binding), ("log", &args.name)] {
+        if let Some(value) = value {
+            new[name] = json!(value);
+        }
+    }
     // One request does it all, which may take minutes. No second node may begin the same meanwhile.
     let client = args.nodes.endpoints.client(COMMAND_TIMEOUT_MAX)?;
-    let send = async |dry_run| -> Result<Redactions, Error> {
-        let request = Request::post(PATH, body(&FilteredRedaction { dry_run, ..new.clone() }));
+    let send = async |dry_run: bool| -> Result<Redactions, Error> {
+        let mut new = new.clone();
+        new["dryRun"] = json!(dry_run);
+        let request = Request::post(PATH, body(&new));
         Ok(client.call(&request.once()).await?.json()?)
     };
     // Without a node, this fails after the usual time.

@@ -24,7 +24,7 @@ use crate::handlers::admin::{
     backup, clock, cluster, domains, inspect, join, limiters, metrics, policies, settings, tail,
     tokens,
 };
-use crate::handlers::audit::{entries, export, import, legal_holds, proof, redactions};
+use crate::handlers::audit::{count, entries, export, import, legal_holds, proof, redactions};
 use crate::handlers::limits::{check, reserve, usage};
 use crate::handlers::{batch, envoy, ui};
 use crate::middleware::request::Answer;
@@ -120,6 +120,8 @@ fn table() -> Vec<Entry> {
                 |it| operations::logged(it).takes::<api::LogBatch<'_>>().answers::<api::LogResults>()),
         post("/query", READ, entries::query).on(AuditLogger).shows_entries().for_tenants()
             .doc("query", "Read entries, page by page", |it| it.takes::<api::Query<'_>>().answers::<api::Page>()),
+        post("/count", READ, count::count).on(AuditLogger).shows_entries().for_tenants()
+            .doc("count", "Count entries, by time and by a field", |it| it.takes::<api::Count<'_>>().answers::<api::Counts>()),
         get("/export", READ, export::export.layer(export::gzip())).on(AuditLogger).shows_entries().for_tenants()
             .doc("export", "Export the entries of a period", operations::export),
         get("/proof", READ, proof::proof).on(AuditLogger).shows_entries().for_tenants()
@@ -218,7 +220,7 @@ fn table() -> Vec<Entry> {
             .doc("erasure", "List the nodes whose files may still have redacted texts", operations::erasure),
         post("/admin/redactions", ADMIN, redactions::redact_matching)
             .doc("redactMatching", "Remove the texts of all audit entries that match a filter",
-                |it| it.takes_exactly::<api::FilteredRedaction>().answers::<api::Redactions>().problems(&[404])),
+                |it| it.takes_exactly::<api::FilteredRedaction<'_>>().answers::<api::Redactions>().problems(&[404])),
         post("/admin/redactions/repeat", ADMIN, redactions::repeat)
             .doc("repeatRedactions", "Repeat the redactions of an earlier ledger, after a restore",
                 |it| it.takes_exactly::<api::RepeatedRedactions>().answers::<api::Redactions>()),

@@ -8,6 +8,8 @@ use tallykeep_types::bounds::CURSOR_CHARS_MAX;
 use tallykeep_types::codec::{self, Format};
 use tallykeep_types::error::{Error, Result};
 
+use super::count::Grouping;
+use super::details::Scalar;
 use super::filter::{Filter, Scope};
 use super::opaque;
 
@@ -36,7 +38,17 @@ tallykeep_types::records! { Cursor = Format::new("a cursor of entries"); }
 impl Cursor {
     /// The cursor for the rest of a query.
     pub(super) fn new(scope: &Scope, filter: &Filter, position: Position) -> Self {
-        Self { query: fingerprint(scope, filter), position }
+        Self { query: fingerprint(scope, filter, None), position }
+    }
+
+    /// The cursor for the rest of a count.
+    pub(super) fn of_count(
+        scope: &Scope,
+        filter: &Filter,
+        grouping: &Grouping,
+        position: Position,
+    ) -> Self {
+        Self { query: fingerprint(scope, filter, Some(grouping)), position }
     }
 
     /// Parses a cursor from a page of the same query. Only `limit` may differ.
@@ -44,10 +56,27 @@ impl Cursor {
     /// # Errors
     /// `bad_cursor` if the text is not a cursor, or belongs to another query.
     pub fn parse(text: &str, scope: &Scope, filter: &Filter) -> Result<Self> {
+        Self::parse_for(text, scope, fingerprint(scope, filter, None))
+    }
+
+    /// Parses a cursor from a page of the same count.
+    ///
+    /// # Errors
+    /// As [`Self::parse`].
+    pub fn parse_count(
+        text: &str,
+        scope: &Scope,
+        filter: &Filter,
+        grouping: &Grouping,
+    ) -> Result<Self> {
+        Self::parse_for(text, scope, fingerprint(scope, filter, Some(grouping)))
+    }
+
+    fn parse_for(text: &str, scope: &Scope, query: [u8; 8]) -> Result<Self> {
         let cursor = opaque::from_text::<Self>(text, CURSOR_CHARS_MAX)
             .ok_or_else(|| bad("invalid cursor: use one that this query returned"))?;
         let of_a_day = matches!(scope, Scope::Namespace(_));
-        if cursor.query != fingerprint(scope, filter) || cursor.position.day.is_some() != of_a_day {
+        if cursor.query != query || cursor.position.day.is_some() != of_a_day {
             return Err(bad("cursor belongs to a query with a different scope, filters or order"));
         }
         Ok(cursor)
@@ -59,8 +88,8 @@ impl Cursor {
     }
 }
 
-/// Identifies a query: 8 bytes of the SHA-256 of its scope and filter.
-fn fingerprint(scope: &Scope, filter: &Filter) -> [u8; 8] {
+/// Identifies a query: 8 bytes of the SHA-256 of its scope, its filter and, for a count, its grouping.
+fn fingerprint(scope: &Scope, filter: &Filter, grouping: Option<&Grouping>) -> [u8; 8] {
     // The object's name is left out: by name or by id, it is the same shard.
     let place = match scope {
         Scope::Namespace(namespace) => (*namespace, None),
@@ -72,9 +101,15 @@ fn fingerprint(scope: &Scope, filter: &Filter) -> [u8; 8] {
         .map(|field| filter.texts.get(&field).filter(|texts| texts.len() == 1)?.first());
     let query = (place, filter.start_ms, filter.end_ms, plain, filter.order);
     let mut bytes = codec::encode_as(1, &query);
-    if plain.iter().flatten().count() < filter.texts.len() {
-        let texts: Vec<_> = filter.texts.iter().map(|(field, all)| (field.name(), all)).collect();
-        bytes.extend(codec::encode_as(1, &texts));
+    let is_plain =
+        plain.iter().flatten().count() == filter.texts.len() && filter.details.is_empty();
+    if !is_plain || grouping.is_some() {
+        let texts = Vec::from_iter(filter.texts.iter().map(|(field, all)| (field.name(), all)));
+        let details =
+            Vec::from_iter(filter.details.iter().map(|(path, all)| {
+                (path.as_str(), Vec::from_iter(all.iter().map(Scalar::as_json)))
+            }));
+        bytes.extend(codec::encode_as(1, &(texts, details, grouping.map(Grouping::name))));
     }
     *Sha256::digest(bytes).first_chunk().expect("a digest has 32 bytes")
 }
@@ -114,6 +149,25 @@ mod tests {
         for (scope, filter) in others {
             assert_eq!(Cursor::parse(&text, &scope, &filter).unwrap_err().code, "bad_cursor");
         }
+    }
+
+    /// The fingerprint of version 0.1.0 is that of this struct.
+    #[test]
+    fn a_plain_query_has_its_old_fingerprint() {
+        #[derive(Serialize)]
+        struct Old {
+            start_ms: Option<u64>,
+            end_ms: Option<u64>,
+            texts: [Option<&'static str>; 4],
+            order: Order,
+        }
+        let (start_ms, end_ms, order) = (Some(7), None, Order::Asc);
+        let old = Old { start_ms, end_ms, texts: [Some("a"), None, Some(""), None], order };
+        let place = (NamespaceId([1; 8]), Some(ObjectId([2; 16])));
+        let filter = Filter { start_ms, order, ..Filter::default() };
+        let filter = filter.with(Field::Type, "a").with(Field::UserId, "");
+        let digest = Sha256::digest(codec::encode_as(1, &(place, old)));
+        assert_eq!(fingerprint(&object(None), &filter, None), digest[..8]);
     }
 
     #[test]

@@ -9,10 +9,12 @@ use serde_json::value::RawValue;
 
 use tallykeep_machine::audit::{EntryRecord, term};
 use tallykeep_machine::{Field, NamespaceId, ObjectRef, Run, Terms};
-use tallykeep_types::bounds::TIME_MS_MAX;
+use tallykeep_types::bounds::{FILTER_VALUES_MAX, TIME_MS_MAX};
 use tallykeep_types::error::{Error, Result};
 
+use super::details::{DetailsPath, Scalar};
 use super::inconsistent;
+use crate::bounds::PARSED_BYTES_PER_ROW;
 
 /// The shards that a query covers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,6 +66,8 @@ pub struct Filter {
     pub end_ms: Option<u64>,
     /// For each of these fields, the entry has one of these texts. An empty set matches no entry.
     pub texts: BTreeMap<Field, BTreeSet<String>>,
+    /// At each of these paths in its `details`, the entry has one of these values.
+    pub details: BTreeMap<DetailsPath, BTreeSet<Scalar>>,
     /// The order of the results.
     pub order: Order,
 }
@@ -76,16 +80,22 @@ impl Filter {
         self
     }
 
-    /// Refuses a filter with invalid times, wherever it comes from.
+    /// Refuses a filter with invalid times or too many texts, wherever it comes from.
     ///
     /// # Errors
-    /// `invalid_field` for a time after the year 9999, `invalid_range` for a range of times that ends before it
-    /// starts.
+    /// `invalid_field` for a time after the year 9999, or more than [`FILTER_VALUES_MAX`] texts for a field.
+    /// `invalid_range` for a range of times that ends before it starts.
     pub fn validate(&self) -> Result<()> {
         for (name, time) in [("startTime", self.start_ms), ("endTime", self.end_ms)] {
             if time.is_some_and(|ms| ms > TIME_MS_MAX) {
                 let bound = TIME_MS_MAX;
                 let message = format!("{name} must be an integer from 0 to {bound}");
+                return Err(Error::invalid("invalid_field", message));
+            }
+        }
+        for (field, texts) in &self.texts {
+            if texts.len() > FILTER_VALUES_MAX {
+                let message = format!("{}: at most {FILTER_VALUES_MAX} values", field.name());
                 return Err(Error::invalid("invalid_field", message));
             }
         }
@@ -104,16 +114,36 @@ impl Filter {
             && self.end_ms.is_none_or(|end| end >= run.first_ms)
     }
 
-    /// Whether the entry with this body matches the filter's texts.
+    /// Whether the entry with this body matches the filter's texts and details.
     ///
     /// The indexes contain hashes, which may collide, so the texts have to be compared too.
     pub(super) fn accepts(&self, body: &[u8]) -> io::Result<bool> {
-        let found = Texts::read(body)?;
-        let is_wanted = |(field, wanted): (&Field, &BTreeSet<String>)| {
-            found.get(*field).is_some_and(|text| wanted.contains(text))
-        };
-        Ok(self.texts.iter().all(is_wanted))
+        if self.texts.is_empty() && self.details.is_empty() {
+            return Ok(true);
+        }
+        let members = Members::read(body)?;
+        for (field, wanted) in &self.texts {
+            if !members.get(*field).is_some_and(|text| wanted.contains(text)) {
+                return Ok(false);
+            }
+        }
+        for (path, wanted) in &self.details {
+            if !path.find(members.details)?.is_some_and(|value| wanted.contains(&value)) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
+
+    /// The work of comparing the details of an entry, in rows.
+    pub(super) fn details_cost(&self, body: &[u8]) -> usize {
+        parsing_cost(body) * self.details.keys().map(DetailsPath::depth).sum::<usize>()
+    }
+}
+
+/// The work of parsing an entry once, in rows.
+pub(super) fn parsing_cost(body: &[u8]) -> usize {
+    body.len().div_ceil(PARSED_BYTES_PER_ROW)
 }
 
 /// The terms under which the index must have an entry.
@@ -121,7 +151,7 @@ impl Filter {
 /// # Errors
 /// If the body is not that of an entry.
 pub(super) fn terms_of(entry: &EntryRecord<'_>) -> io::Result<Terms> {
-    let mut texts = Texts::read(entry.body)?;
+    let mut texts = Members::read(entry.body)?;
     // The body does not show whether its member `tenant` was taken as one: see `Field::Tenant`.
     texts.tenant.take_if(|_| entry.terms[Field::Tenant as usize].is_none());
     Ok(Field::ALL.map(|field| texts.get(field).map(term)))
@@ -129,7 +159,7 @@ pub(super) fn terms_of(entry: &EntryRecord<'_>) -> io::Result<Terms> {
 
 /// The members of an entry that a filter can match.
 #[derive(Deserialize)]
-struct Texts<'a> {
+pub(super) struct Members<'a> {
     #[serde(borrow, rename = "type")]
     type_: Option<Text<'a>>,
     #[serde(borrow)]
@@ -138,6 +168,8 @@ struct Texts<'a> {
     user_id: Option<Text<'a>>,
     #[serde(borrow)]
     ip: Option<Text<'a>>,
+    #[serde(borrow)]
+    pub details: Option<&'a RawValue>,
     #[serde(borrow, default, deserialize_with = "if_string")]
     tenant: Option<Text<'a>>,
 }
@@ -149,13 +181,13 @@ fn if_string<'de: 'a, 'a, D: Deserializer<'de>>(
     Ok(serde_json::from_str(<&RawValue>::deserialize(from)?.get()).ok())
 }
 
-impl<'a> Texts<'a> {
-    fn read(body: &'a [u8]) -> io::Result<Self> {
+impl<'a> Members<'a> {
+    pub fn read(body: &'a [u8]) -> io::Result<Self> {
         serde_json::from_slice(body)
             .map_err(|error| inconsistent(format!("an entry is not valid JSON: {error}")))
     }
 
-    fn get(&self, field: Field) -> Option<&str> {
+    pub fn get(&self, field: Field) -> Option<&str> {
         let text = match field {
             Field::Type => &self.type_,
             Field::Action => &self.action,
@@ -168,5 +200,5 @@ impl<'a> Texts<'a> {
 }
 
 /// A string that is borrowed where it has no escapes. An `Option<Cow>` would always be copied.
-#[derive(Deserialize)]
+#[derive(PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 pub(super) struct Text<'a>(#[serde(borrow)] pub(super) Cow<'a, str>);

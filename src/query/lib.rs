@@ -1,4 +1,4 @@
-//! Reads the audit log: pages for `/query`, a walk for `/export`, and rows for CSV. `objects/` lists objects and shows
+//! Reads the audit log: pages for `/query` and `/count`, a walk for `/export`, and rows for CSV. `objects/` lists objects and shows
 //! their contents.
 //!
 //! Everything here is a pure function of a [`Snapshot`]: no async, no clock, no store. A query runs over *shards* in
@@ -15,8 +15,10 @@
 mod archive;
 pub mod bounds;
 mod chunk;
+mod count;
 mod csv;
 mod cursor;
+mod details;
 mod expiry;
 mod filter;
 mod index;
@@ -42,8 +44,10 @@ use std::io;
 use tallykeep_machine::{Row, Table};
 
 pub use archive::{ArchiveTask, archived_until, is_erasing, tasks};
+pub use count::{By, Counts, Group, Grouping, count};
 pub use csv::Csv;
 pub use cursor::Cursor;
+pub use details::{DetailsPath, Scalar};
 pub use expiry::{Expiring, expiring};
 pub use filter::{Filter, Order, Scope};
 pub use ledger::{Opened, Redaction, alterations, events, has_text, opened, redactions};

@@ -50,7 +50,7 @@ impl Log {
                 body += &format!(",\"{name}\":{}", serde_json::to_string(text).unwrap());
             }
         }
-        body += ",\"details\":{}}";
+        body += &format!(r#","details":{{"n":{}}}}}"#, self.entries % 3);
         let body = body.into_bytes();
 
         let mut shard = self.shard(day).unwrap_or_else(|| {
@@ -164,6 +164,10 @@ impl Log {
                     && filter.end_ms.is_none_or(|end| entry.at_ms <= end)
                     && filter.texts.iter().all(|(field, wanted)| {
                         wanted.iter().any(|text| json[field.name()] == **text)
+                    })
+                    && filter.details.iter().all(|(path, wanted)| {
+                        let found = json["details"][path.as_str()].to_string();
+                        wanted.iter().any(|value| value.as_json() == found)
                     })
                 {
                     found.push(entry.body.to_vec());

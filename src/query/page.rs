@@ -72,10 +72,14 @@ pub(super) fn page_within(
     let mut bytes = 0;
     let mut walk = Walk::starting_at(scope, filter.clone(), cursor);
     let position = 'walk: loop {
-        // One entry more than fits, so that the last page has no cursor.
-        let wanted = limit.saturating_add(1) - entries.len();
+        // One entry more than fits, so that the last page has no cursor. Without an index for details, any number
+        // of entries may have to be read to find that many.
+        let wanted = match filter.details.is_empty() {
+            true => limit.saturating_add(1) - entries.len(),
+            false => usize::MAX,
+        };
         let Some(matches) = walk.next_matches(snapshot, wanted)? else { break None };
-        for Match { sequence, text } in matches {
+        for Match { sequence, text, .. } in matches {
             bytes += text.len();
             let is_full = entries.len() == limit || (bytes > budget.bytes && !entries.is_empty());
             if is_full || !has_room(bytes) {

@@ -2,18 +2,19 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::num::NonZeroU64;
 
 use bytes::Bytes;
 
 use tallykeep_machine::audit::EntryRecord;
-use tallykeep_machine::{Shard, Table, keys};
-use tallykeep_types::bounds::READ_ROWS_FIRST;
+use tallykeep_machine::{Shard, Table, Terms, keys};
+use tallykeep_types::bounds::{READ_INDEX_ROWS_MAX, READ_ROWS_FIRST};
 
 use super::chunk::{Chunk, EntryRow};
 use super::index::Intersection;
 use super::span::{SequenceRange, missing};
 use super::{Filter, Order, Snapshot};
-use crate::bounds::{READ_BYTES_MAX, READ_ROWS_MAX};
+use crate::bounds::{READ_BYTES_MAX, READ_ROWS_MAX, SEARCH_ROWS};
 
 /// Entries that match are read one by one if they are further apart than this on average. Otherwise, all entries between
 /// them are read too: one long read from a disk is faster than many short ones.
@@ -23,6 +24,10 @@ const NEAR: u64 = 32;
 pub struct Match {
     /// The entry's sequence number.
     pub(super) sequence: u64,
+    /// The entry's time, in ms since the Unix epoch.
+    pub(super) at_ms: u64,
+    /// The terms under which the entry is indexed.
+    pub(super) terms: Terms,
     /// The entry's JSON object.
     pub text: Bytes,
 }
@@ -30,11 +35,13 @@ pub struct Match {
 /// The state of reading one shard.
 pub(super) struct Reader {
     number: u64,
+    /// The time of the shard's last entry, in ms since the Unix epoch.
+    last_ms: u64,
     order: Order,
     span: SequenceRange,
     /// The spans to read after it, the next one last. There are any only if the clock was set back.
     later: Vec<SequenceRange>,
-    /// Present if there are equality filters.
+    /// Present if the filter has texts.
     intersection: Option<Intersection>,
     /// Sequence numbers before the span that the intersection has found, in the query's order, and not read yet.
     found: VecDeque<u64>,
@@ -53,7 +60,7 @@ impl Reader {
         }
         let span = later.pop().unwrap_or_default();
         let (found, rows) = (VecDeque::new(), READ_ROWS_FIRST);
-        Ok(Self { number, order, span, later, intersection, found, rows })
+        Ok(Self { number, last_ms: shard.last_ms, order, span, later, intersection, found, rows })
     }
 
     /// The boundary that reading has reached.
@@ -79,31 +86,86 @@ impl Reader {
         wanted: usize,
         looked_at: &mut usize,
     ) -> io::Result<Option<Vec<Match>>> {
-        while self.span.is_empty() && self.found.is_empty() {
-            let Some(next) = self.later.pop() else { return Ok(None) };
-            self.span = next;
-            self.intersection = Intersection::new(self.number, filter);
+        if !self.has_more(filter) {
+            return Ok(None);
         }
         let rows = self.rows.min(wanted);
-        let Some(intersection) = &mut self.intersection else {
-            let head = self.span.head(self.order, rows);
-            let matches = self.read_span(snapshot, head, looked_at)?;
-            if let Some(last) = matches.last() {
+        let read = if self.search_index(snapshot, rows, looked_at)? {
+            self.read_found(snapshot, looked_at)?
+        } else {
+            let read = self.read_span(snapshot, self.span.head(self.order, rows), looked_at)?;
+            if let Some(last) = read.last() {
                 self.span.resume(self.order, self.order.behind(last.sequence));
             }
-            return Ok(Some(matches));
+            read
         };
-        if self.found.is_empty() {
-            let found = intersection.next(snapshot, &mut self.span, rows, looked_at)?;
-            self.found = found.into();
-        }
-        let mut accepted = Vec::with_capacity(self.found.len());
-        for found in self.read_found(snapshot, looked_at)? {
+        let mut accepted = Vec::with_capacity(read.len());
+        for found in read {
+            *looked_at += filter.details_cost(&found.text);
             if filter.accepts(&found.text)? {
                 accepted.push(found);
             }
         }
         Ok(Some(accepted))
+    }
+
+    /// Counts the next matches that are in one interval, without reading them. Returns the start of the interval in ms
+    /// since the Unix epoch, and their number, which may be 0; `None` at the end.
+    ///
+    /// The filter must be ascending, and have no details. Its texts are compared only by their hashes.
+    pub fn count(
+        &mut self,
+        snapshot: &dyn Snapshot,
+        filter: &Filter,
+        interval_ms: Option<NonZeroU64>,
+        looked_at: &mut usize,
+    ) -> io::Result<Option<(Option<u64>, u64)>> {
+        if !self.has_more(filter) {
+            return Ok(None);
+        }
+        let is_indexed = self.search_index(snapshot, READ_INDEX_ROWS_MAX, looked_at)?;
+        let mut counted = match SequenceRange::around(self.found.make_contiguous()) {
+            Some(found) => found,
+            None if is_indexed => return Ok(Some((None, 0))),
+            None => self.span,
+        };
+        let mut time_ms = None;
+        if let Some(interval_ms) = interval_ms {
+            *looked_at += SEARCH_ROWS;
+            let shard = (self.number, self.last_ms);
+            time_ms = Some(counted.keep_first_interval(snapshot, shard, interval_ms)?);
+        }
+        if is_indexed {
+            let count = self.found.partition_point(|sequence| counted.contains(*sequence));
+            self.found.drain(..count);
+            return Ok(Some((time_ms, count as u64)));
+        }
+        self.span.resume(Order::Asc, counted.boundary(Order::Desc));
+        Ok(Some((time_ms, counted.len())))
+    }
+
+    /// Goes on to the next span if this one was read. Returns whether anything is left.
+    fn has_more(&mut self, filter: &Filter) -> bool {
+        while self.span.is_empty() && self.found.is_empty() {
+            let Some(next) = self.later.pop() else { return false };
+            self.span = next;
+            self.intersection = Intersection::new(self.number, filter);
+        }
+        true
+    }
+
+    /// Finds up to `limit` sequence numbers, unless some are left. Returns false if the filter has no use for the index.
+    fn search_index(
+        &mut self,
+        snapshot: &dyn Snapshot,
+        limit: usize,
+        looked_at: &mut usize,
+    ) -> io::Result<bool> {
+        let Some(intersection) = &mut self.intersection else { return Ok(false) };
+        if self.found.is_empty() {
+            self.found = intersection.next(snapshot, &mut self.span, limit, looked_at)?.into();
+        }
+        Ok(true)
     }
 
     /// Reads the first entries of a span: as many as fit into a [`Chunk`].
@@ -187,7 +249,12 @@ impl Reader {
         let found = |(sequence, row): EntryRow| {
             let entry = EntryRecord::decode(&row)?;
             entry.check().map_err(|error| snapshot.report_damage(error))?;
-            Ok(Match { sequence, text: row.slice_ref(entry.body) })
+            Ok(Match {
+                sequence,
+                at_ms: entry.at_ms,
+                terms: entry.terms,
+                text: row.slice_ref(entry.body),
+            })
         };
         rows.into_iter().map(found).collect()
     }

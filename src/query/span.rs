@@ -1,6 +1,7 @@
 //! Ranges of sequence numbers in one shard.
 
 use std::io;
+use std::num::NonZeroU64;
 
 use tallykeep_machine::audit::EntryRecord;
 use tallykeep_machine::{Run, Shard, Table, keys};
@@ -114,6 +115,24 @@ impl SequenceRange {
         }
     }
 
+    /// Keeps the entries that are in the same interval as the first one. Returns the start of that interval, in ms since
+    /// the Unix epoch. The span must not be empty, and be part of one run. `last_ms` only guides the search.
+    pub fn keep_first_interval(
+        &mut self,
+        snapshot: &dyn Snapshot,
+        (shard, last_ms): (u64, u64),
+        interval_ms: NonZeroU64,
+    ) -> io::Result<u64> {
+        let first_ms = EntryRecord::decode(&entry_row(snapshot, shard, self.low)?)?.at_ms;
+        let start_ms = first_ms - first_ms % interval_ms;
+        let end_ms = start_ms.saturating_add(interval_ms.get());
+        let run = Run { first_sequence: self.low, next_sequence: self.high, first_ms, last_ms };
+        let rest = Self { low: self.low + 1, ..*self };
+        self.high =
+            rest.first_where(snapshot, (shard, run), end_ms, |entry| entry.at_ms >= end_ms)?;
+        Ok(start_ms)
+    }
+
     /// The first sequence number whose entry passes the test, or `high`. All entries after it must pass too. It has about
     /// the time `near_ms`. The span is part of `run`, in the shard with the number `shard`.
     ///
@@ -141,9 +160,7 @@ impl SequenceRange {
                 _ => last / 2,
             };
             let number = low + step;
-            let value = snapshot
-                .get(Table::Entry, &keys::entry(shard, number))?
-                .ok_or_else(|| missing(shard, Self::of(number)))?;
+            let value = entry_row(snapshot, shard, number)?;
             let entry = EntryRecord::decode(&value)?;
             if passes(&entry) {
                 (high, high_ms) = (number, entry.at_ms);
@@ -153,6 +170,12 @@ impl SequenceRange {
         }
         Ok(low)
     }
+}
+
+/// The row of an entry that must exist.
+fn entry_row(snapshot: &dyn Snapshot, shard: u64, sequence: u64) -> io::Result<Vec<u8>> {
+    let row = snapshot.get(Table::Entry, &keys::entry(shard, sequence))?;
+    row.ok_or_else(|| missing(shard, SequenceRange::of(sequence)))
 }
 
 /// The error for a missing entry. Sequence numbers are dense, so the store must have lost it.

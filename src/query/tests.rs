@@ -1,5 +1,8 @@
 //! Compares queries with a model that checks every entry.
 
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
+
 use bytes::Bytes;
 use proptest::prelude::*;
 
@@ -99,13 +102,19 @@ fn filter() -> impl Strategy<Value = Filter> {
         texts(Field::Ip, &["", "::1"]),
     ];
     let time = || prop::option::of(0u64..200);
-    (time(), time(), texts, prop::bool::ANY).prop_map(|(start_ms, end_ms, texts, ascending)| {
-        let order = if ascending { Order::Asc } else { Order::Desc };
-        let filter = Filter { start_ms, end_ms, order, ..Filter::default() };
-        texts.into_iter().fold(filter, |filter, (field, texts)| {
-            texts.into_iter().fold(filter, |filter, text| filter.with(field, text))
-        })
-    })
+    let details = prop::option::of(prop::sample::subsequence(&["0", "1", r#""2""#], 1..=3));
+    (time(), time(), texts, details, prop::bool::ANY).prop_map(
+        |(start_ms, end_ms, texts, details, ascending)| {
+            let scalars = |all: Vec<&str>| all.into_iter().filter_map(Scalar::parse).collect();
+            let details = details.map(|all| (DetailsPath::parse("n").unwrap(), scalars(all)));
+            let details = details.into_iter().collect();
+            let order = if ascending { Order::Asc } else { Order::Desc };
+            let filter = Filter { start_ms, end_ms, details, order, ..Filter::default() };
+            texts.into_iter().fold(filter, |filter, (field, texts)| {
+                texts.into_iter().fold(filter, |filter, text| filter.with(field, text))
+            })
+        },
+    )
 }
 
 fn budget() -> impl Strategy<Value = Budget> {
@@ -128,6 +137,40 @@ proptest! {
         let expected = model(&log, day, &filter);
         prop_assert_eq!(&walked(&log, &scope, &filter), &expected);
         prop_assert_eq!(pages(&mut log, &scope, &filter, limit, budget, |_| {}), expected);
+    }
+
+    #[test]
+    fn counts_add_up_to_what_the_model_gives(
+        log in logs(),
+        filter in filter(),
+        interval_ms in 0u64..30,
+        by in prop_oneof![2 => Just(None), 1 => Just(Some("userId")), 1 => Just(Some("details.n"))],
+        (groups, bytes, rows) in (1usize..20, 1usize..50, 1usize..2000),
+    ) {
+        let interval_ms = NonZeroU64::new(interval_ms);
+        let mut expected = BTreeMap::new();
+        for body in log.naive(None, &filter) {
+            let entry: serde_json::Value = serde_json::from_slice(&body).unwrap();
+            let at_ms = entry["timestamp"].as_u64().unwrap();
+            let value = by.and_then(|by| entry.pointer(&format!("/{}", by.replace('.', "/"))));
+            let group = Group {
+                time_ms: interval_ms.map(|ms| at_ms / ms * ms.get()),
+                value: value.and_then(|value| Scalar::parse(&value.to_string())),
+            };
+            *expected.entry(group).or_insert(0) += 1;
+        }
+        let grouping = Grouping { interval_ms, by: by.map(|by| By::parse(by).unwrap()) };
+        let (scope, budget) = (namespace(), count::Budget { groups, bytes, rows });
+        let (mut all, mut cursor) = (BTreeMap::new(), None);
+        loop {
+            let page = count::count_within(&log.rows, &scope, &filter, &grouping, cursor.as_ref(), budget);
+            let page = page.unwrap();
+            prop_assert!(page.groups.len() <= groups);
+            page.groups.into_iter().for_each(|(group, n)| *all.entry(group).or_insert(0) += n);
+            let Some(text) = page.cursor else { break };
+            cursor = Some(Cursor::parse_count(&text, &scope, &filter, &grouping).unwrap());
+        }
+        prop_assert_eq!(all, expected);
     }
 
     #[test]
@@ -327,6 +370,37 @@ fn a_rare_term_is_found_among_many_common_ones() {
         assert_eq!((page.entries.len(), page.cursor), (4, None));
         expected.reverse();
     }
+}
+
+#[test]
+fn a_histogram_reads_few_entries_and_a_search_in_details_is_bounded() {
+    let mut log = Log::default();
+    (0..20_000).for_each(|at_ms| drop(log.append(0, at_ms, TEXTS)));
+    let grouping = Grouping { interval_ms: NonZeroU64::new(2_000), by: None };
+    let budget = count::Budget { groups: 100, bytes: 100, rows: 2_000 };
+    let count =
+        |filter| count::count_within(&log.rows, &namespace(), &filter, &grouping, None, budget);
+    let whole = count(Filter::default()).unwrap();
+    assert_eq!((Vec::from_iter(whole.groups.into_values()), whole.cursor), (vec![2_000; 10], None));
+
+    let details = [(DetailsPath::parse("n").unwrap(), [Scalar::string("none")].into())].into();
+    let part = count(Filter { details, ..Filter::default() }).unwrap();
+    assert!(part.groups.is_empty() && part.cursor.is_some());
+}
+
+/// Each step of a selection starts anew, and reads from every stream before it can find an entry.
+#[test]
+fn a_selection_with_many_texts_advances() {
+    let users = Vec::from_iter((0..100).map(|user| &*user.to_string().leak()));
+    let mut log = Log::default();
+    for user in users.iter().cycle().take(3_000) {
+        log.append(0, 0, [Some("t"), Some("a"), Some(*user), Some("::1")]);
+    }
+    let filter = Filter::default().with(Field::Ip, "::1");
+    let filter = users.iter().fold(filter, |filter, user| filter.with(Field::UserId, *user));
+    let mut selection = Selection::in_namespace(NAMESPACE, filter);
+    let steps = (0..3_000).filter_map(|_| selection.step(&log.rows).unwrap());
+    assert_eq!(steps.map(|selected| selected.entries.len()).sum::<usize>(), 3_000);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Walks through all results of a query, from the first entry to the last.
 
 use std::io;
+use std::num::NonZeroU64;
 
 use super::Snapshot;
 use super::cursor::{Cursor, Position};
@@ -54,13 +55,33 @@ impl Walk {
         snapshot: &dyn Snapshot,
         wanted: usize,
     ) -> io::Result<Option<Vec<Match>>> {
+        self.advance(snapshot, |reader, filter, looked_at| {
+            reader.next(snapshot, filter, wanted, looked_at)
+        })
+    }
+
+    /// Counts the next matches: see [`Reader::count`].
+    pub(super) fn next_count(
+        &mut self,
+        snapshot: &dyn Snapshot,
+        interval_ms: Option<NonZeroU64>,
+    ) -> io::Result<Option<(Option<u64>, u64)>> {
+        self.advance(snapshot, |reader, filter, looked_at| {
+            reader.count(snapshot, filter, interval_ms, looked_at)
+        })
+    }
+
+    /// Takes a step in the first shard that is not at its end.
+    fn advance<T>(
+        &mut self,
+        snapshot: &dyn Snapshot,
+        step: impl Fn(&mut Reader, &Filter, &mut usize) -> io::Result<Option<T>>,
+    ) -> io::Result<Option<T>> {
         loop {
-            if let Some(current) = &mut self.current {
-                let reader = &mut current.reader;
-                let matches = reader.next(snapshot, &self.filter, wanted, &mut self.looked_at)?;
-                if matches.is_some() {
-                    return Ok(matches);
-                }
+            if let Some(current) = &mut self.current
+                && let Some(found) = step(&mut current.reader, &self.filter, &mut self.looked_at)?
+            {
+                return Ok(Some(found));
             }
             if !self.enter_next_shard(snapshot)? {
                 return Ok(None);

@@ -52,6 +52,10 @@ pub const CHECK_LIMITS_MAX: usize = 8;
 pub const LIMIT_NAME_BYTES_MAX: usize = 64;
 /// Times in requests: the last millisecond of the year 9999.
 pub const TIME_MS_MAX: u64 = 253_402_300_799_999;
+/// Values of one filter. Each is a stream of the index to read.
+pub const FILTER_VALUES_MAX: usize = 100;
+/// Paths in the filter `details`.
+pub const FILTER_PATHS_MAX: usize = 16;
 
 // --- what a client gets -----------------------------------------------------------------------
 

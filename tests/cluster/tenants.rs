@@ -65,7 +65,7 @@ fn attempts(path: &str, at_ms: u64) -> Vec<(String, Value)> {
     match path {
         "/log" => bodies(&[entry("forged", "acme")]),
         "/log/batch" => bodies(&[json!({"entries": [entry("forged", "acme")]})]),
-        "/query" => bodies(&filters),
+        "/query" | "/count" => bodies(&filters),
         "/export" => queries(&["format=csv", "action=secret", "tenant=acme"]),
         "/proof" => queries(&[&format!("id=secret&timestamp={at_ms}")]),
         // These have nothing of any tenant.
@@ -227,6 +227,8 @@ async fn before_version_3_nothing_belongs_to_a_tenant() {
     let acme = client_of(&cluster, "acme").await;
     assert_eq!(actions(&acme, json!({})).await, ["after"]);
     acme.get(1, &format!("/proof?id={id}")).await.problem(404, "unknown_entry");
+    let counts = api.post(1, "/count", r#"{"by":"tenant"}"#).await.json();
+    assert_eq!(counts["counts"], json!([{"count": 3}, {"value": "acme", "count": 1}]));
     assert_eq!(
         actions(&api, json!({"type": "t"})).await,
         ["after", "before", "object", "imported"]

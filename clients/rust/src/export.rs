@@ -57,18 +57,27 @@ impl Request {
             Order::Desc => "desc",
             Order::Asc => "asc",
         };
-        Self::get(["export"]).parameters([
-            ("format", Some(name.to_owned())),
-            ("csvEscape", escape),
-            ("startTime", number(filter.start_time_ms)),
-            ("endTime", number(filter.end_time_ms)),
-            ("type", filter.type_.clone()),
-            ("action", filter.action.clone()),
-            ("userId", filter.user_id.clone()),
-            ("ip", filter.ip.clone()),
-            ("tenant", filter.tenant.clone()),
-            ("order", Some(order.to_owned())),
-        ])
+        let texts = [
+            ("type", &filter.type_),
+            ("action", &filter.action),
+            ("userId", &filter.user_id),
+            ("ip", &filter.ip),
+            ("tenant", &filter.tenant),
+        ];
+        let texts = texts
+            .into_iter()
+            .flat_map(|(name, all)| all.iter().map(move |text| (name, Some(text.clone()))));
+        let details =
+            (!filter.details.is_empty()).then(|| serde_json::json!(filter.details).to_string());
+        Self::get(["export"])
+            .parameters([
+                ("format", Some(name.to_owned())),
+                ("csvEscape", escape),
+                ("startTime", number(filter.start_time_ms)),
+                ("endTime", number(filter.end_time_ms)),
+            ])
+            .parameters(texts)
+            .parameters([("details", details), ("order", Some(order.to_owned()))])
     }
 }
 
@@ -141,7 +150,7 @@ mod tests {
     fn filters_are_sent_by_their_names() {
         let filter = Filter {
             start_time_ms: Some(0),
-            type_: Some("a b&c=é".to_owned()),
+            type_: vec!["a b&c=é".to_owned()],
             order: Order::Asc,
             ..Filter::default()
         };

@@ -1,6 +1,9 @@
 //! Filters of queries and exports.
 
-use serde::Serialize;
+use std::collections::BTreeMap;
+
+use serde::{Serialize, Serializer};
+use serde_json::Value;
 
 use crate::request::{Request, json};
 
@@ -15,7 +18,8 @@ pub enum Order {
     Asc,
 }
 
-/// A filter. Entries must match all fields that are set.
+/// A filter. Entries must match all fields that are set, with one of the values of each. An empty list
+/// of texts is not set, and so matches every entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Filter {
@@ -26,22 +30,33 @@ pub struct Filter {
     #[serde(rename = "endTime", skip_serializing_if = "Option::is_none")]
     pub end_time_ms: Option<u64>,
     /// The type. This and the other texts must match exactly.
-    #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
-    pub type_: Option<String>,
+    #[serde(rename = "type", skip_serializing_if = "Vec::is_empty", serialize_with = "texts")]
+    pub type_: Vec<String>,
     /// The action that was logged.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub action: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "texts")]
+    pub action: Vec<String>,
     /// The user who did it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub user_id: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "texts")]
+    pub user_id: Vec<String>,
     /// The user's IP address.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub ip: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "texts")]
+    pub ip: Vec<String>,
     /// The tenant.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub tenant: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "texts")]
+    pub tenant: Vec<String>,
+    /// Strings, numbers or booleans, by their paths in `details`, such as `order.id`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub details: BTreeMap<String, Vec<Value>>,
     /// Newest first by default.
     pub order: Order,
+}
+
+/// Sends one text without an array, because nodes of version 0.1.0 take only that.
+fn texts<S: Serializer>(texts: &[String], to: S) -> Result<S::Ok, S::Error> {
+    match texts {
+        [text] => text.serialize(to),
+        _ => texts.serialize(to),
+    }
 }
 
 /// A query for one page of the entries that match a filter.
@@ -74,7 +89,7 @@ mod tests {
     fn only_what_is_given_is_sent() {
         let json = |query: &Query| serde_json::to_string(query).unwrap();
         assert_eq!(json(&Query::default()), r#"{"order":"desc"}"#);
-        let text = |text: &str| Some(text.to_owned());
+        let text = |text: &str| vec![text.to_owned()];
         let whole = Query {
             filter: Filter {
                 start_time_ms: Some(1),
@@ -82,16 +97,17 @@ mod tests {
                 type_: text("t"),
                 action: text("a"),
                 user_id: text("u"),
-                ip: text("1"),
+                ip: vec!["1".to_owned(), "2".to_owned()],
                 tenant: text("n"),
+                details: [("a.b".to_owned(), vec![7.into()])].into(),
                 order: Order::Asc,
             },
             limit: Some(3),
-            cursor: text("c"),
+            cursor: Some("c".to_owned()),
         };
         let expected = concat!(
-            r#"{"startTime":1,"endTime":2,"type":"t","action":"a","userId":"u","ip":"1","#,
-            r#""tenant":"n","order":"asc","limit":3,"cursor":"c"}"#
+            r#"{"startTime":1,"endTime":2,"type":"t","action":"a","userId":"u","ip":["1","2"],"#,
+            r#""tenant":"n","details":{"a.b":[7]},"order":"asc","limit":3,"cursor":"c"}"#
         );
         assert_eq!(json(&whole), expected);
     }

@@ -9,6 +9,7 @@ use tallykeep_types::bounded;
 use tallykeep_types::bounds::TIME_MS_MAX;
 use tallykeep_types::error::{Error, Result};
 
+use super::json;
 use super::percent::{percent_decode, percent_decode_bytes};
 
 /// The format of an export.
@@ -31,20 +32,26 @@ pub(crate) struct Parameters {
 
 /// Parses the query string of an export, form-encoded as browsers and `URLSearchParams` do.
 ///
-/// Unknown and repeated parameters are refused. Otherwise an auditor who mistypes a filter could take the whole log for
-/// the filtered part.
+/// A field may be repeated, for several texts. Other repeated parameters, and unknown ones, are refused. Otherwise an
+/// auditor who mistypes a filter could take the whole log for the filtered part.
 pub(crate) fn parameters(text: &str) -> Result<Parameters> {
-    let decode = |value: &str, name: &str| match name {
-        // Altered like the texts of a logged entry.
-        "type" | "action" | "userId" | "ip" => {
-            Ok(Name::of_bytes(&percent_decode_bytes(value, name)?).text.into_owned())
-        }
-        _ => percent_decode(value, name),
-    };
-    #[rustfmt::skip]
-    let names = ["format", "csvEscape", "csvBom", "order", "startTime", "endTime", "type", "action", "userId", "ip", "tenant"];
-    let [format, csv_escape, csv_bom, order, start_ms, end_ms, type_, action, user_id, ip, tenant] =
-        decoded(text, names, decode)?;
+    let mut filter = Filter::default();
+    let names = ["format", "csvEscape", "csvBom", "order", "startTime", "endTime", "details"];
+    let fields = Field::ALL.map(Field::name);
+    let [format, csv_escape, csv_bom, order, start_ms, end_ms, details] =
+        named_and_repeated(text, names, &fields, |place, value| {
+            let field = Field::ALL[place];
+            let text = if field == Field::Tenant {
+                let tenant = str::from_utf8(value).map_err(|_| invalid("tenant must be UTF-8"))?;
+                check_name("tenant", tenant)?;
+                tenant.to_owned()
+            } else {
+                // Altered like the texts of a logged entry.
+                Name::of_bytes(value).text.into_owned()
+            };
+            filter.texts.entry(field).or_default().insert(text);
+            Ok(())
+        })?;
 
     let escape = match csv_escape.as_deref() {
         None => true,
@@ -62,42 +69,48 @@ pub(crate) fn parameters(text: &str) -> Result<Parameters> {
         Some("csv") => Format::Csv { escape, bom },
         Some(_) => return Err(invalid("format must be json, csv or ndjson")),
     };
-    let order = match order.as_deref() {
+    filter.order = match order.as_deref() {
         None | Some("desc") => Order::Desc,
         Some("asc") => Order::Asc,
         Some(_) => return Err(invalid("order must be desc or asc")),
     };
-    let start_ms = start_ms.map(|value| time("startTime", &value)).transpose()?;
-    let end_ms = end_ms.map(|value| time("endTime", &value)).transpose()?;
-    tenant.as_deref().map_or(Ok(()), |tenant| check_name("tenant", tenant))?;
-    let texts = Field::ALL.into_iter().zip([type_, action, user_id, ip, tenant]);
-    let texts = texts.filter_map(|(field, text)| Some((field, [text?].into()))).collect();
-    let filter = Filter { start_ms, end_ms, texts, order };
+    filter.start_ms = start_ms.map(|value| time("startTime", &value)).transpose()?;
+    filter.end_ms = end_ms.map(|value| time("endTime", &value)).transpose()?;
+    if let Some(details) = details {
+        filter.details = json::details(details.as_bytes())?;
+    }
     filter.validate()?;
     Ok(Parameters { format, filter })
 }
 
 /// The values of these parameters in a form-encoded query string. Unknown and repeated parameters are refused.
 pub(crate) fn named<const N: usize>(text: &str, names: [&str; N]) -> Result<[Option<String>; N]> {
-    decoded(text, names, percent_decode)
+    named_and_repeated(text, names, &[], |_, _| Ok(()))
 }
 
-/// The same, with `decode(value, name)` for the values.
-fn decoded<const N: usize>(
+/// The same, with further parameters that may be `repeated`. `add` gets the place of each in that list, and its value.
+fn named_and_repeated<const N: usize>(
     text: &str,
     names: [&str; N],
-    decode: fn(&str, &str) -> Result<String>,
+    repeated: &[&str],
+    mut add: impl FnMut(usize, &[u8]) -> Result<()>,
 ) -> Result<[Option<String>; N]> {
     let mut values: [Option<String>; N] = [const { None }; N];
     for pair in text.split('&').filter(|pair| !pair.is_empty()) {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         let name = percent_decode(&name.replace('+', " "), "a parameter's name")?;
-        let value = decode(&value.replace('+', " "), &name)?;
+        let value = value.replace('+', " ");
+        if let Some(place) = repeated.iter().position(|known| *known == name) {
+            add(place, &percent_decode_bytes(&value, &name)?)?;
+            continue;
+        }
+        let value = percent_decode(&value, &name)?;
         let place = names.iter().position(|known| *known == name);
-        let place = place.ok_or_else(|| {
-            let known = names.join(", ");
-            invalid(format!("unknown parameter {name:?}; expected one of: {known}"))
-        })?;
+        let place =
+            place.ok_or_else(|| match [&names[..], repeated].concat().join(", ").as_str() {
+                "" => invalid(format!("unknown parameter {name:?}")),
+                known => invalid(format!("unknown parameter {name:?}; expected one of: {known}")),
+            })?;
         if values[place].replace(value).is_some() {
             return Err(invalid(format!("{name} appears twice")));
         }

@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 use tallykeep_api as api;
 use tallykeep_types::bounded::Name;
 use tallykeep_types::bounds::{
-    ALERT_PERCENT_MAX, OBJECT_NAME_BYTES_MAX, OBJECTS_LIMIT_MAX, TIME_MS_MAX, TOP_LIMIT_MAX,
-    USAGE_LIMIT_MAX,
+    ALERT_PERCENT_MAX, FILTER_VALUES_MAX, OBJECT_NAME_BYTES_MAX, OBJECTS_LIMIT_MAX, TIME_MS_MAX,
+    TOP_LIMIT_MAX, USAGE_LIMIT_MAX,
 };
 
 use super::operation::Operation;
@@ -87,7 +87,8 @@ pub(crate) fn logged(operation: Operation<'_>) -> Operation<'_> {
 
 pub(crate) fn export(operation: Operation<'_>) -> Operation<'_> {
     let time = || json!({"type": "integer", "minimum": 0, "maximum": TIME_MS_MAX});
-    let text = || json!({"type": "string"});
+    let text =
+        || json!({"type": "array", "items": {"type": "string"}, "maxItems": FILTER_VALUES_MAX});
     operation
         .note(
             "An answer that breaks off without its last chunk is not whole. It is compressed with gzip for clients that \
@@ -103,11 +104,16 @@ pub(crate) fn export(operation: Operation<'_>) -> Operation<'_> {
         .query("order", "The newest first if it is left out.", json!({"enum": ["desc", "asc"]}))
         .query("startTime", "From this time on, in ms since the Unix epoch.", time())
         .query("endTime", "Up to this time, in ms; not before `startTime`.", time())
-        .query("type", "Entries of this `type`.", text())
-        .query("action", "Entries of this `action`.", text())
-        .query("userId", "Entries of this `userId`, as it was sent or as it is kept.", text())
-        .query("ip", "Entries of this `ip`, as it was sent or as it is kept.", text())
-        .query("tenant", "Entries of this `tenant`.", text())
+        .query("type", "Entries with any such `type`.", text())
+        .query("action", "Entries with any such `action`.", text())
+        .query("userId", "Entries with any such `userId`, as it was sent or as it is kept.", text())
+        .query("ip", "Entries with any such `ip`, as it was sent or as it is kept.", text())
+        .query("tenant", "Entries with any such `tenant`.", json!({"type": "array", "items": name(), "maxItems": FILTER_VALUES_MAX}))
+        .query(
+            "details",
+            "The filter `details` of a query, as JSON.",
+            json!({"type": "string", "contentMediaType": "application/json", "examples": [r#"{"order.id":17}"#]}),
+        )
         .answers::<api::Page>()
         .answers_text("application/x-ndjson", "An entry a line.")
         .answers_text("text/csv", "RFC 4180, with a header line.")

@@ -7,7 +7,7 @@ use tallykeep_api::{
     self as api, Change, Check, CheckBatch, NewPolicy, Refund, Reset, read_exactly,
 };
 use tallykeep_machine::audit::term;
-use tallykeep_query::Order;
+use tallykeep_query::{Filter, Order, Scalar};
 use tallykeep_raft as raft;
 use tallykeep_types::bounds::{
     ALTERED_BYTES_MAX, BATCH_ITEMS_MAX, NAME_BYTES_MAX, QUERY_LIMIT_MAX, REQUESTS_MAX, TIME_MS_MAX,
@@ -107,18 +107,34 @@ pub fn query(body: &[u8]) -> Verdict {
     assert!(*limit <= QUERY_LIMIT_MAX);
 
     let mut written = json!({
-        "startTime": filter.start_ms,
-        "endTime": filter.end_ms,
         "order": match filter.order { Order::Asc => "asc", Order::Desc => "desc" },
         "limit": limit,
         "cursor": cursor,
     });
-    for (field, texts) in &filter.texts {
-        written[field.name()] = json!(texts.first());
+    for (name, time) in [("startTime", filter.start_ms), ("endTime", filter.end_ms)] {
+        if let Some(time) = time {
+            written[name] = json!(time);
+        }
     }
-    assert_eq!(fuzzing::query(written.to_string().as_bytes()), read);
+    for (field, texts) in &filter.texts {
+        written[field.name()] = json!(texts);
+    }
+    let mut written = written.to_string();
+    if let Some(details) = details_json(filter) {
+        written.insert_str(1, &format!(r#""details":{details},"#));
+    }
+    assert_eq!(fuzzing::query(written.as_bytes()), read);
     cursors::assert_pages(filter, *limit, cursor.as_deref());
     Verdict::Taken
+}
+
+/// The filter `details`, if it is set. A `Value` would round its numbers.
+pub(super) fn details_json(filter: &Filter) -> Option<String> {
+    let paths = Vec::from_iter(filter.details.iter().map(|(path, values)| {
+        let values = Vec::from_iter(values.iter().map(Scalar::as_json));
+        format!("{}:[{}]", json!(path.as_str()), values.join(","))
+    }));
+    (!paths.is_empty()).then(|| format!("{{{}}}", paths.join(",")))
 }
 
 /// The body of `/check/batch`. The body of `/log/batch` has another field instead of `checks`.

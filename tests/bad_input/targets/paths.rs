@@ -74,6 +74,9 @@ pub fn parameters(text: &[u8]) -> Verdict {
             write!(again, "&{name}={value}").expect("a String takes it");
         }
     }
+    if let Some(details) = super::bodies::details_json(&filter) {
+        write!(again, "&details={}", percent_encoded(&details)).expect("a String takes it");
+    }
     again += match filter.order {
         Order::Asc => "&order=asc",
         Order::Desc => "&order=desc",

@@ -88,7 +88,12 @@ async fn the_original_finds_the_entry(api: &Api, chosen: &[(Vec<u8>, Value)], id
         let start = format!("\"{name}\":").into_bytes();
         let at = body.windows(start.len()).position(|part| part == start).expect("the member");
         let end = if name == "type" { body.len() - 19 } else { body.len() - 1 };
-        let query = [b"{", &body[at..end], b"}"].concat();
+        let mut query = [b"{", &body[at..end], b"}"].concat();
+        // A filter takes an object only as its text.
+        if body[at + start.len()] == b'{' {
+            let text = String::from_utf8_lossy(&body[at + start.len()..end]);
+            query = json!({name: text}).to_string().into();
+        }
         let found = api.post(1, "/query", query).await;
         assert_eq!(found.status, 200, "{}", found.text());
         let found = found.json();

@@ -120,8 +120,8 @@ async fn filters_give_what_a_model_gives(api: &Api, all: &[Value]) {
         }
     }
     assert!(found > 1000, "the filters are too narrow to show anything: {found}");
-    // A `null` member counts as absent.
-    let log = api.query(2, &json!({"type": null, "startTime": null, "cursor": null})).await;
+    // Only a filter must not be null.
+    let log = api.query(2, &json!({"limit": null, "order": null, "cursor": null})).await;
     assert_eq!(log["count"], 100);
 }
 

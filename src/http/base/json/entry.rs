@@ -380,11 +380,15 @@ mod tests {
             for (name, value, term, kept) in
                 [("userId", &user_id, terms[2], texts.user_id), ("ip", &ip, terms[3], texts.ip)]
             {
+                prop_assert_eq!(kept.as_deref().map(self::term), term);
+                let Some(kept) = kept else { continue };
+                // Filters take only strings and numbers. Other values are found by their stored text.
+                let stored = serde_json::to_vec(&kept).unwrap();
+                let value = if matches!(value[0], b'"' | b'-' | b'0'..=b'9') { value } else { &stored };
                 let query = [b"{\"", name.as_bytes(), b"\":", value, b"}"].concat();
                 let filter = super::super::query(&query).unwrap().filter;
                 let wanted = filter.texts.into_values().flatten().next();
-                prop_assert_eq!(wanted.as_deref().map(self::term), term);
-                prop_assert_eq!(wanted, kept);
+                prop_assert_eq!(wanted, Some(kept));
             }
 
             let exported = [&br#"{"id":"a","timestamp":1,"#[..], &members, b"}"].concat();

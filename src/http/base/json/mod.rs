@@ -6,14 +6,17 @@
 //! so that they find the stored texts.
 
 mod entry;
+mod filter;
 mod imported;
 mod mapping;
 mod query;
 
 pub(crate) use entry::Tenants;
 pub use entry::{LogEntry, entry};
+pub(crate) use filter::{details, filter};
 pub use imported::{PastEntry, imported};
 pub(crate) use mapping::Mapping;
+pub(crate) use query::{CountBody, count};
 pub use query::{QueryBody, query};
 
 use serde_json::value::RawValue;

@@ -1,14 +1,13 @@
-//! The body of `/query`.
+//! The bodies of `/query` and `/count`.
 
-use serde_json::value::RawValue;
+use std::num::NonZeroU64;
 
 use tallykeep_api as api;
 use tallykeep_api::read_exactly;
-use tallykeep_machine::Field;
-use tallykeep_query::{Filter, Order};
-use tallykeep_types::altered::{self, Name, Source};
+use tallykeep_query::{By, Filter, Grouping, Order};
+use tallykeep_types::altered::Source;
 use tallykeep_types::bounds::QUERY_LIMIT_DEFAULT;
-use tallykeep_types::error::{Error, Result};
+use tallykeep_types::error::Result;
 
 /// The parsed body of a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,49 +23,50 @@ pub struct QueryBody {
 /// Parses the body of `/query`. Filters are altered like the texts of a logged entry, so that they find it.
 ///
 /// # Errors
-/// Those of [`read_exactly`], because a misspelt filter would otherwise return everything; and `invalid_range` if the
-/// time range ends before it starts.
+/// Those of [`read_exactly`], because a misspelt filter would otherwise return everything; `invalid_field` for an
+/// invalid filter; and `invalid_range` if the time range ends before it starts.
 pub fn query(body: &[u8]) -> Result<QueryBody> {
     let source = Source::new(body);
     let query: api::Query<'_> = read_exactly(source.text().as_bytes())?;
-    let text =
-        |value: &RawValue| Name::of_value(&source, source.range(value.get())).text.into_owned();
-    let string = |field: &str, value: Option<&RawValue>| match value {
-        Some(value) if !value.get().starts_with('"') => {
-            Err(Error::invalid("invalid_field", format!("{field}: expected a string")))
-        }
-        value => Ok(value.map(text)),
+    let order = match query.order {
+        None | Some(api::Order::Desc) => Order::Desc,
+        Some(api::Order::Asc) => Order::Asc,
     };
-    let tenant = |value: &RawValue| {
-        altered::tenant(source.bytes_of(value.get()))
-            .map_err(|why| Error::invalid("invalid_field", format!("tenant: {why}")))
-    };
-    let texts = [
-        (Field::Type, string("type", query.r#type)?),
-        (Field::Action, string("action", query.action)?),
-        (Field::UserId, query.user_id.map(text)),
-        (Field::Ip, query.ip.map(text)),
-        (Field::Tenant, query.tenant.map_or(Ok(None), tenant)?),
-    ];
-    let filter = Filter {
-        start_ms: query.start_time.map(|time| time.get()),
-        end_ms: query.end_time.map(|time| time.get()),
-        texts: texts
-            .into_iter()
-            .filter_map(|(field, text)| Some((field, [text?].into())))
-            .collect(),
-        order: match query.order {
-            None | Some(api::Order::Desc) => Order::Desc,
-            Some(api::Order::Asc) => Order::Asc,
-        },
-    };
-    filter.validate()?;
+    let filter = Filter { order, ..super::filter(&source, query.filter())? };
     let limit = query.limit.map_or(QUERY_LIMIT_DEFAULT, |limit| limit.get() as usize);
     Ok(QueryBody { filter, limit, cursor: query.cursor })
 }
 
+/// The parsed body of a count.
+pub(crate) struct CountBody {
+    /// Which entries; validated.
+    pub filter: Filter,
+    pub grouping: Grouping,
+    /// Where to continue, as text for [`tallykeep_query::Cursor::parse_count`].
+    pub cursor: Option<String>,
+}
+
+/// Parses the body of `/count`.
+///
+/// # Errors
+/// As [`query`].
+pub(crate) fn count(body: &[u8]) -> Result<CountBody> {
+    let source = Source::new(body);
+    let count: api::Count<'_> = read_exactly(source.text().as_bytes())?;
+    let grouping = Grouping {
+        interval_ms: count.interval_ms.and_then(|ms| NonZeroU64::new(ms.get())),
+        by: count.by.as_deref().map(By::parse).transpose()?,
+    };
+    Ok(CountBody {
+        filter: super::filter(&source, count.filter())?,
+        grouping,
+        cursor: count.cursor,
+    })
+}
+
 #[cfg(test)]
 mod tests {
+    use tallykeep_machine::Field;
     use tallykeep_types::bounds::TIME_MS_MAX;
 
     use super::*;
@@ -75,7 +75,7 @@ mod tests {
     fn reads_what_is_there_and_the_defaults() {
         let nothing = query(b"{}").unwrap();
         assert_eq!(nothing, QueryBody { filter: Filter::default(), limit: 100, cursor: None });
-        let nulls = br#"{"startTime":null,"type":null,"limit":null,"cursor":null,"order":null}"#;
+        let nulls = br#"{"limit":null,"cursor":null,"order":null}"#;
         assert_eq!(query(nulls).unwrap(), nothing);
         let body = br#"{"startTime":0,"endTime":253402300799999,"type":"wix","action":"a",
             "userId":"","ip":"::1","limit":10000,"cursor":"c","order":"asc"}"#;
@@ -100,7 +100,7 @@ mod tests {
             (br#"{"userId":"mallory\n"}"#, r"mallory\u000a"),
             (br#"{"userId":"a\\b\ud83d"}"#, r"a\\b\ud83d"),
             (br#"{"userId":"a\\b\\ud83d"}"#, r"a\b\ud83d"),
-            (br#"{"userId":{"a": [1.0 ]}}"#, r#"{"a":[1.0]}"#),
+            (br#"{"userId":[ 1.0 ]}"#, "1.0"),
             (b"{\"userId\":\"M\xfcller\"}", "Müller"),
             (long.as_bytes(), &format!("{}...sha256:{M600}", "m".repeat(256))),
         ];

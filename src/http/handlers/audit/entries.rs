@@ -27,6 +27,7 @@ use crate::base::cancellable::Cancellable;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::{self, Problem};
 use crate::base::json;
+use crate::base::parameters::named;
 use crate::base::response::{json_response, response_of};
 use crate::bounds::{ANSWER_BYTES_FREE, EXPORT_CHUNK_BYTES};
 use crate::context::api::Api;
@@ -60,8 +61,10 @@ pub(crate) async fn query(
     State(api): State<Arc<Api>>,
     place: Place,
     client_budget: ClientBudget,
+    uri: Uri,
     body: Payload,
 ) -> Result<Response, Problem> {
+    let [] = named(uri.query().unwrap_or_default(), [])?;
     let mut query = body.parse(json::query)?;
     let scope = place.entries(&mut query.filter)?;
     let what = filter_details(&query.filter);

@@ -1,5 +1,6 @@
-//! Audit logs: entries, exports, proofs, imports, redactions and legal holds.
+//! Audit logs: entries, counts, exports, proofs, imports, redactions and legal holds.
 
+pub(crate) mod count;
 pub(crate) mod entries;
 pub(crate) mod export;
 pub(crate) mod import;

@@ -24,7 +24,8 @@ use tallykeep_query::bounds::REDACT_LOGS_MAX;
 use tallykeep_query::{Filter, Scope, Selected, Selection};
 use tallykeep_runtime::deadline;
 use tallykeep_tlog::RedactedEntry;
-use tallykeep_types::bounded::{Name, TimeMs};
+use tallykeep_types::altered::Source;
+use tallykeep_types::bounded::TimeMs;
 use tallykeep_types::bounds::BATCH_ITEMS_MAX;
 use tallykeep_types::error::{Error, Kind, Result};
 
@@ -32,6 +33,7 @@ use super::proof::{Log, find};
 use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::{self, Problem};
+use crate::base::json;
 use crate::base::parameters::{invalid, named};
 use crate::base::response::json_response;
 use crate::bindings::Class;
@@ -79,8 +81,10 @@ pub(crate) async fn redact_matching(
     body: Payload,
 ) -> Result<Response, Problem> {
     let [] = named(uri.query().unwrap_or_default(), [])?;
-    let new: FilteredRedaction = body.read_exactly()?;
-    let filter = filter(&new)?;
+    let source = Source::new(body.bytes());
+    let new: FilteredRedaction<'_> = api::read_exactly(source.text().as_bytes())?;
+    let filter = json::filter(&source, new.filter())?;
+    check_narrow(&filter)?;
     let binding = api.bindings.choose(Class::AuditLogger, new.binding.as_deref())?;
     let mut what = filter_details(&filter);
     what["reason"] = json!(new.reason);
@@ -149,20 +153,21 @@ pub(crate) async fn erasure(State(api): State<Arc<Api>>, uri: Uri) -> Result<Res
     Ok(json_response(&Erasure { erasure, pending_nodes, pending_archive }))
 }
 
-fn filter(new: &FilteredRedaction) -> Result<Filter> {
-    let texts = [&new.r#type, &new.action, &new.user_id, &new.ip, &new.tenant];
-    let (start_ms, end_ms) = (new.start_time.map(TimeMs::get), new.end_time.map(TimeMs::get));
-    if texts.iter().all(|text| text.is_none()) && start_ms.and(end_ms).is_none() {
-        let why = "a redaction needs a filter: type, action, userId, ip, tenant, or startTime and endTime";
+/// Refuses a filter that is likely to select more than was meant.
+fn check_narrow(filter: &Filter) -> Result<()> {
+    let has_times = filter.start_ms.and(filter.end_ms).is_some();
+    if filter.texts.is_empty() && filter.details.is_empty() && !has_times {
+        let fields = Field::ALL.map(Field::name).join(", ");
+        let why =
+            format!("a redaction needs a filter: {fields}, details, or startTime and endTime");
         return Err(Error::invalid("invalid_field", why));
     }
-    let texts = Field::ALL.into_iter().zip(texts);
-    let texts = texts.filter_map(|(field, text)| {
-        Some((field, [text.as_ref().map(|it: &Name| it.to_string())?].into()))
-    });
-    let filter = Filter { start_ms, end_ms, texts: texts.collect(), ..Filter::default() };
-    filter.validate()?;
-    Ok(filter)
+    match filter.texts.iter().find(|(_, texts)| texts.contains("")) {
+        Some((field, _)) => {
+            Err(Error::invalid("invalid_field", format!("{}: must not be empty", field.name())))
+        }
+        None => Ok(()),
+    }
 }
 
 fn select(

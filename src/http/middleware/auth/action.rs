@@ -46,11 +46,13 @@ const RECORDED_PARAMETERS: [&str; 14] = [
     "timestamp",
 ];
 
-/// A filter for the details of an audit entry: its times, and which texts it has.
+/// A filter for the details of an audit entry: its times, and which other filters it has.
 pub(crate) fn filter_details(filter: &Filter) -> Value {
     let times = [("startTime", filter.start_ms), ("endTime", filter.end_ms)];
     let times = times.into_iter().filter_map(|(name, ms)| Some((name, json!(ms?))));
-    times.chain(filter.texts.keys().map(|field| (field.name(), json!(HIDDEN)))).collect()
+    let details = (!filter.details.is_empty()).then_some("details");
+    let others = filter.texts.keys().map(|field| field.name()).chain(details);
+    times.chain(others.map(|name| (name, json!(HIDDEN)))).collect()
 }
 
 /// The path and the parameters of a request, as they are recorded. That is before the route has checked them.

@@ -1,0 +1,100 @@
+//! The filters in a body.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::value::RawValue;
+
+use tallykeep_api::{Items, RawFilter, unreadable};
+use tallykeep_machine::Field;
+use tallykeep_query::{DetailsPath, Filter, Scalar};
+use tallykeep_types::altered::{self, Name, Source};
+use tallykeep_types::bounded::TimeMs;
+use tallykeep_types::bounds::{FILTER_PATHS_MAX, FILTER_VALUES_MAX, NAME_BYTES_MAX};
+use tallykeep_types::error::{Error, Result};
+
+/// Converts and validates the filters that were parsed from `source`. Texts are altered like those of a logged entry, so
+/// that they find it.
+///
+/// # Errors
+/// Those of [`details`] and [`Filter::validate`]; `invalid_field` for a value of the wrong type, or an empty array.
+pub(crate) fn filter(source: &Source<'_>, raw: RawFilter<'_>) -> Result<Filter> {
+    let mut filter = Filter {
+        start_ms: raw.start_time.map(TimeMs::get),
+        end_ms: raw.end_time.map(TimeMs::get),
+        ..Filter::default()
+    };
+    let texts: [_; Field::ALL.len()] = raw.texts;
+    for (field, json) in Field::ALL.into_iter().zip(texts) {
+        let Some(json) = json else { continue };
+        let expected = match field {
+            Field::Type | Field::Action => "a string",
+            Field::UserId | Field::Ip => "a string or a number",
+            Field::Tenant => {
+                &format!("a string of 1 to {NAME_BYTES_MAX} bytes without control characters")
+            }
+        };
+        let texts = values(field.name(), json.get(), expected, |json| text(source, field, json))?;
+        filter.texts.insert(field, texts);
+    }
+    if let Some(json) = raw.details {
+        filter.details = details(source.bytes_of(json.get()))?;
+    }
+    filter.validate()?;
+    Ok(filter)
+}
+
+/// The text that an entry has in `field` if it was logged with this value; `None` if a filter does not take the value.
+fn text(source: &Source<'_>, field: Field, json: &str) -> Option<String> {
+    match (field, json.as_bytes().first()?) {
+        (Field::Tenant, _) => altered::tenant(source.bytes_of(json)).ok()?,
+        (_, b'"') | (Field::UserId | Field::Ip, b'-' | b'0'..=b'9') => {
+            Some(Name::of_value(source, source.range(json)).text.into_owned())
+        }
+        _ => None,
+    }
+}
+
+/// Parses the filter `details`.
+///
+/// # Errors
+/// `invalid_field` unless it is an object of paths and their values; `duplicate_key`; `lone_surrogate` in a path.
+pub(crate) fn details(json: &[u8]) -> Result<BTreeMap<DetailsPath, BTreeSet<Scalar>>> {
+    let invalid = || {
+        let expected = format!("an object with 1 to {FILTER_PATHS_MAX} paths, in UTF-8");
+        Error::invalid("invalid_field", format!("details: expected {expected}"))
+    };
+    std::str::from_utf8(json).map_err(|_| invalid())?;
+    let source = Source::new(json);
+    let mut details = BTreeMap::new();
+    for (name, json) in source.pairs().map_err(|_| invalid())? {
+        let path = DetailsPath::parse(&serde_json::from_str::<String>(name).map_err(unreadable)?)?;
+        let name = format!("details.{}", path.as_str());
+        let values = values(&name, json, "a string, a number or a boolean", Scalar::parse)?;
+        if details.insert(path, values).is_some() {
+            return Err(Error::invalid("duplicate_key", format!("duplicate field `{name}`")));
+        }
+        if details.len() > FILTER_PATHS_MAX {
+            return Err(invalid());
+        }
+    }
+    if details.is_empty() { Err(invalid()) } else { Ok(details) }
+}
+
+/// One value, or an array of values. `convert` returns `None` for a value that is not what is `expected`.
+fn values<T: Ord>(
+    name: &str,
+    json: &str,
+    expected: &str,
+    convert: impl Fn(&str) -> Option<T>,
+) -> Result<BTreeSet<T>> {
+    let values = match json.starts_with('[') {
+        true => serde_json::from_str::<Items<'_, (), FILTER_VALUES_MAX>>(json)
+            .ok()
+            .and_then(|items| items.0.into_iter().map(RawValue::get).map(&convert).collect()),
+        false => convert(json).map(|value| BTreeSet::from([value])),
+    };
+    values.ok_or_else(|| {
+        let several = format!("or an array of 1 to {FILTER_VALUES_MAX} of them");
+        Error::invalid("invalid_field", format!("{name}: expected {expected}, {several}"))
+    })
+}

@@ -1,0 +1,78 @@
+//! `POST /count`.
+
+use std::io;
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::Uri;
+use axum::response::Response;
+use serde_json::value::RawValue;
+use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
+
+use tallykeep_api as api;
+use tallykeep_query::{Counts, Cursor, Group, Scope, archived_until};
+use tallykeep_types::error::{Error, Result};
+
+use crate::base::body::Payload;
+use crate::base::cancellable::Cancellable;
+use crate::base::client_budget::ClientBudget;
+use crate::base::error::Problem;
+use crate::base::json::{self, CountBody};
+use crate::base::parameters::named;
+use crate::base::response::response_of;
+use crate::bounds::ANSWER_BYTES_FREE;
+use crate::context::api::Api;
+use crate::context::place::Place;
+use crate::middleware::auth::{filter_details, with_details};
+
+/// `POST /count`: counts the entries of the path's shard, or of all shards in the time range.
+pub(crate) async fn count(
+    State(api): State<Arc<Api>>,
+    place: Place,
+    client_budget: ClientBudget,
+    uri: Uri,
+    body: Payload,
+) -> Result<Response, Problem> {
+    let [] = named(uri.query().unwrap_or_default(), [])?;
+    let mut body = body.parse(json::count)?;
+    let scope = place.entries(&mut body.filter)?;
+    let what = filter_details(&body.filter);
+    Ok(with_details(read(&api, client_budget, scope, body).await, what))
+}
+
+async fn read(
+    api: &Api,
+    ClientBudget { client, memory }: ClientBudget,
+    scope: Scope,
+    CountBody { filter, grouping, cursor }: CountBody,
+) -> Result<Response> {
+    let cursor = cursor.map(|text| Cursor::parse_count(&text, &scope, &filter, &grouping));
+    let cursor = cursor.transpose()?;
+    let turn = api.work.queries.turn(client).await?;
+    let (reads, node) = (api.cluster.reads().clone(), api.cluster.clone());
+    let work = |is_gone: CancellationToken| async move {
+        let snapshot = Cancellable::new(reads.snapshot().await?, is_gone);
+        let read = spawn_blocking(move || {
+            let counts =
+                tallykeep_query::count(&snapshot, &scope, &filter, &grouping, cursor.as_ref())?;
+            to_json(counts, archived_until(node.state(), &scope, &filter)?)
+        });
+        read.await.map_err(io::Error::other).flatten().map_err(Error::unreadable)
+    };
+    let json = turn.run(work).await?;
+    if json.len() > ANSWER_BYTES_FREE {
+        memory.grow(json.len() - ANSWER_BYTES_FREE)?;
+    }
+    Ok(response_of(json))
+}
+
+fn to_json(Counts { groups, cursor }: Counts, archived_until: Option<u64>) -> io::Result<Vec<u8>> {
+    let total = groups.values().sum();
+    let group = |(Group { time_ms, value }, count)| {
+        let value = value.map(|value| RawValue::from_string(value.as_json().to_owned()));
+        Ok(api::GroupCount { time: time_ms, value: value.transpose()?, count })
+    };
+    let counts = groups.into_iter().map(group).collect::<io::Result<_>>()?;
+    Ok(serde_json::to_vec(&api::Counts { counts, total, cursor, archived_until })?)
+}
