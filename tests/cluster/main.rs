@@ -33,6 +33,7 @@ mod redaction;
 mod replay;
 mod reservations;
 mod scheduled_backups;
+mod search;
 mod settings;
 mod setup;
 mod status;

@@ -1,0 +1,189 @@
+//! Several values for a filter, filters on `details`, and counts.
+
+use serde_json::{Value, json};
+
+use crate::support::{Api, Setup, TestCluster, now_ms, run};
+
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+
+/// A node with the entries `a` to `e`. Returns the start of the day of `a` and `b`; the others are of the next day.
+async fn filled() -> (TestCluster, u64) {
+    let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::with("") }).await;
+    let day_ms = now_ms() / DAY_MS * DAY_MS - 3 * DAY_MS;
+    let entries = [
+        ("a", 0, "login", r#""userId":"7","details":{"http":{"status":200}}"#),
+        ("b", DAY_MS - 1, "order", r#""userId":"bob","details":{"total":10.50,"paid":true}"#),
+        ("c", DAY_MS, "login", r#""userId":"bob","details":{"http.status":404}"#),
+        ("d", DAY_MS + 1, "login", r#""details":{"http":{"status":"404"}}"#),
+        ("e", DAY_MS + 2, "other", r#""details":{"http":[404],"total":9007199254740993}"#),
+    ];
+    let entries = entries.map(|(id, ms, kind, rest)| {
+        let at_ms = day_ms + ms;
+        format!(r#"{{"id":"{id}","timestamp":{at_ms},"type":"{kind}","action":"a",{rest}}}"#)
+    });
+    let body = format!(r#"{{"entries":[{}]}}"#, entries.join(","));
+    let answer = cluster.api().post(1, "/admin/import", body).await;
+    assert_eq!(answer.json()["results"][4]["imported"], true, "{}", answer.text());
+    (cluster, day_ms)
+}
+
+fn ids(page: &Value) -> String {
+    let entries = page["entries"].as_array().unwrap_or_else(|| panic!("{page}"));
+    entries.iter().map(|entry| entry["id"].as_str().unwrap()).collect()
+}
+
+async fn post(api: &Api, path: &str, body: &Value) -> Value {
+    api.post(1, path, body.to_string()).await.json()
+}
+
+/// The body of a redaction that only counts.
+fn dry_run(mut filter: Value) -> Value {
+    (filter["reason"], filter["dryRun"]) = (json!("a test"), json!(true));
+    filter
+}
+
+/// The path of an export.
+fn export(filter: &Value) -> String {
+    let mut url = reqwest::Url::parse("http://any/export").unwrap();
+    for (name, values) in filter.as_object().unwrap() {
+        for value in values.as_array().map_or(std::slice::from_ref(values), Vec::as_slice) {
+            let text = value.as_str().map_or(value.to_string(), str::to_owned);
+            url.query_pairs_mut().append_pair(name, &text);
+        }
+    }
+    format!("/export?{}", url.query().unwrap())
+}
+
+/// Runs a command, and returns its output with one space between words.
+async fn command(cluster: &TestCluster, line: &str) -> String {
+    let mut arguments = Vec::from_iter(line.split(' '));
+    arguments.extend(["--endpoint", cluster.api().url(1)]);
+    let (code, output, complaint) = run(&arguments).output().await;
+    assert_eq!(code, Some(0), "{complaint}");
+    Vec::from_iter(output.split_whitespace()).join(" ")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_route_selects_the_same_entries() {
+    let (cluster, _) = filled().await;
+    let api = cluster.api();
+    for (filter, expected) in [
+        (json!({"type": ["order", "other", "order", "none"]}), "eb"),
+        (json!({"type": ["login", "order"], "userId": [7, "bob"]}), "cba"),
+        (json!({"details": {"http.status": 404}}), "c"),
+        (json!({"details": {"http.status": [200, "404"]}}), "da"),
+        (json!({"userId": "bob", "details": {"http.status": [200, 404]}}), "c"),
+        (json!({"details": {"total": 10.5, "paid": true}}), "b"),
+        (json!({"details": {"total": 10.5, "paid": false}}), ""),
+        (json!({"details": {"total": 9_007_199_254_740_993_u64}}), "e"),
+        (json!({"details": {"total": 9_007_199_254_740_992_u64}}), ""),
+    ] {
+        assert_eq!(ids(&post(api, "/query", &filter).await), expected, "{filter}");
+        assert_eq!(ids(&api.get(1, &export(&filter)).await.json()), expected, "{filter}");
+        assert_eq!(post(api, "/count", &filter).await["total"], expected.len(), "{filter}");
+        let redactions = post(api, "/admin/redactions", &dry_run(filter.clone())).await;
+        assert_eq!(redactions["redacted"], expected.len(), "{filter}");
+    }
+
+    let filter = "--type login --type other --detail http.status=404";
+    let exported = command(&cluster, &format!("export {filter}")).await;
+    assert_eq!(ids(&serde_json::from_str(&exported).unwrap()), "dc");
+    assert_eq!(command(&cluster, &format!("query --json {filter}")).await.split(' ').count(), 2);
+    command(&cluster, &format!("redact --reason test --yes {filter}")).await;
+    assert_eq!(ids(&post(api, "/query", &json!({"type": "redacted"})).await), "dc");
+    assert_eq!(command(&cluster, "count --type login").await, "1");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn entries_are_counted_by_time_and_by_field() {
+    let (cluster, day_ms) = filled().await;
+    let (api, next_ms) = (cluster.api(), day_ms + DAY_MS);
+    for (body, expected) in [
+        (json!({}), json!([{"count": 5}])),
+        (json!({"type": "none"}), json!([])),
+        (json!({"startTime": next_ms - 1, "endTime": next_ms + 1}), json!([{"count": 3}])),
+        (
+            json!({"type": "login", "intervalMs": DAY_MS}),
+            json!([{"time": day_ms, "count": 1}, {"time": next_ms, "count": 2}]),
+        ),
+        (
+            json!({"by": "userId"}),
+            json!([{"count": 2}, {"value": "7", "count": 1}, {"value": "bob", "count": 2}]),
+        ),
+        (
+            json!({"userId": "bob", "by": "details.http.status", "intervalMs": DAY_MS}),
+            json!([{"time": day_ms, "count": 1}, {"time": next_ms, "value": 404, "count": 1}]),
+        ),
+    ] {
+        assert_eq!(post(api, "/count", &body).await["counts"], expected, "{body}");
+    }
+    assert_eq!(command(&cluster, "count --by type").await, "VALUE COUNT login 3 order 1 other 1");
+
+    // These values do not fit into one page, and the first comes again on the second.
+    for letter in "abcdefga".chars() {
+        let details = json!({"text": letter.to_string().repeat(200_000)});
+        api.log(1, json!({"type": "long", "action": "a", "details": details}).to_string()).await;
+    }
+    let mut body = json!({"type": "long", "by": "details.text"});
+    body["cursor"] = post(api, "/count", &body).await["cursor"].take();
+    assert_eq!(post(api, "/count", &body).await["total"], 2);
+    body["by"] = json!("type");
+    api.post(1, "/count", body.to_string()).await.problem(400, "bad_cursor");
+    let all = command(&cluster, "count --type long --by details.text --json").await;
+    let all: Value = serde_json::from_str(&all).unwrap();
+    assert_eq!((&all["total"], &all["counts"][0]["count"]), (&json!(8), &json!(2)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_invalid_filter_is_refused() {
+    let (cluster, _) = filled().await;
+    let api = cluster.api();
+    let texts = Vec::from_iter((0..101).map(|number| number.to_string()));
+    let paths = Value::from_iter(texts[..17].iter().map(|path| (path, 1)));
+    let details = [
+        json!(null),
+        json!({}),
+        json!("a=1"),
+        json!({"a": null}),
+        json!({"a": []}),
+        json!({"a": [[1]]}),
+        json!({"a": {"b": 1}}),
+        json!({"a.": 1}),
+        json!({"a": texts}),
+        paths,
+    ];
+    let anywhere = details.map(|details| json!({"details": details})).into_iter().chain([
+        json!({"type": texts}),
+        json!({"typ": "login"}),
+        json!({"details.a": 1}),
+        json!({"startTime": null}),
+    ]);
+    let anywhere = Vec::from_iter(anywhere);
+    for filter in &anywhere {
+        assert_eq!(api.get(1, &export(filter)).await.status, 400, "{filter}");
+    }
+    for mut filter in anywhere.into_iter().chain([
+        json!({"type": null}),
+        json!({"type": []}),
+        json!({"type": ["login", 7]}),
+        json!({"userId": {"$ne": "bob"}}),
+        json!({"ip": true}),
+        json!({"tenant": [null]}),
+    ]) {
+        filter["action"] = json!("a");
+        let redaction = ("/admin/redactions", dry_run(filter.clone()));
+        for (path, body) in [("/query", filter.clone()), ("/count", filter), redaction] {
+            assert_eq!(api.post(1, path, body.to_string()).await.status, 400, "{path} {body}");
+        }
+    }
+    for (path, body, code) in [
+        ("/query?type=login", "{}", "invalid_parameter"),
+        ("/count?type=login", "{}", "invalid_parameter"),
+        ("/query", r#"{"details":{"a":1,"\u0061":2}}"#, "duplicate_key"),
+        ("/count", r#"{"by":"user"}"#, "invalid_field"),
+        ("/count", r#"{"by":"details."}"#, "invalid_field"),
+        ("/count", r#"{"intervalMs":0}"#, "invalid_field"),
+    ] {
+        api.post(1, path, body).await.problem(400, code);
+    }
+}
