@@ -244,15 +244,14 @@ async function badQueries(episode) {
   await bad("empty query", "");
   for (const text of ["null", "[]", "7", '"x"']) await bad("query of another type", text);
   for (const limit of [-1, "1", 10_001, 1.5, true, [], {}]) await bad("limit", { limit });
-  for (const value of ["5", 1.5, -5, true, "x", 1e300, [], {}]) {
+  for (const value of ["5", 1.5, -5, true, "x", 1e300, [], {}, null]) {
     await bad("time no integer", { startTime: value });
     await bad("time no integer", { endTime: value });
   }
-  for (const value of [7, true, [], {}]) await bad("type no text", { type: value });
+  for (const value of [7, true, [], {}, null]) await bad("type no text", { type: value });
   await bad("filter for nothing", { type: "" });
   await bad("filter for nothing", { endTime: 0 });
   await bad("limit null", { limit: null });
-  for (const nothing of [{ type: null }, { startTime: null }, { endTime: null }]) await bad(undefined, nothing);
   await bad("unknown member", { [random.pick(["typ", "Type", "offset", "start"])]: 1 });
   await bad("range", { startTime: 2_000, endTime: 1_000 });
   await bad("query twice", '{"limit":1,"limit":2}');

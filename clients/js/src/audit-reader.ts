@@ -8,17 +8,22 @@ import { parseExactly } from "./exact-json.js";
 import { nameOf } from "./name.js";
 import { ObjectNamespace } from "./namespace.js";
 
+/** A value, or 1 to 100 values of which an entry must have one. */
+type AnyOf<T> = T | readonly T[];
+
 /** Which entries to read: those that match all members. */
 export interface AuditFilter {
   /** The first time, in milliseconds since the Unix epoch. */
   startTime?: number | undefined;
   /** The last time, inclusive. */
   endTime?: number | undefined;
-  type?: string | undefined;
-  action?: string | undefined;
-  userId?: string | undefined;
-  ip?: string | undefined;
-  tenant?: string | undefined;
+  type?: AnyOf<string> | undefined;
+  action?: AnyOf<string> | undefined;
+  userId?: AnyOf<string> | undefined;
+  ip?: AnyOf<string> | undefined;
+  tenant?: AnyOf<string> | undefined;
+  /** Values by their paths in `details`, such as `{ "order.id": 17 }`. */
+  details?: Readonly<Record<string, AnyOf<string | number | boolean>>> | undefined;
   /** `desc`, the default, has the newest entries first. */
   order?: "asc" | "desc" | undefined;
 }
@@ -95,7 +100,7 @@ export async function* readAudit(
  * Streams all entries from one snapshot of the log, as a file. Numbers keep the form in which they were logged.
  * If it breaks off, reading the stream is an error.
  *
- * @throws {TypeError} as {@link queryAudit} does.
+ * @throws {TypeError} as {@link queryAudit} does, and for a filter that is null or an empty array.
  * @throws {TallykeepError} as {@link queryAudit} does.
  */
 export async function exportAudit(
@@ -105,8 +110,14 @@ export async function exportAudit(
 ): Promise<ReadableStream<Uint8Array>> {
   const parameters = new URLSearchParams({ format });
   for (const [name, value] of Object.entries(filter)) {
+    if (value === undefined) continue;
+    const values = name === "details" ? [JSON.stringify(value)] : [value].flat();
+    // A URL has no form for these, and without the filter the export would have every entry.
+    if (values.length === 0 || values.some((one) => one === undefined || typeof one === "object")) {
+      throw new TypeError(`${name} must be a value, or a non-empty array of values`);
+    }
     // A URL cannot have half a surrogate pair. The log stores such names as `nameOf` returns them.
-    if (value !== undefined) parameters.set(name, nameOf(String(value)));
+    for (const one of values) parameters.append(name, name === "details" ? one : nameOf(String(one)));
   }
   const { cluster, query } = routesOf(env);
   const path = `/export${query}&${parameters}`;

@@ -60,6 +60,19 @@ test("entries are read with every filter, in pages and all at once", async (t) =
   );
 });
 
+test("a filter may have several values, and look into details", async (t) => {
+  const cluster = await startCluster(t);
+  const env = durableObjects({ endpoints: cluster.endpoints });
+  for (const type of ["a", "b", "c"]) {
+    for (const id of [1, 2]) await logAudit(env, { type, action: "x", details: { order: { id } } });
+  }
+  const filter = { type: ["a", "c"], details: { "order.id": 2 } };
+  const { entries } = await queryAudit(env, filter);
+  assert.equal(entries.map(({ type }) => type).join(), "c,a");
+  assert.deepEqual(JSON.parse(await textOf(await exportAudit(env, "json", filter))).entries, entries);
+  for (const type of [[], null]) await assert.rejects(exportAudit(env, "json", { type }), TypeError);
+});
+
 test("all pages are read, and only as many as the caller wants", async (t) => {
   const cluster = await startCluster(t);
   const env = durableObjects({ endpoints: cluster.endpoints });

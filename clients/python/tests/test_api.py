@@ -461,6 +461,13 @@ def test_what_is_no_page_is_none(value: object) -> None:
         _api.query({}, None, None).read(answer(value))
 
 
+def test_an_export_has_every_value_of_a_filter() -> None:
+    export = _api.export({"type": ["a", "b"], "details": {"n": 1}}, "csv", True)
+    assert export.request.path == "/export?format=csv&type=a&type=b&details=%7B%22n%22%3A1%7D"
+    with pytest.raises(ValueError, match="non-empty"):
+        _api.export({"type": []}, "csv", True)
+
+
 def test_filters_are_sent_by_their_names() -> None:
     times = {"start_time_ms": 1, "end_time_ms": 2}
     query = untyped.query(

@@ -180,11 +180,18 @@ def export(filters: Filters, format: Format, csv_escape: bool) -> Operation[Conn
     """``GET /export``. The result has the body to read, and is to be aborted."""
     escape = None if csv_escape else "none"
     parameters = _present({"format": format, "csvEscape": escape, **_filter(filters)})
-    # A URL has no form for half a surrogate pair. The cluster does the same with names in JSON.
-    fit = {
-        key: name(value) if isinstance(value, str) else value for key, value in parameters.items()
-    }
-    path = f"/export?{urlencode(fit)}"
+    pairs: list[tuple[str, object]] = []
+    for key, value in parameters.items():
+        if key == "details":
+            pairs.append((key, any_json(value)))
+            continue
+        values = value if isinstance(value, (list, tuple)) else [value]
+        if not values or None in values:
+            # A URL has no form for these, and without the filter the export would have every entry.
+            raise ValueError(f"{key} must be a value, or a non-empty list of values")
+        # Nor for half a surrogate pair. The cluster does the same with names in JSON.
+        pairs += [(key, name(one) if isinstance(one, str) else one) for one in values]
+    path = f"/export?{urlencode(pairs)}"
 
     def read(answer: Answer) -> Connection:
         if answer.stream is None:

@@ -121,16 +121,20 @@ class Entry:
 
 
 class Filters(TypedDict, total=False):
-    """Which entries a query or an export has. Texts are equal to the whole of the entry's."""
+    """Which entries a query or an export has. Texts are equal to the whole of the entry's.
+    A list has 1 to 100 values, of which an entry must have one.
+    """
 
     start_time_ms: int | None
     """The first time, in milliseconds since the Unix epoch. Both times are inclusive."""
     end_time_ms: int | None
-    type: str | None
-    action: str | None
-    user_id: str | None
-    ip: str | None
-    tenant: str | None
+    type: str | list[str] | None
+    action: str | list[str] | None
+    user_id: str | list[str] | None
+    ip: str | list[str] | None
+    tenant: str | list[str] | None
+    details: Mapping[str, str | float | bool | Sequence[str | float | bool]] | None
+    """Values by their paths in ``details``, such as ``{"order.id": 17}``."""
     order: Literal["desc", "asc"] | None
     """By default ``"desc"``, newest first."""
 
