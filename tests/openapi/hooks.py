@@ -51,6 +51,9 @@ BEYOND_SCHEMAS_TEXTS = (
     "no witness has cosigned the ledger",
     "so timestamp is required too",
     "a redaction needs a filter",
+    "must not be empty",
+    # In a query string, it is JSON inside a string.
+    "details: expected an object",
     "of the class AuditLogger",
     # schemathesis also sends it empty, whatever its pattern is.
     "If-Match: expected",

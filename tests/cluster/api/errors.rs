@@ -204,7 +204,7 @@ async fn no_entry(api: &Api, node: u64) {
 async fn no_query(api: &Api, node: u64) {
     for (body, code, part) in [
         (r#"{"typ":"t"}"#, "unknown_member", "typ"),
-        (r#"{"details":{}}"#, "unknown_member", "details"),
+        (r#"{"detail":{}}"#, "unknown_member", "detail"),
         (r#"{"startTime":2,"endTime":1}"#, "invalid_range", "startTime"),
         (r#"{"startTime":-1}"#, "invalid_field", "startTime"),
         (r#"{"startTime":1.5}"#, "invalid_field", "startTime"),
