@@ -30,7 +30,7 @@ use super::quota::KEY_BYTES;
 use super::settings::Cutoffs;
 use super::table::{Overlay, Table, View, damaged, read};
 use super::terms::Terms;
-use super::{Transaction, entry, head, keys, ledger};
+use super::{Transaction, entry, feed, head, keys, ledger};
 use crate::format::{KEPT_INTERVAL_MS, TICK_READ_ENTRIES, TICK_SHARDS_MAX};
 
 /// The hash under which a field's value is indexed: the first 8 bytes of its SHA-256.
@@ -313,6 +313,7 @@ pub(super) fn add(
             move_alarm(&mut tx.rows, object, shard, entry.at_ms)?;
         }
     }
+    feed::append(tx, object, shard)?;
     for key in keys::index_of(shard.number, sequence, entry.terms) {
         tx.rows.put(Table::Index, key, Vec::new());
     }
@@ -396,7 +397,7 @@ pub(super) fn tick(tx: &mut Transaction, entries_max: usize, done: &mut Ticked) 
 }
 
 /// Removes the entries of the shard with this alarm that are due by `cutoff_ms`, and before the sequence number `until`.
-/// Unless that is all of them, at most `budget`. Returns the time in the shard's new alarm; `None` if the shard is gone.
+/// Unless the whole shard can go, at most `budget`. Returns the time in the shard's new alarm; `None` if the shard is gone.
 pub(super) fn expire(
     tx: &mut Transaction,
     alarm: &[u8],
@@ -424,7 +425,12 @@ pub(super) fn expire(
         return set_alarm(tx, cutoff_ms.saturating_add(KEPT_INTERVAL_MS));
     }
     let (runs, before) = (due_until(shard, tx.now_ms(), cutoff_ms), shard.bytes_taken());
-    if until >= shard.next_sequence && runs.iter().all(|(run, due_ms)| run.last_ms <= *due_ms) {
+    let first = shard.first_sequence;
+    if until >= shard.next_sequence
+        && runs.iter().all(|(run, due_ms)| run.last_ms <= *due_ms)
+        && feed::is_removable(&tx.rows, shard)?
+    {
+        feed::expire(tx, namespace, shard.number, first..shard.next_sequence)?;
         shard.first_sequence = shard.next_sequence;
         head::record(tx, object, shard, Event::Expired)?;
         remove(&mut tx.rows, namespace, object, shard);
@@ -433,8 +439,10 @@ pub(super) fn expire(
         return Ok(None);
     }
     let (run, due_ms) = runs[0];
-    let entries = budget.min(run.next_sequence.min(until) - run.first_sequence);
-    let removed = trim(&mut tx.rows, shard, due_ms, entries)?;
+    // The last entry goes only with its shard.
+    let until = until.min(run.next_sequence).min(shard.next_sequence - 1);
+    let removed = trim(&mut tx.rows, shard, due_ms, budget.min(until - first))?;
+    feed::expire(tx, namespace, shard.number, first..first + removed)?;
     shard.steps_back.retain(|step| step.sequence >= shard.first_sequence);
     if removed > 0 {
         head::changed(tx, object, shard, None);

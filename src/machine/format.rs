@@ -27,6 +27,10 @@ pub const TICK_READ_ENTRIES: usize = 16;
 pub const EXPIRE_ENTRIES_MAX: u64 = (TICK_ENTRIES_MAX as u64) << TICK_DOUBLINGS_MAX;
 /// Audit shards that one tick checks.
 pub const TICK_SHARDS_MAX: usize = 32;
+/// Extents of the feed that are removed with a whole audit shard. A shard with more first loses entries one by one.
+pub const REMOVE_EXTENTS_MAX: usize = 256;
+/// Expiries that a feed tells apart; see [`crate::feed::Expiries`].
+pub const FEED_EXPIRIES_MAX: usize = 64;
 /// Limits under which one identifier can have counts at a time.
 pub const COUNTS_MAX: usize = 32;
 /// Exceptions that can lie over each other for one identifier.

@@ -25,6 +25,9 @@
 //! | tree | shard ‖ level ‖ number | 8 + 1 + 8 |
 //! | tree (a head in the ledger) | shard ‖ `255` ‖ size | 8 + 1 + 8 |
 //! | index | shard ‖ field ‖ term ‖ sequence | 8 + 1 + 8 + 8 |
+//! | index (extent, by sequence) | shard ‖ `255` ‖ sequence after it | 8 + 1 + 8 |
+//! | index (feed) | 2^64 - 1 ‖ namespace ‖ `0` for the tip, `1` for the expiries | 8 + 8 + 1 |
+//! | index (extent, by offset) | 2^64 - 1 ‖ namespace ‖ `2` ‖ offset after it | 8 + 8 + 1 + 8 |
 //! | day | namespace ‖ day | 8 + 4 |
 //! | session | session | 8 |
 //! | answer | session ‖ sequence | 8 + 8 |
@@ -299,6 +302,11 @@ pub fn entry(shard: u64, sequence: u64) -> Vec<u8> {
     [shard.to_be_bytes(), sequence.to_be_bytes()].concat()
 }
 
+/// Splits a key of [`entry`] into the shard and the sequence number.
+pub fn split_entry(key: &[u8]) -> Option<(u64, u64)> {
+    Some((u64::from_be_bytes(*key.first_chunk()?), sequence(key)?))
+}
+
 /// All entries of a shard, as a range.
 pub fn entries(shard: u64) -> (Vec<u8>, Vec<u8>) {
     (shard.to_be_bytes().to_vec(), (shard + 1).to_be_bytes().to_vec())
@@ -329,6 +337,31 @@ pub fn index(shard: u64, field: Field, term: u64, sequence: u64) -> Vec<u8> {
 pub fn index_of(shard: u64, sequence: u64, terms: Terms) -> impl Iterator<Item = Vec<u8>> {
     let terms = Field::ALL.into_iter().zip(terms);
     terms.filter_map(move |(field, term)| Some(index(shard, field, term?, sequence)))
+}
+
+/// The prefix of a feed's rows in [`super::Table::Index`]. No shard has this number.
+fn feed(namespace: NamespaceId, kind: u8) -> Vec<u8> {
+    [&u64::MAX.to_be_bytes()[..], &namespace.0, &[kind]].concat()
+}
+
+/// The row of a [`super::feed::Tip`].
+pub fn feed_tip(namespace: NamespaceId) -> Vec<u8> {
+    feed(namespace, 0)
+}
+
+/// The row of [`super::feed::Expiries`].
+pub fn feed_expiries(namespace: NamespaceId) -> Vec<u8> {
+    feed(namespace, 1)
+}
+
+/// The row of the extent that ends before `next_offset`. A scan finds an entry's extent because the key has its end.
+pub fn extent_by_offset(namespace: NamespaceId, next_offset: u64) -> Vec<u8> {
+    [&feed(namespace, 2)[..], &next_offset.to_be_bytes()].concat()
+}
+
+/// The row of the extent that ends before `next_sequence`. No field has this number.
+pub fn extent_by_sequence(shard: u64, next_sequence: u64) -> Vec<u8> {
+    [&shard.to_be_bytes()[..], &[u8::MAX], &next_sequence.to_be_bytes()].concat()
 }
 
 /// `namespace ‖ day`

@@ -29,6 +29,7 @@ mod command;
 mod domain;
 pub mod dry_run;
 mod entry;
+pub mod feed;
 pub mod format;
 pub mod head;
 mod hits;

@@ -9,6 +9,7 @@ use tallykeep_types::codec::Format;
 
 use super::archive::{ArchiveRecord, Watermark};
 use super::dry_run::Progress;
+use super::feed::{Expiries, Extent, Tip};
 use super::head::Recorded;
 use super::idempotency::{KeyRecord, KeysRecord, Room};
 use super::legal_hold::LegalHolds;
@@ -26,6 +27,8 @@ tallykeep_types::records! {
     ArchiveRecord = Format::new("the archive's record");
     Cell = Format::new("a limiter cell");
     Exceptions = Format::new("the exceptions of an identifier");
+    Expiries = Format::new("the expiries of a feed");
+    Extent = Format::new("an extent of a feed");
     KeyRecord = Format::new("an idempotency key");
     KeysRecord = Format::new("the totals of idempotency keys");
     Meters = Format::new("the meters of an identifier");
@@ -43,6 +46,7 @@ tallykeep_types::records! {
     SettingsRecord = Format::new("the cluster's settings");
     SignersRecord = Format::new("the signers");
     SweepRecord = Format::new("the exceptions that are left to remove");
+    Tip = Format::new("the tip of a feed");
     TokenRecord = Format::new("an API token");
     TokensRecord = Format::new("the totals of API tokens");
     Watermark = Format::new("the archive's watermark");

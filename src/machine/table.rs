@@ -36,7 +36,7 @@ pub enum Table {
     /// The Merkle trees of audit shards: `shard ‖ level ‖ number` → the root of a complete subtree with `256^level`
     /// entries. At level 0, the leaf of an entry that has expired.
     Tree,
-    /// Audit index: `shard ‖ field ‖ term ‖ sequence` → nothing.
+    /// Audit index: `shard ‖ field ‖ term ‖ sequence` → nothing. Also the rows of [`super::feed`].
     Index,
     /// Audit shards by date: `namespace ‖ day` → the object's id.
     Day,

@@ -864,6 +864,13 @@ impl Runner {
             }
             Table::Tree => hex::encode(value),
             Table::Alarm => value.chunks(16).map(text).collect::<Vec<_>>().join(" "),
+            Table::Index if key == "tip" => {
+                show_extent(&codec::decode::<crate::feed::Tip>(value)?.last)
+            }
+            Table::Index if key == "expiries" => {
+                format!("count={}", codec::decode::<crate::feed::Expiries>(value)?.count())
+            }
+            Table::Index if key.starts_with("extent ") => show_extent(&codec::decode(value)?),
             Table::Index => String::new(),
         };
         Ok(format!("{} {key} {value}", table.name()).trim_end().to_owned())
@@ -918,6 +925,14 @@ impl Runner {
             Table::Key => text(key),
             Table::Reservation => self.reservation(key),
             Table::Entry | Table::Answer => format!("{}/{}", number(0), number(8)),
+            Table::Index if number(0) == u64::MAX => match key[16] {
+                0 => "tip".to_owned(),
+                1 => "expiries".to_owned(),
+                _ => format!("extent before {}", number(17)),
+            },
+            Table::Index if key[8] == u8::MAX => {
+                format!("extent before {}/{}", number(0), number(9))
+            }
             Table::Index => {
                 let value = self.values.get(&number(9)).map_or("?", String::as_str);
                 let field = FIELDS[usize::from(key[8])];
@@ -1089,6 +1104,11 @@ fn padded(name: &str) -> [u8; 16] {
 /// The name in [`padded`] bytes.
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).trim_end_matches('\0').to_owned()
+}
+
+fn show_extent(extent: &crate::feed::Extent) -> String {
+    let crate::feed::Extent { offset, entries, shard, sequence, .. } = extent;
+    format!("offset={offset} entries={entries} from={shard}/{sequence}")
 }
 
 fn show_outcome(outcome: &Outcome) -> String {

@@ -1,0 +1,241 @@
+//! The feed of a namespace: the entries of all its logs, in the order of commit.
+//!
+//! From [`VERSION_3`] on, each entry of a namespace gets the next *offset*. Offsets are stored as [`Extent`]s, so the feed
+//! needs further rows only when the namespace appends to another log than before. The ledger has no feed.
+//!
+//! Invariants:
+//! - The last extent is in the [`Tip`]. Each earlier one has two rows: by its offsets, and by its sequence numbers.
+//! - An extent's rows are removed with its last entry.
+//! - In a shard, entries without an offset come before all others.
+//! - [`Expiries`] knows of each entry that has expired from [`VERSION_3`] on.
+
+use std::io;
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+
+use tallykeep_types::codec;
+
+use super::object::{NamespaceId, ObjectId, ObjectRef, Shard};
+use super::table::{Table, View, read};
+use super::{Transaction, VERSION_3, keys, ledger};
+use crate::format::{FEED_EXPIRIES_MAX, REMOVE_EXTENTS_MAX};
+
+/// Where an entry is in its feed. Positions are ordered as the feed is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Position {
+    /// An entry from before [`VERSION_3`]. Its order of commit is known only within its log.
+    Legacy {
+        /// The number of its shard.
+        shard: u64,
+        /// Its sequence number.
+        sequence: u64,
+    },
+    /// A later entry.
+    Offset(u64),
+}
+
+/// Entries that follow each other both in the feed and in one shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Extent {
+    /// The offset of the first entry.
+    pub offset: u64,
+    /// The number of entries, including those that have expired.
+    pub entries: u64,
+    /// The shard's object.
+    pub object: ObjectId,
+    /// The shard's number.
+    pub shard: u64,
+    /// The sequence number of the first entry.
+    pub sequence: u64,
+}
+
+impl Extent {
+    /// The offset after the last entry.
+    pub fn next_offset(&self) -> u64 {
+        self.offset + self.entries
+    }
+
+    /// The sequence number after the last entry.
+    pub fn next_sequence(&self) -> u64 {
+        self.sequence + self.entries
+    }
+
+    /// The keys of its rows.
+    pub(super) fn keys(&self, namespace: NamespaceId) -> [Vec<u8>; 2] {
+        [
+            keys::extent_by_offset(namespace, self.next_offset()),
+            keys::extent_by_sequence(self.shard, self.next_sequence()),
+        ]
+    }
+}
+
+/// The end of a feed. A namespace has one from its first entry with an offset on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tip {
+    /// No shard with a higher number has an entry without an offset.
+    pub legacy_shards: u64,
+    /// The last extent. It is empty if its shard has expired.
+    pub last: Extent,
+}
+
+impl Tip {
+    /// Reads the tip of a namespace.
+    ///
+    /// # Errors
+    /// If the view cannot be read or is damaged.
+    pub fn load(view: &dyn View, namespace: NamespaceId) -> io::Result<Option<Self>> {
+        read(view, Table::Index, &keys::feed_tip(namespace))
+    }
+}
+
+/// How far into a feed entries have expired, and when. Entries do not expire in the order of the feed: an import may go
+/// first, and a legal hold may keep one log. So one position would not tell a new gap from an old one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Expiries {
+    /// The number and the last position of each expiry that reached further than all later ones, the oldest first.
+    furthest: Vec<(u64, Position)>,
+}
+
+impl Expiries {
+    /// Reads the expiries of a namespace.
+    ///
+    /// # Errors
+    /// If the view cannot be read or is damaged.
+    pub fn load(view: &dyn View, namespace: NamespaceId) -> io::Result<Self> {
+        Ok(read(view, Table::Index, &keys::feed_expiries(namespace))?.unwrap_or_default())
+    }
+
+    /// How many times entries have expired.
+    pub fn count(&self) -> u64 {
+        self.furthest.last().map_or(0, |(number, _)| *number)
+    }
+
+    /// The furthest entry that has expired since [`Self::count`] returned `count`. It may be too far, but never too near.
+    pub fn furthest_since(&self, count: u64) -> Option<Position> {
+        self.furthest.iter().find(|(number, _)| *number > count).map(|(_, position)| *position)
+    }
+
+    fn push(&mut self, position: Position) {
+        let number = self.count() + 1;
+        self.furthest.retain(|(_, earlier)| *earlier > position);
+        self.furthest.push((number, position));
+        if self.furthest.len() > FEED_EXPIRIES_MAX {
+            // Merges the oldest two: the further position, as of the later expiry.
+            self.furthest[0].0 = self.furthest.remove(1).0;
+        }
+    }
+}
+
+/// Gives the next offset to the entry that is about to be appended to `shard`.
+pub(super) fn append(tx: &mut Transaction, object: &ObjectRef, shard: &Shard) -> io::Result<()> {
+    if *tx.version < VERSION_3 || shard.number == ledger::NUMBER {
+        return Ok(());
+    }
+    let sequence = shard.next_sequence;
+    let new = Extent { offset: 0, entries: 0, object: object.id, shard: shard.number, sequence };
+    let mut tip = Tip::load(&tx.rows, object.namespace)?
+        .unwrap_or(Tip { legacy_shards: tx.registers.shards, last: new });
+    if tip.last.shard != shard.number {
+        if tip.last.entries > 0 {
+            for key in tip.last.keys(object.namespace) {
+                tx.rows.write(Table::Index, key, &tip.last);
+            }
+        }
+        tip.last = Extent { offset: tip.last.next_offset(), ..new };
+    }
+    tip.last.entries += 1;
+    tx.rows.write(Table::Index, keys::feed_tip(object.namespace), &tip);
+    Ok(())
+}
+
+/// Whether a shard has few enough extents to be removed at once. If not, it has more than [`REMOVE_EXTENTS_MAX`] entries.
+pub(super) fn is_removable(view: &dyn View, shard: &Shard) -> io::Result<bool> {
+    let all = shard.first_sequence..shard.next_sequence;
+    Ok(ending_in(view, shard.number, all, REMOVE_EXTENTS_MAX + 1)?.len() <= REMOVE_EXTENTS_MAX)
+}
+
+/// Notes that the entries of a shard with these sequence numbers expire, and removes the extents that end with them.
+pub(super) fn expire(
+    tx: &mut Transaction,
+    namespace: NamespaceId,
+    shard: u64,
+    expired: Range<u64>,
+) -> io::Result<()> {
+    if *tx.version < VERSION_3 || expired.is_empty() {
+        return Ok(());
+    }
+    let (tip, sequence) = (Tip::load(&tx.rows, namespace)?, expired.end - 1);
+    let position = match extent_from(&tx.rows, tip, shard, sequence)? {
+        Some(extent) if extent.sequence <= sequence => {
+            Position::Offset(extent.offset + (sequence - extent.sequence))
+        }
+        _ => Position::Legacy { shard, sequence },
+    };
+    let mut expiries = Expiries::load(&tx.rows, namespace)?;
+    expiries.push(position);
+    tx.rows.write(Table::Index, keys::feed_expiries(namespace), &expiries);
+    if let Some(mut tip) = tip
+        && (tip.last.shard, tip.last.next_sequence()) == (shard, expired.end)
+    {
+        tip.last = Extent { offset: tip.last.next_offset(), entries: 0, ..tip.last };
+        tx.rows.write(Table::Index, keys::feed_tip(namespace), &tip);
+    }
+    for extent in ending_in(&tx.rows, shard, expired, usize::MAX)? {
+        for key in extent.keys(namespace) {
+            tx.rows.delete(Table::Index, key);
+        }
+    }
+    Ok(())
+}
+
+/// The first extent of a shard that has the entry `sequence`, or a later one. `tip` is that of the shard's namespace.
+///
+/// # Errors
+/// If the view cannot be read or is damaged.
+pub fn extent_from(
+    view: &dyn View,
+    tip: Option<Tip>,
+    shard: u64,
+    sequence: u64,
+) -> io::Result<Option<Extent>> {
+    let last = tip.map(|tip| tip.last).filter(|last| last.shard == shard);
+    Ok(ending_in(view, shard, sequence..u64::MAX, 1)?.pop().or(last))
+}
+
+/// The first `limit` extents of a shard whose last entries have one of these sequence numbers, without the tip's.
+fn ending_in(
+    view: &dyn View,
+    shard: u64,
+    sequences: Range<u64>,
+    limit: usize,
+) -> io::Result<Vec<Extent>> {
+    let key = |last: u64| keys::extent_by_sequence(shard, last.saturating_add(1));
+    let rows = view.scan(Table::Index, &key(sequences.start), &key(sequences.end), limit)?;
+    rows.iter().map(|(_, value)| codec::decode(value)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn no_expiry_is_forgotten(mut offsets in prop::collection::vec(0..500u64, 0..200), descends: bool) {
+            if descends {
+                offsets.sort_by(|one, other| other.cmp(one));
+            }
+            let mut expiries = Expiries::default();
+            offsets.iter().for_each(|offset| expiries.push(Position::Offset(*offset)));
+            prop_assert!(expiries.furthest.len() <= FEED_EXPIRIES_MAX);
+            for count in 0..=offsets.len() {
+                let furthest = offsets[count..].iter().max().copied().map(Position::Offset);
+                let told = expiries.furthest_since(count as u64);
+                let is_merged = offsets.len() > FEED_EXPIRIES_MAX;
+                prop_assert!(told == furthest || is_merged && told > furthest);
+            }
+        }
+    }
+}
