@@ -14,6 +14,7 @@ mod clock;
 mod cluster;
 mod domains;
 mod entries;
+mod feed;
 mod filter;
 mod join;
 mod legal_holds;
@@ -35,6 +36,7 @@ pub use cluster::{
 };
 pub use domains::{DomainPolicy, Domains, PolicyChange, PolicyChanges};
 pub use entries::{Alteration, Entry, ImportedEntry, LogEntry};
+pub use feed::{Feed, FeedItem, FeedPage, FeedStart};
 pub use filter::RawFilter;
 pub use join::{Admission, Candidate, CreatedJoinToken, JoinToken, JoinTtlMs, NewJoinToken, Place};
 pub use legal_holds::{LegalHold, LegalHolds, NewLegalHold};

@@ -48,6 +48,10 @@ pub(crate) const BODY_BYTES_SHORT: usize = 32 * 1024;
 pub(crate) const LONG_BODIES_MAX: usize = 2;
 /// Pages of `/query` that one node reads at once; further ones wait.
 pub const QUERIES_MAX: usize = 16;
+/// Requests for `/feed` that wait for new entries on one node; further ones are refused.
+pub(crate) const FEEDS_WAITING_MAX: usize = 512;
+/// The least time between two looks of such a request at its feed, however often the state changes.
+pub(crate) const FEED_PAUSE: Duration = Duration::from_millis(50);
 /// Hashes of the whole state that one node makes at once; further ones wait.
 pub const HASHES_MAX: usize = 2;
 /// Requests for `/metrics` that one node answers at once; further ones wait.

@@ -24,7 +24,9 @@ use crate::handlers::admin::{
     backup, clock, cluster, domains, inspect, join, limiters, metrics, policies, settings, tail,
     tokens,
 };
-use crate::handlers::audit::{count, entries, export, import, legal_holds, proof, redactions};
+use crate::handlers::audit::{
+    count, entries, export, feed, import, legal_holds, proof, redactions,
+};
 use crate::handlers::limits::{check, reserve, usage};
 use crate::handlers::{batch, envoy, ui};
 use crate::middleware::request::Answer;
@@ -122,6 +124,9 @@ fn table() -> Vec<Entry> {
             .doc("query", "Read entries, page by page", |it| it.takes::<api::Query<'_>>().answers::<api::Page>()),
         post("/count", READ, count::count).on(AuditLogger).shows_entries().for_tenants()
             .doc("count", "Count entries, by time and by a field", |it| it.takes::<api::Count<'_>>().answers::<api::Counts>()),
+        post("/feed", READ, feed::feed).class(AuditLogger).checks_names().shows_entries().for_tenants()
+            .doc("feed", "Follow all logs of a binding, in the order of commit",
+                |it| it.takes::<api::Feed<'_>>().answers::<api::FeedPage>().problems(&[410])),
         get("/export", READ, export::export.layer(export::gzip())).on(AuditLogger).shows_entries().for_tenants()
             .doc("export", "Export the entries of a period", operations::export),
         get("/proof", READ, proof::proof).on(AuditLogger).shows_entries().for_tenants()

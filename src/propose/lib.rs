@@ -298,14 +298,18 @@ impl Proposer {
             || self.node.common_version() >= Some(version)
     }
 
-    /// Waits for a version that the log is about to get: in a new cluster, or at the end of an upgrade.
-    async fn wait_for_version(&self, version: u8) {
+    /// Checks that the log has a version. Waits if it is about to get it: in a new cluster, or at the end of an upgrade.
+    ///
+    /// # Errors
+    /// `not_yet_supported`.
+    pub async fn require_version(&self, version: u8) -> Result<()> {
         if self.node.progress().borrow().version < version && self.supports(version) {
             let mut progress = self.node.progress();
             let raised = progress.wait_for(|progress| progress.version >= version);
-            // If it does not come in time, the command is refused.
+            // If it does not come in time, the request is refused.
             let _ = tokio::time::timeout_at(deadline::current() - ANSWER_MARGIN, raised).await;
         }
+        check_version(version, self.node.progress().borrow().version)
     }
 
     /// Queues a command and waits for its outcome, until the request's deadline.
@@ -314,8 +318,7 @@ impl Proposer {
         if needs_room {
             self.node.check_disks()?;
         }
-        self.wait_for_version(command.since()).await;
-        check_version(&command, self.node.progress().borrow().version)?;
+        self.require_version(command.since()).await?;
         let bytes = codec::encoded_len(&command);
         if bytes > COMMAND_BYTES_MAX {
             let message = "the request is too large for the log: send fewer entries at once";
@@ -350,9 +353,9 @@ fn place(check: &Check) -> (ObjectRef, String) {
     (check.object.clone(), check.identifier.clone())
 }
 
-/// Refuses a command that not all nodes support yet.
-fn check_version(command: &Command, version: u8) -> Result<()> {
-    if command.since() <= version {
+/// Refuses what not all nodes support yet.
+fn check_version(needed: u8, version: u8) -> Result<()> {
+    if needed <= version {
         return Ok(());
     }
     let message = "not all nodes support this operation yet: an upgrade is not finished, or version_max holds it back";
@@ -403,7 +406,7 @@ mod tests {
     #[test]
     fn a_command_of_a_later_version_waits_for_the_upgrade() {
         let raise = Command::Raise { version: 2 };
-        assert_eq!(check_version(&raise, 1).unwrap_err().code, "not_yet_supported");
-        assert!(check_version(&raise, 2).is_ok());
+        assert_eq!(check_version(raise.since(), 1).unwrap_err().code, "not_yet_supported");
+        assert!(check_version(raise.since(), 2).is_ok());
     }
 }

@@ -2,7 +2,7 @@
 
 use tallykeep_types::bounds::NAME_BYTES_MAX;
 
-/// A page of `/query` or `/count` ends, with a cursor, once this many index or entry rows were read.
+/// A page of `/query`, `/count` or `/feed` ends, with a cursor, once this many index or entry rows were read.
 pub const QUERY_ROWS_MAX: usize = 1_000_000;
 /// To parse this many bytes of an entry counts as one more row.
 pub const PARSED_BYTES_PER_ROW: usize = 256;
@@ -12,6 +12,8 @@ pub const SEARCH_ROWS: usize = 100;
 pub const COUNT_GROUPS_MAX: usize = 10_000;
 /// A page of `/count` ends, with a cursor, once the values of its groups have this many bytes.
 pub const COUNT_BYTES_MAX: usize = 1024 * 1024;
+/// A page of `/feed` ends once this many extents, or logs from before the feed, were looked at.
+pub const FEED_EXTENTS_MAX: usize = 4096;
 /// Logs that the answer to a redaction lists, and that one step of its search looks at.
 pub const REDACT_LOGS_MAX: usize = 1000;
 /// Entry rows that a query or an export reads at once, within [`READ_BYTES_MAX`].

@@ -20,6 +20,7 @@ mod csv;
 mod cursor;
 mod details;
 mod expiry;
+pub mod feed;
 mod filter;
 mod index;
 mod ledger;

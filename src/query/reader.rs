@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::num::NonZeroU64;
+use std::ops::Range;
 
 use bytes::Bytes;
 
@@ -75,6 +76,14 @@ impl Reader {
     pub fn resume(&mut self, boundary: u64) {
         for span in self.later.iter_mut().chain([&mut self.span]) {
             span.resume(self.order, boundary);
+        }
+    }
+
+    /// Leaves out all entries but those with these sequence numbers.
+    pub fn narrow(&mut self, sequences: &Range<u64>) {
+        for span in self.later.iter_mut().chain([&mut self.span]) {
+            span.resume(Order::Asc, sequences.start);
+            span.resume(Order::Desc, sequences.end);
         }
     }
 

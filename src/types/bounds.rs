@@ -65,6 +65,8 @@ pub const QUERY_LIMIT_DEFAULT: usize = 100;
 pub const QUERY_LIMIT_MAX: usize = 10_000;
 /// A page of `/query` ends, with a cursor, once its entries hold this many bytes.
 pub const QUERY_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// `waitMs` of `/feed`. Many proxies give up after a minute.
+pub const FEED_WAIT_MS_MAX: u64 = 30_000;
 /// Rows in the first read of a query or an export, when their size is still unknown.
 pub const READ_ROWS_FIRST: usize = 32;
 /// Index rows that a query or an export reads at once from one index.

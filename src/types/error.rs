@@ -20,6 +20,8 @@ pub enum Kind {
     NotFound,
     /// The request conflicts with the cluster's current state. Nothing was changed.
     Conflict,
+    /// What the request refers to no longer exists, and a retry would fail too.
+    Gone,
     /// The request's idempotency key was used for another request. Nothing was changed.
     KeyReused,
     /// The request is for another revision than the current one. Nothing was changed.

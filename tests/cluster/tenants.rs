@@ -65,7 +65,7 @@ fn attempts(path: &str, at_ms: u64) -> Vec<(String, Value)> {
     match path {
         "/log" => bodies(&[entry("forged", "acme")]),
         "/log/batch" => bodies(&[json!({"entries": [entry("forged", "acme")]})]),
-        "/query" | "/count" => bodies(&filters),
+        "/query" | "/count" | "/feed" => bodies(&filters),
         "/export" => queries(&["format=csv", "action=secret", "tenant=acme"]),
         "/proof" => queries(&[&format!("id=secret&timestamp={at_ms}")]),
         // These have nothing of any tenant.

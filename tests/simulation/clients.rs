@@ -140,6 +140,7 @@ pub fn refused(world: &World, error: &Error) -> Told {
         | Kind::Conflict
         | Kind::KeyReused
         | Kind::Changed
+        | Kind::Gone
         | Kind::RateLimited
         | Kind::Internal => {
             world.violate("no other error than those that are promised", error.message.clone());

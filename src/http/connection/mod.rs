@@ -85,7 +85,7 @@ async fn serve_within(
     }
 
     acceptor.admit_waiting(listener);
-    // Answers of `/admin/tail` never end by themselves, and would keep their connections until these are cut.
+    // Answers of `/admin/tail`, and requests that wait for a feed, would keep their connections until these are cut.
     server.requests.traffic.end_tail();
     server.draining.store(true, Ordering::Relaxed);
     // Returns earlier if all connections have ended.

@@ -21,8 +21,8 @@ use crate::base::client_budget::ClientBudget;
 use crate::base::tagged::Tagged;
 use crate::bindings::Bindings;
 use crate::bounds::{
-    BACKUPS_MAX, CLIENTS_BYTES_MAX, EXPORTS_MAX, HASHES_MAX, INSPECTIONS_MAX, LONG_BODIES_MAX,
-    METRICS_MAX, QUERIES_MAX,
+    BACKUPS_MAX, CLIENTS_BYTES_MAX, EXPORTS_MAX, FEEDS_WAITING_MAX, HASHES_MAX, INSPECTIONS_MAX,
+    LONG_BODIES_MAX, METRICS_MAX, QUERIES_MAX,
 };
 use crate::middleware::auth::Guard;
 use crate::middleware::tail::Tail;
@@ -87,6 +87,8 @@ pub(crate) struct Work {
     pub(crate) long_bodies: Arc<Budget>,
     /// Pages of `/query`.
     pub(crate) queries: Arc<Budget>,
+    /// Requests for `/feed` that wait for new entries.
+    pub(crate) feeds: Arc<Budget>,
     /// Pages of objects.
     inspections: Arc<Budget>,
     /// Hashes of the whole state.
@@ -102,6 +104,7 @@ impl Work {
         Self {
             long_bodies: Budget::new("large uploads", LONG_BODIES_MAX),
             queries: Budget::new("queries", budgets.queries),
+            feeds: Budget::new("waiting feed requests", FEEDS_WAITING_MAX),
             inspections: Budget::new("inspections", INSPECTIONS_MAX),
             hashes: Budget::new("state hashes", HASHES_MAX),
             metrics: Budget::new("metrics requests", METRICS_MAX),

@@ -84,6 +84,11 @@ impl Tail {
         self.shared.ended.cancel();
     }
 
+    /// Completes when the node begins to stop.
+    pub(crate) async fn ended(&self) {
+        self.shared.ended.cancelled().await;
+    }
+
     fn is_watched(&self) -> bool {
         self.shared.watchers.load(Ordering::Relaxed) > 0
     }

@@ -132,7 +132,9 @@ impl Traffic {
     pub(crate) fn end(&self, in_flight: InFlight, response: &mut Response) {
         let InFlight { endpoint, method, id, began, trace, traced, seen } = in_flight;
         let endpoint = self.endpoint(endpoint);
-        let (elapsed, status) = (began.elapsed(), LoggedStatus::of(response));
+        let waited = response.extensions().get().map_or(Duration::ZERO, |Waited(time)| *time);
+        let (elapsed, status) =
+            (began.elapsed().saturating_sub(waited), LoggedStatus::of(response));
         endpoint.seconds.observe(elapsed.as_secs_f64());
         let [binding, class, path] = endpoint.labels.each_ref().map(String::as_str);
         if let Some(seen) = seen {
@@ -187,6 +189,10 @@ impl Traffic {
         place.map_or(&self.other, |(route, binding)| &self.routes[route][binding])
     }
 }
+
+/// How long a request has waited because its client asked for that. Stored with the answer, which is not slow for it.
+#[derive(Clone, Copy)]
+pub(crate) struct Waited(pub(crate) Duration);
 
 /// The client's span, if the request has exactly one valid `traceparent`.
 fn parent(headers: &HeaderMap) -> Option<Context> {

@@ -125,6 +125,16 @@ pub(super) const CODES: &[Code] = &[
     code(409, "too_many_nodes", "the cluster has the maximum number of nodes"),
     code(409, "would_lose_quorum", "no majority of the remaining nodes answers"),
     code(
+        410,
+        "cursor_expired",
+        "entries after the feed's cursor have expired before they were read",
+    ),
+    code(
+        410,
+        "foreign_cursor",
+        "the feed's cursor is from another cluster, or from before a restore",
+    ),
+    code(
         412,
         "revision_changed",
         "the policy, the exception or the settings have another revision than `If-Match`",

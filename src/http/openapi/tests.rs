@@ -181,6 +181,7 @@ async fn the_examples_are_what_the_readers_take() {
             "log" => readers::entry(body).err(),
             "query" => readers::query(body).err(),
             "count" => readers::count(body).err(),
+            "feed" => readers::feed(body).err(),
             "checkBatch" => read_exactly::<CheckBatch<'_>>(body).err(),
             "logBatch" => read_exactly::<LogBatch<'_>>(body).err(),
             "import" => read_exactly::<ImportBatch<'_>>(body).err(),

@@ -29,7 +29,7 @@ pub(crate) struct Route {
     pub(crate) index: usize,
     /// Whether the route also exists under `/do/{object}`.
     pub(crate) is_of_objects: bool,
-    /// Whether the handler checks the names of the limiters that it touches against the token's prefixes.
+    /// Whether the handler checks the names of the objects that it touches against the token's prefixes.
     pub(crate) checks_names: bool,
     /// Whether a request is carried out once per `Idempotency-Key`.
     pub(crate) is_idempotent: bool,

@@ -16,7 +16,7 @@ pub use entry::{LogEntry, entry};
 pub(crate) use filter::{details, filter};
 pub use imported::{PastEntry, imported};
 pub(crate) use mapping::Mapping;
-pub(crate) use query::{CountBody, count};
+pub(crate) use query::{CountBody, FeedBody, count, feed};
 pub use query::{QueryBody, query};
 
 use serde_json::value::RawValue;

@@ -1,9 +1,11 @@
-//! The bodies of `/query` and `/count`.
+//! The bodies of `/query`, `/count` and `/feed`.
 
 use std::num::NonZeroU64;
+use std::time::Duration;
 
 use tallykeep_api as api;
 use tallykeep_api::read_exactly;
+use tallykeep_query::feed::{Cursor, Start};
 use tallykeep_query::{By, Filter, Grouping, Order};
 use tallykeep_types::altered::Source;
 use tallykeep_types::bounds::QUERY_LIMIT_DEFAULT;
@@ -61,6 +63,37 @@ pub(crate) fn count(body: &[u8]) -> Result<CountBody> {
         filter: super::filter(&source, count.filter())?,
         grouping,
         cursor: count.cursor,
+    })
+}
+
+/// The parsed body of a request for a feed.
+#[derive(Clone)]
+pub(crate) struct FeedBody {
+    /// Which entries; validated, and ascending.
+    pub filter: Filter,
+    /// How many entries at most; at least 1.
+    pub limit: usize,
+    pub start: Start,
+    /// How long to wait if there is no entry.
+    pub wait: Duration,
+}
+
+/// Parses the body of `/feed`.
+///
+/// # Errors
+/// As [`query`], and `bad_cursor`.
+pub(crate) fn feed(body: &[u8]) -> Result<FeedBody> {
+    let source = Source::new(body);
+    let feed: api::Feed<'_> = read_exactly(source.text().as_bytes())?;
+    Ok(FeedBody {
+        filter: Filter { order: Order::Asc, ..super::filter(&source, feed.filter())? },
+        limit: feed.limit.map_or(QUERY_LIMIT_DEFAULT, |limit| limit.get() as usize),
+        start: match (&feed.cursor, feed.start) {
+            (Some(text), _) => Start::At(Cursor::parse(text)?),
+            (None, Some(api::FeedStart::Now)) => Start::Now,
+            (None, None | Some(api::FeedStart::Oldest)) => Start::Oldest,
+        },
+        wait: Duration::from_millis(feed.wait_ms.map_or(0, |ms| ms.get())),
     })
 }
 

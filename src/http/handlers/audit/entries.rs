@@ -102,7 +102,7 @@ async fn read(
     let (reads, node) = (api.cluster.reads().clone(), api.cluster.clone());
     let work = |is_gone: CancellationToken| async move {
         let snapshot = Cancellable::new(reads.snapshot().await?, is_gone);
-        let mut room = Room { memory, bytes: ANSWER_BYTES_FREE, refusal: None };
+        let mut room = Room::new(memory);
         let read = spawn_blocking(move || {
             let cursor = cursor.as_ref();
             let page =
@@ -125,16 +125,21 @@ async fn read(
 }
 
 /// The memory for a page. When no more can be claimed, the page ends, and its cursor continues from there.
-struct Room {
+pub(super) struct Room {
     memory: Arc<Claim>,
     /// Bytes that the page may use so far.
     bytes: usize,
     /// Why the last claim for more memory was refused.
-    refusal: Option<Error>,
+    pub(super) refusal: Option<Error>,
 }
 
 impl Room {
-    fn is_for(&mut self, bytes: usize) -> bool {
+    pub(super) fn new(memory: Arc<Claim>) -> Self {
+        Self { memory, bytes: ANSWER_BYTES_FREE, refusal: None }
+    }
+
+    /// Whether the page may have this many bytes.
+    pub(super) fn is_for(&mut self, bytes: usize) -> bool {
         if bytes <= self.bytes {
             return true;
         }
@@ -150,16 +155,21 @@ impl Room {
 
 /// `{"entries":[…],"count":n,"cursor":"…","archivedUntil":ms}`: the entries' bytes as they were logged.
 fn page_response(Page { entries, cursor }: Page, archived_ms: Option<u64>) -> Response {
-    let begin = br#"{"entries":["#.to_vec();
-    let mut end = format!(r#"],"count":{}"#, entries.len());
+    let mut rest = String::new();
     if let Some(cursor) = cursor {
         let cursor = serde_json::to_string(&cursor).expect("a string serializes to JSON");
-        end += &format!(r#","cursor":{cursor}"#);
+        rest += &format!(r#","cursor":{cursor}"#);
     }
     if let Some(archived_ms) = archived_ms {
-        end += &format!(r#","archivedUntil":{archived_ms}"#);
+        rest += &format!(r#","archivedUntil":{archived_ms}"#);
     }
-    end.push('}');
+    entries_response(entries, &rest)
+}
+
+/// `{"entries":[…],"count":n` and then `rest`: further members, each after a comma.
+pub(super) fn entries_response(entries: Vec<Bytes>, rest: &str) -> Response {
+    let begin = br#"{"entries":["#.to_vec();
+    let end = format!(r#"],"count":{}{rest}}}"#, entries.len());
     let commas = entries.len().saturating_sub(1);
     let entry_bytes: usize = entries.iter().map(Bytes::len).sum();
     let left = begin.len() + entry_bytes + commas + end.len();

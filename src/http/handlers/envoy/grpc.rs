@@ -134,7 +134,7 @@ fn status(error: Error) -> Status {
         Kind::Unauthenticated => Code::Unauthenticated,
         Kind::Forbidden => Code::PermissionDenied,
         Kind::NotFound => Code::NotFound,
-        Kind::Conflict | Kind::KeyReused | Kind::Changed => Code::FailedPrecondition,
+        Kind::Conflict | Kind::Gone | Kind::KeyReused | Kind::Changed => Code::FailedPrecondition,
         Kind::RateLimited => Code::ResourceExhausted,
         Kind::Overloaded
         | Kind::Unavailable

@@ -28,7 +28,7 @@ use axum::http::{HeaderMap, Request};
 use axum::response::Response;
 use tokio::time::sleep;
 
-use tallykeep_machine::{Purpose, Token, TokenId, token};
+use tallykeep_machine::{ObjectRef, Purpose, Token, TokenId, token};
 use tallykeep_propose::Proposer;
 use tallykeep_raft::{Leadership, Node};
 use tallykeep_runtime::deadline;
@@ -106,6 +106,22 @@ impl BoundTenant {
     }
 }
 
+/// The logs of a binding that a request may read, if it may use the binding.
+pub(crate) struct VisibleLogs {
+    /// `None` if the request needs no token.
+    bearer: Option<Arc<Bearer>>,
+    record: Arc<Record>,
+}
+
+impl VisibleLogs {
+    /// Whether the token could read this log by its name.
+    pub(crate) fn contains(&self, log: &ObjectRef) -> bool {
+        let Some(Bearer { token, .. }) = self.bearer.as_deref() else { return true };
+        let is_limited = !token.bindings.is_empty() || !token.name_prefixes.is_empty();
+        !(is_limited && self.record.is(log)) && check_name(token, log.name.as_deref()).is_ok()
+    }
+}
+
 /// What a node needs if its clients need tokens.
 #[derive(Clone, Copy, Debug)]
 pub struct Auth<'a> {
@@ -176,6 +192,19 @@ impl Guard {
         let Found::Stored(bearer) = self.find(headers)? else { return None };
         let Purpose::Join(join) = &bearer.token.purpose else { return None };
         Some((TokenId(hex::FromHex::from_hex(&bearer.id).ok()?), **join))
+    }
+
+    /// The logs that an admitted request may read now.
+    ///
+    /// # Errors
+    /// [`Kind::Unauthenticated`] if its token has been revoked or has expired since.
+    pub(crate) fn visible_logs(&self, headers: &HeaderMap) -> Result<VisibleLogs> {
+        let bearer = match self.find(headers) {
+            Some(Found::Operator(bearer) | Found::Stored(bearer)) => Some(bearer),
+            None if self.needs_tokens() => return Err(unauthenticated()),
+            None => None,
+        };
+        Ok(VisibleLogs { bearer, record: self.record.clone() })
     }
 
     fn find(&self, headers: &HeaderMap) -> Option<Found> {

@@ -1,0 +1,189 @@
+//! `POST /feed`: the entries of all logs of a binding, in the order of commit.
+//!
+//! A request reads a page as a query does. If there is nothing to send, it gives back its turn, waits until the feed
+//! grows on this node, and reads again.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::{HeaderMap, Uri};
+use axum::response::Response;
+use bytes::Bytes;
+use serde::Deserialize;
+use tokio::select;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+use tallykeep_machine::{Namespace, ObjectRef, VERSION_3};
+use tallykeep_query::feed::{self, Cursor, Feed, Sink, Start};
+use tallykeep_runtime::deadline;
+use tallykeep_types::bounds::QUERY_BYTES_MAX;
+use tallykeep_types::error::{Error, Result};
+
+use super::entries::{Room, entries_response};
+use crate::base::body::Payload;
+use crate::base::cancellable::Cancellable;
+use crate::base::client_budget::ClientBudget;
+use crate::base::error::Problem;
+use crate::base::json::{self, FeedBody};
+use crate::base::parameters::named;
+use crate::bindings::RECORD;
+use crate::bounds::FEED_PAUSE;
+use crate::context::api::Api;
+use crate::context::place::Place;
+use crate::middleware::auth::{VisibleLogs, filter_details, with_details};
+use crate::middleware::traffic::Waited;
+
+/// The action with which the admin audit log records a request for a feed.
+const OWN_ACTION: &str = "feed.post";
+
+/// `POST /feed`.
+pub(crate) async fn feed(
+    State(api): State<Arc<Api>>,
+    place: Place,
+    client_budget: ClientBudget,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Payload,
+) -> Result<Response, Problem> {
+    let [] = named(uri.query().unwrap_or_default(), [])?;
+    let mut body = body.parse(json::feed)?;
+    let namespace = place.namespace.clone();
+    place.entries(&mut body.filter)?;
+    api.proposer.require_version(VERSION_3).await?;
+    let what = filter_details(&body.filter);
+    let began = Instant::now();
+    let mut read_at = began;
+    let page = follow(&api, &namespace, &client_budget, &headers, body, &mut read_at).await;
+    let mut response = with_details(page, what);
+    response.extensions_mut().insert(Waited(read_at - began));
+    Ok(response)
+}
+
+/// Reads until there is something to send, or the wait is over. `read_at` is set to the end of each wait.
+async fn follow(
+    api: &Api,
+    namespace: &Namespace,
+    client_budget: &ClientBudget,
+    headers: &HeaderMap,
+    mut body: FeedBody,
+    read_at: &mut Instant,
+) -> Result<Response> {
+    let until = Instant::now() + body.wait;
+    loop {
+        // Each time, because a token may end while its request waits.
+        let logs = api.guard.visible_logs(headers)?;
+        let page = deadline::scope(read(api, namespace, client_budget, logs, &body));
+        let Page { items, cursor, more } = page.await?;
+        if items.is_empty() && !more && Instant::now() < until {
+            let _waiting = api.work.feeds.claim(client_budget.client, 1)?;
+            let has_grown = select! {
+                biased;
+                () = api.tail.ended() => false,
+                () = sleep_until(until) => false,
+                grown = grown(api, &cursor) => grown.map(|()| true)?,
+            };
+            *read_at = Instant::now();
+            if has_grown {
+                body.start = Start::At(cursor);
+                continue;
+            }
+        }
+        let rest = format!(r#","cursor":"{}","more":{more}"#, cursor.to_text());
+        return Ok(entries_response(items, &rest));
+    }
+}
+
+/// Completes when this node has applied an entry after `cursor`.
+async fn grown(api: &Api, cursor: &Cursor) -> Result<()> {
+    let mut progress = api.cluster.progress();
+    loop {
+        sleep(FEED_PAUSE).await;
+        progress.borrow_and_update();
+        if cursor.is_behind(api.cluster.state()).map_err(Error::unreadable)? {
+            return Ok(());
+        }
+        progress.changed().await.map_err(|_| Error::unavailable("this node is stopping"))?;
+    }
+}
+
+/// A page of the feed.
+struct Page {
+    /// `{"log":…,"entry":…}` for each entry.
+    items: Vec<Bytes>,
+    cursor: Cursor,
+    /// Whether the page ends before the feed does.
+    more: bool,
+}
+
+async fn read(
+    api: &Api,
+    namespace: &Namespace,
+    ClientBudget { client, memory }: &ClientBudget,
+    logs: VisibleLogs,
+    body: &FeedBody,
+) -> Result<Page> {
+    let turn = api.work.queries.turn(*client).await?;
+    let (node, FeedBody { filter, limit, start, .. }) = (api.cluster.clone(), body.clone());
+    let (namespace, room) = (namespace.clone(), Room::new(memory.clone()));
+    let mut sink = Items { namespace, logs, limit, room, items: Vec::new(), bytes: 0 };
+    let work = |is_gone: CancellationToken| async move {
+        let snapshot = Cancellable::new(node.reads().snapshot().await?, is_gone);
+        let incarnation = node.identity().incarnation().map_or(0, u128::from).to_be_bytes();
+        let feed = Feed { namespace: sink.namespace.id(), incarnation };
+        let read = spawn_blocking(move || {
+            let cursor = feed::page(&snapshot, feed, start, &filter, &mut sink)?;
+            let more = cursor.is_behind(&snapshot).map_err(Error::unreadable)?;
+            match sink.room.refusal.filter(|_| sink.items.is_empty()) {
+                Some(refusal) => Err(refusal),
+                None => Ok(Page { items: sink.items, cursor, more }),
+            }
+        });
+        read.await.map_err(|error| Error::internal(format!("cannot read the feed: {error}")))?
+    };
+    turn.run(work).await
+}
+
+/// Collects the items of a page, within its bounds.
+struct Items {
+    namespace: Namespace,
+    logs: VisibleLogs,
+    limit: usize,
+    room: Room,
+    items: Vec<Bytes>,
+    /// The size of `items`.
+    bytes: usize,
+}
+
+impl Sink for Items {
+    fn wants(&self, log: &ObjectRef) -> bool {
+        self.logs.contains(log)
+    }
+
+    fn take(&mut self, log: &ObjectRef, text: Bytes) -> bool {
+        // With `auth.record_reads`, each page would otherwise cause the next one, for ever.
+        if log.name.as_deref() == Some(RECORD) && records_a_feed_request(&text) {
+            return true;
+        }
+        let name = log.name.clone().unwrap_or_else(|| self.namespace.hex(log.id));
+        let name = serde_json::to_vec(&name).expect("a string serializes to JSON");
+        let item = [&br#"{"log":"#[..], &name, br#","entry":"#, &text, b"}"].concat();
+        let bytes = self.bytes + item.len();
+        if self.items.len() == self.limit || bytes > QUERY_BYTES_MAX || !self.room.is_for(bytes) {
+            return false;
+        }
+        self.bytes = bytes;
+        self.items.push(item.into());
+        true
+    }
+}
+
+/// Whether an entry of the admin audit log is about a request for a feed.
+fn records_a_feed_request(text: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    struct Recorded<'a> {
+        action: &'a str,
+    }
+    serde_json::from_slice(text).is_ok_and(|Recorded { action }| action == OWN_ACTION)
+}

@@ -1,0 +1,258 @@
+//! Reads a [feed](tallykeep_machine::feed): first the entries from before the log had version 3, log by log, and then
+//! the extents.
+//!
+//! A cursor is a position in the replicated state. So it means the same on every node, and with every filter.
+
+use std::collections::VecDeque;
+use std::io;
+use std::ops::Range;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use tallykeep_machine::feed::{Expiries, Extent, Position, Tip, extent_from};
+use tallykeep_machine::{
+    NamespaceId, ObjectRecord, ObjectRef, ObjectState, Shard, Table, View, keys, ledger, read,
+};
+use tallykeep_types::bounds::{CURSOR_CHARS_MAX, READ_ROWS_FIRST};
+use tallykeep_types::codec::{self, Format};
+use tallykeep_types::error::{Error, Kind, Result};
+
+use super::reader::{Match, Reader};
+use super::{Filter, Snapshot, inconsistent, opaque, opened};
+use crate::bounds::{FEED_EXTENTS_MAX, QUERY_ROWS_MAX};
+
+/// Identifies a feed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Feed {
+    /// The namespace of its logs.
+    pub namespace: NamespaceId,
+    /// The cluster's incarnation. After a restore, the same offsets are given to other entries.
+    pub incarnation: [u8; 16],
+}
+
+/// Where a reader continues.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cursor {
+    feed: Feed,
+    /// All entries before it were read, or had expired before the reader began.
+    position: Position,
+    /// [`Expiries::count`] when the cursor was made.
+    expiries: u64,
+}
+
+tallykeep_types::records! { Cursor = Format::new("a cursor of a feed"); }
+
+/// Where a page begins.
+#[derive(Clone, Copy, Debug)]
+pub enum Start {
+    /// At the oldest entry that has not expired.
+    Oldest,
+    /// After the newest entry.
+    Now,
+    /// Where an earlier page has ended.
+    At(Cursor),
+}
+
+/// Receives the entries of a page.
+pub trait Sink {
+    /// Whether the entries of this log are to be read.
+    fn wants(&self, log: &ObjectRef) -> bool;
+
+    /// Takes an entry's JSON object. Returns false if the page ends before it.
+    fn take(&mut self, log: &ObjectRef, text: Bytes) -> bool;
+}
+
+impl Cursor {
+    /// Parses a cursor that a page has returned.
+    ///
+    /// # Errors
+    /// `bad_cursor`.
+    pub fn parse(text: &str) -> Result<Self> {
+        opaque::from_text(text, CURSOR_CHARS_MAX).ok_or_else(invalid)
+    }
+
+    /// The cursor's text: hexadecimal digits.
+    pub fn to_text(&self) -> String {
+        opaque::to_text(self)
+    }
+
+    /// Whether the feed goes on after the cursor. This reads one row.
+    ///
+    /// # Errors
+    /// If the view cannot be read or is damaged.
+    pub fn is_behind(&self, view: &dyn View) -> io::Result<bool> {
+        Ok(self.position < end(Tip::load(view, self.feed.namespace)?))
+    }
+
+    /// Checks that a reader of `feed`, which ends at `end`, misses no entry if it continues here.
+    fn check(&self, feed: Feed, end: Position, expiries: &Expiries) -> Result<()> {
+        if self.feed.namespace != feed.namespace {
+            return Err(Error::invalid("bad_cursor", "the cursor belongs to another binding"));
+        }
+        if self.feed.incarnation != feed.incarnation {
+            let message = "the cursor belongs to another cluster, or is from before a restore or a recovery: start \
+                           again without it";
+            return Err(Error::new(Kind::Gone, "foreign_cursor", message));
+        }
+        if self.position > end || self.expiries > expiries.count() {
+            return Err(invalid());
+        }
+        if expiries.furthest_since(self.expiries) >= Some(self.position) {
+            let message = "entries after the cursor have expired before they were read: start again without it";
+            return Err(Error::new(Kind::Gone, "cursor_expired", message));
+        }
+        Ok(())
+    }
+}
+
+fn invalid() -> Error {
+    Error::invalid("bad_cursor", "invalid cursor: use one that the feed returned")
+}
+
+/// The position of the next entry that will be committed.
+fn end(tip: Option<Tip>) -> Position {
+    Position::Offset(tip.map_or(0, |tip| tip.last.next_offset()))
+}
+
+/// Passes the entries from `start` on that match `filter`, whose order must be ascending, to `sink`. Stops early after
+/// [`QUERY_ROWS_MAX`] rows or [`FEED_EXTENTS_MAX`] extents. Returns where to continue.
+///
+/// # Errors
+/// `bad_cursor`, `foreign_cursor`, `cursor_expired`; `internal` if the store cannot be read or is inconsistent.
+pub fn page(
+    snapshot: &dyn Snapshot,
+    feed: Feed,
+    start: Start,
+    filter: &Filter,
+    sink: &mut dyn Sink,
+) -> Result<Cursor> {
+    let namespace = feed.namespace;
+    let tip = Tip::load(snapshot, namespace).map_err(Error::unreadable)?;
+    let expiries = Expiries::load(snapshot, namespace).map_err(Error::unreadable)?;
+    let position = match start {
+        Start::Oldest => Position::Legacy { shard: 0, sequence: 0 },
+        Start::Now => end(tip),
+        Start::At(cursor) => cursor.check(feed, end(tip), &expiries).map(|()| cursor.position)?,
+    };
+    let ahead = VecDeque::new();
+    let mut walk = Walk { snapshot, namespace, tip, filter, sink, ahead, looked_at: 0 };
+    let position = walk.read_from(position).map_err(Error::unreadable)?;
+    Ok(Cursor { feed, position, expiries: expiries.count() })
+}
+
+/// The state of reading one page.
+struct Walk<'a> {
+    snapshot: &'a dyn Snapshot,
+    namespace: NamespaceId,
+    tip: Option<Tip>,
+    filter: &'a Filter,
+    sink: &'a mut dyn Sink,
+    /// The next extents.
+    ahead: VecDeque<Extent>,
+    /// The number of entry and index rows that were read.
+    looked_at: usize,
+}
+
+impl Walk<'_> {
+    /// Returns the position after everything that was read.
+    fn read_from(&mut self, mut position: Position) -> io::Result<Position> {
+        for _ in 0..FEED_EXTENTS_MAX {
+            if position == end(self.tip) || self.looked_at >= QUERY_ROWS_MAX {
+                break;
+            }
+            let is_cut;
+            (position, is_cut) = match position {
+                Position::Legacy { shard, sequence } => self.read_legacy(shard, sequence)?,
+                Position::Offset(offset) => self.read_extent(offset)?,
+            };
+            if is_cut {
+                break;
+            }
+        }
+        Ok(position)
+    }
+
+    /// Reads the entries without an offset of the next log. Returns the position after them, and whether the page ends.
+    fn read_legacy(&mut self, shard: u64, sequence: u64) -> io::Result<(Position, bool)> {
+        let from = keys::entry(shard, sequence).max(keys::entries(ledger::NUMBER).1);
+        let to = keys::entry(self.tip.map_or(u64::MAX, |tip| tip.legacy_shards + 1), 0);
+        let next =
+            if from < to { self.snapshot.scan(Table::Entry, &from, &to, 1)? } else { vec![] };
+        let Some((key, _)) = next.first() else { return Ok((Position::Offset(0), false)) };
+        let (shard, first) =
+            keys::split_entry(key).ok_or_else(|| inconsistent("invalid entry key"))?;
+        let log = opened(self.snapshot, [shard].into_iter())?.pop().map(|opened| opened.object);
+        if let Some(log) = log.filter(|log| log.namespace == self.namespace) {
+            let extent = extent_from(self.snapshot, self.tip, shard, first)?;
+            let until = extent.map_or(u64::MAX, |extent| extent.sequence);
+            if let Some(sequence) = self.read_log(log, shard, first..until)? {
+                return Ok((Position::Legacy { shard, sequence }, true));
+            }
+        }
+        Ok((Position::Legacy { shard: shard + 1, sequence: 0 }, false))
+    }
+
+    /// Reads the next extent. Returns the position after what was read, and whether the page ends.
+    fn read_extent(&mut self, offset: u64) -> io::Result<(Position, bool)> {
+        let last = self.tip.map(|tip| tip.last);
+        if self.ahead.is_empty() && last.is_some_and(|last| offset < last.offset) {
+            let key = |offset| keys::extent_by_offset(self.namespace, offset);
+            let (from, to) = (key(offset + 1), key(u64::MAX));
+            let rows = self.snapshot.scan(Table::Index, &from, &to, READ_ROWS_FIRST)?;
+            self.ahead =
+                rows.iter().map(|(_, value)| codec::decode(value)).collect::<io::Result<_>>()?;
+        }
+        let Some(extent) = self.ahead.pop_front().or(last) else {
+            return Ok((end(None), true));
+        };
+        let log = ObjectRef { namespace: self.namespace, id: extent.object, name: None };
+        let first = extent.sequence + offset.saturating_sub(extent.offset);
+        let cut = self.read_log(log, extent.shard, first..extent.next_sequence())?;
+        let read = cut.map_or(extent.entries, |sequence| sequence - extent.sequence);
+        Ok((Position::Offset(extent.offset + read), cut.is_some()))
+    }
+
+    /// Reads the entries with these sequence numbers. If the page ends before that, returns where.
+    fn read_log(
+        &mut self,
+        log: ObjectRef,
+        number: u64,
+        sequences: Range<u64>,
+    ) -> io::Result<Option<u64>> {
+        if sequences.is_empty() {
+            return Ok(None);
+        }
+        let (log, shard) = self.find(log, number)?;
+        if !self.sink.wants(&log) {
+            return Ok(None);
+        }
+        let mut reader = Reader::new(self.snapshot, &shard, self.filter)?;
+        reader.narrow(&sequences);
+        loop {
+            let matches =
+                reader.next(self.snapshot, self.filter, usize::MAX, &mut self.looked_at)?;
+            let Some(matches) = matches else { return Ok(None) };
+            for Match { sequence, text, .. } in matches {
+                if !self.sink.take(&log, text) {
+                    return Ok(Some(sequence));
+                }
+            }
+            if self.looked_at >= QUERY_ROWS_MAX {
+                return Ok(Some(reader.boundary().clamp(sequences.start, sequences.end)));
+            }
+        }
+    }
+
+    /// The log with its name, and its shard, which must have this number.
+    fn find(&self, log: ObjectRef, number: u64) -> io::Result<(ObjectRef, Shard)> {
+        match read(self.snapshot, Table::Object, &keys::object(&log))? {
+            Some(ObjectRecord { name, state: ObjectState::Shard(shard), .. })
+                if shard.number == number =>
+            {
+                Ok((ObjectRef { name, ..log }, shard))
+            }
+            _ => Err(inconsistent(format!("the feed refers to shard {number}, which is missing"))),
+        }
+    }
+}
