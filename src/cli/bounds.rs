@@ -25,6 +25,10 @@ pub const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 pub const COMMAND_KEY_MARGIN: Duration = Duration::from_secs(600);
 /// Entries that `tallykeep query` requests at once.
 pub const COMMAND_PAGE_ENTRIES: u64 = 1000;
+/// How long a request of `tallykeep query --follow` waits for entries: less than the client waits before it asks another node.
+pub const FOLLOW_WAIT_MAX: Duration = Duration::from_secs(5);
+/// How long that command pauses after no node has answered.
+pub const FOLLOW_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Width of a table's cell in the terminal. Longer ones are cut.
 pub const COMMAND_CELL_COLUMNS: usize = 60;
 /// A line that `tallykeep log --batch` reads. If it is too long for a request, its largest members are cut.

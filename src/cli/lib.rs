@@ -13,6 +13,7 @@ mod error;
 pub mod exit;
 mod export;
 mod filters;
+mod follow;
 mod hold;
 mod holdings;
 mod import;

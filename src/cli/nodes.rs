@@ -167,7 +167,7 @@ fn endpoint(text: &str) -> Result<Url, String> {
 pub struct Nodes {
     /// How long to wait for an answer; nodes are tried one after the other.
     #[arg(long, value_name = "TIME", default_value = "20s", value_parser = timeout)]
-    timeout: Duration,
+    pub(super) timeout: Duration,
     #[command(flatten)]
     pub(super) endpoints: Endpoints,
 }

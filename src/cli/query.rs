@@ -5,11 +5,12 @@ use std::process::ExitCode;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use tallykeep_api::Page;
+use tallykeep_api::{FeedItem, Page};
 use tallykeep_client::{Query, Request};
 use tallykeep_types::bounds::QUERY_LIMIT_DEFAULT;
 
 use super::filters::Filters;
+use super::follow::{self, Following};
 use super::nodes::Nodes;
 use super::target::Target;
 use super::terminal::{self, Table, cut, plain};
@@ -48,6 +49,8 @@ pub struct Args {
     /// Which entries.
     #[command(flatten)]
     filters: Filters,
+    #[command(flatten)]
+    following: Following,
 }
 
 /// Prints the entries page by page. Also succeeds if nobody reads them any more.
@@ -55,8 +58,12 @@ pub struct Args {
 /// # Errors
 /// If the cluster rejects the query, no node answers in time, or the output cannot be written.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
-    let client = args.nodes.client()?;
     let mut printer = if args.json { Printer::Lines } else { Printer::table(args.wide) };
+    if args.following.follow {
+        let (binding, filter) = (args.target.binding.as_deref(), args.filters.filter());
+        return follow::run(args.following, &args.nodes, binding, filter, printer).await;
+    }
+    let client = args.nodes.client()?;
     let mut left = if args.all { u64::MAX } else { args.limit };
     let mut query = Query { filter: args.filters.filter(), limit: None, cursor: args.cursor };
     let mut archived_ms = None;
@@ -91,7 +98,7 @@ pub(super) fn note_archived(until_ms: Option<u64>) {
 }
 
 /// How entries are printed.
-enum Printer {
+pub(super) enum Printer {
     /// As they came.
     Lines,
     Table {
@@ -108,6 +115,19 @@ impl Printer {
         let head = ["TIME", "ID", "TYPE", "ACTION", "USER", "IP", "DETAILS"];
         let cell = if wide { usize::MAX } else { COMMAND_CELL_COLUMNS };
         Self::Table { table: Table::new(), head: Some(head), cell }
+    }
+
+    /// Formats the next page of a feed.
+    pub(super) fn feed(&mut self, items: &[FeedItem]) -> String {
+        match self {
+            Self::Lines => {
+                let line = |item| serde_json::to_string(item).expect("an item serializes to JSON");
+                items.iter().map(|item| line(item) + "\n").collect()
+            }
+            Self::Table { .. } => {
+                self.page(&items.iter().map(|item| item.entry.clone()).collect::<Vec<_>>())
+            }
+        }
     }
 
     /// Formats the next page.

@@ -7,7 +7,7 @@ use tallykeep_client::Request;
 pub struct Target {
     /// The binding of the object in `--object` or `--object-id`.
     #[arg(long, value_name = "BINDING", value_parser = segment, requires = "which object")]
-    binding: Option<String>,
+    pub(super) binding: Option<String>,
     /// Use the object with this name, such as `wix:user-123` or `2024-01-15`.
     #[arg(
         long,
