@@ -15,6 +15,7 @@ mod crash_points;
 mod damage;
 mod evidence;
 mod faults;
+mod feed;
 mod folders;
 mod formats;
 mod greedy;

@@ -135,12 +135,15 @@ impl Node {
     }
 
     pub(super) fn signal(&self, name: &str) {
-        let pid = self.process().to_string();
-        // The shell's own `kill`, because not every machine has it as a program.
-        let script = "kill -s \"$1\" \"$2\"";
-        let sent = Command::new("sh").args(["-c", script, "sh", name, &pid]).status();
-        assert!(sent.expect("a shell").success(), "SIG{name} was not sent");
+        signal(self.process(), name);
     }
+}
+
+fn signal(process: u32, name: &str) {
+    // The shell's own `kill`, because not every machine has it as a program.
+    let script = "kill -s \"$1\" \"$2\"";
+    let sent = Command::new("sh").args(["-c", script, "sh", name, &process.to_string()]).status();
+    assert!(sent.expect("a shell").success(), "SIG{name} was not sent");
 }
 
 fn tallykeep() -> Command {
@@ -222,6 +225,16 @@ impl Exit {
     /// The folder in which it runs.
     pub fn dir(&self) -> &Path {
         self.dir.path()
+    }
+
+    /// Sends a signal, such as `TERM`.
+    pub fn signal(&self, name: &str) {
+        signal(self.child.id(), name);
+    }
+
+    /// Its standard output so far.
+    pub fn stdout(&self) -> String {
+        self.read("stdout")
     }
 
     /// Its standard error so far.
