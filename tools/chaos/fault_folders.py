@@ -194,6 +194,7 @@ class NewAddresses(NewAddress):
 class OldCluster(Fault):
     name = "old-cluster"
     what = "one node goes on alone, two new ones join it, and one of the old ones comes back"
+    recovers = True
     lasts_s = (0.5, 2.0)
 
     async def inject(self):

@@ -31,6 +31,8 @@ class Fault:
     needs = ()
     # Whether no request may fail.
     is_graceful = False
+    # Whether the cluster is recovered, and so refuses the earlier cursors of its feed.
+    recovers = False
     # The nodes that have to take writes from the end of `inject` until `heal`: a majority is healthy and connected.
     healthy = ()
 

@@ -9,6 +9,7 @@ import random
 import time
 
 import auditlog
+import feed
 import limiter
 import liveness
 from auditlog import Entry
@@ -99,14 +100,19 @@ class Rounds:
         self.say(f"round {number}: {fault_type.name}")
         said = {node: self.cluster.log_bytes(node) for node in NODES}
         fault = fault_type(context)
+        is_over = asyncio.Event()
+        reader = asyncio.create_task(feed.follow(self.network, name, is_over, fault.recovers))
         try:
             calls, limiters = await self._play(fault, result)
             _count(calls, result)
-            await self._judge(fault, calls, limiters, result)
+            is_over.set()
+            await self._judge(fault, calls, limiters, await reader, result)
         except Failure as failure:
             result.failures.append(str(failure))
             self.say(f"  FAILED: {failure}")
             await self._start_over()
+        finally:
+            reader.cancel()
         self._look_at_logs(said, result)
         await fault.restore()
         for node in NODES:
@@ -191,7 +197,7 @@ class Rounds:
                     self.cluster.start(node)
         raise Failure("the nodes do not return, whatever is done")
 
-    async def _judge(self, fault, calls, limiters, result):
+    async def _judge(self, fault, calls, limiters, fed, result):
         result.violations += await self.cluster.differences()
         exports = {}
         for node in NODES:
@@ -201,6 +207,7 @@ class Rounds:
                 result.entries = len(exports[node])
                 result.log_hash = hashlib.sha256(text).hexdigest()
         result.violations += auditlog.violations(calls, exports, fault.is_graceful)
+        result.violations += feed.violations(fed, exports[NODES[0]])
         histories = {identifier: [] for identifier in limiters}
         for call in calls:
             if call.kind in ("check", "reset"):
