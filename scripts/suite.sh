@@ -33,7 +33,7 @@ need() {
 }
 
 suite=${1:-}
-[[ $suite =~ ^(js|python|flood|conformance|ui|chaos|evidence|openapi|generated|litellm|proxies|monitoring|helm|install)$ ]] ||
+[[ $suite =~ ^(js|python|flood|conformance|ui|chaos|evidence|openapi|generated|litellm|proxies|shipper|monitoring|helm|install)$ ]] ||
   fail "usage: scripts/suite.sh NAME [ARGUMENT...]. CONTRIBUTING.md lists the names"
 shift
 [ "$suite" = monitoring ] || need_program test
@@ -84,6 +84,12 @@ case $suite in
   proxies)
     NGINX=$(debian_program nginx usr/sbin/nginx) || not_checked "nginx and Traefik: install nginx"
     NGINX=$NGINX pytest_in proxies "$@"
+    ;;
+  shipper)
+    debian_unpack rsyslog rsyslog libestr0 libfastjson4 || { not_checked "the recipe for rsyslog: the test needs Debian" && exit; }
+    libraries=$(echo "$tools"/rsyslog/usr/lib/*-linux-gnu)
+    RSYSLOGD=$tools/rsyslog/usr/sbin/rsyslogd RSYSLOG_MODDIR=$libraries/rsyslog/ \
+      LD_LIBRARY_PATH=$libraries${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH} pytest_in shipper "$@"
     ;;
   monitoring)
     promtool=$(debian_program prometheus usr/bin/promtool) || { not_checked "alert rules: install promtool" && exit; }
