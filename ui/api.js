@@ -4,6 +4,10 @@ import { parseExact } from "./exact.js";
 import * as token from "./token.js";
 
 const TIMEOUT_MS = 15_000;
+/** How many pages of a list are read without a click. */
+const PAGES_MAX = 50;
+/** The bindings that the root's routes use, if there are any of these names. */
+const AT_ROOT = ["RATE_LIMITER", "AUDIT_LOGGER"];
 
 /** An error that a node reports (RFC 9457). Its status is 0 if the node does not answer. */
 export class Problem extends Error {
@@ -75,6 +79,25 @@ export async function postJson(path, body, options) {
 export async function nextPage(rows, cursor, read) {
   const page = await read(cursor);
   return page.cursor && page[rows].length === 0 ? nextPage(rows, page.cursor, read) : page;
+}
+
+/** Like `nextPage`, but joins pages until they have `least` rows. It may stop earlier, with a cursor. */
+export async function readPages(rows, cursor, read, least = 100) {
+  const all = [];
+  for (let pages = 0; pages < PAGES_MAX && all.length < least; pages += 1) {
+    const page = await read(cursor);
+    all.push(...page[rows]);
+    cursor = page.cursor;
+    if (!cursor) break;
+  }
+  return { [rows]: all, cursor };
+}
+
+/** The names of the bindings of a class. The one that the root's routes use is first. */
+export async function bindingNames(class_, signal) {
+  const { bindings } = await getJson("admin/bindings", { signal });
+  const names = bindings.filter((one) => one.class === class_).map(({ name }) => name);
+  return names.sort((one, other) => AT_ROOT.includes(other) - AT_ROOT.includes(one));
 }
 
 /** Names as a part of a path. Browsers drop the names `.` and `..`, even if they are percent-encoded. */

@@ -8,15 +8,17 @@ import { link, parse } from "./router.js";
 import * as token from "./token.js";
 import * as audit from "./views/audit.js";
 import * as cluster from "./views/cluster.js";
+import * as identifier from "./views/identifier.js";
 import * as limiters from "./views/limiters.js";
 import * as objects from "./views/objects.js";
 import * as policies from "./views/policies.js";
+import * as quotas from "./views/quotas.js";
 import * as storage from "./views/storage.js";
 import * as tail from "./views/tail.js";
 import * as traffic from "./views/traffic.js";
 import * as watch from "./watch.js";
 
-const VIEWS = { cluster, traffic, tail, storage, objects, audit, limiters, policies };
+const VIEWS = { cluster, traffic, tail, storage, objects, audit, limiters, policies, identifier, quotas };
 const FIRST = "cluster";
 
 const main = document.getElementById("main");

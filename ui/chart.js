@@ -1,4 +1,4 @@
-/** Line charts over time, drawn by uPlot. Their newest values are shown above them as text. */
+/** Charts of lines or bars over time, drawn by uPlot. Their newest values are shown above them as text. */
 
 import { h } from "./dom.js";
 import { timeOfDay } from "./format.js";
@@ -8,6 +8,7 @@ const HEIGHT_PX = 190;
 const RANGE_MIN_S = 60;
 const TIME_STEPS_S = [10, 30, 60, 120, 300, 600, 900];
 const BINARY_STEPS = Array.from({ length: 50 }, (_, power) => 2 ** power);
+const BAR_STEPS = [1, 2, 3, 4, 6, 12, 24, 48, 96, 240, 480];
 const AXIS_FONT = "12px system-ui, sans-serif";
 
 export class Chart {
@@ -16,6 +17,9 @@ export class Chart {
   #format;
   #least;
   #isBinary;
+  #barLabel;
+  #labels = [];
+  #label = h("li", { class: "muted" });
   #drawn;
   #stage = h("div", { class: "stage" });
   #legend;
@@ -27,13 +31,16 @@ export class Chart {
   /**
    * Each line is `{ label, value(point) }`. `format` formats a value, and `note` describes the chart. The value axis
    * reaches at least to `least`. Its steps are powers of two if `isBinary`, for bytes.
+   *
+   * With `barLabel(point)`, the points stand side by side under these labels, and the first line is drawn as bars.
    */
-  constructor({ title, note, format, lines, least = 1, isBinary = false }) {
+  constructor({ title, note, format, lines, least = 1, isBinary = false, barLabel }) {
     this.#title = title;
     this.#lines = lines;
     this.#format = format;
     this.#least = least;
     this.#isBinary = isBinary;
+    this.#barLabel = barLabel;
     this.#legend = lines.map(({ label }, place) => {
       const value = h("span", { class: "figure" });
       const item = h(
@@ -53,6 +60,7 @@ export class Chart {
       h(
         "ul",
         { class: "legend" },
+        barLabel && this.#label,
         this.#legend.map(({ item }) => item),
       ),
       this.#stage,
@@ -61,10 +69,11 @@ export class Chart {
     document.addEventListener("theme", this.#redraw);
   }
 
-  /** Draws the points of a recording, and shows its last `rangeS` seconds. */
+  /** Draws the points of a recording, and shows its last `rangeS` seconds. Bars are all shown. */
   update(points, rangeS) {
     this.#rangeS = rangeS;
-    const times = points.map(({ atMs }) => atMs / 1000);
+    if (this.#barLabel) this.#labels = points.map(this.#barLabel);
+    const times = points.map(({ atMs }, place) => (this.#barLabel ? place : atMs / 1000));
     const columns = this.#lines.map(({ value }) => points.map((point) => value(point) ?? null));
     this.#data = [times, ...columns];
     if (this.#drawn) this.#drawn.setData(this.#data);
@@ -79,6 +88,7 @@ export class Chart {
   }
 
   #tell(place) {
+    this.#label.textContent = this.#labels[place];
     this.#legend.forEach(({ value }, line) => {
       const text = this.#format(this.#data?.[line + 1]?.[place] ?? undefined);
       if (value.textContent !== text) value.textContent = text;
@@ -96,6 +106,23 @@ export class Chart {
     const width = this.#stage.clientWidth;
     if (this.#drawn && width) this.#drawn.setSize({ width, height: HEIGHT_PX });
     else if (this.#data) this.#draw();
+  }
+
+  #asBars({ scales, axes: [places, values], series: [, bars, ...lines] }) {
+    const { paths } = window.uPlot;
+    scales.x = { time: false, range: () => [-0.5, this.#labels.length - 0.5] };
+    Object.assign(places, {
+      size: 38,
+      space: 90,
+      incrs: BAR_STEPS,
+      grid: { show: false },
+      // In two lines, so that the first and the last label fit on a phone.
+      values: (_plot, shown) => shown.map((place) => this.#labels[place]?.replace(/(?<=[a-z]),? /, "\n")),
+    });
+    // Bars are counts, so their axis has no fractions.
+    values.incrs = Array.from({ length: 16 }, (_, power) => [1, 2, 5].map((step) => step * 10 ** power)).flat();
+    Object.assign(bars, { paths: paths.bars({ size: [0.8, 64] }), fill: bars.stroke, width: 0 });
+    for (const line of lines) line.points = { show: true, size: 6, fill: line.stroke };
   }
 
   #draw() {
@@ -149,6 +176,7 @@ export class Chart {
         setCursor: [(plot) => this.#tell(plot.cursor.idx ?? this.#data[0].length - 1)],
       },
     };
+    if (this.#barLabel) this.#asBars(options);
     this.#drawn = new window.uPlot(options, this.#data, this.#stage);
     this.#drawn.root.setAttribute("role", "img");
     this.#drawn.root.setAttribute("aria-label", `${this.#title}, drawn over time; the newest values are beside it`);

@@ -84,6 +84,24 @@ export function timeOfDayMs(ms) {
   return `${timeOfDay(ms)}.${String(ms % 1000).padStart(3, "0")}`;
 }
 
+/**
+ * The start of an interval, as exactly as its length needs it: `27 Nov, 05:00`. Times of day are the reader's. The date
+ * of a day or a longer interval is that of `timeZone`, in which it begins at midnight.
+ */
+export function dateLabel(ms, lengthMs, timeZone = "UTC") {
+  if (lengthMs < 900_000) return timeOfDay(ms, lengthMs < 60_000);
+  // A day can have 23 hours.
+  const more = lengthMs < 23 * 3_600_000 ? { hour: "2-digit", minute: "2-digit" } : { year: "numeric", timeZone };
+  return new Date(ms).toLocaleString("en-GB", { day: "numeric", month: "short", ...more });
+}
+
+/** How much of `most` is used, as a bar and in percent. It shows 100% only if nothing is left. */
+export function share(used, most) {
+  const percent = most > 0 ? Math.floor((100 * used) / most) : 100;
+  const bar = h("meter", { min: 0, max: 100, value: percent, "aria-hidden": "true" });
+  return h("span", { class: "share" }, bar, `${count(percent)}%`);
+}
+
 /** Makes a sentence of a text of the API, which begins with a small letter and has no full stop. */
 export function sentence(text) {
   const end = text === "" || /[.…!?]$/.test(text) ? "" : ".";

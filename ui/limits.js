@@ -1,7 +1,8 @@
-/** Limits as the command line writes them: `[NAME=]REQUESTS/WINDOW[,ALGORITHM][,burst=N]`, separated by spaces. */
+/** Limits as the command line writes them: `[NAME=]REQUESTS/WINDOW[,ALGORITHM][,OPTION…]`, separated by spaces. */
 
 const ALGORITHMS = ["fixed-window", "sliding-window", "token-bucket", "concurrency"];
-const PERIODS = ["day", "month"];
+const PERIODS = ["day", "week", "month"];
+const OPTIONS = ["burst=N", "timezone=ZONE", "anchor=DAY", "metered", "alert=N%", ...ALGORITHMS];
 /** The units that windows are shown in, with their lengths in ms. */
 const UNITS = { day: 86_400_000, h: 3_600_000, m: 60_000, s: 1_000, ms: 1 };
 /** All units that are understood. The command line shows long windows in months and years of average length. */
@@ -24,6 +25,11 @@ export function formatLimits(limits) {
   return limits.map(formatLimit).join(" ") || "unlimited";
 }
 
+/** A policy or an exception. */
+export function formatRule({ limits = [], blocked, shadow }) {
+  return (blocked ? "blocked" : formatLimits(limits)) + (shadow ? " (shadow)" : "");
+}
+
 function parseLimit(text) {
   const [rate, ...options] = text.split(",");
   const [, name, requests, window] = /^(?:([^=]+)=)?(\d+)(?:\/(.+))?$/.exec(rate) ?? [];
@@ -33,23 +39,31 @@ function parseLimit(text) {
   const limit = { name, requests: Number(requests) };
   if (PERIODS.includes(window)) limit.period = window;
   else if (window) limit.windowMs = parseSpan(window);
+  const alerts = [];
   for (const option of options) {
     const [key, value] = option.split("=");
     if (key === "burst" && /^\d+$/.test(value)) limit.burst = Number(value);
     else if (key === "timezone" && value) limit.timeZone = value;
+    else if (key === "anchor" && /^\d+$/.test(value)) limit.anchorDay = Number(value);
+    else if (key === "alert" && /^\d+%$/.test(value)) alerts.push(Number.parseInt(value, 10));
+    else if (option === "metered") limit.metered = true;
     else if (ALGORITHMS.includes(option)) limit.algorithm = option;
-    else throw new Error(`${option || text}: expected burst=N, timezone=ZONE, or one of ${ALGORITHMS.join(", ")}`);
+    else throw new Error(`${option || text}: expected one of ${OPTIONS.join(", ")}`);
   }
-  return limit;
+  return alerts.length > 0 ? { ...limit, alertPercents: alerts } : limit;
 }
 
-function formatLimit({ name, requests, windowMs, period, timeZone, algorithm, burst }) {
+function formatLimit(limit) {
+  const { name, requests, windowMs, period, timeZone, algorithm, burst, anchorDay, metered, alertPercents } = limit;
   const window = period ?? (windowMs && formatSpan(windowMs));
   const parts = [
     `${name === null ? "" : `${name}=`}${requests}${window ? `/${window}` : ""}`,
     algorithm !== ALGORITHMS[0] && algorithm,
     timeZone && `timezone=${timeZone}`,
     burst && `burst=${burst}`,
+    anchorDay && `anchor=${anchorDay}`,
+    metered && "metered",
+    ...(alertPercents ?? []).map((percent) => `alert=${percent}%`),
   ];
   return parts.filter(Boolean).join(",");
 }
@@ -58,7 +72,8 @@ function formatLimit({ name, requests, windowMs, period, timeZone, algorithm, bu
 function parseSpan(text) {
   const parts = /^(\d+[a-z]+)+$/.test(text) ? [...text.matchAll(/(\d+)([a-z]+)/g)] : [];
   const ms = parts.reduce((sum, [, number, unit]) => sum + number * KNOWN_UNITS[unit], 0);
-  if (!(ms > 0)) throw new Error(`${text}: expected a window such as 1500ms, 60s, 1h30m or 7days, or day or month`);
+  if (!(ms > 0))
+    throw new Error(`${text}: expected a window such as 1500ms, 60s, 1h30m or 7days, or day, week or month`);
   return ms;
 }
 

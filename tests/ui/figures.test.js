@@ -190,7 +190,7 @@ test("who is refused most is listed, and leads to the limiter", async () => {
   const row = page.locator("tbody tr", { hasText: "wix:user-7" });
   await row.waitFor();
   await picture(page, "limiters");
-  await row.locator("a").click();
+  await row.getByRole("link", { name: "wix:user-7" }).click();
   await page.getByRole("heading", { name: "Storage" }).waitFor();
   assert.deepEqual(page.faults, []);
   await page.context().close();

@@ -7,8 +7,30 @@ import { waitFor } from "../../clients/js/test/support/wait.js";
 import { barriers, openPage, overflow, picture, startBrowser } from "./support/browser.js";
 import { clusterWithData, ending } from "./support/nodes.js";
 
-const VIEWS = ["cluster", "traffic", "tail", "storage", "objects", "audit", "limiters", "policies"];
-const TITLES = ["Cluster", "Traffic", "Tail", "Storage", "Objects", "Audit log", "Top limiters", "Policies"];
+const VIEWS = [
+  "cluster",
+  "traffic",
+  "tail",
+  "storage",
+  "objects",
+  "audit",
+  "limiters",
+  "policies",
+  "identifier",
+  "quotas",
+];
+const TITLES = [
+  "Cluster",
+  "Traffic",
+  "Tail",
+  "Storage",
+  "Objects",
+  "Audit log",
+  "Top limiters",
+  "Policies",
+  "Identifier",
+  "Near a quota",
+];
 
 const context = ending();
 let cluster;

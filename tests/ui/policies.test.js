@@ -56,6 +56,7 @@ test("limits are read and shown as the command line has them", async () => {
       "10,concurrency",
       "3/month m=3/day,timezone=Asia/Tokyo",
       "1/1month13h26m24s",
+      "calls=1000/month,anchor=31,metered,alert=80%,alert=100% 5/week",
     ];
     const wrong = ["", "100", "-1/60s", "=1/60s", "1/0s", "1/60", "1/60s,leaky", "1/60s,burst=x", "1/day,timezone="];
     const isRead = (text) => {
@@ -82,6 +83,7 @@ test("limits are read and shown as the command line has them", async () => {
       "10,concurrency",
       "3/month m=3/day,timezone=Asia/Tokyo",
       "1/31days",
+      "calls=1000/month,anchor=31,metered,alert=80%,alert=100% 5/week",
     ],
     wronglyRead: [],
   });
@@ -138,11 +140,12 @@ test("a policy is created, changed and deleted, and nobody overwrites what they 
 
 test("what applies to an identifier is explained, and an exception from it is set and removed", async () => {
   await put({ limits: { requests: 1, windowMs: 3_600_000 } });
-  const page = await openPage(browser, endpoint, "#/policies");
-  await page.getByLabel("Identifier").fill("user/2");
-  await press(page, "Explain");
+  const page = await openPage(browser, endpoint, "#/identifier");
+  await page.getByRole("textbox", { name: "Identifier" }).fill("user/2");
+  await press(page, "Search");
+  await page.getByRole("link", { name: "api" }).click();
   const rule = page.locator(".card");
-  await rule.filter({ hasText: /user\/2.*1\/1h.*The policy of the type applies/s }).waitFor();
+  await rule.filter({ hasText: /Admitted.*The policy of the type applies: 1\/1h/s }).waitFor();
   await waitFor("the second check is refused", async () => (await check("user/2")).status === 429);
 
   const except = async (kind, fill) => {
@@ -153,7 +156,7 @@ test("what applies to an identifier is explained, and an exception from it is se
     await waitFor("it is carried out", async () => (await dialog(page).count()) === 0);
   };
   await except("limits", () => limitsIn(dialog(page)).fill("5/1h"));
-  await rule.filter({ hasText: /5\/1h.*has an exception/s }).waitFor();
+  await rule.filter({ hasText: /has an exception.*5\/1h/s }).waitFor();
   assert.deepEqual(
     [(await check("user/2")).status, (await check("user-3")).status, (await check("user-3")).status],
     [200, 200, 429],
@@ -168,8 +171,11 @@ test("what applies to an identifier is explained, and an exception from it is se
     assert.deepEqual(await barriers(page), []);
     await picture(page, "policy-exception");
   });
-  await rule.filter({ hasText: /blocked.*Untilin \d+ days/s }).waitFor();
+  await rule.filter({ hasText: /Refused: it is blocked. The block ends in \d+ days/ }).waitFor();
   assert.equal((await check("user/2")).status, 429);
+  assert.deepEqual(await barriers(page), []);
+  await picture(page, "identifier-blocked");
+  await page.getByRole("link", { name: "Policies" }).click();
   await shown(page, "api", "RATE_LIMITER", "1/1h", "no", "1");
   await send(endpoint, "/reserve", { identifier: "user-4", type: "api" });
   await page.getByText(/Reservations that are not settled: 1\./).waitFor();
@@ -178,11 +184,13 @@ test("what applies to an identifier is explained, and an exception from it is se
   await page.setViewportSize({ width: 360, height: 740 });
   assert.equal(await overflow(page), 0);
   await picture(page, "policies-phone");
+  await page.goBack();
   for (const beneath of [/policy of its type: it has no limit/, "The policy of the type applies"]) {
     await press(rule, "Remove the exception…");
     await press(dialog(page), "Remove");
     await rule.filter({ hasText: beneath }).waitFor();
   }
+  await page.getByRole("link", { name: "Policies" }).click();
   await shown(page, "api", "RATE_LIMITER", "1/1h", "no", "0");
   assert.deepEqual(page.faults, []);
   await page.context().close();
@@ -190,7 +198,7 @@ test("what applies to an identifier is explained, and an exception from it is se
 
 test("an exception that somebody else has changed is not overwritten, and is explained anew", async () => {
   await put({ limits: { requests: 1, windowMs: 3_600_000 } });
-  const page = await openPage(browser, endpoint, "#/policies/RATE_LIMITER/api?identifier=user-5");
+  const page = await openPage(browser, endpoint, "#/identifier?identifier=user-5&type=api");
   const rule = page.locator(".card");
   await rule.filter({ hasText: "The policy of the type applies" }).waitFor();
   await put({ unlimited: true }, "user-5");
@@ -204,14 +212,14 @@ test("an exception that somebody else has changed is not overwritten, and is exp
   await press(dialog(page), "Remove");
   await rule.filter({ hasText: "7/1h" }).waitFor();
   await put({ unlimited: true }, "user-5");
-  await press(page, "Explain");
+  await press(page, "Search");
   await rule.filter({ hasText: "it has no limit" }).waitFor();
 
   // It looks the same as before, but it is another exception.
   const before = await rule.getAttribute("data-revision");
   await put({ limits: { requests: 7, windowMs: 3_600_000 } }, "user-5");
   await put({ unlimited: true }, "user-5");
-  await press(page, "Explain");
+  await press(page, "Search");
   await waitFor("it is explained anew", async () => (await rule.getAttribute("data-revision")) !== before);
   await press(rule, "Remove the exception…");
   await press(dialog(page), "Remove");

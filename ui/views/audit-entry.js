@@ -6,13 +6,14 @@ import { problemBox } from "../problem.js";
 import { prove } from "../proof.js";
 import { link } from "../router.js";
 
-const KNOWN = ["id", "timestamp", "type", "action", "userId", "ip", "details"];
+const KNOWN = ["id", "timestamp", "type", "action", "userId", "ip", "tenant", "details"];
 /** The fields that a search can filter by. */
 const FIELDS = [
   ["type", "Type"],
   ["action", "Action"],
   ["userId", "User"],
   ["ip", "IP"],
+  ["tenant", "Tenant"],
 ];
 
 /** Shows an entry in a dialog. */

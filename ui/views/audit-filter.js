@@ -16,6 +16,7 @@ const TEXTS = [
   ["action", "Action"],
   ["userId", "User"],
   ["ip", "IP"],
+  ["tenant", "Tenant"],
 ];
 
 /** The last ms of the second that the form shows, or of the day, if the address has only a date. */

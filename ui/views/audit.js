@@ -4,6 +4,7 @@ import { getExactJson, nextPage } from "../api.js";
 import { announce, fill, h } from "../dom.js";
 import { exportButton } from "./audit-export.js";
 import { filterForm, toQuery } from "./audit-filter.js";
+import { showHistogram } from "./audit-histogram.js";
 import { showEntry } from "./audit-entry.js";
 import { absolute, foreign, time } from "../format.js";
 import { poll } from "../poll.js";
@@ -74,9 +75,11 @@ export function mount(container, { query: first }) {
   const results = h("div", {});
   const more = h("button", { type: "button", onclick: () => load(true) }, "Older entries");
   const form = h("div", {});
+  const histogram = h("div", {});
   fill(
     container,
     form,
+    histogram,
     h("div", { class: "toolbar" }, follow, exporting.button, said),
     exporting.said,
     results,
@@ -95,6 +98,7 @@ export function mount(container, { query: first }) {
       isCut = false;
       more.hidden = true;
       fill(results, loadingBox());
+      showHistogram(histogram, asked, search.signal);
     }
     const { signal } = search;
     more.disabled = true;
@@ -140,6 +144,8 @@ export function mount(container, { query: first }) {
   function begin() {
     follow.setAttribute("aria-pressed", "true");
     fill(follow, "Following");
+    // It would be out of date, and counting again for each new entry costs too much.
+    histogram.hidden = true;
     const { endTime: _end, ...members } = toQuery(parameters);
     following = poll(FOLLOW_MS, async (pollSignal) => {
       const signal = AbortSignal.any([pollSignal, search.signal]);
@@ -167,8 +173,10 @@ export function mount(container, { query: first }) {
     following = undefined;
     follow.setAttribute("aria-pressed", "false");
     fill(follow, "Follow");
-    if (isCut) load();
-    else show();
+    histogram.hidden = false;
+    if (isCut) return load();
+    show();
+    showHistogram(histogram, asked, search.signal);
   }
 
   function start() {

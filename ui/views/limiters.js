@@ -14,6 +14,12 @@ export const title = "Top limiters";
 const INTERVAL_MS = 2_000;
 const LIMITERS = 20;
 
+/** The page of a limiter's identifier. The type is in the limiter's name, `type:identifier`. */
+function pageOf({ name, identifier }) {
+  const type = name?.endsWith(`:${identifier}`) ? name.slice(0, -identifier.length - 1) : undefined;
+  return link(["identifier"], { identifier, type });
+}
+
 export function mount(container) {
   let most = 1;
   const table = new Table({
@@ -24,7 +30,7 @@ export function mount(container) {
         title: "Limiter",
         cell: (row) => h("a", { href: link(["objects", row.binding, "id", row.id]) }, foreign(row.name ?? row.id)),
       },
-      { title: "Identifier", cell: (row) => foreign(row.identifier) },
+      { title: "Identifier", cell: (row) => h("a", { href: pageOf(row) }, foreign(row.identifier)) },
       { title: "Binding", kind: "code", cell: (row) => row.binding },
       { title: "Refused", kind: "number", cell: (row) => count(row.refused) },
       {

@@ -6,9 +6,7 @@ import { field, h, select } from "../dom.js";
 import { count, foreign } from "../format.js";
 import { formatLimits, parseLimits } from "../limits.js";
 
-/** The binding that `/check` uses, if there is one of this name. */
-const BINDING = "RATE_LIMITER";
-const LIMITS = "Limits, such as 100/60s day=1000/day";
+const LIMITS = "Limits, such as 100/60s calls=1000/month,anchor=31,metered,alert=80%";
 const SHADOW = [
   ["no", "no: refuse what is beyond the limits"],
   ["yes", "yes: refuse nobody, only report it"],
@@ -31,7 +29,7 @@ export function askPolicy(policy, bindings, said, done) {
   const binding = select(
     { name: "binding" },
     bindings.map((name) => [name, name]),
-    policy.binding ?? BINDING,
+    policy.binding,
   );
   const type = h("input", {
     name: "type",

@@ -1,0 +1,44 @@
+/** A table of a list that the node answers in pages. */
+
+import { readPages } from "./api.js";
+import { fill, h } from "./dom.js";
+import { emptyBox, loadingBox, problemBox } from "./problem.js";
+import { Table } from "./table.js";
+
+/**
+ * Returns an element with the first rows, and a button for more. `read(cursor)` gets `{ rows, cursor }`, `order`
+ * compares two rows, and `none` says that there are none. The other options are those of `Table`.
+ */
+export function pagedList({ read, order, none, signal, ...options }) {
+  const table = new Table(options);
+  const results = h("div", {}, loadingBox());
+  const more = h("button", { type: "button", onclick: load }, "Look further");
+  const rest = h(
+    "div",
+    { class: "actions", hidden: true },
+    more,
+    h("span", { class: "muted" }, "The list is not complete yet."),
+  );
+  let rows = [];
+  let cursor;
+
+  async function load() {
+    more.disabled = true;
+    try {
+      const found = await readPages("rows", cursor, read);
+      rows = [...rows, ...found.rows];
+      if (order) rows.sort(order);
+      cursor = found.cursor;
+      table.update(rows);
+      fill(results, rows.length ? table.element : emptyBox(cursor ? "Nothing so far." : none));
+      rest.hidden = !cursor;
+    } catch (error) {
+      if (!signal.aborted) fill(results, problemBox(error, load));
+    } finally {
+      more.disabled = false;
+    }
+  }
+
+  load();
+  return h("div", { class: "list" }, results, rest);
+}

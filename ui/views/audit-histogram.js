@@ -1,0 +1,47 @@
+/** How many of the found entries were logged when. */
+
+import { nextPage, postJson, readPages } from "../api.js";
+import { Chart } from "../chart.js";
+import { fill } from "../dom.js";
+import { count, dateLabel, span } from "../format.js";
+import { problemBox } from "../problem.js";
+
+const BARS_MAX = 100;
+const DAY_MS = 86_400_000;
+const INTERVALS_MS = [1, 10, 60, 300, 900, 3_600, 10_800, 21_600].map((seconds) => seconds * 1000);
+
+/** Fills `element` with the histogram of what `filter` finds, if that is anything. `signal` ends it. */
+export async function showHistogram(element, filter, signal) {
+  fill(element);
+  const post = (path, members) => (cursor) => postJson(path, { ...filter, ...members, cursor }, { signal });
+  const oldest = () => nextPage("entries", undefined, post("query", { order: "asc", limit: 1 }));
+  try {
+    const startTime = filter.startTime ?? (await oldest()).entries[0]?.timestamp;
+    const endTime = filter.endTime ?? Date.now();
+    if (!(startTime <= endTime)) return;
+    const leastMs = (endTime - startTime) / BARS_MAX;
+    const intervalMs = INTERVALS_MS.find((ms) => ms >= leastMs) ?? Math.ceil(leastMs / DAY_MS) * DAY_MS;
+    const { counts, cursor } = await readPages("counts", undefined, post("count", { startTime, intervalMs }), Infinity);
+    if (counts.length === 0 && !cursor) return;
+
+    const bars = new Map();
+    for (let ms = startTime - (startTime % intervalMs); ms <= endTime; ms += intervalMs) bars.set(ms, 0);
+    // An interval can be in several pages.
+    for (const one of counts) bars.set(one.time, (bars.get(one.time) ?? 0) + one.count);
+    const total = count(counts.reduce((sum, one) => sum + one.count, 0));
+    const chart = new Chart({
+      title: "Entries over time",
+      note: cursor
+        ? `Incomplete: counting has stopped at ${total}. Choose a shorter time.`
+        : `${total} in all. A bar is ${span(intervalMs)}.`,
+      format: count,
+      lines: [{ label: "entries", value: ([, entries]) => entries }],
+      barLabel: ([ms]) => dateLabel(ms, intervalMs),
+    });
+    fill(element, chart.element);
+    chart.update([...bars].sort(([one], [other]) => one - other));
+    signal.addEventListener("abort", () => chart.end());
+  } catch (error) {
+    if (!signal.aborted) fill(element, problemBox(error));
+  }
+}

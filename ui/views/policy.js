@@ -1,0 +1,63 @@
+/** One policy: its limits, who has changed it, and its exceptions. */
+
+import { getJson, withQuery } from "../api.js";
+import { facts, fill, h } from "../dom.js";
+import { NONE, foreign, time } from "../format.js";
+import { formatRule } from "../limits.js";
+import { pagedList } from "../list.js";
+import { emptyBox, loadingBox, problemBox } from "../problem.js";
+import { link } from "../router.js";
+import { pathOf } from "./policy-change.js";
+import { policyHistory } from "./policy-history.js";
+
+const PAGE_EXCEPTIONS = 100;
+
+export function mountPolicy(container, { binding, type }) {
+  const ended = new AbortController();
+  const { signal } = ended;
+  const summary = h("div", {}, loadingBox());
+  const excepted = h("div", {});
+  const back = h("p", {}, h("a", { href: link(["policies"]) }, "← all policies"));
+  fill(container, back, summary, policyHistory({ binding, type }, signal), excepted);
+
+  async function load() {
+    try {
+      const policy = await getJson(pathOf({ binding, type }), { signal });
+      const pairs = [
+        ["Type", foreign(type, 512)],
+        ["Binding", h("code", {}, binding)],
+        ["Limits", h("code", {}, foreign(formatRule(policy), 4096))],
+        ["Updated", time(policy.updatedTime)],
+      ];
+      fill(summary, facts(pairs, { class: "facts card" }));
+      fill(excepted, exceptions());
+    } catch (error) {
+      if (signal.aborted) return;
+      // A deleted policy still has its history.
+      fill(summary, error.status === 404 ? emptyBox("This type has no policy now.") : problemBox(error, load));
+    }
+  }
+
+  function exceptions() {
+    const page = (identifier) => link(["identifier"], { identifier, type });
+    return pagedList({
+      signal,
+      async read(cursor) {
+        const path = `admin/policies/${encodeURIComponent(type)}/identifiers`;
+        const found = await getJson(withQuery(path, { binding, limit: PAGE_EXCEPTIONS, cursor }), { signal });
+        return { rows: found.exceptions, cursor: found.cursor };
+      },
+      none: "No exception applies now. The list of policies also counts those that are over.",
+      caption: "Exceptions that apply now",
+      key: ({ identifier, revision }) => JSON.stringify([identifier, revision]),
+      columns: [
+        { title: "Identifier", cell: (row) => h("a", { href: page(row.identifier) }, foreign(row.identifier)) },
+        { title: "Applies", cell: (row) => h("code", {}, foreign(formatRule(row), 4096)) },
+        { title: "Ends", cell: (row) => (row.until ? time(row.until) : NONE) },
+      ],
+    });
+  }
+
+  load();
+  return { unmount: () => ended.abort() };
+}
