@@ -65,7 +65,8 @@ fn attempts(path: &str, at_ms: u64) -> Vec<(String, Value)> {
     match path {
         "/log" => bodies(&[entry("forged", "acme")]),
         "/log/batch" => bodies(&[json!({"entries": [entry("forged", "acme")]})]),
-        "/query" | "/count" | "/feed" => bodies(&filters),
+        "/query" | "/feed" => bodies(&filters),
+        "/count" => bodies(&[&filters[..], &[json!({"by": "tenant"})]].concat()),
         "/export" => queries(&["format=csv", "action=secret", "tenant=acme"]),
         "/proof" => queries(&[&format!("id=secret&timestamp={at_ms}")]),
         // These have nothing of any tenant.
@@ -137,11 +138,17 @@ async fn a_tenant_writes_and_reads_its_own_entries() {
     assert_eq!(results["results"][1]["code"], "tenant_not_allowed");
     let twice = r#"{"type":"t","action":"twice","tenant":"acme","tenant":"Acme"}"#;
     let id = acme.log(1, twice).await;
+    operator
+        .log_at(1, "/do/AUDIT_LOGGER/name/internal/log", entry("named", "acme").to_string())
+        .await;
 
     let all = ["twice", "batch", "filled", "mapped", "command", "imported"];
     assert_eq!(actions(&acme, json!({})).await, all);
     assert_eq!(actions(operator, json!({"tenant": "acme"})).await, all);
     assert_eq!(actions(&upper, json!({})).await, ["filled"]);
+    assert_eq!(acme.post(1, "/count", "{}").await.json()["total"], all.len());
+    let feed = acme.post(1, "/feed", "{}").await.json();
+    assert_eq!(feed["entries"].as_array().unwrap().len(), all.len(), "{feed}");
     let both = json!({"tenant": ["acme", "Acme"]}).to_string();
     acme.post(1, "/query", both).await.problem(403, "tenant_not_allowed");
 

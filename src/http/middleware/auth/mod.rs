@@ -28,7 +28,7 @@ use axum::http::{HeaderMap, Request};
 use axum::response::Response;
 use tokio::time::sleep;
 
-use tallykeep_machine::{ObjectRef, Purpose, Token, TokenId, token};
+use tallykeep_machine::{ObjectRef, Purpose, Token, TokenId, named_day, token};
 use tallykeep_propose::Proposer;
 use tallykeep_raft::{Leadership, Node};
 use tallykeep_runtime::deadline;
@@ -114,9 +114,12 @@ pub(crate) struct VisibleLogs {
 }
 
 impl VisibleLogs {
-    /// Whether the token could read this log by its name.
+    /// Whether the token could read this log by its name or, if it is bound to a tenant, with a query at the root.
     pub(crate) fn contains(&self, log: &ObjectRef) -> bool {
         let Some(Bearer { token, .. }) = self.bearer.as_deref() else { return true };
+        if token.tenant().is_some() {
+            return log.name.as_deref().and_then(named_day).is_some();
+        }
         let is_limited = !token.bindings.is_empty() || !token.name_prefixes.is_empty();
         !(is_limited && self.record.is(log)) && check_name(token, log.name.as_deref()).is_ok()
     }
