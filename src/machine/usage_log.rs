@@ -7,7 +7,7 @@
 use std::io;
 
 use tallykeep_tlog::Event;
-use tallykeep_tlog::usage::{Action, Period, Reason, UsageEntry};
+use tallykeep_tlog::usage::{Action, Period, UsageEntry};
 
 use super::audit::{self, EntryRecord, term};
 use super::limiter::MetersRecord;
@@ -56,8 +56,7 @@ pub(super) fn set_retention(tx: &mut Transaction, retention_ms: u64) -> io::Resu
 pub(super) fn log(tx: &mut Transaction, new: &UsageEntry) -> io::Result<()> {
     let now_ms = tx.now_ms();
     let day_ms = match &new.action {
-        Action::Statement { period, .. }
-        | Action::Correction { period, reason: Reason::Late, .. } => period.end_time,
+        Action::Statement { period, .. } | Action::LateCorrection { period, .. } => period.end_time,
         Action::Correction { .. } | Action::Threshold { .. } => now_ms,
     };
     let (object, day) = entry::shard_of(&Namespace::new(NAME), day_ms);

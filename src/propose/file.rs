@@ -40,7 +40,11 @@ impl NodeFile {
         let incarnation = node.identity().incarnation().filter(|_| node.has_joined())?.into();
         // If the state cannot be read, apply stops the node.
         let record = SettingsRecord::load(node.state()).ok()?;
-        let (voters, file) = (node.voters(), self.settings.clone());
+        let (voters, mut file) = (node.voters(), self.settings.clone());
+        if !record.is_seeding() {
+            // They would be ignored, and may need a later version than the other nodes have.
+            file.policies.clear();
+        }
         let seed = Seed { node: node.id(), incarnation, voters, file };
         (record.seeded(&seed) != record).then(|| Command::Seed(Box::new(seed)))
     }

@@ -164,7 +164,10 @@ impl Forwarder {
         loop {
             let was = self.node.leadership();
             // The policies and quotas of this node's files are in force before the first write of its clients.
-            let commands = self.file.seed(&self.node).into_iter().chain([open.clone()]);
+            let (seed, version) =
+                (self.file.seed(&self.node), self.node.progress().borrow().version);
+            seed.iter().try_for_each(|seed| super::check_version(seed, version))?;
+            let commands = seed.into_iter().chain([open.clone()]);
             // A second session does no harm, so an unknown outcome is treated like a refusal.
             let group = Group::outside_session(commands.collect());
             let attempt = callers.wait_for(self.attempt(was, group), no_leader).await?;

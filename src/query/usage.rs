@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use tallykeep_machine::limiter::{Meters, Rule, type_hash};
 use tallykeep_machine::{Field, NamespaceId, Shard, Table, View, day_at, id_in, keys, usage_log};
-use tallykeep_tlog::usage::{Action, CORRECTION, Reason, STATEMENT, UsageEntry};
+use tallykeep_tlog::usage::{Action, LATE_CORRECTION, STATEMENT, UsageEntry};
 use tallykeep_types::codec::{self, Format};
 
 use super::reader::{Match, Reader};
@@ -267,7 +267,7 @@ impl Page<'_> {
         let (mut late, mut entries) = (0_i64, vec![id(found)]);
         let filter = Filter { order: Order::Asc, ..Filter::default() };
         let filter = filter
-            .with(Field::Action, CORRECTION)
+            .with(Field::Action, LATE_CORRECTION)
             .with(Field::Type, &type_)
             .with(Field::UserId, &identifier);
         let mut reader = Reader::new(snapshot, shard, &filter)?;
@@ -276,8 +276,7 @@ impl Page<'_> {
             reader.next(snapshot, &filter, READ_OBJECTS, &mut self.looked_at)?
         {
             for found in matches {
-                if let Action::Correction { period: of, reason: Reason::Late, amount } =
-                    parse(&found)?.action
+                if let Action::LateCorrection { period: of, amount } = parse(&found)?.action
                     && of == period
                 {
                     late = late.saturating_add(amount);

@@ -349,8 +349,10 @@ impl View for Replay<'_> {
         let stored = || self.base.map_or(Ok(None), |base| base.get(table, key));
         match self.changes.get(&(table, key.to_vec())) {
             Some(changed) => Ok(changed.clone()),
-            // No audit entry depends on a count.
-            None if table == Table::Cell => Ok(stored().unwrap_or_default()),
+            // No audit entry depends on a count, but statements do on meters.
+            None if table == Table::Cell && keys::split_meters(key).is_none() => {
+                Ok(stored().unwrap_or_default())
+            }
             None => stored(),
         }
     }

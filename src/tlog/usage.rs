@@ -37,7 +37,7 @@ pub struct Period {
 
 /// What an entry records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "action", content = "details", rename_all = "lowercase")]
+#[serde(tag = "action", content = "details", rename_all = "snake_case")]
 pub enum Action {
     /// A period is over. There is one for each period in which the identifier was granted a request.
     Statement {
@@ -55,7 +55,7 @@ pub enum Action {
         /// `granted - refunded - reset`.
         total: u64,
     },
-    /// The total of a period has changed other than by a request in it.
+    /// The total of an open period was lowered. Its statement includes this.
     Correction {
         /// The period.
         #[serde(flatten)]
@@ -63,6 +63,14 @@ pub enum Action {
         /// Why.
         reason: Reason,
         /// What is added to the total.
+        amount: i64,
+    },
+    /// After the statement, a reservation was settled, or the clock was set back into the period.
+    LateCorrection {
+        /// The period.
+        #[serde(flatten)]
+        period: Period,
+        /// What is added to the statement's total.
         amount: i64,
     },
     /// The total has reached a share of the limit.
@@ -83,12 +91,10 @@ pub enum Action {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Reason {
-    /// Requests were given back. The statement includes this.
+    /// Requests were given back.
     Refund,
-    /// The count was reset. The statement includes this.
+    /// The count was reset.
     Reset,
-    /// After the statement, a reservation was settled, or the clock was set back into the period. This adds to the statement.
-    Late,
 }
 
 impl Action {
@@ -96,7 +102,8 @@ impl Action {
     pub fn name(&self) -> &'static str {
         match self {
             Self::Statement { .. } => STATEMENT,
-            Self::Correction { .. } => CORRECTION,
+            Self::Correction { .. } => "correction",
+            Self::LateCorrection { .. } => LATE_CORRECTION,
             Self::Threshold { .. } => "threshold",
         }
     }
@@ -105,6 +112,7 @@ impl Action {
     pub fn period(&self) -> &Period {
         let (Self::Statement { period, .. }
         | Self::Correction { period, .. }
+        | Self::LateCorrection { period, .. }
         | Self::Threshold { period, .. }) = self;
         period
     }
@@ -112,8 +120,8 @@ impl Action {
 
 /// The `action` of an [`Action::Statement`].
 pub const STATEMENT: &str = "statement";
-/// That of an [`Action::Correction`].
-pub const CORRECTION: &str = "correction";
+/// That of an [`Action::LateCorrection`].
+pub const LATE_CORRECTION: &str = "late_correction";
 
 impl UsageEntry {
     /// The members, without braces.

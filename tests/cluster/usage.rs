@@ -170,6 +170,48 @@ async fn open_periods_are_found_by_identifier_and_by_share() {
     }
 }
 
+/// A node answers from its own state once a limit is used up.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_is_admitted_beyond_a_used_up_limit_is_metered() {
+    let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
+    let api = cluster.api();
+    meter(api, calls(3_600_000)).await;
+    let check = async |identifier: &str, cost: u64| {
+        let body = json!({"type": "api", "identifier": identifier, "cost": cost});
+        api.post(1, "/check", body.to_string()).await.status
+    };
+    for (identifier, path, change) in [
+        ("a", "/admin/policies/api/identifiers/a", json!({"unlimited": true})),
+        ("b", "/admin/policies/api", json!({"limits": [calls(3_600_000)], "shadow": true})),
+    ] {
+        assert_eq!([check(identifier, 100).await, check(identifier, 1).await], [200, 429]);
+        let put = api.request(Method::PUT, 1, path).body(change.to_string());
+        assert_eq!(Answer::of(put).await.unwrap().status, 200);
+        for _ in 0..5 {
+            assert_eq!(check(identifier, 1).await, 200);
+        }
+        assert_eq!(periods(api, 1, &format!("identifier={identifier}")).await[0]["total"], 105);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_metered_policy_in_a_file_waits_for_the_version() {
+    let policy = "policies = [{ type = \"api\", limits = \"calls=5/month,metered\" }]";
+    let mut cluster = TestCluster::prepare(Setup::with(&format!("version_max = 3\n{policy}")));
+    cluster.reconfigure(3, "version_max = 3", "version_max = 2");
+    cluster.ids().into_iter().for_each(|id| cluster.restart(id));
+    let (api, body) = (cluster.api().clone(), r#"{"type":"api","identifier":"a"}"#);
+    cluster.leader().await;
+    assert_eq!(api.post(1, "/check", body).await.status, 503);
+    assert_eq!(cluster.ended(3), None);
+    cluster.kill(3);
+    cluster.reconfigure(3, "version_max = 2", "version_max = 3");
+    cluster.restart(3);
+    cluster.wait_ready().await;
+    assert_eq!(decided(&api, "/check", "k", serde_json::from_str(body).unwrap()).await.status, 200);
+    assert_eq!(periods(&api, 3, "").await[0]["total"], 1);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_client_can_write_a_statement() {
     let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;

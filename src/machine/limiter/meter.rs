@@ -95,6 +95,8 @@ pub struct MetersRecord {
     pub from: Option<Vec<u8>>,
     /// No statement is for a period with a later end, in ms since the Unix epoch.
     pub closed_until_ms: u64,
+    /// The number of rows by namespace. Its quota of objects bounds them, because a meter can outlast its limiter.
+    pub rows: BTreeMap<NamespaceId, u64>,
 }
 
 impl MetersRecord {
@@ -263,9 +265,7 @@ impl<'a> Place<'a> {
             let is_repeated = meter.may_repeat
                 && usage_log::has_statement(&tx.rows, &meters.type_, identifier, &period)?;
             let action = match is_repeated {
-                true => {
-                    Action::Correction { period, reason: Reason::Late, amount: total.cast_signed() }
-                }
+                true => Action::LateCorrection { period, amount: total.cast_signed() },
                 false => Action::Statement { period, quota, granted, refunded, reset, total },
             };
             usage_log::log(tx, &entry(action))?;
@@ -278,6 +278,12 @@ impl<'a> Place<'a> {
             usage_log::log(tx, &entry(action))?;
         }
         let end_ms = first_end_ms(&meters);
+        if end_ms.is_some() != alarm_ms.is_some() {
+            let mut all = MetersRecord::load(&tx.rows)?;
+            let rows = all.rows.entry(namespace).or_default();
+            *rows = if end_ms.is_some() { *rows + 1 } else { rows.saturating_sub(1) };
+            all.store(tx);
+        }
         if end_ms != alarm_ms {
             if let Some(alarm_ms) = alarm_ms {
                 tx.rows.delete(Table::Alarm, keys::alarm(Alarm::Meter, alarm_ms, &key));
@@ -336,6 +342,12 @@ impl<'a> Grant<'a> {
         }
         let mut place = Place::read(tx, check.object.namespace, *hash, &check.identifier)?;
         place.meters.type_.clone_from(type_);
+        let max = tx.settings.quotas.get(&place.namespace).and_then(|quota| quota.objects_max);
+        if let Some(max) = max.filter(|_| place.alarm_ms.is_none())
+            && MetersRecord::load(&tx.rows)?.rows.get(&place.namespace) >= Some(&max)
+        {
+            return Ok(Err(Refusal::ObjectsFull));
+        }
         place.make_room(limits.len(), tx.now_ms());
         let positions: Option<_> =
             limits.iter().map(|limit| place.current(tx, limit)).collect::<io::Result<_>>()?;
@@ -390,7 +402,7 @@ pub(crate) fn settle(
             }
             None => {
                 let period = period(object.namespace, &hold.limit, span);
-                place.actions.push(Action::Correction { period, reason: Reason::Late, amount });
+                place.actions.push(Action::LateCorrection { period, amount });
             }
         }
         place.write(tx)?;

@@ -445,6 +445,10 @@ pub fn peek(view: &dyn View, now_ms: u64, check: &Check) -> io::Result<Option<De
     let decided = rule.decide(&mut place.cell.counters, &check.cost, Count::Checked, now_ms).ok();
     let decided = decided.filter(|decided| !decided.is_changed || check.cost.is_zero());
     let Some(Decided { decision, .. }) = decided else { return Ok(None) };
+    // No counter has changed, but a meter would: the identifier is unlimited, or the policy a shadow.
+    if decision.limit_decision.allowed && !check.cost.is_zero() && !rule.metered().is_empty() {
+        return Ok(None);
+    }
     if check.cost.is_zero() {
         let Ok(growth) = place.growth(&rule, now_ms) else { return Ok(None) };
         if let Some(bytes) = growth {

@@ -74,7 +74,9 @@ fn assert_cells(rows: &Memory, limiters: &Limiters, steady_ms: u64) {
     }
     assert_eq!(alarms(rows, Alarm::Window), expected, "a cell has one alarm, an alarm one cell");
     assert_eq!(alarms(rows, Alarm::Meter), of_meters, "meters have one alarm, at their first end");
-    let from = crate::limiter::MetersRecord::load(rows).unwrap().from;
+    let crate::limiter::MetersRecord { from, rows: by_namespace, .. } =
+        crate::limiter::MetersRecord::load(rows).unwrap();
+    assert_eq!(by_namespace.values().sum::<u64>(), of_meters.len() as u64);
     assert!(
         of_meters.iter().all(|alarm| from.as_ref().is_some_and(|from| from <= alarm)),
         "ticks find them"
