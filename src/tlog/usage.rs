@@ -55,7 +55,7 @@ pub enum Action {
         /// `granted - refunded - reset`.
         total: u64,
     },
-    /// The total of an open period was lowered. Its statement includes this.
+    /// The total of an open period was lowered, or some of that was undone. Its statement includes this.
     Correction {
         /// The period.
         #[serde(flatten)]

@@ -161,10 +161,14 @@ async fn open_periods_are_found_by_identifier_and_by_share() {
         assert_eq!(api.get(1, &format!("/usage?{bad}")).await.status, 400, "{bad}");
     }
 
-    let new = json!({"name": "b", "scopes": ["read"], "namePrefixes": ["api:b"]});
+    let new = json!({"name": "b", "scopes": ["read"], "namePrefixes": ["api:b", "2"]});
     let created = api.post(1, "/admin/tokens", new.to_string()).await.json();
     let limited = api.with_token(created["token"].as_str());
     assert_eq!(periods(&limited, 1, "type=api&identifier=b").await.len(), 1);
+    limited
+        .post(1, "/do/tallykeep.usage/name/2027-01-01/query", "{}")
+        .await
+        .problem(403, "name_not_allowed");
     for other in ["", "type=api", "identifier=b", "type=api&identifier=a"] {
         limited.get(1, &format!("/usage?{other}")).await.problem(403, "name_not_allowed");
     }

@@ -177,9 +177,12 @@ impl<'a> Place<'a> {
         let (start_ms, end_ms) = calendar::period(limit, now_ms).unwrap_or(window);
         let span = Span { start_ms, end_ms };
         // Two time zones can have the same period.
-        let same = open.iter().position(|meter| meter.is_for(limit, span));
-        if same.is_some() || open.len() >= COUNTS_MAX {
-            return Ok(same);
+        if let Some(at) = open.iter().position(|meter| meter.is_for(limit, span)) {
+            open[at].limit = limit.clone();
+            return Ok(Some(at));
+        }
+        if open.len() >= COUNTS_MAX {
+            return Ok(None);
         }
         let may_repeat =
             limit.period.is_some() && end_ms <= MetersRecord::load(&tx.rows)?.closed_until_ms;
@@ -214,6 +217,27 @@ impl<'a> Place<'a> {
                 meter.alerted = due;
                 let period = period(self.namespace, &meter.limit, meter.span);
                 self.actions.push(Action::Threshold { period, percent, quota, total });
+            }
+        }
+    }
+
+    /// Takes back what was granted to an expired reservation. A correction that has taken it off already is undone.
+    fn subtract(&mut self, at: usize, cost: u64) {
+        let meter = &mut self.meters.open[at];
+        let mut twice = cost.saturating_sub(meter.total());
+        meter.granted = meter.granted.saturating_sub(cost);
+        for (reason, sum) in
+            [(Reason::Reset, &mut meter.reset), (Reason::Refund, &mut meter.refunded)]
+        {
+            let undone = twice.min(*sum);
+            if undone > 0 {
+                (*sum, twice) = (*sum - undone, twice - undone);
+                let period = period(self.namespace, &meter.limit, meter.span);
+                self.actions.push(Action::Correction {
+                    period,
+                    reason,
+                    amount: undone.cast_signed(),
+                });
             }
         }
     }
@@ -396,10 +420,7 @@ pub(crate) fn settle(
                     Rule::stored(&tx.rows, object.namespace, type_, identifier, tx.now_ms())?;
                 place.add(at, amount.unsigned_abs(), rule.as_ref());
             }
-            Some(at) => {
-                let meter = &mut place.meters.open[at];
-                meter.granted -= amount.unsigned_abs().min(meter.total());
-            }
+            Some(at) => place.subtract(at, amount.unsigned_abs()),
             None => {
                 let period = period(object.namespace, &hold.limit, span);
                 place.actions.push(Action::LateCorrection { period, amount });

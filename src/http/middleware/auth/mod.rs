@@ -399,6 +399,10 @@ impl Guard {
             );
             return Err(Error::new(Kind::Forbidden, "reserved_object", message));
         }
+        // The names of the usage logs are days, and each has the statements of all identifiers.
+        if binding == Some(tallykeep_machine::usage_log::NAME) {
+            return check_name(token, None);
+        }
         match target.object_name().or(target.object_id()) {
             None if route.checks_names => Ok(()),
             _ => check_name(token, target.object_name()),
