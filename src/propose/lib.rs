@@ -41,8 +41,8 @@ pub use leader::{LeaderQueue, SubmitError};
 pub use top_k::LimiterRefusals;
 
 use tallykeep_machine::{
-    Answered, Check, CheckAll, Command, Decision, Hits, IdempotencyKey, NamespaceId, NewEntry,
-    ObjectRef, Operation, Outcome, Settings, SettingsRecord,
+    Answered, Check, CheckAll, Command, Decision, Field, Hits, IdempotencyKey, NamespaceId,
+    NewEntry, ObjectRef, Operation, Outcome, Settings, SettingsRecord, Terms, VERSION_3,
 };
 use tallykeep_raft::Node;
 use tallykeep_runtime::deadline;
@@ -293,9 +293,27 @@ impl Proposer {
     }
 
     /// Whether the log has this version, or is about to get it because all nodes support it.
-    pub fn supports(&self, version: u8) -> bool {
+    fn supports(&self, version: u8) -> bool {
         self.node.progress().borrow().version >= version
             || self.node.common_version() >= Some(version)
+    }
+
+    /// Removes the tenant from the terms of new entries if the cluster does not support tenants yet. Their `tenant` is
+    /// then a member like any other.
+    ///
+    /// # Errors
+    /// As [`tallykeep_raft::Reads::barrier`].
+    pub async fn drop_unsupported_tenants(&self, entries: Vec<&mut Terms>) -> Result<()> {
+        let tenant = Field::Tenant as usize;
+        if entries.iter().all(|terms| terms[tenant].is_none()) || self.supports(VERSION_3) {
+            return Ok(());
+        }
+        // The version may have been raised without this node knowing yet.
+        self.node.reads().barrier(deadline::current() - ANSWER_MARGIN).await?;
+        if !self.supports(VERSION_3) {
+            entries.into_iter().for_each(|terms| terms[tenant] = None);
+        }
+        Ok(())
     }
 
     /// Checks that the log has a version. Waits if it is about to get it: in a new cluster, or at the end of an upgrade.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 
-use tallykeep_machine::{Field, Namespace, ObjectRef, ShardRef, VERSION_3};
+use tallykeep_machine::{Field, Namespace, ObjectRef, ShardRef};
 use tallykeep_query::Filter;
 use tallykeep_types::error::{Error, Result};
 
@@ -102,12 +102,8 @@ impl Place {
     }
 
     /// The tenants that new entries may have.
-    pub(crate) fn tenants(&self, api: &Api) -> Tenants<'_> {
-        match self.tenant.get() {
-            Some(own) => Tenants::Only(own),
-            None if api.proposer.supports(VERSION_3) => Tenants::Any,
-            None => Tenants::Unsupported,
-        }
+    pub(crate) fn tenants(&self) -> Tenants<'_> {
+        self.tenant.get().map_or(Tenants::Any, Tenants::Only)
     }
 
     /// The entries to read: those of the path's shard, or of all shards. If the request's token is bound to a tenant,

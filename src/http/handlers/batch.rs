@@ -120,7 +120,7 @@ pub(crate) async fn log(
     api.guard.record.check_foreign(Some(place.namespace.id()), place.object.as_ref())?;
     let key = header.key(|| place.scope(), &body);
     let mapping = json::Mapping::of_batch(uri.query().unwrap_or_default())?;
-    let (shard, tenants) = (place.shard(), place.tenants(&api));
+    let (shard, tenants) = (place.shard(), place.tenants());
     let parse = |body: &[u8]| {
         let json::Entries { items, is_batch } = json::entries(mapping.entries_of(body)?)?;
         if is_batch && body.len() > BODY_BYTES_MAX {
@@ -135,8 +135,10 @@ pub(crate) async fn log(
         };
         Ok((items.into_iter().map(log).collect::<Result<Vec<_>>>()?, is_batch))
     };
-    let (items, is_batch) =
+    let (mut items, is_batch) =
         body.parse_entries(client_budget.client, &api.work.long_bodies, parse).await?;
+    let terms = items.iter_mut().flatten().map(|entry| &mut entry.terms).collect();
+    api.proposer.drop_unsupported_tenants(terms).await?;
     if !is_batch {
         check_all(&items)?;
         log_in_parts(&api, key, items.into_iter().flatten()).await?;

@@ -36,8 +36,6 @@ pub(crate) enum Tenants<'a> {
     AnyValid,
     /// Only this one, which an entry without a tenant gets.
     Only(&'a str),
-    /// None, because the cluster does not support them yet: `tenant` is a member like any other.
-    Unsupported,
 }
 
 impl Tenants<'_> {
@@ -47,7 +45,7 @@ impl Tenants<'_> {
     /// `invalid_field`, `tenant_not_allowed`.
     pub(super) fn terms(self, entry: &Entry<'_>) -> Result<Terms> {
         let tenant = match (self, &entry.tenant) {
-            (Self::Unsupported, _) | (Self::AnyValid, Err(_)) => None,
+            (Self::AnyValid, Err(_)) => None,
             (_, Err(why)) => return Err(Error::invalid("invalid_field", format!("tenant: {why}"))),
             (Self::Only(own), Ok(tenant)) if tenant.as_deref() != Some(own) => {
                 return Err(error::other_tenant(own));

@@ -50,9 +50,10 @@ pub(crate) async fn log(
     api.guard.record.check_foreign(Some(place.namespace.id()), place.object.as_ref())?;
     let key = header.key(|| place.scope(), &body);
     let mapping = json::Mapping::of_one(uri.query().unwrap_or_default())?;
-    let tenants = place.tenants(&api);
+    let tenants = place.tenants();
     let read = |body: &[u8]| mapping.entry(body, tenants);
-    let logged = body.parse_entries(client_budget.client, &api.work.long_bodies, read).await?;
+    let mut logged = body.parse_entries(client_budget.client, &api.work.long_bodies, read).await?;
+    api.proposer.drop_unsupported_tenants(vec![&mut logged.terms]).await?;
     append(&api, key, logged.for_shard(place.shard())).await
 }
 

@@ -13,8 +13,7 @@ use axum::response::Response;
 use tallykeep_api::{ImportBatch, ImportResult, ImportResults, read_exactly};
 use tallykeep_machine::dry_run::{self, Progress};
 use tallykeep_machine::{
-    Field, Import, ImportedEntry, Namespace, Operation, Outcome, Placed, Row, Table, VERSION_3,
-    View, shard_of,
+    Import, ImportedEntry, Namespace, Operation, Outcome, Placed, Row, Table, View, shard_of,
 };
 use tallykeep_query::opaque;
 use tallykeep_types::bounds::IMPORT_CURSOR_CHARS_MAX;
@@ -61,10 +60,8 @@ pub(crate) async fn import(
     let mut entries = Vec::with_capacity(items.len());
     let items: Vec<Result<()>> =
         items.into_iter().map(|item| item.map(|entry| entries.push(entry))).collect();
-    if !api.proposer.supports(VERSION_3) {
-        // As for logged entries: see `Tenants::Unsupported`.
-        entries.iter_mut().for_each(|entry| entry.terms[Field::Tenant as usize] = None);
-    }
+    let terms = entries.iter_mut().map(|entry| &mut entry.terms).collect();
+    api.proposer.drop_unsupported_tenants(terms).await?;
     let progress = cursor.map(|cursor| progress(&cursor, dry_run)).transpose()?;
     let import = Import { keep_expired, entries };
     let (placed, progress) = match import.entries.len() {
