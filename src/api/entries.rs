@@ -6,8 +6,7 @@ use serde_json::{Map, Value, json};
 
 use tallykeep_types::bounded::{Name, TimeMs};
 
-/// An entry for the audit log. The server refuses it only if `type` or `action` is missing, empty or not a string,
-/// or if `tenant` is invalid.
+/// An entry for the audit log. The server refuses it only if `type` or `action` is missing, empty or not a string.
 /// Values that cannot be stored unchanged are changed, and the entry lists the changes in `altered`. The server sets
 /// `id` and `timestamp`, and keeps those of the client as `clientId` and `clientTime`. All other fields are kept.
 #[derive(Debug, JsonSchema)]
@@ -30,7 +29,8 @@ pub struct LogEntry {
     /// Further details. Usually an object.
     #[serde(default)]
     pub details: Value,
-    /// The customer whose entry it is. A token that is bound to a tenant fills it in.
+    /// The customer whose entry it is. A token that is bound to a tenant fills it in. With any other value than
+    /// such a string, the entry belongs to no tenant.
     pub tenant: Option<Name>,
 }
 

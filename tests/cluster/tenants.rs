@@ -181,7 +181,7 @@ async fn a_tenant_writes_and_reads_its_own_entries() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_tenant_is_exact_or_refused() {
+async fn an_invalid_tenant_is_no_tenant() {
     let cluster = start("").await;
     let api = cluster.api();
     let long = json!("x".repeat(NAME_BYTES_MAX + 1)).to_string();
@@ -189,9 +189,9 @@ async fn a_tenant_is_exact_or_refused() {
         [long.as_bytes(), b"7", br#""""#, br#""a\n""#, br#""\ud800""#, b"\"M\xfcller\""];
     for tenant in invalid {
         let with = |rest: &str| [b"{", rest.as_bytes(), br#""tenant":"#, tenant, b"}"].concat();
-        api.post(1, "/log", with(r#""type":"t","action":"a","#))
-            .await
-            .problem(400, "invalid_field");
+        let event = with(r#""type":"t","action":"a","#);
+        api.post(1, "/log?tenant=/tenant", event.clone()).await.problem(400, "invalid_field");
+        assert_eq!(api.post(1, "/log", event).await.status, 200);
         api.post(1, "/query", with("")).await.problem(400, "invalid_field");
         let token = with(r#""name":"n","scopes":["read"],"#);
         assert_eq!(api.post(1, "/admin/tokens", token).await.status, 400);
@@ -206,13 +206,14 @@ async fn a_tenant_is_exact_or_refused() {
     ] {
         assert_eq!(api.post(1, "/admin/tokens", token.to_string()).await.status, 400, "{token}");
     }
-    assert_eq!(actions(api, json!({})).await, [""; 0]);
 
-    // Nobody can change what was exported, or what other software sends.
-    import(api, "a", now_ms() - DAY_MS, entry("imported", 7)).await;
-    api.log_at(1, "/log?type=t", entry("mapped", json!({"id": 7})).to_string()).await;
-    assert_eq!(actions(api, json!({})).await, ["mapped", "imported"]);
-    assert_eq!(actions(api, json!({"tenant": "7"})).await, [""; 0]);
+    // An import agrees, also where the stored text is a valid name.
+    let logged = api.query(1, &json!({})).await;
+    for (number, entry) in logged["entries"].as_array().unwrap().iter().enumerate() {
+        import(api, &number.to_string(), now_ms() - DAY_MS, entry.clone()).await;
+    }
+    let counts = api.post(1, "/count", r#"{"by":"tenant"}"#).await.json();
+    assert_eq!(counts["counts"], json!([{"count": 2 * invalid.len()}]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

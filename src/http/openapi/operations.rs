@@ -79,8 +79,9 @@ fn decided<T: JsonSchema>(operation: Operation<'_>) -> Operation<'_> {
 
 pub(crate) fn logged(operation: Operation<'_>) -> Operation<'_> {
     operation.note(
-        "The parameters `type`, `action`, `userId`, `ip` and `tenant` of the query string are for entries that lack them: a text, \
-         or a JSON Pointer to a value in the entry. A batch can also be an array of entries, or an entry on each line \
+        "The parameters `type`, `action`, `userId` and `ip` of the query string are for entries that lack them: a text, \
+         or a JSON Pointer to a value in the entry. `tenant` is the same, but overrides the entry's own. \
+         A batch can also be an array of entries, or an entry on each line \
          (NDJSON). If one of these is invalid, none is logged.",
     )
 }

@@ -161,6 +161,10 @@ impl<'a> Entry<'a> {
         for (key, value) in others {
             members.add(key, value)?;
         }
+        // Altering may have made a valid name of an invalid one.
+        if altered.is_some_and(|list| list.contains(r#""path":"/tenant""#)) {
+            members.tenant = Err("expected a value that was not altered".to_owned());
+        }
         Ok((members.finish()?, [id, timestamp]))
     }
 }

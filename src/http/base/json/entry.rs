@@ -30,10 +30,12 @@ impl LogEntry {
 /// Which tenants the entries of a request may have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Tenants<'a> {
-    /// Any, or none. An invalid one is refused.
+    /// Any, or none. An invalid `tenant` is a member like any other, as in version 0.1.0.
     Any,
-    /// The same, but an invalid `tenant` is a member like any other. For entries that their sender cannot change.
-    AnyValid,
+    /// The one that the URL gives. An invalid one is refused.
+    Mapped,
+    /// None, because the URL points to nothing: `tenant` is a member like any other.
+    None,
     /// Only this one, which an entry without a tenant gets.
     Only(&'a str),
 }
@@ -45,7 +47,7 @@ impl Tenants<'_> {
     /// `invalid_field`, `tenant_not_allowed`.
     pub(super) fn terms(self, entry: &Entry<'_>) -> Result<Terms> {
         let tenant = match (self, &entry.tenant) {
-            (Self::AnyValid, Err(_)) => None,
+            (Self::None, _) | (Self::Any, Err(_)) => None,
             (_, Err(why)) => return Err(Error::invalid("invalid_field", format!("tenant: {why}"))),
             (Self::Only(own), Ok(tenant)) if tenant.as_deref() != Some(own) => {
                 return Err(error::other_tenant(own));
@@ -61,7 +63,7 @@ impl Tenants<'_> {
 ///
 /// # Errors
 /// `malformed_json` if the body is not a JSON object; `invalid_field` if `type` or `action` is not a string, or is
-/// empty, or if `tenant` is invalid. Values that an outsider may have chosen never cause an error: see
+/// empty. Values that an outsider may have chosen never cause an error: see
 /// [`tallykeep_types::altered`].
 pub fn entry(body: &[u8]) -> Result<LogEntry> {
     entry_of(body, Tenants::Any)

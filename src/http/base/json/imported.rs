@@ -21,8 +21,7 @@ pub struct PastEntry {
     pub body: Bytes,
 }
 
-/// Parses an entry with its `id` and `timestamp`. An entry that this log has exported stays as it is. It may be
-/// from before there were tenants, so an invalid `tenant` is no error.
+/// Parses an entry with its `id` and `timestamp`. An entry that this log has exported stays as it is.
 ///
 /// # Errors
 /// Those of [`super::entry()`]; also `invalid_field` if `id` does not have 1 to [`ENTRY_ID_BYTES_MAX`] letters,
@@ -40,7 +39,7 @@ pub fn imported(body: &[u8]) -> Result<PastEntry> {
     })?;
     let head = format!(r#"{{"id":"{id}","timestamp":{at_ms},"#);
     let body = [head.as_bytes(), &entry.members, b"}"].concat();
-    Ok(PastEntry { at_ms, terms: Tenants::AnyValid.terms(&entry)?, body: body.into() })
+    Ok(PastEntry { at_ms, terms: Tenants::Any.terms(&entry)?, body: body.into() })
 }
 
 fn invalid(message: String) -> Error {

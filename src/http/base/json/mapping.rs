@@ -3,6 +3,8 @@
 //! So a webhook or a log shipper needs no translation on its way. The whole event is stored, and gets the members that
 //! the log can search.
 
+use std::borrow::Cow;
+
 use serde_json::Value;
 use serde_json::value::RawValue;
 
@@ -14,7 +16,7 @@ use crate::base::parameters::{check_name, named};
 use crate::bounds::POINTER_STEPS_MAX;
 
 /// The members that an event may lack.
-const MEMBERS: [&str; 5] = ["type", "action", "userId", "ip", "tenant"];
+const MEMBERS: [&str; 4] = ["type", "action", "userId", "ip"];
 /// The value of `type` and `action` if the event has none where the mapping says.
 const UNKNOWN: &str = "\"unknown\"";
 
@@ -23,6 +25,8 @@ const UNKNOWN: &str = "\"unknown\"";
 pub(crate) struct Mapping {
     /// For each of [`MEMBERS`]: a text or, if it begins with `/`, a JSON Pointer to the value in the event.
     members: [Option<String>; MEMBERS.len()],
+    /// The same for `tenant`.
+    tenant: Option<String>,
     /// A JSON Pointer to the array of events in the body of a batch.
     entries: Option<String>,
 }
@@ -49,8 +53,8 @@ impl Mapping {
     pub(crate) fn of_batch(query: &str) -> Result<Self> {
         let [type_, action, user_id, ip, tenant, entries] =
             named(query, ["type", "action", "userId", "ip", "tenant", "entries"])?;
-        let members = [type_, action, user_id, ip, tenant];
-        for (name, text) in MEMBERS.into_iter().zip(&members) {
+        let members = [type_, action, user_id, ip];
+        for (name, text) in MEMBERS.into_iter().zip(&members).chain([("tenant", &tenant)]) {
             text.as_deref().map_or(Ok(()), |text| check_name(name, text))?;
         }
         let invalid = |why: String| Err(Error::invalid("invalid_parameter", why));
@@ -60,13 +64,13 @@ impl Mapping {
         let is_long = |text: &String| text.matches('/').count() > POINTER_STEPS_MAX;
         let has_long = members
             .iter()
-            .chain([&entries])
+            .chain([&tenant, &entries])
             .flatten()
             .any(|text| text.starts_with('/') && is_long(text));
         if has_long {
             return invalid(format!("a JSON Pointer may have at most {POINTER_STEPS_MAX} steps"));
         }
-        Ok(Self { members, entries })
+        Ok(Self { members, tenant, entries })
     }
 
     /// The part of a batch's body that has the events.
@@ -80,19 +84,37 @@ impl Mapping {
         array.ok_or_else(why)
     }
 
-    /// Parses an event as an entry. Members that the event has itself are not replaced.
+    /// Parses an event as an entry. Members that the event has itself are not replaced, except `tenant`: it decides who
+    /// may read the entry, which is not up to the event.
     ///
     /// # Errors
     /// As [`entry_of`].
     pub(crate) fn entry(&self, event: &[u8], tenants: Tenants<'_>) -> Result<LogEntry> {
-        let tenants = match (&self.members, tenants) {
-            ([None, None, None, None, None], _) => return entry_of(event, tenants),
-            // Other software may mean something else by `tenant`.
-            ([.., None], Tenants::Any) => Tenants::AnyValid,
+        let event = self.completed(event);
+        let Some(rule) = &self.tenant else { return entry_of(&event, tenants) };
+        let tenant = value_of(rule, &event);
+        let tenants = match (tenants, &tenant) {
+            (Tenants::Any, Some(_)) => Tenants::Mapped,
+            (Tenants::Any, None) => Tenants::None,
             _ => tenants,
         };
+        match (tenant, event.trim_ascii_start().strip_prefix(b"{")) {
+            // Of several members with one name, the first keeps it.
+            (Some(tenant), Some(rest)) if rule != "/tenant" => {
+                let comma = if rest.trim_ascii() == b"}" { "" } else { "," };
+                entry_of(&[br#"{"tenant":"#, &tenant[..], comma.as_bytes(), rest].concat(), tenants)
+            }
+            _ => entry_of(&event, tenants),
+        }
+    }
+
+    /// The event with those of [`MEMBERS`] that it lacks. Unchanged if it is not a JSON object.
+    fn completed<'a>(&self, event: &'a [u8]) -> Cow<'a, [u8]> {
+        if self.members.iter().all(Option::is_none) {
+            return event.into();
+        }
         let source = Source::new(event);
-        let Ok(own) = source.values(MEMBERS) else { return entry_of(event, tenants) };
+        let Ok(own) = source.values(MEMBERS) else { return event.into() };
         let mut object = event.trim_ascii_end().strip_suffix(b"}").unwrap_or_default().to_vec();
         let mut is_empty = object.trim_ascii() == b"{";
         let rules = MEMBERS.into_iter().zip(&self.members).zip(own);
@@ -103,11 +125,7 @@ impl Mapping {
                 Some(value) => !is_required || is_nonempty_string(value),
             };
             let Some(rule) = rule.as_deref().filter(|_| !has_own) else { continue };
-            let found = match rule.starts_with('/') {
-                true => value_at(event, rule).map(<[u8]>::to_vec),
-                false => Some(Value::from(rule).to_string().into_bytes()),
-            };
-            let value = match found {
+            let value = match value_of(rule, event) {
                 // Both have to be texts.
                 Some(value) if is_required && !value.starts_with(b"\"") => {
                     Value::from(String::from_utf8_lossy(&value)).to_string().into_bytes()
@@ -120,7 +138,15 @@ impl Mapping {
             object.extend([format!("{comma}\"{name}\":").as_bytes(), &value].concat());
         }
         object.push(b'}');
-        entry_of(&object, tenants)
+        object.into()
+    }
+}
+
+/// The JSON text of what a parameter stands for: its text, or the value in the event to which it points.
+fn value_of(rule: &str, event: &[u8]) -> Option<Vec<u8>> {
+    match rule.starts_with('/') {
+        true => value_at(event, rule).map(<[u8]>::to_vec),
+        false => Some(Value::from(rule).to_string().into_bytes()),
     }
 }
 
@@ -175,6 +201,17 @@ mod tests {
             .entry(b"{\"a\":\"\xfc\"}", Tenants::Any)
             .unwrap();
         assert!(latin1.members.starts_with("\"type\":\"t\",\"action\":\"ü\"".as_bytes()));
+    }
+
+    #[test]
+    fn an_event_cannot_choose_another_tenant_than_the_url() {
+        let event = r#"{"type":"t","action":"a","tenant":"rival","org":"acme"}"#;
+        for query in ["tenant=acme", "tenant=/org", "type=t&tenant=acme"] {
+            assert!(mapped(query, event).contains(r#""tenant":"acme","tenant#2":"rival""#));
+        }
+        assert!(!mapped("tenant=/tenant", event).contains("tenant#2"));
+        let entry = Mapping::of_one("tenant=/none").unwrap().entry(event.as_bytes(), Tenants::Any);
+        assert_eq!(entry.unwrap().terms[tallykeep_machine::Field::Tenant as usize], None);
     }
 
     /// Each event has the members of that program that its address names.
