@@ -136,7 +136,7 @@ pub(super) fn count_within(
 ) -> io::Result<Counts> {
     let walk = Walk::starting_at(scope, Filter { order: Order::Asc, ..filter.clone() }, cursor);
     let mut counter = Counter { walk, grouping, budget, groups: BTreeMap::new() };
-    let position = match grouping.by.is_none() && filter.details.is_empty() {
+    let position = match grouping.by.is_none() && filter.is_indexed() {
         true => counter.count_sequence_numbers(snapshot)?,
         false => counter.count_entries(snapshot)?,
     };

@@ -68,6 +68,9 @@ pub struct Filter {
     pub texts: BTreeMap<Field, BTreeSet<String>>,
     /// At each of these paths in its `details`, the entry has one of these values.
     pub details: BTreeMap<DetailsPath, BTreeSet<Scalar>>,
+    /// The reader may only know of the entries of the tenant in `texts`. Then only the tenant's index is used. In those of
+    /// other fields, the entries of other tenants would affect where a page ends.
+    pub is_confined: bool,
     /// The order of the results.
     pub order: Order,
 }
@@ -106,6 +109,16 @@ impl Filter {
             return Err(Error::invalid("invalid_range", message));
         }
         Ok(())
+    }
+
+    /// Whether the index of this field may be used.
+    pub(super) fn uses_index(&self, field: Field) -> bool {
+        !self.is_confined || field == Field::Tenant
+    }
+
+    /// Whether the matches are known without reading entries.
+    pub(super) fn is_indexed(&self) -> bool {
+        self.details.is_empty() && self.texts.keys().all(|field| self.uses_index(*field))
     }
 
     /// Whether the run can have an entry in the time range.

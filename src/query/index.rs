@@ -37,14 +37,19 @@ struct Stream {
 }
 
 impl Intersection {
-    /// `None` if the filter has no texts.
+    /// `None` if the filter uses no index.
     pub fn new(number: u64, filter: &Filter) -> Option<Self> {
         let union = |(&field, texts): (&Field, &BTreeSet<String>)| {
             let stream =
                 |term| Stream { field, term, ahead: VecDeque::new(), rows: READ_ROWS_FIRST };
             Union(texts.iter().map(|text| stream(term(text))).collect())
         };
-        let fields: Vec<_> = filter.texts.iter().map(union).collect();
+        let fields: Vec<_> = filter
+            .texts
+            .iter()
+            .filter(|(field, _)| filter.uses_index(**field))
+            .map(union)
+            .collect();
         (!fields.is_empty()).then_some(Self { number, order: filter.order, fields })
     }
 

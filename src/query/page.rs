@@ -72,9 +72,9 @@ pub(super) fn page_within(
     let mut bytes = 0;
     let mut walk = Walk::starting_at(scope, filter.clone(), cursor);
     let position = 'walk: loop {
-        // One entry more than fits, so that the last page has no cursor. Without an index for details, any number
+        // One entry more than fits, so that the last page has no cursor. Without an index for each filter, any number
         // of entries may have to be read to find that many.
-        let wanted = match filter.details.is_empty() {
+        let wanted = match filter.is_indexed() {
             true => limit.saturating_add(1) - entries.len(),
             false => usize::MAX,
         };

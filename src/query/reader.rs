@@ -121,7 +121,7 @@ impl Reader {
     /// Counts the next matches that are in one interval, without reading them. Returns the start of the interval in ms
     /// since the Unix epoch, and their number, which may be 0; `None` at the end.
     ///
-    /// The filter must be ascending, and have no details. Its texts are compared only by their hashes.
+    /// The filter must be ascending, and [indexed](Filter::is_indexed). Its texts are compared only by their hashes.
     pub fn count(
         &mut self,
         snapshot: &dyn Snapshot,

@@ -388,6 +388,20 @@ fn a_histogram_reads_few_entries_and_a_search_in_details_is_bounded() {
     assert!(part.groups.is_empty() && part.cursor.is_some());
 }
 
+#[test]
+fn where_a_tenants_page_ends_does_not_depend_on_the_fields_of_others() {
+    let mut log = Log::default();
+    (0..100).for_each(|at_ms| drop(log.append(0, at_ms, [Some("t"), Some("a"), Some("u"), None])));
+    let rows_read = |user: &str| {
+        let filter = Filter { is_confined: true, ..Filter::default() };
+        let filter = filter.with(Field::Tenant, "acme").with(Field::UserId, user);
+        let mut walk = Walk::new(&namespace(), filter);
+        while walk.next_chunk(&log.rows).unwrap().is_some() {}
+        walk.looked_at()
+    };
+    assert_eq!(rows_read("u"), rows_read("nobody"));
+}
+
 /// Each step of a selection starts anew, and reads from every stream before it can find an entry.
 #[test]
 fn a_selection_with_many_texts_advances() {

@@ -149,6 +149,9 @@ async fn a_tenant_writes_and_reads_its_own_entries() {
     assert_eq!(acme.post(1, "/count", "{}").await.json()["total"], all.len());
     let feed = acme.post(1, "/feed", "{}").await.json();
     assert_eq!(feed["entries"].as_array().unwrap().len(), all.len(), "{feed}");
+    let mapped = json!({"action": "mapped"});
+    assert_eq!(acme.post(1, "/count", mapped.to_string()).await.json()["total"], 1);
+    assert_eq!(actions(&acme, mapped).await, ["mapped"]);
     let both = json!({"tenant": ["acme", "Acme"]}).to_string();
     acme.post(1, "/query", both).await.problem(403, "tenant_not_allowed");
 

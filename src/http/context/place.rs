@@ -113,6 +113,7 @@ impl Place {
     /// `tenant_not_allowed` if the filter asks for another tenant.
     pub(crate) fn entries(self, filter: &mut Filter) -> Result<tallykeep_query::Scope> {
         if let Some(own) = self.tenant.get() {
+            filter.is_confined = true;
             let asked = filter.texts.insert(Field::Tenant, [own.to_owned()].into());
             if asked.iter().flatten().any(|tenant| tenant != own) {
                 return Err(error::other_tenant(own));
