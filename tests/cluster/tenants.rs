@@ -157,7 +157,10 @@ async fn a_tenant_writes_and_reads_its_own_entries() {
 
     // A tenant verifies a receipt with what its own token gets.
     let [policy, receipt, csv] = ["policy", "receipt", "log.csv"].map(|it| cluster.dir().join(it));
-    fs::write(&policy, acme.get(1, "/ledger/tlog/policy").await.text()).unwrap();
+    let create = "tokens create reader --scope=read --tenant=acme --binding=AUDIT_LOGGER";
+    let token = command(&cluster, &Vec::from_iter(create.split(' '))).await;
+    let reader = operator.with_token(Some(token.trim()));
+    fs::write(&policy, reader.get(1, "/ledger/tlog/policy").await.text()).unwrap();
     fs::write(&receipt, acme.get(1, &format!("/proof?id={id}")).await.text()).unwrap();
     let verify = ["verify", "--policy", policy.to_str().unwrap(), receipt.to_str().unwrap()];
     assert_eq!(run(&verify).output().await.0, Some(0));
