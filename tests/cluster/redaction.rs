@@ -67,6 +67,7 @@ async fn one_user_is_erased_from_all_logs_as_one_action() {
         json!({}),
         json!({"startTime": 0}),
         json!({"userId": ""}),
+        json!({"details": {"email": ["a", ""]}}),
         json!({"userId": null, "type": "login"}),
         json!({"userId": USER, "log": null}),
         json!({"userid": USER, "type": "login"}),

@@ -162,12 +162,17 @@ fn check_narrow(filter: &Filter) -> Result<()> {
             format!("a redaction needs a filter: {fields}, details, or startTime and endTime");
         return Err(Error::invalid("invalid_field", why));
     }
-    match filter.texts.iter().find(|(_, texts)| texts.contains("")) {
-        Some((field, _)) => {
-            Err(Error::invalid("invalid_field", format!("{}: must not be empty", field.name())))
-        }
-        None => Ok(()),
+    let empty =
+        |name: &str| Err(Error::invalid("invalid_field", format!("{name}: must not be empty")));
+    if let Some((field, _)) = filter.texts.iter().find(|(_, texts)| texts.contains("")) {
+        return empty(field.name());
     }
+    for (path, values) in &filter.details {
+        if values.iter().any(|value| value.as_json() == r#""""#) {
+            return empty(&format!("details.{}", path.as_str()));
+        }
+    }
+    Ok(())
 }
 
 fn select(
