@@ -66,6 +66,14 @@ fn detail(text: &str) -> Result<(String, String), &'static str> {
     Ok((path.to_owned(), value.to_owned()))
 }
 
+/// The boolean or the plain decimal that is written exactly so. `0e12345` may be an id, and is not taken for 0.
+fn typed(text: &str) -> Option<Value> {
+    let value: Value = text.parse().ok()?;
+    let is_plain = value.is_boolean() || value.is_number() && !text.contains('e');
+    let printed = value.to_string();
+    (is_plain && printed == text).then_some(value)
+}
+
 impl Conditions {
     /// The filters as a JSON object, for a body that has no order.
     pub(super) fn json(&self) -> Value {
@@ -78,9 +86,10 @@ impl Conditions {
     pub(super) fn filter(&self) -> Filter {
         let mut details = BTreeMap::<_, Vec<_>>::new();
         for (path, text) in &self.detail {
-            // A command line has no types.
-            let typed = text.parse().ok().filter(|it: &Value| it.is_number() || it.is_boolean());
-            details.entry(path.clone()).or_default().extend(typed.into_iter().chain([json!(text)]));
+            details
+                .entry(path.clone())
+                .or_default()
+                .extend(typed(text).into_iter().chain([json!(text)]));
         }
         Filter {
             start_time_ms: self.since,
@@ -104,5 +113,20 @@ impl Filters {
             Order::Asc => tallykeep_client::Order::Asc,
         };
         Filter { order, ..self.conditions.filter() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_detail_is_a_number_only_if_nothing_is_lost() {
+        for text in ["17", "-1.5", "18446744073709551615", "true"] {
+            assert_eq!(typed(text).unwrap().to_string(), text);
+        }
+        for text in ["0e12345", "1e21", "1.10", "18446744073709551617", " 1", "null"] {
+            assert_eq!(typed(text), None, "{text}");
+        }
     }
 }
