@@ -111,7 +111,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let request = match (args.bundle, args.target.is_given()) {
         (true, false) => Request::get(["ledger", "tlog", "bundle"]),
         (true, true) => args.target.address(Request::get(["tlog", "bundle"])),
-        (false, _) => args.target.address(Request::export(of_cluster, &args.filters.filter())),
+        (false, _) => args.target.address(Request::export(of_cluster, &args.filters.filter())?),
     };
     let export = Export { client: args.nodes.client()?, request, format: of_cluster, bar: bar() };
     if args.file == Path::new("-") {

@@ -91,14 +91,15 @@ impl Conditions {
                 .or_default()
                 .extend(typed(text).into_iter().chain([json!(text)]));
         }
+        let given = |texts: &[String]| (!texts.is_empty()).then(|| texts.to_vec());
         Filter {
             start_time_ms: self.since,
             end_time_ms: self.until,
-            type_: self.kind.clone(),
-            action: self.action.clone(),
-            user_id: self.user.clone(),
-            ip: self.ip.clone(),
-            tenant: self.tenant.clone(),
+            type_: given(&self.kind),
+            action: given(&self.action),
+            user_id: given(&self.user),
+            ip: given(&self.ip),
+            tenant: given(&self.tenant),
             details,
             ..Filter::default()
         }

@@ -103,7 +103,7 @@ impl ClusterLogs {
         let mut ids = HashSet::new();
         let log = self.logs.range(object.to_owned()..).next();
         if let Some((id, binding)) = log.filter(|(id, _)| id.starts_with(object)) {
-            let request = Request::export(Format::Ndjson, &filter).to_object_id(binding, id);
+            let request = Request::export(Format::Ndjson, &filter)?.to_object_id(binding, id);
             self.each(&request, |Identified { id }| ids.extend([id])).await?;
         }
         Ok(ids)

@@ -209,7 +209,7 @@ impl Run {
     async fn begin(args: &Args, lines: u64) -> Result<Self, Error> {
         let client = args.endpoints.client(REPLAY_TIMEOUT)?;
         let mut entries =
-            Filter { type_: vec![format!("{}_request", args.kind)], ..Filter::default() };
+            Filter { type_: Some(vec![format!("{}_request", args.kind)]), ..Filter::default() };
         let newest = Query { filter: entries.clone(), limit: Some(1), cursor: None };
         let newest = client.query(&newest).await?;
         entries.start_time_ms = newest.entries.first().map(|entry| entry.timestamp_ms);

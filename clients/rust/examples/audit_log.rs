@@ -14,7 +14,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         client.log(&entry).await?;
     }
 
-    let filter = Filter { type_: vec!["api".to_owned()], ..Filter::default() };
+    let filter = Filter { type_: Some(vec!["api".to_owned()]), ..Filter::default() };
     let mut query = Query { filter: filter.clone(), limit: Some(2), cursor: None };
     loop {
         let page = client.query(&query).await?;

@@ -351,7 +351,7 @@ impl Client {
     /// # Errors
     /// Any [`crate::ErrorKind`].
     pub async fn export(&self, format: Format, filter: &Filter) -> Result<Export> {
-        let request = self.calls.api.to_log(Request::export(format, filter));
+        let request = self.calls.api.to_log(Request::export(format, filter)?);
         Ok(Export::new(self.stream(&request).await?, format))
     }
 }

@@ -45,7 +45,10 @@ impl Format {
 impl Request {
     /// `GET /export`, the request of [`Client::export`](crate::Client::export). To export the shard of one
     /// day, use [`Request::to_object`], then [`Client::stream`](crate::Client::stream) and [`Export::new`].
-    pub fn export(format: Format, filter: &Filter) -> Self {
+    ///
+    /// # Errors
+    /// [`ErrorKind::Request`] for an empty list of texts, which a URL cannot express.
+    pub fn export(format: Format, filter: &Filter) -> Result<Self> {
         let (name, escape) = match format {
             Format::Json => ("json", None),
             Format::Ndjson => ("ndjson", None),
@@ -64,12 +67,20 @@ impl Request {
             ("ip", &filter.ip),
             ("tenant", &filter.tenant),
         ];
-        let texts = texts
-            .into_iter()
-            .flat_map(|(name, all)| all.iter().map(move |text| (name, Some(text.clone()))));
+        if let Some((name, _)) =
+            texts.iter().find(|(_, all)| all.as_ref().is_some_and(Vec::is_empty))
+        {
+            return Err(Error::new(
+                ErrorKind::Request,
+                format!("{name}: the list must not be empty"),
+            ));
+        }
+        let texts = texts.into_iter().flat_map(|(name, all)| {
+            all.iter().flatten().map(move |text| (name, Some(text.clone())))
+        });
         let details =
             (!filter.details.is_empty()).then(|| serde_json::json!(filter.details).to_string());
-        Self::get(["export"])
+        Ok(Self::get(["export"])
             .parameters([
                 ("format", Some(name.to_owned())),
                 ("csvEscape", escape),
@@ -77,7 +88,7 @@ impl Request {
                 ("endTime", number(filter.end_time_ms)),
             ])
             .parameters(texts)
-            .parameters([("details", details), ("order", Some(order.to_owned()))])
+            .parameters([("details", details), ("order", Some(order.to_owned()))]))
     }
 }
 
@@ -150,13 +161,15 @@ mod tests {
     fn filters_are_sent_by_their_names() {
         let filter = Filter {
             start_time_ms: Some(0),
-            type_: vec!["a b&c=é".to_owned()],
+            type_: Some(vec!["a b&c=é".to_owned()]),
             order: Order::Asc,
             ..Filter::default()
         };
-        let request = Request::export(Format::Csv { escape: false }, &filter);
+        let request = Request::export(Format::Csv { escape: false }, &filter).unwrap();
         let expected =
             "/export?format=csv&csvEscape=none&startTime=0&type=a%20b%26c%3D%C3%A9&order=asc";
         assert_eq!(request.path(), expected);
+        let nobody = Filter { tenant: Some(Vec::new()), ..filter };
+        assert!(Request::export(Format::Json, &nobody).is_err());
     }
 }

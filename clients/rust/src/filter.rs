@@ -19,7 +19,7 @@ pub enum Order {
 }
 
 /// A filter. Entries must match all fields that are set, with one of the values of each. An empty list
-/// of texts is not set, and so matches every entry.
+/// is an error.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Filter {
@@ -30,20 +30,20 @@ pub struct Filter {
     #[serde(rename = "endTime", skip_serializing_if = "Option::is_none")]
     pub end_time_ms: Option<u64>,
     /// The type. This and the other texts must match exactly.
-    #[serde(rename = "type", skip_serializing_if = "Vec::is_empty", serialize_with = "texts")]
-    pub type_: Vec<String>,
+    #[serde(rename = "type", skip_serializing_if = "Option::is_none", serialize_with = "texts")]
+    pub type_: Option<Vec<String>>,
     /// The action that was logged.
-    #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "texts")]
-    pub action: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "texts")]
+    pub action: Option<Vec<String>>,
     /// The user who did it.
-    #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "texts")]
-    pub user_id: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "texts")]
+    pub user_id: Option<Vec<String>>,
     /// The user's IP address.
-    #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "texts")]
-    pub ip: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "texts")]
+    pub ip: Option<Vec<String>>,
     /// The tenant.
-    #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "texts")]
-    pub tenant: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "texts")]
+    pub tenant: Option<Vec<String>>,
     /// Strings, numbers or booleans, by their paths in `details`, such as `order.id`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub details: BTreeMap<String, Vec<Value>>,
@@ -52,9 +52,10 @@ pub struct Filter {
 }
 
 /// Sends one text without an array, because nodes of version 0.1.0 take only that.
-fn texts<S: Serializer>(texts: &[String], to: S) -> Result<S::Ok, S::Error> {
-    match texts {
-        [text] => text.serialize(to),
+#[allow(clippy::ref_option, reason = "serde passes a reference to the field")]
+fn texts<S: Serializer>(texts: &Option<Vec<String>>, to: S) -> Result<S::Ok, S::Error> {
+    match texts.as_deref() {
+        Some([text]) => text.serialize(to),
         _ => texts.serialize(to),
     }
 }
@@ -89,7 +90,7 @@ mod tests {
     fn only_what_is_given_is_sent() {
         let json = |query: &Query| serde_json::to_string(query).unwrap();
         assert_eq!(json(&Query::default()), r#"{"order":"desc"}"#);
-        let text = |text: &str| vec![text.to_owned()];
+        let text = |text: &str| Some(vec![text.to_owned()]);
         let whole = Query {
             filter: Filter {
                 start_time_ms: Some(1),
@@ -97,7 +98,7 @@ mod tests {
                 type_: text("t"),
                 action: text("a"),
                 user_id: text("u"),
-                ip: vec!["1".to_owned(), "2".to_owned()],
+                ip: Some(vec!["1".to_owned(), "2".to_owned()]),
                 tenant: text("n"),
                 details: [("a.b".to_owned(), vec![7.into()])].into(),
                 order: Order::Asc,
@@ -110,5 +111,7 @@ mod tests {
             r#""tenant":"n","details":{"a.b":[7]},"order":"asc","limit":3,"cursor":"c"}"#
         );
         assert_eq!(json(&whole), expected);
+        let filter = Filter { tenant: Some(Vec::new()), ..Filter::default() };
+        assert_eq!(json(&Query { filter, ..Query::default() }), r#"{"tenant":[],"order":"desc"}"#);
     }
 }

@@ -28,7 +28,7 @@ fn patient(cluster: &Cluster) -> Client {
 }
 
 fn of_type(type_: &str) -> Filter {
-    Filter { type_: vec![type_.to_owned()], ..Filter::default() }
+    Filter { type_: Some(vec![type_.to_owned()]), ..Filter::default() }
 }
 
 async fn whole(client: &Client, format: Format, filter: &Filter) -> String {
@@ -181,7 +181,7 @@ async fn entries(client: &Client) {
     // No text keeps an entry out of the log, and a filter by the same text finds it.
     let name = "mallory\n".repeat(100);
     client.log(&NewEntry::new("login", "failed").user_id(&name).ip("")).await.unwrap();
-    let filter = Filter { user_id: vec![name], ..of_type("login") };
+    let filter = Filter { user_id: Some(vec![name]), ..of_type("login") };
     let page = client.query(&Query { filter, ..Query::default() }).await.unwrap();
     assert!(page.entries[0].altered.as_ref().unwrap().get().contains("/userId"));
     let body = "x".repeat(3_000_000);
@@ -222,7 +222,7 @@ async fn pages(client: &Client) {
     let count = async |filter: Filter| {
         client.query(&Query { filter, ..Query::default() }).await.unwrap().entries.len()
     };
-    let text = |text: &str| vec![text.to_owned()];
+    let text = |text: &str| Some(vec![text.to_owned()]);
     assert_eq!(count(Filter { action: text("a0"), ..of_type("pages") }).await, 4);
     assert_eq!(count(Filter { user_id: text("u3"), ..of_type("pages") }).await, 1);
     assert_eq!(count(Filter { ip: text("none"), ..of_type("pages") }).await, 0);
