@@ -70,6 +70,7 @@ test("a filter may have several values, and look into details", async (t) => {
   const { entries } = await queryAudit(env, filter);
   assert.equal(entries.map(({ type }) => type).join(), "c,a");
   assert.deepEqual(JSON.parse(await textOf(await exportAudit(env, "json", filter))).entries, entries);
+  assert.equal((await queryAudit(env, { type: ["b"] })).entries.length, 2);
   for (const type of [[], null]) await assert.rejects(exportAudit(env, "json", { type }), TypeError);
 });
 
