@@ -430,7 +430,8 @@ pub(super) fn expire(
         && runs.iter().all(|(run, due_ms)| run.last_ms <= *due_ms)
         && feed::is_removable(&tx.rows, shard)?
     {
-        feed::expire(tx, namespace, shard.number, first..shard.next_sequence)?;
+        let newest_ms = runs.iter().map(|(run, _)| run.last_ms).fold(0, u64::max);
+        feed::expire(tx, namespace, shard.number, first..shard.next_sequence, newest_ms)?;
         shard.first_sequence = shard.next_sequence;
         head::record(tx, object, shard, Event::Expired)?;
         remove(&mut tx.rows, namespace, object, shard);
@@ -441,8 +442,8 @@ pub(super) fn expire(
     let (run, due_ms) = runs[0];
     // The last entry goes only with its shard.
     let until = until.min(run.next_sequence).min(shard.next_sequence - 1);
-    let removed = trim(&mut tx.rows, shard, due_ms, budget.min(until - first))?;
-    feed::expire(tx, namespace, shard.number, first..first + removed)?;
+    let (removed, newest_ms) = trim(&mut tx.rows, shard, due_ms, budget.min(until - first))?;
+    feed::expire(tx, namespace, shard.number, first..first + removed, newest_ms)?;
     shard.steps_back.retain(|step| step.sequence >= shard.first_sequence);
     if removed > 0 {
         head::changed(tx, object, shard, None);
@@ -480,12 +481,18 @@ fn remove(rows: &mut Overlay, namespace: NamespaceId, object: &[u8], shard: &Sha
     rows.delete(Table::Object, object.to_vec());
 }
 
-/// Removes a shard's oldest entries: those up to `cutoff_ms`, and at most `budget` of them.
+/// Removes a shard's oldest entries: those up to `cutoff_ms`, and at most `budget` of them. Returns their number, and
+/// the latest of their times.
 ///
 /// The shard has a later entry, so it never becomes empty.
-fn trim(rows: &mut Overlay, shard: &mut Shard, cutoff_ms: u64, budget: u64) -> io::Result<u64> {
+fn trim(
+    rows: &mut Overlay,
+    shard: &mut Shard,
+    cutoff_ms: u64,
+    budget: u64,
+) -> io::Result<(u64, u64)> {
     let (_, to) = keys::entries(shard.number);
-    let mut removed = 0;
+    let (mut removed, mut newest_ms) = (0, 0);
     loop {
         let from = keys::entry(shard.number, shard.first_sequence);
         let next = rows.scan(Table::Entry, &from, &to, TICK_READ_ENTRIES)?;
@@ -496,8 +503,9 @@ fn trim(rows: &mut Overlay, shard: &mut Shard, cutoff_ms: u64, budget: u64) -> i
             let entry = EntryRecord::decode(&value)?;
             shard.first_ms = entry.at_ms;
             if entry.at_ms > cutoff_ms || removed == budget {
-                return Ok(removed);
+                return Ok((removed, newest_ms));
             }
+            newest_ms = newest_ms.max(entry.at_ms);
             let sequence = keys::sequence(&key).ok_or_else(|| damaged("invalid entry key"))?;
             for key in keys::index_of(shard.number, sequence, entry.terms) {
                 rows.delete(Table::Index, key);

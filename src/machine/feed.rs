@@ -93,8 +93,18 @@ impl Tip {
 /// first, and a legal hold may keep one log. So one position would not tell a new gap from an old one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expiries {
-    /// The number and the last position of each expiry that reached further than all later ones, the oldest first.
-    furthest: Vec<(u64, Position)>,
+    /// Each expiry that reached further than all later ones, the oldest first.
+    furthest: Vec<Expiry>,
+}
+
+/// One expiry, and the earlier ones that were merged into it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Expiry {
+    number: u64,
+    /// The position of the furthest entry.
+    position: Position,
+    /// The time of the newest entry, in ms since the Unix epoch.
+    newest_ms: u64,
 }
 
 impl Expiries {
@@ -108,21 +118,27 @@ impl Expiries {
 
     /// How many times entries have expired.
     pub fn count(&self) -> u64 {
-        self.furthest.last().map_or(0, |(number, _)| *number)
+        self.furthest.last().map_or(0, |expiry| expiry.number)
     }
 
-    /// The furthest entry that has expired since [`Self::count`] returned `count`. It may be too far, but never too near.
-    pub fn furthest_since(&self, count: u64) -> Option<Position> {
-        self.furthest.iter().find(|(number, _)| *number > count).map(|(_, position)| *position)
+    /// The time of the newest entry from `position` on that has expired since [`Self::count`] returned `count`, in ms since
+    /// the Unix epoch. It may be too late, or present although there is no such entry, but never the reverse.
+    pub fn newest_ms(&self, count: u64, position: Position) -> Option<u64> {
+        let since = self.furthest.iter().filter(|expiry| expiry.number > count);
+        since.filter(|expiry| expiry.position >= position).map(|expiry| expiry.newest_ms).max()
     }
 
-    fn push(&mut self, position: Position) {
+    fn push(&mut self, position: Position, mut newest_ms: u64) {
         let number = self.count() + 1;
-        self.furthest.retain(|(_, earlier)| *earlier > position);
-        self.furthest.push((number, position));
+        while let Some(nearer) = self.furthest.pop_if(|earlier| earlier.position <= position) {
+            newest_ms = newest_ms.max(nearer.newest_ms);
+        }
+        self.furthest.push(Expiry { number, position, newest_ms });
         if self.furthest.len() > FEED_EXPIRIES_MAX {
             // Merges the oldest two: the further position, as of the later expiry.
-            self.furthest[0].0 = self.furthest.remove(1).0;
+            let (later, oldest) = (self.furthest.remove(1), &mut self.furthest[0]);
+            oldest.number = later.number;
+            oldest.newest_ms = oldest.newest_ms.max(later.newest_ms);
         }
     }
 }
@@ -156,11 +172,13 @@ pub(super) fn is_removable(view: &dyn View, shard: &Shard) -> io::Result<bool> {
 }
 
 /// Notes that the entries of a shard with these sequence numbers expire, and removes the extents that end with them.
+/// `newest_ms` is the latest of their times.
 pub(super) fn expire(
     tx: &mut Transaction,
     namespace: NamespaceId,
     shard: u64,
     expired: Range<u64>,
+    newest_ms: u64,
 ) -> io::Result<()> {
     if *tx.version < VERSION_3 || expired.is_empty() {
         return Ok(());
@@ -173,7 +191,7 @@ pub(super) fn expire(
         _ => Position::Legacy { shard, sequence },
     };
     let mut expiries = Expiries::load(&tx.rows, namespace)?;
-    expiries.push(position);
+    expiries.push(position, newest_ms);
     tx.rows.write(Table::Index, keys::feed_expiries(namespace), &expiries);
     if let Some(mut tip) = tip
         && (tip.last.shard, tip.last.next_sequence()) == (shard, expired.end)
@@ -223,18 +241,24 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_expiry_is_forgotten(mut offsets in prop::collection::vec(0..500u64, 0..200), descends: bool) {
+        fn no_expiry_is_forgotten(
+            mut expired in prop::collection::vec((0..500u64, 0..500u64), 0..200),
+            descends: bool,
+            from in 0..500u64,
+        ) {
             if descends {
-                offsets.sort_by(|one, other| other.cmp(one));
+                expired.sort_by(|one, other| other.cmp(one));
             }
             let mut expiries = Expiries::default();
-            offsets.iter().for_each(|offset| expiries.push(Position::Offset(*offset)));
+            expired.iter().for_each(|(offset, at_ms)| expiries.push(Position::Offset(*offset), *at_ms));
             prop_assert!(expiries.furthest.len() <= FEED_EXPIRIES_MAX);
-            for count in 0..=offsets.len() {
-                let furthest = offsets[count..].iter().max().copied().map(Position::Offset);
-                let told = expiries.furthest_since(count as u64);
-                let is_merged = offsets.len() > FEED_EXPIRIES_MAX;
-                prop_assert!(told == furthest || is_merged && told > furthest);
+            for count in 0..=expired.len() {
+                let unread = expired[count..].iter().filter(|(offset, _)| *offset >= from);
+                let newest_ms = unread.map(|(_, at_ms)| *at_ms).max();
+                let told = expiries.newest_ms(count as u64, Position::Offset(from));
+                prop_assert!(told >= newest_ms);
+                let is_merged = expired.len() > FEED_EXPIRIES_MAX;
+                prop_assert!(is_merged || told.is_some() == newest_ms.is_some());
             }
         }
     }

@@ -6,7 +6,8 @@ use tallykeep_types::bounds::NAME_BYTES_MAX;
 pub const QUERY_ROWS_MAX: usize = 1_000_000;
 /// To parse this many bytes of an entry counts as one more row.
 pub const PARSED_BYTES_PER_ROW: usize = 256;
-/// To search for the end of an interval counts as this many rows. It reads about 15 entries, each with a seek.
+/// To search for a time in a log, or for a log in the ledger, counts as this many rows. It reads about 15 entries, each
+/// with a seek.
 pub const SEARCH_ROWS: usize = 100;
 /// A page of `/count` ends, with a cursor, once it has this many groups.
 pub const COUNT_GROUPS_MAX: usize = 10_000;

@@ -49,10 +49,11 @@ pub fn expiring(snapshot: &dyn Snapshot, settings: &Settings, now_ms: u64) -> io
                 continue;
             }
             let filter = Filter { end_ms: Some(until_ms), ..Filter::default() };
-            let due: u64 = SequenceRange::within(snapshot, &shard, &filter)?
-                .into_iter()
-                .map(SequenceRange::len)
-                .sum();
+            let due: u64 =
+                SequenceRange::within(snapshot, &shard, &filter, &(0..u64::MAX), &mut 0)?
+                    .into_iter()
+                    .map(SequenceRange::len)
+                    .sum();
             if legal_hold::keeps(&holds, &shard) {
                 all.held += due;
                 continue;

@@ -20,7 +20,7 @@ use tallykeep_types::error::{Error, Kind, Result};
 
 use super::reader::{Match, Reader};
 use super::{Filter, Snapshot, inconsistent, opaque, opened};
-use crate::bounds::{FEED_EXTENTS_MAX, QUERY_ROWS_MAX};
+use crate::bounds::{FEED_EXTENTS_MAX, QUERY_ROWS_MAX, SEARCH_ROWS};
 
 /// Identifies a feed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +35,7 @@ pub struct Feed {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cursor {
     feed: Feed,
-    /// All entries before it were read, or had expired before the reader began.
+    /// All entries before it were read, were left out by a filter, or had expired before the reader began.
     position: Position,
     /// [`Expiries::count`] when the cursor was made.
     expiries: u64,
@@ -85,8 +85,8 @@ impl Cursor {
         Ok(self.position < end(Tip::load(view, self.feed.namespace)?))
     }
 
-    /// Checks that a reader of `feed`, which ends at `end`, misses no entry if it continues here.
-    fn check(&self, feed: Feed, end: Position, expiries: &Expiries) -> Result<()> {
+    /// Checks that a reader of `feed`, which ends at `end`, misses no entry within the filter's times if it continues here.
+    fn check(&self, feed: Feed, end: Position, expiries: &Expiries, filter: &Filter) -> Result<()> {
         if self.feed.namespace != feed.namespace {
             return Err(Error::invalid("bad_cursor", "the cursor belongs to another binding"));
         }
@@ -98,7 +98,7 @@ impl Cursor {
         if self.position > end || self.expiries > expiries.count() {
             return Err(invalid());
         }
-        if expiries.furthest_since(self.expiries) >= Some(self.position) {
+        if expiries.newest_ms(self.expiries, self.position) >= Some(filter.start_ms.unwrap_or(0)) {
             let message = "entries after the cursor have expired before they were read: start again without it";
             return Err(Error::new(Kind::Gone, "cursor_expired", message));
         }
@@ -133,7 +133,9 @@ pub fn page(
     let position = match start {
         Start::Oldest => Position::Legacy { shard: 0, sequence: 0 },
         Start::Now => end(tip),
-        Start::At(cursor) => cursor.check(feed, end(tip), &expiries).map(|()| cursor.position)?,
+        Start::At(cursor) => {
+            cursor.check(feed, end(tip), &expiries, filter).map(|()| cursor.position)?
+        }
     };
     let ahead = VecDeque::new();
     let mut walk = Walk { snapshot, namespace, tip, filter, sink, ahead, looked_at: 0 };
@@ -150,7 +152,7 @@ struct Walk<'a> {
     sink: &'a mut dyn Sink,
     /// The next extents.
     ahead: VecDeque<Extent>,
-    /// The number of entry and index rows that were read.
+    /// The number of entry and index rows that were read. A search counts as [`SEARCH_ROWS`].
     looked_at: usize,
 }
 
@@ -182,6 +184,7 @@ impl Walk<'_> {
         let Some((key, _)) = next.first() else { return Ok((Position::Offset(0), false)) };
         let (shard, first) =
             keys::split_entry(key).ok_or_else(|| inconsistent("invalid entry key"))?;
+        self.looked_at += SEARCH_ROWS;
         let log = opened(self.snapshot, [shard].into_iter())?.pop().map(|opened| opened.object);
         if let Some(log) = log.filter(|log| log.namespace == self.namespace) {
             let extent = extent_from(self.snapshot, self.tip, shard, first)?;
@@ -227,8 +230,8 @@ impl Walk<'_> {
         if !self.sink.wants(&log) {
             return Ok(None);
         }
-        let mut reader = Reader::new(self.snapshot, &shard, self.filter)?;
-        reader.narrow(&sequences);
+        let mut reader =
+            Reader::among(self.snapshot, &shard, self.filter, &sequences, &mut self.looked_at)?;
         loop {
             let matches =
                 reader.next(self.snapshot, self.filter, usize::MAX, &mut self.looked_at)?;

@@ -53,9 +53,20 @@ pub(super) struct Reader {
 impl Reader {
     /// Reads the entries of `shard` that are within the filter's times.
     pub fn new(snapshot: &dyn Snapshot, shard: &Shard, filter: &Filter) -> io::Result<Self> {
+        Self::among(snapshot, shard, filter, &(0..u64::MAX), &mut 0)
+    }
+
+    /// As [`Self::new`], but only the entries with these sequence numbers. `looked_at` counts the searches for times.
+    pub fn among(
+        snapshot: &dyn Snapshot,
+        shard: &Shard,
+        filter: &Filter,
+        sequences: &Range<u64>,
+        looked_at: &mut usize,
+    ) -> io::Result<Self> {
         let (number, order) = (shard.number, filter.order);
         let intersection = Intersection::new(number, filter);
-        let mut later = SequenceRange::within(snapshot, shard, filter)?;
+        let mut later = SequenceRange::within(snapshot, shard, filter, sequences, looked_at)?;
         if order == Order::Asc {
             later.reverse();
         }
@@ -76,14 +87,6 @@ impl Reader {
     pub fn resume(&mut self, boundary: u64) {
         for span in self.later.iter_mut().chain([&mut self.span]) {
             span.resume(self.order, boundary);
-        }
-    }
-
-    /// Leaves out all entries but those with these sequence numbers.
-    pub fn narrow(&mut self, sequences: &Range<u64>) {
-        for span in self.later.iter_mut().chain([&mut self.span]) {
-            span.resume(Order::Asc, sequences.start);
-            span.resume(Order::Desc, sequences.end);
         }
     }
 

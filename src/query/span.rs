@@ -2,11 +2,13 @@
 
 use std::io;
 use std::num::NonZeroU64;
+use std::ops::Range;
 
 use tallykeep_machine::audit::EntryRecord;
 use tallykeep_machine::{Run, Shard, Table, keys};
 
 use super::{Filter, Order, Snapshot, inconsistent};
+use crate::bounds::SEARCH_ROWS;
 
 /// How many entries a search chooses by their times before it becomes a binary search.
 const GUESSES_MAX: usize = 8;
@@ -22,10 +24,13 @@ pub(super) struct SequenceRange {
 
 impl SequenceRange {
     /// The entries of a shard that are within a filter's time range: a span for each run that has any, in order.
+    /// Only `sequences` are searched. `looked_at` counts the searches.
     pub fn within(
         snapshot: &dyn Snapshot,
         shard: &Shard,
         filter: &Filter,
+        sequences: &Range<u64>,
+        looked_at: &mut usize,
     ) -> io::Result<Vec<Self>> {
         let mut spans = Vec::new();
         for run in shard.runs().filter(|run| filter.touches(run)) {
@@ -33,10 +38,17 @@ impl SequenceRange {
                 return Err(inconsistent(format!("shard {} ends before it starts", shard.number)));
             }
             let (mut span, of) = (Self::of_run(run), (shard.number, run));
+            span.resume(Order::Asc, sequences.start);
+            span.resume(Order::Desc, sequences.end);
+            if span.is_empty() {
+                continue;
+            }
             if let Some(start) = filter.start_ms.filter(|start| *start > run.first_ms) {
+                *looked_at += SEARCH_ROWS;
                 span.low = span.first_where(snapshot, of, start, |entry| entry.at_ms >= start)?;
             }
             if let Some(end) = filter.end_ms.filter(|end| *end < run.last_ms) {
+                *looked_at += SEARCH_ROWS;
                 span.high = span.first_where(snapshot, of, end, |entry| entry.at_ms > end)?;
             }
             spans.push(span);
@@ -188,6 +200,18 @@ mod tests {
     use super::super::log::Log;
     use super::super::shards::shard;
     use super::*;
+
+    #[test]
+    fn only_the_given_entries_are_searched_and_searches_are_counted() {
+        let mut log = Log::default();
+        (0..100).for_each(|at_ms| drop(log.append(1, at_ms, [None; 4])));
+        let shard = shard(&log.rows, &Log::object(1)).unwrap().expect("it has entries");
+        let filter = Filter { start_ms: Some(15), end_ms: Some(50), ..Filter::default() };
+        let mut looked_at = 0;
+        let spans = SequenceRange::within(&log.rows, &shard, &filter, &(10..20), &mut looked_at);
+        assert_eq!(spans.unwrap(), [SequenceRange { low: 15, high: 20 }]);
+        assert_eq!(looked_at, 2 * SEARCH_ROWS);
+    }
 
     #[test]
     fn an_entry_is_found_by_its_time_however_entries_are_spread() {
