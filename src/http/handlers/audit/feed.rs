@@ -28,7 +28,6 @@ use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
 use crate::base::json::{self, FeedBody};
 use crate::base::parameters::named;
-use crate::bindings::RECORD;
 use crate::bounds::FEED_PAUSE;
 use crate::context::api::Api;
 use crate::context::place::Place;
@@ -163,7 +162,7 @@ impl Sink for Items {
 
     fn take(&mut self, log: &ObjectRef, text: Bytes) -> bool {
         // With `auth.record_reads`, each page would otherwise cause the next one, for ever.
-        if log.name.as_deref() == Some(RECORD) && records_a_feed_request(&text) {
+        if self.logs.is_admin_log(log) && records_a_feed_request(&text) {
             return true;
         }
         let name = log.name.clone().unwrap_or_else(|| self.namespace.hex(log.id));

@@ -123,6 +123,11 @@ impl VisibleLogs {
         let is_limited = !token.bindings.is_empty() || !token.name_prefixes.is_empty();
         !(is_limited && self.record.is(log)) && check_name(token, log.name.as_deref()).is_ok()
     }
+
+    /// Whether this is the admin audit log. In another binding, clients can write to a log with the same name.
+    pub(crate) fn is_admin_log(&self, log: &ObjectRef) -> bool {
+        self.record.is(log)
+    }
 }
 
 /// What a node needs if its clients need tokens.
