@@ -5,6 +5,7 @@
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::os::fd::AsFd;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -80,10 +81,19 @@ pub(super) async fn run(
     };
     let (mut interrupt, mut terminate) =
         (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+    let cursor = position.as_deref().map(load).transpose()?.flatten();
+    // Also without a cursor: the last run may have crashed in its first page.
+    if position.is_some() && may_end_within_a_line() {
+        terminal::print(b"\n")?;
+    }
+    if cursor.is_some() && filter.start_time_ms.is_some() {
+        eprintln!(
+            "warning: --since also skips unread entries after the saved position, such as imports with older times"
+        );
+    }
     let mut filter = json!(filter);
     // A feed has only one order.
     filter.as_object_mut().expect("a filter is an object").remove("order");
-    let cursor = position.as_deref().map(load).transpose()?.flatten();
     // The first request does not wait, so that there is a position at once.
     let mut body = Body { filter, limit: COMMAND_PAGE_ENTRIES, start, cursor, wait_ms: 0 };
     loop {
@@ -135,13 +145,29 @@ fn load(path: &Path) -> Result<Option<String>, Error> {
     }
 }
 
+/// Standard output, if it is a regular file.
+fn output_file() -> io::Result<Option<File>> {
+    let output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+    Ok(output.metadata()?.is_file().then_some(output))
+}
+
+/// Whether standard output is a file whose last line is cut off, or cannot be read. The next entry must not join that line.
+fn may_end_within_a_line() -> bool {
+    let Ok(Some(output)) = output_file() else { return false };
+    let is_cut = || -> io::Result<bool> {
+        let Some(last) = output.metadata()?.len().checked_sub(1) else { return Ok(false) };
+        let mut byte = [0];
+        // A shell opens it only for writing.
+        File::open("/dev/stdout")?.read_exact_at(&mut byte, last)?;
+        Ok(byte != *b"\n")
+    };
+    is_cut().unwrap_or(true)
+}
+
 /// Syncs standard output if it is a file. Otherwise a power cut could leave a position after entries that were lost.
 fn sync_output() -> Result<(), Error> {
-    let sync = || {
-        let output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
-        if output.metadata()?.is_file() { output.sync_data() } else { Ok(()) }
-    };
-    sync().map_err(|source| Error::Write { path: "standard output".into(), source })
+    let synced = output_file().and_then(|file| file.map_or(Ok(()), |file| file.sync_data()));
+    synced.map_err(|source| Error::Write { path: "standard output".into(), source })
 }
 
 /// The next contents of a position file.

@@ -189,6 +189,9 @@ async fn a_cursor_never_passes_entries_that_have_expired_unread() {
     for cursor in [empty, within_held] {
         let body = json!({"cursor": cursor}).to_string();
         api.post(1, "/feed", body).await.problem(410, "cursor_expired");
+        let from = |start_ms| json!({"type": "t", "cursor": cursor, "startTime": start_ms});
+        api.post(1, "/feed", from(old_ms).to_string()).await.problem(410, "cursor_expired");
+        assert_eq!(read(api, from(old_ms + 1)).await.0, ["a/new"]);
     }
     assert_eq!(read(api, json!({"type": "t", "cursor": after})).await.0, ["a/new"]);
     // To a new reader, the gap is not a loss.
@@ -273,6 +276,27 @@ async fn write(
         }
     }
     ids
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_command_ends_a_torn_line_and_warns_of_since() {
+    let dir = tempfile::tempdir().unwrap();
+    let (position, output) = (dir.path().join("position"), dir.path().join("output"));
+    let cluster = TestCluster::start_as(one_node("")).await;
+    // The command ends at its first request.
+    fs::write(&position, "damaged").unwrap();
+    for (before, after) in [("", ""), ("{}\n", "{}\n"), ("{}\n{", "{}\n{\n")] {
+        fs::write(&output, before).unwrap();
+        let ended = std::process::Command::new(env!("CARGO_BIN_EXE_tallykeep"))
+            .env_clear()
+            .args(["query", "--follow", "--since=1h", "--endpoint", &cluster.api().url(1)])
+            .args(["--position", position.to_str().unwrap()])
+            .stdout(fs::File::options().append(true).open(&output).unwrap())
+            .output()
+            .unwrap();
+        assert!(String::from_utf8_lossy(&ended.stderr).contains("warning: --since"), "{ended:?}");
+        assert_eq!(fs::read_to_string(&output).unwrap(), after);
+    }
 }
 
 /// Waits until the command has printed `text`.
