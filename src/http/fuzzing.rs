@@ -4,10 +4,10 @@
 use axum::http::Method;
 
 use tallykeep_machine::ObjectRef;
-use tallykeep_query::Filter;
+use tallykeep_query::{Filter, Grouping};
 use tallykeep_types::error::{Error, Result};
 
-use crate::base::parameters;
+use crate::base::{json, parameters};
 use crate::bindings::{Bindings, Class};
 use crate::routes::ROUTER;
 use crate::routing::route::Access;
@@ -23,6 +23,22 @@ pub use tallykeep_raft::fuzzing::{Stored, stored};
 pub fn parameters(text: &str) -> Result<(String, Filter)> {
     let parameters::Parameters { format, filter } = parameters::parameters(text)?;
     Ok((format!("{format:?}"), filter))
+}
+
+/// Parses the body of `/count`. Returns the filter, the grouping and the cursor.
+///
+/// # Errors
+/// The error that the client would get.
+pub fn count(body: &[u8]) -> Result<(Filter, Grouping, Option<String>)> {
+    json::count(body).map(|body| (body.filter, body.grouping, body.cursor))
+}
+
+/// Parses the body of `/feed`. Returns the filter and the limit.
+///
+/// # Errors
+/// The error that the client would get.
+pub fn feed(body: &[u8]) -> Result<(Filter, usize)> {
+    json::feed(body).map(|body| (body.filter, body.limit))
 }
 
 /// The object of a path, `/do/{binding}/…`, if its binding is of `class`.

@@ -20,9 +20,13 @@ use tallykeep_api::backup;
 use tallykeep_api::{Change, Changed, Disk, Member, Role};
 use tallykeep_cosign::calls::{COSIGN, ERASED, HEAD, LOG_KEY};
 use tallykeep_machine::audit::EntryRecord;
+use tallykeep_machine::feed::{Extent, Position, Tip};
 use tallykeep_machine::idempotency::{KeyRecord, KeysRecord};
-use tallykeep_machine::limiter::{Cell, Concurrency, Counter, Counters, Tally, Window};
+use tallykeep_machine::limiter::{
+    Cell, Concurrency, Counter, Counters, Meters, MetersRecord, Tally, Window,
+};
 use tallykeep_machine::session::SessionRecord;
+use tallykeep_machine::sweep::SweepRecord;
 use tallykeep_machine::{
     Answered, Batch, Check, CheckLimits, Command, Decision, Group, GroupOutcome, IdempotencyKey,
     Import, ImportedEntry, KeySettings, LimitDecision, LimiterUsage, Machine, Namespace,
@@ -191,6 +195,12 @@ fn texts() -> Vec<Seed> {
             "guide",
             r#"{"startTime":0,"endTime":253402300799999,"type":"red","action":"act","userId":"","ip":"::1","limit":100,"order":"asc"}"#,
         ),
+        (
+            "query_body",
+            "count",
+            r#"{"type":["a","b"],"by":"details.a.b","intervalMs":60000,"cursor":"00"}"#,
+        ),
+        ("query_body", "feed", r#"{"tenant":"t","start":"now","waitMs":30000,"limit":1}"#),
         ("query_body", "empty", "{}"),
         ("query_body", "cursor", r#"{"limit":3,"cursor":"00","type":"blue","order":"desc"}"#),
         ("query_body", "unknown", r#"{"typ":"wix"}"#),
@@ -254,7 +264,11 @@ fn cursors() -> Vec<Seed> {
         let head = [what, 2, 1, has_day];
         [&head[..], &day.to_be_bytes(), &shard.to_be_bytes(), &boundary.to_be_bytes()].concat()
     };
+    let other = |value: Vec<u8>| [vec![0; 3], value].concat();
+    let feed = (Namespace::new("n").id(), [1u8; 16], Position::Offset(5), 2u64);
     vec![
+        ("cursor", "feed", other(encoded(&feed))),
+        ("cursor", "usage", other(encoded(&tallykeep_query::usage::Cursor::Open(vec![7; 9])))),
         ("cursor", "namespace", forged(0b1100, 1, 1, 2, 5)),
         ("cursor", "ascending", forged(0b1110, 1, 2, 3, 5)),
         ("cursor", "filtered", forged(0b0010, 1, 0, 1, 4)),
@@ -630,6 +644,14 @@ fn values() -> Vec<Seed> {
     add("kept", 11, encoded(&kept));
     let keys = KeysRecord { alarms: 3, from_ms: 1_000, ..KeysRecord::default() };
     add("keys", 12, encoded(&keys));
+    add("meters", 19, encoded(&Meters::default()));
+    add("meters-register", 20, encoded(&MetersRecord::default()));
+    add("sweep", 21, encoded(&SweepRecord::default()));
+    let object = Namespace::new("n").object("log").id;
+    let last = Extent { offset: 7, entries: 2, object, shard: 1, sequence: 3 };
+    add("extent", 22, encoded(&last));
+    add("tip", 23, encoded(&Tip { legacy_shards: 1, last }));
+    add("expiries", 24, encoded(&vec![(1u64, Position::Offset(5), 1_000u64)]));
     add("other-version", 0, vec![u8::MAX, 0]);
     for (name, batches) in batches() {
         seeds.push(("machine", name, encoded(&batches)));

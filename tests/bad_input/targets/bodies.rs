@@ -1,4 +1,4 @@
-//! The JSON bodies of `/check`, `/refund`, `/reset`, `/log` and `/query`, and of a policy.
+//! The JSON bodies of `/check`, `/refund`, `/reset`, `/log`, `/query`, `/count` and `/feed`, and of a policy.
 
 use serde_json::{Value, json};
 
@@ -99,6 +99,21 @@ pub fn log(body: &[u8]) -> Verdict {
 
 /// The body of `/query`. The query also runs, over all pages.
 pub fn query(body: &[u8]) -> Verdict {
+    // `/count` and `/feed` have the same filters, so they share the corpus.
+    match bounded(body, TEXT, || fuzzing::count(body)) {
+        Ok((filter, grouping, cursor)) => {
+            filter.validate().expect("what was read is within its bounds");
+            cursors::assert_count(&filter, &grouping, &cursor.unwrap_or_default());
+        }
+        Err(error) => _ = refused(&error, body),
+    }
+    match bounded(body, TEXT, || fuzzing::feed(body)) {
+        Ok((filter, limit)) => {
+            filter.validate().expect("what was read is within its bounds");
+            assert!(filter.order == Order::Asc && (1..=QUERY_LIMIT_MAX).contains(&limit));
+        }
+        Err(error) => _ = refused(&error, body),
+    }
     let read = bounded(body, TEXT, || fuzzing::query(body));
     let Ok(QueryBody { filter, limit, cursor }) = &read else {
         return refused(&read.expect_err("it is no body"), body);

@@ -10,7 +10,7 @@ use tallykeep_machine::{
     ShardRef, Table, ledger,
 };
 use tallykeep_memory::Memory;
-use tallykeep_query::{Cursor, Filter, Order, Scope, page};
+use tallykeep_query::{Cursor, Filter, Grouping, Order, Scope, feed, page, usage};
 use tallykeep_types::codec;
 
 use super::allocation::{TEXT, bounded};
@@ -119,11 +119,33 @@ pub fn assert_pages(filter: &Filter, limit: usize, cursor: Option<&str>) {
     }
 }
 
+/// Asserts that the cursor of a count is read, or refused as such.
+pub fn assert_count(filter: &Filter, grouping: &Grouping, text: &str) {
+    let scope = Scope::Namespace(LOG.namespace.id());
+    let parse = || Cursor::parse_count(text, &scope, filter, grouping);
+    if let Err(error) = bounded(text.as_bytes(), TEXT, parse) {
+        assert_eq!(error.code, "bad_cursor");
+    }
+}
+
+/// Asserts that a text is refused as a cursor of a feed and of usage, or reads the same after it is written again.
+fn assert_others(text: &str) {
+    match bounded(text.as_bytes(), TEXT, || feed::Cursor::parse(text)) {
+        Ok(cursor) => assert_eq!(feed::Cursor::parse(&cursor.to_text()), Ok(cursor)),
+        Err(error) => assert_eq!(error.code, "bad_cursor"),
+    }
+    if let Some(cursor) = bounded(text.as_bytes(), TEXT, || usage::Cursor::parse(text)) {
+        let written = cursor.to_text();
+        assert_eq!(usage::Cursor::parse(&written).map(|read| read.to_text()), Some(written));
+    }
+}
+
 /// `scope and filter (1) ‖ entries per page (1) ‖ mode (1) ‖ …`. In mode 0 the rest is a cursor's text. In the other
 /// modes it is a position, `has day (1) ‖ day (4) ‖ shard (8) ‖ boundary (8)`, and the target makes a cursor for it
-/// with a correct checksum for this query.
+/// with a correct checksum for this query. In each mode, the rest is also tried as the value of the other kinds of cursors.
 pub fn cursor(input: &[u8]) -> Verdict {
     let [what, entries, mode, rest @ ..] = input else { return Verdict::Refused };
+    assert_others(&with_checksum(rest));
     let day = (what & 1 == 1).then(|| u32::from(what >> 4) % DAYS);
     let scope = match day {
         Some(day) => Scope::Object(shard(&LOG.namespace, day)),
@@ -173,7 +195,10 @@ fn forged(scope: &Scope, filter: &Filter, position: &[u8]) -> String {
     let (has_day, day) = (number(1) & 1 == 1, number(4));
     let day = has_day.then(|| u32::try_from(day).expect("four bytes"));
     let parts: Parts = (query, (day, number(8), number(8)));
-    let mut value = codec::encode_as(1, &parts);
-    value.extend_from_slice(&crc32fast::hash(&value).to_be_bytes());
-    hex::encode(value)
+    with_checksum(&codec::encode_as(1, &parts))
+}
+
+/// The text of a cursor with this value.
+fn with_checksum(value: &[u8]) -> String {
+    hex::encode([value, &crc32fast::hash(value).to_be_bytes()].concat())
 }

@@ -5,10 +5,12 @@ use serde::de::DeserializeOwned;
 
 use tallykeep::fuzzing::{self, Stored};
 use tallykeep_machine::audit::EntryRecord;
+use tallykeep_machine::feed::{Expiries, Extent, Tip};
 use tallykeep_machine::idempotency::{KeyRecord, KeysRecord};
-use tallykeep_machine::limiter::Cell;
+use tallykeep_machine::limiter::{Cell, Meters, MetersRecord};
 use tallykeep_machine::policy::{PoliciesRecord, PolicyRecord};
 use tallykeep_machine::session::SessionRecord;
+use tallykeep_machine::sweep::SweepRecord;
 use tallykeep_machine::token::{TokenRecord, TokensRecord};
 use tallykeep_machine::{Machine, ObjectRecord, SettingsRecord, Table, keys, records};
 use tallykeep_memory::Memory;
@@ -39,6 +41,12 @@ pub fn value(input: &[u8]) -> Verdict {
         16 => again(TokensRecord::FORMAT, value),
         17 => again(records::USAGE, value),
         18 => again(SettingsRecord::FORMAT, value),
+        19 => again(Meters::FORMAT, value),
+        20 => again(MetersRecord::FORMAT, value),
+        21 => again(SweepRecord::FORMAT, value),
+        22 => again(Extent::FORMAT, value),
+        23 => again(Tip::FORMAT, value),
+        24 => again(Expiries::FORMAT, value),
         _ => Verdict::Refused,
     }
 }
