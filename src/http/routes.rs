@@ -249,7 +249,7 @@ fn table() -> Vec<Entry> {
                 |it| operations::changed_policy(it).answers::<api::Deleted>()),
         get("/admin/policies/{type}/identifiers", READ_OR_ADMIN, policies::exceptions)
             .doc("exceptions", "List the identifiers with an exception from the policy",
-                |it| operations::exceptions(it)),
+                operations::exceptions),
         get("/admin/policies/{type}/identifiers/{identifier}", READ_OR_ADMIN, policies::explain)
             .doc("rule", "Show what applies to an identifier, and why",
                 |it| operations::exception(it).answers::<api::Rule>()),

@@ -289,7 +289,7 @@ async fn the_command_ends_a_torn_line_and_warns_of_since() {
         fs::write(&output, before).unwrap();
         let ended = std::process::Command::new(env!("CARGO_BIN_EXE_tallykeep"))
             .env_clear()
-            .args(["query", "--follow", "--since=1h", "--endpoint", &cluster.api().url(1)])
+            .args(["query", "--follow", "--since=1h", "--endpoint", cluster.api().url(1)])
             .args(["--position", position.to_str().unwrap()])
             .stdout(fs::File::options().append(true).open(&output).unwrap())
             .output()
