@@ -5,8 +5,8 @@ import concurrent.futures
 import contextlib
 import datetime
 import json
+import random
 import signal
-import statistics
 import sys
 import tempfile
 import threading
@@ -23,7 +23,9 @@ from run import say
 
 LIMIT = "calls=1000000000/month"
 POLICIES = {"plain": LIMIT, "metered": f"{LIMIT},metered,alert=80%"}
-ROUNDS, CHECKS, CONNECTIONS, IDENTIFIERS = 7, 32_000, 64, 10_000
+# Many short rounds, because the speed of a shared machine changes within seconds.
+ROUNDS, CHECKS, CONNECTIONS, IDENTIFIERS = 40, 3_200, 64, 10_000
+BATCHED_CHECKS = 20_000
 RATIO_MAX, MEMORY_BYTES_MAX, CLOSING_S_MAX = 1.15, 1 << 30, 600
 MONTH_END_S = datetime.datetime(2031, 2, 1, tzinfo=datetime.UTC).timestamp()
 
@@ -41,29 +43,38 @@ def check(type_, number):
     return f'{{"type":"{type_}","identifier":"c{number}"}}'
 
 
-def cpu_us(nodes, type_):
-    """The CPU time of all nodes for one check by a policy, each in a request of its own."""
+def single(type_):
+    """Sends checks by a policy, each in a request of its own. Returns how many."""
 
     def work(place):
         with contextlib.closing(Connection(NODES[1 + place % len(NODES)])) as connection:
-            for number in range(place, CHECKS, CONNECTIONS):
-                connection.post("/check", check(type_, number % IDENTIFIERS).encode())
+            for _ in range(CHECKS // CONNECTIONS):
+                connection.post("/check", check(type_, random.randrange(IDENTIFIERS)).encode())
 
-    before_s = nodes.cpu_seconds()
     with concurrent.futures.ThreadPoolExecutor(CONNECTIONS) as threads:
         list(threads.map(work, range(CONNECTIONS)))
-    return (nodes.cpu_seconds() - before_s) / CHECKS * 1e6
+    return CHECKS
 
 
-def cost(nodes):
-    """Prints the medians of alternating rounds. Returns whether their ratio is small enough."""
-    figures = {type_: [] for type_ in POLICIES}
-    for number in range(ROUNDS + 1):
+def batched(type_):
+    """The same with many checks in a request, so that HTTP and Raft cost little."""
+    fill.checks(BATCHED_CHECKS, lambda number: check(type_, number % IDENTIFIERS))
+    return BATCHED_CHECKS
+
+
+def cost(nodes, send):
+    """Prints the CPU time of all nodes for a check, in alternating rounds. Returns metered ÷ plain."""
+    cpu_us = dict.fromkeys(POLICIES, 0.0)
+    for type_ in POLICIES:
+        batched(type_)
+    for number in range(ROUNDS):
         for type_ in sorted(POLICIES, reverse=number % 2):
-            figures[type_].append(cpu_us(nodes, type_))
-    plain, metered = (statistics.median(figures[type_][1:]) for type_ in POLICIES)
-    print(f"CPU of a check: plain {plain:.1f} µs, metered {metered:.1f} µs, {metered / plain:.2f}.")
-    return metered / plain <= RATIO_MAX
+            before_s = nodes.cpu_seconds()
+            checks = send(type_)
+            cpu_us[type_] += (nodes.cpu_seconds() - before_s) * 1e6 / checks / ROUNDS
+    plain, metered = cpu_us.values()
+    print(f"CPU of a {send.__name__} check: {plain:.1f} µs, metered {metered:.1f} µs, ratio {metered / plain:.2f}.")
+    return metered / plain
 
 
 def month_end(nodes, clock, identifiers):
@@ -124,8 +135,10 @@ def main():
         nodes.start(environment=clock.environment())
         for type_, limit in POLICIES.items():
             nodes.command("policy", "put", type_, limit)
-        results = [cost(nodes), month_end(nodes, clock, max(options.identifiers, IDENTIFIERS))]
-    return 0 if all(results) else 1
+        ratio = cost(nodes, single)
+        cost(nodes, batched)
+        has_ended_well = month_end(nodes, clock, max(options.identifiers, IDENTIFIERS))
+    return 0 if ratio <= RATIO_MAX and has_ended_well else 1
 
 
 if __name__ == "__main__":
