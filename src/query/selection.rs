@@ -3,7 +3,7 @@
 use std::io;
 
 use tallykeep_machine::format::REDACT_ENTRIES_MAX;
-use tallykeep_machine::{NamespaceId, ObjectRecord, ObjectRef, ObjectState, Table, keys};
+use tallykeep_machine::{Field, NamespaceId, ObjectRecord, ObjectRef, ObjectState, Table, keys};
 use tallykeep_tlog::{RedactedEntry, read_redacted};
 use tallykeep_types::codec;
 
@@ -57,7 +57,9 @@ impl Selection {
     /// # Errors
     /// If the state cannot be read or is damaged.
     pub fn step(&mut self, snapshot: &dyn Snapshot) -> io::Result<Option<Selected>> {
-        let mut looked_at = 0;
+        // An entry of 0.1.0 with a member `tenant` is not in that index. But whoever erases a tenant means it too.
+        let (mut wider, mut looked_at) = (self.filter.clone(), 0);
+        wider.texts.remove(&Field::Tenant);
         for _ in 0..REDACT_LOGS_MAX {
             if self.is_done() || looked_at >= QUERY_ROWS_MAX {
                 break;
@@ -70,12 +72,12 @@ impl Selection {
             let ObjectRecord { name, state, .. } = codec::decode(&row)?;
             let mut matches = None;
             if let ObjectState::Shard(shard) = state {
-                let mut reader = Reader::new(snapshot, &shard, &self.filter)?;
+                let mut reader = Reader::new(snapshot, &shard, &wider)?;
                 if let Some((_, boundary)) = self.begun.filter(|begun| begun.0 == shard.number) {
                     reader.resume(boundary);
                 }
                 let wanted = REDACT_ENTRIES_MAX;
-                matches = reader.next(snapshot, &self.filter, wanted, &mut looked_at)?;
+                matches = reader.next(snapshot, &wider, wanted, &mut looked_at)?;
                 self.begun = Some((shard.number, reader.boundary()));
             }
             let Some(matches) = matches else {
@@ -86,8 +88,12 @@ impl Selection {
                 keys::split_object(&key).ok_or_else(|| inconsistent("invalid object key"))?;
             // An object that is created meanwhile must not come before this one.
             self.from = key;
-            let matches = matches.iter().filter(|found| read_redacted(&found.text).is_none());
-            let entries = matches.map(entry).collect::<io::Result<Vec<_>>>()?;
+            let mut entries = Vec::new();
+            for found in &matches {
+                if read_redacted(&found.text).is_none() && self.filter.accepts(&found.text)? {
+                    entries.push(entry(found)?);
+                }
+            }
             if !entries.is_empty() {
                 return Ok(Some(Selected { object: ObjectRef { name, ..object }, entries }));
             }

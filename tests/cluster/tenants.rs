@@ -247,4 +247,10 @@ async fn before_version_3_nothing_belongs_to_a_tenant() {
         actions(&api, json!({"type": "t"})).await,
         ["after", "before", "object", "imported"]
     );
+
+    // An erasure goes by the text.
+    let redaction = json!({"tenant": "acme", "reason": "r"}).to_string();
+    let answer = api.post(1, "/admin/redactions", redaction).await;
+    assert_eq!(answer.status, 200, "{}", answer.text());
+    assert_eq!(actions(&api, json!({"type": "t"})).await, ["object"]);
 }
