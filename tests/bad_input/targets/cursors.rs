@@ -13,7 +13,7 @@ use tallykeep_memory::Memory;
 use tallykeep_query::{Cursor, Filter, Grouping, Order, Scope, feed, page, usage};
 use tallykeep_types::codec;
 
-use super::allocation::{TEXT, bounded};
+use super::allocation::{TEXT, VALUE, bounded};
 use super::{Verdict, refused};
 
 /// A query over this log must end within this number of pages.
@@ -134,7 +134,7 @@ fn assert_others(text: &str) {
         Ok(cursor) => assert_eq!(feed::Cursor::parse(&cursor.to_text()), Ok(cursor)),
         Err(error) => assert_eq!(error.code, "bad_cursor"),
     }
-    if let Some(cursor) = bounded(text.as_bytes(), TEXT, || usage::Cursor::parse(text)) {
+    if let Some(cursor) = bounded(text.as_bytes(), VALUE, || usage::Cursor::parse(text)) {
         let written = cursor.to_text();
         assert_eq!(usage::Cursor::parse(&written).map(|read| read.to_text()), Some(written));
     }
