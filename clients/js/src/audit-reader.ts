@@ -72,7 +72,7 @@ export async function queryAudit(env: AuditLoggerEnv, query: AuditQuery = {}): P
   const { cluster, query: binding } = routesOf(env);
   // Nodes of version 0.1.0 take an array as one text, and would find nothing.
   const body = JSON.stringify(query, (name, value: unknown) =>
-    name !== "" && Array.isArray(value) && value.length === 1 ? (value[0] as unknown) : value,
+    name !== "" && Array.isArray(value) && value.length === 1 ? ((value[0] as unknown) ?? null) : value,
   );
   const answer = replyOf(await cluster.send(cluster.post(`/query${binding}`, body)), parseExactly);
   const { entries, cursor, archivedUntil } = (answer.body ?? {}) as AuditPage;
