@@ -214,9 +214,11 @@ async fn an_invalid_tenant_is_no_tenant() {
     }
 
     // An import agrees, also where the stored text is a valid name.
-    let logged = api.query(1, &json!({})).await;
-    for (number, entry) in logged["entries"].as_array().unwrap().iter().enumerate() {
-        import(api, &number.to_string(), now_ms() - DAY_MS, entry.clone()).await;
+    let exported = api.get(1, "/export?format=ndjson").await.text();
+    for (number, line) in exported.lines().enumerate() {
+        let (members, at_ms) = (&line[line.find(r#""type""#).unwrap()..], now_ms() - DAY_MS);
+        let body = format!(r#"{{"entries":[{{"id":"{number}","timestamp":{at_ms},{members}]}}"#);
+        assert_eq!(api.post(1, "/admin/import", body).await.json()["results"][0]["imported"], true);
     }
     let counts = api.post(1, "/count", r#"{"by":"tenant"}"#).await.json();
     assert_eq!(counts["counts"], json!([{"count": 2 * invalid.len()}]));

@@ -200,7 +200,7 @@ async fn what_is_admitted_beyond_a_used_up_limit_is_metered() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_metered_policy_in_a_file_waits_for_the_version() {
-    let policy = "policies = [{ type = \"api\", limits = \"calls=5/month,metered\" }]";
+    let policy = "policies = [{ type = \"api\", limits = [\"calls=5/month,metered\"] }]";
     let mut cluster = TestCluster::prepare(Setup::with(&format!("version_max = 3\n{policy}")));
     cluster.reconfigure(3, "version_max = 3", "version_max = 2");
     cluster.ids().into_iter().for_each(|id| cluster.restart(id));
