@@ -73,8 +73,9 @@ def cost(nodes, send):
             checks = send(type_)
             cpu_us[type_] += (nodes.cpu_seconds() - before_s) * 1e6 / checks / ROUNDS
     plain, metered = cpu_us.values()
-    print(f"CPU of a {send.__name__} check: {plain:.1f} µs, metered {metered:.1f} µs, ratio {metered / plain:.2f}.")
-    return metered / plain
+    kind, ratio = send.__name__, metered / plain
+    print(f"CPU of a {kind} check: {plain:.1f} µs, metered {metered:.1f} µs, ratio {ratio:.2f}.")
+    return ratio
 
 
 def month_end(nodes, clock, identifiers):
