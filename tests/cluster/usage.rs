@@ -155,9 +155,15 @@ async fn open_periods_are_found_by_identifier_and_by_share() {
     }
     let csv = api.get(1, "/usage?format=csv").await.text();
     assert!(csv.lines().count() == 6 && csv.contains("\r\napi,'=c,calls,"), "{csv}");
-    for bad in
-        ["status=all", "minPercent=x", "limit=0", "cursor=00", "format=csv&limit=5", "user=a"]
-    {
+    for bad in [
+        "status=all",
+        "minPercent=x",
+        "limit=0",
+        "cursor=00",
+        "format=csv&limit=5",
+        "user=a",
+        "endTime=253402300800000",
+    ] {
         assert_eq!(api.get(1, &format!("/usage?{bad}")).await.status, 400, "{bad}");
     }
 

@@ -6,7 +6,7 @@ use tallykeep_machine::Field;
 use tallykeep_query::{Filter, Order};
 use tallykeep_types::altered::Name;
 use tallykeep_types::bounded;
-use tallykeep_types::bounds::TIME_MS_MAX;
+use tallykeep_types::bounds::{FILTER_VALUES_MAX, TIME_MS_MAX};
 use tallykeep_types::error::{Error, Result};
 
 use super::json;
@@ -38,9 +38,15 @@ pub(crate) fn parameters(text: &str) -> Result<Parameters> {
     let mut filter = Filter::default();
     let names = ["format", "csvEscape", "csvBom", "order", "startTime", "endTime", "details"];
     let fields = Field::ALL.map(Field::name);
+    let mut counts = fields.map(|_| 0);
     let [format, csv_escape, csv_bom, order, start_ms, end_ms, details] =
         named_and_repeated(text, names, &fields, |place, value| {
             let field = Field::ALL[place];
+            counts[place] += 1;
+            if counts[place] > FILTER_VALUES_MAX {
+                let message = format!("{}: at most {FILTER_VALUES_MAX} values", field.name());
+                return Err(Error::invalid("invalid_field", message));
+            }
             let text = if field == Field::Tenant {
                 let tenant = str::from_utf8(value).map_err(|_| invalid("tenant must be UTF-8"))?;
                 check_name("tenant", tenant)?;
@@ -138,6 +144,7 @@ pub(crate) fn time(name: &str, value: &str) -> Result<u64> {
     Some(value)
         .filter(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()))
         .and_then(|digits| u64::from_str(digits).ok())
+        .filter(|ms| *ms <= TIME_MS_MAX)
         .ok_or_else(|| {
             invalid(format!("{name} must be an integer from 0 to {}, in ms", TIME_MS_MAX))
         })
@@ -218,6 +225,7 @@ mod tests {
             "startTime=253402300800000",
             "startTime=2&endTime=1",
             "ip=%",
+            &"ip=&".repeat(FILTER_VALUES_MAX + 1),
         ] {
             assert!(parameters(text).is_err(), "{text}");
         }
