@@ -10,9 +10,11 @@ use std::ops::Range;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use tallykeep_machine::audit::EntryRecord;
 use tallykeep_machine::feed::{Expiries, Extent, Position, Tip, extent_from};
 use tallykeep_machine::{
-    NamespaceId, ObjectRecord, ObjectRef, ObjectState, Shard, Table, View, keys, ledger, read,
+    NamespaceId, ObjectRecord, ObjectRef, ObjectState, Shard, Table, View, id_in, keys, ledger,
+    read,
 };
 use tallykeep_types::bounds::{CURSOR_CHARS_MAX, READ_ROWS_FIRST};
 use tallykeep_types::codec::{self, Format};
@@ -39,6 +41,8 @@ pub struct Cursor {
     position: Position,
     /// [`Expiries::count`] when the cursor was made.
     expiries: u64,
+    /// The [`fingerprint`] at `position`.
+    fingerprint: Option<u32>,
 }
 
 tallykeep_types::records! { Cursor = Format::new("a cursor of a feed"); }
@@ -69,6 +73,8 @@ impl Cursor {
     /// # Errors
     /// `bad_cursor`.
     pub fn parse(text: &str) -> Result<Self> {
+        let invalid =
+            || Error::invalid("bad_cursor", "invalid cursor: use one that the feed returned");
         opaque::from_text(text, CURSOR_CHARS_MAX).ok_or_else(invalid)
     }
 
@@ -85,18 +91,29 @@ impl Cursor {
         Ok(self.position < end(Tip::load(view, self.feed.namespace)?))
     }
 
-    /// Checks that a reader of `feed`, which ends at `end`, misses no entry within the filter's times if it continues here.
-    fn check(&self, feed: Feed, end: Position, expiries: &Expiries, filter: &Filter) -> Result<()> {
+    /// Checks that a reader of `feed` misses no entry within the filter's times if it continues here.
+    fn check(
+        &self,
+        view: &dyn View,
+        feed: Feed,
+        tip: Option<Tip>,
+        expiries: &Expiries,
+        filter: &Filter,
+    ) -> Result<()> {
         if self.feed.namespace != feed.namespace {
             return Err(Error::invalid("bad_cursor", "the cursor belongs to another binding"));
         }
-        if self.feed.incarnation != feed.incarnation {
+        // A cluster that goes on from a disk snapshot keeps its incarnation, and gives lost offsets to other entries.
+        let found = fingerprint(view, feed.namespace, tip, self.position);
+        let fingerprints = self.fingerprint.zip(found.map_err(Error::unreadable)?);
+        if self.feed.incarnation != feed.incarnation
+            || self.position > end(tip)
+            || self.expiries > expiries.count()
+            || fingerprints.is_some_and(|(then, now)| then != now)
+        {
             let message = "the cursor belongs to another cluster, or is from before a restore or a recovery: start \
                            again without it";
             return Err(Error::new(Kind::Gone, "foreign_cursor", message));
-        }
-        if self.position > end || self.expiries > expiries.count() {
-            return Err(invalid());
         }
         if expiries.newest_ms(self.expiries, self.position) >= Some(filter.start_ms.unwrap_or(0)) {
             let message = "entries after the cursor have expired before they were read: start again without it";
@@ -106,8 +123,43 @@ impl Cursor {
     }
 }
 
-fn invalid() -> Error {
-    Error::invalid("bad_cursor", "invalid cursor: use one that the feed returned")
+/// The CRC-32 of the id and the time of the entry before `position`, which a redaction does not change. `None` if there is
+/// no such entry with an offset, or if it has expired.
+fn fingerprint(
+    view: &dyn View,
+    namespace: NamespaceId,
+    tip: Option<Tip>,
+    position: Position,
+) -> io::Result<Option<u32>> {
+    let (Position::Offset(next @ 1..), Some(Tip { last, .. })) = (position, tip) else {
+        return Ok(None);
+    };
+    let offset = next - 1;
+    let earlier = if offset < last.offset {
+        extents_from(view, namespace, offset, 1)?.pop_front()
+    } else {
+        None
+    };
+    let extent = earlier.unwrap_or(last);
+    if !(extent.offset..extent.next_offset()).contains(&offset) {
+        return Ok(None);
+    }
+    let key = keys::entry(extent.shard, extent.sequence + (offset - extent.offset));
+    let Some(row) = view.get(Table::Entry, &key)? else { return Ok(None) };
+    let entry = EntryRecord::decode(&row)?;
+    Ok(Some(crc32fast::hash(&[id_in(entry.body), &entry.at_ms.to_be_bytes()].concat())))
+}
+
+/// The first `limit` extents that end after `offset`, without the tip's.
+fn extents_from(
+    view: &dyn View,
+    namespace: NamespaceId,
+    offset: u64,
+    limit: usize,
+) -> io::Result<VecDeque<Extent>> {
+    let key = |offset| keys::extent_by_offset(namespace, offset);
+    let rows = view.scan(Table::Index, &key(offset + 1), &key(u64::MAX), limit)?;
+    rows.iter().map(|(_, value)| codec::decode(value)).collect()
 }
 
 /// The position of the next entry that will be committed.
@@ -134,13 +186,14 @@ pub fn page(
         Start::Oldest => Position::Legacy { shard: 0, sequence: 0 },
         Start::Now => end(tip),
         Start::At(cursor) => {
-            cursor.check(feed, end(tip), &expiries, filter).map(|()| cursor.position)?
+            cursor.check(snapshot, feed, tip, &expiries, filter).map(|()| cursor.position)?
         }
     };
     let ahead = VecDeque::new();
     let mut walk = Walk { snapshot, namespace, tip, filter, sink, ahead, looked_at: 0 };
     let position = walk.read_from(position).map_err(Error::unreadable)?;
-    Ok(Cursor { feed, position, expiries: expiries.count() })
+    let fingerprint = fingerprint(snapshot, namespace, tip, position).map_err(Error::unreadable)?;
+    Ok(Cursor { feed, position, expiries: expiries.count(), fingerprint })
 }
 
 /// The state of reading one page.
@@ -200,11 +253,7 @@ impl Walk<'_> {
     fn read_extent(&mut self, offset: u64) -> io::Result<(Position, bool)> {
         let last = self.tip.map(|tip| tip.last);
         if self.ahead.is_empty() && last.is_some_and(|last| offset < last.offset) {
-            let key = |offset| keys::extent_by_offset(self.namespace, offset);
-            let (from, to) = (key(offset + 1), key(u64::MAX));
-            let rows = self.snapshot.scan(Table::Index, &from, &to, READ_ROWS_FIRST)?;
-            self.ahead =
-                rows.iter().map(|(_, value)| codec::decode(value)).collect::<io::Result<_>>()?;
+            self.ahead = extents_from(self.snapshot, self.namespace, offset, READ_ROWS_FIRST)?;
         }
         let Some(extent) = self.ahead.pop_front().or(last) else {
             return Ok((end(None), true));

@@ -265,7 +265,7 @@ fn cursors() -> Vec<Seed> {
         [&head[..], &day.to_be_bytes(), &shard.to_be_bytes(), &boundary.to_be_bytes()].concat()
     };
     let other = |value: Vec<u8>| [vec![0; 3], value].concat();
-    let feed = (Namespace::new("n").id(), [1u8; 16], Position::Offset(5), 2u64);
+    let feed = (Namespace::new("n").id(), [1u8; 16], Position::Offset(5), 2u64, Some(7u32));
     vec![
         ("cursor", "feed", other(encoded(&feed))),
         ("cursor", "usage", other(encoded(&tallykeep_query::usage::Cursor::Open(vec![7; 9])))),

@@ -13,6 +13,7 @@ use tallykeep_machine::format::REMOVE_EXTENTS_MAX;
 use tallykeep_types::bounds::FEED_WAIT_MS_MAX;
 
 use crate::backup::{backup, restored};
+use crate::folders::copy;
 use crate::support::{Answer, Api, Exit, Setup, TestCluster, iso, now_ms, run, wait_until};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
@@ -119,8 +120,10 @@ async fn all_logs_come_in_the_order_of_commit() {
     assert_eq!(read(api, json!({"endTime": old_ms})).await.0, [imported.as_str()]);
     assert!(read(api, json!({})).await.0.contains(&format!("{ADMIN_LOG}/import.post")));
 
+    let after_secret = page(api, &json!({"limit": 2})).await["cursor"].take();
     let redaction = json!({"action": "secret", "reason": "a request"});
     admin(api, Method::POST, "redactions", redaction).await;
+    assert_eq!(read(api, json!({"type": "t", "cursor": after_secret})).await.0, all[2..]);
     let stored = api.query_at(1, "/do/AUDIT_LOGGER/name/a/query", &json!({"order": "asc"})).await;
     let second = page(api, &json!({"limit": 2})).await["entries"][1]["entry"].take();
     assert_eq!((&second, &second["id"]), (&stored["entries"][0], &json!(secret)));
@@ -214,6 +217,34 @@ async fn a_cursor_from_before_a_restore_is_refused() {
     assert_eq!(read(new.api(), json!({"type": "t"})).await.0, ["a/kept"]);
     let body = json!({"cursor": cursor}).to_string();
     new.api().post(1, "/feed", body).await.problem(410, "foreign_cursor");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cursor_after_entries_that_a_disk_snapshot_lacks_is_refused() {
+    let mut cluster = TestCluster::start_as(one_node("")).await;
+    read(cluster.api(), json!({})).await;
+    log(cluster.api(), "a", "kept").await;
+    let (_, before) = read(cluster.api(), json!({})).await;
+    let (data, snapshot) = (cluster.data(1), cluster.dir().join("snapshot"));
+    let restart_after_copy = async |cluster: &mut TestCluster, from, to| {
+        cluster.kill(1);
+        copy(from, to);
+        cluster.restart(1);
+        cluster.wait_ready().await;
+    };
+    restart_after_copy(&mut cluster, &data, &snapshot).await;
+    log(cluster.api(), "a", "lost").await;
+    let (_, after) = read(cluster.api(), json!({})).await;
+    restart_after_copy(&mut cluster, &snapshot, &data).await;
+
+    // The cursor is beyond the feed's end, then at the end of its last extent, then at the end of an earlier one.
+    let (api, body) = (cluster.api(), json!({"cursor": after}).to_string());
+    for name in ["a", "b", "a"] {
+        api.post(1, "/feed", body.clone()).await.problem(410, "foreign_cursor");
+        log(api, name, "new").await;
+    }
+    let rest = read(api, json!({"type": "t", "cursor": before})).await.0;
+    assert_eq!(rest, ["a/new", "b/new", "a/new"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

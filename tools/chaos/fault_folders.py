@@ -102,6 +102,7 @@ class OnlyHolderOff(Fault):
     name = "only-holder-off"
     what = "an old copy of a folder, while the only other node with the newest entries is off: one history is served"
     lasts_s = (2.0, 4.0)
+    loses_entries = True
     entries = 20
 
     async def prepare(self):
@@ -194,7 +195,7 @@ class NewAddresses(NewAddress):
 class OldCluster(Fault):
     name = "old-cluster"
     what = "one node goes on alone, two new ones join it, and one of the old ones comes back"
-    recovers = True
+    loses_entries = True
     lasts_s = (0.5, 2.0)
 
     async def inject(self):

@@ -31,8 +31,8 @@ class Fault:
     needs = ()
     # Whether no request may fail.
     is_graceful = False
-    # Whether the cluster is recovered, and so refuses the earlier cursors of its feed.
-    recovers = False
+    # Whether the cluster goes on without acknowledged entries, and so may refuse the earlier cursors of its feed.
+    loses_entries = False
     # The nodes that have to take writes from the end of `inject` until `heal`: a majority is healthy and connected.
     healthy = ()
 

@@ -16,7 +16,7 @@ FINISH_S = 30.0
 
 async def follow(network, type_, is_over, may_start_over):
     """The ids of the entries of a type, up to the end of the feed after the event `is_over`. Each
-    page comes from another node. Only a recovered cluster may make the reader start over."""
+    page comes from another node. Only a cluster that has lost entries may make the reader start over."""
     client = wire.Client(network)
     ids, cursor, give_up_at = [], None, None
     try:

@@ -101,7 +101,7 @@ class Rounds:
         said = {node: self.cluster.log_bytes(node) for node in NODES}
         fault = fault_type(context)
         is_over = asyncio.Event()
-        reader = asyncio.create_task(feed.follow(self.network, name, is_over, fault.recovers))
+        reader = asyncio.create_task(feed.follow(self.network, name, is_over, fault.loses_entries))
         try:
             calls, limiters = await self._play(fault, result)
             _count(calls, result)
