@@ -34,8 +34,6 @@ pub(crate) enum Tenants<'a> {
     Any,
     /// The one that the URL gives. An invalid one is refused.
     Mapped,
-    /// None, because the URL points to nothing: `tenant` is a member like any other.
-    None,
     /// Only this one, which an entry without a tenant gets.
     Only(&'a str),
 }
@@ -47,7 +45,7 @@ impl Tenants<'_> {
     /// `invalid_field`, `tenant_not_allowed`.
     pub(super) fn terms(self, entry: &Entry<'_>) -> Result<Terms> {
         let tenant = match (self, &entry.tenant) {
-            (Self::None, _) | (Self::Any, Err(_)) => None,
+            (Self::Any, Err(_)) => None,
             (_, Err(why)) => return Err(Error::invalid("invalid_field", format!("tenant: {why}"))),
             (Self::Only(own), Ok(tenant)) if tenant.as_deref() != Some(own) => {
                 return Err(error::other_tenant(own));

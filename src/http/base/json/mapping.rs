@@ -8,6 +8,7 @@ use std::borrow::Cow;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
+use tallykeep_machine::Field;
 use tallykeep_types::altered::{Source, is_nonempty_string};
 use tallykeep_types::error::{Error, Result};
 
@@ -92,19 +93,23 @@ impl Mapping {
     pub(crate) fn entry(&self, event: &[u8], tenants: Tenants<'_>) -> Result<LogEntry> {
         let event = self.completed(event);
         let Some(rule) = &self.tenant else { return entry_of(&event, tenants) };
-        let tenant = value_of(rule, &event);
-        let tenants = match (tenants, &tenant) {
-            (Tenants::Any, Some(_)) => Tenants::Mapped,
-            (Tenants::Any, None) => Tenants::None,
-            _ => tenants,
-        };
-        match (tenant, event.trim_ascii_start().strip_prefix(b"{")) {
-            // Of several members with one name, the first keeps it.
-            (Some(tenant), Some(rest)) if rule != "/tenant" => {
+        // Of several members with one name, the first keeps it.
+        let with = |tenant: &[u8], tenants| match event.trim_ascii_start().strip_prefix(b"{") {
+            Some(rest) if rule != "/tenant" => {
                 let comma = if rest.trim_ascii() == b"}" { "" } else { "," };
-                entry_of(&[br#"{"tenant":"#, &tenant[..], comma.as_bytes(), rest].concat(), tenants)
+                entry_of(&[br#"{"tenant":"#, tenant, comma.as_bytes(), rest].concat(), tenants)
             }
             _ => entry_of(&event, tenants),
+        };
+        match (value_of(rule, &event), tenants) {
+            (Some(tenant), Tenants::Any) => with(&tenant, Tenants::Mapped),
+            (Some(tenant), _) => with(&tenant, tenants),
+            (None, Tenants::Any) => match entry_of(&event, tenants)? {
+                // It is not enough to leave it out of the index: an import of the entry would put it there.
+                own if own.terms[Field::Tenant as usize].is_some() => with(br#""""#, tenants),
+                own => Ok(own),
+            },
+            (None, _) => entry_of(&event, tenants),
         }
     }
 
@@ -211,7 +216,9 @@ mod tests {
         }
         assert!(!mapped("tenant=/tenant", event).contains("tenant#2"));
         let entry = Mapping::of_one("tenant=/none").unwrap().entry(event.as_bytes(), Tenants::Any);
-        assert_eq!(entry.unwrap().terms[tallykeep_machine::Field::Tenant as usize], None);
+        assert_eq!(entry.unwrap().terms[Field::Tenant as usize], None);
+        assert!(mapped("tenant=/none", event).contains(r#""tenant":"","tenant#2":"rival""#));
+        assert!(!mapped("tenant=/none", r#"{"type":"t","action":"a"}"#).contains("tenant"));
     }
 
     /// Each event has the members of that program that its address names.
