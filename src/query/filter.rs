@@ -148,9 +148,10 @@ impl Filter {
         Ok(true)
     }
 
-    /// The work of comparing the details of an entry, in rows.
-    pub(super) fn details_cost(&self, body: &[u8]) -> usize {
-        parsing_cost(body) * self.details.keys().map(DetailsPath::depth).sum::<usize>()
+    /// The work of comparing an entry, in rows, beyond the one row that it is.
+    pub(super) fn cost(&self, body: &[u8]) -> usize {
+        let depths: usize = self.details.keys().map(DetailsPath::depth).sum();
+        body.len() / PARSED_BYTES_PER_ROW + parsing_cost(body) * depths
     }
 }
 

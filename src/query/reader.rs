@@ -113,7 +113,7 @@ impl Reader {
         };
         let mut accepted = Vec::with_capacity(read.len());
         for found in read {
-            *looked_at += filter.details_cost(&found.text);
+            *looked_at += filter.cost(&found.text);
             if filter.accepts(&found.text)? {
                 accepted.push(found);
             }

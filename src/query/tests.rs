@@ -13,7 +13,7 @@ use tallykeep_types::bounds::TIME_MS_MAX;
 use super::log::{Log, NAMESPACE, Texts};
 use super::page::{Budget, page_within};
 use super::*;
-use crate::bounds::{READ_BYTES_MAX, READ_ROWS_MAX};
+use crate::bounds::{PARSED_BYTES_PER_ROW, READ_BYTES_MAX, READ_ROWS_MAX};
 
 /// A budget that no test exceeds.
 const ALL: Budget = Budget { bytes: usize::MAX, rows: usize::MAX };
@@ -275,6 +275,11 @@ fn entries_of_any_size_are_read_a_few_at_a_time() {
                 all.extend(chunk);
             }
             assert_eq!(all, model(&log, None, &filter));
+            let bytes = all.iter().map(Bytes::len).sum::<usize>();
+            assert!(
+                walk.looked_at() >= bytes / PARSED_BYTES_PER_ROW,
+                "large entries are more work"
+            );
         }
     }
 }
