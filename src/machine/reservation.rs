@@ -404,7 +404,7 @@ fn expire(tx: &mut Transaction, id: &[u8; 16], record: &mut ReservationRecord) -
         Some(open) if open.on_expiry == OnExpiry::Release => drop(open.end(tx, |_| 0)?),
         Some(open) => {
             for part in &mut open.parts {
-                limiter::meter::settle(tx, part, |hold| hold.reserved)?;
+                limiter::meter::charge(tx, part)?;
             }
         }
         None => {}

@@ -20,12 +20,13 @@ use tallykeep_types::bounds::REQUESTS_MAX;
 use tallykeep_types::cost::Cost;
 use tallykeep_types::limit::Limit;
 
-use super::{Count, Counters, Hold, Origin, Rule, calendar};
+use super::{Count, Counters, Hold, Origin, Rule, calendar, is_forgotten};
 use crate::command::{Check, CheckLimits, Refund, RefundScope, Reset};
 use crate::format::COUNTS_MAX;
 use crate::keys::{self, Alarm};
 use crate::object::{NamespaceId, ObjectRef};
 use crate::outcome::Refusal;
+use crate::quota::Quotas;
 use crate::reservation::Part;
 use crate::table::{Table, View, damaged, read};
 use crate::{Transaction, audit, usage_log};
@@ -221,10 +222,11 @@ impl<'a> Place<'a> {
         }
     }
 
-    /// Takes back what was granted to an expired reservation. A correction that has taken it off already is undone.
-    fn subtract(&mut self, at: usize, cost: u64) {
+    /// Takes back what was granted to an expired reservation. A correction that has taken it off already is undone: as far as
+    /// the total shows that, or fully if the reservation `was_corrected`.
+    fn subtract(&mut self, at: usize, cost: u64, was_corrected: bool) {
         let meter = &mut self.meters.open[at];
-        let mut twice = cost.saturating_sub(meter.total());
+        let mut twice = if was_corrected { cost } else { cost.saturating_sub(meter.total()) };
         meter.granted = meter.granted.saturating_sub(cost);
         for (reason, sum) in
             [(Reason::Reset, &mut meter.reset), (Reason::Refund, &mut meter.refunded)]
@@ -339,6 +341,21 @@ fn period(namespace: NamespaceId, limit: &Limit, span: Span) -> Period {
     Period { namespace, limit, start_time: span.start_ms, end_time: span.end_ms }
 }
 
+/// Whether a granted request would need a new row of meters, for which the quota of objects has no room.
+pub(super) fn is_full(
+    view: &dyn View,
+    quotas: &Quotas,
+    check: &Check,
+    rule: &Rule,
+) -> io::Result<bool> {
+    let namespace = check.object.namespace;
+    let max = quotas.get(&namespace).and_then(|quota| quota.objects_max);
+    let (Some(max), Rule::Policy(.., Origin::Policy(hash))) = (max, rule) else { return Ok(false) };
+    Ok(!rule.metered().is_empty()
+        && MetersRecord::load(view)?.rows.get(&namespace) >= Some(&max)
+        && view.get(Table::Cell, &keys::meters(namespace, *hash, &check.identifier))?.is_none())
+}
+
 /// An admitted request whose meters have room for it.
 pub(super) struct Grant<'a> {
     place: Place<'a>,
@@ -364,14 +381,11 @@ impl<'a> Grant<'a> {
         if limits.is_empty() {
             return Ok(Ok(None));
         }
-        let mut place = Place::read(tx, check.object.namespace, *hash, &check.identifier)?;
-        place.meters.type_.clone_from(type_);
-        let max = tx.settings.quotas.get(&place.namespace).and_then(|quota| quota.objects_max);
-        if let Some(max) = max.filter(|_| place.alarm_ms.is_none())
-            && MetersRecord::load(&tx.rows)?.rows.get(&place.namespace) >= Some(&max)
-        {
+        if is_full(&tx.rows, &tx.settings.quotas, check, rule)? {
             return Ok(Err(Refusal::ObjectsFull));
         }
+        let mut place = Place::read(tx, check.object.namespace, *hash, &check.identifier)?;
+        place.meters.type_.clone_from(type_);
         place.make_room(limits.len(), tx.now_ms());
         let positions: Option<_> =
             limits.iter().map(|limit| place.current(tx, limit)).collect::<io::Result<_>>()?;
@@ -398,10 +412,27 @@ impl<'a> Grant<'a> {
     }
 }
 
+/// Meters an expired reservation that has asked to be charged.
+pub(crate) fn charge(tx: &mut Transaction, part: &mut Part) -> io::Result<()> {
+    // It was not metered when its counters lost it. So `was_corrected` must not take that for a correction.
+    let is_metered = part.holds.iter().any(|hold| matches!(hold.origin, Origin::Meter(_)));
+    if is_metered && is_forgotten(&tx.rows, tx.clock(), part, tx.now_ms())? {
+        part.holds.iter_mut().for_each(|hold| hold.mark = None);
+    }
+    settle(tx, part, false, |hold| hold.reserved)
+}
+
+/// Whether a reset or a refund has taken all of a reservation off the meters since [`charge`].
+pub(super) fn was_corrected(tx: &Transaction, part: &Part) -> io::Result<bool> {
+    let is_charged = |hold: &Hold| matches!(hold.origin, Origin::Meter(_)) && hold.requests > 0;
+    Ok(part.holds.iter().any(is_charged) && is_forgotten(&tx.rows, tx.clock(), part, tx.now_ms())?)
+}
+
 /// Meters the real cost of a reservation. If it has expired before, that may be less than was metered then.
-pub(crate) fn settle(
+pub(super) fn settle(
     tx: &mut Transaction,
     part: &mut Part,
+    was_corrected: bool,
     cost: impl Fn(&Hold) -> u64,
 ) -> io::Result<()> {
     let Part { object, identifier, policy: Some(type_), holds } = part else { return Ok(()) };
@@ -420,7 +451,7 @@ pub(crate) fn settle(
                     Rule::stored(&tx.rows, object.namespace, type_, identifier, tx.now_ms())?;
                 place.add(at, amount.unsigned_abs(), rule.as_ref());
             }
-            Some(at) => place.subtract(at, amount.unsigned_abs()),
+            Some(at) => place.subtract(at, amount.unsigned_abs(), was_corrected),
             None => {
                 let period = period(object.namespace, &hold.limit, span);
                 place.actions.push(Action::LateCorrection { period, amount });

@@ -219,6 +219,12 @@ fn decide(
     let refusal = match access {
         Access::Write | Access::Grant if is_changed => place.write(tx)?,
         Access::Write | Access::Grant | Access::Read => None,
+        Access::Probe
+            if decision.limit_decision.allowed
+                && meter::is_full(&tx.rows, &tx.settings.quotas, check, &rule)? =>
+        {
+            Some(Refusal::ObjectsFull)
+        }
         Access::Probe => match place.growth(&rule, now_ms) {
             Ok(Some(bytes)) => {
                 room(&tx.rows, tx.usage, &tx.settings.quotas, &check.object, bytes)?.err()
@@ -251,9 +257,10 @@ pub(super) fn end_reservation(
     part: &mut Part,
     cost: impl Fn(&Hold) -> u64,
 ) -> io::Result<Option<Refusal>> {
+    let was_corrected = meter::was_corrected(tx, part)?;
     let refusal = end_in_counters(tx, part, &cost)?;
     if refusal.is_none() {
-        meter::settle(tx, part, cost)?;
+        meter::settle(tx, part, was_corrected, cost)?;
     }
     Ok(refusal)
 }
@@ -445,8 +452,12 @@ pub fn peek(view: &dyn View, now_ms: u64, check: &Check) -> io::Result<Option<De
     let decided = rule.decide(&mut place.cell.counters, &check.cost, Count::Checked, now_ms).ok();
     let decided = decided.filter(|decided| !decided.is_changed || check.cost.is_zero());
     let Some(Decided { decision, .. }) = decided else { return Ok(None) };
-    // No counter has changed, but a meter would: the identifier is unlimited, or the policy a shadow.
-    if decision.limit_decision.allowed && !check.cost.is_zero() && !rule.metered().is_empty() {
+    // No counter has changed, but a meter would: the identifier is unlimited, or the policy a shadow. Or a look finds no room.
+    if decision.limit_decision.allowed
+        && !rule.metered().is_empty()
+        && (!check.cost.is_zero()
+            || meter::is_full(view, &Settings::load(view)?.quotas, check, &rule)?)
+    {
         return Ok(None);
     }
     if check.cost.is_zero() {
