@@ -85,7 +85,7 @@ pub(crate) fn not_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
 }
 
 pub(crate) fn strings(_: &mut SchemaGenerator) -> Schema {
-    one_or_several(json_schema!({"type": "string"}))
+    one_or_several(json_schema!({"type": "string", "minLength": 1}))
 }
 
 pub(crate) fn strings_or_numbers(_: &mut SchemaGenerator) -> Schema {

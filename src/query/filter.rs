@@ -83,10 +83,11 @@ impl Filter {
         self
     }
 
-    /// Refuses a filter with invalid times or too many texts, wherever it comes from.
+    /// Refuses a filter with invalid times or texts, wherever it comes from.
     ///
     /// # Errors
-    /// `invalid_field` for a time after the year 9999, or more than [`FILTER_VALUES_MAX`] texts for a field.
+    /// `invalid_field` for a time after the year 9999, more than [`FILTER_VALUES_MAX`] texts for a field, or an empty
+    /// `type` or `action`.
     /// `invalid_range` for a range of times that ends before it starts.
     pub fn validate(&self) -> Result<()> {
         for (name, time) in [("startTime", self.start_ms), ("endTime", self.end_ms)] {
@@ -99,6 +100,11 @@ impl Filter {
         for (field, texts) in &self.texts {
             if texts.len() > FILTER_VALUES_MAX {
                 let message = format!("{}: at most {FILTER_VALUES_MAX} values", field.name());
+                return Err(Error::invalid("invalid_field", message));
+            }
+            // No entry has such a value, so the client has probably left a variable unset.
+            if matches!(field, Field::Type | Field::Action) && texts.contains("") {
+                let message = format!("{}: must not be empty", field.name());
                 return Err(Error::invalid("invalid_field", message));
             }
         }

@@ -249,7 +249,7 @@ async function badQueries(episode) {
     await bad("time no integer", { endTime: value });
   }
   for (const value of [7, true, [], {}, null]) await bad("type no text", { type: value });
-  await bad("filter for nothing", { type: "" });
+  await bad("empty type", { type: "" });
   await bad("filter for nothing", { endTime: 0 });
   await bad("limit null", { limit: null });
   await bad("unknown member", { [random.pick(["typ", "Type", "offset", "start"])]: 1 });

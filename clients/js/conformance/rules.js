@@ -347,8 +347,9 @@ export const RULES = [
     400,
     "invalid_field",
   ),
+  refused(at(QUERY, '`type: ""`'), "empty type", [200], 400, "invalid_field"),
   odd(
-    at(QUERY, '`type: ""`, `endTime: 0`'),
+    at(QUERY, "`endTime: 0`"),
     "filter for nothing",
     /^body/,
     (_, { ours }) => ours.status === 200 && ours.body.get("count").text === "0",
