@@ -93,7 +93,7 @@ impl Tip {
 /// first, and a legal hold may keep one log. So one position would not tell a new gap from an old one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expiries {
-    /// Each expiry that reached further than all later ones, the oldest first.
+    /// Each expiry that no later one has passed both in position and in time, the oldest first.
     furthest: Vec<Expiry>,
 }
 
@@ -128,17 +128,16 @@ impl Expiries {
         since.filter(|expiry| expiry.position >= position).map(|expiry| expiry.newest_ms).max()
     }
 
-    fn push(&mut self, position: Position, mut newest_ms: u64) {
+    fn push(&mut self, position: Position, newest_ms: u64) {
         let number = self.count() + 1;
-        while let Some(nearer) = self.furthest.pop_if(|earlier| earlier.position <= position) {
-            newest_ms = newest_ms.max(nearer.newest_ms);
-        }
+        self.furthest
+            .retain(|earlier| earlier.position > position || earlier.newest_ms > newest_ms);
         self.furthest.push(Expiry { number, position, newest_ms });
         if self.furthest.len() > FEED_EXPIRIES_MAX {
-            // Merges the oldest two: the further position, as of the later expiry.
-            let (later, oldest) = (self.furthest.remove(1), &mut self.furthest[0]);
-            oldest.number = later.number;
-            oldest.newest_ms = oldest.newest_ms.max(later.newest_ms);
+            // Merges the oldest two: the further position and the newer time, as of the later expiry.
+            let (oldest, later) = (self.furthest.remove(0), &mut self.furthest[0]);
+            later.position = later.position.max(oldest.position);
+            later.newest_ms = later.newest_ms.max(oldest.newest_ms);
         }
     }
 }
@@ -258,7 +257,7 @@ mod tests {
                 let told = expiries.newest_ms(count as u64, Position::Offset(from));
                 prop_assert!(told >= newest_ms);
                 let is_merged = expired.len() > FEED_EXPIRIES_MAX;
-                prop_assert!(is_merged || told.is_some() == newest_ms.is_some());
+                prop_assert!(is_merged || told == newest_ms);
             }
         }
     }
