@@ -217,6 +217,8 @@ async fn an_invalid_tenant_is_no_tenant() {
     let exported = api.get(1, "/export?format=ndjson").await.text();
     for (number, line) in exported.lines().enumerate() {
         let (members, at_ms) = (&line[line.find(r#""type""#).unwrap()..], now_ms() - DAY_MS);
+        // As a program would write it that has read the export.
+        let members = members.replace(r#""path":"#, r#""path": "#);
         let body = format!(r#"{{"entries":[{{"id":"{number}","timestamp":{at_ms},{members}]}}"#);
         assert_eq!(api.post(1, "/admin/import", body).await.json()["results"][0]["imported"], true);
     }

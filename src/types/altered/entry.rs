@@ -140,7 +140,7 @@ impl<'a> Entry<'a> {
         // The members that the log sets itself, and the names for values from clients.
         let given = &KNOWN_MEMBERS[SHORT.len()..];
         let mut own = [None; 3];
-        let mut others = Vec::new();
+        let (mut others, mut is_tenant_altered) = (Vec::new(), false);
         for (name, value) in source.members().map_err(EntryError::Malformed)? {
             let key = Key::read(source, name);
             let Some(place) = given.iter().position(|(name, _)| *name == key.text) else {
@@ -148,6 +148,7 @@ impl<'a> Entry<'a> {
                 continue;
             };
             let text = &source.text()[value.clone()];
+            is_tenant_altered |= given[place].0 == ALTERED && Changes::has(text, "/tenant");
             let is_own = given[place].0 != ALTERED || Changes::read(text).is_some();
             if is_own && own[place].is_none() {
                 own[place] = Some(text);
@@ -162,7 +163,7 @@ impl<'a> Entry<'a> {
             members.add(key, value)?;
         }
         // Altering may have made a valid name of an invalid one.
-        if altered.is_some_and(|list| list.contains(r#""path":"/tenant""#)) {
+        if is_tenant_altered {
             members.tenant = Err("expected a value that was not altered".to_owned());
         }
         Ok((members.finish()?, [id, timestamp]))

@@ -151,6 +151,12 @@ impl Changes {
         Some(Self { listed: listed[1..listed.len() - 1].to_owned(), more })
     }
 
+    /// Whether the value of `altered` lists a change at `path`, even if another program has formatted it.
+    fn has(value: &str, path: &str) -> bool {
+        let list: Vec<Change> = serde_json::from_str(value).unwrap_or_default();
+        list.iter().any(|change| change.path.as_deref() == Some(path))
+    }
+
     /// Adds a change of the value at `place`.
     fn add(&mut self, place: &Pointer<'_>, how: Alteration, original: Option<Original>) {
         if self.more == 0 {
