@@ -154,6 +154,8 @@ async fn an_invalid_filter_is_refused() {
     ];
     let anywhere = details.map(|details| json!({"details": details})).into_iter().chain([
         json!({"type": texts}),
+        json!({"type": ""}),
+        json!({"type": ["login", ""]}),
         json!({"typ": "login"}),
         json!({"details.a": 1}),
         json!({"startTime": null}),
@@ -180,6 +182,7 @@ async fn an_invalid_filter_is_refused() {
         ("/query?type=login", "{}", "invalid_parameter"),
         ("/count?type=login", "{}", "invalid_parameter"),
         ("/query", r#"{"details":{"a":1,"\u0061":2}}"#, "duplicate_key"),
+        ("/query", r#"{"action":""}"#, "invalid_field"),
         ("/count", r#"{"by":"user"}"#, "invalid_field"),
         ("/count", r#"{"by":"details."}"#, "invalid_field"),
         ("/count", r#"{"intervalMs":0}"#, "invalid_field"),
