@@ -280,4 +280,7 @@ async fn statements_have_their_own_retention_and_the_ledger_knows_it() {
     assert_eq!(command("settings set --lock-retention --yes").await.0, Some(0));
     let (code, printed) = command("settings set --usage-retention 1s --yes").await;
     assert!(code != Some(0) && printed.contains("locked"), "{printed}");
+    let (code, printed) =
+        command("settings set --binding tallykeep.usage --objects-max 1 --yes").await;
+    assert!(code != Some(0) && printed.contains("no statement may be refused"), "{printed}");
 }

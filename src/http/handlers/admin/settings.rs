@@ -107,6 +107,10 @@ fn changed(api: &Api, mut settings: Settings, change: &SettingsChange) -> Result
     keys.retention_ms = change.idempotency_retention_ms.map_or(keys.retention_ms, Integer::get);
     keys.answers_max = change.idempotency_answers_max.map_or(keys.answers_max, Integer::get);
     for (binding, change) in &change.quotas {
+        if binding == usage_log::NAME {
+            let why = format!("quotas: {binding} has none, because no statement may be refused");
+            return Err(Error::invalid("invalid_field", why));
+        }
         let quota = settings.quotas.entry(api.bindings.find(binding)?.namespace.id()).or_default();
         if let Some(max) = change.object_bytes_max {
             quota.object_bytes_max = max.map(Integer::get);
