@@ -35,7 +35,7 @@ pub struct UsagePeriod {
     pub reset: u64,
     /// The sum of the corrections after the statement.
     pub late: i64,
-    /// `granted - refunded - reset + late`.
+    /// `granted - refunded - reset + late`, but at least 0.
     pub total: i64,
     /// The paths of the receipts of the statement, and of its first 999 late corrections.
     pub receipts: Vec<String>,

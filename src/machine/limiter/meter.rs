@@ -164,29 +164,39 @@ impl<'a> Place<'a> {
         }
     }
 
-    /// The position of the meter in which `limit` counts now. Opens one if there is none, and there is room.
-    fn current(&mut self, tx: &Transaction, limit: &Limit) -> io::Result<Option<usize>> {
-        let (now_ms, open) = (tx.now_ms(), &mut self.meters.open);
+    /// The position of the meter in which `limit` counts at `now_ms`, or else the period of a new one.
+    fn find(&self, limit: &Limit, now_ms: u64) -> Result<usize, Span> {
         let is_current = |meter: &Meter| {
             (meter.span.start_ms..meter.span.end_ms).contains(&now_ms)
                 && meter.limit.shares_count(limit)
         };
-        if let Some(at) = open.iter().position(is_current) {
-            return Ok(Some(at));
+        if let Some(at) = self.meters.open.iter().position(is_current) {
+            return Ok(at);
         }
         let window = (now_ms, now_ms.saturating_add(limit.window_ms.max(1)));
         let (start_ms, end_ms) = calendar::period(limit, now_ms).unwrap_or(window);
         let span = Span { start_ms, end_ms };
         // Two time zones can have the same period.
-        if let Some(at) = open.iter().position(|meter| meter.is_for(limit, span)) {
-            open[at].limit = limit.clone();
-            return Ok(Some(at));
-        }
+        self.meters.open.iter().position(|meter| meter.is_for(limit, span)).ok_or(span)
+    }
+
+    /// The position of the meter in which `limit` counts now. Opens one if there is none, and there is room.
+    fn current(&mut self, tx: &Transaction, limit: &Limit) -> io::Result<Option<usize>> {
+        let (found, open) = (self.find(limit, tx.now_ms()), &mut self.meters.open);
+        let span = match found {
+            Ok(at) => {
+                if !open[at].limit.shares_count(limit) {
+                    open[at].limit = limit.clone();
+                }
+                return Ok(Some(at));
+            }
+            Err(span) => span,
+        };
         if open.len() >= COUNTS_MAX {
             return Ok(None);
         }
         let may_repeat =
-            limit.period.is_some() && end_ms <= MetersRecord::load(&tx.rows)?.closed_until_ms;
+            limit.period.is_some() && span.end_ms <= MetersRecord::load(&tx.rows)?.closed_until_ms;
         let limit = limit.clone();
         open.push(Meter {
             limit,
@@ -244,24 +254,26 @@ impl<'a> Place<'a> {
         }
     }
 
-    /// Takes up to `amount` off the current meters of each name. Returns how much, by name.
+    /// Takes up to `amount` off the meters in which a request would count now. Returns how much, by name.
     fn correct(
         mut self,
         tx: &mut Transaction,
         reason: Reason,
         amount: impl Fn(&Limit) -> u64,
     ) -> io::Result<BTreeMap<String, u64>> {
-        let (now_ms, mut by_name) = (tx.now_ms(), BTreeMap::<String, u64>::new());
-        // After a change of the anchor day, two periods of one name overlap. The newer one comes first.
-        for meter in self.meters.open.iter_mut().rev() {
-            if !(meter.span.start_ms..meter.span.end_ms).contains(&now_ms) {
-                continue;
-            }
+        let (now_ms, mut by_name) = (tx.now_ms(), BTreeMap::new());
+        if self.meters.open.is_empty() {
+            return Ok(by_name);
+        }
+        let rule =
+            Rule::stored(&tx.rows, self.namespace, &self.meters.type_, self.identifier, now_ms)?;
+        for limit in rule.iter().flat_map(Rule::metered) {
+            let Ok(at) = self.find(limit, now_ms) else { continue };
+            let meter = &mut self.meters.open[at];
             let period = period(self.namespace, &meter.limit, meter.span);
-            let before = by_name.entry(period.limit.clone()).or_default();
-            let taken = amount(&meter.limit).saturating_sub(*before).min(meter.total());
+            let taken = amount(&meter.limit).min(meter.total());
+            by_name.insert(period.limit.clone(), taken);
             if taken > 0 {
-                *before += taken;
                 *(if reason == Reason::Reset { &mut meter.reset } else { &mut meter.refunded }) +=
                     taken;
                 self.actions.push(Action::Correction {

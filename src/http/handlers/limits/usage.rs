@@ -161,7 +161,7 @@ fn shown(period: Period) -> UsagePeriod {
         refunded,
         reset,
         late,
-        total: granted.saturating_sub(refunded + reset).cast_signed().saturating_add(late),
+        total: granted.saturating_sub(refunded + reset).cast_signed().saturating_add(late).max(0),
         receipts: receipts.collect(),
     }
 }
