@@ -58,7 +58,7 @@ pub struct Limit {
     pub name: Option<String>,
     /// The day on which the `period` begins: 1 to 31 for a month, and 1 (Monday) to 7 for a week; by default 1. In a month
     /// that is too short, it begins on the last day.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "anchor_day", skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 31))]
     pub anchor_day: Option<u8>,
     /// Whether each identifier gets a usage statement when a period ends. Only in a policy or an exception, for a
@@ -66,12 +66,21 @@ pub struct Limit {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub metered: bool,
     /// Shares of a `metered` limit, in percent, in ascending order. The usage log gets an entry when an identifier reaches one.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "percents", skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = ALERTS_MAX), inner(range(min = 1, max = ALERT_PERCENT_MAX)))]
     pub alert_percents: Vec<u16>,
 }
 
 type Burst = Integer<1, REQUESTS_MAX>;
+
+fn anchor_day<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u8>, D::Error> {
+    Integer::<1, 31>::option(from)?.map(u8::try_from).transpose().map_err(D::Error::custom)
+}
+
+fn percents<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u16>, D::Error> {
+    let percents = Vec::<Integer<1, { ALERT_PERCENT_MAX as u64 }>>::deserialize(from)?;
+    percents.into_iter().map(|percent| percent.get().try_into().map_err(D::Error::custom)).collect()
+}
 
 /// The place of [`Limit::period`] in the log and in the store. A limit that log version 1 knows is stored as it was then.
 #[derive(Serialize, Deserialize)]
