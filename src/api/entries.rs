@@ -4,7 +4,7 @@
 use schemars::JsonSchema;
 use serde_json::{Map, Value, json};
 
-use tallykeep_types::bounded::{Name, TimeMs};
+use tallykeep_types::bounded::TimeMs;
 
 /// An entry for the audit log. The server refuses it only if `type` or `action` is missing, empty or not a string.
 /// Values that cannot be stored unchanged are changed, and the entry lists the changes in `altered`. The server sets
@@ -29,9 +29,10 @@ pub struct LogEntry {
     /// Further details. Usually an object.
     #[serde(default)]
     pub details: Value,
-    /// The customer whose entry it is. A token that is bound to a tenant fills it in. With any other value than
-    /// such a string, the entry belongs to no tenant.
-    pub tenant: Option<Name>,
+    /// The customer whose entry it is. A token that is bound to a tenant fills it in. Unless it is a string of 1 to 512
+    /// bytes without control characters, the entry belongs to no tenant.
+    #[serde(default)]
+    pub tenant: Value,
 }
 
 /// An entry that already has an id and a time, from another log or from an export of this one.
