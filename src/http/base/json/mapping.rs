@@ -95,15 +95,19 @@ impl Mapping {
         let Some(rule) = &self.tenant else { return entry_of(&event, tenants) };
         // Of several members with one name, the first keeps it.
         let with = |tenant: &[u8], tenants| match event.trim_ascii_start().strip_prefix(b"{") {
-            Some(rest) if rule != "/tenant" => {
+            Some(rest) => {
                 let comma = if rest.trim_ascii() == b"}" { "" } else { "," };
                 entry_of(&[br#"{"tenant":"#, tenant, comma.as_bytes(), rest].concat(), tenants)
             }
-            _ => entry_of(&event, tenants),
+            None => entry_of(&event, tenants),
+        };
+        let found = |tenant: &[u8], tenants| match rule.as_str() {
+            "/tenant" => entry_of(&event, tenants),
+            _ => with(tenant, tenants),
         };
         match (value_of(rule, &event), tenants) {
-            (Some(tenant), Tenants::Any) => with(&tenant, Tenants::Mapped),
-            (Some(tenant), _) => with(&tenant, tenants),
+            (Some(tenant), Tenants::Any) => found(&tenant, Tenants::Mapped),
+            (Some(tenant), _) => found(&tenant, tenants),
             (None, Tenants::Any) => match entry_of(&event, tenants)? {
                 // It is not enough to leave it out of the index: an import of the entry would put it there.
                 own if own.terms[Field::Tenant as usize].is_some() => with(br#""""#, tenants),
@@ -219,6 +223,8 @@ mod tests {
         assert_eq!(entry.unwrap().terms[Field::Tenant as usize], None);
         assert!(mapped("tenant=/none", event).contains(r#""tenant":"","tenant#2":"rival""#));
         assert!(!mapped("tenant=/none", r#"{"type":"t","action":"a"}"#).contains("tenant"));
+        let twice = r#"{"type":"t","action":"a","tenant":null,"tenant":"rival"}"#;
+        assert!(mapped("tenant=/tenant", twice).contains(r#""tenant#2":"rival""#));
     }
 
     /// Each event has the members of that program that its address names.
