@@ -426,25 +426,44 @@ impl<'a> Grant<'a> {
 
 /// Meters an expired reservation that has asked to be charged.
 pub(crate) fn charge(tx: &mut Transaction, part: &mut Part) -> io::Result<()> {
-    // It was not metered when its counters lost it. So `was_corrected` must not take that for a correction.
-    let is_metered = part.holds.iter().any(|hold| matches!(hold.origin, Origin::Meter(_)));
-    if is_metered && is_forgotten(&tx.rows, tx.clock(), part, tx.now_ms())? {
-        part.holds.iter_mut().for_each(|hold| hold.mark = None);
+    // It was not metered when these counters lost it, so that was no correction.
+    let lost = lost(tx, part, |_| true)?;
+    for hold in part.holds.iter_mut().filter(|hold| lost.contains(&hold.limit)) {
+        hold.mark = None;
     }
-    settle(tx, part, false, |hold| hold.reserved)
+    settle(tx, part, &[], |hold| hold.reserved)
 }
 
-/// Whether a reset or a refund has taken all of a reservation off the meters since [`charge`].
-pub(super) fn was_corrected(tx: &Transaction, part: &Part) -> io::Result<bool> {
-    let is_charged = |hold: &Hold| matches!(hold.origin, Origin::Meter(_)) && hold.requests > 0;
-    Ok(part.holds.iter().any(is_charged) && is_forgotten(&tx.rows, tx.clock(), part, tx.now_ms())?)
+/// The limits in which a reset or a refund has taken all of a reservation off the meter since [`charge`].
+pub(super) fn corrected(tx: &Transaction, part: &Part) -> io::Result<Vec<Limit>> {
+    lost(tx, part, |meter| meter.requests > 0)
 }
 
-/// Meters the real cost of a reservation. If it has expired before, that may be less than was metered then.
+/// The limits of the `chosen` meters whose counters have lost a reservation before its time.
+fn lost(tx: &Transaction, part: &Part, chosen: impl Fn(&Hold) -> bool) -> io::Result<Vec<Limit>> {
+    let mut lost = Vec::new();
+    for hold in part.holds.iter().filter(|hold| hold.mark.is_some()) {
+        let is_its_meter = |one: &Hold| {
+            matches!(one.origin, Origin::Meter(_))
+                && one.limit.shares_count(&hold.limit)
+                && chosen(one)
+        };
+        if part.holds.iter().any(is_its_meter) {
+            let alone = Part { holds: vec![hold.clone()], ..part.clone() };
+            if is_forgotten(&tx.rows, tx.clock(), &alone, tx.now_ms())? {
+                lost.push(hold.limit.clone());
+            }
+        }
+    }
+    Ok(lost)
+}
+
+/// Meters the real cost of a reservation. If it has expired before, that may be less than was metered then. Pass what
+/// [`corrected`] returned before the counters were settled.
 pub(super) fn settle(
     tx: &mut Transaction,
     part: &mut Part,
-    was_corrected: bool,
+    corrected: &[Limit],
     cost: impl Fn(&Hold) -> u64,
 ) -> io::Result<()> {
     let Part { object, identifier, policy: Some(type_), holds } = part else { return Ok(()) };
@@ -457,13 +476,16 @@ pub(super) fn settle(
         }
         let mut place = Place::read(tx, object.namespace, type_hash(type_), identifier)?;
         place.meters.type_.clone_from(type_);
+        let rule = || Rule::stored(&tx.rows, object.namespace, type_, identifier, tx.now_ms());
         match place.meters.open.iter().position(|meter| meter.is_for(&hold.limit, span)) {
-            Some(at) if amount > 0 => {
-                let rule =
-                    Rule::stored(&tx.rows, object.namespace, type_, identifier, tx.now_ms())?;
-                place.add(at, amount.unsigned_abs(), rule.as_ref());
+            Some(at) if amount > 0 => place.add(at, amount.unsigned_abs(), rule()?.as_ref()),
+            Some(at) => {
+                // A period that the customer has left is not corrected.
+                let is_this = |limit: &Limit| limit.shares_count(&hold.limit);
+                let was_corrected = corrected.iter().any(is_this)
+                    && rule()?.iter().flat_map(Rule::metered).any(is_this);
+                place.subtract(at, amount.unsigned_abs(), was_corrected);
             }
-            Some(at) => place.subtract(at, amount.unsigned_abs(), was_corrected),
             None => {
                 let period = period(object.namespace, &hold.limit, span);
                 place.actions.push(Action::LateCorrection { period, amount });

@@ -257,10 +257,10 @@ pub(super) fn end_reservation(
     part: &mut Part,
     cost: impl Fn(&Hold) -> u64,
 ) -> io::Result<Option<Refusal>> {
-    let was_corrected = meter::was_corrected(tx, part)?;
+    let corrected = meter::corrected(tx, part)?;
     let refusal = end_in_counters(tx, part, &cost)?;
     if refusal.is_none() {
-        meter::settle(tx, part, was_corrected, cost)?;
+        meter::settle(tx, part, &corrected, cost)?;
     }
     Ok(refusal)
 }
