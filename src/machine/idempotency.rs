@@ -27,7 +27,7 @@ use super::command::{IdempotencyKey, Operation};
 use super::keys::{self, Alarm};
 use super::outcome::{Answered, Outcome, Refusal};
 use super::table::{Overlay, Table, View, damaged, read};
-use super::{Registers, Transaction, redaction, reservation};
+use super::{Transaction, redaction, reservation};
 
 /// The most keys in an alarm row.
 const ALARM_KEYS_MAX: usize = 64;
@@ -264,14 +264,4 @@ impl Keys {
         rows.write(Table::Register, keys::KEYS.to_vec(), totals);
         Ok(more)
     }
-}
-
-/// Whether the view has an unexpired record of `key` at the date `now_ms`.
-///
-/// # Errors
-/// If the view cannot be read or is damaged.
-pub fn is_kept(view: &dyn View, now_ms: u64, key: &IdempotencyKey) -> io::Result<bool> {
-    let record: Option<KeyRecord> = read(view, Table::Key, &key.id)?;
-    let steady_ms = Registers::load(view)?.clock.steady_ms(now_ms);
-    Ok(record.is_some_and(|record| steady_ms < record.expires_ms))
 }

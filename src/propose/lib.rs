@@ -23,7 +23,6 @@ mod groups;
 mod leader;
 mod observe;
 mod quota_warnings;
-mod refusals;
 mod ticker;
 mod top_k;
 mod version;
@@ -54,7 +53,6 @@ use tallykeep_types::error::{Error, Kind, Result};
 use crate::bounds::{ANSWER_MARGIN, COMMAND_BYTES_MAX};
 use groups::{Backlog, Queue};
 use quota_warnings::QuotaWarnings;
-use refusals::Refusals;
 use top_k::TopK;
 
 /// A command that waits for its outcome.
@@ -95,7 +93,6 @@ pub struct Proposer {
     file: Arc<NodeFile>,
     /// Whether the last comparison of the bindings found this node's to be the cluster's.
     bindings_agree: Arc<AtomicBool>,
-    refusals: Arc<Refusals>,
     /// Which limiters refuse most.
     top: Arc<TopK>,
     quota_warnings: Arc<QuotaWarnings>,
@@ -105,23 +102,14 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    /// Decides a check; with an idempotency key, only once. A check that needs no write, like most refused ones, is
-    /// decided by a read on this node.
+    /// Decides a check; with an idempotency key, only once.
     ///
     /// # Errors
     /// As [`Proposer::execute`].
     pub async fn check(&self, key: Option<IdempotencyKey>, check: Check) -> Result<Answered> {
-        let cell = self.refusals.hash_cell(&check);
-        let deadline = deadline::current();
-        if let Some(decision) = self.refusals.decide(cell, &check, key.as_ref(), deadline).await? {
-            observe::count_read(&check, &decision);
-            self.count_refusal(&(check.object, check.identifier), &decision);
-            return Ok(Answered { outcome: Outcome::Checked(decision), replayed: false });
-        }
         let place = place(&check);
         let answered = self.execute(key, Operation::Check(check)).await?;
         if let Answered { outcome: Outcome::Checked(decision), replayed: false } = &answered {
-            self.refusals.learn(cell, decision);
             self.count_refusal(&place, decision);
         }
         Ok(answered)
@@ -409,10 +397,8 @@ pub fn start(node: &Node, file: NodeFile) -> Proposals {
         observe::count_events(events);
         warnings.note(now_ms, events);
     });
-    let refusals = Arc::new(Refusals::new(node.clone()));
     let (node, top, bindings_agree) = (node.clone(), Arc::default(), Arc::default());
-    let proposer =
-        Proposer { node, file, bindings_agree, refusals, top, quota_warnings, queue, backlog };
+    let proposer = Proposer { node, file, bindings_agree, top, quota_warnings, queue, backlog };
     tasks.spawn("settings", file::run(proposer.clone()));
     Proposals { proposer, leader, tasks }
 }

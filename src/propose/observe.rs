@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use tallykeep_machine::{
-    Answered, Check, Decision, Event, Outcome, Placed, Refusal, next_alarm, reservation,
+    Answered, Decision, Event, Outcome, Placed, Refusal, next_alarm, reservation,
 };
 use tallykeep_raft::{Leadership, Node};
 use tallykeep_runtime::metrics::{IntCounter, gauges, metrics};
@@ -13,7 +13,6 @@ struct Checks {
     admitted: IntCounter,
     admitted_by_shadow: IntCounter,
     refused: IntCounter,
-    refused_by_read: IntCounter,
 }
 
 static CHECKS: LazyLock<Checks> = LazyLock::new(|| {
@@ -22,7 +21,6 @@ static CHECKS: LazyLock<Checks> = LazyLock::new(|| {
         admitted: of("admitted"),
         admitted_by_shadow: of("admitted_by_shadow"),
         refused: of("refused"),
-        refused_by_read: of("refused_by_read"),
     }
 });
 
@@ -77,15 +75,6 @@ fn count_refusal(refusal: Refusal) {
         Refusal::ObjectFull => QUOTAS.object_bytes.inc(),
         Refusal::ObjectsFull => QUOTAS.objects.inc(),
         _ => {}
-    }
-}
-
-/// Counts a check that was decided by a read, unless it only looked.
-pub(super) fn count_read(check: &Check, decision: &Decision) {
-    match decision.limit_decision.allowed {
-        false => CHECKS.refused_by_read.inc(),
-        true if check.cost.is_zero() => {}
-        true => count_check(decision),
     }
 }
 

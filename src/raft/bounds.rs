@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Reads, including refused checks, that wait on a node for a round trip to the leader.
+/// Reads that wait on a node for a round trip to the leader.
 pub const READS_WAITING_MAX: usize = 16 * 1024;
 /// While a follower catches up, the log may grow to this size, or to `snapshot_log_bytes` if that is more.
 pub const LOG_KEPT_BYTES_MAX: u64 = 1024 * 1024 * 1024;

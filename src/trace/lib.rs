@@ -21,5 +21,5 @@ mod tracer;
 
 pub use context::{Context, SpanId, TraceId};
 pub use export::{Exporter, check_endpoint, is_secure};
-pub use span::{RequestSpan, current, timed};
+pub use span::{RequestSpan, current};
 pub use tracer::{Export, RequestInfo, Tracer, start};

@@ -94,12 +94,3 @@ impl SpanData {
 pub fn current() -> Option<RequestSpan> {
     CURRENT.try_with(RequestSpan::clone).ok()
 }
-
-/// Awaits `future`, in a child span of the current span, if there is one.
-pub async fn timed<F: Future>(name: &'static str, future: F) -> F::Output {
-    let Some(traced) = current() else { return future.await };
-    let began = Instant::now();
-    let output = future.await;
-    traced.add_child(name, began, Instant::now(), None);
-    output
-}

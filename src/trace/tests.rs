@@ -106,7 +106,7 @@ async fn a_request_and_its_parts_arrive() {
     let within = async {
         let traced = current().unwrap();
         let began = Instant::now();
-        timed("read", tokio::task::yield_now()).await;
+        traced.add_child("queue", began, Instant::now(), None);
         traced.add_child("commit", began, Instant::now(), Some(3));
     };
     traced.clone().scope(within).await;
@@ -123,7 +123,7 @@ async fn a_request_and_its_parts_arrive() {
     assert_eq!(attribute(resource, "service.namespace"), Some("c"));
     assert_eq!(attribute(resource, "service.instance.id"), Some("7"));
     let exported_spans = body["resourceSpans"][0]["scopeSpans"][0]["spans"].as_array().unwrap();
-    let [request, read, commit] = &exported_spans[..] else { panic!("{exported_spans:?}") };
+    let [request, queue, commit] = &exported_spans[..] else { panic!("{exported_spans:?}") };
     for span in exported_spans {
         assert_eq!(span["traceId"], "4bf92f3577b34da6a3ce929d0e0e4736", "{span}");
         let id = span["spanId"].as_str().unwrap();
@@ -148,7 +148,7 @@ async fn a_request_and_its_parts_arrive() {
     ] {
         assert_eq!(attribute(request, key), Some(value), "{request}");
     }
-    for (child, name, leader) in [(read, "read", None), (commit, "commit", Some("3"))] {
+    for (child, name, leader) in [(queue, "queue", None), (commit, "commit", Some("3"))] {
         assert_eq!(child["name"], name, "{child}");
         assert_eq!(child["kind"], 1, "{child}");
         assert_eq!(child["parentSpanId"], request["spanId"], "{child}");

@@ -84,10 +84,7 @@ async fn disks_fill_up_and_have_space_again() {
     let cluster = TestCluster::start_as(setup).await;
     let api = cluster.api();
     let first = api.log(1, r#"{"type":"disk","action":"fill"}"#).await;
-    for id in cluster.ids() {
-        let admitted = u16::from(id == 1) * 200 + u16::from(id != 1) * 429;
-        assert_eq!(api.check(id, "once", 1, 3_600_000).await.status, admitted);
-    }
+    api.check(1, "once", 1, 3_600_000).await.admitted(1, 0);
 
     ballast.fill(2 * much);
     let mut acknowledged = vec![first];
@@ -102,8 +99,8 @@ async fn disks_fill_up_and_have_space_again() {
             Ok(())
         })
         .await;
-        api.check(id, "another", 1, 1000).await.problem(507, "insufficient_storage");
-        api.check(id, "once", 1, 3_600_000).await.refused(1);
+        // Even a check that would be denied needs a log entry.
+        api.check(id, "once", 1, 3_600_000).await.problem(507, "insufficient_storage");
         assert_eq!(entries(api, id).await, acknowledged);
         assert_eq!(api.get(id, "/readyz").await.status, 200);
         assert_eq!(api.get(id, "/admin/cluster").await.json()["nodes"][0]["disk"], "low");
@@ -162,7 +159,6 @@ async fn a_node_with_a_full_disk_forwards_checks_and_trusts_only_the_operator() 
     app.check(1, "u", 1, 3_600_000).await.problem(401, "unauthenticated");
     app.check(3, "u", 1, 3_600_000).await.problem(503, "no_leader");
     assert_eq!(app.get(3, "/metrics").await.status, 200);
-    operator.check(3, "u", 1, 3_600_000).await.refused(1);
     operator.check(3, "u", 1, 3_600_000).await.refused(1);
 }
 

@@ -63,8 +63,8 @@ async fn what_is_done_is_counted_where_it_is_done() {
     assert_eq!(grown(requests, &[r#"endpoint="other""#, r#"status="404""#]), 1.0);
     assert_eq!(grown("tallykeep_checks_total", &[r#"outcome="admitted""#]), 2.0);
     assert_eq!(grown("tallykeep_checks_total", &[]), 5.0);
-    assert!(grown("tallykeep_checks_total", &[r#"outcome="refused_by_read""#]) >= 1.0);
-    // Two checks and an entry went through the log, from here.
+    assert_eq!(grown("tallykeep_checks_total", &[r#"outcome="refused""#]), 3.0);
+    // The checks and the entry went through the log, from here.
     assert!(grown("tallykeep_proposal_queue_seconds_count", &[]) >= 3.0);
     assert!(grown("tallykeep_apply_seconds_count", &[]) >= 3.0);
     assert!(grown("tallykeep_log_sync_seconds_count", &[]) >= 1.0);

@@ -264,7 +264,7 @@ async fn a_limiter_stands_as_checks_were_answered() {
     api.get(1, "/admin/limiters/AUDIT_LOGGER/name/2024-01-15").await.problem(404, "not_found");
 }
 
-/// Each node knows its own refusals: by the log, by a read, in a batch, under a key. The command adds them up.
+/// Each node knows its own denials, of single checks and in batches. The command adds them up.
 #[tokio::test]
 async fn who_refuses_most_is_told_by_each_node_and_added_up_by_the_command() {
     let cluster = TestCluster::start().await;

@@ -82,7 +82,6 @@ async fn a_follower_lists_a_policy_that_was_stored_a_moment_ago() {
 }
 
 /// An acknowledged policy is in force on every node, for single checks, batches, objects and requests with a key.
-/// Refusals need no log entry, and still see each change.
 #[tokio::test]
 async fn a_policy_is_in_force_everywhere_at_once() {
     let cluster = TestCluster::start().await;
@@ -94,10 +93,7 @@ async fn a_policy_is_in_force_everywhere_at_once() {
     let reset_ms = api.post(2, "/check", by_policy("u", "wix")).await.admitted(2, 1);
     assert_eq!(api.post(3, "/check", by_policy("u", "wix")).await.admitted(2, 0), reset_ms);
     for id in api.ids() {
-        // The second check of each node is refused by a read.
-        for _ in 0..2 {
-            assert_eq!(api.post(id, "/check", by_policy("u", "wix")).await.refused(2).0, reset_ms);
-        }
+        assert_eq!(api.post(id, "/check", by_policy("u", "wix")).await.refused(2).0, reset_ms);
     }
     // The request's own limit takes precedence.
     let own = json!({"identifier": "u", "type": "wix",

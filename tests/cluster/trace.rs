@@ -286,17 +286,6 @@ async fn spans_of_sampled_requests_reach_a_collector() {
     let of_checks = collector.spans("name", "POST /check");
     assert!(of_checks.iter().filter_map(ids).all(|id| id != "unsampled"));
 
-    // A refused check is a read, from the second one at the latest.
-    let body = check_body("full", 0, WINDOW_MS);
-    for id in ["refused-1", "refused-2"] {
-        let request = api.request(Method::POST, follower, "/check").body(body.clone());
-        assert_eq!(answer(request.header("x-request-id", id)).await.status, 429);
-    }
-    let span = collector.request("refused-2").await;
-    let parts = collector.spans("parentSpanId", span["spanId"].as_str().expect("an id"));
-    assert_eq!(parts.len(), 1);
-    assert_eq!(parts[0]["name"], "read");
-
     // A node sends the spans of its last answers before it stops.
     answer(check(&api, follower).header("x-request-id", "the-last")).await;
     cluster.terminate(follower).await;

@@ -72,7 +72,7 @@ every call and its time, that
 All nodes must recover by themselves, and a rolling restart must not fail a request.
 
 In the table, the longest pause is the longest time without a good answer to any client from any node,
-until two seconds after the fault; "of changes" ignores reads and refused checks. Failed requests changed
+until two seconds after the fault; "of changes" ignores reads. Failed requests changed
 nothing, and the node said so. Unknown ones got no answer.
 
 Exits 1 if a check failed. Each round is in target/chaos/chaos-*.json.

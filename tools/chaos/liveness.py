@@ -13,8 +13,6 @@ TERMS_MAX = 12
 
 def is_change(call):
     """Whether an answer took a place in the log."""
-    if call.kind == "check":
-        return call.answer[0]
     return call.kind != "query"
 
 

@@ -8,8 +8,8 @@ from liveness import TERMS_MAX, violations
 BEGAN, ENDED = 10, 40
 
 
-def calls(node, seconds, kind="log", fate=Fate.DONE, answer=None):
-    return [Call(kind, "k", node, second - 0.1, second, fate, answer) for second in seconds]
+def calls(node, seconds, kind="log", fate=Fate.DONE):
+    return [Call(kind, "k", node, second - 0.1, second, fate, None) for second in seconds]
 
 
 def judge(of_node_2, terms=1, healthy=(1, 2)):
@@ -28,10 +28,9 @@ class Liveness(unittest.TestCase):
         (found,) = judge(calls(2, range(20)))
         self.assertIn("21.0 s", found)
 
-    def test_reads_refusals_and_failures_are_no_writes(self):
+    def test_reads_and_failures_are_no_writes(self):
         for other in (
             {"kind": "query"},
-            {"kind": "check", "answer": (False, 0, 0)},
             {"fate": Fate.FAILED},
             {"fate": Fate.UNKNOWN},
         ):

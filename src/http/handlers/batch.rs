@@ -79,23 +79,8 @@ async fn each(
 ) -> Result<(Vec<CheckResult>, Vec<AppliedLimits>), Problem> {
     let types: Vec<_> = items.iter().flatten().map(check::policy_of).collect();
     let policies = check::policies(api, items.iter().flatten().collect()).await?;
-    let answered = match <[_; 1]>::try_from(items) {
-        // Clients send a lone check as a batch too. It may need no log entry.
-        Ok([Ok(check)]) => match api.proposer.check(key, check).await? {
-            Answered {
-                outcome: of_key @ Outcome::Refused(Refusal::KeyReused | Refusal::KeysFull),
-                ..
-            } => {
-                return Err(Problem(error::unexpected(&of_key)));
-            }
-            answered => vec![Ok(answered)],
-        },
-        Ok([Err(error)]) => vec![Err(error)],
-        Err(items) => {
-            let items = items.into_iter().map(|check| check.map(Operation::Check));
-            execute(api, key, items.collect()).await?
-        }
-    };
+    let items = items.into_iter().map(|check| check.map(Operation::Check));
+    let answered = execute(api, key, items.collect()).await?;
     let mut types = types.into_iter();
     let results = answered.into_iter().map(|answered| {
         let type_ = answered.as_ref().ok().and_then(|_| types.next().flatten());

@@ -36,11 +36,10 @@ use super::command::{Check, CheckLimits, Refund, RefundScope, Reset};
 use super::keys::{self, Alarm};
 use super::object::{LimiterUsage, ObjectRecord, ObjectRef, ObjectState};
 use super::outcome::{Decision, Outcome, Refusal};
-use super::quota::{KEY_BYTES, Quotas, Usage};
+use super::quota::KEY_BYTES;
 use super::reservation::Part;
-use super::settings::Settings;
 use super::table::{Table, View, damaged, read};
-use super::{Registers, Transaction, keys::split_cell};
+use super::{Transaction, keys::split_cell};
 
 pub use concurrency::Concurrency;
 pub use counter::Counter;
@@ -226,9 +225,7 @@ fn decide(
             Some(Refusal::ObjectsFull)
         }
         Access::Probe => match place.growth(&rule, now_ms) {
-            Ok(Some(bytes)) => {
-                room(&tx.rows, tx.usage, &tx.settings.quotas, &check.object, bytes)?.err()
-            }
+            Ok(Some(bytes)) => room(tx, &check.object, bytes)?.err(),
             other => other.err(),
         },
     };
@@ -432,47 +429,6 @@ fn write(tx: &mut Transaction, key: Vec<u8>, mut cell: Cell, alarm_ms: Option<u6
     tx.rows.write(Table::Cell, key, &cell);
 }
 
-/// Decides a check at `now_ms` without writing. Returns `None` if the check needs a write or cannot be decided.
-///
-/// The log would reach the same decision. `view` may change during the call. The decision is then valid for the moment
-/// at which the cell was read.
-///
-/// # Errors
-/// If the view cannot be read or is damaged.
-pub fn peek(view: &dyn View, now_ms: u64, check: &Check) -> io::Result<Option<Decision>> {
-    let Some(rule) = Rule::read(view, check, now_ms)? else { return Ok(None) };
-    let mut place = Place::uncorrected(view, &check.object, &check.identifier)?;
-    let registers = Registers::load(view)?;
-    place.cell.correct(&registers.clock);
-    // Requests that were counted since `now_ms` must not be combined with requests that have expired since then.
-    let now_ms = match rule.limits().all(|limit| limit.algorithm == Algorithm::FixedWindow) {
-        true => now_ms,
-        false => now_ms.max(registers.now_ms()),
-    };
-    let decided = rule.decide(&mut place.cell.counters, &check.cost, Count::Checked, now_ms).ok();
-    let decided = decided.filter(|decided| !decided.is_changed || check.cost.is_zero());
-    let Some(Decided { decision, .. }) = decided else { return Ok(None) };
-    // No counter has changed, but a meter would: the identifier is unlimited, or the policy a shadow. Or a look finds no room.
-    if decision.limit_decision.allowed
-        && !rule.metered().is_empty()
-        && (!check.cost.is_zero()
-            || meter::is_full(view, &Settings::load(view)?.quotas, check, &rule)?)
-    {
-        return Ok(None);
-    }
-    if check.cost.is_zero() {
-        let Ok(growth) = place.growth(&rule, now_ms) else { return Ok(None) };
-        if let Some(bytes) = growth {
-            let (mut usage, settings) = (Usage::load(view)?, Settings::load(view)?);
-            if room(view, &mut usage, &settings.quotas, &check.object, bytes)?.is_err() {
-                return Ok(None);
-            }
-        }
-    }
-    // If the policy has changed since the first read, the cell may not belong to those limits.
-    Ok((Rule::read(view, check, now_ms)? == Some(rule)).then_some(decision))
-}
-
 /// Removes all counters of an identifier, under all limits.
 pub(super) fn reset(tx: &mut Transaction, reset: &Reset) -> io::Result<Outcome> {
     let Place { key, stored, cell, .. } = Place::read(tx, &reset.object, &reset.identifier)?;
@@ -576,20 +532,18 @@ pub(super) fn tick(tx: &mut Transaction, max: usize) -> io::Result<(u64, bool)> 
 
 /// The row of a limiter that may grow by `bytes`, unless it is new; or why it may not.
 fn room(
-    view: &dyn View,
-    usage: &mut Usage,
-    quotas: &Quotas,
+    tx: &mut Transaction,
     object: &ObjectRef,
     bytes: u64,
 ) -> io::Result<Result<Option<ObjectRecord>, Refusal>> {
-    let known: Option<ObjectRecord> = read(view, Table::Object, &keys::object(object))?;
+    let known: Option<ObjectRecord> = read(&tx.rows, Table::Object, &keys::object(object))?;
     let before = match known.as_ref().map(|record| &record.state) {
         Some(ObjectState::Limiter(limiter)) => Some(limiter.bytes),
         Some(_) => return Ok(Err(Refusal::OtherClass)),
         None => None,
     };
     let after = before.unwrap_or(0).saturating_add(bytes);
-    Ok(usage.refusal(quotas, object, before, after).map_or(Ok(known), Err))
+    Ok(tx.usage.refusal(&tx.settings.quotas, object, before, after).map_or(Ok(known), Err))
 }
 
 /// Updates the object's row for a cell that is new or has grown. Returns the reason if that is refused.
@@ -600,7 +554,7 @@ fn grow(
     cell_after: u64,
 ) -> io::Result<Option<Refusal>> {
     let bytes = cell_after - cell_before.unwrap_or(0);
-    let known = match room(&tx.rows, tx.usage, &tx.settings.quotas, object, bytes)? {
+    let known = match room(tx, object, bytes)? {
         Ok(known) => known,
         Err(refusal) => return Ok(Some(refusal)),
     };

@@ -16,7 +16,7 @@ use crate::policy::{self, Exception, Exceptions, PolicyRecord};
 use crate::table::View;
 
 /// Where the limits of a check come from.
-#[derive(Debug, PartialEq)]
+#[derive(Debug)]
 pub enum Rule<'a> {
     /// The check's `config`.
     Own(&'a Limits),

@@ -400,7 +400,7 @@ fn guide() -> impl Strategy<Value = Limits> {
     (0..4u64, window_ms).prop_map(|(requests, window_ms)| Limit::new(requests, window_ms).into())
 }
 
-pub(super) fn check() -> impl Strategy<Value = Check> {
+fn check() -> impl Strategy<Value = Check> {
     let limits = prop_oneof![
             1 => guide().prop_map(CheckLimits::Own),
     1 => limits().prop_map(CheckLimits::Own),

@@ -9,7 +9,7 @@ use proptest::test_runner::TestRunner;
 use super::invariants::assert_sound;
 use super::memory::Memory;
 use super::model::Model;
-use super::plans::{FIXED, Sender, TTL_MS, check, limiter_named, plans};
+use super::plans::{FIXED, Sender, TTL_MS, limiter_named, plans};
 use crate::*;
 
 /// A machine with its tables.
@@ -143,51 +143,6 @@ proptest! {
             }
             prop_assert!(ticks < 50, "ticks come to an end");
             outside(&mut replica, Command::Tick);
-        }
-    }
-}
-
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(256))]
-
-    /// A decision without the log equals the log's decision, and is only made for checks that write nothing.
-    #[test]
-    fn a_decision_without_the_log_is_the_one_in_the_log(
-        plans in plans(1_000),
-        checks in prop::collection::vec((check(), 0..60u64), 16),
-    ) {
-        let (mut replica, mut sender) = (Replica::new(), Sender::default());
-        replica.apply(&Batch {
-            at_ms: 0,
-            random: [0; RANDOM_BYTES],
-            groups: vec![Group::outside_session(vec![Command::OpenSession { node: 9 }])],
-        });
-        for plan in &plans {
-            let batch = sender.batch(plan, replica.machine.registers.sessions);
-            replica.apply(&batch);
-        }
-        for (check, later_ms) in checks {
-            let at_ms = replica.machine.now_ms() + later_ms;
-            let peeked = limiter::peek(&replica.rows, at_ms, &check).unwrap();
-            // On a copy, in a separate session.
-            let (mut machine, mut rows) = (replica.machine.clone(), replica.rows.clone());
-            let groups = vec![Group::outside_session(vec![Command::OpenSession { node: 8 }])];
-            let (_, effects) = machine.apply(&rows, &Batch { at_ms, random: [0; RANDOM_BYTES], groups }).unwrap();
-            rows.make(&effects);
-            let commands = std::sync::Arc::new(vec![Command::One(Operation::Check(check))]);
-            let session = machine.registers.sessions;
-            let group = Group { session, sequence: 1, answered_below: 0, commands };
-            let batch = Batch { at_ms, random: [0; RANDOM_BYTES], groups: vec![group] };
-            let (outcomes, effects) = machine.apply(&rows, &batch).unwrap();
-            let has_written = effects.writes.iter().any(|write| {
-                !matches!(write, Write::Put { table: Table::Session | Table::Answer | Table::Register, .. })
-            });
-            let [GroupOutcome::Done(outcomes)] = &outcomes[..] else { panic!("{outcomes:?}") };
-            let expected = match &outcomes[..] {
-                [Outcome::Checked(decision)] if !has_written => Some(decision.clone()),
-                _ => None,
-            };
-            prop_assert_eq!(peeked, expected);
         }
     }
 }

@@ -86,7 +86,7 @@ metrics! {
             &["outcome"]);
         checks: IntCounterVec = counters("tallykeep_checks_total",
             "Checks of this node's clients, by outcome: admitted, admitted_by_shadow although the limits refuse them, \
-             refused with a log entry, or refused_by_read without one.",
+             or refused.",
             &["outcome"]);
         queue_seconds: Histogram = timer("tallykeep_proposal_queue_seconds",
             "Seconds that a write waited on this node before it was sent to the leader.");

@@ -5,8 +5,7 @@ use serde_bytes::ByteArray;
 
 use tallykeep_machine::Clock;
 use tallykeep_machine::{
-    Batch, Command, GroupOutcome, Machine, Operation, Table, View, idempotency, keys, limiter,
-    next_alarm, policy, quota, token,
+    Batch, GroupOutcome, Machine, Table, View, keys, next_alarm, policy, quota, token,
 };
 use tallykeep_memory::Memory;
 use tallykeep_types::codec;
@@ -81,7 +80,7 @@ impl Replica {
 
     fn apply(&mut self, batch: &Batch) -> Vec<GroupOutcome> {
         let before = self.machine.steady_ms();
-        self.assert_readable(batch);
+        next_alarm(&self.store, u64::MAX).expect("the alarms can be read");
         let applied = self.machine.apply(&self.store, batch);
         let (outcomes, effects) = applied.expect("no batch is a fault of the store");
         self.store.make(&effects);
@@ -95,21 +94,6 @@ impl Replica {
         }
         assert!(self.machine.steady_ms() >= before, "steady time never goes back");
         outcomes
-    }
-
-    /// Asserts that the reads that nodes do without the log succeed too.
-    fn assert_readable(&self, batch: &Batch) {
-        next_alarm(&self.store, u64::MAX).expect("the alarms can be read");
-        for command in batch.groups.iter().flat_map(|group| group.commands.iter()) {
-            for operation in command.operations() {
-                if let Operation::Check(check) = operation {
-                    limiter::peek(&self.store, batch.at_ms, check).expect("a cell can be read");
-                }
-            }
-            if let Command::Several { key: Some(key), .. } = command {
-                idempotency::is_kept(&self.store, batch.at_ms, key).expect("a key can be read");
-            }
-        }
     }
 
     /// All registers except the hash, which is a chain over the batches as they arrived.

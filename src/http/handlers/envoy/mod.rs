@@ -15,7 +15,6 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::response::Response;
-use futures_util::future::try_join_all;
 use uuid::Uuid;
 
 use tallykeep_machine::{
@@ -222,19 +221,9 @@ fn report_uncounted(limiter: Option<&str>, error: &Error) {
 }
 
 /// A decision for each check; `None` if one of their policies is gone, and nothing was counted.
-async fn decide(api: &Api, hits: Hits) -> Result<Option<Vec<Decision>>> {
-    let only_looks = hits.checks.iter().all(|check| check.cost.is_zero());
-    if only_looks || (hits.checks.len() == 1 && !hits.is_charged) {
-        // Looks, and most refused requests, are then decided by this node.
-        let each = hits.checks.iter().map(|check| api.proposer.check(None, check.clone()));
-        let each = try_join_all(each).await?.into_iter().map(|answered| match answered.outcome {
-            Outcome::Checked(decision) => Some(decision),
-            _ => None,
-        });
-        if let Some(decisions) = each.collect() {
-            return Ok(Some(decisions));
-        }
-    }
+async fn decide(api: &Api, mut hits: Hits) -> Result<Option<Vec<Decision>>> {
+    // A charge of nothing must not open a meter.
+    hits.is_charged &= hits.checks.iter().any(|check| !check.cost.is_zero());
     let charged = hits.checks.iter().filter(|_| hits.is_charged);
     let names: Vec<_> = charged.map(|check| check.object.name.clone()).collect();
     match api.proposer.hit(hits).await? {
