@@ -138,7 +138,7 @@ mod tests {
             (r#"{"checks":[1],"entries":[2]}"#, "unknown_member", "\"entries\""),
         ] {
             let error = read_exactly::<CheckBatch<'_>>(body.as_bytes()).unwrap_err();
-            assert_eq!(error.code, code, "{body}: {error}");
+            assert_eq!(error.code.as_str(), code, "{body}: {error}");
             assert!(error.message.contains(part), "{body}: {error}");
         }
     }

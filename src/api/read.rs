@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use serde::de::{Deserialize, IgnoredAny};
 
-use tallykeep_types::error::{Error, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 /// Parses a JSON object. Unknown fields are ignored.
 ///
@@ -41,7 +41,7 @@ pub fn read_exactly<'de, T: Deserialize<'de>>(body: &'de [u8]) -> Result<T> {
         None => Ok(value),
         Some(name) => {
             let name: String = name.chars().take(SHOWN_CHARS_MAX).collect();
-            Err(Error::invalid("unknown_member", format!("unknown field {name:?}")))
+            Err(Error::new(Code::UnknownMember, format!("unknown field {name:?}")))
         }
     }
 }
@@ -56,9 +56,9 @@ pub fn unreadable(error: impl Display) -> Error {
     // serde_json has no code for this error. The second text is only used for the first half of a pair.
     let is_surrogate = ["lone leading surrogate", "unexpected end of hex escape"];
     if is_surrogate.iter().any(|said| text.starts_with(said)) {
-        return Error::invalid("lone_surrogate", format!("the body has a lone surrogate: {text}"));
+        return Error::new(Code::LoneSurrogate, format!("the body has a lone surrogate: {text}"));
     }
-    Error::invalid("malformed_json", format!("the body must be a JSON object: {text}"))
+    Error::new(Code::MalformedJson, format!("the body must be a JSON object: {text}"))
 }
 
 /// Refuses everything but an object. serde also accepts an array of a struct's values as the struct.
@@ -81,13 +81,13 @@ fn explain<'de, T: Deserialize<'de>>(body: &'de [u8], error: &serde_json::Error)
     }
     let text = error.to_string();
     if text.starts_with("duplicate field") {
-        return Error::invalid("duplicate_key", text);
+        return Error::new(Code::DuplicateKey, text);
     }
     let mut json = serde_json::Deserializer::from_slice(body);
     let found = serde_path_to_error::deserialize::<_, T>(&mut json).err();
     let path = found.map(|error| error.path().to_string()).filter(|path| path != ".");
     let message = path.map_or_else(|| text.clone(), |path| format!("{path}: {text}"));
-    Error::invalid("invalid_field", message)
+    Error::invalid_field(message)
 }
 
 #[cfg(test)]
@@ -101,7 +101,7 @@ mod tests {
     #[track_caller]
     fn refused<T: std::fmt::Debug>(read: Result<T>, code: &str, part: &str) {
         let error = read.unwrap_err();
-        assert_eq!(error.code, code, "{error}");
+        assert_eq!(error.code.as_str(), code, "{error}");
         assert!(error.message.contains(part), "{error}");
     }
 

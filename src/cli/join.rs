@@ -8,9 +8,10 @@ use tokio::time::{Instant, sleep};
 
 use tallykeep_api::{Admission, Candidate, Changed, CreatedJoinToken, NewJoinToken};
 use tallykeep_client::{Client, Fallback, Request};
+use tallykeep_types::error::Code;
 
 use super::Error;
-use super::members::{NOT_CAUGHT_UP, NOT_REACHED, changes};
+use super::members::changes;
 use crate::bounds::COMMAND_TIMEOUT;
 
 /// How often a joining machine asks for its vote. The admin audit log records each request.
@@ -72,14 +73,14 @@ impl Cluster {
                 Ok(Changed { members }) => return Ok(changes(&members)),
                 Err(error) => error,
             };
-            let patience = match error.code() {
-                Some(NOT_CAUGHT_UP) => timeout,
-                Some(NOT_REACHED) => timeout.min(COMMAND_TIMEOUT),
+            let patience = match error.code().and_then(Code::parse) {
+                Some(Code::NotCaughtUp) => timeout,
+                Some(Code::NodeNotReached) => timeout.min(COMMAND_TIMEOUT),
                 _ => Duration::ZERO,
             };
             if began.elapsed() >= patience {
-                return Err(match error.code() {
-                    Some(NOT_REACHED) => Error::Cluster(format!(
+                return Err(match error.code().and_then(Code::parse) {
+                    Some(Code::NodeNotReached) => Error::Cluster(format!(
                         "the cluster cannot reach this machine at {}: check the firewall and --address",
                         candidate.peer
                     )),
@@ -101,8 +102,8 @@ impl Cluster {
 }
 
 fn not_joined(error: &tallykeep_client::Error) -> Error {
-    match error.code() {
-        Some("unauthenticated") => Error::Rejected(
+    match error.code().and_then(Code::parse) {
+        Some(Code::Unauthenticated) => Error::Rejected(
             "the join token is wrong, has expired or was revoked: get a new one from `tallykeep members join-token` on a \
              machine of the cluster"
                 .to_owned(),

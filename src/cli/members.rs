@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tallykeep_api::{Change, Changed, JoinTtlMs, Member, NewJoinToken, View};
 use tallykeep_client::{Client, Request};
 use tallykeep_types::duration;
+use tallykeep_types::error::Code;
 
 use super::join::Cluster;
 use super::terminal::columns;
@@ -139,7 +140,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
 async fn add(client: &Client, new: &NewNode) -> Result<(), Error> {
     let NewNode { id, http, peer, .. } = new;
     let add = Change::Add { id: *id, http: http.clone(), peer: peer.clone() };
-    take_when(client, &add, NOT_REACHED, COMMAND_TIMEOUT).await?;
+    take_when(client, &add, Code::NodeNotReached, COMMAND_TIMEOUT).await?;
     eprintln!("node {id} was added and is catching up");
     Ok(())
 }
@@ -147,25 +148,20 @@ async fn add(client: &Client, new: &NewNode) -> Result<(), Error> {
 /// Gives a vote to a node as soon as it has caught up.
 async fn promote(client: &Client, new: &NewNode, old: Option<u64>) -> Result<String, Error> {
     let promote = Change::Promote { id: new.id, instead_of: old, force: false };
-    take_when(client, &promote, NOT_CAUGHT_UP, Duration::from_secs(new.timeout)).await
+    take_when(client, &promote, Code::NotCaughtUp, Duration::from_secs(new.timeout)).await
 }
-
-/// The error code of a step for a node that does not answer yet.
-pub(super) const NOT_REACHED: &str = "node_not_reached";
-/// The error code of a step for a node that has not caught up yet.
-pub(super) const NOT_CAUGHT_UP: &str = "not_caught_up";
 
 /// Executes a step, and retries it as long as it fails with the temporary error `passing`.
 async fn take_when(
     client: &Client,
     change: &Change,
-    passing: &str,
+    passing: Code,
     timeout: Duration,
 ) -> Result<String, Error> {
     let deadline = Instant::now() + timeout;
     loop {
         match step(client, change).await {
-            Err(error) if error.code() == Some(passing) && Instant::now() < deadline => {
+            Err(error) if error.code() == Some(passing.as_str()) && Instant::now() < deadline => {
                 sleep(CLIENT_RETRY_INTERVAL).await;
             }
             taken => return taken.map_err(not_taken),

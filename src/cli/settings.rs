@@ -10,6 +10,7 @@ use tallykeep_api::{
 use tallykeep_client::{Answer, Client, Request};
 use tallykeep_types::bounded::{Integer, Name};
 use tallykeep_types::duration::{format_ms, parse_ms};
+use tallykeep_types::error::Code;
 
 use super::terminal::{self, agrees, columns, plain};
 use super::{Endpoints, Error, status};
@@ -149,7 +150,7 @@ async fn change(client: &Client, set: Set, revision: u64) -> Result<Answer, Erro
     };
     let answer = send(&change).await?;
     let problem: serde_json::Value = serde_json::from_slice(answer.bytes()).unwrap_or_default();
-    if problem["code"] != "confirmation_required" {
+    if problem["code"] != Code::ConfirmationRequired.as_str() {
         return Ok(answer);
     }
     let said = problem["detail"].as_str().and_then(|detail| detail.split(HOW_TO_CONFIRM).next());

@@ -47,7 +47,7 @@ impl Cosign {
     /// fewer entries.
     ///
     /// # Errors
-    /// `Unavailable` if there is no leader, or if too few nodes have signed in time.
+    /// A 503 if there is no leader, or if too few nodes have signed in time.
     pub async fn bundle(&self, object: &ObjectRef, from: u64) -> Result<Option<Bundle>> {
         let Some((_, shard)) = self.current(object).await? else { return Ok(None) };
         let number = shard.number;

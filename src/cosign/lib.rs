@@ -53,7 +53,7 @@ use tallykeep_runtime::metrics::metrics;
 use tallykeep_tlog::{
     Checkpoint, Hash, KeyKind, NO_SALT, Origin, Policy, Proof, SignedCheckpoint, VerifierKey,
 };
-use tallykeep_types::error::{Error, Kind, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 pub use bundle::Bundle;
 use cosigner::{Cosigned, Cosigner, Wanted};
@@ -168,7 +168,7 @@ impl Cosign {
     /// Proves that the log has an entry. Everything that the proof needs is in it, except for the keys.
     ///
     /// # Errors
-    /// `Unavailable` if too few nodes have signed in time, or the entry was redacted or has expired meanwhile. `Internal`
+    /// A 503 if too few nodes have signed in time, or the entry was redacted or has expired meanwhile. `Internal`
     /// if this node's tree differs from theirs.
     pub async fn prove(&self, found: Found) -> Result<Proof> {
         let Found { object, shard, sequence, salt, .. } = found;
@@ -215,7 +215,7 @@ impl Cosign {
     /// The newest checkpoint of a shard, with at least `size` entries, signed by the log and by a majority of the nodes.
     ///
     /// # Errors
-    /// `Unavailable` if too few nodes have signed in time.
+    /// A 503 if too few nodes have signed in time.
     pub async fn signed(
         &self,
         object: &ObjectRef,
@@ -240,7 +240,7 @@ impl Cosign {
     /// Whose signatures make a checkpoint of this shard valid. For the ledger, that includes this node's witnesses.
     ///
     /// # Errors
-    /// `Unavailable` if not all nodes have announced their keys in time.
+    /// A 503 if not all nodes have announced their keys in time.
     pub async fn policy(&self, shard: &Shard) -> Result<Policy> {
         let origin = origin(&self.inner.node, shard);
         let policy = in_time(|| Box::pin(ready(self.inner.policy(&origin)))).await?;
@@ -267,7 +267,7 @@ async fn in_time<'a, T>(attempt: impl Fn() -> BoxFuture<'a, io::Result<T>>) -> R
         sleep(RETRY_INTERVAL).await;
     }
     let message = format!("the audit log is not signed by a majority of the nodes: {why}");
-    Err(Error::new(Kind::Unavailable, "not_cosigned", message))
+    Err(Error::new(Code::NotCosigned, message))
 }
 
 impl Inner {

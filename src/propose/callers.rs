@@ -133,6 +133,8 @@ mod tests {
 
     use tokio::time::sleep;
 
+    use tallykeep_types::error::Code;
+
     use super::*;
 
     /// Returns a group with these timeouts in seconds, and the receivers of its answers.
@@ -162,7 +164,7 @@ mod tests {
             .await
             .map(|()| vec![Outcome::Done; 3]);
         callers.answer(outcomes);
-        let unknown = Err("unknown_outcome");
+        let unknown = Err(Code::UnknownOutcome);
         let expected = [(3, Ok(Outcome::Done)), (1, unknown.clone()), (2, unknown)];
         assert_eq!(answered.await.unwrap(), expected);
     }

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use tallykeep_machine::{Command, Group, GroupOutcome, Outcome};
 use tallykeep_peer::may_have_arrived;
 use tallykeep_raft::{Leadership, Node};
-use tallykeep_types::error::{Error, Kind, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 use super::callers::Callers;
 use super::calls::FORWARD;
@@ -153,7 +153,7 @@ impl Forwarder {
     /// The next id in this node's session. Opens a session if there is none, or it is the one that has `ended`.
     ///
     /// # Errors
-    /// `Unavailable` if there is no quorum, or no caller waits any more: nothing was changed.
+    /// `NoLeader` if there is no quorum, or no caller waits any more: nothing was changed.
     async fn next_group_id(&self, callers: &mut Callers, ended: Option<u64>) -> Result<GroupId> {
         let mut current = callers.wait_for(self.session.lock(), no_leader).await?;
         current.take_if(|session| Some(session.number) == ended);
@@ -214,5 +214,5 @@ impl Drop for GroupId {
 }
 
 fn no_leader() -> Error {
-    Error::new(Kind::Unavailable, "no_leader", "no leader could be reached in time")
+    Code::NoLeader.into()
 }

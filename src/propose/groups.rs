@@ -183,7 +183,7 @@ mod tests {
         let second = answers.pop().unwrap();
         tokio::select! {
             never = queue.expire() => match never {},
-            answer = second => assert_eq!(answer.unwrap().unwrap_err().code, "overloaded"),
+            answer = second => assert_eq!(answer.unwrap().unwrap_err().code.as_str(), "overloaded"),
         }
         assert!(since.elapsed() <= Duration::from_secs(1) + EXPIRY_INTERVAL);
         assert_eq!(backlog.size(), (1, 10));

@@ -48,7 +48,7 @@ use tallykeep_runtime::deadline;
 use tallykeep_runtime::essential::Tasks;
 use tallykeep_trace::{self, RequestSpan};
 use tallykeep_types::codec;
-use tallykeep_types::error::{Error, Kind, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 use crate::bounds::{ANSWER_MARGIN, COMMAND_BYTES_MAX};
 use groups::{Backlog, Queue};
@@ -158,9 +158,9 @@ impl Proposer {
     /// Applies an operation; with an idempotency key, only once. [`Outcome::Refused`] means that nothing was changed.
     ///
     /// # Errors
-    /// `Overloaded` if this node's or the leader's queue is full. `Unavailable` if no leader was reached in time, and
-    /// at once if no majority is reachable. `StorageFull` if too few nodes have disk space. With all of these, nothing
-    /// was changed. `Unknown` if no answer came in time: the operation may have been applied.
+    /// `Overloaded` if this node's or the leader's queue is full. `NoLeader` if no leader was reached in time, and
+    /// at once if no majority is reachable. `InsufficientStorage` if too few nodes have disk space. With all of these, nothing
+    /// was changed. `UnknownOutcome` if no answer came in time: the operation may have been applied.
     pub async fn execute(
         &self,
         key: Option<IdempotencyKey>,
@@ -217,7 +217,7 @@ impl Proposer {
     /// administration is still recorded.
     ///
     /// # Errors
-    /// As [`Proposer::execute`], but not `StorageFull`.
+    /// As [`Proposer::execute`], but not `InsufficientStorage`.
     pub async fn record(&self, entry: NewEntry) -> Result<Outcome> {
         self.propose(Command::One(Operation::Log(entry)), false).await
     }
@@ -226,7 +226,7 @@ impl Proposer {
     /// writes, because a shorter retention frees space. The outcome is [`Outcome::Configured`] or [`Outcome::Refused`].
     ///
     /// # Errors
-    /// As [`Proposer::execute`], but not `StorageFull`.
+    /// As [`Proposer::execute`], but not `InsufficientStorage`.
     pub async fn configure(
         &self,
         settings: Settings,
@@ -243,7 +243,7 @@ impl Proposer {
     /// Tells the cluster what this node's files say, unless that would change nothing.
     ///
     /// # Errors
-    /// As [`Proposer::execute`], but not `StorageFull`.
+    /// As [`Proposer::execute`], but not `InsufficientStorage`.
     pub async fn seed(&self) -> Result<()> {
         let Some(seed) = self.file.seed(&self.node) else { return Ok(()) };
         self.propose(seed, false).await.map(drop)
@@ -260,7 +260,7 @@ impl Proposer {
     /// Checks that this node's bindings name the same objects as those of the other nodes.
     ///
     /// # Errors
-    /// `Unavailable` if the cluster binds one of its names otherwise, or has not agreed on any yet.
+    /// `NoLeader` if the cluster binds one of its names otherwise, or has not agreed on any yet.
     pub fn check_bindings(&self) -> Result<()> {
         if self.bindings_agree.load(Ordering::Relaxed) {
             return Ok(());
@@ -328,7 +328,7 @@ impl Proposer {
         let bytes = codec::encoded_len(&command);
         if bytes > COMMAND_BYTES_MAX {
             let message = "the request is too large for the log: send fewer entries at once";
-            return Err(Error::new(Kind::TooLarge, "body_too_large", message));
+            return Err(Error::new(Code::BodyTooLarge, message));
         }
         if !self.backlog.enter(bytes) {
             return Err(Error::overloaded("this node's queue is full"));
@@ -361,11 +361,7 @@ fn place(check: &Check) -> (ObjectRef, String) {
 
 /// Refuses what not all nodes support yet.
 fn check_version(needed: u8, version: u8) -> Result<()> {
-    if needed <= version {
-        return Ok(());
-    }
-    let message = "not all nodes support this operation yet: an upgrade is not finished, or version_max holds it back";
-    Err(Error::new(Kind::Unavailable, "not_yet_supported", message))
+    if needed <= version { Ok(()) } else { Err(Code::NotYetSupported.into()) }
 }
 
 /// The running proposal pipeline of a node.
@@ -410,7 +406,7 @@ mod tests {
     #[test]
     fn a_command_of_a_later_version_waits_for_the_upgrade() {
         let raise = Command::Raise { version: 2 };
-        assert_eq!(check_version(raise.since(), 1).unwrap_err().code, "not_yet_supported");
+        assert_eq!(check_version(raise.since(), 1).unwrap_err().code, Code::NotYetSupported);
         assert!(check_version(raise.since(), 2).is_ok());
     }
 }

@@ -45,7 +45,7 @@ impl By {
         let field = Field::ALL.into_iter().find(|field| field.name() == text);
         field.map(Self::Field).ok_or_else(|| {
             let names = Field::ALL.map(Field::name).join(", ");
-            Error::invalid("invalid_field", format!("by: expected {names} or details.PATH"))
+            Error::invalid_field(format!("by: expected {names} or details.PATH"))
         })
     }
 

@@ -6,7 +6,7 @@ use sha2::{Digest, Sha256};
 use tallykeep_machine::Field;
 use tallykeep_types::bounds::CURSOR_CHARS_MAX;
 use tallykeep_types::codec::{self, Format};
-use tallykeep_types::error::{Error, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 use super::count::Grouping;
 use super::details::Scalar;
@@ -115,7 +115,7 @@ fn fingerprint(scope: &Scope, filter: &Filter, grouping: Option<&Grouping>) -> [
 }
 
 fn bad(message: &str) -> Error {
-    Error::invalid("bad_cursor", message)
+    Error::new(Code::BadCursor, message)
 }
 
 #[cfg(test)]
@@ -147,7 +147,7 @@ mod tests {
             (Scope::Namespace(NamespaceId([1; 8])), filter.clone()),
         ];
         for (scope, filter) in others {
-            assert_eq!(Cursor::parse(&text, &scope, &filter).unwrap_err().code, "bad_cursor");
+            assert_eq!(Cursor::parse(&text, &scope, &filter).unwrap_err().code, Code::BadCursor);
         }
     }
 
@@ -192,6 +192,6 @@ mod tests {
         let (scope, filter) = (Scope::Namespace(NamespaceId([1; 8])), Filter::default());
         let position = Position { day: None, shard: 1, boundary: 2 };
         let text = Cursor::new(&scope, &filter, position).to_text();
-        assert_eq!(Cursor::parse(&text, &scope, &filter).unwrap_err().code, "bad_cursor");
+        assert_eq!(Cursor::parse(&text, &scope, &filter).unwrap_err().code, Code::BadCursor);
     }
 }

@@ -29,7 +29,7 @@ impl DetailsPath {
             let message = format!(
                 "details: a path must be names joined by dots, with at most {NAME_BYTES_MAX} bytes"
             );
-            return Err(Error::invalid("invalid_field", message));
+            return Err(Error::invalid_field(message));
         }
         Ok(Self(text.to_owned()))
     }

@@ -18,7 +18,7 @@ use tallykeep_machine::{
 };
 use tallykeep_types::bounds::{CURSOR_CHARS_MAX, READ_ROWS_FIRST};
 use tallykeep_types::codec::{self, Format};
-use tallykeep_types::error::{Error, Kind, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 use super::reader::{Match, Reader};
 use super::{Filter, Snapshot, inconsistent, opaque, opened};
@@ -74,7 +74,7 @@ impl Cursor {
     /// `bad_cursor`.
     pub fn parse(text: &str) -> Result<Self> {
         let invalid =
-            || Error::invalid("bad_cursor", "invalid cursor: use one that the feed returned");
+            || Error::new(Code::BadCursor, "invalid cursor: use one that the feed returned");
         opaque::from_text(text, CURSOR_CHARS_MAX).ok_or_else(invalid)
     }
 
@@ -101,7 +101,7 @@ impl Cursor {
         filter: &Filter,
     ) -> Result<()> {
         if self.feed.namespace != feed.namespace {
-            return Err(Error::invalid("bad_cursor", "the cursor belongs to another binding"));
+            return Err(Error::new(Code::BadCursor, "the cursor belongs to another binding"));
         }
         // A cluster that goes on from a disk snapshot keeps its incarnation, and gives lost offsets to other entries.
         let found = fingerprint(view, feed.namespace, tip, self.position);
@@ -113,11 +113,11 @@ impl Cursor {
         {
             let message = "the cursor belongs to another cluster, or is from before a restore or a recovery: start \
                            again without it";
-            return Err(Error::new(Kind::Gone, "foreign_cursor", message));
+            return Err(Error::new(Code::ForeignCursor, message));
         }
         if expiries.newest_ms(self.expiries, self.position) >= Some(filter.start_ms.unwrap_or(0)) {
             let message = "entries after the cursor have expired before they were read: start again without it";
-            return Err(Error::new(Kind::Gone, "cursor_expired", message));
+            return Err(Error::new(Code::CursorExpired, message));
         }
         Ok(())
     }

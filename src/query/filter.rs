@@ -10,7 +10,7 @@ use serde_json::value::RawValue;
 use tallykeep_machine::audit::{EntryRecord, term};
 use tallykeep_machine::{Field, NamespaceId, ObjectRef, Run, Terms};
 use tallykeep_types::bounds::{FILTER_VALUES_MAX, TIME_MS_MAX};
-use tallykeep_types::error::{Error, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 use super::details::{DetailsPath, Scalar};
 use super::inconsistent;
@@ -94,25 +94,25 @@ impl Filter {
             if time.is_some_and(|ms| ms > TIME_MS_MAX) {
                 let bound = TIME_MS_MAX;
                 let message = format!("{name} must be an integer from 0 to {bound}");
-                return Err(Error::invalid("invalid_field", message));
+                return Err(Error::invalid_field(message));
             }
         }
         for (field, texts) in &self.texts {
             if texts.len() > FILTER_VALUES_MAX {
                 let message = format!("{}: at most {FILTER_VALUES_MAX} values", field.name());
-                return Err(Error::invalid("invalid_field", message));
+                return Err(Error::invalid_field(message));
             }
             // No entry has such a value, so the client has probably left a variable unset.
             if matches!(field, Field::Type | Field::Action) && texts.contains("") {
                 let message = format!("{}: must not be empty", field.name());
-                return Err(Error::invalid("invalid_field", message));
+                return Err(Error::invalid_field(message));
             }
         }
         if let (Some(start), Some(end)) = (self.start_ms, self.end_ms)
             && start > end
         {
             let message = format!("startTime {start} is after endTime {end}");
-            return Err(Error::invalid("invalid_range", message));
+            return Err(Error::new(Code::InvalidRange, message));
         }
         Ok(())
     }

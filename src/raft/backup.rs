@@ -8,7 +8,7 @@ use tallykeep_runtime::background::blocking;
 use tallykeep_runtime::damage::Damage;
 use tallykeep_runtime::deadline;
 use tallykeep_storage::{FileEntry, TempCheckpoint, Verified};
-use tallykeep_types::error::{Error, Kind, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 use super::node::Node;
 use super::records::LOG_ID;
@@ -27,7 +27,7 @@ impl Node {
     /// the state, and uses disk space of its own only as the state replaces them.
     ///
     /// # Errors
-    /// As [`super::Reads::barrier`]; `StorageFull` if this node's disk is full.
+    /// As [`super::Reads::barrier`]; `InsufficientStorage` if this node's disk is full.
     pub async fn backup(&self) -> Result<Backup> {
         let inner = self.inner.clone();
         if inner.disks.own() == Disk::Full {
@@ -89,8 +89,7 @@ impl Backup {
 
 fn no_space() -> Error {
     Error::new(
-        Kind::StorageFull,
-        "insufficient_storage",
+        Code::InsufficientStorage,
         "not enough disk space for a backup on this node: try another node",
     )
 }

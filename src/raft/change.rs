@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use tallykeep_api::{Change, Changed, Member, Role};
 use tallykeep_runtime::deadline;
-use tallykeep_types::error::{Error, Kind, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 use super::calls::CHANGE;
 use super::join::Event;
@@ -47,36 +47,6 @@ pub enum Refused {
     Unknown,
 }
 
-/// Why the cluster's current state does not allow a change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Code {
-    AlreadyMember,
-    NotMember,
-    NotEmpty,
-    NotReached,
-    NotFit,
-    NotCaughtUp,
-    LosesQuorum,
-    TooMany,
-    TooOld,
-}
-
-impl Code {
-    fn word(self) -> &'static str {
-        match self {
-            Code::AlreadyMember => "already_member",
-            Code::NotMember => "not_a_member",
-            Code::NotEmpty => "node_not_empty",
-            Code::NotReached => "node_not_reached",
-            Code::NotFit => "node_not_fit",
-            Code::NotCaughtUp => "not_caught_up",
-            Code::LosesQuorum => "would_lose_quorum",
-            Code::TooMany => "too_many_nodes",
-            Code::TooOld => "node_too_old",
-        }
-    }
-}
-
 type Step = std::result::Result<(), Refused>;
 
 /// Checks the id and the addresses of a change, without the cluster's state.
@@ -98,7 +68,7 @@ pub fn check(change: &Change) -> std::result::Result<(), String> {
 fn unconfirmed() -> Error {
     let message = "a majority of the nodes did not confirm the step in time. It may still take \
         effect once a majority answers";
-    Error::new(Kind::Unknown, "unknown_outcome", message)
+    Error::new(Code::UnknownOutcome, message)
 }
 
 fn conflict(code: Code, message: impl Into<String>) -> Refused {
@@ -109,8 +79,8 @@ impl Node {
     /// Makes one membership change through the leader, wherever it is. Returns the new members.
     ///
     /// # Errors
-    /// `Conflict` if the cluster's current state does not allow the change. `Unavailable` if no leader was reached in
-    /// time, or another change is in progress. `Unknown` if the outcome is not known in time.
+    /// A 409 if the cluster's current state does not allow the change. `NoLeader` if no leader was reached in
+    /// time, or another change is in progress. `UnknownOutcome` if the outcome is not known in time.
     pub async fn change(&self, change: Change) -> Result<Changed> {
         let deadline = deadline::current();
         let mut reason = "no leader could be reached in time".to_owned();
@@ -135,7 +105,7 @@ impl Node {
             match step {
                 Ok(changed) => return Ok(changed),
                 Err(Refused::Conflict { code, message }) => {
-                    return Err(Error::new(Kind::Conflict, code.word(), message));
+                    return Err(Error::new(code, message));
                 }
                 Err(Refused::Unknown) => return Err(unconfirmed()),
                 Err(Refused::Unavailable(message)) => reason = message,
@@ -198,21 +168,21 @@ impl Inner {
         }
         if members.nodes.len() >= NODES_MAX {
             let message = format!("a cluster has at most {} nodes", NODES_MAX);
-            return Err(conflict(Code::TooMany, message));
+            return Err(conflict(Code::TooManyNodes, message));
         }
         let status = self.peers.status_at(id, &node).await.map_err(|error| {
             let message = format!(
                 "node {id} does not answer at {} ({error}): start it first, on an empty data folder",
                 node.peer
             );
-            conflict(Code::NotReached, message)
+            conflict(Code::NodeNotReached, message)
         })?;
         if status.role != Role::Joining {
             let message = format!(
                 "node {id} at {} already has data: start it on an empty data folder",
                 node.peer
             );
-            return Err(conflict(Code::NotEmpty, message));
+            return Err(conflict(Code::NodeNotEmpty, message));
         }
         let version = self.progress.borrow().version;
         if status.version_max < version {
@@ -220,7 +190,7 @@ impl Inner {
             let message = format!(
                 "node {id} is too old: the cluster uses version {version}, and it supports up to {max}"
             );
-            return Err(conflict(Code::TooOld, message));
+            return Err(conflict(Code::NodeTooOld, message));
         }
         tracing::info!(id, http = node.http, peer = node.peer, "adding a node");
         self.write(ChangeMembers::AddNodes(BTreeMap::from([(id, node)]))).await
@@ -266,7 +236,10 @@ impl Inner {
         for voters in &mut members.voters {
             voters.remove(&id);
             if voters.is_empty() {
-                return Err(conflict(Code::LosesQuorum, format!("node {id} is the last voter")));
+                return Err(conflict(
+                    Code::WouldLoseQuorum,
+                    format!("node {id} is the last voter"),
+                ));
             }
         }
         self.must_have_quorum(&members, force).await?;
@@ -281,15 +254,17 @@ impl Inner {
         }
         self.must_be_member(id)?;
         if !self.members().is_voter(id) {
-            return Err(conflict(Code::NotMember, format!("node {id} is not a voter")));
+            return Err(conflict(Code::NotAMember, format!("node {id} is not a voter")));
         }
         // Asked now, because a node that has just become ready must not be refused.
         match self.peers.ask_status(id).await {
-            None => return Err(conflict(Code::NotReached, format!("node {id} does not answer"))),
+            None => {
+                return Err(conflict(Code::NodeNotReached, format!("node {id} does not answer")));
+            }
             Some(status) if !status.is_fit() => {
                 // An unfit leader would transfer leadership away again.
                 let message = format!("node {id} cannot lead: its disk is full");
-                return Err(conflict(Code::NotFit, message));
+                return Err(conflict(Code::NodeNotFit, message));
             }
             // Until it has caught up, nobody would lead: this node cannot take the transfer back.
             Some(status) if !status.ready => {
@@ -317,7 +292,7 @@ impl Inner {
         if self.members().nodes.contains_key(&id) {
             return Ok(());
         }
-        Err(conflict(Code::NotMember, format!("node {id} is not a member")))
+        Err(conflict(Code::NotAMember, format!("node {id} is not a member")))
     }
 
     /// Asks the peers now, because a peer that failed a moment ago must not count.
@@ -329,7 +304,7 @@ impl Inner {
             return Ok(());
         }
         let message = "a majority of the remaining nodes does not answer";
-        Err(conflict(Code::LosesQuorum, message))
+        Err(conflict(Code::WouldLoseQuorum, message))
     }
 
     /// How many entries learner `id` is behind this leader. `None` if the learner is not ready.

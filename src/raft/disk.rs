@@ -22,7 +22,7 @@ use tokio::time::sleep;
 use tallykeep_api::Disk;
 use tallykeep_runtime::background::blocking;
 use tallykeep_storage::{DiskSpace, disk_space};
-use tallykeep_types::error::{Error, Kind, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 use super::members::Members;
 use super::node::Inner;
@@ -130,8 +130,7 @@ impl Inner {
     pub(super) fn check_disks(&self) -> Result<()> {
         if self.disks.too_few.load(Ordering::Relaxed) {
             return Err(Error::new(
-                Kind::StorageFull,
-                "insufficient_storage",
+                Code::InsufficientStorage,
                 "too many nodes are low on disk space; nothing was changed, and writes resume once \
                  there is space",
             ));

@@ -382,7 +382,7 @@ impl Node {
     /// Checks that this node's data is trusted, and that a majority is reachable.
     ///
     /// # Errors
-    /// `Unavailable` if this node knows that one of them is not so.
+    /// `NoLeader` if this node knows that one of them is not so.
     pub fn check_quorum(&self) -> Result<()> {
         self.inner.check_trusted()?;
         self.inner.check_quorum()
@@ -391,7 +391,7 @@ impl Node {
     /// Checks that clients may write.
     ///
     /// # Errors
-    /// `StorageFull` if no majority of the nodes has enough disk space.
+    /// `InsufficientStorage` if no majority of the nodes has enough disk space.
     pub fn check_disks(&self) -> Result<()> {
         self.inner.check_disks()
     }

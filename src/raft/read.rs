@@ -68,7 +68,7 @@ impl Reads {
     /// called.
     ///
     /// # Errors
-    /// `Overloaded` if too many readers wait. `Unavailable` if no leader answers by the request's deadline
+    /// `Overloaded` if too many readers wait. `NoLeader` if no leader answers by the request's deadline
     /// ([`deadline::current`]), or at once if this node knows that there is no quorum.
     pub async fn snapshot(&self) -> Result<Box<dyn Snapshot>> {
         self.barrier(deadline::current()).await?;

@@ -25,7 +25,7 @@ use tallykeep_machine::{
 use tallykeep_query::Scope;
 use tallykeep_query::tree::{self, Found};
 use tallykeep_tlog::{Entry, Extra, Policy, Proof, SignedCheckpoint};
-use tallykeep_types::error::{Error, Kind, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 use crate::clients::{internal, refused};
 use crate::host::{Host, Process};
@@ -39,8 +39,6 @@ pub const SIGNING_FINISHES: &str = "signing finishes";
 pub const WITNESSING_FINISHES: &str = "witnessing finishes";
 pub const ERASURE_FINISHES: &str = "erasure finishes";
 
-/// The code of the error for an entry that has moved to the archive. Nothing is left to do for it.
-const EXPIRED: &str = "expired";
 /// The longest time between two requests of an auditor.
 const THINK_MS_MAX: u64 = 600;
 /// A node keeps the files of a snapshot that has stopped coming for up to two minutes.
@@ -142,7 +140,8 @@ pub async fn ask_of(world: &World, hosts: &[Host], host: &Host, ask: Ask) -> boo
         biased;
         () = process.life.ended() => return false,
         told = auditor.execute(ask) => match told {
-            Err(error) if error.code == EXPIRED => Ok(true),
+            // The entry has moved to the archive, so nothing is left to do for it.
+            Err(error) if error.code == Code::UnknownEntry => Ok(true),
             told => told.map_err(|error| refused(world, &error)),
         },
     };
@@ -282,7 +281,7 @@ impl Auditor<'_> {
     /// The error for an entry that the cluster does not have.
     fn missing(&self, secret: Secret) -> Error {
         match self.world.plan.retention_ms {
-            Some(_) => Error::new(Kind::NotFound, EXPIRED, "it is in the archive"),
+            Some(_) => Error::new(Code::UnknownEntry, "it is in the archive"),
             None => Error::internal(format!("{secret:?} is missing")),
         }
     }

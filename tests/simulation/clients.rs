@@ -12,7 +12,7 @@ use tallykeep_machine::limiter::Cell;
 use tallykeep_machine::{Field, IdempotencyKey, Outcome, Refusal, Snapshot, Table, keys, read};
 use tallykeep_query::{Filter, page};
 use tallykeep_raft::Leadership;
-use tallykeep_types::error::{Error, Kind, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 use crate::history::{Ask, Told};
 use crate::host::{Host, Process};
@@ -128,21 +128,10 @@ pub async fn ask_of(world: &World, host: &Host, client: u64, ask: Ask) -> Option
 
 /// What an error says about its request. One that no fault explains is a violation.
 pub fn refused(world: &World, error: &Error) -> Told {
-    match error.kind {
-        Kind::Unavailable | Kind::Overloaded | Kind::StorageFull => Told::Unchanged(error.code),
-        Kind::Unknown => Told::Unknown,
-        Kind::Invalid
-        | Kind::Unauthenticated
-        | Kind::Forbidden
-        | Kind::NotFound
-        | Kind::TooLarge
-        | Kind::WrongType
-        | Kind::Conflict
-        | Kind::KeyReused
-        | Kind::Changed
-        | Kind::Gone
-        | Kind::RateLimited
-        | Kind::Internal => {
+    match error.code {
+        Code::UnknownOutcome => Told::Unknown,
+        code if matches!(code.status(), 503 | 507) => Told::Unchanged(code.as_str()),
+        _ => {
             world.violate("no other error than those that are promised", error.message.clone());
             Told::Unknown
         }

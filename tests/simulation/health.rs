@@ -12,7 +12,7 @@ use tallykeep_api::Change;
 use tallykeep_machine::{Table, View};
 use tallykeep_raft::Leadership;
 use tallykeep_types::bounds::REQUEST_TIMEOUT;
-use tallykeep_types::error::Kind;
+use tallykeep_types::error::Code;
 
 use crate::host::{Host, NODES};
 use crate::liveness;
@@ -172,7 +172,7 @@ fn each_request_is_answered_by_its_own_deadline() {
                 asked.spawn(async move {
                     let asked = Instant::now();
                     let answer = proposer.check(None, workload::count_check(0)).await;
-                    (asked.elapsed(), answer.map_err(|error| error.kind).err())
+                    (asked.elapsed(), answer.map_err(|error| error.code).err())
                 });
             }
             sleep(SECOND / 10).await;
@@ -183,8 +183,8 @@ fn each_request_is_answered_by_its_own_deadline() {
             assert!(elapsed <= REQUEST_TIMEOUT, "{error:?} after {elapsed:?}");
             match error {
                 None => admitted += 1,
-                Some(Kind::Unknown) => unknown += 1,
-                Some(Kind::Overloaded | Kind::Unavailable) => {}
+                Some(Code::UnknownOutcome) => unknown += 1,
+                Some(Code::Overloaded | Code::NoLeader) => {}
                 other => panic!("{other:?}"),
             }
         }
@@ -202,7 +202,7 @@ fn a_node_that_is_not_ready_does_not_get_the_leadership() {
         sleep(SECOND).await;
         let process = leader.process().expect("the node runs");
         let lead = process.node.change(Change::Lead { id: other.id }).await;
-        assert_eq!(lead.expect_err("it is stopping").code, "not_caught_up");
+        assert_eq!(lead.expect_err("it is stopping").code, Code::NotCaughtUp);
         process.proposer.check(None, workload::count_check(0)).await.expect("it still leads");
         assert_eq!(cluster.leader().id, leader.id);
     });

@@ -5,6 +5,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use tallykeep_client::{Client, Request};
+use tallykeep_types::error::Code;
 
 use super::rows::{Entry, Row};
 use super::{Args, Batch};
@@ -135,14 +136,20 @@ impl<'a> Sender<'a> {
 
     fn count(&mut self, row: (usize, u64), placed: &Placed) {
         let tally = &mut self.tally;
-        let (count, is_reported) = match (placed.status, placed.code.as_str()) {
+        let (count, is_reported) = match (placed.status, Code::parse(&placed.code)) {
             (200, _) if placed.imported => (&mut tally.imported, false),
             (200, _) => (&mut tally.present, false),
-            (_, "import_expired") => (&mut tally.expired, false),
-            (_, "import_order" | "import_conflict" | "import_future" | "other_class") => {
-                (&mut tally.refused, true)
-            }
-            (_, "object_full" | "objects_full") => (&mut tally.full, true),
+            (_, Some(Code::ImportExpired)) => (&mut tally.expired, false),
+            (
+                _,
+                Some(
+                    Code::ImportOrder
+                    | Code::ImportConflict
+                    | Code::ImportFuture
+                    | Code::OtherClass,
+                ),
+            ) => (&mut tally.refused, true),
+            (_, Some(Code::ObjectFull | Code::ObjectsFull)) => (&mut tally.full, true),
             _ => return self.bad(row, &placed.detail),
         };
         // What becomes of a valid entry shows only when the entries are sorted.

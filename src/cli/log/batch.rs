@@ -8,6 +8,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde::{Deserialize, Serialize};
 
 use tallykeep_client::{Client, Request};
+use tallykeep_types::error::Code;
 
 use super::Args;
 use super::lines::{Batches, Line, open};
@@ -104,7 +105,7 @@ async fn send(
             line: *number,
             status: 400,
             id: None,
-            code: Some("malformed_json".into()),
+            code: Some(Code::MalformedJson.as_str().into()),
             detail: Some(why.clone()),
         },
     });

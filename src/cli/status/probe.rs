@@ -9,6 +9,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use tallykeep_api::{Clock, Cluster, Member, Role, View};
 use tallykeep_client::{Client, ErrorKind, Request};
 use tallykeep_tls::Refusal;
+use tallykeep_types::error::Code;
 
 use crate::bounds::STATUS_TIMEOUT;
 use crate::{Endpoints, Error, clock};
@@ -82,8 +83,8 @@ impl Failure {
             return Self::Tls(refusal, reason);
         }
         match (error.kind(), error.code()) {
-            (_, Some("not_tls")) => Self::NeedsTls,
-            (_, Some("unauthenticated")) => Self::Unauthenticated,
+            (_, Some(code)) if code == Code::NotTls.as_str() => Self::NeedsTls,
+            (_, Some(code)) if code == Code::Unauthenticated.as_str() => Self::Unauthenticated,
             (ErrorKind::Request, Some(_)) => Self::Rejected(reason),
             (ErrorKind::Server, Some(_)) => Self::Unavailable(reason),
             _ if error.status().is_some() => {

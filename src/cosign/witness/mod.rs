@@ -257,7 +257,7 @@ impl Cosign {
     /// last that any witness has cosigned. `None` if no witness has.
     ///
     /// # Errors
-    /// `Unavailable` if there is no leader.
+    /// A 503 if there is no leader.
     pub async fn last_witnessed(&self) -> Result<Option<SignedCheckpoint>> {
         let witnesses = &self.inner.witnesses;
         let has_quorum = |note: &&SignedCheckpoint| {
@@ -288,7 +288,7 @@ impl Cosign {
     /// have cosigned last. Waits up to [`PROOF_TIMEOUT`] for this node's witnesses, unless their last request has failed.
     ///
     /// # Errors
-    /// `Unavailable` if too few nodes have signed in time.
+    /// A 503 if too few nodes have signed in time.
     pub(super) async fn ledger_checkpoints(
         &self,
         size: u64,

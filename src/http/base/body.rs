@@ -21,7 +21,7 @@ use tallykeep_api as api;
 use tallykeep_runtime::background;
 use tallykeep_runtime::deadline;
 use tallykeep_types::bounds::{BODY_BYTES_MAX, REQUEST_TIMEOUT};
-use tallykeep_types::error::{Error, Kind, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 use super::budget::{Budget, Claim, Client};
 use super::client_budget::ClientBudget;
@@ -95,7 +95,7 @@ impl<S: Send + Sync, const MAX: usize> FromRequest<S> for Payload<MAX> {
         let (mut head, body) = request.into_parts();
         if head.uri.path().starts_with("/admin/") && !is_json(&head.headers) {
             let why = "the routes under /admin accept only Content-Type: application/json";
-            return Err(Problem(Error::new(Kind::WrongType, "not_json", why)));
+            return Err(Problem(Error::new(Code::NotJson, why)));
         }
         let ClientBudget { memory, .. } =
             ClientBudget::from_request_parts(&mut head, state).await?;
@@ -113,7 +113,7 @@ impl<S: Send + Sync, const MAX: usize> FromRequest<S> for Payload<MAX> {
             (None, Ok(Ok(body))) => Ok(Self(decompressed(&head.headers, body, MAX, &memory)?)),
             (None, Err(_)) => {
                 let why = format!("the body did not arrive within {:?}", REQUEST_TIMEOUT);
-                Err(Problem(Error::invalid("slow_body", why)))
+                Err(Problem(Error::new(Code::SlowBody, why)))
             }
         }
     }
@@ -132,7 +132,7 @@ async fn read(
     let mut seen = 0;
     while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
         let frame = frame.map_err(|error| {
-            Error::invalid("broken_body", format!("cannot read the body: {error}"))
+            Error::new(Code::BrokenBody, format!("cannot read the body: {error}"))
         })?;
         let Ok(piece) = frame.into_data() else { continue };
         seen += piece.len();
@@ -169,16 +169,13 @@ fn decompressed(headers: &HeaderMap, body: Bytes, max: usize, memory: &Claim) ->
     }
     if !encoding.eq_ignore_ascii_case(b"gzip") {
         let why = "unsupported Content-Encoding: only gzip is accepted";
-        return Err(Error::new(Kind::WrongType, "unknown_encoding", why));
+        return Err(Error::new(Code::UnknownEncoding, why));
     }
     // A small body may decompress to gigabytes, so one byte more than the limit is enough.
     let mut decoder = MultiGzDecoder::new(&*body).take(max as u64 + 1);
     let mut plain = Vec::new();
     decoder.read_to_end(&mut plain).map_err(|error| {
-        Error::invalid(
-            "broken_body",
-            format!("the body is invalid or truncated gzip data: {error}"),
-        )
+        Error::new(Code::BrokenBody, format!("the body is invalid or truncated gzip data: {error}"))
     })?;
     if plain.len() > max {
         return Err(too_large(max));
@@ -196,5 +193,5 @@ fn is_json(headers: &HeaderMap) -> bool {
 
 pub(crate) fn too_large(max: usize) -> Error {
     let detail = format!("the body is larger than {max} bytes");
-    Error::new(Kind::TooLarge, "body_too_large", detail)
+    Error::new(Code::BodyTooLarge, detail)
 }

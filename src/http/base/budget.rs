@@ -315,7 +315,7 @@ mod tests {
         assert_eq!(others.iter().map(Vec::len).collect::<Vec<_>>(), [4, 2, 1, 1]);
         assert!(budget.claim(client(6), 1).is_err());
         drop(others);
-        assert_eq!(budget.claim(client(1), 1).err().unwrap().code, "overloaded");
+        assert_eq!(budget.claim(client(1), 1).err().unwrap().code.as_str(), "overloaded");
         drop(first);
         assert!(budget.held().by_client.is_empty(), "whoever holds none is forgotten");
         for units in 1..4 {
@@ -360,12 +360,12 @@ mod tests {
     async fn nobody_waits_for_ever_and_no_client_takes_all_places_to_wait() {
         let budget = Budget::new("tests", 1);
         let _held = budget.turn(client(1)).await.unwrap();
-        assert_eq!(budget.turn(client(2)).await.err().unwrap().code, "overloaded");
+        assert_eq!(budget.turn(client(2)).await.err().unwrap().code.as_str(), "overloaded");
         let mut waiting: Vec<_> =
             (0..TURNS_WAITING_MAX / 2).map(|_| Box::pin(budget.turn(client(1)))).collect();
         assert!(waiting.iter_mut().all(|turn| turn.as_mut().now_or_never().is_none()));
         let refused = budget.turn(client(1)).now_or_never().unwrap();
-        assert_eq!(refused.err().unwrap().code, "overloaded");
+        assert_eq!(refused.err().unwrap().code.as_str(), "overloaded");
         assert!(budget.turn(client(2)).now_or_never().is_none());
     }
 

@@ -7,7 +7,7 @@ use tallykeep_query::{Filter, Order};
 use tallykeep_types::altered::Name;
 use tallykeep_types::bounded;
 use tallykeep_types::bounds::{FILTER_VALUES_MAX, TIME_MS_MAX};
-use tallykeep_types::error::{Error, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 use super::json;
 use super::percent::{percent_decode, percent_decode_bytes};
@@ -45,7 +45,7 @@ pub(crate) fn parameters(text: &str) -> Result<Parameters> {
             counts[place] += 1;
             if counts[place] > FILTER_VALUES_MAX {
                 let message = format!("{}: at most {FILTER_VALUES_MAX} values", field.name());
-                return Err(Error::invalid("invalid_field", message));
+                return Err(Error::invalid_field(message));
             }
             let text = if field == Field::Tenant {
                 let tenant = str::from_utf8(value).map_err(|_| invalid("tenant must be UTF-8"))?;
@@ -152,12 +152,11 @@ pub(crate) fn time(name: &str, value: &str) -> Result<u64> {
 
 /// Checks that a text from a path or a query string is a valid [`bounded::Name`].
 pub(crate) fn check_name(what: &str, text: &str) -> Result<()> {
-    bounded::Name::check(text)
-        .map_err(|why| Error::invalid("invalid_field", format!("{what}: {why}")))
+    bounded::Name::check(text).map_err(|why| Error::invalid_field(format!("{what}: {why}")))
 }
 
 pub(crate) fn invalid(message: impl Into<String>) -> Error {
-    Error::invalid("invalid_parameter", message)
+    Error::new(Code::InvalidParameter, message)
 }
 
 #[cfg(test)]

@@ -1,11 +1,11 @@
 //! Decodes the percent-encoding of paths and query strings.
 
-use tallykeep_types::error::{Error, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 /// Decodes `%XX`; `what` names the text in an error.
 ///
 /// # Errors
-/// [`tallykeep_types::error::Kind::Invalid`] if an escape is broken or the bytes are not UTF-8.
+/// [`Code::InvalidEncoding`] if an escape is broken or the bytes are not UTF-8.
 pub(crate) fn percent_decode(text: &str, what: &str) -> Result<String> {
     String::from_utf8(percent_decode_bytes(text, what)?).map_err(|_| badly_encoded(what))
 }
@@ -13,7 +13,7 @@ pub(crate) fn percent_decode(text: &str, what: &str) -> Result<String> {
 /// The same, but the bytes need not be UTF-8.
 ///
 /// # Errors
-/// [`tallykeep_types::error::Kind::Invalid`] if an escape is broken.
+/// [`Code::InvalidEncoding`] if an escape is broken.
 pub(super) fn percent_decode_bytes(text: &str, what: &str) -> Result<Vec<u8>> {
     let broken = || badly_encoded(what);
     let mut bytes = Vec::with_capacity(text.len());
@@ -32,7 +32,7 @@ pub(super) fn percent_decode_bytes(text: &str, what: &str) -> Result<Vec<u8>> {
 }
 
 fn badly_encoded(what: &str) -> Error {
-    Error::invalid("invalid_encoding", format!("{what} is not percent-encoded UTF-8"))
+    Error::new(Code::InvalidEncoding, format!("{what} is not percent-encoded UTF-8"))
 }
 
 #[cfg(test)]
@@ -43,7 +43,7 @@ mod tests {
     fn decodes_strictly() {
         assert_eq!(percent_decode("wix%3a1%2F2+%C3%A9", "it").unwrap(), "wix:1/2+é");
         for broken in ["%", "%4", "%zz", "%+1", "%FF", "a%C3"] {
-            assert_eq!(percent_decode(broken, "it").unwrap_err().code, "invalid_encoding");
+            assert_eq!(percent_decode(broken, "it").unwrap_err().code, Code::InvalidEncoding);
         }
     }
 }

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 
 use tallykeep_runtime::background;
 use tallykeep_types::bounds::STREAM_STALL_TIMEOUT;
-use tallykeep_types::error::Error;
+use tallykeep_types::error::{Code, Error};
 
 use super::error::Problem;
 use crate::bounds::{STREAM_BYTES_PER_SECOND_MIN, STREAM_QUEUE_MAX};
@@ -37,7 +37,7 @@ impl<S: Send + Sync> FromRequestParts<S> for DetectsTruncation {
         }
         let why = "an export needs HTTP/1.1 or later, so that it cannot look complete if it is cut off; in nginx, set \
                    `proxy_http_version 1.1`";
-        Err(Problem(Error::invalid("old_http_version", why)))
+        Err(Problem(Error::new(Code::OldHttpVersion, why)))
     }
 }
 

@@ -13,7 +13,7 @@ use sha2::{Digest, Sha256};
 
 use tallykeep_machine::{IdempotencyKey, NamespaceId, ObjectRef};
 use tallykeep_types::bounds::IDEMPOTENCY_KEY_BYTES_MAX;
-use tallykeep_types::error::{Error, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 use super::api::Api;
 use crate::base::body::Payload;
@@ -205,7 +205,7 @@ fn malformed() -> Error {
 }
 
 fn invalid(rule: &str) -> Error {
-    Error::invalid("invalid_idempotency_key", format!("Idempotency-Key {rule}"))
+    Error::new(Code::InvalidIdempotencyKey, format!("Idempotency-Key {rule}"))
 }
 
 /// Marks a response that repeats a stored result.
@@ -262,7 +262,7 @@ mod tests {
             &quoted,
         ] {
             let error = parse(value.as_bytes()).unwrap_err();
-            assert_eq!(error.code, "invalid_idempotency_key", "{value}");
+            assert_eq!(error.code, Code::InvalidIdempotencyKey, "{value}");
             assert!(error.message.contains("255"), "{error}");
         }
     }
@@ -291,7 +291,7 @@ mod tests {
             ("k;ttl=60", ";ttl=SECONDS"),
         ] {
             let error = parse(value.as_bytes()).unwrap_err();
-            assert_eq!(error.code, "invalid_idempotency_key", "{value}");
+            assert_eq!(error.code, Code::InvalidIdempotencyKey, "{value}");
             assert!(error.message.contains(bound), "{value}: {error}");
         }
     }

@@ -140,7 +140,7 @@ pub(crate) async fn log(
 /// Logs entries, with as many commands as they need.
 ///
 /// # Errors
-/// If one of them could not be logged. [`Kind::Unknown`] if others are in the log then.
+/// If one of them could not be logged. `UnknownOutcome` if others are in the log then.
 async fn log_in_parts(
     api: &Api,
     key: Option<IdempotencyKey>,
@@ -293,10 +293,7 @@ mod tests {
                 answered(Outcome::Refused(Refusal::ObjectFull), false),
                 problem(507, "Insufficient Storage", "object_full", &full),
             ),
-            (
-                Err(Error::invalid("invalid_field", "why")),
-                problem(400, "Bad Request", "invalid_field", "why"),
-            ),
+            (Err(Error::invalid_field("why")), problem(400, "Bad Request", "invalid_field", "why")),
         ] {
             assert_eq!(json!(check_result(result, Some("wix"))), expected);
         }

@@ -17,7 +17,7 @@ use axum::http::{HeaderName, HeaderValue, Version};
 use axum::response::{IntoResponse, Response};
 
 use tallykeep_runtime::deadline;
-use tallykeep_types::error::Kind;
+use tallykeep_types::error::Code;
 
 use super::auth::{Admitted, BoundTenant, Guard, NamePrefixes};
 use super::traffic::Traffic;
@@ -58,7 +58,7 @@ impl Requests {
             Some(guard) => guard.admit(&request, &target, from, &id),
             None => Ok(Admitted::default()),
         };
-        if matches!(&admitted, Err(error) if error.kind == Kind::Unauthenticated) {
+        if matches!(&admitted, Err(error) if error.code == Code::Unauthenticated) {
             in_flight.withdraw_span();
         }
         let (action, bearer) = match admitted {

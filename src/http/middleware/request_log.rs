@@ -52,7 +52,7 @@ macro_rules! write_line {
             duration_ms = $of.elapsed.as_micros() as f64 / 1000.0,
             request_id = $of.request_id,
             trace_id = $of.trace_id,
-            code = $of.cause.map(|cause| cause.code),
+            code = $of.cause.map(|cause| cause.code.as_str()),
             left_out = Some($left_out).filter(|left_out| *left_out > 0),
             $($message)+
         )
@@ -108,6 +108,8 @@ const fn throttle() -> LogThrottle {
 
 #[cfg(test)]
 mod tests {
+    use tallykeep_types::error::Code;
+
     use std::io::Write;
     use std::sync::{Arc, Mutex};
 
@@ -165,9 +167,9 @@ mod tests {
     #[test]
     fn what_is_told_of_is_told_with_what_leads_to_it() {
         let request_log = RequestLog::new(Duration::from_millis(100));
-        let fault = Cause { code: "internal", fault: Some("the disk".to_owned()) };
-        let busy = Cause { code: "overloaded", fault: None };
-        let forbidden = Cause { code: "scope_missing", fault: None };
+        let fault = Cause { code: Code::Internal, fault: Some("the disk".to_owned()) };
+        let busy = Cause { code: Code::Overloaded, fault: None };
+        let forbidden = Cause { code: Code::ScopeMissing, fault: None };
         let lines = Logged::lines(|| {
             for quiet in
                 [(200, 99, "/check"), (429, 0, "/check"), (401, 0, "/check"), (503, 0, "/readyz")]

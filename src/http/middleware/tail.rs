@@ -259,7 +259,7 @@ mod tests {
         let watch = |client: u8| tail.watch(Client::at([10, 0, 0, client].into()));
         let mut watchers: Vec<_> = std::iter::from_fn(|| watch(1).ok()).collect();
         assert_eq!(watchers.len(), TAILS_MAX / 2);
-        assert_eq!(watch(1).err().unwrap().code, "overloaded");
+        assert_eq!(watch(1).err().unwrap().code.as_str(), "overloaded");
         assert!(watch(2).is_ok());
         watchers.pop();
         assert!(watch(1).is_ok());

@@ -4,7 +4,6 @@
 //! entry, and from the structs of the bodies ([`api`]). The names of bindings come from the node's own configuration.
 //! Schemathesis tests the document against real nodes.
 
-mod codes;
 mod names;
 pub(super) mod operation;
 pub(super) mod operations;
@@ -21,8 +20,8 @@ use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
 use tallykeep_types::bounds::{IDEMPOTENCY_KEY_BYTES_MAX, OBJECT_NAME_BYTES_MAX};
+use tallykeep_types::error::Code;
 
-use self::codes::{CODES, Code};
 use self::names::{Named, Names};
 use self::operation::{Operation, Schemas};
 use crate::base::tagged::Tagged;
@@ -247,17 +246,18 @@ fn problem_of(status: u16) -> Value {
 
 /// The problems of each status.
 fn problems() -> Map<String, Value> {
-    CODES.iter().map(|code| (format!("Problem{}", code.status), problem(code.status))).collect()
+    let statuses = Code::ALL.iter().map(|code| code.status());
+    statuses.map(|status| (format!("Problem{status}"), problem(status))).collect()
 }
 
 /// The problems of one status.
 fn problem(status: u16) -> Value {
     let known = StatusCode::from_u16(status).expect("a status of HTTP");
     let title = known.canonical_reason().expect("every status used here has a phrase");
-    let codes: Vec<&Code> = CODES.iter().filter(|code| code.status == status).collect();
+    let codes: Vec<&Code> = Code::ALL.iter().filter(|code| code.status() == status).collect();
     let meanings: Vec<String> =
-        codes.iter().map(|code| format!("- `{}`: {}", code.word, code.meaning)).collect();
-    let words: Vec<&str> = codes.iter().map(|code| code.word).collect();
+        codes.iter().map(|code| format!("- `{}`: {}", code.as_str(), code.meaning())).collect();
+    let words: Vec<&str> = codes.iter().map(|code| code.as_str()).collect();
     let header = match known {
         StatusCode::UNAUTHORIZED => Some(("WWW-Authenticate", "`Bearer`.", "string")),
         StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS => {
@@ -282,7 +282,7 @@ fn problem(status: u16) -> Value {
             },
             "example": {
                 "type": "about:blank", "title": title, "status": status,
-                "detail": codes[0].meaning.replace('`', ""), "code": words[0], "error": title,
+                "detail": codes[0].meaning().replace('`', ""), "code": words[0], "error": title,
                 "requestId": "5b0c9a5d1d6b4f3f8a1e2c3d4b5a6978",
             },
         }},

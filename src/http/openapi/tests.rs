@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use axum::body::to_bytes;
 use axum::http::HeaderValue;
@@ -14,6 +14,7 @@ use tallykeep_api::{
     Change, Check, CheckBatch, Commit, Exception, Extend, ImportBatch, LogBatch, NewLegalHold,
     NewPolicy, NewRedaction, NewToken, Refund, Reserve, Reset, read_exactly,
 };
+use tallykeep_types::error::Code;
 
 use super::*;
 use crate::base::json as readers;
@@ -243,66 +244,6 @@ async fn a_client_that_has_the_document_is_told_so() {
     assert_eq!(ask("\"other\"").status(), 200);
 }
 
-fn sources(dir: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    let each = entries.flat_map(|path| match path.is_dir() {
-        true => sources(&path),
-        false => vec![path],
-    });
-    each.collect()
-}
-
-/// The text in the first quotes, if it is a word.
-fn first_word(text: &str) -> Option<&str> {
-    let word = text.split('"').nth(1)?;
-    let is_word = !word.is_empty() && word.bytes().all(|b| b.is_ascii_lowercase() || b == b'_');
-    is_word.then_some(word)
-}
-
-/// The error codes in the source code, found as text.
-fn words_of_the_sources() -> BTreeSet<String> {
-    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let mut words = BTreeSet::new();
-    for path in sources(&src) {
-        if path.starts_with(src.join("cli")) || path.starts_with(src.join("http/openapi")) {
-            continue;
-        }
-        let text = fs::read_to_string(path).unwrap();
-        let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
-        // Calls that make an error. If there is a kind, it comes before the code.
-        for call in [
-            "Error::invalid(",
-            "Error::new(",
-            "Self::new(",
-            "METHOD_NOT_ALLOWED, ",
-            "problem(status, ",
-        ] {
-            for rest in code.split(call).skip(1) {
-                let until_end = rest.split([';', '}']).next().unwrap();
-                let is_error = !call.ends_with("::new(") || rest.trim_start().starts_with("Kind::");
-                if let Some(word) = first_word(until_end).filter(|_| is_error) {
-                    words.insert(word.to_owned());
-                }
-            }
-        }
-        // The codes of membership changes.
-        for line in code.lines() {
-            if line.trim_start().starts_with("Code::") && line.contains("=> \"") {
-                words.extend(first_word(line).map(str::to_owned));
-            }
-        }
-    }
-    words
-}
-
-#[test]
-fn every_code_of_the_sources_is_told_and_no_other() {
-    let told: BTreeSet<String> = CODES.iter().map(|code| code.word.to_owned()).collect();
-    assert_eq!(told.len(), CODES.len(), "a word is there twice");
-    assert_eq!(told, words_of_the_sources());
-    assert!(CODES.is_sorted_by_key(|code| (code.status, code.word)));
-}
-
 /// `page` with these rows in the table that has `head`.
 fn with_table(page: &str, head: &str, rows: &[String]) -> String {
     let (before, rest) = page.split_once(&format!("{head}\n")).unwrap();
@@ -347,9 +288,9 @@ fn the_page_has_every_route_and_every_code() {
             format!("| {} `{path}`{objects} | {summary} | {needed} |", route.method)
         })
         .collect();
-    let codes: Vec<String> = CODES
+    let codes: Vec<String> = Code::ALL
         .iter()
-        .map(|code| format!("| {} | `{}` | {} |", code.status, code.word, code.meaning))
+        .map(|code| format!("| {} | `{}` | {} |", code.status(), code.as_str(), code.meaning()))
         .collect();
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/api.md");
     let told = fs::read_to_string(&path).unwrap();

@@ -11,7 +11,7 @@ use axum::response::{IntoResponse, Response};
 
 use tallykeep_machine::ObjectRef;
 use tallykeep_types::bounds::OBJECT_NAME_BYTES_MAX;
-use tallykeep_types::error::{Error, Kind, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 use super::route::{By, Route};
 use crate::base::error::{self, Problem};
@@ -138,7 +138,7 @@ impl Target {
         // If the object has no such route, the path is unknown for every method.
         if self.object.is_some()
             && let Err(error) = self.object(bindings)
-            && error.kind == Kind::NotFound
+            && error.code == Code::NotFound
         {
             return Problem(error).into_response();
         }
@@ -157,7 +157,7 @@ impl Target {
     /// The name of the binding, if the path or the query string has one.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] if the binding or the object is badly encoded.
+    /// [`Code::InvalidEncoding`] if the binding or the object is badly encoded.
     pub(crate) fn binding_name(&self) -> Result<Option<&str>> {
         let Some(Named { binding, by, text }) = &self.object else {
             let chosen = self.chosen.as_ref().map(|name| name.as_deref().map_err(Error::clone));
@@ -192,7 +192,7 @@ impl Target {
     /// The object that the path names, and its binding.
     ///
     /// # Errors
-    /// [`Kind::NotFound`] if there is no such binding, or its class has no such route; [`Kind::Invalid`] if the
+    /// [`Code::NotFound`] if there is no such binding, or its class has no such route; a 400 if the
     /// object's name or id is not valid for the binding.
     pub(crate) fn object<'a>(&self, bindings: &'a Bindings) -> Result<(ObjectRef, &'a Binding)> {
         let named = self.object.as_ref();
@@ -233,8 +233,8 @@ fn is_binding(pair: &str) -> bool {
 
 fn by_name(binding: &Binding, name: &str) -> Result<ObjectRef> {
     if name.len() > OBJECT_NAME_BYTES_MAX {
-        return Err(Error::invalid(
-            "name_too_long",
+        return Err(Error::new(
+            Code::NameTooLong,
             format!("an object's name may have at most {} bytes", OBJECT_NAME_BYTES_MAX),
         ));
     }
@@ -243,11 +243,11 @@ fn by_name(binding: &Binding, name: &str) -> Result<ObjectRef> {
 
 fn by_id(binding: &Binding, id: &str) -> Result<ObjectRef> {
     if id.len() != 64 || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        return Err(Error::invalid("invalid_id", "an object id must be 64 hexadecimal digits"));
+        return Err(Code::InvalidId.into());
     }
     binding.namespace.object_from_hex(id).ok_or_else(|| {
-        Error::invalid(
-            "foreign_id",
+        Error::new(
+            Code::ForeignId,
             format!("the id does not belong to the binding {}", binding.name),
         )
     })
@@ -331,7 +331,7 @@ mod tests {
         let by_id = target("/do/B/id/AB/check");
         assert_eq!((by_id.object_name(), by_id.object_id()), (None, Some("AB")));
         let broken = target("/do/B/name/%zz/check");
-        assert_eq!(broken.binding_name().unwrap_err().code, "invalid_encoding");
+        assert_eq!(broken.binding_name().unwrap_err().code, Code::InvalidEncoding);
         assert_eq!(target("/check").binding_name(), Ok(None));
     }
 }

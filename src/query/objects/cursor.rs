@@ -5,7 +5,7 @@ use sha2::{Digest, Sha256};
 
 use tallykeep_machine::{NamespaceId, ObjectId};
 use tallykeep_types::codec::{self, Format};
-use tallykeep_types::error::{Error, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 use super::super::opaque;
 use crate::bounds::OBJECT_CURSOR_CHARS_MAX;
@@ -65,5 +65,5 @@ fn fingerprint(of: Of<'_>) -> [u8; 8] {
 }
 
 fn bad(message: &str) -> Error {
-    Error::invalid("bad_cursor", message)
+    Error::new(Code::BadCursor, message)
 }

@@ -261,8 +261,11 @@ fn a_cursor_is_for_its_own_list_alone() {
     let namespace = namespace().id();
     let ask = |prefix, cursor: Option<&Cursor>| list(&store, namespace, prefix, 1, cursor, 0);
     let cursor = ask("", None).unwrap().cursor.unwrap();
-    assert_eq!(ask("w", Some(&cursor)).unwrap_err().code, "bad_cursor");
-    assert_eq!(list(&store, NAMESPACE, "", 1, Some(&cursor), 0).unwrap_err().code, "bad_cursor");
+    assert_eq!(ask("w", Some(&cursor)).unwrap_err().code.as_str(), "bad_cursor");
+    assert_eq!(
+        list(&store, NAMESPACE, "", 1, Some(&cursor), 0).unwrap_err().code.as_str(),
+        "bad_cursor"
+    );
     let object = Log::object(1);
     assert_eq!(show(&store, &object, 1, None, 0).unwrap(), None);
     let text = cursor.to_text();
@@ -273,6 +276,6 @@ fn a_cursor_is_for_its_own_list_alone() {
         assert!(Cursor::parse(&changed).is_err(), "{changed}");
     }
     for text in ["", "é", "zz", &text[2..], &"0".repeat(OBJECT_CURSOR_CHARS_MAX + 2)] {
-        assert_eq!(Cursor::parse(text).unwrap_err().code, "bad_cursor");
+        assert_eq!(Cursor::parse(text).unwrap_err().code.as_str(), "bad_cursor");
     }
 }

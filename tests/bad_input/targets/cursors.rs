@@ -111,7 +111,7 @@ pub fn assert_pages(filter: &Filter, limit: usize, cursor: Option<&str>) {
     let scope = Scope::Namespace(LOG.namespace.id());
     let cursor = match cursor.map(|text| Cursor::parse(text, &scope, filter)).transpose() {
         Ok(cursor) => cursor,
-        Err(error) => return assert_eq!(error.code, "bad_cursor"),
+        Err(error) => return assert_eq!(error.code.as_str(), "bad_cursor"),
     };
     // A page of few entries is the harder case.
     for limit in [limit, limit.min(5)] {
@@ -124,7 +124,7 @@ pub fn assert_count(filter: &Filter, grouping: &Grouping, text: &str) {
     let scope = Scope::Namespace(LOG.namespace.id());
     let parse = || Cursor::parse_count(text, &scope, filter, grouping);
     if let Err(error) = bounded(text.as_bytes(), TEXT, parse) {
-        assert_eq!(error.code, "bad_cursor");
+        assert_eq!(error.code.as_str(), "bad_cursor");
     }
 }
 
@@ -132,7 +132,7 @@ pub fn assert_count(filter: &Filter, grouping: &Grouping, text: &str) {
 fn assert_others(text: &str) {
     match bounded(text.as_bytes(), TEXT, || feed::Cursor::parse(text)) {
         Ok(cursor) => assert_eq!(feed::Cursor::parse(&cursor.to_text()), Ok(cursor)),
-        Err(error) => assert_eq!(error.code, "bad_cursor"),
+        Err(error) => assert_eq!(error.code.as_str(), "bad_cursor"),
     }
     if let Some(cursor) = bounded(text.as_bytes(), VALUE, || usage::Cursor::parse(text)) {
         let written = cursor.to_text();
@@ -166,7 +166,7 @@ pub fn cursor(input: &[u8]) -> Verdict {
     let cursor = match parsed {
         Ok(cursor) => cursor,
         Err(error) => {
-            assert_eq!(error.code, "bad_cursor");
+            assert_eq!(error.code.as_str(), "bad_cursor");
             return refused(&error, text.as_bytes());
         }
     };

@@ -15,7 +15,7 @@ mod paths;
 mod peers;
 mod stored;
 
-use tallykeep_types::error::{Error, Kind};
+use tallykeep_types::error::Error;
 
 pub use machine::same_everywhere;
 
@@ -62,11 +62,7 @@ const SENTENCE_CHARS_MAX: usize = 2048;
 
 /// Asserts that an error tells the client what is wrong with this input.
 fn refused(error: &Error, input: &[u8]) -> Verdict {
-    assert!(
-        matches!(error.kind, Kind::Invalid | Kind::NotFound | Kind::TooLarge),
-        "not the client's fault: {error:?}"
-    );
-    assert!(error.code.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_'), "{error:?}");
+    assert!(matches!(error.code.status(), 400 | 404 | 413), "not the client's fault: {error:?}");
     assert!(!error.message.is_empty());
     // An escaped byte has at most six characters.
     assert!(error.message.len() <= SENTENCE_CHARS_MAX + 6 * input.len(), "{error:?}");

@@ -46,7 +46,7 @@ impl Tenants<'_> {
     pub(super) fn terms(self, entry: &Entry<'_>) -> Result<Terms> {
         let tenant = match (self, &entry.tenant) {
             (Self::Any, Err(_)) => None,
-            (_, Err(why)) => return Err(Error::invalid("invalid_field", format!("tenant: {why}"))),
+            (_, Err(why)) => return Err(Error::invalid_field(format!("tenant: {why}"))),
             (Self::Only(own), Ok(tenant)) if tenant.as_deref() != Some(own) => {
                 return Err(error::other_tenant(own));
             }
@@ -79,7 +79,7 @@ pub(super) fn entry_of(body: &[u8], tenants: Tenants<'_>) -> Result<LogEntry> {
 pub(super) fn refused(mistake: EntryError) -> Error {
     match mistake {
         EntryError::Malformed(error) => tallykeep_api::unreadable(error),
-        EntryError::Missing(_) => Error::invalid("invalid_field", mistake.to_string()),
+        EntryError::Missing(_) => Error::invalid_field(mistake.to_string()),
     }
 }
 
@@ -159,10 +159,10 @@ mod tests {
         ];
         for (body, code, part) in cases {
             let error = entry(body.as_bytes()).unwrap_err();
-            assert_eq!(error.code, code, "{body}: {error}");
+            assert_eq!(error.code.as_str(), code, "{body}: {error}");
             assert!(error.message.contains(part), "{body}: {error}");
         }
-        assert_eq!(entry(b"{\"type\":\xff\"t\"}").unwrap_err().code, "malformed_json");
+        assert_eq!(entry(b"{\"type\":\xff\"t\"}").unwrap_err().code.as_str(), "malformed_json");
     }
 
     /// Each rule of docs/reference/api.md once.

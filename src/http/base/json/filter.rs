@@ -10,7 +10,7 @@ use tallykeep_query::{DetailsPath, Filter, Scalar};
 use tallykeep_types::altered::{self, Name, Source};
 use tallykeep_types::bounded::TimeMs;
 use tallykeep_types::bounds::{FILTER_PATHS_MAX, FILTER_VALUES_MAX, NAME_BYTES_MAX};
-use tallykeep_types::error::{Error, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 /// Converts and validates the filters that were parsed from `source`. Texts are altered like those of a logged entry, so
 /// that they find it.
@@ -61,7 +61,7 @@ fn text(source: &Source<'_>, field: Field, json: &str) -> Option<String> {
 pub(crate) fn details(json: &[u8]) -> Result<BTreeMap<DetailsPath, BTreeSet<Scalar>>> {
     let invalid = || {
         let expected = format!("an object with 1 to {FILTER_PATHS_MAX} paths, in UTF-8");
-        Error::invalid("invalid_field", format!("details: expected {expected}"))
+        Error::invalid_field(format!("details: expected {expected}"))
     };
     std::str::from_utf8(json).map_err(|_| invalid())?;
     let source = Source::new(json);
@@ -71,7 +71,7 @@ pub(crate) fn details(json: &[u8]) -> Result<BTreeMap<DetailsPath, BTreeSet<Scal
         let name = format!("details.{}", path.as_str());
         let values = values(&name, json, "a string, a number or a boolean", Scalar::parse)?;
         if details.insert(path, values).is_some() {
-            return Err(Error::invalid("duplicate_key", format!("duplicate field `{name}`")));
+            return Err(Error::new(Code::DuplicateKey, format!("duplicate field `{name}`")));
         }
         if details.len() > FILTER_PATHS_MAX {
             return Err(invalid());
@@ -95,6 +95,6 @@ fn values<T: Ord>(
     };
     values.ok_or_else(|| {
         let several = format!("or an array of 1 to {FILTER_VALUES_MAX} of them");
-        Error::invalid("invalid_field", format!("{name}: expected {expected}, {several}"))
+        Error::invalid_field(format!("{name}: expected {expected}, {several}"))
     })
 }

@@ -43,7 +43,7 @@ pub fn imported(body: &[u8]) -> Result<PastEntry> {
 }
 
 fn invalid(message: String) -> Error {
-    Error::invalid("invalid_field", message)
+    Error::invalid_field(message)
 }
 
 fn id(value: &str) -> Option<String> {
@@ -133,7 +133,7 @@ mod tests {
             (r#"{"id":"a","timestamp":1,"type":null}"#.into(), "invalid_field", "type must be"),
         ] {
             let error = imported(body.as_bytes()).unwrap_err();
-            assert_eq!(error.code, code, "{body}: {error}");
+            assert_eq!(error.code.as_str(), code, "{body}: {error}");
             assert!(error.message.contains(part), "{body}: {error}");
         }
     }

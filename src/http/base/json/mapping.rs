@@ -10,7 +10,7 @@ use serde_json::value::RawValue;
 
 use tallykeep_machine::Field;
 use tallykeep_types::altered::{Source, is_nonempty_string};
-use tallykeep_types::error::{Error, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 use super::entry::{LogEntry, Tenants, entry_of};
 use crate::base::parameters::{check_name, named};
@@ -41,7 +41,7 @@ impl Mapping {
         match Self::of_batch(query)? {
             Self { entries: Some(_), .. } => {
                 let why = "entries is a parameter of /log/batch";
-                Err(Error::invalid("invalid_parameter", why))
+                Err(Error::new(Code::InvalidParameter, why))
             }
             mapping => Ok(mapping),
         }
@@ -58,7 +58,7 @@ impl Mapping {
         for (name, text) in MEMBERS.into_iter().zip(&members).chain([("tenant", &tenant)]) {
             text.as_deref().map_or(Ok(()), |text| check_name(name, text))?;
         }
-        let invalid = |why: String| Err(Error::invalid("invalid_parameter", why));
+        let invalid = |why: String| Err(Error::new(Code::InvalidParameter, why));
         if entries.as_ref().is_some_and(|pointer| !pointer.starts_with('/')) {
             return invalid("entries must be a JSON Pointer, such as /Records".into());
         }
@@ -81,7 +81,7 @@ impl Mapping {
     pub(crate) fn entries_of<'a>(&self, body: &'a [u8]) -> Result<&'a [u8]> {
         let Some(pointer) = &self.entries else { return Ok(body) };
         let array = value_at(body, pointer).filter(|value| value.starts_with(b"["));
-        let why = || Error::invalid("invalid_field", format!("there is no array at {pointer}"));
+        let why = || Error::invalid_field(format!("there is no array at {pointer}"));
         array.ok_or_else(why)
     }
 

@@ -75,7 +75,7 @@ fn lines(text: &[u8]) -> Result<Vec<&RawValue>> {
     let values = values.map_err(unreadable)?;
     if values.len() > EVENTS_MAX {
         let why = format!("a request has at most {EVENTS_MAX} events");
-        return Err(Error::invalid("invalid_field", why));
+        return Err(Error::invalid_field(why));
     }
     Ok(values)
 }

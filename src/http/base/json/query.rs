@@ -173,7 +173,7 @@ mod tests {
         ];
         for (body, code, part) in cases {
             let error = query(body.as_bytes()).unwrap_err();
-            assert_eq!(error.code, code, "{body}");
+            assert_eq!(error.code.as_str(), code, "{body}");
             assert!(error.message.contains(part), "{body}: {error}");
         }
     }

@@ -11,7 +11,7 @@ use tallykeep_machine::format::CLOCK_SET_SINCE_MS;
 use tallykeep_machine::{Operation, Outcome};
 use tallykeep_runtime::deadline;
 use tallykeep_types::bounds::CLOCK_SKEW_MS_MAX;
-use tallykeep_types::error::{Error, Kind, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 use crate::base::body::Payload;
 use crate::base::error::{self, Problem};
@@ -30,7 +30,7 @@ pub(crate) async fn set(State(api): State<Arc<Api>>) -> Result<Response, Problem
     let before = api.cluster.fresh_clock_report().await;
     let Some(to_ms) = before.majority_time.filter(|ms| *ms >= CLOCK_SET_SINCE_MS) else {
         let why = "no majority of the nodes' wall clocks is set and agrees within 5 s: correct them first";
-        return Err(Problem(Error::new(Kind::Conflict, "clocks_disagree", why)));
+        return Err(Problem(Error::new(Code::ClocksDisagree, why)));
     };
     // Slewing removes a small difference, without a step back.
     if to_ms.abs_diff(before.time) <= CLOCK_SKEW_MS_MAX {

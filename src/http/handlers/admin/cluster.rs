@@ -8,7 +8,7 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use tallykeep_api::{Certificate, Change, Cluster, Health, StateHash};
-use tallykeep_types::error::{Error, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
@@ -61,7 +61,7 @@ pub(crate) async fn members(
     body: Payload,
 ) -> Result<Response, Problem> {
     let change: Change = body.read_exactly()?;
-    tallykeep_raft::check_change(&change).map_err(|why| Error::invalid("invalid_change", why))?;
+    tallykeep_raft::check_change(&change).map_err(|why| Error::new(Code::InvalidChange, why))?;
     let what = json!(change);
     let changed = api.cluster.change(change).await;
     Ok(with_details(changed.map(|changed| json_response(&changed)), what))

@@ -63,7 +63,7 @@ async fn replace(api: &Api, uri: &Uri, domains: Domains) -> Result<Vec<PolicyCha
 }
 
 fn command(namespace: NamespaceId, domains: Domains) -> Result<SetDomains> {
-    let invalid = |why| Err(Error::invalid("invalid_field", why));
+    let invalid = |why| Err(Error::invalid_field(why));
     if domains.domains.len() as u64 > POLICIES_MAX {
         return invalid(format!("domains: expected at most {POLICIES_MAX}"));
     }

@@ -18,7 +18,7 @@ use tallykeep_machine::signers::signers;
 use tallykeep_machine::token::{Claim, Join, Purpose};
 use tallykeep_machine::{Operation, Outcome, Token};
 use tallykeep_raft::bounds::NODES_MAX;
-use tallykeep_types::error::{Error, Kind, Result};
+use tallykeep_types::error::{Code, Error, Result};
 use tallykeep_types::scopes::Scopes;
 
 use super::tokens;
@@ -41,7 +41,7 @@ pub(crate) async fn create_token(
         // Whoever joins gets the CA's key, and with it more than the scope `admin` allows.
         if !api.guard.is_operator(&headers) {
             let message = "only the operator's token can create a join token";
-            return Err(Error::new(Kind::Forbidden, "operator_needed", message));
+            return Err(Error::new(Code::OperatorNeeded, message));
         }
         let members = members(&api).await?;
         check_member(&members, replaces)?;
@@ -84,8 +84,7 @@ pub(crate) async fn admit(
         let candidate: Candidate = body.read_exactly()?;
         what = json!({"http": candidate.http, "peer": candidate.peer});
         let (shared, _) = shared(&api)?;
-        let files =
-            shared.read().await.map_err(|why| Error::new(Kind::Conflict, "cannot_join", why))?;
+        let files = shared.read().await.map_err(|why| Error::new(Code::CannotJoin, why))?;
         let Claimed { id, replaces, mut members } = claim(&api, &headers, &candidate).await?;
         what["id"] = id.into();
         members.retain(|member| member.id != id && Some(member.id) != replaces);
@@ -139,15 +138,15 @@ struct Claimed {
 
 /// Binds the request's join token to the candidate, if there is a place for it.
 async fn claim(api: &Api, headers: &HeaderMap, candidate: &Candidate) -> Result<Claimed> {
-    let (token, Join { incarnation: made_in, replaces, holder }) =
-        api.guard.join_token(headers).ok_or_else(|| {
-            Error::new(Kind::Forbidden, "scope_missing", "only a join token lets a machine join")
-        })?;
-    check(candidate).map_err(|why| Error::invalid("invalid_change", why))?;
+    let (token, Join { incarnation: made_in, replaces, holder }) = api
+        .guard
+        .join_token(headers)
+        .ok_or_else(|| Error::new(Code::ScopeMissing, "only a join token lets a machine join"))?;
+    check(candidate).map_err(|why| Error::new(Code::InvalidChange, why))?;
     let sha256 = secret::sha256(&candidate.secret);
     let is_of_another = holder.is_some_and(|holder| !secret::is_equal(&holder.sha256, &sha256));
     if is_of_another || made_in != incarnation(api) {
-        return Err(error::token_used());
+        return Err(Code::TokenUsed.into());
     }
     let asked = candidate.place.as_ref().map(|place| place.id);
     let own = holder.map(|holder| holder.node).or(asked);
@@ -157,7 +156,7 @@ async fn claim(api: &Api, headers: &HeaderMap, candidate: &Candidate) -> Result<
     if !candidate.place.as_ref().is_none_or(is_of_this) {
         let message = "an unfinished join has set this machine up for another cluster: stop its node, and move its \
             configuration's folder and its data away";
-        return Err(Error::new(Kind::Conflict, "node_not_empty", message));
+        return Err(Error::new(Code::NodeNotEmpty, message));
     }
     let members = members(api).await?;
     // Later, the holder may have removed it.
@@ -170,12 +169,11 @@ async fn claim(api: &Api, headers: &HeaderMap, candidate: &Candidate) -> Result<
             "node {id} at {peer} is already a member. To replace it, get a token from `tallykeep members join-token \
              --replace {id}`"
         );
-        return Err(Error::new(Kind::Conflict, "already_member", message));
+        return Err(Error::new(Code::AlreadyMember, message));
     }
     if members.iter().filter(|it| Some(it.id) != own).count() >= NODES_MAX {
         return Err(Error::new(
-            Kind::Conflict,
-            "too_many_nodes",
+            Code::TooManyNodes,
             format!("a cluster has at most {NODES_MAX} nodes"),
         ));
     }
@@ -190,8 +188,7 @@ async fn claim(api: &Api, headers: &HeaderMap, candidate: &Candidate) -> Result<
             Ok(Claimed { id: node, replaces, members })
         }
         Outcome::TokenClaimed { .. } => Err(Error::new(
-            Kind::Conflict,
-            "already_member",
+            Code::AlreadyMember,
             "this machine is the node that the token replaces: use a token without --replace",
         )),
         other => Err(error::unexpected(&other)),
@@ -201,8 +198,7 @@ async fn claim(api: &Api, headers: &HeaderMap, candidate: &Candidate) -> Result<
 fn check_member(members: &[Member], id: Option<u64>) -> Result<()> {
     match id.filter(|id| members.iter().all(|member| member.id != *id)) {
         Some(id) => Err(Error::new(
-            Kind::Conflict,
-            "not_a_member",
+            Code::NotAMember,
             format!("node {id} is not a member, so it cannot be replaced"),
         )),
         None => Ok(()),
@@ -224,7 +220,7 @@ fn shared(api: &Api) -> Result<(&SharedFiles, [u8; 32])> {
     api.guard.shared.as_ref().zip(pin).ok_or_else(|| {
         let message = "machines can join only through a node with [auth] and [tls.ca], and without [tls.clients]: \
             use `tallykeep members add` instead";
-        Error::new(Kind::Conflict, "cannot_join", message)
+        Error::new(Code::CannotJoin, message)
     })
 }
 

@@ -119,7 +119,7 @@ async fn store(
         None if identifier.is_empty() => None,
         None => return Err(no_policy(&type_, binding)),
     };
-    let invalid = |why| Error::invalid("invalid_field", why);
+    let invalid = |why| Error::invalid_field(why);
     if identifier.is_empty() {
         descriptor::check_type(&type_).map_err(|why| invalid(format!("type: {why}")))?;
     } else if let Some(mismatch) = envoy::mismatch(api, namespace, &type_, &identifier).await?
@@ -249,7 +249,7 @@ pub(crate) async fn put_exception(
     let new: Exception = body.read_exactly()?;
     let mut what = json!(&new);
     let until_ms = new.until.map(TimeMs::get);
-    let invalid = |why| Problem(Error::invalid("invalid_field", why));
+    let invalid = |why| Problem(Error::invalid_field(why));
     let exception = match (new.limits, new.unlimited, new.blocked, until_ms) {
         (.., Some(until_ms)) if until_ms <= api.cluster.now_ms() => {
             return Err(invalid("until: expected a time in the future"));
@@ -385,8 +385,8 @@ mod tests {
         assert_eq!(named("/admin/policies?").unwrap(), None);
         assert_eq!(named("/admin/policies/a?binding=A%2FB").unwrap().unwrap(), "A/B");
         for text in ["/a?bindin=A", "/a?binding=A&binding=A", "/a?binding=A&x"] {
-            assert_eq!(named(text).unwrap_err().code, "invalid_parameter", "{text}");
+            assert_eq!(named(text).unwrap_err().code.as_str(), "invalid_parameter", "{text}");
         }
-        assert_eq!(named("/a?binding=%zz").unwrap_err().code, "invalid_encoding");
+        assert_eq!(named("/a?binding=%zz").unwrap_err().code.as_str(), "invalid_encoding");
     }
 }

@@ -2,7 +2,7 @@
 
 use tallykeep_api::Stored;
 use tallykeep_types::descriptor;
-use tallykeep_types::error::{Error, Kind, Result};
+use tallykeep_types::error::{Code, Error, Result};
 use tallykeep_types::limit::{Algorithm, Limit};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
@@ -15,7 +15,7 @@ const BRIEF_MS: u64 = 60_000;
 /// similar one, the operator has probably meant to keep its count, and has forgotten a name.
 ///
 /// # Errors
-/// [`Kind::Conflict`] in that case, unless it `is_confirmed`.
+/// [`Code::ConfirmationRequired`] in that case, unless it `is_confirmed`.
 pub(super) fn check_change(
     before: &[Limit],
     after: &[Limit],
@@ -30,7 +30,7 @@ pub(super) fn check_change(
                 "{new} would start from zero, because its name, window or algorithm differs from {old}. \
                  Nothing was changed. If this is intended, confirm it: --confirm, or ?confirm=true"
             );
-            return Err(Error::new(Kind::Conflict, "confirmation_required", message));
+            return Err(Error::new(Code::ConfirmationRequired, message));
         }
     }
     Ok(Stored { success: true, from_zero: new.map(Limit::to_string).collect() })

@@ -4,7 +4,7 @@ use axum::http::header::{ETAG, IF_MATCH};
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::Response;
 
-use tallykeep_types::error::{Error, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 /// The revision in `If-Match`, such as `"7"`.
 pub(super) fn expected_revision(headers: &HeaderMap) -> Result<Option<u64>> {
@@ -13,7 +13,7 @@ pub(super) fn expected_revision(headers: &HeaderMap) -> Result<Option<u64>> {
     let digits = text.strip_prefix('"').and_then(|text| text.strip_suffix('"'));
     let wrong = "If-Match: expected a revision in quotes, such as \"7\"";
     let revision = digits.and_then(|digits| digits.parse().ok());
-    revision.map(Some).ok_or_else(|| Error::invalid("invalid_header", wrong))
+    revision.map(Some).ok_or_else(|| Error::new(Code::InvalidHeader, wrong))
 }
 
 /// Adds the revision to an answer, as its `ETag`.

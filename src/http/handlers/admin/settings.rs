@@ -17,7 +17,7 @@ use tallykeep_machine::{Outcome, Refusal, Settings, SettingsRecord, usage_log};
 use tallykeep_query::Expiring;
 use tallykeep_types::bounded::Integer;
 use tallykeep_types::duration::format_ms;
-use tallykeep_types::error::{Error, Kind, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 use super::revision::{expected_revision, with_revision};
 use crate::base::body::Payload;
@@ -47,7 +47,7 @@ pub(crate) async fn change(
     let change: SettingsChange = body.read_exactly()?;
     let expected = expected_revision(&headers)?;
     if let Some(Some(url)) = &change.archive_url {
-        let invalid = |why| Error::invalid("invalid_field", format!("archiveUrl: {why}"));
+        let invalid = |why| Error::invalid_field(format!("archiveUrl: {why}"));
         Archive::at(url).map_err(invalid)?.check_folder().map_err(invalid)?;
     }
     Ok(with_details(apply(&api, &client_budget, &change, expected).await, json!(&change)))
@@ -61,14 +61,14 @@ async fn apply(
 ) -> Result<Response> {
     let (before, usage_before_ms) = read(api).await?;
     if expected.is_some_and(|expected| expected != before.revision) {
-        return Err(error::refused(Refusal::RevisionChanged));
+        return Err(Code::RevisionChanged.into());
     }
     let after = changed(api, before.settings.clone(), change)?;
     let usage_ms = change.usage_retention_ms.map_or(usage_before_ms, Integer::get);
     if before.settings.forbids(&after)
         || (before.settings.retention_locked && usage_ms < usage_before_ms)
     {
-        return Err(error::refused(Refusal::RetentionLocked));
+        return Err(Code::RetentionLocked.into());
     }
     let is_confirmed = change.confirm && expected.is_some();
     if !is_confirmed
@@ -77,14 +77,14 @@ async fn apply(
     {
         let how = format!("send it with \"confirm\":true and If-Match: \"{}\".", before.revision);
         let message = format!("{what}{HOW_TO_CONFIRM}{how}");
-        return Err(Error::new(Kind::Conflict, "confirmation_required", message));
+        return Err(Error::new(Code::ConfirmationRequired, message));
     }
     let new_usage_ms = (usage_ms != usage_before_ms).then_some(usage_ms);
     match api.proposer.configure(after.clone(), new_usage_ms, before.revision).await? {
         Outcome::Configured { revision } => Ok(answer(api, &after, usage_ms, revision)),
         Outcome::Refused(Refusal::RevisionChanged) => {
             let message = "the settings were changed in the meantime; nothing was changed";
-            Err(Error::new(Kind::Changed, "revision_changed", message))
+            Err(Error::new(Code::RevisionChanged, message))
         }
         other => Err(error::unexpected(&other)),
     }
@@ -109,7 +109,7 @@ fn changed(api: &Api, mut settings: Settings, change: &SettingsChange) -> Result
     for (binding, change) in &change.quotas {
         if binding == usage_log::NAME {
             let why = format!("quotas: {binding} has none, because no statement may be refused");
-            return Err(Error::invalid("invalid_field", why));
+            return Err(Error::invalid_field(why));
         }
         let quota = settings.quotas.entry(api.bindings.find(binding)?.namespace.id()).or_default();
         if let Some(max) = change.object_bytes_max {

@@ -21,7 +21,7 @@ use tallykeep_machine::{
     NewToken, Operation, Outcome, Purpose, StoredToken, Token, TokenId, token,
 };
 use tallykeep_types::bounds::OBJECT_NAME_BYTES_MAX;
-use tallykeep_types::error::{Error, Result};
+use tallykeep_types::error::{Code, Error, Result};
 use tallykeep_types::scopes::Scopes;
 
 use crate::base::body::Payload;
@@ -223,7 +223,7 @@ fn view(id: TokenId, token: Token, created_ms: u64) -> api::Token {
 }
 
 fn invalid(message: impl Into<String>) -> Error {
-    Error::invalid("invalid_token", message)
+    Error::new(Code::InvalidToken, message)
 }
 
 fn randomness(error: &io::Error) -> Error {

@@ -17,7 +17,7 @@ use tallykeep_machine::{
 };
 use tallykeep_query::opaque;
 use tallykeep_types::bounds::IMPORT_CURSOR_CHARS_MAX;
-use tallykeep_types::error::{Error, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
@@ -80,8 +80,8 @@ pub(crate) async fn import(
 
 fn progress(cursor: &str, dry_run: bool) -> Result<Progress> {
     opaque::from_text(cursor, IMPORT_CURSOR_CHARS_MAX).filter(|_| dry_run).ok_or_else(|| {
-        Error::invalid(
-            "bad_cursor",
+        Error::new(
+            Code::BadCursor,
             "cursor must come from a dry run, and is only allowed in a dry run",
         )
     })
@@ -174,7 +174,7 @@ mod tests {
         assert_eq!(options("keepExpired=true&dryRun=true").unwrap(), both);
         assert_eq!(options("keepExpired=false&").unwrap(), Options::default());
         for text in ["keepexpired=true", "dryRun", "dryRun=1", "dryRun=true&dryRun=true", "=true"] {
-            assert_eq!(options(text).unwrap_err().code, "invalid_parameter", "{text}");
+            assert_eq!(options(text).unwrap_err().code, Code::InvalidParameter, "{text}");
         }
     }
 

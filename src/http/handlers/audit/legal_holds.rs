@@ -12,7 +12,7 @@ use tallykeep_api::{Deleted, Done, NewLegalHold};
 use tallykeep_machine::{LegalHold, Operation, Outcome, SetLegalHold, legal_hold};
 use tallykeep_types::bounded::TimeMs;
 use tallykeep_types::bounds::TIME_MS_MAX;
-use tallykeep_types::error::{Error, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 use crate::base::body::Payload;
 use crate::base::error::{self, Problem};
@@ -44,7 +44,7 @@ pub(crate) async fn put(
     let end_ms = new.end_time.map_or(TIME_MS_MAX, TimeMs::get);
     if end_ms < start_ms {
         let why = format!("startTime {start_ms} is after endTime {end_ms}");
-        return Err(Problem(Error::invalid("invalid_range", why)));
+        return Err(Problem(Error::new(Code::InvalidRange, why)));
     }
     let hold = LegalHold { start_ms, end_ms, reason: new.reason.into() };
     let set = set(&api, &uri, Some(hold)).await;

@@ -15,7 +15,7 @@ use tallykeep_machine::{ObjectRef, Shard, ledger, usage_log};
 use tallykeep_query::tree::{self, Found};
 use tallykeep_query::{Filter, Scope};
 use tallykeep_tlog::{TILE_WIDTH, Tile};
-use tallykeep_types::error::{Error, Kind, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
@@ -94,7 +94,7 @@ pub(crate) async fn find(
             }
             None => "there is no such entry, or it has expired",
         };
-        Err(Error::new(Kind::NotFound, "unknown_entry", message))
+        Err(Error::new(Code::UnknownEntry, message))
     };
     api.inspect(client_budget, find).await
 }

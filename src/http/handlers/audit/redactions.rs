@@ -27,7 +27,7 @@ use tallykeep_tlog::RedactedEntry;
 use tallykeep_types::altered::Source;
 use tallykeep_types::bounded::TimeMs;
 use tallykeep_types::bounds::BATCH_ITEMS_MAX;
-use tallykeep_types::error::{Error, Kind, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 use super::proof::{Log, find};
 use crate::base::body::Payload;
@@ -115,13 +115,13 @@ pub(crate) async fn repeat(
     let RepeatedRedactions { entries, reason } = body.read_exactly()?;
     if entries.len() > BATCH_ITEMS_MAX {
         let why = format!("entries: expected at most {} items", BATCH_ITEMS_MAX);
-        return Err(Problem(Error::invalid("invalid_field", why)));
+        return Err(Problem(Error::invalid_field(why)));
     }
     let mut logs = Vec::new();
     for entries in entries.chunk_by(|one, next| one.object == next.object) {
         let object = hex::decode(&entries[0].object).ok().and_then(|key| keys::split_object(&key));
         let why = "object: expected 48 hexadecimal digits";
-        let object = object.ok_or_else(|| Error::invalid("invalid_field", why))?;
+        let object = object.ok_or_else(|| Error::invalid_field(why))?;
         api.guard.record.check_foreign(None, Some(&object))?;
         let entry = |it: &api::RedactedEntry| RedactedEntry {
             index: it.index.get(),
@@ -160,10 +160,9 @@ fn check_narrow(filter: &Filter) -> Result<()> {
         let fields = Field::ALL.map(Field::name).join(", ");
         let why =
             format!("a redaction needs a filter: {fields}, details, or startTime and endTime");
-        return Err(Error::invalid("invalid_field", why));
+        return Err(Error::invalid_field(why));
     }
-    let empty =
-        |name: &str| Err(Error::invalid("invalid_field", format!("{name}: must not be empty")));
+    let empty = |name: &str| Err(Error::invalid_field(format!("{name}: must not be empty")));
     if let Some((field, _)) = filter.texts.iter().find(|(_, texts)| texts.contains("")) {
         return empty(field.name());
     }
@@ -267,7 +266,7 @@ async fn erase(api: &Api) -> Result<u64> {
 /// The error for a request that fails after it has redacted something. Most errors promise that nothing was changed.
 fn interrupted(error: Error) -> Error {
     let message = format!("the redaction is incomplete, so send it again: {}", error.message);
-    Error::new(Kind::Unknown, "unknown_outcome", message)
+    Error::new(Code::UnknownOutcome, message)
 }
 
 /// Counts the entries of a request, which come log by log.

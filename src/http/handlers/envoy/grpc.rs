@@ -9,13 +9,13 @@ use axum::http::{HeaderMap, Request, StatusCode};
 use axum::response::Response;
 use bytes::Bytes;
 use prost::Message;
+use tonic::Status;
 use tonic::server::Grpc;
-use tonic::{Code, Status};
 use tonic_prost::ProstCodec;
 use tower::service_fn;
 
 use tallykeep_types::bounds::BODY_BYTES_MAX;
-use tallykeep_types::error::{Error, Kind, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 use super::messages::{self, CommitResponse, RateLimitResponse, ReserveResponse};
 use crate::base::body::Payload;
@@ -106,10 +106,10 @@ where
             let _ = meant.set(match &answer {
                 Ok(answer) if answer.is_over_limit() => (StatusCode::TOO_MANY_REQUESTS, None),
                 Ok(_) => (StatusCode::OK, None),
-                Err(error) => (error::status(error.kind), Some(Cause::of(error))),
+                Err(error) => (error::status(error.code), Some(Cause::of(error))),
             });
-            let answer = answer.or_else(|error| match error.kind {
-                Kind::TooLarge => A::over_limit().ok_or(error),
+            let answer = answer.or_else(|error| match error.code {
+                Code::BodyTooLarge => A::over_limit().ok_or(error),
                 _ => Err(error),
             });
             answer.map(tonic::Response::new).map_err(status)
@@ -129,18 +129,14 @@ where
 
 /// The gRPC status of an error.
 fn status(error: Error) -> Status {
-    let code = match error.kind {
-        Kind::Invalid | Kind::TooLarge | Kind::WrongType => Code::InvalidArgument,
-        Kind::Unauthenticated => Code::Unauthenticated,
-        Kind::Forbidden => Code::PermissionDenied,
-        Kind::NotFound => Code::NotFound,
-        Kind::Conflict | Kind::Gone | Kind::KeyReused | Kind::Changed => Code::FailedPrecondition,
-        Kind::RateLimited => Code::ResourceExhausted,
-        Kind::Overloaded
-        | Kind::Unavailable
-        | Kind::StorageFull
-        | Kind::Unknown
-        | Kind::Internal => Code::Unavailable,
+    let with_message = match error.code.status() {
+        401 => Status::unauthenticated,
+        403 => Status::permission_denied,
+        404 => Status::not_found,
+        409 | 410 | 412 | 422 => Status::failed_precondition,
+        429 => Status::resource_exhausted,
+        500.. => Status::unavailable,
+        _ => Status::invalid_argument,
     };
-    Status::new(code, error.message)
+    with_message(error.message)
 }

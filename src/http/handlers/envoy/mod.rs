@@ -25,12 +25,12 @@ use tallykeep_runtime::log_throttle::LogThrottle;
 use tallykeep_runtime::metrics;
 use tallykeep_types::bounds::{REQUESTS_MAX, RESERVATION_TTL_MS_MAX};
 use tallykeep_types::cost::Cost;
-use tallykeep_types::error::{Error, Kind, Result};
+use tallykeep_types::error::{Code, Error, Result};
 use tallykeep_types::limit::OnExpiry;
 
 use self::grpc::Call;
 use self::messages::{
-    Code, CommitRequest, CommitResponse, Descriptor, Duration, RateLimitRequest, RateLimitResponse,
+    CommitRequest, CommitResponse, Descriptor, Duration, RateLimitRequest, RateLimitResponse,
     ReserveRequest, ReserveResponse,
 };
 use self::rules::Rules;
@@ -73,8 +73,8 @@ pub(crate) async fn report(State(api): State<Arc<Api>>, place: Place, call: Call
     let (api, place) = (&*api, &place);
     grpc::answer(call, |request| async move {
         let mut answer = count(api, place, &request, true).await?;
-        answer.set_overall_code(Code::Ok);
-        answer.statuses.iter_mut().for_each(|status| status.set_code(Code::Ok));
+        answer.set_overall_code(messages::Code::Ok);
+        answer.statuses.iter_mut().for_each(|status| status.set_code(messages::Code::Ok));
         Ok(answer)
     })
     .await
@@ -112,7 +112,7 @@ pub(crate) async fn reserve(
             })
         })
         .await?;
-        let code = if id.is_some() { Code::Ok } else { Code::OverLimit };
+        let code = if id.is_some() { messages::Code::Ok } else { messages::Code::OverLimit };
         Ok(ReserveResponse { code: code.into(), reservation_id: id.unwrap_or_default() })
     })
     .await
@@ -265,7 +265,7 @@ async fn find(
     needs_newest: bool,
 ) -> Result<Rules> {
     if request.domain.is_empty() {
-        return Err(Error::invalid("invalid_field", "expected a domain"));
+        return Err(Error::invalid_field("expected a domain"));
     }
     let now_ms = api.cluster.now_ms();
     let find = |view: &dyn View| Rules::find(view, &api.trees, place, request, max, now_ms);
@@ -277,7 +277,7 @@ async fn find(
     };
     rules.ok_or_else(|| {
         let why = format!("more than {max} policies apply to the request");
-        Error::new(Kind::TooLarge, "body_too_large", why)
+        Error::new(Code::BodyTooLarge, why)
     })
 }
 

@@ -17,7 +17,7 @@ use tallykeep_machine::{
 };
 use tallykeep_runtime::deadline;
 use tallykeep_types::bounds::TIME_MS_MAX;
-use tallykeep_types::error::{Error, Result};
+use tallykeep_types::error::{Code, Error, Result};
 use tallykeep_types::limit::Limit;
 
 use crate::base::body::Payload;
@@ -141,21 +141,14 @@ pub(crate) fn command(place: &Place, body: api::Check) -> Result<Check> {
     let object = place.allowed_limiter(r#type.as_deref(), &identifier)?;
     let limits = match (config, r#type) {
         (Some(limits), _) if limits.iter().any(|limit| limit.metered) => {
-            return Err(Error::invalid(
-                "invalid_field",
-                "config: only a policy's limit can be metered",
-            ));
+            return Err(Error::invalid_field("config: only a policy's limit can be metered"));
         }
         (Some(limits), _) => CheckLimits::Own(limits),
         (None, Some(type_)) => {
             place.check_policy(&type_, &identifier)?;
             CheckLimits::Policy(type_.into())
         }
-        (None, None) => {
-            let message =
-                "config is required: {\"requests\":…,\"windowMs\":…}; or a type that has a policy";
-            return Err(Error::invalid("config_required", message));
-        }
+        (None, None) => return Err(Code::ConfigRequired.into()),
     };
     let cost = cost.unwrap_or_default();
     Ok(Check { object, identifier: identifier.into(), cost, limits })
@@ -226,7 +219,7 @@ pub(crate) fn no_policy(type_: &str) -> Error {
         "no policy is stored for the type {type_:?}: send a config, or store one with \
          PUT /admin/policies"
     );
-    Error::invalid("no_policy", message)
+    Error::new(Code::NoPolicy, message)
 }
 
 /// An object's own route answers exactly as the guide's. Only `at_root` can a forgotten `type` miss the limiter.

@@ -42,7 +42,7 @@ pub(crate) async fn reserve(
     let mut key = header.key(|| place.scope(), &body);
     let api::Reserve { identifier, r#type, config, cost, checks, ttl_ms, on_expiry } =
         body.read_exactly()?;
-    let invalid = |why: &str| Problem(Error::invalid("invalid_field", why));
+    let invalid = |why: &str| Problem(Error::invalid_field(why));
     let has_more = r#type.is_some() || config.is_some() || cost.is_some();
     let (checks, is_single) = match (identifier, checks) {
         (Some(identifier), None) => {
@@ -78,7 +78,7 @@ pub(crate) fn commands(
 ) -> Result<Vec<Check>> {
     if !(1..=ATOMIC_CHECKS_MAX).contains(&checks.len()) {
         let why = format!("checks: expected 1 to {ATOMIC_CHECKS_MAX} that are counted together");
-        return Err(Error::invalid("invalid_field", why));
+        return Err(Error::invalid_field(why));
     }
     let command = |(at, one): (usize, Result<api::Check>)| {
         one.and_then(|one| check::command(place, one)).map_err(|error| of_check(at, error))

@@ -13,7 +13,7 @@ use tallykeep_machine::{Namespace, shard_of, usage_log};
 use tallykeep_query::usage::{self, Cursor, Period, Query};
 use tallykeep_runtime::deadline;
 use tallykeep_types::bounds::{ALERT_PERCENT_MAX, QUERY_LIMIT_DEFAULT, USAGE_LIMIT_MAX};
-use tallykeep_types::error::{Error, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
@@ -60,7 +60,7 @@ pub(crate) async fn usage(
     let start_ms = start.map_or(Ok(0), |text| time("startTime", &text))?;
     let last_ms = start_ms..=end.map_or(Ok(u64::MAX), |text| time("endTime", &text))?;
     if last_ms.is_empty() {
-        return Err(Error::invalid("invalid_range", "startTime is after endTime").into());
+        return Err(Error::new(Code::InvalidRange, "startTime is after endTime").into());
     }
     let (namespace, percent_min) = (place.namespace.id(), percent_min.transpose()?);
     let pages = Pages {
@@ -72,7 +72,7 @@ pub(crate) async fn usage(
         None | Some("json") => {
             let most = limit(most.as_deref(), QUERY_LIMIT_DEFAULT, USAGE_LIMIT_MAX)?;
             let bad =
-                || Error::invalid("bad_cursor", "invalid cursor: use one that /usage returned");
+                || Error::new(Code::BadCursor, "invalid cursor: use one that /usage returned");
             let cursor = cursor.map(|text| Cursor::parse(&text).ok_or_else(bad)).transpose()?;
             let (periods, cursor) = pages.read(most, cursor).await?;
             Ok(json_response(&UsagePage { periods, cursor: cursor.as_ref().map(Cursor::to_text) }))

@@ -16,7 +16,7 @@ use tokio::runtime::Handle;
 use uuid::Uuid;
 
 use tallykeep_query::Filter;
-use tallykeep_types::error::{Error, Kind};
+use tallykeep_types::error::{Code, Error};
 
 use super::record::Record;
 use super::table::Bearer;
@@ -143,15 +143,15 @@ impl Action {
 
 /// The error for a request that could not be recorded.
 fn refused(error: Error) -> Error {
-    match error.kind {
+    match error.code {
         // These errors already mean that nothing was changed.
-        Kind::Unavailable | Kind::Overloaded => error,
+        Code::NoLeader | Code::NotYetSupported | Code::Overloaded => error,
         _ => {
             let message = format!(
                 "cannot write the admin audit log, so nothing was changed: {}",
                 error.message
             );
-            Error::new(Kind::Unavailable, "not_recorded", message)
+            Error::new(Code::NotRecorded, message)
         }
     }
 }

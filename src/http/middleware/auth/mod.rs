@@ -33,7 +33,7 @@ use tallykeep_propose::Proposer;
 use tallykeep_raft::{Leadership, Node};
 use tallykeep_runtime::deadline;
 use tallykeep_runtime::metrics::metrics;
-use tallykeep_types::error::{Error, Kind, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 use crate::base::budget::Client;
 use crate::base::request_id::RequestId;
@@ -205,7 +205,7 @@ impl Guard {
     /// The logs that an admitted request may read now.
     ///
     /// # Errors
-    /// [`Kind::Unauthenticated`] if its token has been revoked or has expired since.
+    /// [`Code::Unauthenticated`] if its token has been revoked or has expired since.
     pub(crate) fn visible_logs(&self, headers: &HeaderMap) -> Result<VisibleLogs> {
         let bearer = match self.find(headers) {
             Some(Found::Operator(bearer) | Found::Stored(bearer)) => Some(bearer),
@@ -227,7 +227,7 @@ impl Guard {
     /// Checks that this node knows which tokens are valid, and has the cluster's bindings.
     ///
     /// # Errors
-    /// [`Kind::Unavailable`] if the node has just started, or has other bindings.
+    /// [`Code::NoLeader`] if the node has just started, or has other bindings.
     pub(crate) fn ready(&self) -> Result<()> {
         if self.needs_tokens() && !self.is_current.load(Ordering::Acquire) {
             return Err(not_current());
@@ -291,7 +291,7 @@ impl Guard {
     /// Checks that a request for `target` is allowed. `id` is the request's id.
     ///
     /// # Errors
-    /// [`Kind::Unauthenticated`], [`Kind::RateLimited`], [`Kind::Forbidden`]; [`Kind::Unavailable`] if this node
+    /// [`Code::Unauthenticated`], [`Code::TokenRateLimited`], or a 403; [`Code::NoLeader`] if this node
     /// may not know all tokens, or has other bindings than the cluster.
     pub(crate) fn admit<B>(
         &self,
@@ -367,13 +367,13 @@ impl Guard {
                 "the token {:?} is bound to a tenant, and cannot use this route",
                 token.name
             );
-            return Err(Error::new(Kind::Forbidden, "tenant_not_allowed", message));
+            return Err(Error::new(Code::TenantNotAllowed, message));
         }
         let Access::Scopes(scopes) = route.access else { return Ok(()) };
         if !token.scopes.has_any_of(scopes) {
             let scopes = scopes.names().collect::<Vec<_>>().join(" or ");
             let message = format!("the token {:?} does not have the scope {scopes}", token.name);
-            return Err(Error::new(Kind::Forbidden, "scope_missing", message));
+            return Err(Error::new(Code::ScopeMissing, message));
         }
         if token.bindings.is_empty() && token.name_prefixes.is_empty() {
             return Ok(());
@@ -394,7 +394,7 @@ impl Guard {
         };
         if !binding.is_some_and(is_in) {
             let message = format!("the token {:?} is for other bindings", token.name);
-            return Err(Error::new(Kind::Forbidden, "binding_not_allowed", message));
+            return Err(Error::new(Code::BindingNotAllowed, message));
         }
         // The admin audit log is about the whole cluster, like `/admin`. Its binding is only where it is stored.
         if route.class == Some(Class::AuditLogger)
@@ -404,7 +404,7 @@ impl Guard {
                 "{RECORD} covers the whole cluster, but the token {:?} is limited to some bindings or names",
                 token.name
             );
-            return Err(Error::new(Kind::Forbidden, "reserved_object", message));
+            return Err(Error::new(Code::ReservedObject, message));
         }
         // The names of the usage logs are days, and each has the statements of all identifiers.
         if binding == Some(tallykeep_machine::usage_log::NAME) {
@@ -427,7 +427,7 @@ fn check_name(token: &Token, name: Option<&str>) -> Result<()> {
          a log's is in the path, /do/BINDING/name/NAME/…",
         token.name, token.name_prefixes
     );
-    Err(Error::new(Kind::Forbidden, "name_not_allowed", message))
+    Err(Error::new(Code::NameNotAllowed, message))
 }
 
 fn not_current() -> Error {
@@ -438,13 +438,13 @@ fn not_current() -> Error {
 /// The same error for every cause, so that it reveals nothing about existing tokens.
 fn unauthenticated() -> Error {
     let message = "a valid token is needed: Authorization: Bearer tk_…";
-    Error::new(Kind::Unauthenticated, "unauthenticated", message)
+    Error::new(Code::Unauthenticated, message)
 }
 
 fn too_often(bearer: &Bearer, max: u32) -> Error {
     let name = &bearer.token.name;
     let message = format!("the token {name:?} is limited to {max} requests a second on each node");
-    Error::new(Kind::RateLimited, "token_rate_limited", message)
+    Error::new(Code::TokenRateLimited, message)
 }
 
 #[cfg(test)]
@@ -496,7 +496,7 @@ mod tests {
         if let Some(token) = token {
             request = request.header(AUTHORIZATION, format!("Bearer {token}"));
         }
-        passes(guard, &request.body(()).unwrap()).err().map(|error| error.code)
+        passes(guard, &request.body(()).unwrap()).err().map(|error| error.code.as_str())
     }
 
     fn passes(guard: &Guard, request: &Request<()>) -> Result<Admitted> {
@@ -521,7 +521,7 @@ mod tests {
         }
         assert_eq!(admit(&guard, Method::GET, "/readyz", None), None);
         assert_eq!(admit(&guard, Method::GET, "/healthz", Some("anything")), None);
-        assert_eq!(guard.ready().unwrap_err().code, "no_leader");
+        assert_eq!(guard.ready().unwrap_err().code, Code::NoLeader);
         // It was ready, and has lost contact since.
         guard.is_current.store(true, Ordering::Relaxed);
         assert_eq!(guard.ready(), Ok(()));
@@ -593,7 +593,7 @@ mod tests {
         let check = |token: &Token, method: Method, path: &str| {
             let target = ROUTER.find(&method, path);
             let route = target.route().unwrap();
-            guard.check(token, route, &target).err().map(|error| error.code)
+            guard.check(token, route, &target).err().map(|error| error.code.as_str())
         };
         let post = |token: &Token, path: &str| check(token, Method::POST, path);
         let any = token(Scopes::CHECK, &[], &[]);

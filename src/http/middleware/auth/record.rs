@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use tallykeep_machine::{NamespaceId, ObjectRef, Outcome, ShardRef, usage_log};
 use tallykeep_propose::Proposer;
-use tallykeep_types::error::{Error, Kind, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 use crate::base::{error, json};
 use crate::bindings::{Bindings, RECORD};
@@ -51,7 +51,7 @@ impl Record {
     /// Keeps clients from writing to the admin audit log and the usage logs, whatever their tokens allow.
     ///
     /// # Errors
-    /// [`Kind::Forbidden`] if `object` is the admin audit log, or `namespace` is that of the usage logs.
+    /// [`Code::ReservedObject`] if `object` is the admin audit log, or `namespace` is that of the usage logs.
     pub(crate) fn check_foreign(
         &self,
         namespace: Option<NamespaceId>,
@@ -62,10 +62,6 @@ impl Record {
             _ if namespace == Some(usage_log::NAMESPACE) => usage_log::NAME,
             _ => return Ok(()),
         };
-        Err(Error::new(
-            Kind::Forbidden,
-            "reserved_object",
-            format!("only the nodes can write to {name}"),
-        ))
+        Err(Error::new(Code::ReservedObject, format!("only the nodes can write to {name}")))
     }
 }

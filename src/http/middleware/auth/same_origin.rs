@@ -14,7 +14,7 @@ use axum::http::header::{HOST, ORIGIN};
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 
-use tallykeep_types::error::{Error, Kind, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 /// Says whether the page that sends the request belongs to the same site (W3C Fetch Metadata). Set by the browser.
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
@@ -35,7 +35,7 @@ impl HostNames {
     /// Refuses requests to a foreign host name, and those that a browser sends for another site's page.
     ///
     /// # Errors
-    /// [`Kind::Forbidden`]. The message says what to configure.
+    /// [`Code::HostNotAllowed`] or [`Code::CrossOrigin`]. The message says what to configure.
     pub(super) fn check(&self, uri: &Uri, headers: &HeaderMap) -> Result<()> {
         // HTTP/2 sends `:authority`, which is in the URI, and may also send `Host`.
         let hosts = || {
@@ -112,7 +112,7 @@ fn host_not_allowed(host: &str) -> Error {
         "unknown host {:?}: add the name to allowed_hosts in the node's configuration, or use API tokens ([auth])",
         shown(host)
     );
-    Error::new(Kind::Forbidden, "host_not_allowed", message)
+    Error::new(Code::HostNotAllowed, message)
 }
 
 fn cross_origin(origin: Option<&str>) -> Error {
@@ -121,7 +121,7 @@ fn cross_origin(origin: Option<&str>) -> Error {
          [auth], or, if the page is this node's behind a proxy, add the proxy's name to allowed_hosts",
         origin.map_or_else(|| "unnamed".to_owned(), shown)
     );
-    Error::new(Kind::Forbidden, "cross_origin", message)
+    Error::new(Code::CrossOrigin, message)
 }
 
 #[cfg(test)]
@@ -141,7 +141,7 @@ mod tests {
                 HeaderValue::try_from(*value).unwrap(),
             );
         }
-        known.check(&uri.parse().unwrap(), &map).err().map(|error| error.code)
+        known.check(&uri.parse().unwrap(), &map).err().map(|error| error.code.as_str())
     }
 
     #[test]

@@ -186,7 +186,11 @@ mod tests {
             "sample=NaN",
             "bind=B",
         ] {
-            assert_eq!(Filter::parse(query).err().unwrap().code, "invalid_parameter", "{query}");
+            assert_eq!(
+                Filter::parse(query).err().unwrap().code.as_str(),
+                "invalid_parameter",
+                "{query}"
+            );
         }
     }
 
