@@ -22,6 +22,7 @@ use super::callers::Callers;
 use super::calls::FORWARD;
 use super::file::NodeFile;
 use super::leader::{LeaderQueue, SubmitError};
+use super::top_k::TopK;
 
 /// How long to wait before a retry, unless a new leader is known earlier.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -34,6 +35,7 @@ pub(super) struct Forwarder {
     node: Node,
     leader: LeaderQueue,
     file: Arc<NodeFile>,
+    top: Arc<TopK>,
     /// Locked while a session is being opened.
     session: tokio::sync::Mutex<Option<Arc<Session>>>,
 }
@@ -58,13 +60,22 @@ struct GroupId {
 }
 
 impl Forwarder {
-    pub(super) fn new(node: Node, leader: LeaderQueue, file: Arc<NodeFile>) -> Self {
-        Self { node, leader, file, session: tokio::sync::Mutex::default() }
+    pub(super) fn new(
+        node: Node,
+        leader: LeaderQueue,
+        file: Arc<NodeFile>,
+        top: Arc<TopK>,
+    ) -> Self {
+        Self { node, leader, file, top, session: tokio::sync::Mutex::default() }
     }
 
     /// Applies a group. Each caller gets an answer by its own deadline, with what is known then.
     pub(super) async fn deliver(&self, mut callers: Callers) {
         let result = self.decide(&mut callers).await;
+        // Denials are counted here, where the commands are still available, so that no request has to copy its names.
+        for (command, outcome) in callers.commands().iter().zip(result.iter().flatten()) {
+            self.top.record(command.operations(), outcome);
+        }
         callers.answer(result);
     }
 

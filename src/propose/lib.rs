@@ -40,8 +40,8 @@ pub use leader::{LeaderQueue, SubmitError};
 pub use top_k::LimiterRefusals;
 
 use tallykeep_machine::{
-    Answered, Check, CheckAll, Command, Decision, Field, Hits, IdempotencyKey, NamespaceId,
-    NewEntry, ObjectRef, Operation, Outcome, Settings, SettingsRecord, Terms, VERSION_3,
+    Answered, Check, Command, Field, IdempotencyKey, NamespaceId, NewEntry, Operation, Outcome,
+    Settings, SettingsRecord, Terms, VERSION_3,
 };
 use tallykeep_raft::Node;
 use tallykeep_runtime::deadline;
@@ -107,52 +107,7 @@ impl Proposer {
     /// # Errors
     /// As [`Proposer::execute`].
     pub async fn check(&self, key: Option<IdempotencyKey>, check: Check) -> Result<Answered> {
-        let place = place(&check);
-        let answered = self.execute(key, Operation::Check(check)).await?;
-        if let Answered { outcome: Outcome::Checked(decision), replayed: false } = &answered {
-            self.count_refusal(&place, decision);
-        }
-        Ok(answered)
-    }
-
-    /// Decides several checks together, and may reserve their requests; with an idempotency key, only once. The outcome
-    /// is [`Outcome::CheckedAll`] or [`Outcome::Refused`].
-    ///
-    /// # Errors
-    /// As [`Proposer::execute`].
-    pub async fn check_all(&self, key: Option<IdempotencyKey>, all: CheckAll) -> Result<Answered> {
-        let places: Vec<_> = all.checks.iter().map(place).collect();
-        let answered = self.execute(key, Operation::CheckAll(all)).await?;
-        if let Answered { outcome: Outcome::CheckedAll { decisions, .. }, replayed: false } =
-            &answered
-        {
-            for (place, decision) in places.iter().zip(decisions) {
-                self.count_refusal(place, decision);
-            }
-        }
-        Ok(answered)
-    }
-
-    /// Decides a request of Envoy. The outcome is [`Outcome::Hit`] or [`Outcome::CheckRefused`].
-    ///
-    /// # Errors
-    /// As [`Proposer::execute`].
-    pub async fn hit(&self, hits: Hits) -> Result<Outcome> {
-        let places: Vec<_> = hits.checks.iter().map(place).collect();
-        let outcome = self.execute(None, Operation::Hit(hits)).await?.outcome;
-        if let Outcome::Hit { decisions, .. } = &outcome {
-            for (place, decision) in places.iter().zip(decisions) {
-                self.count_refusal(place, decision);
-            }
-        }
-        Ok(outcome)
-    }
-
-    /// Counts a refused check for the list of limiters that refuse most.
-    fn count_refusal(&self, (object, identifier): &(ObjectRef, String), decision: &Decision) {
-        if !decision.limit_decision.allowed {
-            self.top.refused(object, identifier, decision.now_ms);
-        }
+        self.execute(key, Operation::Check(check)).await
     }
 
     /// Applies an operation; with an idempotency key, only once. [`Outcome::Refused`] means that nothing was changed.
@@ -197,20 +152,7 @@ impl Proposer {
         key: Option<IdempotencyKey>,
         operations: Vec<Operation>,
     ) -> Result<Outcome> {
-        let checked = operations.iter().map(|operation| match operation {
-            Operation::Check(check) => Some(place(check)),
-            _ => None,
-        });
-        let checked: Vec<_> = checked.collect();
-        let outcome = self.propose(Command::Several { key, operations }, true).await?;
-        if let Outcome::Several(answered) = &outcome {
-            for (checked, answered) in checked.iter().zip(answered) {
-                if let (Some(place), Outcome::Checked(decision)) = (checked, &answered.outcome) {
-                    self.count_refusal(place, decision);
-                }
-            }
-        }
-        Ok(outcome)
+        self.propose(Command::Several { key, operations }, true).await
     }
 
     /// Appends an entry to the admin audit log. Works even if the disks are too full for clients' writes, so that
@@ -354,11 +296,6 @@ impl Proposer {
     }
 }
 
-/// The limiter and the identifier of a check.
-fn place(check: &Check) -> (ObjectRef, String) {
-    (check.object.clone(), check.identifier.clone())
-}
-
 /// Refuses what not all nodes support yet.
 fn check_version(needed: u8, version: u8) -> Result<()> {
     if needed <= version { Ok(()) } else { Err(Code::NotYetSupported.into()) }
@@ -382,7 +319,9 @@ pub fn start(node: &Node, file: NodeFile) -> Proposals {
     let (queue, arriving) = mpsc::unbounded_channel();
     let backlog = Arc::new(Backlog::default());
     let waiting = Queue::new(arriving, backlog.clone());
-    let forwarder = forward::Forwarder::new(node.clone(), leader.clone(), file.clone());
+    let top = Arc::new(TopK::default());
+    let forwarder =
+        forward::Forwarder::new(node.clone(), leader.clone(), file.clone(), top.clone());
     tasks.spawn("proposals", groups::run(node.clone(), forwarder, waiting));
     tasks.spawn("clock", ticker::start_clock(node.clone(), leader.clone()));
     tasks.spawn("alarms", ticker::run(node.clone(), leader.clone()));
@@ -393,7 +332,7 @@ pub fn start(node: &Node, file: NodeFile) -> Proposals {
         observe::count_events(events);
         warnings.note(now_ms, events);
     });
-    let (node, top, bindings_agree) = (node.clone(), Arc::default(), Arc::default());
+    let (node, bindings_agree) = (node.clone(), Arc::default());
     let proposer = Proposer { node, file, bindings_agree, top, quota_warnings, queue, backlog };
     tasks.spawn("settings", file::run(proposer.clone()));
     Proposals { proposer, leader, tasks }

@@ -8,11 +8,12 @@
 //! Counts cover the current period and the previous one.
 
 use std::hash::BuildHasher;
+use std::slice::from_ref;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use foldhash::fast::RandomState;
 
-use tallykeep_machine::{NamespaceId, ObjectRef};
+use tallykeep_machine::{NamespaceId, ObjectRef, Operation, Outcome};
 
 use crate::bounds::{TOP_LIMITERS, TOP_PERIOD_MS};
 
@@ -69,8 +70,33 @@ impl Default for TopK {
 }
 
 impl TopK {
+    /// Counts the denied checks among the operations of one command, given the command's outcome.
+    pub(super) fn record(&self, operations: &[Operation], outcome: &Outcome) {
+        let (checks, decisions) = match (operations, outcome) {
+            (_, Outcome::Several(results)) => {
+                for (operation, result) in operations.iter().zip(results) {
+                    self.record(from_ref(operation), &result.outcome);
+                }
+                return;
+            }
+            ([Operation::Check(check)], Outcome::Checked(one)) => (from_ref(check), from_ref(one)),
+            ([Operation::CheckAll(all)], Outcome::CheckedAll { decisions, .. }) => {
+                (&all.checks[..], &decisions[..])
+            }
+            ([Operation::Hit(hits)], Outcome::Hit { decisions, .. }) => {
+                (&hits.checks[..], &decisions[..])
+            }
+            _ => return,
+        };
+        for (check, decision) in checks.iter().zip(decisions) {
+            if !decision.limit_decision.allowed {
+                self.refused(&check.object, &check.identifier, decision.now_ms);
+            }
+        }
+    }
+
     /// Counts a refusal at `now_ms` by the cluster's clock.
-    pub(super) fn refused(&self, object: &ObjectRef, identifier: &str, now_ms: u64) {
+    fn refused(&self, object: &ObjectRef, identifier: &str, now_ms: u64) {
         let hash = self.hashes.hash_one((object.id, identifier));
         let mut set = lock(&self.sets[hash as usize % self.sets.len()]);
         set.turn_to(now_ms / TOP_PERIOD_MS);

@@ -9,7 +9,9 @@ use rand::rngs::StdRng;
 use tokio::time::sleep;
 
 use tallykeep_machine::limiter::Cell;
-use tallykeep_machine::{Field, IdempotencyKey, Outcome, Refusal, Snapshot, Table, keys, read};
+use tallykeep_machine::{
+    Field, IdempotencyKey, Operation, Outcome, Refusal, Snapshot, Table, keys, read,
+};
 use tallykeep_query::{Filter, page};
 use tallykeep_raft::Leadership;
 use tallykeep_types::error::{Code, Error, Result};
@@ -151,7 +153,9 @@ async fn execute(
         Ask::Contended { key: of } => proposer.check(key, workload::contended_check(of)).await?,
         Ask::Reset { key: of } => proposer.execute(key, workload::reset(of)).await?,
         Ask::Refund { key: of } => proposer.execute(key, workload::refund(of)).await?,
-        Ask::Reserve { key: of } => proposer.check_all(key, workload::reserve(of)).await?,
+        Ask::Reserve { key: of } => {
+            proposer.execute(key, Operation::CheckAll(workload::reserve(of))).await?
+        }
         Ask::Commit { id } => proposer.execute(key, workload::commit(id)).await?,
         Ask::Log { number } => proposer.execute(key, workload::log(number)).await?,
         Ask::ReadCount { key } => {

@@ -103,7 +103,8 @@ pub(crate) async fn reserve(
             if checks.is_empty() {
                 return Ok(Some(Some(String::new())));
             }
-            Ok(match api.proposer.check_all(None, CheckAll { checks, reserve }).await?.outcome {
+            let operation = Operation::CheckAll(CheckAll { checks, reserve });
+            Ok(match api.proposer.execute(None, operation).await?.outcome {
                 Outcome::CheckRefused { refusal: Refusal::NoPolicy, .. } => None,
                 Outcome::CheckedAll { reservation: Some(new), .. } => {
                     Some(Some(Uuid::from_bytes(new.id).to_string()))
@@ -226,7 +227,7 @@ async fn decide(api: &Api, mut hits: Hits) -> Result<Option<Vec<Decision>>> {
     hits.is_charged &= hits.checks.iter().any(|check| !check.cost.is_zero());
     let charged = hits.checks.iter().filter(|_| hits.is_charged);
     let names: Vec<_> = charged.map(|check| check.object.name.clone()).collect();
-    match api.proposer.hit(hits).await? {
+    match api.proposer.execute(None, Operation::Hit(hits)).await?.outcome {
         Outcome::Hit { decisions, uncounted, .. } => {
             if let Some((position, refusal)) = uncounted {
                 let error = error::refused(refusal);

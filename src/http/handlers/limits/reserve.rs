@@ -101,8 +101,8 @@ pub(crate) async fn together(
 ) -> Result<Response, Problem> {
     let types: Vec<_> = checks.iter().map(check::policy_of).collect();
     let policies = check::policies(api, checks.iter().collect()).await?;
-    let answered = api.proposer.check_all(key, CheckAll { checks, reserve }).await?;
-    let Answered { outcome, replayed } = answered;
+    let operation = Operation::CheckAll(CheckAll { checks, reserve });
+    let Answered { outcome, replayed } = api.proposer.execute(key, operation).await?;
     let (decisions, reservation) = match outcome {
         Outcome::CheckedAll { decisions, reservation } => (decisions, reservation),
         Outcome::CheckRefused { position, refusal } => {
