@@ -18,7 +18,7 @@ use tallykeep_propose::NodeFile;
 use tallykeep_raft::{Node, NodeAddress, RaftSettings};
 use tallykeep_runtime::clock::SystemClock;
 use tallykeep_storage::{LogStore, Snapshots, StateOptions, StateStore};
-use tallykeep_types::bounds::{BODY_BYTES_MAX, OBJECT_NAME_BYTES_MAX, REQUEST_TIMEOUT};
+use tallykeep_types::bounds::{OBJECT_NAME_BYTES_MAX, REQUEST_TIMEOUT};
 
 use crate::base::client_budget::ClientBudget;
 use crate::bindings::Bindings;
@@ -173,38 +173,6 @@ async fn another_method_is_405_and_told_which_are_allowed() {
 }
 
 #[tokio::test]
-async fn a_body_too_large_is_413_whether_it_says_its_length_or_not() {
-    let large = vec![b' '; BODY_BYTES_MAX + 1];
-    for path in ["/check", "/reset", "/log", "/query", "/do/RATE_LIMITER/name/a/check"] {
-        let whole = ask(Method::POST, path, large.clone()).await;
-        assert_problem(whole, 413, "body_too_large").await;
-    }
-    let pieces = large.chunks(1000).map(|piece| Ok::<_, std::io::Error>(piece.to_vec()));
-    let chunked = Body::from_stream(futures_util::stream::iter(pieces.collect::<Vec<_>>()));
-    assert_problem(ask(Method::POST, "/check", chunked).await, 413, "body_too_large").await;
-}
-
-#[tokio::test]
-async fn a_body_that_is_no_json_is_400() {
-    for path in [
-        "/check",
-        "/check/batch",
-        "/reset",
-        "/log",
-        "/log/batch",
-        "/query",
-        "/do/AUDIT_LOGGER/name/a/log",
-        "/do/AUDIT_LOGGER/name/a/log/batch",
-    ] {
-        for body in ["", "{", "null", "[]"] {
-            let response = ask(Method::POST, path, body).await;
-            assert_eq!(response.status(), 400, "{path} {body}");
-            assert_eq!(header(&response, "content-type"), "application/problem+json");
-        }
-    }
-}
-
-#[tokio::test]
 async fn a_name_or_an_id_that_cannot_be_is_400() {
     let other = Namespace::new("other-RateLimiter");
     let foreign = other.hex(other.object("a").id);
@@ -238,13 +206,6 @@ async fn a_good_request_goes_through_to_the_cluster_that_is_not_there() {
     for response in join_all(paths.map(|path| ask(Method::POST, path, body))).await {
         assert_eq!(header(&response, "retry-after"), "1");
         assert_problem(response, 503, "no_leader").await;
-    }
-}
-
-#[tokio::test]
-async fn a_bad_parameter_of_an_export_is_400() {
-    for path in ["/export?typ=a", "/do/AUDIT_LOGGER/name/2024-01-15/export?format=xml"] {
-        assert_problem(ask(Method::GET, path, "").await, 400, "invalid_parameter").await;
     }
 }
 

@@ -9,7 +9,6 @@ use serde_json::value::RawValue;
 
 use tallykeep_machine::audit::{EntryRecord, term};
 use tallykeep_machine::{Field, NamespaceId, ObjectRef, Run, Terms};
-use tallykeep_types::bounds::{FILTER_VALUES_MAX, TIME_MS_MAX};
 use tallykeep_types::error::{Code, Error, Result};
 
 use super::details::{DetailsPath, Scalar};
@@ -83,25 +82,13 @@ impl Filter {
         self
     }
 
-    /// Refuses a filter with invalid times or texts, wherever it comes from.
+    /// Rejects a filter that cannot match any entry. The parsers of bodies and query strings bound its times and its
+    /// number of values.
     ///
     /// # Errors
-    /// `invalid_field` for a time after the year 9999, more than [`FILTER_VALUES_MAX`] texts for a field, or an empty
-    /// `type` or `action`.
-    /// `invalid_range` for a range of times that ends before it starts.
+    /// `invalid_field` for an empty `type` or `action`. `invalid_range` for a range of times that ends before it starts.
     pub fn validate(&self) -> Result<()> {
-        for (name, time) in [("startTime", self.start_ms), ("endTime", self.end_ms)] {
-            if time.is_some_and(|ms| ms > TIME_MS_MAX) {
-                let bound = TIME_MS_MAX;
-                let message = format!("{name} must be an integer from 0 to {bound}");
-                return Err(Error::invalid_field(message));
-            }
-        }
         for (field, texts) in &self.texts {
-            if texts.len() > FILTER_VALUES_MAX {
-                let message = format!("{}: at most {FILTER_VALUES_MAX} values", field.name());
-                return Err(Error::invalid_field(message));
-            }
             // No entry has such a value, so the client has probably left a variable unset.
             if matches!(field, Field::Type | Field::Action) && texts.contains("") {
                 let message = format!("{}: must not be empty", field.name());

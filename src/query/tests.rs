@@ -8,7 +8,6 @@ use proptest::prelude::*;
 
 use tallykeep_machine::Field;
 use tallykeep_machine::audit::term;
-use tallykeep_types::bounds::TIME_MS_MAX;
 
 use super::log::{Log, NAMESPACE, Texts};
 use super::page::{Budget, page_within};
@@ -455,14 +454,9 @@ fn chunks_follow_the_size_of_the_entries() {
 }
 
 #[test]
-fn a_filter_out_of_bounds_is_refused() {
-    let refused = [
-        (Filter { start_ms: Some(2), end_ms: Some(1), ..Filter::default() }, "startTime"),
-        (Filter { end_ms: Some(TIME_MS_MAX + 1), ..Filter::default() }, "endTime"),
-    ];
-    for (filter, name) in refused {
-        assert!(filter.validate().unwrap_err().message.contains(name));
-    }
+fn a_time_range_must_not_end_before_it_starts() {
+    let reversed = Filter { start_ms: Some(2), end_ms: Some(1), ..Filter::default() };
+    assert!(reversed.validate().unwrap_err().message.contains("startTime"));
     let one_ms = Filter { start_ms: Some(1), end_ms: Some(1), ..Filter::default() };
     assert_eq!(one_ms.validate(), Ok(()));
 }

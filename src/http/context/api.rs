@@ -7,6 +7,7 @@ use tokio_util::sync::CancellationToken;
 
 use tallykeep_backups::Backups;
 use tallykeep_cosign::Cosign;
+use tallykeep_machine::Snapshot;
 use tallykeep_propose::Proposer;
 use tallykeep_query::Source;
 use tallykeep_raft::Node;
@@ -15,7 +16,7 @@ use tallykeep_types::error::{Error, Result};
 
 use super::standard_headers::StandardHeaders;
 use super::trees::Trees;
-use crate::base::budget::Budget;
+use crate::base::budget::{Budget, Client};
 use crate::base::cancellable::Cancellable;
 use crate::base::client_budget::ClientBudget;
 use crate::base::tagged::Tagged;
@@ -86,7 +87,7 @@ pub(crate) struct Work {
     /// Long bodies with audit entries.
     pub(crate) long_bodies: Arc<Budget>,
     /// Pages of `/query`.
-    pub(crate) queries: Arc<Budget>,
+    queries: Arc<Budget>,
     /// Requests for `/feed` that wait for new entries.
     pub(crate) feeds: Arc<Budget>,
     /// Pages of objects.
@@ -115,6 +116,24 @@ impl Work {
 }
 
 impl Api {
+    /// Waits for the client's turn to query the audit log, and calls `read` on a blocking thread with a linearizable
+    /// snapshot. Reads from the snapshot fail once the client has disconnected.
+    pub(crate) async fn query<T: Send + 'static>(
+        &self,
+        client: Client,
+        read: impl FnOnce(&dyn Snapshot) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let turn = self.work.queries.turn(client).await?;
+        let reads = self.cluster.reads().clone();
+        let work = |is_gone: CancellationToken| async move {
+            let snapshot = Cancellable::new(reads.snapshot().await?, is_gone);
+            spawn_blocking(move || read(&snapshot))
+                .await
+                .map_err(|error| Error::internal(format!("cannot read the audit log: {error}")))?
+        };
+        turn.run(work).await
+    }
+
     /// Waits for the client's turn, and calls `read` with the state and the cluster's time.
     pub(crate) async fn inspect<T: Send + 'static>(
         &self,

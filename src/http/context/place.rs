@@ -13,7 +13,7 @@ use super::api::Api;
 use super::idempotency::Scope;
 use crate::base::error::{self, Problem};
 use crate::base::json::Tenants;
-use crate::middleware::auth::{BoundTenant, NamePrefixes};
+use crate::middleware::auth::Restrictions;
 use crate::routing::target::Target;
 
 /// Where the objects of a request are: the path names one, or they are in the root's binding.
@@ -23,10 +23,8 @@ pub(crate) struct Place {
     pub(crate) object: Option<ObjectRef>,
     /// The route's path at the root.
     pub(crate) endpoint: &'static str,
-    /// The names that the request's token allows.
-    pub(crate) prefixes: NamePrefixes,
-    /// The tenant that the request's token is bound to.
-    tenant: BoundTenant,
+    /// The names and the tenant that the request's token allows.
+    pub(crate) restrictions: Restrictions,
 }
 
 impl FromRequestParts<Arc<Api>> for Place {
@@ -43,14 +41,12 @@ impl FromRequestParts<Arc<Api>> for Place {
         } else {
             (None, api.bindings.choose(class, target.binding_name()?)?)
         };
-        let prefixes = parts.extensions.get().cloned().unwrap_or_default();
-        let tenant = parts.extensions.get().cloned().unwrap_or_default();
+        let restrictions = parts.extensions.get().cloned().unwrap_or_default();
         Ok(Self {
             namespace: binding.namespace.clone(),
             object,
             endpoint: route.path,
-            prefixes,
-            tenant,
+            restrictions,
         })
     }
 }
@@ -76,7 +72,7 @@ impl Place {
         identifier: &str,
     ) -> Result<ObjectRef> {
         let object = self.limiter(type_, identifier);
-        self.prefixes.check(object.name.as_deref())?;
+        self.restrictions.check_name(object.name.as_deref())?;
         Ok(object)
     }
 
@@ -87,7 +83,7 @@ impl Place {
     /// `name_not_allowed`.
     pub(crate) fn check_policy(&self, type_: &str, identifier: &str) -> Result<()> {
         match self.object {
-            Some(_) => self.prefixes.check(Some(&format!("{type_}:{identifier}"))),
+            Some(_) => self.restrictions.check_name(Some(&format!("{type_}:{identifier}"))),
             None => Ok(()),
         }
     }
@@ -103,7 +99,7 @@ impl Place {
 
     /// The tenants that new entries may have.
     pub(crate) fn tenants(&self) -> Tenants<'_> {
-        self.tenant.get().map_or(Tenants::Any, Tenants::Only)
+        self.restrictions.tenant().map_or(Tenants::Any, Tenants::Only)
     }
 
     /// The entries to read: those of the path's shard, or of all shards. If the request's token is bound to a tenant,
@@ -112,7 +108,7 @@ impl Place {
     /// # Errors
     /// `tenant_not_allowed` if the filter asks for another tenant.
     pub(crate) fn entries(self, filter: &mut Filter) -> Result<tallykeep_query::Scope> {
-        if let Some(own) = self.tenant.get() {
+        if let Some(own) = self.restrictions.tenant() {
             filter.is_confined = true;
             let asked = filter.texts.insert(Field::Tenant, [own.to_owned()].into());
             if asked.iter().flatten().any(|tenant| tenant != own) {

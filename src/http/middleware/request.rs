@@ -19,7 +19,7 @@ use axum::response::{IntoResponse, Response};
 use tallykeep_runtime::deadline;
 use tallykeep_types::error::Code;
 
-use super::auth::{Admitted, BoundTenant, Guard, NamePrefixes};
+use super::auth::{Admitted, Guard, Restrictions};
 use super::traffic::Traffic;
 use crate::base::budget::{Budget, Client};
 use crate::base::client_budget::ClientBudget;
@@ -75,11 +75,8 @@ impl Requests {
         };
         let action = action.and_then(|action| held.map(|()| action));
         request.extensions_mut().insert(client_budget.clone());
-        if let Some(prefixes) = bearer.as_ref().and_then(NamePrefixes::of) {
-            request.extensions_mut().insert(prefixes);
-        }
-        if let Some(tenant) = bearer.as_ref().and_then(BoundTenant::of) {
-            request.extensions_mut().insert(tenant);
+        if let Some(restrictions) = bearer.as_ref().and_then(Restrictions::of) {
+            request.extensions_mut().insert(restrictions);
         }
 
         let is_safe = request.method().is_safe();

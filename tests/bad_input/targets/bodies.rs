@@ -102,14 +102,14 @@ pub fn query(body: &[u8]) -> Verdict {
     // `/count` and `/feed` have the same filters, so they share the corpus.
     match bounded(body, TEXT, || fuzzing::count(body)) {
         Ok((filter, grouping, cursor)) => {
-            filter.validate().expect("what was read is within its bounds");
+            super::assert_within_bounds(&filter);
             cursors::assert_count(&filter, &grouping, &cursor.unwrap_or_default());
         }
         Err(error) => _ = refused(&error, body),
     }
     match bounded(body, TEXT, || fuzzing::feed(body)) {
         Ok((filter, limit)) => {
-            filter.validate().expect("what was read is within its bounds");
+            super::assert_within_bounds(&filter);
             assert!(filter.order == Order::Asc && (1..=QUERY_LIMIT_MAX).contains(&limit));
         }
         Err(error) => _ = refused(&error, body),
@@ -118,7 +118,7 @@ pub fn query(body: &[u8]) -> Verdict {
     let Ok(QueryBody { filter, limit, cursor }) = &read else {
         return refused(&read.expect_err("it is no body"), body);
     };
-    filter.validate().expect("what was read is within its bounds");
+    super::assert_within_bounds(filter);
     assert!(*limit <= QUERY_LIMIT_MAX);
 
     let mut written = json!({

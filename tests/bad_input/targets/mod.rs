@@ -15,6 +15,8 @@ mod paths;
 mod peers;
 mod stored;
 
+use tallykeep_query::Filter;
+use tallykeep_types::bounds::{FILTER_VALUES_MAX, TIME_MS_MAX};
 use tallykeep_types::error::Error;
 
 pub use machine::same_everywhere;
@@ -55,6 +57,13 @@ pub const TARGETS: [Target; 14] = [
 pub fn run(name: &str, input: &[u8]) {
     let (_, body) = TARGETS.iter().find(|(target, _)| *target == name).expect("a target");
     body(input);
+}
+
+/// Asserts that a parser has accepted only a valid filter.
+fn assert_within_bounds(filter: &Filter) {
+    filter.validate().expect("a parsed filter is valid");
+    assert!(filter.start_ms.max(filter.end_ms) <= Some(TIME_MS_MAX));
+    assert!(filter.texts.values().all(|texts| texts.len() <= FILTER_VALUES_MAX));
 }
 
 /// The longest error message, without the parts that quote the input.

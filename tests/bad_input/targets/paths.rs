@@ -51,7 +51,7 @@ pub fn parameters(text: &[u8]) -> Verdict {
         Ok(read) => read,
         Err(error) => return refused(&error, text),
     };
-    filter.validate().expect("what was read is within its bounds");
+    super::assert_within_bounds(&filter);
 
     let mut again = match format.as_str() {
         "Json" => "format=json",

@@ -30,20 +30,18 @@ pub fn imported(body: &[u8]) -> Result<PastEntry> {
     let source = Source::new(body);
     let (entry, [id, time]) = Entry::imported(&source).map_err(refused)?;
     let id = id.and_then(self::id).ok_or_else(|| {
-        let bound = ENTRY_ID_BYTES_MAX;
-        invalid(format!("id: expected a string of 1 to {bound} letters, digits, - and _"))
+        Error::invalid_field(format!(
+            "id: expected a string of 1 to {ENTRY_ID_BYTES_MAX} letters, digits, - and _"
+        ))
     })?;
     let at_ms = time.and_then(self::time).ok_or_else(|| {
-        let bound = TIME_MS_MAX;
-        invalid(format!("timestamp: expected an integer from 0 to {bound}, in ms"))
+        Error::invalid_field(format!(
+            "timestamp: expected an integer from 0 to {TIME_MS_MAX}, in ms"
+        ))
     })?;
     let head = format!(r#"{{"id":"{id}","timestamp":{at_ms},"#);
     let body = [head.as_bytes(), &entry.members, b"}"].concat();
     Ok(PastEntry { at_ms, terms: Tenants::Any.terms(&entry)?, body: body.into() })
-}
-
-fn invalid(message: String) -> Error {
-    Error::invalid_field(message)
 }
 
 fn id(value: &str) -> Option<String> {

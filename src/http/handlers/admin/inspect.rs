@@ -107,20 +107,13 @@ pub(crate) async fn show(
         let is_id =
             asked.as_ref().is_some_and(|name| name.len() == 64 && hex::decode(name).is_ok());
         let hint = if is_id { "; for an id, use --id, or /id/ in the path" } else { "" };
-        Error::not_found(format!(
-            "{} has no object of this {}{hint}",
-            binding.name,
-            by(asked.as_deref())
-        ))
+        let key = if asked.is_some() { "name" } else { "id" };
+        Error::not_found(format!("{} has no object of this {key}{hint}", binding.name))
     })?;
     let object = view(binding, id, name.or(asked), sizes, quota);
     let storage = storage.into_iter().map(row).collect::<Result<_>>()?;
     let cursor = cursor.map(|cursor| cursor.to_text());
     Ok(json_response(&ShownObject { object, storage, cursor }))
-}
-
-fn by(name: Option<&str>) -> &'static str {
-    if name.is_some() { "name" } else { "id" }
 }
 
 /// The value as it is stored, so that numbers and the order of members stay as the client sent them.

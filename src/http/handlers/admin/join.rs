@@ -69,8 +69,7 @@ pub(crate) async fn create_token(
         let address = address.unwrap_or_default();
         Ok(tokens::secret_response(&CreatedJoinToken { address, token, expires_time }))
     };
-    let created = created.await;
-    with_details(created, what)
+    with_details(created.await, what)
 }
 
 /// `POST /admin/join`: uses the token up, and changes nothing else.
@@ -92,8 +91,7 @@ pub(crate) async fn admit(
         let place = Place { id, incarnation: format!("{:032x}", incarnation(&api)) };
         Ok(tokens::secret_response(&Admission { place, members, settings, files }))
     };
-    let admitted = admitted.await;
-    with_details(admitted, what)
+    with_details(admitted.await, what)
 }
 
 /// `POST /admin/join/promote`: adds the machine's node, gives it a vote, and removes the node that it replaces.
@@ -125,8 +123,7 @@ pub(crate) async fn promote(
         }
         Ok(json_response(&changed))
     };
-    let promoted = promoted.await;
-    with_details(promoted, what)
+    with_details(promoted.await, what)
 }
 
 /// What a join token gives to its holder.

@@ -119,13 +119,13 @@ async fn store(
         None if identifier.is_empty() => None,
         None => return Err(no_policy(&type_, binding)),
     };
-    let invalid = |why| Error::invalid_field(why);
     if identifier.is_empty() {
-        descriptor::check_type(&type_).map_err(|why| invalid(format!("type: {why}")))?;
+        descriptor::check_type(&type_)
+            .map_err(|why| Error::invalid_field(format!("type: {why}")))?;
     } else if let Some(mismatch) = envoy::mismatch(api, namespace, &type_, &identifier).await?
         && mismatch.is_certain
     {
-        return Err(invalid(mismatch.why));
+        return Err(Error::invalid_field(mismatch.why));
     }
     let stored = match before {
         Some(before) => restarts::check_change(&before, limits, is_confirmed || is_dry_run)?,

@@ -11,7 +11,7 @@ use axum::http::header::CACHE_CONTROL;
 use axum::http::{HeaderValue, Uri};
 use axum::response::Response;
 use serde::Serialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use tallykeep_api as api;
 use tallykeep_api::bounds::TOKEN_PLACES_MAX;
@@ -42,30 +42,18 @@ pub(crate) async fn list(State(api): State<Arc<Api>>) -> Result<Response, Proble
 
 /// `POST /admin/tokens`: the token, with its secret as `token`, which is never shown again.
 pub(crate) async fn create(State(api): State<Arc<Api>>, body: Payload) -> Response {
-    match make(&api, body).await {
-        Ok((view, secret)) => {
-            let what = json!(view);
-            let created = CreatedToken { view, token: Some(secret.text().to_owned()) };
-            with_details(Ok(secret_response(&created)), what)
-        }
-        Err((what, error)) => with_details(Err(error), json!(what)),
-    }
-}
-
-/// Returns the token's description and its secret, or what is known of the description, and the error.
-async fn make(
-    api: &Api,
-    body: Payload,
-) -> std::result::Result<(api::Token, Secret), (Option<api::Token>, Error)> {
-    let now_ms = api.cluster.now_ms();
-    let wanted = body.read_exactly().map_err(|error| (None, error))?;
-    let token = token(api, wanted, now_ms).map_err(|error| (None, error))?;
-    let id = new_id().map_err(|error| (None, error))?;
-    let what = |created_ms| view(id, token.clone(), created_ms);
-    match store(api, id, token.clone()).await {
-        Ok((created_ms, secret)) => Ok((what(created_ms), secret)),
-        Err(error) => Err((Some(what(now_ms)), error)),
-    }
+    let mut what = Value::Null;
+    let created = async {
+        let now_ms = api.cluster.now_ms();
+        let (token, id) = (token(&api, body.read_exactly()?, now_ms)?, new_id()?);
+        let mut view = view(id, token.clone(), now_ms);
+        what = json!(view);
+        let (created_ms, secret) = store(&api, id, token).await?;
+        view.created_time = created_ms;
+        what = json!(view);
+        Ok(secret_response(&CreatedToken { view, token: Some(secret.text().to_owned()) }))
+    };
+    with_details(created.await, what)
 }
 
 pub(super) fn new_id() -> Result<TokenId> {
@@ -132,8 +120,7 @@ fn token(api: &Api, wanted: api::NewToken, now_ms: u64) -> Result<Token> {
     }
     for (field, texts) in [("bindings", &bindings), ("namePrefixes", &name_prefixes)] {
         if texts.len() > TOKEN_PLACES_MAX {
-            let max = TOKEN_PLACES_MAX;
-            return Err(invalid(format!("{field} must be at most {max}")));
+            return Err(invalid(format!("{field} must be at most {TOKEN_PLACES_MAX}")));
         }
     }
     if let Some(unknown) = bindings.iter().find(|name| api.bindings.get(name).is_none()) {
@@ -143,8 +130,7 @@ fn token(api: &Api, wanted: api::NewToken, now_ms: u64) -> Result<Token> {
     check_reach(api, scopes, &bindings, &name_prefixes)?;
     let is_prefix = |text: &String| (1..=OBJECT_NAME_BYTES_MAX).contains(&text.len());
     if !name_prefixes.iter().all(is_prefix) {
-        let max = OBJECT_NAME_BYTES_MAX;
-        return Err(invalid(format!("a prefix must have 1 to {max} bytes")));
+        return Err(invalid(format!("a prefix must have 1 to {OBJECT_NAME_BYTES_MAX} bytes")));
     }
     let others = Scopes(!Scopes::LOG.and(Scopes::READ).0);
     if tenant.is_some() && (scopes.has_any_of(others) || !name_prefixes.is_empty()) {

@@ -7,15 +7,13 @@ use axum::extract::State;
 use axum::http::Uri;
 use axum::response::Response;
 use serde_json::value::RawValue;
-use tokio::task::spawn_blocking;
-use tokio_util::sync::CancellationToken;
 
 use tallykeep_api as api;
+use tallykeep_machine::Snapshot;
 use tallykeep_query::{Counts, Cursor, Group, Scope, archived_until};
 use tallykeep_types::error::{Error, Result};
 
 use crate::base::body::Payload;
-use crate::base::cancellable::Cancellable;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
 use crate::base::json::{self, CountBody};
@@ -49,18 +47,13 @@ async fn read(
 ) -> Result<Response> {
     let cursor = cursor.map(|text| Cursor::parse_count(&text, &scope, &filter, &grouping));
     let cursor = cursor.transpose()?;
-    let turn = api.work.queries.turn(client).await?;
-    let (reads, node) = (api.cluster.reads().clone(), api.cluster.clone());
-    let work = |is_gone: CancellationToken| async move {
-        let snapshot = Cancellable::new(reads.snapshot().await?, is_gone);
-        let read = spawn_blocking(move || {
-            let counts =
-                tallykeep_query::count(&snapshot, &scope, &filter, &grouping, cursor.as_ref())?;
-            to_json(counts, archived_until(node.state(), &scope, &filter)?)
-        });
-        read.await.map_err(io::Error::other).flatten().map_err(Error::unreadable)
+    let node = api.cluster.clone();
+    let count = move |snapshot: &dyn Snapshot| {
+        let counts = tallykeep_query::count(snapshot, &scope, &filter, &grouping, cursor.as_ref())?;
+        to_json(counts, archived_until(node.state(), &scope, &filter)?)
     };
-    let json = turn.run(work).await?;
+    let json =
+        api.query(client, move |snapshot| count(snapshot).map_err(Error::unreadable)).await?;
     if json.len() > ANSWER_BYTES_FREE {
         memory.grow(json.len() - ANSWER_BYTES_FREE)?;
     }

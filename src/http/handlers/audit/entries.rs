@@ -1,7 +1,6 @@
 //! `POST /log` and `POST /query`. The export is in [`super::export`].
 
 use std::convert::Infallible;
-use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -12,18 +11,15 @@ use axum::http::Uri;
 use axum::response::Response;
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
-use tokio::task::spawn_blocking;
-use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use tallykeep_api::Logged;
-use tallykeep_machine::{Answered, IdempotencyKey, NewEntry, Operation, Outcome};
-use tallykeep_query::{Cursor, Page, Scope, page};
+use tallykeep_machine::{Answered, Operation, Outcome, Snapshot};
+use tallykeep_query::{Cursor, Page, Scope, archived_until, page};
 use tallykeep_types::error::{Error, Result};
 
 use crate::base::body::Payload;
 use crate::base::budget::Claim;
-use crate::base::cancellable::Cancellable;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::{self, Problem};
 use crate::base::json;
@@ -52,9 +48,14 @@ pub(crate) async fn log(
     let mapping = json::Mapping::of_one(uri.query().unwrap_or_default())?;
     let tenants = place.tenants();
     let read = |body: &[u8]| mapping.entry(body, tenants);
-    let mut logged = body.parse_entries(client_budget.client, &api.work.long_bodies, read).await?;
-    api.proposer.drop_unsupported_tenants(vec![&mut logged.terms]).await?;
-    append(&api, key, logged.for_shard(place.shard())).await
+    let mut entry = body.parse_entries(client_budget.client, &api.work.long_bodies, read).await?;
+    api.proposer.drop_unsupported_tenants(vec![&mut entry.terms]).await?;
+    let operation = Operation::Log(entry.for_shard(place.shard()));
+    let Answered { outcome, replayed } = api.proposer.execute(key, operation).await?;
+    match outcome {
+        Outcome::Logged { id } => Ok(mark(json_response(&logged(id)), replayed)),
+        other => Err(Problem(error::unexpected(&other))),
+    }
 }
 
 /// `POST /query`: reads the path's shard, or all shards in the time range.
@@ -73,18 +74,6 @@ pub(crate) async fn query(
     Ok(with_details(page, what))
 }
 
-async fn append(
-    api: &Api,
-    key: Option<IdempotencyKey>,
-    entry: NewEntry,
-) -> Result<Response, Problem> {
-    let Answered { outcome, replayed } = api.proposer.execute(key, Operation::Log(entry)).await?;
-    match outcome {
-        Outcome::Logged { id } => Ok(mark(json_response(&logged(id)), replayed)),
-        other => Err(Problem(error::unexpected(&other))),
-    }
-}
-
 /// The answer to a logged entry.
 pub(crate) fn logged(id: [u8; 16]) -> Logged {
     Logged { success: true, id: Uuid::from_bytes(id).hyphenated().to_string() }
@@ -98,30 +87,20 @@ async fn read(
 ) -> Result<Response> {
     let json::QueryBody { filter, limit, cursor } = body;
     let cursor = cursor.map(|text| Cursor::parse(&text, &scope, &filter)).transpose()?;
-    // A page may be large, so the number of concurrent queries is limited.
-    let turn = api.work.queries.turn(client).await?;
-    let (reads, node) = (api.cluster.reads().clone(), api.cluster.clone());
-    let work = |is_gone: CancellationToken| async move {
-        let snapshot = Cancellable::new(reads.snapshot().await?, is_gone);
-        let mut room = Room::new(memory);
-        let read = spawn_blocking(move || {
-            let cursor = cursor.as_ref();
-            let page =
-                page(&snapshot, &scope, &filter, limit, cursor, &mut |bytes| room.is_for(bytes))?;
-            Ok((
-                page,
-                tallykeep_query::archived_until(node.state(), &scope, &filter)?,
-                room.refusal,
-            ))
+    let (node, mut room) = (api.cluster.clone(), Room::new(memory));
+    let read = move |snapshot: &dyn Snapshot| {
+        let page = page(snapshot, &scope, &filter, limit, cursor.as_ref(), &mut |bytes| {
+            room.is_for(bytes)
         });
-        let read = read.await.map_err(io::Error::other).flatten();
-        let (page, archived_ms, refusal) = read.map_err(Error::unreadable)?;
-        match refusal.filter(|_| page.entries.is_empty()) {
+        let page = page.map_err(Error::unreadable)?;
+        let archived_ms =
+            archived_until(node.state(), &scope, &filter).map_err(Error::unreadable)?;
+        match room.refusal.filter(|_| page.entries.is_empty()) {
             Some(refusal) => Err(refusal),
             None => Ok((page, archived_ms)),
         }
     };
-    let (page, archived_ms) = turn.run(work).await?;
+    let (page, archived_ms) = api.query(client, read).await?;
     Ok(page_response(page, archived_ms))
 }
 

@@ -22,6 +22,7 @@ use tallykeep_runtime::background;
 use tallykeep_types::error::{Error, Result};
 
 use super::proof::{self, Log};
+use crate::base::budget::Claim;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
 use crate::base::parameters::{Format, Parameters, named, parameters};
@@ -80,7 +81,6 @@ async fn start(
     let archived_ms = archived_ms.map_err(Error::unreadable)?;
     let mut walk = Walk::new(&scope, filter);
     // The thread that reads may end after the one that writes, and must not outlive the claim.
-    let claim = Arc::new(claim);
     let reading = claim.clone();
     let mut next = ahead(move || {
         let _claim = &reading;
@@ -127,7 +127,7 @@ pub(crate) async fn bundle(
 
 /// The answer with the chunks of lines or entries that `next` returns.
 fn stream(
-    claim: impl Send + 'static,
+    claim: Arc<Claim>,
     format: Format,
     next: impl FnMut() -> io::Result<Option<Vec<Bytes>>> + Send + 'static,
 ) -> Response {

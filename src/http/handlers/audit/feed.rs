@@ -11,11 +11,9 @@ use axum::response::Response;
 use bytes::Bytes;
 use serde::Deserialize;
 use tokio::select;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until};
-use tokio_util::sync::CancellationToken;
 
-use tallykeep_machine::{Namespace, ObjectRef, VERSION_3};
+use tallykeep_machine::{Namespace, ObjectRef, Snapshot, VERSION_3};
 use tallykeep_query::feed::{self, Cursor, Feed, Sink, Start};
 use tallykeep_runtime::deadline;
 use tallykeep_types::bounds::QUERY_BYTES_MAX;
@@ -23,7 +21,6 @@ use tallykeep_types::error::{Error, Result};
 
 use super::entries::{Room, entries_response};
 use crate::base::body::Payload;
-use crate::base::cancellable::Cancellable;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
 use crate::base::json::{self, FeedBody};
@@ -123,25 +120,20 @@ async fn read(
     logs: VisibleLogs,
     body: &FeedBody,
 ) -> Result<Page> {
-    let turn = api.work.queries.turn(*client).await?;
     let (node, FeedBody { filter, limit, start, .. }) = (api.cluster.clone(), body.clone());
     let (namespace, room) = (namespace.clone(), Room::new(memory.clone()));
     let mut sink = Items { namespace, logs, limit, room, items: Vec::new(), bytes: 0 };
-    let work = |is_gone: CancellationToken| async move {
-        let snapshot = Cancellable::new(node.reads().snapshot().await?, is_gone);
+    let read = move |snapshot: &dyn Snapshot| {
         let incarnation = node.identity().incarnation().map_or(0, u128::from).to_be_bytes();
         let feed = Feed { namespace: sink.namespace.id(), incarnation };
-        let read = spawn_blocking(move || {
-            let cursor = feed::page(&snapshot, feed, start, &filter, &mut sink)?;
-            let more = cursor.is_behind(&snapshot).map_err(Error::unreadable)?;
-            match sink.room.refusal.filter(|_| sink.items.is_empty()) {
-                Some(refusal) => Err(refusal),
-                None => Ok(Page { items: sink.items, cursor, more }),
-            }
-        });
-        read.await.map_err(|error| Error::internal(format!("cannot read the feed: {error}")))?
+        let cursor = feed::page(snapshot, feed, start, &filter, &mut sink)?;
+        let more = cursor.is_behind(snapshot).map_err(Error::unreadable)?;
+        match sink.room.refusal.filter(|_| sink.items.is_empty()) {
+            Some(refusal) => Err(refusal),
+            None => Ok(Page { items: sink.items, cursor, more }),
+        }
     };
-    turn.run(work).await
+    api.query(*client, read).await
 }
 
 /// Collects the items of a page, within its bounds.

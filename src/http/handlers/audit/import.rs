@@ -28,15 +28,6 @@ use crate::base::response::json_response;
 use crate::bindings::Class;
 use crate::context::api::Api;
 
-/// The options in the query string.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Options {
-    /// Import expired entries too.
-    keep_expired: bool,
-    /// Answer as the import would, and change nothing.
-    dry_run: bool,
-}
-
 /// `POST /admin/import[?keepExpired=true][&dryRun=true]`.
 pub(crate) async fn import(
     State(api): State<Arc<Api>>,
@@ -45,7 +36,10 @@ pub(crate) async fn import(
     body: Payload,
 ) -> Result<Response, Problem> {
     let namespace = &api.bindings.choose(Class::AuditLogger, None)?.namespace;
-    let Options { keep_expired, dry_run } = options(uri.query().unwrap_or_default())?;
+    let [keep_expired, dry_run] =
+        named(uri.query().unwrap_or_default(), ["keepExpired", "dryRun"])?;
+    let keep_expired = flag("keepExpired", keep_expired.as_deref())?;
+    let dry_run = flag("dryRun", dry_run.as_deref())?;
     let mut cursor = None;
     let items = body.parse(|body| {
         let items = json::items(body, |text| {
@@ -150,15 +144,6 @@ fn result(placed: Placed) -> ImportResult {
     }
 }
 
-/// Parses the query string. Unknown and repeated parameters are refused.
-fn options(text: &str) -> Result<Options> {
-    let [keep_expired, dry_run] = named(text, ["keepExpired", "dryRun"])?;
-    Ok(Options {
-        keep_expired: flag("keepExpired", keep_expired.as_deref())?,
-        dry_run: flag("dryRun", dry_run.as_deref())?,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
@@ -166,17 +151,6 @@ mod tests {
     use tallykeep_machine::Refusal;
 
     use super::*;
-
-    #[test]
-    fn options_are_true_or_false() {
-        assert_eq!(options("").unwrap(), Options::default());
-        let both = Options { keep_expired: true, dry_run: true };
-        assert_eq!(options("keepExpired=true&dryRun=true").unwrap(), both);
-        assert_eq!(options("keepExpired=false&").unwrap(), Options::default());
-        for text in ["keepexpired=true", "dryRun", "dryRun=1", "dryRun=true&dryRun=true", "=true"] {
-            assert_eq!(options(text).unwrap_err().code, Code::InvalidParameter, "{text}");
-        }
-    }
 
     #[test]
     fn each_entry_has_its_status() {

@@ -12,8 +12,8 @@ use tallykeep_api as api;
 use tallykeep_api::Done;
 use tallykeep_machine::policy::{self, Exception};
 use tallykeep_machine::{
-    Answered, Check, CheckLimits, Decision, IdempotencyKey, LimitDecision, Operation, Outcome,
-    Refund, RefundScope, Refusal, Reset,
+    Answered, Check, CheckLimits, Decision, LimitDecision, Operation, Outcome, Refund, RefundScope,
+    Refusal, Reset,
 };
 use tallykeep_runtime::deadline;
 use tallykeep_types::bounds::TIME_MS_MAX;
@@ -49,7 +49,9 @@ pub(crate) async fn check(
     let key = header.key(|| place.scope(), &body);
     let check = command(&place, body.read()?)?;
     let subject = api.tail.subject(&check.object, &check.identifier);
-    Ok(tail::about(subject, decide(&api, key, check).await.into_response()))
+    let type_ = policy_of(&check);
+    let answered = api.proposer.check(key, check).await;
+    Ok(tail::about(subject, counted(&api, answered, type_).into_response()))
 }
 
 /// `POST /charge`: counts like a check, but also beyond the limits.
@@ -103,12 +105,8 @@ pub(crate) async fn reset(
     let object = place.allowed_limiter(r#type.as_deref(), &identifier)?;
     let subject = api.tail.subject(&object, &identifier);
     let reset = Reset { object, identifier: identifier.into() };
-    Ok(tail::about(subject, forget(&api, key, reset, place.object.is_none()).await.into_response()))
-}
-
-async fn decide(api: &Api, key: Option<IdempotencyKey>, check: Check) -> Result<Response, Problem> {
-    let type_ = policy_of(&check);
-    counted(api, api.proposer.check(key, check).await, type_)
+    let answered = api.proposer.execute(key, Operation::Reset(reset)).await;
+    Ok(tail::about(subject, reset_response(answered, place.object.is_none()).into_response()))
 }
 
 /// The answer to a check or a charge. `type_` is the type whose policy has the limits, if the request had none.
@@ -223,13 +221,8 @@ pub(crate) fn no_policy(type_: &str) -> Error {
 }
 
 /// An object's own route answers exactly as the guide's. Only `at_root` can a forgotten `type` miss the limiter.
-async fn forget(
-    api: &Api,
-    key: Option<IdempotencyKey>,
-    reset: Reset,
-    at_root: bool,
-) -> Result<Response, Problem> {
-    let Answered { outcome, replayed } = api.proposer.execute(key, Operation::Reset(reset)).await?;
+fn reset_response(answered: Result<Answered>, at_root: bool) -> Result<Response, Problem> {
+    let Answered { outcome, replayed } = answered?;
     match outcome {
         Outcome::Reset { existed } => {
             let mut response = json_response(&Done { success: true });

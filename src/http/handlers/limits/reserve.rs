@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::Uri;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use uuid::Uuid;
 
 use tallykeep_api as api;
@@ -18,7 +18,7 @@ use tallykeep_machine::{
     Answered, Check, CheckAll, Decision, IdempotencyKey, LimitDecision, NewReservation, Operation,
     Outcome, Refusal, ReservationState, Reserve, Settle, Settlement, View, reservation,
 };
-use tallykeep_types::error::{Error, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 use super::check;
 use crate::base::body::Payload;
@@ -68,7 +68,7 @@ pub(crate) async fn reserve(
     }
     let subjects = api.tail.subjects(checks.iter().map(Some));
     let answer = together(&api, key, checks, Some(reserve), is_single).await;
-    Ok(tail::about(subjects, axum::response::IntoResponse::into_response(answer)))
+    Ok(tail::about(subjects, answer.into_response()))
 }
 
 /// The commands for checks that are counted together.
@@ -204,9 +204,9 @@ async fn settle(
 /// is settled. For another token it does not exist.
 async fn allowed_id(api: &Api, place: &Place, uri: &Uri) -> Result<[u8; 16]> {
     let id = id(uri)?;
-    if place.object.is_some() || place.prefixes.all().is_empty() {
+    let (None, Some(own)) = (&place.object, place.restrictions.client_with_prefixes()) else {
         return Ok(id);
-    }
+    };
     let find = |view: &dyn View| reservation::find(view, place.namespace.id(), None, &id);
     // Client and limiters never change, so a record on this node is as good as the leader's.
     let record = match find(api.cluster.state()).map_err(Error::unreadable)? {
@@ -214,10 +214,10 @@ async fn allowed_id(api: &Api, place: &Place, uri: &Uri) -> Result<[u8; 16]> {
         found => found,
     };
     let ReservationRecord { client, open, .. } = record.ok_or_else(unknown)?;
-    let is_allowed = |part: &Part| place.prefixes.check(part.object.name.as_deref()).is_ok();
-    let is_own = place.prefixes.client().is_some_and(|own| own.bytes() == client);
+    let is_allowed =
+        |part: &Part| place.restrictions.check_name(part.object.name.as_deref()).is_ok();
     let allows_all = open.is_some_and(|open| open.parts.iter().all(is_allowed));
-    if is_own || allows_all { Ok(id) } else { Err(unknown()) }
+    if own.bytes() == client || allows_all { Ok(id) } else { Err(unknown()) }
 }
 
 /// The id in the path. A text that is no id is one that no reservation has.
@@ -228,7 +228,7 @@ fn id(uri: &Uri) -> Result<[u8; 16]> {
 }
 
 fn unknown() -> Error {
-    error::refused(Refusal::UnknownReservation)
+    Code::UnknownReservation.into()
 }
 
 /// A reservation as clients see it.

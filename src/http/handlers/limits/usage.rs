@@ -42,7 +42,7 @@ pub(crate) async fn usage(
         .as_ref()
         .zip(identifier.as_ref())
         .map(|(type_, identifier)| format!("{type_}:{identifier}"));
-    place.prefixes.check(name.as_deref())?;
+    place.restrictions.check_name(name.as_deref())?;
     let is_open = match status.as_deref() {
         None => None,
         Some("open") => Some(true),

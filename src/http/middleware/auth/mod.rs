@@ -1,5 +1,5 @@
 //! Authenticates and authorizes requests by their heads. Only the names of limiters and the tenants of entries are
-//! left to the handlers: see [`NamePrefixes`] and [`BoundTenant`].
+//! left to the handlers: see [`Restrictions`].
 //!
 //! With `[auth]` in the configuration, a request needs a token: one of the configuration, or one that is stored in the
 //! cluster ([`tallykeep_machine::token`]) and replicated to this node. The tokens are in memory, so a request costs one hash and
@@ -62,46 +62,34 @@ pub(crate) struct Admitted {
     pub(crate) bearer: Option<Arc<Bearer>>,
 }
 
-/// The names of objects that a request's token allows: by default all.
+/// The restrictions of a request's token that handlers enforce: name prefixes and a tenant. The default has none.
 #[derive(Clone, Default)]
-pub(crate) struct NamePrefixes(Option<Arc<Bearer>>);
+pub(crate) struct Restrictions(Option<Arc<Bearer>>);
 
-impl NamePrefixes {
-    /// `None` if the token allows all names.
+impl Restrictions {
+    /// Returns `None` if the token is unrestricted.
     pub(crate) fn of(bearer: &Arc<Bearer>) -> Option<Self> {
-        (!bearer.token.name_prefixes.is_empty()).then(|| Self(Some(bearer.clone())))
+        let is_restricted =
+            !bearer.token.name_prefixes.is_empty() || bearer.token.tenant().is_some();
+        is_restricted.then(|| Self(Some(bearer.clone())))
     }
 
-    /// Empty if all names are allowed.
-    pub(crate) fn all(&self) -> &[String] {
-        self.0.as_ref().map_or(&[], |bearer| &bearer.token.name_prefixes)
+    /// Returns the client that owns the token, or `None` if the token allows all object names.
+    pub(crate) fn client_with_prefixes(&self) -> Option<Client> {
+        let bearer = self.0.as_ref()?;
+        (!bearer.token.name_prefixes.is_empty()).then_some(bearer.client)
     }
 
-    /// The holder of the token, if that does not allow all names.
-    pub(crate) fn client(&self) -> Option<Client> {
-        self.0.as_ref().map(|bearer| bearer.client)
-    }
-
-    /// Checks that the object with this name, or with an unknown one, is allowed.
+    /// Checks that the token allows the object with this name. `None` stands for an object whose name is unknown.
     ///
     /// # Errors
-    /// `name_not_allowed`.
-    pub(crate) fn check(&self, name: Option<&str>) -> Result<()> {
+    /// [`Code::NameNotAllowed`].
+    pub(crate) fn check_name(&self, name: Option<&str>) -> Result<()> {
         self.0.as_ref().map_or(Ok(()), |bearer| check_name(&bearer.token, name))
     }
-}
 
-/// The tenant that a request's token is bound to: by default none.
-#[derive(Clone, Default)]
-pub(crate) struct BoundTenant(Option<Arc<Bearer>>);
-
-impl BoundTenant {
-    /// `None` if the token is not bound to a tenant.
-    pub(crate) fn of(bearer: &Arc<Bearer>) -> Option<Self> {
-        bearer.token.tenant().map(|_| Self(Some(bearer.clone())))
-    }
-
-    pub(crate) fn get(&self) -> Option<&str> {
+    /// Returns the tenant that the token is bound to, if any.
+    pub(crate) fn tenant(&self) -> Option<&str> {
         self.0.as_ref()?.token.tenant()
     }
 }
