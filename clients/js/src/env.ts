@@ -5,7 +5,7 @@
 
 import { type Reply, replyOf, TallykeepError, timeoutError } from "./error.js";
 import { DEFAULT_TIMEOUT_MS } from "./options.js";
-import { later } from "./platform.js";
+import { later } from "./util/platform.js";
 
 /** A namespace of objects that are called with `fetch`. */
 export interface FetchNamespace {

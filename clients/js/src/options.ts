@@ -1,8 +1,8 @@
 /** The options of `durableObjects`, and their validation. */
 
-import { checkChoice, checkConfig, checkInteger, type Limit, type Limits } from "./check.js";
-import { LimiterStub } from "./limiter-stub.js";
-import { ObjectStub } from "./stub.js";
+import { checkChoice, checkConfig, checkInteger, type Limit, type Limits } from "./limits/check.js";
+import { LimiterStub } from "./durable-objects/limiter-stub.js";
+import { ObjectStub } from "./durable-objects/stub.js";
 
 /** A class of the guide. */
 export type ClassName = "RateLimiter" | "AuditLogger";

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import test from "node:test";
 
-import { entryJson } from "../dist/audit-entry.js";
+import { entryJson } from "../dist/audit/entry.js";
 
 const entry = (more) => ({ type: "login", action: "failed", ...more });
 

@@ -21,7 +21,8 @@ test("the package can be installed and imported by itself", async (t) => {
   t.after(() => rm(folder, { recursive: true, force: true }));
   const packed = await run("npm", ["pack", "--json", "--ignore-scripts", "--pack-destination", folder], { cwd: root });
   const [{ filename, files }] = JSON.parse(packed.stdout);
-  for (const { path } of files) assert.match(path, /^(package\.json|README\.md|LICENSE|dist\/[a-z0-9-]+\.(js|d\.ts))$/);
+  for (const { path } of files)
+    assert.match(path, /^(package\.json|README\.md|LICENSE|dist\/[a-z0-9/-]+\.(js|d\.ts))$/);
   await writeFile(join(folder, "package.json"), '{"private":true,"type":"module"}');
   // Its dependency comes from this folder, and not from a registry.
   await cp(join(root, "node_modules/undici"), join(folder, "node_modules/undici"), { recursive: true });
@@ -114,7 +115,9 @@ test("the README says why each of them is there", async () => {
 });
 
 test("bundles for Workers and browsers have nothing of Node", async () => {
-  const entryPoints = ["index", "express", "fastify", "hono", "nestjs"].map((name) => join(root, `dist/${name}.js`));
+  const entryPoints = Object.values(manifest.exports).flatMap((entry) =>
+    entry.default ? join(root, entry.default) : [],
+  );
   // The conditions of wrangler, and none.
   for (const conditions of [["workerd", "worker", "browser"], []]) {
     const { metafile } = await build({
@@ -126,7 +129,7 @@ test("bundles for Workers and browsers have nothing of Node", async () => {
       outdir: "out",
     });
     assert.deepEqual(
-      Object.keys(metafile.inputs).filter((path) => /undici|transport-node/.test(path)),
+      Object.keys(metafile.inputs).filter((path) => /undici|transport\/node/.test(path)),
       [],
     );
   }

@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 import { createHash, createHmac, randomBytes } from "node:crypto";
 import test from "node:test";
 
-import { hmacSha256, sha256 } from "../dist/sha256.js";
+import { hmacSha256, sha256 } from "../dist/util/sha256.js";
 
 const hex = (bytes) => Buffer.from(bytes).toString("hex");
 const ascii = (text) => new TextEncoder().encode(text);

@@ -6,7 +6,7 @@ import test from "node:test";
 
 import { checkRateLimit, durableObjects, logAudit, networkOf, queryAudit } from "tallykeep-client";
 
-import { retryAfterMs } from "../dist/retry-after.js";
+import { retryAfterMs } from "../dist/transport/retry-after.js";
 import { startCluster } from "./support/cluster.js";
 import { errorLines } from "./support/console.js";
 import { ALLOWED, checkingNode, deadEndpoint, fakeNode, json } from "./support/fake.js";

@@ -26,12 +26,12 @@ export async function startWorker(context, modules, { objects = false, onDisk = 
     await rm(folder, { recursive: true, force: true });
   });
   const all = Object.entries(modules);
-  for (const file of await readdir(dist)) {
-    if (!file.endsWith(".js") || file === "transport-node.js") continue;
-    // workerd finds `./id.js` beside the module that imports it, so `index.js` becomes `tallykeep-client`.
+  for (const file of await readdir(dist, { recursive: true })) {
+    if (!file.endsWith(".js") || file === "transport/node.js") continue;
+    // workerd finds `./env.js` beside the module that imports it, so `index.js` becomes `tallykeep-client`.
     const source = await readFile(join(dist, file), "utf8");
     // A bundler would look `#transport` up in package.json.
-    const resolved = source.replace('"#transport"', '"./transport-fetch.js"');
+    const resolved = source.replace('"#transport"', '"./fetch.js"');
     all.push([file === "index.js" ? "tallykeep-client" : file, resolved]);
   }
   const embedded = await Promise.all(

@@ -1,7 +1,15 @@
 /** The stub of a limiter, with methods as classes of Durable Objects have them. */
 
-import { checkConfig, checkOf, type Cost, type Limits, type RateLimitResult, refused, resultOf } from "./check.js";
-import { replyOf } from "./error.js";
+import {
+  checkConfig,
+  checkOf,
+  type Cost,
+  type Limits,
+  type RateLimitResult,
+  refused,
+  resultOf,
+} from "../limits/check.js";
+import { replyOf } from "../error.js";
 import { presentAs } from "./id.js";
 import { ObjectStub } from "./stub.js";
 

@@ -10,12 +10,12 @@ import {
   type Limits,
   type RateLimitResult,
 } from "./check.js";
-import type { Routes } from "./cluster.js";
-import type { RateLimiterEnv } from "./env.js";
-import { refusal, replyOf } from "./error.js";
+import type { Routes } from "../transport/cluster.js";
+import type { RateLimiterEnv } from "../env.js";
+import { refusal, replyOf } from "../error.js";
 import { limiterOf } from "./limiter.js";
 import type { Settle } from "./local-counts.js";
-import { refuseUnknown } from "./options.js";
+import { refuseUnknown } from "../options.js";
 
 /** One of several checks, or one to reserve. The members are the arguments of `checkRateLimit`. */
 export interface RateLimitCheck {

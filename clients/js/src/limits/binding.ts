@@ -1,7 +1,7 @@
 /** Cloudflare's rate limiting binding, `env.X.limit({ key })`, over a limiter of the guide. */
 
 import { checkConfig, checkName } from "./check.js";
-import type { FetchNamespace } from "./env.js";
+import type { FetchNamespace } from "../env.js";
 import { checkRateLimit } from "./rate-limit.js";
 
 /** The arguments of `limit`. */

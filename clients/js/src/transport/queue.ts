@@ -1,7 +1,7 @@
 /** Collects the calls that are made at the same time into batches, and bounds what is in flight and what waits. */
 
-import { TallykeepError } from "./error.js";
-import { IS_WORKERS, whenIdle } from "./platform.js";
+import { TallykeepError } from "../error.js";
+import { IS_WORKERS, whenIdle } from "../util/platform.js";
 
 export interface QueueBounds {
   /** Items in a batch. */

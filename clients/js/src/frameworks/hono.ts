@@ -2,7 +2,7 @@
 
 import type { Context, Env, MiddlewareHandler } from "hono";
 
-import { namespaceOf, type RateLimiterEnv } from "./env.js";
+import { namespaceOf, type RateLimiterEnv } from "../env.js";
 import { type Identifier, type LimitOptions, limiter } from "./middleware.js";
 
 export { type StoreOptions, TallykeepStore } from "./store.js";

@@ -1,14 +1,14 @@
 /** Gets the decisions of one binding: from the cluster, or else from the fallback (docs/guide/clients.md). */
 
 import { type Check, type RateLimitResult, refused, resultOf } from "./check.js";
-import type { Routes } from "./cluster.js";
-import { type FetchNamespace, namespaceOf, postToObject, type RateLimiterEnv } from "./env.js";
-import { isUndecided, itemOf, type Reply, replyOf, TallykeepError, timeoutError } from "./error.js";
+import type { Routes } from "../transport/cluster.js";
+import { type FetchNamespace, namespaceOf, postToObject, type RateLimiterEnv } from "../env.js";
+import { isUndecided, itemOf, type Reply, replyOf, TallykeepError, timeoutError } from "../error.js";
 import { type Decision, Fallback } from "./fallback.js";
-import { ObjectNamespace } from "./namespace.js";
-import { DEFAULT_TIMEOUT_MS } from "./options.js";
-import { IS_WORKERS } from "./platform.js";
-import { BATCHES, Queue, tooManyCalls } from "./queue.js";
+import { ObjectNamespace } from "../durable-objects/namespace.js";
+import { DEFAULT_TIMEOUT_MS } from "../options.js";
+import { IS_WORKERS } from "../util/platform.js";
+import { BATCHES, Queue, tooManyCalls } from "../transport/queue.js";
 
 /** How long an outage is known after a request got no decision. */
 const OUTAGE_MS = 5_000;

@@ -1,6 +1,6 @@
 /** A stub: it represents an object here, and sends it requests. */
 
-import type { Cluster } from "./cluster.js";
+import type { Cluster } from "../transport/cluster.js";
 import { type DurableObjectId, define, notOfType, presentAs } from "./id.js";
 import { wireRequest } from "./request.js";
 

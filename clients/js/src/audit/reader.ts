@@ -1,12 +1,12 @@
 /** Reads the audit log: all days together, by queries and exports. */
 
-import type { AuditEntry } from "./audit.js";
-import type { Routes } from "./cluster.js";
-import type { AuditLoggerEnv } from "./env.js";
-import { refusal, replyOf } from "./error.js";
+import type { AuditEntry } from "./log.js";
+import type { Routes } from "../transport/cluster.js";
+import type { AuditLoggerEnv } from "../env.js";
+import { refusal, replyOf } from "../error.js";
 import { parseExactly } from "./exact-json.js";
-import { nameOf } from "./name.js";
-import { ObjectNamespace } from "./namespace.js";
+import { nameOf } from "../util/name.js";
+import { ObjectNamespace } from "../durable-objects/namespace.js";
 
 /** A value, or 1 to 100 values of which an entry must have one. */
 type AnyOf<T> = T | readonly T[];

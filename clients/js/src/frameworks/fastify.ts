@@ -1,6 +1,6 @@
 /** A store for @fastify/rate-limit: `import { tallykeepStore } from "tallykeep-client/fastify"`. */
 
-import { nameOf } from "./name.js";
+import { nameOf } from "../util/name.js";
 import { HitCounter, type Hits, type StoreOptions } from "./store.js";
 
 export type { StoreOptions };

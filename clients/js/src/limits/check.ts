@@ -1,8 +1,8 @@
 /** What a check and its result are, and how they are validated. */
 
-import { isLongerThan } from "./bytes.js";
-import { refusal, type Reply } from "./error.js";
-import { isClean, nameOf } from "./name.js";
+import { isLongerThan } from "../util/bytes.js";
+import { refusal, type Reply } from "../error.js";
+import { isClean, nameOf } from "../util/name.js";
 
 /** The members of a limit. */
 interface LimitMembers {

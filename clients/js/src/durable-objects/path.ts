@@ -1,6 +1,6 @@
 /** Where an object is: `/do/{binding}/name/{name}` or `/do/{binding}/id/{id}`. */
 
-import { isLongerThan } from "./bytes.js";
+import { isLongerThan } from "../util/bytes.js";
 import type { DurableObjectId } from "./id.js";
 
 /** The longest name that the cluster accepts in a path. */

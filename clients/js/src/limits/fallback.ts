@@ -9,10 +9,10 @@ import {
   type RateLimitResult,
   refused,
 } from "./check.js";
-import { itemOf, type Reply } from "./error.js";
-import { FailureLog } from "./failure-log.js";
+import { itemOf, type Reply } from "../error.js";
+import { FailureLog } from "../util/failure-log.js";
 import { capacityOf, LocalCounts, type Settle } from "./local-counts.js";
-import type { Settings } from "./options.js";
+import type { Settings } from "../options.js";
 
 /** The most policies, and the most identifiers with exceptions, that are remembered. */
 const REMEMBERED_MAX = 10_000;

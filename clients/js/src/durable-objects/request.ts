@@ -1,9 +1,9 @@
 /** Converts a call of `fetch` to a request to the nodes. */
 
-import { readBounded } from "./bytes.js";
-import type { Cluster } from "./cluster.js";
-import { TallykeepError } from "./error.js";
-import type { WireRequest } from "./transport.js";
+import { readBounded } from "../util/bytes.js";
+import type { Cluster } from "../transport/cluster.js";
+import { TallykeepError } from "../error.js";
+import type { WireRequest } from "../transport/transport.js";
 
 /** The cluster accepts up to 1 MiB, and answers 413 to more. A body over this limit is not sent. */
 const BODY_BYTES_MAX = 2 * 1024 * 1024;

@@ -1,8 +1,8 @@
 /** A namespace of objects: what `env.RATE_LIMITER` is. */
 
-import type { Cluster, Routes } from "./cluster.js";
+import type { Cluster, Routes } from "../transport/cluster.js";
 import { type DurableObjectId, IdFactory, isObjectId, notOfType, presentAs } from "./id.js";
-import type { Binding, StubClass } from "./options.js";
+import type { Binding, StubClass } from "../options.js";
 import { objectPath } from "./path.js";
 import type { DurableObjectStub } from "./stub.js";
 

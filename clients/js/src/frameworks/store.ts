@@ -1,11 +1,11 @@
 /** Stores for limiters of other projects. These decide for themselves, and only their counts are in the cluster. */
 
-import { checkName, checkOf, type Cost, type Limits, type RateLimitResult } from "./check.js";
-import { namespaceOf, type RateLimiterEnv } from "./env.js";
-import { isUndecided, throwWithoutStatus } from "./error.js";
-import { limiterOf } from "./limiter.js";
-import { refuseUnknown } from "./options.js";
-import { checkRateLimit, refundRateLimit, resetRateLimit } from "./rate-limit.js";
+import { checkName, checkOf, type Cost, type Limits, type RateLimitResult } from "../limits/check.js";
+import { namespaceOf, type RateLimiterEnv } from "../env.js";
+import { isUndecided, throwWithoutStatus } from "../error.js";
+import { limiterOf } from "../limits/limiter.js";
+import { refuseUnknown } from "../options.js";
+import { checkRateLimit, refundRateLimit, resetRateLimit } from "../limits/rate-limit.js";
 
 /** The options of all stores. */
 export interface StoreOptions {

@@ -1,14 +1,14 @@
 /** The guide's `logAudit`: callers need not wait for entries, and no entry is lost silently. */
 
-import { entryJson } from "./audit-entry.js";
-import type { Routes } from "./cluster.js";
-import { type AuditLoggerEnv, type FetchNamespace, namespaceOf, postToObject, type WaitUntil } from "./env.js";
-import { itemOf, refusal, type Reply, replyOf, timeoutError } from "./error.js";
-import { FailureLog } from "./failure-log.js";
-import { ObjectNamespace } from "./namespace.js";
-import { DEFAULT_TIMEOUT_MS } from "./options.js";
-import { IS_WORKERS } from "./platform.js";
-import { BATCHES, Queue, tooManyCalls } from "./queue.js";
+import { entryJson } from "./entry.js";
+import type { Routes } from "../transport/cluster.js";
+import { type AuditLoggerEnv, type FetchNamespace, namespaceOf, postToObject, type WaitUntil } from "../env.js";
+import { itemOf, refusal, type Reply, replyOf, timeoutError } from "../error.js";
+import { FailureLog } from "../util/failure-log.js";
+import { ObjectNamespace } from "../durable-objects/namespace.js";
+import { DEFAULT_TIMEOUT_MS } from "../options.js";
+import { IS_WORKERS } from "../util/platform.js";
+import { BATCHES, Queue, tooManyCalls } from "../transport/queue.js";
 
 /**
  * The guide's entry. The log stores and returns further members, too. Any member may hold text that an

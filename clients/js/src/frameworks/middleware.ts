@@ -1,11 +1,11 @@
 /** What the middlewares have in common. */
 
-import { checkConfig, checkName, type Cost, type Limits, type RateLimitResult } from "./check.js";
-import type { RateLimiterEnv } from "./env.js";
-import { throwWithoutStatus } from "./error.js";
-import { refuseUnknown } from "./options.js";
-import { checkRateLimit } from "./rate-limit.js";
-import { checkStandardHeaders, rateLimitHeaders, type StandardHeaders } from "./rate-limit-headers.js";
+import { checkConfig, checkName, type Cost, type Limits, type RateLimitResult } from "../limits/check.js";
+import type { RateLimiterEnv } from "../env.js";
+import { throwWithoutStatus } from "../error.js";
+import { refuseUnknown } from "../options.js";
+import { checkRateLimit } from "../limits/rate-limit.js";
+import { checkStandardHeaders, rateLimitHeaders, type StandardHeaders } from "../limits/headers.js";
 
 /** A value, or a promise of it. */
 type Awaitable<Value> = Value | Promise<Value>;

@@ -1,6 +1,6 @@
 /** The transport of Workers and browsers, of the option `fetch`, and of callers that need a `Response`. */
 
-import { readBounded } from "./bytes.js";
+import { readBounded } from "../util/bytes.js";
 import { ANSWER_BYTES_MAX, type Answer, type Transport, type WireRequest } from "./transport.js";
 
 /** @param send Instead of the platform's `fetch`. */

@@ -2,12 +2,12 @@
 
 import { connect } from "#transport";
 
-import { randomBytes, toHex } from "./bytes.js";
+import { randomBytes, toHex } from "../util/bytes.js";
 import { Call, type Node } from "./failover.js";
-import type { Settings } from "./options.js";
+import type { Settings } from "../options.js";
 import { Queue, type QueueBounds, tooManyCalls } from "./queue.js";
 import type { Answer, WireRequest } from "./transport.js";
-import { connect as connectByFetch } from "./transport-fetch.js";
+import { connect as connectByFetch } from "./fetch.js";
 
 /** For all requests but batches. Each one in flight needs a connection. */
 const SINGLES: QueueBounds = { itemsMax: 1, inFlightMax: 64, waitingMax: 10_000 };

@@ -3,9 +3,9 @@
  * entry out of the log by the text in it. The cluster alters what it cannot store in the same way.
  */
 
-import { isLongerThan, toHex, utf8 } from "./bytes.js";
-import { cut, nameOf } from "./name.js";
-import { sha256 } from "./sha256.js";
+import { isLongerThan, toHex, utf8 } from "../util/bytes.js";
+import { cut, nameOf } from "../util/name.js";
+import { sha256 } from "../util/sha256.js";
 
 /** The most bytes of an entry's JSON. The log refuses bodies of more than 2^20. */
 const ENTRY_BYTES_MAX = 1_000_000;

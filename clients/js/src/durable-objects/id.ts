@@ -6,8 +6,8 @@
  * belongs to this namespace.
  */
 
-import { fromHex, randomBytes, throughUtf8, toHex, utf8, wtf8 } from "./bytes.js";
-import { hmacSha256, sha256 } from "./sha256.js";
+import { fromHex, randomBytes, throughUtf8, toHex, utf8, wtf8 } from "../util/bytes.js";
+import { hmacSha256, sha256 } from "../util/sha256.js";
 
 /** Bytes of each half of an id. */
 const HALF_BYTES = 16;

@@ -3,8 +3,8 @@
  * have the same bytes and the same `Idempotency-Key`, so the cluster counts them once.
  */
 
-import { isTemporary, NOT_TALLYKEEP, replyOf, TallykeepError, timeoutError } from "./error.js";
-import { later } from "./platform.js";
+import { isTemporary, NOT_TALLYKEEP, replyOf, TallykeepError, timeoutError } from "../error.js";
+import { later } from "../util/platform.js";
 import { retryAfterMs } from "./retry-after.js";
 import type { Answer, Attempt, Transport, WireRequest } from "./transport.js";
 

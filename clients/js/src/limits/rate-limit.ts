@@ -1,8 +1,8 @@
 /** The guide's `checkRateLimit`; charges, refunds and resets. */
 
 import { checkCost, checkOf, type Cost, type Limits, type RateLimitResult, resultOf } from "./check.js";
-import type { RateLimiterEnv } from "./env.js";
-import { refusal } from "./error.js";
+import type { RateLimiterEnv } from "../env.js";
+import { refusal } from "../error.js";
 import { limiterOf } from "./limiter.js";
 
 /**

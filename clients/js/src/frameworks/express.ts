@@ -2,9 +2,9 @@
 
 import type { NextFunction, Request, Response } from "express";
 
-import { namespaceOf } from "./env.js";
+import { namespaceOf } from "../env.js";
 import { type Identifier, type LimitOptions, limiter } from "./middleware.js";
-import { networkOf } from "./network.js";
+import { networkOf } from "../limits/network.js";
 
 export { type StoreOptions, TallykeepStore } from "./store.js";
 

@@ -1,9 +1,9 @@
 /** Creates the bindings of a cluster for `env`. */
 
-import { Cluster } from "./cluster.js";
+import { Cluster } from "../transport/cluster.js";
 import type { LimiterStub } from "./limiter-stub.js";
 import { type DurableObjectNamespace, ObjectNamespace } from "./namespace.js";
-import { type BindingOptions, type BindingsOptions, type DurableObjectsOptions, settings } from "./options.js";
+import { type BindingOptions, type BindingsOptions, type DurableObjectsOptions, settings } from "../options.js";
 import type { DurableObjectStub } from "./stub.js";
 
 /** The guide's bindings. */
