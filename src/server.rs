@@ -14,7 +14,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::net::TcpListener;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 
 use tallykeep_archive::Archive;
@@ -177,8 +177,14 @@ async fn serve_data(
     let cosign = cosign.map_err(|source| not_started(settings, source))?;
     let own_url = settings.archive.as_ref().map(|archive| archive.url.clone());
     let open = move |url: &str| Archive::for_node(url, own_url.as_deref());
-    background
-        .spawn("archive", tallykeep_archive::run(cosign.clone(), proposals.proposer.clone(), open));
+    let archive_error = watch::Sender::default();
+    let archiving = tallykeep_archive::run(
+        cosign.clone(),
+        proposals.proposer.clone(),
+        open,
+        archive_error.clone(),
+    );
+    background.spawn("archive", archiving);
     let mut router = Router::default();
     let signer = cosign.clone();
     tallykeep_raft::calls::route(&mut router, &node, move || signer.remember_logs());
@@ -225,7 +231,7 @@ async fn serve_data(
     let hosts = HostNames { nodes: settings.hosts(), allowed: settings.allowed_hosts.clone() };
     let headers = settings.standard_headers;
     let proposer = proposals.proposer;
-    let monitored = Monitored { certificates: reloadable, backups: backups.clone() };
+    let monitored = Monitored { certificates: reloadable, backups: backups.clone(), archive_error };
     let budgets = memory::of(settings).budgets;
     let api = Api::new(proposer, cosign, bindings, monitored, auth, hosts, headers, budgets);
     if let Some(backups) = backups {

@@ -71,69 +71,9 @@ function differences(before, now) {
     const answers = node.role !== "unreachable";
     if (answered && !answers) changes.push({ text: `Node ${node.id} does not answer any more`, state: "bad" });
     if (!answered && answers) changes.push({ text: `Node ${node.id} answers again`, state: "ok" });
-    if (answers && answered && was.ready !== node.ready) {
-      changes.push({
-        text: `Node ${node.id} is ${node.ready ? "ready" : "not ready"}`,
-        state: node.ready ? "ok" : "warn",
-      });
-    }
-    if (answers && answered && was.disk !== node.disk) {
-      changes.push({
-        text: `The disk of node ${node.id} is ${node.disk}`,
-        state: node.disk === "ample" ? "ok" : "warn",
-      });
-    }
   }
   for (const id of old.keys()) changes.push({ text: `Node ${id} was removed`, state: "warn" });
   return changes;
-}
-
-/** The health of the cluster: `{ state, title, text }`. */
-export function health({ nodes, leader }) {
-  const voters = nodes.filter((node) => node.voter);
-  const answering = voters.filter((node) => node.role !== "unreachable" && node.role !== "joining");
-  const majority = Math.floor(voters.length / 2) + 1;
-  /** `Node 2 does`, `Nodes 2, 3 do`. */
-  const those = (list, one, more) =>
-    `${list.length === 1 ? "Node" : "Nodes"} ${list.map(({ id }) => id).join(", ")} ${list.length === 1 ? one : more}`;
-  const silent = nodes.filter((node) => node.role === "unreachable");
-  const full = nodes.filter((node) => node.disk === "full" || node.disk === "low");
-  const unready = nodes.filter((node) => node.role !== "unreachable" && !node.ready);
-  if (answering.length < majority) {
-    return {
-      state: "bad",
-      title: "No quorum",
-      text: `${answering.length} of ${voters.length} voters answer, and ${majority} are needed. Nothing is read or written until more nodes are back.`,
-    };
-  }
-  if (leader === null) {
-    return {
-      state: "warn",
-      title: "No leader",
-      text: "An election is under way. It takes less than a second as a rule.",
-    };
-  }
-  if (silent.length > 0) {
-    const left = answering.length - majority;
-    const more = left > 0 ? `${left} more may fail.` : "No further node may fail.";
-    const served = unready.length > 0 ? `${those(unready, "cannot", "cannot")} serve yet.` : "All requests are served.";
-    return { state: "warn", title: "Degraded", text: `${those(silent, "does", "do")} not answer. ${served} ${more}` };
-  }
-  if (full.length > 0) {
-    return {
-      state: "warn",
-      title: "Disk space",
-      text: `${those(full, "has", "have")} little space left on disk. Writes are refused once that is so on too many nodes.`,
-    };
-  }
-  if (unready.length > 0) {
-    return { state: "warn", title: "Catching up", text: `${those(unready, "cannot", "cannot")} serve yet.` };
-  }
-  return {
-    state: "ok",
-    title: "Healthy",
-    text: nodes.length === 1 ? "The node answers and is ready." : `All ${nodes.length} nodes answer and are ready.`,
-  };
 }
 
 /** The other nodes' pages, as text and links. */

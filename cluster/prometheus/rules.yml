@@ -4,10 +4,11 @@
 #   promtool check rules cluster/prometheus/rules.yml
 #   promtool test rules cluster/prometheus/rules_test.yml
 #
-# critical: clients are refused, or will be soon. warning: look at it today.
+# critical: something fails, or will within days. warning: look at it today.
 
 groups:
-  - name: tallykeep-cluster
+  # What a node cannot know: that it is down, and rates over time.
+  - name: tallykeep-outside
     rules:
       - alert: TallykeepNodeDown
         expr: up{job="tallykeep"} == 0
@@ -27,22 +28,6 @@ groups:
           summary: "{{ $value }} nodes do not answer Prometheus: no majority is left."
           runbook_url: docs/operations/alerts.md#tallykeepquorumlost
 
-      - alert: TallykeepNoLeader
-        expr: max by (job) (tallykeep_raft_leader_id{job="tallykeep"}) == 0
-        for: 30s
-        labels: { severity: critical }
-        annotations:
-          summary: "There is no leader: checks and log entries get a 503."
-          runbook_url: docs/operations/alerts.md#tallykeepnoleader
-
-      - alert: TallykeepNotReady
-        expr: tallykeep_ready{job="tallykeep"} == 0
-        for: 2m
-        labels: { severity: warning }
-        annotations:
-          summary: "{{ $labels.instance }} runs but cannot serve requests."
-          runbook_url: docs/operations/alerts.md#tallykeepnotready
-
       - alert: TallykeepManyElections
         expr: >-
           max by (job) (max_over_time(tallykeep_raft_term{job="tallykeep"}[15m])
@@ -52,51 +37,6 @@ groups:
           summary: "{{ $value }} elections in 15 minutes: the leader changes again and again."
           runbook_url: docs/operations/alerts.md#tallykeepmanyelections
 
-      - alert: TallykeepFollowerBehind
-        expr: max by (job, node) (tallykeep_raft_lag_entries{job="tallykeep"}) > 10000
-        for: 5m
-        labels: { severity: warning }
-        annotations:
-          summary: "The log of node {{ $labels.node }} is {{ $value }} entries behind the leader's."
-          runbook_url: docs/operations/alerts.md#tallykeepfollowerbehind
-
-      - alert: TallykeepApplyBehind
-        expr: >-
-          tallykeep_raft_last_log_index{job="tallykeep"}
-          - tallykeep_raft_applied_index{job="tallykeep"} > 10000
-        for: 5m
-        labels: { severity: warning }
-        annotations:
-          summary: "{{ $labels.instance }} has {{ $value }} entries in its log that it has not applied."
-          runbook_url: docs/operations/alerts.md#tallykeepapplybehind
-
-      - alert: TallykeepPeerUnreachable
-        # For a network failure; a node that is down has its own alert above.
-        expr: >-
-          tallykeep_peer_reachable{job="tallykeep"} == 0
-          and on (job) (min by (job) (up{job="tallykeep"}) == 1)
-        for: 2m
-        labels: { severity: warning }
-        annotations:
-          summary: "All nodes run, but {{ $labels.instance }} has no answer from node {{ $labels.node }}."
-          runbook_url: docs/operations/alerts.md#tallykeeppeerunreachable
-
-      - alert: TallykeepClockOff
-        expr: abs(tallykeep_clock_offset_seconds{job="tallykeep"}) > 5
-        for: 1m
-        labels: { severity: warning }
-        annotations:
-          summary: "The clock of {{ $labels.instance }} is more than 5 s from the cluster's."
-          runbook_url: docs/operations/alerts.md#tallykeepclockoff
-
-      - alert: TallykeepDeletionWaits
-        expr: max by (job) (tallykeep_clock_unconfirmed_seconds{job="tallykeep"}) > 0
-        for: 1m
-        labels: { severity: warning }
-        annotations:
-          summary: "The cluster's clock has skipped {{ $value | humanizeDuration }}. Deletion waits until it is confirmed."
-          runbook_url: docs/operations/alerts.md#tallykeepdeletionwaits
-
       - alert: TallykeepRestarts
         expr: changes(process_start_time_seconds{job="tallykeep"}[30m]) > 2
         labels: { severity: warning }
@@ -104,17 +44,6 @@ groups:
           summary: "{{ $labels.instance }} has started {{ $value }} times in 30 minutes."
           runbook_url: docs/operations/alerts.md#tallykeeprestarts
 
-      - alert: TallykeepUpgradeUnfinished
-        expr: >-
-          count by (job) (count by (job, version) (tallykeep_build_info{job="tallykeep"})) > 1
-        for: 1d
-        labels: { severity: warning }
-        annotations:
-          summary: "Nodes have run {{ $value }} different versions for a day."
-          runbook_url: docs/operations/alerts.md#tallykeepupgradeunfinished
-
-  - name: tallykeep-requests
-    rules:
       - alert: TallykeepErrors
         expr: >-
           sum by (job) (rate(tallykeep_http_requests_total{job="tallykeep", status=~"5.."}[5m]))
@@ -149,42 +78,12 @@ groups:
           summary: "One check in a hundred takes {{ $value | humanizeDuration }} or more."
           runbook_url: docs/operations/alerts.md#tallykeepchecksslow
 
-      - alert: TallykeepProposalQueueFull
-        # Beyond 16,384 requests or 64 MiB a node answers 503 `overloaded` (src/propose/bounds.rs).
-        expr: >-
-          tallykeep_proposal_queue_requests{job="tallykeep"} / 16384 > 0.5
-          or tallykeep_proposal_queue_bytes{job="tallykeep"} / 67108864 > 0.5
-        for: 1m
-        labels: { severity: critical }
-        annotations:
-          summary: "The proposal queue of {{ $labels.instance }} is {{ $value | humanizePercentage }} full."
-          runbook_url: docs/operations/alerts.md#tallykeepproposalqueuefull
-
       - alert: TallykeepConnectionsRefused
         expr: increase(tallykeep_http_connections_refused_total{job="tallykeep"}[5m]) > 0
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} refuses client connections: it has reached its maximum."
           runbook_url: docs/operations/alerts.md#tallykeepconnectionsrefused
-
-      - alert: TallykeepAlarmsLate
-        expr: max by (job) (tallykeep_alarm_overdue_seconds{job="tallykeep"}) > 60
-        for: 5m
-        labels: { severity: warning }
-        annotations:
-          summary: "Expired data is removed {{ $value | humanizeDuration }} late."
-          runbook_url: docs/operations/alerts.md#tallykeepalarmslate
-
-  - name: tallykeep-machine
-    rules:
-      - alert: TallykeepDiskReserveReached
-        expr: >-
-          tallykeep_disk_free_bytes{job="tallykeep"} < tallykeep_disk_reserve_bytes{job="tallykeep"}
-        for: 30s
-        labels: { severity: critical }
-        annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of disk left, less than its reserve."
-          runbook_url: docs/operations/alerts.md#tallykeepdiskreservereached
 
       - alert: TallykeepDiskFillsUp
         expr: >-
@@ -196,98 +95,6 @@ groups:
           summary: "At this rate, the disk of {{ $labels.instance }} reaches its reserve within a day."
           runbook_url: docs/operations/alerts.md#tallykeepdiskfillsup
 
-      - alert: TallykeepDiskFilling
-        expr: >-
-          tallykeep_disk_free_bytes{job="tallykeep"} < 0.2 * tallykeep_disk_size_bytes{job="tallykeep"}
-          or
-          predict_linear(tallykeep_disk_free_bytes{job="tallykeep"}[1d], 604800)
-          < tallykeep_disk_reserve_bytes{job="tallykeep"}
-        for: 1h
-        labels: { severity: warning }
-        annotations:
-          summary: "The disk of {{ $labels.instance }} fills up: less than a fifth is free, or its reserve is reached within a week."
-          runbook_url: docs/operations/alerts.md#tallykeepdiskfilling
-
-      - alert: TallykeepDataUntrusted
-        expr: tallykeep_data_untrusted{job="tallykeep"} == 1
-        for: 1m
-        labels: { severity: critical }
-        annotations:
-          summary: "{{ $labels.instance }} does not serve, and cannot rebuild its {{ $labels.reason }} data."
-          runbook_url: docs/operations/alerts.md#tallykeepdatauntrusted
-
-      - alert: TallykeepDataSetAside
-        expr: tallykeep_set_aside_copies{job="tallykeep"} > 0
-        labels: { severity: warning }
-        annotations:
-          summary: "{{ $labels.instance }} has set {{ $labels.reason }} data aside."
-          runbook_url: docs/operations/alerts.md#tallykeepdatasetaside
-
-      - alert: TallykeepAuditDiffers
-        expr: increase(tallykeep_audit_differences_total{job="tallykeep"}[1d]) > 0
-        labels: { severity: critical }
-        annotations:
-          summary: "{{ $labels.instance }} has found an audit log that was changed."
-          runbook_url: docs/operations/alerts.md#tallykeepauditdiffers
-
-      # The least lag, because a node that is cut off does not see the cosignatures.
-      - alert: TallykeepWitnessSilent
-        expr: min by (job, witness) (tallykeep_witness_lag_seconds{job="tallykeep"}) > 300
-        labels: { severity: warning }
-        annotations:
-          summary: "The witness {{ $labels.witness }} has not cosigned the ledger for five minutes."
-          runbook_url: docs/operations/alerts.md#tallykeepwitnesssilent
-
-      - alert: TallykeepWitnessRefuses
-        expr: sum by (job, witness, outcome) (increase(tallykeep_witness_requests_total{job="tallykeep", outcome=~"refused|conflict"}[10m])) > 0
-        labels: { severity: critical }
-        annotations:
-          summary: "The witness {{ $labels.witness }} does not accept the ledger: {{ $labels.outcome }}."
-          runbook_url: docs/operations/alerts.md#tallykeepwitnessrefuses
-
-      - alert: TallykeepArchiveFails
-        expr: increase(tallykeep_audit_archive_failures_total{job="tallykeep"}[30m]) > 10
-        for: 1h
-        labels: { severity: warning }
-        annotations:
-          summary: "{{ $labels.instance }} cannot archive the audit log, so it does not expire."
-          runbook_url: docs/operations/alerts.md#tallykeeparchivefails
-
-      # Without [backups], both gauges are 0.
-      - alert: TallykeepBackupOld
-        expr: tallykeep_backup_age_seconds{job="tallykeep"} > 2 * tallykeep_backup_interval_seconds
-        for: 15m
-        labels: { severity: warning }
-        annotations:
-          summary: "{{ $labels.instance }} has had no new backup for {{ $value | humanizeDuration }}."
-          runbook_url: docs/operations/alerts.md#tallykeepbackupold
-
-      - alert: TallykeepSettingsDiffer
-        expr: tallykeep_settings_warnings{job="tallykeep"} > 0
-        for: 30m
-        labels: { severity: warning }
-        annotations:
-          summary: "The file of {{ $labels.instance }} differs from the cluster's settings, or expiry waits for a node's file."
-          runbook_url: docs/operations/alerts.md#tallykeepsettingsdiffer
-
-      - alert: TallykeepQuotaNear
-        expr: >-
-          max by (job, binding) (tallykeep_quota_crowded_objects{job="tallykeep"}) > 0
-          or
-          max by (job, binding) (tallykeep_objects{job="tallykeep"} / tallykeep_quota_objects) >= 0.8
-        for: 5m
-        labels: { severity: warning }
-        annotations:
-          summary: "Objects of {{ $labels.binding }} use 80 % of a quota."
-          runbook_url: docs/operations/alerts.md#tallykeepquotanear
-
-      - alert: TallykeepQuotaReached
-        expr: sum by (job, quota) (increase(tallykeep_quota_refusals_total{job="tallykeep"}[5m])) > 0
-        labels: { severity: critical }
-        annotations:
-          summary: "Changes are refused because a quota is used up ({{ $labels.quota }})."
-          runbook_url: docs/operations/alerts.md#tallykeepquotareached
-
       - alert: TallykeepSyncSlow
         expr: >-
           histogram_quantile(0.99, sum by (job, instance, le)
@@ -298,36 +105,237 @@ groups:
           summary: "One fsync in a hundred of {{ $labels.instance }} takes {{ $value | humanizeDuration }} or more."
           runbook_url: docs/operations/alerts.md#tallykeepsyncslow
 
-      - alert: TallykeepWritesStopped
-        expr: tallykeep_rocksdb_write_stopped{job="tallykeep"} == 1
-        for: 1m
-        labels: { severity: critical }
+  # One alert for each health finding. The node owns the thresholds and the label `severity`, and `tallykeep status` shows the
+  # details. These rules only decide how long a finding may last before somebody is notified.
+  - name: tallykeep-findings
+    rules:
+      - alert: TallykeepNoLeader
+        expr: min by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="no_leader"}) == 1
+        for: 30s
         annotations:
-          summary: "RocksDB of {{ $labels.instance }} refuses writes ({{ $labels.db }}): its disk does not keep up."
-          runbook_url: docs/operations/alerts.md#tallykeepwritesstopped
+          summary: "No node reaches a leader: checks and log entries get a 503."
+          runbook_url: docs/operations/alerts.md#tallykeepnoleader
 
-      - alert: TallykeepDescriptorsRunOut
-        expr: process_open_fds{job="tallykeep"} / process_max_fds{job="tallykeep"} > 0.8
+      - alert: TallykeepNotReady
+        expr: tallykeep_health_finding{job="tallykeep", finding="not_ready"} == 1
+        for: 2m
+        annotations:
+          summary: "{{ $labels.instance }} runs but cannot serve requests."
+          runbook_url: docs/operations/alerts.md#tallykeepnotready
+
+      - alert: TallykeepPeerUnreachable
+        # A node that is down has its own alert.
+        expr: >-
+          tallykeep_health_finding{job="tallykeep", finding="peer_unreachable"} == 1
+          and on (job) (min by (job) (up{job="tallykeep"}) == 1)
+        for: 2m
+        annotations:
+          summary: "All nodes run, but {{ $labels.instance }} cannot reach one of them."
+          runbook_url: docs/operations/alerts.md#tallykeeppeerunreachable
+
+      - alert: TallykeepNonVoter
+        expr: tallykeep_health_finding{job="tallykeep", finding="non_voter"} == 1
+        for: 1h
+        annotations:
+          summary: "{{ $labels.instance }} is a member without a vote."
+          runbook_url: docs/operations/alerts.md#tallykeepnonvoter
+
+      - alert: TallykeepFollowerBehind
+        expr: tallykeep_health_finding{job="tallykeep", finding="follower_behind"} == 1
         for: 5m
+        annotations:
+          summary: "The log of {{ $labels.instance }} is far behind that of the leader."
+          runbook_url: docs/operations/alerts.md#tallykeepfollowerbehind
+
+      - alert: TallykeepApplyBehind
+        expr: tallykeep_health_finding{job="tallykeep", finding="apply_behind"} == 1
+        for: 5m
+        annotations:
+          summary: "{{ $labels.instance }} has many log entries that it has not applied."
+          runbook_url: docs/operations/alerts.md#tallykeepapplybehind
+
+      - alert: TallykeepUpgradeUnfinished
+        # Nodes compare their command versions, but not their releases.
+        expr: >-
+          max by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="upgrade_unfinished"}) == 1
+          or on (job) count by (job) (count by (job, version) (tallykeep_build_info{job="tallykeep"})) > 1
+        for: 1d
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors."
+          summary: "Nodes have run different versions for a day."
+          runbook_url: docs/operations/alerts.md#tallykeepupgradeunfinished
+
+      - alert: TallykeepClockOff
+        expr: tallykeep_health_finding{job="tallykeep", finding="clock_off"} == 1
+        for: 1m
+        annotations:
+          summary: "The clock of {{ $labels.instance }} differs from that of the cluster."
+          runbook_url: docs/operations/alerts.md#tallykeepclockoff
+
+      - alert: TallykeepDeletionWaits
+        expr: max by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="deletion_waits"}) == 1
+        for: 1m
+        annotations:
+          summary: "The clock of the cluster has skipped time. Deletion waits until it is confirmed."
+          runbook_url: docs/operations/alerts.md#tallykeepdeletionwaits
+
+      - alert: TallykeepProposalQueueFull
+        expr: tallykeep_health_finding{job="tallykeep", finding="proposal_queue_full"} == 1
+        for: 1m
+        annotations:
+          summary: "The proposal queue of {{ $labels.instance }} is filling up."
+          runbook_url: docs/operations/alerts.md#tallykeepproposalqueuefull
+
+      - alert: TallykeepAlarmsLate
+        expr: max by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="alarms_late"}) == 1
+        for: 5m
+        annotations:
+          summary: "Expired data is removed late."
+          runbook_url: docs/operations/alerts.md#tallykeepalarmslate
+
+      - alert: TallykeepDescriptorsRunOut
+        expr: tallykeep_health_finding{job="tallykeep", finding="descriptors_run_out"} == 1
+        for: 5m
+        annotations:
+          summary: "{{ $labels.instance }} uses most of its file descriptors."
           runbook_url: docs/operations/alerts.md#tallykeepdescriptorsrunout
 
-      - alert: TallykeepCertificateExpires
+      - alert: TallykeepDiskFilling
+        # Also if the reserve will be reached within a week.
         expr: >-
-          (tallykeep_certificate_expiry_timestamp_seconds{job="tallykeep"} - time()) / 86400 < 30
-          and (tallykeep_certificate_expiry_timestamp_seconds{job="tallykeep"} - time()) / 86400 >= 7
+          tallykeep_health_finding{job="tallykeep", finding="disk_filling"} == 1
+          or on (job, instance) predict_linear(tallykeep_disk_free_bytes{job="tallykeep"}[1d], 604800)
+          < tallykeep_disk_reserve_bytes{job="tallykeep"}
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: "The certificate of {{ $labels.instance }} for {{ $labels.listener }} ends in {{ $value | printf \"%.0f\" }} days."
+          summary: "The disk of {{ $labels.instance }} is filling up."
+          runbook_url: docs/operations/alerts.md#tallykeepdiskfilling
+
+      - alert: TallykeepDiskReserveReached
+        expr: tallykeep_health_finding{job="tallykeep", finding="disk_reserve_reached"} == 1
+        for: 30s
+        annotations:
+          summary: "{{ $labels.instance }} has less free disk space than its reserve."
+          runbook_url: docs/operations/alerts.md#tallykeepdiskreservereached
+
+      - alert: TallykeepDiskFails
+        expr: tallykeep_health_finding{job="tallykeep", finding="disk_fails"} == 1
+        for: 1m
+        annotations:
+          summary: "The disk of {{ $labels.instance }} hangs, or cannot be read."
+          runbook_url: docs/operations/alerts.md#tallykeepdiskfails
+
+      - alert: TallykeepWritesStopped
+        expr: tallykeep_health_finding{job="tallykeep", finding="writes_stopped"} == 1
+        for: 1m
+        annotations:
+          summary: "RocksDB of {{ $labels.instance }} has stopped writes: its disk does not keep up."
+          runbook_url: docs/operations/alerts.md#tallykeepwritesstopped
+
+      - alert: TallykeepDataUntrusted
+        expr: tallykeep_health_finding{job="tallykeep", finding="data_untrusted"} == 1
+        for: 1m
+        annotations:
+          summary: "{{ $labels.instance }} does not serve, and cannot rebuild its data."
+          runbook_url: docs/operations/alerts.md#tallykeepdatauntrusted
+
+      - alert: TallykeepDataSetAside
+        expr: tallykeep_health_finding{job="tallykeep", finding="data_set_aside"} == 1
+        annotations:
+          summary: "{{ $labels.instance }} has quarantined a copy of its data."
+          runbook_url: docs/operations/alerts.md#tallykeepdatasetaside
+
+      - alert: TallykeepAuditDiffers
+        expr: tallykeep_health_finding{job="tallykeep", finding="audit_differs"} == 1
+        annotations:
+          summary: "{{ $labels.instance }} has found an audit log that was altered."
+          runbook_url: docs/operations/alerts.md#tallykeepauditdiffers
+
+      - alert: TallykeepSigningKeysMissing
+        expr: max by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="signing_keys_missing"}) == 1
+        for: 10m
+        annotations:
+          summary: "A voter has not announced its signing key, so proofs fail."
+          runbook_url: docs/operations/alerts.md#tallykeepsigningkeysmissing
+
+      - alert: TallykeepErasurePending
+        expr: tallykeep_health_finding{job="tallykeep", finding="erasure_pending"} == 1
+        for: 1h
+        annotations:
+          summary: "{{ $labels.instance }} has not erased redacted entries from its disk."
+          runbook_url: docs/operations/alerts.md#tallykeeperasurepending
+
+      - alert: TallykeepWitnessSilent
+        expr: max by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="witness_silent"}) == 1
+        for: 4m
+        annotations:
+          summary: "A witness does not cosign the ledger."
+          runbook_url: docs/operations/alerts.md#tallykeepwitnesssilent
+
+      - alert: TallykeepWitnessRefuses
+        expr: max by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="witness_refuses"}) == 1
+        annotations:
+          summary: "A witness refuses to cosign the ledger."
+          runbook_url: docs/operations/alerts.md#tallykeepwitnessrefuses
+
+      - alert: TallykeepWitnessConflict
+        expr: max by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="witness_conflict"}) == 1
+        annotations:
+          summary: "A witness has cosigned events that the ledger lacks."
+          runbook_url: docs/operations/alerts.md#tallykeepwitnessconflict
+
+      - alert: TallykeepArchiveFails
+        expr: max by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="archive_fails"}) == 1
+        for: 30m
+        annotations:
+          summary: "The audit log cannot be archived, so it does not expire."
+          runbook_url: docs/operations/alerts.md#tallykeeparchivefails
+
+      - alert: TallykeepBackupFails
+        expr: tallykeep_health_finding{job="tallykeep", finding="backup_fails"} == 1
+        for: 30m
+        annotations:
+          summary: "The scheduled backups of {{ $labels.instance }} fail."
+          runbook_url: docs/operations/alerts.md#tallykeepbackupfails
+
+      - alert: TallykeepBackupOld
+        expr: tallykeep_health_finding{job="tallykeep", finding="backup_old"} == 1
+        for: 15m
+        annotations:
+          summary: "{{ $labels.instance }} has no recent backup."
+          runbook_url: docs/operations/alerts.md#tallykeepbackupold
+
+      - alert: TallykeepSettingsDiffer
+        expr: tallykeep_health_finding{job="tallykeep", finding="settings_differ"} == 1
+        for: 30m
+        annotations:
+          summary: "The file of {{ $labels.instance }} differs from the settings of the cluster, or expiry waits for a file."
+          runbook_url: docs/operations/alerts.md#tallykeepsettingsdiffer
+
+      - alert: TallykeepQuotaNear
+        expr: max by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="quota_near"}) == 1
+        for: 5m
+        annotations:
+          summary: "A binding or one of its objects is near a quota."
+          runbook_url: docs/operations/alerts.md#tallykeepquotanear
+
+      - alert: TallykeepQuotaReached
+        expr: max by (job, severity) (tallykeep_health_finding{job="tallykeep", finding="quota_reached"}) == 1
+        annotations:
+          summary: "Writes are rejected because a quota is used up."
+          runbook_url: docs/operations/alerts.md#tallykeepquotareached
+
+      - alert: TallykeepCertificateExpires
+        expr: tallykeep_health_finding{job="tallykeep", finding="certificate_expires"} == 1
+        for: 1h
+        annotations:
+          summary: "A certificate or the CA of {{ $labels.instance }} expires within weeks."
           runbook_url: docs/operations/alerts.md#tallykeepcertificateexpires
 
       - alert: TallykeepCertificateExpiresSoon
-        expr: (tallykeep_certificate_expiry_timestamp_seconds{job="tallykeep"} - time()) / 86400 < 7
+        expr: tallykeep_health_finding{job="tallykeep", finding="certificate_expires_soon"} == 1
         for: 5m
-        labels: { severity: critical }
         annotations:
-          summary: "The certificate of {{ $labels.instance }} for {{ $labels.listener }} ends in {{ $value | printf \"%.1f\" }} days."
-          runbook_url: docs/operations/alerts.md#tallykeepcertificateexpires
+          summary: "A certificate or the CA of {{ $labels.instance }} expires within days, or has expired."
+          runbook_url: docs/operations/alerts.md#tallykeepcertificateexpiressoon

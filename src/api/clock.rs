@@ -28,8 +28,13 @@ pub struct Clock {
 impl Clock {
     /// What an operator should look at, one sentence each.
     pub fn warnings(&self) -> Vec<&'static str> {
+        self.skew_warning().into_iter().chain(self.deletion_warning()).collect()
+    }
+
+    /// Says which clock is wrong, if any.
+    pub fn skew_warning(&self) -> Option<&'static str> {
         let differs = |ms: u64| ms.abs_diff(self.time) > CLOCK_SKEW_MS_MAX;
-        let clocks = match self.majority_time {
+        match self.majority_time {
             None => Some(
                 "no majority of the nodes' wall clocks is known to agree: synchronise them with NTP",
             ),
@@ -41,12 +46,15 @@ impl Clock {
                 "this node's wall clock differs from the others, and is ignored: synchronise it with NTP",
             ),
             Some(_) => None,
-        };
-        let deletion = (self.unconfirmed_ms > 0).then_some(
+        }
+    }
+
+    /// Says that deletion waits for a confirmation, if it does.
+    pub fn deletion_warning(&self) -> Option<&'static str> {
+        (self.unconfirmed_ms > 0).then_some(
             "deletion is paused because the cluster's clock jumped forward: run `tallykeep clock confirm` if \
              the time is right",
-        );
-        clocks.into_iter().chain(deletion).collect()
+        )
     }
 }
 

@@ -4,6 +4,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use crate::Finding;
+
 /// The cluster, as the answering node sees it.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(example = json!({"id": 1, "leader": 1, "term": 3, "version": 1, "removed": false,
@@ -12,7 +14,7 @@ use serde_json::json;
         "lastLog": 42, "applied": 42, "ready": true, "disk": "ample", "diskHangs": false, "reaches": [],
         "versionMax": 1, "starts": 3, "committed": 42}],
     "stateHash": {"applied": 42, "hash": "9f86d081884c7d65"}, "release": "0.1.0", "certificates": [],
-    "witnesses": [], "settingsWarnings": []}))]
+    "findings": []}))]
 pub struct Cluster {
     /// The state of Raft.
     #[serde(flatten)]
@@ -21,12 +23,9 @@ pub struct Cluster {
     pub release: String,
     /// The answering node's own certificates; empty without TLS.
     pub certificates: Vec<Certificate>,
-    /// The outside witnesses in the answering node's file.
-    pub witnesses: Vec<Witness>,
-    /// Where the answering node's file differs from the cluster's settings, and whether the expiry of audit entries
-    /// waits for a node's file. A sentence each.
-    #[serde(rename = "settingsWarnings")]
-    pub settings_warnings: Vec<String>,
+    /// Everything that the answering node knows to need an operator, problems first. Other nodes may know more: only
+    /// the leader reports on the archive, for example.
+    pub findings: Vec<Finding>,
     /// The answering node's scheduled backups. Missing if its file has no `[backups]`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backups: Option<Backups>,
@@ -215,41 +214,6 @@ pub struct Certificate {
     pub ca_not_after: Option<u64>,
     /// Whether the node renews the certificate by itself. If so, `caNotAfter` is of the CA that issues it.
     pub renews: bool,
-}
-
-/// An outside witness, as the answering node sees it.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-pub struct Witness {
-    /// The name of its key.
-    pub name: String,
-    /// How long the ledger has waited for its cosignature, in ms; 0 if none is due.
-    pub lag_ms: u64,
-    /// Why this node's last request to it has failed; null if it has not.
-    pub failure: Option<WitnessFailure>,
-}
-
-/// A failed request to a witness.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
-pub struct WitnessFailure {
-    /// How it has failed.
-    pub outcome: WitnessOutcome,
-    /// The details, for people.
-    pub reason: String,
-}
-
-/// How a request to a witness has failed, from the mildest to the worst.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
-)]
-#[serde(rename_all = "lowercase")]
-pub enum WitnessOutcome {
-    /// The witness does not answer, or cannot work now.
-    Silent,
-    /// The witness does not know the ledger, or has another key than the node's file says.
-    Refused,
-    /// The witness has cosigned a ledger that this one does not continue.
-    Conflict,
 }
 
 /// One step of a membership change.

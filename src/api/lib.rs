@@ -16,6 +16,7 @@ mod domains;
 mod entries;
 mod feed;
 mod filter;
+mod health;
 mod join;
 mod legal_holds;
 mod limiters;
@@ -32,12 +33,13 @@ pub use batch::{CheckBatch, ImportBatch, Items, LogBatch};
 pub use clock::{Clock, ConfirmClock};
 pub use cluster::{
     Backups, Certificate, Change, Changed, Cluster, Disk, Member, Membership, Node, Role,
-    StateHash, View, Witness, WitnessFailure, WitnessOutcome,
+    StateHash, View,
 };
 pub use domains::{DomainPolicy, Domains, PolicyChange, PolicyChanges};
 pub use entries::{Alteration, Entry, ImportedEntry, LogEntry};
 pub use feed::{Feed, FeedItem, FeedPage, FeedStart};
 pub use filter::RawFilter;
+pub use health::{Finding, FindingKind, Severity};
 pub use join::{Admission, Candidate, CreatedJoinToken, JoinToken, JoinTtlMs, NewJoinToken, Place};
 pub use legal_holds::{LegalHold, LegalHolds, NewLegalHold};
 pub use limiters::{

@@ -25,6 +25,7 @@ use std::io;
 use std::time::Duration;
 
 use object_store::path::Path;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use tallykeep_cosign::Cosign;
@@ -56,12 +57,16 @@ const PASS_LOGS_MAX: usize = 256;
 const PHASE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Keeps the archive while this node leads. `open` makes an archive of its URL, or says why not. Runs for ever.
+///
+/// `failure` contains the last error while the archive keeps failing: from the second failure until a complete sweep
+/// succeeds. A single failure is normal when a cluster starts.
 pub async fn run(
     cosign: Cosign,
     proposer: Proposer,
     open: impl Fn(&str) -> Result<Archive, String> + Sync,
+    failure: watch::Sender<Option<String>>,
 ) {
-    let mut archiver = None;
+    let (mut archiver, mut has_failed) = (None, false);
     loop {
         sleep(POLL_INTERVAL).await;
         let leadership = cosign.node().leadership();
@@ -72,7 +77,14 @@ pub async fn run(
         {
             metrics().archive_failures.inc();
             tracing::warn!(%error, "the audit log is not archived yet");
+            failure.send_replace(has_failed.then(|| error.to_string()));
+            has_failed = true;
             sleep(RETRY_INTERVAL - POLL_INTERVAL).await;
+            continue;
+        }
+        if archiver.as_ref().is_none_or(|it| it.is_sweep_clean && it.position.is_none()) {
+            failure.send_replace(None);
+            has_failed = false;
         }
     }
 }
@@ -86,6 +98,7 @@ async fn lead(
 ) -> io::Result<()> {
     let (node, leadership) = (cosign.node(), cosign.node().leadership());
     if Settings::load(node.state())?.archive.is_none() {
+        *archiver = None;
         return Ok(());
     }
     // The generation of a restored cluster begins when its first node announces its keys.
@@ -113,6 +126,7 @@ async fn lead(
                 generation,
                 position: None,
                 next_sweep: Instant::now(),
+                is_sweep_clean: false,
                 has_written: false,
                 owes_ledger: false,
                 renew_ledger: None,
@@ -123,6 +137,7 @@ async fn lead(
         }
     };
     let passed = archiver.pass().await;
+    archiver.is_sweep_clean &= passed.is_ok();
     if std::mem::take(&mut archiver.has_written) && archiver.check_leadership().await.is_err() {
         while archiver.report(ArchiveStep::Rewind { to: erased }).await.is_err() {
             sleep(POLL_INTERVAL).await;
@@ -160,6 +175,8 @@ struct Archiver {
     /// The last log that the sweep has dealt with; `None` between two sweeps.
     position: Option<Vec<u8>>,
     next_sweep: Instant,
+    /// Whether no pass has failed since the last sweep began.
+    is_sweep_clean: bool,
     /// Whether this pass has tried to finish a file.
     has_written: bool,
     /// Whether a file may refer to more of the ledger than is archived.
@@ -206,6 +223,7 @@ impl Archiver {
         if self.position.is_none() && Instant::now() < self.next_sweep {
             return Ok(());
         }
+        self.is_sweep_clean |= self.position.is_none();
         self.ledger_files.checked = 0;
         let mut tasks = self.tasks().await?;
         let (mut is_last, mut result) = (tasks.len() < PASS_LOGS_MAX, Ok(()));

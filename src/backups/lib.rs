@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tallykeep_machine::signers::signers;
 use tallykeep_raft::{Leadership, Node};
 use tallykeep_runtime::background;
-use tallykeep_runtime::metrics::{gauges, metrics};
+use tallykeep_runtime::metrics::metrics;
 
 pub use find::find;
 use name::{Name, label};
@@ -84,13 +84,11 @@ impl Backups {
         tallykeep_api::Backups { url, newest_time: newest_ms, interval_ms, error }
     }
 
-    /// Sets the gauges. `now_ms` is the cluster's time.
-    pub fn observe(&self, now_ms: u64) {
+    /// The age of the newest backup at the cluster's time `now_ms`, or the node's uptime if it has found none.
+    pub fn age_ms(&self, now_ms: u64) -> u64 {
+        let uptime_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         // A backup from the future must not hide that later ones fail.
-        let age = self.status().newest_ms.map(|ms| Duration::from_millis(ms.abs_diff(now_ms)));
-        let interval = Duration::from_millis(self.schedule.interval_ms);
-        gauges().backup_age_seconds.set(age.unwrap_or(self.started.elapsed()).as_secs_f64());
-        gauges().backup_interval_seconds.set(interval.as_secs_f64());
+        self.status().newest_ms.map_or(uptime_ms, |ms| ms.abs_diff(now_ms))
     }
 
     /// Keeps the schedule, for ever. `record` gets an entry for the admin audit log after each backup.
@@ -245,4 +243,17 @@ fn can_back_up(node: &Node) -> bool {
     let has_begun =
         || signers(node.state()).is_ok_and(|it| Some(it.incarnation) == incarnation(node));
     node.ready().is_ok() && has_begun()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backup_from_the_future_does_not_count_as_recent() {
+        let schedule = Schedule { interval_ms: 1000, keep: 1 };
+        let backups = Backups::new("file:///backups", schedule, 0).unwrap();
+        backups.status().newest_ms = Some(9000);
+        assert_eq!((backups.age_ms(9500), backups.age_ms(1000)), (500, 8000));
+    }
 }

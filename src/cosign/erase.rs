@@ -88,6 +88,14 @@ fn ranges(redactions: &[Redaction]) -> Vec<KeyRange> {
 }
 
 impl Cosign {
+    /// Whether this node's files may still contain the text of a redacted entry.
+    ///
+    /// # Errors
+    /// If the state cannot be read.
+    pub fn is_erasure_pending(&self) -> io::Result<bool> {
+        Ok(erased(self.node())?.erasure < redaction::newest_erasure(self.node().state())?)
+    }
+
     /// The nodes that have not done the erasure with this number, or that do not answer.
     pub async fn not_erased(&self, erasure: u64) -> BTreeSet<u64> {
         let node = self.node();

@@ -17,7 +17,7 @@
 //!   the first one that has its entry, if there is one yet.
 //! - When an entry was redacted, each node erases its text from its files (`erase.rs`).
 //! - Outside witnesses cosign the ledger (`witness/`).
-//! - A node whose tree differs from that of the majority is reported in the logs and in `/metrics`, and proves nothing.
+//! - A node whose tree differs from that of the majority is reported in the logs and as a health finding, and proves nothing.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 pub mod bounds;
@@ -34,6 +34,7 @@ mod witness;
 use std::future::ready;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -59,7 +60,7 @@ pub use bundle::Bundle;
 use cosigner::{Cosigned, Cosigner, Wanted};
 use keys::Keys;
 use shards::PerShard;
-pub use witness::{AddCheckpoint, HttpWitness, Witness, WitnessClient};
+pub use witness::{AddCheckpoint, Failure as WitnessFailure, HttpWitness, Witness, WitnessClient};
 
 /// How long the leader waits for the other nodes' signatures.
 const COSIGN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -101,6 +102,8 @@ struct Inner {
     newest: PerShard<Option<Newest>>,
     /// The outside witnesses in this node's file.
     witnesses: Vec<Witness>,
+    /// How many differences had been counted when the last complete scrub began. It has counted again any that remain.
+    resolved_differences: AtomicU64,
 }
 
 impl Cosign {
@@ -127,6 +130,7 @@ impl Cosign {
             cosigner,
             newest: PerShard::default(),
             witnesses,
+            resolved_differences: AtomicU64::new(0),
         };
         let cosign = Self { inner: Arc::new(inner) };
         tasks.spawn("verification of the audit log", scrub::run(cosign.clone()));
@@ -140,6 +144,17 @@ impl Cosign {
     /// The node that this is for.
     pub fn node(&self) -> &Node {
         &self.inner.node
+    }
+
+    /// How often this node has found an altered audit log since its last complete scrub began.
+    pub fn unresolved_differences(&self) -> u64 {
+        let resolved = self.inner.resolved_differences.load(Ordering::Relaxed);
+        metrics().audit_differences.get().saturating_sub(resolved)
+    }
+
+    /// Whether all voters have announced their keys. No log can be signed before that.
+    pub fn has_all_keys(&self) -> bool {
+        self.inner.policy("").is_ok()
     }
 
     /// Remembers the trees of all audit logs on this node, before a snapshot replaces them. Raft trusts the sender. Without

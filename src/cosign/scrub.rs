@@ -6,9 +6,10 @@
 //! comparison depends on the clock, and a wrong one must not stop all nodes.
 
 use std::io;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 
 use tallykeep_machine::keys::{self, Alarm};
 use tallykeep_machine::{ObjectRef, SettingsRecord, Shard, Table, ledger};
@@ -25,6 +26,8 @@ use super::{Cosign, blocking, report, shards};
 
 /// The time from the beginning of one pass to the next.
 const INTERVAL: Duration = Duration::from_hours(24);
+/// The pause between two passes while there are differences, so that the health finding ends soon after a repair.
+const RECHECK_INTERVAL: Duration = Duration::from_mins(10);
 /// The pause after each read, as a multiple of the time that the read took. So 10^8 entries take less than a day.
 const PAUSES: u32 = 49;
 /// Entries that are compared at once: less than a millisecond of work, because a processor that is busy with it may delay
@@ -46,14 +49,20 @@ pub(super) async fn run(cosign: Cosign) {
         while node.reads().barrier(Instant::now() + REQUEST_TIMEOUT).await.is_err() {
             sleep(POLL_INTERVAL).await;
         }
-        let mut altered = None;
-        if let Err(error) = all(&cosign, &mut altered).await {
-            tracing::error!(%error, "cannot verify the audit logs on this node's disk");
+        let (mut altered, differences) = (None, metrics().audit_differences.get());
+        match all(&cosign, &mut altered).await {
+            Ok(()) => cosign.inner.resolved_differences.store(differences, Ordering::Relaxed),
+            Err(error) => {
+                tracing::error!(%error, "cannot verify the audit logs on this node's disk")
+            }
         }
         if let Some(log) = altered {
             node.damage().report(Finding::Damaged(format!("the audit log {log} was changed")));
         }
-        sleep_until(next).await;
+        sleep(RECHECK_INTERVAL).await;
+        while Instant::now() < next && cosign.unresolved_differences() == 0 {
+            sleep(RECHECK_INTERVAL).await;
+        }
     }
 }
 

@@ -56,6 +56,8 @@ pub(crate) const FEED_PAUSE: Duration = Duration::from_millis(50);
 pub const HASHES_MAX: usize = 2;
 /// Requests for `/metrics` that one node answers at once; further ones wait.
 pub(crate) const METRICS_MAX: usize = 4;
+/// How long the status of a node waits for its disk. Less than `tallykeep status` and `/ui` wait for the node.
+pub(crate) const HEALTH_READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// Requests that wait, for each kind of work above. Further ones are refused.
 pub(crate) const TURNS_WAITING_MAX: usize = 1024;
 

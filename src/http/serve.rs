@@ -11,6 +11,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::net::TcpListener;
 
+use tallykeep_api::FindingKind;
 use tallykeep_cosign::Cosign;
 use tallykeep_propose::Proposer;
 use tallykeep_runtime::metrics::{self, gauges};
@@ -25,7 +26,7 @@ use crate::connection::{self, Connections};
 use crate::context::api::{Api, Budgets, Monitored, Work};
 use crate::context::standard_headers::StandardHeaders;
 use crate::context::trees::Trees;
-use crate::handlers::admin::cluster;
+use crate::handlers::admin::{cluster, health};
 use crate::middleware::auth::{Auth, Guard, HostNames};
 use crate::middleware::request::{Answer, Answering, Requests};
 use crate::middleware::tail::Tail;
@@ -35,12 +36,8 @@ use crate::routes::{self, ROUTER, documented, routes};
 use crate::routing::target::Target;
 
 /// The metrics of a node whose data cannot be trusted.
-const UNTRUSTED_METRICS: [&str; 4] = [
-    "tallykeep_build_info",
-    "tallykeep_ready",
-    "tallykeep_data_untrusted",
-    "tallykeep_set_aside_copies",
-];
+const UNTRUSTED_METRICS: [&str; 3] =
+    ["tallykeep_build_info", "tallykeep_ready", "tallykeep_health_finding"];
 
 impl Api {
     /// Clients need tokens if there is an `auth`. Otherwise, browsers may reach this node only by the names in `hosts`.
@@ -150,6 +147,7 @@ fn without_body(mut response: Response) -> Response {
 fn answering_untrusted(why: Arc<dyn Fn() -> String + Send + Sync>) -> Answering {
     gauges().build.with_label_values(&[env!("CARGO_PKG_VERSION")]).set(1);
     gauges().ready.set(0);
+    health::set_gauges(|kind| matches!(kind, FindingKind::DataUntrusted | FindingKind::NotReady));
     Arc::new(move |_: Target, request: Request| {
         let why = why.clone();
         Box::pin(async move {

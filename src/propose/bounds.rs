@@ -12,6 +12,8 @@ pub const TOP_LIMITERS: usize = 2048;
 pub const QUOTA_WARNINGS_MAX: usize = 1024;
 /// How long an object near its quota is reported after it was last written.
 pub const QUOTA_WARNING_MS: u64 = 60 * 60 * 1000;
+/// How long a quota is reported as reached after it has rejected a write.
+pub const QUOTA_REACHED_MS: u64 = 5 * 60 * 1000;
 /// The period over which refusals are counted. The refusals of the previous period are added.
 pub const TOP_PERIOD_MS: u64 = 5 * 60 * 1000;
 /// The pipeline answers this much earlier, so that the client gets a definite error instead of a timeout.

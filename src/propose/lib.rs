@@ -29,6 +29,7 @@ mod version;
 mod window;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -46,11 +47,14 @@ use tallykeep_machine::{
 use tallykeep_raft::Node;
 use tallykeep_runtime::deadline;
 use tallykeep_runtime::essential::Tasks;
+use tallykeep_runtime::metrics::gauges;
 use tallykeep_trace::{self, RequestSpan};
 use tallykeep_types::codec;
 use tallykeep_types::error::{Code, Error, Result};
 
-use crate::bounds::{ANSWER_MARGIN, COMMAND_BYTES_MAX};
+use crate::bounds::{
+    ANSWER_MARGIN, COMMAND_BYTES_MAX, PROPOSAL_QUEUE_BYTES_MAX, PROPOSAL_QUEUE_MAX,
+};
 use groups::{Backlog, Queue};
 use quota_warnings::QuotaWarnings;
 use top_k::TopK;
@@ -194,9 +198,9 @@ impl Proposer {
     /// What an operator should know of the cluster's settings and this node's files, a sentence each.
     ///
     /// # Errors
-    /// `Internal` if the state cannot be read.
-    pub fn settings_warnings(&self) -> Result<Vec<String>> {
-        self.file.warnings(&self.node).map_err(Error::unreadable)
+    /// If the state cannot be read.
+    pub fn settings_warnings(&self) -> io::Result<Vec<String>> {
+        self.file.warnings(&self.node)
     }
 
     /// Checks that this node's bindings name the same objects as those of the other nodes.
@@ -217,9 +221,9 @@ impl Proposer {
         self.top.list(namespace, limit, self.node.now_ms())
     }
 
-    /// How many objects of each namespace were written in the last hour and are near their quotas.
-    pub fn near_quota(&self) -> BTreeMap<NamespaceId, u64> {
-        self.quota_warnings.count(self.node.steady_ms())
+    /// The namespaces that were near a quota in the last hour, and for each whether a quota has recently rejected a write.
+    pub fn near_quota(&self) -> BTreeMap<NamespaceId, bool> {
+        self.quota_warnings.namespaces(self.node.steady_ms())
     }
 
     /// Whether the log has this version, or is about to get it because all nodes support it.
@@ -287,11 +291,23 @@ impl Proposer {
         Ok(outcome)
     }
 
-    /// Sets the gauges of this node's queue, of the reservations and, while it leads, of its alarms.
-    pub fn observe(&self) {
+    /// How full this node's queue is, by requests or by bytes, whichever is more.
+    pub fn queue_percent(&self) -> usize {
         let (requests, bytes) = self.backlog.size();
-        observe::queue(requests, bytes);
-        observe::alarms(&self.node);
+        (requests * 100 / PROPOSAL_QUEUE_MAX).max(bytes * 100 / PROPOSAL_QUEUE_BYTES_MAX)
+    }
+
+    /// How long the oldest expired data has waited for its removal; 0 unless this node leads. Also sets its gauge.
+    ///
+    /// # Errors
+    /// If the state cannot be read.
+    pub fn expiry_delay_ms(&self) -> io::Result<u64> {
+        observe::alarms(&self.node)
+    }
+
+    /// Sets the gauges of this node's queue and of the reservations.
+    pub fn observe(&self) {
+        gauges().queue_requests.set(i64::try_from(self.backlog.size().0).unwrap_or(i64::MAX));
         observe::reservations(&self.node);
     }
 }

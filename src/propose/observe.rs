@@ -1,10 +1,9 @@
 //! The metrics of the proposal pipeline.
 
+use std::io;
 use std::sync::LazyLock;
 
-use tallykeep_machine::{
-    Answered, Decision, Event, Outcome, Placed, Refusal, next_alarm, reservation,
-};
+use tallykeep_machine::{Answered, Decision, Event, Outcome, next_alarm, reservation};
 use tallykeep_raft::{Leadership, Node};
 use tallykeep_runtime::metrics::{IntCounter, gauges, metrics};
 
@@ -24,39 +23,16 @@ static CHECKS: LazyLock<Checks> = LazyLock::new(|| {
     }
 });
 
-/// Refusals by quotas. Created before the first refusal, so that an increase from 0 is visible.
-struct Quotas {
-    object_bytes: IntCounter,
-    objects: IntCounter,
-}
-
-static QUOTAS: LazyLock<Quotas> = LazyLock::new(|| {
-    let of = |quota| metrics().quota_refusals.with_label_values(&[quota]);
-    Quotas { object_bytes: of("object_bytes"), objects: of("objects") }
-});
-
-/// Counts checks, and refusals by quotas. Replayed outcomes were counted before.
+/// Counts checks. Replayed outcomes were counted before.
 pub(super) fn count(outcome: &Outcome) {
     match outcome {
         Outcome::Checked(decision) => count_check(decision),
-        Outcome::CheckedAll { decisions, .. } => count_together(decisions),
-        Outcome::Hit { decisions, refusal, .. } => {
-            count_together(decisions);
-            refusal.iter().copied().for_each(count_refusal);
-        }
-        Outcome::Refused(refusal) | Outcome::CheckRefused { refusal, .. } => {
-            count_refusal(*refusal)
+        Outcome::CheckedAll { decisions, .. } | Outcome::Hit { decisions, .. } => {
+            count_together(decisions)
         }
         Outcome::Several(answers) => {
             let now = answers.iter().filter(|answered| !answered.replayed);
             now.for_each(|Answered { outcome, .. }| count(outcome));
-        }
-        Outcome::Imported(placed) => {
-            for one in placed {
-                if let Placed::Refused(refusal) = one {
-                    count_refusal(*refusal);
-                }
-            }
         }
         _ => {}
     }
@@ -68,14 +44,6 @@ fn count_together(decisions: &[Decision]) {
     let decided =
         decisions.iter().filter(|decision| is_admitted || !decision.limit_decision.allowed);
     decided.for_each(count_check);
-}
-
-fn count_refusal(refusal: Refusal) {
-    match refusal {
-        Refusal::ObjectFull => QUOTAS.object_bytes.inc(),
-        Refusal::ObjectsFull => QUOTAS.objects.inc(),
-        _ => {}
-    }
 }
 
 fn count_check(decision: &Decision) {
@@ -101,13 +69,6 @@ pub(super) fn count_events(events: &[Event]) {
     }
 }
 
-/// Sets the gauges of this node's queue.
-pub(super) fn queue(waiting: usize, bytes: usize) {
-    LazyLock::force(&QUOTAS);
-    gauges().queue_requests.set(i64::try_from(waiting).unwrap_or(i64::MAX));
-    gauges().queue_bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
-}
-
 /// Sets the gauge of reservations.
 pub(super) fn reservations(node: &Node) {
     match reservation::totals(node.state()) {
@@ -119,17 +80,13 @@ pub(super) fn reservations(node: &Node) {
     }
 }
 
-/// Sets the gauge of overdue alarms: 0 unless this node leads.
-pub(super) fn alarms(node: &Node) {
-    let overdue_ms = match node.leadership() {
-        Leadership::Local { .. } => match next_alarm(node.state(), node.steady_ms()) {
-            Ok(alarm) => alarm.map_or(0, |at_ms| node.steady_ms().saturating_sub(at_ms)),
-            Err(error) => {
-                tracing::error!(%error, "cannot read the alarms");
-                return;
-            }
-        },
-        _ => 0,
+/// Returns how long the oldest alarm has been due, 0 unless this node leads, and sets its gauge.
+pub(super) fn alarms(node: &Node) -> io::Result<u64> {
+    let alarm = match node.leadership() {
+        Leadership::Local { .. } => next_alarm(node.state(), node.steady_ms())?,
+        _ => None,
     };
+    let overdue_ms = alarm.map_or(0, |at_ms| node.steady_ms().saturating_sub(at_ms));
     gauges().alarm_overdue_seconds.set(overdue_ms as f64 / 1000.0);
+    Ok(overdue_ms)
 }

@@ -1,4 +1,4 @@
-//! Warnings for objects that are near their quotas: logged once, and counted for the metrics.
+//! Warnings for objects that are near their quotas: logged once, and reported as health findings.
 //!
 //! Warnings are kept in memory, and only for objects that were written recently.
 
@@ -7,7 +7,7 @@ use std::sync::{Mutex, PoisonError};
 
 use tallykeep_machine::{Event, NamespaceId, NearQuota, ObjectId};
 
-use crate::bounds::{QUOTA_WARNING_MS, QUOTA_WARNINGS_MAX};
+use crate::bounds::{QUOTA_REACHED_MS, QUOTA_WARNING_MS, QUOTA_WARNINGS_MAX};
 
 /// The objects and namespaces that were near their quotas when they were last written.
 #[derive(Default)]
@@ -18,8 +18,8 @@ pub(super) struct QuotaWarnings {
 struct Warning {
     /// When the last write was accepted or refused, in ms since the Unix epoch.
     at_ms: u64,
-    /// Whether a refusal was logged.
-    is_refused: bool,
+    /// When the quota last rejected a write, if it has.
+    rejected_at_ms: Option<u64>,
 }
 
 impl QuotaWarnings {
@@ -47,23 +47,25 @@ impl QuotaWarnings {
             }
         }
         let before = warnings.get(&key).filter(|warning| warning.is_recent(now_ms));
-        let was_refused = before.is_some_and(|before| before.is_refused);
-        if before.is_none() || (near.is_refused && !was_refused) {
+        let rejected_at_ms = before.and_then(|before| before.rejected_at_ms);
+        if before.is_none() || (near.is_refused && rejected_at_ms.is_none()) {
             log(near);
         }
-        let is_refused = was_refused || near.is_refused;
-        warnings.insert(key, Warning { at_ms: now_ms, is_refused });
+        let rejected_at_ms = near.is_refused.then_some(now_ms).or(rejected_at_ms);
+        warnings.insert(key, Warning { at_ms: now_ms, rejected_at_ms });
     }
 
-    /// How many objects of each namespace are near their quotas.
-    pub(super) fn count(&self, now_ms: u64) -> BTreeMap<NamespaceId, u64> {
+    /// The namespaces that are near a quota, and for each whether a quota has recently rejected a write.
+    pub(super) fn namespaces(&self, now_ms: u64) -> BTreeMap<NamespaceId, bool> {
         let mut warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
         warnings.retain(|_, warning| warning.is_recent(now_ms));
-        let mut counts = BTreeMap::new();
-        for (namespace, _) in warnings.keys().filter(|(_, object)| object.is_some()) {
-            *counts.entry(*namespace).or_default() += 1;
+        let mut namespaces = BTreeMap::<_, bool>::new();
+        for ((namespace, _), warning) in &*warnings {
+            let is_recent = |at_ms| now_ms.saturating_sub(at_ms) < QUOTA_REACHED_MS;
+            *namespaces.entry(*namespace).or_default() |=
+                warning.rejected_at_ms.is_some_and(is_recent);
         }
-        counts
+        namespaces
     }
 }
 
@@ -114,15 +116,20 @@ mod tests {
     #[test]
     fn warnings_last_for_a_while_and_are_bounded() {
         let warnings = QuotaWarnings::default();
-        let count = |now_ms| warnings.count(now_ms).get(&NamespaceId([1; 8])).copied().unwrap_or(0);
+        let has_rejected = |now_ms| warnings.namespaces(now_ms).get(&NamespaceId([1; 8])).copied();
+        let count = |now_ms| {
+            warnings.namespaces(now_ms);
+            warnings.warnings.lock().unwrap().len() as u64
+        };
         let note = |now_ms, near: Vec<NearQuota>| {
             let events: Vec<_> = near.into_iter().map(Event::NearQuota).collect();
             warnings.note(now_ms, &events);
         };
-        assert_eq!(count(0), 0);
+        assert_eq!(has_rejected(0), None);
         note(5, vec![near(1), near(2), NearQuota { object: None, ..near(0) }]);
         note(9, vec![NearQuota { is_refused: true, ..near(2) }]);
-        assert_eq!(count(9), 2);
+        assert_eq!((count(9), has_rejected(9)), (3, Some(true)));
+        assert_eq!(has_rejected(9 + QUOTA_REACHED_MS), Some(false));
         assert_eq!(count(5 + QUOTA_WARNING_MS), 1);
         assert_eq!(count(9 + QUOTA_WARNING_MS), 0);
         note(10, (0..QUOTA_WARNINGS_MAX as u64 + 9).map(near).collect());

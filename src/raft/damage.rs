@@ -22,7 +22,6 @@ use tallykeep_peer::{Dial, Identity, Link};
 use tallykeep_runtime::background::blocking;
 use tallykeep_runtime::damage::Damage;
 use tallykeep_runtime::essential::Essential;
-use tallykeep_runtime::metrics::gauges;
 use tallykeep_storage::Quarantine;
 use tallykeep_types::bounds::REQUEST_TIMEOUT;
 use tallykeep_types::error::{Error, Result};
@@ -140,23 +139,6 @@ pub async fn set_aside(
         }
         sleep(POLL_INTERVAL).await;
     }
-}
-
-/// Sets the gauges of untrusted data in the folder of `quarantine`, and of the `finding` about its current data.
-///
-/// # Errors
-/// If the folder cannot be read.
-pub fn observe_damage(quarantine: &Quarantine, finding: Option<&Finding>) -> io::Result<()> {
-    for reason in Finding::REASONS {
-        let is_found = finding.is_some_and(|finding| finding.reason() == reason);
-        gauges().data_untrusted.with_label_values(&[reason]).set(is_found.into());
-    }
-    let copies = quarantine.copies()?;
-    for reason in Finding::REASONS {
-        let copies = copies.iter().map(|copy| i64::from(copy.reason() == reason)).sum();
-        gauges().set_aside_copies.with_label_values(&[reason]).set(copies);
-    }
-    Ok(())
 }
 
 /// The other nodes, for a node that cannot read its own log.

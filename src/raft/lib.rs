@@ -91,7 +91,7 @@ pub use backup::Backup;
 pub use change::check as check_change;
 pub use clock::{Stamp, SteadyTime};
 pub use cluster::Status;
-pub use damage::{observe_damage, set_aside};
+pub use damage::set_aside;
 pub use join::{DurableWatermark, Ended, Founders, JoinState, Memory, Report};
 pub use metadata::initialize_founder;
 pub use node::{Leadership, Node, ProposeError};

@@ -1,5 +1,7 @@
 //! Raft's gauges, set when the metrics are read.
 
+use std::io;
+
 use openraft::async_runtime::watch::WatchReceiver;
 
 use tallykeep_api::Role;
@@ -8,37 +10,43 @@ use tallykeep_runtime::metrics::gauges;
 use tallykeep_storage::{Quarantine, disk_space};
 use tallykeep_types::error::{Error, Result};
 
-use super::damage::observe_damage;
 use super::node::{Inner, Node};
 
 const ROLES: [Role; 5] =
     [Role::Leader, Role::Follower, Role::Candidate, Role::Learner, Role::Joining];
 
 impl Node {
-    /// Sets the gauges of Raft, of the peers, of the clock, of the disk and of the stores.
+    /// Sets the gauges of Raft and of the disk.
     ///
     /// # Errors
-    /// If the disk or a store cannot be read.
+    /// If the disk cannot be read.
     pub async fn observe(&self) -> Result<()> {
         self.inner.observe_raft();
-        self.inner.observe_peers();
-        let tallykeep_api::Clock { time, wall_time, unconfirmed_ms, .. } = self.clock_report();
-        gauges().clock_offset_seconds.set((wall_time as f64 - time as f64) / 1000.0);
-        gauges().clock_unconfirmed_seconds.set(unconfirmed_ms as f64 / 1000.0);
-        let (dir, log, state) =
-            (self.inner.settings.dir.clone(), self.inner.log.clone(), self.inner.state.clone());
-        let finding = self.inner.damage.finding();
-        let space = blocking(move || {
-            observe_damage(&Quarantine::of(&dir), finding.as_ref())?;
-            log.observe()?;
-            state.observe()?;
-            disk_space(&dir)
-        });
+        let dir = self.inner.settings.dir.clone();
+        let space = blocking(move || disk_space(&dir));
         let space = space.await.map_err(|error| Error::internal(error.to_string()))?;
         gauges().disk_free_bytes.set(number(Some(space.free)));
-        gauges().disk_size_bytes.set(number(Some(space.size)));
         gauges().disk_reserve_bytes.set(number(Some(self.inner.settings.disk_reserve_bytes)));
         Ok(())
+    }
+
+    /// Sets the gauges of the stores, and returns whether one of them has stopped writes. May wait for the disk.
+    ///
+    /// # Errors
+    /// If a store cannot be read.
+    pub fn observe_stores(&self) -> io::Result<bool> {
+        self.inner.log.observe()?;
+        self.inner.state.observe()?;
+        let is_stopped = |db| gauges().write_stopped.with_label_values(&[db]).get() > 0;
+        Ok(is_stopped("log") || is_stopped("state"))
+    }
+
+    /// Counts the quarantined copies in the data folder. May wait for the disk.
+    ///
+    /// # Errors
+    /// If their folder cannot be read.
+    pub fn count_quarantined_copies(&self) -> io::Result<usize> {
+        Ok(Quarantine::of(&self.inner.settings.dir).copies()?.len())
     }
 }
 
@@ -66,17 +74,6 @@ impl Inner {
                 let lag_of = gauges.raft_lag_entries.with_label_values(&[&node.to_string()]);
                 lag_of.set(number(Some(lag)));
             }
-        }
-    }
-
-    fn observe_peers(&self) {
-        let reachable = self.peers.reachable();
-        let gauge = &gauges().peer_reachable;
-        // Forgets removed members.
-        gauge.reset();
-        for node in self.members().nodes.into_keys().filter(|node| *node != self.settings.id) {
-            let is_reachable = reachable.contains_key(&node);
-            gauge.with_label_values(&[&node.to_string()]).set(i64::from(is_reachable));
         }
     }
 }

@@ -68,11 +68,6 @@ async fn refusing(
     work: impl AsyncFnOnce(&watch::Sender<String>, &Checked),
 ) -> Result<bool, ServeError> {
     let mut checked = Checked::of(settings)?;
-    if let Err(error) =
-        tallykeep_raft::observe_damage(&Quarantine::of(&settings.data), Some(finding))
-    {
-        tracing::warn!(%error, "cannot count the copies that were set aside");
-    }
     let (waiting, why) = watch::channel("asking the other nodes".to_owned());
     let found = finding.describe();
     let why = Arc::new(move || format!("{found}; it waits to be rebuilt: {}", *why.borrow()));

@@ -34,9 +34,12 @@ pub struct Issued {
 
 /// How urgent a renewal is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Urgency {
+pub enum Urgency {
+    /// There is enough time.
     None,
+    /// Less than 30 days are left.
     Warn,
+    /// Less than 7 days are left.
     Error,
 }
 
@@ -60,8 +63,10 @@ impl Expiry {
     }
 
     /// How urgent a renewal is at `now_ms`, with a message.
-    pub(super) fn at(&self, now_ms: u64) -> (Urgency, String) {
-        let ca = self.ca_ms.filter(|ca_ms| *ca_ms < self.certificate_ms || self.issued.is_some());
+    pub fn at(&self, now_ms: u64) -> (Urgency, String) {
+        // A certificate that the node issues to itself needs an operator only if its renewal has failed.
+        let renews = self.issued.is_some() && now_ms <= self.certificate_ms;
+        let ca = self.ca_ms.filter(|ca_ms| *ca_ms < self.certificate_ms || renews);
         let (what, end_ms) = match ca {
             Some(ca_ms) => ("the CA", ca_ms),
             None => ("the certificate", self.certificate_ms),

@@ -31,7 +31,7 @@ pub use authority::{Authority, Pair};
 pub use certificate::Certificate;
 pub use clients::{ClientStream, ClientTls, speaks_tls};
 pub use configs::install_provider;
-pub use expiry::{Expiry, Issued};
+pub use expiry::{Expiry, Issued, Urgency};
 pub use files::{Error, FileContents, Files, Issuance};
 pub use name::{check_cluster_name, check_host, node_name};
 pub use peers::{CalledStream, CallerStream, PeerCertificate, PeerTls};

@@ -12,14 +12,11 @@ pub enum Finding {
 }
 
 impl Finding {
-    /// All values of [`Finding::reason`].
-    pub const REASONS: [&str; 2] = ["damaged", "diverged"];
-
-    /// One word for logs and metrics.
+    /// One word for logs.
     pub fn reason(&self) -> &'static str {
         match self {
-            Self::Damaged(_) => Self::REASONS[0],
-            Self::Diverged(_) => Self::REASONS[1],
+            Self::Damaged(_) => "damaged",
+            Self::Diverged(_) => "diverged",
         }
     }
 

@@ -75,13 +75,13 @@ impl Shifted {
         .await;
     }
 
-    /// Asserts that a gauge of seconds is about `expected_ms` on all nodes.
-    async fn assert_gauge(&self, name: &str, expected_ms: f64) {
+    /// Asserts how far the wall clock of each node is ahead of the cluster's, and how much time is unconfirmed.
+    async fn assert_clocks(&self, offset_ms: f64, unconfirmed_ms: f64) {
         for id in self.api.ids() {
-            let text = self.api.get(id, "/metrics").await.text();
-            let value = text.lines().find_map(|line| line.strip_prefix(name)).expect("a sample");
-            let ms = value.trim().parse::<f64>().unwrap() * 1000.0;
-            assert!((ms - expected_ms).abs() < NEAR_MS as f64, "{name}{value}");
+            let clock = self.api.get(id, "/admin/clock").await.json();
+            let ms = |name: &str| clock[name].as_f64().unwrap();
+            assert!((ms("wallTime") - ms("time") - offset_ms).abs() < NEAR_MS as f64, "{clock}");
+            assert!((ms("unconfirmedMs") - unconfirmed_ms).abs() < NEAR_MS as f64, "{clock}");
         }
     }
 
@@ -145,7 +145,7 @@ async fn a_jump_of_all_clocks_changes_nothing_until_it_is_set_and_confirmed() {
         assert_near(client.check(id, "hourly", 1, HOUR_MS).await.refused(1).0, now_ms() + HOUR_MS);
     }
     assert_eq!(it.actions("", json!({})).await, ["before"]);
-    it.assert_gauge("tallykeep_clock_offset_seconds", JUMP_MS as f64).await;
+    it.assert_clocks(JUMP_MS as f64, 0.0).await;
 
     // The jump was real.
     it.succeeds("clock set").await;
@@ -157,7 +157,7 @@ async fn a_jump_of_all_clocks_changes_nothing_until_it_is_set_and_confirmed() {
     it.succeeds(&format!("clock confirm {}", iso(now_ms() + JUMP_MS))).await;
     it.tick().await;
     assert!(it.actions("", json!({})).await.is_empty());
-    it.assert_gauge("tallykeep_clock_unconfirmed_seconds", 0.0).await;
+    it.assert_clocks(0.0, 0.0).await;
     assert!(it.api.get(1, "/ledger").await.text().contains("clock_confirmed"));
 }
 
@@ -183,13 +183,11 @@ async fn after_a_start_in_the_future_the_clock_is_set_back_and_nothing_is_lost()
     // Corrected wall clocks and a restart do not move the cluster's clock back, and deletion still waits.
     it.restart_all(0).await;
     it.tick().await;
-    it.assert_gauge("tallykeep_clock_unconfirmed_seconds", JUMP_MS as f64).await;
-    it.assert_gauge("tallykeep_clock_offset_seconds", -(JUMP_MS as f64)).await;
+    it.assert_clocks(-(JUMP_MS as f64), JUMP_MS as f64).await;
 
     it.succeeds("clock set").await;
     it.tick().await;
-    it.assert_gauge("tallykeep_clock_unconfirmed_seconds", 0.0).await;
-    it.assert_gauge("tallykeep_clock_offset_seconds", 0.0).await;
+    it.assert_clocks(0.0, 0.0).await;
     assert_eq!(client.check(3, "before", 1, HOUR_MS).await.refused(1).0, reset_ms);
     assert_near(client.check(3, "during", 1, HOUR_MS).await.refused(1).0, now_ms() + HOUR_MS);
     assert_eq!(it.check_once().await.header("idempotency-replayed"), "true");

@@ -10,7 +10,7 @@ use crate::folders::copy;
 use crate::support::{Setup, TestCluster, run, wait_until};
 
 const ENTRIES: usize = 500;
-const SET_ASIDE: &str = "tallykeep_set_aside_copies{reason=\"damaged\"} 1";
+const SET_ASIDE: &str = r#"finding="data_set_aside",severity="warning"} 1"#;
 
 async fn start(setup: Setup) -> TestCluster {
     let mut cluster = TestCluster::start_as(setup).await;
@@ -177,7 +177,7 @@ async fn a_damaged_majority_keeps_its_data_until_an_operator_decides() {
     for node in [1, 2] {
         says(&cluster, node, "/readyz", 503, &["is damaged", "may be the only copy"]).await;
         says(&cluster, node, "/healthz", 200, &[]).await;
-        let untrusted = "tallykeep_data_untrusted{reason=\"damaged\"} 1";
+        let untrusted = r#"finding="data_untrusted",severity="critical"} 1"#;
         says(&cluster, node, "/metrics", 200, &[untrusted, "tallykeep_ready 0"]).await;
         cluster.api().check(node, "alice", 1, 1000).await.problem(503, "no_leader");
         assert!(!cluster.data(node).join("set-aside").exists());
@@ -379,8 +379,8 @@ async fn entries_that_an_old_disk_has_lost_are_set_aside_and_can_be_salvaged() {
         Ok(())
     })
     .await;
-    says(&cluster, 1, "/metrics", 200, &["tallykeep_set_aside_copies{reason=\"diverged\"} 1"])
-        .await;
+    says(&cluster, 1, "/metrics", 200, &[SET_ASIDE]).await;
+    assert!(cluster.data(1).join("set-aside/1/DIVERGED").exists());
     let (code, printed, files) = salvage(&cluster, &cluster.data(1).join("set-aside/1")).await;
     let found = kept(files.values());
     assert!(code == 0 && found.len() == 1 && found[0].contains(&lost), "{found:?} {printed}");

@@ -80,12 +80,11 @@ async fn what_is_done_is_counted_where_it_is_done() {
     for node in cluster.ids().into_iter().filter(|node| *node != leader) {
         let label = format!("node=\"{node}\"");
         assert!(led.contains_key(&format!("tallykeep_raft_lag_entries{{{label}}}")));
-        assert_eq!(sum(&led, "tallykeep_peer_reachable", &[&label]), 1.0);
     }
     assert!(!after.keys().any(|name| name.starts_with("tallykeep_raft_lag_entries")));
     for samples in [&led, &after] {
         assert_eq!(sum(samples, "tallykeep_ready", &[]), 1.0);
-        assert!(sum(samples, "tallykeep_clock_offset_seconds", &[]).abs() < 5.0);
+        assert_eq!(sum(samples, "tallykeep_health_finding", &[r#"finding="clock_off""#]), 0.0);
         assert_eq!(sum(samples, "tallykeep_build_info", &[]), 1.0);
         assert_eq!(sum(samples, "tallykeep_raft_leader_id", &[]), leader as f64);
         assert!(sum(samples, "tallykeep_disk_free_bytes", &[]) > 0.0);
@@ -95,15 +94,14 @@ async fn what_is_done_is_counted_where_it_is_done() {
     }
 
     // The other nodes notice that a node is gone.
-    let gone = format!("node=\"{leader}\"");
     cluster.kill(leader);
     let api = cluster.api();
     wait_until("the others miss it", async || {
         let seen = samples(api, node).await;
-        let reachable = sum(&seen, "tallykeep_peer_reachable", &[&gone]);
+        let missed = sum(&seen, "tallykeep_health_finding", &[r#"finding="peer_unreachable""#]);
         let led_by = sum(&seen, "tallykeep_raft_leader_id", &[]);
-        let is_seen = reachable == 0.0 && led_by != leader as f64;
-        is_seen.then_some(()).ok_or_else(|| format!("reachable {reachable}, led by {led_by}"))
+        let is_seen = missed == 1.0 && led_by != leader as f64;
+        is_seen.then_some(()).ok_or_else(|| format!("missed {missed}, led by {led_by}"))
     })
     .await;
 }

@@ -100,16 +100,12 @@ async fn a_limiter_takes_its_quota_and_what_is_counted_goes_on() {
     }
     for node in api.ids() {
         let binding = r#"{binding="RATE_LIMITER"}"#;
-        let crowded = format!("tallykeep_quota_crowded_objects{binding}");
-        wait_until("a node has applied it", async || match metric(&api, node, &crowded).await {
-            Some(1.0) => Ok(()),
-            other => Err(format!("{other:?}")),
+        wait_until("a node has applied it", async || {
+            api.has_finding(node, "quota_reached").await.then_some(()).ok_or_else(String::new)
         })
         .await;
         let objects = format!("tallykeep_objects{binding}");
         assert_eq!(metric(&api, node, &objects).await, Some(1.0));
-        let refusals = r#"tallykeep_quota_refusals_total{quota="object_bytes"}"#;
-        assert_eq!(metric(&api, node, refusals).await, Some(1.0));
         assert_eq!(told(&cluster, node, "an object has nearly reached its quota"), 1);
         assert_eq!(told(&cluster, node, "an object has reached its quota"), 1);
     }
@@ -182,10 +178,6 @@ async fn a_binding_has_its_objects_and_no_more() {
     let again = keyed(api, 3, "k", &body).await;
     assert_eq!(again.header("idempotency-replayed"), "true");
     check(1, "brief", LONG_MS).await.problem(507, "objects_full");
-    let objects = r#"tallykeep_quota_objects{binding="RATE_LIMITER"}"#;
-    assert_eq!(metric(api, 1, objects).await, Some(20.0));
-    let unbounded = r#"tallykeep_quota_objects{binding="AUDIT_LOGGER"}"#;
-    assert_eq!(metric(api, 1, unbounded).await, None);
     cluster.equal_state().await;
 }
 

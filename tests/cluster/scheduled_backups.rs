@@ -143,16 +143,9 @@ async fn each_own_folder_gets_backups_but_none_of_a_node_that_is_cut_off() {
     let partial = PathBuf::from(name + ".partial");
     fs::write(&partial, "cut").unwrap();
     cluster.restart(1);
-    wait_until("node 1 has run alone for three intervals", async || {
-        let status = cluster.report(1).await?["backups"].take();
-        let metrics = cluster.api().get(1, "/metrics").await.text();
-        let age = metrics.lines().find_map(|it| it.strip_prefix("tallykeep_backup_age_seconds "));
-        let is_old = age.unwrap().parse::<f64>().unwrap() > 3.0;
-        if is_old && status["newestTime"].is_u64() {
-            Ok(())
-        } else {
-            Err(format!("{status} {age:?}"))
-        }
+    wait_until("node 1 has run alone for two intervals", async || {
+        let findings = cluster.report(1).await?["findings"].to_string();
+        if findings.contains("is overdue") { Ok(()) } else { Err(findings) }
     })
     .await;
     assert_eq!(backups(&folder(1)), before);

@@ -103,9 +103,8 @@ async fn no_leader_deletes_by_its_own_file() {
 
     let warning = "retention is 1day in the node's file, but the cluster has 7years";
     wait_logged(&cluster, 3, warning).await;
-    for (id, warnings) in [(1, 0), (2, 0), (3, 2)] {
-        let metrics = api.get(id, "/metrics").await.text();
-        assert!(metrics.contains(&format!("tallykeep_settings_warnings {warnings}\n")), "{id}");
+    for id in api.ids() {
+        assert_eq!(api.has_finding(id, "settings_differ").await, id == 3, "{id}");
     }
     let (code, _, warned) = command(&api, "settings").await;
     let quota = "objects_max of RATE_LIMITER is 1 in the node's file, but the cluster has none";

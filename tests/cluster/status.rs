@@ -1,4 +1,4 @@
-//! `tallykeep status` finds real faults. `src/cli/status/tests.rs` has the rules, and `clock.rs` wrong clocks.
+//! `tallykeep status` finds real faults. The rules have unit tests, and `clock.rs` tests wrong clocks.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -108,7 +108,7 @@ async fn mixed_versions_are_a_warning() {
     let mut cluster = TestCluster::prepare(Setup::with(&format!("version_max = 2\n{NO_RESERVE}")));
     cluster.reconfigure(2, "version_max = 2", "version_max = 1");
     cluster.ids().into_iter().for_each(|id| cluster.restart(id));
-    says(&["--endpoint", cluster.api().url(1)], 0, &["(1 on node 2; 2 on nodes 1, 3)"]).await;
+    says(&["--endpoint", cluster.api().url(1)], 0, &["node 2: supports command version 1"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -149,7 +149,7 @@ async fn a_certificate_that_expires_soon_and_then_has_expired() {
     cluster.expect("certificate");
     cluster.restart(1);
     let arguments = ["--endpoint", cluster.api().url(1), "--ca", ca.to_str().unwrap()];
-    says(&arguments, 1, &["problem: node 1: the certificate expires at"]).await;
+    says(&arguments, 1, &["problem: node 1: the certificate expires in 0 days"]).await;
 
     // The command's clock is two days ahead.
     let (shim, shift) =
@@ -181,6 +181,26 @@ async fn backups_that_cannot_be_written() {
     let url = format!("file://{}", file.path().display());
     let settings = format!("{NO_RESERVE}\nbackups = {{ url = \"{url}\", interval = \"1s\" }}");
     let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::with(&settings) }).await;
-    let line = "problem: node 1: the last backup has failed (cannot create the folder";
-    says(&["--endpoint", cluster.api().url(1)], 1, &[line]).await;
+    let line = "node 1: the last backup has failed (cannot create the folder";
+    says(&["--endpoint", cluster.api().url(1)], 1, &["problem: node 1: there is no backup", line])
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_archive_that_cannot_be_written_is_a_problem_until_it_can() {
+    let dir = tempfile::tempdir().unwrap();
+    // A file is where the parent of the archive's folder should be.
+    let mount = dir.path().join("mount");
+    fs::write(&mount, "").unwrap();
+    let url = format!("file://{}/archive", mount.display());
+    let settings = format!("{NO_RESERVE}\narchive = {{ url = \"{url}\" }}");
+    let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::with(&settings) }).await;
+    let (api, arguments) = (cluster.api(), ["--endpoint", cluster.api().url(1)]);
+    says(&arguments, 1, &["problem: node 1: the archive fails (", "#tallykeeparchivefails"]).await;
+    assert!(api.has_finding(1, "archive_fails").await);
+
+    fs::remove_file(&mount).unwrap();
+    fs::create_dir(&mount).unwrap();
+    says(&arguments, 0, &[]).await;
+    assert!(!api.has_finding(1, "archive_fails").await);
 }

@@ -199,12 +199,6 @@ async fn a_silent_witness_holds_up_nothing_and_one_that_is_ahead_is_reported() {
     let Header { signed, witnessed, .. } = bundle_header(&api, 1).await;
     assert!(signed.checkpoint.size >= newest.checkpoint.size);
     assert!(matches!(&witnessed[..], [earlier] if policy.check(earlier).is_ok()), "{witnessed:?}");
-    wait_until("the lag is reported", async || {
-        let metrics = api.get(1, "/metrics").await.text();
-        let lag = metrics.lines().find(|line| line.starts_with("tallykeep_witness_lag_seconds{"));
-        lag.filter(|line| !line.ends_with(" 0")).map(drop).ok_or_else(|| format!("{lag:?}"))
-    })
-    .await;
     witness.set(Mode::Honest);
     wait_witnessed(&api, 1, &policy).await;
 

@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use tallykeep_propose::bounds::{PROPOSAL_QUEUE_BYTES_MAX, PROPOSAL_QUEUE_MAX};
-use tallykeep_types::bounds::CLOCK_SKEW_MS_MAX;
+use tallykeep_api::FindingKind;
 
 fn read(path: &str) -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).unwrap()
@@ -43,7 +42,7 @@ fn what_is_asked_for_is_there() {
         "cluster/prometheus/rules_test.yml",
     ] {
         let named = named(&read(file));
-        assert!(named.len() > 15, "{file}");
+        assert!(named.len() > 5, "{file}");
         let wrong: Vec<_> = named.difference(&told).collect();
         assert!(wrong.is_empty(), "{file} asks for what no node tells: {wrong:?}");
     }
@@ -63,9 +62,11 @@ fn every_alert_is_tested_and_has_its_heading() {
     assert!(blocks.len() > 15, "the rules were not found");
     for block in &blocks {
         let name = block.lines().next().unwrap();
-        for part in ["severity: ", "summary: ", "runbook_url: docs/operations/alerts.md#"] {
+        for part in ["summary: ", "runbook_url: docs/operations/alerts.md#"] {
             assert_eq!(block.matches(part).count(), 1, "{name}: {part}");
         }
+        let has_severity = block.contains("severity: ") || block.contains("_health_finding{");
+        assert!(has_severity, "{name} has no severity");
         let anchor = block.split("operations/alerts.md#").nth(1).unwrap().lines().next().unwrap();
         assert!(
             headings.contains(anchor),
@@ -83,12 +84,19 @@ fn every_alert_is_tested_and_has_its_heading() {
 }
 
 #[test]
-fn bounds_in_the_rules_are_those_of_the_code() {
+fn every_finding_has_an_alert_and_a_section() {
     let rules = read("cluster/prometheus/rules.yml");
-    let requests = format!("queue_requests{{job=\"tallykeep\"}} / {}", PROPOSAL_QUEUE_MAX);
-    let bytes = format!("queue_bytes{{job=\"tallykeep\"}} / {}", PROPOSAL_QUEUE_BYTES_MAX);
-    assert!(rules.contains(&requests) && rules.contains(&bytes));
-    assert!(rules.contains(&format!("more than {} s", CLOCK_SKEW_MS_MAX / 1000)));
+    for kind in FindingKind::ALL {
+        let heading = format!("- alert: Tallykeep{kind:?}\n");
+        let (_, rest) = rules.split_once(&heading).unwrap_or_else(|| panic!("no {heading}"));
+        let rule = rest.split("- alert: ").next().unwrap();
+        assert!(rule.contains(&format!("finding=\"{}\"", kind.code())), "{rule}");
+        // The test above finds the section of this URL.
+        let url = rule.split("runbook_url: ").nth(1).unwrap().lines().next().unwrap();
+        let advice = kind.to_finding(None, String::new()).advice;
+        assert!(advice.ends_with(&format!("({url})")), "{advice}");
+    }
+    assert_eq!(rules.matches("finding=").count(), FindingKind::ALL.len(), "an unknown finding");
 }
 
 #[test]

@@ -386,7 +386,8 @@ async fn start_evidence(
     let cosign = Cosign::start(node, proposer.clone(), HEAD_INTERVAL_MS, witnesses, tasks).await?;
     let store = Arc::new(bucket::Client(route));
     let open = move |_: &str| Ok(Archive::in_store(store.clone()));
-    tasks.spawn("archive", archive::run(cosign.clone(), proposer.clone(), open));
+    tasks
+        .spawn("archive", archive::run(cosign.clone(), proposer.clone(), open, Default::default()));
     Ok(cosign)
 }
 

@@ -18,7 +18,7 @@ before(async () => {
 
 test("the page shows what the node tells of its cluster", async () => {
   const page = await openPage(browser, cluster.endpoint(2));
-  await page.locator(".health[data-state=ok]", { hasText: "All 3 nodes answer" }).waitFor();
+  await page.locator(".health[data-state=ok]", { hasText: "Node 2 knows of no problem" }).waitFor();
   assert.equal(await page.title(), "Cluster · tallykeep");
   const leader = await cluster.leader();
   const report = await (await fetch(`${cluster.endpoint(2)}/admin/cluster`)).json();
@@ -52,12 +52,8 @@ test("a leader is killed, and the page tells who leads now, and when it is back"
   await told.waitFor();
   const leader = await cluster.leader();
   assert.match(await told.first().textContent(), new RegExp(`Node ${leader} leads now`));
-  assert.match(
-    await page.locator(".health").textContent(),
-    new RegExp(`Degraded Node ${killed} does not answer.*No further node may fail`),
-  );
-  await page.locator(".health", { hasText: "All requests are served" }).waitFor();
-  assert.equal(await page.locator(".node[data-state=ok]").count(), 2);
+  await page.locator(".health[data-state=bad]", { hasText: `cannot reach node ${killed}` }).waitFor();
+  await waitFor("the others are ready", async () => (await page.locator(".node[data-state=ok]").count()) === 2);
   await picture(page, "cluster-leader-killed");
 
   cluster.start(killed);
@@ -82,12 +78,12 @@ test("changes are said to those who do not see the page", async () => {
   await page.context().close();
 });
 
-test("a majority is gone: the page says that nothing is read or written", async () => {
+test("a majority is gone: the page says that requests fail", async () => {
   const page = await openPage(browser, cluster.endpoint(1));
   await page.locator(".health[data-state=ok]").waitFor();
   await cluster.signal(2, "SIGKILL");
   await cluster.signal(3, "SIGKILL");
-  await page.locator(".health[data-state=bad]", { hasText: "No quorum" }).waitFor();
+  await page.locator(".health[data-state=bad]", { hasText: "reaches no leader" }).waitFor();
   await picture(page, "cluster-no-quorum");
   cluster.start(2);
   cluster.start(3);

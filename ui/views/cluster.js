@@ -4,15 +4,14 @@ import { facts, fill, h, refresh, tile } from "../dom.js";
 import { NONE, count, time, timeOfDay } from "../format.js";
 import { emptyBox, loadingBox } from "../problem.js";
 import { Table } from "../table.js";
-import { health, listen, pageOn, watched } from "../watch.js";
+import { listen, pageOn, watched } from "../watch.js";
 
 export const title = "Cluster";
 
-/** A certificate that ends sooner gets a warning. */
-const CERTIFICATE_SOON_MS = 14 * 86_400_000;
+const STATES = { warning: "warn", problem: "bad" };
 
 export function mount(container) {
-  const banner = h("div", {});
+  const banner = h("div", { class: "stack" });
   const tiles = h("dl", { class: "tiles" });
   const nodes = h("ul", { class: "nodes" });
   const changes = h("div", {});
@@ -22,8 +21,8 @@ export function mount(container) {
     key: (row) => row.for,
     columns: [
       { title: "Shown to", cell: (row) => row.for },
-      { title: "Ends", cell: (row) => ending(row.notAfter) },
-      { title: "CA ends", cell: (row) => (row.caNotAfter === null ? NONE : ending(row.caNotAfter)) },
+      { title: "Ends", cell: (row) => time(row.notAfter) },
+      { title: "CA ends", cell: (row) => (row.caNotAfter === null ? NONE : time(row.caNotAfter)) },
       { title: "Serial number", kind: "code", cell: (row) => h("bdi", {}, row.serial) },
     ],
   });
@@ -42,14 +41,8 @@ export function mount(container) {
     const { report, error } = watched;
     known.hidden = !report;
     if (!report) return fill(banner, emptyBox("Nothing is known of the cluster yet."));
-    const {
-      state,
-      title: name,
-      text,
-    } = error
-      ? { state: "warn", title: "Not up to date", text: `This is how it was at ${timeOfDay(watched.atMs)}.` }
-      : health(report);
-    refresh(banner, h("div", { class: "health", "data-state": state }, h("strong", {}, name), " ", text));
+    const stale = error && health("warn", "Not up to date", `This is how it was at ${timeOfDay(watched.atMs)}.`);
+    refresh(banner, stale ?? findings(report));
     container.classList.toggle("stale", error !== undefined);
     refresh(tiles, summary(report));
     refresh(
@@ -67,22 +60,26 @@ export function mount(container) {
   return { unmount: stop };
 }
 
+function health(state, name, text) {
+  return h("div", { class: "health", "data-state": state }, h("strong", {}, name), " ", text);
+}
+
+/** The findings of the node that serves the page, which lists problems first. */
+function findings(report) {
+  const isHealthy = report.findings.every(({ severity }) => severity === "warning");
+  const each = report.findings.map(({ severity, node, message, advice }) =>
+    health(STATES[severity], node === null ? "Cluster" : `Node ${node}`, `${message}: ${advice}`),
+  );
+  const text = `Node ${report.id} knows of no problem. The command "tallykeep status" asks all nodes.`;
+  return [isHealthy && health("ok", "Healthy", text), ...each];
+}
+
 function summary(report) {
   const answering = report.nodes.filter((node) => node.role !== "unreachable").length;
   return [
-    tile(
-      "Leader",
-      report.leader === null ? "nobody" : `Node ${report.leader}`,
-      undefined,
-      report.leader === null ? "bad" : undefined,
-    ),
+    report.leader === null ? tile("Leader", "nobody", undefined, "bad") : tile("Leader", `Node ${report.leader}`),
     tile("Term", count(report.term), "grows with each election"),
-    tile(
-      "Nodes that answer",
-      `${answering} of ${report.nodes.length}`,
-      undefined,
-      answering < report.nodes.length ? health(report).state : undefined,
-    ),
+    tile("Nodes that answer", `${answering} of ${report.nodes.length}`),
     tile(
       "Applied here",
       count(report.stateHash.applied),
@@ -102,15 +99,11 @@ function card(node, report) {
   const newest = Math.max(...report.nodes.map(({ lastLog }) => lastLog ?? 0));
   const lag = node.lastLog === null ? undefined : newest - node.lastLog;
   const disk = { ample: "enough space", filling: "fills up", low: "low", full: "nearly full" }[node.disk] ?? NONE;
+  const state = isLost ? "bad" : node.ready ? "ok" : "warn";
   const healthy = isLost ? "does not answer" : node.ready ? "ready" : "not ready";
   return h(
     "li",
-    {
-      class: "node",
-      "data-state": isLost ? "bad" : node.ready ? "ok" : "warn",
-      "data-role": node.role,
-      "data-node": node.id,
-    },
+    { class: "node", "data-state": state, "data-role": node.role, "data-node": node.id },
     h(
       "h3",
       {},
@@ -121,17 +114,10 @@ function card(node, report) {
       isOwn && h("span", { class: "pill" }, "serves this page"),
     ),
     facts([
-      ["Health", h("span", { class: "state", "data-state": isLost ? "bad" : node.ready ? "ok" : "warn" }, healthy)],
+      ["Health", h("span", { class: "state", "data-state": state }, healthy)],
       ["Behind", lag === undefined ? NONE : lag === 0 ? "not at all" : lag === 1 ? "1 entry" : `${count(lag)} entries`],
       ["Log / applied", isLost ? NONE : `${count(node.lastLog)} / ${count(node.applied)}`],
-      [
-        "Disk",
-        h(
-          "span",
-          { class: node.disk && "state", "data-state": node.disk === "ample" ? "ok" : node.disk && "warn" },
-          disk,
-        ),
-      ],
+      ["Disk", disk],
       ["Vote", node.voter ? "yes" : "no"],
       ["Clients", isOwn ? h("bdi", {}, node.http) : h("a", { href: pageOn(node) }, node.http)],
       ["Peers", h("bdi", {}, node.peer)],
@@ -145,10 +131,4 @@ function changeList() {
     h("li", {}, time(atMs), h("span", { class: "state", "data-state": state }, text)),
   );
   return h("ol", { class: "changes" }, each);
-}
-
-function ending(ms) {
-  const left = ms - Date.now();
-  const state = left < 0 ? "bad" : left < CERTIFICATE_SOON_MS ? "warn" : "ok";
-  return h("span", { class: "state", "data-state": state }, time(ms));
 }

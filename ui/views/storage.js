@@ -11,8 +11,6 @@ import { watched } from "../watch.js";
 export const title = "Storage";
 
 const RANGE_S = 900;
-/** An alarm that is overdue for longer is late: the leader checks twice a second. */
-const OVERDUE_S = 1;
 
 export function mount(container) {
   const charts = [
@@ -130,16 +128,11 @@ function figures(now) {
   const reserve = now.sum("tallykeep_disk_reserve_bytes");
   const overdue = now.sum("tallykeep_alarm_overdue_seconds");
   return [
-    tile(
-      "Disk, free",
-      bytes(free),
-      `${bytes(reserve)} in reserve`,
-      free < reserve ? "bad" : free < 2 * reserve ? "warn" : undefined,
-    ),
+    tile("Disk, free", bytes(free), `${bytes(reserve)} in reserve`),
     tile("State on disk", bytes(now.sum("tallykeep_state_bytes"))),
     tile("Memory", bytes(now.sum("process_resident_memory_bytes"))),
     tile("Open files", count(now.sum("process_open_fds")), `of ${count(now.sum("process_max_fds"))}`),
-    tile("Alarm overdue", took(overdue), "up to 0.5 s is usual", overdue > OVERDUE_S ? "warn" : undefined),
+    tile("Alarm overdue", took(overdue), "up to 0.5 s is usual"),
   ];
 }
 

@@ -1,26 +1,19 @@
 //! Turns the nodes' answers into a report. Pure: no I/O, and no clock.
 //!
-//! Thresholds that have an alert are the same as in `cluster/prometheus/rules.yml`.
+//! The nodes report their own findings. This module merges them, and adds only what can be seen from outside: nodes and
+//! links that are down, endpoints that reject the command, and differences between nodes.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use tallykeep_api::{Backups, Cluster, Disk, Member, Node, Role, View, Witness, WitnessOutcome};
+use tallykeep_api::Severity::{self, Problem, Warning};
+use tallykeep_api::{Cluster, Disk, FindingKind, Member, Node, Role, View};
 use tallykeep_tls::Refusal;
+use tallykeep_types::duration::format_ms;
 
 use super::probe::{self, Failure, Probe};
-use super::report::Severity::{Problem, Warning};
-use super::report::{Finding, Kind, Report, Row, Severity, nodes};
-use crate::time;
+use super::report::{Finding, Report, Row, nodes};
 
-const DAY_MS: u64 = 24 * 60 * 60 * 1000;
-/// A certificate that expires within this time is a warning.
-const EXPIRY_WARNING_MS: u64 = 30 * DAY_MS;
-/// A certificate that expires within this time is a problem.
-const EXPIRY_PROBLEM_MS: u64 = 7 * DAY_MS;
-/// How long the ledger may wait for a witness.
-const WITNESS_LAG_MS_MAX: u64 = 5 * 60 * 1000;
 /// How far this machine's clock may be from the nodes'. That includes the time which their answers take.
 const OWN_CLOCK_OFFSET_MS_MAX: u64 = 60 * 1000;
 
@@ -46,20 +39,19 @@ pub(super) fn diagnose(probes: &[Probe], context: Context) -> Report {
     let (can_lose_node, summary) = quorum(&mut findings, &members);
     for known in &members {
         availability(&mut findings, known, &members, context);
-        disk(&mut findings, known);
     }
     let is_complete = !members.is_empty() && members.iter().all(|known| known.cluster().is_some());
     for probe in &strangers {
         stranger(&mut findings, probe, is_complete, context);
     }
-    let clusters: Vec<_> = members.iter().filter_map(Known::cluster).collect();
-    clocks(&mut findings, probes, context.now_ms);
-    for cluster in &clusters {
-        certificates(&mut findings, cluster, context.now_ms);
-        settings(&mut findings, cluster);
+    merge_reported(&mut findings, &members);
+    own_clock(&mut findings, probes, context.now_ms);
+    // A member that has not answered may be the one with a schedule.
+    if is_complete && members.iter().filter_map(Known::cluster).all(|it| it.backups.is_none()) {
+        let message = "no backups are scheduled: add [backups] to the nodes' files \
+            (docs/operations/backup.md#scheduled-backups)";
+        findings.add(Warning, "no_backups", Subject::Cluster, message);
     }
-    backups(&mut findings, &members, context.now_ms);
-    witnesses(&mut findings, &clusters);
     versions(&mut findings, &members);
 
     let Findings(mut findings) = findings;
@@ -101,11 +93,8 @@ impl<'a> Known<'a> {
     /// Whether it can be part of a majority that stores clients' writes.
     fn is_healthy(&self) -> bool {
         let has_reserve = self.status.and_then(|status| status.disk).is_some_and(Disk::has_reserve);
-        self.is_ready() && has_reserve && !self.disk_hangs()
-    }
-
-    fn disk_hangs(&self) -> bool {
-        self.status.is_some_and(|status| status.disk_hangs == Some(true))
+        let disk_hangs = self.status.is_some_and(|status| status.disk_hangs == Some(true));
+        self.is_ready() && has_reserve && !disk_hangs
     }
 
     /// Whether it says that it cannot reach `other`: to this command, or else to a peer.
@@ -166,15 +155,10 @@ enum Subject<'a> {
 struct Findings(Vec<Finding>);
 
 impl Findings {
-    fn add(
-        &mut self,
-        severity: Severity,
-        kind: Kind,
-        about: Subject<'_>,
-        message: impl Into<String>,
-    ) {
-        let message = message.into();
+    fn add(&mut self, severity: Severity, kind: &str, about: Subject<'_>, text: impl ToString) {
+        let message = text.to_string();
         let at = self.0.iter().position(|known| known.message == message).unwrap_or_else(|| {
+            let kind = kind.to_owned();
             self.0.push(Finding { severity, kind, nodes: vec![], endpoints: vec![], message });
             self.0.len() - 1
         });
@@ -186,6 +170,33 @@ impl Findings {
                 finding.endpoints.push(url.to_owned());
             }
             _ => {}
+        }
+    }
+
+    /// Adds a finding of a kind that nodes report too, with their severity and advice.
+    fn add_kind(&mut self, kind: FindingKind, about: Subject<'_>, message: String) {
+        self.add_reported(about, &kind.to_finding(None, message));
+    }
+
+    fn add_reported(&mut self, about: Subject<'_>, finding: &tallykeep_api::Finding) {
+        let message = format!("{}: {}", finding.message, finding.advice);
+        self.add(finding.severity, &finding.kind, about, message);
+    }
+}
+
+/// Adds the findings that the members have reported.
+fn merge_reported(findings: &mut Findings, members: &[Known<'_>]) {
+    let views: Vec<_> = members.iter().filter_map(Known::cluster).collect();
+    // `availability` knows more about these: it asks /readyz, and tells a node that is down from a broken link.
+    let replaced = [FindingKind::NotReady.code(), FindingKind::PeerUnreachable.code()];
+    for cluster in &views {
+        // A peer speaks for a node only if that node has not responded itself.
+        let counts = |id| id == cluster.view.id || views.iter().all(|it| it.view.id != id);
+        for finding in &cluster.findings {
+            if finding.node.is_none_or(counts) && !replaced.contains(&finding.kind.as_str()) {
+                let about = finding.node.map_or(Subject::Cluster, Subject::Node);
+                findings.add_reported(about, finding);
+            }
         }
     }
 }
@@ -211,7 +222,7 @@ fn quorum(findings: &mut Findings, members: &[Known<'_>]) -> (Option<bool>, Stri
     } else if !serves_without(None) {
         let message = "no majority of the voters is ready, connected and has disk space, so requests \
             fail: repair the nodes, and empty no data folder (docs/operations/alerts.md#tallykeepquorumlost)";
-        findings.add(Problem, Kind::Quorum, Subject::Cluster, message);
+        findings.add(Problem, "quorum", Subject::Cluster, message);
         "The cluster cannot lose a node: it has no healthy majority.".to_owned()
     } else if voters.len() < 3 {
         format!("The cluster cannot lose a node: that takes 3 voters, and it has {}.", voters.len())
@@ -228,7 +239,7 @@ fn availability(
     members: &[Known<'_>],
     context: Context,
 ) {
-    let Member { id, voter, peer, .. } = known.member;
+    let Member { id, peer, .. } = known.member;
     let node = Subject::Node(*id);
     let failure = known.probe.and_then(Probe::failure);
     if known.status.is_none()
@@ -236,7 +247,7 @@ fn availability(
     {
         let message = "down, or cut off from the other nodes: start it and read its log, or replace it \
             (docs/operations/alerts.md#tallykeepnodedown)";
-        return findings.add(Problem, Kind::Down, node, message);
+        return findings.add(Problem, "down", node, message);
     }
     if let (Some(probe), Some(failure)) = (known.probe, failure) {
         // The members' addresses need not be meant for this machine: it may be outside, behind a proxy.
@@ -256,17 +267,10 @@ fn availability(
         for caller in members.iter().filter(|caller| caller.misses(known)) {
             let is_one_way = known.cluster().is_some() && !known.misses(caller);
             let way = if is_one_way { ", though the other direction works" } else { "" };
-            let message = format!(
-                "cannot reach node {id} at {peer}{way}: check the firewall, the address and the \
-                 certificates (docs/operations/alerts.md#tallykeeppeerunreachable)"
-            );
-            findings.add(Problem, Kind::Peer, Subject::Node(caller.member.id), message);
+            let message = format!("cannot reach node {id} at {peer}{way}");
+            let caller = Subject::Node(caller.member.id);
+            findings.add_kind(FindingKind::PeerUnreachable, caller, message);
         }
-    }
-    if !voter {
-        let message = "a member without a vote: finish adding it, or remove it \
-            (docs/operations/members.md)";
-        findings.add(Warning, Kind::Membership, node, message);
     }
 }
 
@@ -277,14 +281,14 @@ fn stranger(findings: &mut Findings, probe: &Probe, is_complete: bool, context: 
         Ok(_) => {
             let message = "this node is not a member: add it, or remove it from the endpoints \
                 (docs/operations/members.md)";
-            findings.add(Warning, Kind::Membership, endpoint, message);
+            findings.add(Warning, "membership", endpoint, message);
         }
         Err(Failure::NoAnswer(why)) if is_complete => {
             let message = format!(
                 "no answer ({why}), but all members answer elsewhere: correct --endpoint or \
                  TALLYKEEP_ENDPOINT"
             );
-            findings.add(Warning, Kind::Endpoint, endpoint, message);
+            findings.add(Warning, "endpoint", endpoint, message);
         }
         Err(failure) => {
             unanswered(findings, Problem, endpoint, failure, context);
@@ -296,8 +300,7 @@ fn stranger(findings: &mut Findings, probe: &Probe, is_complete: bool, context: 
 }
 
 fn not_ready(findings: &mut Findings, about: Subject<'_>, why: &str) {
-    let message = format!("not ready ({why}): see docs/operations/alerts.md#tallykeepnotready");
-    findings.add(Problem, Kind::NotReady, about, message);
+    findings.add_kind(FindingKind::NotReady, about, format!("not ready ({why})"));
 }
 
 /// Why this command has not got a node's view of the cluster.
@@ -308,47 +311,35 @@ fn unanswered(
     failure: &Failure,
     context: Context,
 ) {
-    let (kind, message) = match failure {
+    let message: &str = match failure {
         Failure::Unavailable(why) => return not_ready(findings, about, why),
-        Failure::NoAnswer(why) if matches!(about, Subject::Node(_)) => (
-            Kind::Endpoint,
-            format!(
-                "other nodes reach it, but this command does not ({why}): check the firewall, or \
-                 give another address with --endpoint"
-            ),
+        Failure::NoAnswer(why) if matches!(about, Subject::Node(_)) => &format!(
+            "other nodes reach it, but this command does not ({why}): check the firewall, or give another \
+             address with --endpoint"
         ),
-        Failure::NoAnswer(why) => (
-            Kind::Endpoint,
-            format!(
-                "no node answers ({why}): start it, or correct --endpoint or TALLYKEEP_ENDPOINT"
-            ),
+        Failure::NoAnswer(why) => &format!(
+            "no node answers ({why}): start it, or correct --endpoint or TALLYKEEP_ENDPOINT"
         ),
-        Failure::Withheld => (
-            Kind::Endpoint,
-            "not asked, because the token would be sent without TLS: name it with --endpoint to \
-             allow that"
-                .to_owned(),
-        ),
-        Failure::NeedsTls => {
-            (Kind::Tls, "the node speaks TLS: use https:// in the endpoint".to_owned())
+        Failure::Withheld => {
+            "not asked, because the token would be sent without TLS: name it with --endpoint to allow that"
         }
-        Failure::Tls(refusal, why) => (Kind::Tls, refused(*refusal, why)),
-        Failure::Unauthenticated if context.has_token => (
-            Kind::Token,
+        Failure::NeedsTls => "the node speaks TLS: use https:// in the endpoint",
+        Failure::Tls(refusal, why) => &refused(*refusal, why),
+        Failure::Unauthenticated if context.has_token => {
             "the token is unknown, expired or revoked: use another one (docs/operations/tokens.md)"
-                .to_owned(),
-        ),
+        }
         Failure::Unauthenticated if context.is_waiting => return,
-        Failure::Unauthenticated => (
-            Kind::Token,
-            "a token is required: give one with --token-file or TALLYKEEP_TOKEN_FILE".to_owned(),
+        Failure::Unauthenticated => {
+            "a token is required: give one with --token-file or TALLYKEEP_TOKEN_FILE"
+        }
+        Failure::Rejected(why) => &format!(
+            "the request is refused ({why}): see docs/operations/security.md#who-can-access-what"
         ),
-        Failure::Rejected(why) => (
-            Kind::Token,
-            format!(
-                "the request is refused ({why}): see docs/operations/security.md#who-can-access-what"
-            ),
-        ),
+    };
+    let kind = match failure {
+        Failure::NeedsTls | Failure::Tls(..) => "tls",
+        Failure::Unauthenticated | Failure::Rejected(_) => "token",
+        _ => "endpoint",
     };
     findings.add(severity, kind, about, message);
 }
@@ -374,172 +365,29 @@ fn refused(refusal: Refusal, why: &str) -> String {
     }
 }
 
-fn disk(findings: &mut Findings, known: &Known<'_>) {
-    if known.disk_hangs() {
-        let message = "the disk hangs, so this node stores no writes: check the disk, or replace the \
-            node (docs/operations/alerts.md#tallykeepsyncslow)";
-        findings.add(Problem, Kind::Disk, Subject::Node(known.member.id), message);
-    }
-    let (severity, state) = match known.status.and_then(|status| status.disk) {
-        None | Some(Disk::Ample) => return,
-        Some(Disk::Filling) => (Warning, "is filling up"),
-        Some(Disk::Low) => (Problem, "has less free space than its reserve"),
-        Some(Disk::Full) => (Problem, "is full"),
-    };
-    let message = format!(
-        "the disk {state}: enlarge it, or shorten the retention \
-         (docs/operations/alerts.md#tallykeepdiskreservereached)"
-    );
-    findings.add(severity, Kind::Disk, Subject::Node(known.member.id), message);
-}
-
-fn clocks(findings: &mut Findings, probes: &[Probe], now_ms: u64) {
-    // A node that is cut off knows no other clock, which says nothing new.
-    let clocks = || probes.iter().filter(|probe| probe.is_ready()).filter_map(|probe| probe.clock);
-    for clock in clocks() {
-        for warning in clock.warnings() {
-            findings.add(Warning, Kind::Clock, Subject::Node(clock.node), warning);
-        }
-    }
-    let offset_ms = clocks().filter_map(|clock| Some(clock.majority_time?.abs_diff(now_ms))).min();
+/// Compares this machine's clock with the nodes'.
+fn own_clock(findings: &mut Findings, probes: &[Probe], now_ms: u64) {
+    let clocks = probes.iter().filter(|probe| probe.is_ready()).filter_map(|probe| probe.clock);
+    let offset_ms = clocks.filter_map(|clock| Some(clock.majority_time?.abs_diff(now_ms))).min();
     if let Some(offset_ms) = offset_ms.filter(|ms| *ms > OWN_CLOCK_OFFSET_MS_MAX) {
         let message = format!(
             "this machine's clock differs from the nodes' by {}: correct the wrong one \
              (docs/operations/clock.md)",
-            span(offset_ms)
+            format_ms(offset_ms / 60_000 * 60_000)
         );
-        findings.add(Warning, Kind::Clock, Subject::Cluster, message);
+        findings.add(Warning, "clock", Subject::Cluster, message);
     }
 }
 
-fn certificates(findings: &mut Findings, cluster: &Cluster, now_ms: u64) {
-    let mut check = |what: &str, not_after_ms: u64, advice: &str| {
-        let severity = match not_after_ms.saturating_sub(now_ms) {
-            ..EXPIRY_PROBLEM_MS => Problem,
-            EXPIRY_PROBLEM_MS..EXPIRY_WARNING_MS => Warning,
-            _ => return,
-        };
-        let expires = if not_after_ms < now_ms { "expired" } else { "expires" };
-        let message = format!("{what} {expires} at {}: {advice}", time::show(not_after_ms));
-        findings.add(severity, Kind::Certificate, Subject::Node(cluster.view.id), message);
-    };
-    for certificate in &cluster.certificates {
-        let renew = "renew it (docs/operations/alerts.md#tallykeepcertificateexpires)";
-        if !certificate.renews || certificate.not_after < now_ms {
-            check("the certificate", certificate.not_after, renew);
-        }
-        if let Some(not_after_ms) = certificate.ca_not_after {
-            check("the CA", not_after_ms, "replace it (docs/operations/tls.md#replace-the-ca)");
-        }
-    }
-}
-
-fn settings(findings: &mut Findings, cluster: &Cluster) {
-    for warning in &cluster.settings_warnings {
-        let message = format!("{warning}: see docs/operations/alerts.md#tallykeepsettingsdiffer");
-        findings.add(Warning, Kind::Settings, Subject::Node(cluster.view.id), message);
-    }
-}
-
-fn backups(findings: &mut Findings, members: &[Known<'_>], now_ms: u64) {
-    // A member that has not answered may be the one with a schedule.
-    let has_none = |known: &Known<'_>| known.cluster().is_some_and(|it| it.backups.is_none());
-    if !members.is_empty() && members.iter().all(has_none) {
-        let message = "no backups are scheduled: add [backups] to the nodes' files \
-            (docs/operations/backup.md#scheduled-backups)";
-        findings.add(Warning, Kind::Backup, Subject::Cluster, message);
-    }
-    for known in members {
-        let Some(backups) = known.cluster().and_then(|it| it.backups.as_ref()) else { continue };
-        let Backups { url, newest_time, interval_ms, error } = backups;
-        // Backups are dated by the cluster's clock. One from the future would hide that no other is made.
-        let now_ms = known.probe.and_then(|probe| probe.clock).map_or(now_ms, |clock| clock.time);
-        let is_overdue = |ms: u64| now_ms.abs_diff(ms) > interval_ms.saturating_mul(2);
-        let (severity, state) = match (*newest_time, error) {
-            (Some(ms), _) if is_overdue(ms) => {
-                (Problem, format!("the newest backup in {url} is overdue, from {}", time::show(ms)))
-            }
-            (Some(_), None) => continue,
-            (Some(_), Some(_)) => (Warning, format!("the newest in {url} is not overdue yet")),
-            (None, None) => (Warning, format!("there is no backup in {url} yet")),
-            (None, Some(_)) => (Problem, format!("there is no backup in {url}")),
-        };
-        let advice = "see docs/operations/alerts.md#tallykeepbackupold";
-        let message = match error {
-            Some(error) => format!("the last backup has failed ({error}), and {state}: {advice}"),
-            None if newest_time.is_none() => format!("{state}: wait a few minutes, then {advice}"),
-            None => format!("{state}: {advice}"),
-        };
-        findings.add(severity, Kind::Backup, Subject::Node(known.member.id), message);
-    }
-}
-
-fn witnesses(findings: &mut Findings, clusters: &[&Cluster]) {
-    let mut by_name = BTreeMap::<&str, Vec<&Witness>>::new();
-    for witness in clusters.iter().flat_map(|cluster| &cluster.witnesses) {
-        by_name.entry(&witness.name).or_default().push(witness);
-    }
-    for (name, reports) in by_name {
-        let failures = reports.iter().filter_map(|witness| witness.failure.as_ref());
-        // It is enough that one node reaches a witness.
-        let is_silent =
-            reports.iter().all(|it| it.failure.is_some() || it.lag_ms > WITNESS_LAG_MS_MAX);
-        let worst = failures.max_by_key(|failure| failure.outcome);
-        let why = worst.map_or("it is not asked", |failure| &failure.reason);
-        let (severity, message) = match worst.map(|failure| failure.outcome) {
-            Some(WitnessOutcome::Conflict) => (
-                Problem,
-                format!(
-                    "the ledger contradicts what the witness {name} has cosigned, so entries may have been \
-                     removed: keep all data folders (docs/operations/alerts.md#tallykeepwitnessrefuses)"
-                ),
-            ),
-            Some(WitnessOutcome::Refused) => (
-                Warning,
-                format!(
-                    "the witness {name} refuses to cosign ({why}): see \
-                     docs/operations/alerts.md#tallykeepwitnessrefuses"
-                ),
-            ),
-            _ if is_silent => (
-                Warning,
-                format!(
-                    "the witness {name} does not cosign ({why}): check that it runs, and that the nodes \
-                     reach it (docs/operations/alerts.md#tallykeepwitnesssilent)"
-                ),
-            ),
-            _ => continue,
-        };
-        findings.add(severity, Kind::Witness, Subject::Cluster, message);
-    }
-}
-
+/// Compares the releases of the members, which do not tell them to each other.
 fn versions(findings: &mut Findings, members: &[Known<'_>]) {
-    /// `A on node 1; B on nodes 2, 3`, if the members differ.
-    fn mixed(members: &[Known<'_>], of: impl Fn(&Known<'_>) -> Option<String>) -> Option<String> {
-        let mut ids = BTreeMap::<String, Vec<u64>>::new();
-        for (version, known) in members.iter().filter_map(|known| Some((of(known)?, known))) {
-            ids.entry(version).or_default().push(known.member.id);
-        }
-        let each: Vec<_> = ids.iter().map(|(it, ids)| format!("{it} on {}", nodes(ids))).collect();
-        (each.len() > 1).then(|| each.join("; "))
+    let mut ids = BTreeMap::<&str, Vec<u64>>::new();
+    for cluster in members.iter().filter_map(Known::cluster) {
+        ids.entry(&cluster.release).or_default().push(cluster.view.id);
     }
-    let message = if let Some(each) = mixed(members, |it| Some(it.cluster()?.release.clone())) {
-        format!("the nodes run different versions ({each}): finish the upgrade")
-    } else if let Some(each) = mixed(members, |it| Some(it.status?.version_max?.to_string())) {
-        format!(
-            "the nodes support different command versions ({each}): finish the upgrade, and remove \
-             version_max"
-        )
-    } else {
-        return;
-    };
-    let message = format!("{message} (docs/operations/upgrade.md)");
-    findings.add(Warning, Kind::Version, Subject::Cluster, message);
-}
-
-/// Such as `2h 5m`: in whole minutes, or in seconds below that.
-fn span(ms: u64) -> String {
-    let seconds = if ms < 60_000 { ms / 1000 } else { ms / 60_000 * 60 };
-    humantime::format_duration(Duration::from_secs(seconds)).to_string()
+    let each: Vec<_> = ids.iter().map(|(it, ids)| format!("{it} on {}", nodes(ids))).collect();
+    if each.len() > 1 {
+        let message = format!("the nodes run different versions ({})", each.join("; "));
+        findings.add_kind(FindingKind::UpgradeUnfinished, Subject::Cluster, message);
+    }
 }

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use tallykeep_api::{FindingKind, Severity};
 use tallykeep_client::Client;
 
 use super::terminal::{plain, print_summary};
@@ -20,7 +21,7 @@ use super::{Endpoints, Error, exit, time};
 use crate::bounds::{CLIENT_RETRY_INTERVAL, STATUS_TIMEOUT};
 use diagnose::{Context, diagnose};
 use probe::{Failure, Probe};
-use report::{Report, Severity};
+use report::Report;
 
 /// Arguments of `tallykeep status`.
 #[derive(Clone, Debug, clap::Args)]
@@ -88,8 +89,10 @@ fn exit_code(probes: &[Probe], report: &Report, is_waiting: bool) -> u8 {
 /// Prints each node's warnings about settings to standard error.
 pub(super) async fn warn_of_settings(client: &Client) {
     for cluster in probe::all(client).await.into_iter().filter_map(|probe| probe.cluster.ok()) {
-        for warning in &cluster.settings_warnings {
-            eprintln!("warning: node {}: {}", cluster.view.id, plain(warning));
+        for finding in &cluster.findings {
+            if finding.kind == FindingKind::SettingsDiffer.code() {
+                eprintln!("warning: node {}: {}", cluster.view.id, plain(&finding.message));
+            }
         }
     }
 }

@@ -4,7 +4,7 @@ use std::fmt::{self, Display};
 
 use serde::Serialize;
 
-use tallykeep_api::{Disk, Role};
+use tallykeep_api::{Disk, Role, Severity};
 
 use crate::terminal::{columns, plain};
 
@@ -38,43 +38,14 @@ pub(super) struct Row {
 #[derive(Debug, Serialize)]
 pub(super) struct Finding {
     pub(super) severity: Severity,
-    pub(super) kind: Kind,
+    /// A code for scripts: that of a node's finding, or one of this command's. docs/operations/inspect.md lists them.
+    pub(super) kind: String,
     /// The nodes that it is about. Empty if it is about the cluster, or about `endpoints`.
     pub(super) nodes: Vec<u64>,
     /// The endpoints that it is about, if their nodes are not known.
     pub(super) endpoints: Vec<String>,
     /// One sentence: what is wrong, and what to do.
     pub(super) message: String,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub(super) enum Severity {
-    /// Nothing fails yet.
-    Warning,
-    /// Something fails, or will within days. The exit code is not 0.
-    Problem,
-}
-
-/// What a finding is about, for scripts. docs/operations/inspect.md lists the names.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum Kind {
-    Endpoint,
-    Tls,
-    Token,
-    Quorum,
-    Down,
-    NotReady,
-    Peer,
-    Membership,
-    Disk,
-    Clock,
-    Certificate,
-    Backup,
-    Witness,
-    Version,
-    Settings,
 }
 
 impl Display for Report {

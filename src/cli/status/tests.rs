@@ -1,8 +1,6 @@
 use serde_json::json;
 
-use tallykeep_api::{
-    Certificate, Clock, Cluster, Disk, Node, Role, Witness, WitnessFailure, WitnessOutcome,
-};
+use tallykeep_api::{Clock, Cluster, Disk, Node, Role};
 use tallykeep_tls::Refusal;
 
 use super::*;
@@ -24,7 +22,7 @@ fn healthy(count: u64) -> Vec<Probe> {
             "membership": {"term": 1, "index": 1, "committed": true},
             "nodes": (1..=count).map(node).collect::<Vec<_>>(), "stateHash": {"applied": 40, "hash": "00"},
             "backups": {"url": "b", "newestTime": NOW_MS - 2 * DAY_MS, "intervalMs": DAY_MS},
-            "release": "0.1.0", "certificates": [], "witnesses": [], "settingsWarnings": []});
+            "release": "0.1.0", "certificates": [], "findings": []});
         let (time, majority_time) = (NOW_MS, Some(NOW_MS));
         Probe {
             endpoint: format!("https://n{id}:7001"),
@@ -54,6 +52,11 @@ fn seen(probes: &mut [Probe], id: usize, by: usize) -> &mut Node {
 
 fn fail(probe: &mut Probe, failure: Failure) {
     (probe.ready, probe.cluster, probe.clock) = (Err(failure.clone()), Err(failure), None);
+}
+
+/// Node `by` reports a finding about `node`.
+fn report(probes: &mut [Probe], by: usize, kind: FindingKind, node: Option<u64>, message: &str) {
+    cluster(probes, by).findings.push(kind.to_finding(node, message.to_owned()));
 }
 
 fn refused() -> Failure {
@@ -104,6 +107,7 @@ fn a_healthy_cluster_gets_a_table_and_one_sentence() {
 fn lost_nodes_use_up_the_redundancy() {
     let mut five = healthy(5);
     stop(&mut five, 5, refused());
+    report(&mut five, 1, FindingKind::PeerUnreachable, Some(1), "cannot reach node 5");
     assert_says(&five, 1, &["problem: node 5: down", CAN]);
     stop(&mut five, 4, refused());
     let needs = "The cluster cannot lose a node now: it needs nodes 1, 2, 3.";
@@ -122,9 +126,7 @@ fn lost_nodes_use_up_the_redundancy() {
 fn a_member_without_a_vote_is_no_redundancy() {
     let mut probes = healthy(3);
     (1..=3).for_each(|by| seen(&mut probes, 3, by).member.voter = false);
-    let lines =
-        ["warning: node 3: a member without a vote", "The cluster cannot lose a node: that"];
-    assert_says(&probes, 0, &lines);
+    assert_says(&probes, 0, &["The cluster cannot lose a node: that"]);
 }
 
 #[test]
@@ -157,10 +159,25 @@ fn a_broken_link_is_found_through_the_only_node_that_answers() {
 }
 
 #[test]
-fn a_backup_from_the_future_does_not_count_as_recent() {
+fn the_findings_of_the_nodes_are_merged() {
     let mut probes = healthy(3);
-    cluster(&mut probes, 1).backups.as_mut().unwrap().newest_time = Some(NOW_MS + 40 * DAY_MS);
-    assert_says(&probes, 1, &["problem: node 1: the newest backup", CAN]);
+    for by in 1..=3 {
+        report(&mut probes, by, FindingKind::QuotaNear, None, "near");
+        report(&mut probes, by, FindingKind::ClockOff, Some(by as u64), "off");
+    }
+    let warnings = ["warning: near: find the client", "warning: nodes 1, 2, 3: off: "];
+    assert_says(&probes, 0, &[warnings[0], warnings[1], CAN]);
+    report(&mut probes, 1, FindingKind::ArchiveFails, Some(1), "fails");
+    assert_says(&probes, 1, &["problem: node 1: fails: check", warnings[0], warnings[1], CAN]);
+}
+
+#[test]
+fn a_peer_speaks_only_for_a_node_that_has_not_responded() {
+    let mut probes = healthy(3);
+    report(&mut probes, 1, FindingKind::DiskFilling, Some(3), "filling");
+    assert_says(&probes, 0, &[CAN]);
+    probes.truncate(2);
+    assert_says(&probes, 0, &["warning: node 3: filling", CAN]);
 }
 
 #[test]
@@ -229,21 +246,13 @@ fn waiting_needs_no_token_and_ignores_other_problems() {
 fn a_disk_without_its_reserve_is_no_redundancy() {
     let mut probes = healthy(3);
     seen(&mut probes, 1, 1).disk = Some(Disk::Filling);
-    assert_says(&probes, 0, &["warning: node 1: the disk is filling up", CAN]);
+    assert_says(&probes, 0, &[CAN]);
     seen(&mut probes, 2, 2).disk = Some(Disk::Low);
-    let lines = [
-        "problem: node 2: the disk has less free space than its reserve",
-        "warning: node 1: the disk is filling up",
-        "The cluster cannot lose a node now: it needs nodes 1, 3.",
-    ];
-    assert_says(&probes, 1, &lines);
+    assert_says(&probes, 0, &["The cluster cannot lose a node now: it needs nodes 1, 3."]);
 }
 
 #[test]
-fn wrong_clocks_are_told_apart() {
-    let mut probes = healthy(3);
-    probes[1].clock.as_mut().unwrap().wall_time += 6000;
-    assert_says(&probes, 0, &["warning: node 2: this node's wall clock differs", CAN]);
+fn the_clock_of_this_machine_is_compared_with_the_nodes() {
     let report = diagnose(&healthy(3), Context { now_ms: NOW_MS - 7_201_000, ..CONTEXT });
     assert!(
         report.findings[0]
@@ -253,88 +262,17 @@ fn wrong_clocks_are_told_apart() {
 }
 
 #[test]
-fn certificates_and_the_ca_expire() {
-    let expiring = |not_after, ca_not_after| {
-        let mut probes = healthy(3);
-        let certificate = json!({"for": "peers", "serial": "01", "notAfter": not_after,
-            "caNotAfter": ca_not_after, "renews": false});
-        cluster(&mut probes, 2).certificates =
-            vec![serde_json::from_value::<Certificate>(certificate).unwrap(); 2];
-        probes
-    };
-    let days = |days| NOW_MS + days * DAY_MS;
-    assert_says(&expiring(days(30), days(30)), 0, &[CAN]);
-    let soon = "warning: node 2: the certificate expires at 2027-01-08";
-    assert_says(&expiring(days(7), days(30)), 0, &[soon, CAN]);
-    let lines =
-        ["problem: node 2: the certificate expired at", "problem: node 2: the CA expires at", CAN];
-    assert_says(&expiring(NOW_MS - 1, days(6)), 1, &lines);
-    let mut renewing = expiring(days(1), days(30));
-    cluster(&mut renewing, 2).certificates.iter_mut().for_each(|one| one.renews = true);
-    assert_says(&renewing, 0, &[CAN]);
-}
-
-#[test]
-fn backups_are_missing_overdue_or_failing() {
+fn it_is_enough_that_one_node_schedules_backups() {
     let mut probes = healthy(3);
     (1..=2).for_each(|id| cluster(&mut probes, id).backups = None);
     assert_says(&probes, 0, &[CAN]);
-    for (newest_time, error, code, line) in [
-        (
-            Some(NOW_MS - 2 * DAY_MS - 1),
-            None,
-            1,
-            "problem: node 3: the newest backup in b is overdue",
-        ),
-        (Some(NOW_MS), Some("full"), 0, "warning: node 3: the last backup has failed (full)"),
-        (
-            None,
-            Some("full"),
-            1,
-            "problem: node 3: the last backup has failed (full), and there is no",
-        ),
-        (None, None, 0, "warning: node 3: there is no backup in b yet"),
-    ] {
-        let backups = cluster(&mut probes, 3).backups.as_mut().unwrap();
-        (backups.newest_time, backups.error) = (newest_time, error.map(str::to_owned));
-        assert_says(&probes, code, &[line, CAN]);
-    }
     cluster(&mut probes, 3).backups = None;
     assert_says(&probes, 0, &["warning: no backups are scheduled", CAN]);
 }
 
 #[test]
-fn it_is_enough_that_one_node_reaches_a_witness() {
-    let witnessed = |reports: [(u64, Option<WitnessOutcome>); 3]| {
-        let mut probes = healthy(3);
-        for (id, (lag_ms, outcome)) in (1..).zip(reports) {
-            let failure = outcome.map(|outcome| WitnessFailure { outcome, reason: "why".into() });
-            cluster(&mut probes, id).witnesses =
-                vec![Witness { name: "w".into(), lag_ms, failure }];
-        }
-        probes
-    };
-    let (good, late, silent) = ((900, None), (DAY_MS, None), (900, Some(WitnessOutcome::Silent)));
-    assert_says(&witnessed([good, late, silent]), 0, &[CAN]);
-    let line = "warning: the witness w does not cosign (why)";
-    assert_says(&witnessed([silent, late, silent]), 0, &[line, CAN]);
-    let (refused, conflict) =
-        ((0, Some(WitnessOutcome::Refused)), (0, Some(WitnessOutcome::Conflict)));
-    assert_says(&witnessed([good, refused, silent]), 0, &["warning: the witness w refuses", CAN]);
-    assert_says(
-        &witnessed([good, conflict, refused]),
-        1,
-        &["problem: the ledger contradicts", CAN],
-    );
-}
-
-#[test]
-fn mixed_versions_name_their_nodes() {
+fn mixed_releases_name_their_nodes() {
     let mut probes = healthy(3);
-    seen(&mut probes, 3, 3).version_max = Some(1);
-    let line =
-        "warning: the nodes support different command versions (1 on node 3; 2 on nodes 1, 2)";
-    assert_says(&probes, 0, &[line, CAN]);
     cluster(&mut probes, 1).release = "0.2.0".into();
     let line = "warning: the nodes run different versions (0.1.0 on nodes 2, 3; 0.2.0 on node 1)";
     assert_says(&probes, 0, &[line, CAN]);

@@ -18,20 +18,19 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
-use tallykeep_api::WitnessFailure;
 use tallykeep_machine::witnesses::{self, WitnessedNote};
 use tallykeep_machine::{Operation, Witnessed, ledger};
 use tallykeep_query::tree;
 use tallykeep_raft::{Leadership, Node};
-use tallykeep_runtime::metrics::{gauges, metrics};
+use tallykeep_runtime::metrics::metrics;
 use tallykeep_tlog::{Signature, SignedCheckpoint, VerifierKey};
 use tallykeep_types::error::{Error, Result};
 
 pub use http::HttpWitness;
-pub use protocol::{AddCheckpoint, WitnessClient};
+pub use protocol::{AddCheckpoint, Failure, WitnessClient};
 
 use super::{Cosign, blocking, majority, shards};
-use protocol::{Answer, Failure, read_answer};
+use protocol::{Answer, read_answer};
 
 /// How often a node compares the ledger with what the witnesses have cosigned.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -62,7 +61,7 @@ struct Status {
     /// a disk that has gone back in time, and not show that anything is missing.
     is_confirmed: bool,
     /// Why the last request has failed, if it has.
-    failure: Option<WitnessFailure>,
+    failure: Option<Failure>,
     /// After a failure: how long to pause, and until when.
     backoff: Option<(Duration, Instant)>,
     /// Since when it has had to be asked, and the ledger's size then.
@@ -101,7 +100,7 @@ impl Witness {
         let outcome = failure.map_or("cosigned", Failure::outcome);
         metrics().witness_requests.with_label_values(&[witness, outcome]).inc();
         status.is_confirmed = failure.is_none();
-        status.failure = failure.map(Failure::report);
+        status.failure = failure.cloned();
         status.backoff = failure.map(|_| {
             let pause = status.backoff.map_or(POLL_INTERVAL, |(last, _)| BACKOFF_MAX.min(last * 2));
             (pause, Instant::now() + pause)
@@ -153,8 +152,6 @@ async fn round(cosign: &Cosign, started: Instant) -> io::Result<()> {
     for witness in &cosign.inner.witnesses {
         let last = notes.get(&witness.key.name);
         let lag = witness.due_for(last, size, node.now_ms());
-        let lag_s = i64::try_from(lag.unwrap_or_default().as_secs()).unwrap_or(i64::MAX);
-        gauges().witness_lag_seconds.with_label_values(&[&witness.key.name]).set(lag_s);
         let status = witness.status();
         let waited = lag.max((!status.is_confirmed).then(|| started.elapsed()));
         if let Some(waited) = waited
@@ -239,16 +236,12 @@ async fn ask(
 }
 
 impl Cosign {
-    /// What this node knows of its witnesses, for operators.
-    pub fn witness_reports(&self) -> Vec<tallykeep_api::Witness> {
+    /// For each witness: its name, how long the ledger has waited for it, and why this node's last request has failed.
+    pub fn witness_reports(&self) -> Vec<(String, Duration, Option<Failure>)> {
         let report = |witness: &Witness| {
             let status = witness.status();
             let lag = status.due.map(|(since, _)| since.elapsed()).unwrap_or_default();
-            tallykeep_api::Witness {
-                name: witness.key.name.clone(),
-                lag_ms: u64::try_from(lag.as_millis()).unwrap_or(u64::MAX),
-                failure: status.failure.clone(),
-            }
+            (witness.key.name.clone(), lag, status.failure.clone())
         };
         self.inner.witnesses.iter().map(report).collect()
     }

@@ -4,7 +4,6 @@ use std::io;
 
 use futures_util::future::BoxFuture;
 
-use tallykeep_api::{WitnessFailure, WitnessOutcome};
 use tallykeep_tlog::{Hash, Signature, SignedCheckpoint, VerifierKey, to_base64};
 
 /// Asks a witness to cosign a checkpoint.
@@ -36,8 +35,8 @@ pub trait WitnessClient: Send + Sync {
 }
 
 /// Why there is no cosignature, each with a sentence for the node's log.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Failure {
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Failure {
     /// The witness does not answer, or cannot work now.
     Silent(String),
     /// The witness does not know the log, or is not the one of the node's file.
@@ -47,16 +46,6 @@ pub(super) enum Failure {
 }
 
 impl Failure {
-    /// As `/admin/cluster` shows it.
-    pub(super) fn report(&self) -> WitnessFailure {
-        let (outcome, reason) = match self {
-            Self::Silent(why) => (WitnessOutcome::Silent, why),
-            Self::Refused(why) => (WitnessOutcome::Refused, why),
-            Self::Conflict(why) => (WitnessOutcome::Conflict, why),
-        };
-        WitnessFailure { outcome, reason: reason.clone() }
-    }
-
     /// The label `outcome` of the metric.
     pub(super) fn outcome(&self) -> &'static str {
         match self {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use tokio::sync::{Mutex, watch};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
@@ -63,6 +64,8 @@ pub struct Monitored {
     pub certificates: Vec<Arc<dyn Reloadable>>,
     /// Its scheduled backups.
     pub backups: Option<Arc<Backups>>,
+    /// Why the archive fails, while this node leads and it does.
+    pub archive_error: watch::Sender<Option<String>>,
 }
 
 /// The budgets of all clients together that a memory limit reduces. The default is for a node without one.
@@ -96,6 +99,8 @@ pub(crate) struct Work {
     pub(crate) hashes: Arc<Budget>,
     /// Answers of `/metrics`.
     pub(crate) metrics: Arc<Budget>,
+    /// Held while the health findings wait for the disk.
+    pub(crate) health: Arc<Mutex<()>>,
     pub(crate) exports: Arc<Budget>,
     pub(crate) backups: Arc<Budget>,
 }
@@ -109,6 +114,7 @@ impl Work {
             inspections: Budget::new("inspections", INSPECTIONS_MAX),
             hashes: Budget::new("state hashes", HASHES_MAX),
             metrics: Budget::new("metrics requests", METRICS_MAX),
+            health: Arc::default(),
             exports: Budget::new("exports", budgets.exports),
             backups: Budget::new("backups", BACKUPS_MAX),
         }

@@ -121,8 +121,6 @@ metrics! {
             "Days of the audit log that ticks removed as a whole.");
         alarm_lateness: Histogram = timer("tallykeep_alarm_lateness_seconds",
             "On the leader: seconds from the time at which data expired to the tick that removes it.");
-        quota_refusals: IntCounterVec = counters("tallykeep_quota_refusals_total",
-            "Writes of this node's clients that were refused, by quota: object_bytes or objects.", &["quota"]);
         envoy_uncounted: IntCounter = counter("tallykeep_envoy_uncounted_total",
             "Requests of Envoy with a cost that was not counted, or may not have been.");
         scrubbed_bytes: IntCounter = counter("tallykeep_scrubbed_bytes_total",
@@ -142,14 +140,10 @@ metrics! {
             "Always 1. The label is the version of this build.", &["version"]);
         ready: IntGauge = gauge("tallykeep_ready",
             "1 if this node can serve requests.");
-        data_untrusted: IntGaugeVec = gauge_vec("tallykeep_data_untrusted",
-            "1 while this node does not serve because of its data, by reason: damaged or diverged.", &["reason"]);
-        set_aside_copies: IntGaugeVec = gauge_vec("tallykeep_set_aside_copies",
-            "Copies of its data that this node has set aside, by reason: damaged or diverged.", &["reason"]);
+        health_finding: IntGaugeVec = gauge_vec("tallykeep_health_finding",
+            "1 while this node has this finding about itself or the cluster, otherwise 0.", &["finding", "severity"]);
         queue_requests: IntGauge = gauge("tallykeep_proposal_queue_requests",
             "Writes that wait on this node to be sent to the leader.");
-        queue_bytes: IntGauge = gauge("tallykeep_proposal_queue_bytes",
-            "Bytes of the writes that wait on this node to be sent to the leader.");
         reservations: IntGauge = gauge("tallykeep_reservations",
             "Reservations that are not settled, also expired ones, which can be committed for five minutes.");
         alarm_overdue_seconds: Gauge = float_gauge("tallykeep_alarm_overdue_seconds",
@@ -170,35 +164,16 @@ metrics! {
             "Index of the last entry that was removed from the log.");
         raft_lag_entries: IntGaugeVec = gauge_vec("tallykeep_raft_lag_entries",
             "On the leader: how many entries the log of each other node is behind.", &["node"]);
-        peer_reachable: IntGaugeVec = gauge_vec("tallykeep_peer_reachable",
-            "1 if the other node answers this one, otherwise 0.", &["node"]);
-        clock_offset_seconds: Gauge = float_gauge("tallykeep_clock_offset_seconds",
-            "Seconds that this node's wall clock is ahead of the cluster's clock; negative if it is behind.");
-        clock_unconfirmed_seconds: Gauge = float_gauge("tallykeep_clock_unconfirmed_seconds",
-            "Seconds that the cluster's clock has skipped without a confirmation. Deletion is late by as much.");
         command_version: IntGauge = gauge("tallykeep_command_version",
             "Newest version of commands that the cluster uses.");
-        settings_warnings: IntGauge = gauge("tallykeep_settings_warnings",
-            "Settings in this node's file that differ from the cluster's, plus 1 while expiry waits for a node's file.");
-        witness_lag_seconds: IntGaugeVec = gauge_vec("tallykeep_witness_lag_seconds",
-            "Seconds that this node has waited for a cosignature of an outside witness; 0 if none is missing.",
-            &["witness"]);
         disk_free_bytes: IntGauge = gauge("tallykeep_disk_free_bytes",
             "Free bytes on the disk with this node's data.");
-        disk_size_bytes: IntGauge = gauge("tallykeep_disk_size_bytes",
-            "Size in bytes of the disk with this node's data.");
         disk_reserve_bytes: IntGauge = gauge("tallykeep_disk_reserve_bytes",
             "Setting storage.disk_reserve_bytes: with less free space on too many nodes, clients' writes are refused.");
         objects: IntGaugeVec = gauge_vec("tallykeep_objects",
             "Number of objects.", &["binding"]);
         objects_bytes: IntGaugeVec = gauge_vec("tallykeep_objects_bytes",
             "Size of the objects in bytes, as quotas count it.", &["binding"]);
-        quota_object_bytes: IntGaugeVec = gauge_vec("tallykeep_quota_object_bytes",
-            "Maximum bytes of one object, if it is limited.", &["binding"]);
-        quota_objects: IntGaugeVec = gauge_vec("tallykeep_quota_objects",
-            "Maximum number of objects, if it is limited.", &["binding"]);
-        crowded_objects: IntGaugeVec = gauge_vec("tallykeep_quota_crowded_objects",
-            "Objects that were written in the last hour and use at least 80 % of their quota.", &["binding"]);
         table_rows: IntGaugeVec = gauge_vec("tallykeep_state_rows",
             "Rows on disk in each table of the state, as estimated by RocksDB.", &["table"]);
         table_bytes: IntGaugeVec = gauge_vec("tallykeep_state_bytes",
@@ -217,10 +192,6 @@ metrics! {
             "Size in bytes of the limiter counts in memory.");
         block_cache_bytes: IntGauge = gauge("tallykeep_rocksdb_block_cache_bytes",
             "Size in bytes of the state's block cache, including memtables.");
-        backup_age_seconds: Gauge = float_gauge("tallykeep_backup_age_seconds",
-            "Age of the newest scheduled backup in this node's folder or bucket; without one, the node's uptime.");
-        backup_interval_seconds: Gauge = float_gauge("tallykeep_backup_interval_seconds",
-            "Setting backups.interval; 0 if this node makes no scheduled backups.");
         certificate_expiry: IntGaugeVec = gauge_vec("tallykeep_certificate_expiry_timestamp_seconds",
             "When the certificate in use expires, in seconds since the Unix epoch.", &["listener"]);
     }

@@ -10,6 +10,7 @@ mod handles;
 use std::sync::LazyLock;
 
 use prometheus::{Encoder, Registry, TextEncoder};
+use rustix::process::{Resource, getrlimit};
 
 pub use handles::{Gauges, Metrics};
 pub use prometheus::{Histogram, IntCounter, IntGaugeVec};
@@ -39,6 +40,12 @@ pub fn metrics() -> &'static Metrics {
 /// Gauges, which are set when the metrics are read.
 pub fn gauges() -> &'static Gauges {
     &GAUGES
+}
+
+/// How much of its limit of file descriptors this process uses, in percent; 0 if the system does not tell.
+pub fn descriptors_percent() -> u64 {
+    let open = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count) as u64;
+    getrlimit(Resource::Nofile).current.map_or(0, |limit| open * 100 / limit.max(1))
 }
 
 /// All metrics, in Prometheus' text format.

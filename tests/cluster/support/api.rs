@@ -95,6 +95,13 @@ impl Api {
             .unwrap_or_else(|error| panic!("POST {path} at {id}: {error:?}"))
     }
 
+    /// Whether a node's metrics report the health finding with this code.
+    pub async fn has_finding(&self, id: u64, code: &str) -> bool {
+        let series = format!("tallykeep_health_finding{{finding=\"{code}\"");
+        let text = self.get(id, "/metrics").await.text();
+        text.lines().find(|line| line.starts_with(&series)).expect("a series").ends_with(" 1")
+    }
+
     /// `POST /check`.
     pub async fn check(&self, id: u64, identifier: &str, requests: u64, window_ms: u64) -> Answer {
         self.post(id, "/check", check_body(identifier, requests, window_ms)).await

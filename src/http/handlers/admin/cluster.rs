@@ -7,9 +7,10 @@ use axum::response::Response;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use tallykeep_api::{Certificate, Change, Cluster, Health, StateHash};
+use tallykeep_api::{Change, Health, StateHash};
 use tallykeep_types::error::{Code, Error, Result};
 
+use super::health;
 use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
@@ -31,28 +32,7 @@ pub(crate) async fn readyz(State(api): State<Arc<Api>>) -> Result<Response, Prob
 
 /// `GET /admin/cluster`: the cluster as this node sees it, and what only this node knows of itself.
 pub(crate) async fn cluster(State(api): State<Arc<Api>>) -> Response {
-    let certificates = api.monitored.certificates.iter().map(|one| {
-        let expiry = one.expiry();
-        Certificate {
-            r#for: one.listener().to_owned(),
-            serial: expiry.serial,
-            not_after: expiry.certificate_ms,
-            ca_not_after: expiry.ca_ms,
-            renews: expiry.issued.is_some(),
-        }
-    });
-    let certificates = certificates.collect();
-    // The rest of the report is needed most when the state cannot be read.
-    let settings_warnings =
-        api.proposer.settings_warnings().unwrap_or_else(|error| vec![error.message]);
-    json_response(&Cluster {
-        view: api.cluster.report().await,
-        release: env!("CARGO_PKG_VERSION").to_owned(),
-        certificates,
-        witnesses: api.cosign.witness_reports(),
-        settings_warnings,
-        backups: api.monitored.backups.as_ref().map(|backups| backups.report()),
-    })
+    json_response(&health::report(&api).await)
 }
 
 /// `POST /admin/members`: one step of a membership change, see [`Change`]. Returns the members after that step.

@@ -9,10 +9,11 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::Response;
 use tokio::sync::Mutex;
 
-use tallykeep_machine::{Settings, quota};
-use tallykeep_runtime::metrics::{self, IntGaugeVec, gauges};
+use tallykeep_machine::quota;
+use tallykeep_runtime::metrics::{self, gauges};
 use tallykeep_types::error::{Error, Result};
 
+use super::health;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
 use crate::context::api::Api;
@@ -33,15 +34,18 @@ pub(crate) async fn metrics(
     Ok(response)
 }
 
-async fn look(api: &Api) -> Result<Vec<u8>> {
+async fn look(api: &Arc<Api>) -> Result<Vec<u8>> {
+    // This also sets the gauges of the stores and of overdue alarms.
+    let mut findings = health::report(api).await.findings;
+    // Each node exports its own findings, so that an alert names the right instance.
+    findings.retain(|finding| finding.node.is_none_or(|id| id == api.cluster.id()));
     let _looking = LOOKING.lock().await;
+    health::set_gauges(|kind| findings.iter().any(|finding| finding.kind == kind.code()));
     let gauges = gauges();
     gauges.build.with_label_values(&[env!("CARGO_PKG_VERSION")]).set(1);
     api.proposer.observe();
     api.cluster.observe().await?;
     observe_objects(api)?;
-    let warnings = api.proposer.settings_warnings()?.len();
-    gauges.settings_warnings.set(i64::try_from(warnings).unwrap_or(i64::MAX));
     for certificate in &api.monitored.certificates {
         let expiry = certificate.expiry();
         // Nobody has to renew what the node issues, until its CA expires.
@@ -50,39 +54,21 @@ async fn look(api: &Api) -> Result<Vec<u8>> {
         let ends_s = i64::try_from(ends_s).unwrap_or(i64::MAX);
         gauges.certificate_expiry.with_label_values(&[listener]).set(ends_s);
     }
-    if let Some(backups) = &api.monitored.backups {
-        backups.observe(api.cluster.now_ms());
-    }
     metrics::text()
 }
 
-/// Sets the gauges of objects and their quotas, from the state that this node has applied.
+/// Sets the gauges of objects, from the state that this node has applied.
 fn observe_objects(api: &Api) -> Result<()> {
-    let state = api.cluster.state();
-    let usage = quota::usage(state).map_err(Error::unreadable)?;
-    let quotas = Settings::load(state).map_err(Error::unreadable)?.quotas;
-    let near_quota = api.proposer.near_quota();
-    let gauges = gauges();
-    // A binding without a quota has no such gauge.
-    [&gauges.quota_object_bytes, &gauges.quota_objects].iter().for_each(|gauge| gauge.reset());
+    let usage = quota::usage(api.cluster.state()).map_err(Error::unreadable)?;
     for binding in api.bindings.iter() {
-        let namespace = binding.namespace.id();
-        let set = |gauge: &IntGaugeVec, number: u64| {
-            let number = i64::try_from(number).unwrap_or(i64::MAX);
-            gauge.with_label_values(&[&binding.name]).set(number);
-        };
-        let usage = usage.get(&namespace).copied().unwrap_or_default();
-        set(&gauges.objects, usage.objects);
-        set(&gauges.objects_bytes, usage.bytes);
-        if let Some(quota) = quotas.get(&namespace) {
-            if let Some(max) = quota.object_bytes_max {
-                set(&gauges.quota_object_bytes, max);
-            }
-            if let Some(max) = quota.objects_max {
-                set(&gauges.quota_objects, max);
-            }
+        let used = usage.get(&binding.namespace.id()).copied().unwrap_or_default();
+        for (gauge, number) in
+            [(&gauges().objects, used.objects), (&gauges().objects_bytes, used.bytes)]
+        {
+            gauge
+                .with_label_values(&[&binding.name])
+                .set(i64::try_from(number).unwrap_or(i64::MAX));
         }
-        set(&gauges.crowded_objects, near_quota.get(&namespace).copied().unwrap_or(0));
     }
     Ok(())
 }

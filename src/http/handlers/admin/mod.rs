@@ -4,6 +4,7 @@ pub(crate) mod backup;
 pub(crate) mod clock;
 pub(crate) mod cluster;
 pub(crate) mod domains;
+pub(crate) mod health;
 pub(crate) mod inspect;
 pub(crate) mod join;
 pub(crate) mod limiters;
