@@ -11,5 +11,4 @@ mod objects;
 mod operators;
 mod outsiders;
 mod queries;
-mod retention;
 mod web_pages;

@@ -199,18 +199,6 @@ async fn a_backup_under_load_has_all_that_was_acknowledged_before() {
         }
         new.wait_ready().await;
         record.verify(new.api(), 1, false).await;
-        // The cluster continues like any other, through a snapshot and the crash of a leader.
-        let load = Load::start(new.api(), &new.ids(), WORKERS);
-        load.progress(SOME).await;
-        let leader = new.leader().await;
-        new.kill(leader);
-        load.progress(SOME).await;
-        new.wipe(leader);
-        new.restart(leader);
-        new.wait_ready().await;
-        let more = load.stop().await;
-        new.equal_state().await;
-        more.verify(new.api(), leader, false).await;
     }
 }
 

@@ -13,9 +13,11 @@ use tallykeep_tlog::{
 
 use crate::support::{Api, Setup, TestCluster, now_ms, run, wait_until};
 
+const TENANT: &str = "/do/AUDIT_LOGGER/name/tenant";
+
 /// The proof of an entry by a node, right after it was logged.
-async fn prove(api: &Api, node: u64, id: &str) -> Proof {
-    let answer = api.get(node, &format!("/proof?id={id}")).await;
+async fn prove(api: &Api, node: u64, log: &str, id: &str) -> Proof {
+    let answer = api.get(node, &format!("{log}/proof?id={id}")).await;
     assert_eq!(answer.status, 200, "{}", answer.text());
     Proof::parse(&answer.text()).expect("a proof")
 }
@@ -53,13 +55,7 @@ async fn every_node_proves_every_entry_also_after_the_leader_has_died() {
             let id = api
                 .log_at(node, path, json!({"type": "t", "action": number.to_string()}).to_string())
                 .await;
-            let proof = {
-                let answer = api
-                    .get(node % 3 + 1, &format!("/do/AUDIT_LOGGER/name/tenant/proof?id={id}"))
-                    .await;
-                assert_eq!(answer.status, 200, "{}", answer.text());
-                Proof::parse(&answer.text()).expect("a proof")
-            };
+            let proof = prove(&api, node % 3 + 1, TENANT, &id).await;
             let policy = policy(&api, node, "tenant").await;
             assert_eq!(check(&policy, &proof)["id"], id.as_str());
             assert_eq!(proof.index, ids.len() as u64);
@@ -72,15 +68,14 @@ async fn every_node_proves_every_entry_also_after_the_leader_has_died() {
     cluster.kill(leader);
     let node = leader % 3 + 1;
     let id = api.log(node, r#"{"type":"after","action":"kill"}"#).await;
-    let proof = prove(&api, node, &id).await;
+    let proof = prove(&api, node, "", &id).await;
     let day = chrono::DateTime::from_timestamp_millis(check_time(&proof)).unwrap();
     let today = day.format("%Y-%m-%d").to_string();
     check(&policy(&api, node, &today).await, &proof);
 
     // The keys are the same, and the log has only grown.
     let id = api.log_at(node, path, r#"{"type":"t","action":"later"}"#).await;
-    let path = format!("/do/AUDIT_LOGGER/name/tenant/proof?id={id}");
-    let later = Proof::parse(&api.get(node, &path).await.text()).unwrap();
+    let later = prove(&api, node, TENANT, &id).await;
     check(&policy_before, &later);
     let (old, new) = (&before.checkpoint, &later.signed.checkpoint);
     let mut tree = mirror(&api, node, "tenant", new.size).await;
@@ -288,11 +283,7 @@ async fn a_redacted_entry_is_erased_from_all_disks_and_stays_proven() {
     let id = api.log_at(1, path, entry.to_string()).await;
     api.log_at(2, path, r#"{"type":"login","action":"failed"}"#).await;
     let policy = policy(&api, 1, "tenant").await;
-    let proof_of = async |node: u64| {
-        let answer = api.get(node, &format!("/do/AUDIT_LOGGER/name/tenant/proof?id={id}")).await;
-        Proof::parse(&answer.text()).expect("a proof")
-    };
-    let before = proof_of(1).await;
+    let before = prove(&api, 1, TENANT, &id).await;
     assert!((1..=3).all(|node| contains(&cluster.data(node), secret)));
 
     // A node that does not run still has the text.
@@ -320,7 +311,7 @@ async fn a_redacted_entry_is_erased_from_all_disks_and_stays_proven() {
     }
 
     // Its place in the log is proven as before.
-    let after = proof_of(stopped).await;
+    let after = prove(&api, stopped, TENANT, &id).await;
     let shown = check(&policy, &after);
     assert_eq!((&shown["id"], &shown["type"]), (&json!(id), &json!("redacted")));
     assert_eq!(after.index, before.index);
@@ -347,8 +338,7 @@ async fn a_node_whose_data_are_replaced_signs_with_a_new_key() {
     let entry = r#"{"type":"t","action":"a"}"#;
     let prove_at = async |node: u64| {
         let id = api.log_at(node, path, entry).await;
-        let answer = api.get(node, &format!("/do/AUDIT_LOGGER/name/tenant/proof?id={id}")).await;
-        Proof::parse(&answer.text()).expect("a proof")
+        prove(&api, node, TENANT, &id).await
     };
     let replaced = cluster.a_follower().await;
     let other = replaced % 3 + 1;

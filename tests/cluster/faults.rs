@@ -1,78 +1,15 @@
-//! Faults under load, on real processes: nothing that was acknowledged is lost or doubled, no answer is wrong, and the
-//! replicas end up equal.
+//! What clients and operators see when disks are full or a majority is lost. `tools/chaos` tests the faults that the
+//! cluster hides from them.
 
 use std::fs::File;
 use std::time::Duration;
 
-use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
 use reqwest::Method;
 use serde_json::json;
 use tempfile::TempDir;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 use crate::support::{Answer, Api, Load, Setup, TestCluster, wait_until};
-
-/// Workers of a load: enough for batches, few enough for two cores.
-const WORKERS: usize = 12;
-/// Requests that must be acknowledged between two events.
-const SOME: u64 = 1500;
-/// The time between two polls of a node.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Number of faults in the test that picks them at random.
-const ROUNDS: usize = 10;
-/// The smallest valid value.
-const SNAPSHOTS_OFTEN: &str = "snapshot_log_bytes = 65536";
-
-/// Clients of the other nodes see at most a pause, and nothing that was acknowledged is lost.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_is_killed_under_load() {
-    let mut cluster = TestCluster::start().await;
-    let load = Load::start(cluster.api(), &cluster.ids(), WORKERS);
-    load.progress(SOME).await;
-    let first = cluster.leader().await;
-    cluster.kill(first);
-    let second = cluster.leader().await;
-    load.progress(SOME).await;
-    cluster.restart(first);
-    cluster.wait_ready().await;
-    load.progress(SOME).await;
-    // Once more, with the restarted node as a voter.
-    cluster.kill(second);
-    cluster.leader().await;
-    load.progress(SOME).await;
-    cluster.restart(second);
-    cluster.wait_ready().await;
-    let record = load.stop().await;
-
-    cluster.equal_state().await;
-    record.verify(cluster.api(), cluster.a_follower().await, false).await;
-    cluster.equal_state().await;
-    let others = record.failures_of(|node| node != first && node != second);
-    assert!(others.is_empty(), "clients of the node that lived were failed: {others:?}");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_nodes_are_killed_at_once_under_load() {
-    let mut cluster = TestCluster::start_as(Setup::with(SNAPSHOTS_OFTEN)).await;
-    let load = Load::start(cluster.api(), &cluster.ids(), WORKERS);
-    for _ in 0..2 {
-        load.progress(SOME).await;
-        for id in cluster.ids() {
-            cluster.kill(id);
-        }
-        for id in cluster.ids() {
-            cluster.restart(id);
-        }
-        cluster.wait_ready().await;
-    }
-    load.progress(SOME).await;
-    let record = load.stop().await;
-
-    cluster.equal_state().await;
-    record.verify(cluster.api(), cluster.a_follower().await, false).await;
-    cluster.equal_state().await;
-}
 
 /// While a majority of disks is nearly full, writes are refused and reads continue. Writes continue when there is space
 /// again, without a restart.
@@ -202,126 +139,6 @@ async fn entries(api: &Api, id: u64) -> Vec<String> {
     entries.iter().map(|entry| entry["id"].as_str().expect("an id").to_owned()).collect()
 }
 
-/// A node that lost its disk gets a snapshot, because the log no longer goes back to its beginning. Meanwhile the
-/// others serve, and the wiped node does not vote before it has caught up.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_is_wiped_and_rejoins_by_snapshot() {
-    let mut cluster = TestCluster::start_as(Setup::with(SNAPSHOTS_OFTEN)).await;
-    let wiped = cluster.a_follower().await;
-    let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != wiped).collect();
-    // Few workers: all waiting commands share a log entry, and the test needs many entries.
-    let load = Load::start(cluster.api(), &others, 4);
-    for id in &others {
-        cluster.wait_log_cut(*id).await;
-    }
-    cluster.kill(wiped);
-    cluster.wipe(wiped);
-    load.progress(SOME).await;
-    cluster.restart(wiped);
-    cluster.wait_ready_one(wiped).await;
-    assert!(cluster.log(wiped).contains("installed a snapshot"));
-    load.progress(SOME).await;
-    let record = load.stop().await;
-
-    cluster.equal_state().await;
-    record.verify(cluster.api(), wiped, false).await;
-    cluster.equal_state().await;
-    assert!(record.failures.is_empty(), "the others' clients: {:?}", record.failures);
-
-    // It is a voter like any other again: with it, one of the others may fail.
-    let leader = cluster.leader().await;
-    let gone = *others.iter().find(|id| **id != leader).unwrap_or(&others[0]);
-    cluster.kill(gone);
-    cluster.leader().await;
-    cluster.api().check(wiped, "voter", 2, 600_000).await.admitted(2, 1);
-    cluster.restart(gone);
-    cluster.wait_ready().await;
-    cluster.equal_state().await;
-}
-
-/// A paused node is worse than a dead one: its connections stay open.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_is_paused_and_resumed() {
-    let mut cluster = TestCluster::start().await;
-    let paused = cluster.leader().await;
-    let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != paused).collect();
-    let load = Load::start(cluster.api(), &others, WORKERS);
-    load.progress(SOME).await;
-    cluster.pause(paused);
-    let next = cluster.leader().await;
-    assert_ne!(next, paused);
-    load.progress(SOME).await;
-    // When it resumes, it still believes that it is the leader.
-    cluster.resume(paused);
-    cluster.wait_ready().await;
-    load.progress(SOME).await;
-    let record = load.stop().await;
-
-    cluster.equal_state().await;
-    record.verify(cluster.api(), paused, false).await;
-    cluster.equal_state().await;
-    assert!(record.failures.is_empty(), "the others' clients: {:?}", record.failures);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_is_paused_and_resumed() {
-    let mut cluster = TestCluster::start().await;
-    let paused = cluster.a_follower().await;
-    let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != paused).collect();
-    let load = Load::start(cluster.api(), &others, WORKERS);
-    load.progress(SOME).await;
-    cluster.pause(paused);
-    load.progress(SOME * 2).await;
-    cluster.resume(paused);
-    cluster.wait_ready().await;
-    load.progress(SOME).await;
-    let record = load.stop().await;
-
-    cluster.equal_state().await;
-    record.verify(cluster.api(), paused, false).await;
-    cluster.equal_state().await;
-    assert!(record.failures.is_empty(), "the others' clients: {:?}", record.failures);
-}
-
-/// Random faults in random order, one node at a time, while the log is cut and snapshots are made.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_fail_at_random_one_at_a_time() {
-    let seed: u64 = rand::random();
-    // Shown when the test fails. The seed determines the order of the faults, but not their moments.
-    println!("seed {seed}");
-    let mut random = StdRng::seed_from_u64(seed);
-    let mut cluster = TestCluster::start_as(Setup::with(SNAPSHOTS_OFTEN)).await;
-    let load = Load::start(cluster.api(), &cluster.ids(), WORKERS);
-    for _ in 0..ROUNDS {
-        load.progress(random.random_range(1..SOME)).await;
-        let id = random.random_range(1..=3);
-        let fault = random.random_range(0..4);
-        println!("fault {fault} of node {id}");
-        match fault {
-            0 => cluster.pause(id),
-            1 => {
-                let (status, _) = cluster.terminate(id).await;
-                assert_eq!(status.code(), Some(0), "{status}");
-            }
-            2 => cluster.kill(id),
-            _ => {
-                cluster.kill(id);
-                cluster.wipe(id);
-            }
-        }
-        load.progress(random.random_range(1..SOME)).await;
-        match fault {
-            0 => cluster.resume(id),
-            _ => cluster.restart(id),
-        }
-        cluster.wait_ready().await;
-    }
-    let record = load.stop().await;
-    cluster.equal_state().await;
-    record.verify(cluster.api(), cluster.a_follower().await, false).await;
-    cluster.equal_state().await;
-}
-
 /// Without a majority, a node says so and returns no wrong answers. It serves again by itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_of_three_are_gone() {
@@ -360,40 +177,6 @@ async fn two_of_three_are_gone() {
     api.check(1, "before", 3, 600_000).await.admitted(3, 1);
     let log = api.query(3, &json!({"type": "before"})).await;
     assert_eq!((&log["count"], &log["entries"][0]["id"]), (&json!(1), &json!(id)));
-    cluster.equal_state().await;
-}
-
-/// A node with a new address does not receive the log while the others still use the old address. It may report itself
-/// ready only if it answers requests.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_the_others_do_not_reach_is_ready_only_if_it_answers() {
-    const WATCHED: Duration = Duration::from_secs(5);
-    let mut cluster = TestCluster::start_as(Setup { spares: 1, ..Setup::default() }).await;
-    let api = cluster.api().clone();
-    let moved = cluster.a_follower().await;
-    let other = cluster.leader().await;
-    // The spare does not run, so its address is free.
-    let (old, new) = (cluster.peer_address(moved).to_owned(), cluster.peer_address(4).to_owned());
-    cluster.kill(moved);
-    cluster.reconfigure(moved, &old, &new);
-    cluster.restart(moved);
-    let is_ready = async || {
-        let answer = api.try_get(moved, "/readyz").await;
-        answer.is_ok_and(|answer| answer.status == 200)
-    };
-    let began = Instant::now();
-    while began.elapsed() < WATCHED {
-        api.log(other, r#"{"type":"moved","action":"a"}"#).await;
-        if is_ready().await {
-            let found = api.post(moved, "/query", r#"{"type":"moved"}"#).await;
-            assert!(found.status == 200 || !is_ready().await, "ready, and: {}", found.text());
-        }
-        sleep(POLL_INTERVAL).await;
-    }
-    cluster.kill(moved);
-    cluster.reconfigure(moved, &new, &old);
-    cluster.restart(moved);
-    cluster.wait_ready().await;
     cluster.equal_state().await;
 }
 

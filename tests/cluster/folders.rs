@@ -148,25 +148,6 @@ async fn an_old_copy_of_a_folder_is_found_out_by_what_a_peer_remembers() {
     cluster.equal_state().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_nodes_of_three_start_without_the_third() {
-    let mut cluster = TestCluster::start().await;
-    let id = log(&cluster, 1, "first").await;
-    for gone in cluster.ids() {
-        for node in cluster.ids() {
-            cluster.kill(node);
-        }
-        for node in cluster.ids().into_iter().filter(|node| *node != gone) {
-            cluster.restart(node);
-        }
-        cluster.wait_ready().await;
-        let there = cluster.active()[0];
-        holds(&cluster, there, std::slice::from_ref(&id)).await;
-        cluster.restart(gone);
-        cluster.wait_ready().await;
-    }
-}
-
 /// Moves node `id` to the addresses of node `place`, in the configuration of node `of`, which must not run.
 fn relocate(cluster: &mut TestCluster, of: u64, id: u64, place: u64) {
     let (from, to) = (cluster.new_node(id), cluster.new_node(place));

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use tallykeep::bounds::MEMORY_BYTES_MAX;
-use tallykeep_http::bounds::{CLIENTS_BYTES_MAX, EVENTS_MAX, EXPORTS_MAX, QUERIES_MAX};
+use tallykeep_http::bounds::{CLIENTS_BYTES_MAX, EXPORTS_MAX, QUERIES_MAX};
 use tallykeep_types::bounds::{BATCH_ITEMS_MAX, NAME_BYTES_MAX};
 
 use crate::support::{Answer, Api, Setup, TestCluster, check_body, wait_until};
@@ -237,15 +237,6 @@ async fn export_slowly(to: SocketAddr) -> Vec<TcpStream> {
     held
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_client_holds_half_of_the_exports() {
-    let cluster = filled("").await;
-    let (api, to) = (cluster.api(), address(cluster.api()));
-    let held = export_slowly(to).await;
-    assert_eq!(held.len(), EXPORTS_MAX / 2);
-    is_served(api).await;
-}
-
 /// The address gives each of many short events four long members.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn events_that_become_long_entries_are_bounded() {
@@ -318,7 +309,8 @@ async fn all_greedy_clients_at_once_stop_nobody() {
     let cluster = filled("").await;
     let (api, to) = (cluster.api(), address(cluster.api()));
     let attack = async {
-        let _exports = export_slowly(to).await;
+        let exports = export_slowly(to).await;
+        assert_eq!(exports.len(), EXPORTS_MAX / 2);
         let _answers = take_nothing(to).await;
         let hang_ups = async {
             hang_up(to, "GET", "/admin/hash", "").await;

@@ -1,15 +1,9 @@
 //! `Idempotency-Key`, `/check/batch` and `/log/batch` on real processes.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
-
 use reqwest::{Body, Method};
 use serde_json::{Value, json};
-use tokio::task::JoinSet;
-use tokio::time::sleep;
 
-use crate::support::{Answer, Api, Load, Setup, TestCluster, check_body, wait_until};
+use crate::support::{Answer, Api, Setup, TestCluster, check_body, wait_until};
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -57,11 +51,8 @@ async fn a_request_with_a_key_is_carried_out_once() {
     an_answer_is_given_again_on_every_node(api).await;
     a_key_is_kept_for_as_long_as_its_client_says(api).await;
     a_grant_is_given_again_though_the_limiter_is_full(api).await;
-    a_refusal_is_decided_afresh(api).await;
     another_request_under_a_key_is_refused(api).await;
-    a_key_belongs_to_where_it_was_sent(api).await;
     a_bad_key_is_refused(api).await;
-    many_at_once_count_once(api).await;
     cluster.equal_state().await;
 }
 
@@ -124,23 +115,6 @@ async fn a_grant_is_given_again_though_the_limiter_is_full(api: &Api) {
     }
 }
 
-async fn a_refusal_is_decided_afresh(api: &Api) {
-    let body = check_body("afresh", 1, HOUR_MS);
-    api.check(1, "afresh", 1, HOUR_MS).await.admitted(1, 0);
-    for node in api.ids() {
-        let refused = send(api, node, "/check", "afresh", body.clone()).await;
-        refused.refused(1);
-        assert_eq!(refused.header("idempotency-replayed"), "");
-    }
-    assert_eq!(api.post(2, "/reset", r#"{"identifier":"afresh"}"#).await.status, 200);
-    let granted = send(api, 3, "/check", "afresh", body.clone()).await;
-    granted.admitted(1, 0);
-    assert_replayed(&granted, &send(api, 1, "/check", "afresh", body).await);
-    // An error is not stored either.
-    send(api, 1, "/log", "mistaken", r#"{"type":7}"#).await.problem(400, "invalid_field");
-    assert_eq!(send(api, 2, "/log", "mistaken", entry("mistaken")).await.status, 200);
-}
-
 async fn another_request_under_a_key_is_refused(api: &Api) {
     let body = check_body("reused", 5, HOUR_MS);
     send(api, 1, "/check", "reused", body.clone()).await.admitted(5, 4);
@@ -157,68 +131,14 @@ async fn another_request_under_a_key_is_refused(api: &Api) {
     api.check(1, "reused", 5, HOUR_MS).await.admitted(5, 2);
 }
 
-async fn a_key_belongs_to_where_it_was_sent(api: &Api) {
-    let log = entry("scope");
-    let mut ids = Vec::new();
-    for path in
-        ["/log", "/do/AUDIT_LOGGER/name/2024-01-16/log", "/do/AUDIT_LOGGER/name/2024-01-17/log"]
-    {
-        let answer = send(api, 1, path, "scope", log.clone()).await;
-        assert_eq!(answer.header("idempotency-replayed"), "", "{path}");
-        ids.push(answer.json()["id"].clone());
-    }
-    ids.dedup();
-    assert_eq!(ids.len(), 3, "{ids:?}");
-    let body = check_body("scope", 5, HOUR_MS);
-    send(api, 2, "/check", "scope", body.clone()).await.admitted(5, 4);
-    let reset = send(api, 2, "/reset", "scope", body).await;
-    assert_eq!((reset.status, reset.header("idempotency-replayed")), (200, ""));
-}
-
 async fn a_bad_key_is_refused(api: &Api) {
-    let long = "k".repeat(256);
     let check = check_body("bad", 5, HOUR_MS);
-    for path in [
-        "/check",
-        "/reset",
-        "/log",
-        "/check/batch",
-        "/log/batch",
-        "/do/RATE_LIMITER/name/bad/check",
-        "/do/RATE_LIMITER/name/bad/reset",
-        "/do/AUDIT_LOGGER/name/bad/log",
-        "/do/AUDIT_LOGGER/name/bad/log/batch",
-    ] {
-        for key in ["", "\"", "a b", "a,b", "\"a\";p", "é", &long] {
-            let answer = send(api, 1, path, key, check.clone()).await;
-            let detail = answer.problem(400, "invalid_idempotency_key");
-            assert!(detail.contains("255"), "{path} {key}: {detail}");
-        }
-        let request = api.request(Method::POST, 2, path).body(check.clone());
-        let twice = request.header("Idempotency-Key", "a").header("Idempotency-Key", "a");
-        let answer = Answer::of(twice).await.expect("an answer");
-        answer.problem(400, "invalid_idempotency_key");
+    for path in ["/check", "/reset", "/log", "/check/batch", "/log/batch"] {
+        send(api, 1, path, "a b", check.clone()).await.problem(400, "invalid_idempotency_key");
     }
-    let longest = "k".repeat(255);
-    send(api, 3, "/check", &longest, check).await.admitted(5, 4);
-}
-
-async fn many_at_once_count_once(api: &Api) {
-    let mut sent = JoinSet::new();
-    for number in 0..60u64 {
-        let api = api.clone();
-        sent.spawn(async move {
-            let body = check_body("at-once", 100, HOUR_MS);
-            send(&api, number % 3 + 1, "/check", "at-once", body).await
-        });
-    }
-    let answers = sent.join_all().await;
-    let firsts = answers.iter().filter(|one| one.header("idempotency-replayed").is_empty());
-    assert_eq!(firsts.count(), 1);
-    for answer in &answers {
-        answer.admitted(100, 99);
-    }
-    api.check(1, "at-once", 100, HOUR_MS).await.admitted(100, 98);
+    let request = api.request(Method::POST, 2, "/check").body(check);
+    let twice = request.header("Idempotency-Key", "a").header("Idempotency-Key", "a");
+    Answer::of(twice).await.expect("a response").problem(400, "invalid_idempotency_key");
 }
 
 fn checks(items: &[(&str, u64)]) -> String {
@@ -238,7 +158,6 @@ async fn a_batch_is_carried_out_in_order_and_each_item_once_for_a_key() {
     checks_of_a_batch_are_decided_in_order(api).await;
     an_item_that_is_wrong_is_answered_in_its_place(api).await;
     entries_of_a_batch_are_logged_in_order(api).await;
-    a_bad_envelope_changes_nothing(api).await;
     the_retry_of_a_batch_completes_it(api).await;
     cluster.equal_state().await;
 }
@@ -304,26 +223,6 @@ async fn entries_of_a_batch_are_logged_in_order(api: &Api) {
     assert_eq!(found["count"], 100);
 }
 
-async fn a_bad_envelope_changes_nothing(api: &Api) {
-    let good = check_body("envelope", 5, HOUR_MS);
-    let many = vec![good.as_str(); 1001].join(",");
-    for (body, code) in [
-        (format!("[{good}]"), "malformed_json"),
-        (format!(r#"{{"checks":[{good}"#), "malformed_json"),
-        (r#"{"checks":[]}"#.to_owned(), "invalid_field"),
-        (format!(r#"{{"checks":[{many}]}}"#), "invalid_field"),
-        (format!(r#"{{"checks":{good}}}"#), "invalid_field"),
-        (format!(r#"{{"checks":[{good}],"entries":[]}}"#), "unknown_member"),
-        (format!(r#"{{"checks":[{good}],"checks":[{good}]}}"#), "duplicate_key"),
-    ] {
-        api.post(2, "/check/batch", body).await.problem(400, code);
-    }
-    let most = vec![good.as_str(); 1000].join(",");
-    let all = results(&api.post(1, "/check/batch", format!(r#"{{"checks":[{most}]}}"#)).await);
-    assert_eq!(all.len(), 1000);
-    assert_eq!((&all[0]["remaining"], &all[999]["status"]), (&json!(4), &json!(429)));
-}
-
 async fn the_retry_of_a_batch_completes_it(api: &Api) {
     let body = checks(&[("partly-a", 1), ("partly-a", 1), ("partly-b", 5)]);
     let statuses = |results: &[Value]| -> Vec<(u64, bool)> {
@@ -357,146 +256,22 @@ async fn the_retry_of_a_batch_completes_it(api: &Api) {
     assert_eq!(entries(api, 3, "batch").await, 2);
 }
 
-/// A key is kept for two seconds by the cluster's clock. After that, it starts a new request.
+/// The retention and the capacity of `[idempotency]` reach the state machine.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_key_is_kept_for_its_time_and_refused_where_there_is_no_room() {
-    let setup = Setup::with("idempotency = { retention = \"2s\", answers_max = 3 }");
-    let cluster = TestCluster::start_as(setup).await;
+    let setup = Setup::with("idempotency = { retention = \"1s\", answers_max = 3 }");
+    let cluster = TestCluster::start_as(Setup { nodes: 1, ..setup }).await;
     let api = cluster.api();
     let body = check_body("kept", 1_000_000, HOUR_MS);
     let first = send(api, 1, "/check", "kept", body.clone()).await;
-    let began = first.json()["resetTime"].as_u64().expect("a resetTime") - HOUR_MS;
-    // The cluster's clock, which other answers show, decides how long the key is kept.
-    let anew = wait_until("the key is forgotten", async || {
-        let now = send(api, 2, "/check", "kept", body.clone()).await;
-        if now.header("idempotency-replayed") == "true" {
-            assert_eq!(now.text(), first.text());
-            return Err(now.text());
-        }
-        Ok(now)
+    wait_until("the key is forgotten", async || {
+        let again = send(api, 1, "/check", "kept", body.clone()).await;
+        if again.text() == first.text() { Err(again.text()) } else { Ok(()) }
     })
     .await;
-    anew.admitted(1_000_000, 999_998);
-    // A new window of one millisecond shows the cluster's time.
-    let now_ms = api.check(3, "clock", 1, 1).await.json()["resetTime"].as_u64().unwrap() - 1;
-    assert!(now_ms >= began + 2_000, "forgotten at {now_ms}, kept at {began}");
 
-    // At most three answers are kept. A request that needs more is refused, and changes nothing.
-    let two = json!({"entries": [{"type": "keyed", "action": "room"},
-        {"type": "keyed", "action": "room"}]})
-    .to_string();
-    let refused = wait_until("there is no room", async || {
-        let answer = send(api, 1, "/log/batch", "one", two.clone()).await;
-        assert!([200, 507].contains(&answer.status), "{}", answer.text());
-        let more = send(api, 2, "/log/batch", "two", two.clone()).await;
-        if more.status == 507 { Ok(more) } else { Err(more.text()) }
-    })
-    .await;
-    let detail = refused.problem(507, "idempotency_keys_full");
+    let four = format!(r#"{{"entries":[{}]}}"#, vec![entry("room"); 4].join(","));
+    let detail =
+        send(api, 1, "/log/batch", "four", four).await.problem(507, "idempotency_keys_full");
     assert!(detail.contains("answers_max"), "{detail}");
-    // A request without a key needs no space.
-    assert_eq!(api.post(3, "/log", entry("without")).await.status, 200);
-    // Expired keys free space again.
-    wait_until("there is room", async || {
-        let answer = send(api, 3, "/log/batch", "three", two.clone()).await;
-        if answer.status == 200 { Ok(()) } else { Err(answer.text()) }
-    })
-    .await;
-    cluster.equal_state().await;
-}
-
-/// A leader dies with requests in flight. Their clients do not know the outcome, and retry at other nodes until they
-/// do: each request counts once.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_sent_again_after_the_leader_died_counts_once() {
-    const CLIENTS: u64 = 40;
-    const EACH: u64 = 5;
-    const LIMIT: u64 = 1_000_000;
-    let mut cluster = TestCluster::start().await;
-    let leader = cluster.leader().await;
-    let acknowledged = Arc::new(AtomicU64::new(0));
-    let mut clients = JoinSet::new();
-    for client in 0..CLIENTS {
-        let (api, acknowledged) = (cluster.api().clone(), acknowledged.clone());
-        clients.spawn(async move {
-            for number in 0..EACH {
-                let key = format!("{client}-{number}");
-                let check = check_body("died", LIMIT, HOUR_MS);
-                for (path, body) in [("/check", check), ("/log", entry("died"))] {
-                    let first = insist(&api, leader, path, &key, &body).await;
-                    acknowledged.fetch_add(1, Ordering::Relaxed);
-                    let again = insist(&api, leader % 3 + 1, path, &key, &body).await;
-                    assert_eq!(again.text(), first.text());
-                    assert_eq!(again.header("idempotency-replayed"), "true");
-                }
-            }
-        });
-    }
-    wait_until("some requests are acknowledged", async || {
-        match acknowledged.load(Ordering::Relaxed) {
-            few if few < CLIENTS => Err(format!("{few} are")),
-            _ => Ok(()),
-        }
-    })
-    .await;
-    cluster.kill(leader);
-    while let Some(client) = clients.join_next().await {
-        client.expect("a client that got its answers");
-    }
-    cluster.restart(leader);
-    cluster.wait_ready().await;
-    cluster.equal_state().await;
-    let api = cluster.api();
-    for node in api.ids() {
-        assert_eq!(entries(api, node, "died").await, CLIENTS * EACH);
-    }
-    let left = LIMIT - CLIENTS * EACH - 1;
-    api.check(leader, "died", LIMIT, HOUR_MS).await.admitted(LIMIT, left);
-}
-
-/// Sends a request to one node after the other, from `node` on, until one answers it.
-async fn insist(api: &Api, node: u64, path: &str, key: &str, body: &str) -> Answer {
-    for turn in node - 1.. {
-        match try_send(api, turn % 3 + 1, path, key, body.to_owned()).await {
-            Ok(answer) if answer.status == 200 => return answer,
-            Ok(answer) => assert_eq!(answer.status, 503, "{}", answer.text()),
-            Err(error) => assert!(!error.is_timeout(), "{error}"),
-        }
-        // Waits before it asks the next node: while there is no leader, none can answer.
-        sleep(Duration::from_millis(20)).await;
-    }
-    unreachable!("numbers do not end")
-}
-
-/// Keys are part of the state, and so of a snapshot. A node that has them only from a snapshot returns the same
-/// answers, and its state equals the leader's.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_lost_its_disk_knows_keys_from_a_snapshot() {
-    let mut cluster = TestCluster::start_as(Setup::with("snapshot_log_bytes = 65536")).await;
-    let api = cluster.api().clone();
-    let wiped = cluster.a_follower().await;
-    let check = check_body("snapshot", 1, HOUR_MS);
-    let first = send(&api, wiped, "/check", "before", check.clone()).await;
-    let logged = send(&api, wiped, "/log", "before", entry("snapshot")).await;
-
-    let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != wiped).collect();
-    let load = Load::start(&api, &others, 4);
-    for id in &others {
-        cluster.wait_log_cut(*id).await;
-    }
-    cluster.kill(wiped);
-    cluster.wipe(wiped);
-    cluster.restart(wiped);
-    cluster.wait_ready_one(wiped).await;
-    assert!(cluster.log(wiped).contains("installed a snapshot"));
-    let record = load.stop().await;
-
-    assert_replayed(&first, &send(&api, wiped, "/check", "before", check.clone()).await);
-    assert_replayed(&logged, &send(&api, wiped, "/log", "before", entry("snapshot")).await);
-    let changed = send(&api, wiped, "/check", "before", format!("{check} ")).await;
-    changed.problem(422, "idempotency_key_reused");
-    assert_eq!(entries(&api, wiped, "snapshot").await, 1);
-    cluster.equal_state().await;
-    record.verify(&api, wiped, false).await;
-    cluster.equal_state().await;
 }

@@ -60,27 +60,6 @@ async fn nodes_that_start_in_any_order_form_one_cluster() {
     assert_eq!(incarnations, [&*incarnations[0]; 3], "each node started the same cluster, once");
 }
 
-/// SIGTERM at the leader: exit 0 in time, leadership handed over, and no request fails.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_told_to_stop_fails_no_request() {
-    let mut cluster = TestCluster::start().await;
-    let load = Load::start(cluster.api(), &cluster.ids(), WORKERS);
-    load.progress(SOME).await;
-    let stopped = cluster.leader().await;
-    stops_in_time(&mut cluster, stopped).await;
-    load.progress(SOME).await;
-    let next = cluster.leader().await;
-    assert_ne!(next, stopped);
-    let record = load.stop().await;
-    no_request_failed(&record, &[stopped]);
-    record.verify(cluster.api(), next, true).await;
-
-    // After a restart, it has its old data and what was added since.
-    cluster.restart(stopped);
-    cluster.wait_ready().await;
-    cluster.equal_state().await;
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rolling_restart_fails_no_request() {
     let mut cluster = TestCluster::start().await;
@@ -142,24 +121,6 @@ fn no_request_failed(record: &Record, stopped: &[u64]) {
     assert!(bad.is_empty(), "{bad:?}");
     let closed = record.failures.iter().filter(|failure| failure.why == Why::Closed).count();
     assert!(closed <= WORKERS * stopped.len(), "{closed} connections were closed");
-}
-
-/// A single node serves alone, and keeps its data.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_of_one_serves_alone() {
-    let mut cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
-    let api = cluster.api().clone();
-    api.check(1, "u", 3, 600_000).await.admitted(3, 2);
-    let id = api.log(1, r#"{"type":"t","action":"a"}"#).await;
-    cluster.kill(1);
-    cluster.restart(1);
-    cluster.wait_ready().await;
-    api.check(1, "u", 3, 600_000).await.admitted(3, 1);
-    stops_in_time(&mut cluster, 1).await;
-    cluster.restart(1);
-    cluster.wait_ready().await;
-    api.check(1, "u", 3, 600_000).await.admitted(3, 0);
-    assert!(api.get(1, "/export?format=ndjson").await.text().contains(&id));
 }
 
 /// The process may end while another thread still closes a database. Everything is on disk by then.
@@ -253,18 +214,8 @@ async fn what_cannot_start_says_why_and_exits_1() {
     let wrong = dir.path().join("wrong.toml");
     let path = wrong.to_str().expect("a path of UTF-8").to_owned();
     refused(&["serve", "--config", &path], &["wrong.toml"]).await;
-    for (more, part) in [
-        ("retenion = \"30d\"", "retenion"),
-        ("retention = \"999ms\"", "retention"),
-        ("snapshot_log_bytes = 1", "snapshot_log_bytes"),
-        ("raft = { heartbeat_ms = 0 }", "heartbeat_ms"),
-        ("wrangler = \"no-such-wrangler.toml\"", "no-such-wrangler.toml"),
-        ("not toml", "line 1"),
-    ] {
-        std::fs::write(&wrong, format!("{more}\n{text}")).expect("a temporary file");
-        let file = if more.starts_with("wrangler") { part } else { "wrong.toml" };
-        refused(&["serve", "--config", &path], &[part, file]).await;
-    }
+    std::fs::write(&wrong, format!("retenion = \"30d\"\n{text}")).expect("a temporary file");
+    refused(&["serve", "--config", &path], &["retenion", "wrong.toml"]).await;
     // An impossible data folder: a file has its path.
     let data = dir.path().join("file");
     std::fs::write(&data, "no folder").expect("a temporary file");

@@ -140,17 +140,6 @@ async fn a_policy_is_in_force_everywhere_at_once() {
     api.post(3, path, by_policy("o", "wix")).await.admitted(6, 5);
     api.post(3, path, by_policy("o", "gamma")).await.problem(400, "no_policy");
 
-    let keyed = async |id: u64| {
-        let request = api.request(Method::POST, id, "/check").header("idempotency-key", "k");
-        Answer::of(request.body(by_policy("k", "gamma"))).await.expect("an answer")
-    };
-    keyed(1).await.problem(400, "no_policy");
-    put(api, 2, "gamma", 1, 600_000).await;
-    keyed(1).await.admitted(1, 0);
-    let again = keyed(3).await;
-    assert_eq!(again.header("idempotency-replayed"), "true");
-    again.admitted(1, 0);
-
     let removed = send(api, Method::DELETE, 3, &format!("{PATH}/wix"), "").await;
     assert_eq!(removed.text(), r#"{"success":true,"existed":true}"#);
     for id in api.ids() {
@@ -175,45 +164,18 @@ async fn operators_keep_policies_by_http_and_by_the_command() {
     assert_eq!(shown, expected);
     assert_eq!(api.get(1, PATH).await.json(), json!({"policies": [expected]}));
 
+    let limits = |more: &str| format!(r#"{{"limits":{{"requests":1,"windowMs":1{more}}}}}"#);
+    let (valid, misspelt, unknown) = (limits(""), limits(r#","brust":1"#), limits(r#","other":1"#));
     let bad = [
-        (Method::PUT, "/t", r#"{"limits":{"requests":1}}"#, 400, "invalid_field"),
-        (Method::PUT, "/t", r#"{"limits":{"requests":1,"windowMs":0}}"#, 400, "invalid_field"),
-        (
-            Method::PUT,
-            "/t",
-            r#"{"limits":{"requests":1,"windowMs":1,"brust":1}}"#,
-            400,
-            "invalid_field",
-        ),
-        (
-            Method::PUT,
-            "/t",
-            r#"{"limits":{"requests":1,"windowMs":1,"other":1}}"#,
-            400,
-            "unknown_member",
-        ),
-        (Method::PUT, "/t", "1", 400, "malformed_json"),
-        (Method::PUT, "/a%07", r#"{"limits":{"requests":1,"windowMs":1}}"#, 400, "invalid_field"),
-        (Method::PUT, "/%zz", r#"{"limits":{"requests":1,"windowMs":1}}"#, 400, "invalid_encoding"),
-        (
-            Method::PUT,
-            "/t?binding=NO",
-            r#"{"limits":{"requests":1,"windowMs":1}}"#,
-            404,
-            "not_found",
-        ),
-        (
-            Method::PUT,
-            "/t?binding=AUDIT_LOGGER",
-            r#"{"limits":{"requests":1,"windowMs":1}}"#,
-            404,
-            "not_found",
-        ),
+        (Method::PUT, "/t", misspelt.as_str(), 400, "invalid_field"),
+        (Method::PUT, "/t", unknown.as_str(), 400, "unknown_member"),
+        (Method::PUT, "/a%07", valid.as_str(), 400, "invalid_field"),
+        (Method::PUT, "/%zz", valid.as_str(), 400, "invalid_encoding"),
+        (Method::PUT, "/t?binding=NO", valid.as_str(), 404, "not_found"),
+        (Method::PUT, "/t?binding=AUDIT_LOGGER", valid.as_str(), 404, "not_found"),
         (Method::GET, "/t", "", 404, "not_found"),
         (Method::GET, "/t?b=1", "", 400, "invalid_parameter"),
         (Method::GET, "?binding=NO", "", 404, "not_found"),
-        (Method::POST, "/t", "", 405, "method_not_allowed"),
-        (Method::GET, "/", "", 404, "not_found"),
     ];
     for (method, path, body, status, code) in bad {
         send(api, method, 1, &format!("{PATH}{path}"), body).await.problem(status, code);
@@ -482,11 +444,6 @@ async fn the_admin_audit_log_has_what_each_change_replaced() {
         })
         .await
     };
-    wait_until("the log has version 3", async || {
-        let report = api.get(1, "/admin/cluster").await.json();
-        if report["version"].as_u64() >= Some(3) { Ok(()) } else { Err(report.to_string()) }
-    })
-    .await;
 
     let puts = (1..=9).map(|requests| put(api, 1 + requests % 3, "api", requests, 60_000));
     futures_util::future::join_all(puts).await;

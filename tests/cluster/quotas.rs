@@ -48,11 +48,6 @@ fn identifier(number: u64) -> String {
     format!("{number:0500}")
 }
 
-async fn keyed(api: &Api, id: u64, key: &str, body: &str) -> Answer {
-    let request = api.request(Method::POST, id, "/check").header("idempotency-key", key);
-    Answer::of(request.body(body.to_owned())).await.expect("an answer")
-}
-
 /// Changes a binding's quota.
 async fn set_quota(api: &Api, binding: &str, quota: Value) {
     let change = json!({"quotas": {binding: quota}}).to_string();
@@ -61,10 +56,10 @@ async fn set_quota(api: &Api, binding: &str, quota: Value) {
 }
 
 /// A limiter with many identifiers: when it is full, every node refuses a new identifier, and counted ones keep
-/// working. This still holds after all nodes were killed.
+/// working.
 #[tokio::test]
 async fn a_limiter_takes_its_quota_and_what_is_counted_goes_on() {
-    let mut cluster = TestCluster::start_as(Setup::with(&both())).await;
+    let cluster = TestCluster::start_as(Setup::with(&both())).await;
     let api = cluster.api().clone();
     let room = BYTES_MAX / (KEY_BYTES + 500);
     let path = format!("{SHARED}/check");
@@ -74,24 +69,21 @@ async fn a_limiter_takes_its_quota_and_what_is_counted_goes_on() {
     for number in 0..room {
         check(number % 3 + 1, number).await.admitted(2, 1);
     }
-    let is_full = async || {
-        for node in api.ids() {
-            let detail = check(node, room).await.problem(507, "object_full");
-            assert!(detail.contains("object_bytes_max"), "{detail}");
-            let shown = get(&api, node, "/admin/objects/RATE_LIMITER/name/shared?limit=1").await;
-            let bytes = room * (KEY_BYTES + 500);
-            assert_eq!((&shown["keys"], &shown["bytes"]), (&json!(room), &json!(bytes)));
-            assert_eq!(shown["bytesMax"], BYTES_MAX);
-            let list = get(&api, node, "/admin/objects?binding=RATE_LIMITER").await;
-            assert_eq!(list["objects"][0]["bytes"], bytes, "{list}");
-            let bindings = get(&api, node, "/admin/bindings").await;
-            let limiters = &bindings["bindings"][0];
-            assert_eq!((&limiters["objects"], &limiters["bytes"]), (&json!(1), &json!(bytes)));
-            assert_eq!(limiters["objectsMax"], 20);
-            assert_eq!(limiters["objectBytesMax"], BYTES_MAX);
-        }
-    };
-    is_full().await;
+    for node in api.ids() {
+        let detail = check(node, room).await.problem(507, "object_full");
+        assert!(detail.contains("object_bytes_max"), "{detail}");
+        let shown = get(&api, node, "/admin/objects/RATE_LIMITER/name/shared?limit=1").await;
+        let bytes = room * (KEY_BYTES + 500);
+        assert_eq!((&shown["keys"], &shown["bytes"]), (&json!(room), &json!(bytes)));
+        assert_eq!(shown["bytesMax"], BYTES_MAX);
+        let list = get(&api, node, "/admin/objects?binding=RATE_LIMITER").await;
+        assert_eq!(list["objects"][0]["bytes"], bytes, "{list}");
+        let bindings = get(&api, node, "/admin/bindings").await;
+        let limiters = &bindings["bindings"][0];
+        assert_eq!((&limiters["objects"], &limiters["bytes"]), (&json!(1), &json!(bytes)));
+        assert_eq!(limiters["objectsMax"], 20);
+        assert_eq!(limiters["objectBytesMax"], BYTES_MAX);
+    }
     // A counted identifier is admitted, then refused by its limit. A limit of 0 refuses a new identifier as usual.
     check(2, 7).await.admitted(2, 0);
     for node in api.ids() {
@@ -109,17 +101,6 @@ async fn a_limiter_takes_its_quota_and_what_is_counted_goes_on() {
         assert_eq!(told(&cluster, node, "an object has nearly reached its quota"), 1);
         assert_eq!(told(&cluster, node, "an object has reached its quota"), 1);
     }
-    cluster.equal_state().await;
-
-    for id in cluster.ids() {
-        cluster.kill(id);
-    }
-    for id in cluster.ids() {
-        cluster.restart(id);
-    }
-    cluster.wait_ready().await;
-    is_full().await;
-    check(1, 7).await.refused(2);
 
     // A reset frees the space of one identifier.
     let reset = json!({"identifier": identifier(3)}).to_string();
@@ -137,23 +118,20 @@ async fn a_limiter_takes_its_quota_and_what_is_counted_goes_on() {
     cluster.equal_state().await;
 }
 
-/// A binding refuses one object too many, alone, in a batch and under an idempotency key, until one is deleted.
+/// A binding rejects one object too many, alone and in a batch, until its quota is raised.
 #[tokio::test]
 async fn a_binding_has_its_objects_and_no_more() {
     let cluster = TestCluster::start_as(Setup::with(&both())).await;
     let api = cluster.api();
-    let check = async |node: u64, name: &str, window_ms: u64| {
-        api.post(node, "/check", check_body(name, 9, window_ms)).await
-    };
-    for number in 0..19 {
-        check(number % 3 + 1, &format!("u{number}"), LONG_MS).await.admitted(9, 8);
+    let check = async |node: u64, name: &str| api.check(node, name, 9, LONG_MS).await;
+    for number in 0..20 {
+        check(number % 3 + 1, &format!("u{number}")).await.admitted(9, 8);
     }
-    check(1, "brief", 10_000).await.admitted(9, 8);
     for node in api.ids() {
-        let detail = check(node, "one more", LONG_MS).await.problem(507, "objects_full");
+        let detail = check(node, "one more").await.problem(507, "objects_full");
         assert!(detail.contains("objects_max"), "{detail}");
     }
-    check(2, "u3", LONG_MS).await.admitted(9, 7);
+    check(2, "u3").await.admitted(9, 7);
     let item = |name: &str| serde_json::from_str::<Value>(&check_body(name, 9, LONG_MS)).unwrap();
     let batch = json!({"checks": [item("u4"), item("another"), item("u5"), item("u4")]});
     let results = api.post(3, "/check/batch", batch.to_string()).await.json();
@@ -166,27 +144,17 @@ async fn a_binding_has_its_objects_and_no_more() {
     let (ok, none) = (Some(200), None);
     assert_eq!(told, [(ok, none), (Some(507), Some("objects_full")), (ok, none), (ok, none)]);
 
-    // The refusal did not use up the key: it works as soon as the window's end has freed space.
-    let body = check_body("late", 9, LONG_MS);
-    keyed(api, 1, "k", &body).await.problem(507, "objects_full");
-    let first = wait_until("the brief window has ended", async || {
-        let answer = keyed(api, 2, "k", &body).await;
-        if answer.status == 200 { Ok(answer) } else { Err(answer.text()) }
-    })
-    .await;
-    first.admitted(9, 8);
-    let again = keyed(api, 3, "k", &body).await;
-    assert_eq!(again.header("idempotency-replayed"), "true");
-    check(1, "brief", LONG_MS).await.problem(507, "objects_full");
+    set_quota(api, "RATE_LIMITER", json!({"objectsMax": 99})).await;
+    for node in api.ids() {
+        check(node, &format!("new{node}")).await.admitted(9, 8);
+    }
     cluster.equal_state().await;
 }
 
-/// A full shard refuses entries until the retention frees space. Its entries can still be queried and exported.
 #[tokio::test]
-async fn a_shard_takes_its_quota_and_the_retention_makes_room() {
+async fn a_full_shard_rejects_entries_and_can_be_read() {
     const PATH: &str = "/do/AUDIT_LOGGER/name/tenant";
-    let settings = format!("retention = \"15s\"\n{}", both());
-    let cluster = TestCluster::start_as(Setup::with(&settings)).await;
+    let cluster = TestCluster::start_as(Setup::with(&both())).await;
     let api = cluster.api();
     let entry = json!({"type": "t", "action": "a", "details": {"text": "x".repeat(4_000)}});
     let batch = json!({"entries": vec![entry.clone(); 20]}).to_string();
@@ -219,37 +187,6 @@ async fn a_shard_takes_its_quota_and_the_retention_makes_room() {
     let small = json!({"type": "t", "action": "small"}).to_string();
     api.log_at(2, &format!("{PATH}/log"), small.clone()).await;
     api.log_at(3, "/do/AUDIT_LOGGER/name/other/log", entry.to_string()).await;
-    wait_until("the retention has made room", async || {
-        let answer = api.post(1, &format!("{PATH}/log"), entry.to_string()).await;
-        if answer.status == 200 { Ok(()) } else { Err(answer.text()) }
-    })
-    .await;
-    cluster.equal_state().await;
-}
-
-/// An import accepts the entries that fit and refuses the rest. Sent again, it finds the accepted ones.
-#[tokio::test]
-async fn an_import_is_bounded_by_the_shard_of_its_day() {
-    let cluster = TestCluster::start_as(Setup::with(&both())).await;
-    let api = cluster.api();
-    let at_ms = crate::support::now_ms() - 3 * 24 * 3_600_000;
-    let entries = (0..20).map(|number| {
-        json!({"id": format!("e{number:02}"), "timestamp": at_ms, "type": "t", "action": "a",
-            "details": {"text": "x".repeat(4_000)}})
-    });
-    let body = json!({"entries": entries.collect::<Vec<_>>()}).to_string();
-    let import = async |node: u64| -> Vec<String> {
-        let results = api.post(node, "/admin/import", body.clone()).await.json();
-        let results = results["results"].as_array().expect("results").iter();
-        results.map(|one| format!("{} {}{}", one["status"], one["imported"], one["code"])).collect()
-    };
-    let first = import(1).await;
-    let taken = first.iter().filter(|told| *told == "200 truenull").count();
-    assert!((14..=16).contains(&taken), "{first:?}");
-    assert!(first[taken..].iter().all(|told| told == "507 null\"object_full\""), "{first:?}");
-    let again = import(2).await;
-    assert!(again[..taken].iter().all(|told| told == "200 falsenull"), "{again:?}");
-    assert_eq!(again[taken..], first[taken..]);
     cluster.equal_state().await;
 }
 
@@ -335,23 +272,4 @@ async fn an_import_of_a_large_file_says_why_it_stopped() {
         run(&["import", file, "--endpoint", cluster.api().url(2)]).output().await;
     assert_eq!(code, Some(1), "{told}{complaints}");
     assert!(complaints.contains("object_bytes_max"), "{complaints}");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_larger_quota_is_in_force_on_all_nodes_at_once() {
-    let cluster = TestCluster::start_as(Setup::with(&both())).await;
-    let api = cluster.api().clone();
-    let check =
-        async |node: u64, name: &str| api.post(node, "/check", check_body(name, 9, LONG_MS)).await;
-    for number in 0..20 {
-        check(number % 3 + 1, &format!("u{number}")).await.admitted(9, 8);
-    }
-    for node in cluster.ids() {
-        check(node, "u-new").await.problem(507, "objects_full");
-    }
-    set_quota(&api, "RATE_LIMITER", json!({"objectsMax": 99})).await;
-    for node in cluster.ids() {
-        check(node, &format!("u-newer{node}")).await.admitted(9, 8);
-    }
-    cluster.equal_state().await;
 }

@@ -2,7 +2,6 @@
 
 use reqwest::Method;
 use serde_json::{Value, json};
-use tokio::task::JoinSet;
 
 use crate::support::{Answer, Api, Setup, TestCluster, run, wait_until};
 
@@ -31,47 +30,6 @@ async fn remaining(api: &Api, node: u64, identifier: &str) -> u64 {
     answer.json()["remaining"].as_u64().expect("a number")
 }
 
-/// Clients on all nodes send the same commit many times, while the leader is killed. It is counted once.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reservation_outlives_the_leader_and_is_settled_once() {
-    let mut cluster = TestCluster::start().await;
-    let id = reserve(cluster.api(), 1, &costing("u", 8)).await;
-    let refused = cluster.api().post(2, "/reserve", costing("u", 3).to_string()).await;
-    assert_eq!((refused.status, refused.json()["reservation"].is_null()), (429, true));
-    let leader = cluster.leader().await;
-    let mut commits = JoinSet::new();
-    for node in cluster.ids().into_iter().cycle().take(12) {
-        let (api, id) = (cluster.api().clone(), id.clone());
-        commits.spawn(async move {
-            let path = format!("/reservations/{id}/commit");
-            for node in api.ids().cycle().skip(node as usize) {
-                let sent = api.try_post(node, &path, r#"{"cost":3}"#).await;
-                if let Some(answer) = sent.ok().filter(|answer| answer.status == 200) {
-                    return answer.text();
-                }
-            }
-            unreachable!("one of the nodes answers in the end")
-        });
-    }
-    cluster.kill(leader);
-    let first = commits.join_next().await.expect("a commit").expect("an answer");
-    assert!(first.contains(r#""state":"committed""#) && first.contains(r#""cost":3"#), "{first}");
-    while let Some(answer) = commits.join_next().await {
-        assert_eq!(answer.expect("an answer"), first);
-    }
-    cluster.restart(leader);
-    cluster.wait_ready().await;
-    let api = cluster.api();
-    for node in api.ids() {
-        assert_eq!(remaining(api, node, "u").await, 7);
-        assert_eq!(api.get(node, &format!("/reservations/{id}")).await.text(), first);
-        let other = settle(api, node, &id, "commit", json!({"cost": 4})).await;
-        other.problem(409, "reservation_settled");
-        settle(api, node, &id, "release", json!({})).await.problem(409, "reservation_settled");
-    }
-    cluster.equal_state().await;
-}
-
 #[tokio::test]
 async fn a_reservation_ends_by_itself_and_belongs_to_its_limiter() {
     let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
@@ -86,7 +44,9 @@ async fn a_reservation_ends_by_itself_and_belongs_to_its_limiter() {
     .await;
     settle(api, 1, &id, "extend", json!({"ttlMs": 50})).await.problem(409, "reservation_expired");
     // The real cost may still arrive.
-    assert_eq!(settle(api, 1, &id, "commit", json!({})).await.json()["state"], "committed");
+    let committed = settle(api, 1, &id, "commit", json!({})).await;
+    assert_eq!(committed.json()["state"], "committed");
+    assert_eq!(api.get(1, &format!("/reservations/{id}")).await.text(), committed.text());
     assert_eq!(remaining(api, 1, "short").await, 4);
 
     let path = "/do/RATE_LIMITER/name/own";

@@ -88,6 +88,7 @@ async fn requests_are_told_of_by_the_node_that_answers_them() {
             let request = all.request().await;
             assert_eq!((&request["node"], &request["method"]), (&json!(node), &json!("POST")));
             assert!(request["time"].as_u64().expect("a time") > 1_600_000_000_000, "{request}");
+            assert_eq!(request["requestId"].as_str().map(str::len), Some(32), "{request}");
             assert!(request["durationMs"].as_f64().expect("a duration") >= 0.0, "{request}");
             let text = |member: &str| request[member].as_str().unwrap_or("-").to_owned();
             let members = ["endpoint", "binding", "name", "identifier"].map(text).join(" ");

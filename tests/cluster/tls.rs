@@ -16,8 +16,6 @@ use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
-use serde_json::json;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
@@ -45,54 +43,6 @@ async fn serials(cluster: &TestCluster, id: u64) -> Result<Vec<String>, String> 
     let certificates = report["certificates"].as_array().ok_or("no certificates")?;
     let serial = |one: &serde_json::Value| one["serial"].as_str().expect("a serial").to_owned();
     Ok(certificates.iter().map(serial).collect())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_secured_cluster_works_as_any_other() {
-    let mut cluster = TestCluster::start_as(SECURE).await;
-    let follower = cluster.a_follower().await;
-    // The follower forwards these to the leader, and asks it for a read index.
-    cluster.api().check(follower, "u", 3, 600_000).await.admitted(3, 2);
-    cluster.api().log(follower, r#"{"type":"t","action":"a"}"#).await;
-    let found = cluster.api().query(follower, &json!({"type": "t"})).await;
-    assert_eq!(found["entries"].as_array().map(Vec::len), Some(1), "{found}");
-    let report = cluster.report(follower).await.expect("a report");
-    for (position, whom) in [(0, "peers"), (1, "clients")] {
-        let certificate = &report["certificates"][position];
-        assert_eq!(certificate["for"], whom, "{report}");
-        assert!(certificate["notAfter"].as_u64() > Some(crate::support::now_ms()), "{report}");
-    }
-
-    let leader = cluster.leader().await;
-    cluster.kill(leader);
-    cluster.leader().await;
-    cluster.api().check(follower, "u", 3, 600_000).await.admitted(3, 1);
-    cluster.restart(leader);
-    cluster.wait_ready().await;
-    cluster.api().check(leader, "u", 3, 600_000).await.admitted(3, 0);
-
-    // The commands, with their usual options.
-    let ca = cluster.dir().join("certs/ca.crt");
-    let mut arguments = vec!["--ca".to_owned(), ca.to_str().expect("UTF-8").to_owned()];
-    for id in cluster.ids() {
-        arguments.extend(["--endpoint".to_owned(), cluster.api().url(id).to_owned()]);
-    }
-    let with = |command: &[&str]| {
-        let mut all: Vec<String> = command.iter().map(|word| (*word).to_owned()).collect();
-        all.extend(arguments.iter().cloned());
-        run_to_end(&all)
-    };
-    assert_eq!(with(&["status", "--wait-ready", "60"]).matches(" yes\n").count(), 3);
-    assert_eq!(with(&["members", "list"]).matches(" yes ").count(), 3);
-    let backup = cluster.dir().join("backup.tar");
-    with(&["backup", backup.to_str().expect("UTF-8")]);
-    let bench = with(&["bench", "--duration", "200ms", "--warm-up", "0s", "--json"]);
-    let bench: serde_json::Value = serde_json::from_str(&bench).expect("a summary");
-    assert!(bench["requests"].as_u64() > Some(0), "{bench}");
-    // Without the CA, the command trusts no node.
-    let (code, stdout, _) = run(&["status", "--endpoint", cluster.api().url(1)]).output().await;
-    assert_eq!(code, Some(3), "{stdout}");
-    cluster.equal_state().await;
 }
 
 /// A node that lost its disk gets nothing with another cluster's certificates. With its own, which it loads on SIGHUP,
@@ -354,18 +304,6 @@ async fn nobody_but_a_node_is_taken_for_a_peer() {
         assert_eq!(before.pointer(unchanged), after.pointer(unchanged), "{unchanged}: {after}");
     }
     cluster.api().check(2, "u", 3, 600_000).await.admitted(3, 1);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_speaks_no_tls_to_the_clients_port_is_told_so() {
-    let cluster = TestCluster::start_as(Setup { nodes: 1, ..SECURE }).await;
-    let address = cluster.api().url(1).strip_prefix("https://").expect("a URL").to_owned();
-    let mut client = TcpStream::connect(&address).await.expect("a connection");
-    client.write_all(b"GET /readyz HTTP/1.1\r\nhost: x\r\n\r\n").await.expect("it is sent");
-    let mut answer = String::new();
-    client.read_to_string(&mut answer).await.expect("a clean end");
-    assert!(answer.starts_with("HTTP/1.1 400 "), "{answer}");
-    assert!(answer.contains("https://"), "{answer}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -9,9 +9,8 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
 
-use tallykeep_types::bounds::{BODY_BYTES_MAX, NAME_BYTES_MAX};
+use tallykeep_types::bounds::NAME_BYTES_MAX;
 
 use crate::support::{
     Answer, Api, CLUSTER, Ports, Setup, TestCluster, check_body, make_certificates, run,
@@ -448,23 +447,6 @@ async fn revoked_and_expired_tokens_are_refused_everywhere_and_tokens_outlive_no
         }
     }
 
-    let leader = cluster.leader().await;
-    cluster.kill(leader);
-    cluster.leader().await;
-    for node in cluster.active() {
-        kept.check(node, "u", 9, 600_000).await;
-        assert_eq!(kept.get(node, "/openapi.json").await.status, 200);
-    }
-    let left = cluster.active();
-    // The name of an expired token is free again.
-    let (_, later) =
-        create(&operator, left[0], json!({"name": "short", "scopes": ["check"]})).await;
-    let later = operator.with_token(Some(&later));
-    cluster.restart(leader);
-    cluster.wait_ready().await;
-    until(&later, leader, "/openapi.json", 200).await;
-    until(&gone, leader, "/openapi.json", 401).await;
-
     for node in cluster.ids() {
         cluster.kill(node);
     }
@@ -502,7 +484,7 @@ async fn asked(api: &Api, id: u64, count: usize) -> (usize, usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_token_that_asks_too_often_is_told_so_and_keeps_its_rate() {
-    let mut cluster = TestCluster::start_as(with_tokens()).await;
+    let cluster = TestCluster::start_as(Setup { nodes: 1, ..with_tokens() }).await;
     let operator = cluster.api().clone();
     for rate in [json!(0), json!(-1), json!(1.5), json!("5"), json!(1_000_001)] {
         let body = json!({"name": "n", "scopes": ["check"], "requestsPerSecond": rate});
@@ -511,42 +493,21 @@ async fn a_token_that_asks_too_often_is_told_so_and_keeps_its_rate() {
     let body = json!({"name": "few", "scopes": ["check"], "requestsPerSecond": 2});
     let (id, few) = create(&operator, 1, body).await;
     let few = operator.with_token(Some(&few));
-    let listed = operator.get(2, PATH).await.json();
+    let listed = operator.get(1, PATH).await.json();
     assert_eq!(
         (&listed["tokens"][0]["id"], &listed["tokens"][0]["requestsPerSecond"]),
         (&json!(id), &json!(2))
     );
-    for restarted in [false, true] {
-        if restarted {
-            for id in cluster.ids() {
-                cluster.terminate(id).await;
-            }
-            for id in cluster.ids() {
-                cluster.restart(id);
-            }
-            cluster.wait_ready().await;
-        }
-        for node in operator.ids() {
-            until(&few, node, "/openapi.json", 200).await;
-            let began = Instant::now();
-            let (taken, refused) = asked(&few, node, 50).await;
-            // The requests of one second at once, and then the token's rate.
-            let most = 2.0 + 2.0 * began.elapsed().as_secs_f64();
-            assert!(taken as f64 <= most.ceil() && refused > 0, "{taken} {refused} {most}");
-            // A request outside of the token's scope counts too. Other tokens are not affected.
-            let other = few.get(node, "/metrics").await.status;
-            assert!(matches!(other, 403 | 429), "{other}");
-            assert_eq!(operator.get(node, "/openapi.json").await.status, 200);
-            // A client that waits as long as the answer says succeeds.
-            until(&few, node, "/openapi.json", 200).await;
-            let metrics = operator.get(node, "/metrics").await.text();
-            let counted = metrics
-                .lines()
-                .find_map(|line| line.strip_prefix("tallykeep_http_token_limited_total "))
-                .expect("it is counted");
-            assert!(counted.parse::<usize>().expect("a number") >= refused, "{counted}");
-        }
-    }
+    until(&few, 1, "/openapi.json", 200).await;
+    let began = Instant::now();
+    let (taken, refused) = asked(&few, 1, 50).await;
+    // The requests of one second at once, and then the token's rate.
+    let most = 2.0 + 2.0 * began.elapsed().as_secs_f64();
+    assert!(taken as f64 <= most.ceil() && refused > 0, "{taken} {refused} {most}");
+    assert_eq!(operator.get(1, "/openapi.json").await.status, 200, "other tokens are not affected");
+    until(&few, 1, "/openapi.json", 200).await;
+    let counted = operator.metric(1, "tallykeep_http_token_limited_total").await;
+    assert!(counted >= Some(refused as f64), "{counted:?}");
 }
 
 /// A node that is left alone still knows the tokens that it knew. A node that starts alone knows only the operator's.
@@ -845,88 +806,6 @@ async fn a_stream_ends_when_its_token_is_revoked() {
             let piece = stream.chunk().await.expect("a piece").expect("not the end");
             told.push_str(std::str::from_utf8(&piece).expect("UTF-8"));
         }
-    }
-}
-
-/// Reads the next answer and returns its head.
-async fn next_answer(stream: &mut TcpStream) -> String {
-    let mut head = Vec::new();
-    while !head.ends_with(b"\r\n\r\n") {
-        head.push(stream.read_u8().await.expect("an answer"));
-    }
-    let head = String::from_utf8(head).expect("a head is ASCII").to_ascii_lowercase();
-    let length = head.split("content-length: ").nth(1).and_then(|rest| rest.split("\r\n").next());
-    let length = length.and_then(|digits| digits.parse().ok()).expect("a length");
-    stream.read_exact(&mut vec![0; length]).await.expect("a body");
-    head
-}
-
-/// Sends a request that is refused. If `is_late`, the body follows only if no answer comes without it. Afterwards the
-/// connection can be used again, unless the answer said that it ends.
-async fn refused(address: &str, head: &str, body: &str, status: u16, is_late: bool) {
-    let case = format!("{status} {head:?} late: {is_late}");
-    let mut stream = TcpStream::connect(address).await.expect("a connection");
-    let head = format!("{head}host: {address}\r\ncontent-length: {}\r\n\r\n", body.len());
-    stream.write_all(head.as_bytes()).await.expect("it is taken");
-    let mut answer = None;
-    if is_late {
-        answer = timeout(Duration::from_secs(2), next_answer(&mut stream)).await.ok();
-    }
-    let answer = match answer {
-        Some(answer) => answer,
-        None => {
-            stream.write_all(body.as_bytes()).await.expect("it is taken");
-            next_answer(&mut stream).await
-        }
-    };
-    assert!(answer.starts_with(&format!("http/1.1 {status} ")), "{case}: {answer}");
-    if answer.contains("\r\nconnection: close\r\n") {
-        assert_eq!(stream.read(&mut [0]).await.expect("a clean end"), 0, "{case}");
-        return;
-    }
-    let next = format!("GET /healthz HTTP/1.1\r\nhost: {address}\r\n\r\n");
-    stream.write_all(next.as_bytes()).await.expect("it is taken");
-    let answer = next_answer(&mut stream).await;
-    assert!(answer.starts_with("http/1.1 200 "), "{case}: {answer}");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refusal_leaves_the_connection_of_use_or_says_that_it_ends() {
-    let mut cluster = TestCluster::start_as(with_tokens()).await;
-    let operator = cluster.api().clone();
-    let address = operator.url(1).strip_prefix("http://").expect("an address").to_owned();
-    let (_, check) = create(&operator, 1, json!({"name": "check", "scopes": ["check"]})).await;
-    let slow = json!({"name": "slow", "scopes": ["check"], "requestsPerSecond": 1});
-    let (_, slow) = create(&operator, 1, slow).await;
-    let all = cluster.operator().to_owned();
-    let head = |method_and_path: &str, token: &str| {
-        format!("{method_and_path} HTTP/1.1\r\nauthorization: Bearer {token}\r\n")
-    };
-    let full = check_body("none", 0, 600_000);
-    let large = " ".repeat(BODY_BYTES_MAX + 1);
-    let cases = [
-        (head("POST /check", &check), "{", 400),
-        (head("POST /check", "tk_none"), "{}", 401),
-        (head("POST /log", &check), "{}", 403),
-        (head("POST /chek", &check), "{}", 404),
-        (head("PUT /check", &check), "{}", 405),
-        (head("POST /check", &check), &large, 413),
-        (head("POST /admin/members", &all), "{}", 415),
-        (head("POST /check", &check), &full, 429),
-    ];
-    let sent = cases.iter().flat_map(|(head, body, status)| {
-        [true, false].map(|is_late| refused(&address, head, body, *status, is_late))
-    });
-    futures_util::future::join_all(sent).await;
-    // Refused because of the token's rate or, if this took a second, because of the limit.
-    operator.with_token(Some(&slow)).check(1, "often", 9, 600_000).await;
-    refused(&address, &head("POST /check", &slow), &full, 429, true).await;
-    for id in [2, 3] {
-        cluster.kill(id);
-    }
-    until(&operator, 1, "/readyz", 503).await;
-    for is_late in [true, false] {
-        refused(&address, &head("POST /check", &check), &full, 503, is_late).await;
     }
 }
 

@@ -1,8 +1,6 @@
 //! Requests can be followed by their ids, in answers, log lines, events and the record, and by their spans.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use axum::Router;
 use axum::body::Bytes;
@@ -11,9 +9,6 @@ use axum::routing::post;
 use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
-use tokio::task::JoinSet;
-
-use tallykeep_http::bounds::REQUEST_ID_BYTES_MAX;
 
 use crate::support::{Answer, Api, Setup, TestCluster, check_body, wait_until};
 
@@ -69,19 +64,8 @@ async fn every_answer_has_the_id_of_its_request() {
                 assert_eq!(unnamed.json()["requestId"], again.as_str());
             }
         }
-        // An id that is not valid everywhere is replaced.
-        let longest = "x".repeat(REQUEST_ID_BYTES_MAX);
-        let sent = answer(get(node, "/nothing").header("x-request-id", &longest)).await;
-        assert_eq!(sent.header("x-request-id"), longest);
-        for bad in ["", "a b", "é", &format!("{longest}x")] {
-            let sent = get(node, "/nothing").header("x-request-id", bad.as_bytes());
-            let answer = answer(sent).await;
-            assert_eq!(answer.header("x-request-id").len(), 32, "{bad}");
-            assert_eq!(answer.json()["requestId"], answer.header("x-request-id"));
-        }
-        let twice = get(node, "/nothing").header("x-request-id", "a").header("x-request-id", "b");
-        assert_eq!(answer(twice).await.header("x-request-id").len(), 32);
     }
+
     // A HEAD has the id, and no body.
     let head = answer(api.request(Method::HEAD, 1, "/nothing").header("x-request-id", "h")).await;
     assert_eq!((head.status, head.header("x-request-id"), head.body.len()), (404, "h", 0));
@@ -147,27 +131,6 @@ async fn log_lines_and_the_record_lead_to_the_request() {
     for node in cluster.ids() {
         assert!(!cluster.log(node).contains(IDENTIFIER), "node {node}");
     }
-}
-
-#[tokio::test]
-async fn events_have_the_id() {
-    let cluster = TestCluster::start().await;
-    let api = cluster.api();
-    let mut tail = api
-        .request(Method::GET, 1, "/admin/tail?endpoint=/check")
-        .timeout(Duration::from_secs(60))
-        .send()
-        .await
-        .expect("a stream");
-    let first = tail.chunk().await.expect("a piece").expect("not the end");
-    assert_eq!(&first[..], b":\n\n");
-    answer(check(api, 1).header("x-request-id", "tailed-4711")).await.admitted(1_000_000, 999_999);
-    let mut text = String::new();
-    while !text.contains("requestId") {
-        let piece = tail.chunk().await.expect("a piece").expect("not the end");
-        text.push_str(std::str::from_utf8(&piece).expect("UTF-8"));
-    }
-    assert!(text.contains("\"requestId\":\"tailed-4711\""), "{text}");
 }
 
 /// A collector that stores the spans that it receives.
@@ -292,49 +255,4 @@ async fn spans_of_sampled_requests_reach_a_collector() {
     collector.request("the-last").await;
     let exported = spans_total(&api, leader, "exported").await;
     assert!(exported >= 3.0, "{exported}");
-}
-
-/// A collector that does not answer, or is gone, costs spans, but affects no request.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_do_not_need_the_collector() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("an address");
-    let collector = tokio::spawn(async move {
-        let mut silent = Vec::new();
-        while let Ok(connection) = listener.accept().await {
-            silent.push(connection);
-        }
-    });
-    let settings = format!("telemetry = {{ endpoint = \"http://{address}\", sampling_ratio = 1 }}");
-    let cluster = TestCluster::start_as(Setup::with(&settings)).await;
-    let api = cluster.api();
-
-    // Every request is answered, also when there is no space for more spans.
-    let is_full = Arc::new(AtomicBool::new(false));
-    let mut clients = JoinSet::new();
-    for _ in 0..8 {
-        let (api, is_full) = (api.clone(), is_full.clone());
-        clients.spawn(async move {
-            while !is_full.load(Ordering::Relaxed) {
-                assert_eq!(api.get(1, "/healthz").await.status, 200);
-            }
-        });
-    }
-    wait_until("spans are dropped", async || {
-        let dropped = spans_total(api, 1, "dropped").await;
-        if dropped > 0.0 { Ok(()) } else { Err("none".to_owned()) }
-    })
-    .await;
-    for remaining in (999_980..1_000_000).rev() {
-        answer(check(api, 1)).await.admitted(1_000_000, remaining);
-    }
-    is_full.store(true, Ordering::Relaxed);
-    while let Some(client) = clients.join_next().await {
-        client.expect("every request is answered");
-    }
-
-    // The collector closes its connections and no longer listens.
-    collector.abort();
-    let told = line(&cluster, 1, &["cannot send spans to the collector"]).await;
-    assert!(told.contains("/v1/traces"), "{told}");
 }

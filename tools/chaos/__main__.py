@@ -48,7 +48,15 @@ FAULTS = {
     for fault in vars(module).values()
     if isinstance(fault, type) and issubclass(fault, Fault) and fault is not Fault
 }
-QUICK_FAULTS = ("kill-leader", "pause-leader", "partition-leader", "kill-all")
+QUICK_FAULTS = (
+    "kill-leader",
+    "kill-all",
+    "pause-leader",
+    "pause-follower",
+    "partition-leader",
+    "wipe",
+    "new-address",
+)
 
 DESCRIPTION = """\
 Starts three nodes, injects one fault after the other, and checks every answer that clients got
@@ -89,7 +97,7 @@ def arguments():
     )
     add = parser.add_argument
     add("--minutes", type=float, help="repeat the faults in a random order for so many minutes")
-    add("--quick", action="store_true", help="four faults, in under a minute")
+    add("--quick", action="store_true", help="seven faults, in about a minute")
     add("--seed", type=int, help="repeat the faults of an earlier run; the timing still differs")
     add("--only", type=lambda text: text.split(","), metavar="FAULT,...", help="only these faults")
     add("--list", action="store_true", help="list the faults")

@@ -32,7 +32,7 @@ class Timing:
     lasts_s: float = 3600.0
 
 
-QUICK = Timing(before_s=1.0, after_s=1.0, lasts_s=3.0)
+QUICK = Timing(before_s=0.5, after_s=1.0, lasts_s=2.0)
 
 
 @dataclasses.dataclass

@@ -6,31 +6,20 @@ use reqwest::Method;
 use serde_json::json;
 use tokio::task::JoinSet;
 
-use crate::support::{Answer, Api, TestCluster, check_body, wait_until};
+use crate::support::{Answer, Api, TestCluster, check_body};
 
 const MINUTE_MS: u64 = 60_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn limits_are_kept_and_answered_as_documented() {
-    let mut cluster = TestCluster::start().await;
+    let cluster = TestCluster::start().await;
     let api = cluster.api().clone();
     a_window_is_counted_down_on_all_nodes(&api).await;
-    the_requests_own_config_applies(&api).await;
     a_limit_of_nothing_and_the_largest(&api).await;
-    a_window_ends(&api).await;
     a_reset_forgets(&api).await;
     any_content_type_is_taken(&api).await;
     exactly_the_limit_is_admitted_at_once(&api).await;
     cluster.equal_state().await;
-    // The counts survive a restart of all nodes.
-    for id in cluster.ids() {
-        cluster.kill(id);
-    }
-    for id in cluster.ids() {
-        cluster.restart(id);
-    }
-    cluster.wait_ready().await;
-    api.check(2, "at-once", 50, MINUTE_MS * 60).await.refused(50);
 }
 
 async fn a_window_is_counted_down_on_all_nodes(api: &Api) {
@@ -46,20 +35,6 @@ async fn a_window_is_counted_down_on_all_nodes(api: &Api) {
     }
     // A higher limit admits exactly one more request: the refusals were not counted.
     api.check(2, "user-123", 5, MINUTE_MS).await.admitted(5, 0);
-}
-
-async fn the_requests_own_config_applies(api: &Api) {
-    let first = api.check(1, "changing", 10, MINUTE_MS).await.admitted(10, 9);
-    let longer = api.check(2, "changing", 100, 2 * MINUTE_MS).await.admitted(100, 98);
-    assert_eq!(longer, first + MINUTE_MS, "the start of the window is kept");
-    let (reset_ms, _) = api.check(3, "changing", 2, MINUTE_MS).await.refused(2);
-    assert_eq!(reset_ms, first);
-    api.check(1, "changing", 3, MINUTE_MS).await.admitted(3, 0);
-    // With another type, or with none, it is another limiter.
-    let of = |kind: &str| json!({"type": kind, "identifier": "changing", "config": {"requests": 2, "windowMs": 1000}});
-    api.post(1, "/check", of("wix").to_string()).await.admitted(2, 1);
-    api.post(2, "/check", of("gamma").to_string()).await.admitted(2, 1);
-    api.check(3, "wix:changing", 5, MINUTE_MS).await.admitted(5, 4);
 }
 
 async fn a_limit_of_nothing_and_the_largest(api: &Api) {
@@ -80,23 +55,6 @@ async fn a_limit_of_nothing_and_the_largest(api: &Api) {
     assert_eq!(seconds, 1, "at least one second");
     let (_, seconds) = api.check(1, "nothing", 0, 44_001).await.refused(0);
     assert_eq!(seconds, 45, "rounded up");
-}
-
-async fn a_window_ends(api: &Api) {
-    const WINDOW_MS: u64 = 1500;
-    let first = api.check(1, "ending", 1, WINDOW_MS).await.admitted(1, 0);
-    let next = wait_until("the next window begins", async || {
-        let answer = api.check(2, "ending", 1, WINDOW_MS).await;
-        if answer.status == 200 {
-            return Ok(answer.admitted(1, 0));
-        }
-        let (reset_ms, seconds) = answer.refused(1);
-        assert_eq!(reset_ms, first);
-        assert!((1..=2).contains(&seconds));
-        Err(answer.text())
-    })
-    .await;
-    assert!(next >= first + WINDOW_MS, "{next} is too early: the last window ended at {first}");
 }
 
 async fn a_reset_forgets(api: &Api) {

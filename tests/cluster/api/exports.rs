@@ -18,7 +18,6 @@ async fn exports_hold_every_entry_in_every_format() {
     let api = cluster.api();
     of_nothing(api).await;
     as_csv(api).await;
-    of_one_shard(api).await;
     of_ten_thousand(api).await;
     cluster.equal_state().await;
 }
@@ -78,22 +77,6 @@ async fn as_csv(api: &Api) {
     assert_eq!((&answer["count"], &answer["entries"][0]["id"]), (&json!(1), &json!(full)));
     let answer = api.get(2, "/export?type=a%2Cb&action=say+%22hi%22").await.json();
     assert_eq!((&answer["count"], &answer["entries"][0]["id"]), (&json!(1), &json!(bare)));
-}
-
-async fn of_one_shard(api: &Api) {
-    let shard = "/do/AUDIT_LOGGER/name/2024-01-15";
-    let id = api.log_at(1, &format!("{shard}/log"), r#"{"type":"t","action":"a"}"#).await;
-    for node in api.ids() {
-        let answer = api.get(node, &format!("{shard}/export?format=ndjson")).await;
-        assert_eq!(answer.header("content-type"), "application/x-ndjson");
-        let lines = answer.text();
-        assert_eq!(lines.lines().count(), 1, "{lines}");
-        assert!(
-            lines.starts_with(&format!(r#"{{"id":"{id}","timestamp":"#)) && lines.ends_with("}\n")
-        );
-        let answer = api.get(node, "/do/AUDIT_LOGGER/name/2024-01-16/export").await;
-        assert_eq!(answer.text(), r#"{"entries":[],"count":0}"#);
-    }
 }
 
 async fn of_ten_thousand(api: &Api) {

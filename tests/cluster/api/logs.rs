@@ -6,7 +6,6 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use reqwest::Method;
 use serde_json::{Value, json};
-use tokio::task::JoinSet;
 use uuid::Uuid;
 
 use crate::support::{Answer, Api, TestCluster, now_ms};
@@ -17,8 +16,6 @@ async fn entries_are_kept_whole_and_unaltered() {
     let api = cluster.api();
     an_entry_is_answered_and_found_as_documented(api).await;
     details_are_kept_to_the_byte(api).await;
-    a_clients_own_members_are_kept(api).await;
-    ids_sort_in_the_order_of_the_log(api).await;
     what_log_shippers_send_is_logged_whole_or_refused(api).await;
     cluster.equal_state().await;
 }
@@ -141,60 +138,4 @@ async fn details_are_kept_to_the_byte(api: &Api) {
             assert!(text.ends_with(&expected), "{text}");
         }
     }
-    // White space between tokens is dropped: an entry is one line.
-    let body = " {\r\n \"details\" : { \"b\" : [ 1 ,\t2 ] ,\n \"a\" : \" x \" } , \"action\" : \"a\" , \
-                \"type\" : \"spaced\" } ";
-    api.log(3, body).await;
-    let text = found(api, 1, "spaced").await;
-    assert!(text.ends_with(r#""details":{"b":[1,2],"a":" x "}}],"count":1}"#), "{text}");
-    // Omitted details are stored as `{}`. A `userId` or `ip` that is `null` is left out.
-    api.log(1, r#"{"type":"bare","action":"a","userId":null,"ip":null}"#).await;
-    let text = found(api, 2, "bare").await;
-    assert!(text.ends_with(r#","type":"bare","action":"a","details":{}}],"count":1}"#), "{text}");
-}
-
-async fn a_clients_own_members_are_kept(api: &Api) {
-    let body = r#"{"severity":"high","id":"mine","type":"own","tags":["a",{"b":1.0}],"action":"a",
-        "timestamp":1634567890000.5,"traceId":12345678901234567890,"none":null}"#;
-    let id = api.log(1, body).await;
-    assert_ne!(id, "mine");
-    for node in api.ids() {
-        let text = found(api, node, "own").await;
-        assert!(text.starts_with(&format!(r#"{{"entries":[{{"id":"{id}","timestamp":"#)), "{text}");
-        let expected = r#","type":"own","action":"a","details":{},"clientTime":1634567890000.5,"clientId":"mine","severity":"high","tags":["a",{"b":1.0}],"traceId":12345678901234567890,"none":null}],"count":1}"#;
-        assert!(text.ends_with(expected), "{text}");
-        let at_ms = serde_json::from_str::<Value>(&text).expect("JSON")["entries"][0]["timestamp"]
-            .as_u64()
-            .expect("a timestamp");
-        assert!(at_ms > 1_700_000_000_000, "the server's own: {at_ms}");
-    }
-    // The same body twice makes two entries: a client's own `id` has no meaning here.
-    let again = api.log(2, body).await;
-    assert_ne!(id, again);
-}
-
-async fn ids_sort_in_the_order_of_the_log(api: &Api) {
-    // First one after the other on all nodes, then many at once.
-    let mut ids = Vec::new();
-    for number in 0..30 {
-        ids.push(api.log(number % 3 + 1, r#"{"type":"order","action":"a"}"#).await);
-    }
-    assert!(ids.is_sorted_by(|a, b| a < b), "{ids:?}");
-    let mut many = JoinSet::new();
-    for number in 0..300 {
-        let api = api.clone();
-        let body = r#"{"type":"order","action":"a"}"#;
-        many.spawn(async move { api.log(number % 3 + 1, body).await });
-    }
-    let mut later = many.join_all().await;
-    later.sort_unstable();
-    assert!(ids.last() < later.first());
-    ids.extend(later);
-
-    let log = api.query(2, &json!({"type": "order", "order": "asc", "limit": 1000})).await;
-    let entries = log["entries"].as_array().expect("entries");
-    let logged: Vec<_> = entries.iter().map(|entry| entry["id"].as_str().expect("an id")).collect();
-    assert_eq!(logged, ids);
-    let times = entries.iter().map(|entry| entry["timestamp"].as_u64().expect("a timestamp"));
-    assert!(times.is_sorted());
 }

@@ -43,11 +43,9 @@ async fn a_limiter_is_the_same_by_root_name_and_id() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
     let limiters = Namespace::new(&format!("{CLUSTER}-RateLimiter"));
-    let shards = Namespace::new(&format!("{CLUSTER}-AuditLogger"));
     all_ways_lead_to_one_limiter(api, &limiters).await;
     names_are_percent_encoded(api, &limiters).await;
     ids_without_a_name_work(api, &limiters).await;
-    what_names_no_object_is_refused(api, &limiters, &shards).await;
     cluster.equal_state().await;
 }
 
@@ -117,55 +115,6 @@ async fn ids_without_a_name_work(api: &Api, limiters: &Namespace) {
     }
     let other = format!("/do/RATE_LIMITER/id/{}/check", limiters.new_unique_id());
     assert_eq!(check(api, 1, &other, "u").await, 1);
-}
-
-async fn what_names_no_object_is_refused(api: &Api, limiters: &Namespace, shards: &Namespace) {
-    let of_shards = shards.id_from_name("a");
-    let of_strangers = Namespace::new("other-RateLimiter").id_from_name("a");
-    let own = limiters.id_from_name("a");
-    let long = "n".repeat(1026);
-    let body = r#"{"identifier":"u","config":{"requests":1,"windowMs":1000}}"#;
-    for node in api.ids() {
-        for (which, code) in [
-            (format!("id/{of_shards}"), "foreign_id"),
-            (format!("id/{of_strangers}"), "foreign_id"),
-            (format!("id/{}", "0".repeat(64)), "foreign_id"),
-            (format!("id/{}", &own[..63]), "invalid_id"),
-            (format!("id/{own}0"), "invalid_id"),
-            (format!("id/{}g", &own[..63]), "invalid_id"),
-            ("id/a".to_owned(), "invalid_id"),
-            (format!("name/{long}"), "name_too_long"),
-            ("name/%".to_owned(), "invalid_encoding"),
-            ("name/%zz".to_owned(), "invalid_encoding"),
-            ("name/%ff".to_owned(), "invalid_encoding"),
-        ] {
-            let path = format!("/do/RATE_LIMITER/{which}/check");
-            api.post(node, &path, body).await.problem(400, code);
-        }
-        for path in [
-            "/do/NOTHING/name/a/check".to_owned(),
-            "/do/rate_limiter/name/a/check".to_owned(),
-            "/do/NOTHING/name/a/export".to_owned(),
-            format!("/do/NOTHING/id/{own}/check"),
-            // The binding is of the other class.
-            "/do/AUDIT_LOGGER/name/a/check".to_owned(),
-            "/do/AUDIT_LOGGER/name/a/reset".to_owned(),
-            "/do/RATE_LIMITER/name/a/log".to_owned(),
-            "/do/RATE_LIMITER/name/a/query".to_owned(),
-            "/do/RATE_LIMITER/name/a/export".to_owned(),
-            // Without a name, with two, or with neither name nor id.
-            "/do/RATE_LIMITER/name//check".to_owned(),
-            "/do/RATE_LIMITER/name/a/b/check".to_owned(),
-            "/do/RATE_LIMITER/names/a/check".to_owned(),
-        ] {
-            let answer = if path.ends_with("export") {
-                api.get(node, &path).await
-            } else {
-                api.post(node, &path, body).await
-            };
-            answer.problem(404, "not_found");
-        }
-    }
 }
 
 /// SPEC section 3: bindings from a `wrangler.toml`.

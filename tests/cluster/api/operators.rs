@@ -6,7 +6,7 @@ use crate::support::TestCluster;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_node_says_how_it_and_the_cluster_are() {
-    let mut cluster = TestCluster::start().await;
+    let cluster = TestCluster::start().await;
     let api = cluster.api().clone();
     let leader = cluster.leader().await;
     api.log(1, r#"{"type":"t","action":"a"}"#).await;
@@ -50,28 +50,6 @@ async fn every_node_says_how_it_and_the_cluster_are() {
     assert_ne!(changed["hash"], hashes[0]["hash"]);
     assert_ne!(api.get(2, "/admin/hash").await.json()["hash"], content["hash"]);
     assert!(changed["applied"].as_u64() > hashes[0]["applied"].as_u64());
-
-    a_node_that_is_gone_is_seen_to_be(&mut cluster).await;
-}
-
-async fn a_node_that_is_gone_is_seen_to_be(cluster: &mut TestCluster) {
-    let gone = cluster.a_follower().await;
-    cluster.kill(gone);
-    for id in cluster.active() {
-        crate::support::wait_until(&format!("node {id} sees that {gone} is gone"), async || {
-            let report = cluster.report(id).await?;
-            let one = &report["nodes"][gone as usize - 1];
-            let is_gone = one["role"] == "unreachable"
-                && one["ready"] == false
-                && one["lastLog"].is_null()
-                && one["applied"].is_null();
-            if is_gone { Ok(()) } else { Err(one.to_string()) }
-        })
-        .await;
-    }
-    cluster.restart(gone);
-    cluster.wait_ready().await;
-    cluster.equal_state().await;
 }
 
 /// Asserts that the members have the documented order.

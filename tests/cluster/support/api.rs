@@ -102,6 +102,13 @@ impl Api {
         text.lines().find(|line| line.starts_with(&series)).expect("a series").ends_with(" 1")
     }
 
+    /// The value of the sample with exactly this name and these labels, if the node exports it.
+    pub async fn metric(&self, id: u64, sample: &str) -> Option<f64> {
+        let text = self.get(id, "/metrics").await.text();
+        let value = text.lines().find_map(|line| line.strip_prefix(sample)?.strip_prefix(' '));
+        value.map(|value| value.parse().expect("a number"))
+    }
+
     /// `POST /check`.
     pub async fn check(&self, id: u64, identifier: &str, requests: u64, window_ms: u64) -> Answer {
         self.post(id, "/check", check_body(identifier, requests, window_ms)).await
