@@ -67,8 +67,7 @@ async fn import(api: &Api, id: &str, at_ms: u64, bytes: usize) {
     let details = json!({"note": format!("secret-{id}"), "more": "x".repeat(bytes)});
     let entry =
         json!({"id": id, "timestamp": at_ms, "type": "old", "action": "a", "details": details});
-    let answer = api.post(1, "/admin/import", json!({"entries": [entry]}).to_string()).await;
-    assert_eq!(answer.json()["results"][0]["imported"], true, "{}", answer.text());
+    api.import(json!([entry])).await;
 }
 
 /// Redacts an imported entry. The command returns when the text is gone.
@@ -193,8 +192,7 @@ async fn missing_and_damaged_files_are_written_again_before_entries_expire() {
     let mut forged = GzEncoder::new(Vec::new(), Compression::fast());
     forged.write_all(files(&folder)[&changed].replace("secret", "public").as_bytes()).unwrap();
     fs::write(changed, forged.finish().unwrap()).unwrap();
-    cluster.restart(1);
-    cluster.wait_ready().await;
+    cluster.start_node(1).await;
 
     command(&api, "settings set --retention 2d --yes").await;
     wait_expired(&api, "", "old").await;
@@ -228,8 +226,7 @@ async fn erasure_reaches_earlier_segments_and_incarnations_and_survives_a_restor
     let mut restored = TestCluster::prepare(archive.setup(1, ""));
     let config = restored.config(1).display().to_string();
     assert_eq!(run(&["restore", &backup, "--config", &config]).output().await.0, Some(0));
-    restored.restart(1);
-    restored.wait_ready().await;
+    restored.start_node(1).await;
     let api = restored.api();
     // It has the index of `late`.
     import(api, "other", at_ms + 1, 0).await;
@@ -257,8 +254,7 @@ async fn an_old_disk_overwrites_no_history_and_brings_no_text_back() {
     copy(&cluster.data(1), &old);
     for id in ["one", "other"] {
         copy(&old, &cluster.data(1));
-        cluster.restart(1);
-        cluster.wait_ready().await;
+        cluster.start_node(1).await;
         import(&api, id, at_ms + 1, 0).await;
         wait_having(&folder, &format!("secret-{id}"), 1).await;
         redact(&api, if id == "one" { "a" } else { "b" }, at_ms).await;

@@ -83,14 +83,6 @@ async fn nothing_left(cluster: &TestCluster, node: u64) {
     .await;
 }
 
-async fn log_said(cluster: &TestCluster, node: u64, what: &str) {
-    wait_until(&format!("node {node} says {what:?}"), async || {
-        let log = cluster.log(node);
-        if log.contains(what) { Ok(()) } else { Err(log) }
-    })
-    .await;
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_cluster_begins_as_the_old_one_was() {
     let files = TempDir::new().expect("a folder");
@@ -129,10 +121,7 @@ async fn a_new_cluster_begins_as_the_old_one_was() {
 
     let mut new = TestCluster::prepare(Setup::default());
     let told = restored(&mut new, &[1, 2, 3], &file).await;
-    for node in new.ids() {
-        new.restart(node);
-    }
-    new.wait_ready().await;
+    new.start_all().await;
     new.equal_state().await;
     assert!(told.contains(state_hash.as_str().expect("a hash")), "{told} {state_hash}");
     let again = new.report(1).await.expect("a report");
@@ -153,14 +142,9 @@ async fn a_new_cluster_begins_as_the_old_one_was() {
     let later = api.log(1, json!({"type": "kept", "action": "b"}).to_string()).await;
     assert!(later > id, "{later} after {id}");
     // The new cluster survives a restart and a lost disk like any other.
-    for node in new.ids() {
-        new.kill(node);
-    }
+    new.kill_all();
     new.wipe(2);
-    for node in new.ids() {
-        new.restart(node);
-    }
-    new.wait_ready().await;
+    new.start_all().await;
     new.equal_state().await;
     refused(&mut new, 1, &file, "is not empty").await;
     new.api().check(2, "counted", 10, HOUR_MS).await.admitted(10, 6);
@@ -194,10 +178,7 @@ async fn a_backup_under_load_has_all_that_was_acknowledged_before() {
         record.as_of(began);
         let mut new = TestCluster::prepare(Setup::with("snapshot_log_bytes = 65536"));
         restored(&mut new, &[1, 2, 3], &file).await;
-        for node in new.ids() {
-            new.restart(node);
-        }
-        new.wait_ready().await;
+        new.start_all().await;
         record.verify(new.api(), 1, false).await;
     }
 }
@@ -205,7 +186,7 @@ async fn a_backup_under_load_has_all_that_was_acknowledged_before() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_no_whole_backup_or_no_new_node_is_refused_and_changes_nothing() {
     let files = TempDir::new().expect("a folder");
-    let old = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
+    let old = TestCluster::start_single().await;
     old.api().log(1, json!({"type": "kept", "action": "a"}).to_string()).await;
     let good = files.path().join("good.tar");
     backup(&old, 1, &good).await;
@@ -270,8 +251,7 @@ async fn what_is_no_whole_backup_or_no_new_node_is_refused_and_changes_nothing()
     assert!(complaint.contains("restore the backup again"), "{complaint}");
     restored(&mut new, &[1], &good).await;
     // A single node forms a cluster of one.
-    new.restart(1);
-    new.wait_ready().await;
+    new.start_node(1).await;
     assert_eq!(new.api().query(1, &json!({"type": "kept"})).await["count"], 1);
 }
 
@@ -295,8 +275,7 @@ async fn nodes_of_two_backups_or_of_none_do_not_mix() {
     assert_eq!(code, Some(1), "{complaint}");
     assert!(complaint.contains("has data that is not from that backup"), "{complaint}");
     old.wipe(3);
-    old.restart(3);
-    old.wait_ready().await;
+    old.start_node(3).await;
     old.equal_state().await;
     for node in old.ids() {
         old.terminate(node).await;
@@ -308,9 +287,9 @@ async fn nodes_of_two_backups_or_of_none_do_not_mix() {
     for node in new.ids() {
         new.restart(node);
     }
-    log_said(&new, 1, "another node was restored from a backup, but this one was not").await;
-    log_said(&new, 2, "was restored from a different backup").await;
-    log_said(&new, 3, "was restored from a different backup").await;
+    new.wait_logged(1, "another node was restored from a backup, but this one was not").await;
+    new.wait_logged(2, "was restored from a different backup").await;
+    new.wait_logged(3, "was restored from a different backup").await;
     let answer = new.api().get(2, "/readyz").await;
     assert!(answer.problem(503, "no_leader").contains("waits for all others"));
     for node in [1, 3] {
@@ -327,9 +306,8 @@ async fn nodes_of_two_backups_or_of_none_do_not_mix() {
     new.kill(1);
     new.wipe(1);
     restored(&mut new, &[1], &two).await;
-    new.restart(1);
-    new.wait_ready().await;
-    log_said(&new, 1, "has caught up and votes again").await;
+    new.start_node(1).await;
+    new.wait_logged(1, "has caught up and votes again").await;
     new.api().check(1, "counted", 10, HOUR_MS).await.admitted(10, 6);
     new.equal_state().await;
 }
@@ -337,7 +315,7 @@ async fn nodes_of_two_backups_or_of_none_do_not_mix() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_goes_away_leaves_nothing_behind() {
     let files = TempDir::new().expect("a folder");
-    let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
+    let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     for number in 0..LARGE_ENTRIES {
         let noise: String = (0..LARGE_BYTES).map(|_| rand::random_range('a'..='z')).collect();

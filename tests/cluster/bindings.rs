@@ -32,7 +32,7 @@ async fn a_migration_deletes_no_objects() {
     let wrangler = dir.path().join("wrangler.toml");
     write(&wrangler, &[LIMITS, LOG], &[FIRST]);
     let setting = format!("wrangler = {:?}", wrangler.display().to_string());
-    let mut cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::with(&setting) }).await;
+    let mut cluster = TestCluster::start_as(Setup::single(&setting)).await;
     let entry = r#"{"type":"t","action":"a"}"#;
     let id = cluster.api().log_at(1, "/do/LOG/name/2024-01-15/log", entry).await;
     cluster.terminate(1).await;
@@ -44,15 +44,13 @@ async fn a_migration_deletes_no_objects() {
     assert!(complaint.contains("v2") && complaint.contains("AuditLogger"), "{complaint}");
 
     write(&wrangler, &[LIMITS], &[FIRST, SECOND]);
-    cluster.restart(1);
-    cluster.wait_ready().await;
+    cluster.start_node(1).await;
     cluster.api().check(1, "u", 1, 60_000).await.admitted(1, 0);
     cluster.api().get(1, "/export").await.problem(404, "not_found");
     cluster.terminate(1).await;
 
     write(&wrangler, &[LIMITS, LOG], &[FIRST]);
-    cluster.restart(1);
-    cluster.wait_ready().await;
+    cluster.start_node(1).await;
     let export = cluster.api().get(1, "/do/LOG/name/2024-01-15/export").await.json();
     assert_eq!(export["entries"][0]["id"], json!(id));
 }
@@ -95,8 +93,7 @@ async fn a_node_whose_file_lacks_the_wrangler_file_serves_nothing() {
 
         cluster.terminate(3).await;
         cluster.reconfigure(3, "# no wrangler file", &setting);
-        cluster.restart(3);
-        cluster.wait_ready().await;
+        cluster.start_node(3).await;
         assert_eq!(api.check(3, "u", 3, 600_000).await.status, 429);
     }
 
@@ -105,8 +102,7 @@ async fn a_node_whose_file_lacks_the_wrangler_file_serves_nothing() {
     cluster.reconfigure(3, &setting, "# no wrangler file");
     cluster.restart(3);
     wait_until("node 2 is removed", async || {
-        let (code, _, said) =
-            run(&["members", "remove", "2", "--endpoint", api.url(1)]).output().await;
+        let (code, _, said) = cluster.command("members remove 2").await;
         if code == Some(0) { Ok(()) } else { Err(said) }
     })
     .await;

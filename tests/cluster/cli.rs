@@ -103,8 +103,7 @@ async fn nodes_that_are_down_are_passed_over_and_told() {
     }
 
     // A paused node accepts connections but answers nothing.
-    cluster.restart(leader);
-    cluster.wait_ready().await;
+    cluster.start_node(leader).await;
     cluster.pause(leader);
     let (code, told, complaint) = tallykeep(&cluster, &nodes, &check).await;
     assert_eq!(code, Some(0), "{complaint}");

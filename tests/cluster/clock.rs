@@ -4,11 +4,10 @@ use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-use reqwest::Method;
 use serde_json::{Value, json};
 
+use crate::support::wait_until;
 use crate::support::{Answer, Api, Setup, Shim, TestCluster, check_body, iso, now_ms};
-use crate::support::{run_with, wait_until};
 
 const HOUR_MS: u64 = 60 * 60 * 1000;
 const JUMP_MS: u64 = 40 * 24 * HOUR_MS;
@@ -47,29 +46,16 @@ impl Shifted {
     }
 
     async fn restart_all(&mut self, ahead_ms: u64) {
-        self.api.ids().for_each(|id| self.cluster.kill(id));
+        self.cluster.kill_all();
         self.shift(ahead_ms);
         self.api.ids().for_each(|id| self.restart(id));
         self.cluster.wait_ready().await;
     }
 
-    /// Runs a command as the operator. Returns its exit code and all its output.
-    async fn command(&self, line: &str) -> (Option<i32>, String) {
-        let mut arguments: Vec<_> = line.split(' ').collect();
-        arguments.extend(["--endpoint", self.api.url(2)]);
-        let token = [("TALLYKEEP_TOKEN", self.cluster.operator().as_ref())];
-        let (code, out, err) = run_with(&arguments, &token).output().await;
-        (code, out + &err)
-    }
-
-    async fn succeeds(&self, line: &str) {
-        let (code, output) = self.command(line).await;
-        assert_eq!(code, Some(0), "{output}");
-    }
-
     async fn status_says(&self, text: &str) {
         wait_until(&format!("the status says {text:?}"), async || {
-            let (_, output) = self.command("status").await;
+            let (_, out, err) = self.cluster.command("status").await;
+            let output = out + &err;
             if output.contains(text) { Ok(()) } else { Err(output) }
         })
         .await;
@@ -110,16 +96,11 @@ impl Shifted {
     /// Waits until a tick has run from now on: one removes a short window.
     async fn tick(&self) {
         self.api.post(1, "/do/RATE_LIMITER/name/tick/check", check_body("tick", 1, 1)).await;
-        wait_until("a tick has run", async || {
-            let answer = self.api.get(3, "/admin/objects/RATE_LIMITER/name/tick").await;
-            if answer.status == 404 { Ok(()) } else { Err(answer.text()) }
-        })
-        .await;
+        self.api.wait_status(3, "/admin/objects/RATE_LIMITER/name/tick", 404).await;
     }
 
     async fn check_once(&self) -> Answer {
-        let request = self.api.request(Method::POST, 2, "/check").header("Idempotency-Key", "k");
-        Answer::of(request.body(check_body("once", 5, HOUR_MS))).await.expect("an answer")
+        self.api.post_with_key(2, "/check", "k", check_body("once", 5, HOUR_MS)).await
     }
 }
 
@@ -148,13 +129,13 @@ async fn a_jump_of_all_clocks_changes_nothing_until_it_is_set_and_confirmed() {
     it.assert_clocks(JUMP_MS as f64, 0.0).await;
 
     // The jump was real.
-    it.succeeds("clock set").await;
+    it.cluster.command_ok("clock set").await;
     it.api.check(1, "hourly", 1, HOUR_MS).await.admitted(1, 0);
-    let (code, output) = it.command("clock confirm now").await;
+    let (code, _, output) = it.cluster.command("clock confirm now").await;
     assert!(code == Some(4) && output.contains("nothing was confirmed"), "{output}");
     it.tick().await;
     assert_eq!(it.actions("", json!({})).await, ["before"]);
-    it.succeeds(&format!("clock confirm {}", iso(now_ms() + JUMP_MS))).await;
+    it.cluster.command_ok(&format!("clock confirm {}", iso(now_ms() + JUMP_MS))).await;
     it.tick().await;
     assert!(it.actions("", json!({})).await.is_empty());
     it.assert_clocks(0.0, 0.0).await;
@@ -185,7 +166,7 @@ async fn after_a_start_in_the_future_the_clock_is_set_back_and_nothing_is_lost()
     it.tick().await;
     it.assert_clocks(-(JUMP_MS as f64), JUMP_MS as f64).await;
 
-    it.succeeds("clock set").await;
+    it.cluster.command_ok("clock set").await;
     it.tick().await;
     it.assert_clocks(0.0, 0.0).await;
     assert_eq!(client.check(3, "before", 1, HOUR_MS).await.refused(1).0, reset_ms);

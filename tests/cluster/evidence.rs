@@ -235,28 +235,20 @@ async fn the_ledger_says_what_has_expired() {
 async fn a_legal_hold_is_put_into_force_and_ended() {
     let cluster = TestCluster::start_as(Setup::with("retention = \"4s\"")).await;
     let api = cluster.api().clone();
-    let command = async |line: &str| {
-        let mut arguments: Vec<_> = line.split(' ').collect();
-        arguments.extend(["--endpoint", api.url(2)]);
-        run(&arguments).output().await
-    };
     api.log_at(1, "/do/AUDIT_LOGGER/name/held/log", r#"{"type":"t","action":"a"}"#).await;
     let until = format!("--until {}", now_ms());
-    let (code, out, err) = command(&format!("hold put case-17 --reason subpoena {until}")).await;
+    let (code, out, err) =
+        cluster.command(&format!("hold put case-17 --reason subpoena {until}")).await;
     assert_eq!(code, Some(0), "{err}");
     assert!(out.contains("case-17  1970-01-01T00:00:00.000Z") && out.contains("subpoena"), "{out}");
 
     // Another log has no entry of that time, and expires.
     api.log_at(1, "/do/AUDIT_LOGGER/name/free/log", r#"{"type":"t","action":"a"}"#).await;
-    wait_until("the other log has expired", async || {
-        let status = api.get(3, "/do/AUDIT_LOGGER/name/free/tlog/checkpoint").await.status;
-        if status == 404 { Ok(()) } else { Err(status.to_string()) }
-    })
-    .await;
+    api.wait_status(3, "/do/AUDIT_LOGGER/name/free/tlog/checkpoint", 404).await;
     assert_eq!(api.get(3, "/do/AUDIT_LOGGER/name/held/tlog/checkpoint").await.status, 200);
 
-    assert_eq!(command("hold end case-17").await.0, Some(0));
-    assert_eq!(command("hold end case-17").await.0, Some(4));
+    assert_eq!(cluster.command("hold end case-17").await.0, Some(0));
+    assert_eq!(cluster.command("hold end case-17").await.0, Some(4));
     let actions: Vec<_> = ledger(&api, 1).await.iter().map(|one| one["action"].clone()).collect();
     assert!(actions.contains(&json!("held")) && actions.contains(&json!("released")));
 }
@@ -393,8 +385,7 @@ async fn a_key_that_is_not_announced_yet_is_not_a_wrong_key() {
         if id == 3 {
             cluster.wipe(id);
         }
-        cluster.restart(id);
-        cluster.wait_ready().await;
+        cluster.start_node(id).await;
     }
     signed("a").await;
 

@@ -4,7 +4,6 @@
 use std::fs::File;
 use std::time::Duration;
 
-use reqwest::Method;
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::time::timeout;
@@ -70,8 +69,7 @@ async fn a_node_with_a_full_disk_forwards_checks_and_trusts_only_the_operator() 
     // A disk is full if less than a quarter of the reserve is free.
     let (data, reserve) = ("data = \"data3\"", (free - much) * 4);
     cluster.reconfigure(3, data, &format!("{data}\nstorage.disk_reserve_bytes = {reserve}"));
-    cluster.restart(3);
-    cluster.wait_ready().await;
+    cluster.start_node(3).await;
     let operator = cluster.api();
     let token = json!({"name": "app", "scopes": ["check", "read"]}).to_string();
     let token = operator.post(3, "/admin/tokens", token).await.json();
@@ -86,13 +84,8 @@ async fn a_node_with_a_full_disk_forwards_checks_and_trusts_only_the_operator() 
     })
     .await;
     let revoked = format!("/admin/tokens/{}", token["id"].as_str().expect("an id"));
-    let revoked = Answer::of(operator.request(Method::DELETE, 1, &revoked)).await;
-    assert_eq!(revoked.expect("an answer").status, 200);
-    wait_until("node 3 knows that it is behind", async || {
-        let answer = operator.get(3, "/readyz").await;
-        if answer.status == 503 { Ok(()) } else { Err(answer.text()) }
-    })
-    .await;
+    assert_eq!(operator.delete(1, &revoked).await.status, 200);
+    operator.wait_status(3, "/readyz", 503).await;
     app.check(1, "u", 1, 3_600_000).await.problem(401, "unauthenticated");
     app.check(3, "u", 1, 3_600_000).await.problem(503, "no_leader");
     assert_eq!(app.get(3, "/metrics").await.status, 200);

@@ -9,7 +9,6 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
-use tallykeep_machine::format::REMOVE_EXTENTS_MAX;
 use tallykeep_types::bounds::FEED_WAIT_MS_MAX;
 
 use crate::backup::{backup, restored};
@@ -18,10 +17,6 @@ use crate::support::{Answer, Api, Exit, Setup, TestCluster, iso, now_ms, run, wa
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 const ADMIN_LOG: &str = "tallykeep.system";
-
-fn one_node(settings: &str) -> Setup {
-    Setup { nodes: 1, ..Setup::with(settings) }
-}
 
 /// The path for entries of a named log.
 fn named(log: &str) -> String {
@@ -34,14 +29,11 @@ async fn log(api: &Api, log: &str, action: &str) -> String {
 
 async fn import(api: &Api, entries: impl IntoIterator<Item = (String, u64)>) {
     let entry = |(id, at_ms)| json!({"id": id, "timestamp": at_ms, "type": "t", "action": id});
-    let entries: Vec<_> = entries.into_iter().map(entry).collect();
-    let answer = admin(api, Method::POST, "import", json!({"entries": entries})).await;
-    assert!(answer["results"].as_array().unwrap().iter().all(|it| it["imported"] == true));
+    api.import(entries.into_iter().map(entry).collect()).await;
 }
 
 async fn admin(api: &Api, method: Method, path: &str, body: Value) -> Value {
-    let request = api.request(method, 1, &format!("/admin/{path}")).body(body.to_string());
-    let answer = Answer::of(request).await.unwrap();
+    let answer = api.send(method, 1, &format!("/admin/{path}"), body.to_string()).await;
     assert_eq!(answer.status, 200, "{}", answer.text());
     answer.json()
 }
@@ -84,10 +76,8 @@ fn long_poll(api: &Api, cursor: &Value) -> JoinHandle<Answer> {
 
 /// Waits until the admin audit log has recorded the beginning of this many requests for the feed that have not ended.
 async fn until_open(api: &Api, wanted: usize) {
-    let path = format!("/do/AUDIT_LOGGER/name/{ADMIN_LOG}/query");
     wait_until("the requests have arrived", async || {
-        let page = api.query_at(1, &path, &json!({"action": "feed.post", "limit": 10_000})).await;
-        let entries = page["entries"].as_array().unwrap();
+        let entries = api.admin_log(1, &json!({"action": "feed.post", "limit": 10_000})).await;
         let ended = entries.iter().filter(|entry| entry["details"]["phase"] == "ended").count();
         let open = entries.len() - 2 * ended;
         if open == wanted { Ok(()) } else { Err(open.to_string()) }
@@ -97,7 +87,7 @@ async fn until_open(api: &Api, wanted: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_logs_come_in_the_order_of_commit() {
-    let cluster = TestCluster::start_as(one_node("")).await;
+    let cluster = TestCluster::start_as(Setup::single("")).await;
     let api = cluster.api();
     let (none, empty) = read(api, json!({})).await;
     assert_eq!(none, [""; 0]);
@@ -143,7 +133,7 @@ async fn all_logs_come_in_the_order_of_commit() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn entries_from_before_the_upgrade_come_first() {
-    let mut cluster = TestCluster::start_as(one_node("version_max = 2")).await;
+    let mut cluster = TestCluster::start_as(Setup::single("version_max = 2")).await;
     let api = cluster.api().clone();
     for (name, action) in [("a", "1"), ("b", "2"), ("a", "3")] {
         log(&api, name, action).await;
@@ -151,8 +141,7 @@ async fn entries_from_before_the_upgrade_come_first() {
     api.post(1, "/feed", "{}").await.problem(503, "not_yet_supported");
     cluster.terminate(1).await;
     cluster.reconfigure(1, "version_max = 2", "");
-    cluster.restart(1);
-    cluster.wait_ready().await;
+    cluster.start_node(1).await;
     let first = page(&api, &json!({"limit": 1})).await;
     for (name, action) in [("b", "4"), ("c", "5"), ("a", "6"), ("b", "7")] {
         log(&api, name, action).await;
@@ -165,7 +154,7 @@ async fn entries_from_before_the_upgrade_come_first() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cursor_never_passes_entries_that_have_expired_unread() {
-    let cluster = TestCluster::start_as(one_node("")).await;
+    let cluster = TestCluster::start_as(Setup::single("")).await;
     let api = cluster.api();
     let (_, empty) = read(api, json!({})).await;
     let [held_ms, old_ms, older_ms] = [20, 10, 11].map(|days| now_ms() - days * DAY_MS);
@@ -205,15 +194,14 @@ async fn a_cursor_never_passes_entries_that_have_expired_unread() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cursor_from_before_a_restore_is_refused() {
-    let old = TestCluster::start_as(one_node("")).await;
+    let old = TestCluster::start_as(Setup::single("")).await;
     let (_, cursor) = read(old.api(), json!({})).await;
     log(old.api(), "a", "kept").await;
     let file = old.dir().join("backup.tar");
     backup(&old, 1, &file).await;
-    let mut new = TestCluster::prepare(one_node(""));
+    let mut new = TestCluster::prepare(Setup::single(""));
     restored(&mut new, &[1], &file).await;
-    new.restart(1);
-    new.wait_ready().await;
+    new.start_node(1).await;
     assert_eq!(read(new.api(), json!({"type": "t"})).await.0, ["a/kept"]);
     let body = json!({"cursor": cursor}).to_string();
     new.api().post(1, "/feed", body).await.problem(410, "foreign_cursor");
@@ -221,7 +209,7 @@ async fn a_cursor_from_before_a_restore_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cursor_after_entries_that_a_disk_snapshot_lacks_is_refused() {
-    let mut cluster = TestCluster::start_as(one_node("")).await;
+    let mut cluster = TestCluster::start_as(Setup::single("")).await;
     read(cluster.api(), json!({})).await;
     log(cluster.api(), "a", "kept").await;
     let (_, before) = read(cluster.api(), json!({})).await;
@@ -229,8 +217,7 @@ async fn a_cursor_after_entries_that_a_disk_snapshot_lacks_is_refused() {
     let restart_after_copy = async |cluster: &mut TestCluster, from, to| {
         cluster.kill(1);
         copy(from, to);
-        cluster.restart(1);
-        cluster.wait_ready().await;
+        cluster.start_node(1).await;
     };
     restart_after_copy(&mut cluster, &data, &snapshot).await;
     log(cluster.api(), "a", "lost").await;
@@ -249,10 +236,9 @@ async fn a_cursor_after_entries_that_a_disk_snapshot_lacks_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_waits_for_what_its_token_may_read() {
-    let mut cluster = TestCluster::prepare(Setup { tokens: true, ..one_node("") });
+    let mut cluster = TestCluster::prepare(Setup { tokens: true, ..Setup::single("") });
     cluster.reconfigure(1, "[auth]", "[auth]\nrecord_reads = true");
-    cluster.restart(1);
-    cluster.wait_ready().await;
+    cluster.start_node(1).await;
     let api = cluster.api().clone();
     let token = async |name: &str, limit: &str, value: &str| {
         let body = json!({"name": name, "scopes": ["read"], limit: [value]});
@@ -313,7 +299,7 @@ async fn write(
 async fn the_command_ends_a_torn_line_and_warns_of_since() {
     let dir = tempfile::tempdir().unwrap();
     let (position, output) = (dir.path().join("position"), dir.path().join("output"));
-    let cluster = TestCluster::start_as(one_node("")).await;
+    let cluster = TestCluster::start_as(Setup::single("")).await;
     // The command ends at its first request.
     fs::write(&position, "damaged").unwrap();
     for (before, after) in [("", ""), ("{}\n", "{}\n"), ("{}\n{", "{}\n{\n")] {
@@ -369,8 +355,7 @@ async fn the_command_prints_every_entry_once_through_failovers_and_restarts() {
         until_printed(&command, "\n").await;
         cluster.kill(leader);
         progress().await;
-        cluster.restart(leader);
-        cluster.wait_ready().await;
+        cluster.start_node(leader).await;
         until_printed(&command, &log(&api, "a", "mark").await).await;
         command.signal("TERM");
         let (code, output, complaint) = command.output().await;

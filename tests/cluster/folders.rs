@@ -7,6 +7,7 @@ use std::process::Command;
 
 use serde_json::json;
 
+use crate::backup::restored;
 use crate::support::{Setup, TestCluster, run, wait_until};
 
 pub fn copy(from: &Path, to: &Path) {
@@ -48,8 +49,7 @@ async fn comes_back(cluster: &mut TestCluster, what: &str, ids: &[String]) {
         if log[said..].contains(what) { Ok(()) } else { Err(log) }
     })
     .await;
-    cluster.restart(1);
-    cluster.wait_ready().await;
+    cluster.start_node(1).await;
     for node in cluster.ids() {
         holds(cluster, node, ids).await;
     }
@@ -104,8 +104,7 @@ async fn a_folder_of_a_later_format_is_not_taken_for_damage() {
 
     fs::remove_file(format).unwrap();
     fs::write(current, kept).unwrap();
-    cluster.restart(2);
-    cluster.wait_ready().await;
+    cluster.start_node(2).await;
     assert!(!cluster.data(2).join("set-aside").exists());
     holds(&cluster, 2, &ids).await;
 }
@@ -126,8 +125,7 @@ async fn an_old_copy_of_a_folder_is_found_out_by_what_a_peer_remembers() {
         } else {
             cluster.terminate(2).await;
             copy(&own, &old);
-            cluster.restart(2);
-            cluster.wait_ready().await;
+            cluster.start_node(2).await;
         }
         // Now node 2 has applied all entries, also the one after the copy.
         holds(&cluster, 2, &ids).await;
@@ -182,9 +180,7 @@ async fn nodes_that_come_back_elsewhere_go_on() {
     cluster.wait_ready_one(1).await;
 
     // All nodes move, as to another network. Their configurations have all new addresses.
-    for id in cluster.ids() {
-        cluster.kill(id);
-    }
+    cluster.kill_all();
     relocate(&mut cluster, 3, 7, 3);
     for of in cluster.ids() {
         for id in cluster.ids() {
@@ -237,8 +233,7 @@ async fn of_two_processes_on_copies_of_one_nodes_data_the_later_takes_part() {
         if said.contains("no leader has admitted this node yet") { Ok(()) } else { Err(said) }
     })
     .await;
-    cluster.restart(2);
-    cluster.wait_ready().await;
+    cluster.start_node(2).await;
     cluster.wait_ready_at(3, 4).await;
     for place in [1, 2, 4] {
         holds(&cluster, place, &ids).await;
@@ -250,30 +245,21 @@ async fn a_node_of_the_cluster_before_a_restore_is_not_followed() {
     let mut cluster = TestCluster::start().await;
     log(&cluster, 1, "of the old cluster").await;
     let backup = cluster.dir().join("backup.tar").to_str().expect("a path").to_owned();
-    let url = cluster.api().url(1).to_owned();
-    let (code, _, complaint) = run(&["backup", &backup, "--endpoint", &url]).output().await;
-    assert_eq!(code, Some(0), "{complaint}");
+    cluster.command_ok(&format!("backup {backup}")).await;
     let found = cluster.api().query(1, &json!({"type": "kept"})).await;
     let mut ids = vec![found["entries"][0]["id"].as_str().expect("an id").to_owned()];
     // The old cluster continues for a while, with entries that the backup lacks.
     for _ in 0..20 {
         log(&cluster, 2, "after the backup").await;
     }
-    for id in cluster.ids() {
-        cluster.kill(id);
-    }
+    cluster.kill_all();
     let (old, data) = (cluster.dir().join("old"), cluster.data(3));
     copy(&data, &old);
     for id in cluster.ids() {
         cluster.wipe(id);
-        let config = cluster.config(id).to_str().expect("a path").to_owned();
-        let (code, _, complaint) = run(&["restore", &backup, "--config", &config]).output().await;
-        assert_eq!(code, Some(0), "{complaint}");
+        restored(&mut cluster, &[id], Path::new(&backup)).await;
     }
-    for id in cluster.ids() {
-        cluster.restart(id);
-    }
-    cluster.wait_ready().await;
+    cluster.start_all().await;
 
     // Node 3 returns with its data of the old cluster, as if power returned at an old machine. Only nodes 1 and 2 have
     // all entries of the new cluster.
@@ -281,11 +267,7 @@ async fn a_node_of_the_cluster_before_a_restore_is_not_followed() {
     ids.push(log(&cluster, 1, "of the new cluster").await);
     copy(&old, &data);
     cluster.restart(3);
-    wait_until("node 3 is told that it is of the old cluster", async || {
-        let log = cluster.log(3);
-        if log.contains("still has data from before") { Ok(()) } else { Err(log) }
-    })
-    .await;
+    cluster.wait_logged(3, "still has data from before").await;
     cluster.kill(2);
     cluster.restart(2);
     cluster.wait_ready_one(1).await;
@@ -295,8 +277,7 @@ async fn a_node_of_the_cluster_before_a_restore_is_not_followed() {
     answer.problem(503, "no_leader");
     cluster.kill(3);
     cluster.wipe(3);
-    cluster.restart(3);
-    cluster.wait_ready().await;
+    cluster.start_node(3).await;
     holds(&cluster, 3, &ids).await;
     cluster.equal_state().await;
 }

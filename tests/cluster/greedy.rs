@@ -31,9 +31,8 @@ const ANSWERED_WITHIN: Duration = Duration::from_secs(8);
 const DETAILS_BYTES: usize = 250 * 1024;
 
 /// A node whose log fills query pages up to their limit in bytes, and whose exports fit into no socket's buffer.
-async fn filled(settings: &str) -> TestCluster {
-    let settings = settings.to_owned();
-    let cluster = TestCluster::start_as(Setup { nodes: 1, settings, ..Setup::default() }).await;
+async fn filled() -> TestCluster {
+    let cluster = TestCluster::start_single().await;
     let details = json!({"text": "x".repeat(DETAILS_BYTES)});
     let entry = json!({"type": "large", "action": "a", "details": details}).to_string();
     for _ in 0..120 {
@@ -118,7 +117,7 @@ async fn hang_up(to: SocketAddr, method: &'static str, path: &'static str, body:
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn work_that_nobody_waits_for_is_bounded_and_ends() {
-    let cluster = filled("").await;
+    let cluster = filled().await;
     let (api, to) = (cluster.api(), address(cluster.api()));
     is_served(api).await;
     let before = cluster.threads(1);
@@ -166,7 +165,7 @@ async fn page(api: &Api) -> Result<u64, String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn answers_that_are_not_taken_have_their_share_of_memory() {
-    let cluster = filled("").await;
+    let cluster = filled().await;
     let (api, to) = (cluster.api(), address(cluster.api()));
     is_served(api).await;
     let whole = page(api).await.expect("a page");
@@ -212,7 +211,7 @@ async fn never_end(to: SocketAddr) -> Vec<u16> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bodies_that_never_end_have_their_share_of_memory() {
-    let cluster = filled("").await;
+    let cluster = filled().await;
     let (api, to) = (cluster.api(), address(cluster.api()));
     is_served(api).await;
     let before = cluster.memory_bytes(1);
@@ -265,10 +264,6 @@ async fn one_client_cannot_use_up_the_idempotency_keys() {
     let setup = Setup { nodes: 1, settings, ..Setup::default() };
     let cluster = TestCluster::start_as(setup).await;
     let (api, greedy) = (cluster.api(), cluster.api().at(GREEDY));
-    let send = async |api: &Api, path: &str, key: &str, body: String| {
-        let request = api.request(Method::POST, 1, path).header("Idempotency-Key", key);
-        Answer::of(request.body(body)).await.expect("an answer")
-    };
     let check = |name: &str| -> Value {
         serde_json::from_str(&check_body(name, 1, HOUR_MS)).expect("a check")
     };
@@ -276,15 +271,17 @@ async fn one_client_cannot_use_up_the_idempotency_keys() {
     for number in 0..20 {
         let name = format!("refused-{number}");
         let checks: Vec<_> = (0..999).map(|_| check(&name)).collect();
-        let answer =
-            send(&greedy, "/check/batch", &name, json!({"checks": checks}).to_string()).await;
+        let answer = greedy
+            .post_with_key(1, "/check/batch", &name, json!({"checks": checks}).to_string())
+            .await;
         assert_eq!(answer.status, 200, "{number}: {}", answer.text());
     }
     let entries = vec![json!({"type": "t", "action": "a"}); 100];
     let entries = json!({"entries": entries}).to_string();
     let mut taken = 20;
     let refused = loop {
-        let answer = send(&greedy, "/log/batch", &format!("log-{taken}"), entries.clone()).await;
+        let answer =
+            greedy.post_with_key(1, "/log/batch", &format!("log-{taken}"), entries.clone()).await;
         if answer.status != 200 {
             break answer;
         }
@@ -294,11 +291,12 @@ async fn one_client_cannot_use_up_the_idempotency_keys() {
     assert_eq!(taken, ANSWERS_MAX / 2 - 80, "half of them, but for what has no room as a whole");
     // Checks and entries have a share each, so neither keeps the other out.
     let checks: Vec<_> = (0..100).map(|number| check(&format!("own-{number}"))).collect();
-    let answer = send(&greedy, "/check/batch", "own", json!({"checks": checks}).to_string()).await;
+    let answer =
+        greedy.post_with_key(1, "/check/batch", "own", json!({"checks": checks}).to_string()).await;
     assert_eq!(answer.status, 200, "{}", answer.text());
     for number in 0..100 {
         let name = format!("well-behaved-{number}");
-        let answer = send(api, "/check", &name, check(&name).to_string()).await;
+        let answer = api.post_with_key(1, "/check", &name, check(&name).to_string()).await;
         answer.admitted(1, 0);
     }
 }
@@ -306,7 +304,7 @@ async fn one_client_cannot_use_up_the_idempotency_keys() {
 /// All attacks at once, for a while: the node still serves, with no more memory than operators are told to provide.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_greedy_clients_at_once_stop_nobody() {
-    let cluster = filled("").await;
+    let cluster = filled().await;
     let (api, to) = (cluster.api(), address(cluster.api()));
     let attack = async {
         let exports = export_slowly(to).await;

@@ -1,27 +1,11 @@
 //! `Idempotency-Key`, `/check/batch` and `/log/batch` on real processes.
 
-use reqwest::{Body, Method};
+use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::support::{Answer, Api, Setup, TestCluster, check_body, wait_until};
 
 const HOUR_MS: u64 = 3_600_000;
-
-/// Posts a request with an idempotency key.
-async fn send(api: &Api, node: u64, path: &str, key: &str, body: impl Into<Body>) -> Answer {
-    try_send(api, node, path, key, body).await.expect("an answer")
-}
-
-async fn try_send(
-    api: &Api,
-    node: u64,
-    path: &str,
-    key: &str,
-    body: impl Into<Body>,
-) -> reqwest::Result<Answer> {
-    let request = api.request(Method::POST, node, path).header("Idempotency-Key", key);
-    Answer::of(request.body(body)).await
-}
 
 /// Asserts that `again` repeats the answer `first` and is marked as a replay.
 fn assert_replayed(first: &Answer, again: &Answer) {
@@ -65,11 +49,11 @@ async fn an_answer_is_given_again_on_every_node(api: &Api) {
         ("/log", entry("again")),
         (name, entry("again")),
     ] {
-        let first = send(api, 1, path, "\"again\"", body.clone()).await;
+        let first = api.post_with_key(1, path, "\"again\"", body.clone()).await;
         assert_eq!(first.status, 200, "{path}: {}", first.text());
         for node in api.ids() {
             // The same key without quotes.
-            let again = send(api, node, path, "again", body.clone()).await;
+            let again = api.post_with_key(node, path, "again", body.clone()).await;
             assert_replayed(&first, &again);
         }
     }
@@ -78,19 +62,19 @@ async fn an_answer_is_given_again_on_every_node(api: &Api) {
     assert_eq!(entries(api, 3, "again").await, 2);
 
     let reset = r#"{"identifier":"again"}"#;
-    let first = send(api, 2, "/reset", "again", reset).await;
+    let first = api.post_with_key(2, "/reset", "again", reset).await;
     assert_eq!(first.text(), r#"{"success":true}"#);
     api.check(3, "again", 9, HOUR_MS).await.admitted(9, 8);
-    assert_replayed(&first, &send(api, 1, "/reset", "again", reset).await);
+    assert_replayed(&first, &api.post_with_key(1, "/reset", "again", reset).await);
     api.check(3, "again", 9, HOUR_MS).await.admitted(9, 7);
 }
 
 async fn a_key_is_kept_for_as_long_as_its_client_says(api: &Api) {
     let body = check_body("brief", 1_000_000, HOUR_MS);
-    let first = send(api, 1, "/check", "\"brief\";ttl=1", body.clone()).await;
+    let first = api.post_with_key(1, "/check", "\"brief\";ttl=1", body.clone()).await;
     first.admitted(1_000_000, 999_999);
     let anew = wait_until("the key is forgotten", async || {
-        let now = send(api, 2, "/check", "brief", body.clone()).await;
+        let now = api.post_with_key(2, "/check", "brief", body.clone()).await;
         if now.header("idempotency-replayed") == "true" {
             assert_eq!(now.text(), first.text());
             return Err(now.text());
@@ -100,33 +84,36 @@ async fn a_key_is_kept_for_as_long_as_its_client_says(api: &Api) {
     .await;
     anew.admitted(1_000_000, 999_998);
     // From then on it is kept for the configured time, because this request had no `ttl`.
-    let again = send(api, 3, "/check", "\"brief\";ttl=1", body.clone()).await;
+    let again = api.post_with_key(3, "/check", "\"brief\";ttl=1", body.clone()).await;
     assert_replayed(&anew, &again);
 }
 
 async fn a_grant_is_given_again_though_the_limiter_is_full(api: &Api) {
     let body = check_body("full", 1, HOUR_MS);
-    let first = send(api, 1, "/check", "the-grant", body.clone()).await;
+    let first = api.post_with_key(1, "/check", "the-grant", body.clone()).await;
     first.admitted(1, 0);
     for node in api.ids() {
         api.check(node, "full", 1, HOUR_MS).await.refused(1);
-        send(api, node, "/check", "other", body.clone()).await.refused(1);
-        assert_replayed(&first, &send(api, node, "/check", "the-grant", body.clone()).await);
+        api.post_with_key(node, "/check", "other", body.clone()).await.refused(1);
+        assert_replayed(
+            &first,
+            &api.post_with_key(node, "/check", "the-grant", body.clone()).await,
+        );
     }
 }
 
 async fn another_request_under_a_key_is_refused(api: &Api) {
     let body = check_body("reused", 5, HOUR_MS);
-    send(api, 1, "/check", "reused", body.clone()).await.admitted(5, 4);
+    api.post_with_key(1, "/check", "reused", body.clone()).await.admitted(5, 4);
     for node in api.ids() {
-        let spaced = send(api, node, "/check", "reused", format!("{body} ")).await;
+        let spaced = api.post_with_key(node, "/check", "reused", format!("{body} ")).await;
         spaced.problem(422, "idempotency_key_reused");
-        let queried = send(api, node, "/check?x", "reused", body.clone()).await;
+        let queried = api.post_with_key(node, "/check?x", "reused", body.clone()).await;
         queried.problem(422, "idempotency_key_reused");
     }
     let object = "/do/RATE_LIMITER/name/reused";
-    send(api, 2, &format!("{object}/check"), "reused", body.clone()).await.admitted(5, 3);
-    let reset = send(api, 3, &format!("{object}/reset"), "reused", body).await;
+    api.post_with_key(2, &format!("{object}/check"), "reused", body.clone()).await.admitted(5, 3);
+    let reset = api.post_with_key(3, &format!("{object}/reset"), "reused", body).await;
     reset.problem(422, "idempotency_key_reused");
     api.check(1, "reused", 5, HOUR_MS).await.admitted(5, 2);
 }
@@ -134,7 +121,9 @@ async fn another_request_under_a_key_is_refused(api: &Api) {
 async fn a_bad_key_is_refused(api: &Api) {
     let check = check_body("bad", 5, HOUR_MS);
     for path in ["/check", "/reset", "/log", "/check/batch", "/log/batch"] {
-        send(api, 1, path, "a b", check.clone()).await.problem(400, "invalid_idempotency_key");
+        api.post_with_key(1, path, "a b", check.clone())
+            .await
+            .problem(400, "invalid_idempotency_key");
     }
     let request = api.request(Method::POST, 2, "/check").body(check);
     let twice = request.header("Idempotency-Key", "a").header("Idempotency-Key", "a");
@@ -229,28 +218,28 @@ async fn the_retry_of_a_batch_completes_it(api: &Api) {
         let of = |result: &Value| (result["status"].as_u64().unwrap(), result["replayed"] == true);
         results.iter().map(of).collect()
     };
-    let first = results(&send(api, 1, "/check/batch", "partly", body.clone()).await);
+    let first = results(&api.post_with_key(1, "/check/batch", "partly", body.clone()).await);
     assert_eq!(statuses(&first), [(200, false), (429, false), (200, false)]);
-    let second = results(&send(api, 2, "/check/batch", "partly", body.clone()).await);
+    let second = results(&api.post_with_key(2, "/check/batch", "partly", body.clone()).await);
     assert_eq!(statuses(&second), [(200, true), (429, false), (200, true)]);
     assert_eq!(second[2]["remaining"], first[2]["remaining"]);
     assert_eq!(api.post(3, "/reset", r#"{"identifier":"partly-a"}"#).await.status, 200);
-    let third = results(&send(api, 3, "/check/batch", "partly", body.clone()).await);
+    let third = results(&api.post_with_key(3, "/check/batch", "partly", body.clone()).await);
     assert_eq!(statuses(&third), [(200, true), (200, false), (200, true)]);
-    let fourth = results(&send(api, 1, "/check/batch", "partly", body.clone()).await);
+    let fourth = results(&api.post_with_key(1, "/check/batch", "partly", body.clone()).await);
     assert_eq!(statuses(&fourth), [(200, true), (200, true), (200, true)]);
     api.check(2, "partly-b", 5, HOUR_MS).await.admitted(5, 3);
     let other = checks(&[("partly-b", 5), ("partly-c", 5)]);
-    let refused = send(api, 2, "/check/batch", "partly", other).await;
+    let refused = api.post_with_key(2, "/check/batch", "partly", other).await;
     refused.problem(422, "idempotency_key_reused");
     api.check(2, "partly-c", 5, HOUR_MS).await.admitted(5, 4);
 
     let body = json!({"entries": [
         {"type": "keyed", "action": "batch"}, {"type": 7}, {"type": "keyed", "action": "batch"},
     ]});
-    let first = results(&send(api, 1, "/log/batch", "batch", body.to_string()).await);
+    let first = results(&api.post_with_key(1, "/log/batch", "batch", body.to_string()).await);
     assert_eq!(statuses(&first), [(200, false), (400, false), (200, false)]);
-    let again = results(&send(api, 2, "/log/batch", "batch", body.to_string()).await);
+    let again = results(&api.post_with_key(2, "/log/batch", "batch", body.to_string()).await);
     assert_eq!(statuses(&again), [(200, true), (400, false), (200, true)]);
     assert_eq!((&again[0]["id"], &again[2]["id"]), (&first[0]["id"], &first[2]["id"]));
     assert_eq!(entries(api, 3, "batch").await, 2);
@@ -263,15 +252,17 @@ async fn a_key_is_kept_for_its_time_and_refused_where_there_is_no_room() {
     let cluster = TestCluster::start_as(Setup { nodes: 1, ..setup }).await;
     let api = cluster.api();
     let body = check_body("kept", 1_000_000, HOUR_MS);
-    let first = send(api, 1, "/check", "kept", body.clone()).await;
+    let first = api.post_with_key(1, "/check", "kept", body.clone()).await;
     wait_until("the key is forgotten", async || {
-        let again = send(api, 1, "/check", "kept", body.clone()).await;
+        let again = api.post_with_key(1, "/check", "kept", body.clone()).await;
         if again.text() == first.text() { Err(again.text()) } else { Ok(()) }
     })
     .await;
 
     let four = format!(r#"{{"entries":[{}]}}"#, vec![entry("room"); 4].join(","));
-    let detail =
-        send(api, 1, "/log/batch", "four", four).await.problem(507, "idempotency_keys_full");
+    let detail = api
+        .post_with_key(1, "/log/batch", "four", four)
+        .await
+        .problem(507, "idempotency_keys_full");
     assert!(detail.contains("answers_max"), "{detail}");
 }

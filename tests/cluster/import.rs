@@ -337,8 +337,7 @@ async fn an_import_is_whole_though_the_leader_is_killed() {
     assert_eq!(summary["read"], COUNT);
     let loaded = ["imported", "alreadyThere"].map(|name| summary[name].as_u64().expect("a number"));
     assert_eq!(loaded.iter().sum::<u64>(), COUNT, "{summary}");
-    cluster.restart(leader);
-    cluster.wait_ready().await;
+    cluster.start_node(leader).await;
     cluster.equal_state().await;
     let exported = String::from_utf8(export(cluster.api(), leader, "ndjson").await).expect("UTF-8");
     let ids: BTreeSet<&str> = exported.lines().map(|line| &line[..50]).collect();

@@ -3,11 +3,8 @@
 use std::net::TcpListener;
 use std::time::Duration;
 
-use reqwest::Method;
-
 use crate::support::{
-    Answer, Api, Failure, Load, Ports, Record, Setup, Shim, TestCluster, Why, is_free, run,
-    wait_until,
+    Api, Failure, Load, Ports, Record, Setup, Shim, TestCluster, Why, is_free, run, wait_until,
 };
 
 /// Workers of a load.
@@ -23,13 +20,8 @@ async fn nodes_that_start_in_any_order_form_one_cluster() {
     let api = cluster.api().clone();
     for (position, id) in [3, 1].into_iter().enumerate() {
         cluster.restart(id);
-        wait_until(&format!("node {id} lives and waits for the others"), async || {
-            let answer = api.try_get(id, "/healthz").await.map_err(|error| error.to_string())?;
-            assert_eq!(answer.status, 200);
-            let log = cluster.log(id);
-            if log.contains("waiting for all nodes") { Ok(()) } else { Err(log) }
-        })
-        .await;
+        api.wait_status(id, "/healthz", 200).await;
+        cluster.wait_logged(id, "waiting for all nodes").await;
         // The request waits for its whole deadline. No cluster may form meanwhile.
         for id in &[3, 1][..=position] {
             let check = api.check(*id, "early", 1, 1000).await;
@@ -42,8 +34,7 @@ async fn nodes_that_start_in_any_order_form_one_cluster() {
     // An interrupted start leaves no half-formed cluster behind.
     cluster.kill(1);
     cluster.restart(1);
-    cluster.restart(2);
-    cluster.wait_ready().await;
+    cluster.start_node(2).await;
     cluster.leader().await;
     for node in api.ids() {
         api.check(node, "formed", 3, 600_000).await.admitted(3, 3 - node);
@@ -68,8 +59,7 @@ async fn a_rolling_restart_fails_no_request() {
         load.progress(SOME).await;
         stops_in_time(&mut cluster, id).await;
         load.progress(SOME).await;
-        cluster.restart(id);
-        cluster.wait_ready().await;
+        cluster.start_node(id).await;
     }
     load.progress(SOME).await;
     let record = load.stop().await;
@@ -127,7 +117,7 @@ fn no_request_failed(record: &Record, stopped: &[u64]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_whose_files_close_slowly_ends_well() {
     let shim = Shim::compile("slow_close.c");
-    let mut cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
+    let mut cluster = TestCluster::start_single().await;
     cluster.kill(1);
     cluster.restart_with(1, &[("LD_PRELOAD", shim.path().as_os_str())]);
     cluster.wait_ready().await;
@@ -137,7 +127,7 @@ async fn a_node_whose_files_close_slowly_ends_well() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_may_not_set_priorities_serves() {
     let shim = Shim::compile("no_priorities.c");
-    let mut cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
+    let mut cluster = TestCluster::start_single().await;
     cluster.kill(1);
     cluster.restart_with(1, &[("LD_PRELOAD", shim.path().as_os_str())]);
     cluster.wait_ready().await;
@@ -148,7 +138,7 @@ async fn a_node_that_may_not_set_priorities_serves() {
 /// `systemctl reload` sends SIGHUP, whether or not there are certificates to be loaded.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_certificates_survives_a_reload() {
-    let mut cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
+    let mut cluster = TestCluster::start_single().await;
     cluster.hang_up(1);
     stops_in_time(&mut cluster, 1).await;
 }
@@ -166,14 +156,7 @@ async fn a_developers_node_serves_alone_or_says_why_not() {
         return;
     }
     let api = Api::new(vec!["http://127.0.0.1:7001".to_owned()]);
-    wait_until("the developer's node is ready", async || {
-        if let Some(status) = dev.ended() {
-            panic!("it ended with {status}: {}", dev.stderr());
-        }
-        let answer = api.try_get(1, "/readyz").await.map_err(|error| error.to_string())?;
-        if answer.status == 200 { Ok(()) } else { Err(answer.text()) }
-    })
-    .await;
+    api.wait_status(1, "/readyz", 200).await;
     api.check(1, "u", 3, 600_000).await.admitted(3, 2);
     api.log(1, r#"{"type":"t","action":"a"}"#).await;
     assert!(dev.dir().join(".tallykeep").is_dir(), "its data is where it was started");
@@ -225,16 +208,9 @@ async fn what_cannot_start_says_why_and_exits_1() {
     // `--data` moves the data of a valid configuration.
     let moved = dir.path().join("moved");
     let arguments = ["serve", "--config", &file, "--data", moved.to_str().expect("UTF-8")];
-    let mut node = run(&arguments);
+    let _node = run(&arguments);
     let api = cluster.api();
-    wait_until("the node with its data elsewhere is ready", async || {
-        if let Some(status) = node.ended() {
-            panic!("it ended with {status}: {}", node.stderr());
-        }
-        let answer = api.try_get(1, "/readyz").await.map_err(|error| error.to_string())?;
-        if answer.status == 200 { Ok(()) } else { Err(answer.text()) }
-    })
-    .await;
+    api.wait_status(1, "/readyz", 200).await;
     assert!(moved.is_dir());
     // Two processes would damage a shared folder, so the second one is refused.
     let other = Ports::reserve(2);
@@ -245,8 +221,7 @@ async fn what_cannot_start_says_why_and_exits_1() {
     std::fs::write(&wrong, elsewhere).expect("a temporary file");
     let moved = moved.to_str().expect("UTF-8");
     refused(&["serve", "--config", &path, "--data", moved], &[moved]).await;
-    let still = Answer::of(api.request(Method::GET, 1, "/readyz")).await.expect("an answer");
-    assert_eq!(still.status, 200);
+    assert_eq!(api.get(1, "/readyz").await.status, 200);
 }
 
 /// A node with the name of another cluster, at a member's address, is refused and disturbs nobody.
@@ -282,8 +257,7 @@ async fn a_node_of_another_cluster_is_refused() {
     cluster.kill(stranger);
     cluster.wipe(stranger);
     cluster.reconfigure(stranger, "cluster = \"other\"", "cluster = \"black-box\"");
-    cluster.restart(stranger);
-    cluster.wait_ready().await;
+    cluster.start_node(stranger).await;
     cluster.equal_state().await;
 }
 

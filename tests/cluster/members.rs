@@ -141,8 +141,7 @@ async fn a_dead_machine_is_replaced_under_load() {
     cluster.restart(4);
     cluster.wait_ready_one(4).await;
     load.progress(SOME).await;
-    cluster.restart(1);
-    cluster.wait_ready().await;
+    cluster.start_node(1).await;
     let record = load.stop().await;
     cluster.equal_state().await;
     record.verify(cluster.api(), 4, false).await;
@@ -220,9 +219,7 @@ async fn one_node_goes_on_when_the_others_are_gone_for_good() {
     load.progress(SOME).await;
     let record = load.stop().await;
     cluster.equal_state().await;
-    for id in cluster.ids() {
-        cluster.kill(id);
-    }
+    cluster.kill_all();
     cluster.wipe(1);
     cluster.wipe(2);
 
@@ -271,8 +268,7 @@ async fn the_first_node_comes_back_without_its_disk_and_with_an_old_one() {
     cluster.terminate(1).await;
     let (data, old) = (cluster.data(1), cluster.dir().join("old"));
     copy(&data, &old);
-    cluster.restart(1);
-    cluster.wait_ready().await;
+    cluster.start_node(1).await;
     let mut listed = String::new();
     for id in [2, 3] {
         add(&mut cluster, &[1], id).await;
@@ -308,15 +304,10 @@ async fn the_first_node_comes_back_without_its_disk_and_with_an_old_one() {
     cluster.wipe(1);
     copy(&old, &data);
     cluster.restart(1);
-    wait_until("node 1 waits for the others", async || {
-        let log = cluster.log(1);
-        if log.contains("waiting for a majority of the nodes") { Ok(()) } else { Err(log) }
-    })
-    .await;
+    cluster.wait_logged(1, "waiting for a majority of the nodes").await;
     api.check(1, "u", 9, 600_000).await.problem(503, "no_leader");
     cluster.restart(2);
-    cluster.restart(3);
-    cluster.wait_ready().await;
+    cluster.start_node(3).await;
     api.check(1, "u", 9, 600_000).await.admitted(9, 5);
     cluster.equal_state().await;
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use crate::support::{Api, Setup, TestCluster, check_body, run};
+use crate::support::{Api, TestCluster, check_body, run};
 
 const WINDOW_MS: u64 = 3_600_000;
 
@@ -19,19 +19,13 @@ fn encoded(text: &str) -> String {
     text.bytes().map(|byte| format!("%{byte:02X}")).collect()
 }
 
-async fn json_of(api: &Api, id: u64, path: &str) -> Value {
-    let answer = api.get(id, path).await;
-    assert_eq!(answer.status, 200, "{path}: {}", answer.text());
-    answer.json()
-}
-
 /// All objects of a list, page by page, each from the next node.
 async fn listed(api: &Api, query: &str) -> Vec<Value> {
     let (mut all, mut cursor, mut pages) = (Vec::new(), None::<String>, 0);
     loop {
         let from = cursor.map(|cursor| format!("&cursor={cursor}")).unwrap_or_default();
         let node = pages as u64 % 3 + 1;
-        let page = json_of(api, node, &format!("/admin/objects?{query}{from}")).await;
+        let page = api.get_json(node, &format!("/admin/objects?{query}{from}")).await;
         all.extend(page["objects"].as_array().expect("objects").iter().cloned());
         pages += 1;
         cursor = page["cursor"].as_str().map(str::to_owned);
@@ -104,7 +98,7 @@ async fn an_object_is_shown_as_it_is_stored() {
     let api = cluster.api();
     api.post(1, "/check", a_check("u", Some("wix"), 5)).await.admitted(5, 4);
     let path = "/admin/objects/RATE_LIMITER/name/wix%3Au";
-    let shown = json_of(api, 2, path).await;
+    let shown = api.get_json(2, path).await;
     let id = shown["id"].as_str().expect("an id").to_owned();
     assert_eq!((&shown["name"], &shown["keys"]), (&json!("wix:u"), &json!(1)));
     let start = shown["storage"][0]["value"]["windowStart"].as_u64().expect("a time");
@@ -117,19 +111,19 @@ async fn an_object_is_shown_as_it_is_stored() {
             .await
             .admitted(5, 5 - count);
         for node in api.ids() {
-            let shown = json_of(api, node, &format!("/admin/objects/RATE_LIMITER/id/{id}")).await;
+            let shown = api.get_json(node, &format!("/admin/objects/RATE_LIMITER/id/{id}")).await;
             assert_eq!((&shown["storage"], &shown["name"]), (&row(count), &json!("wix:u")));
         }
     }
 
     // An object that is known only by its id, because no request has named it.
-    let shown = json_of(api, 1, "/admin/limiters/RATE_LIMITER/name/secret").await;
+    let shown = api.get_json(1, "/admin/limiters/RATE_LIMITER/name/secret").await;
     let secret = shown["id"].as_str().expect("an id").to_owned();
     let by_id = format!("/do/RATE_LIMITER/id/{secret}/check");
     for identifier in ["b", "a", "é"] {
         api.post(3, &by_id, check_body(identifier, 5, WINDOW_MS)).await.admitted(5, 4);
     }
-    let list = json_of(api, 2, "/admin/objects?binding=RATE_LIMITER").await;
+    let list = api.get_json(2, "/admin/objects?binding=RATE_LIMITER").await;
     let objects = list["objects"].as_array().expect("objects");
     let unnamed = objects.iter().find(|object| object["id"] == json!(secret)).expect("listed");
     assert_eq!((&unnamed["name"], &unnamed["keys"]), (&Value::Null, &json!(3)));
@@ -138,7 +132,7 @@ async fn an_object_is_shown_as_it_is_stored() {
     let (mut keys, mut cursor) = (Vec::new(), String::new());
     for node in api.ids() {
         let path = format!("/admin/objects/RATE_LIMITER/id/{secret}?limit=1{cursor}");
-        let shown = json_of(api, node, &path).await;
+        let shown = api.get_json(node, &path).await;
         assert!(shown["bytes"].is_u64() && shown["alarmTime"].is_u64(), "{shown}");
         keys.push(shown["storage"][0]["key"].as_str().expect("a key").to_owned());
         cursor = match shown["cursor"].as_str() {
@@ -153,7 +147,7 @@ async fn an_object_is_shown_as_it_is_stored() {
 
     // A shard shows its entries as they were logged.
     let entry = api.log_at(2, "/do/AUDIT_LOGGER/name/a/log", r#"{"type":"t","action":"a"}"#).await;
-    let shown = json_of(api, 3, "/admin/objects/AUDIT_LOGGER/name/a").await;
+    let shown = api.get_json(3, "/admin/objects/AUDIT_LOGGER/name/a").await;
     let stored = &shown["storage"][0];
     assert_eq!(stored["key"], format!("log:{}:{entry}", stored["value"]["timestamp"]));
 
@@ -161,7 +155,7 @@ async fn an_object_is_shown_as_it_is_stored() {
     api.get(1, "/admin/objects/NONE/name/u").await.problem(404, "not_found");
     api.get(1, "/admin/objects/RATE_LIMITER/id/00").await.problem(400, "invalid_id");
     api.get(1, &format!("/admin/objects/AUDIT_LOGGER/id/{id}")).await.problem(400, "foreign_id");
-    let bindings = json_of(api, 1, "/admin/bindings").await;
+    let bindings = api.get_json(1, "/admin/bindings").await;
     assert_eq!(bindings["bindings"][0]["objects"], 2);
     assert!(bindings["bindings"][1]["bytes"].as_u64().expect("bytes") > 50);
 }
@@ -171,18 +165,17 @@ async fn an_object_is_shown_as_it_is_stored() {
 async fn a_limiter_stands_as_checks_were_answered() {
     let cluster = TestCluster::start().await;
     let api = cluster.api().clone();
-    let put = json!({"limits": {"requests": 3, "windowMs": WINDOW_MS}}).to_string();
-    let stored = api.request(reqwest::Method::PUT, 1, "/admin/policies/wix").body(put);
-    assert_eq!(crate::support::Answer::of(stored).await.expect("an answer").status, 200);
+    api.put(1, "/admin/policies/wix", &json!({"limits": {"requests": 3, "windowMs": WINDOW_MS}}))
+        .await;
     let path = "/admin/limiters/RATE_LIMITER/name/wix%3A%3A%3A1";
-    assert_eq!(json_of(&api, 3, path).await["limits"], json!([]));
+    assert_eq!(api.get_json(3, path).await["limits"], json!([]));
     let body = json!({"identifier": "::1", "type": "wix"}).to_string();
     for remaining in (0..3_u64).rev() {
         let reset_ms =
             api.post(remaining % 3 + 1, "/check", body.clone()).await.admitted(3, remaining);
         for node in api.ids() {
             for _ in 0..2 {
-                let state = json_of(&api, node, path).await;
+                let state = api.get_json(node, path).await;
                 let counted = json!({"name": null, "algorithm": "fixed-window", "count": 3 - remaining,
                     "rule": "3/1h", "resetTime": reset_ms, "limit": 3, "remaining": remaining});
                 assert_eq!(state["limits"], json!([counted]));
@@ -192,13 +185,13 @@ async fn a_limiter_stands_as_checks_were_answered() {
     }
     // Without a policy, the count and the end of the window are known, but no limit.
     let reset_ms = api.post(1, "/check", a_check("own", Some("gamma"), 9)).await.admitted(9, 8);
-    let state = json_of(&api, 2, "/admin/limiters/RATE_LIMITER/name/gamma%3Aown").await;
+    let state = api.get_json(2, "/admin/limiters/RATE_LIMITER/name/gamma%3Aown").await;
     let counted = &state["limits"][0];
     assert_eq!((&counted["count"], &counted["limit"]), (&json!(1), &Value::Null));
     assert_eq!(counted["resetTime"], reset_ms);
     let reset = json!({"identifier": "own", "type": "gamma"}).to_string();
     assert_eq!(api.post(3, "/reset", reset).await.status, 200);
-    let state = json_of(&api, 2, "/admin/limiters/RATE_LIMITER/name/gamma%3Aown").await;
+    let state = api.get_json(2, "/admin/limiters/RATE_LIMITER/name/gamma%3Aown").await;
     assert_eq!(state["limits"], json!([]));
     api.get(1, "/admin/limiters/AUDIT_LOGGER/name/2024-01-15").await.problem(404, "not_found");
 }
@@ -219,7 +212,7 @@ async fn who_refuses_most_is_told_by_each_node_and_added_up_by_the_command() {
     assert_eq!(api.post(2, "/check/batch", batch).await.status, 200);
     api.post(2, "/check", a_check("fine", None, 5)).await.admitted(5, 4);
     for node in api.ids() {
-        let top = json_of(api, node, "/admin/limiters/top?binding=RATE_LIMITER").await;
+        let top = api.get_json(node, "/admin/limiters/top?binding=RATE_LIMITER").await;
         assert_eq!(top["node"], node);
         let first = &top["limiters"][0];
         assert_eq!((&first["name"], &first["identifier"]), (&json!("wix:often"), &json!("often")));
@@ -265,11 +258,7 @@ async fn what_is_given_back_is_admitted_by_the_next_check_on_every_node() {
     }
 
     // A refund that is sent twice counts once.
-    let refund = async |node: u64, amount: u64| {
-        let request = api.request(reqwest::Method::POST, node, "/refund");
-        let request = request.header("idempotency-key", "refund-1").body(body(amount));
-        crate::support::Answer::of(request).await.expect("an answer")
-    };
+    let refund = |node, amount| api.post_with_key(node, "/refund", "refund-1", body(amount));
     let first = refund(1, 2).await;
     assert_eq!((first.status, first.header("idempotency-replayed")), (200, ""));
     check(2).await.admitted(3, 1);
@@ -299,11 +288,7 @@ async fn what_is_given_back_is_admitted_by_the_next_check_on_every_node() {
     let answer = api.post(1, "/refund", misspelt.clone()).await;
     assert_eq!(answer.text(), r#"{"refunded":0,"unmatched":["tokns"]}"#);
     let policy = json!({"limits": {"name": "tokens", "requests": 3, "windowMs": WINDOW_MS}});
-    let put = api
-        .request(reqwest::Method::PUT, 1, "/admin/policies/chat")
-        .header("content-type", "application/json");
-    let put = put.body(policy.to_string());
-    assert_eq!(crate::support::Answer::of(put).await.expect("an answer").status, 200);
+    api.put(1, "/admin/policies/chat", &policy).await;
     api.post(2, "/refund", misspelt).await.problem(400, "unknown_limit");
 
     // An invalid refund changes nothing.
@@ -324,62 +309,56 @@ async fn what_is_given_back_is_admitted_by_the_next_check_on_every_node() {
 /// The command, as an operator uses it.
 #[tokio::test]
 async fn the_command_lists_and_shows() {
-    let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
+    let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     for number in 0..5 {
         api.post(1, "/check", a_check(&format!("u{number}"), Some("wix"), 5)).await.admitted(5, 4);
     }
-    let endpoint = ["--endpoint", api.url(1)];
-    let command = async |words: &str| {
-        let words: Vec<_> = words.split(' ').collect();
-        run(&[&words[..], &endpoint].concat()).output().await
-    };
     let list = "objects list --binding RATE_LIMITER --prefix wix:";
-    let (code, out, err) = command(&format!("{list} --all")).await;
+    let (code, out, err) = cluster.command(&format!("{list} --all")).await;
     assert_eq!((code, out.lines().count()), (Some(0), 6), "{out}{err}");
     assert!(out.lines().skip(1).all(|line| line.starts_with("wix:u")), "{out}");
-    let (_, out, err) = command(&format!("{list} --limit 2 --json")).await;
+    let (_, out, err) = cluster.command(&format!("{list} --limit 2 --json")).await;
     let page: Value = serde_json::from_str(&out).expect("JSON");
     assert_eq!(page["objects"].as_array().expect("objects").len(), 2, "{err}");
     let cursor = page["cursor"].as_str().expect("there are more");
-    let (_, out, _) = command(&format!("{list} --cursor {cursor}")).await;
+    let (_, out, _) = cluster.command(&format!("{list} --cursor {cursor}")).await;
     assert_eq!(out.lines().count(), 4, "{out}");
     api.log(1, r#"{"type":"t","action":"a"}"#).await;
-    let (code, out, err) = command("objects list").await;
+    let (code, out, err) = cluster.command("objects list").await;
     let (limiters, logs) = out.split_once("AUDIT_LOGGER:\n").expect("each binding");
     assert_eq!((code, limiters.matches("\nwix:u").count()), (Some(0), 5), "{out}{err}");
     assert!(logs.contains("\n20"), "{out}");
     let id = page["objects"][0]["id"].as_str().expect("an id");
-    let (_, _, err) = command(&format!("objects get {id} --binding RATE_LIMITER")).await;
+    let (_, _, err) = cluster.command(&format!("objects get {id} --binding RATE_LIMITER")).await;
     assert!(err.contains("use --id"), "{err}");
 
-    let (code, out, err) = command("objects get wix:u1 --binding RATE_LIMITER").await;
+    let (code, out, err) = cluster.command("objects get wix:u1 --binding RATE_LIMITER").await;
     assert_eq!(code, Some(0), "{err}");
     assert!(out.contains("ratelimit:u1  {\"count\":1,\"windowStart\":"), "{out}");
-    let (code, out, _) = command("objects limiter wix:u1 --binding RATE_LIMITER").await;
+    let (code, out, _) = cluster.command("objects limiter wix:u1 --binding RATE_LIMITER").await;
     assert_eq!(code, Some(0));
     assert!(out.contains("type        wix\n"), "{out}");
     assert!(out.contains("/1h") && out.contains("  1      -          -          2"), "{out}");
-    let policy = r#"{"limits":{"requests":100,"windowMs":3600000}}"#;
-    let put = api.request(reqwest::Method::PUT, 1, "/admin/policies/wix").body(policy);
-    assert_eq!(crate::support::Answer::of(put).await.expect("an answer").status, 200);
-    let (_, out, _) = command("objects limiter wix:u1 --binding RATE_LIMITER").await;
+    api.put(1, "/admin/policies/wix", &json!({"limits": {"requests": 100, "windowMs": WINDOW_MS}}))
+        .await;
+    let (_, out, _) = cluster.command("objects limiter wix:u1 --binding RATE_LIMITER").await;
     assert!(out.contains("\n100/1h  1      100        99         2"), "{out}");
-    let (code, out, err) = command("refund u1 --type wix --amount 1").await;
+    let (code, out, err) = cluster.command("refund u1 --type wix --amount 1").await;
     assert_eq!((code, out.as_str()), (Some(0), "refunded 1\n"), "{err}");
-    let (code, _, err) = command("refund u1 --type wix --amount day=5").await;
+    let (code, _, err) = cluster.command("refund u1 --type wix --amount day=5").await;
     assert_eq!((code, err.contains("unknown_limit")), (Some(4), true), "{err}");
-    let (code, out, _) = command("refund u1 --type other --amount day=5").await;
+    let (code, out, _) = cluster.command("refund u1 --type other --amount day=5").await;
     let unmatched = "refunded 0; nothing is counted under the names [\"day\"]\n";
     assert_eq!((code, out.as_str()), (Some(0), unmatched));
-    let (code, _, err) = command("refund u1 --type wix --amount -1").await;
+    let (code, _, err) = cluster.command("refund u1 --type wix --amount -1").await;
     assert_eq!(code, Some(2), "{err}");
-    let (code, out, err) = command("charge u1 --type wix --cost 150").await;
+    let (code, out, err) = cluster.command("charge u1 --type wix --cost 150").await;
     assert_eq!((code, out.contains("remaining      0\n")), (Some(0), true), "{err}");
-    let (code, out, _) = command("objects bindings").await;
+    let (code, out, _) = cluster.command("objects bindings").await;
     assert_eq!(code, Some(0));
     assert!(out.contains("RATE_LIMITER  RateLimiter  5"), "{out}");
-    let (code, _, err) = command("objects get nobody --binding RATE_LIMITER").await;
+    let (code, _, err) = cluster.command("objects get nobody --binding RATE_LIMITER").await;
     assert_eq!(code, Some(4), "{err}");
     assert!(err.contains("not_found"), "{err}");
 }

@@ -9,7 +9,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
 use tokio::task::JoinSet;
 
-use crate::support::{TestCluster, wait_until};
+use crate::support::TestCluster;
 
 /// Connections that a node accepts; see `types/bounds.rs`.
 const CONNECTIONS_MAX: usize = 4096;
@@ -78,11 +78,7 @@ async fn ten_thousand_idle_and_slow_clients_stop_nobody() {
         // The node may have closed it.
         let _ = stream.shutdown(Shutdown::Both);
     }
-    wait_until("the node takes clients again", async || {
-        let answer = api.try_get(1, "/readyz").await.map_err(|error| error.to_string())?;
-        if answer.status == 200 { Ok(()) } else { Err(answer.text()) }
-    })
-    .await;
+    api.wait_status(1, "/readyz", 200).await;
     api.check(1, "after", 5, 600_000).await.admitted(5, 4);
     cluster.wait_ready().await;
 }

@@ -3,7 +3,7 @@
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::support::{Answer, Api, Setup, TestCluster, run, wait_until};
+use crate::support::{Answer, Api, Setup, TestCluster, wait_until};
 
 const PATH: &str = "/admin/policies";
 
@@ -12,19 +12,15 @@ fn by_policy(identifier: &str, type_: &str) -> String {
     json!({"identifier": identifier, "type": type_}).to_string()
 }
 
-async fn send(api: &Api, method: Method, id: u64, path: &str, body: &str) -> Answer {
-    Answer::of(api.request(method, id, path).body(body.to_owned())).await.expect("an answer")
-}
-
 async fn put(api: &Api, id: u64, type_: &str, requests: u64, window_ms: u64) {
     let body = json!({"limits": {"requests": requests, "windowMs": window_ms}}).to_string();
-    let answer = send(api, Method::PUT, id, &format!("{PATH}/{type_}"), &body).await;
+    let answer = api.send(Method::PUT, id, &format!("{PATH}/{type_}"), body).await;
     assert_eq!((answer.status, answer.text().as_str()), (200, r#"{"success":true}"#));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn answers_for_clients_list_the_limits_that_applied() {
-    let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
+    let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     put(api, 1, "login", 5, 60_000).await;
     let until_ms = 9_000_000_000_000_u64;
@@ -35,8 +31,7 @@ async fn answers_for_clients_list_the_limits_that_applied() {
         ("login/identifiers/bad", json!({"limits": {"requests": 7, "windowMs": 60_000}})),
         ("login/identifiers/bad", json!({"blocked": true, "until": until_ms})),
     ] {
-        let answer = send(api, Method::PUT, 1, &format!("{PATH}/{path}"), &body.to_string()).await;
-        assert_eq!(answer.status, 200, "{}", answer.text());
+        api.put(1, &format!("{PATH}/{path}"), &body).await;
     }
     let listed = |answer: Answer| -> Vec<Value> {
         let requests = |one: &Value| one["limits"][0]["requests"].clone();
@@ -140,7 +135,7 @@ async fn a_policy_is_in_force_everywhere_at_once() {
     api.post(3, path, by_policy("o", "wix")).await.admitted(6, 5);
     api.post(3, path, by_policy("o", "gamma")).await.problem(400, "no_policy");
 
-    let removed = send(api, Method::DELETE, 3, &format!("{PATH}/wix"), "").await;
+    let removed = api.delete(3, &format!("{PATH}/wix")).await;
     assert_eq!(removed.text(), r#"{"success":true,"existed":true}"#);
     for id in api.ids() {
         api.post(id, "/check", by_policy("u", "wix")).await.problem(400, "no_policy");
@@ -151,7 +146,7 @@ async fn a_policy_is_in_force_everywhere_at_once() {
 /// Operators change and read policies over HTTP and with the command.
 #[tokio::test]
 async fn operators_keep_policies_by_http_and_by_the_command() {
-    let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
+    let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     let list = api.get(1, PATH).await;
     assert_eq!((list.status, list.text().as_str()), (200, r#"{"policies":[]}"#));
@@ -178,37 +173,30 @@ async fn operators_keep_policies_by_http_and_by_the_command() {
         (Method::GET, "?binding=NO", "", 404, "not_found"),
     ];
     for (method, path, body, status, code) in bad {
-        send(api, method, 1, &format!("{PATH}{path}"), body).await.problem(status, code);
+        api.send(method, 1, &format!("{PATH}{path}"), body.to_owned()).await.problem(status, code);
     }
     assert_eq!(api.get(1, PATH).await.json(), json!({"policies": [expected]}));
 
-    let command = async |arguments: &str| {
-        let endpoint = ["--endpoint", api.url(1)];
-        let words: Vec<&str> = ["policy"].into_iter().chain(arguments.split(' ')).collect();
-        run(&[&words[..], &endpoint].concat()).output().await
-    };
-    let (code, out, err) = command("put wix 100/60s day=1000/24h").await;
+    let (code, out, err) = cluster.command("policy put wix 100/60s day=1000/24h").await;
     let table = "BINDING       TYPE  REVISION  LIMITS\nRATE_LIMITER  wix   2         100/1m day=1000/1day\n";
     assert_eq!((code, out.as_str()), (Some(0), table), "{err}");
     // `tallykeep check` can use the policy, too.
-    let check = ["check", "of-the-policy", "--type", "wix", "--endpoint", api.url(1)];
-    let (code, out, err) = run(&check).output().await;
-    assert_eq!(code, Some(0), "{err}");
+    let out = cluster.command_ok("check of-the-policy --type wix").await;
     assert!(out.contains("remaining      99\n"), "{out}");
-    let (_, out, _) = command("get wix --json").await;
+    let (_, out, _) = cluster.command("policy get wix --json").await;
     let shown: Value = serde_json::from_str(&out).expect("JSON");
     assert_eq!(
         (&shown["limits"][0]["requests"], &shown["limits"][1]["name"]),
         (&json!(100), &json!("day"))
     );
-    let (_, out, _) = command("list --json --binding RATE_LIMITER").await;
+    let (_, out, _) = cluster.command("policy list --json --binding RATE_LIMITER").await;
     let listed: Value = serde_json::from_str(&out).expect("JSON");
     assert_eq!(listed, api.get(1, PATH).await.json());
-    let (code, out, _) = command("delete a/b --json").await;
+    let (code, out, _) = cluster.command("policy delete a/b --json").await;
     assert_eq!((code, out.trim()), (Some(0), r#"{"success":true,"existed":false}"#));
-    let (_, out, _) = command("delete wix").await;
+    let (_, out, _) = cluster.command("policy delete wix").await;
     assert_eq!(out, "the policy of \"wix\" is removed\n");
-    let (code, _, err) = command("get wix").await;
+    let (code, _, err) = cluster.command("policy get wix").await;
     assert_eq!(code, Some(4));
     assert!(err.contains("no policy is stored"), "{err}");
 }
@@ -237,7 +225,7 @@ async fn a_policy_has_exceptions_and_a_revision() {
 
     let exception = async |identifier: &str, body: Value| {
         let path = format!("{path}/identifiers/{identifier}");
-        send(api, Method::PUT, 2, &path, &body.to_string()).await
+        api.send(Method::PUT, 2, &path, body.to_string()).await
     };
     let until = json!(crate::support::now_ms() + 600_000);
     for (identifier, body) in [
@@ -280,20 +268,17 @@ async fn a_policy_has_exceptions_and_a_revision() {
         let expected = (&json!(limit), &json!(remaining));
         assert_eq!((&shown["limit"], &shown["remaining"]), expected, "{identifier}");
     }
-    let deleted = send(api, Method::DELETE, 1, &format!("{path}/identifiers/bad"), "").await;
+    let deleted = api.delete(1, &format!("{path}/identifiers/bad")).await;
     assert_eq!(deleted.text(), r#"{"success":true,"existed":true}"#);
     api.post(3, "/check", by_policy("bad", "wix")).await.admitted(1, 0);
-    let endpoint = api.url(1);
-    let list = ["policy", "exceptions", "wix", "--endpoint", endpoint];
     let table =
         "IDENTIFIER  LIMITS     UNTIL\na/b         3/10m      -\nfree        unlimited  -\n";
-    assert_eq!(run(&list).output().await.1, table);
-    let explain = ["policy", "explain", "wix", "u", "--endpoint", endpoint];
-    assert_eq!(run(&explain).output().await.1, "the policy of the type applies: 1/10m\n");
-    let except =
-        ["policy", "except", "wix", "u", "--unlimited", "--for", "1h", "--endpoint", endpoint];
-    let (code, out, err) = run(&except).output().await;
-    assert_eq!(code, Some(0), "{err}");
+    assert_eq!(cluster.command_ok("policy exceptions wix").await, table);
+    assert_eq!(
+        cluster.command_ok("policy explain wix u").await,
+        "the policy of the type applies: 1/10m\n"
+    );
+    let out = cluster.command_ok("policy except wix u --unlimited --for 1h").await;
     assert!(out.ends_with("it has no limit\n"), "{out}");
     cluster.equal_state().await;
 }
@@ -312,16 +297,13 @@ async fn a_new_cluster_begins_with_the_policies_of_its_configuration() {
     for id in cluster.api().ids() {
         cluster.api().post(id, "/check", by_policy(&format!("u{id}"), "wix")).await.admitted(2, 1);
     }
-    let removed = send(cluster.api(), Method::DELETE, 1, &format!("{PATH}/gamma"), "").await;
+    let removed = cluster.api().delete(1, &format!("{PATH}/gamma")).await;
     assert_eq!(removed.status, 200);
     put(cluster.api(), 1, "wix", 7, 60_000).await;
     for id in cluster.ids() {
         cluster.terminate(id).await;
     }
-    for id in cluster.ids() {
-        cluster.restart(id);
-    }
-    cluster.wait_ready().await;
+    cluster.start_all().await;
     let api = cluster.api();
     let listed = api.get(2, PATH).await.json();
     let types: Vec<_> = listed["policies"]
@@ -337,13 +319,6 @@ async fn a_new_cluster_begins_with_the_policies_of_its_configuration() {
     cluster.equal_state().await;
 }
 
-/// Runs `tallykeep policy`, or another command. Returns its exit code, and all that it printed.
-async fn command(api: &Api, line: &str) -> (i32, String) {
-    let arguments: Vec<_> = line.split(' ').chain(["--endpoint", api.url(1)]).collect();
-    let (code, printed, complaint) = run(&arguments).output().await;
-    (code.expect("an exit code"), printed + &complaint)
-}
-
 async fn remaining(api: &Api, identifier: &str, cost: u64) -> Value {
     let check = json!({"identifier": identifier, "type": "api", "cost": cost});
     api.post(1, "/check", check.to_string()).await.json()["remaining"].clone()
@@ -351,10 +326,14 @@ async fn remaining(api: &Api, identifier: &str, cost: u64) -> Value {
 
 #[tokio::test]
 async fn nothing_temporary_and_no_forgotten_name_loses_a_quota() {
-    let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
+    let cluster = TestCluster::start_single().await;
     let api = cluster.api();
+    let command = async |line: &str| {
+        let (code, stdout, stderr) = cluster.command(line).await;
+        (code.expect("an exit code"), stdout + &stderr)
+    };
     let succeeds = async |line| {
-        let (code, printed) = command(api, line).await;
+        let (code, printed) = command(line).await;
         assert_eq!(code, 0, "{line}: {printed}");
         printed
     };
@@ -385,22 +364,20 @@ async fn nothing_temporary_and_no_forgotten_name_loses_a_quota() {
         "policy except api slowed 2000/300days",
         "policy put api 1000/300days 10/1m",
     ] {
-        let (code, printed) = command(api, line).await;
+        let (code, printed) = command(line).await;
         assert!(code == 4 && printed.contains("would start from zero"), "{line}: {printed}");
-        let (code, printed) = command(api, &format!("{line} --dry-run")).await;
+        let (code, printed) = command(&format!("{line} --dry-run")).await;
         assert!(code == 0 && printed.contains("would count from zero"), "{line}: {printed}");
         assert_eq!(remaining(api, "slowed", 0).await, 99, "{line}");
     }
     succeeds("policy put api 1000/300days 2000/1m --confirm").await;
     assert_eq!(remaining(api, "slowed", 0).await, 1000);
-    send(api, Method::DELETE, 1, &format!("{PATH}/api?dryRun=true"), "")
-        .await
-        .problem(400, "invalid_parameter");
+    api.delete(1, &format!("{PATH}/api?dryRun=true")).await.problem(400, "invalid_parameter");
 
     let nothing = r#"{"domains":["web"],"policies":[]}"#;
     api.post(1, &format!("{PATH}?dryRun=true"), nothing).await.problem(400, "invalid_parameter");
 
-    let (code, printed) = command(api, "reset paid").await;
+    let (code, printed) = command("reset paid").await;
     assert!(code == 1 && printed.contains("nothing was reset"), "{printed}");
     succeeds("reset paid --type api").await;
     let misspelt = json!({"identifier": "u", "config": {"requests": 1, "period": "day", "timezone": "Asia/Tokyo"}});
@@ -409,13 +386,13 @@ async fn nothing_temporary_and_no_forgotten_name_loses_a_quota() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exceptions_are_listed_in_pages() {
-    let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
+    let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     put(api, 1, "api", 5, 60_000).await;
     let path = format!("{PATH}/api/identifiers");
     for identifier in ["c", "a", "b"] {
         let path = format!("{path}/{identifier}");
-        assert_eq!(send(api, Method::PUT, 1, &path, r#"{"unlimited":true}"#).await.status, 200);
+        assert_eq!(api.send(Method::PUT, 1, &path, r#"{"unlimited":true}"#).await.status, 200);
     }
     let identifiers = |page: &Value| -> Vec<Value> {
         page["exceptions"].as_array().unwrap().iter().map(|one| one["identifier"].clone()).collect()
@@ -435,10 +412,8 @@ async fn the_admin_audit_log_has_what_each_change_replaced() {
     let api = cluster.api();
     let recorded = async |type_: &str, count: usize| {
         wait_until("the changes are recorded", async || {
-            let path = "/do/AUDIT_LOGGER/name/tallykeep.system/query";
-            let found = api.query_at(1, path, &json!({"limit": 10_000})).await;
-            let all = found["entries"].as_array().unwrap().iter();
-            let all = all.map(|entry| entry["details"]["what"].clone());
+            let found = api.admin_log(1, &json!({"limit": 10_000})).await;
+            let all = found.iter().map(|entry| entry["details"]["what"].clone());
             let all: Vec<_> = all.filter(|what| what["changed"]["type"] == type_).collect();
             if all.len() == count { Ok(all) } else { Err(format!("{all:?}")) }
         })
@@ -447,7 +422,7 @@ async fn the_admin_audit_log_has_what_each_change_replaced() {
 
     let puts = (1..=9).map(|requests| put(api, 1 + requests % 3, "api", requests, 60_000));
     futures_util::future::join_all(puts).await;
-    send(api, Method::DELETE, 2, &format!("{PATH}/api"), "").await;
+    api.delete(2, &format!("{PATH}/api")).await;
     let changes = recorded("api", 10).await;
     let requests = |policy: &Value| policy["limits"][0]["requests"].as_u64();
     let mut stored = None;
@@ -460,9 +435,9 @@ async fn the_admin_audit_log_has_what_each_change_replaced() {
 
     put(api, 1, "web", 1, 60_000).await;
     let path = format!("{PATH}/web/identifiers/u");
-    send(api, Method::PUT, 1, &path, r#"{"unlimited":true}"#).await;
-    send(api, Method::PUT, 1, &format!("{path}?dryRun=true"), r#"{"unlimited":true}"#).await;
-    send(api, Method::DELETE, 1, &path, "").await;
+    api.send(Method::PUT, 1, &path, r#"{"unlimited":true}"#).await;
+    api.send(Method::PUT, 1, &format!("{path}?dryRun=true"), r#"{"unlimited":true}"#).await;
+    api.delete(1, &path).await;
     let changed =
         json!({"kind": "exception", "binding": "RATE_LIMITER", "type": "web", "identifier": "u"});
     let changes = recorded("web", 3).await;

@@ -1,10 +1,9 @@
 //! Quotas limit the size of an object, and the number of objects of a binding. What is stored stays and keeps working.
 //! Resets, windows that end, the retention and a larger quota free space.
 
-use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::support::{Answer, Api, Setup, TestCluster, check_body, run, wait_until};
+use crate::support::{Api, Setup, TestCluster, check_body, run, wait_until};
 
 const LONG_MS: u64 = 3_600_000;
 /// The smallest valid quota.
@@ -23,19 +22,6 @@ fn quotas(limiters: &str, audit: &str) -> String {
 fn both() -> String {
     let bytes = format!("object_bytes_max = {BYTES_MAX}");
     quotas(&format!("{bytes}, objects_max = 20"), &bytes)
-}
-
-async fn get(api: &Api, id: u64, path: &str) -> Value {
-    let answer = api.get(id, path).await;
-    assert_eq!(answer.status, 200, "{path}: {}", answer.text());
-    answer.json()
-}
-
-/// A sample of a node's metrics.
-async fn metric(api: &Api, id: u64, name: &str) -> Option<f64> {
-    let text = api.get(id, "/metrics").await.text();
-    let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    line.map(|value| value.parse().expect("a number"))
 }
 
 /// How often a text occurs in a node's log.
@@ -72,13 +58,13 @@ async fn a_limiter_takes_its_quota_and_what_is_counted_goes_on() {
     for node in api.ids() {
         let detail = check(node, room).await.problem(507, "object_full");
         assert!(detail.contains("object_bytes_max"), "{detail}");
-        let shown = get(&api, node, "/admin/objects/RATE_LIMITER/name/shared?limit=1").await;
+        let shown = api.get_json(node, "/admin/objects/RATE_LIMITER/name/shared?limit=1").await;
         let bytes = room * (KEY_BYTES + 500);
         assert_eq!((&shown["keys"], &shown["bytes"]), (&json!(room), &json!(bytes)));
         assert_eq!(shown["bytesMax"], BYTES_MAX);
-        let list = get(&api, node, "/admin/objects?binding=RATE_LIMITER").await;
+        let list = api.get_json(node, "/admin/objects?binding=RATE_LIMITER").await;
         assert_eq!(list["objects"][0]["bytes"], bytes, "{list}");
-        let bindings = get(&api, node, "/admin/bindings").await;
+        let bindings = api.get_json(node, "/admin/bindings").await;
         let limiters = &bindings["bindings"][0];
         assert_eq!((&limiters["objects"], &limiters["bytes"]), (&json!(1), &json!(bytes)));
         assert_eq!(limiters["objectsMax"], 20);
@@ -97,7 +83,7 @@ async fn a_limiter_takes_its_quota_and_what_is_counted_goes_on() {
         })
         .await;
         let objects = format!("tallykeep_objects{binding}");
-        assert_eq!(metric(&api, node, &objects).await, Some(1.0));
+        assert_eq!(api.metric(node, &objects).await, Some(1.0));
         assert_eq!(told(&cluster, node, "an object has nearly reached its quota"), 1);
         assert_eq!(told(&cluster, node, "an object has reached its quota"), 1);
     }
@@ -107,13 +93,12 @@ async fn a_limiter_takes_its_quota_and_what_is_counted_goes_on() {
     assert_eq!(api.post(3, &format!("{SHARED}/reset"), reset).await.status, 200);
     check(1, room).await.admitted(2, 1);
     check(2, room + 1).await.problem(507, "object_full");
-    let out = run(&["objects", "bindings", "--endpoint", api.url(2)]).output().await.1;
+    let out = cluster.command_ok("objects bindings").await;
     let line = out.lines().find(|line| line.starts_with("RATE_LIMITER")).expect("a line");
     let words: Vec<_> = line.split_whitespace().collect();
     let bytes = (room * (KEY_BYTES + 500)).to_string();
     assert_eq!(words, ["RATE_LIMITER", "RateLimiter", "1", &bytes, "20", "65536"]);
-    let list = ["objects", "list", "--binding", "RATE_LIMITER", "--endpoint", api.url(2)];
-    let out = run(&list).output().await.1;
+    let out = cluster.command_ok("objects list --binding RATE_LIMITER").await;
     assert!(out.contains(" 99% "), "{out}");
     cluster.equal_state().await;
 }
@@ -174,7 +159,7 @@ async fn a_full_shard_rejects_entries_and_can_be_read() {
         refused.problem(507, "object_full");
         let found = api.query_at(node, &format!("{PATH}/query"), &json!({"limit": 50})).await;
         assert_eq!(found["count"], taken);
-        let exported = get(api, node, &format!("{PATH}/export")).await;
+        let exported = api.get_json(node, &format!("{PATH}/export")).await;
         assert_eq!(exported["count"], taken);
     }
     // Log shippers send an array, and get one status for all entries.
@@ -203,13 +188,11 @@ async fn what_is_done_is_recorded_where_the_audit_log_is_full() {
     api.post(1, "/do/AUDIT_LOGGER/name/second/log", entry).await.problem(507, "objects_full");
     // 200 actions are 400 entries of some 300 bytes: more than the quota.
     for number in 0..200 {
-        let policy = json!({"limits": {"requests": number, "windowMs": 1_000}}).to_string();
-        let request = api.request(Method::PUT, 1, "/admin/policies/wix").body(policy);
-        let answer = Answer::of(request).await.expect("an answer");
-        assert_eq!(answer.status, 200, "{number}: {}", answer.text());
+        let policy = json!({"limits": {"requests": number, "windowMs": 1_000}});
+        api.put(1, "/admin/policies/wix", &policy).await;
     }
     let path = "/admin/objects/AUDIT_LOGGER/name/tallykeep.system?limit=1";
-    let record = get(api, 1, path).await;
+    let record = api.get_json(1, path).await;
     assert!(record["bytes"].as_u64() > Some(BYTES_MAX), "{record}");
     assert!(record["keys"].as_u64() > Some(390), "{record}");
 }
@@ -218,7 +201,7 @@ async fn what_is_done_is_recorded_where_the_audit_log_is_full() {
 /// because no smaller entry after that one has taken its place.
 #[tokio::test]
 async fn an_import_stops_at_the_quota_and_goes_on() {
-    let cluster = TestCluster::start_as(Setup::with(&both())).await;
+    let cluster = TestCluster::start_as(Setup::single(&both())).await;
     let api = cluster.api().clone();
     let dir = tempfile::tempdir().expect("a temporary folder");
     let file = dir.path().join("day.ndjson");
@@ -234,7 +217,7 @@ async fn an_import_stops_at_the_quota_and_goes_on() {
     std::fs::write(&file, entries.collect::<String>()).expect("a file");
     let import = async || {
         let file = file.to_str().expect("a path of text");
-        let arguments = ["import", file, "--json", "--endpoint", api.url(2)];
+        let arguments = ["import", file, "--json", "--endpoint", api.url(1)];
         let (code, told, complaints) = run(&arguments).output().await;
         let told: Value = serde_json::from_str(&told).expect("a summary");
         (code, told, complaints)
@@ -256,7 +239,7 @@ async fn an_import_stops_at_the_quota_and_goes_on() {
 /// The rest of the file is not sent.
 #[tokio::test]
 async fn an_import_of_a_large_file_says_why_it_stopped() {
-    let cluster = TestCluster::start_as(Setup::with(&both())).await;
+    let cluster = TestCluster::start_as(Setup::single(&both())).await;
     let dir = tempfile::tempdir().expect("a temporary folder");
     let file = dir.path().join("day.ndjson");
     let yesterday_ms = crate::support::now_ms() - 24 * LONG_MS;
@@ -269,7 +252,7 @@ async fn an_import_of_a_large_file_says_why_it_stopped() {
     std::fs::write(&file, entries.collect::<String>()).expect("a file");
     let file = file.to_str().expect("a path of text");
     let (code, told, complaints) =
-        run(&["import", file, "--endpoint", cluster.api().url(2)]).output().await;
+        run(&["import", file, "--endpoint", cluster.api().url(1)]).output().await;
     assert_eq!(code, Some(1), "{told}{complaints}");
     assert!(complaints.contains("object_bytes_max"), "{complaints}");
 }

@@ -2,12 +2,11 @@
 
 use std::fs;
 
-use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::backup::{backup, restored};
 use crate::evidence::contains;
-use crate::support::{Answer, Api, Setup, TestCluster, now_ms, run, wait_until};
+use crate::support::{Api, Setup, TestCluster, now_ms, wait_until};
 
 /// Random letters, so that compression leaves them as they are.
 const USER: &str = "gX8vQpL2mZr7TkWd";
@@ -18,16 +17,9 @@ fn entry(user: &str) -> Value {
     json!({"type": "login", "action": "failed", "userId": user})
 }
 
-async fn one_node() -> TestCluster {
-    TestCluster::start_as(Setup { nodes: 1, ..Setup::with("") }).await
-}
-
 /// Runs `tallykeep redact`. Returns the exit code, and all that it has printed.
 async fn redact(cluster: &TestCluster, line: &str) -> (Option<i32>, String) {
-    let mut arguments = vec!["redact", "--reason", "request", "--token", cluster.operator()];
-    arguments.extend(["--endpoint", cluster.api().url(1)]);
-    arguments.extend(line.split(' '));
-    let (code, out, err) = run(&arguments).output().await;
+    let (code, out, err) = cluster.command(&format!("redact --reason request {line}")).await;
     (code, out + &err)
 }
 
@@ -60,8 +52,7 @@ async fn one_user_is_erased_from_all_logs_as_one_action() {
     let held_ms = now_ms() - 3 * DAY_MS;
     import(api, "held", held_ms).await;
     let hold = json!({"reason": "a case", "startTime": held_ms, "endTime": held_ms});
-    let put = api.request(Method::PUT, 1, "/admin/holds/case").body(hold.to_string());
-    assert_eq!(Answer::of(put).await.unwrap().status, 200);
+    api.put(1, "/admin/holds/case", &hold).await;
 
     for filter in [
         json!({}),
@@ -97,8 +88,7 @@ async fn one_user_is_erased_from_all_logs_as_one_action() {
     assert!(code == Some(1) && said.contains("251 entries were redacted"), "{said}");
     assert_eq!((count(api, TENANT, USER).await, count(api, "", USER).await), (json!(0), json!(1)));
     assert_eq!(count(api, TENANT, "bob").await, 250);
-    let end = api.request(Method::DELETE, 1, "/admin/holds/case");
-    assert_eq!(Answer::of(end).await.unwrap().status, 200);
+    assert_eq!(api.delete(1, "/admin/holds/case").await.status, 200);
     let (code, said) = redact(&cluster, &format!("--user {USER} --yes")).await;
     assert!(
         code == Some(0) && said.starts_with("LOG") && said.contains("1 entries were"),
@@ -127,12 +117,10 @@ async fn one_user_is_erased_from_all_logs_as_one_action() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_text_that_is_sent_again_is_erased_again() {
-    let cluster = one_node().await;
+    let cluster = TestCluster::start_single().await;
     let api = cluster.api();
-    let send = async |path: &str, body: Value| {
-        let request = api.request(Method::POST, 1, path).header("idempotency-key", "\"k\"");
-        Answer::of(request.body(body.to_string())).await.unwrap()
-    };
+    let send =
+        async |path: &str, body: Value| api.post_with_key(1, path, "k", body.to_string()).await;
     let (batch, entries) = (format!("{TENANT}/log/batch"), json!({"entries": [entry(USER)]}));
     let id = send("/log", entry(USER)).await.json()["id"].clone();
     send(&batch, entries.clone()).await;
@@ -173,7 +161,7 @@ async fn the_redactions_of_a_kept_ledger_are_repeated_after_a_restore() {
     let files = tempfile::tempdir().unwrap();
     let [file, ledger, bundle] =
         ["backup.tar", "ledger", "bundle"].map(|name| files.path().join(name));
-    let (old, log) = (one_node().await, format!("{TENANT}/log"));
+    let (old, log) = (TestCluster::start_single().await, format!("{TENANT}/log"));
     old.api().log_at(1, &log, entry(USER).to_string()).await;
     backup(&old, 1, &file).await;
     old.api().log_at(1, &log, entry(USER).to_string()).await;
@@ -182,11 +170,10 @@ async fn the_redactions_of_a_kept_ledger_are_repeated_after_a_restore() {
     fs::write(&bundle, old.api().get(1, "/ledger/tlog/bundle").await.body).unwrap();
     drop(old);
 
-    let mut new = TestCluster::prepare(Setup { nodes: 1, ..Setup::with("") });
+    let mut new = TestCluster::prepare(Setup::single(""));
     let said = restored(&mut new, &[1], &file).await;
     assert!(said.contains("redact --from-ledger"), "{said}");
-    new.restart(1);
-    new.wait_ready().await;
+    new.start_node(1).await;
     // This entry has the index of one that was redacted.
     new.api().log_at(1, &log, entry("bob").to_string()).await;
     assert_eq!(count(new.api(), TENANT, USER).await, 1);

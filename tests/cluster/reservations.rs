@@ -1,9 +1,8 @@
 //! Reservations, and checks that are counted together, on real processes.
 
-use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::support::{Answer, Api, Setup, TestCluster, run, wait_until};
+use crate::support::{Answer, Api, TestCluster, wait_until};
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -32,7 +31,7 @@ async fn remaining(api: &Api, node: u64, identifier: &str) -> u64 {
 
 #[tokio::test]
 async fn a_reservation_ends_by_itself_and_belongs_to_its_limiter() {
-    let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
+    let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     let mut short = costing("short", 6);
     short["ttlMs"] = json!(50);
@@ -77,16 +76,10 @@ async fn a_reservation_ends_by_itself_and_belongs_to_its_limiter() {
         assert_eq!(answer.status, 400);
     }
 
-    let command = async |arguments: &str| {
-        let words = arguments.split(' ').chain(["--endpoint", api.url(1)]);
-        run(&words.collect::<Vec<_>>()).output().await
-    };
-    let (code, out, err) = command("reserve cli --limit 10/1h --cost 4 --ttl 30s").await;
-    assert_eq!(code, Some(0), "{err}");
+    let out = cluster.command_ok("reserve cli --limit 10/1h --cost 4 --ttl 30s").await;
     let id = out.lines().last().and_then(|line| line.split_whitespace().last()).expect("an id");
     for _ in 0..2 {
-        let (code, out, err) = command(&format!("reservation commit {id} --cost 1")).await;
-        assert_eq!(code, Some(0), "{err}");
+        let out = cluster.command_ok(&format!("reservation commit {id} --cost 1")).await;
         assert!(out.contains("committed"), "{out}");
     }
     assert_eq!(remaining(api, 1, "cli").await, 9);
@@ -94,7 +87,7 @@ async fn a_reservation_ends_by_itself_and_belongs_to_its_limiter() {
 
 #[tokio::test]
 async fn checks_are_counted_together_or_not_at_all() {
-    let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
+    let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     let both =
         |cost| json!({"atomic": true, "checks": [costing("user", 1), costing("team", cost)]});
@@ -117,24 +110,17 @@ async fn checks_are_counted_together_or_not_at_all() {
     assert_eq!(remaining(api, 1, "user").await, 9);
 
     // A key's request is reserved once.
-    let keyed = async || {
-        let request = api.request(Method::POST, 1, "/reserve").header("idempotency-key", "k");
-        Answer::of(request.body(costing("keyed", 4).to_string())).await.expect("an answer")
-    };
+    let keyed = || api.post_with_key(1, "/reserve", "k", costing("keyed", 4).to_string());
     assert_eq!(keyed().await.text(), keyed().await.text());
     assert_eq!(remaining(api, 1, "keyed").await, 6);
 }
 
 #[tokio::test]
 async fn a_repeated_reservation_is_confirmed_only_while_it_is_held() {
-    let cluster =
-        TestCluster::start_as(crate::support::Setup { nodes: 1, ..Default::default() }).await;
+    let cluster = TestCluster::start_single().await;
     let api = cluster.api();
-    let send = async |key: &str| {
-        let request =
-            api.request(reqwest::Method::POST, 1, "/reserve").header("idempotency-key", key);
-        Answer::of(request.body(costing("u", 1).to_string())).await.expect("an answer")
-    };
+    let send =
+        |key: &'static str| api.post_with_key(1, "/reserve", key, costing("u", 1).to_string());
     let (released, expired) = (send("released").await.json(), send("expired").await.json());
     assert_eq!(send("released").await.json(), released);
     let id = |answer: &Value| answer["reservation"].as_str().expect("an id").to_owned();

@@ -112,10 +112,7 @@ async fn the_newest_backup_in_a_shared_folder_outlives_all_three_machines() {
     let url = PathBuf::from(format!("file://{}", folder.display()));
     let told = restored(&mut new, &[1, 2, 3], &url).await;
     assert!(told.contains(intact.path.to_str().unwrap()), "{told}");
-    for node in new.ids() {
-        new.restart(node);
-    }
-    new.wait_ready().await;
+    new.start_all().await;
     assert_eq!(new.api().query(2, &json!({"type": "kept"})).await["entries"][0]["id"], id);
 }
 
@@ -133,9 +130,7 @@ async fn each_own_folder_gets_backups_but_none_of_a_node_that_is_cut_off() {
         assert!(all.iter().all(|one| one.node == node), "{all:?}");
     }
 
-    for node in cluster.ids() {
-        cluster.kill(node);
-    }
+    cluster.kill_all();
     let before = backups(&folder(1));
     // What a crash leaves.
     let newest = before.last().unwrap();

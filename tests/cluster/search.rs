@@ -2,13 +2,13 @@
 
 use serde_json::{Value, json};
 
-use crate::support::{Api, Setup, TestCluster, now_ms, run};
+use crate::support::{Api, TestCluster, now_ms};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// A node with the entries `a` to `e`. Returns the start of the day of `a` and `b`; the others are of the next day.
 async fn filled() -> (TestCluster, u64) {
-    let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::with("") }).await;
+    let cluster = TestCluster::start_single().await;
     let day_ms = now_ms() / DAY_MS * DAY_MS - 3 * DAY_MS;
     let entries = [
         ("a", 0, "login", r#""userId":"7","details":{"http":{"status":200}}"#),
@@ -56,11 +56,7 @@ fn export(filter: &Value) -> String {
 
 /// Runs a command, and returns its output with one space between words.
 async fn command(cluster: &TestCluster, line: &str) -> String {
-    let mut arguments = Vec::from_iter(line.split(' '));
-    arguments.extend(["--endpoint", cluster.api().url(1)]);
-    let (code, output, complaint) = run(&arguments).output().await;
-    assert_eq!(code, Some(0), "{complaint}");
-    Vec::from_iter(output.split_whitespace()).join(" ")
+    Vec::from_iter(cluster.command_ok(line).await.split_whitespace()).join(" ")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -14,14 +14,6 @@ const PATH: &str = "/admin/settings";
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 const SEVEN_YEARS: &str = "retention = \"7years\"";
 
-/// Runs a command against all nodes. Returns its exit code, standard output and standard error.
-async fn command(api: &Api, line: &str) -> (Option<i32>, String, String) {
-    let urls = api.ids().map(|id| api.url(id)).collect::<Vec<_>>().join(",");
-    let mut arguments: Vec<_> = line.split(' ').collect();
-    arguments.extend(["--endpoint", &urls]);
-    run(&arguments).output().await
-}
-
 async fn change(api: &Api, id: u64, revision: &Value, body: Value) -> Answer {
     let request = api.request(Method::POST, id, PATH).header("if-match", format!("\"{revision}\""));
     let request = request.header("content-type", "application/json").body(body.to_string());
@@ -32,9 +24,7 @@ async fn change(api: &Api, id: u64, revision: &Value, body: Value) -> Answer {
 async fn import(api: &Api, days: u64, count: u64) {
     let at_ms = now_ms() - days * DAY_MS;
     let entry = |number| json!({"id": format!("e{days}-{number:02}"), "timestamp": at_ms, "type": "old", "action": "a"});
-    let entries: Vec<_> = (0..count).map(entry).collect();
-    let answer = api.post(1, "/admin/import", json!({"entries": entries}).to_string()).await;
-    assert_eq!(answer.json()["results"][0]["imported"], true, "{}", answer.text());
+    api.import((0..count).map(entry).collect()).await;
 }
 
 async fn entries(api: &Api) -> Value {
@@ -61,15 +51,8 @@ async fn wait_tick(api: &Api) {
 
 async fn lead(cluster: &TestCluster, id: u64) {
     wait_until(&format!("node {id} leads"), async || {
-        let (_, _, said) = command(cluster.api(), &format!("members transfer-leader {id}")).await;
+        let (_, _, said) = cluster.command(&format!("members transfer-leader {id}")).await;
         if cluster.leader().await == id { Ok(()) } else { Err(said) }
-    })
-    .await;
-}
-
-async fn wait_logged(cluster: &TestCluster, id: u64, what: &str) {
-    wait_until(&format!("node {id} logs {what:?}"), async || {
-        if cluster.log(id).contains(what) { Ok(()) } else { Err("not yet".to_owned()) }
     })
     .await;
 }
@@ -86,8 +69,7 @@ async fn restart_with_file(cluster: &mut TestCluster, id: u64, from: &str, to: &
 async fn no_leader_deletes_by_its_own_file() {
     let mut cluster = TestCluster::prepare(Setup::with("# retention"));
     cluster.reconfigure(2, "# retention", SEVEN_YEARS);
-    cluster.ids().into_iter().for_each(|id| cluster.restart(id));
-    cluster.wait_ready().await;
+    cluster.start_all().await;
     let api = cluster.api().clone();
     // A node answers when the cluster has its file.
     assert_eq!(api.get(2, PATH).await.json()["retentionMs"], 220_903_200_000_u64);
@@ -102,16 +84,17 @@ async fn no_leader_deletes_by_its_own_file() {
     }
 
     let warning = "retention is 1day in the node's file, but the cluster has 7years";
-    wait_logged(&cluster, 3, warning).await;
+    cluster.wait_logged(3, warning).await;
     for id in api.ids() {
         assert_eq!(api.has_finding(id, "settings_differ").await, id == 3, "{id}");
     }
-    let (code, _, warned) = command(&api, "settings").await;
+    let urls = api.ids().map(|id| api.url(id)).collect::<Vec<_>>().join(",");
+    let (code, _, warned) = run(&["settings", "--endpoint", &urls]).output().await;
     let quota = "objects_max of RATE_LIMITER is 1 in the node's file, but the cluster has none";
     let expected = format!("warning: node 3: {warning}\nwarning: node 3: {quota}\n");
     assert_eq!((code, warned), (Some(0), expected));
     wait_until("the status has the warning", async || {
-        let (_, status, _) = command(&api, "status").await;
+        let (_, status, _) = run(&["status", "--endpoint", &urls]).output().await;
         if status.contains(&format!("warning: node 3: {warning}: ")) { Ok(()) } else { Err(status) }
     })
     .await;
@@ -124,7 +107,7 @@ async fn a_shorter_retention_says_what_it_deletes_and_needs_confirmation() {
     for (days, count) in [(200, 3), (100, 5), (60, 7), (10, 11)] {
         import(api, days, count).await;
     }
-    assert_eq!(command(api, "hold put case --reason subpoena --until 150d").await.0, Some(0));
+    assert_eq!(cluster.command("hold put case --reason subpoena --until 150d").await.0, Some(0));
     let revision = api.get(1, PATH).await.json()["revision"].clone();
 
     // `confirm` alone could confirm what nobody has seen.
@@ -133,7 +116,7 @@ async fn a_shorter_retention_says_what_it_deletes_and_needs_confirmation() {
     let until = &crate::support::iso(now_ms() - 30 * DAY_MS)[..4];
     assert!(said.contains(&format!("deletes 12 entries in 2 logs now, up to {until}")), "{said}");
     assert!(said.contains("Legal holds keep 3 more"), "{said}");
-    let (code, _, said) = command(api, "settings set --retention 30d").await;
+    let (code, _, said) = cluster.command("settings set --retention 30d").await;
     assert!(code == Some(4) && said.contains("deletes 12 entries"), "{said}");
     for wrong in [
         json!({"retentionMs": 0}),
@@ -155,7 +138,7 @@ async fn a_shorter_retention_says_what_it_deletes_and_needs_confirmation() {
     wait_tick(api).await;
     assert_eq!(entries(api).await, 26);
 
-    let (code, shown, said) = command(api, "settings set --retention 30d --yes").await;
+    let (code, shown, said) = cluster.command("settings set --retention 30d --yes").await;
     assert!(code == Some(0) && shown.contains("30days"), "{shown}{said}");
     wait_entries(api, 26 - 12).await;
     wait_until("the change is recorded", async || {
@@ -166,9 +149,9 @@ async fn a_shorter_retention_says_what_it_deletes_and_needs_confirmation() {
     })
     .await;
 
-    let (code, _, said) = command(api, "settings set --lock-retention").await;
+    let (code, _, said) = cluster.command("settings set --lock-retention").await;
     assert!(code == Some(4) && said.contains("shorter than 30days again"), "{said}");
-    assert_eq!(command(api, "settings set --lock-retention --yes").await.0, Some(0));
+    assert_eq!(cluster.command("settings set --lock-retention --yes").await.0, Some(0));
     let revision = api.get(1, PATH).await.json()["revision"].clone();
     for mut refused in [json!({"retentionMs": DAY_MS}), json!({"retentionLocked": false})] {
         refused["confirm"] = json!(true);
@@ -176,7 +159,7 @@ async fn a_shorter_retention_says_what_it_deletes_and_needs_confirmation() {
     }
     change(api, 2, &revision, longer(31)).await.problem(409, "confirmation_required");
     let line = "settings set --binding RATE_LIMITER --object-bytes-max none --objects-max 5 --json";
-    let shown: Value = serde_json::from_str(&command(api, line).await.1).unwrap();
+    let shown: Value = serde_json::from_str(&cluster.command(line).await.1).unwrap();
     assert_eq!(shown["quotas"]["RATE_LIMITER"], json!({"objectBytesMax": null, "objectsMax": 5}));
 }
 
@@ -184,15 +167,14 @@ async fn a_shorter_retention_says_what_it_deletes_and_needs_confirmation() {
 async fn the_retention_can_be_shortened_while_writes_are_refused() {
     let free = tallykeep_storage::disk_space(&std::env::temp_dir()).unwrap().free;
     let low = format!("storage.disk_reserve_bytes = {}", 2 * free);
-    let mut cluster = TestCluster::prepare(Setup { nodes: 1, ..Setup::with(&low) });
-    cluster.restart(1);
-    cluster.wait_ready().await;
+    let mut cluster = TestCluster::prepare(Setup::single(&low));
+    cluster.start_node(1).await;
     wait_until("writes are refused", async || {
         let answer = cluster.api().check(1, "u", 1000, 1000).await;
         if answer.status == 507 { Ok(()) } else { Err(answer.text()) }
     })
     .await;
-    let (code, _, said) = command(cluster.api(), "settings set --retention 1d --yes").await;
+    let (code, _, said) = cluster.command("settings set --retention 1d --yes").await;
     assert_eq!(code, Some(0), "{said}");
 }
 
@@ -202,7 +184,7 @@ async fn a_leader_writes_to_the_archive_of_the_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let [first, other] = ["first", "other"].map(|name| dir.path().join(name));
     let line = |folder: &Path| format!("archive.url = \"file://{}\"", folder.display());
-    let mut cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::with(&line(&first)) }).await;
+    let mut cluster = TestCluster::start_as(Setup::single(&line(&first))).await;
     let api = cluster.api().clone();
     // A node answers when the cluster has its file.
     assert_eq!(api.get(1, PATH).await.status, 200);
@@ -211,11 +193,11 @@ async fn a_leader_writes_to_the_archive_of_the_cluster() {
         fs::rename(&first, dir.path().join("unmounted")).unwrap();
     }
     import(&api, 20, 4).await;
-    assert_eq!(command(&api, "settings set --retention 1d --yes").await.0, Some(0));
-    let (code, _, said) = command(&api, "settings set --archive none").await;
+    assert_eq!(cluster.command("settings set --retention 1d --yes").await.0, Some(0));
+    let (code, _, said) = cluster.command("settings set --archive none").await;
     assert!(code == Some(4) && said.contains("4 of them are in no archive"), "{said}");
 
-    wait_logged(&cluster, 1, "does not exist on this node").await;
+    cluster.wait_logged(1, "does not exist on this node").await;
     assert_eq!(entries(&api).await, 4);
     fs::create_dir(&first).unwrap();
     wait_entries(&api, 0).await;
@@ -228,16 +210,16 @@ async fn a_day_that_has_partly_expired_does_not_replace_its_archived_file() {
     let folder = tempfile::tempdir().unwrap();
     let url = format!("file://{}", folder.path().display());
     let file = format!("archive.url = \"{url}\"");
-    let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::with(&file) }).await;
+    let cluster = TestCluster::start_as(Setup::single(&file)).await;
     let (api, noon_ms) = (cluster.api(), (now_ms() / DAY_MS - 3) * DAY_MS + DAY_MS / 2);
     let entry = |id, at_ms| json!({"id": id, "timestamp": at_ms, "type": "old", "action": "a"});
     let day = [entry("morning", noon_ms - DAY_MS / 4), entry("evening", noon_ms + DAY_MS / 4)];
-    assert_eq!(api.post(1, "/admin/import", json!({"entries": day}).to_string()).await.status, 200);
+    api.import(json!(day)).await;
     wait_having(folder.path(), "evening", 1).await;
     let off = format!("settings set --archive none --retention {}ms --yes", now_ms() - noon_ms);
-    assert_eq!(command(api, &off).await.0, Some(0));
+    assert_eq!(cluster.command(&off).await.0, Some(0));
     wait_entries(api, 1).await;
-    assert_eq!(command(api, &format!("settings set --archive {url} --yes")).await.0, Some(0));
+    assert_eq!(cluster.command(&format!("settings set --archive {url} --yes")).await.0, Some(0));
     wait_having(folder.path(), "evening", 2).await;
     assert!(!having(folder.path(), "morning").is_empty());
 }
@@ -245,31 +227,29 @@ async fn a_day_that_has_partly_expired_does_not_replace_its_archived_file() {
 /// A file that omits the retention changes nothing, and one that keeps more stops the expiry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_cluster_has_the_settings_of_its_backup() {
-    let single = |settings| Setup { nodes: 1, ..Setup::with(settings) };
     let dir = tempfile::tempdir().unwrap();
     let backup = dir.path().join("backup.tar").display().to_string();
     let restored = async |settings| {
-        let mut cluster = TestCluster::prepare(single(settings));
+        let mut cluster = TestCluster::prepare(Setup::single(settings));
         let config = cluster.config(1).display().to_string();
         assert_eq!(run(&["restore", &backup, "--config", &config]).output().await.0, Some(0));
-        cluster.restart(1);
-        cluster.wait_ready().await;
+        cluster.start_node(1).await;
         wait_tick(cluster.api()).await;
         cluster
     };
-    let old = TestCluster::start_as(single("retention = \"100d\"")).await;
+    let old = TestCluster::start_as(Setup::single("retention = \"100d\"")).await;
     import(old.api(), 60, 5).await;
-    assert_eq!(command(old.api(), &format!("backup {backup}")).await.0, Some(0));
+    assert_eq!(old.command(&format!("backup {backup}")).await.0, Some(0));
     drop(old);
 
     let without = restored("").await;
     assert_eq!(entries(without.api()).await, 5);
-    assert_eq!(command(without.api(), "settings").await.2, "");
+    assert_eq!(without.command("settings").await.2, "");
 
     let longer = restored(SEVEN_YEARS).await;
-    let (_, shown, warned) = command(longer.api(), "settings").await;
+    let (_, shown, warned) = longer.command("settings").await;
     assert!(shown.contains("100days") && warned.contains("no audit entry expires"), "{warned}");
-    assert_eq!(command(longer.api(), "settings set --retention 100d").await.0, Some(4));
-    let (code, _, warned) = command(longer.api(), "settings set --retention 7years --yes").await;
+    assert_eq!(longer.command("settings set --retention 100d").await.0, Some(4));
+    let (code, _, warned) = longer.command("settings set --retention 7years --yes").await;
     assert!(code == Some(0) && !warned.contains("warning"), "{warned}");
 }

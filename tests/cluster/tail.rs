@@ -190,11 +190,8 @@ async fn a_slow_watcher_is_told_what_it_has_missed() {
         }
     };
     assert!((1..WORKERS * CHECKS).contains(&dropped), "{dropped}");
-    let metrics = api.get(1, "/metrics").await.text();
-    let counted = metrics.lines().find(|line| line.starts_with("tallykeep_tail_dropped_total "));
-    let value = counted.expect("counted").rsplit(' ').next().expect("a value");
-    let counted: u64 = value.parse().expect("a number");
-    assert!(counted >= dropped, "{counted}");
+    let counted = api.metric(1, "tallykeep_tail_dropped_total").await;
+    assert!(counted >= Some(dropped as f64), "{counted:?}");
 }
 
 #[tokio::test]
@@ -246,8 +243,7 @@ async fn the_command_follows_all_nodes() {
         }
     }
     cluster.terminate(3).await;
-    cluster.restart(3);
-    cluster.wait_ready().await;
+    cluster.start_node(3).await;
     // The remaining requests go to the restarted node. The command reconnects to it some time after its start.
     while command.ended().is_none() {
         api.post(3, "/check", a_check("late", "followed", 0)).await;

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use tallykeep_types::bounds::NAME_BYTES_MAX;
 
-use crate::support::{Answer, Api, Setup, TestCluster, iso, now_ms, run, wait_until};
+use crate::support::{Api, Setup, TestCluster, iso, now_ms, run, wait_until};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
@@ -15,20 +15,10 @@ async fn start(settings: &str) -> TestCluster {
     TestCluster::start_as(Setup { nodes: 1, tokens: true, ..Setup::with(settings) }).await
 }
 
-/// Runs a command as the operator, and returns its output.
-async fn command(cluster: &TestCluster, arguments: &[&str]) -> String {
-    let token = cluster.dir().join("operator.token");
-    fs::write(&token, cluster.operator()).unwrap();
-    let access = ["--endpoint", cluster.api().url(1), "--token-file", token.to_str().unwrap()];
-    let (code, output, complaint) = run(&[arguments, &access].concat()).output().await;
-    assert_eq!(code, Some(0), "{complaint}");
-    output
-}
-
 /// A client with a new token that is bound to `tenant`.
 async fn client_of(cluster: &TestCluster, tenant: &str) -> Api {
-    let create = ["tokens", "create", tenant, "--scope=log", "--scope=read", "--tenant", tenant];
-    cluster.api().with_token(Some(command(cluster, &create).await.trim()))
+    let create = format!("tokens create {tenant} --scope=log --scope=read --tenant {tenant}");
+    cluster.api().with_token(Some(cluster.command_ok(&create).await.trim()))
 }
 
 fn entry(action: &str, tenant: impl Into<Value>) -> Value {
@@ -37,8 +27,7 @@ fn entry(action: &str, tenant: impl Into<Value>) -> Value {
 
 async fn import(api: &Api, id: &str, at_ms: u64, mut entry: Value) {
     (entry["id"], entry["timestamp"]) = (id.into(), at_ms.into());
-    let answer = api.post(1, "/admin/import", json!({"entries": [entry]}).to_string()).await;
-    assert_eq!(answer.json()["results"][0]["imported"], true, "{}", answer.text());
+    api.import(json!([entry])).await;
 }
 
 /// The actions of the entries that match a query, newest first.
@@ -50,8 +39,7 @@ async fn actions(api: &Api, query: Value) -> Vec<String> {
 
 /// The status and the body of an answer, without what differs from one request to the next.
 async fn told(api: &Api, method: &Method, path: &str, body: &Value) -> (u16, String) {
-    let request = api.request(method.clone(), 1, path).body(body.to_string());
-    let answer = Answer::of(request).await.unwrap();
+    let answer = api.send(method.clone(), 1, path, body.to_string()).await;
     let volatile = regex_lite::Regex::new(r#""(requestId|cursor)":"[^"]*""#).unwrap();
     (answer.status, volatile.replace_all(&answer.text(), "").into_owned())
 }
@@ -125,12 +113,11 @@ async fn a_tenant_writes_and_reads_its_own_entries() {
     let operator = cluster.api();
     let (acme, upper) = (client_of(&cluster, "acme").await, client_of(&cluster, "Acme").await);
     import(operator, "old", now_ms() - 2 * DAY_MS, entry("imported", "acme")).await;
-    command(&cluster, &["log", "--type=t", "--action=command", "--tenant=acme"]).await;
+    cluster.command_ok("log --type=t --action=command --tenant=acme").await;
     operator.log_at(1, "/log?tenant=/org", r#"{"type":"t","action":"mapped","org":"acme"}"#).await;
     // The same key and the same body are two requests.
     for api in [&acme, &upper] {
-        let request = api.request(Method::POST, 1, "/log").header("idempotency-key", "k");
-        let answer = Answer::of(request.body(r#"{"type":"t","action":"filled"}"#)).await.unwrap();
+        let answer = api.post_with_key(1, "/log", "k", r#"{"type":"t","action":"filled"}"#).await;
         assert_eq!(answer.status, 200, "{}", answer.text());
     }
     let batch = json!({"entries": [entry("batch", Value::Null), entry("forged", "Acme")]});
@@ -158,7 +145,7 @@ async fn a_tenant_writes_and_reads_its_own_entries() {
     // A tenant verifies a receipt with what its own token gets.
     let [policy, receipt, csv] = ["policy", "receipt", "log.csv"].map(|it| cluster.dir().join(it));
     let create = "tokens create reader --scope=read --tenant=acme --binding=AUDIT_LOGGER";
-    let token = command(&cluster, &Vec::from_iter(create.split(' '))).await;
+    let token = cluster.command_ok(create).await;
     let reader = operator.with_token(Some(token.trim()));
     fs::write(&policy, reader.get(1, "/ledger/tlog/policy").await.text()).unwrap();
     fs::write(&receipt, acme.get(1, &format!("/proof?id={id}")).await.text()).unwrap();
@@ -166,8 +153,7 @@ async fn a_tenant_writes_and_reads_its_own_entries() {
     assert_eq!(run(&verify).output().await.0, Some(0));
 
     // An export keeps the tenant, also as CSV.
-    let export = ["export", "--tenant=acme", "--format=csv"];
-    fs::write(&csv, command(&cluster, &export).await).unwrap();
+    fs::write(&csv, cluster.command_ok("export --tenant=acme --format=csv").await).unwrap();
     let other = start("").await;
     wait_until("the entries are in the past", async || {
         let time = other.api().get(1, "/admin/clock").await.json()["time"].as_u64();
@@ -175,7 +161,7 @@ async fn a_tenant_writes_and_reads_its_own_entries() {
         if time > newest { Ok(()) } else { Err(format!("{time:?}")) }
     })
     .await;
-    command(&other, &["import", csv.to_str().unwrap()]).await;
+    other.command_ok(&format!("import {}", csv.display())).await;
     assert_eq!(actions(other.api(), json!({"tenant": "acme"})).await, all);
 
     // A redacted entry belongs to no tenant.

@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use reqwest::Method;
@@ -12,6 +12,7 @@ use tokio::net::TcpStream;
 
 use tallykeep_types::bounds::NAME_BYTES_MAX;
 
+use crate::evidence::contains;
 use crate::support::{
     Answer, Api, CLUSTER, Ports, Setup, TestCluster, check_body, make_certificates, run,
     run_to_end, run_with, wait_until,
@@ -45,39 +46,6 @@ fn told(answer: &Answer) -> Value {
     let mut told: Value = serde_json::from_str(&answer.text()).expect("JSON");
     told.as_object_mut().expect("a problem").remove("requestId").expect("an id");
     told
-}
-
-/// Waits until a node answers a request with this status.
-async fn until(api: &Api, id: u64, path: &str, status: u16) {
-    wait_until(&format!("node {id} answers {path} with {status}"), async || {
-        let answer = api.try_get(id, path).await.map_err(|error| error.to_string())?;
-        if answer.status == status { Ok(()) } else { Err(answer.text()) }
-    })
-    .await;
-}
-
-/// The entries of the record that match a query, newest first.
-async fn recorded(api: &Api, id: u64, query: Value) -> Vec<Value> {
-    let found = api.query_at(id, &format!("{RECORD}/query"), &query).await;
-    found["entries"].as_array().expect("entries").clone()
-}
-
-/// All files in a folder and its subfolders.
-fn files(folder: &Path) -> Vec<PathBuf> {
-    let entries =
-        fs::read_dir(folder).expect("a folder").map(|entry| entry.expect("an entry").path());
-    let each = entries.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] });
-    each.collect()
-}
-
-/// The files of a cluster that contain a text: data, logs and configurations.
-fn files_with(cluster: &TestCluster, text: &str) -> Vec<PathBuf> {
-    let holds = |path: &PathBuf| {
-        // A file of a running database may be gone by now.
-        let bytes = fs::read(path).unwrap_or_default();
-        bytes.windows(text.len()).any(|window| window == text.as_bytes())
-    };
-    files(cluster.dir()).into_iter().filter(holds).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -123,11 +91,10 @@ async fn a_token_is_good_for_what_it_was_made_for_on_every_node() {
         [check, log, read, admin, named, bound].map(|token| operator.with_token(Some(&token)));
     for id in operator.ids() {
         for api in [&check, &log, &read, &admin, &named, &bound] {
-            until(api, id, "/openapi.json", 200).await;
+            api.wait_status(id, "/openapi.json", 200).await;
         }
         let sent = async |api: &Api, method: Method, path: &str, body: &str| {
-            let request = api.request(method, id, path).body(body.to_owned());
-            Answer::of(request).await.expect("an answer")
+            api.send(method, id, path, body.to_owned()).await
         };
         let post =
             async |api: &Api, path: &str, body: &str| sent(api, Method::POST, path, body).await;
@@ -251,9 +218,8 @@ async fn a_token_for_some_names_touches_no_others() {
 
     // One key and one body, of which each token may send another item.
     for (api, statuses, type_) in [(&a, [200, 403], "a"), (&b, [403, 200], "b")] {
-        let request = api.request(Method::POST, 1, "/check/batch").header("idempotency-key", "k");
-        let request = request.body(json!({"checks": [of_a, of_b]}).to_string());
-        let answer = Answer::of(request).await.unwrap().json();
+        let batch = json!({"checks": [of_a, of_b]}).to_string();
+        let answer = api.post_with_key(1, "/check/batch", "k", batch).await.json();
         assert_eq!(
             [0, 1].map(|at| &answer["results"][at]["status"]),
             statuses.map(Value::from).each_ref()
@@ -304,9 +270,8 @@ async fn an_idempotency_key_belongs_to_its_token() {
         let mut ids = Vec::new();
         for (api, action) in apis.iter().zip(["paid", "paid", "shipped"]) {
             let log = async || {
-                let request = api.request(Method::POST, 1, path).header("idempotency-key", "k");
                 let body = json!({"type": "order", "action": action}).to_string();
-                let answer = Answer::of(request.body(body)).await.unwrap();
+                let answer = api.post_with_key(1, path, "k", body).await;
                 assert_eq!(answer.status, 200, "{}", answer.text());
                 answer.json()["id"].clone()
             };
@@ -407,10 +372,9 @@ async fn what_is_no_token_is_told() {
     }
     for id in ["operator", "00", "00112233445566778"] {
         let path = format!("{PATH}/{id}");
-        send(api, Method::DELETE, 1, &path, &json!({})).await.problem(400, "invalid_token");
+        api.delete(1, &path).await.problem(400, "invalid_token");
     }
-    let answer =
-        send(api, Method::DELETE, 1, &format!("{PATH}/0011223344556677"), &json!({})).await;
+    let answer = api.delete(1, &format!("{PATH}/0011223344556677")).await;
     assert_eq!(answer.text(), r#"{"success":true,"existed":false}"#);
     create(api, 1, json!({"name": "a", "scopes": ["check"]})).await;
     let again = json!({"name": "a", "scopes": ["log"]});
@@ -431,32 +395,27 @@ async fn revoked_and_expired_tokens_are_refused_everywhere_and_tokens_outlive_no
     let [gone, kept, short] =
         [&gone, &kept, &short].map(|token| operator.with_token(Some(token.as_str())));
     for node in operator.ids() {
-        until(&gone, node, "/openapi.json", 200).await;
-        until(&kept, node, "/openapi.json", 200).await;
-        until(&short, node, "/openapi.json", 401).await;
+        gone.wait_status(node, "/openapi.json", 200).await;
+        kept.wait_status(node, "/openapi.json", 200).await;
+        short.wait_status(node, "/openapi.json", 401).await;
     }
-    let answer = send(&operator, Method::DELETE, 2, &format!("{PATH}/{id}"), &json!({})).await;
+    let answer = operator.delete(2, &format!("{PATH}/{id}")).await;
     assert_eq!(answer.text(), r#"{"success":true,"existed":true}"#);
     // The node that revoked it refuses it at once.
     assert_eq!(gone.get(2, "/openapi.json").await.status, 401);
     for node in operator.ids() {
-        until(&gone, node, "/openapi.json", 401).await;
+        gone.wait_status(node, "/openapi.json", 401).await;
         for api in [&gone, &short] {
             let refused = api.get(node, "/openapi.json").await;
             assert_eq!(told(&refused), told(&unknown), "nothing is learnt of tokens");
         }
     }
 
+    cluster.kill_all();
+    cluster.start_all().await;
     for node in cluster.ids() {
-        cluster.kill(node);
-    }
-    for node in cluster.ids() {
-        cluster.restart(node);
-    }
-    cluster.wait_ready().await;
-    for node in cluster.ids() {
-        until(&kept, node, "/openapi.json", 200).await;
-        until(&gone, node, "/openapi.json", 401).await;
+        kept.wait_status(node, "/openapi.json", 200).await;
+        gone.wait_status(node, "/openapi.json", 401).await;
     }
     cluster.equal_state().await;
 }
@@ -498,14 +457,14 @@ async fn a_token_that_asks_too_often_is_told_so_and_keeps_its_rate() {
         (&listed["tokens"][0]["id"], &listed["tokens"][0]["requestsPerSecond"]),
         (&json!(id), &json!(2))
     );
-    until(&few, 1, "/openapi.json", 200).await;
+    few.wait_status(1, "/openapi.json", 200).await;
     let began = Instant::now();
     let (taken, refused) = asked(&few, 1, 50).await;
     // The requests of one second at once, and then the token's rate.
     let most = 2.0 + 2.0 * began.elapsed().as_secs_f64();
     assert!(taken as f64 <= most.ceil() && refused > 0, "{taken} {refused} {most}");
     assert_eq!(operator.get(1, "/openapi.json").await.status, 200, "other tokens are not affected");
-    until(&few, 1, "/openapi.json", 200).await;
+    few.wait_status(1, "/openapi.json", 200).await;
     let counted = operator.metric(1, "tallykeep_http_token_limited_total").await;
     assert!(counted >= Some(refused as f64), "{counted:?}");
 }
@@ -518,14 +477,10 @@ async fn without_a_leader_known_tokens_are_known_and_nothing_is_done() {
     let scopes = json!(["check", "read"]);
     let (_, token) = create(&operator, 1, json!({"name": "known", "scopes": scopes})).await;
     let known = operator.with_token(Some(&token));
-    until(&known, 1, "/admin/cluster", 200).await;
+    known.wait_status(1, "/admin/cluster", 200).await;
     cluster.kill(2);
     cluster.kill(3);
-    wait_until("node 1 knows that it is alone", async || {
-        let answer = operator.get(1, "/readyz").await;
-        if answer.status == 503 { Ok(()) } else { Err(answer.text()) }
-    })
-    .await;
+    operator.wait_status(1, "/readyz", 503).await;
     assert_eq!(known.get(1, "/admin/cluster").await.status, 200);
     known.check(1, "u", 9, 600_000).await.problem(503, "no_leader");
     let body = json!({"name": "more", "scopes": ["check"]});
@@ -533,15 +488,14 @@ async fn without_a_leader_known_tokens_are_known_and_nothing_is_done() {
 
     cluster.kill(1);
     cluster.restart(1);
-    until(&operator, 1, "/admin/cluster", 200).await;
+    operator.wait_status(1, "/admin/cluster", 200).await;
     // It may have been revoked while this node was down.
     known.get(1, "/admin/cluster").await.problem(503, "no_leader");
     operator.with_token(None).get(1, "/admin/cluster").await.problem(401, "unauthenticated");
     cluster.restart(2);
-    cluster.restart(3);
-    cluster.wait_ready().await;
+    cluster.start_node(3).await;
     for node in cluster.ids() {
-        until(&known, node, "/admin/cluster", 200).await;
+        known.wait_status(node, "/admin/cluster", 200).await;
     }
 }
 
@@ -561,7 +515,7 @@ async fn what_is_done_and_who_is_refused_is_recorded_and_no_secret_is() {
     // `begun` is recorded before the action, `ended` soon after it.
     let entries = async |action: &str, count: usize| {
         wait_until(&format!("{count} entries of {action}"), async || {
-            let found = recorded(&operator, 3, json!({"type": "admin", "action": action})).await;
+            let found = operator.admin_log(3, &json!({"type": "admin", "action": action})).await;
             if found.len() == count { Ok(found) } else { Err(format!("{found:?}")) }
         })
         .await
@@ -585,7 +539,7 @@ async fn what_is_done_and_who_is_refused_is_recorded_and_no_secret_is() {
     let found = entries("members.post", 2).await;
     assert_eq!(found[0]["details"]["status"], 409, "{found:?}");
     assert_eq!(found[0]["details"]["what"], taken, "{found:?}");
-    assert_eq!(recorded(&operator, 1, json!({"action": "policies.get"})).await.len(), 0);
+    assert_eq!(operator.admin_log(1, &json!({"action": "policies.get"})).await.len(), 0);
 
     // A flood at one node makes one entry at once, and one more each minute.
     let stranger = operator.with_token(Some("tk_0011223344556677_00"));
@@ -593,14 +547,14 @@ async fn what_is_done_and_who_is_refused_is_recorded_and_no_secret_is() {
         assert_eq!(stranger.get(1, "/check").await.status, 401);
     }
     let found = wait_until("refused logins are recorded", async || {
-        let found = recorded(&operator, 2, json!({"type": "login", "action": "refused"})).await;
+        let found = operator.admin_log(2, &json!({"type": "login", "action": "refused"})).await;
         if found.is_empty() { Err("none".to_owned()) } else { Ok(found) }
     })
     .await;
     let entry = &found[found.len() - 1];
     assert_eq!(entry["ip"], "127.0.0.1", "{entry}");
     assert!(entry["details"]["invalid"].as_u64() > Some(0), "{entry}");
-    let found = recorded(&operator, 2, json!({"type": "login"})).await;
+    let found = operator.admin_log(2, &json!({"type": "login"})).await;
     assert_eq!(found.len(), 1, "200 refusals at one node, in far less than a minute: {found:?}");
 
     // No request can write to the record, on any path.
@@ -619,10 +573,10 @@ async fn what_is_done_and_who_is_refused_is_recorded_and_no_secret_is() {
         assert!(status.success());
     }
     // The search works: it finds a text that is stored.
-    assert!(files_with(&cluster, "recorded-name").len() >= 3);
+    assert!(contains(&cluster.data(1), "recorded-name"));
     for secret in [secret.as_str(), cluster.operator()] {
         let digits = secret.rsplit_once('_').expect("a secret").1;
-        assert_eq!(files_with(&cluster, digits), Vec::<PathBuf>::new(), "a secret is kept");
+        assert!(!contains(cluster.dir(), digits), "a secret is stored");
     }
 }
 
@@ -673,7 +627,7 @@ async fn operators_keep_tokens_by_the_command() {
     let check = ["check", "user", "--limit", "3/1h"];
     let app = cluster.api().with_token(Some(token));
     for id in cluster.ids() {
-        until(&app, id, "/openapi.json", 200).await;
+        app.wait_status(id, "/openapi.json", 200).await;
     }
     let (code, _, stderr) = run_as(token, &check).await;
     assert_eq!(code, Some(0), "{stderr}");
@@ -701,7 +655,7 @@ async fn operators_keep_tokens_by_the_command() {
     let (code, _, stderr) = run_as(operator, &["tokens", "revoke", "app"]).await;
     assert_eq!(code, Some(4), "{stderr}");
     for id in cluster.ids() {
-        until(&app, id, "/openapi.json", 401).await;
+        app.wait_status(id, "/openapi.json", 401).await;
     }
     let (code, _, stderr) = run_as(token, &check).await;
     assert_eq!(code, Some(4), "{stderr}");
@@ -752,18 +706,12 @@ async fn a_node_with_tls_alone_is_not_open_to_other_machines() {
     assert_eq!(code, Some(1), "{stderr}");
     assert!(stderr.contains("without tokens") && stderr.contains("[auth]"), "{stderr}");
     config(&auth);
-    let node = run(&["serve", "--config", path]);
+    let _node = run(&["serve", "--config", path]);
     let trust = tallykeep_tls::Trust::file(&dir.path().join("certs/ca.crt")).expect("a CA");
     let secret = fs::read_to_string(&token).expect("a token");
     let api = Api::trusting(&trust, vec![format!("https://127.0.0.1:{http}")]);
     let operator = api.with_token(Some(secret.trim_end()));
-    wait_until("the node serves its operator", async || {
-        match operator.try_get(1, "/readyz").await {
-            Ok(answer) if answer.status == 200 => Ok(()),
-            other => Err(format!("{other:?} {}", node.stderr())),
-        }
-    })
-    .await;
+    operator.wait_status(1, "/readyz", 200).await;
     assert_eq!(operator.get(1, "/admin/cluster").await.status, 200);
     api.get(1, "/admin/cluster").await.problem(401, "unauthenticated");
 }
@@ -785,12 +733,12 @@ async fn a_stream_ends_when_its_token_is_revoked() {
     };
     let (mut revoked, mut kept) = (Vec::new(), Vec::new());
     for node in operator.ids() {
-        until(&read, node, "/metrics", 200).await;
+        read.wait_status(node, "/metrics", 200).await;
         revoked.push(follow(&read, node).await);
         kept.push(follow(operator, node).await);
     }
     let path = format!("{PATH}/{id}");
-    assert_eq!(send(operator, Method::DELETE, 2, &path, &json!({})).await.status, 200);
+    assert_eq!(operator.delete(2, &path).await.status, 200);
     for mut stream in revoked {
         // It ends with an error, so that it does not look complete.
         while stream
@@ -822,7 +770,7 @@ async fn an_auditor_verifies_without_reading_and_reads_are_recorded() {
     let id = api.log(1, r#"{"type":"t","action":"secret"}"#).await;
     let (auditor, token) = create(api, 1, json!({"name": "auditor", "scopes": ["verify"]})).await;
     let auditing = api.with_token(Some(&token));
-    until(&auditing, 2, "/ledger/tlog/checkpoint", 200).await;
+    auditing.wait_status(2, "/ledger/tlog/checkpoint", 200).await;
     assert_eq!(auditing.get(2, "/ledger").await.status, 200);
     for path in [format!("/proof?id={id}"), "/export".into(), "/metrics".into()] {
         auditing.get(2, &path).await.problem(403, "scope_missing");
@@ -830,11 +778,11 @@ async fn an_auditor_verifies_without_reading_and_reads_are_recorded() {
 
     let (reader, token) = create(api, 1, json!({"name": "reader", "scopes": ["read"]})).await;
     let reading = api.with_token(Some(&token));
-    until(&reading, 2, &format!("/proof?id={id}"), 200).await;
+    reading.wait_status(2, &format!("/proof?id={id}"), 200).await;
     reading.query(2, &json!({"type": "t"})).await;
     let query = json!({"type": "read", "userId": reader, "order": "asc"});
     let ended = wait_until("the reads are recorded", async || {
-        let all = recorded(api, 3, query.clone()).await;
+        let all = api.admin_log(3, &query).await;
         let ended = all.into_iter().filter(|one| one["details"]["phase"] == "ended");
         let ended: Vec<_> = ended.collect();
         if ended.len() >= 2 { Ok(ended) } else { Err(format!("{ended:?}")) }
@@ -843,5 +791,5 @@ async fn an_auditor_verifies_without_reading_and_reads_are_recorded() {
     assert!(ended.iter().any(|one| one["action"] == "proof.get"), "{ended:?}");
     let query = ended.iter().find(|one| one["action"] == "query.post").expect("the query");
     assert_eq!(query["details"]["what"], json!({"type": "hidden"}));
-    assert!(recorded(api, 3, json!({"type": "read", "userId": auditor})).await.is_empty());
+    assert!(api.admin_log(3, &json!({"type": "read", "userId": auditor})).await.is_empty());
 }

@@ -13,7 +13,6 @@ use tokio::net::TcpListener;
 use crate::support::{Answer, Api, Setup, TestCluster, check_body, wait_until};
 
 const WINDOW_MS: u64 = 3_600_000;
-const RECORD: &str = "/do/AUDIT_LOGGER/name/tallykeep.system";
 /// It must not be in any log line or span.
 const IDENTIFIER: &str = "somebody-secret";
 
@@ -89,9 +88,8 @@ async fn log_lines_and_the_record_lead_to_the_request() {
     assert_eq!(done.status, 200, "{}", done.text());
     let query = json!({"type": "admin", "action": "policies.put"});
     let entries = wait_until("both entries are there", async || {
-        let found = api.query_at(leader, &format!("{RECORD}/query"), &query).await;
-        let entries = found["entries"].as_array().expect("entries").clone();
-        if entries.len() == 2 { Ok(entries) } else { Err(found.to_string()) }
+        let entries = api.admin_log(leader, &query).await;
+        if entries.len() == 2 { Ok(entries) } else { Err(format!("{entries:?}")) }
     })
     .await;
     for entry in entries {
@@ -196,14 +194,6 @@ fn attribute<'a>(of: &'a Value, key: &str) -> Option<&'a str> {
     value["stringValue"].as_str().or_else(|| value["intValue"].as_str())
 }
 
-/// How many spans of a node had this outcome.
-async fn spans_total(api: &Api, node: u64, outcome: &str) -> f64 {
-    let told = api.get(node, "/metrics").await.text();
-    let sample = format!("tallykeep_spans_total{{outcome=\"{outcome}\"}} ");
-    let mut counts = told.lines().filter_map(|line| line.strip_prefix(&sample));
-    counts.next().expect("a sample").parse().expect("a number")
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn spans_of_sampled_requests_reach_a_collector() {
     let (collector, url) = Collector::start().await;
@@ -253,6 +243,7 @@ async fn spans_of_sampled_requests_reach_a_collector() {
     answer(check(&api, follower).header("x-request-id", "the-last")).await;
     cluster.terminate(follower).await;
     collector.request("the-last").await;
-    let exported = spans_total(&api, leader, "exported").await;
+    let exported =
+        api.metric(leader, r#"tallykeep_spans_total{outcome="exported"}"#).await.unwrap();
     assert!(exported >= 3.0, "{exported}");
 }

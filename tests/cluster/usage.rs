@@ -11,16 +11,9 @@ use crate::support::{Answer, Api, Setup, TestCluster, run, wait_until};
 
 const LOG: &str = "binding=tallykeep.usage";
 
-/// Stores the policy `api`, once the cluster has raised its version.
+/// Stores the policy `api`.
 async fn meter(api: &Api, limit: Value) {
-    wait_until("the policy is stored", async || {
-        let put = api
-            .request(Method::PUT, 1, "/admin/policies/api")
-            .body(json!({"limits": [limit]}).to_string());
-        let answer = Answer::of(put).await.unwrap();
-        if answer.status == 200 { Ok(()) } else { Err(answer.text()) }
-    })
-    .await;
+    api.put(1, "/admin/policies/api", &json!({"limits": [limit]})).await;
 }
 
 fn calls(window_ms: u64) -> Value {
@@ -106,8 +99,7 @@ async fn statements_equal_what_was_granted_while_leaders_die() {
             let leader = cluster.leader().await;
             cluster.kill(leader);
             cluster.leader().await;
-            cluster.restart(leader);
-            cluster.wait_ready().await;
+            cluster.start_node(leader).await;
         }
         is_over.store(true, Ordering::Relaxed);
     };
@@ -183,7 +175,7 @@ async fn open_periods_are_found_by_identifier_and_by_share() {
 /// A node answers from its own state once a limit is used up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_admitted_beyond_a_used_up_limit_is_metered() {
-    let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
+    let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     meter(api, calls(3_600_000)).await;
     let check = async |identifier: &str, cost: u64| {
@@ -195,8 +187,7 @@ async fn what_is_admitted_beyond_a_used_up_limit_is_metered() {
         ("b", "/admin/policies/api", json!({"limits": [calls(3_600_000)], "shadow": true})),
     ] {
         assert_eq!([check(identifier, 100).await, check(identifier, 1).await], [200, 429]);
-        let put = api.request(Method::PUT, 1, path).body(change.to_string());
-        assert_eq!(Answer::of(put).await.unwrap().status, 200);
+        api.put(1, path, &change).await;
         for _ in 0..5 {
             assert_eq!(check(identifier, 1).await, 200);
         }
@@ -216,15 +207,14 @@ async fn a_metered_policy_in_a_file_waits_for_the_version() {
     assert_eq!(cluster.ended(3), None);
     cluster.kill(3);
     cluster.reconfigure(3, "version_max = 2", "version_max = 3");
-    cluster.restart(3);
-    cluster.wait_ready().await;
+    cluster.start_node(3).await;
     assert_eq!(decided(&api, "/check", "k", serde_json::from_str(body).unwrap()).await.status, 200);
     assert_eq!(periods(&api, 3, "").await[0]["total"], 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_client_can_write_a_statement() {
-    let cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
+    let cluster = TestCluster::start_single().await;
     let (api, entry) = (cluster.api(), json!({"type": "api", "action": "statement"}));
     for (path, body) in [("log", entry.clone()), ("log/batch", json!({"entries": [entry]}))] {
         for path in
@@ -240,8 +230,7 @@ async fn no_client_can_write_a_statement() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn statements_have_their_own_retention_and_the_ledger_knows_it() {
-    let cluster =
-        TestCluster::start_as(Setup { nodes: 1, ..Setup::with("retention = \"1s\"") }).await;
+    let cluster = TestCluster::start_as(Setup::single("retention = \"1s\"")).await;
     let api = cluster.api();
     let command = async |line: &str| {
         let mut arguments: Vec<_> = line.split(' ').collect();

@@ -79,9 +79,7 @@ async fn an_imported_entry_proves_its_import_and_not_its_date() {
     for size in 1..=2 {
         let entry =
             json!({"id": format!("e{size}"), "timestamp": at_ms, "type": "t", "action": "a"});
-        let imported =
-            api.post(size, "/admin/import", json!({"entries": [entry]}).to_string()).await;
-        assert_eq!(imported.json()["results"][0]["imported"], true, "{}", imported.text());
+        api.import(json!([entry])).await;
         recorded(api, "imported", size).await;
     }
     let receipt = format!("/proof?id=e1&timestamp={at_ms}");

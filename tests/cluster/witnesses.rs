@@ -181,7 +181,7 @@ async fn a_majority_of_the_witnesses_cosigns_through_a_change_of_leader() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_silent_witness_holds_up_nothing_and_one_that_is_ahead_is_reported() {
     let witness = TestWitness::start(1).await;
-    let setup = Setup { nodes: 1, ..Setup::with(&witness.settings) };
+    let setup = Setup::single(&witness.settings);
     let mut cluster = TestCluster::start_as(setup).await;
     cluster.expect("the ledger is inconsistent with a checkpoint that a witness has cosigned");
     let api = cluster.api().clone();
@@ -205,8 +205,7 @@ async fn a_silent_witness_holds_up_nothing_and_one_that_is_ahead_is_reported() {
     // As after a rollback: nothing in the node's state shows that events are missing.
     cluster.kill(1);
     witness.memory.lock().unwrap().last.0 += 1000;
-    cluster.restart(1);
-    cluster.wait_ready().await;
+    cluster.start_node(1).await;
     witness.wait_outcome(&api, 1, "conflict").await;
     wait_until("the node has logged an error", async || {
         let log = cluster.log(1);
@@ -222,14 +221,13 @@ async fn what_a_witness_cosigns_after_an_outage_has_the_entries_from_before() {
     let witness = TestWitness::start(1).await;
     witness.set(Mode::Refusing(StatusCode::NOT_FOUND));
     let settings = format!("[ledger]\ninterval = \"5m\"\n{}", witness.settings);
-    let mut cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::with(&settings) }).await;
+    let mut cluster = TestCluster::start_as(Setup::single(&settings)).await;
     let api = cluster.api().clone();
     let policy = ledger_policy(&api, 1).await;
     open_log(&api, 1, "a").await;
     cluster.kill(1);
     witness.set(Mode::Honest);
-    cluster.restart(1);
-    cluster.wait_ready().await;
+    cluster.start_node(1).await;
     let size = wait_witnessed(&api, 1, &policy).await.checkpoint.size;
     let events = api.get(1, "/ledger").await.text();
     let mut witnessed = events.lines().take(size as usize);
@@ -244,8 +242,7 @@ async fn it_is_enough_that_a_follower_reaches_the_witness() {
     cluster.kill(follower);
     let data = format!("data = \"data{follower}\"\n");
     cluster.reconfigure(follower, &data, &format!("{data}{}", witness.settings));
-    cluster.restart(follower);
-    cluster.wait_ready().await;
+    cluster.start_node(follower).await;
     let policy = ledger_policy(&api, follower).await;
     for id in cluster.ids() {
         let signed = wait_witnessed(&api, id, &policy).await;

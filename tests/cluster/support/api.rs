@@ -10,6 +10,8 @@ use serde_json::{Value, json};
 
 use tallykeep_tls::Trust;
 
+use super::wait_until;
+
 /// Longer than the cluster may take for any request.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -43,6 +45,11 @@ impl Api {
     /// The same client with this API token, or with none.
     pub fn with_token(&self, token: Option<&str>) -> Self {
         Self { token: token.map(str::to_owned), ..self.clone() }
+    }
+
+    /// The API token that requests carry.
+    pub fn token(&self) -> Option<&str> {
+        self.token.as_deref()
     }
 
     /// The ids of the nodes.
@@ -100,6 +107,70 @@ impl Api {
         let series = format!("tallykeep_health_finding{{finding=\"{code}\"");
         let text = self.get(id, "/metrics").await.text();
         text.lines().find(|line| line.starts_with(&series)).expect("a series").ends_with(" 1")
+    }
+
+    /// Sends a request with any method.
+    pub async fn send(&self, method: Method, id: u64, path: &str, body: impl Into<Body>) -> Answer {
+        let sent = Answer::of(self.request(method, id, path).body(body)).await;
+        sent.unwrap_or_else(|error| panic!("{path} at {id}: {error:?}"))
+    }
+
+    /// Sends a PUT that must succeed.
+    pub async fn put(&self, id: u64, path: &str, body: &Value) {
+        let response = self.send(Method::PUT, id, path, body.to_string()).await;
+        assert_eq!(response.status, 200, "{path}: {}", response.text());
+    }
+
+    /// Sends a DELETE.
+    pub async fn delete(&self, id: u64, path: &str) -> Answer {
+        self.send(Method::DELETE, id, path, "").await
+    }
+
+    /// Sends a POST with an `Idempotency-Key`.
+    pub async fn post_with_key(
+        &self,
+        id: u64,
+        path: &str,
+        key: &str,
+        body: impl Into<Body>,
+    ) -> Answer {
+        let request = self.request(Method::POST, id, path).header("Idempotency-Key", key);
+        let sent = Answer::of(request.body(body)).await;
+        sent.unwrap_or_else(|error| panic!("POST {path} at {id}: {error:?}"))
+    }
+
+    /// Sends a GET that must succeed, and returns its JSON.
+    pub async fn get_json(&self, id: u64, path: &str) -> Value {
+        let response = self.get(id, path).await;
+        assert_eq!(response.status, 200, "{path}: {}", response.text());
+        response.json()
+    }
+
+    /// Waits until a node responds to a GET with `status`.
+    pub async fn wait_status(&self, id: u64, path: &str, status: u16) {
+        wait_until(&format!("node {id} responds to {path} with {status}"), async || {
+            let response = self.try_get(id, path).await.map_err(|error| error.to_string())?;
+            if response.status == status { Ok(()) } else { Err(response.text()) }
+        })
+        .await;
+    }
+
+    /// Imports an array of entries at node 1. All of them must be new.
+    pub async fn import(&self, entries: Value) {
+        let response = self.post(1, "/admin/import", json!({"entries": entries}).to_string()).await;
+        let results = response.json()["results"].take();
+        let is_new = |result: &Value| result["imported"] == true;
+        assert!(
+            results.as_array().is_some_and(|all| all.iter().all(is_new)),
+            "{}",
+            response.text()
+        );
+    }
+
+    /// Returns the entries of the admin audit log that match a query.
+    pub async fn admin_log(&self, id: u64, query: &Value) -> Vec<Value> {
+        let page = self.query_at(id, "/do/AUDIT_LOGGER/name/tallykeep.system/query", query).await;
+        page["entries"].as_array().expect("entries").clone()
     }
 
     /// The value of the sample with exactly this name and these labels, if the node exports it.

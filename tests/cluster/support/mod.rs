@@ -58,6 +58,11 @@ impl Default for Setup {
 }
 
 impl Setup {
+    /// One node with these lines at the top of its configuration.
+    pub fn single(settings: &str) -> Self {
+        Self { nodes: 1, ..Self::with(settings) }
+    }
+
     /// Three nodes with these lines at the top of their configuration.
     pub fn with(settings: &str) -> Self {
         Self { settings: settings.to_owned(), ..Self::default() }
@@ -102,13 +107,15 @@ impl TestCluster {
         Self::start_as(Setup::default()).await
     }
 
+    /// One node that is ready, for tests that do not depend on replication.
+    pub async fn start_single() -> Self {
+        Self::start_as(Setup::single("")).await
+    }
+
     /// Nodes of a setup, all of them ready.
     pub async fn start_as(setup: Setup) -> Self {
         let mut cluster = Self::prepare(setup);
-        for id in cluster.ids() {
-            cluster.restart(id);
-        }
-        cluster.wait_ready().await;
+        cluster.start_all().await;
         cluster.wait_version().await;
         cluster.wait_signers().await;
         cluster
@@ -118,11 +125,7 @@ impl TestCluster {
     /// clients writes nothing to the log.
     async fn wait_signers(&self) {
         // The ledger of a new cluster begins a moment after its nodes are ready.
-        wait_until("the ledger has signers", async || {
-            let policy = self.api.get(1, "/ledger/tlog/policy").await;
-            if policy.status == 200 { Ok(()) } else { Err(policy.text()) }
-        })
-        .await;
+        self.api.wait_status(1, "/ledger/tlog/policy", 200).await;
     }
 
     /// Waits until the cluster is at the newest version that all nodes know.
@@ -257,6 +260,51 @@ impl TestCluster {
     /// The same, with these variables in its environment.
     pub fn restart_with(&mut self, id: u64, environment: &[(&str, &OsStr)]) {
         self.node(id).start(environment);
+    }
+
+    /// Starts all nodes except the spares, and waits until they are ready. None may be running.
+    pub async fn start_all(&mut self) {
+        for id in self.ids() {
+            self.restart(id);
+        }
+        self.wait_ready().await;
+    }
+
+    /// Starts a stopped node, and waits until every active node is ready.
+    pub async fn start_node(&mut self, id: u64) {
+        self.restart(id);
+        self.wait_ready().await;
+    }
+
+    /// Sends SIGKILL to all nodes except the spares.
+    pub fn kill_all(&mut self) {
+        for id in self.ids() {
+            self.kill(id);
+        }
+    }
+
+    /// Runs a command against node 1, as the operator if the cluster requires tokens. `line` is split at spaces.
+    /// Returns the exit code, standard output and standard error.
+    pub async fn command(&self, line: &str) -> (Option<i32>, String, String) {
+        let arguments: Vec<_> = line.split(' ').chain(["--endpoint", self.api.url(1)]).collect();
+        let token = self.api.token().map(|token| ("TALLYKEEP_TOKEN", OsStr::new(token)));
+        run_with(&arguments, token.as_slice()).output().await
+    }
+
+    /// Runs a [`Self::command`] that must succeed, and returns its standard output.
+    pub async fn command_ok(&self, line: &str) -> String {
+        let (code, stdout, stderr) = self.command(line).await;
+        assert_eq!(code, Some(0), "{line}: {stdout}{stderr}");
+        stdout
+    }
+
+    /// Waits until a node's log contains `text`.
+    pub async fn wait_logged(&self, id: u64, text: &str) {
+        wait_until(&format!("node {id} logs {text:?}"), async || {
+            let log = self.log(id);
+            if log.contains(text) { Ok(()) } else { Err(log) }
+        })
+        .await;
     }
 
     /// Makes a node run another binary from its next start on.
