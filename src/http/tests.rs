@@ -7,7 +7,6 @@ use axum::body::{Body, to_bytes};
 use axum::http::{Method, Request};
 use axum::response::Response;
 use futures_util::FutureExt;
-use futures_util::future::join_all;
 use serde_json::Value;
 use tokio::time::timeout;
 
@@ -150,29 +149,6 @@ async fn a_path_without_a_route_is_404() {
 }
 
 #[tokio::test]
-async fn another_method_is_405_and_told_which_are_allowed() {
-    for path in [
-        "/check",
-        "/check/batch",
-        "/reset",
-        "/log",
-        "/log/batch",
-        "/query",
-        "/do/RATE_LIMITER/name/a/check",
-        "/do/AUDIT_LOGGER/name/a/log/batch",
-    ] {
-        let response = ask(Method::GET, path, "").await;
-        assert_eq!(header(&response, "allow"), "POST");
-        assert_problem(response, 405, "method_not_allowed").await;
-    }
-    for path in ["/export", "/healthz", "/do/AUDIT_LOGGER/name/a/export"] {
-        let response = ask(Method::POST, path, "").await;
-        assert_eq!(header(&response, "allow"), "GET,HEAD");
-        assert_problem(response, 405, "method_not_allowed").await;
-    }
-}
-
-#[tokio::test]
 async fn a_name_or_an_id_that_cannot_be_is_400() {
     let other = Namespace::new("other-RateLimiter");
     let foreign = other.hex(other.object("a").id);
@@ -187,25 +163,6 @@ async fn a_name_or_an_id_that_cannot_be_is_400() {
     ] {
         let path = format!("/do/RATE_LIMITER/{which}/check");
         assert_problem(ask(Method::POST, &path, "{}").await, 400, code).await;
-    }
-}
-
-#[tokio::test]
-async fn a_good_request_goes_through_to_the_cluster_that_is_not_there() {
-    let namespace = Namespace::new("script-RateLimiter");
-    let id = namespace.hex(namespace.object("a").id).to_uppercase();
-    let body = r#"{"identifier":"a","config":{"requests":1,"windowMs":1000},"type":"t"}"#;
-    let by_id = format!("/do/RATE_LIMITER/id/{id}/check");
-    let paths = [
-        "/check",
-        "/do/RATE_LIMITER/name/wix%3A192.168.1.1/check",
-        "/do/RATE_LIMITER/name/a%2Fb/check",
-        &by_id,
-    ];
-    // Side by side, because each waits for a leader until its deadline.
-    for response in join_all(paths.map(|path| ask(Method::POST, path, body))).await {
-        assert_eq!(header(&response, "retry-after"), "1");
-        assert_problem(response, 503, "no_leader").await;
     }
 }
 

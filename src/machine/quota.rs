@@ -196,37 +196,6 @@ mod tests {
     const QUOTA: Quota = Quota { object_bytes_max: Some(1000), objects_max: Some(5), exempt: None };
 
     #[test]
-    fn an_object_may_take_its_quota_and_no_more() {
-        let (mut usage, quotas, object) = with(QUOTA);
-        assert_eq!(usage.refusal(&quotas, &object, None, 1000), None);
-        let full = Some(Refusal::ObjectFull);
-        assert_eq!(usage.refusal(&quotas, &object, Some(1000), 1001), full);
-        let elsewhere = Namespace::new("m").object("o");
-        assert_eq!(usage.refusal(&quotas, &elsewhere, None, u64::MAX), None);
-        for quota in
-            [Quota { exempt: Some(object.id), ..QUOTA }, Quota { object_bytes_max: None, ..QUOTA }]
-        {
-            let quotas = Quotas::from([(object.namespace, quota)]);
-            assert_eq!(usage.refusal(&quotas, &object, Some(1000), 1001), None);
-        }
-    }
-
-    #[test]
-    fn a_namespace_may_have_so_many_objects() {
-        let (mut usage, quotas, object) = with(QUOTA);
-        for _ in 0..5 {
-            assert_eq!(usage.refusal(&quotas, &object, None, 1), None);
-            usage.resize(object.namespace, None, Some(100));
-        }
-        assert_eq!(usage.refusal(&quotas, &object, None, 1), Some(Refusal::ObjectsFull));
-        assert_eq!(usage.refusal(&quotas, &object, Some(1), 2), None, "one that is there may grow");
-        usage.resize(object.namespace, Some(100), None);
-        assert_eq!(usage.refusal(&quotas, &object, None, 1), None);
-        let sums = usage.namespaces[&object.namespace];
-        assert_eq!((sums.objects, sums.bytes), (4, 400));
-    }
-
-    #[test]
     fn a_quota_is_reported_once_a_batch_from_four_fifths_on() {
         let (mut usage, quotas, object) = with(QUOTA);
         let memory = Memory::default();

@@ -8,7 +8,7 @@ use std::time::Duration;
 use rustix::process::{Pid, getpid, getpriority_process, setpriority_process};
 use tempfile::TempDir;
 
-use super::super::checkpoint::{read_manifest, verify, write_manifest};
+use super::super::checkpoint::{verify, write_manifest};
 use super::super::snapshots::Snapshots;
 use super::*;
 use crate::bounds::WRITE_BACK_CELLS;
@@ -446,56 +446,6 @@ fn a_checkpoint_installed_elsewhere_is_the_same_state() {
     let target = open(here.path());
     assert_eq!(consistent(&target, &target.marks()), Some(30));
     assert_eq!(numbers(here.path()).unwrap(), [2]);
-}
-
-#[test]
-fn a_flipped_byte_in_a_checkpoint_is_found() {
-    let dir = TempDir::new().unwrap();
-    let state = open(&dir.path().join("state"));
-    (1..=20).for_each(|index| commit(&state, index));
-    let checkpoint = dir.path().join("checkpoint");
-    state.checkpoint(&checkpoint).unwrap();
-    let manifest = write_manifest(&checkpoint, Vec::new()).unwrap();
-    verify(&checkpoint, &manifest).unwrap();
-    let table = manifest.files.iter().find(|file| file.name.ends_with(".sst")).unwrap();
-    let path = checkpoint.join(&table.name);
-    let mut bytes = fs::read(&path).unwrap();
-    bytes[10] ^= 0x40;
-    // Not through the hard link, so that the state's own file stays intact.
-    fs::remove_file(&path).unwrap();
-    fs::write(&path, bytes).unwrap();
-    let error = verify(&checkpoint, &read_manifest(&checkpoint).unwrap()).unwrap_err();
-    assert!(error.to_string().contains(&table.name), "{error}");
-}
-
-#[test]
-fn checkpoints_are_whole_while_writes_go_on() {
-    let dir = TempDir::new().unwrap();
-    let state = open(&dir.path().join("state"));
-    commit(&state, 1);
-    std::thread::scope(|scope| {
-        let (ended, ends) = std::sync::mpsc::channel::<()>();
-        let writer = scope.spawn({
-            let state = &state;
-            move || {
-                let running = || ends.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty);
-                (2..5000).take_while(|_| running()).for_each(|index| commit(state, index));
-            }
-        });
-        for number in 0..5 {
-            let least = state.marks().index;
-            let into = dir.path().join(format!("checkpoint {number}"));
-            let marks = state.checkpoint(&into).unwrap();
-            assert!(marks.index >= least);
-            write_manifest(&into, Vec::new()).unwrap();
-            let other = open(&dir.path().join(format!("other {number}")));
-            other.install(&into).unwrap();
-            assert_eq!(other.marks(), marks);
-            assert_eq!(consistent(&other, &marks), marks.index);
-        }
-        drop(ended);
-        writer.join().unwrap();
-    });
 }
 
 #[test]

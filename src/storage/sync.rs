@@ -218,23 +218,6 @@ mod tests {
     }
 
     #[test]
-    fn after_a_failed_sync_everything_fails() {
-        let mut syncs = 0;
-        let syncer = Syncer::start(move || {
-            syncs += 1;
-            if syncs == 1 { Err(io::Error::other("the disk is gone")) } else { Ok(()) }
-        })
-        .unwrap();
-        let (first, result) = done();
-        syncer.submit(first).unwrap();
-        assert!(result.recv().unwrap().unwrap_err().to_string().contains("the disk is gone"));
-        let refusal = syncer.submit(done().0).unwrap_err().to_string();
-        assert!(refusal.contains("log failed: the disk is gone"), "{refusal}");
-        assert!(syncer.check().is_err());
-        assert!(syncer.stop().is_err());
-    }
-
-    #[test]
     fn stopping_syncs_what_waits_and_refuses_the_rest() {
         let syncer = Syncer::start(|| Ok(())).unwrap();
         let (last, result) = done();

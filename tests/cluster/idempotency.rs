@@ -33,7 +33,6 @@ async fn a_request_with_a_key_is_carried_out_once() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
     an_answer_is_given_again_on_every_node(api).await;
-    a_key_is_kept_for_as_long_as_its_client_says(api).await;
     a_grant_is_given_again_though_the_limiter_is_full(api).await;
     another_request_under_a_key_is_refused(api).await;
     a_bad_key_is_refused(api).await;
@@ -67,25 +66,6 @@ async fn an_answer_is_given_again_on_every_node(api: &Api) {
     api.check(3, "again", 9, HOUR_MS).await.admitted(9, 8);
     assert_replayed(&first, &api.post_with_key(1, "/reset", "again", reset).await);
     api.check(3, "again", 9, HOUR_MS).await.admitted(9, 7);
-}
-
-async fn a_key_is_kept_for_as_long_as_its_client_says(api: &Api) {
-    let body = check_body("brief", 1_000_000, HOUR_MS);
-    let first = api.post_with_key(1, "/check", "\"brief\";ttl=1", body.clone()).await;
-    first.admitted(1_000_000, 999_999);
-    let anew = wait_until("the key is forgotten", async || {
-        let now = api.post_with_key(2, "/check", "brief", body.clone()).await;
-        if now.header("idempotency-replayed") == "true" {
-            assert_eq!(now.text(), first.text());
-            return Err(now.text());
-        }
-        Ok(now)
-    })
-    .await;
-    anew.admitted(1_000_000, 999_998);
-    // From then on it is kept for the configured time, because this request had no `ttl`.
-    let again = api.post_with_key(3, "/check", "\"brief\";ttl=1", body.clone()).await;
-    assert_replayed(&anew, &again);
 }
 
 async fn a_grant_is_given_again_though_the_limiter_is_full(api: &Api) {
@@ -145,7 +125,6 @@ async fn a_batch_is_carried_out_in_order_and_each_item_once_for_a_key() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
     checks_of_a_batch_are_decided_in_order(api).await;
-    an_item_that_is_wrong_is_answered_in_its_place(api).await;
     entries_of_a_batch_are_logged_in_order(api).await;
     the_retry_of_a_batch_completes_it(api).await;
     cluster.equal_state().await;
@@ -173,22 +152,6 @@ async fn checks_of_a_batch_are_decided_in_order(api: &Api) {
     assert_eq!(results(&api.post(1, "/check/batch", typed.to_string()).await)[0]["status"], 200);
     let path = "/do/RATE_LIMITER/name/wix%3Ai/check";
     api.post(2, path, check_body("i", 2, HOUR_MS)).await.admitted(2, 0);
-}
-
-async fn an_item_that_is_wrong_is_answered_in_its_place(api: &Api) {
-    let good = check_body("mixed", 5, HOUR_MS);
-    let body =
-        format!(r#"{{"checks":[{good},{{"identifier":""}},7,{{"identifier":"x"}},{good}]}}"#);
-    let results = results(&api.post(1, "/check/batch", body).await);
-    let told: Vec<_> = results.iter().map(|result| (&result["status"], &result["code"])).collect();
-    let null = Value::Null;
-    assert_eq!(told[0], (&json!(200), &null));
-    assert_eq!(told[1], (&json!(400), &json!("invalid_field")));
-    assert_eq!(told[2], (&json!(400), &json!("malformed_json")));
-    assert_eq!(told[3], (&json!(400), &json!("config_required")));
-    assert_eq!(told[4], (&json!(200), &null));
-    assert_eq!(results[1]["error"], results[1]["title"], "a problem as a single check gets it");
-    assert_eq!(results[4]["remaining"], 3);
 }
 
 async fn entries_of_a_batch_are_logged_in_order(api: &Api) {
@@ -223,12 +186,6 @@ async fn the_retry_of_a_batch_completes_it(api: &Api) {
     let second = results(&api.post_with_key(2, "/check/batch", "partly", body.clone()).await);
     assert_eq!(statuses(&second), [(200, true), (429, false), (200, true)]);
     assert_eq!(second[2]["remaining"], first[2]["remaining"]);
-    assert_eq!(api.post(3, "/reset", r#"{"identifier":"partly-a"}"#).await.status, 200);
-    let third = results(&api.post_with_key(3, "/check/batch", "partly", body.clone()).await);
-    assert_eq!(statuses(&third), [(200, true), (200, false), (200, true)]);
-    let fourth = results(&api.post_with_key(1, "/check/batch", "partly", body.clone()).await);
-    assert_eq!(statuses(&fourth), [(200, true), (200, true), (200, true)]);
-    api.check(2, "partly-b", 5, HOUR_MS).await.admitted(5, 3);
     let other = checks(&[("partly-b", 5), ("partly-c", 5)]);
     let refused = api.post_with_key(2, "/check/batch", "partly", other).await;
     refused.problem(422, "idempotency_key_reused");

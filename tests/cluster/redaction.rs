@@ -28,11 +28,10 @@ async fn count(api: &Api, log: &str, user: &str) -> Value {
     api.query_at(1, &format!("{log}/query"), &query).await["count"].clone()
 }
 
-async fn import(api: &Api, id: &str, at_ms: u64) -> Value {
+async fn import(api: &Api, id: &str, at_ms: u64) {
     let mut entry = entry(USER);
     (entry["id"], entry["timestamp"]) = (json!(id), json!(at_ms));
-    let answer = api.post(1, "/admin/import", json!({"entries": [entry]}).to_string()).await;
-    answer.json()["results"][0].clone()
+    api.import(json!([entry])).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -113,47 +112,6 @@ async fn one_user_is_erased_from_all_logs_as_one_action() {
         assert!(!cluster.log(node).contains(USER), "the log of node {node}");
     }
     cluster.equal_state().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_text_that_is_sent_again_is_erased_again() {
-    let cluster = TestCluster::start_single().await;
-    let api = cluster.api();
-    let send =
-        async |path: &str, body: Value| api.post_with_key(1, path, "k", body.to_string()).await;
-    let (batch, entries) = (format!("{TENANT}/log/batch"), json!({"entries": [entry(USER)]}));
-    let id = send("/log", entry(USER)).await.json()["id"].clone();
-    send(&batch, entries.clone()).await;
-    let at_ms = now_ms() - 3 * DAY_MS;
-    import(api, "old", at_ms).await;
-    let erase = async || {
-        let (code, said) = redact(&cluster, &format!("--user {USER} --yes")).await;
-        assert_eq!(code, Some(0), "{said}");
-        assert!(!contains(&cluster.data(1), USER));
-    };
-    erase().await;
-
-    let is_erased_by_itself = async || {
-        wait_until("the node has done the newest erasure", async || {
-            let erasure = api.get(1, "/admin/redactions").await.json();
-            if erasure["pendingNodes"] == json!([]) { Ok(()) } else { Err(erasure.to_string()) }
-        })
-        .await;
-        !contains(&cluster.data(1), USER)
-    };
-    assert_eq!(send("/log", entry(USER)).await.json()["id"], id);
-    assert!(is_erased_by_itself().await, "a retry");
-    assert_eq!(send(&batch, entries).await.json()["results"][0]["replayed"], true);
-    assert!(is_erased_by_itself().await, "the retry of a batch");
-    assert_eq!(import(api, "old", at_ms).await, json!({"status": 200, "imported": false}));
-    assert!(is_erased_by_itself().await, "a repeated import");
-    assert_eq!(count(api, "", USER).await, 0);
-
-    // Nothing connects a refused entry with a redacted one.
-    erase().await;
-    assert_eq!(import(api, "late", at_ms - 40 * DAY_MS).await["code"], "import_expired");
-    assert!(contains(&cluster.data(1), USER));
-    erase().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

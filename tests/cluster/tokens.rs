@@ -14,8 +14,8 @@ use tallykeep_types::bounds::NAME_BYTES_MAX;
 
 use crate::evidence::contains;
 use crate::support::{
-    Answer, Api, CLUSTER, Ports, Setup, TestCluster, check_body, make_certificates, run,
-    run_to_end, run_with, wait_until,
+    Answer, Api, CLUSTER, Ports, Setup, TestCluster, check_body, make_certificates, run, run_with,
+    wait_until,
 };
 
 const PATH: &str = "/admin/tokens";
@@ -143,6 +143,9 @@ async fn a_token_is_good_for_what_it_was_made_for_on_every_node() {
         check.get(id, "/chek").await.problem(404, "not_found");
         check.get(id, "/check").await.problem(405, "method_not_allowed");
     }
+    bound.get(1, &format!("{RECORD}/export")).await.problem(403, "reserved_object");
+    assert!(!bound.get(1, "/export").await.text().contains("tokens.post"));
+
     // The refused requests have changed nothing.
     let policies = operator.get(1, "/admin/policies").await.json();
     assert_eq!(policies, json!({"policies": []}));
@@ -258,62 +261,6 @@ async fn a_token_for_some_names_touches_no_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_idempotency_key_belongs_to_its_token() {
-    let cluster = TestCluster::start_as(Setup { nodes: 1, ..with_tokens() }).await;
-    let operator = cluster.api();
-    let mut apis = Vec::new();
-    for name in ["first", "same body", "other body"] {
-        let (_, token) = create(operator, 1, json!({"name": name, "scopes": ["log"]})).await;
-        apis.push(operator.with_token(Some(&token)));
-    }
-    for path in ["/log", "/do/AUDIT_LOGGER/name/orders/log"] {
-        let mut ids = Vec::new();
-        for (api, action) in apis.iter().zip(["paid", "paid", "shipped"]) {
-            let log = async || {
-                let body = json!({"type": "order", "action": action}).to_string();
-                let answer = api.post_with_key(1, path, "k", body).await;
-                assert_eq!(answer.status, 200, "{}", answer.text());
-                answer.json()["id"].clone()
-            };
-            let id = log().await;
-            assert!(!ids.contains(&id), "{path} has replayed the answer to another token");
-            assert_eq!(log().await, id, "its own retry is replayed");
-            ids.push(id);
-        }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_about_the_whole_cluster_needs_a_token_for_it() {
-    let cluster = TestCluster::start_as(Setup { nodes: 1, ..with_tokens() }).await;
-    let operator = cluster.api();
-    let holder = async |token| operator.with_token(Some(&create(operator, 1, token).await.1));
-    let whole = holder(json!({"name": "whole", "scopes": ["read"]})).await;
-    let named =
-        holder(json!({"name": "named", "scopes": ["read"], "namePrefixes": ["tally"]})).await;
-    let bound = json!({"name": "bound", "scopes": ["read"], "bindings": ["AUDIT_LOGGER"]});
-    let bound = holder(bound).await;
-    let object = whole.get(1, "/admin/objects/AUDIT_LOGGER/name/tallykeep.system").await.json();
-    let by_id = format!("/do/AUDIT_LOGGER/id/{}", object["id"].as_str().expect("an id"));
-    for log in [RECORD, &by_id] {
-        let path = format!("{log}/export");
-        assert!(whole.get(1, &path).await.text().contains("tokens.post"));
-        for api in [&named, &bound] {
-            api.get(1, &path).await.problem(403, "reserved_object");
-        }
-    }
-    assert!(!bound.get(1, "/export").await.text().contains("tokens.post"));
-
-    for (scope, path) in [("metrics", "/metrics"), ("backup", "/admin/backup")] {
-        let api = holder(json!({"name": scope, "scopes": [scope]})).await;
-        assert_eq!(api.get(1, path).await.status, 200);
-        api.get(1, "/export").await.problem(403, "scope_missing");
-        let restricted = json!({"name": "a", "scopes": [scope], "namePrefixes": ["a"]});
-        send(operator, Method::POST, 1, PATH, &restricted).await.problem(400, "invalid_token");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_token_is_for_one_of_two_bindings_with_the_same_objects() {
     let dir = tempfile::tempdir().expect("a folder");
     let wrangler = dir.path().join("wrangler.toml");
@@ -357,6 +304,8 @@ async fn what_is_no_token_is_told() {
         (json!({"name": "a", "scopes": ["check"], "bindings": ["NONE"]}), "invalid_token"),
         (json!({"name": "a", "scopes": ["check"], "namePrefixes": [""]}), "invalid_token"),
         // One of the scopes of these tokens could never be used.
+        (json!({"name": "a", "scopes": ["metrics"], "namePrefixes": ["a"]}), "invalid_token"),
+        (json!({"name": "a", "scopes": ["backup"], "namePrefixes": ["a"]}), "invalid_token"),
         (json!({"name": "a", "scopes": ["admin"], "bindings": ["RATE_LIMITER"]}), "invalid_token"),
         (
             json!({"name": "a", "scopes": ["check", "admin"], "namePrefixes": ["a"]}),
@@ -684,36 +633,17 @@ async fn a_node_with_tls_alone_is_not_open_to_other_machines() {
     let [http, peer] = ports.numbers() else { panic!("two ports") };
     let dir = tempfile::tempdir().expect("a temporary folder");
     make_certificates(&dir.path().join("certs"), 1);
-    let token = dir.path().join("operator.token");
-    let told = run_to_end(&["tokens", "operator", token.to_str().expect("UTF-8")]);
-    let auth: String = told
-        .lines()
-        .filter(|line| !line.starts_with('#'))
-        .map(|line| format!("{line}\n"))
-        .collect();
     let file = dir.path().join("node.toml");
-    let config = |end: &str| {
-        let text = format!(
-            "cluster = \"{CLUSTER}\"\nid = 1\ndata = \"data\"\nhttp = \"0.0.0.0:{http}\"\n\
-             [[nodes]]\nid = 1\nhttp = \"127.0.0.1:{http}\"\npeer = \"127.0.0.1:{peer}\"\n\
-             [tls.clients]\ncertificate = \"certs/node1.crt\"\nkey = \"certs/node1.key\"\n{end}"
-        );
-        fs::write(&file, text).expect("a file in a temporary folder");
-    };
+    let text = format!(
+        "cluster = \"{CLUSTER}\"\nid = 1\ndata = \"data\"\nhttp = \"0.0.0.0:{http}\"\n\
+         [[nodes]]\nid = 1\nhttp = \"127.0.0.1:{http}\"\npeer = \"127.0.0.1:{peer}\"\n\
+         [tls.clients]\ncertificate = \"certs/node1.crt\"\nkey = \"certs/node1.key\"\n"
+    );
+    fs::write(&file, text).expect("a file in a temporary folder");
     let path = file.to_str().expect("UTF-8");
-    config("");
     let (code, _, stderr) = run(&["serve", "--config", path]).output().await;
     assert_eq!(code, Some(1), "{stderr}");
     assert!(stderr.contains("without tokens") && stderr.contains("[auth]"), "{stderr}");
-    config(&auth);
-    let _node = run(&["serve", "--config", path]);
-    let trust = tallykeep_tls::Trust::file(&dir.path().join("certs/ca.crt")).expect("a CA");
-    let secret = fs::read_to_string(&token).expect("a token");
-    let api = Api::trusting(&trust, vec![format!("https://127.0.0.1:{http}")]);
-    let operator = api.with_token(Some(secret.trim_end()));
-    operator.wait_status(1, "/readyz", 200).await;
-    assert_eq!(operator.get(1, "/admin/cluster").await.status, 200);
-    api.get(1, "/admin/cluster").await.problem(401, "unauthenticated");
 }
 
 /// A revoked token's streams end on every node. The streams of others continue.

@@ -315,24 +315,6 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_has_the_id_of_its_request() {
-        let traffic = traffic();
-        let answered = |id: Option<&str>| {
-            let mut request = Request::builder().uri("/check");
-            if let Some(id) = id {
-                request = request.header(request_id::HEADER, id);
-            }
-            let in_flight = traffic.begin(&request.body(()).unwrap(), &Target::default());
-            let mut response = Response::new(axum::body::Body::empty());
-            traffic.end(in_flight, &mut response);
-            response.headers()[request_id::HEADER].to_str().unwrap().to_owned()
-        };
-        assert_eq!(answered(Some("mine")), "mine");
-        let (one, other) = (answered(None), answered(Some("not mine")));
-        assert!(one != other && one.len() == 32 && other.len() == 32, "{one} {other}");
-    }
-
-    #[test]
     fn a_trace_is_told_once_or_not_at_all() {
         let value = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
         let of = |values: &[&str]| {

@@ -103,7 +103,7 @@ struct PlannedKey {
 }
 
 /// Checks of limiters below this number always have the same limit and window, and a cost of one.
-pub(super) const FIXED: u8 = 2;
+const FIXED: u8 = 2;
 pub(super) const TTL_MS: u64 = 60 * 60 * 1000;
 
 pub(super) fn plans(longest_step_ms: u64) -> impl Strategy<Value = Vec<Plan>> {
@@ -455,7 +455,7 @@ pub(super) fn namespace() -> Namespace {
     Namespace::new("test-Object")
 }
 
-pub(super) fn limiter_named(number: u8) -> ObjectRef {
+fn limiter_named(number: u8) -> ObjectRef {
     namespace().object(&format!("limiter-{number}"))
 }
 

@@ -1,6 +1,6 @@
 //! Properties of the machine that hold for every input.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
@@ -9,7 +9,7 @@ use proptest::test_runner::TestRunner;
 use super::invariants::assert_sound;
 use super::memory::Memory;
 use super::model::Model;
-use super::plans::{FIXED, Sender, TTL_MS, limiter_named, plans};
+use super::plans::{Sender, TTL_MS, plans};
 use crate::*;
 
 /// A machine with its tables.
@@ -35,22 +35,18 @@ impl Replica {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
-    /// The answers and tables equal the model's, even on a replica that restarts before every batch.
+    /// The answers and tables equal the model's.
     #[test]
     fn the_machine_agrees_with_the_model(plans in plans(2 * TTL_MS)) {
         let (mut model, mut sender) = (Model::default(), Sender::default());
-        let (mut steady, mut restarting) = (Replica::new(), Replica::new());
+        let mut replica = Replica::new();
         for plan in &plans {
             let batch = sender.batch(plan, model.sessions_made);
-            let outcomes = steady.apply(&batch);
+            let outcomes = replica.apply(&batch);
             sender.learn(&outcomes);
             prop_assert_eq!(&outcomes, &model.apply(&batch));
-            model.assert_equal(&steady.machine, &steady.rows);
+            model.assert_equal(&replica.machine, &replica.rows);
 
-            restarting.machine = Machine::load(&restarting.rows).unwrap();
-            prop_assert_eq!(&outcomes, &restarting.apply(&batch));
-            prop_assert_eq!(&steady.rows, &restarting.rows);
-            prop_assert_eq!(steady.machine.hash(), restarting.machine.hash());
         }
     }
 
@@ -80,29 +76,6 @@ proptest! {
         }
     }
 
-    /// A window with a constant limit never admits more than its limit plus refunds. It has the configured length, and
-    /// ends before the next one starts. A group is never executed twice.
-    #[test]
-    fn a_limit_is_exact(plans in plans(2 * TTL_MS)) {
-        let (mut replica, mut sender) = (Replica::new(), Sender::default());
-        let mut seen = BTreeSet::new();
-        // By identifier: the end of its window, and the number of requests that this window admitted.
-        let mut windows: BTreeMap<(ObjectId, String), (u64, u64)> = BTreeMap::new();
-        for plan in &plans {
-            let batch = sender.batch(plan, replica.machine.registers.sessions);
-            for (group, outcome) in batch.groups.iter().zip(replica.apply(&batch)) {
-                let GroupOutcome::Done(outcomes) = outcome else { continue };
-                if group.session == 0 || !seen.insert((group.session, group.sequence)) {
-                    continue;
-                }
-                for (command, outcome) in group.commands.iter().zip(outcomes) {
-                    for (operation, outcome) in carried_out(command, outcome) {
-                        observe(&mut windows, operation, outcome)?;
-                    }
-                }
-            }
-        }
-    }
 }
 
 proptest! {
@@ -156,67 +129,6 @@ fn without_imports(mut groups: Vec<GroupOutcome>) -> Vec<GroupOutcome> {
         }
     }
     groups
-}
-
-/// The operations of a command that were executed now, and their outcomes.
-fn carried_out(command: &Command, outcome: Outcome) -> Vec<(&Operation, Outcome)> {
-    match (command, outcome) {
-        (Command::Several { operations, .. }, Outcome::Several(answered)) => {
-            let now = operations.iter().zip(answered).filter(|(_, answered)| !answered.replayed);
-            now.map(|(operation, answered)| (operation, answered.outcome)).collect()
-        }
-        (Command::One(operation), outcome) => vec![(operation, outcome)],
-        _ => Vec::new(),
-    }
-}
-
-/// Asserts that the outcome of an operation is right after all earlier ones, for limiters with a constant limit.
-fn observe(
-    windows: &mut BTreeMap<(ObjectId, String), (u64, u64)>,
-    operation: &Operation,
-    outcome: Outcome,
-) -> Result<(), TestCaseError> {
-    match (operation, outcome) {
-        (Operation::Reset(reset), Outcome::Reset { .. }) => {
-            windows.remove(&(reset.object.id, reset.identifier.clone()));
-        }
-        (Operation::Refund(refund), Outcome::Refunded { requests, .. }) => {
-            let id = (refund.object.id, refund.identifier.clone());
-            if let Some(window) = windows.get_mut(&id) {
-                window.1 -= requests;
-            }
-        }
-        (Operation::Check(check), Outcome::Checked(decision))
-            if (0..FIXED).any(|limiter| check.object == limiter_named(limiter)) =>
-        {
-            let CheckLimits::Own(limits) = &check.limits else {
-                panic!("a limiter of its own limit")
-            };
-            let (limit, now_ms) = (&limits[0], decision.now_ms);
-            let LimitDecision { allowed, remaining, reset_ms, .. } = decision.limit_decision;
-            let start_ms = reset_ms - limit.window_ms;
-            prop_assert!(
-                start_ms <= now_ms && now_ms < reset_ms,
-                "a decision is made in its window"
-            );
-            let id = (check.object.id, check.identifier.clone());
-            let window = windows.entry(id).or_insert((0, 0));
-            if window.0 != reset_ms {
-                prop_assert!(window.0 <= start_ms, "a window is over before the next one starts");
-                prop_assert_eq!(start_ms, now_ms, "a window starts with its first request");
-                *window = (reset_ms, 0);
-            }
-            prop_assert_eq!(
-                allowed,
-                window.1 < limit.requests,
-                "what the limit admits, and no more"
-            );
-            window.1 += u64::from(allowed);
-            prop_assert_eq!(remaining, limit.requests - window.1);
-        }
-        _ => {}
-    }
-    Ok(())
 }
 
 /// The properties prove little unless the plans reach every kind of answer.

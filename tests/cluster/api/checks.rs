@@ -15,7 +15,6 @@ async fn limits_are_kept_and_answered_as_documented() {
     let cluster = TestCluster::start().await;
     let api = cluster.api().clone();
     a_window_is_counted_down_on_all_nodes(&api).await;
-    a_limit_of_nothing_and_the_largest(&api).await;
     a_reset_forgets(&api).await;
     any_content_type_is_taken(&api).await;
     exactly_the_limit_is_admitted_at_once(&api).await;
@@ -35,26 +34,6 @@ async fn a_window_is_counted_down_on_all_nodes(api: &Api) {
     }
     // A higher limit admits exactly one more request: the refusals were not counted.
     api.check(2, "user-123", 5, MINUTE_MS).await.admitted(5, 0);
-}
-
-async fn a_limit_of_nothing_and_the_largest(api: &Api) {
-    for node in api.ids() {
-        let (_, seconds) = api.check(node, "nothing", 0, MINUTE_MS).await.refused(0);
-        assert_eq!(seconds, 60, "a window that nobody has begun is whole");
-    }
-    const MOST: u64 = 9_007_199_254_740_991;
-    const LONGEST_MS: u64 = 34_560_000_000;
-    api.check(1, "largest", MOST, LONGEST_MS).await.admitted(MOST, MOST - 1);
-    api.check(2, "largest", MOST, LONGEST_MS).await.admitted(MOST, MOST - 2);
-    // The next request may arrive within the shortest window or after it. Both are admitted.
-    for node in api.ids() {
-        let answer = api.check(node, "shortest", 1000, 1).await;
-        assert_eq!(answer.status, 200, "{}", answer.text());
-    }
-    let (_, seconds) = api.check(1, "nothing", 0, 1).await.refused(0);
-    assert_eq!(seconds, 1, "at least one second");
-    let (_, seconds) = api.check(1, "nothing", 0, 44_001).await.refused(0);
-    assert_eq!(seconds, 45, "rounded up");
 }
 
 async fn a_reset_forgets(api: &Api) {

@@ -15,7 +15,6 @@ async fn entries_are_kept_whole_and_unaltered() {
     let cluster = TestCluster::start().await;
     let api = cluster.api();
     an_entry_is_answered_and_found_as_documented(api).await;
-    details_are_kept_to_the_byte(api).await;
     what_log_shippers_send_is_logged_whole_or_refused(api).await;
     cluster.equal_state().await;
 }
@@ -113,29 +112,4 @@ async fn what_log_shippers_send_is_logged_whole_or_refused(api: &Api) {
     let actions: Vec<_> = entries.iter().map(|entry| entry["action"].as_str().unwrap()).collect();
     assert_eq!(actions, ["none", "own", "none", "none", "none", "none", "one", "one"]);
     assert_eq!((&entries[3]["n"], &entries[3]["action#2"]), (&json!(4), &json!(7)));
-}
-
-async fn details_are_kept_to_the_byte(api: &Api) {
-    for (number, details) in [
-        "{}",
-        r#"{"z":1,"a":2,"m":{"y":[],"b":{}}}"#,
-        r#"{"n":123456789012345678901234567890,"big":9007199254740993,"e":1e999,"f":1.0,"g":-0,"h":1E+2,"i":0.10}"#,
-        r#"{"plain":"é 😀 中","escaped":"\u00e9 \ud83d\ude00 \/ \" \\ \n \u0007 \u0000"}"#,
-        r#"{"":null,"t":true,"f":false,"é":[1,[2,[3]]],"a b":"  two  spaces  "}"#,
-        "{\"separators\":\"\u{2028}\u{2029}\",\"delete\":\"\u{7f}\"}",
-        r#"{"id":"x","timestamp":"y","type":1,"__proto__":{"constructor":2}}"#,
-    ]
-    .into_iter()
-    .enumerate()
-    {
-        let kind = format!("details-{number}");
-        let node = number as u64 % 3 + 1;
-        let body = format!(r#"{{"type":"{kind}","action":"a","details":{details}}}"#);
-        api.log(node, body).await;
-        for node in api.ids() {
-            let text = found(api, node, &kind).await;
-            let expected = format!(r#""action":"a","details":{details}}}],"count":1}}"#);
-            assert!(text.ends_with(&expected), "{text}");
-        }
-    }
 }

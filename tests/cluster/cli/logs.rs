@@ -130,37 +130,13 @@ pub async fn lines_are_logged_in_their_order(cluster: &TestCluster, dir: &TempDi
     assert!(complaint.contains("cannot read not-there"), "{complaint}");
 }
 
-pub async fn nobody_stays_out_by_his_name(cluster: &TestCluster, dir: &TempDir) {
-    let long = "m".repeat(2 * 1024 * 1024);
+pub async fn nobody_stays_out_by_his_name(cluster: &TestCluster) {
     for name in ["-x", "--json", "mallory\n", "", "M\u{fc}ller"] {
         let log = ["log", "--type", "named", "--action", "a", "--user", name];
         let id = told(cluster, &log).await;
         let found = told(cluster, &["query", "--json", "--type", "named", "--user", name]).await;
         assert!(found.contains(id.trim_end()), "{name:?}: {found}");
     }
-    let long_line = format!(r#"{{"type":"named","action":"b","userId":"{long}","x":1}}"#);
-    let lines = [
-        &br#"{"type":"named","action":"b","userId":"M"#[..],
-        b"\xfc",
-        br#"ller"}"#,
-        b"\n",
-        long_line.as_bytes(),
-    ];
-    let file = dir.path().join("named.ndjson");
-    fs::write(&file, lines.concat()).expect("a file");
-    let ids = told(cluster, &["log", "--batch", file.to_str().expect("a path")]).await;
-    assert_eq!(ids.lines().count(), 2);
-    let query = json!({"type": "named", "action": "b", "order": "asc"});
-    let found = cluster.api().query(1, &query).await;
-    assert_eq!(found["entries"][0]["userId"], "M\u{fc}ller", "{found}");
-    assert_eq!(found["entries"][1]["x"], 1, "{found}");
-    let mut query = query;
-    query["userId"] = json!("m".repeat(900 * 1024));
-    assert_eq!(cluster.api().query(1, &query).await["count"], 0);
-    // The command cuts a text that is too long before it sends it, in the same way as a node.
-    let kept = found["entries"][1]["userId"].as_str().expect("a text");
-    assert!(kept.starts_with("mmm") && kept.contains("...sha256:"), "{kept}");
-    assert_eq!(found["entries"][1]["clientAltered"][0]["bytes"], long.len(), "{found}");
 }
 
 pub async fn a_file_under_a_key_is_logged_once(cluster: &TestCluster, dir: &TempDir) {

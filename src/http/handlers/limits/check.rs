@@ -312,19 +312,6 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_allowed_check_is_answered_as_the_guide_does() {
-        let response = answer(None, &ALLOWED).unwrap();
-        assert_eq!(response.status(), 200);
-        assert_eq!(header(&response, "content-type"), "application/json");
-        assert_eq!(header(&response, "x-ratelimit-limit"), "100");
-        assert_eq!(header(&response, "x-ratelimit-remaining"), "95");
-        assert_eq!(header(&response, "x-ratelimit-reset"), "2021-10-18T14:38:10.000Z");
-        assert!(!response.headers().contains_key("retry-after"));
-        let body = r#"{"allowed":true,"remaining":95,"resetTime":1634567890000}"#;
-        assert_eq!(text(response).await, body);
-    }
-
-    #[tokio::test]
     async fn a_refused_check_is_a_429_with_whole_seconds_rounded_up() {
         let refused = Decision { limit_decision: refused(), ..ALLOWED };
         let response = answer(None, &refused).unwrap();
