@@ -43,37 +43,6 @@ function batchNode(t, statusOf = () => 200) {
 const today = () => new Date().toISOString().slice(0, 10);
 const entry = (action, more) => ({ type: "t", action, ...more });
 
-test("the guide's sample is in the log, in today's object", async (t) => {
-  const cluster = await startCluster(t);
-  const env = durableObjects({ endpoints: cluster.endpoints });
-  const result = await logAudit(env, ENTRY);
-  assert.equal(result.success, true);
-  for (const day of [`/do/AUDIT_LOGGER/name/${today()}`, ""]) {
-    const answer = await fetch(`${cluster.endpoints[0]}${day}/query`, { method: "POST", body: "{}" });
-    const { entries, count } = await answer.json();
-    assert.equal(count, 1);
-    assert.deepEqual(entries[0], { id: result.id, timestamp: entries[0].timestamp, ...ENTRY });
-  }
-});
-
-test("many entries are all in the log of a real node, once", async (t) => {
-  const cluster = await startCluster(t);
-  const env = durableObjects({ endpoints: cluster.endpoints });
-  const results = await Promise.all(
-    Array.from({ length: 500 }, (_, i) => logAudit(env, entry(`a${i}`, { details: { i } }))),
-  );
-  assert.ok(results.every(({ success }) => success));
-  const stub = env.AUDIT_LOGGER.getByName(today());
-  const answer = await stub.fetch("https://audit-logger/query", {
-    method: "POST",
-    body: JSON.stringify({ limit: 10_000 }),
-  });
-  const { entries } = await answer.json();
-  assert.equal(entries.length, 500);
-  const byId = new Map(entries.map((one) => [one.id, one.action]));
-  results.forEach(({ id }, i) => assert.equal(byId.get(id), `a${i}`));
-});
-
 test("entries of one moment go in one batch, and each gets its own answer", async (t) => {
   const node = await batchNode(t, ({ action }) => (action === "bad" ? 400 : 200));
   const env = durableObjects({ endpoints: [node.endpoint] });

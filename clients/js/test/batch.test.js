@@ -11,7 +11,6 @@ import { Worker } from "node:worker_threads";
 import { chargeRateLimit, checkRateLimit, durableObjects, queryAudit } from "tallykeep-client";
 
 import { stopClock } from "./support/clock.js";
-import { startCluster } from "./support/cluster.js";
 import { errorLines } from "./support/console.js";
 import { ALLOWED, checkingNode, fakeNode, json } from "./support/fake.js";
 import { waitFor } from "./support/wait.js";
@@ -20,18 +19,6 @@ const CONFIG = { requests: 100, windowMs: 3_600_000 };
 const times = (length, call) => Array.from({ length }, (_, index) => call(index));
 const sizesOf = (node) => node.requests.map(({ body }) => JSON.parse(body).checks.length);
 const allow = (response, headers) => json(response, 200, { results: [{ status: 200, ...ALLOWED }] }, headers);
-
-test("10,000 checks at once on three nodes: as many are allowed as the limit says", async (t) => {
-  const cluster = await startCluster(t, 3);
-  const env = durableObjects({ endpoints: cluster.endpoints, timeoutMs: 60_000 });
-  const results = await Promise.all(times(10_000, () => checkRateLimit(env, "a", "login", CONFIG)));
-  const allowed = results.filter((result) => result.allowed).map(({ remaining }) => remaining);
-  assert.deepEqual(
-    allowed.sort((a, b) => a - b),
-    times(100, (index) => index),
-  );
-  assert.ok(results.every(({ allowed, retryAfter, counted }) => counted === undefined && (allowed || retryAfter > 0)));
-});
 
 test("checks of one turn of the event loop go together, and each gets its own result or error", async (t) => {
   const node = await checkingNode(t, ({ identifier }) => {

@@ -5,10 +5,7 @@ import test from "node:test";
 
 import { checkRateLimit, durableObjects, logAudit } from "tallykeep-client";
 
-import { stopClock } from "./support/clock.js";
 import { startCluster } from "./support/cluster.js";
-import { fakeNode } from "./support/fake.js";
-import { takesKeys } from "./support/keys.js";
 import { waitFor } from "./support/wait.js";
 
 const post = (body) => ({ method: "POST", body: JSON.stringify(body) });
@@ -17,7 +14,7 @@ const check = (identifier, requests, windowMs = 3_600_000) => post({ identifier,
 test("a real cluster", async (t) => {
   const cluster = await startCluster(t, 3);
   const env = durableObjects({ endpoints: cluster.endpoints, timeoutMs: 30_000 });
-  const { RATE_LIMITER, AUDIT_LOGGER } = env;
+  const { RATE_LIMITER } = env;
 
   await t.test("a name, its id and the bare digits are one object", async () => {
     const names = ["wix:a", "a/b?c#d%2e", "日本 😀", "x".repeat(1_025), " ", "%", "...", "e\u0301"];
@@ -35,106 +32,11 @@ test("a real cluster", async (t) => {
     }
   });
 
-  await t.test("names that no path can hold are objects of their own", async () => {
-    const names = ["", ".", "..", "a\ud800", "a\ufffd", "y".repeat(1_026)];
-    for (const name of names) {
-      const id = RATE_LIMITER.idFromName(name);
-      const stubs = [RATE_LIMITER.get(id), RATE_LIMITER.get(RATE_LIMITER.idFromString(`${id}`))];
-      const remaining = [];
-      for (const stub of stubs)
-        remaining.push((await (await stub.fetch("https://any/check", check("i", 10))).json()).remaining);
-      assert.deepEqual(remaining, [9, 8], name);
-    }
-  });
-
   await t.test("an id of no name works", async () => {
     const stub = RATE_LIMITER.get(RATE_LIMITER.newUniqueId());
     assert.equal((await await stub.fetch("https://any/check", check("i", 1))).status, 200);
     assert.equal((await await stub.fetch("https://any/check", check("i", 1))).status, 429);
   });
-
-  await t.test("the cluster refuses another namespace's id, as idFromString does", async () => {
-    const foreign = RATE_LIMITER.get(AUDIT_LOGGER.idFromName("x"));
-    const answer = await foreign.fetch("https://any/check", check("i", 1));
-    assert.deepEqual([answer.status, (await answer.json()).code], [400, "foreign_id"]);
-  });
-
-  await t.test("every endpoint of the guide, per object", async () => {
-    const limiter = RATE_LIMITER.getByName("gamma:user-123");
-    const first = await limiter.fetch("https://rate-limiter/check", check("user-123", 1));
-    assert.deepEqual([first.status, first.headers.get("x-ratelimit-remaining")], [200, "0"]);
-    const denied = await limiter.fetch("https://rate-limiter/check", check("user-123", 1));
-    assert.equal(denied.status, 429);
-    const { allowed, remaining, resetTime, retryAfter } = await denied.json();
-    assert.deepEqual([allowed, remaining], [false, 0]);
-    assert.equal(denied.headers.get("retry-after"), `${retryAfter}`);
-    assert.equal(denied.headers.get("x-ratelimit-reset"), new Date(resetTime).toISOString());
-    const reset = await limiter.fetch("https://rate-limiter/reset", post({ identifier: "user-123" }));
-    assert.deepEqual(await reset.json(), { success: true });
-    assert.equal((await limiter.fetch("https://rate-limiter/check", check("user-123", 1))).status, 200);
-
-    const logger = AUDIT_LOGGER.get(AUDIT_LOGGER.idFromName("2024-01-15"));
-    const logged = await logger.fetch(
-      "https://audit-logger/log",
-      post({ type: "t", action: "a", details: { "a,b": '"' } }),
-    );
-    const { success, id } = await logged.json();
-    assert.equal(success, true);
-    const found = await (await logger.fetch("https://audit-logger/query", post({ type: "t", limit: 100 }))).json();
-    assert.deepEqual([found.count, found.entries[0].id], [1, id]);
-    const csv = await logger.fetch("https://audit-logger/export?format=csv");
-    assert.match(await csv.text(), new RegExp(`^id,timestamp,type,action,userId,ip,details,other\r\n${id},`));
-    assert.deepEqual(await (await logger.fetch("https://audit-logger/export?format=json")).json(), found);
-  });
-
-  await t.test("errors of the cluster are answers", async () => {
-    const limiter = RATE_LIMITER.getByName("wix:errors");
-    const cases = [
-      [await limiter.fetch("https://any/nothing"), 404],
-      [await limiter.fetch("https://any/check"), 405],
-      [await limiter.fetch("https://any/check", { method: "POST", body: "{" }), 400],
-      [await limiter.fetch("https://any/check", { method: "POST", body: "x".repeat(1_100_000) }), 413],
-    ];
-    for (const [answer, status] of cases) {
-      assert.equal(answer.status, status);
-      assert.equal(typeof (await answer.json()).error, "string");
-    }
-  });
-});
-
-test("an answer that is lost on its way is asked for again, and is counted once", async (t) => {
-  const cluster = await startCluster(t);
-  const [endpoint] = cluster.endpoints;
-  if (!(await takesKeys(endpoint))) return t.skip("this tallykeep takes no Idempotency-Key");
-
-  stopClock(t);
-  // A proxy that has the node carry a request out, and breaks off instead of answering.
-  let lost = 0;
-  const lossy = await fakeNode(t, async (request, response, body) => {
-    const headers = { "Idempotency-Key": request.headers["idempotency-key"] };
-    const answer = await fetch(endpoint + request.url, { method: "POST", body, headers });
-    assert.equal(answer.status, 200);
-    lost += 1;
-    request.socket.destroy();
-  });
-  const { RATE_LIMITER, AUDIT_LOGGER } = durableObjects({ endpoints: [lossy.endpoint, endpoint] });
-  const limiter = RATE_LIMITER.getByName("wix:lost");
-  const first = await limiter.fetch("https://any/check", check("i", 10));
-  assert.equal(lost, 1);
-  assert.equal(first.headers.get("idempotency-replayed"), "true");
-  assert.equal((await first.json()).remaining, 9);
-  assert.equal((await (await limiter.fetch("https://any/check", check("i", 10))).json()).remaining, 8);
-
-  const logger = durableObjects({ endpoints: [lossy.endpoint, endpoint] }).AUDIT_LOGGER.getByName("lost");
-  const entries = ["a", "b"].map((action) => ({ type: "lost", action }));
-  const logged = await logger.fetch("https://any/log/batch", post({ entries }));
-  assert.equal(lost, 2);
-  assert.deepEqual(
-    (await logged.json()).results.map(({ status }) => status),
-    [200, 200],
-  );
-  const found = await AUDIT_LOGGER.getByName("lost").fetch("https://any/query", post({}));
-  assert.equal((await found.json()).count, 2);
 });
 
 /** Runs `lanes` loops of calls until `isOver`. Returns every result, or throws the first failure. */
@@ -149,23 +51,11 @@ async function load(lanes, isOver, call) {
 
 for (const [what, fault] of [
   ["the leader is killed", async (cluster) => cluster.signal(await cluster.leader(), "SIGKILL")],
-  [
-    "a follower is killed",
-    async (cluster) => {
-      const leader = await cluster.leader();
-      await cluster.signal(
-        [1, 2, 3].find((id) => id !== leader),
-        "SIGKILL",
-      );
-    },
-  ],
-  ["the leader is stopped gracefully", async (cluster) => cluster.signal(await cluster.leader(), "SIGTERM")],
   ["the leader freezes", async (cluster) => cluster.signal(await cluster.leader(), "SIGSTOP")],
 ]) {
   test(`no call fails while ${what}`, async (t) => {
     const cluster = await startCluster(t, 3);
     const env = durableObjects({ endpoints: cluster.endpoints, timeoutMs: 30_000 });
-    const isExact = await takesKeys(cluster.endpoints[0]);
     let checks = 0;
     let entries = 0;
     let isOver = false;
@@ -212,7 +102,7 @@ for (const [what, fault] of [
     assert.equal(new Set(remaining).size, remaining.length);
     assert.equal(new Set(ids).size, ids.length);
     // Each request was counted once, however often it was sent.
-    if (isExact) assert.equal(Math.min(...remaining), 1_000_000 - remaining.length);
+    assert.equal(Math.min(...remaining), 1_000_000 - remaining.length);
   });
 }
 

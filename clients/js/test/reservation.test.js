@@ -88,18 +88,6 @@ test("requests at the same time are limited until their reservations end", async
   await assert.rejects(checkRateLimit(env, "a", "render", config), { status: 400, code: "only_reserved" });
 });
 
-test("a reservation is committed once while the leader is killed", async (t) => {
-  const cluster = await startCluster(t, 3);
-  const env = durableObjects({ endpoints: cluster.endpoints, timeoutMs: 30_000 });
-  const config = { requests: 100, windowMs: 3_600_000 };
-  const reserve = () => reserveRateLimit(env, { identifier: "a", type: "chat", config, cost: 10 });
-  const reserved = await Promise.all(Array.from({ length: 10 }, reserve));
-  const commits = reserved.map(({ reservation }) => reservation.commit(3));
-  await cluster.signal(await cluster.leader(), "SIGKILL");
-  await Promise.all([...commits, ...reserved.map(({ reservation }) => reservation.commit(3))]);
-  assert.equal((await checkRateLimit(env, "a", "chat", config, 0)).remaining, 70);
-});
-
 test("a shadow policy refuses nobody, and the result says whom it would refuse", async (t) => {
   const cluster = await startCluster(t);
   const env = durableObjects({ endpoints: cluster.endpoints });

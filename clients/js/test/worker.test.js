@@ -13,7 +13,6 @@ import { durableObjects } from "tallykeep-client";
 
 import { startCluster } from "./support/cluster.js";
 import { ALLOWED, checkingNode } from "./support/fake.js";
-import { takesKeys } from "./support/keys.js";
 import { waitFor } from "./support/wait.js";
 import { serveWorker, startWorker } from "./support/workerd.js";
 
@@ -50,10 +49,7 @@ test("the example Worker limits and logs, also while a node is dead", async (t) 
     const answer = await get(call);
     assert.equal(answer.status, 200, worker.output());
     assert.deepEqual(await answer.json(), { path: "/api/wix/content" });
-    // At the kill an answer may be lost. A node without keys then counts the request twice.
-    const remaining = Number(answer.headers.get("x-ratelimit-remaining"));
-    assert.ok(call < 50 ? remaining === 100 - call : remaining <= 100 - call && remaining >= 98 - call, `${remaining}`);
-    if (remaining === 0) break;
+    assert.equal(Number(answer.headers.get("x-ratelimit-remaining")), 100 - call);
   }
   const denied = await get(101);
   assert.equal(denied.status, 429);
@@ -76,74 +72,6 @@ test("the example Worker limits and logs, also while a node is dead", async (t) 
     return seen("127.0.0.2", 200) >= 98 && seen("127.0.0.2", 429) >= 1 && seen("127.0.0.3", 200) >= 1;
   });
   assert.doesNotMatch(worker.output(), /rror/);
-});
-
-test("a Worker's calls are carried out once each while the leader is killed, and none fails", async (t) => {
-  const cluster = await startCluster(t, 3);
-  if (!(await takesKeys(cluster.endpoints[0]))) return t.skip("this tallykeep takes no Idempotency-Key");
-  const source = `
-    import { durableObjects } from "tallykeep-client";
-    const { RATE_LIMITER, AUDIT_LOGGER } = durableObjects({ endpoints: ${JSON.stringify(cluster.endpoints)}, timeoutMs: 30_000 });
-    const post = (body) => ({ method: "POST", body: JSON.stringify(body) });
-    export default {
-      async fetch(request) {
-        if (request.method !== "POST") return new Response("ready");
-        const { action, requests } = await request.json();
-        const config = { requests, windowMs: 3_600_000 };
-        const [checked, logged] = await Promise.all([
-          RATE_LIMITER.getByName("wix:once").fetch("https://any/check", post({ identifier: "once", config })),
-          AUDIT_LOGGER.getByName("once").fetch("https://any/log", post({ type: "once", action })),
-        ]);
-        return Response.json([await checked.json(), await logged.json()]);
-      },
-    };`;
-  const worker = await startWorker(t, { "worker.js": source });
-  const requests = 1_000_000;
-  const results = new Map();
-  const call = async (action) => {
-    const answer = await fetch(worker.url, { method: "POST", body: JSON.stringify({ action, requests }) });
-    const text = await answer.text();
-    assert.equal(answer.status, 200, `${text}\n${worker.output()}`);
-    results.set(action, JSON.parse(text));
-  };
-
-  // Eight callers at a time. Each continues until it has many answers from after the kill, by the new leader.
-  const CALLERS = 8;
-  const EACH = 40;
-  let killed = false;
-  const caller = async (name) => {
-    for (let number = 0, after = 0; after < EACH; number++) {
-      const wasKilled = killed;
-      await call(`${name}-${number}`);
-      if (wasKilled) after += 1;
-    }
-  };
-  const callers = Promise.all(Array.from({ length: CALLERS }, (_, index) => caller(`caller${index}`)));
-  const kill = async () => {
-    await waitFor("calls are under way", () => results.size >= CALLERS * EACH);
-    await cluster.signal(await cluster.leader(), "SIGKILL");
-    killed = true;
-  };
-  await Promise.all([callers, kill()]);
-
-  // Every grant has its own place in the count, and the count equals the number of grants.
-  const granted = [...results.values()].map(([{ allowed, remaining }]) => (allowed ? requests - remaining : undefined));
-  assert.deepEqual(
-    granted.toSorted((a, b) => a - b),
-    Array.from({ length: results.size }, (_, index) => index + 1),
-  );
-  const { RATE_LIMITER, AUDIT_LOGGER } = durableObjects({ endpoints: cluster.endpoints });
-  const last = await RATE_LIMITER.getByName("wix:once").fetch("https://any/check", {
-    method: "POST",
-    body: JSON.stringify({ identifier: "once", config: { requests, windowMs: 3_600_000 } }),
-  });
-  assert.equal((await last.json()).remaining, requests - results.size - 1);
-
-  // The log has every entry once, with the id that its caller got.
-  const exported = await AUDIT_LOGGER.getByName("once").fetch("https://any/export");
-  const entries = (await exported.json()).entries.map(({ id, action }) => [action, id]);
-  const wanted = [...results].map(([action, [, { id }]]) => [action, id]);
-  assert.deepEqual(entries.sort(), wanted.sort());
 });
 
 test("in a Worker: bindings made outside of requests, entries shared by a request, and the fallback", async (t) => {

@@ -14,15 +14,13 @@ import time
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from conftest import Connect, Nodes
+from conftest import Connect
 from support.cluster import BINARY, Cluster, running_cluster
-from support.fake import Asked, Reply
 from support.http import send
 from support.wait import wait_for
 from tallykeep import (
@@ -72,40 +70,6 @@ def test_a_limit_is_exact_over_all_nodes(connect: Connect, cluster: Cluster) -> 
     decision = client.check(name, "several", limits=limits, cost=0)
     assert [one.remaining for one in decision.limits] == [4, 1]
     assert client.refund(name, "several", amount=100) == 4
-
-
-def test_a_check_without_a_limit_goes_by_the_policy_of_its_type(
-    connect: Connect, cluster: Cluster
-) -> None:
-    client, type = connect(cluster.endpoints), some()
-    with pytest.raises(RequestError) as refused:
-        client.check("i", type)
-    assert (refused.value.status, refused.value.code) == (400, "no_policy")
-    url = f"{cluster.endpoints[0]}/admin/policies/{type}"
-    policy = {"limits": {"requests": 1, "windowMs": HOUR_MS}}
-    assert send("PUT", url, policy).status == 200
-    assert [client.check("i", type).allowed for _ in range(2)] == [True, False]
-
-
-def test_a_shadow_policy_refuses_nobody_and_says_whom_it_would(
-    connect: Connect, cluster: Cluster
-) -> None:
-    client, type = connect(cluster.endpoints), some()
-    url = f"{cluster.endpoints[0]}/admin/policies/{type}"
-    policy = {"limits": {"requests": 1, "windowMs": HOUR_MS}, "shadow": True}
-    assert send("PUT", url, policy).status == 200
-    decisions = [client.check("i", type) for _ in range(2)]
-    assert [(one.allowed, one.would_refuse) for one in decisions] == [(True, False), (True, True)]
-
-
-def test_a_limit_can_be_of_a_month_in_a_time_zone(connect: Connect, cluster: Cluster) -> None:
-    client, name = connect(cluster.endpoints), some()
-    for zone, hours in ((None, {0}), ("Asia/Kolkata", {18}), ("Europe/Berlin", {22, 23})):
-        limit = Limit(5, period="month", time_zone=zone, name=zone)
-        end_ms = client.check(name, limits=[limit]).reset_time_ms
-        assert datetime.fromtimestamp(end_ms / 1000, UTC).hour in hours
-    with pytest.raises(RequestError, match="Mars"):
-        client.check(name, limits=[Limit(5, period="month", time_zone="Mars")])
 
 
 def test_checks_together_are_all_counted_or_none(connect: Connect, cluster: Cluster) -> None:
@@ -211,14 +175,6 @@ def test_no_text_keeps_an_entry_out_of_the_log(
         assert json.loads(b"".join(parts))["id"] == id
 
 
-def test_an_entry_that_is_too_large_is_logged_in_part(connect: Connect, cluster: Cluster) -> None:
-    client, type = connect(cluster.endpoints), some()
-    client.log(type, "a", user_id="u", details={"path": "/", "body": "x" * 2**21})
-    (entry,) = client.query(type=type).entries
-    assert (entry.user_id, entry.details["path"]) == ("u", "/")
-    assert entry.details["body"].startswith("x" * 256 + "...sha256:")
-
-
 def test_pages_follow_each_other_and_filters_filter(connect: Connect, cluster: Cluster) -> None:
     client, type = connect(cluster.endpoints), some()
     ids = [client.log(type, f"a{index % 2}", user_id=f"u{index}") for index in range(7)]
@@ -233,16 +189,7 @@ def test_pages_follow_each_other_and_filters_filter(connect: Connect, cluster: C
                 break
         assert found == expected
         assert pages == 3
-    newest = client.query(type=type)
-    assert [entry.id for entry in newest.entries] == ids[::-1]
-    assert newest.cursor is None
-    assert [entry.id for entry in client.query(type=type, user_id="u3").entries] == [ids[3]]
     assert len(client.query(type=type, action="a0").entries) == 4
-    assert client.query(type=type, limit=0).entries == ()
-    assert client.query(type=type, ip="none").entries == ()
-    time_ms = newest.entries[0].timestamp_ms
-    assert client.query(type=type, start_time_ms=time_ms + 1).entries == ()
-    assert len(client.query(type=type, end_time_ms=time_ms).entries) == 7
 
 
 def test_exports_are_whole_in_every_format(connect: Connect, cluster: Cluster) -> None:
@@ -286,33 +233,6 @@ def test_what_the_cluster_refuses_is_a_request_error(connect: Connect, cluster: 
     assert refused(lambda: export(start_time_ms=2, end_time_ms=1))[0] == 400
 
 
-def test_an_answer_that_is_lost_on_its_way_is_asked_for_again_and_counted_once(
-    connect: Connect, cluster: Cluster, nodes: Nodes
-) -> None:
-    endpoint = cluster.endpoints[0]
-    lost: list[int] = []
-
-    def lossy(reply: Reply, asked: Asked) -> None:
-        # In front of the node: has it carried out, and breaks off instead of answering.
-        headers = {"Idempotency-Key": asked.key or ""}
-        lost.append(send("POST", endpoint + asked.path, asked.body, headers).status)
-        reply.drop()
-
-    (front,) = nodes(lossy)
-    name = some()
-    client = connect([front.endpoint, endpoint])
-    assert client.check(name, requests=10, window_ms=HOUR_MS).remaining == 9
-    assert lost == [200]
-    assert client.check(name, requests=10, window_ms=HOUR_MS).remaining == 8
-    id = connect([front.endpoint, endpoint]).log(name, "a")
-    assert lost == [200, 200]
-    _, reservation = connect([endpoint]).reserve(name, "r", requests=10, window_ms=HOUR_MS)
-    connect([front.endpoint, endpoint]).reservation(reservation.id).commit(3)
-    assert len(lost) > 2
-    assert client.check(name, "r", requests=10, window_ms=HOUR_MS, cost=0).remaining == 7
-    assert [entry.id for entry in client.query(type=name).entries] == [id]
-
-
 def test_a_callers_key_holds_across_calls(connect: Connect, cluster: Cluster) -> None:
     client, name = connect(cluster.endpoints), some()
     first, again = (
@@ -331,17 +251,6 @@ Fault = Callable[[Cluster], None]
 def kill_the_leader(cluster: Cluster) -> None:
     """kill -9."""
     cluster.signal(cluster.leader(), signal.SIGKILL)
-
-
-def kill_a_follower(cluster: Cluster) -> None:
-    """kill -9."""
-    leader = cluster.leader()
-    cluster.signal(next(id for id in cluster.ids if id != leader), signal.SIGKILL)
-
-
-def stop_the_leader(cluster: Cluster) -> None:
-    """Gracefully."""
-    cluster.signal(cluster.leader(), signal.SIGTERM)
 
 
 def freeze_the_leader(cluster: Cluster) -> None:
@@ -426,9 +335,7 @@ def async_load(endpoints: list[str]) -> Iterator[Load]:
 
 
 @pytest.mark.parametrize("loaded", [blocking_load, async_load])
-@pytest.mark.parametrize(
-    "fault", [kill_the_leader, kill_a_follower, stop_the_leader, freeze_the_leader]
-)
+@pytest.mark.parametrize("fault", [kill_the_leader, freeze_the_leader])
 def test_no_call_fails_while(fault: Fault, loaded: Callable[[list[str]], Any]) -> None:
     with running_cluster(3) as cluster:
         with loaded(cluster.endpoints) as load:

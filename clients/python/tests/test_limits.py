@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import signal
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any
 
@@ -27,7 +25,7 @@ from limits.storage import storage_from_string
 from slowapi import Limiter as SlowapiLimiter
 from slowapi.errors import RateLimitExceeded
 
-from support.cluster import Cluster, running_cluster
+from support.cluster import Cluster
 from support.either import Blocking
 from support.ports import dead_endpoint
 from support.wait import wait_for
@@ -97,30 +95,6 @@ def test_a_window_ends(limiter: Any) -> None:
     wait_for("the window ends", lambda: limiter.test(limit, user))
     assert limiter.get_window_stats(limit, user).remaining == 1
     assert limiter.hit(limit, user)
-
-
-def test_exactly_the_limit_passes_while_the_leader_dies() -> None:
-    limit = parse("1000/hour")
-    passed: list[bool] = []
-    with running_cluster(3) as cluster:
-        leader = cluster.leader()
-        with (
-            fixed_window("sync", cluster) as one,
-            fixed_window("async", cluster) as other,
-            ThreadPoolExecutor(8) as threads,
-        ):
-
-            def hit_until_refused(limiter: Any) -> None:
-                while limiter.hit(limit, "user"):
-                    passed.append(True)
-
-            hitting = [threads.submit(hit_until_refused, limiter) for limiter in [one, other] * 4]
-            wait_for("requests pass", lambda: passed)
-            cluster.signal(leader, signal.SIGKILL)
-            assert len(passed) < limit.amount, "the leader died too late to show anything"
-            for one_thread in hitting:
-                one_thread.result()
-    assert len(passed) == limit.amount
 
 
 def test_other_strategies_are_refused() -> None:

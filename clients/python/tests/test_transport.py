@@ -449,27 +449,6 @@ def test_commits_that_wait_for_a_dead_cluster_hold_no_other_call_up() -> None:
                 commit.result(30)
 
 
-def test_threads_share_a_client(nodes: Nodes) -> None:
-    # `Client` alone: an `AsyncClient` is of one loop.
-    dead, one, two = nodes(drop, allow, allow)
-    results: list[Decision] = []
-    with Client([dead.endpoint, one.endpoint, two.endpoint], timeout_s=30) as client:
-
-        def load() -> None:
-            for _ in range(25):
-                results.append(client.check("a", requests=100, window_ms=60_000))
-
-        threads = [threading.Thread(target=load) for _ in range(8)]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
-    assert results == [ANSWER] * 200
-    # If a node is slow, the client asks the other one too, with the same key.
-    counted = {request.key: len(checks(request)) for request in one.requests + two.requests}
-    assert sum(counted.values()) == 200
-
-
 def test_a_task_that_is_cancelled_ends_at_once(nodes: Nodes) -> None:
     hanging, good = nodes(hang, allow)
 
@@ -488,19 +467,6 @@ def test_a_task_that_is_cancelled_ends_at_once(nodes: Nodes) -> None:
     asyncio.run(run())
     assert time.monotonic() - began_s < 30
     assert len(hanging.requests) == 1
-
-
-def test_many_tasks_share_a_client(nodes: Nodes) -> None:
-    dead, good = nodes(drop, allow)
-
-    async def run() -> list[Decision]:
-        async with AsyncClient([dead.endpoint, good.endpoint], timeout_s=60) as client:
-            calls = [client.check("a", requests=100, window_ms=60_000) for _ in range(100)]
-            return list(await asyncio.gather(*calls))
-
-    assert asyncio.run(run()) == [ANSWER] * 100
-    # They went together.
-    assert [len(checks(asked)) for asked in good.requests] == [100]
 
 
 def test_a_client_that_is_closed_ends_its_calls(

@@ -346,20 +346,22 @@ async fn a_mistake_of_the_program_is_no_outage() {
 }
 
 #[tokio::test]
-async fn a_503_is_asked_of_the_others_and_of_the_same_node_after_its_retry_after() {
-    let busy = node(|before, _| match before {
-        0 => problem(503, "no_leader", "retry-after: 1\r\n"),
-        _ => allow(),
-    })
-    .await;
-    let other = node(|_, _| problem(503, "no_leader", "retry-after: 30\r\n")).await;
-    let client = client(&[&busy.endpoint, &other.endpoint], LONG);
-    let began = Instant::now();
-    assert_eq!(client.check("a", None, LIMIT).await.unwrap(), ANSWER);
-    assert!(began.elapsed() >= Duration::from_secs(1));
-    assert_eq!((busy.requests().len(), other.requests().len()), (2, 1));
-    assert_eq!(keys(&busy), keys(&other));
-    assert_eq!(keys(&busy).len(), 1);
+async fn a_503_or_a_tokens_429_is_asked_of_the_others_and_again_after_its_retry_after() {
+    for (status, code) in [(503, "no_leader"), (429, "token_rate_limited")] {
+        let busy = node(move |before, _| match before {
+            0 => problem(status, code, "retry-after: 1\r\n"),
+            _ => allow(),
+        })
+        .await;
+        let other = node(move |_, _| problem(status, code, "retry-after: 30\r\n")).await;
+        let client = client(&[&busy.endpoint, &other.endpoint], LONG);
+        let began = Instant::now();
+        assert_eq!(client.check("a", None, LIMIT).await.unwrap(), ANSWER);
+        assert!(began.elapsed() >= Duration::from_secs(1));
+        assert_eq!((busy.requests().len(), other.requests().len()), (2, 1));
+        assert_eq!(keys(&busy), keys(&other));
+        assert_eq!(keys(&busy).len(), 1);
+    }
 }
 
 #[tokio::test]
@@ -388,20 +390,13 @@ async fn a_node_that_says_to_come_back_at_once_is_not_asked_without_a_pause() {
 }
 
 #[tokio::test]
-async fn a_load_balancer_is_asked_again_after_its_502() {
-    let bad_gateway = || Reply::Whole(502, String::new(), "<h1>".to_owned());
-    let proxy = node(move |before, _| if before < 2 { bad_gateway() } else { allow() }).await;
-    assert_eq!(client(&[&proxy.endpoint], LONG).check("a", None, LIMIT).await.unwrap(), ANSWER);
-    assert_eq!(keys(&proxy).len(), 1);
-}
-
-#[tokio::test]
 async fn a_late_body_and_a_proxys_429_are_retried_but_a_limiters_429_is_not() {
     let whole = |status, body: &str| Reply::Whole(status, String::new(), body.to_owned());
     for fault in [
         problem(400, "slow_body", ""),
         problem(400, "broken_body", ""),
         whole(408, ""),
+        whole(502, "<h1>"),
         whole(429, "<h1>"),
         whole(429, "{}"),
     ] {
@@ -449,32 +444,6 @@ async fn a_callers_key_is_sent_and_a_query_has_none() {
         sent,
         [("/check/batch", key), ("/reset", key), ("/log/batch", key), ("/query", None)]
     );
-}
-
-#[tokio::test]
-async fn a_token_that_asks_a_node_too_often_asks_another() {
-    let often = node(|_, _| problem(429, "token_rate_limited", "retry-after: 1\r\n")).await;
-    let good = node(|_, _| allow()).await;
-    let client = client(&[&often.endpoint, &good.endpoint], LONG);
-    assert_eq!(client.check("a", None, LIMIT).await.unwrap(), ANSWER);
-    assert!(often.requests()[0].key().is_some());
-    assert_eq!(often.requests()[0].key(), good.requests()[0].key());
-}
-
-#[tokio::test]
-async fn a_token_that_asks_every_node_too_often_asks_again_after_the_retry_after() {
-    let often = |before: usize| match before {
-        0 => problem(429, "token_rate_limited", "retry-after: 1\r\n"),
-        _ => allow(),
-    };
-    let busy = node(move |before, _| often(before)).await;
-    let other = node(|_, _| problem(429, "token_rate_limited", "retry-after: 30\r\n")).await;
-    let client = client(&[&busy.endpoint, &other.endpoint], LONG);
-    let began = Instant::now();
-    assert_eq!(client.check("a", None, LIMIT).await.unwrap(), ANSWER);
-    assert!(began.elapsed() >= Duration::from_secs(1));
-    assert_eq!((busy.requests().len(), other.requests().len()), (2, 1));
-    assert_eq!(keys(&busy), keys(&other));
 }
 
 #[tokio::test]

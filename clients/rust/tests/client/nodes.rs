@@ -182,7 +182,7 @@ impl Drop for Cluster {
 }
 
 /// An HTTP client that is not the one under test.
-pub(crate) fn web() -> reqwest::Client {
+fn web() -> reqwest::Client {
     web_builder().build().unwrap()
 }
 
