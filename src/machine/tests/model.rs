@@ -1,7 +1,8 @@
 //! A model of the machine that is too simple to be wrong in the same way.
 //!
 //! It keeps whole histories where the machine keeps counters and alarms, and shares no code with it. It knows limits only
-//! as far as sessions, keys, quotas and ticks need them, and the guide's window. What limits promise is [`super::oracle`]'s.
+//! as far as sessions, keys, quotas and ticks need them, and the guide's window. [`super::oracle`] tests what limits promise,
+//! including atomic checks and reservations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,15 +10,14 @@ use bytes::Bytes;
 
 use tallykeep_types::codec;
 use tallykeep_types::cost::Cost;
-use tallykeep_types::limit::{Algorithm, Limit, OnExpiry};
+use tallykeep_types::limit::Limit;
 
 use super::memory::Memory;
 use crate::audit::{EntryRecord, term};
 use crate::format::WITNESS_NOTES_MAX;
 use crate::idempotency::{KeyRecord, Room};
-use crate::limiter::{Cell, Count, Hold, Mark, Origin};
+use crate::limiter::{Cell, Count};
 use crate::policy::Exception;
-use crate::reservation::{Open, Part, ReservationRecord};
 use crate::session::SessionRecord;
 use crate::signers::SignersRecord;
 use crate::token::TokenRecord;
@@ -50,9 +50,6 @@ pub(super) struct Model {
     policies: BTreeMap<(NamespaceId, String), (NewPolicy, u64)>,
     /// What applies to an identifier, by namespace, type and identifier.
     exceptions: BTreeMap<(NamespaceId, String, String), Exception>,
-    reservations: BTreeMap<[u8; 16], ReservationRecord>,
-    /// The number of reservations ever made.
-    reservations_made: u64,
     /// Whether a policy was ever stored, even if it was removed since.
     had_policies: bool,
     tokens: BTreeMap<TokenId, TokenRecord>,
@@ -72,27 +69,23 @@ struct ModelCell {
     limits: BTreeMap<Option<String>, History>,
 }
 
-/// What a limit has counted in its window, or at the same time.
+/// What a limit has counted in its window.
 #[derive(Clone, Default, PartialEq)]
 struct History {
-    /// Requests, negative for a refund, and their reservation until it is settled.
-    counted: Vec<(i64, Option<Mark>)>,
-    /// The window's start, and the latest end that an answer has reported. `None` for concurrent requests.
+    /// Requests, negative for a refund.
+    counted: Vec<i64>,
+    /// The window's start, and the latest end that an outcome has reported.
     window_ms: Option<(u64, u64)>,
 }
 
 impl History {
-    fn count(&self, now_ms: u64) -> u64 {
-        let counts =
-            |mark: Option<Mark>| self.window_ms.is_some() || now_ms < mark.unwrap().until_ms;
-        let counted = self.counted.iter().filter(|(_, mark)| counts(*mark));
-        counted.fold(0, |count, (requests, _)| count.saturating_add_signed(*requests))
+    fn count(&self) -> u64 {
+        self.counted.iter().fold(0, |count, requests| count.saturating_add_signed(*requests))
     }
 
     /// When the requests stop counting for every limit.
     fn ends_ms(&self) -> u64 {
-        let until_ms = self.counted.iter().filter_map(|(_, mark)| Some(mark.as_ref()?.until_ms));
-        self.window_ms.map_or(until_ms.max().unwrap_or(0), |(_, ends_ms)| ends_ms)
+        self.window_ms.map_or(0, |(_, ends_ms)| ends_ms)
     }
 
     fn is_open(&self, now_ms: u64, limit: &Limit) -> bool {
@@ -101,52 +94,23 @@ impl History {
     }
 
     /// Gives back at most `amount` requests, and returns how many.
-    fn refund(&mut self, amount: u64, now_ms: u64) -> u64 {
-        if self.window_ms.is_none() {
-            return 0;
-        }
-        let given = self.count(now_ms).min(amount);
-        self.counted.extend((given > 0).then_some((-given.cast_signed(), None)));
+    fn refund(&mut self, amount: u64) -> u64 {
+        let given = self.count().min(amount);
+        self.counted.extend((given > 0).then_some(-given.cast_signed()));
         given
-    }
-
-    fn position(&self, mark: Mark) -> Option<usize> {
-        self.counted.iter().position(|one| one.1.is_some_and(|one| one.number == mark.number))
-    }
-
-    /// Lowers a reservation to `cost`, and returns how many requests that gives back.
-    fn settle(&mut self, mark: Mark, cost: u64, now_ms: u64) -> u64 {
-        let Some(at) = self.position(mark) else { return 0 };
-        let before = self.count(now_ms);
-        if self.window_ms.is_none() {
-            return self.counted.remove(at).0.cast_unsigned();
-        }
-        self.counted[at] = (self.counted[at].0.min(cost.cast_signed()), None);
-        let after = self.count(now_ms);
-        if after == 0 && self.counted.iter().all(|(_, mark)| mark.is_none()) {
-            *self = Self::default();
-        }
-        before - after
     }
 
     /// Rules on a request, and counts it if it is admitted.
     fn rule(&mut self, limit: &Limit, cost: u64, count: Count, now_ms: u64) -> LimitDecision {
-        let allowed = count == Count::Charged || self.count(now_ms) + cost.max(1) <= limit.requests;
+        let allowed = count == Count::Charged || self.count() + cost.max(1) <= limit.requests;
         if allowed && cost > 0 {
-            let mark = if let Count::Reserved(mark) = count { Some(mark) } else { None };
-            self.counted.retain(|(_, mark)| limit.window_ms > 0 || now_ms < mark.unwrap().until_ms);
-            self.counted.push((cost.cast_signed(), mark));
+            self.counted.push(cost.cast_signed());
         }
-        let (reset_ms, retry_ms) = if limit.algorithm == Algorithm::Concurrency {
-            (self.ends_ms().max(now_ms), now_ms + 1_000)
-        } else {
-            let (start_ms, ends_ms) = self.window_ms.unwrap_or((now_ms, 0));
-            let reset_ms = start_ms + limit.window_ms;
-            self.window_ms = Some((start_ms, ends_ms.max(reset_ms)));
-            (reset_ms, reset_ms)
-        };
-        let remaining = limit.requests.saturating_sub(self.count(now_ms));
-        let retry_ms = if allowed { now_ms } else { retry_ms };
+        let (start_ms, ends_ms) = self.window_ms.unwrap_or((now_ms, 0));
+        let reset_ms = start_ms + limit.window_ms;
+        self.window_ms = Some((start_ms, ends_ms.max(reset_ms)));
+        let remaining = limit.requests.saturating_sub(self.count());
+        let retry_ms = if allowed { now_ms } else { reset_ms };
         LimitDecision { allowed, limit: limit.requests, remaining, reset_ms, retry_ms }
     }
 }
@@ -285,8 +249,7 @@ impl Model {
             Operation::Check(check) => self.check(check, Count::Checked),
             Operation::Charge(check) => self.check(check, Count::Charged),
             Operation::Hit(_) | Operation::SetDomains(_) => unreachable!("no plan has a gateway"),
-            Operation::CheckAll(all) => self.check_all(all),
-            Operation::Settle(settle) => self.settle(settle),
+            Operation::CheckAll(_) | Operation::Settle(_) => unreachable!("the oracle tests them"),
             Operation::Reset(reset) => {
                 let cell = self.cells.remove(&(reset.object.id, reset.identifier.clone()));
                 Outcome::Reset { existed: cell.and_then(|cell| cell.ends_ms()) > Some(self.now_ms) }
@@ -398,15 +361,12 @@ impl Model {
             let outcome = before.unwrap_or_else(|| self.operation(operation));
             let is_kept = match &outcome {
                 Outcome::Checked(decision) => decision.limit_decision.allowed,
-                Outcome::CheckedAll { decisions, .. } => {
-                    decisions.iter().all(|decision| decision.limit_decision.allowed)
-                }
-                other => !matches!(other, Outcome::Refused(_) | Outcome::CheckRefused { .. }),
+                other => !matches!(other, Outcome::Refused(_)),
             };
             if is_kept {
                 record.answers.insert(place, outcome.clone());
             }
-            Answered { outcome: if replayed { self.replayed(outcome) } else { outcome }, replayed }
+            Answered { outcome, replayed }
         });
         let answered = answered.collect();
         let kept = record.answers.len() - before;
@@ -415,34 +375,6 @@ impl Model {
             self.keys.insert(key.id, record);
         }
         Outcome::Several(answered)
-    }
-
-    fn replayed(&self, mut outcome: Outcome) -> Outcome {
-        let Outcome::CheckedAll { reservation: Some(new), .. } = &mut outcome else {
-            return outcome;
-        };
-        let record = self.reservations.get(&new.id).filter(|record| !self.is_forgotten(record));
-        match record.map(|record| (&record.state, record.expires_ms)) {
-            Some((ReservationState::Held, ends_ms)) if self.now_ms < ends_ms => {
-                new.expires_ms = ends_ms
-            }
-            Some((ReservationState::Committed { .. } | ReservationState::Released, _)) => {
-                return Outcome::Refused(Refusal::ReservationSettled);
-            }
-            _ => return Outcome::Refused(Refusal::ReservationExpired),
-        }
-        outcome
-    }
-
-    /// Whether a count in which it should still be does not have it.
-    fn is_forgotten(&self, record: &ReservationRecord) -> bool {
-        let mut parts = record.open.iter().flat_map(|open| &open.parts);
-        parts.any(|Part { object, identifier, holds, .. }| {
-            let cell = self.cells.get(&(object.id, identifier.clone()));
-            let history = cell.and_then(|cell| cell.limits.get(&holds[0].limit.name));
-            let mark = holds[0].mark.filter(|mark| self.now_ms < mark.until_ms);
-            mark.is_some_and(|mark| history.and_then(|history| history.position(mark)).is_none())
-        })
     }
 
     fn set_policy(&mut self, set: &SetPolicy) -> Outcome {
@@ -507,7 +439,7 @@ impl Model {
         for (name, history) in &mut cell.limits {
             let own = name.as_ref().and_then(|name| by_name.get(name));
             let amount = *own.unwrap_or(all);
-            requests = requests.max(history.refund(amount, now_ms));
+            requests = requests.max(history.refund(amount));
         }
         if requests > 0 {
             cell.remove_ended(now_ms);
@@ -528,220 +460,6 @@ impl Model {
         let record = SessionRecord { node, used_ms: self.now_ms, answered_below: 1 };
         self.sessions.insert(self.sessions_made, record);
         Outcome::SessionOpened { session: self.sessions_made }
-    }
-
-    fn check_all(&mut self, all: &CheckAll) -> Outcome {
-        let now_ms = self.now_ms;
-        let until_ms = all.reserve.map(|new| Room::until(now_ms, now_ms + new.ttl_ms));
-        let mark = until_ms.map(|until_ms| Mark { number: self.reservations_made + 1, until_ms });
-        let count = mark.map_or(Count::Checked, Count::Reserved);
-        let before = self.cells.clone();
-        let (mut decisions, mut parts) = (Vec::new(), Vec::new());
-        for (position, check) in (0..).zip(&all.checks) {
-            match self.check(check, count) {
-                Outcome::Checked(decision) => {
-                    let mark = mark.filter(|_| decision.limit_decision.allowed);
-                    parts.extend(mark.map(|mark| self.part(check, mark)));
-                    decisions.push(decision);
-                }
-                Outcome::Refused(refusal) => {
-                    self.cells = before;
-                    return Outcome::CheckRefused { position, refusal };
-                }
-                other => panic!("{other:?}"),
-            }
-        }
-        if decisions.iter().any(|decision| !decision.limit_decision.allowed) {
-            // A single one leaves what a refused check leaves: the window may have got another length.
-            if decisions.len() > 1 {
-                self.cells = before;
-            }
-            for (check, decision) in all.checks.iter().zip(&mut decisions) {
-                let look = Check { cost: Cost::new(0), ..check.clone() };
-                if let Outcome::Checked(seen) = self.decide(&look, count)
-                    && decision.limit_decision.allowed
-                {
-                    *decision = seen;
-                }
-            }
-            return Outcome::CheckedAll { decisions, reservation: None };
-        }
-        let (Some(new), Some(expires_ms)) = (all.reserve, until_ms) else {
-            return Outcome::CheckedAll { decisions, reservation: None };
-        };
-        let object = parts[0].object.clone();
-        let record = ReservationRecord {
-            namespace: object.namespace,
-            object: parts.iter().all(|part| part.object == object).then_some(object.id),
-            client: new.client,
-            state: ReservationState::Held,
-            expires_ms,
-            alarm_ms: None,
-            open: Some(Open { on_expiry: new.on_expiry, parts, offset_ms: 0 }),
-        };
-        self.reservations_made += 1;
-        let id = self.id(expires_ms, self.reservations_made.into()).to_be_bytes();
-        self.reservations.insert(id, record);
-        Outcome::CheckedAll { decisions, reservation: Some(NewReservation { id, expires_ms }) }
-    }
-
-    /// What a reservation has just counted of one check.
-    fn part(&self, check: &Check, mark: Mark) -> Part {
-        let CheckLimits::Own(limits) = &check.limits else { panic!("its own limits") };
-        let (limit, requests) = (limits[0].clone(), check.cost.requests);
-        let (object, identifier) = (check.object.clone(), check.identifier.clone());
-        let mark = (requests > 0).then(|| {
-            let history = &self.cells[&(object.id, identifier.clone())].limits[&limit.name];
-            Mark { until_ms: history.window_ms.map_or(mark.until_ms, |window| window.1), ..mark }
-        });
-        let holds =
-            vec![Hold { limit, origin: Origin::Config, reserved: requests, requests, mark }];
-        Part { object, identifier, policy: None, holds }
-    }
-
-    fn settle(&mut self, settle: &Settle) -> Outcome {
-        let now_ms = self.now_ms;
-        let known = self.reservations.get(&settle.id).cloned();
-        let is_meant = |known: &ReservationRecord| {
-            settle.object.is_none_or(|object| known.object == Some(object))
-        };
-        let Some(mut record) = known.filter(is_meant) else {
-            return Outcome::Refused(Refusal::UnknownReservation);
-        };
-        if record.state == ReservationState::Held && record.expires_ms <= now_ms {
-            self.expire(&settle.id, &mut record);
-        }
-        let is_open = matches!(record.state, ReservationState::Held | ReservationState::Expired);
-        match &settle.settlement {
-            Settlement::Extend { .. }
-                if record.state == ReservationState::Held && self.is_forgotten(&record) =>
-            {
-                return Outcome::Refused(Refusal::ReservationExpired);
-            }
-            Settlement::Extend { ttl_ms } if record.state == ReservationState::Held => {
-                let until_ms = Room::until(now_ms, now_ms + ttl_ms);
-                let parts = record.open.iter_mut().flat_map(|open| &mut open.parts);
-                for Part { object, identifier, holds, .. } in parts {
-                    let (Hold { limit, mark, .. }, place) =
-                        (&mut holds[0], (object.id, identifier.clone()));
-                    let Some(cell) = self.cells.get_mut(&place) else { continue };
-                    let jobs = cell.limits.get_mut(&limit.name).filter(|_| limit.window_ms == 0);
-                    let Some(jobs) = jobs.filter(|jobs| now_ms < jobs.ends_ms()) else { continue };
-                    let new = mark.map(|mark| Mark { until_ms, ..mark });
-                    let old = std::mem::replace(mark, new);
-                    jobs.counted
-                        .iter_mut()
-                        .filter(|one| one.1 == old)
-                        .take(1)
-                        .for_each(|one| one.1 = new);
-                    cell.alarm_ms = cell.alarm_ms.min(cell.ends_ms().unwrap());
-                }
-                record.expires_ms = until_ms;
-                // Only a tick moves an alarm to a later time.
-                if until_ms < next_ms(&settle.id, &record) {
-                    record.alarm_ms = Some(until_ms);
-                }
-            }
-            Settlement::Commit { cost } if is_open => {
-                let cost_of = |hold: &Hold| match cost {
-                    _ if hold.limit.algorithm == Algorithm::Concurrency => 0,
-                    Some(cost) => cost.requests,
-                    None => hold.reserved,
-                };
-                let (cells, expired) = (self.cells.clone(), record.clone());
-                if let Some(refusal) = self.end(&mut record, cost_of) {
-                    self.cells = cells;
-                    self.reservations.insert(settle.id, expired);
-                    return Outcome::Refused(refusal);
-                }
-                (record.state, record.open) =
-                    (ReservationState::Committed { cost: cost.clone() }, None);
-                self.keep(&settle.id, &mut record);
-            }
-            Settlement::Release if is_open => {
-                self.end(&mut record, |_| 0);
-                (record.state, record.open) = (ReservationState::Released, None);
-                self.keep(&settle.id, &mut record);
-            }
-            Settlement::Release if record.state == ReservationState::Released => {}
-            Settlement::Commit { cost }
-                if record.state == ReservationState::Committed { cost: cost.clone() } => {}
-            settlement => {
-                let is_expired = record.state == ReservationState::Expired;
-                self.reservations.insert(settle.id, record);
-                return Outcome::Refused(match settlement {
-                    Settlement::Extend { .. } if is_expired => Refusal::ReservationExpired,
-                    _ => Refusal::ReservationSettled,
-                });
-            }
-        }
-        let shown = Reservation { state: record.state.clone(), expires_ms: record.expires_ms };
-        self.reservations.insert(settle.id, record);
-        Outcome::Settled(shown)
-    }
-
-    /// Gives back what was counted too many in the same window, and counts what is missing now.
-    fn end(
-        &mut self,
-        record: &mut ReservationRecord,
-        cost: impl Fn(&Hold) -> u64,
-    ) -> Option<Refusal> {
-        let now_ms = self.now_ms;
-        let parts = record.open.iter_mut().flat_map(|open| &mut open.parts);
-        for Part { object, identifier, holds, .. } in parts {
-            let place = (object.id, identifier.clone());
-            let before = self.cells.get(&place).cloned();
-            let mut cell = before.clone().unwrap_or_default();
-            cell.remove_ended(now_ms);
-            let unsettled = cell.limits.clone();
-            for hold in holds {
-                let (cost, name) = (cost(hold), hold.limit.name.clone());
-                if let (Some(mark), Some(history)) = (hold.mark.take(), cell.limits.get_mut(&name))
-                {
-                    hold.requests -= history.settle(mark, cost, now_ms);
-                }
-                cell.remove_ended(now_ms);
-                if cost > hold.requests {
-                    let history = cell.limits.entry(name).or_default();
-                    history.window_ms.get_or_insert((now_ms, now_ms + hold.limit.window_ms));
-                    history.counted.push(((cost - hold.requests).cast_signed(), None));
-                }
-            }
-            let is_changed = cell.limits != unsettled;
-            if is_changed
-                && cell.ends_ms().is_some()
-                && let Some(refusal) =
-                    self.refusal_of_cell(object, identifier, before.as_ref(), &cell)
-            {
-                return Some(refusal);
-            }
-            match cell.ends_ms() {
-                _ if !is_changed => {}
-                Some(ends_ms) => {
-                    cell.alarm_ms = before.map_or(ends_ms, |before| before.alarm_ms.min(ends_ms));
-                    self.cells.insert(place, cell);
-                }
-                None => drop(self.cells.remove(&place)),
-            }
-        }
-        None
-    }
-
-    fn expire(&mut self, id: &[u8; 16], record: &mut ReservationRecord) {
-        if record.open.as_ref().is_some_and(|open| open.on_expiry == OnExpiry::Release) {
-            self.end(record, |_| 0);
-        }
-        record.state = ReservationState::Expired;
-        self.keep(id, record);
-    }
-
-    /// A reservation that has ended is kept for five minutes. If it was to expire by then, and at most ten seconds ago, its
-    /// id says when it is removed, and else an alarm.
-    fn keep(&self, id: &[u8; 16], record: &mut ReservationRecord) {
-        let near = self.now_ms.saturating_sub(10_000)..=self.now_ms + 300_000;
-        if record.alarm_ms.is_some() || !near.contains(&id_ms(id)) {
-            record.alarm_ms = Some(self.now_ms + 300_000);
-        }
     }
 
     fn check(&mut self, check: &Check, count: Count) -> Outcome {
@@ -950,12 +668,8 @@ impl Model {
     fn next_id(&mut self) -> u128 {
         let number = self.entries_of_now;
         self.entries_of_now += 1;
-        self.id(self.now_ms, number)
-    }
-
-    fn id(&self, at_ms: u64, number: u128) -> u128 {
         let random = self.random.iter().fold(0, |bits, byte| bits << 8 | u128::from(*byte));
-        let id = u128::from(at_ms) << 80 | 7 << 76 | (number >> 14) << 64 | 2 << 62;
+        let id = u128::from(self.now_ms) << 80 | 7 << 76 | (number >> 14) << 64 | 2 << 62;
         id | (number & 0x3fff) << 48 | random
     }
 
@@ -1097,23 +811,6 @@ impl Model {
             !cell.limits.is_empty()
         });
         let mut done = Ticked { windows: (cells - self.cells.len()) as u64, ..Ticked::default() };
-        // First those that have no alarm but their id.
-        let mut due: Vec<_> = self.reservations.iter().collect::<Vec<_>>();
-        due.retain(|(id, one)| next_ms(id, one) <= now_ms);
-        due.sort_by_key(|(id, one)| (one.alarm_ms, **id));
-        for id in due.into_iter().map(|(id, _)| *id).collect::<Vec<_>>() {
-            let mut record = self.reservations.remove(&id).unwrap();
-            if record.state != ReservationState::Held {
-                continue;
-            }
-            if record.expires_ms <= now_ms {
-                self.expire(&id, &mut record);
-                done.reservations += 1;
-            } else {
-                record.alarm_ms = Some(record.expires_ms);
-            }
-            self.reservations.insert(id, record);
-        }
         let is_due = |at_ms: u64| at_ms.saturating_add(retention_ms) <= now_ms;
         self.shards.retain(|_, shard| {
             if self.settings.archive.is_some() {
@@ -1174,7 +871,7 @@ impl Model {
         let expected = self.cells.iter().map(|((object, identifier), cell)| {
             let key = [&super::plans::namespace().id().0[..], &object.0, identifier.as_bytes()];
             let counts =
-                cell.limits.iter().map(|(name, one)| (name.clone(), (one.count(0), one.ends_ms())));
+                cell.limits.iter().map(|(name, one)| (name.clone(), (one.count(), one.ends_ms())));
             (key.concat(), (cell.alarm_ms, counts.collect::<BTreeMap<_, _>>()))
         });
         let found = rows.table(Table::Cell).map(|(key, value)| {
@@ -1221,11 +918,6 @@ impl Model {
         assert_eq!(found.collect::<BTreeMap<_, _>>(), self.policies, "the policies");
         assert_eq!(policy::had_any(rows).unwrap(), self.had_policies);
 
-        let found = rows.table(Table::Reservation);
-        let found =
-            found.map(|(id, value)| (id.try_into().unwrap(), codec::decode(value).unwrap()));
-        assert_eq!(found.collect::<BTreeMap<_, _>>(), self.reservations, "the reservations");
-
         let found = token::list(rows).unwrap().into_iter().map(|stored| (stored.id, stored.record));
         assert_eq!(found.collect::<BTreeMap<_, _>>(), self.tokens, "the tokens");
         assert_eq!(machine.token_changes(), self.token_changes);
@@ -1251,18 +943,6 @@ impl Model {
     }
 }
 
-/// What a reservation has counted for a check.
 fn number(key: &[u8]) -> u64 {
     u64::from_be_bytes(*key.first_chunk().unwrap())
-}
-
-/// When a tick changes a reservation next.
-fn next_ms(id: &[u8; 16], record: &ReservationRecord) -> u64 {
-    let kept_ms = if record.state == ReservationState::Held { 0 } else { 310_000 };
-    record.alarm_ms.unwrap_or(id_ms(id) + kept_ms)
-}
-
-/// When it was to expire when it was made.
-fn id_ms(id: &[u8; 16]) -> u64 {
-    (u128::from_be_bytes(*id) >> 80) as u64
 }

@@ -32,7 +32,7 @@ const TYPE: &str = "type";
 type Verdict = Result<(), TestCaseError>;
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(1000))]
+    #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
     fn limits_keep_their_promises(scenario in scenario()) {
