@@ -8,10 +8,10 @@ use sha2::{Digest, Sha256};
 use tallykeep_machine::audit::EntryRecord;
 use tallykeep_machine::keys::{self, Alarm};
 use tallykeep_machine::{
-    Effects, Namespace, ObjectId, ObjectRecord, ObjectRef, ObjectState, Row, Shard, Source, Table,
-    View, Write, id_in,
+    Effects, Namespace, ObjectId, ObjectRecord, ObjectRef, ObjectState, Row, Shard, Table, View,
+    id_in,
 };
-use tallykeep_storage::{LogStorage, LogStore, Meta, StateOptions, StateStorage, StateStore};
+use tallykeep_storage::{LogStore, Meta, StateOptions, StateStore};
 use tallykeep_tlog::{Frontier, NO_SALT, Origin, SignedCheckpoint, leaf_hash, payload, redacted};
 use tallykeep_types::codec;
 
@@ -472,10 +472,8 @@ async fn an_alteration_of_a_log_that_nobody_has_verified_is_found() {
 /// Waits until a node has verified so many entries since its start.
 async fn has_verified(api: &Api, id: u64, entries: u64) {
     wait_until(&format!("node {id} has verified {entries} entries"), async || {
-        let text = api.get(id, "/metrics").await.text();
-        let name = "tallykeep_audit_verified_entries_total ";
-        let verified = text.lines().find_map(|line| line.strip_prefix(name)?.parse().ok());
-        if verified >= Some(entries) { Ok(()) } else { Err(format!("{verified:?}")) }
+        let verified = api.metric(id, "tallykeep_audit_verified_entries_total").await;
+        if verified >= Some(entries as f64) { Ok(()) } else { Err(format!("{verified:?}")) }
     })
     .await;
 }

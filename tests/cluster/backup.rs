@@ -25,8 +25,7 @@ pub async fn backup(cluster: &TestCluster, node: u64, file: &Path) -> Value {
     let url = cluster.api().url(node);
     let arguments =
         ["backup".as_ref(), file, "--json".as_ref(), "--endpoint".as_ref(), url.as_ref()];
-    let (code, told, complaint) = run(&arguments).output().await;
-    assert_eq!(code, Some(0), "{complaint}");
+    let told = run(&arguments).succeeds().await;
     serde_json::from_str(&told).expect("a summary")
 }
 
@@ -205,21 +204,15 @@ async fn what_is_no_whole_backup_or_no_new_node_is_refused_and_changes_nothing()
         fs::write(&bad, bytes).expect("a file");
         refused(&mut new, 1, &bad, why).await;
         assert_eq!(names(&new.data(1)), None);
-        let (code, _, complaint) =
-            run(&["restore".as_ref(), bad.as_path(), "--check".as_ref()]).output().await;
-        assert_eq!(code, Some(1), "{complaint}");
-        assert!(complaint.contains(why), "{complaint}");
+        run(&["restore".as_ref(), bad.as_path(), "--check".as_ref()]).fails(1, why).await;
     }
     // An existing file is overwritten only with `--force`, and no other file is left behind.
     let url = old.api().url(1).to_owned();
     let mut arguments = vec!["backup", bad.to_str().expect("a path"), "--endpoint", &url];
-    let (code, _, complaint) = run(&arguments).output().await;
-    assert_eq!(code, Some(1));
-    assert!(complaint.contains("--force"), "{complaint}");
+    run(&arguments).fails(1, "--force").await;
     assert_eq!(fs::read(&bad).expect("the file"), b"");
     arguments.push("--force");
-    let (code, told, complaint) = run(&arguments).output().await;
-    assert_eq!(code, Some(0), "{complaint}");
+    let told = run(&arguments).succeeds().await;
     assert!(told.contains("at entry "), "{told}");
     assert_eq!(names(files.path()), Some(vec![bad.clone(), good.clone()]));
 
@@ -242,10 +235,7 @@ async fn what_is_no_whole_backup_or_no_new_node_is_refused_and_changes_nothing()
     // A node does not start with the data of an interrupted restore, but it can be restored again.
     restored(&mut new, &[1], &good).await;
     fs::write(new.data(1).join("RESTORING"), "").expect("a marker");
-    let config = new.config(1).to_str().expect("a path").to_owned();
-    let (code, _, complaint) = run(&["serve", "--config", &config]).output().await;
-    assert_eq!(code, Some(1), "{complaint}");
-    assert!(complaint.contains("restore the backup again"), "{complaint}");
+    new.assert_start_fails(1, "restore the backup again").await;
     restored(&mut new, &[1], &good).await;
     // A single node forms a cluster of one.
     new.start_node(1).await;
@@ -267,10 +257,7 @@ async fn nodes_of_two_backups_or_of_none_do_not_mix() {
     old.kill(3);
     old.wipe(3);
     restored(&mut old, &[3], &two).await;
-    let config = old.config(3).to_str().expect("a path").to_owned();
-    let (code, _, complaint) = run(&["serve", "--config", &config]).output().await;
-    assert_eq!(code, Some(1), "{complaint}");
-    assert!(complaint.contains("has data that is not from that backup"), "{complaint}");
+    old.assert_start_fails(3, "has data that is not from that backup").await;
     old.wipe(3);
     old.start_node(3).await;
     old.equal_state().await;

@@ -120,12 +120,10 @@ async fn nodes_that_are_down_are_passed_over_and_told() {
 #[tokio::test]
 async fn shells_and_man_know_the_commands() {
     for (shell, word) in [("bash", "complete -F _tallykeep"), ("zsh", "#compdef tallykeep")] {
-        let (code, told, complaint) = run(&["completions", shell]).output().await;
-        assert_eq!(code, Some(0), "{complaint}");
+        let told = run(&["completions", shell]).succeeds().await;
         assert!(told.contains(word) && told.contains("--idempotency-key"), "{told}");
     }
-    let (code, page, complaint) = run(&["man"]).output().await;
-    assert_eq!(code, Some(0), "{complaint}");
+    let page = run(&["man"]).succeeds().await;
     for word in [".TH tallykeep 1", "tallykeep\\-export(1)", "no node answered"] {
         assert!(page.contains(word), "{word} in {page}");
     }
@@ -144,7 +142,5 @@ async fn shells_and_man_know_the_commands() {
     drop(pipe.0);
     let ended = command.arg("man").stdout(pipe.1).stderr(Stdio::piped()).output().expect("it ran");
     assert_eq!((ended.status.code(), ended.stderr.as_slice()), (Some(0), &b""[..]));
-    let (code, _, complaint) = run(&["check", "u", "--limit", "1"]).output().await;
-    assert_eq!(code, Some(2));
-    assert!(complaint.contains("such as 100/60s"), "{complaint}");
+    run(&["check", "u", "--limit", "1"]).fails(2, "such as 100/60s").await;
 }

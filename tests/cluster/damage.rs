@@ -195,11 +195,7 @@ async fn a_damaged_majority_keeps_its_data_until_an_operator_decides() {
     assert_eq!(recover(&mut cluster, 3).await.0, Some(0));
     for node in [1, 2] {
         says(&cluster, node, "/metrics", 200, &[SET_ASIDE]).await;
-        let (new, url) = (cluster.new_node(node), cluster.api().url(3).to_owned());
-        let mut add = vec!["members", "add", "--endpoint", &url];
-        add.extend(new.iter().map(String::as_str));
-        let (code, _, complaint) = run(&add).output().await;
-        assert_eq!(code, Some(0), "{complaint}");
+        cluster.add_member(node, 3).await;
         cluster.wait_ready_one(node).await;
         assert_eq!(export(&cluster, node).await, kept);
     }
@@ -237,11 +233,7 @@ async fn a_node_whose_file_lists_nobody_else_rebuilds_itself() {
     let kept = export(&cluster, 1).await;
     for node in [2, 3] {
         cluster.restart(node);
-        let (new, url) = (cluster.new_node(node), cluster.api().url(1).to_owned());
-        let mut add = vec!["members", "add", "--endpoint", &url];
-        add.extend(new.iter().map(String::as_str));
-        let (code, _, complaint) = run(&add).output().await;
-        assert_eq!(code, Some(0), "{complaint}");
+        cluster.add_member(node, 1).await;
     }
     let (data, peer) = (cluster.data(1), cluster.new_node(3)[5].clone());
     wait_until("node 1 has stored the members", async || {

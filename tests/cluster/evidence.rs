@@ -237,9 +237,7 @@ async fn a_legal_hold_is_put_into_force_and_ended() {
     let api = cluster.api().clone();
     api.log_at(1, "/do/AUDIT_LOGGER/name/held/log", r#"{"type":"t","action":"a"}"#).await;
     let until = format!("--until {}", now_ms());
-    let (code, out, err) =
-        cluster.command(&format!("hold put case-17 --reason subpoena {until}")).await;
-    assert_eq!(code, Some(0), "{err}");
+    let out = cluster.command_ok(&format!("hold put case-17 --reason subpoena {until}")).await;
     assert!(out.contains("case-17  1970-01-01T00:00:00.000Z") && out.contains("subpoena"), "{out}");
 
     // Another log has no entry of that time, and expires.
@@ -390,13 +388,9 @@ async fn a_key_that_is_not_announced_yet_is_not_a_wrong_key() {
     signed("a").await;
 
     cluster.restart(4);
-    let mut add = ["members", "add", "--endpoint", api.url(1)].map(String::from).to_vec();
-    add.extend(cluster.new_node(4));
     cluster.kill(3);
-    let remove = ["members", "remove", "3", "--endpoint", api.url(1)];
-    for (code, _, said) in [run(&remove).output().await, run(&add).output().await] {
-        assert_eq!(code, Some(0), "{said}");
-    }
+    cluster.command_ok("members remove 3").await;
+    cluster.add_member(4, 1).await;
     signed("b").await;
     for id in [1, 2, 3, 4] {
         assert!(!cluster.log(id).contains("not by its announced key"), "node {id}");

@@ -358,8 +358,7 @@ async fn the_command_prints_every_entry_once_through_failovers_and_restarts() {
         cluster.start_node(leader).await;
         until_printed(&command, &log(&api, "a", "mark").await).await;
         command.signal("TERM");
-        let (code, output, complaint) = command.output().await;
-        assert_eq!(code, Some(0), "{complaint}");
+        let output = command.succeeds().await;
         printed += &output;
     }
     stop.store(true, Ordering::Relaxed);

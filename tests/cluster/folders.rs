@@ -31,14 +31,6 @@ async fn holds(cluster: &TestCluster, at: u64, ids: &[String]) {
     assert_eq!(found, ids);
 }
 
-/// Starts node `id`, which must end by itself with the error `why`.
-async fn refuses(cluster: &mut TestCluster, id: u64, why: &str) {
-    let config = cluster.config(id).to_str().expect("a path").to_owned();
-    let (code, _, complaint) = run(&["serve", "--config", &config]).output().await;
-    assert_eq!(code, Some(1), "{complaint}");
-    assert!(complaint.contains(why), "{complaint}");
-}
-
 /// Node 2 returns, and must log that `what` is wrong with its data. If it voted, it and node 3 could decide alone. Then
 /// node 1 returns, and all nodes must have these entries.
 async fn comes_back(cluster: &mut TestCluster, what: &str, ids: &[String]) {
@@ -83,7 +75,7 @@ async fn a_folder_that_lacks_a_part_or_has_anothers_is_refused_and_nothing_is_lo
             (part, _) => copy(&other.join(part), &own.join(part)),
         }
         cluster.restart(3);
-        refuses(&mut cluster, 2, why).await;
+        cluster.assert_start_fails(2, why).await;
         // As the error message advises.
         cluster.wipe(2);
         comes_back(&mut cluster, "this node has no data, but its cluster does", &ids).await;
@@ -100,7 +92,7 @@ async fn a_folder_of_a_later_format_is_not_taken_for_damage() {
     let kept = fs::read(&current).unwrap();
     fs::write(&format, "2\n").unwrap();
     fs::write(&current, "a later format").unwrap();
-    refuses(&mut cluster, 2, "has format 2, but this build supports format 1: upgrade").await;
+    cluster.assert_start_fails(2, "has format 2, but this build supports format 1: upgrade").await;
 
     fs::remove_file(format).unwrap();
     fs::write(current, kept).unwrap();
@@ -216,9 +208,7 @@ async fn of_two_processes_on_copies_of_one_nodes_data_the_later_takes_part() {
     let mut clone = run(&serve);
     cluster.wait_ready_at(3, 4).await;
     cluster.restart(3);
-    let (code, _, complaint) = clone.output().await;
-    assert_eq!(code, Some(4), "{complaint}");
-    assert!(complaint.contains("knows of a later start of node 3"), "{complaint}");
+    clone.fails(4, "knows of a later start of node 3").await;
     cluster.wait_ready_one(3).await;
 
     // The clone lacks the entry that only nodes 2 and 3 have: it must not decide with node 1.

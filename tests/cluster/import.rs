@@ -331,8 +331,7 @@ async fn an_import_is_whole_though_the_leader_is_killed() {
     .await;
     assert!(running.ended().is_none(), "it is killed in the middle");
     cluster.kill(leader);
-    let (code, told, complaints) = running.output().await;
-    assert_eq!(code, Some(0), "{told} {complaints}");
+    let told = running.succeeds().await;
     let summary: Value = serde_json::from_str(&told).expect("a summary");
     assert_eq!(summary["read"], COUNT);
     let loaded = ["imported", "alreadyThere"].map(|name| summary[name].as_u64().expect("a number"));

@@ -150,9 +150,7 @@ async fn a_developers_node_serves_alone_or_says_why_not() {
     let is_possible = is_free(7001) && is_free(7101);
     let mut dev = run(&["dev"]);
     if !is_possible {
-        let (code, _, stderr) = dev.output().await;
-        assert_eq!(code, Some(1), "{stderr}");
-        assert!(stderr.contains("cannot listen for"), "{stderr}");
+        dev.fails(1, "cannot listen for").await;
         return;
     }
     let api = Api::new(vec!["http://127.0.0.1:7001".to_owned()]);

@@ -225,8 +225,7 @@ async fn one_node_goes_on_when_the_others_are_gone_for_good() {
 
     let config = cluster.config(3).to_string_lossy().into_owned();
     let show = ["recover", "--config", &config];
-    let (code, told, complaint) = run(&show).output().await;
-    assert_eq!(code, Some(0), "{complaint}");
+    let told = run(&show).succeeds().await;
     assert!(told.starts_with("node 3 has the log up to index "), "{told}");
     assert!(told.contains("Nothing was changed"), "{told}");
     // A node without data cannot recover.
@@ -235,8 +234,7 @@ async fn one_node_goes_on_when_the_others_are_gone_for_good() {
     assert_eq!(code, Some(1), "{complaint}");
 
     let force = ["recover", "--config", &config, "--unsafe-forget-others"];
-    let (code, told, complaint) = run(&force).output().await;
-    assert_eq!(code, Some(0), "{complaint}");
+    let told = run(&force).succeeds().await;
     assert!(told.contains("now a single-node cluster"), "{told}");
 
     cluster.restart(3);

@@ -333,11 +333,9 @@ async fn the_command_lists_and_shows() {
     let (_, _, err) = cluster.command(&format!("objects get {id} --binding RATE_LIMITER")).await;
     assert!(err.contains("use --id"), "{err}");
 
-    let (code, out, err) = cluster.command("objects get wix:u1 --binding RATE_LIMITER").await;
-    assert_eq!(code, Some(0), "{err}");
+    let out = cluster.command_ok("objects get wix:u1 --binding RATE_LIMITER").await;
     assert!(out.contains("ratelimit:u1  {\"count\":1,\"windowStart\":"), "{out}");
-    let (code, out, _) = cluster.command("objects limiter wix:u1 --binding RATE_LIMITER").await;
-    assert_eq!(code, Some(0));
+    let out = cluster.command_ok("objects limiter wix:u1 --binding RATE_LIMITER").await;
     assert!(out.contains("type        wix\n"), "{out}");
     assert!(out.contains("/1h") && out.contains("  1      -          -          2"), "{out}");
     api.put(1, "/admin/policies/wix", &json!({"limits": {"requests": 100, "windowMs": WINDOW_MS}}))
@@ -355,8 +353,7 @@ async fn the_command_lists_and_shows() {
     assert_eq!(code, Some(2), "{err}");
     let (code, out, err) = cluster.command("charge u1 --type wix --cost 150").await;
     assert_eq!((code, out.contains("remaining      0\n")), (Some(0), true), "{err}");
-    let (code, out, _) = cluster.command("objects bindings").await;
-    assert_eq!(code, Some(0));
+    let out = cluster.command_ok("objects bindings").await;
     assert!(out.contains("RATE_LIMITER  RateLimiter  5"), "{out}");
     let (code, _, err) = cluster.command("objects get nobody --binding RATE_LIMITER").await;
     assert_eq!(code, Some(4), "{err}");

@@ -251,8 +251,5 @@ async fn an_import_of_a_large_file_says_why_it_stopped() {
     });
     std::fs::write(&file, entries.collect::<String>()).expect("a file");
     let file = file.to_str().expect("a path of text");
-    let (code, told, complaints) =
-        run(&["import", file, "--endpoint", cluster.api().url(1)]).output().await;
-    assert_eq!(code, Some(1), "{told}{complaints}");
-    assert!(complaints.contains("object_bytes_max"), "{complaints}");
+    run(&["import", file, "--endpoint", cluster.api().url(1)]).fails(1, "object_bytes_max").await;
 }

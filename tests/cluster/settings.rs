@@ -174,8 +174,7 @@ async fn the_retention_can_be_shortened_while_writes_are_refused() {
         if answer.status == 507 { Ok(()) } else { Err(answer.text()) }
     })
     .await;
-    let (code, _, said) = cluster.command("settings set --retention 1d --yes").await;
-    assert_eq!(code, Some(0), "{said}");
+    cluster.command_ok("settings set --retention 1d --yes").await;
 }
 
 /// The node's file names another folder than the cluster, whose folder is missing at first.

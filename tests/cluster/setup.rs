@@ -27,7 +27,7 @@ impl Host {
     /// The first machine of a new cluster, and the commands that it has printed for two more.
     async fn first() -> (Self, Vec<String>) {
         let host = Self::new();
-        let printed = succeeds(host.start("init")).await;
+        let printed = host.start("init").succeeds().await;
         let commands = printed.lines().filter_map(|line| line.trim().strip_prefix("tallykeep "));
         (host, commands.map(str::to_owned).collect())
     }
@@ -60,7 +60,7 @@ impl Host {
     }
 
     async fn join_command(&self, options: &str) -> String {
-        let printed = succeeds(self.operate(format!("members join-token {options}").trim())).await;
+        let printed = self.operate(format!("members join-token {options}").trim()).succeeds().await;
         printed.trim().strip_prefix("tallykeep ").unwrap().to_owned()
     }
 
@@ -122,12 +122,6 @@ impl Drop for Host {
     }
 }
 
-async fn succeeds(mut command: Exit) -> String {
-    let (code, printed, errors) = command.output().await;
-    assert_eq!(code, Some(0), "{errors}");
-    printed
-}
-
 async fn fails(mut command: Exit, why: &str) {
     let (code, _, errors) = command.output().await;
     assert!(code != Some(0) && errors.contains(why), "expected {why:?}, got {code:?}: {errors}");
@@ -140,8 +134,8 @@ async fn three() -> [Host; 3] {
     let hosts = [first, Host::new(), Host::new()];
     assert_eq!(commands.len(), 2);
     // At once, as configuration management does it.
-    for join in [hosts[1].start(&commands[0]), hosts[2].start(&commands[1])] {
-        succeeds(join).await;
+    for mut join in [hosts[1].start(&commands[0]), hosts[2].start(&commands[1])] {
+        join.succeeds().await;
     }
     hosts[0].has_voters(&[1, 2, 3]).await;
     hosts
@@ -172,7 +166,7 @@ async fn three_commands_give_a_secured_cluster_that_outlives_its_first_machine()
     first.kill().await;
     let (command, fourth) = (third.join_command("--replace 1").await, Host::new());
     let spare = third.join_command("--replace 1").await;
-    succeeds(fourth.start(&command)).await;
+    fourth.start(&command).succeeds().await;
     Host::new().is_refused(&spare, "node 1 is not a member").await;
     second.has_voters(&[2, 3, 4]).await;
     has_the_entry(&fourth).await;
@@ -183,7 +177,7 @@ async fn three_commands_give_a_secured_cluster_that_outlives_its_first_machine()
         fs::remove_dir_all(fourth.path(folder)).unwrap();
     }
     fourth.is_refused(&second.join_command("").await, "--replace 4").await;
-    succeeds(fourth.start(&second.join_command("--replace 4").await)).await;
+    fourth.start(&second.join_command("--replace 4").await).succeeds().await;
     second.has_voters(&[2, 3, 5]).await;
     has_the_entry(&fourth).await;
 }
@@ -206,7 +200,7 @@ async fn nobody_joins_without_a_valid_token() {
     let (valid, foreign) = (token(&commands[0]), token(&foreign[0]));
     let ((secret, pin), (foreign_secret, _)) =
         (valid.split_once('.').unwrap(), foreign.split_once('.').unwrap());
-    let admin = succeeds(first.operate("tokens create admin --scope admin")).await;
+    let admin = first.operate("tokens create admin --scope admin").succeeds().await;
     let admin = admin.split_whitespace().find(|word| word.starts_with("tk_")).unwrap();
     let operator = fs::read_to_string(first.path("etc/operator.token")).unwrap();
     let expired = token(&first.join_command("--expires-in 1ms").await);
@@ -229,7 +223,7 @@ async fn nobody_joins_without_a_valid_token() {
     api.with_token(Some(secret)).get(1, "/admin/cluster").await.problem(403, "scope_missing");
     first.has_voters(&[1]).await;
 
-    succeeds(second.start(&commands[0])).await;
+    second.start(&commands[0]).succeeds().await;
     stranger.is_refused(&commands[0], "already been used").await;
     let peer = format!("127.0.0.1:{}", second.ports.numbers()[1]);
     let impostor = json!({"secret": "x".repeat(32), "http": second.http(), "peer": peer});
@@ -280,7 +274,7 @@ async fn init_restores_a_backup_without_its_join_tokens() {
     old.api().log(1, r#"{"type":"t","action":"kept"}"#).await;
     let (backup, new) = (old.path("backup.tar").display().to_string(), Host::new());
     new.is_refused(&format!("init --restore {backup}"), "backup.tar").await;
-    succeeds(old.operate(&format!("backup {backup}"))).await;
+    old.operate(&format!("backup {backup}")).succeeds().await;
     old.kill().await;
 
     fs::create_dir(new.path("etc")).unwrap();
@@ -293,7 +287,7 @@ async fn init_restores_a_backup_without_its_join_tokens() {
     fails(new.start(&format!("init --restore {backup}")), "tallykeep.log").await;
     fs::remove_dir(obstacle).unwrap();
     fails(new.start("init"), "has begun with the backup").await;
-    succeeds(new.start(&format!("init --restore {backup}"))).await;
+    new.start(&format!("init --restore {backup}")).succeeds().await;
     has_the_entry(&new).await;
     // It has got past the CA.
     Host::new()

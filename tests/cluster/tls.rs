@@ -369,9 +369,7 @@ async fn a_node_is_not_open_to_other_machines_unless_it_is_told_to() {
     // With a bad certificate, the node does not start, and names the file.
     let peers = "[tls.peers]\nca = \"ca.crt\"\ncertificate = \"a.crt\"\nkey = \"a.key\"\n";
     config("", peers);
-    let (code, _, stderr) = run(&["serve", "--config", path]).output().await;
-    assert_eq!(code, Some(1), "{stderr}");
-    assert!(stderr.contains("ca.crt: No such file"), "{stderr}");
+    run(&["serve", "--config", path]).fails(1, "ca.crt: No such file").await;
     // Another node's certificate is refused too.
     let certs = dir.path().join("certs");
     make_certificates(&certs, 2);

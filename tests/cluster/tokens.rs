@@ -585,12 +585,12 @@ async fn operators_keep_tokens_by_the_command() {
     assert_eq!(code, Some(0), "{stderr}");
     let summary: Value = serde_json::from_str(&stdout).expect("a summary");
     assert!(summary["requests"].as_u64() > Some(0), "{summary}");
-    let (code, _, stderr) = run_as(token, &["query"]).await;
-    assert_eq!(code, Some(4), "{stderr}");
-    assert!(stderr.contains("scope_missing"), "{stderr}");
-    let (code, _, stderr) = run_as("tk_0011223344556677_00", &["query"]).await;
-    assert_eq!(code, Some(4), "{stderr}");
-    assert!(stderr.contains("unauthenticated"), "{stderr}");
+    for (token, message) in
+        [(token, "scope_missing"), ("tk_0011223344556677_00", "unauthenticated")]
+    {
+        let (code, _, stderr) = run_as(token, &["query"]).await;
+        assert!(code == Some(4) && stderr.contains(message), "{stderr}");
+    }
 
     let few = ["tokens", "create", "few", "--scope", "read", "--requests-per-second", "77"];
     let (code, _, stderr) = run_as(operator, &few).await;

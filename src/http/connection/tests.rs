@@ -125,6 +125,14 @@ async fn read_until(stream: &mut TcpStream, end: &str) -> String {
     answer
 }
 
+/// Opens a connection, and completes one request on it.
+async fn served_client(running: &Running) -> TcpStream {
+    let mut client = TcpStream::connect(running.address).await.unwrap();
+    client.write_all(ASK).await.unwrap();
+    read_until(&mut client, "now").await;
+    client
+}
+
 async fn read_to_end(stream: &mut TcpStream) -> String {
     let mut answer = String::new();
     stream.read_to_string(&mut answer).await.unwrap();
@@ -134,9 +142,7 @@ async fn read_to_end(stream: &mut TcpStream) -> String {
 #[tokio::test]
 async fn a_stop_finishes_what_is_under_way_and_closes_what_is_idle() {
     let running = start(10, LONG).await;
-    let mut idle = TcpStream::connect(running.address).await.unwrap();
-    idle.write_all(ASK).await.unwrap();
-    read_until(&mut idle, "now").await;
+    let mut idle = served_client(&running).await;
     let mut busy = TcpStream::connect(running.address).await.unwrap();
     busy.write_all(ASK).await.unwrap();
     assert!(!read_until(&mut busy, "now").await.contains("connection: close"));
@@ -160,9 +166,7 @@ async fn a_stop_finishes_what_is_under_way_and_closes_what_is_idle() {
 #[tokio::test]
 async fn a_client_that_is_told_to_close_cannot_come_back() {
     let running = start(10, LONG).await;
-    let mut client = TcpStream::connect(running.address).await.unwrap();
-    client.write_all(ASK).await.unwrap();
-    read_until(&mut client, "now").await;
+    let mut client = served_client(&running).await;
     running.stop.send(()).unwrap();
     loop {
         client.write_all(ASK).await.unwrap();
@@ -177,9 +181,7 @@ async fn a_client_that_is_told_to_close_cannot_come_back() {
 #[tokio::test]
 async fn a_request_that_crosses_the_close_finds_a_clean_end() {
     let running = start(10, LONG).await;
-    let mut client = TcpStream::connect(running.address).await.unwrap();
-    client.write_all(ASK).await.unwrap();
-    read_until(&mut client, "now").await;
+    let mut client = served_client(&running).await;
     running.stop.send(()).unwrap();
     // The node's half is closed now, but the client may not have noticed.
     assert_eq!(read_to_end(&mut client).await, "");
@@ -238,23 +240,13 @@ async fn what_is_refused_at_its_head_leaves_the_connection_of_use_or_says_that_i
 #[tokio::test]
 async fn a_connection_too_many_is_told_so_and_room_is_given_again() {
     let running = start(1, LONG).await;
-    let mut first = TcpStream::connect(running.address).await.unwrap();
-    first.write_all(ASK).await.unwrap();
-    read_until(&mut first, "now").await;
+    let first = served_client(&running).await;
     let mut second = TcpStream::connect(running.address).await.unwrap();
     let answer = read_to_end(&mut second).await;
     assert!(answer.starts_with("HTTP/1.1 503 Service Unavailable\r\n"), "{answer}");
     assert!(answer.contains("\r\nretry-after: 1\r\n"), "{answer}");
     drop(first);
-    loop {
-        let mut next = TcpStream::connect(running.address).await.unwrap();
-        if next.write_all(ASK).await.is_ok() {
-            let mut answer = [0; 12];
-            if next.read_exact(&mut answer).await.is_ok() && answer == *b"HTTP/1.1 200" {
-                break;
-            }
-        }
-    }
+    while status_of_another(&running).await.as_deref() != Some("HTTP/1.1 200") {}
 }
 
 /// The beginning of the answer to a request on a new connection. `None` if the connection breaks.
@@ -275,10 +267,7 @@ async fn an_address_has_its_share_of_connections() {
         let before = refused();
         let mut held = Vec::new();
         for _ in 0..share {
-            let mut client = TcpStream::connect(running.address).await.unwrap();
-            client.write_all(ASK).await.unwrap();
-            read_until(&mut client, "now").await;
-            held.push(client);
+            held.push(served_client(&running).await);
         }
         let mut next = TcpStream::connect(running.address).await.unwrap();
         let answer = read_to_end(&mut next).await;
@@ -296,10 +285,7 @@ async fn this_machine_s_own_connections_are_not_counted() {
     let running = start_as(Bounds { connections, ..bounds(10) }, None).await;
     let mut held = Vec::new();
     for _ in 0..3 {
-        let mut client = TcpStream::connect(running.address).await.unwrap();
-        client.write_all(ASK).await.unwrap();
-        read_until(&mut client, "now").await;
-        held.push(client);
+        held.push(served_client(&running).await);
     }
 }
 

@@ -298,6 +298,18 @@ impl TestCluster {
         stdout
     }
 
+    /// Starts a stopped node, which must exit with code 1 and this error.
+    pub async fn assert_start_fails(&self, id: u64, message: &str) {
+        let config = self.nodes[Self::index(id)].config.as_os_str();
+        run(&[OsStr::new("serve"), OsStr::new("--config"), config]).fails(1, message).await;
+    }
+
+    /// Adds a running node with `tallykeep members add`, sent to node `at`.
+    pub async fn add_member(&self, id: u64, at: u64) {
+        let command = ["members", "add", "--endpoint", self.api.url(at)].map(String::from);
+        run(&[&command[..], &self.new_node(id)[..]].concat()).succeeds().await;
+    }
+
     /// Waits until a node's log contains `text`.
     pub async fn wait_logged(&self, id: u64, text: &str) {
         wait_until(&format!("node {id} logs {text:?}"), async || {

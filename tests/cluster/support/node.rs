@@ -222,6 +222,22 @@ impl Exit {
         (status.code(), self.read("stdout"), self.read("stderr"))
     }
 
+    /// Waits until the command has succeeded, and returns its standard output.
+    pub async fn succeeds(&mut self) -> String {
+        let (code, stdout, stderr) = self.output().await;
+        assert_eq!(code, Some(0), "{stdout}{stderr}");
+        stdout
+    }
+
+    /// Waits until the command has ended with this exit code, and with `message` in its standard error.
+    pub async fn fails(&mut self, code: i32, message: &str) {
+        let (ended, _, stderr) = self.output().await;
+        assert!(
+            ended == Some(code) && stderr.contains(message),
+            "{message:?}: {ended:?}, {stderr}"
+        );
+    }
+
     /// The folder in which it runs.
     pub fn dir(&self) -> &Path {
         self.dir.path()
