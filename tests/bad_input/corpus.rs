@@ -11,8 +11,8 @@ use rand::rngs::StdRng;
 use super::mutation::mutated;
 use super::targets::{TARGETS, Verdict};
 
-/// How many mutations of the corpus each target gets, the same ones in every run.
-const MUTATIONS: u64 = 200_000;
+/// How many mutations of the corpus each target gets, the same ones in every run. `tools/fuzz.sh` tries more.
+const MUTATIONS: u64 = 10_000;
 /// The inputs in a target's corpus, sorted by name.
 pub fn kept(target: &str) -> Vec<(String, Vec<u8>)> {
     let dir = folder(target);

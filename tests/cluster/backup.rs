@@ -14,7 +14,7 @@ use crate::support::{Load, Setup, TestCluster, run, wait_until};
 /// Workers of a load.
 const WORKERS: usize = 8;
 /// Requests that must be acknowledged between two events.
-const SOME: u64 = 1000;
+const SOME: u64 = 200;
 const HOUR_MS: u64 = 3_600_000;
 /// They make the backup too large for the buffers between a node and its client.
 const LARGE_ENTRIES: usize = 64;

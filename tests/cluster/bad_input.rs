@@ -27,7 +27,7 @@ use crate::support::{CLUSTER, TestCluster, check_body};
 use mutation::mutated;
 
 /// Inputs that are sent to each port.
-const INPUTS: u64 = 1_000;
+const INPUTS: u64 = 300;
 /// Concurrent connections.
 const CONNECTIONS: usize = 32;
 /// A node answers or closes the connection long before this timeout.

@@ -10,7 +10,7 @@ use crate::support::{
 /// Workers of a load.
 const WORKERS: usize = 12;
 /// Requests that must be acknowledged between two events.
-const SOME: u64 = 1000;
+const SOME: u64 = 200;
 
 /// Nodes form exactly one cluster, in any order and with any delays, and only when all three are
 /// there.

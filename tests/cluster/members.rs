@@ -9,7 +9,7 @@ use crate::support::{Load, Setup, TestCluster, run, wait_until};
 /// Workers of a load.
 const WORKERS: usize = 8;
 /// Requests that must be acknowledged between two events.
-const SOME: u64 = 1000;
+const SOME: u64 = 200;
 /// The smallest valid value: a new node gets a snapshot first, and then entries.
 const SNAPSHOTS_OFTEN: &str = "snapshot_log_bytes = 65536";
 

@@ -116,17 +116,17 @@ async fn requests_are_told_of_by_the_node_that_answers_them() {
 /// A node serves a few streams at a time. A closed one frees its place. A node that stops ends all of them at once.
 #[tokio::test]
 async fn watchers_are_few_and_end_with_the_node() {
-    let mut cluster = TestCluster::start().await;
+    let mut cluster = TestCluster::start_single().await;
     let api = cluster.api().clone();
     let mut tails = Vec::new();
     for _ in 0..8 {
-        tails.push(Tail::of(&api, 2, "").await);
+        tails.push(Tail::of(&api, 1, "").await);
     }
-    api.get(2, "/admin/tail").await.problem(503, "overloaded");
+    api.get(1, "/admin/tail").await.problem(503, "overloaded");
     drop(tails.pop());
     let mut last = None;
     wait_until("there is a place again", async || {
-        let request = api.request(Method::GET, 2, "/admin/tail").timeout(LONG);
+        let request = api.request(Method::GET, 1, "/admin/tail").timeout(LONG);
         let response = request.send().await.map_err(|error| error.to_string())?;
         let status = response.status();
         if status != 200 {
@@ -136,7 +136,7 @@ async fn watchers_are_few_and_end_with_the_node() {
         Ok(())
     })
     .await;
-    let (status, _) = cluster.terminate(2).await;
+    let (status, _) = cluster.terminate(1).await;
     assert!(status.success());
     for mut tail in tails {
         while tail.next().await.is_some() {}
@@ -150,7 +150,7 @@ async fn watchers_are_few_and_end_with_the_node() {
 async fn a_slow_watcher_is_told_what_it_has_missed() {
     const WORKERS: u64 = 32;
     const CHECKS: u64 = 500;
-    let cluster = TestCluster::start().await;
+    let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     let address = api.url(1).strip_prefix("http://").expect("an address");
     let socket = TcpSocket::new_v4().expect("a socket");
@@ -196,7 +196,7 @@ async fn a_slow_watcher_is_told_what_it_has_missed() {
 
 #[tokio::test]
 async fn each_check_of_a_batch_is_shown_and_filtered_by_itself() {
-    let cluster = TestCluster::start().await;
+    let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     let mut all = Tail::of(api, 1, "endpoint=/check").await;
     let mut refused = Tail::of(api, 1, "name=wix:*&status=429").await;

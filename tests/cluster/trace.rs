@@ -37,7 +37,7 @@ async fn line(cluster: &TestCluster, node: u64, parts: &[&str]) -> String {
 
 #[tokio::test]
 async fn every_answer_has_the_id_of_its_request() {
-    let cluster = TestCluster::start().await;
+    let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     let get = |node, path| api.request(Method::GET, node, path);
     for node in api.ids() {

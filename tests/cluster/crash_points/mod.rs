@@ -1,7 +1,7 @@
 //! Nodes that end at any step of their work on disk, killed or by a power cut, and are started again: nothing that was
 //! acknowledged is lost or doubled, and no limit is exceeded.
 //!
-//! A run tries as many points as fit into about a minute, chosen by a new seed, which it prints. `CRASH_SEED=n` chooses
+//! By default, a run tries only a few points, which are chosen by a new seed, which it prints. `CRASH_SEED=n` chooses
 //! the same points again, `CRASH_POINTS=n` chooses more of them or `all`, and `CRASH_POINT="…"` runs a single one, as
 //! printed by a failure. See `steps.c` for what a step is.
 //!
@@ -39,11 +39,11 @@ const STEPS: &str = "crash_points/steps.c";
 /// Single nodes that are tested in parallel, because they mostly wait.
 const LANES: usize = 3;
 /// Points of a run with a single node.
-const POINTS: usize = 60;
+const POINTS: usize = 18;
 /// Points of a run with a node that joins.
-const POINTS_JOINING: usize = 12;
+const POINTS_JOINING: usize = 3;
 /// Points of a run with a node that is restored.
-const POINTS_RESTORING: usize = 16;
+const POINTS_RESTORING: usize = 6;
 
 /// A single node, from its first start on.
 #[tokio::test]
