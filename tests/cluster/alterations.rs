@@ -8,10 +8,10 @@ use sha2::{Digest, Sha256};
 use tallykeep_machine::audit::EntryRecord;
 use tallykeep_machine::keys::{self, Alarm};
 use tallykeep_machine::{
-    Effects, Namespace, ObjectId, ObjectRecord, ObjectRef, ObjectState, Row, Shard, Table, View,
-    id_in,
+    Effects, Namespace, ObjectId, ObjectRecord, ObjectRef, ObjectState, Row, Shard, Source, Table,
+    View, Write, id_in,
 };
-use tallykeep_storage::{LogStore, Meta, StateOptions, StateStore};
+use tallykeep_storage::{LogStorage, LogStore, Meta, StateOptions, StateStorage, StateStore};
 use tallykeep_tlog::{Frontier, NO_SALT, Origin, SignedCheckpoint, leaf_hash, payload, redacted};
 use tallykeep_types::codec;
 

@@ -114,9 +114,7 @@ async fn a_new_cluster_begins_as_the_old_one_was() {
     let check = run(&["restore".as_ref(), file.as_path(), "--check".as_ref()]).output().await;
     assert_eq!(check.0, Some(0), "{check:?}");
     assert!(check.1.contains("The backup is intact."), "{check:?}");
-    for node in old.ids() {
-        old.terminate(node).await;
-    }
+    old.kill_all();
 
     let mut new = TestCluster::prepare(Setup::default());
     let told = restored(&mut new, &[1, 2, 3], &file).await;
@@ -168,9 +166,7 @@ async fn a_backup_under_load_has_all_that_was_acknowledged_before() {
     assert_eq!(record.failures, [], "no request may fail");
     old.equal_state().await;
     record.verify(old.api(), follower, false).await;
-    for node in old.ids() {
-        old.terminate(node).await;
-    }
+    old.kill_all();
 
     // The later backup first: what it lacks, the earlier one lacks too.
     for (began, file) in backups.into_iter().rev() {
@@ -261,9 +257,7 @@ async fn nodes_of_two_backups_or_of_none_do_not_mix() {
     old.wipe(3);
     old.start_node(3).await;
     old.equal_state().await;
-    for node in old.ids() {
-        old.terminate(node).await;
-    }
+    old.kill_all();
 
     let mut new = TestCluster::prepare(Setup::default());
     restored(&mut new, &[2], &two).await;

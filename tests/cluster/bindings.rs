@@ -69,7 +69,7 @@ async fn a_node_whose_file_lacks_the_wrangler_file_serves_nothing() {
     }
 
     for loses_disk in [false, true] {
-        cluster.terminate(3).await;
+        cluster.kill(3);
         cluster.reconfigure(3, &setting, "# no wrangler file");
         if loses_disk {
             cluster.wipe(3);
@@ -91,14 +91,14 @@ async fn a_node_whose_file_lacks_the_wrangler_file_serves_nothing() {
         }
         assert_eq!(api.get(3, "/metrics").await.status, 200);
 
-        cluster.terminate(3).await;
+        cluster.kill(3);
         cluster.reconfigure(3, "# no wrangler file", &setting);
         cluster.start_node(3).await;
         assert_eq!(api.check(3, "u", 3, 600_000).await.status, 429);
     }
 
     // With one voter against one, what was agreed stays.
-    cluster.terminate(3).await;
+    cluster.kill(3);
     cluster.reconfigure(3, &setting, "# no wrangler file");
     cluster.restart(3);
     wait_until("node 2 is removed", async || {
@@ -106,7 +106,7 @@ async fn a_node_whose_file_lacks_the_wrangler_file_serves_nothing() {
         if code == Some(0) { Ok(()) } else { Err(said) }
     })
     .await;
-    cluster.terminate(2).await;
+    cluster.kill(2);
     wait_until("node 1 serves", async || {
         let status = api.check(1, "u", 3, 600_000).await.status;
         if status == 429 { Ok(()) } else { Err(status.to_string()) }
@@ -115,7 +115,7 @@ async fn a_node_whose_file_lacks_the_wrangler_file_serves_nothing() {
     api.check(3, "u", 3, 600_000).await.problem(503, "no_leader");
 
     // A change that is meant takes effect when a majority has it.
-    cluster.terminate(1).await;
+    cluster.kill(1);
     cluster.reconfigure(1, &setting, "");
     cluster.restart(1);
     cluster.wait_ready_one(3).await;

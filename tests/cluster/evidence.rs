@@ -198,7 +198,7 @@ async fn ledger(api: &Api, node: u64) -> Vec<serde_json::Value> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_ledger_says_what_has_expired() {
-    let cluster = TestCluster::start_as(Setup::with("retention = \"8s\"")).await;
+    let cluster = TestCluster::start_as(Setup::with("retention = \"4s\"")).await;
     let api = cluster.api();
     api.log_at(1, "/do/AUDIT_LOGGER/name/old/log", r#"{"type":"t","action":"a"}"#).await;
     let text = String::from_utf8(file(api, 2, "old", "checkpoint").await).unwrap();
@@ -233,7 +233,7 @@ async fn the_ledger_says_what_has_expired() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_legal_hold_is_put_into_force_and_ended() {
-    let cluster = TestCluster::start_as(Setup::with("retention = \"4s\"")).await;
+    let cluster = TestCluster::start_as(Setup::single("retention = \"4s\"")).await;
     let api = cluster.api().clone();
     api.log_at(1, "/do/AUDIT_LOGGER/name/held/log", r#"{"type":"t","action":"a"}"#).await;
     let until = format!("--until {}", now_ms());
@@ -242,8 +242,8 @@ async fn a_legal_hold_is_put_into_force_and_ended() {
 
     // Another log has no entry of that time, and expires.
     api.log_at(1, "/do/AUDIT_LOGGER/name/free/log", r#"{"type":"t","action":"a"}"#).await;
-    api.wait_status(3, "/do/AUDIT_LOGGER/name/free/tlog/checkpoint", 404).await;
-    assert_eq!(api.get(3, "/do/AUDIT_LOGGER/name/held/tlog/checkpoint").await.status, 200);
+    api.wait_status(1, "/do/AUDIT_LOGGER/name/free/tlog/checkpoint", 404).await;
+    assert_eq!(api.get(1, "/do/AUDIT_LOGGER/name/held/tlog/checkpoint").await.status, 200);
 
     assert_eq!(cluster.command("hold end case-17").await.0, Some(0));
     assert_eq!(cluster.command("hold end case-17").await.0, Some(4));

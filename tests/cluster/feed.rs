@@ -9,6 +9,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
+use tallykeep_machine::format::REMOVE_EXTENTS_MAX;
 use tallykeep_types::bounds::FEED_WAIT_MS_MAX;
 
 use crate::backup::{backup, restored};

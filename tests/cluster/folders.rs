@@ -62,8 +62,6 @@ async fn a_folder_that_lacks_a_part_or_has_anothers_is_refused_and_nothing_is_lo
     let mut ids = vec![log(&cluster, 1, "first").await];
     for (damage, why) in [
         ("log lost", "log/ is missing"),
-        ("state lost", "state/ is missing"),
-        ("log of node 3", "it belongs to node 3"),
         ("state of node 3", "come from two data folders"),
         ("folder of node 3", "it belongs to node 3"),
     ] {

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use tallykeep::bounds::MEMORY_BYTES_MAX;
-use tallykeep_http::bounds::{CLIENTS_BYTES_MAX, EXPORTS_MAX, QUERIES_MAX};
+use tallykeep_http::bounds::{CLIENTS_BYTES_MAX, EVENTS_MAX, EXPORTS_MAX, QUERIES_MAX};
 use tallykeep_types::bounds::{BATCH_ITEMS_MAX, NAME_BYTES_MAX};
 
 use crate::support::{Answer, Api, Setup, TestCluster, check_body, wait_until};

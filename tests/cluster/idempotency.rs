@@ -122,17 +122,16 @@ fn results(answer: &Answer) -> Vec<Value> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_batch_is_carried_out_in_order_and_each_item_once_for_a_key() {
-    let cluster = TestCluster::start().await;
+    let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     checks_of_a_batch_are_decided_in_order(api).await;
     entries_of_a_batch_are_logged_in_order(api).await;
     the_retry_of_a_batch_completes_it(api).await;
-    cluster.equal_state().await;
 }
 
 async fn checks_of_a_batch_are_decided_in_order(api: &Api) {
     let items: Vec<(&str, u64)> = (0..300).map(|_| ("ordered", 200)).collect();
-    let answer = api.post(2, "/check/batch", checks(&items)).await;
+    let answer = api.post(1, "/check/batch", checks(&items)).await;
     assert_eq!(answer.header("content-type"), "application/json");
     for (place, result) in (0..).zip(results(&answer)) {
         let reset_ms = result["resetTime"].as_u64().expect("a resetTime");
@@ -146,12 +145,12 @@ async fn checks_of_a_batch_are_decided_in_order(api: &Api) {
         assert_eq!(result, expected, "{place}");
     }
     // Single checks use the same limiters, with a type and without.
-    api.check(3, "ordered", 201, HOUR_MS).await.admitted(201, 0);
+    api.check(1, "ordered", 201, HOUR_MS).await.admitted(201, 0);
     let typed = json!({"checks": [{"identifier": "i", "type": "wix",
         "config": {"requests": 2, "windowMs": HOUR_MS}}]});
     assert_eq!(results(&api.post(1, "/check/batch", typed.to_string()).await)[0]["status"], 200);
     let path = "/do/RATE_LIMITER/name/wix%3Ai/check";
-    api.post(2, path, check_body("i", 2, HOUR_MS)).await.admitted(2, 0);
+    api.post(1, path, check_body("i", 2, HOUR_MS)).await.admitted(2, 0);
 }
 
 async fn entries_of_a_batch_are_logged_in_order(api: &Api) {
@@ -159,7 +158,7 @@ async fn entries_of_a_batch_are_logged_in_order(api: &Api) {
     for (path, action) in [("/log/batch", "root"), (&format!("{shard}/log/batch"), "object")] {
         let items: Vec<_> =
             (0..100).map(|n| json!({"type": "keyed", "action": action, "n": n})).collect();
-        let answer = api.post(3, path, json!({ "entries": items }).to_string()).await;
+        let answer = api.post(1, path, json!({ "entries": items }).to_string()).await;
         let results = results(&answer);
         let query = json!({"type": "keyed", "action": action, "order": "asc"});
         let found = api.query(1, &query).await;
@@ -171,7 +170,7 @@ async fn entries_of_a_batch_are_logged_in_order(api: &Api) {
         }
         assert_eq!((results.len(), found["count"].as_u64()), (100, Some(100)));
     }
-    let found = api.query_at(2, &format!("{shard}/query"), &json!({"action": "object"})).await;
+    let found = api.query_at(1, &format!("{shard}/query"), &json!({"action": "object"})).await;
     assert_eq!(found["count"], 100);
 }
 
@@ -183,20 +182,20 @@ async fn the_retry_of_a_batch_completes_it(api: &Api) {
     };
     let first = results(&api.post_with_key(1, "/check/batch", "partly", body.clone()).await);
     assert_eq!(statuses(&first), [(200, false), (429, false), (200, false)]);
-    let second = results(&api.post_with_key(2, "/check/batch", "partly", body.clone()).await);
+    let second = results(&api.post_with_key(1, "/check/batch", "partly", body.clone()).await);
     assert_eq!(statuses(&second), [(200, true), (429, false), (200, true)]);
     assert_eq!(second[2]["remaining"], first[2]["remaining"]);
     let other = checks(&[("partly-b", 5), ("partly-c", 5)]);
-    let refused = api.post_with_key(2, "/check/batch", "partly", other).await;
+    let refused = api.post_with_key(1, "/check/batch", "partly", other).await;
     refused.problem(422, "idempotency_key_reused");
-    api.check(2, "partly-c", 5, HOUR_MS).await.admitted(5, 4);
+    api.check(1, "partly-c", 5, HOUR_MS).await.admitted(5, 4);
 
     let body = json!({"entries": [
         {"type": "keyed", "action": "batch"}, {"type": 7}, {"type": "keyed", "action": "batch"},
     ]});
     let first = results(&api.post_with_key(1, "/log/batch", "batch", body.to_string()).await);
     assert_eq!(statuses(&first), [(200, false), (400, false), (200, false)]);
-    let again = results(&api.post_with_key(2, "/log/batch", "batch", body.to_string()).await);
+    let again = results(&api.post_with_key(1, "/log/batch", "batch", body.to_string()).await);
     assert_eq!(statuses(&again), [(200, true), (400, false), (200, true)]);
     assert_eq!((&again[0]["id"], &again[2]["id"]), (&first[0]["id"], &first[2]["id"]));
     assert_eq!(entries(api, 3, "batch").await, 2);

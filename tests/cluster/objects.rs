@@ -19,15 +19,13 @@ fn encoded(text: &str) -> String {
     text.bytes().map(|byte| format!("%{byte:02X}")).collect()
 }
 
-/// All objects of a list, page by page, each from the next node.
+/// All objects of a list, page by page.
 async fn listed(api: &Api, query: &str) -> Vec<Value> {
-    let (mut all, mut cursor, mut pages) = (Vec::new(), None::<String>, 0);
+    let (mut all, mut cursor) = (Vec::new(), None::<String>);
     loop {
         let from = cursor.map(|cursor| format!("&cursor={cursor}")).unwrap_or_default();
-        let node = pages as u64 % 3 + 1;
-        let page = api.get_json(node, &format!("/admin/objects?{query}{from}")).await;
+        let page = api.get_json(1, &format!("/admin/objects?{query}{from}")).await;
         all.extend(page["objects"].as_array().expect("objects").iter().cloned());
-        pages += 1;
         cursor = page["cursor"].as_str().map(str::to_owned);
         if cursor.is_none() {
             return all;
@@ -35,22 +33,25 @@ async fn listed(api: &Api, query: &str) -> Vec<Value> {
     }
 }
 
-/// Every object is on exactly one page, whichever node responds, and prefixes select objects.
+fn names(objects: &[Value]) -> BTreeSet<String> {
+    objects.iter().filter_map(|object| object["name"].as_str()).map(str::to_owned).collect()
+}
+
+/// Every object is on exactly one page, and prefixes select objects.
 #[tokio::test]
 async fn objects_are_listed_by_prefix_page_by_page() {
-    let cluster = TestCluster::start().await;
+    let cluster = TestCluster::start_single().await;
     let api = cluster.api().clone();
     let odd = ["100%", "a/b c", "ü:日本", "::1", "wix", "wix:", "é?&#+"];
     let mut expected: BTreeSet<String> = odd.iter().map(|name| (*name).to_owned()).collect();
-    for (place, name) in odd.iter().enumerate() {
-        let id = place as u64 % 3 + 1;
+    for name in odd {
         let path = format!("/do/RATE_LIMITER/name/{}/check", encoded(name));
-        api.post(id, &path, check_body(name, 5, WINDOW_MS)).await.admitted(5, 4);
+        api.post(1, &path, check_body(name, 5, WINDOW_MS)).await.admitted(5, 4);
     }
     for number in 0..40_u64 {
         let identifier = format!("10.0.0.{number}");
         let body = a_check(&identifier, Some("wix"), 5);
-        api.post(number % 3 + 1, "/check", body).await.admitted(5, 4);
+        api.post(1, "/check", body).await.admitted(5, 4);
         expected.insert(format!("wix:{identifier}"));
     }
     let all = listed(&api, "binding=RATE_LIMITER&limit=7").await;

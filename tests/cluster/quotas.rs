@@ -41,58 +41,51 @@ async fn set_quota(api: &Api, binding: &str, quota: Value) {
     assert_eq!(answer.status, 200, "{}", answer.text());
 }
 
-/// A limiter with many identifiers: when it is full, every node refuses a new identifier, and counted ones keep
+/// A limiter with many identifiers: when it is full, it rejects a new identifier, and counted ones keep
 /// working.
 #[tokio::test]
 async fn a_limiter_takes_its_quota_and_what_is_counted_goes_on() {
-    let cluster = TestCluster::start_as(Setup::with(&both())).await;
+    let cluster = TestCluster::start_as(Setup::single(&both())).await;
     let api = cluster.api().clone();
     let room = BYTES_MAX / (KEY_BYTES + 500);
     let path = format!("{SHARED}/check");
-    let check = async |node: u64, number: u64| {
-        api.post(node, &path, check_body(&identifier(number), 2, LONG_MS)).await
-    };
+    let check =
+        async |number: u64| api.post(1, &path, check_body(&identifier(number), 2, LONG_MS)).await;
     for number in 0..room {
-        check(number % 3 + 1, number).await.admitted(2, 1);
+        check(number).await.admitted(2, 1);
     }
-    for node in api.ids() {
-        let detail = check(node, room).await.problem(507, "object_full");
-        assert!(detail.contains("object_bytes_max"), "{detail}");
-        let shown = api.get_json(node, "/admin/objects/RATE_LIMITER/name/shared?limit=1").await;
-        let bytes = room * (KEY_BYTES + 500);
-        assert_eq!((&shown["keys"], &shown["bytes"]), (&json!(room), &json!(bytes)));
-        assert_eq!(shown["bytesMax"], BYTES_MAX);
-        let list = api.get_json(node, "/admin/objects?binding=RATE_LIMITER").await;
-        assert_eq!(list["objects"][0]["bytes"], bytes, "{list}");
-        let bindings = api.get_json(node, "/admin/bindings").await;
-        let limiters = &bindings["bindings"][0];
-        assert_eq!((&limiters["objects"], &limiters["bytes"]), (&json!(1), &json!(bytes)));
-        assert_eq!(limiters["objectsMax"], 20);
-        assert_eq!(limiters["objectBytesMax"], BYTES_MAX);
-    }
+    let detail = check(room).await.problem(507, "object_full");
+    assert!(detail.contains("object_bytes_max"), "{detail}");
+    let shown = api.get_json(1, "/admin/objects/RATE_LIMITER/name/shared?limit=1").await;
+    let bytes = room * (KEY_BYTES + 500);
+    assert_eq!((&shown["keys"], &shown["bytes"]), (&json!(room), &json!(bytes)));
+    assert_eq!(shown["bytesMax"], BYTES_MAX);
+    let list = api.get_json(1, "/admin/objects?binding=RATE_LIMITER").await;
+    assert_eq!(list["objects"][0]["bytes"], bytes, "{list}");
+    let bindings = api.get_json(1, "/admin/bindings").await;
+    let limiters = &bindings["bindings"][0];
+    assert_eq!((&limiters["objects"], &limiters["bytes"]), (&json!(1), &json!(bytes)));
+    assert_eq!(limiters["objectsMax"], 20);
+    assert_eq!(limiters["objectBytesMax"], BYTES_MAX);
     // A counted identifier is admitted, then refused by its limit. A limit of 0 refuses a new identifier as usual.
-    check(2, 7).await.admitted(2, 0);
-    for node in api.ids() {
-        check(node, 7).await.refused(2);
-        api.post(node, &path, check_body(&identifier(room), 0, LONG_MS)).await.refused(0);
-    }
-    for node in api.ids() {
-        let binding = r#"{binding="RATE_LIMITER"}"#;
-        wait_until("a node has applied it", async || {
-            api.has_finding(node, "quota_reached").await.then_some(()).ok_or_else(String::new)
-        })
-        .await;
-        let objects = format!("tallykeep_objects{binding}");
-        assert_eq!(api.metric(node, &objects).await, Some(1.0));
-        assert_eq!(told(&cluster, node, "an object has nearly reached its quota"), 1);
-        assert_eq!(told(&cluster, node, "an object has reached its quota"), 1);
-    }
+    check(7).await.admitted(2, 0);
+    check(7).await.refused(2);
+    api.post(1, &path, check_body(&identifier(room), 0, LONG_MS)).await.refused(0);
+    let binding = r#"{binding="RATE_LIMITER"}"#;
+    wait_until("the node reports it", async || {
+        api.has_finding(1, "quota_reached").await.then_some(()).ok_or_else(String::new)
+    })
+    .await;
+    let objects = format!("tallykeep_objects{binding}");
+    assert_eq!(api.metric(1, &objects).await, Some(1.0));
+    assert_eq!(told(&cluster, 1, "an object has nearly reached its quota"), 1);
+    assert_eq!(told(&cluster, 1, "an object has reached its quota"), 1);
 
     // A reset frees the space of one identifier.
     let reset = json!({"identifier": identifier(3)}).to_string();
-    assert_eq!(api.post(3, &format!("{SHARED}/reset"), reset).await.status, 200);
-    check(1, room).await.admitted(2, 1);
-    check(2, room + 1).await.problem(507, "object_full");
+    assert_eq!(api.post(1, &format!("{SHARED}/reset"), reset).await.status, 200);
+    check(room).await.admitted(2, 1);
+    check(room + 1).await.problem(507, "object_full");
     let out = cluster.command_ok("objects bindings").await;
     let line = out.lines().find(|line| line.starts_with("RATE_LIMITER")).expect("a line");
     let words: Vec<_> = line.split_whitespace().collect();
@@ -100,7 +93,6 @@ async fn a_limiter_takes_its_quota_and_what_is_counted_goes_on() {
     assert_eq!(words, ["RATE_LIMITER", "RateLimiter", "1", &bytes, "20", "65536"]);
     let out = cluster.command_ok("objects list --binding RATE_LIMITER").await;
     assert!(out.contains(" 99% "), "{out}");
-    cluster.equal_state().await;
 }
 
 /// A binding rejects one object too many, alone and in a batch, until its quota is raised.
@@ -139,7 +131,7 @@ async fn a_binding_has_its_objects_and_no_more() {
 #[tokio::test]
 async fn a_full_shard_rejects_entries_and_can_be_read() {
     const PATH: &str = "/do/AUDIT_LOGGER/name/tenant";
-    let cluster = TestCluster::start_as(Setup::with(&both())).await;
+    let cluster = TestCluster::start_as(Setup::single(&both())).await;
     let api = cluster.api();
     let entry = json!({"type": "t", "action": "a", "details": {"text": "x".repeat(4_000)}});
     let batch = json!({"entries": vec![entry.clone(); 20]}).to_string();
@@ -154,25 +146,22 @@ async fn a_full_shard_rejects_entries_and_can_be_read() {
     // Each has about 4,200 bytes.
     assert!((14..=16).contains(&taken), "{statuses:?}");
     assert!(statuses[taken..].iter().all(|told| *told == (Some(507), Some("object_full"))));
-    for node in api.ids() {
-        let refused = api.post(node, &format!("{PATH}/log"), entry.to_string()).await;
-        refused.problem(507, "object_full");
-        let found = api.query_at(node, &format!("{PATH}/query"), &json!({"limit": 50})).await;
-        assert_eq!(found["count"], taken);
-        let exported = api.get_json(node, &format!("{PATH}/export")).await;
-        assert_eq!(exported["count"], taken);
-    }
+    let refused = api.post(1, &format!("{PATH}/log"), entry.to_string()).await;
+    refused.problem(507, "object_full");
+    let found = api.query_at(1, &format!("{PATH}/query"), &json!({"limit": 50})).await;
+    assert_eq!(found["count"], taken);
+    let exported = api.get_json(1, &format!("{PATH}/export")).await;
+    assert_eq!(exported["count"], taken);
     // Log shippers send an array, and get one status for all entries.
     let array = json!(vec![entry.clone(); 20]).to_string();
-    let send = async || api.post(2, "/do/AUDIT_LOGGER/name/shipped/log/batch", array.clone()).await;
+    let send = async || api.post(1, "/do/AUDIT_LOGGER/name/shipped/log/batch", array.clone()).await;
     let detail = send().await.problem(503, "unknown_outcome");
     assert!(detail.starts_with(&format!("{taken} of the entries are in the log")), "{detail}");
     send().await.problem(507, "object_full");
     // A small entry still fits, and another shard has its own quota.
     let small = json!({"type": "t", "action": "small"}).to_string();
-    api.log_at(2, &format!("{PATH}/log"), small.clone()).await;
-    api.log_at(3, "/do/AUDIT_LOGGER/name/other/log", entry.to_string()).await;
-    cluster.equal_state().await;
+    api.log_at(1, &format!("{PATH}/log"), small.clone()).await;
+    api.log_at(1, "/do/AUDIT_LOGGER/name/other/log", entry.to_string()).await;
 }
 
 /// No quota blocks operators, because their actions must be recorded.

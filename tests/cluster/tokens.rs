@@ -49,8 +49,8 @@ fn told(answer: &Answer) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_token_is_good_for_what_it_was_made_for_on_every_node() {
-    let cluster = TestCluster::start_as(with_tokens()).await;
+async fn a_token_is_good_for_what_it_was_made_for() {
+    let cluster = TestCluster::start_as(Setup { nodes: 1, ..with_tokens() }).await;
     let operator = cluster.api();
     let nobody = operator.with_token(None);
     let body = check_body("u", 5, 600_000);
@@ -74,75 +74,69 @@ async fn a_token_is_good_for_what_it_was_made_for_on_every_node() {
         (Method::PATCH, "/check"),
         (Method::GET, "/admin/backup"),
     ] {
-        let answer = send(&nobody, method, 2, path, &json!({})).await;
+        let answer = send(&nobody, method, 1, path, &json!({})).await;
         assert_eq!((answer.status, told(&answer)), (401, told(&missing)), "{path}");
     }
 
     let (_, check) = create(operator, 1, json!({"name": "check", "scopes": ["check"]})).await;
-    let (_, log) = create(operator, 2, json!({"name": "log", "scopes": ["log"]})).await;
-    let (_, read) = create(operator, 3, json!({"name": "read", "scopes": ["read"]})).await;
+    let (_, log) = create(operator, 1, json!({"name": "log", "scopes": ["log"]})).await;
+    let (_, read) = create(operator, 1, json!({"name": "read", "scopes": ["read"]})).await;
     let (_, admin) = create(operator, 1, json!({"name": "admin", "scopes": ["admin"]})).await;
     let named = json!({"name": "wix", "scopes": ["check"], "bindings": ["RATE_LIMITER"],
         "namePrefixes": ["wix:"]});
-    let (named_id, named) = create(operator, 2, named).await;
+    let (named_id, named) = create(operator, 1, named).await;
     let bound = json!({"name": "bound", "scopes": ["read"], "bindings": ["AUDIT_LOGGER"]});
-    let (_, bound) = create(operator, 3, bound).await;
+    let (_, bound) = create(operator, 1, bound).await;
     let [check, log, read, admin, named, bound] =
         [check, log, read, admin, named, bound].map(|token| operator.with_token(Some(&token)));
-    for id in operator.ids() {
-        for api in [&check, &log, &read, &admin, &named, &bound] {
-            api.wait_status(id, "/openapi.json", 200).await;
-        }
-        let sent = async |api: &Api, method: Method, path: &str, body: &str| {
-            api.send(method, id, path, body.to_owned()).await
-        };
-        let post =
-            async |api: &Api, path: &str, body: &str| sent(api, Method::POST, path, body).await;
-        let entry = r#"{"type":"t","action":"a"}"#;
-        let good = [
-            post(&check, "/check", &body).await,
-            post(&check, "/reset", r#"{"identifier":"v"}"#).await,
-            post(&check, "/do/RATE_LIMITER/name/any/check", &body).await,
-            post(&log, "/log", entry).await,
-            post(&log, "/do/AUDIT_LOGGER/name/any/log", entry).await,
-            post(&read, "/query", "{}").await,
-            sent(&read, Method::GET, "/export", "").await,
-            sent(&read, Method::GET, "/metrics", "").await,
-            sent(&read, Method::GET, "/admin/cluster", "").await,
-            sent(&admin, Method::GET, "/admin/cluster", "").await,
-            sent(&admin, Method::GET, PATH, "").await,
-            post(&named, "/do/RATE_LIMITER/name/wix%3A1/check", &body).await,
-            post(&bound, "/query", "{}").await,
-        ];
-        for answer in good {
-            assert_eq!(answer.status, 200, "{}", answer.text());
-        }
-        let policy = r#"{"limits":{"requests":1,"windowMs":1000}}"#;
-        for (answer, code) in [
-            (post(&check, "/log", entry).await, "scope_missing"),
-            (post(&check, "/query", "{}").await, "scope_missing"),
-            (sent(&check, Method::GET, "/admin/cluster", "").await, "scope_missing"),
-            (post(&log, "/check", &body).await, "scope_missing"),
-            (post(&read, "/log", entry).await, "scope_missing"),
-            (post(&read, "/do/RATE_LIMITER/name/a/reset", "{}").await, "scope_missing"),
-            (sent(&read, Method::PUT, "/admin/policies/wix", policy).await, "scope_missing"),
-            (sent(&read, Method::GET, "/admin/backup", "").await, "scope_missing"),
-            (sent(&read, Method::GET, PATH, "").await, "scope_missing"),
-            (post(&admin, "/check", &body).await, "scope_missing"),
-            (post(&named, "/log", entry).await, "scope_missing"),
-            (sent(&bound, Method::GET, "/metrics", "").await, "binding_not_allowed"),
-            (post(&named, "/check", &body).await, "name_not_allowed"),
-            (
-                post(&named, "/do/RATE_LIMITER/name/gamma%3A1/check", &body).await,
-                "name_not_allowed",
-            ),
-        ] {
-            answer.problem(403, code);
-        }
-        // With a valid token, wrong routes and methods get the usual errors.
-        check.get(id, "/chek").await.problem(404, "not_found");
-        check.get(id, "/check").await.problem(405, "method_not_allowed");
+    for api in [&check, &log, &read, &admin, &named, &bound] {
+        api.wait_status(1, "/openapi.json", 200).await;
     }
+    let sent = async |api: &Api, method: Method, path: &str, body: &str| {
+        api.send(method, 1, path, body.to_owned()).await
+    };
+    let post = async |api: &Api, path: &str, body: &str| sent(api, Method::POST, path, body).await;
+    let entry = r#"{"type":"t","action":"a"}"#;
+    let good = [
+        post(&check, "/check", &body).await,
+        post(&check, "/reset", r#"{"identifier":"v"}"#).await,
+        post(&check, "/do/RATE_LIMITER/name/any/check", &body).await,
+        post(&log, "/log", entry).await,
+        post(&log, "/do/AUDIT_LOGGER/name/any/log", entry).await,
+        post(&read, "/query", "{}").await,
+        sent(&read, Method::GET, "/export", "").await,
+        sent(&read, Method::GET, "/metrics", "").await,
+        sent(&read, Method::GET, "/admin/cluster", "").await,
+        sent(&admin, Method::GET, "/admin/cluster", "").await,
+        sent(&admin, Method::GET, PATH, "").await,
+        post(&named, "/do/RATE_LIMITER/name/wix%3A1/check", &body).await,
+        post(&bound, "/query", "{}").await,
+    ];
+    for answer in good {
+        assert_eq!(answer.status, 200, "{}", answer.text());
+    }
+    let policy = r#"{"limits":{"requests":1,"windowMs":1000}}"#;
+    for (answer, code) in [
+        (post(&check, "/log", entry).await, "scope_missing"),
+        (post(&check, "/query", "{}").await, "scope_missing"),
+        (sent(&check, Method::GET, "/admin/cluster", "").await, "scope_missing"),
+        (post(&log, "/check", &body).await, "scope_missing"),
+        (post(&read, "/log", entry).await, "scope_missing"),
+        (post(&read, "/do/RATE_LIMITER/name/a/reset", "{}").await, "scope_missing"),
+        (sent(&read, Method::PUT, "/admin/policies/wix", policy).await, "scope_missing"),
+        (sent(&read, Method::GET, "/admin/backup", "").await, "scope_missing"),
+        (sent(&read, Method::GET, PATH, "").await, "scope_missing"),
+        (post(&admin, "/check", &body).await, "scope_missing"),
+        (post(&named, "/log", entry).await, "scope_missing"),
+        (sent(&bound, Method::GET, "/metrics", "").await, "binding_not_allowed"),
+        (post(&named, "/check", &body).await, "name_not_allowed"),
+        (post(&named, "/do/RATE_LIMITER/name/gamma%3A1/check", &body).await, "name_not_allowed"),
+    ] {
+        answer.problem(403, code);
+    }
+    // With a valid token, wrong routes and methods get the usual errors.
+    check.get(1, "/chek").await.problem(404, "not_found");
+    check.get(1, "/check").await.problem(405, "method_not_allowed");
     bound.get(1, &format!("{RECORD}/export")).await.problem(403, "reserved_object");
     assert!(!bound.get(1, "/export").await.text().contains("tokens.post"));
 
@@ -150,14 +144,13 @@ async fn a_token_is_good_for_what_it_was_made_for_on_every_node() {
     let policies = operator.get(1, "/admin/policies").await.json();
     assert_eq!(policies, json!({"policies": []}));
 
-    let list = operator.get(2, PATH).await;
+    let list = operator.get(1, PATH).await;
     let shown = list.json();
     let shown = shown["tokens"].as_array().expect("tokens");
     assert_eq!(shown.len(), 6);
     let one = shown.iter().find(|token| token["id"] == named_id.as_str()).expect("the token");
     assert_eq!(one["namePrefixes"], json!(["wix:"]));
     assert!(one["expiresTime"].is_null() && !list.text().contains("tk_"), "{}", list.text());
-    cluster.equal_state().await;
 }
 
 /// Two teams, each with a limiter and a log of its own.

@@ -15,7 +15,7 @@ async fn verify(api: &Api, paths: &[&str]) -> Result<String, String> {
     let folder = tempfile::tempdir().unwrap();
     let mut arguments = vec!["verify".to_owned(), "--policy".to_owned()];
     for (number, path) in (0..).zip(["/ledger/tlog/policy"].iter().chain(paths)) {
-        let answer = api.get(number % 3 + 1, path).await;
+        let answer = api.get(api.ids().cycle().nth(number).expect("a node"), path).await;
         if answer.status != 200 {
             return Err(format!("{path}: {}", answer.text()));
         }
@@ -74,7 +74,7 @@ async fn the_ledger_gets_each_head_and_vouches_for_receipts_and_bundles() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_imported_entry_proves_its_import_and_not_its_date() {
-    let cluster = TestCluster::start().await;
+    let cluster = TestCluster::start_single().await;
     let (api, at_ms) = (cluster.api(), (now_ms() / 86_400_000 - 20) * 86_400_000);
     for size in 1..=2 {
         let entry =
@@ -89,7 +89,7 @@ async fn an_imported_entry_proves_its_import_and_not_its_date() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_bundle_proves_that_its_first_entries_have_expired() {
-    let cluster = TestCluster::start_as(Setup::with("retention = \"4s\"")).await;
+    let cluster = TestCluster::start_as(Setup::single("retention = \"4s\"")).await;
     let (api, log) = (cluster.api(), "/do/AUDIT_LOGGER/name/tenant");
     let bundle = format!("{log}/tlog/bundle");
     api.log_at(1, &format!("{log}/log"), ENTRY).await;

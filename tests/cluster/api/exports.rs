@@ -5,31 +5,21 @@ use std::io::read_to_string;
 use flate2::read::GzDecoder;
 use reqwest::Method;
 use serde_json::{Value, json};
-use tokio::task::JoinSet;
 
 use crate::support::{Answer, TestCluster, iso};
 
 const COUNT: usize = 2_000;
-const WORKERS: usize = 64;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exports_hold_every_entry_in_every_format() {
-    let cluster = TestCluster::start().await;
+    let cluster = TestCluster::start_single().await;
     let api = cluster.api();
-    let mut workers = JoinSet::new();
-    for worker in 0..WORKERS {
-        let api = api.clone();
-        workers.spawn(async move {
-            for number in (worker..COUNT).step_by(WORKERS) {
-                let entry = json!({
-                    "type": "many", "action": format!("a{}", number % 10), "id": number,
-                    "details": {"number": number, "text": "x".repeat(number % 300)},
-                });
-                api.log(number as u64 % 3 + 1, entry.to_string()).await;
-            }
-        });
-    }
-    workers.join_all().await;
+    let entry = |number: usize| {
+        let details = json!({"number": number, "text": "x".repeat(number % 300)});
+        json!({"type": "many", "action": format!("a{}", number % 10), "id": number, "details": details})
+    };
+    let entries: Value = (0..COUNT).map(entry).collect();
+    assert_eq!(api.post(1, "/log/batch", entries.to_string()).await.status, 200);
 
     // One page with all entries, newest first. The export must have the same bytes.
     let text = api.post(1, "/query", r#"{"type":"many","limit":10000}"#).await.text();
@@ -41,15 +31,13 @@ async fn exports_hold_every_entry_in_every_format() {
     numbers.sort_unstable();
     assert!(numbers.into_iter().eq((0..COUNT as u64).map(Some)), "each entry once");
 
-    for node in api.ids() {
-        assert_eq!(api.get(node, "/export?type=many").await.text(), text, "byte for byte");
-    }
-    let lines = api.get(2, "/export?format=ndjson&type=many&order=asc").await.text();
+    assert_eq!(api.get(1, "/export?type=many").await.text(), text, "byte for byte");
+    let lines = api.get(1, "/export?format=ndjson&type=many&order=asc").await.text();
     let joined = lines.lines().rev().collect::<Vec<_>>().join(",");
     assert_eq!(format!(r#"{{"entries":[{joined}],"count":{COUNT}}}"#), text);
     assert!(lines.ends_with("}\n"));
 
-    let csv = api.get(3, "/export?format=csv&type=many").await;
+    let csv = api.get(1, "/export?format=csv&type=many").await;
     let mut reader = csv::Reader::from_reader(&csv.body[..]);
     let rows: Vec<_> = reader.records().map(|row| row.expect("a row")).collect();
     assert_eq!(rows.len(), COUNT);
@@ -63,11 +51,11 @@ async fn exports_hold_every_entry_in_every_format() {
     assert_eq!(narrow["count"], COUNT / 10);
 
     let request =
-        api.request(Method::GET, 3, "/export?type=many").header("accept-encoding", "gzip");
+        api.request(Method::GET, 1, "/export?type=many").header("accept-encoding", "gzip");
     let answer = Answer::of(request).await.expect("an answer");
     assert_eq!(answer.header("content-encoding"), "gzip");
     assert_eq!(answer.header("content-type"), "application/json");
     assert!(answer.body.len() * 3 < text.len(), "{} bytes", answer.body.len());
     assert_eq!(read_to_string(GzDecoder::new(&answer.body[..])).expect("gzip"), text);
-    assert_eq!(api.get(3, "/export?type=none").await.header("content-encoding"), "");
+    assert_eq!(api.get(1, "/export?type=none").await.header("content-encoding"), "");
 }

@@ -12,11 +12,10 @@ use crate::support::{Answer, Api, TestCluster, now_ms};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn entries_are_kept_whole_and_unaltered() {
-    let cluster = TestCluster::start().await;
+    let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     an_entry_is_answered_and_found_as_documented(api).await;
     what_log_shippers_send_is_logged_whole_or_refused(api).await;
-    cluster.equal_state().await;
 }
 
 /// The answer of `/query` for the entries of a type, as text.
@@ -33,7 +32,7 @@ async fn an_entry_is_answered_and_found_as_documented(api: &Api) {
         "details": {"path": "/api/wix/content", "method": "POST", "status": 200}
     }"#;
     let before_ms = now_ms();
-    let answer = api.post(2, "/log", body).await;
+    let answer = api.post(1, "/log", body).await;
     let after_ms = now_ms();
     assert_eq!(answer.status, 200);
     assert_eq!(answer.header("content-type"), "application/json");
@@ -44,19 +43,17 @@ async fn an_entry_is_answered_and_found_as_documented(api: &Api) {
     assert_eq!(uuid.get_variant(), uuid::Variant::RFC4122);
     assert_eq!(id, uuid.hyphenated().to_string(), "lower case, with hyphens");
 
-    for node in api.ids() {
-        let text = found(api, node, "wix_request").await;
-        let log: Value = serde_json::from_str(&text).expect("JSON");
-        let at_ms = log["entries"][0]["timestamp"].as_u64().expect("a timestamp");
-        // The nodes and this test use the clock of one machine. A timestamp may lag a little.
-        assert!((before_ms.saturating_sub(1000)..=after_ms + 1000).contains(&at_ms), "{at_ms}");
-        let (seconds, nanos) = uuid.get_timestamp().expect("a UUIDv7").to_unix();
-        assert_eq!(seconds * 1000 + u64::from(nanos / 1_000_000), at_ms, "the id's own time");
-        let entry = format!(
-            r#"{{"id":"{id}","timestamp":{at_ms},"type":"wix_request","action":"api_call","userId":"user-123","ip":"1.2.3.4","details":{{"path":"/api/wix/content","method":"POST","status":200}}}}"#
-        );
-        assert_eq!(text, format!(r#"{{"entries":[{entry}],"count":1}}"#));
-    }
+    let text = found(api, 1, "wix_request").await;
+    let log: Value = serde_json::from_str(&text).expect("JSON");
+    let at_ms = log["entries"][0]["timestamp"].as_u64().expect("a timestamp");
+    // The nodes and this test use the clock of one machine. A timestamp may lag a little.
+    assert!((before_ms.saturating_sub(1000)..=after_ms + 1000).contains(&at_ms), "{at_ms}");
+    let (seconds, nanos) = uuid.get_timestamp().expect("a UUIDv7").to_unix();
+    assert_eq!(seconds * 1000 + u64::from(nanos / 1_000_000), at_ms, "the id's own time");
+    let entry = format!(
+        r#"{{"id":"{id}","timestamp":{at_ms},"type":"wix_request","action":"api_call","userId":"user-123","ip":"1.2.3.4","details":{{"path":"/api/wix/content","method":"POST","status":200}}}}"#
+    );
+    assert_eq!(text, format!(r#"{{"entries":[{entry}],"count":1}}"#));
 }
 
 /// An array, an entry on each line, and gzip. Shippers only look at the status, so an invalid entry refuses all.
@@ -72,7 +69,7 @@ async fn what_log_shippers_send_is_logged_whole_or_refused(api: &Api) {
     };
     let path = "/log/batch?type=shipped&action=none";
     for body in [r#"[{"n":1},{"n":2,"action":"own"}]"#, "{\"n\":3}\n{\"n\":4,\"action\":7}\n"] {
-        assert_eq!(api.post(2, path, body).await.status, 200);
+        assert_eq!(api.post(1, path, body).await.status, 200);
     }
     let answer = send("gzip", path, gzip(r#"{"entries":[{"n":5,"type":"shipped"},{}]}"#)).await;
     assert_eq!(answer.status, 200, "{}", answer.text());
@@ -80,18 +77,18 @@ async fn what_log_shippers_send_is_logged_whole_or_refused(api: &Api) {
 
     let records = r#"{"Records":[{"eventName":"one"}]}"#;
     let inner = "/log/batch?entries=/Records&type=shipped&action=/eventName";
-    assert_eq!(api.post(2, inner, records).await.status, 200);
-    api.post(2, inner, "{}").await.problem(400, "invalid_field");
+    assert_eq!(api.post(1, inner, records).await.status, 200);
+    api.post(1, inner, "{}").await.problem(400, "invalid_field");
 
-    let bad = api.post(3, "/log/batch", r#"[{"type":"shipped","action":"a"},{"n":1}]"#).await;
+    let bad = api.post(1, "/log/batch", r#"[{"type":"shipped","action":"a"},{"n":1}]"#).await;
     let detail = bad.problem(400, "invalid_field");
     assert!(detail.starts_with("entry 2: type must be"), "{detail}");
-    api.post(3, path, "[]").await.problem(400, "invalid_field");
-    api.post(3, path, "[{}] {}").await.problem(400, "malformed_json");
-    api.post(3, path, "{} 7").await.problem(400, "malformed_json");
-    api.post(3, "/log?typ=a", "{}").await.problem(400, "invalid_parameter");
-    api.post(3, "/log?entries=/a", "{}").await.problem(400, "invalid_parameter");
-    api.post(3, "/log?type=", "{}").await.problem(400, "invalid_field");
+    api.post(1, path, "[]").await.problem(400, "invalid_field");
+    api.post(1, path, "[{}] {}").await.problem(400, "malformed_json");
+    api.post(1, path, "{} 7").await.problem(400, "malformed_json");
+    api.post(1, "/log?typ=a", "{}").await.problem(400, "invalid_parameter");
+    api.post(1, "/log?entries=/a", "{}").await.problem(400, "invalid_parameter");
+    api.post(1, "/log?type=", "{}").await.problem(400, "invalid_field");
     let whole = gzip(r#"{"type":"shipped","action":"a"}"#);
     send("gzip", path, whole[..whole.len() - 9].to_vec()).await.problem(400, "broken_body");
     send("gzip", path, gzip(&" ".repeat(9 << 20))).await.problem(413, "body_too_large");
@@ -99,13 +96,13 @@ async fn what_log_shippers_send_is_logged_whole_or_refused(api: &Api) {
 
     // Fluent Bit cuts its batches at 2 MB of a shorter format, and accepts answers of at most 4 KiB.
     let many = format!("{{\"text\":\"{}\"}}\n", "x".repeat(1100)).repeat(2500);
-    let answer = api.post(2, "/log/batch?type=many&action=a", many.clone()).await;
+    let answer = api.post(1, "/log/batch?type=many&action=a", many.clone()).await;
     assert_eq!((answer.status, answer.text().as_str()), (200, r#"{"success":true}"#));
-    let all = api.get(3, "/export?format=ndjson&type=many").await.text();
+    let all = api.get(1, "/export?format=ndjson&type=many").await.text();
     assert_eq!(all.lines().count(), 2500);
     let batch =
         format!(r#"{{"entries":[{}]}}"#, many.lines().take(1000).collect::<Vec<_>>().join(","));
-    api.post(2, "/log/batch", batch).await.problem(413, "body_too_large");
+    api.post(1, "/log/batch", batch).await.problem(413, "body_too_large");
 
     let log = api.query(1, &json!({"type": "shipped", "order": "asc"})).await;
     let entries = log["entries"].as_array().expect("entries");

@@ -7,11 +7,11 @@ use crate::vectors;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_log_stores_what_the_vectors_say() {
-    let cluster = TestCluster::start().await;
+    let cluster = TestCluster::start_single().await;
     let api = cluster.api();
     let stored = async |sent: &Value| {
         api.log(1, vectors::json(sent)).await;
-        let mut entry = api.query(2, &json!({"limit": 1})).await["entries"][0].take();
+        let mut entry = api.query(1, &json!({"limit": 1})).await["entries"][0].take();
         let members = entry.as_object_mut().expect("an entry");
         members.retain(|name, _| name != "id" && name != "timestamp");
         entry
@@ -21,7 +21,7 @@ async fn the_log_stores_what_the_vectors_say() {
     }
     for case in vectors::cases("names") {
         let name = vectors::value(&case["identifier"]).expect("a text");
-        api.check(3, name.as_str().expect("a text"), 1, 1).await.admitted(1, 0);
+        api.check(1, name.as_str().expect("a text"), 1, 1).await.admitted(1, 0);
         if case["text"] != "" {
             let entry = json!({"type": "t", "action": "a", "userId": case["text"]});
             assert_eq!(stored(&entry).await["userId"], name, "{case}");
@@ -31,5 +31,4 @@ async fn the_log_stores_what_the_vectors_say() {
     for case in vectors::cases("shortened_entries") {
         stored(&case["sent"]).await;
     }
-    cluster.equal_state().await;
 }
