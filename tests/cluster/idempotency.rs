@@ -198,7 +198,7 @@ async fn the_retry_of_a_batch_completes_it(api: &Api) {
     let again = results(&api.post_with_key(1, "/log/batch", "batch", body.to_string()).await);
     assert_eq!(statuses(&again), [(200, true), (400, false), (200, true)]);
     assert_eq!((&again[0]["id"], &again[2]["id"]), (&first[0]["id"], &first[2]["id"]));
-    assert_eq!(entries(api, 3, "batch").await, 2);
+    assert_eq!(entries(api, 1, "batch").await, 2);
 }
 
 /// The retention and the capacity of `[idempotency]` reach the state machine.
