@@ -292,11 +292,6 @@ impl Record {
         self.checks.iter_mut().for_each(|call| look_back(call, moment));
         self.entries.iter_mut().for_each(|(_, call)| look_back(call, moment));
     }
-
-    /// The failures of the nodes that `wanted` selects.
-    pub fn failures_of(&self, wanted: impl Fn(u64) -> bool) -> Vec<&Failure> {
-        self.failures.iter().filter(|failure| wanted(failure.node)).collect()
-    }
 }
 
 type Acknowledged<'a, T> = Vec<(Instant, Instant, &'a T)>;
