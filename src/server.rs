@@ -31,6 +31,7 @@ use tallykeep_storage::{
 };
 use tallykeep_tls::{self, ClientTls, FileContents, PeerTls, Reloadable};
 use tallykeep_trace::{Exporter, Tracer};
+use tallykeep_types::corruption::Corruption;
 use tallykeep_types::finding::Finding;
 
 use crate::bounds::SPANS_FLUSH_TIMEOUT;
@@ -313,9 +314,11 @@ async fn serve_data(
 
 /// Why a node did not start: because its data is damaged, or because it cannot be used for another reason.
 fn not_started(settings: &Settings, source: io::Error) -> ServeError {
-    let Some(finding) = Finding::of(&source) else { return data(settings, source) };
-    untrusted::announce(settings, finding);
-    ServeError::Untrusted(finding.clone())
+    let Some(finding) = Corruption::of(&source).map(Finding::from) else {
+        return data(settings, source);
+    };
+    untrusted::announce(settings, &finding);
+    ServeError::Untrusted(finding)
 }
 
 fn connections(settings: &Settings) -> Connections {

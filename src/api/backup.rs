@@ -247,7 +247,7 @@ impl<R: Read> Reader<R> {
     /// Reads the description. It is verified only by [`Reader::read_all`].
     ///
     /// # Errors
-    /// `InvalidData`, with the position, if it is not a backup or damaged; or if it cannot be read.
+    /// [`Invalid`] if it is not an intact backup. Also if it cannot be read.
     pub fn open(from: R) -> io::Result<Self> {
         let mut blocks = Blocks { from, position: 0 };
         let mut block = [0; BLOCK];
@@ -371,10 +371,28 @@ impl<R: Read> Blocks<R> {
     }
 }
 
-/// Returns `InvalidData`, with the position.
+/// The input is not an intact backup. It is carried inside an [`io::Error`], and names the position.
+#[derive(Debug)]
+pub struct Invalid(String);
+
+impl Invalid {
+    /// Whether `error` carries this error, and is not a failure to read the input.
+    pub fn is_cause_of(error: &io::Error) -> bool {
+        error.get_ref().is_some_and(|cause| cause.is::<Self>())
+    }
+}
+
+impl std::fmt::Display for Invalid {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Invalid {}
+
 fn damaged(position: u64, part: &str, why: &str) -> io::Error {
     let message = format!("at byte {position}, in {part}: {why}");
-    io::Error::new(ErrorKind::InvalidData, message)
+    io::Error::new(ErrorKind::InvalidData, Invalid(message))
 }
 
 /// Converts a length, saturating.
@@ -429,7 +447,7 @@ mod tests {
 
     fn refusal(bytes: &[u8]) -> String {
         let error = read(bytes).unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::InvalidData, "{error}");
+        assert!(Invalid::is_cause_of(&error), "{error}");
         error.to_string()
     }
 

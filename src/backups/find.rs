@@ -43,7 +43,7 @@ async fn locate(source: &Path, cluster: Option<&str>) -> io::Result<BackupFile> 
         let read = file.clone();
         match blocking(move || backup::verify(BufReader::new(read.open()?.0))).await {
             Ok(_) => return Ok(file),
-            Err(error) if error.kind() == ErrorKind::InvalidData => {
+            Err(error) if backup::Invalid::is_cause_of(&error) => {
                 tracing::warn!(%file, %error, "skipping a damaged backup");
             }
             Err(error) => return Err(about(name, &error)),

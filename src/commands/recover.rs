@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use tallykeep_storage::Quarantine;
+use tallykeep_types::corruption::Corruption;
 use tallykeep_types::finding::Finding;
 
 use crate::config::Settings;
@@ -28,7 +29,10 @@ pub async fn run(settings: Settings, forget: bool) -> io::Result<()> {
     let (log, state, snapshots) = open_stores(&settings).await?;
     let survivor =
         tallykeep_raft::Survivor { log: Arc::new(log), state: Arc::new(state), snapshots };
-    survivor.verify().await.map_err(|error| Finding::of(&error).map(unusable).unwrap_or(error))?;
+    survivor.verify().await.map_err(|error| match Corruption::of(&error) {
+        Some(corruption) => unusable(&corruption.into()),
+        None => error,
+    })?;
     let id = settings.id;
     let held = survivor.last_entry().await?;
     println!("node {id} has the log up to index {} of term {}", held.index, held.term);

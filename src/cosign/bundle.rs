@@ -9,6 +9,7 @@ use tallykeep_machine::{ObjectRef, Shard, ledger};
 use tallykeep_query::{Snapshot, tree};
 use tallykeep_tlog::bundle::{Header, Line};
 use tallykeep_tlog::{SignedCheckpoint, TILE_WIDTH};
+use tallykeep_types::corruption::Corruption;
 use tallykeep_types::error::{Error, Result};
 
 use super::Cosign;
@@ -36,9 +37,9 @@ pub(super) struct SignedLedger {
 impl SignedLedger {
     /// The receipt of the event with this index.
     pub(super) fn prove(&self, event: u64) -> io::Result<tallykeep_tlog::Proof> {
-        tree::receipt(&*self.snapshot, &self.shard, event, self.signed.clone(), |_| {
-            Err(io::Error::new(io::ErrorKind::InvalidData, "a ledger event is redacted"))
-        })
+        let redacted = |_| Err(Corruption::error("a ledger event is redacted"));
+        tree::receipt(&*self.snapshot, &self.shard, event, self.signed.clone(), redacted)?
+            .ok_or_else(|| Corruption::error("a ledger event is marked as expired"))
     }
 }
 

@@ -14,10 +14,11 @@ use tallykeep_runtime::deadline;
 use tallykeep_storage::Meta;
 use tallykeep_tlog::{Checkpoint, Hash, Hashes, Origin, Signature, Tree, is_prefix};
 use tallykeep_types::codec::Format;
+use tallykeep_types::corruption::Corruption;
 
 use super::keys::Keys;
 use super::shards::{self, PerShard};
-use super::{blocking, cosigner_name, origin, report};
+use super::{blocking, cosigner_name, origin, report_if_corrupt};
 
 /// The tree of a shard, with at least `size` leaves.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -73,7 +74,7 @@ impl Signed {
     /// Checks that a shard still begins with what this node has signed.
     ///
     /// # Errors
-    /// `InvalidData` if it does not.
+    /// [`Corruption`] if it does not.
     pub(super) fn check(&self, snapshot: &dyn Snapshot, shard: &Shard) -> io::Result<()> {
         let is_there = self.size <= shard.next_sequence;
         if is_there && tree::tree(snapshot, shard, self.size).root()? == self.root {
@@ -105,8 +106,7 @@ impl Signed {
 }
 
 fn changed() -> io::Error {
-    let message = "the audit log has changed since this node signed it";
-    io::Error::new(io::ErrorKind::InvalidData, message)
+    Corruption::error("the audit log has changed since this node signed it")
 }
 
 pub(super) struct Cosigner {
@@ -148,18 +148,12 @@ impl Cosigner {
     pub(super) async fn cosign(&self, wanted: Wanted) -> io::Result<Cosigned> {
         let Wanted { object, shard: number, size, since, .. } = wanted;
         let node = &self.node;
-        let altered = |log: &str, error: &io::Error| {
-            if error.kind() == io::ErrorKind::InvalidData {
-                report(log, error);
-            }
-        };
-        let (_, shard) = match shards::read_with(node, &object, number, size, since).await {
-            // Perhaps the caller has too many. The majority is right.
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                return Ok(Cosigned { root: None, signature: None });
-            }
-            read => read.inspect_err(|error| altered(&object.title(), error))?,
-        };
+        let read = shards::read_with(node, &object, number, size, since).await;
+        let (_, shard) = read.inspect_err(|error| _ = report_if_corrupt(&object.title(), error))?;
+        if shard.next_sequence < size {
+            // Perhaps the caller has too many entries. The majority decides.
+            return Ok(Cosigned { root: None, signature: None });
+        }
         let signing = self.signing.of(number);
         let _signing = signing.lock().await;
         let (meta, name) = (Signed::meta(node, &shard), origin(node, &shard));
@@ -180,7 +174,7 @@ impl Cosigner {
             known.map_or(Ok(()), |known| known.check_with(&signed, &*snapshot, &shard))?;
             Ok(signed)
         });
-        let signed = read.await.inspect_err(|error| altered(&title, error))?;
+        let signed = read.await.inspect_err(|error| _ = report_if_corrupt(&title, error))?;
         let root = signed.root;
         // A node that has lost its disk has a new key.
         let announced = signers(node.state())?.nodes.remove(&node.id());

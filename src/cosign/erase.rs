@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use tallykeep_machine::{Table, keys, ledger, redaction};
 use tallykeep_query::Redaction;
 use tallykeep_raft::Node;
-use tallykeep_storage::{KeyRange, Meta};
+use tallykeep_storage::{EraseError, KeyRange, Meta};
 use tallykeep_types::codec::Format;
 
 use super::calls::ERASED;
@@ -43,14 +43,14 @@ pub(super) async fn run(node: Node) {
         if let Err(error) = erase(&node).await {
             tracing::warn!(%error, "redacted audit entries are not erased yet");
             // What was in the way has been waited for, and may be gone at any moment.
-            if error.kind() != io::ErrorKind::WouldBlock {
+            if matches!(error, EraseError::Io(_)) {
                 sleep(RETRY_INTERVAL).await;
             }
         }
     }
 }
 
-async fn erase(node: &Node) -> io::Result<()> {
+async fn erase(node: &Node) -> Result<(), EraseError> {
     let (state, erased) = (node.state().number(), erased(node)?);
     // Before the ledger, which then has all redactions of this erasure.
     let erasure = redaction::newest_erasure(node.state())?;
@@ -62,7 +62,7 @@ async fn erase(node: &Node) -> io::Result<()> {
         blocking(move || tallykeep_query::redactions(&*snapshot, erased.ledger)).await?;
     node.erase(ranges(&redactions)).await?;
     tracing::info!(erasure, entries = redactions.len(), "erased redacted audit entries");
-    node.store(Meta::Erased, &Erased { state, ledger: shard.next_sequence, erasure }).await
+    Ok(node.store(Meta::Erased, &Erased { state, ledger: shard.next_sequence, erasure }).await?)
 }
 
 /// What this node has erased from the files that it has now.
@@ -101,10 +101,10 @@ impl Cosign {
         let node = self.node();
         let ask = async |id: u64| {
             let erased = match id == node.id() {
-                true => erased(node).map(|erased| erased.erasure),
-                false => node.call(id, ERASED, &()).await,
+                true => erased(node).map(|erased| erased.erasure).ok(),
+                false => node.call(id, ERASED, &()).await.ok(),
             };
-            (!erased.is_ok_and(|erased| erased >= erasure)).then_some(id)
+            erased.is_none_or(|erased| erased < erasure).then_some(id)
         };
         let asked = futures_util::future::join_all(node.members().into_iter().map(ask)).await;
         asked.into_iter().flatten().collect()

@@ -32,10 +32,10 @@ mod shards;
 mod witness;
 
 use std::future::ready;
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use std::{fmt, io};
 
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, try_join_all};
@@ -54,6 +54,7 @@ use tallykeep_runtime::metrics::metrics;
 use tallykeep_tlog::{
     Checkpoint, Hash, KeyKind, NO_SALT, Origin, Policy, Proof, SignedCheckpoint, VerifierKey,
 };
+use tallykeep_types::corruption::Corruption;
 use tallykeep_types::error::{Code, Error, Result};
 
 pub use bundle::Bundle;
@@ -205,17 +206,18 @@ impl Cosign {
         let (snapshot, current) = current.map_err(Error::unreadable)?;
         let read = blocking(move || {
             tree::receipt(&*snapshot, &current, sequence, signed, |event| {
-                ledger.ok_or(io::ErrorKind::NotFound)?.prove(event)
+                // Without the ledger, the entry was redacted after it was found.
+                ledger.map(|ledger| ledger.prove(event)).transpose()
             })
         });
-        read.await.map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => Error::unavailable("the entry was removed in the meantime"),
-            io::ErrorKind::InvalidData => {
-                report(&shard.title, &error);
-                Error::internal(error.to_string())
+        match read.await {
+            Ok(Some(proof)) => Ok(proof),
+            Ok(None) => Err(Error::unavailable("the entry was removed in the meantime")),
+            Err(error) if report_if_corrupt(&shard.title, &error) => {
+                Err(Error::internal(error.to_string()))
             }
-            _ => Error::unreadable(error),
-        })
+            Err(error) => Err(Error::unreadable(error)),
+        }
     }
 
     /// The receipt of the ledger's event with this index.
@@ -414,7 +416,7 @@ impl Inner {
         }
         let log = &shard.title;
         if others.len() >= needed {
-            report(log, &io::Error::other("a majority of the nodes has different entries"));
+            report(log, "a majority of the nodes has different entries");
             // A log that the others lack may just have expired.
             let is_outvoted = others.iter().filter(|(_, root)| root.is_some()).count() >= needed;
             return Compared { same, is_outvoted };
@@ -442,7 +444,7 @@ impl Inner {
         if id == self.node.id() {
             return (id, self.cosigner.cosign(wanted.clone()).await);
         }
-        (id, self.node.call(id, calls::COSIGN, wanted).await)
+        (id, self.node.call(id, calls::COSIGN, wanted).await.map_err(io::Error::from))
     }
 }
 
@@ -474,7 +476,12 @@ fn cluster_name(node: &Node) -> String {
 }
 
 /// Reports that this node's copy of a log is not the one that was logged.
-fn report(log: &str, error: &io::Error) {
+fn report(log: &str, error: impl fmt::Display) {
     metrics().audit_differences.inc();
     tracing::error!(log, %error, "an audit log on this node's disk was altered");
+}
+
+/// Calls [`report`] if `error` is a [`Corruption`], and returns whether it is one.
+fn report_if_corrupt(log: &str, error: &io::Error) -> bool {
+    Corruption::of(error).inspect(|corruption| report(log, corruption)).is_some()
 }

@@ -19,10 +19,11 @@ use tallykeep_runtime::background;
 use tallykeep_runtime::metrics::metrics;
 use tallykeep_tlog::Frontier;
 use tallykeep_types::bounds::REQUEST_TIMEOUT;
+use tallykeep_types::corruption::Corruption;
 use tallykeep_types::finding::Finding;
 
 use super::cosigner::Signed;
-use super::{Cosign, blocking, report, shards};
+use super::{Cosign, blocking, report, report_if_corrupt, shards};
 
 /// The time from the beginning of one pass to the next.
 const INTERVAL: Duration = Duration::from_hours(24);
@@ -80,12 +81,8 @@ async fn all(cosign: &Cosign, altered: &mut Option<String>) -> io::Result<()> {
         tallykeep_query::alterations(&*snapshot, state.now_ms() + CLOCK_DIFFERENCE_MS)
     };
     match blocking(compare).await {
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => report("ledger", &error),
-        compared => {
-            for (log, what) in compared? {
-                report(&log, &io::Error::new(io::ErrorKind::InvalidData, what));
-            }
-        }
+        Ok(alterations) => alterations.iter().for_each(|(log, what)| report(log, what)),
+        Err(error) => _ = log_failure("ledger", &error),
     }
     verify(cosign, ledger::object(), altered).await;
     // Each shard has an alarm.
@@ -110,24 +107,34 @@ async fn verify(cosign: &Cosign, object: ObjectRef, altered: &mut Option<String>
     let shard = match tree::shard(&*node.state().without_cells(), &object) {
         Ok(Some(shard)) => shard,
         Ok(None) => return,
-        Err(error) => return report(&object.title(), &error),
+        Err(error) => {
+            if log_failure(&object.title(), &error) {
+                altered.get_or_insert(object.title());
+            }
+            return;
+        }
     };
     let is_altered = match verified(node, &object, &shard, pauses).await {
-        // The shard has expired meanwhile.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => false,
-        Err(error) => {
-            report(&shard.title, &error);
-            error.kind() == io::ErrorKind::InvalidData
-        }
-        Ok(entries) => {
+        Ok(Some(entries)) => {
             let is_outvoted = compare(cosign, &object, shard.number, pauses).await;
             metrics().audit_verified.inc_by(entries);
             is_outvoted
         }
+        Ok(None) => false,
+        Err(error) => log_failure(&shard.title, &error),
     };
     if is_altered {
         altered.get_or_insert(shard.title);
     }
+}
+
+/// Logs why an audit log failed its verification. Returns whether the cause is a [`Corruption`].
+fn log_failure(log: &str, error: &io::Error) -> bool {
+    let is_corrupt = report_if_corrupt(log, error);
+    if !is_corrupt {
+        tracing::error!(log, %error, "cannot verify an audit log on this node's disk");
+    }
+    is_corrupt
 }
 
 /// Compares a log with the copies of the other nodes, and has them sign it. If nobody ever did, an entry could be changed
@@ -141,24 +148,24 @@ async fn compare(cosign: &Cosign, object: &ObjectRef, number: u64, pauses: u32) 
     compared.is_outvoted
 }
 
-/// Returns the number of entries that were compared.
-async fn verified(node: &Node, object: &ObjectRef, shard: &Shard, pauses: u32) -> io::Result<u64> {
+/// Returns the number of entries that were compared, or `None` if the shard has expired in the meantime.
+async fn verified(
+    node: &Node,
+    object: &ObjectRef,
+    shard: &Shard,
+    pauses: u32,
+) -> io::Result<Option<u64>> {
     let (number, size) = (shard.number, shard.next_sequence);
     if let Some(signed) = Signed::last(node, shard)? {
-        let (node, object) = (node.clone(), object.clone());
-        let check = move || {
-            let (snapshot, shard) = shards::read(&node, &object, number)?;
-            signed.check(&*snapshot, &shard)
-        };
-        blocking(check).await?;
+        let Some((snapshot, shard)) = shards::find(node, object, number)? else { return Ok(None) };
+        blocking(move || signed.check(&*snapshot, &shard)).await?;
     }
     let mut found = Frontier::default();
     for first in (0..size).step_by(ENTRIES as usize) {
         let began = Instant::now();
         let count = (size - first).min(ENTRIES) as usize;
-        let (node, object) = (node.clone(), object.clone());
+        let Some((snapshot, shard)) = shards::find(node, object, number)? else { return Ok(None) };
         let compare = move || {
-            let (snapshot, shard) = shards::read(&node, &object, number)?;
             let mut roots = Vec::new();
             for (index, leaf) in (first..).zip(tree::verify(&*snapshot, &shard, first, count)?) {
                 found.push(index, leaf, |level, index, root| roots.push((level, index, root)));
@@ -176,10 +183,9 @@ async fn verified(node: &Node, object: &ObjectRef, shard: &Shard, pauses: u32) -
     if found != shard.tree {
         return Err(differs(number));
     }
-    Ok(size)
+    Ok(Some(size))
 }
 
 fn differs(shard: u64) -> io::Error {
-    let message = format!("the entries of shard {shard} do not match its tree");
-    io::Error::new(io::ErrorKind::InvalidData, message)
+    Corruption::error(format!("the entries of shard {shard} do not match its tree"))
 }

@@ -16,45 +16,44 @@ const PAGE_OBJECTS: usize = 1024;
 /// Greater than the key of any object.
 const AFTER_OBJECTS: [u8; 32] = [0xff; 32];
 
-/// The current state of this node, and a shard in it.
-pub(super) fn read(
+/// A snapshot of this node's state, and a shard in it.
+type ShardSnapshot = (Box<dyn Snapshot>, Shard);
+
+/// Reads a shard from the current state. Returns `None` if it has expired, or does not exist yet.
+pub(super) fn find(
     node: &Node,
     object: &ObjectRef,
     number: u64,
-) -> io::Result<(Box<dyn Snapshot>, Shard)> {
+) -> io::Result<Option<ShardSnapshot>> {
     let snapshot = node.state().without_cells();
     // A shard that was removed may exist again, with another number.
     let shard = tree::shard(&*snapshot, object)?.filter(|shard| shard.number == number);
-    let shard =
-        shard.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the shard has expired"))?;
-    Ok((snapshot, shard))
+    Ok(shard.map(|shard| (snapshot, shard)))
 }
 
-/// The same, once this node has at least `size` entries of the shard. Every node has them that has applied entry `since` of
-/// Raft's log, if it is given.
-///
-/// # Errors
-/// `UnexpectedEof` if this node should have these entries, and does not.
+/// Like [`find`], but a missing shard is an error.
+pub(super) fn read(node: &Node, object: &ObjectRef, number: u64) -> io::Result<ShardSnapshot> {
+    find(node, object, number)?.ok_or_else(|| io::Error::other("the shard has expired"))
+}
+
+/// Waits until this node has at least `size` entries of a shard, and reads it. The wait also ends once this node has
+/// applied the Raft log up to the index `since`, if one is given. Only then can the shard have fewer entries.
 pub(super) async fn read_with(
     node: &Node,
     object: &ObjectRef,
     number: u64,
     size: u64,
     since: Option<u64>,
-) -> io::Result<(Box<dyn Snapshot>, Shard)> {
+) -> io::Result<ShardSnapshot> {
     let mut progress = node.progress();
     loop {
         progress.borrow_and_update();
         let is_complete = since.is_some_and(|since| node.state().marks().index >= Some(since));
-        match read(node, object, number) {
-            Ok((snapshot, shard)) if shard.next_sequence >= size => return Ok((snapshot, shard)),
-            Ok(_) if is_complete => {
-                let message = "the last entries of the audit log are missing";
-                return Err(io::Error::new(io::ErrorKind::UnexpectedEof, message));
-            }
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => progress.changed().await.map_err(io::Error::other)?,
+        let found = find(node, object, number)?;
+        if let Some(found) = found.filter(|(_, shard)| is_complete || shard.next_sequence >= size) {
+            return Ok(found);
         }
+        progress.changed().await.map_err(io::Error::other)?;
     }
 }
 
@@ -66,7 +65,7 @@ pub(super) fn page(
     let rows = snapshot.scan(Table::Object, from, &AFTER_OBJECTS, PAGE_OBJECTS)?;
     let mut logs = Vec::new();
     for (key, value) in &rows {
-        if let ObjectState::Shard(_) = codec::decode::<ObjectRecord>(value)?.state {
+        if let ObjectState::Shard(_) = codec::decode_stored::<ObjectRecord>(value)?.state {
             logs.extend(keys::split_object(key));
         }
     }

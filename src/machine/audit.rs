@@ -97,7 +97,7 @@ impl<'a> EntryRecord<'a> {
     /// Compares the entry with its checksum.
     ///
     /// # Errors
-    /// `InvalidData` if it does not match: somebody or something has changed this node's files.
+    /// `Corruption` if it does not match: somebody or something has changed this node's files.
     pub fn check(&self) -> io::Result<()> {
         match self.compute_checksum() == self.checksum {
             true => Ok(()),
@@ -138,7 +138,7 @@ impl<'a> EntryRecord<'a> {
     /// Reads a row's value.
     ///
     /// # Errors
-    /// `InvalidData` if the value is shorter than its header, or has an unknown version or field.
+    /// `Corruption` if the value is shorter than its header, or has an unknown version or field.
     pub fn decode(value: &'a [u8]) -> io::Result<Self> {
         Self::split(value).ok_or_else(|| damaged("invalid entry header"))
     }

@@ -229,7 +229,7 @@ fn ending_in(
 ) -> io::Result<Vec<Extent>> {
     let key = |last: u64| keys::extent_by_sequence(shard, last.saturating_add(1));
     let rows = view.scan(Table::Index, &key(sequences.start), &key(sequences.end), limit)?;
-    rows.iter().map(|(_, value)| codec::decode(value)).collect()
+    rows.iter().map(|(_, value)| codec::decode_stored(value)).collect()
 }
 
 #[cfg(test)]

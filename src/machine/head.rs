@@ -48,7 +48,7 @@ pub struct Recorded {
 /// If the view cannot be read or is damaged.
 pub fn first_with(view: &dyn View, shard: u64, size: u64) -> io::Result<Option<Recorded>> {
     let rows = view.scan(Table::Tree, &keys::head(shard, size), &keys::head(shard, u64::MAX), 1)?;
-    rows.first().map(|(_, value)| codec::decode(value)).transpose()
+    rows.first().map(|(_, value)| codec::decode_stored(value)).transpose()
 }
 
 /// Whether a shard has been waiting for its head since the steady time `until_ms`, or longer.

@@ -164,7 +164,7 @@ pub fn in_namespace(
 ) -> io::Result<Vec<ObjectRecord>> {
     let (from, to) = keys::objects(namespace);
     let rows = view.scan(Table::Object, &from, &to, limit)?;
-    rows.iter().map(|(_, value)| codec::decode(value)).collect()
+    rows.iter().map(|(_, value)| codec::decode_stored(value)).collect()
 }
 
 /// An audit shard: entries with dense sequence numbers. Their times decrease only where the clock was set back.

@@ -347,7 +347,7 @@ fn remove_exceptions(
     let mut removed = 0;
     let (from, to) = keys::exceptions(namespace, type_);
     for (key, value) in tx.rows.scan(Table::Register, &from, &to, usize::MAX)? {
-        if is_wanted(codec::decode(&value)?) {
+        if is_wanted(codec::decode_stored(&value)?) {
             tx.rows.delete(Table::Register, key);
             removed += 1;
         }
@@ -421,7 +421,7 @@ pub fn exceptions(
             page.next = Some(identifier.to_owned());
             break;
         }
-        let layers = codec::decode::<Exceptions>(value)?.at(now_ms).layers;
+        let layers = codec::decode_stored::<Exceptions>(value)?.at(now_ms).layers;
         page.exceptions.extend(layers.into_iter().map(|layer| (identifier.to_owned(), layer)));
     }
     Ok(Some(page))
@@ -437,7 +437,11 @@ pub fn list(view: &dyn View) -> io::Result<Vec<StoredPolicy>> {
     let stored = rows.into_iter().map(|(key, value)| {
         let (namespace, type_) =
             keys::split_policy(&key).ok_or_else(|| damaged("invalid policy key"))?;
-        Ok(StoredPolicy { namespace, type_: type_.to_owned(), record: codec::decode(&value)? })
+        Ok(StoredPolicy {
+            namespace,
+            type_: type_.to_owned(),
+            record: codec::decode_stored(&value)?,
+        })
     });
     stored.collect()
 }

@@ -179,7 +179,7 @@ pub(super) fn note_duplicate(tx: &mut Transaction, new: &NewEntry, id: [u8; 16])
 /// The sequence number of the ledger's event about a redacted entry; `None` if the entry was not redacted.
 ///
 /// # Errors
-/// `InvalidData` if the entry is damaged.
+/// `Corruption` if the entry is malformed.
 pub fn event_of(entry: &EntryRecord<'_>) -> io::Result<Option<u64>> {
     if entry.salt != NO_SALT {
         return Ok(None);

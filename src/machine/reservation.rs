@@ -502,7 +502,7 @@ impl Reservations {
         let open = rows.iter().map(|(key, own)| {
             let client =
                 keys::split_reservations_of(key).ok_or_else(|| damaged("invalid client key"))?;
-            Ok((client, OPEN_RESERVATIONS.decode(own)?))
+            Ok((client, OPEN_RESERVATIONS.decode_stored(own)?))
         });
         let open = open.collect::<io::Result<_>>()?;
         Ok(Self { all: totals(view)?, open, ..Self::default() })
@@ -629,7 +629,7 @@ fn in_order(
                 return Ok(from);
             }
             let id = id_of(&id)?;
-            *left = left.saturating_sub(each(tx, &id, codec::decode(&value)?)?);
+            *left = left.saturating_sub(each(tx, &id, codec::decode_stored(&value)?)?);
             from = (u128::from_be_bytes(id) + 1).to_be_bytes();
         }
         if are_all {

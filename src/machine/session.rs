@@ -52,7 +52,7 @@ impl Sessions {
             let (from, to) = keys::answers(session);
             let answers = view.scan(Table::Answer, &from, &to, usize::MAX)?;
             let kept = answers.iter().filter_map(|(key, _)| keys::sequence(key)).collect();
-            open.insert(session, (codec::decode(&value)?, kept));
+            open.insert(session, (codec::decode_stored(&value)?, kept));
         }
         Ok(Self { open })
     }

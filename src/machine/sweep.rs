@@ -45,7 +45,7 @@ pub(super) fn ended(tx: &mut Transaction, count: usize) -> io::Result<()> {
     sweep.next = rows.get(count).map(|(key, _)| key.clone());
     rows.truncate(count);
     for (key, value) in rows {
-        if codec::decode::<Exceptions>(&value)?.at(tx.confirmed_ms()).layers.is_empty() {
+        if codec::decode_stored::<Exceptions>(&value)?.at(tx.confirmed_ms()).layers.is_empty() {
             remove(tx, key)?;
         }
     }

@@ -14,6 +14,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use tallykeep_types::codec::{self, Format, Record};
+use tallykeep_types::corruption::Corruption;
 
 /// A table of the machine's state: an ordered map from bytes to bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -255,12 +256,12 @@ pub fn read_as<T: Serialize + DeserializeOwned>(
     table: Table,
     key: &[u8],
 ) -> io::Result<Option<T>> {
-    view.get(table, key)?.map(|value| format.decode(&value)).transpose()
+    view.get(table, key)?.map(|value| format.decode_stored(&value)).transpose()
 }
 
 /// The error for a state that no batch can have produced.
 pub(super) fn damaged(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("the state is damaged: {what}"))
+    Corruption::error(what)
 }
 
 impl<'a> Overlay<'a> {

@@ -245,7 +245,7 @@ pub fn list(view: &dyn View) -> io::Result<Vec<StoredToken>> {
     let stored = view.scan(Table::Register, &from, &to, usize::MAX)?;
     let stored = stored.into_iter().map(|(key, value): Row| {
         let id = keys::split_token(&key).ok_or_else(|| damaged("invalid token key"))?;
-        Ok(StoredToken { id, record: codec::decode(&value)? })
+        Ok(StoredToken { id, record: codec::decode_stored(&value)? })
     });
     stored.collect()
 }

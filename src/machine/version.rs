@@ -23,9 +23,11 @@ pub const VERSION_3: u8 = 3;
 /// The newest version that this build knows.
 pub const VERSION_MAX: u8 = VERSION_3;
 
-/// Reads the newest version that the log may use.
+/// Reads the newest version that the log may use. Rejects the state of a newer build, whose other rows would
+/// otherwise be mistaken for corruption.
 pub(super) fn load(view: &dyn View) -> io::Result<u8> {
-    Ok(read_as(&VERSION, view, Table::Register, keys::VERSION)?.unwrap_or(VERSION_MIN))
+    let version = read_as(&VERSION, view, Table::Register, keys::VERSION)?.unwrap_or(VERSION_MIN);
+    check_version(version, VERSION_MAX).map(|()| version)
 }
 
 /// Allows commands up to `version` from here on.

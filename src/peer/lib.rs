@@ -21,7 +21,7 @@ use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
 pub use call::{Call, Decoders, Message, Router};
 pub use identity::{Hello, Identity, Incarnation, Later, Refusal, Start, WELCOME};
-pub use link::{Addresses, Link, may_have_arrived};
+pub use link::{Addresses, CallError, Link};
 pub use listen::listen;
 pub use names::{Lookup, Names, Resolved, Resolving, SystemLookup};
 pub use secure::{TlsDial, TlsListener};

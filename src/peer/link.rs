@@ -1,9 +1,9 @@
 //! The client side: one persistent connection to one peer.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use std::{error, fmt, io};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::{SinkExt, StreamExt};
@@ -39,7 +39,7 @@ pub struct Link {
 struct Request {
     kind: u8,
     payload: Bytes,
-    reply: oneshot::Sender<io::Result<Bytes>>,
+    reply: oneshot::Sender<Result<Bytes, CallError>>,
 }
 
 impl Link {
@@ -66,38 +66,60 @@ impl Link {
     /// returns.
     ///
     /// # Errors
-    /// (of the future) `ConnectionRefused` or `TimedOut` if the peer was not reached, and `WouldBlock` if too many
-    /// requests wait: nothing was sent then. Any other kind if the request may have been sent: `ConnectionReset` if the
-    /// connection broke afterwards, `Other` with the peer's message if its handler failed,
-    /// `InvalidData` if the reply cannot be decoded.
+    /// The future fails with a [`CallError`], which says whether the peer may have executed the request.
     pub fn call<Q: Message, R: Message>(
         &self,
         call: Call<Q, R>,
         request: &Q,
-    ) -> impl Future<Output = io::Result<R>> + Send + use<Q, R> {
+    ) -> impl Future<Output = Result<R, CallError>> + Send + use<Q, R> {
         let reply = self.send(call.kind(), call.request.encode(request));
-        async move { call.reply.decode(&reply.await?) }
+        async move {
+            call.reply.decode(&reply.await?).map_err(|error| CallError::Failed(error.to_string()))
+        }
     }
 
-    fn send(&self, kind: u8, payload: Vec<u8>) -> impl Future<Output = io::Result<Bytes>> + use<> {
+    fn send(
+        &self,
+        kind: u8,
+        payload: Vec<u8>,
+    ) -> impl Future<Output = Result<Bytes, CallError>> + use<> {
         let (reply, answer) = oneshot::channel();
         let sent = self.calls.try_send(Request { kind, payload: payload.into(), reply });
         async move {
-            sent.map_err(|_| {
-                io::Error::new(
-                    io::ErrorKind::WouldBlock,
-                    "too many requests are waiting for the peer",
-                )
-            })?;
-            answer.await.unwrap_or_else(|_| Err(broken("the link was closed")))
+            sent.map_err(|_| CallError::Overloaded)?;
+            answer
+                .await
+                .unwrap_or_else(|_| Err(CallError::Failed("the link was closed".to_owned())))
         }
     }
 }
 
-/// Whether the peer may have received and carried out a call that failed with `error`.
-pub fn may_have_arrived(error: &io::Error) -> bool {
-    use io::ErrorKind::{ConnectionRefused, NotFound, TimedOut, WouldBlock};
-    !matches!(error.kind(), ConnectionRefused | NotFound | TimedOut | WouldBlock)
+/// Why a call to a peer failed.
+#[derive(Clone, Debug)]
+pub enum CallError {
+    /// Too many requests are waiting for the peer. The request was not sent.
+    Overloaded,
+    /// There is no connection to the peer, for the given reason. The request was not sent.
+    Unreachable(String),
+    /// The connection broke, the peer's handler failed, or its reply is invalid. The request may have been executed.
+    Failed(String),
+}
+
+impl fmt::Display for CallError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Overloaded => "too many requests are waiting for the peer",
+            Self::Unreachable(reason) | Self::Failed(reason) => reason,
+        })
+    }
+}
+
+impl error::Error for CallError {}
+
+impl From<CallError> for io::Error {
+    fn from(error: CallError) -> Self {
+        Self::other(error)
+    }
 }
 
 fn broken(why: impl Into<String>) -> io::Error {
@@ -133,17 +155,14 @@ async fn run(peer: Peer, reply_timeout: Duration, mut waiting: mpsc::Receiver<Re
                 }
             }
             failed => {
-                let error = match failed {
-                    Ok(Err(error)) => error,
-                    _ => io::Error::new(io::ErrorKind::TimedOut, "the peer did not answer"),
-                };
+                let error = CallError::Unreachable(match failed {
+                    Ok(Err(reason)) => reason,
+                    _ => "the peer did not answer".to_owned(),
+                });
                 tracing::debug!(peer = peer.to, address, %error, "cannot reach a peer");
                 // The next attempt goes to the next address, if there is another one.
                 attempt += 1;
-                let fail = |call: Request| {
-                    let error = io::Error::new(error.kind(), error.to_string());
-                    let _ = call.reply.send(Err(error));
-                };
+                let fail = |call: Request| _ = call.reply.send(Err(error.clone()));
                 fail(first);
                 // Calls that queued meanwhile need the same connection.
                 while let Ok(call) = waiting.try_recv() {
@@ -155,18 +174,19 @@ async fn run(peer: Peer, reply_timeout: Duration, mut waiting: mpsc::Receiver<Re
 }
 
 impl Peer {
-    /// Returns the connection, and the start of the process that answered.
+    /// Returns the connection, and the start of the process that answered, or the reason why there is none.
     async fn connect(
         &self,
         address: &str,
         hello: &Hello,
-    ) -> io::Result<(Framed<Box<dyn Connection>, LengthDelimitedCodec>, Option<Start>)> {
+    ) -> Result<(Framed<Box<dyn Connection>, LengthDelimitedCodec>, Option<Start>), String> {
         let unreached = |error: io::Error| {
-            // An unreachable peer is ordinary, and reported elsewhere. A bad certificate needs an operator.
+            // An unreachable peer is ordinary, and reported elsewhere. A bad certificate needs an operator, and rustls
+            // reports it with this kind.
             if error.kind() == io::ErrorKind::InvalidData {
-                self.log_failure(address, &error);
+                self.log_failure(address, &error.to_string());
             }
-            io::Error::new(io::ErrorKind::ConnectionRefused, format!("cannot reach peer: {error}"))
+            format!("cannot reach peer: {error}")
         };
         let mut connection = framed(self.dial.dial(self.to, address).await.map_err(unreached)?);
         connection.send(Bytes::from(codec::encode(hello))).await.map_err(unreached)?;
@@ -174,17 +194,16 @@ impl Peer {
             Some(frame) => frame.map_err(unreached)?,
             None => return Err(unreached(broken("the peer closed the connection"))),
         };
-        let welcome = WELCOME.decode(&welcome).map_err(unreached)?;
-        let start = self.identity.accept_welcome(hello, welcome).map_err(|refusal| {
-            let error = io::Error::new(io::ErrorKind::ConnectionRefused, refusal);
-            self.log_failure(address, &error);
-            error
-        })?;
+        let start = WELCOME
+            .decode(&welcome)
+            .map_err(|error| error.to_string())
+            .and_then(|welcome| self.identity.accept_welcome(hello, welcome))
+            .inspect_err(|reason| self.log_failure(address, reason))?;
         allow_large_frames(&mut connection);
         Ok((connection, start))
     }
 
-    fn log_failure(&self, address: &str, error: &io::Error) {
+    fn log_failure(&self, address: &str, error: &str) {
         if let Some(left_out) = self.failure_lines.allow() {
             tracing::warn!(peer = self.to, address, %error, left_out, "no connection to a peer");
         }
@@ -193,7 +212,7 @@ impl Peer {
 
 /// The calls that wait for a reply, by request id.
 struct PendingReplies {
-    replies: BTreeMap<u64, oneshot::Sender<io::Result<Bytes>>>,
+    replies: BTreeMap<u64, oneshot::Sender<Result<Bytes, CallError>>>,
     /// Since when the peer owes a reply and has sent nothing. That callers give up meanwhile does not count as an
     /// answer: impatient callers would keep a dead connection for ever.
     silent_since: Option<Instant>,
@@ -252,7 +271,7 @@ async fn run_connection(
             let (id, kind) = (frame.get_u64(), frame.get_u8());
             let answer = match kind {
                 REPLY_DONE => Ok(frame.freeze()),
-                _ => Err(io::Error::other(String::from_utf8_lossy(&frame).into_owned())),
+                _ => Err(CallError::Failed(String::from_utf8_lossy(&frame).into_owned())),
             };
             let mut pending = lock(&pending);
             if let Some(reply) = pending.replies.remove(&id) {
@@ -283,7 +302,7 @@ async fn run_connection(
     };
     let why = ended.err().map_or_else(String::new, |error| error.to_string());
     for (_, reply) in std::mem::take(&mut lock(&pending).replies) {
-        let _ = reply.send(Err(broken(why.clone())));
+        let _ = reply.send(Err(CallError::Failed(why.clone())));
     }
 }
 

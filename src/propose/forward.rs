@@ -7,14 +7,13 @@
 //! Nelson, "Implementing Remote Procedure Calls", 1984.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::sleep;
 
 use tallykeep_machine::{Command, Group, GroupOutcome, Outcome};
-use tallykeep_peer::may_have_arrived;
+use tallykeep_peer::CallError;
 use tallykeep_raft::{Leadership, Node};
 use tallykeep_types::error::{Code, Error, Result};
 
@@ -154,10 +153,10 @@ impl Forwarder {
     }
 
     async fn forward(&self, leader: u64, group: &Group) -> Attempt {
-        self.node.call(leader, FORWARD, group).await.map_err(|error| match error.kind() {
-            _ if may_have_arrived(&error) => SubmitError::Unknown,
-            io::ErrorKind::WouldBlock => SubmitError::Overloaded,
-            _ => SubmitError::NotLeader,
+        self.node.call(leader, FORWARD, group).await.map_err(|error| match error {
+            CallError::Failed(_) => SubmitError::Unknown,
+            CallError::Overloaded => SubmitError::Overloaded,
+            CallError::Unreachable(_) => SubmitError::NotLeader,
         })?
     }
 

@@ -15,7 +15,6 @@ use tallykeep_types::altered::Source;
 use tallykeep_types::spreadsheet;
 
 use super::filter::Text;
-use super::inconsistent;
 
 /// The header, and how a row ends.
 const HEADER: &[u8] = b"id,timestamp,type,action,userId,ip,details,other\r\n";
@@ -71,10 +70,10 @@ impl Csv {
         let mut written = 0;
         for body in bodies {
             let entry: Columns<'_> = serde_json::from_slice(body.as_ref()).map_err(|error| {
-                inconsistent(format!("cannot convert an entry to CSV: {error}"))
+                io::Error::other(format!("cannot convert an entry to CSV: {error}"))
             })?;
             let time = DateTime::from_timestamp_millis(entry.timestamp)
-                .ok_or_else(|| inconsistent("an entry's timestamp is out of range"))?
+                .ok_or_else(|| io::Error::other("an entry's timestamp is out of range"))?
                 .to_rfc3339_opts(SecondsFormat::Millis, true);
             let texts = [&entry.type_, &entry.action, &entry.user_id, &entry.ip]
                 .map(|text| self.cell(text.as_ref().map_or("", |text| &text.0)));

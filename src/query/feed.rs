@@ -159,7 +159,7 @@ fn extents_from(
 ) -> io::Result<VecDeque<Extent>> {
     let key = |offset| keys::extent_by_offset(namespace, offset);
     let rows = view.scan(Table::Index, &key(offset + 1), &key(u64::MAX), limit)?;
-    rows.iter().map(|(_, value)| codec::decode(value)).collect()
+    rows.iter().map(|(_, value)| codec::decode_stored(value)).collect()
 }
 
 /// The position of the next entry that will be committed.

@@ -9,6 +9,7 @@ use tallykeep_machine::{
     Field, ObjectRef, Shard, Table, View, id_in, ledger, named_day, usage_log,
 };
 use tallykeep_tlog::{Event, Leaf, NO_SALT, RedactedEntry};
+use tallykeep_types::corruption::Corruption;
 
 use super::tree::{leaves, shard};
 use super::{Snapshot, inconsistent};
@@ -213,7 +214,7 @@ pub fn alterations(snapshot: &dyn Snapshot, now_ms: u64) -> io::Result<Vec<(Stri
     })?;
     for object in objects {
         let shard = match shard(snapshot, &object) {
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            Err(error) if Corruption::of(&error).is_some() => {
                 found.push((object.title(), error.to_string()));
                 continue;
             }
@@ -221,7 +222,7 @@ pub fn alterations(snapshot: &dyn Snapshot, now_ms: u64) -> io::Result<Vec<(Stri
         };
         let Some(shard) = shard else { continue };
         let wrong = match compare(snapshot, &object, &shard, &mut known, now_ms) {
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => vec![error.to_string()],
+            Err(error) if Corruption::of(&error).is_some() => vec![error.to_string()],
             compared => compared?.into_iter().map(str::to_owned).collect(),
         };
         found.extend(wrong.into_iter().map(|what| (shard.title.clone(), what)));

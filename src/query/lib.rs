@@ -43,6 +43,7 @@ mod tests;
 use std::io;
 
 use tallykeep_machine::{Row, Table};
+use tallykeep_types::corruption::Corruption;
 
 pub use archive::{ArchiveTask, archived_until, is_erasing, tasks};
 pub use count::{By, Counts, Group, Grouping, count};
@@ -74,5 +75,5 @@ fn scan(
 
 /// The error for an inconsistent state: a fault of the store, not of the query.
 fn inconsistent(message: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, message.into())
+    Corruption::error(message)
 }

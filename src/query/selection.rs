@@ -69,7 +69,7 @@ impl Selection {
                 self.from.clone_from(&self.to);
                 break;
             };
-            let ObjectRecord { name, state, .. } = codec::decode(&row)?;
+            let ObjectRecord { name, state, .. } = codec::decode_stored(&row)?;
             let mut matches = None;
             if let ObjectState::Shard(shard) = state {
                 let mut reader = Reader::new(snapshot, &shard, &wider)?;

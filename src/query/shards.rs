@@ -117,7 +117,7 @@ pub fn shard(snapshot: &dyn Snapshot, object: &ObjectRef) -> io::Result<Option<S
     let Some(value) = snapshot.get(Table::Object, &keys::object(object))? else {
         return Ok(None);
     };
-    match codec::decode::<ObjectRecord>(&value)?.state {
+    match codec::decode_stored::<ObjectRecord>(&value)?.state {
         ObjectState::Shard(shard) => Ok(Some(shard)),
         ObjectState::Limiter(_) => Ok(None),
     }

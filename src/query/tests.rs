@@ -427,7 +427,7 @@ fn a_lost_entry_is_an_error_and_never_a_gap() {
     log.lose_entry(0, 20);
     for filter in [Filter::default(), Filter::default().with(Field::Type, "t")] {
         let error = page(&log.rows, &namespace(), &filter, 100, None, &mut |_| true).unwrap_err();
-        assert_eq!(error.kind(), std::io::ErrorKind::InvalidData);
+        assert!(tallykeep_types::corruption::Corruption::of(&error).is_some(), "{error}");
     }
 }
 

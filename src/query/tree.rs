@@ -204,27 +204,30 @@ pub fn lines(
 }
 
 /// The receipt for the entry with this index in a signed tree of the shard. If it was redacted, `prove_event` gives the
-/// receipt of the ledger's event about that.
+/// receipt of the ledger's event about that. Returns `None` if the entry has expired, or if `prove_event` returns `None`.
 ///
 /// # Errors
-/// `NotFound` if the entry has expired. `InvalidData` if this node's tree is not the signed one, or as [`find`].
+/// `Corruption` if this node's tree is not the signed one, or as [`find`].
 pub fn receipt(
     snapshot: &dyn Snapshot,
     shard: &Shard,
     index: u64,
     signed: SignedCheckpoint,
-    prove_event: impl FnOnce(u64) -> io::Result<Proof>,
-) -> io::Result<Proof> {
+    prove_event: impl FnOnce(u64) -> io::Result<Option<Proof>>,
+) -> io::Result<Option<Proof>> {
     let Some(Line::Entry(entry)) = lines(snapshot, shard, index, 1)?.pop() else {
-        return Err(io::Error::new(io::ErrorKind::NotFound, "the entry has expired"));
+        return Ok(None);
     };
     let mut tree = tree(snapshot, shard, signed.checkpoint.size);
     if tree.root()? != signed.checkpoint.root {
         return Err(inconsistent("this node's audit log differs from that of the other nodes"));
     }
-    let redaction = entry.redaction().map(prove_event).transpose()?;
+    let redaction = match entry.redaction().map(prove_event).transpose()? {
+        Some(None) => return Ok(None),
+        redaction => redaction.flatten(),
+    };
     let extra = Extra { entry, redaction }.to_bytes();
-    Ok(Proof { extra, index, hashes: tree.inclusion(index)?, signed })
+    Ok(Some(Proof { extra, index, hashes: tree.inclusion(index)?, signed }))
 }
 
 /// What `read` returns for each of these leaves. Compares each entry with its checksum.

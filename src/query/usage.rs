@@ -174,7 +174,7 @@ impl Page<'_> {
         identifier: &str,
         row: &[u8],
     ) -> io::Result<()> {
-        let Meters { type_, open } = codec::decode(row)?;
+        let Meters { type_, open } = codec::decode_stored(row)?;
         let rule = Rule::stored(registers, self.query.namespace, &type_, identifier, now_ms)?;
         for meter in open {
             // The plan may have changed since the last request.

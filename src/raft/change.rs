@@ -94,7 +94,7 @@ impl Node {
                     match timeout_at(deadline, self.call(leader, CHANGE, &change)).await {
                         Ok(Ok(step)) => step,
                         Ok(Err(error)) => {
-                            is_unknown |= tallykeep_peer::may_have_arrived(&error);
+                            is_unknown |= matches!(error, tallykeep_peer::CallError::Failed(_));
                             Err(Refused::Unavailable(error.to_string()))
                         }
                         Err(_) => Err(Refused::Unknown),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use tallykeep_runtime::background::blocking;
-use tallykeep_storage::KeyRange;
+use tallykeep_storage::{EraseError, KeyRange};
 
 use super::node::{Inner, Node};
 
@@ -20,16 +20,16 @@ impl Node {
     /// this node has it any more. A node that lacks entries of this log then needs a snapshot.
     ///
     /// # Errors
-    /// `WouldBlock` if something still needs an older state, after it was waited for: a query, a backup, or a node that is
-    /// catching up. Try again. Also if a file cannot be written.
-    pub async fn erase(&self, ranges: Vec<KeyRange>) -> io::Result<()> {
+    /// [`EraseError::Busy`] if a query, a backup, or a node that is catching up still needs an older state after the
+    /// timeout.
+    pub async fn erase(&self, ranges: Vec<KeyRange>) -> Result<(), EraseError> {
         let inner = &self.inner;
         // This is looked at again below. The rest would be in vain now.
         retry(|| ready(inner.check_unused())).await?;
         // Not the progress: the caller may have seen an entry in the state before that is published.
         let applied = inner.state.marks().index.unwrap_or(0);
         let state = inner.state.clone();
-        blocking(move || state.erase(&ranges)).await?;
+        blocking(move || Ok(state.erase(&ranges))).await??;
         // One may have been begun before, with the older files.
         for _ in 0..2 {
             let before = inner.snapshot_number();
@@ -38,14 +38,14 @@ impl Node {
         retry(|| ready(inner.check_unused())).await?;
         retry(|| inner.request_purge(applied)).await?;
         let log = inner.log.clone();
-        blocking(move || log.erase_purged()).await
+        blocking(move || Ok(log.erase_purged())).await?
     }
 }
 
-/// The steps of an erasure. Each fails with `WouldBlock` until its goal is reached.
+/// The steps of an erasure. Each fails with [`EraseError::Busy`] until its goal is reached.
 impl Inner {
     /// Checks that nothing needs an older snapshot or older entries.
-    fn check_unused(&self) -> io::Result<()> {
+    fn check_unused(&self) -> Result<(), EraseError> {
         if let Some(node) = self.catching_up() {
             return Err(not_yet(format!("node {node} is catching up")));
         }
@@ -60,7 +60,7 @@ impl Inner {
     }
 
     /// Asks each time, because openraft drops the request until it has learned that the last snapshot is complete.
-    async fn request_snapshot_after(&self, before: Option<u64>) -> io::Result<()> {
+    async fn request_snapshot_after(&self, before: Option<u64>) -> Result<(), EraseError> {
         if self.snapshot_number() > before {
             return Ok(());
         }
@@ -69,7 +69,7 @@ impl Inner {
     }
 
     /// Asks each time, because openraft purges no further than to the last snapshot that it has learned of.
-    async fn request_purge(&self, index: u64) -> io::Result<()> {
+    async fn request_purge(&self, index: u64) -> Result<(), EraseError> {
         if self.log.purged_to() >= Some(index) {
             return Ok(());
         }
@@ -78,14 +78,16 @@ impl Inner {
     }
 }
 
-/// Repeats a step while it fails with `WouldBlock`, for [`TIMEOUT`] at most.
-async fn retry<F: Future<Output = io::Result<()>>>(step: impl Fn() -> F) -> io::Result<()> {
+/// Repeats a step while it fails with [`EraseError::Busy`], for [`TIMEOUT`] at most.
+async fn retry<F: Future<Output = Result<(), EraseError>>>(
+    step: impl Fn() -> F,
+) -> Result<(), EraseError> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         match step().await {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+            Err(EraseError::Busy(reason)) => {
                 if Instant::now() > deadline {
-                    return Err(not_yet(format!("{error} after {} s", TIMEOUT.as_secs())));
+                    return Err(not_yet(format!("{reason} after {} s", TIMEOUT.as_secs())));
                 }
             }
             done => return done,
@@ -94,6 +96,6 @@ async fn retry<F: Future<Output = io::Result<()>>>(step: impl Fn() -> F) -> io::
     }
 }
 
-fn not_yet(message: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::WouldBlock, message.into())
+fn not_yet(message: impl Into<String>) -> EraseError {
+    EraseError::Busy(message.into())
 }

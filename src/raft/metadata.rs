@@ -9,7 +9,7 @@ use std::io;
 use serde::{Deserialize, Serialize};
 
 use tallykeep_storage::{LogStorage, Meta, REBUILD, Snapshots, StateStorage};
-use tallykeep_types::finding::Finding;
+use tallykeep_types::corruption::Corruption;
 
 use super::Stores;
 use super::join::{Founders, JoinState, Record};
@@ -90,11 +90,15 @@ impl Metadata {
             }
             // Both are new: the log is marked first.
             None if !is_used(log)? && applied.is_none() => state.set_folder_id(self.join.folder)?,
-            None if applied.is_some() => return Err(damaged("state/FOLDER_ID is missing")),
+            None if applied.is_some() => {
+                return Err(Corruption::error("state/FOLDER_ID is missing"));
+            }
             None => return Err(missing("state/ is")),
         }
         if log.purged_to() > applied {
-            return Err(damaged("state/ is older than the first log entry: it has lost writes"));
+            return Err(Corruption::error(
+                "state/ is older than the first log entry: it has lost writes",
+            ));
         }
         snapshots.remove_foreign(self.join.folder)
     }
@@ -159,10 +163,6 @@ fn is_used(log: &dyn LogStorage) -> io::Result<bool> {
 
 fn refused(why: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why.into())
-}
-
-fn damaged(what: &str) -> io::Error {
-    Finding::Damaged(what.to_owned()).into()
 }
 
 fn missing(parts_are: &str) -> io::Error {

@@ -172,7 +172,7 @@ impl Peer {
         let link = self.shared_link();
         let reply = async {
             self.network.check_same(self.id, &link).await?;
-            link.call(call, request).await
+            io::Result::Ok(link.call(call, request).await?)
         };
         // All of the election timeout, but for a moment: after it, openraft drops this future.
         let limit = option.hard_ttl() * 19 / 20;
@@ -228,7 +228,8 @@ impl NetStreamAppend<TypeConfig> for Peer {
                 let call = (compared.is_ok() && !network.leading.has_stepped_down())
                     .then(|| link.call(APPEND, &request));
                 async move {
-                    let call = async { call.ok_or(io::ErrorKind::NotConnected)?.await };
+                    let call =
+                        async { io::Result::Ok(call.ok_or(io::ErrorKind::NotConnected)?.await?) };
                     let reply = tokio::time::timeout(reply_timeout, call)
                         .await
                         .unwrap_or_else(|elapsed| Err(elapsed.into()))

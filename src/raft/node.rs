@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use tallykeep_machine::{Event, GroupOutcome, View};
-use tallykeep_peer::{Call, Dial, Identity, Message};
+use tallykeep_peer::{Call, CallError, Dial, Identity, Message};
 use tallykeep_runtime::background::blocking;
 use tallykeep_runtime::clock::Clock;
 use tallykeep_runtime::damage::Damage;
@@ -429,20 +429,21 @@ impl Node {
     /// Sends a request to a peer, over its link for everything except entries and snapshots.
     ///
     /// # Errors
-    /// See [`tallykeep_peer::Link::call`]; `NotFound` if there is no such node.
+    /// See [`tallykeep_peer::Link::call`]. A node that is not a member is unreachable.
     pub async fn call<Q: Message, R: Message>(
         &self,
         peer: u64,
         call: Call<Q, R>,
         request: &Q,
-    ) -> io::Result<R> {
+    ) -> Result<R, CallError> {
         let peers = &self.inner.peers;
         let link = peers.link(peer).or_else(|| {
             // The peer may have been added a moment ago.
             peers.set_members(&self.inner.members());
             peers.link(peer)
         });
-        let link = link.ok_or(io::ErrorKind::NotFound)?;
+        let link =
+            link.ok_or_else(|| CallError::Unreachable(format!("node {peer} is not a member")))?;
         link.call(call, request).await
     }
 

@@ -46,7 +46,7 @@ mod tests {
 
     use tallykeep_machine::VERSION_MAX;
     use tallykeep_storage::StateStorage;
-    use tallykeep_types::finding::Finding;
+    use tallykeep_types::corruption::Corruption;
 
     use super::*;
     use crate::Survivor;
@@ -141,7 +141,7 @@ mod tests {
         std::fs::remove_file(snapshot.path().join(&snapshot.manifest().files[0].name)).unwrap();
         let (mut machine, _) = StateMachine::open(Arc::new(state), snapshots, VERSION_MAX).unwrap();
         let error = reconcile(&mut Log::new(Arc::new(log)), &mut machine).await.unwrap_err();
-        assert!(Finding::of(&error).is_some(), "{error}");
+        assert!(Corruption::of(&error).is_some(), "{error}");
         assert_eq!(machine.applied_state().await.unwrap().0, last(&[1]));
     }
 
@@ -176,7 +176,7 @@ mod tests {
         let survivor = Survivor { state, ..whole };
         Log::new(survivor.log.clone()).purge(LogId::new_term_index(1, 2)).await.unwrap();
         let error = survivor.force_new_cluster(1, NodeAddress::default()).await.unwrap_err();
-        assert!(Finding::of(&error).is_some(), "{error}");
+        assert!(Corruption::of(&error).is_some(), "{error}");
         assert_eq!(survivor.log.last().unwrap().map(|(index, _)| index), Some(4));
     }
 }

@@ -11,7 +11,7 @@ use tallykeep_runtime::background::blocking;
 use tallykeep_runtime::damage::Damage;
 use tallykeep_runtime::metrics::metrics;
 use tallykeep_storage::{FileEntry, LogStorage, StateStorage, TableFiles, Verified};
-use tallykeep_types::finding::Finding;
+use tallykeep_types::corruption::Corruption;
 
 use super::node::Inner;
 
@@ -30,8 +30,8 @@ impl Inner {
         loop {
             for list in &stores {
                 if let Err(error) = scrub(list, PAUSES).await {
-                    match Finding::of(&error) {
-                        Some(finding) => self.damage.report(finding.clone()),
+                    match Corruption::of(&error) {
+                        Some(corruption) => self.damage.report(corruption.into()),
                         None => tracing::warn!(%error, "cannot verify this node's files"),
                     }
                 }
@@ -44,7 +44,7 @@ impl Inner {
 /// Verifies the files of a node that serves nobody, at full speed.
 ///
 /// # Errors
-/// If a file cannot be read. With a finding if it is damaged.
+/// If a file cannot be read. [`Corruption`] if it is corrupt.
 pub(super) async fn verify_all(
     log: Arc<dyn LogStorage>,
     state: Arc<dyn StateStorage>,

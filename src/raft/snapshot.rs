@@ -153,5 +153,5 @@ pub(super) async fn send(
             }
         }
     }
-    timeout(INSTALL_TIMEOUT, link.call(SNAPSHOT_END, &End { vote })).await?
+    Ok(timeout(INSTALL_TIMEOUT, link.call(SNAPSHOT_END, &End { vote })).await??)
 }

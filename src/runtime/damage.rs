@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
+use tallykeep_types::corruption::Corruption;
 use tallykeep_types::finding::Finding;
 
 /// The first finding about one node's data. It is never taken back. Clones share it.
@@ -25,10 +26,10 @@ impl Damage {
         });
     }
 
-    /// Reports the finding in `error`, if it has one, and returns `error`.
+    /// Reports `error` if it is a [`Corruption`], and returns it. All other errors are only returned.
     pub fn note(&self, error: io::Error) -> io::Error {
-        if let Some(finding) = Finding::of(&error) {
-            self.report(finding.clone());
+        if let Some(corruption) = Corruption::of(&error) {
+            self.report(corruption.into());
         }
         error
     }
@@ -43,5 +44,31 @@ impl Damage {
         let mut first = self.first.subscribe();
         let found = first.wait_for(Option::is_some).await.map(|found| found.clone());
         found.ok().flatten().expect("the sender is alive, and the finding is set")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tallykeep_types::codec::{Format, encode_as};
+
+    use super::*;
+
+    #[test]
+    fn only_corruption_is_reported() {
+        let (damage, format) = (Damage::default(), Format::<u64>::new("a number"));
+        let truncated = &format.encode(&u64::MAX)[..3];
+        for unrelated in [
+            io::Error::new(io::ErrorKind::InvalidData, "invalid certificate"),
+            io::read_to_string(&[0xff_u8][..]).unwrap_err(),
+            // A peer's message.
+            format.decode(truncated).unwrap_err(),
+            // A row of a newer build.
+            format.decode_stored(&encode_as(2, &7u64)).unwrap_err(),
+        ] {
+            assert_eq!(damage.note(unrelated).kind(), io::ErrorKind::InvalidData);
+            assert_eq!(damage.finding(), None);
+        }
+        damage.note(format.decode_stored(truncated).unwrap_err());
+        assert!(matches!(damage.finding(), Some(Finding::Damaged(_))));
     }
 }

@@ -79,7 +79,7 @@ impl Manifest {
 /// Describes the files of the checkpoint in `dir`. Reads only the small ones: tables have their checksums already.
 ///
 /// # Errors
-/// If the files cannot be read. With a finding if the checkpoint's `MANIFEST` is damaged.
+/// If the files cannot be read. `Corruption` if the checkpoint's `MANIFEST` is damaged.
 pub(super) fn describe(dir: &Path) -> io::Result<Vec<FileEntry>> {
     let mut found = Vec::new();
     for name in files::names(dir)? {
@@ -117,7 +117,7 @@ pub(super) fn store_manifest(dir: &Path, manifest: &Manifest) -> io::Result<()> 
 /// Reads the manifest in `dir`.
 ///
 /// # Errors
-/// If there is none (`NotFound`), or it is damaged (`InvalidData`).
+/// If there is none (`NotFound`), or it is corrupt (`Corruption`).
 pub(super) fn read_manifest(dir: &Path) -> io::Result<Manifest> {
     let path = dir.join(MANIFEST);
     let bytes = fs::read(&path).map_err(|error| files::fault("read", &path, error))?;
@@ -135,7 +135,7 @@ pub(super) fn read_manifest(dir: &Path) -> io::Result<Manifest> {
 /// those too. The tables must also be as they were written, whoever has made the manifest.
 ///
 /// # Errors
-/// If a file cannot be read; `InvalidData`, naming the file, if it is not as listed.
+/// If a file cannot be read; `Corruption`, naming the file, if it is not as listed.
 pub(super) fn verify(dir: &Path, manifest: &Manifest) -> io::Result<()> {
     manifest.check()?;
     let names = files::names(dir)?;

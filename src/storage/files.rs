@@ -6,7 +6,7 @@ use std::path::Path;
 
 use rustix::io::Errno;
 
-use tallykeep_types::finding::Finding;
+use tallykeep_types::corruption::Corruption;
 
 use super::verify::Crc32c;
 
@@ -27,9 +27,9 @@ pub(super) fn invalid(path: &Path, message: impl std::fmt::Display) -> io::Error
     io::Error::new(io::ErrorKind::InvalidData, format!("{}: {message}", path.display()))
 }
 
-/// An `InvalidData` error with the finding that `path` is not as it was written.
+/// A [`Corruption`]: `path` is not as it was written.
 pub(super) fn damaged(path: &Path, message: impl std::fmt::Display) -> io::Error {
-    Finding::Damaged(format!("{}: {message}", path.display())).into()
+    Corruption::error(format!("{}: {message}", path.display()))
 }
 
 /// The error of a read of `path`. An unreadable sector and a lost end are damage.

@@ -10,7 +10,7 @@ const NAME: &str = "FOLDER_ID";
 /// The id in `dir`, if it has one.
 ///
 /// # Errors
-/// If it cannot be read; `InvalidData` if it is not an id.
+/// If it cannot be read; `Corruption` if it is not an id.
 pub(super) fn read(dir: &Path) -> io::Result<Option<u128>> {
     let path = dir.join(NAME);
     let Some(bytes) = files::read_if_there(&path)? else { return Ok(None) };

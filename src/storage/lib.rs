@@ -34,7 +34,7 @@
 //! 6. A folder is a snapshot, or the current state, only once it is complete and synced. The last step is the rename of
 //!    one file or folder.
 //! 7. A table file in a snapshot or a backup has the checksum from when it was written (`verify.rs`). A read that finds
-//!    damage reports it ([`tallykeep_runtime::damage`]).
+//!    corruption returns a [`tallykeep_types::corruption::Corruption`], and reports it ([`tallykeep_runtime::damage`]).
 //!
 //! # Deliberately absent
 //!
@@ -83,5 +83,5 @@ pub use space::{DiskSpace, disk_space};
 pub use state::{StateOptions, StateStore};
 pub use state_db::Marks;
 pub use sync::Done;
-pub use traits::{KeyRange, LogStorage, StateStorage};
+pub use traits::{EraseError, KeyRange, LogStorage, StateStorage};
 pub use verify::{Crc32c, TableFiles, Verified};

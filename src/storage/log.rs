@@ -26,7 +26,7 @@ use super::rocks;
 use super::sizes::Sizes;
 use super::sync::{Done, Syncer};
 use super::synced::Synced;
-use super::traits::LogStorage;
+use super::traits::{EraseError, LogStorage};
 use super::verify::{self, TableFiles};
 use super::wal;
 use crate::bounds::{LOG_CACHE_BYTES, LOG_WRITE_BUFFER_BYTES_MAX};
@@ -108,7 +108,7 @@ impl LogStore {
     /// much is usually appended between two purges.
     ///
     /// # Errors
-    /// If the log cannot be read. `InvalidData`, with the entry's index, if it is damaged.
+    /// If the log cannot be read. `Corruption`, with the entry's index, if it is corrupt.
     pub fn open(dir: &Path, flushed: Flushed, purge_bytes: u64) -> io::Result<Self> {
         Self::open_with(dir, flushed, purge_bytes, sync)
     }
@@ -315,7 +315,7 @@ impl LogStorage for LogStore {
         bounds.purged.then(|| bounds.first - 1)
     }
 
-    fn erase_purged(&self) -> io::Result<()> {
+    fn erase_purged(&self) -> Result<(), EraseError> {
         let log = &*self.log;
         log.syncer.check()?;
         let families = [ENTRIES, META].map(|name| rocks::family(&log.db, name));

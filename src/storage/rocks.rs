@@ -12,9 +12,10 @@ use rocksdb::{
 };
 use rustix::process::{Pid, getpid, getpriority_process, setpriority_process};
 
-use tallykeep_types::finding::Finding;
+use tallykeep_types::corruption::Corruption;
 
 use super::files;
+use super::traits::EraseError;
 
 /// How much lower the priority of RocksDB's threads is: a third of a request's share of a busy processor. With much less,
 /// compactions would fall behind for so long that RocksDB stops all writes.
@@ -25,12 +26,14 @@ const READERS_TIMEOUT: Duration = Duration::from_secs(2);
 const LOOK_FILES_MAX: i32 = 64;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// RocksDB's error as an I/O error that names the instance and the attempted action. It has a finding if it shows damage.
+/// RocksDB's error as an I/O error that names the instance and the attempted action. It is a [`Corruption`] if stored
+/// data is lost.
 pub(super) fn fault(attempt: &str, path: &Path, error: &rocksdb::Error) -> io::Error {
     let message = format!("cannot {attempt} {}: {error}", path.display());
     if error.kind() == ErrorKind::Corruption || is_unreadable(error.as_ref()) {
-        return Finding::Damaged(message).into();
+        return Corruption::error(message);
     }
+    // RocksDB passes on the operating system's error only as text.
     let is_full = error.as_ref().contains("No space left");
     io::Error::new(if is_full { io::ErrorKind::StorageFull } else { io::ErrorKind::Other }, message)
 }
@@ -108,8 +111,8 @@ pub(super) fn family<'a>(db: &'a DB, name: &str) -> &'a ColumnFamily {
 /// Removes from the files what was overwritten or deleted in these ranges. Everything must be flushed.
 ///
 /// # Errors
-/// `WouldBlock` if somebody still reads the older rows. Also if the instance cannot be read.
-pub(super) fn erase(db: &DB, ranges: &[(&ColumnFamily, &[u8], &[u8])]) -> io::Result<()> {
+/// [`EraseError::Busy`] if the older rows are still being read.
+pub(super) fn erase(db: &DB, ranges: &[(&ColumnFamily, &[u8], &[u8])]) -> Result<(), EraseError> {
     let failed = |error| fault("erase rows from", db.path(), &error);
     // A compaction keeps what an open snapshot can read.
     let now = db.latest_sequence_number();
@@ -139,14 +142,11 @@ pub(super) fn tables_in(folder: &Path) -> io::Result<BTreeSet<String>> {
     Ok(files::names(folder)?.into_iter().filter(|name| name.ends_with(".sst")).collect())
 }
 
-fn wait_until(mut is_so: impl FnMut() -> io::Result<bool>) -> io::Result<()> {
+fn wait_until(mut is_so: impl FnMut() -> io::Result<bool>) -> Result<(), EraseError> {
     let deadline = Instant::now() + READERS_TIMEOUT;
     while !is_so()? {
         if Instant::now() > deadline {
-            return Err(io::Error::new(
-                io::ErrorKind::WouldBlock,
-                "older rows are still being read",
-            ));
+            return Err(EraseError::Busy("older rows are still being read".to_owned()));
         }
         sleep(POLL_INTERVAL);
     }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use tallykeep_types::finding::Finding;
+use tallykeep_types::corruption::Corruption;
 
 use super::checkpoint::{self, FileEntry, Manifest};
 use super::files;
@@ -126,7 +126,7 @@ impl Snapshots {
     pub fn remove_foreign(&self, id: u128) -> io::Result<()> {
         let folder = &self.shared.complete;
         let known = match folder_id::read(folder) {
-            Err(error) if Finding::of(&error).is_some() => None,
+            Err(error) if Corruption::of(&error).is_some() => None,
             known => known?,
         };
         if known == Some(id) {
@@ -255,7 +255,7 @@ impl SnapshotDir {
     /// Checks its files against its manifest.
     ///
     /// # Errors
-    /// If a file cannot be read. With a finding if one is missing or damaged.
+    /// If a file cannot be read. `Corruption` if one is missing or damaged.
     pub fn verify(&self) -> io::Result<()> {
         checkpoint::verify(self.path(), self.manifest())
     }
@@ -287,7 +287,7 @@ impl TempCheckpoint {
     /// Its files, in the order of their names.
     ///
     /// # Errors
-    /// If they cannot be read. With a finding if RocksDB's list of them is damaged.
+    /// If they cannot be read. `Corruption` if RocksDB's list of them is damaged.
     pub fn files(&self) -> io::Result<Vec<FileEntry>> {
         checkpoint::describe(&self.draft.path)
     }
@@ -335,12 +335,14 @@ impl Incoming {
     /// Verifies the received files, makes them durable, and makes them the newest snapshot.
     ///
     /// # Errors
-    /// `InvalidData`, with the file's name, if a file does not match the manifest. Also if the disk fails.
+    /// If a file does not match the manifest, or the disk fails. This is never a [`Corruption`], because the files are not
+    /// this node's data yet.
     pub fn finish(self) -> io::Result<SnapshotDir> {
         for file in &self.manifest.files {
             files::sync_file(&self.draft.path.join(&file.name))?;
         }
-        checkpoint::verify(&self.draft.path, &self.manifest)?;
+        checkpoint::verify(&self.draft.path, &self.manifest)
+            .map_err(|error| io::Error::new(error.kind(), error.to_string()))?;
         checkpoint::store_manifest(&self.draft.path, &self.manifest)?;
         self.snapshots.complete(self.draft, self.manifest)
     }
@@ -505,6 +507,7 @@ mod tests {
         incoming.write("text", 0, b"W").unwrap();
         let error = incoming.finish().unwrap_err();
         assert!(error.to_string().contains("text: checksum mismatch"), "{error}");
+        assert_eq!(Corruption::of(&error), None);
         assert!(snapshots.newest().is_none());
         assert_eq!(files::names(&here.path().join(INCOMING)).unwrap(), [""; 0]);
     }

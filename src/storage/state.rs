@@ -27,7 +27,7 @@ use super::folder_id;
 use super::rocks;
 use super::state_db::{self, Direction, Due, Marks, Memory, StateDb};
 use super::state_snapshot::StateSnapshot;
-use super::traits::{KeyRange, StateStorage};
+use super::traits::{EraseError, KeyRange, StateStorage};
 use super::verify::{self, TableFiles};
 use crate::bounds::{LOAD_CELLS, WRITE_BACK_CELLS};
 
@@ -95,7 +95,7 @@ impl StateStore {
     /// Opens the current state in `dir`, or creates an empty one.
     ///
     /// # Errors
-    /// If it cannot be opened. `WouldBlock` if another process has it open. `InvalidData` if it is damaged, or if there
+    /// If it cannot be opened. `WouldBlock` if another process has it open. `Corruption` if it is corrupt, or if there
     /// are states but no file that names the current one.
     pub fn open(dir: &Path, options: StateOptions) -> io::Result<Self> {
         files::create_dirs(dir)?;
@@ -304,7 +304,7 @@ impl StateStorage for StateStore {
         *self.shared().number.lock().expect("the lock is not poisoned")
     }
 
-    fn erase(&self, ranges: &[KeyRange]) -> io::Result<()> {
+    fn erase(&self, ranges: &[KeyRange]) -> Result<(), EraseError> {
         let whole = self.shared().whole()?;
         whole.flushing(StateDb::flush)?;
         whole.db.erase(ranges)

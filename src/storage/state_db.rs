@@ -22,7 +22,7 @@ use super::format::table_options;
 use super::observe;
 use super::rocks;
 use super::state::StateOptions;
-use super::traits::KeyRange;
+use super::traits::{EraseError, KeyRange};
 use crate::bounds::READ_KEYS_MAX;
 
 /// The column family of the store's own rows, which are not part of the machine's state.
@@ -436,7 +436,7 @@ impl StateDb {
     }
 
     /// Removes from the files what was overwritten or deleted in these ranges. Everything must be flushed.
-    pub(super) fn erase(&self, ranges: &[KeyRange]) -> io::Result<()> {
+    pub(super) fn erase(&self, ranges: &[KeyRange]) -> Result<(), EraseError> {
         let ranges =
             ranges.iter().map(|(table, from, to)| (self.table(*table), &from[..], &to[..]));
         rocks::erase(&self.db, &ranges.collect::<Vec<_>>())

@@ -8,6 +8,8 @@ use std::time::Duration;
 use rustix::process::{Pid, getpid, getpriority_process, setpriority_process};
 use tempfile::TempDir;
 
+use tallykeep_types::corruption::Corruption;
+
 use super::super::checkpoint::{verify, write_manifest};
 use super::super::snapshots::Snapshots;
 use super::*;
@@ -131,7 +133,7 @@ fn a_flipped_bit_in_the_type_of_a_manifest_record_is_found() {
         let looked = crate::rocks::inspect(&instance, |_| Ok(()));
         for opened in [looked, StateStore::open(dir.path(), OPTIONS).map(drop)] {
             let error = opened.unwrap_err();
-            assert!(tallykeep_types::finding::Finding::of(&error).is_some(), "bit {bit}: {error}");
+            assert!(Corruption::of(&error).is_some(), "bit {bit}: {error}");
         }
     }
 }
@@ -618,7 +620,7 @@ fn overwritten_and_deleted_rows_can_be_erased() {
     // A reader of the state before would miss the row.
     let reader = state.whole().unwrap();
     write(3, "a third text");
-    assert_eq!(state.erase(&range).unwrap_err().kind(), io::ErrorKind::WouldBlock);
+    assert!(matches!(state.erase(&range), Err(EraseError::Busy(_))));
     drop(reader);
     state.erase(&range).unwrap();
     assert!(!files::contain(dir.path(), b"a secret"));

@@ -38,7 +38,7 @@ impl Synced {
     /// Opens the mark of the log in `dir`, which was recovered up to write `sequence`.
     ///
     /// # Errors
-    /// With a finding if more writes were on disk before. Also if the mark cannot be read or written.
+    /// `Corruption` if more writes were on disk before. Also if the mark cannot be read or written.
     pub(super) fn open(dir: &Path, sequence: u64) -> io::Result<Self> {
         if let Some(synced) = Self::read(dir)?.filter(|synced| *synced > sequence) {
             let lost = format!("{synced} writes were synced, but only {sequence} remain");

@@ -4,9 +4,9 @@
 //! [`LogStore`]: super::LogStore
 //! [`StateStore`]: super::StateStore
 
-use std::io;
 use std::ops::Range;
 use std::path::Path;
+use std::{fmt, io};
 
 use tallykeep_machine::{Effects, Machine, Source, Table, View};
 use tallykeep_runtime::damage::Damage;
@@ -29,7 +29,7 @@ pub trait LogStorage: Send + Sync + 'static {
     /// returns at least one entry if there is any.
     ///
     /// # Errors
-    /// If the log cannot be read; `InvalidData`, naming the index, for a damaged or missing entry.
+    /// If the log cannot be read; `Corruption`, naming the index, for a damaged or missing entry.
     fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<(u64, Vec<u8>)>>;
 
     /// The last entry; `None` if the log has no entries.
@@ -70,7 +70,7 @@ pub trait LogStorage: Send + Sync + 'static {
     /// The value that is stored under `meta`.
     ///
     /// # Errors
-    /// If the log cannot be read, or the value is damaged (`InvalidData`).
+    /// If the log cannot be read, or the value is corrupt (`Corruption`).
     fn get_meta(&self, meta: Meta) -> io::Result<Option<Vec<u8>>>;
 
     /// The index of the last purged entry, if any was purged.
@@ -79,8 +79,8 @@ pub trait LogStorage: Send + Sync + 'static {
     /// Removes the bytes of purged and truncated entries from the files too. A log in memory has none.
     ///
     /// # Errors
-    /// If the log cannot be written.
-    fn erase_purged(&self) -> io::Result<()> {
+    /// [`EraseError::Busy`] while older entries are still being read.
+    fn erase_purged(&self) -> Result<(), EraseError> {
         Ok(())
     }
 
@@ -119,6 +119,30 @@ pub trait LogStorage: Send + Sync + 'static {
 /// The rows of a table from the first key (inclusive) to the second (exclusive).
 pub type KeyRange = (Table, Vec<u8>, Vec<u8>);
 
+/// Why data was not erased from the files.
+#[derive(Debug)]
+pub enum EraseError {
+    /// The data is still in use, for the given reason. Try again soon.
+    Busy(String),
+    /// A file cannot be read or written.
+    Io(io::Error),
+}
+
+impl From<io::Error> for EraseError {
+    fn from(error: io::Error) -> Self {
+        Self::Io(error)
+    }
+}
+
+impl fmt::Display for EraseError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Busy(reason) => f.write_str(reason),
+            Self::Io(error) => error.fmt(f),
+        }
+    }
+}
+
 /// The machine's tables, and their position in the log. A commit is readable at once, and on disk after the next flush.
 pub trait StateStorage: View + Source {
     /// Writes the effects of the entries up to `index`, together with the marks of that entry: `applied` and, if it has
@@ -151,7 +175,7 @@ pub trait StateStorage: View + Source {
     /// to another node, or to an older data folder.
     ///
     /// # Errors
-    /// If it cannot be read; `InvalidData` if it is not an id.
+    /// If it cannot be read; `Corruption` if it is not an id.
     fn folder_id(&self) -> io::Result<Option<u128>>;
 
     /// Durably assigns this state to the data folder `id`.
@@ -208,9 +232,8 @@ pub trait StateStorage: View + Source {
     /// have it. A state in memory has no files.
     ///
     /// # Errors
-    /// `WouldBlock` while a query or an export still reads an earlier state: the caller can try again later. Also if
-    /// the state cannot be written.
-    fn erase(&self, _: &[KeyRange]) -> io::Result<()> {
+    /// [`EraseError::Busy`] while a query or an export still reads an earlier state.
+    fn erase(&self, _: &[KeyRange]) -> Result<(), EraseError> {
         Ok(())
     }
 

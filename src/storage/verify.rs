@@ -40,7 +40,7 @@ impl Crc32c {
 }
 
 /// A file that is compared with its checksum while it is read. If it differs, its last bytes are never returned: the read
-/// fails with a finding, which is also reported.
+/// fails with a `Corruption`, which is also reported.
 pub struct Verified {
     path: PathBuf,
     file: File,
@@ -54,7 +54,7 @@ impl Verified {
     /// Opens the file in `dir` that `entry` describes.
     ///
     /// # Errors
-    /// If it cannot be opened. With a finding if it is missing, or has another length.
+    /// If it cannot be opened. `Corruption` if it is missing, or has another length.
     pub fn open(dir: &Path, entry: &FileEntry, damage: &Damage) -> io::Result<Self> {
         let path = dir.join(&entry.name);
         let opened = File::open(&path).and_then(|file| Ok((file.metadata()?.len(), file)));
@@ -128,7 +128,7 @@ pub struct TableFiles {
 /// The table files of the checkpoint in `dir`, as they were written. Verifies its `MANIFEST`, but reads no table.
 ///
 /// # Errors
-/// If it cannot be opened. With a finding if its `MANIFEST` is damaged, or does not list exactly the tables in `dir`.
+/// If it cannot be opened. `Corruption` if its `MANIFEST` is damaged, or does not list exactly the tables in `dir`.
 pub(super) fn tables_at(dir: &Path) -> io::Result<Vec<FileEntry>> {
     let there = rocks::tables_in(dir)?;
     if there.is_empty() {

@@ -13,6 +13,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::bounds::FRAME_BYTES_MAX;
+use crate::corruption::Corruption;
 
 const CONFIG: bincode::config::Configuration = bincode::config::standard();
 
@@ -87,6 +88,18 @@ impl<T: Serialize + DeserializeOwned> Format<T> {
         }
     }
 
+    /// Decodes a row of this node's own state.
+    ///
+    /// # Errors
+    /// [`Corruption`] if the bytes are not a value of this format. A value of another version is an ordinary error,
+    /// because another build may have written it.
+    pub fn decode_stored(&self, bytes: &[u8]) -> io::Result<T> {
+        self.decode(bytes).map_err(|error| match bytes.first() {
+            Some(version) if *version != self.version => error,
+            _ => Corruption::error(error.to_string()),
+        })
+    }
+
     /// Decodes a value and encodes it again. For the fuzz targets.
     ///
     /// # Errors
@@ -124,6 +137,14 @@ pub fn encode<T: Record>(value: &T) -> Vec<u8> {
 /// As that.
 pub fn decode<T: Record>(bytes: &[u8]) -> io::Result<T> {
     T::FORMAT.decode(bytes)
+}
+
+/// [`Format::decode_stored`] for a record.
+///
+/// # Errors
+/// See [`Format::decode_stored`].
+pub fn decode_stored<T: Record>(bytes: &[u8]) -> io::Result<T> {
+    T::FORMAT.decode_stored(bytes)
 }
 
 /// Encodes `value` after the version byte `version`.

@@ -1,11 +1,13 @@
 //! Why a node's data cannot be trusted.
 
-use std::{error, fmt, io};
+use std::fmt;
+
+use crate::corruption::Corruption;
 
 /// Why a node's data cannot be trusted, with one sentence that says what was found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Finding {
-    /// A file is corrupt: it has a wrong checksum or an unreadable sector, is truncated, or is missing.
+    /// The data is corrupt. See [`Corruption`].
     Damaged(String),
     /// The files are intact, but their history is not the cluster's.
     Diverged(String),
@@ -26,11 +28,6 @@ impl Finding {
         what
     }
 
-    /// The finding that `error` was made from. Other errors, such as a full disk or the wrong folder, have none.
-    pub fn of(error: &io::Error) -> Option<&Self> {
-        error.get_ref()?.downcast_ref()
-    }
-
     /// One sentence for clients and operators.
     pub fn describe(&self) -> String {
         match self {
@@ -48,10 +45,8 @@ impl fmt::Display for Finding {
     }
 }
 
-impl error::Error for Finding {}
-
-impl From<Finding> for io::Error {
-    fn from(finding: Finding) -> Self {
-        Self::new(io::ErrorKind::InvalidData, finding)
+impl From<&Corruption> for Finding {
+    fn from(corruption: &Corruption) -> Self {
+        Self::Damaged(corruption.to_string())
     }
 }

@@ -9,6 +9,7 @@ pub mod bounded;
 pub mod bounds;
 pub mod calendar;
 pub mod codec;
+pub mod corruption;
 pub mod cost;
 pub mod descriptor;
 pub mod duration;

@@ -324,8 +324,8 @@ async fn incarnation(cluster: &TestCluster) -> String {
     origin.expect("a checkpoint").incarnation.to_owned()
 }
 
-/// Alters logs on the disk of a node that does not run.
-fn alter_disk(data: &Path, incarnation: &str, alterations: &[&Alteration]) {
+/// Opens the stores of a node that does not run.
+fn open_stores(data: &Path) -> (StateStore, LogStore) {
     let options = StateOptions {
         block_cache_bytes: 8 << 20,
         write_buffer_bytes: 8 << 20,
@@ -333,16 +333,26 @@ fn alter_disk(data: &Path, incarnation: &str, alterations: &[&Alteration]) {
     };
     let state = StateStore::open(&data.join("state"), options).unwrap();
     let log_store = LogStore::open(&data.join("log"), state.flushed(), 1 << 20).unwrap();
+    (state, log_store)
+}
+
+/// Where a node records the last tree of `shard` that it has signed.
+fn signed_meta(incarnation: &str, name: &str, shard: &Shard) -> Meta {
+    let title = Origin::title(name);
+    let origin = Origin { cluster: CLUSTER, incarnation, title: &title, shard: shard.number };
+    Meta::Signed(Sha256::digest(origin.to_string()).into())
+}
+
+/// Alters logs on the disk of a node that does not run.
+fn alter_disk(data: &Path, incarnation: &str, alterations: &[&Alteration]) {
+    let (state, log_store) = open_stores(data);
     let mut writes = Vec::new();
     for Alteration { name, alter, .. } in alterations {
         let mut log = Log::read(&state, name);
         writes.extend(alter(&mut log));
         if log.is_signed {
             let shard = log.shard();
-            let title = Origin::title(name);
-            let origin =
-                Origin { cluster: CLUSTER, incarnation, title: &title, shard: shard.number };
-            let meta = Meta::Signed(Sha256::digest(origin.to_string()).into());
+            let meta = signed_meta(incarnation, name, shard);
             assert!(log_store.get_meta(meta).unwrap().is_some(), "the node has signed the log");
             let signed = (shard.next_sequence, shard.tree.root().to_vec());
             log_store.put_meta(meta, &codec::encode_as(1, &signed)).unwrap();
@@ -467,6 +477,35 @@ async fn an_alteration_of_a_log_that_nobody_has_verified_is_found() {
         assert!(blames.all(|line| line.contains(&format!("node={altered} "))), "{log}");
         assert_eq!(log.contains("was altered"), node == altered, "{log}");
     }
+}
+
+/// The verification fails with invalid data, which is not corruption.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_record_in_a_newer_format_does_not_quarantine_the_data() {
+    let (name, failure) = ("payments", "cannot verify an audit log");
+    let mut cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
+    cluster.expect(failure);
+    let (api, incarnation) = (cluster.api().clone(), incarnation(&cluster).await);
+    let entry = json!({"type": "t", "action": "a"}).to_string();
+    let path = format!("/do/AUDIT_LOGGER/name/{name}/log");
+    api.log_at(1, &path, entry.clone()).await;
+    cluster.terminate(1).await;
+    {
+        let (state, log_store) = open_stores(&cluster.data(1));
+        let meta = signed_meta(&incarnation, name, Log::read(&state, name).shard());
+        log_store.put_meta(meta, &codec::encode_as(u8::MAX, &())).unwrap();
+        log_store.close().unwrap();
+    }
+    cluster.restart(1);
+    cluster.wait_ready().await;
+    wait_until("the node fails to verify the log", async || {
+        let log = cluster.log(1);
+        if log.contains(failure) { Ok(()) } else { Err(log) }
+    })
+    .await;
+    api.log_at(1, &path, entry).await;
+    cluster.terminate(1).await;
+    assert!(!cluster.log(1).contains("was altered") && !cluster.data(1).join("DAMAGED").exists());
 }
 
 /// Waits until a node has verified so many entries since its start.

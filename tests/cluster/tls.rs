@@ -19,7 +19,7 @@ use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use tallykeep_peer::{Call, Connection, Dial, Identity, Link, Tcp};
+use tallykeep_peer::{Call, CallError, Connection, Dial, Identity, Link, Tcp};
 use tallykeep_raft::NodeAddress;
 use tallykeep_raft::calls::{APPEND, READ_INDEX, SNAPSHOT_BEGIN, STATUS, VOTE};
 use tallykeep_runtime::essential::Essential;
@@ -239,7 +239,7 @@ fn issue(
 }
 
 /// Sends the requests of a peer to node 2, as node 1, and returns the answers.
-async fn ask_all(dial: Arc<dyn Dial>, address: &str) -> Vec<io::Result<String>> {
+async fn ask_all(dial: Arc<dyn Dial>, address: &str) -> Vec<Result<String, CallError>> {
     let mut answers = Vec::new();
     for kind in
         [STATUS.kind(), VOTE.kind(), APPEND.kind(), READ_INDEX.kind(), SNAPSHOT_BEGIN.kind()]
@@ -295,7 +295,7 @@ async fn nobody_but_a_node_is_taken_for_a_peer() {
         for answer in ask_all(dial, &address).await {
             let error = answer.expect_err(whom);
             // This error shows that the request was not accepted.
-            assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused, "{whom}: {error}");
+            assert!(matches!(error, CallError::Unreachable(_)), "{whom}: {error}");
         }
     }
     assert!(cluster.log(2).contains("refused a peer"));

@@ -144,6 +144,23 @@ fn the_wall_clock_is_read_in_one_file() {
     assert_eq!(readers, [src.join("runtime/clock.rs")]);
 }
 
+/// Expected conditions and corruption have types (decision 0060). Only `peer` tests for one of these kinds, which rustls
+/// returns for an invalid certificate.
+#[test]
+fn no_control_flow_depends_on_an_error_kind_of_our_own() {
+    let is_branch = |line: &str| {
+        let kinds = ["ErrorKind::InvalidData", "ErrorKind::WouldBlock"];
+        !line.starts_with("assert")
+            && kinds.iter().any(|kind| line.contains(kind))
+            && (line.contains(".kind()")
+                || line.starts_with("io::ErrorKind") && line.contains("=>"))
+    };
+    let mut files = sources(&root().join("src"));
+    files.retain(|path| !path.starts_with(root().join("src/peer")));
+    files.retain(|path| code(path).iter().any(|(_, line)| is_branch(line)));
+    assert!(files.is_empty(), "{files:?}");
+}
+
 #[test]
 fn nothing_is_left_unfinished() {
     let mut wrong = Vec::new();

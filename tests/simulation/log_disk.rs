@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use tallykeep_runtime::damage::Damage;
-use tallykeep_storage::{Done, Flushed, LogStorage, Meta, StateStorage};
+use tallykeep_storage::{Done, EraseError, Flushed, LogStorage, Meta, StateStorage};
 
 use crate::disk::{Disk, LogDisk, LogWrite, Part};
 use crate::life::Life;
@@ -126,7 +126,7 @@ impl LogStorage for ProcessLog {
         self.log().read.purged.as_ref().map(|(index, _)| *index)
     }
 
-    fn erase_purged(&self) -> io::Result<()> {
+    fn erase_purged(&self) -> Result<(), EraseError> {
         if self.disk.world.planted.keeps_purged_entries {
             return Ok(());
         }

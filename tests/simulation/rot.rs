@@ -13,6 +13,7 @@ use tokio::time::{sleep, timeout};
 use tallykeep_raft::Leadership;
 use tallykeep_runtime::damage::Damage;
 use tallykeep_storage::Quarantine;
+use tallykeep_types::corruption::Corruption;
 use tallykeep_types::finding::Finding;
 
 use crate::disk::{Disk, Part};
@@ -49,7 +50,7 @@ impl Disk {
     /// Fails, and reports it, if `part` is damaged.
     pub(super) fn check(&self, part: Part, damage: &Damage) -> io::Result<()> {
         match *lock(&self.rotten) == Some(part) {
-            true => Err(damage.note(Finding::Damaged(format!("{part:?}")).into())),
+            true => Err(damage.note(Corruption::error(format!("{part:?}")))),
             false => Ok(()),
         }
     }

@@ -11,7 +11,7 @@ use sha2::{Digest, Sha256};
 use tallykeep_machine::{CellSnapshot, Effects, Machine, Row, Snapshot, Source, Table, View};
 use tallykeep_memory::Memory;
 use tallykeep_runtime::damage::Damage;
-use tallykeep_storage::{Flushed, KeyRange, Marks, StateStorage};
+use tallykeep_storage::{EraseError, Flushed, KeyRange, Marks, StateStorage};
 use tallykeep_types::codec;
 
 use crate::disk::{Commit, Disk, Part, StateImage};
@@ -187,9 +187,9 @@ impl StateStorage for ProcessState {
         lock(&self.disk.state).read.number
     }
 
-    fn erase(&self, ranges: &[KeyRange]) -> io::Result<()> {
+    fn erase(&self, ranges: &[KeyRange]) -> Result<(), EraseError> {
         if self.disk.world.planted.never_erases {
-            return Err(io::ErrorKind::WouldBlock.into());
+            return Err(EraseError::Busy("a planted bug".to_owned()));
         }
         self.flush()?;
         let is_in = |key: &Vec<u8>| {

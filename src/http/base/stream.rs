@@ -93,7 +93,7 @@ impl Pieces {
     /// Sends some bytes. Waits for the client while the queue is full. Blocks.
     ///
     /// # Errors
-    /// `BrokenPipe` if the client has disconnected, `TimedOut` if it reads nothing, or too slowly.
+    /// If the client has disconnected, or reads too slowly.
     pub(crate) fn send(&mut self, bytes: Vec<u8>) -> io::Result<()> {
         self.push(bytes.len(), Piece::Bytes(bytes.into()))
     }
@@ -106,9 +106,12 @@ impl Pieces {
         self.push(0, Piece::End)
     }
 
-    /// Whether the client has disconnected.
-    pub(crate) fn is_closed(&self) -> bool {
-        self.sender.is_closed()
+    /// Fails if the client has disconnected.
+    pub(crate) fn check_connected(&self) -> io::Result<()> {
+        match self.sender.is_closed() {
+            true => Err(io::Error::other(ClientError::Disconnected)),
+            false => Ok(()),
+        }
     }
 
     fn push(&mut self, bytes: usize, piece: Piece) -> io::Result<()> {
@@ -120,9 +123,34 @@ impl Pieces {
                 self.pace.took(bytes, began.elapsed());
                 Ok(())
             }
-            Ok(Err(_)) => Err(io::ErrorKind::BrokenPipe.into()),
-            Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "the client reads too slowly")),
+            Ok(Err(_)) => Err(io::Error::other(ClientError::Disconnected)),
+            Err(_) => Err(io::Error::other(ClientError::TooSlow)),
         }
+    }
+}
+
+/// Why the client does not receive the rest of a body. It is carried inside an [`io::Error`], as [`io::Write`] requires.
+#[derive(Debug)]
+pub(crate) enum ClientError {
+    Disconnected,
+    TooSlow,
+}
+
+impl std::fmt::Display for ClientError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Disconnected => "the client disconnected",
+            Self::TooSlow => "the client reads too slowly",
+        })
+    }
+}
+
+impl std::error::Error for ClientError {}
+
+impl ClientError {
+    /// Returns the client's error that `error` carries, or `None` if this node has failed.
+    pub(crate) fn of(error: &io::Error) -> Option<&Self> {
+        error.get_ref()?.downcast_ref()
     }
 }
 

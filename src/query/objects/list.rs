@@ -80,7 +80,7 @@ fn find(
         looked_at += rows.len();
         for (key, value) in rows {
             from = behind(&key);
-            let name = codec::decode::<ObjectRecord>(&value)?.name;
+            let name = codec::decode_stored::<ObjectRecord>(&value)?.name;
             if !name.as_deref().unwrap_or_default().starts_with(prefix) {
                 continue;
             }
@@ -116,7 +116,7 @@ fn measure(source: &dyn Source, found: Vec<Found>, retention_ms: u64) -> io::Res
     let mut listed = Vec::with_capacity(found.len());
     for (found, value) in found.into_iter().zip(records) {
         let Some(value) = value else { continue };
-        let record: ObjectRecord = codec::decode(&value)?;
+        let record: ObjectRecord = codec::decode_stored(&value)?;
         let mut sizes = sizes(&record, retention_ms);
         if matches!(record.state, ObjectState::Limiter(_))
             && let Some((object, name)) = reference(&found.key).zip(found.name.as_deref())

@@ -47,7 +47,7 @@ pub struct Sizes {
 /// Reads the row of an object.
 fn record(snapshot: &dyn Snapshot, object: &ObjectRef) -> io::Result<Option<ObjectRecord>> {
     let value = snapshot.get(Table::Object, &keys::object(object))?;
-    value.map(|value| codec::decode(&value)).transpose()
+    value.map(|value| codec::decode_stored(&value)).transpose()
 }
 
 /// The sizes in a record, without its cells. The alarm of a shard is due once its oldest entry is as old as

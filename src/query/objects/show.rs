@@ -114,7 +114,7 @@ fn whole(
         let identifier = String::from_utf8(key[keys::OBJECT_BYTES..].to_vec());
         let identifier =
             identifier.map_err(|_| inconsistent("an identifier is not valid UTF-8"))?;
-        cells.push((identifier, codec::decode(&value)?));
+        cells.push((identifier, codec::decode_stored(&value)?));
     }
     let sizes = if is_small { cells::sizes(&cells) } else { sizes };
     Ok(Some((record, identifiers(sizes, cells, limit, last))))

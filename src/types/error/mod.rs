@@ -9,6 +9,7 @@ use std::fmt;
 
 pub use codes::Code;
 
+use crate::corruption::Corruption;
 use crate::finding::Finding;
 
 /// An error that is returned to an API client.
@@ -57,8 +58,8 @@ impl Error {
     /// Converts a failure to read this node's state. Corruption becomes [`Code::NoLeader`], because another node can
     /// serve the request. Every other failure becomes [`Code::Internal`].
     pub fn unreadable(error: std::io::Error) -> Self {
-        match Finding::of(&error) {
-            Some(finding) => Self::unavailable(finding.describe()),
+        match Corruption::of(&error) {
+            Some(corruption) => Self::unavailable(Finding::from(corruption).describe()),
             None => Self::internal(format!("cannot read the state: {error}")),
         }
     }

@@ -15,7 +15,7 @@ use tallykeep_types::error::Result;
 
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
-use crate::base::stream::{self, Pieces};
+use crate::base::stream::{self, ClientError, Pieces};
 use crate::context::api::Api;
 
 /// Makes a backup and starts to stream it. Its disk space is freed when it is sent, or the client has disconnected.
@@ -51,7 +51,7 @@ fn write(backup: &Backup, pieces: Pieces) {
             let _ = written.pieces.end();
         }
         // As with an export, a client may disconnect at any time.
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
+        Err(error) if matches!(ClientError::of(&error), Some(ClientError::Disconnected)) => {
             tracing::info!("the client of a backup disconnected");
         }
         Err(error) => tracing::warn!(%error, "a backup was cut off"),

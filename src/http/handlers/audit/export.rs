@@ -26,7 +26,7 @@ use crate::base::budget::Claim;
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;
 use crate::base::parameters::{Format, Parameters, named, parameters};
-use crate::base::stream::{self, DetectsTruncation, Pieces};
+use crate::base::stream::{self, ClientError, DetectsTruncation, Pieces};
 use crate::bounds::EXPORT_CHUNK_BYTES;
 use crate::context::api::Api;
 use crate::context::place::Place;
@@ -162,16 +162,12 @@ fn write<N>(format: Format, next: N, pieces: Pieces)
 where
     N: FnMut() -> io::Result<Option<Vec<Bytes>>>,
 {
-    match try_write(format, next, pieces) {
-        Ok(()) => {}
+    let Err(error) = try_write(format, next, pieces) else { return };
+    match ClientError::of(&error) {
         // A client may disconnect early. That is not an error.
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
-            tracing::debug!("the client of an export disconnected");
-        }
-        Err(error) if error.kind() == io::ErrorKind::TimedOut => {
-            tracing::warn!("an export was cut off: {error}");
-        }
-        Err(error) => tracing::error!("an export was cut off: {error}"),
+        Some(ClientError::Disconnected) => tracing::debug!("the client of an export disconnected"),
+        Some(ClientError::TooSlow) => tracing::warn!("an export was cut off: {error}"),
+        None => tracing::error!("an export was cut off: {error}"),
     }
 }
 
@@ -190,9 +186,7 @@ where
     let mut count = 0;
     while let Some(entries) = next()? {
         // While a walk finds nothing, it sends nothing, and would not notice that the client has disconnected.
-        if pieces.is_closed() {
-            return Err(io::ErrorKind::BrokenPipe.into());
-        }
+        pieces.check_connected()?;
         // With a comma or a line break each.
         out.reserve(entries.iter().map(|entry| entry.len() + 1).sum());
         match format {

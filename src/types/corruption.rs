@@ -1,0 +1,33 @@
+//! The only error that makes a node quarantine its data.
+
+use std::{error, fmt, io};
+
+/// Data that this node has stored fails a checksum, is missing, cannot be decoded, or contradicts an invariant.
+///
+/// Invalid data from any other source is not corruption: a peer's message, a received snapshot, a backup, the archive,
+/// or a format of another version.
+///
+/// It is carried inside an [`io::Error`], because openraft's storage traits and [`io::Read`] require that type. The
+/// error's kind has no meaning: use [`Corruption::of`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Corruption(String);
+
+impl Corruption {
+    /// Creates an I/O error that carries a corruption. `description` says what was found, and where.
+    pub fn error(description: impl Into<String>) -> io::Error {
+        io::Error::new(io::ErrorKind::InvalidData, Self(description.into()))
+    }
+
+    /// Returns the corruption that `error` carries, or `None` for any other error.
+    pub fn of(error: &io::Error) -> Option<&Self> {
+        error.get_ref()?.downcast_ref()
+    }
+}
+
+impl fmt::Display for Corruption {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl error::Error for Corruption {}
