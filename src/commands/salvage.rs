@@ -39,16 +39,16 @@ pub struct Args {
 /// was left out unasked.
 ///
 /// # Errors
-/// If the folder has no data or is in use, the cluster does not answer, or a file cannot be written.
+/// If the folder has no usable data or is in use, the cluster does not answer, or a file cannot be written.
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let mut is_whole = true;
     let mut lost = |what: String| {
         is_whole = false;
         eprintln!("tallykeep: unreadable: {what}");
     };
-    let remains = SalvageReader::open(&args.folder, &mut lost);
-    let remains = remains.map_err(|source| Error::File { path: args.folder.clone(), source })?;
-    let copy = Salvage::new(&remains, &mut lost);
+    let unreadable = |source| Error::File { path: args.folder.clone(), source };
+    let remains = SalvageReader::open(&args.folder, &mut lost).map_err(unreadable)?;
+    let copy = Salvage::new(&remains, &mut lost).map_err(unreadable)?;
     let bindings = copy.bindings();
     let cluster = ClusterLogs::of(&args.endpoints).await?;
     let is_expired = cluster.expiry().await?;
@@ -63,18 +63,16 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         let mut is_of_day = true;
         // Statements have another retention.
         let is_expired = |at_ms| log.object.namespace != usage_log::NAMESPACE && is_expired(at_ms);
-        for part in &log.parts {
-            for first in part.sequences.clone().step_by(ENTRIES as usize) {
-                let wanted = first..part.sequences.end.min(first + ENTRIES);
-                let entries = copy.entries(log, part, wanted, &mut lost);
-                for (at_ms, entry) in lacking(&cluster, &log.object, entries).await? {
-                    if !args.keep_expired && is_expired(at_ms) {
-                        expired += 1;
-                    } else {
-                        file.has_expired |= is_expired(at_ms);
-                        is_of_day &= day == Some(day_at(at_ms));
-                        file.add(&entry).map_err(unwritten(&file.path))?;
-                    }
+        for first in log.sequences.clone().step_by(ENTRIES as usize) {
+            let wanted = first..log.sequences.end.min(first + ENTRIES);
+            let entries = copy.entries(log, wanted, &mut lost);
+            for (at_ms, entry) in lacking(&cluster, &log.object, entries).await? {
+                if !args.keep_expired && is_expired(at_ms) {
+                    expired += 1;
+                } else {
+                    file.has_expired |= is_expired(at_ms);
+                    is_of_day &= day == Some(day_at(at_ms));
+                    file.add(&entry).map_err(unwritten(&file.path))?;
                 }
             }
         }

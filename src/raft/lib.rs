@@ -98,7 +98,7 @@ pub use node::{Leadership, Node, ProposeError};
 pub use read::Reads;
 pub use recover::{LastEntry, Survivor};
 pub use restore::{Stores, initialize_restored};
-pub use salvage::{Salvage, SalvagedLog, SalvagedPart};
+pub use salvage::{Salvage, SalvagedLog};
 pub use types::{Applied, EncodedBatch, NodeAddress, TypeConfig};
 
 use node::Inner;

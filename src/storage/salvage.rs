@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use tallykeep_machine::{Row, Table, View};
 
-use super::state_db::StateDb;
+use super::state_db::{Direction, StateDb};
 use super::synced::Synced;
 use super::{files, log, rocks, state};
 
@@ -135,6 +135,20 @@ impl Base {
         let state = StateDb::read_only(rocks::open_read_only(&options(), dir)?)?;
         let next = state.marks(ReadOptions::default())?.index.map_or(0, |index| index + 1);
         Ok(Self { next, state })
+    }
+
+    /// Whether all tables exist, and all of their rows can be read. Reads the whole state.
+    pub fn is_readable(&self) -> bool {
+        let read = |table| {
+            self.state.each(
+                table,
+                (&[], None),
+                Direction::Ascending,
+                ReadOptions::default(),
+                |_, _| true,
+            )
+        };
+        Table::ALL.into_iter().all(|table| self.state.has(table) && read(table).is_ok())
     }
 }
 

@@ -206,7 +206,7 @@ impl StateDb {
     }
 
     /// Whether it has this table. One whose `MANIFEST` was damaged may not.
-    fn has(&self, table: Table) -> bool {
+    pub(super) fn has(&self, table: Table) -> bool {
         self.db.cf_handle(table.name()).is_some()
     }
 

@@ -328,14 +328,6 @@ fn kept<'a>(texts: impl IntoIterator<Item = &'a String>) -> Vec<&'a str> {
     lines
 }
 
-/// Entries without their ids and times, which may differ after a gap: an id counts the entries of its millisecond.
-fn without_ids<'a>(lines: &[&'a str]) -> Vec<&'a str> {
-    let rest = |line: &&'a str| line.split_once(r#""type":"#).unwrap().1;
-    let mut lines: Vec<_> = lines.iter().map(rest).collect();
-    lines.sort_unstable();
-    lines
-}
-
 /// `tests/simulation/histories.rs` has more ways to get there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn entries_that_an_old_disk_has_lost_are_set_aside_and_can_be_salvaged() {
@@ -493,13 +485,11 @@ async fn salvage_exports_what_only_a_copy_has_also_from_damaged_files() {
     let (code, printed, mut files) = salvage(&cluster, &later).await;
     files.retain(|log, _| !["tenant", "private"].contains(&log.as_str()));
     let left = kept(files.values());
-    // The log still has the entries of the damaged table.
+    // The log still has the entries of the damaged table. Those after its gap are lost.
     assert!(code == 1 && printed.contains("unreadable: log entries"), "{printed}");
     let mut others = kept([&all]);
-    others.retain(|line| !line.contains(&only[1]));
-    assert!(without_ids(&left) == without_ids(&others), "{printed}");
-    others.retain(|line| !line.contains(&only[2]));
-    assert!(others.iter().all(|line| left.contains(line)), "{printed}");
+    others.retain(|line| !line.contains(&only[1]) && !line.contains(&only[2]));
+    assert!(left == others, "{printed}");
     let file = cluster.dir().join("left.ndjson");
     fs::write(&file, left.join("\n") + "\n").unwrap();
     let import = ["import", file.to_str().unwrap(), "--endpoint", api.url(1)];
@@ -520,7 +510,7 @@ async fn start_anew(cluster: &mut TestCluster) -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn salvage_takes_each_entry_from_the_state_the_snapshot_or_the_log() {
+async fn salvage_uses_the_snapshot_if_the_state_is_corrupt() {
     let mut cluster = start(Setup { nodes: 1, ..Setup::with("snapshot_log_bytes = 65536") }).await;
     let api = cluster.api().clone();
     wait_until("the entries are in a snapshot, and no more in the log", async || {
@@ -535,7 +525,7 @@ async fn salvage_takes_each_entry_from_the_state_the_snapshot_or_the_log() {
     cluster.terminate(1).await;
     cluster.restart(1);
     cluster.wait_ready().await;
-    let last = api.log(1, json!({"type": "kept", "action": "last"}).to_string()).await;
+    api.log(1, json!({"type": "kept", "action": "last"}).to_string()).await;
     let all = export(&cluster, 1).await;
     let (whole, damaged) = (start_anew(&mut cluster).await, cluster.dir().join("damaged"));
     let tables = |dir: &Path| -> Vec<PathBuf> {
@@ -559,22 +549,27 @@ async fn salvage_takes_each_entry_from_the_state_the_snapshot_or_the_log() {
         twins.iter().for_each(|twin| flip_at(twin, 20));
         let (code, printed, files) = salvage(&cluster, &damaged).await;
         let left = kept(files.values());
-        let has_last = left.iter().any(|line| line.contains(&last));
-        assert!(has_last && left.len() > ENTRIES / 3, "both {}: {printed}", table.display());
+        assert!(left.len() > ENTRIES / 3, "both {}: {printed}", table.display());
         assert!(code == 1 || left == kept([&all]), "both {}: {printed}", table.display());
         twins.iter().chain([&table]).for_each(|table| flip_at(table, 20));
     }
-    for (gone, has) in [(["log", "state"], "userId"), (["snapshots", "state"], "\"last\"")] {
+    let keep_only = |kept: &str| {
         copy(&whole, &damaged);
-        gone.iter().for_each(|part| fs::remove_dir_all(damaged.join(part)).unwrap());
-        let (code, printed, files) = salvage(&cluster, &damaged).await;
-        let count = |lines: Vec<&str>| lines.iter().filter(|line| line.contains(has)).count();
-        assert_eq!((code, count(kept(files.values()))), (1, count(kept([&all]))), "{printed}");
-    }
+        let gone = ["log", "state", "snapshots"].into_iter().filter(|part| *part != kept);
+        gone.for_each(|part| fs::remove_dir_all(damaged.join(part)).unwrap());
+    };
+    keep_only("snapshots");
+    let (code, printed, files) = salvage(&cluster, &damaged).await;
+    let count = kept(files.values()).iter().filter(|line| line.contains("userId")).count();
+    assert_eq!((code, count), (1, ENTRIES), "{printed}");
+    keep_only("log");
+    let command = ["salvage", damaged.to_str().unwrap(), "out", "--endpoint", api.url(1)];
+    let (code, _, complaint) = run(&command).output().await;
+    assert!(code != Some(0) && complaint.contains("no readable state or snapshot"), "{complaint}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn salvage_loses_one_entry_to_one_bit_in_the_write_ahead_log() {
+async fn salvage_exports_the_entries_before_a_corrupt_record_in_the_write_ahead_log() {
     let mut cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
     // Several blocks of the write-ahead log.
     for number in 0..40 {
@@ -588,10 +583,9 @@ async fn salvage_loses_one_entry_to_one_bit_in_the_write_ahead_log() {
         copy(&whole, &damaged);
         flip_in_wal(&damaged, action);
         let (code, printed, files) = salvage(&cluster, &damaged).await;
-        let mut others = kept([&all]);
-        others.retain(|line| !line.contains(action));
-        let left = kept(files.values());
-        assert!(without_ids(&left) == without_ids(&others), "{action}: {printed}");
+        let mut earlier = kept([&all]);
+        earlier.truncate(earlier.iter().position(|line| line.contains(action)).unwrap());
+        assert!(kept(files.values()) == earlier, "{action}: {printed}");
         assert!(code == 1 && !printed.contains("MANIFEST"), "{action}: {printed}");
     }
     // Without the mark, the log seems to end before the damaged record.
