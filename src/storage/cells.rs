@@ -11,7 +11,6 @@
 
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
-use std::io;
 
 use foldhash::fast::RandomState;
 use indexmap::IndexMap;
@@ -22,9 +21,9 @@ use crate::bounds::CELLS_DIRTY_MAX;
 type Row = Option<Vec<u8>>;
 
 /// Receives the rows that are written back.
-pub(super) trait Sink: FnMut(&[u8], Option<&[u8]>) -> io::Result<()> {}
+pub(super) trait Sink: FnMut(&[u8], Option<&[u8]>) {}
 
-impl<F: FnMut(&[u8], Option<&[u8]>) -> io::Result<()>> Sink for F {}
+impl<F: FnMut(&[u8], Option<&[u8]>)> Sink for F {}
 
 /// The cached cells by their keys.
 pub(super) struct Cells {
@@ -126,38 +125,26 @@ impl Cells {
     }
 
     /// Caches a write under `key`. If it `is_dirty`, RocksDB gets it later.
-    ///
-    /// # Errors
-    /// Those of `sink`.
-    pub(super) fn put(
-        &mut self,
-        key: Vec<u8>,
-        row: Row,
-        is_dirty: bool,
-        sink: &mut impl Sink,
-    ) -> io::Result<()> {
+    pub(super) fn put(&mut self, key: Vec<u8>, row: Row, is_dirty: bool, sink: &mut impl Sink) {
         let part = self.part_of(&key);
-        self.change(part, |part, bounds| {
+        let has_forgotten = self.change(part, |part, bounds| {
             part.young.put(key, row, is_dirty);
             part.make_room(bounds, sink)
-        })
-        .map(|has_forgotten| self.forgotten += u64::from(has_forgotten))
+        });
+        self.forgotten += u64::from(has_forgotten);
     }
 
     /// Takes up to `most` of the waiting cells, and writes back those that are still dirty. Returns whether more wait.
-    ///
-    /// # Errors
-    /// Those of `sink`.
-    pub(super) fn write_back(&mut self, most: usize, sink: &mut impl Sink) -> io::Result<bool> {
+    pub(super) fn write_back(&mut self, most: usize, sink: &mut impl Sink) -> bool {
         let enough = self.waiting.saturating_sub(most);
         while self.waiting > enough {
             let most = self.waiting - enough;
-            self.change(self.next, |part, _| part.write_back(most, sink))?;
+            self.change(self.next, |part, _| part.write_back(most, sink));
             if self.parts[self.next].waiting() == 0 {
                 self.next = (self.next + 1) % self.parts.len();
             }
         }
-        Ok(self.waiting > 0)
+        self.waiting > 0
     }
 
     fn part_of(&self, key: &[u8]) -> usize {
@@ -184,10 +171,10 @@ impl Part {
     }
 
     /// Forgets the old generation if the young one is full. Returns whether it has.
-    fn make_room(&mut self, bounds: Bounds, sink: &mut impl Sink) -> io::Result<bool> {
+    fn make_room(&mut self, bounds: Bounds, sink: &mut impl Sink) -> bool {
         let is_full = self.young.bytes >= bounds.generation_bytes;
         if is_full {
-            self.write_back_old(usize::MAX, sink)?;
+            self.write_back_old(usize::MAX, sink);
             std::mem::swap(&mut self.old, &mut self.young);
             // Keeps the memory of its table, which is filled again.
             self.young.cells.clear();
@@ -195,23 +182,23 @@ impl Part {
         }
         // Not earlier, because a cell that is written often is usually written again before its turn.
         if self.young.bytes > bounds.generation_bytes / 2 {
-            self.write_back_old(WRITTEN_FOR_ONE, sink)?;
+            self.write_back_old(WRITTEN_FOR_ONE, sink);
         }
         if self.young.dirty.len() > bounds.dirty_max {
-            self.young.write_back(WRITTEN_FOR_ONE, |_| false, sink)?;
+            self.young.write_back(WRITTEN_FOR_ONE, |_| false, sink);
         }
-        Ok(is_full)
+        is_full
     }
 
-    fn write_back(&mut self, most: usize, sink: &mut impl Sink) -> io::Result<()> {
+    fn write_back(&mut self, most: usize, sink: &mut impl Sink) {
         let left = most.saturating_sub(self.old.dirty.len());
-        self.write_back_old(most, sink)?;
-        self.young.write_back(left, |_| false, sink)
+        self.write_back_old(most, sink);
+        self.young.write_back(left, |_| false, sink);
     }
 
-    fn write_back_old(&mut self, most: usize, sink: &mut impl Sink) -> io::Result<()> {
+    fn write_back_old(&mut self, most: usize, sink: &mut impl Sink) {
         let Self { young, old } = self;
-        old.write_back(most, |key| young.cells.contains_key(key), sink)
+        old.write_back(most, |key| young.cells.contains_key(key), sink);
     }
 }
 
@@ -236,16 +223,15 @@ impl Generation {
         most: usize,
         is_superseded: impl Fn(&[u8]) -> bool,
         sink: &mut impl Sink,
-    ) -> io::Result<()> {
+    ) {
         for place in self.dirty.drain(..most.min(self.dirty.len())) {
             if let Some((key, cell)) = self.cells.get_index_mut(place)
                 && std::mem::take(&mut cell.is_dirty)
                 && !is_superseded(key)
             {
-                sink(key, cell.row.as_deref())?;
+                sink(key, cell.row.as_deref());
             }
         }
-        Ok(())
     }
 }
 
@@ -270,29 +256,24 @@ mod tests {
         let mut sink = |key: &[u8], row: Option<&[u8]>| {
             assert_ne!(key, [0; 8], "a cell that is written again and again was written back");
             assert!(stored.insert(key.to_vec(), row.map(<[u8]>::to_vec)).is_none());
-            Ok(())
         };
         for round in 0..2 * MAX {
             let value = Some(key(round));
-            cells.put(key(0), value.clone(), true, &mut sink).unwrap();
-            cells.put(key(round + 1), None, true, &mut sink).unwrap();
+            cells.put(key(0), value.clone(), true, &mut sink);
+            cells.put(key(round + 1), None, true, &mut sink);
             assert_eq!(cells.get(&key(0)), Some(value));
             assert_eq!(cells.get(&key(round + 1)), Some(None), "that there is none is known too");
         }
         assert_eq!(cells.get(&key(1)), None);
         let [Part { young, old }] = &cells.parts[..] else { panic!("one part") };
         assert!((BYTES / 2..=BYTES).contains(&(young.bytes + old.bytes)));
-        while cells
-            .write_back(1000, &mut |key: &[u8], row: Option<&[u8]>| {
-                assert!(stored.insert(key.to_vec(), row.map(<[u8]>::to_vec)).is_none());
-                Ok(())
-            })
-            .unwrap()
-        {}
+        while cells.write_back(1000, &mut |key: &[u8], row: Option<&[u8]>| {
+            assert!(stored.insert(key.to_vec(), row.map(<[u8]>::to_vec)).is_none());
+        }) {}
         assert_eq!(stored.len(), 2 * MAX + 1, "each once");
         assert_eq!(stored[&key(0)], Some(key(2 * MAX - 1)));
         let mut none = |_: &[u8], _: Option<&[u8]>| panic!("nothing is left to write back");
-        assert!(!cells.write_back(usize::MAX, &mut none).unwrap());
+        assert!(!cells.write_back(usize::MAX, &mut none));
     }
 
     #[test]
@@ -301,14 +282,13 @@ mod tests {
         let mut written = 0;
         let mut count = |_: &[u8], _: Option<&[u8]>| {
             written += 1;
-            Ok(())
         };
-        (0..100).for_each(|number| cells.put(key(number), None, true, &mut count).unwrap());
+        (0..100).for_each(|number| cells.put(key(number), None, true, &mut count));
         let mut rounds = 0;
-        while cells.write_back(10, &mut count).unwrap() {
+        while cells.write_back(10, &mut count) {
             rounds += 1;
-            cells.put(key(50), Some(key(rounds)), false, &mut count).unwrap();
-            cells.put(key(100 + rounds), None, false, &mut count).unwrap();
+            cells.put(key(50), Some(key(rounds)), false, &mut count);
+            cells.put(key(100 + rounds), None, false, &mut count);
         }
         assert!(rounds < 20, "{rounds}");
         assert_eq!(written, 99, "one was replaced by a clean one before its turn");
@@ -317,7 +297,7 @@ mod tests {
     #[test]
     fn a_cache_without_cells_takes_little_memory_whatever_its_size() {
         let mut cells = Cells::new(usize::MAX);
-        cells.put(key(1), None, true, &mut |_: &[u8], _: Option<&[u8]>| Ok(())).unwrap();
+        cells.put(key(1), None, true, &mut |_: &[u8], _: Option<&[u8]>| ());
         assert_eq!(cells.get(&key(1)), Some(None));
     }
 
@@ -328,16 +308,15 @@ mod tests {
         let mut stored = BTreeMap::new();
         let mut sink = |key: &[u8], row: Option<&[u8]>| {
             stored.insert(key.to_vec(), row.map(<[u8]>::to_vec));
-            Ok(())
         };
         for round in 0..2 {
             for number in 0..CELLS {
-                cells.put(key(number), Some(key(round)), true, &mut sink).unwrap();
+                cells.put(key(number), Some(key(round)), true, &mut sink);
                 assert!(cells.waiting <= CELLS_DIRTY_MAX + cells.parts.len());
             }
         }
         assert_eq!(cells.forgotten(), 0);
-        while cells.write_back(1_000, &mut sink).unwrap() {}
+        while cells.write_back(1_000, &mut sink) {}
         assert_eq!(stored.len(), CELLS);
         assert!(stored.values().all(|value| *value == Some(key(1))));
         assert!((0..CELLS).all(|number| cells.get(&key(number)) == Some(Some(key(1)))));

@@ -6,14 +6,18 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use tallykeep_runtime::damage::Damage;
 use tallykeep_types::bounds::SNAPSHOT_FILES_MAX;
 use tallykeep_types::codec::{self, Format};
 
-use super::{files, verify};
+use super::files;
+use super::verify::{self, Verified};
 
 /// The manifest's file, beside the files that it lists.
 const MANIFEST: &str = "CHECKPOINT";
 const NAME_BYTES_MAX: usize = 255;
+/// How much of a file is verified at once.
+const PIECE_BYTES: usize = 256 * 1024;
 
 /// The content of a checkpoint. It is stored beside the files, followed by a CRC-32, and sent before them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -145,19 +149,9 @@ pub(super) fn verify(dir: &Path, manifest: &Manifest) -> io::Result<()> {
         return Err(files::damaged(&dir.join(other), "not in the manifest"));
     }
     for file in &manifest.files {
-        let path = dir.join(&file.name);
-        if !names.contains(&file.name) {
-            return Err(files::damaged(&path, "file is missing"));
-        }
-        let (bytes, crc32c) = files::checksum(&path)?;
-        if bytes != file.bytes {
-            let message =
-                format!("size mismatch: {bytes} bytes, but the manifest says {}", file.bytes);
-            return Err(files::damaged(&path, message));
-        }
-        if crc32c != file.crc32c {
-            return Err(files::damaged(&path, "checksum mismatch"));
-        }
+        // The caller decides whether to report a corruption.
+        let mut file = Verified::open(dir, file, &Damage::default())?;
+        while !file.piece(PIECE_BYTES)?.is_empty() {}
     }
     let tables = verify::tables_at(dir)?;
     match tables.iter().find(|table| manifest.file(&table.name) != Some(table)) {

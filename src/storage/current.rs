@@ -85,13 +85,7 @@ impl Current {
         let marks = db.marks(ReadOptions::default())?;
         let mut residents = RESIDENTS.map(|_| Resident::default());
         for (table, resident) in RESIDENTS.into_iter().zip(&mut residents) {
-            let mut rows = Vec::new();
-            let (all, options) = ((&[][..], None), ReadOptions::default());
-            db.each(table, all, Direction::Ascending, options, |key, value| {
-                rows.push((key.to_vec(), value.to_vec()));
-                true
-            })?;
-            *resident = Resident::new(rows);
+            *resident = Resident::new(db.next_rows(table, &[], usize::MAX)?);
         }
         Ok(Self {
             db: Arc::new(db),
@@ -170,7 +164,7 @@ impl Current {
                     break;
                 }
                 if !cells.has(&key) {
-                    cells.put(key, row, false, &mut row_of(Table::Cell, &mut batch))?;
+                    cells.put(key, row, false, &mut row_of(Table::Cell, &mut batch));
                 }
             }
             current.unlooked.0 += batch.bytes();
@@ -248,7 +242,7 @@ impl Current {
                     residents[place].put(key, value);
                 } else if let Some(place) = cached(table) {
                     let through = (!is_dirty).then(|| (key.clone(), value.clone()));
-                    caches[place].put(key, value, is_dirty, &mut row_of(table, &mut batch))?;
+                    caches[place].put(key, value, is_dirty, &mut row_of(table, &mut batch));
                     // Set after the write-back, which may have written the previous version of this row.
                     if let Some((key, value)) = through {
                         batch.set(table, &key, value.as_deref());
@@ -266,7 +260,7 @@ impl Current {
                 // The rows that are held back follow, and the marks with the last of them.
                 *is_marked = false;
             } else {
-                write_back(residents, &mut batch)?;
+                write_back(residents, &mut batch);
                 batch.mark(marks);
                 *is_marked = true;
             }
@@ -304,11 +298,10 @@ impl Current {
             let mut batch = db.batch();
             let mut more = false;
             for (table, rows) in CACHED.into_iter().zip(cached) {
-                let most = WRITE_BACK_CELLS;
-                more |= rows.write_back(most, &mut row_of(table, &mut batch))?;
+                more |= rows.write_back(WRITE_BACK_CELLS, &mut row_of(table, &mut batch));
             }
             if !more && !*is_marked {
-                write_back(residents, &mut batch)?;
+                write_back(residents, &mut batch);
                 batch.mark(marks);
                 if *is_partial {
                     batch.mark_partial(false);
@@ -337,22 +330,12 @@ impl Current {
 }
 
 /// Adds rows that are written back to `batch`.
-fn row_of(
-    table: Table,
-    batch: &mut Batch<'_>,
-) -> impl FnMut(&[u8], Option<&[u8]>) -> io::Result<()> {
-    move |key, value| {
-        batch.set(table, key, value);
-        Ok(())
-    }
+fn row_of(table: Table, batch: &mut Batch<'_>) -> impl FnMut(&[u8], Option<&[u8]>) {
+    move |key, value| batch.set(table, key, value)
 }
 
-fn write_back(residents: &mut [Resident], batch: &mut Batch<'_>) -> io::Result<()> {
+fn write_back(residents: &mut [Resident], batch: &mut Batch<'_>) {
     for (table, resident) in RESIDENTS.into_iter().zip(residents) {
-        resident.write_back(&mut |key: &[u8], value: Option<&[u8]>| {
-            batch.set(table, key, value);
-            Ok(())
-        })?;
+        resident.write_back(&mut row_of(table, batch));
     }
-    Ok(())
 }

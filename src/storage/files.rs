@@ -1,7 +1,8 @@
 //! Helpers for files and folders that make a change durable, or name the path in an error.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::path::Path;
 
 use rustix::io::Errno;
@@ -130,23 +131,17 @@ pub(super) fn names(dir: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// The length of a file and the CRC-32C of all its bytes.
+/// The names in a folder that are numbers, in ascending order.
+pub(super) fn numbers(dir: &Path) -> io::Result<BTreeSet<u64>> {
+    Ok(names(dir)?.iter().filter_map(|name| name.parse().ok()).collect())
+}
+
+/// The length of a small file and the CRC-32C of all its bytes.
 pub(super) fn checksum(path: &Path) -> io::Result<(u64, u32)> {
-    let sum = || {
-        let mut file = File::open(path)?;
-        let mut buffer = vec![0; 256 * 1024];
-        let (mut bytes, mut crc) = (0, Crc32c::default());
-        loop {
-            match file.read(&mut buffer)? {
-                0 => return Ok((bytes, crc.value())),
-                read => {
-                    crc.update(&buffer[..read]);
-                    bytes += read as u64;
-                }
-            }
-        }
-    };
-    sum().map_err(|error| unreadable(path, error))
+    let bytes = fs::read(path).map_err(|error| unreadable(path, error))?;
+    let mut crc = Crc32c::default();
+    crc.update(&bytes);
+    Ok((bytes.len() as u64, crc.value()))
 }
 
 /// Copies the files of a running node, as a restart would find them after a kill.

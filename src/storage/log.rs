@@ -184,7 +184,8 @@ impl LogStorage for LogStore {
         let mut bounds = log.bounds();
         if let Some((first, next)) = range {
             if bounds.first == bounds.next && !bounds.purged {
-                bounds.restart(first);
+                // An empty log that was never purged may begin at any index.
+                *bounds = Bounds::new(first..first, false, 0);
             }
             if first != bounds.next {
                 return Err(log.misplaced(first, bounds.next));
@@ -212,13 +213,11 @@ impl LogStorage for LogStore {
         rows.seek(wanted.start.to_be_bytes());
         let (mut entries, mut bytes) = (Vec::new(), 0);
         for index in wanted {
-            let Some((key, value)) = rows.item() else {
+            let Some((_, value)) = rows.item().filter(|(key, _)| *key == index.to_be_bytes())
+            else {
                 rows.status().map_err(|error| log.fault("read the log in", &error))?;
                 return Err(log.damaged(format!("entry {index} is missing")));
             };
-            if key != index.to_be_bytes() {
-                return Err(log.damaged(format!("entry {index} is missing")));
-            }
             let entry = log.entry(index, value.to_vec())?;
             bytes += entry.len();
             entries.push((index, entry));
@@ -411,13 +410,6 @@ impl Bounds {
             }
         };
         let least = purged.map_or(0, |purged| purged + 1);
-        let mut empty = Self {
-            first: least,
-            next: least,
-            purged: purged.is_some(),
-            sizes: Sizes::new(least, least, 0),
-        };
-
         let family = rocks::family(db, ENTRIES);
         let mut rows = db.raw_iterator_cf(family);
         let index = |item: Option<(&[u8], &[u8])>| -> io::Result<Option<u64>> {
@@ -434,7 +426,7 @@ impl Bounds {
         rows.seek(least.to_be_bytes());
         let first = index(rows.item())?;
         rows.status().map_err(failed)?;
-        let Some(first) = first else { return Ok(empty) };
+        let Some(first) = first else { return Ok(Self::new(least..least, purged.is_some(), 0)) };
         if purged.is_some() && first != least {
             return Err(damaged(path, format!("entry {least} is missing")));
         }
@@ -445,17 +437,13 @@ impl Bounds {
         let (from, to) = (first.to_be_bytes(), next.to_be_bytes());
         let range = rocksdb::Range::new(&from, &to);
         let bytes = db.get_approximate_sizes_cf(family, &[range]).iter().sum();
-        empty.first = first;
-        empty.next = next;
-        empty.sizes = Sizes::new(first, next, bytes);
-        Ok(empty)
+        Ok(Self::new(first..next, purged.is_some(), bytes))
     }
 
-    /// Lets an empty log begin at `first`.
-    fn restart(&mut self, first: u64) {
-        self.first = first;
-        self.next = first;
-        self.sizes = Sizes::new(first, first, 0);
+    /// The bounds of the entries with these `indexes`, which take `bytes` together.
+    fn new(indexes: Range<u64>, purged: bool, bytes: u64) -> Self {
+        let Range { start: first, end: next } = indexes;
+        Self { first, next, purged, sizes: Sizes::new(first, next, bytes) }
     }
 }
 

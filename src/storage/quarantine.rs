@@ -145,9 +145,7 @@ impl Quarantine {
     }
 
     fn numbers(&self) -> io::Result<BTreeSet<u64>> {
-        let names =
-            if self.was_used() { files::names(&self.data.join(COPIES))? } else { Vec::new() };
-        Ok(names.iter().filter_map(|name| name.parse().ok()).collect())
+        if self.was_used() { files::numbers(&self.data.join(COPIES)) } else { Ok(BTreeSet::new()) }
     }
 }
 

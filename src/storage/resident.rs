@@ -1,7 +1,6 @@
 //! Tables that are completely in memory. RocksDB has them as of their last write-back.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::ops::Bound;
 
 use tallykeep_machine::Row;
@@ -62,19 +61,15 @@ impl Resident {
     }
 
     /// Writes to `sink` what RocksDB lacks.
-    ///
-    /// # Errors
-    /// Those of `sink`.
-    pub(super) fn write_back(&mut self, sink: &mut impl Sink) -> io::Result<()> {
+    pub(super) fn write_back(&mut self, sink: &mut impl Sink) {
         for key in std::mem::take(&mut self.dirty) {
             let slot = self.rows.get_mut(&key).expect("a dirty row is in the table");
-            sink(&key, slot.value.as_deref())?;
+            sink(&key, slot.value.as_deref());
             slot.is_stored = true;
             if slot.value.is_none() {
                 self.rows.remove(&key);
             }
         }
-        Ok(())
     }
 }
 
@@ -101,10 +96,9 @@ mod tests {
         let mut written = Vec::new();
         let mut sink = |key: &[u8], value: Option<&[u8]>| {
             written.push((key.to_vec(), value.map(<[u8]>::to_vec)));
-            Ok(())
         };
-        table.write_back(&mut sink).unwrap();
-        table.write_back(&mut sink).unwrap();
+        table.write_back(&mut sink);
+        table.write_back(&mut sink);
         let expected = [(b"b", None), (b"c", Some("new")), (b"e", Some(""))];
         let expected = expected
             .map(|(key, value)| (key.to_vec(), value.map(|value: &str| value.as_bytes().to_vec())));

@@ -1,6 +1,6 @@
 //! Reads what is left in a data folder that may be damaged, without changing it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::symlink;
@@ -13,7 +13,7 @@ use tallykeep_machine::{Row, Table, View};
 
 use super::state_db::{Direction, StateDb};
 use super::synced::Synced;
-use super::{files, log, rocks, state};
+use super::{files, log, rocks};
 
 /// A write-ahead log consists of such blocks. Each begins with a header, also if it continues a record.
 const WAL_BLOCK_BYTES: usize = 32 * 1024;
@@ -171,7 +171,7 @@ fn options() -> Options {
 
 /// The numbered folders in `dir`, if it exists.
 fn numbered(dir: &Path, lost: &mut dyn FnMut(String)) -> Vec<PathBuf> {
-    let numbers = if dir.exists() { state::numbers(dir) } else { Ok(Vec::new()) };
+    let numbers = if dir.exists() { files::numbers(dir) } else { Ok(BTreeSet::new()) };
     let numbers = numbers.map_err(|error| lost(error.to_string())).unwrap_or_default();
     numbers.iter().map(|number| dir.join(number.to_string())).collect()
 }

@@ -85,9 +85,7 @@ impl Snapshots {
         files::remove_dir(&incoming)?;
         files::create_dirs(&incoming)?;
         files::sync_dir(data)?;
-        let mut numbers: Vec<u64> =
-            files::names(&complete)?.iter().filter_map(|name| name.parse().ok()).collect();
-        numbers.sort_unstable();
+        let numbers = files::numbers(&complete)?;
         let next = numbers.last().map_or(1, |last| last + 1);
         let mut snapshot = None;
         for number in numbers.into_iter().rev() {
@@ -152,10 +150,10 @@ impl Snapshots {
     /// # Errors
     /// If a folder cannot be read.
     pub fn is_only_newest(&self) -> io::Result<bool> {
-        let newest = self.newest().map(|newest| newest.number().to_string());
-        let is_other = |name: &String| name.parse::<u64>().is_ok() && Some(name) != newest.as_ref();
-        let complete = files::names(&self.shared.complete)?;
-        Ok(!complete.iter().any(is_other) && files::names(&self.shared.incoming)?.is_empty())
+        let newest = self.newest().map(|newest| newest.number());
+        let complete = files::numbers(&self.shared.complete)?;
+        Ok(complete.iter().all(|number| Some(*number) == newest)
+            && files::names(&self.shared.incoming)?.is_empty())
     }
 
     /// Makes a snapshot. `write` creates the folder at the path that it gets, with all files synced (as

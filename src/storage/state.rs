@@ -101,7 +101,7 @@ impl StateStore {
         files::create_dirs(dir)?;
         // Locked first: another process may be installing one of the states that are removed below.
         let lock = files::lock_dir(dir)?;
-        let there = numbers(dir)?;
+        let there = files::numbers(dir)?;
         let number = match files::read_if_there(&dir.join(CURRENT))? {
             Some(bytes) => std::str::from_utf8(&bytes)
                 .ok()
@@ -540,7 +540,7 @@ impl View for StateStore {
             }
             current.db().clone()
         };
-        db.scan(table, (from, to), limit, Direction::Ascending, ReadOptions::default())
+        db.scan(table, (from, Some(to)), limit, Direction::Ascending, ReadOptions::default())
     }
 }
 
@@ -567,11 +567,6 @@ fn folder(dir: &Path, number: u64) -> PathBuf {
 
 fn set_current(dir: &Path, number: u64) -> io::Result<()> {
     files::replace(dir, CURRENT, format!("{number}\n").as_bytes())
-}
-
-/// The numbers of the states that have a folder.
-pub(super) fn numbers(dir: &Path) -> io::Result<Vec<u64>> {
-    Ok(files::names(dir)?.iter().filter_map(|name| name.parse().ok()).collect())
 }
 
 #[cfg(test)]

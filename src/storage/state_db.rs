@@ -286,18 +286,18 @@ impl StateDb {
         rows.status().map_err(|error| self.fault("read the state in", &error))
     }
 
-    /// Reads at most `limit` rows of a range, as of the snapshot in `options`.
+    /// Reads at most `limit` rows of a range, as [`Self::each`] does.
     pub(super) fn scan(
         &self,
         table: Table,
-        (from, to): (&[u8], &[u8]),
+        range: (&[u8], Option<&[u8]>),
         limit: usize,
         direction: Direction,
         options: ReadOptions,
     ) -> io::Result<Vec<Row>> {
         let mut rows = Vec::new();
         if limit > 0 {
-            self.each(table, (from, Some(to)), direction, options, |key, value| {
+            self.each(table, range, direction, options, |key, value| {
                 rows.push((key.to_vec(), value.to_vec()));
                 rows.len() < limit
             })?;
@@ -314,12 +314,7 @@ impl StateDb {
     ) -> io::Result<Vec<Row>> {
         let mut options = ReadOptions::default();
         options.fill_cache(false);
-        let mut rows = Vec::with_capacity(limit);
-        self.each(table, (from, None), Direction::Ascending, options, |key, value| {
-            rows.push((key.to_vec(), value.to_vec()));
-            rows.len() < limit
-        })?;
-        Ok(rows)
+        self.scan(table, (from, None), limit, Direction::Ascending, options)
     }
 
     /// Calls `show` with the values of `keys`, which must ascend, as of the snapshot in `options`, until it returns
@@ -520,7 +515,7 @@ impl View for StateDb {
         if !self.has(table) {
             return Ok(Vec::new());
         }
-        self.scan(table, (from, to), limit, Direction::Ascending, ReadOptions::default())
+        self.scan(table, (from, Some(to)), limit, Direction::Ascending, ReadOptions::default())
     }
 }
 

@@ -117,7 +117,7 @@ impl View for StateSnapshot {
     fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> io::Result<Vec<Row>> {
         self.check(table)?;
         let options = self.options_for(limit >= READ_ROWS_FIRST);
-        self.state.scan(table, (from, to), limit, Direction::Ascending, options)
+        self.state.scan(table, (from, Some(to)), limit, Direction::Ascending, options)
     }
 
     fn report_damage(&self, error: io::Error) -> io::Error {
@@ -134,7 +134,7 @@ impl Snapshot for StateSnapshot {
         limit: usize,
     ) -> io::Result<Vec<Row>> {
         self.check(table)?;
-        self.state.scan(table, (from, to), limit, Direction::Descending, self.options())
+        self.state.scan(table, (from, Some(to)), limit, Direction::Descending, self.options())
     }
 
     fn each(

@@ -434,9 +434,9 @@ fn a_checkpoint_installed_elsewhere_is_the_same_state() {
     assert!(target.flushed().covers(20));
     // An open snapshot still reads the old state, which is removed with its last reader.
     assert_eq!(consistent(&before, &before.marks().unwrap()), Some(3));
-    assert_eq!(numbers(here.path()).unwrap().len(), 2);
+    assert_eq!(files::numbers(here.path()).unwrap().len(), 2);
     drop(before);
-    assert_eq!(numbers(here.path()).unwrap(), [2]);
+    assert_eq!(Vec::from_iter(files::numbers(here.path()).unwrap()), [2]);
 
     // Later commits change the state, but not the checkpoint.
     (21..=30).for_each(|index| commit(&target, index));
@@ -447,7 +447,7 @@ fn a_checkpoint_installed_elsewhere_is_the_same_state() {
     drop(target);
     let target = open(here.path());
     assert_eq!(consistent(&target, &target.marks()), Some(30));
-    assert_eq!(numbers(here.path()).unwrap(), [2]);
+    assert_eq!(Vec::from_iter(files::numbers(here.path()).unwrap()), [2]);
 }
 
 #[test]
@@ -467,7 +467,7 @@ fn a_crash_during_an_installation_leaves_the_old_state_or_the_new() {
     let copy = killed(&target, here.path());
     let after = open(copy.path());
     assert_eq!(consistent(&after, &after.marks()), Some(3));
-    assert_eq!(numbers(copy.path()).unwrap(), [1]);
+    assert_eq!(Vec::from_iter(files::numbers(copy.path()).unwrap()), [1]);
     drop((after, prepared));
 
     // After that: the old state still exists too.
@@ -476,7 +476,7 @@ fn a_crash_during_an_installation_leaves_the_old_state_or_the_new() {
     let copy = killed(&target, here.path());
     let after = open(copy.path());
     assert_eq!(consistent(&after, &after.marks()), Some(20));
-    assert_eq!(numbers(copy.path()).unwrap(), [2]);
+    assert_eq!(Vec::from_iter(files::numbers(copy.path()).unwrap()), [2]);
     drop((reading, after));
 
     fs::remove_file(copy.path().join(CURRENT)).unwrap();
