@@ -372,7 +372,8 @@ impl<R: Read> Blocks<R> {
 }
 
 /// The input is not an intact backup. It is carried inside an [`io::Error`], and names the position.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
 pub struct Invalid(String);
 
 impl Invalid {
@@ -381,14 +382,6 @@ impl Invalid {
         error.get_ref().is_some_and(|cause| cause.is::<Self>())
     }
 }
-
-impl std::fmt::Display for Invalid {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for Invalid {}
 
 fn damaged(position: u64, part: &str, why: &str) -> io::Error {
     let message = format!("at byte {position}, in {part}: {why}");

@@ -91,7 +91,7 @@ pub use settings::{
 pub use table::{CellSnapshot, Row, Snapshot, Source, Table, View, Write, read, read_as};
 pub use terms::{Field, Terms};
 pub use token::{NewToken, Purpose, StoredToken, Token, TokenId};
-pub use version::{VERSION_3, VERSION_MAX, VERSION_MIN, check_version};
+pub use version::{VERSION_3, VERSION_MAX, VERSION_MIN, check_state_version, check_version};
 
 use tallykeep_tlog::Salt;
 use tallykeep_types::codec;

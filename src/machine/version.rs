@@ -23,11 +23,9 @@ pub const VERSION_3: u8 = 3;
 /// The newest version that this build knows.
 pub const VERSION_MAX: u8 = VERSION_3;
 
-/// Reads the newest version that the log may use. Rejects the state of a newer build, whose other rows would
-/// otherwise be mistaken for corruption.
+/// Reads the newest version that the log may use.
 pub(super) fn load(view: &dyn View) -> io::Result<u8> {
-    let version = read_as(&VERSION, view, Table::Register, keys::VERSION)?.unwrap_or(VERSION_MIN);
-    check_version(version, VERSION_MAX).map(|()| version)
+    Ok(read_as(&VERSION, view, Table::Register, keys::VERSION)?.unwrap_or(VERSION_MIN))
 }
 
 /// Allows commands up to `version` from here on.
@@ -37,6 +35,15 @@ pub(super) fn raise(tx: &mut Transaction, version: u8) -> io::Result<Outcome> {
         tx.rows.put(Table::Register, keys::VERSION.to_vec(), VERSION.encode(&version));
     }
     Ok(Outcome::Raised { version: *tx.version })
+}
+
+/// Checks that a node that accepts versions up to `max` can load the state in `view`. Call this before reading other
+/// rows, because those of a newer build would be mistaken for corruption.
+///
+/// # Errors
+/// If the state is newer, or cannot be read.
+pub fn check_state_version(view: &dyn View, max: u8) -> io::Result<()> {
+    check_version(load(view)?, max)
 }
 
 impl Batch {

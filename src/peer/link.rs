@@ -1,9 +1,9 @@
 //! The client side: one persistent connection to one peer.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use std::{error, fmt, io};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::{SinkExt, StreamExt};
@@ -95,26 +95,18 @@ impl Link {
 }
 
 /// Why a call to a peer failed.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub enum CallError {
     /// Too many requests are waiting for the peer. The request was not sent.
+    #[error("too many requests are waiting for the peer")]
     Overloaded,
     /// There is no connection to the peer, for the given reason. The request was not sent.
+    #[error("{0}")]
     Unreachable(String),
     /// The connection broke, the peer's handler failed, or its reply is invalid. The request may have been executed.
+    #[error("{0}")]
     Failed(String),
 }
-
-impl fmt::Display for CallError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Overloaded => "too many requests are waiting for the peer",
-            Self::Unreachable(reason) | Self::Failed(reason) => reason,
-        })
-    }
-}
-
-impl error::Error for CallError {}
 
 impl From<CallError> for io::Error {
     fn from(error: CallError) -> Self {

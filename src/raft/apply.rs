@@ -10,7 +10,7 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::watch;
 
-use tallykeep_machine::{Batch, Effects, Event, Machine, check_version};
+use tallykeep_machine::{Batch, Effects, Event, Machine, check_state_version};
 use tallykeep_runtime::background::{blocking, run_blocking};
 use tallykeep_runtime::metrics::metrics;
 use tallykeep_storage::{Snapshots, StateStorage};
@@ -202,9 +202,8 @@ impl StateMachine {
 }
 
 fn load(store: &dyn StateStorage, version_max: u8) -> io::Result<Machine> {
-    let machine = Machine::load(store)?;
-    check_version(machine.version(), version_max)?;
-    Ok(machine)
+    check_state_version(store, version_max)?;
+    Machine::load(store)
 }
 
 /// The log id that the store was last committed with.

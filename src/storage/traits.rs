@@ -4,9 +4,9 @@
 //! [`LogStore`]: super::LogStore
 //! [`StateStore`]: super::StateStore
 
+use std::io;
 use std::ops::Range;
 use std::path::Path;
-use std::{fmt, io};
 
 use tallykeep_machine::{Effects, Machine, Source, Table, View};
 use tallykeep_runtime::damage::Damage;
@@ -120,27 +120,14 @@ pub trait LogStorage: Send + Sync + 'static {
 pub type KeyRange = (Table, Vec<u8>, Vec<u8>);
 
 /// Why data was not erased from the files.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum EraseError {
     /// The data is still in use, for the given reason. Try again soon.
+    #[error("{0}")]
     Busy(String),
     /// A file cannot be read or written.
-    Io(io::Error),
-}
-
-impl From<io::Error> for EraseError {
-    fn from(error: io::Error) -> Self {
-        Self::Io(error)
-    }
-}
-
-impl fmt::Display for EraseError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Busy(reason) => f.write_str(reason),
-            Self::Io(error) => error.fmt(f),
-        }
-    }
+    #[error(transparent)]
+    Io(#[from] io::Error),
 }
 
 /// The machine's tables, and their position in the log. A commit is readable at once, and on disk after the next flush.

@@ -1,6 +1,6 @@
 //! The only error that makes a node quarantine its data.
 
-use std::{error, fmt, io};
+use std::io;
 
 /// Data that this node has stored fails a checksum, is missing, cannot be decoded, or contradicts an invariant.
 ///
@@ -9,7 +9,8 @@ use std::{error, fmt, io};
 ///
 /// It is carried inside an [`io::Error`], because openraft's storage traits and [`io::Read`] require that type. The
 /// error's kind has no meaning: use [`Corruption::of`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub struct Corruption(String);
 
 impl Corruption {
@@ -23,11 +24,3 @@ impl Corruption {
         error.get_ref()?.downcast_ref()
     }
 }
-
-impl fmt::Display for Corruption {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl error::Error for Corruption {}

@@ -130,22 +130,13 @@ impl Pieces {
 }
 
 /// Why the client does not receive the rest of a body. It is carried inside an [`io::Error`], as [`io::Write`] requires.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum ClientError {
+    #[error("the client disconnected")]
     Disconnected,
+    #[error("the client reads too slowly")]
     TooSlow,
 }
-
-impl std::fmt::Display for ClientError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::Disconnected => "the client disconnected",
-            Self::TooSlow => "the client reads too slowly",
-        })
-    }
-}
-
-impl std::error::Error for ClientError {}
 
 impl ClientError {
     /// Returns the client's error that `error` carries, or `None` if this node has failed.
