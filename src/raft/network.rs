@@ -374,7 +374,7 @@ impl NetSnapshot<TypeConfig> for Peer {
         let reply = tokio::select! {
             biased;
             closed = cancel => return Err(StreamingError::Closed(closed)),
-            finding = damage.found() => Err(finding.into()),
+            finding = damage.found() => Err(io::Error::other(finding.describe())),
             sent = send => sent,
         };
         reply.map_err(|error| {
