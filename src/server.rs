@@ -161,8 +161,7 @@ async fn serve_data(
     let (clients, peers) = (clients?, peers?);
 
     let clock = Arc::new(SystemClock::new());
-    let node = open(settings, clock.clone(), certificates.dial(&names)).await;
-    let node = node.map_err(|source| not_started(settings, source))?;
+    let node = open(settings, clock.clone(), certificates.dial(&names)).await?;
     let proposals = tallykeep_propose::start(&node, file);
 
     let mut background = node.essential().tasks();
@@ -313,8 +312,9 @@ async fn serve_data(
 }
 
 /// Why a node did not start: because its data is damaged, or because it cannot be used for another reason.
-fn not_started(settings: &Settings, source: io::Error) -> ServeError {
-    let Some(finding) = Corruption::of(&source).map(Finding::from) else {
+/// `reported` is the finding that the stores have reported, if any.
+fn not_started(settings: &Settings, source: io::Error, reported: Option<Finding>) -> ServeError {
+    let Some(finding) = reported.or_else(|| Corruption::of(&source).map(Finding::from)) else {
         return data(settings, source);
     };
     untrusted::announce(settings, &finding);
@@ -441,12 +441,13 @@ async fn open(
     settings: &Settings,
     clock: Arc<SystemClock>,
     dial: Arc<dyn Dial>,
-) -> io::Result<Node> {
-    let (log, state, snapshots) = open_stores(settings).await?;
+) -> Result<Node, ServeError> {
+    let stores = open_stores(settings).await;
+    let (log, state, snapshots) = stores.map_err(|error| not_started(settings, error, None))?;
     let (raft, damage) = (raft_settings(settings), state.damage().clone());
     let node = Node::start(raft, clock, dial, Arc::new(log), Arc::new(state), snapshots).await;
     // openraft turns errors into text.
-    node.map_err(|error| damage.finding().map_or(error, io::Error::from))
+    node.map_err(|error| not_started(settings, error, damage.finding()))
 }
 
 fn raft_settings(settings: &Settings) -> RaftSettings {
