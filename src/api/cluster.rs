@@ -160,16 +160,15 @@ impl Role {
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
-#[repr(u8)]
 pub enum Disk {
     /// There is enough free space.
-    Ample = 0,
+    Ample,
     /// Less than a fifth of the disk is free, or less than four times the reserve. It is time to add or free space.
-    Filling = 1,
+    Filling,
     /// Less than the reserve is free.
-    Low = 2,
+    Low,
     /// Less than a quarter of the reserve is free.
-    Full = 3,
+    Full,
 }
 
 impl Disk {

@@ -30,7 +30,7 @@ impl Node {
     /// As [`super::Reads::barrier`]; `InsufficientStorage` if this node's disk is full.
     pub async fn backup(&self) -> Result<Backup> {
         let inner = self.inner.clone();
-        if inner.disks.own() == Disk::Full {
+        if inner.disk() == Disk::Full {
             return Err(no_space());
         }
         self.reads().barrier(deadline::current()).await?;

@@ -29,8 +29,6 @@ use crate::bounds::NODES_MAX;
 
 /// A new node gets a vote once it is at most this many entries behind.
 const BEHIND_MAX: u64 = 256;
-/// How often a leader checks for an unfinished membership change.
-const RESUME_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for a new leader before asking again.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The timeout of a step, which writes at most two log entries.
@@ -272,11 +270,11 @@ impl Inner {
             }
             Some(_) => {}
         }
-        let was = self.leadership();
-        let asked = self.raft.trigger().transfer_leader(id).await;
-        asked.map_err(|error| Refused::Unavailable(error.to_string()))?;
-        let moved = timeout(STEP_TIMEOUT, self.leadership_changed_from(was)).await;
-        moved.map_err(|_| Refused::Unavailable(format!("node {id} did not take over in time")))
+        match self.transfer_to(id, STEP_TIMEOUT).await {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(Refused::Unavailable(format!("node {id} did not take over in time"))),
+            Err(error) => Err(Refused::Unavailable(error.to_string())),
+        }
     }
 
     /// If `going` is this node, transfers leadership and returns an error, so that the caller asks the new leader.
@@ -284,7 +282,7 @@ impl Inner {
         if going != self.settings.id {
             return Ok(());
         }
-        self.transfer_leadership(STEP_TIMEOUT, false).await;
+        self.transfer_leadership(STEP_TIMEOUT).await;
         Err(Refused::Unavailable("leadership must be transferred to another node first".to_owned()))
     }
 
@@ -299,8 +297,7 @@ impl Inner {
     async fn must_have_quorum(&self, members: &Members, force: bool) -> Step {
         self.peers.ask_all().await;
         let reachable = self.peers.reachable();
-        let is_out = |id| id != self.settings.id && !reachable.contains_key(&id);
-        if force || members.has_quorum(is_out) {
+        if force || members.has_quorum(|id| id == self.settings.id || reachable.contains_key(&id)) {
             return Ok(());
         }
         let message = "a majority of the remaining nodes does not answer";
@@ -328,7 +325,7 @@ impl Inner {
     }
 
     /// Leaves the old set of voters of a change that is half done.
-    async fn finish(&self) -> Step {
+    pub(super) async fn finish(&self) -> Step {
         tracing::info!("finishing a membership change");
         self.write(ChangeMembers::AddVoterIds(BTreeSet::new())).await
     }
@@ -349,7 +346,7 @@ impl Inner {
     }
 
     /// Finds a member that reports another address than the log has.
-    fn moved(&self, members: &Members) -> Option<(u64, NodeAddress)> {
+    pub(super) fn moved(&self, members: &Members) -> Option<(u64, NodeAddress)> {
         members.nodes.iter().find_map(|(id, logged)| {
             let said = match *id == self.settings.id {
                 true => self.settings.members.get(id).cloned(),
@@ -359,46 +356,18 @@ impl Inner {
         })
     }
 
-    /// Finishes a membership change that an earlier leader has left half done, because with two sets of voters the
-    /// cluster needs a majority of both. Writes new addresses of nodes into the log. Logs when this node itself is
-    /// removed.
-    pub(super) async fn watch_members(&self) {
-        let (mut seen, mut is_logged) = (None, false);
-        loop {
-            sleep(RESUME_INTERVAL).await;
-            let is_removed = self.gate.is_open() && self.is_removed();
-            if is_removed && !is_logged {
-                tracing::warn!("this node has been removed from its cluster: it can be stopped");
-            }
-            is_logged = is_removed;
-            let members = self.members();
-            let leads = matches!(self.leadership(), Leadership::Local { .. });
-            // openraft accepts no further change until the last one is committed.
-            if !leads || !self.membership().committed {
-                seen = None;
-                continue;
-            }
-            if !members.is_joint()
-                && let Some((id, node)) = self.moved(&members)
-                && let Ok(_changing) = self.changing.try_lock()
-            {
-                tracing::info!(id, http = node.http, peer = node.peer, "a node has a new address");
-                let moved = ChangeMembers::SetNodes(BTreeMap::from([(id, node)]));
-                if let Err(refused) = self.write(moved).await {
-                    tracing::warn!(?refused, "cannot write the new address to the log yet");
-                }
-            }
-            if !members.is_joint() {
-                seen = None;
-                continue;
-            }
-            // Only if the last check saw the same change. Otherwise the change may still be in progress.
-            if seen.replace(members.clone()).as_ref() == Some(&members)
-                && let Ok(_changing) = self.changing.try_lock()
-                && let Err(refused) = self.finish().await
-            {
-                tracing::warn!(?refused, "the membership change is incomplete: retrying");
-            }
+    /// Writes the new address of member `id` to the log.
+    pub(super) async fn set_address(&self, id: u64, node: NodeAddress) -> Step {
+        tracing::info!(id, http = node.http, peer = node.peer, "a node has a new address");
+        self.write(ChangeMembers::SetNodes(BTreeMap::from([(id, node)]))).await
+    }
+
+    /// Executes `step` for the supervisor, unless another membership change is in progress.
+    pub(super) async fn change_if_idle(&self, step: impl Future<Output = Step>) {
+        if let Ok(_changing) = self.changing.try_lock()
+            && let Err(refused) = step.await
+        {
+            tracing::warn!(?refused, "cannot update the membership yet: retrying");
         }
     }
 }

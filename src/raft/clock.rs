@@ -132,7 +132,7 @@ fn agreed(own: (u64, u64), peers: &[PeerClock], members: &Members) -> Option<u64
     let (_, median_ms) = *all.get(all.len().saturating_sub(1) / 2)?;
     all.retain(|(_, wall_ms)| wall_ms.abs_diff(median_ms) <= CLOCK_SKEW_MS_MAX);
     let is_own_as_good = own.1.abs_diff(median_ms) <= SAMPLE_ERROR_MS_MAX;
-    let has_quorum = members.has_quorum(|voter| all.iter().all(|(id, _)| *id != voter));
+    let has_quorum = members.has_quorum(|voter| all.iter().any(|(id, _)| *id == voter));
     has_quorum.then_some(if is_own_as_good { own.1 } else { median_ms })
 }
 

@@ -231,7 +231,7 @@ impl Peers {
         let said = answers.iter().flatten().map(|status| (status.id, status.watermark)).collect();
         self.remembered.add(&said);
         let members = self.members.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let lost = !members.has_quorum(|id| self.is_lost(id));
+        let lost = !members.has_quorum(|id| !self.is_lost(id));
         self.quorum_lost.store(lost, Ordering::Relaxed);
         answers
     }
@@ -430,7 +430,7 @@ impl Peers {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::path::Path;
     use std::sync::atomic::AtomicU64;
 
@@ -458,7 +458,7 @@ mod tests {
         }
     }
 
-    fn status(id: u64, wall_ms: u64) -> Status {
+    pub(crate) fn status(id: u64, wall_ms: u64) -> Status {
         Status {
             id,
             role: Role::Follower,

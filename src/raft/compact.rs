@@ -38,11 +38,11 @@ impl Inner {
             let is_useless = is_deleted.await.unwrap_or(false) || self.is_snapshot_outdated();
             let is_due = is_useless || grown >= self.settings.snapshot_log_bytes;
             // A checkpoint begins with a flush, which needs disk space.
-            if !is_due || self.disks.own() == Disk::Full {
+            if !is_due || self.disk() == Disk::Full {
                 continue;
             }
             let behind = self.catching_up().filter(|_| !is_useless);
-            let is_room = grown < LOG_KEPT_BYTES_MAX && self.disks.own().has_reserve();
+            let is_room = grown < LOG_KEPT_BYTES_MAX && self.disk().has_reserve();
             if is_room && let Some(node) = behind {
                 if !is_kept {
                     tracing::info!(node, "keeping the log for a follower that is catching up");

@@ -1,7 +1,7 @@
 //! What a node does once its data cannot be trusted ([`tallykeep_runtime::damage`]).
 //!
 //! 1. At once it answers no client, proposes nothing, and sends no snapshot.
-//! 2. It hands its leadership over, and stops Raft ([`Node::step_down_after_damage`]).
+//! 2. The supervisor transfers its leadership, and it stops Raft ([`Node::step_down_after_damage`]).
 //! 3. It waits until a leader has confirmed a majority, which this node cannot be part of. Then it moves its data aside
 //!    ([`set_aside`]).
 //! 4. It rejoins like a node that has lost its disk.
@@ -37,7 +37,7 @@ use super::types::NodeAddress;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a disk that could not be read is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a leader tries to hand over.
+/// How long a leader waits for the supervisor to transfer its leadership.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Node {
@@ -46,20 +46,18 @@ impl Node {
         &self.inner.damage
     }
 
-    /// After a finding: hands the leadership over, and returns when this node has to stop.
+    /// After a finding: returns when this node has to stop.
     ///
     /// A damaged node goes on voting and storing entries for as long as the others are no majority without it. Damage is
     /// often found while a snapshot is sent to a node that has no vote yet, and that node needs a leader to catch up.
     pub async fn step_down_after_damage(&self) {
         let inner = &self.inner;
         let mut is_logged = false;
-        loop {
-            inner.raft.runtime_config().elect(false);
-            inner.transfer_leadership(HANDOVER_TIMEOUT, false).await;
+        while inner.members().nodes.keys().any(|id| *id != self.id()) {
+            let _ = timeout(HANDOVER_TIMEOUT, inner.wait_for_step_down()).await;
             // It follows no leader any more (`rpc.rs`).
             let is_diverged = matches!(inner.damage.finding(), Some(Finding::Diverged(_)));
-            let is_alone = inner.members().nodes.keys().all(|id| *id == self.id());
-            if is_diverged || is_alone || inner.others_suffice().await {
+            if is_diverged || inner.others_suffice().await {
                 return;
             }
             if !std::mem::replace(&mut is_logged, true) {
@@ -80,7 +78,7 @@ impl Inner {
 
     async fn others_suffice(&self) -> bool {
         let others = self.peers.ask_statuses().await;
-        self.members().has_quorum(|id| !others.iter().any(|other| other.id == id && other.ready))
+        self.members().has_quorum(|id| others.iter().any(|other| other.id == id && other.ready))
     }
 }
 

@@ -12,9 +12,8 @@
 //! | full | less than a quarter of the reserve | it accepts no entries from the leader either, and no snapshots |
 //!
 //! Clients' writes need a majority of nodes whose disks are not low. Without one, every node refuses them before
-//! anything is changed. Reads still work.
+//! anything is changed. Reads still work. This module measures the level, and the supervisor acts on it.
 
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::time::Duration;
 
 use tokio::time::sleep;
@@ -22,9 +21,7 @@ use tokio::time::sleep;
 use tallykeep_api::Disk;
 use tallykeep_runtime::background::blocking;
 use tallykeep_storage::{DiskSpace, disk_space};
-use tallykeep_types::error::{Code, Error, Result};
 
-use super::members::Members;
 use super::node::Inner;
 
 /// Extra free space that a disk needs to leave a level: an eighth of the reserve, but at most this much.
@@ -48,101 +45,53 @@ fn state_of(DiskSpace { free, size }: DiskSpace, reserve: u64, was: Disk) -> Dis
     }
 }
 
-/// The level of this node's disk, and whether the cluster's disks allow writes.
-#[derive(Debug, Default)]
-pub(super) struct Disks {
-    own: AtomicU8,
-    /// Whether fewer than a majority of the nodes have their reserves.
-    too_few: AtomicBool,
-}
-
-impl Disks {
-    pub(super) fn own(&self) -> Disk {
-        match self.own.load(Ordering::Relaxed) {
-            0 => Disk::Ample,
-            1 => Disk::Filling,
-            2 => Disk::Low,
-            _ => Disk::Full,
-        }
-    }
-
-    fn update(&self, space: DiskSpace, reserve: u64) {
-        let was = self.own();
-        let is = state_of(space, reserve, was);
-        self.own.store(is as u8, Ordering::Relaxed);
-        let DiskSpace { free, size } = space;
-        match (was, is) {
-            (was, is) if was == is => {}
-            (Disk::Ample, Disk::Filling) => {
-                tracing::warn!(
-                    free,
-                    size,
-                    reserve,
-                    "the disk is filling up: free space or shorten the retention before writes are refused"
-                );
-            }
-            (_, Disk::Ample | Disk::Filling) => {
-                tracing::info!(free, size, reserve, "the disk has space again");
-            }
-            (_, Disk::Low) => tracing::warn!(free, reserve, "the disk is nearly full"),
-            (_, Disk::Full) => {
-                tracing::error!(
-                    free,
-                    reserve,
-                    "the disk is full: this node stores no more entries"
-                );
-            }
-        }
-    }
-}
-
-/// Whether low disks, together with lost nodes, leave no majority that could store more. False if no voter's disk is
-/// low: then the cause is not disk space.
-fn too_few(members: &Members, is_low: impl Fn(u64) -> bool, is_lost: impl Fn(u64) -> bool) -> bool {
-    let low = members.nodes.keys().any(|id| members.is_voter(*id) && is_low(*id));
-    low && !members.has_quorum(|id| is_low(id) || is_lost(id))
-}
-
 impl Inner {
-    /// Measures the disk's free space every [`POLL_INTERVAL`], for ever.
-    pub(super) async fn watch_disk(&self) {
+    /// The level of this node's disk, as last measured.
+    pub(super) fn disk(&self) -> Disk {
+        *self.disk.borrow()
+    }
+
+    /// Measures the disk's free space every [`POLL_INTERVAL`]. Runs until dropped.
+    pub(super) async fn measure_disk(&self) {
         let dir = &self.settings.dir;
         loop {
             let measured = dir.clone();
             // A file system that hangs must not block a worker thread.
             match blocking(move || disk_space(&measured)).await {
-                Ok(space) => self.disks.update(space, self.settings.disk_reserve_bytes),
+                Ok(space) => self.record_space(space),
                 Err(error) => {
                     tracing::warn!(path = %dir.display(), %error, "cannot read the disk's free space");
                 }
             }
-            let peers = self.peers.reachable();
-            let is_low = |id| match peers.get(&id) {
-                Some(status) => !status.disk.has_reserve(),
-                None => id == self.settings.id && !self.disks.own().has_reserve(),
-            };
-            let too_few = too_few(&self.members(), is_low, |id| self.peers.is_lost(id));
-            self.disks.too_few.store(too_few, Ordering::Relaxed);
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    pub(super) fn check_disks(&self) -> Result<()> {
-        if self.disks.too_few.load(Ordering::Relaxed) {
-            return Err(Error::new(
-                Code::InsufficientStorage,
-                "too many nodes are low on disk space; nothing was changed, and writes resume once \
-                 there is space",
-            ));
+    fn record_space(&self, space: DiskSpace) {
+        let (DiskSpace { free, size }, reserve) = (space, self.settings.disk_reserve_bytes);
+        let level = state_of(space, reserve, self.disk());
+        match (self.disk.send_replace(level), level) {
+            (previous, _) if previous == level => {}
+            (Disk::Ample, Disk::Filling) => tracing::warn!(
+                free,
+                size,
+                reserve,
+                "the disk is filling up: free space or shorten the retention before writes are refused"
+            ),
+            (_, Disk::Ample | Disk::Filling) => {
+                tracing::info!(free, size, reserve, "the disk has space again");
+            }
+            (_, Disk::Low) => tracing::warn!(free, reserve, "the disk is nearly full"),
+            (_, Disk::Full) => {
+                tracing::error!(free, reserve, "the disk is full: this node stores no more entries")
+            }
         }
-        Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::NodeAddress;
 
     #[test]
     fn a_disk_is_low_below_the_reserve_and_full_below_a_quarter_of_it() {
@@ -169,19 +118,5 @@ mod tests {
         assert_eq!(of(20_100, 100_000, Disk::Filling), Disk::Ample);
         assert_eq!(of(3_199, 5_000, Disk::Ample), Disk::Filling, "a small disk by its reserve");
         assert!(Disk::Filling.has_reserve() && !Disk::Low.has_reserve());
-    }
-
-    #[test]
-    fn writes_need_a_majority_with_space() {
-        let nodes = (1..=3).map(|id| (id, NodeAddress::default())).collect();
-        let three = Members::all(&nodes);
-        let too_few = |low: &[u64], lost: &[u64]| {
-            too_few(&three, |id| low.contains(&id), |id| lost.contains(&id))
-        };
-        assert!(!too_few(&[], &[]));
-        assert!(!too_few(&[], &[2, 3]), "without a quorum, but not for want of space");
-        assert!(!too_few(&[3], &[]), "one full disk is no matter");
-        assert!(too_few(&[3], &[1]));
-        assert!(too_few(&[2, 3], &[]));
     }
 }

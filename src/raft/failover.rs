@@ -9,7 +9,7 @@
 //! lease is ignored, and no other rule by which nodes vote. Reads do not rely on leases (`read.rs`).
 //!
 //! A majority may be wrong too, behind a firewall at the leader. That leader may win the next election, while it refuses
-//! connections. So a refusal counts only if the leader has answered in its term. Otherwise it steps down (`leading.rs`).
+//! connections. So a refusal counts only if the leader has answered in its term. Otherwise it resigns (`supervisor/`).
 //!
 //! If a whole machine is gone, or its network, nobody refuses connections, and the followers wait for the election
 //! timeout.
@@ -126,7 +126,7 @@ impl Inner {
         });
         let fitness = |status: &&Status| (status.last_log, status.is_fit(), Reverse(status.id));
         let is_fittest = agreeing.iter().max_by_key(fitness).is_some_and(|status| status.id == id);
-        if !is_fittest || !members.has_quorum(|node| agreeing.iter().all(|it| it.id != node)) {
+        if !is_fittest || !members.has_quorum(|node| agreeing.iter().any(|it| it.id == node)) {
             return false;
         }
         tracing::warn!(leader, "the leader's process has exited: starting an election");

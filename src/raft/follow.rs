@@ -64,7 +64,7 @@ impl Inner {
 
     /// Returns `StorageFull` if the disk is full.
     fn check_disk_not_full(&self) -> io::Result<()> {
-        match self.disks.own() {
+        match self.disk() {
             Disk::Ample | Disk::Filling | Disk::Low => Ok(()),
             Disk::Full => Err(io::Error::new(io::ErrorKind::StorageFull, "the disk is full")),
         }

@@ -5,29 +5,24 @@
 //!
 //! - A node sends Raft's requests only to a peer whose history it has just found to be the same (`network.rs`).
 //! - A follower answers a read only if its history has the leader's position (`read.rs`).
-//! - A node that differs from a majority stops, and keeps its data (`damage.rs`).
+//! - A node that differs from a majority stops, and keeps its data (`supervisor/`, `damage.rs`).
 //!
 //! The machine's hash covers all effects so far, so one position stands for a whole history. A node keeps the hashes of its
 //! latest entries. To compare a node that is far behind, the state also has the beginning of each leader's time, like
 //! PostgreSQL's timeline history. A comparison costs the same whatever the size of the state.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use tallykeep_machine::{Table, View, Write, keys};
 use tallykeep_peer::Link;
-use tallykeep_types::finding::Finding;
 
 use super::calls::COMPARE;
-use super::cluster::Status;
-use super::join::JoinState;
-use super::members::Members;
-use super::node::Inner;
 use super::records::EPOCHS;
 use super::types::LogId;
 
@@ -38,8 +33,6 @@ const HASHES_MAX: usize = 65_536;
 const EPOCHS_MAX: usize = 1024;
 /// How long the result of a comparison counts. Two nodes need longer to start another history.
 const COMPARISON_AGE_MAX: Duration = Duration::from_secs(2);
-/// How often a node checks whether a majority differs from it.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A run of entries from one leader. It begins with the first entry of a term, and again with its first batch: two
 /// histories may have the same term, but the batch's time is in the hash.
@@ -188,6 +181,12 @@ impl History {
         (at.elapsed() <= COMPARISON_AGE_MAX).then_some(differs)
     }
 
+    /// The peers whose history was recently found to differ from this one.
+    pub(super) fn differing_peers(&self) -> BTreeSet<u64> {
+        let compared: Vec<u64> = self.peers().keys().copied().collect();
+        compared.into_iter().filter(|peer| self.differs_from(*peer) == Some(true)).collect()
+    }
+
     /// Checks that `peer` has the same history. Compares them first, unless that was done lately.
     ///
     /// # Errors
@@ -214,36 +213,6 @@ impl History {
 
 fn short(hash: [u8; 32]) -> u64 {
     u64::from_le_bytes(*hash.first_chunk().expect("more than 8 bytes"))
-}
-
-impl Inner {
-    /// Reports a finding once a majority has another history than this node. Runs until dropped.
-    pub(super) async fn watch_history(&self) {
-        let differs = |node| self.history.differs_from(node) == Some(true);
-        loop {
-            sleep(POLL_INTERVAL).await;
-            // A restored node that meets another cluster stops by itself, and says why.
-            if self.gate.join().record.state == JoinState::New {
-                continue;
-            }
-            if self.members().has_quorum(|node| !differs(node)) || self.is_left_out(differs) {
-                let index = self.progress.borrow().applied.unwrap_or(0);
-                let what =
-                    format!("a majority of the nodes has a different history, up to entry {index}");
-                self.damage.report(Finding::Diverged(what));
-                return;
-            }
-        }
-    }
-
-    /// Whether this node has not joined, and a majority of the members that a ready peer knows `differs`. This node's own
-    /// list may be from before other nodes were added.
-    fn is_left_out(&self, differs: impl Fn(u64) -> bool) -> bool {
-        let outvotes = |peer: &Status| {
-            peer.ready && Members::all(&peer.members).has_quorum(|node| !differs(node))
-        };
-        !self.gate.is_open() && self.peers.reachable().values().any(outvotes)
-    }
 }
 
 #[cfg(test)]

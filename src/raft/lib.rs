@@ -32,7 +32,8 @@
 //! | `node.rs` | | the handle: propose, read, call peers |
 //! | `observe.rs` | | metrics |
 //! | `status.rs` | | readiness, and the report for operators |
-//! | `leading.rs` | | heartbeats, and stepping down when the leader cannot serve |
+//! | `leading.rs` | | heartbeats, and the leader's lease |
+//! | `supervisor/` | | what a node does when it is stalled, unreached, low on disk or outvoted |
 //! | `handover.rs` | | leadership transfer, and stopping |
 //! | `failover.rs` | | elections as soon as the leader's process has ended |
 //! | `erase.rs` | | erasure of redacted entries from all files |
@@ -77,6 +78,7 @@ mod salvage;
 mod scrub;
 mod snapshot;
 mod status;
+mod supervisor;
 mod transfers;
 mod types;
 

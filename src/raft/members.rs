@@ -6,10 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::time::sleep;
 
 use tallykeep_api as api;
 use tallykeep_runtime::background::blocking;
@@ -21,8 +19,6 @@ use super::types::{NodeAddress, StoredMembership};
 
 /// The file in the data folder with the members of the log, if they are not those of the configuration.
 const LAST_MEMBERS: &str = "MEMBERS";
-/// How often that file is brought up to date.
-const KEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Whom a node can ask that has lost its log, besides the nodes of its configuration, which may be out of date. Only a
 /// hint: a file that is missing or damaged names nobody.
@@ -69,12 +65,9 @@ impl Members {
         self.voters.len() > 1
     }
 
-    /// Whether the nodes for which `is_out` is false include a majority of the voters, or of both sets during a change.
-    pub(super) fn has_quorum(&self, is_out: impl Fn(u64) -> bool) -> bool {
-        self.voters.iter().all(|voters| {
-            let left = voters.iter().filter(|id| !is_out(**id)).count();
-            left > voters.len() / 2
-        })
+    /// Whether the nodes that satisfy `is_in` include a majority of the voters, or of both sets during a change.
+    pub(super) fn has_quorum(&self, is_in: impl Fn(u64) -> bool) -> bool {
+        self.voters.iter().all(|set| set.iter().filter(|id| is_in(**id)).count() > set.len() / 2)
     }
 }
 
@@ -99,29 +92,19 @@ impl Inner {
         })
     }
 
-    /// Keeps [`last_members`] up to date. Runs until dropped.
-    pub(super) async fn keep_last_members(&self) {
-        let mut known = self.settings.members.clone();
-        loop {
-            sleep(KEEP_INTERVAL).await;
-            let nodes = self.members().nodes;
-            if nodes == known || !self.gate.is_open() {
-                continue;
-            }
-            let is_listed =
-                |id: &u64| *id != self.settings.id && self.settings.members.contains_key(id);
-            if nodes.len() > 1 && !nodes.keys().any(is_listed) {
-                tracing::warn!(
-                    "this node's file lists no other member: add them to [[nodes]]. After a loss of its disk, it would \
-                     not find its cluster, and might start a new one"
-                );
-            }
-            known = nodes.clone();
-            let path = self.settings.dir.join(LAST_MEMBERS);
-            if let Err(error) = blocking(move || fs::write(path, serde_json::to_vec(&nodes)?)).await
-            {
-                tracing::warn!(%error, "cannot store the list of members");
-            }
+    /// Writes the file that [`last_members`] reads.
+    pub(super) async fn store_members(&self, nodes: BTreeMap<u64, NodeAddress>) {
+        let is_listed =
+            |id: &u64| *id != self.settings.id && self.settings.members.contains_key(id);
+        if nodes.len() > 1 && !nodes.keys().any(is_listed) {
+            tracing::warn!(
+                "this node's file lists no other member: add them to [[nodes]]. After a loss of its disk, it would \
+                 not find its cluster, and might start a new one"
+            );
+        }
+        let path = self.settings.dir.join(LAST_MEMBERS);
+        if let Err(error) = blocking(move || fs::write(path, serde_json::to_vec(&nodes)?)).await {
+            tracing::warn!(%error, "cannot store the list of members");
         }
     }
 
@@ -154,18 +137,17 @@ mod tests {
             ..Members::all(&nodes)
         };
         let three = with(&[&[1, 2, 3]]);
-        assert!(three.has_quorum(|id| id == 3));
-        assert!(three.has_quorum(|id| id > 3), "who does not vote does not count");
-        assert!(!three.has_quorum(|id| id >= 2));
+        assert!(three.has_quorum(|id| id <= 2));
+        assert!(!three.has_quorum(|id| id >= 3), "learners do not count");
         let joint = with(&[&[1, 2, 3], &[2, 3, 4, 5]]);
         assert!(joint.is_joint() && joint.is_voter(5) && joint.is_voter(1));
-        assert!(joint.has_quorum(|id| id == 1 || id == 4));
-        assert!(!joint.has_quorum(|id| id >= 4), "two of four are no majority");
-        assert!(!joint.has_quorum(|id| id <= 2), "nor is one of three");
+        assert!(joint.has_quorum(|id| [2, 3, 5].contains(&id)));
+        assert!(!joint.has_quorum(|id| id <= 3), "two of four are no majority");
+        assert!(!joint.has_quorum(|id| id >= 3), "nor is one of three");
         assert!(!three.forbids_rejoin(3) && !three.forbids_rejoin(4), "4 is a learner");
         assert!(three.forbids_rejoin(6), "6 was never added");
         assert!(joint.forbids_rejoin(4), "one of four voters");
-        assert!(with(&[&[1]]).has_quorum(|_| false));
-        assert!(!with(&[&[1]]).has_quorum(|_| true));
+        assert!(with(&[&[1]]).has_quorum(|id| id == 1));
+        assert!(!with(&[&[1]]).has_quorum(|_| false));
     }
 }

@@ -33,8 +33,8 @@ use tallykeep_runtime::log_throttle::LogThrottle;
 use super::apply::Progress;
 use super::calls::{APPEND, PRE_VOTE, TRANSFER_LEADER, VOTE};
 use super::cluster::Peers;
-use super::leading::Leading;
 use super::snapshot::{self, Handle};
+use super::supervisor::Verdict;
 use super::types::{LogId, NodeAddress, Snapshot, TypeConfig, Vote};
 use crate::bounds::COMMIT_UPDATE_DELAY;
 
@@ -46,7 +46,7 @@ pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub struct Network {
     peers: Arc<Peers>,
-    leading: Arc<Leading>,
+    verdict: watch::Receiver<Verdict>,
     tie_breaker: Arc<PreVoteTieBreaker>,
     progress: watch::Receiver<Progress>,
     damage: Damage,
@@ -57,7 +57,7 @@ pub struct Network {
 impl Network {
     pub(super) fn new(
         peers: Arc<Peers>,
-        leading: Arc<Leading>,
+        verdict: watch::Receiver<Verdict>,
         tie_breaker: Arc<PreVoteTieBreaker>,
         progress: watch::Receiver<Progress>,
         damage: Damage,
@@ -65,7 +65,7 @@ impl Network {
         let throttle = || LogThrottle::new(1, PEER_LINE_INTERVAL).into();
         Self {
             peers,
-            leading,
+            verdict,
             tie_breaker,
             progress,
             damage,
@@ -224,9 +224,10 @@ impl NetStreamAppend<TypeConfig> for Peer {
             .map(move |(Sent { request, is_repeated }, compared)| {
                 let previous = request.prev_log_id;
                 let last = request.entries.last().map(|entry| entry.log_id).or(previous);
+                let is_silent =
+                    network.verdict.borrow().silent_term == Some(request.vote.leader_id.term);
                 // Called outside of the future, so that requests are sent in order.
-                let call = (compared.is_ok() && !network.leading.has_stepped_down())
-                    .then(|| link.call(APPEND, &request));
+                let call = (compared.is_ok() && !is_silent).then(|| link.call(APPEND, &request));
                 async move {
                     let call =
                         async { io::Result::Ok(call.ok_or(io::ErrorKind::NotConnected)?.await?) };

@@ -18,6 +18,7 @@ use openraft::type_config::alias::WatchReceiverOf;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use tallykeep_api::Disk;
 use tallykeep_machine::{Event, GroupOutcome, View};
 use tallykeep_peer::{Call, CallError, Dial, Identity, Message};
 use tallykeep_runtime::background::blocking;
@@ -27,16 +28,14 @@ use tallykeep_runtime::deadline;
 use tallykeep_runtime::essential::Essential;
 use tallykeep_storage::{LogStorage, Meta, Quarantine, Snapshots, StateStorage};
 use tallykeep_types::codec::Record;
-use tallykeep_types::error::{Error, Result};
+use tallykeep_types::error::{Code, Error, Result};
 
 use super::addresses::AddressBook;
 use super::apply::{EventListener, Progress, StateMachine};
 use super::clock::Timekeeper;
 use super::cluster::Peers;
-use super::disk::Disks;
 use super::history::History;
 use super::join::{self, DurableWatermark, Ended, Gate, JoinState, Memory, PeerWatermarks};
-use super::leading::Leading;
 use super::log::{Log, Synced, get_stored, put_synced};
 use super::members::Members;
 use super::metadata::Metadata;
@@ -44,6 +43,7 @@ use super::network::{Network, PreVoteTieBreaker};
 use super::read::{LastRead, Reads};
 use super::reconcile::reconcile;
 use super::records::VOTE;
+use super::supervisor::Verdict;
 use super::transfers::IncomingSnapshots;
 use super::types::{EncodedBatch, Raft, TypeConfig};
 use super::{RaftSettings, config};
@@ -96,8 +96,8 @@ pub(crate) struct Inner {
     pub(super) history: Arc<History>,
     pub(super) addresses: AddressBook,
     pub(super) peers: Arc<Peers>,
-    pub(super) leading: Arc<Leading>,
-    pub(super) disks: Disks,
+    pub(super) verdict: watch::Sender<Verdict>,
+    pub(super) disk: watch::Sender<Disk>,
     pub(super) log: Arc<dyn LogStorage>,
     pub(super) synced: Arc<Synced>,
     pub(super) state: Arc<dyn StateStorage>,
@@ -175,11 +175,11 @@ impl Node {
             dial,
             essential.clone(),
         ));
-        let leading = Arc::new(Leading::default());
+        let verdict = watch::Sender::new(Verdict::default());
         let tie_breaker = Arc::new(PreVoteTieBreaker::new(id));
         let network = Network::new(
             peers.clone(),
-            leading.clone(),
+            verdict.subscribe(),
             tie_breaker.clone(),
             progress.clone(),
             damage.clone(),
@@ -203,8 +203,8 @@ impl Node {
             history,
             addresses,
             peers,
-            leading,
-            disks: Disks::default(),
+            verdict,
+            disk: watch::Sender::new(Disk::Ample),
             log,
             synced,
             state,
@@ -235,24 +235,19 @@ impl Node {
         Box::pin(join::run(&self.inner, &self.reads))
     }
 
-    /// Background work: the peers' statuses, the readiness probe, the time, free disk space, log compaction, and snapshot
-    /// transfers that were given up. Runs until dropped.
+    /// Runs the supervisor, the measurements that it observes, and the node's routine work, until dropped.
     pub fn maintain(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             tokio::join!(
+                self.inner.supervise(),
+                self.inner.measure_disk(),
                 self.inner.peers.watch(|| self.inner.status_targets()),
                 self.reads.probe(),
                 self.inner.keep_time(),
-                self.inner.watch_members(),
-                self.inner.keep_last_members(),
-                self.inner.watch_history(),
                 self.inner.synced.keep_committed(&*self.inner.log),
                 self.inner.compact_when_due(),
                 self.inner.send_heartbeats(),
-                self.inner.step_down_when_stalled(),
                 self.inner.replace_dead_leaders(),
-                self.inner.avoid_leading_on_low_disk(),
-                self.inner.watch_disk(),
                 self.inner.scrub(),
                 self.inner.transfers.remove_idle(),
             );
@@ -393,7 +388,12 @@ impl Node {
     /// # Errors
     /// `InsufficientStorage` if no majority of the nodes has enough disk space.
     pub fn check_disks(&self) -> Result<()> {
-        self.inner.check_disks()
+        if self.inner.verdict().lacks_space {
+            let message = "too many nodes are low on disk space; nothing was changed, and writes resume once \
+                there is space";
+            return Err(Error::new(Code::InsufficientStorage, message));
+        }
+        Ok(())
     }
 
     /// The round trip to the farthest peer that answers, without the time in queues.
@@ -499,6 +499,11 @@ impl Inner {
                 return std::future::pending().await;
             }
         }
+    }
+
+    /// The supervisor's latest verdict.
+    pub(super) fn verdict(&self) -> Verdict {
+        *self.verdict.borrow()
     }
 
     pub(super) fn check_quorum(&self) -> Result<()> {

@@ -398,16 +398,16 @@ impl Join {
         }
         let rounds = ROUNDS_MAX.min(rounds + 1);
         self.phase = Phase::Returning { rounds };
-        let is_out = |node| node != self.id && !same().any(|(peer, _)| *peer == node);
+        let is_present = |node| node == self.id || same().any(|(peer, _)| *peer == node);
         let have_all_had_time =
-            rounds == ROUNDS_MAX || !round.members.nodes.keys().copied().any(is_out);
+            rounds == ROUNDS_MAX || round.members.nodes.keys().copied().all(is_present);
         // The members may have changed since this node stopped. A ready leader has a majority of the current ones.
         let is_led = same().any(|(_, answer)| answer.is_leader && answer.is_ready);
         // By its log, this node may need nobody. But that log may be a copy from before others were added.
         let needs_listed =
-            round.members.has_quorum(|node| node != self.id) && !self.record.is_alone;
-        let has_majority =
-            round.members.has_quorum(is_out) && (!needs_listed || round.listed.has_quorum(is_out));
+            round.members.has_quorum(|node| node == self.id) && !self.record.is_alone;
+        let has_majority = round.members.has_quorum(is_present)
+            && (!needs_listed || round.listed.has_quorum(is_present));
         if !have_all_had_time || !(is_led || has_majority) {
             return Some(Note::WaitsForMajority);
         }

@@ -1,0 +1,87 @@
+//! The task that drives the supervisor. It gathers observations and executes actions, and decides nothing.
+
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::time::{sleep, timeout};
+
+use tallykeep_types::finding::Finding;
+
+use super::{Action, Observation, Supervisor, TICK, TRANSFER_TICKS};
+use crate::network::REPLY_TIMEOUT;
+use crate::{Inner, JoinState, Leadership};
+
+impl Inner {
+    /// Steps the supervisor once per [`TICK`], however long its actions take. Runs until dropped.
+    pub(crate) async fn supervise(&self) {
+        // Long enough to replace a silent connection and to use the new one.
+        let patience = REPLY_TIMEOUT + 2 * Duration::from_millis(self.settings.election_max_ms);
+        let mut supervisor = Supervisor {
+            patience: patience.as_millis().div_ceil(TICK.as_millis()) as u32,
+            stored_members: self.settings.members.clone(),
+            ..Supervisor::default()
+        };
+        // A node that starts on a low disk must reject its first write, so the first step follows the first measurement.
+        let _ = timeout(TICK, self.disk.subscribe().changed()).await;
+        let mut running = FuturesUnordered::new();
+        loop {
+            let (verdict, actions) = supervisor.step(&self.gather_observation());
+            self.raft.runtime_config().elect(verdict.may_campaign);
+            self.verdict.send_replace(verdict);
+            running.extend(actions.into_iter().map(|action| self.execute(action)));
+            // Actions that take longer than a tick continue during the next one.
+            let _ = tokio::join!(sleep(TICK), timeout(TICK, running.by_ref().count()));
+        }
+    }
+
+    fn gather_observation(&self) -> Observation {
+        // Each borrow of a watch channel ends with its statement: a second one would deadlock behind a waiting writer.
+        let appended = self.raft.metrics().borrow_watched().last_log_index.unwrap_or(0);
+        let applied = self.progress.borrow().applied.unwrap_or(0);
+        let is_new = self.gate.join().record.state == JoinState::New;
+        let (id, has_joined, members) = (self.settings.id, self.gate.is_open(), self.members());
+        Observation {
+            id,
+            leader_term: match self.leadership() {
+                Leadership::Local { term } => Some(term),
+                Leadership::Remote(_) | Leadership::Unknown => None,
+            },
+            is_new,
+            has_joined,
+            is_removed: has_joined && self.is_removed(),
+            is_trusted: self.check_trusted().is_ok(),
+            disk: self.disk(),
+            has_lease: self.has_lease(),
+            appended,
+            synced: self.synced.get().1,
+            applied,
+            is_membership_committed: self.membership().committed,
+            moved: self.moved(&members),
+            peers: self.peers.reachable(),
+            lost: members.nodes.keys().copied().filter(|id| self.peers.is_lost(*id)).collect(),
+            is_cut_off: self.peers.quorum_is_lost(),
+            callers: self.peers.reaching(id),
+            differing: self.history.differing_peers(),
+            members,
+        }
+    }
+
+    async fn execute(&self, action: Action) {
+        match action {
+            Action::TransferLeadership(to) => {
+                // If it fails, a later step tries again.
+                let _ = self.transfer_to(to, TRANSFER_TICKS * TICK).await;
+            }
+            Action::FinishMembershipChange => self.change_if_idle(self.finish()).await,
+            Action::UpdateAddress(id, node) => {
+                self.change_if_idle(self.set_address(id, node)).await
+            }
+            Action::StoreMembers(nodes) => self.store_members(nodes).await,
+            Action::ReportDivergence(index) => self.damage.report(Finding::Diverged(format!(
+                "a majority of the nodes has a different history, up to entry {index}"
+            ))),
+        }
+    }
+}
