@@ -28,6 +28,7 @@ use tallykeep_raft::{Ended, Node, NodeAddress, RaftSettings, Stores};
 use tallykeep_runtime::clock::SystemClock;
 use tallykeep_storage::{
     LogStore, Restoring, Snapshots, StateOptions, StateStorage, StateStore, check_format,
+    prepare_folder,
 };
 use tallykeep_tls::{self, ClientTls, FileContents, PeerTls, Reloadable};
 use tallykeep_trace::{Exporter, Tracer};
@@ -500,8 +501,7 @@ pub(crate) async fn open_any_stores(settings: &Settings) -> io::Result<Stores> {
     };
     let purge_bytes = memory.snapshot_log_bytes;
     let open = move || {
-        check_format(&dir)?;
-        std::fs::create_dir_all(&dir)?;
+        prepare_folder(&dir)?;
         let state = StateStore::open(&dir.join("state"), options)?;
         let log = LogStore::open(&dir.join("log"), state.flushed(), purge_bytes)?;
         log.report_to(state.damage());

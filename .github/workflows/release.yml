@@ -25,11 +25,10 @@ jobs:
           rustup toolchain install
           sudo apt-get update
           sudo apt-get install --yes qemu-user-static
-      - name: Check that the tag is the program's version, and that its formats are kept
+      - name: Check that the tag is the program's version
         run: |
           version=$(cargo pkgid | sed 's/.*[#@]//')
           test "$GITHUB_REF_NAME" = "v$version"
-          test -d "tests/formats/$version"
       - run: scripts/release.sh
       - run: tests/release/run.sh target/dist
       - uses: actions/upload-artifact@v4

@@ -17,11 +17,12 @@ use sha2::{Digest, Sha256};
 use tar::{EntryType, Header};
 
 use tallykeep_types::bounds::SNAPSHOT_FILES_MAX;
+use tallykeep_types::codec::{DATA_FORMAT, check_data_format};
 
 use crate::bounds::{BACKUP_CONTENTS_BYTES_MAX, BACKUP_PIECE_BYTES};
 
-/// The version of this format.
-pub const FORMAT: u32 = 1;
+/// The format of the backups that this build writes and reads.
+pub const FORMAT: u32 = DATA_FORMAT;
 
 const CONTENTS: &str = "backup.json";
 const FOLDER: &str = "state/";
@@ -99,21 +100,19 @@ impl Contents {
         json
     }
 
-    fn from_json(json: &[u8]) -> Result<Self, String> {
+    fn from_json(json: &[u8]) -> io::Result<Self> {
         #[derive(Deserialize)]
         struct Format {
             format: u32,
         }
-        // The format is read first, because the other fields of a later format are unknown.
-        let Format { format } = serde_json::from_slice(json).map_err(|error| error.to_string())?;
-        if format != FORMAT {
-            return Err(format!(
-                "unsupported backup format {format}: this build supports format {FORMAT}"
-            ));
-        }
-        let contents: Self = serde_json::from_slice(json).map_err(|error| error.to_string())?;
+        let corrupt = |why: String| damaged(BLOCK as u64, CONTENTS, &why);
+        let unparsable = |error: serde_json::Error| corrupt(error.to_string());
+        // The format is read first, because the other fields of another format are unknown.
+        let Format { format } = serde_json::from_slice(json).map_err(unparsable)?;
+        check_data_format("the backup", format)?;
+        let contents: Self = serde_json::from_slice(json).map_err(unparsable)?;
         if contents.files.len() > SNAPSHOT_FILES_MAX {
-            return Err(format!("too many files: {}", contents.files.len()));
+            return Err(corrupt(format!("too many files: {}", contents.files.len())));
         }
         let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         let is_plain = |name: &str| {
@@ -121,7 +120,7 @@ impl Contents {
             fits && name.bytes().all(plain)
         };
         if let Some(file) = contents.files.iter().find(|file| !is_plain(&file.name)) {
-            return Err(format!("invalid file name {:?}", file.name));
+            return Err(corrupt(format!("invalid file name {:?}", file.name)));
         }
         Ok(contents)
     }
@@ -247,7 +246,7 @@ impl<R: Read> Reader<R> {
     /// Reads the description. It is verified only by [`Reader::read_all`].
     ///
     /// # Errors
-    /// [`Invalid`] if it is not an intact backup. Also if it cannot be read.
+    /// [`Invalid`] if it is not an intact backup. Also if it has another format, or cannot be read.
     pub fn open(from: R) -> io::Result<Self> {
         let mut blocks = Blocks { from, position: 0 };
         let mut block = [0; BLOCK];
@@ -264,8 +263,7 @@ impl<R: Read> Reader<R> {
             json.resize(whole(bytes).min(read + BACKUP_PIECE_BYTES), 0);
             blocks.read(&mut json[read..], CONTENTS)?;
         }
-        let contents =
-            Contents::from_json(&json).map_err(|why| damaged(BLOCK as u64, CONTENTS, &why))?;
+        let contents = Contents::from_json(&json)?;
         if block != *contents.header(CONTENTS, bytes)?.as_bytes() {
             return Err(damaged(0, CONTENTS, "invalid header"));
         }
@@ -491,8 +489,8 @@ mod tests {
     fn another_file_or_a_later_format_is_distinguished_from_a_damaged_backup() {
         let message = refusal(&[b'x'; 4096]);
         assert!(message.contains("not a tallykeep backup"), "{message}");
-        let message = refusal(&archive(&Contents { format: FORMAT + 1, ..contents() }));
-        assert!(message.contains("format 2: this build supports format 1"), "{message}");
+        let error = read(&archive(&Contents { format: FORMAT + 1, ..contents() })).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}");
     }
 
     #[test]

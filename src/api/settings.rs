@@ -41,9 +41,8 @@ pub struct Settings {
     pub revision: u64,
     /// How long audit entries are kept, in ms.
     pub retention_ms: u64,
-    /// How long usage statements are kept, in ms. Nodes of 0.1.0 leave it out.
-    #[serde(default)]
-    pub usage_retention_ms: Option<u64>,
+    /// How long usage statements are kept, in ms.
+    pub usage_retention_ms: u64,
     /// Whether the retentions can only be lengthened.
     pub retention_locked: bool,
     /// Where the audit logs are archived; null if there is no archive.

@@ -18,7 +18,8 @@ use crate::store::{BackupFile, Store, about};
 ///
 /// # Errors
 /// `NotFound` if there is none. `InvalidInput` if the URL is invalid, or if the place has backups of several clusters
-/// and the operator must choose. Also if something cannot be read: an older backup is no substitute then.
+/// and the operator must choose. Also if a backup cannot be read or has another format: an older one is no substitute
+/// then.
 pub async fn find(source: &Path, cluster: Option<&str>) -> io::Result<BackupFile> {
     locate(source, cluster).await.map_err(|error| about(source.display(), &error))
 }

@@ -48,12 +48,7 @@ impl ClusterLogs {
             let first = Request::get(["admin", "objects"]).parameter("binding", binding);
             let mut next = Some(first.clone());
             while let Some(request) = next {
-                let answer = client.call(&request).await?;
-                if answer.status() == 404 && binding == tallykeep_tlog::usage::BINDING {
-                    // A node of 0.1.0.
-                    break;
-                }
-                let page: api::Objects = answer.json()?;
+                let page: api::Objects = client.call(&request).await?.json()?;
                 logs.extend(page.objects.into_iter().map(|log| (log.id, binding.to_owned())));
                 next = page.cursor.map(|cursor| first.clone().parameter("cursor", cursor));
             }

@@ -172,8 +172,8 @@ fn table(settings: &Settings) -> String {
         row("archive.url", settings.archive_url.as_deref().unwrap_or("none").to_owned()),
         row("idempotency.retention", format_ms(settings.idempotency_retention_ms)),
         row("idempotency.answers_max", settings.idempotency_answers_max.to_string()),
+        row("usage_retention", format_ms(settings.usage_retention_ms)),
     ];
-    rows.extend(settings.usage_retention_ms.map(|ms| row("usage_retention", format_ms(ms))));
     for (binding, quota) in &settings.quotas {
         rows.push(row(&format!("object_bytes_max of {binding}"), limit(quota.object_bytes_max)));
         rows.push(row(&format!("objects_max of {binding}"), limit(quota.objects_max)));

@@ -11,19 +11,17 @@ use serde::{Deserialize, Serialize};
 
 use tallykeep_tlog::SALT_BYTES;
 use tallykeep_types::cost::Cost;
-use tallykeep_types::limit::{Limit, Limits, OnExpiry};
+use tallykeep_types::limit::{Limits, OnExpiry};
 
 use super::archive::ArchiveReport;
 use super::domain::SetDomains;
 use super::hits::Hits;
-use super::keys;
 use super::legal_hold::LegalHold;
 use super::object::{NamespaceId, ObjectId, ObjectRef};
 use super::policy::Exception;
 use super::settings::{Seed, Settings};
-use super::terms::{self, Field, Terms};
+use super::terms::Terms;
 use super::token::{Claim, NewToken, TokenId};
-use super::version::{VERSION_3, VERSION_MIN};
 
 /// One log entry: everything that the leader proposed together.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,30 +32,6 @@ pub struct Batch {
     pub random: [u8; RANDOM_BYTES],
     /// The groups, in the order in which they are applied.
     pub groups: Vec<Group>,
-}
-
-impl Batch {
-    /// The keys of the limiter cells for the batch's checks, charges and refunds, sorted and without repetitions.
-    pub fn cells(&self) -> Vec<Vec<u8>> {
-        let commands = self.groups.iter().flat_map(|group| group.commands.iter());
-        let mut cells = Vec::new();
-        for operation in commands.flat_map(Command::operations) {
-            let mut add = |object, identifier: &str| cells.push(keys::cell(object, identifier));
-            match operation {
-                Operation::Check(Check { object, identifier, .. })
-                | Operation::Charge(Check { object, identifier, .. })
-                | Operation::Refund(Refund { object, identifier, .. }) => add(object, identifier),
-                Operation::CheckAll(CheckAll { checks, .. })
-                | Operation::Hit(Hits { checks, .. }) => {
-                    checks.iter().for_each(|check| add(&check.object, &check.identifier));
-                }
-                _ => {}
-            }
-        }
-        cells.sort_unstable();
-        cells.dedup();
-        cells
-    }
 }
 
 /// Random bytes of a batch: 6 for ids, which are public, and the others for salts.
@@ -202,60 +176,6 @@ pub enum Operation {
     ClaimToken(Claim),
 }
 
-impl Operation {
-    /// The first version of the log that may contain this operation.
-    fn since(&self) -> u8 {
-        let needs_version_3 = match self {
-            Self::Log(entry) => entry.terms[Field::Tenant as usize].is_some(),
-            Self::Import(Import { entries, .. }) => {
-                entries.iter().any(|entry| entry.terms[Field::Tenant as usize].is_some())
-            }
-            Self::CreateToken(new) => new.token.tenant().is_some(),
-            Self::Check(Check { limits, .. })
-            | Self::Charge(Check { limits, .. })
-            | Self::Refund(Refund { scope: RefundScope::Charged(limits), .. }) => {
-                limits.is_for_billing()
-            }
-            Self::CheckAll(CheckAll { checks, .. }) | Self::Hit(Hits { checks, .. }) => {
-                checks.iter().any(|check| check.limits.is_for_billing())
-            }
-            Self::SetPolicy(set) => set.is_for_billing(),
-            Self::SetException(set) => {
-                set.exception.iter().flat_map(Exception::limits).any(Limit::is_for_billing)
-            }
-            Self::SetDomains(set) => {
-                set.policies.iter().any(|new| new.policy.limits.iter().any(Limit::is_for_billing))
-            }
-            _ => false,
-        };
-        if needs_version_3 { VERSION_3 } else { VERSION_MIN }
-    }
-}
-
-impl Command {
-    /// The first version of the log that may contain this command.
-    pub fn since(&self) -> u8 {
-        match self {
-            // A node that does not support the new version must stop here.
-            Self::Raise { version } => *version,
-            Self::ConfigureUsage { .. } => VERSION_3,
-            Self::Seed(seed) if seed.file.policies.iter().any(SetPolicy::is_for_billing) => {
-                VERSION_3
-            }
-            _ => self.operations().iter().map(Operation::since).max().unwrap_or(VERSION_MIN),
-        }
-    }
-
-    /// The client operations in this command.
-    pub fn operations(&self) -> &[Operation] {
-        match self {
-            Self::One(operation) => std::slice::from_ref(operation),
-            Self::Several { operations, .. } => operations,
-            _ => &[],
-        }
-    }
-}
-
 /// A client's idempotency key, with the request that it was sent for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdempotencyKey {
@@ -304,12 +224,6 @@ pub enum CheckLimits {
     Policy(String),
 }
 
-impl CheckLimits {
-    fn is_for_billing(&self) -> bool {
-        matches!(self, Self::Own(limits) if limits.iter().any(Limit::is_for_billing))
-    }
-}
-
 /// A policy to store or remove.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetPolicy {
@@ -321,12 +235,6 @@ pub struct SetPolicy {
     pub policy: Option<NewPolicy>,
     /// The revision that the stored policy must have, or 0 if there must be none; `None` if that does not matter.
     pub revision: Option<u64>,
-}
-
-impl SetPolicy {
-    fn is_for_billing(&self) -> bool {
-        self.policy.as_ref().is_some_and(|policy| policy.limits.iter().any(Limit::is_for_billing))
-    }
 }
 
 /// The content of a policy.
@@ -489,8 +397,7 @@ pub enum RefundScope {
 pub struct NewEntry {
     /// The shard to append to.
     pub shard: ShardRef,
-    /// Hashes for the index: one for each [`Field`] that the entry has.
-    #[serde(with = "terms")]
+    /// Hashes for the index: one for each [`Field`](super::Field) that the entry has.
     pub terms: Terms,
     /// The members that follow `id` and `timestamp` in the entry's JSON object, without braces:
     /// `"type":"api_request","action":"api_call",…`.
@@ -535,7 +442,6 @@ pub struct ImportedEntry {
     /// The entry's time, in ms since the Unix epoch.
     pub at_ms: u64,
     /// See [`NewEntry::terms`].
-    #[serde(with = "terms")]
     pub terms: Terms,
     /// The entry's JSON object, stored unchanged. It begins with the id: `{"id":"…",…`.
     pub body: Bytes,

@@ -1,13 +1,13 @@
 //! The feed of a namespace: the entries of all its logs, in the order of commit.
 //!
-//! From [`VERSION_3`] on, each entry of a namespace gets the next *offset*. Offsets are stored as [`Extent`]s, so the feed
-//! needs further rows only when the namespace appends to another log than before. The ledger has no feed.
+//! Each entry of a namespace gets the next *offset*. Offsets are stored as [`Extent`]s, so the feed needs
+//! further rows only when the namespace appends to another log than before. The ledger has no feed.
 //!
 //! Invariants:
-//! - The last extent is in the [`Tip`]. Each earlier one has two rows: by its offsets, and by its sequence numbers.
+//! - The last extent is the *tip*, and has one row. Each earlier one has two: by its offsets, and by its sequence
+//!   numbers.
 //! - An extent's rows are removed with its last entry.
-//! - In a shard, entries without an offset come before all others.
-//! - [`Expiries`] knows of each entry that has expired from [`VERSION_3`] on.
+//! - [`Expiries`] knows of each entry that has expired.
 
 use std::io;
 use std::ops::Range;
@@ -17,23 +17,9 @@ use serde::{Deserialize, Serialize};
 use tallykeep_types::codec;
 
 use super::object::{NamespaceId, ObjectId, ObjectRef, Shard};
-use super::table::{Table, View, read};
-use super::{Transaction, VERSION_3, keys, ledger};
+use super::table::{Table, View, damaged, read};
+use super::{Transaction, keys, ledger};
 use crate::format::{FEED_EXPIRIES_MAX, REMOVE_EXTENTS_MAX};
-
-/// Where an entry is in its feed. Positions are ordered as the feed is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Position {
-    /// An entry from before [`VERSION_3`]. Its order of commit is known only within its log.
-    Legacy {
-        /// The number of its shard.
-        shard: u64,
-        /// Its sequence number.
-        sequence: u64,
-    },
-    /// A later entry.
-    Offset(u64),
-}
 
 /// Entries that follow each other both in the feed and in one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,30 +56,20 @@ impl Extent {
     }
 }
 
-/// The end of a feed. A namespace has one from its first entry with an offset on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tip {
-    /// No shard with a higher number has an entry without an offset.
-    pub legacy_shards: u64,
-    /// The last extent. It is empty if its shard has expired.
-    pub last: Extent,
-}
-
-impl Tip {
-    /// Reads the tip of a namespace.
-    ///
-    /// # Errors
-    /// If the view cannot be read or is damaged.
-    pub fn load(view: &dyn View, namespace: NamespaceId) -> io::Result<Option<Self>> {
-        read(view, Table::Index, &keys::feed_tip(namespace))
-    }
+/// Reads the last extent of a namespace's feed, which is empty if its shard has expired. Returns `None` before the
+/// namespace's first entry.
+///
+/// # Errors
+/// If the view cannot be read or is corrupt.
+pub fn load_tip(view: &dyn View, namespace: NamespaceId) -> io::Result<Option<Extent>> {
+    read(view, Table::Index, &keys::feed_tip(namespace))
 }
 
 /// How far into a feed entries have expired, and when. Entries do not expire in the order of the feed: an import may go
-/// first, and a legal hold may keep one log. So one position would not tell a new gap from an old one.
+/// first, and a legal hold may keep one log. So one offset would not tell a new gap from an old one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expiries {
-    /// Each expiry that no later one has passed both in position and in time, the oldest first.
+    /// Each expiry that no later one has passed both in offset and in time, the oldest first.
     furthest: Vec<Expiry>,
 }
 
@@ -101,8 +77,8 @@ pub struct Expiries {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Expiry {
     number: u64,
-    /// The position of the furthest entry.
-    position: Position,
+    /// The offset of the furthest entry.
+    offset: u64,
     /// The time of the newest entry, in ms since the Unix epoch.
     newest_ms: u64,
 }
@@ -121,22 +97,21 @@ impl Expiries {
         self.furthest.last().map_or(0, |expiry| expiry.number)
     }
 
-    /// The time of the newest entry from `position` on that has expired since [`Self::count`] returned `count`, in ms since
+    /// The time of the newest entry from `offset` on that has expired since [`Self::count`] returned `count`, in ms since
     /// the Unix epoch. It may be too late, or present although there is no such entry, but never the reverse.
-    pub fn newest_ms(&self, count: u64, position: Position) -> Option<u64> {
+    pub fn newest_ms(&self, count: u64, offset: u64) -> Option<u64> {
         let since = self.furthest.iter().filter(|expiry| expiry.number > count);
-        since.filter(|expiry| expiry.position >= position).map(|expiry| expiry.newest_ms).max()
+        since.filter(|expiry| expiry.offset >= offset).map(|expiry| expiry.newest_ms).max()
     }
 
-    fn push(&mut self, position: Position, newest_ms: u64) {
+    fn push(&mut self, offset: u64, newest_ms: u64) {
         let number = self.count() + 1;
-        self.furthest
-            .retain(|earlier| earlier.position > position || earlier.newest_ms > newest_ms);
-        self.furthest.push(Expiry { number, position, newest_ms });
+        self.furthest.retain(|earlier| earlier.offset > offset || earlier.newest_ms > newest_ms);
+        self.furthest.push(Expiry { number, offset, newest_ms });
         if self.furthest.len() > FEED_EXPIRIES_MAX {
-            // Merges the oldest two: the further position and the newer time, as of the later expiry.
+            // Merges the oldest two: the further offset and the newer time, as of the later expiry.
             let (oldest, later) = (self.furthest.remove(0), &mut self.furthest[0]);
-            later.position = later.position.max(oldest.position);
+            later.offset = later.offset.max(oldest.offset);
             later.newest_ms = later.newest_ms.max(oldest.newest_ms);
         }
     }
@@ -144,22 +119,21 @@ impl Expiries {
 
 /// Gives the next offset to the entry that is about to be appended to `shard`.
 pub(super) fn append(tx: &mut Transaction, object: &ObjectRef, shard: &Shard) -> io::Result<()> {
-    if *tx.version < VERSION_3 || shard.number == ledger::NUMBER {
+    if shard.number == ledger::NUMBER {
         return Ok(());
     }
     let sequence = shard.next_sequence;
     let new = Extent { offset: 0, entries: 0, object: object.id, shard: shard.number, sequence };
-    let mut tip = Tip::load(&tx.rows, object.namespace)?
-        .unwrap_or(Tip { legacy_shards: tx.registers.shards, last: new });
-    if tip.last.shard != shard.number {
-        if tip.last.entries > 0 {
-            for key in tip.last.keys(object.namespace) {
-                tx.rows.write(Table::Index, key, &tip.last);
+    let mut tip = load_tip(&tx.rows, object.namespace)?.unwrap_or(new);
+    if tip.shard != shard.number {
+        if tip.entries > 0 {
+            for key in tip.keys(object.namespace) {
+                tx.rows.write(Table::Index, key, &tip);
             }
         }
-        tip.last = Extent { offset: tip.last.next_offset(), ..new };
+        tip = Extent { offset: tip.next_offset(), ..new };
     }
-    tip.last.entries += 1;
+    tip.entries += 1;
     tx.rows.write(Table::Index, keys::feed_tip(object.namespace), &tip);
     Ok(())
 }
@@ -179,24 +153,20 @@ pub(super) fn expire(
     expired: Range<u64>,
     newest_ms: u64,
 ) -> io::Result<()> {
-    if *tx.version < VERSION_3 || expired.is_empty() {
+    if shard == ledger::NUMBER || expired.is_empty() {
         return Ok(());
     }
-    let (tip, sequence) = (Tip::load(&tx.rows, namespace)?, expired.end - 1);
-    let position = match extent_from(&tx.rows, tip, shard, sequence)? {
-        Some(extent) if extent.sequence <= sequence => {
-            Position::Offset(extent.offset + (sequence - extent.sequence))
-        }
-        _ => Position::Legacy { shard, sequence },
-    };
+    let (tip, sequence) = (load_tip(&tx.rows, namespace)?, expired.end - 1);
+    let extent = extent_from(&tx.rows, tip, shard, sequence)?
+        .filter(|extent| extent.sequence <= sequence)
+        .ok_or_else(|| damaged("an audit entry is missing from its feed"))?;
+    let offset = extent.offset + (sequence - extent.sequence);
     let mut expiries = Expiries::load(&tx.rows, namespace)?;
-    expiries.push(position, newest_ms);
+    expiries.push(offset, newest_ms);
     tx.rows.write(Table::Index, keys::feed_expiries(namespace), &expiries);
-    if let Some(mut tip) = tip
-        && (tip.last.shard, tip.last.next_sequence()) == (shard, expired.end)
-    {
-        tip.last = Extent { offset: tip.last.next_offset(), entries: 0, ..tip.last };
-        tx.rows.write(Table::Index, keys::feed_tip(namespace), &tip);
+    if tip == Some(extent) && extent.next_sequence() == expired.end {
+        let empty = Extent { offset: extent.next_offset(), entries: 0, ..extent };
+        tx.rows.write(Table::Index, keys::feed_tip(namespace), &empty);
     }
     for extent in ending_in(&tx.rows, shard, expired, usize::MAX)? {
         for key in extent.keys(namespace) {
@@ -212,11 +182,11 @@ pub(super) fn expire(
 /// If the view cannot be read or is damaged.
 pub fn extent_from(
     view: &dyn View,
-    tip: Option<Tip>,
+    tip: Option<Extent>,
     shard: u64,
     sequence: u64,
 ) -> io::Result<Option<Extent>> {
-    let last = tip.map(|tip| tip.last).filter(|last| last.shard == shard);
+    let last = tip.filter(|tip| tip.shard == shard);
     Ok(ending_in(view, shard, sequence..u64::MAX, 1)?.pop().or(last))
 }
 
@@ -249,12 +219,12 @@ mod tests {
                 expired.sort_by(|one, other| other.cmp(one));
             }
             let mut expiries = Expiries::default();
-            expired.iter().for_each(|(offset, at_ms)| expiries.push(Position::Offset(*offset), *at_ms));
+            expired.iter().for_each(|(offset, at_ms)| expiries.push(*offset, *at_ms));
             prop_assert!(expiries.furthest.len() <= FEED_EXPIRIES_MAX);
             for count in 0..=expired.len() {
                 let unread = expired[count..].iter().filter(|(offset, _)| *offset >= from);
                 let newest_ms = unread.map(|(_, at_ms)| *at_ms).max();
-                let told = expiries.newest_ms(count as u64, Position::Offset(from));
+                let told = expiries.newest_ms(count as u64, from);
                 prop_assert!(told >= newest_ms);
                 let is_merged = expired.len() > FEED_EXPIRIES_MAX;
                 prop_assert!(is_merged || told == newest_ms);

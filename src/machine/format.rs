@@ -45,7 +45,7 @@ pub const KEY_ANSWERS_MAX_DEFAULT: u64 = 20_000_000;
 pub const POLICIES_MAX: u64 = 1000;
 /// Identifiers with exceptions, of all policies together: about 250 bytes of memory each.
 pub const EXCEPTIONS_MAX: u64 = 1_000_000;
-/// Identifiers whose exceptions one command looks at. Before log version 3, no more can be stored.
+/// Identifiers whose exceptions one command looks at.
 pub const SWEEP_ROWS_MAX: usize = 10_000;
 /// Identifiers whose exceptions are looked at for each new one, while there is room.
 pub const SWEEP_ROWS_EACH: usize = 16;

@@ -302,11 +302,6 @@ pub fn entry(shard: u64, sequence: u64) -> Vec<u8> {
     [shard.to_be_bytes(), sequence.to_be_bytes()].concat()
 }
 
-/// Splits a key of [`entry`] into the shard and the sequence number.
-pub fn split_entry(key: &[u8]) -> Option<(u64, u64)> {
-    Some((u64::from_be_bytes(*key.first_chunk()?), sequence(key)?))
-}
-
 /// All entries of a shard, as a range.
 pub fn entries(shard: u64) -> (Vec<u8>, Vec<u8>) {
     (shard.to_be_bytes().to_vec(), (shard + 1).to_be_bytes().to_vec())
@@ -344,7 +339,7 @@ fn feed(namespace: NamespaceId, kind: u8) -> Vec<u8> {
     [&u64::MAX.to_be_bytes()[..], &namespace.0, &[kind]].concat()
 }
 
-/// The row of a [`super::feed::Tip`].
+/// The row of a feed's last extent.
 pub fn feed_tip(namespace: NamespaceId) -> Vec<u8> {
     feed(namespace, 0)
 }

@@ -4,7 +4,8 @@
 //! point, no hash order, and no IO except the [`View`] that it is passed. The time and random bits are part of the
 //! batch. So the same log produces the same bytes on every replica, and the [`Machine::hash`] of all effects proves it.
 //!
-//! To add an operation, add a variant to [`Operation`], a line to `Operation::apply`, and its function.
+//! To add an operation, add a variant to [`Operation`], a line each to `Operation::describe` and `Operation::apply`, and
+//! its function.
 //!
 //! Invariants:
 //! - Steady time never goes back: a batch with an earlier stamp is not applied. [`Clock`] makes the date of it.
@@ -26,6 +27,7 @@ pub mod archive;
 pub mod audit;
 mod clock;
 mod command;
+mod description;
 mod domain;
 pub mod dry_run;
 mod entry;
@@ -91,7 +93,7 @@ pub use settings::{
 pub use table::{CellSnapshot, Row, Snapshot, Source, Table, View, Write, read, read_as};
 pub use terms::{Field, Terms};
 pub use token::{NewToken, Purpose, StoredToken, Token, TokenId};
-pub use version::{VERSION_3, VERSION_MAX, VERSION_MIN, check_state_version, check_version};
+pub use version::{VERSION_MAX, VERSION_MIN, check_state_version, check_version};
 
 use tallykeep_tlog::Salt;
 use tallykeep_types::codec;
@@ -425,7 +427,10 @@ fn in_session(
         Command::ConfigureUsage { settings, revision, retention_ms } => {
             settings::configure_usage(tx, settings, *revision, *retention_ms)
         }
-        _ => Ok(Outcome::Refused(Refusal::Misplaced)),
+        Command::OpenSession { .. }
+        | Command::Tick
+        | Command::Raise { .. }
+        | Command::StartClock { .. } => Ok(Outcome::Refused(Refusal::Misplaced)),
     });
     let outcomes = outcomes.collect::<io::Result<Vec<_>>>()?;
     tx.registers.erasures.note(commands, &outcomes);

@@ -43,7 +43,7 @@ pub enum Outcome {
     },
     /// The result of each entry of an import, in order.
     Imported(Vec<Placed>),
-    /// A legal hold was stored or removed; before log version 3, also a policy or an exception.
+    /// A legal hold was stored or removed.
     Set {
         /// Whether there was one before.
         existed: bool,

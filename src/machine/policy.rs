@@ -27,7 +27,7 @@ use super::object::NamespaceId;
 use super::outcome::{Outcome, Refusal};
 use super::sweep::{self, SweepRecord};
 use super::table::{Table, View, damaged, read};
-use super::{Transaction, VERSION_3, keys};
+use super::{Transaction, keys};
 use crate::format::{
     EXCEPTION_LAYERS_MAX, EXCEPTIONS_MAX, POLICIES_MAX, SWEEP_ROWS_EACH, SWEEP_ROWS_MAX,
 };
@@ -181,13 +181,10 @@ pub(super) fn set_at(
     let key = keys::policy(*namespace, type_);
     let before = find(&tx.rows, *namespace, type_)?;
     let existed = before.is_some();
-    let done = match *tx.version >= VERSION_3 {
-        true => Outcome::PolicySet {
-            before: before
-                .as_ref()
-                .map(|old| NewPolicy { limits: old.limits.clone(), is_shadow: old.is_shadow }),
-        },
-        false => Outcome::Set { existed },
+    let done = Outcome::PolicySet {
+        before: before
+            .as_ref()
+            .map(|old| NewPolicy { limits: old.limits.clone(), is_shadow: old.is_shadow }),
     };
     let position = position.or(before.as_ref().and_then(|before| before.position));
     let stored = before.as_ref().map(|before| (&before.limits, before.is_shadow, before.position));
@@ -231,7 +228,7 @@ pub(super) fn set_at(
             all.policies -= 1;
             // By the total, because one command can delete many policies.
             if all.exceptions <= SWEEP_ROWS_MAX as u64 {
-                all.exceptions -= remove_exceptions(tx, *namespace, type_, |_| true)?;
+                all.exceptions -= remove_exceptions(tx, *namespace, type_)?;
             } else if before.is_some_and(|old| old.exceptions > 0) {
                 sweep.deleted.insert(name);
                 sweep.store(tx);
@@ -258,12 +255,8 @@ pub(super) fn set_exception(tx: &mut Transaction, set: &SetException) -> io::Res
         (Some(_), None) => layers.last().filter(|last| last.until_ms.is_none()),
         _ => layers.first(),
     };
-    let done = match *tx.version >= VERSION_3 {
-        true => Outcome::ExceptionSet {
-            before: before.map(|old| (old.exception.clone(), old.until_ms)),
-        },
-        false => Outcome::Set { existed: !layers.is_empty() },
-    };
+    let done =
+        Outcome::ExceptionSet { before: before.map(|old| (old.exception.clone(), old.until_ms)) };
     let place = if until_ms.is_some() { layers.first() } else { layers.last() };
     let there = place.map(|there| (&there.exception, there.until_ms));
     if there == exception.as_ref().map(|new| (new, *until_ms)) {
@@ -312,46 +305,16 @@ fn make_room(tx: &mut Transaction) -> io::Result<bool> {
     if stored < SWEEP_ROWS_MAX as u64 {
         return Ok(true);
     }
-    if *tx.version < VERSION_3 {
-        return remove_ended(tx);
-    }
     sweep::ended(tx, if stored < EXCEPTIONS_MAX { SWEEP_ROWS_EACH } else { SWEEP_ROWS_MAX })?;
     Ok(all(&tx.rows)?.exceptions < EXCEPTIONS_MAX)
 }
 
-/// Removes the exceptions of all policies that are over. Returns whether there were any.
-fn remove_ended(tx: &mut Transaction) -> io::Result<bool> {
-    let now_ms = tx.confirmed_ms();
-    let mut all = all(&tx.rows)?;
-    let before = all.exceptions;
-    for StoredPolicy { namespace, type_, mut record } in list(&tx.rows)? {
-        if record.exceptions > 0 {
-            let are_over = |row: Exceptions| row.at(now_ms).layers.is_empty();
-            let removed = remove_exceptions(tx, namespace, &type_, are_over)?;
-            (record.exceptions, all.exceptions) =
-                (record.exceptions - removed, all.exceptions - removed);
-            tx.rows.write(Table::Register, keys::policy(namespace, &type_), &record);
-        }
-    }
-    tx.rows.write(Table::Register, keys::POLICIES.to_vec(), &all);
-    Ok(all.exceptions < before)
-}
-
-/// Removes the exceptions of a policy for which `is_wanted` returns true. Returns how many.
-fn remove_exceptions(
-    tx: &mut Transaction,
-    namespace: NamespaceId,
-    type_: &str,
-    is_wanted: impl Fn(Exceptions) -> bool,
-) -> io::Result<u64> {
-    let mut removed = 0;
+/// Removes all exceptions of a policy. Returns the number of their identifiers.
+fn remove_exceptions(tx: &mut Transaction, namespace: NamespaceId, type_: &str) -> io::Result<u64> {
     let (from, to) = keys::exceptions(namespace, type_);
-    for (key, value) in tx.rows.scan(Table::Register, &from, &to, usize::MAX)? {
-        if is_wanted(codec::decode_stored(&value)?) {
-            tx.rows.delete(Table::Register, key);
-            removed += 1;
-        }
-    }
+    let rows = tx.rows.scan(Table::Register, &from, &to, usize::MAX)?;
+    let removed = rows.len() as u64;
+    rows.into_iter().for_each(|(key, _)| tx.rows.delete(Table::Register, key));
     Ok(removed)
 }
 

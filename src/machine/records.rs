@@ -1,7 +1,6 @@
 //! The formats of the values in the machine's tables. [`EntryRecord`](super::audit::EntryRecord) encodes itself.
 //!
-//! The state hash covers these bytes. So a later version of a record must be needed only after a command of a later
-//! [log version](super::VERSION_MAX).
+//! The state hash covers these bytes, so all nodes of a cluster must encode them alike.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +8,7 @@ use tallykeep_types::codec::Format;
 
 use super::archive::{ArchiveRecord, Watermark};
 use super::dry_run::Progress;
-use super::feed::{Expiries, Extent, Tip};
+use super::feed::{Expiries, Extent};
 use super::head::Recorded;
 use super::idempotency::{KeyRecord, KeysRecord, Room};
 use super::legal_hold::LegalHolds;
@@ -46,7 +45,6 @@ tallykeep_types::records! {
     SettingsRecord = Format::new("the cluster's settings");
     SignersRecord = Format::new("the signers");
     SweepRecord = Format::new("the exceptions that are left to remove");
-    Tip = Format::new("the tip of a feed");
     TokenRecord = Format::new("an API token");
     TokensRecord = Format::new("the totals of API tokens");
     Watermark = Format::new("the archive's watermark");

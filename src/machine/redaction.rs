@@ -42,12 +42,8 @@ impl Erasures {
 
     /// Notes the entries of commands that were not stored. `outcomes` are those of the commands that were applied now.
     pub(super) fn note(&mut self, commands: &[Command], outcomes: &[Outcome]) {
-        let entries = |operation: &Operation| match operation {
-            Operation::Log(_) => 1,
-            Operation::Import(import) => import.entries.len(),
-            _ => 0,
-        };
-        let sent: usize = commands.iter().flat_map(Command::operations).map(entries).sum();
+        let operations = commands.iter().flat_map(Command::operations);
+        let sent: usize = operations.map(Operation::entry_count).sum();
         self.has_stray_text |= sent > outcomes.iter().map(stored).sum();
     }
 }

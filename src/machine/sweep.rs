@@ -3,7 +3,7 @@
 //! - Each new exception looks at a few others, in a circle, and removes those that are over.
 //! - Ticks remove the exceptions of deleted policies. Until then, nothing reads them, and the type gets no new policy.
 //!
-//! Neither happens while all exceptions fit into one step, so not before [`VERSION_3`](crate::VERSION_3).
+//! Neither happens while all exceptions fit into one step.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -103,7 +103,7 @@ mod tests {
     }
 
     impl Replica {
-        /// At log version 2, with the policy `t` and as many exceptions as that allows. They are over at `until_ms`.
+        /// With the policy `t`, and as many exceptions as fit into one step. They are over at `until_ms`.
         fn full(until_ms: Option<u64>) -> Self {
             let mut replica = Self { rows: Memory::default(), now_ms: 1, sequence: 0 };
             replica.system(Command::OpenSession { node: 1 });
@@ -166,10 +166,8 @@ mod tests {
     }
 
     #[test]
-    fn version_3_raises_the_bound() {
+    fn the_number_of_exceptions_is_bounded() {
         let mut replica = Replica::full(None);
-        assert_eq!(replica.except(10_000..10_001, None), 0);
-        replica.system(Command::Raise { version: VERSION_3 });
         assert_eq!(replica.except(10_000..10_002, None), 2);
         assert_eq!(replica.counts(), [10_002; 3]);
 
@@ -182,7 +180,6 @@ mod tests {
     #[test]
     fn new_exceptions_remove_those_that_are_over() {
         let mut replica = Replica::full(Some(100));
-        replica.system(Command::Raise { version: VERSION_3 });
         replica.except(10_000..10_200, None);
         assert_eq!(replica.counts(), [10_200; 3]);
         replica.now_ms = 100;
@@ -197,7 +194,6 @@ mod tests {
     #[test]
     fn ticks_remove_the_exceptions_of_a_deleted_policy_before_it_can_come_back() {
         let mut replica = Replica::full(None);
-        replica.system(Command::Raise { version: VERSION_3 });
         replica.except(10_000..10_005, None);
         replica.policy(false);
         for left in [10_005, 5] {

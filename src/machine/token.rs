@@ -49,8 +49,7 @@ pub struct Token {
     pub purpose: Purpose,
 }
 
-/// Whom a token is for. The first two variants are encoded like an `Option`, as they are before log version 3. An older
-/// node cannot decode the third, so it never takes a tenant's token for an unrestricted one.
+/// Whom a token is for.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Purpose {
     /// Any client.

@@ -17,11 +17,9 @@ use super::{Transaction, keys};
 
 /// The log version of a new cluster.
 pub const VERSION_MIN: u8 = 1;
-/// The first version after release 0.1.0, whose versions 1 and 2 have the same commands. It adds metered limits, billing
-/// periods, tenants and the feed.
-pub const VERSION_3: u8 = 3;
-/// The newest version that this build knows.
-pub const VERSION_MAX: u8 = VERSION_3;
+/// The newest version that this build knows. It contains the same commands as [`VERSION_MIN`], so that every cluster and
+/// every test goes through an upgrade.
+pub const VERSION_MAX: u8 = 2;
 
 /// Reads the newest version that the log may use.
 pub(super) fn load(view: &dyn View) -> io::Result<u8> {
@@ -50,7 +48,7 @@ impl Batch {
     /// Encodes the batch, in the oldest version that has all of its commands.
     pub fn encode(&self) -> Vec<u8> {
         let commands = self.groups.iter().flat_map(|group| group.commands.iter());
-        codec::encode_as(commands.map(Command::since).max().unwrap_or(VERSION_MIN), self)
+        codec::encode_as(commands.map(Command::version).max().unwrap_or(VERSION_MIN), self)
     }
 
     /// Decodes a batch that the leader encoded. Fails if the batch has a later version than `max`.

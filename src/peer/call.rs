@@ -68,18 +68,6 @@ impl<Q: Message, R: Message> Call<Q, R> {
         Self { options, request: Format::new("a request"), reply: Format::new("a reply") }
     }
 
-    /// Gives the request a later version than 1.
-    pub const fn request(mut self, format: Format<Q>) -> Self {
-        self.request = format;
-        self
-    }
-
-    /// Gives the reply a later version than 1.
-    pub const fn reply(mut self, format: Format<R>) -> Self {
-        self.reply = format;
-        self
-    }
-
     /// Refuses a request of more than `bytes` without decoding it. The default is a whole frame.
     pub const fn request_bytes_max(mut self, bytes: usize) -> Self {
         self.options.request_bytes_max = bytes;

@@ -438,6 +438,14 @@ mod tests {
         assert!(why.contains("node 1 knows of a later start of node 2"), "{why}");
     }
 
+    #[test]
+    fn a_node_of_0_1_0_is_rejected_in_the_handshake() {
+        // The first frame of its node 2 to node 1.
+        let hello = tallykeep_types::codec::decode(b"\x01\x01\x09black-box\x00\x00\x02\x01");
+        let refusal = Identity::new("black-box", 1, None).admit(&hello.unwrap()).unwrap_err();
+        assert_eq!(refusal.why, "protocol version mismatch: 2 on this node, 1 on the peer");
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_process_that_does_not_call_again_was_gone_already() {
         let node = started(1, 1);

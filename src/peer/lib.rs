@@ -31,8 +31,8 @@ use tallykeep_types::bounds::FRAME_BYTES_MAX;
 
 use crate::bounds::GREETING_BYTES_MAX;
 
-/// The version of the frames. What they carry has versions of its own.
-const PROTOCOL: u16 = 1;
+/// The version of the protocol. Nodes of different versions reject each other in the handshake.
+const PROTOCOL: u16 = 2;
 
 /// Checks that an address is `host:port`. Does not look the host up.
 ///

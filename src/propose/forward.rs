@@ -176,7 +176,7 @@ impl Forwarder {
             // The policies and quotas of this node's files are in force before the first write of its clients.
             let (seed, version) =
                 (self.file.seed(&self.node), self.node.progress().borrow().version);
-            seed.iter().try_for_each(|seed| super::check_version(seed.since(), version))?;
+            seed.iter().try_for_each(|seed| super::check_version(seed.version(), version))?;
             let commands = seed.into_iter().chain([open.clone()]);
             // A second session does no harm, so an unknown outcome is treated like a refusal.
             let group = Group::outside_session(commands.collect());

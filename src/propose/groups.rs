@@ -96,12 +96,12 @@ impl Queue {
             None => self.arriving.recv().await?,
         };
         let mut bytes = first.bytes;
-        let mut operations = first.operations();
+        let mut operations = first.command.weight();
         let mut group = vec![first];
         while operations < GROUP_COMMANDS_MAX {
             let next = self.waiting.pop_front().or_else(|| self.arriving.try_recv().ok());
             let Some(next) = next else { break };
-            let more = next.operations();
+            let more = next.command.weight();
             if bytes + next.bytes > GROUP_BYTES_MAX || operations + more > GROUP_COMMANDS_MAX {
                 self.waiting.push_front(next);
                 break;

@@ -41,8 +41,8 @@ pub use leader::{LeaderQueue, SubmitError};
 pub use top_k::LimiterRefusals;
 
 use tallykeep_machine::{
-    Answered, Check, Command, Field, IdempotencyKey, NamespaceId, NewEntry, Operation, Outcome,
-    Settings, SettingsRecord, Terms, VERSION_3,
+    Answered, Check, Command, IdempotencyKey, NamespaceId, NewEntry, Operation, Outcome, Settings,
+    SettingsRecord,
 };
 use tallykeep_raft::Node;
 use tallykeep_runtime::deadline;
@@ -73,17 +73,6 @@ struct Pending {
 }
 
 impl Pending {
-    /// The number of operations that count towards the limit of a group.
-    fn operations(&self) -> usize {
-        let operations = self.command.operations().iter().map(|operation| match operation {
-            Operation::Import(import) => import.entries.len(),
-            Operation::CheckAll(all) => all.checks.len(),
-            Operation::Hit(hits) => hits.checks.len(),
-            _ => 1,
-        });
-        operations.sum::<usize>().max(1)
-    }
-
     /// Whether it has timed out, or its caller is gone.
     fn is_over(&self, now: Instant) -> bool {
         self.deadline <= now || self.reply.is_closed()
@@ -118,29 +107,19 @@ impl Proposer {
     ///
     /// # Errors
     /// `Overloaded` if this node's or the leader's queue is full. `NoLeader` if no leader was reached in time, and
-    /// at once if no majority is reachable. `InsufficientStorage` if too few nodes have disk space. With all of these, nothing
-    /// was changed. `UnknownOutcome` if no answer came in time: the operation may have been applied.
+    /// at once if no majority is reachable. `InsufficientStorage` if the operation needs disk space, and too few nodes have
+    /// it. With all of these, nothing was changed. `UnknownOutcome` if no answer came in time: the operation may have been
+    /// applied.
     pub async fn execute(
         &self,
         key: Option<IdempotencyKey>,
         operation: Operation,
     ) -> Result<Answered> {
-        // A leaked token can be revoked even if the disks are full. They may be full because deletion waits: for the clock,
-        // or for the archive, which needs heads.
-        let needs_room = !matches!(
-            operation,
-            Operation::RevokeToken(_)
-                | Operation::SetClock { .. }
-                | Operation::ConfirmClock { .. }
-                | Operation::Archive(_)
-                | Operation::RecordHead(_)
-                | Operation::RecordHeads { .. }
-        );
         let command = match key {
             None => Command::One(operation),
             Some(_) => Command::Several { key, operations: vec![operation] },
         };
-        match self.propose(command, needs_room).await? {
+        match self.propose(command).await? {
             Outcome::Several(mut answered) if answered.len() == 1 => Ok(answered.remove(0)),
             outcome => Ok(Answered { outcome, replayed: false }),
         }
@@ -156,7 +135,7 @@ impl Proposer {
         key: Option<IdempotencyKey>,
         operations: Vec<Operation>,
     ) -> Result<Outcome> {
-        self.propose(Command::Several { key, operations }, true).await
+        self.propose(Command::Several { key, operations }).await
     }
 
     /// Appends an entry to the admin audit log. Works even if the disks are too full for clients' writes, so that
@@ -165,7 +144,8 @@ impl Proposer {
     /// # Errors
     /// As [`Proposer::execute`], but not `InsufficientStorage`.
     pub async fn record(&self, entry: NewEntry) -> Result<Outcome> {
-        self.propose(Command::One(Operation::Log(entry)), false).await
+        self.node.check_quorum()?;
+        self.submit(Command::One(Operation::Log(entry))).await
     }
 
     /// Replaces the cluster's settings, if they have this revision. Works even if the disks are too full for clients'
@@ -183,7 +163,7 @@ impl Proposer {
             Some(retention_ms) => Command::ConfigureUsage { settings, revision, retention_ms },
             None => Command::Configure { settings, revision: Some(revision) },
         };
-        self.propose(command, false).await
+        self.propose(command).await
     }
 
     /// Tells the cluster what this node's files say, unless that would change nothing.
@@ -192,7 +172,7 @@ impl Proposer {
     /// As [`Proposer::execute`], but not `InsufficientStorage`.
     pub async fn seed(&self) -> Result<()> {
         let Some(seed) = self.file.seed(&self.node) else { return Ok(()) };
-        self.propose(seed, false).await.map(drop)
+        self.propose(seed).await.map(drop)
     }
 
     /// What an operator should know of the cluster's settings and this node's files, a sentence each.
@@ -226,51 +206,33 @@ impl Proposer {
         self.quota_warnings.namespaces(self.node.steady_ms())
     }
 
-    /// Whether the log has this version, or is about to get it because all nodes support it.
-    fn supports(&self, version: u8) -> bool {
-        self.node.progress().borrow().version >= version
-            || self.node.common_version() >= Some(version)
-    }
-
-    /// Removes the tenant from the terms of new entries if the cluster does not support tenants yet. Their `tenant` is
-    /// then a member like any other.
-    ///
-    /// # Errors
-    /// As [`tallykeep_raft::Reads::barrier`].
-    pub async fn drop_unsupported_tenants(&self, entries: Vec<&mut Terms>) -> Result<()> {
-        let tenant = Field::Tenant as usize;
-        if entries.iter().all(|terms| terms[tenant].is_none()) || self.supports(VERSION_3) {
-            return Ok(());
-        }
-        // The version may have been raised without this node knowing yet.
-        self.node.reads().barrier(deadline::current() - ANSWER_MARGIN).await?;
-        if !self.supports(VERSION_3) {
-            entries.into_iter().for_each(|terms| terms[tenant] = None);
-        }
-        Ok(())
-    }
-
-    /// Checks that the log has a version. Waits if it is about to get it: in a new cluster, or at the end of an upgrade.
-    ///
-    /// # Errors
-    /// `not_yet_supported`.
-    pub async fn require_version(&self, version: u8) -> Result<()> {
-        if self.node.progress().borrow().version < version && self.supports(version) {
-            let mut progress = self.node.progress();
+    /// Checks that the log may contain commands of `version`. Waits if all nodes support it and the leader is about to
+    /// raise the log's version: in a new cluster, or at the end of an upgrade.
+    async fn require_version(&self, version: u8) -> Result<()> {
+        let mut progress = self.node.progress();
+        if progress.borrow().version < version && self.node.common_version() >= Some(version) {
             let raised = progress.wait_for(|progress| progress.version >= version);
-            // If it does not come in time, the request is refused.
+            // If it does not come in time, the request is rejected.
             let _ = tokio::time::timeout_at(deadline::current() - ANSWER_MARGIN, raised).await;
         }
-        check_version(version, self.node.progress().borrow().version)
+        check_version(version, progress.borrow().version)
+    }
+
+    /// Applies a command in this node's session, and returns its outcome.
+    ///
+    /// # Errors
+    /// As [`Proposer::execute`]; `NotYetSupported` if a node does not support the command's version.
+    pub async fn propose(&self, command: Command) -> Result<Outcome> {
+        self.node.check_quorum()?;
+        if command.needs_disk_space() {
+            self.node.check_disks()?;
+        }
+        self.submit(command).await
     }
 
     /// Queues a command and waits for its outcome, until the request's deadline.
-    async fn propose(&self, command: Command, needs_room: bool) -> Result<Outcome> {
-        self.node.check_quorum()?;
-        if needs_room {
-            self.node.check_disks()?;
-        }
-        self.require_version(command.since()).await?;
+    async fn submit(&self, command: Command) -> Result<Outcome> {
+        self.require_version(command.version()).await?;
         let bytes = codec::encoded_len(&command);
         if bytes > COMMAND_BYTES_MAX {
             let message = "the request is too large for the log: send fewer entries at once";
@@ -352,16 +314,4 @@ pub fn start(node: &Node, file: NodeFile) -> Proposals {
     let proposer = Proposer { node, file, bindings_agree, top, quota_warnings, queue, backlog };
     tasks.spawn("settings", file::run(proposer.clone()));
     Proposals { proposer, leader, tasks }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_command_of_a_later_version_waits_for_the_upgrade() {
-        let raise = Command::Raise { version: 2 };
-        assert_eq!(check_version(raise.since(), 1).unwrap_err().code, Code::NotYetSupported);
-        assert!(check_version(raise.since(), 2).is_ok());
-    }
 }

@@ -3,7 +3,6 @@
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use tallykeep_machine::Field;
 use tallykeep_types::bounds::CURSOR_CHARS_MAX;
 use tallykeep_types::codec::{self, Format};
 use tallykeep_types::error::{Code, Error, Result};
@@ -95,22 +94,15 @@ fn fingerprint(scope: &Scope, filter: &Filter, grouping: Option<&Grouping>) -> [
         Scope::Namespace(namespace) => (*namespace, None),
         Scope::Object(object) => (object.namespace, Some(object.id)),
     };
-    // Version 0.1.0 has at most one text for each of these fields. Such a query keeps the fingerprint that it has there,
-    // so that a client can go from node to node during an upgrade.
-    let plain = [Field::Type, Field::Action, Field::UserId, Field::Ip]
-        .map(|field| filter.texts.get(&field).filter(|texts| texts.len() == 1)?.first());
-    let query = (place, filter.start_ms, filter.end_ms, plain, filter.order);
-    let mut bytes = codec::encode_as(1, &query);
-    let is_plain =
-        plain.iter().flatten().count() == filter.texts.len() && filter.details.is_empty();
-    if !is_plain || grouping.is_some() {
-        let texts = Vec::from_iter(filter.texts.iter().map(|(field, all)| (field.name(), all)));
-        let details =
-            Vec::from_iter(filter.details.iter().map(|(path, all)| {
-                (path.as_str(), Vec::from_iter(all.iter().map(Scalar::as_json)))
-            }));
-        bytes.extend(codec::encode_as(1, &(texts, details, grouping.map(Grouping::name))));
-    }
+    let texts = Vec::from_iter(filter.texts.iter().map(|(field, all)| (field.name(), all)));
+    let details = Vec::from_iter(
+        filter
+            .details
+            .iter()
+            .map(|(path, all)| (path.as_str(), Vec::from_iter(all.iter().map(Scalar::as_json)))),
+    );
+    let times = (filter.start_ms, filter.end_ms, filter.order);
+    let bytes = codec::encode_as(1, &(place, times, texts, details, grouping.map(Grouping::name)));
     *Sha256::digest(bytes).first_chunk().expect("a digest has 32 bytes")
 }
 
@@ -120,7 +112,7 @@ fn bad(message: &str) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use tallykeep_machine::{NamespaceId, ObjectId, ObjectRef};
+    use tallykeep_machine::{Field, NamespaceId, ObjectId, ObjectRef};
 
     use super::*;
     use crate::Order;
@@ -149,25 +141,6 @@ mod tests {
         for (scope, filter) in others {
             assert_eq!(Cursor::parse(&text, &scope, &filter).unwrap_err().code, Code::BadCursor);
         }
-    }
-
-    /// The fingerprint of version 0.1.0 is that of this struct.
-    #[test]
-    fn a_plain_query_has_its_old_fingerprint() {
-        #[derive(Serialize)]
-        struct Old {
-            start_ms: Option<u64>,
-            end_ms: Option<u64>,
-            texts: [Option<&'static str>; 4],
-            order: Order,
-        }
-        let (start_ms, end_ms, order) = (Some(7), None, Order::Asc);
-        let old = Old { start_ms, end_ms, texts: [Some("a"), None, Some(""), None], order };
-        let place = (NamespaceId([1; 8]), Some(ObjectId([2; 16])));
-        let filter = Filter { start_ms, order, ..Filter::default() };
-        let filter = filter.with(Field::Type, "a").with(Field::UserId, "");
-        let digest = Sha256::digest(codec::encode_as(1, &(place, old)));
-        assert_eq!(fingerprint(&object(None), &filter, None), digest[..8]);
     }
 
     #[test]

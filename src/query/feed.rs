@@ -1,5 +1,4 @@
-//! Reads a [feed](tallykeep_machine::feed): first the entries from before the log had version 3, log by log, and then
-//! the extents.
+//! Reads a [feed](tallykeep_machine::feed), extent by extent.
 //!
 //! A cursor is a position in the replicated state. So it means the same on every node, and with every filter.
 
@@ -11,18 +10,17 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use tallykeep_machine::audit::EntryRecord;
-use tallykeep_machine::feed::{Expiries, Extent, Position, Tip, extent_from};
+use tallykeep_machine::feed::{Expiries, Extent, load_tip};
 use tallykeep_machine::{
-    NamespaceId, ObjectRecord, ObjectRef, ObjectState, Shard, Table, View, id_in, keys, ledger,
-    read,
+    NamespaceId, ObjectRecord, ObjectRef, ObjectState, Shard, Table, View, id_in, keys, read,
 };
 use tallykeep_types::bounds::{CURSOR_CHARS_MAX, READ_ROWS_FIRST};
 use tallykeep_types::codec::{self, Format};
 use tallykeep_types::error::{Code, Error, Result};
 
 use super::reader::{Match, Reader};
-use super::{Filter, Snapshot, inconsistent, opaque, opened};
-use crate::bounds::{FEED_EXTENTS_MAX, QUERY_ROWS_MAX, SEARCH_ROWS};
+use super::{Filter, Snapshot, inconsistent, opaque};
+use crate::bounds::{FEED_EXTENTS_MAX, QUERY_ROWS_MAX};
 
 /// Identifies a feed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,8 +35,8 @@ pub struct Feed {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cursor {
     feed: Feed,
-    /// All entries before it were read, were left out by a filter, or had expired before the reader began.
-    position: Position,
+    /// An offset. All entries before it were read, were left out by a filter, or had expired before the reader began.
+    position: u64,
     /// [`Expiries::count`] when the cursor was made.
     expiries: u64,
     /// The [`fingerprint`] at `position`.
@@ -88,7 +86,7 @@ impl Cursor {
     /// # Errors
     /// If the view cannot be read or is damaged.
     pub fn is_behind(&self, view: &dyn View) -> io::Result<bool> {
-        Ok(self.position < end(Tip::load(view, self.feed.namespace)?))
+        Ok(self.position < end(load_tip(view, self.feed.namespace)?))
     }
 
     /// Checks that a reader of `feed` misses no entry within the filter's times if it continues here.
@@ -96,7 +94,7 @@ impl Cursor {
         &self,
         view: &dyn View,
         feed: Feed,
-        tip: Option<Tip>,
+        tip: Option<Extent>,
         expiries: &Expiries,
         filter: &Filter,
     ) -> Result<()> {
@@ -124,17 +122,16 @@ impl Cursor {
 }
 
 /// The CRC-32 of the id and the time of the entry before `position`, which a redaction does not change. `None` if there is
-/// no such entry with an offset, or if it has expired.
+/// no such entry, or if it has expired.
 fn fingerprint(
     view: &dyn View,
     namespace: NamespaceId,
-    tip: Option<Tip>,
-    position: Position,
+    tip: Option<Extent>,
+    position: u64,
 ) -> io::Result<Option<u32>> {
-    let (Position::Offset(next @ 1..), Some(Tip { last, .. })) = (position, tip) else {
+    let (Some(offset), Some(last)) = (position.checked_sub(1), tip) else {
         return Ok(None);
     };
-    let offset = next - 1;
     let earlier = if offset < last.offset {
         extents_from(view, namespace, offset, 1)?.pop_front()
     } else {
@@ -163,8 +160,8 @@ fn extents_from(
 }
 
 /// The position of the next entry that will be committed.
-fn end(tip: Option<Tip>) -> Position {
-    Position::Offset(tip.map_or(0, |tip| tip.last.next_offset()))
+fn end(tip: Option<Extent>) -> u64 {
+    tip.map_or(0, |tip| tip.next_offset())
 }
 
 /// Passes the entries from `start` on that match `filter`, whose order must be ascending, to `sink`. Stops early after
@@ -180,10 +177,10 @@ pub fn page(
     sink: &mut dyn Sink,
 ) -> Result<Cursor> {
     let namespace = feed.namespace;
-    let tip = Tip::load(snapshot, namespace).map_err(Error::unreadable)?;
+    let tip = load_tip(snapshot, namespace).map_err(Error::unreadable)?;
     let expiries = Expiries::load(snapshot, namespace).map_err(Error::unreadable)?;
     let position = match start {
-        Start::Oldest => Position::Legacy { shard: 0, sequence: 0 },
+        Start::Oldest => 0,
         Start::Now => end(tip),
         Start::At(cursor) => {
             cursor.check(snapshot, feed, tip, &expiries, filter).map(|()| cursor.position)?
@@ -200,27 +197,24 @@ pub fn page(
 struct Walk<'a> {
     snapshot: &'a dyn Snapshot,
     namespace: NamespaceId,
-    tip: Option<Tip>,
+    tip: Option<Extent>,
     filter: &'a Filter,
     sink: &'a mut dyn Sink,
     /// The next extents.
     ahead: VecDeque<Extent>,
-    /// The number of entry and index rows that were read. A search counts as [`SEARCH_ROWS`].
+    /// The number of entry and index rows that were read. A search counts as [`SEARCH_ROWS`](crate::bounds::SEARCH_ROWS).
     looked_at: usize,
 }
 
 impl Walk<'_> {
     /// Returns the position after everything that was read.
-    fn read_from(&mut self, mut position: Position) -> io::Result<Position> {
+    fn read_from(&mut self, mut position: u64) -> io::Result<u64> {
         for _ in 0..FEED_EXTENTS_MAX {
             if position == end(self.tip) || self.looked_at >= QUERY_ROWS_MAX {
                 break;
             }
             let is_cut;
-            (position, is_cut) = match position {
-                Position::Legacy { shard, sequence } => self.read_legacy(shard, sequence)?,
-                Position::Offset(offset) => self.read_extent(offset)?,
-            };
+            (position, is_cut) = self.read_extent(position)?;
             if is_cut {
                 break;
             }
@@ -228,41 +222,19 @@ impl Walk<'_> {
         Ok(position)
     }
 
-    /// Reads the entries without an offset of the next log. Returns the position after them, and whether the page ends.
-    fn read_legacy(&mut self, shard: u64, sequence: u64) -> io::Result<(Position, bool)> {
-        let from = keys::entry(shard, sequence).max(keys::entries(ledger::NUMBER).1);
-        let to = keys::entry(self.tip.map_or(u64::MAX, |tip| tip.legacy_shards + 1), 0);
-        let next =
-            if from < to { self.snapshot.scan(Table::Entry, &from, &to, 1)? } else { vec![] };
-        let Some((key, _)) = next.first() else { return Ok((Position::Offset(0), false)) };
-        let (shard, first) =
-            keys::split_entry(key).ok_or_else(|| inconsistent("invalid entry key"))?;
-        self.looked_at += SEARCH_ROWS;
-        let log = opened(self.snapshot, [shard].into_iter())?.pop().map(|opened| opened.object);
-        if let Some(log) = log.filter(|log| log.namespace == self.namespace) {
-            let extent = extent_from(self.snapshot, self.tip, shard, first)?;
-            let until = extent.map_or(u64::MAX, |extent| extent.sequence);
-            if let Some(sequence) = self.read_log(log, shard, first..until)? {
-                return Ok((Position::Legacy { shard, sequence }, true));
-            }
-        }
-        Ok((Position::Legacy { shard: shard + 1, sequence: 0 }, false))
-    }
-
     /// Reads the next extent. Returns the position after what was read, and whether the page ends.
-    fn read_extent(&mut self, offset: u64) -> io::Result<(Position, bool)> {
-        let last = self.tip.map(|tip| tip.last);
-        if self.ahead.is_empty() && last.is_some_and(|last| offset < last.offset) {
+    fn read_extent(&mut self, offset: u64) -> io::Result<(u64, bool)> {
+        if self.ahead.is_empty() && self.tip.is_some_and(|tip| offset < tip.offset) {
             self.ahead = extents_from(self.snapshot, self.namespace, offset, READ_ROWS_FIRST)?;
         }
-        let Some(extent) = self.ahead.pop_front().or(last) else {
+        let Some(extent) = self.ahead.pop_front().or(self.tip) else {
             return Ok((end(None), true));
         };
         let log = ObjectRef { namespace: self.namespace, id: extent.object, name: None };
         let first = extent.sequence + offset.saturating_sub(extent.offset);
         let cut = self.read_log(log, extent.shard, first..extent.next_sequence())?;
         let read = cut.map_or(extent.entries, |sequence| sequence - extent.sequence);
-        Ok((Position::Offset(extent.offset + read), cut.is_some()))
+        Ok((extent.offset + read, cut.is_some()))
     }
 
     /// Reads the entries with these sequence numbers. If the page ends before that, returns where.

@@ -3,7 +3,7 @@
 use std::io;
 
 use tallykeep_machine::format::REDACT_ENTRIES_MAX;
-use tallykeep_machine::{Field, NamespaceId, ObjectRecord, ObjectRef, ObjectState, Table, keys};
+use tallykeep_machine::{NamespaceId, ObjectRecord, ObjectRef, ObjectState, Table, keys};
 use tallykeep_tlog::{RedactedEntry, read_redacted};
 use tallykeep_types::codec;
 
@@ -57,9 +57,7 @@ impl Selection {
     /// # Errors
     /// If the state cannot be read or is damaged.
     pub fn step(&mut self, snapshot: &dyn Snapshot) -> io::Result<Option<Selected>> {
-        // An entry of 0.1.0 with a member `tenant` is not in that index. But whoever erases a tenant means it too.
-        let (mut wider, mut looked_at) = (self.filter.clone(), 0);
-        wider.texts.remove(&Field::Tenant);
+        let mut looked_at = 0;
         for _ in 0..REDACT_LOGS_MAX {
             if self.is_done() || looked_at >= QUERY_ROWS_MAX {
                 break;
@@ -72,12 +70,12 @@ impl Selection {
             let ObjectRecord { name, state, .. } = codec::decode_stored(&row)?;
             let mut matches = None;
             if let ObjectState::Shard(shard) = state {
-                let mut reader = Reader::new(snapshot, &shard, &wider)?;
+                let mut reader = Reader::new(snapshot, &shard, &self.filter)?;
                 if let Some((_, boundary)) = self.begun.filter(|begun| begun.0 == shard.number) {
                     reader.resume(boundary);
                 }
                 let wanted = REDACT_ENTRIES_MAX;
-                matches = reader.next(snapshot, &wider, wanted, &mut looked_at)?;
+                matches = reader.next(snapshot, &self.filter, wanted, &mut looked_at)?;
                 self.begun = Some((shard.number, reader.boundary()));
             }
             let Some(matches) = matches else {
@@ -90,7 +88,7 @@ impl Selection {
             self.from = key;
             let mut entries = Vec::new();
             for found in &matches {
-                if read_redacted(&found.text).is_none() && self.filter.accepts(&found.text)? {
+                if read_redacted(&found.text).is_none() {
                     entries.push(entry(found)?);
                 }
             }

@@ -68,7 +68,6 @@ pub struct Status {
     /// How much space its disk has left.
     pub disk: Disk,
     /// Whether its log has been waiting for an fsync for seconds.
-    #[serde(default)]
     pub disk_hangs: bool,
     /// Whether it leads, and its log has stood still for some time.
     pub is_stalled: bool,

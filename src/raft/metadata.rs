@@ -49,9 +49,9 @@ impl Metadata {
             None if state.folder_id()?.is_some() => return Err(missing("log/ is")),
             None if snapshots.were_used()? => return Err(missing("log/ and state/ are")),
             None if is_used(log)? || state.marks().index.is_some() => {
-                return Err(refused(
-                    "it was written by an earlier build in an unsupported format: start on an empty data folder",
-                ));
+                return Err(refused(format!(
+                    "log/ does not say which node it belongs to: {REBUILD}"
+                )));
             }
             None => {
                 let new = Self::new(cluster, node);
@@ -288,11 +288,11 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn data_without_metadata_is_an_earlier_builds() {
+    async fn a_log_without_metadata_is_not_new() {
         let dir = tempfile::tempdir().unwrap();
         let (log, _, _) = open(dir.path());
         log.put_meta(Meta::Vote, b"1").unwrap();
         drop(log);
-        refused(dir.path(), "an earlier build").await;
+        refused(dir.path(), "does not say which node").await;
     }
 }

@@ -1,5 +1,5 @@
-//! The formats of the values that this crate stores. Most are types of openraft, so a new release of it may need new
-//! versions here.
+//! The formats of the values that this crate stores. Most are types of openraft, so a new release of it may change
+//! the format of the data folder.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -9,6 +9,7 @@
 //! snapshots/<n>/        complete checkpoints of the state, each with its manifest              (Snapshots)
 //! incoming/             checkpoints being made or received; emptied at every start
 //! …/FOLDER_ID           the data folder's id, in state/ and snapshots/; the log has it too
+//! FORMAT                the format of the folder; written first
 //! RESTORING             exists while a backup is being restored: all other files are invalid   (Restoring)
 //! DAMAGED, DIVERGED     the data cannot be trusted                                             (Quarantine)
 //! set-aside/<n>/        earlier data that could not be trusted                                 (Quarantine)
@@ -73,7 +74,7 @@ mod wal;
 pub use checkpoint::{FileEntry, Manifest};
 pub use files::REBUILD;
 pub use flushed::Flushed;
-pub use format::check_format;
+pub use format::{check_format, prepare_folder};
 pub use log::{LogStore, Meta};
 pub use quarantine::Quarantine;
 pub use restoring::Restoring;

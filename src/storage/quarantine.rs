@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use tallykeep_types::finding::Finding;
 
 use super::files;
+use super::format::write_format;
 use super::space::disk_space;
 use crate::bounds::SET_ASIDE_COPIES_MAX;
 
@@ -24,7 +25,7 @@ const COPIES: &str = "set-aside";
 const DAMAGED: &str = "DAMAGED";
 const DIVERGED: &str = "DIVERGED";
 /// What is moved. Anything else in the folder is not the node's, or is emptied at every start.
-const PARTS: [&str; 3] = ["log", "state", "snapshots"];
+pub(super) const PARTS: [&str; 3] = ["log", "state", "snapshots"];
 
 /// The untrusted data in one data folder.
 #[derive(Clone, Debug)]
@@ -131,6 +132,8 @@ impl Quarantine {
         let number = last.filter(is_unfinished).filter(is_free);
         let copy = self.copy(number.unwrap_or(last.map_or(1, |last| last + 1)));
         files::create_dirs(&copy)?;
+        // `salvage` checks the format of the copy.
+        write_format(&copy)?;
         files::sync_dir(&self.data.join(COPIES))?;
         files::sync_dir(&self.data)?;
         for part in parts.into_iter().chain([name(&finding)]) {
@@ -201,7 +204,10 @@ mod tests {
                 fs::rename(data.path().join(part), quarantine.copy(1).join(part)).unwrap();
             }
             let copy = quarantine.set_aside().unwrap();
-            assert_eq!(files::names(&copy).unwrap(), [DIVERGED, "log", "snapshots", "state"]);
+            assert_eq!(
+                files::names(&copy).unwrap(),
+                [DIVERGED, "FORMAT", "log", "snapshots", "state"]
+            );
             assert_eq!(files::names(data.path()).unwrap(), [COPIES]);
             assert_eq!(quarantine.copies().unwrap(), [finding]);
         }

@@ -13,7 +13,7 @@ use super::files;
 
 const MARKER: &str = "RESTORING";
 /// A folder in the root of some file systems. It does not count as data.
-const LOST_AND_FOUND: &str = "lost+found";
+pub(super) const LOST_AND_FOUND: &str = "lost+found";
 
 /// A data folder that is being restored. If it is dropped before it is finished, the folder is emptied again.
 pub struct Restoring {

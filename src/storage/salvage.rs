@@ -11,6 +11,7 @@ use tempfile::TempDir;
 
 use tallykeep_machine::{Row, Table, View};
 
+use super::format::check_format;
 use super::state_db::{Direction, StateDb};
 use super::synced::Synced;
 use super::{files, log, rocks};
@@ -45,13 +46,15 @@ impl SalvageReader {
     /// because a state may cover them.
     ///
     /// # Errors
-    /// `NotFound` if it has no state, snapshots or log; `WouldBlock` if a node runs on it.
+    /// `NotFound` if it has no state, snapshots or log; `WouldBlock` if a node runs on it; `Unsupported` if it has
+    /// another format.
     pub fn open(data: &Path, lost: &mut dyn FnMut(String)) -> io::Result<Self> {
         let [states, snapshots, log] = ["state", "snapshots", "log"].map(|name| data.join(name));
         if ![&states, &snapshots, &log].iter().any(|dir| dir.is_dir()) {
             let message = format!("{} has no state/, snapshots/ or log/", data.display());
             return Err(io::Error::new(io::ErrorKind::NotFound, message));
         }
+        check_format(data)?;
         let lock = states.is_dir().then(|| files::lock_dir(&states)).transpose()?;
         let (bases, entries) = (Vec::new(), Entries::new());
         let mut remains = Self { bases, entries, scratch: TempDir::new()?, _lock: lock };

@@ -1,19 +1,23 @@
 //! Encodes stored values, log entries and frames: a version byte, and then bincode 2, little-endian, with
 //! variable-length integers.
 //!
-//! Each kind of value has a [`Format`], with a version of its own. A value is written in the oldest version that can
-//! hold it. So a new build writes the same bytes as an old one, until a new command has put something new into a value.
-//!
 //! A value of an unknown version is an error. Decoding is bounded: if a length inside a value claims far more than the
 //! value's own bytes, that is an error and not an allocation.
 
+use std::cmp::Ordering;
 use std::io;
+use std::marker::PhantomData;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::bounds::FRAME_BYTES_MAX;
 use crate::corruption::Corruption;
+
+/// The format of data folders and backups as a whole. Format 1 is that of tallykeep 0.1.0.
+pub const DATA_FORMAT: u32 = 2;
+/// The version byte of every [`Format`].
+const VERSION: u8 = 1;
 
 const CONFIG: bincode::config::Configuration = bincode::config::standard();
 
@@ -28,12 +32,10 @@ const MEDIUM_CLAIM: usize = 16 * MEDIUM;
 /// Values up to this size are encoded on the stack.
 const STACK_BYTES: usize = 256;
 
-/// How one kind of value is encoded. Its layout is that of `T` and of all types inside `T`. To change the layout, other
-/// than by a variant at the end of an enum, keep the old type and use [`Format::after`].
+/// How one kind of value is encoded. Its layout is that of `T` and of all types inside `T`.
 pub struct Format<T> {
     name: &'static str,
-    version: u8,
-    earlier: Option<Earlier<T>>,
+    value: PhantomData<fn() -> T>,
 }
 
 // Derived, these would require that `T` can be copied.
@@ -45,47 +47,27 @@ impl<T> Clone for Format<T> {
     }
 }
 
-/// Encodes a value in an earlier version, if one can hold it, and decodes those versions.
-type Earlier<T> = (fn(&T) -> Option<Vec<u8>>, fn(&[u8]) -> io::Result<T>);
-
 impl<T: Serialize + DeserializeOwned> Format<T> {
-    /// Version 1 of a kind of value. `name` appears in errors.
+    /// Declares a kind of value. `name` appears in errors.
     pub const fn new(name: &'static str) -> Self {
-        Self { name, version: 1, earlier: None }
+        Self { name, value: PhantomData }
     }
 
-    /// The version after that of `Old`. A value is still written as an `Old` if it converts to one, so the conversion
-    /// must fail if it would lose something.
-    pub const fn after<Old>() -> Self
-    where
-        Old: Record + Into<T> + for<'a> TryFrom<&'a T>,
-    {
-        let earlier: Earlier<T> = (
-            |value| Old::try_from(value).ok().map(|old| encode(&old)),
-            |bytes| decode::<Old>(bytes).map(Old::into),
-        );
-        Self { name: Old::FORMAT.name, version: Old::FORMAT.version + 1, earlier: Some(earlier) }
-    }
-
-    /// Encodes `value` in the oldest version that can hold it.
+    /// Encodes `value`.
     ///
     /// # Panics
     /// As [`encode_as`].
     pub fn encode(&self, value: &T) -> Vec<u8> {
-        let earlier = self.earlier.and_then(|(encode, _)| encode(value));
-        earlier.unwrap_or_else(|| encode_as(self.version, value))
+        encode_as(VERSION, value)
     }
 
-    /// Decodes a value of this version or an earlier one.
+    /// Decodes a value.
     ///
     /// # Errors
-    /// `InvalidData` if the version is a later one, the bytes are not such a value, or bytes are left over.
+    /// `InvalidData` if the version is unknown, the bytes are not such a value, or bytes are left over.
     pub fn decode(&self, bytes: &[u8]) -> io::Result<T> {
-        match (self.earlier, bytes.first()) {
-            (Some((_, decode)), Some(version)) if *version < self.version => decode(bytes),
-            _ => decode_as(self.version, bytes)
-                .map_err(|error| invalid(format!("cannot decode {}: {error}", self.name))),
-        }
+        decode_as(VERSION, bytes)
+            .map_err(|error| invalid(format!("cannot decode {}: {error}", self.name)))
     }
 
     /// Decodes a row of this node's own state.
@@ -95,7 +77,7 @@ impl<T: Serialize + DeserializeOwned> Format<T> {
     /// because another build may have written it.
     pub fn decode_stored(&self, bytes: &[u8]) -> io::Result<T> {
         self.decode(bytes).map_err(|error| match bytes.first() {
-            Some(version) if *version != self.version => error,
+            Some(version) if *version != VERSION => error,
             _ => Corruption::error(error.to_string()),
         })
     }
@@ -200,6 +182,26 @@ pub fn decode_as<T: DeserializeOwned>(known: u8, bytes: &[u8]) -> io::Result<T> 
     Ok(value)
 }
 
+/// Checks that this build can read a data folder or a backup of format `found`. `what` names it in the error.
+///
+/// # Errors
+/// `Unsupported`, with instructions for the operator. Such data is not corrupt, and must be left unchanged.
+pub fn check_data_format(what: &str, found: u32) -> io::Result<()> {
+    let advice = match found.cmp(&DATA_FORMAT) {
+        Ordering::Equal => return Ok(()),
+        Ordering::Greater => "upgrade this node",
+        Ordering::Less => {
+            "it was written by tallykeep 0.1.0 or another earlier build, and was left unchanged. To keep its audit \
+             log, run `tallykeep export` with the old program, then `tallykeep import` into a new cluster (see \
+             docs/operations/upgrade.md)"
+        }
+    };
+    let message = format!(
+        "{what} has format {found}, but this build supports format {DATA_FORMAT}: {advice}"
+    );
+    Err(io::Error::new(io::ErrorKind::Unsupported, message))
+}
+
 /// A value, and the number of bytes that were read.
 type Decoded<T> = Result<(T, usize), bincode::error::DecodeError>;
 
@@ -225,56 +227,24 @@ fn invalid(message: impl Into<String>) -> io::Error {
 
 #[cfg(test)]
 mod tests {
-    use serde::Deserialize;
-
     use super::*;
 
-    #[derive(Debug, PartialEq, Serialize, Deserialize)]
-    struct First(u64);
-
-    #[derive(Debug, PartialEq, Serialize, Deserialize)]
-    struct Second(u64, Option<String>);
-
-    impl From<First> for Second {
-        fn from(first: First) -> Self {
-            Self(first.0, None)
-        }
-    }
-
-    impl TryFrom<&Second> for First {
-        type Error = ();
-
-        fn try_from(second: &Second) -> Result<Self, ()> {
-            if second.1.is_none() { Ok(Self(second.0)) } else { Err(()) }
-        }
-    }
-
-    records! {
-        First = Format::new("a sample");
-        Second = Format::after::<First>();
-    }
+    const SAMPLE: Format<(u64, Option<String>)> = Format::new("a sample");
 
     #[test]
-    fn a_value_is_written_in_the_oldest_version_that_holds_it() {
-        assert_eq!(encode(&First(7)), [1, 7]);
-        assert_eq!(encode(&Second(7, None)), [1, 7]);
-        assert_eq!(decode::<Second>(&[1, 7]).unwrap(), Second(7, None));
-
-        let new = Second(7, Some("a".to_owned()));
-        assert_eq!(encode(&new), [2, 7, 1, 1, b'a']);
-        assert_eq!(encoded_len(&new), 5);
-        assert_eq!(decode::<Second>(&encode(&new)).unwrap(), new);
-        assert_eq!(
-            decode::<First>(&encode(&new)).unwrap_err().to_string(),
-            "cannot decode a sample: unsupported version 2: this build supports versions up to 1"
-        );
+    fn a_value_follows_its_version_byte() {
+        let (value, bytes) = ((7, Some("a".to_owned())), [1, 7, 1, 1, b'a']);
+        assert_eq!(SAMPLE.encode(&value), bytes);
+        assert_eq!(encoded_len(&value), bytes.len());
+        assert_eq!(SAMPLE.decode(&bytes).unwrap(), value);
     }
 
     #[test]
     fn unknown_versions_and_missing_or_trailing_bytes_are_errors() {
-        for bytes in [&[][..], &[0, 7], &[3, 7, 0], &[1], &[1, 7, 0], &[2, 7], &[2, 7, 0, 0]] {
-            let error = decode::<Second>(bytes).unwrap_err();
+        for bytes in [&[][..], &[0, 7, 0], &[2, 7, 0], &[1], &[1, 7], &[1, 7, 0, 0]] {
+            let error = SAMPLE.decode(bytes).unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{bytes:?}");
+            assert!(error.to_string().starts_with("cannot decode a sample: "), "{error}");
         }
     }
 

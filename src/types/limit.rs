@@ -82,30 +82,16 @@ fn percents<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u16>, D::Error> {
     percents.into_iter().map(|percent| percent.get().try_into().map_err(D::Error::custom)).collect()
 }
 
-/// The place of [`Limit::period`] in the log and in the store. A limit that log version 1 knows is stored as it was then.
-#[derive(Serialize, Deserialize)]
-enum StoredPeriod {
-    Day,
-    Month,
-    /// `period`, `anchor_day`, `metered` and `alert_percents`.
-    Billing(Option<Period>, Option<u8>, bool, Vec<u16>),
-}
-
+// bincode cannot skip fields, as the derived implementations do for JSON. So the log and the store get a tuple.
 impl Serialize for Limit {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         if serializer.is_human_readable() {
             return Self::serialize(self, serializer);
         }
         let Self { requests, window_ms, period, time_zone, algorithm, burst, name, .. } = self;
-        let period = match period {
-            _ if self.is_for_billing() => {
-                let alerts = self.alert_percents.clone();
-                Some(StoredPeriod::Billing(*period, self.anchor_day, self.metered, alerts))
-            }
-            Some(Period::Day) => Some(StoredPeriod::Day),
-            other => other.map(|_| StoredPeriod::Month),
-        };
-        (requests, window_ms, period, time_zone, algorithm, burst, name).serialize(serializer)
+        let billing = (self.anchor_day, self.metered, &self.alert_percents);
+        (requests, window_ms, period, time_zone, algorithm, burst, name, billing)
+            .serialize(serializer)
     }
 }
 
@@ -114,23 +100,20 @@ impl<'de> Deserialize<'de> for Limit {
         if deserializer.is_human_readable() {
             return Self::deserialize(deserializer);
         }
-        let (requests, window_ms, period, time_zone, algorithm, burst, name): (
-            _,
-            _,
-            Option<StoredPeriod>,
-            _,
-            _,
-            _,
-            _,
-        ) = Deserialize::deserialize(deserializer)?;
-        let limit = Self { time_zone, algorithm, burst, name, ..Self::new(requests, window_ms) };
-        Ok(match period {
-            None => limit,
-            Some(StoredPeriod::Day) => Self { period: Some(Period::Day), ..limit },
-            Some(StoredPeriod::Month) => Self { period: Some(Period::Month), ..limit },
-            Some(StoredPeriod::Billing(period, anchor_day, metered, alert_percents)) => {
-                Self { period, anchor_day, metered, alert_percents, ..limit }
-            }
+        let (requests, window_ms, period, time_zone, algorithm, burst, name, billing) =
+            Deserialize::deserialize(deserializer)?;
+        let (anchor_day, metered, alert_percents) = billing;
+        Ok(Self {
+            requests,
+            window_ms,
+            period,
+            time_zone,
+            algorithm,
+            burst,
+            name,
+            anchor_day,
+            metered,
+            alert_percents,
         })
     }
 }
@@ -211,15 +194,7 @@ impl Limit {
         }
     }
 
-    /// Whether it has anything that log version 3 has added.
-    pub fn is_for_billing(&self) -> bool {
-        self.period == Some(Period::Week)
-            || self.anchor_day.is_some()
-            || self.metered
-            || !self.alert_percents.is_empty()
-    }
-
-    /// Checks the members that [`Self::is_for_billing`] is about.
+    /// Checks `anchor_day`, `metered` and `alert_percents`.
     fn check_billing(&self) -> Result<(), String> {
         let Self { window_ms, period, anchor_day, metered, alert_percents: alerts, .. } = self;
         let last_day = period.filter(|period| *period != Period::Day).map_or(0, Period::days_max);

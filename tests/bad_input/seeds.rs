@@ -3,8 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io::Write as _;
-use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -20,7 +18,7 @@ use tallykeep_api::backup;
 use tallykeep_api::{Change, Changed, Disk, Member, Role};
 use tallykeep_cosign::calls::{COSIGN, ERASED, HEAD, LOG_KEY};
 use tallykeep_machine::audit::EntryRecord;
-use tallykeep_machine::feed::{Extent, Position, Tip};
+use tallykeep_machine::feed::Extent;
 use tallykeep_machine::idempotency::{KeyRecord, KeysRecord};
 use tallykeep_machine::limiter::{
     Cell, Concurrency, Counter, Counters, Meters, MetersRecord, Tally, Window,
@@ -72,26 +70,9 @@ fn the_corpus_holds_the_seeds_as_they_are_now() {
     }
 }
 
-/// The samples of all releases: see `tests/formats/README.md`.
-const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats");
-/// A line for each seed: its target, its name, and its bytes in hexadecimal digits.
-const SAMPLES: &str = "messages.txt";
-
 fn is_read(target: &str, bytes: &[u8]) -> bool {
     let (_, read) = TARGETS.iter().find(|(name, _)| *name == target).expect("a target");
     read(bytes) == Verdict::Taken
-}
-
-#[test]
-#[ignore = "writes tests/formats"]
-fn write_samples() {
-    let path = Path::new(RELEASES).join(env!("CARGO_PKG_VERSION")).join(SAMPLES);
-    let mut file = fs::File::create_new(path).unwrap();
-    for (target, name, bytes) in all() {
-        if ["peer_message", "stored_value"].contains(&target) && is_read(target, &bytes) {
-            writeln!(file, "{target} {name} {}", hex::encode(bytes)).unwrap();
-        }
-    }
 }
 
 #[test]
@@ -106,20 +87,6 @@ fn every_request_and_reply_with_content_has_a_valid_seed() {
             };
             assert!(decode(&encoded(&())).is_ok() || seeds.iter().any(is_seed), "kind {kind}");
         }
-    }
-}
-
-#[test]
-fn the_messages_and_values_of_every_release_are_read() {
-    let folders = fs::read_dir(RELEASES).unwrap().map(|entry| entry.unwrap().path());
-    let files = folders.filter(|path| path.is_dir()).map(|folder| folder.join(SAMPLES));
-    let lines: String = files.map(|file| fs::read_to_string(file).unwrap()).collect();
-    assert!(!lines.is_empty());
-    for line in lines.lines() {
-        let [target, name, bytes] = line.split(' ').collect::<Vec<_>>()[..] else {
-            panic!("{line}")
-        };
-        assert!(is_read(target, &hex::decode(bytes).unwrap()), "{target} {name}");
     }
 }
 
@@ -158,7 +125,7 @@ fn cursors() -> Vec<Seed> {
         [&head[..], &day.to_be_bytes(), &shard.to_be_bytes(), &boundary.to_be_bytes()].concat()
     };
     let other = |value: Vec<u8>| [vec![0; 3], value].concat();
-    let feed = (Namespace::new("n").id(), [1u8; 16], Position::Offset(5), 2u64, Some(7u32));
+    let feed = (Namespace::new("n").id(), [1u8; 16], 5u64, 2u64, Some(7u32));
     vec![
         ("cursor", "feed", other(encoded(&feed))),
         ("cursor", "usage", other(encoded(&tallykeep_query::usage::Cursor::Open(vec![7; 9])))),
@@ -543,8 +510,7 @@ fn values() -> Vec<Seed> {
     let object = Namespace::new("n").object("log").id;
     let last = Extent { offset: 7, entries: 2, object, shard: 1, sequence: 3 };
     add("extent", 22, encoded(&last));
-    add("tip", 23, encoded(&Tip { legacy_shards: 1, last }));
-    add("expiries", 24, encoded(&vec![(1u64, Position::Offset(5), 1_000u64)]));
+    add("expiries", 23, encoded(&vec![(1u64, 5u64, 1_000u64)]));
     add("other-version", 0, vec![u8::MAX, 0]);
     for (name, batches) in batches() {
         seeds.push(("machine", name, encoded(&batches)));

@@ -39,13 +39,9 @@ async fn admin(api: &Api, method: Method, path: &str, body: Value) -> Value {
     answer.json()
 }
 
-/// A page from node 1. A new cluster has a feed as soon as it has raised its version.
+/// A page from node 1.
 async fn page(api: &Api, body: &Value) -> Value {
-    let answer = wait_until("the feed is available", async || {
-        let answer = api.post(1, "/feed", body.to_string()).await;
-        if answer.status == 503 { Err(answer.text()) } else { Ok(answer) }
-    })
-    .await;
+    let answer = api.post(1, "/feed", body.to_string()).await;
     assert_eq!(answer.status, 200, "{body}: {}", answer.text());
     answer.json()
 }
@@ -133,27 +129,6 @@ async fn all_logs_come_in_the_order_of_commit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn entries_from_before_the_upgrade_come_first() {
-    let mut cluster = TestCluster::start_as(Setup::single("version_max = 2")).await;
-    let api = cluster.api().clone();
-    for (name, action) in [("a", "1"), ("b", "2"), ("a", "3")] {
-        log(&api, name, action).await;
-    }
-    api.post(1, "/feed", "{}").await.problem(503, "not_yet_supported");
-    cluster.terminate(1).await;
-    cluster.reconfigure(1, "version_max = 2", "");
-    cluster.start_node(1).await;
-    let first = page(&api, &json!({"limit": 1})).await;
-    for (name, action) in [("b", "4"), ("c", "5"), ("a", "6"), ("b", "7")] {
-        log(&api, name, action).await;
-    }
-    let all = ["a/1", "a/3", "b/2", "b/4", "c/5", "a/6", "b/7"];
-    assert_eq!(read(&api, json!({"type": "t"})).await.0, all);
-    let rest = json!({"type": "t", "limit": 1, "cursor": first["cursor"]});
-    assert_eq!(read(&api, rest).await.0, all[1..]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cursor_never_passes_entries_that_have_expired_unread() {
     let cluster = TestCluster::start_as(Setup::single("")).await;
     let api = cluster.api();
@@ -211,7 +186,6 @@ async fn a_cursor_from_before_a_restore_is_refused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cursor_after_entries_that_a_disk_snapshot_lacks_is_refused() {
     let mut cluster = TestCluster::start_as(Setup::single("")).await;
-    read(cluster.api(), json!({})).await;
     log(cluster.api(), "a", "kept").await;
     let (_, before) = read(cluster.api(), json!({})).await;
     let (data, snapshot) = (cluster.data(1), cluster.dir().join("snapshot"));
@@ -329,7 +303,6 @@ async fn until_printed(command: &Exit, text: &str) {
 async fn the_command_prints_every_entry_once_through_failovers_and_restarts() {
     let mut cluster = TestCluster::start().await;
     let api = cluster.api().clone();
-    read(&api, json!({})).await;
     let position = cluster.dir().join("position");
     let follow = |first: u64| {
         let urls: Vec<_> = (0..3).map(|next| api.url((first + next - 1) % 3 + 1)).collect();

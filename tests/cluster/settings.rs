@@ -164,17 +164,25 @@ async fn a_shorter_retention_says_what_it_deletes_and_needs_confirmation() {
 }
 
 #[tokio::test]
-async fn the_retention_can_be_shortened_while_writes_are_refused() {
+async fn an_operator_can_act_while_the_disk_is_low() {
     let free = tallykeep_storage::disk_space(&std::env::temp_dir()).unwrap().free;
     let low = format!("storage.disk_reserve_bytes = {}", 2 * free);
-    let mut cluster = TestCluster::prepare(Setup::single(&low));
+    let mut cluster = TestCluster::prepare(Setup { tokens: true, ..Setup::single(&low) });
     cluster.start_node(1).await;
     wait_until("writes are refused", async || {
         let answer = cluster.api().check(1, "u", 1000, 1000).await;
         if answer.status == 507 { Ok(()) } else { Err(answer.text()) }
     })
     .await;
+    let api = cluster.api();
+    // Entries still expire, so a legal hold cannot wait. One that has filled the disk must be ended.
+    api.put(1, "/admin/holds/case", &json!({"reason": "a subpoena"})).await;
+    let end = api.request(Method::DELETE, 1, "/admin/holds/case");
+    assert_eq!(Answer::of(end).await.unwrap().json()["existed"], true);
+    cluster.command_ok("tokens create reader --scope=read").await;
+    cluster.command_ok("tokens revoke reader").await;
     cluster.command_ok("settings set --retention 1d --yes").await;
+    api.check(1, "u", 1000, 1000).await.problem(507, "insufficient_storage");
 }
 
 /// The node's file names another folder than the cluster, whose folder is missing at first.

@@ -11,8 +11,8 @@ use crate::support::{Api, Setup, TestCluster, iso, now_ms, run, wait_until};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-async fn start(settings: &str) -> TestCluster {
-    TestCluster::start_as(Setup { nodes: 1, tokens: true, ..Setup::with(settings) }).await
+async fn start() -> TestCluster {
+    TestCluster::start_as(Setup { nodes: 1, tokens: true, ..Setup::default() }).await
 }
 
 /// A client with a new token that is bound to `tenant`.
@@ -67,7 +67,7 @@ fn attempts(path: &str, at_ms: u64) -> Vec<(String, Value)> {
 /// A route is closed to the rival, or answers it the same whether or not `acme` has entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_route_lets_a_tenant_reach_another() {
-    let cluster = start("").await;
+    let cluster = start().await;
     let (acme, rival) = (client_of(&cluster, "acme").await, client_of(&cluster, "rival").await);
     let at_ms = now_ms() - DAY_MS;
     import(cluster.api(), "own", at_ms, entry("own", "rival")).await;
@@ -109,7 +109,7 @@ async fn no_route_lets_a_tenant_reach_another() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_tenant_writes_and_reads_its_own_entries() {
-    let cluster = start("").await;
+    let cluster = start().await;
     let operator = cluster.api();
     let (acme, upper) = (client_of(&cluster, "acme").await, client_of(&cluster, "Acme").await);
     import(operator, "old", now_ms() - 2 * DAY_MS, entry("imported", "acme")).await;
@@ -154,7 +154,7 @@ async fn a_tenant_writes_and_reads_its_own_entries() {
 
     // An export keeps the tenant, also as CSV.
     fs::write(&csv, cluster.command_ok("export --tenant=acme --format=csv").await).unwrap();
-    let other = start("").await;
+    let other = start().await;
     wait_until("the entries are in the past", async || {
         let time = other.api().get(1, "/admin/clock").await.json()["time"].as_u64();
         let newest = acme.query(1, &json!({})).await["entries"][0]["timestamp"].as_u64();
@@ -174,7 +174,7 @@ async fn a_tenant_writes_and_reads_its_own_entries() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_invalid_tenant_is_no_tenant() {
-    let cluster = start("").await;
+    let cluster = start().await;
     let api = cluster.api();
     let long = json!("x".repeat(NAME_BYTES_MAX + 1)).to_string();
     let invalid: [&[u8]; 6] =
@@ -210,37 +210,4 @@ async fn an_invalid_tenant_is_no_tenant() {
     }
     let counts = api.post(1, "/count", r#"{"by":"tenant"}"#).await.json();
     assert_eq!(counts["counts"], json!([{"count": 2 * invalid.len()}]));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn before_version_3_nothing_belongs_to_a_tenant() {
-    let mut cluster = start("version_max = 2").await;
-    let api = cluster.api().clone();
-    let token = json!({"name": "n", "scopes": ["read"], "tenant": "acme"}).to_string();
-    api.post(1, "/admin/tokens", token).await.problem(503, "not_yet_supported");
-    import(&api, "a", now_ms() - DAY_MS, entry("imported", "acme")).await;
-    api.log(1, entry("object", json!({"id": 7})).to_string()).await;
-    let id = api.log(1, entry("before", "acme").to_string()).await;
-
-    cluster.terminate(1).await;
-    cluster.reconfigure(1, "version_max = 2", "version_max = 3");
-    cluster.restart(1);
-    cluster.wait_ready_one(1).await;
-    // This does not wait for the version: the node does.
-    api.log(1, entry("after", "acme").to_string()).await;
-    let acme = client_of(&cluster, "acme").await;
-    assert_eq!(actions(&acme, json!({})).await, ["after"]);
-    acme.get(1, &format!("/proof?id={id}")).await.problem(404, "unknown_entry");
-    let counts = api.post(1, "/count", r#"{"by":"tenant"}"#).await.json();
-    assert_eq!(counts["counts"], json!([{"count": 3}, {"value": "acme", "count": 1}]));
-    assert_eq!(
-        actions(&api, json!({"type": "t"})).await,
-        ["after", "before", "object", "imported"]
-    );
-
-    // An erasure goes by the text.
-    let redaction = json!({"tenant": "acme", "reason": "r"}).to_string();
-    let answer = api.post(1, "/admin/redactions", redaction).await;
-    assert_eq!(answer.status, 200, "{}", answer.text());
-    assert_eq!(actions(&api, json!({"type": "t"})).await, ["object"]);
 }

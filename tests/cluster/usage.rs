@@ -196,20 +196,11 @@ async fn what_is_admitted_beyond_a_used_up_limit_is_metered() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_metered_policy_in_a_file_waits_for_the_version() {
+async fn a_policy_in_a_file_can_be_metered() {
     let policy = "policies = [{ type = \"api\", limits = [\"calls=5/month,metered\"] }]";
-    let mut cluster = TestCluster::prepare(Setup::with(&format!("version_max = 3\n{policy}")));
-    cluster.reconfigure(3, "version_max = 3", "version_max = 2");
-    cluster.ids().into_iter().for_each(|id| cluster.restart(id));
-    let (api, body) = (cluster.api().clone(), r#"{"type":"api","identifier":"a"}"#);
-    cluster.leader().await;
-    assert_eq!(api.post(1, "/check", body).await.status, 503);
-    assert_eq!(cluster.ended(3), None);
-    cluster.kill(3);
-    cluster.reconfigure(3, "version_max = 2", "version_max = 3");
-    cluster.start_node(3).await;
-    assert_eq!(decided(&api, "/check", "k", serde_json::from_str(body).unwrap()).await.status, 200);
-    assert_eq!(periods(&api, 3, "").await[0]["total"], 1);
+    let cluster = TestCluster::start_as(Setup::single(policy)).await;
+    charge(cluster.api(), "a", 1).await;
+    assert_eq!(periods(cluster.api(), 1, "").await[0]["total"], 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

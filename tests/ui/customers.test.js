@@ -33,7 +33,6 @@ async function put(path, body) {
 before(async () => {
   endpoint = (await startCluster(context, 1)).endpoint(1);
   browser = await startBrowser(context);
-  await waitFor("the log has version 3", async () => (await get("/admin/cluster")).version >= 3);
   await put("api", { limits: [PLAN] });
   await put("jobs", { limits: [{ name: "runs", requests: 10, windowMs: 1000, metered: true }] });
   await put("login", { limits: [{ requests: 5, windowMs: 60_000 }] });

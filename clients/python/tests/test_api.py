@@ -461,12 +461,6 @@ def test_what_is_no_page_is_none(value: object) -> None:
         _api.query({}, None, None).read(answer(value))
 
 
-def test_one_value_is_sent_without_its_list() -> None:
-    one = _api.query({"ip": "::1"}, None, None)
-    listed = _api.query({"ip": ["::1"]}, None, None)
-    assert listed.request.body == one.request.body
-
-
 def test_an_export_has_every_value_of_a_filter() -> None:
     export = _api.export({"type": ["a", "b"], "details": {"n": 1}}, "csv", True)
     assert export.request.path == "/export?format=csv&type=a&type=b&details=%7B%22n%22%3A1%7D"

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 use serde_json::Value;
 
 use crate::request::{Request, json};
@@ -30,34 +30,25 @@ pub struct Filter {
     #[serde(rename = "endTime", skip_serializing_if = "Option::is_none")]
     pub end_time_ms: Option<u64>,
     /// The type. This and the other texts must match exactly.
-    #[serde(rename = "type", skip_serializing_if = "Option::is_none", serialize_with = "texts")]
+    #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
     pub type_: Option<Vec<String>>,
     /// The action that was logged.
-    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "texts")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub action: Option<Vec<String>>,
     /// The user who did it.
-    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "texts")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub user_id: Option<Vec<String>>,
     /// The user's IP address.
-    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "texts")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub ip: Option<Vec<String>>,
     /// The tenant.
-    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "texts")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub tenant: Option<Vec<String>>,
     /// Strings, numbers or booleans, by their paths in `details`, such as `order.id`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub details: BTreeMap<String, Vec<Value>>,
     /// Newest first by default.
     pub order: Order,
-}
-
-/// Sends one text without an array, because nodes of version 0.1.0 take only that.
-#[allow(clippy::ref_option, reason = "serde passes a reference to the field")]
-fn texts<S: Serializer>(texts: &Option<Vec<String>>, to: S) -> Result<S::Ok, S::Error> {
-    match texts.as_deref() {
-        Some([text]) => text.serialize(to),
-        _ => texts.serialize(to),
-    }
 }
 
 /// A query for one page of the entries that match a filter.
@@ -107,8 +98,8 @@ mod tests {
             cursor: Some("c".to_owned()),
         };
         let expected = concat!(
-            r#"{"startTime":1,"endTime":2,"type":"t","action":"a","userId":"u","ip":["1","2"],"#,
-            r#""tenant":"n","details":{"a.b":[7]},"order":"asc","limit":3,"cursor":"c"}"#
+            r#"{"startTime":1,"endTime":2,"type":["t"],"action":["a"],"userId":["u"],"ip":["1","2"],"#,
+            r#""tenant":["n"],"details":{"a.b":[7]},"order":"asc","limit":3,"cursor":"c"}"#
         );
         assert_eq!(json(&whole), expected);
         let filter = Filter { tenant: Some(Vec::new()), ..Filter::default() };

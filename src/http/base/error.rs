@@ -10,8 +10,7 @@ use axum::response::{IntoResponse, Response};
 
 use tallykeep_api as api;
 use tallykeep_machine::format::{
-    COUNTS_MAX, EXCEPTION_LAYERS_MAX, EXCEPTIONS_MAX, LEGAL_HOLDS_MAX, POLICIES_MAX,
-    SWEEP_ROWS_MAX, TOKENS_MAX,
+    COUNTS_MAX, EXCEPTION_LAYERS_MAX, EXCEPTIONS_MAX, LEGAL_HOLDS_MAX, POLICIES_MAX, TOKENS_MAX,
 };
 use tallykeep_machine::{Outcome, Refusal};
 use tallykeep_runtime::log_throttle::LogThrottle;
@@ -181,8 +180,7 @@ pub(crate) fn refused(refusal: Refusal) -> Error {
         Refusal::ExceptionsFull => Error::new(
             Code::ExceptionsFull,
             format!(
-                "at most {EXCEPTIONS_MAX} identifiers can have exceptions ({SWEEP_ROWS_MAX} before log \
-                 version 3), and each at most {EXCEPTION_LAYERS_MAX} at a time"
+                "at most {EXCEPTIONS_MAX} identifiers can have exceptions, and each at most {EXCEPTION_LAYERS_MAX} at a time"
             ),
         ),
         Refusal::ExceptionsLeft => Error::overloaded(

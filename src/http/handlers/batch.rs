@@ -120,10 +120,8 @@ pub(crate) async fn log(
         };
         Ok((items.into_iter().map(log).collect::<Result<Vec<_>>>()?, is_batch))
     };
-    let (mut items, is_batch) =
+    let (items, is_batch) =
         body.parse_entries(client_budget.client, &api.work.long_bodies, parse).await?;
-    let terms = items.iter_mut().flatten().map(|entry| &mut entry.terms).collect();
-    api.proposer.drop_unsupported_tenants(terms).await?;
     if !is_batch {
         check_all(&items)?;
         log_in_parts(&api, key, items.into_iter().flatten()).await?;

@@ -84,21 +84,14 @@ use crate::*;
 
 #[test]
 fn scripts() {
-    run_scripts().for_each(drop);
-}
-
-/// Runs all scripts. Returns the name of each, the batches that it has applied, and the machine after them.
-pub(super) fn run_scripts() -> impl Iterator<Item = (String, Vec<Batch>, Machine)> {
     let mut paths: Vec<_> =
         std::fs::read_dir("tests/scripts").unwrap().map(|entry| entry.unwrap().path()).collect();
     paths.sort();
     assert!(!paths.is_empty());
-    paths.into_iter().map(|path| {
+    for path in paths {
         println!("{}", path.display());
-        let mut runner = Runner::new();
-        goldenscript::run(&mut runner, &path).unwrap();
-        (path.display().to_string(), runner.applied, runner.machine)
-    })
+        goldenscript::run(&mut Runner::new(), &path).unwrap();
+    }
 }
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
@@ -112,7 +105,6 @@ struct Runner {
     session: u64,
     /// The last sequence number of each session.
     sequences: BTreeMap<u64, u64>,
-    applied: Vec<Batch>,
     /// The batch that `begin` has started.
     batch: Option<Batch>,
     /// The texts behind the hashes in keys, so that people can read a dump.
@@ -175,7 +167,6 @@ impl Runner {
             at_ms: 0,
             session: 0,
             sequences: BTreeMap::new(),
-            applied: Vec::new(),
             batch: None,
             names: BTreeMap::from([([0; 16], "ledger".to_owned())]),
             reservations: Vec::new(),
@@ -629,7 +620,6 @@ impl Runner {
 
     fn apply(&mut self, batch: Batch, context: &Context) -> Result<String> {
         let (outcomes, effects) = self.machine.apply(&self.rows, &batch)?;
-        self.applied.push(batch.clone());
         self.rows.make(&effects);
         assert_sound(&self.machine, &self.rows);
         let mut output = String::new();
@@ -864,13 +854,12 @@ impl Runner {
             }
             Table::Tree => hex::encode(value),
             Table::Alarm => value.chunks(16).map(text).collect::<Vec<_>>().join(" "),
-            Table::Index if key == "tip" => {
-                show_extent(&codec::decode::<crate::feed::Tip>(value)?.last)
-            }
             Table::Index if key == "expiries" => {
                 format!("count={}", codec::decode::<crate::feed::Expiries>(value)?.count())
             }
-            Table::Index if key.starts_with("extent ") => show_extent(&codec::decode(value)?),
+            Table::Index if key == "tip" || key.starts_with("extent ") => {
+                show_extent(&codec::decode(value)?)
+            }
             Table::Index => String::new(),
         };
         Ok(format!("{} {key} {value}", table.name()).trim_end().to_owned())

@@ -136,31 +136,24 @@ fn assert_shards(rows: &Memory, shards: &Shards, moves: u64) {
     assert_eq!(found, days, "the days are those of the shards");
 }
 
-/// The extents of a shard cover its entries from the first one with an offset on, and none has only expired entries. No
-/// offset is used twice. Returns the keys of the rows that the feeds may have.
+/// The extents of a shard cover its entries, and none has only expired entries. No offset is used twice.
+/// Returns the keys of the rows that the feeds may have.
 fn assert_feeds(rows: &Memory, shards: &Shards) -> Vec<Vec<u8>> {
     let (mut keys, mut offsets) = (Vec::new(), BTreeSet::new());
     for (object, shard) in shards {
         let namespace = keys::split_object(object).unwrap().namespace;
-        let tip = feed::Tip::load(rows, namespace).unwrap();
-        let mut next = None;
-        while next != Some(shard.next_sequence) {
-            let from = next.unwrap_or(shard.first_sequence);
-            let Some(extent) = feed::extent_from(rows, tip, shard.number, from).unwrap() else {
-                assert_eq!(next, None, "after an entry with an offset, all have one");
-                break;
-            };
-            let tip = tip.expect("a feed with extents has a tip");
-            let is_legacy = next.is_none() && shard.number <= tip.legacy_shards;
-            assert!(extent.sequence <= from || is_legacy, "extents leave no gap");
-            assert!(
-                extent.next_sequence() > from && extent.next_offset() <= tip.last.next_offset()
-            );
+        let tip = feed::load_tip(rows, namespace).unwrap();
+        let mut from = shard.first_sequence;
+        while shard.number != ledger::NUMBER && from != shard.next_sequence {
+            let extent = feed::extent_from(rows, tip, shard.number, from).unwrap();
+            let (extent, tip) = extent.zip(tip).expect("every entry has an offset");
+            assert!(extent.sequence <= from, "extents leave no gap");
+            assert!(extent.next_sequence() > from && extent.next_offset() <= tip.next_offset());
             assert!(
                 (extent.offset..extent.next_offset()).all(|at| offsets.insert((namespace, at)))
             );
-            keys.extend(extent.keys(namespace).into_iter().filter(|_| extent != tip.last));
-            next = Some(extent.next_sequence());
+            keys.extend(extent.keys(namespace).into_iter().filter(|_| extent != tip));
+            from = extent.next_sequence();
         }
     }
     // Tips and expiries outlive all shards.

@@ -1,5 +1,5 @@
 //! Four kinds of tests of the machine: scripts that read like scenarios, an oracle that knows only what limits promise, a
-//! model of what is stored, and invariants of the tables after every batch. And the logs of earlier releases.
+//! model of what is stored, and invariants of the tables after every batch.
 
 mod golden;
 mod invariants;
@@ -10,4 +10,3 @@ mod model;
 mod oracle;
 mod plans;
 mod properties;
-mod releases;

@@ -381,10 +381,7 @@ impl Model {
         let SetPolicy { namespace, type_, policy, .. } = set;
         let place = (*namespace, type_.clone());
         let before = self.policies.remove(&place);
-        let outcome = match self.version >= VERSION_3 {
-            true => Outcome::PolicySet { before: before.clone().map(|(policy, _)| policy) },
-            false => Outcome::Set { existed: before.is_some() },
-        };
+        let outcome = Outcome::PolicySet { before: before.clone().map(|(policy, _)| policy) };
         match policy {
             Some(policy) => {
                 let since_ms = match before {
@@ -409,10 +406,7 @@ impl Model {
         if let Some(exception) = exception {
             self.exceptions.insert(place, exception.clone());
         }
-        match self.version >= VERSION_3 {
-            true => Outcome::ExceptionSet { before: before.map(|exception| (exception, None)) },
-            false => Outcome::Set { existed: before.is_some() },
-        }
+        Outcome::ExceptionSet { before: before.map(|exception| (exception, None)) }
     }
 
     fn create_token(&mut self, NewToken { id, token }: &NewToken) -> Outcome {

@@ -1,5 +1,7 @@
 //! A backup's file, which may come from anywhere.
 
+use std::io;
+
 use tallykeep_api::backup::{File, Reader, write};
 
 use super::allocation::{VALUE, bounded};
@@ -18,12 +20,13 @@ pub fn archive(input: &[u8]) -> Verdict {
             bodies.last_mut().expect("begun").extend_from_slice(piece);
             Ok(())
         })?;
-        Ok(contents)
+        Ok::<_, io::Error>(contents)
     });
     let contents = match read {
         Ok(contents) => contents,
         Err(error) => {
-            assert!(is_invalid_data(&error), "{error:?}");
+            let is_other_format = error.kind() == io::ErrorKind::Unsupported;
+            assert!(is_other_format || is_invalid_data(&error), "{error:?}");
             return Verdict::Refused;
         }
     };

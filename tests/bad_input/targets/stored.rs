@@ -5,7 +5,7 @@ use serde::de::DeserializeOwned;
 
 use tallykeep::fuzzing::{self, Stored};
 use tallykeep_machine::audit::EntryRecord;
-use tallykeep_machine::feed::{Expiries, Extent, Tip};
+use tallykeep_machine::feed::{Expiries, Extent};
 use tallykeep_machine::idempotency::{KeyRecord, KeysRecord};
 use tallykeep_machine::limiter::{Cell, Meters, MetersRecord};
 use tallykeep_machine::policy::{PoliciesRecord, PolicyRecord};
@@ -45,8 +45,7 @@ pub fn value(input: &[u8]) -> Verdict {
         20 => again(MetersRecord::FORMAT, value),
         21 => again(SweepRecord::FORMAT, value),
         22 => again(Extent::FORMAT, value),
-        23 => again(Tip::FORMAT, value),
-        24 => again(Expiries::FORMAT, value),
+        23 => again(Expiries::FORMAT, value),
         _ => Verdict::Refused,
     }
 }

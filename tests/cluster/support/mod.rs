@@ -27,7 +27,7 @@ use tallykeep_tls::Trust;
 
 pub use api::{Answer, Api, check_body, iso, now_ms};
 pub use load::{Failure, Load, Record, Why};
-pub use node::{Exit, PROGRAM, run, run_from, run_to_end, run_with};
+pub use node::{Exit, run, run_from, run_to_end, run_with};
 pub use ports::{Ports, is_free};
 pub use shim::Shim;
 pub use wait::wait_until;
@@ -317,11 +317,6 @@ impl TestCluster {
             if log.contains(text) { Ok(()) } else { Err(log) }
         })
         .await;
-    }
-
-    /// Makes a node run another binary from its next start on.
-    pub fn install(&mut self, id: u64, program: &Path) {
-        program.clone_into(&mut self.node(id).program);
     }
 
     /// SIGHUP: the node checks its certificate files at once.

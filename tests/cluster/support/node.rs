@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::wait_until;
 
 /// The built binary.
-pub const PROGRAM: &str = env!("CARGO_BIN_EXE_tallykeep");
+const PROGRAM: &str = env!("CARGO_BIN_EXE_tallykeep");
 
 /// Lines of a log that are shown when a test fails.
 const TAIL_LINES: usize = 60;
@@ -18,8 +18,6 @@ const TAIL_LINES: usize = 60;
 pub(super) struct Node {
     pub(super) id: u64,
     pub(super) config: PathBuf,
-    /// The binary that it starts.
-    pub(super) program: PathBuf,
     data: PathBuf,
     log: PathBuf,
     child: Option<Child>,
@@ -32,7 +30,7 @@ impl Node {
         let path = dir.join(format!("node{id}.toml"));
         fs::write(&path, config).expect("a file in a temporary folder");
         let (data, log) = (dir.join(format!("data{id}")), dir.join(format!("node{id}.log")));
-        Self { id, config: path, program: PROGRAM.into(), data, log, child: None, is_paused: false }
+        Self { id, config: path, data, log, child: None, is_paused: false }
     }
 
     pub(super) fn is_active(&self) -> bool {
@@ -43,7 +41,7 @@ impl Node {
     pub(super) fn start(&mut self, environment: &[(&str, &OsStr)]) {
         assert!(self.child.is_none(), "node {} runs already", self.id);
         let log = File::options().create(true).append(true).open(&self.log).expect("a log");
-        let child = command(&self.program)
+        let child = tallykeep()
             .args(["serve", "--config"])
             .arg(&self.config)
             .envs(environment.iter().copied())
@@ -146,13 +144,9 @@ fn signal(process: u32, name: &str) {
     assert!(sent.expect("a shell").success(), "SIG{name} was not sent");
 }
 
+/// The binary, without the developer's environment variables that would affect it.
 fn tallykeep() -> Command {
-    command(Path::new(PROGRAM))
-}
-
-/// A binary, without the developer's environment variables that would affect it.
-fn command(program: &Path) -> Command {
-    let mut command = Command::new(program);
+    let mut command = Command::new(PROGRAM);
     command
         .env_remove("TALLYKEEP_CA")
         .env_remove("TALLYKEEP_DATA")

@@ -173,10 +173,6 @@ def entries(bodies: Sequence[bytes], key: str | None) -> Operation[list[str | Ta
 def query(filters: Filters, limit: int | None, cursor: str | None) -> Operation[Page]:
     """``POST /query``."""
     body = _present({**_filter(filters), "limit": limit, "cursor": cursor})
-    for key, value in body.items():
-        # Nodes of version 0.1.0 take a list as one text, and would find nothing.
-        if isinstance(value, (list, tuple)) and len(value) == 1:
-            body[key] = value[0]
     return Operation(Request("/query", any_json(body), is_of_log=True, is_read=True), _page)
 
 

@@ -30,7 +30,7 @@ impl LogEntry {
 /// Which tenants the entries of a request may have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Tenants<'a> {
-    /// Any, or none. An invalid `tenant` is a member like any other, as in version 0.1.0.
+    /// Any, or none. An invalid `tenant` is stored like any other field.
     Any,
     /// The one that the URL gives. An invalid one is refused.
     Mapped,

@@ -151,7 +151,6 @@ async fn set(
     let revision = expected_revision(headers)?;
     let set = SetPolicy { namespace: binding.namespace.id(), type_, policy, revision };
     let existed = match api.proposer.execute(None, Operation::SetPolicy(set)).await?.outcome {
-        Outcome::Set { existed } => existed,
         Outcome::PolicySet { before } => {
             let before = before.map(|old| NewPolicy { limits: old.limits, shadow: old.is_shadow });
             what["before"] = json!(before);
@@ -293,7 +292,6 @@ async fn set_exception(
     let (namespace, revision) = (binding.namespace.id(), expected_revision(headers)?);
     let set = SetException { namespace, type_, identifier, exception, until_ms, revision };
     let existed = match api.proposer.execute(None, Operation::SetException(set)).await?.outcome {
-        Outcome::Set { existed } => existed,
         Outcome::ExceptionSet { before } => {
             let before = before.map(|(exception, until_ms)| shown_until(exception, until_ms));
             what["before"] = json!(before);

@@ -178,7 +178,7 @@ fn answer(api: &Api, settings: &Settings, usage_retention_ms: u64, revision: u64
     let response = json_response(&api::Settings {
         revision,
         retention_ms: settings.retention_ms,
-        usage_retention_ms: Some(usage_retention_ms),
+        usage_retention_ms,
         retention_locked: settings.retention_locked,
         archive_url: settings.archive.clone(),
         idempotency_retention_ms: settings.idempotency.retention_ms,

@@ -48,8 +48,7 @@ pub(crate) async fn log(
     let mapping = json::Mapping::of_one(uri.query().unwrap_or_default())?;
     let tenants = place.tenants();
     let read = |body: &[u8]| mapping.entry(body, tenants);
-    let mut entry = body.parse_entries(client_budget.client, &api.work.long_bodies, read).await?;
-    api.proposer.drop_unsupported_tenants(vec![&mut entry.terms]).await?;
+    let entry = body.parse_entries(client_budget.client, &api.work.long_bodies, read).await?;
     let operation = Operation::Log(entry.for_shard(place.shard()));
     let Answered { outcome, replayed } = api.proposer.execute(key, operation).await?;
     match outcome {

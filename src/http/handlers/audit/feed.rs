@@ -13,7 +13,7 @@ use serde::Deserialize;
 use tokio::select;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use tallykeep_machine::{Namespace, ObjectRef, Snapshot, VERSION_3};
+use tallykeep_machine::{Namespace, ObjectRef, Snapshot};
 use tallykeep_query::feed::{self, Cursor, Feed, Sink, Start};
 use tallykeep_runtime::deadline;
 use tallykeep_types::bounds::QUERY_BYTES_MAX;
@@ -47,7 +47,6 @@ pub(crate) async fn feed(
     let mut body = body.parse(json::feed)?;
     let namespace = place.namespace.clone();
     place.entries(&mut body.filter)?;
-    api.proposer.require_version(VERSION_3).await?;
     let what = filter_details(&body.filter);
     let began = Instant::now();
     let mut read_at = began;

@@ -54,8 +54,6 @@ pub(crate) async fn import(
     let mut entries = Vec::with_capacity(items.len());
     let items: Vec<Result<()>> =
         items.into_iter().map(|item| item.map(|entry| entries.push(entry))).collect();
-    let terms = entries.iter_mut().map(|entry| &mut entry.terms).collect();
-    api.proposer.drop_unsupported_tenants(terms).await?;
     let progress = cursor.map(|cursor| progress(&cursor, dry_run)).transpose()?;
     let import = Import { keep_expired, entries };
     let (placed, progress) = match import.entries.len() {

@@ -1,0 +1,146 @@
+//! What a node must know about a command before it applies it: its log version, whether it needs disk space, and the data
+//! that it works on.
+//!
+//! The matches in this module have no default arm, so a new command or operation does not compile until it is described.
+
+use std::slice;
+
+use super::command::{Batch, Check, Command, Operation};
+use super::keys;
+use super::object::ObjectRef;
+
+/// The properties of an [`Operation`].
+struct Description<'a> {
+    /// The first log version that may contain the operation.
+    version: u8,
+    low_disk: LowDisk,
+    target: Target<'a>,
+}
+
+/// What happens to an operation while too many nodes are below their disk reserve.
+#[derive(PartialEq, Eq)]
+enum LowDisk {
+    /// It is rejected, and changes nothing.
+    Reject,
+    /// It may use the reserve. Only for small writes that free space, or that cannot wait until there is space.
+    Allow,
+}
+
+/// The data that an operation works on.
+enum Target<'a> {
+    /// The limiter cells of these checks.
+    Checks(&'a [Check]),
+    /// The limiter cell of this identifier.
+    Cell(&'a ObjectRef, &'a str),
+    /// This many new audit entries, whose texts the operation contains.
+    Entries(usize),
+    /// No limiter cell that is known in advance, and no text of an entry.
+    Other,
+}
+
+impl Operation {
+    fn describe(&self) -> Description<'_> {
+        use LowDisk::{Allow, Reject};
+        use Target::{Cell, Checks, Entries, Other};
+
+        let (version, low_disk, target) = match self {
+            Self::Check(check) | Self::Charge(check) => (1, Reject, Checks(slice::from_ref(check))),
+            Self::CheckAll(all) => (1, Reject, Checks(&all.checks)),
+            Self::Hit(hits) => (1, Reject, Checks(&hits.checks)),
+            Self::Reset(reset) => (1, Reject, Cell(&reset.object, &reset.identifier)),
+            Self::Refund(refund) => (1, Reject, Cell(&refund.object, &refund.identifier)),
+            Self::Settle(_) => (1, Reject, Other),
+            Self::Log(_) => (1, Reject, Entries(1)),
+            Self::Import(import) => (1, Reject, Entries(import.entries.len())),
+            // No check is admitted on a low disk, so its limits can wait too.
+            Self::SetPolicy(_) | Self::SetException(_) | Self::SetDomains(_) => (1, Reject, Other),
+            // An erasure rewrites table files, which could use up the reserve.
+            Self::Redact(_) | Self::Erase => (1, Reject, Other),
+            // The nodes repeat these by themselves.
+            Self::Enroll(_) | Self::Witnessed(_) => (1, Reject, Other),
+            // Entries still expire on a low disk, so a new hold cannot wait. Ending a hold frees space.
+            Self::SetLegalHold(_) => (1, Allow, Other),
+            // A leaked token must be replaced at once, and a machine with a larger disk needs a join token.
+            Self::CreateToken(_) | Self::RevokeToken(_) | Self::ClaimToken(_) => (1, Allow, Other),
+            // The disk may be low because expiry waits for the clock.
+            Self::SetClock { .. } | Self::ConfirmClock { .. } => (1, Allow, Other),
+            // Expiry may also wait for the archive, which needs the heads in the ledger.
+            Self::Archive(_) | Self::RecordHead(_) | Self::RecordHeads { .. } => (1, Allow, Other),
+        };
+        Description { version, low_disk, target }
+    }
+
+    /// Returns the number of audit entries whose texts this operation contains.
+    pub(super) fn entry_count(&self) -> usize {
+        match self.describe().target {
+            Target::Entries(count) => count,
+            Target::Checks(_) | Target::Cell(..) | Target::Other => 0,
+        }
+    }
+}
+
+impl Command {
+    /// Returns the first log version that may contain this kind of command, and the operations in it.
+    fn describe(&self) -> (u8, &[Operation]) {
+        match self {
+            Self::One(operation) => (1, slice::from_ref(operation)),
+            Self::Several { operations, .. } => (1, operations),
+            // A node that does not support the new version must stop here.
+            Self::Raise { version } => (*version, &[]),
+            Self::OpenSession { .. }
+            | Self::Tick
+            | Self::Seed(_)
+            | Self::Configure { .. }
+            | Self::ConfigureUsage { .. }
+            | Self::StartClock { .. } => (1, &[]),
+        }
+    }
+
+    /// Returns the operations in this command.
+    pub fn operations(&self) -> &[Operation] {
+        self.describe().1
+    }
+
+    /// Returns the first log version that may contain this command.
+    pub fn version(&self) -> u8 {
+        let (version, operations) = self.describe();
+        operations.iter().map(|operation| operation.describe().version).fold(version, u8::max)
+    }
+
+    /// Whether this command must be rejected while too many nodes are below their disk reserve. A command without
+    /// operations never is: ticks and a shorter retention free space.
+    pub fn needs_disk_space(&self) -> bool {
+        self.operations().iter().any(|operation| operation.describe().low_disk == LowDisk::Reject)
+    }
+
+    /// Returns how much this command counts towards the size limit of a group: its number of checks, entries and other
+    /// operations, and at least 1.
+    pub fn weight(&self) -> usize {
+        let weights = self.operations().iter().map(|operation| match operation.describe().target {
+            Target::Checks(checks) => checks.len(),
+            Target::Entries(count) => count,
+            Target::Cell(..) | Target::Other => 1,
+        });
+        weights.sum::<usize>().max(1)
+    }
+}
+
+impl Batch {
+    /// Returns the keys of the limiter cells that the batch is known to read, sorted and without duplicates.
+    pub fn cells(&self) -> Vec<Vec<u8>> {
+        let commands = self.groups.iter().flat_map(|group| group.commands.iter());
+        let mut cells = Vec::new();
+        for operation in commands.flat_map(Command::operations) {
+            match operation.describe().target {
+                Target::Checks(checks) => {
+                    cells.extend(checks.iter().map(|it| keys::cell(&it.object, &it.identifier)));
+                }
+                Target::Cell(object, identifier) => cells.push(keys::cell(object, identifier)),
+                Target::Entries(_) | Target::Other => {}
+            }
+        }
+        cells.sort_unstable();
+        cells.dedup();
+        cells
+    }
+}
