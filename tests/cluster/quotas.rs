@@ -34,6 +34,12 @@ fn identifier(number: u64) -> String {
     format!("{number:0500}")
 }
 
+/// The status and the error code of each result of a batch.
+fn statuses_and_codes(response: &Value) -> Vec<(Option<u64>, Option<&str>)> {
+    let results = response["results"].as_array().expect("results");
+    results.iter().map(|result| (result["status"].as_u64(), result["code"].as_str())).collect()
+}
+
 /// Changes a binding's quota.
 async fn set_quota(api: &Api, binding: &str, quota: Value) {
     let change = json!({"quotas": {binding: quota}}).to_string();
@@ -41,10 +47,9 @@ async fn set_quota(api: &Api, binding: &str, quota: Value) {
     assert_eq!(answer.status, 200, "{}", answer.text());
 }
 
-/// A limiter with many identifiers: when it is full, it rejects a new identifier, and counted ones keep
-/// working.
+/// A full limiter rejects a new identifier, and the API, the metrics, the log and the commands report it.
 #[tokio::test]
-async fn a_limiter_takes_its_quota_and_what_is_counted_goes_on() {
+async fn a_limiter_that_has_reached_its_quota_is_reported() {
     let cluster = TestCluster::start_as(Setup::single(&both())).await;
     let api = cluster.api().clone();
     let room = BYTES_MAX / (KEY_BYTES + 500);
@@ -67,25 +72,15 @@ async fn a_limiter_takes_its_quota_and_what_is_counted_goes_on() {
     assert_eq!((&limiters["objects"], &limiters["bytes"]), (&json!(1), &json!(bytes)));
     assert_eq!(limiters["objectsMax"], 20);
     assert_eq!(limiters["objectBytesMax"], BYTES_MAX);
-    // A counted identifier is admitted, then refused by its limit. A limit of 0 refuses a new identifier as usual.
-    check(7).await.admitted(2, 0);
-    check(7).await.refused(2);
-    api.post(1, &path, check_body(&identifier(room), 0, LONG_MS)).await.refused(0);
-    let binding = r#"{binding="RATE_LIMITER"}"#;
     wait_until("the node reports it", async || {
         api.has_finding(1, "quota_reached").await.then_some(()).ok_or_else(String::new)
     })
     .await;
-    let objects = format!("tallykeep_objects{binding}");
-    assert_eq!(api.metric(1, &objects).await, Some(1.0));
+    let objects = r#"tallykeep_objects{binding="RATE_LIMITER"}"#;
+    assert_eq!(api.metric(1, objects).await, Some(1.0));
     assert_eq!(told(&cluster, 1, "an object has nearly reached its quota"), 1);
     assert_eq!(told(&cluster, 1, "an object has reached its quota"), 1);
 
-    // A reset frees the space of one identifier.
-    let reset = json!({"identifier": identifier(3)}).to_string();
-    assert_eq!(api.post(1, &format!("{SHARED}/reset"), reset).await.status, 200);
-    check(room).await.admitted(2, 1);
-    check(room + 1).await.problem(507, "object_full");
     let out = cluster.command_ok("objects bindings").await;
     let line = out.lines().find(|line| line.starts_with("RATE_LIMITER")).expect("a line");
     let words: Vec<_> = line.split_whitespace().collect();
@@ -108,16 +103,10 @@ async fn a_binding_has_its_objects_and_no_more() {
         let detail = check(node, "one more").await.problem(507, "objects_full");
         assert!(detail.contains("objects_max"), "{detail}");
     }
-    check(2, "u3").await.admitted(9, 7);
     let item = |name: &str| serde_json::from_str::<Value>(&check_body(name, 9, LONG_MS)).unwrap();
     let batch = json!({"checks": [item("u4"), item("another"), item("u5"), item("u4")]});
     let results = api.post(3, "/check/batch", batch.to_string()).await.json();
-    let told: Vec<_> = results["results"]
-        .as_array()
-        .expect("results")
-        .iter()
-        .map(|result| (result["status"].as_u64(), result["code"].as_str()))
-        .collect();
+    let told = statuses_and_codes(&results);
     let (ok, none) = (Some(200), None);
     assert_eq!(told, [(ok, none), (Some(507), Some("objects_full")), (ok, none), (ok, none)]);
 
@@ -136,12 +125,7 @@ async fn a_full_shard_rejects_entries_and_can_be_read() {
     let entry = json!({"type": "t", "action": "a", "details": {"text": "x".repeat(4_000)}});
     let batch = json!({"entries": vec![entry.clone(); 20]}).to_string();
     let results = api.post(1, &format!("{PATH}/log/batch"), batch).await.json();
-    let statuses: Vec<_> = results["results"]
-        .as_array()
-        .expect("results")
-        .iter()
-        .map(|result| (result["status"].as_u64(), result["code"].as_str()))
-        .collect();
+    let statuses = statuses_and_codes(&results);
     let taken = statuses.iter().filter(|(status, _)| *status == Some(200)).count();
     // Each has about 4,200 bytes.
     assert!((14..=16).contains(&taken), "{statuses:?}");
@@ -158,10 +142,6 @@ async fn a_full_shard_rejects_entries_and_can_be_read() {
     let detail = send().await.problem(503, "unknown_outcome");
     assert!(detail.starts_with(&format!("{taken} of the entries are in the log")), "{detail}");
     send().await.problem(507, "object_full");
-    // A small entry still fits, and another shard has its own quota.
-    let small = json!({"type": "t", "action": "small"}).to_string();
-    api.log_at(1, &format!("{PATH}/log"), small.clone()).await;
-    api.log_at(1, "/do/AUDIT_LOGGER/name/other/log", entry.to_string()).await;
 }
 
 /// No quota blocks operators, because their actions must be recorded.

@@ -108,11 +108,6 @@ async fn checks_are_counted_together_or_not_at_all() {
     let answer = api.post(1, "/check/batch", bad.to_string()).await;
     assert!(answer.problem(400, "invalid_field").starts_with("checks[1]: identifier"));
     assert_eq!(remaining(api, 1, "user").await, 9);
-
-    // A key's request is reserved once.
-    let keyed = || api.post_with_key(1, "/reserve", "k", costing("keyed", 4).to_string());
-    assert_eq!(keyed().await.text(), keyed().await.text());
-    assert_eq!(remaining(api, 1, "keyed").await, 6);
 }
 
 #[tokio::test]

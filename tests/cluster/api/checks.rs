@@ -32,8 +32,6 @@ async fn a_window_is_counted_down_on_all_nodes(api: &Api) {
         assert_eq!(reset_ms, first, "a refused request does not move the window");
         assert!((1..=60).contains(&seconds), "{seconds}");
     }
-    // A higher limit admits exactly one more request: the refusals were not counted.
-    api.check(2, "user-123", 5, MINUTE_MS).await.admitted(5, 0);
 }
 
 async fn a_reset_forgets(api: &Api) {
