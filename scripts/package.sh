@@ -2,25 +2,32 @@
 #
 # Packages with the program inside: scripts/package.sh [archive|deb|npm|image]...
 #
-#   archive target/package/tallykeep-VERSION-ARCH-linux.tar.gz, with manual pages, completions and a systemd unit
+#   archive target/package/tallykeep-VERSION-ARCH-linux.tar.gz, with the verifier, manual pages, completions and a systemd unit
 #   deb     target/debian/tallykeep_VERSION_ARCH.deb, with the same
 #   npm     target/package/tallykeep-VERSION.tgz and one for this platform: `npx tallykeep dev`
 #   image   target/package/tallykeep-VERSION-oci.tar, a container image, for `docker load` or `podman load`
 #
-# All of them if none is named. TALLYKEEP_BIN is packed, if it is set; else the program is built. Each is for this machine's
-# processor, and for its release of Linux or a later one: scripts/release.sh makes files for others. What is needed besides is
-# built or fetched into target/tools, once.
+# All of them if none is named. TALLYKEEP_BIN and TALLYKEEP_VERIFY_BIN are packed, if they are set; else the programs are
+# built. Each is for this machine's processor, and for its release of Linux or a later one: scripts/release.sh makes files for
+# others. What is needed besides is built or fetched into target/tools, once.
 
 source "$(dirname "$0")/lib.sh"
 
 # cargo-deb looks below target/, wherever that is.
 made=target/package
 
+# Plain cargo is enough, because the verifier does not link RocksDB.
+prepare_verifier() {
+  [ -n "${TALLYKEEP_VERIFY_BIN:-}" ] || cargo build --release --locked --package tallykeep-verify
+  "${cross}strip" -o "$made/tallykeep-verify" "${TALLYKEEP_VERIFY_BIN:-$target/release/tallykeep-verify}"
+}
+
 make_archive() {
   local name=tallykeep-$version-${RELEASE_ARCH:-$(uname -m)}-linux
+  prepare_verifier
   rm -rf "${made:?}/$name"
   mkdir "$made/$name"
-  cp -r "$program" "$made"/{man,completions} cluster/systemd/tallykeep.service cluster/debian/node.toml \
+  cp -r "$program" "$made"/{tallykeep-verify,man,completions} cluster/systemd/tallykeep.service cluster/debian/node.toml \
     LICENSE CHANGELOG.md "$made/$name"
   cp -r docs/{guide,operations,reference} "$made/$name"
   echo "To install this, see operations/package.md. Then follow operations/install.md from step 2." >"$made/$name/README"
@@ -32,6 +39,7 @@ make_deb() {
   local options=(--no-build)
   have dpkg-deb || fail "the Debian package can be built only on Debian or a derivative"
   [ -z "${RELEASE_ARCH:-}" ] || options+=(--no-strip --variant release --target "$RELEASE_ARCH-unknown-linux-gnu")
+  prepare_verifier
   cargo_install cargo-deb 3.8.0
   # cargo-deb is not optimised, and its own compression slow.
   ! have xz || options+=(--compress-system)

@@ -2,7 +2,7 @@
 #
 # Builds the files of a release into target/dist: scripts/release.sh [x86_64|aarch64]...
 #
-#   tallykeep-VERSION-ARCH-linux.tar.gz   the program, manual pages, completions and a systemd unit
+#   tallykeep-VERSION-ARCH-linux.tar.gz   the program, the verifier, manual pages, completions and a systemd unit
 #   tallykeep_VERSION-1_ARCH.deb          the same as a Debian package
 #   SHA256SUMS
 #
@@ -42,14 +42,15 @@ build() (
   export CC=${cross}gcc CXX=${cross}g++ AR=${cross}ar
   export RUSTFLAGS="-Clinker=$CC -Lnative=$static"
   BINDGEN_EXTRA_CLANG_ARGS="--sysroot=$sysroot -idirafter $("$CC" -print-file-name=include)" \
-    scripts/cargo.sh build --release --locked --bin tallykeep --target-dir "$target/portable"
+    scripts/cargo.sh build --release --locked --bin tallykeep --bin tallykeep-verify --target-dir "$target/portable"
 )
 
 rm -rf "$target/dist" "$target"/debian/*.deb "$target"/package/*-linux.tar.gz
 for arch; do
   step "$arch"
   build "$arch"
-  RELEASE_ARCH=$arch TALLYKEEP_BIN=$target/portable/$arch-unknown-linux-gnu/release/tallykeep scripts/package.sh archive deb
+  built=$target/portable/$arch-unknown-linux-gnu/release
+  RELEASE_ARCH=$arch TALLYKEEP_BIN=$built/tallykeep TALLYKEEP_VERIFY_BIN=$built/tallykeep-verify scripts/package.sh archive deb
 done
 mkdir "$target/dist"
 mv "$target"/debian/*.deb "$target"/package/*-linux.tar.gz "$target/dist"

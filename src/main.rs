@@ -145,10 +145,10 @@ enum Command {
     /// The copy is not changed, and may be damaged: what cannot be read is reported and skipped, and the exit code is
     /// then 1. Redacted and expired entries are left out. See docs/operations/recovery.md.
     Salvage(Box<salvage::Args>),
-    /// Verify receipts, bundles, mirrors or a whole archive of the audit log, without a node.
+    /// Verify receipts, bundles or a whole archive of the audit log, without a node.
     ///
     /// See docs/guide/evidence.md.
-    Verify(cli::verify::Args),
+    Verify(tallykeep_verify::Args),
     /// Print the completion script for a shell.
     ///
     /// For bash: `source <(tallykeep completions bash)`.
@@ -235,9 +235,7 @@ async fn run(command: Command) -> ExitCode {
             recovered.map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS)
         }
         Command::Salvage(args) => cli::end(salvage::run(*args).await),
-        Command::Verify(args) => {
-            cli::verify::run(&args).map_or_else(|error| fail(&error), exit::of)
-        }
+        Command::Verify(args) => tallykeep_verify::run(&args),
         Command::Completions { shell } => {
             let printed = manual::completions(Arguments::command(), shell);
             printed.map_or_else(|error| fail(&error), |()| ExitCode::SUCCESS)

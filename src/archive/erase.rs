@@ -10,7 +10,7 @@ use tallykeep_machine::archive::ArchiveStep;
 use tallykeep_query::{Opened, tree};
 use tallykeep_runtime::background::run_blocking;
 use tallykeep_tlog::bundle::{Item, Line};
-use tallykeep_tlog::{Entry, Event, Extra, NO_SALT, Proof, RedactedEntry};
+use tallykeep_tlog::{Entry, Event, NO_SALT, RedactedEntry};
 
 use super::store::{Download, File, Unread, Upload, log_folder};
 use super::{Archiver, State};
@@ -145,17 +145,5 @@ impl Archiver {
             upload.write(&[Line::Event(receipt).to_bytes()]).await?;
         }
         Ok(!events.is_empty())
-    }
-}
-
-/// The entries of the log with this number that an event has redacted; `None` unless the receipt is that of such an event.
-/// The signatures are not verified.
-pub(super) fn redacted_by(receipt: &Proof, number: u64) -> Option<Vec<RedactedEntry>> {
-    let Extra { entry, .. } = Extra::parse(&receipt.extra)?;
-    let origin = tallykeep_tlog::Origin::parse(&receipt.signed.checkpoint.origin)?;
-    let is_proven = origin.is_ledger() && receipt.has(entry.leaf().ok()?.to_text().as_bytes());
-    match Event::parse(&entry.text)? {
-        (_, Event::Redacted { shard, entries }) if is_proven && shard == number => Some(entries),
-        _ => None,
     }
 }

@@ -11,9 +11,8 @@ use tallykeep_machine::archive::ArchiveStep;
 use tallykeep_machine::{ObjectRef, Outcome, Shard, day_at, ledger};
 use tallykeep_query::{ArchiveTask, tree};
 use tallykeep_runtime::background::run_blocking;
-use tallykeep_tlog::{Hash, Policy, Proof};
+use tallykeep_tlog::{Event, Hash, TrustPolicy};
 
-use super::erase::redacted_by;
 use super::store::{File, Unread, log_folder};
 use super::{Archiver, State};
 
@@ -49,7 +48,7 @@ impl Archiver {
     /// Removes the entries of a log before `until` from the cluster, if the archive has them and the ledger.
     pub(super) async fn expire(&mut self, task: &ArchiveTask, until: u64) -> io::Result<()> {
         let ArchiveTask { object, shard, .. } = task;
-        // Also for the ledger, whose own policy has the outside witnesses. A silent one must not fill the disks.
+        // Also for the ledger, whose own trust policy has the outside witnesses. A silent one must not fill the disks.
         let policy = self.cosign.policy(shard).await.map_err(io::Error::other)?;
         self.secure(object, shard, &policy, shard.first_sequence..until).await?;
         self.settle_ledger().await?;
@@ -82,10 +81,9 @@ impl Archiver {
         &mut self,
         object: &ObjectRef,
         shard: &Shard,
-        policy: &Policy,
+        policy: &TrustPolicy,
         entries: Range<u64>,
     ) -> io::Result<()> {
-        let policy = &policy.clone().for_log(&self.cosign.origin(shard));
         let Some(Faults { from, damaged }) =
             self.read_back(object, shard, policy, &entries).await?
         else {
@@ -111,7 +109,7 @@ impl Archiver {
         &mut self,
         object: &ObjectRef,
         shard: &Shard,
-        policy: &Policy,
+        policy: &TrustPolicy,
         entries: &Range<u64>,
     ) -> io::Result<Option<Faults>> {
         let mut files =
@@ -144,7 +142,7 @@ impl Archiver {
         &mut self,
         object: &ObjectRef,
         shard: &Shard,
-        policy: &Policy,
+        policy: &TrustPolicy,
         file: &File,
     ) -> io::Result<Option<Verdict>> {
         let today = day_at(self.node().now_ms());
@@ -159,7 +157,7 @@ impl Archiver {
         }
         let root = self.own_root(object, shard.number, file.entries.end).await?;
         let Some(root) = root.filter(|root| file.is_named_for(root)) else { return Ok(None) };
-        let verdict = match self.check(file, shard.number, policy, &root).await {
+        let verdict = match self.check(file, shard, policy, &root).await {
             Ok(verdict) => verdict,
             Err(Unread::Damaged(why)) => Verdict::Damaged(why),
             Err(Unread::Failed(error)) => return Err(error),
@@ -189,8 +187,8 @@ impl Archiver {
     async fn check(
         &self,
         file: &File,
-        shard: u64,
-        policy: &Policy,
+        shard: &Shard,
+        policy: &TrustPolicy,
         root: &Hash,
     ) -> Result<Verdict, Unread> {
         let mut download = self.archive.read(file).await?;
@@ -198,7 +196,8 @@ impl Archiver {
         if signed.checkpoint.root != *root {
             return Err(Unread::damaged("its tree differs from the cluster's"));
         }
-        let mut is_signed = policy.check(signed).is_ok();
+        let mut is_signed =
+            signed.checkpoint.origin == self.cosign.origin(shard) && policy.check(signed).is_ok();
         // The events that must be proven, each with an entry that it must name.
         let mut unproven = BTreeSet::new();
         while let Some(chunk) = download.next().await? {
@@ -208,12 +207,15 @@ impl Archiver {
                 unproven.extend(entry.redaction().map(|event| (event, item.index)));
             }
             for receipt in chunk.receipts {
-                let Proof { signed, index, .. } = &receipt;
-                let policy = policy.clone().for_log(&signed.checkpoint.origin);
-                is_signed &= policy.check(signed).is_ok();
-                let entries = redacted_by(&receipt, shard);
-                for entry in entries.ok_or_else(|| Unread::damaged("invalid receipt"))? {
-                    unproven.remove(&(*index, entry.index));
+                is_signed &= policy.check(&receipt.signed).is_ok();
+                let entries = match receipt.verify_event() {
+                    Ok(Event::Redacted { shard: number, entries }) if number == shard.number => {
+                        entries
+                    }
+                    _ => return Err(Unread::damaged("invalid receipt")),
+                };
+                for entry in entries {
+                    unproven.remove(&(receipt.index, entry.index));
                 }
             }
         }

@@ -16,7 +16,7 @@ use tallykeep_tlog::Checkpoint;
 use super::store::{File, Upload, log_folder};
 use super::{Archiver, State};
 
-/// How soon a segment of the ledger is followed by another if it does not meet the policy.
+/// How soon a segment of the ledger is followed by another if it does not meet the trust policy.
 const RENEW_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 impl Archiver {

@@ -1,4 +1,4 @@
-//! The commands that talk to a running cluster from outside, as any client does, and those that check what it has given out.
+//! The commands that talk to a running cluster from outside, as any client does.
 //!
 //! They use the client library that users have too, `clients/rust`. So a user can do whatever a command can do.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
@@ -21,7 +21,6 @@ pub mod join;
 mod limiter;
 mod log;
 mod members;
-mod mirror;
 mod nodes;
 mod objects;
 mod policy;
@@ -38,7 +37,6 @@ mod terminal;
 mod time;
 mod tokens;
 mod usage;
-pub mod verify;
 
 use std::process::ExitCode;
 
@@ -104,10 +102,6 @@ pub enum Command {
     Settings(settings::Args),
     /// Show, put into force or end legal holds, which keep audit entries beyond their retention.
     Hold(hold::Args),
-    /// Copy the Merkle tree of an audit log, so that `tallykeep verify` and other programs can check it without a node.
-    ///
-    /// The files have the layout of tlog-tiles. They have hashes and signatures, and no entries. See docs/guide/evidence.md.
-    Mirror(mirror::Args),
     /// Remove the text of one audit entry, or of all that match a filter. The proofs of all entries stay valid.
     ///
     /// The command waits until no node has the text in its files any more. See docs/operations/redaction.md.
@@ -162,7 +156,6 @@ async fn execute(command: Command) -> Result<ExitCode, Error> {
         Command::Policy(args) => policy::run(args).await,
         Command::Settings(args) => settings::run(args).await,
         Command::Hold(args) => hold::run(args).await,
-        Command::Mirror(args) => mirror::run(args).await,
         Command::Redact(args) => redact::run(args).await,
         Command::Tokens(args) => tokens::run(args).await,
         Command::Tail(args) => tail::run(args).await,

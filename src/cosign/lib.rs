@@ -52,7 +52,7 @@ use tallykeep_runtime::deadline;
 use tallykeep_runtime::essential::Tasks;
 use tallykeep_runtime::metrics::metrics;
 use tallykeep_tlog::{
-    Checkpoint, Hash, KeyKind, NO_SALT, Origin, Policy, Proof, SignedCheckpoint, VerifierKey,
+    Checkpoint, Hash, KeyKind, NO_SALT, Origin, Proof, SignedCheckpoint, TrustPolicy, VerifierKey,
 };
 use tallykeep_types::corruption::Corruption;
 use tallykeep_types::error::{Code, Error, Result};
@@ -76,7 +76,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Clone)]
 struct Newest {
     signed: SignedCheckpoint,
-    policy: Policy,
+    policy: TrustPolicy,
     made: Instant,
 }
 
@@ -258,7 +258,7 @@ impl Cosign {
     ///
     /// # Errors
     /// A 503 if not all nodes have announced their keys in time.
-    pub async fn policy(&self, shard: &Shard) -> Result<Policy> {
+    pub async fn policy(&self, shard: &Shard) -> Result<TrustPolicy> {
         let origin = origin(&self.inner.node, shard);
         let policy = in_time(|| Box::pin(ready(self.inner.policy(&origin)))).await?;
         let witnesses = self.inner.witnesses.iter().map(|witness| witness.key().clone());
@@ -324,7 +324,7 @@ impl Inner {
     }
 
     /// Whose signatures make a checkpoint of the log with this name valid.
-    fn policy(&self, origin: &str) -> io::Result<Policy> {
+    fn policy(&self, origin: &str) -> io::Result<TrustPolicy> {
         let (node, record) = (&self.node, self.signers()?);
         let key = |id| Some(cosigner_key(node, id, *record.nodes.get(&id)?));
         let nodes = node.voters().into_iter().map(key).collect::<Option<Vec<_>>>();
@@ -332,7 +332,7 @@ impl Inner {
             return Err(io::Error::other("not all nodes have announced their keys"));
         };
         let log = VerifierKey { name: origin.to_owned(), kind: KeyKind::Log, public: log };
-        Ok(Policy::majority(log, nodes))
+        Ok(TrustPolicy::majority(log, nodes))
     }
 
     /// The public keys that the nodes have announced.

@@ -136,7 +136,7 @@ fn table() -> Vec<Entry> {
                 |it| it.answers_text("text/plain", "A signed note; see docs/guide/evidence.md.")),
         get("/do/{object}/tlog/policy", VERIFY, proof::policy).class(AuditLogger)
             .doc("keys", "The keys that verify a log's checkpoints",
-                |it| it.answers_text("text/plain", "A policy file; see docs/guide/evidence.md.")),
+                |it| it.answers_text("text/plain", "A trust policy file; see docs/guide/evidence.md.")),
         get("/do/{object}/tlog/bundle", READ, export::bundle.layer(export::gzip())).class(AuditLogger).shows_entries()
             .doc("bundle", "Export a whole log, with what is needed to verify it without a node",
                 |it| it.answers_text("application/x-ndjson", "An entry a line; see docs/guide/evidence.md.")),
@@ -157,7 +157,7 @@ fn table() -> Vec<Entry> {
                 |it| it.answers_text("text/plain", "A signed note; see docs/guide/evidence.md.").problems(&[404])),
         get("/ledger/tlog/policy", VERIFY, proof::policy).for_tenants()
             .doc("ledgerKeys", "The keys that verify the ledger's checkpoints",
-                |it| it.answers_text("text/plain", "A policy file; see docs/guide/evidence.md.")),
+                |it| it.answers_text("text/plain", "A trust policy file; see docs/guide/evidence.md.")),
         get("/ledger/tlog/tile/{*tile}", VERIFY, proof::tile).undocumented(),
         get("/healthz", Open, cluster::healthz)
             .doc("healthz", "Liveness", |it| it.answers::<api::Health>()),

@@ -1,6 +1,5 @@
 //! Compares the ledger with the audit shards that exist.
 
-use std::collections::BTreeMap;
 use std::io;
 
 use tallykeep_machine::audit::{EntryRecord, term};
@@ -8,7 +7,7 @@ use tallykeep_machine::keys::{self, Alarm};
 use tallykeep_machine::{
     Field, ObjectRef, Shard, Table, View, id_in, ledger, named_day, usage_log,
 };
-use tallykeep_tlog::{Event, Leaf, NO_SALT, RedactedEntry};
+use tallykeep_tlog::{Event, Leaf, LedgerState, NO_SALT, RedactedEntry};
 use tallykeep_types::corruption::Corruption;
 
 use super::tree::{leaves, shard};
@@ -131,62 +130,18 @@ pub(super) fn has(snapshot: &dyn Snapshot, sequence: u64, wanted: Redaction) -> 
     value.map_or(Ok(false), |value| Ok(redactions_in(&value)?.contains(&wanted)))
 }
 
-/// What the ledger says about the shards that exist.
-struct Known {
-    /// The title and the place of each shard that was opened and has not expired, by its number. See [`ledger::place`].
-    open: BTreeMap<u64, (String, String)>,
-    /// Each retention that was ever in force, in ms, and since when, in ms since the Unix epoch: for the logs of clients,
-    /// and for the usage logs.
-    retentions: [Vec<(u64, u64)>; 2],
-}
-
-impl Known {
-    /// Also returns why events cannot be read.
-    fn read(snapshot: &dyn Snapshot) -> io::Result<(Self, Vec<io::Error>)> {
-        // Entries do not expire until the cluster has its settings.
-        let mut known = Self {
-            open: BTreeMap::new(),
-            retentions: std::array::from_fn(|_| vec![(0, u64::MAX)]),
-        };
-        let (from, to) = keys::entries(ledger::NUMBER);
-        let mut errors = Vec::new();
-        snapshot.each(Table::Entry, (&from, &to), false, &mut |_, value| {
-            errors.extend(known.add(value).err());
-            true
-        })?;
-        Ok((known, errors))
-    }
-
-    fn add(&mut self, value: &[u8]) -> io::Result<()> {
-        let (since_ms, event) = event(value)?;
-        match event {
-            Event::Opened { shard, log, object } => drop(self.open.insert(shard, (log, object))),
-            Event::Expired(head) => drop(self.open.remove(&head.shard)),
-            Event::Retention { retention_ms, .. } => {
-                self.retentions[0].push((since_ms, retention_ms))
-            }
-            Event::UsageRetention { retention_ms } => {
-                self.retentions[1].push((since_ms, retention_ms))
-            }
-            // Entries may have expired by a later date than today's.
-            Event::ClockMoved { confirmed_time: confirmed_ms, .. } => {
-                for retentions in &mut self.retentions {
-                    let last = retentions.last().map(|(_, retention_ms)| *retention_ms);
-                    retentions.extend(last.map(|retention_ms| (confirmed_ms, retention_ms)));
-                }
-            }
-            _ => {}
-        }
-        Ok(())
-    }
-
-    /// Whether an entry of a log with the time `at_ms` may have expired before `now_ms`.
-    fn may_have_expired(&self, log: &ObjectRef, at_ms: u64, now_ms: u64) -> bool {
-        let retentions = &self.retentions[usize::from(log.namespace == usage_log::NAMESPACE)];
-        let ends = retentions.iter().skip(1).map(|(since_ms, _)| *since_ms).chain([now_ms]);
-        let mut periods = retentions.iter().zip(ends);
-        periods.any(|((_, retention_ms), end_ms)| at_ms.saturating_add(*retention_ms) <= end_ms)
-    }
+/// Replays the whole ledger. Also returns what is wrong with its events, one sentence each.
+fn replay(snapshot: &dyn Snapshot) -> io::Result<(LedgerState, Vec<String>)> {
+    let (mut state, mut wrong, mut index) = (LedgerState::default(), Vec::new(), 0);
+    let (from, to) = keys::entries(ledger::NUMBER);
+    snapshot.each(Table::Entry, (&from, &to), false, &mut |_, value| {
+        let event = event(value).map_err(|error| error.to_string());
+        let applied = event.and_then(|(at_ms, event)| state.apply(index, at_ms, &event));
+        wrong.extend(applied.err().map(|why| format!("event {index}: {why}")));
+        index += 1;
+        true
+    })?;
+    Ok((state, wrong))
 }
 
 /// Compares the audit shards with the ledger, and with the index of days. Returns what somebody must have altered: for each
@@ -195,15 +150,11 @@ impl Known {
 /// # Errors
 /// If the state cannot be read. What is damaged is an alteration.
 pub fn alterations(snapshot: &dyn Snapshot, now_ms: u64) -> io::Result<Vec<(String, String)>> {
-    let (mut known, errors) = Known::read(snapshot)?;
-    let unreadable = |error: io::Error| ("ledger".to_owned(), error.to_string());
-    let mut found: Vec<_> = errors.into_iter().map(unreadable).collect();
+    let (mut known, mut wrong) = replay(snapshot)?;
     if shard(snapshot, &ledger::object())?.is_some_and(|ledger| ledger.first_sequence > 0) {
-        found.push((
-            "ledger".to_owned(),
-            "events are marked as expired, but must never expire".to_owned(),
-        ));
+        wrong.push("events are marked as expired, but must never expire".to_owned());
     }
+    let mut found: Vec<_> = wrong.into_iter().map(|what| ("ledger".to_owned(), what)).collect();
     // Each shard has an alarm.
     let (from, to) = keys::alarms_between(Alarm::Shard, 0, u64::MAX - 1);
     let mut objects = Vec::new();
@@ -227,8 +178,8 @@ pub fn alterations(snapshot: &dyn Snapshot, now_ms: u64) -> io::Result<Vec<(Stri
         };
         found.extend(wrong.into_iter().map(|what| (shard.title.clone(), what)));
     }
-    if !known.open.is_empty() {
-        let missing: Vec<_> = known.open.into_keys().collect();
+    if !known.open_logs.is_empty() {
+        let missing: Vec<_> = known.open_logs.into_keys().collect();
         let what =
             format!("the ledger lists the shards {missing:?}, which are missing on this node");
         found.push(("ledger".to_owned(), what));
@@ -246,13 +197,13 @@ fn compare(
     snapshot: &dyn Snapshot,
     object: &ObjectRef,
     shard: &Shard,
-    known: &mut Known,
+    known: &mut LedgerState,
     now_ms: u64,
 ) -> io::Result<Vec<&'static str>> {
     let mut wrong = Vec::new();
     let mut day = shard.day;
-    match known.open.remove(&shard.number) {
-        Some((log, place)) if place == ledger::place(object) => day = named_day(&log).or(day),
+    match known.open_logs.remove(&shard.number) {
+        Some(log) if log.place == ledger::place(object) => day = named_day(&log.title).or(day),
         _ => wrong.push("the ledger has no record of this log at this location"),
     }
     if let Some(day) = day
@@ -276,7 +227,8 @@ fn compare(
         // An entry is not younger than the ones after it, whatever its time.
         let next_ms = shard.runs().map(|run| run.first_ms).min().unwrap_or(u64::MAX);
         let at_ms = expired.first().and_then(|leaf| time_in(leaf)).map(|at_ms| at_ms.min(next_ms));
-        if !at_ms.is_some_and(|at_ms| known.may_have_expired(object, at_ms, now_ms)) {
+        let cutoff_ms = known.cutoff_ms(object.namespace == usage_log::NAMESPACE, now_ms);
+        if at_ms.is_none() || at_ms > cutoff_ms {
             wrong.push("entries are marked as expired, but have not expired");
         }
     }

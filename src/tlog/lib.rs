@@ -7,7 +7,7 @@
 //! | `note.rs` | keys and signed notes: c2sp.org/signed-note, c2sp.org/tlog-cosignature |
 //! | `checkpoint.rs` | signed sizes and roots of trees: c2sp.org/tlog-checkpoint |
 //! | `proof.rs` | the proof that a tree has an entry: c2sp.org/tlog-proof |
-//! | `policy.rs` | whose signatures are needed: c2sp.org/tlog-policy |
+//! | `trust_policy.rs` | whose signatures are needed: c2sp.org/tlog-policy |
 //! | `tiles.rs` | paths of the files in which a tree is published: c2sp.org/tlog-tiles |
 //!
 //! What is in the trees is tallykeep's own:
@@ -17,13 +17,14 @@
 //! | `origin.rs` | the name of a log |
 //! | `entry.rs` | an audit entry as a leaf of its tree |
 //! | `event.rs` | the entries of the ledger |
+//! | `ledger.rs` | the state that results from replaying them |
 //! | `usage.rs` | the entries of the usage logs |
 //! | `receipt.rs` | an entry in a proof |
 //! | `bundle.rs` | the entries of a log in one file |
 //! | `archive.rs` | the names of such files in an archive |
 //!
 //! Everything here is pure: it opens no file, and uses no clock and no randomness. `src/machine` grows the trees, `src/cosign` signs them, and
-//! `tallykeep verify` checks them.
+//! `src/verify` checks them.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types, clippy::float_arithmetic)]
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
@@ -32,13 +33,14 @@ pub mod bundle;
 mod checkpoint;
 mod entry;
 mod event;
+mod ledger;
 mod note;
 mod origin;
-mod policy;
 mod proof;
 mod receipt;
 mod tiles;
 mod tree;
+mod trust_policy;
 pub mod usage;
 
 pub use checkpoint::{Checkpoint, SignedCheckpoint};
@@ -46,13 +48,14 @@ pub use entry::{
     Entry, Leaf, NO_SALT, REDACTED, SALT_BYTES, Salt, leaf, payload, read_redacted, redacted,
 };
 pub use event::{Event, Head, LEDGER, RedactedEntry};
+pub use ledger::{LedgerState, OpenLog, Retention};
 pub use note::{KeyKind, SecretKey, Signature, VerifierKey};
 pub use origin::{Origin, USAGE_TITLE, escaped};
-pub use policy::{Cosigned, Policy};
 pub use proof::Proof;
 pub use receipt::Extra;
-pub use tiles::{TILE_HEIGHT, TILE_WIDTH, Tile, read_tiles};
+pub use tiles::{TILE_HEIGHT, TILE_WIDTH, Tile};
 pub use tree::{Frontier, Hash, Hashes, MemoryTree, Tree, includes, is_prefix, leaf_hash};
+pub use trust_policy::{Cosigned, TrustPolicy};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

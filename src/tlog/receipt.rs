@@ -3,8 +3,10 @@
 //! `extra` is the salt and the entry's text. If the entry was imported, a line `imported <ms>` follows. If it was redacted,
 //! the receipt of the ledger's event about that follows, from a new line on.
 
-use super::entry::{Entry, SALT_BYTES};
+use super::entry::{Entry, Leaf, SALT_BYTES};
+use super::event::Event;
 use super::number;
+use super::origin::Origin;
 use super::proof::Proof;
 
 /// What a [`Proof`] of tallykeep is about.
@@ -46,5 +48,32 @@ impl Extra {
             None => None,
         };
         Some(Self { entry: Entry { salt: *salt, text: text.into(), imported_ms }, redaction })
+    }
+}
+
+impl Proof {
+    /// Returns the entry of this receipt, and its leaf. Does not verify the checkpoint's signatures.
+    ///
+    /// # Errors
+    /// One sentence, if the entry is malformed, or the checkpoint's tree does not contain it.
+    pub fn verify_entry(&self) -> Result<(Extra, Leaf), &'static str> {
+        let extra = Extra::parse(&self.extra).ok_or("the receipt has no entry")?;
+        let leaf = extra.entry.leaf()?;
+        match self.has(leaf.to_text().as_bytes()) {
+            true => Ok((extra, leaf)),
+            false => Err("the log does not have this entry, or its text was changed"),
+        }
+    }
+
+    /// Returns the ledger event of this receipt. Does not verify the checkpoint's signatures.
+    ///
+    /// # Errors
+    /// As [`Self::verify_entry`], or if the entry is not an event of a ledger.
+    pub fn verify_event(&self) -> Result<Event, &'static str> {
+        let (Extra { entry, redaction }, _) = self.verify_entry()?;
+        let is_ledger =
+            Origin::parse(&self.signed.checkpoint.origin).is_some_and(|log| log.is_ledger());
+        let event = Event::parse(&entry.text).filter(|_| is_ledger && redaction.is_none());
+        event.map(|(_, event)| event).ok_or("unknown event")
     }
 }

@@ -268,22 +268,11 @@ pub fn includes((size, root): (u64, &Hash), index: u64, leaf: &Hash, proof: &[Ha
     if index >= size {
         return false;
     }
-    let (mut index, mut last, mut found) = (index, size - 1, *leaf);
-    for hash in proof {
-        if last == 0 {
-            return false;
-        }
-        if index % 2 == 1 || index == last {
-            found = node_hash(hash, &found);
-            // Without a right neighbour, a hash goes up unchanged until it is a right one itself.
-            let alone = index.trailing_zeros();
-            (index, last) = (index >> alone, last >> alone);
-        } else {
-            found = node_hash(&found, hash);
-        }
-        (index, last) = (index >> 1, last >> 1);
-    }
-    last == 0 && found == *root
+    let mut found = *leaf;
+    let reaches_root = climb(index, size - 1, proof, |hash, is_left| {
+        found = if is_left { node_hash(hash, &found) } else { node_hash(&found, hash) };
+    });
+    reaches_root && found == *root
 }
 
 /// Whether the proof shows that the tree `new` begins with the leaves of the tree `old`, each a size and a root. RFC 9162,
@@ -300,23 +289,41 @@ pub fn is_prefix(old: (u64, &Hash), new: (u64, &Hash), proof: &[Hash]) -> bool {
     let mut hashes = first.into_iter().chain(proof);
     let Some(first) = hashes.next() else { return false };
     let complete = (old_size - 1).trailing_ones();
-    let (mut index, mut last) = ((old_size - 1) >> complete, (new_size - 1) >> complete);
+    let (index, last) = ((old_size - 1) >> complete, (new_size - 1) >> complete);
     let (mut old_found, mut new_found) = (*first, *first);
-    for hash in hashes {
-        if last == 0 {
-            return false;
-        }
-        if index % 2 == 1 || index == last {
+    let reaches_root = climb(index, last, hashes, |hash, is_left| {
+        if is_left {
             old_found = node_hash(hash, &old_found);
             new_found = node_hash(hash, &new_found);
-            let alone = index.trailing_zeros();
-            (index, last) = (index >> alone, last >> alone);
         } else {
             new_found = node_hash(&new_found, hash);
         }
+    });
+    reaches_root && old_found == *old_root && new_found == *new_root
+}
+
+/// Follows a proof from node `index` of a level, whose last node is `last`, towards the root. Calls `combine` with each
+/// hash, and with whether it is the left sibling. Returns whether the proof ends exactly at the root.
+fn climb<'a>(
+    mut index: u64,
+    mut last: u64,
+    proof: impl IntoIterator<Item = &'a Hash>,
+    mut combine: impl FnMut(&Hash, bool),
+) -> bool {
+    for hash in proof {
+        if last == 0 {
+            return false;
+        }
+        let is_left = index % 2 == 1 || index == last;
+        combine(hash, is_left);
+        if is_left {
+            // Without a right neighbour, a hash goes up unchanged until it is a right one itself.
+            let alone = index.trailing_zeros();
+            (index, last) = (index >> alone, last >> alone);
+        }
         (index, last) = (index >> 1, last >> 1);
     }
-    last == 0 && old_found == *old_root && new_found == *new_root
+    last == 0
 }
 
 #[cfg(test)]
@@ -327,37 +334,10 @@ mod tests {
 
     use super::*;
 
-    /// A tree in memory, as the state machine stores it.
-    #[derive(Default)]
-    struct Stored {
-        leaves: Vec<Hash>,
-        subtrees: BTreeMap<(u8, u64), Hash>,
-        frontier: Frontier,
-    }
-
-    impl Stored {
-        fn with(size: u64) -> Self {
-            let mut stored = Self::default();
-            for index in 0..size {
-                let leaf = leaf_hash(&index.to_be_bytes());
-                stored.leaves.push(leaf);
-                let subtrees = &mut stored.subtrees;
-                stored.frontier.push(index, leaf, |level, index, root| {
-                    assert_eq!(subtrees.insert((level, index), root), None);
-                });
-            }
-            stored
-        }
-    }
-
-    impl Hashes for &Stored {
-        fn read(&self, level: u8, first: u64, count: usize) -> io::Result<Vec<Hash>> {
-            let hash = |index| match level {
-                0 => self.leaves[usize::try_from(index).unwrap()],
-                _ => self.subtrees[&(level, index)],
-            };
-            Ok((first..first + count as u64).map(hash).collect())
-        }
+    fn tree_of(size: u64) -> MemoryTree {
+        let mut tree = MemoryTree::default();
+        (0..size).for_each(|index| tree.push(leaf_hash(&index.to_be_bytes())));
+        tree
     }
 
     /// The same tree by another implementation.
@@ -374,7 +354,7 @@ mod tests {
         fn roots_and_proofs_are_those_of_another_implementation(
             (size, index, old) in (1u64..1500).prop_flat_map(|size| (Just(size), 0..size, 0..=size)),
         ) {
-            let (stored, expected) = (Stored::with(size), expected(size));
+            let (stored, expected) = (tree_of(size), expected(size));
             let root: Hash = (*expected.root().as_bytes()).into();
             prop_assert_eq!(stored.frontier.root(), root);
             let mut tree = Tree::new(&stored, size);
@@ -383,7 +363,7 @@ mod tests {
             let proof = tree.inclusion(index).unwrap();
             let theirs = expected.prove_inclusion(usize::try_from(index).unwrap());
             prop_assert_eq!(proof.concat(), theirs.as_bytes());
-            let leaf = stored.leaves[usize::try_from(index).unwrap()];
+            let leaf = stored.leaf(index).unwrap();
             prop_assert!(includes((size, &root), index, &leaf, &proof));
             for wrong in [index + 1, index.wrapping_sub(1), index ^ 4] {
                 prop_assert!(!includes((size, &root), wrong, &leaf, &proof));
@@ -405,8 +385,12 @@ mod tests {
 
     #[test]
     fn a_tree_of_several_levels_is_the_same_by_both_ways() {
-        let stored = Stored::with(70_000);
-        assert_eq!(stored.subtrees.len(), 273 + 1, "as the specification of tiles counts them");
+        let stored = tree_of(70_000);
+        assert_eq!(
+            [1, 2].map(|level| stored.level(level).len()),
+            [273, 1],
+            "as the specification of tiles counts them"
+        );
         let mut tree = Tree::new(&stored, 70_000);
         let root = tree.root().unwrap();
         assert_eq!(root, stored.frontier.root());
@@ -422,7 +406,7 @@ mod tests {
     fn the_tree_without_leaves_has_the_hash_of_nothing() {
         let root = Frontier::default().root();
         assert_eq!(root[..4], [0xe3, 0xb0, 0xc4, 0x42]);
-        assert_eq!(Tree::new(&Stored::default(), 0).root().unwrap(), root);
+        assert_eq!(Tree::new(&tree_of(0), 0).root().unwrap(), root);
         assert!(!includes((0, &root), 0, &root, &[]));
     }
 }

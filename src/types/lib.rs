@@ -18,3 +18,5 @@ pub mod finding;
 pub mod limit;
 pub mod scopes;
 pub mod spreadsheet;
+pub mod terminal;
+pub mod time;

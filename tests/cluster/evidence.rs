@@ -7,8 +7,8 @@ use std::{fs, io};
 use serde_json::json;
 
 use tallykeep_tlog::{
-    Checkpoint, Extra, Frontier, Hash, Hashes, Policy, Proof, SALT_BYTES, SignedCheckpoint,
-    TILE_WIDTH, Tile, Tree, is_prefix, leaf_hash, to_base64,
+    Checkpoint, Extra, Frontier, Hash, Hashes, Proof, SALT_BYTES, SignedCheckpoint, TILE_WIDTH,
+    Tile, Tree, TrustPolicy, is_prefix, leaf_hash, to_base64,
 };
 
 use crate::support::{Api, Setup, TestCluster, now_ms, run, wait_until};
@@ -23,7 +23,7 @@ async fn prove(api: &Api, node: u64, log: &str, id: &str) -> Proof {
 }
 
 /// Checks a proof as a stranger would, and returns the entry.
-fn check(policy: &Policy, proof: &Proof) -> serde_json::Value {
+fn check(policy: &TrustPolicy, proof: &Proof) -> serde_json::Value {
     let cosigned = policy.check(&proof.signed).expect("signatures of a majority");
     assert!(cosigned.len() >= 2);
     let entry = Extra::parse(&proof.extra).expect("an entry").entry;
@@ -38,9 +38,9 @@ async fn file(api: &Api, node: u64, shard: &str, path: &str) -> Vec<u8> {
     answer.body
 }
 
-async fn policy(api: &Api, node: u64, shard: &str) -> Policy {
+async fn policy(api: &Api, node: u64, shard: &str) -> TrustPolicy {
     let text = String::from_utf8(file(api, node, shard, "policy").await).unwrap();
-    Policy::parse(&text).unwrap()
+    TrustPolicy::parse(&text).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -78,8 +78,8 @@ async fn every_node_proves_every_entry_also_after_the_leader_has_died() {
     let later = prove(&api, node, TENANT, &id).await;
     check(&policy_before, &later);
     let (old, new) = (&before.checkpoint, &later.signed.checkpoint);
-    let mut tree = mirror(&api, node, "tenant", new.size).await;
-    let consistency = tree.consistency(old.size).unwrap();
+    let tiles = fetch_tiles(&api, node, "tenant", &[&format!("0/000.p/{}", new.size)]).await;
+    let consistency = Tree::new(tiles, new.size).consistency(old.size).unwrap();
     assert!(is_prefix((old.size, &old.root), (new.size, &new.root), &consistency));
     cluster.equal_state().await;
 }
@@ -89,24 +89,24 @@ fn check_time(proof: &Proof) -> i64 {
     entry["timestamp"].as_i64().unwrap()
 }
 
-/// The files of a log, as somebody else's program has fetched them.
-struct Mirror(BTreeMap<(u8, u64), Vec<Hash>>);
+/// The tiles of a log, as another program has fetched them, by level and index.
+struct Tiles(BTreeMap<(u8, u64), Vec<Hash>>);
 
-impl Hashes for Mirror {
+impl Hashes for Tiles {
     fn read(&self, level: u8, first: u64, count: usize) -> io::Result<Vec<Hash>> {
         Ok(self.0[&(level, first / TILE_WIDTH)][..count].to_vec())
     }
 }
 
-async fn mirror(api: &Api, node: u64, shard: &str, size: u64) -> Tree<Mirror> {
+async fn fetch_tiles(api: &Api, node: u64, shard: &str, paths: &[&str]) -> Tiles {
     let mut tiles = BTreeMap::new();
-    for tile in Tile::all(size) {
-        let Some(level) = tile.level else { continue };
-        let hashes = file(api, node, shard, &format!("tile/{}", tile.path())).await;
+    for path in paths {
+        let tile = Tile::parse(path).unwrap();
+        let hashes = file(api, node, shard, &format!("tile/{path}")).await;
         assert_eq!(hashes.len() as u64, 32 * tile.width);
-        tiles.insert((level, tile.index), hashes.as_chunks::<32>().0.to_vec());
+        tiles.insert((tile.level.unwrap(), tile.index), hashes.as_chunks::<32>().0.to_vec());
     }
-    Tree::new(Mirror(tiles), size)
+    Tiles(tiles)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -124,8 +124,8 @@ async fn a_log_can_be_verified_from_its_files_alone() {
     policy(api, 3, "big").await.check(&signed).unwrap();
     let Checkpoint { size, root, .. } = signed.checkpoint;
     assert_eq!(size, 300);
-    let mut tree = mirror(api, 3, "big", size).await;
-    assert_eq!(tree.root().unwrap(), root);
+    let tiles = fetch_tiles(api, 3, "big", &["0/000", "0/001.p/44", "1/000.p/1"]).await;
+    assert_eq!(Tree::new(tiles, size).root().unwrap(), root);
 
     // The leaves are those of the tree.
     let (mut leaves, mut index) = (Frontier::default(), 0);
@@ -145,37 +145,6 @@ async fn a_log_can_be_verified_from_its_files_alone() {
         let tile = api.get(1, &format!("/do/AUDIT_LOGGER/name/big/tlog/tile/{path}")).await;
         let cached = tile.header("cache-control");
         assert_eq!(cached.starts_with("max-age=259") && cached.ends_with("immutable"), is_kept);
-    }
-
-    // The same files, copied by the command. The ledger is the default.
-    let folder = tempfile::tempdir().unwrap();
-    let [big, ledger, policy] =
-        ["big", "ledger", "ledger/policy"].map(|name| folder.path().join(name));
-    let copy = async |folder: &Path, options: &[&str]| {
-        let command = ["mirror", folder.to_str().unwrap(), "--endpoint", api.url(2)];
-        let (code, _, err) = run(&[&command, options].concat()).output().await;
-        assert_eq!(code, Some(0), "{err}");
-    };
-    copy(&big, &["--binding", "AUDIT_LOGGER", "--object", "big"]).await;
-    copy(&ledger, &[]).await;
-    let verify = async |said: &str, code: i32| {
-        let files = [&policy, &big, &ledger].map(|path| path.to_str().unwrap());
-        let command = ["verify", "--policy", files[0], "--mirror", files[1], "--mirror", files[2]];
-        let (ended, out, err) = run(&command).output().await;
-        assert_eq!(ended, Some(code), "{out}{err}");
-        assert!(format!("{out}{err}").contains(said), "{out}{err}");
-    };
-    verify("had 300 entries", 0).await;
-    for name in ["tile/0/000", "tile/1/000.p/1", "tile/entries/001.p/44", "checkpoint"] {
-        let path = big.join(name);
-        let bytes = fs::read(&path).unwrap();
-        let mut changed = bytes.clone();
-        // In the checkpoint, that is the size.
-        let at = bytes.windows(5).position(|line| line == b"\n300\n").map_or(17, |end| end + 1);
-        changed[at] ^= 1;
-        fs::write(&path, changed).unwrap();
-        verify("NOT PROVEN", 1).await;
-        fs::write(&path, bytes).unwrap();
     }
 
     for (path, status) in [
@@ -226,7 +195,7 @@ async fn the_ledger_says_what_has_expired() {
     let policy = api.get(1, "/ledger/tlog/policy").await.text();
     let signed = api.get(2, "/ledger/tlog/checkpoint").await.text();
     let signed = SignedCheckpoint::parse(&signed).unwrap();
-    Policy::parse(&policy).unwrap().check(&signed).unwrap();
+    TrustPolicy::parse(&policy).unwrap().check(&signed).unwrap();
     assert!(signed.checkpoint.size >= all.len() as u64);
     assert_eq!(api.get(3, "/ledger/tlog/tile/0/000.p/1").await.body.len(), 32);
 }
@@ -350,14 +319,14 @@ async fn a_node_whose_data_are_replaced_signs_with_a_new_key() {
     assert!(changed[0].0.contains(&format!("/node{replaced}+")), "{changed:?}");
 
     // All three sign, and what was proved before stays valid with the keys from before.
-    let policy = Policy::parse(&after).unwrap();
+    let policy = TrustPolicy::parse(&after).unwrap();
     wait_until("the new key signs", async || {
         let proof = prove_at(other).await;
         let signers = policy.check(&proof.signed).expect("a majority").len();
         if signers == 3 { Ok(()) } else { Err(format!("{signers} signatures")) }
     })
     .await;
-    check(&Policy::parse(&before).unwrap(), &proof_before);
+    check(&TrustPolicy::parse(&before).unwrap(), &proof_before);
     let announced = ledger(&api, other).await;
     assert_eq!(announced.iter().filter(|event| event["action"] == "node_key").count(), 4);
 }

@@ -25,7 +25,6 @@ mod import;
 mod lifecycle;
 mod members;
 mod metrics;
-mod mirror;
 mod objects;
 mod overload;
 mod policies;

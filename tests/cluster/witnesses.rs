@@ -12,7 +12,8 @@ use tokio::task::JoinHandle;
 
 use tallykeep_tlog::bundle::Header;
 use tallykeep_tlog::{
-    Checkpoint, Hash, KeyKind, Policy, Proof, SecretKey, SignedCheckpoint, from_base64, is_prefix,
+    Checkpoint, Hash, KeyKind, Proof, SecretKey, SignedCheckpoint, TrustPolicy, from_base64,
+    is_prefix,
 };
 
 use crate::support::{Api, Setup, TestCluster, wait_until};
@@ -118,12 +119,12 @@ async fn note(api: &Api, id: u64, path: &str) -> Result<SignedCheckpoint, String
     SignedCheckpoint::parse(&text).ok_or(text)
 }
 
-async fn ledger_policy(api: &Api, id: u64) -> Policy {
-    Policy::parse(&api.get(id, "/ledger/tlog/policy").await.text()).unwrap()
+async fn ledger_policy(api: &Api, id: u64) -> TrustPolicy {
+    TrustPolicy::parse(&api.get(id, "/ledger/tlog/policy").await.text()).unwrap()
 }
 
-/// Waits until a node serves the ledger's newest checkpoint with the signatures that the policy demands.
-pub async fn wait_witnessed(api: &Api, id: u64, policy: &Policy) -> SignedCheckpoint {
+/// Waits until a node serves the ledger's newest checkpoint with the signatures that the trust policy demands.
+async fn wait_witnessed(api: &Api, id: u64, policy: &TrustPolicy) -> SignedCheckpoint {
     wait_until(&format!("node {id} serves a witnessed checkpoint"), async || {
         let newest = note(api, id, "/ledger/tlog/checkpoint").await?;
         policy.check(&newest).map(|_| newest)

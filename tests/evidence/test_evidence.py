@@ -20,10 +20,9 @@ from support.http import get, send
 from support.wait import wait_for
 
 PAGE = (ROOT / "docs/guide/evidence.md").read_text()
-GET_POLICY, _, GET_RECEIPT, KEEP_DAY, GET_LEDGER, MIRROR_AND_CHECK, CHECK_AGAIN, FIND_LEAF = (
-    re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
+GET_POLICY, _, GET_RECEIPT, KEEP_DAY, GET_LEDGER, CHECK, CHECK_AGAIN, FIND_LEAF = re.findall(
+    r"```sh\n(.*?)```", PAGE, re.DOTALL
 )
-CHECK = MIRROR_AND_CHECK.partition("\n")[2]
 [MAKE_LEAF] = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
 
 # How a folder is verified that has a log's files in `tlog`, and an older checkpoint.
@@ -93,6 +92,16 @@ def fetch(url: str) -> bytes:
     return answer.content
 
 
+def download(log_url: str, folder: Path) -> None:
+    """Copies a log's checkpoint and all its tiles to a folder."""
+    checkpoint = fetch(f"{log_url}/tlog/checkpoint")
+    (folder / "checkpoint").write_bytes(checkpoint)
+    tree = parse_checkpoint(parse_note(checkpoint).text)
+    # Keeps what it has verified.
+    reader = HttpTileReader(f"{log_url}/tlog", cache_dir=folder, cache_partials=True)
+    audit_tiles(reader, tree.size, tree.root)
+
+
 def test_the_page(cluster: Cluster, run: Run, tmp_path: Path) -> None:
     day = f"{cluster.endpoints[0]}/do/AUDIT_LOGGER/name/2026-12-21"
     log(day, 300)
@@ -103,7 +112,7 @@ def test_the_page(cluster: Cluster, run: Run, tmp_path: Path) -> None:
         return done.stdout
 
     output(GET_POLICY)
-    assert '"size": 300' in output(MIRROR_AND_CHECK)
+    assert '"size": 300' in output(CHECK)
     [id] = log(day, 1)
     assert '"new_size": 301' in output(CHECK_AGAIN)
     receipt = output(re.sub("(?<=id=)[0-9a-f-]+", id, GET_RECEIPT))
@@ -114,15 +123,15 @@ def test_the_page(cluster: Cluster, run: Run, tmp_path: Path) -> None:
     assert '"ok": true' in output(FIND_LEAF)
 
     assert '"log":"2026-12-21"' in output(GET_LEDGER)
-    done = run(f"cp policy tlog\n{CHECK}", tmp_path, f"{cluster.endpoints[0]}/ledger")
+    done = run(CHECK, tmp_path, f"{cluster.endpoints[0]}/ledger")
     assert done.returncode == 0, done
 
-    # The keys come from the policy that was kept, so another cluster's log is refused.
+    # The nodes' keys come from the kept trust policy, so another cluster's log is rejected.
     with running_cluster(1) as forger:
         day = f"{forger.endpoints[0]}/do/AUDIT_LOGGER/name/2026-12-21"
         log(day, 1)
-        done = run(f"rm -r tlog\n{MIRROR_AND_CHECK}", tmp_path, day)
-        assert done.returncode == 1 and "REFUSED" in done.stderr, done
+        done = run(CHECK, tmp_path, day)
+        assert done.returncode == 1 and '"ok": false' in done.stdout, done
 
 
 @pytest.fixture(scope="module")
@@ -135,18 +144,14 @@ def files(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Path:
     redacted = log(before, 300)[17]
     (folder / "older").write_bytes(fetch(f"{before}/tlog/checkpoint"))
     (folder / "tlog/policy").write_bytes(fetch(f"{before}/tlog/policy"))
+    shutil.copy(folder / "tlog/policy", folder)
 
     cluster.signal(leader, signal.SIGKILL)
     wait_for("there is a new leader", lambda: log(after, 300))
     redact = after.replace("/do/", "/admin/redactions/")
     answer = send("POST", redact, {"id": redacted, "reason": "a request"})
     assert answer.status == 200, answer.content
-    checkpoint = fetch(f"{after}/tlog/checkpoint")
-    (folder / "tlog/checkpoint").write_bytes(checkpoint)
-    tree = parse_checkpoint(parse_note(checkpoint).text)
-    # Keeps what it has verified.
-    reader = HttpTileReader(f"{after}/tlog", cache_dir=folder / "tlog", cache_partials=True)
-    audit_tiles(reader, tree.size, tree.root)
+    download(after, folder / "tlog")
     cluster.start(leader)
     cluster.wait_ready(leader)
     return folder
@@ -156,8 +161,7 @@ def test_what_has_expired_is_still_proven(run: Run, tmp_path: Path) -> None:
     with running_cluster(3, 'retention = "6s"\n') as cluster:
         day = f"{cluster.endpoints[0]}/do/AUDIT_LOGGER/name/tenant"
         log(day, 300)
-        check = MIRROR_AND_CHECK.replace("2026-12-21", "tenant")
-        done = run(GET_POLICY + check, tmp_path, day)
+        done = run(GET_POLICY + CHECK, tmp_path, day)
         assert done.returncode == 0, done
 
         def oldest() -> object:
@@ -171,15 +175,21 @@ def test_what_has_expired_is_still_proven(run: Run, tmp_path: Path) -> None:
         # The log has grown, and still begins with all that was in it.
         done = run(CHECK_AGAIN, tmp_path, day)
         assert done.returncode == 0, done
-        mirror = "tallykeep mirror --binding AUDIT_LOGGER --object tenant tlog"
-        done = run(f"cp checkpoint older\n{mirror}\nverify tlog older", tmp_path, day)
-        assert done.returncode == 0, done
+
+        def verify_with_go(log_url: str, folder: Path) -> None:
+            folder.mkdir()
+            (folder / "policy").write_bytes(fetch(f"{log_url}/tlog/policy"))
+            download(log_url, folder)
+            done = run(f"verify {folder} checkpoint", tmp_path)
+            assert done.returncode == 0, done
+
+        verify_with_go(day, tmp_path / "day")
 
         ledger = f"{cluster.endpoints[0]}/ledger"
         wait_for("the log has expired", lambda: b'"action":"expired"' in fetch(ledger))
-        mirror = f"rm -r tlog\ntallykeep mirror --endpoint {cluster.endpoints[0]} tlog"
-        done = run(f"{mirror}\n{CHECK}verify tlog checkpoint", tmp_path, ledger)
+        done = run(CHECK, tmp_path, ledger)
         assert done.returncode == 0, done
+        verify_with_go(ledger, tmp_path / "ledger")
 
 
 def change(data: bytes, at: int) -> bytes:

@@ -88,14 +88,12 @@ def test_rolling_back_all_three_disks_is_caught(
     def append(action: str) -> None:
         assert send("POST", f"{log}/log", {"type": "t", "action": action}).status == 200
 
-    def tallykeep(*arguments: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run([BINARY, *arguments], cwd=tmp_path, capture_output=True, text=True)
-
-    def verify() -> subprocess.CompletedProcess[str]:
-        """What an auditor does, who has kept nothing but the policy."""
+    def verify(*kept: str) -> subprocess.CompletedProcess[str]:
+        """What an auditor does, who has kept the trust policy and these files."""
         (tmp_path / "log.bundle").write_bytes(fetch(f"{log}/tlog/bundle"))
         (tmp_path / "ledger.bundle").write_bytes(fetch(f"{node}/ledger/tlog/bundle"))
-        return tallykeep("verify", "--policy", "policy", "ledger.bundle", "log.bundle")
+        command = [BINARY, "verify", "--policy", "policy", "ledger.bundle", "log.bundle", *kept]
+        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
 
     start(cluster)
     policy = wait_for("the nodes have keys", lambda: fetch(f"{node}/ledger/tlog/policy"))
@@ -113,8 +111,7 @@ def test_rolling_back_all_three_disks_is_caught(
     append("theft")
     wait_for("the theft is witnessed", lambda: verify().returncode == 0)
     assert b"theft" in (tmp_path / "log.bundle").read_bytes()
-    mirrored = tallykeep("mirror", "--endpoint", node, "--policy", "policy", "mirror")
-    assert mirrored.returncode == 0, mirrored
+    shutil.copy(tmp_path / "ledger.bundle", tmp_path / "kept.bundle")
 
     cluster.end()
     shutil.rmtree(tmp_path / "nodes")
@@ -130,5 +127,5 @@ def test_rolling_back_all_three_disks_is_caught(
     forged = verify()
     assert b"harmless" in (tmp_path / "log.bundle").read_bytes()
     assert forged.returncode == 1 and "witness" in forged.stderr, forged
-    mirrored = tallykeep("mirror", "--endpoint", node, "mirror")
-    assert mirrored.returncode == 1 and "has forked" in mirrored.stderr, mirrored
+    compared = verify("kept.bundle")
+    assert compared.returncode == 1 and "fork: another file" in compared.stderr, compared

@@ -2,7 +2,7 @@
 //
 //	verify FOLDER OLDER-CHECKPOINT
 //
-// FOLDER has the log's policy, its checkpoint and its tiles. Every entry must be in the tree, and the tree must begin
+// FOLDER has the log's trust policy, its checkpoint and its tiles. Every entry must be in the tree, and the tree must begin
 // with the older one.
 package main
 
@@ -50,7 +50,7 @@ func must[T any](value T, err error) T {
 
 func read(path string) []byte { return must(os.ReadFile(path)) }
 
-// verified returns the tree of a checkpoint that the policy's log and enough of its witnesses have signed.
+// verified returns the tree of a checkpoint that the trust policy's log and enough of its witnesses have signed.
 func verified(checkpoint, policy []byte) (tree tlog.Tree) {
 	var origin note.Verifier
 	var witnesses []note.Verifier

@@ -135,13 +135,13 @@ fn each_layer_of_http_uses_only_those_below_it() {
 }
 
 #[test]
-fn the_wall_clock_is_read_in_one_file() {
+fn the_wall_clock_is_read_in_one_file_of_each_program() {
     let src = root().join("src");
     let readers: Vec<PathBuf> = sources(&src)
         .into_iter()
         .filter(|path| code(path).iter().any(|(_, line)| line.contains("SystemTime::now(")))
         .collect();
-    assert_eq!(readers, [src.join("runtime/clock.rs")]);
+    assert_eq!(readers, [src.join("runtime/clock.rs"), src.join("verify/lib.rs")]);
 }
 
 /// Expected conditions and corruption have types (decision 0060). Only `peer` tests for one of these kinds, which rustls
@@ -200,12 +200,13 @@ fn dependencies(package: &str) -> BTreeSet<String> {
     String::from_utf8(output.stdout).unwrap().lines().map(str::to_owned).collect()
 }
 
+/// Auditors build the verifier, and should need neither libclang nor a C++ compiler.
 #[test]
-fn the_pure_crates_depend_on_no_runtime() {
-    for name in ["types", "tlog", "machine", "query"] {
+fn the_pure_crates_and_the_verifier_depend_on_no_runtime_and_no_database() {
+    for name in ["types", "tlog", "machine", "query", "verify"] {
         let all = dependencies(&format!("tallykeep-{name}"));
         let is_impure = |line: &&String| {
-            ["tokio ", "rand ", "prometheus ", "tallykeep-runtime "]
+            ["tokio ", "rand ", "prometheus ", "tallykeep-runtime ", "librocksdb-sys "]
                 .iter()
                 .any(|one| line.starts_with(one))
         };

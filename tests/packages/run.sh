@@ -33,6 +33,7 @@ answers() {
 
 dpkg-deb -x "$target"/debian/tallykeep_*.deb "$folder/deb"
 "$folder/deb/usr/bin/tallykeep" config check "$folder/deb/usr/share/doc/tallykeep/node.toml" >/dev/null
+"$folder/deb/usr/bin/tallykeep-verify" --version >/dev/null
 test -s "$folder/deb/usr/share/man/man1/tallykeep.1.gz"
 answers "the Debian package" "$folder/deb/usr/bin/tallykeep" dev --data "$folder/deb/data"
 

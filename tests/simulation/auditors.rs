@@ -1,7 +1,7 @@
 //! Auditors: clients that log secrets, ask for receipts, checkpoints and bundles, and have entries redacted. Each answer is judged
 //! at once.
 //!
-//! Invariants: whatever is signed verifies under the policy. After the last fault, signing, witnessing and erasure finish within a
+//! Invariants: whatever is signed verifies under the trust policy. After the last fault, signing, witnessing and erasure finish within a
 //! bounded time.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +24,7 @@ use tallykeep_machine::{
 };
 use tallykeep_query::Scope;
 use tallykeep_query::tree::{self, Found};
-use tallykeep_tlog::{Entry, Extra, Policy, Proof, SignedCheckpoint};
+use tallykeep_tlog::{Entry, Extra, Proof, SignedCheckpoint, TrustPolicy};
 use tallykeep_types::error::{Code, Error, Result};
 
 use crate::clients::{internal, refused};
@@ -34,7 +34,7 @@ use crate::world::{World, lock};
 use crate::{erased, trees, witness};
 
 pub const AUDITORS: u64 = 2;
-pub const VERIFIES: &str = "what is signed verifies under the policy";
+pub const VERIFIES: &str = "what is signed verifies under the trust policy";
 pub const SIGNING_FINISHES: &str = "signing finishes";
 pub const WITNESSING_FINISHES: &str = "witnessing finishes";
 pub const ERASURE_FINISHES: &str = "erasure finishes";
@@ -333,25 +333,25 @@ impl Auditor<'_> {
     }
 
     /// The current keys of the log and of the nodes.
-    async fn policy(&self) -> Result<Policy> {
+    async fn policy(&self) -> Result<TrustPolicy> {
         let ledger = self.shard(&ledger::object()).await?;
         let ledger = ledger.ok_or_else(|| Error::unavailable("there is no ledger yet"))?;
         // The ledger's own policy also demands the witness, which may be silent.
         self.cosign.policy(&Shard { number: 1, title: "any".to_owned(), ..ledger }).await
     }
 
-    /// `before` is the policy from before the request. Keys and members change, so it counts only if it still holds.
+    /// `before` is the trust policy from before the request. Keys and members change, so it counts only if it still holds.
     async fn judge(
         &self,
         all: impl IntoIterator<Item = &SignedCheckpoint>,
-        before: &Policy,
+        before: &TrustPolicy,
     ) -> Result<()> {
         let mut refusal = None;
         for signed in all {
             if let Err(what) = lock(&self.world.trees).check(&signed.checkpoint) {
                 self.world.violate(trees::INVARIANT, what);
             }
-            let checked = before.clone().for_log(&signed.checkpoint.origin).check(signed);
+            let checked = before.check(signed);
             refusal = refusal.or(checked.err().map(|why| format!("{why}\n{}", signed.to_text())));
         }
         if let Some(refusal) = refusal

@@ -132,7 +132,7 @@ pub(super) async fn run(cosign: Cosign) {
     }
 }
 
-/// Sends one checkpoint to all witnesses that lack it, if one of them is due. It is the same for all, because a policy
+/// Sends one checkpoint to all witnesses that lack it, if one of them is due. It is the same for all, because a trust policy
 /// counts the cosignatures of one checkpoint.
 async fn round(cosign: &Cosign, started: Instant) -> io::Result<()> {
     let (node, proposer) = (cosign.node(), &cosign.inner.proposer);

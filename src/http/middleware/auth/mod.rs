@@ -367,7 +367,7 @@ impl Guard {
             return Ok(());
         }
         let binding = match (route.object_class(), target.binding_name()) {
-            // The policy of the ledger, which verifies the tenant's receipts.
+            // The trust policy of the ledger, which verifies the tenant's receipts.
             (None, _) if token.tenant().is_some() => return Ok(()),
             (None, _) => None,
             (Some(_), Ok(Some(name))) => Some(name),

@@ -5,13 +5,13 @@ use std::ops::Range;
 
 use tallykeep_types::bounds::LEDGER_INTERVAL_MS_MAX;
 use tallykeep_types::duration::format_ms;
+use tallykeep_types::time::show;
 
 use super::Period;
 use super::check::{Entries, LogKey};
 use super::ledger::Ledger;
 use super::records::Log;
 use super::times::DIFFERENCE_MS_MAX;
-use crate::time::show;
 
 /// This much later than an entry was logged, in ms, the ledger has it.
 pub(super) const RECORDED_WITHIN_MS: u64 = LEDGER_INTERVAL_MS_MAX + 60 * 1000;

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use tallykeep_tlog::{Checkpoint, Cosigned, Origin};
+use tallykeep_tlog::{Checkpoint, Cosigned, Origin, Retention};
 use tallykeep_types::duration::format_ms;
+use tallykeep_types::time::show;
 
 use super::Period;
-use super::check::{Checked, Entries, Receipt, Trust};
+use super::check::{Checked, Counts, Entries, Receipt, Trust};
 use super::coverage::{RECORDED_WITHIN_MS, without};
 use super::input::Inputs;
 use super::ledger::Ledger;
-use crate::time::show;
 
 /// What has passed all checks.
 pub(super) struct Report<'a> {
@@ -27,19 +27,6 @@ impl Report<'_> {
         let mut lines = Vec::new();
         for receipt in &self.checked.receipts {
             lines.extend(self.receipt(receipt));
-        }
-        for (Checkpoint { origin, size, .. }, trust) in &self.checked.mirrors {
-            lines.push(format!(
-                "Proven: the log {origin} had {size} entries, and its mirror has the hashes of all of them, in their order, \
-                 but not their texts."
-            ));
-            lines.extend(trusted(origin, trust));
-            let recorded = Origin::parse(origin).zip(self.ledger).and_then(|(origin, ledger)| {
-                Some(ledger.records.logs.get(&origin.shard)?.last()?.size)
-            });
-            if let Some(recorded) = recorded.filter(|recorded| recorded > size) {
-                lines.push(format!("Note: the mirror is behind: the log has {recorded} entries."));
-            }
         }
         if self.inputs.has_archive {
             lines.extend(self.archive());
@@ -163,12 +150,13 @@ impl Report<'_> {
                 show(*to_ms)
             ));
         }
-        for (at_ms, of_usage, from_ms, to_ms) in &records.shortenings {
-            let which = if *of_usage { "usage " } else { "" };
-            let (from, to) = (format_ms(*from_ms), format_ms(*to_ms));
+        for &Retention { event, at_ms, is_usage, retention_ms } in &records.state.retentions {
+            let before_ms = records.state.retention_ms_before(is_usage, event);
+            let Some(before_ms) = before_ms.filter(|ms| retention_ms < *ms) else { continue };
+            let which = if is_usage { "usage " } else { "" };
+            let (from, to, at) = (format_ms(before_ms), format_ms(retention_ms), show(at_ms));
             lines.push(format!(
-                "Note: the {which}retention was shortened from {from} to {to} at {}.",
-                show(*at_ms)
+                "Note: the {which}retention was shortened from {from} to {to} at {at}."
             ));
         }
         for (at_ms, name) in &records.releases {
@@ -231,7 +219,7 @@ impl Report<'_> {
 }
 
 fn remarks(entries: &Entries<'_>) -> String {
-    let counts = entries.counts;
+    let Counts { imported, redacted, unerased, delay_ms } = entries.counts;
     let expired = entries
         .ranges
         .iter()
@@ -239,40 +227,28 @@ fn remarks(entries: &Entries<'_>) -> String {
         .map(|(_, first_text)| *first_text)
         .min()
         .unwrap_or(0);
-    let remarks = [
-        (
-            expired > 0,
-            format!(
-                " The first {expired} have expired, by the ledger, so there are only their hashes."
-            ),
-        ),
-        (
-            counts.redacted > 0,
-            format!(" The texts of {} were redacted, by the ledger.", counts.redacted),
-        ),
-        (
-            counts.unerased > 0,
-            format!(
-                " The texts of {} are still here, and were redacted in the cluster.",
-                counts.unerased
-            ),
-        ),
-        (
-            counts.imported > 0,
-            format!(
-                " {} were imported: their times are only what the import has said.",
-                counts.imported
-            ),
-        ),
-        (
-            counts.delay_ms > RECORDED_WITHIN_MS,
-            format!(
-                " Some were in the ledger only {} after their time.",
-                format_ms(counts.delay_ms / 60_000 * 60_000)
-            ),
-        ),
-    ];
-    remarks.into_iter().filter(|(is_so, _)| *is_so).map(|(_, remark)| remark).collect()
+    let mut remarks = String::new();
+    if expired > 0 {
+        remarks += &format!(
+            " The first {expired} have expired, by the ledger, so there are only their hashes."
+        );
+    }
+    if redacted > 0 {
+        remarks += &format!(" The texts of {redacted} were redacted, by the ledger.");
+    }
+    if unerased > 0 {
+        remarks +=
+            &format!(" The texts of {unerased} are still here, and were redacted in the cluster.");
+    }
+    if imported > 0 {
+        remarks +=
+            &format!(" {imported} were imported: their times are only what the import has said.");
+    }
+    if delay_ms > RECORDED_WITHIN_MS {
+        let delay = format_ms(delay_ms / 60_000 * 60_000);
+        remarks += &format!(" Some were in the ledger only {delay} after their time.");
+    }
+    remarks
 }
 
 fn trusted(origin: &str, trust: &Trust) -> Vec<String> {
@@ -298,7 +274,7 @@ fn signers(origin: Origin<'_>, cosigned: &[Cosigned]) -> Vec<String> {
     }
     if lines.is_empty() {
         lines.push(
-            "Only the log's own key has signed it: the policy demands no node and no witness."
+            "Only the log's own key has signed it: the trust policy demands no node and no witness."
                 .to_owned(),
         );
     }

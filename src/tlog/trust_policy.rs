@@ -1,4 +1,4 @@
-//! Policies: whose signatures make a checkpoint valid: c2sp.org/tlog-policy.
+//! Trust policies: whose signatures make a checkpoint valid: c2sp.org/tlog-policy.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use super::origin::Origin;
 
 /// The logs, the witnesses, and how many of them must have signed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Policy {
+pub struct TrustPolicy {
     logs: Vec<VerifierKey>,
     /// In the order of the file, because groups may only have members that precede them.
     rules: Vec<(String, Rule)>,
@@ -35,8 +35,8 @@ enum Rule {
     Group(usize, Vec<String>),
 }
 
-impl Policy {
-    /// The policy of a log that a majority of these witnesses must have cosigned.
+impl TrustPolicy {
+    /// The trust policy of a log that a majority of these witnesses must have cosigned.
     pub fn majority(log: VerifierKey, witnesses: Vec<VerifierKey>) -> Self {
         let names: Vec<_> = (1..=witnesses.len()).map(|number| format!("node{number}")).collect();
         let group = Rule::Group(witnesses.len() / 2 + 1, names.clone());
@@ -46,7 +46,7 @@ impl Policy {
         Self { logs: vec![log], rules, quorum: Some("majority".to_owned()) }
     }
 
-    /// This policy of [`Self::majority`], which also demands a majority of these outside witnesses, if there are any. Two
+    /// This trust policy of [`Self::majority`], which also demands a majority of these outside witnesses, if there are any. Two
     /// majorities have a witness in common, who does not cosign two histories.
     #[must_use]
     pub fn with_witnesses(mut self, witnesses: Vec<VerifierKey>) -> Self {
@@ -64,7 +64,7 @@ impl Policy {
         self
     }
 
-    /// Parses a policy file.
+    /// Parses a trust policy file.
     ///
     /// # Errors
     /// One sentence that names the line.
@@ -97,9 +97,13 @@ impl Policy {
                 ["quorum", _] => Err("no witness or group before has this name"),
                 _ => Err("expected log, witness, group or quorum, with its arguments"),
             };
-            read.map_err(|why| format!("line {number} of the policy is invalid: {why}"))?;
+            read.map_err(|why| format!("line {number} of the trust policy is invalid: {why}"))?;
         }
-        if has_quorum { Ok(policy) } else { Err("the policy has no line `quorum`".to_owned()) }
+        if has_quorum {
+            Ok(policy)
+        } else {
+            Err("the trust policy has no line `quorum`".to_owned())
+        }
     }
 
     fn has(&self, name: &str) -> bool {
@@ -155,54 +159,17 @@ impl Policy {
         })
     }
 
-    /// The same keys, for another log with the same ledger.
-    #[must_use]
-    pub fn for_log(mut self, origin: &str) -> Self {
-        let ledger = |name: &str| Origin::parse(name).map(|origin| origin.ledger().to_string());
-        let wanted = ledger(origin);
-        for log in
-            self.logs.iter_mut().filter(|log| wanted.is_some() && ledger(&log.name) == wanted)
-        {
-            log.name = origin.to_owned();
-        }
-        self
+    /// Returns the keys that may sign for the log `origin`, under its name. All logs of one ledger share a key.
+    fn log_keys(&self, origin: &str) -> impl Iterator<Item = VerifierKey> {
+        let ledger = Origin::parse(origin).map(|origin| origin.ledger());
+        let shares_ledger =
+            move |name: &str| Origin::parse(name).is_some_and(|log| Some(log.ledger()) == ledger);
+        let keys =
+            self.logs.iter().filter(move |log| log.name == origin || shares_ledger(&log.name));
+        keys.map(|log| VerifierKey { name: origin.to_owned(), ..*log })
     }
 
-    /// What this policy demands of the nodes of a log's cluster: outside witnesses cosign only the ledger. A group keeps
-    /// its number, as far as it has members left. A quorum without any node becomes `none`.
-    #[must_use]
-    pub fn of_nodes(&self, origin: &Origin<'_>) -> Self {
-        let mut policy = Self { logs: self.logs.clone(), rules: Vec::new(), quorum: None };
-        // For each name that is left, the rule that stands for it: a group of one is its member.
-        let mut left = BTreeMap::<&str, &str>::new();
-        for (name, rule) in &self.rules {
-            let rule = match rule {
-                Rule::Witness(key) if origin.is_node(&key.name) => rule.clone(),
-                Rule::Witness(_) => continue,
-                Rule::Group(needed, all) => {
-                    let members =
-                        all.iter().filter_map(|member| left.get(member.as_str()).copied());
-                    match members.collect::<Vec<_>>()[..] {
-                        [] => continue,
-                        [only] if all.len() > 1 => {
-                            left.insert(name, only);
-                            continue;
-                        }
-                        ref members => Rule::Group(
-                            members.len().min(*needed),
-                            members.iter().map(|&member| member.to_owned()).collect(),
-                        ),
-                    }
-                }
-            };
-            left.insert(name, name);
-            policy.rules.push((name.clone(), rule));
-        }
-        policy.quorum = self.quorum.as_deref().and_then(|name| Some((*left.get(name)?).to_owned()));
-        policy
-    }
-
-    /// The policy file.
+    /// Formats the trust policy as a file.
     pub fn to_text(&self) -> String {
         let logs = self.logs.iter().map(|log| format!("log {}\n", log.to_text()));
         let rules = self.rules.iter().map(|(name, rule)| match rule {
@@ -224,7 +191,7 @@ impl Policy {
         if !self.is_met_by(&cosigned) {
             let count = cosigned.len();
             return Err(format!(
-                "too few witnesses of the policy have signed this checkpoint: {count}"
+                "too few witnesses of the trust policy have signed this checkpoint: {count}"
             ));
         }
         Ok(cosigned)
@@ -233,18 +200,19 @@ impl Policy {
     /// The same, however few they are. Signatures by other keys are ignored.
     ///
     /// # Errors
-    /// One sentence, if none of the logs has signed, or a signature by a key of the policy is invalid.
+    /// One sentence, if none of the logs has signed, or a signature by a key of the trust policy is invalid.
     pub fn cosigners(&self, signed: &SignedCheckpoint) -> Result<Vec<Cosigned>, String> {
         let origin = &signed.checkpoint.origin;
         let cosigned = self.check_signatures(signed)?;
-        cosigned
-            .ok_or_else(|| format!("no log of the policy has signed this checkpoint of {origin}"))
+        cosigned.ok_or_else(|| {
+            format!("no log of the trust policy has signed this checkpoint of {origin}")
+        })
     }
 
     /// The same, but `None` if none of the logs has signed.
     ///
     /// # Errors
-    /// One sentence, if a signature by a key of the policy is invalid.
+    /// One sentence, if a signature by a key of the trust policy is invalid.
     pub fn check_signatures(
         &self,
         signed: &SignedCheckpoint,
@@ -252,7 +220,8 @@ impl Policy {
         let SignedCheckpoint { checkpoint, signatures } = signed;
         let (origin, text) = (&checkpoint.origin, checkpoint.text());
         let (mut has_log, mut cosigned) = (false, Vec::new());
-        for key in self.logs.iter().filter(|log| log.name == *origin).chain(self.witnesses()) {
+        let logs: Vec<_> = self.log_keys(origin).collect();
+        for key in logs.iter().chain(self.witnesses()) {
             let Some(signature) = signatures.iter().find(|one| key.is_named_by(one)) else {
                 continue;
             };
@@ -296,18 +265,18 @@ mod tests {
         (SecretKey::new(&[9; 32]), [1, 2, 3].map(|seed| SecretKey::new(&[seed; 32])))
     }
 
-    fn policy() -> Policy {
+    fn policy() -> TrustPolicy {
         let (log, nodes) = keys();
         let nodes = (1..)
             .zip(nodes)
             .map(|(id, key)| key.verifier(format!("c/node{id}"), KeyKind::Cosigner));
-        Policy::majority(log.verifier("c/1".to_owned(), KeyKind::Log), nodes.collect())
+        TrustPolicy::majority(log.verifier("c/1".to_owned(), KeyKind::Log), nodes.collect())
     }
 
     #[test]
     fn a_majority_must_have_signed_and_the_log() {
         let policy = policy();
-        assert_eq!(Policy::parse(&policy.to_text()).as_ref(), Ok(&policy));
+        assert_eq!(TrustPolicy::parse(&policy.to_text()).as_ref(), Ok(&policy));
         let checkpoint = Checkpoint { origin: "c/1".to_owned(), size: 3, root: [7; 32] };
         let (log, nodes) = keys();
         let by_log = log.sign("c/1".to_owned(), &checkpoint.text());
@@ -349,11 +318,11 @@ mod tests {
             (text.replace("witness node2", "witness node1"), "line 3"),
             (format!("{text}quorum none\n"), "line 7"),
         ] {
-            let error = Policy::parse(&wrong).unwrap_err();
+            let error = TrustPolicy::parse(&wrong).unwrap_err();
             assert!(error.contains(why), "{error}");
         }
         let nested =
             text.replace("quorum majority", "# all of them\ngroup all all majority\n\nquorum all");
-        assert!(Policy::parse(&nested).is_ok());
+        assert!(TrustPolicy::parse(&nested).is_ok());
     }
 }

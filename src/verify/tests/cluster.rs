@@ -6,8 +6,8 @@ use std::rc::Rc;
 
 use tallykeep_tlog::bundle::{Header, Line};
 use tallykeep_tlog::{
-    Checkpoint, Entry, Event, Extra, Head, KeyKind, MemoryTree, NO_SALT, Policy, Proof,
-    RedactedEntry, SecretKey, SignedCheckpoint, Tree,
+    Checkpoint, Entry, Event, Extra, Head, KeyKind, MemoryTree, NO_SALT, Proof, RedactedEntry,
+    SecretKey, SignedCheckpoint, Tree, TrustPolicy,
 };
 
 pub const DAY_MS: u64 = 24 * 60 * 60 * 1000;
@@ -73,8 +73,10 @@ impl Cluster {
     pub fn policy(&self, needs_witness: bool) -> String {
         let nodes =
             (1..=3).map(|id| self.key(id).verifier(format!("c/node{id}"), KeyKind::Cosigner));
-        let policy =
-            Policy::majority(self.key(0).verifier(self.origin(0), KeyKind::Log), nodes.collect());
+        let policy = TrustPolicy::majority(
+            self.key(0).verifier(self.origin(0), KeyKind::Log),
+            nodes.collect(),
+        );
         let witness =
             SecretKey::new(&[0; 32]).verifier(WITNESS.to_owned(), KeyKind::Cosigner).to_text();
         let demand = format!("witness w {witness}\ngroup both all majority w\nquorum both");
@@ -93,6 +95,16 @@ impl Cluster {
     pub fn event(&mut self, event: &Event) -> u64 {
         self.add(0, self.now_ms, &event.members(), None);
         self.logs[0].entries.len() as u64 - 1
+    }
+
+    /// Places a legal hold on all entries from `start_time` on. Returns the event's index.
+    pub fn hold(&mut self, start_time: u64) -> u64 {
+        self.event(&Event::Held { hold: "case".to_owned(), start_time, end_time: u64::MAX })
+    }
+
+    pub fn set_clock(&mut self, to_time: u64) {
+        let from_time = std::mem::replace(&mut self.now_ms, to_time);
+        self.event(&Event::ClockMoved { from_time, to_time, confirmed_time: to_time });
     }
 
     pub fn open(&mut self, title: &str, place: &str) -> usize {

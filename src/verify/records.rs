@@ -1,40 +1,34 @@
-//! Replays the ledger: which logs there are, and whether the cluster has kept its own rules.
+//! Adds the heads and the legal holds to the [`LedgerState`], and checks whether the cluster has kept its own rules.
 //!
 //! An operator who has all keys can append any event. What no node would have written is a finding.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeInclusive};
 
-use tallykeep_tlog::{Event, Head, Leaf, Origin, USAGE_TITLE};
+use tallykeep_tlog::{Event, Head, Leaf, LedgerState, USAGE_TITLE};
+use tallykeep_types::time::show;
 
 use super::times::{DIFFERENCE_MS_MAX, Witnessed, live_head};
-use crate::time::show;
 
 /// What the ledger says. All times are in ms since the Unix epoch.
 #[derive(Default)]
 pub(super) struct Records {
-    /// By their numbers.
+    pub state: LedgerState,
+    /// All logs by their numbers, including those that have expired.
     pub logs: BTreeMap<u64, Log>,
     /// When each incarnation of the cluster has begun.
     pub incarnations: Vec<(u64, String)>,
     /// When the clock was set back: the event's index, and the times before and after.
     pub set_backs: Vec<(u64, u64, u64)>,
-    /// The index of each event with a retention, and that in ms: for the logs of clients, and for the usage logs.
-    retentions: [Vec<(u64, u64)>; 2],
-    /// When a retention was shortened, whether it is that of the usage logs, and its lengths before and after, in ms.
-    pub shortenings: Vec<(u64, bool, u64, u64)>,
-    is_locked: bool,
     /// When each legal hold was released, and its name.
     pub releases: Vec<(u64, String)>,
     /// By the number of a log: the shortest time, in ms, from the ledger's getting entries until they expired, if that is
     /// less than the retention. Then only their dates have allowed it.
     pub short_stays: BTreeMap<u64, u64>,
     since_ms: u64,
-    /// When the policy's quorum has signed the ledger.
+    /// When the trust policy's quorum has signed the ledger.
     as_of_ms: u64,
     holds: Vec<Hold>,
-    /// The places of the logs that have not expired.
-    places: BTreeSet<String>,
 }
 
 /// What the ledger says about one log.
@@ -117,15 +111,9 @@ impl Records {
     }
 
     fn apply(&mut self, now: Moment, event: Event) -> Result<(), String> {
+        self.state.apply(now.event, now.at_ms, &event)?;
         match event {
             Event::Opened { shard, log: title, object: place } => {
-                let is_new = shard > self.logs.last_key_value().map_or(0, |(last, _)| *last);
-                if !is_new || !self.places.insert(place.clone()) {
-                    return Err(format!("fork: it opens the log {title} a second time"));
-                }
-                if !Origin::is_title(&title) {
-                    return Err(format!("it opens a log with the malformed name {title}"));
-                }
                 let (heads, redacted) = (Vec::new(), BTreeSet::new());
                 self.logs.insert(
                     shard,
@@ -136,27 +124,18 @@ impl Records {
                 self.add(now, head)?
             }
             Event::Expired(head) => {
+                self.log_mut(head.shard).expired = Some(now.event);
                 self.add(now, Head { expired: head.size, ..head })?;
-                let log = self.open(head.shard)?;
-                log.expired = Some(now.event);
-                let place = log.place.clone();
-                self.places.remove(&place);
             }
             Event::Archived { shard, size, .. } => {
-                let log = self.open(shard)?;
+                let log = self.log_mut(shard);
                 log.archived = log.archived.max(size);
             }
             Event::Redacted { shard, entries } => {
-                self.open(shard)?.redacted.extend(entries.iter().map(|entry| entry.index));
+                self.log_mut(shard).redacted.extend(entries.iter().map(|entry| entry.index));
                 for entry in &entries {
                     self.check_unheld(&self.logs[&shard], entry.index, now.event)?;
                 }
-            }
-            Event::Retention { retention_ms, locked } => {
-                self.retain(now, false, retention_ms, locked)?
-            }
-            Event::UsageRetention { retention_ms } => {
-                self.retain(now, true, retention_ms, self.is_locked)?
             }
             Event::Held { hold: name, start_time, end_time } => {
                 self.holds.push(Hold {
@@ -172,7 +151,9 @@ impl Records {
                 self.releases.push((now.at_ms, name));
             }
             Event::Cluster { incarnation } => self.incarnations.push((now.at_ms, incarnation)),
-            Event::Reopened { .. }
+            Event::Retention { .. }
+            | Event::UsageRetention { .. }
+            | Event::Reopened { .. }
             | Event::ClockMoved { .. }
             | Event::ClockConfirmed { .. }
             | Event::NodeKey { .. }
@@ -181,32 +162,13 @@ impl Records {
         Ok(())
     }
 
-    fn retain(
-        &mut self,
-        now: Moment,
-        of_usage: bool,
-        retention_ms: u64,
-        locked: bool,
-    ) -> Result<(), String> {
-        let retentions = &mut self.retentions[usize::from(of_usage)];
-        let longer = retentions.last().filter(|(_, last_ms)| retention_ms < *last_ms);
-        self.shortenings
-            .extend(longer.map(|(_, last_ms)| (now.at_ms, of_usage, *last_ms, retention_ms)));
-        if self.is_locked && (longer.is_some() || !locked) {
-            return Err("it undoes a locked retention".to_owned());
-        }
-        self.is_locked = locked;
-        retentions.push((now.event, retention_ms));
-        Ok(())
+    /// Returns the retention in ms that applied to a log just before an event.
+    fn retention_ms_before(&self, log: &Log, event: u64) -> Option<u64> {
+        self.state.retention_ms_before(log.title.starts_with(USAGE_TITLE), event)
     }
 
-    fn retentions(&self, log: &Log) -> &[(u64, u64)] {
-        &self.retentions[usize::from(log.title.starts_with(USAGE_TITLE))]
-    }
-
-    fn open(&mut self, shard: u64) -> Result<&mut Log, String> {
-        let log = self.logs.get_mut(&shard).filter(|log| log.expired.is_none());
-        log.ok_or_else(|| format!("it is about the log {shard}, which is not open"))
+    fn log_mut(&mut self, shard: u64) -> &mut Log {
+        self.logs.get_mut(&shard).expect("the state rejects events about logs that are not open")
     }
 
     /// Checks that the entries that a head adds are not dated before their log's last event.
@@ -231,7 +193,7 @@ impl Records {
 
     /// Adds a head, and checks the expiry of entries as far as the heads show their times.
     fn add(&mut self, now: Moment, head: Head) -> Result<(), String> {
-        let log = self.open(head.shard)?;
+        let log = self.log_mut(head.shard);
         let before = log.last().map_or(0, |last| last.expired);
         log.add(now, head)?;
         let log = &self.logs[&head.shard];
@@ -258,7 +220,7 @@ impl Records {
                 self.check_expiry(log, index, times_ms)
                     .map_err(|why| format!("in the log {}, {why}", log.title))?;
                 let stay_ms = now.latest_ms.saturating_sub(added.latest_ms);
-                let retention_ms = self.retentions(log).last().map_or(0, |(_, last_ms)| *last_ms);
+                let retention_ms = self.retention_ms_before(log, now.event).unwrap_or(0);
                 if now.at_ms >= self.since_ms
                     && stay_ms.saturating_add(DIFFERENCE_MS_MAX) < retention_ms
                 {
@@ -370,14 +332,14 @@ impl Records {
             return Ok(());
         }
         self.check_holds(index, times_ms.clone(), expired.event)?;
-        let retention = self.retentions(log).iter().rfind(|(event, _)| *event < expired.event);
+        let retention = self.retention_ms_before(log, expired.event);
         // An entry from before the clock was set back is not younger than the ones after it, whatever its time.
         let at_ms =
             self.set_back_to(added.event..=expired.event).unwrap_or(u64::MAX).min(*times_ms.end());
         // But an operator can set the clock back as far as he likes. Only a witness shows that the entry's time was too late.
         let witnessed_ms = added.witnessed_ms.map(|witnessed_ms| witnessed_ms.min(*times_ms.end()));
-        match retention.is_some_and(|(_, retention_ms)| {
-            let is_due = |at_ms: u64, now_ms| at_ms.saturating_add(*retention_ms) <= now_ms;
+        match retention.is_some_and(|retention_ms| {
+            let is_due = |at_ms: u64, now_ms| at_ms.saturating_add(retention_ms) <= now_ms;
             is_due(at_ms, expired.latest_ms)
                 && witnessed_ms.is_none_or(|at_ms| {
                     is_due(at_ms, self.as_of_ms.saturating_add(DIFFERENCE_MS_MAX))

@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 
 use tallykeep_tlog::bundle::{Header, Line};
-use tallykeep_tlog::{Event, Extra, Policy, Proof};
+use tallykeep_tlog::{Event, Extra, Proof, TrustPolicy};
 
 use super::cluster::{Cluster, DAY_MS};
 use super::{Period, assert_proven, verdict};
@@ -208,7 +208,7 @@ fn an_edited_receipt_is_refused_or_means_the_same() {
     }
 }
 
-/// A policy that is accepted has just the keys and rules that a person, or `awk`, reads in it.
+/// A trust policy that is accepted has just the keys and rules that a person, or `awk`, reads in it.
 #[test]
 fn an_edited_policy_is_refused_or_means_what_it_shows() {
     let (policy, forger) = (cluster(10).policy(true), cluster(20));
@@ -243,7 +243,7 @@ fn an_edited_policy_is_refused_or_means_what_it_shows() {
     };
     let mut accepted = 0;
     for text in edited.into_iter().filter_map(|edited| String::from_utf8(edited).ok()) {
-        let Ok(parsed) = Policy::parse(&text) else { continue };
+        let Ok(parsed) = TrustPolicy::parse(&text) else { continue };
         assert_eq!(shown(&parsed.to_text()), shown(&text), "{text}");
         assert!(verdict(&text, &[&forged], false, Period::default()).is_err(), "{text}");
         accepted += 1;

@@ -10,10 +10,9 @@ use tempfile::NamedTempFile;
 
 use tallykeep_tlog::archive::{file_name, folder_name};
 use tallykeep_tlog::bundle::{Header, LINE_BYTES_MAX, Reader};
-use tallykeep_tlog::{Checkpoint, Origin, Proof, SignedCheckpoint, Tile};
+use tallykeep_tlog::{Checkpoint, Origin, Proof, SignedCheckpoint};
 
 use super::about;
-use crate::mirror::INCOMING;
 
 /// How deep folders may be nested.
 const DEPTH_MAX: usize = 32;
@@ -23,13 +22,13 @@ const DEPTH_MAX: usize = 32;
 pub(super) struct Inputs {
     /// Sorted by log. A log's bundles come first, by their first entries.
     pub files: Vec<Input>,
-    /// Whether a folder was given that is not a mirror.
+    /// Whether a folder was given.
     pub has_archive: bool,
     /// Files that the archive's writer has not completed. They are no part of the archive.
     pub unfinished: Vec<PathBuf>,
 }
 
-/// A file, or the folder of a mirror.
+/// A receipt or a bundle.
 pub(super) struct Input {
     pub path: PathBuf,
     /// The contents of a pipe, which can be read only once.
@@ -42,30 +41,18 @@ pub(super) struct Input {
 pub(super) enum Kind {
     Receipt(Proof),
     Bundle(Header),
-    Mirror(SignedCheckpoint),
 }
 
 impl Inputs {
-    /// Whether a folder is a mirror is the auditor's word, and not the folder's: a mirror has no texts.
-    pub fn find(paths: &[PathBuf], mirrors: &[PathBuf], findings: &mut Vec<String>) -> Self {
+    /// Reads the checkpoint of each file, and of all files in each folder.
+    pub fn find(paths: &[PathBuf], findings: &mut Vec<String>) -> Self {
         let mut inputs = Self::default();
         for path in paths {
-            let found = if is_mirror(path) {
-                Err(invalid(
-                    "this is a mirror, and not an archive. To check it, give it with --mirror",
-                ))
-            } else if path.is_dir() {
+            let found = if path.is_dir() {
                 inputs.has_archive = true;
-                inputs.add_folder(path, None, 0, findings)
+                inputs.add_folder(path, 0, findings)
             } else {
                 Input::read(path).map(|input| inputs.files.push(input))
-            };
-            findings.extend(found.err().map(|error| about(path, error)));
-        }
-        for path in mirrors {
-            let found = match is_mirror(path) {
-                true => inputs.add_folder(path, None, 0, findings),
-                false => Err(invalid("not a mirror: it has no checkpoint")),
             };
             findings.extend(found.err().map(|error| about(path, error)));
         }
@@ -76,11 +63,9 @@ impl Inputs {
         inputs
     }
 
-    /// `mirror` is the folder of the mirror that this folder is in, if any.
     fn add_folder(
         &mut self,
         folder: &Path,
-        mirror: Option<&Path>,
         depth: usize,
         findings: &mut Vec<String>,
     ) -> io::Result<()> {
@@ -89,27 +74,16 @@ impl Inputs {
         }
         let mut entries = fs::read_dir(folder)?.collect::<io::Result<Vec<_>>>()?;
         entries.sort_by_key(fs::DirEntry::file_name);
-        let mirror = is_mirror(folder).then_some(folder).or(mirror);
-        if mirror == Some(folder) {
-            let signed =
-                SignedCheckpoint::parse(&read_text(File::open(folder.join("checkpoint"))?)?);
-            let kind = Kind::Mirror(signed.ok_or_else(|| invalid("malformed checkpoint"))?);
-            self.files.push(Input::new(folder, None, kind)?);
-        }
         for entry in entries {
             let (path, kind) = (entry.path(), entry.file_type()?);
             let found = if kind.is_dir() {
-                self.add_folder(&path, mirror, depth + 1, findings)
+                self.add_folder(&path, depth + 1, findings)
             } else if !kind.is_file() {
                 Err(invalid("neither a file nor a folder"))
-            } else if mirror.is_some_and(|mirror| is_part_of(mirror, &path)) {
-                continue;
             } else if is_unfinished(&path) {
                 self.unfinished.push(path);
                 continue;
             } else {
-                // Or a forged mirror could excuse an archive from being complete.
-                self.has_archive = true;
                 Input::read(&path).and_then(|input| {
                     let is_named = input.check_name();
                     self.files.push(Input { is_in_folder: true, ..input });
@@ -122,18 +96,6 @@ impl Inputs {
     }
 }
 
-fn is_mirror(folder: &Path) -> bool {
-    folder.join("checkpoint").is_file()
-}
-
-/// Whether `tallykeep mirror` writes a file with this path. It gives a file its name when it is complete.
-fn is_part_of(mirror: &Path, path: &Path) -> bool {
-    let name = path.strip_prefix(mirror).ok().and_then(Path::to_str).unwrap_or_default();
-    let name = name.strip_suffix(".partial").unwrap_or(name);
-    let tile = name.strip_prefix(&format!("{INCOMING}/")).unwrap_or(name).strip_prefix("tile/");
-    ["checkpoint", "policy", "lock"].contains(&name) || tile.and_then(Tile::parse).is_some()
-}
-
 /// A file in an archive's folder is called `NAME#1` while it is written.
 fn is_unfinished(path: &Path) -> bool {
     let suffix = path.extension().and_then(|extension| extension.to_str()?.strip_prefix("gz#"));
@@ -141,12 +103,6 @@ fn is_unfinished(path: &Path) -> bool {
 }
 
 impl Input {
-    fn new(path: &Path, copy: Option<NamedTempFile>, kind: Kind) -> io::Result<Self> {
-        let input = Self { path: path.to_owned(), copy, kind, is_in_folder: false };
-        super::origin(input.signed()).map_err(invalid)?;
-        Ok(input)
-    }
-
     fn read(path: &Path) -> io::Result<Self> {
         let copy = match path.to_str() {
             Some("-") => Some(copy(io::stdin().lock())?),
@@ -161,7 +117,9 @@ impl Input {
                 Kind::Receipt(proof.ok_or_else(|| invalid("neither a receipt nor a bundle"))?)
             }
         };
-        Self::new(path, copy, kind)
+        let input = Self { path: path.to_owned(), copy, kind, is_in_folder: false };
+        super::origin(input.signed()).map_err(invalid)?;
+        Ok(input)
     }
 
     /// Checks that this file and its folder have the names that an archive gives them.
@@ -184,9 +142,7 @@ impl Input {
     /// The checkpoint that the file is for.
     pub fn signed(&self) -> &SignedCheckpoint {
         match &self.kind {
-            Kind::Receipt(Proof { signed, .. })
-            | Kind::Bundle(Header { signed, .. })
-            | Kind::Mirror(signed) => signed,
+            Kind::Receipt(Proof { signed, .. }) | Kind::Bundle(Header { signed, .. }) => signed,
         }
     }
 
@@ -220,25 +176,13 @@ fn copy(mut pipe: impl Read) -> io::Result<NamedTempFile> {
     Ok(file)
 }
 
-/// Reads a tile of a mirror. A pipe in its place would never end.
-pub(super) fn read_tile(path: &Path) -> io::Result<Vec<u8>> {
-    match fs::metadata(path)?.is_file() {
-        true => read_bytes(File::open(path)?),
-        false => Err(invalid("not a file")),
-    }
-}
-
-/// Reads a short file, such as a receipt or a tile.
-fn read_bytes(file: impl Read) -> io::Result<Vec<u8>> {
+/// Reads a short file, such as a receipt or a trust policy.
+pub(super) fn read_text(file: impl Read) -> io::Result<String> {
     let mut bytes = Vec::new();
     if file.take(LINE_BYTES_MAX).read_to_end(&mut bytes)? as u64 == LINE_BYTES_MAX {
         return Err(invalid("the file is too long"));
     }
-    Ok(bytes)
-}
-
-pub(super) fn read_text(file: impl Read) -> io::Result<String> {
-    String::from_utf8(read_bytes(file)?).map_err(|_| invalid("the file is not UTF-8"))
+    String::from_utf8(bytes).map_err(|_| invalid("the file is not UTF-8"))
 }
 
 fn invalid(why: impl Into<String>) -> io::Error {

@@ -6,10 +6,10 @@ use std::path::Path;
 
 use tallykeep_tlog::bundle::Header;
 use tallykeep_tlog::{
-    Checkpoint, Cosigned, Event, Extra, Hash, Leaf, Origin, Policy, Proof, SignedCheckpoint,
+    Checkpoint, Cosigned, Event, Extra, Hash, Leaf, Origin, Proof, SignedCheckpoint, TrustPolicy,
 };
 
-use super::input::{Input, Kind, read_tile};
+use super::input::{Input, Kind};
 use super::ledger::Ledger;
 use super::records::{Log, Moment, Records};
 use super::{Period, cosigners, origin};
@@ -19,7 +19,7 @@ use super::{Period, cosigners, origin};
 pub(super) enum Trust {
     /// The ledger has it.
     Ledger,
-    /// The policy's quorum has signed it.
+    /// The trust policy's quorum has signed it.
     Signed(Vec<Cosigned>),
 }
 
@@ -30,7 +30,6 @@ pub(super) type LogKey = (String, u64);
 #[derive(Default)]
 pub(super) struct Checked<'a> {
     pub receipts: Vec<Receipt<'a>>,
-    pub mirrors: Vec<(&'a Checkpoint, Trust)>,
     pub logs: BTreeMap<LogKey, Entries<'a>>,
     /// Files of a cluster that was restored before the period.
     pub skipped: Vec<&'a Path>,
@@ -75,12 +74,12 @@ struct Missing {
 }
 
 pub(super) struct Checker<'a> {
-    policy: &'a Policy,
+    policy: &'a TrustPolicy,
     ledger: Option<&'a Ledger>,
     period: Period,
     /// The roots that a log has signed in the files, by origin and size.
     roots: BTreeMap<(&'a str, u64), Vec<(Hash, &'a Path)>>,
-    /// The trees of receipts and mirrors, by log and size. Once a bundle that the ledger vouches for has shown it: the
+    /// The trees of receipts, by log and size. Once a bundle that the ledger vouches for has shown it: the
     /// true root, and the bundle's first entry.
     linked: BTreeMap<(u64, u64), Option<(Hash, u64)>>,
     checked: Checked<'a>,
@@ -88,7 +87,7 @@ pub(super) struct Checker<'a> {
 
 impl<'a> Checker<'a> {
     pub fn new(
-        policy: &'a Policy,
+        policy: &'a TrustPolicy,
         ledger: Option<&'a Ledger>,
         inputs: &'a [Input],
         period: Period,
@@ -101,8 +100,8 @@ impl<'a> Checker<'a> {
                 known.push((*root, &*input.path));
             }
         }
-        let others = inputs.iter().filter(|input| !matches!(input.kind, Kind::Bundle(_)));
-        let linked = others
+        let receipts = inputs.iter().filter(|input| matches!(input.kind, Kind::Receipt(_)));
+        let linked = receipts
             .map(|input| ((input.origin().shard, input.signed().checkpoint.size), None))
             .collect();
         Self { policy, ledger, period, roots, linked, checked: Checked::default() }
@@ -141,7 +140,6 @@ impl<'a> Checker<'a> {
         match &input.kind {
             Kind::Receipt(proof) => self.receipt(input.origin(), proof, trust),
             Kind::Bundle(header) => self.bundle(input, header, trust),
-            Kind::Mirror(_) => self.mirror(input, trust),
         }
     }
 
@@ -202,7 +200,7 @@ impl<'a> Checker<'a> {
         match is_recorded {
             Some(true) => {
                 // Its own signatures are not needed, but must not be broken.
-                self.policy.clone().for_log(&signed.checkpoint.origin).check_signatures(signed)?;
+                self.policy.check_signatures(signed)?;
                 return Ok(Trust::Ledger);
             }
             Some(false) => {
@@ -221,9 +219,9 @@ impl<'a> Checker<'a> {
         }
         let has_witnesses = self.policy.witnesses().any(|key| !origin.is_node(&key.name));
         Err(match ledger {
-            _ if !has_witnesses => "too few nodes of the policy have signed this checkpoint",
+            _ if !has_witnesses => "too few nodes of the trust policy have signed this checkpoint",
             None => {
-                "too few nodes and witnesses of the policy have signed this checkpoint. Witnesses sign only the ledger: \
+                "too few nodes and witnesses of the trust policy have signed this checkpoint. Witnesses sign only the ledger: \
                  give its bundle too, from `tallykeep export --bundle`"
             }
             Some(_) => "this checkpoint is not in the witnessed ledger. Get this file again, and then the ledger",
@@ -267,24 +265,13 @@ impl<'a> Checker<'a> {
         self.compare(of, size, root)
     }
 
-    fn mirror(&mut self, input: &'a Input, trust: Trust) -> Result<(), String> {
-        let checkpoint = &input.signed().checkpoint;
-        let tree =
-            tallykeep_tlog::read_tiles(checkpoint, |name| read_tile(&input.path.join(name)))?;
-        let log = self.recorded(input.origin()).map(|(_, log)| log);
-        (1..checkpoint.size)
-            .try_for_each(|size| self.compare_all(checkpoint, log, size, || tree.root_at(size)))?;
-        self.checked.mirrors.push((checkpoint, trust));
-        Ok(())
-    }
-
     fn receipt(
         &mut self,
         origin: Origin<'_>,
         proof: &'a Proof,
         trust: Trust,
     ) -> Result<(), String> {
-        let (extra, leaf) = entry_of(proof)?;
+        let (extra, leaf) = proof.verify_entry()?;
         let mut recorded = None;
         if let (Trust::Ledger, Some((records, log))) = (&trust, self.recorded(origin)) {
             recorded = records.check_time(log, proof.index, &leaf)?;
@@ -400,9 +387,7 @@ impl<'a> Checker<'a> {
         if self.ledger_of(origin).is_some_and(|ledger| ledger.size <= proof.index) {
             return Err(wrong("the ledger is truncated before it. Give a newer ledger"));
         }
-        let (extra, _) = entry_of(proof).map_err(|why| wrong(&why))?;
-        let event = Event::parse(&extra.entry.text).filter(|_| extra.redaction.is_none());
-        match event.ok_or_else(|| wrong("unknown event"))?.1 {
+        match proof.verify_event().map_err(wrong)? {
             Event::Redacted { shard, entries } if shard == of.shard => {
                 let named: BTreeSet<_> =
                     entries.iter().map(|entry| (entry.index, entry.id.as_str())).collect();
@@ -439,15 +424,5 @@ impl Missing {
             (_, Some((index, _))) => hidden(index + 1, "were redacted"),
             (None, None) => Ok(()),
         }
-    }
-}
-
-/// The entry of a receipt, if the receipt's tree has it.
-fn entry_of(proof: &Proof) -> Result<(Extra, Leaf), String> {
-    let extra = Extra::parse(&proof.extra).ok_or("the receipt has no entry")?;
-    let leaf = extra.entry.leaf()?;
-    match proof.has(leaf.to_text().as_bytes()) {
-        true => Ok((extra, leaf)),
-        false => Err("the log does not have this entry, or its text was changed".to_owned()),
     }
 }

@@ -1,8 +1,7 @@
 //! Compares the dates of the ledger's events, which are the nodes' word, with the times at which witnesses have signed.
 
 use tallykeep_tlog::{Cosigned, Event, Head, Origin};
-
-use crate::time::show;
+use tallykeep_types::time::show;
 
 /// How far two clocks may differ, in ms.
 pub(super) const DIFFERENCE_MS_MAX: u64 = 60 * 60 * 1000;

@@ -4,12 +4,13 @@ mod cluster;
 mod mutations;
 
 use std::fs;
+use std::process::Command;
 
 use tallykeep_tlog::archive::{file_name, folder_name};
 use tallykeep_tlog::bundle::{Header, Reader};
-use tallykeep_tlog::{Checkpoint, Event, Head, Origin, Policy, RedactedEntry};
+use tallykeep_tlog::{Checkpoint, Event, Head, Origin, RedactedEntry, TrustPolicy};
+use tallykeep_verify::{Period, verify};
 
-use super::{Period, verify};
 use cluster::{Cluster, DAY_MS};
 
 type Verdict = Result<String, String>;
@@ -25,7 +26,7 @@ fn verdict(policy: &str, files: &[impl AsRef<[u8]>], is_archive: bool, period: P
         fs::write(&paths[number], file).unwrap();
     }
     let paths = if is_archive { vec![folder.path().to_owned()] } else { paths };
-    let verified = verify(&Policy::parse(policy)?, &paths, &[], period);
+    let verified = verify(&TrustPolicy::parse(policy)?, &paths, period);
     verified.map(|lines| lines.join("\n")).map_err(|findings| findings.join("\n"))
 }
 
@@ -40,11 +41,21 @@ fn name_in_archive(bundle: &[u8]) -> String {
 fn witnessed(cluster: &Cluster, files: &[String]) -> Verdict {
     cluster.witness(0);
     let files = [files, &[cluster.bundle(0, 0)]].concat();
-    verdict(&cluster.policy(true), &files, false, Period::default())
+    as_files(cluster, &files)
 }
 
 fn by_nodes(cluster: &Cluster, files: &[String]) -> Verdict {
     verdict(&cluster.policy(false), files, false, Period::default())
+}
+
+/// Verifies files that are named one by one, under a trust policy that demands the witness.
+fn as_files(cluster: &Cluster, files: &[String]) -> Verdict {
+    verdict(&cluster.policy(true), files, false, Period::default())
+}
+
+/// Verifies an archive that contains only the ledger.
+fn ledger_as_archive(cluster: &Cluster, period: Period) -> Verdict {
+    verdict(&cluster.policy(true), &[cluster.bundle(0, 0)], true, period)
 }
 
 #[track_caller]
@@ -69,6 +80,29 @@ fn theft() -> (Cluster, Cluster) {
         "had 2 entries, and these are all",
     );
     (cluster, copy)
+}
+
+#[test]
+fn the_program_prints_the_verdict_and_sets_the_exit_code() {
+    let (cluster, mut copy) = theft();
+    copy.log(1, &["harmless"]);
+    let folder = tempfile::tempdir().unwrap();
+    let files = [cluster.policy(false), cluster.bundle(1, 0), copy.bundle(1, 0)];
+    for (name, text) in ["policy", "kept", "forged"].into_iter().zip(files) {
+        fs::write(folder.path().join(name), text).unwrap();
+    }
+    for (arguments, code, expected) in [
+        ("--policy policy kept", 0, "Proven: the log c/0a/day/1 had 2 entries"),
+        ("--policy policy kept forged", 1, "NOT PROVEN: forged: fork"),
+        ("--policy kept kept", 1, "line 1 of the trust policy is invalid"),
+        ("--policy policy --since 1h --until 2h kept", 1, "--since is after --until"),
+        ("--policy policy", 2, "Usage: tallykeep-verify"),
+    ] {
+        let mut program = Command::new(env!("CARGO_BIN_EXE_tallykeep-verify"));
+        let output = program.current_dir(&folder).args(arguments.split(' ')).output().unwrap();
+        let text = String::from_utf8_lossy(if code == 0 { &output.stdout } else { &output.stderr });
+        assert!(output.status.code() == Some(code) && text.contains(expected), "{output:?}");
+    }
 }
 
 #[test]
@@ -101,7 +135,7 @@ fn a_witness_vouches_only_through_the_whole_ledger() {
     let (cluster, mut copy) = theft();
     copy.log(1, &["harmless"]);
     assert!(copy.witness(1), "the log is new to the witness");
-    let alone = |file: String| verdict(&copy.policy(true), &[file], false, Period::default());
+    let alone = |file: String| as_files(&copy, &[file]);
     assert_refused(alone(copy.bundle(1, 0)), "give its bundle too");
     assert_refused(alone(copy.receipt(1, 1).to_text()), "give its bundle too");
     assert_refused(alone(cluster.bundle(0, 1)), "events 0 to 0 are missing");
@@ -176,9 +210,7 @@ fn setting_the_clock_back_makes_no_entry_older() {
     let (kept, now_ms) = (cluster.bundle(0, 0), cluster.now_ms);
     // With a true date, so that the first event after the kept ledger is not backdated.
     cluster.head(1, Event::Head);
-    cluster.now_ms -= 31 * DAY_MS;
-    let (from_time, to_time) = (now_ms, cluster.now_ms);
-    cluster.event(&Event::ClockMoved { from_time, to_time, confirmed_time: to_time });
+    cluster.set_clock(now_ms - 31 * DAY_MS);
     cluster.log(1, &["old"]);
     cluster.now_ms = now_ms;
     assert_refused(witnessed(&cluster, &[kept]), "is backdated");
@@ -192,8 +224,7 @@ fn entries_from_a_clock_that_was_ahead_are_as_old_as_a_witness_shows() {
     let (day, now_ms) = (cluster.open("day", "a"), cluster.now_ms);
     cluster.now_ms += 900 * DAY_MS;
     cluster.log(day, &["from the future"]);
-    let from_time = std::mem::replace(&mut cluster.now_ms, now_ms);
-    cluster.event(&Event::ClockMoved { from_time, to_time: now_ms, confirmed_time: now_ms });
+    cluster.set_clock(now_ms);
     cluster.log(day, &["later"]);
     cluster.witness(0);
     let kept = cluster.bundle(0, 0);
@@ -208,14 +239,11 @@ fn entries_from_a_clock_that_was_ahead_are_as_old_as_a_witness_shows() {
 fn a_receipt_shows_that_a_ledger_is_not_the_newest() {
     let (mut cluster, _) = theft();
     let old = cluster.bundle(0, 0);
-    let event = cluster.event(&Event::Held { hold: "case".to_owned(), start_time: 0, end_time: 1 });
+    let event = cluster.hold(0);
     cluster.event(&Event::Released { hold: "case".to_owned() });
     assert_proven(witnessed(&cluster, &[]), "the legal hold case was released at");
     let files = [old, cluster.receipt(0, event).to_text()];
-    assert_refused(
-        verdict(&cluster.policy(true), &files, false, Period::default()),
-        "has more events",
-    );
+    assert_refused(as_files(&cluster, &files), "has more events");
 }
 
 #[test]
@@ -224,17 +252,17 @@ fn an_event_that_the_ledger_lacks_explains_no_missing_text() {
     for remove in removals {
         let (mut cluster, _) = theft();
         let before = cluster.bundle(0, 0);
-        cluster.event(&Event::Held { hold: "case".to_owned(), start_time: 0, end_time: u64::MAX });
+        cluster.hold(0);
         remove(&mut cluster);
         cluster.witness(0);
         let files = [cluster.bundle(1, 0), before];
-        let verified = verdict(&cluster.policy(true), &files, false, Period::default());
+        let verified = as_files(&cluster, &files);
         assert_refused(verified, "the ledger is truncated");
     }
 }
 
 #[test]
-fn an_archive_cannot_pass_for_a_mirror() {
+fn a_period_is_not_proven_by_the_ledger_alone() {
     let mut cluster = Cluster::new(10);
     let day = cluster.open("day", "a");
     cluster.log(day, &["theft"]);
@@ -243,38 +271,14 @@ fn an_archive_cannot_pass_for_a_mirror() {
     let (policy, ledger) = (cluster.policy(true), cluster.bundle(0, 0));
     let period = Period { since_ms: None, until_ms: Some(cluster.now_ms - DAY_MS / 2) };
     assert_refused(verdict(&policy, &[&ledger], false, period), "the log day/1 is missing");
-
-    let folder = tempfile::tempdir().unwrap();
-    let checkpoint = Reader::new(ledger.as_bytes()).unwrap().header().signed.to_text();
-    fs::write(folder.path().join("checkpoint"), checkpoint).unwrap();
-    let as_archive = [folder.path().to_owned()];
-    let findings = verify(&Policy::parse(&policy).unwrap(), &as_archive, &[], Period::default());
-    assert!(findings.unwrap_err()[0].contains("this is a mirror, and not an archive"));
-    // `mirror` is downloading.
-    fs::create_dir_all(folder.path().join("incoming.partial/tile/0")).unwrap();
-    fs::write(folder.path().join("incoming.partial/tile/0/000"), "").unwrap();
-    for path in
-        ["tile/day.1/0-1.ndjson.gz", "incoming.partial/day.1/0-1.ndjson.gz", "lock/0-1.ndjson.gz"]
-    {
-        fs::create_dir_all(folder.path().join(path).parent().unwrap()).unwrap();
-        fs::write(folder.path().join(path), "forged").unwrap();
-        let paths = [folder.path().to_owned()];
-        let findings = verify(&Policy::parse(&policy).unwrap(), &[], &paths, Period::default());
-        let findings = findings.unwrap_err().join("\n");
-        assert!(findings.contains(path) && !findings.contains("partial/tile"), "{findings}");
-    }
 }
 
 #[test]
 fn a_hold_keeps_a_log_whole_and_voids_a_redaction_in_advance() {
-    let hold = |cluster: &mut Cluster| {
-        let (start_time, end_time) = (cluster.now_ms, u64::MAX);
-        cluster.event(&Event::Held { hold: "case".to_owned(), start_time, end_time });
-    };
     let (mut cluster, _) = theft();
     cluster.now_ms += 31 * DAY_MS;
     let mut planted = cluster.clone().with_new_witness();
-    hold(&mut cluster);
+    cluster.hold(cluster.now_ms);
     let mut without_held_entries = cluster.clone().with_new_witness();
     cluster.log(1, &["held"]);
     cluster.expire(1, 1);
@@ -284,7 +288,7 @@ fn a_hold_keeps_a_log_whole_and_voids_a_redaction_in_advance() {
 
     let entries = vec![RedactedEntry { index: 2, id: "e2".to_owned() }];
     let event = planted.event(&Event::Redacted { shard: 1, entries });
-    hold(&mut planted);
+    planted.hold(planted.now_ms);
     planted.log(1, &["held"]);
     planted.hide(1, 2, event);
     assert_refused(witnessed(&planted, &[planted.bundle(1, 0)]), "during the legal hold case");
@@ -317,10 +321,7 @@ fn a_head_cannot_talk_its_entries_out_of_a_period() {
     cluster.now_ms += DAY_MS;
     cluster.witness(0);
     let period = Period { since_ms: Some(100 * DAY_MS), until_ms: Some(101 * DAY_MS - 1) };
-    assert_refused(
-        verdict(&cluster.policy(true), &[cluster.bundle(0, 0)], true, period),
-        "is missing",
-    );
+    assert_refused(ledger_as_archive(&cluster, period), "is missing");
 }
 
 #[test]
@@ -380,8 +381,7 @@ fn a_receipt_shows_that_its_entry_has_expired_early() {
 #[test]
 fn the_ledger_alone_shows_a_redaction_during_a_hold() {
     let (mut cluster, _) = theft();
-    let (start_time, end_time) = (cluster.now_ms, u64::MAX);
-    cluster.event(&Event::Held { hold: "case".to_owned(), start_time, end_time });
+    cluster.hold(cluster.now_ms);
     cluster.redact(1, 0);
     assert_proven(witnessed(&cluster, &[]), "the ledger");
     cluster.redact(1, 1);
@@ -399,10 +399,7 @@ fn a_late_head_cannot_move_its_entries_out_of_a_period() {
     });
     assert_refused(witnessed(&cluster, &[cluster.receipt(log, 0).to_text()]), "false times");
     let period = Period { since_ms: None, until_ms: Some(101 * DAY_MS) };
-    assert_refused(
-        verdict(&cluster.policy(true), &[cluster.bundle(0, 0)], true, period),
-        "is missing",
-    );
+    assert_refused(ledger_as_archive(&cluster, period), "is missing");
 }
 
 #[test]
@@ -430,11 +427,10 @@ fn a_date_in_the_future_keeps_no_entry_out_of_the_archive() {
     cluster.add(tenant, now_ms, r#""type":"theft""#, None);
     cluster.now_ms += 400 * DAY_MS;
     cluster.head(tenant, Event::Head);
-    let from_time = std::mem::replace(&mut cluster.now_ms, now_ms);
-    cluster.event(&Event::ClockMoved { from_time, to_time: now_ms, confirmed_time: now_ms });
+    cluster.set_clock(now_ms);
     cluster.now_ms += 10 * DAY_MS;
     assert_proven(witnessed(&cluster, &[]), "no archive was given, so 1 of the ledger's logs");
-    let archive = verdict(&cluster.policy(true), &[cluster.bundle(0, 0)], true, Period::default());
+    let archive = ledger_as_archive(&cluster, Period::default());
     assert_refused(archive, "the log tenant/1 is missing");
 }
 
@@ -443,10 +439,7 @@ fn an_empty_ledger_proves_nothing() {
     let mut cluster = Cluster::new(10);
     cluster.logs[0].entries.clear();
     let period = Period { since_ms: None, until_ms: Some(DAY_MS) };
-    assert_refused(
-        verdict(&cluster.policy(true), &[cluster.bundle(0, 0)], true, period),
-        "too few",
-    );
+    assert_refused(ledger_as_archive(&cluster, period), "too few");
 }
 
 #[test]
@@ -502,10 +495,7 @@ fn the_end_or_the_beginning_cannot_be_cut_off() {
 
     cluster.log(1, &["new"]);
     let files = [cluster.bundle(1, 0), cluster.bundle(0, 0)];
-    assert_refused(
-        verdict(&cluster.policy(true), &files, false, Period::default()),
-        "signed only 5 of the ledger's 6",
-    );
+    assert_refused(as_files(&cluster, &files), "signed only 5 of the ledger's 6");
 }
 
 #[test]
@@ -517,21 +507,18 @@ fn texts_are_missing_only_by_the_ledgers_rules() {
         witnessed(&cluster, &[cluster.bundle(1, 0)])
     };
     let age = |cluster: &mut Cluster| cluster.now_ms += 31 * DAY_MS;
-    let hold = |cluster: &mut Cluster| {
-        cluster.event(&Event::Held { hold: "case".to_owned(), start_time: 0, end_time: u64::MAX });
-    };
     assert_proven(check(&|it| it.redact(1, 1)), "The texts of 1 were redacted");
     assert_refused(check(&|it| it.hide(1, 1, 2)), "no entry needs it");
     assert_refused(
         check(&|it| (it.redact(1, 0), it.hide(1, 1, 5)).0),
         "it has not redacted entry 2",
     );
-    assert_refused(check(&|it| (hold(it), it.redact(1, 1)).0), "during the legal hold case");
+    assert_refused(check(&|it| (it.hold(0), it.redact(1, 1)).1), "during the legal hold case");
     for entries in [1, 2] {
         assert_proven(check(&|it| (age(it), it.expire(1, entries)).0), "have expired");
         assert_refused(check(&|it| it.expire(1, entries)), "before it had reached the retention");
         assert_refused(
-            check(&|it| (hold(it), age(it), it.expire(1, entries)).0),
+            check(&|it| (it.hold(0), age(it), it.expire(1, entries)).1),
             "legal hold case",
         );
     }
@@ -540,24 +527,16 @@ fn texts_are_missing_only_by_the_ledgers_rules() {
         change(&mut cluster);
         witnessed(&cluster, &[])
     };
-    let set_back = |cluster: &mut Cluster| {
-        cluster.now_ms -= 1;
-        cluster.event(&Event::ClockMoved {
-            from_time: cluster.now_ms + 1,
-            to_time: cluster.now_ms,
-            confirmed_time: 0,
-        });
-    };
     let lengthen = |cluster: &mut Cluster| {
         cluster.event(&Event::Retention { retention_ms: 99 * DAY_MS, locked: false })
     };
     for entries in [1, 2] {
         assert_refused(
-            without_bundle(&|it| (hold(it), age(it), it.expire(1, entries)).0),
+            without_bundle(&|it| (it.hold(0), age(it), it.expire(1, entries)).1),
             "legal hold",
         );
         assert_refused(
-            without_bundle(&|it| (set_back(it), it.expire(1, entries)).0),
+            without_bundle(&|it| (it.set_clock(it.now_ms - 1), it.expire(1, entries)).0),
             "the retention",
         );
         assert_refused(
@@ -565,6 +544,7 @@ fn texts_are_missing_only_by_the_ledgers_rules() {
             "the retention",
         );
     }
+    assert_refused(without_bundle(&|it| (age(it), it.expire(1, 2), it.redact(1, 0)).0), "not open");
     let old = |head| Event::Expired(Head { last_time: 0, ..head });
     assert_refused(without_bundle(&|it| it.head(1, old)), "fork");
     let in_the_future = |cluster: &mut Cluster| {
@@ -663,8 +643,8 @@ fn the_files_of_an_archive_cannot_change_places() {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, bundle).unwrap();
         }
-        let policy = Policy::parse(&cluster.policy(true)).unwrap();
-        let verified = verify(&policy, &[folder.path().to_owned()], &[], Period::default());
+        let policy = TrustPolicy::parse(&cluster.policy(true)).unwrap();
+        let verified = verify(&policy, &[folder.path().to_owned()], Period::default());
         verified.map(|lines| lines.join("\n")).map_err(|findings| findings.join("\n"))
     };
     assert_proven(check([0, 1, 2]), "the archive has 2 logs");
@@ -695,6 +675,6 @@ fn a_restore_that_loses_entries_is_a_fork() {
             has_lost,
             "named files are checked"
         );
-        assert_refused(check(&cluster.policy(true), None), "no log of the policy has signed");
+        assert_refused(check(&cluster.policy(true), None), "no log of the trust policy has signed");
     }
 }

@@ -1,4 +1,4 @@
-//! Joins the bundles of the ledger, and finds how far the policy's quorum has signed it.
+//! Joins the bundles of the ledger, and finds how far the trust policy's quorum has signed it.
 //!
 //! A witness only guarantees that the ledger grows. The operator can still append a second version of a log to it. So only
 //! the whole ledger, from its first event on, vouches for anything.
@@ -7,14 +7,16 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use tallykeep_tlog::bundle::Header;
-use tallykeep_tlog::{Checkpoint, Cosigned, Event, MemoryTree, Origin, Policy, SignedCheckpoint};
+use tallykeep_tlog::{
+    Checkpoint, Cosigned, Event, MemoryTree, Origin, SignedCheckpoint, TrustPolicy,
+};
 
 use super::input::{Input, Kind};
 use super::records::Records;
 use super::times::Witnessed;
 use super::{about, cosigners};
 
-/// The ledger, as far as the policy's quorum has signed it.
+/// The ledger, as far as the trust policy's quorum has signed it.
 pub(super) struct Ledger {
     origin: String,
     /// All events that the files have. Only the first `size` count.
@@ -40,10 +42,10 @@ struct History {
 }
 
 impl Ledger {
-    /// Returns `None` if no file is a bundle of a ledger that the policy knows. [`super::check`] reports those that are
+    /// Returns `None` if no file is a bundle of a ledger that the trust policy knows. [`super::check`] reports those that are
     /// left out. What concerns only times before `since_ms`, in ms since the Unix epoch, is no finding.
     pub fn join(
-        policy: &Policy,
+        policy: &TrustPolicy,
         inputs: &[Input],
         since_ms: u64,
         findings: &mut Vec<String>,
@@ -65,7 +67,7 @@ impl Ledger {
                 .count()
         })?;
         let History { tree, mut events, mut signed } = history;
-        // Mirrors and receipts of the ledger have cosignatures too.
+        // Receipts of the ledger have cosignatures too.
         for other in inputs.iter().filter(|input| part(policy, input).is_none()).map(Input::signed)
         {
             let Checkpoint { origin: of, size, root } = &other.checkpoint;
@@ -76,16 +78,16 @@ impl Ledger {
         let witnessed = Witnessed::new(Origin::parse(origin)?, &signed);
         let (size, signers) = quorum(policy, signed);
         match (size, tree.size()) {
-            (0, _) => findings.push(format!("too few nodes and witnesses of the policy have signed the ledger {origin}")),
+            (0, _) => findings.push(format!("too few nodes and witnesses of the trust policy have signed the ledger {origin}")),
             (size, all) if size < all => findings.push(format!(
-                "the policy's quorum has signed only {size} of the ledger's {all} events. The others are not witnessed \
+                "the trust policy's quorum has signed only {size} of the ledger's {all} events. The others are not witnessed \
                  yet, or a witness has refused them"
             )),
             _ => {}
         }
         events.truncate(size as usize);
         let as_of_ms = as_of_s(policy, &signers).saturating_mul(1000);
-        // A policy without a quorum leaves no signature with a time.
+        // A trust policy without a quorum leaves no signature with a time.
         let signed_ms = if signers.is_empty() { u64::MAX } else { as_of_ms };
         witnessed.check(&events, signed_ms, since_ms, findings);
         let longest_wait = witnessed.longest_wait(&events, since_ms);
@@ -106,7 +108,7 @@ impl Ledger {
     }
 
     /// Whether [`Self::join`] has read this file.
-    pub fn has_part(&self, policy: &Policy, input: &Input) -> bool {
+    pub fn has_part(&self, policy: &TrustPolicy, input: &Input) -> bool {
         part(policy, input).is_some_and(|header| header.signed.checkpoint.origin == self.origin)
     }
 
@@ -125,15 +127,15 @@ impl Ledger {
     }
 }
 
-/// The header of a file, if it is a bundle of a ledger that the policy knows.
-fn part<'a>(policy: &Policy, input: &'a Input) -> Option<&'a Header> {
+/// The header of a file, if it is a bundle of a ledger that the trust policy knows.
+fn part<'a>(policy: &TrustPolicy, input: &'a Input) -> Option<&'a Header> {
     let Kind::Bundle(header) = &input.kind else { return None };
     (input.origin().is_ledger() && cosigners(policy, &header.signed).is_ok()).then_some(header)
 }
 
 impl History {
     /// Adds a bundle, which must begin within the events so far, or right after them.
-    fn add(&mut self, policy: &Policy, input: &Input, header: &Header) -> Result<(), String> {
+    fn add(&mut self, policy: &TrustPolicy, input: &Input, header: &Header) -> Result<(), String> {
         let fork = |index: u64| {
             format!("fork: another file has a different history of the ledger, by event {index}")
         };
@@ -177,8 +179,8 @@ impl History {
     }
 }
 
-/// The largest size that the policy's quorum has signed, and who has. Whoever signs a tree signs all that it begins with.
-fn quorum(policy: &Policy, mut signed: Vec<(u64, Vec<Cosigned>)>) -> (u64, Vec<Cosigned>) {
+/// The largest size that the trust policy's quorum has signed, and who has. Whoever signs a tree signs all that it begins with.
+fn quorum(policy: &TrustPolicy, mut signed: Vec<(u64, Vec<Cosigned>)>) -> (u64, Vec<Cosigned>) {
     signed.sort_by_key(|(size, _)| Reverse(*size));
     let mut signers = Vec::new();
     for same in signed.chunk_by(|(one, _), (other, _)| one == other) {
@@ -193,7 +195,7 @@ fn quorum(policy: &Policy, mut signed: Vec<(u64, Vec<Cosigned>)>) -> (u64, Vec<C
 }
 
 /// The latest time at or after which a quorum has signed, in s since the Unix epoch.
-fn as_of_s(policy: &Policy, signers: &[Cosigned]) -> u64 {
+fn as_of_s(policy: &TrustPolicy, signers: &[Cosigned]) -> u64 {
     let is_met_since = |at_s: &u64| {
         policy
             .is_met_by(&signers.iter().filter(|one| one.at_s >= *at_s).cloned().collect::<Vec<_>>())

@@ -1,0 +1,63 @@
+//! Escapes text so that it cannot control a terminal.
+//!
+//! An audit log contains text from strangers. Printed as it is, it could move the cursor, hide the text before it, or
+//! reverse the order of letters, and so show something false.
+
+use std::borrow::Cow;
+use std::fmt::Write;
+
+/// Escapes all characters that have no visible place of their own on a line: control characters, and those that are
+/// invisible or change the direction of writing.
+pub fn plain(text: &str) -> Cow<'_, str> {
+    if !text.contains(is_hidden) {
+        return Cow::Borrowed(text);
+    }
+    let mut plain = String::with_capacity(text.len() + 8);
+    for character in text.chars() {
+        match character {
+            '\n' => plain.push_str("\\n"),
+            '\r' => plain.push_str("\\r"),
+            '\t' => plain.push_str("\\t"),
+            hidden if is_hidden(hidden) => {
+                write!(plain, "\\u{{{:x}}}", u32::from(hidden))
+                    .expect("writing to a String cannot fail");
+            }
+            shown => plain.push(shown),
+        }
+    }
+    Cow::Owned(plain)
+}
+
+/// Characters of Unicode's categories Cc, Zl and Zp, and those of Cf that are invisible or change the direction of
+/// writing.
+fn is_hidden(character: char) -> bool {
+    character.is_control()
+        || matches!(character,
+            '\u{ad}' | '\u{61c}' | '\u{180e}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
+            | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{fff9}'..='\u{fffb}'
+            | '\u{e0000}'..='\u{e0fff}')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nothing_that_is_shown_steers_a_terminal() {
+        assert_eq!(plain("\u{1b}[2J\u{7f}\u{9b}31m"), r"\u{1b}[2J\u{7f}\u{9b}31m");
+        assert_eq!(plain("a\nb\r\tc\0"), r"a\nb\r\tc\u{0}");
+        assert_eq!(
+            plain("a\u{202e}b\u{200b}\u{2066}\u{e0041}"),
+            r"a\u{202e}b\u{200b}\u{2066}\u{e0041}"
+        );
+        for text in ["", r#"{"é":"日本","\n":"\u001b"}"#, "👍🏽 naïve"] {
+            assert_eq!(plain(text), text);
+        }
+        for number in 0..=0x1_ffff {
+            let Some(character) = char::from_u32(number) else { continue };
+            let shown = plain(&character.to_string()).into_owned();
+            assert!(!shown.contains(char::is_control), "{number:x}");
+            assert!(shown.len() > 4 || !shown.contains(is_hidden), "{number:x}");
+        }
+    }
+}
