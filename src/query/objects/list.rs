@@ -2,13 +2,13 @@
 
 use std::io;
 
-use tallykeep_machine::{NamespaceId, ObjectId, ObjectRecord, ObjectRef, ObjectState, Table, keys};
+use tallykeep_machine::{NamespaceId, ObjectId, ObjectRecord, ObjectState, Table, keys};
 use tallykeep_types::codec;
 use tallykeep_types::error::{Error, Result};
 
-use super::super::{Snapshot, Source};
+use super::super::{Snapshot, Source, inconsistent};
 use super::cursor::{Cursor, Of};
-use super::{Sizes, cells, id, sizes};
+use super::{Sizes, cells, sizes};
 use crate::bounds::{OBJECT_ROWS_MAX, READ_OBJECTS};
 
 /// A page of a list.
@@ -103,8 +103,9 @@ fn find(
 
 /// Reads the sizes of the found objects at one moment. Leaves out objects that were removed in the meantime.
 fn measure(source: &dyn Source, found: Vec<Found>, retention_ms: u64) -> io::Result<Vec<Listed>> {
-    let wanted =
-        found.iter().filter_map(|found| Some((reference(&found.key)?, found.name.as_ref()?)));
+    let wanted = found
+        .iter()
+        .filter_map(|found| Some((keys::split_object(&found.key)?, found.name.as_ref()?)));
     let wanted = wanted.flat_map(|(object, name)| cells::keys_by_name(&object, name)).collect();
     let snapshot = source.with_cells(wanted);
     let rows: Vec<_> = found.iter().map(|found| found.key.clone()).collect();
@@ -117,25 +118,20 @@ fn measure(source: &dyn Source, found: Vec<Found>, retention_ms: u64) -> io::Res
     for (found, value) in found.into_iter().zip(records) {
         let Some(value) = value else { continue };
         let record: ObjectRecord = codec::decode_stored(&value)?;
+        let object =
+            keys::split_object(&found.key).ok_or_else(|| inconsistent("invalid object key"))?;
         let mut sizes = sizes(&record, retention_ms);
         if matches!(record.state, ObjectState::Limiter(_))
-            && let Some((object, name)) = reference(&found.key).zip(found.name.as_deref())
+            && let Some(name) = &found.name
         {
             let cells = cells::by_name(&snapshot, &object, name)?;
             if cells.len() as u64 == sizes.keys {
                 sizes = cells::sizes(&cells);
             }
         }
-        listed.push(Listed { id: id(&found.key)?, name: record.name, sizes });
+        listed.push(Listed { id: object.id, name: record.name, sizes });
     }
     Ok(listed)
-}
-
-/// The object of a row's key.
-fn reference(key: &[u8]) -> Option<ObjectRef> {
-    let (namespace, id) = key.split_first_chunk::<8>()?;
-    let id = ObjectId(id.try_into().ok()?);
-    Some(ObjectRef { namespace: NamespaceId(*namespace), id, name: None })
 }
 
 /// The next possible key after `key`.

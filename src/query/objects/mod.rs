@@ -21,10 +21,7 @@ mod tests;
 
 use std::io;
 
-use tallykeep_machine::{
-    LimiterUsage, ObjectId, ObjectRecord, ObjectRef, ObjectState, Table, keys,
-};
-use tallykeep_types::codec;
+use tallykeep_machine::{LimiterUsage, ObjectRecord, ObjectRef, ObjectState, Table, keys, read};
 
 use super::Snapshot;
 
@@ -46,8 +43,7 @@ pub struct Sizes {
 
 /// Reads the row of an object.
 fn record(snapshot: &dyn Snapshot, object: &ObjectRef) -> io::Result<Option<ObjectRecord>> {
-    let value = snapshot.get(Table::Object, &keys::object(object))?;
-    value.map(|value| codec::decode_stored(&value)).transpose()
+    read(snapshot, Table::Object, &keys::object(object))
 }
 
 /// The sizes in a record, without its cells. The alarm of a shard is due once its oldest entry is as old as
@@ -63,10 +59,4 @@ fn sizes(record: &ObjectRecord, retention_ms: u64) -> Sizes {
             alarm_ms: Some(shard.first_ms.saturating_add(retention_ms)),
         },
     }
-}
-
-/// The id in the key of an object's row.
-fn id(key: &[u8]) -> io::Result<ObjectId> {
-    let id = key.last_chunk::<16>().filter(|_| key.len() == keys::OBJECT_BYTES);
-    id.map(|id| ObjectId(*id)).ok_or_else(|| super::inconsistent("invalid object key"))
 }

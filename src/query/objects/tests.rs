@@ -8,6 +8,7 @@ use bytes::Bytes;
 use tallykeep_machine::limiter::{Cell, Counter, Counters, Origin, Tally, Window};
 use tallykeep_machine::{CellSnapshot, Namespace, Row, View};
 use tallykeep_memory::Memory;
+use tallykeep_types::codec;
 
 use super::super::log::{Log, NAMESPACE};
 use super::super::{Snapshot, Source};
