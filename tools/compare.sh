@@ -6,17 +6,12 @@ source "$(dirname "$0")/../scripts/lib.sh"
 
 program=tools/compare
 [[ " $* " != *" --scale "* ]] || program=tools/compare/scale.py
-[[ " $* " != *" --tenants "* ]] || program=tools/compare/tenants.py
-[[ " $* " != *" --metering "* ]] || program=tools/compare/metering.py
 [[ ! " $* " =~ \ (-h|--help)\  ]] || exec python3 -B "$program" --help
 need_program release
 output=$target/bench
 
-if [[ $program =~ (tenants|metering).py ]]; then
-  exec python3 -B "$program" "$@" --binary "$TALLYKEEP_BIN" --output "$output"
-elif [ "$program" != tools/compare ]; then
-  scripts/cargo.sh build --release --locked --example echo
-  exec python3 -B "$program" "$@" --binary "$TALLYKEEP_BIN" --output "$output/scale" --echo "$target/release/examples/echo"
+if [ "$program" != tools/compare ]; then
+  exec python3 -B "$program" "$@" --binary "$TALLYKEEP_BIN" --output "$output/scale"
 fi
 
 conda_install bench valkey-server=9.1.0 etcd=3.4.16 wrk=4.2.0 || fail "cannot install Valkey, etcd and wrk with micromamba"

@@ -7,7 +7,6 @@ import asyncio
 import datetime
 import random
 import shutil
-import signal
 import sys
 import tempfile
 import time
@@ -28,6 +27,7 @@ import machine  # noqa: E402
 import preload  # noqa: E402
 import report  # noqa: E402
 import results  # noqa: E402
+import run  # noqa: E402
 from cluster import Cluster  # noqa: E402
 from faults import Fault  # noqa: E402
 from network import NODES, Loopback, Namespaces  # noqa: E402
@@ -108,8 +108,6 @@ def arguments():
     )
     for name in ("--binary", "--output"):
         add(name, type=lambda text: Path(text).resolve(), help=argparse.SUPPRESS)
-    # What `machine` asks for.
-    parser.set_defaults(systems=[], workerd=None)
     options = parser.parse_args()
     for name in options.only or ():
         if name not in FAULTS:
@@ -130,17 +128,12 @@ def main():
         for name, fault in FAULTS.items():
             print(f"{name:<20} {fault.what}")
         return 0
-    # The finally clauses below end what was started. Also when a shell has us ignore Ctrl-C.
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda caught, _: sys.exit(128 + caught))
     seed = random.SystemRandom().randrange(1, 1 << 31) if options.seed is None else options.seed
     started = datetime.datetime.now(datetime.UTC)
     options.output.mkdir(parents=True, exist_ok=True)
     # Beside the build and not in /tmp, which may be memory: a sync has to reach a disk.
     folder = Path(tempfile.mkdtemp(prefix="run-", dir=options.output))
     described = machine.describe(folder, options)
-    # The benchmarks' own load.
-    described.pop("load", None)
     unavailable = {}
     why = "asked for" if options.loopback else isolation.enter()
     if why:
@@ -247,7 +240,6 @@ async def _run(options, seed, started, described, cluster, network, unavailable)
     if options.document is not None:
         section = results.section(started, minutes, seed, described, text)
         report.write(options.document, section, results.BEGIN, results.END)
-        say(f"Written to {options.document}.")
     if not is_good:
         say(f"FAILED. Seed {seed}; again: {repeated}")
     return is_good
@@ -269,7 +261,7 @@ def _command(options, seed):
 
 if __name__ == "__main__":
     try:
-        sys.exit(main())
+        run.execute(main)
     except Failure as failure:
         say(f"error: {failure}")
         sys.exit(1)

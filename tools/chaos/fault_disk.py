@@ -42,22 +42,11 @@ class DiskFull(Fault):
         self.cluster.start(self.node)
         await self.cluster.wait_ready()
         if self.random.random() < 0.5:
-            await self._lead()
-
-    async def _lead(self):
-        """Has the node lead, if it may: by restarts of who leads instead."""
-        for _ in range(4):
-            leader = await self.cluster.leader()
-            if leader == self.node:
-                return
-            await self.cluster.stop(leader)
-            self.cluster.start(leader)
-            await self.cluster.wait_ready()
+            await self.cluster.transfer_leadership(self.node)
 
     async def inject(self):
         self.context.say(f"  the disk of {await self.called(self.node)} is full")
         self.ballast = self.folder / "ballast"
-        self.said = self.cluster.log_bytes(self.node)
         self.task = asyncio.create_task(self._fill())
 
     async def _fill(self):

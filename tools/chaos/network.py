@@ -22,7 +22,6 @@ class Namespaces:
     """A namespace for each node, and a switch between them and the clients, which are here."""
 
     name = "each node in its own network namespace"
-    can_fail = True
 
     def __init__(self, seed):
         self.attachments = {
@@ -93,7 +92,6 @@ class Loopback:
     """All nodes on 127.0.0.1, where they cannot be kept apart."""
 
     name = "all nodes on loopback"
-    can_fail = False
 
     def http(self, node):
         return "127.0.0.1", 7000 + node

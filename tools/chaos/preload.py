@@ -1,15 +1,11 @@
 """A node's own wall clock, and its own slow disk: libraries that it is started with."""
 
-import mmap
 import shutil
-import subprocess
 from pathlib import Path
 
-from fakeclock import FakeClock
-from processes import Failure
+from fakeclock import FakeClock, build_shim
 
 SOURCE = Path(__file__).with_name("slowdisk.c")
-COMPILE_TIMEOUT_S = 60
 
 
 class Preload:
@@ -17,15 +13,7 @@ class Preload:
 
     def __init__(self, folder):
         self.clock = FakeClock(folder)
-        library, file = folder / "slowdisk.so", folder / "disk"
-        command = ["cc", "-shared", "-fPIC", "-O2", "-Wall", "-o", library, SOURCE]
-        try:
-            subprocess.run(command, check=True, timeout=COMPILE_TIMEOUT_S)
-        except (OSError, subprocess.SubprocessError) as error:
-            raise Failure(f"{SOURCE.name} does not compile: {error}") from error
-        file.write_bytes(bytes(8))
-        with open(file, "r+b") as opened:
-            self._delay_ns = memoryview(mmap.mmap(opened.fileno(), 8)).cast("q")
+        library, file, self._delay_ns = build_shim(SOURCE, folder)
         clock = self.clock.environment()
         self.environment = clock | {
             "LD_PRELOAD": f"{clock['LD_PRELOAD']}:{library}",

@@ -4,8 +4,6 @@ import contextlib
 import dataclasses
 import datetime
 import json
-import signal
-import sys
 import tempfile
 from pathlib import Path
 
@@ -55,8 +53,6 @@ def measure(scenario, options, folder):
 
 def main():
     options = arguments()
-    # The with statements end what was started.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     started = datetime.datetime.now(datetime.UTC)
     try:
         # Beside the build and not in /tmp, which may be memory: a sync has to reach a disk.
@@ -81,7 +77,4 @@ def main():
 
 
 if __name__ == "__main__":
-    try:
-        sys.exit(main())
-    except KeyboardInterrupt:
-        sys.exit(130)
+    run.execute(main)

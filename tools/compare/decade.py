@@ -4,16 +4,18 @@ entries, and then measured."""
 import random
 import shutil
 import statistics
-import sys
 import threading
 import time
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing
+from functools import partial
 
 import fill
 from fakeclock import FakeClock
 from fill import TYPE, TYPES
 from generate import CONNECTIONS, Generator
-from nodes import NODES, Nodes
-from processes import Failure, Servers, free_address, listens, wait_until
+from nodes import NODES, READY_TIMEOUT_S, Nodes
+from processes import Failure, wait_until
 from reading import Connection, Watch, download, follow_clocks, percentile, query
 from run import say
 
@@ -41,12 +43,6 @@ MODERATE_RATE = 2_000
 # fit beside something that takes an unknown time.
 PIECE_S = 2
 PIECES_A_ROUND = 6
-PIECES_MAX = 300
-# The yardstick of an export: this much of the same bytes, as a file.
-FILE_BYTES_MAX = 1024**3
-START_TIMEOUT_S = 30
-# How far the clock jumps in the control of what a jump costs by itself.
-CONTROL_JUMP_S = 2 * HOUR_S
 EXPIRY_TIMEOUT_S = 120
 
 MIB = 1024**2
@@ -202,8 +198,6 @@ class Decade:
                 yield ms
 
         took, again = list(pages()), list(pages())
-        # What the client itself takes, with the smallest page there is.
-        least = [query(connections[0], limit=0)[0] for _ in range(self.options.queries)]
         # The nodes sign each day's tree at its first proof, and again only if it has grown.
         proofs = [
             connections[number % len(connections)].get(f"/proof?id={id}")[0] * 1000
@@ -218,8 +212,6 @@ class Decade:
             query_again_p50_ms=percentile(again, 0.5),
             query_again_p99_ms=percentile(again, 0.99),
             query_entries=statistics.mean(found),
-            query_empty_p50_ms=percentile(least, 0.5),
-            query_empty_p99_ms=percentile(least, 0.99),
             proof_p50_ms=percentile(proofs, 0.5),
             proof_p99_ms=percentile(proofs, 0.99),
         )
@@ -238,29 +230,11 @@ class Decade:
                     raise Failure(f"exported {lines} of {self.count} entries")
                 rates.append(total / seconds / 1e6)
         self._memory()
-        file = self.folder / "exported"
-        with open(file, "wb") as kept:
-            download(NODES[node], path, kept, min(total, FILE_BYTES_MAX))
-        servers = Servers(self.folder)
-        listens_at = free_address()
-        try:
-            servers.spawn("echo", [self.options.echo, listens_at, file])
-            servers.wait_until(lambda: listens(listens_at), START_TIMEOUT_S, "echo listens")
-            yardsticks = []
-            # Here too, the first is not counted.
-            for _ in range(self._repeats() + 1):
-                sent, _, seconds = download(listens_at, "/file")
-                yardsticks.append(sent / seconds / 1e6)
-        finally:
-            servers.stop()
-            file.unlink()
         self._note(
             export_mb=total / 1e6,
             export_first_mb_per_s=rates[0],
             export_mb_per_s=statistics.median(rates[1:]),
             export_growth_mib=memory.growth / MIB,
-            file_mb_per_s=statistics.median(yardsticks[1:]),
-            export_ratio=statistics.median(rates[1:]) / statistics.median(yardsticks[1:]),
         )
 
     def _restarts(self):
@@ -292,7 +266,6 @@ class Decade:
         if not built:
             raise Failure("no snapshot was built")
         self._note(
-            snapshots=len(built),
             snapshot_ms=statistics.median(one["elapsed_ms"] for one in built),
             snapshot_max_ms=max(one["elapsed_ms"] for one in built),
             snapshot_mib=statistics.median(one["bytes"] for one in built) / MIB,
@@ -313,24 +286,19 @@ class Decade:
                 self._memory()
                 self.nodes.stop(node)
                 self.nodes.wipe(node)
-                if not seconds:
-                    busy_p99_ms = self._beside_a_busy_process(rate, others)
                 # The load is there before it.
                 before.append(self.generator.open(self.nodes, PIECE_S, self.count, rate, others))
                 pieces = []
-                with _Ready(self.nodes, node) as ready:
-                    while ready.seconds is None and len(pieces) < PIECES_MAX:
-                        piece = self.generator.open(self.nodes, PIECE_S, self.count, rate, others)
-                        pieces.append(piece)
-                if ready.seconds is None:
-                    raise Failure(f"node {node} has not rejoined in {PIECES_MAX * PIECE_S} s")
-                seconds.append(ready.seconds)
+                self.nodes.spawn(node)
+                ready = _time_until(partial(self.nodes.is_ready, node), READY_TIMEOUT_S, "it rejoins")
+                while not pieces or not ready.done():
+                    pieces.append(self.generator.open(self.nodes, PIECE_S, self.count, rate, others))
+                seconds.append(ready.result())
                 during += pieces
             self._note(
                 **{
                     f"{name}_s": statistics.median(seconds),
                     f"{name}_mib": self.nodes.disk_bytes(node) / MIB,
-                    f"{name}_busy_p99_ms": busy_p99_ms,
                     f"{name}_before_p99_ms": statistics.median(one.p99_ms for one in before),
                     f"{name}_p99_ms": statistics.median(one.p99_ms for one in during),
                     f"{name}_worst_p99_ms": max(one.p99_ms for one in during),
@@ -340,85 +308,49 @@ class Decade:
                 }
             )
 
-    def _beside_a_busy_process(self, rate, nodes):
-        """The p99 of checks while a process of lower priority counts, and does nothing else.
-
-        A node that starts takes processor time too, which it would not take from others if each had
-        a machine of its own."""
-        servers = Servers(self.folder)
-        servers.spawn("busy", ["nice", sys.executable, "-c", "while True: pass"])
-        try:
-            pieces = [
-                self.generator.open(self.nodes, PIECE_S, self.count, rate, nodes)
-                for _ in range(self.options.rounds)
-            ]
-        finally:
-            servers.kill()
-        return statistics.median(one.p99_ms for one in pieces)
-
     def _expiry(self):
-        """The first day is due all at once: the clock jumps to where it is.
-
-        And before that by less, for what a jump costs by itself."""
+        """The first day is due all at once: under load, the clock jumps to where it is."""
         self._stop()
-        # At the start nothing is due, nor after the first jump; after the second the day is, and
-        # not the next.
-        retention_s = int(time.time()) - self.first_s + CONTROL_JUMP_S + HOUR_S
+        # At the start nothing is due. After the jump the first day is, and not the next.
+        retention_s = int(time.time()) - self.first_s + HOUR_S
         self.nodes.configure(**SETTINGS)
         self.clock.set(time.time())
         self._start(self.clock.environment())
         self.nodes.command("settings", "set", "--retention", f"{retention_s}s", "--yes")
-        day = {"startTime": self.first_s * 1000, "endTime": (self.first_s + DAY_S) * 1000 - 1}
-        connection = Connection(NODES[self.nodes.leader()])
-        if not query(connection, **day, limit=1)[1]:
-            raise Failure("the first day is not there")
         self._say(f"a day expires at {MODERATE_RATE:,} checks a second")
         self.nodes.wait_until_quiet()
         self.generator.open(self.nodes, self.options.warm_up, self.count, MODERATE_RATE)
-        quiet = self.generator.open(self.nodes, 2 * PIECE_S, self.count, MODERATE_RATE)
-        control = self._during(CONTROL_JUMP_S)
-        if not query(connection, **day, limit=1)[1]:
-            raise Failure("the first day has gone too early")
-        held = self.nodes.rows_bytes()
-        gone = _Gone(self.nodes, connection, day)
-        expiry = self._during(DAY_S + HOUR_S / 2, gone)
-        gone.wait()
+        leader = NODES[self.nodes.leader()]
+        connection = Connection(leader)
+
+        def is_stored(day):
+            start_ms = (self.first_s + day * DAY_S) * 1000
+            end_ms = start_ms + DAY_S * 1000 - 1
+            return bool(query(connection, startTime=start_ms, endTime=end_ms, limit=1)[1])
+
+        if not is_stored(0):
+            raise Failure("the first day is not there")
+        stored_bytes = self.nodes.rows_bytes()
+        with ThreadPoolExecutor(1) as thread, closing(Connection(leader)) as admin:
+            load = thread.submit(
+                self.generator.open, self.nodes, 5 * PIECE_S, self.count, MODERATE_RATE
+            )
+            time.sleep(PIECE_S / 2)
+            self.clock.jump(DAY_S + HOUR_S / 2)
+            expired = _time_until(lambda: not is_stored(0), EXPIRY_TIMEOUT_S, "the day expires")
+            follow_clocks(admin)
+            seconds, answers = expired.result(), load.result()
         self.nodes.wait_until_quiet()
-        day["startTime"], day["endTime"] = (bound + DAY_S * 1000 for bound in day.values())
-        if not query(connection, **day, limit=1)[1]:
+        if not is_stored(1):
             raise Failure("the second day has gone with the first")
         connection.close()
         self._memory()
         self._note(
-            expiry_s=gone.seconds,
-            expiry_freed_mib=(held - self.nodes.rows_bytes()) / MIB,
-            # Of all nodes, more than the same load takes without.
-            expiry_cpu_s=(expiry.cpu_per_1000_s * expiry.answered / 1000)
-            - (control.cpu_per_1000_s * control.answered / 1000),
-            expiry_p99_ms=expiry.p99_ms,
-            expiry_max_ms=expiry.max_ms,
-            jump_p99_ms=control.p99_ms,
-            jump_max_ms=control.max_ms,
-            no_jump_max_ms=quiet.max_ms,
+            expiry_s=seconds,
+            expiry_freed_mib=(stored_bytes - self.nodes.rows_bytes()) / MIB,
+            expiry_p99_ms=answers.p99_ms,
+            expiry_max_ms=answers.max_ms,
         )
-
-    def _during(self, jump_s, watch=None):
-        """Load, in the midst of which the clock jumps."""
-
-        def jump():
-            self.clock.jump(jump_s)
-            if watch is not None:
-                watch.start()
-            follow_clocks(connection)
-
-        connection = Connection(NODES[self.nodes.leader()])
-        timer = threading.Timer(PIECE_S / 2, jump)
-        timer.start()
-        try:
-            return self.generator.open(self.nodes, 5 * PIECE_S, self.count, MODERATE_RATE)
-        finally:
-            timer.join()
-            connection.close()
 
     # --- the rest -----------------------------------------------------------------------------
 
@@ -467,57 +399,17 @@ class Decade:
         say(f"{self.count:>10,}  {time.strftime('%H:%M:%S')}  {text}")
 
 
-class _Ready:
-    """Starts a node and watches, in a thread, for when it is ready."""
+def _time_until(condition, timeout_s, what):
+    """Polls `condition` in a thread. Returns a future of the seconds until it was true."""
+    began, seconds = time.monotonic(), Future()
 
-    def __init__(self, nodes, node):
-        self.nodes = nodes
-        self.node = node
-        self.seconds = None
-        self.over = threading.Event()
-        self.thread = threading.Thread(target=self._run, daemon=True)
+    def poll():
+        try:
+            wait_until(condition, timeout_s, what)
+            seconds.set_result(time.monotonic() - began)
+        except Exception as error:
+            seconds.set_exception(error)
 
-    def __enter__(self):
-        self.began = time.monotonic()
-        self.nodes.spawn(self.node)
-        self.thread.start()
-        return self
-
-    def __exit__(self, *_):
-        self.over.set()
-        self.thread.join()
-
-    def _run(self):
-        while not self.over.wait(0.02):
-            try:
-                if self.nodes.is_ready(self.node):
-                    self.seconds = time.monotonic() - self.began
-                    return
-            except OSError:
-                # It does not listen yet.
-                pass
-
-
-class _Gone:
-    """Watches, in a thread, for when nothing is found any more."""
-
-    def __init__(self, nodes, connection, asked):
-        self.nodes = nodes
-        self.connection = connection
-        self.asked = asked
-        self.seconds = None
-        self.thread = threading.Thread(target=self._run, daemon=True)
-
-    def start(self):
-        self.began = time.monotonic()
-        self.thread.start()
-
-    def wait(self):
-        self.thread.join(EXPIRY_TIMEOUT_S)
-        if self.seconds is None:
-            raise Failure(f"what has expired is still found after {EXPIRY_TIMEOUT_S} s")
-
-    def _run(self):
-        while query(self.connection, **self.asked, limit=1)[1]:
-            time.sleep(0.02)
-        self.seconds = time.monotonic() - self.began
+    # A daemon, so that Ctrl-C need not wait for the timeout.
+    threading.Thread(target=poll, daemon=True).start()
+    return seconds

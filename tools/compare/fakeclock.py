@@ -13,21 +13,27 @@ SOURCE = Path(__file__).with_name("wallclock.c")
 COMPILE_TIMEOUT_S = 60
 
 
+def build_shim(source, folder):
+    """Compiles a library for LD_PRELOAD into `folder`, and creates the file that controls it.
+
+    Returns the paths of both, and a writable view of the 64-bit integer in the file."""
+    library, file = folder / f"{source.stem}.so", folder / source.stem
+    command = ["cc", "-shared", "-fPIC", "-O2", "-Wall", "-o", library, source]
+    try:
+        subprocess.run(command, check=True, timeout=COMPILE_TIMEOUT_S)
+    except (OSError, subprocess.SubprocessError) as error:
+        raise Failure(f"{source.name} does not compile: {error}") from error
+    file.write_bytes(bytes(8))
+    with open(file, "r+b") as opened:
+        # A store of 8 bytes at an even address: nobody reads half of it.
+        return library, file, memoryview(mmap.mmap(opened.fileno(), 8)).cast("q")
+
+
 class FakeClock:
     """A wall clock that several processes share."""
 
     def __init__(self, folder):
-        self.library = folder / "wallclock.so"
-        self.file = folder / "clock"
-        command = ["cc", "-shared", "-fPIC", "-O2", "-Wall", "-o", self.library, SOURCE]
-        try:
-            subprocess.run(command, check=True, timeout=COMPILE_TIMEOUT_S)
-        except (OSError, subprocess.SubprocessError) as error:
-            raise Failure(f"{SOURCE.name} does not compile: {error}") from error
-        self.file.write_bytes(bytes(8))
-        with open(self.file, "r+b") as file:
-            # A store of 8 bytes at an even address: nobody reads half of it.
-            self.shift_ns = memoryview(mmap.mmap(file.fileno(), 8)).cast("q")
+        self.library, self.file, self.shift_ns = build_shim(SOURCE, folder)
 
     def environment(self):
         """What a process needs in its environment to go by this clock."""

@@ -12,7 +12,6 @@ from reading import Connection
 
 # Types of entries, as `tallykeep bench` names and numbers them.
 TYPES, TYPE = 20, "bench-{}"
-TENANT = "tenant-{}"
 BATCH = 500
 CONNECTIONS = 6
 # A batch is sent again while the cluster has no leader.
@@ -22,16 +21,15 @@ DETAILS_BYTES = 300
 TEXT = "".join(random.choices(string.ascii_letters + string.digits, k=1 << 20))
 
 
-def entries(first, count, tenants=0):
-    """Logs `count` entries, numbered from `first` on, with each type and each tenant in turn."""
+def entries(first, count):
+    """Logs `count` entries, numbered from `first` on, with each type in turn."""
     length = DETAILS_BYTES - len('{"text":""}')
 
     def entry(number):
         start = random.randrange(len(TEXT) - length)
-        tenant = f',"tenant":"{TENANT.format(number % tenants)}"' if tenants else ""
         return (
             f'{{"type":"{TYPE.format(number % TYPES)}","action":"read","userId":"{PREFIX}{number}",'
-            f'"ip":"10.1.2.3","details":{{"text":"{TEXT[start : start + length]}"}}{tenant}}}'
+            f'"ip":"10.1.2.3","details":{{"text":"{TEXT[start : start + length]}"}}}}'
         )
 
     _send("/log/batch", "entries", entry, range(first, first + count), b'"success":true')
@@ -46,11 +44,6 @@ def identifiers(count):
             f'"config":{{"requests":1000000,"windowMs":{WINDOW_MS}}}}}'
         )
 
-    checks(count, check)
-
-
-def checks(count, check):
-    """Sends `check(number)` for `count` numbers. Each must be admitted."""
     _send("/check/batch", "checks", check, range(count), b'"allowed":true')
 
 

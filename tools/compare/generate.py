@@ -1,4 +1,4 @@
-"""Load by `tallykeep bench`, which looks at every answer, beside the nodes' CPU time."""
+"""Load by `tallykeep bench`, beside the nodes' CPU time."""
 
 import dataclasses
 import json
@@ -23,7 +23,6 @@ class Answers:
     """What one run of one operation came to."""
 
     answered: int
-    seconds: float
     rate: float
     p50_ms: float
     p99_ms: float
@@ -46,7 +45,8 @@ class Generator:
 
     def closed(self, nodes, seconds, keys):
         """As many checks as are answered, identifiers by chance, each as likely."""
-        return self._run(nodes, keys, _lasting(seconds), seconds + GRACE_S)
+        arguments = ["--duration", f"{seconds}s", "--warm-up", "0s"]
+        return self._run(nodes, keys, arguments, seconds + GRACE_S)
 
     def open(self, nodes, seconds, keys, rate, at=None):
         """So many checks a second, whatever is answered, identifiers by Zipf's law."""
@@ -69,7 +69,6 @@ class Generator:
         try:
             done = subprocess.run(
                 command,
-                env=os.environ,
                 stdin=subprocess.DEVNULL,
                 capture_output=True,
                 text=True,
@@ -89,7 +88,6 @@ class Generator:
         found = summary["operations"]["check"]
         return Answers(
             answered=found["answered"],
-            seconds=summary["elapsed_ms"] / 1000,
             rate=found["rate_per_s"],
             p50_ms=found["p50_ms"],
             p99_ms=found["p99_ms"],
@@ -103,8 +101,4 @@ class Generator:
 
 def _cpu(pids):
     """CPU seconds of these processes, of ours, and of the machine; and the time."""
-    return cpu_seconds(pids), own_cpu_seconds(), sum(machine_cpu_seconds()), time.monotonic()
-
-
-def _lasting(seconds):
-    return ["--duration", f"{seconds}s", "--warm-up", "0s"]
+    return cpu_seconds(pids), own_cpu_seconds(), machine_cpu_seconds(), time.monotonic()

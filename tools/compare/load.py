@@ -165,11 +165,11 @@ def measure(load, seconds, pids, number):
     """Runs a load and measures it beside the CPU time of `pids`, in round `number`.
 
     Fails if requests failed, or if more or fewer were refused than should be."""
-    servers, machine, own = cpu_seconds(pids), sum(machine_cpu_seconds()), own_cpu_seconds()
+    servers, machine, own = cpu_seconds(pids), machine_cpu_seconds(), own_cpu_seconds()
     report = _run(load, seconds, verify=False)
     servers = cpu_seconds(pids) - servers
     own = report.get("cpu_s", own_cpu_seconds() - own)
-    others = sum(machine_cpu_seconds()) - machine - servers - own
+    others = machine_cpu_seconds() - machine - servers - own
     if not _is_as_intended(load, report, 0.01):
         raise Failure(f"{load}: {report}")
     return Row(

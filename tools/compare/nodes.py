@@ -11,7 +11,7 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
-from processes import Failure, Servers, cpu_seconds, free_address, wait_until
+from processes import Failure, Servers, free_address, wait_until
 from run import ROOT
 
 READY_TIMEOUT_S = 600
@@ -159,9 +159,6 @@ class Nodes:
 
     def pids(self, *nodes):
         return [pid for node in nodes or NODES for pid in self.servers[node].pids()]
-
-    def cpu_seconds(self):
-        return cpu_seconds(self.pids())
 
     def memory_bytes(self, node, figure="VmRSS"):
         """VmRSS, what is resident now, or VmHWM, the most that was."""

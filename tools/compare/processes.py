@@ -73,13 +73,12 @@ def cpu_seconds(pids):
 
 
 def machine_cpu_seconds():
-    """Busy and stolen time of all cores since the boot, in seconds."""
+    """The sum of busy and stolen time of all cores since the boot, in seconds."""
     with open("/proc/stat", encoding="ascii") as file:
         user, nice, system, _idle, _iowait, irq, softirq, steal, *_ = map(
             int, file.readline().split()[1:]
         )
-    busy = user + nice + system + irq + softirq
-    return busy / TICKS_PER_SECOND, steal / TICKS_PER_SECOND
+    return (user + nice + system + irq + softirq + steal) / TICKS_PER_SECOND
 
 
 def own_cpu_seconds():
@@ -144,10 +143,6 @@ class Servers:
 
         wait_until(alive_and_met, timeout_s, what)
 
-    def stop(self):
-        """SIGTERM, and SIGKILL for what is still there after a while."""
-        self.stop_all([self])
-
     def kill(self):
         """SIGKILL."""
         for _, process in self.started:
@@ -156,13 +151,13 @@ class Servers:
         self.started = []
 
     @staticmethod
-    def stop_all(several, timeout_s=STOP_TIMEOUT_S):
-        """As `stop`, of several systems at once."""
+    def stop_all(several):
+        """SIGTERM to several systems at once, and SIGKILL to what still runs after a while."""
         started = [process for servers in several for _, process in servers.started]
         for process in started:
             if process.poll() is None:
                 process.send_signal(signal.SIGTERM)
-        deadline = time.monotonic() + timeout_s
+        deadline = time.monotonic() + STOP_TIMEOUT_S
         for process in started:
             try:
                 process.wait(max(0.1, deadline - time.monotonic()))

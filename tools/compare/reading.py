@@ -4,7 +4,6 @@ import contextlib
 import http.client
 import json
 import socket
-import statistics
 import threading
 import time
 
@@ -86,10 +85,8 @@ def percentile(figures, part):
     return ordered[max(0, -int(-len(ordered) * part // 1) - 1)]
 
 
-def download(address, path, keep=None, keep_bytes=None):
-    """Reads an answer to its end: its bytes, its lines, and the seconds from the request on.
-
-    With `keep`, a file, the first `keep_bytes` are written to it and the rest is not waited for."""
+def download(address, path):
+    """Reads a response to its end. Returns its bytes, its lines, and the seconds that it took."""
     buffer = bytearray(READ_BYTES)
     with contextlib.closing(http.client.HTTPConnection(address, timeout=TIMEOUT_S)) as connection:
         began = time.perf_counter()
@@ -99,18 +96,13 @@ def download(address, path, keep=None, keep_bytes=None):
             raise Failure(f"{path}: {answer.status}: {answer.read(300)!r}")
         total = lines = 0
         while read := answer.readinto(buffer):
-            if keep is None:
-                lines += buffer.count(b"\n", 0, read)
-            else:
-                keep.write(memoryview(buffer)[:read])
-                if total + read >= keep_bytes:
-                    break
+            lines += buffer.count(b"\n", 0, read)
             total += read
         return total, lines, time.perf_counter() - began
 
 
 class Watch:
-    """Samples a figure in a thread while its block runs: `most` of it, and the median of all."""
+    """Samples a figure in a thread while its block runs."""
 
     def __init__(self, figure):
         self.figure = figure
@@ -132,10 +124,6 @@ class Watch:
     def growth(self):
         """The most, beyond what there was at first."""
         return max(self.samples) - self.samples[0]
-
-    @property
-    def median(self):
-        return statistics.median(self.samples)
 
     def _run(self):
         while not self.over.wait(SAMPLE_S):

@@ -1,6 +1,7 @@
 """What all runs of tools/compare.sh have in common."""
 
 import argparse
+import signal
 import sys
 from pathlib import Path
 
@@ -14,6 +15,13 @@ building one."""
 
 def say(text):
     print(text, file=sys.stderr, flush=True)
+
+
+def execute(main):
+    """Exits with the result of `main`. SIGTERM and Ctrl-C unwind it, so that it ends its servers."""
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda caught, _: sys.exit(128 + caught))
+    sys.exit(main())
 
 
 def absolute(text):

@@ -3,8 +3,6 @@
 import datetime
 import json
 import shutil
-import signal
-import sys
 import tempfile
 import time
 from pathlib import Path
@@ -13,7 +11,7 @@ import machine
 import report
 import run
 import scale_report
-from decade import FILE_BYTES_MAX, Decade
+from decade import Decade
 from processes import Failure
 from run import ROOT, say
 
@@ -38,7 +36,6 @@ def arguments():
     )
     parser.add_argument("--rows", type=row_counts, metavar="N,...", help="other counts, from 1000")
     parser.add_argument("--queries", type=run.positive, default=1_000, help="queries of each kind")
-    run.add_path(parser, "--echo")
     options = parser.parse_args()
     run.complete(options, options.rows, rounds=3, seconds=6, warm_up=2)
     options.rows = options.rows or [10**power for power in range(4, 6 if options.quick else 8)]
@@ -47,10 +44,8 @@ def arguments():
 
 def main():
     options = arguments()
-    # The finally clauses below end what was started.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     options.output.mkdir(parents=True, exist_ok=True)
-    needed = max(options.rows) * ROW_DISK_BYTES + FILE_BYTES_MAX + LEAST_DISK_BYTES
+    needed = max(options.rows) * ROW_DISK_BYTES + LEAST_DISK_BYTES
     free = shutil.disk_usage(options.output).free
     say(f"Needs up to {needed / 1024**3:.0f} GiB of disk; {free / 1024**3:.0f} GiB are free.")
     if free < needed:
@@ -104,7 +99,4 @@ def main():
 
 
 if __name__ == "__main__":
-    try:
-        sys.exit(main())
-    except KeyboardInterrupt:
-        sys.exit(130)
+    run.execute(main)
