@@ -97,11 +97,11 @@ enum Command {
     },
     #[command(flatten)]
     Cluster(Box<cli::Command>),
-    /// Benchmark the cluster, and check its answers.
+    /// Measure the throughput and the latency of the cluster.
     ///
     /// By default, each connection sends its next request as soon as it has an answer. This measures the maximum
     /// throughput. With `--rate`, requests are sent at a fixed rate. This measures the latency that users would see.
-    /// The exit code is 1 if an answer was wrong.
+    /// The exit code is 1 if a response had an unexpected status or shape.
     Bench(Box<tallykeep_bench::Args>),
     /// Create a new cluster from a backup.
     ///

@@ -20,14 +20,6 @@ pub const BENCH_GRACE: Duration = Duration::from_millis(100);
 pub const BENCH_RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Identifiers that `tallykeep bench` uses.
 pub const BENCH_KEYS_MAX: u64 = 1_000_000_000;
-/// Identifiers whose answers `tallykeep bench` verifies: about 60 bytes each.
-pub const BENCH_KEYS_TRACKED_MAX: u64 = 16 * 1024 * 1024;
-/// Ids of entries in each of the two generations that `tallykeep bench` keeps.
-pub const BENCH_IDS_MAX: usize = 2 * 1024 * 1024;
-/// Types of the entries of `tallykeep bench`.
-pub const BENCH_TYPES_MAX: i64 = 10_000;
-/// Days of the entries of `tallykeep bench`.
-pub const BENCH_DAYS_MAX: i64 = 400;
 /// Bytes of an answer that `tallykeep bench` reads. A page of `/query` may exceed its own limit by one entry.
 pub const BENCH_ANSWER_BYTES_MAX: usize = QUERY_BYTES_MAX + 2 * BODY_BYTES_MAX;
 

@@ -3,12 +3,15 @@
 use rand::Rng;
 use rand_distr::{Distribution as _, Zipf};
 
+/// The exponent of [`Distribution::Zipf`], as in the YCSB benchmark.
+const ZIPF_EXPONENT: f64 = 0.99;
+
 /// How identifiers are chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Distribution {
+pub(super) enum Distribution {
     /// All identifiers equally often.
     Uniform,
-    /// A few identifiers often, most rarely: rank `r` in proportion to `r^-skew`.
+    /// A few identifiers often, most rarely: rank `r` in proportion to `r^-0.99`.
     Zipf,
     /// All identifiers in order, and then again from the first: for filling a cluster.
     Sequential,
@@ -30,18 +33,15 @@ pub(super) enum Keys {
 }
 
 impl Keys {
-    /// Numbers below `count`, which is at least 1; `skew` is the exponent of [`Distribution::Zipf`].
-    ///
-    /// # Errors
-    /// If the skew is negative or NaN.
-    pub(super) fn new(distribution: Distribution, count: u64, skew: f64) -> Result<Self, String> {
-        Ok(match distribution {
+    /// Generates numbers below `count`, which is at least 1.
+    pub(super) fn new(distribution: Distribution, count: u64) -> Self {
+        match distribution {
             Distribution::Uniform => Self::Uniform { count },
-            Distribution::Zipf => Self::Zipf(
-                Zipf::new(count as f64, skew).map_err(|error| format!("--skew {skew}: {error}"))?,
-            ),
+            Distribution::Zipf => {
+                Self::Zipf(Zipf::new(count as f64, ZIPF_EXPONENT).expect("the count is at least 1"))
+            }
             Distribution::Sequential => Self::Sequential { count, next: 0 },
-        })
+        }
     }
 
     /// The next number.
@@ -66,65 +66,20 @@ mod tests {
 
     use super::*;
 
-    const SAMPLES: u32 = 200_000;
-
-    fn counts(distribution: Distribution, keys: usize, skew: f64) -> Vec<f64> {
-        let mut rng = StdRng::seed_from_u64(7);
-        let mut source = Keys::new(distribution, keys as u64, skew).unwrap();
-        let mut counts = vec![0.0; keys];
-        for _ in 0..SAMPLES {
-            counts[usize::try_from(source.next(&mut rng)).unwrap()] += 1.0;
-        }
-        counts
-    }
-
-    /// Pearson's statistic; its mean is the degrees of freedom, its variance twice that.
-    fn chi_squared(counts: &[f64], frequencies: &[f64]) -> f64 {
-        let sum: f64 = frequencies.iter().sum();
-        let terms = counts.iter().zip(frequencies).map(|(count, frequency)| {
-            let expected = f64::from(SAMPLES) * frequency / sum;
-            (count - expected).powi(2) / expected
-        });
-        terms.sum()
-    }
-
-    #[test]
-    fn zipf_has_its_frequencies() {
-        for skew in [0.5, 0.99, 1.0, 1.3] {
-            let frequencies: Vec<_> = (1..=100).map(|rank| f64::from(rank).powf(-skew)).collect();
-            let statistic = chi_squared(&counts(Distribution::Zipf, 100, skew), &frequencies);
-            // 99 degrees of freedom: mean 99, standard deviation 14.
-            assert!(statistic < 99.0 + 5.0 * 14.1, "skew {skew}: {statistic}");
-            // The statistic distinguishes similar distributions.
-            let other = chi_squared(&counts(Distribution::Zipf, 100, skew + 0.1), &frequencies);
-            assert!(other > 99.0 + 20.0 * 14.1, "skew {skew}: {other}");
-        }
-    }
-
-    #[test]
-    fn uniform_has_its_frequencies() {
-        let statistic = chi_squared(&counts(Distribution::Uniform, 100, 0.0), &[1.0; 100]);
-        assert!(statistic < 99.0 + 5.0 * 14.1, "{statistic}");
+    fn sample(distribution: Distribution, count: u64, samples: usize) -> Vec<u64> {
+        let (mut rng, mut keys) = (StdRng::seed_from_u64(7), Keys::new(distribution, count));
+        (0..samples).map(|_| keys.next(&mut rng)).collect()
     }
 
     #[test]
     fn sequential_goes_around() {
-        let mut rng = StdRng::seed_from_u64(7);
-        let mut keys = Keys::new(Distribution::Sequential, 3, 0.0).unwrap();
-        let numbers: Vec<_> = (0..7).map(|_| keys.next(&mut rng)).collect();
-        assert_eq!(numbers, [0, 1, 2, 0, 1, 2, 0]);
+        assert_eq!(sample(Distribution::Sequential, 3, 7), [0, 1, 2, 0, 1, 2, 0]);
     }
 
     #[test]
     fn one_key_is_always_the_same() {
         for distribution in [Distribution::Uniform, Distribution::Zipf, Distribution::Sequential] {
-            assert_eq!(counts(distribution, 1, 0.99), [f64::from(SAMPLES)]);
+            assert_eq!(sample(distribution, 1, 100), [0; 100]);
         }
-    }
-
-    #[test]
-    fn a_skew_is_not_negative() {
-        assert!(Keys::new(Distribution::Zipf, 10, -0.1).is_err());
-        assert!(Keys::new(Distribution::Zipf, 10, f64::NAN).is_err());
     }
 }

@@ -3,14 +3,14 @@
 use std::str::FromStr;
 
 use rand::Rng;
+use serde::Serialize;
 
 /// A kind of request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
 pub(super) enum Operation {
     /// `POST /check`.
     Check,
-    /// `POST /reserve`, and the commit of the reservation.
-    Reserve,
     /// `POST /log`.
     Log,
     /// `POST /query`.
@@ -19,13 +19,12 @@ pub(super) enum Operation {
 
 impl Operation {
     /// All of them, in the order of their discriminants.
-    pub(super) const ALL: [Self; 4] = [Self::Check, Self::Reserve, Self::Log, Self::Query];
+    pub(super) const ALL: [Self; 3] = [Self::Check, Self::Log, Self::Query];
 
-    /// The name on the command line and in the summary.
+    /// The name on the command line and in the summary, which is also that of the route.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Check => "check",
-            Self::Reserve => "reserve",
             Self::Log => "log",
             Self::Query => "query",
         }
@@ -34,7 +33,7 @@ impl Operation {
 
 /// Weights of the operations, such as `check=80,log=15,query=5`; at least one is not zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Mix {
+pub(super) struct Mix {
     /// By discriminant.
     weights: [u32; Operation::ALL.len()],
 }
@@ -51,11 +50,6 @@ impl Mix {
         }
         unreachable!("the point lies below the sum of the weights")
     }
-
-    /// Whether an operation is chosen at all.
-    pub(super) fn has(&self, operation: Operation) -> bool {
-        self.weights[operation as usize] > 0
-    }
 }
 
 impl FromStr for Mix {
@@ -69,7 +63,7 @@ impl FromStr for Mix {
             })?;
             let operation =
                 Operation::ALL.into_iter().find(|operation| operation.name() == name).ok_or_else(
-                    || format!("unknown operation {name:?}: expected check, reserve, log or query"),
+                    || format!("unknown operation {name:?}: expected check, log or query"),
                 )?;
             // Sixteen bits, so that no sum of weights overflows.
             let weight: u16 = weight.parse().map_err(|_| {
@@ -97,9 +91,7 @@ mod tests {
     #[test]
     fn a_mix_is_weights_by_name() {
         let mix: Mix = "query=5,check=80".parse().unwrap();
-        assert_eq!(mix, Mix { weights: [80, 0, 0, 5] });
-        assert!(mix.has(Operation::Check) && mix.has(Operation::Query));
-        assert!(!mix.has(Operation::Log));
+        assert_eq!(mix, Mix { weights: [80, 0, 5] });
         for wrong in
             ["", "check", "check=", "check=-1", "check=65536", "chek=1", "check=1,check=1", "log=0"]
         {
@@ -109,13 +101,13 @@ mod tests {
 
     #[test]
     fn operations_are_chosen_by_their_weights() {
-        let mix: Mix = "check=80,reserve=0,log=15,query=5".parse().unwrap();
+        let mix: Mix = "check=80,log=15,query=5".parse().unwrap();
         let mut rng = StdRng::seed_from_u64(1);
-        let mut counts = [0_i32; 4];
+        let mut counts = [0_i32; 3];
         for _ in 0..100_000 {
             counts[mix.choose(&mut rng) as usize] += 1;
         }
-        for (count, expected) in counts.into_iter().zip([80_000, 0, 15_000, 5_000]) {
+        for (count, expected) in counts.into_iter().zip([80_000, 15_000, 5_000]) {
             // Five standard deviations are at most 632.
             assert!((count - expected).abs() < 650, "{counts:?}");
         }

@@ -6,15 +6,13 @@
 //! have a resolution of a millisecond, which is as long as a request takes: requests would be sent
 //! late, and in bursts.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::io;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use tokio::sync::Semaphore;
-
-use tallykeep_cli::Latencies;
 
 use super::plan::Plan;
 use crate::bounds::BENCH_TICK;
@@ -34,8 +32,6 @@ pub(super) struct Pace {
     began: Instant,
     /// Turns handed out.
     sent: Cell<u64>,
-    /// In an open loop, how late each counted request was sent.
-    lateness: RefCell<Latencies>,
     /// In an open loop, a permit for each request that is due but not sent yet.
     due: Option<Arc<Semaphore>>,
 }
@@ -58,7 +54,7 @@ impl Pace {
                 Some(due)
             }
         };
-        Ok(Self { plan, began, sent: Cell::new(0), lateness: RefCell::new(Latencies::new()), due })
+        Ok(Self { plan, began, sent: Cell::new(0), due })
     }
 
     /// Waits until the next request may be sent; `None` when the run has ended.
@@ -74,9 +70,6 @@ impl Pace {
         self.sent.set(index + 1);
         let intended = self.plan.due(index).map_or(now, |due| self.began + due);
         let is_counted = intended - self.began >= self.plan.warm_up;
-        if is_counted && self.is_open() {
-            self.lateness.borrow_mut().record(now.saturating_duration_since(intended));
-        }
         Some(Turn { intended, is_counted })
     }
 
@@ -98,12 +91,6 @@ impl Pace {
     /// How many of the requests that count were never sent.
     pub(super) fn unsent(&self) -> u64 {
         self.plan.unsent(self.sent.get())
-    }
-
-    /// In an open loop, how late requests were sent.
-    pub(super) fn into_lateness(self) -> Option<Latencies> {
-        self.is_open()
-            .then(|| std::mem::replace(&mut *self.lateness.borrow_mut(), Latencies::new()))
     }
 }
 
@@ -137,6 +124,7 @@ fn release(plan: &Plan, began: Instant, connections: usize, permits: &Semaphore)
 
 #[cfg(test)]
 mod tests {
+    use std::cell::RefCell;
     use std::num::NonZeroU64;
 
     use futures_util::future::join_all;
@@ -163,7 +151,6 @@ mod tests {
         let expected: Vec<_> = (0..1_000).map(|index| plan.due(index).unwrap()).collect();
         assert_eq!(intended.into_inner(), expected);
         assert_eq!(pace.unsent(), 0);
-        assert_eq!(pace.into_lateness().unwrap().len(), 1_000);
     }
 
     #[tokio::test]

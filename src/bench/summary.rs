@@ -1,305 +1,200 @@
-//! The result of a run, for people and for scripts.
+//! Collects the results of a run, and formats them for people and for scripts.
 
+use std::collections::BTreeMap;
 use std::fmt;
+use std::time::{Duration, Instant};
 
+use hdrhistogram::Histogram;
+use indicatif::ProgressBar;
 use serde::Serialize;
 
-/// The result of a run. The names of numbers end with their unit.
-#[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Summary {
-    /// Number of nodes.
-    pub nodes: usize,
-    /// Number of connections to all nodes.
-    pub connections: usize,
-    /// In an open loop, how well it kept its schedule.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub schedule: Option<ScheduleSummary>,
-    /// From the end of the warm-up to the last answer.
-    pub elapsed_ms: f64,
-    /// Requests that count: those after the warm-up.
-    pub requests: u64,
-    /// Requests that count but were never sent, because the schedule was too fast for the
-    /// connections, or no node was reachable.
-    pub unsent: u64,
-    /// The results of each operation. Operations that are not in the mix are missing.
-    pub operations: Operations,
-    /// What the answers to checks reveal about the identifiers.
-    pub identifiers: Identifiers,
-    /// Number of errors in answers, including those of the warm-up.
-    pub wrong: u64,
+use tallykeep_cli::bounds::PRINTED_ERRORS_MAX;
+use tallykeep_cli::plain;
+
+use super::Args;
+use super::mix::Operation;
+use super::pace::{Pace, Turn};
+use super::response::Completion;
+
+/// The longest latency with a bucket of its own.
+const LATENCY_MAX: Duration = Duration::from_secs(120);
+
+/// The result of a run. Scripts depend on the names of its fields.
+#[derive(Debug, Serialize)]
+pub(super) struct Summary {
+    nodes: usize,
+    /// The number of connections to all nodes.
+    connections: usize,
+    /// The time from the end of the warm-up to the last response.
+    elapsed_ms: f64,
+    /// The number of requests after the warm-up.
+    requests: u64,
+    /// Requests that were never sent, because all connections were busy or broken.
+    unsent: u64,
+    operations: BTreeMap<Operation, OperationSummary>,
+    /// The number of invalid responses, including those of the warm-up.
+    wrong: u64,
 }
 
-/// How well an open loop kept its schedule: how late requests were sent. A few tenths of a
-/// millisecond come from the polling of the clock ([`BENCH_TICK`](crate::bounds::BENCH_TICK)), and more from
-/// the wait for a free connection. The latencies include all of it.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-pub struct ScheduleSummary {
-    /// Requests that were due per second.
-    pub rate_per_s: u64,
-    /// The median.
-    pub late_p50_ms: f64,
-    /// The 99th percentile.
-    pub late_p99_ms: f64,
-    /// The latest.
-    pub late_max_ms: f64,
-}
-
-/// The results of each operation.
-#[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Operations {
-    /// `POST /check`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub check: Option<OperationSummary>,
-    /// `POST /reserve` and the commit, together.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub reserve: Option<OperationSummary>,
-    /// `POST /log`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub log: Option<OperationSummary>,
-    /// `POST /query`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub query: Option<OperationSummary>,
-}
-
-/// The requests of one operation that count. `requests` is the sum of `answered` and `errors`.
-#[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct OperationSummary {
-    /// Requests sent.
-    pub requests: u64,
-    /// Good answers, including those to refused checks. The percentiles are of these.
-    pub answered: u64,
-    /// Checks that were counted.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub admitted: Option<u64>,
-    /// Checks over their limit, answered with 429.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub refused: Option<u64>,
-    /// Entries that queries found.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub entries: Option<u64>,
+/// The results of one operation after the warm-up. `requests` is the sum of `answered` and `errors`.
+#[derive(Debug, Default, Serialize)]
+struct OperationSummary {
+    requests: u64,
+    /// Valid responses, including denied checks. The rate and the latencies refer to these.
+    answered: u64,
+    /// Checks that exceeded their limit.
+    refused: u64,
     /// The sum of `unavailable`, `lost` and `wrong`.
-    pub errors: u64,
-    /// Answers with the status 503.
-    pub unavailable: u64,
-    /// The connection broke, or no answer came in time.
-    pub lost: u64,
-    /// Answers with an unexpected status or shape, or that contradict other answers.
-    pub wrong: u64,
-    /// Good answers per second.
-    pub rate_per_s: f64,
-    /// The median latency.
-    pub p50_ms: f64,
-    /// The 90th percentile.
-    pub p90_ms: f64,
-    /// The 99th percentile.
-    pub p99_ms: f64,
-    /// The 99.9th percentile.
-    pub p99_9_ms: f64,
-    /// The longest.
-    pub max_ms: f64,
+    errors: u64,
+    /// Responses with the status 503.
+    unavailable: u64,
+    /// Requests whose connection broke, or that timed out.
+    lost: u64,
+    /// Responses with an unexpected status or shape.
+    wrong: u64,
+    rate_per_s: f64,
+    p50_ms: f64,
+    p90_ms: f64,
+    p99_ms: f64,
+    p99_9_ms: f64,
+    max_ms: f64,
 }
 
-/// What the answers to checks reveal about the identifiers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Identifiers {
-    /// Windows that had counts before the run.
-    pub counted_before: u64,
-    /// Answers that were not compared with others, because there are too many identifiers.
-    pub untracked: u64,
+/// Collects the results of requests while a run is in progress.
+pub(super) struct Recorder {
+    /// The counts of each operation, and its latencies in µs.
+    operations: BTreeMap<Operation, (OperationSummary, Histogram<u64>)>,
+    /// The number of invalid responses, including those of the warm-up.
+    invalid: u64,
+    /// When the last request after the warm-up completed.
+    last_completed: Option<Instant>,
+    progress: ProgressBar,
+}
+
+impl Recorder {
+    pub(super) fn new(progress: ProgressBar) -> Self {
+        Self { operations: BTreeMap::new(), invalid: 0, last_completed: None, progress }
+    }
+
+    /// Records how a request ended. Prints the first invalid responses to stderr.
+    pub(super) fn record(&mut self, turn: Turn, operation: Operation, completion: &Completion) {
+        if let Completion::Invalid(reason) = completion {
+            self.invalid += 1;
+            if self.invalid <= PRINTED_ERRORS_MAX {
+                let (name, reason) = (operation.name(), plain(reason));
+                self.progress.suspend(|| eprintln!("invalid response from /{name}: {reason}"));
+            }
+        }
+        if !turn.is_counted {
+            return;
+        }
+        let now = Instant::now();
+        self.last_completed = Some(now);
+        self.progress.inc(1);
+        let (counts, latencies_us) = self.operations.entry(operation).or_insert_with(|| {
+            let histogram = Histogram::new_with_max(LATENCY_MAX.as_micros() as u64, 3);
+            (OperationSummary::default(), histogram.expect("the bound and the precision are valid"))
+        });
+        counts.requests += 1;
+        match completion {
+            Completion::Succeeded | Completion::Denied => {
+                counts.refused += u64::from(*completion == Completion::Denied);
+                let latency = now.saturating_duration_since(turn.intended).min(LATENCY_MAX);
+                latencies_us.saturating_record(latency.as_micros() as u64);
+            }
+            Completion::Unavailable => counts.unavailable += 1,
+            Completion::Lost => counts.lost += 1,
+            Completion::Invalid(_) => counts.wrong += 1,
+        }
+    }
+
+    /// Computes the summary, after all requests have completed.
+    pub(super) fn finish(self, args: &Args, pace: &Pace) -> Summary {
+        self.progress.finish_and_clear();
+        let start = pace.counts_from();
+        let elapsed = self.last_completed.unwrap_or(start).saturating_duration_since(start);
+        let seconds = elapsed.as_secs_f64();
+        let mut operations = BTreeMap::new();
+        for (operation, (counts, latencies_us)) in self.operations {
+            let quantile_ms = |quantile| latencies_us.value_at_quantile(quantile) as f64 / 1000.0;
+            let answered = latencies_us.len();
+            let summary = OperationSummary {
+                answered,
+                errors: counts.requests - answered,
+                rate_per_s: if seconds > 0.0 { answered as f64 / seconds } else { 0.0 },
+                p50_ms: quantile_ms(0.5),
+                p90_ms: quantile_ms(0.9),
+                p99_ms: quantile_ms(0.99),
+                p99_9_ms: quantile_ms(0.999),
+                max_ms: quantile_ms(1.0),
+                ..counts
+            };
+            operations.insert(operation, summary);
+        }
+        Summary {
+            nodes: args.endpoints.urls.len(),
+            connections: args.connections,
+            elapsed_ms: seconds * 1000.0,
+            requests: operations.values().map(|operation| operation.requests).sum(),
+            unsent: pace.unsent(),
+            operations,
+            wrong: self.invalid,
+        }
+    }
 }
 
 impl Summary {
-    /// Whether there were answers, and none was wrong.
-    pub fn is_good(&self) -> bool {
-        self.wrong == 0 && self.operations.each().any(|(_, operation)| operation.answered > 0)
-    }
-}
-
-impl Operations {
-    /// All requests.
-    pub(super) fn requests(&self) -> u64 {
-        self.each().map(|(_, operation)| operation.requests).sum()
-    }
-
-    /// The operations in the mix, with their names.
-    fn each(&self) -> impl Iterator<Item = (&'static str, &OperationSummary)> {
-        let all = [
-            ("check", &self.check),
-            ("reserve", &self.reserve),
-            ("log", &self.log),
-            ("query", &self.query),
-        ];
-        all.into_iter().filter_map(|(name, operation)| Some((name, operation.as_ref()?)))
+    /// Returns whether at least one response was valid, and none was invalid.
+    pub(super) fn is_success(&self) -> bool {
+        self.wrong == 0 && self.operations.values().any(|operation| operation.answered > 0)
     }
 }
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { connections, nodes, requests, unsent, .. } = self;
+        let seconds = self.elapsed_ms / 1000.0;
         writeln!(
             f,
-            "{} connections to {} nodes, {:.2} s, {} requests",
-            self.connections,
-            self.nodes,
-            self.elapsed_ms / 1000.0,
-            self.requests
+            "{connections} connections to {nodes} nodes, {seconds:.2} s, {requests} requests"
         )?;
-        if let Some(schedule) = &self.schedule {
-            writeln!(
-                f,
-                "{} requests/s were due; sent late by p50 {:.2} ms, p99 {:.2} ms, max {:.2} ms",
-                schedule.rate_per_s,
-                schedule.late_p50_ms,
-                schedule.late_p99_ms,
-                schedule.late_max_ms
-            )?;
-        }
         writeln!(
             f,
             "\n{:<6} {:>10} {:>8} {:>10} {:>9} {:>9} {:>9} {:>9} {:>9}",
-            "", "answered", "errors", "per s", "p50 ms", "p90 ms", "p99 ms", "p99.9 ms", "max ms"
+            "", "responses", "errors", "per s", "p50 ms", "p90 ms", "p99 ms", "p99.9 ms", "max ms"
         )?;
-        for (name, operation) in self.operations.each() {
+        for (operation, summary) in &self.operations {
             writeln!(
                 f,
-                "{name:<6} {:>10} {:>8} {:>10.0} {:>9.2} {:>9.2} {:>9.2} {:>9.2} {:>9.2}",
-                operation.answered,
-                operation.errors,
-                operation.rate_per_s,
-                operation.p50_ms,
-                operation.p90_ms,
-                operation.p99_ms,
-                operation.p99_9_ms,
-                operation.max_ms
+                "{:<6} {:>10} {:>8} {:>10.0} {:>9.2} {:>9.2} {:>9.2} {:>9.2} {:>9.2}",
+                operation.name(),
+                summary.answered,
+                summary.errors,
+                summary.rate_per_s,
+                summary.p50_ms,
+                summary.p90_ms,
+                summary.p99_ms,
+                summary.p99_9_ms,
+                summary.max_ms
             )?;
         }
         writeln!(f)?;
-        for (name, operation) in self.operations.each() {
-            if let (Some(admitted), Some(refused)) = (operation.admitted, operation.refused) {
-                writeln!(f, "{name}: {admitted} admitted, {refused} refused")?;
+        for (operation, summary) in &self.operations {
+            let OperationSummary { refused, errors, unavailable, lost, wrong, .. } = *summary;
+            let name = operation.name();
+            if refused > 0 {
+                writeln!(f, "{name}: {refused} denied")?;
             }
-            if let Some(entries) = operation.entries {
-                let mean = entries as f64 / operation.answered.max(1) as f64;
-                writeln!(f, "{name}: {entries} entries, {mean:.1} a page")?;
-            }
-            if operation.errors > 0 {
+            if errors > 0 {
                 writeln!(
                     f,
-                    "{name} errors: {} unavailable (503), {} lost, {} wrong",
-                    operation.unavailable, operation.lost, operation.wrong
+                    "{name}: {unavailable} unavailable (503), {lost} lost, {wrong} invalid"
                 )?;
             }
         }
-        if self.unsent > 0 {
-            writeln!(
-                f,
-                "{} requests were never sent: latencies are better than such a load would see",
-                self.unsent
-            )?;
+        if *unsent > 0 {
+            writeln!(f, "{unsent} requests were never sent, so the latencies are too optimistic")?;
         }
-        if self.identifiers.counted_before > 0 {
-            writeln!(f, "{} windows had counts before", self.identifiers.counted_before)?;
-        }
-        if self.identifiers.untracked > 0 {
-            writeln!(f, "{} checks were not compared with others", self.identifiers.untracked)?;
-        }
-        writeln!(f, "wrong answers: {}", self.wrong)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    fn summary() -> Summary {
-        let operation = OperationSummary {
-            requests: 30,
-            answered: 27,
-            admitted: Some(20),
-            refused: Some(7),
-            entries: None,
-            errors: 3,
-            unavailable: 1,
-            lost: 2,
-            wrong: 0,
-            rate_per_s: 13.5,
-            p50_ms: 1.0,
-            p90_ms: 2.0,
-            p99_ms: 3.0,
-            p99_9_ms: 4.0,
-            max_ms: 5.125,
-        };
-        Summary {
-            nodes: 3,
-            connections: 64,
-            schedule: Some(ScheduleSummary {
-                rate_per_s: 20,
-                late_p50_ms: 0.0,
-                late_p99_ms: 0.25,
-                late_max_ms: 0.5,
-            }),
-            elapsed_ms: 2000.0,
-            requests: 30,
-            unsent: 10,
-            operations: Operations {
-                check: Some(operation),
-                reserve: None,
-                log: None,
-                query: None,
-            },
-            identifiers: Identifiers { counted_before: 0, untracked: 0 },
-            wrong: 0,
-        }
-    }
-
-    /// Scripts depend on these names.
-    #[test]
-    fn the_json_has_stable_names() {
-        let expected = json!({
-            "nodes": 3,
-            "connections": 64,
-            "schedule": {
-                "rate_per_s": 20, "late_p50_ms": 0.0, "late_p99_ms": 0.25, "late_max_ms": 0.5
-            },
-            "elapsed_ms": 2000.0,
-            "requests": 30,
-            "unsent": 10,
-            "operations": {"check": {
-                "requests": 30, "answered": 27, "admitted": 20, "refused": 7,
-                "errors": 3, "unavailable": 1, "lost": 2, "wrong": 0,
-                "rate_per_s": 13.5,
-                "p50_ms": 1.0, "p90_ms": 2.0, "p99_ms": 3.0, "p99_9_ms": 4.0, "max_ms": 5.125
-            }},
-            "identifiers": {"counted_before": 0, "untracked": 0},
-            "wrong": 0
-        });
-        assert_eq!(serde_json::to_value(summary()).unwrap(), expected);
-    }
-
-    #[test]
-    fn the_table() {
-        let expected = "\
-64 connections to 3 nodes, 2.00 s, 30 requests
-20 requests/s were due; sent late by p50 0.00 ms, p99 0.25 ms, max 0.50 ms
-
-         answered   errors      per s    p50 ms    p90 ms    p99 ms  p99.9 ms    max ms
-check          27        3         14      1.00      2.00      3.00      4.00      5.12
-
-check: 20 admitted, 7 refused
-check errors: 1 unavailable (503), 2 lost, 0 wrong
-10 requests were never sent: latencies are better than such a load would see
-wrong answers: 0
-";
-        assert_eq!(summary().to_string(), expected);
-    }
-
-    #[test]
-    fn a_run_is_good_when_it_was_answered_and_nothing_was_wrong() {
-        assert!(summary().is_good());
-        assert!(!Summary { wrong: 1, ..summary() }.is_good());
-        let mut silent = summary();
-        silent.operations.check.as_mut().unwrap().answered = 0;
-        assert!(!silent.is_good());
+        writeln!(f, "invalid responses: {}", self.wrong)
     }
 }

@@ -10,7 +10,7 @@ use std::process::ExitCode;
 
 use bytes::Bytes;
 use futures_util::stream::try_unfold;
-use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
+use indicatif::{HumanBytes, ProgressBar, ProgressFinish};
 use serde::Serialize;
 use tokio::signal::ctrl_c;
 use tokio::time::Instant;
@@ -21,6 +21,7 @@ use tallykeep_client::Request;
 use tallykeep_runtime::partial::{Partial, check_free};
 use tallykeep_types::bounds::STREAM_STALL_TIMEOUT;
 
+use super::terminal::{progress_bar, to_json};
 use super::{Endpoints, Error};
 use crate::bounds::COMMAND_TIMEOUT;
 
@@ -74,7 +75,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     if json {
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
         let summary = Summary { file: &file, bytes, id: &id, elapsed_ms, contents };
-        println!("{}", serde_json::to_string(&summary).expect("a summary serializes to JSON"));
+        println!("{}", to_json(&summary));
     } else {
         let Contents { cluster, node, term, applied, state_hash, .. } = contents;
         let file = file.display();
@@ -143,7 +144,6 @@ impl<R: Read> Read for Copied<R> {
 
 /// A progress bar for reading or writing this many bytes.
 pub fn bar(bytes: u64) -> ProgressBar {
-    let style = "{bar:40} {bytes}/{total_bytes}  {bytes_per_sec}  {elapsed}";
-    let style = ProgressStyle::with_template(style).expect("the template is well-formed");
-    ProgressBar::new(bytes).with_style(style).with_finish(ProgressFinish::AndClear)
+    let template = "{bar:40} {bytes}/{total_bytes}  {bytes_per_sec}  {elapsed}";
+    progress_bar(template, Some(bytes)).with_finish(ProgressFinish::AndClear)
 }

@@ -35,10 +35,8 @@ pub const COMMAND_CELL_COLUMNS: usize = 60;
 pub const LOG_LINE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// How long `tallykeep log --batch` waits for further lines for the same request.
 pub const LOG_BATCH_LINGER: Duration = Duration::from_millis(200);
-/// How long `tallykeep replay` retries one request.
-pub const REPLAY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Concurrent requests of `tallykeep replay`.
-pub const REPLAY_CONCURRENCY_MAX: usize = 4096;
+/// How many errors of single lines or requests a command prints. Further ones are only counted.
+pub const PRINTED_ERRORS_MAX: u64 = 10;
 /// How long `tallykeep import` retries one request.
 pub const IMPORT_TIMEOUT: Duration = Duration::from_secs(60);
 /// An entry that `tallykeep import` sends, as JSON.

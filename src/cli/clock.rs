@@ -7,7 +7,7 @@ use tallykeep_api::{Clock, ConfirmClock};
 use tallykeep_client::Request;
 use tallykeep_types::bounded::TimeMs;
 
-use super::terminal::columns;
+use super::terminal::{columns, to_json};
 use super::{Endpoints, Error, time};
 use crate::bounds::COMMAND_TIMEOUT;
 
@@ -51,8 +51,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::Set => Request::post([PATH[0], PATH[1], "set"], Vec::new()),
         Command::Confirm { time } => {
             let confirm = ConfirmClock { time: TimeMs::new(time).map_err(Error::Rejected)? };
-            let body = serde_json::to_vec(&confirm).expect("a time serializes to JSON");
-            Request::post([PATH[0], PATH[1], "confirm"], body)
+            Request::post([PATH[0], PATH[1], "confirm"], to_json(&confirm))
         }
     };
     let clock: Clock = client.call(&request).await?.json()?;

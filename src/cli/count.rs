@@ -14,7 +14,7 @@ use super::filters::Conditions;
 use super::nodes::Nodes;
 use super::query::note_archived;
 use super::target::Target;
-use super::terminal::{self, columns, plain};
+use super::terminal::{self, columns, plain, to_json};
 use super::{Error, time};
 
 /// Arguments of `tallykeep count`.
@@ -50,7 +50,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let rows = all.counts.iter().map(row);
     let rows = [["TIME", "VALUE", "COUNT"].map(str::to_owned)].into_iter().chain(rows);
     let text = match (args.interval, &args.by) {
-        _ if args.json => serde_json::to_string(&all).expect("counts serialize to JSON") + "\n",
+        _ if args.json => to_json(&all) + "\n",
         (None, None) => format!("{}\n", all.total),
         (None, Some(_)) => columns(&Vec::from_iter(rows.map(|[_, value, count]| [value, count]))),
         (Some(_), None) => columns(&Vec::from_iter(rows.map(|[time, _, count]| [time, count]))),

@@ -19,12 +19,6 @@ pub enum Error {
         /// The system's error.
         source: std::io::Error,
     },
-    /// The file has no valid line of an access log.
-    #[error("{} has no line in a known access log format", path.display())]
-    NoLines {
-        /// The path, as given.
-        path: PathBuf,
-    },
     /// A token, a CA or another setting of the client cannot be used.
     #[error("{0}")]
     Setting(String),
@@ -48,9 +42,7 @@ impl Error {
     /// The exit code of a command that failed with this error.
     pub fn exit_code(&self) -> ExitCode {
         ExitCode::from(match self {
-            Self::File { .. } | Self::NoLines { .. } | Self::Setting(_) | Self::Write { .. } => {
-                exit::FAILED
-            }
+            Self::File { .. } | Self::Setting(_) | Self::Write { .. } => exit::FAILED,
             Self::Cluster(_) => exit::UNREACHABLE,
             Self::Rejected(_) => exit::REJECTED,
         })

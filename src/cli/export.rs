@@ -8,7 +8,7 @@ use std::io::{self, ErrorKind, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
+use indicatif::{HumanBytes, ProgressBar};
 use tokio::signal::ctrl_c;
 
 use tallykeep_client::{Client, Request};
@@ -19,6 +19,7 @@ use super::filters::Filters;
 use super::nodes::Nodes;
 use super::query::note_archived;
 use super::target::Target;
+use super::terminal::progress_bar;
 use super::{Error, exit};
 
 /// Arguments of `tallykeep export`.
@@ -113,7 +114,8 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         (true, true) => args.target.address(Request::get(["tlog", "bundle"])),
         (false, _) => args.target.address(Request::export(of_cluster, &args.filters.filter())?),
     };
-    let export = Export { client: args.nodes.client()?, request, format: of_cluster, bar: bar() };
+    let bar = progress_bar("{spinner} {bytes}  {bytes_per_sec}  {elapsed}", None);
+    let export = Export { client: args.nodes.client()?, request, format: of_cluster, bar };
     if args.file == Path::new("-") {
         return export.print().await;
     }
@@ -208,12 +210,6 @@ impl Export {
         to.flush().map_err(Cut::Unwritten)?;
         Ok(bytes)
     }
-}
-
-/// Shows how many bytes were received. The total is unknown.
-fn bar() -> ProgressBar {
-    let style = ProgressStyle::with_template("{spinner} {bytes}  {bytes_per_sec}  {elapsed}");
-    ProgressBar::no_length().with_style(style.expect("the template is well-formed"))
 }
 
 #[cfg(test)]

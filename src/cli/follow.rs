@@ -22,7 +22,7 @@ use tallykeep_runtime::partial::Partial;
 use super::Error;
 use super::nodes::Nodes;
 use super::query::Printer;
-use super::terminal::{self, plain};
+use super::terminal::{self, plain, to_json};
 use crate::bounds::{COMMAND_PAGE_ENTRIES, FOLLOW_RETRY_INTERVAL, FOLLOW_WAIT_MAX};
 
 /// Arguments of `tallykeep query --follow`.
@@ -119,7 +119,7 @@ pub(super) async fn run(
 
 /// Gets the next page. Tries for as long as the cluster does not reject the request.
 async fn fetch(client: &Client, binding: Option<&str>, body: &Body) -> Result<FeedPage, Error> {
-    let json = serde_json::to_vec(body).expect("texts and numbers serialize to JSON");
+    let json = to_json(body);
     let binding = [("binding", binding.map(str::to_owned))];
     let request = Request::post(["feed"], json).repeatable().parameters(binding);
     loop {

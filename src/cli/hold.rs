@@ -7,7 +7,7 @@ use tallykeep_client::Request;
 use tallykeep_types::bounded::{Name, TimeMs};
 
 use super::target::segment;
-use super::terminal::{columns, plain};
+use super::terminal::{columns, plain, to_json};
 use super::{Endpoints, Error, time};
 use crate::bounds::COMMAND_TIMEOUT;
 
@@ -64,8 +64,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::Put { name, reason, since, until } => {
             let time = |ms: Option<u64>| ms.map(TimeMs::new).transpose().map_err(Error::Rejected);
             let new = NewLegalHold { reason, start_time: time(since)?, end_time: time(until)? };
-            let body = serde_json::to_vec(&new).expect("a hold serializes to JSON");
-            let put = Request::put([PATH[0], PATH[1], &name], body);
+            let put = Request::put([PATH[0], PATH[1], &name], to_json(&new));
             let _: Done = client.call(&put).await?.json()?;
         }
         Command::End { name } => {

@@ -12,6 +12,7 @@ use tallykeep_types::error::Code;
 
 use super::Error;
 use super::members::changes;
+use super::terminal::to_json;
 use crate::bounds::COMMAND_TIMEOUT;
 
 /// How often a joining machine asks for its vote. The admin audit log records each request.
@@ -96,8 +97,7 @@ impl Cluster {
         path: &[&str],
         body: &impl Serialize,
     ) -> tallykeep_client::Result<T> {
-        let body = serde_json::to_string(body).expect("a body serializes to JSON");
-        self.0.call(&Request::post(path, body).repeatable()).await?.json()
+        self.0.call(&Request::post(path, to_json(body)).repeatable()).await?.json()
     }
 }
 

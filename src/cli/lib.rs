@@ -3,7 +3,6 @@
 //! They use the client library that users have too, `clients/rust`. So a user can do whatever a command can do.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
-mod access_log;
 mod backup;
 pub mod bounds;
 mod clock;
@@ -26,11 +25,9 @@ mod objects;
 mod policy;
 mod query;
 mod redact;
-pub mod replay;
 mod reservation;
 mod settings;
 mod status;
-mod summary;
 mod tail;
 mod target;
 mod terminal;
@@ -46,8 +43,7 @@ pub use backup::bar;
 pub use error::Error;
 pub use holdings::ClusterLogs;
 pub use nodes::{Endpoints, LocalNode};
-pub use summary::{Audit, Latencies, Latency, Percentiles, Summary};
-pub use terminal::{plain, print_summary};
+pub use terminal::{plain, print_summary, progress_bar};
 
 /// The commands that talk to a cluster.
 #[derive(Debug, clap::Subcommand)]
@@ -83,8 +79,6 @@ pub enum Command {
     /// The export shows the log at one moment. The file appears only when the export is complete. If the export goes to
     /// standard output, the exit code shows whether it is complete.
     Export(export::Args),
-    /// Replay a web server's access log: one check and one log entry per line.
-    Replay(replay::Args),
     /// Show the nodes, what is wrong and what to do, and whether the cluster can lose a node.
     ///
     /// One endpoint is enough: the other members are asked too. The exit code is 1 if there is a problem, and 0 if there
@@ -148,7 +142,6 @@ async fn execute(command: Command) -> Result<ExitCode, Error> {
         Command::Query(args) => query::run(args).await,
         Command::Count(args) => count::run(args).await,
         Command::Export(args) => export::run(args).await,
-        Command::Replay(args) => replay::run(args).await,
         Command::Status(args) => status::run(args).await,
         Command::Members(args) => members::run(args).await,
         Command::Clock(args) => clock::run(args).await,

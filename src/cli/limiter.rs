@@ -13,6 +13,7 @@ use tallykeep_types::limit::{Limit, Limits, OnExpiry};
 
 use super::nodes::{Nodes, key};
 use super::target::Target;
+use super::terminal::to_json;
 use super::{Error, exit, terminal, time};
 
 /// Arguments of `tallykeep check` and `tallykeep charge`.
@@ -110,7 +111,7 @@ impl Limiter {
     /// Sends `body`, with the identifier and the type, to an endpoint.
     async fn ask(&self, endpoint: &str, body: Body<'_>) -> Result<Answer, Error> {
         let body = Body { identifier: &self.identifier, kind: self.kind.as_deref(), ..body };
-        let body = serde_json::to_vec(&body).expect("a body serializes to JSON");
+        let body = to_json(&body);
         let client = self.nodes.client_with_key(self.idempotency_key.as_ref())?;
         Ok(client.call(&self.target.address(Request::post([endpoint], body))).await?)
     }

@@ -17,7 +17,7 @@ use tallykeep_types::duration;
 use tallykeep_types::error::Code;
 
 use super::join::Cluster;
-use super::terminal::columns;
+use super::terminal::{columns, to_json};
 use super::{Endpoints, Error};
 use crate::bounds::{CLIENT_RETRY_INTERVAL, COMMAND_TIMEOUT};
 
@@ -176,8 +176,7 @@ async fn take(client: &Client, change: &Change) -> Result<String, Error> {
 /// Sends one step to any node that answers, and returns a table of the members. If the outcome is unknown, the step is
 /// sent again: it has no effect the second time.
 async fn step(client: &Client, change: &Change) -> tallykeep_client::Result<String> {
-    let body = serde_json::to_string(change).expect("a body serializes to JSON");
-    let request = Request::post(["admin", "members"], body);
+    let request = Request::post(["admin", "members"], to_json(change));
     let request = match change {
         // It is not retried: no majority is expected to answer, so waiting for one would be in vain.
         Change::Remove { force: true, .. } => request.once(),

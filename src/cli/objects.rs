@@ -17,7 +17,7 @@ use tallykeep_types::bounds::{OBJECTS_LIMIT_MAX, TOP_LIMIT_DEFAULT, TOP_LIMIT_MA
 use super::error::message;
 use super::nodes::Nodes;
 use super::target::segment;
-use super::terminal::{self, Table, columns, cut, plain};
+use super::terminal::{self, Table, columns, cut, plain, to_json};
 use super::{Error, time};
 use crate::bounds::COMMAND_CELL_COLUMNS;
 
@@ -254,7 +254,7 @@ impl Context {
         let text = match self.as_json {
             true => {
                 let all = TopLimiters { node: None, since_time, limiters };
-                serde_json::to_string(&all).expect("an answer serializes to JSON") + "\n"
+                to_json(&all) + "\n"
             }
             false => table_of_refused(since_time, &limiters),
         };

@@ -4,12 +4,11 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use tallykeep_api::{
-    Deleted, ExceptedIdentifier, Exception, Exceptions, NewPolicy, Policies, Policy, PolicyChanges,
-    Rule, Stored,
+    Clock, Deleted, ExceptedIdentifier, Exception, Exceptions, NewPolicy, Policies, Policy,
+    PolicyChanges, Rule, Stored,
 };
 use tallykeep_client::Request;
 use tallykeep_types::bounded::TimeMs;
@@ -19,8 +18,8 @@ use tallykeep_types::limit::{Limit, Limits};
 
 use super::envoy::{self, Imported};
 use super::target::segment;
-use super::terminal::{columns, plain};
-use super::{Endpoints, Error, exit, time};
+use super::terminal::{columns, plain, to_json};
+use super::{Endpoints, Error, clock, exit, time};
 use crate::bounds::COMMAND_TIMEOUT;
 
 /// Arguments of `tallykeep policy`.
@@ -161,15 +160,15 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::List => {
             let all: Policies = asking.ask(Request::get(["admin", "policies"])).await?;
             match args.json {
-                true => print_json(&all),
+                true => println!("{}", to_json(&all)),
                 false => print!("{}", table(&all.policies)),
             }
         }
         Command::Get { r#type } => print(&get(r#type).await?, args.json),
         Command::Put { r#type, limits, shadow, revision, caution } => {
             let limits = Limits::new(limits.clone()).map_err(Error::Rejected)?;
-            let body = serde_json::to_vec(&NewPolicy { limits, shadow: *shadow });
-            let put = Request::put(path(r#type), body.expect("a policy serializes to JSON"));
+            let body = to_json(&NewPolicy { limits, shadow: *shadow });
+            let put = Request::put(path(r#type), body);
             let put = match revision {
                 Some(revision) => put.if_revision(*revision),
                 None => put,
@@ -189,11 +188,13 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
                 true => None,
                 false => Some(Limits::new(limits.clone()).map_err(Error::Rejected)?),
             };
-            let until = ttl.map(|ttl| TimeMs::new(time::now_ms().saturating_add(ttl)));
-            let until = until.transpose().map_err(Error::Rejected)?;
+            let until = match ttl {
+                Some(ttl_ms) => Some(asking.cluster_time_after(*ttl_ms).await?),
+                None => None,
+            };
             let exception = Exception { limits, unlimited: *unlimited, blocked: *blocked, until };
-            let body = serde_json::to_vec(&exception).expect("an exception serializes to JSON");
-            if asking.store(Request::put(which.path(), body), *caution, args.json).await? {
+            let put = Request::put(which.path(), to_json(&exception));
+            if asking.store(put, *caution, args.json).await? {
                 asking.explain(which, args.json).await?;
             }
         }
@@ -207,7 +208,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
                 all.cursor = next.cursor;
             }
             match args.json {
-                true => print_json(&all),
+                true => println!("{}", to_json(&all)),
                 false => print!("{}", exceptions(&all.exceptions)),
             }
         }
@@ -218,7 +219,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::Delete { r#type } => {
             let deleted: Deleted = asking.ask(Request::delete(path(r#type))).await?;
             match (args.json, deleted.existed) {
-                (true, _) => print_json(&deleted),
+                (true, _) => println!("{}", to_json(&deleted)),
                 (false, true) => println!("the policy of {type:?} is removed"),
                 (false, false) => println!("there is no policy for {type:?}"),
             }
@@ -254,7 +255,7 @@ impl Context {
         let tried: Stored = self.ask(with("dryRun", true)).await?;
         let from_zero = tried.from_zero.join(" ");
         match (caution.dry_run, as_json, from_zero.is_empty()) {
-            (true, true, _) => print_json(&tried),
+            (true, true, _) => println!("{}", to_json(&tried)),
             (true, false, true) => println!("no count of this policy would start from zero"),
             (true, false, false) => println!("would count from zero: {from_zero}"),
             (false, _, true) => {}
@@ -266,10 +267,16 @@ impl Context {
         Ok(!caution.dry_run)
     }
 
+    /// Returns the time `ttl_ms` from now by the cluster's clock, which may differ from this machine's.
+    async fn cluster_time_after(&self, ttl_ms: u64) -> Result<TimeMs, Error> {
+        let clock: Clock = self.client.call(&Request::get(clock::PATH)).await?.json()?;
+        TimeMs::new(clock.time.saturating_add(ttl_ms)).map_err(Error::Rejected)
+    }
+
     async fn explain(&self, which: &Which, as_json: bool) -> Result<(), Error> {
         let rule: Rule = self.ask(Request::get(which.path())).await?;
         match as_json {
-            true => print_json(&rule),
+            true => println!("{}", to_json(&rule)),
             false => println!("{}", rule.explanation),
         }
         Ok(())
@@ -293,11 +300,11 @@ impl Context {
         let Imported { mut domains, lost, .. } = imported;
         let may_change = lost.is_empty() || force;
         domains.dry_run = dry_run || !may_change;
-        let body = serde_json::to_vec(&domains).expect("policies serialize to JSON");
+        let body = to_json(&domains);
         let answer: PolicyChanges =
             self.ask(Request::post(["admin", "policies"], body).repeatable()).await?;
         match (as_json, &answer.changes[..]) {
-            (true, _) => print_json(&answer),
+            (true, _) => println!("{}", to_json(&answer)),
             (false, []) => println!("no difference"),
             (false, changes) => changes.iter().for_each(|one| println!("{}", envoy::line(one))),
         }
@@ -320,13 +327,9 @@ impl Context {
 
 fn print(policy: &Policy, as_json: bool) {
     match as_json {
-        true => print_json(policy),
+        true => println!("{}", to_json(policy)),
         false => print!("{}", table(std::slice::from_ref(policy))),
     }
-}
-
-fn print_json(value: &impl Serialize) {
-    println!("{}", serde_json::to_string(value).expect("an answer serializes to JSON"));
 }
 
 fn table(policies: &[Policy]) -> String {

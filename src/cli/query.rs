@@ -13,7 +13,7 @@ use super::filters::Filters;
 use super::follow::{self, Following};
 use super::nodes::Nodes;
 use super::target::Target;
-use super::terminal::{self, Table, cut, plain};
+use super::terminal::{self, Table, cut, plain, to_json};
 use super::{Error, time};
 use crate::bounds::{COMMAND_CELL_COLUMNS, COMMAND_PAGE_ENTRIES};
 
@@ -120,10 +120,7 @@ impl Printer {
     /// Formats the next page of a feed.
     pub(super) fn feed(&mut self, items: &[FeedItem]) -> String {
         match self {
-            Self::Lines => {
-                let line = |item| serde_json::to_string(item).expect("an item serializes to JSON");
-                items.iter().map(|item| line(item) + "\n").collect()
-            }
+            Self::Lines => items.iter().map(|item| to_json(item) + "\n").collect(),
             Self::Table { .. } => {
                 self.page(&items.iter().map(|item| item.entry.clone()).collect::<Vec<_>>())
             }

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use serde::Serialize;
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -23,7 +22,7 @@ use tallykeep_types::bounds::BATCH_ITEMS_MAX;
 use super::filters::Conditions;
 use super::nodes::Nodes;
 use super::target::segment;
-use super::terminal::{agrees, columns, plain};
+use super::terminal::{agrees, columns, plain, to_json};
 use super::{Error, exit, time};
 use crate::bounds::COMMAND_TIMEOUT_MAX;
 
@@ -105,7 +104,7 @@ async fn redact_one(client: &Client, args: &Args, entry: &Name) -> Result<u64, E
         (Some(binding), _, Some(id)) => (binding, "id", id),
         _ => unreachable!("clap asks for the entry's log"),
     };
-    let redact = Request::post([PATH[0], PATH[1], binding, by, log], body(&new)).repeatable();
+    let redact = Request::post([PATH[0], PATH[1], binding, by, log], to_json(&new)).repeatable();
     Ok(client.call(&redact).await?.json::<Redaction>()?.erasure)
 }
 
@@ -122,7 +121,7 @@ async fn redact_matching(args: &Args) -> Result<Redactions, Error> {
     let send = async |dry_run: bool| -> Result<Redactions, Error> {
         let mut new = new.clone();
         new["dryRun"] = json!(dry_run);
-        let request = Request::post(PATH, body(&new));
+        let request = Request::post(PATH, to_json(&new));
         Ok(client.call(&request.once()).await?.json()?)
     };
     // Without a node, this fails after the usual time.
@@ -142,7 +141,7 @@ async fn repeat(client: &Client, file: &Path, reason: &Name) -> Result<Redaction
     let mut total = Redactions { erasure: Some(0), ..Redactions::default() };
     for entries in entries.chunks(BATCH_ITEMS_MAX) {
         let new = RepeatedRedactions { entries: entries.to_vec(), reason: reason.clone() };
-        let request = Request::post([PATH[0], PATH[1], "repeat"], body(&new)).repeatable();
+        let request = Request::post([PATH[0], PATH[1], "repeat"], to_json(&new)).repeatable();
         let Redactions { redacted, held, erasure, .. } = client.call(&request).await?.json()?;
         let (redacted, held) = (total.redacted + redacted, total.held + held);
         total = Redactions { redacted, held, erasure, ..total };
@@ -232,8 +231,4 @@ fn summary(done: &Redactions) -> String {
 
 fn time_ms(ms: Option<u64>) -> Result<Option<TimeMs>, Error> {
     ms.map(TimeMs::new).transpose().map_err(Error::Rejected)
-}
-
-fn body(value: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(value).expect("a redaction serializes to JSON")
 }

@@ -11,6 +11,7 @@ use tallykeep_types::duration;
 
 use super::nodes::Nodes;
 use super::target::{Target, segment};
+use super::terminal::to_json;
 use super::{Error, terminal, time};
 
 /// Arguments of `tallykeep reservation`.
@@ -80,7 +81,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::Release(which) => post(which, "release", json!({})),
         Command::Extend { which, ttl } => post(which, "extend", json!({"ttlMs": ttl})),
     };
-    let answer = nodes.client_with_key(None)?.call(&request).await?;
+    let answer = nodes.client()?.call(&request).await?;
     let reservation: Reservation = answer.json()?;
     terminal::answer(&answer, json, || table(&reservation))?;
     Ok(ExitCode::SUCCESS)
@@ -93,8 +94,6 @@ fn table(Reservation { reservation, state, expires_time, cost }: &Reservation) -
         ["state".to_owned(), state.as_str().unwrap_or_default().to_owned()],
         ["expires".to_owned(), time::show(*expires_time)],
     ];
-    let cost =
-        cost.as_ref().map(|cost| serde_json::to_string(cost).expect("a cost serializes to JSON"));
-    rows.extend(cost.map(|cost| ["cost".to_owned(), cost]));
+    rows.extend(cost.as_ref().map(|cost| ["cost".to_owned(), to_json(cost)]));
     terminal::columns(&rows)
 }

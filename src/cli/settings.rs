@@ -12,7 +12,7 @@ use tallykeep_types::bounded::{Integer, Name};
 use tallykeep_types::duration::{format_ms, parse_ms};
 use tallykeep_types::error::Code;
 
-use super::terminal::{self, agrees, columns, plain};
+use super::terminal::{self, agrees, columns, plain, to_json};
 use super::{Endpoints, Error, status};
 use crate::bounds::COMMAND_TIMEOUT;
 
@@ -138,9 +138,9 @@ async fn change(client: &Client, set: Set, revision: u64) -> Result<Answer, Erro
         confirm: false,
     };
     let send = async |change: &SettingsChange| {
-        let body = serde_json::to_vec(change).expect("a change serializes to JSON");
         // A retry would find another revision, although the change is its own.
-        let sent = client.call(&Request::post(PATH, body).if_revision(revision).once()).await;
+        let sent =
+            client.call(&Request::post(PATH, to_json(change)).if_revision(revision).once()).await;
         sent.map_err(|error| match error.may_be_carried_out() {
             true => {
                 Error::of_call(&error, "the change may have been made: see `tallykeep settings`")

@@ -2,8 +2,11 @@
 
 use std::borrow::Cow;
 use std::fmt::Display;
-use std::io::{self, ErrorKind, IsTerminal, Write as _};
+use std::fs::File;
+use std::io::{self, ErrorKind, IsTerminal, Read, Write as _};
+use std::path::Path;
 
+use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
@@ -82,13 +85,19 @@ pub(super) fn print(bytes: &[u8]) -> Result<bool, Error> {
     }
 }
 
+/// Serializes a body of the API, or the result of a command, as one line of JSON.
+pub(super) fn to_json(value: &impl Serialize) -> String {
+    serde_json::to_string(value)
+        .expect("these types have only string keys, so they serialize to JSON")
+}
+
 /// Prints the summary of a command as text, or as one line of JSON.
 ///
 /// # Errors
 /// If standard output cannot be written, except if nobody reads it any more.
 pub fn print_summary(summary: &(impl Serialize + Display), as_json: bool) -> Result<(), Error> {
     let text = match as_json {
-        true => serde_json::to_string(summary).expect("a summary serializes to JSON") + "\n",
+        true => to_json(summary) + "\n",
         false => summary.to_string(),
     };
     print(text.as_bytes()).map(drop)
@@ -107,6 +116,25 @@ pub(super) fn answer(
         true => print(&[answer.bytes(), &b"\n"[..]].concat()),
         false => print(text().as_bytes()),
     }
+}
+
+/// Creates a progress bar on stderr, from a template of [`indicatif`]. `length` is the total, if it is known.
+///
+/// # Panics
+/// If the template is malformed.
+pub fn progress_bar(template: &str, length: Option<u64>) -> ProgressBar {
+    let style = ProgressStyle::with_template(template).expect("the template is well-formed");
+    length.map_or_else(ProgressBar::no_length, ProgressBar::new).with_style(style)
+}
+
+/// Opens a file, or standard input for `-`. Also returns the length in bytes, which is 0 if it is unknown.
+pub(super) fn open_input(path: &Path) -> io::Result<(Box<dyn Read + Send>, u64)> {
+    if path == Path::new("-") {
+        return Ok((Box::new(io::stdin()), 0));
+    }
+    let file = File::open(path)?;
+    let bytes = file.metadata()?.len();
+    Ok((Box::new(file), bytes))
 }
 
 /// Asks whoever sits at the terminal, if there is one.

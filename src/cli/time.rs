@@ -2,7 +2,7 @@
 
 use tallykeep_runtime::clock::{Clock, SystemClock};
 use tallykeep_types::time::parse;
-pub(super) use tallykeep_types::time::show;
+pub(super) use tallykeep_types::time::{show, show_seconds};
 
 /// Parses the beginning of a time range.
 ///

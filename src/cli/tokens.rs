@@ -6,9 +6,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use chrono::{DateTime, SecondsFormat};
 use clap::builder::PossibleValuesParser;
-use serde::Serialize;
 
 use tallykeep_api::secret::{OPERATOR, Secret};
 use tallykeep_api::{CreatedToken, Deleted, NewToken, RequestsPerSecond, Token, Tokens, TtlMs};
@@ -16,8 +14,8 @@ use tallykeep_client::{Client, Request};
 use tallykeep_types::bounded::Name;
 use tallykeep_types::scopes::Scopes;
 
-use super::terminal::{columns, plain};
-use super::{Endpoints, Error};
+use super::terminal::{columns, plain, to_json};
+use super::{Endpoints, Error, time};
 use crate::bounds::COMMAND_TIMEOUT;
 
 const PATH: [&str; 2] = ["admin", "tokens"];
@@ -130,7 +128,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         Command::List => {
             let all: Tokens = client.call(&Request::get(PATH)).await?.json()?;
             match as_json {
-                true => print_json(&all),
+                true => println!("{}", to_json(&all)),
                 false => print!("{}", table(&all.tokens)),
             }
         }
@@ -161,7 +159,7 @@ async fn create(
     match (as_json, made.token.take()) {
         (true, secret) => {
             made.token = secret;
-            print_json(&made);
+            println!("{}", to_json(&made));
         }
         (false, secret) => {
             eprint!("{}", table(std::slice::from_ref(&made.view)));
@@ -187,7 +185,7 @@ async fn revoke(client: &Client, wanted: &str, as_json: bool) -> Result<(), Erro
         let delete = Request::delete(PATH.into_iter().chain([id.as_str()]));
         let answer: Deleted = client.call(&delete).await?.json()?;
         match as_json {
-            true => print_json(&answer),
+            true => println!("{}", to_json(&answer)),
             false => println!("the token {} ({id}) is revoked", plain(name)),
         }
     }
@@ -197,8 +195,7 @@ async fn revoke(client: &Client, wanted: &str, as_json: bool) -> Result<(), Erro
 /// Creates a token. The request is not retried once the token may exist: a second one would be refused, because the
 /// name is taken, and the secret of the first one is lost.
 async fn make(client: &Client, new: &NewToken) -> Result<CreatedToken, Error> {
-    let body = serde_json::to_string(new).expect("a body serializes to JSON");
-    let made = client.call(&Request::post(PATH, body).once()).await;
+    let made = client.call(&Request::post(PATH, to_json(new)).once()).await;
     let made = made.map_err(|error| match error.may_be_carried_out() {
         true => Error::of_call(
             &error,
@@ -236,10 +233,6 @@ fn write_secret(path: &Path, file: &mut std::fs::File, secret: &str) -> Result<(
     written.map_err(|source| Error::Write { path: path.to_owned(), source })
 }
 
-fn print_json(value: &impl Serialize) {
-    println!("{}", serde_json::to_string(value).expect("an answer serializes to JSON"));
-}
-
 fn table(tokens: &[Token]) -> String {
     let heading =
         ["ID", "NAME", "SCOPES", "BINDINGS", "NAMES", "TENANT", "CREATED", "EXPIRES", "RATE/S"];
@@ -257,18 +250,12 @@ fn table(tokens: &[Token]) -> String {
             any(token.bindings.iter().map(|binding| plain(binding).into_owned()).collect()),
             any(prefixes.collect()),
             token.tenant.as_deref().map_or("-".to_owned(), |tenant| plain(tenant).into_owned()),
-            time(token.created_time),
-            token.expires_time.map_or("never".to_owned(), time),
+            time::show_seconds(token.created_time),
+            token.expires_time.map_or("never".to_owned(), time::show_seconds),
             token.requests_per_second.map_or("-".to_owned(), |rate| rate.to_string()),
         ]
     }));
     columns(&rows)
-}
-
-/// `2026-11-27T02:59:21Z`.
-fn time(ms: u64) -> String {
-    let time = i64::try_from(ms).ok().and_then(DateTime::from_timestamp_millis);
-    time.map_or_else(|| ms.to_string(), |time| time.to_rfc3339_opts(SecondsFormat::Secs, true))
 }
 
 /// Parses how long a token is valid.

@@ -7,7 +7,7 @@ use tallykeep_api::{UsagePage, UsagePeriod};
 use tallykeep_client::{Client, Request};
 use tallykeep_types::bounds::USAGE_LIMIT_MAX;
 
-use super::terminal::{self, Table, plain};
+use super::terminal::{self, Table, plain, to_json};
 use super::{Endpoints, Error, time};
 use crate::bounds::COMMAND_TIMEOUT;
 
@@ -63,8 +63,7 @@ enum Format {
 pub async fn run(args: Args) -> Result<ExitCode, Error> {
     let client = args.endpoints.client(COMMAND_TIMEOUT)?;
     let number = |number: Option<u64>| number.map(|number| number.to_string());
-    let mut first = Request::get(["usage"]).parameter("limit", USAGE_LIMIT_MAX);
-    for (name, value) in [
+    let first = Request::get(["usage"]).parameter("limit", USAGE_LIMIT_MAX).parameters([
         ("binding", args.binding),
         ("type", args.type_),
         ("identifier", args.identifier),
@@ -72,9 +71,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
         ("minPercent", number(args.min_percent)),
         ("startTime", number(args.since)),
         ("endTime", number(args.until)),
-    ] {
-        first = value.into_iter().fold(first, |request, value| request.parameter(name, value));
-    }
+    ]);
     let (mut table, mut next) = (Table::new(), Some(first.clone()));
     let mut header = Some(UsagePeriod::COLUMNS.map(str::to_owned));
     while let Some(request) = next {
@@ -93,10 +90,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Error> {
                 table.lines(&rows.collect::<Vec<_>>()).into_bytes()
             }
             Format::Json => {
-                let line = |period| {
-                    serde_json::to_string(period).expect("a period serializes to JSON") + "\n"
-                };
-                periods.iter().map(line).collect::<String>().into_bytes()
+                periods.iter().map(|period| to_json(period) + "\n").collect::<String>().into_bytes()
             }
             Format::Csv => {
                 let mut writer = csv::WriterBuilder::new()

@@ -38,10 +38,17 @@ pub fn parse(text: &str, now_ms: u64, is_start: bool) -> Result<u64, String> {
 
 /// Formats a time as `2021-10-18T12:00:00.000Z`, or as a number if it is too large for a date.
 pub fn show(ms: u64) -> String {
-    i64::try_from(ms)
-        .ok()
-        .and_then(DateTime::from_timestamp_millis)
-        .map_or_else(|| ms.to_string(), |time| time.to_rfc3339_opts(SecondsFormat::Millis, true))
+    format_rfc3339(ms, SecondsFormat::Millis)
+}
+
+/// Formats a time as [`show`] does, but in whole seconds: `2021-10-18T12:00:00Z`.
+pub fn show_seconds(ms: u64) -> String {
+    format_rfc3339(ms, SecondsFormat::Secs)
+}
+
+fn format_rfc3339(ms: u64, precision: SecondsFormat) -> String {
+    let time = i64::try_from(ms).ok().and_then(DateTime::from_timestamp_millis);
+    time.map_or_else(|| ms.to_string(), |time| time.to_rfc3339_opts(precision, true))
 }
 
 #[cfg(test)]

@@ -30,7 +30,6 @@ mod overload;
 mod policies;
 mod quotas;
 mod redaction;
-mod replay;
 mod reservations;
 mod scheduled_backups;
 mod search;

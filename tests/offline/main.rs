@@ -4,6 +4,5 @@ mod config;
 mod conformance;
 mod manual;
 mod monitoring;
-mod replay;
 mod tidy;
 mod unit;

@@ -12,19 +12,17 @@ mod send;
 mod sort;
 mod summary;
 
-use std::fs::File;
 use std::io::{self, Read};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-use indicatif::{ProgressBar, ProgressStyle};
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::Instant;
 
 use tallykeep_types::bounds::BATCH_ITEMS_MAX;
 
-use super::terminal::print_summary;
+use super::terminal::{open_input, print_summary, progress_bar};
 use super::{Endpoints, Error, exit};
 use crate::bounds::{IMPORT_BATCH_BYTES, IMPORT_TIMEOUT};
 
@@ -96,8 +94,9 @@ pub async fn import(args: Args) -> Result<Summary, Error> {
     let (mut inputs, mut sorter) = (Vec::new(), Sorter::new());
     for (file, path) in args.files.iter().enumerate() {
         let failed = |source| Error::File { path: path.clone(), source };
-        let (input, bytes) = open(path).map_err(failed)?;
-        sender.bar = bar("{bar:40} {bytes}/{total_bytes}  {bytes_per_sec}  {elapsed}", bytes);
+        let (input, bytes) = open_input(path).map_err(failed)?;
+        sender.bar =
+            progress_bar("{bar:40} {bytes}/{total_bytes}  {bytes_per_sec}  {elapsed}", Some(bytes));
         let (batches, sorting) = read(sender.bar.wrap_read(input), file, sorter, &args);
         send_all(&mut sender, batches).await?;
         let format;
@@ -110,7 +109,10 @@ pub async fn import(args: Args) -> Result<Summary, Error> {
     }
 
     let mut sender = Sender::new(&client, &args, Pass::Load);
-    sender.bar = bar("{bar:40} {pos}/{len} entries  {per_sec}  {elapsed}", checked.readable());
+    sender.bar = progress_bar(
+        "{bar:40} {pos}/{len} entries  {per_sec}  {elapsed}",
+        Some(checked.readable()),
+    );
     let (batches, merging) = merge(sorter);
     send_all(&mut sender, batches).await?;
     let loaded = sender.tally;
@@ -120,21 +122,6 @@ pub async fn import(args: Args) -> Result<Summary, Error> {
         merged.map_err(|source| Error::File { path: std::env::temp_dir(), source })?;
     }
     Ok(Summary::new(&args, inputs, checked, loaded, began.elapsed()))
-}
-
-/// Opens the file or standard input. Returns its length in bytes too, or 0 if unknown.
-fn open(path: &Path) -> io::Result<(Box<dyn Read + Send>, u64)> {
-    if path == Path::new("-") {
-        return Ok((Box::new(io::stdin()), 0));
-    }
-    let file = File::open(path)?;
-    let bytes = file.metadata()?.len();
-    Ok((Box::new(file), bytes))
-}
-
-fn bar(style: &str, length: u64) -> ProgressBar {
-    let style = ProgressStyle::with_template(style).expect("the template is well-formed");
-    ProgressBar::new(length).with_style(style)
 }
 
 /// The rows of one request, each with the position of its file among the arguments.

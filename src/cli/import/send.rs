@@ -10,7 +10,7 @@ use tallykeep_types::error::Code;
 use super::rows::{Entry, Row};
 use super::{Args, Batch};
 use crate::Error;
-use crate::replay::COMPLAINTS_MAX;
+use crate::bounds::PRINTED_ERRORS_MAX;
 
 /// The results so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -173,7 +173,7 @@ impl<'a> Sender<'a> {
     }
 
     fn complain(&self, count: u64, (file, number): (usize, u64), why: &str) {
-        if count <= COMPLAINTS_MAX {
+        if count <= PRINTED_ERRORS_MAX {
             let file = match &self.args.files[..] {
                 [_] => String::new(),
                 files => format!("{}: ", files[file].display()),

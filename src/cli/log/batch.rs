@@ -4,16 +4,16 @@ use std::io;
 use std::path::Path;
 use std::process::ExitCode;
 
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use serde::{Deserialize, Serialize};
 
 use tallykeep_client::{Client, Request};
 use tallykeep_types::error::Code;
 
 use super::Args;
-use super::lines::{Batches, Line, open};
-use crate::replay::COMPLAINTS_MAX;
-use crate::terminal::plain;
+use super::lines::{Batches, Line};
+use crate::bounds::PRINTED_ERRORS_MAX;
+use crate::terminal::{open_input, plain, progress_bar, to_json};
 use crate::{Error, exit, terminal};
 
 /// The result of an entry, or its error.
@@ -42,7 +42,7 @@ struct Outcome {
 pub(super) async fn run(args: &Args, file: &Path) -> Result<ExitCode, Error> {
     let client = args.nodes.client()?;
     let unread = |source: io::Error| Error::File { path: file.to_owned(), source };
-    let (input, bytes) = open(file).map_err(unread)?;
+    let (input, bytes) = open_input(file).map_err(unread)?;
     let bar = bar(bytes);
     let mut batches = Batches::read(bar.wrap_read(input), args.idempotency_key.is_some());
     let (mut logged, mut refused, mut last) = (0, 0, 0);
@@ -59,7 +59,7 @@ pub(super) async fn run(args: &Args, file: &Path) -> Result<ExitCode, Error> {
                 complain(&bar, refused, &outcome);
             }
             if args.json {
-                text += &serde_json::to_string(&outcome).expect("an outcome serializes to JSON");
+                text += &to_json(&outcome);
                 text.push('\n');
             } else if let Some(id) = &outcome.id {
                 text += id;
@@ -129,7 +129,7 @@ fn stopped(error: &tallykeep_client::Error, args: &Args, last: u64, lines: &[Lin
 }
 
 fn complain(bar: &ProgressBar, refused: u64, outcome: &Outcome) {
-    if refused <= COMPLAINTS_MAX {
+    if refused <= PRINTED_ERRORS_MAX {
         let why = outcome.detail.as_deref().unwrap_or_default();
         bar.suspend(|| eprintln!("line {}: {}", outcome.line, plain(why)));
     }
@@ -138,9 +138,8 @@ fn complain(bar: &ProgressBar, refused: u64, outcome: &Outcome) {
 /// A progress bar for reading this many bytes. With 0 the length is unknown, and it only shows
 /// activity.
 fn bar(bytes: u64) -> ProgressBar {
-    let (bar, style) = match bytes {
-        0 => (ProgressBar::no_length(), "{spinner} {bytes}  {msg}  {elapsed}"),
-        _ => (ProgressBar::new(bytes), "{bar:40} {bytes}/{total_bytes}  {msg}  {elapsed}"),
-    };
-    bar.with_style(ProgressStyle::with_template(style).expect("the template is well-formed"))
+    match bytes {
+        0 => progress_bar("{spinner} {bytes}  {msg}  {elapsed}", None),
+        _ => progress_bar("{bar:40} {bytes}/{total_bytes}  {msg}  {elapsed}", Some(bytes)),
+    }
 }

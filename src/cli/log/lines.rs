@@ -1,8 +1,6 @@
 //! The lines of a file or of standard input, as they come, in bounded memory.
 
-use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
-use std::path::Path;
 use std::time::Duration;
 
 use serde_json::value::RawValue;
@@ -32,16 +30,6 @@ pub(super) struct Batches {
     held: Option<Line>,
     /// How long a batch waits for more lines; `None` to wait until it is full.
     linger: Option<Duration>,
-}
-
-/// Opens the file or standard input. Returns its length in bytes too, or 0 if unknown.
-pub(super) fn open(path: &Path) -> io::Result<(Box<dyn Read + Send>, u64)> {
-    if path == Path::new("-") {
-        return Ok((Box::new(io::stdin()), 0));
-    }
-    let file = File::open(path)?;
-    let bytes = file.metadata()?.len();
-    Ok((Box::new(file), bytes))
 }
 
 impl Batches {

@@ -1,0 +1,56 @@
+"""``examples/replay.py`` against three real nodes. ``ACCESS_LOG`` names another access log."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+
+from support.cluster import ROOT, running_cluster
+from support.wait import wait_for
+from tallykeep import Client
+
+ACCESS_LOG = Path(os.environ.get("ACCESS_LOG", ROOT / "examples/access.log"))
+LIMIT = 20
+DAY_MS = 24 * 60 * 60 * 1000
+
+
+def test_counts_are_exact_and_each_line_is_logged_once_while_the_leader_is_killed() -> None:
+    lines = ACCESS_LOG.read_text().splitlines(keepends=True)
+    addresses = [line.split()[0] for line in lines]
+    allowed = {address: min(count, LIMIT) for address, count in Counter(addresses).items()}
+    total = sum(allowed.values())
+    command = [sys.executable, str(ROOT / "examples/replay.py"), "/dev/stdin"]
+    command += ["--requests", str(LIMIT), "--concurrency", "16"]
+
+    with running_cluster(3) as cluster, Client(cluster.endpoints, timeout_s=60) as client:
+        environment = os.environ | {"TALLYKEEP_ENDPOINT": ",".join(cluster.endpoints)}
+        with subprocess.Popen(
+            command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        ) as replay:
+            assert replay.stdin is not None
+            leader, half = cluster.leader(), len(lines) // 2
+            # The example gets the second half only after the kill, so it cannot finish before.
+            replay.stdin.writelines(lines[:half])
+            replay.stdin.flush()
+            wait_for("an entry is logged", lambda: client.query(type="visits", limit=1).entries)
+            cluster.signal(leader, signal.SIGKILL)
+            printed, _ = replay.communicate("".join(lines[half:]), timeout=300)
+
+        assert replay.returncode == 0
+        expected = f"allowed {total} denied {len(lines) - total} malformed 0"
+        assert printed.split() == expected.split()
+
+        with client.export("ndjson", type="visits") as parts:
+            entries = [json.loads(line) for line in b"".join(parts).splitlines()]
+        logged = sorted((entry["details"]["line"], entry["ip"]) for entry in entries)
+        assert logged == list(enumerate(addresses, start=1))
+        assert Counter(entry["ip"] for entry in entries if entry["details"]["allowed"]) == allowed
+        # A check that was counted twice shows in what remains, even if the limit was not reached.
+        for address, count in allowed.items():
+            decision = client.check(address, "visits", requests=LIMIT, window_ms=DAY_MS, cost=0)
+            assert (decision.counted, decision.remaining) == (True, LIMIT - count)
