@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 use std::path::PathBuf;
 
-use chrono::{DateTime, SecondsFormat};
+use tallykeep_cli::time;
 
 use crate::config::{self, Overrides, Settings, SettingsError};
 use crate::server::{self, ServeError};
@@ -70,7 +70,7 @@ pub fn run(command: Command) -> Result<(), Error> {
                 let mut text =
                     format!("# {} is valid. All settings:\n\n{in_force}", file.display());
                 for certificate in certificates {
-                    let until = time(certificate.expiry().certificate_ms);
+                    let until = time::show_seconds(certificate.expiry().certificate_ms);
                     text += &format!(
                         "\n# the certificate of [tls.{}] is valid until {until}\n",
                         certificate.listener()
@@ -92,11 +92,4 @@ fn as_json(file: &str) -> Result<String, Error> {
     let table: toml::Table = file.parse().map_err(io::Error::other)?;
     let json = serde_json::to_string_pretty(&table).map_err(io::Error::other)?;
     Ok(json + "\n")
-}
-
-fn time(ms: u64) -> String {
-    i64::try_from(ms)
-        .ok()
-        .and_then(DateTime::from_timestamp_millis)
-        .map_or_else(|| format!("{ms} ms"), |time| time.to_rfc3339_opts(SecondsFormat::Secs, true))
 }

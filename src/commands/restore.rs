@@ -3,12 +3,11 @@
 use std::io::{self, BufReader, ErrorKind, Read};
 use std::path::Path;
 
-use chrono::{DateTime, SecondsFormat};
 use indicatif::HumanBytes;
 
 use tallykeep_api::backup::{Contents, Reader, verify};
 use tallykeep_backups::{BackupFile, find};
-use tallykeep_cli::bar;
+use tallykeep_cli::{bar, time};
 use tallykeep_machine::check_version;
 use tallykeep_raft::{self, Stores};
 use tallykeep_runtime::background::blocking;
@@ -35,7 +34,7 @@ pub async fn check(source: &Path) -> io::Result<()> {
     println!("file        {file}");
     println!("cluster     {}", contents.cluster);
     println!("entry       {} of term {}", contents.applied, contents.term);
-    println!("clock       {}", time(contents.clock_ms));
+    println!("clock       {}", time::show(contents.clock_ms));
     println!("state hash  {}", contents.state_hash);
     println!("state       {}", HumanBytes(contents.state_bytes()));
     println!("made by     node {}, tallykeep {}", contents.node, contents.tallykeep);
@@ -62,7 +61,7 @@ pub async fn run(settings: Settings, source: &Path, any_cluster: bool) -> io::Re
         contents.cluster,
         contents.applied,
         contents.term,
-        time(contents.clock_ms)
+        time::show(contents.clock_ms)
     );
     println!("file        {file}");
     println!("backup      {id}");
@@ -175,9 +174,4 @@ async fn read<T: Send + 'static>(
 /// `error`, with the file that it is about.
 fn of(file: &BackupFile, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{file}: {error}"))
-}
-
-fn time(ms: u64) -> String {
-    let time = i64::try_from(ms).ok().and_then(DateTime::from_timestamp_millis);
-    time.map_or(ms.to_string(), |time| time.to_rfc3339_opts(SecondsFormat::Millis, true))
 }

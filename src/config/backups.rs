@@ -7,10 +7,9 @@ use serde::{Deserialize, Serialize};
 use serde_inline_default::serde_inline_default;
 
 use tallykeep_backups::{Backups, Schedule};
+use tallykeep_types::duration::HOUR_MS;
 
 use super::{Millis, Settings, check};
-
-const HOUR_MS: u64 = 60 * 60 * 1000;
 
 /// `[backups]`
 #[serde_inline_default]

@@ -10,11 +10,10 @@ use serde_inline_default::serde_inline_default;
 
 use tallykeep_tls::bounds::CA_DAYS;
 use tallykeep_tls::{Files, Issuance, check_cluster_name};
+use tallykeep_types::duration::DAY_MS;
 
 use super::{Millis, Settings};
 use crate::bounds::{CERTIFICATE_DAYS_DEFAULT, CERTIFICATE_LIFETIME_MS_MIN};
-
-const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// `[tls]`
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -8,6 +8,8 @@ use rcgen::{
 };
 use rustls::pki_types::CertificateDer;
 
+use tallykeep_types::duration::DAY_MS;
+
 use super::certificate::Certificate;
 use super::files::{Error, FileContents, Files, certificates};
 use super::name::node_name;
@@ -16,7 +18,6 @@ use crate::bounds::CA_DAYS;
 /// How a CA's common name begins. A random number follows, so that a client that does not know the CA reports an unknown
 /// issuer, and not a bad signature.
 const NAME: &str = "tallykeep CA ";
-const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// A CA is valid from so long before it was created, for machines whose clocks are behind.
 const BACKDATED_MS: u64 = 60 * 60 * 1000;
 

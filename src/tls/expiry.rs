@@ -1,10 +1,11 @@
 //! When certificates expire, and how urgent that is.
 
+use tallykeep_types::duration::DAY_MS;
+
 use super::certificate::Certificate;
 use super::files::{Error, Files, Parsed};
 use super::pin::Fingerprint;
 
-const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// With less than this many days left, the log has a warning …
 const WARN_DAYS: u64 = 30;
 /// … and with less than this many an error.

@@ -1,5 +1,10 @@
 //! Lengths of time as people write them: `60s`, `1500ms`, `1h 30m`.
 
+/// An hour, in ms.
+pub const HOUR_MS: u64 = 60 * 60 * 1000;
+/// A day, in ms.
+pub const DAY_MS: u64 = 24 * HOUR_MS;
+
 /// Parses a length of time in whole ms.
 ///
 /// # Errors
@@ -13,13 +18,8 @@ pub fn parse_ms(text: &str) -> Result<u64, String> {
 
 /// Formats `ms` in the largest unit of which it is a whole number: `31days`, `90m`.
 pub fn format_ms(ms: u64) -> String {
-    const UNITS: [(&str, u64); 5] = [
-        ("years", 31_557_600_000),
-        ("days", 86_400_000),
-        ("h", 3_600_000),
-        ("m", 60_000),
-        ("s", 1_000),
-    ];
+    const UNITS: [(&str, u64); 5] =
+        [("years", 31_557_600_000), ("days", DAY_MS), ("h", HOUR_MS), ("m", 60_000), ("s", 1_000)];
     match UNITS.into_iter().find(|(_, unit_ms)| ms > 0 && ms.is_multiple_of(*unit_ms)) {
         Some(("years", unit_ms)) if ms == unit_ms => "1year".to_owned(),
         Some(("days", unit_ms)) if ms == unit_ms => "1day".to_owned(),

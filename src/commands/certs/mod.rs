@@ -13,11 +13,10 @@ use std::path::{Path, PathBuf};
 use tallykeep_runtime::clock::{Clock, SystemClock};
 use tallykeep_tls::bounds::CA_DAYS;
 use tallykeep_tls::{self, Authority, check_cluster_name, check_host, node_name};
+use tallykeep_types::duration::DAY_MS;
 
 use crate::bounds::CERTIFICATE_DAYS_DEFAULT;
 use folder::Folder;
-
-const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// The commands.
 #[derive(Clone, Debug, clap::Subcommand)]

@@ -2,10 +2,10 @@
 
 use tallykeep_api::Stored;
 use tallykeep_types::descriptor;
+use tallykeep_types::duration::DAY_MS;
 use tallykeep_types::error::{Code, Error, Result};
 use tallykeep_types::limit::{Algorithm, Limit};
 
-const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// A count over no more than this time would soon start from zero anyway, in ms.
 const BRIEF_MS: u64 = 60_000;
 
