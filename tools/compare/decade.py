@@ -30,9 +30,9 @@ HOUR_ENTRIES = 2 * PAGE * TYPES
 HOT_KEYS = 10_000
 SETTINGS = {
     # Longer than the entries are old, until it is their age that is measured.
-    "retention": '"60d"',
+    "retention": "60d",
     # The counts of all identifiers have room in half of it, as an operator would have it.
-    "limiter_cache_bytes": 4 * 1024**3,
+    "storage__limiter_cache_bytes": 4 * 1024**3,
 }
 LOAD_TIMEOUT_S = 300
 # Beside the usual, for snapshots that come every few seconds.
@@ -290,9 +290,13 @@ class Decade:
                 before.append(self.generator.open(self.nodes, PIECE_S, self.count, rate, others))
                 pieces = []
                 self.nodes.spawn(node)
-                ready = _time_until(partial(self.nodes.is_ready, node), READY_TIMEOUT_S, "it rejoins")
+                ready = _time_until(
+                    partial(self.nodes.is_ready, node), READY_TIMEOUT_S, "it rejoins"
+                )
                 while not pieces or not ready.done():
-                    pieces.append(self.generator.open(self.nodes, PIECE_S, self.count, rate, others))
+                    pieces.append(
+                        self.generator.open(self.nodes, PIECE_S, self.count, rate, others)
+                    )
                 seconds.append(ready.result())
                 during += pieces
             self._note(

@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 import shutil
 import ssl
 import subprocess
@@ -44,7 +43,7 @@ class Nodes:
         self.ca = self.token = None
         peers = free_addresses()
         reached = {node: relay(peer) if relay else peer for node, peer in peers.items()}
-        self.texts = {}
+        self.texts, self.overrides = {}, {}
         for node in NODES:
             text = (ROOT / f"cluster/node{node}.toml").read_text(encoding="utf-8")
             # The first is where it listens.
@@ -98,13 +97,12 @@ class Nodes:
             return answer.read().decode()
 
     def configure(self, **settings):
-        """Sets settings of all nodes, such as retention='"30d"'; for their next start. If several
-        tables have a setting of that name, sets the first."""
+        """Writes the nodes' files, and overrides `settings` from their next start on. `__` separates
+        a table from its setting, as in `storage__limiter_cache_bytes`."""
+        self.overrides = {
+            f"TALLYKEEP__{name.upper()}": str(value) for name, value in settings.items()
+        }
         for node, text in self.texts.items():
-            for name, value in settings.items():
-                text, found = re.subn(rf"(?m)^{name} = .*$", f"{name} = {value}", text, count=1)
-                if found != 1:
-                    raise Failure(f"cluster/node{node}.toml has no line {name} = ...")
             (self.folder / f"node{node}.toml").write_text(text, encoding="utf-8")
 
     def start(self, *nodes, environment=None):
@@ -125,7 +123,8 @@ class Nodes:
         command += ["--config", self.folder / f"node{node}.toml", "--data", self.data(node)]
         share = max(1, (os.cpu_count() or 1) // len(NODES))  # as scripts/cluster.sh does
         threads = {"TOKIO_WORKER_THREADS": str(share)}
-        self.servers[node].spawn(f"node{node}", command, threads | os.environ | (environment or {}))
+        environment = threads | os.environ | self.overrides | (environment or {})
+        self.servers[node].spawn(f"node{node}", command, environment)
 
     def stop(self, *nodes):
         """SIGTERM, all at once."""
