@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 use std::path::PathBuf;
 
-use tallykeep_cli::time;
+use tallykeep_types::time;
 
 use crate::config::{self, Overrides, Settings, SettingsError};
 use crate::server::{self, ServeError};

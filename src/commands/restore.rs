@@ -7,13 +7,14 @@ use indicatif::HumanBytes;
 
 use tallykeep_api::backup::{Contents, Reader, verify};
 use tallykeep_backups::{BackupFile, find};
-use tallykeep_cli::{bar, time};
+use tallykeep_cli::bar;
 use tallykeep_machine::check_version;
 use tallykeep_raft::{self, Stores};
 use tallykeep_runtime::background::blocking;
 use tallykeep_storage::{
     Crc32c, FileEntry, LogStorage, Manifest, Restoring, StateStorage, disk_space,
 };
+use tallykeep_types::time;
 
 use crate::config::Settings;
 use crate::os;
