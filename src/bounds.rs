@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-use tallykeep_api::bounds::BACKUP_PIECE_BYTES;
+use tallykeep_api_types::bounds::BACKUP_PIECE_BYTES;
 use tallykeep_http::bounds::{
     ANSWER_BYTES_FREE, BACKUPS_MAX, BODY_BYTES_FREE, CLIENT_HEAD_BYTES_MAX, CLIENTS_BYTES_MAX,
     INSPECTIONS_MAX, REQUEST_BYTES, STREAM_QUEUE_MAX,
 };
 use tallykeep_machine::format::{SESSION_ANSWERS_MAX, WITNESS_NOTES_MAX};
+use tallykeep_primitives::bounds::{CLIENT_CONNECTIONS_MAX, FRAME_BYTES_MAX};
 use tallykeep_propose::bounds::{
     BATCH_BYTES_MAX, FORWARD_BYTES_MAX, IN_FLIGHT_MAX, PROPOSAL_QUEUE_BYTES_MAX, PROPOSAL_QUEUE_MAX,
 };
 use tallykeep_query::bounds::READ_BYTES_MAX;
 use tallykeep_raft::bounds::APPEND_BYTES_MAX;
-use tallykeep_types::bounds::{CLIENT_CONNECTIONS_MAX, FRAME_BYTES_MAX};
 
 /// Connections that wait to be accepted. The system may have a lower bound (`net.core.somaxconn`).
 pub const LISTEN_BACKLOG: u32 = 4096;
@@ -31,7 +31,7 @@ pub const CERTIFICATE_DAYS_DEFAULT: u32 = 365;
 /// The least `tls.ca.lifetime`, in ms. A third of it is twice the time between two looks at the certificates.
 pub const CERTIFICATE_LIFETIME_MS_MIN: u64 = 30 * 1000;
 /// The memory of a node with default settings, whatever its clients do. `config/memory.rs` adds up the parts, and
-/// `tests/cluster/greedy.rs` measures a node.
+/// `tests/cluster/resilience/abusive_clients.rs` measures a node.
 pub const MEMORY_BYTES_MAX: usize = 1024 * 1024 * 1024;
 /// The default `storage.block_cache_bytes`.
 pub const BLOCK_CACHE_BYTES_DEFAULT: usize = 256 * 1024 * 1024;

@@ -39,12 +39,12 @@ use tallykeep_machine::format::{
 };
 use tallykeep_machine::{FileSettings, Stated, VERSION_MAX, VERSION_MIN};
 use tallykeep_peer::check_address;
-use tallykeep_propose::NodeFile;
-use tallykeep_raft::bounds::NODES_MAX;
-use tallykeep_types::bounds::{
+use tallykeep_primitives::bounds::{
     CLIENT_CONNECTIONS_MAX, KEY_RETENTION_MS_MAX, KEY_RETENTION_MS_MIN, NAME_BYTES_MAX,
     REQUEST_TIMEOUT, RETENTION_MS_MAX, RETENTION_MS_MIN,
 };
+use tallykeep_propose::NodeFile;
+use tallykeep_raft::bounds::NODES_MAX;
 
 use crate::bounds::{
     BLOCK_CACHE_BYTES_DEFAULT, LIMITER_CACHE_BYTES_DEFAULT, SNAPSHOT_LOG_BYTES_DEFAULT,
@@ -455,7 +455,7 @@ fn defaults<T: DeserializeOwned>() -> T {
 
 #[cfg(test)]
 mod tests {
-    use tallykeep_types::limit::Limit;
+    use tallykeep_primitives::limit::Limit;
 
     use super::*;
 

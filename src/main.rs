@@ -9,13 +9,15 @@ use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 use tokio::signal::unix::{SignalKind, signal};
 
-use tallykeep::commands::{certs, check_config, manual, recover, restore, salvage, setup};
 use tallykeep::config::{Overrides, Settings};
+use tallykeep::manual;
 use tallykeep::os::{
     self,
     telemetry::{self, LogFormat},
 };
+use tallykeep::recovery::{recover, restore, salvage};
 use tallykeep::server::{self, ServeError};
+use tallykeep::setup::{self, certs, check_config};
 use tallykeep_cli::{self as cli, exit};
 
 /// RocksDB uses it too, because it replaces the C library's allocator. A check allocates and frees a hundred small

@@ -18,11 +18,13 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 
 use tallykeep_archive::Archive;
-use tallykeep_backups::Backups;
+use tallykeep_backup_scheduler::Backups;
 use tallykeep_cosign::{Cosign, Witness};
 use tallykeep_http::bindings::Bindings;
 use tallykeep_http::{self, Api, Auth, Connections, HostNames, Monitored, Telemetry};
 use tallykeep_peer::{self, Dial, Names, Resolving, Router, Tcp, TlsDial, TlsListener};
+use tallykeep_primitives::corruption::Corruption;
+use tallykeep_primitives::finding::Finding;
 use tallykeep_propose::{self, NodeFile};
 use tallykeep_raft::{Ended, Node, NodeAddress, RaftSettings, Stores};
 use tallykeep_runtime::clock::SystemClock;
@@ -32,8 +34,6 @@ use tallykeep_storage::{
 };
 use tallykeep_tls::{self, ClientTls, FileContents, PeerTls, Reloadable};
 use tallykeep_trace::{Exporter, Tracer};
-use tallykeep_types::corruption::Corruption;
-use tallykeep_types::finding::Finding;
 
 use crate::bounds::SPANS_FLUSH_TIMEOUT;
 use crate::config::{self, Settings};

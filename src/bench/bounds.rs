@@ -1,8 +1,8 @@
-//! This crate's bounds. Those that it shares with others are in [`tallykeep_types::bounds`].
+//! This crate's bounds. Those that it shares with others are in [`tallykeep_primitives::bounds`].
 
 use std::time::Duration;
 
-use tallykeep_types::bounds::{BODY_BYTES_MAX, CLIENT_CONNECTIONS_MAX, QUERY_BYTES_MAX};
+use tallykeep_primitives::bounds::{BODY_BYTES_MAX, CLIENT_CONNECTIONS_MAX, QUERY_BYTES_MAX};
 
 /// Connections of `tallykeep bench`: no more than one node accepts.
 pub const BENCH_CONNECTIONS_MAX: usize = CLIENT_CONNECTIONS_MAX;

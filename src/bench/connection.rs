@@ -12,8 +12,8 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use tallykeep_cli::bounds::CLIENT_TIMEOUT;
+use tallykeep_primitives::bounds::CLIENT_CONNECT_TIMEOUT;
 use tallykeep_tls::{Trust, TrustedStream};
-use tallykeep_types::bounds::CLIENT_CONNECT_TIMEOUT;
 
 use crate::bounds::BENCH_ANSWER_BYTES_MAX;
 

@@ -32,10 +32,10 @@ use clap::builder::RangedU64ValueParser;
 use futures_util::future::BoxFuture;
 
 use tallykeep_cli::{Endpoints, Error, exit, print_summary};
-use tallykeep_types::bounds::{
+use tallykeep_primitives::bounds::{
     DETAILS_BYTES_MAX, NAME_BYTES_MAX, REQUESTS_MAX, WINDOW_MS_MAX, WINDOW_MS_MIN,
 };
-use tallykeep_types::duration::parse_ms;
+use tallykeep_primitives::duration::parse_ms;
 
 use self::bounds::{
     BENCH_CONNECTIONS_MAX, BENCH_DURATION_MAX, BENCH_KEYS_MAX, BENCH_RATE_MAX, BENCH_REQUESTS_MAX,

@@ -1,8 +1,8 @@
-//! This crate's bounds. Those that it shares with others are in [`tallykeep_types::bounds`].
+//! This crate's bounds. Those that it shares with others are in [`tallykeep_primitives::bounds`].
 
 use std::time::Duration;
 
-use tallykeep_types::bounds::{
+use tallykeep_primitives::bounds::{
     ALTERED_BYTES_MAX, BODY_BYTES_MAX, ENTRY_BYTES_MAX, IMPORT_CURSOR_CHARS_MAX, QUERY_LIMIT_MAX,
     REQUEST_TIMEOUT,
 };

@@ -3,45 +3,43 @@
 //! They use the client library that users have too, `clients/rust`. So a user can do whatever a command can do.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
-mod backup;
+mod audit;
 pub mod bounds;
-mod clock;
-mod count;
-mod envoy;
+pub mod cluster;
 mod error;
 pub mod exit;
-mod export;
-mod filters;
-mod follow;
-mod hold;
-mod holdings;
-mod import;
-pub mod join;
-mod limiter;
-mod log;
-mod members;
+mod limits;
 mod nodes;
-mod objects;
-mod policy;
-mod query;
-mod redact;
-mod reservation;
-mod settings;
-mod status;
-mod tail;
 mod target;
 mod terminal;
 mod time;
-mod tokens;
-mod usage;
 
 use std::process::ExitCode;
 
+use audit::count;
+use audit::export;
+use audit::import;
+use audit::legal_hold;
+use audit::log;
+use audit::query;
+use audit::redact;
+use cluster::backup;
+use cluster::clock;
+use cluster::members;
+use cluster::objects;
+use cluster::settings;
+use cluster::status;
+use cluster::tail;
+use cluster::tokens;
 use futures_util::future::BoxFuture;
+use limits::limiter;
+use limits::policy;
+use limits::reservation;
+use limits::usage;
 
-pub use backup::bar;
+pub use audit::inventory::ClusterLogs;
+pub use cluster::backup::bar;
 pub use error::Error;
-pub use holdings::ClusterLogs;
 pub use nodes::{Endpoints, LocalNode};
 pub use terminal::{plain, print_summary, progress_bar};
 
@@ -95,7 +93,7 @@ pub enum Command {
     /// Show or change the cluster's settings: retention, archive, idempotency keys and quotas.
     Settings(settings::Args),
     /// Show, put into force or end legal holds, which keep audit entries beyond their retention.
-    Hold(hold::Args),
+    Hold(legal_hold::Args),
     /// Remove the text of one audit entry, or of all that match a filter. The proofs of all entries stay valid.
     ///
     /// The command waits until no node has the text in its files any more. See docs/operations/redaction.md.
@@ -148,7 +146,7 @@ async fn execute(command: Command) -> Result<ExitCode, Error> {
         Command::Objects(args) => objects::run(args).await,
         Command::Policy(args) => policy::run(args).await,
         Command::Settings(args) => settings::run(args).await,
-        Command::Hold(args) => hold::run(args).await,
+        Command::Hold(args) => legal_hold::run(args).await,
         Command::Redact(args) => redact::run(args).await,
         Command::Tokens(args) => tokens::run(args).await,
         Command::Tail(args) => tail::run(args).await,

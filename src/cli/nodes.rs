@@ -7,7 +7,7 @@ use std::time::Duration;
 use reqwest::Url;
 
 use tallykeep_client::{Client, Fallback};
-use tallykeep_types::bounds::IDEMPOTENCY_KEY_BYTES_MAX;
+use tallykeep_primitives::bounds::IDEMPOTENCY_KEY_BYTES_MAX;
 
 use super::Error;
 use crate::bounds::{CLIENT_TIMEOUT, COMMAND_KEY_MARGIN, COMMAND_TIMEOUT_MAX};

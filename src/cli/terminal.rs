@@ -11,7 +11,7 @@ use serde::Serialize;
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
 use tallykeep_client::Answer;
-pub use tallykeep_types::terminal::plain;
+pub use tallykeep_primitives::terminal::plain;
 
 use super::Error;
 

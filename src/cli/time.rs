@@ -1,8 +1,8 @@
 //! Times in arguments, which may be relative to this machine's clock.
 
+use tallykeep_primitives::time::parse;
+pub(super) use tallykeep_primitives::time::{show, show_seconds};
 use tallykeep_runtime::clock::{Clock, SystemClock};
-use tallykeep_types::time::parse;
-pub(super) use tallykeep_types::time::{show, show_seconds};
 
 /// Parses the beginning of a time range.
 ///

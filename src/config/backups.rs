@@ -6,8 +6,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_inline_default::serde_inline_default;
 
-use tallykeep_backups::{Backups, Schedule};
-use tallykeep_types::duration::HOUR_MS;
+use tallykeep_backup_scheduler::{Backups, Schedule};
+use tallykeep_primitives::duration::HOUR_MS;
 
 use super::{Millis, Settings, check};
 

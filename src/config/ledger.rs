@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use serde_inline_default::serde_inline_default;
 
 use tallykeep_cosign::{HttpWitness, Witness};
+use tallykeep_primitives::bounds::{LEDGER_INTERVAL_MS_MAX, NAME_BYTES_MAX};
 use tallykeep_tlog::{KeyKind, Origin, VerifierKey};
-use tallykeep_types::bounds::{LEDGER_INTERVAL_MS_MAX, NAME_BYTES_MAX};
 
 use super::{Millis, check};
 use crate::bounds::WITNESSES_MAX;

@@ -5,8 +5,8 @@
 
 use tallykeep_http::Budgets;
 use tallykeep_http::bounds::{CLIENTS_BYTES_MAX, CLIENTS_BYTES_MIN, EXPORTS_MAX, QUERIES_MAX};
+use tallykeep_primitives::bounds::CLIENT_CONNECTIONS_MAX;
 use tallykeep_storage::bounds::LOG_WRITE_BUFFER_BYTES_MAX;
-use tallykeep_types::bounds::CLIENT_CONNECTIONS_MAX;
 
 use super::Settings;
 use crate::bounds::{

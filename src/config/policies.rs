@@ -8,8 +8,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use tallykeep_http::bindings::{Binding, Bindings, Class};
 use tallykeep_machine::{NewPolicy, SetPolicy};
-use tallykeep_types::bounds::{CHECK_LIMITS_MAX, NAME_BYTES_MAX};
-use tallykeep_types::limit::Limits;
+use tallykeep_primitives::bounds::{CHECK_LIMITS_MAX, NAME_BYTES_MAX};
+use tallykeep_primitives::limit::Limits;
 
 use super::check;
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use tallykeep_http::bindings::{Binding, Bindings, Class};
 use tallykeep_machine::{NamespaceId, Quota, Quotas, StatedQuota};
-use tallykeep_types::bounds::{NAME_BYTES_MAX, OBJECT_BYTES_MAX_MIN};
+use tallykeep_primitives::bounds::{NAME_BYTES_MAX, OBJECT_BYTES_MAX_MIN};
 
 use super::check;
 use crate::bounds::OBJECT_BYTES_MAX_DEFAULT;

@@ -8,7 +8,7 @@ use schemars::generate::SchemaSettings;
 use serde::{Deserialize, Serialize};
 use toml::Value;
 
-use tallykeep_types::duration;
+use tallykeep_primitives::duration;
 
 use super::{Settings, check};
 

@@ -8,9 +8,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_inline_default::serde_inline_default;
 
+use tallykeep_primitives::duration::DAY_MS;
 use tallykeep_tls::bounds::CA_DAYS;
 use tallykeep_tls::{Files, Issuance, check_cluster_name};
-use tallykeep_types::duration::DAY_MS;
 
 use super::{Millis, Settings};
 use crate::bounds::{CERTIFICATE_DAYS_DEFAULT, CERTIFICATE_LIFETIME_MS_MIN};

@@ -10,7 +10,7 @@ use jsonc_parser::{ParseOptions, parse_to_serde_value};
 use serde::Deserialize;
 
 use tallykeep_http::bindings::{Binding, Bindings, Class};
-use tallykeep_types::bounds::NAME_BYTES_MAX;
+use tallykeep_primitives::bounds::NAME_BYTES_MAX;
 
 /// Why a wrangler file cannot be used, in one sentence.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -2,8 +2,9 @@
 
 use std::sync::LazyLock;
 
-use tallykeep_machine::{BindingKeys, Namespace, ObjectRef, usage_log};
-use tallykeep_types::error::{Error, Result};
+use tallykeep_machine::limits::usage_log;
+use tallykeep_machine::{BindingKeys, Namespace, ObjectRef};
+use tallykeep_primitives::error::{Error, Result};
 
 /// The class of a namespace's objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

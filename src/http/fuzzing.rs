@@ -1,11 +1,11 @@
 //! Decoders that are private to their crates, for the fuzz targets in `tests/bad_input/targets`, which `fuzz/` and
-//! `tests/bad_input` share, and the table of routes for `tests/cluster/tenants.rs`. Not part of the interface.
+//! `tests/bad_input` share, and the table of routes for `tests/cluster/audit/tenants.rs`. Not part of the interface.
 
 use axum::http::Method;
 
 use tallykeep_machine::ObjectRef;
+use tallykeep_primitives::error::{Error, Result};
 use tallykeep_query::{Filter, Grouping};
-use tallykeep_types::error::{Error, Result};
 
 use crate::base::{json, parameters};
 use crate::bindings::{Bindings, Class};

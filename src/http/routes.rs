@@ -14,21 +14,22 @@ use std::sync::{Arc, LazyLock};
 use axum::extract::Request;
 use axum::handler::Handler;
 
-use tallykeep_api as api;
-use tallykeep_types::scopes::Scopes;
+use tallykeep_api_types as api;
+use tallykeep_primitives::scopes::Scopes;
 
 use self::entry::{Entry, delete, get, post, put};
 use crate::bindings::Class::{AuditLogger, RateLimiter};
 use crate::context::api::Api;
-use crate::handlers::admin::{
-    backup, clock, cluster, domains, inspect, join, limiters, metrics, policies, settings, tail,
-    tokens,
-};
 use crate::handlers::audit::{
     count, entries, export, feed, import, legal_holds, proof, redactions,
 };
+use crate::handlers::cluster::{
+    backup, clock, inspect, join, metrics, settings, status, tail, tokens,
+};
+use crate::handlers::limits::envoy;
 use crate::handlers::limits::{check, reserve, usage};
-use crate::handlers::{batch, envoy, ui};
+use crate::handlers::limits::{domains, limiters, policies};
+use crate::handlers::{batch, ui};
 use crate::middleware::request::Answer;
 use crate::openapi::{self, Doc, operations};
 use crate::routing::route::Access::{self, AnyToken, Open};
@@ -159,9 +160,9 @@ fn table() -> Vec<Entry> {
             .doc("ledgerKeys", "The keys that verify the ledger's checkpoints",
                 |it| it.answers_text("text/plain", "A trust policy file; see docs/guide/evidence.md.")),
         get("/ledger/tlog/tile/{*tile}", VERIFY, proof::tile).undocumented(),
-        get("/healthz", Open, cluster::healthz)
+        get("/healthz", Open, status::healthz)
             .doc("healthz", "Liveness", |it| it.answers::<api::Health>()),
-        get("/readyz", Open, cluster::readyz)
+        get("/readyz", Open, status::readyz)
             .doc("readyz", "Readiness", |it| it.answers::<api::Health>()),
         get("/openapi.json", AnyToken, openapi::serve).of_node().for_tenants()
             .doc("openapi", "This API, as an OpenAPI 3.1 document",
@@ -182,14 +183,14 @@ fn table() -> Vec<Entry> {
             .doc("limiter", "Show a limiter, without counting a request", operations::limiter),
         get("/admin/tail", READ_OR_ADMIN, tail::tail).of_node()
             .doc("tail", "Stream this node's requests, as they are answered", operations::tail),
-        get("/admin/cluster", READ_OR_ADMIN, cluster::cluster).of_node()
+        get("/admin/cluster", READ_OR_ADMIN, status::cluster).of_node()
             .doc("cluster", "Show the cluster's status, as this node sees it", |it| it.answers::<api::Cluster>()),
-        get("/admin/hash", READ_OR_ADMIN, cluster::hash).of_node()
+        get("/admin/hash", READ_OR_ADMIN, status::hash).of_node()
             .doc("hash", "SHA-256 of this node's whole state", |it| it.answers::<api::StateHash>()),
         get("/admin/backup", BACKUP, backup::backup).recorded()
             .doc("backup", "Back up the cluster's state as one file",
                 |it| it.answers_text("application/x-tar", "A tar file, for `tallykeep restore`.")),
-        post("/admin/members", ADMIN, cluster::members)
+        post("/admin/members", ADMIN, status::members)
             .doc("members", "Change the cluster's members, one step at a time",
                 |it| it.takes::<api::Change>().answers::<api::Changed>()),
         post("/admin/join-tokens", ADMIN, join::create_token)

@@ -11,12 +11,12 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::net::TcpListener;
 
-use tallykeep_api::FindingKind;
+use tallykeep_api_types::FindingKind;
 use tallykeep_cosign::Cosign;
+use tallykeep_primitives::error::Error;
 use tallykeep_propose::Proposer;
 use tallykeep_runtime::metrics::{self, gauges};
 use tallykeep_tls::ClientTls;
-use tallykeep_types::error::Error;
 
 use crate::base::budget::Budget;
 use crate::base::error::Problem;
@@ -26,7 +26,7 @@ use crate::connection::{self, Connections};
 use crate::context::api::{Api, Budgets, Monitored, Work};
 use crate::context::standard_headers::StandardHeaders;
 use crate::context::trees::Trees;
-use crate::handlers::admin::{cluster, health};
+use crate::handlers::cluster::{health, status};
 use crate::middleware::auth::{Auth, Guard, HostNames};
 use crate::middleware::request::{Answer, Answering, Requests};
 use crate::middleware::tail::Tail;
@@ -152,7 +152,7 @@ fn answering_untrusted(why: Arc<dyn Fn() -> String + Send + Sync>) -> Answering 
         let why = why.clone();
         Box::pin(async move {
             match request.uri().path() {
-                "/healthz" => cluster::healthz().await,
+                "/healthz" => status::healthz().await,
                 "/metrics" => metrics::text_of(|name| UNTRUSTED_METRICS.contains(&name))
                     .map(|text| ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], text))
                     .map_err(Problem)

@@ -13,11 +13,11 @@ use tokio::time::timeout;
 use tallykeep_cosign::Cosign;
 use tallykeep_machine::{Namespace, VERSION_MAX};
 use tallykeep_peer::Tcp;
+use tallykeep_primitives::bounds::{OBJECT_NAME_BYTES_MAX, REQUEST_TIMEOUT};
 use tallykeep_propose::NodeFile;
 use tallykeep_raft::{Node, NodeAddress, RaftSettings};
 use tallykeep_runtime::clock::SystemClock;
 use tallykeep_storage::{LogStore, Snapshots, StateOptions, StateStore};
-use tallykeep_types::bounds::{OBJECT_NAME_BYTES_MAX, REQUEST_TIMEOUT};
 
 use crate::base::client_budget::ClientBudget;
 use crate::bindings::Bindings;

@@ -9,19 +9,19 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use tallykeep_primitives::cost::Cost;
+use tallykeep_primitives::limit::{Limits, OnExpiry};
 use tallykeep_tlog::SALT_BYTES;
-use tallykeep_types::cost::Cost;
-use tallykeep_types::limit::{Limits, OnExpiry};
 
-use super::archive::ArchiveReport;
-use super::domain::SetDomains;
-use super::hits::Hits;
-use super::legal_hold::LegalHold;
+use super::audit::archive::ArchiveReport;
+use super::audit::legal_hold::LegalHold;
+use super::audit::terms::Terms;
+use super::cluster::settings::{Seed, Settings};
+use super::cluster::token::{Claim, NewToken, TokenId};
+use super::limits::domain::SetDomains;
+use super::limits::gateway::Hits;
+use super::limits::policy::Exception;
 use super::object::{NamespaceId, ObjectId, ObjectRef};
-use super::policy::Exception;
-use super::settings::{Seed, Settings};
-use super::terms::Terms;
-use super::token::{Claim, NewToken, TokenId};
 
 /// One log entry: everything that the leader proposed together.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,7 +70,7 @@ pub enum Command {
     /// Executes several operations, with no other command between them. A refused operation does not stop the others.
     /// Valid only in a session.
     Several {
-        /// With a key, only operations that have no stored result are executed: see [`super::idempotency`].
+        /// With a key, only operations that have no stored result are executed: see [`super::cluster::idempotency`].
         key: Option<IdempotencyKey>,
         /// Executed in this order.
         operations: Vec<Operation>,
@@ -242,7 +242,7 @@ pub struct SetPolicy {
 pub struct NewPolicy {
     /// The limits.
     pub limits: Limits,
-    /// See [`super::policy::PolicyRecord::is_shadow`].
+    /// See [`super::limits::policy::PolicyRecord::is_shadow`].
     pub is_shadow: bool,
 }
 

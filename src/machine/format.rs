@@ -3,7 +3,7 @@
 //! Nodes that differ in one of them make different states of the same log, for example during a rolling upgrade. So a
 //! change needs a new command version (`version.rs`), and the old value must stay in force below that version.
 
-use tallykeep_types::bounds::REQUEST_TIMEOUT;
+use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
 
 /// Entries that one command redacts. Checks wait while it is applied.
 pub const REDACT_ENTRIES_MAX: usize = 100;
@@ -29,7 +29,7 @@ pub const EXPIRE_ENTRIES_MAX: u64 = (TICK_ENTRIES_MAX as u64) << TICK_DOUBLINGS_
 pub const TICK_SHARDS_MAX: usize = 32;
 /// Extents of the feed that are removed with a whole audit shard. A shard with more first loses entries one by one.
 pub const REMOVE_EXTENTS_MAX: usize = 256;
-/// Expiries that a feed tells apart; see [`crate::feed::Expiries`].
+/// Expiries that a feed tells apart; see [`crate::audit::feed::Expiries`].
 pub const FEED_EXPIRIES_MAX: usize = 64;
 /// Limits under which one identifier can have counts at a time.
 pub const COUNTS_MAX: usize = 32;

@@ -32,10 +32,10 @@
 //! | session | session | 8 |
 //! | answer | session ‖ sequence | 8 + 8 |
 
+use super::audit::terms::{Field, Terms};
+use super::cluster::token::TokenId;
+use super::limits::usage_log;
 use super::object::{NamespaceId, ObjectId, ObjectRef};
-use super::terms::{Field, Terms};
-use super::token::TokenId;
-use super::usage_log;
 
 /// The machine's registers.
 pub const MACHINE: &[u8] = b"machine";
@@ -344,7 +344,7 @@ pub fn feed_tip(namespace: NamespaceId) -> Vec<u8> {
     feed(namespace, 0)
 }
 
-/// The row of [`super::feed::Expiries`].
+/// The row of [`super::audit::feed::Expiries`].
 pub fn feed_expiries(namespace: NamespaceId) -> Vec<u8> {
     feed(namespace, 1)
 }

@@ -9,7 +9,7 @@
 //!
 //! Invariants:
 //! - Steady time never goes back: a batch with an earlier stamp is not applied. [`Clock`] makes the date of it.
-//! - A group is applied once ([`session`]), and as a whole.
+//! - A group is applied once ([`cluster::session`]), and as a whole.
 //! - Everything that [`Machine`] holds in memory is also in its tables. So a machine that is loaded from a store
 //!   continues exactly like the one that wrote it.
 //! - An error from [`Machine::apply`] is a local fault, never an outcome. The node must stop, and must not use the
@@ -23,60 +23,44 @@
 #[cfg(test)]
 extern crate self as tallykeep_machine;
 
-pub mod archive;
 pub mod audit;
-mod clock;
+pub mod cluster;
 mod command;
 mod description;
-mod domain;
-pub mod dry_run;
-mod entry;
-pub mod feed;
 pub mod format;
-pub mod head;
-mod hits;
-pub mod idempotency;
-mod import;
 pub mod keys;
-pub mod ledger;
-pub mod legal_hold;
-pub mod limiter;
+pub mod limits;
 pub mod object;
 mod outcome;
-pub mod policy;
-pub mod quota;
 pub mod records;
-pub mod redaction;
-pub mod reservation;
-pub mod session;
-mod settings;
-pub mod signers;
-pub mod sweep;
 mod table;
-mod terms;
 #[cfg(test)]
 mod tests;
-pub mod token;
-pub mod usage_log;
-mod version;
-pub mod witnesses;
 
 use std::collections::BTreeMap;
 use std::io;
 
 use serde::{Deserialize, Serialize};
 
-pub use clock::Clock;
+pub use audit::entry::{day_at, id_in, named_day, shard_of};
+pub use audit::legal_hold::{LegalHold, LegalHolds};
+pub use audit::terms::{Field, Terms};
+pub use cluster::clock::Clock;
+pub use cluster::quota::{NamespaceUsage, Quota, Quotas};
+pub use cluster::settings::{
+    BindingKeys, Cutoffs, FileSettings, KeySettings, Seed, Settings, SettingsRecord, Stated,
+    StatedQuota,
+};
+pub use cluster::token::{NewToken, Purpose, StoredToken, Token, TokenId};
+pub use cluster::version::{VERSION_MAX, VERSION_MIN, check_state_version, check_version};
 pub use command::{
     Batch, Check, CheckAll, CheckLimits, Command, Enroll, Group, IdempotencyKey, Import,
     ImportedEntry, NO_SESSION, NewEntry, NewPolicy, Operation, RANDOM_BYTES, Redact, Refund,
     RefundScope, Reserve, Reset, SetException, SetLegalHold, SetPolicy, Settle, Settlement,
     ShardRef, Witnessed,
 };
-pub use domain::{DomainPolicy, SetDomains};
-pub use entry::{day_at, id_in, named_day, shard_of};
-pub use hits::Hits;
-pub use legal_hold::{LegalHold, LegalHolds};
+pub use limits::domain::{DomainPolicy, SetDomains};
+pub use limits::gateway::Hits;
 pub use object::{
     LimiterUsage, Namespace, NamespaceId, ObjectId, ObjectRecord, ObjectRef, ObjectState, Run,
     Shard, TimeRegression,
@@ -85,30 +69,40 @@ pub use outcome::{
     Answered, Decision, Effects, Event, GroupOutcome, LimitDecision, NearQuota, NewReservation,
     Outcome, Placed, Redacted, Refusal, Reservation, ReservationState, Ticked,
 };
-pub use quota::{NamespaceUsage, Quota, Quotas};
-pub use settings::{
-    BindingKeys, Cutoffs, FileSettings, KeySettings, Seed, Settings, SettingsRecord, Stated,
-    StatedQuota,
-};
 pub use table::{CellSnapshot, Row, Snapshot, Source, Table, View, Write, read, read_as};
-pub use terms::{Field, Terms};
-pub use token::{NewToken, Purpose, StoredToken, Token, TokenId};
-pub use version::{VERSION_MAX, VERSION_MIN, check_state_version, check_version};
 
+use tallykeep_primitives::codec;
 use tallykeep_tlog::Salt;
-use tallykeep_types::codec;
 
 use crate::format::{
     TICK_DOUBLINGS_MAX, TICK_ENTRIES_MAX, TICK_KEYS_MAX, TICK_METERS_MAX, TICK_RESERVATIONS_MAX,
     TICK_WINDOWS_MAX,
 };
-use idempotency::{Keys, KeysRecord};
-use limiter::{Count, Hold};
-use quota::Usage;
-use reservation::Reservations;
-use session::{GroupStatus, Sessions};
+use audit::archive;
+use audit::entry;
+use audit::head;
+use audit::import;
+use audit::legal_hold;
+use audit::redaction;
+use audit::signers;
+use audit::witnesses;
+use cluster::clock;
+use cluster::idempotency::{Keys, KeysRecord};
+use cluster::quota::Usage;
+use cluster::session::{GroupStatus, Sessions};
+use cluster::settings;
+use cluster::token;
+use cluster::token::TokensRecord;
+use cluster::version;
+use limits::domain;
+use limits::gateway;
+use limits::limiter;
+use limits::limiter::{Count, Hold};
+use limits::policy;
+use limits::reservation;
+use limits::reservation::Reservations;
+use limits::sweep;
 use table::Overlay;
-use token::TokensRecord;
 
 /// What the machine keeps in memory; the rest of its state is in its tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -253,7 +247,7 @@ impl Operation {
             Self::Check(check) => limiter::check(tx, check, Count::Checked).map(checked),
             Self::Charge(check) => limiter::check(tx, check, Count::Charged).map(checked),
             Self::CheckAll(all) => reservation::check_all(tx, all),
-            Self::Hit(hits) => hits::hit(tx, hits),
+            Self::Hit(hits) => gateway::hit(tx, hits),
             Self::Settle(settle) => reservation::settle(tx, settle),
             Self::Reset(reset) => limiter::reset(tx, reset),
             Self::Refund(refund) => limiter::refund(tx, refund),

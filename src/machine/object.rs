@@ -10,13 +10,15 @@ use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use tallykeep_primitives::codec;
 use tallykeep_tlog::{Frontier, LEDGER, Origin, USAGE_TITLE};
-use tallykeep_types::codec;
 
-use super::head::Unrecorded;
-use super::quota::KEY_BYTES;
+use super::audit::head::Unrecorded;
+use super::audit::ledger;
+use super::cluster::quota::KEY_BYTES;
+use super::keys;
+use super::limits::usage_log;
 use super::table::{Table, View};
-use super::{keys, ledger, usage_log};
 
 /// A namespace of objects: the first 8 bytes of its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -139,12 +141,12 @@ pub enum ObjectState {
 pub struct LimiterUsage {
     /// The number of cells: one for each counted identifier.
     pub cells: u64,
-    /// The size of all cells in bytes. See [`super::limiter::Cell::bytes`].
+    /// The size of all cells in bytes. See [`super::limits::limiter::Cell::bytes`].
     pub bytes: u64,
 }
 
 impl ObjectState {
-    /// The object's size in bytes. See [`super::quota`].
+    /// The object's size in bytes. See [`super::cluster::quota`].
     pub fn bytes(&self) -> u64 {
         match self {
             Self::Limiter(usage) => usage.bytes,
@@ -188,7 +190,7 @@ pub struct Shard {
     pub bytes: u64,
     /// The archive has the entries before this sequence number.
     pub archived: u64,
-    /// The [generation](super::archive::ArchiveRecord::generation) of that archive.
+    /// The [generation](super::audit::archive::ArchiveRecord::generation) of that archive.
     pub archive_generation: u64,
     /// How many entries were redacted.
     pub redacted: u64,
@@ -247,7 +249,7 @@ impl Shard {
         self.next_sequence.saturating_sub(self.first_sequence)
     }
 
-    /// The shard's size in bytes. See [`super::quota`].
+    /// The shard's size in bytes. See [`super::cluster::quota`].
     pub fn bytes_taken(&self) -> u64 {
         self.entries().saturating_mul(KEY_BYTES).saturating_add(self.bytes)
     }

@@ -2,11 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use tallykeep_types::cost::Cost;
+use tallykeep_primitives::cost::Cost;
 
 use super::command::NewPolicy;
+use super::limits::policy::Exception;
 use super::object::{NamespaceId, ObjectId};
-use super::policy::Exception;
 use super::table::Write;
 
 /// The result of a command.
@@ -121,7 +121,7 @@ pub enum Outcome {
         /// The number of the log's shard.
         shard: u64,
         /// The head.
-        head: super::head::Recorded,
+        head: super::audit::head::Recorded,
     },
     /// A policy was stored or removed.
     PolicySet {
@@ -303,7 +303,7 @@ pub enum Refusal {
     ImportFuture,
     /// A check has no limit of its own, and no policy is stored for its type.
     NoPolicy,
-    /// A check has a limit of [`tallykeep_types::limit::Algorithm::Concurrency`], which only a reservation can use.
+    /// A check has a limit of [`tallykeep_primitives::limit::Algorithm::Concurrency`], which only a reservation can use.
     OnlyReserved,
     /// There is no such reservation (any more).
     UnknownReservation,

@@ -4,25 +4,25 @@
 
 use std::collections::BTreeMap;
 
-use tallykeep_types::codec::Format;
+use tallykeep_primitives::codec::Format;
 
-use super::archive::{ArchiveRecord, Watermark};
-use super::dry_run::Progress;
-use super::feed::{Expiries, Extent};
-use super::head::Recorded;
-use super::idempotency::{KeyRecord, KeysRecord, Room};
-use super::legal_hold::LegalHolds;
-use super::limiter::{Cell, Meters, MetersRecord};
-use super::policy::{Exceptions, PoliciesRecord, PolicyRecord};
-use super::reservation::{ReservationRecord, ReservationsRecord};
-use super::session::SessionRecord;
-use super::signers::SignersRecord;
-use super::sweep::SweepRecord;
-use super::token::{TokenRecord, TokensRecord};
-use super::witnesses::WitnessesRecord;
+use super::audit::archive::{ArchiveRecord, Watermark};
+use super::audit::dry_run::Progress;
+use super::audit::feed::{Expiries, Extent};
+use super::audit::head::Recorded;
+use super::audit::legal_hold::LegalHolds;
+use super::audit::signers::SignersRecord;
+use super::audit::witnesses::WitnessesRecord;
+use super::cluster::idempotency::{KeyRecord, KeysRecord, Room};
+use super::cluster::session::SessionRecord;
+use super::cluster::token::{TokenRecord, TokensRecord};
+use super::limits::limiter::{Cell, Meters, MetersRecord};
+use super::limits::policy::{Exceptions, PoliciesRecord, PolicyRecord};
+use super::limits::reservation::{ReservationRecord, ReservationsRecord};
+use super::limits::sweep::SweepRecord;
 use super::{NamespaceId, NamespaceUsage, ObjectRecord, Outcome, Registers, SettingsRecord};
 
-tallykeep_types::records! {
+tallykeep_primitives::records! {
     ArchiveRecord = Format::new("the archive's record");
     Cell = Format::new("a limiter cell");
     Exceptions = Format::new("the exceptions of an identifier");

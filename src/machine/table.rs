@@ -13,8 +13,8 @@ use indexmap::IndexMap;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use tallykeep_types::codec::{self, Format, Record};
-use tallykeep_types::corruption::Corruption;
+use tallykeep_primitives::codec::{self, Format, Record};
+use tallykeep_primitives::corruption::Corruption;
 
 /// A table of the machine's state: an ordered map from bytes to bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,25 +23,25 @@ pub enum Table {
     Register,
     /// Objects: `namespace ‖ id` → [`super::object::ObjectRecord`].
     Object,
-    /// Limiter cells: `namespace ‖ id ‖ identifier` → [`super::limiter::Cell`]. And, cached like them,
-    /// [`super::limiter::Meters`].
+    /// Limiter cells: `namespace ‖ id ‖ identifier` → [`super::limits::limiter::Cell`]. And, cached like them,
+    /// [`super::limits::limiter::Meters`].
     Cell,
     /// Times at which something is due: see [`super::keys::alarm`].
     Alarm,
-    /// Idempotency keys: `key` → [`super::idempotency::KeyRecord`].
+    /// Idempotency keys: `key` → [`super::cluster::idempotency::KeyRecord`].
     Key,
-    /// Reservations: `id` → [`super::reservation::ReservationRecord`].
+    /// Reservations: `id` → [`super::limits::reservation::ReservationRecord`].
     Reservation,
     /// Audit entries: `shard ‖ sequence` → [`super::audit::EntryRecord`].
     Entry,
     /// The Merkle trees of audit shards: `shard ‖ level ‖ number` → the root of a complete subtree with `256^level`
     /// entries. At level 0, the leaf of an entry that has expired.
     Tree,
-    /// Audit index: `shard ‖ field ‖ term ‖ sequence` → nothing. Also the rows of [`super::feed`].
+    /// Audit index: `shard ‖ field ‖ term ‖ sequence` → nothing. Also the rows of [`super::audit::feed`].
     Index,
     /// Audit shards by date: `namespace ‖ day` → the object's id.
     Day,
-    /// Sessions: `session` → [`super::session::SessionRecord`].
+    /// Sessions: `session` → [`super::cluster::session::SessionRecord`].
     Session,
     /// Outcomes that a session has not confirmed: `session ‖ sequence` → outcomes.
     Answer,

@@ -6,7 +6,7 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use tallykeep_types::bounds::CLIENT_CONNECTIONS_MAX;
+use tallykeep_primitives::bounds::CLIENT_CONNECTIONS_MAX;
 
 use crate::bounds::DESCRIPTORS_RESERVED;
 

@@ -1,8 +1,8 @@
-//! This crate's bounds. Those that it shares with others are in [`tallykeep_types::bounds`].
+//! This crate's bounds. Those that it shares with others are in [`tallykeep_primitives::bounds`].
 
 use std::time::Duration;
 
-use tallykeep_types::bounds::{FRAME_BYTES_MAX, NAME_BYTES_MAX};
+use tallykeep_primitives::bounds::{FRAME_BYTES_MAX, NAME_BYTES_MAX};
 
 /// The first frame of each side of a connection, while the other side is still unknown. Long enough for a refusal with
 /// the names of two clusters, with every byte escaped.

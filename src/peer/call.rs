@@ -10,8 +10,8 @@ use futures_util::future::BoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use tallykeep_types::bounds::FRAME_BYTES_MAX;
-use tallykeep_types::codec::Format;
+use tallykeep_primitives::bounds::FRAME_BYTES_MAX;
+use tallykeep_primitives::codec::Format;
 
 /// Declares the calls of a service, each as `NAME = kind: Request => Reply, options;`. The options are methods of
 /// [`Call`].

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use tallykeep_types::codec::Format;
+use tallykeep_primitives::codec::Format;
 
 use super::PROTOCOL;
 
@@ -84,7 +84,7 @@ pub struct Hello {
     pub to: u64,
 }
 
-tallykeep_types::records! { Hello = Format::new("a hello"); }
+tallykeep_primitives::records! { Hello = Format::new("a hello"); }
 
 /// The answer to a [`Hello`].
 pub const WELCOME: Format<Result<Option<Start>, Refusal>> = Format::new("the answer to a hello");
@@ -441,7 +441,7 @@ mod tests {
     #[test]
     fn a_node_of_0_1_0_is_rejected_in_the_handshake() {
         // The first frame of its node 2 to node 1.
-        let hello = tallykeep_types::codec::decode(b"\x01\x01\x09black-box\x00\x00\x02\x01");
+        let hello = tallykeep_primitives::codec::decode(b"\x01\x01\x09black-box\x00\x00\x02\x01");
         let refusal = Identity::new("black-box", 1, None).admit(&hello.unwrap()).unwrap_err();
         assert_eq!(refusal.why, "protocol version mismatch: 2 on this node, 1 on the peer");
     }

@@ -27,7 +27,7 @@ pub use names::{Lookup, Names, Resolved, Resolving, SystemLookup};
 pub use secure::{TlsDial, TlsListener};
 pub use transport::{Accept, Caller, Connection, Dial, Tcp};
 
-use tallykeep_types::bounds::FRAME_BYTES_MAX;
+use tallykeep_primitives::bounds::FRAME_BYTES_MAX;
 
 use crate::bounds::GREETING_BYTES_MAX;
 

@@ -11,9 +11,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
+use tallykeep_primitives::codec;
 use tallykeep_runtime::essential::Essential;
 use tallykeep_runtime::log_throttle::LogThrottle;
-use tallykeep_types::codec;
 
 use crate::WELCOME;
 

@@ -9,8 +9,8 @@ use futures_util::{FutureExt, SinkExt, StreamExt, stream};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
 
+use tallykeep_primitives::codec;
 use tallykeep_runtime::log_throttle::LogThrottle;
-use tallykeep_types::codec;
 
 use crate::WELCOME;
 

@@ -10,8 +10,8 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use tallykeep_machine::{Command, Outcome};
+use tallykeep_primitives::error::{Error, Result};
 use tallykeep_trace::RequestSpan;
-use tallykeep_types::error::{Error, Result};
 
 use super::Pending;
 
@@ -133,7 +133,7 @@ mod tests {
 
     use tokio::time::sleep;
 
-    use tallykeep_types::error::Code;
+    use tallykeep_primitives::error::Code;
 
     use super::*;
 

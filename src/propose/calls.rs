@@ -4,7 +4,7 @@ use tokio::time::timeout;
 
 use tallykeep_machine::{Group, GroupOutcome};
 use tallykeep_peer::Router;
-use tallykeep_types::bounds::REQUEST_TIMEOUT;
+use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
 
 use super::leader::{LeaderQueue, SubmitError};
 use crate::bounds::FORWARD_BYTES_MAX;

@@ -13,8 +13,8 @@ use tokio::time::sleep;
 use tallykeep_machine::{
     BindingKeys, Command, FileSettings, NamespaceId, Seed, Settings, SettingsRecord,
 };
+use tallykeep_primitives::duration::format_ms;
 use tallykeep_raft::Node;
-use tallykeep_types::duration::format_ms;
 
 use super::Proposer;
 

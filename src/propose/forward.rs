@@ -14,8 +14,8 @@ use tokio::time::sleep;
 
 use tallykeep_machine::{Command, Group, GroupOutcome, Outcome};
 use tallykeep_peer::CallError;
+use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_raft::{Leadership, Node};
-use tallykeep_types::error::{Code, Error, Result};
 
 use super::callers::Callers;
 use super::calls::FORWARD;

@@ -10,9 +10,9 @@ use futures_util::FutureExt;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
+use tallykeep_primitives::error::Error;
 use tallykeep_raft::Node;
 use tallykeep_runtime::metrics::metrics;
-use tallykeep_types::error::Error;
 
 use super::Pending;
 use super::callers::Callers;

@@ -8,10 +8,10 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use tallykeep_machine::{Batch, Command, Group, GroupOutcome, NO_SESSION, Operation, RANDOM_BYTES};
+use tallykeep_primitives::codec;
 use tallykeep_raft::{Leadership, Node, ProposeError, Stamp};
 use tallykeep_runtime::essential::Tasks;
 use tallykeep_runtime::metrics::metrics;
-use tallykeep_types::codec;
 
 use super::window::Window;
 use crate::bounds::{BATCH_BYTES_MAX, BATCH_GROUPS_MAX, GATHER_TIMEOUT, LEADER_QUEUE_MAX};

@@ -44,13 +44,13 @@ use tallykeep_machine::{
     Answered, Check, Command, IdempotencyKey, NamespaceId, NewEntry, Operation, Outcome, Settings,
     SettingsRecord,
 };
+use tallykeep_primitives::codec;
+use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_raft::Node;
 use tallykeep_runtime::deadline;
 use tallykeep_runtime::essential::Tasks;
 use tallykeep_runtime::metrics::gauges;
 use tallykeep_trace::{self, RequestSpan};
-use tallykeep_types::codec;
-use tallykeep_types::error::{Code, Error, Result};
 
 use crate::bounds::{
     ANSWER_MARGIN, COMMAND_BYTES_MAX, PROPOSAL_QUEUE_BYTES_MAX, PROPOSAL_QUEUE_MAX,

@@ -3,7 +3,8 @@
 use std::io;
 use std::sync::LazyLock;
 
-use tallykeep_machine::{Answered, Decision, Event, Outcome, next_alarm, reservation};
+use tallykeep_machine::limits::reservation;
+use tallykeep_machine::{Answered, Decision, Event, Outcome, next_alarm};
 use tallykeep_raft::{Leadership, Node};
 use tallykeep_runtime::metrics::{IntCounter, gauges, metrics};
 

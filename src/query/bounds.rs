@@ -1,6 +1,6 @@
-//! This crate's bounds. Those that it shares with others are in [`tallykeep_types::bounds`].
+//! This crate's bounds. Those that it shares with others are in [`tallykeep_primitives::bounds`].
 
-use tallykeep_types::bounds::NAME_BYTES_MAX;
+use tallykeep_primitives::bounds::NAME_BYTES_MAX;
 
 /// A page of `/query`, `/count` or `/feed` ends, with a cursor, once this many index or entry rows were read.
 pub const QUERY_ROWS_MAX: usize = 1_000_000;

@@ -12,52 +12,33 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types, clippy::float_arithmetic)]
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
-mod archive;
+pub mod audit;
 pub mod bounds;
-mod chunk;
-mod count;
-mod csv;
-mod cursor;
-mod details;
-mod expiry;
-pub mod feed;
-mod filter;
-mod index;
-mod ledger;
+pub mod limits;
 pub mod objects;
 pub mod opaque;
-mod page;
-mod reader;
-mod selection;
-mod shards;
-mod span;
-pub mod tree;
-pub mod usage;
-mod walk;
 
-#[cfg(test)]
-mod log;
 #[cfg(test)]
 mod tests;
 
 use std::io;
 
 use tallykeep_machine::{Row, Table};
-use tallykeep_types::corruption::Corruption;
+use tallykeep_primitives::corruption::Corruption;
 
-pub use archive::{ArchiveTask, archived_until, is_erasing, tasks};
-pub use count::{By, Counts, Group, Grouping, count};
-pub use csv::Csv;
-pub use cursor::Cursor;
-pub use details::{DetailsPath, Scalar};
-pub use expiry::{Expiring, expiring};
-pub use filter::{Filter, Order, Scope};
-pub use ledger::{Opened, Redaction, alterations, events, has_text, opened, redactions};
-pub use page::{Page, page};
-pub use reader::Match;
-pub use selection::{Selected, Selection};
+pub use audit::archive::{ArchiveTask, archived_until, is_erasing, tasks};
+pub use audit::count::{By, Counts, Group, Grouping, count};
+pub use audit::csv::Csv;
+pub use audit::cursor::Cursor;
+pub use audit::details::{DetailsPath, Scalar};
+pub use audit::expiry::{Expiring, expiring};
+pub use audit::filter::{Filter, Order, Scope};
+pub use audit::ledger::{Opened, Redaction, alterations, events, has_text, opened, redactions};
+pub use audit::page::{Page, page};
+pub use audit::reader::Match;
+pub use audit::selection::{Selected, Selection};
+pub use audit::walk::Walk;
 pub use tallykeep_machine::{Snapshot, Source};
-pub use walk::Walk;
 
 /// The first `limit` rows from `from` (inclusive) to `to` (exclusive), as `order` reads them.
 fn scan(

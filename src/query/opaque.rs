@@ -3,7 +3,7 @@
 //! A cursor contains a position but no permissions, which come with each request. So a forged cursor shows nothing that
 //! a request without it would not. That is why cursors have a checksum, against accidents, and no MAC.
 
-use tallykeep_types::codec::{self, Record};
+use tallykeep_primitives::codec::{self, Record};
 
 /// Bytes of the checksum at the end.
 const CHECKSUM_BYTES: usize = 4;

@@ -9,8 +9,8 @@ use proptest::prelude::*;
 use tallykeep_machine::Field;
 use tallykeep_machine::audit::term;
 
-use super::log::{Log, NAMESPACE, Texts};
-use super::page::{Budget, page_within};
+use super::audit::log::{Log, NAMESPACE, Texts};
+use super::audit::page::{Budget, page_within};
 use super::*;
 use crate::bounds::{PARSED_BYTES_PER_ROW, READ_BYTES_MAX, READ_ROWS_MAX};
 
@@ -427,7 +427,7 @@ fn a_lost_entry_is_an_error_and_never_a_gap() {
     log.lose_entry(0, 20);
     for filter in [Filter::default(), Filter::default().with(Field::Type, "t")] {
         let error = page(&log.rows, &namespace(), &filter, 100, None, &mut |_| true).unwrap_err();
-        assert!(tallykeep_types::corruption::Corruption::of(&error).is_some(), "{error}");
+        assert!(tallykeep_primitives::corruption::Corruption::of(&error).is_some(), "{error}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! This crate's bounds. Those that it shares with others are in [`tallykeep_types::bounds`].
+//! This crate's bounds. Those that it shares with others are in [`tallykeep_primitives::bounds`].
 
 use std::time::Duration;
 

@@ -11,16 +11,16 @@ use openraft::raft::{
 use serde::de::{self, DeserializeOwned};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, ser};
 
-use tallykeep_api::{Change, Changed};
+use tallykeep_api_types::{Change, Changed};
 use tallykeep_peer::Router;
 
-use super::change::Refused;
-use super::cluster::Status;
-use super::history::{Compared, Position};
-use super::join::Grant;
+use super::consensus::read::ReadIndex;
+use super::consensus::snapshot::{Begin, Chunk, End};
+use super::membership::change::Refused;
+use super::membership::join::Grant;
+use super::membership::peers::Status;
 use super::node::Node;
-use super::read::ReadIndex;
-use super::snapshot::{Begin, Chunk, End};
+use super::recovery::history::{Compared, Position};
 use super::types::{NodeAddress, TypeConfig};
 
 tallykeep_peer::calls! {

@@ -13,12 +13,12 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use tallykeep_api as api;
+use tallykeep_api_types as api;
 use tallykeep_machine::format::{CLOCK_ERROR_MS_MAX, CLOCK_SET_SINCE_MS};
-use tallykeep_types::bounds::CLOCK_SKEW_MS_MAX;
+use tallykeep_primitives::bounds::CLOCK_SKEW_MS_MAX;
 
-use super::apply::Progress;
-use super::members::Members;
+use super::consensus::apply::Progress;
+use super::membership::members::Members;
 use super::node::{Inner, Leadership, Node};
 
 /// How often the time is compared with the leader's, or with the wall clocks.

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use tallykeep_api::Disk;
+use tallykeep_api_types::Disk;
 use tallykeep_runtime::background::blocking;
 use tallykeep_storage::{DiskSpace, disk_space};
 

@@ -42,44 +42,22 @@
 //! stamped, or not at all. An error of the storage or of apply stops the node.
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
-mod addresses;
-mod apply;
-mod backup;
 pub mod bounds;
 pub mod calls;
-mod change;
 mod clock;
-mod cluster;
-mod compact;
-mod damage;
+pub mod consensus;
 mod disk;
 mod erase;
-mod failover;
-mod follow;
 #[doc(hidden)]
 pub mod fuzzing;
-mod handover;
-mod history;
-mod join;
 mod leading;
-pub mod log;
-mod members;
-mod metadata;
-mod network;
+mod membership;
 mod node;
 mod observe;
-mod read;
-mod read_ahead;
-mod reconcile;
 mod records;
-mod recover;
-mod restore;
-mod salvage;
-mod scrub;
-mod snapshot;
+mod recovery;
 mod status;
 mod supervisor;
-mod transfers;
 mod types;
 
 use std::collections::BTreeMap;
@@ -88,21 +66,23 @@ use std::path::PathBuf;
 
 use openraft::{Config, SnapshotPolicy};
 
-pub use apply::{Progress, StateMachine};
-pub use backup::Backup;
-pub use change::check as check_change;
 pub use clock::{Stamp, SteadyTime};
-pub use cluster::Status;
-pub use damage::set_aside;
-pub use join::{DurableWatermark, Ended, Founders, JoinState, Memory, Report};
-pub use metadata::initialize_founder;
+pub use consensus::apply::{Progress, StateMachine};
+pub use consensus::read::Reads;
+pub use membership::change::check as check_change;
+pub use membership::join::{DurableWatermark, Ended, Founders, JoinState, Memory, Report};
+pub use membership::metadata::initialize_founder;
+pub use membership::peers::Status;
 pub use node::{Leadership, Node, ProposeError};
-pub use read::Reads;
-pub use recover::{LastEntry, Survivor};
-pub use restore::{Stores, initialize_restored};
-pub use salvage::{Salvage, SalvagedLog};
+pub use recovery::backup::Backup;
+pub use recovery::corruption::set_aside;
+pub use recovery::restore::{Stores, initialize_restored};
+pub use recovery::salvage::{Salvage, SalvagedLog};
+pub use recovery::survivor::{LastEntry, Survivor};
 pub use types::{Applied, EncodedBatch, NodeAddress, TypeConfig};
 
+use consensus::compact;
+use consensus::snapshot;
 use node::Inner;
 
 /// The settings of a Raft node.

@@ -18,33 +18,35 @@ use openraft::type_config::alias::WatchReceiverOf;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use tallykeep_api::Disk;
+use tallykeep_api_types::Disk;
 use tallykeep_machine::{Event, GroupOutcome, View};
 use tallykeep_peer::{Call, CallError, Dial, Identity, Message};
+use tallykeep_primitives::codec::Record;
+use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_runtime::background::blocking;
 use tallykeep_runtime::clock::Clock;
 use tallykeep_runtime::damage::Damage;
 use tallykeep_runtime::deadline;
 use tallykeep_runtime::essential::Essential;
 use tallykeep_storage::{LogStorage, Meta, Quarantine, Snapshots, StateStorage};
-use tallykeep_types::codec::Record;
-use tallykeep_types::error::{Code, Error, Result};
 
-use super::addresses::AddressBook;
-use super::apply::{EventListener, Progress, StateMachine};
 use super::clock::Timekeeper;
-use super::cluster::Peers;
-use super::history::History;
-use super::join::{self, DurableWatermark, Ended, Gate, JoinState, Memory, PeerWatermarks};
-use super::log::{Log, Synced, get_stored, put_synced};
-use super::members::Members;
-use super::metadata::Metadata;
-use super::network::{Network, PreVoteTieBreaker};
-use super::read::{LastRead, Reads};
-use super::reconcile::reconcile;
+use super::consensus::apply::{EventListener, Progress, StateMachine};
+use super::consensus::log::{Log, Synced, get_stored, put_synced};
+use super::consensus::network::{Network, PreVoteTieBreaker};
+use super::consensus::read::{LastRead, Reads};
+use super::consensus::transfers::IncomingSnapshots;
+use super::membership::addresses::AddressBook;
+use super::membership::join::{
+    self, DurableWatermark, Ended, Gate, JoinState, Memory, PeerWatermarks,
+};
+use super::membership::members::Members;
+use super::membership::metadata::Metadata;
+use super::membership::peers::Peers;
 use super::records::VOTE;
+use super::recovery::history::History;
+use super::recovery::reconcile::reconcile;
 use super::supervisor::Verdict;
-use super::transfers::IncomingSnapshots;
 use super::types::{EncodedBatch, Raft, TypeConfig};
 use super::{RaftSettings, config};
 
@@ -456,7 +458,7 @@ impl Node {
     }
 
     /// The cluster's status, for operators.
-    pub async fn report(&self) -> tallykeep_api::View {
+    pub async fn report(&self) -> tallykeep_api_types::View {
         self.inner.report().await
     }
 

@@ -4,11 +4,11 @@ use std::io;
 
 use openraft::async_runtime::watch::WatchReceiver;
 
-use tallykeep_api::Role;
+use tallykeep_api_types::Role;
+use tallykeep_primitives::error::{Error, Result};
 use tallykeep_runtime::background::blocking;
 use tallykeep_runtime::metrics::gauges;
 use tallykeep_storage::{Quarantine, disk_space};
-use tallykeep_types::error::{Error, Result};
 
 use super::node::{Inner, Node};
 

@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use tallykeep_types::codec::Format;
+use tallykeep_primitives::codec::Format;
 
-use super::history::Epoch;
-use super::join::DurableWatermark;
-use super::metadata::Metadata;
+use super::membership::join::DurableWatermark;
+use super::membership::metadata::Metadata;
+use super::recovery::history::Epoch;
 use super::types::{Entry, LogId, SnapshotMeta, StoredMembership, Vote};
 
 /// An entry of the log. A batch inside it has a version of its own.

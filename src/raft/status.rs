@@ -5,10 +5,10 @@ use std::sync::atomic::Ordering;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use tallykeep_api::{Member, Role, StateHash, View};
+use tallykeep_api_types::{Member, Role, StateHash, View};
 
-use super::cluster::Status;
-use super::join::Memory;
+use super::membership::join::Memory;
+use super::membership::peers::Status;
 use super::node::{Inner, Node};
 
 impl Node {
@@ -102,7 +102,7 @@ impl Inner {
                 true => Some(own.watermark),
                 false => self.peers.remembered(*id),
             };
-            tallykeep_api::Node {
+            tallykeep_api_types::Node {
                 member: Member {
                     id: *id,
                     voter: members.is_voter(*id),

@@ -46,11 +46,11 @@ impl fmt::Display for NodeAddress {
     }
 }
 
-pub(super) type Raft = openraft::Raft<TypeConfig, super::apply::StateMachine>;
+pub(super) type Raft = openraft::Raft<TypeConfig, super::consensus::apply::StateMachine>;
 pub(super) type Entry = openraft::type_config::alias::EntryOf<TypeConfig>;
 pub(super) type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
 pub(super) type Vote = openraft::type_config::alias::VoteOf<TypeConfig>;
 pub(super) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 pub(super) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
 pub(super) type Snapshot =
-    openraft::type_config::alias::SnapshotOf<TypeConfig, super::snapshot::Handle>;
+    openraft::type_config::alias::SnapshotOf<TypeConfig, super::consensus::snapshot::Handle>;

@@ -1,14 +1,14 @@
 //! The one place to which everything reports that this node's data cannot be trusted.
 //!
-//! `raft/damage.rs` says what follows from a report.
+//! `raft/recovery/corruption.rs` says what follows from a report.
 
 use std::io;
 use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use tallykeep_types::corruption::Corruption;
-use tallykeep_types::finding::Finding;
+use tallykeep_primitives::corruption::Corruption;
+use tallykeep_primitives::finding::Finding;
 
 /// The first finding about one node's data. It is never taken back. Clones share it.
 #[derive(Clone, Debug, Default)]
@@ -49,7 +49,7 @@ impl Damage {
 
 #[cfg(test)]
 mod tests {
-    use tallykeep_types::codec::{Format, encode_as};
+    use tallykeep_primitives::codec::{Format, encode_as};
 
     use super::*;
 

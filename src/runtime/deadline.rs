@@ -8,7 +8,7 @@ use std::future::Future;
 
 use tokio::time::Instant;
 
-use tallykeep_types::bounds::REQUEST_TIMEOUT;
+use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
 
 tokio::task_local! {
     /// The deadline of the request that this task answers; `None` until it is first needed.

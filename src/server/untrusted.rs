@@ -1,4 +1,4 @@
-//! A node whose data cannot be trusted stays up without its stores, and says why (`raft/damage.rs`).
+//! A node whose data cannot be trusted stays up without its stores, and says why (`raft/recovery/corruption.rs`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,9 +9,9 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
 
 use tallykeep_http::Telemetry;
+use tallykeep_primitives::finding::Finding;
 use tallykeep_storage::Quarantine;
 use tallykeep_trace::Tracer;
-use tallykeep_types::finding::Finding;
 
 use super::{Checked, ServeError, addresses, connections, listen, raft_settings};
 use crate::config::Settings;

@@ -1,4 +1,4 @@
-//! This crate's bounds. Those that it shares with others are in [`tallykeep_types::bounds`].
+//! This crate's bounds. Those that it shares with others are in [`tallykeep_primitives::bounds`].
 
 /// Rows that are read at once by their keys.
 pub const READ_KEYS_MAX: usize = 64;

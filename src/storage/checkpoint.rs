@@ -6,9 +6,9 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use tallykeep_primitives::bounds::SNAPSHOT_FILES_MAX;
+use tallykeep_primitives::codec::{self, Format};
 use tallykeep_runtime::damage::Damage;
-use tallykeep_types::bounds::SNAPSHOT_FILES_MAX;
-use tallykeep_types::codec::{self, Format};
 
 use super::files;
 use super::verify::{self, Verified};
@@ -39,7 +39,7 @@ pub struct FileEntry {
     pub crc32c: u32,
 }
 
-tallykeep_types::records! { Manifest = Format::new("the manifest of a checkpoint"); }
+tallykeep_primitives::records! { Manifest = Format::new("the manifest of a checkpoint"); }
 
 impl Manifest {
     /// Bytes of all files together.

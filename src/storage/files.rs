@@ -7,7 +7,7 @@ use std::path::Path;
 
 use rustix::io::Errno;
 
-use tallykeep_types::corruption::Corruption;
+use tallykeep_primitives::corruption::Corruption;
 
 use super::verify::Crc32c;
 

@@ -8,7 +8,7 @@ use std::{fs, io};
 
 use rocksdb::BlockBasedOptions;
 
-use tallykeep_types::codec::{DATA_FORMAT, check_data_format};
+use tallykeep_primitives::codec::{DATA_FORMAT, check_data_format};
 
 use super::files;
 use super::quarantine::PARTS;

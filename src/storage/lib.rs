@@ -35,7 +35,7 @@
 //! 6. A folder is a snapshot, or the current state, only once it is complete and synced. The last step is the rename of
 //!    one file or folder.
 //! 7. A table file in a snapshot or a backup has the checksum from when it was written (`verify.rs`). A read that finds
-//!    corruption returns a [`tallykeep_types::corruption::Corruption`], and reports it ([`tallykeep_runtime::damage`]).
+//!    corruption returns a [`tallykeep_primitives::corruption::Corruption`], and reports it ([`tallykeep_runtime::damage`]).
 //!
 //! # Deliberately absent
 //!
@@ -45,44 +45,34 @@
 
 mod background;
 pub mod bounds;
-mod cells;
 mod checkpoint;
-mod current;
 mod files;
-mod flushed;
 mod folder_id;
 mod format;
 mod log;
 mod observe;
 mod quarantine;
-mod resident;
 mod restoring;
 mod rocks;
 mod salvage;
-mod sizes;
 mod snapshots;
 mod space;
 mod state;
-mod state_db;
-mod state_snapshot;
-mod sync;
-mod synced;
 mod traits;
 mod verify;
-mod wal;
 
 pub use checkpoint::{FileEntry, Manifest};
 pub use files::REBUILD;
-pub use flushed::Flushed;
 pub use format::{check_format, prepare_folder};
+pub use log::sync::Done;
 pub use log::{LogStore, Meta};
 pub use quarantine::Quarantine;
 pub use restoring::Restoring;
 pub use salvage::{Base, SalvageReader};
 pub use snapshots::{Incoming, SnapshotDir, Snapshots, TempCheckpoint};
 pub use space::{DiskSpace, disk_space};
+pub use state::db::Marks;
+pub use state::flushed::Flushed;
 pub use state::{StateOptions, StateStore};
-pub use state_db::Marks;
-pub use sync::Done;
 pub use traits::{EraseError, KeyRange, LogStorage, StateStorage};
 pub use verify::{Crc32c, TableFiles, Verified};

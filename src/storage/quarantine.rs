@@ -14,7 +14,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use tallykeep_types::finding::Finding;
+use tallykeep_primitives::finding::Finding;
 
 use super::files;
 use super::format::write_format;

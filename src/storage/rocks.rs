@@ -12,7 +12,7 @@ use rocksdb::{
 };
 use rustix::process::{Pid, getpid, getpriority_process, setpriority_process};
 
-use tallykeep_types::corruption::Corruption;
+use tallykeep_primitives::corruption::Corruption;
 
 use super::files;
 use super::traits::EraseError;

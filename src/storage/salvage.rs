@@ -12,8 +12,8 @@ use tempfile::TempDir;
 use tallykeep_machine::{Row, Table, View};
 
 use super::format::check_format;
-use super::state_db::{Direction, StateDb};
-use super::synced::Synced;
+use super::log::synced::Synced;
+use super::state::db::{Direction, StateDb};
 use super::{files, log, rocks};
 
 /// A write-ahead log consists of such blocks. Each begins with a header, also if it continues a record.

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use tallykeep_types::corruption::Corruption;
+use tallykeep_primitives::corruption::Corruption;
 
 use super::checkpoint::{self, FileEntry, Manifest};
 use super::files;

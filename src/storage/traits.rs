@@ -12,8 +12,8 @@ use tallykeep_machine::{Effects, Machine, Source, Table, View};
 use tallykeep_runtime::damage::Damage;
 
 use super::log::Meta;
-use super::state_db::Marks;
-use super::sync::Done;
+use super::log::sync::Done;
+use super::state::db::Marks;
 use super::verify::TableFiles;
 
 /// A log whose writes are readable at once, and durable in order. Callbacks report when they are durable.

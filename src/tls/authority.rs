@@ -8,7 +8,7 @@ use rcgen::{
 };
 use rustls::pki_types::CertificateDer;
 
-use tallykeep_types::duration::DAY_MS;
+use tallykeep_primitives::duration::DAY_MS;
 
 use super::certificate::Certificate;
 use super::files::{Error, FileContents, Files, certificates};

@@ -1,6 +1,6 @@
 //! When certificates expire, and how urgent that is.
 
-use tallykeep_types::duration::DAY_MS;
+use tallykeep_primitives::duration::DAY_MS;
 
 use super::certificate::Certificate;
 use super::files::{Error, Files, Parsed};

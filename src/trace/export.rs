@@ -15,8 +15,8 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
+use tallykeep_primitives::bounds::CLIENT_CONNECT_TIMEOUT;
 use tallykeep_runtime::metrics::metrics;
-use tallykeep_types::bounds::CLIENT_CONNECT_TIMEOUT;
 
 use super::otlp;
 use super::outage::{Outage, truncated};

@@ -1,7 +1,7 @@
 //! Bad input for the code that reads it: decoders, the state machine, and a node's files.
 //!
 //! `fuzz/` shares the functions of the targets, and libFuzzer searches for inputs for longer. Here they run over the
-//! corpus in `fuzz/corpus` and over a fixed number of mutations of it. `tests/cluster/bad_input.rs` sends similar input
+//! corpus in `fuzz/corpus` and over a fixed number of mutations of it. `tests/cluster/resilience/bad_input.rs` sends similar input
 //! to real nodes.
 
 mod corpus;

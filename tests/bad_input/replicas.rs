@@ -10,7 +10,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use tempfile::TempDir;
 
-use tallykeep_machine::policy::Exception;
+use tallykeep_machine::limits::policy::Exception;
 use tallykeep_machine::{
     Batch, Check, CheckAll, CheckLimits, Command, FileSettings, Group, GroupOutcome, Hits,
     IdempotencyKey, Import, ImportedEntry, KeySettings, Machine, NamespaceId, NewEntry, NewPolicy,
@@ -18,12 +18,12 @@ use tallykeep_machine::{
     RefundScope, Reserve, Reset, Seed, SetException, SetPolicy, Settings, ShardRef, Stated, Table,
     Token, TokenId, View,
 };
+use tallykeep_primitives::calendar::Period;
+use tallykeep_primitives::codec;
+use tallykeep_primitives::cost::Cost;
+use tallykeep_primitives::limit::{Algorithm, Limit, Limits, OnExpiry};
+use tallykeep_primitives::scopes::Scopes;
 use tallykeep_storage::{Snapshots, StateOptions, StateStorage, StateStore};
-use tallykeep_types::calendar::Period;
-use tallykeep_types::codec;
-use tallykeep_types::cost::Cost;
-use tallykeep_types::limit::{Algorithm, Limit, Limits, OnExpiry};
-use tallykeep_types::scopes::Scopes;
 
 use super::targets::same_everywhere;
 

@@ -14,17 +14,17 @@ use openraft::type_config::alias::{EntryOf, LogIdOf, SnapshotMetaOf, StoredMembe
 use openraft::{EntryPayload, Membership};
 use serde::Serialize;
 
-use tallykeep_api::backup;
-use tallykeep_api::{Change, Changed, Disk, Member, Role};
+use tallykeep_api_types::cluster::backup;
+use tallykeep_api_types::{Change, Changed, Disk, Member, Role};
 use tallykeep_cosign::calls::{COSIGN, ERASED, HEAD, LOG_KEY};
 use tallykeep_machine::audit::EntryRecord;
-use tallykeep_machine::feed::Extent;
-use tallykeep_machine::idempotency::{KeyRecord, KeysRecord};
-use tallykeep_machine::limiter::{
+use tallykeep_machine::audit::feed::Extent;
+use tallykeep_machine::cluster::idempotency::{KeyRecord, KeysRecord};
+use tallykeep_machine::cluster::session::SessionRecord;
+use tallykeep_machine::limits::limiter::{
     Cell, Concurrency, Counter, Counters, Meters, MetersRecord, Tally, Window,
 };
-use tallykeep_machine::session::SessionRecord;
-use tallykeep_machine::sweep::SweepRecord;
+use tallykeep_machine::limits::sweep::SweepRecord;
 use tallykeep_machine::{
     Answered, Batch, Check, CheckLimits, Command, Decision, Group, GroupOutcome, IdempotencyKey,
     Import, ImportedEntry, KeySettings, LimitDecision, LimiterUsage, Machine, Namespace,
@@ -34,6 +34,9 @@ use tallykeep_machine::{
 };
 use tallykeep_memory::Memory;
 use tallykeep_peer::{Identity, Start};
+use tallykeep_primitives::codec;
+use tallykeep_primitives::cost::Cost;
+use tallykeep_primitives::limit::Limit;
 use tallykeep_propose::SubmitError;
 use tallykeep_propose::calls::FORWARD;
 use tallykeep_raft::calls::{self, Json};
@@ -42,9 +45,6 @@ use tallykeep_raft::{
 };
 use tallykeep_storage::{FileEntry, Manifest};
 use tallykeep_tlog::Frontier;
-use tallykeep_types::codec;
-use tallykeep_types::cost::Cost;
-use tallykeep_types::limit::Limit;
 
 use super::corpus;
 use super::targets::{TARGETS, Verdict};
@@ -128,7 +128,11 @@ fn cursors() -> Vec<Seed> {
     let feed = (Namespace::new("n").id(), [1u8; 16], 5u64, 2u64, Some(7u32));
     vec![
         ("cursor", "feed", other(encoded(&feed))),
-        ("cursor", "usage", other(encoded(&tallykeep_query::usage::Cursor::Open(vec![7; 9])))),
+        (
+            "cursor",
+            "usage",
+            other(encoded(&tallykeep_query::limits::usage::Cursor::Open(vec![7; 9]))),
+        ),
         ("cursor", "namespace", forged(0b1100, 1, 1, 2, 5)),
         ("cursor", "ascending", forged(0b1110, 1, 2, 3, 5)),
         ("cursor", "filtered", forged(0b0010, 1, 0, 1, 4)),
@@ -433,7 +437,7 @@ fn values() -> Vec<Seed> {
     let tallies = [("5/1s", counter.clone()), ("day=9/day", counter), ("jobs=2,concurrency", jobs)];
     let tallies = tallies.map(|(limit, counter)| Tally {
         limit: limit.parse().expect("a limit"),
-        origin: tallykeep_machine::limiter::Origin::Config,
+        origin: tallykeep_machine::limits::limiter::Origin::Config,
         counter,
     });
     let counters = Counters(tallies.into());

@@ -7,7 +7,7 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use tempfile::TempDir;
 
 use tallykeep_machine::VERSION_MAX;
-use tallykeep_raft::log::Log;
+use tallykeep_raft::consensus::log::Log;
 use tallykeep_raft::{StateMachine, TypeConfig};
 use tallykeep_storage::{Flushed, LogStore, Snapshots, StateOptions, StateStore};
 

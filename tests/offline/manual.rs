@@ -127,7 +127,7 @@ fn every_page_is_in_the_summary() {
     assert!(!listed.is_empty() && differing.is_empty(), "{differing:?}");
 }
 
-/// A page may shorten a path from the left, as in `storage/log.rs`.
+/// A page may shorten a path from the left, as in `storage/log/mod.rs`.
 #[test]
 fn source_files_that_the_manual_names_exist() {
     let path =

@@ -17,21 +17,23 @@ use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use tallykeep_cosign::Cosign;
-use tallykeep_machine::archive::ArchiveRecord;
+use tallykeep_machine::audit::archive::ArchiveRecord;
+use tallykeep_machine::audit::{self, ledger};
 use tallykeep_machine::{
     Field, IdempotencyKey, Namespace, NewEntry, ObjectRef, Operation, Outcome, Redact, Redacted,
-    Shard, ShardRef, Terms, audit, ledger,
+    Shard, ShardRef, Terms,
 };
+use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_query::Scope;
-use tallykeep_query::tree::{self, Found};
+use tallykeep_query::audit::tree::{self, Found};
 use tallykeep_tlog::{Entry, Extra, Proof, SignedCheckpoint, TrustPolicy};
-use tallykeep_types::error::{Code, Error, Result};
 
 use crate::clients::{internal, refused};
-use crate::host::{Host, Process};
-use crate::liveness::PATIENCE;
-use crate::world::{World, lock};
-use crate::{erased, trees, witness};
+use crate::environment::host::{Host, Process};
+use crate::environment::witness;
+use crate::environment::world::{World, lock};
+use crate::invariants::liveness::PATIENCE;
+use crate::invariants::{erased, trees};
 
 pub const AUDITORS: u64 = 2;
 pub const VERIFIES: &str = "what is signed verifies under the trust policy";

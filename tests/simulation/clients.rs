@@ -8,18 +8,19 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use tokio::time::sleep;
 
-use tallykeep_machine::limiter::Cell;
+use tallykeep_machine::limits::limiter::Cell;
 use tallykeep_machine::{
     Field, IdempotencyKey, Operation, Outcome, Refusal, Snapshot, Table, keys, read,
 };
-use tallykeep_query::{Filter, page};
+use tallykeep_primitives::error::{Code, Error, Result};
+use tallykeep_query::Filter;
+use tallykeep_query::audit::page;
 use tallykeep_raft::Leadership;
-use tallykeep_types::error::{Code, Error, Result};
 
+use crate::environment::host::{Host, Process};
+use crate::environment::world::{World, lock};
 use crate::history::{Ask, Told};
-use crate::host::{Host, Process};
 use crate::workload;
-use crate::world::{World, lock};
 
 /// How often a request with a key is tried.
 const TRIES: usize = 8;

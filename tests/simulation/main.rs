@@ -25,54 +25,20 @@
 //! `SIMULATION_SEEDS=1000` sets the number of seeds, which then run on all cores, and `SIMULATION_FROM` the first one.
 //! A failure prints its seed; `SIMULATION_SEED` replays it, and `SIMULATION_LOG=tallykeep=debug` shows the nodes' logs.
 
-mod archived;
 mod auditors;
-mod bucket;
 mod clients;
-mod clock;
-mod clocks;
-mod disk;
-mod distant;
-mod entropy;
-mod erased;
-mod evidence;
+mod environment;
 mod faults;
-mod folders;
-mod health;
-mod histories;
 mod history;
-mod host;
-mod lasting;
-mod leaders;
-mod life;
-mod limits;
-mod linearizable;
-mod liveness;
-mod log_disk;
-mod majority;
+mod invariants;
 mod many;
-mod membership;
-mod network;
-mod once;
-mod outside;
-mod pipe;
-mod planted;
-mod replicas;
-mod reserved;
-mod rot;
 mod run;
-mod search;
-mod settings;
-mod state_disk;
-mod trees;
-mod witness;
+mod scenarios;
 mod workload;
-mod world;
-mod wrong_clocks;
 
 use std::time::Instant;
 
-use planted::Planted;
+use faults::planted::Planted;
 
 /// The number of seeds, unless `SIMULATION_SEEDS` is set.
 const SEEDS: u64 = 50;

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::sync::{Mutex, mpsc};
 use std::thread;
 
-use crate::planted::Planted;
+use crate::faults::planted::Planted;
 use crate::run::{self, Ran};
 
 /// The seed to run, in the environment of the process that runs it.

@@ -13,16 +13,16 @@ use tokio::time::sleep;
 
 use tallykeep_runtime::metrics::metrics;
 
+use crate::environment::host::{Host, NODES, SPARES};
+use crate::environment::network::Network;
+use crate::environment::world::{Violation, World, lock};
+use crate::environment::{entropy, outside, witness};
 use crate::faults::Faults;
+use crate::faults::planted::Planted;
+use crate::faults::{lasting, membership};
 use crate::history::Told;
-use crate::host::{Host, NODES, SPARES};
-use crate::network::Network;
-use crate::planted::Planted;
-use crate::world::{Violation, World, lock};
-use crate::{
-    archived, auditors, clients, clocks, entropy, lasting, limits, linearizable, liveness,
-    membership, once, outside, reserved, search, witness, workload,
-};
+use crate::invariants::{archived, clocks, limits, linearizable, liveness, once, reserved, search};
+use crate::{auditors, clients, workload};
 
 /// How long the cluster is watched after the last fault.
 const WATCHED: Duration = Duration::from_secs(5);

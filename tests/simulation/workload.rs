@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 
-use tallykeep_machine::reservation::ReservationRecord;
+use tallykeep_machine::limits::reservation::ReservationRecord;
 use tallykeep_machine::{
     Check, CheckAll, CheckLimits, Field, Namespace, NewEntry, ObjectRef, Operation, Refund,
     RefundScope, Reserve, Reset, Settle, Settlement, ShardRef, Terms, audit,
 };
+use tallykeep_primitives::cost::Cost;
+use tallykeep_primitives::limit::{Limit, OnExpiry};
 use tallykeep_query::Scope;
-use tallykeep_types::cost::Cost;
-use tallykeep_types::limit::{Limit, OnExpiry};
 
 /// A limit that is never reached.
 pub const COUNT_LIMIT: u64 = 1_000_000_000;

@@ -17,11 +17,11 @@ use flate2::read::MultiGzDecoder;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
-use tallykeep_api as api;
+use tallykeep_api_types as api;
+use tallykeep_primitives::bounds::{BODY_BYTES_MAX, REQUEST_TIMEOUT};
+use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_runtime::background;
 use tallykeep_runtime::deadline;
-use tallykeep_types::bounds::{BODY_BYTES_MAX, REQUEST_TIMEOUT};
-use tallykeep_types::error::{Code, Error, Result};
 
 use super::budget::{Budget, Claim, Client};
 use super::client_budget::ClientBudget;

@@ -16,9 +16,9 @@ use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 use tokio_util::sync::CancellationToken;
 
+use tallykeep_primitives::bounds;
+use tallykeep_primitives::error::{Error, Result};
 use tallykeep_runtime::deadline;
-use tallykeep_types::bounds;
-use tallykeep_types::error::{Error, Result};
 
 use crate::bounds::TURNS_WAITING_MAX;
 

@@ -1,7 +1,7 @@
 //! The client of a request, and the memory that the request holds until its answer is sent.
 //!
 //! A short HTTP/1.1 request with a short answer fits into the buffers of its connection, and the number of connections
-//! is limited ([`CLIENT_CONNECTIONS_MAX`](tallykeep_types::bounds::CLIENT_CONNECTIONS_MAX)). All other memory is counted: long bodies, bodies in several pieces,
+//! is limited ([`CLIENT_CONNECTIONS_MAX`](tallykeep_primitives::bounds::CLIENT_CONNECTIONS_MAX)). All other memory is counted: long bodies, bodies in several pieces,
 //! long answers, and every HTTP/2 request, because one connection can carry many.
 
 use std::pin::Pin;
@@ -15,7 +15,7 @@ use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use hyper::body::{Frame, SizeHint};
 
-use tallykeep_types::error::{Error, Result};
+use tallykeep_primitives::error::{Error, Result};
 
 use super::budget::{Budget, Claim, Client};
 use super::error::Problem;

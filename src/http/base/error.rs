@@ -8,13 +8,13 @@ use axum::http::header::{ALLOW, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 
-use tallykeep_api as api;
+use tallykeep_api_types as api;
 use tallykeep_machine::format::{
     COUNTS_MAX, EXCEPTION_LAYERS_MAX, EXCEPTIONS_MAX, LEGAL_HOLDS_MAX, POLICIES_MAX, TOKENS_MAX,
 };
 use tallykeep_machine::{Outcome, Refusal};
+use tallykeep_primitives::error::{Code, Error};
 use tallykeep_runtime::log_throttle::LogThrottle;
-use tallykeep_types::error::{Code, Error};
 
 use super::request_id::{self, RequestId};
 use super::response::json_response;

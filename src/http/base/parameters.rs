@@ -3,11 +3,11 @@
 use std::str::FromStr;
 
 use tallykeep_machine::Field;
+use tallykeep_primitives::altered::Name;
+use tallykeep_primitives::bounded;
+use tallykeep_primitives::bounds::{FILTER_VALUES_MAX, TIME_MS_MAX};
+use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_query::{Filter, Order};
-use tallykeep_types::altered::Name;
-use tallykeep_types::bounded;
-use tallykeep_types::bounds::{FILTER_VALUES_MAX, TIME_MS_MAX};
-use tallykeep_types::error::{Code, Error, Result};
 
 use super::json;
 use super::percent::{percent_decode, percent_decode_bytes};

@@ -1,6 +1,6 @@
 //! Decodes the percent-encoding of paths and query strings.
 
-use tallykeep_types::error::{Code, Error, Result};
+use tallykeep_primitives::error::{Code, Error, Result};
 
 /// Decodes `%XX`; `what` names the text in an error.
 ///

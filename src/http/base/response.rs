@@ -7,7 +7,7 @@ use axum::response::Response;
 use chrono::{DateTime, SecondsFormat};
 use serde::Serialize;
 
-use tallykeep_types::error::{Error, Result};
+use tallykeep_primitives::error::{Error, Result};
 
 /// A 200 with a JSON body.
 pub(crate) fn json_response(body: &impl Serialize) -> Response {

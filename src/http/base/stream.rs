@@ -18,9 +18,9 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+use tallykeep_primitives::bounds::STREAM_STALL_TIMEOUT;
+use tallykeep_primitives::error::{Code, Error};
 use tallykeep_runtime::background;
-use tallykeep_types::bounds::STREAM_STALL_TIMEOUT;
-use tallykeep_types::error::{Code, Error};
 
 use super::error::Problem;
 use crate::bounds::{STREAM_BYTES_PER_SECOND_MIN, STREAM_QUEUE_MAX};

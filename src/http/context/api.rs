@@ -6,14 +6,14 @@ use tokio::sync::{Mutex, watch};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
-use tallykeep_backups::Backups;
+use tallykeep_backup_scheduler::Backups;
 use tallykeep_cosign::Cosign;
 use tallykeep_machine::Snapshot;
+use tallykeep_primitives::error::{Error, Result};
 use tallykeep_propose::Proposer;
 use tallykeep_query::Source;
 use tallykeep_raft::Node;
 use tallykeep_tls::Reloadable;
-use tallykeep_types::error::{Error, Result};
 
 use super::standard_headers::StandardHeaders;
 use super::trees::Trees;

@@ -1,7 +1,7 @@
 //! `Idempotency-Key`, as defined by draft-ietf-httpapi-idempotency-key-header-07.
 //!
 //! A key belongs to its token, and to where it was sent: the path's object or, at the root, the endpoint and its binding.
-//! It is stored with a fingerprint of the whole request. [`tallykeep_machine::idempotency`] implements its effect.
+//! It is stored with a fingerprint of the whole request. [`tallykeep_machine::cluster::idempotency`] implements its effect.
 
 use std::sync::Arc;
 
@@ -12,8 +12,8 @@ use axum::response::Response;
 use sha2::{Digest, Sha256};
 
 use tallykeep_machine::{IdempotencyKey, NamespaceId, ObjectRef};
-use tallykeep_types::bounds::IDEMPOTENCY_KEY_BYTES_MAX;
-use tallykeep_types::error::{Code, Error, Result};
+use tallykeep_primitives::bounds::IDEMPOTENCY_KEY_BYTES_MAX;
+use tallykeep_primitives::error::{Code, Error, Result};
 
 use super::api::Api;
 use crate::base::body::Payload;

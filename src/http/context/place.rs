@@ -6,8 +6,8 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 
 use tallykeep_machine::{Field, Namespace, ObjectRef, ShardRef};
+use tallykeep_primitives::error::{Error, Result};
 use tallykeep_query::Filter;
-use tallykeep_types::error::{Error, Result};
 
 use super::api::Api;
 use super::idempotency::Scope;

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use serde::{Deserialize, Serialize};
 
-use tallykeep_api as api;
+use tallykeep_api_types as api;
 
 /// `"minute";q=100`: the most requests that the limit `minute` admits at once.
 const POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");

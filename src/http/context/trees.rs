@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use tallykeep_machine::policy::{self, PolicyRecord};
+use tallykeep_machine::limits::policy::{self, PolicyRecord};
 use tallykeep_machine::{NamespaceId, View};
-use tallykeep_types::descriptor::Tree;
+use tallykeep_primitives::descriptor::Tree;
 
 /// The policies of each namespace as a tree, with the [`policy::revision`] that it was made after.
 #[derive(Default)]

@@ -13,15 +13,15 @@ use axum::extract::State;
 use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
 
-use tallykeep_api as api;
-use tallykeep_api::{
+use tallykeep_api_types as api;
+use tallykeep_api_types::{
     AppliedLimits, CheckBatch, CheckResult, CheckResults, Done, LogResult, LogResults, Results,
     read_exactly,
 };
 use tallykeep_machine::{Answered, Check, IdempotencyKey, NewEntry, Operation, Outcome, Refusal};
-use tallykeep_types::bounds::{BATCH_ITEMS_MAX, BODY_BYTES_MAX};
-use tallykeep_types::codec;
-use tallykeep_types::error::{Error, Result};
+use tallykeep_primitives::bounds::{BATCH_ITEMS_MAX, BODY_BYTES_MAX};
+use tallykeep_primitives::codec;
+use tallykeep_primitives::error::{Error, Result};
 
 use super::audit::entries;
 use super::limits::{check, reserve};

@@ -1,8 +1,8 @@
 //! The handlers of the routes, by subject.
 
-pub(crate) mod admin;
 pub(crate) mod audit;
 pub(crate) mod batch;
-pub(crate) mod envoy;
+pub(crate) mod cluster;
 pub(crate) mod limits;
+pub(crate) mod revision;
 pub(crate) mod ui;

@@ -16,8 +16,8 @@ use axum::extract::Request;
 use axum::http::{HeaderName, HeaderValue, Version};
 use axum::response::{IntoResponse, Response};
 
+use tallykeep_primitives::error::Code;
 use tallykeep_runtime::deadline;
-use tallykeep_types::error::Code;
 
 use super::auth::{Admitted, Guard, Restrictions};
 use super::traffic::Traffic;

@@ -108,7 +108,7 @@ const fn throttle() -> LogThrottle {
 
 #[cfg(test)]
 mod tests {
-    use tallykeep_types::error::Code;
+    use tallykeep_primitives::error::Code;
 
     use std::io::Write;
     use std::sync::{Arc, Mutex};

@@ -13,11 +13,11 @@ use axum::response::Response;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
-use tallykeep_api::TailedRequest;
+use tallykeep_api_types::TailedRequest;
 use tallykeep_machine::{Check, ObjectRef};
+use tallykeep_primitives::bounds::OBJECT_NAME_BYTES_MAX;
+use tallykeep_primitives::error::Result;
 use tallykeep_runtime::metrics::metrics;
-use tallykeep_types::bounds::OBJECT_NAME_BYTES_MAX;
-use tallykeep_types::error::Result;
 
 use crate::base::budget::{Budget, Claim, Client};
 use crate::base::error::LoggedStatus;

@@ -19,8 +19,8 @@ use axum::response::Response;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
-use tallykeep_types::bounds::{IDEMPOTENCY_KEY_BYTES_MAX, OBJECT_NAME_BYTES_MAX};
-use tallykeep_types::error::Code;
+use tallykeep_primitives::bounds::{IDEMPOTENCY_KEY_BYTES_MAX, OBJECT_NAME_BYTES_MAX};
+use tallykeep_primitives::error::Code;
 
 use self::names::{Named, Names};
 use self::operation::{Operation, Schemas};
@@ -77,7 +77,7 @@ pub(super) fn describe<'a>(
     }
     let mut schemas = schemas.into_json();
     schemas.append(&mut bodies);
-    let problem = tallykeep_api::Problem::json_schema(&mut SchemaGenerator::default());
+    let problem = tallykeep_api_types::Problem::json_schema(&mut SchemaGenerator::default());
     schemas.insert("Problem".to_owned(), problem.to_value());
     let mut document = json!({
         "openapi": "3.1.0",

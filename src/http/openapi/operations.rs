@@ -3,9 +3,9 @@
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Value, json};
 
-use tallykeep_api as api;
-use tallykeep_types::bounded::Name;
-use tallykeep_types::bounds::{
+use tallykeep_api_types as api;
+use tallykeep_primitives::bounded::Name;
+use tallykeep_primitives::bounds::{
     ALERT_PERCENT_MAX, FILTER_VALUES_MAX, OBJECT_NAME_BYTES_MAX, OBJECTS_LIMIT_MAX, TIME_MS_MAX,
     TOP_LIMIT_MAX, USAGE_LIMIT_MAX,
 };
@@ -173,7 +173,7 @@ pub(crate) fn limiter(operation: Operation<'_>) -> Operation<'_> {
 
 pub(crate) fn usage(operation: Operation<'_>) -> Operation<'_> {
     let integer = |max: u64| json!({"type": "integer", "minimum": 0, "maximum": max});
-    let time = || integer(tallykeep_types::bounds::TIME_MS_MAX);
+    let time = || integer(tallykeep_primitives::bounds::TIME_MS_MAX);
     operation
         .note("With `format=csv`, the answer is `text/csv` with all periods. See docs/guide/usage.md.")
         .query("type", "Only the policy of this type.", name())

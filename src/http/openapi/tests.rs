@@ -9,12 +9,12 @@ use axum::http::HeaderValue;
 use axum::http::header::{ETAG, IF_NONE_MATCH};
 use serde_json::Value;
 
-use tallykeep_api as api;
-use tallykeep_api::{
+use tallykeep_api_types as api;
+use tallykeep_api_types::{
     Change, Check, CheckBatch, Commit, Exception, Extend, ImportBatch, LogBatch, NewLegalHold,
     NewPolicy, NewRedaction, NewToken, Refund, Reserve, Reset, read_exactly,
 };
-use tallykeep_types::error::Code;
+use tallykeep_primitives::error::Code;
 
 use super::*;
 use crate::base::json as readers;

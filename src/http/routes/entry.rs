@@ -107,7 +107,7 @@ impl UndocumentedRoute {
         self
     }
 
-    /// Opens the route to tokens that are bound to a tenant. tests/cluster/tenants.rs then needs a request for it.
+    /// Opens the route to tokens that are bound to a tenant. tests/cluster/audit/tenants.rs then needs a request for it.
     pub(super) fn for_tenants(mut self) -> Self {
         self.0.route.is_for_tenants = true;
         self

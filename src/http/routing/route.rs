@@ -2,7 +2,7 @@
 
 use axum::http::Method;
 
-use tallykeep_types::scopes::Scopes;
+use tallykeep_primitives::scopes::Scopes;
 
 use crate::bindings::Class;
 

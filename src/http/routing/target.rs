@@ -10,8 +10,8 @@ use axum::http::{HeaderValue, Method, Request, Uri};
 use axum::response::{IntoResponse, Response};
 
 use tallykeep_machine::ObjectRef;
-use tallykeep_types::bounds::OBJECT_NAME_BYTES_MAX;
-use tallykeep_types::error::{Code, Error, Result};
+use tallykeep_primitives::bounds::OBJECT_NAME_BYTES_MAX;
+use tallykeep_primitives::error::{Code, Error, Result};
 
 use super::route::{By, Route};
 use crate::base::error::{self, Problem};
@@ -255,7 +255,7 @@ fn by_id(binding: &Binding, id: &str) -> Result<ObjectRef> {
 
 #[cfg(test)]
 mod tests {
-    use tallykeep_types::scopes::Scopes;
+    use tallykeep_primitives::scopes::Scopes;
 
     use super::*;
     use crate::routes::{ROUTER, routes};

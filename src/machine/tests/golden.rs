@@ -63,29 +63,30 @@ use bytes::Bytes;
 use goldenscript::{ArgumentConsumer, Context};
 use sha2::{Digest, Sha256};
 
+use tallykeep_primitives::cost::Cost;
+use tallykeep_primitives::limit::{Limit, Limits, OnExpiry};
+use tallykeep_primitives::scopes::Scopes;
 use tallykeep_tlog::usage::UsageEntry;
-use tallykeep_types::cost::Cost;
-use tallykeep_types::limit::{Limit, Limits, OnExpiry};
-use tallykeep_types::scopes::Scopes;
 
 use super::invariants::assert_sound;
 use super::memory::Memory;
-use crate::archive::{ArchiveRecord, ArchiveReport, ArchiveStep};
 use crate::audit::EntryRecord;
-use crate::idempotency::{KeyRecord, KeysRecord, Room};
-use crate::limiter::{
+use crate::audit::archive::{ArchiveRecord, ArchiveReport, ArchiveStep};
+use crate::cluster::idempotency::{KeyRecord, KeysRecord, Room};
+use crate::cluster::session::SessionRecord;
+use crate::cluster::token::{Claim, Join, TokenRecord, TokensRecord};
+use crate::limits::limiter::{
     Cell, Concurrency, Counter, Counters, Hold, Meters, SlidingWindow, Tally, TokenBucket, Window,
 };
-use crate::policy::{Exception, ExceptionRecord, Exceptions, PoliciesRecord, PolicyRecord};
-use crate::reservation::{Part, ReservationRecord, ReservationsRecord};
-use crate::session::SessionRecord;
-use crate::token::{Claim, Join, TokenRecord, TokensRecord};
+use crate::limits::policy::{Exception, ExceptionRecord, Exceptions, PoliciesRecord, PolicyRecord};
+use crate::limits::reservation::{Part, ReservationRecord, ReservationsRecord};
 use crate::*;
 
 #[test]
 fn scripts() {
+    let list = |dir| std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let mut paths: Vec<_> =
-        std::fs::read_dir("tests/scripts").unwrap().map(|entry| entry.unwrap().path()).collect();
+        list(std::path::PathBuf::from("tests/scripts")).flat_map(list).collect();
     paths.sort();
     assert!(!paths.is_empty());
     for path in paths {
@@ -739,7 +740,7 @@ impl Runner {
                 format!("{:?}", codec::decode::<Room>(value)?)
             }
             Table::Register if key == "sweep" => {
-                format!("{:?}", codec::decode::<crate::sweep::SweepRecord>(value)?)
+                format!("{:?}", codec::decode::<crate::limits::sweep::SweepRecord>(value)?)
             }
             Table::Register if key == "policies" => {
                 let PoliciesRecord { policies, exceptions, changes, .. } = codec::decode(value)?;
@@ -850,12 +851,12 @@ impl Runner {
                 outcomes.iter().map(show_outcome).collect::<Vec<_>>().join("; ")
             }
             Table::Tree if key.contains("/255/") => {
-                format!("event={}", codec::decode::<crate::head::Recorded>(value)?.event)
+                format!("event={}", codec::decode::<crate::audit::head::Recorded>(value)?.event)
             }
             Table::Tree => hex::encode(value),
             Table::Alarm => value.chunks(16).map(text).collect::<Vec<_>>().join(" "),
             Table::Index if key == "expiries" => {
-                format!("count={}", codec::decode::<crate::feed::Expiries>(value)?.count())
+                format!("count={}", codec::decode::<crate::audit::feed::Expiries>(value)?.count())
             }
             Table::Index if key == "tip" || key.starts_with("extent ") => {
                 show_extent(&codec::decode(value)?)
@@ -1095,8 +1096,8 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).trim_end_matches('\0').to_owned()
 }
 
-fn show_extent(extent: &crate::feed::Extent) -> String {
-    let crate::feed::Extent { offset, entries, shard, sequence, .. } = extent;
+fn show_extent(extent: &crate::audit::feed::Extent) -> String {
+    let crate::audit::feed::Extent { offset, entries, shard, sequence, .. } = extent;
     format!("offset={offset} entries={entries} from={shard}/{sequence}")
 }
 

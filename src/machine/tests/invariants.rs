@@ -2,18 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tallykeep_primitives::codec;
 use tallykeep_tlog::Frontier;
-use tallykeep_types::codec;
 
 use super::memory::Memory;
 use crate::audit::EntryRecord;
+use crate::cluster::idempotency::{KeyRecord, Room};
+use crate::cluster::token::TokensRecord;
 use crate::format::{POLICIES_MAX, TOKENS_MAX};
-use crate::idempotency::{KeyRecord, Room};
 use crate::keys::Alarm;
-use crate::limiter::Cell;
-use crate::policy::PoliciesRecord;
-use crate::reservation::ReservationRecord;
-use crate::token::TokensRecord;
+use crate::limits::limiter::Cell;
+use crate::limits::policy::PoliciesRecord;
+use crate::limits::reservation::ReservationRecord;
 use crate::*;
 
 /// Panics unless the tables are sound and contain everything that the machine holds in memory.
@@ -55,7 +55,7 @@ fn assert_cells(rows: &Memory, limiters: &Limiters, steady_ms: u64) {
     let (mut expected, mut of_meters) = (BTreeSet::new(), BTreeSet::new());
     for (key, value) in rows.table(Table::Cell) {
         if keys::split_meters(key).is_some() {
-            let crate::limiter::Meters { open, .. } = codec::decode(value).unwrap();
+            let crate::limits::limiter::Meters { open, .. } = codec::decode(value).unwrap();
             let end_ms =
                 open.iter().map(|meter| meter.span.end_ms).min().expect("a row has a meter");
             of_meters.insert(keys::alarm(Alarm::Meter, end_ms, key));
@@ -74,8 +74,8 @@ fn assert_cells(rows: &Memory, limiters: &Limiters, steady_ms: u64) {
     }
     assert_eq!(alarms(rows, Alarm::Window), expected, "a cell has one alarm, an alarm one cell");
     assert_eq!(alarms(rows, Alarm::Meter), of_meters, "meters have one alarm, at their first end");
-    let crate::limiter::MetersRecord { from, rows: by_namespace, .. } =
-        crate::limiter::MetersRecord::load(rows).unwrap();
+    let crate::limits::limiter::MetersRecord { from, rows: by_namespace, .. } =
+        crate::limits::limiter::MetersRecord::load(rows).unwrap();
     assert_eq!(by_namespace.values().sum::<u64>(), of_meters.len() as u64);
     assert!(
         of_meters.iter().all(|alarm| from.as_ref().is_some_and(|from| from <= alarm)),
@@ -172,7 +172,7 @@ fn assert_trees(rows: &Memory, shards: &Shards) {
         let (at_ms, parsed) =
             tallykeep_tlog::Event::parse(EntryRecord::decode(&value).unwrap().body).unwrap();
         if let Some(head) = parsed.head() {
-            let recorded = crate::head::Recorded { size: head.size, event, at_ms };
+            let recorded = crate::audit::head::Recorded { size: head.size, event, at_ms };
             heads.insert((head.shard, head.size), (*head, recorded));
         }
     }

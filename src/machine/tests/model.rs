@@ -8,20 +8,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use tallykeep_types::codec;
-use tallykeep_types::cost::Cost;
-use tallykeep_types::limit::Limit;
+use tallykeep_primitives::codec;
+use tallykeep_primitives::cost::Cost;
+use tallykeep_primitives::limit::Limit;
 
 use super::memory::Memory;
+use crate::audit::signers::SignersRecord;
+use crate::audit::witnesses::WitnessedNote;
 use crate::audit::{EntryRecord, term};
+use crate::cluster::idempotency::{KeyRecord, Room};
+use crate::cluster::session::SessionRecord;
+use crate::cluster::token::TokenRecord;
 use crate::format::WITNESS_NOTES_MAX;
-use crate::idempotency::{KeyRecord, Room};
-use crate::limiter::{Cell, Count};
-use crate::policy::Exception;
-use crate::session::SessionRecord;
-use crate::signers::SignersRecord;
-use crate::token::TokenRecord;
-use crate::witnesses::WitnessedNote;
+use crate::limits::limiter::{Cell, Count};
+use crate::limits::policy::Exception;
 use crate::*;
 
 /// The expected state of the machine, in the simplest form.

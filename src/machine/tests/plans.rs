@@ -7,12 +7,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use tallykeep_types::cost::Cost;
-use tallykeep_types::limit::{Algorithm, Limit, Limits, OnExpiry};
-use tallykeep_types::scopes::Scopes;
+use tallykeep_primitives::cost::Cost;
+use tallykeep_primitives::limit::{Algorithm, Limit, Limits, OnExpiry};
+use tallykeep_primitives::scopes::Scopes;
 
 use crate::format::SESSION_ANSWERS_MAX;
-use crate::policy::Exception;
+use crate::limits::policy::Exception;
 use crate::*;
 
 /// The plan of a batch. It becomes a batch when the earlier batches are known.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use tallykeep_machine::limiter::{Cell, Counter, SlidingWindow, Tally, Window};
+use tallykeep_machine::limits::limiter::{Cell, Counter, SlidingWindow, Tally, Window};
 use tallykeep_machine::{CellSnapshot, ObjectRef, Table, keys, read};
 
 use super::Sizes;

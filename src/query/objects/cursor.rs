@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use tallykeep_machine::{NamespaceId, ObjectId};
-use tallykeep_types::codec::{self, Format};
-use tallykeep_types::error::{Code, Error, Result};
+use tallykeep_primitives::codec::{self, Format};
+use tallykeep_primitives::error::{Code, Error, Result};
 
 use super::super::opaque;
 use crate::bounds::OBJECT_CURSOR_CHARS_MAX;
@@ -28,7 +28,7 @@ pub(super) enum Of<'a> {
     Storage(NamespaceId, ObjectId),
 }
 
-tallykeep_types::records! { Cursor = Format::new("a cursor of objects"); }
+tallykeep_primitives::records! { Cursor = Format::new("a cursor of objects"); }
 
 impl Cursor {
     pub(super) fn new(of: Of<'_>, last: Vec<u8>) -> Self {

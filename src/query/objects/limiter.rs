@@ -1,8 +1,8 @@
 //! Reads the state of a limiter, without a check.
 
 use tallykeep_machine::ObjectRef;
-use tallykeep_machine::limiter::Cell;
-use tallykeep_types::error::{Error, Result};
+use tallykeep_machine::limits::limiter::Cell;
+use tallykeep_primitives::error::{Error, Result};
 
 use super::super::Source;
 use super::{cells, record};

@@ -3,8 +3,8 @@
 use std::io;
 
 use tallykeep_machine::{NamespaceId, ObjectId, ObjectRecord, ObjectState, Table, keys};
-use tallykeep_types::codec;
-use tallykeep_types::error::{Error, Result};
+use tallykeep_primitives::codec;
+use tallykeep_primitives::error::{Error, Result};
 
 use super::super::{Snapshot, Source, inconsistent};
 use super::cursor::{Cursor, Of};

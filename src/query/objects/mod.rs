@@ -35,7 +35,7 @@ pub use show::{Shown, show};
 pub struct Sizes {
     /// The number of keys in its storage: identifiers of a limiter, entries of a shard.
     pub keys: u64,
-    /// Their size in bytes: see [`tallykeep_machine::quota`].
+    /// Their size in bytes: see [`tallykeep_machine::cluster::quota`].
     pub bytes: u64,
     /// The time of the object's alarm, in ms since the Unix epoch; `None` if it is not known.
     pub alarm_ms: Option<u64>,

@@ -8,10 +8,10 @@ use tallykeep_machine::audit::EntryRecord;
 use tallykeep_machine::{
     LimiterUsage, ObjectRecord, ObjectRef, ObjectState, Shard, Table, id_in, keys,
 };
-use tallykeep_types::codec;
-use tallykeep_types::error::{Error, Result};
+use tallykeep_primitives::codec;
+use tallykeep_primitives::error::{Error, Result};
 
-use super::super::chunk::Chunk;
+use super::super::audit::chunk::Chunk;
 use super::super::{Order, Snapshot, Source, inconsistent};
 use super::cells::{self, Cells};
 use super::cursor::{Cursor, Of};

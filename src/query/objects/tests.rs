@@ -5,12 +5,12 @@ use std::io;
 
 use bytes::Bytes;
 
-use tallykeep_machine::limiter::{Cell, Counter, Counters, Origin, Tally, Window};
+use tallykeep_machine::limits::limiter::{Cell, Counter, Counters, Origin, Tally, Window};
 use tallykeep_machine::{CellSnapshot, Namespace, Row, View};
 use tallykeep_memory::Memory;
-use tallykeep_types::codec;
+use tallykeep_primitives::codec;
 
-use super::super::log::{Log, NAMESPACE};
+use super::super::audit::log::{Log, NAMESPACE};
 use super::super::{Snapshot, Source};
 use super::*;
 use crate::bounds::{OBJECT_CURSOR_CHARS_MAX, OBJECT_ROWS_MAX};
@@ -65,7 +65,7 @@ fn limiter(log: &mut Log, object: &ObjectRef, identifiers: &[&str]) {
         let count = place as u64 + 1;
         let window = Window { count, start_ms: 7, ends_ms: 100 + count, ..Window::default() };
         let (limit, counter) =
-            (tallykeep_types::limit::Limit::new(1, 1), Counter::FixedWindow(window));
+            (tallykeep_primitives::limit::Limit::new(1, 1), Counter::FixedWindow(window));
         let counters = Counters(vec![Tally { limit, origin: Origin::Guide, counter }]);
         let cell = Cell { alarm_ms: 90 + count, offset_ms: 0, counters };
         log.rows.put(Table::Cell, keys::cell(object, identifier), codec::encode(&cell));

@@ -39,11 +39,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::replace;
 use std::time::Duration;
 
-use tallykeep_api::{Disk, Role};
+use tallykeep_api_types::{Disk, Role};
 
-use crate::cluster::Status;
-use crate::handover::choose_successor;
-use crate::members::Members;
+use crate::consensus::handover::choose_successor;
+use crate::membership::members::Members;
+use crate::membership::peers::Status;
 use crate::types::NodeAddress;
 
 /// The time between two steps.

@@ -7,10 +7,10 @@ use futures_util::stream::FuturesUnordered;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{sleep, timeout};
 
-use tallykeep_types::finding::Finding;
+use tallykeep_primitives::finding::Finding;
 
 use super::{Action, Observation, Supervisor, TICK, TRANSFER_TICKS};
-use crate::network::REPLY_TIMEOUT;
+use crate::consensus::network::REPLY_TIMEOUT;
 use crate::{Inner, JoinState, Leadership};
 
 impl Inner {

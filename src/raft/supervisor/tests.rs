@@ -2,7 +2,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
-use crate::cluster::tests::status;
+use crate::membership::peers::tests::status;
 
 const PATIENCE: u32 = 5;
 

@@ -15,7 +15,7 @@ use rustix::process::{Resource, getrlimit};
 pub use handles::{Gauges, Metrics};
 pub use prometheus::{Histogram, IntCounter, IntGaugeVec};
 
-use tallykeep_types::error::Error;
+use tallykeep_primitives::error::Error;
 
 /// The `Content-Type` of [`text`].
 pub const CONTENT_TYPE: &str = prometheus::TEXT_FORMAT;

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use tallykeep_api::backup::{File, Reader, write};
+use tallykeep_api_types::cluster::backup::{File, Reader, write};
 
 use super::allocation::{VALUE, bounded};
 use super::{Verdict, is_invalid_data};

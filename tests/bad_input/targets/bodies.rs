@@ -3,17 +3,17 @@
 use serde_json::{Value, json};
 
 use tallykeep::fuzzing::{self, LogEntry, PastEntry, QueryBody};
-use tallykeep_api::{
+use tallykeep_api_types::{
     self as api, Change, Check, CheckBatch, NewPolicy, Refund, Reset, read_exactly,
 };
 use tallykeep_machine::audit::term;
-use tallykeep_query::{Filter, Order, Scalar};
-use tallykeep_raft as raft;
-use tallykeep_types::bounds::{
+use tallykeep_primitives::bounds::{
     ALTERED_BYTES_MAX, BATCH_ITEMS_MAX, NAME_BYTES_MAX, QUERY_LIMIT_MAX, REQUESTS_MAX, TIME_MS_MAX,
     WINDOW_MS_MAX, WINDOW_MS_MIN,
 };
-use tallykeep_types::limit::Limit;
+use tallykeep_primitives::limit::Limit;
+use tallykeep_query::{Filter, Order, Scalar};
+use tallykeep_raft as raft;
 
 use super::allocation::{TEXT, bounded};
 use super::{Verdict, cursors, refused};

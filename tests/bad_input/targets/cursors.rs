@@ -4,14 +4,17 @@ use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 
+use tallykeep_machine::audit::ledger;
 use tallykeep_machine::audit::{EntryRecord, term};
 use tallykeep_machine::{
     Batch, Command, Field, Group, Machine, Namespace, NewEntry, ObjectRef, Operation, RANDOM_BYTES,
-    ShardRef, Table, ledger,
+    ShardRef, Table,
 };
 use tallykeep_memory::Memory;
-use tallykeep_query::{Cursor, Filter, Grouping, Order, Scope, feed, page, usage};
-use tallykeep_types::codec;
+use tallykeep_primitives::codec;
+use tallykeep_query::audit::{feed, page};
+use tallykeep_query::limits::usage;
+use tallykeep_query::{Cursor, Filter, Grouping, Order, Scope};
 
 use super::allocation::{TEXT, VALUE, bounded};
 use super::{Verdict, refused};

@@ -2,7 +2,7 @@
 
 use tallykeep::fuzzing;
 use tallykeep_http::bounds::IDEMPOTENCY_TTL_S_MAX;
-use tallykeep_types::bounds::IDEMPOTENCY_KEY_BYTES_MAX;
+use tallykeep_primitives::bounds::IDEMPOTENCY_KEY_BYTES_MAX;
 
 use super::allocation::{TEXT, bounded};
 use super::{Verdict, refused};

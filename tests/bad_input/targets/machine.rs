@@ -4,11 +4,11 @@
 use serde_bytes::ByteArray;
 
 use tallykeep_machine::Clock;
-use tallykeep_machine::{
-    Batch, GroupOutcome, Machine, Table, View, keys, next_alarm, policy, quota, token,
-};
+use tallykeep_machine::cluster::{quota, token};
+use tallykeep_machine::limits::policy;
+use tallykeep_machine::{Batch, GroupOutcome, Machine, Table, View, keys, next_alarm};
 use tallykeep_memory::Memory;
-use tallykeep_types::codec;
+use tallykeep_primitives::codec;
 
 use super::allocation::{VALUE, bounded};
 use super::{Verdict, is_invalid_data};

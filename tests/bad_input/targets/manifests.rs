@@ -2,9 +2,9 @@
 
 use std::path::{Component, Path};
 
+use tallykeep_primitives::bounds::SNAPSHOT_FILES_MAX;
+use tallykeep_primitives::codec;
 use tallykeep_storage::Manifest;
-use tallykeep_types::bounds::SNAPSHOT_FILES_MAX;
-use tallykeep_types::codec;
 
 use super::allocation::{VALUE, bounded};
 use super::{Verdict, is_invalid_data};

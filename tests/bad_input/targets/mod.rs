@@ -15,9 +15,9 @@ mod paths;
 mod peers;
 mod stored;
 
+use tallykeep_primitives::bounds::{FILTER_VALUES_MAX, TIME_MS_MAX};
+use tallykeep_primitives::error::Error;
 use tallykeep_query::Filter;
-use tallykeep_types::bounds::{FILTER_VALUES_MAX, TIME_MS_MAX};
-use tallykeep_types::error::Error;
 
 pub use machine::same_everywhere;
 

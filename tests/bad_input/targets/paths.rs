@@ -5,8 +5,8 @@ use std::sync::LazyLock;
 
 use tallykeep::fuzzing;
 use tallykeep_http::bindings::{Bindings, Class};
+use tallykeep_primitives::bounds::OBJECT_NAME_BYTES_MAX;
 use tallykeep_query::Order;
-use tallykeep_types::bounds::OBJECT_NAME_BYTES_MAX;
 
 use super::allocation::{TEXT, bounded};
 use super::{Verdict, refused};

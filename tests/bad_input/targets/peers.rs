@@ -1,7 +1,7 @@
 //! Messages from other nodes.
 
 use tallykeep_peer::{Hello, WELCOME};
-use tallykeep_types::codec::Record;
+use tallykeep_primitives::codec::Record;
 
 use super::{Verdict, is_invalid_data, stable};
 

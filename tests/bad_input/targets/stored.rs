@@ -5,16 +5,16 @@ use serde::de::DeserializeOwned;
 
 use tallykeep::fuzzing::{self, Stored};
 use tallykeep_machine::audit::EntryRecord;
-use tallykeep_machine::feed::{Expiries, Extent};
-use tallykeep_machine::idempotency::{KeyRecord, KeysRecord};
-use tallykeep_machine::limiter::{Cell, Meters, MetersRecord};
-use tallykeep_machine::policy::{PoliciesRecord, PolicyRecord};
-use tallykeep_machine::session::SessionRecord;
-use tallykeep_machine::sweep::SweepRecord;
-use tallykeep_machine::token::{TokenRecord, TokensRecord};
+use tallykeep_machine::audit::feed::{Expiries, Extent};
+use tallykeep_machine::cluster::idempotency::{KeyRecord, KeysRecord};
+use tallykeep_machine::cluster::session::SessionRecord;
+use tallykeep_machine::cluster::token::{TokenRecord, TokensRecord};
+use tallykeep_machine::limits::limiter::{Cell, Meters, MetersRecord};
+use tallykeep_machine::limits::policy::{PoliciesRecord, PolicyRecord};
+use tallykeep_machine::limits::sweep::SweepRecord;
 use tallykeep_machine::{Machine, ObjectRecord, SettingsRecord, Table, keys, records};
 use tallykeep_memory::Memory;
-use tallykeep_types::codec::{Format, Record};
+use tallykeep_primitives::codec::{Format, Record};
 
 use super::{Verdict, is_invalid_data, stable};
 

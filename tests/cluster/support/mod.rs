@@ -22,7 +22,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use tallykeep_api::secret::{OPERATOR, Secret};
+use tallykeep_api_types::cluster::secret::{OPERATOR, Secret};
 use tallykeep_tls::Trust;
 
 pub use api::{Answer, Api, check_body, iso, now_ms};

@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 use tallykeep_machine::audit::term;
 use tallykeep_machine::{NewEntry, ShardRef, Terms};
-use tallykeep_types::altered::{Entry, EntryError, Source};
-use tallykeep_types::error::{Error, Result};
+use tallykeep_primitives::altered::{Entry, EntryError, Source};
+use tallykeep_primitives::error::{Error, Result};
 
 use crate::base::error;
 
@@ -62,7 +62,7 @@ impl Tenants<'_> {
 /// # Errors
 /// `malformed_json` if the body is not a JSON object; `invalid_field` if `type` or `action` is not a string, or is
 /// empty. Values that an outsider may have chosen never cause an error: see
-/// [`tallykeep_types::altered`].
+/// [`tallykeep_primitives::altered`].
 pub fn entry(body: &[u8]) -> Result<LogEntry> {
     entry_of(body, Tenants::Any)
 }
@@ -78,7 +78,7 @@ pub(super) fn entry_of(body: &[u8], tenants: Tenants<'_>) -> Result<LogEntry> {
 /// The error for an entry that the client's program has built wrongly.
 pub(super) fn refused(mistake: EntryError) -> Error {
     match mistake {
-        EntryError::Malformed(error) => tallykeep_api::unreadable(error),
+        EntryError::Malformed(error) => tallykeep_api_types::unreadable(error),
         EntryError::Missing(_) => Error::invalid_field(mistake.to_string()),
     }
 }
@@ -87,7 +87,7 @@ pub(super) fn refused(mistake: EntryError) -> Error {
 mod tests {
     use proptest::prelude::*;
 
-    use tallykeep_types::bounds::{ALTERED_BYTES_MAX, BODY_BYTES_MAX, DETAILS_BYTES_MAX};
+    use tallykeep_primitives::bounds::{ALTERED_BYTES_MAX, BODY_BYTES_MAX, DETAILS_BYTES_MAX};
 
     use super::*;
 

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::value::RawValue;
 
-use tallykeep_api::{Items, RawFilter, unreadable};
+use tallykeep_api_types::{Items, RawFilter, unreadable};
 use tallykeep_machine::Field;
+use tallykeep_primitives::altered::{self, Name, Source};
+use tallykeep_primitives::bounded::TimeMs;
+use tallykeep_primitives::bounds::{FILTER_PATHS_MAX, FILTER_VALUES_MAX, NAME_BYTES_MAX};
+use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_query::{DetailsPath, Filter, Scalar};
-use tallykeep_types::altered::{self, Name, Source};
-use tallykeep_types::bounded::TimeMs;
-use tallykeep_types::bounds::{FILTER_PATHS_MAX, FILTER_VALUES_MAX, NAME_BYTES_MAX};
-use tallykeep_types::error::{Code, Error, Result};
 
 /// Converts and validates the filters that were parsed from `source`. Texts are altered like those of a logged entry, so
 /// that they find it.

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 
 use tallykeep_machine::Terms;
-use tallykeep_types::altered::{Entry, Source};
-use tallykeep_types::bounds::{ENTRY_ID_BYTES_MAX, TIME_MS_MAX};
-use tallykeep_types::error::{Error, Result};
+use tallykeep_primitives::altered::{Entry, Source};
+use tallykeep_primitives::bounds::{ENTRY_ID_BYTES_MAX, TIME_MS_MAX};
+use tallykeep_primitives::error::{Error, Result};
 
 use super::entry::{Tenants, refused};
 

@@ -9,8 +9,8 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use tallykeep_machine::Field;
-use tallykeep_types::altered::{Source, is_nonempty_string};
-use tallykeep_types::error::{Code, Error, Result};
+use tallykeep_primitives::altered::{Source, is_nonempty_string};
+use tallykeep_primitives::error::{Code, Error, Result};
 
 use super::entry::{LogEntry, Tenants, entry_of};
 use crate::base::parameters::{check_name, named};

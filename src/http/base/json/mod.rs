@@ -2,7 +2,7 @@
 //! other bodies, [`api::read`] is enough.
 //!
 //! An audit entry is evidence. So [`entry()`], and [`imported()`] for entries with an id and a time, only remove white
-//! space, and alter only what cannot be stored ([`tallykeep_types::altered`]). [`query()`] alters its filters in the same way,
+//! space, and alter only what cannot be stored ([`tallykeep_primitives::altered`]). [`query()`] alters its filters in the same way,
 //! so that they find the stored texts.
 
 mod entry;
@@ -21,10 +21,10 @@ pub use query::{QueryBody, query};
 
 use serde_json::value::RawValue;
 
-use tallykeep_api as api;
-use tallykeep_api::{Items, LogBatch, read_exactly, unreadable};
-use tallykeep_types::altered::Source;
-use tallykeep_types::error::{Error, Result};
+use tallykeep_api_types as api;
+use tallykeep_api_types::{Items, LogBatch, read_exactly, unreadable};
+use tallykeep_primitives::altered::Source;
+use tallykeep_primitives::error::{Error, Result};
 
 use crate::bounds::EVENTS_MAX;
 
@@ -82,7 +82,7 @@ fn lines(text: &[u8]) -> Result<Vec<&RawValue>> {
 
 #[cfg(test)]
 mod tests {
-    use tallykeep_api::{CheckBatch, read_exactly};
+    use tallykeep_api_types::{CheckBatch, read_exactly};
 
     use super::*;
 

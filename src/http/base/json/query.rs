@@ -3,20 +3,20 @@
 use std::num::NonZeroU64;
 use std::time::Duration;
 
-use tallykeep_api as api;
-use tallykeep_api::read_exactly;
-use tallykeep_query::feed::{Cursor, Start};
+use tallykeep_api_types as api;
+use tallykeep_api_types::read_exactly;
+use tallykeep_primitives::altered::Source;
+use tallykeep_primitives::bounds::QUERY_LIMIT_DEFAULT;
+use tallykeep_primitives::error::Result;
+use tallykeep_query::audit::feed::{Cursor, Start};
 use tallykeep_query::{By, Filter, Grouping, Order};
-use tallykeep_types::altered::Source;
-use tallykeep_types::bounds::QUERY_LIMIT_DEFAULT;
-use tallykeep_types::error::Result;
 
 /// The parsed body of a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueryBody {
     /// Which entries, in which order; validated.
     pub filter: Filter,
-    /// How many entries at most: 0 to [`QUERY_LIMIT_MAX`](tallykeep_types::bounds::QUERY_LIMIT_MAX).
+    /// How many entries at most: 0 to [`QUERY_LIMIT_MAX`](tallykeep_primitives::bounds::QUERY_LIMIT_MAX).
     pub limit: usize,
     /// Where to continue, as text for [`tallykeep_query::Cursor::parse`].
     pub cursor: Option<String>,
@@ -100,7 +100,7 @@ pub(crate) fn feed(body: &[u8]) -> Result<FeedBody> {
 #[cfg(test)]
 mod tests {
     use tallykeep_machine::Field;
-    use tallykeep_types::bounds::TIME_MS_MAX;
+    use tallykeep_primitives::bounds::TIME_MS_MAX;
 
     use super::*;
 

@@ -8,10 +8,10 @@ use axum::http::Uri;
 use axum::response::Response;
 use serde_json::value::RawValue;
 
-use tallykeep_api as api;
+use tallykeep_api_types as api;
 use tallykeep_machine::Snapshot;
+use tallykeep_primitives::error::{Error, Result};
 use tallykeep_query::{Counts, Cursor, Group, Scope, archived_until};
-use tallykeep_types::error::{Error, Result};
 
 use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;
@@ -49,7 +49,8 @@ async fn read(
     let cursor = cursor.transpose()?;
     let node = api.cluster.clone();
     let count = move |snapshot: &dyn Snapshot| {
-        let counts = tallykeep_query::count(snapshot, &scope, &filter, &grouping, cursor.as_ref())?;
+        let counts =
+            tallykeep_query::audit::count(snapshot, &scope, &filter, &grouping, cursor.as_ref())?;
         to_json(counts, archived_until(node.state(), &scope, &filter)?)
     };
     let json =

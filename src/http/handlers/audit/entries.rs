@@ -13,10 +13,11 @@ use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
 use uuid::Uuid;
 
-use tallykeep_api::Logged;
+use tallykeep_api_types::Logged;
 use tallykeep_machine::{Answered, Operation, Outcome, Snapshot};
-use tallykeep_query::{Cursor, Page, Scope, archived_until, page};
-use tallykeep_types::error::{Error, Result};
+use tallykeep_primitives::error::{Error, Result};
+use tallykeep_query::audit::page;
+use tallykeep_query::{Cursor, Page, Scope, archived_until};
 
 use crate::base::body::Payload;
 use crate::base::budget::Claim;

@@ -16,10 +16,10 @@ use bytes::Bytes;
 use tower_http::CompressionLevel;
 use tower_http::compression::CompressionLayer;
 
-use tallykeep_machine::ledger;
+use tallykeep_machine::audit::ledger;
+use tallykeep_primitives::error::{Error, Result};
 use tallykeep_query::{Csv, Filter, Order, Scope, Walk};
 use tallykeep_runtime::background;
-use tallykeep_types::error::{Error, Result};
 
 use super::proof::{self, Log};
 use crate::base::budget::Claim;

@@ -14,10 +14,10 @@ use tokio::select;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use tallykeep_machine::{Namespace, ObjectRef, Snapshot};
-use tallykeep_query::feed::{self, Cursor, Feed, Sink, Start};
+use tallykeep_primitives::bounds::QUERY_BYTES_MAX;
+use tallykeep_primitives::error::{Error, Result};
+use tallykeep_query::audit::feed::{self, Cursor, Feed, Sink, Start};
 use tallykeep_runtime::deadline;
-use tallykeep_types::bounds::QUERY_BYTES_MAX;
-use tallykeep_types::error::{Error, Result};
 
 use super::entries::{Room, entries_response};
 use crate::base::body::Payload;

@@ -10,14 +10,14 @@ use axum::extract::State;
 use axum::http::Uri;
 use axum::response::Response;
 
-use tallykeep_api::{ImportBatch, ImportResult, ImportResults, read_exactly};
-use tallykeep_machine::dry_run::{self, Progress};
+use tallykeep_api_types::{ImportBatch, ImportResult, ImportResults, read_exactly};
+use tallykeep_machine::audit::dry_run::{self, Progress};
 use tallykeep_machine::{
     Import, ImportedEntry, Namespace, Operation, Outcome, Placed, Row, Table, View, shard_of,
 };
+use tallykeep_primitives::bounds::IMPORT_CURSOR_CHARS_MAX;
+use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_query::opaque;
-use tallykeep_types::bounds::IMPORT_CURSOR_CHARS_MAX;
-use tallykeep_types::error::{Code, Error, Result};
 
 use crate::base::body::Payload;
 use crate::base::client_budget::ClientBudget;

@@ -7,12 +7,13 @@ use axum::http::Uri;
 use axum::response::Response;
 use serde_json::json;
 
-use tallykeep_api as api;
-use tallykeep_api::{Deleted, Done, NewLegalHold};
-use tallykeep_machine::{LegalHold, Operation, Outcome, SetLegalHold, legal_hold};
-use tallykeep_types::bounded::TimeMs;
-use tallykeep_types::bounds::TIME_MS_MAX;
-use tallykeep_types::error::{Code, Error, Result};
+use tallykeep_api_types as api;
+use tallykeep_api_types::{Deleted, Done, NewLegalHold};
+use tallykeep_machine::audit::legal_hold;
+use tallykeep_machine::{LegalHold, Operation, Outcome, SetLegalHold};
+use tallykeep_primitives::bounded::TimeMs;
+use tallykeep_primitives::bounds::TIME_MS_MAX;
+use tallykeep_primitives::error::{Code, Error, Result};
 
 use crate::base::body::Payload;
 use crate::base::error::{self, Problem};

@@ -11,11 +11,13 @@ use axum::http::{HeaderValue, Uri};
 use axum::response::Response;
 use uuid::Uuid;
 
-use tallykeep_machine::{ObjectRef, Shard, ledger, usage_log};
-use tallykeep_query::tree::{self, Found};
+use tallykeep_machine::audit::ledger;
+use tallykeep_machine::limits::usage_log;
+use tallykeep_machine::{ObjectRef, Shard};
+use tallykeep_primitives::error::{Code, Error, Result};
+use tallykeep_query::audit::tree::{self, Found};
 use tallykeep_query::{Filter, Scope};
 use tallykeep_tlog::{TILE_WIDTH, Tile};
-use tallykeep_types::error::{Code, Error, Result};
 
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;

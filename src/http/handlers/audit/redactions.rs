@@ -11,23 +11,23 @@ use axum::http::Uri;
 use axum::response::Response;
 use serde_json::json;
 
-use tallykeep_api as api;
-use tallykeep_api::{
+use tallykeep_api_types as api;
+use tallykeep_api_types::{
     Erasure, FilteredRedaction, NewRedaction, RedactedLog, Redactions, RepeatedRedactions,
 };
+use tallykeep_machine::audit::{legal_hold, redaction};
 use tallykeep_machine::format::REDACT_ENTRIES_MAX;
 use tallykeep_machine::{
-    Field, Namespace, ObjectRef, Operation, Outcome, Redact, Redacted, Refusal, keys, legal_hold,
-    redaction,
+    Field, Namespace, ObjectRef, Operation, Outcome, Redact, Redacted, Refusal, keys,
 };
+use tallykeep_primitives::altered::Source;
+use tallykeep_primitives::bounded::TimeMs;
+use tallykeep_primitives::bounds::BATCH_ITEMS_MAX;
+use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_query::bounds::REDACT_LOGS_MAX;
 use tallykeep_query::{Filter, Scope, Selected, Selection};
 use tallykeep_runtime::deadline;
 use tallykeep_tlog::RedactedEntry;
-use tallykeep_types::altered::Source;
-use tallykeep_types::bounded::TimeMs;
-use tallykeep_types::bounds::BATCH_ITEMS_MAX;
-use tallykeep_types::error::{Code, Error, Result};
 
 use super::proof::{Log, find};
 use crate::base::body::Payload;

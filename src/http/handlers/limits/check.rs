@@ -8,17 +8,17 @@ use axum::http::header::RETRY_AFTER;
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 
-use tallykeep_api as api;
-use tallykeep_api::Done;
-use tallykeep_machine::policy::{self, Exception};
+use tallykeep_api_types as api;
+use tallykeep_api_types::Done;
+use tallykeep_machine::limits::policy::{self, Exception};
 use tallykeep_machine::{
     Answered, Check, CheckLimits, Decision, LimitDecision, Operation, Outcome, Refund, RefundScope,
     Refusal, Reset,
 };
+use tallykeep_primitives::bounds::TIME_MS_MAX;
+use tallykeep_primitives::error::{Code, Error, Result};
+use tallykeep_primitives::limit::Limit;
 use tallykeep_runtime::deadline;
-use tallykeep_types::bounds::TIME_MS_MAX;
-use tallykeep_types::error::{Code, Error, Result};
-use tallykeep_types::limit::Limit;
 
 use crate::base::body::Payload;
 use crate::base::error::{self, Problem};

@@ -1,5 +1,10 @@
 //! Rate limits: checks and reservations.
 
 pub(crate) mod check;
+pub(crate) mod domains;
+pub(crate) mod envoy;
+pub(crate) mod limiters;
+pub(crate) mod policies;
 pub(crate) mod reserve;
+pub(crate) mod restarts;
 pub(crate) mod usage;

@@ -1,7 +1,7 @@
 //! Reservations, and checks that are counted together: `POST /reserve`, `/reservations/{reservation}`, and
 //! `POST /check/batch` with `atomic`.
 //!
-//! A commit or a release has no `Idempotency-Key`. To repeat it changes nothing: see [`tallykeep_machine::reservation`].
+//! A commit or a release has no `Idempotency-Key`. To repeat it changes nothing: see [`tallykeep_machine::limits::reservation`].
 
 use std::sync::Arc;
 
@@ -10,15 +10,16 @@ use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
 use uuid::Uuid;
 
-use tallykeep_api as api;
-use tallykeep_api::{CheckResult, Together};
+use tallykeep_api_types as api;
+use tallykeep_api_types::{CheckResult, Together};
 use tallykeep_machine::format::RESERVATION_KEPT_MS;
-use tallykeep_machine::reservation::{Part, ReservationRecord};
+use tallykeep_machine::limits::reservation;
+use tallykeep_machine::limits::reservation::{Part, ReservationRecord};
 use tallykeep_machine::{
     Answered, Check, CheckAll, Decision, IdempotencyKey, LimitDecision, NewReservation, Operation,
-    Outcome, Refusal, ReservationState, Reserve, Settle, Settlement, View, reservation,
+    Outcome, Refusal, ReservationState, Reserve, Settle, Settlement, View,
 };
-use tallykeep_types::error::{Code, Error, Result};
+use tallykeep_primitives::error::{Code, Error, Result};
 
 use super::check;
 use crate::base::body::Payload;

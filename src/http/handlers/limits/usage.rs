@@ -8,12 +8,13 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt, stream};
 
-use tallykeep_api::{UsagePage, UsagePeriod, UsageStatus};
-use tallykeep_machine::{Namespace, shard_of, usage_log};
-use tallykeep_query::usage::{self, Cursor, Period, Query};
+use tallykeep_api_types::{UsagePage, UsagePeriod, UsageStatus};
+use tallykeep_machine::limits::usage_log;
+use tallykeep_machine::{Namespace, shard_of};
+use tallykeep_primitives::bounds::{ALERT_PERCENT_MAX, QUERY_LIMIT_DEFAULT, USAGE_LIMIT_MAX};
+use tallykeep_primitives::error::{Code, Error, Result};
+use tallykeep_query::limits::usage::{self, Cursor, Period, Query};
 use tallykeep_runtime::deadline;
-use tallykeep_types::bounds::{ALERT_PERCENT_MAX, QUERY_LIMIT_DEFAULT, USAGE_LIMIT_MAX};
-use tallykeep_types::error::{Code, Error, Result};
 
 use crate::base::client_budget::ClientBudget;
 use crate::base::error::Problem;

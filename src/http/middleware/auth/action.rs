@@ -15,8 +15,8 @@ use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use uuid::Uuid;
 
+use tallykeep_primitives::error::{Code, Error};
 use tallykeep_query::Filter;
-use tallykeep_types::error::{Code, Error};
 
 use super::record::Record;
 use super::table::Bearer;
@@ -78,7 +78,7 @@ struct AuditDetails(pub(crate) Value);
 
 /// A response of a route under `/admin`, successful or not, with details for the audit entry.
 pub(crate) fn with_details(
-    response: tallykeep_types::error::Result<Response>,
+    response: tallykeep_primitives::error::Result<Response>,
     what: Value,
 ) -> Response {
     let mut response = response.map_err(Problem).into_response();

@@ -70,7 +70,7 @@ mod tests {
     use tokio::time::timeout;
 
     use tallykeep_machine::{Purpose, Token};
-    use tallykeep_types::scopes::Scopes;
+    use tallykeep_primitives::scopes::Scopes;
 
     use super::*;
 

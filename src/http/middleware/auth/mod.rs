@@ -2,7 +2,7 @@
 //! left to the handlers: see [`Restrictions`].
 //!
 //! With `[auth]` in the configuration, a request needs a token: one of the configuration, or one that is stored in the
-//! cluster ([`tallykeep_machine::token`]) and replicated to this node. The tokens are in memory, so a request costs one hash and
+//! cluster ([`tallykeep_machine::cluster::token`]) and replicated to this node. The tokens are in memory, so a request costs one hash and
 //! one lookup, and an atomic update if its token has a rate limit. Without `[auth]`, every client that can connect may
 //! do everything, except web pages of other sites (`same_origin.rs`).
 //!
@@ -28,12 +28,13 @@ use axum::http::{HeaderMap, Request};
 use axum::response::Response;
 use tokio::time::sleep;
 
-use tallykeep_machine::{ObjectRef, Purpose, Token, TokenId, named_day, token};
+use tallykeep_machine::cluster::token;
+use tallykeep_machine::{ObjectRef, Purpose, Token, TokenId, named_day};
+use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_propose::Proposer;
 use tallykeep_raft::{Leadership, Node};
 use tallykeep_runtime::deadline;
 use tallykeep_runtime::metrics::metrics;
-use tallykeep_types::error::{Code, Error, Result};
 
 use crate::base::budget::Client;
 use crate::base::request_id::RequestId;
@@ -395,7 +396,7 @@ impl Guard {
             return Err(Error::new(Code::ReservedObject, message));
         }
         // The names of the usage logs are days, and each has the statements of all identifiers.
-        if binding == Some(tallykeep_machine::usage_log::NAME) {
+        if binding == Some(tallykeep_machine::limits::usage_log::NAME) {
             return check_name(token, None);
         }
         match target.object_name().or(target.object_id()) {
@@ -440,10 +441,10 @@ mod tests {
     use axum::http::Method;
     use axum::http::header::AUTHORIZATION;
 
-    use tallykeep_api::secret::{OPERATOR, Secret};
+    use tallykeep_api_types::cluster::secret::{OPERATOR, Secret};
     use tallykeep_machine::StoredToken;
-    use tallykeep_machine::token::TokenRecord;
-    use tallykeep_types::scopes::Scopes;
+    use tallykeep_machine::cluster::token::TokenRecord;
+    use tallykeep_primitives::scopes::Scopes;
 
     use super::*;
     use crate::routes::{ROUTER, routes};

@@ -6,9 +6,10 @@
 
 use serde_json::Value;
 
-use tallykeep_machine::{NamespaceId, ObjectRef, Outcome, ShardRef, usage_log};
+use tallykeep_machine::limits::usage_log;
+use tallykeep_machine::{NamespaceId, ObjectRef, Outcome, ShardRef};
+use tallykeep_primitives::error::{Code, Error, Result};
 use tallykeep_propose::Proposer;
-use tallykeep_types::error::{Code, Error, Result};
 
 use crate::base::{error, json};
 use crate::bindings::{Bindings, RECORD};

@@ -14,7 +14,7 @@ use axum::http::header::{HOST, ORIGIN};
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 
-use tallykeep_types::error::{Code, Error, Result};
+use tallykeep_primitives::error::{Code, Error, Result};
 
 /// Says whether the page that sends the request belongs to the same site (W3C Fetch Metadata). Set by the browser.
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");

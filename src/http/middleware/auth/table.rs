@@ -8,10 +8,10 @@ use axum::http::header::AUTHORIZATION;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use tallykeep_api::bounds::TOKEN_BYTES_MAX;
-use tallykeep_api::secret;
+use tallykeep_api_types::bounds::TOKEN_BYTES_MAX;
+use tallykeep_api_types::cluster::secret;
 use tallykeep_machine::{Purpose, StoredToken, Token, TokenId};
-use tallykeep_types::scopes::Scopes;
+use tallykeep_primitives::scopes::Scopes;
 
 use super::pace::Pace;
 use crate::base::budget::Client;
@@ -188,8 +188,8 @@ mod tests {
 
     use futures_util::FutureExt;
 
-    use tallykeep_api::secret::Secret;
-    use tallykeep_machine::token::TokenRecord;
+    use tallykeep_api_types::cluster::secret::Secret;
+    use tallykeep_machine::cluster::token::TokenRecord;
 
     use super::*;
 

@@ -6,8 +6,8 @@
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
-use tallykeep_types::calendar::Period;
-use tallykeep_types::limit::{Algorithm, Limit};
+use tallykeep_primitives::calendar::Period;
+use tallykeep_primitives::limit::{Algorithm, Limit};
 
 /// A number that is only known to lie between two others.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]

@@ -17,14 +17,14 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 
-use tallykeep_types::cost::Cost;
-use tallykeep_types::limit::{Algorithm, Limit, Limits, OnExpiry};
+use tallykeep_primitives::cost::Cost;
+use tallykeep_primitives::limit::{Algorithm, Limit, Limits, OnExpiry};
 
 use self::book::{Between, Book, Title};
 use self::steps::{Request, Scenario, Step, scenario};
 use super::memory::Memory;
 use crate::format::RESERVATION_KEPT_MS;
-use crate::policy::Exception;
+use crate::limits::policy::Exception;
 use crate::*;
 
 const TYPE: &str = "type";

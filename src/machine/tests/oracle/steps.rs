@@ -4,11 +4,11 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use tallykeep_types::cost::Cost;
-use tallykeep_types::limit::{Limit, Limits, OnExpiry};
+use tallykeep_primitives::cost::Cost;
+use tallykeep_primitives::limit::{Limit, Limits, OnExpiry};
 
 use crate::Settlement;
-use crate::policy::Exception;
+use crate::limits::policy::Exception;
 
 pub(super) const HOUR_MS: u64 = 3_600_000;
 

@@ -1,0 +1,104 @@
+//! Audit entries, only for the description of the API. The server keeps an entry's bytes as they came, so `http::json`
+//! parses them, and no code creates these structs.
+
+use schemars::JsonSchema;
+use serde_json::{Map, Value, json};
+
+use tallykeep_primitives::bounded::TimeMs;
+
+/// An entry for the audit log. The server refuses it only if `type` or `action` is missing, empty or not a string.
+/// Values that cannot be stored unchanged are changed, and the entry lists the changes in `altered`. The server sets
+/// `id` and `timestamp`, and keeps those of the client as `clientId` and `clientTime`. All other fields are kept.
+#[derive(Debug, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(example = json!({"type": "wix_request", "action": "api_call", "userId": "user-123", "ip": "1.2.3.4",
+    "details": {"path": "/api/wix/content"}}))]
+pub struct LogEntry {
+    /// The type of the event.
+    #[schemars(length(min = 1))]
+    pub r#type: String,
+    /// What was done.
+    #[schemars(length(min = 1))]
+    pub action: String,
+    /// Who did it. Usually a string of up to 512 bytes.
+    #[serde(default)]
+    pub user_id: Value,
+    /// The address that it came from. Usually a string of up to 512 bytes.
+    #[serde(default)]
+    pub ip: Value,
+    /// Further details. Usually an object.
+    #[serde(default)]
+    pub details: Value,
+    /// The customer whose entry it is. A token that is bound to a tenant fills it in. Unless it is a string of 1 to 512
+    /// bytes without control characters, the entry belongs to no tenant.
+    #[serde(default)]
+    pub tenant: Value,
+}
+
+/// An entry that already has an id and a time, from another log or from an export of this one.
+#[derive(Debug, JsonSchema)]
+#[schemars(example = json!({"id": "a-1", "timestamp": 1_795_442_144_218_u64, "type": "wix_request",
+    "action": "api_call"}))]
+pub struct ImportedEntry {
+    /// The entry's id, which is kept.
+    #[schemars(regex(pattern = r"^[A-Za-z0-9_-]{1,64}$"))]
+    pub id: String,
+    /// The entry's time, which is kept, in ms since the Unix epoch.
+    pub timestamp: TimeMs,
+    /// The other fields.
+    #[serde(flatten)]
+    pub entry: LogEntry,
+}
+
+/// An entry as it is stored, with the further fields of the client.
+#[derive(Debug, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(extend("additionalProperties" = true), example = json!({
+    "id": "01a208b0-f3da-7000-8000-d7a1c3587c45", "timestamp": 1_795_442_144_218_u64, "type": "wix_request",
+    "action": "api_call", "userId": "user-123", "ip": "1.2.3.4", "details": {"path": "/api/wix/content"},
+}))]
+pub struct Entry {
+    /// The entry's id.
+    pub id: String,
+    /// The entry's time, in ms since the Unix epoch.
+    pub timestamp: u64,
+    /// The type of the event.
+    pub r#type: String,
+    /// What was done.
+    pub action: String,
+    /// Who did it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub user_id: Option<String>,
+    /// The address that it came from.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ip: Option<String>,
+    /// Further details.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub details: Option<Map<String, Value>>,
+    /// The customer whose entry it is.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
+    /// The changes that were necessary to store the entry.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub altered: Vec<Alteration>,
+}
+
+/// A change to a value that a client sent.
+#[derive(Debug, JsonSchema)]
+pub struct Alteration {
+    /// The kind of change: `latin1`, `quoted`, `escaped`, `cut`, `renamed`, `wrapped`, or `more` for changes that are
+    /// not listed.
+    pub how: String,
+    /// The position of the value in the entry, as a JSON Pointer.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub path: Option<String>,
+    /// The original length of a text that was cut, in bytes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bytes: Option<u64>,
+    /// The SHA-256 of the original text, in hexadecimal.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sha256: Option<String>,
+    /// The number of changes that are not listed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub count: Option<u64>,
+}

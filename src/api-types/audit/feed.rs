@@ -1,0 +1,64 @@
+//! `/feed`.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use serde_json::value::RawValue;
+
+use tallykeep_primitives::bounded::Integer;
+use tallykeep_primitives::bounds::{CURSOR_CHARS_MAX, FEED_WAIT_MS_MAX, QUERY_LIMIT_MAX};
+
+use super::filter::with_filter;
+use crate::Entry;
+
+with_filter! {
+    /// The body of `/feed`. The filters are those of `/query`.
+    #[derive(Debug, Deserialize, JsonSchema)]
+    #[serde(rename_all = "camelCase")]
+    #[schemars(deny_unknown_fields, example = json!({"start": "oldest", "limit": 100}))]
+    pub struct Feed<'a> {
+        /// The `cursor` of the previous page, from any node.
+        #[schemars(length(max = CURSOR_CHARS_MAX))]
+        pub cursor: Option<String>,
+        /// Where to start if there is no `cursor`. By default at the oldest entry.
+        pub start: Option<FeedStart>,
+        /// How long to wait if there is no entry, in ms; 0 by default.
+        pub wait_ms: Option<Integer<0, FEED_WAIT_MS_MAX>>,
+        /// The maximum number of entries; 100 by default.
+        pub limit: Option<Integer<1, { QUERY_LIMIT_MAX as u64 }>>,
+    }
+}
+
+/// Where a feed is read from without a cursor.
+#[derive(Clone, Copy, Debug, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+#[schemars(inline)]
+pub enum FeedStart {
+    /// At the oldest entry that has not expired.
+    Oldest,
+    /// After the newest entry.
+    Now,
+}
+
+/// A page of a feed.
+#[derive(Debug, Deserialize, JsonSchema)]
+pub struct FeedPage {
+    /// The entries, in the order of commit.
+    pub entries: Vec<FeedItem>,
+    /// The number of entries on this page.
+    pub count: u64,
+    /// Where the next page begins.
+    pub cursor: String,
+    /// Whether this page ends before the feed does.
+    pub more: bool,
+}
+
+/// An entry, and the log that has it.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct FeedItem {
+    /// The log's name, such as `2024-01-15`, or its id if no client has named it.
+    pub log: String,
+    /// The entry as it is stored.
+    #[schemars(with = "Entry")]
+    pub entry: Box<RawValue>,
+}

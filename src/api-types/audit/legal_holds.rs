@@ -1,0 +1,45 @@
+//! `/admin/holds`.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use tallykeep_primitives::bounded::{Name, TimeMs};
+
+/// A legal hold to put into force: the audit entries of its time do not expire. By default, these are all entries.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(deny_unknown_fields, example = json!({"reason": "case 2026-17", "startTime": 1_795_442_144_218_u64}))]
+pub struct NewLegalHold {
+    /// Why, for people.
+    pub reason: Name,
+    /// The time of the first entry to keep, in ms since the Unix epoch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start_time: Option<TimeMs>,
+    /// The time of the last entry to keep, in ms since the Unix epoch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub end_time: Option<TimeMs>,
+}
+
+/// A legal hold that is in force.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(example = json!({"name": "case-17", "reason": "case 2026-17", "startTime": 1_795_442_144_218_u64,
+    "endTime": 253_402_300_799_999_u64}))]
+pub struct LegalHold {
+    /// The hold's name.
+    pub name: String,
+    /// Why, for people.
+    pub reason: String,
+    /// The time of the first entry that is kept, in ms since the Unix epoch.
+    pub start_time: u64,
+    /// The time of the last entry that is kept, in ms since the Unix epoch.
+    pub end_time: u64,
+}
+
+/// The legal holds in force, by name.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct LegalHolds {
+    /// The holds.
+    pub holds: Vec<LegalHold>,
+}

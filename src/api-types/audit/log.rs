@@ -1,0 +1,198 @@
+//! `/log`, `/query`, `/count`, `/admin/import` and `/admin/tail`, without the entries themselves.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
+
+use tallykeep_primitives::bounded::Integer;
+use tallykeep_primitives::bounds::{CURSOR_CHARS_MAX, QUERY_LIMIT_MAX, TIME_MS_MAX};
+
+use super::filter::with_filter;
+use crate::{Done, Entry, Problem, Results};
+
+with_filter! {
+    /// The body of `/query`. An entry must match all filters that are present. None may be null.
+    #[derive(Debug, Deserialize, JsonSchema)]
+    #[serde(rename_all = "camelCase")]
+    #[schemars(deny_unknown_fields, example = json!({"type": "wix_request", "limit": 100}))]
+    pub struct Query<'a> {
+        /// The order of the entries. By default the newest is first.
+        pub order: Option<Order>,
+        /// The maximum number of entries; 100 by default.
+        pub limit: Option<Integer<0, { QUERY_LIMIT_MAX as u64 }>>,
+        /// The `cursor` of the previous page of the same query.
+        #[schemars(length(max = CURSOR_CHARS_MAX))]
+        pub cursor: Option<String>,
+    }
+}
+
+with_filter! {
+    /// The body of `/count`. The filters are those of `/query`.
+    #[derive(Debug, Deserialize, JsonSchema)]
+    #[serde(rename_all = "camelCase")]
+    #[schemars(deny_unknown_fields, example = json!({"type": "login", "by": "action", "intervalMs": 3_600_000}))]
+    pub struct Count<'a> {
+        /// Count each value of this field: the name of a filter, such as `userId`, or `details.` and a path.
+        #[schemars(pattern(r"^(type|action|userId|ip|tenant|details(\.[^.]+)+)$"))]
+        pub by: Option<String>,
+        /// Count each interval of this length, in ms. Intervals begin at its multiples since the Unix epoch.
+        pub interval_ms: Option<Integer<1, TIME_MS_MAX>>,
+        /// The `cursor` of the previous page of the same count.
+        #[schemars(length(max = CURSOR_CHARS_MAX))]
+        pub cursor: Option<String>,
+    }
+}
+
+/// The counts of a part of the log. If there is a cursor, ask again with it, and add up the counts of equal groups.
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Counts {
+    /// The groups that have entries, oldest first.
+    pub counts: Vec<GroupCount>,
+    /// The sum of the counts on this page.
+    pub total: u64,
+    /// The cursor for the next page. Missing on the last page.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cursor: Option<String>,
+    /// Entries up to this time, in ms since the Unix epoch, may be only in the archive, and are then not counted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub archived_until: Option<u64>,
+}
+
+/// The number of entries in one interval and with one value.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct GroupCount {
+    /// The start of the interval, in ms since the Unix epoch. Missing without `intervalMs`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub time: Option<u64>,
+    /// The value of the field in `by`: a string, a number or a boolean. Missing for the entries that have none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<Value>")]
+    pub value: Option<Box<RawValue>>,
+    /// The number of entries.
+    pub count: u64,
+}
+
+/// The order of entries.
+#[derive(Clone, Copy, Debug, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+#[schemars(inline)]
+pub enum Order {
+    /// The newest first.
+    Desc,
+    /// The oldest first.
+    Asc,
+}
+
+/// A page of entries.
+#[derive(Debug, Deserialize, JsonSchema)]
+pub struct Page {
+    /// The entries.
+    #[schemars(with = "Vec<Entry>")]
+    pub entries: Vec<Box<RawValue>>,
+    /// The number of entries on this page.
+    pub count: u64,
+    /// The cursor for the next page. Missing on the last page.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cursor: Option<String>,
+    /// Entries up to this time, in ms since the Unix epoch, may be only in the archive. Missing unless the query reaches
+    /// back that far.
+    #[serde(rename = "archivedUntil", skip_serializing_if = "Option::is_none")]
+    pub archived_until: Option<u64>,
+}
+
+/// The entry is in the log.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[schemars(example = json!({"success": true, "id": "01a208b0-f3da-7000-8000-d7a1c3587c45"}))]
+pub struct Logged {
+    /// Always `true`.
+    pub success: bool,
+    /// The entry's id, a UUIDv7.
+    pub id: String,
+}
+
+/// The results of a batch of entries.
+#[derive(Debug, Serialize, JsonSchema)]
+#[serde(untagged)]
+pub enum LogResults {
+    /// Of each entry.
+    Each(Results<LogResult>),
+    /// All events of an array, or of lines, are in the log.
+    All(Done),
+}
+
+/// The result of one entry of a batch.
+#[derive(Debug, Serialize, JsonSchema)]
+#[serde(untagged)]
+pub enum LogResult {
+    /// The entry is in the log.
+    Logged {
+        /// Always 200.
+        status: u16,
+        /// The body that `/log` would return.
+        #[serde(flatten)]
+        logged: Logged,
+        /// Whether this is the result of an earlier request with the same `Idempotency-Key`.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        replayed: bool,
+    },
+    /// Why the entry was not logged.
+    Failed(Problem),
+}
+
+/// The answer to `/admin/import`.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct ImportResults {
+    /// The result of each entry, in the order of the request.
+    pub results: Vec<ImportResult>,
+    /// In a dry run that has found new entries: send this with the entries that follow.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cursor: Option<String>,
+}
+
+/// The result of one imported entry.
+#[derive(Debug, Serialize, JsonSchema)]
+#[serde(untagged)]
+pub enum ImportResult {
+    /// The entry is in the log. In a dry run: it would be.
+    Imported {
+        /// Always 200.
+        status: u16,
+        /// `true` if the entry is new, `false` if the log already had it.
+        imported: bool,
+    },
+    /// Why the entry cannot be imported.
+    Failed(Problem),
+}
+
+/// A request that a node has answered, or one of its checks.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct TailedRequest {
+    /// When it was answered, by the cluster's clock on this node, in ms since the Unix epoch.
+    pub time: u64,
+    /// The node's id.
+    pub node: u64,
+    /// The HTTP method.
+    pub method: String,
+    /// The endpoint, such as `/check`.
+    pub endpoint: String,
+    /// The object's binding. This field and the next four are null if the request is not about an object, or was
+    /// answered before the object was known.
+    pub binding: Option<String>,
+    /// The object's class.
+    pub class: Option<String>,
+    /// The object's name.
+    pub name: Option<String>,
+    /// The object's id, if the request named it by that.
+    pub id: Option<String>,
+    /// The identifier of a check.
+    pub identifier: Option<String>,
+    /// The answer's status, or that of the check's own result.
+    pub status: u16,
+    /// The time from the request's head to the answer's head, in ms, with a precision of 1 µs.
+    pub duration_ms: f64,
+    /// The request's id, as in `X-Request-Id`.
+    pub request_id: String,
+}

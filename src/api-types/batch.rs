@@ -1,0 +1,145 @@
+//! The bodies of `/check/batch`, `/log/batch` and `/admin/import`.
+
+use std::borrow::Cow;
+use std::fmt;
+use std::marker::PhantomData;
+
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
+use serde::Deserialize;
+use serde::de::{Deserializer, Error, SeqAccess, Visitor};
+use serde_json::json;
+use serde_json::value::RawValue;
+
+use tallykeep_primitives::bounds::{BATCH_ITEMS_MAX, IMPORT_CURSOR_CHARS_MAX};
+
+use super::{Check, ImportedEntry, LogEntry};
+
+/// Several checks in one request. Each has its own result, in the same order. An invalid check does not stop the
+/// others.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[schemars(deny_unknown_fields, example = json!({"checks": [
+    {"identifier": "user-123", "type": "wix"}, {"identifier": "user-124", "type": "wix"},
+]}))]
+pub struct CheckBatch<'a> {
+    /// The checks, in the order in which they are executed.
+    #[serde(borrow)]
+    pub checks: Items<'a, Check>,
+    /// Whether the checks, at most 16, are counted together: all or none. An invalid check then stops all.
+    #[serde(default)]
+    pub atomic: bool,
+}
+
+/// Several entries in one request. Each has its own result, in the same order. An invalid entry does not stop the
+/// others.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[schemars(deny_unknown_fields, example = json!({"entries": [{"type": "wix_request", "action": "api_call"}]}))]
+pub struct LogBatch<'a> {
+    /// The entries, in the order in which they are logged.
+    #[serde(borrow)]
+    pub entries: Items<'a, LogEntry>,
+}
+
+/// Entries from another log, sorted by `timestamp` and then by `id`.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[schemars(deny_unknown_fields, example = json!({"entries": [
+    {"id": "a-1", "timestamp": 1_795_442_144_218_u64, "type": "wix_request", "action": "api_call"},
+]}))]
+pub struct ImportBatch<'a> {
+    /// The entries.
+    #[serde(borrow)]
+    pub entries: Items<'a, ImportedEntry>,
+    /// In a dry run: the `cursor` of the previous answer. The results are then as if those entries had been imported.
+    #[schemars(length(max = IMPORT_CURSOR_CHARS_MAX))]
+    pub cursor: Option<String>,
+}
+
+/// From 1 to `MAX` items as raw JSON. The caller parses each of them as a `T`.
+#[derive(Debug)]
+pub struct Items<'a, T, const MAX: usize = BATCH_ITEMS_MAX>(pub Vec<&'a RawValue>, PhantomData<T>);
+
+impl<'de: 'a, 'a, T, const MAX: usize> Deserialize<'de> for Items<'a, T, MAX> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_seq(Several::<MAX>).map(|items| Self(items, PhantomData))
+    }
+}
+
+struct Several<const MAX: usize>;
+
+impl<'de, const MAX: usize> Visitor<'de> for Several<MAX> {
+    type Value = Vec<&'de RawValue>;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "an array of 1 to {MAX} items")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Self::Value, A::Error> {
+        let (mut items, mut count) = (Vec::new(), 0);
+        while let Some(item) = elements.next_element()? {
+            count += 1;
+            if count <= MAX {
+                items.push(item);
+            }
+        }
+        match (1..=MAX).contains(&count) {
+            true => Ok(items),
+            false => Err(A::Error::invalid_length(count, &self)),
+        }
+    }
+}
+
+impl<T: JsonSchema> JsonSchema for Items<'_, T> {
+    fn inline_schema() -> bool {
+        true
+    }
+
+    fn schema_name() -> Cow<'static, str> {
+        format!("{}Items", T::schema_name()).into()
+    }
+
+    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
+        json_schema!({
+            "type": "array", "minItems": 1, "maxItems": BATCH_ITEMS_MAX,
+            "items": generator.subschema_for::<T>(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::read_exactly;
+
+    fn texts(body: &str) -> Vec<String> {
+        let batch: CheckBatch<'_> = read_exactly(body.as_bytes()).unwrap();
+        batch.checks.0.iter().map(|item| item.get().to_owned()).collect()
+    }
+
+    #[test]
+    fn items_are_left_as_they_stand() {
+        let body = r#" { "ch\u0065cks" : [ {"a": 1.0 ,"a":[]} , 7,null ,"x" ] } "#;
+        assert_eq!(texts(body), [r#"{"a": 1.0 ,"a":[]}"#, "7", "null", r#""x""#]);
+    }
+
+    #[test]
+    fn a_bad_batch_is_refused_and_says_why() {
+        let of = |items: usize| format!(r#"{{"checks":[{}0]}}"#, "0,".repeat(items - 1));
+        assert_eq!(texts(&of(BATCH_ITEMS_MAX)).len(), BATCH_ITEMS_MAX);
+        let long = of(BATCH_ITEMS_MAX + 1);
+        for (body, code, part) in [
+            (r#"{"checks":[{}]"#, "malformed_json", "EOF"),
+            (r#"{"checks":[{}]} x"#, "malformed_json", "trailing"),
+            (r#"{"checks":[{},]}"#, "malformed_json", "trailing comma"),
+            ("{}", "invalid_field", "missing field `checks`"),
+            (r#"{"checks":[]}"#, "invalid_field", "an array of 1 to 1000 items"),
+            (r#"{"checks":{}}"#, "invalid_field", "an array of 1 to 1000 items"),
+            (r#"{"checks":null}"#, "invalid_field", "an array of 1 to 1000 items"),
+            (&long, "invalid_field", "invalid length 1001"),
+            (r#"{"checks":[1],"checks":[2]}"#, "duplicate_key", "checks"),
+            (r#"{"checks":[1],"entries":[2]}"#, "unknown_member", "\"entries\""),
+        ] {
+            let error = read_exactly::<CheckBatch<'_>>(body.as_bytes()).unwrap_err();
+            assert_eq!(error.code.as_str(), code, "{body}: {error}");
+            assert!(error.message.contains(part), "{body}: {error}");
+        }
+    }
+}

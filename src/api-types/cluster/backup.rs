@@ -1,0 +1,501 @@
+//! The file format of a backup: a tar archive with a description and checksums.
+//!
+//! ```text
+//! backup.json      the description of the backup, with its files: see [`Contents`]
+//! state/<file>     each file of a checkpoint of the state, in that order
+//! SHA256SUMS       the SHA-256 of each file above, as `sha256sum` writes and checks it
+//! ```
+//!
+//! So `tar tvf` lists it, and `tar xf` and `sha256sum -c` verify it without tallykeep. [`Reader`] is stricter: every
+//! byte outside of the files follows from `backup.json`, and any other byte is an error. The archive holds neither the
+//! Raft log nor a vote.
+
+use std::io::{self, ErrorKind, Read, Write};
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use tar::{EntryType, Header};
+
+use tallykeep_primitives::bounds::SNAPSHOT_FILES_MAX;
+use tallykeep_primitives::codec::{DATA_FORMAT, check_data_format};
+
+use crate::bounds::{BACKUP_CONTENTS_BYTES_MAX, BACKUP_PIECE_BYTES};
+
+/// The format of the backups that this build writes and reads.
+pub const FORMAT: u32 = DATA_FORMAT;
+
+const CONTENTS: &str = "backup.json";
+const FOLDER: &str = "state/";
+const SUMS: &str = "SHA256SUMS";
+/// The block size of tar. A file's header has one block, and its content is padded to whole blocks.
+const BLOCK: usize = 512;
+const ZEROS: [u8; BLOCK] = [0; BLOCK];
+/// The number of empty blocks at the end.
+const END_BLOCKS: u64 = 2;
+/// The maximum length of a file's name. With [`FOLDER`] it fits into the header of any tar format.
+const NAME_BYTES_MAX: usize = 90;
+/// Bytes of a SHA-256 in hexadecimal.
+const SUM_CHARS: u64 = 64;
+
+/// The description of a backup, `backup.json`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Contents {
+    /// The [`FORMAT`] of the build that made the backup.
+    pub format: u32,
+    /// The version of that build.
+    pub tallykeep: String,
+    /// The cluster's name.
+    pub cluster: String,
+    /// The id of the node that made the backup.
+    pub node: u64,
+    /// The term of the last log entry that was applied.
+    pub term: u64,
+    /// The index of that entry.
+    pub applied: u64,
+    /// The cluster's clock at that entry, in ms since the Unix epoch.
+    pub clock_ms: u64,
+    /// The hash of the state, as `stateHash` in `GET /admin/cluster`.
+    pub state_hash: String,
+    /// The newest version that the log may use.
+    pub version: u8,
+    /// The files of the state.
+    pub files: Vec<File>,
+}
+
+/// A file of the state.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct File {
+    /// The file's name, without a folder.
+    pub name: String,
+    /// The file's length in bytes.
+    pub bytes: u64,
+}
+
+impl Contents {
+    /// The length of the whole archive.
+    pub fn archive_bytes(&self) -> u64 {
+        let contents = self.to_json().len() as u64;
+        let files = self.files.iter().map(|file| padded(file.bytes));
+        let sums = self.parts().map(|name| SUM_CHARS + "  \n".len() as u64 + name.len() as u64);
+        let headers = self.files.len() as u64 + 2;
+        let blocks = (headers + END_BLOCKS) * BLOCK as u64;
+        blocks + padded(contents) + files.sum::<u64>() + padded(sums.sum())
+    }
+
+    /// Bytes of the state's files together.
+    pub fn state_bytes(&self) -> u64 {
+        self.files.iter().map(|file| file.bytes).fold(0, u64::saturating_add)
+    }
+
+    /// The names of the files with a checksum.
+    fn parts(&self) -> impl Iterator<Item = String> {
+        let files = self.files.iter().map(|file| format!("{FOLDER}{}", file.name));
+        std::iter::once(CONTENTS.to_owned()).chain(files)
+    }
+
+    fn to_json(&self) -> Vec<u8> {
+        let mut json = serde_json::to_vec_pretty(self).expect("contents serialize to JSON");
+        json.push(b'\n');
+        json
+    }
+
+    fn from_json(json: &[u8]) -> io::Result<Self> {
+        #[derive(Deserialize)]
+        struct Format {
+            format: u32,
+        }
+        let corrupt = |why: String| damaged(BLOCK as u64, CONTENTS, &why);
+        let unparsable = |error: serde_json::Error| corrupt(error.to_string());
+        // The format is read first, because the other fields of another format are unknown.
+        let Format { format } = serde_json::from_slice(json).map_err(unparsable)?;
+        check_data_format("the backup", format)?;
+        let contents: Self = serde_json::from_slice(json).map_err(unparsable)?;
+        if contents.files.len() > SNAPSHOT_FILES_MAX {
+            return Err(corrupt(format!("too many files: {}", contents.files.len())));
+        }
+        let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+        let is_plain = |name: &str| {
+            let fits = (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.starts_with('.');
+            fits && name.bytes().all(plain)
+        };
+        if let Some(file) = contents.files.iter().find(|file| !is_plain(&file.name)) {
+            return Err(corrupt(format!("invalid file name {:?}", file.name)));
+        }
+        Ok(contents)
+    }
+
+    /// The header of a file. It depends only on the arguments and this description.
+    fn header(&self, name: &str, bytes: u64) -> io::Result<Header> {
+        let mut header = Header::new_ustar();
+        header.set_path(name)?;
+        header.set_size(bytes);
+        header.set_mode(0o644);
+        header.set_uid(0);
+        header.set_gid(0);
+        header.set_mtime(self.clock_ms / 1000);
+        header.set_entry_type(EntryType::Regular);
+        header.set_cksum();
+        Ok(header)
+    }
+}
+
+/// `bytes`, rounded up to whole blocks.
+fn padded(bytes: u64) -> u64 {
+    bytes.next_multiple_of(BLOCK as u64)
+}
+
+/// The padding after `bytes`.
+fn padding(bytes: u64) -> &'static [u8] {
+    let missing = padded(bytes) - bytes;
+    &ZEROS[..usize::try_from(missing).expect("less than a block")]
+}
+
+/// Writes an archive of `contents`; `open` returns the bytes of each file.
+///
+/// # Errors
+/// If a file cannot be read or is shorter than it should be, or the archive cannot be written.
+pub fn write<R: Read>(
+    contents: &Contents,
+    mut open: impl FnMut(&File) -> io::Result<R>,
+    mut to: impl Write,
+) -> io::Result<()> {
+    let mut sums = Sums::default();
+    let json = contents.to_json();
+    let sum = write_part(contents, CONTENTS, json.len() as u64, &json[..], &mut to)?;
+    sums.add(CONTENTS.to_owned(), 0, sum);
+    for file in &contents.files {
+        let name = format!("{FOLDER}{}", file.name);
+        let sum = write_part(contents, &name, file.bytes, open(file)?, &mut to)?;
+        sums.add(name, 0, sum);
+    }
+    let text = sums.text();
+    write_part(contents, SUMS, text.len() as u64, text.as_bytes(), &mut to)?;
+    for _ in 0..END_BLOCKS {
+        to.write_all(&ZEROS)?;
+    }
+    to.flush()
+}
+
+/// Writes one file of the archive, and returns its hash.
+fn write_part(
+    contents: &Contents,
+    name: &str,
+    bytes: u64,
+    mut from: impl Read,
+    to: &mut impl Write,
+) -> io::Result<Sha256> {
+    to.write_all(contents.header(name, bytes)?.as_bytes())?;
+    let mut hash = Sha256::new();
+    let mut piece = vec![0; BACKUP_PIECE_BYTES];
+    let mut left = bytes;
+    while left > 0 {
+        let piece = &mut piece[..BACKUP_PIECE_BYTES.min(whole(left))];
+        from.read_exact(piece).map_err(|error| {
+            io::Error::new(error.kind(), format!("{name}, of {bytes} bytes: {error}"))
+        })?;
+        hash.update(&*piece);
+        to.write_all(piece)?;
+        left -= piece.len() as u64;
+    }
+    to.write_all(padding(bytes))?;
+    Ok(hash)
+}
+
+/// The lines of `SHA256SUMS`.
+#[derive(Default)]
+struct Sums {
+    lines: Vec<Sum>,
+}
+
+struct Sum {
+    name: String,
+    /// The position of the file's content, when reading.
+    position: u64,
+    hex: String,
+}
+
+impl Sums {
+    fn add(&mut self, name: String, position: u64, hash: Sha256) {
+        self.lines.push(Sum { name, position, hex: hex::encode(hash.finalize()) });
+    }
+
+    fn text(&self) -> String {
+        self.lines.iter().map(|Sum { name, hex, .. }| format!("{hex}  {name}\n")).collect()
+    }
+}
+
+/// Reads and verifies a whole archive. Returns its description and its id.
+///
+/// # Errors
+/// As [`Reader::open`].
+pub fn verify(from: impl Read) -> io::Result<(Contents, String)> {
+    let reader = Reader::open(from)?;
+    let contents = reader.contents().clone();
+    Ok((contents, reader.read_all(|_, _, _| Ok(()))?))
+}
+
+/// Reads an archive and refuses it at the first byte that is not as [`write()`] writes it.
+pub struct Reader<R> {
+    blocks: Blocks<R>,
+    contents: Contents,
+    sums: Sums,
+}
+
+impl<R: Read> Reader<R> {
+    /// Reads the description. It is verified only by [`Reader::read_all`].
+    ///
+    /// # Errors
+    /// [`Invalid`] if it is not an intact backup. Also if it has another format, or cannot be read.
+    pub fn open(from: R) -> io::Result<Self> {
+        let mut blocks = Blocks { from, position: 0 };
+        let mut block = [0; BLOCK];
+        blocks.read(&mut block, CONTENTS)?;
+        let header = Header::from_byte_slice(&block);
+        let bytes = header.size().unwrap_or(u64::MAX);
+        if *header.path_bytes() != *CONTENTS.as_bytes() || bytes > BACKUP_CONTENTS_BYTES_MAX {
+            return Err(damaged(0, CONTENTS, "not a tallykeep backup"));
+        }
+        let mut json = Vec::new();
+        // Reads in pieces, because the length may be wrong.
+        while (json.len() as u64) < bytes {
+            let read = json.len();
+            json.resize(whole(bytes).min(read + BACKUP_PIECE_BYTES), 0);
+            blocks.read(&mut json[read..], CONTENTS)?;
+        }
+        let contents = Contents::from_json(&json)?;
+        if block != *contents.header(CONTENTS, bytes)?.as_bytes() {
+            return Err(damaged(0, CONTENTS, "invalid header"));
+        }
+        blocks.expect(padding(bytes), CONTENTS)?;
+        let mut sums = Sums::default();
+        sums.add(CONTENTS.to_owned(), BLOCK as u64, Sha256::new_with_prefix(&json));
+        Ok(Self { blocks, contents, sums })
+    }
+
+    /// The description.
+    pub fn contents(&self) -> &Contents {
+        &self.contents
+    }
+
+    /// Reads and verifies the whole archive. `take` gets each piece of each file, with its offset in the file. The
+    /// pieces are valid only if this succeeds. Returns the id of the backup: the SHA-256 of its checksums.
+    ///
+    /// # Errors
+    /// As [`Reader::open`], and any error of `take`.
+    pub fn read_all(
+        self,
+        mut take: impl FnMut(&File, u64, &[u8]) -> io::Result<()>,
+    ) -> io::Result<String> {
+        let Self { mut blocks, contents, mut sums } = self;
+        let mut piece = vec![0; BACKUP_PIECE_BYTES];
+        for file in &contents.files {
+            let name = format!("{FOLDER}{}", file.name);
+            blocks.expect(contents.header(&name, file.bytes)?.as_bytes(), &name)?;
+            let position = blocks.position;
+            let mut hash = Sha256::new();
+            let mut offset = 0;
+            while offset < file.bytes {
+                let left = whole(file.bytes - offset);
+                let piece = &mut piece[..BACKUP_PIECE_BYTES.min(left)];
+                blocks.read(piece, &name)?;
+                hash.update(&*piece);
+                take(file, offset, piece)?;
+                offset += piece.len() as u64;
+            }
+            blocks.expect(padding(file.bytes), &name)?;
+            sums.add(name, position, hash);
+        }
+        let text = sums.text();
+        let mut found = vec![0; text.len()];
+        blocks.expect(contents.header(SUMS, text.len() as u64)?.as_bytes(), SUMS)?;
+        blocks.read(&mut found, SUMS)?;
+        let mut found = found.split_inclusive(|byte| *byte == b'\n');
+        for Sum { name, position, hex } in &sums.lines {
+            if found.next() != Some(format!("{hex}  {name}\n").as_bytes()) {
+                return Err(damaged(*position, name, "checksum mismatch"));
+            }
+        }
+        blocks.expect(padding(text.len() as u64), SUMS)?;
+        for _ in 0..END_BLOCKS {
+            blocks.expect(&ZEROS, "the trailer")?;
+        }
+        blocks.end()?;
+        Ok(hex::encode(Sha256::digest(text)))
+    }
+}
+
+/// The input, with its position.
+struct Blocks<R> {
+    from: R,
+    position: u64,
+}
+
+impl<R: Read> Blocks<R> {
+    /// Fills `bytes`, which belong to `part`.
+    fn read(&mut self, mut bytes: &mut [u8], part: &str) -> io::Result<()> {
+        while !bytes.is_empty() {
+            let read = match self.from.read(bytes) {
+                Err(error) if error.kind() == ErrorKind::Interrupted => continue,
+                read => read?,
+            };
+            if read == 0 {
+                return Err(damaged(self.position, part, "unexpected end of file"));
+            }
+            self.position += read as u64;
+            bytes = &mut bytes[read..];
+        }
+        Ok(())
+    }
+
+    /// Reads exactly `bytes`, or fails.
+    fn expect(&mut self, bytes: &[u8], part: &str) -> io::Result<()> {
+        let position = self.position;
+        let mut found = [0; BLOCK];
+        let found = &mut found[..bytes.len()];
+        self.read(found, part)?;
+        match found.iter().zip(bytes).position(|(found, byte)| found != byte) {
+            None => Ok(()),
+            Some(at) => Err(damaged(position + at as u64, part, "unexpected byte")),
+        }
+    }
+
+    /// Checks that nothing follows.
+    fn end(&mut self) -> io::Result<()> {
+        match io::copy(&mut self.from.by_ref().take(1), &mut io::sink())? {
+            0 => Ok(()),
+            _ => Err(damaged(self.position, "the trailer", "unexpected trailing data")),
+        }
+    }
+}
+
+/// The input is not an intact backup. It is carried inside an [`io::Error`], and names the position.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Invalid(String);
+
+impl Invalid {
+    /// Whether `error` carries this error, and is not a failure to read the input.
+    pub fn is_cause_of(error: &io::Error) -> bool {
+        error.get_ref().is_some_and(|cause| cause.is::<Self>())
+    }
+}
+
+fn damaged(position: u64, part: &str, why: &str) -> io::Error {
+    let message = format!("at byte {position}, in {part}: {why}");
+    io::Error::new(ErrorKind::InvalidData, Invalid(message))
+}
+
+/// Converts a length, saturating.
+fn whole(bytes: u64) -> usize {
+    usize::try_from(bytes).unwrap_or(usize::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BODIES: [&[u8]; 4] = [b"CURRENT", b"", &[7; 1024], &[9; 1025]];
+
+    fn contents() -> Contents {
+        let files = BODIES.iter().enumerate().map(|(number, body)| File {
+            name: format!("{number:06}.sst"),
+            bytes: body.len() as u64,
+        });
+        Contents {
+            format: FORMAT,
+            tallykeep: "0.1.0".to_owned(),
+            cluster: "test".to_owned(),
+            node: 2,
+            term: 3,
+            applied: 4711,
+            clock_ms: 1_700_000_000_123,
+            state_hash: "00".repeat(32),
+            version: 3,
+            files: files.collect(),
+        }
+    }
+
+    fn archive(contents: &Contents) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        let mut bodies = BODIES.iter();
+        write(contents, |_| Ok(*bodies.next().unwrap()), &mut bytes).unwrap();
+        bytes
+    }
+
+    fn read(bytes: &[u8]) -> io::Result<(Vec<Vec<u8>>, String)> {
+        let mut bodies = vec![Vec::new(); BODIES.len()];
+        let reader = Reader::open(bytes)?;
+        let files = reader.contents().files.clone();
+        let id = reader.read_all(|file, offset, piece| {
+            let body = files.iter().position(|one| one == file).unwrap();
+            assert_eq!(bodies[body].len() as u64, offset);
+            bodies[body].extend_from_slice(piece);
+            Ok(())
+        })?;
+        Ok((bodies, id))
+    }
+
+    fn refusal(bytes: &[u8]) -> String {
+        let error = read(bytes).unwrap_err();
+        assert!(Invalid::is_cause_of(&error), "{error}");
+        error.to_string()
+    }
+
+    #[test]
+    fn an_archive_can_be_read_and_has_the_announced_length() {
+        let bytes = archive(&contents());
+        assert_eq!(bytes.len() as u64, contents().archive_bytes());
+        assert_eq!(Reader::open(&bytes[..]).unwrap().contents(), &contents());
+        let (bodies, id) = read(&bytes).unwrap();
+        assert_eq!(bodies, BODIES);
+        assert_eq!(id, read(&archive(&contents())).unwrap().1, "the same is the same");
+        let later = Contents { applied: 4712, ..contents() };
+        assert_ne!(id, read(&archive(&later)).unwrap().1);
+    }
+
+    #[test]
+    fn a_flipped_bit_in_any_byte_is_found_with_its_position() {
+        let good = archive(&contents());
+        for position in 0..good.len() {
+            let mut bytes = good.clone();
+            bytes[position] ^= 1 << (position % 8);
+            assert!(read(&bytes).is_err(), "byte {position} may be anything");
+        }
+        let mut bytes = good.clone();
+        let body = good.windows(1025).position(|window| window == [9; 1025]).unwrap();
+        bytes[body + 1000] ^= 1;
+        let message = format!("at byte {body}, in state/000003.sst: checksum mismatch");
+        assert_eq!(refusal(&bytes), message);
+        bytes[body + 1000] ^= 1;
+        bytes[body + 1025] ^= 1;
+        let message = format!("at byte {}, in state/000003.sst: unexpected byte", body + 1025);
+        assert_eq!(refusal(&bytes), message);
+    }
+
+    #[test]
+    fn an_archive_that_is_cut_or_goes_on_is_refused() {
+        let good = archive(&contents());
+        for bytes in 0..good.len() {
+            let message = refusal(&good[..bytes]);
+            assert!(message.starts_with(&format!("at byte {bytes}, in ")), "{bytes}: {message}");
+            assert!(message.ends_with("unexpected end of file"), "{bytes}: {message}");
+        }
+        let message = refusal(&[&good[..], &[0]].concat());
+        assert!(message.ends_with("in the trailer: unexpected trailing data"), "{message}");
+    }
+
+    #[test]
+    fn another_file_or_a_later_format_is_distinguished_from_a_damaged_backup() {
+        let message = refusal(&[b'x'; 4096]);
+        assert!(message.contains("not a tallykeep backup"), "{message}");
+        let error = read(&archive(&Contents { format: FORMAT + 1, ..contents() })).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}");
+    }
+
+    #[test]
+    fn a_file_that_has_become_shorter_ends_the_archive() {
+        let error = write(&contents(), |_| Ok(&b"CURR"[..]), io::sink()).unwrap_err();
+        assert!(error.to_string().contains("state/000000.sst, of 7 bytes"), "{error}");
+    }
+}

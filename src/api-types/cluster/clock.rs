@@ -1,0 +1,68 @@
+//! `/admin/clock`.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use tallykeep_primitives::bounded::TimeMs;
+use tallykeep_primitives::bounds::CLOCK_SKEW_MS_MAX;
+
+/// The cluster's clock and the machines' wall clocks, as the answering node sees them.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(example = json!({"node": 1, "time": 1_795_442_144_218_u64, "wallTime": 1_795_442_144_219_u64,
+    "majorityTime": 1_795_442_144_219_u64, "unconfirmedMs": 0}))]
+pub struct Clock {
+    /// The id of the answering node.
+    pub node: u64,
+    /// The cluster's clock, in ms since the Unix epoch.
+    pub time: u64,
+    /// The wall clock of the node's machine, in ms since the Unix epoch.
+    pub wall_time: u64,
+    /// The wall clock on which a majority of the nodes agrees, in ms since the Unix epoch; null if there is none.
+    pub majority_time: Option<u64>,
+    /// How much time the cluster's clock has skipped without a confirmation, in ms. Deletion is late by as much.
+    pub unconfirmed_ms: u64,
+}
+
+impl Clock {
+    /// What an operator should look at, one sentence each.
+    pub fn warnings(&self) -> Vec<&'static str> {
+        self.skew_warning().into_iter().chain(self.deletion_warning()).collect()
+    }
+
+    /// Says which clock is wrong, if any.
+    pub fn skew_warning(&self) -> Option<&'static str> {
+        let differs = |ms: u64| ms.abs_diff(self.time) > CLOCK_SKEW_MS_MAX;
+        match self.majority_time {
+            None => Some(
+                "no majority of the nodes' wall clocks is known to agree: synchronise them with NTP",
+            ),
+            Some(ms) if differs(ms) => Some(
+                "the cluster's clock differs from the wall clocks: correct them, or run `tallykeep clock \
+                 set` if they are right",
+            ),
+            Some(_) if differs(self.wall_time) => Some(
+                "this node's wall clock differs from the others, and is ignored: synchronise it with NTP",
+            ),
+            Some(_) => None,
+        }
+    }
+
+    /// Says that deletion waits for a confirmation, if it does.
+    pub fn deletion_warning(&self) -> Option<&'static str> {
+        (self.unconfirmed_ms > 0).then_some(
+            "deletion is paused because the cluster's clock jumped forward: run `tallykeep clock confirm` if \
+             the time is right",
+        )
+    }
+}
+
+/// Confirms that the time which the cluster's clock has skipped has really passed.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(deny_unknown_fields, example = json!({"time": 1_795_442_144_218_u64}))]
+pub struct ConfirmClock {
+    /// The time now, in ms since the Unix epoch, from a source other than the nodes. It must be within 15 minutes of the
+    /// cluster's clock.
+    pub time: TimeMs,
+}

@@ -1,0 +1,108 @@
+//! Health findings: everything that a node knows to need an operator.
+//!
+//! This table is the only list of them. `/admin/cluster`, `tallykeep status`, `/ui` and the metric
+//! `tallykeep_health_finding` show the same findings. Each kind has an alert and a section in docs/operations/alerts.md,
+//! both named after it. `http/handlers/cluster/health/rules.rs` decides when a kind applies.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// Something that an operator should act on.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Finding {
+    /// A stable code, such as `archive_fails`. A later release may add codes.
+    pub kind: String,
+    /// How urgent it is.
+    pub severity: Severity,
+    /// The id of the affected node; null if the whole cluster is affected.
+    pub node: Option<u64>,
+    /// What is wrong.
+    pub message: String,
+    /// What to do, and the section of the manual that has the details.
+    pub advice: String,
+}
+
+/// How urgent a finding is.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// Nothing fails yet.
+    Warning,
+    /// Something fails, or will within days.
+    Problem,
+}
+
+macro_rules! finding_kinds {
+    ($($kind:ident = $code:literal, $severity:ident, $advice:literal;)*) => {
+        /// The kinds of findings that a node reports.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum FindingKind {
+            $(#[doc = concat!("`", $code, "`")] $kind,)*
+        }
+
+        /// The code, severity and advice of each kind, in the order of the variants.
+        const KINDS: &[(&str, Severity, &str)] = &[$(($code, Severity::$severity, $advice),)*];
+
+        impl FindingKind {
+            /// All kinds.
+            pub const ALL: &[Self] = &[$(Self::$kind,)*];
+        }
+    };
+}
+
+finding_kinds! {
+    NoLeader = "no_leader", Problem, "start or reconnect the other nodes, and empty no data folder";
+    NotReady = "not_ready", Problem, "read the node's log";
+    PeerUnreachable = "peer_unreachable", Problem, "check the firewall, the address and the certificates";
+    NonVoter = "non_voter", Warning, "finish adding it, or remove it";
+    FollowerBehind = "follower_behind", Warning, "wait if it has just started, or check its disk and network";
+    ApplyBehind = "apply_behind", Warning, "check its CPU and disk";
+    UpgradeUnfinished = "upgrade_unfinished", Warning, "finish the upgrade, and remove version_max";
+    ClockOff = "clock_off", Warning, "`tallykeep clock show` compares the clocks";
+    DeletionWaits = "deletion_waits", Warning, "`tallykeep clock show` compares the clocks";
+    ProposalQueueFull = "proposal_queue_full", Warning, "check the leader's disk, or send batches";
+    AlarmsLate = "alarms_late", Warning, "wait after a long stop, or reduce the load";
+    DescriptorsRunOut = "descriptors_run_out", Warning, "raise LimitNOFILE";
+    DiskFilling = "disk_filling", Warning, "enlarge it, or shorten the retention";
+    DiskReserveReached = "disk_reserve_reached", Problem, "enlarge it, or shorten the retention";
+    DiskFails = "disk_fails", Problem, "check the disk, or replace the node";
+    WritesStopped = "writes_stopped", Problem, "check the disk";
+    DataUntrusted = "data_untrusted", Problem, "do not empty the data folder";
+    DataSetAside = "data_set_aside", Warning, "check the disk, then salvage and remove each copy";
+    AuditDiffers = "audit_differs", Problem, "this node's log names the audit log and the node";
+    SigningKeysMissing = "signing_keys_missing", Warning, "start all voters";
+    ErasurePending = "erasure_pending", Warning, "read the node's log if this lasts";
+    WitnessSilent = "witness_silent", Warning, "check that it runs, and that the nodes reach it";
+    WitnessRefuses = "witness_refuses", Warning, "check its key, and that it knows the ledger";
+    WitnessConflict = "witness_conflict", Problem, "keep all data folders";
+    ArchiveFails = "archive_fails", Problem, "check the folder or bucket, and its permissions";
+    BackupFails = "backup_fails", Warning, "check the folder or bucket, and its permissions";
+    BackupOld = "backup_old", Problem, "back up by hand until the schedule works";
+    SettingsDiffer = "settings_differ", Warning, "compare the file with `tallykeep settings`";
+    QuotaNear = "quota_near", Warning, "find the client that causes the growth, or raise the quota";
+    QuotaReached = "quota_reached", Problem, "raise the quota";
+    CertificateExpires = "certificate_expires", Warning, "replace it";
+    CertificateExpiresSoon = "certificate_expires_soon", Problem, "replace it";
+}
+
+impl FindingKind {
+    /// The stable code: the field `kind` of a [`Finding`], and the label `finding` of the metric.
+    pub fn code(self) -> &'static str {
+        KINDS[self as usize].0
+    }
+
+    /// The severity of all findings of this kind.
+    pub fn severity(self) -> Severity {
+        KINDS[self as usize].1
+    }
+
+    /// Creates a finding of this kind about `node`, or about the whole cluster if that is `None`.
+    pub fn to_finding(self, node: Option<u64>, message: String) -> Finding {
+        let (code, severity, advice) = KINDS[self as usize];
+        let anchor = format!("tallykeep{}", code.replace('_', ""));
+        let advice = format!("{advice} (docs/operations/alerts.md#{anchor})");
+        Finding { kind: code.to_owned(), severity, node, message, advice }
+    }
+}

@@ -1,0 +1,108 @@
+//! `/admin/join-tokens` and `/admin/join`: how `tallykeep join` makes a machine a node.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use tallykeep_primitives::bounded::Integer;
+
+use crate::Member;
+use crate::bounds::{JOIN_SECRET_BYTES_MIN, JOIN_TOKEN_TTL_MS_MAX};
+use crate::cluster::secret;
+
+/// How long a join token is valid, in ms.
+pub type JoinTtlMs = Integer<1, JOIN_TOKEN_TTL_MS_MAX>;
+
+/// A new join token.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(rename = "JoinTokenRequest", deny_unknown_fields, example = json!({"ttlMs": 600_000}))]
+pub struct NewJoinToken {
+    /// The id of the node that the new one replaces.
+    pub replaces: Option<u64>,
+    /// How long the token is valid, in ms. By default, one hour.
+    pub ttl_ms: Option<JoinTtlMs>,
+}
+
+/// The arguments of `tallykeep join`.
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct CreatedJoinToken {
+    /// The address of a node for clients: `host:port`.
+    pub address: String,
+    /// An API token with the scope `join`, a dot, and the SHA-256 of the CA's certificate. It is shown only once.
+    pub token: String,
+    /// When the token expires, in ms since the Unix epoch.
+    pub expires_time: u64,
+}
+
+/// A machine that wants to become a node.
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(deny_unknown_fields, example = json!({"secret": "5d1f0c8e6b7a49d2a3c4e5f60718293a",
+    "http": "10.0.0.2:7001", "peer": "10.0.0.2:7101"}))]
+pub struct Candidate {
+    /// A random text that only this machine knows. A join token works only with the first secret that it is used with.
+    #[schemars(length(min = JOIN_SECRET_BYTES_MIN))]
+    pub secret: String,
+    /// What an earlier attempt has given to the machine, perhaps with another join token.
+    pub place: Option<Place>,
+    /// Its address for clients: `host:port`.
+    pub http: String,
+    /// Its address for other nodes: `host:port`.
+    pub peer: String,
+}
+
+/// Which node of which cluster a machine is.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "NodePlace")]
+pub struct Place {
+    /// The node's id.
+    pub id: u64,
+    /// The cluster's incarnation, in hexadecimal.
+    pub incarnation: String,
+}
+
+/// What a machine needs to start as a node.
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Admission {
+    /// The new node's place.
+    pub place: Place,
+    /// The other nodes.
+    pub members: Vec<Member>,
+    /// The settings that all nodes share, in TOML.
+    pub settings: String,
+    /// The contents of the files that the settings name, such as the CA's key, by their names.
+    pub files: BTreeMap<String, String>,
+}
+
+/// The text of a join token. It has no `Debug`, because it is a secret.
+#[derive(Clone, PartialEq, Eq)]
+pub struct JoinToken {
+    /// An API token with the scope `join`.
+    pub secret: String,
+    /// The SHA-256 of the certificate of the cluster's CA, in DER.
+    pub ca_sha256: [u8; 32],
+}
+
+impl fmt::Display for JoinToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.secret, hex::encode(self.ca_sha256))
+    }
+}
+
+impl FromStr for JoinToken {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let malformed = "this is not a whole join token: copy all of the line that `tallykeep members join-token` prints";
+        let (secret, pin) = text.trim().split_once('.').ok_or(malformed)?;
+        let mut ca_sha256 = [0; 32];
+        hex::decode_to_slice(pin, &mut ca_sha256).map_err(|_| malformed)?;
+        secret::id_of(secret).ok_or(malformed)?;
+        Ok(Self { secret: secret.to_owned(), ca_sha256 })
+    }
+}

@@ -1,0 +1,117 @@
+//! `/admin/settings`.
+
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::json;
+
+use tallykeep_primitives::bounded::{Integer, Name};
+use tallykeep_primitives::bounds::{
+    KEY_RETENTION_MS_MAX, KEY_RETENTION_MS_MIN, OBJECT_BYTES_MAX_MIN, RETENTION_MS_MAX,
+    RETENTION_MS_MIN,
+};
+
+/// The greatest integer that all readers of JSON keep exactly.
+const COUNT_MAX: u64 = (1 << 53) - 1;
+
+/// How long audit entries are kept, in ms.
+pub type RetentionMs = Integer<RETENTION_MS_MIN, RETENTION_MS_MAX>;
+/// How long answers are kept for idempotency keys, in ms.
+pub type KeyRetentionMs = Integer<KEY_RETENTION_MS_MIN, KEY_RETENTION_MS_MAX>;
+/// The maximum number of answers that are kept for idempotency keys.
+pub type AnswersMax = Integer<0, COUNT_MAX>;
+/// The maximum size of an object, in bytes.
+pub type ObjectBytesMax = Integer<OBJECT_BYTES_MAX_MIN, COUNT_MAX>;
+/// The maximum number of a binding's objects.
+pub type ObjectsMax = Integer<1, COUNT_MAX>;
+
+/// In the `detail` of `confirmation_required`, this follows the consequences of the change.
+pub const HOW_TO_CONFIRM: &str = " To confirm, ";
+
+/// The settings of the cluster.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(example = json!({"revision": 3, "retentionMs": 2_592_000_000_u64, "retentionLocked": false,
+    "usageRetentionMs": 34_560_000_000_u64,
+    "archiveUrl": "s3://audit-logs/prod", "idempotencyRetentionMs": 86_400_000, "idempotencyAnswersMax": 20_000_000,
+    "quotas": {"RATE_LIMITER": {"objectBytesMax": 134_217_728, "objectsMax": null}}}))]
+pub struct Settings {
+    /// Grows with each change; for `If-Match`.
+    pub revision: u64,
+    /// How long audit entries are kept, in ms.
+    pub retention_ms: u64,
+    /// How long usage statements are kept, in ms.
+    pub usage_retention_ms: u64,
+    /// Whether the retentions can only be lengthened.
+    pub retention_locked: bool,
+    /// Where the audit logs are archived; null if there is no archive.
+    pub archive_url: Option<String>,
+    /// How long answers are kept for idempotency keys, in ms.
+    pub idempotency_retention_ms: u64,
+    /// The maximum number of these answers.
+    pub idempotency_answers_max: u64,
+    /// The quota of each binding that the answering node serves.
+    pub quotas: BTreeMap<String, Quota>,
+}
+
+/// The quota of a binding.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Quota {
+    /// The maximum size of an object, in bytes; null for no limit.
+    pub object_bytes_max: Option<u64>,
+    /// The maximum number of objects; null for no limit.
+    pub objects_max: Option<u64>,
+}
+
+/// A change of the cluster's settings. What it does not name stays.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+#[schemars(deny_unknown_fields, example = json!({"quotas": {"RATE_LIMITER": {"objectsMax": 50_000_000}}}))]
+pub struct SettingsChange {
+    /// How long audit entries are kept, in ms. A shorter time needs `confirm`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retention_ms: Option<RetentionMs>,
+    /// How long usage statements are kept, in ms. A shorter time needs `confirm`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub usage_retention_ms: Option<RetentionMs>,
+    /// Whether the retentions can only be lengthened. This cannot be undone, so it needs `confirm`, and so does each later
+    /// change of the retention.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retention_locked: Option<bool>,
+    /// `file:///folder` or `s3://bucket/prefix`. Null switches the archive off, which needs `confirm`.
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "Option::is_none")]
+    pub archive_url: Option<Option<Name>>,
+    /// How long answers are kept for new idempotency keys, in ms.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub idempotency_retention_ms: Option<KeyRetentionMs>,
+    /// The maximum number of these answers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub idempotency_answers_max: Option<AnswersMax>,
+    /// Changes of quotas, by binding.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub quotas: BTreeMap<String, QuotaChange>,
+    /// Accepts what cannot be undone. It counts only with the settings' `revision` in `If-Match`.
+    pub confirm: bool,
+}
+
+/// A change of a binding's quota. What it does not name stays.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+#[schemars(deny_unknown_fields)]
+pub struct QuotaChange {
+    /// The maximum size of an object, in bytes; null for no limit.
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "Option::is_none")]
+    pub object_bytes_max: Option<Option<ObjectBytesMax>>,
+    /// The maximum number of objects; null for no limit.
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "Option::is_none")]
+    pub objects_max: Option<Option<ObjectsMax>>,
+}
+
+/// Reads null as `Some(None)`, so that it differs from a missing field.
+fn nullable<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Option<T>>, D::Error> {
+    Option::deserialize(deserializer).map(Some)
+}

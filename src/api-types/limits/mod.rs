@@ -1,0 +1,5 @@
+//! The bodies of the routes for rate limits, policies and usage.
+
+pub(crate) mod domains;
+pub(crate) mod limiters;
+pub(crate) mod usage;

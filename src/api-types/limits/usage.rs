@@ -1,0 +1,98 @@
+//! `/usage`.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use tallykeep_primitives::spreadsheet::escape;
+
+/// What an identifier has used of a metered limit in one period.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(example = json!({"type": "api", "identifier": "acme", "limit": "calls", "startTime": 1_796_083_200_000_u64,
+    "endTime": 1_798_761_600_000_u64, "status": "open", "quota": 1000, "granted": 870, "refunded": 20, "reset": 0, "late": 0,
+    "total": 850, "receipts": []}))]
+pub struct UsagePeriod {
+    /// The policy's type.
+    pub r#type: String,
+    /// The identifier.
+    pub identifier: String,
+    /// The limit's name.
+    pub limit: String,
+    /// When the period begins, in ms since the Unix epoch.
+    pub start_time: u64,
+    /// When the next one begins.
+    pub end_time: u64,
+    /// Whether the period has its statement.
+    pub status: UsageStatus,
+    /// The limit: now, or at the last request of a closed period. Null if the identifier has none.
+    pub quota: Option<u64>,
+    /// The cost of all admitted checks, charges and committed reservations.
+    pub granted: u64,
+    /// How much of it was refunded.
+    pub refunded: u64,
+    /// How much of it resets have taken out of the count.
+    pub reset: u64,
+    /// The sum of the corrections after the statement.
+    pub late: i64,
+    /// `granted - refunded - reset + late`, but at least 0.
+    pub total: i64,
+    /// The paths of the receipts of the statement, and of its first 999 late corrections.
+    pub receipts: Vec<String>,
+}
+
+/// `open` while a period is counted, `closed` once it has its statement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum UsageStatus {
+    /// The period is counted.
+    Open,
+    /// It has its statement.
+    Closed,
+}
+
+/// A page of periods: the open ones, and then the closed ones, newest first.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct UsagePage {
+    /// The periods.
+    pub periods: Vec<UsagePeriod>,
+    /// Present if there may be more. A page may be short or empty and still have one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cursor: Option<String>,
+}
+
+impl UsagePeriod {
+    /// The names of the [`Self::cells`].
+    pub const COLUMNS: [&str; 12] = [
+        "type",
+        "identifier",
+        "limit",
+        "startTime",
+        "endTime",
+        "status",
+        "quota",
+        "granted",
+        "refunded",
+        "reset",
+        "late",
+        "total",
+    ];
+
+    /// The period as a row of a table, in which no text is a spreadsheet's formula. `time` formats ms since the Unix epoch.
+    pub fn cells(&self, time: impl Fn(u64) -> String) -> [String; 12] {
+        [
+            escape(&self.r#type).into_owned(),
+            escape(&self.identifier).into_owned(),
+            escape(&self.limit).into_owned(),
+            time(self.start_time),
+            time(self.end_time),
+            if self.status == UsageStatus::Open { "open" } else { "closed" }.to_owned(),
+            self.quota.map(|quota| quota.to_string()).unwrap_or_default(),
+            self.granted.to_string(),
+            self.refunded.to_string(),
+            self.reset.to_string(),
+            self.late.to_string(),
+            self.total.to_string(),
+        ]
+    }
+}

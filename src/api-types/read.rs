@@ -1,0 +1,225 @@
+//! Parses the body of a request, with errors that name the field and the expected value.
+
+use std::fmt::Display;
+
+use serde::de::{Deserialize, IgnoredAny};
+
+use tallykeep_primitives::error::{Code, Error, Result};
+
+/// Parses a JSON object. Unknown fields are ignored.
+///
+/// # Errors
+/// `malformed_json`, `lone_surrogate`, `duplicate_key`; `invalid_field` if a field is missing, of the wrong type or out
+/// of bounds.
+pub fn read<'de, T: Deserialize<'de>>(body: &'de [u8]) -> Result<T> {
+    check_object(body)?;
+    read_any(body)
+}
+
+/// Parses any JSON value.
+///
+/// # Errors
+/// As [`read`].
+pub fn read_any<'de, T: Deserialize<'de>>(body: &'de [u8]) -> Result<T> {
+    serde_json::from_slice(body).map_err(|error| explain::<T>(body, &error))
+}
+
+/// Parses a JSON object, and refuses unknown fields.
+///
+/// # Errors
+/// As [`read`], and `unknown_member`.
+pub fn read_exactly<'de, T: Deserialize<'de>>(body: &'de [u8]) -> Result<T> {
+    check_object(body)?;
+    let mut unknown = None;
+    let mut json = serde_json::Deserializer::from_slice(body);
+    let read = serde_ignored::deserialize(&mut json, |path| {
+        unknown.get_or_insert_with(|| path.to_string());
+    });
+    let read = read.and_then(|value| json.end().map(|()| value));
+    let value = read.map_err(|error| explain::<T>(body, &error))?;
+    match unknown {
+        None => Ok(value),
+        Some(name) => {
+            let name: String = name.chars().take(SHOWN_CHARS_MAX).collect();
+            Err(Error::new(Code::UnknownMember, format!("unknown field {name:?}")))
+        }
+    }
+}
+
+/// How many characters of a client's text an error repeats.
+const SHOWN_CHARS_MAX: usize = 64;
+
+/// Converts serde_json's error about a text that is not JSON: `lone_surrogate` if an escape is half of a surrogate
+/// pair, else `malformed_json`.
+pub fn unreadable(error: impl Display) -> Error {
+    let text = error.to_string();
+    // serde_json has no code for this error. The second text is only used for the first half of a pair.
+    let is_surrogate = ["lone leading surrogate", "unexpected end of hex escape"];
+    if is_surrogate.iter().any(|said| text.starts_with(said)) {
+        return Error::new(Code::LoneSurrogate, format!("the body has a lone surrogate: {text}"));
+    }
+    Error::new(Code::MalformedJson, format!("the body must be a JSON object: {text}"))
+}
+
+/// Refuses everything but an object. serde also accepts an array of a struct's values as the struct.
+fn check_object(body: &[u8]) -> Result<()> {
+    match body.trim_ascii_start().first() {
+        Some(b'{') => Ok(()),
+        Some(_) => Err(unreadable("it does not begin with {")),
+        None => Err(unreadable("it is empty")),
+    }
+}
+
+/// Parses the body again to find the field that the error is about.
+fn explain<'de, T: Deserialize<'de>>(body: &'de [u8], error: &serde_json::Error) -> Error {
+    if !error.is_data() {
+        return unreadable(error);
+    }
+    // The body may have an invalid field and, after it, a syntax error. The syntax error is reported.
+    if let Err(error) = serde_json::from_slice::<IgnoredAny>(body) {
+        return unreadable(error);
+    }
+    let text = error.to_string();
+    if text.starts_with("duplicate field") {
+        return Error::new(Code::DuplicateKey, text);
+    }
+    let mut json = serde_json::Deserializer::from_slice(body);
+    let found = serde_path_to_error::deserialize::<_, T>(&mut json).err();
+    let path = found.map(|error| error.path().to_string()).filter(|path| path != ".");
+    let message = path.map_or_else(|| text.clone(), |path| format!("{path}: {text}"));
+    Error::invalid_field(message)
+}
+
+#[cfg(test)]
+mod tests {
+    use tallykeep_primitives::bounds::{
+        NAME_BYTES_MAX, REQUESTS_MAX, WINDOW_MS_MAX, WINDOW_MS_MIN,
+    };
+    use tallykeep_primitives::limit::Limit;
+
+    use super::*;
+    use crate::{Check, NewPolicy};
+
+    #[track_caller]
+    fn refused<T: std::fmt::Debug>(read: Result<T>, code: &str, part: &str) {
+        let error = read.unwrap_err();
+        assert_eq!(error.code.as_str(), code, "{error}");
+        assert!(error.message.contains(part), "{error}");
+    }
+
+    #[test]
+    fn fields_that_a_check_does_not_have_are_ignored() {
+        let body =
+            br#" {"identifier":"\u00e9\/","config":{"requests":100,"windowMs":60000,"x":[1]},
+            "type":"wix","more":{"a":[{}]}} "#;
+        let check: Check = read(body).unwrap();
+        assert_eq!((&*check.identifier, check.r#type.as_deref()), ("é/", Some("wix")));
+        assert_eq!((check.config, check.cost), (Some(Limit::new(100, 60_000).into()), None));
+        let nulls = br#"{"config":null,"type":null,"identifier":"u","cost":null}"#;
+        let check: Check = read(nulls).unwrap();
+        assert!(check.config.is_none() && check.r#type.is_none() && check.cost.is_none());
+    }
+
+    #[test]
+    fn the_bounds_themselves_are_allowed() {
+        let name = "é".repeat(NAME_BYTES_MAX / 2);
+        for (requests, window_ms) in [(0, WINDOW_MS_MIN), (REQUESTS_MAX, WINDOW_MS_MAX)] {
+            let config = format!(r#"{{"requests":{requests},"windowMs":{window_ms}}}"#);
+            let body = format!(r#"{{"identifier":"{name}","config":{config}}}"#);
+            let limit = Limit::new(requests, window_ms);
+            assert_eq!(read::<Check>(body.as_bytes()).unwrap().config, Some(limit.clone().into()));
+            assert_eq!(read_exactly(config.as_bytes()), Ok(limit));
+        }
+    }
+
+    #[test]
+    fn what_is_no_object_is_malformed() {
+        for (body, code, part) in [
+            ("", "malformed_json", "empty"),
+            ("null", "malformed_json", "does not begin"),
+            (r#"["u",null,{"requests":1,"windowMs":1}]"#, "malformed_json", "does not begin"),
+            (r#"{"identifier":"u""#, "malformed_json", "EOF"),
+            (r#"{"identifier":"u"} x"#, "malformed_json", "trailing"),
+            (r#"{"identifier":"\ud800"}"#, "lone_surrogate", "hex escape"),
+            (r#"{"identifier":"\ud800x"}"#, "lone_surrogate", "hex escape"),
+            (r#"{"identifier":"\ud800\u0041"}"#, "lone_surrogate", "surrogate"),
+            (r#"{"\udc00":1}"#, "lone_surrogate", "surrogate"),
+            (r#"{"identifier":"\u12"}"#, "malformed_json", "escape"),
+        ] {
+            refused(read::<Check>(body.as_bytes()), code, part);
+            refused(read_exactly::<Check>(body.as_bytes()), code, part);
+        }
+    }
+
+    #[test]
+    fn an_error_names_the_field_and_what_was_expected() {
+        let long = format!(r#"{{"identifier":"{}"}}"#, "x".repeat(513));
+        for (body, part) in [
+            ("{}", "missing field `identifier`"),
+            (r#"{"identifier":""}"#, "identifier: expected a string of 1 to 512 bytes"),
+            (&long, "identifier: expected a string of 1 to 512 bytes"),
+            (r#"{"identifier":7}"#, "identifier: invalid type: integer `7`, expected a string"),
+            (r#"{"identifier":"a\u0085"}"#, "identifier: expected a string without control"),
+            (r#"{"identifier":"u","type":[]}"#, "type: invalid type"),
+            (
+                r#"{"identifier":"u","config":[1,2]}"#,
+                "config[0]: invalid type: integer `1`, expected a limit",
+            ),
+            (r#"{"identifier":"u","config":{"requests":1}}"#, "config: missing field `windowMs`"),
+            (
+                r#"{"identifier":"u","cost":-1}"#,
+                "cost: invalid value: integer `-1`, expected an integer",
+            ),
+            (
+                r#"{"identifier":"u","config":{"requests":1,"windowMs":1,"algorithm":"leaky-bucket"}}"#,
+                "config.algorithm: unknown variant `leaky-bucket`, expected one of `fixed-window`",
+            ),
+            (
+                r#"{"identifier":"u","config":{"requests":1,"windowMs":1,"name":""}}"#,
+                "config.name: ",
+            ),
+        ] {
+            refused(read::<Check>(body.as_bytes()), "invalid_field", part);
+        }
+        for body in [
+            r#"{"identifier":"u","identifier":"u"}"#,
+            r#"{"identifier":"u","\u0069dentifier":"u"}"#,
+        ] {
+            refused(read::<Check>(body.as_bytes()), "duplicate_key", "`identifier`");
+        }
+    }
+
+    #[test]
+    fn only_json_integers_within_the_bounds_are_numbers() {
+        let read = |requests: &str, window_ms: &str| {
+            read_exactly::<Limit>(
+                format!(r#"{{"requests":{requests},"windowMs":{window_ms}}}"#).as_bytes(),
+            )
+        };
+        for number in ["1.0", "1.5", "1e2", "-1", "-0", "\"2\"", "true", "[]", "9007199254740992"]
+            .into_iter()
+            .chain(["18446744073709551616", "null"])
+        {
+            refused(read(number, "1"), "invalid_field", "requests: ");
+            refused(read(number, "1"), "invalid_field", "from 0 to 9007199254740991");
+        }
+        for window_ms in ["0", "34560000001"] {
+            refused(read("1", window_ms), "invalid_field", "windowMs: ");
+            refused(read("1", window_ms), "invalid_field", "from 1 to 34560000000");
+        }
+    }
+
+    #[test]
+    fn a_body_that_is_exact_has_no_other_fields() {
+        let policy: NewPolicy = read_exactly(br#"{"limits":{"requests":5,"windowMs":1}}"#).unwrap();
+        assert_eq!(policy.limits, Limit::new(5, 1).into());
+        for body in [
+            r#"{"limits":{"requests":5,"windowMs":1},"limts":1}"#,
+            r#"{"limts":1,"limits":{"requests":5,"windowMs":1}}"#,
+        ] {
+            refused(read_exactly::<NewPolicy>(body.as_bytes()), "unknown_member", "\"limts\"");
+        }
+        let policy = br#"{"limits":[{"requests":1,"windowMs":1,"other":5}]}"#;
+        refused(read_exactly::<NewPolicy>(policy), "unknown_member", "limits.0.other");
+    }
+}

@@ -1,0 +1,133 @@
+//! Reads a log as a bundle ([`tallykeep_tlog::bundle`]). It ends at a head that the ledger has, so the ledger vouches for all of it.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use bytes::Bytes;
+
+use tallykeep_machine::audit::ledger;
+use tallykeep_machine::{ObjectRef, Shard};
+use tallykeep_primitives::corruption::Corruption;
+use tallykeep_primitives::error::{Error, Result};
+use tallykeep_query::Snapshot;
+use tallykeep_query::audit::tree;
+use tallykeep_tlog::bundle::{Header, Line};
+use tallykeep_tlog::{SignedCheckpoint, TILE_WIDTH};
+
+use super::Cosign;
+
+/// A log that is being read.
+pub struct Bundle {
+    snapshot: Box<dyn Snapshot>,
+    shard: Shard,
+    header: Header,
+    /// The index of the next entry; `None` until the header is read.
+    next: Option<u64>,
+    /// The events that say why texts are missing, as far as the entries are read.
+    events: BTreeSet<u64>,
+    /// What proves them, if the log has expired or redacted entries.
+    ledger: Option<SignedLedger>,
+}
+
+/// The ledger, with a signed checkpoint of it.
+pub(super) struct SignedLedger {
+    snapshot: Box<dyn Snapshot>,
+    shard: Shard,
+    signed: SignedCheckpoint,
+}
+
+impl SignedLedger {
+    /// The receipt of the event with this index.
+    pub(super) fn prove(&self, event: u64) -> io::Result<tallykeep_tlog::Proof> {
+        let redacted = |_| Err(Corruption::error("a ledger event is redacted"));
+        tree::receipt(&*self.snapshot, &self.shard, event, self.signed.clone(), redacted)?
+            .ok_or_else(|| Corruption::error("a ledger event is marked as expired"))
+    }
+}
+
+impl Cosign {
+    /// Begins to read a log, from the entry with the index `from` on. Returns `None` if there is no such log, or it has
+    /// fewer entries.
+    ///
+    /// # Errors
+    /// A 503 if there is no leader, or if too few nodes have signed in time.
+    pub async fn bundle(&self, object: &ObjectRef, from: u64) -> Result<Option<Bundle>> {
+        let Some((_, shard)) = self.current(object).await? else { return Ok(None) };
+        let number = shard.number;
+        let (signed, witnessed) = if number == ledger::NUMBER {
+            self.ledger_checkpoints(shard.next_sequence).await?
+        } else {
+            let Some(head) = self.recorded(object, &shard).await? else { return Ok(None) };
+            (self.signed_at(object, number, head.size).await?, Vec::new())
+        };
+        // Made after the checkpoint, so it has all entries that were signed, unless they have expired since.
+        let current = self.current(object).await?.filter(|(_, shard)| shard.number == number);
+        let Some((snapshot, shard)) = current.filter(|_| from <= signed.checkpoint.size) else {
+            return Ok(None);
+        };
+        let mut events = BTreeSet::new();
+        if from < shard.first_sequence.min(signed.checkpoint.size) {
+            let Some(head) = self.recorded(object, &shard).await? else { return Ok(None) };
+            events.insert(head.event);
+        }
+        let needs_events = !events.is_empty() || shard.redacted > 0;
+        let ledger = if needs_events { Some(self.signed_ledger().await?) } else { None };
+        let before = tree::tree(&*snapshot, &shard, from).frontier().map_err(Error::unreadable)?;
+        let header = Header { signed, from, before, witnessed };
+        Ok(Some(Bundle { snapshot, shard, header, next: None, events, ledger }))
+    }
+
+    /// The ledger with all events until now.
+    pub(super) async fn signed_ledger(&self) -> Result<SignedLedger> {
+        let object = ledger::object();
+        let missing = || Error::internal("this node has no ledger");
+        let (_, shard) = self.current(&object).await?.ok_or_else(missing)?;
+        let signed = self.signed(&object, shard.number, shard.next_sequence).await?;
+        let (snapshot, shard) = self.current(&object).await?.ok_or_else(missing)?;
+        Ok(SignedLedger { snapshot, shard, signed })
+    }
+
+    /// A snapshot with everything that is committed, and a shard in it.
+    async fn current(&self, object: &ObjectRef) -> Result<Option<(Box<dyn Snapshot>, Shard)>> {
+        let snapshot = self.node().reads().snapshot().await?;
+        let shard = tree::shard(&*snapshot, object).map_err(Error::unreadable)?;
+        Ok(shard.map(|shard| (snapshot, shard)))
+    }
+}
+
+impl Bundle {
+    /// The log's shard at the moment that the bundle shows. It may have more entries than the bundle.
+    pub fn shard(&self) -> &Shard {
+        &self.shard
+    }
+
+    /// What the nodes have signed.
+    pub fn signed(&self) -> &SignedCheckpoint {
+        &self.header.signed
+    }
+
+    /// Returns the next lines, without their ends; `None` at the end.
+    ///
+    /// # Errors
+    /// If the log cannot be read, or was changed after it was logged.
+    pub fn read(&mut self) -> io::Result<Option<Vec<Bytes>>> {
+        let Some(first) = self.next else {
+            self.next = Some(self.header.from);
+            return Ok(Some(vec![self.header.to_bytes().into()]));
+        };
+        let count = (self.signed().checkpoint.size - first).min(TILE_WIDTH);
+        if count == 0 {
+            let Some((event, ledger)) = self.events.pop_first().zip(self.ledger.as_ref()) else {
+                return Ok(None);
+            };
+            return Ok(Some(vec![Line::Event(ledger.prove(event)?).to_bytes().into()]));
+        }
+        self.next = Some(first + count);
+        let lines = tree::lines(&*self.snapshot, &self.shard, first, count as usize)?;
+        self.events.extend(lines.iter().filter_map(|line| match line {
+            Line::Entry(entry) => entry.redaction(),
+            _ => None,
+        }));
+        Ok(Some(lines.iter().map(|line| line.to_bytes().into()).collect()))
+    }
+}

@@ -1,0 +1,94 @@
+//! Reads shards, and keeps something for each of them.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use tallykeep_machine::{ObjectRecord, ObjectRef, ObjectState, Shard, Table, keys};
+use tallykeep_primitives::codec;
+use tallykeep_query::Snapshot;
+use tallykeep_query::audit::tree;
+use tallykeep_raft::Node;
+
+use crate::bounds::SIGNED_SHARDS_CACHED_MAX;
+
+/// Objects that are read at once.
+const PAGE_OBJECTS: usize = 1024;
+/// Greater than the key of any object.
+const AFTER_OBJECTS: [u8; 32] = [0xff; 32];
+
+/// A snapshot of this node's state, and a shard in it.
+type ShardSnapshot = (Box<dyn Snapshot>, Shard);
+
+/// Reads a shard from the current state. Returns `None` if it has expired, or does not exist yet.
+pub(super) fn find(
+    node: &Node,
+    object: &ObjectRef,
+    number: u64,
+) -> io::Result<Option<ShardSnapshot>> {
+    let snapshot = node.state().without_cells();
+    // A shard that was removed may exist again, with another number.
+    let shard = tree::shard(&*snapshot, object)?.filter(|shard| shard.number == number);
+    Ok(shard.map(|shard| (snapshot, shard)))
+}
+
+/// Like [`find`], but a missing shard is an error.
+pub(super) fn read(node: &Node, object: &ObjectRef, number: u64) -> io::Result<ShardSnapshot> {
+    find(node, object, number)?.ok_or_else(|| io::Error::other("the shard has expired"))
+}
+
+/// Waits until this node has at least `size` entries of a shard, and reads it. The wait also ends once this node has
+/// applied the Raft log up to the index `since`, if one is given. Only then can the shard have fewer entries.
+pub(super) async fn read_with(
+    node: &Node,
+    object: &ObjectRef,
+    number: u64,
+    size: u64,
+    since: Option<u64>,
+) -> io::Result<ShardSnapshot> {
+    let mut progress = node.progress();
+    loop {
+        progress.borrow_and_update();
+        let is_complete = since.is_some_and(|since| node.state().marks().index >= Some(since));
+        let found = find(node, object, number)?;
+        if let Some(found) = found.filter(|(_, shard)| is_complete || shard.next_sequence >= size) {
+            return Ok(found);
+        }
+        progress.changed().await.map_err(io::Error::other)?;
+    }
+}
+
+/// The audit logs among the next objects from the key `from` on, and the key at which the next page begins.
+pub(super) fn page(
+    snapshot: &dyn Snapshot,
+    from: &[u8],
+) -> io::Result<(Vec<ObjectRef>, Option<Vec<u8>>)> {
+    let rows = snapshot.scan(Table::Object, from, &AFTER_OBJECTS, PAGE_OBJECTS)?;
+    let mut logs = Vec::new();
+    for (key, value) in &rows {
+        if let ObjectState::Shard(_) = codec::decode_stored::<ObjectRecord>(value)?.state {
+            logs.extend(keys::split_object(key));
+        }
+    }
+    Ok((logs, rows.last().map(|(key, _)| [&key[..], &[0]].concat())))
+}
+
+/// A value for each shard, with a lock of its own.
+pub(super) struct PerShard<T>(Mutex<BTreeMap<u64, Arc<tokio::sync::Mutex<T>>>>);
+
+impl<T> Default for PerShard<T> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<T: Default> PerShard<T> {
+    /// The value of a shard. Values that nobody uses are forgotten when there are too many.
+    pub(super) fn of(&self, shard: u64) -> Arc<tokio::sync::Mutex<T>> {
+        let mut shards = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if shards.len() >= SIGNED_SHARDS_CACHED_MAX && !shards.contains_key(&shard) {
+            shards.retain(|_, value| Arc::strong_count(value) > 1);
+        }
+        shards.entry(shard).or_default().clone()
+    }
+}

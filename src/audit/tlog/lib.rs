@@ -1,0 +1,90 @@
+//! The open formats of transparency logs, as certificate transparency and Go's checksum database use them. So programs
+//! that we did not write can verify the audit log.
+//!
+//! | file | format |
+//! |---|---|
+//! | `tree.rs` | Merkle trees: RFC 9162, section 2.1 |
+//! | `note.rs` | keys and signed notes: c2sp.org/signed-note, c2sp.org/tlog-cosignature |
+//! | `checkpoint.rs` | signed sizes and roots of trees: c2sp.org/tlog-checkpoint |
+//! | `proof.rs` | the proof that a tree has an entry: c2sp.org/tlog-proof |
+//! | `trust_policy.rs` | whose signatures are needed: c2sp.org/tlog-policy |
+//! | `tiles.rs` | paths of the files in which a tree is published: c2sp.org/tlog-tiles |
+//!
+//! What is in the trees is tallykeep's own:
+//!
+//! | file | format |
+//! |---|---|
+//! | `origin.rs` | the name of a log |
+//! | `entry.rs` | an audit entry as a leaf of its tree |
+//! | `event.rs` | the entries of the ledger |
+//! | `ledger.rs` | the state that results from replaying them |
+//! | `usage.rs` | the entries of the usage logs |
+//! | `receipt.rs` | an entry in a proof |
+//! | `bundle.rs` | the entries of a log in one file |
+//! | `archive.rs` | the names of such files in an archive |
+//!
+//! Everything here is pure: it opens no file, and uses no clock and no randomness. `src/machine` grows the trees, `src/audit/cosign` signs them, and
+//! `src/audit/verify` checks them.
+#![deny(clippy::disallowed_methods, clippy::disallowed_types, clippy::float_arithmetic)]
+#![cfg_attr(not(test), warn(clippy::unwrap_used))]
+
+pub mod archive;
+pub mod bundle;
+mod checkpoint;
+mod entry;
+mod event;
+mod ledger;
+mod note;
+mod origin;
+mod proof;
+mod receipt;
+mod tiles;
+mod tree;
+mod trust_policy;
+pub mod usage;
+
+pub use checkpoint::{Checkpoint, SignedCheckpoint};
+pub use entry::{
+    Entry, Leaf, NO_SALT, REDACTED, SALT_BYTES, Salt, leaf, payload, read_redacted, redacted,
+};
+pub use event::{Event, Head, LEDGER, RedactedEntry};
+pub use ledger::{LedgerState, OpenLog, Retention};
+pub use note::{KeyKind, SecretKey, Signature, VerifierKey};
+pub use origin::{Origin, USAGE_TITLE, escaped};
+pub use proof::Proof;
+pub use receipt::Extra;
+pub use tiles::{TILE_HEIGHT, TILE_WIDTH, Tile};
+pub use tree::{Frontier, Hash, Hashes, MemoryTree, Tree, includes, is_prefix, leaf_hash};
+pub use trust_policy::{Cosigned, TrustPolicy};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use ring::digest::{Context, SHA256};
+
+/// The standard base64 of bytes.
+pub fn to_base64(bytes: &[u8]) -> String {
+    STANDARD.encode(bytes)
+}
+
+/// The SHA-256 of these bytes, joined. ring's is faster than the others on processors without SHA instructions.
+fn sha256<const N: usize>(parts: [&[u8]; N]) -> Hash {
+    let mut hash = Context::new(&SHA256);
+    parts.iter().for_each(|part| hash.update(part));
+    hash.finish().as_ref().try_into().expect("32 bytes")
+}
+
+/// The bytes of standard base64; `None` if it is malformed.
+pub fn from_base64(text: &str) -> Option<Vec<u8>> {
+    STANDARD.decode(text).ok()
+}
+
+fn hash_from_base64(text: &str) -> Option<Hash> {
+    from_base64(text)?.try_into().ok()
+}
+
+/// A number without a sign and without leading zeros, as all of these formats write it.
+fn number(text: &str) -> Option<u64> {
+    let is_plain =
+        text.bytes().all(|byte| byte.is_ascii_digit()) && (text == "0" || !text.starts_with('0'));
+    text.parse().ok().filter(|_| is_plain)
+}

@@ -1,0 +1,169 @@
+//! Checks what receipts, bundles and archives prove, without a node. `tallykeep verify` and the program `tallykeep-verify`
+//! both call [`run`]. Auditors build this crate, so it must not depend on the server, RocksDB or an async runtime.
+//!
+//! Everything but the trust policy is hostile. Its author may have every key of the cluster, though not those of the outside
+//! witnesses. All files of one call are checked together, and nothing is called proven unless everything is:
+//!
+//! | file | step |
+//! |---|---|
+//! | `input.rs` | finds the files, and reads the checkpoint of each |
+//! | `ledger.rs` | joins the ledger's bundles, and finds how far the trust policy's quorum has signed it |
+//! | `times.rs` | compares the dates of its events with the times of the witnesses' signatures |
+//! | `records.rs` | replays that part: which logs there are, and whether the cluster has kept its own rules |
+//! | `check.rs` | compares each other file with its checkpoint, the ledger, and the checkpoints of the other files |
+//! | `coverage.rs` | finds the entries that no file has |
+//! | `report.rs` | says what is proven |
+#![cfg_attr(not(test), warn(clippy::unwrap_used))]
+
+mod check;
+mod coverage;
+mod input;
+mod ledger;
+mod records;
+mod report;
+mod times;
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use tallykeep_primitives::terminal::plain;
+use tallykeep_primitives::time;
+use tallykeep_tlog::{Cosigned, Origin, SignedCheckpoint, TrustPolicy};
+
+use check::Checker;
+use input::Inputs;
+use ledger::Ledger;
+use report::Report;
+
+/// How many reasons are printed why something is not proven.
+const FINDINGS_SHOWN_MAX: usize = 100;
+
+/// Arguments of `tallykeep verify`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Args {
+    /// Receipts of `GET /proof`, bundles of `tallykeep export --bundle`, or the folder of an archive; `-` for standard
+    /// input.
+    ///
+    /// They are compared with each other. If the trust policy demands outside witnesses, one of them must have the ledger.
+    #[arg(required = true)]
+    files: Vec<PathBuf>,
+    /// The trust policy: the keys of the cluster and of its witnesses, as `GET /ledger/tlog/policy` has returned them.
+    ///
+    /// Get this file from somebody whom you trust, and keep it: whoever can replace it can forge a proof.
+    #[arg(long, value_name = "FILE")]
+    policy: PathBuf,
+    /// Entries from before this time may be missing, such as 2026-12-01. This needs the ledger.
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| time::parse(text, now_ms(), true))]
+    since: Option<u64>,
+    /// All entries until this time must be there, such as 2026-12-31, and later ones may be missing. This needs the ledger.
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| time::parse(text, now_ms(), false))]
+    until: Option<u64>,
+}
+
+/// The times of the entries that must be there, in ms since the Unix epoch. Both ends are included.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Period {
+    /// The start; `None` for the cluster's first day.
+    pub since_ms: Option<u64>,
+    /// The end; `None` for the time at which the ledger was signed.
+    pub until_ms: Option<u64>,
+}
+
+/// Verifies the files, and prints what they prove, or why they do not. The exit code is 0 only if everything is proven.
+pub fn run(args: &Args) -> ExitCode {
+    match verify_args(args) {
+        Ok(lines) => {
+            // Whoever reads the output may have seen enough.
+            let _ = lines.iter().try_for_each(|line| writeln!(io::stdout(), "{}", plain(line)));
+            ExitCode::SUCCESS
+        }
+        Err(errors) => {
+            for error in errors.iter().take(FINDINGS_SHOWN_MAX) {
+                eprintln!("tallykeep: {}", plain(error));
+            }
+            if errors.len() > FINDINGS_SHOWN_MAX {
+                eprintln!("tallykeep: and {} more", errors.len() - FINDINGS_SHOWN_MAX);
+            }
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Returns the lines for standard output, or else those for standard error.
+fn verify_args(args: &Args) -> Result<Vec<String>, Vec<String>> {
+    if args.since.zip(args.until).is_some_and(|(since, until)| since > until) {
+        return Err(vec!["--since is after --until".to_owned()]);
+    }
+    let policy = read_trust_policy(&args.policy).map_err(|why| vec![about(&args.policy, why)])?;
+    let period = Period { since_ms: args.since, until_ms: args.until };
+    verify(&policy, &args.files, period)
+        .map_err(|findings| findings.iter().map(|why| format!("NOT PROVEN: {why}")).collect())
+}
+
+fn read_trust_policy(path: &Path) -> Result<TrustPolicy, String> {
+    let text = File::open(path).and_then(input::read_text).map_err(|error| error.to_string())?;
+    TrustPolicy::parse(&text)
+}
+
+/// Returns this machine's time, in ms since the Unix epoch. Only relative times in the arguments depend on it.
+fn now_ms() -> u64 {
+    let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Verifies receipts, bundles and archive folders together. Returns the lines that say what is proven.
+///
+/// The lines and the errors may contain any character, so escape them before they reach a terminal.
+///
+/// # Errors
+/// One sentence for each reason why the files are not proven.
+pub fn verify(
+    policy: &TrustPolicy,
+    paths: &[PathBuf],
+    period: Period,
+) -> Result<Vec<String>, Vec<String>> {
+    let mut findings = Vec::new();
+    let mut inputs = Inputs::find(paths, &mut findings);
+    // A period is about the logs that are given. If none is, it must not be proven of nothing.
+    inputs.has_archive |=
+        period != Period::default() && inputs.files.iter().all(|input| input.origin().is_ledger());
+    let ledger = Ledger::join(policy, &inputs.files, period.since_ms.unwrap_or(0), &mut findings);
+    if ledger.is_none() && (inputs.has_archive || period != Period::default()) {
+        findings
+            .push("no file has the ledger, so nothing says which entries must be there".to_owned());
+    }
+    let mut checker = Checker::new(policy, ledger.as_ref(), &inputs.files, period);
+    for file in &inputs.files {
+        findings.extend(checker.check(file).err().map(|why| about(&file.path, why)));
+    }
+    let checked = checker.finish();
+    let unarchived =
+        coverage::check(&checked.logs, ledger.as_ref(), inputs.has_archive, period, &mut findings);
+    if !findings.is_empty() {
+        return Err(findings);
+    }
+    Ok(Report { inputs: &inputs, checked, ledger: ledger.as_ref(), period, unarchived }.lines())
+}
+
+/// Those of the trust policy who have cosigned a checkpoint that its log has signed.
+///
+/// Outside witnesses count only on the ledger. They accept any log that is new to them, so a forger could have them cosign
+/// a second one for the same day.
+fn cosigners(policy: &TrustPolicy, signed: &SignedCheckpoint) -> Result<Vec<Cosigned>, String> {
+    let origin = origin(signed)?;
+    let mut cosigned = policy.cosigners(signed)?;
+    cosigned.retain(|one| origin.is_ledger() || origin.is_node(&one.name));
+    Ok(cosigned)
+}
+
+fn origin(signed: &SignedCheckpoint) -> Result<Origin<'_>, String> {
+    Origin::parse(&signed.checkpoint.origin)
+        .ok_or_else(|| "this is not a log of tallykeep".to_owned())
+}
+
+fn about(path: &Path, what: impl std::fmt::Display) -> String {
+    format!("{}: {what}", path.display())
+}

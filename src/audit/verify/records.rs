@@ -1,0 +1,422 @@
+//! Adds the heads and the legal holds to the [`LedgerState`], and checks whether the cluster has kept its own rules.
+//!
+//! An operator who has all keys can append any event. What no node would have written is a finding.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Range, RangeInclusive};
+
+use tallykeep_primitives::time::show;
+use tallykeep_tlog::{Event, Head, Leaf, LedgerState, USAGE_TITLE};
+
+use super::times::{DIFFERENCE_MS_MAX, Witnessed, live_head};
+
+/// What the ledger says. All times are in ms since the Unix epoch.
+#[derive(Default)]
+pub(super) struct Records {
+    pub state: LedgerState,
+    /// All logs by their numbers, including those that have expired.
+    pub logs: BTreeMap<u64, Log>,
+    /// When each incarnation of the cluster has begun.
+    pub incarnations: Vec<(u64, String)>,
+    /// When the clock was set back: the event's index, and the times before and after.
+    pub set_backs: Vec<(u64, u64, u64)>,
+    /// When each legal hold was released, and its name.
+    pub releases: Vec<(u64, String)>,
+    /// By the number of a log: the shortest time, in ms, from the ledger's getting entries until they expired, if that is
+    /// less than the retention. Then only their dates have allowed it.
+    pub short_stays: BTreeMap<u64, u64>,
+    since_ms: u64,
+    /// When the trust policy's quorum has signed the ledger.
+    as_of_ms: u64,
+    holds: Vec<Hold>,
+}
+
+/// What the ledger says about one log.
+pub(super) struct Log {
+    pub title: String,
+    pub place: String,
+    pub opened: Moment,
+    /// In the order of the ledger, so sizes never decrease.
+    pub heads: Vec<(Moment, Head)>,
+    /// The archive has the entries before this index.
+    pub archived: u64,
+    /// The indexes of the redacted entries.
+    pub redacted: BTreeSet<u64>,
+    /// The index of the event with which the whole log has expired.
+    expired: Option<u64>,
+}
+
+/// An event's index and time.
+#[derive(Clone, Copy)]
+pub(super) struct Moment {
+    pub event: u64,
+    pub at_ms: u64,
+    /// See [`Witnessed::latest_times`].
+    pub latest_ms: u64,
+    /// See [`Witnessed::at_ms`].
+    pub witnessed_ms: Option<u64>,
+    /// See [`Witnessed::lacked_at_ms`].
+    lacked_ms: Option<u64>,
+}
+
+struct Hold {
+    name: String,
+    /// The times of the entries that it keeps.
+    times_ms: RangeInclusive<u64>,
+    /// The events during which it is in force.
+    events: Range<u64>,
+}
+
+impl Records {
+    /// `as_of_ms` is when all events were signed. The expiry of entries that the ledger got before `since_ms` is not
+    /// checked.
+    pub fn replay(
+        events: Vec<(u64, Event)>,
+        witnessed: &Witnessed,
+        as_of_ms: u64,
+        since_ms: u64,
+        findings: &mut Vec<String>,
+    ) -> Self {
+        let latest_times = witnessed.latest_times(&events, as_of_ms);
+        let (mut records, mut latest_ms) = (Self { since_ms, as_of_ms, ..Self::default() }, 0);
+        for (index, (at_ms, event)) in (0..).zip(events) {
+            let now = Moment {
+                event: index,
+                at_ms,
+                latest_ms: latest_times[index as usize],
+                witnessed_ms: witnessed.at_ms(index),
+                lacked_ms: witnessed.lacked_at_ms(index).filter(|at_ms| *at_ms >= since_ms),
+            };
+            if let Event::ClockMoved { from_time, to_time, .. } = event
+                && to_time < from_time
+            {
+                records.set_backs.push((index, from_time.max(latest_ms), at_ms));
+                latest_ms = 0;
+            }
+            let in_order = if at_ms < latest_ms {
+                Err("it is dated before the last event".to_owned())
+            } else {
+                Ok(())
+            };
+            let dated = live_head(&event).map_or(Ok(()), |head| records.check_dates(now, head));
+            let broken = records.apply(now, event).and(in_order).and(dated);
+            findings.extend(
+                broken
+                    .err()
+                    .map(|why| format!("event {index} of the ledger, at {}: {why}", show(at_ms))),
+            );
+            latest_ms = at_ms;
+        }
+        records
+    }
+
+    fn apply(&mut self, now: Moment, event: Event) -> Result<(), String> {
+        self.state.apply(now.event, now.at_ms, &event)?;
+        match event {
+            Event::Opened { shard, log: title, object: place } => {
+                let (heads, redacted) = (Vec::new(), BTreeSet::new());
+                self.logs.insert(
+                    shard,
+                    Log { title, place, opened: now, heads, archived: 0, redacted, expired: None },
+                );
+            }
+            Event::Head(head) | Event::Imported(head) | Event::Sealed(head) => {
+                self.add(now, head)?
+            }
+            Event::Expired(head) => {
+                self.log_mut(head.shard).expired = Some(now.event);
+                self.add(now, Head { expired: head.size, ..head })?;
+            }
+            Event::Archived { shard, size, .. } => {
+                let log = self.log_mut(shard);
+                log.archived = log.archived.max(size);
+            }
+            Event::Redacted { shard, entries } => {
+                self.log_mut(shard).redacted.extend(entries.iter().map(|entry| entry.index));
+                for entry in &entries {
+                    self.check_unheld(&self.logs[&shard], entry.index, now.event)?;
+                }
+            }
+            Event::Held { hold: name, start_time, end_time } => {
+                self.holds.push(Hold {
+                    name,
+                    times_ms: start_time..=end_time,
+                    events: now.event..u64::MAX,
+                });
+            }
+            Event::Released { hold: name } => {
+                for hold in self.holds.iter_mut().filter(|hold| hold.name == name) {
+                    hold.events.end = hold.events.end.min(now.event);
+                }
+                self.releases.push((now.at_ms, name));
+            }
+            Event::Cluster { incarnation } => self.incarnations.push((now.at_ms, incarnation)),
+            Event::Retention { .. }
+            | Event::UsageRetention { .. }
+            | Event::Reopened { .. }
+            | Event::ClockMoved { .. }
+            | Event::ClockConfirmed { .. }
+            | Event::NodeKey { .. }
+            | Event::LogKey { .. } => {}
+        }
+        Ok(())
+    }
+
+    /// Returns the retention in ms that applied to a log just before an event.
+    fn retention_ms_before(&self, log: &Log, event: u64) -> Option<u64> {
+        self.state.retention_ms_before(log.title.starts_with(USAGE_TITLE), event)
+    }
+
+    fn log_mut(&mut self, shard: u64) -> &mut Log {
+        self.logs.get_mut(&shard).expect("the state rejects events about logs that are not open")
+    }
+
+    /// Checks that the entries that a head adds are not dated before their log's last event.
+    fn check_dates(&self, now: Moment, head: &Head) -> Result<(), String> {
+        let Some(log) = self.logs.get(&head.shard) else { return Ok(()) };
+        let (before, size) =
+            log.heads.last().map_or((log.opened, 0), |(before, last)| (*before, last.size));
+        let from_ms = self.earliest_between(before, now);
+        let is_possible = |first_ms| from_ms <= first_ms && first_ms <= head.last_time;
+        if head.size > size && !head.first_time.is_some_and(is_possible) {
+            return Err(format!("it has false times for new entries of the log {}", log.title));
+        }
+        Ok(())
+    }
+
+    /// Checks that no legal hold has kept the entry with this index at an event, as far as its head shows its time.
+    fn check_unheld(&self, log: &Log, index: u64, event: u64) -> Result<(), String> {
+        let Some(head) = log.first_with(index.saturating_add(1)) else { return Ok(()) };
+        let times_ms = [head.first_time.unwrap_or(0), head.last_time];
+        self.find_hold(index, event, |held_ms| times_ms.iter().all(|ms| held_ms.contains(ms)))
+    }
+
+    /// Adds a head, and checks the expiry of entries as far as the heads show their times.
+    fn add(&mut self, now: Moment, head: Head) -> Result<(), String> {
+        let log = self.log_mut(head.shard);
+        let before = log.last().map_or(0, |last| last.expired);
+        log.add(now, head)?;
+        let log = &self.logs[&head.shard];
+        let first = log.heads.partition_point(|(_, known)| known.size <= before);
+        let mut start = first.checked_sub(1).map_or(0, |last| log.heads[last].1.size);
+        if head.expired > before {
+            // Not the new head: its entries may have come after the others had expired.
+            let kept = log.heads.get(first..log.heads.len() - 1).unwrap_or_default();
+            self.check_whole(kept, start < before, (before, now.event))
+                .map_err(|why| format!("in the log {}, {why}", log.title))?;
+        }
+        for (added, Head { size, first_time, last_time, .. }) in &log.heads[first..] {
+            // The head has added the entries `start..size`.
+            let first_ms = first_time.filter(|_| start >= before);
+            let gone = match first_ms {
+                _ if start >= head.expired => break,
+                _ if start == *size => None,
+                _ if *size <= head.expired => {
+                    Some((size - 1, first_ms.unwrap_or(*last_time).min(*last_time)..=*last_time))
+                }
+                first_ms => first_ms.map(|first_ms| (start, first_ms..=first_ms)),
+            };
+            if let Some((index, times_ms)) = gone {
+                self.check_expiry(log, index, times_ms)
+                    .map_err(|why| format!("in the log {}, {why}", log.title))?;
+                let stay_ms = now.latest_ms.saturating_sub(added.latest_ms);
+                let retention_ms = self.retention_ms_before(log, now.event).unwrap_or(0);
+                if now.at_ms >= self.since_ms
+                    && stay_ms.saturating_add(DIFFERENCE_MS_MAX) < retention_ms
+                {
+                    let shortest_ms = self.short_stays.entry(head.shard).or_insert(stay_ms);
+                    *shortest_ms = stay_ms.min(*shortest_ms);
+                }
+            }
+            start = *size;
+        }
+        Ok(())
+    }
+
+    /// Checks that no legal hold has kept a log whole when an event removed the entry with an index. The log had the entries
+    /// of these `heads`, except for the first ones if it `is_trimmed`.
+    fn check_whole(
+        &self,
+        mut heads: &[(Moment, Head)],
+        mut is_trimmed: bool,
+        (index, event): (u64, u64),
+    ) -> Result<(), String> {
+        // Between two steps back of the clock, a log is sorted by time.
+        for end in self.set_backs.iter().map(|(event, ..)| *event).chain([u64::MAX]) {
+            let (run, rest) = heads.split_at(heads.partition_point(|(at, _)| at.event < end));
+            heads = rest;
+            let (Some((_, first)), Some((_, last))) = (run.first(), run.last()) else { continue };
+            let is_cut = std::mem::take(&mut is_trimmed);
+            let first_ms = first.first_time.filter(|_| !is_cut).unwrap_or(first.last_time);
+            if last.last_time >= self.since_ms {
+                self.check_holds(index, first_ms..=last.last_time, event)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that no legal hold has kept the entry with this index and time when `event` redacted it. An event that comes
+    /// before the entry's head takes effect only with that.
+    pub fn check_redaction(
+        &self,
+        log: &Log,
+        index: u64,
+        at_ms: u64,
+        event: u64,
+    ) -> Result<(), String> {
+        let added = log.around(|head| head.size > index).1.map_or(u64::MAX - 1, |head| head.event);
+        [event, event.max(added)]
+            .into_iter()
+            .try_for_each(|event| self.check_holds(index, at_ms..=at_ms, event))
+    }
+
+    /// The earliest time to which the clock was set back between these events, if it was.
+    fn set_back_to(&self, events: RangeInclusive<u64>) -> Option<u64> {
+        self.set_backs
+            .iter()
+            .filter(|(event, ..)| events.contains(event))
+            .map(|(.., to_ms)| *to_ms)
+            .min()
+    }
+
+    /// The earliest time that the clock has shown between two events.
+    fn earliest_between(&self, first: Moment, last: Moment) -> u64 {
+        self.set_back_to(first.event..=last.event).unwrap_or(u64::MAX).min(first.at_ms)
+    }
+
+    /// Checks that the log has got the entry with this index when its leaf says: after the last head without it, and before
+    /// the first one with it. Returns that one, if there is one.
+    pub fn check_time(&self, log: &Log, index: u64, leaf: &Leaf) -> Result<Option<Moment>, String> {
+        let (before, Some(first)) = log.around(|head| head.size > index) else { return Ok(None) };
+        // Periods are selected by these times.
+        let is_covered =
+            |head: &Head| (head.first_time.unwrap_or(0)..=head.last_time).contains(&leaf.at_ms);
+        if !log.first_with(index + 1).is_some_and(is_covered) {
+            return Err(format!(
+                "event {} of the ledger has false times for entry {}",
+                first.event,
+                index + 1
+            ));
+        }
+        let added_ms = leaf.added_ms();
+        if let Some(lacked_ms) =
+            first.lacked_ms.filter(|at_ms| added_ms.saturating_add(DIFFERENCE_MS_MAX) < *at_ms)
+        {
+            let [dated, signed] = [added_ms, lacked_ms].map(show);
+            return Err(format!(
+                "entry {} is backdated to {dated}: a witness has signed the ledger without it at {signed}",
+                index + 1
+            ));
+        }
+        let from_ms = self.earliest_between(before, first);
+        if (from_ms..=first.at_ms).contains(&added_ms) {
+            return Ok(Some(first));
+        }
+        let [dated, from, to] = [added_ms, from_ms, first.at_ms].map(show);
+        Err(format!(
+            "entry {} is dated {dated}, and by the ledger it was added from {from} to {to}",
+            index + 1
+        ))
+    }
+
+    /// If the ledger says that the entry with this index has expired, checks that entries with these times were allowed to.
+    pub fn check_expiry(
+        &self,
+        log: &Log,
+        index: u64,
+        times_ms: RangeInclusive<u64>,
+    ) -> Result<(), String> {
+        let (_, Some(expired)) = log.around(|head| head.expired > index) else { return Ok(()) };
+        let added = log.around(|head| head.size > index).1.unwrap_or(expired);
+        if added.at_ms.max(*times_ms.end()) < self.since_ms {
+            return Ok(());
+        }
+        self.check_holds(index, times_ms.clone(), expired.event)?;
+        let retention = self.retention_ms_before(log, expired.event);
+        // An entry from before the clock was set back is not younger than the ones after it, whatever its time.
+        let at_ms =
+            self.set_back_to(added.event..=expired.event).unwrap_or(u64::MAX).min(*times_ms.end());
+        // But an operator can set the clock back as far as he likes. Only a witness shows that the entry's time was too late.
+        let witnessed_ms = added.witnessed_ms.map(|witnessed_ms| witnessed_ms.min(*times_ms.end()));
+        match retention.is_some_and(|retention_ms| {
+            let is_due = |at_ms: u64, now_ms| at_ms.saturating_add(retention_ms) <= now_ms;
+            is_due(at_ms, expired.latest_ms)
+                && witnessed_ms.is_none_or(|at_ms| {
+                    is_due(at_ms, self.as_of_ms.saturating_add(DIFFERENCE_MS_MAX))
+                })
+        }) {
+            true => Ok(()),
+            false => {
+                Err(format!("entry {} was removed before it had reached the retention", index + 1))
+            }
+        }
+    }
+
+    /// Checks that no legal hold has kept entries with these times at an event. `index` is that of one of them.
+    fn check_holds(
+        &self,
+        index: u64,
+        times_ms: RangeInclusive<u64>,
+        event: u64,
+    ) -> Result<(), String> {
+        self.find_hold(index, event, |held_ms| {
+            held_ms.start() <= times_ms.end() && times_ms.start() <= held_ms.end()
+        })
+    }
+
+    /// Fails if a legal hold is in force at an event, and its times cover the entry with this index.
+    fn find_hold(
+        &self,
+        index: u64,
+        event: u64,
+        covers: impl Fn(&RangeInclusive<u64>) -> bool,
+    ) -> Result<(), String> {
+        let keeps = |hold: &&Hold| hold.events.contains(&event) && covers(&hold.times_ms);
+        match self.holds.iter().find(keeps) {
+            Some(hold) => {
+                Err(format!("entry {} was removed during the legal hold {}", index + 1, hold.name))
+            }
+            None => Ok(()),
+        }
+    }
+}
+
+impl Log {
+    fn add(&mut self, now: Moment, head: Head) -> Result<(), String> {
+        let continues = self.last().is_none_or(|last| {
+            (last.size < head.size
+                || (last.size, last.root, last.last_time) == (head.size, head.root, head.last_time))
+                && last.expired <= head.expired
+        });
+        if !continues || head.expired > head.size {
+            return Err(format!("fork: it has a different history of the log {}", self.title));
+        }
+        self.heads.push((now, head));
+        Ok(())
+    }
+
+    /// Whether this log still exists, and `other` could be taken for it: they have had the same name at the same time.
+    pub fn is_confusable_with(&self, other: &Self) -> bool {
+        self.title == other.title
+            && self.expired.is_none()
+            && other.expired.is_none_or(|event| self.opened.event < event)
+    }
+
+    pub fn last(&self) -> Option<&Head> {
+        self.heads.last().map(|(_, head)| head)
+    }
+
+    /// The first head with at least `size` entries.
+    pub fn first_with(&self, size: u64) -> Option<&Head> {
+        self.heads
+            .get(self.heads.partition_point(|(_, head)| head.size < size))
+            .map(|(_, head)| head)
+    }
+
+    /// The first head for which `is_so` holds, as it does for all later ones, and the log's event before it.
+    fn around(&self, is_so: impl Fn(&Head) -> bool) -> (Moment, Option<Moment>) {
+        let first = self.heads.partition_point(|(_, head)| !is_so(head));
+        let before = first.checked_sub(1).map_or(self.opened, |before| self.heads[before].0);
+        (before, self.heads.get(first).map(|(moment, _)| *moment))
+    }
+}

@@ -1,0 +1,282 @@
+//! Says what the files prove, by whom, and what they do not.
+
+use std::collections::BTreeSet;
+
+use tallykeep_primitives::duration::format_ms;
+use tallykeep_primitives::time::show;
+use tallykeep_tlog::{Checkpoint, Cosigned, Origin, Retention};
+
+use super::Period;
+use super::check::{Checked, Counts, Entries, Receipt, Trust};
+use super::coverage::{RECORDED_WITHIN_MS, without};
+use super::input::Inputs;
+use super::ledger::Ledger;
+
+/// What has passed all checks.
+pub(super) struct Report<'a> {
+    pub inputs: &'a Inputs,
+    pub checked: Checked<'a>,
+    pub ledger: Option<&'a Ledger>,
+    pub period: Period,
+    /// The number of entries that are too new for the archive.
+    pub unarchived: u64,
+}
+
+impl Report<'_> {
+    pub fn lines(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        for receipt in &self.checked.receipts {
+            lines.extend(self.receipt(receipt));
+        }
+        if self.inputs.has_archive {
+            lines.extend(self.archive());
+        } else {
+            lines.extend(self.checked.logs.values().flat_map(|entries| self.bundles(entries)));
+        }
+        lines.extend(self.ledger.into_iter().flat_map(|ledger| self.ledger(ledger)));
+        let unchecked = self.inputs.unfinished.iter().map(|path| (&**path, "it is incomplete"));
+        let unchecked = unchecked.chain(
+            self.checked
+                .skipped
+                .iter()
+                .map(|path| (*path, "it is from before a restore and the period")),
+        );
+        lines.extend(
+            unchecked.map(|(path, why)| format!("Not checked, because {why}: {}", path.display())),
+        );
+        lines.push(self.not_proven());
+        lines
+    }
+
+    fn receipt(&self, receipt: &Receipt<'_>) -> Vec<String> {
+        let Receipt { proof, extra, trust, recorded } = receipt;
+        let (Checkpoint { origin, size, .. }, number) = (&proof.signed.checkpoint, proof.index + 1);
+        let mut what = match (extra.entry.imported_ms, extra.entry.redaction()) {
+            (Some(at_ms), _) => format!(
+                "It was imported at {}. Its own time is only what the import has said.",
+                show(at_ms)
+            ),
+            (None, Some(_)) => "Its id and its time are as they were logged.".to_owned(),
+            (None, None) => "Its text, its id and its time are as they were logged.".to_owned(),
+        };
+        what.extend(
+            extra
+                .entry
+                .redaction()
+                .map(|event| format!(" Event {event} of the ledger has redacted its text.")),
+        );
+        if Origin::parse(origin)
+            .is_some_and(|origin| origin.title.starts_with(tallykeep_tlog::USAGE_TITLE))
+        {
+            what += " This is a usage log: the nodes have written the entry, and no client.";
+        }
+        if let Some(head) = recorded {
+            what += &format!(" The ledger got it at {}, by the nodes' clock.", show(head.at_ms));
+            what.extend(
+                head.witnessed_ms.map(|at_ms| {
+                    format!(" A witness shows only that it existed at {}.", show(at_ms))
+                }),
+            );
+        }
+        let proven = format!(
+            "Proven: the log {origin} has this entry, as number {number} of {size}. {what}"
+        );
+        [
+            vec![String::from_utf8_lossy(&extra.entry.text).into_owned(), proven],
+            trusted(origin, trust),
+        ]
+        .concat()
+    }
+
+    fn bundles(&self, entries: &Entries<'_>) -> Vec<String> {
+        let Checkpoint { origin, size, .. } = entries.checkpoint;
+        let which = match self.period == Period::default() {
+            true => "all of them".to_owned(),
+            false => format!("all of those{}", self.period()),
+        };
+        let proven = format!(
+            "Proven: the log {origin} had {size} entries, and these are {which}, in their order, as they were logged.{}",
+            remarks(entries)
+        );
+        [vec![proven], trusted(origin, &entries.trust)].concat()
+    }
+
+    fn archive(&self) -> Vec<String> {
+        let (logs, period) = (self.checked.logs.len(), self.period());
+        let except = match self.unarchived {
+            0 => String::new(),
+            count => format!(", except for {count} newer entries that are not archived yet"),
+        };
+        let mut lines = vec![format!(
+            "Proven: the archive has {logs} logs, as they were logged, and no entry{period} is missing{except}."
+        )];
+        for ((_, shard), entries) in &self.checked.logs {
+            let title = Origin::parse(&entries.checkpoint.origin).map_or("", |origin| origin.title);
+            let has = entries.ranges.iter().map(|(all, first_text)| *first_text..all.end).collect();
+            let all = || std::iter::once(0..entries.checkpoint.size).collect();
+            let has = without(all(), without(all(), has));
+            let has: Vec<_> =
+                has.iter().map(|range| format!("{} to {}", range.start + 1, range.end)).collect();
+            let has = if has.is_empty() { "without texts".to_owned() } else { has.join(", ") };
+            lines.push(format!("  {title}/{shard}: entries {has}.{}", remarks(entries)));
+        }
+        lines
+    }
+
+    fn period(&self) -> String {
+        let since = self.period.since_ms.map(|ms| format!(" from {}", show(ms)));
+        let until = self.period.until_ms.map(|ms| format!(" until {}", show(ms)));
+        since.into_iter().chain(until).collect()
+    }
+
+    fn ledger(&self, ledger: &Ledger) -> Vec<String> {
+        let (origin, records) = (ledger.origin(), &ledger.records);
+        let mut lines = vec![format!(
+            "Proven: the ledger {origin} had {} events at {}, and these are all of them.",
+            ledger.size,
+            show(ledger.as_of_ms)
+        )];
+        lines.extend(signers(origin, &ledger.signers));
+        for (at_ms, _) in records.incarnations.iter().skip(1) {
+            lines.push(format!(
+                "Note: the cluster was restored at {}, and may have lost entries from before.",
+                show(*at_ms)
+            ));
+        }
+        for (_, from_ms, to_ms) in &records.set_backs {
+            lines.push(format!(
+                "Note: the cluster's clock was set back from {} to {}.",
+                show(*from_ms),
+                show(*to_ms)
+            ));
+        }
+        for &Retention { event, at_ms, is_usage, retention_ms } in &records.state.retentions {
+            let before_ms = records.state.retention_ms_before(is_usage, event);
+            let Some(before_ms) = before_ms.filter(|ms| retention_ms < *ms) else { continue };
+            let which = if is_usage { "usage " } else { "" };
+            let (from, to, at) = (format_ms(before_ms), format_ms(retention_ms), show(at_ms));
+            lines.push(format!(
+                "Note: the {which}retention was shortened from {from} to {to} at {at}."
+            ));
+        }
+        for (at_ms, name) in &records.releases {
+            lines.push(format!("Note: the legal hold {name} was released at {}.", show(*at_ms)));
+        }
+        for (shard, stay_ms) in &records.short_stays {
+            lines.push(format!(
+                "Note: entries of the log {}/{shard} have expired {} after the ledger got them, because they were dated \
+                 earlier, as by an import. Nothing proves those dates.",
+                records.logs[shard].title,
+                format_ms(stay_ms / 1000 * 1000)
+            ));
+        }
+        if let Some((dated_ms, signed_ms)) = ledger.longest_wait {
+            lines.push(format!(
+                "Note: in these files, no witness has signed the events from {} on until {}. Entries with a time in between \
+                 may have been backdated. A ledger that you have kept from that time would show it.",
+                show(dated_ms),
+                show(signed_ms)
+            ));
+        }
+        // Another binding can have a log with the same name, and so can a log that came after it had expired.
+        let given: BTreeSet<_> =
+            self.inputs.files.iter().map(|input| input.origin().shard).collect();
+        let titles: BTreeSet<_> =
+            given.iter().filter_map(|shard| Some(&records.logs.get(shard)?.title)).collect();
+        for (shard, log) in &records.logs {
+            if titles.contains(&log.title) && !given.contains(shard) {
+                lines.push(format!(
+                    "Note: the ledger has another log with the same name: {}/{shard}, at {}.",
+                    log.title, log.place
+                ));
+            }
+        }
+        let has_bundle = |shard: &&u64| self.checked.logs.keys().any(|(_, given)| given == *shard);
+        let others = records.logs.keys().filter(|shard| !has_bundle(shard)).count();
+        if others > 0 && !self.inputs.has_archive {
+            lines.push(format!("Not checked: no archive was given, so {others} of the ledger's logs may be missing or incomplete."));
+        }
+        lines
+    }
+
+    fn not_proven(&self) -> String {
+        let is_witnessed = self.ledger.is_some_and(|ledger| {
+            let is_outside = |one: &Cosigned| !ledger.origin().is_node(&one.name);
+            ledger.signers.iter().any(is_outside)
+        });
+        let operator = if is_witnessed {
+            ""
+        } else {
+            " Without an outside witness, whoever controls the nodes could have rewritten all of this."
+        };
+        let unchecked = self.period.since_ms.map_or(String::new(), |since_ms| {
+            format!(" that entries from before {} were allowed to expire,", show(since_ms))
+        });
+        format!(
+            "Not proven: that what the entries say is true, that the nodes' clocks were right,{unchecked} and that no entry came later.{operator}"
+        )
+    }
+}
+
+fn remarks(entries: &Entries<'_>) -> String {
+    let Counts { imported, redacted, unerased, delay_ms } = entries.counts;
+    let expired = entries
+        .ranges
+        .iter()
+        .filter(|(all, _)| all.start == 0)
+        .map(|(_, first_text)| *first_text)
+        .min()
+        .unwrap_or(0);
+    let mut remarks = String::new();
+    if expired > 0 {
+        remarks += &format!(
+            " The first {expired} have expired, by the ledger, so there are only their hashes."
+        );
+    }
+    if redacted > 0 {
+        remarks += &format!(" The texts of {redacted} were redacted, by the ledger.");
+    }
+    if unerased > 0 {
+        remarks +=
+            &format!(" The texts of {unerased} are still here, and were redacted in the cluster.");
+    }
+    if imported > 0 {
+        remarks +=
+            &format!(" {imported} were imported: their times are only what the import has said.");
+    }
+    if delay_ms > RECORDED_WITHIN_MS {
+        let delay = format_ms(delay_ms / 60_000 * 60_000);
+        remarks += &format!(" Some were in the ledger only {delay} after their time.");
+    }
+    remarks
+}
+
+fn trusted(origin: &str, trust: &Trust) -> Vec<String> {
+    match (trust, Origin::parse(origin)) {
+        (Trust::Signed(cosigned), Some(origin)) => signers(origin, cosigned),
+        _ => vec!["The ledger vouches for it.".to_owned()],
+    }
+}
+
+fn signers(origin: Origin<'_>, cosigned: &[Cosigned]) -> Vec<String> {
+    let (nodes, witnesses): (Vec<_>, Vec<_>) =
+        cosigned.iter().partition(|one| origin.is_node(&one.name));
+    let mut lines = Vec::new();
+    for (what, who) in [
+        ("These nodes have computed the same log from their own disks, and signed it:", nodes),
+        ("These outside witnesses have seen that it has only grown, and signed it:", witnesses),
+    ] {
+        lines.extend((!who.is_empty()).then(|| what.to_owned()));
+        lines.extend(
+            who.iter()
+                .map(|one| format!("  {}, at {}", one.name, show(one.at_s.saturating_mul(1000)))),
+        );
+    }
+    if lines.is_empty() {
+        lines.push(
+            "Only the log's own key has signed it: the trust policy demands no node and no witness."
+                .to_owned(),
+        );
+    }
+    lines
+}

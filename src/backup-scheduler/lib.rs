@@ -1,0 +1,259 @@
+//! Backups by schedule, to a folder or a bucket, and the search for the newest one.
+//!
+//! Each node sees to it that its place has a verified backup from the current interval. The nodes do not know whether
+//! they share the place, and agree on nothing. When a backup is due, they take turns to look: a node that finds the
+//! backup made, or being made, does nothing. So a shared place gets one backup, and each node's own disk gets one too.
+//!
+//! A node counts and removes only files of its own incarnation. So no new or restored cluster removes the backups of the
+//! one before it.
+#![cfg_attr(not(test), warn(clippy::unwrap_used))]
+
+mod find;
+mod name;
+mod schedule;
+mod store;
+
+use std::io;
+use std::path::Path;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep, timeout};
+
+use tallykeep_machine::audit::signers::signers;
+use tallykeep_raft::{Leadership, Node};
+use tallykeep_runtime::background;
+use tallykeep_runtime::metrics::metrics;
+
+pub use find::find;
+use name::{Name, label};
+use schedule::Listing;
+pub use schedule::Schedule;
+pub use store::BackupFile;
+use store::{Source, Store};
+
+/// How often a node that has just started looks whether it is ready.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How many [turns](Schedule::turn) a node waits after a failure.
+const RETRY_TURNS: u32 = 3;
+
+/// The scheduled backups of a node.
+pub struct Backups {
+    store: Store,
+    schedule: Schedule,
+    /// Bytes that a backup leaves free on the disk of a folder.
+    free_bytes_min: u64,
+    started: Instant,
+    status: Mutex<Status>,
+}
+
+/// See [`tallykeep_api_types::Backups`].
+#[derive(Clone, Default)]
+struct Status {
+    newest_ms: Option<u64>,
+    error: Option<String>,
+}
+
+impl Backups {
+    /// Backups to `url`, for a node with this disk reserve. Does not access the place.
+    ///
+    /// # Errors
+    /// As [`tallykeep_archive::Location::at`].
+    pub fn new(url: &str, schedule: Schedule, disk_reserve_bytes: u64) -> Result<Self, String> {
+        Ok(Self {
+            store: Store::at(url)?,
+            schedule,
+            // The folder may share its disk with the data. With just the reserve left, the next write would be refused.
+            free_bytes_min: disk_reserve_bytes.saturating_mul(2),
+            started: Instant::now(),
+            status: Mutex::default(),
+        })
+    }
+
+    /// The folder of the backups; `None` for a bucket.
+    pub fn folder(&self) -> Option<&Path> {
+        self.store.folder()
+    }
+
+    /// The status, for operators.
+    pub fn report(&self) -> tallykeep_api_types::Backups {
+        let Status { newest_ms, error } = self.status().clone();
+        let (url, interval_ms) = (self.store.url().to_owned(), self.schedule.interval_ms);
+        tallykeep_api_types::Backups { url, newest_time: newest_ms, interval_ms, error }
+    }
+
+    /// The age of the newest backup at the cluster's time `now_ms`, or the node's uptime if it has found none.
+    pub fn age_ms(&self, now_ms: u64) -> u64 {
+        let uptime_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        // A backup from the future must not hide that later ones fail.
+        self.status().newest_ms.map_or(uptime_ms, |ms| ms.abs_diff(now_ms))
+    }
+
+    /// Keeps the schedule, for ever. `record` gets an entry for the admin audit log after each backup.
+    pub async fn run<F: Future<Output = ()>>(&self, node: &Node, record: impl Fn(Value) -> F) {
+        let turn = self.schedule.turn();
+        let until_ready = async {
+            while !can_back_up(node) {
+                sleep(START_POLL_INTERVAL).await;
+            }
+        };
+        // A node that does not become ready still reports the backups that it has.
+        let _ = timeout(turn, until_ready).await;
+        let mut due_since = None;
+        loop {
+            match self.pass(node, &mut due_since).await {
+                Ok(entry) => {
+                    if let Some(entry) = entry {
+                        record(entry).await;
+                    }
+                    sleep(turn / 2).await;
+                }
+                Err(error) => {
+                    metrics().backup_failures.inc();
+                    tracing::warn!(url = self.store.url(), %error, "a scheduled backup failed");
+                    self.status().error = Some(error.to_string());
+                    sleep(turn * RETRY_TURNS).await;
+                }
+            }
+        }
+    }
+
+    /// Looks at the place, removes what is obsolete, and makes a backup if one has been due for long enough that it is
+    /// this node's turn. Returns its audit entry.
+    async fn pass(
+        &self,
+        node: &Node,
+        due_since: &mut Option<Instant>,
+    ) -> io::Result<Option<Value>> {
+        let Some(incarnation) = incarnation(node) else { return Ok(None) };
+        self.store.create_folder().await?;
+        let own = self.list(incarnation).await?;
+        self.status().newest_ms = own.verified.last().map(|newest| newest.time_ms);
+        if !can_back_up(node) {
+            *due_since = None;
+            return Ok(None);
+        }
+        // A file that cannot be removed must not stop the backups.
+        let removed = self.remove_obsolete(node, &own).await;
+        if !self.is_due(node, &own) {
+            *due_since = None;
+        } else if due_since.get_or_insert_with(Instant::now).elapsed() >= self.wait(node) {
+            let entry = self.back_up(node, incarnation, own.verified.last()).await?;
+            *due_since = None;
+            return Ok(entry);
+        } else {
+            return Ok(None);
+        }
+        removed?;
+        self.status().error.take_if(|_| self.schedule.is_met(&own, node.now_ms()));
+        Ok(None)
+    }
+
+    async fn list(&self, incarnation: u128) -> io::Result<Listing> {
+        self.store.list(|name| name.incarnation == incarnation).await
+    }
+
+    fn is_due(&self, node: &Node, own: &Listing) -> bool {
+        let now_ms = node.now_ms();
+        !self.schedule.is_met(own, now_ms) && !self.schedule.is_in_progress(own, node.id(), now_ms)
+    }
+
+    /// How long this node leaves a backup to the others. The leader is last, because it has the most to do.
+    fn wait(&self, node: &Node) -> Duration {
+        let leader = match node.leadership() {
+            Leadership::Local { .. } => Some(node.id()),
+            Leadership::Remote(id) => Some(id),
+            Leadership::Unknown => None,
+        };
+        let order = |id: u64| (Some(id) == leader, id);
+        let before = node.members().into_iter().filter(|id| order(*id) < order(node.id()));
+        before.map(|_| self.schedule.turn()).sum()
+    }
+
+    async fn remove_obsolete(&self, node: &Node, own: &Listing) -> io::Result<()> {
+        let mut result = Ok(());
+        for name in self.schedule.obsolete(own, node.id(), node.now_ms()) {
+            match self.store.remove(name).await {
+                Ok(()) => tracing::info!(file = %name, "removed an old or unfinished backup"),
+                Err(error) => result = Err(store::about(format!("cannot remove {name}"), &error)),
+            }
+        }
+        result
+    }
+
+    /// Makes the backup after `newest`, and returns its audit entry; `None` if another node was faster.
+    async fn back_up(
+        &self,
+        node: &Node,
+        incarnation: u128,
+        newest: Option<&Name>,
+    ) -> io::Result<Option<Value>> {
+        let time_ms = node.now_ms();
+        // It asks the leader first, so a node that is cut off or behind writes no old state under a new name.
+        let backup = Arc::new(node.backup().await.map_err(io::Error::other)?);
+        let contents = backup.contents().clone();
+        let (applied, bytes) = (contents.applied, contents.archive_bytes());
+        if let Some(newest) = newest.filter(|newest| newest.applied > applied) {
+            return Err(io::Error::other(format!(
+                "{newest} is ahead of the cluster, which is at entry {applied}: the nodes may run on old copies of \
+                 their data"
+            )));
+        }
+        if !self.is_due(node, &self.list(incarnation).await?) {
+            return Ok(None);
+        }
+        let cluster = label(node.cluster());
+        let name = Name { cluster, time_ms, incarnation, applied, node: node.id() };
+        let source = Source { contents, backup: Arc::downgrade(&backup) };
+        let mut written = pin!(self.store.write(&name, source, self.free_bytes_min));
+        let limit = self.schedule.write_timeout();
+        let in_time = timeout(limit, &mut written).await;
+        // The checkpoint holds disk space, and keeps redacted texts from being erased.
+        background::spawn("backup", move || drop(backup));
+        let id = match in_time {
+            Ok(written) => written?,
+            Err(_) => {
+                let limit = humantime::format_duration(limit);
+                self.status().error = Some(format!("{name} is not written after {limit}"));
+                // A thread cannot be cancelled, and each new attempt would hang in another one.
+                written.await?
+            }
+        };
+        metrics().backups.inc();
+        *self.status() = Status { newest_ms: Some(time_ms), error: None };
+        let file = self.store.url_of(&name);
+        tracing::info!(file, bytes, "made a scheduled backup");
+        let details = json!({"node": node.id(), "file": file, "id": id, "bytes": bytes});
+        Ok(Some(json!({"type": "admin", "action": "backup.scheduled", "details": details})))
+    }
+
+    fn status(&self) -> MutexGuard<'_, Status> {
+        self.status.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn incarnation(node: &Node) -> Option<u128> {
+    node.identity().incarnation().map(u128::from)
+}
+
+/// Whether the node serves, and its incarnation has begun to write. Before that, a cluster has no time.
+fn can_back_up(node: &Node) -> bool {
+    let has_begun =
+        || signers(node.state()).is_ok_and(|it| Some(it.incarnation) == incarnation(node));
+    node.ready().is_ok() && has_begun()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backup_from_the_future_does_not_count_as_recent() {
+        let schedule = Schedule { interval_ms: 1000, keep: 1 };
+        let backups = Backups::new("file:///backups", schedule, 0).unwrap();
+        backups.status().newest_ms = Some(9000);
+        assert_eq!((backups.age_ms(9500), backups.age_ms(1000)), (500, 8000));
+    }
+}

@@ -1,0 +1,192 @@
+//! `tallykeep query --follow`: prints a feed, and keeps its position in a file.
+//!
+//! The position is saved after its entries are written. So a crash in between repeats one page, and never skips one.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write};
+use std::os::fd::AsFd;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use serde::Serialize;
+use serde_json::{Value, json};
+use tokio::select;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::sleep;
+
+use tallykeep_api_types::FeedPage;
+use tallykeep_client::{Client, Filter, Request};
+use tallykeep_runtime::partial::Partial;
+
+use super::query::Printer;
+use crate::Error;
+use crate::bounds::{COMMAND_PAGE_ENTRIES, FOLLOW_RETRY_INTERVAL, FOLLOW_WAIT_MAX};
+use crate::nodes::Nodes;
+use crate::terminal::{self, plain, to_json};
+
+/// Arguments of `tallykeep query --follow`.
+#[derive(Clone, Debug, clap::Args)]
+#[command(next_help_heading = "Following")]
+pub(crate) struct Following {
+    /// Print the entries of all logs of the binding in the order of commit, and wait for new ones.
+    ///
+    /// With `--json`, each line is `{"log":NAME,"entry":ENTRY}`. While no node answers, the command keeps trying.
+    #[arg(long, group = "which object", conflicts_with_all = ["limit", "all", "cursor", "order"])]
+    pub(crate) follow: bool,
+    /// Continue at the position in this file, and keep it up to date.
+    #[arg(long, value_name = "FILE", requires = "follow")]
+    position: Option<PathBuf>,
+    /// Where to start if there is no position yet; by default at the oldest entry.
+    #[arg(long, value_enum, requires = "follow")]
+    start: Option<Start>,
+}
+
+/// Where a feed is read from without a cursor.
+#[derive(Clone, Copy, Debug, Serialize, clap::ValueEnum)]
+#[serde(rename_all = "lowercase")]
+enum Start {
+    /// At the oldest entry.
+    Oldest,
+    /// After the newest entry.
+    Now,
+}
+
+/// The body of a request.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Body {
+    #[serde(flatten)]
+    filter: Value,
+    limit: u64,
+    start: Option<Start>,
+    cursor: Option<String>,
+    wait_ms: u64,
+}
+
+/// Prints entries until SIGINT or SIGTERM, or until nobody reads them any more.
+///
+/// # Errors
+/// If the cluster rejects the request or the position, or a file or the output cannot be used.
+pub(crate) async fn run(
+    Following { position, start, .. }: Following,
+    nodes: &Nodes,
+    binding: Option<&str>,
+    filter: Filter,
+    mut printer: Printer,
+) -> Result<ExitCode, Error> {
+    let client = nodes.client()?;
+    let listen = |kind| {
+        signal(kind).map_err(|error| Error::Setting(format!("cannot handle signals: {error}")))
+    };
+    let (mut interrupt, mut terminate) =
+        (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+    let cursor = position.as_deref().map(load).transpose()?.flatten();
+    // Also without a cursor: the last run may have crashed in its first page.
+    if position.is_some() && may_end_within_a_line() {
+        terminal::print(b"\n")?;
+    }
+    if cursor.is_some() && filter.start_time_ms.is_some() {
+        eprintln!(
+            "warning: --since also skips unread entries after the saved position, such as imports with older times"
+        );
+    }
+    let mut filter = json!(filter);
+    // A feed has only one order.
+    filter.as_object_mut().expect("a filter is an object").remove("order");
+    // The first request does not wait, so that there is a position at once.
+    let mut body = Body { filter, limit: COMMAND_PAGE_ENTRIES, start, cursor, wait_ms: 0 };
+    loop {
+        // Before anything is printed, in case the position cannot be saved.
+        let file = position.as_deref().map(PositionFile::create).transpose()?;
+        let page = select! {
+            biased;
+            _ = interrupt.recv() => return Ok(ExitCode::SUCCESS),
+            _ = terminate.recv() => return Ok(ExitCode::SUCCESS),
+            page = fetch(&client, binding, &body) => page?,
+        };
+        if !terminal::print(printer.feed(&page.entries).as_bytes())? {
+            return Ok(ExitCode::SUCCESS);
+        }
+        if let Some(file) = file.filter(|_| body.cursor.as_ref() != Some(&page.cursor)) {
+            sync_output()?;
+            file.save(&page.cursor)?;
+        }
+        body.cursor = Some(page.cursor);
+        body.wait_ms = (nodes.timeout / 4).min(FOLLOW_WAIT_MAX).as_millis() as u64;
+    }
+}
+
+/// Gets the next page. Tries for as long as the cluster does not reject the request.
+async fn fetch(client: &Client, binding: Option<&str>, body: &Body) -> Result<FeedPage, Error> {
+    let json = to_json(body);
+    let binding = [("binding", binding.map(str::to_owned))];
+    let request = Request::post(["feed"], json).repeatable().parameters(binding);
+    loop {
+        let error = match client.call(&request).await.and_then(|answer| answer.json()) {
+            Ok(page) => return Ok(page),
+            Err(error) => error,
+        };
+        let said = plain(&error.to_string()).into_owned();
+        match Error::from(error) {
+            Error::Cluster(_) => eprintln!("cannot read the feed, trying again: {said}"),
+            other => return Err(other),
+        }
+        sleep(FOLLOW_RETRY_INTERVAL).await;
+    }
+}
+
+/// Reads the cursor in a position file, if that exists.
+fn load(path: &Path) -> Result<Option<String>, Error> {
+    match fs::read_to_string(path) {
+        Ok(text) => Ok(Some(text.trim().to_owned())),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(source) => Err(Error::File { path: path.to_owned(), source }),
+    }
+}
+
+/// Standard output, if it is a regular file.
+fn output_file() -> io::Result<Option<File>> {
+    let output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+    Ok(output.metadata()?.is_file().then_some(output))
+}
+
+/// Whether standard output is a file whose last line is cut off, or cannot be read. The next entry must not join that line.
+fn may_end_within_a_line() -> bool {
+    let Ok(Some(output)) = output_file() else { return false };
+    let is_cut = || -> io::Result<bool> {
+        let Some(last) = output.metadata()?.len().checked_sub(1) else { return Ok(false) };
+        let mut byte = [0];
+        // A shell opens it only for writing.
+        File::open("/dev/stdout")?.read_exact_at(&mut byte, last)?;
+        Ok(byte != *b"\n")
+    };
+    is_cut().unwrap_or(true)
+}
+
+/// Syncs standard output if it is a file. Otherwise a power cut could leave a position after entries that were lost.
+fn sync_output() -> Result<(), Error> {
+    let synced = output_file().and_then(|file| file.map_or(Ok(()), |file| file.sync_data()));
+    synced.map_err(|source| Error::Write { path: "standard output".into(), source })
+}
+
+/// The next contents of a position file.
+struct PositionFile<'a> {
+    path: &'a Path,
+    partial: Partial,
+}
+
+impl<'a> PositionFile<'a> {
+    fn create(path: &'a Path) -> Result<Self, Error> {
+        let failed = |source| Error::Write { path: path.to_owned(), source };
+        Ok(Self { path, partial: Partial::create(path).map_err(failed)? })
+    }
+
+    /// Replaces the file atomically.
+    fn save(self, cursor: &str) -> Result<(), Error> {
+        let Self { path, mut partial } = self;
+        let written = writeln!(partial.file, "{cursor}").and_then(|()| partial.file.sync_all());
+        let finished = written.and_then(|()| partial.finish());
+        finished.map_err(|source| Error::Write { path: path.to_owned(), source })
+    }
+}

@@ -1,0 +1,174 @@
+//! Parses the CSV export: RFC 4180, with the guide's seven columns, and perhaps an eighth for all other members.
+
+use std::io::{self, BufRead};
+
+use csv::{ReaderBuilder, StringRecord, Terminator};
+use serde_json::value::RawValue;
+
+use tallykeep_primitives::altered::{Source, latin1};
+use tallykeep_primitives::spreadsheet;
+
+use super::rows::{CsvEscape, Each, Entry, Row, invalid, time_ms};
+
+/// The columns, in their order. The last one may be missing.
+const COLUMNS: [&str; 8] =
+    ["id", "timestamp", "type", "action", "userId", "ip", "details", "other"];
+
+/// Reads all rows, numbered by the lines on which they begin.
+///
+/// # Errors
+/// If the header is different, or the text is not CSV.
+pub(super) fn read(mut input: impl BufRead, escape: CsvEscape, each: Each<'_>) -> io::Result<()> {
+    // Spreadsheets write semicolons where a comma is the decimal separator.
+    let delimiter = if input.fill_buf()?.starts_with(b"id;") { b';' } else { b',' };
+    // Rows end with LF, and the CR is trimmed here. Otherwise the reader would report the line of the CR before a row.
+    let mut reader = ReaderBuilder::new()
+        .delimiter(delimiter)
+        .terminator(Terminator::Any(b'\n'))
+        .flexible(true)
+        .from_reader(input);
+    let header = reader.byte_headers()?;
+    let columns = header.len().clamp(COLUMNS.len() - 1, COLUMNS.len());
+    let names = COLUMNS[..columns].iter().map(|name| name.as_bytes());
+    if header.iter().map(<[u8]>::trim_ascii_end).ne(names) {
+        return Err(invalid(format!("the first line must be {}", COLUMNS.join(","))));
+    }
+    let mut record = csv::ByteRecord::new();
+    while reader.read_byte_record(&mut record)? {
+        if record.len() == 1 && record[0].trim_ascii().is_empty() {
+            continue;
+        }
+        let number = record.position().map_or(0, csv::Position::line);
+        // Text that is not UTF-8 is Latin-1, as spreadsheets write it.
+        let cells = StringRecord::from_byte_record(record.clone())
+            .unwrap_or_else(|_| record.iter().map(latin1).collect());
+        each(Row { number, entry: entry(&cells, columns, escape) })?;
+    }
+    Ok(())
+}
+
+/// The entry of a row, in a file with this number of columns.
+fn entry(cells: &StringRecord, columns: usize, escape: CsvEscape) -> Result<Entry, String> {
+    if cells.len() != columns {
+        return Err(format!(
+            "it has {} columns instead of {columns}: a cell with commas must be in quotes",
+            cells.len()
+        ));
+    }
+    let [id, time, kind, action, user_id, ip, details, other] =
+        std::array::from_fn(|column| cells.get(column).unwrap_or_default());
+    let quoted = |text| serde_json::to_string(text).expect("a text serializes to JSON");
+    let text = |cell| match escape {
+        CsvEscape::ApostropheV1 => quoted(spreadsheet::unescape(cell)),
+        CsvEscape::None => quoted(cell),
+    };
+    let details = match details.trim_end_matches('\r') {
+        "" => None,
+        details => {
+            let read = serde_json::from_str::<&RawValue>(details);
+            Some(read.map_err(|error| format!("its details are not JSON: {error}"))?.to_string())
+        }
+    };
+    let other = Source::new(match other.trim_end_matches('\r') {
+        "" => b"{}",
+        other => other.as_bytes(),
+    });
+    let wrong = |error| format!("its column other is not a JSON object: {error}");
+    let mut other: Vec<_> = other.pairs().map_err(wrong)?.collect();
+    let values = [
+        Some(quoted(id)),
+        Some(time_ms(time)?.to_string()),
+        Some(text(kind)),
+        Some(text(action)),
+        (!user_id.is_empty()).then(|| text(user_id)),
+        (!ip.is_empty()).then(|| text(ip)),
+        details,
+    ];
+    let mut members = Vec::new();
+    for (name, value) in COLUMNS.map(quoted).into_iter().zip(values) {
+        // An empty or null member is in `other`, and returns to the place of its column.
+        let value = value.or_else(|| {
+            let place = other.iter().position(|(known, _)| *known == name)?;
+            Some(other.remove(place).1.to_owned())
+        });
+        members.extend(value.map(|value| format!("{name}:{value}")));
+    }
+    members.extend(other.iter().map(|(name, value)| format!("{name}:{value}")));
+    Entry::parse(format!("{{{}}}", members.join(",")).as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::rows::tests::rows;
+    use super::super::rows::{Format, Row};
+
+    const HEADER: &str = "id,timestamp,type,action,userId,ip,details\r\n";
+
+    #[test]
+    fn rows_become_the_entries_that_they_were() {
+        let text = format!(
+            "{HEADER}a,2021-10-18T12:00:00.007Z,\"a,\n\"\"b\",'=1,''@x,,\"{{\"\"n\"\":1.0}}\"\r\n\
+             b,1970-01-01T00:00:00Z,t,a,,::1,\r\n\r\nc,1970-01-01T00:00:00Z,t,a,,,\"{{}}\"\n"
+        );
+        let (format, rows) = rows(&text).unwrap();
+        assert_eq!(format, Format::Csv);
+        let text = |row: &Row| String::from_utf8(row.entry.clone().unwrap().text).unwrap();
+        let texts: Vec<_> = rows.iter().map(text).collect();
+        assert_eq!(
+            texts,
+            [
+                r#"{"id":"a","timestamp":1634558400007,"type":"a,\n\"b","action":"=1","userId":"'@x","details":{"n":1.0}}"#,
+                r#"{"id":"b","timestamp":0,"type":"t","action":"a","ip":"::1"}"#,
+                r#"{"id":"c","timestamp":0,"type":"t","action":"a","details":{}}"#,
+            ]
+        );
+        assert_eq!(rows.iter().map(|row| row.number).collect::<Vec<_>>(), [2, 4, 6]);
+    }
+
+    #[test]
+    fn the_eighth_column_has_the_other_members() {
+        let row = |other: &str| {
+            let (header, other) = (HEADER.trim_end(), other.replace('"', "\"\""));
+            let text =
+                format!("{header},other\r\na,1970-01-01T00:00:00Z,t,a,,,{{}},\"{other}\"\r\n");
+            rows(&text)
+                .unwrap()
+                .1
+                .remove(0)
+                .entry
+                .map(|entry| String::from_utf8(entry.text).unwrap())
+        };
+        assert_eq!(
+            row(r#"{"ip":"","z":[1.0]}"#).unwrap(),
+            r#"{"id":"a","timestamp":0,"type":"t","action":"a","ip":"","details":{},"z":[1.0]}"#
+        );
+        assert!(row("[]").unwrap_err().contains("not a JSON object"));
+    }
+
+    #[test]
+    fn a_spreadsheets_semicolons_and_byte_order_mark_are_read() {
+        let header = HEADER.replace(',', ";");
+        let text = format!("\u{feff}{header}a;2021-10-18T12:00:00Z;t;a;M\u{fc}ller;;\"{{}}\"\r\n");
+        let (_, rows) = rows(&text).unwrap();
+        let entry = String::from_utf8(rows[0].entry.clone().unwrap().text).unwrap();
+        assert!(entry.contains("\"userId\":\"M\u{fc}ller\",\"details\":{}"), "{entry}");
+    }
+
+    #[test]
+    fn a_row_that_cannot_be_read_says_why() {
+        for (row, why) in [
+            ("a,2021-10-18T12:00:00Z,t,a,u", "columns instead of 7"),
+            ("a,2021-10-18T12:00:00Z,t,a,u,i,{\"\"a\"\":1,\"\"b\"\":2}", "columns instead of 7"),
+            ("a,2021-10-18T12:00:00Z,t,a,u,i,{\"\"a\"\":1}", "not JSON"),
+            ("a,2021-10-18T12:00:00Z,t,a,u,i,\"{},\"\"x\"\":1\"", "not JSON"),
+            ("a,1634558400007,t,a,u,i,\"{}\"", "timestamp"),
+            ("a,2021-10-18T12:00:00.0001Z,t,a,u,i,\"{}\"", "timestamp"),
+            ("a,1969-10-18T12:00:00Z,t,a,u,i,\"{}\"", "timestamp"),
+        ] {
+            let (_, rows) = rows(&format!("{HEADER}{row}\r\n")).unwrap();
+            let error = rows[0].entry.clone().unwrap_err();
+            assert!(error.contains(why), "{row}: {error}");
+        }
+        assert!(rows("id,time\r\n").unwrap_err().contains("the first line must be id,timestamp"));
+    }
+}

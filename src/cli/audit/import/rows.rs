@@ -1,0 +1,250 @@
+//! The rows of an export, read one after the other in bounded memory.
+
+use std::cell::Cell;
+use std::fmt;
+use std::io::{self, BufRead, BufReader, Error, ErrorKind, Read};
+use std::rc::Rc;
+
+use chrono::DateTime;
+
+use tallykeep_primitives::altered::Source;
+
+use super::{csv, json};
+use crate::bounds::IMPORT_ROW_BYTES_MAX;
+
+/// How an export is written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Format {
+    /// `{"entries":[…],"count":n}`
+    Json,
+    /// A header line, and a row for each entry.
+    Csv,
+    /// One entry per line.
+    Ndjson,
+}
+
+/// How CSV cells that a spreadsheet would run were made harmless.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum CsvEscape {
+    /// Exports' default: an apostrophe before cells that a spreadsheet could run.
+    ApostropheV1,
+    /// No escaping: exports with `csvEscape=none`, or of the original Durable Objects.
+    None,
+}
+
+/// One row of the file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Row {
+    /// The number of its line, from 1; in JSON, the number of the entry.
+    pub(super) number: u64,
+    /// Its entry, or why it is invalid. Not everything can be checked here.
+    pub(super) entry: Result<Entry, String>,
+}
+
+/// An entry: its time and id, by which it is sorted, and its JSON object.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Entry {
+    /// Its time, in ms since the Unix epoch.
+    pub(super) at_ms: u64,
+    pub(super) id: String,
+    /// The JSON object. Its strings may contain invalid UTF-8.
+    pub(super) text: Vec<u8>,
+}
+
+impl Entry {
+    /// Parses the id and the time of an entry. The nodes check more.
+    pub(super) fn parse(text: &[u8]) -> Result<Self, String> {
+        if text.len() > IMPORT_ROW_BYTES_MAX {
+            return Err(format!("it is longer than {IMPORT_ROW_BYTES_MAX} bytes"));
+        }
+        let source = Source::new(text);
+        let wrong = |error| format!("expected an entry with an id and a timestamp: {error}");
+        let values = source.values(["id", "timestamp"]).map_err(wrong)?;
+        let [id, timestamp] = values.map(|value| value.unwrap_or("null"));
+        let id = serde_json::from_str(id).map_err(wrong)?;
+        if let Ok(time) = serde_json::from_str::<String>(timestamp) {
+            // Other logs write it as in CSV. The nodes take a number.
+            let at_ms = time_ms(&time)?;
+            let place = source.range(timestamp);
+            let (before, after) = (&text[..place.start], &text[place.end..]);
+            let text = [before, at_ms.to_string().as_bytes(), after].concat();
+            return Ok(Self { at_ms, id, text });
+        }
+        let at_ms = serde_json::from_str(timestamp).map_err(wrong)?;
+        Ok(Self { at_ms, id, text: text.to_owned() })
+    }
+}
+
+/// Parses `2021-10-18T12:00:00.000Z` into ms since the Unix epoch.
+pub(super) fn time_ms(text: &str) -> Result<u64, String> {
+    let wrong =
+        || format!("invalid timestamp {text:?}: expected one like 2021-10-18T12:00:00.000Z");
+    let time = DateTime::parse_from_rfc3339(text).map_err(|_| wrong())?;
+    let ns = time.timestamp_subsec_nanos();
+    if ns >= 1_000_000_000 || !ns.is_multiple_of(1_000_000) {
+        return Err(wrong());
+    }
+    u64::try_from(time.timestamp_millis()).map_err(|_| wrong())
+}
+
+/// The callback for each row.
+pub(super) type Each<'a> = &'a mut dyn FnMut(Row) -> io::Result<()>;
+
+/// Reads all rows. Returns the format, which is detected if none is given.
+///
+/// # Errors
+/// If the file cannot be read, is incomplete, or has a row that is too long; or the error of
+/// `each`.
+pub(super) fn read(
+    input: impl Read,
+    format: Option<Format>,
+    escape: CsvEscape,
+    each: Each<'_>,
+) -> io::Result<Format> {
+    let room = Room::default();
+    let mut input = BufReader::new(Metered { input, room: room.clone() });
+    if input.fill_buf()?.starts_with("\u{feff}".as_bytes()) {
+        input.consume("\u{feff}".len());
+    }
+    let format = match format {
+        Some(format) => format,
+        None => detect(input.fill_buf()?),
+    };
+    let each: Each<'_> = &mut |row| {
+        room.renew();
+        each(row)
+    };
+    match format {
+        Format::Json => json::read(input, each)?,
+        Format::Csv => csv::read(input, escape, each)?,
+        Format::Ndjson => lines(input, each)?,
+    }
+    Ok(format)
+}
+
+/// Detects the format by the beginning of a file.
+fn detect(beginning: &[u8]) -> Format {
+    let text = beginning.trim_ascii_start();
+    match text.strip_prefix(b"{") {
+        Some(rest) if rest.trim_ascii_start().starts_with(br#""entries""#) => Format::Json,
+        Some(_) => Format::Ndjson,
+        None if text.is_empty() => Format::Ndjson,
+        None => Format::Csv,
+    }
+}
+
+/// Reads one entry per line. Blank lines are counted, but are not rows.
+fn lines(mut input: impl BufRead, each: Each<'_>) -> io::Result<()> {
+    let mut line = Vec::new();
+    for number in 1.. {
+        line.clear();
+        if input.read_until(b'\n', &mut line)? == 0 {
+            break;
+        }
+        let text = line.trim_ascii();
+        if !text.is_empty() {
+            each(Row { number, entry: Entry::parse(text) })?;
+        }
+    }
+    Ok(())
+}
+
+/// How many bytes may be read before the next row must be complete.
+#[derive(Clone)]
+struct Room(Rc<Cell<usize>>);
+
+impl Default for Room {
+    fn default() -> Self {
+        let room = Self(Rc::default());
+        room.renew();
+        room
+    }
+}
+
+impl Room {
+    fn renew(&self) {
+        // A row may be escaped twice, and the parsers read ahead.
+        self.0.set(4 * IMPORT_ROW_BYTES_MAX);
+    }
+}
+
+/// A reader that returns an error if a row does not end.
+struct Metered<R> {
+    input: R,
+    room: Room,
+}
+
+impl<R: Read> Read for Metered<R> {
+    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
+        let left = self.room.0.get();
+        if left == 0 {
+            return Err(invalid("unterminated row: check for an unclosed quote or bracket"));
+        }
+        let most = left.min(bytes.len());
+        let read = self.input.read(&mut bytes[..most])?;
+        self.room.0.set(left - read);
+        Ok(read)
+    }
+}
+
+/// The error for a file that is not a valid export.
+pub(super) fn invalid(what: impl fmt::Display) -> Error {
+    Error::new(ErrorKind::InvalidData, what.to_string())
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    /// The rows of a text, or why they cannot be read.
+    pub(in crate::audit::import) fn rows(text: &str) -> Result<(Format, Vec<Row>), String> {
+        let mut rows = Vec::new();
+        let mut each = |row| {
+            rows.push(row);
+            Ok(())
+        };
+        let format = read(text.as_bytes(), None, CsvEscape::ApostropheV1, &mut each);
+        format.map(|format| (format, rows)).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn lines_are_numbered_and_bad_ones_are_rows_too() {
+        let text = "{\"id\":\"a\",\"timestamp\":1}\r\n\n[]\n{\"id\":\"b\",\"timestamp\":2} ";
+        let (format, rows) = rows(text).unwrap();
+        assert_eq!(format, Format::Ndjson);
+        let numbers: Vec<_> = rows.iter().map(|row| (row.number, row.entry.is_ok())).collect();
+        assert_eq!(numbers, [(1, true), (3, false), (4, true)]);
+        let entry = rows[0].entry.clone().unwrap();
+        assert_eq!((entry.at_ms, &*entry.id), (1, "a"));
+        assert_eq!(entry.text, br#"{"id":"a","timestamp":1}"#);
+    }
+
+    #[test]
+    fn a_timestamp_may_be_a_text() {
+        let text = r#"{"id":"a", "timestamp": "1970-01-01T00:00:01.5Z" ,"x":1.0}"#;
+        let entry = rows(text).unwrap().1.remove(0).entry.unwrap();
+        assert_eq!(entry.at_ms, 1500);
+        assert_eq!(entry.text, br#"{"id":"a", "timestamp": 1500 ,"x":1.0}"#);
+        let vague = rows(r#"{"id":"a","timestamp":"yesterday"}"#).unwrap().1.remove(0);
+        assert!(vague.entry.unwrap_err().contains("2021-10-18T12:00:00.000Z"));
+    }
+
+    #[test]
+    fn the_format_is_told_by_the_content() {
+        assert_eq!(detect(b"{ \"entries\":["), Format::Json);
+        assert_eq!(detect(b"\n{\n\t\"entries\":["), Format::Json);
+        assert_eq!(detect(b"{\"id\":\"entries\"}"), Format::Ndjson);
+        assert_eq!(detect(b"id,timestamp"), Format::Csv);
+        assert_eq!(detect(b""), Format::Ndjson);
+    }
+
+    #[test]
+    fn a_row_without_an_end_is_an_error() {
+        let endless = format!("{{\"id\":\"{}", "x".repeat(5 * IMPORT_ROW_BYTES_MAX));
+        assert!(rows(&endless).unwrap_err().contains("unterminated row"));
+        let many = "{\"id\":\"a\",\"timestamp\":1}\n".repeat(1_000_000);
+        assert!(many.len() > 4 * IMPORT_ROW_BYTES_MAX);
+        assert_eq!(rows(&many).unwrap().1.len(), 1_000_000);
+    }
+}

@@ -1,0 +1,125 @@
+//! Which audit entries a running cluster has, for `tallykeep salvage`.
+
+use std::collections::{BTreeMap, HashSet};
+use std::ops::RangeInclusive;
+
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+use tallykeep_api_types as api;
+use tallykeep_client::{Client, Export, Filter, Format, Request};
+
+use crate::bounds::IMPORT_TIMEOUT;
+use crate::{Endpoints, Error};
+
+/// The audit logs of a running cluster.
+pub struct ClusterLogs {
+    client: Client,
+    /// The binding of each log, by the log's id.
+    logs: BTreeMap<String, String>,
+}
+
+#[derive(Deserialize)]
+struct Identified {
+    id: String,
+}
+
+/// An event of the ledger.
+#[derive(Deserialize)]
+struct Event {
+    timestamp: u64,
+    action: String,
+    details: serde_json::Value,
+}
+
+impl ClusterLogs {
+    /// Those of the cluster at `endpoints`.
+    ///
+    /// # Errors
+    /// If no node answers, or the token is refused.
+    pub async fn of(endpoints: &Endpoints) -> Result<Self, Error> {
+        let client = endpoints.client(IMPORT_TIMEOUT)?;
+        let all: api::Bindings = client.call(&Request::get(["admin", "bindings"])).await?.json()?;
+        let mut logs = BTreeMap::new();
+        let bindings = all.bindings.iter().filter(|binding| binding.class == "AuditLogger");
+        for binding in
+            bindings.map(|binding| &*binding.name).chain([tallykeep_tlog::usage::BINDING])
+        {
+            let first = Request::get(["admin", "objects"]).parameter("binding", binding);
+            let mut next = Some(first.clone());
+            while let Some(request) = next {
+                let page: api::Objects = client.call(&request).await?.json()?;
+                logs.extend(page.objects.into_iter().map(|log| (log.id, binding.to_owned())));
+                next = page.cursor.map(|cursor| first.clone().parameter("cursor", cursor));
+            }
+        }
+        Ok(Self { client, logs })
+    }
+
+    /// Tells whether the cluster lets an entry of a time, in ms since the Unix epoch, expire: by its own confirmed clock, and
+    /// its legal holds. An earlier retention that was shorter counts too.
+    ///
+    /// # Errors
+    /// If the ledger, the clock or the holds cannot be read.
+    pub async fn expiry(&self) -> Result<impl Fn(u64) -> bool + use<>, Error> {
+        let (mut until_ms, mut retention_ms) = (0, u64::MAX);
+        let note = |event: Event| {
+            let next_ms = event.details["retentionMs"].as_u64();
+            if let Some(next_ms) = next_ms.filter(|_| event.action == "retention") {
+                until_ms = until_ms.max(event.timestamp.saturating_sub(retention_ms));
+                retention_ms = next_ms;
+            }
+        };
+        self.each(&Request::get(["ledger"]), note).await?;
+        let clock: api::Clock =
+            self.client.call(&Request::get(["admin", "clock"])).await?.json()?;
+        let confirmed_ms = clock.time.saturating_sub(clock.unconfirmed_ms);
+        let until_ms = until_ms.max(confirmed_ms.saturating_sub(retention_ms));
+        let api::LegalHolds { holds } =
+            self.client.call(&Request::get(["admin", "holds"])).await?.json()?;
+        Ok(move |at_ms| {
+            at_ms <= until_ms
+                && !holds.iter().any(|hold| (hold.start_time..=hold.end_time).contains(&at_ms))
+        })
+    }
+
+    /// The ids of the entries of these times, in ms since the Unix epoch, in the log whose id begins with the 32 digits
+    /// `object`. Redacted entries have theirs.
+    ///
+    /// # Errors
+    /// If no node sends a complete export.
+    pub async fn ids(
+        &self,
+        object: &str,
+        times_ms: RangeInclusive<u64>,
+    ) -> Result<HashSet<String>, Error> {
+        let (start_time_ms, end_time_ms) = (Some(*times_ms.start()), Some(*times_ms.end()));
+        let filter = Filter { start_time_ms, end_time_ms, ..Filter::default() };
+        let mut ids = HashSet::new();
+        let log = self.logs.range(object.to_owned()..).next();
+        if let Some((id, binding)) = log.filter(|(id, _)| id.starts_with(object)) {
+            let request = Request::export(Format::Ndjson, &filter)?.to_object_id(binding, id);
+            self.each(&request, |Identified { id }| ids.extend([id])).await?;
+        }
+        Ok(ids)
+    }
+
+    /// Calls `show` with each line of an export.
+    async fn each<T: DeserializeOwned>(
+        &self,
+        request: &Request,
+        mut show: impl FnMut(T),
+    ) -> Result<(), Error> {
+        let mut export = Export::new(self.client.stream(request).await?, Format::Ndjson);
+        let mut text = Vec::new();
+        while let Some(piece) = export.next().await? {
+            text.extend_from_slice(&piece);
+            let whole = text.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
+            for line in serde_json::Deserializer::from_slice(&text[..whole]).into_iter() {
+                show(line.map_err(|error| Error::Cluster(format!("malformed export: {error}")))?);
+            }
+            text.drain(..whole);
+        }
+        Ok(())
+    }
+}

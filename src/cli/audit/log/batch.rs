@@ -1,0 +1,145 @@
+//! `tallykeep log --batch`: logs the lines of a file, several in each request.
+
+use std::io;
+use std::path::Path;
+use std::process::ExitCode;
+
+use indicatif::ProgressBar;
+use serde::{Deserialize, Serialize};
+
+use tallykeep_client::{Client, Request};
+use tallykeep_primitives::error::Code;
+
+use super::Args;
+use super::lines::{Batches, Line};
+use crate::bounds::PRINTED_ERRORS_MAX;
+use crate::terminal::{open_input, plain, progress_bar, to_json};
+use crate::{Error, exit, terminal};
+
+/// The result of an entry, or its error.
+#[derive(Deserialize)]
+struct Answered {
+    status: u16,
+    id: Option<String>,
+    code: Option<String>,
+    detail: Option<String>,
+}
+
+/// The result of a line.
+#[derive(Serialize)]
+struct Outcome {
+    line: u64,
+    status: u16,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    id: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    code: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    detail: Option<String>,
+}
+
+/// Logs the lines in their order. Exit 0 when each is logged. Progress and errors go to stderr.
+pub(super) async fn run(args: &Args, file: &Path) -> Result<ExitCode, Error> {
+    let client = args.nodes.client()?;
+    let unread = |source: io::Error| Error::File { path: file.to_owned(), source };
+    let (input, bytes) = open_input(file).map_err(unread)?;
+    let bar = bar(bytes);
+    let mut batches = Batches::read(bar.wrap_read(input), args.idempotency_key.is_some());
+    let (mut logged, mut refused, mut last) = (0, 0, 0);
+    while let Some(lines) = batches.next().await.map_err(unread)? {
+        let sent = send(&client, args, &lines).await;
+        let outcomes = sent.map_err(|error| stopped(&error, args, last, &lines))?;
+        last = lines.last().map_or(last, |line| line.number);
+        let mut text = String::new();
+        for outcome in outcomes {
+            if outcome.id.is_some() {
+                logged += 1;
+            } else {
+                refused += 1;
+                complain(&bar, refused, &outcome);
+            }
+            if args.json {
+                text += &to_json(&outcome);
+                text.push('\n');
+            } else if let Some(id) = &outcome.id {
+                text += id;
+                text.push('\n');
+            }
+        }
+        bar.set_message(format!("{logged} entries"));
+        // Goes on even if nobody reads the ids any more: the entries are still wanted.
+        bar.suspend(|| terminal::print(text.as_bytes()))?;
+    }
+    bar.finish_and_clear();
+    eprintln!("{logged} entries logged, {refused} lines refused");
+    Ok(exit::of(refused == 0))
+}
+
+/// Sends the lines that are JSON in one request. Returns the result of each line.
+async fn send(
+    client: &Client,
+    args: &Args,
+    lines: &[Line],
+) -> tallykeep_client::Result<Vec<Outcome>> {
+    let entries: Vec<&[u8]> = lines.iter().filter_map(|line| line.json.as_deref().ok()).collect();
+    let mut answered = Vec::new();
+    if !entries.is_empty() {
+        let body = [&br#"{"entries":["#[..], &entries.join(&b','), b"]}"].concat();
+        let request = args.target.address(Request::post(["log", "batch"], body));
+        let answer = match &args.idempotency_key {
+            Some(key) => {
+                let key = format!("{key}:{}", lines[0].number);
+                client.with_idempotency_key(&key)?.call(&request).await?
+            }
+            None => client.call(&request).await?,
+        };
+        answered = answer.results(entries.len())?;
+    }
+    let mut answered = answered.into_iter();
+    let outcomes = lines.iter().map(|Line { number, json }| match json {
+        Ok(_) => {
+            let Answered { status, id, code, detail } = answered.next().expect("as many as sent");
+            Outcome { line: *number, status, id, code, detail }
+        }
+        Err(why) => Outcome {
+            line: *number,
+            status: 400,
+            id: None,
+            code: Some(Code::MalformedJson.as_str().into()),
+            detail: Some(why.clone()),
+        },
+    });
+    Ok(outcomes.collect())
+}
+
+/// The error, and how to continue after it.
+fn stopped(error: &tallykeep_client::Error, args: &Args, last: u64, lines: &[Line]) -> Error {
+    let numbers = |line: Option<&Line>| line.map_or(0, |line| line.number);
+    let (from, to) = (numbers(lines.first()), numbers(lines.last()));
+    let go_on = match args.idempotency_key {
+        Some(_) => "run the same command again to continue: nothing is logged twice".to_owned(),
+        None => format!("lines up to {last} are done, and none after {to} was sent"),
+    };
+    let text = |why: String| format!("lines {from} to {to}: {why}\n{go_on}");
+    match Error::of_call(error, "no node answered in time") {
+        Error::Cluster(why) => Error::Cluster(text(why)),
+        Error::Rejected(why) => Error::Rejected(text(why)),
+        other => other,
+    }
+}
+
+fn complain(bar: &ProgressBar, refused: u64, outcome: &Outcome) {
+    if refused <= PRINTED_ERRORS_MAX {
+        let why = outcome.detail.as_deref().unwrap_or_default();
+        bar.suspend(|| eprintln!("line {}: {}", outcome.line, plain(why)));
+    }
+}
+
+/// A progress bar for reading this many bytes. With 0 the length is unknown, and it only shows
+/// activity.
+fn bar(bytes: u64) -> ProgressBar {
+    match bytes {
+        0 => progress_bar("{spinner} {bytes}  {msg}  {elapsed}", None),
+        _ => progress_bar("{bar:40} {bytes}/{total_bytes}  {msg}  {elapsed}", Some(bytes)),
+    }
+}

@@ -1,0 +1,200 @@
+//! The lines of a file or of standard input, as they come, in bounded memory.
+
+use std::io::{self, BufRead, BufReader, Read};
+use std::time::Duration;
+
+use serde_json::value::RawValue;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout_at};
+
+use tallykeep_primitives::altered::{Entry, Source};
+use tallykeep_primitives::bounds::BATCH_ITEMS_MAX;
+
+use crate::bounds::{
+    IMPORT_BATCH_BYTES, IMPORT_ROW_BYTES_MAX, LOG_BATCH_LINGER, LOG_LINE_BYTES_MAX,
+};
+
+/// A line that is not blank.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Line {
+    /// Counted from 1.
+    pub(super) number: u64,
+    /// Its JSON, whose strings may contain invalid UTF-8; or why it is not JSON.
+    pub(super) json: Result<Vec<u8>, String>,
+}
+
+/// Splits the lines into batches, each for one request.
+pub(super) struct Batches {
+    lines: mpsc::Receiver<io::Result<Line>>,
+    /// A line that did not fit into the previous batch.
+    held: Option<Line>,
+    /// How long a batch waits for more lines; `None` to wait until it is full.
+    linger: Option<Duration>,
+}
+
+impl Batches {
+    /// Reads on a separate thread. With `same`, a batch does not depend on when its lines came: the same lines make the
+    /// same batches.
+    pub(super) fn read(input: impl Read + Send + 'static, same: bool) -> Self {
+        let (to, lines) = mpsc::channel(BATCH_ITEMS_MAX);
+        tokio::task::spawn_blocking(move || {
+            let mut input = BufReader::new(input);
+            let mut number = 0;
+            while let Some(line) = next(&mut input, &mut number).transpose() {
+                let is_last = line.is_err();
+                if to.blocking_send(line).is_err() || is_last {
+                    break;
+                }
+            }
+        });
+        Self { lines, held: None, linger: (!same).then_some(LOG_BATCH_LINGER) }
+    }
+
+    /// The next batch: as many lines as fit into one request, or those that came within `linger`. `None` at the end.
+    pub(super) async fn next(&mut self) -> io::Result<Option<Vec<Line>>> {
+        let first = match self.held.take() {
+            Some(line) => line,
+            None => match self.lines.recv().await.transpose()? {
+                Some(line) => line,
+                None => return Ok(None),
+            },
+        };
+        let until = self.linger.map(|linger| Instant::now() + linger);
+        let mut bytes = length(&first);
+        let mut batch = vec![first];
+        while batch.len() < BATCH_ITEMS_MAX {
+            let next = self.lines.recv();
+            let next = match until {
+                Some(until) => timeout_at(until, next).await.unwrap_or(None),
+                None => next.await,
+            };
+            let Some(line) = next else { break };
+            let line = line?;
+            bytes += length(&line);
+            if bytes > IMPORT_BATCH_BYTES {
+                self.held = Some(line);
+                break;
+            }
+            batch.push(line);
+        }
+        Ok(Some(batch))
+    }
+}
+
+/// Bytes that a line takes in a request.
+fn length(line: &Line) -> usize {
+    line.json.as_ref().map_or(0, |json| json.len() + 1)
+}
+
+/// The next line that is not blank.
+fn next(input: &mut impl BufRead, number: &mut u64) -> io::Result<Option<Line>> {
+    let mut line = Vec::new();
+    loop {
+        line.clear();
+        // One byte more than the limit, and the line's end.
+        let most = LOG_LINE_BYTES_MAX as u64 + 2;
+        if input.by_ref().take(most).read_until(b'\n', &mut line)? == 0 {
+            return Ok(None);
+        }
+        *number += 1;
+        let is_whole = line.ends_with(b"\n") || (line.len() as u64) < most;
+        if !is_whole {
+            input.skip_until(b'\n')?;
+        }
+        let text = line.strip_prefix("\u{feff}".as_bytes()).filter(|_| *number == 1);
+        let text = text.unwrap_or(&line).trim_ascii();
+        if !text.is_empty() {
+            let json = if is_whole && text.len() <= LOG_LINE_BYTES_MAX {
+                json(text)
+            } else {
+                Err(format!("it is longer than {LOG_LINE_BYTES_MAX} bytes"))
+            };
+            return Ok(Some(Line { number: *number, json }));
+        }
+    }
+}
+
+/// Returns the text if it is one JSON value. Anything else would make the whole request invalid. A value that is too
+/// long for a request is cut here, as a node would cut it.
+fn json(text: &[u8]) -> Result<Vec<u8>, String> {
+    let source = Source::new(text);
+    let value: &RawValue =
+        serde_json::from_str(source.text()).map_err(|error| format!("it is not JSON: {error}"))?;
+    let value = source.bytes_of(value.get());
+    if value.len() <= IMPORT_ROW_BYTES_MAX {
+        return Ok(value.to_owned());
+    }
+    let entry = Entry::logged(&source, None).map_err(|mistake| mistake.to_string())?;
+    entry.tenant.map_err(|why| format!("tenant: {why}"))?;
+    Ok([b"{", &entry.members[..], b"}"].concat())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn batches(text: impl Into<Vec<u8>>) -> Vec<Vec<Line>> {
+        let mut batches = Batches::read(io::Cursor::new(text.into()), true);
+        let mut all = Vec::new();
+        while let Some(batch) = batches.next().await.unwrap() {
+            all.push(batch);
+        }
+        all
+    }
+
+    #[tokio::test]
+    async fn lines_keep_their_numbers_and_bad_ones_their_places() {
+        let text = b"\xef\xbb\xbf{\"a\": 1.0}\r\n\n  \n{\"b\":}\n{}{}\n\"\xff\"\n{\"c\":3}";
+        let lines = batches(text.to_vec()).await.concat();
+        assert_eq!(lines.iter().map(|line| line.number).collect::<Vec<_>>(), [1, 4, 5, 6, 7]);
+        assert_eq!(lines[0].json.as_deref(), Ok(&b"{\"a\": 1.0}"[..]));
+        assert!(lines[1..3].iter().all(|line| line.json.is_err()));
+        assert_eq!(lines[3].json.as_deref(), Ok(&b"\"\xff\""[..]));
+        assert_eq!(lines[4].json.as_deref(), Ok(&b"{\"c\":3}"[..]));
+        assert_eq!(batches("\n \n").await, Vec::<Vec<Line>>::new());
+    }
+
+    #[tokio::test]
+    async fn a_line_that_is_too_long_for_a_request_is_cut() {
+        let entry = |length: usize| {
+            let text = "x".repeat(length - r#"{"type":"t","action":"a","x":""}"#.len());
+            format!(r#"{{"type":"t","action":"a","x":"{text}"}}"#)
+        };
+        let fits = entry(IMPORT_ROW_BYTES_MAX);
+        let lines =
+            [fits.clone(), entry(3 * fits.len()), entry(LOG_LINE_BYTES_MAX + 1), "{}".into()];
+        let lines = batches(lines.join("\r\n")).await.concat();
+        assert_eq!(lines.iter().map(|line| line.number).collect::<Vec<_>>(), [1, 2, 3, 4]);
+        assert_eq!(lines[0].json.as_deref(), Ok(fits.as_bytes()));
+        let cut = String::from_utf8(lines[1].json.clone().unwrap()).unwrap();
+        assert!(
+            cut.len() < 1000 && cut.contains(r#""altered":[{"path":"/x","how":"cut""#),
+            "{cut}"
+        );
+        assert!(lines[2].json.as_ref().unwrap_err().contains("longer"));
+        assert!(lines[3].json.is_ok());
+    }
+
+    #[tokio::test]
+    async fn batches_are_bounded_in_number_and_bytes() {
+        let many = batches("{}\n".repeat(2 * BATCH_ITEMS_MAX + 1)).await;
+        let lengths: Vec<_> = many.iter().map(Vec::len).collect();
+        assert_eq!(lengths, [BATCH_ITEMS_MAX, BATCH_ITEMS_MAX, 1]);
+        let long = format!("\"{}\"\n", "x".repeat(IMPORT_BATCH_BYTES / 2));
+        let few = batches(long.repeat(3)).await;
+        assert_eq!(few.iter().map(Vec::len).collect::<Vec<_>>(), [1, 1, 1]);
+    }
+
+    #[tokio::test]
+    async fn what_came_before_a_pause_is_not_held_back() {
+        let (reader, mut writer) = io::pipe().unwrap();
+        let mut batches = Batches::read(reader, false);
+        for number in 1..=2 {
+            io::Write::write_all(&mut writer, b"{}\n").unwrap();
+            let batch = batches.next().await.unwrap().unwrap();
+            assert_eq!(batch, [Line { number, json: Ok(b"{}".to_vec()) }]);
+        }
+        drop(writer);
+        assert_eq!(batches.next().await.unwrap(), None);
+    }
+}

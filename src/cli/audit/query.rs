@@ -1,0 +1,226 @@
+//! `tallykeep query`: pages of the audit log, as a table or as they came.
+
+use std::process::ExitCode;
+
+use serde::Deserialize;
+use serde_json::value::RawValue;
+
+use tallykeep_api_types::{FeedItem, Page};
+use tallykeep_client::{Query, Request};
+use tallykeep_primitives::bounds::QUERY_LIMIT_DEFAULT;
+
+use super::filters::Filters;
+use super::follow::Following;
+use crate::audit::follow;
+use crate::bounds::{COMMAND_CELL_COLUMNS, COMMAND_PAGE_ENTRIES};
+use crate::nodes::Nodes;
+use crate::target::Target;
+use crate::terminal::{self, Table, cut, plain, to_json};
+use crate::{Error, time};
+
+/// Arguments of `tallykeep query`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Args {
+    /// Maximum number of entries to show.
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = QUERY_LIMIT_DEFAULT as u64,
+        value_parser = clap::value_parser!(u64).range(1..)
+    )]
+    limit: u64,
+    /// Fetch all pages.
+    #[arg(long, conflicts_with = "limit")]
+    all: bool,
+    /// Continue at the cursor that an earlier run with the same filters printed.
+    #[arg(long, value_name = "CURSOR")]
+    cursor: Option<String>,
+    /// Print the entries as they are stored, one JSON object per line.
+    #[arg(long)]
+    json: bool,
+    /// Show all cells of the table in full; by default, long ones are cut.
+    #[arg(long, conflicts_with = "json")]
+    wide: bool,
+    /// One day's shard, if not all.
+    #[command(flatten)]
+    target: Target,
+    /// The nodes.
+    #[command(flatten)]
+    nodes: Nodes,
+    /// Which entries.
+    #[command(flatten)]
+    filters: Filters,
+    #[command(flatten)]
+    following: Following,
+}
+
+/// Prints the entries page by page. Also succeeds if nobody reads them any more.
+///
+/// # Errors
+/// If the cluster rejects the query, no node answers in time, or the output cannot be written.
+pub async fn run(args: Args) -> Result<ExitCode, Error> {
+    let mut printer = if args.json { Printer::Lines } else { Printer::table(args.wide) };
+    if args.following.follow {
+        let (binding, filter) = (args.target.binding.as_deref(), args.filters.filter());
+        return follow::run(args.following, &args.nodes, binding, filter, printer).await;
+    }
+    let client = args.nodes.client()?;
+    let mut left = if args.all { u64::MAX } else { args.limit };
+    let mut query = Query { filter: args.filters.filter(), limit: None, cursor: args.cursor };
+    let mut archived_ms = None;
+    loop {
+        query.limit = Some(left.min(COMMAND_PAGE_ENTRIES) as u32);
+        let page = client.call(&args.target.address(Request::query(&query))).await?;
+        let page: Page = page.json()?;
+        if page.archived_until > archived_ms {
+            archived_ms = page.archived_until;
+            note_archived(archived_ms);
+        }
+        left = left.saturating_sub(page.entries.len() as u64);
+        if !terminal::print(printer.page(&page.entries).as_bytes())? {
+            return Ok(ExitCode::SUCCESS);
+        }
+        match page.cursor {
+            None => return Ok(ExitCode::SUCCESS),
+            Some(more) if left == 0 => {
+                eprintln!("there are more: --all, or --cursor {}", plain(&more));
+                return Ok(ExitCode::SUCCESS);
+            }
+            more => query.cursor = more,
+        }
+    }
+}
+
+/// Says on stderr up to when entries are left out, in ms since the Unix epoch, if any may be.
+pub(crate) fn note_archived(until_ms: Option<u64>) {
+    if let Some(until_ms) = until_ms {
+        eprintln!("entries up to {} may be only in the archive", time::show(until_ms));
+    }
+}
+
+/// How entries are printed.
+pub(crate) enum Printer {
+    /// As they came.
+    Lines,
+    Table {
+        table: Table<7>,
+        /// The header. It is printed with the first page, so that both have the same column widths.
+        head: Option<[&'static str; 7]>,
+        /// Columns of the terminal that a cell may take.
+        cell: usize,
+    },
+}
+
+impl Printer {
+    fn table(wide: bool) -> Self {
+        let head = ["TIME", "ID", "TYPE", "ACTION", "USER", "IP", "DETAILS"];
+        let cell = if wide { usize::MAX } else { COMMAND_CELL_COLUMNS };
+        Self::Table { table: Table::new(), head: Some(head), cell }
+    }
+
+    /// Formats the next page of a feed.
+    pub(crate) fn feed(&mut self, items: &[FeedItem]) -> String {
+        match self {
+            Self::Lines => items.iter().map(|item| to_json(item) + "\n").collect(),
+            Self::Table { .. } => {
+                self.page(&items.iter().map(|item| item.entry.clone()).collect::<Vec<_>>())
+            }
+        }
+    }
+
+    /// Formats the next page.
+    fn page(&mut self, entries: &[Box<RawValue>]) -> String {
+        match self {
+            Self::Lines => entries.iter().flat_map(|entry| [entry.get(), "\n"]).collect(),
+            Self::Table { table, head, cell } => {
+                let head = head.take().map(|head| head.map(str::to_owned));
+                let rows = entries.iter().map(|entry| row(entry, *cell));
+                table.lines(&head.into_iter().chain(rows).collect::<Vec<_>>())
+            }
+        }
+    }
+}
+
+/// The members of an entry that have a column. Clients may have sent values of any type.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Columns<'a> {
+    #[serde(borrow)]
+    id: Option<&'a RawValue>,
+    #[serde(borrow)]
+    timestamp: Option<&'a RawValue>,
+    #[serde(borrow)]
+    r#type: Option<&'a RawValue>,
+    #[serde(borrow)]
+    action: Option<&'a RawValue>,
+    #[serde(borrow)]
+    user_id: Option<&'a RawValue>,
+    #[serde(borrow)]
+    ip: Option<&'a RawValue>,
+    #[serde(borrow)]
+    details: Option<&'a RawValue>,
+}
+
+/// The cells of an entry, without characters that could control a terminal.
+fn row(entry: &RawValue, width: usize) -> [String; 7] {
+    let columns: Columns<'_> = serde_json::from_str(entry.get()).unwrap_or_default();
+    let timestamp = columns.timestamp.map(|value| match serde_json::from_str(value.get()) {
+        Ok(ms) => time::show(ms),
+        Err(_) => value.get().to_owned(),
+    });
+    let text = |value: Option<&RawValue>| {
+        value.map(|value| serde_json::from_str(value.get()).unwrap_or(value.get().to_owned()))
+    };
+    let details = columns.details.map(|details| details.get().to_owned());
+    let [id, kind, action, user, ip] =
+        [columns.id, columns.r#type, columns.action, columns.user_id, columns.ip].map(text);
+    [timestamp, id, kind, action, user, ip, details]
+        .map(|cell| cell.map_or("-".into(), |cell| cut(&plain(&cell), width).into_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entries(texts: &[&str]) -> Vec<Box<RawValue>> {
+        texts.iter().map(|text| serde_json::from_str(text).unwrap()).collect()
+    }
+
+    #[test]
+    fn entries_become_rows() {
+        let page = entries(&[
+            r#"{"id":"01a208b0-f3da-7000-8000-d7a1c3587c45","timestamp":1634558400007,"type":"t","action":"a","userId":"u","ip":"::1","details":{"n":1.0}}"#,
+            r#"{"id":"x","timestamp":null,"type":7,"action":"\u001b[2J\nroot","details":{"s":"\u001b"}}"#,
+        ]);
+        let row = |cells: [&str; 7]| {
+            let [time, id, kind, action, user, ip, details] = cells;
+            format!("{time:24}  {id:36}  {kind:4}  {action:15}  {user:4}  {ip:3}  {details}\n")
+        };
+        let id = "01a208b0-f3da-7000-8000-d7a1c3587c45";
+        let hostile = r"\u{1b}[2J\nroot";
+        assert_eq!(
+            Printer::table(false).page(&page),
+            [
+                row(["TIME", "ID", "TYPE", "ACTION", "USER", "IP", "DETAILS"]),
+                row(["2021-10-18T12:00:00.007Z", id, "t", "a", "u", "::1", r#"{"n":1.0}"#]),
+                row(["-", "x", "7", hostile, "-", "-", r#"{"s":"\u001b"}"#]),
+            ]
+            .concat()
+        );
+    }
+
+    #[test]
+    fn lines_are_the_bytes_of_the_entries() {
+        let texts = [r#"{"a" : 1.0e+2,"b":"\u0041"}"#, r#"{"n":9007199254740993}"#];
+        let lines = Printer::Lines.page(&entries(&texts));
+        assert_eq!(lines, format!("{}\n{}\n", texts[0], texts[1]));
+    }
+
+    #[test]
+    fn long_cells_are_cut_unless_they_are_wanted() {
+        let long = format!(r#"{{"details":{{"t":"{}"}}}}"#, "x".repeat(100));
+        let page = entries(&[&long]);
+        assert!(Printer::table(false).page(&page).ends_with("xxx…\n"));
+        assert!(Printer::table(true).page(&page).ends_with("xxx\"}\n"));
+    }
+}

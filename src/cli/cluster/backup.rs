@@ -1,0 +1,149 @@
+//! `tallykeep backup`: the state of a running cluster, in a file.
+//!
+//! Any node can make the backup, because it has everything that any node had acknowledged before. The backup is
+//! verified while it is received, and gets its name only once it is complete and synced to disk.
+
+use std::fs::File;
+use std::io::{self, BufReader, ErrorKind, Read, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use bytes::Bytes;
+use futures_util::stream::try_unfold;
+use indicatif::{HumanBytes, ProgressBar, ProgressFinish};
+use serde::Serialize;
+use tokio::signal::ctrl_c;
+use tokio::time::Instant;
+use tokio_util::io::{StreamReader, SyncIoBridge};
+
+use tallykeep_api_types::cluster::backup::{Contents, verify};
+use tallykeep_client::Request;
+use tallykeep_primitives::bounds::STREAM_STALL_TIMEOUT;
+use tallykeep_runtime::partial::{Partial, check_free};
+
+use crate::bounds::COMMAND_TIMEOUT;
+use crate::terminal::{progress_bar, to_json};
+use crate::{Endpoints, Error};
+
+/// Arguments of `tallykeep backup`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Args {
+    /// The file to create, with mode 0600; it is called FILE.partial until the backup is complete.
+    pub file: PathBuf,
+    /// Replace the file if it exists.
+    #[arg(long)]
+    pub force: bool,
+    /// Print the summary as JSON.
+    #[arg(long)]
+    pub json: bool,
+    /// The nodes, of which the first that can makes the backup.
+    #[command(flatten)]
+    pub endpoints: Endpoints,
+}
+
+/// What was backed up. In JSON the names are in camel case.
+#[derive(Clone, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Summary<'a> {
+    file: &'a Path,
+    bytes: u64,
+    id: &'a str,
+    elapsed_ms: u64,
+    #[serde(flatten)]
+    contents: Contents,
+}
+
+/// Makes the backup and prints its contents. Progress goes to stderr.
+///
+/// # Errors
+/// If the file already exists or cannot be written, or no node sends a complete backup. The partial file is then
+/// removed.
+pub async fn run(args: Args) -> Result<ExitCode, Error> {
+    let Args { file, force, json, endpoints } = args;
+    let failed = |source| Error::Write { path: file.clone(), source };
+    check_free(&file, force).map_err(failed)?;
+    let client = endpoints.client(COMMAND_TIMEOUT)?;
+    let began = Instant::now();
+    let partial = Partial::create_private(&file).map_err(failed)?;
+    let saved = tokio::select! {
+        saved = save(&client, &partial) => saved?,
+        _ = ctrl_c() => return Err(failed(io::Error::new(ErrorKind::Interrupted, "interrupted"))),
+    };
+    let (contents, id, bytes) = saved.map_err(failed)?;
+    check_free(&file, force).and_then(|()| partial.finish()).map_err(failed)?;
+    let elapsed = began.elapsed();
+    if json {
+        let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
+        let summary = Summary { file: &file, bytes, id: &id, elapsed_ms, contents };
+        println!("{}", to_json(&summary));
+    } else {
+        let Contents { cluster, node, term, applied, state_hash, .. } = contents;
+        let file = file.display();
+        println!(
+            "{file} has cluster {cluster:?} at entry {applied} of term {term}, by node {node}"
+        );
+        println!("size        {} in {:.1} s", HumanBytes(bytes), elapsed.as_secs_f64());
+        println!("state hash  {state_hash}");
+        println!("id          {id}");
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Copies the backup of the first node that can send one into the file. Once a node has begun, no other is asked.
+async fn save(
+    client: &tallykeep_client::Client,
+    partial: &Partial,
+) -> Result<io::Result<Saved>, Error> {
+    let stream = client.stream(&Request::get(["admin", "backup"])).await?;
+    let file = match partial.file.try_clone() {
+        Ok(file) => file,
+        Err(error) => return Ok(Err(error)),
+    };
+    let bar = bar(stream.length().unwrap_or_default());
+    let from =
+        SyncIoBridge::new(StreamReader::new(body(stream.stall_timeout(STREAM_STALL_TIMEOUT))));
+    let received = tokio::task::spawn_blocking(move || receive(Copied { from, to: file, bar }));
+    Ok(received.await.map_err(io::Error::other).flatten())
+}
+
+/// The backup's contents, its id, and its length in bytes.
+type Saved = (Contents, String, u64);
+
+fn body(
+    stream: tallykeep_client::Stream,
+) -> impl futures_util::Stream<Item = io::Result<Bytes>> + Send + Unpin {
+    Box::pin(try_unfold(stream, async |mut stream| {
+        let part = stream.next().await.map_err(io::Error::other)?;
+        Ok(part.map(|part| (part, stream)))
+    }))
+}
+
+/// Reads and verifies the whole backup, and so copies it into the file.
+fn receive(copied: Copied<impl Read>) -> io::Result<Saved> {
+    let (file, bar) = (copied.to.try_clone()?, copied.bar.clone());
+    let (contents, id) = verify(BufReader::new(copied))?;
+    file.sync_all()?;
+    Ok((contents, id, bar.position()))
+}
+
+/// A reader that also copies everything into a file.
+struct Copied<R> {
+    from: R,
+    to: File,
+    bar: ProgressBar,
+}
+
+impl<R: Read> Read for Copied<R> {
+    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
+        let read = self.from.read(bytes)?;
+        self.to.write_all(&bytes[..read])?;
+        self.bar.inc(read as u64);
+        Ok(read)
+    }
+}
+
+/// A progress bar for reading or writing this many bytes.
+pub fn bar(bytes: u64) -> ProgressBar {
+    let template = "{bar:40} {bytes}/{total_bytes}  {bytes_per_sec}  {elapsed}";
+    progress_bar(template, Some(bytes)).with_finish(ProgressFinish::AndClear)
+}

@@ -1,0 +1,73 @@
+//! `tallykeep clock`: shows the cluster's clock, sets it, and confirms it.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use tallykeep_api_types::{Clock, ConfirmClock};
+use tallykeep_client::Request;
+use tallykeep_primitives::bounded::TimeMs;
+
+use crate::bounds::COMMAND_TIMEOUT;
+use crate::terminal::{columns, to_json};
+use crate::{Endpoints, Error, time};
+
+pub(crate) const PATH: [&str; 2] = ["admin", "clock"];
+
+/// Arguments of `tallykeep clock`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Args {
+    #[command(subcommand)]
+    command: Command,
+    #[command(flatten)]
+    endpoints: Endpoints,
+}
+
+#[derive(Clone, Debug, clap::Subcommand)]
+enum Command {
+    /// Show the cluster's clock, the wall clocks, and whether deletion waits.
+    Show,
+    /// Set the cluster's clock to the nodes' wall clocks, forward or back. Correct those first.
+    ///
+    /// This deletes nothing: after a step forward, deletion waits for `confirm`.
+    Set,
+    /// Confirm that the cluster's clock is right. Entries that are past their retention by it are then deleted.
+    Confirm {
+        /// The time now, from a source other than the nodes. It must be within 15 minutes of the cluster's clock.
+        ///
+        /// The time is RFC 3339, ms since the Unix epoch, or `now` for this machine's clock.
+        #[arg(value_name = "TIME", value_parser = time::moment)]
+        time: u64,
+    },
+}
+
+/// Runs the command, and prints the clocks.
+///
+/// # Errors
+/// If it was refused, or no node answered in time.
+pub async fn run(args: Args) -> Result<ExitCode, Error> {
+    let client = args.endpoints.client(COMMAND_TIMEOUT)?;
+    let request = match args.command {
+        Command::Show => Request::get(PATH),
+        Command::Set => Request::post([PATH[0], PATH[1], "set"], Vec::new()),
+        Command::Confirm { time } => {
+            let confirm = ConfirmClock { time: TimeMs::new(time).map_err(Error::Rejected)? };
+            Request::post([PATH[0], PATH[1], "confirm"], to_json(&confirm))
+        }
+    };
+    let clock: Clock = client.call(&request).await?.json()?;
+    let skipped = humantime::format_duration(Duration::from_secs(clock.unconfirmed_ms / 1000));
+    let rows = [
+        ["cluster's clock".to_owned(), time::show(clock.time)],
+        ["wall clocks".to_owned(), clock.majority_time.map_or("-".to_owned(), time::show)],
+        [format!("wall clock of node {}", clock.node), time::show(clock.wall_time)],
+        ["skipped, not confirmed".to_owned(), skipped.to_string()],
+    ];
+    print!("{}{}", columns(&rows), warnings(&clock));
+    Ok(ExitCode::SUCCESS)
+}
+
+/// A line for each of a node's warnings.
+fn warnings(clock: &Clock) -> String {
+    let line = |warning| format!("warning: node {}: {warning}\n", clock.node);
+    clock.warnings().into_iter().map(line).collect()
+}

@@ -1,0 +1,113 @@
+//! The requests of `tallykeep init`, `join` and `members join-token`.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use tokio::time::{Instant, sleep};
+
+use tallykeep_api_types::{Admission, Candidate, Changed, CreatedJoinToken, NewJoinToken};
+use tallykeep_client::{Client, Fallback, Request};
+use tallykeep_primitives::error::Code;
+
+use super::members::changes;
+use crate::Error;
+use crate::bounds::COMMAND_TIMEOUT;
+use crate::terminal::to_json;
+
+/// How often a joining machine asks for its vote. The admin audit log records each request.
+const PROMOTE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A client of nodes that have certificates of the cluster's own CA.
+pub struct Cluster(pub(crate) Client);
+
+impl Cluster {
+    /// A client of the nodes at `addresses` (`host:port`), which trusts only `ca`, a certificate in PEM.
+    ///
+    /// # Errors
+    /// If an address, the CA or the token is malformed.
+    pub fn new(addresses: &[&str], ca: &str, token: &str) -> Result<Self, Error> {
+        let client = Client::builder(addresses.iter().map(|address| format!("https://{address}")))
+            .timeout(COMMAND_TIMEOUT)
+            .wait_for_ready(true)
+            .fallback(Fallback::Fail)
+            .ca_certificate(ca)
+            .token(token);
+        Ok(Self(client.build()?))
+    }
+
+    /// Whether a node answers `GET /{probe}` with success before the timeout.
+    pub async fn passes(&self, probe: &str) -> bool {
+        let answer = self.0.call(&Request::get([probe])).await;
+        answer.and_then(|answer| answer.json::<IgnoredAny>()).is_ok()
+    }
+
+    /// Creates a join token, and returns the command that uses it.
+    ///
+    /// # Errors
+    /// If the cluster refuses, or does not answer.
+    pub async fn join_command(&self, wanted: &NewJoinToken) -> Result<String, Error> {
+        let created = self.post(&["admin", "join-tokens"], wanted).await;
+        let CreatedJoinToken { address, token, .. } =
+            created.map_err(|error| Error::of_call(&error, "no node created a token in time"))?;
+        // A shell would expand the brackets of an IPv6 address.
+        let quote = if address.starts_with('[') { "'" } else { "" };
+        Ok(format!("tallykeep join {quote}{address}{quote} {token}"))
+    }
+
+    /// Uses the join token.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`] if the token was not used. Otherwise, it may have been.
+    pub async fn admit(&self, candidate: &Candidate) -> Result<Admission, Error> {
+        self.post(&["admin", "join"], candidate).await.map_err(|error| not_joined(&error))
+    }
+
+    /// Waits until the candidate's node has a vote, or for `timeout`. Returns a table of the members.
+    ///
+    /// # Errors
+    /// If the cluster refuses, or does not answer.
+    pub async fn promote(&self, candidate: &Candidate, timeout: Duration) -> Result<String, Error> {
+        let began = Instant::now();
+        loop {
+            let error = match self.post(&["admin", "join", "promote"], candidate).await {
+                Ok(Changed { members }) => return Ok(changes(&members)),
+                Err(error) => error,
+            };
+            let patience = match error.code().and_then(Code::parse) {
+                Some(Code::NotCaughtUp) => timeout,
+                Some(Code::NodeNotReached) => timeout.min(COMMAND_TIMEOUT),
+                _ => Duration::ZERO,
+            };
+            if began.elapsed() >= patience {
+                return Err(match error.code().and_then(Code::parse) {
+                    Some(Code::NodeNotReached) => Error::Cluster(format!(
+                        "the cluster cannot reach this machine at {}: check the firewall and --address",
+                        candidate.peer
+                    )),
+                    _ => not_joined(&error),
+                });
+            }
+            sleep(PROMOTE_INTERVAL).await;
+        }
+    }
+
+    async fn post<T: DeserializeOwned>(
+        &self,
+        path: &[&str],
+        body: &impl Serialize,
+    ) -> tallykeep_client::Result<T> {
+        self.0.call(&Request::post(path, to_json(body)).repeatable()).await?.json()
+    }
+}
+
+fn not_joined(error: &tallykeep_client::Error) -> Error {
+    match error.code().and_then(Code::parse) {
+        Some(Code::Unauthenticated) => Error::Rejected(
+            "the join token is wrong, has expired or was revoked: get a new one from `tallykeep members join-token` on a \
+             machine of the cluster"
+                .to_owned(),
+        ),
+        _ => Error::of_call(error, "the cluster did not answer in time"),
+    }
+}

@@ -1,0 +1,429 @@
+//! `tallykeep objects`: lists objects, and shows what they hold, the state of a limiter, and the limiters that refuse
+//! most.
+//!
+//! All commands only read, so a request goes to one node after the other until one answers. Only the refusals are
+//! requested from every node, because each node knows only those of its own clients.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+
+use tallykeep_api_types as api;
+use tallykeep_api_types::{
+    Binding, Bindings, Limiter, Objects, Row, ShownObject, TopLimiter, TopLimiters,
+};
+use tallykeep_client::{Answer, Client, Request};
+use tallykeep_primitives::bounds::{OBJECTS_LIMIT_MAX, TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX};
+
+use crate::bounds::COMMAND_CELL_COLUMNS;
+use crate::error::message;
+use crate::nodes::Nodes;
+use crate::target::segment;
+use crate::terminal::{self, Table, columns, cut, plain, to_json};
+use crate::{Error, time};
+
+/// Arguments of `tallykeep objects`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Args {
+    #[command(subcommand)]
+    command: Command,
+    /// Print the node's answer as JSON, with one line for each page.
+    #[arg(long, global = true)]
+    json: bool,
+    /// The nodes.
+    #[command(flatten)]
+    nodes: Nodes,
+}
+
+#[derive(Clone, Debug, clap::Subcommand)]
+enum Command {
+    /// List the bindings, with the number and the size of their objects.
+    Bindings,
+    /// List objects, in the order of their ids.
+    List {
+        /// The binding; by default each of them, with `--limit` objects for each.
+        #[arg(long, value_name = "BINDING")]
+        binding: Option<String>,
+        /// Only list objects whose names begin with this text.
+        #[arg(long, value_name = "TEXT", default_value = "")]
+        prefix: String,
+        #[command(flatten)]
+        pages: Pages,
+    },
+    /// Show the contents of an object.
+    ///
+    /// They are shown as keys and values, as a Durable Object would store them.
+    Get {
+        #[command(flatten)]
+        object: Object,
+        #[command(flatten)]
+        pages: Pages,
+    },
+    /// Show the count, limit and window of a limiter, without counting a request.
+    Limiter {
+        #[command(flatten)]
+        object: Object,
+        /// The identifier (default: the name's part after the type).
+        #[arg(long)]
+        identifier: Option<String>,
+        /// The type whose policy applies (default: the name's part before the identifier).
+        #[arg(long = "type", value_name = "TYPE")]
+        kind: Option<String>,
+    },
+    /// List the limiters that refused the most requests in the last minutes.
+    ///
+    /// The counts cover the last five to ten minutes, on all nodes in `--endpoint`.
+    Top {
+        /// Only list limiters of this binding.
+        #[arg(long, value_name = "BINDING")]
+        binding: Option<String>,
+        /// Maximum number of limiters to list.
+        #[arg(
+            long,
+            value_name = "N",
+            default_value_t = TOP_LIMIT_DEFAULT as u64,
+            value_parser = clap::value_parser!(u64).range(1..=TOP_LIMIT_MAX as u64)
+        )]
+        limit: u64,
+    },
+}
+
+/// Which object.
+#[derive(Clone, Debug, clap::Args)]
+struct Object {
+    /// The object's name, such as `wix:user-123` or `2024-01-15`.
+    #[arg(value_parser = segment, required_unless_present = "id", conflicts_with = "id")]
+    name: Option<String>,
+    /// The object's id (64 hexadecimal digits), instead of its name.
+    #[arg(long, value_name = "ID", value_parser = segment)]
+    id: Option<String>,
+    /// The object's binding.
+    #[arg(long, value_name = "BINDING", value_parser = segment)]
+    binding: String,
+}
+
+/// How much of a list.
+#[derive(Clone, Debug, clap::Args)]
+struct Pages {
+    /// Maximum number of objects, or of an object's keys, to show.
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 100,
+        value_parser = clap::value_parser!(u64).range(1..)
+    )]
+    limit: u64,
+    /// Fetch all pages.
+    #[arg(long, conflicts_with = "limit")]
+    all: bool,
+    /// Continue at the cursor that an earlier run printed.
+    #[arg(long, value_name = "CURSOR")]
+    cursor: Option<String>,
+}
+
+/// Sends the request, and prints the answer.
+///
+/// # Errors
+/// If the request was refused, such as for an unknown object, or no node answered in time.
+pub async fn run(args: Args) -> Result<ExitCode, Error> {
+    let asking = Context { client: args.nodes.client()?, as_json: args.json };
+    match args.command {
+        Command::Bindings => {
+            let answer = asking.client.call(&Request::get(["admin", "bindings"])).await?;
+            let bindings: Bindings = answer.json()?;
+            terminal::answer(&answer, args.json, || table_of_bindings(&bindings.bindings))?;
+        }
+        Command::List { binding: Some(binding), prefix, pages } => {
+            asking.list(&binding, &prefix, pages).await?;
+        }
+        Command::List { binding: None, prefix, pages } => {
+            if pages.cursor.is_some() {
+                return Err(Error::Rejected("--cursor requires --binding".to_owned()));
+            }
+            let answer = asking.client.call(&Request::get(["admin", "bindings"])).await?;
+            for Binding { name, .. } in answer.json::<Bindings>()?.bindings {
+                if !args.json {
+                    terminal::print(format!("{}:\n", plain(&name)).as_bytes())?;
+                }
+                asking.list(&name, &prefix, pages.clone()).await?;
+            }
+        }
+        Command::Get { object, pages } => {
+            let mut is_first = true;
+            asking
+                .pages(&Request::get(object.path("objects")), pages, |answer| {
+                    let ShownObject { object, storage, cursor } = answer.json()?;
+                    let head = if is_first { head(&object) } else { String::new() };
+                    is_first = false;
+                    Ok((head + &rows_of(&storage), storage.len(), cursor))
+                })
+                .await?;
+        }
+        Command::Limiter { object, identifier, kind } => {
+            let get = Request::get(object.path("limiters"))
+                .parameters([("identifier", identifier), ("type", kind)]);
+            let answer = asking.client.call(&get).await?;
+            let limiter: Limiter = answer.json()?;
+            terminal::answer(&answer, args.json, || standing(&limiter))?;
+        }
+        Command::Top { binding, limit } => asking.top(binding, limit).await?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+impl Object {
+    /// The segments of this object's path under `/admin`. `what` is `objects` or `limiters`.
+    fn path<'a>(&'a self, what: &'a str) -> [&'a str; 5] {
+        let (by, which) = match (&self.name, &self.id) {
+            (Some(name), _) => ("name", name),
+            (None, Some(id)) => ("id", id),
+            (None, None) => unreachable!("clap asks for one of them"),
+        };
+        ["admin", what, &self.binding, by, which]
+    }
+}
+
+/// The client, and the format of the output.
+struct Context {
+    client: Client,
+    as_json: bool,
+}
+
+impl Context {
+    /// Prints the objects of a binding whose names begin with `prefix`.
+    async fn list(&self, binding: &str, prefix: &str, pages: Pages) -> Result<(), Error> {
+        let list = Request::get(["admin", "objects"])
+            .parameter("binding", binding)
+            .parameter("prefix", prefix);
+        let mut table = Table::new();
+        let mut rows = vec![["NAME", "ID", "KEYS", "BYTES", "USED", "ALARM"].map(str::to_owned)];
+        self.pages(&list, pages, |answer| {
+            let Objects { objects, cursor } = answer.json()?;
+            rows.extend(objects.iter().map(row));
+            let text = table.lines(&std::mem::take(&mut rows));
+            Ok((text, objects.len(), cursor))
+        })
+        .await
+    }
+
+    /// Requests pages and prints them. `read` returns the text of a page, the number of its items, and the cursor of
+    /// the next page.
+    async fn pages(
+        &self,
+        list: &Request,
+        pages: Pages,
+        mut read: impl FnMut(&Answer) -> Result<(String, usize, Option<String>), Error>,
+    ) -> Result<(), Error> {
+        let mut left = if pages.all { u64::MAX } else { pages.limit };
+        let mut cursor = pages.cursor;
+        loop {
+            let page = list.clone().parameter("limit", left.min(OBJECTS_LIMIT_MAX as u64));
+            let answer = self.client.call(&page.parameters([("cursor", cursor)])).await?;
+            let (text, count, next) = read(&answer)?;
+            left = left.saturating_sub(count as u64);
+            if !terminal::answer(&answer, self.as_json, || text)? {
+                return Ok(());
+            }
+            let Some(next) = next else { return Ok(()) };
+            if left == 0 {
+                if !self.as_json {
+                    eprintln!("there may be more: continue with --cursor {next}");
+                }
+                return Ok(());
+            }
+            cursor = Some(next);
+        }
+    }
+
+    /// Asks every node, adds up the counts, and prints them.
+    async fn top(&self, binding: Option<String>, limit: u64) -> Result<(), Error> {
+        let top = Request::get(["admin", "limiters", "top"])
+            .parameter("limit", TOP_LIMIT_MAX)
+            .parameters([("binding", binding)]);
+        let mut tops = Vec::new();
+        for (node, client) in self.client.nodes() {
+            match client.call(&top).await {
+                Ok(answer) => tops.push(answer.json::<TopLimiters>()?),
+                Err(error) => eprintln!("tallykeep: skipping {node}: {}", message(&error)),
+            }
+        }
+        if tops.is_empty() {
+            return Err(Error::Cluster("no node answered".to_owned()));
+        }
+        let since_time = tops.iter().map(|top| top.since_time).min().unwrap_or_default();
+        let limiters = sum(tops, usize::try_from(limit).unwrap_or(usize::MAX));
+        let text = match self.as_json {
+            true => {
+                let all = TopLimiters { node: None, since_time, limiters };
+                to_json(&all) + "\n"
+            }
+            false => table_of_refused(since_time, &limiters),
+        };
+        terminal::print(text.as_bytes())?;
+        Ok(())
+    }
+}
+
+/// Adds up the counts of all nodes, and orders them with the most refusals first.
+fn sum(tops: Vec<TopLimiters>, limit: usize) -> Vec<TopLimiter> {
+    let mut all = BTreeMap::<_, TopLimiter>::new();
+    for one in tops.into_iter().flat_map(|top| top.limiters) {
+        let key = (one.binding.clone(), one.id.clone(), one.identifier.clone());
+        match all.get_mut(&key) {
+            Some(sum) => {
+                sum.refused += one.refused;
+                sum.refused_min += one.refused_min;
+            }
+            None => drop(all.insert(key, one)),
+        }
+    }
+    let mut sums: Vec<TopLimiter> = all.into_values().collect();
+    sums.sort_by_key(|one| std::cmp::Reverse(one.refused));
+    sums.truncate(limit);
+    sums
+}
+
+fn table_of_bindings(bindings: &[Binding]) -> String {
+    let head = ["BINDING", "CLASS", "OBJECTS", "BYTES", "OBJECTS MAX", "OBJECT BYTES MAX"];
+    let mut rows = vec![head.map(str::to_owned)];
+    rows.extend(bindings.iter().map(|binding| {
+        [
+            plain(&binding.name).into_owned(),
+            plain(&binding.class).into_owned(),
+            binding.objects.to_string(),
+            binding.bytes.to_string(),
+            number(binding.objects_max),
+            number(binding.object_bytes_max),
+        ]
+    }));
+    columns(&rows)
+}
+
+fn row(object: &api::Object) -> [String; 6] {
+    let name = object.name.as_deref().map_or_else(|| "-".into(), plain);
+    [
+        cut(&name, COMMAND_CELL_COLUMNS).into_owned(),
+        plain(&object.id).into_owned(),
+        object.keys.to_string(),
+        object.bytes.to_string(),
+        used(object),
+        object.alarm_time.map_or_else(|| "-".to_owned(), time::show),
+    ]
+}
+
+/// How much of its quota an object uses, in percent. It is rounded down, so that only a full quota shows 100 %.
+fn used(object: &api::Object) -> String {
+    let bytes = u128::from(object.bytes).saturating_mul(100);
+    let percent = object.bytes_max.and_then(|max| bytes.checked_div(max.into()));
+    percent.map_or_else(|| "-".to_owned(), |percent| format!("{percent}%"))
+}
+
+fn head(object: &api::Object) -> String {
+    let [name, id, keys, bytes, used, alarm] = row(object);
+    let pair = |name: &str, value| [name.to_owned(), value];
+    let head = columns(&[
+        pair("name", name),
+        pair("id", id),
+        pair("class", plain(&object.class).into_owned()),
+        pair("keys", keys),
+        pair("bytes", bytes),
+        pair("used", used),
+        pair("alarm", alarm),
+    ]);
+    format!("{head}\n")
+}
+
+fn rows_of(storage: &[Row]) -> String {
+    let rows = storage.iter().map(|Row { key, value }| {
+        let value = plain(value.get());
+        [plain(key).into_owned(), cut(&value, 2 * COMMAND_CELL_COLUMNS).into_owned()]
+    });
+    columns(&rows.collect::<Vec<_>>())
+}
+
+fn standing(limiter: &Limiter) -> String {
+    let text = |text: &Option<String>| {
+        text.as_deref().map_or_else(|| "-".into(), |text| plain(text).into_owned())
+    };
+    let rows = [
+        ["identifier".to_owned(), text(&limiter.identifier)],
+        ["type".to_owned(), text(&limiter.r#type)],
+    ];
+    // A check with limits of its own ignores those of the policy, and may be refused although some of them remain.
+    let mut limits =
+        vec![["LIMIT", "COUNT", "OF POLICY", "REMAINING", "ALL AVAILABLE"].map(str::to_owned)];
+    limits.extend(limiter.limits.iter().map(|limit| {
+        [
+            plain(&limit.rule).into_owned(),
+            limit.count.to_string(),
+            number(limit.limit),
+            number(limit.remaining),
+            limit.reset_time.map_or_else(|| "-".to_owned(), time::show),
+        ]
+    }));
+    columns(&rows) + &columns(&limits)
+}
+
+fn table_of_refused(since_ms: u64, limiters: &[TopLimiter]) -> String {
+    let mut rows = vec![["REFUSED", "BINDING", "NAME", "IDENTIFIER"].map(str::to_owned)];
+    rows.extend(limiters.iter().map(|one| {
+        let refused = match one.refused == one.refused_min {
+            true => one.refused.to_string(),
+            false => format!("{}-{}", one.refused_min, one.refused),
+        };
+        let name = plain(one.name.as_deref().unwrap_or(&one.id)).into_owned();
+        let identifier = plain(&one.identifier);
+        [
+            refused,
+            plain(&one.binding).into_owned(),
+            cut(&name, COMMAND_CELL_COLUMNS).into_owned(),
+            cut(&identifier, COMMAND_CELL_COLUMNS).into_owned(),
+        ]
+    }));
+    format!("since {}\n{}", time::show(since_ms), columns(&rows))
+}
+
+fn number(number: Option<u64>) -> String {
+    number.map_or_else(|| "-".to_owned(), |number| number.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn refused(id: &str, identifier: &str, refused: u64, refused_min: u64) -> TopLimiter {
+        let (binding, id, identifier) = ("B".to_owned(), id.to_owned(), identifier.to_owned());
+        TopLimiter { binding, name: None, id, identifier, refused, refused_min }
+    }
+
+    #[test]
+    fn the_counts_of_all_nodes_are_added_up() {
+        let top = |limiters| TopLimiters { node: Some(1), since_time: 0, limiters };
+        let tops = vec![
+            top(vec![refused("a", "u", 5, 4), refused("b", "u", 6, 6)]),
+            top(vec![refused("a", "u", 3, 3), refused("a", "v", 1, 1)]),
+        ];
+        let limiters = sum(tops, 2);
+        let told: Vec<_> =
+            limiters.iter().map(|one| (&*one.id, one.refused, one.refused_min)).collect();
+        assert_eq!(told, [("a", 8, 7), ("b", 6, 6)]);
+        assert_eq!(
+            table_of_refused(0, &limiters),
+            "since 1970-01-01T00:00:00.000Z\nREFUSED  BINDING  NAME  IDENTIFIER\n\
+             7-8      B        a     u\n6        B        b     u\n"
+        );
+    }
+
+    #[test]
+    fn an_object_is_shown_with_what_it_holds() {
+        let shown = r#"{"binding":"B","class":"RateLimiter","name":"w\u001b","id":"ab","keys":1,
+            "bytes":65,"alarmTime":null,"bytesMax":100,"storage":[{"key":"ratelimit:w","value":{"count":1}}],
+            "cursor":null}"#;
+        let ShownObject { object, storage, cursor } = serde_json::from_str(shown).unwrap();
+        assert_eq!(cursor, None);
+        assert_eq!(
+            head(&object),
+            "name   w\\u{1b}\nid     ab\nclass  RateLimiter\nkeys   1\nbytes  65\nused   65%\nalarm  -\n\n"
+        );
+        assert_eq!(rows_of(&storage), "ratelimit:w  {\"count\":1}\n");
+    }
+}

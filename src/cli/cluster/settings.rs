@@ -1,0 +1,183 @@
+//! `tallykeep settings`: the cluster's retention, archive, idempotency keys and quotas.
+
+use std::process::ExitCode;
+use std::str::FromStr;
+
+use tallykeep_api_types::{
+    AnswersMax, HOW_TO_CONFIRM, KeyRetentionMs, ObjectBytesMax, ObjectsMax, QuotaChange,
+    RetentionMs, Settings, SettingsChange,
+};
+use tallykeep_client::{Answer, Client, Request};
+use tallykeep_primitives::bounded::{Integer, Name};
+use tallykeep_primitives::duration::{format_ms, parse_ms};
+use tallykeep_primitives::error::Code;
+
+use crate::bounds::COMMAND_TIMEOUT;
+use crate::cluster::status;
+use crate::terminal::{self, agrees, columns, plain, to_json};
+use crate::{Endpoints, Error};
+
+const PATH: [&str; 2] = ["admin", "settings"];
+
+/// Arguments of `tallykeep settings`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Args {
+    #[command(subcommand)]
+    command: Option<Command>,
+    /// Print the settings as JSON.
+    #[arg(long, global = true)]
+    json: bool,
+    #[command(flatten)]
+    endpoints: Endpoints,
+}
+
+#[derive(Clone, Debug, clap::Subcommand)]
+enum Command {
+    /// Show the settings, and warn of nodes whose files differ from them. This is the default.
+    Show,
+    /// Change settings; the others stay.
+    ///
+    /// A change that can delete audit entries says what it will delete, and needs confirmation. So does a lock.
+    Set(Set),
+}
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
+#[command(group = clap::ArgGroup::new("quota").multiple(true).requires("binding"))]
+struct Set {
+    /// How long audit entries are kept, such as `90d` or `7years`.
+    #[arg(long, value_name = "SPAN", group = "change")]
+    retention: Option<DurationMs<RetentionMs>>,
+    /// How long usage statements are kept.
+    #[arg(long, value_name = "SPAN", group = "change")]
+    usage_retention: Option<DurationMs<RetentionMs>>,
+    /// Lock both retentions: they can only be lengthened from now on. This cannot be undone.
+    #[arg(long, group = "change")]
+    lock_retention: bool,
+    /// Where finished days of the audit log are written: `file:///folder`, `s3://bucket/prefix`, or `none`.
+    #[arg(long, value_name = "URL", group = "change")]
+    archive: Option<OrNone<Name>>,
+    /// How long answers are kept for new idempotency keys.
+    #[arg(long, value_name = "SPAN", group = "change")]
+    idempotency_retention: Option<DurationMs<KeyRetentionMs>>,
+    /// The maximum number of these answers.
+    #[arg(long, value_name = "NUMBER", group = "change")]
+    idempotency_answers_max: Option<AnswersMax>,
+    /// The binding whose quota is changed.
+    #[arg(long, value_name = "BINDING", requires = "quota")]
+    binding: Option<String>,
+    /// The maximum size of one of the binding's objects, or `none`.
+    #[arg(long, value_name = "BYTES", groups = ["change", "quota"])]
+    object_bytes_max: Option<OrNone<ObjectBytesMax>>,
+    /// The maximum number of the binding's objects, or `none`.
+    #[arg(long, value_name = "NUMBER", groups = ["change", "quota"])]
+    objects_max: Option<OrNone<ObjectsMax>>,
+    /// Change the settings only if they have this revision.
+    #[arg(long, value_name = "REVISION")]
+    revision: Option<u64>,
+    /// Confirm what cannot be undone, without being asked.
+    #[arg(long)]
+    yes: bool,
+}
+
+/// A length of time, as bounded ms.
+#[derive(Clone, Debug)]
+struct DurationMs<T>(T);
+
+impl<const MIN: u64, const MAX: u64> FromStr for DurationMs<Integer<MIN, MAX>> {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let bounds = |_| format!("expected {} to {}", format_ms(MIN), format_ms(MAX));
+        Integer::new(parse_ms(text)?).map(Self).map_err(bounds)
+    }
+}
+
+/// A value, or the word `none`.
+#[derive(Clone, Debug)]
+struct OrNone<T>(Option<T>);
+
+impl<T: FromStr> FromStr for OrNone<T> {
+    type Err = T::Err;
+
+    fn from_str(text: &str) -> Result<Self, T::Err> {
+        (text != "none").then(|| text.parse()).transpose().map(Self)
+    }
+}
+
+/// Runs the command, and prints the settings in force.
+///
+/// # Errors
+/// If a change was refused or not confirmed, or no node answered in time.
+pub async fn run(args: Args) -> Result<ExitCode, Error> {
+    let client = args.endpoints.client(COMMAND_TIMEOUT)?;
+    let mut answer = client.call(&Request::get(PATH)).await?;
+    if let Some(Command::Set(set)) = args.command {
+        let revision = set.revision.unwrap_or(answer.json::<Settings>()?.revision);
+        answer = change(&client, set, revision).await?;
+    }
+    let settings = answer.json()?;
+    terminal::answer(&answer, args.json, || table(&settings))?;
+    status::warn_of_settings(&client).await;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Sends the change without confirmation first, so that the operator sees what it deletes.
+async fn change(client: &Client, set: Set, revision: u64) -> Result<Answer, Error> {
+    let quota = QuotaChange {
+        object_bytes_max: set.object_bytes_max.map(|max| max.0),
+        objects_max: set.objects_max.map(|max| max.0),
+    };
+    let change = SettingsChange {
+        retention_ms: set.retention.map(|span| span.0),
+        usage_retention_ms: set.usage_retention.map(|span| span.0),
+        retention_locked: set.lock_retention.then_some(true),
+        archive_url: set.archive.map(|url| url.0),
+        idempotency_retention_ms: set.idempotency_retention.map(|span| span.0),
+        idempotency_answers_max: set.idempotency_answers_max,
+        quotas: set.binding.into_iter().map(|binding| (binding, quota)).collect(),
+        confirm: false,
+    };
+    let send = async |change: &SettingsChange| {
+        // A retry would find another revision, although the change is its own.
+        let sent =
+            client.call(&Request::post(PATH, to_json(change)).if_revision(revision).once()).await;
+        sent.map_err(|error| match error.may_be_carried_out() {
+            true => {
+                Error::of_call(&error, "the change may have been made: see `tallykeep settings`")
+            }
+            false => error.into(),
+        })
+    };
+    let answer = send(&change).await?;
+    let problem: serde_json::Value = serde_json::from_slice(answer.bytes()).unwrap_or_default();
+    if problem["code"] != Code::ConfirmationRequired.as_str() {
+        return Ok(answer);
+    }
+    let said = problem["detail"].as_str().and_then(|detail| detail.split(HOW_TO_CONFIRM).next());
+    eprintln!("{}", plain(said.unwrap_or_default()));
+    if !set.yes && !agrees() {
+        return Err(Error::Rejected("nothing was changed: confirm with --yes".to_owned()));
+    }
+    send(&SettingsChange { confirm: true, ..change }).await
+}
+
+/// The settings, by their names in a node's file.
+fn table(settings: &Settings) -> String {
+    let limit = |max: Option<u64>| max.map_or("none".to_owned(), |max| max.to_string());
+    let row = |name: &str, value: String| [plain(name).into_owned(), plain(&value).into_owned()];
+    let mut rows = vec![
+        row("revision", settings.revision.to_string()),
+        row("retention", format_ms(settings.retention_ms)),
+        row("retention_locked", settings.retention_locked.to_string()),
+        row("archive.url", settings.archive_url.as_deref().unwrap_or("none").to_owned()),
+        row("idempotency.retention", format_ms(settings.idempotency_retention_ms)),
+        row("idempotency.answers_max", settings.idempotency_answers_max.to_string()),
+        row("usage_retention", format_ms(settings.usage_retention_ms)),
+    ];
+    for (binding, quota) in &settings.quotas {
+        rows.push(row(&format!("object_bytes_max of {binding}"), limit(quota.object_bytes_max)));
+        rows.push(row(&format!("objects_max of {binding}"), limit(quota.objects_max)));
+    }
+    columns(&rows)
+}

@@ -1,0 +1,98 @@
+//! `tallykeep status`: shows the nodes, and says what is wrong and what to do.
+//!
+//! `probe` asks the nodes, `diagnose` turns their answers into a report without any I/O, and `report` prints it.
+
+mod diagnose;
+mod probe;
+mod report;
+#[cfg(test)]
+mod tests;
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use tallykeep_api_types::{FindingKind, Severity};
+use tallykeep_client::Client;
+
+use crate::bounds::{CLIENT_RETRY_INTERVAL, STATUS_TIMEOUT};
+use crate::terminal::{plain, print_summary};
+use crate::{Endpoints, Error, exit, time};
+use diagnose::{Context, diagnose};
+use probe::{Failure, Probe};
+use report::Report;
+
+/// Arguments of `tallykeep status`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Args {
+    /// The nodes.
+    #[command(flatten)]
+    pub endpoints: Endpoints,
+    /// Wait up to this many seconds until the nodes at the endpoints are ready. Other members are not asked.
+    ///
+    /// The exit code is then 0 if they are ready, whatever else is wrong. This needs no token.
+    #[arg(long, value_name = "SECONDS")]
+    pub wait_ready: Option<u64>,
+    /// Print the report as JSON.
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// Prints the report, and returns the exit code: see [`exit_code`].
+///
+/// # Errors
+/// If the token or the CA cannot be read, or the output cannot be written. A node that does not answer is a finding.
+pub async fn run(mut args: Args) -> Result<ExitCode, Error> {
+    // The file may be a pipe, which can be read only once.
+    args.endpoints.token = args.endpoints.token()?;
+    args.endpoints.token_file = None;
+    let client = args.endpoints.client(STATUS_TIMEOUT)?;
+    let deadline = Instant::now() + Duration::from_secs(args.wait_ready.unwrap_or(0));
+    let mut probes = loop {
+        let probes = probe::all(&client).await;
+        if probes.iter().all(Probe::is_ready) || Instant::now() >= deadline {
+            break probes;
+        }
+        sleep(CLIENT_RETRY_INTERVAL).await;
+    };
+    let is_waiting = args.wait_ready.is_some();
+    // The health check of one node must not wait for the others.
+    if !is_waiting {
+        probes.extend(probe::other_members(&args.endpoints, &probes).await?);
+    }
+    let has_token = args.endpoints.token()?.is_some();
+    let report = diagnose(&probes, Context { now_ms: time::now_ms(), has_token, is_waiting });
+    print_summary(&report, args.json)?;
+    Ok(ExitCode::from(exit_code(&probes, &report, is_waiting)))
+}
+
+/// 0 if the report has no problem or, if the command `is_waiting`, all nodes are ready. Otherwise 3 if no node answers, 4 if
+/// none accepts the request, and else 1.
+fn exit_code(probes: &[Probe], report: &Report, is_waiting: bool) -> u8 {
+    let is_good = match is_waiting {
+        true => probes.iter().all(Probe::is_ready),
+        false => report.findings.iter().all(|finding| finding.severity < Severity::Problem),
+    };
+    let is_rejected = |probe: &Probe| probe.failure().is_some_and(Failure::is_rejection);
+    if is_good {
+        exit::DONE
+    } else if probes.iter().all(|probe| probe.failure().is_some_and(Failure::is_silence)) {
+        exit::UNREACHABLE
+    } else if probes.iter().all(|probe| probe.cluster.is_err()) && probes.iter().any(is_rejected) {
+        exit::REJECTED
+    } else {
+        exit::FAILED
+    }
+}
+
+/// Prints each node's warnings about settings to standard error.
+pub(crate) async fn warn_of_settings(client: &Client) {
+    for cluster in probe::all(client).await.into_iter().filter_map(|probe| probe.cluster.ok()) {
+        for finding in &cluster.findings {
+            if finding.kind == FindingKind::SettingsDiffer.code() {
+                eprintln!("warning: node {}: {}", cluster.view.id, plain(&finding.message));
+            }
+        }
+    }
+}

@@ -1,0 +1,279 @@
+use serde_json::json;
+
+use tallykeep_api_types::{Clock, Cluster, Disk, Node, Role};
+use tallykeep_tls::Refusal;
+
+use super::*;
+
+const DAY_MS: u64 = 86_400_000;
+/// 2027-01-01
+const NOW_MS: u64 = 1_798_761_600_000;
+const CONTEXT: Context = Context { now_ms: NOW_MS, has_token: false, is_waiting: false };
+
+/// The answers of a healthy cluster. Node 1 leads.
+fn healthy(count: u64) -> Vec<Probe> {
+    let node = |id: u64| {
+        json!({"id": id, "voter": true, "http": format!("n{id}:7001"), "peer": format!("n{id}:7101"),
+            "role": if id == 1 { "leader" } else { "follower" }, "applied": 40, "ready": true,
+            "disk": "ample", "versionMax": 2})
+    };
+    let probe = |id: u64| {
+        let cluster = json!({"id": id, "leader": 1, "term": 3, "version": 2, "removed": false,
+            "membership": {"term": 1, "index": 1, "committed": true},
+            "nodes": (1..=count).map(node).collect::<Vec<_>>(), "stateHash": {"applied": 40, "hash": "00"},
+            "backups": {"url": "b", "newestTime": NOW_MS - 2 * DAY_MS, "intervalMs": DAY_MS},
+            "release": "0.1.0", "certificates": [], "findings": []});
+        let (time, majority_time) = (NOW_MS, Some(NOW_MS));
+        Probe {
+            endpoint: format!("https://n{id}:7001"),
+            discovered: None,
+            ready: Ok(()),
+            cluster: Ok(serde_json::from_value(cluster).unwrap()),
+            clock: Some(Clock {
+                node: id,
+                time,
+                wall_time: time,
+                majority_time,
+                unconfirmed_ms: 0,
+            }),
+        }
+    };
+    (1..=count).map(probe).collect()
+}
+
+fn cluster(probes: &mut [Probe], id: usize) -> &mut Cluster {
+    probes[id - 1].cluster.as_mut().unwrap()
+}
+
+/// Node `id`, as node `by` sees it.
+fn seen(probes: &mut [Probe], id: usize, by: usize) -> &mut Node {
+    &mut cluster(probes, by).view.nodes[id - 1]
+}
+
+fn fail(probe: &mut Probe, failure: Failure) {
+    (probe.ready, probe.cluster, probe.clock) = (Err(failure.clone()), Err(failure), None);
+}
+
+/// Node `by` reports a finding about `node`.
+fn report(probes: &mut [Probe], by: usize, kind: FindingKind, node: Option<u64>, message: &str) {
+    cluster(probes, by).findings.push(kind.to_finding(node, message.to_owned()));
+}
+
+fn refused() -> Failure {
+    Failure::NoAnswer("refused".into())
+}
+
+/// Node `id` answers no peer, and this command with `failure`.
+fn stop(probes: &mut [Probe], id: usize, failure: Failure) {
+    fail(&mut probes[id - 1], failure);
+    for cluster in probes.iter_mut().filter_map(|probe| probe.cluster.as_mut().ok()) {
+        cluster.view.nodes[id - 1].role = Role::Unreachable;
+    }
+}
+
+/// Asserts the exit code, and how each line below the table begins.
+#[track_caller]
+fn assert_says(probes: &[Probe], code: u8, beginnings: &[&str]) {
+    let report = diagnose(probes, CONTEXT);
+    let text = report.to_string();
+    let lines: Vec<_> = text.split_once("\n\n").unwrap().1.lines().collect();
+    assert_eq!(lines.len(), beginnings.len(), "{text}");
+    assert!(lines.iter().zip(beginnings).all(|(line, it)| line.starts_with(it)), "{text}");
+    assert_eq!(exit_code(probes, &report, false), code, "{text}");
+}
+
+const CAN: &str = "The cluster can lose a node.";
+const UNKNOWN: &str = "It is not known";
+
+#[test]
+fn a_healthy_cluster_gets_a_table_and_one_sentence() {
+    assert_eq!(
+        diagnose(&healthy(3), CONTEXT).to_string(),
+        "ENDPOINT         NODE  ROLE      TERM  APPLIED  DISK   READY\n\
+         https://n1:7001  1     leader    3     40       ample  yes\n\
+         https://n2:7001  2     follower  3     40       ample  yes\n\
+         https://n3:7001  3     follower  3     40       ample  yes\n\
+         \n\
+         The cluster can lose a node.\n"
+    );
+    assert_says(
+        &healthy(1),
+        0,
+        &["The cluster cannot lose a node: that takes 3 voters, and it has 1."],
+    );
+}
+
+#[test]
+fn lost_nodes_use_up_the_redundancy() {
+    let mut five = healthy(5);
+    stop(&mut five, 5, refused());
+    report(&mut five, 1, FindingKind::PeerUnreachable, Some(1), "cannot reach node 5");
+    assert_says(&five, 1, &["problem: node 5: down", CAN]);
+    stop(&mut five, 4, refused());
+    let needs = "The cluster cannot lose a node now: it needs nodes 1, 2, 3.";
+    assert_says(&five, 1, &["problem: nodes 4, 5: down", needs]);
+    stop(&mut five, 3, Failure::Unavailable("damaged".into()));
+    let lines = [
+        "problem: no majority",
+        "problem: node 3: not ready (damaged)",
+        "problem: nodes 4, 5: down",
+        "The cluster cannot lose a node: it has no healthy majority.",
+    ];
+    assert_says(&five, 1, &lines);
+}
+
+#[test]
+fn a_member_without_a_vote_is_no_redundancy() {
+    let mut probes = healthy(3);
+    (1..=3).for_each(|by| seen(&mut probes, 3, by).member.voter = false);
+    assert_says(&probes, 0, &["The cluster cannot lose a node: that"]);
+}
+
+#[test]
+fn a_broken_link_makes_the_third_node_indispensable() {
+    let mut probes = healthy(3);
+    seen(&mut probes, 3, 2).role = Role::Unreachable;
+    let needs = "The cluster cannot lose a node now: it needs node 1.";
+    let one_way =
+        "problem: node 2: cannot reach node 3 at n3:7101, though the other direction works";
+    assert_says(&probes, 1, &[one_way, needs]);
+    seen(&mut probes, 2, 3).role = Role::Unreachable;
+    let lines = [
+        "problem: node 3: cannot reach node 2 at n2:7101: check",
+        "problem: node 2: cannot reach node 3 at n3:7101: check",
+        needs,
+    ];
+    assert_says(&probes, 1, &lines);
+}
+
+#[test]
+fn a_broken_link_is_found_through_the_only_node_that_answers() {
+    let mut probes = healthy(3);
+    probes.truncate(1);
+    seen(&mut probes, 2, 1).reaches = Some(vec![1, 3]);
+    seen(&mut probes, 3, 1).reaches = Some(vec![1, 2]);
+    assert_says(&probes, 0, &[CAN]);
+    seen(&mut probes, 2, 1).reaches = Some(vec![1]);
+    let needs = "The cluster cannot lose a node now: it needs node 1.";
+    assert_says(&probes, 1, &["problem: node 2: cannot reach node 3", needs]);
+}
+
+#[test]
+fn the_findings_of_the_nodes_are_merged() {
+    let mut probes = healthy(3);
+    for by in 1..=3 {
+        report(&mut probes, by, FindingKind::QuotaNear, None, "near");
+        report(&mut probes, by, FindingKind::ClockOff, Some(by as u64), "off");
+    }
+    let warnings = ["warning: near: find the client", "warning: nodes 1, 2, 3: off: "];
+    assert_says(&probes, 0, &[warnings[0], warnings[1], CAN]);
+    report(&mut probes, 1, FindingKind::ArchiveFails, Some(1), "fails");
+    assert_says(&probes, 1, &["problem: node 1: fails: check", warnings[0], warnings[1], CAN]);
+}
+
+#[test]
+fn a_peer_speaks_only_for_a_node_that_has_not_responded() {
+    let mut probes = healthy(3);
+    report(&mut probes, 1, FindingKind::DiskFilling, Some(3), "filling");
+    assert_says(&probes, 0, &[CAN]);
+    probes.truncate(2);
+    assert_says(&probes, 0, &["warning: node 3: filling", CAN]);
+}
+
+#[test]
+fn a_member_that_only_its_peers_reach_is_not_down() {
+    let mut probes = healthy(3);
+    fail(&mut probes[2], refused());
+    assert_says(&probes, 1, &["problem: node 3: other nodes reach it", CAN]);
+    probes[2].discovered = Some(3);
+    assert_says(&probes, 0, &["warning: node 3: other nodes reach it", CAN]);
+    fail(&mut probes[2], Failure::Withheld);
+    assert_says(&probes, 0, &["warning: node 3: not asked", CAN]);
+    fail(&mut probes[2], Failure::Tls(Refusal::Expired, String::new()));
+    assert_says(&probes, 1, &["problem: node 3: the certificate has expired", CAN]);
+}
+
+#[test]
+fn an_endpoint_that_gives_no_view_gets_its_reason() {
+    let tls = |refusal| Failure::Tls(refusal, "why".into());
+    for (failure, code, message) in [
+        (refused(), 3, "no node answers (refused)"),
+        (tls(Refusal::UnknownCa), 3, "the certificate is signed by a CA"),
+        (tls(Refusal::WrongName), 3, "the certificate is for another name (why)"),
+        (tls(Refusal::NotYetValid), 3, "the certificate is not valid yet"),
+        (Failure::Unauthenticated, 4, "a token is required"),
+        (Failure::Rejected("no scope".into()), 4, "the request is refused (no scope)"),
+        (Failure::Unavailable("\u{1b}".into()), 1, r"not ready (\u{1b})"),
+    ] {
+        let mut probes = healthy(2);
+        probes.iter_mut().for_each(|probe| fail(probe, failure.clone()));
+        let line = format!("problem: https://n1:7001, https://n2:7001: {message}");
+        assert_says(&probes, code, &[&line, UNKNOWN]);
+    }
+}
+
+#[test]
+fn the_newest_list_of_members_counts() {
+    let mut probes = healthy(5);
+    for id in 1..=3 {
+        let view = &mut cluster(&mut probes, id).view;
+        view.nodes.truncate(3);
+        view.membership.index = 9;
+    }
+    fail(&mut probes[4], refused());
+    let lines = [
+        "warning: https://n4:7001: this node is not a member",
+        "warning: https://n5:7001: no answer (refused), but all members answer",
+        CAN,
+    ];
+    assert_says(&probes, 0, &lines);
+}
+
+#[test]
+fn waiting_needs_no_token_and_ignores_other_problems() {
+    let waiting = Context { is_waiting: true, ..CONTEXT };
+    let mut probes = healthy(3);
+    stop(&mut probes, 3, refused());
+    assert_eq!(exit_code(&probes, &diagnose(&probes, waiting), true), 1);
+    probes.truncate(1);
+    assert_eq!(exit_code(&probes, &diagnose(&probes, waiting), true), 0);
+    probes[0].cluster = Err(Failure::Unauthenticated);
+    let report = diagnose(&probes, waiting);
+    assert_eq!((exit_code(&probes, &report, true), report.findings.len()), (0, 0));
+}
+
+#[test]
+fn a_disk_without_its_reserve_is_no_redundancy() {
+    let mut probes = healthy(3);
+    seen(&mut probes, 1, 1).disk = Some(Disk::Filling);
+    assert_says(&probes, 0, &[CAN]);
+    seen(&mut probes, 2, 2).disk = Some(Disk::Low);
+    assert_says(&probes, 0, &["The cluster cannot lose a node now: it needs nodes 1, 3."]);
+}
+
+#[test]
+fn the_clock_of_this_machine_is_compared_with_the_nodes() {
+    let report = diagnose(&healthy(3), Context { now_ms: NOW_MS - 7_201_000, ..CONTEXT });
+    assert!(
+        report.findings[0]
+            .message
+            .starts_with("this machine's clock differs from the nodes' by 2h:")
+    );
+}
+
+#[test]
+fn it_is_enough_that_one_node_schedules_backups() {
+    let mut probes = healthy(3);
+    (1..=2).for_each(|id| cluster(&mut probes, id).backups = None);
+    assert_says(&probes, 0, &[CAN]);
+    cluster(&mut probes, 3).backups = None;
+    assert_says(&probes, 0, &["warning: no backups are scheduled", CAN]);
+}
+
+#[test]
+fn mixed_releases_name_their_nodes() {
+    let mut probes = healthy(3);
+    cluster(&mut probes, 1).release = "0.2.0".into();
+    let line = "warning: the nodes run different versions (0.1.0 on nodes 2, 3; 0.2.0 on node 1)";
+    assert_says(&probes, 0, &[line, CAN]);
+}

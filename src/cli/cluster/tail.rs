@@ -1,0 +1,255 @@
+//! `tallykeep tail`: the requests that the nodes answer, as they answer them.
+//!
+//! It reads a stream from each endpoint. If a stream ends, the command reconnects. Requests that were answered in the
+//! meantime are missed, and standard error reports the gap.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use serde::Deserialize;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use tallykeep_api_types::TailedRequest;
+use tallykeep_client::{Client, Request as Call, Stream};
+use tallykeep_primitives::bounds::STREAM_STALL_TIMEOUT;
+
+use crate::bounds::{COMMAND_TIMEOUT, TAIL_LINE_BYTES_MAX, TAIL_RETRY_INTERVAL};
+use crate::terminal::{self, plain};
+use crate::{Endpoints, Error, time};
+
+/// Events that wait to be printed.
+const QUEUE: usize = 256;
+
+/// Arguments of `tallykeep tail`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Args {
+    /// Only requests for objects of this binding.
+    #[arg(long, value_name = "BINDING")]
+    binding: Option<String>,
+    /// Only requests for objects whose names match this pattern, such as `wix:*`.
+    ///
+    /// `*` matches any characters.
+    #[arg(long, value_name = "PATTERN")]
+    name: Option<String>,
+    /// Only requests at this endpoint, such as `/check`, and its batches.
+    #[arg(long, value_name = "PATH")]
+    path: Option<String>,
+    /// Only answers with these statuses, such as `429` or `4xx,5xx`.
+    #[arg(long, value_name = "STATUSES")]
+    status: Option<String>,
+    /// Only this fraction of the requests, such as 0.01.
+    #[arg(long, value_name = "PART")]
+    sample: Option<f64>,
+    /// Stop after this many requests.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    limit: Option<u64>,
+    /// Print one JSON object per request.
+    #[arg(long)]
+    json: bool,
+    /// The nodes.
+    #[command(flatten)]
+    endpoints: Endpoints,
+}
+
+#[derive(Deserialize)]
+struct Dropped {
+    count: u64,
+}
+
+/// An update from a node's stream.
+enum Update {
+    /// The JSON of a request.
+    Request(String),
+    /// A message for people: the node's URL, and the text.
+    Notice(String, String),
+    /// The node rejects the request.
+    Failed(Error),
+}
+
+/// Prints requests until nobody reads them, or the limit is reached.
+///
+/// # Errors
+/// If a node rejects the filter, or the output cannot be written.
+pub async fn run(args: Args) -> Result<ExitCode, Error> {
+    let client = args.endpoints.client(COMMAND_TIMEOUT)?;
+    let call = Call::get(["admin", "tail"]).parameters([
+        ("binding", args.binding),
+        ("name", args.name),
+        ("endpoint", args.path),
+        ("status", args.status),
+        ("sample", args.sample.map(|part| part.to_string())),
+    ]);
+    let (sender, mut updates) = mpsc::channel(QUEUE);
+    // The streams end when this function returns and drops them.
+    let mut streams = JoinSet::new();
+    for (node, client) in client.nodes() {
+        streams.spawn(follow(node.to_owned(), client, call.clone(), sender.clone()));
+    }
+    drop(sender);
+    let mut left = args.limit.unwrap_or(u64::MAX);
+    while let Some(update) = updates.recv().await {
+        let line = match update {
+            Update::Request(json) if args.json => json,
+            Update::Request(json) => match serde_json::from_str(&json) {
+                Ok(request) => line(&request),
+                Err(error) => {
+                    return Err(Error::Cluster(format!("malformed event: {error}")));
+                }
+            },
+            Update::Notice(node, what) => {
+                eprintln!("tallykeep: {node}: {}", plain(&what));
+                continue;
+            }
+            Update::Failed(error) => return Err(error),
+        };
+        left -= 1;
+        if !terminal::print(format!("{line}\n").as_bytes())? || left == 0 {
+            break;
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Follows one node for ever, or until nobody reads its events.
+async fn follow(node: String, client: Client, call: Call, sender: mpsc::Sender<Update>) {
+    let notice = |what: String| Update::Notice(node.clone(), what);
+    let mut is_lost = false;
+    loop {
+        let why = match client.stream(&call).await {
+            Ok(stream) => {
+                if std::mem::take(&mut is_lost) {
+                    let back = "reconnected; requests in the meantime were missed".to_owned();
+                    if sender.send(notice(back)).await.is_err() {
+                        return;
+                    }
+                }
+                match listen(stream, &node, &sender).await {
+                    Some(why) => why,
+                    None => return,
+                }
+            }
+            Err(error) if error.is_outage() || error.is_retryable() => error.to_string(),
+            Err(error) => {
+                // If the receiver is gone, the command has ended anyway.
+                let _ = sender.send(Update::Failed(error.into())).await;
+                return;
+            }
+        };
+        if !is_lost && sender.send(notice(why)).await.is_err() {
+            return;
+        }
+        is_lost = true;
+        sleep(TAIL_RETRY_INTERVAL).await;
+    }
+}
+
+/// Reads one stream to its end, and returns why it ended; `None` if the receiver is gone.
+async fn listen(stream: Stream, node: &str, sender: &mpsc::Sender<Update>) -> Option<String> {
+    let mut stream = stream.stall_timeout(STREAM_STALL_TIMEOUT);
+    let mut events = Events::default();
+    loop {
+        let piece = match stream.next().await {
+            Ok(Some(piece)) => piece,
+            Ok(None) => return Some("the node closed the stream".to_owned()),
+            Err(error) => return Some(error.to_string()),
+        };
+        let Some(found) = events.read(&piece) else {
+            return Some("the answer is not an event stream".to_owned());
+        };
+        for (event, data) in found {
+            let update = match event.as_str() {
+                "request" => Update::Request(data),
+                "dropped" => match serde_json::from_str(&data) {
+                    Ok(Dropped { count }) => {
+                        let what = format!("missed {count} requests: too many to follow");
+                        Update::Notice(node.to_owned(), what)
+                    }
+                    Err(_) => continue,
+                },
+                // An event of a later version.
+                _ => continue,
+            };
+            sender.send(update).await.ok()?;
+        }
+    }
+}
+
+/// Parses server-sent events in the form in which nodes send them: a line `event:`, a line `data:`, an empty line.
+#[derive(Default)]
+struct Events {
+    rest: Vec<u8>,
+    event: String,
+    data: String,
+}
+
+impl Events {
+    /// Returns the events that a piece completes, with their data; `None` if it is not UTF-8, or a line is too long.
+    fn read(&mut self, piece: &[u8]) -> Option<Vec<(String, String)>> {
+        let mut found = Vec::new();
+        self.rest.extend_from_slice(piece);
+        let mut from = 0;
+        while let Some(length) = self.rest[from..].iter().position(|byte| *byte == b'\n') {
+            let line = std::str::from_utf8(&self.rest[from..from + length]).ok()?;
+            from += length + 1;
+            match line.split_once(": ") {
+                Some(("event", event)) => self.event = event.to_owned(),
+                Some(("data", data)) => self.data = data.to_owned(),
+                None if line.is_empty() && !self.data.is_empty() => {
+                    found.push((std::mem::take(&mut self.event), std::mem::take(&mut self.data)));
+                }
+                _ => {}
+            }
+        }
+        self.rest.drain(..from);
+        (self.rest.len() <= TAIL_LINE_BYTES_MAX).then_some(found)
+    }
+}
+
+/// `2021-10-18T12:00:00.000Z  1  429  900.0µs  POST /check  RATE_LIMITER  RateLimiter  wix:u  u`.
+fn line(request: &TailedRequest) -> String {
+    let TailedRequest { time, node, method, endpoint, status, duration_ms, .. } = request;
+    let took = Duration::from_secs_f64(duration_ms.clamp(0.0, 1e9) / 1000.0);
+    let mut line = format!("{}  {node}  {status}  {took:.1?}  ", time::show(*time));
+    line.push_str(&plain(&format!("{method} {endpoint}")));
+    let object = request.name.as_ref().or(request.id.as_ref());
+    let parts =
+        [request.binding.as_ref(), request.class.as_ref(), object, request.identifier.as_ref()];
+    for part in parts.into_iter().flatten() {
+        line.push_str("  ");
+        line.push_str(&plain(part));
+    }
+    line
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn events_are_read_however_they_are_cut() {
+        let stream = ":\n\nevent: request\ndata: {\"a\":\"é: x\"}\n\n:\n\n\
+                      event: dropped\ndata: {\"count\":3}\n\n";
+        let pair = |event: &str, data: &str| (event.to_owned(), data.to_owned());
+        let expected = [pair("request", "{\"a\":\"é: x\"}"), pair("dropped", "{\"count\":3}")];
+        for length in 1..=stream.len() {
+            let mut events = Events::default();
+            let pieces = stream.as_bytes().chunks(length);
+            let found = pieces.flat_map(|piece| events.read(piece).unwrap());
+            assert_eq!(found.collect::<Vec<_>>(), expected, "{length}");
+        }
+        assert!(Events::default().read(b"\xff\n").is_none());
+        assert!(Events::default().read(&[b'a'; TAIL_LINE_BYTES_MAX + 1]).is_none());
+    }
+
+    #[test]
+    fn a_request_is_a_line() {
+        let json = r#"{"time":0,"node":2,"method":"POST","endpoint":"/check","binding":"B",
+            "class":"RateLimiter","name":"w\u001b","id":null,"identifier":"u","status":429,
+            "durationMs":1.5,"requestId":"r"}"#;
+        let expected =
+            "1970-01-01T00:00:00.000Z  2  429  1.5ms  POST /check  B  RateLimiter  w\\u{1b}  u";
+        assert_eq!(line(&serde_json::from_str(json).unwrap()), expected);
+    }
+}

@@ -1,0 +1,324 @@
+//! `tallykeep tokens`: manages API tokens, and creates the operator's token, which works before there are any others.
+
+use std::fs::OpenOptions;
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::builder::PossibleValuesParser;
+
+use tallykeep_api_types::cluster::secret::{OPERATOR, Secret};
+use tallykeep_api_types::{
+    CreatedToken, Deleted, NewToken, RequestsPerSecond, Token, Tokens, TtlMs,
+};
+use tallykeep_client::{Client, Request};
+use tallykeep_primitives::bounded::Name;
+use tallykeep_primitives::scopes::Scopes;
+
+use crate::bounds::COMMAND_TIMEOUT;
+use crate::terminal::{columns, plain, to_json};
+use crate::{Endpoints, Error, time};
+
+const PATH: [&str; 2] = ["admin", "tokens"];
+/// Only the owner of the file can read the secret.
+const SECRET_MODE: u32 = 0o600;
+
+/// Arguments of `tallykeep tokens`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Args {
+    #[command(subcommand)]
+    command: Command,
+    /// Print the result as JSON.
+    #[arg(long, global = true)]
+    json: bool,
+    /// The nodes.
+    #[command(flatten)]
+    endpoints: Endpoints,
+}
+
+#[derive(Clone, Debug, clap::Subcommand)]
+enum Command {
+    /// Create a token, and print its secret, which cannot be shown again.
+    Create {
+        /// The token's name, which no other active token may have.
+        name: Name,
+        /// What the token allows; repeat the option for several scopes.
+        #[arg(long = "scope", value_name = "SCOPE", required = true, value_parser = PossibleValuesParser::new(Scopes::NAMES.iter().filter(|name| **name != "join")))]
+        scopes: Vec<String>,
+        /// Restrict the token to this binding; repeat the option for several bindings.
+        ///
+        /// By default, the token is valid for all bindings. A token with the scope admin, metrics or backup is for the
+        /// whole cluster, and cannot be restricted to bindings or name prefixes.
+        #[arg(long = "binding", value_name = "NAME")]
+        bindings: Vec<String>,
+        /// Restrict the token to objects whose names begin with this text.
+        ///
+        /// Repeat the option for several prefixes. By default, the token is valid for all names.
+        #[arg(long = "name-prefix", value_name = "TEXT")]
+        name_prefixes: Vec<String>,
+        /// Bind the token to this tenant: it only writes and reads the audit entries of that tenant.
+        ///
+        /// Only for the scopes log and read.
+        #[arg(long, value_name = "TENANT", conflicts_with = "name_prefixes")]
+        tenant: Option<Name>,
+        /// How long the token is valid, such as 12h or 90days.
+        ///
+        /// By default, it is valid until it is revoked.
+        #[arg(long, value_name = "SPAN", value_parser = span_ms)]
+        expires_in: Option<TtlMs>,
+        /// Maximum number of requests per second on each node; by default no limit.
+        #[arg(long, value_name = "N")]
+        requests_per_second: Option<RequestsPerSecond>,
+        /// Write the secret to a new file, instead of printing it.
+        ///
+        /// Only the owner of the file can read it.
+        #[arg(long, value_name = "FILE")]
+        to: Option<PathBuf>,
+    },
+    /// List all tokens, without their secrets.
+    List,
+    /// Revoke a token.
+    Revoke {
+        /// The token's id or name.
+        #[arg(value_name = "TOKEN")]
+        which: String,
+    },
+    /// Create an operator's token, which allows everything.
+    ///
+    /// The command prints the lines that each node's configuration needs, and sends no request. The token works before
+    /// any other token exists, while there is no leader, and after a restore.
+    Operator {
+        /// The new file for the secret. Only its owner can read it.
+        file: PathBuf,
+    },
+}
+
+/// Runs the command, and prints the tokens concerned.
+///
+/// # Errors
+/// If it was refused, no node answered in time, or a file could not be written.
+pub async fn run(args: Args) -> Result<ExitCode, Error> {
+    let Args { command, json: as_json, endpoints } = args;
+    if let Command::Operator { file } = &command {
+        return operator(file).map(|()| ExitCode::SUCCESS);
+    }
+    let client = endpoints.client(COMMAND_TIMEOUT)?;
+    match command {
+        Command::Create {
+            name,
+            scopes,
+            bindings,
+            name_prefixes,
+            tenant,
+            expires_in,
+            requests_per_second,
+            to,
+        } => {
+            let scopes = scopes.iter().filter_map(|name| Scopes::named(name));
+            let new = NewToken {
+                name,
+                scopes: scopes.fold(Scopes::default(), Scopes::and),
+                bindings,
+                name_prefixes,
+                tenant,
+                ttl_ms: expires_in,
+                requests_per_second,
+            };
+            create(&client, &new, to.as_deref(), as_json).await?;
+        }
+        Command::List => {
+            let all: Tokens = client.call(&Request::get(PATH)).await?.json()?;
+            match as_json {
+                true => println!("{}", to_json(&all)),
+                false => print!("{}", table(&all.tokens)),
+            }
+        }
+        Command::Revoke { which } => revoke(&client, &which, as_json).await?,
+        Command::Operator { .. } => {}
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Creates a token. The file for its secret is created first: a secret that cannot be stored would be lost.
+async fn create(
+    client: &Client,
+    new: &NewToken,
+    to: Option<&Path>,
+    as_json: bool,
+) -> Result<(), Error> {
+    let mut file = to.map(|path| Ok::<_, Error>((path, new_file(path)?))).transpose()?;
+    let made = make(client, new).await;
+    if let (Err(_), Some((path, _))) = (&made, &file) {
+        // The file is empty, so it does no harm if it cannot be removed.
+        std::fs::remove_file(path).ok();
+    }
+    let mut made = made?;
+    if let Some((path, file)) = &mut file {
+        let secret = made.token.take().unwrap_or_default();
+        write_secret(path, file, &secret)?;
+    }
+    match (as_json, made.token.take()) {
+        (true, secret) => {
+            made.token = secret;
+            println!("{}", to_json(&made));
+        }
+        (false, secret) => {
+            eprint!("{}", table(std::slice::from_ref(&made.view)));
+            match secret {
+                Some(secret) => println!("{secret}"),
+                None => eprintln!("the secret is in the file, and nowhere else"),
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn revoke(client: &Client, wanted: &str, as_json: bool) -> Result<(), Error> {
+    let all: Tokens = client.call(&Request::get(PATH)).await?.json()?;
+    let by_id = all.tokens.iter().find(|token| token.id == wanted);
+    // An expired token may have the same name as a valid one. Both are revoked.
+    let named = all.tokens.iter().filter(|token| by_id.is_none() && token.name == wanted);
+    let found: Vec<&Token> = by_id.into_iter().chain(named).collect();
+    if found.is_empty() {
+        return Err(Error::Rejected(format!("there is no token {wanted:?}")));
+    }
+    for Token { id, name, .. } in found {
+        let delete = Request::delete(PATH.into_iter().chain([id.as_str()]));
+        let answer: Deleted = client.call(&delete).await?.json()?;
+        match as_json {
+            true => println!("{}", to_json(&answer)),
+            false => println!("the token {} ({id}) is revoked", plain(name)),
+        }
+    }
+    Ok(())
+}
+
+/// Creates a token. The request is not retried once the token may exist: a second one would be refused, because the
+/// name is taken, and the secret of the first one is lost.
+async fn make(client: &Client, new: &NewToken) -> Result<CreatedToken, Error> {
+    let made = client.call(&Request::post(PATH, to_json(new)).once()).await;
+    let made = made.map_err(|error| match error.may_be_carried_out() {
+        true => Error::of_call(
+            &error,
+            "the token may have been created, but its secret is lost: if `tallykeep tokens list` shows it, \
+             revoke it and create another one",
+        ),
+        false => error.into(),
+    })?;
+    Ok(made.json()?)
+}
+
+/// Creates an operator's token.
+fn operator(path: &Path) -> Result<(), Error> {
+    let failed = |source| Error::Write { path: path.to_owned(), source };
+    let secret = Secret::generate(OPERATOR).map_err(failed)?;
+    let mut file = new_file(path)?;
+    write_secret(path, &mut file, secret.text())?;
+    println!(
+        "# The operator's token is in {}. Each node's configuration needs its hash:\n\
+         [auth]\noperator_sha256 = [\"{}\"]",
+        path.display(),
+        hex::encode(secret.sha256()),
+    );
+    Ok(())
+}
+
+fn new_file(path: &Path) -> Result<std::fs::File, Error> {
+    let opened = OpenOptions::new().write(true).create_new(true).mode(SECRET_MODE).open(path);
+    opened.map_err(|source| Error::Write { path: path.to_owned(), source })
+}
+
+fn write_secret(path: &Path, file: &mut std::fs::File, secret: &str) -> Result<(), Error> {
+    let written: io::Result<()> =
+        file.write_all(format!("{secret}\n").as_bytes()).and_then(|()| file.sync_all());
+    written.map_err(|source| Error::Write { path: path.to_owned(), source })
+}
+
+fn table(tokens: &[Token]) -> String {
+    let heading =
+        ["ID", "NAME", "SCOPES", "BINDINGS", "NAMES", "TENANT", "CREATED", "EXPIRES", "RATE/S"];
+    let mut rows = vec![heading.map(String::from)];
+    let any = |texts: Vec<String>| match texts.is_empty() {
+        true => "any".to_owned(),
+        false => texts.join(","),
+    };
+    rows.extend(tokens.iter().map(|token| {
+        let prefixes = token.name_prefixes.iter().map(|prefix| format!("{}*", plain(prefix)));
+        [
+            plain(&token.id).into_owned(),
+            plain(&token.name).into_owned(),
+            token.scopes.names().collect::<Vec<_>>().join(","),
+            any(token.bindings.iter().map(|binding| plain(binding).into_owned()).collect()),
+            any(prefixes.collect()),
+            token.tenant.as_deref().map_or("-".to_owned(), |tenant| plain(tenant).into_owned()),
+            time::show_seconds(token.created_time),
+            token.expires_time.map_or("never".to_owned(), time::show_seconds),
+            token.requests_per_second.map_or("-".to_owned(), |rate| rate.to_string()),
+        ]
+    }));
+    columns(&rows)
+}
+
+/// Parses how long a token is valid.
+fn span_ms(text: &str) -> Result<TtlMs, String> {
+    let span = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    TtlMs::new(u64::try_from(span.as_millis()).unwrap_or(u64::MAX))
+        .map_err(|_| "a token's lifetime must be from 1ms to ten years".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use tallykeep_api_types::cluster::secret;
+
+    use super::*;
+
+    #[test]
+    fn tokens_are_shown_without_secrets() {
+        let token = |name: &str, bindings: &[&str], expires_time: Option<u64>| Token {
+            id: "0011223344556677".to_owned(),
+            name: name.to_owned(),
+            scopes: Scopes::CHECK.and(Scopes::LOG),
+            bindings: bindings.iter().map(|name| (*name).to_owned()).collect(),
+            name_prefixes: bindings.iter().map(|_| "wix:".to_owned()).collect(),
+            tenant: expires_time.map(|_| "acme".to_owned()),
+            created_time: 1_709_294_400_000,
+            expires_time,
+            requests_per_second: expires_time.map(|_| 50),
+        };
+        let tokens = [
+            token("ci", &["RATE_LIMITER"], None),
+            token("\u{1b}[2J", &[], Some(1_709_294_401_000)),
+        ];
+        let shown = table(&tokens);
+        let row = "0011223344556677  ci         check,log  RATE_LIMITER  wix:*  -       2024-03-01T12:00:00Z  never                 -";
+        assert_eq!(shown.lines().nth(1), Some(row));
+        let row = "0011223344556677  \\u{1b}[2J  check,log  any           any    acme    2024-03-01T12:00:00Z  2024-03-01T12:00:01Z  50";
+        assert_eq!(shown.lines().nth(2), Some(row));
+    }
+
+    #[test]
+    fn an_operators_token_goes_into_a_file_of_its_owner() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("operator.token");
+        operator(&path).unwrap();
+        let mode = std::fs::metadata(&path).unwrap().permissions().mode() & 0o777;
+        assert_eq!(mode, SECRET_MODE);
+        let text = std::fs::read_to_string(&path).unwrap();
+        assert_eq!(secret::id_of(text.trim_end()), Some(OPERATOR));
+        // Nothing is overwritten.
+        assert!(matches!(operator(&path), Err(Error::Write { .. })));
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), text);
+    }
+
+    #[test]
+    fn tokens_last_for_a_span() {
+        assert_eq!(span_ms("90days").map(TtlMs::get), Ok(7_776_000_000));
+        assert_eq!(span_ms("1ms").map(TtlMs::get), Ok(1));
+        for wrong in ["0s", "11years", "soon", "5"] {
+            assert!(span_ms(wrong).is_err(), "{wrong}");
+        }
+    }
+}

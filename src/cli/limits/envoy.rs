@@ -1,0 +1,346 @@
+//! `tallykeep policy import`: reads configurations of envoyproxy/ratelimit as policies, and shows what they change.
+//!
+//! A configuration is a tree of keys and values, with limits at its nodes. Each node with a limit, and each leaf, becomes
+//! the policy of a type that has the path to it ([`tallykeep_primitives::descriptor`]).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+use tallykeep_api_types::{DomainPolicy, Domains, PolicyChange};
+use tallykeep_primitives::bounded::Name;
+use tallykeep_primitives::descriptor::{DescriptorType, Unit};
+use tallykeep_primitives::limit::{Limit, Limits};
+
+/// What some files say.
+#[derive(Debug, Default)]
+pub(crate) struct Imported {
+    pub(crate) domains: Domains,
+    /// What policies cannot say, and what happens instead: a line each.
+    pub(crate) lost: Vec<String>,
+    /// The paths of all nodes, with their keys and values.
+    seen: BTreeSet<String>,
+}
+
+/// A configuration, or an object of Kubernetes. Here and below, an empty field is the same as none.
+#[derive(Deserialize)]
+struct Document {
+    domain: Option<String>,
+    descriptors: Option<Vec<Node>>,
+    kind: Option<String>,
+    /// The files of a `ConfigMap`.
+    data: Option<BTreeMap<String, String>>,
+    #[serde(flatten)]
+    others: BTreeMap<String, IgnoredAny>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Node {
+    key: String,
+    value: Option<String>,
+    rate_limit: Option<RateLimit>,
+    descriptors: Option<Vec<Node>>,
+    shadow_mode: Option<bool>,
+    quota_mode: Option<bool>,
+    share_threshold: Option<bool>,
+    metadata: Option<BTreeMap<String, IgnoredAny>>,
+    // These two are about its metrics.
+    #[serde(default, rename = "detailed_metric")]
+    _detailed_metric: IgnoredAny,
+    #[serde(default, rename = "value_to_metric")]
+    _value_to_metric: IgnoredAny,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RateLimit {
+    requests_per_unit: Option<u32>,
+    unit: Option<String>,
+    unlimited: Option<bool>,
+    name: Option<String>,
+    replaces: Option<Vec<IgnoredAny>>,
+}
+
+impl Imported {
+    /// Adds the documents of a file. Those of one domain are merged.
+    ///
+    /// # Errors
+    /// If it has no such configuration, or one that envoyproxy/ratelimit would refuse.
+    pub(crate) fn read(&mut self, text: &str) -> Result<(), String> {
+        let documents: Vec<Document> = serde_saphyr::from_multiple(text)
+            .map_err(|error| format!("not a configuration of envoyproxy/ratelimit: {error}"))?;
+        let mut has_any = false;
+        for document in documents {
+            match document.kind.as_deref() {
+                None => {
+                    self.add_domain(document)?;
+                    has_any = true;
+                }
+                Some("ConfigMap") => {
+                    for (name, text) in document.data.unwrap_or_default() {
+                        self.read(&text).map_err(|why| format!("{name}: {why}"))?;
+                        has_any = true;
+                    }
+                }
+                // To skip its items could empty a domain.
+                Some(kind) if kind.ends_with("List") => {
+                    return Err(format!("kind: expected single ConfigMaps, not a {kind}"));
+                }
+                Some(_) => {}
+            }
+        }
+        has_any.then_some(()).ok_or_else(|| "expected a domain, or a ConfigMap with one".to_owned())
+    }
+
+    fn add_domain(&mut self, document: Document) -> Result<(), String> {
+        let Document { domain, descriptors, data, others, .. } = document;
+        // Generated configurations have a `name`.
+        let mut unknown = others.keys().map(String::as_str).filter(|field| *field != "name");
+        if let Some(field) = unknown.next().or(data.map(|_| "data")) {
+            return Err(format!("unknown field `{field}`, expected domain or descriptors"));
+        }
+        let domain = domain.unwrap_or_default();
+        let name: Name = domain.parse().map_err(|why| format!("domain: {why}"))?;
+        if !self.domains.domains.contains(&name) {
+            self.domains.domains.push(name);
+        }
+        let top = DescriptorType::of_domain(domain.as_bytes());
+        descriptors.iter().flatten().try_for_each(|node| self.add(&top, node))
+    }
+
+    /// Adds a node, and those below it.
+    fn add(&mut self, above: &DescriptorType, node: &Node) -> Result<(), String> {
+        let (key, value) = (node.key.as_bytes(), node.value.as_deref().unwrap_or_default());
+        let is_shared = node.share_threshold == Some(true);
+        let type_ = match value {
+            "" => above.clone().with_key(key),
+            _ => above.clone().with_value(key, value.as_bytes(), is_shared),
+        };
+        let wrong = |why: &str| Err(format!("{type_}: {why}"));
+        if key.is_empty() {
+            return wrong("the key is empty");
+        }
+        if is_shared && !value.contains('*') {
+            return wrong("share_threshold needs a value with *");
+        }
+        if !self.seen.insert(type_.to_string().replace("==", "=")) {
+            return wrong("this key and value appear twice");
+        }
+        let mut lost = node.lost();
+        let limit = node.rate_limit.as_ref().map(RateLimit::limit).transpose();
+        let limit = limit.map_err(|why| format!("{type_}: {why}"))?.flatten();
+        let below = node.descriptors.as_deref().unwrap_or_default();
+        // A leaf without a limit keeps its value from the limits of other values.
+        if limit.is_some() || below.is_empty() {
+            let limits = limit.map_or(Limits::NONE, |limit| {
+                let nameless = Limit { name: None, ..limit.clone() };
+                let is_name = limit.name.as_deref().is_none_or(|name| Name::check(name).is_ok());
+                Limits::new(vec![limit]).ok().filter(|_| is_name).unwrap_or_else(|| {
+                    lost.push("invalid limit name: the limit would be unnamed");
+                    nameless.into()
+                })
+            });
+            let shadow = node.shadow_mode == Some(true) && !limits.is_empty();
+            match type_.to_string().parse() {
+                Ok(r#type) => self.domains.policies.push(DomainPolicy { r#type, limits, shadow }),
+                Err(_) => lost.push("the type is too long: it would be left out"),
+            }
+        }
+        self.lost.extend(lost.into_iter().map(|why| format!("{type_}: {why}")));
+        below.iter().try_for_each(|node| self.add(&type_, node))
+    }
+}
+
+impl Node {
+    /// What the node says and a policy cannot.
+    fn lost(&self) -> Vec<&'static str> {
+        let replaces = self.rate_limit.as_ref().and_then(|limit| limit.replaces.as_ref());
+        let has_metadata = self.metadata.as_ref().is_some_and(|metadata| !metadata.is_empty());
+        let all = [
+            (
+                replaces.is_some_and(|all| !all.is_empty()),
+                "replaces: the replaced limits would apply, too",
+            ),
+            (self.quota_mode == Some(true), "quota_mode: this limit alone would refuse a request"),
+            (has_metadata, "metadata: it would be missing from answers"),
+            (self.key.contains('*'), "a * in a key would be matched literally"),
+        ];
+        all.into_iter().filter_map(|(is_there, why)| is_there.then_some(why)).collect()
+    }
+}
+
+impl RateLimit {
+    /// `None` if it is unlimited.
+    fn limit(&self) -> Result<Option<Limit>, String> {
+        let unit = self.unit.as_deref().unwrap_or_default();
+        match (Unit::named(unit), self.unlimited == Some(true)) {
+            (None, true) => Ok(None),
+            (Some(_), true) => Err("unit: not allowed with unlimited".to_owned()),
+            (None, false) => Err(format!(
+                "unit: expected second, minute, hour, day, week, month or year, not {unit:?}"
+            )),
+            (Some(unit), false) => {
+                let name = self.name.clone().filter(|name| !name.is_empty());
+                Ok(Some(Limit { name, ..unit.limit(self.requests_per_unit.unwrap_or(0).into()) }))
+            }
+        }
+    }
+}
+
+/// A change as a line, such as `~ web/user  5/1m -> 5/1h  (counts from zero)`.
+pub(crate) fn line(change: &PolicyChange) -> String {
+    let PolicyChange { r#type, before, after, from_zero, moved, exceptions } = change;
+    let (sign, limits) = match (before, after) {
+        (Some(before), Some(after)) if before != after => ('~', format!("{before} -> {after}")),
+        (Some(same), Some(_)) => (if *moved { '~' } else { '=' }, same.clone()),
+        (Some(before), None) => ('-', before.clone()),
+        (None, after) => ('+', after.clone().unwrap_or_default()),
+    };
+    let fate = if after.is_some() { "kept" } else { "removed" };
+    let notes = [
+        (!from_zero.is_empty()).then(|| "counts from zero".to_owned()),
+        moved.then(|| "tried in another order".to_owned()),
+        (*exceptions > 0).then(|| format!("exceptions {fate}: {exceptions}")),
+    ];
+    match notes.into_iter().flatten().collect::<Vec<_>>().join("; ") {
+        notes if notes.is_empty() => format!("{sign} {type}  {limits}"),
+        notes => format!("{sign} {type}  {limits}  ({notes})"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The policies and then what is lost, a line each.
+    fn read(text: &str) -> Result<Vec<String>, String> {
+        let mut imported = Imported::default();
+        imported.read(text)?;
+        let policies = imported.domains.policies.into_iter().map(|policy| {
+            let shadow = if policy.shadow { " shadow" } else { "" };
+            format!("{} {}{shadow}", String::from(policy.r#type), policy.limits)
+        });
+        Ok(policies.chain(imported.lost).collect())
+    }
+
+    #[test]
+    fn each_limit_and_each_leaf_becomes_a_policy() {
+        let text = "
+domain: edge
+descriptors:
+  - key: address
+    rate_limit: { unit: minute, requests_per_unit: 100 }
+  - key: address
+    value: 10.0.0.1
+  - key: path
+    value: /login
+    rate_limit: { unit: SECOND, requests_per_unit: 50, name: burst }
+    shadow_mode: true
+    descriptors:
+      - { key: status, value: 404, detailed_metric: true, rate_limit: { unit: day, requests_per_unit: 5 } }
+      - { key: status, value: 1.10, rate_limit: { unlimited: true } }
+      - { key: status, value: true }
+  - key: path
+    value: /a*
+    share_threshold: true
+    descriptors:
+      - { key: user, value: '*@b', rate_limit: { unit: month } }
+";
+        assert_eq!(
+            read(text).unwrap(),
+            [
+                "edge/address 100/1m",
+                "edge/address=10.0.0.1 unlimited",
+                "edge/path=%2Flogin burst=50/1s shadow",
+                "edge/path=%2Flogin/status=404 5/day",
+                "edge/path=%2Flogin/status=1.10 unlimited",
+                "edge/path=%2Flogin/status=true unlimited",
+                "edge/path==%2Fa*/user=*@b 0/month",
+            ]
+        );
+    }
+
+    #[test]
+    fn generated_files_and_manifests_are_read() {
+        let text = r#"
+name: a
+domain: a
+descriptors:
+  - key: route
+    value:
+    rate_limit: null
+    descriptors:
+      - key: rule
+        value: ""
+        rate_limit: { requests_per_unit: 5, unit: SECOND, unlimited: false, name: "", replaces: [] }
+        descriptors:
+        shadow_mode: false
+        quota_mode: false
+        share_threshold: false
+        metadata: {}
+---
+apiVersion: v1
+kind: Service
+spec: { ports: [{ port: 80 }], selector: null }
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: { name: limits }
+data:
+  a.yaml: |
+    domain: a
+    descriptors: [{ key: more }]
+  b.yaml: |
+    domain: b
+    descriptors:
+---
+"#;
+        assert_eq!(read(text).unwrap(), ["a/route/rule 5/1s", "a/more unlimited"]);
+    }
+
+    #[test]
+    fn what_a_policy_cannot_say_is_named() {
+        let (name, value) = ("n".repeat(65), "v".repeat(512));
+        for (node, why) in [
+            ("key: b, rate_limit: {unlimited: true, replaces: [{name: c}]}", "replaces"),
+            ("key: b, quota_mode: true", "quota_mode"),
+            ("key: b, metadata: {c: {d: 1}}", "metadata"),
+            ("key: 'b*'", "in a key"),
+            (&format!("key: b, rate_limit: {{unit: day, name: {name}}}"), "invalid limit name"),
+            (&format!("key: b, value: {value}"), "too long"),
+        ] {
+            let lines = read(&format!("domain: a\ndescriptors: [{{{node}}}]")).unwrap();
+            assert!(lines.last().unwrap().contains(why), "{node}: {lines:?}");
+        }
+    }
+
+    #[test]
+    fn another_file_is_refused() {
+        let nodes = |nodes: &str| format!("domain: a\ndescriptors: [{nodes}]");
+        for (text, why) in [
+            ("", "expected a domain"),
+            ("kind: Service", "expected a domain"),
+            ("domain: ''", "domain"),
+            ("domain: a\nlimits: []", "limits"),
+            ("domain: a\ndomain: b", "duplicate"),
+            ("- namespace: a", "envoyproxy/ratelimit"),
+            ("domain: [", ""),
+            (&nodes("{key: b, rate_limit: {unit: eon}}"), "eon"),
+            (
+                &nodes("{key: b, rate_limit: {unit: day, unlimited: true}}"),
+                "not allowed with unlimited",
+            ),
+            (&nodes("{key: b, ratelimit: {unit: day}}"), "ratelimit"),
+            (&nodes("{key: ''}"), "empty"),
+            (&nodes("{key: b, value: c, share_threshold: true}"), "share_threshold"),
+            (&nodes("{key: b}, {key: b, value: ''}"), "twice"),
+            (&nodes("{key: b, value: c*}, {key: b, value: c*, share_threshold: true}"), "twice"),
+            (&format!("{0}\n---\n{0}", nodes("{key: b}")), "twice"),
+        ] {
+            let error = read(text).unwrap_err();
+            assert!(error.contains(why), "{text}: {error}");
+        }
+    }
+}

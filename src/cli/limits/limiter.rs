@@ -1,0 +1,268 @@
+//! `tallykeep check`, `charge`, `refund`, `reset` and `reserve`: one request to one limiter, counted once.
+
+use std::process::ExitCode;
+
+use serde::Serialize;
+use serde::de::IgnoredAny;
+
+use tallykeep_api_types::Refunded;
+use tallykeep_client::{Answer, Decision, Request};
+use tallykeep_primitives::cost::Cost;
+use tallykeep_primitives::duration;
+use tallykeep_primitives::limit::{Limit, Limits, OnExpiry};
+
+use crate::nodes::{Nodes, key};
+use crate::target::Target;
+use crate::terminal::to_json;
+use crate::{Error, exit, terminal, time};
+
+/// Arguments of `tallykeep check` and `tallykeep charge`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Check {
+    #[command(flatten)]
+    limiter: Limiter,
+    /// A limit, such as `100/60s` or `day=1000/24h`; repeat it for several.
+    ///
+    /// A limit is [NAME=]REQUESTS/WINDOW[,ALGORITHM][,burst=N]. WINDOW can also be `day` or `month`, with
+    /// `,timezone=ZONE`. By default, the limits are the policy of the type.
+    #[arg(long = "limit", value_name = "LIMIT")]
+    limits: Vec<Limit>,
+    /// How many requests are counted; by default 1.
+    ///
+    /// With several limits, the cost can differ: `tokens=1800,requests=1`. With 0, nothing is counted, and the command
+    /// only shows whether a request would be admitted.
+    #[arg(long)]
+    cost: Option<Cost>,
+}
+
+/// Arguments of `tallykeep reserve`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Reserve {
+    #[command(flatten)]
+    check: Check,
+    /// How long the requests are reserved; by default 1m.
+    #[arg(long, value_name = "TIME", value_parser = duration::parse_ms)]
+    ttl: Option<u64>,
+    /// Keep the requests counted if the reservation expires, instead of giving them back.
+    #[arg(long)]
+    charge_on_expiry: bool,
+}
+
+/// Arguments of `tallykeep refund`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Refund {
+    #[command(flatten)]
+    limiter: Limiter,
+    /// How many requests to give back, in all limits; or `NAME=N,…` for single limits.
+    #[arg(long)]
+    amount: Cost,
+}
+
+/// Arguments of `tallykeep reset`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Reset {
+    #[command(flatten)]
+    limiter: Limiter,
+}
+
+/// Which limiter, and how to send the request.
+#[derive(Clone, Debug, clap::Args)]
+struct Limiter {
+    /// The identifier whose requests are counted, such as a user's id.
+    identifier: String,
+    /// The limiter's type.
+    #[arg(long = "type", value_name = "TYPE")]
+    kind: Option<String>,
+    /// Idempotency key, to change the count only once if you repeat the command.
+    ///
+    /// By default, each run uses a new key, which covers its own retries. A refused check is not stored under the key.
+    #[arg(long, value_name = "KEY", value_parser = key)]
+    idempotency_key: Option<String>,
+    /// Print the node's answer as JSON.
+    #[arg(long)]
+    json: bool,
+    /// The limiter, if it is not the one of the type and the identifier.
+    #[command(flatten)]
+    target: Target,
+    /// The nodes.
+    #[command(flatten)]
+    nodes: Nodes,
+}
+
+/// The body of all these requests.
+#[derive(Default, Serialize)]
+struct Body<'a> {
+    identifier: &'a str,
+    #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
+    kind: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    config: Option<Limits>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cost: Option<Cost>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    amount: Option<Cost>,
+    #[serde(rename = "ttlMs", skip_serializing_if = "Option::is_none")]
+    ttl_ms: Option<u64>,
+    #[serde(rename = "onExpiry", skip_serializing_if = "Option::is_none")]
+    on_expiry: Option<OnExpiry>,
+}
+
+impl Limiter {
+    /// Sends `body`, with the identifier and the type, to an endpoint.
+    async fn ask(&self, endpoint: &str, body: Body<'_>) -> Result<Answer, Error> {
+        let body = Body { identifier: &self.identifier, kind: self.kind.as_deref(), ..body };
+        let body = to_json(&body);
+        let client = self.nodes.client_with_key(self.idempotency_key.as_ref())?;
+        Ok(client.call(&self.target.address(Request::post([endpoint], body))).await?)
+    }
+}
+
+/// Checks, and prints the decision. Exit 0 when the request is admitted, 1 when it is refused.
+///
+/// # Errors
+/// If the cluster rejects the check, or no node answers in time.
+pub async fn check(args: Check) -> Result<ExitCode, Error> {
+    let (answer, as_json) = count(args, "check", Body::default()).await?;
+    show(&answer, &answer.decision()?, as_json, None)
+}
+
+/// Counts a request, also beyond its limits, and prints what is left.
+///
+/// # Errors
+/// As [`check`].
+pub async fn charge(args: Check) -> Result<ExitCode, Error> {
+    let (answer, as_json) = count(args, "charge", Body::default()).await?;
+    show(&answer, &answer.decision()?, as_json, None)
+}
+
+/// Reserves requests, and prints the decision and the reservation. Exit codes as of [`check`].
+///
+/// # Errors
+/// As [`check`].
+pub async fn reserve(args: Reserve) -> Result<ExitCode, Error> {
+    let Reserve { check, ttl, charge_on_expiry } = args;
+    let on_expiry = charge_on_expiry.then_some(OnExpiry::Charge);
+    let body = Body { ttl_ms: ttl, on_expiry, ..Body::default() };
+    let (answer, as_json) = count(check, "reserve", body).await?;
+    let reserved = answer.reserved()?;
+    show(&answer, &reserved.decision, as_json, reserved.reservation)
+}
+
+/// Sends a check to an endpoint. Also returns whether the answer is printed as JSON.
+async fn count(args: Check, endpoint: &str, body: Body<'_>) -> Result<(Answer, bool), Error> {
+    let Check { limiter, limits, cost } = args;
+    let config = match limits.is_empty() {
+        true => None,
+        false => Some(Limits::new(limits).map_err(Error::Rejected)?),
+    };
+    Ok((limiter.ask(endpoint, Body { config, cost, ..body }).await?, limiter.json))
+}
+
+fn show(
+    answer: &Answer,
+    decision: &Decision,
+    as_json: bool,
+    reservation: Option<String>,
+) -> Result<ExitCode, Error> {
+    terminal::answer(answer, as_json, || {
+        let reservation =
+            reservation.map(|id| terminal::columns(&[["reservation".to_owned(), id]]));
+        table(decision) + &reservation.unwrap_or_default()
+    })?;
+    Ok(exit::of(decision.allowed))
+}
+
+/// Gives back counted requests, and prints how many.
+///
+/// # Errors
+/// If the cluster rejects the request, or no node answers in time.
+pub async fn refund(args: Refund) -> Result<ExitCode, Error> {
+    let Refund { limiter, amount } = args;
+    let answer = limiter.ask("refund", Body { amount: Some(amount), ..Body::default() }).await?;
+    let Refunded { refunded, unmatched } = answer.json()?;
+    terminal::answer(&answer, limiter.json, || match &unmatched[..] {
+        [] => format!("refunded {refunded}\n"),
+        names => format!("refunded {refunded}; nothing is counted under the names {names:?}\n"),
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Resets the count. Also succeeds if there is none.
+///
+/// # Errors
+/// As [`refund`].
+pub async fn reset(args: Reset) -> Result<ExitCode, Error> {
+    let answer = args.limiter.ask("reset", Body::default()).await?;
+    answer.json::<IgnoredAny>()?;
+    let existed = answer.existed() != Some(false);
+    terminal::answer(&answer, args.limiter.json, || {
+        if existed { "reset\n" } else { "" }.to_owned()
+    })?;
+    if !existed {
+        eprintln!(
+            "tallykeep: nothing was reset, because this limiter has no count. Check the identifier and --type: \
+             `tallykeep objects list` shows the limiters that have one"
+        );
+    }
+    Ok(exit::of(existed))
+}
+
+fn table(decision: &Decision) -> String {
+    let allowed = |allowed| if allowed { "yes" } else { "no" };
+    let retry = |seconds: Option<u64>| seconds.map(|seconds| format!("{seconds} s"));
+    let mut rows = vec![
+        ["allowed".into(), allowed(decision.allowed).to_owned()],
+        ["remaining".into(), decision.remaining.to_string()],
+        ["all available".into(), time::show(decision.reset_time_ms)],
+    ];
+    rows.extend(retry(decision.retry_after_s).map(|retry| ["retry after".into(), retry]));
+    if decision.would_refuse {
+        rows.push([
+            "note".into(),
+            "the limits would refuse it, but the policy is a shadow policy".into(),
+        ]);
+    }
+    if decision.limits.is_empty() {
+        return terminal::columns(&rows);
+    }
+    let mut limits =
+        vec![["LIMIT", "ALLOWED", "REMAINING", "ALL AVAILABLE", "RETRY AFTER"].map(str::to_owned)];
+    limits.extend(decision.limits.iter().map(|limit| {
+        [
+            terminal::plain(limit.name.as_deref().unwrap_or("-")).into_owned(),
+            allowed(limit.allowed).to_owned(),
+            format!("{} of {}", limit.remaining, limit.limit),
+            time::show(limit.reset_time_ms),
+            retry(limit.retry_after_s).unwrap_or_else(|| "-".to_owned()),
+        ]
+    }));
+    terminal::columns(&rows) + &terminal::columns(&limits)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_decision_is_shown_line_by_line() {
+        let decision = |text| serde_json::from_str(text).unwrap();
+        let admitted = decision(r#"{"allowed":true,"remaining":95,"resetTime":1634567890000}"#);
+        assert_eq!(
+            table(&admitted),
+            "allowed        yes\nremaining      95\nall available  2021-10-18T14:38:10.000Z\n"
+        );
+        let refused = decision(
+            r#"{"allowed":false,"remaining":0,"resetTime":1634567890000,"retryAfter":45,"limits":[
+                {"name":null,"limit":5,"allowed":true,"remaining":4,"resetTime":1634567890000},
+                {"name":"day","limit":9,"allowed":false,"remaining":0,"resetTime":1634567890000,"retryAfter":45}]}"#,
+        );
+        assert_eq!(
+            table(&refused),
+            "allowed        no\nremaining      0\nall available  2021-10-18T14:38:10.000Z\n\
+             retry after    45 s\n\
+             LIMIT  ALLOWED  REMAINING  ALL AVAILABLE             RETRY AFTER\n\
+             -      yes      4 of 5     2021-10-18T14:38:10.000Z  -\n\
+             day    no       0 of 9     2021-10-18T14:38:10.000Z  45 s\n"
+        );
+    }
+}

@@ -1,0 +1,99 @@
+//! `tallykeep reservation`: settles what `tallykeep reserve` has counted.
+
+use std::process::ExitCode;
+
+use serde_json::json;
+
+use tallykeep_api_types::Reservation;
+use tallykeep_client::Request;
+use tallykeep_primitives::cost::Cost;
+use tallykeep_primitives::duration;
+
+use crate::nodes::Nodes;
+use crate::target::{Target, segment};
+use crate::terminal::to_json;
+use crate::{Error, terminal, time};
+
+/// Arguments of `tallykeep reservation`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Args {
+    #[command(subcommand)]
+    command: Command,
+    /// Print the node's answer as JSON.
+    #[arg(long, global = true)]
+    json: bool,
+    /// The nodes.
+    #[command(flatten)]
+    nodes: Nodes,
+}
+
+#[derive(Clone, Debug, clap::Subcommand)]
+enum Command {
+    /// Show a reservation.
+    Show(Which),
+    /// Set what the requests have really cost. You can repeat the command: the cost is counted once.
+    Commit {
+        #[command(flatten)]
+        which: Which,
+        /// The real cost, `1800` or `tokens=1800,requests=1`; by default what was reserved.
+        #[arg(long)]
+        cost: Option<Cost>,
+    },
+    /// Give everything back.
+    Release(Which),
+    /// Let the reservation expire later.
+    Extend {
+        #[command(flatten)]
+        which: Which,
+        /// The time from now on, such as `30s`.
+        #[arg(value_name = "TIME", value_parser = duration::parse_ms)]
+        ttl: u64,
+    },
+}
+
+#[derive(Clone, Debug, clap::Args)]
+struct Which {
+    /// The id that `tallykeep reserve` has printed.
+    #[arg(value_parser = segment)]
+    reservation: String,
+    /// The limiter, if the reservation was made for one by its name or id.
+    #[command(flatten)]
+    target: Target,
+}
+
+/// Runs the command, and prints the reservation.
+///
+/// # Errors
+/// If the cluster rejects the request, or no node answers in time.
+pub async fn run(args: Args) -> Result<ExitCode, Error> {
+    let Args { command, json, nodes } = args;
+    let post = |which: Which, what: &str, body: serde_json::Value| {
+        let path = ["reservations", &which.reservation, what];
+        // To repeat it changes nothing.
+        which.target.address(Request::post(path, body.to_string()).repeatable())
+    };
+    let request = match command {
+        Command::Show(which) => {
+            which.target.address(Request::get(["reservations", &which.reservation]))
+        }
+        Command::Commit { which, cost: Some(cost) } => post(which, "commit", json!({"cost": cost})),
+        Command::Commit { which, cost: None } => post(which, "commit", json!({})),
+        Command::Release(which) => post(which, "release", json!({})),
+        Command::Extend { which, ttl } => post(which, "extend", json!({"ttlMs": ttl})),
+    };
+    let answer = nodes.client()?.call(&request).await?;
+    let reservation: Reservation = answer.json()?;
+    terminal::answer(&answer, json, || table(&reservation))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn table(Reservation { reservation, state, expires_time, cost }: &Reservation) -> String {
+    let state = serde_json::to_value(state).expect("a state serializes to JSON");
+    let mut rows = vec![
+        ["reservation".to_owned(), reservation.clone()],
+        ["state".to_owned(), state.as_str().unwrap_or_default().to_owned()],
+        ["expires".to_owned(), time::show(*expires_time)],
+    ];
+    rows.extend(cost.as_ref().map(|cost| ["cost".to_owned(), to_json(cost)]));
+    terminal::columns(&rows)
+}

@@ -1,0 +1,61 @@
+//! `/admin/clock`: shows the cluster's clock, sets it, and confirms it.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::response::Response;
+use serde_json::json;
+
+use tallykeep_api_types::ConfirmClock;
+use tallykeep_machine::format::CLOCK_SET_SINCE_MS;
+use tallykeep_machine::{Operation, Outcome};
+use tallykeep_primitives::bounds::CLOCK_SKEW_MS_MAX;
+use tallykeep_primitives::error::{Code, Error, Result};
+use tallykeep_runtime::deadline;
+
+use crate::base::body::Payload;
+use crate::base::error::{self, Problem};
+use crate::base::response::json_response;
+use crate::context::api::Api;
+use crate::middleware::auth::with_details;
+
+/// `GET /admin/clock`. It needs no leader.
+pub(crate) async fn show(State(api): State<Arc<Api>>) -> Response {
+    json_response(&api.cluster.clock_report())
+}
+
+/// `POST /admin/clock/set`.
+pub(crate) async fn set(State(api): State<Arc<Api>>) -> Result<Response, Problem> {
+    api.cluster.reads().barrier(deadline::current()).await?;
+    let before = api.cluster.fresh_clock_report().await;
+    let Some(to_ms) = before.majority_time.filter(|ms| *ms >= CLOCK_SET_SINCE_MS) else {
+        let why = "no majority of the nodes' wall clocks is set and agrees within 5 s: correct them first";
+        return Err(Problem(Error::new(Code::ClocksDisagree, why)));
+    };
+    // Slewing removes a small difference, without a step back.
+    if to_ms.abs_diff(before.time) <= CLOCK_SKEW_MS_MAX {
+        return Ok(json_response(&before));
+    }
+    let what = json!({"fromTime": before.time, "toTime": to_ms});
+    Ok(with_details(change(&api, Operation::SetClock { to_ms }).await, what))
+}
+
+/// `POST /admin/clock/confirm`.
+pub(crate) async fn confirm(
+    State(api): State<Arc<Api>>,
+    body: Payload,
+) -> Result<Response, Problem> {
+    let asked: ConfirmClock = body.read_exactly()?;
+    let confirm = Operation::ConfirmClock { at_ms: asked.time.get() };
+    Ok(with_details(change(&api, confirm).await, json!(asked)))
+}
+
+/// Applies an operation, and answers with the clock after it.
+async fn change(api: &Api, operation: Operation) -> Result<Response> {
+    match api.proposer.execute(None, operation).await?.outcome {
+        Outcome::Done => {}
+        other => return Err(error::unexpected(&other)),
+    }
+    api.cluster.reads().barrier(deadline::current()).await.map_err(|_| Error::unknown())?;
+    Ok(json_response(&api.cluster.clock_report()))
+}

@@ -1,0 +1,93 @@
+//! The status of this node: collects observations from all its parts, and turns them into findings with [`rules`].
+//!
+//! Nothing here needs a leader, and no finding is stored. So a finding disappears together with its cause.
+
+mod rules;
+#[cfg(test)]
+mod tests;
+
+use std::io;
+use std::sync::Arc;
+
+use tokio::time::timeout;
+
+use tallykeep_api_types::{Certificate, Cluster, FindingKind, Severity};
+use tallykeep_runtime::background::blocking;
+use tallykeep_runtime::metrics::{self, gauges};
+
+use crate::bounds::HEALTH_READ_TIMEOUT;
+use crate::context::api::Api;
+use rules::{Observations, Stored};
+
+/// Returns the cluster as this node sees it, with the findings.
+pub(crate) async fn report(api: &Arc<Api>) -> Cluster {
+    let (node, monitored) = (&api.cluster, &api.monitored);
+    let (view, stored) = tokio::join!(node.report(), read_stored(api));
+    let expiries: Vec<_> =
+        monitored.certificates.iter().map(|one| (one.listener(), one.expiry())).collect();
+    let certificates = expiries.iter().map(|(listener, expiry)| Certificate {
+        r#for: (*listener).to_owned(),
+        serial: expiry.serial.clone(),
+        not_after: expiry.certificate_ms,
+        ca_not_after: expiry.ca_ms,
+        renews: expiry.issued.is_some(),
+    });
+    let cluster = Cluster {
+        view,
+        release: env!("CARGO_PKG_VERSION").to_owned(),
+        certificates: certificates.collect(),
+        backups: monitored.backups.as_ref().map(|backups| backups.report()),
+        findings: Vec::new(),
+    };
+    let near_quota = api.proposer.near_quota();
+    let quotas = api.bindings.iter().filter_map(|binding| {
+        Some((binding.name.clone(), *near_quota.get(&binding.namespace.id())?))
+    });
+    let observed = Observations {
+        not_ready: node.ready().err(),
+        reaches_majority: node.check_quorum().is_ok(),
+        is_untrusted: node.damage().finding().is_some(),
+        clock: node.clock_report(),
+        expiries,
+        queue_percent: api.proposer.queue_percent(),
+        quotas: quotas.collect(),
+        audit_differences: api.cosign.unresolved_differences(),
+        witnesses: api.cosign.witness_reports(),
+        archive_error: monitored.archive_error.borrow().clone(),
+        backup_age_ms: monitored.backups.as_ref().map_or(0, |it| it.age_ms(node.now_ms())),
+        stored: stored.map_err(|error| error.to_string()),
+    };
+    Cluster { findings: rules::evaluate(&cluster, &observed), ..cluster }
+}
+
+/// Makes the observations that may wait for the disk. If the disk hangs, this times out, and only one thread is stuck.
+async fn read_stored(api: &Arc<Api>) -> io::Result<Stored> {
+    let api = api.clone();
+    let read = async move {
+        let lock = api.work.health.clone().lock_owned().await;
+        blocking(move || {
+            let _lock = lock;
+            Ok(Stored {
+                settings_warnings: api.proposer.settings_warnings()?,
+                expiry_delay_ms: api.proposer.expiry_delay_ms()?,
+                quarantined_copies: api.cluster.count_quarantined_copies()?,
+                are_writes_stopped: api.cluster.observe_stores()?,
+                has_signing_keys: api.cosign.has_all_keys(),
+                is_erasure_pending: api.cosign.is_erasure_pending()?,
+                descriptors_percent: metrics::descriptors_percent(),
+            })
+        })
+        .await
+    };
+    timeout(HEALTH_READ_TIMEOUT, read).await?
+}
+
+/// Sets the gauge of every kind of finding, to 1 or 0, so that no series vanishes.
+pub(crate) fn set_gauges(is_present: impl Fn(FindingKind) -> bool) {
+    for &kind in FindingKind::ALL {
+        // The alerts inherit this label, so it has the values that Alertmanager's routes expect.
+        let severity = if kind.severity() == Severity::Problem { "critical" } else { "warning" };
+        let gauge = gauges().health_finding.with_label_values(&[kind.code(), severity]);
+        gauge.set(is_present(kind).into());
+    }
+}

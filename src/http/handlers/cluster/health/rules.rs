@@ -1,0 +1,227 @@
+//! Decides which findings apply. Pure: no I/O, and no clock.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use tallykeep_api_types::FindingKind::{self, *};
+use tallykeep_api_types::{Backups, Clock, Cluster, Disk, Finding, Role, View};
+use tallykeep_cosign::WitnessFailure::{self, Conflict, Refused, Silent};
+use tallykeep_primitives::duration::format_ms;
+use tallykeep_tls::{Expiry, Urgency};
+
+/// How many entries a node's log may be behind the leader's, and its state behind its log.
+const LAG_ENTRIES_MAX: u64 = 10_000;
+/// How long expired data may wait for its removal.
+const EXPIRY_DELAY_MS_MAX: u64 = 60_000;
+/// How long the ledger may wait for a witness: twice the longest pause between two requests to it.
+const WITNESS_LAG_MAX: Duration = Duration::from_secs(60);
+/// How full the proposal queue may be.
+const QUEUE_PERCENT_MAX: usize = 50;
+/// How much of its limit of file descriptors the process may use.
+const DESCRIPTORS_PERCENT_MAX: u64 = 80;
+
+/// What a node knows about itself, in addition to its [`Cluster`].
+pub(super) struct Observations {
+    /// Why the node cannot serve requests; `None` if it can.
+    pub(super) not_ready: Option<String>,
+    pub(super) reaches_majority: bool,
+    /// Whether its data is corrupt or has diverged.
+    pub(super) is_untrusted: bool,
+    pub(super) clock: Clock,
+    /// The name of each listener with TLS, and when its certificates expire.
+    pub(super) expiries: Vec<(&'static str, Expiry)>,
+    pub(super) queue_percent: usize,
+    /// Each binding that is near a quota, and whether the quota has recently rejected a write.
+    pub(super) quotas: Vec<(String, bool)>,
+    pub(super) audit_differences: u64,
+    /// See [`tallykeep_cosign::Cosign::witness_reports`].
+    pub(super) witnesses: Vec<(String, Duration, Option<WitnessFailure>)>,
+    pub(super) archive_error: Option<String>,
+    pub(super) backup_age_ms: u64,
+    /// The error says why the data folder cannot be read.
+    pub(super) stored: Result<Stored, String>,
+}
+
+/// The observations that may wait for the disk.
+#[derive(Default)]
+pub(super) struct Stored {
+    pub(super) settings_warnings: Vec<String>,
+    pub(super) expiry_delay_ms: u64,
+    pub(super) quarantined_copies: usize,
+    pub(super) are_writes_stopped: bool,
+    pub(super) has_signing_keys: bool,
+    pub(super) is_erasure_pending: bool,
+    pub(super) descriptors_percent: u64,
+}
+
+/// Returns all findings, problems first.
+pub(super) fn evaluate(cluster: &Cluster, observed: &Observations) -> Vec<Finding> {
+    let mut findings = Findings(Vec::new());
+    findings.check_members(&cluster.view, observed);
+    findings.check_own_node(cluster.view.id, observed);
+    if let Some(backups) = &cluster.backups {
+        findings.check_backups(cluster.view.id, backups, observed.backup_age_ms);
+    }
+    // A node that is cut off or catching up has an old state, and knows no other clock.
+    if observed.not_ready.is_none() {
+        findings.check_shared_state(observed);
+    }
+    findings.check_witnesses(observed);
+    findings.0.sort_by_key(|finding| Reverse(finding.severity));
+    findings.0
+}
+
+struct Findings(Vec<Finding>);
+
+impl Findings {
+    fn add(&mut self, kind: FindingKind, node: impl Into<Option<u64>>, message: impl Into<String>) {
+        self.0.push(kind.to_finding(node.into(), message.into()));
+    }
+
+    /// Checks what the members report to each other. So each node also lists these findings for its peers.
+    fn check_members(&mut self, view: &View, observed: &Observations) {
+        // A node stays ready during an ordinary election.
+        if observed.not_ready.is_some() && (view.leader.is_none() || !observed.reaches_majority) {
+            self.add(NoLeader, view.id, "reaches no leader with a majority, so requests fail");
+        }
+        let leader = view.nodes.iter().find(|node| Some(node.member.id) == view.leader);
+        for node in &view.nodes {
+            let (id, peer) = (node.member.id, &node.member.peer);
+            if node.role == Role::Unreachable {
+                self.add(PeerUnreachable, view.id, format!("cannot reach node {id} at {peer}"));
+                continue;
+            }
+            if !node.ready && id != view.id {
+                self.add(NotReady, id, "not ready (its /readyz says why)");
+            }
+            if !node.member.voter {
+                self.add(NonVoter, id, "a member without a vote");
+            }
+            if let Some(lag) = excessive_lag(leader.and_then(|it| it.last_log), node.last_log) {
+                self.add(FollowerBehind, id, format!("the log is {lag} entries behind"));
+            }
+            if let Some(lag) = excessive_lag(node.last_log, node.applied) {
+                self.add(ApplyBehind, id, format!("{lag} log entries are not applied yet"));
+            }
+            if node.disk_hangs == Some(true) {
+                self.add(DiskFails, id, "the disk hangs, so this node stores no writes");
+            }
+            match node.disk {
+                None | Some(Disk::Ample) => {}
+                Some(Disk::Filling) => self.add(DiskFilling, id, "the disk is filling up"),
+                Some(Disk::Low) => self.add(DiskReserveReached, id, "the disk is nearly full"),
+                Some(Disk::Full) => self.add(DiskReserveReached, id, "the disk is full"),
+            }
+            let newest = view.nodes.iter().filter_map(|node| node.version_max).max();
+            if let Some((own, newest)) = node.version_max.zip(newest).filter(|(a, b)| a < b) {
+                let message = format!("supports command version {own}, and other nodes {newest}");
+                self.add(UpgradeUnfinished, id, message);
+            }
+        }
+    }
+
+    /// Checks what only this node knows.
+    fn check_own_node(&mut self, id: u64, observed: &Observations) {
+        let Observations { queue_percent, audit_differences, .. } = *observed;
+        if let Some(why) = &observed.not_ready {
+            self.add(NotReady, id, format!("not ready ({why})"));
+        }
+        if observed.is_untrusted {
+            self.add(DataUntrusted, id, "the data is corrupt or has diverged");
+        }
+        if queue_percent > QUEUE_PERCENT_MAX {
+            self.add(ProposalQueueFull, id, format!("the write queue is {queue_percent} % full"));
+        }
+        if audit_differences > 0 {
+            self.add(AuditDiffers, id, "has found an audit log that was altered");
+        }
+        if let Some(error) = &observed.archive_error {
+            let message = format!("the archive fails ({error}), so audit entries do not expire");
+            self.add(ArchiveFails, id, message);
+        }
+        for (listener, expiry) in &observed.expiries {
+            let (kind, message) = match expiry.at(observed.clock.wall_time) {
+                (Urgency::None, _) => continue,
+                (Urgency::Warn, message) => (CertificateExpires, message),
+                (Urgency::Error, message) => (CertificateExpiresSoon, message),
+            };
+            self.add(kind, id, format!("{message} (for {listener})"));
+        }
+        match &observed.stored {
+            Ok(stored) => self.check_stored(id, stored),
+            Err(error) => self.add(DiskFails, id, format!("cannot read the data folder ({error})")),
+        }
+    }
+
+    fn check_stored(&mut self, id: u64, stored: &Stored) {
+        let Stored { quarantined_copies: copies, descriptors_percent: percent, .. } = *stored;
+        stored.settings_warnings.iter().for_each(|warning| self.add(SettingsDiffer, id, warning));
+        if stored.expiry_delay_ms > EXPIRY_DELAY_MS_MAX {
+            let delay = format_ms(stored.expiry_delay_ms);
+            self.add(AlarmsLate, id, format!("expired data is removed {delay} late"));
+        }
+        if copies > 0 {
+            self.add(DataSetAside, id, format!("quarantined copies of its data: {copies}"));
+        }
+        if stored.are_writes_stopped {
+            self.add(WritesStopped, id, "RocksDB has stopped writes");
+        }
+        if stored.is_erasure_pending {
+            self.add(ErasurePending, id, "redacted entries are not erased from the disk yet");
+        }
+        if percent > DESCRIPTORS_PERCENT_MAX {
+            self.add(DescriptorsRunOut, id, format!("uses {percent} % of its file descriptors"));
+        }
+    }
+
+    /// Checks what is meaningful only if this node's state is current.
+    fn check_shared_state(&mut self, observed: &Observations) {
+        if let Some(warning) = observed.clock.skew_warning() {
+            self.add(ClockOff, observed.clock.node, warning);
+        }
+        if let Some(warning) = observed.clock.deletion_warning() {
+            self.add(DeletionWaits, None, warning);
+        }
+        if observed.stored.as_ref().is_ok_and(|stored| !stored.has_signing_keys) {
+            self.add(SigningKeysMissing, None, "a voter has no signing key yet, so proofs fail");
+        }
+        for (binding, has_rejected) in &observed.quotas {
+            match has_rejected {
+                true => self.add(QuotaReached, None, format!("a quota of {binding} is used up")),
+                false => self.add(QuotaNear, None, format!("{binding} is near a quota")),
+            }
+        }
+    }
+
+    fn check_backups(&mut self, id: u64, backups: &Backups, age_ms: u64) {
+        let Backups { url, newest_time, interval_ms, error } = backups;
+        if let Some(error) = error {
+            self.add(BackupFails, id, format!("the last backup has failed ({error})"));
+        }
+        let is_overdue = age_ms > interval_ms.saturating_mul(2);
+        if newest_time.is_none() && (is_overdue || error.is_some()) {
+            self.add(BackupOld, id, format!("there is no backup in {url}"));
+        } else if is_overdue {
+            self.add(BackupOld, id, format!("the newest backup in {url} is overdue"));
+        }
+    }
+
+    fn check_witnesses(&mut self, observed: &Observations) {
+        for (name, lag, failure) in &observed.witnesses {
+            let (kind, what, why) = match failure {
+                Some(Conflict(why)) => (WitnessConflict, "contradicts the ledger", &**why),
+                Some(Refused(why)) => (WitnessRefuses, "refuses to cosign", &**why),
+                // It is enough that one node reaches a witness: the cosignature ends the lag on all that are ready.
+                _ if *lag <= WITNESS_LAG_MAX || observed.not_ready.is_some() => continue,
+                Some(Silent(why)) => (WitnessSilent, "does not cosign", &**why),
+                None => (WitnessSilent, "does not cosign", "it was not asked"),
+            };
+            self.add(kind, None, format!("the witness {name} {what} ({why})"));
+        }
+    }
+}
+
+/// Returns the distance between two log indexes, if it exceeds [`LAG_ENTRIES_MAX`].
+fn excessive_lag(ahead: Option<u64>, behind: Option<u64>) -> Option<u64> {
+    Some(ahead?.saturating_sub(behind.unwrap_or(0))).filter(|lag| *lag > LAG_ENTRIES_MAX)
+}

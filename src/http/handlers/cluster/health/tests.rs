@@ -1,0 +1,160 @@
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde_json::json;
+
+use tallykeep_api_types::FindingKind::*;
+use tallykeep_api_types::{Backups, Clock, Disk, Role};
+use tallykeep_cosign::WitnessFailure;
+use tallykeep_tls::Expiry;
+
+use super::*;
+
+const DAY_MS: u64 = 86_400_000;
+/// 2027-01-01
+const NOW_MS: u64 = 1_798_761_600_000;
+
+/// Everything that node 1, the leader of three, has observed.
+struct Seen {
+    cluster: Cluster,
+    own: Observations,
+}
+
+impl Seen {
+    /// A healthy cluster. Each value is at its threshold.
+    fn healthy() -> Self {
+        let node = |id: u64| {
+            json!({"id": id, "voter": true, "http": "", "peer": format!("n{id}:7101"), "ready": true,
+                "role": "follower", "lastLog": 20_000, "applied": 10_000, "disk": "ample", "versionMax": 2})
+        };
+        let cluster = json!({"id": 1, "leader": 1, "term": 3, "version": 2, "removed": false,
+            "membership": {"term": 1, "index": 1, "committed": true}, "nodes": [node(1), node(2), node(3)],
+            "stateHash": {"applied": 40, "hash": "00"}, "release": "", "certificates": [], "findings": [],
+            "backups": {"url": "b", "newestTime": NOW_MS, "intervalMs": DAY_MS}});
+        let (time, certificate_ms) = (NOW_MS, NOW_MS + 30 * DAY_MS);
+        let expiry = Expiry { certificate_ms, ca_ms: None, serial: String::new(), issued: None };
+        let majority_time = Some(time);
+        let own = Observations {
+            not_ready: None,
+            reaches_majority: true,
+            is_untrusted: false,
+            clock: Clock { node: 1, time, wall_time: time, majority_time, unconfirmed_ms: 0 },
+            expiries: vec![("peers", expiry)],
+            queue_percent: 50,
+            quotas: Vec::new(),
+            audit_differences: 0,
+            witnesses: vec![("w".into(), Duration::from_secs(60), None)],
+            archive_error: None,
+            backup_age_ms: 2 * DAY_MS,
+            stored: Ok(Stored {
+                expiry_delay_ms: 60_000,
+                descriptors_percent: 80,
+                has_signing_keys: true,
+                ..Stored::default()
+            }),
+        };
+        Self { cluster: serde_json::from_value(cluster).unwrap(), own }
+    }
+
+    fn peer(&mut self) -> &mut tallykeep_api_types::Node {
+        &mut self.cluster.view.nodes[1]
+    }
+
+    fn stored(&mut self) -> &mut Stored {
+        self.own.stored.as_mut().unwrap()
+    }
+
+    fn backups(&mut self) -> &mut Backups {
+        self.cluster.backups.as_mut().unwrap()
+    }
+
+    fn fail_witness(&mut self, failure: fn(String) -> WitnessFailure) {
+        self.own.witnesses[0].2 = Some(failure("why".into()));
+    }
+
+    fn kinds(&self) -> Vec<String> {
+        rules::evaluate(&self.cluster, &self.own).into_iter().map(|it| it.kind).collect()
+    }
+}
+
+type Cause = fn(&mut Seen);
+
+/// A cause, and the one finding that follows: its kind, its node, and a part of its message.
+#[rustfmt::skip]
+const CASES: &[(Cause, FindingKind, Option<u64>, &str)] = &[
+    (|it| it.own.not_ready = Some("why".into()), NotReady, Some(1), "(why)"),
+    (|it| it.peer().ready = false, NotReady, Some(2), "/readyz"),
+    (|it| it.peer().role = Role::Unreachable, PeerUnreachable, Some(1), "node 2 at n2:7101"),
+    (|it| it.peer().member.voter = false, NonVoter, Some(2), "vote"),
+    (|it| it.peer().last_log = Some(9_999), FollowerBehind, Some(2), "10001"),
+    (|it| it.peer().applied = Some(9_999), ApplyBehind, Some(2), "10001"),
+    (|it| it.peer().version_max = Some(1), UpgradeUnfinished, Some(2), "version 1"),
+    (|it| it.peer().disk = Some(Disk::Filling), DiskFilling, Some(2), "filling"),
+    (|it| it.peer().disk = Some(Disk::Low), DiskReserveReached, Some(2), "nearly full"),
+    (|it| it.peer().disk_hangs = Some(true), DiskFails, Some(2), "hangs"),
+    (|it| it.own.stored = Err("timed out".into()), DiskFails, Some(1), "timed out"),
+    (|it| it.own.clock.wall_time -= 6000, ClockOff, Some(1), "this node's wall clock"),
+    (|it| it.own.clock.unconfirmed_ms = 1, DeletionWaits, None, "deletion"),
+    (|it| it.own.queue_percent += 1, ProposalQueueFull, Some(1), "51 %"),
+    (|it| it.own.is_untrusted = true, DataUntrusted, Some(1), "corrupt"),
+    (|it| it.own.audit_differences = 1, AuditDiffers, Some(1), "altered"),
+    (|it| it.own.archive_error = Some("why".into()), ArchiveFails, Some(1), "(why)"),
+    (|it| it.own.quotas = vec![("B".into(), false)], QuotaNear, None, "B"),
+    (|it| it.own.quotas = vec![("B".into(), true)], QuotaReached, None, "B"),
+    (|it| it.own.expiries[0].1.certificate_ms -= 1, CertificateExpires, Some(1), "29 days"),
+    (|it| it.own.expiries[0].1.ca_ms = Some(0), CertificateExpiresSoon, Some(1), "the CA"),
+    (|it| it.stored().expiry_delay_ms += 1, AlarmsLate, Some(1), "late"),
+    (|it| it.stored().descriptors_percent += 1, DescriptorsRunOut, Some(1), "81 %"),
+    (|it| it.stored().are_writes_stopped = true, WritesStopped, Some(1), "RocksDB"),
+    (|it| it.stored().quarantined_copies = 2, DataSetAside, Some(1), "2"),
+    (|it| it.stored().has_signing_keys = false, SigningKeysMissing, None, "key"),
+    (|it| it.stored().is_erasure_pending = true, ErasurePending, Some(1), "redacted"),
+    (|it| it.stored().settings_warnings = vec!["x".into()], SettingsDiffer, Some(1), "x"),
+    (|it| it.backups().error = Some("why".into()), BackupFails, Some(1), "(why)"),
+    (|it| it.own.backup_age_ms += 1, BackupOld, Some(1), "in b is overdue"),
+    (|it| it.own.witnesses[0].1 *= 2, WitnessSilent, None, "witness w"),
+    (|it| it.fail_witness(WitnessFailure::Refused), WitnessRefuses, None, "(why)"),
+    (|it| it.fail_witness(WitnessFailure::Conflict), WitnessConflict, None, "(why)"),
+];
+
+#[test]
+fn each_cause_has_exactly_one_finding() {
+    // It never comes alone, and has its own test.
+    let mut tested = BTreeSet::from([NoLeader.code()]);
+    for (cause, kind, node, part) in CASES {
+        let mut seen = Seen::healthy();
+        cause(&mut seen);
+        let findings = rules::evaluate(&seen.cluster, &seen.own);
+        let [finding] = &findings[..] else { panic!("{kind:?}: {findings:?}") };
+        assert_eq!((finding.kind.as_str(), finding.node), (kind.code(), *node));
+        assert!(finding.message.contains(part), "{finding:?}");
+        tested.insert(kind.code());
+    }
+    assert_eq!(tested.len(), FindingKind::ALL.len(), "a kind has no case");
+}
+
+#[test]
+fn routine_events_have_no_finding() {
+    let mut seen = Seen::healthy();
+    seen.cluster.view.leader = None;
+    seen.backups().newest_time = None;
+    // Another node reaches the witness.
+    seen.fail_witness(WitnessFailure::Silent);
+    assert_eq!(seen.kinds(), [""; 0]);
+}
+
+#[test]
+fn a_node_that_is_cut_off_reports_nothing_from_its_old_state() {
+    let mut seen = Seen::healthy();
+    (seen.own.not_ready, seen.own.reaches_majority) = (Some("why".into()), false);
+    seen.own.clock.majority_time = None;
+    seen.own.witnesses[0].1 *= 2;
+    assert_eq!(seen.kinds(), ["no_leader", "not_ready"]);
+}
+
+#[test]
+fn a_failing_first_backup_is_a_problem() {
+    let mut seen = Seen::healthy();
+    (seen.backups().newest_time, seen.backups().error) = (None, Some("why".into()));
+    assert_eq!(seen.kinds(), ["backup_old", "backup_fails"]);
+}

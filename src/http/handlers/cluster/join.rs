@@ -1,0 +1,236 @@
+//! `/admin/join-tokens` and `/admin/join`: makes a machine a node. Decision 0066 has the reasons.
+//!
+//! The machine first gets its id and its files. It then starts its node, and asks to be promoted until that has caught
+//! up. Both requests can be repeated, but only by the machine that has used the token first.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::HeaderMap;
+use axum::response::Response;
+use serde_json::json;
+
+use tallykeep_api_types::bounds::{JOIN_SECRET_BYTES_MIN, JOIN_TOKEN_TTL_MS_DEFAULT};
+use tallykeep_api_types::cluster::secret;
+use tallykeep_api_types::{Admission, Candidate, Change, Changed, CreatedJoinToken, JoinToken};
+use tallykeep_api_types::{Member, NewJoinToken, Place};
+use tallykeep_machine::audit::signers::signers;
+use tallykeep_machine::cluster::token::{Claim, Join, Purpose};
+use tallykeep_machine::{Operation, Outcome, Token};
+use tallykeep_primitives::error::{Code, Error, Result};
+use tallykeep_primitives::scopes::Scopes;
+use tallykeep_raft::bounds::NODES_MAX;
+
+use super::tokens;
+use crate::base::body::Payload;
+use crate::base::error;
+use crate::base::response::json_response;
+use crate::context::api::Api;
+use crate::middleware::auth::{SharedFiles, with_details};
+
+/// `POST /admin/join-tokens`
+pub(crate) async fn create_token(
+    State(api): State<Arc<Api>>,
+    headers: HeaderMap,
+    body: Payload,
+) -> Response {
+    let mut what = json!({});
+    let created = async {
+        let NewJoinToken { replaces, ttl_ms } = body.read_exactly()?;
+        let (_, ca_sha256) = shared(&api)?;
+        // Whoever joins gets the CA's key, and with it more than the scope `admin` allows.
+        if !api.guard.is_operator(&headers) {
+            let message = "only the operator's token can create a join token";
+            return Err(Error::new(Code::OperatorNeeded, message));
+        }
+        let members = members(&api).await?;
+        check_member(&members, replaces)?;
+        // The node that is replaced stops answering before the new one has its last answer.
+        let rank = |member: &Member| (Some(member.id) == replaces, member.id != api.cluster.id());
+        let address = members.into_iter().min_by_key(rank).map(|member| member.http);
+
+        let ttl_ms = ttl_ms.map_or(JOIN_TOKEN_TTL_MS_DEFAULT, |ttl_ms| ttl_ms.get());
+        let expires_time = api.cluster.now_ms().saturating_add(ttl_ms);
+        let id = tokens::new_id()?;
+        let token = Token {
+            name: format!("join-{}", hex::encode(id.0)),
+            scopes: Scopes::JOIN,
+            expires_ms: Some(expires_time),
+            purpose: Purpose::Join(Box::new(Join {
+                incarnation: incarnation(&api),
+                replaces,
+                holder: None,
+            })),
+            ..Token::default()
+        };
+        what = json!({"name": token.name, "replaces": replaces, "expiresTime": expires_time});
+        let (_, secret) = tokens::store(&api, id, token).await?;
+        let token = JoinToken { secret: secret.text().to_owned(), ca_sha256 }.to_string();
+        let address = address.unwrap_or_default();
+        Ok(tokens::secret_response(&CreatedJoinToken { address, token, expires_time }))
+    };
+    with_details(created.await, what)
+}
+
+/// `POST /admin/join`: uses the token up, and changes nothing else.
+pub(crate) async fn admit(
+    State(api): State<Arc<Api>>,
+    headers: HeaderMap,
+    body: Payload,
+) -> Response {
+    let mut what = json!({});
+    let admitted = async {
+        let candidate: Candidate = body.read_exactly()?;
+        what = json!({"http": candidate.http, "peer": candidate.peer});
+        let (shared, _) = shared(&api)?;
+        let files = shared.read().await.map_err(|why| Error::new(Code::CannotJoin, why))?;
+        let Claimed { id, replaces, mut members } = claim(&api, &headers, &candidate).await?;
+        what["id"] = id.into();
+        members.retain(|member| member.id != id && Some(member.id) != replaces);
+        let settings = shared.settings.clone();
+        let place = Place { id, incarnation: format!("{:032x}", incarnation(&api)) };
+        Ok(tokens::secret_response(&Admission { place, members, settings, files }))
+    };
+    with_details(admitted.await, what)
+}
+
+/// `POST /admin/join/promote`: adds the machine's node, gives it a vote, and removes the node that it replaces.
+pub(crate) async fn promote(
+    State(api): State<Arc<Api>>,
+    headers: HeaderMap,
+    body: Payload,
+) -> Response {
+    let mut what = json!({});
+    let promoted = async {
+        let candidate: Candidate = body.read_exactly()?;
+        let Claimed { id, replaces, members } = claim(&api, &headers, &candidate).await?;
+        what = json!({"id": id, "replaces": replaces});
+        let remove = replaces.map(|id| Change::Remove { id, force: false });
+        // No address may occur twice.
+        let has_address =
+            members.iter().any(|old| Some(old.id) == replaces && shares_address(old, &candidate));
+        let Candidate { http, peer, .. } = candidate;
+        let steps = [
+            remove.clone().filter(|_| has_address),
+            Some(Change::Add { id, http, peer }),
+            Some(Change::Promote { id, instead_of: replaces, force: false }),
+            // It is still there if it had no vote.
+            remove,
+        ];
+        let mut changed = Changed { members };
+        for step in steps.into_iter().flatten() {
+            changed = api.cluster.change(step).await?;
+        }
+        Ok(json_response(&changed))
+    };
+    with_details(promoted.await, what)
+}
+
+/// What a join token gives to its holder.
+struct Claimed {
+    id: u64,
+    replaces: Option<u64>,
+    members: Vec<Member>,
+}
+
+/// Binds the request's join token to the candidate, if there is a place for it.
+async fn claim(api: &Api, headers: &HeaderMap, candidate: &Candidate) -> Result<Claimed> {
+    let (token, Join { incarnation: made_in, replaces, holder }) = api
+        .guard
+        .join_token(headers)
+        .ok_or_else(|| Error::new(Code::ScopeMissing, "only a join token lets a machine join"))?;
+    check(candidate).map_err(|why| Error::new(Code::InvalidChange, why))?;
+    let sha256 = secret::sha256(&candidate.secret);
+    let is_of_another = holder.is_some_and(|holder| !secret::is_equal(&holder.sha256, &sha256));
+    if is_of_another || made_in != incarnation(api) {
+        return Err(Code::TokenUsed.into());
+    }
+    let asked = candidate.place.as_ref().map(|place| place.id);
+    let own = holder.map(|holder| holder.node).or(asked);
+    let is_of_this = |place: &Place| {
+        own == Some(place.id) && u128::from_str_radix(&place.incarnation, 16) == Ok(made_in)
+    };
+    if !candidate.place.as_ref().is_none_or(is_of_this) {
+        let message = "an unfinished join has set this machine up for another cluster: stop its node, and move its \
+            configuration's folder and its data away";
+        return Err(Error::new(Code::NodeNotEmpty, message));
+    }
+    let members = members(api).await?;
+    // Later, the holder may have removed it.
+    if own.is_none() {
+        check_member(&members, replaces)?;
+    }
+    let others = || members.iter().filter(|it| Some(it.id) != own && Some(it.id) != replaces);
+    if let Some(Member { id, peer, .. }) = others().find(|it| shares_address(it, candidate)) {
+        let message = format!(
+            "node {id} at {peer} is already a member. To replace it, get a token from `tallykeep members join-token \
+             --replace {id}`"
+        );
+        return Err(Error::new(Code::AlreadyMember, message));
+    }
+    if members.iter().filter(|it| Some(it.id) != own).count() >= NODES_MAX {
+        return Err(Error::new(
+            Code::TooManyNodes,
+            format!("a cluster has at most {NODES_MAX} nodes"),
+        ));
+    }
+    // Nodes that were added by hand and removed again have left their keys.
+    let enrolled = api.cluster.read(signers).await?.nodes.into_keys();
+    let known_max = enrolled.chain(members.iter().map(|member| member.id)).max().unwrap_or(0);
+    let claim = Claim { token, sha256, node: asked, known_max };
+    match api.proposer.execute(None, Operation::ClaimToken(claim)).await?.outcome {
+        Outcome::TokenClaimed { node } if Some(node) != replaces => {
+            // So that a repeated request finds the holder.
+            api.guard.refresh().await?;
+            Ok(Claimed { id: node, replaces, members })
+        }
+        Outcome::TokenClaimed { .. } => Err(Error::new(
+            Code::AlreadyMember,
+            "this machine is the node that the token replaces: use a token without --replace",
+        )),
+        other => Err(error::unexpected(&other)),
+    }
+}
+
+fn check_member(members: &[Member], id: Option<u64>) -> Result<()> {
+    match id.filter(|id| members.iter().all(|member| member.id != *id)) {
+        Some(id) => Err(Error::new(
+            Code::NotAMember,
+            format!("node {id} is not a member, so it cannot be replaced"),
+        )),
+        None => Ok(()),
+    }
+}
+
+fn check(Candidate { secret, place, http, peer }: &Candidate) -> std::result::Result<(), String> {
+    if secret.len() < JOIN_SECRET_BYTES_MIN {
+        return Err(format!("secret must have at least {JOIN_SECRET_BYTES_MIN} bytes"));
+    }
+    let (id, http, peer) = (place.as_ref().map_or(1, |place| place.id), http.clone(), peer.clone());
+    tallykeep_raft::check_change(&Change::Add { id, http, peer })
+}
+
+/// What new nodes get from this one, and the fingerprint of the CA by which they recognize it.
+fn shared(api: &Api) -> Result<(&SharedFiles, [u8; 32])> {
+    let clients = api.monitored.certificates.iter().find(|one| one.listener() == "clients");
+    let pin = clients.and_then(|clients| clients.expiry().issued).map(|issued| issued.ca_sha256);
+    api.guard.shared.as_ref().zip(pin).ok_or_else(|| {
+        let message = "machines can join only through a node with [auth] and [tls.ca], and without [tls.clients]: \
+            use `tallykeep members add` instead";
+        Error::new(Code::CannotJoin, message)
+    })
+}
+
+/// The members, with all changes that were acknowledged.
+async fn members(api: &Api) -> Result<Vec<Member>> {
+    api.cluster.read(|_| Ok(())).await?;
+    Ok(api.cluster.report().await.nodes.into_iter().map(|node| node.member).collect())
+}
+
+fn incarnation(api: &Api) -> u128 {
+    api.cluster.identity().incarnation().map_or(0, u128::from)
+}
+
+fn shares_address(member: &Member, candidate: &Candidate) -> bool {
+    [&member.http, &member.peer].iter().any(|it| **it == candidate.http || **it == candidate.peer)
+}

@@ -1,0 +1,74 @@
+//! `GET /metrics`: this node's counters, histograms and gauges, for Prometheus.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::HeaderValue;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::Response;
+use tokio::sync::Mutex;
+
+use tallykeep_machine::cluster::quota;
+use tallykeep_primitives::error::{Error, Result};
+use tallykeep_runtime::metrics::{self, gauges};
+
+use super::health;
+use crate::base::client_budget::ClientBudget;
+use crate::base::error::Problem;
+use crate::context::api::Api;
+
+/// Held while metrics are collected and written. Some gauges are reset each time, so if two servers asked at once, one
+/// of them could miss these gauges.
+static LOOKING: Mutex<()> = Mutex::const_new(());
+
+/// Updates the gauges, and returns all metrics.
+pub(crate) async fn metrics(
+    State(api): State<Arc<Api>>,
+    client_budget: ClientBudget,
+) -> Result<Response, Problem> {
+    let turn = api.work.metrics.turn(client_budget.client).await?;
+    let text = turn.run(|_| async move { look(&api).await }).await?;
+    let mut response = Response::new(Body::from(text));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(metrics::CONTENT_TYPE));
+    Ok(response)
+}
+
+async fn look(api: &Arc<Api>) -> Result<Vec<u8>> {
+    // This also sets the gauges of the stores and of overdue alarms.
+    let mut findings = health::report(api).await.findings;
+    // Each node exports its own findings, so that an alert names the right instance.
+    findings.retain(|finding| finding.node.is_none_or(|id| id == api.cluster.id()));
+    let _looking = LOOKING.lock().await;
+    health::set_gauges(|kind| findings.iter().any(|finding| finding.kind == kind.code()));
+    let gauges = gauges();
+    gauges.build.with_label_values(&[env!("CARGO_PKG_VERSION")]).set(1);
+    api.proposer.observe();
+    api.cluster.observe().await?;
+    observe_objects(api)?;
+    for certificate in &api.monitored.certificates {
+        let expiry = certificate.expiry();
+        // Nobody has to renew what the node issues, until its CA expires.
+        let ends_s = expiry.issued.and(expiry.ca_ms).unwrap_or(expiry.certificate_ms) / 1000;
+        let listener = certificate.listener();
+        let ends_s = i64::try_from(ends_s).unwrap_or(i64::MAX);
+        gauges.certificate_expiry.with_label_values(&[listener]).set(ends_s);
+    }
+    metrics::text()
+}
+
+/// Sets the gauges of objects, from the state that this node has applied.
+fn observe_objects(api: &Api) -> Result<()> {
+    let usage = quota::usage(api.cluster.state()).map_err(Error::unreadable)?;
+    for binding in api.bindings.iter() {
+        let used = usage.get(&binding.namespace.id()).copied().unwrap_or_default();
+        for (gauge, number) in
+            [(&gauges().objects, used.objects), (&gauges().objects_bytes, used.bytes)]
+        {
+            gauge
+                .with_label_values(&[&binding.name])
+                .set(i64::try_from(number).unwrap_or(i64::MAX));
+        }
+    }
+    Ok(())
+}

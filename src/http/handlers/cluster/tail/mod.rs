@@ -1,0 +1,164 @@
+//! `GET /admin/tail`: the requests that this node answers, as server-sent events (WHATWG HTML, section 9.2).
+//!
+//! A `request` event is a request as JSON. A `dropped` event is `{"count":n}`: the number of lost events, before any
+//! filter. While the node answers no requests, comments show that it is still there.
+
+mod filter;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use axum::body::{Body, Bytes};
+use axum::extract::State;
+use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
+use axum::http::{HeaderValue, Uri};
+use axum::response::Response;
+use futures_util::stream;
+use tokio::select;
+use tokio::sync::broadcast::error::{RecvError, TryRecvError};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use tallykeep_api_types::TailedRequest;
+use tallykeep_primitives::bounds::STREAM_STALL_TIMEOUT;
+use tallykeep_primitives::error::Result;
+use tallykeep_runtime::metrics::metrics;
+
+use self::filter::Filter;
+use crate::base::client_budget::ClientBudget;
+use crate::base::error::Problem;
+use crate::bounds::{STREAM_QUEUE_MAX, TAIL_HEARTBEAT_INTERVAL, TAIL_PIECE_BYTES, TAIL_QUEUE_MAX};
+use crate::context::api::Api;
+use crate::middleware::tail::Watcher;
+
+/// A comment in the stream, which clients ignore.
+const HEARTBEAT: &[u8] = b":\n\n";
+
+/// `GET /admin/tail`.
+pub(crate) async fn tail(
+    State(api): State<Arc<Api>>,
+    client_budget: ClientBudget,
+    uri: Uri,
+) -> Result<Response, Problem> {
+    let filter = Filter::parse(uri.query().unwrap_or_default())?;
+    if let Some(name) = filter.binding() {
+        // With a mistyped name, the client would wait forever.
+        api.bindings.find(name)?;
+    }
+    let watcher = api.tail.watch(client_budget.client)?;
+    let (sender, receiver) = mpsc::channel(STREAM_QUEUE_MAX);
+    tokio::spawn(follow(watcher, filter, sender));
+    let pieces = stream::unfold(receiver, |mut receiver: mpsc::Receiver<Bytes>| async move {
+        Some((Ok::<_, Infallible>(receiver.recv().await?), receiver))
+    });
+    let mut response = Response::new(Body::from_stream(pieces));
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    // nginx would keep the events until it has a few KiB.
+    headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
+    Ok(response)
+}
+
+/// Sends the events that pass `filter`, until the client disconnects or reads nothing for too long, or the node stops.
+async fn follow(mut watcher: Watcher, mut filter: Filter, sender: mpsc::Sender<Bytes>) {
+    let ended = watcher.ended();
+    // Sent at once, so that the client knows that it gets every request from now on.
+    let mut text = HEARTBEAT.to_vec();
+    let mut heartbeat_at = Instant::now();
+    loop {
+        if text.is_empty() && Instant::now() >= heartbeat_at {
+            text.extend_from_slice(HEARTBEAT);
+        }
+        if !text.is_empty() {
+            heartbeat_at = Instant::now() + TAIL_HEARTBEAT_INTERVAL;
+            let sent = select! {
+                () = ended.cancelled() => return,
+                sent = timeout(STREAM_STALL_TIMEOUT, sender.send(text.into())) => sent,
+            };
+            if !matches!(sent, Ok(Ok(()))) {
+                return;
+            }
+        }
+        text = Vec::new();
+        let next = select! {
+            () = ended.cancelled() => return,
+            () = sender.closed() => return,
+            next = timeout_at(heartbeat_at, watcher.events.recv()) => next,
+        };
+        match next {
+            Err(_) => continue,
+            Ok(Ok(event)) => tell(&mut text, &mut filter, &event),
+            Ok(Err(RecvError::Lagged(count))) => dropped(&mut text, count),
+            Ok(Err(RecvError::Closed)) => return,
+        }
+        // Adds the events that have arrived meanwhile.
+        for _ in 0..TAIL_QUEUE_MAX {
+            if text.len() >= TAIL_PIECE_BYTES {
+                break;
+            }
+            match watcher.events.try_recv() {
+                Ok(event) => tell(&mut text, &mut filter, &event),
+                Err(TryRecvError::Lagged(count)) => dropped(&mut text, count),
+                Err(TryRecvError::Empty | TryRecvError::Closed) => break,
+            }
+        }
+    }
+}
+
+fn tell(text: &mut Vec<u8>, filter: &mut Filter, event: &TailedRequest) {
+    if filter.takes(event) {
+        text.extend_from_slice(b"event: request\ndata: ");
+        serde_json::to_writer(&mut *text, event).expect("an event serializes to JSON");
+        text.extend_from_slice(b"\n\n");
+    }
+}
+
+fn dropped(text: &mut Vec<u8>, count: u64) {
+    metrics().tail_dropped.inc_by(count);
+    text.extend_from_slice(format!("event: dropped\ndata: {{\"count\":{count}}}\n\n").as_bytes());
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use axum::extract::Request;
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::base::budget::Client;
+    use crate::base::request_id::RequestId;
+    use crate::middleware::tail::Tail;
+    use crate::routes::ROUTER;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_whose_filter_rejects_all_requests_gets_heartbeats() {
+        let tail = Tail::new(1, || 0);
+        let watcher = tail.watch(Client::at([10, 0, 0, 1].into())).unwrap();
+        let (sender, mut pieces) = mpsc::channel(1);
+        let requests = async {
+            let request = Request::post("/check").body(()).unwrap();
+            loop {
+                sleep(Duration::from_secs(1)).await;
+                let seen = tail.see(&request, &ROUTER.find(request.method(), "/check")).unwrap();
+                let labels = ["", "", "/check"];
+                let mut response = Response::new(Body::empty());
+                tail.answered(seen, labels, Duration::ZERO, &RequestId::new(), &mut response);
+            }
+        };
+        let heartbeats = async {
+            let began = Instant::now();
+            for _ in 0..4 {
+                assert_eq!(pieces.recv().await.unwrap(), HEARTBEAT);
+            }
+            began.elapsed()
+        };
+        let elapsed = select! {
+            () = follow(watcher, Filter::parse("status=500").unwrap(), sender) => unreachable!(),
+            () = requests => unreachable!(),
+            elapsed = heartbeats => elapsed,
+        };
+        assert_eq!(elapsed.as_secs(), 3 * TAIL_HEARTBEAT_INTERVAL.as_secs());
+    }
+}

@@ -1,0 +1,216 @@
+//! `/admin/tokens`: creates, lists and revokes API tokens.
+//!
+//! The node that gets the request generates the token's secret, and returns it only in this one answer. The log only
+//! has its hash.
+
+use std::io;
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::header::CACHE_CONTROL;
+use axum::http::{HeaderValue, Uri};
+use axum::response::Response;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use tallykeep_api_types as api;
+use tallykeep_api_types::bounds::TOKEN_PLACES_MAX;
+use tallykeep_api_types::cluster::secret::{self, Secret};
+use tallykeep_api_types::{CreatedToken, Deleted, Tokens};
+use tallykeep_machine::cluster::token;
+use tallykeep_machine::{NewToken, Operation, Outcome, Purpose, StoredToken, Token, TokenId};
+use tallykeep_primitives::bounds::OBJECT_NAME_BYTES_MAX;
+use tallykeep_primitives::error::{Code, Error, Result};
+use tallykeep_primitives::scopes::Scopes;
+
+use crate::base::body::Payload;
+use crate::base::error::{self, Problem};
+use crate::base::response::json_response;
+use crate::bindings::Class;
+use crate::context::api::Api;
+use crate::middleware::auth::with_details;
+
+/// `GET /admin/tokens`: all tokens, including expired ones.
+pub(crate) async fn list(State(api): State<Arc<Api>>) -> Result<Response, Problem> {
+    let stored = api.cluster.read(token::list).await?;
+    let views = stored
+        .into_iter()
+        .map(|StoredToken { id, record }| view(id, record.token, record.created_ms));
+    Ok(json_response(&Tokens { tokens: views.collect() }))
+}
+
+/// `POST /admin/tokens`: the token, with its secret as `token`, which is never shown again.
+pub(crate) async fn create(State(api): State<Arc<Api>>, body: Payload) -> Response {
+    let mut what = Value::Null;
+    let created = async {
+        let now_ms = api.cluster.now_ms();
+        let (token, id) = (token(&api, body.read_exactly()?, now_ms)?, new_id()?);
+        let mut view = view(id, token.clone(), now_ms);
+        what = json!(view);
+        let (created_ms, secret) = store(&api, id, token).await?;
+        view.created_time = created_ms;
+        what = json!(view);
+        Ok(secret_response(&CreatedToken { view, token: Some(secret.text().to_owned()) }))
+    };
+    with_details(created.await, what)
+}
+
+pub(super) fn new_id() -> Result<TokenId> {
+    secret::new_id().map(TokenId).map_err(|error| randomness(&error))
+}
+
+/// Stores a token with a new secret. Returns when it was stored, in ms since the Unix epoch, and the secret.
+pub(super) async fn store(api: &Api, id: TokenId, token: Token) -> Result<(u64, Secret)> {
+    let secret = Secret::generate(&hex::encode(id.0)).map_err(|error| randomness(&error))?;
+    let new = NewToken { id, token: Token { sha256: secret.sha256(), ..token } };
+    match api.proposer.execute(None, Operation::CreateToken(new)).await?.outcome {
+        Outcome::TokenCreated { created_ms } => {
+            // Lets the client use the token on this node at once. If this fails, the secret is returned all the same,
+            // because it cannot be shown again.
+            let _ = api.guard.refresh().await;
+            Ok((created_ms, secret))
+        }
+        other => Err(error::unexpected(&other)),
+    }
+}
+
+/// An answer with a secret, which no cache may keep.
+pub(super) fn secret_response(body: &impl Serialize) -> Response {
+    let mut response = json_response(body);
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}
+
+/// `DELETE /admin/tokens/{id}`. From the answer on, this node refuses the token. Other nodes refuse it as soon as they
+/// have applied the change.
+pub(crate) async fn revoke(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
+    let id = uri.path().rsplit('/').next().unwrap_or_default();
+    let mut bytes = [0; 8];
+    hex::decode_to_slice(id, &mut bytes)
+        .map_err(|_| invalid("a token id must be 16 hexadecimal digits"))?;
+    match api.proposer.execute(None, Operation::RevokeToken(TokenId(bytes))).await?.outcome {
+        Outcome::TokenRevoked { existed } => {
+            // The token is revoked, but this node may still accept it.
+            api.guard.refresh().await.map_err(|_| Error::unknown())?;
+            Ok(json_response(&Deleted { success: true, existed }))
+        }
+        other => Err(Problem(error::unexpected(&other))),
+    }
+}
+
+/// The requested token, without its secret.
+fn token(api: &Api, wanted: api::NewToken, now_ms: u64) -> Result<Token> {
+    let api::NewToken {
+        name,
+        scopes,
+        bindings,
+        name_prefixes,
+        tenant,
+        ttl_ms,
+        requests_per_second,
+    } = wanted;
+    if scopes == Scopes::default() {
+        return Err(invalid("scopes must not be empty"));
+    }
+    if scopes.has_any_of(Scopes::JOIN) {
+        return Err(invalid(
+            "the scope join is only for the tokens of `tallykeep members join-token`",
+        ));
+    }
+    for (field, texts) in [("bindings", &bindings), ("namePrefixes", &name_prefixes)] {
+        if texts.len() > TOKEN_PLACES_MAX {
+            return Err(invalid(format!("{field} must be at most {TOKEN_PLACES_MAX}")));
+        }
+    }
+    if let Some(unknown) = bindings.iter().find(|name| api.bindings.get(name).is_none()) {
+        return Err(invalid(format!("there is no binding {unknown:?}")));
+    }
+    check_aliases(api, &bindings)?;
+    check_reach(api, scopes, &bindings, &name_prefixes)?;
+    let is_prefix = |text: &String| (1..=OBJECT_NAME_BYTES_MAX).contains(&text.len());
+    if !name_prefixes.iter().all(is_prefix) {
+        return Err(invalid(format!("a prefix must have 1 to {OBJECT_NAME_BYTES_MAX} bytes")));
+    }
+    let others = Scopes(!Scopes::LOG.and(Scopes::READ).0);
+    if tenant.is_some() && (scopes.has_any_of(others) || !name_prefixes.is_empty()) {
+        return Err(invalid(
+            "a token with a tenant can only have the scopes log and read, and no namePrefixes",
+        ));
+    }
+    Ok(Token {
+        purpose: tenant.map_or(Purpose::General, |name| Purpose::Tenant(String::from(name).into())),
+        name: name.into(),
+        scopes,
+        bindings,
+        name_prefixes,
+        expires_ms: ttl_ms.map(|ttl_ms| now_ms.saturating_add(ttl_ms.get())),
+        requests_per_second: requests_per_second.map(|rate| rate.get() as u32),
+        ..Token::default()
+    })
+}
+
+/// Refuses bindings that seem to keep a token from objects which it reaches under another name.
+fn check_aliases(api: &Api, bindings: &[String]) -> Result<()> {
+    for binding in bindings.iter().filter_map(|name| api.bindings.get(name)) {
+        if let Some(alias) = api.bindings.aliases(binding).find(|it| !bindings.contains(&it.name)) {
+            return Err(invalid(format!(
+                "the bindings {} and {} have the same objects: name both, or give each its own script_name in the \
+                 wrangler file",
+                binding.name, alias.name
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses scopes that are useless with these bindings and prefixes.
+fn check_reach(api: &Api, scopes: Scopes, bindings: &[String], prefixes: &[String]) -> Result<()> {
+    let of_cluster = [Scopes::ADMIN, Scopes::METRICS, Scopes::BACKUP];
+    if let Some(scope) = of_cluster.into_iter().find(|scope| scopes.has_any_of(*scope))
+        && !(bindings.is_empty() && prefixes.is_empty())
+    {
+        let scope = scope.names().collect::<String>();
+        return Err(invalid(format!(
+            "the scope {scope} is for the whole cluster: leave out bindings and namePrefixes, or make a token of \
+             its own for it"
+        )));
+    }
+    let classes: Vec<Class> =
+        bindings.iter().filter_map(|name| Some(api.bindings.get(name)?.class)).collect();
+    for (scope, class) in [
+        (Scopes::CHECK, Class::RateLimiter),
+        (Scopes::LOG, Class::AuditLogger),
+        (Scopes::READ, Class::AuditLogger),
+        (Scopes::VERIFY, Class::AuditLogger),
+    ] {
+        if scopes.has_any_of(scope) && !classes.is_empty() && !classes.contains(&class) {
+            let (scope, class) = (scope.names().collect::<String>(), class.name());
+            return Err(invalid(format!(
+                "the scope {scope} needs a binding of the class {class}, and there is none among bindings"
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn view(id: TokenId, token: Token, created_ms: u64) -> api::Token {
+    api::Token {
+        id: hex::encode(id.0),
+        tenant: token.tenant().map(str::to_owned),
+        name: token.name,
+        scopes: token.scopes,
+        bindings: token.bindings,
+        name_prefixes: token.name_prefixes,
+        created_time: created_ms,
+        expires_time: token.expires_ms,
+        requests_per_second: token.requests_per_second,
+    }
+}
+
+fn invalid(message: impl Into<String>) -> Error {
+    Error::new(Code::InvalidToken, message)
+}
+
+fn randomness(error: &io::Error) -> Error {
+    Error::internal(format!("cannot get random bytes from the system: {error}"))
+}

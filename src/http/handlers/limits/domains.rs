@@ -1,0 +1,135 @@
+//! `POST /admin/policies`: makes some of Envoy's domains equal to a list of policies, in one step.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::Uri;
+use axum::response::Response;
+use serde_json::json;
+
+use tallykeep_api_types::{Domains, PolicyChange, PolicyChanges};
+use tallykeep_machine::format::POLICIES_MAX;
+use tallykeep_machine::limits::policy::{self, StoredPolicy};
+use tallykeep_machine::{
+    DomainPolicy, NamespaceId, NewPolicy, Operation, Outcome, Refusal, SetDomains, View,
+};
+use tallykeep_primitives::descriptor::DescriptorType;
+use tallykeep_primitives::error::{Error, Result};
+use tallykeep_primitives::limit::{Limit, Limits};
+
+use crate::base::body::Payload;
+use crate::base::error::{self, Problem};
+use crate::base::response::json_response;
+use crate::context::api::Api;
+use crate::context::trees::order;
+use crate::handlers::limits::policies;
+use crate::middleware::auth::with_details;
+
+/// Answers with the difference.
+pub(crate) async fn import(
+    State(api): State<Arc<Api>>,
+    uri: Uri,
+    body: Payload,
+) -> Result<Response, Problem> {
+    let domains: Domains = body.read_exactly()?;
+    let mut what = json!({"domains": domains.domains, "dryRun": domains.dry_run});
+    let changes = replace(&api, &uri, domains).await;
+    if let Ok(changes) = &changes {
+        what["changes"] = json!(changes);
+    }
+    Ok(with_details(changes.map(|changes| json_response(&PolicyChanges { changes })), what))
+}
+
+async fn replace(api: &Api, uri: &Uri, domains: Domains) -> Result<Vec<PolicyChange>> {
+    policies::refuse_flags(uri)?;
+    let dry_run = domains.dry_run;
+    let set = command(policies::binding(api, uri)?.namespace.id(), domains)?;
+    let mut stored = api.cluster.read(|view: &dyn View| policy::list(view)).await?;
+    let all = stored.len();
+    stored.retain(|one| set.replaces(one));
+    // The machine would refuse it, too. But a dry run has to say so.
+    if (all - stored.len() + set.policies.len()) as u64 > POLICIES_MAX {
+        return Err(error::refused(Refusal::PoliciesFull));
+    }
+    let changes = difference(stored, &set.policies);
+    if dry_run {
+        return Ok(changes);
+    }
+    match api.proposer.execute(None, Operation::SetDomains(set)).await?.outcome {
+        Outcome::Done => Ok(changes),
+        other => Err(error::unexpected(&other)),
+    }
+}
+
+fn command(namespace: NamespaceId, domains: Domains) -> Result<SetDomains> {
+    let invalid = |why| Err(Error::invalid_field(why));
+    if domains.domains.len() as u64 > POLICIES_MAX {
+        return invalid(format!("domains: expected at most {POLICIES_MAX}"));
+    }
+    let names = domains.domains.into_iter().map(String::from);
+    let prefixes = names.map(|name| DescriptorType::of_domain(name.as_bytes()).prefix());
+    let mut set = SetDomains { namespace, prefixes: prefixes.collect(), policies: Vec::new() };
+    let (mut seen, mut patterns) = (BTreeSet::new(), 0);
+    for tallykeep_api_types::DomainPolicy { r#type, limits, shadow } in domains.policies {
+        let type_ = String::from(r#type);
+        if !set.has(&type_) {
+            return invalid(format!("policies: the type {type_:?} is in none of the domains"));
+        }
+        if !seen.insert(type_.clone()) {
+            return invalid(format!("policies: the type {type_:?} appears twice"));
+        }
+        // Only patterns need an order. The others keep their revisions when a policy is put before them.
+        patterns += u32::from(has_pattern(&type_));
+        let position = if has_pattern(&type_) { patterns } else { u32::MAX };
+        let policy = NewPolicy { limits, is_shadow: shadow };
+        set.policies.push(DomainPolicy { type_, policy, position });
+    }
+    Ok(set)
+}
+
+fn has_pattern(type_: &str) -> bool {
+    type_.contains('*')
+}
+
+fn difference(mut stored: Vec<StoredPolicy>, new: &[DomainPolicy]) -> Vec<PolicyChange> {
+    let text = |limits: &Limits, is_shadow| match is_shadow {
+        true => format!("{limits} (shadow)"),
+        false => limits.to_string(),
+    };
+    stored.sort_by_key(|old| order(&old.record));
+    let staying = stored.iter().map(|old| &old.type_);
+    let staying =
+        staying.filter(|type_| has_pattern(type_) && new.iter().any(|new| new.type_ == **type_));
+    let mut staying = staying.cloned().collect::<Vec<_>>().into_iter();
+    let mut stored: BTreeMap<_, _> =
+        stored.into_iter().map(|old| (old.type_, old.record)).collect();
+    let mut changes = Vec::new();
+    for DomainPolicy { type_, policy, .. } in new {
+        let old = stored.remove(type_);
+        let goes_on = |limit: &Limit| {
+            old.iter().flat_map(|old| old.limits.iter()).any(|old| old.shares_count(limit))
+        };
+        let from_zero = policy.limits.iter().filter(|limit| !goes_on(limit));
+        let change = PolicyChange {
+            r#type: type_.clone(),
+            before: old.as_ref().map(|old| text(&old.limits, old.is_shadow)),
+            after: Some(text(&policy.limits, policy.is_shadow)),
+            from_zero: from_zero.map(Limit::to_string).collect(),
+            moved: old.is_some() && has_pattern(type_) && staying.next().as_ref() != Some(type_),
+            exceptions: old.map_or(0, |old| old.exceptions),
+        };
+        if change.before != change.after || change.moved || change.exceptions > 0 {
+            changes.push(change);
+        }
+    }
+    changes.extend(stored.into_iter().map(|(type_, old)| PolicyChange {
+        r#type: type_,
+        before: Some(text(&old.limits, old.is_shadow)),
+        after: None,
+        from_zero: Vec::new(),
+        moved: false,
+        exceptions: old.exceptions,
+    }));
+    changes
+}

@@ -1,0 +1,142 @@
+//! gRPC calls with one message and one answer.
+
+use std::convert::Infallible;
+use std::sync::OnceLock;
+
+use axum::body::Body;
+use axum::extract::FromRequest;
+use axum::http::{HeaderMap, Request, StatusCode};
+use axum::response::Response;
+use bytes::Bytes;
+use prost::Message;
+use tonic::Status;
+use tonic::server::Grpc;
+use tonic_prost::ProstCodec;
+use tower::service_fn;
+
+use tallykeep_primitives::bounds::BODY_BYTES_MAX;
+use tallykeep_primitives::error::{Code, Error, Result};
+
+use super::messages::{self, CommitResponse, RateLimitResponse, ReserveResponse};
+use crate::base::body::Payload;
+use crate::base::error::{self, Cause, LoggedStatus, Problem};
+
+/// An answer's message.
+pub(super) trait Answer: Message + Sized + 'static {
+    /// Whether the request is over a limit.
+    fn is_over_limit(&self) -> bool;
+
+    /// The answer that refuses a request, if the call can.
+    fn over_limit() -> Option<Self>;
+}
+
+impl Answer for RateLimitResponse {
+    fn is_over_limit(&self) -> bool {
+        self.overall_code() == messages::Code::OverLimit
+    }
+
+    fn over_limit() -> Option<Self> {
+        Some(Self { overall_code: messages::Code::OverLimit.into(), ..Self::default() })
+    }
+}
+
+impl Answer for ReserveResponse {
+    fn is_over_limit(&self) -> bool {
+        self.code() == messages::Code::OverLimit
+    }
+
+    fn over_limit() -> Option<Self> {
+        Some(Self { code: messages::Code::OverLimit.into(), ..Self::default() })
+    }
+}
+
+impl Answer for CommitResponse {
+    fn is_over_limit(&self) -> bool {
+        false
+    }
+
+    fn over_limit() -> Option<Self> {
+        None
+    }
+}
+
+/// A call that is not yet decoded.
+pub(crate) struct Call {
+    headers: HeaderMap,
+    /// The body, or why it was not read.
+    body: Result<Payload, Problem>,
+}
+
+impl<S: Send + Sync> FromRequest<S> for Call {
+    type Rejection = Infallible;
+
+    async fn from_request(request: Request<Body>, state: &S) -> Result<Self, Infallible> {
+        let headers = request.headers().clone();
+        Ok(Self { headers, body: Payload::from_request(request, state).await })
+    }
+}
+
+/// Answers a call with the result of `handle`. A call that is too large is over the limit, because an end user's headers
+/// can make it so. Logs and metrics have the error.
+pub(super) async fn answer<M, A, F>(
+    Call { headers, body }: Call,
+    handle: impl Fn(M) -> F,
+) -> Response
+where
+    M: Message + Default + 'static,
+    A: Answer,
+    F: Future<Output = Result<A>>,
+{
+    let (message, unread) = match body {
+        // A copy, so that the connection gets its buffer back.
+        Ok(body) => (Bytes::copy_from_slice(body.bytes()), None),
+        // An empty message stands in for it.
+        Err(Problem(error)) => (Bytes::from_static(&[0; 5]), Some(error)),
+    };
+    let mut request = Request::new(Body::from(message));
+    *request.headers_mut() = headers;
+    let meant = OnceLock::new();
+    let service = service_fn(|request: tonic::Request<M>| {
+        let (answer, meant, unread) = (handle(request.into_inner()), &meant, unread.clone());
+        async move {
+            let answer = match unread {
+                Some(error) => Err(error),
+                None => answer.await,
+            };
+            let _ = meant.set(match &answer {
+                Ok(answer) if answer.is_over_limit() => (StatusCode::TOO_MANY_REQUESTS, None),
+                Ok(_) => (StatusCode::OK, None),
+                Err(error) => (error::status(error.code), Some(Cause::of(error))),
+            });
+            let answer = answer.or_else(|error| match error.code {
+                Code::BodyTooLarge => A::over_limit().ok_or(error),
+                _ => Err(error),
+            });
+            answer.map(tonic::Response::new).map_err(status)
+        }
+    });
+    let codec = ProstCodec::<A, M>::default();
+    let mut grpc = Grpc::new(codec).max_decoding_message_size(BODY_BYTES_MAX);
+    let mut response = grpc.unary(service, request).await.map(Body::new);
+    // A message that cannot be read is not handled.
+    let (meant, cause) = meant.into_inner().unwrap_or((StatusCode::BAD_REQUEST, None));
+    response.extensions_mut().insert(LoggedStatus(meant));
+    if let Some(cause) = cause {
+        response.extensions_mut().insert(cause);
+    }
+    response
+}
+
+/// The gRPC status of an error.
+fn status(error: Error) -> Status {
+    let with_message = match error.code.status() {
+        401 => Status::unauthenticated,
+        403 => Status::permission_denied,
+        404 => Status::not_found,
+        409 | 410 | 412 | 422 => Status::failed_precondition,
+        429 => Status::resource_exhausted,
+        500.. => Status::unavailable,
+        _ => Status::invalid_argument,
+    };
+    with_message(error.message)
+}

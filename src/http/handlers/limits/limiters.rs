@@ -1,0 +1,171 @@
+//! `/admin/limiters`: shows a limiter without a check, and lists the limiters that refuse most.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::Uri;
+use axum::response::Response;
+
+use tallykeep_api_types::{LimitCount, Limiter, TopLimiter, TopLimiters};
+use tallykeep_machine::limits::limiter::{Count, Counters, Origin, Rule, Tally};
+use tallykeep_primitives::bounds::{TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX};
+use tallykeep_primitives::error::{Error, Result};
+use tallykeep_primitives::limit::Limit;
+use tallykeep_query::objects::{LimiterStatus, status};
+
+use crate::base::client_budget::ClientBudget;
+use crate::base::error::Problem;
+use crate::base::parameters::{check_name, limit, named};
+use crate::base::response::json_response;
+use crate::bindings::Class;
+use crate::context::api::Api;
+use crate::routing::target::Target;
+
+/// `GET /admin/limiters/{binding}/…`: shows a limiter without counting a request.
+///
+/// The limit is the policy of `type` or, without a `type`, of the part of the object's name before the identifier, with the
+/// identifier's exceptions. Other counts are shown with the limit that has last counted there.
+pub(crate) async fn show(
+    State(api): State<Arc<Api>>,
+    client_budget: ClientBudget,
+    target: Target,
+    uri: Uri,
+) -> Result<Response, Problem> {
+    let (object, binding) = target.object(&api.bindings)?;
+    let [identifier, type_] = named(uri.query().unwrap_or_default(), ["identifier", "type"])?;
+    if let Some(identifier) = &identifier {
+        check_name("identifier", identifier)?;
+    }
+    if let Some(type_) = &type_ {
+        check_name("type", type_)?;
+    }
+    let asked = object.clone();
+    let (now_ms, status) = api
+        .inspect(&client_budget, move |source, now_ms| {
+            Ok((now_ms, status(source, &asked, identifier.as_deref())?))
+        })
+        .await?;
+    let LimiterStatus { name, identifier, cell } = status;
+    let type_ = type_.or_else(|| type_of(name.as_deref()?, identifier.as_deref()?));
+    let rule = match &type_ {
+        Some(type_) => {
+            let (state, identifier) = (api.cluster.state(), identifier.as_deref().unwrap_or(""));
+            Rule::stored(state, binding.namespace.id(), type_, identifier, now_ms)
+                .map_err(Error::unreadable)?
+        }
+        None => None,
+    };
+    let mut cell = cell.unwrap_or_default();
+    cell.correct(&api.cluster.progress().borrow().clock);
+    let mut limits = counts(&cell.counters, rule.as_ref(), now_ms);
+    if rule.as_ref().is_some_and(Rule::is_blocked) {
+        limits.iter_mut().for_each(|limit| limit.remaining = Some(0));
+    }
+    Ok(json_response(&Limiter {
+        binding: binding.name.clone(),
+        name,
+        id: binding.namespace.hex(object.id),
+        identifier,
+        r#type: type_,
+        limits,
+        now: now_ms,
+    }))
+}
+
+/// `GET /admin/limiters/top`: the limiters that have refused most on this node, approximately.
+pub(crate) async fn top(State(api): State<Arc<Api>>, uri: Uri) -> Result<Response, Problem> {
+    let [binding, most] = named(uri.query().unwrap_or_default(), ["binding", "limit"])?;
+    let binding = binding.map(|name| api.bindings.choose(Class::RateLimiter, Some(&name)));
+    let binding = binding.transpose()?;
+    let most = limit(most.as_deref(), TOP_LIMIT_DEFAULT, TOP_LIMIT_MAX)?;
+    let (since_ms, top) = api.proposer.top(binding.map(|binding| binding.namespace.id()), most);
+    let views = top.iter().filter_map(|one| {
+        let mut bindings = api.bindings.iter();
+        let binding = bindings.find(|binding| binding.namespace.id() == one.object.namespace)?;
+        Some(TopLimiter {
+            binding: binding.name.clone(),
+            name: one.object.name.clone(),
+            id: binding.namespace.hex(one.object.id),
+            identifier: one.identifier.clone(),
+            refused: one.refused,
+            refused_min: one.refused_min,
+        })
+    });
+    let limiters = views.collect();
+    let node = Some(api.cluster.id());
+    Ok(json_response(&TopLimiters { node, since_time: since_ms, limiters }))
+}
+
+/// `type` of the name `type:identifier`.
+fn type_of(name: &str, identifier: &str) -> Option<String> {
+    Some(name.strip_suffix(identifier)?.strip_suffix(':')?.to_owned())
+}
+
+/// What the limits of a policy have counted, and what other limits have.
+fn counts(counters: &Counters, rule: Option<&Rule>, now_ms: u64) -> Vec<LimitCount> {
+    let shown = |limit: &Limit, tally: Option<&Tally>| LimitCount {
+        name: limit.name.clone(),
+        algorithm: limit.algorithm,
+        rule: limit.to_string(),
+        count: tally.map_or(0, |tally| tally.counter.count_at(now_ms)),
+        reset_time: tally.map(|tally| tally.counter.ends_ms()),
+        limit: None,
+        remaining: None,
+    };
+    let policy = rule.map_or_else(Vec::new, |rule| rule.look(counters, now_ms));
+    let origin = rule.map_or(Origin::Config, |rule| rule.origin(Count::Checked));
+    let of_policy = policy.iter().map(|(limit, limit_decision)| {
+        let shown = shown(limit, counters.get(limit, origin, now_ms));
+        let count = if limit_decision.remaining > 0 {
+            limit_decision.limit - limit_decision.remaining
+        } else {
+            shown.count
+        };
+        LimitCount {
+            count,
+            reset_time: shown.reset_time.filter(|_| count > 0).map(|_| limit_decision.reset_ms),
+            limit: Some(limit_decision.limit),
+            remaining: Some(limit_decision.remaining),
+            ..shown
+        }
+    });
+    let others = counters.0.iter().filter(|tally| {
+        now_ms < tally.counter.ends_ms()
+            && !policy.iter().any(|(one, _)| tally.belongs_to(one, origin))
+    });
+    of_policy.chain(others.map(|tally| shown(&tally.limit, Some(tally)))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use tallykeep_machine::limits::limiter::{Counter, Window};
+
+    use super::*;
+
+    #[test]
+    fn a_policy_says_when_the_window_ends_and_what_is_left() {
+        let window = Window { count: 3, start_ms: 1_000, ends_ms: 2_000, ..Window::default() };
+        let (limit, counter) = (Limit::new(5, 1_000), Counter::FixedWindow(window));
+        let counters = Counters(vec![Tally { limit, origin: Origin::Config, counter }]);
+        let numbers = |limits: &[Limit], now_ms| -> Vec<_> {
+            let limits = tallykeep_primitives::limit::Limits::new(limits.to_vec()).ok();
+            let counts = counts(&counters, limits.as_ref().map(Rule::Own).as_ref(), now_ms);
+            counts.iter().map(|one| (one.count, one.reset_time, one.remaining)).collect()
+        };
+        let other = (3, Some(2_000), None);
+        assert_eq!(numbers(&[], 1_999), [other]);
+        assert_eq!(numbers(&[], 2_000), []);
+        assert_eq!(numbers(&[Limit::new(5, 1_000)], 1_999), [(3, Some(2_000), Some(2))]);
+        assert_eq!(numbers(&[Limit::new(5, 1_000)], 2_000), [(0, None, Some(5))]);
+        assert_eq!(numbers(&[Limit::new(2, 1_000)], 1_000), [(3, Some(2_000), Some(0))]);
+        assert_eq!(numbers(&[Limit::new(2, 10)], 1_000), [(0, None, Some(2)), other]);
+    }
+
+    #[test]
+    fn a_type_is_what_stands_before_the_identifier() {
+        assert_eq!(type_of("wix:u", "u").as_deref(), Some("wix"));
+        assert_eq!(type_of("a:b:::1", "::1").as_deref(), Some("a:b"));
+        assert_eq!(type_of("u", "u"), None);
+        assert_eq!(type_of("shared", "u"), None);
+    }
+}

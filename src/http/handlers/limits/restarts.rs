@@ -1,0 +1,92 @@
+//! Says which counts a change of a policy or an exception starts from zero, before it does.
+
+use tallykeep_api_types::Stored;
+use tallykeep_primitives::descriptor;
+use tallykeep_primitives::duration::DAY_MS;
+use tallykeep_primitives::error::{Code, Error, Result};
+use tallykeep_primitives::limit::{Algorithm, Limit};
+
+/// A count over no more than this time would soon start from zero anyway, in ms.
+const BRIEF_MS: u64 = 60_000;
+
+/// The answer to a change from the limits `before` to those `after`.
+///
+/// A limit over quite another time is plainly a new one, and is only listed. But where a limit takes the place of a
+/// similar one, the operator has probably meant to keep its count, and has forgotten a name.
+///
+/// # Errors
+/// [`Code::ConfirmationRequired`] in that case, unless it `is_confirmed`.
+pub(crate) fn check_change(
+    before: &[Limit],
+    after: &[Limit],
+    is_confirmed: bool,
+) -> Result<Stored> {
+    let is_in = |limits: &[Limit], limit| limits.iter().any(|one| one.shares_count(limit));
+    let new = after.iter().filter(|limit| !before.is_empty() && !is_in(before, limit));
+    for new in new.clone().filter(|_| !is_confirmed) {
+        let mut gone = before.iter().filter(|old| !is_in(after, old));
+        if let Some(old) = gone.find(|old| are_similar(old, new)) {
+            let message = format!(
+                "{new} would start from zero, because its name, window or algorithm differs from {old}. \
+                 Nothing was changed. If this is intended, confirm it: --confirm, or ?confirm=true"
+            );
+            return Err(Error::new(Code::ConfirmationRequired, message));
+        }
+    }
+    Ok(Stored { success: true, from_zero: new.map(Limit::to_string).collect() })
+}
+
+/// The answer to the first policy of a type. Its limits go on with what configs have counted, except for token buckets. A
+/// type that requires a value takes descriptors from another type, and none of their counts.
+pub(crate) fn first(type_: &str, limits: &[Limit]) -> Stored {
+    let is_new =
+        |limit: &&Limit| limit.algorithm == Algorithm::TokenBucket || descriptor::has_value(type_);
+    Stored {
+        success: true,
+        from_zero: limits.iter().filter(is_new).map(Limit::to_string).collect(),
+    }
+}
+
+/// Whether both windows are long, and neither is more than twice as long as the other.
+fn are_similar(one: &Limit, other: &Limit) -> bool {
+    let length_ms =
+        |limit: &Limit| limit.period.map_or(limit.window_ms, |period| period.days_max() * DAY_MS);
+    let (one_ms, other_ms) = (length_ms(one), length_ms(other));
+    one_ms.min(other_ms) > BRIEF_MS && one_ms.max(other_ms) <= 2 * one_ms.min(other_ms)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_first_policy_lists_what_cannot_go_on_with_a_count() {
+        let limits = ["5/1h", "5/1h,token-bucket"].map(|limit| limit.parse().unwrap());
+        assert_eq!(first("web/path", &limits).from_zero, ["5/1h,token-bucket"]);
+        assert_eq!(first("web/path=a*", &limits).from_zero, ["5/1h", "5/1h,token-bucket"]);
+    }
+
+    #[test]
+    fn only_a_similar_limit_with_a_new_count_has_to_be_confirmed() {
+        let limits = |text: &str| -> Vec<Limit> {
+            text.split_whitespace().map(|limit| limit.parse().unwrap()).collect()
+        };
+        for (before, after, from_zero, needs_confirmation) in [
+            ("", "1/month", "", false),
+            ("1/month", "2/month,timezone=UTC", "", false),
+            ("1/month", "1/month 5/1s", "5/1s", false),
+            ("1/month", "5/1h", "5/1h", false),
+            ("a=1/month", "a=1/month b=1/month", "b=1/month", false),
+            ("1/1m", "1/1m,sliding-window", "1/1m,sliding-window", false),
+            ("1/month", "minute=1/1m month=1/month", "minute=1/1m month=1/month", true),
+            ("month=1/month", "2/month", "2/month", true),
+            ("1/30days", "1/month", "1/month", true),
+            ("1/day", "1/day,timezone=Asia/Tokyo", "1/day,timezone=Asia/Tokyo", true),
+            ("1/1h", "1/1h,token-bucket", "1/1h,token-bucket", true),
+        ] {
+            let judged = |is_confirmed| check_change(&limits(before), &limits(after), is_confirmed);
+            assert_eq!(judged(true).unwrap().from_zero.join(" "), from_zero);
+            assert_eq!(judged(false).is_err(), needs_confirmation, "{before} to {after}");
+        }
+    }
+}

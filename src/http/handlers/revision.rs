@@ -1,0 +1,24 @@
+//! The revisions of policies and settings, as entity tags: a change can name the revision that it expects.
+
+use axum::http::header::{ETAG, IF_MATCH};
+use axum::http::{HeaderMap, HeaderValue};
+use axum::response::Response;
+
+use tallykeep_primitives::error::{Code, Error, Result};
+
+/// The revision in `If-Match`, such as `"7"`.
+pub(crate) fn expected_revision(headers: &HeaderMap) -> Result<Option<u64>> {
+    let Some(value) = headers.get(IF_MATCH) else { return Ok(None) };
+    let text = value.to_str().unwrap_or_default();
+    let digits = text.strip_prefix('"').and_then(|text| text.strip_suffix('"'));
+    let wrong = "If-Match: expected a revision in quotes, such as \"7\"";
+    let revision = digits.and_then(|digits| digits.parse().ok());
+    revision.map(Some).ok_or_else(|| Error::new(Code::InvalidHeader, wrong))
+}
+
+/// Adds the revision to an answer, as its `ETag`.
+pub(crate) fn with_revision(revision: u64, mut response: Response) -> Response {
+    let etag = HeaderValue::try_from(format!("\"{revision}\"")).expect("digits in quotes");
+    response.headers_mut().insert(ETAG, etag);
+    response
+}

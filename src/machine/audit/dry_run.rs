@@ -1,0 +1,189 @@
+//! The dry run of an import: the import itself, whose writes are discarded.
+//!
+//! A long import has several requests, and each depends on the writes of those before. Its entries are sorted, so little of
+//! these writes matters: see [`Progress`]. The client carries that from one request to the next, and no node keeps anything.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use serde::{Deserialize, Serialize};
+
+use super::entry::{id_in, shard_of};
+use super::terms::Terms;
+use crate::audit::{self, import};
+use crate::command::{Import, ImportedEntry, RANDOM_BYTES};
+use crate::object::{Namespace, ObjectState};
+use crate::outcome::Placed;
+use crate::table::{Overlay, Table, View};
+use crate::{Machine, Transaction, keys};
+
+/// What the earlier requests of a dry run would have changed, as far as later entries depend on it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    /// How many shards they would have opened.
+    opened: u64,
+    /// The time of the last entry that they would have added, in ms since the Unix epoch.
+    at_ms: u64,
+    /// That entry's id.
+    id: String,
+    /// The BLAKE3 hash of its body.
+    digest: [u8; 32],
+    /// The size of its shard with it, in bytes.
+    shard_bytes: u64,
+}
+
+/// Returns what an import into the days of `namespace` would answer at the date `now_ms`, after the requests of `before`,
+/// and the progress for the next request. That is `None` until an entry would be added.
+///
+/// # Errors
+/// If the view cannot be read or is damaged.
+pub fn import(
+    view: &dyn View,
+    now_ms: u64,
+    namespace: &Namespace,
+    import: &Import,
+    before: Option<Progress>,
+) -> io::Result<(Vec<Placed>, Option<Progress>)> {
+    let Machine {
+        mut registers,
+        mut settings,
+        mut tokens,
+        mut usage,
+        mut reservations,
+        mut version,
+        ..
+    } = Machine::load(view)?;
+    registers.steady_ms = registers.steady_ms.max(registers.clock.steady_ms(now_ms));
+    let tx = &mut Transaction {
+        rows: Overlay::new(view, import.entries.len()),
+        registers: &mut registers,
+        settings: &mut settings,
+        tokens: &mut tokens,
+        usage: &mut usage,
+        reservations: &mut reservations,
+        version: &mut version,
+        random: [0; RANDOM_BYTES],
+        today: BTreeMap::new(),
+        events: Vec::new(),
+    };
+    if let Some(before) = &before {
+        resume(tx, namespace, import, before)?;
+    }
+    let objects = tx.usage.objects(namespace.id());
+    let placed = import::import(tx, import)?;
+    let last = import.entries.iter().zip(&placed).rfind(|(_, placed)| **placed == Placed::Added);
+    let Some((last, _)) = last else { return Ok((placed, before)) };
+    let shard_bytes = match audit::find(&tx.rows, &last.object)?.map(|record| record.state) {
+        Some(ObjectState::Shard(shard)) => shard.bytes_taken(),
+        _ => 0,
+    };
+    let opened = tx.usage.objects(namespace.id()) - objects;
+    let progress = Progress {
+        opened: opened.saturating_add(before.map_or(0, |before| before.opened)),
+        at_ms: last.at_ms,
+        id: String::from_utf8_lossy(id_in(&last.body)).into_owned(),
+        digest: blake3::hash(&last.body).into(),
+        shard_bytes,
+    };
+    Ok((placed, Some(progress)))
+}
+
+/// Adds the last entry of the earlier requests again, and takes from the quotas what all their entries would have used.
+fn resume(
+    tx: &mut Transaction,
+    namespace: &Namespace,
+    next: &Import,
+    before: &Progress,
+) -> io::Result<()> {
+    let Progress { opened, at_ms, ref id, digest, shard_bytes } = *before;
+    // The entry's body matters only if it is sent again. Otherwise any body will do that differs from all others.
+    let again = next.entries.iter().find(|entry| blake3::hash(&entry.body) == digest);
+    let body = again.map_or_else(|| format!(r#"{{"id":"{id}"}}"#).into(), |it| it.body.clone());
+    let (object, day) = shard_of(namespace, at_ms);
+    let last = ImportedEntry { object: object.clone(), day, at_ms, terms: Terms::default(), body };
+    let objects = tx.usage.objects(namespace.id());
+    import::import(tx, &Import { keep_expired: true, entries: vec![last] })?;
+    let others = opened.saturating_sub(tx.usage.objects(namespace.id()) - objects);
+    if let Some(quota) = tx.settings.quotas.get_mut(&namespace.id()) {
+        quota.objects_max = quota.objects_max.map(|max| max.saturating_sub(others));
+    }
+    if let Some(mut record) = audit::find(&tx.rows, &object)?
+        && let ObjectState::Shard(shard) = &mut record.state
+    {
+        // The number is from a client, and later sums must not overflow.
+        shard.bytes += shard_bytes.min(u64::MAX / 2).saturating_sub(shard.bytes_taken());
+        tx.rows.write(Table::Object, keys::object(&object), &record);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::tests::memory::Memory;
+    use crate::{Batch, Command, Group, GroupOutcome, Operation, Outcome, Quota, Settings};
+
+    const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+    const NOW_MS: u64 = 5 * DAY_MS;
+
+    fn apply(rows: &mut Memory, group: Group) -> Vec<Outcome> {
+        let batch = Batch { at_ms: NOW_MS, random: [0; RANDOM_BYTES], groups: vec![group] };
+        let (mut outcomes, effects) = Machine::load(rows).unwrap().apply(rows, &batch).unwrap();
+        rows.make(&effects);
+        let GroupOutcome::Done(outcomes) = outcomes.remove(0) else { panic!("not applied") };
+        outcomes
+    }
+
+    /// Sorted entries of a few days, of which some are equal, and some differ only in their texts.
+    fn entries(namespace: Namespace) -> impl Strategy<Value = Vec<ImportedEntry>> {
+        prop::collection::vec((0..6u64, 0..3u8, 0..2usize), 0..24).prop_map(move |mut entries| {
+            entries.sort_unstable();
+            let entry = |(day, id, length): (u64, u8, usize)| {
+                let (at_ms, text) = (day * DAY_MS, "x".repeat(40 * length));
+                let body = format!(r#"{{"id":"{id}","type":"{text}"}}"#).into();
+                let (object, day) = shard_of(&namespace, at_ms);
+                ImportedEntry { object, day, at_ms, terms: Terms::default(), body }
+            };
+            entries.into_iter().map(entry).collect()
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn a_dry_run_answers_as_the_import_does(
+            there in entries(Namespace::new("n")),
+            kept in 0..6usize,
+            file in entries(Namespace::new("n")),
+            request_entries in 1..5usize,
+            object_bytes_max in prop::option::of(100..400u64),
+            objects_max in prop::option::of(1..5u64),
+            keep_expired: bool,
+        ) {
+            let (namespace, mut rows) = (Namespace::new("n"), Memory::default());
+            let quotas = [(namespace.id(), Quota { object_bytes_max, objects_max, exempt: None })];
+            let settings =
+                Settings { retention_ms: 4 * DAY_MS, quotas: quotas.into(), ..Settings::default() };
+            let configure = Command::Configure { settings, revision: None };
+            apply(&mut rows, Group::outside_session(vec![Command::OpenSession { node: 1 }, configure]));
+            let mut sequence = 0;
+            let mut apply = |rows: &mut Memory, import| {
+                sequence += 1;
+                let commands = Arc::new(vec![Command::One(Operation::Import(import))]);
+                apply(rows, Group { session: 1, sequence, answered_below: sequence, commands })
+            };
+            let entries = there.into_iter().rev().step_by(3).take(kept).rev().collect();
+            apply(&mut rows, Import { keep_expired, entries });
+            let (unchanged, mut progress) = (rows.clone(), None);
+            for entries in file.chunks(request_entries) {
+                let request = Import { keep_expired, entries: entries.to_vec() };
+                let placed;
+                (placed, progress) = import(&unchanged, NOW_MS, &namespace, &request, progress)?;
+                prop_assert_eq!(vec![Outcome::Imported(placed)], apply(&mut rows, request));
+            }
+        }
+    }
+}

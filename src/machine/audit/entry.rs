@@ -1,0 +1,102 @@
+//! Derives an audit entry's id, time and shard of the day from its batch.
+//!
+//! This module builds the JSON of an entry once, when the entry is applied. The JSON is stored and never built again.
+
+use std::io::Write;
+
+use sha2::{Digest, Sha256};
+use uuid::Uuid;
+
+use tallykeep_tlog::{SALT_BYTES, Salt};
+
+use crate::object::{Namespace, ObjectRef};
+
+pub(crate) const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+
+/// A UUIDv7 (RFC 9562, section 6.2, method 1): `at_ms` ‖ a counter of 26 bits ‖ 48 random bits. `number` counts the
+/// entries of one millisecond, so ids sort in the order of the log.
+pub(crate) fn id(at_ms: u64, number: u32, random: [u8; 6]) -> [u8; 16] {
+    let mut tail = [0; 10];
+    let high = u16::try_from((number >> 14) & 0xfff).expect("12 bits");
+    let low = u16::try_from(number & 0x3fff).expect("14 bits");
+    tail[..2].copy_from_slice(&high.to_be_bytes());
+    tail[2..4].copy_from_slice(&low.to_be_bytes());
+    tail[4..].copy_from_slice(&random);
+    *uuid::Builder::from_unix_timestamp_millis(at_ms, &tail).as_uuid().as_bytes()
+}
+
+/// The time in an [`id`], in ms since the Unix epoch.
+pub(crate) fn time_of(id: [u8; 16]) -> u64 {
+    u64::try_from(u128::from_be_bytes(id) >> 80).expect("48 bits")
+}
+
+/// The salt of the entry with this body in a batch with these random bytes.
+pub(crate) fn salt(random: &[u8; SALT_BYTES], body: &[u8]) -> Salt {
+    let hash = Sha256::new_with_prefix(random).chain_update(id_in(body)).finalize();
+    *hash.first_chunk().expect("32 bytes")
+}
+
+/// The id at the beginning of an entry's body: `{"id":"…"`. Empty if there is none.
+pub fn id_in(body: &[u8]) -> &[u8] {
+    let text = body.strip_prefix(br#"{"id":""#).unwrap_or_default();
+    &text[..text.iter().position(|byte| *byte == b'"').unwrap_or(0)]
+}
+
+/// Builds `{"id":"…","timestamp":…,` followed by the members that the client sent.
+pub(crate) fn body(id: [u8; 16], at_ms: u64, members: &[u8]) -> Vec<u8> {
+    let mut body = Vec::with_capacity(members.len() + 80);
+    write!(body, "{{\"id\":\"{}\",\"timestamp\":{at_ms},", Uuid::from_bytes(id))
+        .expect("writing to a Vec cannot fail");
+    body.extend_from_slice(members);
+    body.push(b'}');
+    body
+}
+
+/// Returns the shard of the UTC day of `at_ms` (ms since the Unix epoch), and that day in days since the Unix epoch.
+pub fn shard_of(namespace: &Namespace, at_ms: u64) -> (ObjectRef, u32) {
+    let day = day_at(at_ms);
+    (namespace.object(&day_name(day)), day)
+}
+
+/// The UTC day of `at_ms` (ms since the Unix epoch), in days since the Unix epoch.
+pub fn day_at(at_ms: u64) -> u32 {
+    u32::try_from(at_ms / DAY_MS).unwrap_or(u32::MAX)
+}
+
+/// The name of a day's shard: `2024-01-15`.
+fn day_name(day: u32) -> String {
+    let date = chrono::DateTime::from_timestamp_millis((u64::from(day) * DAY_MS).cast_signed());
+    date.map_or_else(|| "out-of-range".to_owned(), |date| date.format("%Y-%m-%d").to_string())
+}
+
+/// The day whose shard has this name, in days since the Unix epoch, if there is one.
+pub fn named_day(name: &str) -> Option<u32> {
+    let date = chrono::NaiveDate::parse_from_str(name, "%Y-%m-%d").ok()?;
+    let day = u32::try_from(date.signed_duration_since(chrono::NaiveDate::default()).num_days());
+    day.ok().filter(|day| day_name(*day) == name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ids_sort_in_the_order_in_which_they_are_made() {
+        let at_ms = 1_700_000_000_000;
+        let mut ids: Vec<[u8; 16]> =
+            (0..40_000).map(|number| id(at_ms, number, [number as u8; 6])).collect();
+        ids.push(id(at_ms + 1, 0, [0; 6]));
+        assert!(ids.is_sorted_by(|one, next| one < next));
+        assert!(ids.iter().all(|id| Uuid::from_bytes(*id).get_version_num() == 7));
+    }
+
+    #[test]
+    fn a_days_shard_has_the_date_as_its_name() {
+        assert_eq!(day_name(19_737), "2024-01-15");
+        assert_eq!(day_name(0), "1970-01-01");
+        assert_eq!(named_day("2024-01-15"), Some(19_737));
+        for name in ["2024-1-15", "2024-02-30", " 2024-01-15", "1969-12-31", "tenant", ""] {
+            assert_eq!(named_day(name), None, "{name:?}");
+        }
+    }
+}

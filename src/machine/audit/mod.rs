@@ -1,0 +1,652 @@
+//! Audit shards: appends entries, and removes them after their retention.
+//!
+//! Invariants:
+//! - The sequence numbers of a shard are dense, and times decrease with them only where the clock was set back
+//!   ([`Shard::runs`]). So a time range is a sequence range in each run.
+//! - The machine stores the body of an entry without parsing it. Only an import reads the id in it.
+//! - A shard has a row and exactly one alarm row while it has entries, and neither otherwise. Only the [`ledger`] has no
+//!   alarm, because it never expires. The alarm's time is the time of the oldest entry, or later if expired entries were
+//!   imported (`import.rs`), or if a legal hold needs the shard for longer. It is not the time at
+//!   which the entry is due, so a change of the retention rewrites no alarms. An entry is due when
+//!   `time + retention <= now`, by the confirmed date ([`super::Clock`]), or somewhat later with an archive
+//!   ([`super::Settings::cutoff_ms`]).
+//! - Each entry is a leaf of its shard's Merkle tree ([`tallykeep_tlog`]). When the entry expires, its leaf stays until the whole
+//!   shard has expired. So the proofs of later entries stay valid.
+
+pub mod archive;
+pub mod dry_run;
+pub(crate) mod entry;
+pub mod feed;
+pub mod head;
+pub(crate) mod import;
+pub mod ledger;
+pub mod legal_hold;
+pub mod redaction;
+pub mod signers;
+pub(crate) mod terms;
+pub mod witnesses;
+
+use std::io;
+
+use sha2::{Digest, Sha256};
+
+use tallykeep_tlog::{Event, Frontier, SALT_BYTES, Salt};
+
+use super::audit::entry::{day_at, id_in};
+use super::audit::legal_hold::{self, LegalHolds};
+use super::audit::terms::Terms;
+use super::audit::{entry, feed, head, ledger};
+use super::cluster::quota::KEY_BYTES;
+use super::cluster::settings::Cutoffs;
+use super::command::{NewEntry, ShardRef};
+use super::object::{
+    NamespaceId, ObjectRecord, ObjectRef, ObjectState, Run, Shard, TimeRegression,
+};
+use super::outcome::{Outcome, Refusal, Ticked};
+use super::table::{Overlay, Table, View, damaged, read};
+use super::{Transaction, keys};
+use crate::format::{KEPT_INTERVAL_MS, TICK_READ_ENTRIES, TICK_SHARDS_MAX};
+
+/// The hash under which a field's value is indexed: the first 8 bytes of its SHA-256.
+pub fn term(value: &str) -> u64 {
+    u64::from_be_bytes(*Sha256::digest(value.as_bytes()).first_chunk().expect("32 bytes"))
+}
+
+/// The bit of an [`EntryRecord`]'s `fields` that is set if it was imported.
+const IMPORTED: u8 = 0x80;
+
+/// The version of an [`EntryRecord`]'s layout.
+const ENTRY_VERSION: u8 = 1;
+
+/// A row of [`Table::Entry`]: `version (1) ‖ ms (8, big-endian) ‖ salt (16) ‖ checksum (4) ‖ fields (1) ‖ terms (8 each) ‖
+/// body`. Each bit of `fields` is set if the entry has the field with that number, and so a term for it. If the highest bit
+/// is set, the time of the import (8) follows `fields`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EntryRecord<'a> {
+    /// The entry's timestamp, in ms since the Unix epoch.
+    pub at_ms: u64,
+    /// When it was imported, in ms since the Unix epoch; `None` if it was logged at its time.
+    pub imported_ms: Option<u64>,
+    /// The hashes for the index.
+    pub terms: Terms,
+    /// Hashed with the body, see [`tallykeep_tlog::payload`].
+    pub salt: Salt,
+    /// The CRC-32 of the times, the salt and the body. It finds damage, and changes by somebody who does not know of it.
+    /// Only the tree finds all others.
+    pub checksum: u32,
+    /// The entry's JSON object.
+    pub body: &'a [u8],
+}
+
+impl<'a> EntryRecord<'a> {
+    /// The record of a new entry.
+    pub fn new(at_ms: u64, terms: Terms, salt: Salt, body: &'a [u8]) -> Self {
+        let new = Self { at_ms, imported_ms: None, terms, salt, checksum: 0, body };
+        Self { checksum: new.compute_checksum(), ..new }
+    }
+
+    /// The same record, of an entry that was imported at this time, if there is one.
+    #[must_use]
+    pub fn imported(self, imported_ms: Option<u64>) -> Self {
+        let new = Self { imported_ms, ..self };
+        Self { checksum: new.compute_checksum(), ..new }
+    }
+
+    /// The entry's leaf in the shard's tree.
+    pub fn leaf(&self) -> Vec<u8> {
+        let payload = tallykeep_tlog::payload(&self.salt, self.body);
+        let id = String::from_utf8_lossy(id_in(self.body));
+        tallykeep_tlog::leaf(&id, self.at_ms, &payload, self.imported_ms).into()
+    }
+
+    /// The entry as receipts and bundles have it.
+    pub fn to_entry(&self) -> tallykeep_tlog::Entry {
+        tallykeep_tlog::Entry {
+            salt: self.salt,
+            text: self.body.to_vec(),
+            imported_ms: self.imported_ms,
+        }
+    }
+
+    /// Compares the entry with its checksum.
+    ///
+    /// # Errors
+    /// `Corruption` if it does not match: somebody or something has changed this node's files.
+    pub fn check(&self) -> io::Result<()> {
+        match self.compute_checksum() == self.checksum {
+            true => Ok(()),
+            false => Err(damaged("an audit entry was changed after it was logged")),
+        }
+    }
+
+    fn compute_checksum(&self) -> u32 {
+        let mut checksum = crc32fast::Hasher::new();
+        checksum.update(&self.at_ms.to_be_bytes());
+        if let Some(imported_ms) = self.imported_ms {
+            checksum.update(&imported_ms.to_be_bytes());
+        }
+        checksum.update(&self.salt);
+        checksum.update(self.body);
+        checksum.finalize()
+    }
+
+    /// The row's value.
+    pub fn encode(&self) -> Vec<u8> {
+        let header =
+            1 + 8 + SALT_BYTES + size_of::<u32>() + 1 + size_of::<u64>() * self.terms.len();
+        let mut value = Vec::with_capacity(header + self.body.len());
+        value.push(ENTRY_VERSION);
+        value.extend_from_slice(&self.at_ms.to_be_bytes());
+        value.extend_from_slice(&self.salt);
+        value.extend_from_slice(&self.checksum.to_be_bytes());
+        let fields =
+            self.terms.iter().rev().fold(0, |bits, term| bits << 1 | u8::from(term.is_some()));
+        value.push(if self.imported_ms.is_some() { fields | IMPORTED } else { fields });
+        for number in self.imported_ms.into_iter().chain(self.terms.into_iter().flatten()) {
+            value.extend_from_slice(&number.to_be_bytes());
+        }
+        value.extend_from_slice(self.body);
+        value
+    }
+
+    /// Reads a row's value.
+    ///
+    /// # Errors
+    /// `Corruption` if the value is shorter than its header, or has an unknown version or field.
+    pub fn decode(value: &'a [u8]) -> io::Result<Self> {
+        Self::split(value).ok_or_else(|| damaged("invalid entry header"))
+    }
+
+    fn split(value: &'a [u8]) -> Option<Self> {
+        let (ms, value) = value.strip_prefix(&[ENTRY_VERSION])?.split_first_chunk()?;
+        let (salt, value) = value.split_first_chunk()?;
+        let (checksum, value) = value.split_first_chunk()?;
+        let (fields, mut body) = value.split_first()?;
+        let mut terms = Terms::default();
+        if (fields & !IMPORTED) >> terms.len() != 0 {
+            return None;
+        }
+        let mut imported_ms = None;
+        if fields & IMPORTED != 0 {
+            let (ms, rest) = body.split_first_chunk()?;
+            (imported_ms, body) = (Some(u64::from_be_bytes(*ms)), rest);
+        }
+        for (number, term) in terms.iter_mut().enumerate() {
+            if fields >> number & 1 == 1 {
+                let (hash, rest) = body.split_first_chunk()?;
+                (*term, body) = (Some(u64::from_be_bytes(*hash)), rest);
+            }
+        }
+        let (at_ms, checksum) = (u64::from_be_bytes(*ms), u32::from_be_bytes(*checksum));
+        Some(Self { at_ms, imported_ms, terms, salt: *salt, checksum, body })
+    }
+}
+
+/// Appends an entry with the batch's time and a new id. The default shard is that of the day.
+pub(super) fn log(tx: &mut Transaction, new: &NewEntry) -> io::Result<Outcome> {
+    let now_ms = tx.now_ms();
+    let (object, day) = locate(tx, &new.shard);
+    let id = tx.next_id();
+    let body = entry::body(id, now_ms, &new.members);
+    let known = find(&tx.rows, &object)?;
+    if let Some(refusal) = refusal(tx, &object, known.as_ref(), &body) {
+        return Ok(Outcome::Refused(refusal));
+    }
+    let mut record = match known {
+        Some(record) => record,
+        None => open(tx, now_ms, &object)?,
+    };
+    let entry = EntryRecord::new(now_ms, new.terms, tx.salt(&body), &body);
+    if !add(tx, &mut record, &object, day, entry)? {
+        return Ok(Outcome::Refused(Refusal::OtherClass));
+    }
+    Ok(Outcome::Logged { id })
+}
+
+/// Returns the object of a shard, and the day if it is the shard of a day.
+fn locate(tx: &mut Transaction, shard: &ShardRef) -> (ObjectRef, Option<u32>) {
+    match shard {
+        ShardRef::Day { key } => {
+            let (object, day) = tx.today(key);
+            (object.clone(), Some(*day))
+        }
+        ShardRef::Object { object, key } => match &object.name {
+            Some(name) => (object.clone(), entry::named_day(name)),
+            // Only the id is known. Clients can compute the id of the day's shard themselves.
+            None => match tx.today(key) {
+                (today, day) if today.id == object.id => (today.clone(), Some(*day)),
+                _ => (object.clone(), None),
+            },
+        },
+    }
+}
+
+/// Returns why an entry with this body cannot be added to the object, if so. `known` is the object's record, if any.
+pub(super) fn refusal(
+    tx: &mut Transaction,
+    object: &ObjectRef,
+    known: Option<&ObjectRecord>,
+    body: &[u8],
+) -> Option<Refusal> {
+    let before = match known.map(|record| &record.state) {
+        None => None,
+        Some(ObjectState::Shard(shard)) => Some(shard.bytes_taken()),
+        Some(ObjectState::Limiter(_)) => return Some(Refusal::OtherClass),
+    };
+    let after = before.unwrap_or(0).saturating_add(KEY_BYTES + body.len() as u64);
+    tx.usage.refusal(&tx.settings.quotas, object, before, after)
+}
+
+/// Reads an object's record, if the object exists.
+pub(super) fn find(view: &dyn View, object: &ObjectRef) -> io::Result<Option<ObjectRecord>> {
+    read(view, Table::Object, &keys::object(object))
+}
+
+/// Creates a shard whose first entry has the time `first_ms`, and logs that in the ledger.
+pub(super) fn open(
+    tx: &mut Transaction,
+    first_ms: u64,
+    object: &ObjectRef,
+) -> io::Result<ObjectRecord> {
+    tx.registers.shards += 1;
+    let number = tx.registers.shards;
+    let alarm = keys::shard_alarm(first_ms, &keys::object(object));
+    tx.rows.put(Table::Alarm, alarm, Vec::new());
+    ledger::opened(tx, number, object)?;
+    Ok(record(tx.now_ms(), number, object, first_ms))
+}
+
+/// The record of a new shard without entries. Its first entry has the time `first_ms`.
+pub(super) fn record(
+    created_ms: u64,
+    number: u64,
+    object: &ObjectRef,
+    first_ms: u64,
+) -> ObjectRecord {
+    ObjectRecord {
+        name: None,
+        created_ms,
+        state: ObjectState::Shard(Shard {
+            number,
+            title: object.title(),
+            day: None,
+            first_sequence: 0,
+            next_sequence: 0,
+            first_ms,
+            last_ms: first_ms,
+            bytes: 0,
+            archived: 0,
+            archive_generation: 0,
+            redacted: 0,
+            is_sealed: false,
+            unrecorded: None,
+            tree: Frontier::default(),
+            steps_back: Vec::new(),
+        }),
+    }
+}
+
+/// Appends an entry. Returns `false` if the object is not a shard. The first
+/// entry of a day seals the days before.
+pub(super) fn add(
+    tx: &mut Transaction,
+    record: &mut ObjectRecord,
+    object: &ObjectRef,
+    day: Option<u32>,
+    entry: EntryRecord<'_>,
+) -> io::Result<bool> {
+    let ObjectState::Shard(shard) = &mut record.state else { return Ok(false) };
+    if std::mem::take(&mut shard.is_sealed) {
+        ledger::log(tx, &Event::Reopened { shard: shard.number })?;
+    }
+    // A new shard has no day yet, nor has one that was created by its id alone on another day.
+    if shard.day.is_none()
+        && let Some(day) = day
+    {
+        shard.day = Some(day);
+        tx.rows.put(Table::Day, keys::day(object.namespace, day), object.id.0.to_vec());
+    }
+    // The log of today may have been created before today, by its name.
+    let today = day_at(tx.now_ms());
+    if shard.day == Some(today) && (shard.entries() == 0 || day_at(shard.last_ms) < today) {
+        seal_before(tx, object.namespace, today)?;
+    }
+    if record.name.is_none() {
+        record.name.clone_from(&object.name);
+    }
+    // The shard has a row only if it has entries.
+    let before = (shard.entries() > 0).then(|| shard.bytes_taken());
+    let sequence = shard.next_sequence;
+    if entry.at_ms < shard.last_ms {
+        shard.steps_back.push(TimeRegression {
+            sequence,
+            from_ms: shard.last_ms,
+            to_ms: entry.at_ms,
+        });
+        if entry.at_ms < shard.first_ms {
+            move_alarm(&mut tx.rows, object, shard, entry.at_ms)?;
+        }
+    }
+    feed::append(tx, object, shard)?;
+    for key in keys::index_of(shard.number, sequence, entry.terms) {
+        tx.rows.put(Table::Index, key, Vec::new());
+    }
+    tx.rows.put(Table::Entry, keys::entry(shard.number, sequence), entry.encode());
+    let number = shard.number;
+    shard.tree.push(sequence, tallykeep_tlog::leaf_hash(&entry.leaf()), |level, index, root| {
+        tx.rows.put(Table::Tree, keys::tree(number, level, index), root.to_vec());
+    });
+    shard.next_sequence += 1;
+    shard.last_ms = entry.at_ms;
+    shard.bytes += entry.body.len() as u64;
+    let after = shard.bytes_taken();
+    tx.usage.resize(object.namespace, before, Some(after));
+    tx.usage.warn_if_near(&tx.settings.quotas, object, before, after);
+    let key = keys::object(object);
+    head::changed(tx, &key, shard, Some(entry.at_ms));
+    tx.rows.write(Table::Object, key, record);
+    Ok(true)
+}
+
+/// Moves a shard's alarm from the time of its first entry, if it is still there, to `to_ms`.
+pub(super) fn move_alarm(
+    rows: &mut Overlay,
+    object: &ObjectRef,
+    shard: &Shard,
+    to_ms: u64,
+) -> io::Result<()> {
+    let object = keys::object(object);
+    let alarm = keys::shard_alarm(shard.first_ms, &object);
+    if rows.get(Table::Alarm, &alarm)?.is_some() {
+        rows.delete(Table::Alarm, alarm);
+        rows.put(Table::Alarm, keys::shard_alarm(to_ms, &object), Vec::new());
+    }
+    Ok(())
+}
+
+/// Logs the trees of all days before `day` in the ledger, unless it has them.
+fn seal_before(tx: &mut Transaction, namespace: NamespaceId, day: u32) -> io::Result<()> {
+    let (from, to) = (keys::day(namespace, 0), keys::day(namespace, day));
+    for (_, id) in tx.rows.scan(Table::Day, &from, &to, usize::MAX)? {
+        let key = [&namespace.0[..], &id].concat();
+        let record: Option<ObjectRecord> = read(&tx.rows, Table::Object, &key)?;
+        let mut record = record.ok_or_else(|| damaged("the day index refers to a missing log"))?;
+        if let ObjectState::Shard(shard) = &mut record.state
+            && !std::mem::replace(&mut shard.is_sealed, true)
+        {
+            head::record(tx, &key, shard, Event::Sealed)?;
+            tx.rows.write(Table::Object, key, &record);
+        }
+    }
+    Ok(())
+}
+
+/// Removes expired data within the limits of one tick. At most `entries_max` entries are removed one by one. With an
+/// archive, [`super::audit::archive`] does that instead.
+pub(super) fn tick(tx: &mut Transaction, entries_max: usize, done: &mut Ticked) -> io::Result<()> {
+    if tx.settings.archive.is_some() {
+        return Ok(());
+    }
+    let Cutoffs { logs_ms, usage_ms } = Cutoffs::load(&tx.rows, tx.confirmed_ms())?;
+    let mut due = Vec::new();
+    for (of_usage, cutoff_ms) in [(false, logs_ms), (true, usage_ms)] {
+        let Some(cutoff_ms) = cutoff_ms else { continue };
+        let (from, to) = keys::shard_alarms(of_usage, cutoff_ms);
+        let alarms = tx.rows.scan(Table::Alarm, &from, &to, TICK_SHARDS_MAX)?;
+        done.more |= alarms.len() == TICK_SHARDS_MAX;
+        due.extend(alarms.into_iter().map(|(alarm, _)| (alarm, cutoff_ms)));
+    }
+    let holds = if due.is_empty() { LegalHolds::new() } else { legal_hold::list(&tx.rows)? };
+    let mut budget = entries_max as u64;
+    for (alarm, cutoff_ms) in due {
+        if budget == 0 {
+            break;
+        }
+        let before = done.entries;
+        expire(tx, &alarm, &holds, cutoff_ms, u64::MAX, budget, done)?;
+        budget -= done.entries - before;
+    }
+    done.more |= budget == 0;
+    Ok(())
+}
+
+/// Removes the entries of the shard with this alarm that are due by `cutoff_ms`, and before the sequence number `until`.
+/// Unless the whole shard can go, at most `budget`. Returns the time in the shard's new alarm; `None` if the shard is gone.
+pub(super) fn expire(
+    tx: &mut Transaction,
+    alarm: &[u8],
+    holds: &LegalHolds,
+    cutoff_ms: u64,
+    until: u64,
+    budget: u64,
+    done: &mut Ticked,
+) -> io::Result<Option<u64>> {
+    let (_, object) = keys::split_alarm(alarm).ok_or_else(|| damaged("invalid alarm key"))?;
+    let namespace = object.first_chunk().ok_or_else(|| damaged("invalid object key"))?;
+    let namespace = NamespaceId(*namespace);
+    let record: Option<ObjectRecord> = read(&tx.rows, Table::Object, object)?;
+    let mut record = record.ok_or_else(|| damaged("an alarm refers to a missing shard"))?;
+    let ObjectState::Shard(shard) = &mut record.state else {
+        return Err(damaged("a shard's alarm refers to a limiter"));
+    };
+    tx.rows.delete(Table::Alarm, alarm.to_vec());
+    let set_alarm = |tx: &mut Transaction, at_ms| {
+        tx.rows.put(Table::Alarm, keys::shard_alarm(at_ms, object), Vec::new());
+        Ok(Some(at_ms))
+    };
+    if legal_hold::keeps(holds, shard) {
+        // Otherwise each tick would find the shards that are kept, and perhaps no others.
+        return set_alarm(tx, cutoff_ms.saturating_add(KEPT_INTERVAL_MS));
+    }
+    let (runs, before) = (due_until(shard, tx.now_ms(), cutoff_ms), shard.bytes_taken());
+    let first = shard.first_sequence;
+    if until >= shard.next_sequence
+        && runs.iter().all(|(run, due_ms)| run.last_ms <= *due_ms)
+        && feed::is_removable(&tx.rows, shard)?
+    {
+        let newest_ms = runs.iter().map(|(run, _)| run.last_ms).fold(0, u64::max);
+        feed::expire(tx, namespace, shard.number, first..shard.next_sequence, newest_ms)?;
+        shard.first_sequence = shard.next_sequence;
+        head::record(tx, object, shard, Event::Expired)?;
+        remove(&mut tx.rows, namespace, object, shard);
+        tx.usage.resize(namespace, Some(before), None);
+        done.shards += 1;
+        return Ok(None);
+    }
+    let (run, due_ms) = runs[0];
+    // The last entry goes only with its shard.
+    let until = until.min(run.next_sequence).min(shard.next_sequence - 1);
+    let (removed, newest_ms) = trim(&mut tx.rows, shard, due_ms, budget.min(until - first))?;
+    feed::expire(tx, namespace, shard.number, first..first + removed, newest_ms)?;
+    shard.steps_back.retain(|step| step.sequence >= shard.first_sequence);
+    if removed > 0 {
+        head::changed(tx, object, shard, None);
+    }
+    done.entries += removed;
+    tx.usage.resize(namespace, Some(before), Some(shard.bytes_taken()));
+    // A run from the future goes with the first entry after it. That is looked at once, or until the run is gone.
+    let next_ms = shard.runs().nth(1).map(|next| next.first_ms);
+    let next_ms = next_ms.filter(|next_ms| *next_ms > cutoff_ms || removed > 0);
+    let alarm_ms = shard.first_ms.min(next_ms.unwrap_or(u64::MAX));
+    tx.rows.write(Table::Object, object.to_vec(), &record);
+    set_alarm(tx, alarm_ms)
+}
+
+/// The runs of a shard, each with the time up to which its entries are due. That is `cutoff_ms`. But a run whose time is
+/// still in the future is due with the first entry after it. Otherwise it would keep all later entries, maybe for years.
+pub fn due_until(shard: &Shard, now_ms: u64, cutoff_ms: u64) -> Vec<(Run, u64)> {
+    let next = shard.runs().skip(1).map(Some).chain([None]);
+    let due = |(run, next): (Run, Option<Run>)| {
+        let is_older = run.last_ms > now_ms && next.is_some_and(|next| next.first_ms <= cutoff_ms);
+        (run, if is_older { run.last_ms } else { cutoff_ms })
+    };
+    shard.runs().zip(next).map(due).collect()
+}
+
+/// Removes a shard whose entries are all due.
+fn remove(rows: &mut Overlay, namespace: NamespaceId, object: &[u8], shard: &Shard) {
+    let (from, to) = keys::entries(shard.number);
+    rows.delete_range(Table::Entry, from.clone(), to.clone());
+    rows.delete_range(Table::Tree, from.clone(), to.clone());
+    rows.delete_range(Table::Index, from, to);
+    if let Some(day) = shard.day {
+        rows.delete(Table::Day, keys::day(namespace, day));
+    }
+    rows.delete(Table::Object, object.to_vec());
+}
+
+/// Removes a shard's oldest entries: those up to `cutoff_ms`, and at most `budget` of them. Returns their number, and
+/// the latest of their times.
+///
+/// The shard has a later entry, so it never becomes empty.
+fn trim(
+    rows: &mut Overlay,
+    shard: &mut Shard,
+    cutoff_ms: u64,
+    budget: u64,
+) -> io::Result<(u64, u64)> {
+    let (_, to) = keys::entries(shard.number);
+    let (mut removed, mut newest_ms) = (0, 0);
+    loop {
+        let from = keys::entry(shard.number, shard.first_sequence);
+        let next = rows.scan(Table::Entry, &from, &to, TICK_READ_ENTRIES)?;
+        if next.is_empty() {
+            return Err(damaged("the last entry of a shard is missing"));
+        }
+        for (key, value) in next {
+            let entry = EntryRecord::decode(&value)?;
+            shard.first_ms = entry.at_ms;
+            if entry.at_ms > cutoff_ms || removed == budget {
+                return Ok((removed, newest_ms));
+            }
+            newest_ms = newest_ms.max(entry.at_ms);
+            let sequence = keys::sequence(&key).ok_or_else(|| damaged("invalid entry key"))?;
+            for key in keys::index_of(shard.number, sequence, entry.terms) {
+                rows.delete(Table::Index, key);
+            }
+            shard.bytes -= entry.body.len() as u64;
+            shard.first_sequence = sequence + 1;
+            rows.put(Table::Tree, keys::tree(shard.number, 0, sequence), entry.leaf());
+            rows.delete(Table::Entry, key);
+            removed += 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::format::TICK_ENTRIES_MAX;
+    use crate::tests::memory::Memory;
+    use crate::*;
+
+    #[test]
+    fn an_entry_record_has_the_documented_bytes() {
+        let terms = [Some(1), None, Some(u64::MAX), None, None];
+        let record = EntryRecord::new(258, terms, [5; SALT_BYTES], br#"{"id":"a"}"#);
+        let value = record.encode();
+        assert_eq!(
+            hex::encode(&value),
+            "01\
+             0000000000000102\
+             05050505050505050505050505050505"
+                .to_owned()
+                + &hex::encode(record.checksum.to_be_bytes())
+                + "05\
+                   0000000000000001\
+                   ffffffffffffffff\
+                   7b226964223a2261227d"
+        );
+        assert!(record.leaf().starts_with(b"audit-leaf/v1\na\n258\n"));
+        assert!(record.check().is_ok());
+        for changed in [
+            EntryRecord { at_ms: 259, ..record },
+            EntryRecord { imported_ms: Some(300), ..record },
+            EntryRecord { salt: [6; SALT_BYTES], ..record },
+            EntryRecord { body: br#"{"id":"b"}"#, ..record },
+        ] {
+            assert_eq!(changed.check().unwrap_err().kind(), io::ErrorKind::InvalidData);
+        }
+        assert_eq!(EntryRecord::decode(&value).unwrap(), record);
+        let imported = record.imported(Some(300));
+        assert_eq!(EntryRecord::decode(&imported.encode()).unwrap(), imported);
+        assert!(imported.leaf().ends_with(b"\nimported 300\n"));
+        let header = value.len() - record.body.len();
+        for length in 0..header {
+            assert!(EntryRecord::decode(&value[..length]).is_err(), "{length} bytes");
+        }
+        let of_version = |version: u8, rest: &[u8]| [&[version], rest].concat();
+        assert!(
+            EntryRecord::decode(&of_version(1, &[32; 100])).is_err(),
+            "there is no sixth field"
+        );
+        assert!(EntryRecord::decode(&of_version(2, &value[1..])).is_err(), "nor a second version");
+    }
+
+    /// A view that counts the entries that are read.
+    struct Counting<'a> {
+        rows: &'a Memory,
+        entries: Cell<usize>,
+    }
+
+    impl View for Counting<'_> {
+        fn get(&self, table: Table, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
+            self.rows.get(table, key)
+        }
+
+        fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> io::Result<Vec<Row>> {
+            let rows = self.rows.scan(table, from, to, limit)?;
+            if table == Table::Entry {
+                self.entries.set(self.entries.get() + rows.len());
+            }
+            Ok(rows)
+        }
+    }
+
+    /// A body can have hundreds of kilobytes. Once a log is as old as its retention, nearly every new entry causes a
+    /// tick.
+    #[test]
+    fn a_tick_reads_few_entries_beyond_those_that_are_due() {
+        let mut rows = Memory::default();
+        let mut machine = Machine::load(&rows).unwrap();
+        let namespace = Namespace::new("test-Object");
+        let (object, key) = (namespace.object("log"), *namespace.key());
+        let log = Command::One(Operation::Log(NewEntry {
+            shard: ShardRef::Object { object, key },
+            terms: Terms::default(),
+            members: bytes::Bytes::from_static(br#""type":"t""#),
+        }));
+        let settings = Settings { retention_ms: 10, ..Settings::default() };
+        let configure = Command::Configure { settings, revision: None };
+        let outside = Group::outside_session;
+        let group = |sequence, commands| Group {
+            session: 1,
+            sequence,
+            answered_below: 0,
+            commands: Arc::new(commands),
+        };
+        for (at_ms, group) in [
+            (1, outside(vec![Command::OpenSession { node: 1 }, configure])),
+            (1, group(1, vec![log.clone()])),
+            (2, group(2, vec![log; TICK_ENTRIES_MAX])),
+        ] {
+            let batch = Batch { at_ms, random: [0; RANDOM_BYTES], groups: vec![group] };
+            let (_, effects) = machine.apply(&rows, &batch).unwrap();
+            rows.make(&effects);
+        }
+        let view = Counting { rows: &rows, entries: Cell::new(0) };
+        let groups = vec![outside(vec![Command::Tick])];
+        let batch = Batch { at_ms: 11, random: [0; RANDOM_BYTES], groups };
+        let (outcomes, _) = machine.apply(&view, &batch).unwrap();
+        let ticked = Ticked { entries: 1, ..Ticked::default() };
+        assert_eq!(outcomes, [GroupOutcome::Done(vec![Outcome::Ticked(ticked)])]);
+        assert!(
+            view.entries.get() <= TICK_READ_ENTRIES,
+            "{} entries were read",
+            view.entries.get()
+        );
+    }
+}

@@ -1,0 +1,57 @@
+//! The public keys that verify the signatures of audit shards' trees: one for each node, and one for the log, whose
+//! secret all nodes share.
+//!
+//! The secrets are never part of the state. So they are not in snapshots and backups either.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use serde::{Deserialize, Serialize};
+
+use tallykeep_tlog::Event;
+
+use crate::audit::{archive, ledger};
+use crate::command::Enroll;
+use crate::outcome::Outcome;
+use crate::table::{Table, View, read};
+use crate::{Transaction, keys};
+
+/// The stored keys.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SignersRecord {
+    /// The log's key. `None` if no node has ever enrolled.
+    pub log: Option<[u8; 32]>,
+    /// The cluster's incarnation, which is part of the names of its logs.
+    pub incarnation: u128,
+    /// The key of each node that has enrolled.
+    pub nodes: BTreeMap<u64, [u8; 32]>,
+}
+
+/// Reads the keys.
+///
+/// # Errors
+/// If the view cannot be read or is damaged.
+pub fn signers(view: &dyn View) -> io::Result<SignersRecord> {
+    Ok(read(view, Table::Register, keys::SIGNERS)?.unwrap_or_default())
+}
+
+/// Stores the key of a node. The log's key is that of the first node, until a node replaces it.
+pub(crate) fn enroll(tx: &mut Transaction, enroll: &Enroll) -> io::Result<Outcome> {
+    let mut record = signers(&tx.rows)?;
+    let Enroll { node, key, log, replaces, incarnation } = enroll;
+    if record.incarnation != *incarnation {
+        // The keys of a cluster that was restored from a backup are those of other nodes.
+        record = SignersRecord { incarnation: *incarnation, ..SignersRecord::default() };
+        archive::begin(tx)?;
+        ledger::log(tx, &Event::Cluster { incarnation: format!("{incarnation:032x}") })?;
+    }
+    if record.nodes.insert(*node, *key) != Some(*key) {
+        ledger::log(tx, &Event::NodeKey { node: *node, key: *key })?;
+    }
+    if record.log == *replaces && record.log != Some(*log) {
+        record.log = Some(*log);
+        ledger::log(tx, &Event::LogKey { key: *log })?;
+    }
+    tx.rows.write(Table::Register, keys::SIGNERS.to_vec(), &record);
+    Ok(Outcome::Done)
+}

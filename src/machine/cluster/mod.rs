@@ -1,0 +1,9 @@
+//! State that belongs to the whole cluster: its clock, settings, quotas, tokens, sessions and idempotency keys.
+
+pub(crate) mod clock;
+pub mod idempotency;
+pub mod quota;
+pub mod session;
+pub(crate) mod settings;
+pub mod token;
+pub(crate) mod version;

@@ -1,0 +1,124 @@
+//! Versions of the log, so that a cluster can be upgraded one node at a time.
+//!
+//! A build knows the commands up to [`VERSION_MAX`]. The state contains the newest version that the cluster's log may
+//! use now. The leader raises it ([`Command::Raise`]) once every node accepts a newer one. The first byte of a
+//! batch is the newest version among its commands, so a build that does not know it returns an error instead of
+//! guessing.
+
+use std::io;
+
+use tallykeep_primitives::codec;
+
+use crate::command::{Batch, Command};
+use crate::outcome::Outcome;
+use crate::records::VERSION;
+use crate::table::{Table, View, read_as};
+use crate::{Transaction, keys};
+
+/// The log version of a new cluster.
+pub const VERSION_MIN: u8 = 1;
+/// The newest version that this build knows. It contains the same commands as [`VERSION_MIN`], so that every cluster and
+/// every test goes through an upgrade.
+pub const VERSION_MAX: u8 = 2;
+
+/// Reads the newest version that the log may use.
+pub(crate) fn load(view: &dyn View) -> io::Result<u8> {
+    Ok(read_as(&VERSION, view, Table::Register, keys::VERSION)?.unwrap_or(VERSION_MIN))
+}
+
+/// Allows commands up to `version` from here on.
+pub(crate) fn raise(tx: &mut Transaction, version: u8) -> io::Result<Outcome> {
+    if version > *tx.version {
+        *tx.version = version;
+        tx.rows.put(Table::Register, keys::VERSION.to_vec(), VERSION.encode(&version));
+    }
+    Ok(Outcome::Raised { version: *tx.version })
+}
+
+/// Checks that a node that accepts versions up to `max` can load the state in `view`. Call this before reading other
+/// rows, because those of a newer build would be mistaken for corruption.
+///
+/// # Errors
+/// If the state is newer, or cannot be read.
+pub fn check_state_version(view: &dyn View, max: u8) -> io::Result<()> {
+    check_version(load(view)?, max)
+}
+
+impl Batch {
+    /// Encodes the batch, in the oldest version that has all of its commands.
+    pub fn encode(&self) -> Vec<u8> {
+        let commands = self.groups.iter().flat_map(|group| group.commands.iter());
+        codec::encode_as(commands.map(Command::version).max().unwrap_or(VERSION_MIN), self)
+    }
+
+    /// Decodes a batch that the leader encoded. Fails if the batch has a later version than `max`.
+    ///
+    /// # Errors
+    /// `InvalidData`, with the required version or a description of the damage.
+    pub fn decode(bytes: &[u8], max: u8) -> io::Result<Self> {
+        let version = bytes.first().map_or(VERSION_MIN, |version| VERSION_MIN.max(*version));
+        if version > max {
+            return Err(newer("a log entry", version, max));
+        }
+        codec::decode_as(version, bytes)
+    }
+}
+
+/// Checks that a node accepts the state's version.
+///
+/// # Errors
+/// `InvalidData`, with both versions and what to do.
+pub fn check_version(version: u8, max: u8) -> io::Result<()> {
+    if version <= max { Ok(()) } else { Err(newer("the state", version, max)) }
+}
+
+fn newer(what: &str, version: u8, max: u8) -> io::Error {
+    let message = format!(
+        "{what} has version {version}, but this node supports versions up to {max}: upgrade this node, or \
+         raise its version_max"
+    );
+    io::Error::new(io::ErrorKind::InvalidData, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::memory::Memory;
+    use crate::{Group, GroupOutcome, Machine, RANDOM_BYTES};
+
+    fn raise(to: u8) -> Batch {
+        let group = Group::outside_session(vec![Command::Raise { version: to }]);
+        Batch { at_ms: 1, random: [0; RANDOM_BYTES], groups: vec![group] }
+    }
+
+    #[test]
+    fn a_batch_of_a_later_version_is_refused_and_says_which() {
+        let bytes = codec::encode_as(3, &raise(3));
+        assert_eq!(Batch::decode(&bytes, 3).unwrap(), raise(3));
+        let error = Batch::decode(&bytes, 2).unwrap_err().to_string();
+        assert!(error.contains("version 3") && error.contains("up to 2"), "{error}");
+        let first = Batch { at_ms: 1, random: [0; RANDOM_BYTES], groups: Vec::new() };
+        let first = codec::encode_as(VERSION_MIN, &first);
+        assert_eq!(Batch::decode(&first, 2).unwrap().at_ms, 1);
+        for bytes in [&[][..], &[1, 0], &[0], &[2], &bytes[..3]] {
+            assert!(Batch::decode(bytes, VERSION_MAX).is_err(), "{bytes:?}");
+        }
+    }
+
+    #[test]
+    fn a_version_is_kept_and_never_goes_back() {
+        let mut rows = Memory::default();
+        let mut machine = Machine::load(&rows).unwrap();
+        assert_eq!(machine.version(), VERSION_MIN);
+        for (to, then) in [(3, 3), (2, 3), (3, 3)] {
+            let (outcomes, effects) = machine.apply(&rows, &raise(to)).unwrap();
+            rows.make(&effects);
+            assert_eq!(outcomes, [GroupOutcome::Done(vec![Outcome::Raised { version: then }])]);
+            assert_eq!(machine.version(), then);
+            assert_eq!(Machine::load(&rows).unwrap(), machine);
+        }
+        assert!(check_version(machine.version(), 3).is_ok());
+        let error = check_version(machine.version(), 2).unwrap_err().to_string();
+        assert!(error.contains("version 3") && error.contains("up to 2"), "{error}");
+    }
+}

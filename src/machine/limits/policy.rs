@@ -1,0 +1,431 @@
+//! Policies: limits that are stored for a type, for checks without a limit of their own.
+//!
+//! Policies are the same for all callers, and change for all of them at once. A check uses the policy that is stored
+//! when the check is applied. A policy can have exceptions for single identifiers.
+//!
+//! An identifier's exceptions lie over each other, and the top one applies. One without an end is at the bottom. One with
+//! an end is put on top, so that what was there applies again afterwards.
+//!
+//! Invariants:
+//! - [`PoliciesRecord`] has the numbers of rows, and [`PolicyRecord::exceptions`] the number of a policy's exceptions.
+//!   Only the former counts those of deleted policies.
+//! - Each change of a row has its own revision, even if it restores an earlier limit. So a reader who finds the same
+//!   revision twice knows that nothing has changed in between.
+//! - An identifier's exceptions are one row, and count as one. When they are over, it is stored until its place is needed:
+//!   see [`sweep`].
+
+use std::io;
+
+use serde::{Deserialize, Serialize};
+
+use tallykeep_primitives::codec;
+use tallykeep_primitives::limit::{Limit, Limits};
+
+use super::limiter::{Rates, Source};
+use super::sweep::SweepRecord;
+use crate::command::{NewPolicy, SetException, SetPolicy};
+use crate::format::{
+    EXCEPTION_LAYERS_MAX, EXCEPTIONS_MAX, POLICIES_MAX, SWEEP_ROWS_EACH, SWEEP_ROWS_MAX,
+};
+use crate::limits::sweep;
+use crate::object::NamespaceId;
+use crate::outcome::{Outcome, Refusal};
+use crate::table::{Table, View, damaged, read};
+use crate::{Transaction, keys};
+
+/// The stored record of a policy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicyRecord {
+    /// The limits. An imported policy may have none: then it admits everything, and counts nothing.
+    pub limits: Limits,
+    /// Whether the policy only reports which requests it would refuse, and refuses none.
+    pub is_shadow: bool,
+    /// When the policy was stored, in ms since the Unix epoch.
+    pub updated_ms: u64,
+    /// [`PoliciesRecord::changes`] when it was stored.
+    pub revision: u64,
+    /// The number of stored exceptions.
+    pub exceptions: u64,
+    /// Only if it was imported: of two types with patterns, that with the smaller position is tried first.
+    pub position: Option<u32>,
+    /// The token buckets of its earlier limits.
+    pub past: Rates,
+}
+
+/// What applies to one identifier instead of the policy's limits.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Exception {
+    /// Other limits.
+    Limits(Limits),
+    /// No limit. Nothing is counted.
+    Unlimited,
+    /// Every check is refused, unless the policy is a shadow.
+    Blocked {
+        /// Until this time, in ms since the Unix epoch.
+        until_ms: u64,
+    },
+}
+
+impl Exception {
+    /// Its limits, if it has any.
+    pub fn limits(&self) -> &[Limit] {
+        match self {
+            Self::Limits(limits) => limits,
+            Self::Unlimited | Self::Blocked { .. } => &[],
+        }
+    }
+}
+
+/// The stored record of an exception.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExceptionRecord {
+    /// What applies.
+    pub exception: Exception,
+    /// When the exception is over, in ms since the Unix epoch; `None` if it stays.
+    pub until_ms: Option<u64>,
+    /// When it was stored, in ms since the Unix epoch.
+    pub updated_ms: u64,
+    /// [`PoliciesRecord::changes`] when it was stored, or another one beneath it.
+    pub revision: u64,
+}
+
+impl ExceptionRecord {
+    /// When the exception is over, in ms since the Unix epoch; `u64::MAX` if it stays.
+    pub fn ends_ms(&self) -> u64 {
+        self.until_ms.unwrap_or(u64::MAX)
+    }
+
+    /// Where its rates stand among others.
+    pub(crate) fn source(&self) -> Source {
+        let Self { until_ms, updated_ms, revision, .. } = *self;
+        until_ms.map_or(Source::Lasting, |_| Source::Timed { updated_ms, revision })
+    }
+
+    /// Whether this new exception takes the place of `old`. A block only replaces a block, because it may be lifted early.
+    fn replaces(&self, old: &Self) -> bool {
+        let is_block = |one: &Self| matches!(one.exception, Exception::Blocked { .. });
+        match (self.until_ms, old.until_ms) {
+            (None, None) => true,
+            (Some(_), Some(_)) if is_block(self) => is_block(old),
+            (Some(new_ms), Some(old_ms)) => old_ms <= new_ms || old.exception == self.exception,
+            _ => false,
+        }
+    }
+}
+
+/// The row of an identifier's exceptions.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Exceptions {
+    /// From the top down.
+    pub layers: Vec<ExceptionRecord>,
+    /// The token buckets of those that have ended.
+    pub past: Rates,
+}
+
+impl Exceptions {
+    /// The row without the exceptions that are over at `now_ms`.
+    pub(crate) fn at(mut self, now_ms: u64) -> Self {
+        self.end(now_ms, |layer| layer.until_ms.is_some_and(|until_ms| until_ms <= now_ms));
+        self
+    }
+
+    /// Ends some exceptions, at `now_ms` at the latest.
+    fn end(&mut self, now_ms: u64, is_it: impl Fn(&ExceptionRecord) -> bool) {
+        for old in self.layers.extract_if(.., |layer| is_it(layer)) {
+            let during_ms = old.updated_ms..old.ends_ms().min(now_ms);
+            self.past.add_past(old.exception.limits(), &during_ms, old.source());
+        }
+    }
+}
+
+/// The revision of an identifier's exceptions, which is that of the top one; 0 if there are none.
+pub fn revision_of(layers: &[ExceptionRecord]) -> u64 {
+    layers.first().map_or(0, |top| top.revision)
+}
+
+/// The stored totals of all policies.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PoliciesRecord {
+    /// The number of policies.
+    pub policies: u64,
+    /// The number of exceptions of all policies.
+    pub exceptions: u64,
+    /// Grows whenever a policy or an exception is stored or removed.
+    pub changes: u64,
+    /// What `changes` was after a policy was last stored or removed.
+    pub revision: u64,
+}
+
+/// A stored policy with its namespace and type.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredPolicy {
+    /// The namespace of the policy's limiters.
+    pub namespace: NamespaceId,
+    /// The type.
+    pub type_: String,
+    /// The policy's record.
+    pub record: PolicyRecord,
+}
+
+/// Stores or removes a policy. Storing the same one again changes nothing.
+pub(crate) fn set(tx: &mut Transaction, set: &SetPolicy) -> io::Result<Outcome> {
+    set_at(tx, set, None)
+}
+
+/// The same with a new [`PolicyRecord::position`], if any.
+pub(crate) fn set_at(
+    tx: &mut Transaction,
+    set: &SetPolicy,
+    position: Option<u32>,
+) -> io::Result<Outcome> {
+    let SetPolicy { namespace, type_, policy, revision } = set;
+    let key = keys::policy(*namespace, type_);
+    let before = find(&tx.rows, *namespace, type_)?;
+    let existed = before.is_some();
+    let done = Outcome::PolicySet {
+        before: before
+            .as_ref()
+            .map(|old| NewPolicy { limits: old.limits.clone(), is_shadow: old.is_shadow }),
+    };
+    let position = position.or(before.as_ref().and_then(|before| before.position));
+    let stored = before.as_ref().map(|before| (&before.limits, before.is_shadow, before.position));
+    if stored == policy.as_ref().map(|new| (&new.limits, new.is_shadow, position)) {
+        // Perhaps this change was sent before, and its answer was lost. Then the revision has changed, too.
+        return Ok(done);
+    }
+    if revision.is_some_and(|wanted| before.as_ref().map_or(0, |before| before.revision) != wanted)
+    {
+        return Ok(Outcome::Refused(Refusal::RevisionChanged));
+    }
+    let mut all = all(&tx.rows)?;
+    all.changes += 1;
+    all.revision = all.changes;
+    let (mut sweep, name) = (SweepRecord::load(&tx.rows)?, (*namespace, type_.clone()));
+    match policy {
+        Some(_) if sweep.deleted.contains(&name) => {
+            return Ok(Outcome::Refused(Refusal::ExceptionsLeft));
+        }
+        Some(new) => {
+            if !existed && all.policies >= POLICIES_MAX {
+                return Ok(Outcome::Refused(Refusal::PoliciesFull));
+            }
+            all.policies += u64::from(!existed);
+            let (exceptions, past) = before.map_or_else(Default::default, |mut old| {
+                old.past.add_past(&old.limits, &(old.updated_ms..tx.now_ms()), Source::Policy);
+                (old.exceptions, old.past)
+            });
+            let record = PolicyRecord {
+                limits: new.limits.clone(),
+                is_shadow: new.is_shadow,
+                updated_ms: tx.now_ms(),
+                revision: all.changes,
+                exceptions,
+                position,
+                past,
+            };
+            tx.rows.write(Table::Register, key, &record);
+        }
+        None => {
+            all.policies -= 1;
+            // By the total, because one command can delete many policies.
+            if all.exceptions <= SWEEP_ROWS_MAX as u64 {
+                all.exceptions -= remove_exceptions(tx, *namespace, type_)?;
+            } else if before.is_some_and(|old| old.exceptions > 0) {
+                sweep.deleted.insert(name);
+                sweep.store(tx);
+            }
+            tx.rows.delete(Table::Register, key);
+        }
+    }
+    tx.rows.write(Table::Register, keys::POLICIES.to_vec(), &all);
+    Ok(done)
+}
+
+/// Stores an exception, or removes the top one. The type must have a policy. Storing the same one again changes nothing.
+pub(crate) fn set_exception(tx: &mut Transaction, set: &SetException) -> io::Result<Outcome> {
+    let SetException { namespace, type_, identifier, exception, until_ms, revision } = set;
+    if find(&tx.rows, *namespace, type_)?.is_none() {
+        return Ok(Outcome::Refused(Refusal::NoPolicy));
+    }
+    let (key, now_ms) = (keys::exception(*namespace, type_, identifier), tx.now_ms());
+    let stored: Option<Exceptions> = read(&tx.rows, Table::Register, &key)?;
+    let was_stored = u64::from(stored.is_some());
+    let mut row = stored.unwrap_or_default().at(now_ms);
+    let layers = &row.layers;
+    let before = match (exception, until_ms) {
+        (Some(_), None) => layers.last().filter(|last| last.until_ms.is_none()),
+        _ => layers.first(),
+    };
+    let done =
+        Outcome::ExceptionSet { before: before.map(|old| (old.exception.clone(), old.until_ms)) };
+    let place = if until_ms.is_some() { layers.first() } else { layers.last() };
+    let there = place.map(|there| (&there.exception, there.until_ms));
+    if there == exception.as_ref().map(|new| (new, *until_ms)) {
+        // As for a policy, this change may have been sent before.
+        return Ok(done);
+    }
+    if revision.is_some_and(|wanted| revision_of(layers) != wanted) {
+        return Ok(Outcome::Refused(Refusal::RevisionChanged));
+    }
+    let mut revision = all(&tx.rows)?.changes + 1;
+    if let Some(exception) = exception.clone() {
+        let new = ExceptionRecord { exception, until_ms: *until_ms, updated_ms: now_ms, revision };
+        row.end(now_ms, |old| new.replaces(old));
+        let layers = &mut row.layers;
+        layers.insert(if until_ms.is_some() { 0 } else { layers.len() }, new);
+        // A change beneath the top one counts for that too. No two have the same revision, so a repeated deletion fails.
+        revision += u64::from(layers[0].revision != revision);
+        layers[0].revision = revision;
+    } else {
+        let top = revision_of(layers);
+        row.end(now_ms, |layer| layer.revision == top);
+    }
+    let is_stored = row != Exceptions::default();
+    if row.layers.len() > EXCEPTION_LAYERS_MAX || (was_stored == 0 && !make_room(tx)?) {
+        return Ok(Outcome::Refused(Refusal::ExceptionsFull));
+    }
+    let policy = find(&tx.rows, *namespace, type_)?;
+    let mut policy = policy.ok_or_else(|| damaged("the policy of an exception is missing"))?;
+    let mut all = all(&tx.rows)?;
+    all.changes = revision;
+    for count in [&mut all.exceptions, &mut policy.exceptions] {
+        *count = *count + u64::from(is_stored) - was_stored;
+    }
+    match is_stored {
+        true => tx.rows.write(Table::Register, key, &row),
+        false => tx.rows.delete(Table::Register, key),
+    }
+    tx.rows.write(Table::Register, keys::policy(*namespace, type_), &policy);
+    tx.rows.write(Table::Register, keys::POLICIES.to_vec(), &all);
+    Ok(done)
+}
+
+/// Removes exceptions that are over, if many are stored. Returns whether there is room for another identifier's.
+fn make_room(tx: &mut Transaction) -> io::Result<bool> {
+    let stored = all(&tx.rows)?.exceptions;
+    if stored < SWEEP_ROWS_MAX as u64 {
+        return Ok(true);
+    }
+    sweep::ended(tx, if stored < EXCEPTIONS_MAX { SWEEP_ROWS_EACH } else { SWEEP_ROWS_MAX })?;
+    Ok(all(&tx.rows)?.exceptions < EXCEPTIONS_MAX)
+}
+
+/// Removes all exceptions of a policy. Returns the number of their identifiers.
+fn remove_exceptions(tx: &mut Transaction, namespace: NamespaceId, type_: &str) -> io::Result<u64> {
+    let (from, to) = keys::exceptions(namespace, type_);
+    let rows = tx.rows.scan(Table::Register, &from, &to, usize::MAX)?;
+    let removed = rows.len() as u64;
+    rows.into_iter().for_each(|(key, _)| tx.rows.delete(Table::Register, key));
+    Ok(removed)
+}
+
+/// Reads the policy of a type, if there is one.
+///
+/// # Errors
+/// If the view cannot be read or is damaged.
+pub fn find(
+    view: &dyn View,
+    namespace: NamespaceId,
+    type_: &str,
+) -> io::Result<Option<PolicyRecord>> {
+    read(view, Table::Register, &keys::policy(namespace, type_))
+}
+
+/// Reads the policy of a type, if there is one, and an identifier's exceptions at `now_ms`.
+///
+/// # Errors
+/// If the view cannot be read or is damaged.
+pub fn layers(
+    view: &dyn View,
+    namespace: NamespaceId,
+    type_: &str,
+    identifier: &str,
+    now_ms: u64,
+) -> io::Result<Option<(PolicyRecord, Exceptions)>> {
+    let Some(policy) = find(view, namespace, type_)? else { return Ok(None) };
+    let row: Option<Exceptions> = match policy.exceptions {
+        0 => None,
+        _ => read(view, Table::Register, &keys::exception(namespace, type_, identifier))?,
+    };
+    Ok(Some((policy, row.unwrap_or_default().at(now_ms))))
+}
+
+/// A part of a policy's exceptions.
+#[derive(Debug, Default)]
+pub struct ExceptionsPage {
+    /// By identifier, and from the top down.
+    pub exceptions: Vec<(String, ExceptionRecord)>,
+    /// The identifier with which the next page begins, if there is one.
+    pub next: Option<String>,
+}
+
+/// Lists the exceptions at `now_ms` of `limit` stored identifiers, from `first` on. `None` if the type has no policy.
+///
+/// # Errors
+/// If the view cannot be read or is damaged.
+pub fn exceptions(
+    view: &dyn View,
+    namespace: NamespaceId,
+    type_: &str,
+    (first, limit): (&str, usize),
+    now_ms: u64,
+) -> io::Result<Option<ExceptionsPage>> {
+    if find(view, namespace, type_)?.is_none() {
+        return Ok(None);
+    }
+    let (from, (_, to)) =
+        (keys::exception(namespace, type_, first), keys::exceptions(namespace, type_));
+    let mut page = ExceptionsPage::default();
+    for (place, (key, value)) in
+        view.scan(Table::Register, &from, &to, limit + 1)?.iter().enumerate()
+    {
+        let identifier = keys::split_exception(key, type_);
+        let identifier = identifier.ok_or_else(|| damaged("invalid exception key"))?;
+        if place == limit {
+            page.next = Some(identifier.to_owned());
+            break;
+        }
+        let layers = codec::decode_stored::<Exceptions>(value)?.at(now_ms).layers;
+        page.exceptions.extend(layers.into_iter().map(|layer| (identifier.to_owned(), layer)));
+    }
+    Ok(Some(page))
+}
+
+/// Lists all policies by namespace and type.
+///
+/// # Errors
+/// If the view cannot be read or is damaged.
+pub fn list(view: &dyn View) -> io::Result<Vec<StoredPolicy>> {
+    let (from, to) = keys::policies();
+    let rows = view.scan(Table::Register, &from, &to, usize::MAX)?;
+    let stored = rows.into_iter().map(|(key, value)| {
+        let (namespace, type_) =
+            keys::split_policy(&key).ok_or_else(|| damaged("invalid policy key"))?;
+        Ok(StoredPolicy {
+            namespace,
+            type_: type_.to_owned(),
+            record: codec::decode_stored(&value)?,
+        })
+    });
+    stored.collect()
+}
+
+/// Whether a policy was ever stored or removed.
+///
+/// # Errors
+/// If the view cannot be read or is damaged.
+pub fn had_any(view: &dyn View) -> io::Result<bool> {
+    Ok(all(view)?.changes > 0)
+}
+
+/// A number that grows whenever a policy is stored or removed.
+///
+/// # Errors
+/// If the view cannot be read or is damaged.
+pub fn revision(view: &dyn View) -> io::Result<u64> {
+    Ok(all(view)?.revision)
+}
+
+pub(crate) fn all(view: &dyn View) -> io::Result<PoliciesRecord> {
+    Ok(read(view, Table::Register, keys::POLICIES)?.unwrap_or_default())
+}

@@ -1,0 +1,210 @@
+//! Removes exceptions in steps, so that no command works on more than [`SWEEP_ROWS_MAX`] of them.
+//!
+//! - Each new exception looks at a few others, in a circle, and removes those that are over.
+//! - Ticks remove the exceptions of deleted policies. Until then, nothing reads them, and the type gets no new policy.
+//!
+//! Neither happens while all exceptions fit into one step.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use serde::{Deserialize, Serialize};
+
+use tallykeep_primitives::codec;
+
+use super::policy::{Exceptions, PolicyRecord};
+use crate::format::SWEEP_ROWS_MAX;
+use crate::limits::policy;
+use crate::object::NamespaceId;
+use crate::table::{Table, View, damaged, read};
+use crate::{Transaction, keys};
+
+/// What is left to remove.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SweepRecord {
+    /// The key from which [`ended`] goes on; `None` for the first exception.
+    next: Option<Vec<u8>>,
+    /// The namespaces and types of the deleted policies whose exceptions are still stored.
+    pub(crate) deleted: BTreeSet<(NamespaceId, String)>,
+}
+
+impl SweepRecord {
+    pub(crate) fn load(view: &dyn View) -> io::Result<Self> {
+        Ok(read(view, Table::Register, keys::SWEEP)?.unwrap_or_default())
+    }
+
+    pub(crate) fn store(&self, tx: &mut Transaction) {
+        tx.rows.write(Table::Register, keys::SWEEP.to_vec(), self);
+    }
+}
+
+/// Looks at the exceptions of the next `count` identifiers, and removes those that are over.
+pub(crate) fn ended(tx: &mut Transaction, count: usize) -> io::Result<()> {
+    let mut sweep = SweepRecord::load(&tx.rows)?;
+    let (first, to) = keys::all_exceptions();
+    let mut rows = tx.rows.scan(Table::Register, &sweep.next.unwrap_or(first), &to, count + 1)?;
+    sweep.next = rows.get(count).map(|(key, _)| key.clone());
+    rows.truncate(count);
+    for (key, value) in rows {
+        if codec::decode_stored::<Exceptions>(&value)?.at(tx.confirmed_ms()).layers.is_empty() {
+            remove(tx, key)?;
+        }
+    }
+    sweep.store(tx);
+    Ok(())
+}
+
+/// Removes some exceptions of a deleted policy. Returns whether there may be more.
+pub(crate) fn tick(tx: &mut Transaction) -> io::Result<bool> {
+    let mut sweep = SweepRecord::load(&tx.rows)?;
+    let Some((namespace, type_)) = sweep.deleted.first() else { return Ok(false) };
+    let (from, to) = keys::exceptions(*namespace, type_);
+    let rows = tx.rows.scan(Table::Register, &from, &to, SWEEP_ROWS_MAX)?;
+    if rows.len() < SWEEP_ROWS_MAX {
+        sweep.deleted.pop_first();
+        sweep.store(tx);
+    }
+    rows.into_iter().try_for_each(|(key, _)| remove(tx, key))?;
+    Ok(!sweep.deleted.is_empty())
+}
+
+/// Removes the row of an identifier's exceptions, and counts it no more.
+fn remove(tx: &mut Transaction, key: Vec<u8>) -> io::Result<()> {
+    let owner = keys::policy_of_exception(&key).ok_or_else(|| damaged("invalid exception key"))?;
+    if let Some(mut policy) = read::<PolicyRecord>(&tx.rows, Table::Register, &owner)? {
+        policy.exceptions -= 1;
+        tx.rows.write(Table::Register, owner, &policy);
+    }
+    let mut all = policy::all(&tx.rows)?;
+    all.exceptions -= 1;
+    tx.rows.write(Table::Register, keys::POLICIES.to_vec(), &all);
+    tx.rows.delete(Table::Register, key);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Range;
+    use std::sync::Arc;
+
+    use tallykeep_primitives::limit::Limits;
+
+    use super::*;
+    use crate::format::EXCEPTIONS_MAX;
+    use crate::limits::policy::{Exception, PoliciesRecord};
+    use crate::tests::memory::Memory;
+    use crate::*;
+
+    const NAMESPACE: NamespaceId = NamespaceId([1; 8]);
+
+    struct Replica {
+        rows: Memory,
+        now_ms: u64,
+        sequence: u64,
+    }
+
+    impl Replica {
+        /// With the policy `t`, and as many exceptions as fit into one step. They are over at `until_ms`.
+        fn full(until_ms: Option<u64>) -> Self {
+            let mut replica = Self { rows: Memory::default(), now_ms: 1, sequence: 0 };
+            replica.system(Command::OpenSession { node: 1 });
+            replica.policy(true);
+            assert_eq!(replica.except(0..10_000, until_ms), 10_000);
+            replica
+        }
+
+        /// The machine is loaded anew each time, as after a restart.
+        fn apply(&mut self, group: Group) -> Vec<Outcome> {
+            let batch =
+                Batch { at_ms: self.now_ms, random: [0; RANDOM_BYTES], groups: vec![group] };
+            let mut machine = Machine::load(&self.rows).unwrap();
+            let (mut outcomes, effects) = machine.apply(&self.rows, &batch).unwrap();
+            self.rows.make(&effects);
+            let Some(GroupOutcome::Done(outcomes)) = outcomes.pop() else { panic!("not applied") };
+            outcomes
+        }
+
+        fn system(&mut self, command: Command) {
+            self.apply(Group::outside_session(vec![command]));
+        }
+
+        fn execute(&mut self, operations: impl Iterator<Item = Operation>) -> Vec<Outcome> {
+            self.sequence += 1;
+            let (sequence, commands) = (self.sequence, operations.map(Command::One).collect());
+            let commands = Arc::new(commands);
+            self.apply(Group { session: 1, sequence, answered_below: sequence, commands })
+        }
+
+        fn policy(&mut self, is_stored: bool) -> Outcome {
+            let policy = is_stored.then_some(NewPolicy { limits: Limits::NONE, is_shadow: false });
+            let set = SetPolicy { namespace: NAMESPACE, type_: "t".into(), policy, revision: None };
+            self.execute([Operation::SetPolicy(set)].into_iter()).remove(0)
+        }
+
+        /// Returns how many were stored.
+        fn except(&mut self, identifiers: Range<u32>, until_ms: Option<u64>) -> usize {
+            let outcomes = self.execute(identifiers.map(|identifier| {
+                Operation::SetException(SetException {
+                    namespace: NAMESPACE,
+                    type_: "t".into(),
+                    identifier: format!("{identifier:05}"),
+                    exception: Some(Exception::Unlimited),
+                    until_ms,
+                    revision: None,
+                })
+            }));
+            outcomes.iter().filter(|outcome| !matches!(outcome, Outcome::Refused(_))).count()
+        }
+
+        /// The number of rows, of those in the totals, and of those in the policy.
+        fn counts(&self) -> [u64; 3] {
+            let rows = self.rows.table(Table::Register);
+            let rows = rows.filter(|(key, _)| key.starts_with(b"except")).count() as u64;
+            let policy = policy::find(&self.rows, NAMESPACE, "t").unwrap();
+            let total = policy::all(&self.rows).unwrap().exceptions;
+            [rows, total, policy.map_or(0, |policy| policy.exceptions)]
+        }
+    }
+
+    #[test]
+    fn the_number_of_exceptions_is_bounded() {
+        let mut replica = Replica::full(None);
+        assert_eq!(replica.except(10_000..10_002, None), 2);
+        assert_eq!(replica.counts(), [10_002; 3]);
+
+        let all = policy::all(&replica.rows).unwrap();
+        let nearly_full = PoliciesRecord { exceptions: EXCEPTIONS_MAX - 1, ..all };
+        replica.rows.put(Table::Register, keys::POLICIES.to_vec(), codec::encode(&nearly_full));
+        assert_eq!(replica.except(10_002..10_004, None), 1);
+    }
+
+    #[test]
+    fn new_exceptions_remove_those_that_are_over() {
+        let mut replica = Replica::full(Some(100));
+        replica.except(10_000..10_200, None);
+        assert_eq!(replica.counts(), [10_200; 3]);
+        replica.now_ms = 100;
+        replica.except(10_200..10_400, None);
+        let [rows, ..] = replica.counts();
+        assert!((9_900..=10_000).contains(&rows), "{rows}");
+        assert_eq!(replica.counts(), [rows; 3]);
+        let page = policy::exceptions(&replica.rows, NAMESPACE, "t", ("", 10_000), 100);
+        assert_eq!(page.unwrap().unwrap().exceptions.len(), 400);
+    }
+
+    #[test]
+    fn ticks_remove_the_exceptions_of_a_deleted_policy_before_it_can_come_back() {
+        let mut replica = Replica::full(None);
+        replica.except(10_000..10_005, None);
+        replica.policy(false);
+        for left in [10_005, 5] {
+            assert_eq!(replica.counts(), [left, left, 0]);
+            assert_eq!(replica.policy(true), Outcome::Refused(Refusal::ExceptionsLeft));
+            assert_eq!(next_alarm(&replica.rows, 1).unwrap(), Some(1));
+            replica.system(Command::Tick);
+        }
+        assert_eq!(next_alarm(&replica.rows, 1).unwrap(), None);
+        assert_eq!(replica.policy(true), Outcome::PolicySet { before: None });
+        assert_eq!(replica.counts(), [0; 3]);
+    }
+}

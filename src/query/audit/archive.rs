@@ -1,0 +1,171 @@
+//! What the archive has to do for each log, and whether a query reaches into it.
+
+use std::io;
+
+use tallykeep_machine::audit::archive::{ArchiveRecord, Watermark};
+use tallykeep_machine::audit::legal_hold;
+use tallykeep_machine::audit::{self, EntryRecord};
+use tallykeep_machine::keys::{self, Alarm};
+use tallykeep_machine::{Cutoffs, ObjectRef, Settings, Shard, Table, View, day_at, named_day};
+
+use super::ledger::events;
+use super::shards::shard;
+use super::span::{SequenceRange, missing};
+use crate::bounds::DAY_OVER_MS;
+use crate::{Filter, Scope, Snapshot, inconsistent};
+
+/// A log, and what the archive has to do for it.
+#[derive(Clone, Debug)]
+pub struct ArchiveTask {
+    /// The log's object.
+    pub object: ObjectRef,
+    /// Its shard.
+    pub shard: Shard,
+    /// The time in its alarm, in ms since the Unix epoch.
+    pub alarm_ms: u64,
+    /// The sequence number from which entries are to be written, if any are.
+    pub write_from: Option<u64>,
+    /// The sequence number before which entries are to expire, if any are.
+    pub expire_until: Option<u64>,
+}
+
+impl ArchiveTask {
+    /// Where a sweep goes on after this log.
+    pub fn position(&self) -> Vec<u8> {
+        keys::shard_alarm(self.alarm_ms, &keys::object(&self.object))
+    }
+}
+
+/// The next `limit` logs after a [position](ArchiveTask::position), oldest first. The ledger is left out. `now_ms` is
+/// the date, in ms since the Unix epoch.
+///
+/// # Errors
+/// If the state cannot be read.
+pub fn tasks(
+    snapshot: &dyn Snapshot,
+    registers: &dyn View,
+    after: Option<&[u8]>,
+    limit: usize,
+    now_ms: u64,
+    cutoffs: Cutoffs,
+) -> io::Result<Vec<ArchiveTask>> {
+    let (archive, holds) = (ArchiveRecord::load(registers)?, legal_hold::list(registers)?);
+    let (first, to) = keys::alarms_between(Alarm::Shard, 0, u64::MAX);
+    let from = after.map_or(first, |after| [after, &[0]].concat());
+    let alarms = snapshot.scan(Table::Alarm, &from, &to, limit)?;
+    let tasks = alarms.iter().map(|(alarm, _)| {
+        let (alarm_ms, object, shard) = of_alarm(snapshot, alarm)?;
+        let cutoff_ms = cutoffs.of(object.namespace).filter(|cutoff_ms| alarm_ms <= *cutoff_ms);
+        let cutoff_ms = cutoff_ms.filter(|_| !legal_hold::keeps(&holds, &shard));
+        let until = cutoff_ms.map(|cutoff_ms| due_until(snapshot, &shard, now_ms, cutoff_ms));
+        let expire_until = until.transpose()?.filter(|until| *until > shard.first_sequence);
+        let first = archive.first_unarchived(&shard);
+        let is_written =
+            expire_until > Some(first) || has_other_day(snapshot, &shard, first, now_ms)?;
+        Ok(ArchiveTask {
+            object,
+            shard,
+            alarm_ms,
+            write_from: is_written.then_some(first),
+            expire_until,
+        })
+    });
+    tasks.collect()
+}
+
+/// The time in the key of a shard's alarm, in ms since the Unix epoch, and the shard with its object.
+pub(crate) fn of_alarm(
+    snapshot: &dyn Snapshot,
+    alarm: &[u8],
+) -> io::Result<(u64, ObjectRef, Shard)> {
+    let orphan = || inconsistent("an alarm refers to a missing shard");
+    let (alarm_ms, object) = keys::split_shard_alarm(alarm).ok_or_else(orphan)?;
+    let object = keys::split_object(object).ok_or_else(orphan)?;
+    let shard = shard(snapshot, &object)?.ok_or_else(orphan)?;
+    Ok((alarm_ms, object, shard))
+}
+
+/// The sequence number after the entries that can be removed next: all, or those that are due in the first run.
+fn due_until(
+    snapshot: &dyn Snapshot,
+    shard: &Shard,
+    now_ms: u64,
+    cutoff_ms: u64,
+) -> io::Result<u64> {
+    let runs = audit::due_until(shard, now_ms, cutoff_ms);
+    if runs.iter().all(|(run, due_ms)| run.last_ms <= *due_ms) {
+        return Ok(shard.next_sequence);
+    }
+    let (run, due_ms) = runs[0];
+    SequenceRange::of_run(run)
+        .first_where(snapshot, (shard.number, run), due_ms, |it| it.at_ms > due_ms)
+}
+
+/// Whether an entry from `first` on was logged on a day that is over, or on a future one, by a clock that was ahead.
+/// A client can log to any day by its name, so the name of the log does not say that.
+fn has_other_day(
+    snapshot: &dyn Snapshot,
+    shard: &Shard,
+    first: u64,
+    now_ms: u64,
+) -> io::Result<bool> {
+    if first >= shard.next_sequence {
+        return Ok(false);
+    }
+    let row = snapshot.get(Table::Entry, &keys::entry(shard.number, first))?;
+    let row = row.ok_or_else(|| missing(shard.number, SequenceRange::of(first)))?;
+    let later_runs = shard.runs().filter(|run| run.first_sequence > first);
+    let at_ms = later_runs.map(|run| run.first_ms).fold(EntryRecord::decode(&row)?.at_ms, u64::min);
+    // An entry can still be logged to the day before, if the next leader's clock is behind.
+    let is_past = day_at(at_ms) < day_at(now_ms.saturating_sub(DAY_OVER_MS));
+    // `verify` goes by the corrected clock, and would miss the entry until its date has come.
+    Ok(is_past || day_at(at_ms) > day_at(now_ms))
+}
+
+/// Whether the cluster has an archive, which has not followed all redactions yet.
+///
+/// # Errors
+/// If the state cannot be read.
+pub fn is_erasing(view: &dyn View) -> io::Result<bool> {
+    let erased = ArchiveRecord::load(view)?.erased;
+    Ok(Settings::load(view)?.archive.is_some()
+        && !events(view, tallykeep_tlog::REDACTED, erased, 1)?.is_empty())
+}
+
+/// If entries in the time range of a query may have expired into an archive: the time of the last one or a later time,
+/// in ms since the Unix epoch. The cluster remembers that for each namespace, not for each log.
+/// `view` must have registers, and be at least as new as what the query has read.
+///
+/// # Errors
+/// If the state cannot be read.
+pub fn archived_until(view: &dyn View, scope: &Scope, filter: &Filter) -> io::Result<Option<u64>> {
+    let until_ms = match scope {
+        Scope::Namespace(namespace) => Watermark::load(view, *namespace)?.days_ms,
+        Scope::Object(object) => {
+            let mark = Watermark::load(view, object.namespace)?;
+            match object.name.as_deref().map(named_day) {
+                Some(Some(day)) => mark.days_ms.filter(|_| Some(day) <= mark.last_day),
+                Some(None) => mark.others_ms,
+                None => mark.days_ms.max(mark.others_ms),
+            }
+        }
+    };
+    Ok(until_ms.filter(|until_ms| filter.start_ms <= Some(*until_ms)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::audit::log::Log;
+
+    const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+
+    #[test]
+    fn only_the_entries_of_today_wait_for_the_archive() {
+        let mut log = Log::default();
+        log.append(30, 30 * DAY_MS, [Some("t"), Some("a"), None, None]);
+        let shard = log.shard(30).unwrap();
+        let is_written = |day| has_other_day(&log.rows, &shard, 0, day * DAY_MS + DAY_MS / 2);
+        assert_eq!([2, 30, 31].map(|day| is_written(day).unwrap()), [true, false, true]);
+    }
+}

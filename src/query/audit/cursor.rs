@@ -1,0 +1,170 @@
+//! Cursors: where a query continues.
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use tallykeep_primitives::bounds::CURSOR_CHARS_MAX;
+use tallykeep_primitives::codec::{self, Format};
+use tallykeep_primitives::error::{Code, Error, Result};
+
+use super::count::Grouping;
+use super::details::Scalar;
+use super::filter::{Filter, Scope};
+use crate::opaque;
+
+/// A position between two entries, valid only for the same query.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cursor {
+    /// The query's scope and filter: see [`fingerprint`].
+    query: [u8; 8],
+    /// Where the query continues.
+    pub(crate) position: Position,
+}
+
+/// A position between two entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Position {
+    /// The shard's day, if the query runs over shards by date.
+    pub day: Option<u32>,
+    /// The shard's number.
+    pub shard: u64,
+    /// The boundary in the shard, as [`crate::Order::before`] returns it.
+    pub boundary: u64,
+}
+
+tallykeep_primitives::records! { Cursor = Format::new("a cursor of entries"); }
+
+impl Cursor {
+    /// The cursor for the rest of a query.
+    pub(crate) fn new(scope: &Scope, filter: &Filter, position: Position) -> Self {
+        Self { query: fingerprint(scope, filter, None), position }
+    }
+
+    /// The cursor for the rest of a count.
+    pub(crate) fn of_count(
+        scope: &Scope,
+        filter: &Filter,
+        grouping: &Grouping,
+        position: Position,
+    ) -> Self {
+        Self { query: fingerprint(scope, filter, Some(grouping)), position }
+    }
+
+    /// Parses a cursor from a page of the same query. Only `limit` may differ.
+    ///
+    /// # Errors
+    /// `bad_cursor` if the text is not a cursor, or belongs to another query.
+    pub fn parse(text: &str, scope: &Scope, filter: &Filter) -> Result<Self> {
+        Self::parse_for(text, scope, fingerprint(scope, filter, None))
+    }
+
+    /// Parses a cursor from a page of the same count.
+    ///
+    /// # Errors
+    /// As [`Self::parse`].
+    pub fn parse_count(
+        text: &str,
+        scope: &Scope,
+        filter: &Filter,
+        grouping: &Grouping,
+    ) -> Result<Self> {
+        Self::parse_for(text, scope, fingerprint(scope, filter, Some(grouping)))
+    }
+
+    fn parse_for(text: &str, scope: &Scope, query: [u8; 8]) -> Result<Self> {
+        let cursor = opaque::from_text::<Self>(text, CURSOR_CHARS_MAX)
+            .ok_or_else(|| bad("invalid cursor: use one that this query returned"))?;
+        let of_a_day = matches!(scope, Scope::Namespace(_));
+        if cursor.query != query || cursor.position.day.is_some() != of_a_day {
+            return Err(bad("cursor belongs to a query with a different scope, filters or order"));
+        }
+        Ok(cursor)
+    }
+
+    /// The cursor's text: hexadecimal digits.
+    pub(crate) fn to_text(&self) -> String {
+        opaque::to_text(self)
+    }
+}
+
+/// Identifies a query: 8 bytes of the SHA-256 of its scope, its filter and, for a count, its grouping.
+fn fingerprint(scope: &Scope, filter: &Filter, grouping: Option<&Grouping>) -> [u8; 8] {
+    // The object's name is left out: by name or by id, it is the same shard.
+    let place = match scope {
+        Scope::Namespace(namespace) => (*namespace, None),
+        Scope::Object(object) => (object.namespace, Some(object.id)),
+    };
+    let texts = Vec::from_iter(filter.texts.iter().map(|(field, all)| (field.name(), all)));
+    let details = Vec::from_iter(
+        filter
+            .details
+            .iter()
+            .map(|(path, all)| (path.as_str(), Vec::from_iter(all.iter().map(Scalar::as_json)))),
+    );
+    let times = (filter.start_ms, filter.end_ms, filter.order);
+    let bytes = codec::encode_as(1, &(place, times, texts, details, grouping.map(Grouping::name)));
+    *Sha256::digest(bytes).first_chunk().expect("a digest has 32 bytes")
+}
+
+fn bad(message: &str) -> Error {
+    Error::new(Code::BadCursor, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use tallykeep_machine::{Field, NamespaceId, ObjectId, ObjectRef};
+
+    use super::*;
+    use crate::Order;
+
+    fn object(name: Option<&str>) -> Scope {
+        let (namespace, id) = (NamespaceId([1; 8]), ObjectId([2; 16]));
+        Scope::Object(ObjectRef { namespace, id, name: name.map(str::to_owned) })
+    }
+
+    #[test]
+    fn is_for_its_own_query_alone() {
+        let filter = Filter::default().with(Field::Type, "a");
+        let position = Position { day: None, shard: 7, boundary: u64::MAX };
+        let text = Cursor::new(&object(None), &filter, position).to_text();
+        // By name or by id, it is the same shard.
+        let cursor = Cursor::parse(&text, &object(Some("2024-01-15")), &filter).unwrap();
+        assert_eq!(cursor.position, position);
+
+        let others = [
+            (object(None), Filter { order: Order::Asc, ..filter.clone() }),
+            (object(None), Filter::default().with(Field::Action, "a")),
+            (object(None), filter.clone().with(Field::Type, "b")),
+            (object(None), Filter { start_ms: Some(0), ..filter.clone() }),
+            (Scope::Namespace(NamespaceId([1; 8])), filter.clone()),
+        ];
+        for (scope, filter) in others {
+            assert_eq!(Cursor::parse(&text, &scope, &filter).unwrap_err().code, Code::BadCursor);
+        }
+    }
+
+    #[test]
+    fn every_changed_character_is_noticed() {
+        let filter = Filter::default();
+        let position = Position { day: None, shard: 1, boundary: 2 };
+        let text = Cursor::new(&object(None), &filter, position).to_text();
+        for at in 0..text.len() {
+            let mut changed = text.clone();
+            let digit = if changed.as_bytes()[at] == b'0' { "1" } else { "0" };
+            changed.replace_range(at..=at, digit);
+            assert!(Cursor::parse(&changed, &object(None), &filter).is_err(), "{changed}");
+        }
+        for text in ["", "é", "zz", &text[2..], &text[..text.len() - 2], &"0".repeat(10_000)] {
+            assert!(Cursor::parse(text, &object(None), &filter).is_err(), "{text}");
+        }
+    }
+
+    /// A cursor with a valid checksum but without a day cannot continue over shards by date.
+    #[test]
+    fn a_position_must_suit_its_scope() {
+        let (scope, filter) = (Scope::Namespace(NamespaceId([1; 8])), Filter::default());
+        let position = Position { day: None, shard: 1, boundary: 2 };
+        let text = Cursor::new(&scope, &filter, position).to_text();
+        assert_eq!(Cursor::parse(&text, &scope, &filter).unwrap_err().code, Code::BadCursor);
+    }
+}

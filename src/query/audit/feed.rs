@@ -1,0 +1,282 @@
+//! Reads a [feed](tallykeep_machine::audit::feed), extent by extent.
+//!
+//! A cursor is a position in the replicated state. So it means the same on every node, and with every filter.
+
+use std::collections::VecDeque;
+use std::io;
+use std::ops::Range;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use tallykeep_machine::audit::EntryRecord;
+use tallykeep_machine::audit::feed::{Expiries, Extent, load_tip};
+use tallykeep_machine::{
+    NamespaceId, ObjectRecord, ObjectRef, ObjectState, Shard, Table, View, id_in, keys, read,
+};
+use tallykeep_primitives::bounds::{CURSOR_CHARS_MAX, READ_ROWS_FIRST};
+use tallykeep_primitives::codec::{self, Format};
+use tallykeep_primitives::error::{Code, Error, Result};
+
+use super::reader::{Match, Reader};
+use crate::bounds::{FEED_EXTENTS_MAX, QUERY_ROWS_MAX};
+use crate::{Filter, Snapshot, inconsistent, opaque};
+
+/// Identifies a feed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Feed {
+    /// The namespace of its logs.
+    pub namespace: NamespaceId,
+    /// The cluster's incarnation. After a restore, the same offsets are given to other entries.
+    pub incarnation: [u8; 16],
+}
+
+/// Where a reader continues.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cursor {
+    feed: Feed,
+    /// An offset. All entries before it were read, were left out by a filter, or had expired before the reader began.
+    position: u64,
+    /// [`Expiries::count`] when the cursor was made.
+    expiries: u64,
+    /// The [`fingerprint`] at `position`.
+    fingerprint: Option<u32>,
+}
+
+tallykeep_primitives::records! { Cursor = Format::new("a cursor of a feed"); }
+
+/// Where a page begins.
+#[derive(Clone, Copy, Debug)]
+pub enum Start {
+    /// At the oldest entry that has not expired.
+    Oldest,
+    /// After the newest entry.
+    Now,
+    /// Where an earlier page has ended.
+    At(Cursor),
+}
+
+/// Receives the entries of a page.
+pub trait Sink {
+    /// Whether the entries of this log are to be read.
+    fn wants(&self, log: &ObjectRef) -> bool;
+
+    /// Takes an entry's JSON object. Returns false if the page ends before it.
+    fn take(&mut self, log: &ObjectRef, text: Bytes) -> bool;
+}
+
+impl Cursor {
+    /// Parses a cursor that a page has returned.
+    ///
+    /// # Errors
+    /// `bad_cursor`.
+    pub fn parse(text: &str) -> Result<Self> {
+        let invalid =
+            || Error::new(Code::BadCursor, "invalid cursor: use one that the feed returned");
+        opaque::from_text(text, CURSOR_CHARS_MAX).ok_or_else(invalid)
+    }
+
+    /// The cursor's text: hexadecimal digits.
+    pub fn to_text(&self) -> String {
+        opaque::to_text(self)
+    }
+
+    /// Whether the feed goes on after the cursor. This reads one row.
+    ///
+    /// # Errors
+    /// If the view cannot be read or is damaged.
+    pub fn is_behind(&self, view: &dyn View) -> io::Result<bool> {
+        Ok(self.position < end(load_tip(view, self.feed.namespace)?))
+    }
+
+    /// Checks that a reader of `feed` misses no entry within the filter's times if it continues here.
+    fn check(
+        &self,
+        view: &dyn View,
+        feed: Feed,
+        tip: Option<Extent>,
+        expiries: &Expiries,
+        filter: &Filter,
+    ) -> Result<()> {
+        if self.feed.namespace != feed.namespace {
+            return Err(Error::new(Code::BadCursor, "the cursor belongs to another binding"));
+        }
+        // A cluster that goes on from a disk snapshot keeps its incarnation, and gives lost offsets to other entries.
+        let found = fingerprint(view, feed.namespace, tip, self.position);
+        let fingerprints = self.fingerprint.zip(found.map_err(Error::unreadable)?);
+        if self.feed.incarnation != feed.incarnation
+            || self.position > end(tip)
+            || self.expiries > expiries.count()
+            || fingerprints.is_some_and(|(then, now)| then != now)
+        {
+            let message = "the cursor belongs to another cluster, or is from before a restore or a recovery: start \
+                           again without it";
+            return Err(Error::new(Code::ForeignCursor, message));
+        }
+        if expiries.newest_ms(self.expiries, self.position) >= Some(filter.start_ms.unwrap_or(0)) {
+            let message = "entries after the cursor have expired before they were read: start again without it";
+            return Err(Error::new(Code::CursorExpired, message));
+        }
+        Ok(())
+    }
+}
+
+/// The CRC-32 of the id and the time of the entry before `position`, which a redaction does not change. `None` if there is
+/// no such entry, or if it has expired.
+fn fingerprint(
+    view: &dyn View,
+    namespace: NamespaceId,
+    tip: Option<Extent>,
+    position: u64,
+) -> io::Result<Option<u32>> {
+    let (Some(offset), Some(last)) = (position.checked_sub(1), tip) else {
+        return Ok(None);
+    };
+    let earlier = if offset < last.offset {
+        extents_from(view, namespace, offset, 1)?.pop_front()
+    } else {
+        None
+    };
+    let extent = earlier.unwrap_or(last);
+    if !(extent.offset..extent.next_offset()).contains(&offset) {
+        return Ok(None);
+    }
+    let key = keys::entry(extent.shard, extent.sequence + (offset - extent.offset));
+    let Some(row) = view.get(Table::Entry, &key)? else { return Ok(None) };
+    let entry = EntryRecord::decode(&row)?;
+    Ok(Some(crc32fast::hash(&[id_in(entry.body), &entry.at_ms.to_be_bytes()].concat())))
+}
+
+/// The first `limit` extents that end after `offset`, without the tip's.
+fn extents_from(
+    view: &dyn View,
+    namespace: NamespaceId,
+    offset: u64,
+    limit: usize,
+) -> io::Result<VecDeque<Extent>> {
+    let key = |offset| keys::extent_by_offset(namespace, offset);
+    let rows = view.scan(Table::Index, &key(offset + 1), &key(u64::MAX), limit)?;
+    rows.iter().map(|(_, value)| codec::decode_stored(value)).collect()
+}
+
+/// The position of the next entry that will be committed.
+fn end(tip: Option<Extent>) -> u64 {
+    tip.map_or(0, |tip| tip.next_offset())
+}
+
+/// Passes the entries from `start` on that match `filter`, whose order must be ascending, to `sink`. Stops early after
+/// [`QUERY_ROWS_MAX`] rows or [`FEED_EXTENTS_MAX`] extents. Returns where to continue.
+///
+/// # Errors
+/// `bad_cursor`, `foreign_cursor`, `cursor_expired`; `internal` if the store cannot be read or is inconsistent.
+pub fn page(
+    snapshot: &dyn Snapshot,
+    feed: Feed,
+    start: Start,
+    filter: &Filter,
+    sink: &mut dyn Sink,
+) -> Result<Cursor> {
+    let namespace = feed.namespace;
+    let tip = load_tip(snapshot, namespace).map_err(Error::unreadable)?;
+    let expiries = Expiries::load(snapshot, namespace).map_err(Error::unreadable)?;
+    let position = match start {
+        Start::Oldest => 0,
+        Start::Now => end(tip),
+        Start::At(cursor) => {
+            cursor.check(snapshot, feed, tip, &expiries, filter).map(|()| cursor.position)?
+        }
+    };
+    let ahead = VecDeque::new();
+    let mut walk = Walk { snapshot, namespace, tip, filter, sink, ahead, looked_at: 0 };
+    let position = walk.read_from(position).map_err(Error::unreadable)?;
+    let fingerprint = fingerprint(snapshot, namespace, tip, position).map_err(Error::unreadable)?;
+    Ok(Cursor { feed, position, expiries: expiries.count(), fingerprint })
+}
+
+/// The state of reading one page.
+struct Walk<'a> {
+    snapshot: &'a dyn Snapshot,
+    namespace: NamespaceId,
+    tip: Option<Extent>,
+    filter: &'a Filter,
+    sink: &'a mut dyn Sink,
+    /// The next extents.
+    ahead: VecDeque<Extent>,
+    /// The number of entry and index rows that were read. A search counts as [`SEARCH_ROWS`](crate::bounds::SEARCH_ROWS).
+    looked_at: usize,
+}
+
+impl Walk<'_> {
+    /// Returns the position after everything that was read.
+    fn read_from(&mut self, mut position: u64) -> io::Result<u64> {
+        for _ in 0..FEED_EXTENTS_MAX {
+            if position == end(self.tip) || self.looked_at >= QUERY_ROWS_MAX {
+                break;
+            }
+            let is_cut;
+            (position, is_cut) = self.read_extent(position)?;
+            if is_cut {
+                break;
+            }
+        }
+        Ok(position)
+    }
+
+    /// Reads the next extent. Returns the position after what was read, and whether the page ends.
+    fn read_extent(&mut self, offset: u64) -> io::Result<(u64, bool)> {
+        if self.ahead.is_empty() && self.tip.is_some_and(|tip| offset < tip.offset) {
+            self.ahead = extents_from(self.snapshot, self.namespace, offset, READ_ROWS_FIRST)?;
+        }
+        let Some(extent) = self.ahead.pop_front().or(self.tip) else {
+            return Ok((end(None), true));
+        };
+        let log = ObjectRef { namespace: self.namespace, id: extent.object, name: None };
+        let first = extent.sequence + offset.saturating_sub(extent.offset);
+        let cut = self.read_log(log, extent.shard, first..extent.next_sequence())?;
+        let read = cut.map_or(extent.entries, |sequence| sequence - extent.sequence);
+        Ok((extent.offset + read, cut.is_some()))
+    }
+
+    /// Reads the entries with these sequence numbers. If the page ends before that, returns where.
+    fn read_log(
+        &mut self,
+        log: ObjectRef,
+        number: u64,
+        sequences: Range<u64>,
+    ) -> io::Result<Option<u64>> {
+        if sequences.is_empty() {
+            return Ok(None);
+        }
+        let (log, shard) = self.find(log, number)?;
+        if !self.sink.wants(&log) {
+            return Ok(None);
+        }
+        let mut reader =
+            Reader::among(self.snapshot, &shard, self.filter, &sequences, &mut self.looked_at)?;
+        loop {
+            let matches =
+                reader.next(self.snapshot, self.filter, usize::MAX, &mut self.looked_at)?;
+            let Some(matches) = matches else { return Ok(None) };
+            for Match { sequence, text, .. } in matches {
+                if !self.sink.take(&log, text) {
+                    return Ok(Some(sequence));
+                }
+            }
+            if self.looked_at >= QUERY_ROWS_MAX {
+                return Ok(Some(reader.boundary().clamp(sequences.start, sequences.end)));
+            }
+        }
+    }
+
+    /// The log with its name, and its shard, which must have this number.
+    fn find(&self, log: ObjectRef, number: u64) -> io::Result<(ObjectRef, Shard)> {
+        match read(self.snapshot, Table::Object, &keys::object(&log))? {
+            Some(ObjectRecord { name, state: ObjectState::Shard(shard), .. })
+                if shard.number == number =>
+            {
+                Ok((ObjectRef { name, ..log }, shard))
+            }
+            _ => Err(inconsistent(format!("the feed refers to shard {number}, which is missing"))),
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! Equality filters: the intersection of unions of index streams.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::io;
+
+use tallykeep_machine::audit::term;
+use tallykeep_machine::{Field, Table, keys};
+use tallykeep_primitives::bounds::{READ_INDEX_ROWS_MAX, READ_ROWS_FIRST};
+
+use super::span::SequenceRange;
+use crate::{Filter, Order, Snapshot, inconsistent, scan};
+
+/// The least number of index rows that a stream reads at once. Used where most rows are skipped.
+const ROWS_MIN: usize = 8;
+
+/// The sequence numbers of a shard that are indexed, for each field of a filter, under one of its texts.
+///
+/// This is a leapfrog join: each field in turn skips to the furthest sequence number that another one has reached.
+/// Where all fields agree, there is a match. So the rarest field determines how much is read.
+pub(crate) struct Intersection {
+    number: u64,
+    order: Order,
+    fields: Vec<Union>,
+}
+
+/// The sequence numbers under any of the terms of one field. A stream is removed at its end.
+struct Union(Vec<Stream>);
+
+/// The sequence numbers under one term.
+struct Stream {
+    field: Field,
+    term: u64,
+    /// Sequence numbers that were read but not passed yet.
+    ahead: VecDeque<u64>,
+    /// The number of rows to read at once.
+    rows: usize,
+}
+
+impl Intersection {
+    /// `None` if the filter uses no index.
+    pub fn new(number: u64, filter: &Filter) -> Option<Self> {
+        let union = |(&field, texts): (&Field, &BTreeSet<String>)| {
+            let stream =
+                |term| Stream { field, term, ahead: VecDeque::new(), rows: READ_ROWS_FIRST };
+            Union(texts.iter().map(|text| stream(term(text))).collect())
+        };
+        let fields: Vec<_> = filter
+            .texts
+            .iter()
+            .filter(|(field, _)| filter.uses_index(**field))
+            .map(union)
+            .collect();
+        (!fields.is_empty()).then_some(Self { number, order: filter.order, fields })
+    }
+
+    /// Returns the next matches, at most `limit`, and removes the searched part from `span`.
+    ///
+    /// Stops early, possibly without a match, after reading about [`READ_INDEX_ROWS_MAX`] rows. `looked_at`
+    /// counts the rows.
+    pub fn next(
+        &mut self,
+        snapshot: &dyn Snapshot,
+        span: &mut SequenceRange,
+        limit: usize,
+        looked_at: &mut usize,
+    ) -> io::Result<Vec<u64>> {
+        // The first read of each stream is extra. Otherwise a search that starts anew in each step might never advance.
+        let streams: usize = self.fields.iter().map(|union| union.0.len()).sum();
+        let pause_at = *looked_at + READ_INDEX_ROWS_MAX + streams * 2 * READ_ROWS_FIRST;
+        let mut matches = Vec::new();
+        let (mut candidate, mut agreeing) = (None, 0);
+        for turn in (0..self.fields.len()).cycle() {
+            let union = &mut self.fields[turn];
+            let found = union.seek(snapshot, self.number, self.order, *span, looked_at)?;
+            let Some(found) = found else {
+                span.finish(self.order);
+                break;
+            };
+            if candidate != Some(found) {
+                (candidate, agreeing) = (Some(found), 0);
+                span.resume(self.order, self.order.before(found));
+            }
+            agreeing += 1;
+            if agreeing == self.fields.len() {
+                matches.push(found);
+                span.resume(self.order, self.order.behind(found));
+                (candidate, agreeing) = (None, 0);
+                if matches.len() == limit {
+                    break;
+                }
+            }
+            if *looked_at >= pause_at {
+                break;
+            }
+        }
+        Ok(matches)
+    }
+}
+
+impl Union {
+    /// Returns the first sequence number in `span` that any stream has. The spans of later calls only shrink.
+    fn seek(
+        &mut self,
+        snapshot: &dyn Snapshot,
+        number: u64,
+        order: Order,
+        span: SequenceRange,
+        looked_at: &mut usize,
+    ) -> io::Result<Option<u64>> {
+        for stream in &mut self.0 {
+            stream.seek(snapshot, number, order, span, looked_at)?;
+        }
+        self.0.retain(|stream| !stream.ahead.is_empty());
+        let firsts = self.0.iter().map(|stream| stream.ahead[0]);
+        Ok(match order {
+            Order::Asc => firsts.min(),
+            Order::Desc => firsts.max(),
+        })
+    }
+}
+
+impl Stream {
+    /// Advances until `ahead` begins with the stream's first sequence number in `span`, or is empty if there is none.
+    fn seek(
+        &mut self,
+        snapshot: &dyn Snapshot,
+        number: u64,
+        order: Order,
+        span: SequenceRange,
+        looked_at: &mut usize,
+    ) -> io::Result<()> {
+        let mut passed = 0;
+        while self.ahead.front().is_some_and(|sequence| !span.contains(*sequence)) {
+            self.ahead.pop_front();
+            passed += 1;
+        }
+        if self.ahead.is_empty() {
+            // Reading ahead pays if the rows are used, and costs time if they are skipped.
+            self.rows = if passed > self.rows / 2 {
+                (self.rows / 4).max(ROWS_MIN)
+            } else {
+                (self.rows * 2).min(READ_INDEX_ROWS_MAX)
+            };
+            let (from, to) =
+                span.keys(|sequence| keys::index(number, self.field, self.term, sequence));
+            let rows = scan(snapshot, order, Table::Index, (&from, &to), self.rows)?;
+            *looked_at += rows.len().max(1);
+            for (key, _) in rows {
+                let sequence =
+                    keys::sequence(&key).ok_or_else(|| inconsistent("invalid index key"))?;
+                self.ahead.push_back(sequence);
+            }
+        }
+        Ok(())
+    }
+}

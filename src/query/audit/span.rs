@@ -1,0 +1,242 @@
+//! Ranges of sequence numbers in one shard.
+
+use std::io;
+use std::num::NonZeroU64;
+use std::ops::Range;
+
+use tallykeep_machine::audit::EntryRecord;
+use tallykeep_machine::{Run, Shard, Table, keys};
+
+use crate::bounds::SEARCH_ROWS;
+use crate::{Filter, Order, Snapshot, inconsistent};
+
+/// How many entries a search chooses by their times before it becomes a binary search.
+const GUESSES_MAX: usize = 8;
+
+/// The sequence numbers from `low` (inclusive) to `high` (exclusive); `low <= high`.
+///
+/// A span shrinks at the end where it is read, so the rest is a span again.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct SequenceRange {
+    low: u64,
+    high: u64,
+}
+
+impl SequenceRange {
+    /// The entries of a shard that are within a filter's time range: a span for each run that has any, in order.
+    /// Only `sequences` are searched. `looked_at` counts the searches.
+    pub fn within(
+        snapshot: &dyn Snapshot,
+        shard: &Shard,
+        filter: &Filter,
+        sequences: &Range<u64>,
+        looked_at: &mut usize,
+    ) -> io::Result<Vec<Self>> {
+        let mut spans = Vec::new();
+        for run in shard.runs().filter(|run| filter.touches(run)) {
+            if run.first_sequence > run.next_sequence {
+                return Err(inconsistent(format!("shard {} ends before it starts", shard.number)));
+            }
+            let (mut span, of) = (Self::of_run(run), (shard.number, run));
+            span.resume(Order::Asc, sequences.start);
+            span.resume(Order::Desc, sequences.end);
+            if span.is_empty() {
+                continue;
+            }
+            if let Some(start) = filter.start_ms.filter(|start| *start > run.first_ms) {
+                *looked_at += SEARCH_ROWS;
+                span.low = span.first_where(snapshot, of, start, |entry| entry.at_ms >= start)?;
+            }
+            if let Some(end) = filter.end_ms.filter(|end| *end < run.last_ms) {
+                *looked_at += SEARCH_ROWS;
+                span.high = span.first_where(snapshot, of, end, |entry| entry.at_ms > end)?;
+            }
+            spans.push(span);
+        }
+        Ok(spans)
+    }
+
+    /// All entries of a run.
+    pub fn of_run(run: Run) -> Self {
+        Self { low: run.first_sequence, high: run.next_sequence }
+    }
+
+    /// The span of one entry's sequence number.
+    pub fn of(sequence: u64) -> Self {
+        Self { low: sequence, high: sequence + 1 }
+    }
+
+    /// The first `limit` sequence numbers in `order`.
+    pub fn head(self, order: Order, limit: usize) -> Self {
+        let Self { low, high } = self;
+        let length = self.len().min(limit as u64);
+        match order {
+            Order::Asc => Self { low, high: low + length },
+            Order::Desc => Self { low: high - length, high },
+        }
+    }
+
+    /// The smallest span that contains all `sequences`, which must be sorted in either direction.
+    pub fn around(sequences: &[u64]) -> Option<Self> {
+        let (first, last) = (*sequences.first()?, *sequences.last()?);
+        Some(Self { low: first.min(last), high: first.max(last) + 1 })
+    }
+
+    /// The number of sequence numbers.
+    pub fn len(self) -> u64 {
+        self.high - self.low
+    }
+
+    /// Whether nothing is left.
+    pub fn is_empty(self) -> bool {
+        self.low == self.high
+    }
+
+    /// Whether `sequence` is left.
+    pub fn contains(self, sequence: u64) -> bool {
+        (self.low..self.high).contains(&sequence)
+    }
+
+    /// The keys of the span's rows, from (inclusive) and to (exclusive).
+    pub fn keys(self, key: impl Fn(u64) -> Vec<u8>) -> (Vec<u8>, Vec<u8>) {
+        (key(self.low), key(self.high))
+    }
+
+    /// The boundary that reading in `order` has reached.
+    pub fn boundary(self, order: Order) -> u64 {
+        match order {
+            Order::Asc => self.low,
+            Order::Desc => self.high,
+        }
+    }
+
+    /// Continues in `order` from a boundary. A boundary outside the span is moved to the nearer end.
+    pub fn resume(&mut self, order: Order, boundary: u64) {
+        let boundary = boundary.clamp(self.low, self.high);
+        match order {
+            Order::Asc => self.low = boundary,
+            Order::Desc => self.high = boundary,
+        }
+    }
+
+    /// Removes everything that is left.
+    pub fn finish(&mut self, order: Order) {
+        match order {
+            Order::Asc => self.low = self.high,
+            Order::Desc => self.high = self.low,
+        }
+    }
+
+    /// Keeps the entries that are in the same interval as the first one. Returns the start of that interval, in ms since
+    /// the Unix epoch. The span must not be empty, and be part of one run. `last_ms` only guides the search.
+    pub fn keep_first_interval(
+        &mut self,
+        snapshot: &dyn Snapshot,
+        (shard, last_ms): (u64, u64),
+        interval_ms: NonZeroU64,
+    ) -> io::Result<u64> {
+        let first_ms = EntryRecord::decode(&entry_row(snapshot, shard, self.low)?)?.at_ms;
+        let start_ms = first_ms - first_ms % interval_ms;
+        let end_ms = start_ms.saturating_add(interval_ms.get());
+        let run = Run { first_sequence: self.low, next_sequence: self.high, first_ms, last_ms };
+        let rest = Self { low: self.low + 1, ..*self };
+        self.high =
+            rest.first_where(snapshot, (shard, run), end_ms, |entry| entry.at_ms >= end_ms)?;
+        Ok(start_ms)
+    }
+
+    /// The first sequence number whose entry passes the test, or `high`. All entries after it must pass too. It has about
+    /// the time `near_ms`. The span is part of `run`, in the shard with the number `shard`.
+    ///
+    /// Each entry that is looked at may have to come from the disk. So the first ones are chosen by their times, as if
+    /// entries were logged evenly. In ten million entries, that saves most of the 23 steps of a binary search.
+    pub fn first_where(
+        self,
+        snapshot: &dyn Snapshot,
+        (shard, run): (u64, Run),
+        near_ms: u64,
+        passes: impl Fn(&EntryRecord<'_>) -> bool,
+    ) -> io::Result<u64> {
+        let Self { mut low, mut high } = self;
+        let (mut low_ms, mut high_ms) = (run.first_ms, run.last_ms);
+        let mut guesses = GUESSES_MAX;
+        while low < high {
+            let last = high - low - 1;
+            let ms = high_ms.saturating_sub(low_ms);
+            let step = match guesses {
+                1.. if ms > 0 => {
+                    guesses -= 1;
+                    let part = u128::from(near_ms.saturating_sub(low_ms).min(ms));
+                    u64::try_from(u128::from(last) * part / u128::from(ms)).unwrap_or(last)
+                }
+                _ => last / 2,
+            };
+            let number = low + step;
+            let value = entry_row(snapshot, shard, number)?;
+            let entry = EntryRecord::decode(&value)?;
+            if passes(&entry) {
+                (high, high_ms) = (number, entry.at_ms);
+            } else {
+                (low, low_ms) = (number + 1, entry.at_ms);
+            }
+        }
+        Ok(low)
+    }
+}
+
+/// The row of an entry that must exist.
+fn entry_row(snapshot: &dyn Snapshot, shard: u64, sequence: u64) -> io::Result<Vec<u8>> {
+    let row = snapshot.get(Table::Entry, &keys::entry(shard, sequence))?;
+    row.ok_or_else(|| missing(shard, SequenceRange::of(sequence)))
+}
+
+/// The error for a missing entry. Sequence numbers are dense, so the store must have lost it.
+pub(crate) fn missing(number: u64, SequenceRange { low, high }: SequenceRange) -> io::Error {
+    inconsistent(format!("shard {number} is missing an entry in the range {low}..{high}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::log::Log;
+    use super::super::shards::shard;
+    use super::*;
+
+    #[test]
+    fn only_the_given_entries_are_searched_and_searches_are_counted() {
+        let mut log = Log::default();
+        (0..100).for_each(|at_ms| drop(log.append(1, at_ms, [None; 4])));
+        let shard = shard(&log.rows, &Log::object(1)).unwrap().expect("it has entries");
+        let filter = Filter { start_ms: Some(15), end_ms: Some(50), ..Filter::default() };
+        let mut looked_at = 0;
+        let spans = SequenceRange::within(&log.rows, &shard, &filter, &(10..20), &mut looked_at);
+        assert_eq!(spans.unwrap(), [SequenceRange { low: 15, high: 20 }]);
+        assert_eq!(looked_at, 2 * SEARCH_ROWS);
+    }
+
+    #[test]
+    fn an_entry_is_found_by_its_time_however_entries_are_spread() {
+        // Evenly, all at once, and in bursts.
+        let spreads: [fn(u64) -> u64; 3] =
+            [|number| 7 * number, |_| 5, |number| number / 300 * 100_000 + number % 300 / 100];
+        for (day, spread) in (1..).zip(spreads) {
+            let mut log = Log::default();
+            let times: Vec<u64> = (0..2_000).map(spread).collect();
+            times.iter().for_each(|at_ms| drop(log.append(day, *at_ms, [None; 4])));
+            let shard = shard(&log.rows, &Log::object(day)).unwrap().expect("it has entries");
+            for wanted in
+                times.iter().flat_map(|at_ms| [at_ms.saturating_sub(1), *at_ms, at_ms + 1])
+            {
+                let passes = |entry: &EntryRecord<'_>| entry.at_ms >= wanted;
+                let run = shard.runs().next().unwrap();
+                let found = SequenceRange::of_run(run).first_where(
+                    &log.rows,
+                    (shard.number, run),
+                    wanted,
+                    passes,
+                );
+                let expected = times.partition_point(|at_ms| *at_ms < wanted);
+                assert_eq!(found.unwrap(), expected as u64, "{wanted}");
+            }
+        }
+    }
+}

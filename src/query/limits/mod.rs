@@ -1,0 +1,3 @@
+//! Reads of metered usage.
+
+pub mod usage;

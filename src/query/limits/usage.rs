@@ -1,0 +1,308 @@
+//! One page of `/usage`: the periods that are open, from the meters, and then those that are closed, from the usage logs.
+
+use std::io;
+use std::ops::RangeInclusive;
+
+use serde::{Deserialize, Serialize};
+
+use tallykeep_machine::limits::limiter::{Meters, Rule, type_hash};
+use tallykeep_machine::limits::usage_log;
+use tallykeep_machine::{Field, NamespaceId, Shard, Table, View, day_at, id_in, keys};
+use tallykeep_primitives::codec::{self, Format};
+use tallykeep_tlog::usage::{Action, LATE_CORRECTION, STATEMENT, UsageEntry};
+
+use crate::audit::reader::{Match, Reader};
+use crate::audit::shards::Shards;
+use crate::bounds::{OBJECT_CURSOR_CHARS_MAX, READ_OBJECTS, USAGE_ENTRIES_MAX, USAGE_ROWS_MAX};
+use crate::{Filter, Order, Snapshot, Source, inconsistent, opaque};
+
+/// Which periods are wanted.
+#[derive(Clone, Debug)]
+pub struct Query {
+    /// The namespace of the limiters.
+    pub namespace: NamespaceId,
+    /// The policy's type.
+    pub type_: Option<String>,
+    /// The identifier.
+    pub identifier: Option<String>,
+    /// Where the last millisecond of a period is, in ms since the Unix epoch. So adjacent ranges have each period once.
+    pub last_ms: RangeInclusive<u64>,
+    /// Only open periods, or only closed ones.
+    pub is_open: Option<bool>,
+    /// Only open periods whose total is at least this share of their quota.
+    pub percent_min: Option<u64>,
+}
+
+/// One period of one identifier under one limit. [`Action::Statement`] explains the fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[expect(missing_docs)]
+pub struct Period {
+    pub type_: String,
+    pub identifier: String,
+    pub limit: String,
+    pub start_ms: u64,
+    pub end_ms: u64,
+    pub quota: Option<u64>,
+    pub granted: u64,
+    pub refunded: u64,
+    pub reset: u64,
+    /// The sum of the late corrections.
+    pub late: i64,
+    /// The ids of the statement and of its late corrections, up to [`USAGE_ENTRIES_MAX`]. Empty if the period is open.
+    pub entries: Vec<String>,
+}
+
+/// Where a page begins.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Cursor {
+    /// At this key of the meters.
+    Open(Vec<u8>),
+    /// In the log of this day, before this sequence number.
+    Closed(u32, u64),
+}
+
+tallykeep_primitives::records! { Cursor = Format::new("a cursor of usage"); }
+
+impl Cursor {
+    /// Parses a text from [`Self::to_text`].
+    pub fn parse(text: &str) -> Option<Self> {
+        opaque::from_text(text, 2 * OBJECT_CURSOR_CHARS_MAX)
+    }
+
+    /// The cursor as text for clients.
+    pub fn to_text(&self) -> String {
+        opaque::to_text(self)
+    }
+}
+
+/// Returns about `limit` periods, and a cursor if there may be more. An identifier's open periods are on one page. A page
+/// ends early after [`USAGE_ROWS_MAX`] rows. `registers` has the policies, and `now_ms` is the date.
+///
+/// # Errors
+/// If the state cannot be read or is damaged.
+pub fn page(
+    (source, registers, now_ms): (&dyn Source, &dyn View, u64),
+    query: &Query,
+    limit: usize,
+    cursor: Option<Cursor>,
+) -> io::Result<(Vec<Period>, Option<Cursor>)> {
+    let mut page = Page { query, limit, periods: Vec::new(), looked_at: 0 };
+    let (mut from, mut closed) = (Some(Vec::new()), (u32::MAX, u64::MAX));
+    match cursor {
+        Some(Cursor::Open(key)) => from = Some(key),
+        Some(Cursor::Closed(day, sequence)) => (from, closed) = (None, (day, sequence)),
+        None => {}
+    }
+    // One snapshot, so that a period that ends meanwhile is not missed.
+    let (snapshot, mut next) = match (from.filter(|_| query.is_open != Some(false)), query) {
+        (None, _) => (source.without_cells(), None),
+        (Some(_), Query { namespace, type_: Some(type_), identifier: Some(identifier), .. }) => {
+            let key = keys::meters(*namespace, type_hash(type_), identifier);
+            let snapshot = source.with_cells(vec![key.clone()]).0;
+            if let Some(row) = snapshot.get(Table::Cell, &key)? {
+                page.add_open((registers, now_ms), identifier, &row)?;
+            }
+            (snapshot, None)
+        }
+        (Some(from), _) => {
+            let snapshot = source.whole()?;
+            let next = page.scan_open(&*snapshot, now_ms, from)?;
+            (snapshot, next)
+        }
+    };
+    if next.is_none() && query.is_open != Some(true) && query.percent_min.is_none() {
+        next = page.scan_closed(&*snapshot, closed)?;
+    }
+    Ok((page.periods, next))
+}
+
+struct Page<'a> {
+    query: &'a Query,
+    limit: usize,
+    periods: Vec<Period>,
+    looked_at: usize,
+}
+
+impl Page<'_> {
+    fn is_full(&self) -> bool {
+        self.periods.len() >= self.limit || self.looked_at >= USAGE_ROWS_MAX
+    }
+
+    fn scan_open(
+        &mut self,
+        snapshot: &dyn Snapshot,
+        now_ms: u64,
+        from: Vec<u8>,
+    ) -> io::Result<Option<Cursor>> {
+        let Query { namespace, type_, identifier: wanted, .. } = self.query;
+        let hash = type_.as_deref().map(type_hash);
+        // No byte of a text in UTF-8 is 0xff.
+        let after_type = |hash| [keys::meters(*namespace, hash, ""), vec![0xff]].concat();
+        let mut from = from.max(keys::meters(*namespace, hash.unwrap_or(0), ""));
+        let to = after_type(hash.unwrap_or(u64::MAX));
+        // For one identifier, it jumps from type to type.
+        let rows = if wanted.is_some() { 1 } else { READ_OBJECTS };
+        while from < to {
+            let rows = snapshot.scan(Table::Cell, &from, &to, rows)?;
+            if rows.is_empty() {
+                break;
+            }
+            for (key, row) in rows {
+                if self.is_full() {
+                    return Ok(Some(Cursor::Open(key)));
+                }
+                self.looked_at += 1;
+                let (_, hash, identifier) =
+                    keys::split_meters(&key).ok_or_else(|| inconsistent("invalid meter key"))?;
+                if wanted.as_ref().is_none_or(|wanted| wanted == identifier) {
+                    self.add_open((snapshot, now_ms), identifier, &row)?;
+                }
+                from = match wanted {
+                    Some(wanted) if identifier < wanted.as_str() => {
+                        keys::meters(*namespace, hash, wanted)
+                    }
+                    Some(_) => after_type(hash),
+                    None => [&key[..], &[0]].concat(),
+                };
+            }
+        }
+        Ok(None)
+    }
+
+    fn add_open(
+        &mut self,
+        (registers, now_ms): (&dyn View, u64),
+        identifier: &str,
+        row: &[u8],
+    ) -> io::Result<()> {
+        let Meters { type_, open } = codec::decode_stored(row)?;
+        let rule = Rule::stored(registers, self.query.namespace, &type_, identifier, now_ms)?;
+        for meter in open {
+            // The plan may have changed since the last request.
+            let quota = rule.as_ref().and_then(|rule| rule.quota(&meter.limit));
+            let has_reached = |percent| {
+                quota.is_some_and(|quota| meter.total() * 100 >= quota.saturating_mul(percent))
+            };
+            if self.has(meter.span.end_ms) && self.query.percent_min.is_none_or(has_reached) {
+                self.periods.push(Period {
+                    type_: type_.clone(),
+                    identifier: identifier.to_owned(),
+                    limit: meter.limit.name.unwrap_or_default(),
+                    start_ms: meter.span.start_ms,
+                    end_ms: meter.span.end_ms,
+                    quota,
+                    granted: meter.granted,
+                    refunded: meter.refunded,
+                    reset: meter.reset,
+                    ..Period::default()
+                });
+            }
+        }
+        Ok(())
+    }
+
+    fn has(&self, end_ms: u64) -> bool {
+        self.query.last_ms.contains(&end_ms.saturating_sub(1))
+    }
+
+    fn scan_closed(
+        &mut self,
+        snapshot: &dyn Snapshot,
+        (from_day, before): (u32, u64),
+    ) -> io::Result<Option<Cursor>> {
+        let Query { namespace, type_, identifier, last_ms, .. } = self.query;
+        let mut filter = Filter::default().with(Field::Action, STATEMENT);
+        for (field, text) in [(Field::Type, type_), (Field::UserId, identifier)] {
+            filter = text.iter().fold(filter, |filter, text| filter.with(field, text));
+        }
+        let [first_day, last_day] =
+            [last_ms.start(), last_ms.end()].map(|ms| day_at(ms.saturating_add(1)));
+        let mut shards =
+            Shards::from_day(usage_log::NAMESPACE, Order::Desc, Some(from_day.min(last_day)));
+        let namespace = hex::encode(namespace.0);
+        while let Some((Some(day), _, shard)) = shards.next(snapshot, &filter)?
+            && day >= first_day
+        {
+            let mut reader = Reader::new(snapshot, &shard, &filter)?;
+            if day == from_day {
+                reader.resume(before);
+            }
+            while let Some(matches) =
+                reader.next(snapshot, &filter, self.limit, &mut self.looked_at)?
+            {
+                for found in matches {
+                    if self.periods.len() >= self.limit {
+                        return Ok(Some(Cursor::Closed(day, found.sequence + 1)));
+                    }
+                    let entry = parse(&found)?;
+                    if entry.action.period().namespace == namespace
+                        && self.has(entry.action.period().end_time)
+                    {
+                        self.add_closed(snapshot, &shard, &found, entry)?;
+                    }
+                    if self.looked_at >= USAGE_ROWS_MAX {
+                        return Ok(Some(Cursor::Closed(day, found.sequence)));
+                    }
+                }
+                if self.looked_at >= USAGE_ROWS_MAX {
+                    return Ok(Some(Cursor::Closed(day, reader.boundary())));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Adds a statement, with the late corrections that follow it in its log.
+    fn add_closed(
+        &mut self,
+        snapshot: &dyn Snapshot,
+        shard: &Shard,
+        found: &Match,
+        entry: UsageEntry,
+    ) -> io::Result<()> {
+        let UsageEntry { r#type: type_, action, user_id: identifier } = entry;
+        let Action::Statement { period, quota, granted, refunded, reset, .. } = action else {
+            return Err(inconsistent("the index lists another entry as a statement"));
+        };
+        let id = |found: &Match| String::from_utf8_lossy(id_in(&found.text)).into_owned();
+        let (mut late, mut entries) = (0_i64, vec![id(found)]);
+        let filter = Filter { order: Order::Asc, ..Filter::default() };
+        let filter = filter
+            .with(Field::Action, LATE_CORRECTION)
+            .with(Field::Type, &type_)
+            .with(Field::UserId, &identifier);
+        let mut reader = Reader::new(snapshot, shard, &filter)?;
+        reader.resume(found.sequence);
+        while let Some(matches) =
+            reader.next(snapshot, &filter, READ_OBJECTS, &mut self.looked_at)?
+        {
+            for found in matches {
+                if let Action::LateCorrection { period: of, amount } = parse(&found)?.action
+                    && of == period
+                {
+                    late = late.saturating_add(amount);
+                    entries.extend((entries.len() < USAGE_ENTRIES_MAX).then(|| id(&found)));
+                }
+            }
+        }
+        let (limit, start_ms, end_ms) = (period.limit, period.start_time, period.end_time);
+        self.periods.push(Period {
+            type_,
+            identifier,
+            limit,
+            start_ms,
+            end_ms,
+            quota,
+            granted,
+            refunded,
+            reset,
+            late,
+            entries,
+        });
+        Ok(())
+    }
+}
+
+fn parse(found: &Match) -> io::Result<UsageEntry> {
+    UsageEntry::parse(&found.text).ok_or_else(|| inconsistent("malformed entry in a usage log"))
+}

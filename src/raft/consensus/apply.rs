@@ -1,0 +1,279 @@
+//! openraft's state machine over ours: entry → [`Machine::apply`] → one commit → responder.
+
+use std::io;
+use std::sync::{Arc, OnceLock};
+
+use futures_util::stream::TryReadyChunksError;
+use futures_util::{Stream, TryStreamExt};
+use openraft::entry::RaftEntry;
+use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
+use openraft::{EntryPayload, OptionalSend};
+use tokio::sync::watch;
+
+use tallykeep_machine::{Batch, Effects, Event, Machine, check_state_version};
+use tallykeep_runtime::background::{blocking, run_blocking};
+use tallykeep_runtime::metrics::metrics;
+use tallykeep_storage::{Snapshots, StateStorage};
+
+use super::read_ahead::ReadAhead;
+use super::snapshot::{Builder, Handle};
+use crate::consensus::snapshot;
+use crate::records::{LOG_ID, MEMBERSHIP};
+use crate::recovery::history::History;
+use crate::types::{Applied, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
+
+/// A node that has this many entries to apply at once is behind.
+const ENTRIES_BEHIND: usize = 64;
+
+/// How far this node has applied the log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Progress {
+    /// Index of the last applied entry.
+    pub applied: Option<u64>,
+    /// Term of the last applied entry.
+    pub term: u64,
+    /// The steady time of the last batch, in ms.
+    pub steady_ms: u64,
+    /// How the date relates to steady time.
+    pub clock: tallykeep_machine::Clock,
+    /// The newest command version that the log may hold.
+    pub version: u8,
+    /// The machine's hash.
+    pub hash: [u8; 32],
+}
+
+/// A callback for the events of applied batches.
+#[derive(Clone, Default)]
+pub(crate) struct EventListener(Arc<OnceLock<Box<OnEvents>>>);
+
+type OnEvents = dyn Fn(u64, &[Event]) + Send + Sync;
+
+impl EventListener {
+    /// Sets the callback. It gets the steady time of each batch, in ms, and its events. It can be set
+    /// only once.
+    pub(crate) fn set(&self, on_events: impl Fn(u64, &[Event]) + Send + Sync + 'static) {
+        let _ = self.0.set(Box::new(on_events));
+    }
+
+    fn notify(&self, now_ms: u64, events: &[Event]) {
+        if let Some(on_events) = self.0.get().filter(|_| !events.is_empty()) {
+            on_events(now_ms, events);
+        }
+    }
+}
+
+/// The state machine of one node.
+pub struct StateMachine {
+    machine: Machine,
+    store: Arc<dyn StateStorage>,
+    read_ahead: Arc<ReadAhead>,
+    history: Arc<History>,
+    snapshots: Snapshots,
+    progress: watch::Sender<Progress>,
+    /// [`Machine::token_changes`]. Not part of the progress, which changes with every entry.
+    tokens: watch::Sender<u64>,
+    listener: EventListener,
+    version_max: u8,
+}
+
+impl StateMachine {
+    /// Opens the machine in `store`; also returns its progress. Commands of later versions than `version_max` are an
+    /// error.
+    ///
+    /// # Errors
+    /// If the store cannot be read, or holds data that this build does not understand.
+    pub fn open(
+        store: Arc<dyn StateStorage>,
+        snapshots: Snapshots,
+        version_max: u8,
+    ) -> io::Result<(Self, watch::Receiver<Progress>)> {
+        let machine = load(&*store, version_max)?;
+        let (progress, watched) = watch::channel(Progress::default());
+        let (tokens, _) = watch::channel(machine.token_changes());
+        let listener = EventListener::default();
+        let read_ahead = Arc::new(ReadAhead::new(store.clone(), version_max));
+        let state = Self {
+            machine,
+            store,
+            read_ahead,
+            history: Arc::default(),
+            snapshots,
+            progress,
+            tokens,
+            listener,
+            version_max,
+        };
+        let applied = decode_applied(&*state.store)?;
+        state.history.load(&*state.store, applied, state.machine.hash())?;
+        state.publish(applied);
+        Ok((state, watched))
+    }
+
+    /// How many times a token was stored or revoked, as of the last entry applied here.
+    pub fn token_changes(&self) -> watch::Receiver<u64> {
+        self.tokens.subscribe()
+    }
+
+    /// The callback for events.
+    pub(crate) fn listener(&self) -> EventListener {
+        self.listener.clone()
+    }
+
+    /// What reads ahead for this state machine.
+    pub(crate) fn read_ahead(&self) -> Arc<ReadAhead> {
+        self.read_ahead.clone()
+    }
+
+    /// The history that this state machine extends.
+    pub(crate) fn history(&self) -> Arc<History> {
+        self.history.clone()
+    }
+
+    fn publish(&self, applied: Option<LogId>) {
+        let changes = self.machine.token_changes();
+        self.tokens.send_if_modified(|known| std::mem::replace(known, changes) != changes);
+        self.progress.send_modify(|progress| {
+            *progress = Progress {
+                applied: applied.map(|id| id.index),
+                term: applied.map_or(0, |id| id.leader_id.term),
+                steady_ms: self.machine.steady_ms(),
+                clock: self.machine.clock(),
+                version: self.machine.version(),
+                hash: self.machine.hash(),
+            };
+        });
+    }
+
+    fn apply_all(&mut self, entries: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
+        for entry in entries {
+            let index = entry.0.index();
+            self.apply_one(entry).map_err(|error| {
+                tracing::error!(index, %error, "cannot apply a log entry: this node stops");
+                error
+            })?;
+        }
+        Ok(())
+    }
+
+    fn apply_one(&mut self, (entry, responder): EntryResponder<TypeConfig>) -> io::Result<LogId> {
+        let log_id = entry.log_id();
+        let outcomes = match entry.payload {
+            EntryPayload::Blank => {
+                self.commit(log_id, None, None)?;
+                Vec::new()
+            }
+            EntryPayload::Membership(membership) => {
+                let membership = StoredMembership::new(Some(log_id), membership);
+                let membership = MEMBERSHIP.encode(&membership);
+                self.commit(log_id, None, Some(membership))?;
+                Vec::new()
+            }
+            EntryPayload::Normal(batch) => {
+                let timer = metrics().apply_seconds.start_timer();
+                let batch = Batch::decode(&batch.0, self.version_max)?;
+                self.read_ahead.finish(&batch)?;
+                let (outcomes, mut effects) = self.machine.apply(&*self.store, &batch)?;
+                let events = std::mem::take(&mut effects.events);
+                self.commit(log_id, Some(effects), None)?;
+                self.listener.notify(batch.at_ms, &events);
+                timer.observe_duration();
+                outcomes
+            }
+        };
+        // Published before the caller gets its answer, so that its next read here sees this entry.
+        self.publish(Some(log_id));
+        if let Some(responder) = responder {
+            responder.send(Applied(outcomes));
+        }
+        Ok(log_id)
+    }
+
+    /// Stores an applied entry, with its `effects` if it is a batch.
+    fn commit(
+        &self,
+        id: LogId,
+        effects: Option<Effects>,
+        membership: Option<Vec<u8>>,
+    ) -> io::Result<()> {
+        let epoch = self.history.extend(id, effects.is_some(), self.machine.hash());
+        let mut effects = effects.unwrap_or_default();
+        effects.writes.extend(epoch);
+        self.store.commit(effects, id.index, LOG_ID.encode(&id), membership)
+    }
+}
+
+fn load(store: &dyn StateStorage, version_max: u8) -> io::Result<Machine> {
+    check_state_version(store, version_max)?;
+    Machine::load(store)
+}
+
+/// The log id that the store was last committed with.
+pub(crate) fn decode_applied(store: &dyn StateStorage) -> io::Result<Option<LogId>> {
+    store.marks().applied.map(|bytes| LOG_ID.decode(&bytes)).transpose()
+}
+
+impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotData = Handle;
+    type SnapshotBuilder = Builder;
+
+    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
+        let membership = self.store.marks().membership;
+        let membership = membership.map(|bytes| MEMBERSHIP.decode(&bytes)).transpose()?;
+        Ok((decode_applied(&*self.store)?, membership.unwrap_or_default()))
+    }
+
+    async fn apply<Strm>(&mut self, entries: Strm) -> Result<(), io::Error>
+    where
+        Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
+    {
+        let mut entries = entries.try_ready_chunks(ENTRIES_BEHIND);
+        while let Some(ready) =
+            entries.try_next().await.map_err(|TryReadyChunksError(_, error)| error)?
+        {
+            // Clients use the other nodes meanwhile, which may run on the same processors.
+            match ready.len() {
+                ENTRIES_BEHIND => run_blocking("raft-catch-up", || self.apply_all(ready))?,
+                _ => self.apply_all(ready)?,
+            }
+        }
+        Ok(())
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
+        Builder::new(self.store.clone(), self.snapshots.clone())
+    }
+
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        snapshot: Handle,
+    ) -> Result<(), io::Error> {
+        let (store, received) = (self.store.clone(), snapshot.clone());
+        blocking(move || store.install(received.path())).await?;
+        self.machine = load(&*self.store, self.version_max)?;
+        let applied = decode_applied(&*self.store)?;
+        if applied != meta.last_log_id {
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!(
+                    "the snapshot for {:?} contains the state at {applied:?}",
+                    meta.last_log_id
+                ),
+            ));
+        }
+        self.history.load(&*self.store, applied, self.machine.hash())?;
+        metrics().snapshots.with_label_values(&["installed"]).inc();
+        self.publish(applied);
+        // A snapshot that this node received is already its newest one.
+        let newest = self.snapshots.newest();
+        if newest.is_none_or(|newest| newest.path() != snapshot.path()) {
+            self.get_snapshot_builder().await.build_snapshot().await?;
+        }
+        tracing::info!(applied = applied.map(|id| id.index), "installed a snapshot");
+        Ok(())
+    }
+
+    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
+        snapshot::current(&self.snapshots)
+    }
+}

@@ -1,0 +1,116 @@
+//! Takes entries and snapshots from the leader, unless this node must not store them.
+
+use std::io;
+
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse};
+
+use tallykeep_api_types::Disk;
+use tallykeep_primitives::finding::Finding;
+
+use super::apply::Progress;
+use super::snapshot::{Begin, End};
+use crate::consensus::snapshot;
+use crate::node::Inner;
+use crate::types::TypeConfig;
+
+impl Inner {
+    pub(crate) async fn append(
+        &self,
+        request: AppendEntriesRequest<TypeConfig>,
+    ) -> io::Result<AppendEntriesResponse<TypeConfig>> {
+        self.gate.check_may_follow(request.vote.leader_id.term)?;
+        self.check_not_diverged()?;
+        check_keeps_applied(&request, &self.progress.borrow())?;
+        if !request.entries.is_empty() {
+            self.check_disk_not_full()?;
+        }
+        self.raft.append_entries(request).await.map_err(io::Error::other)
+    }
+
+    pub(crate) async fn begin_snapshot(&self, from: u64, begin: Begin) -> io::Result<()> {
+        self.gate.check_may_follow(begin.vote.leader_id.term)?;
+        self.check_disk_not_full()?;
+        tracing::info!(from, files = begin.manifest.files.len(), "receiving a snapshot");
+        self.transfers.begin(from, begin.manifest).await
+    }
+
+    pub(crate) async fn end_snapshot(
+        &self,
+        from: u64,
+        end: End,
+        before_install: impl Future<Output = io::Result<()>>,
+    ) -> io::Result<SnapshotResponse<TypeConfig>> {
+        self.gate.check_may_follow(end.vote.leader_id.term)?;
+        // Before, because the next start installs a stored snapshot, and after, because storing takes time.
+        self.check_not_diverged()?;
+        let handle = self.transfers.finish(from, before_install).await?;
+        self.check_not_diverged()?;
+        let snapshot = snapshot::describe(handle)?;
+        let state = self.state.number();
+        let response = self.raft.install_full_snapshot(end.vote, snapshot).await;
+        if self.state.number() == state {
+            // Raft has refused it. It must not stay the newest snapshot, or the next start may install it.
+            self.raft.trigger().snapshot().await.map_err(io::Error::other)?;
+        }
+        response.map_err(io::Error::other)
+    }
+
+    /// Fails if this node has diverged: entries or a snapshot would overwrite a history that only it has.
+    fn check_not_diverged(&self) -> io::Result<()> {
+        match self.damage.finding() {
+            Some(finding @ Finding::Diverged(_)) => Err(io::Error::other(finding.describe())),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns `StorageFull` if the disk is full.
+    fn check_disk_not_full(&self) -> io::Result<()> {
+        match self.disk() {
+            Disk::Ample | Disk::Filling | Disk::Low => Ok(()),
+            Disk::Full => Err(io::Error::new(io::ErrorKind::StorageFull, "the disk is full")),
+        }
+    }
+}
+
+/// Fails if a request has a later term for an entry that this node has applied. Only a liar sends that, or the leader of
+/// another history, and openraft would replace committed entries.
+fn check_keeps_applied(
+    request: &AppendEntriesRequest<TypeConfig>,
+    applied: &Progress,
+) -> io::Result<()> {
+    let entries = request.entries.iter().map(|entry| &entry.log_id);
+    let mut ids = entries.chain(&request.prev_log_id).chain(&request.leader_commit);
+    match ids.find(|id| Some(id.index) <= applied.applied && id.leader_id.term > applied.term) {
+        Some(id) => Err(io::Error::other(format!("entry {id} conflicts with an applied entry"))),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::EntryPayload;
+    use openraft::vote::RaftLeaderId;
+
+    use super::*;
+    use crate::types::{Entry, LogId, Vote};
+
+    #[test]
+    fn no_request_replaces_an_applied_entry() {
+        let applied = Progress { applied: Some(10), term: 3, ..Progress::default() };
+        let id = |(term, index)| LogId::new(Vote::new(term, 1).leader_id.to_committed(), index);
+        let is_taken = |previous, next, commit| {
+            let request = AppendEntriesRequest {
+                vote: Vote::new_committed(4, 1),
+                prev_log_id: Some(id(previous)),
+                entries: vec![Entry { log_id: id(next), payload: EntryPayload::Blank }],
+                leader_commit: Some(id(commit)),
+            };
+            check_keeps_applied(&request, &applied).is_ok()
+        };
+        assert!(is_taken((3, 10), (4, 11), (4, 11)));
+        assert!(is_taken((2, 5), (3, 6), (3, 8)));
+        assert!(!is_taken((4, 10), (4, 11), (3, 10)));
+        assert!(!is_taken((3, 9), (4, 10), (3, 9)));
+        assert!(!is_taken((3, 10), (4, 11), (4, 5)));
+    }
+}

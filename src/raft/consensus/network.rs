@@ -1,0 +1,486 @@
+//! openraft's calls to other nodes, over [`tallykeep_peer::Link`]s.
+//!
+//! Entries and snapshots have connections of their own, so that nothing waits behind them. Heartbeats and votes use the
+//! link that is always connected (`cluster.rs`): a new connection takes three round trips, and an election cannot wait
+//! that long.
+
+use std::future::Future;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures_util::{Stream, StreamExt, stream};
+use openraft::OptionalSend;
+use openraft::base::{BoxFuture, BoxStream};
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{
+    Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption,
+    RaftNetworkFactory,
+};
+use openraft::raft::{
+    AppendEntriesRequest, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+
+use tallykeep_peer::bounds::{APPENDS_IN_FLIGHT_MAX, PEER_LINE_INTERVAL};
+use tallykeep_peer::{Call, Link, Message};
+use tallykeep_runtime::damage::Damage;
+use tallykeep_runtime::log_throttle::LogThrottle;
+
+use super::apply::Progress;
+use super::snapshot::Handle;
+use crate::bounds::COMMIT_UPDATE_DELAY;
+use crate::calls::{APPEND, PRE_VOTE, TRANSFER_LEADER, VOTE};
+use crate::consensus::snapshot;
+use crate::membership::peers::Peers;
+use crate::supervisor::Verdict;
+use crate::types::{LogId, NodeAddress, Snapshot, TypeConfig, Vote};
+
+/// A connection is closed if a reply is pending and the peer has been silent for this long. For snapshots it is
+/// [`snapshot::INSTALL_TIMEOUT`].
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Makes the connections of one node to its peers.
+#[derive(Clone)]
+pub struct Network {
+    peers: Arc<Peers>,
+    verdict: watch::Receiver<Verdict>,
+    tie_breaker: Arc<PreVoteTieBreaker>,
+    progress: watch::Receiver<Progress>,
+    damage: Damage,
+    snapshot_failures: Arc<LogThrottle>,
+    late_votes: Arc<LogThrottle>,
+}
+
+impl Network {
+    pub(crate) fn new(
+        peers: Arc<Peers>,
+        verdict: watch::Receiver<Verdict>,
+        tie_breaker: Arc<PreVoteTieBreaker>,
+        progress: watch::Receiver<Progress>,
+        damage: Damage,
+    ) -> Self {
+        let throttle = || LogThrottle::new(1, PEER_LINE_INTERVAL).into();
+        Self {
+            peers,
+            verdict,
+            tie_breaker,
+            progress,
+            damage,
+            snapshot_failures: throttle(),
+            late_votes: throttle(),
+        }
+    }
+
+    /// Checks that peer `id` has the same history as this node. No request of Raft goes to any other.
+    async fn check_same(&self, id: u64, link: &Link) -> io::Result<()> {
+        tokio::time::timeout(REPLY_TIMEOUT, self.peers.history.check_same(id, link)).await?
+    }
+
+    fn connect(&self, target: u64, node: &NodeAddress, reply_timeout: Duration) -> Peer {
+        let link = self.peers.new_link(target, node, reply_timeout);
+        Peer { link, id: target, is_for_heartbeats: false, network: self.clone() }
+    }
+}
+
+/// Breaks the tie between two nodes whose pre-votes cross: the one with the greater id gives its round up.
+///
+/// Otherwise both would stand, and neither would be elected. Random timeouts make that rare only if a round trip is much
+/// shorter than they are.
+pub(crate) struct PreVoteTieBreaker {
+    id: u64,
+    /// How many pre-votes this node has granted to nodes with smaller ids.
+    granted: AtomicU64,
+}
+
+impl PreVoteTieBreaker {
+    /// For the node `id`.
+    pub(crate) fn new(id: u64) -> Self {
+        Self { id, granted: AtomicU64::new(0) }
+    }
+
+    /// Records this node's answer to a pre-vote of node `from`.
+    pub(crate) fn answered(&self, from: u64, answer: &VoteResponse<TypeConfig>) {
+        self.granted.fetch_add(u64::from(answer.vote_granted && from < self.id), Ordering::Relaxed);
+    }
+
+    fn count(&self) -> u64 {
+        self.granted.load(Ordering::Relaxed)
+    }
+}
+
+impl RaftNetworkFactory<TypeConfig> for Network {
+    type Network = Peer;
+
+    async fn new_client(&mut self, target: u64, node: &NodeAddress) -> Peer {
+        self.connect(target, node, REPLY_TIMEOUT)
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, node: &NodeAddress) -> Peer {
+        Peer { is_for_heartbeats: true, ..self.connect(target, node, REPLY_TIMEOUT) }
+    }
+
+    async fn new_snapshot_client(&mut self, target: u64, node: &NodeAddress) -> Peer {
+        self.connect(target, node, snapshot::INSTALL_TIMEOUT)
+    }
+}
+
+/// Makes calls to one peer.
+pub struct Peer {
+    /// Its own link, which connects when it is first used.
+    link: Link,
+    id: u64,
+    is_for_heartbeats: bool,
+    network: Network,
+}
+
+type RpcError = RPCError<TypeConfig>;
+
+fn unreachable_peer(error: io::Error) -> RpcError {
+    RPCError::Unreachable(Unreachable::new(&error))
+}
+
+impl Peer {
+    /// The link that is always connected. A member that was added or removed a moment ago has none.
+    fn shared_link(&self) -> Link {
+        self.network.peers.link(self.id).unwrap_or_else(|| self.link.clone())
+    }
+
+    /// Says why elections fail, if a peer is there but too slow for them.
+    fn log_late_vote(&self, limit: Duration) {
+        if self.network.peers.reachable().contains_key(&self.id)
+            && let Some(left_out) = self.network.late_votes.allow()
+        {
+            tracing::warn!(
+                peer = self.id,
+                timeout_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX),
+                left_out,
+                "a vote request timed out. If this repeats, the round trip and the peer's disk sync take too \
+                 long: raise raft.election_min_ms and raft.election_max_ms on all nodes"
+            );
+        }
+    }
+
+    async fn rpc<Q: Message, R: Message>(
+        &self,
+        call: Call<Q, R>,
+        request: &Q,
+        option: &RPCOption,
+    ) -> Result<R, RpcError> {
+        let link = self.shared_link();
+        let reply = async {
+            self.network.check_same(self.id, &link).await?;
+            io::Result::Ok(link.call(call, request).await?)
+        };
+        // All of the election timeout, but for a moment: after it, openraft drops this future.
+        let limit = option.hard_ttl() * 19 / 20;
+        let reply = tokio::time::timeout(limit, reply).await.unwrap_or_else(|elapsed| {
+            self.log_late_vote(limit);
+            Err(elapsed.into())
+        });
+        reply.map_err(unreachable_peer)
+    }
+}
+
+impl NetBackoff<TypeConfig> for Peer {
+    fn backoff(&self) -> Option<Backoff> {
+        // openraft then uses the backoff in its configuration.
+        None
+    }
+}
+
+impl NetStreamAppend<TypeConfig> for Peer {
+    /// Pipelines appends: each request is sent as soon as openraft has it. Replies arrive in order.
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxFuture<
+        's,
+        Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RpcError>>, RpcError>,
+    >
+    where
+        S: futures_util::Stream<Item = AppendEntriesRequest<TypeConfig>>
+            + OptionalSend
+            + Unpin
+            + 'static,
+    {
+        let link = if self.is_for_heartbeats { self.shared_link() } else { self.link.clone() };
+        let (id, network) = (self.id, &self.network);
+        let reply_timeout = option.soft_ttl().max(REPLY_TIMEOUT);
+        let mut stall = Stall::default();
+        let input = input.take_while(move |request| std::future::ready(!stall.is_reached(request)));
+        let replies = coalesce_commit_updates(mark_repeated(input))
+            // Not before the stream: openraft backs off only while it is asked for a request.
+            .then({
+                let link = link.clone();
+                move |sent| {
+                    let link = link.clone();
+                    async move { (sent, network.check_same(id, &link).await) }
+                }
+            })
+            .map(move |(Sent { request, is_repeated }, compared)| {
+                let previous = request.prev_log_id;
+                let last = request.entries.last().map(|entry| entry.log_id).or(previous);
+                let is_silent =
+                    network.verdict.borrow().silent_term == Some(request.vote.leader_id.term);
+                // Called outside of the future, so that requests are sent in order.
+                let call = (compared.is_ok() && !is_silent).then(|| link.call(APPEND, &request));
+                async move {
+                    let call =
+                        async { io::Result::Ok(call.ok_or(io::ErrorKind::NotConnected)?.await?) };
+                    let reply = tokio::time::timeout(reply_timeout, call)
+                        .await
+                        .unwrap_or_else(|elapsed| Err(elapsed.into()))
+                        .map_err(unreachable_peer);
+                    (reply.map(|reply| reply.into_stream_result(previous, last)), is_repeated)
+                }
+            })
+            .buffered(APPENDS_IN_FLIGHT_MAX);
+        Box::pin(async move {
+            let replies: BoxStream<'s, _> =
+                Box::pin(until_first_failure(without_repeated(replies)));
+            Ok(replies)
+        })
+    }
+}
+
+/// A request of a replication stream.
+struct Sent {
+    request: AppendEntriesRequest<TypeConfig>,
+    /// Whether the next request of the stream is an empty one, which has the same last log id.
+    is_repeated: Arc<AtomicBool>,
+}
+
+/// Marks each request that an empty one follows. See [`without_repeated`].
+fn mark_repeated(
+    requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
+) -> impl Stream<Item = Sent> + Unpin {
+    let mut last = Arc::new(AtomicBool::new(false));
+    requests.map(move |request| {
+        if request.entries.is_empty() {
+            last.store(true, Ordering::Relaxed);
+        }
+        last = Arc::new(AtomicBool::new(false));
+        Sent { request, is_repeated: last.clone() }
+    })
+}
+
+/// Drops replies to requests that an empty one has followed. The reply to the empty one says as much.
+///
+/// openraft goes by log ids alone, and would take such a reply for one to the empty request too. So it would believe
+/// that the follower was still with this leader when the empty request was made. If this node was cut off and deposed
+/// meanwhile, it could answer reads from its old state.
+fn without_repeated<E>(
+    replies: impl Stream<Item = (Result<StreamAppendResult<TypeConfig>, E>, Arc<AtomicBool>)>,
+) -> impl Stream<Item = Result<StreamAppendResult<TypeConfig>, E>> {
+    replies.filter_map(|(reply, is_repeated)| {
+        let is_dropped = matches!(reply, Ok(Ok(_))) && is_repeated.load(Ordering::Relaxed);
+        std::future::ready((!is_dropped).then_some(reply))
+    })
+}
+
+/// Delays a request that only carries a new commit index, for up to [`COMMIT_UPDATE_DELAY`]. The next request
+/// with entries carries it too. Otherwise each entry would cost two requests per follower under load. Readers do not
+/// wait for it, because their round of heartbeats carries the commit index as well.
+fn coalesce_commit_updates(input: impl Stream<Item = Sent> + Unpin) -> impl Stream<Item = Sent> {
+    stream::unfold(input.fuse(), async |mut input| {
+        let mut next = input.next().await?;
+        let deadline = Instant::now() + COMMIT_UPDATE_DELAY;
+        while next.request.entries.is_empty() {
+            match timeout_at(deadline, input.next()).await {
+                // A later request of a stream has at least the commit index of an earlier one.
+                Ok(Some(later)) => next = later,
+                // The deadline has passed, or this is the stream's last request, such as a probe of the follower's log.
+                Ok(None) | Err(_) => break,
+            }
+        }
+        Some((next, input))
+    })
+}
+
+/// Detects a replication stream that makes no progress.
+///
+/// If the follower's log was allowed to revert, and the entries that it needs have been purged, openraft sends the same
+/// empty request for ever instead of a snapshot. Ending the stream makes openraft choose again what to send.
+#[derive(Default)]
+struct Stall {
+    /// The position of the last request, if it was empty although there are further committed entries.
+    idle_at: Option<Option<LogId>>,
+}
+
+impl Stall {
+    fn is_reached(&mut self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
+        let is_idle = request.entries.is_empty() && request.leader_commit > request.prev_log_id;
+        let before = std::mem::replace(&mut self.idle_at, is_idle.then_some(request.prev_log_id));
+        // A single idle request may be a race with the commit. The next request then carries the entries.
+        is_idle && before == Some(request.prev_log_id)
+    }
+}
+
+/// Ends a stream after its first failure, because later requests build on the failed one.
+fn until_first_failure<S>(
+    replies: S,
+) -> impl futures_util::Stream<Item = Result<StreamAppendResult<TypeConfig>, RpcError>>
+where
+    S: futures_util::Stream<Item = Result<StreamAppendResult<TypeConfig>, RpcError>>,
+{
+    replies.scan(false, |failed, reply| {
+        let before = std::mem::replace(failed, !matches!(reply, Ok(Ok(_))));
+        std::future::ready((!before).then_some(reply))
+    })
+}
+
+impl NetVote<TypeConfig> for Peer {
+    async fn vote(
+        &mut self,
+        request: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RpcError> {
+        self.rpc(VOTE, &request, &option).await
+    }
+
+    async fn pre_vote(
+        &mut self,
+        request: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RpcError> {
+        let tie_breaker = self.network.tie_breaker.count();
+        let answer = self.rpc(PRE_VOTE, &request, &option).await?;
+        if answer.vote_granted && self.network.tie_breaker.count() != tie_breaker {
+            return Err(unreachable_peer(io::Error::other("yielding to another candidate")));
+        }
+        Ok(answer)
+    }
+}
+
+impl NetSnapshot<TypeConfig> for Peer {
+    type SnapshotData = Handle;
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: Snapshot,
+        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        _option: RPCOption,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let (damage, mut progress) = (&self.network.damage, self.network.progress.clone());
+        let send = async {
+            // A snapshot would replace entries that only this peer has.
+            self.network.check_same(self.id, &self.link).await?;
+            snapshot::send(&self.link, vote, &snapshot.snapshot, &mut progress, damage).await
+        };
+        let reply = tokio::select! {
+            biased;
+            closed = cancel => return Err(StreamingError::Closed(closed)),
+            finding = damage.found() => Err(io::Error::other(finding.describe())),
+            sent = send => sent,
+        };
+        reply.map_err(|error| {
+            if let Some(left_out) = self.network.snapshot_failures.allow() {
+                tracing::warn!(peer = self.id, %error, left_out, "cannot send a snapshot to a follower");
+            }
+            StreamingError::Unreachable(Unreachable::new(&error))
+        })
+    }
+}
+
+impl NetTransferLeader<TypeConfig> for Peer {
+    async fn transfer_leader(
+        &mut self,
+        request: TransferLeaderRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
+        self.rpc(TRANSFER_LEADER, &request, &option).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use super::*;
+    use crate::types::Entry;
+
+    fn log_id(index: u64) -> LogId {
+        LogId::new_term_index(1, index)
+    }
+
+    fn request(previous: u64, entries: &[u64], commit: u64) -> AppendEntriesRequest<TypeConfig> {
+        AppendEntriesRequest {
+            vote: Vote::new_committed(1, 1),
+            prev_log_id: Some(log_id(previous)),
+            entries: entries
+                .iter()
+                .map(|index| Entry {
+                    log_id: log_id(*index),
+                    payload: openraft::EntryPayload::Blank,
+                })
+                .collect(),
+            leader_commit: Some(log_id(commit)),
+        }
+    }
+
+    #[tokio::test]
+    async fn a_commit_update_waits_for_entries_but_not_for_long() {
+        let (requests, input) = tokio::sync::mpsc::unbounded_channel();
+        let input = stream::unfold(input, async |mut input| Some((input.recv().await?, input)));
+        let mut coalesced = pin!(coalesce_commit_updates(mark_repeated(Box::pin(input))));
+        let mut next = async || coalesced.next().await.map(|sent| sent.request.to_string());
+        let some = |request: AppendEntriesRequest<TypeConfig>| Some(request.to_string());
+        requests.send(request(5, &[], 4)).unwrap();
+        requests.send(request(5, &[], 5)).unwrap();
+        requests.send(request(5, &[6], 5)).unwrap();
+        assert_eq!(next().await, some(request(5, &[6], 5)));
+        // No entries follow, so the commit update is sent alone.
+        requests.send(request(6, &[], 6)).unwrap();
+        assert_eq!(next().await, some(request(6, &[], 6)));
+        requests.send(request(6, &[], 7)).unwrap();
+        drop(requests);
+        assert_eq!(next().await, some(request(6, &[], 7)));
+        assert_eq!(next().await, None);
+    }
+
+    #[tokio::test]
+    async fn a_reply_does_not_count_for_an_empty_request_that_followed() {
+        let (requests, input) = tokio::sync::mpsc::unbounded_channel();
+        let input = stream::unfold(input, async |mut input| Some((input.recv().await?, input)));
+        let mut sent = mark_repeated(Box::pin(input));
+        let mut next = async |follows: AppendEntriesRequest<TypeConfig>| {
+            requests.send(follows).unwrap();
+            sent.next().await.unwrap().is_repeated
+        };
+        let replies = [
+            (5, next(request(4, &[5], 4)).await),
+            (5, next(request(5, &[], 5)).await),
+            (5, next(request(5, &[], 5)).await),
+            (6, next(request(5, &[6], 5)).await),
+            (7, next(request(6, &[7], 5)).await),
+        ];
+        let replies = replies.map(|(last, is_repeated)| {
+            (Ok::<_, ()>(StreamAppendResult::<TypeConfig>::Ok(Some(log_id(last)))), is_repeated)
+        });
+        let counted: Vec<_> = without_repeated(stream::iter(replies)).collect().await;
+        let counted = counted.into_iter().map(|reply| reply.unwrap().unwrap().unwrap().index);
+        assert_eq!(counted.collect::<Vec<_>>(), [5, 6, 7]);
+    }
+
+    #[test]
+    fn only_a_stream_without_progress_is_stalled() {
+        let mut stall = Stall::default();
+        for fine in [
+            request(5, &[], 5),
+            request(5, &[], 5),
+            request(5, &[], 6),
+            request(5, &[6], 6),
+            request(6, &[], 7),
+            request(7, &[], 8),
+        ] {
+            assert!(!stall.is_reached(&fine), "{fine}");
+        }
+        assert!(stall.is_reached(&request(7, &[], 9)));
+    }
+}

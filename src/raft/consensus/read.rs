@@ -1,0 +1,293 @@
+//! Linearizable reads on every node, with the leader's read index (Ongaro's dissertation, 6.4).
+//!
+//! A reader asks the leader for the current commit index. The leader first confirms its leadership with a round of
+//! heartbeats. Once that index is applied on this node, its state holds everything that was acknowledged before the
+//! read began. Waiting readers share one round, and read this node's own state.
+
+use std::io;
+use std::sync::{Arc, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use openraft::raft::ReadPolicy;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+
+use tallykeep_machine::{Snapshot, Source};
+use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
+use tallykeep_primitives::error::{Error, Result};
+use tallykeep_runtime::deadline;
+use tallykeep_runtime::metrics::metrics;
+
+use crate::bounds::READS_WAITING_MAX;
+use crate::calls::READ_INDEX;
+use crate::clock::SteadyTime;
+use crate::recovery::history::Position;
+use crate::{Inner, Leadership, Progress};
+
+/// How long to wait after a failed round before the leader is asked again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// How long to wait after a failed readiness probe before the next one.
+const PROBE_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// How long one round may take before it is retried, perhaps with another leader.
+const ROUND_TIMEOUT: Duration = Duration::from_millis(1000);
+
+/// A node is ready if a read that began within this many election timeouts has succeeded. That allows for an election,
+/// and for a machine that is busy for a moment.
+const READ_AGE_ELECTIONS_MAX: u32 = 4;
+
+/// A handle for linearizable reads on this node.
+#[derive(Clone)]
+pub struct Reads {
+    inner: Arc<Inner>,
+    waiting: mpsc::Sender<oneshot::Sender<ReadIndex>>,
+}
+
+/// What a read that starts now has to see.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadIndex {
+    /// The log index that has to be applied.
+    pub(crate) index: u64,
+    /// The steady time on the leader, in ms.
+    pub(crate) steady_ms: u64,
+    /// The leader's history up to that index. Only for other nodes.
+    position: Option<Position>,
+    /// What the leader knows of the time, so that a node that is ready can lead on with it. Only for other nodes.
+    time: Option<SteadyTime>,
+}
+
+impl Reads {
+    pub(crate) fn new(inner: Arc<Inner>) -> Self {
+        let (waiting, readers) = mpsc::channel(READS_WAITING_MAX);
+        let rounds = answer_readers(inner.clone(), readers);
+        tokio::spawn(inner.essential.unless_panicked("reads", rounds));
+        Self { inner, waiting }
+    }
+
+    /// A consistent snapshot of this node's state. It holds everything that any node had acknowledged when this was
+    /// called.
+    ///
+    /// # Errors
+    /// `Overloaded` if too many readers wait. `NoLeader` if no leader answers by the request's deadline
+    /// ([`deadline::current`]), or at once if this node knows that there is no quorum.
+    pub async fn snapshot(&self) -> Result<Box<dyn Snapshot>> {
+        self.barrier(deadline::current()).await?;
+        Ok(self.inner.state.without_cells())
+    }
+
+    /// The cluster's clock, in ms since the Unix epoch, and a source of snapshots of this node's state, from which
+    /// objects of any kind can be read. They hold everything that any node had acknowledged when this was called.
+    ///
+    /// # Errors
+    /// As [`Reads::snapshot`].
+    pub async fn objects(&self) -> Result<(u64, Arc<dyn Source>)> {
+        let now_ms = self.barrier(deadline::current()).await?;
+        Ok((now_ms, self.inner.state.clone()))
+    }
+
+    /// Waits until this node has applied everything that any node had acknowledged when this was called. Returns the
+    /// cluster's clock on the leader, in ms since the Unix epoch.
+    ///
+    /// # Errors
+    /// As [`Reads::snapshot`], but with this `deadline`.
+    pub async fn barrier(&self, deadline: Instant) -> Result<u64> {
+        self.inner.check_trusted()?;
+        self.inner.check_quorum()?;
+        let ReadIndex { index, steady_ms, position, .. } = self.read_index(deadline).await?;
+        let applied = self.until_applied(index, deadline).await?;
+        if self.inner.history.contradicts(position) {
+            return Err(Error::unavailable("this node has a different history than the leader"));
+        }
+        // A new leader's clock may be behind until it has applied its predecessors' entries. The time applied here is
+        // never behind anything that was acknowledged.
+        Ok(applied.clock.date_ms(steady_ms.max(applied.steady_ms)))
+    }
+
+    /// The read index for another node, with this node's position there. Shares a heartbeat round with other readers.
+    pub(crate) async fn read_index_for_peer(&self) -> io::Result<ReadIndex> {
+        let was @ Leadership::Local { .. } = self.inner.leadership() else {
+            return Err(io::Error::other("this node is not the leader"));
+        };
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        let read = async {
+            let read_index = self.read_index(deadline).await?;
+            self.until_applied(read_index.index, deadline).await?;
+            let position = self.inner.history.position_at(read_index.index);
+            Ok::<_, Error>(ReadIndex {
+                position,
+                time: Some(self.inner.steady_time()),
+                ..read_index
+            })
+        };
+        tokio::select! {
+            read_index = read => read_index.map_err(io::Error::other),
+            // A later round would ask the new leader, which may be asking this node.
+            () = self.inner.leadership_changed_from(was) => {
+                Err(io::Error::other("this node is no longer the leader"))
+            }
+        }
+    }
+
+    async fn until_applied(&self, index: u64, deadline: Instant) -> Result<Progress> {
+        let is_applied = |progress: &Progress| progress.applied >= Some(index);
+        let progress = *self.inner.progress.borrow();
+        if is_applied(&progress) {
+            return Ok(progress);
+        }
+        match timeout_at(deadline, self.inner.progress.clone().wait_for(is_applied)).await {
+            Ok(Ok(progress)) => Ok(*progress),
+            _ => Err(Error::unavailable("this node did not catch up with the leader in time")),
+        }
+    }
+
+    /// Whether a read on this node has succeeded lately. If not, its state may be old.
+    ///
+    /// # Errors
+    /// The reason, if it has not.
+    pub fn check_recent(&self) -> std::result::Result<(), String> {
+        self.inner.check_last_read()
+    }
+
+    /// The readiness probe: reads periodically, as a client would, and records the result. Shares the rounds of other
+    /// readers. Runs until dropped.
+    pub(crate) async fn probe(&self) {
+        loop {
+            let began = Instant::now();
+            let next = began + self.inner.election_timeout();
+            // Its result must stay valid until the next probe has ended.
+            let deadline = began + self.inner.read_age_max() - self.inner.election_timeout();
+            let read = self.barrier(deadline).await;
+            let next = if read.is_ok() { next } else { Instant::now() + PROBE_RETRY_INTERVAL };
+            self.inner.last_read().ended(began, read.map_err(|error| error.message).err());
+            sleep_until(next).await;
+        }
+    }
+
+    /// The read index of a round that begins after this was called.
+    async fn read_index(&self, deadline: Instant) -> Result<ReadIndex> {
+        let (reply, read_index) = oneshot::channel();
+        self.waiting.try_send(reply).map_err(|_| Error::overloaded("too many pending reads"))?;
+        match timeout_at(deadline, read_index).await {
+            Ok(Ok(read_index)) => Ok(read_index),
+            _ => Err(Error::unavailable("no leader answered in time")),
+        }
+    }
+}
+
+/// The result of the readiness probe.
+#[derive(Debug, Default)]
+pub(crate) struct LastRead {
+    /// When the last successful read began.
+    began: Option<Instant>,
+    /// Why later reads have failed.
+    error: Option<String>,
+}
+
+impl LastRead {
+    fn ended(&mut self, began: Instant, error: Option<String>) {
+        if error.is_none() {
+            self.began = Some(began);
+        }
+        self.error = error;
+    }
+}
+
+/// Answers all waiting readers with the result of one round, which began after their calls.
+async fn answer_readers(
+    inner: Arc<Inner>,
+    mut readers: mpsc::Receiver<oneshot::Sender<ReadIndex>>,
+) {
+    let mut waiting = Vec::new();
+    while readers.recv_many(&mut waiting, READS_WAITING_MAX).await > 0 {
+        let read_index = loop {
+            let began = Instant::now();
+            match timeout(ROUND_TIMEOUT, fetch_read_index(&inner)).await {
+                Ok(Ok(read_index)) => {
+                    metrics().read_rounds.observe(began.elapsed().as_secs_f64());
+                    break Some(read_index);
+                }
+                Ok(Err(error)) => tracing::debug!(%error, "read index failed"),
+                Err(_) => tracing::debug!("read index timed out"),
+            }
+            waiting.retain(|reader: &oneshot::Sender<ReadIndex>| !reader.is_closed());
+            if inner.check_quorum().is_err() {
+                // Dropping the senders fails these reads at once: there is no leader to wait for.
+                waiting.clear();
+            }
+            if waiting.is_empty() {
+                break None;
+            }
+            sleep(RETRY_INTERVAL).await;
+        };
+        for reader in waiting.drain(..) {
+            if let Some(read_index) = read_index {
+                // The reader may have given up.
+                let _ = reader.send(read_index);
+            }
+        }
+    }
+}
+
+async fn fetch_read_index(inner: &Inner) -> io::Result<ReadIndex> {
+    match inner.leadership() {
+        Leadership::Local { term } => {
+            let index = inner.read_index_as_leader().await?;
+            let steady_ms = inner.steady_ms_for_reads(term);
+            let steady_ms =
+                steady_ms.ok_or_else(|| io::Error::other("the cluster's time is not known yet"))?;
+            Ok(ReadIndex { index, steady_ms, position: None, time: None })
+        }
+        Leadership::Remote(leader) => {
+            let link = inner.peers.link(leader).ok_or(io::ErrorKind::NotFound)?;
+            tokio::select! {
+                reply = link.call(READ_INDEX, &()) => {
+                    let read_index = reply?;
+                    if let Some(time) = read_index.time { inner.learn_time(leader, time); }
+                    Ok(read_index)
+                }
+                // The new leader may be this node, or answer sooner.
+                () = inner.leadership_changed_from(Leadership::Remote(leader)) => {
+                    Err(io::Error::other("the leader changed"))
+                }
+            }
+        }
+        Leadership::Unknown => Err(io::Error::other("there is no leader")),
+    }
+}
+
+impl Inner {
+    /// Whether the readiness probe has succeeded recently.
+    ///
+    /// # Errors
+    /// The reason, if it has not.
+    pub(crate) fn check_last_read(&self) -> std::result::Result<(), String> {
+        let last = self.last_read();
+        if last.began.is_some_and(|began| began.elapsed() <= self.read_age_max()) {
+            return Ok(());
+        }
+        let error = last.error.clone();
+        Err(error.unwrap_or_else(|| "this node has not heard from a majority recently".to_owned()))
+    }
+
+    fn last_read(&self) -> MutexGuard<'_, LastRead> {
+        self.last_read.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn election_timeout(&self) -> Duration {
+        Duration::from_millis(self.settings.election_max_ms)
+    }
+
+    fn read_age_max(&self) -> Duration {
+        self.election_timeout() * READ_AGE_ELECTIONS_MAX
+    }
+
+    /// The index that a read which starts now must wait for.
+    pub(crate) async fn read_index_as_leader(&self) -> io::Result<u64> {
+        let (index, _) = self
+            .raft
+            .get_read_log_id(ReadPolicy::ReadIndex)
+            .await
+            .map_err(|error| io::Error::other(error.to_string()))?;
+        Ok(index.index())
+    }
+}

@@ -1,0 +1,143 @@
+//! Snapshots that other nodes are sending to this one.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use tallykeep_runtime::background::blocking;
+use tallykeep_storage::{Incoming, Manifest, SnapshotDir, Snapshots};
+
+use super::snapshot::Chunk;
+
+/// A transfer without a new piece for so long is given up. Its sender has stopped, or does not lead any more. Another
+/// leader may never send a snapshot, so nothing else would remove the files.
+const IDLE_MAX: Duration = Duration::from_secs(60);
+
+/// The snapshot that each peer is sending. A new transfer of a peer replaces its previous one.
+pub(crate) struct IncomingSnapshots {
+    snapshots: Snapshots,
+    by_peer: Mutex<BTreeMap<u64, IncomingSnapshot>>,
+}
+
+struct IncomingSnapshot {
+    incoming: Arc<Mutex<Incoming>>,
+    /// When the last piece arrived.
+    changed: Instant,
+}
+
+impl IncomingSnapshots {
+    pub(crate) fn new(snapshots: Snapshots) -> Self {
+        Self { snapshots, by_peer: Mutex::default() }
+    }
+
+    pub(crate) async fn begin(&self, from: u64, manifest: Manifest) -> io::Result<()> {
+        let snapshots = self.snapshots.clone();
+        let incoming = blocking(move || snapshots.receive(manifest)).await?;
+        let transfer =
+            IncomingSnapshot { incoming: Arc::new(Mutex::new(incoming)), changed: Instant::now() };
+        self.by_peer().insert(from, transfer);
+        Ok(())
+    }
+
+    /// Writes a piece of a file.
+    ///
+    /// # Errors
+    /// `NotFound` if this node has no such transfer: the sender must begin again. Also if the piece cannot be written.
+    pub(crate) async fn write(&self, from: u64, chunk: Chunk) -> io::Result<()> {
+        let incoming = {
+            let mut by_peer = self.by_peer();
+            let transfer = by_peer.get_mut(&from).ok_or_else(no_transfer)?;
+            transfer.changed = Instant::now();
+            transfer.incoming.clone()
+        };
+        blocking(move || {
+            let mut incoming = incoming.lock().unwrap_or_else(PoisonError::into_inner);
+            incoming.write(&chunk.file, chunk.offset, &chunk.bytes)
+        })
+        .await
+    }
+
+    /// Makes the transferred files the newest snapshot of this node, once `before` has succeeded. However long that takes, the
+    /// transfer is not idle.
+    ///
+    /// # Errors
+    /// As [`Self::write`]; `InvalidData` if a file is not as its manifest says.
+    pub(crate) async fn finish(
+        &self,
+        from: u64,
+        before: impl Future<Output = io::Result<()>>,
+    ) -> io::Result<SnapshotDir> {
+        let transfer = self.by_peer().remove(&from).ok_or_else(no_transfer)?;
+        before.await?;
+        blocking(move || {
+            let incoming = Arc::into_inner(transfer.incoming).ok_or_else(no_transfer)?;
+            incoming.into_inner().unwrap_or_else(PoisonError::into_inner).finish()
+        })
+        .await
+    }
+
+    /// Removes the files of transfers that were given up. Runs for ever.
+    pub(crate) async fn remove_idle(&self) {
+        loop {
+            sleep(IDLE_MAX).await;
+            let is_idle =
+                |_: &u64, transfer: &mut IncomingSnapshot| transfer.changed.elapsed() >= IDLE_MAX;
+            let idle: Vec<_> = self.by_peer().extract_if(.., is_idle).collect();
+            for (from, transfer) in idle {
+                tracing::info!(from, "a snapshot transfer stalled: removing its files");
+                // Large files take a while. It fails only if the node is being stopped.
+                let remove = move || {
+                    drop(transfer);
+                    Ok(())
+                };
+                let _ = blocking(remove).await;
+            }
+        }
+    }
+
+    fn by_peer(&self) -> MutexGuard<'_, BTreeMap<u64, IncomingSnapshot>> {
+        self.by_peer.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn no_transfer() -> io::Error {
+    io::Error::new(io::ErrorKind::NotFound, "unknown snapshot transfer: start it again")
+}
+
+#[cfg(test)]
+mod tests {
+    use tallykeep_storage::FileEntry;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn files_of_a_transfer_that_has_stopped_are_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let snapshots = Snapshots::open(dir.path()).unwrap();
+        let transfers = IncomingSnapshots::new(snapshots.clone());
+        let file = FileEntry { name: "a".to_owned(), bytes: 2, crc32c: 0 };
+        let manifest = Manifest { meta: Vec::new(), files: vec![file] };
+        let chunk = |offset| Chunk { file: "a".to_owned(), offset, bytes: vec![0] };
+        let has_files = || !snapshots.is_only_newest().unwrap();
+
+        let writes = async {
+            transfers.begin(1, manifest).await.unwrap();
+            for _ in 0..10 {
+                sleep(IDLE_MAX / 2).await;
+                transfers.write(1, chunk(0)).await.expect("it goes on");
+            }
+            assert!(has_files());
+            sleep(3 * IDLE_MAX).await;
+            assert!(!has_files());
+            let refused = transfers.write(1, chunk(1)).await.unwrap_err();
+            assert_eq!(refused.kind(), io::ErrorKind::NotFound);
+        };
+        tokio::select! {
+            () = writes => {}
+            () = transfers.remove_idle() => unreachable!("it runs for ever"),
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! The current state of joining. Nobody sees a step before its record is on disk, so a node announces nothing that it has
+//! not stored.
+
+use std::io;
+use std::sync::Arc;
+
+use tokio::sync::{Mutex, watch};
+
+use tallykeep_peer::Identity;
+use tallykeep_storage::LogStorage;
+
+use super::{DurableWatermark, Event, Join, Note, Phase};
+use crate::membership::metadata::Metadata;
+
+/// Refuses votes and entries until the node has joined its cluster.
+pub(crate) struct Gate {
+    join: watch::Sender<Join>,
+    /// A copy of the metadata on disk. The lock is held for a whole step of the join state machine.
+    stored: Mutex<Metadata>,
+    log: Arc<dyn LogStorage>,
+    identity: Identity,
+}
+
+impl Gate {
+    /// The gate of the node `identity`, which has `found` these promises and this `metadata` in its log.
+    pub(crate) fn new(
+        metadata: Metadata,
+        found: DurableWatermark,
+        log: Arc<dyn LogStorage>,
+        identity: Identity,
+    ) -> Self {
+        let join = Join::new(identity.id(), metadata.join.clone(), found);
+        Self { join: watch::Sender::new(join), stored: Mutex::new(metadata), log, identity }
+    }
+
+    /// The current state. Steps wait while it is borrowed.
+    pub(crate) fn join(&self) -> watch::Ref<'_, Join> {
+        self.join.borrow()
+    }
+
+    /// Whether this node has joined: it votes, follows, and may stand for election.
+    pub(crate) fn is_open(&self) -> bool {
+        self.join().may_vote()
+    }
+
+    /// Checks that this node has joined.
+    ///
+    /// # Errors
+    /// What it waits for.
+    pub(crate) fn check_open(&self) -> Result<(), &'static str> {
+        let join = self.join();
+        match join.phase {
+            Phase::Member => Ok(()),
+            Phase::Founding { .. } if join.record.restored.is_some() => {
+                Err("this node waits for all others to be restored from its backup")
+            }
+            Phase::Returning { .. } => {
+                Err("this node has not heard from a majority since it started")
+            }
+            _ => Err("this node is joining its cluster"),
+        }
+    }
+
+    pub(crate) fn check_may_vote(&self) -> io::Result<()> {
+        self.check_open().map_err(io::Error::other)
+    }
+
+    /// Checks that this node may accept entries or a snapshot from the leader of `term`.
+    pub(crate) fn check_may_follow(&self, term: u64) -> io::Result<()> {
+        match self.join().may_follow(term) {
+            true => Ok(()),
+            false => Err(io::Error::other("this node may not follow this leader yet")),
+        }
+    }
+
+    /// Makes a step. Storing its record syncs everything else in the log too.
+    ///
+    /// # Errors
+    /// If the log cannot be written. Nothing has changed then.
+    pub(crate) async fn step(&self, event: Event<'_>) -> io::Result<Option<Note>> {
+        let mut stored = self.stored.lock().await;
+        let (next, note) = self.join().step(event);
+        if next.record != stored.join {
+            let mut metadata = stored.clone();
+            metadata.join = next.record.clone();
+            metadata.write(&*self.log).await?;
+            *stored = metadata;
+        }
+        self.identity.set(next.record.incarnation, next.start);
+        self.join.send_replace(next);
+        Ok(note)
+    }
+}

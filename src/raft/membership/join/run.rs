@@ -1,0 +1,299 @@
+//! Does what [`Join::action`](super::Join::action) asks for, and turns each result into an [`Event`]. Decides nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::{InitializeError, RaftError};
+use tokio::time::{Instant, sleep};
+
+use tallykeep_api_types::Role;
+use tallykeep_primitives::bounds::REQUEST_TIMEOUT;
+
+use super::{Action, Answer, End, Event, Grant, JoinState, Mismatch, Note, Round};
+use crate::membership::members::{Members, last_members};
+use crate::types::NodeAddress;
+use crate::{Inner, Leadership, Progress, Reads};
+
+/// The time between two rounds.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// To wait for a majority or a leader is ordinary. It is logged if it takes this long.
+const LOG_WAIT_AFTER: Duration = Duration::from_secs(5);
+
+/// Why a process must end. Its data is marked as old, so the next start catches up before it votes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Ended {
+    /// The message of the peer that has refused it.
+    pub why: String,
+    /// Whether a later process of the same node still runs. A restart would then end that one.
+    pub is_superseded: bool,
+}
+
+/// Joins the cluster, and stays in it until this process must end.
+///
+/// # Errors
+/// If the log cannot be written, if Raft has stopped, or if this node was restored from a backup and another node's
+/// cluster did not begin with that backup.
+pub(crate) async fn run(inner: &Inner, reads: &Reads) -> io::Result<Ended> {
+    let has_lost_data = inner.gate.join().record.state == JoinState::Rejoining;
+    let named = if has_lost_data { last_members(&inner.settings.dir) } else { BTreeMap::new() };
+    let mut runner = Runner { inner, named, logged: BTreeSet::new(), began: Instant::now() };
+    let mut why = String::new();
+    loop {
+        let action = inner.gate.join().action();
+        let note = match action {
+            Action::Exit(End::OtherCluster { peer }) => return Err(other_cluster(peer)),
+            Action::Exit(end) => return Ok(Ended { why, is_superseded: end == End::Superseded }),
+            _ => tokio::select! {
+                biased;
+                (later, message) = inner.identity.refused() => {
+                    why = message;
+                    let deadline = Instant::now() + REQUEST_TIMEOUT;
+                    let has_majority = !later.is_running
+                        && inner.ready().is_ok()
+                        && reads.barrier(deadline).await.is_ok();
+                    let (start, is_running) = (later.start, later.is_running);
+                    inner.gate.step(Event::Refused { start, is_running, has_majority }).await?
+                }
+                result = runner.perform(action) => runner.step(result?).await?,
+            },
+        };
+        runner.log(note);
+    }
+}
+
+struct Runner<'a> {
+    inner: &'a Inner,
+    /// The members that other nodes have named.
+    named: BTreeMap<u64, NodeAddress>,
+    /// Each note is logged once.
+    logged: BTreeSet<Note>,
+    began: Instant,
+}
+
+/// The result of an action.
+enum Performed {
+    Asked { members: Members, listed: Members, answers: BTreeMap<u64, Answer> },
+    Granted(Option<Grant>),
+    CaughtUp,
+}
+
+impl Runner<'_> {
+    async fn perform(&mut self, action: Action) -> io::Result<Performed> {
+        let inner = self.inner;
+        match action {
+            Action::AskPeers => Ok(self.ask_peers().await),
+            Action::AskLeader => {
+                // Meanwhile, `Peers::watch` may have forgotten the nodes that are not in this node's log.
+                inner.peers.set_members(&self.members().0);
+                Ok(Performed::Granted(inner.peers.ask_to_rejoin(inner.settings.version_max).await))
+            }
+            Action::CatchUp(grant) => {
+                let is_met = |at: &Progress| at.applied.is_some_and(|it| grant.is_met(at.term, it));
+                inner.progress.clone().wait_for(is_met).await.map_err(io::Error::other)?;
+                Ok(Performed::CaughtUp)
+            }
+            Action::Serve | Action::Exit(_) => std::future::pending().await,
+        }
+    }
+
+    async fn step(&self, performed: Performed) -> io::Result<Option<Note>> {
+        let Inner { gate, raft, .. } = self.inner;
+        let note = match &performed {
+            Performed::Asked { members, listed, answers } => {
+                gate.step(Event::Answered(Round { members, listed, answers })).await?
+            }
+            Performed::Granted(grant) => gate.step(Event::Granted(*grant)).await?,
+            Performed::CaughtUp => gate.step(Event::CaughtUp).await?,
+        };
+        let action = gate.join().action();
+        if action == Action::Serve {
+            self.initialize().await?;
+            raft.runtime_config().elect(true);
+        } else if action == Action::AskPeers && !self.needs_nobody() {
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(note)
+    }
+
+    /// Whether the next round will get further without anybody's help.
+    fn needs_nobody(&self) -> bool {
+        let has_lost_data = self.inner.gate.join().record.state == JoinState::Rejoining;
+        !has_lost_data && self.members().0.nodes.len() == 1
+    }
+
+    /// Writes the first membership, unless the log has one. All founders write the same.
+    async fn initialize(&self) -> io::Result<()> {
+        let Inner { raft, settings, log, state, .. } = self.inner;
+        if log.last()?.is_some() || state.marks().index.is_some() {
+            return Ok(());
+        }
+        match raft.initialize(settings.members.clone()).await {
+            // Another founder was faster, and this node has voted for it.
+            Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
+            other => other.map_err(io::Error::other),
+        }
+    }
+
+    /// The nodes to ask, and those among them that the configuration lists or other nodes have named. The log may be from
+    /// a time when this node was alone, and all of its members may have been replaced since.
+    fn members(&self) -> (Members, Members) {
+        let mut listed = self.named.clone();
+        listed.extend(self.inner.settings.members.clone());
+        let mut members = self.inner.members();
+        if self.inner.gate.join().record.state != JoinState::New || !self.named.is_empty() {
+            members.nodes = listed.clone().into_iter().chain(members.nodes).collect();
+        }
+        (members, Members::all(&listed))
+    }
+
+    async fn ask_peers(&mut self) -> Performed {
+        let Inner { peers, settings, history, .. } = self.inner;
+        self.ask_strangers().await;
+        let (members, _) = self.members();
+        peers.set_members(&members);
+        let mut answers = BTreeMap::new();
+        for status in peers.ask_all().await.into_iter().flatten() {
+            if status.join.state == JoinState::Member {
+                self.named.extend(status.members.clone());
+            }
+            let answer = Answer {
+                has_same_members: status.members == members.nodes,
+                differs: history.differs_from(status.id) != Some(false),
+                is_leader: status.role == Role::Leader,
+                is_ready: status.ready,
+                follows_this_node: status.leader == Some(settings.id),
+                report: status.join,
+                memory: status.memory,
+            };
+            answers.insert(status.id, answer);
+        }
+        // `Peers::watch` may have added nodes meanwhile.
+        answers.retain(|peer, _| members.nodes.contains_key(peer));
+        Performed::Asked { members, listed: self.members().1, answers }
+    }
+
+    /// Learns the members from unknown nodes that call this one: all that it knows may have been replaced.
+    async fn ask_strangers(&mut self) {
+        let Inner { addresses, gate, peers, settings, .. } = self.inner;
+        let record = gate.join().record.clone();
+        if record.state == JoinState::New && record.restored.is_some() {
+            // It begins a cluster with the nodes of its file, even if some of the old cluster still call.
+            return;
+        }
+        let mut strangers = addresses.take_unknown_callers();
+        strangers.retain(|id, _| !self.named.contains_key(id));
+        let statuses = join_all(strangers.iter().map(|(id, node)| peers.status_at(*id, node)));
+        for status in statuses.await.into_iter().flatten() {
+            if status.join.state == JoinState::Member && status.members.contains_key(&settings.id) {
+                self.named.extend(status.members);
+            }
+        }
+    }
+
+    fn log(&mut self, note: Option<Note>) {
+        let Some(note) = note else { return };
+        let is_ordinary = matches!(note, Note::WaitsForMajority | Note::WaitsForLeader);
+        if is_ordinary && self.began.elapsed() < LOG_WAIT_AFTER || !self.logged.insert(note) {
+            return;
+        }
+        let id = self.inner.settings.id;
+        match note {
+            Note::Founded => {
+                let incarnation = self.inner.identity.incarnation().map(|id| id.to_string());
+                tracing::info!(id, incarnation, "started a new cluster");
+            }
+            Note::NoData => tracing::warn!(
+                id,
+                "this node has no data, but its cluster does: it will catch up from the others"
+            ),
+            Note::OldData { peer } => tracing::warn!(
+                id,
+                peer,
+                "this node's data is older than a peer remembers (its disk may be an old copy, or a copy of \
+                 a running machine): it will catch up from the others before it votes"
+            ),
+            Note::Admitted => {
+                tracing::info!(
+                    id,
+                    "admitted to the cluster, without a vote until it has caught up"
+                );
+            }
+            Note::CaughtUp => tracing::info!(id, "this node has caught up and votes again"),
+            Note::WaitsForAll => {
+                tracing::info!(
+                    id,
+                    "waiting for all nodes: the first start of a cluster needs them"
+                );
+            }
+            Note::WaitsForPeer { peer, why } => {
+                let why = match why {
+                    Mismatch::HasLostData => "the peer has lost the data of an existing cluster",
+                    Mismatch::Restored => {
+                        "another node was restored from a backup, but this one was not"
+                    }
+                    Mismatch::NotRestored => "the peer has not been restored from the backup",
+                    Mismatch::OtherBackup => "the peer was restored from a different backup",
+                    Mismatch::OtherMembers => "the peer has a different list of nodes",
+                };
+                tracing::warn!(id, peer, "the cluster cannot start: {why}");
+            }
+            Note::WaitsForMajority => tracing::info!(
+                id,
+                "waiting for a majority of the nodes, including those that only the configuration lists"
+            ),
+            Note::WaitsForLeader => tracing::warn!(
+                id,
+                "no leader has admitted this node yet: start the other nodes, if they are down. A new node has to \
+                 be added (tallykeep join, or tallykeep members add). With more than three voters, a node that lost its data \
+                 has to be added under a new id"
+            ),
+        }
+    }
+}
+
+fn other_cluster(peer: u64) -> io::Error {
+    io::Error::other(format!(
+        "this node was restored from a backup, and node {peer} has data that is not from that backup. Restore all \
+         nodes of a cluster, or none. If only this node has lost its data, empty its data folder and start it"
+    ))
+}
+
+impl Inner {
+    /// If this node leads, lets node `from` rejoin after a loss of data. First confirms its leadership with a majority.
+    /// `from` is not part of it, because it refuses appends. Returns `None` if `from` may not rejoin.
+    pub(crate) async fn grant_rejoin(
+        &self,
+        from: u64,
+        version_max: u8,
+    ) -> io::Result<Option<Grant>> {
+        let was @ Leadership::Local { term } = self.leadership() else { return Ok(None) };
+        if self.members().forbids_rejoin(from) {
+            return Ok(None);
+        }
+        let version = self.progress.borrow().version;
+        if version_max < version {
+            let node = from;
+            tracing::warn!(
+                node,
+                version_max,
+                version,
+                "a node is too old for the cluster's version: upgrade it"
+            );
+            return Ok(None);
+        }
+        let committed = self.read_index_as_leader().await?;
+        let logged = self.raft.metrics().borrow_watched().last_log_index;
+        let index = committed.max(logged.unwrap_or(0));
+        // Otherwise openraft would not believe that the node's log has become shorter.
+        let allowed = self.raft.trigger().allow_next_revert(&from, true).await;
+        allowed.map_err(io::Error::other)?.map_err(io::Error::other)?;
+        if self.leadership() != was {
+            return Ok(None);
+        }
+        tracing::warn!(node = from, "a node that lost data is rejoining");
+        Ok(Some(Grant { term, index, incarnation: self.identity.incarnation() }))
+    }
+}

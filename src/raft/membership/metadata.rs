@@ -1,0 +1,298 @@
+//! The metadata of a data folder: which node of which cluster it belongs to, and how far that node has joined.
+//!
+//! It is stored in the log, beside the votes and entries. So it is lost or replaced together with them, and a node
+//! without its log cannot believe that it still remembers its votes. The state and the snapshots have the folder's id
+//! too, so that a mix of two folders is detected.
+
+use std::io;
+
+use serde::{Deserialize, Serialize};
+
+use tallykeep_primitives::corruption::Corruption;
+use tallykeep_storage::{LogStorage, Meta, REBUILD, Snapshots, StateStorage};
+
+use super::join::{Founders, JoinState, Record};
+use crate::Stores;
+use crate::consensus::log::put_synced;
+use crate::records::METADATA;
+
+/// Which node of which cluster a data folder belongs to, and how far that node has joined.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Metadata {
+    cluster: String,
+    node: u64,
+    /// How far the node has joined. The state has its folder id too.
+    pub join: Record,
+}
+
+impl Metadata {
+    /// The metadata of a new node of `cluster`.
+    pub(crate) fn new(cluster: &str, node: u64) -> Self {
+        let join = Record { folder: rand::random(), ..Record::default() };
+        Self { cluster: cluster.to_owned(), node, join }
+    }
+
+    /// Reads the metadata of a data folder. Checks that the folder is complete and belongs to node `node` of `cluster`.
+    /// Initializes an empty folder.
+    ///
+    /// # Errors
+    /// `InvalidData`, with what to do, if a part is missing or comes from another folder.
+    pub(crate) async fn open(
+        cluster: &str,
+        node: u64,
+        log: &dyn LogStorage,
+        state: &dyn StateStorage,
+        snapshots: &Snapshots,
+    ) -> io::Result<Self> {
+        let metadata = match read(log)? {
+            Some(known) => known,
+            None if state.folder_id()?.is_some() => return Err(missing("log/ is")),
+            None if snapshots.were_used()? => return Err(missing("log/ and state/ are")),
+            None if is_used(log)? || state.marks().index.is_some() => {
+                return Err(refused(format!(
+                    "log/ does not say which node it belongs to: {REBUILD}"
+                )));
+            }
+            None => {
+                let new = Self::new(cluster, node);
+                new.write(log).await?;
+                new
+            }
+        };
+        if (metadata.cluster.as_str(), metadata.node) != (cluster, node) {
+            return Err(refused(format!(
+                "it belongs to node {} of cluster {:?}, and this is node {node} of cluster {cluster:?}: \
+                 correct `data`, `id` or `cluster` in the configuration, or the volume that is mounted",
+                metadata.node, metadata.cluster
+            )));
+        }
+        metadata.check_parts(log, state, snapshots)?;
+        Ok(metadata)
+    }
+
+    /// Checks that the log, the state and the snapshots belong to this folder, and that no entry is missing between them.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub(crate) fn check_parts(
+        &self,
+        log: &dyn LogStorage,
+        state: &dyn StateStorage,
+        snapshots: &Snapshots,
+    ) -> io::Result<()> {
+        let applied = state.marks().index;
+        match state.folder_id()? {
+            Some(folder) if folder == self.join.folder => {}
+            Some(_) => {
+                return Err(refused(format!(
+                    "log/ and state/ come from two data folders: put back the one that is missing, or, {REBUILD}"
+                )));
+            }
+            // Both are new: the log is marked first.
+            None if !is_used(log)? && applied.is_none() => state.set_folder_id(self.join.folder)?,
+            None if applied.is_some() => {
+                return Err(Corruption::error("state/FOLDER_ID is missing"));
+            }
+            None => return Err(missing("state/ is")),
+        }
+        if log.purged_to() > applied {
+            return Err(Corruption::error(
+                "state/ is older than the first log entry: it has lost writes",
+            ));
+        }
+        snapshots.remove_foreign(self.join.folder)
+    }
+
+    /// Marks these stores as the data folder of node `node` of `cluster`, restored from the backup with this id.
+    ///
+    /// # Errors
+    /// If it cannot be written.
+    pub(crate) async fn write_restored(
+        cluster: &str,
+        node: u64,
+        backup: String,
+        (log, state, snapshots): &Stores,
+    ) -> io::Result<()> {
+        let mut new = Self::new(cluster, node);
+        new.join.restored = Some(backup);
+        snapshots.remove_foreign(new.join.folder)?;
+        state.set_folder_id(new.join.folder)?;
+        new.write(log).await
+    }
+
+    /// Writes this metadata into the log, and syncs it.
+    ///
+    /// # Errors
+    /// If the log cannot be written.
+    pub(crate) async fn write(&self, log: &dyn LogStorage) -> io::Result<()> {
+        put_synced(log, Meta::Node, METADATA, self).await
+    }
+}
+
+/// Makes empty stores those of node `node`, which is the only founder of the new cluster `cluster`.
+///
+/// # Errors
+/// If they belong to another node, or cannot be written.
+pub async fn initialize_founder(stores: &Stores, cluster: &str, node: u64) -> io::Result<()> {
+    let (log, state, snapshots) = stores;
+    let mut metadata = Metadata::open(cluster, node, log, state, snapshots).await?;
+    if metadata.join.state == JoinState::New {
+        metadata.join.begin(Founders::from([(node, metadata.join.folder)]));
+    }
+    metadata.write(log).await
+}
+
+/// Reads the metadata in a log, if it has any.
+///
+/// # Errors
+/// If it cannot be read.
+pub(crate) fn read(log: &dyn LogStorage) -> io::Result<Option<Metadata>> {
+    let Some(bytes) = log.get_meta(Meta::Node)? else { return Ok(None) };
+    METADATA.decode(&bytes).map(Some).map_err(|error| {
+        refused(format!(
+            "it was written by another build in an unsupported format ({error}): start the node \
+             with that build"
+        ))
+    })
+}
+
+/// Whether a log has had an entry or a vote.
+fn is_used(log: &dyn LogStorage) -> io::Result<bool> {
+    Ok(log.last()?.is_some() || log.purged_to().is_some() || log.get_meta(Meta::Vote)?.is_some())
+}
+
+fn refused(why: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, why.into())
+}
+
+fn missing(parts_are: &str) -> io::Error {
+    refused(format!(
+        "{parts_are} missing or empty, and the rest of the data is there: if it is on a volume of its own, \
+         mount that; if it is lost, {REBUILD}"
+    ))
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use std::fs;
+    use std::path::Path;
+
+    use tallykeep_machine::Effects;
+    use tallykeep_storage::{LogStore, StateOptions, StateStore};
+
+    use super::*;
+    use crate::consensus::log::Log;
+    use crate::types::Vote;
+
+    pub(crate) fn open(dir: &Path) -> Stores {
+        let options = StateOptions {
+            block_cache_bytes: 1 << 20,
+            write_buffer_bytes: 1 << 20,
+            limiter_cache_bytes: 1 << 20,
+        };
+        let state = StateStore::open(&dir.join("state"), options).unwrap();
+        let log = LogStore::open(&dir.join("log"), state.flushed(), 1 << 20).unwrap();
+        (log, state, Snapshots::open(dir).unwrap())
+    }
+
+    async fn metadata(dir: &Path, cluster: &str, node: u64) -> io::Result<Metadata> {
+        let (log, state, snapshots) = open(dir);
+        Metadata::open(cluster, node, &log, &state, &snapshots).await
+    }
+
+    /// A folder in which a node has voted and applied an entry.
+    async fn used(node: u64) -> tempfile::TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        metadata(dir.path(), "c", node).await.unwrap();
+        let (log, state, _) = open(dir.path());
+        let mut raft_log = Log::new(std::sync::Arc::new(log));
+        openraft::storage::RaftLogStorage::save_vote(&mut raft_log, &Vote::new(1, 1))
+            .await
+            .unwrap();
+        state.commit(Effects::default(), 1, Vec::new(), None).unwrap();
+        state.flush().unwrap();
+        dir
+    }
+
+    async fn refused(dir: &Path, why: &str) {
+        let error = metadata(dir, "c", 1).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::InvalidData);
+        assert!(error.to_string().contains(why), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_folder_keeps_its_node() {
+        let dir = used(1).await;
+        let first = metadata(dir.path(), "c", 1).await.unwrap();
+        assert_eq!(metadata(dir.path(), "c", 1).await.unwrap(), first);
+        let other = metadata(dir.path(), "another", 1).await.unwrap_err();
+        assert!(other.to_string().contains("node 1 of cluster \"c\""), "{other}");
+    }
+
+    #[tokio::test]
+    async fn a_part_that_is_missing_or_from_elsewhere_is_found() {
+        for (part, other, why) in [
+            ("log", None, "log/ is missing"),
+            ("state", None, "state/ is missing"),
+            ("log", Some(3), "it belongs to node 3"),
+            ("state", Some(3), "come from two data folders"),
+            ("log", Some(1), "come from two data folders"),
+        ] {
+            let dir = used(1).await;
+            let path = dir.path().join(part);
+            fs::remove_dir_all(&path).unwrap();
+            if let Some(other) = other {
+                fs::rename(used(other).await.path().join(part), &path).unwrap();
+            }
+            refused(dir.path(), why).await;
+            // The next start is refused too.
+            refused(dir.path(), why).await;
+        }
+    }
+
+    /// Otherwise all nodes would begin an empty cluster, if their volumes come late.
+    #[tokio::test]
+    async fn a_folder_without_log_and_state_is_not_new() {
+        let dir = used(1).await;
+        for part in ["log", "state"] {
+            fs::remove_dir_all(dir.path().join(part)).unwrap();
+        }
+        refused(dir.path(), "log/ and state/ are missing").await;
+        refused(dir.path(), "log/ and state/ are missing").await;
+    }
+
+    #[tokio::test]
+    async fn a_state_that_is_older_than_the_log_begins_is_found() {
+        let (dir, aside) = (used(1).await, tempfile::tempdir().unwrap());
+        let (state, old) = (dir.path().join("state"), aside.path().join("state"));
+        let copied = std::process::Command::new("cp").arg("-r").args([&state, &old]).status();
+        assert!(copied.unwrap().success());
+        let (log, store, _) = open(dir.path());
+        store.commit(Effects::default(), 9, Vec::new(), None).unwrap();
+        store.flush().unwrap();
+        log.purge_to(5, b"5").unwrap();
+        drop((log, store));
+        metadata(dir.path(), "c", 1).await.unwrap();
+        fs::remove_dir_all(&state).unwrap();
+        fs::rename(&old, &state).unwrap();
+        refused(dir.path(), "state/ is older than the first log entry").await;
+    }
+
+    #[tokio::test]
+    async fn data_of_another_builds_formats_is_refused_with_what_to_do() {
+        let dir = used(1).await;
+        let (log, state, snapshots) = open(dir.path());
+        log.put_meta(Meta::Node, &[u8::MAX, 1]).unwrap();
+        drop((log, state, snapshots));
+        refused(dir.path(), "another build").await;
+    }
+
+    #[tokio::test]
+    async fn a_log_without_metadata_is_not_new() {
+        let dir = tempfile::tempdir().unwrap();
+        let (log, _, _) = open(dir.path());
+        log.put_meta(Meta::Vote, b"1").unwrap();
+        drop(log);
+        refused(dir.path(), "does not say which node").await;
+    }
+}

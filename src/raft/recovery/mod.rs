@@ -1,0 +1,10 @@
+//! Detection of lost, corrupt or diverged data, and recovery from it.
+
+pub(crate) mod backup;
+pub(crate) mod corruption;
+pub(crate) mod history;
+pub(crate) mod reconcile;
+pub(crate) mod restore;
+pub(crate) mod salvage;
+pub(crate) mod scrub;
+pub(crate) mod survivor;

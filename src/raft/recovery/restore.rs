@@ -1,0 +1,86 @@
+//! Prepares a node's stores for the first start of a cluster from a backup.
+//!
+//! The stores get the backup's state and an empty log, as if the node had taken a snapshot and purged its log up to it.
+//! What makes that safe:
+//!
+//! - All nodes that are restored from one backup, with one list of nodes, begin with the same state and the same
+//!   membership at the same log position.
+//! - They begin in a new term, [`TERM_GAP`] after the backup's. So they do not elect nodes of the old cluster, whose
+//!   last terms are smaller. Each node begins with a vote for itself in that term, so nobody leads in it.
+//! - The restored cluster gets a new incarnation, so that nodes of the old cluster are refused.
+//! - No node votes or follows before all nodes are known to be restored from the same backup: see
+//!   [`crate::membership::join`].
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+use openraft::Membership;
+use openraft::storage::{RaftLogStorage, RaftSnapshotBuilder};
+
+use tallykeep_api_types::cluster::backup::Contents;
+use tallykeep_machine::{Effects, Machine};
+use tallykeep_storage::{LogStore, Snapshots, StateStorage, StateStore};
+
+use crate::consensus::apply::decode_applied;
+use crate::consensus::log::Log;
+use crate::consensus::snapshot::Builder;
+use crate::membership::metadata::Metadata;
+use crate::records::{LOG_ID, MEMBERSHIP};
+use crate::types::{LogId, NodeAddress, StoredMembership, Vote};
+
+/// Terms between a backup and the cluster that is restored from it: more elections than the old cluster can have held
+/// since, at two a second.
+const TERM_GAP: u64 = 1_000_000_000;
+
+/// The stores in a node's data folder.
+pub type Stores = (LogStore, StateStore, Snapshots);
+
+/// Turns stores that hold the state of the backup `id`, which `contents` describes, into the stores of node `node` in
+/// the new cluster `cluster` of `members`.
+///
+/// # Errors
+/// `InvalidData` if the state does not match `contents`. Also if something cannot be written.
+pub async fn initialize_restored(
+    stores: &Stores,
+    id: String,
+    contents: &Contents,
+    (cluster, node): (&str, u64),
+    members: BTreeMap<u64, NodeAddress>,
+) -> io::Result<()> {
+    let (log, state, snapshots) = stores;
+    check(state, contents)?;
+    let term = contents
+        .term
+        .checked_add(TERM_GAP)
+        .ok_or_else(|| invalid("the backup's term is too large"))?;
+    let start = LogId::new_term_index(term, contents.applied);
+    let voters = vec![members.keys().copied().collect()];
+    let membership = Membership::new(voters, members).map_err(io::Error::other)?;
+    let membership = MEMBERSHIP.encode(&StoredMembership::new(Some(start), membership));
+    let mark = LOG_ID.encode(&start);
+    state.commit(Effects::default(), start.index, mark, Some(membership))?;
+    state.flush()?;
+    let mut raft_log = Log::new(Arc::new(log.clone()));
+    raft_log.save_vote(&Vote::new(term, node)).await?;
+    raft_log.purge(start).await?;
+    Metadata::write_restored(cluster, node, id, stores).await?;
+    // Replaces the snapshot of the backup, which has the old membership.
+    Builder::new(Arc::new(state.clone()), snapshots.clone()).build_snapshot().await?;
+    Ok(())
+}
+
+/// Checks that the state is the one that the backup's contents describe.
+fn check(state: &StateStore, contents: &Contents) -> io::Result<()> {
+    let applied = decode_applied(state)?.ok_or_else(|| invalid("the backup has no state"))?;
+    let machine = Machine::load(state)?;
+    let found = (applied.leader_id.term, applied.index, hex::encode(machine.hash()));
+    if found != (contents.term, contents.applied, contents.state_hash.clone()) {
+        return Err(invalid("the state in the backup does not match its description"));
+    }
+    Ok(())
+}
+
+fn invalid(message: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message)
+}

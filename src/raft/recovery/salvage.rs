@@ -1,0 +1,255 @@
+//! The audit entries of a data folder that no node runs on, and that may be damaged.
+//!
+//! The Raft log is replayed in memory on each state in the folder, up to the first gap. All audit entries come from the
+//! replay that gets furthest. The last log entries are included, although they may never have been committed.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::ops::Range;
+
+use openraft::EntryPayload;
+
+use tallykeep_machine::audit::EntryRecord;
+use tallykeep_machine::audit::{ledger, redaction};
+use tallykeep_machine::keys::{self, Alarm};
+use tallykeep_machine::{
+    Batch, BindingKeys, Machine, ObjectRecord, ObjectRef, ObjectState, Row, SettingsRecord, Table,
+    VERSION_MAX, View, Write,
+};
+use tallykeep_storage::{Base, SalvageReader};
+
+use crate::records::ENTRY;
+
+/// Rows that are read at once.
+const ROWS: usize = 1024;
+
+/// Is told what cannot be read.
+pub type Lost<'a> = &'a mut dyn FnMut(String);
+
+/// A state of a data folder, with the Raft log replayed on it.
+pub struct Salvage<'a> {
+    /// `None` if the log is replayed from its first entry, on an empty state.
+    base: Option<&'a Base>,
+    /// What the log adds to the base. `None` is a removed row.
+    changes: BTreeMap<(Table, Vec<u8>), Option<Vec<u8>>>,
+    /// The index of the first log entry that is not applied.
+    next: u64,
+}
+
+/// An audit log in a data folder.
+pub struct SalvagedLog {
+    /// Its object, with the name if that is known.
+    pub object: ObjectRef,
+    /// The sequence numbers of its entries.
+    pub sequences: Range<u64>,
+    shard: u64,
+}
+
+impl<'a> Salvage<'a> {
+    /// Replays the log of `remains`, and tells `lost` which log entries cannot be applied.
+    ///
+    /// # Errors
+    /// If no state can be opened, and the log does not begin with its first entry.
+    pub fn new(remains: &'a SalvageReader, lost: Lost<'_>) -> io::Result<Self> {
+        let bases = [None].into_iter().chain(remains.bases.iter().map(Some));
+        let (salvage, error) = bases
+            .map(|base| {
+                let next = base.map_or(0, |base| base.next);
+                let mut salvage = Self { base, changes: BTreeMap::new(), next };
+                let error = salvage.replay(&remains.entries).err();
+                (salvage, error)
+            })
+            .filter(|(salvage, _)| salvage.base.is_some() || salvage.next > 0)
+            // Of those that get equally far, the first one that is fully readable.
+            .min_by_key(|(salvage, _)| {
+                Reverse((salvage.next, salvage.base.is_none_or(Base::is_readable)))
+            })
+            .ok_or_else(|| {
+                io::Error::other(
+                    "it has no readable state or snapshot, and its Raft log alone is incomplete",
+                )
+            })?;
+        if let Some((last, _)) = remains.entries.range(salvage.next..).next_back() {
+            let first = salvage.next;
+            let reason = error.map_or("it is missing".to_owned(), |error| error.to_string());
+            lost(format!(
+                "log entries {first} to {last}, because entry {first} cannot be applied: {reason}"
+            ));
+        }
+        Ok(salvage)
+    }
+
+    /// The bindings that the folder's cluster had. Empty if they cannot be read.
+    pub fn bindings(&self) -> BindingKeys {
+        let Ok(record) = SettingsRecord::load(self) else { return BindingKeys::default() };
+        record.bindings.into_values().chain([record.agreed_bindings]).flatten().collect()
+    }
+
+    /// All audit logs but the ledger, which is each cluster's own.
+    pub fn logs(&self, lost: Lost<'_>) -> Vec<SalvagedLog> {
+        let mut logs = Vec::new();
+        if let Err(error) = self.shards(&mut logs) {
+            lost(format!("the list of logs, so some may be missing: {error}"));
+        }
+        logs.retain(|log| log.shard != ledger::NUMBER);
+        logs
+    }
+
+    /// The time, in ms since the Unix epoch, and the JSON of each entry of `log` that has one of these sequence numbers.
+    /// Leaves out redacted entries, and those that cannot be read.
+    pub fn entries(
+        &self,
+        log: &SalvagedLog,
+        wanted: Range<u64>,
+        lost: Lost<'_>,
+    ) -> Vec<(u64, Vec<u8>)> {
+        let (mut entries, mut missing, mut why) = (Vec::new(), 0, None);
+        // One by one, so that a damaged block costs no more than its own entries.
+        for sequence in wanted {
+            match self.entry(log.shard, sequence) {
+                Ok(entry) => entries.extend(entry),
+                Err(error) => {
+                    missing += 1;
+                    why.get_or_insert((sequence, error));
+                }
+            }
+        }
+        if let Some((first, error)) = why {
+            let title = log.object.title();
+            lost(format!("{missing} entries of the log {title}, from number {first} on: {error}"));
+        }
+        entries
+    }
+
+    /// Applies `entries` up to the first one that is missing. Fails at one that needs an unreadable row.
+    fn replay(&mut self, entries: &BTreeMap<u64, Vec<u8>>) -> io::Result<()> {
+        let mut machine = Machine::load(self)?;
+        while let Some(entry) = entries.get(&self.next) {
+            if let EntryPayload::Normal(batch) = ENTRY.decode(entry)?.payload {
+                self.apply(&mut machine, &Batch::decode(&batch.0, VERSION_MAX)?)?;
+            }
+            self.next += 1;
+        }
+        Ok(())
+    }
+
+    fn apply(&mut self, machine: &mut Machine, batch: &Batch) -> io::Result<()> {
+        let (_, effects) = machine.apply(self, batch)?;
+        for write in effects.writes {
+            match write {
+                Write::Put { table, key, value } => self.changes.insert((table, key), Some(value)),
+                Write::Delete { table, key } => self.changes.insert((table, key), None),
+                // Rows of a log that has expired, which nothing leads to any more.
+                Write::DeleteRange { .. } => None,
+            };
+        }
+        Ok(())
+    }
+
+    /// Adds the shards to `found`. After an error, some may be missing or too short.
+    fn shards(&self, found: &mut Vec<SalvagedLog>) -> io::Result<()> {
+        // Each log has an alarm. Without those, all objects are read, of which most may be limiters.
+        let (from, to) = keys::alarms_between(Alarm::Shard, 0, u64::MAX - 1);
+        let mut objects = BTreeSet::new();
+        let by_alarm = self.each(Table::Alarm, from, &to, |(alarm, _)| {
+            objects.extend(keys::split_alarm(&alarm).map(|(_, object)| object.to_vec()));
+        });
+        let mut listed = by_alarm.or_else(|_| {
+            self.each(Table::Object, Vec::new(), &[u8::MAX; 32], |(key, _)| objects.extend([key]))
+        });
+        for object in objects.iter().filter_map(|key| keys::split_object(key)) {
+            match tallykeep_machine::read(self, Table::Object, &keys::object(&object)) {
+                Ok(Some(ObjectRecord { name, state: ObjectState::Shard(shard), .. })) => {
+                    let object = ObjectRef { name, ..object };
+                    let sequences = shard.first_sequence..shard.next_sequence;
+                    found.push(SalvagedLog { object, sequences, shard: shard.number });
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    found.extend(self.without_record(object));
+                    listed = Err(error);
+                }
+            }
+        }
+        listed
+    }
+
+    /// The shard of an object whose record is unreadable, by the ledger's last event that has opened one.
+    fn without_record(&self, object: ObjectRef) -> Option<SalvagedLog> {
+        let (place, mut opened) = (format!(r#""object":"{}""#, ledger::place(&object)), None);
+        let (from, to) = keys::entries(ledger::NUMBER);
+        // The caller reports an error anyway.
+        let _ = self.each(Table::Entry, from, &to, |(_, row)| {
+            let Ok(event) = EntryRecord::decode(&row) else { return };
+            let text = String::from_utf8_lossy(event.body);
+            if text.contains(&place) {
+                opened = Some(text.into_owned());
+            }
+        });
+        let text = opened?;
+        let number = text.split_once(r#""shard":"#)?.1.split_once(',')?.0.parse().ok()?;
+        let title = text.split_once(r#""log":""#)?.1.split_once('"')?.0;
+        let name = (title != object.title() && !title.contains('%')).then(|| title.to_owned());
+        let ((from, to), mut sequences) = (keys::entries(number), None::<Range<u64>>);
+        let _ = self.each(Table::Entry, from, &to, |(key, _)| {
+            let sequence = keys::sequence(&key).unwrap_or_default();
+            sequences.get_or_insert(sequence..sequence).end = sequence + 1;
+        });
+        let object = ObjectRef { name, ..object };
+        Some(SalvagedLog { object, sequences: sequences?, shard: number })
+    }
+
+    /// An entry's time and JSON; `None` if it was redacted.
+    fn entry(&self, shard: u64, sequence: u64) -> io::Result<Option<(u64, Vec<u8>)>> {
+        let row = self.get(Table::Entry, &keys::entry(shard, sequence))?;
+        let row = row.ok_or_else(|| io::Error::other("its row is missing"))?;
+        let entry = EntryRecord::decode(&row)?;
+        entry.check()?;
+        Ok(redaction::event_of(&entry)?.is_none().then(|| (entry.at_ms, entry.body.to_vec())))
+    }
+
+    fn each(
+        &self,
+        table: Table,
+        mut from: Vec<u8>,
+        to: &[u8],
+        mut show: impl FnMut(Row),
+    ) -> io::Result<()> {
+        loop {
+            let rows = self.scan(table, &from, to, ROWS)?;
+            let Some((last, _)) = rows.last() else { return Ok(()) };
+            from = [&last[..], &[0]].concat();
+            rows.into_iter().for_each(&mut show);
+        }
+    }
+}
+
+impl View for Salvage<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
+        let stored = || self.base.map_or(Ok(None), |base| base.get(table, key));
+        match self.changes.get(&(table, key.to_vec())) {
+            Some(changed) => Ok(changed.clone()),
+            // No audit entry depends on a count, but statements do on meters.
+            None if table == Table::Cell && keys::split_meters(key).is_none() => {
+                Ok(stored().unwrap_or_default())
+            }
+            None => stored(),
+        }
+    }
+
+    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> io::Result<Vec<Row>> {
+        let changes = self.changes.range((table, from.to_vec())..(table, to.max(from).to_vec()));
+        // Each change may remove one of the rows.
+        let most = limit.saturating_add(changes.clone().count());
+        let stored = self.base.map_or(Ok(Vec::new()), |base| base.scan(table, from, to, most))?;
+        let mut rows: BTreeMap<_, _> = stored.into_iter().collect();
+        for ((_, key), value) in changes {
+            match value {
+                Some(value) => rows.insert(key.clone(), value.clone()),
+                None => rows.remove(key),
+            };
+        }
+        Ok(rows.into_iter().take(limit).collect())
+    }
+}

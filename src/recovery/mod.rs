@@ -1,0 +1,5 @@
+//! Commands that work on the data directory of a stopped node: `restore`, `recover` and `salvage`.
+
+pub mod recover;
+pub mod restore;
+pub mod salvage;

@@ -1,0 +1,63 @@
+//! `tallykeep recover`: a cluster that has lost most of its machines goes on with what one has.
+
+use std::io;
+use std::sync::Arc;
+
+use tallykeep_primitives::corruption::Corruption;
+use tallykeep_primitives::finding::Finding;
+use tallykeep_storage::Quarantine;
+
+use crate::config::Settings;
+use crate::os;
+use crate::server::{members, open_stores};
+
+/// Shows what the stopped node has; with `forget`, makes it a cluster of itself.
+///
+/// # Errors
+/// If the node runs, has no whole data, or its data cannot be read or written.
+pub async fn run(settings: Settings, forget: bool) -> io::Result<()> {
+    if !settings.data.is_dir() {
+        return Err(io::Error::other(format!(
+            "the folder {} does not exist",
+            settings.data.display()
+        )));
+    }
+    if let Some(finding) = Quarantine::of(&settings.data).finding() {
+        return Err(unusable(&finding));
+    }
+    os::check_owner(&settings.data)?;
+    let (log, state, snapshots) = open_stores(&settings).await?;
+    let survivor =
+        tallykeep_raft::Survivor { log: Arc::new(log), state: Arc::new(state), snapshots };
+    survivor.verify().await.map_err(|error| match Corruption::of(&error) {
+        Some(corruption) => unusable(&corruption.into()),
+        None => error,
+    })?;
+    let id = settings.id;
+    let held = survivor.last_entry().await?;
+    println!("node {id} has the log up to index {} of term {}", held.index, held.term);
+    if forget {
+        let node = members(&settings).remove(&id).unwrap_or_default();
+        survivor.force_new_cluster(id, node).await?;
+        println!(
+            "node {id} is now a single-node cluster: start it, and add new nodes to it.\n\
+             The former members are rejected if they start with their old data:\n\
+             move their data folders aside first."
+        );
+    } else {
+        println!(
+            "Nothing was changed. With --unsafe-forget-others, this node continues alone with these \
+             entries.\n\
+             Later entries that a majority acknowledged without it are lost, and the other nodes must never\n\
+             return. If several nodes are left, choose the one with the highest term, and then the highest\n\
+             index."
+        );
+    }
+    let closed = tokio::task::spawn_blocking(move || survivor.log.close());
+    closed.await.map_err(io::Error::other)?
+}
+
+fn unusable(finding: &Finding) -> io::Error {
+    let advice = "use another node, or see docs/operations/recovery.md";
+    io::Error::other(format!("{}; {advice}", finding.describe()))
+}

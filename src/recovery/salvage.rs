@@ -1,0 +1,197 @@
+//! `tallykeep salvage`: exports the audit entries that a copy of a node's data has, and the running cluster lacks.
+
+use std::fs::{self, File};
+use std::io::{self, BufWriter, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use tallykeep_cli::{ClusterLogs, Endpoints, Error, exit};
+use tallykeep_machine::limits::usage_log;
+use tallykeep_machine::{BindingKeys, Namespace, ObjectRef, day_at, id_in, named_day};
+use tallykeep_raft::Salvage;
+use tallykeep_storage::{Quarantine, SalvageReader};
+
+/// Entries that are compared with the cluster's at once.
+const ENTRIES: u64 = 4096;
+/// The characters of a log's name that its file has. A number makes the file's name unique.
+const NAME_CHARS_MAX: usize = 100;
+
+/// Arguments of `tallykeep salvage`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Args {
+    /// A copy that was set aside, such as DATA/set-aside/1, or the data folder of a node that is stopped.
+    folder: PathBuf,
+    /// The folder to create. It gets one file for each log that lacks entries.
+    output: PathBuf,
+    /// Also export entries that are older than the cluster's retention.
+    #[arg(long)]
+    keep_expired: bool,
+    /// Accept that entries older than the cluster's retention are left out, unless it has a legal hold on them.
+    ///
+    /// Without this option, the exit code is 1 if there are any.
+    #[arg(long, conflicts_with = "keep_expired")]
+    skip_expired: bool,
+    /// The nodes of the running cluster.
+    #[command(flatten)]
+    endpoints: Endpoints,
+}
+
+/// Writes the files, and prints for each the command that loads it. The exit code is 1 if something could not be read, or
+/// was left out unasked.
+///
+/// # Errors
+/// If the folder has no usable data or is in use, the cluster does not answer, or a file cannot be written.
+pub async fn run(args: Args) -> Result<ExitCode, Error> {
+    let mut is_whole = true;
+    let mut lost = |what: String| {
+        is_whole = false;
+        eprintln!("tallykeep: unreadable: {what}");
+    };
+    let unreadable = |source| Error::File { path: args.folder.clone(), source };
+    let remains = SalvageReader::open(&args.folder, &mut lost).map_err(unreadable)?;
+    let copy = Salvage::new(&remains, &mut lost).map_err(unreadable)?;
+    let bindings = copy.bindings();
+    let cluster = ClusterLogs::of(&args.endpoints).await?;
+    let is_expired = cluster.expiry().await?;
+    fs::create_dir(&args.output).map_err(unwritten(&args.output))?;
+    let (mut exported, mut expired) = (0, 0);
+    for (log, number) in copy.logs(&mut lost).iter().zip(1..) {
+        let title = log.object.title();
+        let path = args.output.join(format!("{title:.NAME_CHARS_MAX$}.{number}.ndjson"));
+        let mut file = Output { path, ..Output::default() };
+        let day = log.object.name.as_deref().and_then(named_day);
+        // `import` goes by an entry's time, and a client may log to any day.
+        let mut is_of_day = true;
+        // Statements have another retention.
+        let is_expired = |at_ms| log.object.namespace != usage_log::NAMESPACE && is_expired(at_ms);
+        for first in log.sequences.clone().step_by(ENTRIES as usize) {
+            let wanted = first..log.sequences.end.min(first + ENTRIES);
+            let entries = copy.entries(log, wanted, &mut lost);
+            for (at_ms, entry) in lacking(&cluster, &log.object, entries).await? {
+                if !args.keep_expired && is_expired(at_ms) {
+                    expired += 1;
+                } else {
+                    file.has_expired |= is_expired(at_ms);
+                    is_of_day &= day == Some(day_at(at_ms));
+                    file.add(&entry).map_err(unwritten(&file.path))?;
+                }
+            }
+        }
+        if file.finish().map_err(unwritten(&file.path))? {
+            exported += file.entries;
+            print_loading(&file, &log.object, &bindings, is_of_day);
+        }
+    }
+    println!("{exported} entries that the cluster lacks were exported.");
+    if expired > 0 {
+        println!("{expired} more are older than its retention, and were left out.");
+    }
+    if expired > 0 && !args.skip_expired {
+        is_whole = false;
+        eprintln!("tallykeep: add --keep-expired to export them, or --skip-expired to accept that");
+    }
+    if Quarantine::of(&args.folder).copies().map_or(true, |copies| !copies.is_empty()) {
+        is_whole = false;
+        eprintln!("tallykeep: this folder has copies in set-aside/: salvage each of them too");
+    }
+    if !is_whole {
+        eprintln!("tallykeep: keep {}: it may have more entries", args.folder.display());
+    }
+    Ok(exit::of(is_whole))
+}
+
+/// Prints what `file` has, and the command that loads it into the log `object`. `is_of_day`: the log is that of the day
+/// of each entry.
+fn print_loading(file: &Output, object: &ObjectRef, bindings: &BindingKeys, is_of_day: bool) {
+    let all = bindings.iter().map(|(name, key)| (name, Namespace::new(key)));
+    let (routes, own): (Vec<_>, Vec<_>) = all
+        .filter(|(_, namespace)| namespace.id() == object.namespace)
+        .partition(|(name, _)| *name == "/log");
+    let (path, title) = (file.path.display().to_string(), object.title());
+    print!("{path}: {} entries of the log {title} ", file.entries);
+    if object.namespace == usage_log::NAMESPACE {
+        println!("with usage statements\n  keep this file: only the nodes write to this log");
+        return;
+    }
+    let Some((binding, namespace)) = own.first() else {
+        println!("of an unknown binding, in the namespace {}", hex::encode(object.namespace.0));
+        return;
+    };
+    println!("of {binding}");
+    if object.name.as_deref() == Some(tallykeep_http::bindings::RECORD) {
+        println!("  keep this file: only the nodes write to this log");
+        return;
+    }
+    let path = quoted(&path);
+    // `import` knows only the binding of `/log`.
+    if is_of_day && !routes.is_empty() {
+        println!(
+            "  tallykeep import {path}{}",
+            if file.has_expired { " --keep-expired" } else { "" }
+        );
+        return;
+    }
+    let object = match object.name.as_deref().filter(|name| !name.contains(char::is_control)) {
+        Some(name) => format!("--object={}", quoted(name)),
+        None => format!("--object-id={}", namespace.hex(object.id)),
+    };
+    let (binding, key) = (quoted(binding), quoted(&format!("{}.{}", file.first_id, file.entries)));
+    println!("  tallykeep log --batch {path} --binding={binding} {object} --idempotency-key={key}");
+}
+
+/// `text` as one word of a shell.
+fn quoted(text: &str) -> String {
+    match text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/:".contains(&byte)) {
+        true => text.to_owned(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
+    }
+}
+
+/// Those of the `entries` of a log, each with its time, that the cluster does not have.
+async fn lacking(
+    cluster: &ClusterLogs,
+    object: &ObjectRef,
+    mut entries: Vec<(u64, Vec<u8>)>,
+) -> Result<Vec<(u64, Vec<u8>)>, Error> {
+    let times_ms = || entries.iter().map(|(at_ms, _)| *at_ms);
+    if let Some((first_ms, last_ms)) = times_ms().min().zip(times_ms().max()) {
+        let known = cluster.ids(&hex::encode(object.id.0), first_ms..=last_ms).await?;
+        entries.retain(|(_, entry)| !known.contains(&*String::from_utf8_lossy(id_in(entry))));
+    }
+    Ok(entries)
+}
+
+fn unwritten(path: &Path) -> impl FnOnce(io::Error) -> Error {
+    |source| Error::Write { path: path.to_owned(), source }
+}
+
+/// The file of one log, which is created with its first entry.
+#[derive(Default)]
+struct Output {
+    path: PathBuf,
+    file: Option<BufWriter<File>>,
+    entries: u64,
+    first_id: String,
+    /// Whether an entry is older than the cluster's retention.
+    has_expired: bool,
+}
+
+impl Output {
+    fn add(&mut self, entry: &[u8]) -> io::Result<()> {
+        let file = match &mut self.file {
+            Some(file) => file,
+            none => {
+                self.first_id = String::from_utf8_lossy(id_in(entry)).into_owned();
+                none.insert(BufWriter::new(File::create_new(&self.path)?))
+            }
+        };
+        self.entries += 1;
+        file.write_all(entry).and_then(|()| file.write_all(b"\n"))
+    }
+
+    /// Makes the file durable. Returns whether there is one.
+    fn finish(&mut self) -> io::Result<bool> {
+        let Some(file) = self.file.take() else { return Ok(false) };
+        file.into_inner()?.sync_all().map(|()| true)
+    }
+}

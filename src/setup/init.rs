@@ -1,0 +1,193 @@
+//! `tallykeep init`
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::{fs, io};
+
+use toml::{Table, toml};
+use url::Url;
+
+use tallykeep_api_types::NewJoinToken;
+use tallykeep_api_types::cluster::secret::{self, OPERATOR, Secret};
+use tallykeep_archive::Location;
+use tallykeep_backup_scheduler::find;
+use tallykeep_cli::Error;
+use tallykeep_raft::bounds::NODES_MAX;
+use tallykeep_runtime::clock::{Clock, SystemClock};
+use tallykeep_storage::LogStorage;
+use tallykeep_tls::{Authority, check_cluster_name};
+
+use super::machine::{Machine, check_free};
+use super::{Options, failed, service};
+use crate::config::{CA_CERTIFICATE, CA_KEY, OPERATOR_TOKEN, Settings, wrangler_name};
+use crate::recovery::restore;
+use crate::server::open_stores;
+
+/// An address that only the default route leads to (RFC 5737).
+const ELSEWHERE: (Ipv4Addr, u16) = (Ipv4Addr::new(203, 0, 113, 1), 1);
+
+/// Arguments of `tallykeep init`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Init {
+    /// The cluster's name, which is part of the names of its audit logs; by default `tallykeep`, or that in the backup.
+    #[arg(long, value_name = "NAME")]
+    #[arg(value_parser = |text: &str| check_cluster_name(text).map(|()| text.to_owned()))]
+    cluster: Option<String>,
+    /// How many nodes the cluster is to have. The command prints a join token for each of the others.
+    #[arg(long, value_name = "COUNT", default_value_t = 3)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=NODES_MAX as u64))]
+    nodes: u64,
+    /// Where all nodes keep their scheduled backups: `file:///folder` or `s3://bucket/prefix`.
+    ///
+    /// By default, it is the folder `backups` beside this node's data, and the same path on each other machine.
+    #[arg(long, value_name = "URL", value_parser = |url: &str| Location::at(url).map(|_| url.to_owned()))]
+    backups: Option<String>,
+    /// Begin with the state of a backup: a file, or the newest one in a folder or at a URL.
+    #[arg(long, value_name = "BACKUP")]
+    restore: Option<PathBuf>,
+    /// Serve the bindings in this wrangler.toml or wrangler.jsonc, which is copied.
+    #[arg(long, value_name = "FILE")]
+    wrangler: Option<PathBuf>,
+    #[command(flatten)]
+    options: Options,
+}
+
+impl Init {
+    /// What the cluster begins with, in one line.
+    fn origin(&self) -> String {
+        self.restore
+            .as_ref()
+            .map_or("no backup".to_owned(), |source| format!("the backup {source:?}"))
+    }
+}
+
+/// Makes this machine the first node of a new cluster.
+///
+/// # Errors
+/// If the machine already has a node, or the new one does not start. The command can then be repeated.
+pub async fn init(args: Init) -> Result<ExitCode, Error> {
+    let mut machine = Machine::inspect(&args.options, "init")?;
+    if args.restore.is_none() {
+        machine.check_no_ca()?;
+    }
+    if let Some(origin) = machine.note()?.filter(|noted| *noted != args.origin()) {
+        return Err(Error::Setting(format!(
+            "an unfinished init has begun with {origin}: repeat that command, or stop the node, and move the folder of {} \
+             and the data away",
+            machine.config.display()
+        )));
+    }
+    let settings = match machine.settings()? {
+        Some(earlier) => {
+            eprintln!(
+                "Going on with the settings of an unfinished init, in {}.",
+                machine.config.display()
+            );
+            earlier
+        }
+        None => prepare(&mut machine, &args).await?,
+    };
+    let token = machine.read_file(OPERATOR_TOKEN)?;
+    let cluster = service::start(&machine, &settings, "readyz", token.trim()).await?;
+    let mut commands = String::new();
+    for _ in 1..args.nodes {
+        let command = cluster.join_command(&NewJoinToken { replaces: None, ttl_ms: None }).await?;
+        commands += &format!("  {command}\n\n");
+    }
+    let ca = machine.file(CA_CERTIFICATE);
+    machine.finish()?;
+    println!(
+        "This machine is node 1 of the cluster {}, at https://{}.\n",
+        settings.cluster,
+        settings.node().http
+    );
+    if !commands.is_empty() {
+        print!(
+            "Within an hour, run one of these commands on each other machine, as root:\n\n{commands}"
+        );
+    }
+    println!("An application needs {}, and a token from `tallykeep tokens create`.", ca.display());
+    if args.restore.is_some() {
+        println!("{}", restore::AFTERWARDS);
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Writes the secrets, the data folder and the configuration.
+async fn prepare(machine: &mut Machine, args: &Init) -> Result<Settings, Error> {
+    let unusable = |error: io::Error| Error::Setting(error.to_string());
+    let node = args.options.node(1, SocketAddr::from(ELSEWHERE))?;
+    check_free(&node)?;
+    let (backup, cluster) = match &args.restore {
+        None => (None, args.cluster.as_deref().unwrap_or("tallykeep").to_owned()),
+        Some(source) => {
+            let file = find(source, args.cluster.as_deref()).await.map_err(unusable)?;
+            let cluster = restore::cluster_of(&file).await.map_err(unusable)?;
+            (Some(file), args.cluster.clone().unwrap_or(cluster))
+        }
+    };
+    machine.mark()?;
+    let hash = write_secrets(machine, &cluster)?;
+    let own_folder = || Url::from_file_path(machine.home().join("backups")).map(String::from);
+    let backups = args.backups.clone().or_else(|| own_folder().ok()).unwrap_or_default();
+    let mut shared: Table = toml! {
+        cluster = cluster
+        bootstrap = false
+        [tls.ca]
+        certificate = CA_CERTIFICATE
+        key = CA_KEY
+        [auth]
+        operator_sha256 = [hash]
+        operator_token_file = OPERATOR_TOKEN
+        [backups]
+        url = backups
+    };
+    if let Some(path) = &args.wrangler {
+        let text = fs::read_to_string(path)
+            .map_err(|source| Error::File { path: path.clone(), source })?;
+        machine.write_file(&wrangler_name(path), &text)?;
+        shared.insert("wrangler".to_owned(), wrangler_name(path).into());
+    }
+    let (text, settings) = machine.compose(node.id, &[node], &shared.to_string())?;
+    match backup {
+        _ if machine.note()?.is_some() => {}
+        None => found(&settings).await.map_err(failed(&machine.data))?,
+        Some(file) => {
+            restore::restore(&settings, &file, false).await.map_err(unusable)?;
+            eprintln!("Restored {file}.");
+        }
+    }
+    machine.set_note(&args.origin())?;
+    machine.hand_over().map_err(failed(&machine.data))?;
+    machine.write_config(&text)?;
+    Ok(settings)
+}
+
+/// Returns the hash of the operator's token. A CA and a token that are there are kept, so that clients of a restored cluster
+/// need no new ones.
+fn write_secrets(machine: &Machine, cluster: &str) -> Result<String, Error> {
+    if !machine.file(CA_KEY).exists() {
+        let created = Authority::create(cluster, SystemClock::new().wall_ms());
+        let (_, ca) = created.map_err(Error::Setting)?;
+        machine.write_file(CA_CERTIFICATE, &ca.certificate)?;
+        machine.write_file(CA_KEY, &ca.key)?;
+    }
+    if !machine.file(OPERATOR_TOKEN).exists() {
+        let token = Secret::generate(OPERATOR).map_err(failed(&machine.file(OPERATOR_TOKEN)))?;
+        machine.write_file(OPERATOR_TOKEN, &format!("{}\n", token.text()))?;
+    }
+    // Those that were kept may not be readable for the node.
+    for name in [CA_CERTIFICATE, CA_KEY, OPERATOR_TOKEN] {
+        machine.write_file(name, &machine.read_file(name)?)?;
+    }
+    Ok(hex::encode(secret::sha256(machine.read_file(OPERATOR_TOKEN)?.trim())))
+}
+
+/// Prepares the data folder of the cluster's only node. With `bootstrap = false`, the node would not do that itself.
+async fn found(settings: &Settings) -> io::Result<()> {
+    let stores = open_stores(settings).await?;
+    tallykeep_raft::initialize_founder(&stores, &settings.cluster, settings.id).await?;
+    let closed = tokio::task::spawn_blocking(move || stores.0.close()).await;
+    closed.map_err(io::Error::other)?
+}

@@ -1,0 +1,127 @@
+//! `tallykeep join`
+
+use std::net::SocketAddr;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use tallykeep_api_types::{Admission, Candidate, JoinToken, Member, Place};
+use tallykeep_cli::Error;
+use tallykeep_cli::bounds::CLIENT_TIMEOUT;
+use tallykeep_cli::cluster::join::Cluster;
+use tallykeep_peer::check_address;
+use tallykeep_tls::pinned_ca;
+
+use super::machine::{Machine, check_free};
+use super::{Options, service};
+use crate::config::Node;
+
+/// Arguments of `tallykeep join`.
+#[derive(Clone, clap::Args)]
+pub struct Join {
+    /// The address at which clients reach a node of the cluster.
+    #[arg(value_name = "HOST:PORT", value_parser = |text: &str| check_address(text).map(|()| text.to_owned()))]
+    cluster: String,
+    /// The join token, from `tallykeep init` or `tallykeep members join-token`.
+    ///
+    /// Other users of this machine can see arguments, and could use the token first: use the environment variable then.
+    #[arg(env = "TALLYKEEP_JOIN_TOKEN", hide_env_values = true)]
+    token: String,
+    /// How many seconds to wait until the node has caught up.
+    #[arg(long, value_name = "SECONDS", default_value_t = 3600)]
+    timeout: u64,
+    #[command(flatten)]
+    options: Options,
+}
+
+/// Makes this machine a node of a running cluster.
+///
+/// # Errors
+/// If the cluster refuses or cannot be reached, or the node does not start. The command can then be repeated.
+pub async fn join(args: Join) -> Result<ExitCode, Error> {
+    let token: JoinToken =
+        args.token.parse().map_err(|why: &str| Error::Setting(why.to_owned()))?;
+    let mut machine = Machine::inspect(&args.options, "join")?;
+    machine.check_no_ca()?;
+    let (ca, towards) = trust(&args.cluster, &token).await?;
+    let earlier = machine.settings()?;
+    let mut own = args.options.node(0, towards)?;
+    match &earlier {
+        None => check_free(&own)?,
+        Some(earlier) if (&earlier.node().http, &earlier.node().peer) == (&own.http, &own.peer) => {
+        }
+        Some(earlier) => {
+            return Err(Error::Setting(format!(
+                "an unfinished join has set this node up at {}: repeat it with the same options, or stop the node, \
+                 and remove {} and its data",
+                earlier.node().http,
+                machine.config.display()
+            )));
+        }
+    }
+
+    let cluster = Cluster::new(&[&args.cluster], &ca, &token.secret)?;
+    let place = earlier.as_ref().zip(machine.note()?);
+    let place = place.map(|(earlier, incarnation)| Place { id: earlier.id, incarnation });
+    let secret = machine.mark()?;
+    let candidate = Candidate { secret, place, http: own.http.clone(), peer: own.peer.clone() };
+    let Admission { place, members, settings, files } = match cluster.admit(&candidate).await {
+        Err(error @ Error::Rejected(_)) => {
+            machine.unmark();
+            return Err(error);
+        }
+        admitted => admitted?,
+    };
+    let id = place.id;
+    own.id = id;
+    let settings = match earlier {
+        Some(earlier) => earlier,
+        None => {
+            machine.set_note(&place.incarnation)?;
+            for (name, text) in &files {
+                if name.contains('/') || name.starts_with('.') {
+                    return Err(Error::Cluster(format!("the cluster sent a file named {name:?}")));
+                }
+                machine.write_file(name, text)?;
+            }
+            let node = |Member { id, http, peer, .. }: Member| Node { id, http, peer };
+            let nodes: Vec<_> = members.iter().cloned().map(node).chain([own]).collect();
+            let (text, settings) = machine.compose(id, &nodes, &settings)?;
+            machine.write_config(&text)?;
+            settings
+        }
+    };
+
+    service::start(&machine, &settings, "healthz", &token.secret).await?;
+    eprintln!("Node {id} runs, and is catching up.");
+    let others = members.iter().map(|member| &*member.http).filter(|http| *http != args.cluster);
+    let addresses: Vec<_> = [&*args.cluster].into_iter().chain(others).collect();
+    let cluster = Cluster::new(&addresses, &ca, &token.secret)?;
+    let table = cluster.promote(&candidate, Duration::from_secs(args.timeout)).await.inspect_err(|_| {
+        eprintln!("The join is not finished. You can run this command again, with this token or a new one.");
+    })?;
+    machine.finish()?;
+    print!("This machine is node {id} of the cluster {}.\n\n{table}", settings.cluster);
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the CA that the token pins, as PEM, and the node's IP address. The token's secret is not sent.
+async fn trust(address: &str, token: &JoinToken) -> Result<(String, SocketAddr), Error> {
+    let fetch = async {
+        let stream = TcpStream::connect(address).await?;
+        let towards = stream.peer_addr()?;
+        std::io::Result::Ok((pinned_ca(stream, token.ca_sha256).await?, towards))
+    };
+    match timeout(CLIENT_TIMEOUT, fetch).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+        Ok((Some(ca), towards)) => Ok((ca, towards)),
+        Ok((None, _)) => Err(Error::Rejected(format!(
+            "{address} does not have the CA that the token names: the token is for another cluster, or somebody is \
+             in between. Nothing was sent or changed"
+        ))),
+        Err(error) => Err(Error::Cluster(format!(
+            "cannot connect to {address}: {error}. Nothing was changed"
+        ))),
+    }
+}

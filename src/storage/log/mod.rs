@@ -1,0 +1,596 @@
+//! The log's RocksDB instance: Raft's entries, its vote, and how far the log is committed and purged.
+//!
+//! A write is readable at once, and durable once the sync thread reports it. An entry's key is its index, big-endian.
+//! Every value ends with a CRC-32 over its key and its bytes.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+
+use rocksdb::{
+    Cache, ColumnFamily, DB, DBCompressionType, DBRecoveryMode, FlushOptions, IteratorMode,
+    Options, ReadOptions, WriteBatch,
+};
+
+use tallykeep_runtime::damage::Damage;
+use tallykeep_runtime::metrics::metrics;
+
+use super::background::Background;
+use super::files::{self, damaged};
+use super::format::table_options;
+use super::log::sizes::Sizes;
+use super::log::sync::{Done, Syncer};
+use super::log::synced::Synced;
+use super::log::wal;
+use super::observe;
+use super::rocks;
+use super::state::flushed::Flushed;
+use super::traits::{EraseError, LogStorage};
+use super::verify::{self, TableFiles};
+use crate::bounds::{LOG_CACHE_BYTES, LOG_WRITE_BUFFER_BYTES_MAX};
+
+const ENTRIES: &str = "entries";
+const META: &str = "meta";
+const CRC_BYTES: usize = 4;
+
+/// The values that are stored beside the entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Meta {
+    /// The vote. It must be durable before the node answers: [`LogStorage::put_meta_synced`].
+    Vote,
+    /// The last known commit index. It may be lost, and needs no sync of its own.
+    Committed,
+    /// The last purged entry. Only [`LogStorage::purge_to`] writes it.
+    Purged,
+    /// The node that the log belongs to, and how far it has joined. As old as the votes and entries beside it.
+    Node,
+    /// What this node remembers of its peers' disks.
+    Peers,
+    /// The secret keys with which this node signs. They are here because they must not be in snapshots and backups.
+    SigningKeys,
+    /// The last head that this node has signed of the audit log whose name has this SHA-256.
+    Signed([u8; 32]),
+    /// Which redacted entries this node has erased from its files.
+    Erased,
+}
+
+impl Meta {
+    /// The key of its row.
+    pub fn key(self) -> Vec<u8> {
+        let name = match self {
+            Meta::Vote => "vote",
+            Meta::Committed => "committed",
+            Meta::Purged => "purged",
+            Meta::Node => "node",
+            Meta::Peers => "peers",
+            Meta::SigningKeys => "signing-keys",
+            Meta::Erased => "erased",
+            Meta::Signed(log) => return [&b"signed/"[..], &log].concat(),
+        };
+        name.into()
+    }
+}
+
+/// The log of one node. Clones share it. The log closes when the last clone is dropped.
+#[derive(Clone)]
+pub struct LogStore {
+    log: Arc<Log>,
+}
+
+/// Fields are dropped in this order, so that the threads end before the instance closes.
+struct Log {
+    syncer: Syncer,
+    background: Background,
+    bounds: Mutex<Bounds>,
+    flushed: Flushed,
+    damage: OnceLock<Damage>,
+    path: PathBuf,
+    db: Arc<DB>,
+}
+
+/// The range of existing entries. Its lock is held during every write of entries, and while a reader opens its
+/// iterator. The iterator sees the entries as of that moment, so readers do not mistake a purge or a truncation for a
+/// gap.
+struct Bounds {
+    /// The index of the first entry, if there is one. It follows the last purged entry.
+    first: u64,
+    /// The index of the next append. Equal to `first` if there are no entries.
+    next: u64,
+    /// Whether anything was ever purged. If not, an empty log may begin at any index.
+    purged: bool,
+    sizes: Sizes,
+}
+
+impl LogStore {
+    /// Opens the log in `dir`, or creates an empty one. `flushed` limits how far it may be purged. `purge_bytes` is how
+    /// much is usually appended between two purges.
+    ///
+    /// # Errors
+    /// If the log cannot be read. `Corruption`, with the entry's index, if it is corrupt.
+    pub fn open(dir: &Path, flushed: Flushed, purge_bytes: u64) -> io::Result<Self> {
+        Self::open_with(dir, flushed, purge_bytes, sync)
+    }
+
+    /// Reports damage that is found from now on to `damage`.
+    pub fn report_to(&self, damage: &Damage) {
+        self.log.damage.get_or_init(|| damage.clone());
+    }
+
+    fn open_with(
+        dir: &Path,
+        flushed: Flushed,
+        purge_bytes: u64,
+        mut sync: impl FnMut(&DB) -> io::Result<()> + Send + 'static,
+    ) -> io::Result<Self> {
+        files::create_dirs(dir)?;
+        let most = LOG_WRITE_BUFFER_BYTES_MAX / 2;
+        let purge_bytes = usize::try_from(purge_bytes).map_or(most, |bytes| bytes.min(most));
+        rocks::check_current(dir)?;
+        refuse_lost_writes(dir)?;
+        let (instance, families) = options(2 * purge_bytes);
+        let db = DB::open_cf_with_opts(&instance, dir, families)
+            .map_err(|error| rocks::fault("open the log in", dir, &error))?;
+        let bounds = Bounds::read(&db, dir)?;
+        let synced = Synced::open(dir, db.latest_sequence_number())?;
+        // Somewhat more, for entries that arrive during a purge.
+        let families = [ENTRIES, META].map(|name| rocks::family(&db, name));
+        wal::lengthen(&db, &families, purge_bytes + purge_bytes / 8)?;
+        let db = Arc::new(db);
+        let syncer = Syncer::start({
+            let db = db.clone();
+            move || {
+                // Mentioned first in the closure, so that `db` is dropped first when the thread ends.
+                let db = &*db;
+                let sequence = db.latest_sequence_number();
+                let timer = metrics().sync_seconds.start_timer();
+                sync(db)?;
+                timer.observe_duration();
+                synced.note(sequence)
+            }
+        })?;
+        let log = Log {
+            syncer,
+            background: Background::start("log-space")?,
+            bounds: Mutex::new(bounds),
+            flushed,
+            damage: OnceLock::new(),
+            path: dir.to_owned(),
+            db,
+        };
+        Ok(Self { log: Arc::new(log) })
+    }
+}
+
+impl LogStorage for LogStore {
+    fn append(&self, entries: Vec<(u64, Vec<u8>)>, done: Done) -> io::Result<()> {
+        let log = &*self.log;
+        let mut batch = WriteBatch::default();
+        let mut range = None;
+        let mut bytes = 0;
+        for (index, entry) in entries {
+            let (_, next) = range.get_or_insert((index, index));
+            if index != *next {
+                return Err(log.misplaced(index, *next));
+            }
+            *next += 1;
+            let key = index.to_be_bytes();
+            let value = seal(&key, entry);
+            bytes += value.len() as u64;
+            batch.put_cf(log.entries(), key, value);
+        }
+        metrics().log_bytes.inc_by(bytes);
+        let mut bounds = log.bounds();
+        if let Some((first, next)) = range {
+            if bounds.first == bounds.next && !bounds.purged {
+                // An empty log that was never purged may begin at any index.
+                *bounds = Bounds::new(first..first, false, 0);
+            }
+            if first != bounds.next {
+                return Err(log.misplaced(first, bounds.next));
+            }
+            log.write(batch)?;
+            bounds.next = next;
+            bounds.sizes.append(next, bytes);
+        }
+        log.syncer.submit(done)
+    }
+
+    fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<(u64, Vec<u8>)>> {
+        let log = &*self.log;
+        log.syncer.check()?;
+        let (wanted, mut rows) = {
+            let bounds = log.bounds();
+            let wanted = range.start.max(bounds.first)..range.end.min(bounds.next);
+            if wanted.is_empty() {
+                return Ok(Vec::new());
+            }
+            let mut options = ReadOptions::default();
+            options.set_iterate_upper_bound(wanted.end.to_be_bytes());
+            (wanted, log.db.raw_iterator_cf_opt(log.entries(), options))
+        };
+        rows.seek(wanted.start.to_be_bytes());
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        for index in wanted {
+            let Some((_, value)) = rows.item().filter(|(key, _)| *key == index.to_be_bytes())
+            else {
+                rows.status().map_err(|error| log.fault("read the log in", &error))?;
+                return Err(log.damaged(format!("entry {index} is missing")));
+            };
+            let entry = log.entry(index, value.to_vec())?;
+            bytes += entry.len();
+            entries.push((index, entry));
+            if bytes >= max_bytes {
+                break;
+            }
+            rows.next();
+        }
+        Ok(entries)
+    }
+
+    fn last(&self) -> io::Result<Option<(u64, Vec<u8>)>> {
+        let range = {
+            let bounds = self.log.bounds();
+            bounds.next.max(bounds.first + 1) - 1..bounds.next
+        };
+        Ok(self.read(range, 0)?.pop())
+    }
+
+    fn truncate_from(&self, index: u64) -> io::Result<()> {
+        let log = &*self.log;
+        log.syncer.check()?;
+        let mut bounds = log.bounds();
+        if bounds.purged && index < bounds.first {
+            return Err(log.misplaced(index, bounds.first));
+        }
+        let index = index.max(bounds.first);
+        if index < bounds.next {
+            let mut batch = WriteBatch::default();
+            batch.delete_range_cf(log.entries(), index.to_be_bytes(), bounds.next.to_be_bytes());
+            log.write(batch)?;
+            bounds.next = index;
+            bounds.sizes.truncate(index);
+        }
+        Ok(())
+    }
+
+    fn purge_to(&self, index: u64, mark: &[u8]) -> io::Result<()> {
+        let log = &*self.log;
+        log.syncer.check()?;
+        log.flushed.allow_purge(index)?;
+        let mut bounds = log.bounds();
+        let first = index + 1;
+        if bounds.purged && first <= bounds.first {
+            return Ok(());
+        }
+        let mut batch = WriteBatch::default();
+        batch.delete_range_cf(log.entries(), 0u64.to_be_bytes(), first.to_be_bytes());
+        let purged = [&index.to_be_bytes()[..], mark].concat();
+        let key = Meta::Purged.key();
+        batch.put_cf(log.meta(), &key, seal(&key, purged));
+        log.write(batch)?;
+        bounds.first = first;
+        bounds.next = bounds.next.max(first);
+        bounds.purged = true;
+        bounds.sizes.purge(first);
+        drop(bounds);
+        // Deleted files are gone at once, so this waits until the purge itself is on disk. Otherwise a crash could
+        // leave a log without its first entries.
+        let (db, jobs) = (self.log.db.clone(), self.log.background.jobs());
+        log.syncer.submit(Box::new(move |synced| {
+            if synced.is_ok() {
+                jobs.offer(move || let_go_to(&db, index));
+            }
+        }))
+    }
+
+    fn put_meta(&self, meta: Meta, bytes: &[u8]) -> io::Result<()> {
+        if meta == Meta::Purged {
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "only a purge may write the purge marker",
+            ));
+        }
+        let log = &*self.log;
+        log.syncer.check()?;
+        let mut batch = WriteBatch::default();
+        batch.put_cf(log.meta(), meta.key(), seal(&meta.key(), bytes.to_vec()));
+        log.write(batch)
+    }
+
+    fn get_meta(&self, meta: Meta) -> io::Result<Option<Vec<u8>>> {
+        self.log.syncer.check()?;
+        let value = get_meta(&self.log.db, &self.log.path, meta);
+        let value = value.map_err(|error| self.log.noted(error))?;
+        Ok(match meta {
+            Meta::Purged => value.map(|mut purged| purged.split_off(size_of::<u64>())),
+            _ => value,
+        })
+    }
+
+    fn purged_to(&self) -> Option<u64> {
+        let bounds = self.log.bounds();
+        bounds.purged.then(|| bounds.first - 1)
+    }
+
+    fn erase_purged(&self) -> Result<(), EraseError> {
+        let log = &*self.log;
+        log.syncer.check()?;
+        let families = [ENTRIES, META].map(|name| rocks::family(&log.db, name));
+        wal::overwrite(&log.db, &families)?;
+        // All of it, because entries that were truncated may have had any index.
+        rocks::erase(&log.db, &[(families[0], &0u64.to_be_bytes(), &u64::MAX.to_be_bytes())])
+    }
+
+    fn sync(&self, done: Done) -> io::Result<()> {
+        self.log.syncer.submit(done)
+    }
+
+    fn bytes_since(&self, index: u64) -> u64 {
+        self.log.bounds().sizes.since(index)
+    }
+
+    fn close(&self) -> io::Result<()> {
+        self.log.syncer.stop()
+    }
+
+    fn table_files(&self) -> io::Result<TableFiles> {
+        verify::tables_of(&self.log.db)
+    }
+
+    fn observe(&self) -> io::Result<()> {
+        let db = &*self.log.db;
+        observe::instance("log", db, &[ENTRIES, META].map(|name| rocks::family(db, name)))
+    }
+}
+
+impl Log {
+    fn bounds(&self) -> MutexGuard<'_, Bounds> {
+        self.bounds.lock().expect("the lock is not poisoned")
+    }
+
+    fn entries(&self) -> &ColumnFamily {
+        rocks::family(&self.db, ENTRIES)
+    }
+
+    fn meta(&self) -> &ColumnFamily {
+        rocks::family(&self.db, META)
+    }
+
+    /// Writes to the memtable and to the write-ahead log's buffer. After a failure, every later call fails.
+    fn write(&self, batch: WriteBatch) -> io::Result<()> {
+        self.syncer.check()?;
+        self.db.write(batch).map_err(|error| {
+            let error = self.fault("write to the log in", &error);
+            self.syncer.fail(&error);
+            error
+        })
+    }
+
+    fn entry(&self, index: u64, value: Vec<u8>) -> io::Result<Vec<u8>> {
+        unseal(&index.to_be_bytes(), value)
+            .ok_or_else(|| self.damaged(format!("checksum mismatch in entry {index}")))
+    }
+
+    fn fault(&self, attempt: &str, error: &rocksdb::Error) -> io::Error {
+        self.noted(rocks::fault(attempt, &self.path, error))
+    }
+
+    fn damaged(&self, message: String) -> io::Error {
+        self.noted(damaged(&self.path, message))
+    }
+
+    fn noted(&self, error: io::Error) -> io::Error {
+        match self.damage.get() {
+            Some(damage) => damage.note(error),
+            None => error,
+        }
+    }
+
+    fn misplaced(&self, index: u64, expected: u64) -> io::Error {
+        io::Error::new(
+            io::ErrorKind::InvalidInput,
+            format!("{}: expected entry {expected}, got entry {index}", self.path.display()),
+        )
+    }
+}
+
+impl Bounds {
+    /// Finds the first and the last entry. The entries between them are checked when they are read.
+    fn read(db: &DB, path: &Path) -> io::Result<Self> {
+        let failed = |error| rocks::fault("read the log in", path, &error);
+        let purged = match get_meta(db, path, Meta::Purged)? {
+            None => None,
+            Some(mark) => {
+                let index = mark
+                    .first_chunk()
+                    .ok_or_else(|| damaged(path, "the purge marker is truncated"))?;
+                Some(u64::from_be_bytes(*index))
+            }
+        };
+        let least = purged.map_or(0, |purged| purged + 1);
+        let family = rocks::family(db, ENTRIES);
+        let mut rows = db.raw_iterator_cf(family);
+        let index = |item: Option<(&[u8], &[u8])>| -> io::Result<Option<u64>> {
+            let Some((key, value)) = item else { return Ok(None) };
+            let number = <[u8; 8]>::try_from(key).map_err(|_| damaged(path, "invalid log key"))?;
+            let number = u64::from_be_bytes(number);
+            match unseal(key, value.to_vec()) {
+                Some(_) => Ok(Some(number)),
+                None => Err(damaged(path, format!("checksum mismatch in entry {number}"))),
+            }
+        };
+        // The tombstones of older purges may be lost with deleted files. So rows before the first entry do not count,
+        // even if they exist.
+        rows.seek(least.to_be_bytes());
+        let first = index(rows.item())?;
+        rows.status().map_err(failed)?;
+        let Some(first) = first else { return Ok(Self::new(least..least, purged.is_some(), 0)) };
+        if purged.is_some() && first != least {
+            return Err(damaged(path, format!("entry {least} is missing")));
+        }
+        rows.seek_to_last();
+        let last = index(rows.item())?;
+        rows.status().map_err(failed)?;
+        let next = last.map_or(first, |last| last + 1);
+        let (from, to) = (first.to_be_bytes(), next.to_be_bytes());
+        let range = rocksdb::Range::new(&from, &to);
+        let bytes = db.get_approximate_sizes_cf(family, &[range]).iter().sum();
+        Ok(Self::new(first..next, purged.is_some(), bytes))
+    }
+
+    /// The bounds of the entries with these `indexes`, which take `bytes` together.
+    fn new(indexes: Range<u64>, purged: bool, bytes: u64) -> Self {
+        let Range { start: first, end: next } = indexes;
+        Self { first, next, purged, sizes: Sizes::new(first, next, bytes) }
+    }
+}
+
+/// Refuses a log that has lost synced writes, and leaves it as it is. To open it for writing would delete all records after
+/// the first damaged one, of which this may be the only copy.
+fn refuse_lost_writes(dir: &Path) -> io::Result<()> {
+    match Synced::read(dir)? {
+        Some(_) => rocks::inspect(dir, |db| check_synced(&db, dir)),
+        None => Ok(()),
+    }
+}
+
+/// Checks that `db` has all writes that the log in `dir` has synced.
+pub(super) fn check_synced(db: &DB, dir: &Path) -> io::Result<()> {
+    if [ENTRIES, META].iter().any(|name| db.cf_handle(name).is_none()) {
+        return Err(damaged(dir, "the MANIFEST is truncated"));
+    }
+    let left = db.latest_sequence_number();
+    let Some(synced) = Synced::read(dir)?.filter(|synced| *synced > left) else { return Ok(()) };
+    let next = Bounds::read(db, dir)?.next;
+    let lost = format!("{synced} writes were synced, but only {left} remain");
+    Err(damaged(dir, format!("the write-ahead log is damaged from entry {next} on: {lost}")))
+}
+
+/// Adds the readable entries of a log that may be damaged to `found`, by index.
+///
+/// # Errors
+/// If its last entry cannot be read. Other damage leaves a gap.
+pub(super) fn remaining(db: &DB, found: &mut BTreeMap<u64, Vec<u8>>) -> io::Result<()> {
+    let Some(family) = db.cf_handle(ENTRIES) else { return Ok(()) };
+    // A damaged block ends an iteration, so the entries after it are read from the other side.
+    for mode in [IteratorMode::Start, IteratorMode::End] {
+        let mut is_whole = true;
+        for row in db.iterator_cf(family, mode) {
+            let Ok((key, value)) = row else {
+                is_whole = false;
+                break;
+            };
+            let index = <[u8; 8]>::try_from(&*key).map(u64::from_be_bytes).ok();
+            found.extend(index.zip(unseal(&key, value.into())));
+        }
+        if is_whole {
+            break;
+        }
+    }
+    let last = db.iterator_cf(family, IteratorMode::End).next().transpose();
+    match last.map_err(|error| rocks::fault("read the log in", db.path(), &error))? {
+        Some((key, value)) if unseal(&key, value.to_vec()).is_none() => {
+            Err(damaged(db.path(), "checksum mismatch in the last entry"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Makes all earlier writes durable.
+fn sync(db: &DB) -> io::Result<()> {
+    db.flush_wal(true).map_err(|error| rocks::fault("sync the log in", db.path(), &error))
+}
+
+fn get_meta(db: &DB, path: &Path, meta: Meta) -> io::Result<Option<Vec<u8>>> {
+    let value = db
+        .get_cf(rocks::family(db, META), meta.key())
+        .map_err(|error| rocks::fault("read the log in", path, &error))?;
+    let Some(value) = value else { return Ok(None) };
+    unseal(&meta.key(), value)
+        .map(Some)
+        .ok_or_else(|| damaged(path, format!("checksum mismatch in {meta:?}")))
+}
+
+/// Frees the space of the purged entries up to `index`. Deletes the files that hold no other entries. Then flushes the
+/// memtable, which writes the few remaining entries and releases the write-ahead log.
+fn let_go_to(db: &DB, index: u64) {
+    // Both ends are inclusive here.
+    let (from, to) = (0u64.to_be_bytes(), index.to_be_bytes());
+    let families = [ENTRIES, META].map(|name| rocks::family(db, name));
+    let done = db
+        .delete_file_in_range_cf(families[0], from, to)
+        .and_then(|()| db.flush_cfs_opt(&families.each_ref(), &FlushOptions::default()));
+    if let Err(error) = done {
+        tracing::warn!(%error, "cannot free the disk space of purged entries");
+    }
+}
+
+/// Appends a checksum over `key` and `bytes` to `bytes`.
+fn seal(key: &[u8], mut bytes: Vec<u8>) -> Vec<u8> {
+    let crc = checksum(key, &bytes);
+    bytes.extend_from_slice(&crc);
+    bytes
+}
+
+/// Removes the checksum from a `value` that was sealed under `key`. `None` if it does not match.
+pub(super) fn unseal(key: &[u8], mut value: Vec<u8>) -> Option<Vec<u8>> {
+    let crc = value.split_off(value.len().checked_sub(CRC_BYTES)?);
+    (crc == checksum(key, &value)).then_some(value)
+}
+
+fn checksum(key: &[u8], bytes: &[u8]) -> [u8; CRC_BYTES] {
+    let mut crc = crc32fast::Hasher::new();
+    crc.update(key);
+    crc.update(bytes);
+    crc.finalize().to_le_bytes()
+}
+
+/// The options of the instance, and of its column families.
+fn options(write_buffer_bytes: usize) -> (Options, [(&'static str, Options); 2]) {
+    let mut instance = rocks::options();
+    instance.create_if_missing(true);
+    // A write goes to a buffer; the sync thread writes the buffer to the file and syncs it.
+    instance.set_manual_wal_flush(true);
+    // A write-ahead log that is written over an old one keeps its length and its blocks, so that a sync writes data and
+    // no metadata.
+    instance.set_recycle_log_file_num(wal::RECYCLED);
+    // Writes after the last sync may be torn. They were never acknowledged, so recovery ends before the first
+    // incomplete record. The absolute mode would refuse the log after every power cut, and the modes that skip records
+    // would leave gaps. Damage to a synced record of the newest write-ahead log also looks like a torn end, but
+    // `Synced` detects it.
+    instance.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
+    // A completed write-ahead log that is now missing or shorter is an error.
+    instance.set_track_and_verify_wals_in_manifest(true);
+
+    let mut tables = table_options();
+    // Replication reads from the memtable. Only restarts and slow followers read files.
+    tables.set_block_cache(&Cache::new_lru_cache(LOG_CACHE_BYTES));
+    tables.set_block_size(64 * 1024);
+
+    let mut entries = Options::default();
+    entries.set_block_based_table_factory(&tables);
+    // Twice what is appended between two purges, so that a purge triggers the flush, when nearly all entries in the
+    // memtable are purged. So most entries are written to disk once.
+    entries.set_write_buffer_size(write_buffer_bytes);
+    // Two levels: flushed files, and one sorted run of older entries. The lower level never has a tombstone that hides
+    // rows below it, so its files can be deleted whole.
+    entries.set_num_levels(2);
+    entries.set_level_zero_file_num_compaction_trigger(2);
+    entries.set_target_file_size_base(write_buffer_bytes as u64);
+    entries.set_compression_type(DBCompressionType::None);
+
+    let mut meta = Options::default();
+    meta.set_block_based_table_factory(&tables);
+    // All memtables are flushed together, so this one has to wait for a purge too.
+    meta.set_write_buffer_size(write_buffer_bytes);
+    (instance, [(ENTRIES, entries), (META, meta)])
+}
+
+pub(crate) mod sizes;
+pub(crate) mod sync;
+pub(crate) mod synced;
+#[cfg(test)]
+mod tests;
+pub(crate) mod wal;

@@ -1,0 +1,68 @@
+//! How far the state is flushed, and so how far the log may be purged.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Up to which log entry all effects are on disk. The state raises it, and the log checks it. Clones share it.
+///
+/// The state has no write-ahead log. After a crash, the entries since its last flush are applied again from the log. So
+/// `allow_purge` below enforces one rule: **an entry leaves the log only after its effects are on disk.**
+#[derive(Clone, Debug, Default)]
+pub struct Flushed {
+    /// The first index whose effects are not on disk; 0 if nothing is on disk.
+    next: Arc<AtomicU64>,
+}
+
+impl Flushed {
+    /// Whether the effects of entry `index`, and of all before it, are on disk.
+    pub fn covers(&self, index: u64) -> bool {
+        index < self.next.load(Ordering::Acquire)
+    }
+
+    /// Records that the effects of all entries up to and including `index` are on disk. An index below the recorded one
+    /// changes nothing.
+    pub fn raise(&self, index: u64) {
+        self.next.fetch_max(index.saturating_add(1), Ordering::AcqRel);
+    }
+
+    /// The first index that is not on disk.
+    pub(crate) fn next(&self) -> u64 {
+        self.next.load(Ordering::Acquire)
+    }
+
+    /// Checks that the log may purge all entries up to and including `index`.
+    ///
+    /// # Errors
+    /// `InvalidInput` if the state on disk lacks the effects of one of them: flush the state first.
+    pub(crate) fn allow_purge(&self, index: u64) -> io::Result<()> {
+        if self.covers(index) {
+            return Ok(());
+        }
+        let next = self.next();
+        Err(io::Error::new(
+            io::ErrorKind::InvalidInput,
+            format!(
+                "cannot purge the log up to entry {index}: entry {next} is not flushed to the state yet"
+            ),
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_log_keeps_what_the_state_on_disk_lacks() {
+        let flushed = Flushed::default();
+        assert!(flushed.allow_purge(0).is_err());
+        flushed.clone().raise(7);
+        flushed.raise(3);
+        assert!(flushed.allow_purge(0).is_ok());
+        assert!(flushed.allow_purge(7).is_ok());
+        let refusal = flushed.allow_purge(8).unwrap_err();
+        assert_eq!(refusal.kind(), io::ErrorKind::InvalidInput);
+        assert!(refusal.to_string().contains("entry 8 is not flushed"), "{refusal}");
+    }
+}

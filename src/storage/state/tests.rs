@@ -1,0 +1,793 @@
+//! Tests of the state instance, its snapshots and its checkpoints.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::thread;
+use std::time::Duration;
+
+use rustix::process::{Pid, getpid, getpriority_process, setpriority_process};
+use tempfile::TempDir;
+
+use tallykeep_primitives::corruption::Corruption;
+
+use super::super::checkpoint::{verify, write_manifest};
+use super::super::snapshots::Snapshots;
+use super::*;
+use crate::bounds::WRITE_BACK_CELLS;
+
+const OPTIONS: StateOptions = StateOptions {
+    block_cache_bytes: 16 << 20,
+    write_buffer_bytes: 8 << 20,
+    limiter_cache_bytes: 1 << 20,
+};
+
+fn open(dir: &Path) -> StateStore {
+    StateStore::open(dir, OPTIONS).unwrap()
+}
+
+fn put(table: Table, key: &str, value: &str) -> Write {
+    Write::Put { table, key: key.into(), value: value.into() }
+}
+
+fn effects(writes: impl IntoIterator<Item = Write>) -> Effects {
+    Effects { writes: writes.into_iter().collect(), ..Effects::default() }
+}
+
+/// Commits entry `index`, which writes its index into two tables.
+fn commit(state: &StateStore, index: u64) {
+    let value = index.to_string();
+    let writes =
+        [put(Table::Cell, "count", &value), put(Table::Entry, &format!("{index:04}"), "e")];
+    let mark = format!("entry {index}");
+    state.commit(effects(writes), index, mark.into_bytes(), None).unwrap();
+}
+
+/// Checks that the state is the one after some entry, and returns the index of that entry.
+fn consistent(state: &impl View, marks: &Marks) -> Option<u64> {
+    let count = state.get(Table::Cell, b"count").unwrap();
+    let entries = state.scan(Table::Entry, b"", b"9999", usize::MAX).unwrap();
+    let index = marks.index;
+    assert_eq!(count.map(|count| String::from_utf8(count).unwrap().parse().unwrap()), index);
+    assert_eq!(entries.len() as u64, index.unwrap_or(0));
+    assert_eq!(marks.applied, index.map(|index| format!("entry {index}").into_bytes()));
+    index
+}
+
+fn content_hash(state: &StateStore) -> [u8; 32] {
+    state.snapshot().unwrap().content_hash(&|| true).unwrap()
+}
+
+fn keys(rows: Vec<Row>) -> Vec<String> {
+    rows.into_iter().map(|(key, _)| String::from_utf8(key).unwrap()).collect()
+}
+
+/// The files that a node finds after a kill. Waits until RocksDB is idle, so that no file changes meanwhile.
+fn killed(state: &StateStore, dir: &Path) -> TempDir {
+    while state.shared().is_flushing.load(Ordering::Acquire) {
+        std::thread::yield_now();
+    }
+    let idle = rocksdb::WaitForCompactOptions::default();
+    state.shared().read().db().db().wait_for_compact(&idle).unwrap();
+    files::killed(dir)
+}
+
+/// The table is in no earlier snapshot, so no checksum was computed for a copy while it was intact.
+#[test]
+fn a_table_that_was_damaged_before_its_snapshot_is_neither_sent_nor_accepted() {
+    use crate::Verified;
+
+    let (there, here) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let state = open(&there.path().join("state"));
+    let value = (0..100_000u32).flat_map(u32::to_le_bytes).collect();
+    let writes = vec![Write::Put { table: Table::Entry, key: vec![1], value }];
+    state.commit(Effects { writes, ..Effects::default() }, 1, Vec::new(), None).unwrap();
+    state.flush().unwrap();
+    let TableFiles { dir, files } = state.table_files().unwrap();
+    let table = files.iter().max_by_key(|table| table.bytes).unwrap();
+    let read =
+        |dir: &Path| io::copy(&mut Verified::open(dir, table, state.damage())?, &mut io::sink());
+    assert_eq!(read(&dir).unwrap(), table.bytes);
+    let mut bytes = fs::read(dir.join(&table.name)).unwrap();
+    bytes[1000] ^= 1;
+    fs::write(dir.join(&table.name), &bytes).unwrap();
+
+    let snapshots = Snapshots::open(there.path()).unwrap();
+    let sent = snapshots.build(|path| state.checkpoint(path).map(|_| Vec::new())).unwrap();
+    assert_eq!(sent.manifest().file(&table.name), Some(table));
+    assert_eq!(state.damage().finding(), None);
+    read(sent.path()).unwrap_err();
+    assert!(state.damage().finding().unwrap().what().contains("checksum mismatch"));
+
+    // Also if the manifest has a checksum of the damaged bytes, as that of a backup would.
+    for crc32c in [table.crc32c, files::checksum(&dir.join(&table.name)).unwrap().1] {
+        let snapshots = Snapshots::open(here.path()).unwrap();
+        let mut incoming = snapshots.receive(sent.manifest().clone()).unwrap();
+        for file in &sent.manifest().files {
+            incoming
+                .write(&file.name, 0, &fs::read(sent.path().join(&file.name)).unwrap())
+                .unwrap();
+        }
+        incoming.set_checksum(&table.name, crc32c);
+        let refused = incoming.finish().unwrap_err();
+        assert!(refused.to_string().contains(&table.name), "{refused}");
+        assert!(snapshots.newest().is_none());
+    }
+}
+
+#[test]
+fn a_flipped_bit_in_the_type_of_a_manifest_record_is_found() {
+    let dir = TempDir::new().unwrap();
+    let state = open(dir.path());
+    commit(&state, 1);
+    drop(state);
+    let instance = folder(dir.path(), 1);
+    let name = fs::read_to_string(instance.join("CURRENT")).unwrap();
+    let path = instance.join(name.trim_end());
+    let intact = fs::read(&path).unwrap();
+    // The second record. A header has 7 bytes, and ends with a length and the type.
+    let at = 7 + usize::from(u16::from_le_bytes([intact[4], intact[5]])) + 6;
+    for bit in 0..8 {
+        let mut bytes = intact.clone();
+        bytes[at] ^= 1 << bit;
+        fs::write(&path, bytes).unwrap();
+        let looked = crate::rocks::inspect(&instance, |_| Ok(()));
+        for opened in [looked, StateStore::open(dir.path(), OPTIONS).map(drop)] {
+            let error = opened.unwrap_err();
+            assert!(Corruption::of(&error).is_some(), "bit {bit}: {error}");
+        }
+    }
+}
+
+#[test]
+fn a_kill_leaves_the_state_of_the_last_flush_and_a_close_flushes() {
+    let dir = TempDir::new().unwrap();
+    let state = open(dir.path());
+    assert_eq!(state.marks(), Marks::default());
+    assert_eq!(consistent(&open(killed(&state, dir.path()).path()), &Marks::default()), None);
+    (1..=5).for_each(|index| commit(&state, index));
+    state.commit(effects([]), 5, b"entry 5".to_vec(), Some(b"three nodes".to_vec())).unwrap();
+    assert!(!state.flushed().covers(1));
+    state.flush().unwrap();
+    assert!(state.flushed().covers(5) && !state.flushed().covers(6));
+    (6..=9).for_each(|index| commit(&state, index));
+    assert_eq!(consistent(&state, &state.marks()), Some(9));
+
+    let copy = killed(&state, dir.path());
+    let after = open(copy.path());
+    assert_eq!(consistent(&after, &after.marks()), Some(5));
+    assert_eq!(after.marks().membership, Some(b"three nodes".to_vec()));
+    assert!(after.flushed().covers(5) && !after.flushed().covers(6));
+
+    drop(state);
+    let state = open(dir.path());
+    assert_eq!(consistent(&state, &state.marks()), Some(9));
+}
+
+#[test]
+fn a_damaged_name_of_the_state_in_force_removes_nothing() {
+    let dir = TempDir::new().unwrap();
+    let state = open(dir.path());
+    commit(&state, 1);
+    drop(state);
+    let name = dir.path().join(CURRENT);
+    for damaged in ["", "3\n", "11\n", "q\n", "1"] {
+        fs::write(&name, damaged).unwrap();
+        match StateStore::open(dir.path(), OPTIONS) {
+            // A missing line end does no harm.
+            Ok(state) => assert_eq!((damaged, state.marks().index), ("1", Some(1))),
+            Err(error) => assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}"),
+        }
+    }
+    // If the file names a missing state beside an existing one, no empty state is created.
+    fs::rename(folder(dir.path(), 1), folder(dir.path(), 3)).unwrap();
+    fs::write(&name, "1\n").unwrap();
+    assert!(StateStore::open(dir.path(), OPTIONS).is_err());
+    fs::write(&name, "3\n").unwrap();
+    let state = open(dir.path());
+    assert_eq!(consistent(&state, &state.marks()), Some(1));
+}
+
+#[test]
+fn tables_that_fill_up_by_themselves_reach_the_disk_together() {
+    let dir = TempDir::new().unwrap();
+    let options = StateOptions { write_buffer_bytes: 1 << 20, ..OPTIONS };
+    let state = StateStore::open(dir.path(), options).unwrap();
+    let long = "long ".repeat(2000);
+    for index in 1..=500 {
+        let count = index.to_string();
+        let row = format!("{index:04}");
+        let writes = [put(Table::Cell, "count", &count), put(Table::Entry, &row, &long)];
+        let mark = format!("entry {index}");
+        state.commit(effects(writes), index, mark.into_bytes(), None).unwrap();
+    }
+    let copy = killed(&state, dir.path());
+    let after = open(copy.path());
+    let index = consistent(&after, &after.marks());
+    assert!(index.is_some(), "nothing was flushed");
+}
+
+#[test]
+fn memtables_that_are_far_too_full_are_flushed_whole() {
+    // The smallest memory limit, and the heaviest load: cells with long names, which are held back, and entries as fast
+    // as possible.
+    let dir = TempDir::new().unwrap();
+    let options = StateOptions { write_buffer_bytes: 1 << 20, ..OPTIONS };
+    let state = StateStore::open(dir.path(), options).unwrap();
+    let name = |cell: u64| format!("{cell:0256}");
+    let body = "e".repeat(64 * 1024);
+    let per_entry = 1000;
+    for index in 1..=60 {
+        let cells = (0..per_entry).map(|cell| index % 2 * 30_000 + index * 500 + cell);
+        let writes = cells.map(|cell| put(Table::Cell, &name(cell), &index.to_string()));
+        let entry = put(Table::Entry, &format!("{index:04}"), &body);
+        let writes = writes.chain([entry, put(Table::Register, "newest", &index.to_string())]);
+        state.commit(effects(writes), index, index.to_be_bytes().to_vec(), None).unwrap();
+        if index % 10 > 0 {
+            continue;
+        }
+        let after = StateStore::open(killed(&state, dir.path()).path(), options).unwrap();
+        let last = after.marks().index.unwrap_or(0);
+        let newest = (last > 0).then(|| last.to_string().into_bytes());
+        assert_eq!(after.get(Table::Register, b"newest").unwrap(), newest);
+        assert_eq!(after.scan(Table::Entry, b"", b"9", 999).unwrap().len() as u64, last);
+        let mut expected = std::collections::BTreeMap::new();
+        for index in 1..=last {
+            let cells = (0..per_entry).map(|cell| index % 2 * 30_000 + index * 500 + cell);
+            expected.extend(cells.map(|cell| (name(cell), index.to_string())));
+        }
+        let rows = after.scan(Table::Cell, b"", b"9", usize::MAX).unwrap();
+        assert_eq!(rows.len(), expected.len(), "after entry {last}");
+        for (key, value) in rows {
+            let key = String::from_utf8(key).unwrap();
+            assert_eq!(expected[&key].as_bytes(), value, "cell {key} after entry {last}");
+        }
+    }
+}
+
+#[test]
+fn a_state_that_lacks_rows_is_refused() {
+    let dir = TempDir::new().unwrap();
+    let state = open(dir.path());
+    commit(&state, 1);
+    state.flush().unwrap();
+    commit(&state, 2);
+    // As RocksDB might do by itself.
+    state.shared().read().db().flush().unwrap();
+    let copy = killed(&state, dir.path());
+    let error = StateStore::open(copy.path(), OPTIONS).err().unwrap();
+    assert_eq!(error.kind(), io::ErrorKind::InvalidData);
+    assert!(error.to_string().contains("the state is incomplete"), "{error}");
+    // Once the state is whole again, it is accepted.
+    state.flush().unwrap();
+    let after = open(killed(&state, dir.path()).path());
+    assert_eq!(consistent(&after, &after.marks()), Some(2));
+}
+
+#[test]
+fn some_rows_in_every_table_do_not_count_as_full_memtables() {
+    let dir = TempDir::new().unwrap();
+    let state = open(dir.path());
+    let kilobyte = "k".repeat(1000);
+    for index in 1..=20 {
+        let rows = Table::ALL.map(|table| put(table, &index.to_string(), &kilobyte));
+        state.commit(effects(rows), index, b"".to_vec(), None).unwrap();
+    }
+    let after = open(killed(&state, dir.path()).path());
+    assert_eq!(after.marks().index, None, "flushed after 180 of 8192 kilobytes");
+}
+
+#[test]
+fn scans_keep_order_bounds_and_limits_in_both_directions() {
+    let dir = TempDir::new().unwrap();
+    let state = open(dir.path());
+    let rows = ["b", "d", "a", "c", "e"].map(|key| put(Table::Index, key, ""));
+    state.commit(effects(rows), 1, b"".to_vec(), None).unwrap();
+    state.flush().unwrap();
+    state
+        .commit(
+            effects([
+                Write::DeleteRange { table: Table::Index, from: b"a".into(), to: b"b".into() },
+                put(Table::Index, "bb", ""),
+                Write::Delete { table: Table::Index, key: b"d".into() },
+                put(Table::Object, "c", "another table"),
+            ]),
+            2,
+            Vec::new(),
+            None,
+        )
+        .unwrap();
+    let snapshot = state.snapshot().unwrap();
+    let up = |from: &str, to: &str, limit| {
+        let rows = snapshot.scan(Table::Index, from.as_bytes(), to.as_bytes(), limit).unwrap();
+        let latest = state.scan(Table::Index, from.as_bytes(), to.as_bytes(), limit).unwrap();
+        assert_eq!(rows, latest);
+        keys(rows)
+    };
+    let down = |from: &str, to: &str, limit| {
+        keys(snapshot.scan_back(Table::Index, from.as_bytes(), to.as_bytes(), limit).unwrap())
+    };
+    assert_eq!(up("", "z", 10), ["b", "bb", "c", "e"]);
+    assert_eq!(down("", "z", 10), ["e", "c", "bb", "b"]);
+    assert_eq!(up("b", "e", 2), ["b", "bb"]);
+    assert_eq!(down("b", "e", 2), ["c", "bb"]);
+    assert_eq!(up("bb", "bb", 9), [""; 0]);
+    assert_eq!(down("e", "b", 9), [""; 0]);
+    assert_eq!(up("", "z", 0), [""; 0]);
+    assert_eq!(state.get(Table::Index, b"d").unwrap(), None);
+    assert_eq!(state.get(Table::Object, b"c").unwrap(), Some(b"another table".to_vec()));
+}
+
+#[test]
+fn a_snapshot_stays_as_it_is() {
+    let dir = TempDir::new().unwrap();
+    let state = open(dir.path());
+    (1..=3).for_each(|index| commit(&state, index));
+    let snapshot = state.snapshot().unwrap();
+    let hash = snapshot.content_hash(&|| true).unwrap();
+    std::thread::scope(|scope| {
+        let reader = scope.spawn(|| {
+            for _ in 0..50 {
+                let marks = snapshot.marks().unwrap();
+                assert_eq!(consistent(&snapshot, &marks), Some(3));
+            }
+        });
+        (4..=50).for_each(|index| commit(&state, index));
+        reader.join().unwrap();
+    });
+    // Freeing disk space does not change the snapshot either.
+    let all = Write::DeleteRange { table: Table::Entry, from: b"0".into(), to: b"9".into() };
+    state.commit(effects([all]), 51, b"".to_vec(), None).unwrap();
+    state.shared().read().db().compact(Table::Entry, b"0", b"9");
+    assert_eq!(state.scan(Table::Entry, b"", b"9", 9).unwrap(), []);
+    assert_eq!(consistent(&snapshot, &snapshot.marks().unwrap()), Some(3));
+    assert_eq!(snapshot.content_hash(&|| true).unwrap(), hash);
+    assert_ne!(content_hash(&state), hash);
+    drop(state);
+    assert_eq!(snapshot.content_hash(&|| true).unwrap(), hash);
+}
+
+#[test]
+fn deleted_shards_give_their_disk_space_back() {
+    let dir = TempDir::new().unwrap();
+    let state = open(dir.path());
+    let mut random = 1u64;
+    let mut row = |key: u64| {
+        // Not compressible.
+        let value: Vec<u8> = (0..125)
+            .flat_map(|_| {
+                random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+                (random ^ (random >> 32)).to_le_bytes()
+            })
+            .collect();
+        Write::Put { table: Table::Entry, key: key.to_be_bytes().to_vec(), value }
+    };
+    state.commit(effects((0..2000).map(&mut row)), 1, b"".to_vec(), None).unwrap();
+    state.flush().unwrap();
+    let on_disk = || {
+        let state = state.shared().read();
+        state.db().db().live_files().unwrap().iter().map(|file| file.size).sum::<usize>()
+    };
+    let before = on_disk();
+    assert!(before > 2_000_000, "{before}");
+    let (from, to) = (0u64.to_be_bytes().to_vec(), 1900u64.to_be_bytes().to_vec());
+    let most = Write::DeleteRange { table: Table::Entry, from, to };
+    state.commit(effects([most]), 2, b"".to_vec(), None).unwrap();
+    // The background thread runs its jobs in order.
+    let (done, waiting) = std::sync::mpsc::channel();
+    state.state.compactor.jobs().offer(move || done.send(()).expect("the test listens"));
+    waiting.recv().unwrap();
+    let after = on_disk();
+    assert!(after < before / 10, "{after} of {before} bytes are left");
+    assert_eq!(state.scan(Table::Entry, &[], &[0xFF], usize::MAX).unwrap().len(), 100);
+}
+
+#[test]
+fn the_hash_tells_states_apart_and_nothing_else() {
+    let (one, two) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let (one, two) = (open(one.path()), open(two.path()));
+    let empty = content_hash(&one);
+    let rows =
+        || [put(Table::Cell, "a", "1"), put(Table::Cell, "b", "2"), put(Table::Day, "c", "")];
+    one.commit(effects(rows()), 1, b"one".to_vec(), Some(b"a membership".to_vec())).unwrap();
+    for (index, row) in (7..).zip(rows().into_iter().rev()) {
+        two.commit(effects([row]), index, b"two".to_vec(), None).unwrap();
+        two.flush().unwrap();
+    }
+    let hash = content_hash(&one);
+    assert_eq!(hash, content_hash(&two));
+    assert_ne!(hash, empty);
+    for (table, key, value) in
+        [(Table::Cell, "a", "2"), (Table::Cell, "ab", ""), (Table::Object, "a", "1")]
+    {
+        let other = TempDir::new().unwrap();
+        let other = open(other.path());
+        let rows = [put(table, key, value), put(Table::Cell, "b", "2"), put(Table::Day, "c", "")];
+        other.commit(effects(rows), 1, b"one".to_vec(), None).unwrap();
+        assert_ne!(content_hash(&other), hash, "{table:?} {key} {value}");
+    }
+}
+
+#[test]
+fn a_checkpoint_installed_elsewhere_is_the_same_state() {
+    let (there, here) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let source = open(&there.path().join("state"));
+    (1..=20).for_each(|index| commit(&source, index));
+    let snapshots = Snapshots::open(there.path()).unwrap();
+    let mut marks = Marks::default();
+    let built = snapshots
+        .build(|into| {
+            marks = source.checkpoint(into)?;
+            Ok(b"the snapshot".to_vec())
+        })
+        .unwrap();
+    assert_eq!((marks.index, &marks), (Some(20), &source.marks()));
+    assert!(source.flushed().covers(20));
+    verify(built.path(), built.manifest()).unwrap();
+    let hash = content_hash(&source);
+
+    let target = open(here.path());
+    (1..=3).for_each(|index| commit(&target, index));
+    let before = target.snapshot().unwrap();
+    target.install(built.path()).unwrap();
+    assert_eq!(consistent(&target, &target.marks()), Some(20));
+    assert_eq!(content_hash(&target), hash);
+    assert!(target.flushed().covers(20));
+    // An open snapshot still reads the old state, which is removed with its last reader.
+    assert_eq!(consistent(&before, &before.marks().unwrap()), Some(3));
+    assert_eq!(files::numbers(here.path()).unwrap().len(), 2);
+    drop(before);
+    assert_eq!(Vec::from_iter(files::numbers(here.path()).unwrap()), [2]);
+
+    // Later commits change the state, but not the checkpoint.
+    (21..=30).for_each(|index| commit(&target, index));
+    target.flush().unwrap();
+    verify(built.path(), built.manifest()).unwrap();
+    assert!(target.install(built.path()).unwrap_err().to_string().contains("entry 21"));
+    assert_eq!(consistent(&target, &target.marks()), Some(30));
+    drop(target);
+    let target = open(here.path());
+    assert_eq!(consistent(&target, &target.marks()), Some(30));
+    assert_eq!(Vec::from_iter(files::numbers(here.path()).unwrap()), [2]);
+}
+
+#[test]
+fn a_crash_during_an_installation_leaves_the_old_state_or_the_new() {
+    let (there, here) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let source = open(&there.path().join("state"));
+    (1..=20).for_each(|index| commit(&source, index));
+    let checkpoint = there.path().join("checkpoint");
+    source.checkpoint(&checkpoint).unwrap();
+    write_manifest(&checkpoint, Vec::new()).unwrap();
+    let target = open(here.path());
+    (1..=3).for_each(|index| commit(&target, index));
+    target.flush().unwrap();
+
+    // Before `CURRENT_STATE` is replaced: the new state is complete, but not the current one.
+    let prepared = target.shared().prepare(&checkpoint, &folder(here.path(), 2)).unwrap();
+    let copy = killed(&target, here.path());
+    let after = open(copy.path());
+    assert_eq!(consistent(&after, &after.marks()), Some(3));
+    assert_eq!(Vec::from_iter(files::numbers(copy.path()).unwrap()), [1]);
+    drop((after, prepared));
+
+    // After that: the old state still exists too.
+    let reading = target.snapshot().unwrap();
+    target.install(&checkpoint).unwrap();
+    let copy = killed(&target, here.path());
+    let after = open(copy.path());
+    assert_eq!(consistent(&after, &after.marks()), Some(20));
+    assert_eq!(Vec::from_iter(files::numbers(copy.path()).unwrap()), [2]);
+    drop((reading, after));
+
+    fs::remove_file(copy.path().join(CURRENT)).unwrap();
+    let error = StateStore::open(copy.path(), OPTIONS).err().unwrap();
+    assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
+}
+
+#[test]
+fn what_was_held_back_is_in_a_checkpoint_as_of_its_entry() {
+    const CELLS: u64 = 3 * WRITE_BACK_CELLS as u64;
+    let dir = TempDir::new().unwrap();
+    let state = open(&dir.path().join("state"));
+    let cell = |index: u64| format!("{:05}", index % CELLS);
+    // Every cell is written repeatedly, and sometimes deleted.
+    let write = |index: u64| match index % 7 {
+        0 => Write::Delete { table: Table::Cell, key: cell(index).into() },
+        _ => put(Table::Cell, &cell(index), &index.to_string()),
+    };
+    let commit = |index: u64| {
+        let writes = [write(index), put(Table::Register, "newest", &index.to_string())];
+        state.commit(effects(writes), index, index.to_be_bytes().to_vec(), None).unwrap();
+    };
+    (1..=CELLS).for_each(commit);
+    std::thread::scope(|scope| {
+        let (ended, ends) = std::sync::mpsc::channel::<()>();
+        let writer = scope.spawn(move || {
+            let running = || ends.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty);
+            (CELLS + 1..200_000).take_while(|_| running()).for_each(commit);
+        });
+        for number in 0..5 {
+            let into = dir.path().join(format!("checkpoint {number}"));
+            let marks = state.checkpoint(&into).unwrap();
+            write_manifest(&into, Vec::new()).unwrap();
+            let other = open(&dir.path().join(format!("other {number}")));
+            other.install(&into).unwrap();
+            let last = marks.index.unwrap();
+            assert_eq!(other.marks(), marks);
+            let newest = other.get(Table::Register, b"newest").unwrap();
+            assert_eq!(newest, Some(last.to_string().into_bytes()));
+            for index in last - CELLS + 1..=last {
+                let row = other.get(Table::Cell, cell(index).as_bytes()).unwrap();
+                let expected = (index % 7 != 0).then(|| index.to_string().into_bytes());
+                assert_eq!(row, expected, "cell {} of entry {index}", cell(index));
+            }
+        }
+        drop(ended);
+        writer.join().unwrap();
+    });
+    // A killed node has what the last checkpoint flushed, and nothing later.
+    let index = state.marks().index.unwrap() + 1;
+    commit(index);
+    let after = open(killed(&state, &dir.path().join("state")).path());
+    assert!(after.marks().index < Some(index));
+    assert!(state.without_cells().get(Table::Cell, b"00001").is_err());
+    assert!(state.with_cells(vec![b"0".to_vec()]).get(Table::Cell, b"00001").is_err());
+}
+
+/// A snapshot has the cells, cached or in RocksDB, and the other tables as of one moment, while entries are committed.
+/// It does not change later.
+#[test]
+fn a_snapshot_with_cells_is_of_one_moment() {
+    let dir = TempDir::new().unwrap();
+    let state = open(dir.path());
+    let commit = |index: u64| {
+        let value = index.to_string();
+        let cell = match index % 3 {
+            0 => Write::Delete { table: Table::Cell, key: b"hot".into() },
+            _ => put(Table::Cell, "hot", &value),
+        };
+        let writes = [cell, put(Table::Object, "newest", &value)];
+        state.commit(effects(writes), index, Vec::new(), None).unwrap();
+    };
+    state.commit(effects([put(Table::Cell, "cold", "c")]), 1, Vec::new(), None).unwrap();
+    state.flush().unwrap();
+    commit(2);
+    let take =
+        || state.with_cells(["hot", "cold", "none"].map(|key| key.as_bytes().to_vec()).into());
+    let look = |snapshot: &dyn Snapshot| {
+        let newest = snapshot.get(Table::Object, b"newest").unwrap();
+        let index: u64 = String::from_utf8(newest.unwrap()).unwrap().parse().unwrap();
+        let hot = (!index.is_multiple_of(3)).then(|| index.to_string().into_bytes());
+        assert_eq!(snapshot.get(Table::Cell, b"hot").unwrap(), hot);
+        assert_eq!(snapshot.get(Table::Cell, b"cold").unwrap(), Some(b"c".to_vec()));
+        assert_eq!(snapshot.get(Table::Cell, b"none").unwrap(), None);
+        assert!(snapshot.get(Table::Cell, b"other").is_err(), "it was not asked for");
+        assert!(snapshot.scan(Table::Cell, b"", b"z", 1).is_err(), "it is not whole");
+        index
+    };
+    let first = take();
+    std::thread::scope(|scope| {
+        let (ended, ends) = std::sync::mpsc::channel::<()>();
+        let writer = scope.spawn(move || {
+            let running = || ends.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty);
+            (3..).take_while(|_| running()).for_each(commit);
+        });
+        let mut last = 0;
+        for number in 0..2_000 {
+            let index = look(&*take());
+            assert!(index >= last);
+            last = index;
+            if number % 500 == 0 {
+                state.flush().unwrap();
+            }
+        }
+        drop(ended);
+        writer.join().unwrap();
+    });
+    assert_eq!(look(&*first), 2);
+}
+
+#[test]
+fn a_state_that_is_in_use_is_left_alone() {
+    let dir = tempfile::tempdir().unwrap();
+    let _in_use = open(dir.path());
+    // As during the installation of a snapshot.
+    let next = dir.path().join("2");
+    std::fs::create_dir(&next).unwrap();
+    let options = StateOptions {
+        block_cache_bytes: 1 << 20,
+        write_buffer_bytes: 1 << 20,
+        limiter_cache_bytes: 1 << 20,
+    };
+    let refusal = StateStore::open(dir.path(), options).err().unwrap();
+    assert_eq!(refusal.kind(), io::ErrorKind::WouldBlock, "{refusal}");
+    assert!(next.exists());
+}
+
+#[test]
+fn overwritten_and_deleted_rows_can_be_erased() {
+    let dir = TempDir::new().unwrap();
+    let state = open(dir.path());
+    let write = |index, value: &str| {
+        let writes = [put(Table::Entry, "a", value), put(Table::Entry, "b", "other")];
+        state.commit(effects(writes), index, Vec::new(), None).unwrap();
+        state.flush().unwrap();
+    };
+    write(1, "a secret");
+    write(2, "another text");
+    assert!(files::contain(dir.path(), b"a secret"));
+    let range = [(Table::Entry, b"a".to_vec(), b"a\0".to_vec())];
+    // A reader of the state before would miss the row.
+    let reader = state.whole().unwrap();
+    write(3, "a third text");
+    assert!(matches!(state.erase(&range), Err(EraseError::Busy(_))));
+    drop(reader);
+    state.erase(&range).unwrap();
+    assert!(!files::contain(dir.path(), b"a secret"));
+    assert_eq!(state.get(Table::Entry, b"a").unwrap().unwrap(), b"a third text");
+}
+
+#[test]
+fn cells_that_are_loaded_together_are_those_that_are_stored() {
+    let dir = TempDir::new().unwrap();
+    let state = open(dir.path());
+    let cells = |prefix: &str| -> Vec<_> {
+        (0..50).map(|number| format!("{prefix}{number:02}").into_bytes()).collect()
+    };
+    let puts = cells("old").into_iter().map(|key| {
+        let value = key.clone();
+        Write::Put { table: Table::Cell, key, value }
+    });
+    state.commit(effects(puts), 1, Vec::new(), None).unwrap();
+    drop(state);
+
+    // Now only the disk has them. One is changed before the others are loaded.
+    let state = open(dir.path());
+    state.commit(effects([put(Table::Cell, "old07", "changed")]), 2, Vec::new(), None).unwrap();
+    state.load_cells([cells("new"), cells("old")].concat()).unwrap();
+    let known = |key: &[u8]| state.shared().read().cell(key).expect("it is in memory");
+    for key in cells("old") {
+        let expected = if key == b"old07" { b"changed".to_vec() } else { key.clone() };
+        assert_eq!(known(&key), Some(expected));
+    }
+    assert!(cells("new").iter().all(|key| known(key).is_none()));
+    drop(state);
+    assert_eq!(open(dir.path()).get(Table::Cell, b"old07").unwrap().unwrap(), b"changed");
+}
+
+#[test]
+fn after_a_start_cells_are_read_into_memory_while_they_have_room() {
+    let dir = TempDir::new().unwrap();
+    let key = |number: u64| number.to_be_bytes().to_vec();
+    let state = open(dir.path());
+    let puts = (0..20_000).map(|number| Write::Put {
+        table: Table::Cell,
+        key: key(number),
+        value: key(number),
+    });
+    state.commit(effects(puts), 1, Vec::new(), None).unwrap();
+    drop(state);
+
+    let loaded = |limiter_cache_bytes: usize, enough: u64| {
+        let options = StateOptions { limiter_cache_bytes, ..OPTIONS };
+        let state = StateStore::open(dir.path(), options).unwrap();
+        let deadline = Instant::now() + Duration::from_secs(60);
+        loop {
+            let current = state.shared().read();
+            let found = (0..20_000).filter(|number| current.has_cell(&key(*number))).count() as u64;
+            if found >= enough {
+                assert_eq!(current.cell(&key(7)), Some(Some(key(7))));
+                return (found, current.cell_evictions());
+            }
+            drop(current);
+            assert!(Instant::now() < deadline, "{found} of {enough}");
+            thread::sleep(Duration::from_millis(1));
+        }
+    };
+    assert_eq!(loaded(16 << 20, 20_000), (20_000, 0));
+    let (some, forgotten) = loaded(1 << 20, 3_000);
+    assert!(some < 5_000 && forgotten <= 1, "{some} {forgotten}");
+}
+
+#[test]
+fn loading_more_cells_than_have_room_never_brings_back_an_older_version() {
+    let dir = TempDir::new().unwrap();
+    let state = open(dir.path());
+    let key = |number: u64| number.to_be_bytes().to_vec();
+    let (db, forgotten) = {
+        let current = state.shared().read();
+        (current.db().clone(), current.cell_evictions())
+    };
+    let put = Write::Put { table: Table::Cell, key: key(0), value: b"new".to_vec() };
+    state.commit(effects([put]), 1, Vec::new(), None).unwrap();
+    // As they were read before the commit. The first ones fill the memory, so that the new version is forgotten.
+    let rows = (1..20_000).map(|number| (key(number), None));
+    let rows = rows.chain([(key(0), Some(b"old".to_vec()))]);
+    assert!(!state.shared().add_cells(&db, forgotten, rows).unwrap());
+    assert_eq!(state.get(Table::Cell, &key(0)).unwrap(), Some(b"new".to_vec()));
+}
+
+#[test]
+fn loading_cells_never_brings_back_an_older_version() {
+    // More than have room in the memory of `OPTIONS`, so that cells are forgotten meanwhile.
+    const CELLS: u64 = 20_000;
+    const ROUNDS: u64 = 3;
+    let dir = TempDir::new().unwrap();
+    let state = open(dir.path());
+    let key = |number: u64| number.to_be_bytes().to_vec();
+    let is_over = AtomicBool::new(false);
+    thread::scope(|scope| {
+        for start in 0..2 {
+            let (state, is_over) = (&state, &is_over);
+            scope.spawn(move || {
+                let mut first = start;
+                while !is_over.load(Ordering::Relaxed) {
+                    first = (first + 7_919) % CELLS;
+                    state.load_cells((first..first + 64).map(key).collect()).unwrap();
+                }
+            });
+        }
+        for round in 1..=ROUNDS {
+            for first in (0..CELLS).step_by(512) {
+                let puts = (first..first + 512).map(|number| {
+                    let value = round.to_be_bytes().to_vec();
+                    Write::Put { table: Table::Cell, key: key(number), value }
+                });
+                state.commit(effects(puts), round * CELLS + first, Vec::new(), None).unwrap();
+            }
+        }
+        is_over.store(true, Ordering::Relaxed);
+    });
+    for number in 0..CELLS {
+        let found = state.get(Table::Cell, &key(number)).unwrap().unwrap();
+        assert_eq!(found, ROUNDS.to_be_bytes(), "cell {number}");
+    }
+}
+
+#[test]
+fn a_scan_finds_rows_wherever_they_are() {
+    let dir = TempDir::new().unwrap();
+    let state = open(dir.path());
+    let mut model = BTreeMap::new();
+    for step in 0..3_000u64 {
+        let random = step.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+        let key = (random % 200).to_be_bytes().to_vec();
+        let write = if random % 3 == 0 {
+            model.remove(&key);
+            Write::Delete { table: Table::Reservation, key }
+        } else {
+            let value = step.to_be_bytes().to_vec();
+            model.insert(key.clone(), value.clone());
+            Write::Put { table: Table::Reservation, key, value }
+        };
+        state.commit(effects([write]), step, Vec::new(), None).unwrap();
+        if step % 500 == 499 {
+            state.flush().unwrap();
+        }
+        let [from, to] = [random >> 8, random >> 16].map(|part| (part % 220).to_be_bytes());
+        let limit = (random >> 24) as usize % 9;
+        let found = state.scan(Table::Reservation, &from, &to, limit).unwrap();
+        let expected = model.iter().filter(|(key, _)| (&from[..]..&to[..]).contains(&&key[..]));
+        let expected: Vec<_> =
+            expected.take(limit).map(|(key, value)| (key.clone(), value.clone())).collect();
+        assert_eq!(found, expected, "at step {step}");
+    }
+}
+
+/// Only root may raise a priority, so a node with a lower one than usual would not start.
+#[test]
+#[cfg(target_os = "linux")]
+fn rocksdb_has_a_lower_priority_than_the_process_whatever_that_has() {
+    let dir = tempfile::tempdir().unwrap();
+    setpriority_process(Some(getpid()), 7).unwrap();
+    let _store = open(dir.path());
+    let mut priorities = Vec::new();
+    for thread in fs::read_dir("/proc/self/task").unwrap() {
+        let thread = thread.unwrap().path();
+        if fs::read_to_string(thread.join("comm")).unwrap_or_default().starts_with("rocksdb:") {
+            let id = thread.file_name().unwrap().to_str().unwrap().parse().unwrap();
+            priorities.push(getpriority_process(Pid::from_raw(id)).unwrap());
+        }
+    }
+    assert!(!priorities.is_empty() && priorities.iter().all(|nice| *nice == 12), "{priorities:?}");
+}

@@ -1,0 +1,580 @@
+//! Whoever can write to one node's disk cannot alter the audit log unnoticed.
+
+use std::path::Path;
+
+use serde_json::json;
+use sha2::{Digest, Sha256};
+
+use tallykeep_machine::audit::EntryRecord;
+use tallykeep_machine::keys::{self, Alarm};
+use tallykeep_machine::{
+    Effects, Namespace, ObjectId, ObjectRecord, ObjectRef, ObjectState, Row, Shard, Source, Table,
+    View, Write, id_in,
+};
+use tallykeep_primitives::codec;
+use tallykeep_storage::{LogStorage, LogStore, Meta, StateOptions, StateStorage, StateStore};
+use tallykeep_tlog::{Frontier, NO_SALT, Origin, SignedCheckpoint, leaf_hash, payload, redacted};
+
+use crate::resilience::corruption::is_rebuilt;
+use crate::support::{Api, CLUSTER, Load, Setup, TestCluster, wait_until};
+
+/// Who finds an alteration, as its line in the log says.
+#[derive(Clone, Copy)]
+enum By {
+    /// The node itself, when it has started, with this error.
+    Itself(&'static str),
+    /// The comparison of histories, when the log is written the next time.
+    Histories,
+}
+
+/// An alteration of the log with the same name.
+struct Alteration {
+    name: &'static str,
+    alter: fn(&mut Log) -> Vec<Write>,
+    by: By,
+}
+
+const CHANGED: By = By::Itself("an audit entry was changed after it was logged");
+const OTHER_TREE: By = By::Itself("do not match its tree");
+const SIGNED: By = By::Itself("the audit log has changed since this node signed it");
+const OTHERS: By = By::Itself("a majority of the nodes has different entries");
+
+const ALTERATIONS: &[Alteration] = &[
+    Alteration {
+        name: "an-entrys-text",
+        alter: |log| vec![log.put(17, |entry| entry.replace("100", "900"))],
+        by: CHANGED,
+    },
+    Alteration {
+        name: "an-entrys-time",
+        alter: |log| {
+            let (key, mut value) = log.entries[17].clone();
+            value[8] ^= 1;
+            vec![put(Table::Entry, key, value)]
+        },
+        by: CHANGED,
+    },
+    Alteration {
+        name: "an-entry-with-its-checksum",
+        alter: |log| {
+            log.rewrite(17);
+            vec![put_row(Table::Entry, &log.entries[17])]
+        },
+        by: OTHER_TREE,
+    },
+    Alteration {
+        name: "two-entries-swapped",
+        alter: |log| {
+            let [(one, first), (other, second)] = [17, 18].map(|at| log.entries[at].clone());
+            vec![put(Table::Entry, one, second), put(Table::Entry, other, first)]
+        },
+        by: OTHER_TREE,
+    },
+    Alteration {
+        name: "an-entry-dropped",
+        alter: |log| vec![delete(Table::Entry, &log.entries[17].0)],
+        by: By::Itself("missing"),
+    },
+    Alteration {
+        name: "an-entry-hidden-from-queries",
+        alter: |log| {
+            let terms = EntryRecord::decode(&log.entries[17].1).unwrap().terms;
+            keys::index_of(log.shard().number, 17, terms)
+                .map(|key| delete(Table::Index, &key))
+                .collect()
+        },
+        by: By::Itself("entries are missing from the index"),
+    },
+    Alteration {
+        name: "an-entry-hidden-as-redacted",
+        alter: |log| {
+            let (key, value) = &log.entries[17];
+            let entry = EntryRecord::decode(value).unwrap();
+            let (id, at_ms) = (String::from_utf8_lossy(id_in(entry.body)), entry.at_ms);
+            let body = redacted(&id, at_ms, 0, &payload(&entry.salt, entry.body));
+            let redacted = EntryRecord::new(at_ms, entry.terms, NO_SALT, body.as_bytes());
+            vec![put(Table::Entry, key.clone(), redacted.encode())]
+        },
+        by: By::Itself("the ledger has no event for it"),
+    },
+    Alteration {
+        name: "entries-hidden-as-expired",
+        alter: |log| {
+            const HIDDEN: u64 = 17;
+            let (number, mut writes) = (log.shard().number, Vec::new());
+            for (sequence, (key, value)) in (0..HIDDEN).zip(&log.entries) {
+                let entry = EntryRecord::decode(value).unwrap();
+                writes.push(put(Table::Tree, keys::tree(number, 0, sequence), entry.leaf()));
+                writes.push(delete(Table::Entry, key));
+                let index = keys::index_of(number, sequence, entry.terms);
+                writes.extend(index.map(|key| delete(Table::Index, &key)));
+            }
+            log.shard_mut().first_sequence = HIDDEN;
+            writes.push(log.record());
+            writes
+        },
+        by: By::Itself("entries are marked as expired"),
+    },
+    Alteration {
+        name: "entries-hidden-without-their-hashes",
+        alter: |log| {
+            log.shard_mut().first_sequence = 17;
+            vec![log.record()]
+        },
+        by: By::Itself("missing"),
+    },
+    Alteration {
+        // As a day, it is in the index of days.
+        name: "2026-01-15",
+        alter: |log| {
+            let day = log.shard().day.expect("a day");
+            vec![delete(Table::Day, &keys::day(log.object.namespace, day))]
+        },
+        by: By::Itself("so queries miss it"),
+    },
+    Alteration {
+        name: "2026-01-16",
+        alter: |log| {
+            let day = log.shard_mut().day.take().expect("a day");
+            vec![log.record(), delete(Table::Day, &keys::day(log.object.namespace, day))]
+        },
+        by: By::Itself("so queries miss it"),
+    },
+    Alteration {
+        name: "entries-hidden-from-later-times",
+        alter: |log| {
+            log.shard_mut().last_ms = 0;
+            vec![log.record()]
+        },
+        by: By::Itself("so queries miss some"),
+    },
+    Alteration {
+        name: "a-log-in-another-place",
+        alter: |log| {
+            let removed = log.remove();
+            log.object.id = ObjectId([9; 16]);
+            let object = keys::object(&log.object);
+            let alarm = keys::alarm(Alarm::Shard, log.shard().first_ms, &object);
+            [removed, vec![log.record(), put(Table::Alarm, alarm, Vec::new())]].concat()
+        },
+        by: By::Itself("the ledger has no record of this log"),
+    },
+    Alteration {
+        name: "a-hash-of-the-tree",
+        alter: |log| vec![put(Table::Tree, keys::tree(log.shard().number, 1, 0), vec![7; 32])],
+        by: SIGNED,
+    },
+    Alteration {
+        name: "the-last-entry-and-all-hashes",
+        alter: |log| {
+            let (last, _) = log.entries.pop().unwrap();
+            [log.rebuild(), vec![delete(Table::Entry, &last)]].concat()
+        },
+        by: SIGNED,
+    },
+    Alteration {
+        name: "an-entry-and-all-hashes",
+        alter: |log| {
+            log.rewrite(17);
+            log.rebuild()
+        },
+        by: SIGNED,
+    },
+    Alteration {
+        name: "an-entry-all-hashes-and-what-was-signed",
+        alter: |log| {
+            log.rewrite(17);
+            log.is_signed = true;
+            log.rebuild()
+        },
+        by: OTHERS,
+    },
+    Alteration {
+        name: "the-last-entry-all-hashes-and-what-was-signed",
+        alter: |log| {
+            let (last, _) = log.entries.pop().unwrap();
+            log.is_signed = true;
+            [log.rebuild(), vec![delete(Table::Entry, &last)]].concat()
+        },
+        by: By::Histories,
+    },
+    Alteration {
+        name: "an-entry-added-with-all-hashes",
+        alter: |log| {
+            let mut forged = log.entries.last().unwrap().clone();
+            forged.0 = keys::entry(log.shard().number, log.entries.len() as u64);
+            log.entries.push(forged);
+            log.rebuild()
+        },
+        by: OTHERS,
+    },
+    Alteration {
+        name: "the-whole-log",
+        alter: |log| {
+            let (from, to) = keys::entries(log.shard().number);
+            let mut removed = log.remove();
+            removed.push(Write::DeleteRange { table: Table::Entry, from, to });
+            removed
+        },
+        by: By::Itself("which are missing on this node"),
+    },
+];
+
+fn put(table: Table, key: Vec<u8>, value: Vec<u8>) -> Write {
+    Write::Put { table, key, value }
+}
+
+fn put_row(table: Table, (key, value): &Row) -> Write {
+    put(table, key.clone(), value.clone())
+}
+
+fn delete(table: Table, key: &[u8]) -> Write {
+    Write::Delete { table, key: key.to_vec() }
+}
+
+/// An audit log on a node's disk.
+struct Log {
+    object: ObjectRef,
+    record: ObjectRecord,
+    entries: Vec<Row>,
+    /// Whether the node's note of what it has signed is altered alike.
+    is_signed: bool,
+}
+
+impl Log {
+    fn read(state: &StateStore, name: &str) -> Self {
+        let object = Namespace::new(&format!("{CLUSTER}-AuditLogger")).object(name);
+        let record = state.get(Table::Object, &keys::object(&object)).unwrap().expect("the log");
+        let record: ObjectRecord = codec::decode(&record).unwrap();
+        let mut log = Self { object, record, entries: Vec::new(), is_signed: false };
+        let (from, to) = keys::entries(log.shard().number);
+        log.entries = state.whole().unwrap().scan(Table::Entry, &from, &to, usize::MAX).unwrap();
+        log
+    }
+
+    fn shard(&self) -> &Shard {
+        match &self.record.state {
+            ObjectState::Shard(shard) => shard,
+            ObjectState::Limiter(_) => panic!("a limiter"),
+        }
+    }
+
+    fn shard_mut(&mut self) -> &mut Shard {
+        match &mut self.record.state {
+            ObjectState::Shard(shard) => shard,
+            ObjectState::Limiter(_) => panic!("a limiter"),
+        }
+    }
+
+    /// The log's record.
+    fn record(&self) -> Write {
+        put(Table::Object, keys::object(&self.object), codec::encode(&self.record))
+    }
+
+    /// Removes the log's record and its alarm.
+    fn remove(&self) -> Vec<Write> {
+        let object = keys::object(&self.object);
+        let alarm = keys::alarm(Alarm::Shard, self.shard().first_ms, &object);
+        vec![delete(Table::Alarm, &alarm), delete(Table::Object, &object)]
+    }
+
+    /// Changes the text of an entry, and nothing else in its row.
+    fn put(&self, at: usize, change: impl Fn(&str) -> String) -> Write {
+        let (key, value) = &self.entries[at];
+        let entry = EntryRecord::decode(value).unwrap();
+        let body = change(std::str::from_utf8(entry.body).unwrap());
+        assert_ne!(body.as_bytes(), entry.body);
+        let value = EntryRecord { body: body.as_bytes(), ..entry }.encode();
+        put(Table::Entry, key.clone(), value)
+    }
+
+    /// Changes the amount in an entry, and its checksum.
+    fn rewrite(&mut self, at: usize) {
+        let entry = EntryRecord::decode(&self.entries[at].1).unwrap();
+        let body = std::str::from_utf8(entry.body).unwrap().replace("100", "900");
+        let new = EntryRecord::new(entry.at_ms, entry.terms, entry.salt, body.as_bytes()).encode();
+        self.entries[at].1 = new;
+    }
+
+    /// All rows of a log with these entries, as if it had never had others.
+    fn rebuild(&mut self) -> Vec<Write> {
+        let (number, mut tree) = (self.shard().number, Frontier::default());
+        let mut writes: Vec<_> =
+            self.entries.iter().map(|entry| put_row(Table::Entry, entry)).collect();
+        for (index, (_, value)) in (0..).zip(&self.entries) {
+            let entry = EntryRecord::decode(value).unwrap();
+            tree.push(index, leaf_hash(&entry.leaf()), |level, index, root| {
+                writes.push(put(Table::Tree, keys::tree(number, level, index), root.to_vec()));
+            });
+            let rows = keys::index_of(number, index, entry.terms);
+            writes.extend(rows.map(|key| put(Table::Index, key, Vec::new())));
+        }
+        let size = self.entries.len() as u64;
+        let shard = self.shard_mut();
+        (shard.next_sequence, shard.tree) = (size, tree);
+        writes.push(self.record());
+        writes
+    }
+}
+
+/// The incarnation in the names of a cluster's logs.
+async fn incarnation(cluster: &TestCluster) -> String {
+    let checkpoint = cluster.api().get(1, "/ledger/tlog/checkpoint").await.text();
+    let origin = checkpoint.lines().next().and_then(Origin::parse);
+    origin.expect("a checkpoint").incarnation.to_owned()
+}
+
+/// Opens the stores of a node that does not run.
+fn open_stores(data: &Path) -> (StateStore, LogStore) {
+    let options = StateOptions {
+        block_cache_bytes: 8 << 20,
+        write_buffer_bytes: 8 << 20,
+        limiter_cache_bytes: 1 << 20,
+    };
+    let state = StateStore::open(&data.join("state"), options).unwrap();
+    let log_store = LogStore::open(&data.join("log"), state.flushed(), 1 << 20).unwrap();
+    (state, log_store)
+}
+
+/// Where a node records the last tree of `shard` that it has signed.
+fn signed_meta(incarnation: &str, name: &str, shard: &Shard) -> Meta {
+    let title = Origin::title(name);
+    let origin = Origin { cluster: CLUSTER, incarnation, title: &title, shard: shard.number };
+    Meta::Signed(Sha256::digest(origin.to_string()).into())
+}
+
+/// Alters logs on the disk of a node that does not run.
+fn alter_disk(data: &Path, incarnation: &str, alterations: &[&Alteration]) {
+    let (state, log_store) = open_stores(data);
+    let mut writes = Vec::new();
+    for Alteration { name, alter, .. } in alterations {
+        let mut log = Log::read(&state, name);
+        writes.extend(alter(&mut log));
+        if log.is_signed {
+            let shard = log.shard();
+            let meta = signed_meta(incarnation, name, shard);
+            assert!(log_store.get_meta(meta).unwrap().is_some(), "the node has signed the log");
+            let signed = (shard.next_sequence, shard.tree.root().to_vec());
+            log_store.put_meta(meta, &codec::encode_as(1, &signed)).unwrap();
+        }
+    }
+    let marks = state.marks();
+    let (index, applied) = marks.index.zip(marks.applied).expect("a state with entries");
+    state.commit(Effects { writes, events: Vec::new() }, index, applied, None).unwrap();
+    log_store.close().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_alteration_of_a_nodes_disk_is_found() {
+    let mut cluster = TestCluster::start().await;
+    cluster.expect("an audit log on this node's disk was altered");
+    cluster.expect("this node's data is damaged");
+    cluster.expect("a node's audit log differs from that of the others");
+    cluster.expect("a different history");
+    let (api, incarnation) = (cluster.api().clone(), incarnation(&cluster).await);
+    let path = |name: &str, rest: &str| format!("/do/AUDIT_LOGGER/name/{name}/{rest}");
+    let log = async |name: &str, entries: usize| {
+        let entry = json!({"type": "t", "action": "a", "details": {"amount": 100}});
+        let body = json!({"entries": vec![entry; entries]}).to_string();
+        assert_eq!(api.post(1, &path(name, "log/batch"), body).await.status, 200);
+    };
+    let log_and_sign = async |name: &str| {
+        log(name, 300).await;
+        wait_until(&format!("all nodes have signed {name}"), async || {
+            let signed = api.get(1, &path(name, "tlog/checkpoint")).await.text();
+            let signatures = SignedCheckpoint::parse(&signed).expect("a checkpoint").signatures;
+            if signatures.len() == 4 {
+                return Ok(());
+            }
+            // A node that was late signs the next one.
+            log(name, 1).await;
+            Err(format!("{} signatures", signatures.len()))
+        })
+        .await;
+    };
+
+    let altered = cluster.a_follower().await;
+    // A node stops for either kind, so each has a round of its own.
+    let (by_histories, by_itself): (Vec<_>, Vec<_>) =
+        ALTERATIONS.iter().partition(|one| matches!(one.by, By::Histories));
+    for (alterations, reason) in [(by_histories, "DIVERGED"), (by_itself, "DAMAGED")] {
+        for Alteration { name, .. } in &alterations {
+            log_and_sign(name).await;
+        }
+        cluster.terminate(altered).await;
+        alter_disk(&cluster.data(altered), &incarnation, &alterations);
+        cluster.restart(altered);
+        cluster.wait_ready_one(altered).await;
+
+        for Alteration { name, by, .. } in alterations {
+            let (log_name, error) = match by {
+                By::Itself("which are missing on this node") => {
+                    ("ledger", "which are missing on this node")
+                }
+                By::Itself(error) => (*name, *error),
+                By::Histories => {
+                    log(name, 1).await;
+                    ("", "has diverged from the cluster's")
+                }
+            };
+            wait_until(&format!("node {altered} reports {name}"), async || {
+                let log = cluster.log(altered);
+                let is_found = |line: &str| line.contains(log_name) && line.contains(error);
+                // The node's own comparison with the others may come before that of the histories.
+                let is_first = |line: &str| line.contains(name) && line.contains("was changed");
+                let is_first = matches!(by, By::Histories) && log.lines().any(is_first);
+                let is_reported = is_first || log.lines().any(is_found);
+                if is_reported { Ok(()) } else { Err("not found yet".to_owned()) }
+            })
+            .await;
+        }
+        let copy = cluster.data(altered).join("set-aside/1");
+        wait_until(&format!("node {altered} has set its data aside"), async || {
+            let is_there = [reason, "DAMAGED"].iter().any(|file| copy.join(file).exists());
+            if is_there { Ok(()) } else { Err(cluster.log(altered)) }
+        })
+        .await;
+        cluster.wait_ready().await;
+        std::fs::remove_dir_all(copy).expect("a folder of ours");
+    }
+    cluster.equal_state().await;
+}
+
+/// Its entries agree with its hashes, and nobody has asked for a signature. The nodes compare their logs by themselves. The
+/// altered node does not blame the others, and rebuilds itself.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_alteration_of_a_log_that_nobody_has_verified_is_found() {
+    let alterations: Vec<_> =
+        ALTERATIONS.iter().filter(|one| one.name == "an-entry-and-all-hashes").collect();
+    let name = alterations[0].name;
+    let mut cluster = TestCluster::start().await;
+    cluster.expect("an audit log on this node's disk was altered");
+    cluster.expect("this node's data is damaged");
+    // Another node may compare the logs first.
+    cluster.expect("a node's audit log differs");
+    let (api, incarnation) = (cluster.api().clone(), incarnation(&cluster).await);
+    let entry = json!({"type": "t", "action": "a", "details": {"amount": 100}});
+    let body = json!({"entries": vec![entry; 300]}).to_string();
+    let path = format!("/do/AUDIT_LOGGER/name/{name}/log/batch");
+    assert_eq!(api.post(1, &path, body).await.status, 200);
+
+    let altered = cluster.a_follower().await;
+    cluster.terminate(altered).await;
+    alter_disk(&cluster.data(altered), &incarnation, &alterations);
+    cluster.restart(altered);
+    wait_until("the node reports the alteration", async || {
+        let log = cluster.log(altered);
+        let is_found = |line: &str| line.contains(name) && line.contains("was altered");
+        if log.lines().any(is_found) { Ok(()) } else { Err("not found yet".to_owned()) }
+    })
+    .await;
+
+    is_rebuilt(&mut cluster, altered).await;
+    cluster.equal_state().await;
+    for node in cluster.ids() {
+        let log = cluster.log(node);
+        let mut blames = log.lines().filter(|line| line.contains("a node's audit log differs"));
+        assert!(blames.all(|line| line.contains(&format!("node={altered} "))), "{log}");
+        assert_eq!(log.contains("was altered"), node == altered, "{log}");
+    }
+}
+
+/// The verification fails with invalid data, which is not corruption.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_record_in_a_newer_format_does_not_quarantine_the_data() {
+    let (name, failure) = ("payments", "cannot verify an audit log");
+    let mut cluster = TestCluster::start_as(Setup { nodes: 1, ..Setup::default() }).await;
+    cluster.expect(failure);
+    let (api, incarnation) = (cluster.api().clone(), incarnation(&cluster).await);
+    let entry = json!({"type": "t", "action": "a"}).to_string();
+    let path = format!("/do/AUDIT_LOGGER/name/{name}/log");
+    api.log_at(1, &path, entry.clone()).await;
+    cluster.terminate(1).await;
+    {
+        let (state, log_store) = open_stores(&cluster.data(1));
+        let meta = signed_meta(&incarnation, name, Log::read(&state, name).shard());
+        log_store.put_meta(meta, &codec::encode_as(u8::MAX, &())).unwrap();
+        log_store.close().unwrap();
+    }
+    cluster.restart(1);
+    cluster.wait_ready().await;
+    wait_until("the node fails to verify the log", async || {
+        let log = cluster.log(1);
+        if log.contains(failure) { Ok(()) } else { Err(log) }
+    })
+    .await;
+    api.log_at(1, &path, entry).await;
+    cluster.terminate(1).await;
+    assert!(!cluster.log(1).contains("was altered") && !cluster.data(1).join("DAMAGED").exists());
+}
+
+/// Waits until a node has verified so many entries since its start.
+async fn has_verified(api: &Api, id: u64, entries: u64) {
+    wait_until(&format!("node {id} has verified {entries} entries"), async || {
+        let verified = api.metric(id, "tallykeep_audit_verified_entries_total").await;
+        if verified >= Some(entries as f64) { Ok(()) } else { Err(format!("{verified:?}")) }
+    })
+    .await;
+}
+
+/// The thief of one node can pose as the leader, and send a snapshot. Here two altered nodes stand in for him.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_does_not_make_a_node_sign_a_changed_log() {
+    let name = "payments";
+    let alter = |log: &mut Log| {
+        log.rewrite(17);
+        let mut writes = log.rebuild();
+        // A decoy with the same number and another name, which nodes verify and sign first.
+        log.object.id = ObjectId([0; 16]);
+        log.shard_mut().title = "decoy".to_owned();
+        let alarm = keys::alarm(Alarm::Shard, log.shard().first_ms, &keys::object(&log.object));
+        writes.extend([log.record(), put(Table::Alarm, alarm, Vec::new())]);
+        writes
+    };
+    let alterations = [&Alteration { name, alter, by: SIGNED }];
+    let mut cluster = TestCluster::start_as(Setup::with("snapshot_log_bytes = 65536")).await;
+    cluster.expect("an audit log on this node's disk was altered");
+    cluster.expect("this node's data is damaged");
+    cluster.expect("a node's audit log differs");
+    let (api, incarnation) = (cluster.api().clone(), incarnation(&cluster).await);
+    // A node verifies and signs all logs when it has started. That must be over, so it needs the ledger to count.
+    for id in cluster.ids() {
+        cluster.terminate(id).await;
+        cluster.restart(id);
+        cluster.wait_ready().await;
+        has_verified(&api, id, 1).await;
+    }
+    let entry = json!({"type": "t", "action": "a", "details": {"amount": 100}});
+    let body = json!({"entries": vec![entry; 300]}).to_string();
+    let path = format!("/do/AUDIT_LOGGER/name/{name}/log/batch");
+    assert_eq!(api.post(1, &path, body).await.status, 200);
+    cluster.equal_state().await;
+
+    // Node 3 has the entries, and has never signed them.
+    for id in [3, 2, 1] {
+        cluster.terminate(id).await;
+    }
+    for id in [1, 2] {
+        alter_disk(&cluster.data(id), &incarnation, &alterations);
+        cluster.restart(id);
+    }
+    // Otherwise their own verification may ask node 3 about the log before the decoy.
+    for id in [1, 2] {
+        cluster.wait_ready_one(id).await;
+        has_verified(&api, id, 600).await;
+    }
+    let load = Load::start(&api, &[1, 2], 4);
+    for id in [1, 2] {
+        cluster.wait_log_cut(id).await;
+    }
+    load.stop().await;
+
+    cluster.restart(3);
+    wait_until("node 3 finds that the snapshot has changed the log", async || {
+        let log = cluster.log(3);
+        let is_found = |line: &str| line.contains(name) && line.contains("has changed since");
+        let after = log.split_once("installed a snapshot").map(|(_, after)| after);
+        if after.is_some_and(|after| after.lines().any(is_found)) { Ok(()) } else { Err(log) }
+    })
+    .await;
+}

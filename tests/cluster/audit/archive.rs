@@ -1,0 +1,285 @@
+//! With an archive, no entry expires that it does not have, and it keeps no text that was redacted.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{Read, Write};
+use std::path::{Path, PathBuf};
+
+use flate2::Compression;
+use flate2::read::MultiGzDecoder;
+use flate2::write::GzEncoder;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::resilience::crash_points::{Traces, borrowed};
+use crate::resilience::folders::copy;
+use crate::support::{Api, Setup, Shim, TestCluster, iso, now_ms, run, wait_until};
+
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+
+/// The text of each finished file below a folder. It is empty if the file cannot be decompressed.
+fn files(folder: &Path) -> BTreeMap<PathBuf, String> {
+    let mut all = BTreeMap::new();
+    for path in fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path()) {
+        if path.is_dir() {
+            all.extend(files(&path));
+        } else if path.extension().is_some_and(|end| end == "gz")
+            && let Ok(bytes) = fs::read(&path)
+        {
+            let mut text = String::new();
+            let read = MultiGzDecoder::new(&bytes[..]).read_to_string(&mut text);
+            all.insert(path, read.map(|_| text).unwrap_or_default());
+        }
+    }
+    all
+}
+
+/// The files below a folder that contain a text.
+pub fn having(folder: &Path, text: &str) -> Vec<PathBuf> {
+    files(folder).into_iter().filter(|(_, all)| all.contains(text)).map(|(path, _)| path).collect()
+}
+
+/// Waits until at least `count` files contain a text.
+pub async fn wait_having(folder: &Path, text: &str, count: usize) -> Vec<PathBuf> {
+    wait_until(&format!("{count} files have {text}"), async || {
+        let found = having(folder, text);
+        if found.len() >= count { Ok(found) } else { Err(format!("{:?}", files(folder).keys())) }
+    })
+    .await
+}
+
+/// Runs a command. Returns its standard error.
+async fn command(api: &Api, line: &str) -> String {
+    let mut arguments: Vec<_> = line.split(' ').collect();
+    arguments.extend(["--endpoint", api.url(1)]);
+    let (code, _, said) = run(&arguments).output().await;
+    assert_eq!(code, Some(0), "{line}: {said}");
+    said
+}
+
+/// The start of a past day, in ms.
+fn midnight_ms(days_ago: u64) -> u64 {
+    (now_ms() / DAY_MS - days_ago) * DAY_MS
+}
+
+/// Imports an entry whose text has `secret-ID`, and so many more bytes.
+async fn import(api: &Api, id: &str, at_ms: u64, bytes: usize) {
+    let details = json!({"note": format!("secret-{id}"), "more": "x".repeat(bytes)});
+    let entry =
+        json!({"id": id, "timestamp": at_ms, "type": "old", "action": "a", "details": details});
+    api.import(json!([entry])).await;
+}
+
+/// Redacts an imported entry. The command returns when the text is gone.
+async fn redact(api: &Api, id: &str, at_ms: u64) {
+    let day = &iso(at_ms)[..10];
+    let line = format!("redact {day} --binding AUDIT_LOGGER --entry {id} --at {at_ms} --reason r");
+    command(api, &line).await;
+}
+
+/// Waits until a query of all time finds no entry of this type, and returns the answer.
+async fn wait_expired(api: &Api, log: &str, type_: &str) -> Value {
+    wait_until(&format!("the entries of {log:?} have expired"), async || {
+        let query = json!({"type": type_, "startTime": 0});
+        let page = api.query_at(1, &format!("{log}/query"), &query).await;
+        if page["count"] == 0 { Ok(page) } else { Err(page["count"].to_string()) }
+    })
+    .await
+}
+
+/// A folder, and the clusters that archive there.
+struct Archive(TempDir);
+
+impl Archive {
+    fn new() -> Self {
+        let archive = Self(tempfile::tempdir().unwrap());
+        fs::create_dir(archive.folder()).unwrap();
+        archive
+    }
+
+    fn folder(&self) -> PathBuf {
+        self.0.path().join("archive")
+    }
+
+    fn setup(&self, nodes: u64, more: &str) -> Setup {
+        let settings = format!("{more}\narchive.url = \"file://{}\"", self.folder().display());
+        Setup { nodes, ..Setup::with(&settings) }
+    }
+
+    /// Waits until the folder alone verifies, with the keys of this cluster. It may not while the leader writes.
+    async fn verify(&self, api: &Api) {
+        let (policy, folder) = (self.0.path().join("policy"), self.folder());
+        fs::write(&policy, api.get(1, "/ledger/tlog/policy").await.text()).unwrap();
+        let [policy, folder] = [&policy, &folder].map(|path| path.to_str().unwrap());
+        wait_until("the archive is proven", async || {
+            let (code, _, said) = run(&["verify", "--policy", policy, folder]).output().await;
+            if code == Some(0) { Ok(()) } else { Err(said) }
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_log_expires_into_the_archive_and_queries_say_so() {
+    let archive = Archive::new();
+    let cluster = TestCluster::start_as(archive.setup(3, "retention = \"2s\"")).await;
+    let api = cluster.api();
+    assert_eq!(api.query(2, &json!({"startTime": 0})).await, json!({"entries": [], "count": 0}));
+    let named = |name: &str| format!("/do/AUDIT_LOGGER/name/{name}");
+    // The last name is too long for a folder once it is escaped.
+    let logs = [String::new(), named("acme"), named("ledger"), named(&"a%2F".repeat(100))];
+    let mut ids = Vec::new();
+    for log in &logs {
+        ids.push(api.log_at(1, &format!("{log}/log"), r#"{"type":"t","action":"a"}"#).await);
+    }
+    command(api, "hold put by-an-admin --reason r --since 1 --until 2").await;
+
+    for (log, id) in logs.iter().zip(&ids) {
+        let until_ms = wait_expired(api, log, "t").await["archivedUntil"].as_u64().expect("a time");
+        assert_ne!(having(&archive.folder(), id), [] as [PathBuf; 0], "{log:?}");
+        let export = api.get(2, &format!("{log}/export?startTime={until_ms}")).await;
+        assert!(export.header("x-archived-until").parse::<u64>().unwrap() >= until_ms);
+        let proof = api.get(3, &format!("{log}/proof?id={id}")).await;
+        assert!(proof.problem(404, "unknown_entry").contains("are in the archive"));
+        let later = json!({"startTime": until_ms + DAY_MS});
+        let later = api.query_at(3, &format!("{log}/query"), &later).await;
+        assert_eq!(later, json!({"entries": [], "count": 0}));
+    }
+    let future = api.query_at(1, &(named("2099-01-01") + "/query"), &json!({})).await;
+    assert_eq!(future, json!({"entries": [], "count": 0}));
+    for line in ["query --since 1d", "export --binding AUDIT_LOGGER --object acme"] {
+        assert!(command(api, line).await.contains("may be only in the archive"), "{line}");
+    }
+    let preview = json!({"type": "t", "reason": "r", "dryRun": true}).to_string();
+    assert!(api.post(2, "/admin/redactions", preview).await.json()["archivedUntil"].is_u64());
+    wait_until("the admin audit log is archived", async || {
+        let found = having(&archive.folder(), "by-an-admin");
+        let is_there = found.iter().any(|path| path.to_str().unwrap().contains("tallykeep.system"));
+        if is_there { Ok(()) } else { Err(format!("{found:?}")) }
+    })
+    .await;
+    archive.verify(api).await;
+    cluster.equal_state().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn missing_and_damaged_files_are_written_again_before_entries_expire() {
+    let archive = Archive::new();
+    let mut cluster = TestCluster::start_as(archive.setup(1, "")).await;
+    cluster.expect("a file of the archive is damaged");
+    let (api, folder, first_ms) = (cluster.api().clone(), archive.folder(), midnight_ms(9));
+    let ids = ["lost", "cut", "changed"];
+    for (day, id) in (0..).zip(ids) {
+        import(&api, id, first_ms + day * DAY_MS, 0).await;
+    }
+    // More than is read at once.
+    for id in ["large1", "large2", "large3"] {
+        import(&api, id, first_ms + 3 * DAY_MS, 600_000).await;
+    }
+    for id in ids.into_iter().chain(["large3"]) {
+        wait_having(&folder, &format!("secret-{id}"), 1).await;
+    }
+    archive.verify(&api).await;
+
+    cluster.terminate(1).await;
+    let [lost, cut, changed] = ids.map(|id| having(&folder, &format!("secret-{id}")).remove(0));
+    // What a crash leaves of a file.
+    fs::rename(&lost, format!("{}#1", lost.display())).unwrap();
+    for path in [cut, having(&folder, r#""action":"log_key""#).remove(0)] {
+        let bytes = fs::read(&path).unwrap();
+        fs::write(path, &bytes[..bytes.len() - 1]).unwrap();
+    }
+    let mut forged = GzEncoder::new(Vec::new(), Compression::fast());
+    forged.write_all(files(&folder)[&changed].replace("secret", "public").as_bytes()).unwrap();
+    fs::write(changed, forged.finish().unwrap()).unwrap();
+    cluster.start_node(1).await;
+
+    command(&api, "settings set --retention 2d --yes").await;
+    wait_expired(&api, "", "old").await;
+    for text in ["secret-lost", "secret-cut", "secret-changed", "secret-large1", r#""log_key""#] {
+        assert!(!having(&folder, text).is_empty(), "{text}");
+    }
+    assert!(files(&folder).values().all(|text| !text.is_empty() && !text.contains("public-")));
+    archive.verify(&api).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn erasure_reaches_earlier_segments_and_incarnations_and_survives_a_restore() {
+    let archive = Archive::new();
+    let (folder, at_ms) = (archive.folder(), midnight_ms(3));
+    let mut old = TestCluster::start_as(archive.setup(1, "")).await;
+    for id in ["a", "b"] {
+        import(old.api(), id, at_ms, 0).await;
+    }
+    wait_having(&folder, "secret-b", 1).await;
+    let backup = archive.0.path().join("backup.tar").display().to_string();
+    command(old.api(), &format!("backup {backup}")).await;
+    import(old.api(), "late", at_ms + 1, 0).await;
+    wait_having(&folder, "secret-late", 1).await;
+    for (id, at_ms) in [("a", at_ms), ("late", at_ms + 1)] {
+        redact(old.api(), id, at_ms).await;
+        assert_eq!(having(&folder, &format!("secret-{id}")), [] as [PathBuf; 0]);
+    }
+    archive.verify(old.api()).await;
+    old.terminate(1).await;
+
+    let mut restored = TestCluster::prepare(archive.setup(1, ""));
+    let config = restored.config(1).display().to_string();
+    assert_eq!(run(&["restore", &backup, "--config", &config]).output().await.0, Some(0));
+    restored.start_node(1).await;
+    let api = restored.api();
+    // It has the index of `late`.
+    import(api, "other", at_ms + 1, 0).await;
+    wait_having(&folder, "secret-other", 1).await;
+    assert_eq!(having(&folder, "secret-b").len(), 2);
+    assert_eq!(having(&folder, "secret-a"), [] as [PathBuf; 0]);
+    let all = api.query(1, &json!({"startTime": 0})).await.to_string();
+    assert!(!all.contains("secret-a") && all.contains("secret-other"), "{all}");
+
+    redact(api, "b", at_ms).await;
+    assert_eq!(having(&folder, "secret-b"), [] as [PathBuf; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_old_disk_overwrites_no_history_and_brings_no_text_back() {
+    let archive = Archive::new();
+    let (folder, at_ms) = (archive.folder(), midnight_ms(3));
+    let mut cluster = TestCluster::start_as(archive.setup(1, "")).await;
+    cluster.expect("a different history of the ledger");
+    let (api, old) = (cluster.api().clone(), cluster.dir().join("old"));
+    for id in ["a", "b"] {
+        import(&api, id, at_ms, 0).await;
+    }
+    cluster.terminate(1).await;
+    copy(&cluster.data(1), &old);
+    for id in ["one", "other"] {
+        copy(&old, &cluster.data(1));
+        cluster.start_node(1).await;
+        import(&api, id, at_ms + 1, 0).await;
+        wait_having(&folder, &format!("secret-{id}"), 1).await;
+        redact(&api, if id == "one" { "a" } else { "b" }, at_ms).await;
+        cluster.terminate(1).await;
+    }
+    for (id, is_kept) in [("one", true), ("other", true), ("a", false), ("b", false)] {
+        assert_eq!(!having(&folder, &format!("secret-{id}")).is_empty(), is_kept, "{id}");
+    }
+}
+
+/// Otherwise a power failure could take it from the archive, after it has expired in the cluster.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_archived_file_is_on_the_disk() {
+    let archive = Archive::new();
+    let (shim, traces) =
+        (Shim::compile("resilience/crash_points/steps.c"), Traces::of(&archive.folder()));
+    traces.clear();
+    let mut cluster = TestCluster::prepare(archive.setup(1, ""));
+    cluster.restart_with(1, &borrowed(&traces.environment(&shim, None)));
+    cluster.wait_ready().await;
+    import(cluster.api(), "a", midnight_ms(3), 0).await;
+    wait_having(&archive.folder(), r#""action":"archived""#, 1).await;
+    let steps = traces.steps();
+    let calls: Vec<_> = steps.iter().map(|step| step.split(' ').next().unwrap()).collect();
+    let is_day = |step: &String| step.starts_with("rename") && !step.contains("ledger");
+    let renamed = steps.iter().position(is_day).unwrap_or_else(|| panic!("{steps:?}"));
+    assert_eq!(calls[renamed - 2..renamed + 2], ["write", "sync", "rename", "sync"], "{steps:?}");
+}

@@ -1,0 +1,213 @@
+//! Tenants: a token that is bound to one writes and reads its entries, and learns nothing of the others.
+
+use std::fs;
+
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use tallykeep_primitives::bounds::NAME_BYTES_MAX;
+
+use crate::support::{Api, Setup, TestCluster, iso, now_ms, run, wait_until};
+
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+
+async fn start() -> TestCluster {
+    TestCluster::start_as(Setup { nodes: 1, tokens: true, ..Setup::default() }).await
+}
+
+/// A client with a new token that is bound to `tenant`.
+async fn client_of(cluster: &TestCluster, tenant: &str) -> Api {
+    let create = format!("tokens create {tenant} --scope=log --scope=read --tenant {tenant}");
+    cluster.api().with_token(Some(cluster.command_ok(&create).await.trim()))
+}
+
+fn entry(action: &str, tenant: impl Into<Value>) -> Value {
+    json!({"type": "t", "action": action, "tenant": tenant.into()})
+}
+
+async fn import(api: &Api, id: &str, at_ms: u64, mut entry: Value) {
+    (entry["id"], entry["timestamp"]) = (id.into(), at_ms.into());
+    api.import(json!([entry])).await;
+}
+
+/// The actions of the entries that match a query, newest first.
+async fn actions(api: &Api, query: Value) -> Vec<String> {
+    let page = api.query(1, &query).await;
+    let entries = page["entries"].as_array().unwrap().iter();
+    entries.map(|entry| entry["action"].as_str().unwrap().to_owned()).collect()
+}
+
+/// The status and the body of an answer, without what differs from one request to the next.
+async fn told(api: &Api, method: &Method, path: &str, body: &Value) -> (u16, String) {
+    let answer = api.send(method.clone(), 1, path, body.to_string()).await;
+    let volatile = regex_lite::Regex::new(r#""(requestId|cursor)":"[^"]*""#).unwrap();
+    (answer.status, volatile.replace_all(&answer.text(), "").into_owned())
+}
+
+/// The query strings and bodies of requests that show or change the entries of `acme` if `acme` sends them. Its first entry
+/// has the id `secret` and the time `at_ms`.
+fn attempts(path: &str, at_ms: u64) -> Vec<(String, Value)> {
+    let bodies = |bodies: &[Value]| bodies.iter().map(|it| (String::new(), it.clone())).collect();
+    let queries = |texts: &[&str]| texts.iter().map(|it| (format!("?{it}"), json!({}))).collect();
+    let filters = [json!({}), json!({"action": "secret"}), json!({"tenant": "acme"})];
+    match path {
+        "/log" => bodies(&[entry("forged", "acme")]),
+        "/log/batch" => bodies(&[json!({"entries": [entry("forged", "acme")]})]),
+        "/query" | "/feed" => bodies(&filters),
+        "/count" => bodies(&[&filters[..], &[json!({"by": "tenant"})]].concat()),
+        "/export" => queries(&["format=csv", "action=secret", "tenant=acme"]),
+        "/proof" => queries(&[&format!("id=secret&timestamp={at_ms}")]),
+        // These have nothing of any tenant.
+        "/healthz" | "/readyz" | "/openapi.json" | "/ledger/tlog/policy" => Vec::new(),
+        "/ui" | "/ui/" | "/ui/{*file}" => Vec::new(),
+        _ => panic!("{path} is open to tenants: add requests that would reach another tenant"),
+    }
+}
+
+/// A route is closed to the rival, or answers it the same whether or not `acme` has entries.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_route_lets_a_tenant_reach_another() {
+    let cluster = start().await;
+    let (acme, rival) = (client_of(&cluster, "acme").await, client_of(&cluster, "rival").await);
+    let at_ms = now_ms() - DAY_MS;
+    import(cluster.api(), "own", at_ms, entry("own", "rival")).await;
+
+    let mut tried = Vec::new();
+    let placeholder = regex_lite::Regex::new(r"\{[^}]*\}").unwrap();
+    for (method, path, is_open) in tallykeep_http::fuzzing::routes() {
+        if !is_open {
+            let path =
+                path.replace("{binding}", "AUDIT_LOGGER").replace("{name}", &iso(at_ms)[..10]);
+            let path = placeholder.replace_all(&path, "0");
+            let (status, body) = told(&rival, &method, &path, &json!({})).await;
+            assert!(
+                status == 403 && body.contains("tenant_not_allowed"),
+                "{method} {path}: {body}"
+            );
+            continue;
+        }
+        for (query, body) in attempts(&path, at_ms) {
+            let path = format!("{path}{query}");
+            let before = told(&rival, &method, &path, &body).await;
+            tried.push((method.clone(), path, body, before));
+        }
+    }
+    assert_eq!(actions(&acme, json!({})).await, [""; 0]);
+
+    let mut of_acme = Vec::new();
+    for (method, path, body, _) in &tried {
+        of_acme.push(told(&acme, method, path, body).await);
+    }
+    import(cluster.api(), "secret", at_ms, entry("secret", "acme")).await;
+    cluster.api().log(1, entry("secret", Value::Null).to_string()).await;
+    for ((method, path, body, before), of_acme) in tried.into_iter().zip(of_acme) {
+        assert_eq!(told(&rival, &method, &path, &body).await, before, "{path} {body}");
+        let shown = told(&acme, &method, &path, &body).await;
+        assert!(shown.0 == 200 && shown != of_acme, "{path} {body} tests nothing: {shown:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_tenant_writes_and_reads_its_own_entries() {
+    let cluster = start().await;
+    let operator = cluster.api();
+    let (acme, upper) = (client_of(&cluster, "acme").await, client_of(&cluster, "Acme").await);
+    import(operator, "old", now_ms() - 2 * DAY_MS, entry("imported", "acme")).await;
+    cluster.command_ok("log --type=t --action=command --tenant=acme").await;
+    operator.log_at(1, "/log?tenant=/org", r#"{"type":"t","action":"mapped","org":"acme"}"#).await;
+    // The same key and the same body are two requests.
+    for api in [&acme, &upper] {
+        let answer = api.post_with_key(1, "/log", "k", r#"{"type":"t","action":"filled"}"#).await;
+        assert_eq!(answer.status, 200, "{}", answer.text());
+    }
+    let batch = json!({"entries": [entry("batch", Value::Null), entry("forged", "Acme")]});
+    let results = acme.post(1, "/log/batch", batch.to_string()).await.json();
+    assert_eq!(results["results"][1]["code"], "tenant_not_allowed");
+    let twice = r#"{"type":"t","action":"twice","tenant":"acme","tenant":"Acme"}"#;
+    let id = acme.log(1, twice).await;
+    operator
+        .log_at(1, "/do/AUDIT_LOGGER/name/internal/log", entry("named", "acme").to_string())
+        .await;
+
+    let all = ["twice", "batch", "filled", "mapped", "command", "imported"];
+    assert_eq!(actions(&acme, json!({})).await, all);
+    assert_eq!(actions(operator, json!({"tenant": "acme"})).await, all);
+    assert_eq!(actions(&upper, json!({})).await, ["filled"]);
+    assert_eq!(acme.post(1, "/count", "{}").await.json()["total"], all.len());
+    let feed = acme.post(1, "/feed", "{}").await.json();
+    assert_eq!(feed["entries"].as_array().unwrap().len(), all.len(), "{feed}");
+    let mapped = json!({"action": "mapped"});
+    assert_eq!(acme.post(1, "/count", mapped.to_string()).await.json()["total"], 1);
+    assert_eq!(actions(&acme, mapped).await, ["mapped"]);
+    let both = json!({"tenant": ["acme", "Acme"]}).to_string();
+    acme.post(1, "/query", both).await.problem(403, "tenant_not_allowed");
+
+    // A tenant verifies a receipt with what its own token gets.
+    let [policy, receipt, csv] = ["policy", "receipt", "log.csv"].map(|it| cluster.dir().join(it));
+    let create = "tokens create reader --scope=read --tenant=acme --binding=AUDIT_LOGGER";
+    let token = cluster.command_ok(create).await;
+    let reader = operator.with_token(Some(token.trim()));
+    fs::write(&policy, reader.get(1, "/ledger/tlog/policy").await.text()).unwrap();
+    fs::write(&receipt, acme.get(1, &format!("/proof?id={id}")).await.text()).unwrap();
+    let verify = ["verify", "--policy", policy.to_str().unwrap(), receipt.to_str().unwrap()];
+    assert_eq!(run(&verify).output().await.0, Some(0));
+
+    // An export keeps the tenant, also as CSV.
+    fs::write(&csv, cluster.command_ok("export --tenant=acme --format=csv").await).unwrap();
+    let other = start().await;
+    wait_until("the entries are in the past", async || {
+        let time = other.api().get(1, "/admin/clock").await.json()["time"].as_u64();
+        let newest = acme.query(1, &json!({})).await["entries"][0]["timestamp"].as_u64();
+        if time > newest { Ok(()) } else { Err(format!("{time:?}")) }
+    })
+    .await;
+    other.command_ok(&format!("import {}", csv.display())).await;
+    assert_eq!(actions(other.api(), json!({"tenant": "acme"})).await, all);
+
+    // A redacted entry belongs to no tenant.
+    let redact = json!({"tenant": "acme", "reason": "offboarding"}).to_string();
+    assert_eq!(operator.post(1, "/admin/redactions", redact).await.status, 200);
+    assert_eq!(actions(&acme, json!({})).await, [""; 0]);
+    acme.get(1, &format!("/proof?id={id}")).await.problem(404, "unknown_entry");
+    assert_eq!(actions(&upper, json!({})).await, ["filled"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_invalid_tenant_is_no_tenant() {
+    let cluster = start().await;
+    let api = cluster.api();
+    let long = json!("x".repeat(NAME_BYTES_MAX + 1)).to_string();
+    let invalid: [&[u8]; 6] =
+        [long.as_bytes(), b"7", br#""""#, br#""a\n""#, br#""\ud800""#, b"\"M\xfcller\""];
+    for tenant in invalid {
+        let with = |rest: &str| [b"{", rest.as_bytes(), br#""tenant":"#, tenant, b"}"].concat();
+        let event = with(r#""type":"t","action":"a","#);
+        api.post(1, "/log?tenant=/tenant", event.clone()).await.problem(400, "invalid_field");
+        assert_eq!(api.post(1, "/log", event).await.status, 200);
+        api.post(1, "/query", with("")).await.problem(400, "invalid_field");
+        let token = with(r#""name":"n","scopes":["read"],"#);
+        assert_eq!(api.post(1, "/admin/tokens", token).await.status, 400);
+    }
+    for query in ["tenant=", "tenant=a%0a", "tenant=M%fcller"] {
+        assert_eq!(api.get(1, &format!("/export?{query}")).await.status, 400, "{query}");
+    }
+    for token in [
+        json!({"name": "n", "scopes": ["read"], "tenant": null}),
+        json!({"name": "n", "scopes": ["read", "check"], "tenant": "acme"}),
+        json!({"name": "n", "scopes": ["read"], "tenant": "acme", "namePrefixes": ["a"]}),
+    ] {
+        assert_eq!(api.post(1, "/admin/tokens", token.to_string()).await.status, 400, "{token}");
+    }
+
+    // An import agrees, also where the stored text is a valid name.
+    let exported = api.get(1, "/export?format=ndjson").await.text();
+    for (number, line) in exported.lines().enumerate() {
+        let (members, at_ms) = (&line[line.find(r#""type""#).unwrap()..], now_ms() - DAY_MS);
+        // As a program would write it that has read the export.
+        let members = members.replace(r#""path":"#, r#""path": "#);
+        let body = format!(r#"{{"entries":[{{"id":"{number}","timestamp":{at_ms},{members}]}}"#);
+        assert_eq!(api.post(1, "/admin/import", body).await.json()["results"][0]["imported"], true);
+    }
+    let counts = api.post(1, "/count", r#"{"by":"tenant"}"#).await.json();
+    assert_eq!(counts["counts"], json!([{"count": 2 * invalid.len()}]));
+}

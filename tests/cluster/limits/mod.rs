@@ -1,0 +1,6 @@
+//! Policies, reservations, usage and idempotency keys.
+
+mod idempotency;
+mod policies;
+mod reservations;
+mod usage;

@@ -1,0 +1,206 @@
+//! Backups that the nodes make by themselves, in a folder. `tests/evidence/test_backups.py` has those in a bucket.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::operations::backup::restored;
+use crate::support::{Setup, TestCluster, run, wait_until};
+
+const KEEP: usize = 3;
+
+/// Nodes that make a backup in `folder` each second.
+fn setup(nodes: u64, folder: &Path, reserve_bytes: u64) -> Setup {
+    let folder = folder.display();
+    let settings = format!(
+        "backups = {{ url = \"file://{folder}\", interval = \"1s\", keep = {KEEP} }}\n\
+         storage.disk_reserve_bytes = {reserve_bytes}"
+    );
+    Setup { nodes, ..Setup::with(&settings) }
+}
+
+/// A finished backup, as its name describes it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Backup {
+    applied: u64,
+    time: String,
+    node: u64,
+    path: PathBuf,
+}
+
+/// The backups in a folder, the newest last.
+fn backups(folder: &Path) -> Vec<Backup> {
+    let paths = fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path());
+    let backups = paths.filter_map(|path| {
+        let name = path.file_name()?.to_str()?.strip_suffix(".tar")?;
+        let [_, time, _, applied, node] = name.split('_').collect::<Vec<_>>()[..] else {
+            return None;
+        };
+        let (time, node) = (time.to_owned(), node[4..].parse().ok()?);
+        Some(Backup { applied: applied.parse().ok()?, time, node, path })
+    });
+    backups.collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+async fn wait_for(folder: &Path, what: &str, holds: impl Fn(&[Backup]) -> bool) -> Vec<Backup> {
+    wait_until(what, async || {
+        let found = backups(folder);
+        if holds(&found) { Ok(found) } else { Err(format!("{found:#?}")) }
+    })
+    .await
+}
+
+/// Waits until the backups of a node are reported with an error that contains `text`.
+async fn wait_error(cluster: &TestCluster, node: u64, text: &str) -> Value {
+    wait_until(&format!("node {node} reports {text:?}"), async || {
+        let status = cluster.report(node).await?["backups"].take();
+        let has_it = status["error"].as_str().is_some_and(|error| error.contains(text));
+        if has_it { Ok(status) } else { Err(status.to_string()) }
+    })
+    .await
+}
+
+async fn applied(cluster: &TestCluster, node: u64) -> u64 {
+    cluster.report(node).await.unwrap()["stateHash"]["applied"].as_u64().unwrap()
+}
+
+#[tokio::test]
+async fn the_newest_backup_in_a_shared_folder_outlives_all_three_machines() {
+    let files = TempDir::new().unwrap();
+    let folder = files.path().join("shared");
+    let mut shared = setup(3, &folder, 0);
+    // On a busy machine, the nodes need more than a second to take turns.
+    shared.settings = shared.settings.replace("1s\"", "2s\"");
+    let mut old = TestCluster::start_as(shared).await;
+    let first = wait_for(&folder, "there is a backup", |all| !all.is_empty()).await.remove(0);
+    let kept = wait_for(&folder, "no backup was made twice, and the first is gone", |all| {
+        let seconds: BTreeSet<_> = all.iter().map(|one| one.time.split('.').next()).collect();
+        all.len() == KEEP && seconds.len() == KEEP && !all.contains(&first)
+    })
+    .await;
+    let system = "/do/AUDIT_LOGGER/name/tallykeep.system/query";
+    let recorded = old.api().query_at(1, system, &json!({"action": "backup.scheduled"})).await;
+    assert!(recorded["entries"][0]["details"]["file"].is_string(), "{recorded}");
+
+    // The others step in for the node that made the backups.
+    let dead = kept[KEEP - 1].node;
+    let alive = dead % 3 + 1;
+    old.kill(dead);
+    old.wait_ready().await;
+    let id = old.api().log(alive, json!({"type": "kept", "action": "a"}).to_string()).await;
+    old.api().query(alive, &json!({"type": "kept"})).await;
+    let logged = applied(&old, alive).await;
+    wait_for(&folder, "all backups have the entry", |all| {
+        all.len() >= KEEP && all[0].applied >= logged
+    })
+    .await;
+    drop(old);
+
+    let lost = backups(&folder);
+    let [.., intact, damaged] = &lost[..] else { panic!("{lost:?}") };
+    assert_eq!(folder.metadata().unwrap().mode() & 0o777, 0o700);
+    assert_eq!(intact.path.metadata().unwrap().mode() & 0o777, 0o600);
+    let (code, told, _) = run(&["restore".as_ref(), &*folder, "--check".as_ref()]).output().await;
+    assert!(code == Some(0) && told.contains(damaged.path.to_str().unwrap()), "{told}");
+    fs::File::options().write(true).open(&damaged.path).unwrap().set_len(2000).unwrap();
+
+    let mut new = TestCluster::prepare(setup(3, &folder, 0));
+    let url = PathBuf::from(format!("file://{}", folder.display()));
+    let told = restored(&mut new, &[1, 2, 3], &url).await;
+    assert!(told.contains(intact.path.to_str().unwrap()), "{told}");
+    new.start_all().await;
+    assert_eq!(new.api().query(2, &json!({"type": "kept"})).await["entries"][0]["id"], id);
+}
+
+#[tokio::test]
+async fn each_own_folder_gets_backups_but_none_of_a_node_that_is_cut_off() {
+    let files = TempDir::new().unwrap();
+    let folder = |node: u64| files.path().join(node.to_string());
+    let mut cluster = TestCluster::prepare(setup(3, Path::new("/own-folder"), 0));
+    for node in cluster.ids() {
+        cluster.reconfigure(node, "/own-folder", folder(node).to_str().unwrap());
+        cluster.restart(node);
+    }
+    for node in cluster.ids() {
+        let all = wait_for(&folder(node), "the node has backups", |all| all.len() == KEEP).await;
+        assert!(all.iter().all(|one| one.node == node), "{all:?}");
+    }
+
+    cluster.kill_all();
+    let before = backups(&folder(1));
+    // What a crash leaves.
+    let newest = before.last().unwrap();
+    let name = newest.path.to_str().unwrap().replace(&format!("_{}_", newest.applied), "_999999_");
+    let partial = PathBuf::from(name + ".partial");
+    fs::write(&partial, "cut").unwrap();
+    cluster.restart(1);
+    wait_until("node 1 has run alone for two intervals", async || {
+        let findings = cluster.report(1).await?["findings"].to_string();
+        if findings.contains("is overdue") { Ok(()) } else { Err(findings) }
+    })
+    .await;
+    assert_eq!(backups(&folder(1)), before);
+    cluster.restart(2);
+    wait_for(&folder(1), "backups go on", |all| all.last() > before.last() && !partial.exists())
+        .await;
+}
+
+#[tokio::test]
+async fn an_empty_cluster_neither_removes_nor_hides_the_backups_of_the_lost_one() {
+    let files = TempDir::new().unwrap();
+    let folder = files.path();
+    let mut cluster = TestCluster::start_as(setup(1, folder, 0)).await;
+    // More entries than the empty cluster will have.
+    while applied(&cluster, 1).await < 500 {
+        for _ in 0..100 {
+            cluster.api().log(1, json!({"type": "t", "action": "a"}).to_string()).await;
+        }
+    }
+    wait_for(folder, "a backup has them", |all| all.iter().any(|one| one.applied >= 500)).await;
+    cluster.kill(1);
+    let lost = backups(folder);
+
+    cluster.wipe(1);
+    cluster.restart(1);
+    let first = wait_for(folder, "there is a new backup", |all| all.len() > lost.len()).await;
+    let first = first.iter().find(|one| !lost.contains(one)).unwrap();
+    wait_for(folder, "it is rotated away", |_| !first.path.exists()).await;
+    cluster.kill(1);
+    assert!(lost.iter().all(|one| one.path.exists()), "{:#?}", backups(folder));
+
+    let (code, _, said) = run(&["restore".as_ref(), folder, "--check".as_ref()]).output().await;
+    assert_eq!(code, Some(1), "{said}");
+    assert!(said.contains(lost.last().unwrap().path.to_str().unwrap()), "{said}");
+}
+
+#[tokio::test]
+async fn backups_that_fail_are_reported_and_cost_neither_the_node_nor_older_backups() {
+    let files = TempDir::new().unwrap();
+    let folder = files.path().join("backups");
+    fs::write(&folder, "not a folder").unwrap();
+    let mut cluster = TestCluster::start_as(setup(1, &folder, 0)).await;
+    let status = wait_error(&cluster, 1, "cannot create the folder").await;
+    assert_eq!((&status["newestTime"], &status["intervalMs"]), (&Value::Null, &json!(1000)));
+    cluster.api().check(1, "a", 1, 60_000).await.admitted(1, 0);
+
+    fs::remove_file(&folder).unwrap();
+    wait_for(&folder, "backups begin", |all| all.len() == KEEP).await;
+    wait_until("the error is gone", async || {
+        let status = cluster.report(1).await?["backups"].take();
+        if status["error"].is_null() { Ok(()) } else { Err(status.to_string()) }
+    })
+    .await;
+
+    // The disk has the reserve, but not twice.
+    cluster.kill(1);
+    let before = backups(&folder);
+    let reserve = tallykeep_storage::disk_space(&folder).unwrap().free / 4 * 3;
+    cluster.reconfigure(1, "reserve_bytes = 0", &format!("reserve_bytes = {reserve}"));
+    cluster.restart(1);
+    wait_error(&cluster, 1, "not enough disk space: the backup needs").await;
+    assert_eq!(backups(&folder), before[before.len() - KEEP..]);
+}

@@ -1,0 +1,262 @@
+//! Retention, archive and quotas are the cluster's: no node's file changes them, whichever node leads, and a command
+//! that deletes says so first.
+
+use std::fs;
+use std::path::Path;
+
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use crate::audit::archive::{having, wait_having};
+use crate::support::{Answer, Api, Setup, TestCluster, now_ms, run, wait_until};
+
+const PATH: &str = "/admin/settings";
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+const SEVEN_YEARS: &str = "retention = \"7years\"";
+
+async fn change(api: &Api, id: u64, revision: &Value, body: Value) -> Answer {
+    let request = api.request(Method::POST, id, PATH).header("if-match", format!("\"{revision}\""));
+    let request = request.header("content-type", "application/json").body(body.to_string());
+    Answer::of(request).await.expect("an answer")
+}
+
+/// Imports `count` entries that are `days` old.
+async fn import(api: &Api, days: u64, count: u64) {
+    let at_ms = now_ms() - days * DAY_MS;
+    let entry = |number| json!({"id": format!("e{days}-{number:02}"), "timestamp": at_ms, "type": "old", "action": "a"});
+    api.import((0..count).map(entry).collect()).await;
+}
+
+async fn entries(api: &Api) -> Value {
+    api.query(1, &json!({"type": "old", "startTime": 0})).await["count"].clone()
+}
+
+async fn wait_entries(api: &Api, count: u64) {
+    wait_until(&format!("{count} entries are left"), async || {
+        let left = entries(api).await;
+        if left == count { Ok(()) } else { Err(left.to_string()) }
+    })
+    .await;
+}
+
+/// Waits for a tick, which would remove whatever has expired: it removes a limiter whose window has ended.
+async fn wait_tick(api: &Api) {
+    api.check(1, "brief", 1, 100).await.admitted(1, 0);
+    wait_until("a tick", async || {
+        let bindings = api.get(1, "/admin/bindings").await.json();
+        if bindings["bindings"][0]["objects"] == 0 { Ok(()) } else { Err(bindings.to_string()) }
+    })
+    .await;
+}
+
+async fn lead(cluster: &TestCluster, id: u64) {
+    wait_until(&format!("node {id} leads"), async || {
+        let (_, _, said) = cluster.command(&format!("members transfer-leader {id}")).await;
+        if cluster.leader().await == id { Ok(()) } else { Err(said) }
+    })
+    .await;
+}
+
+async fn restart_with_file(cluster: &mut TestCluster, id: u64, from: &str, to: &str) {
+    cluster.kill(id);
+    cluster.reconfigure(id, from, to);
+    cluster.restart(id);
+    cluster.wait_ready_one(id).await;
+}
+
+/// Only node 2 has the line at the first start, and later node 3 has another value.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_leader_deletes_by_its_own_file() {
+    let mut cluster = TestCluster::prepare(Setup::with("# retention"));
+    cluster.reconfigure(2, "# retention", SEVEN_YEARS);
+    cluster.start_all().await;
+    let api = cluster.api().clone();
+    // A node answers when the cluster has its file.
+    assert_eq!(api.get(2, PATH).await.json()["retentionMs"], 220_903_200_000_u64);
+    import(&api, 100, 20).await;
+
+    let other = "retention = \"1d\"\nquotas = [{ binding = \"RATE_LIMITER\", objects_max = 1 }]";
+    restart_with_file(&mut cluster, 3, "# retention", other).await;
+    for id in [3, 1] {
+        lead(&cluster, id).await;
+        wait_tick(&api).await;
+        assert_eq!(entries(&api).await, 20);
+    }
+
+    let warning = "retention is 1day in the node's file, but the cluster has 7years";
+    cluster.wait_logged(3, warning).await;
+    for id in api.ids() {
+        assert_eq!(api.has_finding(id, "settings_differ").await, id == 3, "{id}");
+    }
+    let urls = api.ids().map(|id| api.url(id)).collect::<Vec<_>>().join(",");
+    let (code, _, warned) = run(&["settings", "--endpoint", &urls]).output().await;
+    let quota = "objects_max of RATE_LIMITER is 1 in the node's file, but the cluster has none";
+    let expected = format!("warning: node 3: {warning}\nwarning: node 3: {quota}\n");
+    assert_eq!((code, warned), (Some(0), expected));
+    wait_until("the status has the warning", async || {
+        let (_, status, _) = run(&["status", "--endpoint", &urls]).output().await;
+        if status.contains(&format!("warning: node 3: {warning}: ")) { Ok(()) } else { Err(status) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_shorter_retention_says_what_it_deletes_and_needs_confirmation() {
+    let cluster = TestCluster::start_as(Setup::with(SEVEN_YEARS)).await;
+    let api = cluster.api();
+    for (days, count) in [(200, 3), (100, 5), (60, 7), (10, 11)] {
+        import(api, days, count).await;
+    }
+    assert_eq!(cluster.command("hold put case --reason subpoena --until 150d").await.0, Some(0));
+    let revision = api.get(1, PATH).await.json()["revision"].clone();
+
+    // `confirm` alone could confirm what nobody has seen.
+    let shorter = json!({"retentionMs": 30 * DAY_MS, "confirm": true});
+    let said = api.post(2, PATH, shorter.to_string()).await.problem(409, "confirmation_required");
+    let until = &crate::support::iso(now_ms() - 30 * DAY_MS)[..4];
+    assert!(said.contains(&format!("deletes 12 entries in 2 logs now, up to {until}")), "{said}");
+    assert!(said.contains("Legal holds keep 3 more"), "{said}");
+    let (code, _, said) = cluster.command("settings set --retention 30d").await;
+    assert!(code == Some(4) && said.contains("deletes 12 entries"), "{said}");
+    for wrong in [
+        json!({"retentionMs": 0}),
+        json!({"archiveUrl": "memory:///a"}),
+        json!({"archiveUrl": "file:///no/such"}),
+    ] {
+        change(api, 3, &revision, wrong).await.problem(400, "invalid_field");
+    }
+    assert_eq!(api.get(1, PATH).await.json()["revision"], revision);
+
+    // Of two operators who have seen the same settings, one wins.
+    let longer = |days| json!({"retentionMs": days * DAY_MS});
+    let (one, other) = tokio::join!(
+        change(api, 1, &revision, longer(3000)),
+        change(api, 2, &revision, longer(3001))
+    );
+    assert_eq!([one.status.min(other.status), one.status.max(other.status)], [200, 412]);
+    change(api, 3, &revision, shorter).await.problem(412, "revision_changed");
+    wait_tick(api).await;
+    assert_eq!(entries(api).await, 26);
+
+    let (code, shown, said) = cluster.command("settings set --retention 30d --yes").await;
+    assert!(code == Some(0) && shown.contains("30days"), "{shown}{said}");
+    wait_entries(api, 26 - 12).await;
+    wait_until("the change is recorded", async || {
+        let path = "/do/AUDIT_LOGGER/name/tallykeep.system/query";
+        let recorded = api.query_at(1, path, &json!({"action": "settings.post"})).await.to_string();
+        let is_there = recorded.contains(r#""status":200"#) && recorded.contains("2592000000");
+        if is_there { Ok(()) } else { Err(recorded) }
+    })
+    .await;
+
+    let (code, _, said) = cluster.command("settings set --lock-retention").await;
+    assert!(code == Some(4) && said.contains("shorter than 30days again"), "{said}");
+    assert_eq!(cluster.command("settings set --lock-retention --yes").await.0, Some(0));
+    let revision = api.get(1, PATH).await.json()["revision"].clone();
+    for mut refused in [json!({"retentionMs": DAY_MS}), json!({"retentionLocked": false})] {
+        refused["confirm"] = json!(true);
+        change(api, 2, &revision, refused).await.problem(409, "retention_locked");
+    }
+    change(api, 2, &revision, longer(31)).await.problem(409, "confirmation_required");
+    let line = "settings set --binding RATE_LIMITER --object-bytes-max none --objects-max 5 --json";
+    let shown: Value = serde_json::from_str(&cluster.command(line).await.1).unwrap();
+    assert_eq!(shown["quotas"]["RATE_LIMITER"], json!({"objectBytesMax": null, "objectsMax": 5}));
+}
+
+#[tokio::test]
+async fn an_operator_can_act_while_the_disk_is_low() {
+    let free = tallykeep_storage::disk_space(&std::env::temp_dir()).unwrap().free;
+    let low = format!("storage.disk_reserve_bytes = {}", 2 * free);
+    let mut cluster = TestCluster::prepare(Setup { tokens: true, ..Setup::single(&low) });
+    cluster.start_node(1).await;
+    wait_until("writes are refused", async || {
+        let answer = cluster.api().check(1, "u", 1000, 1000).await;
+        if answer.status == 507 { Ok(()) } else { Err(answer.text()) }
+    })
+    .await;
+    let api = cluster.api();
+    // Entries still expire, so a legal hold cannot wait. One that has filled the disk must be ended.
+    api.put(1, "/admin/holds/case", &json!({"reason": "a subpoena"})).await;
+    let end = api.request(Method::DELETE, 1, "/admin/holds/case");
+    assert_eq!(Answer::of(end).await.unwrap().json()["existed"], true);
+    cluster.command_ok("tokens create reader --scope=read").await;
+    cluster.command_ok("tokens revoke reader").await;
+    cluster.command_ok("settings set --retention 1d --yes").await;
+    api.check(1, "u", 1000, 1000).await.problem(507, "insufficient_storage");
+}
+
+/// The node's file names another folder than the cluster, whose folder is missing at first.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_writes_to_the_archive_of_the_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let [first, other] = ["first", "other"].map(|name| dir.path().join(name));
+    let line = |folder: &Path| format!("archive.url = \"file://{}\"", folder.display());
+    let mut cluster = TestCluster::start_as(Setup::single(&line(&first))).await;
+    let api = cluster.api().clone();
+    // A node answers when the cluster has its file.
+    assert_eq!(api.get(1, PATH).await.status, 200);
+    restart_with_file(&mut cluster, 1, &line(&first), &line(&other)).await;
+    if first.exists() {
+        fs::rename(&first, dir.path().join("unmounted")).unwrap();
+    }
+    import(&api, 20, 4).await;
+    assert_eq!(cluster.command("settings set --retention 1d --yes").await.0, Some(0));
+    let (code, _, said) = cluster.command("settings set --archive none").await;
+    assert!(code == Some(4) && said.contains("4 of them are in no archive"), "{said}");
+
+    cluster.wait_logged(1, "does not exist on this node").await;
+    assert_eq!(entries(&api).await, 4);
+    fs::create_dir(&first).unwrap();
+    wait_entries(&api, 0).await;
+    assert!(!having(&first, "e20-03").is_empty());
+    assert!(!other.exists());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_day_that_has_partly_expired_does_not_replace_its_archived_file() {
+    let folder = tempfile::tempdir().unwrap();
+    let url = format!("file://{}", folder.path().display());
+    let file = format!("archive.url = \"{url}\"");
+    let cluster = TestCluster::start_as(Setup::single(&file)).await;
+    let (api, noon_ms) = (cluster.api(), (now_ms() / DAY_MS - 3) * DAY_MS + DAY_MS / 2);
+    let entry = |id, at_ms| json!({"id": id, "timestamp": at_ms, "type": "old", "action": "a"});
+    let day = [entry("morning", noon_ms - DAY_MS / 4), entry("evening", noon_ms + DAY_MS / 4)];
+    api.import(json!(day)).await;
+    wait_having(folder.path(), "evening", 1).await;
+    let off = format!("settings set --archive none --retention {}ms --yes", now_ms() - noon_ms);
+    assert_eq!(cluster.command(&off).await.0, Some(0));
+    wait_entries(api, 1).await;
+    assert_eq!(cluster.command(&format!("settings set --archive {url} --yes")).await.0, Some(0));
+    wait_having(folder.path(), "evening", 2).await;
+    assert!(!having(folder.path(), "morning").is_empty());
+}
+
+/// A file that omits the retention changes nothing, and one that keeps more stops the expiry.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_cluster_has_the_settings_of_its_backup() {
+    let dir = tempfile::tempdir().unwrap();
+    let backup = dir.path().join("backup.tar").display().to_string();
+    let restored = async |settings| {
+        let mut cluster = TestCluster::prepare(Setup::single(settings));
+        let config = cluster.config(1).display().to_string();
+        assert_eq!(run(&["restore", &backup, "--config", &config]).output().await.0, Some(0));
+        cluster.start_node(1).await;
+        wait_tick(cluster.api()).await;
+        cluster
+    };
+    let old = TestCluster::start_as(Setup::single("retention = \"100d\"")).await;
+    import(old.api(), 60, 5).await;
+    assert_eq!(old.command(&format!("backup {backup}")).await.0, Some(0));
+    drop(old);
+
+    let without = restored("").await;
+    assert_eq!(entries(without.api()).await, 5);
+    assert_eq!(without.command("settings").await.2, "");
+
+    let longer = restored(SEVEN_YEARS).await;
+    let (_, shown, warned) = longer.command("settings").await;
+    assert!(shown.contains("100days") && warned.contains("no audit entry expires"), "{warned}");
+    assert_eq!(longer.command("settings set --retention 100d").await.0, Some(4));
+    let (code, _, warned) = longer.command("settings set --retention 7years --yes").await;
+    assert!(code == Some(0) && !warned.contains("warning"), "{warned}");
+}

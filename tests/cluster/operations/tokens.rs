@@ -1,0 +1,718 @@
+//! API tokens: which requests they allow, which are refused, and what is recorded of both.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use reqwest::Method;
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use tallykeep_primitives::bounds::NAME_BYTES_MAX;
+
+use crate::audit::evidence::contains;
+use crate::support::{
+    Answer, Api, CLUSTER, Ports, Setup, TestCluster, check_body, make_certificates, run, run_with,
+    wait_until,
+};
+
+const PATH: &str = "/admin/tokens";
+const RECORD: &str = "/do/AUDIT_LOGGER/name/tallykeep.system";
+/// Longer than anything here takes.
+const LONG: Duration = Duration::from_secs(60);
+
+pub fn with_tokens() -> Setup {
+    Setup { tokens: true, ..Setup::default() }
+}
+
+async fn send(api: &Api, method: Method, id: u64, path: &str, body: &Value) -> Answer {
+    Answer::of(api.request(method, id, path).body(body.to_string())).await.expect("an answer")
+}
+
+/// Creates a token at a node. Returns its id and its secret.
+async fn create(api: &Api, id: u64, body: Value) -> (String, String) {
+    let answer = send(api, Method::POST, id, PATH, &body).await;
+    assert_eq!(answer.status, 200, "{}", answer.text());
+    assert_eq!(answer.header("cache-control"), "no-store");
+    let made = answer.json();
+    let text = |member: &str| made[member].as_str().expect("a text").to_owned();
+    (text("id"), text("token"))
+}
+
+/// The content of an answer, without its request id.
+fn told(answer: &Answer) -> Value {
+    let mut told: Value = serde_json::from_str(&answer.text()).expect("JSON");
+    told.as_object_mut().expect("a problem").remove("requestId").expect("an id");
+    told
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_token_is_good_for_what_it_was_made_for() {
+    let cluster = TestCluster::start_as(Setup { nodes: 1, ..with_tokens() }).await;
+    let operator = cluster.api();
+    let nobody = operator.with_token(None);
+    let body = check_body("u", 5, 600_000);
+
+    // Probes need no token. Everything else does, also routes that do not exist.
+    for path in ["/healthz", "/readyz"] {
+        assert_eq!(nobody.get(1, path).await.status, 200);
+    }
+    // Nor does whoever waits until a node is ready, such as a container's health check.
+    let wait = ["status", "--wait-ready", "5", "--endpoint", operator.url(1)];
+    let (code, _, complaint) = run(&wait).output().await;
+    assert_eq!(code, Some(0), "{complaint}");
+    let missing = nobody.get(1, "/metrics").await;
+    missing.problem(401, "unauthenticated");
+    assert_eq!(missing.header("www-authenticate"), "Bearer");
+    for (method, path) in [
+        (Method::POST, "/check"),
+        (Method::GET, "/export"),
+        (Method::GET, "/openapi.json"),
+        (Method::GET, "/nothing"),
+        (Method::PATCH, "/check"),
+        (Method::GET, "/admin/backup"),
+    ] {
+        let answer = send(&nobody, method, 1, path, &json!({})).await;
+        assert_eq!((answer.status, told(&answer)), (401, told(&missing)), "{path}");
+    }
+
+    let (_, check) = create(operator, 1, json!({"name": "check", "scopes": ["check"]})).await;
+    let (_, log) = create(operator, 1, json!({"name": "log", "scopes": ["log"]})).await;
+    let (_, read) = create(operator, 1, json!({"name": "read", "scopes": ["read"]})).await;
+    let (_, admin) = create(operator, 1, json!({"name": "admin", "scopes": ["admin"]})).await;
+    let named = json!({"name": "wix", "scopes": ["check"], "bindings": ["RATE_LIMITER"],
+        "namePrefixes": ["wix:"]});
+    let (named_id, named) = create(operator, 1, named).await;
+    let bound = json!({"name": "bound", "scopes": ["read"], "bindings": ["AUDIT_LOGGER"]});
+    let (_, bound) = create(operator, 1, bound).await;
+    let [check, log, read, admin, named, bound] =
+        [check, log, read, admin, named, bound].map(|token| operator.with_token(Some(&token)));
+    for api in [&check, &log, &read, &admin, &named, &bound] {
+        api.wait_status(1, "/openapi.json", 200).await;
+    }
+    let sent = async |api: &Api, method: Method, path: &str, body: &str| {
+        api.send(method, 1, path, body.to_owned()).await
+    };
+    let post = async |api: &Api, path: &str, body: &str| sent(api, Method::POST, path, body).await;
+    let entry = r#"{"type":"t","action":"a"}"#;
+    let good = [
+        post(&check, "/check", &body).await,
+        post(&check, "/reset", r#"{"identifier":"v"}"#).await,
+        post(&check, "/do/RATE_LIMITER/name/any/check", &body).await,
+        post(&log, "/log", entry).await,
+        post(&log, "/do/AUDIT_LOGGER/name/any/log", entry).await,
+        post(&read, "/query", "{}").await,
+        sent(&read, Method::GET, "/export", "").await,
+        sent(&read, Method::GET, "/metrics", "").await,
+        sent(&read, Method::GET, "/admin/cluster", "").await,
+        sent(&admin, Method::GET, "/admin/cluster", "").await,
+        sent(&admin, Method::GET, PATH, "").await,
+        post(&named, "/do/RATE_LIMITER/name/wix%3A1/check", &body).await,
+        post(&bound, "/query", "{}").await,
+    ];
+    for answer in good {
+        assert_eq!(answer.status, 200, "{}", answer.text());
+    }
+    let policy = r#"{"limits":{"requests":1,"windowMs":1000}}"#;
+    for (answer, code) in [
+        (post(&check, "/log", entry).await, "scope_missing"),
+        (post(&check, "/query", "{}").await, "scope_missing"),
+        (sent(&check, Method::GET, "/admin/cluster", "").await, "scope_missing"),
+        (post(&log, "/check", &body).await, "scope_missing"),
+        (post(&read, "/log", entry).await, "scope_missing"),
+        (post(&read, "/do/RATE_LIMITER/name/a/reset", "{}").await, "scope_missing"),
+        (sent(&read, Method::PUT, "/admin/policies/wix", policy).await, "scope_missing"),
+        (sent(&read, Method::GET, "/admin/backup", "").await, "scope_missing"),
+        (sent(&read, Method::GET, PATH, "").await, "scope_missing"),
+        (post(&admin, "/check", &body).await, "scope_missing"),
+        (post(&named, "/log", entry).await, "scope_missing"),
+        (sent(&bound, Method::GET, "/metrics", "").await, "binding_not_allowed"),
+        (post(&named, "/check", &body).await, "name_not_allowed"),
+        (post(&named, "/do/RATE_LIMITER/name/gamma%3A1/check", &body).await, "name_not_allowed"),
+    ] {
+        answer.problem(403, code);
+    }
+    // With a valid token, wrong routes and methods get the usual errors.
+    check.get(1, "/chek").await.problem(404, "not_found");
+    check.get(1, "/check").await.problem(405, "method_not_allowed");
+    bound.get(1, &format!("{RECORD}/export")).await.problem(403, "reserved_object");
+    assert!(!bound.get(1, "/export").await.text().contains("tokens.post"));
+
+    // The refused requests have changed nothing.
+    let policies = operator.get(1, "/admin/policies").await.json();
+    assert_eq!(policies, json!({"policies": []}));
+
+    let list = operator.get(1, PATH).await;
+    let shown = list.json();
+    let shown = shown["tokens"].as_array().expect("tokens");
+    assert_eq!(shown.len(), 6);
+    let one = shown.iter().find(|token| token["id"] == named_id.as_str()).expect("the token");
+    assert_eq!(one["namePrefixes"], json!(["wix:"]));
+    assert!(one["expiresTime"].is_null() && !list.text().contains("tk_"), "{}", list.text());
+}
+
+/// Two teams, each with a limiter and a log of its own.
+fn with_two_teams(dir: &Path) -> Setup {
+    let wrangler = dir.join("wrangler.toml");
+    let bindings = r#"durable_objects.bindings = [
+        { name = "A", class_name = "RateLimiter", script_name = "a" },
+        { name = "B", class_name = "RateLimiter", script_name = "b" },
+        { name = "A_LOG", class_name = "AuditLogger", script_name = "a" },
+        { name = "B_LOG", class_name = "AuditLogger", script_name = "b" },
+    ]"#;
+    fs::write(&wrangler, bindings).unwrap();
+    let setting = format!("wrangler = {:?}", wrangler.display().to_string());
+    Setup { nodes: 1, tokens: true, ..Setup::with(&setting) }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_routes_at_the_root_serve_every_binding() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::start_as(with_two_teams(dir.path())).await;
+    let operator = cluster.api();
+    let token =
+        json!({"name": "b", "scopes": ["check", "log", "read"], "bindings": ["B", "B_LOG"]});
+    let team = operator.with_token(Some(&create(operator, 1, token).await.1));
+    let one = check_body("u", 5, 600_000);
+    let batch = format!(r#"{{"checks":[{one},{one}]}}"#);
+    let results = team.post(1, "/check/batch?binding=B", batch.clone()).await.json();
+    assert_eq!(results["results"][1]["remaining"], 3);
+    assert_eq!(team.post(1, "/do/B/name/u/check", one.clone()).await.json()["remaining"], 2);
+    assert_eq!(operator.post(1, "/check", one).await.json()["remaining"], 4);
+    for (query, status, code) in [
+        ("", 403, "binding_not_allowed"),
+        ("binding=A", 403, "binding_not_allowed"),
+        ("binding=B&binding=A", 400, "invalid_parameter"),
+        ("binding=%zz", 400, "invalid_encoding"),
+        ("binding=B_LOG", 404, "not_found"),
+    ] {
+        team.post(1, &format!("/check/batch?{query}"), batch.clone()).await.problem(status, code);
+    }
+    let id = team.log_at(1, "/log?type=t&binding=B_LOG", r#"{"action":"a"}"#).await;
+    assert!(team.get(1, "/export?binding=B_LOG&type=t").await.text().contains(&id));
+    assert!(!operator.get(1, "/export?type=t").await.text().contains(&id));
+    team.get(1, "/export?binding=A_LOG").await.problem(403, "binding_not_allowed");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_token_for_some_names_touches_no_others() {
+    let cluster = TestCluster::start_as(Setup { nodes: 1, ..with_tokens() }).await;
+    let operator = cluster.api();
+    let tenant = async |name: &str| {
+        let policy = json!({"limits": {"requests": 5, "windowMs": 600_000}});
+        send(operator, Method::PUT, 1, &format!("/admin/policies/{name}"), &policy).await;
+        let token =
+            json!({"name": name, "scopes": ["check"], "namePrefixes": [format!("{name}:")]});
+        operator.with_token(Some(&create(operator, 1, token).await.1))
+    };
+    let (a, b) = (tenant("a").await, tenant("b").await);
+    let post =
+        async |api: &Api, path: &str, body: Value| send(api, Method::POST, 1, path, &body).await;
+    let [of_a, of_b] = ["a", "b"].map(|type_| json!({"identifier": "u", "type": type_}));
+
+    // One key and one body, of which each token may send another item.
+    for (api, statuses, type_) in [(&a, [200, 403], "a"), (&b, [403, 200], "b")] {
+        let batch = json!({"checks": [of_a, of_b]}).to_string();
+        let answer = api.post_with_key(1, "/check/batch", "k", batch).await.json();
+        assert_eq!(
+            [0, 1].map(|at| &answer["results"][at]["status"]),
+            statuses.map(Value::from).each_ref()
+        );
+        assert!(!answer.to_string().contains("replayed"), "{answer}");
+        assert_eq!(answer["policies"].as_array().unwrap().len(), 1);
+        assert_eq!(answer["policies"][0]["type"], type_);
+    }
+    let refund = json!({"identifier": "u", "type": "b", "amount": 1});
+    for (path, body) in [
+        ("/check", &of_b),
+        ("/charge", &of_b),
+        ("/reset", &of_b),
+        ("/reserve", &of_b),
+        ("/refund", &refund),
+        ("/reserve", &json!({"checks": [of_a, of_b]})),
+        ("/check/batch", &json!({"checks": [of_a, of_b], "atomic": true})),
+        ("/do/RATE_LIMITER/name/a:x/check", &of_b),
+        ("/do/RATE_LIMITER/name/a:x/reserve", &of_b),
+        ("/do/RATE_LIMITER/name/a:x/refund", &refund),
+    ] {
+        post(&a, path, body.clone()).await.problem(403, "name_not_allowed");
+    }
+
+    let reserved = post(&b, "/reserve", of_b.clone()).await.json();
+    assert_eq!(reserved["remaining"], 3);
+    let path = format!("/reservations/{}", reserved["reservation"].as_str().unwrap());
+    for _ in 0..2 {
+        a.get(1, &path).await.problem(404, "unknown_reservation");
+        post(&a, &format!("{path}/release"), json!({})).await.problem(404, "unknown_reservation");
+        assert_eq!(
+            post(&b, &format!("{path}/commit"), json!({})).await.json()["state"],
+            "committed"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_token_is_for_one_of_two_bindings_with_the_same_objects() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let wrangler = dir.path().join("wrangler.toml");
+    let bindings = r#"durable_objects.bindings = [
+        { name = "A", class_name = "AuditLogger", script_name = "shared" },
+        { name = "B", class_name = "AuditLogger", script_name = "shared" },
+        { name = "C", class_name = "AuditLogger", script_name = "own" },
+    ]"#;
+    std::fs::write(&wrangler, bindings).expect("a file");
+    let setting = format!("wrangler = {:?}", wrangler.display().to_string());
+    let cluster =
+        TestCluster::start_as(Setup { nodes: 1, settings: setting, ..with_tokens() }).await;
+    let create = async |bindings: &[&str]| {
+        let body = json!({"name": bindings.concat(), "scopes": ["read"], "bindings": bindings});
+        send(cluster.api(), Method::POST, 1, PATH, &body).await
+    };
+    for bindings in [&["A"][..], &["C", "B"]] {
+        let answer = create(bindings).await;
+        answer.problem(400, "invalid_token");
+        assert!(answer.text().contains("have the same objects"), "{}", answer.text());
+    }
+    for bindings in [&["B", "A"][..], &["C"]] {
+        assert_eq!(create(bindings).await.status, 200);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_is_no_token_is_told() {
+    let cluster = TestCluster::start_as(Setup { nodes: 1, ..with_tokens() }).await;
+    let api = cluster.api();
+    let long = "x".repeat(NAME_BYTES_MAX + 1);
+    for (body, code) in [
+        (json!([]), "malformed_json"),
+        (json!({"name": "a"}), "invalid_field"),
+        (json!({"name": "a", "scopes": []}), "invalid_token"),
+        (json!({"name": "a", "scopes": ["all"]}), "invalid_field"),
+        (json!({"name": "", "scopes": ["check"]}), "invalid_field"),
+        (json!({"name": long, "scopes": ["check"]}), "invalid_field"),
+        (json!({"name": "a\n", "scopes": ["check"]}), "invalid_field"),
+        (json!({"name": "a", "scopes": ["check"], "scope": 1}), "unknown_member"),
+        (json!({"name": "a", "scopes": ["check"], "bindings": ["NONE"]}), "invalid_token"),
+        (json!({"name": "a", "scopes": ["check"], "namePrefixes": [""]}), "invalid_token"),
+        // One of the scopes of these tokens could never be used.
+        (json!({"name": "a", "scopes": ["metrics"], "namePrefixes": ["a"]}), "invalid_token"),
+        (json!({"name": "a", "scopes": ["backup"], "namePrefixes": ["a"]}), "invalid_token"),
+        (json!({"name": "a", "scopes": ["admin"], "bindings": ["RATE_LIMITER"]}), "invalid_token"),
+        (
+            json!({"name": "a", "scopes": ["check", "admin"], "namePrefixes": ["a"]}),
+            "invalid_token",
+        ),
+        (json!({"name": "a", "scopes": ["log"], "bindings": ["RATE_LIMITER"]}), "invalid_token"),
+        (json!({"name": "a", "scopes": ["check"], "bindings": ["AUDIT_LOGGER"]}), "invalid_token"),
+        (json!({"name": "a", "scopes": ["check"], "ttlMs": 0}), "invalid_field"),
+        (json!({"name": "a", "scopes": ["check"], "ttlMs": -1}), "invalid_field"),
+        (json!({"name": "a", "scopes": ["check"], "ttlMs": u64::MAX}), "invalid_field"),
+    ] {
+        send(api, Method::POST, 1, PATH, &body).await.problem(400, code);
+    }
+    for id in ["operator", "00", "00112233445566778"] {
+        let path = format!("{PATH}/{id}");
+        api.delete(1, &path).await.problem(400, "invalid_token");
+    }
+    let answer = api.delete(1, &format!("{PATH}/0011223344556677")).await;
+    assert_eq!(answer.text(), r#"{"success":true,"existed":false}"#);
+    create(api, 1, json!({"name": "a", "scopes": ["check"]})).await;
+    let again = json!({"name": "a", "scopes": ["log"]});
+    send(api, Method::POST, 1, PATH, &again).await.problem(409, "token_exists");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn revoked_and_expired_tokens_are_refused_everywhere_and_tokens_outlive_nodes() {
+    let mut cluster = TestCluster::start_as(with_tokens()).await;
+    let operator = cluster.api().clone();
+    let unknown = operator.with_token(Some("tk_0011223344556677_00")).get(1, "/openapi.json").await;
+    unknown.problem(401, "unauthenticated");
+
+    let (id, gone) = create(&operator, 1, json!({"name": "gone", "scopes": ["check"]})).await;
+    let (_, kept) = create(&operator, 2, json!({"name": "kept", "scopes": ["check"]})).await;
+    let short = json!({"name": "short", "scopes": ["check"], "ttlMs": 1});
+    let (_, short) = create(&operator, 3, short).await;
+    let [gone, kept, short] =
+        [&gone, &kept, &short].map(|token| operator.with_token(Some(token.as_str())));
+    for node in operator.ids() {
+        gone.wait_status(node, "/openapi.json", 200).await;
+        kept.wait_status(node, "/openapi.json", 200).await;
+        short.wait_status(node, "/openapi.json", 401).await;
+    }
+    let answer = operator.delete(2, &format!("{PATH}/{id}")).await;
+    assert_eq!(answer.text(), r#"{"success":true,"existed":true}"#);
+    // The node that revoked it refuses it at once.
+    assert_eq!(gone.get(2, "/openapi.json").await.status, 401);
+    for node in operator.ids() {
+        gone.wait_status(node, "/openapi.json", 401).await;
+        for api in [&gone, &short] {
+            let refused = api.get(node, "/openapi.json").await;
+            assert_eq!(told(&refused), told(&unknown), "nothing is learnt of tokens");
+        }
+    }
+
+    cluster.kill_all();
+    cluster.start_all().await;
+    for node in cluster.ids() {
+        kept.wait_status(node, "/openapi.json", 200).await;
+        gone.wait_status(node, "/openapi.json", 401).await;
+    }
+    cluster.equal_state().await;
+}
+
+/// Sends requests to a node as fast as it can. Returns how many were accepted, and how many refused.
+async fn asked(api: &Api, id: u64, count: usize) -> (usize, usize) {
+    let (mut taken, mut refused) = (0, 0);
+    for _ in 0..count {
+        let answer = api.get(id, "/openapi.json").await;
+        match answer.status {
+            200 => taken += 1,
+            _ => {
+                let detail = answer.problem(429, "token_rate_limited");
+                assert_eq!(answer.header("retry-after"), "1");
+                assert!(
+                    detail.contains("\"few\"") && detail.contains("2 requests a second"),
+                    "{detail}"
+                );
+                refused += 1;
+            }
+        }
+    }
+    (taken, refused)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_token_that_asks_too_often_is_told_so_and_keeps_its_rate() {
+    let cluster = TestCluster::start_as(Setup { nodes: 1, ..with_tokens() }).await;
+    let operator = cluster.api().clone();
+    for rate in [json!(0), json!(-1), json!(1.5), json!("5"), json!(1_000_001)] {
+        let body = json!({"name": "n", "scopes": ["check"], "requestsPerSecond": rate});
+        send(&operator, Method::POST, 1, PATH, &body).await.problem(400, "invalid_field");
+    }
+    let body = json!({"name": "few", "scopes": ["check"], "requestsPerSecond": 2});
+    let (id, few) = create(&operator, 1, body).await;
+    let few = operator.with_token(Some(&few));
+    let listed = operator.get(1, PATH).await.json();
+    assert_eq!(
+        (&listed["tokens"][0]["id"], &listed["tokens"][0]["requestsPerSecond"]),
+        (&json!(id), &json!(2))
+    );
+    few.wait_status(1, "/openapi.json", 200).await;
+    let began = Instant::now();
+    let (taken, refused) = asked(&few, 1, 50).await;
+    // The requests of one second at once, and then the token's rate.
+    let most = 2.0 + 2.0 * began.elapsed().as_secs_f64();
+    assert!(taken as f64 <= most.ceil() && refused > 0, "{taken} {refused} {most}");
+    assert_eq!(operator.get(1, "/openapi.json").await.status, 200, "other tokens are not affected");
+    few.wait_status(1, "/openapi.json", 200).await;
+    let counted = operator.metric(1, "tallykeep_http_token_limited_total").await;
+    assert!(counted >= Some(refused as f64), "{counted:?}");
+}
+
+/// A node that is left alone still knows the tokens that it knew. A node that starts alone knows only the operator's.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_a_leader_known_tokens_are_known_and_nothing_is_done() {
+    let mut cluster = TestCluster::start_as(with_tokens()).await;
+    let operator = cluster.api().clone();
+    let scopes = json!(["check", "read"]);
+    let (_, token) = create(&operator, 1, json!({"name": "known", "scopes": scopes})).await;
+    let known = operator.with_token(Some(&token));
+    known.wait_status(1, "/admin/cluster", 200).await;
+    cluster.kill(2);
+    cluster.kill(3);
+    operator.wait_status(1, "/readyz", 503).await;
+    assert_eq!(known.get(1, "/admin/cluster").await.status, 200);
+    known.check(1, "u", 9, 600_000).await.problem(503, "no_leader");
+    let body = json!({"name": "more", "scopes": ["check"]});
+    send(&operator, Method::POST, 1, PATH, &body).await.problem(503, "no_leader");
+
+    cluster.kill(1);
+    cluster.restart(1);
+    operator.wait_status(1, "/admin/cluster", 200).await;
+    // It may have been revoked while this node was down.
+    known.get(1, "/admin/cluster").await.problem(503, "no_leader");
+    operator.with_token(None).get(1, "/admin/cluster").await.problem(401, "unauthenticated");
+    cluster.restart(2);
+    cluster.start_node(3).await;
+    for node in cluster.ids() {
+        known.wait_status(node, "/admin/cluster", 200).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_is_done_and_who_is_refused_is_recorded_and_no_secret_is() {
+    let mut cluster = TestCluster::start_as(with_tokens()).await;
+    let operator = cluster.api().clone();
+    let new = json!({"name": "recorded-name", "scopes": ["admin"]});
+    let (id, secret) = create(&operator, 1, new).await;
+    let admin = operator.with_token(Some(&secret));
+    let policy = json!({"limits": {"requests": 7, "windowMs": 1000}});
+    let put = send(&admin, Method::PUT, 1, "/admin/policies/wix", &policy).await;
+    assert_eq!(put.status, 200, "{}", put.text());
+    let taken = json!({"add": {"id": 2, "http": "127.0.0.1:1", "peer": "127.0.0.1:2"}});
+    send(&admin, Method::POST, 1, "/admin/members", &taken).await.problem(409, "already_member");
+
+    // `begun` is recorded before the action, `ended` soon after it.
+    let entries = async |action: &str, count: usize| {
+        wait_until(&format!("{count} entries of {action}"), async || {
+            let found = operator.admin_log(3, &json!({"type": "admin", "action": action})).await;
+            if found.len() == count { Ok(found) } else { Err(format!("{found:?}")) }
+        })
+        .await
+    };
+    let found = entries("tokens.post", 2).await;
+    let (ended, begun) = (&found[0], &found[1]);
+    for (entry, phase) in [(begun, "begun"), (ended, "ended")] {
+        assert_eq!(entry["userId"], "operator", "{entry}");
+        assert_eq!(entry["ip"], "127.0.0.1", "{entry}");
+        assert_eq!(entry["details"]["phase"], phase, "{entry}");
+        assert_eq!(entry["details"]["target"], PATH, "{entry}");
+        assert_eq!(entry["details"]["operation"], begun["details"]["operation"], "{entry}");
+        assert_eq!(entry["details"]["request"], begun["details"]["request"], "{entry}");
+    }
+    assert_eq!(ended["details"]["status"], 200, "{ended}");
+    assert_eq!(ended["details"]["what"]["id"], id.as_str(), "{ended}");
+    let found = entries("policies.put", 2).await;
+    assert_eq!(found[0]["userId"], id.as_str(), "{found:?}");
+    assert_eq!(found[0]["details"]["tokenName"], "recorded-name", "{found:?}");
+    assert_eq!(found[0]["details"]["what"]["limits"][0]["requests"], 7, "{found:?}");
+    let found = entries("members.post", 2).await;
+    assert_eq!(found[0]["details"]["status"], 409, "{found:?}");
+    assert_eq!(found[0]["details"]["what"], taken, "{found:?}");
+    assert_eq!(operator.admin_log(1, &json!({"action": "policies.get"})).await.len(), 0);
+
+    // A flood at one node makes one entry at once, and one more each minute.
+    let stranger = operator.with_token(Some("tk_0011223344556677_00"));
+    for _ in 0..200 {
+        assert_eq!(stranger.get(1, "/check").await.status, 401);
+    }
+    let found = wait_until("refused logins are recorded", async || {
+        let found = operator.admin_log(2, &json!({"type": "login", "action": "refused"})).await;
+        if found.is_empty() { Err("none".to_owned()) } else { Ok(found) }
+    })
+    .await;
+    let entry = &found[found.len() - 1];
+    assert_eq!(entry["ip"], "127.0.0.1", "{entry}");
+    assert!(entry["details"]["invalid"].as_u64() > Some(0), "{entry}");
+    let found = operator.admin_log(2, &json!({"type": "login"})).await;
+    assert_eq!(found.len(), 1, "200 refusals at one node, in far less than a minute: {found:?}");
+
+    // No request can write to the record, on any path.
+    let forged = json!({"type": "admin", "action": "tokens.post"});
+    for path in [format!("{RECORD}/log"), format!("{RECORD}/log/batch")] {
+        send(&operator, Method::POST, 1, &path, &forged).await.problem(403, "reserved_object");
+    }
+    let namespace = tallykeep_machine::Namespace::new(&format!("{CLUSTER}-AuditLogger"));
+    let hex = namespace.hex(namespace.object("tallykeep.system").id);
+    let path = format!("/do/AUDIT_LOGGER/id/{hex}/log");
+    send(&operator, Method::POST, 1, &path, &forged).await.problem(403, "reserved_object");
+
+    cluster.equal_state().await;
+    for node in cluster.ids() {
+        let (status, _) = cluster.terminate(node).await;
+        assert!(status.success());
+    }
+    // The search works: it finds a text that is stored.
+    assert!(contains(&cluster.data(1), "recorded-name"));
+    for secret in [secret.as_str(), cluster.operator()] {
+        let digits = secret.rsplit_once('_').expect("a secret").1;
+        assert!(!contains(cluster.dir(), digits), "a secret is stored");
+    }
+}
+
+/// A request without a token is refused before its body has arrived.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn who_has_no_token_sends_no_body() {
+    let cluster = TestCluster::start_as(Setup { nodes: 1, ..with_tokens() }).await;
+    let address = cluster.api().url(1).strip_prefix("http://").expect("a URL").to_owned();
+    let mut client = TcpStream::connect(&address).await.expect("a connection");
+    let head = b"POST /admin/import HTTP/1.1\r\nhost: x\r\ncontent-length: 1000000\r\n\r\n{";
+    client.write_all(head).await.expect("it is sent");
+    let mut answer = String::new();
+    client.read_to_string(&mut answer).await.expect("a clean end");
+    assert!(answer.starts_with("HTTP/1.1 401 "), "{answer}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn operators_keep_tokens_by_the_command() {
+    let secured = Setup { tls: true, ..with_tokens() };
+    let cluster = TestCluster::start_as(secured).await;
+    let ca = cluster.dir().join("certs/ca.crt");
+    let urls: Vec<&str> = cluster.ids().iter().map(|id| cluster.api().url(*id)).collect();
+    let urls = urls.join(",");
+    let run_as = async |token: &str, arguments: &[&str]| {
+        let environment = [
+            ("TALLYKEEP_ENDPOINT", OsStr::new(&urls)),
+            ("TALLYKEEP_CA", ca.as_os_str()),
+            ("TALLYKEEP_TOKEN", OsStr::new(token)),
+        ];
+        run_with(arguments, &environment).output().await
+    };
+    let operator = cluster.operator();
+    let file = cluster.dir().join("app.token");
+    let file = file.to_str().expect("UTF-8");
+    let create = ["tokens", "create", "app", "--scope", "check", "--scope", "log", "--to", file];
+    let (code, stdout, stderr) = run_as(operator, &create).await;
+    assert_eq!((code, stdout.as_str()), (Some(0), ""), "{stderr}");
+    let token = fs::read_to_string(file).expect("the token's file");
+    let token = token.trim_end();
+    assert!(stderr.contains("app") && !stderr.contains(token), "{stderr}");
+    let (code, _, stderr) = run_as(operator, &create).await;
+    assert_eq!(code, Some(1), "the file is there: {stderr}");
+    let taken = ["tokens", "create", "app", "--scope", "check"];
+    let (code, _, stderr) = run_as(operator, &taken).await;
+    assert_eq!(code, Some(4), "{stderr}");
+    assert!(stderr.contains("token_exists"), "{stderr}");
+
+    let check = ["check", "user", "--limit", "3/1h"];
+    let app = cluster.api().with_token(Some(token));
+    for id in cluster.ids() {
+        app.wait_status(id, "/openapi.json", 200).await;
+    }
+    let (code, _, stderr) = run_as(token, &check).await;
+    assert_eq!(code, Some(0), "{stderr}");
+    let bench = ["bench", "--duration", "200ms", "--warm-up", "0s", "--json", "--token-file", file];
+    let (code, stdout, stderr) = run_as("", &bench).await;
+    assert_eq!(code, Some(0), "{stderr}");
+    let summary: Value = serde_json::from_str(&stdout).expect("a summary");
+    assert!(summary["requests"].as_u64() > Some(0), "{summary}");
+    for (token, message) in
+        [(token, "scope_missing"), ("tk_0011223344556677_00", "unauthenticated")]
+    {
+        let (code, _, stderr) = run_as(token, &["query"]).await;
+        assert!(code == Some(4) && stderr.contains(message), "{stderr}");
+    }
+
+    let few = ["tokens", "create", "few", "--scope", "read", "--requests-per-second", "77"];
+    let (code, _, stderr) = run_as(operator, &few).await;
+    assert_eq!(code, Some(0), "{stderr}");
+    let (code, stdout, stderr) = run_as(operator, &["tokens", "list"]).await;
+    assert_eq!(code, Some(0), "{stderr}");
+    assert!(stdout.contains("app") && stdout.contains("check,log"), "{stdout}");
+    assert!(stdout.lines().any(|line| line.contains("few") && line.ends_with("  77")), "{stdout}");
+    let (code, stdout, _) = run_as(operator, &["tokens", "revoke", "app"]).await;
+    assert_eq!(code, Some(0), "{stdout}");
+    let (code, _, stderr) = run_as(operator, &["tokens", "revoke", "app"]).await;
+    assert_eq!(code, Some(4), "{stderr}");
+    for id in cluster.ids() {
+        app.wait_status(id, "/openapi.json", 401).await;
+    }
+    let (code, _, stderr) = run_as(token, &check).await;
+    assert_eq!(code, Some(4), "{stderr}");
+
+    // Operators also make backups, and read the record of them.
+    let backup = cluster.dir().join("backup.tar");
+    let (code, _, stderr) = run_as(operator, &["backup", backup.to_str().expect("UTF-8")]).await;
+    assert_eq!(code, Some(0), "{stderr}");
+    let query = [
+        "query",
+        "--binding",
+        "AUDIT_LOGGER",
+        "--object",
+        "tallykeep.system",
+        "--action",
+        "backup.get",
+    ];
+    let (code, stdout, stderr) = run_as(operator, &query).await;
+    assert_eq!(code, Some(0), "{stderr}");
+    assert!(stdout.contains("operator"), "{stdout}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_with_tls_alone_is_not_open_to_other_machines() {
+    let ports = Ports::reserve(2);
+    let [http, peer] = ports.numbers() else { panic!("two ports") };
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    make_certificates(&dir.path().join("certs"), 1);
+    let file = dir.path().join("node.toml");
+    let text = format!(
+        "cluster = \"{CLUSTER}\"\nid = 1\ndata = \"data\"\nhttp = \"0.0.0.0:{http}\"\n\
+         [[nodes]]\nid = 1\nhttp = \"127.0.0.1:{http}\"\npeer = \"127.0.0.1:{peer}\"\n\
+         [tls.clients]\ncertificate = \"certs/node1.crt\"\nkey = \"certs/node1.key\"\n"
+    );
+    fs::write(&file, text).expect("a file in a temporary folder");
+    let path = file.to_str().expect("UTF-8");
+    let (code, _, stderr) = run(&["serve", "--config", path]).output().await;
+    assert_eq!(code, Some(1), "{stderr}");
+    assert!(stderr.contains("without tokens") && stderr.contains("[auth]"), "{stderr}");
+}
+
+/// A revoked token's streams end on every node. The streams of others continue.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stream_ends_when_its_token_is_revoked() {
+    let cluster = TestCluster::start_as(with_tokens()).await;
+    let operator = cluster.api();
+    let (id, read) = create(operator, 1, json!({"name": "read", "scopes": ["read"]})).await;
+    let read = operator.with_token(Some(&read));
+    let follow = async |api: &Api, node: u64| {
+        let request = api.request(Method::GET, node, "/admin/tail").timeout(LONG);
+        let mut response = request.send().await.expect("an answer");
+        assert_eq!(response.status(), 200);
+        // The first bytes: from now on, every request is reported.
+        response.chunk().await.expect("a piece").expect("not the end");
+        response
+    };
+    let (mut revoked, mut kept) = (Vec::new(), Vec::new());
+    for node in operator.ids() {
+        read.wait_status(node, "/metrics", 200).await;
+        revoked.push(follow(&read, node).await);
+        kept.push(follow(operator, node).await);
+    }
+    let path = format!("{PATH}/{id}");
+    assert_eq!(operator.delete(2, &path).await.status, 200);
+    for mut stream in revoked {
+        // It ends with an error, so that it does not look complete.
+        while stream
+            .chunk()
+            .await
+            .is_ok_and(|piece| !piece.expect("an error at the end").is_empty())
+        {}
+    }
+    for (node, mut stream) in operator.ids().zip(kept) {
+        operator.check(node, "seen", 99, 600_000).await;
+        let mut told = String::new();
+        while !told.contains("\"identifier\":\"seen\"") {
+            let piece = stream.chunk().await.expect("a piece").expect("not the end");
+            told.push_str(std::str::from_utf8(&piece).expect("UTF-8"));
+        }
+    }
+}
+
+/// An auditor can verify the log without reading it. Who reads it is recorded, if that is wanted.
+#[tokio::test]
+async fn an_auditor_verifies_without_reading_and_reads_are_recorded() {
+    let mut cluster = TestCluster::prepare(with_tokens());
+    for id in cluster.ids() {
+        cluster.reconfigure(id, "[auth]", "[auth]\nrecord_reads = true");
+        cluster.restart(id);
+    }
+    cluster.wait_ready().await;
+    let api = cluster.api();
+    let id = api.log(1, r#"{"type":"t","action":"secret"}"#).await;
+    let (auditor, token) = create(api, 1, json!({"name": "auditor", "scopes": ["verify"]})).await;
+    let auditing = api.with_token(Some(&token));
+    auditing.wait_status(2, "/ledger/tlog/checkpoint", 200).await;
+    assert_eq!(auditing.get(2, "/ledger").await.status, 200);
+    for path in [format!("/proof?id={id}"), "/export".into(), "/metrics".into()] {
+        auditing.get(2, &path).await.problem(403, "scope_missing");
+    }
+
+    let (reader, token) = create(api, 1, json!({"name": "reader", "scopes": ["read"]})).await;
+    let reading = api.with_token(Some(&token));
+    reading.wait_status(2, &format!("/proof?id={id}"), 200).await;
+    reading.query(2, &json!({"type": "t"})).await;
+    let query = json!({"type": "read", "userId": reader, "order": "asc"});
+    let ended = wait_until("the reads are recorded", async || {
+        let all = api.admin_log(3, &query).await;
+        let ended = all.into_iter().filter(|one| one["details"]["phase"] == "ended");
+        let ended: Vec<_> = ended.collect();
+        if ended.len() >= 2 { Ok(ended) } else { Err(format!("{ended:?}")) }
+    })
+    .await;
+    assert!(ended.iter().any(|one| one["action"] == "proof.get"), "{ended:?}");
+    let query = ended.iter().find(|one| one["action"] == "query.post").expect("the query");
+    assert_eq!(query["details"]["what"], json!({"type": "hidden"}));
+    assert!(api.admin_log(3, &json!({"type": "read", "userId": auditor})).await.is_empty());
+}

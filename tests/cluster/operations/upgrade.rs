@@ -1,0 +1,161 @@
+//! Builds of different versions in one cluster. With `version_max`, a node accepts the commands of an earlier build and
+//! refuses all others, as that build would.
+
+use std::sync::Arc;
+
+use serde_json::Value;
+
+use tallykeep_machine::{Command, Outcome, Refusal};
+use tallykeep_peer::Tcp;
+use tallykeep_primitives::error::{Code, Result};
+use tallykeep_propose::NodeFile;
+use tallykeep_raft::{Node, NodeAddress, RaftSettings};
+use tallykeep_runtime::clock::SystemClock;
+use tallykeep_storage::{LogStore, Snapshots, StateOptions, StateStore};
+
+use crate::support::{Load, Setup, TestCluster, run, wait_until};
+
+/// Workers of a load.
+const WORKERS: usize = 8;
+/// Requests that must be acknowledged between two events.
+const SOME: u64 = 500;
+/// Makes a node an old one.
+const OLD: &str = "version_max = 1";
+const NEW: &str = "version_max = 2";
+
+/// Waits until every active node reports that the log may hold commands up to `version`.
+async fn all_are_at(cluster: &TestCluster, version: u64) {
+    for id in cluster.active() {
+        wait_until(&format!("node {id} is at version {version}"), async || {
+            let report = cluster.report(id).await?;
+            if report["version"] == version { Ok(()) } else { Err(report.to_string()) }
+        })
+        .await;
+    }
+}
+
+async fn restart_as(cluster: &mut TestCluster, id: u64, from: &str, to: &str) {
+    cluster.terminate(id).await;
+    cluster.reconfigure(id, from, to);
+    cluster.restart(id);
+    cluster.wait_ready_one(id).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_commands_are_used_once_every_node_knows_them_and_no_sooner() {
+    let mut cluster = TestCluster::start_as(Setup::with(OLD)).await;
+    let load = Load::start(cluster.api(), &cluster.ids(), WORKERS);
+    load.progress(SOME).await;
+    // Upgrades two of three nodes, with a downgrade in between. The third node would not know new commands.
+    for (id, from, to) in [(1, OLD, NEW), (2, OLD, NEW), (1, NEW, OLD), (1, OLD, NEW)] {
+        restart_as(&mut cluster, id, from, to).await;
+        load.progress(SOME).await;
+        all_are_at(&cluster, 1).await;
+    }
+    // A new node that leads respects the old one, even while that is down.
+    cluster.kill(3);
+    load.progress(SOME).await;
+    all_are_at(&cluster, 1).await;
+    cluster.reconfigure(3, OLD, NEW);
+    cluster.restart(3);
+    cluster.wait_ready_one(3).await;
+    all_are_at(&cluster, 2).await;
+    load.progress(SOME).await;
+    let record = load.stop().await;
+    cluster.equal_state().await;
+    record.verify(cluster.api(), 1, false).await;
+    let report = cluster.report(2).await.expect("a report");
+    let nodes = report["nodes"].as_array().expect("nodes");
+    assert!(nodes.iter().all(|node| node["versionMax"] == 2), "{report}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_does_not_know_the_commands_in_use_says_so() {
+    let mut cluster = TestCluster::start_as(Setup { spares: 1, ..Setup::with(NEW) }).await;
+    all_are_at(&cluster, 2).await;
+
+    // An old node with data does not start.
+    cluster.terminate(3).await;
+    cluster.reconfigure(3, NEW, OLD);
+    let config = cluster.config(3).to_string_lossy().into_owned();
+    let (code, _, complaint) = run(&["serve", "--config", &config]).output().await;
+    assert_eq!(code, Some(1), "{complaint}");
+    assert!(complaint.contains("has version 2") && complaint.contains("up to 1"), "{complaint}");
+
+    // An old node without data is refused, and the others continue.
+    cluster.wipe(3);
+    cluster.restart(3);
+    wait_until("a leader refuses the old node", async || {
+        let told = cluster.log(1) + &cluster.log(2);
+        let words = "a node is too old for the cluster's version: upgrade it node=3";
+        if told.contains(words) { Ok(()) } else { Err(told) }
+    })
+    .await;
+    let api = cluster.api().clone();
+    api.check(1, "u", 5, 600_000).await.admitted(5, 4);
+    let report: Value = cluster.report(1).await.expect("a report");
+    assert_eq!(report["nodes"][2]["role"], "joining", "{report}");
+    cluster.kill(3);
+
+    // An old node cannot be added either.
+    cluster.reconfigure(4, NEW, OLD);
+    cluster.restart(4);
+    let new = cluster.new_node(4);
+    let mut arguments = vec!["members", "add", "--endpoint", api.url(1)];
+    arguments.extend(new.iter().map(String::as_str));
+    let (code, _, complaint) = run(&arguments).output().await;
+    assert_eq!(code, Some(4), "{complaint}");
+    assert!(complaint.contains("node_too_old"), "{complaint}");
+}
+
+/// Proposes a command of version 2 to a new single-node cluster that supports versions up to `version_max`. No HTTP
+/// request needs that version yet, so the node runs in this process.
+async fn propose_new_command(version_max: u8) -> Result<Outcome> {
+    let dir = tempfile::tempdir().unwrap();
+    let address = NodeAddress { http: "127.0.0.1:1".to_owned(), peer: "127.0.0.1:2".to_owned() };
+    let settings = RaftSettings {
+        bootstrap: true,
+        cluster: "test".to_owned(),
+        id: 1,
+        members: [(1, address)].into(),
+        dir: dir.path().to_owned(),
+        heartbeat_ms: 50,
+        election_min_ms: 300,
+        election_max_ms: 600,
+        snapshot_log_bytes: u64::MAX,
+        disk_reserve_bytes: 0,
+        version_max,
+    };
+    let bytes = 1 << 20;
+    let options = StateOptions {
+        block_cache_bytes: bytes,
+        write_buffer_bytes: bytes,
+        limiter_cache_bytes: bytes,
+    };
+    let state = Arc::new(StateStore::open(&dir.path().join("state"), options).unwrap());
+    let log = Arc::new(LogStore::open(&dir.path().join("log"), state.flushed(), 1 << 20).unwrap());
+    let (clock, snapshots) = (Arc::new(SystemClock::new()), Snapshots::open(dir.path()).unwrap());
+    let node = Node::start(settings, clock, Arc::new(Tcp), log, state, snapshots).await.unwrap();
+    let proposals = tallykeep_propose::start(&node, NodeFile::default());
+    let propose = async {
+        wait_until("a command of version 1 is applied", async || {
+            proposals.proposer.propose(Command::Tick).await.map_err(|error| error.to_string())
+        })
+        .await;
+        proposals.proposer.propose(Command::Raise { version: 2 }).await
+    };
+    let result = tokio::select! {
+        result = propose => result,
+        _ = async { tokio::join!(node.join(), node.maintain()) } => panic!("the node has stopped"),
+    };
+    drop(proposals);
+    node.shutdown().await.unwrap();
+    result
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_command_is_rejected_until_the_cluster_supports_it() {
+    assert_eq!(propose_new_command(1).await.unwrap_err().code, Code::NotYetSupported);
+    // This outcome comes from the state machine, so the command has reached the log.
+    assert_eq!(propose_new_command(2).await.unwrap(), Outcome::Refused(Refusal::Misplaced));
+}

@@ -1,0 +1,323 @@
+//! Clients that use as much of a node as they can. Each is limited to its share, and other clients are still served.
+//!
+//! The greedy client has an address of its own, so the node can tell it from the well-behaved one.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use axum::body::Body;
+use futures_util::{StreamExt, stream};
+use hyper::client::conn::http2;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use reqwest::Method;
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpSocket, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use tallykeep::bounds::MEMORY_BYTES_MAX;
+use tallykeep_http::bounds::{CLIENTS_BYTES_MAX, EVENTS_MAX, EXPORTS_MAX, QUERIES_MAX};
+use tallykeep_primitives::bounds::{BATCH_ITEMS_MAX, NAME_BYTES_MAX};
+
+use crate::support::{Answer, Api, Setup, TestCluster, check_body, wait_until};
+
+const MIB: u64 = 1024 * 1024;
+const HOUR_MS: u64 = 3_600_000;
+const GREEDY: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 2));
+/// The longest time that a node needs for an answer, and some more for a busy machine.
+const ANSWERED_WITHIN: Duration = Duration::from_secs(8);
+/// Bytes of `details` in each entry of [`filled`].
+const DETAILS_BYTES: usize = 250 * 1024;
+
+/// A node whose log fills query pages up to their limit in bytes, and whose exports fit into no socket's buffer.
+async fn filled() -> TestCluster {
+    let cluster = TestCluster::start_single().await;
+    let details = json!({"text": "x".repeat(DETAILS_BYTES)});
+    let entry = json!({"type": "large", "action": "a", "details": details}).to_string();
+    for _ in 0..120 {
+        cluster.api().log(1, entry.clone()).await;
+    }
+    cluster
+}
+
+fn address(api: &Api) -> SocketAddr {
+    api.url(1).trim_start_matches("http://").parse().expect("an address")
+}
+
+/// A connection of the greedy client, which receives a few kilobytes at a time.
+async fn connect(to: SocketAddr) -> TcpStream {
+    let socket = TcpSocket::new_v4().expect("a socket");
+    socket.set_recv_buffer_size(4096).expect("a small buffer");
+    socket.bind((GREEDY, 0).into()).expect("an address of this machine");
+    socket.connect(to).await.expect("the node accepts")
+}
+
+/// Sends a request.
+async fn ask(to: SocketAddr, method: &str, path: &str, body: &str) -> TcpStream {
+    let mut stream = connect(to).await;
+    let length = body.len();
+    let request =
+        format!("{method} {path} HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n{body}");
+    stream.write_all(request.as_bytes()).await.expect("the node reads");
+    stream
+}
+
+/// The status of an answer, whose rest is not read.
+async fn status(stream: &mut TcpStream) -> u16 {
+    let mut head = [0; 12];
+    stream.read_exact(&mut head).await.expect("an answer");
+    let head = std::str::from_utf8(&head).expect("text");
+    head.strip_prefix("HTTP/1.1 ").and_then(|status| status.parse().ok()).expect("a status")
+}
+
+/// Asserts that all requests of the well-behaved client are served.
+async fn is_served(api: &Api) {
+    let page = json!({"type": "large", "limit": 3}).to_string();
+    for (method, path, body) in [
+        (Method::POST, "/check", check_body("well-behaved", 1_000_000, HOUR_MS)),
+        (Method::POST, "/query", page),
+        (Method::POST, "/log", json!({"type": "t", "action": "a"}).to_string()),
+        (Method::GET, "/export?type=t", String::new()),
+        (Method::GET, "/metrics", String::new()),
+        (Method::GET, "/admin/objects?binding=AUDIT_LOGGER", String::new()),
+        (Method::GET, "/admin/hash", String::new()),
+    ] {
+        let began = Instant::now();
+        let answer = Answer::of(api.request(method, 1, path).body(body)).await.expect("an answer");
+        assert_eq!(answer.status, 200, "{path}: {}", answer.text());
+        assert!(began.elapsed() < ANSWERED_WITHIN, "{path}: {:?}", began.elapsed());
+    }
+}
+
+/// The highest value of `measure` until `work` has ended, and the result of `work`.
+async fn most<T>(mut measure: impl FnMut() -> u64, work: impl Future<Output = T>) -> (u64, T) {
+    let mut work = std::pin::pin!(work);
+    let mut most = 0;
+    loop {
+        match timeout(Duration::from_millis(5), &mut work).await {
+            Ok(done) => return (most, done),
+            Err(_) => most = most.max(measure()),
+        }
+    }
+}
+
+/// Sends many requests at once and disconnects. Each of them occupies a thread until its work is done.
+async fn hang_up(to: SocketAddr, method: &'static str, path: &'static str, body: &'static str) {
+    let mut clients = JoinSet::new();
+    for _ in 0..200 {
+        clients.spawn(async move {
+            let stream = ask(to, method, path, body).await;
+            sleep(Duration::from_millis(20)).await;
+            drop(stream);
+        });
+    }
+    clients.join_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn work_that_nobody_waits_for_is_bounded_and_ends() {
+    let cluster = filled().await;
+    let (api, to) = (cluster.api(), address(cluster.api()));
+    is_served(api).await;
+    let before = cluster.threads(1);
+    for (method, path, body) in [
+        ("GET", "/admin/hash", ""),
+        ("POST", "/query", r#"{"limit":10000}"#),
+        ("GET", "/export", ""),
+        ("GET", "/admin/backup", ""),
+        ("GET", "/metrics", ""),
+        ("GET", "/admin/objects/AUDIT_LOGGER/name/tallykeep.system", ""),
+    ] {
+        let attack = async {
+            hang_up(to, method, path, body).await;
+            is_served(api).await;
+        };
+        let (threads, ()) = most(|| cluster.threads(1), attack).await;
+        // The greedy client may use half of each budget, and an export has two threads. The threads of queries stay for
+        // a while, idle. The other client sends one request at a time, and the node has some work of its own.
+        let most = before + (QUERIES_MAX + 2 * EXPORTS_MAX) as u64;
+        assert!(threads <= most, "{path}: {threads} threads, {before} before");
+    }
+}
+
+/// Requests long answers and does not read them.
+async fn take_nothing(to: SocketAddr) -> Vec<TcpStream> {
+    let mut held = Vec::new();
+    for _ in 0..60 {
+        let mut stream = ask(to, "POST", "/query", r#"{"limit":10000}"#).await;
+        let status = status(&mut stream).await;
+        assert!([200, 503].contains(&status), "{status}");
+        held.push(stream);
+    }
+    held
+}
+
+/// How many entries a client gets in a page that is limited by its bytes.
+async fn page(api: &Api) -> Result<u64, String> {
+    let answer = api.post(1, "/query", r#"{"limit":10000,"type":"large"}"#).await;
+    match answer.status {
+        200 => Ok(answer.json()["count"].as_u64().expect("a count")),
+        503 => Ok(0),
+        _ => Err(answer.text()),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn answers_that_are_not_taken_have_their_share_of_memory() {
+    let cluster = filled().await;
+    let (api, to) = (cluster.api(), address(cluster.api()));
+    is_served(api).await;
+    let whole = page(api).await.expect("a page");
+    let before = cluster.memory_bytes(1);
+    let (after, held) = most(|| cluster.memory_bytes(1), take_nothing(to)).await;
+    let grown = after.saturating_sub(before) / MIB;
+    assert!(grown < 2 * CLIENTS_BYTES_MAX as u64 / MIB, "{grown} MiB more");
+    // From now on, the greedy client gets short pages, and the other one full ones.
+    let greedy = api.at(GREEDY);
+    assert!(page(&greedy).await.expect("a page") < whole / 2);
+    assert_eq!(page(api).await.expect("a page"), whole);
+    is_served(api).await;
+    drop(held);
+    wait_until("the greedy client has room again", async || match page(&greedy).await? {
+        entries if entries == whole => Ok(()),
+        entries => Err(format!("{entries} of {whole}")),
+    })
+    .await;
+}
+
+/// Sends bodies over HTTP/2 whose last byte never arrives. Returns the statuses of the answers.
+async fn never_end(to: SocketAddr) -> Vec<u16> {
+    let mut answers = JoinSet::new();
+    for _ in 0..4 {
+        let io = TokioIo::new(connect(to).await);
+        let (sender, connection) =
+            http2::handshake(TokioExecutor::new(), io).await.expect("HTTP/2");
+        tokio::spawn(connection);
+        for _ in 0..250 {
+            let mut sender = sender.clone();
+            answers.spawn(async move {
+                let pieces =
+                    stream::iter((0..15).map(|_| Ok::<_, std::io::Error>(vec![b' '; 65536])));
+                let body = Body::from_stream(pieces.chain(stream::pending()));
+                let request = hyper::Request::post("http://a/log").body(body).expect("a request");
+                sender.ready().await.expect("a connection");
+                sender.send_request(request).await.expect("an answer").status().as_u16()
+            });
+        }
+    }
+    answers.join_all().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bodies_that_never_end_have_their_share_of_memory() {
+    let cluster = filled().await;
+    let (api, to) = (cluster.api(), address(cluster.api()));
+    is_served(api).await;
+    let before = cluster.memory_bytes(1);
+    let attack = async { tokio::join!(never_end(to), is_served(api)).0 };
+    let (after, statuses) = most(|| cluster.memory_bytes(1), attack).await;
+    let of = |status| statuses.iter().filter(|one| **one == status).count();
+    assert_eq!(of(400) + of(503), 1000, "{statuses:?}");
+    assert!(of(503) > 0, "nothing was refused");
+    let grown = after.saturating_sub(before) / MIB;
+    assert!(grown < 2 * CLIENTS_BYTES_MAX as u64 / MIB, "{grown} MiB more");
+}
+
+/// Starts exports and reads only their statuses.
+async fn export_slowly(to: SocketAddr) -> Vec<TcpStream> {
+    let mut held = Vec::new();
+    for _ in 0..2 * EXPORTS_MAX {
+        let mut stream = ask(to, "GET", "/export", "").await;
+        if status(&mut stream).await == 200 {
+            held.push(stream);
+        }
+    }
+    held
+}
+
+/// The address gives each of many short events four long members.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn events_that_become_long_entries_are_bounded() {
+    let cluster = TestCluster::start().await;
+    let (api, follower) = (cluster.api(), cluster.a_follower().await);
+    let long = "%22".repeat(NAME_BYTES_MAX);
+    let batch = async |events: String| {
+        let name = "x".repeat(NAME_BYTES_MAX);
+        let members = format!("type={long}&action={long}&userId={long}&ip={long}");
+        let path = format!("/do/AUDIT_LOGGER/name/{name}/log/batch?{members}");
+        api.post(follower, &path, events).await
+    };
+    // 200 MB of entries from 150 kB.
+    batch("{}\n".repeat(EVENTS_MAX)).await.problem(503, "overloaded");
+    // As one command, they would be larger than what a node forwards to the leader.
+    let event = format!("{{{}}}", vec![r#""":0"#; 209].join(","));
+    let events = vec![event; BATCH_ITEMS_MAX].join(",");
+    batch(format!(r#"{{"entries":[{events}]}}"#)).await.problem(413, "body_too_large");
+    api.log(follower, r#"{"type":"t","action":"a"}"#).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_client_cannot_use_up_the_idempotency_keys() {
+    const ANSWERS_MAX: u64 = 4_000;
+    let settings = format!("idempotency = {{ answers_max = {ANSWERS_MAX} }}");
+    let setup = Setup { nodes: 1, settings, ..Setup::default() };
+    let cluster = TestCluster::start_as(setup).await;
+    let (api, greedy) = (cluster.api(), cluster.api().at(GREEDY));
+    let check = |name: &str| -> Value {
+        serde_json::from_str(&check_body(name, 1, HOUR_MS)).expect("a check")
+    };
+    // One check of each batch is admitted, so one answer is kept.
+    for number in 0..20 {
+        let name = format!("refused-{number}");
+        let checks: Vec<_> = (0..999).map(|_| check(&name)).collect();
+        let answer = greedy
+            .post_with_key(1, "/check/batch", &name, json!({"checks": checks}).to_string())
+            .await;
+        assert_eq!(answer.status, 200, "{number}: {}", answer.text());
+    }
+    let entries = vec![json!({"type": "t", "action": "a"}); 100];
+    let entries = json!({"entries": entries}).to_string();
+    let mut taken = 20;
+    let refused = loop {
+        let answer =
+            greedy.post_with_key(1, "/log/batch", &format!("log-{taken}"), entries.clone()).await;
+        if answer.status != 200 {
+            break answer;
+        }
+        taken += 100;
+    };
+    refused.problem(507, "idempotency_keys_full");
+    assert_eq!(taken, ANSWERS_MAX / 2 - 80, "half of them, but for what has no room as a whole");
+    // Checks and entries have a share each, so neither keeps the other out.
+    let checks: Vec<_> = (0..100).map(|number| check(&format!("own-{number}"))).collect();
+    let answer =
+        greedy.post_with_key(1, "/check/batch", "own", json!({"checks": checks}).to_string()).await;
+    assert_eq!(answer.status, 200, "{}", answer.text());
+    for number in 0..100 {
+        let name = format!("well-behaved-{number}");
+        let answer = api.post_with_key(1, "/check", &name, check(&name).to_string()).await;
+        answer.admitted(1, 0);
+    }
+}
+
+/// All attacks at once, for a while: the node still serves, with no more memory than operators are told to provide.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_greedy_clients_at_once_stop_nobody() {
+    let cluster = filled().await;
+    let (api, to) = (cluster.api(), address(cluster.api()));
+    let attack = async {
+        let exports = export_slowly(to).await;
+        assert_eq!(exports.len(), EXPORTS_MAX / 2);
+        let _answers = take_nothing(to).await;
+        let hang_ups = async {
+            hang_up(to, "GET", "/admin/hash", "").await;
+            hang_up(to, "POST", "/query", r#"{"limit":10000}"#).await;
+            hang_up(to, "GET", "/admin/backup", "").await;
+        };
+        tokio::join!(never_end(to), hang_ups, is_served(api));
+        is_served(api).await;
+    };
+    let (memory, ()) = most(|| cluster.memory_bytes(1), attack).await;
+    assert!(memory < MEMORY_BYTES_MAX as u64, "{} MiB", memory / MIB);
+}

@@ -1,0 +1,328 @@
+//! A node's simulated disk: what is durable, what is only written so far, and what a crash leaves.
+//!
+//! The log is one ordered stream of writes, as in `storage/log/mod.rs`: a sync makes everything durable that was written
+//! before it began. The state on disk is that of the last flush, or of a later commit. A crash keeps what was durable
+//! and a random part of the later writes, from the first one on, because the system may have written them back or not.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use rand::Rng;
+use rand::rngs::StdRng;
+use tokio::time::Instant;
+
+use tallykeep_machine::{Effects, Row, Table, View, Write};
+use tallykeep_memory::Memory;
+use tallykeep_storage::{Done, Marks};
+
+use crate::environment::world::{World, lock};
+
+/// A disk. It outlives the processes that use it. Clones share it.
+#[derive(Clone)]
+pub struct Disk {
+    pub(crate) node: u64,
+    pub(crate) world: Arc<World>,
+    pub(crate) log: Arc<Mutex<LogDisk>>,
+    pub(crate) state: Arc<Mutex<StateDisk>>,
+    /// The part that cannot be read, see `rot.rs`.
+    pub(crate) rotten: Arc<Mutex<Option<Part>>>,
+    rng: Arc<Mutex<StdRng>>,
+}
+
+/// What the log holds.
+#[derive(Clone, Default)]
+pub(crate) struct LogImage {
+    pub(crate) entries: BTreeMap<u64, Vec<u8>>,
+    pub(crate) metas: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// The last entry purged, and its mark.
+    pub(crate) purged: Option<(u64, Vec<u8>)>,
+    /// Purged and truncated entries, which the files still have.
+    pub(crate) remains: Vec<(u64, Vec<u8>)>,
+}
+
+/// One write to the log.
+#[derive(Clone)]
+pub(crate) enum LogWrite {
+    Append(u64, Vec<u8>),
+    Truncate(u64),
+    Purge(u64, Vec<u8>),
+    EraseRemains,
+    Meta(Vec<u8>, Vec<u8>),
+}
+
+impl LogImage {
+    pub(crate) fn make(&mut self, write: LogWrite) {
+        match write {
+            LogWrite::Append(index, entry) => {
+                self.entries.insert(index, entry);
+            }
+            LogWrite::Truncate(index) => {
+                self.remains.extend(self.entries.split_off(&index));
+            }
+            LogWrite::Purge(index, mark) => {
+                let kept = self.entries.split_off(&(index + 1));
+                self.remains.extend(std::mem::replace(&mut self.entries, kept));
+                self.purged = Some((index, mark));
+            }
+            LogWrite::EraseRemains => self.remains.clear(),
+            LogWrite::Meta(meta, bytes) => {
+                self.metas.insert(meta, bytes);
+            }
+        }
+    }
+}
+
+/// The log: as it is read, as it is on disk, and the writes in between.
+#[derive(Default)]
+pub(crate) struct LogDisk {
+    pub(crate) read: LogImage,
+    pub(crate) durable: LogImage,
+    pub(crate) written: VecDeque<LogWrite>,
+    /// How many writes have become durable.
+    kept: usize,
+    /// The callbacks of the next sync.
+    waiting: Vec<Done>,
+    is_syncing: bool,
+    slow_ms: u64,
+    /// No sync ends before this time.
+    still_until: Option<Instant>,
+    crashes: u64,
+}
+
+impl LogDisk {
+    pub(crate) fn write(&mut self, write: LogWrite) {
+        self.read.make(write.clone());
+        self.written.push_back(write);
+    }
+
+    pub(crate) fn keep(&mut self, writes: usize) {
+        self.kept += writes;
+        for write in self.written.drain(..writes) {
+            self.durable.make(write);
+        }
+    }
+}
+
+/// The contents of the state, and its marks. Clones are cheap.
+#[derive(Clone, Default)]
+pub(crate) struct StateImage {
+    pub(crate) rows: Memory,
+    pub(crate) marks: Marks,
+    /// Audit entries that were overwritten, which the files still have.
+    pub(crate) remains: Arc<Vec<Row>>,
+    /// See `StateStorage::number`.
+    pub(crate) number: u64,
+}
+
+/// One commit to the state.
+#[derive(Clone)]
+pub(crate) struct Commit {
+    pub(crate) effects: Effects,
+    pub(crate) index: u64,
+    pub(crate) applied: Vec<u8>,
+    pub(crate) membership: Option<Vec<u8>>,
+}
+
+impl StateImage {
+    pub(crate) fn make(&mut self, commit: &Commit) {
+        for write in &commit.effects.writes {
+            if let Write::Put { table: Table::Entry, key, .. } = write
+                && let Ok(Some(old)) = self.rows.get(Table::Entry, key)
+            {
+                Arc::make_mut(&mut self.remains).push((key.clone(), old));
+            }
+        }
+        self.rows.make(&commit.effects);
+        self.marks.index = Some(commit.index);
+        self.marks.applied = Some(commit.applied.clone());
+        if let Some(membership) = &commit.membership {
+            self.marks.membership = Some(membership.clone());
+        }
+    }
+}
+
+/// The state: as it is read, as it is on disk, and the commits in between.
+#[derive(Default)]
+pub(crate) struct StateDisk {
+    pub(crate) read: StateImage,
+    pub(crate) durable: StateImage,
+    pub(crate) written: VecDeque<Commit>,
+    /// On disk as soon as it is set.
+    pub(crate) folder_id: Option<u128>,
+}
+
+impl StateDisk {
+    pub(crate) fn keep(&mut self, commits: usize) {
+        for commit in self.written.drain(..commits) {
+            self.durable.make(&commit);
+        }
+    }
+}
+
+/// The contents of a disk at one moment.
+#[derive(Clone, Default)]
+pub struct DiskCopy {
+    log: LogImage,
+    state: StateImage,
+    folder_id: Option<u128>,
+}
+
+/// A part of a data folder, which may be on a volume of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Part {
+    Log,
+    State,
+}
+
+impl Disk {
+    pub fn new(node: u64, world: Arc<World>) -> Self {
+        let rng = Arc::new(Mutex::new(world.fork_rng()));
+        Self {
+            node,
+            world,
+            log: Arc::default(),
+            state: Arc::default(),
+            rotten: Arc::default(),
+            rng,
+        }
+    }
+
+    /// Makes each sync slower by up to `ms`.
+    pub fn slow_down(&self, ms: u64) {
+        lock(&self.log).slow_ms = ms;
+    }
+
+    /// Blocks all syncs for this long, from now on.
+    pub fn stand_still(&self, lasts: Duration) {
+        lock(&self.log).still_until = Some(Instant::now() + lasts);
+    }
+
+    /// Ends the process, in whatever way: a part of the unsynced data is lost.
+    pub fn crash(&self) {
+        let mut rng = lock(&self.rng);
+        let mut log = lock(&self.log);
+        let kept = rng.random_range(0..=log.written.len());
+        let lost = log.written.len() - kept;
+        log.keep(kept);
+        log.read = log.durable.clone();
+        log.written.clear();
+        log.is_syncing = false;
+        log.crashes += 1;
+        // Dropped at the end, when no lock is held any more.
+        let waiting = std::mem::take(&mut log.waiting);
+        drop(log);
+        let mut state = lock(&self.state);
+        let commits = rng.random_range(0..=state.written.len());
+        state.keep(commits);
+        state.written.clear();
+        state.read = state.durable.clone();
+        let index = state.durable.marks.index;
+        drop((state, rng));
+        self.world.note(format_args!(
+            "disk {}: {kept} writes kept, {lost} lost, state at {index:?}",
+            self.node
+        ));
+        drop(waiting);
+    }
+
+    /// Deletes everything on it.
+    pub fn wipe(&self) {
+        self.put(DiskCopy::default());
+    }
+
+    /// Deletes one part and keeps the other.
+    pub fn lose(&self, part: Part) {
+        let copy = self.copy();
+        self.put(match part {
+            Part::Log => DiskCopy { log: LogImage::default(), ..copy },
+            Part::State => DiskCopy { state: StateImage::default(), folder_id: None, ..copy },
+        });
+    }
+
+    /// The durable contents, as in a snapshot of the disk.
+    pub fn copy(&self) -> DiskCopy {
+        let (log, state) = (lock(&self.log), lock(&self.state));
+        let (log, folder_id) = (log.durable.clone(), state.folder_id);
+        DiskCopy { log, state: state.durable.clone(), folder_id }
+    }
+
+    /// Replaces the contents. Call this only while no process uses the disk.
+    pub fn put(&self, copy: DiskCopy) {
+        let DiskCopy { log: image, state, folder_id } = copy;
+        let mut log = lock(&self.log);
+        let crashes = log.crashes;
+        *log = LogDisk { read: image.clone(), durable: image, crashes, ..LogDisk::default() };
+        let read = state.clone();
+        *lock(&self.state) = StateDisk { read, durable: state, folder_id, ..StateDisk::default() };
+    }
+
+    /// Makes everything durable that was written, because the process has closed the disk.
+    pub(crate) fn sync_all(&self) {
+        let mut log = lock(&self.log);
+        let writes = log.written.len();
+        log.keep(writes);
+        log.crashes += 1;
+        log.is_syncing = false;
+        let waiting = std::mem::take(&mut log.waiting);
+        drop(log);
+        waiting.into_iter().for_each(|done| done(Ok(())));
+    }
+
+    /// Calls `done` when everything that was written so far is on disk.
+    pub(crate) fn sync(&self, done: Done) {
+        if self.world.planted.acknowledges_before_sync {
+            // The planted bug: like a disk that reports a sync that it has not done.
+            done(Ok(()));
+            self.begin_sync(Box::new(|_| ()));
+        } else {
+            self.begin_sync(done);
+        }
+    }
+
+    fn begin_sync(&self, done: Done) {
+        let mut log = lock(&self.log);
+        log.waiting.push(done);
+        if !std::mem::replace(&mut log.is_syncing, true) {
+            tokio::spawn(self.clone().syncs(log.crashes));
+        }
+    }
+
+    async fn syncs(self, crashes: u64) {
+        loop {
+            let (waiting, until, slow_ms) = {
+                let mut log = lock(&self.log);
+                // The process may have ended before this task first ran.
+                if log.crashes != crashes {
+                    return;
+                }
+                (std::mem::take(&mut log.waiting), log.kept + log.written.len(), log.slow_ms)
+            };
+            let ms = {
+                let mut rng = lock(&self.rng);
+                rng.random_range(0..=self.world.plan.sync_ms_max) + rng.random_range(0..=slow_ms)
+            };
+            tokio::time::sleep(Duration::from_millis(ms)).await;
+            let still_until = lock(&self.log).still_until;
+            if let Some(until) = still_until {
+                tokio::time::sleep_until(until).await;
+            }
+            let mut log = lock(&self.log);
+            if log.crashes != crashes {
+                // The process that requested this sync has ended.
+                return;
+            }
+            // An erasure may have made some of them durable meanwhile.
+            let writes = until.saturating_sub(log.kept);
+            log.keep(writes);
+            let is_last = log.waiting.is_empty();
+            log.is_syncing = !is_last;
+            drop(log);
+            self.world.note(format_args!("disk {}: {writes} writes synced", self.node));
+            waiting.into_iter().for_each(|done| done(Ok(())));
+            if is_last {
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! The log of one process on its node's simulated disk. It refuses what `storage/log/mod.rs` refuses.
+
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+
+use tallykeep_runtime::damage::Damage;
+use tallykeep_storage::{Done, EraseError, Flushed, LogStorage, Meta, StateStorage};
+
+use crate::environment::disk::{Disk, LogDisk, LogWrite, Part};
+use crate::environment::lifecycle::Life;
+use crate::environment::state_disk::ProcessState;
+use crate::environment::world::lock;
+
+/// See [`LogStorage`].
+pub struct ProcessLog {
+    disk: Disk,
+    life: Arc<Life>,
+    flushed: Flushed,
+    damage: Damage,
+}
+
+impl ProcessLog {
+    /// The log on `disk`, beside `state`.
+    pub fn open(disk: Disk, life: Arc<Life>, state: &ProcessState) -> Self {
+        Self { disk, life, flushed: state.flushed(), damage: state.damage().clone() }
+    }
+
+    fn write(&self, write: LogWrite) -> io::Result<()> {
+        self.life.check()?;
+        lock(&self.disk.log).write(write);
+        Ok(())
+    }
+
+    fn log(&self) -> std::sync::MutexGuard<'_, LogDisk> {
+        lock(&self.disk.log)
+    }
+}
+
+/// The index that the next append must have; `None` if any is allowed.
+fn next(log: &LogDisk) -> Option<u64> {
+    let behind_last = log.read.entries.last_key_value().map(|(last, _)| last + 1);
+    behind_last.or(log.read.purged.as_ref().map(|(purged, _)| purged + 1))
+}
+
+fn misplaced(index: u64) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, format!("entry {index} may not come here"))
+}
+
+impl LogStorage for ProcessLog {
+    fn append(&self, entries: Vec<(u64, Vec<u8>)>, done: Done) -> io::Result<()> {
+        self.life.check()?;
+        for (index, entry) in entries {
+            if next(&self.log()).is_some_and(|next| next != index) {
+                return Err(misplaced(index));
+            }
+            self.write(LogWrite::Append(index, entry))?;
+        }
+        self.disk.sync(done);
+        Ok(())
+    }
+
+    fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<(u64, Vec<u8>)>> {
+        self.life.check()?;
+        self.disk.check(Part::Log, &self.damage)?;
+        let log = self.log();
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        if range.is_empty() {
+            return Ok(entries);
+        }
+        for (index, entry) in log.read.entries.range(range) {
+            bytes += entry.len();
+            entries.push((*index, entry.clone()));
+            if bytes >= max_bytes {
+                break;
+            }
+        }
+        Ok(entries)
+    }
+
+    fn last(&self) -> io::Result<Option<(u64, Vec<u8>)>> {
+        self.life.check()?;
+        let log = self.log();
+        Ok(log.read.entries.last_key_value().map(|(index, entry)| (*index, entry.clone())))
+    }
+
+    fn truncate_from(&self, index: u64) -> io::Result<()> {
+        if self.purged_to().is_some_and(|purged| index <= purged) {
+            return Err(misplaced(index));
+        }
+        self.write(LogWrite::Truncate(index))
+    }
+
+    fn purge_to(&self, index: u64, mark: &[u8]) -> io::Result<()> {
+        if !self.flushed.covers(index) {
+            return Err(misplaced(index));
+        }
+        if self.purged_to().is_some_and(|purged| index <= purged) {
+            return Ok(());
+        }
+        self.write(LogWrite::Purge(index, mark.to_vec()))?;
+        self.disk.sync(Box::new(|_| ()));
+        Ok(())
+    }
+
+    fn put_meta(&self, meta: Meta, bytes: &[u8]) -> io::Result<()> {
+        self.write(LogWrite::Meta(meta.key(), bytes.to_vec()))
+    }
+
+    fn put_meta_synced(&self, meta: Meta, bytes: &[u8], done: Done) -> io::Result<()> {
+        self.put_meta(meta, bytes)?;
+        self.disk.sync(done);
+        Ok(())
+    }
+
+    fn get_meta(&self, meta: Meta) -> io::Result<Option<Vec<u8>>> {
+        self.life.check()?;
+        let log = self.log();
+        Ok(match meta {
+            Meta::Purged => log.read.purged.as_ref().map(|(_, mark)| mark.clone()),
+            _ => log.read.metas.get(&meta.key()).cloned(),
+        })
+    }
+
+    fn purged_to(&self) -> Option<u64> {
+        self.log().read.purged.as_ref().map(|(index, _)| *index)
+    }
+
+    fn erase_purged(&self) -> Result<(), EraseError> {
+        if self.disk.world.planted.keeps_purged_entries {
+            return Ok(());
+        }
+        self.write(LogWrite::EraseRemains)?;
+        let mut log = self.log();
+        let writes = log.written.len();
+        log.keep(writes);
+        Ok(())
+    }
+
+    fn sync(&self, done: Done) -> io::Result<()> {
+        self.life.check()?;
+        self.disk.sync(done);
+        Ok(())
+    }
+
+    fn bytes_since(&self, index: u64) -> u64 {
+        let log = self.log();
+        log.read.entries.range(index..).map(|(_, entry)| entry.len() as u64).sum()
+    }
+
+    fn close(&self) -> io::Result<()> {
+        self.life.check()?;
+        self.disk.sync_all();
+        Ok(())
+    }
+}

@@ -1,0 +1,204 @@
+//! The state of one process on its node's simulated disk. Checkpoints of it are real files.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use tallykeep_machine::{CellSnapshot, Effects, Machine, Row, Snapshot, Source, Table, View};
+use tallykeep_memory::Memory;
+use tallykeep_primitives::codec;
+use tallykeep_runtime::damage::Damage;
+use tallykeep_storage::{EraseError, Flushed, KeyRange, Marks, StateStorage};
+
+use crate::environment::disk::{Commit, Disk, Part, StateImage};
+use crate::environment::lifecycle::Life;
+use crate::environment::world::lock;
+use crate::invariants::trees;
+
+/// See [`StateStorage`].
+pub struct ProcessState {
+    disk: Disk,
+    life: Arc<Life>,
+    flushed: Flushed,
+    damage: Damage,
+}
+
+/// A checkpoint's one file.
+const FILE: &str = "rows";
+
+/// The contents of that file.
+#[derive(Serialize, Deserialize)]
+struct Checkpoint {
+    rows: Memory,
+    remains: Arc<Vec<Row>>,
+    index: Option<u64>,
+    applied: Option<Vec<u8>>,
+    membership: Option<Vec<u8>>,
+}
+
+impl ProcessState {
+    pub fn open(disk: Disk, life: Arc<Life>) -> Self {
+        let flushed = Flushed::default();
+        if let Some(index) = lock(&disk.state).durable.marks.index {
+            flushed.raise(index);
+        }
+        Self { disk, life, flushed, damage: Damage::default() }
+    }
+
+    /// Up to which index it is on disk.
+    pub fn flushed(&self) -> Flushed {
+        self.flushed.clone()
+    }
+
+    fn image(&self) -> StateImage {
+        lock(&self.disk.state).read.clone()
+    }
+
+    fn rows(&self) -> Memory {
+        lock(&self.disk.state).read.rows.clone()
+    }
+}
+
+impl View for ProcessState {
+    fn get(&self, table: Table, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
+        self.life.check()?;
+        self.disk.check(Part::State, &self.damage)?;
+        self.rows().get(table, key)
+    }
+
+    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> io::Result<Vec<Row>> {
+        self.life.check()?;
+        self.disk.check(Part::State, &self.damage)?;
+        self.rows().scan(table, from, to, limit)
+    }
+}
+
+impl Source for ProcessState {
+    fn with_cells(&self, _: Vec<Vec<u8>>) -> CellSnapshot {
+        CellSnapshot(Box::new(self.rows()))
+    }
+
+    fn whole(&self) -> io::Result<Box<dyn Snapshot>> {
+        Ok(Box::new(self.rows()))
+    }
+}
+
+impl StateStorage for ProcessState {
+    fn commit(
+        &self,
+        effects: Effects,
+        index: u64,
+        applied: Vec<u8>,
+        membership: Option<Vec<u8>>,
+    ) -> io::Result<()> {
+        self.life.check()?;
+        let commit = Commit { effects, index, applied, membership };
+        let world = &self.disk.world;
+        if let Err(what) = lock(&world.replicas).note(self.disk.node, &commit) {
+            world.violate("replicas are equal at equal index", what);
+        }
+        if let Err(what) = lock(&world.seeded).note(&world.plan, &commit) {
+            world.violate("no file changes the settings", what);
+        }
+        if world.plan.has_evidence
+            && let Err(what) = lock(&world.trees).note(&commit)
+        {
+            world.violate(trees::INVARIANT, what);
+        }
+        let mut state = lock(&self.disk.state);
+        state.read.make(&commit);
+        state.written.push_back(commit);
+        Ok(())
+    }
+
+    fn damage(&self) -> &Damage {
+        &self.damage
+    }
+
+    fn marks(&self) -> Marks {
+        self.image().marks
+    }
+
+    fn folder_id(&self) -> io::Result<Option<u128>> {
+        self.life.check()?;
+        Ok(lock(&self.disk.state).folder_id)
+    }
+
+    fn set_folder_id(&self, id: u128) -> io::Result<()> {
+        self.life.check()?;
+        lock(&self.disk.state).folder_id = Some(id);
+        Ok(())
+    }
+
+    fn content_hash(&self, _: &dyn Fn() -> bool) -> io::Result<(Marks, [u8; 32])> {
+        self.life.check()?;
+        let StateImage { rows, marks, .. } = self.image();
+        Ok((marks, Sha256::digest(codec::encode_as(1, &rows)).into()))
+    }
+
+    fn flush(&self) -> io::Result<()> {
+        self.life.check()?;
+        let mut state = lock(&self.disk.state);
+        let commits = state.written.len();
+        state.keep(commits);
+        if let Some(index) = state.durable.marks.index {
+            self.flushed.raise(index);
+        }
+        Ok(())
+    }
+
+    fn checkpoint(&self, into: &Path) -> io::Result<Marks> {
+        self.flush()?;
+        let StateImage { rows, marks, remains, .. } = self.image();
+        let Marks { index, applied, membership } = marks.clone();
+        fs::create_dir_all(into)?;
+        let checkpoint = Checkpoint { rows, remains, index, applied, membership };
+        fs::write(into.join(FILE), codec::encode_as(1, &checkpoint))?;
+        Ok(marks)
+    }
+
+    fn machine_at(&self, checkpoint: &Path) -> io::Result<Machine> {
+        let checkpoint: Checkpoint = codec::decode_as(1, &fs::read(checkpoint.join(FILE))?)?;
+        Machine::load(&checkpoint.rows)
+    }
+
+    fn install(&self, verified: &Path) -> io::Result<()> {
+        self.life.check()?;
+        let checkpoint: Checkpoint = codec::decode_as(1, &fs::read(verified.join(FILE))?)?;
+        let Checkpoint { rows, remains, index, applied, membership } = checkpoint;
+        if index.is_none_or(|index| lock(&self.disk.state).durable.marks.index > Some(index)) {
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "an old checkpoint"));
+        }
+        let (marks, number) = (Marks { index, applied, membership }, self.number() + 1);
+        let image = StateImage { rows, marks, remains, number };
+        let mut state = lock(&self.disk.state);
+        state.written.clear();
+        state.durable = image.clone();
+        state.read = image;
+        index.into_iter().for_each(|index| self.flushed.raise(index));
+        Ok(())
+    }
+
+    fn number(&self) -> u64 {
+        lock(&self.disk.state).read.number
+    }
+
+    fn erase(&self, ranges: &[KeyRange]) -> Result<(), EraseError> {
+        if self.disk.world.planted.never_erases {
+            return Err(EraseError::Busy("a planted bug".to_owned()));
+        }
+        self.flush()?;
+        let is_in = |key: &Vec<u8>| {
+            let mut entries = ranges.iter().filter(|(table, ..)| *table == Table::Entry);
+            entries.any(|(_, from, to)| (from..to).contains(&key))
+        };
+        let mut state = lock(&self.disk.state);
+        Arc::make_mut(&mut state.durable.remains).retain(|(key, _)| !is_in(key));
+        state.read.remains = state.durable.remains.clone();
+        Ok(())
+    }
+}

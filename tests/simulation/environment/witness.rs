@@ -1,0 +1,70 @@
+//! An honest outside witness, which is sometimes silent.
+//!
+//! Invariants: it never has to refuse a checkpoint. After the last fault, it cosigns the whole ledger within a bounded time.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use futures_util::future::BoxFuture;
+
+use tallykeep_cosign::{AddCheckpoint, Witness, WitnessClient};
+use tallykeep_tlog::{Hash, KeyKind, SecretKey, SignedCheckpoint, is_prefix};
+
+use crate::environment::outside::{Route, Service};
+use crate::environment::world::{World, lock};
+use crate::invariants::trees;
+
+pub const NEVER_REFUSES: &str = "an honest witness never has to refuse";
+pub const NAME: &str = "witness.example";
+
+/// The size and the root that the witness has cosigned last, by origin.
+#[derive(Default)]
+pub struct Cosigned(BTreeMap<String, (u64, Hash)>);
+
+fn key() -> SecretKey {
+    SecretKey::new(&[1; 32])
+}
+
+/// The witness, as a process reaches it.
+pub fn reached_by(route: Route) -> Witness {
+    Witness::new(key().verifier(NAME.to_owned(), KeyKind::Cosigner), Client(route))
+}
+
+struct Client(Route);
+
+impl WitnessClient for Client {
+    fn add_checkpoint(&self, request: AddCheckpoint) -> BoxFuture<'_, io::Result<(u16, String)>> {
+        Box::pin(self.0.call(Service::Witness, async move { answer(&self.0.world, &request) }))
+    }
+}
+
+/// The status and the body, as c2sp.org/tlog-witness has them.
+fn answer(world: &World, request: &AddCheckpoint) -> (u16, String) {
+    let AddCheckpoint { old, proof, signed } = request;
+    let new = &signed.checkpoint;
+    if let Err(what) = lock(&world.trees).check(new) {
+        world.violate(trees::INVARIANT, what);
+    }
+    let mut cosigned = lock(&world.cosigned);
+    let (size, root) = cosigned.0.get(&new.origin).copied().unwrap_or_default();
+    if *old != size {
+        return (409, format!("{size}\n"));
+    }
+    if size > 0 && !is_prefix((size, &root), (new.size, &new.root), proof) {
+        world.violate(NEVER_REFUSES, format!("{} events do not continue {size}", new.size));
+        return (422, String::new());
+    }
+    cosigned.0.insert(new.origin.clone(), (new.size, new.root));
+    world.note(format_args!("the witness cosigns {} events", new.size));
+    let text = new.text();
+    let signatures = vec![key().cosign(NAME.to_owned(), &text, world.true_ms() / 1000)];
+    let note = SignedCheckpoint { checkpoint: new.clone(), signatures }.to_text();
+    (200, note[text.len() + 1..].to_owned())
+}
+
+/// Whether the witness has cosigned this checkpoint.
+pub fn has_cosigned(signed: &SignedCheckpoint) -> bool {
+    let (key, text) =
+        (key().verifier(NAME.to_owned(), KeyKind::Cosigner), signed.checkpoint.text());
+    signed.signatures.iter().any(|signature| key.has_signed(&text, signature))
+}

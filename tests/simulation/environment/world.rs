@@ -1,0 +1,213 @@
+//! The state that all parts of a simulation share: its time, its randomness, and its events.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::auditors::Secrets;
+use crate::environment::bucket::Bucket;
+use crate::environment::clock;
+use crate::environment::host::NODES;
+use crate::environment::outside::Outages;
+use crate::environment::witness::Cosigned;
+use crate::faults::planted::Planted;
+use crate::history::History;
+use crate::invariants::archived::Excused;
+use crate::invariants::leaders::Leaders;
+use crate::invariants::replicas::Replicas;
+use crate::invariants::settings::Seeded;
+use crate::invariants::trees::Trees;
+
+/// One run.
+pub struct World {
+    /// The folder for the nodes' only real files: snapshots.
+    pub dir: PathBuf,
+    pub planted: Planted,
+    pub plan: Plan,
+    pub history: Mutex<History>,
+    pub replicas: Mutex<Replicas>,
+    pub leaders: Mutex<Leaders>,
+    pub seeded: Mutex<Seeded>,
+    pub trees: Mutex<Trees>,
+    pub secrets: Mutex<Secrets>,
+    pub outages: Mutex<Outages>,
+    pub cosigned: Mutex<Cosigned>,
+    pub bucket: Mutex<Bucket>,
+    pub excused: Mutex<Excused>,
+    started: Instant,
+    rng: Mutex<StdRng>,
+    trace: Mutex<Trace>,
+    counts: Mutex<BTreeMap<&'static str, u64>>,
+    violation: Mutex<Option<Violation>>,
+    tolerated: Mutex<Vec<&'static str>>,
+    violated: Notify,
+}
+
+/// The parameters that a seed sets for its whole run.
+#[derive(Clone, Debug)]
+pub struct Plan {
+    /// How long faults happen.
+    pub faulty: Duration,
+    /// The longest time between two faults.
+    pub calm_ms_max: u64,
+    /// See `RaftSettings::snapshot_log_bytes`.
+    pub snapshot_log_bytes: u64,
+    pub clients: u64,
+    /// The longest time between two requests of a client.
+    pub think_ms_max: u64,
+    /// The longest time that a sync of a disk takes.
+    pub sync_ms_max: u64,
+    /// Whether faults that last follow the short ones.
+    pub has_lasting_faults: bool,
+    /// The only node whose file has the right retention.
+    pub node_with_retention: u64,
+    /// What each piece takes between two nodes at least. If that is not 0, they pipeline groups and batches.
+    pub distance: Duration,
+    /// Whether the nodes sign and erase, have a witness, and auditors ask them.
+    pub has_evidence: bool,
+    /// If the cluster has an archive: after how many ms entries move there. Otherwise none expires.
+    pub retention_ms: Option<u64>,
+}
+
+/// A violated invariant, with an explanation.
+#[derive(Clone, Debug)]
+pub struct Violation {
+    pub invariant: &'static str,
+    pub what: String,
+}
+
+/// A hash of all events.
+struct Trace {
+    hash: DefaultHasher,
+    events: u64,
+    is_printed: bool,
+}
+
+impl World {
+    pub fn new(seed: u64, planted: Planted, dir: PathBuf) -> Self {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let plan = Plan {
+            faulty: Duration::from_secs(rng.random_range(10..=25)),
+            calm_ms_max: rng.random_range(400..=3_000),
+            snapshot_log_bytes: rng.random_range(20_000..=200_000),
+            clients: rng.random_range(3..=8),
+            think_ms_max: rng.random_range(30..=250),
+            sync_ms_max: rng.random_range(1..=5),
+            has_lasting_faults: rng.random(),
+            node_with_retention: rng.random_range(1..=NODES),
+            distance: Duration::from_millis(if seed % 3 == 2 { 5 } else { 0 }),
+            has_evidence: seed % 4 == 2,
+            retention_ms: (seed % 8 == 2).then(|| rng.random_range(3_000..=10_000)),
+        };
+        let is_printed = std::env::var_os("SIMULATION_TRACE").is_some();
+        Self {
+            dir,
+            planted,
+            plan,
+            history: Mutex::default(),
+            replicas: Mutex::default(),
+            leaders: Mutex::default(),
+            seeded: Mutex::default(),
+            trees: Mutex::default(),
+            secrets: Mutex::default(),
+            outages: Mutex::default(),
+            cosigned: Mutex::default(),
+            bucket: Mutex::default(),
+            excused: Mutex::default(),
+            started: Instant::now(),
+            rng: Mutex::new(rng),
+            trace: Mutex::new(Trace { hash: DefaultHasher::new(), events: 0, is_printed }),
+            counts: Mutex::default(),
+            violation: Mutex::default(),
+            tolerated: Mutex::default(),
+            violated: Notify::new(),
+        }
+    }
+
+    /// The time since the simulation began.
+    pub fn now(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    /// The true time, in ms since the Unix epoch.
+    pub fn true_ms(&self) -> u64 {
+        clock::true_ms(self.now())
+    }
+
+    /// A separate generator, so that the random numbers of one part do not affect another.
+    pub fn fork_rng(&self) -> StdRng {
+        StdRng::seed_from_u64(lock(&self.rng).random())
+    }
+
+    /// Records an event, which becomes part of the run's hash.
+    pub fn note(&self, event: fmt::Arguments<'_>) {
+        let now_ms = self.now().as_millis();
+        let mut trace = lock(&self.trace);
+        let text = event.to_string();
+        (now_ms, &text).hash(&mut trace.hash);
+        trace.events += 1;
+        if trace.is_printed {
+            println!("{now_ms:>6} {text}");
+        }
+    }
+
+    /// Records a fault of `kind`, and counts it.
+    pub fn fault(&self, kind: &'static str, event: fmt::Arguments<'_>) {
+        *lock(&self.counts).entry(kind).or_default() += 1;
+        self.note(format_args!("{kind}: {event}"));
+    }
+
+    /// Ignores violations of `invariant`, for a fault that is known to cause them.
+    pub fn tolerate(&self, invariant: &'static str) {
+        lock(&self.tolerated).push(invariant);
+    }
+
+    /// Records that an invariant does not hold. The first one ends the run.
+    pub fn violate(&self, invariant: &'static str, what: String) {
+        if lock(&self.tolerated).contains(&invariant) {
+            return;
+        }
+        self.note(format_args!("VIOLATION of {invariant}: {what}"));
+        lock(&self.violation).get_or_insert(Violation { invariant, what });
+        self.violated.notify_one();
+    }
+
+    pub fn violation(&self) -> Option<Violation> {
+        lock(&self.violation).clone()
+    }
+
+    /// Waits until an invariant does not hold.
+    pub async fn violated(&self) -> Violation {
+        loop {
+            if let Some(violation) = self.violation() {
+                return violation;
+            }
+            self.violated.notified().await;
+        }
+    }
+
+    /// The hash of all events so far, and their number.
+    pub fn trace(&self) -> (u64, u64) {
+        let trace = lock(&self.trace);
+        (trace.hash.finish(), trace.events)
+    }
+
+    /// How often each fault happened.
+    pub fn faults(&self) -> BTreeMap<&'static str, u64> {
+        lock(&self.counts).clone()
+    }
+}
+
+/// Takes a lock, which is always free: there is one thread, and no task holds a lock across an
+/// await.
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.try_lock().expect("one thread, and no lock is taken twice")
+}

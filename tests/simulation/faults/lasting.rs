@@ -1,0 +1,254 @@
+//! Invariant: while a majority of the voters is healthy and connected, it serves, whatever happens to the others and
+//! however long that lasts.
+//!
+//! - At any time, a majority of the nodes has acknowledged a write within [`PAUSE_MAX`].
+//! - No node is ready for that long without acknowledging one.
+//! - The term grows by at most [`TERMS_MAX`] for each faulty node, and not at all if the leader is healthy.
+
+use std::collections::BTreeSet;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use rand::Rng;
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom, SliceRandom};
+use tokio::time::{Instant, sleep};
+
+use tallykeep_raft::Leadership;
+
+use crate::clients::ask_of;
+use crate::environment::host::Host;
+use crate::environment::network::{NameServers, Network, Rule};
+use crate::environment::world::{World, lock};
+use crate::history::{Ask, Told};
+use crate::invariants::liveness::{OBSERVER, PATIENCE};
+
+/// The longest time without a write at a majority of the nodes, for each faulty node: each may lead in turn.
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// One election, with some split votes.
+const TERMS_MAX: u64 = 4;
+/// The longest round trip between nodes that count as connected.
+pub const ROUND_TRIP_MAX: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Each node gets a write this long after its last answer.
+const WRITE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Causes faults that the seed chooses, checks the invariant while they last, and mends them.
+///
+/// # Errors
+/// If it does not hold.
+pub async fn run(world: &World, hosts: &[Host], network: &Network) -> Result<(), String> {
+    let mut rng = world.fork_rng();
+    let mut hosts: Vec<&Host> = hosts.iter().filter(|host| host.is_enlisted()).collect();
+    at_rest(&hosts).await?;
+    // A membership change may have ended with a learner, which is part of no majority.
+    let voters = hosts[0].process().ok_or("a node is down")?.node.voters();
+    hosts.retain(|host| voters.contains(&host.id));
+    hosts.shuffle(&mut rng);
+    if rng.random_ratio(2, 3) {
+        hosts.sort_by_key(|host| !leads(host));
+    }
+    let faulty = &hosts[..(hosts.len() - 1) / 2];
+    let lasts = PAUSE_MAX * faulty.len() as u32 + Duration::from_secs(rng.random_range(5..=20));
+    let watch = Watch::begin(world, &hosts, faulty);
+    let mut faults = Faults { world, network, hosts: &hosts, rng, lasts };
+    faults.hit_all();
+    for host in faulty {
+        for _ in 0..faults.rng.random_range(1..=3) {
+            faults.hit(host).await;
+        }
+    }
+    watch.keep(lasts).await?;
+    network.mend_all();
+    for host in &hosts {
+        host.start().await;
+    }
+    world.note(format_args!("the faults that lasted are mended"));
+    Ok(())
+}
+
+/// Waits until all nodes have been ready, in one term, for long enough that earlier faults cause no election any more.
+async fn at_rest(hosts: &[&Host]) -> Result<(), String> {
+    let (began, mut since, mut last) = (Instant::now(), Instant::now(), 0);
+    while since.elapsed() < Duration::from_secs(2) {
+        let now = term(hosts);
+        if std::mem::replace(&mut last, now) != now || !hosts.iter().all(|host| is_ready(host)) {
+            since = Instant::now();
+        }
+        if began.elapsed() > PATIENCE {
+            return Err("the cluster does not come to rest without faults".to_owned());
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+struct Faults<'a> {
+    world: &'a World,
+    network: &'a Network,
+    hosts: &'a [&'a Host],
+    rng: StdRng,
+    lasts: Duration,
+}
+
+impl Faults<'_> {
+    /// Faults of what all nodes share. They stay healthy and connected.
+    fn hit_all(&mut self) {
+        if self.rng.random_ratio(1, 3) {
+            let kinds = [NameServers::Slow, NameServers::Silent, NameServers::Failing];
+            let kind = *kinds.choose(&mut self.rng).expect("there are kinds");
+            self.world.fault("name servers", format_args!("{kind:?}"));
+            self.network.set_name_servers(kind);
+        }
+        if self.rng.random_ratio(1, 4) {
+            let round_trip = self.rng.random_range(ROUND_TRIP_MAX / 5..=ROUND_TRIP_MAX);
+            self.world.fault("long round trips", format_args!("{round_trip:?}"));
+            for one in self.hosts {
+                for other in self.hosts {
+                    self.network.set_round_trip(one.id, other.id, round_trip);
+                }
+            }
+        }
+    }
+
+    /// One fault of `host`, or of some of its links.
+    async fn hit(&mut self, host: &Host) {
+        let (id, world, network) = (host.id, self.world, self.network);
+        let ways = self.some_ways(id);
+        match self.rng.random_range(0..12) {
+            0..2 => {
+                world.fault("lasting cut", format_args!("{ways:?}"));
+                ways.iter().for_each(|(from, to)| network.cut(*from, *to));
+            }
+            2..6 => {
+                let rules = [Rule::Drop, Rule::Reject, Rule::DropNew, Rule::RejectNew];
+                let rule = *rules.choose(&mut self.rng).expect("there are rules");
+                world.fault("firewall", format_args!("{rule:?} {ways:?}"));
+                ways.iter().for_each(|(from, to)| network.block(*from, *to, rule));
+            }
+            6..8 => {
+                world.fault("large packets lost", format_args!("{ways:?}"));
+                ways.iter().for_each(|(from, to)| network.narrow(*from, *to));
+            }
+            8 => {
+                let round_trip = self.rng.random_range(ROUND_TRIP_MAX..=10 * ROUND_TRIP_MAX);
+                world.fault("distant node", format_args!("{ways:?}, {round_trip:?}"));
+                ways.iter().for_each(|(from, to)| network.set_round_trip(*from, *to, round_trip));
+            }
+            9 => {
+                world.fault("hanging disk", format_args!("node {id}"));
+                host.disk.stand_still(self.lasts);
+            }
+            _ => {
+                let (without_power, is_back) = (self.rng.random(), self.rng.random_ratio(3, 4));
+                world.fault("lasting kill", format_args!("node {id}, back at once: {is_back}"));
+                host.kill(without_power);
+                if is_back {
+                    host.start().await;
+                }
+            }
+        }
+    }
+
+    /// From node `id` or to it or both, with one other node or with all.
+    fn some_ways(&mut self, id: u64) -> Vec<(u64, u64)> {
+        let others = self.hosts.iter().map(|host| host.id).filter(|other| *other != id);
+        let mut others: Vec<u64> = others.collect();
+        if self.rng.random_ratio(1, 3) {
+            others.shuffle(&mut self.rng);
+            others.truncate(self.rng.random_range(1..others.len()));
+        }
+        let directions = [0..1, 1..2, 0..2][self.rng.random_range(0..3)].clone();
+        let ways = |other| [(id, other), (other, id)][directions.clone()].to_vec();
+        others.into_iter().flat_map(ways).collect()
+    }
+}
+
+/// Checks the invariant.
+pub struct Watch<'a> {
+    world: &'a World,
+    hosts: &'a [&'a Host],
+    pause_max: Duration,
+    term_max: u64,
+}
+
+impl<'a> Watch<'a> {
+    /// Call this before the faults begin. They may hit `faulty`, which is a minority of `hosts`.
+    pub fn begin(world: &'a World, hosts: &'a [&'a Host], faulty: &[&Host]) -> Self {
+        let turns = if faulty.iter().any(|host| leads(host)) { faulty.len() as u32 } else { 0 };
+        let term_max = term(hosts) + TERMS_MAX * u64::from(turns);
+        Self { world, hosts, pause_max: PAUSE_MAX * turns.max(1), term_max }
+    }
+
+    /// Writes at every node for this long.
+    ///
+    /// # Errors
+    /// If the invariant does not hold.
+    pub async fn keep(&self, lasts: Duration) -> Result<(), String> {
+        let served: Vec<_> = self.hosts.iter().map(|_| Mutex::new(Instant::now())).collect();
+        let until = Instant::now() + lasts;
+        let writers = self.hosts.iter().zip(&served).map(|(host, at)| self.write(host, at, until));
+        tokio::select! {
+            biased;
+            Err(what) = self.check(&served, until) => Err(what),
+            _ = join_all(writers) => Ok(()),
+        }
+    }
+
+    /// Sets `served` whenever `host` acknowledges a write.
+    async fn write(&self, host: &Host, served: &Mutex<Instant>, until: Instant) {
+        while Instant::now() < until {
+            let number = lock(&self.world.history).next_number();
+            if ask_of(self.world, host, OBSERVER, Ask::Log { number }).await == Some(Told::Logged) {
+                *lock(served) = Instant::now();
+            }
+            sleep(WRITE_INTERVAL).await;
+        }
+    }
+
+    async fn check(&self, served: &[Mutex<Instant>], until: Instant) -> Result<(), String> {
+        let Self { hosts, pause_max, term_max, .. } = *self;
+        let mut unready = vec![Instant::now(); hosts.len()];
+        while Instant::now() < until {
+            let mut serving = BTreeSet::new();
+            for ((host, served), unready) in hosts.iter().zip(served).zip(&mut unready) {
+                if !is_ready(host) {
+                    *unready = Instant::now();
+                }
+                if lock(served).elapsed() <= pause_max {
+                    serving.insert(host.id);
+                } else if unready.elapsed() > pause_max {
+                    let id = host.id;
+                    return Err(format!("node {id} was ready for {pause_max:?} without a write"));
+                }
+            }
+            if serving.len() <= hosts.len() / 2 {
+                return Err(format!("only the nodes {serving:?} had a write within {pause_max:?}"));
+            }
+            if term(hosts) > term_max {
+                return Err(format!(
+                    "the term is {}, and at most {term_max} is right",
+                    term(hosts)
+                ));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+}
+
+/// The greatest term of the nodes that run.
+pub fn term(hosts: &[&Host]) -> u64 {
+    let processes = hosts.iter().filter_map(|host| host.process());
+    processes.map(|process| process.node.term()).max().unwrap_or(0)
+}
+
+fn leads(host: &Host) -> bool {
+    let leadership = host.process().map(|process| process.node.leadership());
+    matches!(leadership, Some(Leadership::Local { .. }))
+}
+
+fn is_ready(host: &Host) -> bool {
+    host.process().is_some_and(|process| process.node.ready().is_ok())
+}

@@ -1,0 +1,150 @@
+//! Membership changes while everything else continues: one machine replaces another, or two are added and two removed.
+//! In the end, the cluster itself shows which changes have taken effect.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::Rng;
+use rand::rngs::StdRng;
+use tokio::time::{sleep, timeout};
+
+use tallykeep_api_types::Change;
+use tallykeep_raft::Leadership;
+
+use crate::environment::host::Host;
+use crate::environment::world::World;
+use crate::invariants::liveness::PATIENCE;
+
+/// Attempts at one step.
+const ATTEMPTS: u32 = 60;
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The change to make.
+pub enum Plan {
+    /// The host at `coming` replaces the one at `going`, which may have died for good before.
+    Replace { going: usize, coming: usize, is_dead: bool },
+    /// Two are added, and then two removed.
+    GrowAndShrink { coming: [usize; 2], going: [usize; 2] },
+}
+
+/// Carries out a plan, as far as the cluster allows it.
+pub async fn execute(world: Arc<World>, hosts: Arc<Vec<Host>>, mut rng: StdRng, plan: Plan) {
+    let mut steps = Steps { world: &world, hosts: hosts.clone(), rng: &mut rng };
+    match plan {
+        Plan::Replace { going, coming, is_dead } => {
+            let going_id = hosts[going].id;
+            world.fault("replacement", format_args!("of node {going_id}, dead: {is_dead}"));
+            if is_dead {
+                hosts[going].retire();
+            }
+            if steps.come(coming, Some(going_id)).await {
+                hosts[going].retire();
+            }
+        }
+        Plan::GrowAndShrink { coming, going } => {
+            world.fault("growth", format_args!("by two, and back"));
+            for position in coming {
+                if !steps.come(position, None).await {
+                    return;
+                }
+            }
+            for position in going {
+                let id = hosts[position].id;
+                if steps.step(|_| Change::Remove { id, force: false }).await {
+                    hosts[position].retire();
+                }
+            }
+        }
+    }
+}
+
+/// Requests membership changes.
+pub struct Steps<'a> {
+    pub world: &'a World,
+    pub hosts: Arc<Vec<Host>>,
+    pub rng: &'a mut StdRng,
+}
+
+impl Steps<'_> {
+    /// Adds a new machine and makes it a voter. Returns false if the cluster has not confirmed that.
+    pub async fn come(&mut self, position: usize, instead_of: Option<u64>) -> bool {
+        self.hosts[position].enlist();
+        let (hosts, id) = (self.hosts.clone(), self.hosts[position].id);
+        // A task of its own, so that a start is completed even if this is cancelled.
+        if tokio::spawn(async move { hosts[position].start().await }).await.is_err() {
+            return false;
+        }
+        // Its address may change meanwhile.
+        let add =
+            |hosts: &[Host]| Change::Add { id, http: Host::http(id), peer: hosts[position].peer() };
+        self.step(add).await
+            && self.step(|_| Change::Promote { id, instead_of, force: false }).await
+    }
+
+    /// Requests one step, from one node after another until one confirms it.
+    async fn step(&mut self, change: impl Fn(&[Host]) -> Change) -> bool {
+        for _ in 0..ATTEMPTS {
+            let change = change(&self.hosts);
+            let host = &self.hosts[self.rng.random_range(0..self.hosts.len())];
+            if let Some(process) = host.process() {
+                let answer = tokio::select! {
+                    biased;
+                    () = process.life.ended() => None,
+                    answer = process.node.change(change.clone()) => Some(answer),
+                };
+                if let Some(answer) = answer {
+                    let is_done = answer.is_ok();
+                    let why = answer.err().map(|error| error.code);
+                    self.world.note(format_args!("{change:?} at node {}: {why:?}", host.id));
+                    if is_done {
+                        return true;
+                    }
+                }
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        false
+    }
+}
+
+/// Starts the members of the cluster and ends all other machines. Call this after the last fault: it waits until the
+/// cluster has reported the same members for some seconds.
+///
+/// # Errors
+/// If this takes longer than [`PATIENCE`].
+pub async fn settle(hosts: &[Host]) -> Result<(), String> {
+    let settled = async {
+        let (mut before, mut same) = (BTreeSet::new(), 0);
+        while same < 4 {
+            sleep(Duration::from_secs(1)).await;
+            let members = members(hosts).await.unwrap_or_default();
+            same = if !members.is_empty() && members == before { same + 1 } else { 0 };
+            before = members;
+        }
+        before
+    };
+    let members = timeout(PATIENCE, settled).await;
+    let members = members.map_err(|_| "the members do not come to rest".to_owned())?;
+    for host in hosts {
+        if members.contains(&host.id) {
+            host.enlist();
+            host.start().await;
+        } else {
+            host.retire();
+        }
+    }
+    Ok(())
+}
+
+/// The members, according to the leader.
+async fn members(hosts: &[Host]) -> Option<BTreeSet<u64>> {
+    for process in hosts.iter().filter_map(Host::process) {
+        if matches!(process.node.leadership(), Leadership::Local { .. }) {
+            let stays = Change::Lead { id: process.node.id() };
+            let changed = process.node.change(stays).await.ok()?;
+            return Some(changed.members.iter().map(|member| member.id).collect());
+        }
+    }
+    None
+}

@@ -1,0 +1,105 @@
+//! Invariant: whatever the wall clocks show, deletion is never ahead of the true time. The cluster's clock never freezes, and
+//! goes back only if an operator sets it. It is right then, and nothing is lost.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tallykeep_machine::Operation;
+use tallykeep_raft::Node;
+
+use crate::environment::clock::true_ms;
+use crate::environment::host::Host;
+use crate::environment::world::World;
+use crate::history::{Ask, Call, History, Told};
+use crate::invariants::liveness::{self, End};
+
+/// How far deletion may be ahead. Wall clocks are nearly right or off by hours, so this is their error, and that of a
+/// time which one node takes from another.
+const AHEAD_MS_MAX: u64 = 1_500;
+/// How far the cluster's clock may be off when all wall clocks are right again.
+const OFF_MS_MAX: u64 = 1_500;
+
+/// Watches the clock of the machine on one node, for as long as it runs.
+pub async fn watch(world: Arc<World>, node: Node) {
+    let mut progress = node.progress();
+    let mut before = *progress.borrow();
+    loop {
+        if progress.changed().await.is_err() {
+            return;
+        }
+        let now = *progress.borrow_and_update();
+        if now.steady_ms < before.steady_ms || now.applied < before.applied {
+            let (id, before, now) = (node.id(), before.steady_ms, now.steady_ms);
+            world.violate("the clock never goes back", format!("node {id}: {before}, then {now}"));
+        }
+        let ahead_ms = now.clock.confirmed_ms(now.steady_ms).saturating_sub(world.true_ms());
+        if ahead_ms > AHEAD_MS_MAX {
+            let what = format!("node {}: deletion is {ahead_ms} ms ahead", node.id());
+            world.violate("deletion follows no jump", what);
+        }
+        before = now;
+    }
+}
+
+/// Checks that a check was not admitted at an earlier time than one that had ended before it began.
+///
+/// # Errors
+/// If one was.
+pub fn check_order(history: &History) -> Result<(), String> {
+    let admitted = history.calls.iter().filter_map(|call| match (&call.ask, &call.told) {
+        (Ask::Count { .. }, Told::Decided(decision)) => Some((call, decision.now_ms)),
+        _ => None,
+    });
+    let admitted: Vec<(&Call, u64)> = admitted.collect();
+    let mut ended: Vec<(u64, u64)> =
+        admitted.iter().filter_map(|(call, now_ms)| Some((call.told_at?, *now_ms))).collect();
+    ended.sort_unstable();
+    let (mut ended, mut latest) = (ended.into_iter().peekable(), 0);
+    for (call, now_ms) in admitted {
+        while let Some((_, now_ms)) = ended.next_if(|(told_at, _)| *told_at < call.asked_at) {
+            latest = latest.max(now_ms);
+        }
+        if now_ms < latest {
+            return Err(format!("admitted at {now_ms}, after one at {latest} had ended: {call}"));
+        }
+    }
+    Ok(())
+}
+
+/// Checks two times of the cluster's clock, each with the time when it was read: the clock moved on between them.
+///
+/// # Errors
+/// If it froze.
+pub fn check_goes_on(first: (Duration, u64), last: (Duration, u64)) -> Result<(), String> {
+    let passed_ms = u64::try_from((last.0 - first.0).as_millis()).expect("a simulation is short");
+    let moved_ms = last.1.saturating_sub(first.1);
+    if moved_ms + OFF_MS_MAX < passed_ms {
+        return Err(format!("the clock moved {moved_ms} ms in {passed_ms} ms"));
+    }
+    Ok(())
+}
+
+/// Checks that the clock is right, once all wall clocks are. If the cluster has started in the future, an operator sets it
+/// back first, and everything in `end` must still be there.
+///
+/// # Errors
+/// If the clock is off, or something is lost.
+pub async fn check_right(world: &World, hosts: &Arc<Vec<Host>>, end: &End) -> Result<(), String> {
+    let process = hosts.iter().find_map(Host::process).ok_or("no node runs")?;
+    if process.node.clock_report().unconfirmed_ms > 0 {
+        world.fault("clock set back", format_args!("by node {}", process.node.id()));
+        let set = Operation::SetClock { to_ms: world.true_ms() };
+        process.proposer.execute(None, set).await.map_err(|error| error.message)?;
+        let after = liveness::end(hosts).await?;
+        let keeps_entries = world.plan.retention_ms.is_none();
+        if after.counts != end.counts || (keeps_entries && after.entries != end.entries) {
+            return Err("counts or entries have changed when the clock was set back".to_owned());
+        }
+    }
+    let (at, now_ms) = liveness::service(world, hosts).await?;
+    let (off_ms, report) = (now_ms.abs_diff(true_ms(at)), process.node.clock_report());
+    if off_ms > OFF_MS_MAX || report.unconfirmed_ms > 0 {
+        return Err(format!("{off_ms} ms off although all wall clocks are right: {report:?}"));
+    }
+    Ok(())
+}

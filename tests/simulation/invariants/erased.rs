@@ -1,0 +1,77 @@
+//! Invariant: once a redaction is reported as done, neither a member's disk nor the archive has the text.
+//!
+//! A simulated disk keeps what a real one keeps: entries that were purged or truncated, and rows that were overwritten. They
+//! stay until the node erases them, and snapshots carry them to other nodes.
+
+use std::fs;
+use std::path::Path;
+
+use memchr::memmem;
+
+use tallykeep_machine::Write;
+use tallykeep_primitives::codec;
+
+use crate::environment::disk::{LogWrite, StateImage};
+use crate::environment::host::Host;
+use crate::environment::world::{World, lock};
+use crate::invariants::archived;
+
+pub const INVARIANT: &str = "a redacted text is nowhere";
+
+/// Checks everything on a machine's disk: what is durable, and what a crash may leave.
+///
+/// # Errors
+/// If it has one of the texts.
+pub fn check(host: &Host, texts: &[String]) -> Result<(), String> {
+    let search = |place: &str, bytes: &[u8]| match find(texts, bytes) {
+        Some(text) => Err(format!("node {} has {text} in {place}", host.id)),
+        None => Ok(()),
+    };
+    let log = lock(&host.disk.log);
+    log.durable.entries.values().try_for_each(|entry| search("its log", entry))?;
+    log.durable.remains.iter().try_for_each(|(_, entry)| search("the files of its log", entry))?;
+    for write in &log.written {
+        if let LogWrite::Append(_, entry) = write {
+            search("its log", entry)?;
+        }
+    }
+    let state = lock(&host.disk.state);
+    let StateImage { rows, remains, .. } = &state.durable;
+    search("its state", &codec::encode_as(1, rows))?;
+    remains.iter().try_for_each(|(_, row)| search("the files of its state", row))?;
+    for write in state.written.iter().flat_map(|commit| &commit.effects.writes) {
+        if let Write::Put { value, .. } = write {
+            search("its state", value)?;
+        }
+    }
+    each_file(&host.dir().join("snapshots"), &search)
+}
+
+/// # Errors
+/// If a file of the archive has one of the texts.
+pub fn check_archive(world: &World, texts: &[String]) -> Result<(), String> {
+    for (path, file) in lock(&world.bucket).files() {
+        if let Some(text) = find(texts, &archived::decompress(&file).0) {
+            return Err(format!("the archive has {text} in {path}"));
+        }
+    }
+    Ok(())
+}
+
+fn find<'a>(texts: &'a [String], bytes: &[u8]) -> Option<&'a String> {
+    texts.iter().find(|text| memmem::find(bytes, text.as_bytes()).is_some())
+}
+
+fn each_file(
+    dir: &Path,
+    search: &impl Fn(&str, &[u8]) -> Result<(), String>,
+) -> Result<(), String> {
+    for entry in fs::read_dir(dir).expect("a folder of ours") {
+        let path = entry.expect("a folder of ours").path();
+        match path.is_dir() {
+            true => each_file(&path, search)?,
+            false => search("a snapshot", &fs::read(&path).expect("a file of ours"))?,
+        }
+    }
+    Ok(())
+}

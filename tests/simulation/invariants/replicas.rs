@@ -1,0 +1,50 @@
+//! Invariant: replicas are equal at equal index. Every commit of every node is compared with the
+//! first one at its index, also if a node repeats it after a crash.
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use tallykeep_machine::Write;
+
+use crate::environment::disk::Commit;
+
+/// For each index, a hash of the entry's effects and its log id, and the node that committed it
+/// first.
+#[derive(Default)]
+pub struct Replicas {
+    commits: BTreeMap<u64, (u64, u64)>,
+}
+
+impl Replicas {
+    /// Records a commit of `node`.
+    ///
+    /// # Errors
+    /// If it differs from the first one at this index.
+    pub(crate) fn note(&mut self, node: u64, commit: &Commit) -> Result<(), String> {
+        let hash = digest(commit);
+        let (first, by) = *self.commits.entry(commit.index).or_insert((hash, node));
+        if first == hash {
+            return Ok(());
+        }
+        let (index, writes) = (commit.index, commit.effects.writes.len());
+        Err(format!("node {node} commits {writes} writes at {index} that differ from node {by}'s"))
+    }
+
+    /// Entries that at least one node has committed.
+    pub fn entries(&self) -> usize {
+        self.commits.len()
+    }
+}
+
+fn digest(commit: &Commit) -> u64 {
+    let mut hash = DefaultHasher::new();
+    (commit.index, &commit.applied, &commit.membership).hash(&mut hash);
+    for write in &commit.effects.writes {
+        match write {
+            Write::Put { table, key, value } => (0, *table as u8, key, value).hash(&mut hash),
+            Write::Delete { table, key } => (1, *table as u8, key).hash(&mut hash),
+            Write::DeleteRange { table, from, to } => (2, *table as u8, from, to).hash(&mut hash),
+        }
+    }
+    hash.finish()
+}

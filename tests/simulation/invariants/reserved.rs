@@ -1,0 +1,79 @@
+//! Invariant: a reservation is settled exactly once. What is counted is what was committed, and what is still held.
+//!
+//! Clients commit the same reservation several times, at different nodes, at the same time. Others are never settled.
+
+use std::collections::BTreeMap;
+
+use tallykeep_machine::limits::limiter::Cell;
+use tallykeep_machine::limits::reservation::ReservationRecord;
+use tallykeep_machine::{ReservationState, Table, View, keys, read};
+use tallykeep_primitives::codec;
+
+use crate::history::{Ask, History, Told};
+use crate::workload::{self, RESERVED, real_cost};
+
+/// A tick comes so much later than the end of a reservation, at most, if the cluster is well.
+const LATE_MS: u64 = 2_000;
+
+/// What a node has stored at the end: the count of each limiter, and its reservations by their ids.
+pub struct Stored {
+    pub counts: Vec<u64>,
+    pub reservations: BTreeMap<[u8; 16], ReservationRecord>,
+}
+
+impl Stored {
+    /// # Errors
+    /// If the state cannot be read.
+    pub fn read(view: &dyn View) -> std::io::Result<Self> {
+        let counts = (0..workload::RESERVERS).map(|key| {
+            let check = workload::reserved_check(key);
+            let key = keys::cell(&check.object, &check.identifier);
+            let cell: Option<Cell> = read(view, Table::Cell, &key)?;
+            Ok(cell
+                .iter()
+                .flat_map(|cell| &cell.counters.0)
+                .map(|one| one.counter.count_at(0))
+                .sum())
+        });
+        let rows = view.scan(Table::Reservation, &[], &[0xff; 17], usize::MAX)?;
+        let reservations = rows.into_iter().map(|(id, value)| {
+            let id = id.try_into().expect("an id has 16 bytes");
+            Ok((id, codec::decode(&value)?))
+        });
+        Ok(Self {
+            counts: counts.collect::<std::io::Result<_>>()?,
+            reservations: reservations.collect::<std::io::Result<_>>()?,
+        })
+    }
+}
+
+/// # Errors
+/// If a cost was lost or counted twice, or something is held for ever.
+pub fn check(history: &History, stored: &Stored, now_ms: u64) -> Result<(), String> {
+    for call in &history.calls {
+        let (Ask::Commit { id }, Told::Committed) = (&call.ask, &call.told) else { continue };
+        let state = stored.reservations.get(id).map(|record| &record.state);
+        if !matches!(state, Some(ReservationState::Committed { .. })) {
+            return Err(format!("{call}, and it is {state:?}"));
+        }
+    }
+    let mut expected = vec![0; stored.counts.len()];
+    for (id, record) in &stored.reservations {
+        let key = workload::reserver(record).ok_or("a reservation that nobody made")?;
+        expected[key] += match record.state {
+            ReservationState::Held if record.expires_ms + LATE_MS < now_ms => {
+                return Err(format!(
+                    "{id:?} is held until {}, and it is {now_ms}",
+                    record.expires_ms
+                ));
+            }
+            ReservationState::Held => RESERVED,
+            ReservationState::Committed { .. } => real_cost(id),
+            ReservationState::Expired | ReservationState::Released => 0,
+        };
+    }
+    if expected != stored.counts {
+        return Err(format!("{:?} is counted, and {expected:?} was reserved", stored.counts));
+    }
+    Ok(())
+}

@@ -1,0 +1,123 @@
+//! Invariant: a log has one history. No two signed checkpoints contradict each other, or a head in the ledger.
+//!
+//! Each of them must have the root of the entries that were first written to a disk at those positions.
+
+use std::collections::BTreeMap;
+use std::{io, iter};
+
+use bytes::Bytes;
+
+use tallykeep_machine::audit::EntryRecord;
+use tallykeep_machine::audit::ledger;
+use tallykeep_machine::{Table, Write};
+use tallykeep_tlog::bundle::{Header, Item, Reader};
+use tallykeep_tlog::{Checkpoint, Frontier, Hash, Proof, from_base64, leaf_hash};
+
+use crate::environment::disk::Commit;
+
+pub const INVARIANT: &str = "a log has one history";
+
+/// All that was ever logged.
+#[derive(Default)]
+pub struct Trees {
+    /// By the number of the shard.
+    trees: BTreeMap<u64, Tree>,
+    entries: Vec<Logged>,
+}
+
+/// An entry, as it was first written to a disk.
+pub struct Logged {
+    /// The number of its shard, and its index there.
+    pub place: (u64, u64),
+    pub at_ms: u64,
+    pub text: Bytes,
+}
+
+#[derive(Default)]
+struct Tree {
+    frontier: Frontier,
+    /// The root after each entry.
+    roots: Vec<Hash>,
+}
+
+impl Trees {
+    /// Records the entries of a commit.
+    ///
+    /// # Errors
+    /// If one of them is a head of the ledger that contradicts its log.
+    pub(crate) fn note(&mut self, commit: &Commit) -> Result<(), String> {
+        let mut events = Vec::new();
+        for write in &commit.effects.writes {
+            let Write::Put { table: Table::Entry, key, value } = write else { continue };
+            let key = u128::from_be_bytes(key[..].try_into().expect("a shard and a position"));
+            let (shard, index) = ((key >> 64) as u64, key as u64);
+            let entry = EntryRecord::decode(value).map_err(|error| error.to_string())?;
+            let tree = self.trees.entry(shard).or_default();
+            if index == tree.roots.len() as u64 {
+                tree.frontier.push(index, leaf_hash(&entry.leaf()), |_, _, _| ());
+                tree.roots.push(tree.frontier.root());
+                let text = Bytes::copy_from_slice(entry.body);
+                self.entries.push(Logged { place: (shard, index), at_ms: entry.at_ms, text });
+                events.extend((shard == ledger::NUMBER).then_some(entry.body));
+            }
+        }
+        events.into_iter().try_for_each(|event| self.check_event(event))
+    }
+
+    /// In the order in which they were logged.
+    pub fn entries(&self) -> &[Logged] {
+        &self.entries
+    }
+
+    /// The number of a shard's entries.
+    pub fn size(&self, shard: u64) -> u64 {
+        self.trees.get(&shard).map_or(0, |tree| tree.roots.len() as u64)
+    }
+
+    fn check_event(&self, event: &[u8]) -> Result<(), String> {
+        let event: serde_json::Value = serde_json::from_slice(event).expect("an event is JSON");
+        let head = &event["details"];
+        let Some(root) = head["root"].as_str().and_then(from_base64) else { return Ok(()) };
+        let number = |name: &str| head[name].as_u64().expect("a head has a shard and a size");
+        match self.has(number("shard"), number("size"), &root) {
+            true => Ok(()),
+            false => Err(format!("the ledger has a head of another history: {event}")),
+        }
+    }
+
+    /// # Errors
+    /// If the checkpoint contradicts its log.
+    pub fn check(&self, checkpoint: &Checkpoint) -> Result<(), String> {
+        let Checkpoint { origin, size, root } = checkpoint;
+        match self.has(shard_of(origin), *size, root) {
+            true => Ok(()),
+            false => Err(format!("a checkpoint of {origin} has {size} entries of another history")),
+        }
+    }
+
+    fn has(&self, shard: u64, size: u64, root: &[u8]) -> bool {
+        let roots = self.trees.get(&shard).map_or(&[][..], |tree| &tree.roots);
+        (size as usize).checked_sub(1).and_then(|last| roots.get(last)).is_some_and(|it| it == root)
+    }
+}
+
+/// The number of the shard whose checkpoints have this origin.
+pub fn shard_of(origin: &str) -> u64 {
+    origin.rsplit('/').next().and_then(|last| last.parse().ok()).expect("it ends with a number")
+}
+
+/// The lines of a bundle.
+pub struct Lines {
+    pub header: Header,
+    pub items: Vec<Item>,
+    pub receipts: Vec<Proof>,
+}
+
+/// # Errors
+/// If the file is no bundle, or its entries are not those of its checkpoint.
+pub fn read_bundle(file: &[u8]) -> io::Result<Lines> {
+    let mut reader = Reader::new(file)?;
+    let items = iter::from_fn(|| reader.next_entry().transpose()).collect::<io::Result<_>>()?;
+    let receipts = iter::from_fn(|| reader.next_event().transpose()).collect::<io::Result<_>>()?;
+    Ok(Lines { header: reader.header().clone(), items, receipts })
+}
