@@ -1,10 +1,10 @@
-/** Answers without a result, and the errors that they become. */
+/** The client's error type, and the conversion of error responses to it. */
 
-/** The code of a call that failed because no tallykeep node is at the endpoint, or cannot prove that it is one. */
+/** The error code for an endpoint that is not a tallykeep node, or whose certificate is not trusted. */
 export const NOT_TALLYKEEP = "not_tallykeep";
 
-/** The details of a failure. */
-interface Details {
+/** The constructor options of {@link TallykeepError}. */
+interface ErrorDetails {
   status?: number | undefined;
   code?: string | undefined;
   retryable: boolean;
@@ -12,31 +12,30 @@ interface Details {
 }
 
 /**
- * No node answered in time, or the answer was a 5xx or the 429 of a token that exceeds the rate
- * limit of every node. The functions of this package also throw this error if the cluster refuses
- * the request. The members `retryable`, `overloaded` and `remote` have the same meaning as on the
- * errors of a Durable Object's stub.
+ * A failed call: no node responded in time, the response was a 5xx, or the token exceeded its rate limit on every node.
+ * The functions of this package also throw this error if the cluster rejects the request. The properties `retryable`,
+ * `overloaded` and `remote` have the same meaning as on the errors of a Durable Object's stub.
  */
 export class TallykeepError extends Error {
-  /** The status of the last answer; undefined if there was none. */
+  /** The HTTP status of the last response, or undefined if no response arrived. */
   readonly status: number | undefined;
   /**
-   * The stable code of the last answer's problem (RFC 9457): `no_leader`, `overloaded`, …; or
-   * `too_many_calls` if the call was not sent because too many others wait; or `not_tallykeep` if
-   * the endpoint does not speak HTTP or its certificate is not trusted.
+   * The stable error code from the last response's problem details (RFC 9457), such as `no_leader` or `overloaded`. The
+   * client itself sets `too_many_calls` if its queue was full and the call was not sent, and `not_tallykeep` if the
+   * endpoint does not speak HTTP or its certificate is not trusted.
    */
   readonly code: string | undefined;
   /**
-   * Whether a retry may succeed later. The first call may have been carried out by now: send both
-   * with the same `Idempotency-Key`, and the cluster counts them once.
+   * Whether a retry may succeed later. The first call may already have been applied: send both with the same
+   * `Idempotency-Key`, and the cluster counts them once.
    */
   readonly retryable: boolean;
   /** Whether the cluster is overloaded. An immediate retry makes it worse. */
   readonly overloaded: boolean;
-  /** Whether the cluster reported the error, and not this client. */
+  /** Whether the error came from the cluster rather than from this client. */
   readonly remote: boolean;
 
-  constructor(message: string, { status, code, retryable, cause }: Details) {
+  constructor(message: string, { status, code, retryable, cause }: ErrorDetails) {
     super(message, cause === undefined ? undefined : { cause });
     this.name = "TallykeepError";
     this.status = status;
@@ -48,36 +47,41 @@ export class TallykeepError extends Error {
 }
 
 export function timeoutError(): TallykeepError {
-  return new TallykeepError("no answer within the timeout", { retryable: true });
+  return new TallykeepError("no response within the timeout", { retryable: true });
 }
 
-/** Whether an error answer is about the state of a node or a proxy, and not about the request. */
+/**
+ * Returns true if an error response reflects the state of a node or a proxy, rather than a problem with the request.
+ */
 export function isTemporary(status: number, code: string | undefined): boolean {
   return status >= 500 || status === 429 || status === 408 || code === "slow_body" || code === "broken_body";
 }
 
-/** Whether an error only says that no decision has arrived. All others are mistakes of the program or its operator. */
+/**
+ * Returns true if the error only means that no decision arrived. All other errors are programming or configuration
+ * errors.
+ */
 export function isUndecided(error: unknown): error is TallykeepError {
   if (!(error instanceof TallykeepError)) return false;
   return error.status === undefined ? error.retryable : isTemporary(error.status, error.code);
 }
 
 /**
- * Throws an error again, for a web framework. Express and Fastify answer with an error's `status`, so the
- * application's own wrong token would reach its users as a 401.
+ * Rethrows an error without its `status`. Express and Fastify respond with an error's `status`, so the application's
+ * own invalid token would reach its users as a 401.
  */
 export function throwWithoutStatus(error: unknown): never {
   if (!(error instanceof TallykeepError)) throw error;
   throw new TallykeepError(error.message, { code: error.code, retryable: error.retryable, cause: error });
 }
 
-/** An answer, or an item of a batch's answer, with its body as JSON, or as text if it is not JSON. */
+/** A response, or one item of a batch response. The body is parsed JSON, or the raw text if it is not JSON. */
 export interface Reply {
   readonly status: number;
   readonly body: unknown;
 }
 
-export function replyOf(
+export function parseReply(
   { status, text }: { status: number; text: string },
   parse: (text: string) => unknown = JSON.parse,
 ): Reply {
@@ -88,16 +92,16 @@ export function replyOf(
   }
 }
 
-/** The reply to one item of a batch. If the batch has failed as a whole, that is the reply to each. */
-export function itemOf(batch: Reply, index: number): Reply {
+/** Returns the reply for one item of a batch. If the whole batch failed, returns the batch's own reply. */
+export function batchItem(batch: Reply, index: number): Reply {
   const item = (batch.body as { results?: { status: number }[] } | null)?.results?.[index];
   return item ? { status: item.status, body: item } : batch;
 }
 
-/** The error of a reply without a result. */
-export function refusal(what: string, { status, body }: Reply): TallykeepError {
+/** Creates the error for a reply that does not contain the expected result. */
+export function replyError(operation: string, { status, body }: Reply): TallykeepError {
   const { code, detail, error } = Object(body) as { code?: string; detail?: string; error?: string };
-  const said = `${status} ${detail ?? error ?? (typeof body === "string" ? body.slice(0, 200) : "")}`.trimEnd();
-  const hint = code === undefined ? "; is it a tallykeep node that was asked?" : "";
-  return new TallykeepError(`the ${what} was answered ${said}${hint}`, { status, code, retryable: false });
+  const summary = `${status} ${detail ?? error ?? (typeof body === "string" ? body.slice(0, 200) : "")}`.trimEnd();
+  const hint = code === undefined ? "; is the endpoint a tallykeep node?" : "";
+  return new TallykeepError(`the ${operation} failed: ${summary}${hint}`, { status, code, retryable: false });
 }

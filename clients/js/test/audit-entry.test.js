@@ -3,14 +3,14 @@
 import assert from "node:assert/strict";
 import test from "node:test";
 
-import { entryJson } from "../dist/audit/entry.js";
+import { serializeEntry } from "../dist/audit/entry.js";
 
 const entry = (more) => ({ type: "login", action: "failed", ...more });
 
 test("an entry that is valid JSON is sent unchanged", () => {
   const plain = entry({ userId: "half \ud83d", details: { nan: NaN, at: new Date(0), skipped: undefined } });
-  assert.equal(entryJson(plain), JSON.stringify(plain));
-  assert.match(entryJson(plain), /half \\ud83d/);
+  assert.equal(serializeEntry(plain), JSON.stringify(plain));
+  assert.match(serializeEntry(plain), /half \\ud83d/);
 });
 
 test("a value that is no JSON is replaced by itself", () => {
@@ -33,7 +33,7 @@ test("a value that is no JSON is replaced by itself", () => {
     text: "kept",
     at: new Date(0),
   };
-  const written = JSON.parse(entryJson(entry({ details })));
+  const written = JSON.parse(serializeEntry(entry({ details })));
   assert.deepEqual(
     written,
     entry({
@@ -48,14 +48,14 @@ test("a value that is no JSON is replaced by itself", () => {
       },
     }),
   );
-  assert.match(entryJson(entry({ details: { deep, text: "kept" } })), /\[too deep\].*"text":"kept"/);
+  assert.match(serializeEntry(entry({ details: { deep, text: "kept" } })), /\[too deep\].*"text":"kept"/);
 });
 
 test("thousands of large values are cut in a moment", () => {
   const details = Object.fromEntries(Array.from({ length: 5_000 }, (_, index) => [`m${index}`, "x".repeat(1_500)]));
   // Other processes may use the processor too.
   const began = process.cpuUsage();
-  const json = entryJson(entry({ details }));
+  const json = serializeEntry(entry({ details }));
   assert.ok(json.length <= 1_048_576);
   assert.ok(process.cpuUsage(began).user < 5_000_000);
 });

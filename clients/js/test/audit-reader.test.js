@@ -171,9 +171,9 @@ test("what is no answer is an error", async (t) => {
     ["query", queryAudit],
     ["export", (env) => exportAudit(env, "csv")],
   ]) {
-    const message = `the ${name} was answered 403 detail of scope_missing`;
+    const message = `the ${name} failed: 403 detail of scope_missing`;
     await assert.rejects(call(refusing), { name: "TallykeepError", message, status: 403, code: "scope_missing" });
-    await assert.rejects(call(foreign), { name: "TallykeepError", message: /is it a tallykeep node/ });
+    await assert.rejects(call(foreign), { name: "TallykeepError", message: /is the endpoint a tallykeep node/ });
     for (const env of [undefined, {}, { AUDIT_LOGGER: {} }]) {
       await assert.rejects(call(env), {
         name: "TypeError",

@@ -54,7 +54,7 @@ test("entries of one moment go in one batch, and each gets its own answer", asyn
   assert.deepEqual(JSON.parse(node.requests[0].body), { entries: ["a", "bad", "c"].map((action) => entry(action)) });
   assert.match(node.requests[0].headers["idempotency-key"], /^"[0-9a-f-]{36}";ttl=65$/);
   assert.deepEqual(shown.lines(), [JSON.stringify(entry("bad"))]);
-  assert.deepEqual(shown.errors(), ["tallykeep: an entry was not logged: the entry was answered 400 no"]);
+  assert.deepEqual(shown.errors(), ["tallykeep: an entry was not logged: the entry failed: 400 no"]);
 });
 
 test("flushAudit waits for all entries", async (t) => {
@@ -73,7 +73,7 @@ test("what cannot be logged goes to the console, as what POST /log takes, and no
   const cases = [
     [dead, /ECONNREFUSED/],
     [unauthorized.endpoint, /401 detail of unauthorized/],
-    [strange.endpoint, /is it a tallykeep node/],
+    [strange.endpoint, /is the endpoint a tallykeep node/],
   ];
   for (const [endpoint, why] of cases) {
     for (const count of [1, 2]) {
@@ -197,6 +197,6 @@ test("a program that is ended by process.exit writes what waits to the console",
   const node = await batchNode(t);
   const { stdout, stderr } = await run(`${LOG_ONE} process.exit(0);`, node.endpoint);
   assert.equal(stdout, `${JSON.stringify(entry("last"))}\n`);
-  assert.match(stderr, /the program ended before the audit log answered/);
+  assert.match(stderr, /the program exited before the audit log responded/);
   assert.equal(node.requests.length, 0);
 });

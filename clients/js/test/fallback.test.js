@@ -128,7 +128,7 @@ test("in a known outage checks return at once, one probe is in flight, and its d
   });
   const env = durableObjects({ endpoints: [node.endpoint], timeoutMs: 60_000 });
   const check = () => checkRateLimit(env, "a", "login", CONFIG);
-  const why = `tallykeep at ${node.endpoint} answered 503: detail of no_leader`;
+  const why = `tallykeep at ${node.endpoint} returned 503: detail of no_leader`;
   for (let call = 0; call < 100; call++) assert.equal((await check()).counted, false);
   assert.deepEqual(lines(), [`tallykeep: a check got no decision: ${why}`]);
   await waitFor("the probe has arrived", () => probes.length === 1);

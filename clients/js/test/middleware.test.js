@@ -157,7 +157,7 @@ for (const [name, start] of Object.entries(servers)) {
       const get = await start(t, { env: durableObjects({ endpoints: [node.endpoint] }), type: "api" });
       const answer = await get();
       assert.equal(answer.status, 500);
-      assert.equal(await answer.text(), `TallykeepError: the check was answered ${status} detail of ${code}`);
+      assert.equal(await answer.text(), `TallykeepError: the check failed: ${status} detail of ${code}`);
     }
   });
 

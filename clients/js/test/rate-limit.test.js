@@ -75,11 +75,11 @@ test("a charge, a refund or a reset without a result is an error, also in an out
     };
     const refused = answering((_, response) => problem(response, 400, "unknown_limit"));
     await assert.rejects(refused, {
-      message: `the ${name} was answered 400 detail of unknown_limit`,
+      message: `the ${name} failed: 400 detail of unknown_limit`,
       code: "unknown_limit",
     });
     const foreign = answering((_, response) => json(response, 200, {}));
-    await assert.rejects(foreign, { name: "TallykeepError", message: /is it a tallykeep node/ });
+    await assert.rejects(foreign, { name: "TallykeepError", message: /is the endpoint a tallykeep node/ });
     const unavailable = answering((_, response) => problem(response, 503, "no_leader", { "Retry-After": "9" }));
     await assert.rejects(unavailable, { name: "TallykeepError", status: 503, code: "no_leader", retryable: true });
     const dead = call(durableObjects({ endpoints: [await deadEndpoint()] }));
@@ -176,7 +176,7 @@ test("what is the program's own mistake is an error, and no open door", async (t
     const env = await answering((_, response) => problem(response, status, code));
     await assert.rejects(checkRateLimit(env, "a", "login", CONFIG), {
       name: "TallykeepError",
-      message: `the check was answered ${status} detail of ${code}`,
+      message: `the check failed: ${status} detail of ${code}`,
       status,
       code,
       retryable: false,
@@ -193,7 +193,7 @@ test("what is the program's own mistake is an error, and no open door", async (t
     const env = await answering(answer);
     await assert.rejects(checkRateLimit(env, "a", "login", CONFIG), {
       name: "TallykeepError",
-      message: /is it a tallykeep node/,
+      message: /is the endpoint a tallykeep node/,
     });
     const limiter = rateLimitBinding(env.RATE_LIMITER, { namespaceId: "1001", simple: { limit: 1, period: 60 } });
     await assert.rejects(limiter.limit({ key: "a" }), { name: "TallykeepError" });

@@ -169,7 +169,7 @@ test("a streamed body that does not come is not waited for beyond the deadline, 
     });
   await assert.rejects(stub.fetch("https://any/check", { method: "POST", body: body() }), {
     name: "TallykeepError",
-    message: "the request's body did not come in time",
+    message: "the request's body did not arrive in time",
   });
   const patient = stubOn([node.endpoint], { timeoutMs: 60_000 });
   for (const signal of [AbortSignal.timeout(50), AbortSignal.abort(new DOMException("now", "TimeoutError"))]) {
@@ -198,7 +198,7 @@ test("a single node has the whole deadline, and then the call fails", async (t) 
   const began = performance.now();
   await assert.rejects(stub.fetch("https://any/check", CHECK), {
     name: "TallykeepError",
-    message: /no answer within the timeout/,
+    message: /no response within the timeout/,
   });
   assert.ok(performance.now() - began >= 290);
   assert.equal(slow.requests.length, 1);
@@ -227,7 +227,7 @@ test("a Retry-After beyond the deadline is not waited for", async (t) => {
     const node = await fakeNode(t, (_, response) => problem(response, 503, "overloaded", headers));
     const stub = stubOn([node.endpoint], { timeoutMs: 60_000 });
     await assert.rejects(stub.fetch("https://any/check", CHECK), (error) => {
-      assert.equal(error.message, `tallykeep at ${node.endpoint} answered 503: detail of overloaded (request r-1)`);
+      assert.equal(error.message, `tallykeep at ${node.endpoint} returned 503: detail of overloaded (request r-1)`);
       assert.deepEqual([error.status, error.code], [503, "overloaded"]);
       assert.deepEqual([error.retryable, error.overloaded, error.remote], [true, true, true]);
       return true;
@@ -263,7 +263,7 @@ test("a token that asks every node too often until the deadline is an error, and
     assert.ok(error instanceof TallykeepError);
     assert.equal(
       error.message,
-      `tallykeep at ${two.endpoint} answered 429: detail of token_rate_limited (request r-1)`,
+      `tallykeep at ${two.endpoint} returned 429: detail of token_rate_limited (request r-1)`,
     );
     assert.deepEqual([error.status, error.code], [429, "token_rate_limited"]);
     assert.deepEqual([error.retryable, error.overloaded, error.remote], [true, false, true]);
@@ -305,7 +305,7 @@ test("a 500 is asked of the other nodes, and again after a pause", async (t) => 
 test("a 5xx without a problem is thrown with its status", async (t) => {
   const node = await fakeNode(t, (_, response) => response.writeHead(502, { "Content-Type": "text/html" }).end("<h1>"));
   await assert.rejects(stubOn([node.endpoint], { timeoutMs: 1_500 }).fetch("https://any/check", CHECK), {
-    message: `tallykeep at ${node.endpoint} answered 502: no details`,
+    message: `tallykeep at ${node.endpoint} returned 502: no details`,
     status: 502,
     code: undefined,
   });
@@ -466,7 +466,7 @@ test("a compressed answer is given plain, and does not say otherwise", async (t)
 
 test("connect is refused", () => {
   const stub = durableObjects({ endpoints: ["http://127.0.0.1:1"] }).RATE_LIMITER.getByName("a");
-  assert.throws(() => stub.connect("h:1"), /no sockets|not sockets/);
+  assert.throws(() => stub.connect("h:1"), /do not accept socket/);
 });
 
 test("a request or an answer that was cut in transit is sent again", async (t) => {

@@ -1,8 +1,8 @@
-/** Parses JSON without losing digits of its numbers. */
+/** Parses JSON without losing the precision of numbers. */
 
-/** Escapes, quotes and numbers. A pattern for whole strings would fail on long ones. */
+/** Matches escapes, quotes and numbers. A pattern for whole strings would fail on long strings. */
 const TOKENS = /\\.|"|-?\d[\d.eE+-]*/g;
-/** The parts of a number: its sign, the digits before and after the point, and its exponent. */
+/** Captures a number's sign, the digits before and after the decimal point, and the exponent. */
 const NUMBER = /^(-?)(\d+)(?:\.(\d+))?(?:e(.+))?$/i;
 /** JavaScript represents every number with at most this many digits exactly. */
 const DIGITS_SAFE = 15;
@@ -22,11 +22,11 @@ export function parseExactly(text: string): unknown {
 
 function isExact(token: string): boolean {
   if (token.length <= DIGITS_SAFE && !/e/i.test(token)) return true;
-  return normal(token) === normal(String(Number(token)));
+  return canonicalize(token) === canonicalize(String(Number(token)));
 }
 
-/** The same text for all ways to write a number: its digits without outer zeros, and the power of ten. */
-function normal(number: string): string {
+/** Returns a canonical form of a numeric literal: its significant digits and a power of ten. */
+function canonicalize(number: string): string {
   const [, sign, whole = "", fraction = "", exponent = 0] = NUMBER.exec(number) ?? [];
   const digits = (whole + fraction).replace(/(?<!0)0+$/, "");
   const power = Number(exponent) + whole.length - digits.length;

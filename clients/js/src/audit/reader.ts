@@ -1,79 +1,82 @@
-/** Reads the audit log: all days together, by queries and exports. */
+/** Queries and exports the audit log, across all of its daily shards. */
 
 import type { AuditEntry } from "./log.js";
-import type { Routes } from "../transport/cluster.js";
+import type { BindingRoute } from "../transport/cluster.js";
 import type { AuditLoggerEnv } from "../env.js";
-import { refusal, replyOf } from "../error.js";
+import { replyError, parseReply } from "../error.js";
 import { parseExactly } from "./exact-json.js";
-import { nameOf } from "../util/name.js";
+import { normalizeName } from "../util/name.js";
 import { ObjectNamespace } from "../durable-objects/namespace.js";
 
-/** A value, or 1 to 100 values of which an entry must have one. */
+/** A single value, or 1 to 100 alternatives of which an entry must match one. */
 type AnyOf<T> = T | readonly T[];
 
-/** Which entries to read: those that match all members. */
+/** Selects audit entries. An entry must match all fields that are set. */
 export interface AuditFilter {
-  /** The first time, in milliseconds since the Unix epoch. */
+  /** Start of the time range, inclusive, in milliseconds since the Unix epoch. */
   startTime?: number | undefined;
-  /** The last time, inclusive. */
+  /** End of the time range, inclusive, in milliseconds since the Unix epoch. */
   endTime?: number | undefined;
   type?: AnyOf<string> | undefined;
   action?: AnyOf<string> | undefined;
   userId?: AnyOf<string> | undefined;
   ip?: AnyOf<string> | undefined;
   tenant?: AnyOf<string> | undefined;
-  /** Values by their paths in `details`, such as `{ "order.id": 17 }`. */
+  /** Required values, keyed by their path in `details`, such as `{ "order.id": 17 }`. */
   details?: Readonly<Record<string, AnyOf<string | number | boolean>>> | undefined;
-  /** `desc`, the default, has the newest entries first. */
+  /** The sort order. The default, `desc`, returns the newest entries first. */
   order?: "asc" | "desc" | undefined;
 }
 
-/** A query for one page. */
+/** A query for one page of audit entries. */
 export interface AuditQuery extends AuditFilter {
-  /** The most entries of the page: 0 to 10,000, 100 by default. */
+  /** Maximum number of entries in the page: 0 to 10,000, 100 by default. */
   limit?: number | undefined;
-  /** The cursor of the page before, which must have had the same filter. */
+  /** The cursor returned with the previous page. Both queries must use the same filter. */
   cursor?: string | undefined;
 }
 
-/**
- * An entry as the log has it. A number with more digits than JavaScript can represent is a string of these
- * digits.
- */
+/** An entry as stored in the log. A number that JavaScript cannot represent exactly is returned as a string. */
 export interface LoggedEntry extends AuditEntry {
   id: string;
-  /** The cluster's time, in milliseconds since the Unix epoch. */
+  /** When the entry was logged, on the cluster's clock, in milliseconds since the Unix epoch. */
   timestamp: number;
   details: Record<string, unknown>;
 }
 
-/** The answer to a query. */
+/** One page of query results. */
 export interface AuditPage {
   entries: LoggedEntry[];
-  /** For the query of the next page. Missing after the last one. A page without entries may have one. */
+  /** Pass this cursor to fetch the next page. It is absent on the last page. An empty page can still have a cursor. */
   cursor?: string;
-  /** Entries up to this time, in ms, may be only in the cluster's archive. Missing unless the query reaches that far. */
+  /**
+   * Entries up to this time (Unix milliseconds) may exist only in the cluster's archive. Absent unless the query
+   * reaches back that far.
+   */
   archivedUntil?: number;
 }
 
-/** `json` is one object, `{"entries":[…],"count":n}`. `ndjson` has one entry in each line. */
+/** The file format of an export. `json` is one object, `{"entries":[…],"count":n}`. `ndjson` is one entry per line. */
 export type ExportFormat = "json" | "ndjson" | "csv";
 
-/** Entries in a page of {@link readAudit}. */
+/** Number of entries that {@link readAudit} requests per page. */
 const PAGE_ENTRIES = 1_000;
 
 /**
- * Returns a page of entries.
+ * Returns one page of the audit entries that match the query.
  *
- * @throws {TypeError} for an `env` that is not from `durableObjects`.
- * @throws {TallykeepError} if no node answers in time, or the cluster refuses the query.
+ * @throws {TypeError} if `env` was not created by `durableObjects`.
+ * @throws {TallykeepError} if no node responds in time, or the cluster rejects the query.
  */
 export async function queryAudit(env: AuditLoggerEnv, query: AuditQuery = {}): Promise<AuditPage> {
-  const { cluster, query: binding } = routesOf(env);
-  const body = JSON.stringify(query);
-  const answer = replyOf(await cluster.send(cluster.post(`/query${binding}`, body)), parseExactly);
-  const { entries, cursor, archivedUntil } = (answer.body ?? {}) as AuditPage;
-  if (answer.status !== 200 || !Array.isArray(entries)) throw refusal("query", answer);
+  const { cluster, query: binding } = requireRoute(env);
+  // Nodes of version 0.1.0 take an array as one text, and would find nothing.
+  const body = JSON.stringify(query, (name, value: unknown) =>
+    name !== "" && Array.isArray(value) && value.length === 1 ? ((value[0] as unknown) ?? null) : value,
+  );
+  const reply = parseReply(await cluster.send(cluster.post(`/query${binding}`, body)), parseExactly);
+  const { entries, cursor, archivedUntil } = (reply.body ?? {}) as AuditPage;
+  if (reply.status !== 200 || !Array.isArray(entries)) throw replyError("query", reply);
   return {
     entries,
     ...(cursor === undefined ? {} : { cursor }),
@@ -82,8 +85,8 @@ export async function queryAudit(env: AuditLoggerEnv, query: AuditQuery = {}): P
 }
 
 /**
- * Reads all entries, page by page: `for await (const entry of readAudit(env, { type: "login" }))`.
- * Throws as {@link queryAudit} does.
+ * Iterates over all matching entries: `for await (const entry of readAudit(env, { type: "login" }))`.
+ * @throws in the same cases as {@link queryAudit}.
  */
 export async function* readAudit(
   env: AuditLoggerEnv,
@@ -98,11 +101,11 @@ export async function* readAudit(
 }
 
 /**
- * Streams all entries from one snapshot of the log, as a file. Numbers keep the form in which they were logged.
- * If it breaks off, reading the stream is an error.
+ * Streams all matching entries from one snapshot of the log. Numbers keep the form in which they were logged. If the
+ * export is interrupted, the stream fails with an error.
  *
- * @throws {TypeError} as {@link queryAudit} does, and for a filter that is null or an empty array.
- * @throws {TallykeepError} as {@link queryAudit} does.
+ * @throws {TypeError} in the same cases as {@link queryAudit}, and for a filter that is null or an empty array.
+ * @throws {TallykeepError} in the same cases as {@link queryAudit}.
  */
 export async function exportAudit(
   env: AuditLoggerEnv,
@@ -113,22 +116,22 @@ export async function exportAudit(
   for (const [name, value] of Object.entries(filter)) {
     if (value === undefined) continue;
     const values = name === "details" ? [JSON.stringify(value)] : [value].flat();
-    // A URL has no form for these, and without the filter the export would have every entry.
+    // A URL cannot express these values, and omitting the filter would export every entry.
     if (values.length === 0 || values.some((one) => one === undefined || typeof one === "object")) {
       throw new TypeError(`${name} must be a value, or a non-empty array of values`);
     }
-    // A URL cannot have half a surrogate pair. The log stores such names as `nameOf` returns them.
-    for (const one of values) parameters.append(name, name === "details" ? one : nameOf(String(one)));
+    // A URL cannot contain an unpaired surrogate. The log stores such names in their normalized form.
+    for (const one of values) parameters.append(name, name === "details" ? one : normalizeName(String(one)));
   }
-  const { cluster, query } = routesOf(env);
+  const { cluster, query } = requireRoute(env);
   const path = `/export${query}&${parameters}`;
-  const answer = await cluster.send({ method: "GET", path, headers: {}, needsResponse: true });
-  if (answer.status !== 200 || !answer.response?.body) throw refusal("export", replyOf(answer));
-  return answer.response.body;
+  const reply = await cluster.send({ method: "GET", path, headers: {}, needsResponse: true });
+  if (reply.status !== 200 || !reply.response?.body) throw replyError("export", parseReply(reply));
+  return reply.response.body;
 }
 
-function routesOf(env: AuditLoggerEnv): Routes {
-  const routes = ObjectNamespace.routesOf(env?.AUDIT_LOGGER);
-  if (routes === undefined) throw new TypeError("env.AUDIT_LOGGER must be a binding of durableObjects(…)");
-  return routes;
+function requireRoute(env: AuditLoggerEnv): BindingRoute {
+  const route = ObjectNamespace.getRoute(env?.AUDIT_LOGGER);
+  if (route === undefined) throw new TypeError("env.AUDIT_LOGGER must be a binding of durableObjects(…)");
+  return route;
 }

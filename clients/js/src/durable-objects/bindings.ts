@@ -3,16 +3,16 @@
 import { Cluster } from "../transport/cluster.js";
 import type { LimiterStub } from "./limiter-stub.js";
 import { type DurableObjectNamespace, ObjectNamespace } from "./namespace.js";
-import { type BindingOptions, type BindingsOptions, type DurableObjectsOptions, settings } from "../options.js";
+import { type BindingOptions, type BindingsOptions, type DurableObjectsOptions, parseOptions } from "../options.js";
 import type { DurableObjectStub } from "./stub.js";
 
-/** The guide's bindings. */
+/** The two bindings of the Durable Objects guide. */
 export interface GuideBindings {
   RATE_LIMITER: DurableObjectNamespace<LimiterStub>;
   AUDIT_LOGGER: DurableObjectNamespace;
 }
 
-/** The stubs of a binding. */
+/** The type of the stubs that a binding returns. */
 export type StubOf<Binding extends BindingOptions> = Binding extends {
   stub: new (...args: never) => infer Stub extends LimiterStub;
 }
@@ -22,22 +22,22 @@ export type StubOf<Binding extends BindingOptions> = Binding extends {
     : DurableObjectStub;
 
 /**
- * Creates the guide's `env.RATE_LIMITER` and `env.AUDIT_LOGGER`, or those of `bindings`, on a tallykeep
- * cluster. Does no I/O. Call it once: the bindings keep their connections, what they know of the nodes, and
- * the counts of the `fallback`.
+ * Creates the guide's `env.RATE_LIMITER` and `env.AUDIT_LOGGER`, or the bindings in the `bindings` option, on a
+ * tallykeep cluster. Does no I/O. Call it once: the bindings keep their connections, the state of the nodes, and the
+ * counters of the `fallback`.
  *
  * ```js
  * const env = { ...process.env, ...durableObjects({ endpoints: ["http://10.0.0.1:7001"] }) };
  * ```
  *
- * @throws {TypeError} that names the wrong option.
+ * @throws {TypeError} that names the invalid option.
  */
 export function durableObjects<Bindings extends Record<string, BindingOptions>>(
   options: BindingsOptions<Bindings>,
 ): { [Name in keyof Bindings]: DurableObjectNamespace<StubOf<Bindings[Name]>> };
 export function durableObjects(options: DurableObjectsOptions): GuideBindings;
 export function durableObjects(options: DurableObjectsOptions): object {
-  const checked = settings(options);
+  const checked = parseOptions(options);
   const cluster = new Cluster(checked);
   const namespaces = checked.bindings.map((binding) => [binding.name, new ObjectNamespace(binding, cluster)]);
   return Object.fromEntries(namespaces) as object;

@@ -1,38 +1,40 @@
 /**
- * Ids of objects, bit for bit as workerd makes them.
+ * Object ids, bit for bit identical to those that workerd generates.
  *
- * With `k = SHA-256(uniqueKey)`, the id of `name` is `b || HMAC(k, b)[0..16]` where
- * `b = HMAC(k, name)[0..16]`. The first half identifies the object, and the second proves that it
- * belongs to this namespace.
+ * With `k = SHA-256(uniqueKey)`, the id of `name` is `b || HMAC(k, b)[0..16]` where `b = HMAC(k, name)[0..16]`. The
+ * first half identifies the object, and the second proves that it belongs to this namespace.
  */
 
-import { fromHex, randomBytes, throughUtf8, toHex, utf8, wtf8 } from "../util/bytes.js";
+import { fromHex, randomBytes, toLossyUtf8, toHex, toUtf8, toWtf8 } from "../util/bytes.js";
 import { hmacSha256, sha256 } from "../util/sha256.js";
 
-/** Bytes of each half of an id. */
+/** Length of each half of an id. */
 const HALF_BYTES = 16;
 
 /** The id of an object: Cloudflare's `DurableObjectId`. */
 export interface DurableObjectId {
-  /** 64 lower-case hexadecimal digits. */
+  /** Returns the id as 64 lowercase hexadecimal digits. */
   toString(): string;
-  /** Whether both ids are of the same object. */
+  /** Returns true if both ids refer to the same object. */
   equals(other: DurableObjectId): boolean;
-  /** The name that the id was made from, if there is one. */
+  /** The name from which the id was derived, if any. */
   readonly name?: string;
 }
 
-/** Code sees the class name `DurableObjectId`, as in workerd. */
+/**
+ * Implements the interface of Cloudflare's `DurableObjectId`. Its class name at run time is `DurableObjectId`, as in
+ * workerd.
+ */
 class ObjectId implements DurableObjectId {
   readonly #hex: string;
-  // Own members that always exist, so that `JSON.stringify` returns the same as in workerd.
+  // These own properties always exist, so that `JSON.stringify` returns the same text as in workerd.
   declare readonly jurisdiction: undefined;
   declare readonly name?: string;
 
   constructor(hex: string, name: string | undefined) {
     this.#hex = hex;
-    define(this, "jurisdiction", undefined);
-    define(this, "name", name);
+    defineReadOnly(this, "jurisdiction", undefined);
+    defineReadOnly(this, "name", name);
   }
 
   toString(): string {
@@ -40,12 +42,12 @@ class ObjectId implements DurableObjectId {
   }
 
   equals(other: DurableObjectId): boolean {
-    if (!ObjectId.is(other)) throw notOfType("equals", "DurableObjectId", 1, "DurableObjectId");
+    if (!ObjectId.is(other)) throw argumentTypeError("equals", "DurableObjectId", 1, "DurableObjectId");
     return other.#hex === this.#hex;
   }
 
   static {
-    presentAs(this, "DurableObjectId");
+    setClassName(this, "DurableObjectId");
   }
 
   static is(value: unknown): value is ObjectId {
@@ -53,25 +55,28 @@ class ObjectId implements DurableObjectId {
   }
 }
 
-/** Whether a value is an id that this package made. */
+/** Returns true if the value is an id that this package created. */
 export function isObjectId(value: unknown): value is DurableObjectId {
   return ObjectId.is(value);
 }
 
-/** Makes and checks the ids of one namespace. */
+/** Creates and validates the ids of one namespace. */
 export class IdFactory {
   readonly #key: Uint8Array;
 
-  /** @param uniqueKey `{script_name}-{class_name}` of the binding. */
+  /** @param uniqueKey The binding's `{script_name}-{class_name}`. */
   constructor(uniqueKey: string) {
-    this.#key = sha256(utf8(uniqueKey));
+    this.#key = sha256(toUtf8(uniqueKey));
   }
 
   fromName(name: string): DurableObjectId {
-    return new ObjectId(this.#withCheck(this.#mac(wtf8(name))), throughUtf8(name));
+    return new ObjectId(this.#appendMac(this.#mac(toWtf8(name))), toLossyUtf8(name));
   }
 
-  /** @throws {TypeError} unless `digits` are 64 hexadecimal digits of an id of this namespace. */
+  /**
+   * Parses an id.
+   * @throws {TypeError} unless `digits` are the 64 hexadecimal digits of an id in this namespace.
+   */
   fromString(digits: string): DurableObjectId {
     if (!/^[0-9a-f]{64}$/i.test(digits)) {
       throw new TypeError("Invalid Durable Object ID: must be 64 hex digits");
@@ -83,23 +88,26 @@ export class IdFactory {
     return id;
   }
 
-  /** Whether an id is that of its `name` in this namespace. A name has U+FFFD in place of a lone surrogate. */
-  isOfName(id: DurableObjectId): boolean {
+  /**
+   * Returns true if `id.name` hashes to `id` in this namespace. This is false if the original name contained an
+   * unpaired surrogate, because `id.name` has U+FFFD in its place.
+   */
+  matchesName(id: DurableObjectId): boolean {
     return id.name !== undefined && this.fromName(id.name).equals(id);
   }
 
-  /** Whether an id belongs to this namespace. */
+  /** Returns true if the id belongs to this namespace. */
   #owns(id: DurableObjectId): boolean {
     const hex = id.toString();
-    return this.#withCheck(fromHex(hex).subarray(0, HALF_BYTES)) === hex;
+    return this.#appendMac(fromHex(hex).subarray(0, HALF_BYTES)) === hex;
   }
 
-  /** A random id, which no name has. */
-  unique(): DurableObjectId {
-    return new ObjectId(this.#withCheck(randomBytes(HALF_BYTES)), undefined);
+  /** Generates a random id that corresponds to no name. */
+  newUnique(): DurableObjectId {
+    return new ObjectId(this.#appendMac(randomBytes(HALF_BYTES)), undefined);
   }
 
-  #withCheck(half: Uint8Array): string {
+  #appendMac(half: Uint8Array): string {
     return toHex(half) + toHex(this.#mac(half));
   }
 
@@ -108,20 +116,20 @@ export class IdFactory {
   }
 }
 
-/** workerd's error for an argument of the wrong type. */
-export function notOfType(method: string, type: string, position: number, expected: string): TypeError {
+/** Creates workerd's error for an argument of the wrong type. */
+export function argumentTypeError(method: string, type: string, position: number, expected: string): TypeError {
   return new TypeError(
     `Failed to execute '${method}' on '${type}': parameter ${position} is not of type '${expected}'.`,
   );
 }
 
-/** Defines an enumerable member that cannot be changed. */
-export function define(object: object, member: string, value: unknown): void {
-  Object.defineProperty(object, member, { value, enumerable: true });
+/** Defines an enumerable, read-only property. */
+export function defineReadOnly(object: object, property: string, value: unknown): void {
+  Object.defineProperty(object, property, { value, enumerable: true });
 }
 
-/** Gives a class the name that its objects have in workerd. */
-export function presentAs(type: { prototype: object }, name: string): void {
+/** Sets the name and the string tag of a class, so that its instances look as they do in workerd. */
+export function setClassName(type: { prototype: object }, name: string): void {
   Object.defineProperty(type, "name", { value: name });
   Object.defineProperty(type.prototype, Symbol.toStringTag, { value: name });
 }

@@ -1,29 +1,29 @@
-/** The stub of a limiter, with methods as classes of Durable Objects have them. */
+/** The stub of a rate limiter object, with RPC-style methods like those of a Durable Object class. */
 
 import {
-  checkConfig,
-  checkOf,
+  validateConfig,
+  buildCheck,
   type Cost,
   type Limits,
   type RateLimitResult,
-  refused,
-  resultOf,
+  uncountedDenial,
+  parseResult,
 } from "../limits/check.js";
-import { replyOf } from "../error.js";
-import { presentAs } from "./id.js";
+import { parseReply } from "../error.js";
+import { setClassName } from "./id.js";
 import { ObjectStub } from "./stub.js";
 
-/** What to count, besides the limit. */
+/** Options of {@link LimiterStub.count}. */
 export interface CountOptions {
-  /** Whose request it is. One object can count for several keys, each by itself. */
+  /** The client whose request is counted. One object keeps a separate counter for each key. */
   key?: string | undefined;
-  /** How many requests it counts as, as `checkRateLimit` accepts it. */
+  /** The number of requests to count, in the same format as for `checkRateLimit`. */
   cost?: Cost | undefined;
 }
 
 /**
- * The stub of a limiter. Its methods are those that programs often call on their own Durable Objects. For others,
- * extend this class:
+ * The stub of a rate limiter object. It provides the methods that applications commonly define on their own Durable
+ * Objects. To add other methods, extend this class:
  *
  * ```js
  * class Limiter extends LimiterStub {
@@ -34,45 +34,47 @@ export interface CountOptions {
  * const bindings = { RATE_LIMITER: { className: "RateLimiter", stub: Limiter } };
  * ```
  *
- * As a call of a Durable Object, each method throws in an outage.
+ * Like a call to a Durable Object, each method throws during an outage.
  */
 export class LimiterStub extends ObjectStub {
   /**
    * Counts a request in this object.
    *
-   * @throws {TypeError} for a `config` out of bounds.
-   * @throws {TallykeepError} if no node answers in time, or the cluster refuses the check.
+   * @throws {TypeError} if `config` is invalid.
+   * @throws {TallykeepError} if no node responds in time, or the cluster rejects the request.
    */
   async count(config: Limits, { key, cost }: CountOptions = {}): Promise<RateLimitResult> {
-    // The object takes the place of the type.
-    const check = { ...checkOf(key, "-", checkConfig(config) as Limits, cost), type: undefined };
-    if (check.cost === null) return refused();
+    // The request addresses the object directly, so it needs no type.
+    const check = { ...buildCheck(key, "-", validateConfig(config) as Limits, cost), type: undefined };
+    if (check.cost === null) return uncountedDenial();
     const response = await this.fetch("https://rate-limiter/check", { method: "POST", body: JSON.stringify(check) });
-    return resultOf("check", replyOf({ status: response.status, text: await response.text() }));
+    return parseResult("check", parseReply({ status: response.status, text: await response.text() }));
   }
 
-  /** Counts a request, and returns whether it is one of the first `limit` in `windowMs`. */
+  /** Counts a request, and returns true if it is within the limit of `limit` requests per `windowMs`. */
   async hit(limit: number, windowMs: number): Promise<boolean> {
     return (await this.count({ requests: limit, windowMs })).allowed;
   }
 
-  /** Counts a request, and returns the result of `checkRateLimit`. */
+  /** Counts a request, and returns a result in the format of `checkRateLimit`. */
   checkLimit(limit: number, windowMs: number): Promise<RateLimitResult> {
     return this.count({ requests: limit, windowMs });
   }
 
-  /** Counts a request, and returns the result of Cloudflare's rate limiting binding. The period is in seconds. */
+  /**
+   * Counts a request, and returns a result in the format of Cloudflare's rate limiting binding. `period` is in seconds.
+   */
   async limit(limit: number, period: number): Promise<{ success: boolean }> {
     return { success: await this.hit(limit, period * 1000) };
   }
 
-  /** Takes tokens from a bucket of `capacity`, which is refilled with `refillPerSecond`. */
+  /** Takes `tokens` from a token bucket of size `capacity`, which refills at `refillPerSecond` tokens per second. */
   consume(capacity: number, refillPerSecond: number, tokens = 1): Promise<RateLimitResult> {
     const windowMs = Math.ceil((capacity / refillPerSecond) * 1000);
     return this.count({ requests: capacity, windowMs, algorithm: "token-bucket" }, { cost: tokens });
   }
 
   static {
-    presentAs(this, "DurableObject");
+    setClassName(this, "DurableObject");
   }
 }

@@ -1,46 +1,46 @@
-/** A namespace of objects: what `env.RATE_LIMITER` is. */
+/** Object namespaces, such as `env.RATE_LIMITER`. */
 
-import type { Cluster, Routes } from "../transport/cluster.js";
-import { type DurableObjectId, IdFactory, isObjectId, notOfType, presentAs } from "./id.js";
+import type { Cluster, BindingRoute } from "../transport/cluster.js";
+import { type DurableObjectId, IdFactory, isObjectId, argumentTypeError, setClassName } from "./id.js";
 import type { Binding, StubClass } from "../options.js";
 import { objectPath } from "./path.js";
 import type { DurableObjectStub } from "./stub.js";
 
-/** Options of `get` and `getByName`. All are accepted, and none has an effect. */
+/** Options of `get` and `getByName`. They are accepted for compatibility, and have no effect. */
 export interface GetDurableObjectOptions {
-  /** Where Cloudflare would put the object. A tallykeep cluster is where its machines are. */
+  /** Where Cloudflare would place the object. tallykeep ignores this hint. */
   locationHint?: string;
 }
 
 /** Options of `newUniqueId`. */
 export interface NewUniqueIdOptions {
-  /** Refused, as in workerd. */
+  /** Not supported: setting a jurisdiction throws, as in workerd. */
   jurisdiction?: string;
 }
 
 /**
- * The objects of one binding: Cloudflare's `DurableObjectNamespace`. Making ids and stubs does no
- * I/O. Errors are workerd's, word for word.
+ * The objects of one binding: Cloudflare's `DurableObjectNamespace`. Creating ids and stubs does no I/O. Error messages
+ * are identical to workerd's.
  */
 export interface DurableObjectNamespace<Stub extends DurableObjectStub = DurableObjectStub> {
-  /** The id of a name: always the same. The name may be empty. */
+  /** Derives an id from a name. The same name always yields the same id. The name may be empty. */
   idFromName(name: string): DurableObjectId;
   /**
-   * The id of 64 hexadecimal digits in either case. It has no `name`.
-   * @throws {TypeError} if `id` is something else, or belongs to another namespace.
+   * Parses an id from 64 hexadecimal digits, in upper or lower case. The id has no `name`.
+   * @throws {TypeError} if `id` is malformed, or belongs to another namespace.
    */
   idFromString(id: string): DurableObjectId;
   /**
-   * A random id.
-   * @throws {Error} with a `jurisdiction`.
+   * Generates a random id.
+   * @throws {Error} if a `jurisdiction` is set.
    */
   newUniqueId(options?: NewUniqueIdOptions): DurableObjectId;
-  /** The object with this id. */
+  /** Returns a stub for the object with this id. */
   get(id: DurableObjectId, options?: GetDurableObjectOptions): Stub;
-  /** The object of this name: `get(idFromName(name))`. */
+  /** Returns a stub for the object with this name. Equivalent to `get(idFromName(name))`. */
   getByName(name: string, options?: GetDurableObjectOptions): Stub;
   /**
-   * The same namespace, if `jurisdiction` is undefined.
+   * Returns this namespace if `jurisdiction` is undefined.
    * @throws {Error} otherwise.
    */
   jurisdiction(jurisdiction: string | undefined): DurableObjectNamespace<Stub>;
@@ -48,84 +48,87 @@ export interface DurableObjectNamespace<Stub extends DurableObjectStub = Durable
 
 const TYPE = "DurableObjectNamespace";
 
-/** Code sees the class name `DurableObjectNamespace`, as in workerd. */
+/**
+ * Implements the interface of Cloudflare's `DurableObjectNamespace`. Its class name at run time is
+ * `DurableObjectNamespace`, as in workerd.
+ */
 export class ObjectNamespace implements DurableObjectNamespace {
   readonly #binding: string;
   readonly #ids: IdFactory;
-  readonly #routes: Routes;
+  readonly #route: BindingRoute;
   readonly #Stub: StubClass;
 
   constructor({ name, uniqueKey, stub }: Binding, cluster: Cluster) {
     this.#binding = name;
     this.#ids = new IdFactory(uniqueKey);
-    this.#routes = { cluster, query: `?binding=${encodeURIComponent(name)}` };
+    this.#route = { cluster, query: `?binding=${encodeURIComponent(name)}` };
     this.#Stub = stub;
   }
 
-  /** Undefined for a foreign namespace, such as Cloudflare's own. */
-  static routesOf(namespace: unknown): Routes | undefined {
-    return typeof namespace === "object" && namespace !== null && #routes in namespace ? namespace.#routes : undefined;
+  /** Returns the route of a namespace, or undefined if this package did not create the namespace. */
+  static getRoute(namespace: unknown): BindingRoute | undefined {
+    return typeof namespace === "object" && namespace !== null && #route in namespace ? namespace.#route : undefined;
   }
 
-  // `arguments.length` distinguishes an explicit `undefined`, which is "undefined" to workerd, from
-  // a missing argument, which is an error.
+  // `arguments.length` distinguishes an explicit `undefined`, which workerd converts to "undefined", from a missing
+  // argument, which is an error.
 
   idFromName(name: string): DurableObjectId {
-    if (arguments.length === 0) throw notOfType("idFromName", TYPE, 1, "string");
-    return this.#ids.fromName(text(name));
+    if (arguments.length === 0) throw argumentTypeError("idFromName", TYPE, 1, "string");
+    return this.#ids.fromName(toIdlString(name));
   }
 
   idFromString(id: string): DurableObjectId {
-    if (arguments.length === 0) throw notOfType("idFromString", TYPE, 1, "string");
-    return this.#ids.fromString(text(id));
+    if (arguments.length === 0) throw argumentTypeError("idFromString", TYPE, 1, "string");
+    return this.#ids.fromString(toIdlString(id));
   }
 
   newUniqueId(options?: NewUniqueIdOptions): DurableObjectId {
-    checkOptions(options, "newUniqueId", 1, "NewUniqueIdOptions");
-    if (options?.jurisdiction !== undefined && options.jurisdiction !== null) throw noJurisdiction();
-    return this.#ids.unique();
+    validateOptions(options, "newUniqueId", 1, "NewUniqueIdOptions");
+    if (options?.jurisdiction !== undefined && options.jurisdiction !== null) throw jurisdictionError();
+    return this.#ids.newUnique();
   }
 
   get(id: DurableObjectId, options?: GetDurableObjectOptions): DurableObjectStub {
-    if (!isObjectId(id)) throw notOfType("get", TYPE, 1, "DurableObjectId");
-    checkOptions(options, "get", 2, "GetDurableObjectOptions");
-    return this.#stub(id);
+    if (!isObjectId(id)) throw argumentTypeError("get", TYPE, 1, "DurableObjectId");
+    validateOptions(options, "get", 2, "GetDurableObjectOptions");
+    return this.#createStub(id);
   }
 
   getByName(name: string, options?: GetDurableObjectOptions): DurableObjectStub {
-    if (arguments.length === 0) throw notOfType("getByName", TYPE, 1, "string");
-    checkOptions(options, "getByName", 2, "GetDurableObjectOptions");
-    return this.#stub(this.#ids.fromName(text(name)));
+    if (arguments.length === 0) throw argumentTypeError("getByName", TYPE, 1, "string");
+    validateOptions(options, "getByName", 2, "GetDurableObjectOptions");
+    return this.#createStub(this.#ids.fromName(toIdlString(name)));
   }
 
   jurisdiction(jurisdiction: string | undefined): DurableObjectNamespace {
-    if (jurisdiction !== undefined && jurisdiction !== null) throw noJurisdiction();
+    if (jurisdiction !== undefined && jurisdiction !== null) throw jurisdictionError();
     return this;
   }
 
-  #stub(id: DurableObjectId): DurableObjectStub {
-    // workerd accepts an id of another namespace here. Its name would be another object's in this
-    // one, so the id is sent and not the name, and the cluster refuses it.
-    const path = objectPath(this.#binding, id, this.#ids.isOfName(id));
-    return new this.#Stub(id, path, this.#routes.cluster);
+  #createStub(id: DurableObjectId): DurableObjectStub {
+    // workerd accepts an id of another namespace here. Its name would denote a different object in this
+    // namespace, so send the id rather than the name, and let the cluster reject it.
+    const path = objectPath(this.#binding, id, this.#ids.matchesName(id));
+    return new this.#Stub(id, path, this.#route.cluster);
   }
 
   static {
-    presentAs(this, TYPE);
+    setClassName(this, TYPE);
   }
 }
 
-/** WebIDL's conversion to a string; throws a TypeError on a symbol. */
-function text(value: unknown): string {
+/** Converts a value to a string as WebIDL does. Throws a `TypeError` for a symbol. */
+function toIdlString(value: unknown): string {
   return `${value as string}`;
 }
 
-function checkOptions(options: unknown, method: string, position: number, expected: string): void {
+function validateOptions(options: unknown, method: string, position: number, expected: string): void {
   if (options === undefined || options === null || typeof options === "object") return;
-  throw notOfType(method, TYPE, position, expected);
+  throw argumentTypeError(method, TYPE, position, expected);
 }
 
-/** workerd's own message, so that code that runs on both gets the same error. */
-function noJurisdiction(): Error {
+/** Creates an error with workerd's message, so that code gets the same error on both platforms. */
+function jurisdictionError(): Error {
   return new Error("Jurisdiction restrictions are not implemented in workerd.");
 }

@@ -1,21 +1,21 @@
-/** Converts a call of `fetch` to a request to the nodes. */
+/** Converts the arguments of a stub's `fetch` to a request for the nodes. */
 
 import { readBounded } from "../util/bytes.js";
 import type { Cluster } from "../transport/cluster.js";
 import { TallykeepError } from "../error.js";
 import type { WireRequest } from "../transport/transport.js";
 
-/** The cluster accepts up to 1 MiB, and answers 413 to more. A body over this limit is not sent. */
+/** Maximum size of a body that is sent. The cluster itself accepts up to 1 MiB, and returns a 413 for larger bodies. */
 const BODY_BYTES_MAX = 2 * 1024 * 1024;
 
-/** A request as a stub got it. Its path is relative to the object. */
-export interface AskedRequest extends WireRequest {
-  /** The whole URL, without its fragment. */
+/** A request as passed to a stub. Its path is relative to the object. */
+export interface StubRequest extends WireRequest {
+  /** The full URL, without its fragment. */
   readonly url: string;
 }
 
-/** Headers that belong to a connection or depend on the body. They are not forwarded. */
-const NOT_PASSED_ON = [
+/** Hop-by-hop headers, and headers that depend on the body. They are not forwarded. */
+const NOT_FORWARDED = [
   "connection",
   "content-length",
   "expect",
@@ -28,39 +28,39 @@ const NOT_PASSED_ON = [
   "upgrade",
 ];
 
-/** Methods that change nothing, so they may be retried without a key (RFC 9110, 9.2.1). */
+/** Methods that change nothing, so they may be retried without an idempotency key (RFC 9110, 9.2.1). */
 const SAFE_METHODS = ["GET", "HEAD", "OPTIONS", "TRACE"];
 
 /**
- * Reads the arguments of `fetch`, with the whole body, so that another node can be sent the same bytes.
+ * Builds a request from the arguments of `fetch`. Buffers the whole body, so that a retry can send the same bytes.
  *
- * @throws {TypeError} for a URL that is relative or of a scheme other than http and https, for what
- * the platform's `Request` refuses, and for a body over {@link BODY_BYTES_MAX}.
+ * @throws {TypeError} if the URL is relative or its scheme is not http or https, if the platform's `Request` rejects
+ * the arguments, or if the body exceeds {@link BODY_BYTES_MAX}.
  * @throws {TallykeepError} if the body has not arrived within the timeout.
- * @throws the signal's reason, if it is aborted.
+ * @throws the signal's reason, if the signal is aborted.
  */
-export async function wireRequest(
+export async function buildStubRequest(
   input: string | URL | Request,
   init: RequestInit | undefined,
   cluster: Cluster,
-): Promise<AskedRequest> {
-  const url = parse(input instanceof Request ? input.url : `${input}`);
-  checkInit(input, init);
-  // The fragment is not sent. The answer's `url` keeps a user in the URL, but `Request` refuses it.
+): Promise<StubRequest> {
+  const url = parseUrl(input instanceof Request ? input.url : `${input}`);
+  validateInit(input, init);
+  // The fragment is not sent. The response's `url` keeps any credentials in the URL, but `Request` rejects them.
   url.hash = "";
-  const asked = url.href;
+  const callerUrl = url.href;
   url.username = "";
   url.password = "";
-  const request = new Request(input instanceof Request ? input : url.href, platformInit(init));
+  const request = new Request(input instanceof Request ? input : url.href, toPlatformInit(init));
   const { method } = request;
-  const headers = Object.fromEntries([...request.headers].filter(([name]) => !NOT_PASSED_ON.includes(name)));
-  if (!SAFE_METHODS.includes(method)) headers["idempotency-key"] ??= cluster.newKey();
+  const headers = Object.fromEntries([...request.headers].filter(([name]) => !NOT_FORWARDED.includes(name)));
+  if (!SAFE_METHODS.includes(method)) headers["idempotency-key"] ??= cluster.newIdempotencyKey();
   const signal = init?.signal ?? (input instanceof Request ? input.signal : undefined);
   const body = request.body === null ? undefined : await readBody(request.body, cluster.settings.timeoutMs, signal);
-  return { url: asked, path: url.pathname + url.search, method, headers, body, signal, needsResponse: true };
+  return { url: callerUrl, path: url.pathname + url.search, method, headers, body, signal, needsResponse: true };
 }
 
-function parse(text: string): URL {
+function parseUrl(text: string): URL {
   let url: URL;
   try {
     url = new URL(text);
@@ -73,22 +73,22 @@ function parse(text: string): URL {
   return url;
 }
 
-/** The `init` of the platform's `Request`. */
-function platformInit(init: RequestInit | undefined): RequestInit | undefined {
-  // `stub.fetch(url, request)`: a spread would lose the members of a Request. It has all of them.
+/** Adapts `init` for the platform's `Request` constructor. */
+function toPlatformInit(init: RequestInit | undefined): RequestInit | undefined {
+  // For `stub.fetch(url, request)`: spreading a `Request` would lose its properties, and it needs no additions.
   if (init instanceof Request) return init as unknown as RequestInit;
-  // Node requires `duplex` with a stream, and workerd ignores it. Of the usual methods, the
-  // platform does not convert `patch` to upper case.
+  // Node.js requires `duplex` with a stream, and workerd ignores it. The platform converts the common methods to
+  // uppercase, except for `patch`.
   const options = { duplex: "half", ...init } as RequestInit;
   if (options.method !== undefined) options.method = options.method.toUpperCase();
   return options;
 }
 
 /**
- * Throws workerd's errors for what every platform's `Request` refuses with its own.
- * @throws {TypeError}
+ * Validates the method and the body.
+ * @throws {TypeError} with workerd's message, where the platform's `Request` would throw its own.
  */
-function checkInit(input: string | URL | Request, init: RequestInit | undefined): void {
+function validateInit(input: string | URL | Request, init: RequestInit | undefined): void {
   const method = init?.method ?? (input instanceof Request ? input.method : "GET");
   if (!/^[!#$%&'*+.^_`|~\w-]+$/.test(method)) {
     throw new TypeError(`Invalid HTTP method string: ${method}`);
@@ -108,7 +108,7 @@ async function readBody(
   signal: AbortSignal | undefined,
 ): Promise<Uint8Array<ArrayBuffer>> {
   const stop = new AbortController();
-  const late = () => stop.abort(new TallykeepError("the request's body did not come in time", { retryable: false }));
+  const late = () => stop.abort(new TallykeepError("the request's body did not arrive in time", { retryable: false }));
   const timer = setTimeout(late, timeoutMs);
   const abort = () => stop.abort(signal?.reason);
   if (signal?.aborted) abort();

@@ -2,36 +2,39 @@
 
 import type { NextFunction, Request, Response } from "express";
 
-import { namespaceOf } from "../env.js";
-import { type Identifier, type LimitOptions, limiter } from "./middleware.js";
+import { requireNamespace } from "../env.js";
+import { type Identifier, type LimitOptions, createChecker } from "./middleware.js";
 import { networkOf } from "../limits/network.js";
 
 export { type StoreOptions, TallykeepStore } from "./store.js";
 
 /** Options of {@link rateLimit}. */
 export interface ExpressRateLimitOptions<Req extends Request = Request> extends LimitOptions<Req> {
-  /** The identifier to count: `networkOf(request.ip)` by default. Express's setting `trust proxy` applies to it. */
+  /**
+   * The identifier to count: `networkOf(request.ip)` by default. Express's `trust proxy` setting determines
+   * `request.ip`.
+   */
   identifier?: ((request: Req) => Identifier) | undefined;
 }
 
 /**
- * Counts each request. A request over the limit gets a 429. Allowed and refused requests
- * get the guide's headers. Mistakes, such as a `type` without a policy or a wrong token, go to
- * Express's error handler.
+ * Creates middleware that counts each request, and responds with a 429 if it is over the limit. Both allowed and denied
+ * requests get the guide's headers. Configuration errors, such as a `type` without a policy or an invalid token, are
+ * passed to Express's error handler.
  *
- * @throws {TypeError} for options out of bounds.
+ * @throws {TypeError} if an option is invalid.
  */
 export function rateLimit<Req extends Request = Request>(
   options: ExpressRateLimitOptions<Req>,
 ): (request: Req, response: Response, next: NextFunction) => Promise<void> {
   const { env, identifier = (request: Req) => networkOf(request.ip) } = options;
-  const check = limiter(options, identifier);
-  namespaceOf(env, "RATE_LIMITER");
+  const check = createChecker(options, identifier);
+  requireNamespace(env, "RATE_LIMITER");
   return async (request, response, next) => {
     try {
-      const { headers, refusal } = await check(request, env);
+      const { headers, denial } = await check(request, env);
       response.set(headers);
-      if (refusal !== undefined) return void response.status(429).send(refusal.message);
+      if (denial !== undefined) return void response.status(429).send(denial.message);
     } catch (error) {
       // Express 4 ignores the returned promise.
       return next(error);

@@ -1,14 +1,14 @@
 /** A store for @fastify/rate-limit: `import { tallykeepStore } from "tallykeep-client/fastify"`. */
 
-import { nameOf } from "../util/name.js";
+import { normalizeName } from "../util/name.js";
 import { HitCounter, type Hits, type StoreOptions } from "./store.js";
 
 export type { StoreOptions };
 
-/** Gets the hits of a key, and the milliseconds until its window ends. */
+/** Receives the hit count of a key, and the milliseconds until its window ends. */
 type Callback = (error: Error | null, result?: { current: number; ttl: number }) => void;
 
-/** What the plugin passes to its stores: its own settings, and those of a route. */
+/** The settings that the plugin passes to a store: its global settings, and those of a route. */
 interface PluginSettings {
   continueExceeding?: boolean;
   exponentialBackoff?: boolean;
@@ -31,7 +31,7 @@ class Store implements FastifyStore {
   constructor(options: StoreOptions, settings: PluginSettings) {
     if (settings.continueExceeding || settings.exponentialBackoff) {
       throw new TypeError(
-        "tallykeep has no continueExceeding and exponentialBackoff: a window ends at the time that it has told",
+        "tallykeep does not support continueExceeding or exponentialBackoff: a window ends at its reported time",
       );
     }
     this.#options = options;
@@ -39,33 +39,33 @@ class Store implements FastifyStore {
   }
 
   incr(key: string, callback: Callback, timeWindow: number): void {
-    tell(callback, this.#hits.add(key, timeWindow));
+    reportHits(callback, this.#hits.add(key, timeWindow));
   }
 
   read(key: string, callback: Callback, timeWindow: number): void {
-    tell(callback, this.#hits.look(key, timeWindow));
+    reportHits(callback, this.#hits.peek(key, timeWindow));
   }
 
   decr(key: string, callback: Callback, timeWindow: number): void {
-    const refund = this.#hits.giveBack(key);
-    tell(
+    const refunded = this.#hits.refund(key);
+    reportHits(
       callback,
-      refund.then(() => this.#hits.look(key, timeWindow)),
+      refunded.then(() => this.#hits.peek(key, timeWindow)),
     );
   }
 
-  /** The store of a route with its own settings, of a group of routes, or of all `createRateLimit`. */
+  /** Creates the store for a route with its own settings, for a group of routes, or for all `createRateLimit` calls. */
   child(settings: PluginSettings): Store {
     const { method = "", url = "" } = settings.routeInfo ?? {};
-    const type = nameOf(`${this.#options.type}:${settings.groupId ?? `${method}${url}`}`);
+    const type = normalizeName(`${this.#options.type}:${settings.groupId ?? `${method}${url}`}`);
     return new Store({ ...this.#options, type }, settings);
   }
 }
 
 /**
- * Returns a store whose counts are exact and shared by all processes, for the plugin's option `store`.
+ * Returns a store whose counters are exact and shared by all processes, for the plugin's `store` option.
  *
- * @throws {TypeError} for options out of bounds.
+ * @throws {TypeError} if an option is invalid.
  */
 export function tallykeepStore(options: StoreOptions): new (settings: object) => FastifyStore {
   new HitCounter(options);
@@ -76,7 +76,7 @@ export function tallykeepStore(options: StoreOptions): new (settings: object) =>
   };
 }
 
-function tell(callback: Callback, hits: Promise<Hits>): void {
+function reportHits(callback: Callback, hits: Promise<Hits>): void {
   hits.then(({ totalHits, resetTime }) => {
     // A key without hits has no window yet.
     const ttl = totalHits === 0 ? 0 : Math.max(0, resetTime.getTime() - Date.now());

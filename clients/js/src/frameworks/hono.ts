@@ -2,48 +2,48 @@
 
 import type { Context, Env, MiddlewareHandler } from "hono";
 
-import { namespaceOf, type RateLimiterEnv } from "../env.js";
-import { type Identifier, type LimitOptions, limiter } from "./middleware.js";
+import { requireNamespace, type RateLimiterEnv } from "../env.js";
+import { type Identifier, type LimitOptions, createChecker } from "./middleware.js";
 
 export { type StoreOptions, TallykeepStore } from "./store.js";
 
 /** Options of {@link rateLimit}. */
 // biome-ignore lint/suspicious/noExplicitAny: Hono's own default
 export interface HonoRateLimitOptions<E extends Env = any> extends Omit<LimitOptions<Context<E>>, "env"> {
-  /** The `env` with the limiter: the context's own by default. */
+  /** The `env` that contains the rate limiter binding. The default is the context's `env`. */
   env?: RateLimiterEnv | undefined;
   /**
-   * The identifier to count. There is no default, because the proxy in front decides which header
-   * can be trusted. On Cloudflare it is `(c) => networkOf(c.req.header("CF-Connecting-IP"))`.
+   * The identifier to count. There is no default, because the header that can be trusted depends on your proxy. On
+   * Cloudflare it is `(c) => networkOf(c.req.header("CF-Connecting-IP"))`.
    */
   identifier: (context: Context<E>) => Identifier;
 }
 
 /**
- * Counts each request. A request over the limit gets a 429. Allowed and refused requests
- * get the guide's headers. Mistakes, such as a context without `RATE_LIMITER` or a wrong token,
- * are thrown.
+ * Creates middleware that counts each request, and responds with a 429 if it is over the limit. Both allowed and denied
+ * requests get the guide's headers. Configuration errors, such as a missing `RATE_LIMITER` or an invalid token, are
+ * thrown.
  *
- * @throws {TypeError} for options out of bounds.
+ * @throws {TypeError} if an option is invalid.
  */
 // biome-ignore lint/suspicious/noExplicitAny: Hono's own default
 export function rateLimit<E extends Env = any>(options: HonoRateLimitOptions<E>): MiddlewareHandler<E> {
   const { env, identifier } = options;
-  const check = limiter(options, identifier);
-  if (env !== undefined) namespaceOf(env, "RATE_LIMITER");
+  const check = createChecker(options, identifier);
+  if (env !== undefined) requireNamespace(env, "RATE_LIMITER");
   return async (context, next) => {
     const bindings = env ?? (context.env as RateLimiterEnv);
-    const { headers, refusal } = await check(context, bindings);
+    const { headers, denial } = await check(context, bindings);
     const set = () => {
       for (const [name, value] of Object.entries(headers)) context.header(name, value);
     };
-    if (refusal !== undefined) {
+    if (denial !== undefined) {
       set();
-      const { message } = refusal;
+      const { message } = denial;
       return typeof message === "string" ? context.text(message, 429) : context.json(message, 429);
     }
     await next();
-    // Only now there is a response to set the headers on, however the handler made it.
+    // Set the headers only now, because the handler may have created its own response.
     set();
     return undefined;
   };

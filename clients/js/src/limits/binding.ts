@@ -1,48 +1,50 @@
-/** Cloudflare's rate limiting binding, `env.X.limit({ key })`, over a limiter of the guide. */
+/** Implements Cloudflare's rate limiting binding, `env.X.limit({ key })`, on top of the guide's rate limiter. */
 
-import { checkConfig, checkName } from "./check.js";
+import { validateConfig, validateName } from "./check.js";
 import type { FetchNamespace } from "../env.js";
 import { checkRateLimit } from "./rate-limit.js";
 
-/** The arguments of `limit`. */
+/** The arguments of {@link RateLimit.limit}. */
 export interface RateLimitOptions {
-  /** What is counted: a user, a tenant, a path. Any value is counted, like the identifier of `checkRateLimit`. */
+  /**
+   * What to count, such as a user, a tenant or a path. Any value is accepted, like the identifier of `checkRateLimit`.
+   */
   key: string;
-  /** Only 1 is accepted. */
+  /** The cost of the request. Only 1 is supported. */
   delta?: number;
 }
 
-/** Cloudflare's `RateLimit`. */
+/** Cloudflare's `RateLimit` interface. */
 export interface RateLimit {
   /**
-   * Counts one request of `key`. `success` is the `allowed` of `checkRateLimit`, also if no decision arrives.
-   * @throws {TypeError} for a `key` that is a promise or a function, and a `delta` other than 1.
-   * @throws {TallykeepError} as `checkRateLimit` does.
+   * Counts one request for `key`. `success` equals the `allowed` of `checkRateLimit`, even if the fallback decides.
+   * @throws {TypeError} if `key` is a promise or a function, or if `delta` is not 1.
+   * @throws {TallykeepError} in the same cases as `checkRateLimit`.
    */
   limit(options: RateLimitOptions): Promise<{ success: boolean }>;
 }
 
 /** The settings of a binding in the `[[ratelimits]]` table of a `wrangler.toml`. */
 export interface RateLimitBindingOptions {
-  /** The `type` of `checkRateLimit`. Bindings with the same `namespaceId` share their counts. */
+  /** Used as the `type` of `checkRateLimit`. Bindings with the same `namespaceId` share their counters. */
   namespaceId: string;
   simple: {
-    /** Requests in a period, 0 to 2^53-1. */
+    /** Number of requests allowed per period: 0 to 2^53-1. */
     limit: number;
-    /** Seconds, 1 to 34,560,000 (400 days). Cloudflare accepts 10 and 60. */
+    /** Length of the period in seconds: 1 to 34,560,000 (400 days). Cloudflare accepts only 10 and 60. */
     period: number;
   };
 }
 
 /**
- * Creates a binding that counts exactly over all machines. Cloudflare's counts in each location.
+ * Creates a binding that counts exactly across all machines, whereas Cloudflare's binding counts per location.
  *
  * ```js
  * const options = { namespaceId: "1001", simple: { limit: 100, period: 60 } };
  * const env = { MY_LIMITER: rateLimitBinding(objects.RATE_LIMITER, options) };
  * ```
  *
- * @throws {TypeError} for options out of bounds.
+ * @throws {TypeError} if an option is invalid.
  */
 export function rateLimitBinding(
   namespace: FetchNamespace,
@@ -50,8 +52,8 @@ export function rateLimitBinding(
 ): RateLimit {
   const config = { requests: simple?.limit, windowMs: simple?.period * 1000 };
   try {
-    checkName("namespaceId", namespaceId);
-    checkConfig(config);
+    validateName("namespaceId", namespaceId);
+    validateConfig(config);
   } catch {
     throw new TypeError("a rate limit needs a namespaceId, and simple: a limit of requests and a period in seconds");
   }

@@ -1,14 +1,14 @@
-/** Limits by address. A client with IPv6 has a whole network, and can use a new address for each request. */
+/** Identifiers for limits by IP address. An IPv6 client owns a whole network, and can use a new address per request. */
 
 /**
- * Returns the identifier by which to limit a client's address: an IPv4 address itself, also if it is written as IPv6
- * (`::ffff:1.2.3.4`), and the /64 network of an IPv6 address, such as `2001:db8:0:0::/64`. A port is left out.
- * Everything that is no address is `unknown`, and shares one count.
+ * Returns the identifier by which to limit a client's IP address. For IPv4, including IPv4-mapped addresses such as
+ * `::ffff:1.2.3.4`, this is the address itself. For IPv6, it is the /64 network, such as `2001:db8:0:0::/64`. A port is
+ * ignored. All invalid addresses map to `unknown`, and share one counter.
  */
 export function networkOf(address: string | null | undefined): string {
   const [, bracketed, dotted] = /^\[(.*)\](?::\d+)?$|^([\d.]+)(?::\d+)?$/.exec(address ?? "") ?? [];
   const text = dotted === undefined ? (bracketed ?? address ?? "").replace(/%.*/, "") : `::ffff:${dotted}`;
-  const groups = groupsOf(text);
+  const groups = parseIpv6(text);
   if (groups === undefined) return "unknown";
   if (groups.slice(0, 6).join(":") !== "0:0:0:0:0:ffff") return `${groups.slice(0, 4).join(":")}::/64`;
   return groups
@@ -18,11 +18,13 @@ export function networkOf(address: string | null | undefined): string {
     .join(".");
 }
 
-/** The eight groups of an IPv6 address, in lower case and without leading zeros. */
-function groupsOf(text: string): string[] | undefined {
+/**
+ * Returns the eight groups of an IPv6 address, in lowercase and without leading zeros, or undefined if it is invalid.
+ */
+function parseIpv6(text: string): string[] | undefined {
   if (!/^[\da-f:.]+$/i.test(text)) return undefined;
   try {
-    // `URL` is the only parser of addresses that all platforms have.
+    // `URL` is the only address parser that is available on all platforms.
     const shortest = new URL(`http://[${text}]`).hostname.slice(1, -1);
     const [head = [], tail = []] = shortest.split("::").map((part) => (part === "" ? [] : part.split(":")));
     return [...head, ...Array<string>(8 - head.length - tail.length).fill("0"), ...tail];

@@ -1,23 +1,23 @@
-/** Several checks together, and reservations: requests whose real cost is known only when they end. */
+/** Atomic batches of checks, and reservations for requests whose real cost is known only when they end. */
 
 import {
   type Check,
-  checkChoice,
-  checkCost,
-  checkInteger,
-  checkOf,
+  validateChoice,
+  validateCost,
+  validateInteger,
+  buildCheck,
   type Cost,
   type Limits,
   type RateLimitResult,
 } from "./check.js";
-import type { Routes } from "../transport/cluster.js";
+import type { BindingRoute } from "../transport/cluster.js";
 import type { RateLimiterEnv } from "../env.js";
-import { refusal, replyOf } from "../error.js";
-import { limiterOf } from "./limiter.js";
+import { replyError, parseReply } from "../error.js";
+import { getLimiter } from "./limiter.js";
 import type { Settle } from "./local-counts.js";
-import { refuseUnknown } from "../options.js";
+import { rejectUnknownOptions } from "../options.js";
 
-/** One of several checks, or one to reserve. The members are the arguments of `checkRateLimit`. */
+/** A check in an atomic batch or a reservation. The fields are the arguments of `checkRateLimit`. */
 export interface RateLimitCheck {
   identifier: string;
   type: string;
@@ -27,64 +27,68 @@ export interface RateLimitCheck {
 
 /** When a reservation expires, and what happens then. */
 export interface ReservationOptions {
-  /** How long it lasts: 1 to 86,400,000 (a day), 60,000 by default. It may last an eighth longer. */
+  /** Lifetime of the reservation: 1 to 86,400,000 (a day), 60,000 by default. It may expire up to an eighth later. */
   ttlMs?: number | undefined;
-  /** `release`, the default, gives the requests back. With `charge` they stay counted. */
+  /** What happens on expiry: `release`, the default, refunds the requests, and `charge` leaves them counted. */
   onExpiry?: "release" | "charge" | undefined;
 }
 
 /** The result of {@link reserveRateLimit}. */
 export interface ReservationResult extends RateLimitResult {
-  /** Missing if the request is refused. */
+  /** The reservation to commit or release. Absent if the request is denied. */
   reservation?: Reservation;
 }
 
-/** The most checks that are counted together. */
+/** Maximum number of checks in an atomic batch. */
 const CHECKS_MAX = 16;
 const TTL_MS_MAX = 24 * 60 * 60 * 1000;
-/** The id of all reservations that the fallback has admitted. The cluster does not know them. */
+/** The id of every reservation that the fallback allowed. These reservations do not exist in the cluster. */
 const LOCAL_ID = "local";
 
-/** Of the reservations that are counted in this process, and not settled yet. */
+/** The settle functions of the reservations that were counted in this process and are still open. */
 const unsettled = new WeakMap<Reservation, Settle>();
 
 /**
- * Counts 1 to 16 checks together: all, or none if one of them is refused. For example, a request can count
- * for a user and for the user's company. They have the same fallback as `checkRateLimit`.
+ * Counts 1 to 16 checks atomically: all of them, or none if any is denied. For example, a request can count for a user
+ * and for the user's company. The fallback is the same as for `checkRateLimit`.
  *
- * @throws {TypeError} as `checkRateLimit` does, and for an `env` that is not from `durableObjects`.
- * @throws {TallykeepError} as `checkRateLimit` does.
+ * @throws {TypeError} as `checkRateLimit` does, and if `env` was not created by `durableObjects`.
+ * @throws {TallykeepError} in the same cases as `checkRateLimit`.
  */
 export async function checkRateLimits(
   env: RateLimiterEnv,
   checks: readonly RateLimitCheck[],
 ): Promise<RateLimitResult> {
-  const all = several(checks);
-  return (await limiterOf(env).together("/check/batch", { checks: all, atomic: true })).result;
+  const all = validateChecks(checks);
+  return (await getLimiter(env).checkAtomically("/check/batch", { checks: all, atomic: true })).result;
 }
 
 /**
- * Counts a request before its real cost is known. Its `cost` is an estimate. If the request is allowed, the
- * result has a `reservation`, to commit the real cost later. Several checks are counted together, as by
- * {@link checkRateLimits}, and have one reservation.
+ * Counts a request before its real cost is known. Its `cost` is an estimate. If the request is allowed, the result has
+ * a `reservation`, to commit the real cost later. Several checks are counted atomically, as by {@link checkRateLimits},
+ * and share one reservation.
  *
- * If no decision arrives, the option `fallback` decides. The reservation then has the id `local`, and settling it
- * corrects the count in this process.
+ * If the cluster returns no decision, the `fallback` option decides. The reservation then has the id `local`, and
+ * settling it corrects the counters in this process.
  *
- * @throws {TypeError} as {@link checkRateLimits} does, and for options out of bounds.
- * @throws {TallykeepError} as `checkRateLimit` does.
+ * @throws {TypeError} in the same cases as {@link checkRateLimits}, and if an option is invalid.
+ * @throws {TallykeepError} in the same cases as `checkRateLimit`.
  */
 export async function reserveRateLimit(
   env: RateLimiterEnv,
   check: RateLimitCheck | readonly RateLimitCheck[],
   options: ReservationOptions = {},
 ): Promise<ReservationResult> {
-  refuseUnknown(options, ["ttlMs", "onExpiry"]);
+  rejectUnknownOptions(options, ["ttlMs", "onExpiry"]);
   const { ttlMs, onExpiry } = options;
-  if (ttlMs !== undefined) checkInteger("ttlMs", ttlMs, 1, TTL_MS_MAX);
-  if (onExpiry !== undefined) checkChoice("onExpiry", onExpiry, ["release", "charge"]);
-  const checks = Array.isArray(check) ? { checks: several(check) } : one(check as RateLimitCheck);
-  const { result, id = LOCAL_ID, settle } = await limiterOf(env).together("/reserve", { ...checks, ttlMs, onExpiry });
+  if (ttlMs !== undefined) validateInteger("ttlMs", ttlMs, 1, TTL_MS_MAX);
+  if (onExpiry !== undefined) validateChoice("onExpiry", onExpiry, ["release", "charge"]);
+  const checks = Array.isArray(check) ? { checks: validateChecks(check) } : validateCheck(check as RateLimitCheck);
+  const {
+    result,
+    id = LOCAL_ID,
+    settle,
+  } = await getLimiter(env).checkAtomically("/reserve", { ...checks, ttlMs, onExpiry });
   if (!result.allowed) return result;
   const reservation = new Reservation(env, id);
   if (settle !== undefined) unsettled.set(reservation, settle);
@@ -92,56 +96,56 @@ export async function reserveRateLimit(
 }
 
 /**
- * What {@link reserveRateLimit} has counted, until it is committed or released, or expires. Another process
- * can create the same object from the `id`.
+ * Capacity that {@link reserveRateLimit} has reserved, until it is committed or released, or expires. Another process
+ * can recreate the reservation from its `id`.
  *
- * A commit or a release takes effect once, and any process can repeat it for five minutes. So the client tries
- * it until `timeoutMs` is over, whichever nodes fail.
+ * A commit or a release takes effect once, and any process can safely repeat it for five minutes. So the client retries
+ * it until `timeoutMs` has elapsed, whichever nodes fail.
  */
 export class Reservation {
   readonly id: string;
-  readonly #routes: Routes;
+  readonly #route: BindingRoute;
 
-  /** @throws {TypeError} for an `env` that is not from `durableObjects`. */
+  /** @throws {TypeError} if `env` was not created by `durableObjects`. */
   constructor(env: RateLimiterEnv, id: string) {
     this.id = id;
-    this.#routes = limiterOf(env).routes;
+    this.#route = getLimiter(env).route;
   }
 
   /**
-   * Sets what the request has really cost. If that is less than reserved, the rest is given back. If it is
-   * more, all of it is counted, also beyond the limit.
+   * Records the real cost of the request. If it is less than the reserved cost, the difference is refunded. If it is
+   * more, all of it is counted, even beyond the limit.
    *
-   * `cost` is a number for all limits, or an object with a number for each limit name. Limits that are not
-   * in it have cost what was reserved. Without a `cost`, all limits have.
+   * `cost` is a number for all limits, or an object with a number for each limit name. Limits that the object omits
+   * keep their reserved cost, as do all limits if `cost` is omitted.
    *
-   * @throws {TypeError} for a `cost` out of bounds.
-   * @throws {TallykeepError} in an outage, and if the cluster refuses it: 409 `reservation_settled` after a
-   * release or another cost, 404 `unknown_reservation`.
+   * @throws {TypeError} if `cost` is invalid.
+   * @throws {TallykeepError} during an outage, or if the cluster rejects the commit: 409 `reservation_settled` after a
+   * release or a commit with a different cost, or 404 `unknown_reservation`.
    */
   async commit(cost?: Cost): Promise<void> {
-    const whole = checkCost("cost", cost);
+    const whole = validateCost("cost", cost);
     this.#settleLocally(whole);
-    await this.#ask("commit", { cost: whole });
+    await this.#post("commit", { cost: whole });
   }
 
   /**
-   * Gives back all that was reserved.
-   * @throws {TallykeepError} as {@link commit} does.
+   * Refunds everything that was reserved.
+   * @throws {TallykeepError} in the same cases as {@link commit}.
    */
   async release(): Promise<void> {
     this.#settleLocally(0);
-    await this.#ask("release", {});
+    await this.#post("release", {});
   }
 
   /**
-   * Lets the reservation expire `ttlMs` from now.
-   * @throws {TypeError} for a `ttlMs` out of bounds.
-   * @throws {TallykeepError} as {@link commit} does.
+   * Sets the reservation to expire `ttlMs` from now.
+   * @throws {TypeError} if `ttlMs` is out of range.
+   * @throws {TallykeepError} in the same cases as {@link commit}.
    */
   async extend(ttlMs: number): Promise<void> {
-    checkInteger("ttlMs", ttlMs, 1, TTL_MS_MAX);
-    await this.#ask("extend", { ttlMs });
+    validateInteger("ttlMs", ttlMs, 1, TTL_MS_MAX);
+    await this.#post("extend", { ttlMs });
   }
 
   #settleLocally(cost: Cost | undefined): void {
@@ -149,24 +153,24 @@ export class Reservation {
     unsettled.delete(this);
   }
 
-  async #ask(endpoint: string, body: object): Promise<void> {
+  async #post(endpoint: string, body: object): Promise<void> {
     if (this.id === LOCAL_ID) return;
-    const { cluster, query } = this.#routes;
+    const { cluster, query } = this.#route;
     const path = `/reservations/${encodeURIComponent(this.id)}/${endpoint}${query}`;
-    const answer = replyOf(await cluster.send(cluster.post(path, JSON.stringify(body))));
-    const { state } = (answer.body ?? {}) as { state?: unknown };
-    if (answer.status !== 200 || typeof state !== "string") throw refusal(`request to ${endpoint}`, answer);
+    const reply = parseReply(await cluster.send(cluster.post(path, JSON.stringify(body))));
+    const { state } = (reply.body ?? {}) as { state?: unknown };
+    if (reply.status !== 200 || typeof state !== "string") throw replyError(`request to ${endpoint}`, reply);
   }
 }
 
-/** @throws {TypeError} for a check out of bounds, and for too many. */
-function several(checks: readonly RateLimitCheck[]): Check[] {
+/** @throws {TypeError} if a check is invalid, or if there are not 1 to 16 checks. */
+function validateChecks(checks: readonly RateLimitCheck[]): Check[] {
   if (!Array.isArray(checks) || checks.length === 0 || checks.length > CHECKS_MAX) {
     throw new TypeError(`checks must be an array of 1 to ${CHECKS_MAX} checks`);
   }
-  return checks.map(one);
+  return checks.map(validateCheck);
 }
 
-function one({ identifier, type, config, cost }: RateLimitCheck): Check {
-  return checkOf(identifier, type, config, cost);
+function validateCheck({ identifier, type, config, cost }: RateLimitCheck): Check {
+  return buildCheck(identifier, type, config, cost);
 }

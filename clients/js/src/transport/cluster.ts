@@ -1,4 +1,4 @@
-/** Sends requests to a cluster. It knows which node leads, and which ones to avoid. */
+/** Sends requests to a cluster, and tracks which node is the leader and which nodes to avoid. */
 
 import { connect } from "#transport";
 
@@ -6,23 +6,23 @@ import { randomBytes, toHex } from "../util/bytes.js";
 import { Call, type Node } from "./failover.js";
 import type { Settings } from "../options.js";
 import { Queue, type QueueBounds, tooManyCalls } from "./queue.js";
-import type { Answer, WireRequest } from "./transport.js";
+import type { WireResponse, WireRequest } from "./transport.js";
 import { connect as connectByFetch } from "./fetch.js";
 
-/** For all requests but batches. Each one in flight needs a connection. */
-const SINGLES: QueueBounds = { itemsMax: 1, inFlightMax: 64, waitingMax: 10_000 };
+/** Queue bounds for requests that are not batched. Each request in flight needs its own connection. */
+const UNBATCHED: QueueBounds = { itemsMax: 1, inFlightMax: 64, waitingMax: 10_000 };
 
 /**
- * How much longer than its call the cluster remembers a key. This covers the 5 s in which a node
- * carries out a request or gives up, and the difference between clocks.
+ * How long the cluster keeps an idempotency key beyond the call's timeout. This covers the 5 s in which a node executes
+ * a request or gives up, and clock skew.
  */
 const KEY_TTL_MARGIN_S = 60;
 
 export class Cluster {
   readonly settings: Settings;
   readonly #nodes: readonly Node[];
-  readonly #singles: Queue<(deadlineMs: number) => Promise<void>>;
-  /** The index of the node that is asked first: the leader, once it has answered. */
+  readonly #unbatched: Queue<(deadlineMs: number) => Promise<void>>;
+  /** Index of the node to try first. This is the leader, once the leader has responded. */
   #first = 0;
 
   constructor(settings: Settings) {
@@ -32,27 +32,27 @@ export class Cluster {
       const transport = settings.fetch === undefined ? connect(endpoint) : fetchTransport;
       return { endpoint, transport, fetchTransport, avoidUntilMs: 0 };
     });
-    this.#singles = new Queue(SINGLES, settings.timeoutMs, ([send], deadlineMs) => send!(deadlineMs));
+    this.#unbatched = new Queue(UNBATCHED, settings.timeoutMs, ([send], deadlineMs) => send!(deadlineMs));
   }
 
-  /** A POST of JSON, with a new `Idempotency-Key`. */
+  /** Builds a POST request with a JSON body and a new `Idempotency-Key`. */
   post(path: string, body: string): WireRequest {
-    const headers = { "content-type": "application/json", "idempotency-key": this.newKey() };
+    const headers = { "content-type": "application/json", "idempotency-key": this.newIdempotencyKey() };
     return { method: "POST", path, headers, body };
   }
 
   /**
-   * A string of RFC 9651, as draft-ietf-httpapi-idempotency-key-header requires. The `ttl` is shorter
-   * than the cluster's default of a day, because the key is not used after the deadline.
+   * Generates an idempotency key, formatted as an RFC 9651 string as draft-ietf-httpapi-idempotency-key-header
+   * requires. The `ttl` is shorter than the cluster's default of a day, because the key is not used after the deadline.
    */
-  newKey(): string {
-    // Browsers have no `randomUUID` on pages without TLS.
+  newIdempotencyKey(): string {
+    // Browsers do not provide `randomUUID` on pages without TLS.
     const key = crypto.randomUUID?.() ?? toHex(randomBytes(16));
     return `"${key}";ttl=${Math.ceil(this.settings.timeoutMs / 1000) + KEY_TTL_MARGIN_S}`;
   }
 
-  /** Like {@link sendNow}, but waits while too many other requests are in flight. */
-  send(request: WireRequest): Promise<Answer> {
+  /** Sends a request with {@link sendNow}, after waiting in a queue if too many requests are in flight. */
+  send(request: WireRequest): Promise<WireResponse> {
     return new Promise((resolve, reject) => {
       const { signal } = request;
       signal?.throwIfAborted();
@@ -61,31 +61,31 @@ export class Cluster {
         signal?.removeEventListener("abort", abort);
         return this.sendNow(request, deadlineMs).then(resolve, reject);
       };
-      if (!this.#singles.add(send)) throw tooManyCalls();
+      if (!this.#unbatched.add(send)) throw tooManyCalls();
       signal?.addEventListener("abort", abort);
     });
   }
 
   /**
-   * Returns the first answer of any node.
+   * Sends a request with failover, and returns the first response from any node.
    *
-   * @param deadlineMs On the clock of `performance.now()`.
-   * @throws {TallykeepError} if no node answers in time, or only with a 5xx or `token_rate_limited`.
-   * @throws the signal's reason, if it is aborted.
+   * @param deadlineMs The deadline, on the `performance.now()` clock.
+   * @throws {TallykeepError} if no node responds in time, or only with a 5xx or `token_rate_limited`.
+   * @throws the signal's reason, if the signal is aborted.
    */
-  sendNow(request: WireRequest, deadlineMs: number): Promise<Answer> {
+  sendNow(request: WireRequest, deadlineMs: number): Promise<WireResponse> {
     const { token } = this.settings;
     const headers = token === undefined ? request.headers : { ...request.headers, authorization: `Bearer ${token}` };
     return new Promise((settle, reject) => {
-      const resolve = (answer: Answer, node: Node) => {
-        this.#first = this.#nodes.indexOf(node) + (answer.header("tallykeep-leader") === null ? 1 : 0);
-        settle(answer);
+      const resolve = (response: WireResponse, node: Node) => {
+        this.#first = this.#nodes.indexOf(node) + (response.header("tallykeep-leader") === null ? 1 : 0);
+        settle(response);
       };
-      new Call({ ...request, headers }, { nodes: this.#inOrder(), deadlineMs, resolve, reject }).start();
+      new Call({ ...request, headers }, { nodes: this.#orderNodes(), deadlineMs, resolve, reject }).start();
     });
   }
 
-  #inOrder(): Node[] {
+  #orderNodes(): Node[] {
     const nowMs = performance.now();
     const rank = ({ avoidUntilMs }: Node) => (nowMs < avoidUntilMs ? 1 : 0);
     const nodes = this.#nodes.map((_, index, all) => all[(this.#first + index) % all.length]!);
@@ -93,9 +93,11 @@ export class Cluster {
   }
 }
 
-/** How one binding is reached, by the routes without an object. */
-export interface Routes {
+/**
+ * The cluster and the query string with which to call a binding through routes that name no object, such as `/check`.
+ */
+export interface BindingRoute {
   readonly cluster: Cluster;
-  /** `?binding=NAME` */
+  /** The query string that selects the binding: `?binding=NAME`. */
   readonly query: string;
 }

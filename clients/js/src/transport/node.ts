@@ -1,18 +1,19 @@
-/** The transport of Node: undici's `dispatch` needs far less CPU than `fetch`, and a third less than `node:http`. */
+/** The Node.js transport. undici's `dispatch` uses far less CPU than `fetch`, and a third less than `node:http`. */
 
 // Importing "undici" itself would replace the dispatcher of the program's own `fetch`.
 import buildConnector from "undici/lib/core/connect.js";
 import Pool from "undici/lib/dispatcher/pool.js";
 
-import { ANSWER_BYTES_MAX, type Answer, type Transport } from "./transport.js";
+import { RESPONSE_BYTES_MAX, type WireResponse, type Transport } from "./transport.js";
 
 const OPTIONS = {
-  // A node closes idle connections after 75 s, and most proxies after 60 s. They do not keep the process alive.
+  // A node closes idle connections after 75 s, and most proxies after 60 s. Idle connections do not keep the process
+  // alive.
   keepAliveTimeout: 30_000,
   // A call has its own deadline.
   headersTimeout: 0,
   bodyTimeout: 0,
-  maxResponseSize: ANSWER_BYTES_MAX,
+  maxResponseSize: RESPONSE_BYTES_MAX,
 };
 
 export function connect(endpoint: string): Transport {
@@ -20,7 +21,7 @@ export function connect(endpoint: string): Transport {
   const prefix = endpoint.slice(origin.length);
   const open = buildConnector({});
   const connecting = new Set<ReturnType<typeof open>>();
-  const awaited = new Set<Promise<Answer>>();
+  const awaited = new Set<Promise<WireResponse>>();
   const pool = new Pool(origin, {
     ...OPTIONS,
     connect(options, callback) {
@@ -34,7 +35,7 @@ export function connect(endpoint: string): Transport {
   return ({ method, path, headers, body = null }) => {
     let isCancelled = false;
     let abort: (() => void) | undefined;
-    const answer = new Promise<Answer>((resolve, reject) => {
+    const result = new Promise<WireResponse>((resolve, reject) => {
       const chunks: Buffer[] = [];
       let status = 0;
       let fields: Buffer[] = [];
@@ -56,30 +57,34 @@ export function connect(endpoint: string): Transport {
           },
           onComplete() {
             const text = (chunks.length === 1 ? chunks[0]! : Buffer.concat(chunks)).toString();
-            resolve({ status, text, header: (name) => header(fields, name) });
+            resolve({ status, text, header: (name) => findHeader(fields, name) });
           },
           onError: reject,
         },
       );
     });
     const end = () => {
-      awaited.delete(answer);
+      awaited.delete(result);
       // A socket that is still connecting keeps the process alive, even after `unref`.
-      if (awaited.size === 0) for (const socket of connecting) socket.destroy(new Error("no call waits for it"));
+      if (awaited.size === 0)
+        for (const socket of connecting) socket.destroy(new Error("no call needs this connection"));
     };
-    awaited.add(answer);
-    answer.then(end, end);
+    awaited.add(result);
+    result.then(end, end);
     const cancel = () => {
       isCancelled = true;
       abort?.();
       end();
     };
-    return { answer, cancel };
+    return { result, cancel };
   };
 }
 
-/** @param fields Names and values, in turns. */
-function header(fields: readonly Buffer[], name: string): string | null {
+/**
+ * Returns the value of a header, or null if it is missing.
+ * @param fields Alternating header names and values.
+ */
+function findHeader(fields: readonly Buffer[], name: string): string | null {
   for (let index = 0; index < fields.length; index += 2) {
     const field = fields[index]!;
     if (field.length === name.length && field.toString().toLowerCase() === name) return fields[index + 1]!.toString();

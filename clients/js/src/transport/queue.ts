@@ -1,21 +1,24 @@
-/** Collects the calls that are made at the same time into batches, and bounds what is in flight and what waits. */
+/** Collects concurrent calls into batches, and bounds the number of queued and in-flight batches. */
 
 import { TallykeepError } from "../error.js";
 import { IS_WORKERS, whenIdle } from "../util/platform.js";
 
 export interface QueueBounds {
-  /** Items in a batch. */
+  /** Maximum number of items in a batch. */
   readonly itemsMax: number;
-  /** Batches in flight. */
+  /** Maximum number of batches in flight. */
   readonly inFlightMax: number;
-  /** Batches that wait. */
+  /** Maximum number of queued batches. */
   readonly waitingMax: number;
 }
 
-/** For checks, and for audit entries. */
+/** Queue bounds for checks and for audit entries. */
 export const BATCHES: QueueBounds = { itemsMax: 1_000, inFlightMax: 4, waitingMax: 100 };
 
-/** Each character has at most three bytes, so a body stays within 1 MiB. A longer item is a batch of its own. */
+/**
+ * Maximum length of a batch. A character takes at most three bytes, so a body stays within 1 MiB. A longer item is sent
+ * in a batch of its own.
+ */
 const BATCH_CHARACTERS_MAX = 340_000;
 
 interface Batch<Item> {
@@ -24,10 +27,16 @@ interface Batch<Item> {
   characters: number;
 }
 
-/** Settles every item by the deadline, which is on the clock of `performance.now()` and may be over. Never rejects. */
+/**
+ * Sends a batch, and settles every item by the deadline. The deadline is on the `performance.now()` clock, and may
+ * already have passed. Never rejects.
+ */
 type Send<Item> = (items: Item[], deadlineMs: number) => Promise<void>;
 
-/** A waiting batch needs no timer: those before it have earlier deadlines, so its turn comes by its own. */
+/**
+ * A bounded queue that sends items in batches. A queued batch needs no timer: the batches ahead of it have earlier
+ * deadlines, so it is sent by its own deadline.
+ */
 export class Queue<Item> {
   readonly #bounds: QueueBounds;
   readonly #timeoutMs: number;
@@ -37,13 +46,17 @@ export class Queue<Item> {
   #isScheduled = false;
 
   constructor(bounds: QueueBounds, timeoutMs: number, send: Send<Item>) {
-    // A Worker sends all in a microtask of the incoming request, so that no other request's items join or wait.
+    // A Worker sends all items in a microtask of the incoming request, so that they never join or wait for another
+    // request's batch.
     this.#bounds = IS_WORKERS ? { ...bounds, inFlightMax: Infinity } : bounds;
     this.#timeoutMs = timeoutMs;
     this.#send = send;
   }
 
-  /** Returns false, and drops the item, if too many wait. @param characters Of the item's JSON. */
+  /**
+   * Enqueues an item. Returns false, and drops the item, if the queue is full.
+   * @param characters The length of the item's JSON.
+   */
   add(item: Item, characters = 0): boolean {
     this.#schedule();
     const last = this.#waiting.at(-1);
@@ -79,7 +92,7 @@ export class Queue<Item> {
   };
 }
 
-/** The error for an item that {@link Queue.add} has dropped. */
+/** Creates the error for an item that {@link Queue.add} has dropped. */
 export function tooManyCalls(): TallykeepError {
-  return new TallykeepError("too many calls wait in this process", { code: "too_many_calls", retryable: true });
+  return new TallykeepError("too many calls are queued in this process", { code: "too_many_calls", retryable: true });
 }

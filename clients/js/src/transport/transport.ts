@@ -1,36 +1,36 @@
-/** One request to one node. `#transport` of package.json chooses how a platform sends it. */
+/** The interface for sending one request to one node. `#transport` in package.json selects the implementation. */
 
-/** The most bytes of an answer that is read whole. A page of a query has up to 16 MiB of entries. */
-export const ANSWER_BYTES_MAX = 64 * 1024 * 1024;
+/** Maximum size of a buffered response. A query page contains up to 16 MiB of entries. */
+export const RESPONSE_BYTES_MAX = 64 * 1024 * 1024;
 
 /** A request that can be sent any number of times. */
 export interface WireRequest {
   readonly method: string;
-  /** With its query. */
+  /** The URL path, including the query string. */
   readonly path: string;
-  /** By their names in lower case. */
+  /** The request headers, keyed by lowercase name. */
   readonly headers: Readonly<Record<string, string>>;
   readonly body?: string | Uint8Array<ArrayBuffer> | undefined;
-  /** Whether the answer must have a `response`. */
+  /** Whether the result must include a `Response` object. */
   readonly needsResponse?: boolean;
-  /** Ends the call, and an answer that is streamed. */
+  /** Aborts the call, including a streamed response body. */
   readonly signal?: AbortSignal | undefined;
 }
 
-/** A node's answer, with any status. */
-export interface Answer {
+/** A node's HTTP response, with any status. */
+export interface WireResponse {
   readonly status: number;
-  /** Empty if the body is streamed. */
+  /** The body, or an empty string if the body is streamed. */
   readonly text: string;
-  /** Only `fetch` makes one. */
+  /** The `Response` object. Only the `fetch` transport creates one. */
   readonly response?: Response;
-  /** @param name In lower case. */
+  /** Returns the value of a header, or null if it is missing. `name` must be lowercase. */
   header(name: string): string | null;
 }
 
-/** A request in flight. `answer` rejects if the node cannot be reached, or breaks off. */
+/** A request in flight. `result` rejects if the node is unreachable, or the connection breaks. */
 export interface Attempt {
-  readonly answer: Promise<Answer>;
+  readonly result: Promise<WireResponse>;
   cancel(): void;
 }
 

@@ -1,67 +1,67 @@
-/** Text and bytes, as workerd has them. */
+/** Conversions between strings and bytes, compatible with workerd. */
 
 const encoder = new TextEncoder();
 const decoder = new TextDecoder();
 
-/** Lower-case hexadecimal digits. */
+/** Encodes bytes as lowercase hexadecimal digits. */
 export function toHex(bytes: Uint8Array): string {
   return Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
 }
 
-/** The bytes of an even number of hexadecimal digits. */
+/** Decodes an even number of hexadecimal digits. */
 export function fromHex(digits: string): Uint8Array {
   return Uint8Array.from({ length: digits.length / 2 }, (_, index) =>
     Number.parseInt(digits.slice(index * 2, index * 2 + 2), 16),
   );
 }
 
-export function utf8(text: string): Uint8Array<ArrayBuffer> {
+export function toUtf8(text: string): Uint8Array<ArrayBuffer> {
   return encoder.encode(text) as Uint8Array<ArrayBuffer>;
 }
 
 /**
- * The bytes from which workerd makes the id of a name. They are UTF-8, except that an unpaired
- * surrogate, which UTF-8 cannot encode, becomes three bytes of its own (WTF-8).
+ * Encodes a name as workerd does to derive an object id: as UTF-8, except that an unpaired surrogate, which UTF-8
+ * cannot encode, becomes a three-byte sequence (WTF-8).
  */
-export function wtf8(text: string): Uint8Array {
-  if (isWellFormed(text)) return utf8(text);
+export function toWtf8(text: string): Uint8Array {
+  if (isWellFormed(text)) return toUtf8(text);
   const bytes: number[] = [];
   for (const character of text) {
     const code = character.codePointAt(0) as number;
     if (code >= 0xd800 && code <= 0xdfff) {
       bytes.push(0xe0 | (code >> 12), 0x80 | ((code >> 6) & 0x3f), 0x80 | (code & 0x3f));
     } else {
-      bytes.push(...utf8(character));
+      bytes.push(...toUtf8(character));
     }
   }
   return Uint8Array.from(bytes);
 }
 
-/** A name as workerd returns it: each byte that is not valid UTF-8 becomes U+FFFD. */
-export function throughUtf8(text: string): string {
-  return isWellFormed(text) ? text : decoder.decode(wtf8(text));
+/** Returns a name as workerd reports it: each byte that is not valid UTF-8 becomes U+FFFD. */
+export function toLossyUtf8(text: string): string {
+  return isWellFormed(text) ? text : decoder.decode(toWtf8(text));
 }
 
-/** Whether a text has no unpaired surrogate. `String.prototype.isWellFormed` is ES2024. */
-export function isWellFormed(text: string): boolean {
+/** Returns true if the text contains no unpaired surrogate. `String.prototype.isWellFormed` would require ES2024. */
+function isWellFormed(text: string): boolean {
   return !/\p{Surrogate}/u.test(text);
 }
 
-/** `count` cryptographically random bytes. */
+/** Returns `count` cryptographically random bytes. */
 export function randomBytes(count: number): Uint8Array<ArrayBuffer> {
   return crypto.getRandomValues(new Uint8Array(count));
 }
 
-/** Whether a text has more than `bytesMax` bytes of UTF-8. */
+/** Returns true if the UTF-8 encoding of the text is longer than `bytesMax` bytes. */
 export function isLongerThan(text: string, bytesMax: number): boolean {
-  // A UTF-16 code unit has at most three, so most texts need not be encoded.
-  return text.length * 3 > bytesMax && utf8(text).length > bytesMax;
+  // A UTF-16 code unit encodes to at most three bytes, so most strings need not be encoded.
+  return text.length * 3 > bytesMax && toUtf8(text).length > bytesMax;
 }
 
 /**
  * Reads a stream to its end.
- * @throws {TypeError} if it has more than `bytesMax` bytes.
- * @throws the signal's reason, if it is aborted.
+ * @throws {TypeError} if the stream is longer than `bytesMax` bytes.
+ * @throws the signal's reason, if the signal is aborted.
  */
 export async function readBounded(
   stream: ReadableStream<Uint8Array>,
@@ -70,7 +70,7 @@ export async function readBounded(
 ): Promise<Uint8Array<ArrayBuffer>> {
   signal?.throwIfAborted();
   const reader = stream.getReader();
-  // Ends a pending read. It does not matter if the source cannot be cancelled.
+  // Cancelling ends a pending read. A failure to cancel the source is harmless.
   const cancel = () => void reader.cancel().catch(() => {});
   signal?.addEventListener("abort", cancel);
   const chunks: Uint8Array<ArrayBuffer>[] = [];

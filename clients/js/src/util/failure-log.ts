@@ -1,46 +1,49 @@
-/** Logs failures: when they begin, while they last, and when they have ended. */
+/** Rate-limited logging of failures: when they start, while they continue, and when they stop. */
 
-/** The least time between two lines. */
-const QUIET_MS = 10_000;
+/** Minimum interval between two log lines. */
+const INTERVAL_MS = 10_000;
 
-/** Logs failures of one kind in a few lines, however many there are. */
+/** Summarizes any number of failures of one kind in a few log lines. */
 export class FailureLog {
-  readonly #one: string;
-  readonly #many: string;
-  #saidAtMs = 0;
-  /** Since they began. */
+  readonly #singular: string;
+  readonly #plural: string;
+  #loggedAtMs = 0;
+  /** Number of failures since the last recovery. */
   #failures = 0;
-  /** Since the last line. */
-  #unsaid = 0;
+  /** Number of failures since the last log line. */
+  #unlogged = 0;
 
-  /** @param one Describes a failure: "a request was not counted". @param many Describes several. */
-  constructor(one: string, many: string) {
-    this.#one = one;
-    this.#many = many;
+  /**
+   * @param singular Describes one failure, such as "a request was not counted".
+   * @param plural Describes several failures.
+   */
+  constructor(singular: string, plural: string) {
+    this.#singular = singular;
+    this.#plural = plural;
   }
 
-  failed(error: unknown): void {
+  recordFailure(error: unknown): void {
     const isFirst = this.#failures === 0;
     this.#failures += 1;
-    this.#unsaid += 1;
+    this.#unlogged += 1;
     if (!isFirst && !this.#isDue()) return;
-    const what = this.#unsaid === 1 ? this.#one : `${this.#unsaid} ${this.#many}`;
-    this.#say(`${what}: ${error instanceof Error ? error.message : String(error)}`);
+    const summary = this.#unlogged === 1 ? this.#singular : `${this.#unlogged} ${this.#plural}`;
+    this.#write(`${summary}: ${error instanceof Error ? error.message : String(error)}`);
   }
 
-  worked(): void {
+  recordSuccess(): void {
     if (this.#failures === 0 || !this.#isDue()) return;
-    this.#say(`answers again; ${this.#failures} ${this.#many} in all`);
+    this.#write(`recovered; ${this.#failures} ${this.#plural} in total`);
     this.#failures = 0;
   }
 
   #isDue(): boolean {
-    return performance.now() - this.#saidAtMs >= QUIET_MS;
+    return performance.now() - this.#loggedAtMs >= INTERVAL_MS;
   }
 
-  #say(text: string): void {
+  #write(text: string): void {
     console.error(`tallykeep: ${text}`);
-    this.#saidAtMs = performance.now();
-    this.#unsaid = 0;
+    this.#loggedAtMs = performance.now();
+    this.#unlogged = 0;
   }
 }

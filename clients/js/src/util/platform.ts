@@ -1,14 +1,14 @@
 /** Differences between the platforms that this package runs on. */
 
 /**
- * Whether this is Cloudflare's runtime. There one incoming request must not wait for the timers, connections or
- * promises of another one, and what a request has left running is dropped when it ends.
+ * Whether this is Cloudflare's runtime. There, one incoming request must not wait for the timers, connections or
+ * promises of another request, and a request's unfinished work is dropped when it ends.
  */
 export const IS_WORKERS = globalThis.navigator?.userAgent === "Cloudflare-Workers";
 
 /**
- * Calls `callback` once the program has nothing else to do. Node first reads all sockets that are ready, so the
- * requests of several users come before it.
+ * Calls `callback` after the work that is currently ready. Node.js first reads all readable sockets, so concurrent
+ * incoming requests are handled before the callback.
  */
 export function whenIdle(callback: () => void): void {
   if (!IS_WORKERS && typeof setImmediate === "function") setImmediate(callback);
@@ -18,10 +18,10 @@ export function whenIdle(callback: () => void): void {
 /**
  * Calls `callback` after `delayMs`. Returns a function that cancels the timer.
  *
- * After a busy time, the timer and the answers are due together, and the timer runs first. So the
- * callback waits for another turn of the event loop, which reads the answers that have arrived.
+ * After the event loop was blocked, the timer would fire before responses that have already arrived are read. So the
+ * callback waits for one more turn of the event loop.
  */
-export function later(callback: () => void, delayMs: number): () => void {
+export function startTimer(callback: () => void, delayMs: number): () => void {
   let timer = setTimeout(() => {
     timer = setTimeout(callback, 0);
   }, Math.round(delayMs));

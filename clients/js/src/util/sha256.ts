@@ -1,8 +1,8 @@
 /**
- * SHA-256 (FIPS 180-4) and HMAC-SHA-256 (RFC 2104), synchronous.
+ * Synchronous SHA-256 (FIPS 180-4) and HMAC-SHA-256 (RFC 2104).
  *
- * `idFromName` returns an id and not a promise of one, so WebCrypto, which is asynchronous, cannot
- * make ids. The inputs are names: short and not secret, so speed and timing do not matter here.
+ * `idFromName` returns an id rather than a promise, so WebCrypto, which is asynchronous, cannot derive ids. The inputs
+ * are names: short and not secret, so speed and timing attacks do not matter here.
  */
 
 const BLOCK_BYTES = 64;
@@ -22,7 +22,7 @@ const K = new Uint32Array([
 /** FIPS 180-4, 5.3.3: the fractional parts of the square roots of the first 8 primes. */
 const H0 = [0x6a09e667, 0xbb67ae85, 0x3c6ef372, 0xa54ff53a, 0x510e527f, 0x9b05688c, 0x1f83d9ab, 0x5be0cd19] as const;
 
-/** The 32 bytes of the digest of `message`. */
+/** Returns the 32-byte digest of `message`. */
 export function sha256(message: Uint8Array): Uint8Array<ArrayBuffer> {
   // Padding: a one bit, zeros, and the length in bits in the last 8 bytes of a block.
   const padded = new Uint8Array(Math.ceil((message.length + 9) / BLOCK_BYTES) * BLOCK_BYTES);
@@ -43,7 +43,7 @@ export function sha256(message: Uint8Array): Uint8Array<ArrayBuffer> {
   return digest;
 }
 
-/** The 32 bytes of the HMAC of `message` under `key`. */
+/** Returns the 32-byte HMAC of `message` under `key`. */
 export function hmacSha256(key: Uint8Array, message: Uint8Array): Uint8Array<ArrayBuffer> {
   const block = new Uint8Array(BLOCK_BYTES);
   block.set(key.length > BLOCK_BYTES ? sha256(key) : key);
@@ -59,28 +59,31 @@ export function hmacSha256(key: Uint8Array, message: Uint8Array): Uint8Array<Arr
   );
 }
 
-/** FIPS 180-4, 6.2.2, with its names. Element access is within bounds, so `!` only quiets tsc. */
+/**
+ * Processes one block, using the variable names of FIPS 180-4, 6.2.2. All indexes are in bounds, so `!` only silences
+ * tsc.
+ */
 function compress(state: Uint32Array, w: Uint32Array, view: DataView, offset: number): void {
   for (let t = 0; t < 16; t++) w[t] = view.getUint32(offset + t * 4);
   for (let t = 16; t < 64; t++) {
     const x = w[t - 15]!;
     const y = w[t - 2]!;
-    const sigma0 = rotate(x, 7) ^ rotate(x, 18) ^ (x >>> 3);
-    const sigma1 = rotate(y, 17) ^ rotate(y, 19) ^ (y >>> 10);
+    const sigma0 = rotateRight(x, 7) ^ rotateRight(x, 18) ^ (x >>> 3);
+    const sigma1 = rotateRight(y, 17) ^ rotateRight(y, 19) ^ (y >>> 10);
     w[t] = w[t - 16]! + sigma0 + w[t - 7]! + sigma1;
   }
   let [a, b, c, d, e, f, g, h] = state as unknown as [number, number, number, number, number, number, number, number];
   for (let t = 0; t < 64; t++) {
-    const sum1 = rotate(e, 6) ^ rotate(e, 11) ^ rotate(e, 25);
+    const sum1 = rotateRight(e, 6) ^ rotateRight(e, 11) ^ rotateRight(e, 25);
     const t1 = (h + sum1 + ((e & f) ^ (~e & g)) + K[t]! + w[t]!) | 0;
-    const sum0 = rotate(a, 2) ^ rotate(a, 13) ^ rotate(a, 22);
+    const sum0 = rotateRight(a, 2) ^ rotateRight(a, 13) ^ rotateRight(a, 22);
     const t2 = (sum0 + ((a & b) ^ (a & c) ^ (b & c))) | 0;
     [a, b, c, d, e, f, g, h] = [(t1 + t2) | 0, a, b, c, (d + t1) | 0, e, f, g];
   }
   [a, b, c, d, e, f, g, h].forEach((word, index) => (state[index] = state[index]! + word));
 }
 
-function rotate(word: number, bits: number): number {
+function rotateRight(word: number, bits: number): number {
   return (word >>> bits) | (word << (32 - bits));
 }
 
