@@ -26,19 +26,19 @@ from tallykeep import (
     ServerError,
     _api,
 )
-from tallykeep._checks import Valid, together
-from tallykeep._http import Answer
+from tallykeep._checks import ValidCheck, validate_checks
+from tallykeep._http import Response
 
 
-def answer(value: object, status: int = 200) -> Answer:
+def answer(value: object, status: int = 200) -> Response:
     """An answer of JSON, or of bytes as they are."""
     body = value if isinstance(value, bytes) else json.dumps(value).encode()
-    return Answer("http://a", status, {}, body)
+    return Response("http://a", status, {}, body)
 
 
-def valid(*arguments: Any, **options: Any) -> Valid:
+def valid(*arguments: Any, **options: Any) -> ValidCheck:
     """A check with these arguments."""
-    return together([Check(*arguments, **options)])[0]
+    return validate_checks([Check(*arguments, **options)])[0]
 
 
 def checked(*arguments: Any) -> Any:
@@ -46,9 +46,9 @@ def checked(*arguments: Any) -> Any:
     return json.loads(valid(*arguments).json)
 
 
-def decision(answer: Answer) -> Decision:
+def decision(answer: Response) -> Decision:
     """What the answer to a whole request decides."""
-    return _api.joint_decision(answer, is_reserved=False)[0]
+    return _api.parse_joint_decision(answer, is_reserved=False)[0]
 
 
 def test_a_check_names_its_limiter_and_its_limit() -> None:
@@ -183,7 +183,7 @@ PENDING = Pending()
     [
         ((len, "t", 1, 1), TypeError, "identifier must be a value, not builtin_function"),
         (([PENDING], "t", 1, 1), TypeError, "identifier must be a value, not Pending"),
-        ((object(), "t", 1, 1), TypeError, "identifier must have a text of its own, unlike object"),
+        ((object(), "t", 1, 1), TypeError, "identifier must define __str__, unlike object"),
         (("i", 7, 1, 1), TypeError, "type must be a string, not int"),
         (("i", "", 1, 1), ValueError, "type must have 1 to 512 bytes"),
         (("i", "é" * 257, 1, 1), ValueError, "type must have 1 to 512 bytes"),
@@ -194,7 +194,7 @@ PENDING = Pending()
         (("i", "t", 1, 0), ValueError, "window_ms must be an integer from 1 to 34560000000"),
         (("i", "t", 1, 34_560_000_001), ValueError, "window_ms must be an integer from 1"),
         (("i", "t", 1, "60"), TypeError, "window_ms must be an integer, not str"),
-        (("i", "t", 1, 1, [Limit(1, 1)]), ValueError, "limits must not be given where requests"),
+        (("i", "t", 1, 1, [Limit(1, 1)]), ValueError, "limits cannot be combined with requests"),
         (("i", "t", None, None, Limit(1, 1)), TypeError, "limits must be a list of Limit"),
         (("i", "t", None, None, [{}]), TypeError, "limits must be a list of Limit"),
         (("i", "t", None, None, []), ValueError, "limits must have 1 to 8 limits"),
@@ -203,7 +203,7 @@ PENDING = Pending()
         (("i", "t", None, None, [Limit(1, 0)]), ValueError, "window_ms must be an integer from 1"),
         (("i", "t", None, None, [Limit(1, 1, name="")]), ValueError, "name must have 1 to 64"),
         (("i", "t", None, None, [Limit(1, 1, name="é" * 33)]), ValueError, "name must have 1 to"),
-        (("i", "t", None, None, [Limit(1, 1, burst=1)]), ValueError, "burst must not be given"),
+        (("i", "t", None, None, [Limit(1, 1, burst=1)]), ValueError, "burst requires"),
         (
             ("i", "t", None, None, [Limit(1, 1, "token-bucket", burst=0)]),
             ValueError,
@@ -298,7 +298,7 @@ def test_a_reservation_is_of_one_check_or_of_several() -> None:
     assert json.loads(several.body) == {"checks": checks, **holding}
     allowed = {"allowed": True, "remaining": 1, "resetTime": 7}
     held = {**allowed, "reservation": "r-1", "state": "held", "expiresTime": 9}
-    read = partial(_api.joint_decision, is_reserved=True)
+    read = partial(_api.parse_joint_decision, is_reserved=True)
     assert read(answer(held)) == (Decision(True, 1, 7), "r-1", None)
     denied = {"allowed": False, "remaining": 0, "resetTime": 7, "retryAfter": 1}
     assert read(answer(denied, 429)) == (Decision(False, 0, 7, 1), None, None)
@@ -316,7 +316,7 @@ def test_a_reservation_is_settled_by_its_id() -> None:
     ):
         request = operation.request
         assert request.path == f"/reservations/r%2F1/{action}"
-        assert (json.loads(request.body), request.is_patient) == (body, True)
+        assert (json.loads(request.body), request.is_settlement) == (body, True)
         operation.read(answer({"reservation": "r/1", "state": state}))
         with pytest.raises(ProtocolError, match="has no state"):
             operation.read(answer({}))
@@ -329,9 +329,9 @@ untyped: Any = _api
 @pytest.mark.parametrize(
     ("call", "error", "what"),
     [
-        (lambda: together([]), ValueError, "checks must have 1 to 16 checks"),
-        (lambda: together([Check("i", "t")] * 17), ValueError, "checks must have 1"),
-        (lambda: together([untyped]), TypeError, "checks must be a list of Check"),
+        (lambda: validate_checks([]), ValueError, "checks must have 1 to 16 checks"),
+        (lambda: validate_checks([Check("i", "t")] * 17), ValueError, "checks must have 1"),
+        (lambda: validate_checks([untyped]), TypeError, "checks must be a list of Check"),
         (lambda: _api.reserve(valid("i", "t"), 0, "release", None), ValueError, "ttl_ms must be"),
         (
             lambda: untyped.reserve(valid("i", "t"), 1, "keep", None),
@@ -371,7 +371,7 @@ def test_a_wrong_argument_of_a_reservation_is_named(
     ],
 )
 def test_what_is_no_decision_is_none(status: int, body: bytes) -> None:
-    with pytest.raises(ProtocolError, match="what answers at http://a is not") as caught:
+    with pytest.raises(ProtocolError, match="the server at http://a is not") as caught:
         decision(answer(body, status))
     assert (caught.value.status, caught.value.retryable) == (status, False)
 
@@ -389,13 +389,13 @@ def test_a_4xx_is_told_in_the_clusters_words() -> None:
         with pytest.raises(RequestError) as caught:
             read(answer(body, 400))
         error = caught.value
-        assert str(error) == "tallykeep answered 400: identifier must be a string"
+        assert str(error) == "tallykeep returned 400: identifier must be a string"
         assert (error.status, error.code, error.retryable) == (400, "invalid_field", False)
 
 
 def test_each_check_of_a_batch_has_its_own_answer() -> None:
-    def read(answer: Answer) -> list[Any]:
-        return _api.decisions(answer, 4)[0]
+    def read(answer: Response) -> list[Any]:
+        return _api.parse_decisions(answer, 4)[0]
 
     allowed, denied, unknown, full = read(
         answer(
@@ -426,7 +426,7 @@ def test_each_check_of_a_batch_has_its_own_answer() -> None:
 
 
 def test_answers_of_log_and_reset_are_read() -> None:
-    log = _api.entries([b"{}", b"{}"], None)
+    log = _api.log_batch([b"{}", b"{}"], None)
     logged, other = log.read(answer({"results": [{"status": 200, "id": "x"}, {"status": 200}]}))
     assert (logged, type(other)) == ("x", ProtocolError)
     reset = _api.reset("i", None, None)
@@ -493,7 +493,7 @@ def test_filters_are_sent_by_their_names() -> None:
     assert export.path == (
         "/export?format=csv&csvEscape=none&startTime=1&endTime=2&type=a+b%26c&order=asc"
     )
-    with pytest.raises(TypeError, match="there is no filter userId"):
+    with pytest.raises(TypeError, match="unknown filter userId"):
         untyped.query({"userId": "u"}, None, None)
 
 
@@ -525,8 +525,8 @@ make_client: Any = Client
         (lambda: make_client(["http://u:p@a"]), ValueError, "no user, query or fragment"),
         (lambda: make_client(["http://a/?q"]), ValueError, "no user, query or fragment"),
         (lambda: make_client(["http://a/#f"]), ValueError, "no user, query or fragment"),
-        (lambda: make_client([GOOD], token=""), ValueError, "token must have"),
-        (lambda: make_client([GOOD], token="a\r\nb"), ValueError, "token must have"),
+        (lambda: make_client([GOOD], token=""), ValueError, "token must be"),
+        (lambda: make_client([GOOD], token="a\r\nb"), ValueError, "token must be"),
         (lambda: make_client([GOOD], token=7), TypeError, "token must be a string, not int"),
         (
             lambda: make_client([GOOD], timeout_s=0),

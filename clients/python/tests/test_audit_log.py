@@ -96,7 +96,7 @@ def test_an_entry_that_is_refused_does_not_hold_the_others_back(
         audit.flush()
     assert [one.result(0) for one in logged] == ["one", None, "two"]
     assert lines(caplog) == [
-        "entries that were not sent: 1: tallykeep answered 400: type is wrong",
+        "entries that were not sent: 1: tallykeep returned 400: type is wrong",
         '{"type":"wrong","action":"wrong"}',
     ]
 
@@ -157,7 +157,7 @@ def test_an_answer_that_is_none_of_tallykeeps_logs_nothing(
     with audit_log(node.endpoint) as audit:
         logged = [audit.log("t", action) for action in "ab"]
     assert [one.result(0) for one in logged] == [None, None]
-    assert "has not one result for each item" in lines(caplog)[0]
+    assert "does not have one result per item" in lines(caplog)[0]
 
 
 def test_entries_that_wait_are_bounded(nodes: Nodes, caplog: pytest.LogCaptureFixture) -> None:
@@ -174,7 +174,7 @@ def test_entries_that_wait_are_bounded(nodes: Nodes, caplog: pytest.LogCaptureFi
         second, third = audit.log("t", "b"), audit.log("t", "c")
         assert third.result(0) is None
         assert lines(caplog) == [
-            "entries that were not sent: 1: too many audit entries wait for their answer",
+            "entries that were not sent: 1: too many audit entries are queued",
             '{"type":"t","action":"c"}',
         ]
         free.set()

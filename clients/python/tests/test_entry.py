@@ -8,24 +8,24 @@ from typing import Any
 
 import pytest
 
-from tallykeep._entry import ENTRY_BYTES_MAX, entry
+from tallykeep._entry import ENTRY_BYTES_MAX, serialize_entry
 
 
 def written(details: Any, members: dict[str, Any] | None = None, user_id: Any = None) -> Any:
     """An entry, as the server reads it."""
-    data = entry("t", "a", user_id, None, details, members)
+    data = serialize_entry("t", "a", user_id, None, details, members)
     assert len(data) <= ENTRY_BYTES_MAX
     return json.loads(data)
 
 
 def test_an_entry_is_sent_as_it_is_given() -> None:
     members = {"requestId": "r", "timestamp": 1}
-    data = entry("t", "a", "u", "1.2.3.4", {"é": [2**70, None]}, members)
+    data = serialize_entry("t", "a", "u", "1.2.3.4", {"é": [2**70, None]}, members)
     assert data.decode() == (
         '{"type":"t","action":"a","userId":"u","ip":"1.2.3.4",'
         '"details":{"é":[1180591620717411303424,null]},"requestId":"r","timestamp":1}'
     )
-    assert entry("t", "a", None, None, None, None) == b'{"type":"t","action":"a"}'
+    assert serialize_entry("t", "a", None, None, None, None) == b'{"type":"t","action":"a"}'
     # Too long, or no text at all: the server keeps it, and says what it changed.
     assert written(None, user_id="m" * 600)["userId"] == "m" * 600
     assert written(None, user_id=7)["userId"] == 7
@@ -82,4 +82,4 @@ def test_a_mistake_of_the_program_is_named(
     arguments: tuple[Any, ...], error: type[Exception], what: str
 ) -> None:
     with pytest.raises(error, match=what):
-        entry(*(*arguments, None, None, None, None)[:6])
+        serialize_entry(*(*arguments, None, None, None, None)[:6])

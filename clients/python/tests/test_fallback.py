@@ -27,7 +27,7 @@ from tallykeep import (
     _fallback,
     _session,
 )
-from tallykeep._counts import Counts, Rule, Take
+from tallykeep._counts import Claim, Counts, Rule
 
 HOUR_MS = 3_600_000
 LIMIT: dict[str, Any] = {"requests": 3, "window_ms": HOUR_MS}
@@ -186,7 +186,7 @@ def test_a_call_that_expires_unsent_begins_no_outage(
 
     async def run() -> None:
         async with AsyncClient([node.endpoint], timeout_s=60) as client:
-            async with client._session._link().places[False]:
+            async with client._session._loop_state().slots[False]:
                 with monkeypatch.context() as patch:
                     patch.setattr(time, "monotonic", lambda: -60.0)
                     late = asyncio.create_task(client.check("a", **LIMIT, idempotency_key=key))
@@ -359,8 +359,8 @@ def test_a_flood_of_identifiers_takes_bounded_memory_and_frees_no_count(
     counts = Counts()
 
     def passed(identifier: str, type: str, window_ms: int, now_ms: int, tries: int = 5) -> int:
-        take = Take(Rule(type, {"requests": 3, "windowMs": window_ms}, 0), identifier, 1)
-        return sum(counts.take([take], now_ms, 0)[0][0].allowed for _ in range(tries))
+        take = Claim(Rule(type, {"requests": 3, "windowMs": window_ms}, 0), identifier, 1)
+        return sum(counts.try_count([take], now_ms, 0)[0][0].allowed for _ in range(tries))
 
     assert passed("early", "login", HOUR_MS, 0) == 3
     assert sum(passed(str(index), "short", 5_000, 0, 1) for index in range(2_000)) == 99 + 16 * 3

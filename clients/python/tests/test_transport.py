@@ -240,7 +240,7 @@ def test_a_retry_after_beyond_the_deadline_is_not_waited_for(
         client.log("t", "a")
     assert time.monotonic() - began_s < 30
     error = caught.value
-    said = f"tallykeep at {node.endpoint} answered 503: detail of overloaded (request r-1)"
+    said = f"tallykeep at {node.endpoint} returned 503: detail of overloaded (request r-1)"
     assert str(error) == said
     assert (error.status, error.code, error.retryable) == (503, "overloaded", True)
     assert len(node.requests) == 1
@@ -256,7 +256,7 @@ def test_of_a_5xx_only_so_much_is_read(connect: Connect, nodes: Nodes) -> None:
             reply.close_connection = True
 
     (node,) = nodes(endless)
-    with pytest.raises(ServerError, match="answered 507: Insufficient Storage"):
+    with pytest.raises(ServerError, match="returned 507: Insufficient Storage"):
         connect([node.endpoint], timeout_s=30).reset("a")
 
 
@@ -327,7 +327,7 @@ def test_an_export_that_breaks_off_or_stalls_is_an_error_of_its_reader(
 
     node, other = nodes(cut, allow)
     client = connect([node.endpoint, other.endpoint], timeout_s=0.5)
-    with pytest.raises(NoAnswerError, match="the export was cut off") as caught:  # noqa: PT012, SIM117
+    with pytest.raises(NoAnswerError, match="the export was interrupted") as caught:  # noqa: PT012, SIM117
         with client.export() as stream:
             assert next(stream) == b"first\n"
             next(stream)

@@ -11,8 +11,8 @@ from conftest import Connect
 from support.cluster import ROOT, Cluster
 from support.ports import dead_endpoint
 from tallykeep import Limit, _fallback, network_of
-from tallykeep._entry import ENTRY_BYTES_MAX, entry
-from tallykeep._names import identifier_of
+from tallykeep._entry import ENTRY_BYTES_MAX, serialize_entry
+from tallykeep._names import normalize_identifier
 from tallykeep._retry_after import retry_after_s
 from test_cluster import some
 
@@ -70,7 +70,11 @@ def test_every_section_is_tested() -> None:
 
 @cases("names")
 def test_names(case: Any) -> None:
-    assert identifier_of(case["text"]) == identifier_of(case["identifier"]) == case["identifier"]
+    assert (
+        normalize_identifier(case["text"])
+        == normalize_identifier(case["identifier"])
+        == case["identifier"]
+    )
 
 
 @cases("stored_entries")
@@ -85,7 +89,7 @@ def test_stored_entries(connect: Connect, cluster: Cluster, case: Any) -> None:
 
 @cases("shortened_entries")
 def test_shortened_entries(case: Any) -> None:
-    sent = entry(**arguments_of(case["entry"]))
+    sent = serialize_entry(**arguments_of(case["entry"]))
     assert len(sent) <= ENTRY_BYTES_MAX
     assert json.loads(sent) == case["sent"]
 

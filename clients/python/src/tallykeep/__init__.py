@@ -1,9 +1,9 @@
-"""Exact rate limits and an audit log, kept by a tallykeep cluster.
+"""Exact rate limits and an audit log, stored in a tallykeep cluster.
 
-:class:`Client` blocks, :class:`AsyncClient` is for asyncio. Both make the same calls. The way of
-a check: ``_checks`` validates it, ``_session`` puts it into one of ``_batches``, ``_nodes`` decides
-which node is asked when, and ``_http`` asks it. If no decision arrives, ``_fallback`` decides.
-:class:`Client` does all of this on the event loop of ``_loop``.
+:class:`Client` is blocking, and :class:`AsyncClient` is for asyncio. Both have the same methods.
+``_checks`` validates a check, ``_session`` adds it to a batch (``_batches``), ``_nodes`` selects a
+node, and ``_http`` sends the request. If no decision arrives, ``_fallback`` decides.
+:class:`Client` runs all of this on the event loop in ``_loop``.
 """
 
 from ._async_client import AsyncClient

@@ -1,4 +1,4 @@
-"""The calls of the API: what each sends, and what its answer means. No I/O."""
+"""Builds the requests of the HTTP API, and parses their responses. Does no I/O."""
 
 from __future__ import annotations
 
@@ -11,22 +11,31 @@ from http.client import responses
 from typing import Any, Generic, Literal, TypeVar
 from urllib.parse import quote, urlencode
 
-from ._checks import REQUESTS_MAX, Cost, Valid, cost_of, integer, one_of, own_name, wrong_type
-from ._entry import any_json, to_json
-from ._http import Answer, Connection
-from ._names import identifier_of, name
+from ._checks import (
+    REQUESTS_MAX,
+    Cost,
+    ValidCheck,
+    round_cost,
+    type_error,
+    validate_choice,
+    validate_int,
+    validate_name,
+)
+from ._entry import to_json, to_json_lossy
+from ._http import Connection, Response
+from ._names import normalize_identifier, normalize_name
 from .errors import ProtocolError, RequestError, ServerError, TallykeepError
 from .results import Decision, Entry, Filters, LimitDecision, OnExpiry, Page
 
 TTL_MS_MAX = 24 * 60 * 60 * 1000
-# Python's own bound on the digits of an int that is read from text.
+# Python's limit on the number of digits when it parses an int.
 _INT_DIGITS_MAX = 4300
-# Answers after which another attempt may do better. Any other 5xx is that of the whole cluster.
+# Statuses after which a retry may succeed. Any other 5xx applies to the whole cluster.
 _RETRYABLE_STATUSES = (408, 429, 500, 502, 503, 504)
-# The program has stalled while it sent the body, or that was cut in transit.
+# The program stalled while sending the body, or the body was truncated in transit.
 _BODY_CODES = ("slow_body", "broken_body")
 _FILTERS = {"start_time_ms": "startTime", "end_time_ms": "endTime", "user_id": "userId"}
-_NO_COST = f"cost must be a number from 0 to {REQUESTS_MAX}, or a dict of them by limit name"
+_INVALID_COST = f"cost must be a number from 0 to {REQUESTS_MAX}, or a dict of them by limit name"
 
 Format = Literal["json", "csv", "ndjson"]
 Policies = list[Mapping[str, Any]] | None
@@ -38,295 +47,315 @@ class Request:
     """A request that can be sent any number of times."""
 
     path: str
-    """With the query."""
+    """The URL path, including the query string."""
     body: bytes = b""
     key: str | None = None
-    """The ``Idempotency-Key``, a string of RFC 9651. If it is None, the first attempt sets it."""
+    """The ``Idempotency-Key``, an RFC 9651 string. If it is None, the first attempt sets it."""
     method: str = "POST"
-    is_of_log: bool = False
+    uses_log_binding: bool = False
     is_read: bool = False
-    """Whether it changes nothing, and needs no key."""
-    is_patient: bool = False
-    """Whether it is tried until its deadline, even if all nodes refuse the connection."""
-    failed: tuple[int, Answer | TallykeepError] | None = None
-    """The node of a first attempt that the caller's thread has made, and what came of it."""
+    """Whether the request is read-only, and so needs no idempotency key."""
+    is_settlement: bool = False
+    """Whether to retry until the deadline, even if all nodes refuse the connection."""
+    failed: tuple[int, Response | TallykeepError] | None = None
+    """The node index and the outcome of a failed first attempt made by the caller's thread."""
 
 
 @dataclass(slots=True)
 class Operation(Generic[Result]):
-    """A request, and how its answer is read."""
+    """A request, and the function that parses its response."""
 
     request: Request
-    read: Callable[[Answer], Result]
+    read: Callable[[Response], Result]
 
 
-def checks(checks: Sequence[Valid], key: str | None) -> Request:
-    """``POST /check/batch``. See :func:`decisions`."""
-    return Request("/check/batch", b"{%s}" % _checks(checks), _key(key))
+def check_batch(checks: Sequence[ValidCheck], key: str | None) -> Request:
+    """Builds a ``POST /check/batch`` of independent checks. See :func:`parse_decisions`."""
+    return Request("/check/batch", b"{%s}" % _encode_checks(checks), _encode_key(key))
 
 
-def decisions(answer: Answer, count: int) -> tuple[list[Decision | TallykeepError], Policies]:
-    """What became of each check of a batch, and the policies that applied."""
-    if answer.status != 200:
-        return [error_of(answer)] * count, None
-    members = _object(answer)
-    items = _results(answer, members, count)
-    return [_decided(item) or _refused(answer, item) for item in items], members.get("policies")
+def parse_decisions(
+    response: Response, count: int
+) -> tuple[list[Decision | TallykeepError], Policies]:
+    """Returns the decision or error for each check of a batch, and the policies that applied."""
+    if response.status != 200:
+        return [parse_error(response)] * count, None
+    fields = _parse_object(response)
+    items = _batch_results(response, fields, count)
+    return [_parse_decision(item) or _item_error(response, item) for item in items], fields.get(
+        "policies"
+    )
 
 
-def check_all(checks: Sequence[Valid], key: str | None) -> Request:
-    """``POST /check/batch`` of checks that are counted together. See :func:`joint_decision`."""
-    return Request("/check/batch", b'{%s,"atomic":true}' % _checks(checks), _key(key))
+def check_all(checks: Sequence[ValidCheck], key: str | None) -> Request:
+    """Builds an atomic ``POST /check/batch``. See :func:`parse_joint_decision`."""
+    return Request("/check/batch", b'{%s,"atomic":true}' % _encode_checks(checks), _encode_key(key))
 
 
 def reserve(
-    checks: Valid | list[Valid], ttl_ms: int, on_expiry: OnExpiry, key: str | None
+    checks: ValidCheck | list[ValidCheck], ttl_ms: int, on_expiry: OnExpiry, key: str | None
 ) -> Request:
-    """``POST /reserve`` of one check, or of several. See :func:`joint_decision`."""
+    """Builds a ``POST /reserve`` for one or more checks. See :func:`parse_joint_decision`."""
     body = b'{%s,"ttlMs":%d,"onExpiry":"%s"}' % (
-        _checks(checks) if isinstance(checks, list) else checks.json[1:-1],
-        integer("ttl_ms", ttl_ms, 1, TTL_MS_MAX),
-        one_of("on_expiry", on_expiry, OnExpiry).encode(),
+        _encode_checks(checks) if isinstance(checks, list) else checks.json[1:-1],
+        validate_int("ttl_ms", ttl_ms, 1, TTL_MS_MAX),
+        validate_choice("on_expiry", on_expiry, OnExpiry).encode(),
     )
-    return Request("/reserve", body, _key(key))
+    return Request("/reserve", body, _encode_key(key))
 
 
-def joint_decision(answer: Answer, *, is_reserved: bool) -> tuple[Decision, str | None, Policies]:
-    """The decision of a whole request, the id of its reservation, and the policies that applied."""
-    members = _object(answer)
-    if answer.status not in (200, 429) or "code" in members:
-        raise error_of(answer)
-    decision, id = _decided({"status": answer.status, **members}), members.get("reservation")
+def parse_joint_decision(
+    response: Response, *, is_reserved: bool
+) -> tuple[Decision, str | None, Policies]:
+    """Returns a request's overall decision, its reservation id, and the policies that applied."""
+    fields = _parse_object(response)
+    if response.status not in (200, 429) or "code" in fields:
+        raise parse_error(response)
+    decision, id = _parse_decision({"status": response.status, **fields}), fields.get("reservation")
     if decision is None:
-        raise _foreign(answer, "has no allowed, no remaining or no resetTime")
+        raise _protocol_error(response, "lacks allowed, remaining or resetTime")
     if is_reserved and isinstance(id, str) != decision.allowed:
-        raise _foreign(answer, "has no reservation")
-    return decision, id, members.get("policies")
+        raise _protocol_error(response, "has no reservation")
+    return decision, id, fields.get("policies")
 
 
-def charge(check: Valid, key: str | None) -> Operation[Decision]:
-    """``POST /charge``."""
+def charge(check: ValidCheck, key: str | None) -> Operation[Decision]:
+    """Builds a ``POST /charge``."""
     if check.cost is None:
-        raise ValueError(_NO_COST)
-    request = Request("/charge", check.json, _key(key))
-    return Operation(request, lambda answer: joint_decision(answer, is_reserved=False)[0])
+        raise ValueError(_INVALID_COST)
+    request = Request("/charge", check.json, _encode_key(key))
+    return Operation(request, lambda response: parse_joint_decision(response, is_reserved=False)[0])
 
 
 def commit(id: str, cost: object) -> tuple[Operation[str], Cost | None]:
-    """``POST /reservations/{reservation}/commit``, and its cost. None is what was reserved."""
-    rounded = None if cost is None else cost_of(cost)
+    """Builds the commit of a reservation. Also returns the rounded cost, or None if omitted."""
+    rounded = None if cost is None else round_cost(cost)
     if rounded is None and cost is not None:
-        raise ValueError(_NO_COST)
-    return _settle(id, "commit", _present({"cost": rounded})), rounded
+        raise ValueError(_INVALID_COST)
+    return _reservation_call(id, "commit", _drop_none({"cost": rounded})), rounded
 
 
 def release(id: str) -> Operation[str]:
-    """``POST /reservations/{reservation}/release``."""
-    return _settle(id, "release", {})
+    """Builds a ``POST /reservations/{reservation}/release``."""
+    return _reservation_call(id, "release", {})
 
 
 def extend(id: str, ttl_ms: int) -> Operation[str]:
-    """``POST /reservations/{reservation}/extend``."""
-    return _settle(id, "extend", {"ttlMs": integer("ttl_ms", ttl_ms, 1, TTL_MS_MAX)})
+    """Builds a ``POST /reservations/{reservation}/extend``."""
+    return _reservation_call(id, "extend", {"ttlMs": validate_int("ttl_ms", ttl_ms, 1, TTL_MS_MAX)})
 
 
-def _settle(id: str, action: str, body: Mapping[str, Any]) -> Operation[str]:
-    path = f"/reservations/{quote(own_name('id', id), safe='')}/{action}"
-    return Operation(Request(path, to_json(body), is_patient=True), _member("state", str))
+def _reservation_call(id: str, action: str, body: Mapping[str, Any]) -> Operation[str]:
+    path = f"/reservations/{quote(validate_name('id', id), safe='')}/{action}"
+    return Operation(Request(path, to_json(body), is_settlement=True), _field_parser("state", str))
 
 
 def refund(
     identifier: object, type: str | None, amount: int | Mapping[str, int], key: str | None
 ) -> Operation[int]:
-    """``POST /refund``. The result is how many requests were given back."""
-    body = _limiter(identifier, type)
+    """Builds a ``POST /refund``. Its result is the number of refunded requests."""
+    body = _limiter_fields(identifier, type)
     if isinstance(amount, Mapping):
-        body["amount"] = {name: integer("amount", amount[name], 0, REQUESTS_MAX) for name in amount}
+        body["amount"] = {
+            name: validate_int("amount", amount[name], 0, REQUESTS_MAX) for name in amount
+        }
     else:
-        body["amount"] = integer("amount", amount, 0, REQUESTS_MAX)
-    return Operation(Request("/refund", to_json(body), _key(key)), _member("refunded", int))
+        body["amount"] = validate_int("amount", amount, 0, REQUESTS_MAX)
+    return Operation(
+        Request("/refund", to_json(body), _encode_key(key)), _field_parser("refunded", int)
+    )
 
 
 def reset(identifier: object, type: str | None, key: str | None) -> Operation[bool]:
-    """``POST /reset``."""
-    body = to_json(_limiter(identifier, type))
-    return Operation(Request("/reset", body, _key(key)), _member("success", bool))
+    """Builds a ``POST /reset``."""
+    body = to_json(_limiter_fields(identifier, type))
+    return Operation(Request("/reset", body, _encode_key(key)), _field_parser("success", bool))
 
 
-def entries(bodies: Sequence[bytes], key: str | None) -> Operation[list[str | TallykeepError]]:
-    """``POST /log/batch`` of entries that are JSON. The result is what became of each: its id, or
-    why it was refused.
-    """
+def log_batch(bodies: Sequence[bytes], key: str | None) -> Operation[list[str | TallykeepError]]:
+    """Builds a ``POST /log/batch`` of JSON entries. Its result is the id or error of each."""
 
-    def read(answer: Answer) -> list[str | TallykeepError]:
+    def read(response: Response) -> list[str | TallykeepError]:
         return [
             item["id"]
             if item.get("status") == 200 and isinstance(item.get("id"), str)
-            else _refused(answer, item)
-            for item in _results(answer, _members(answer), len(bodies))
+            else _item_error(response, item)
+            for item in _batch_results(response, _parse_success(response), len(bodies))
         ]
 
     body = b'{"entries":[%s]}' % b",".join(bodies)
-    return Operation(Request("/log/batch", body, _key(key), is_of_log=True), read)
+    return Operation(Request("/log/batch", body, _encode_key(key), uses_log_binding=True), read)
 
 
 def query(filters: Filters, limit: int | None, cursor: str | None) -> Operation[Page]:
-    """``POST /query``."""
-    body = _present({**_filter(filters), "limit": limit, "cursor": cursor})
-    return Operation(Request("/query", any_json(body), is_of_log=True, is_read=True), _page)
+    """Builds a ``POST /query``."""
+    body = _drop_none({**_filter_fields(filters), "limit": limit, "cursor": cursor})
+    for key, value in body.items():
+        # Nodes of version 0.1.0 take a list as one text, and would find nothing.
+        if isinstance(value, (list, tuple)) and len(value) == 1:
+            body[key] = value[0]
+    return Operation(
+        Request("/query", to_json_lossy(body), uses_log_binding=True, is_read=True), _parse_page
+    )
 
 
 def export(filters: Filters, format: Format, csv_escape: bool) -> Operation[Connection]:
-    """``GET /export``. The result has the body to read, and is to be aborted."""
+    """Builds a ``GET /export``. The caller must read and then abort the resulting connection."""
     escape = None if csv_escape else "none"
-    parameters = _present({"format": format, "csvEscape": escape, **_filter(filters)})
+    parameters = _drop_none({"format": format, "csvEscape": escape, **_filter_fields(filters)})
     pairs: list[tuple[str, object]] = []
     for key, value in parameters.items():
         if key == "details":
-            pairs.append((key, any_json(value)))
+            pairs.append((key, to_json_lossy(value)))
             continue
         values = value if isinstance(value, (list, tuple)) else [value]
         if not values or None in values:
-            # A URL has no form for these, and without the filter the export would have every entry.
+            # A URL cannot express these values, and omitting the filter would export every entry.
             raise ValueError(f"{key} must be a value, or a non-empty list of values")
-        # Nor for half a surrogate pair. The cluster does the same with names in JSON.
-        pairs += [(key, name(one) if isinstance(one, str) else one) for one in values]
+        # A URL cannot contain an unpaired surrogate. The cluster normalizes names in the same way.
+        pairs += [(key, normalize_name(one) if isinstance(one, str) else one) for one in values]
     path = f"/export?{urlencode(pairs)}"
 
-    def read(answer: Answer) -> Connection:
-        if answer.stream is None:
-            raise error_of(answer)
-        return answer.stream
+    def read(response: Response) -> Connection:
+        if response.stream is None:
+            raise parse_error(response)
+        return response.stream
 
-    return Operation(Request(path, method="GET", is_of_log=True, is_read=True), read)
-
-
-def error_of(answer: Answer) -> TallykeepError:
-    """What an answer that is no result means."""
-    return _error(answer, answer.status, _object(answer))
+    return Operation(Request(path, method="GET", uses_log_binding=True, is_read=True), read)
 
 
-def _checks(checks: Sequence[Valid]) -> bytes:
+def parse_error(response: Response) -> TallykeepError:
+    """Converts an error response to an exception."""
+    return _problem_error(response, response.status, _parse_object(response))
+
+
+def _encode_checks(checks: Sequence[ValidCheck]) -> bytes:
     return b'"checks":[%s]' % b",".join([check.json for check in checks])
 
 
-def _key(key: str | None) -> str | None:
+def _encode_key(key: str | None) -> str | None:
     if key is None:
         return None
     if not isinstance(key, str):
-        raise wrong_type("idempotency_key", "a string", key)
+        raise type_error("idempotency_key", "a string", key)
     if not re.fullmatch(r"[\x21-\x7e]+", key) or '"' in key or "\\" in key:
         raise ValueError(
             "idempotency_key must be a string of visible ASCII characters without quotes and "
             "backslashes"
         )
-    # A string of RFC 9651, as draft-ietf-httpapi-idempotency-key-header has it.
+    # An RFC 9651 string, as draft-ietf-httpapi-idempotency-key-header requires.
     return f'"{key}"'
 
 
-def _limiter(identifier: object, type: str | None) -> dict[str, Any]:
-    own = None if type is None else own_name("type", type)
-    return _present({"identifier": identifier_of(identifier), "type": own})
+def _limiter_fields(identifier: object, type: str | None) -> dict[str, Any]:
+    own = None if type is None else validate_name("type", type)
+    return _drop_none({"identifier": normalize_identifier(identifier), "type": own})
 
 
-def _filter(filters: Filters) -> dict[str, Any]:
+def _filter_fields(filters: Filters) -> dict[str, Any]:
     if unknown := filters.keys() - Filters.__annotations__:
-        raise TypeError(f"there is no filter {unknown.pop()}")
+        raise TypeError(f"unknown filter {unknown.pop()}")
     return {_FILTERS.get(name, name): value for name, value in filters.items()}
 
 
-def _present(members: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in members.items() if value is not None}
+def _drop_none(fields: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in fields.items() if value is not None}
 
 
-def _member(name: str, sort: type[Result]) -> Callable[[Answer], Result]:
-    """Reads an answer of which one member matters."""
+def _field_parser(name: str, field_type: type[Result]) -> Callable[[Response], Result]:
+    """Returns a parser that extracts the field ``name`` from a 200 response."""
 
-    def read(answer: Answer) -> Result:
-        value = _members(answer).get(name)
-        if not isinstance(value, sort):
-            raise _foreign(answer, f"has no {name}")
+    def read(response: Response) -> Result:
+        value = _parse_success(response).get(name)
+        if not isinstance(value, field_type):
+            raise _protocol_error(response, f"has no {name}")
         return value
 
     return read
 
 
-def _results(answer: Answer, members: Mapping[str, Any], count: int) -> list[dict[str, Any]]:
-    """The results of a batch, one for each of its items."""
-    results = members.get("results")
+def _batch_results(
+    response: Response, fields: Mapping[str, Any], count: int
+) -> list[dict[str, Any]]:
+    """Returns the results of a batch. Raises ProtocolError unless there is one per item."""
+    results = fields.get("results")
     if not isinstance(results, list) or len(results) != count:
-        raise _foreign(answer, "has not one result for each item")
+        raise _protocol_error(response, "does not have one result per item")
     return [item if isinstance(item, dict) else {} for item in results]
 
 
-def _refused(answer: Answer, item: Mapping[str, Any]) -> TallykeepError:
-    """Why an item of a batch has no result."""
+def _item_error(response: Response, item: Mapping[str, Any]) -> TallykeepError:
+    """Returns the exception for a failed item of a batch."""
     status = item.get("status")
     if not isinstance(status, int) or status < 400 or "code" not in item:
-        return _foreign(answer, "has a result that is none")
-    return _error(answer, status, item)
+        return _protocol_error(response, "contains an invalid result")
+    return _problem_error(response, status, item)
 
 
-def _error(answer: Answer, status: int, problem: Mapping[str, Any]) -> TallykeepError:
-    """The error of a problem (RFC 9457). A proxy's answer has no members."""
+def _problem_error(response: Response, status: int, problem: Mapping[str, Any]) -> TallykeepError:
+    """Converts problem details (RFC 9457) to an exception. They are empty for a proxy's error."""
     code = problem["code"] if isinstance(problem.get("code"), str) else None
     detail = problem.get("detail") or responses.get(status, "no reason")
-    # A limiter's 429 is a decision.
+    # The 429 of a denied check is a decision, not an error.
     retryable = (status in _RETRYABLE_STATUSES and "allowed" not in problem) or code in _BODY_CODES
     if status >= 500 or retryable:
-        # The node's log has a line with this id for each 5xx.
-        id = answer.headers.get(b"x-request-id")
+        # The node logs each 5xx with this id.
+        id = response.headers.get(b"x-request-id")
         which = "" if id is None else f" (request {id.decode('latin-1')})"
-        message = f"tallykeep at {answer.endpoint} answered {status}: {detail}{which}"
+        message = f"tallykeep at {response.endpoint} returned {status}: {detail}{which}"
         return ServerError(message, status=status, code=code, retryable=retryable)
     if status < 400 or code is None:
-        return _foreign(answer, f"is {status} {detail}")
-    return RequestError(f"tallykeep answered {status}: {detail}", status=status, code=code)
+        return _protocol_error(response, f"is {status} {detail}")
+    return RequestError(f"tallykeep returned {status}: {detail}", status=status, code=code)
 
 
-def _object(answer: Answer, parse_int: Callable[[str], Any] | None = None) -> dict[str, Any]:
-    """The JSON object that an answer is, or else an empty one."""
+def _parse_object(
+    response: Response, parse_int: Callable[[str], Any] | None = None
+) -> dict[str, Any]:
+    """Parses the body as a JSON object. Returns an empty dict if it is anything else."""
     try:
-        members = json.loads(answer.body.decode(), parse_int=parse_int)
+        fields = json.loads(response.body.decode(), parse_int=parse_int)
     except ValueError:
         return {}
-    return members if isinstance(members, dict) else {}
+    return fields if isinstance(fields, dict) else {}
 
 
-def _members(answer: Answer, parse_int: Callable[[str], Any] | None = None) -> dict[str, Any]:
-    """The JSON object that a 200 is."""
-    if answer.status != 200:
-        raise error_of(answer)
-    return _object(answer, parse_int)
+def _parse_success(
+    response: Response, parse_int: Callable[[str], Any] | None = None
+) -> dict[str, Any]:
+    """Parses the body of a 200 response as a JSON object. Raises for any other status."""
+    if response.status != 200:
+        raise parse_error(response)
+    return _parse_object(response, parse_int)
 
 
-def _int(digits: str) -> int | Decimal:
+def _parse_int(digits: str) -> int | Decimal:
     return int(digits) if len(digits) <= _INT_DIGITS_MAX else Decimal(digits)
 
 
-def _foreign(answer: Answer, what: str) -> ProtocolError:
-    message = f"what answers at {answer.endpoint} is not tallykeep: its answer {what}"
-    return ProtocolError(message, status=answer.status)
+def _protocol_error(response: Response, problem: str) -> ProtocolError:
+    message = f"the server at {response.endpoint} is not tallykeep: its response {problem}"
+    return ProtocolError(message, status=response.status)
 
 
-def _decided(members: Mapping[str, Any]) -> Decision | None:
-    """A limiter's answer; None if it is not one."""
-    allowed, remaining = members.get("allowed"), members.get("remaining")
-    reset_time_ms, retry_after_s = members.get("resetTime"), members.get("retryAfter")
+def _parse_decision(fields: Mapping[str, Any]) -> Decision | None:
+    """Parses a rate limit decision. Returns None if the fields are not a valid decision."""
+    allowed, remaining = fields.get("allowed"), fields.get("remaining")
+    reset_time_ms, retry_after_s = fields.get("resetTime"), fields.get("retryAfter")
     if (
         not isinstance(allowed, bool)
-        or members.get("status") != (200 if allowed else 429)
+        or fields.get("status") != (200 if allowed else 429)
         or not isinstance(remaining, int)
         or not isinstance(reset_time_ms, int)
         or not (retry_after_s is None or isinstance(retry_after_s, int))
     ):
         return None
-    would_refuse = members.get("wouldRefuse") is True
-    if "limits" not in members and "results" not in members:
+    would_refuse = fields.get("wouldRefuse") is True
+    if "limits" not in fields and "results" not in fields:
         return Decision(allowed, remaining, reset_time_ms, retry_after_s, (), would_refuse)
     try:
-        limits = tuple(_limit_decision(one) for one in members.get("limits", ()))
-        each = [_decided(one) for one in members.get("results", ())]
+        limits = tuple(_parse_limit_decision(one) for one in fields.get("limits", ()))
+        each = [_parse_decision(one) for one in fields.get("results", ())]
     except (AttributeError, KeyError, TypeError):
         return None
     results = tuple(one for one in each if one is not None)
@@ -335,39 +364,39 @@ def _decided(members: Mapping[str, Any]) -> Decision | None:
     return Decision(allowed, remaining, reset_time_ms, retry_after_s, limits, would_refuse, results)
 
 
-def _limit_decision(members: Mapping[str, Any]) -> LimitDecision:
+def _parse_limit_decision(fields: Mapping[str, Any]) -> LimitDecision:
     return LimitDecision(
-        name=members["name"],
-        limit=members["limit"],
-        allowed=members["allowed"],
-        remaining=members["remaining"],
-        reset_time_ms=members["resetTime"],
-        retry_after_s=members.get("retryAfter"),
+        name=fields["name"],
+        limit=fields["limit"],
+        allowed=fields["allowed"],
+        remaining=fields["remaining"],
+        reset_time_ms=fields["resetTime"],
+        retry_after_s=fields.get("retryAfter"),
     )
 
 
-def _page(answer: Answer) -> Page:
-    members = _members(answer, _int)
-    cursor = members.get("cursor")
+def _parse_page(response: Response) -> Page:
+    fields = _parse_success(response, _parse_int)
+    cursor = fields.get("cursor")
     try:
-        entries = tuple(_entry(dict(entry)) for entry in members["entries"])
+        entries = tuple(_parse_entry(dict(entry)) for entry in fields["entries"])
     except (KeyError, TypeError, ValueError) as error:
-        raise _foreign(answer, "has no entries") from error
+        raise _protocol_error(response, "has no entries") from error
     if not isinstance(cursor, str | None):
-        raise _foreign(answer, "has a cursor that is no text")
-    return Page(entries, cursor, members.get("archivedUntil"))
+        raise _protocol_error(response, "has a cursor that is not a string")
+    return Page(entries, cursor, fields.get("archivedUntil"))
 
 
-def _entry(members: dict[str, Any]) -> Entry:
+def _parse_entry(fields: dict[str, Any]) -> Entry:
     return Entry(
-        id=members.pop("id"),
-        timestamp_ms=members.pop("timestamp"),
-        type=members.pop("type"),
-        action=members.pop("action"),
-        details=members.pop("details"),
-        user_id=members.pop("userId", None),
-        ip=members.pop("ip", None),
-        client_time=members.pop("clientTime", None),
-        client_id=members.pop("clientId", None),
-        members=members,
+        id=fields.pop("id"),
+        timestamp_ms=fields.pop("timestamp"),
+        type=fields.pop("type"),
+        action=fields.pop("action"),
+        details=fields.pop("details"),
+        user_id=fields.pop("userId", None),
+        ip=fields.pop("ip", None),
+        client_time=fields.pop("clientTime", None),
+        client_id=fields.pop("clientId", None),
+        members=fields,
     )

@@ -1,4 +1,4 @@
-"""The client for asyncio, and with it the calls of both clients."""
+"""The asyncio client. The blocking client delegates its calls to this class."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from typing import Any, Unpack
 
 from . import _api, _settings
 from ._api import Format
-from ._checks import config_of, one_of, together, valid
-from ._entry import entry
-from ._names import identifier_of
+from ._checks import validate_check, validate_checks, validate_choice, validate_limits
+from ._entry import serialize_entry
+from ._names import normalize_identifier
 from ._reservation import AsyncReservation
 from ._session import Session
 from .results import Check, Decision, Fallback, Filters, Limit, OnExpiry, Page
 
 
 class AsyncClient:
-    """A tallykeep cluster, for asyncio. Make it once and keep it: it keeps connections, knows which
-    nodes answer, and has the counts of the fallback. A call that is cancelled ends at once, and may
-    be carried out or not. A wrong argument is a TypeError or a ValueError that names it.
+    """An asyncio client for a tallykeep cluster. Create it once and reuse it: it stores the
+    connections, the state of the nodes, and the fallback's counters. A cancelled call ends at once,
+    and may or may not be applied. An invalid argument raises a TypeError or ValueError.
     """
 
     def __init__(
@@ -35,41 +35,40 @@ class AsyncClient:
         log_binding: str | None = None,
         ssl_context: ssl.SSLContext | None = None,
     ) -> None:
-        """Does no I/O.
+        """Creates a client. Does no I/O.
 
         Args:
-            endpoints: URLs of the nodes, or of what is in front of them. At least one.
-            token: sent as ``Authorization: Bearer``.
-            timeout_s: how long a call may take in all, tries at further nodes included: 0.001 to
-                600 seconds.
-            fallback: what decides a check that gets no decision from the cluster. ``"local"``
-                counts it in the process, by the same limit. ``"allow"`` allows it, and
-                ``"refuse"`` refuses it.
-            fallback_limit: by which ``"local"`` counts a type whose policy the cluster has never
-                told this client. Without it, such checks are refused.
-            limiter_binding: the binding of the limiters, if it is not the default one.
-            log_binding: the binding of the audit log, if it is not the default one.
-            ssl_context: for ``https`` endpoints, in the place of Python's default one.
+            endpoints: URLs of the nodes, or of a proxy in front of them. Must not be empty.
+            token: the API token, sent as ``Authorization: Bearer``.
+            timeout_s: total time for a call, including retries: 0.001 to 600 seconds.
+            fallback: how to decide a check if the cluster returns no decision. ``"local"`` counts
+                it in this process against the same limit, ``"allow"`` allows it, and ``"refuse"``
+                denies it.
+            fallback_limit: the limit that ``"local"`` applies to a type whose policy this client
+                has not received yet. If omitted, such checks are denied.
+            limiter_binding: the binding of the limiters, if it is not the default binding.
+            log_binding: the binding of the audit log, if it is not the default binding.
+            ssl_context: replaces Python's default context for ``https`` endpoints.
         """
         limits = [fallback_limit] if isinstance(fallback_limit, Limit) else fallback_limit
-        urls = _settings.endpoints(endpoints)
+        urls = _settings.parse_endpoints(endpoints)
         if ssl_context is None and any(url.startswith("https:") for url in urls):
-            # Once, and not for each connection: it reads the system's certificates.
+            # Create it once rather than per connection, because it reads the system's certificates.
             ssl_context = ssl.create_default_context()
         settings = _settings.Settings(
             endpoints=urls,
-            token=_settings.token(token),
-            timeout_s=_settings.timeout_s(timeout_s),
-            fallback=one_of("fallback", fallback, Fallback),
-            fallback_limits=None if limits is None else config_of(limits),
-            limiter_binding=_settings.binding("limiter_binding", limiter_binding),
-            log_binding=_settings.binding("log_binding", log_binding),
+            token=_settings.validate_token(token),
+            timeout_s=_settings.validate_timeout(timeout_s),
+            fallback=validate_choice("fallback", fallback, Fallback),
+            fallback_limits=None if limits is None else validate_limits(limits),
+            limiter_binding=_settings.encode_binding("limiter_binding", limiter_binding),
+            log_binding=_settings.encode_binding("log_binding", log_binding),
             ssl_context=ssl_context,
         )
         self._session = Session(settings)
 
     async def close(self) -> None:
-        """Closes the connections. Nothing can be called after it."""
+        """Closes the connections. The client cannot be used afterwards."""
         await self._session.close()
 
     async def __aenter__(self) -> AsyncClient:
@@ -89,50 +88,51 @@ class AsyncClient:
         cost: float | Mapping[str, float] = 1,
         idempotency_key: str | None = None,
     ) -> Decision:
-        """Counts a request against the limiter ``type:identifier``, or ``identifier`` alone. If
-        the cluster gives no decision, the ``fallback`` decides, and ``counted`` is false.
+        """Counts a request against the limiter ``type:identifier``, or ``identifier`` alone. If the
+        cluster returns no decision, the ``fallback`` decides, and ``counted`` is false.
 
         Args:
-            identifier: whose request it is. Others may choose it: one that is empty, over 512 bytes
-                or has control characters is counted under a name that is made from it. So is one
-                that is no string: 7 as ``"7"``, None as ``"-"``.
-            type: a name of your own, 1 to 512 bytes. Limits with the same ``type`` share one count.
-            requests: how many a window admits: 0 to 2^53-1. Without it, ``window_ms`` and
-                ``limits``, the limit is the policy that the cluster keeps for ``type``
+            identifier: the client whose request is counted. It may be untrusted input: if it is
+                empty, over 512 bytes, contains control characters or is not a string, it is counted
+                under a derived name, such as ``"7"`` for 7 and ``"-"`` for None.
+            type: a name that you choose, 1 to 512 bytes. Limits of the same type share a counter.
+            requests: number of requests allowed per window: 0 to 2^53-1. If this, ``window_ms`` and
+                ``limits`` are omitted, the cluster's policy for ``type`` applies
                 (``tallykeep policy``).
-            window_ms: how long a window is: 1 to 34,560,000,000 (400 days).
-            limits: 1 to 8 limits with different names or windows, in the place of ``requests``
-                and ``window_ms``. The request is counted in all of them, or in none.
-            cost: how many requests it counts as: 0 to 2^53-1, or a number for each limit name, such
-                as ``{"tokens": 1800}``. Limits that are not in it count 1. With 0, nothing is
-                counted, and the answer only shows whether a request would be allowed. A fraction is
-                rounded up. A cost that is negative, no number or higher than its limit is refused,
-                and so is one with a name that no limit has.
-            idempotency_key: calls with the same key and the same arguments are carried out once.
-                By default every call has a key of its own, for all of its attempts.
+            window_ms: length of the window: 1 to 34,560,000,000 (400 days).
+            limits: 1 to 8 limits with different names or windows, instead of ``requests`` and
+                ``window_ms``. The request is counted in all of them, or in none.
+            cost: number of requests to count: 0 to 2^53-1, or a number for each limit name, such as
+                ``{"tokens": 1800}``. Omitted limits count 1. With 0, nothing is counted, and the
+                decision only shows whether a request would be allowed. A fraction is rounded up.
+                The check is denied if the cost is negative, not a number, higher than its limit, or
+                names an unknown limit.
+            idempotency_key: calls with the same key and the same arguments are applied once. By
+                default, each call generates its own key for all of its attempts.
 
         Raises:
-            RequestError: the cluster refused the request.
-            ProtocolError: what answers is not tallykeep.
+            RequestError: the cluster rejected the request.
+            ProtocolError: the server at the endpoint is not tallykeep.
         """
-        check = valid(identifier, type, requests, window_ms, limits, cost)
+        check = validate_check(identifier, type, requests, window_ms, limits, cost)
         return await self._session.check(check, idempotency_key)
 
     async def check_all(
         self, checks: Sequence[Check], *, idempotency_key: str | None = None
     ) -> Decision:
-        """Counts several checks together: all of them, or none if one is refused. The result has
-        the decision of each in ``results``.
+        """Counts several checks atomically: all of them, or none if any is denied. The result
+        contains the decision of each in ``results``.
 
         Args:
-            checks: 1 to 16 checks, also of different identifiers and types.
-            idempotency_key: as of :meth:`check`.
+            checks: 1 to 16 checks, which may have different identifiers and types.
+            idempotency_key: see :meth:`check`.
 
         Raises:
-            TallykeepError: as of :meth:`check`. If one check is invalid, none is counted.
+            TallykeepError: see :meth:`check`. If one check is invalid, none is counted.
         """
-        each = together(checks)
-        return (await self._session.together(_api.check_all(each, idempotency_key), each, None))[0]
+        validated = validate_checks(checks)
+        request = _api.check_all(validated, idempotency_key)
+        return (await self._session.check_atomically(request, validated, None))[0]
 
     async def charge(
         self,
@@ -145,24 +145,23 @@ class AsyncClient:
         cost: float | Mapping[str, float] = 1,
         idempotency_key: str | None = None,
     ) -> Decision:
-        """Like :meth:`check`, but always counts the whole ``cost``, also beyond the limit:
+        """Like :meth:`check`, but always counts the whole ``cost``, even beyond the limit:
         ``allowed`` is always true. Use it for a cost that is known only afterwards. Checks are then
-        refused until there is room again.
+        denied until capacity is available again.
 
         Limits that a mapping ``cost`` does not name count nothing, because the check has counted
         the request already.
 
-        After an OutageError the cost may be missing, or it may have been counted all the same. To
-        repeat the call safely, give both the same ``idempotency_key``. Arguments as of
-        :meth:`check`.
+        After an OutageError the cost may or may not have been counted. To retry safely, pass the
+        same ``idempotency_key``. Arguments as for :meth:`check`.
 
         Raises:
-            OutageError: the cluster gave no result. A charge has no fallback.
-            TallykeepError: as of :meth:`check`.
-            ValueError: the cost is negative or no number, or has a name that ``limits`` lack.
+            OutageError: the cluster returned no result. A charge has no fallback.
+            TallykeepError: see :meth:`check`.
+            ValueError: the cost is negative or not a number, or names an unknown limit.
         """
-        check = valid(identifier, type, requests, window_ms, limits, cost)
-        return await self._session.perform(_api.charge(check, idempotency_key))
+        check = validate_check(identifier, type, requests, window_ms, limits, cost)
+        return await self._session.execute(_api.charge(check, idempotency_key))
 
     async def refund(
         self,
@@ -172,21 +171,21 @@ class AsyncClient:
         amount: int | Mapping[str, int],
         idempotency_key: str | None = None,
     ) -> int:
-        """Gives back requests that :meth:`check` or :meth:`charge` has counted, and never more than
-        that. Returns how many: of several limits, the most that one gave back. Windows stay the
-        same.
+        """Refunds requests that :meth:`check` or :meth:`charge` counted, but never more than were
+        counted. Returns the number of refunded requests, or the largest such number if there are
+        several limits. Windows do not change.
 
         Args:
-            identifier: as of :meth:`check`.
-            type: as of :meth:`check`.
-            amount: how many requests each limit gives back: 0 to 2^53-1, or a number for each limit
-                name, such as ``{"tokens": 300}``. Limits that are not in it give nothing back.
-            idempotency_key: as of :meth:`charge`.
+            identifier: see :meth:`check`.
+            type: see :meth:`check`.
+            amount: number of requests to refund in each limit: 0 to 2^53-1, or a number for each
+                limit name, such as ``{"tokens": 300}``. Omitted limits get no refund.
+            idempotency_key: see :meth:`charge`.
 
         Raises:
-            TallykeepError: as of :meth:`charge`.
+            TallykeepError: see :meth:`charge`.
         """
-        return await self._session.perform(_api.refund(identifier, type, amount, idempotency_key))
+        return await self._session.execute(_api.refund(identifier, type, amount, idempotency_key))
 
     async def reserve(
         self,
@@ -206,26 +205,25 @@ class AsyncClient:
         :meth:`AsyncReservation.commit`.
 
         Args:
-            identifier: this and further arguments as of :meth:`check`.
+            identifier: see :meth:`check`.
             type: see :meth:`check`.
             requests: see :meth:`check`.
             window_ms: see :meth:`check`.
             limits: see :meth:`check`. The algorithm may be ``"concurrency"``: the request counts
                 until it is committed or released.
-            cost: what the request will probably cost, as of :meth:`check`.
-            ttl_ms: when the reservation expires, if it is not settled or extended: 1 to 86,400,000
-                (a day). It may last an eighth longer.
-            on_expiry: what happens then: ``"release"`` gives all back, ``"charge"`` leaves it
-                counted.
+            cost: the estimated cost of the request, in the same format as for :meth:`check`.
+            ttl_ms: lifetime of the reservation, unless it is settled or extended: 1 to 86,400,000
+                (a day). It may expire up to an eighth later.
+            on_expiry: on expiry, ``"release"`` refunds the cost, and ``"charge"`` keeps it counted.
             idempotency_key: see :meth:`check`.
 
         Raises:
-            TallykeepError: as of :meth:`check`.
+            TallykeepError: see :meth:`check`.
         """
-        check = valid(identifier, type, requests, window_ms, limits, cost)
+        check = validate_check(identifier, type, requests, window_ms, limits, cost)
         request = _api.reserve(check, ttl_ms, on_expiry, idempotency_key)
-        decision, made = await self._session.together(request, [check], ttl_ms)
-        reservation = None if made is None else AsyncReservation(self._session, made)
+        decision, reserved = await self._session.check_atomically(request, [check], ttl_ms)
+        reservation = None if reserved is None else AsyncReservation(self._session, reserved)
         return (decision.results or [decision])[0], reservation
 
     async def reserve_all(
@@ -236,29 +234,27 @@ class AsyncClient:
         on_expiry: OnExpiry = "release",
         idempotency_key: str | None = None,
     ) -> tuple[Decision, AsyncReservation | None]:
-        """Like :meth:`reserve`, for several checks that are counted together, as of
-        :meth:`check_all`. They have one reservation.
+        """Like :meth:`reserve`, for several checks that are counted atomically, as by
+        :meth:`check_all`. They share one reservation.
         """
-        each = together(checks)
-        request = _api.reserve(each, ttl_ms, on_expiry, idempotency_key)
-        decision, made = await self._session.together(request, each, ttl_ms)
-        return decision, None if made is None else AsyncReservation(self._session, made)
+        validated = validate_checks(checks)
+        request = _api.reserve(validated, ttl_ms, on_expiry, idempotency_key)
+        decision, reserved = await self._session.check_atomically(request, validated, ttl_ms)
+        return decision, None if reserved is None else AsyncReservation(self._session, reserved)
 
     def reservation(self, id: str) -> AsyncReservation:
-        """A reservation that was made elsewhere, such as by another process, by its id. Does no
-        I/O.
-        """
+        """Returns a handle to an existing reservation, such as another process's. Does no I/O."""
         return AsyncReservation(self._session, id)
 
     async def reset(
         self, identifier: object, type: str | None = None, *, idempotency_key: str | None = None
     ) -> None:
-        """Forgets what a limiter has counted, also in the process. Arguments as of :meth:`check`,
-        errors as of :meth:`charge`.
+        """Resets a limiter's counters, both in the cluster and in this process. Arguments as for
+        :meth:`check`, errors as for :meth:`charge`.
         """
         operation = _api.reset(identifier, type, idempotency_key)
-        self._session.fallback.reset(type, identifier_of(identifier))
-        await self._session.perform(operation)
+        self._session.fallback.reset(type, normalize_identifier(identifier))
+        await self._session.execute(operation)
 
     async def log(
         self,
@@ -271,63 +267,62 @@ class AsyncClient:
         members: Mapping[str, Any] | None = None,
         idempotency_key: str | None = None,
     ) -> str:
-        """Logs an entry, and gives its id. The entry is then on the disks of a majority of the
-        nodes.
+        """Logs an entry, and returns its id once it is durable on a majority of the nodes.
 
         Args:
-            type: a name of your own, not empty, like ``action``.
+            type: the category of the event. Like ``action``, it must not be empty.
             action: what was done.
             user_id: who did it.
-            ip: where from.
-            details: what else is to be known. What JSON does not have becomes text.
-            members: further members. ``timestamp`` and ``id`` are kept as ``client_time`` and
-                ``client_id``.
-            idempotency_key: as of :meth:`check`.
+            ip: the address from which it was done.
+            details: any other data. Values that JSON cannot represent become strings.
+            members: additional top-level fields. ``timestamp`` and ``id`` are stored as
+                ``client_time`` and ``client_id``.
+            idempotency_key: see :meth:`check`.
 
         No text in ``user_id``, ``ip``, ``details`` and ``members`` can keep the entry from being
-        logged. What does not fit is escaped or cut, and ``altered`` says so.
+        logged. Values that cannot be stored are escaped or truncated, and listed in ``altered``.
 
         Raises:
-            TallykeepError: as of :meth:`charge`.
+            TallykeepError: see :meth:`charge`.
             TypeError: ``type`` or ``action`` is not a string.
-            ValueError: it is empty, or ``members`` has something that is an argument.
+            ValueError: ``type`` or ``action`` is empty, or ``members`` duplicates an argument.
         """
-        json = entry(type, action, user_id, ip, details, members)
+        json = serialize_entry(type, action, user_id, ip, details, members)
         return await self._session.log(json, idempotency_key)
 
     async def query(
         self, *, limit: int | None = None, cursor: str | None = None, **filters: Unpack[Filters]
     ) -> Page:
-        """Gives a page of the entries that match all filters.
+        """Returns one page of the entries that match all filters.
 
         Args:
-            limit: entries of a page: 0 to 10,000, 100 by default.
-            cursor: of the page before, with the same filters.
+            limit: maximum number of entries in the page: 0 to 10,000, 100 by default.
+            cursor: the cursor of the previous page, which must have used the same filters.
             **filters: see :class:`Filters`.
 
         Raises:
-            TallykeepError: as of :meth:`charge`; a filter out of bounds is a RequestError.
+            TallykeepError: see :meth:`charge`. An invalid filter raises a RequestError.
         """
-        return await self._session.perform(_api.query(filters, limit, cursor))
+        return await self._session.execute(_api.query(filters, limit, cursor))
 
     @asynccontextmanager
     async def export(
         self, format: Format = "json", *, csv_escape: bool = True, **filters: Unpack[Filters]
     ) -> AsyncIterator[AsyncIterator[bytes]]:
-        """Gives all entries that match all filters, as the log has them, in parts of any size:
+        """Streams all entries that match all filters, exactly as stored, in chunks of any size:
         ``async with client.export("csv") as parts``.
 
         Args:
-            format: ``"json"``, one object; ``"ndjson"``, one entry a line; ``"csv"`` (RFC 4180).
-            csv_escape: whether cells that a spreadsheet would run get a ``'`` in front.
+            format: ``"json"``, one object; ``"ndjson"``, one entry per line; ``"csv"`` (RFC 4180).
+            csv_escape: whether to prefix cells that a spreadsheet would execute with ``'``.
             **filters: see :class:`Filters`.
 
         Raises:
-            TallykeepError: as of :meth:`charge`, at the beginning.
-            NoAnswerError: while the parts are read, if the export breaks off, or no part comes for
-                ``timeout_s``. It is not begun again, for another snapshot would follow.
+            TallykeepError: see :meth:`charge`. Raised when the export starts.
+            NoAnswerError: the export is interrupted, or no chunk arrives for ``timeout_s``. It is
+                not retried, because a retry would read a different snapshot.
         """
-        stream = await self._session.perform(_api.export(filters, format, csv_escape))
+        stream = await self._session.execute(_api.export(filters, format, csv_escape))
 
         async def parts() -> AsyncIterator[bytes]:
             while part := await stream.read(self._session.timeout_s):

@@ -1,4 +1,4 @@
-"""Entries that nobody has to wait for, and that are never lost silently."""
+"""Logs audit entries in the background. No entry is lost silently."""
 
 from __future__ import annotations
 
@@ -13,52 +13,52 @@ from typing import Any
 
 from . import _loop
 from ._batches import BYTES_MAX, ITEMS_MAX
-from ._checks import integer
+from ._checks import validate_int
 from ._client import Client
-from ._entry import entry
-from ._quiet_log import QuietLog
+from ._entry import serialize_entry
+from ._throttled_log import ThrottledLog
 from .errors import OutageError
 
 logger = logging.getLogger("tallykeep.audit")
 
 
 @dataclass(frozen=True)
-class _Pending:
-    """An entry, and who waits for it."""
+class _PendingEntry:
+    """A queued entry, and the future that receives its id."""
 
     json: bytes
     logged: Future[str | None] = field(default_factory=Future)
 
 
 class AuditLog:
-    """Logs entries in their order, from a thread of its own.
+    """Logs audit entries in order, from a background thread.
 
-    Threads and tasks may share it. The thread lives while entries wait, and a program that ends by
-    itself ends after it. After a fork the parent sends what waits, and the child begins with
-    nothing.
+    Threads and tasks may share an instance. The thread runs while entries are queued, and a program
+    that exits normally waits for it. After a fork, the parent sends the queued entries, and the
+    child starts with an empty queue.
     """
 
     def __init__(self, client: Client, *, queue_bytes_max: int = 16_000_000) -> None:
-        """Does no I/O, and starts nothing.
+        """Creates an empty queue. Does no I/O, and starts no thread.
 
         Args:
-            client: how the log is reached. Close it after this.
-            queue_bytes_max: bytes of JSON that wait for their answer: 1 to 2^40.
+            client: sends the entries. Flush this log before you close the client.
+            queue_bytes_max: maximum total size of the queued entries' JSON: 1 to 2^40.
         """
         self._client = client
-        self._queue_bytes_max = integer("queue_bytes_max", queue_bytes_max, 1, 2**40)
-        self._begin_anew()
-        _loop.begin_anew_after_fork(self)
+        self._queue_bytes_max = validate_int("queue_bytes_max", queue_bytes_max, 1, 2**40)
+        self._reset_state()
+        _loop.reset_after_fork(self)
 
-    def _begin_anew(self) -> None:
-        """Has no entry, no thread, and a lock that nobody holds."""
+    def _reset_state(self) -> None:
+        """Resets to an empty queue, no thread, and an unlocked lock."""
         self._lock = threading.Lock()
-        # An entry stays in it until it has its result.
-        self._queue: deque[_Pending] = deque()
+        # An entry stays in the queue until its result is known.
+        self._queue: deque[_PendingEntry] = deque()
         self._queue_bytes = 0
         self._flushes = 0
         self._is_working = False
-        self._log = QuietLog(logger, "entries that were not sent")
+        self._log = ThrottledLog(logger, "entries that were not sent")
 
     def log(
         self,
@@ -70,28 +70,28 @@ class AuditLog:
         details: Mapping[str, Any] | None = None,
         members: Mapping[str, Any] | None = None,
     ) -> Future[str | None]:
-        """Takes an entry, and returns at once. Arguments as of :meth:`AsyncClient.log`.
+        """Enqueues an entry, and returns immediately. Arguments as for :meth:`AsyncClient.log`.
 
-        The result is the entry's id, once it is durable on a majority of the nodes; or None if the
-        entry went to the logger ``tallykeep.audit`` instead, as one line of JSON that ``POST /log``
-        takes. ``asyncio.wrap_future`` makes it one to await.
+        The future resolves to the entry's id once it is durable on a majority of the nodes, or to
+        None if the entry was written to the logger ``tallykeep.audit`` instead, as one line of JSON
+        that ``POST /log`` accepts. To await the future, use ``asyncio.wrap_future``.
 
         Raises:
-            TypeError, ValueError: as of :meth:`AsyncClient.log`. No failure of the cluster raises.
+            TypeError, ValueError: see :meth:`AsyncClient.log`. Cluster failures never raise.
         """
-        pending = _Pending(entry(type, action, user_id, ip, details, members))
-        # It cannot be cancelled: it may be on its way.
+        pending = _PendingEntry(serialize_entry(type, action, user_id, ip, details, members))
+        # The future must not be cancellable, because the entry may already be in flight.
         pending.logged.set_running_or_notify_cancel()
         with self._lock:
-            reason = self._add(pending)
+            reason = self._enqueue(pending)
         if reason is not None:
             self._log.add(reason)
-            _settle(pending, None)
+            _resolve(pending, None)
         return pending.logged
 
     def flush(self) -> None:
-        """Returns when all that waits has its result. In an outage, what waits goes to the logger
-        as soon as one batch has failed.
+        """Waits until all queued entries have a result. During an outage, they are all written to
+        the logger as soon as one batch has failed.
         """
         with self._lock:
             waiting = list(self._queue)
@@ -109,47 +109,49 @@ class AuditLog:
     def __exit__(self, *_: object) -> None:
         self.flush()
 
-    def _add(self, pending: _Pending) -> str | None:
-        """Puts an entry into the queue; says why, if it cannot be."""
+    def _enqueue(self, pending: _PendingEntry) -> str | None:
+        """Enqueues an entry. Returns the reason if that fails, and otherwise None."""
         if self._queue_bytes + len(pending.json) > self._queue_bytes_max:
-            return "too many audit entries wait for their answer"
+            return "too many audit entries are queued"
         if not self._is_working:
-            # No daemon: the interpreter waits for it, and so for the entries.
-            thread = threading.Thread(target=self._work, name="tallykeep-audit", daemon=False)
+            # Not a daemon thread, so that the interpreter waits for the entries before it exits.
+            thread = threading.Thread(
+                target=self._send_queued, name="tallykeep-audit", daemon=False
+            )
             try:
-                # While the interpreter ends, the thread could not start the loop.
+                # Start the loop here, because the thread could not during interpreter shutdown.
                 _loop.start()
                 thread.start()
             except RuntimeError as error:
-                return f"the program ends: {error}"
+                return f"the program is exiting: {error}"
             self._is_working = True
         self._queue.append(pending)
         self._queue_bytes += len(pending.json)
         return None
 
-    def _work(self) -> None:
-        # One batch at a time, which keeps the order.
-        while batch := self._next():
+    def _send_queued(self) -> None:
+        # Send one batch at a time, to preserve the order.
+        while batch := self._next_batch():
             try:
                 results = _loop.run(self._client._session.log_each([one.json for one in batch]))
             except RuntimeError as error:
                 results = [error] * len(batch)
             is_urgent = self._flushes > 0 or not threading.main_thread().is_alive()
             if is_urgent and isinstance(results[-1], OutageError):
-                # Each further batch would take its whole timeout too, and a program that ends may
-                # be killed before.
+                # Each further batch would also wait for its full timeout, and an exiting program
+                # may be killed before then.
                 with self._lock:
                     batch = list(self._queue)
                 results += [results[-1]] * (len(batch) - len(results))
             if errors := [one for one in results if not isinstance(one, str)]:
                 self._log.add(str(errors[0]), len(errors))
             for pending, result in zip(batch, results, strict=True):
-                _settle(pending, result if isinstance(result, str) else None)
+                _resolve(pending, result if isinstance(result, str) else None)
                 with self._lock:
                     self._queue_bytes -= len(self._queue.popleft().json)
 
-    def _next(self) -> list[_Pending]:
-        """The next batch; none if no entry waits."""
+    def _next_batch(self) -> list[_PendingEntry]:
+        """Returns the next batch, which is empty if no entry is queued."""
         with self._lock:
             first = list(islice(self._queue, ITEMS_MAX))
             self._is_working = bool(first)
@@ -157,7 +159,7 @@ class AuditLog:
         return first[: max(1, sum(size_bytes <= BYTES_MAX for size_bytes in sizes_bytes))]
 
 
-def _settle(pending: _Pending, id: str | None) -> None:
+def _resolve(pending: _PendingEntry, id: str | None) -> None:
     if id is None:
         logger.error("%s", pending.json.decode())
     pending.logged.set_result(id)

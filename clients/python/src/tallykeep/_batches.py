@@ -1,4 +1,4 @@
-"""Checks, or entries, that are made at the same time travel in one request."""
+"""Collects concurrent checks, or concurrent audit entries, into batch requests."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from .errors import NoAnswerError
 
 IN_FLIGHT_MAX = 4
 WAITING_MAX = 100
-# What the server takes in one request, less what stands around the items.
+# The server's limits for one request, minus the JSON that surrounds the items.
 ITEMS_MAX = 1_000
 BYTES_MAX = 1024 * 1024 - 2 * ITEMS_MAX
 
@@ -30,7 +30,7 @@ class _Batch(Generic[Item, Result]):
 
 
 class Batches(Generic[Item, Result]):
-    """The checks, or the entries, of one client on one event loop."""
+    """Batches the checks, or the audit entries, of one client on one event loop."""
 
     def __init__(
         self,
@@ -38,7 +38,7 @@ class Batches(Generic[Item, Result]):
         timeout_s: float,
         loop: asyncio.AbstractEventLoop,
     ) -> None:
-        """``send`` gets the result of each item, until a deadline on the monotonic clock."""
+        """``send`` returns the result of each item by a deadline on the monotonic clock."""
         self._send = send
         self._timeout_s = timeout_s
         self._loop = loop
@@ -46,36 +46,36 @@ class Batches(Generic[Item, Result]):
         self.senders: list[asyncio.Task[None]] = []
 
     def add(self, item: Item, size_bytes: int) -> asyncio.Future[Result | Exception]:
-        """The item's result, or its error. Items may share one error."""
+        """Enqueues an item. The future resolves to its result, or to a possibly shared error."""
         result = self._loop.create_future()
         batch = self._waiting[-1] if self._waiting else None
         if not batch or len(batch.items) == ITEMS_MAX or batch.size_bytes + size_bytes > BYTES_MAX:
             if len(self._waiting) == WAITING_MAX:
-                message = "not sent: too many calls of this program wait"
+                message = "not sent: too many calls are queued in this process"
                 result.set_result(NoAnswerError(message, code="too_many_calls", retryable=True))
                 return result
-            batch = self._begin()
+            batch = self._start_batch()
         batch.size_bytes += size_bytes
         batch.items.append(item)
         batch.results.append(result)
         return result
 
     def is_idle(self) -> bool:
-        """Whether no batch waits or is in flight."""
+        """Returns true if no batch is queued or in flight."""
         return all(sender.done() for sender in self.senders)
 
-    def _begin(self) -> _Batch[Item, Result]:
+    def _start_batch(self) -> _Batch[Item, Result]:
         batch: _Batch[Item, Result] = _Batch(time.monotonic() + self._timeout_s)
         self._waiting.append(batch)
         self.senders = [sender for sender in self.senders if not sender.done()]
         if len(self.senders) < IN_FLIGHT_MAX:
-            # It starts after the tasks that are ready now, so their items go along. With
-            # `create_task`, a program's eager tasks would start it at once.
+            # The task starts after the tasks that are ready now, so their items join the batch.
+            # With `create_task`, an eager task factory would start it immediately.
             self.senders.append(asyncio.Task(self._send_waiting(), loop=self._loop))
         return batch
 
     async def _send_waiting(self) -> None:
-        # A waiting batch needs no timer: those in flight have earlier deadlines.
+        # A queued batch needs no timer, because the batches in flight have earlier deadlines.
         while self._waiting:
             batch = self._waiting.popleft()
             try:
@@ -83,6 +83,6 @@ class Batches(Generic[Item, Result]):
             except Exception as error:
                 outcomes = [error] * len(batch.items)
             for result, outcome in zip(batch.results, outcomes, strict=True):
-                # Unless its caller has given up.
+                # The future is already done if the caller has cancelled it.
                 if not result.done():
                     result.set_result(outcome)

@@ -1,4 +1,4 @@
-"""The arguments of checks, validated and in the form of the API. No I/O."""
+"""Validates the arguments of checks, and converts them to the API's format. Does no I/O."""
 
 from __future__ import annotations
 
@@ -11,71 +11,73 @@ from numbers import Real
 from typing import Any, NamedTuple, get_args
 
 from ._entry import to_json
-from ._names import NAME_BYTES_MAX, identifier_of, name, refuse_pending, utf8
+from ._names import NAME_BYTES_MAX, normalize_identifier, normalize_name, reject_unresolved, to_utf8
 from .results import Algorithm, Check, Limit, Period
 
 REQUESTS_MAX = 2**53 - 1
 WINDOW_MS_MAX = 400 * 24 * 60 * 60 * 1000
-# Of one check.
+# Maximum number of limits in one check.
 LIMITS_MAX = 8
 LIMIT_NAME_BYTES_MAX = 64
-# That are counted together.
+# Maximum number of checks in an atomic batch.
 CHECKS_MAX = 16
 _NUMBERS: Any = (int, Real, Decimal)
 
 Config = Sequence[Mapping[str, Any]]
-"""Limits as the API has them."""
+"""A list of limits in the API's JSON format."""
 Cost = int | dict[str, int]
 
 
-class Valid(NamedTuple):
-    """A check that can be sent."""
+class ValidCheck(NamedTuple):
+    """A validated check, ready to be sent."""
 
     identifier: str
     type: str | None
     config: Config | None
-    """None if the policy of the type applies."""
+    """The limits to apply, or None if the policy of the type applies."""
     cost: Cost | None
-    """None if no limit can admit it."""
+    """The rounded cost, or None if no limit can allow it."""
     json: bytes
 
 
-def valid(
+def validate_check(
     identifier: object,
     type: str | None,
     requests: int | None,
     window_ms: int | None,
     limits: Sequence[Limit] | None,
     cost: object,
-) -> Valid:
+) -> ValidCheck:
     """Validates the arguments of :meth:`AsyncClient.check`."""
-    config, members = _rule(type, requests, window_ms, None if limits is None else _tuple(limits))
-    identifier, cost = identifier_of(identifier), cost_of(cost)
+    config, fields = _encode_limits(
+        type, requests, window_ms, None if limits is None else _to_tuple(limits)
+    )
+    identifier, cost = normalize_identifier(identifier), round_cost(cost)
     if config is not None and has_unknown_name(cost, config):
         cost = None
     if isinstance(cost, dict):
-        members += b',"cost":%s' % to_json(cost)
+        fields += b',"cost":%s' % to_json(cost)
     elif cost is not None and cost != 1:
-        members += b',"cost":%d' % cost
-    json = b'{"identifier":%s%s}' % (encode_basestring(identifier).encode(), members)
-    return Valid(identifier, type, config, cost, json)
+        fields += b',"cost":%d' % cost
+    json = b'{"identifier":%s%s}' % (encode_basestring(identifier).encode(), fields)
+    return ValidCheck(identifier, type, config, cost, json)
 
 
-def together(checks: Sequence[Check]) -> list[Valid]:
-    """Validates checks that are counted together."""
+def validate_checks(checks: Sequence[Check]) -> list[ValidCheck]:
+    """Validates the checks of an atomic batch."""
     if not isinstance(checks, Sequence) or not all(isinstance(one, Check) for one in checks):
         raise TypeError("checks must be a list of Check")
     if not 1 <= len(checks) <= CHECKS_MAX:
         raise ValueError(f"checks must have 1 to {CHECKS_MAX} checks")
     return [
-        valid(one.identifier, one.type, one.requests, one.window_ms, one.limits, one.cost)
+        validate_check(one.identifier, one.type, one.requests, one.window_ms, one.limits, one.cost)
         for one in checks
     ]
 
 
-def config_of(limits: Sequence[Limit]) -> Config:
+def validate_limits(limits: Sequence[Limit]) -> Config:
     """Validates the limits of one check."""
-    config = [_limit(one) for one in _tuple(limits)]
+    config = [_limit_fields(one) for one in _to_tuple(limits)]
     keys = {
         one.name
         or (one.algorithm, one.window_ms, one.period, one.time_zone or "UTC", one.anchor_day or 1)
@@ -86,30 +88,34 @@ def config_of(limits: Sequence[Limit]) -> Config:
     return config
 
 
-def cost_of(cost: object) -> Cost | None:
-    """A cost, rounded up. None if it is negative, too high or no number, or has names that no
-    limits can have: outsiders may choose it, so that is no error.
+def round_cost(cost: object) -> Cost | None:
+    """Rounds a cost up. Returns None if it is negative, too high, not a number, or has invalid
+    limit names. These are not errors, because the cost may be untrusted input.
     """
     if isinstance(cost, int) or not isinstance(cost, Mapping):
-        return _rounded(cost)
+        return _round_up(cost)
     if not 1 <= len(cost) <= LIMITS_MAX or not all(_is_limit_name(key) for key in cost):
         return None
-    each = {key: count for key in cost if (count := _rounded(cost[key])) is not None}
+    each = {key: count for key in cost if (count := _round_up(cost[key])) is not None}
     return each if len(each) == len(cost) else None
 
 
 def has_unknown_name(cost: Cost | None, config: Config) -> bool:
-    """Whether a cost has a name that none of the limits has."""
+    """Returns true if the cost names a limit that is not in ``config``."""
     return isinstance(cost, dict) and not cost.keys() <= {one.get("name") for one in config}
 
 
 def _is_limit_name(key: object) -> bool:
-    return isinstance(key, str) and 1 <= len(utf8(key)) <= LIMIT_NAME_BYTES_MAX and name(key) == key
+    return (
+        isinstance(key, str)
+        and 1 <= len(to_utf8(key)) <= LIMIT_NAME_BYTES_MAX
+        and normalize_name(key) == key
+    )
 
 
-def _rounded(cost: Any) -> int | None:
+def _round_up(cost: Any) -> int | None:
     if isinstance(cost, bool) or not isinstance(cost, _NUMBERS):
-        refuse_pending("cost", cost)
+        reject_unresolved("cost", cost)
         return None
     try:
         return math.ceil(cost) if 0 <= cost <= REQUESTS_MAX else None
@@ -117,28 +123,28 @@ def _rounded(cost: Any) -> int | None:
         return None
 
 
-# A program has few of these, and many checks of each.
+# Cached, because a program has few distinct limits, and makes many checks with each.
 @lru_cache(maxsize=1024, typed=True)
-def _rule(
+def _encode_limits(
     type: str | None, requests: int | None, window_ms: int | None, limits: tuple[Limit, ...] | None
 ) -> tuple[Config | None, bytes]:
-    """The limits of a check, and its members ``type`` and ``config`` as JSON."""
-    members = b"" if type is None else b',"type":%s' % to_json(own_name("type", type))
+    """Returns a check's validated limits, and its ``type`` and ``config`` fields as JSON."""
+    fields = b"" if type is None else b',"type":%s' % to_json(validate_name("type", type))
     if requests is not None and window_ms is not None:
         if limits is not None:
-            raise ValueError("limits must not be given where requests and window_ms are")
+            raise ValueError("limits cannot be combined with requests and window_ms")
         limits = (Limit(requests, window_ms),)
     elif requests is not None or window_ms is not None:
         raise ValueError("requests and window_ms must be given together")
     if limits is None:
         if type is None:
-            raise ValueError("type must be given where requests and window_ms are not")
-        return None, members
-    config = config_of(limits)
-    return config, members + b',"config":%s' % to_json(config if requests is None else config[0])
+            raise ValueError("type must be given unless the check has its own limits")
+        return None, fields
+    config = validate_limits(limits)
+    return config, fields + b',"config":%s' % to_json(config if requests is None else config[0])
 
 
-def _tuple(limits: Sequence[Limit]) -> tuple[Limit, ...]:
+def _to_tuple(limits: Sequence[Limit]) -> tuple[Limit, ...]:
     if not isinstance(limits, Sequence) or not all(isinstance(one, Limit) for one in limits):
         raise TypeError("limits must be a list of Limit")
     if not 1 <= len(limits) <= LIMITS_MAX:
@@ -146,57 +152,57 @@ def _tuple(limits: Sequence[Limit]) -> tuple[Limit, ...]:
     return tuple(limits)
 
 
-def _limit(limit: Limit) -> dict[str, Any]:
-    members: dict[str, Any] = {"requests": integer("requests", limit.requests, 0, REQUESTS_MAX)}
+def _limit_fields(limit: Limit) -> dict[str, Any]:
+    fields: dict[str, Any] = {"requests": validate_int("requests", limit.requests, 0, REQUESTS_MAX)}
     if limit.window_ms is not None:
-        members["windowMs"] = integer("window_ms", limit.window_ms, 1, WINDOW_MS_MAX)
+        fields["windowMs"] = validate_int("window_ms", limit.window_ms, 1, WINDOW_MS_MAX)
     if limit.period is not None:
-        members["period"] = one_of("period", limit.period, Period)
+        fields["period"] = validate_choice("period", limit.period, Period)
     if limit.time_zone is not None:
-        members["timeZone"] = own_name("time_zone", limit.time_zone)
+        fields["timeZone"] = validate_name("time_zone", limit.time_zone)
     if limit.anchor_day is not None:
         if limit.period not in ("week", "month"):
-            raise ValueError("anchor_day must not be given where period is not week or month")
+            raise ValueError("anchor_day requires the period week or month")
         last_day = 7 if limit.period == "week" else 31
-        members["anchorDay"] = integer("anchor_day", limit.anchor_day, 1, last_day)
-    if one_of("algorithm", limit.algorithm, Algorithm) != "fixed-window":
-        members["algorithm"] = limit.algorithm
+        fields["anchorDay"] = validate_int("anchor_day", limit.anchor_day, 1, last_day)
+    if validate_choice("algorithm", limit.algorithm, Algorithm) != "fixed-window":
+        fields["algorithm"] = limit.algorithm
     if limit.burst is not None:
         if limit.algorithm != "token-bucket":
-            raise ValueError("burst must not be given where algorithm is not token-bucket")
-        members["burst"] = integer("burst", limit.burst, 1, REQUESTS_MAX)
+            raise ValueError("burst requires the algorithm token-bucket")
+        fields["burst"] = validate_int("burst", limit.burst, 1, REQUESTS_MAX)
     if limit.name is not None:
-        members["name"] = own_name("name", limit.name, LIMIT_NAME_BYTES_MAX)
-    if len(members.keys() & {"windowMs", "period"}) != (limit.algorithm != "concurrency"):
-        raise ValueError("a limit must have window_ms or period, and one of concurrency neither")
-    return members
+        fields["name"] = validate_name("name", limit.name, LIMIT_NAME_BYTES_MAX)
+    if len(fields.keys() & {"windowMs", "period"}) != (limit.algorithm != "concurrency"):
+        raise ValueError("a limit must have window_ms or period, unless it limits concurrency")
+    return fields
 
 
-def own_name(argument: str, value: str, bytes_max: int = NAME_BYTES_MAX) -> str:
-    """Validates a name that the program chose."""
+def validate_name(argument: str, value: str, bytes_max: int = NAME_BYTES_MAX) -> str:
+    """Validates a name that the application chose, as opposed to untrusted input."""
     if not isinstance(value, str):
-        raise wrong_type(argument, "a string", value)
-    if not 1 <= len(utf8(value)) <= bytes_max:
+        raise type_error(argument, "a string", value)
+    if not 1 <= len(to_utf8(value)) <= bytes_max:
         raise ValueError(f"{argument} must have 1 to {bytes_max} bytes")
     return value
 
 
-def integer(name: str, value: int, least: int, most: int) -> int:
-    """Validates an argument."""
+def validate_int(name: str, value: int, low: int, high: int) -> int:
+    """Validates that the argument ``name`` is an integer within inclusive bounds."""
     if not isinstance(value, int) or isinstance(value, bool):
-        raise wrong_type(name, "an integer", value)
-    if not least <= value <= most:
-        raise ValueError(f"{name} must be an integer from {least} to {most}")
+        raise type_error(name, "an integer", value)
+    if not low <= value <= high:
+        raise ValueError(f"{name} must be an integer from {low} to {high}")
     return value
 
 
-def one_of(name: str, value: str, options: Any) -> str:
-    """Validates an argument that is one of a ``Literal``."""
+def validate_choice(name: str, value: str, options: Any) -> str:
+    """Validates that the argument ``name`` is a value of the ``Literal`` type ``options``."""
     if value not in get_args(options):
         raise ValueError(f"{name} must be one of {', '.join(get_args(options))}")
     return value
 
 
-def wrong_type(name: str, wanted: str, value: object) -> TypeError:
-    """The error of an argument."""
-    return TypeError(f"{name} must be {wanted}, not {value.__class__.__name__}")
+def type_error(name: str, expected: str, value: object) -> TypeError:
+    """Creates the error for an argument of the wrong type."""
+    return TypeError(f"{name} must be {expected}, not {value.__class__.__name__}")

@@ -1,4 +1,4 @@
-"""The client that blocks. It runs the calls of :class:`AsyncClient` on the loop of ``_loop``."""
+"""The blocking client. It runs the calls of :class:`AsyncClient` on a background event loop."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack
 
 from . import _api, _loop
 from ._async_client import AsyncClient
-from ._checks import valid
-from ._entry import entry
+from ._checks import validate_check
+from ._entry import serialize_entry
 from ._reservation import AsyncReservation
 from .results import Decision, Filters, Limit
 
@@ -28,7 +28,7 @@ def _blocking(call: _Call[P, T]) -> _Method[P, T]:
     return method
 
 
-def _reserving(
+def _blocking_reserve(
     call: _Call[P, tuple[Decision, AsyncReservation | None]],
 ) -> _Method[P, tuple[Decision, Reservation | None]]:
     @wraps(call)
@@ -39,15 +39,15 @@ def _reserving(
     return method
 
 
-def _like(init: _Method[P, None]) -> Callable[[Callable[..., None]], _Method[P, None]]:
+def _with_signature(init: _Method[P, None]) -> Callable[[Callable[..., None]], _Method[P, None]]:
     return wraps(init)
 
 
 class Reservation:
-    """As :class:`tallykeep.AsyncReservation`, for code that blocks."""
+    """The blocking version of :class:`tallykeep.AsyncReservation`."""
 
     def __init__(self, inner: AsyncReservation) -> None:
-        """Not to be called: see :meth:`Client.reserve`."""
+        """Internal. Use :meth:`Client.reserve` to create a reservation."""
         self.id = inner.id
         self._inner = inner
 
@@ -63,11 +63,11 @@ class Reservation:
 
 
 class Client:
-    """As :class:`tallykeep.AsyncClient`, for code that blocks. Threads may share it. After a fork
-    the child has its own connections and counts.
+    """The blocking version of :class:`tallykeep.AsyncClient`. Threads may share an instance. After
+    a fork, the child has its own connections and counters.
     """
 
-    @_like(AsyncClient.__init__)
+    @_with_signature(AsyncClient.__init__)
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._inner = AsyncClient(*args, **kwargs)
         self._session = self._inner._session
@@ -76,8 +76,8 @@ class Client:
     check_all = _blocking(AsyncClient.check_all)
     charge = _blocking(AsyncClient.charge)
     refund = _blocking(AsyncClient.refund)
-    reserve = _reserving(AsyncClient.reserve)
-    reserve_all = _reserving(AsyncClient.reserve_all)
+    reserve = _blocking_reserve(AsyncClient.reserve)
+    reserve_all = _blocking_reserve(AsyncClient.reserve_all)
     reset = _blocking(AsyncClient.reset)
     query = _blocking(AsyncClient.query)
 
@@ -98,12 +98,12 @@ class Client:
         cost: float | Mapping[str, float] = 1,
         idempotency_key: str | None = None,
     ) -> Decision:
-        """As :meth:`tallykeep.AsyncClient.check`."""
-        check = valid(identifier, type, requests, window_ms, limits, cost)
+        """Counts a request against a limiter. See :meth:`tallykeep.AsyncClient.check`."""
+        check = validate_check(identifier, type, requests, window_ms, limits, cost)
         return self._session.check_blocking(check, idempotency_key)
 
     def reservation(self, id: str) -> Reservation:
-        """As :meth:`tallykeep.AsyncClient.reservation`."""
+        """Returns a handle to a reservation. See :meth:`tallykeep.AsyncClient.reservation`."""
         return Reservation(self._inner.reservation(id))
 
     def log(
@@ -117,17 +117,17 @@ class Client:
         members: Mapping[str, Any] | None = None,
         idempotency_key: str | None = None,
     ) -> str:
-        """As :meth:`tallykeep.AsyncClient.log`."""
-        # In the caller's thread: to write the program's objects may run any of its code.
-        json = entry(type, action, user_id, ip, details, members)
+        """Logs an entry, and returns its id. See :meth:`tallykeep.AsyncClient.log`."""
+        # Serialize in the caller's thread, because that may run arbitrary application code.
+        json = serialize_entry(type, action, user_id, ip, details, members)
         return _loop.run(self._session.log(json, idempotency_key))
 
     @contextmanager
     def export(
         self, format: _api.Format = "json", *, csv_escape: bool = True, **filters: Unpack[Filters]
     ) -> Iterator[Iterator[bytes]]:
-        """As :meth:`tallykeep.AsyncClient.export`: ``with client.export("csv") as parts``."""
-        stream = _loop.run(self._session.perform(_api.export(filters, format, csv_escape)))
+        """Streams matching entries in chunks. See :meth:`tallykeep.AsyncClient.export`."""
+        stream = _loop.run(self._session.execute(_api.export(filters, format, csv_escape)))
         try:
             yield iter(lambda: _loop.run(stream.read(self._session.timeout_s)), b"")
         finally:

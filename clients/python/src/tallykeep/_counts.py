@@ -1,4 +1,4 @@
-"""The count in the process. docs/guide/clients.md has the rules. No I/O, and no clock."""
+"""In-process rate limit counters, as specified in docs/guide/clients.md. No I/O, and no clock."""
 
 from __future__ import annotations
 
@@ -11,23 +11,24 @@ from ._checks import Cost
 from .results import LimitDecision
 
 OWN_MAX = 100_000
-# If the table is full, new identifiers share counts. The most shared counts, per limit and in all.
+# If the table is full, new identifiers share counters. These constants bound the number of shared
+# counters, per limit and in total.
 SHARED_PER_LIMIT = 16_384
 SHARED_MAX = 100_000
-# How often a full table is searched for counts that have ended.
+# Minimum interval between two sweeps of a full table for expired counters.
 SWEEP_MS = 1_000
 _PERIOD_MS = {"day": 86_400_000, "week": 7 * 86_400_000, "month": 31 * 86_400_000}
 
 
 class _Count(NamedTuple):
     used: int
-    """In a token bucket, times the milliseconds of its window, so that refills are exact."""
+    """Requests used. A token bucket stores requests times ``window_ms``, so refills are exact."""
     at_ms: int
     end_ms: int
 
 
 class Rule:
-    """One limit of one type."""
+    """The counting rule for one limit of one type."""
 
     def __init__(self, type: str | None, limit: Mapping[str, Any], ttl_ms: int) -> None:
         algorithm = limit.get("algorithm") or "fixed-window"
@@ -42,67 +43,67 @@ class Rule:
         self.capacity: int = self.requests and (limit.get("burst") or self.requests)
         self._unit = self.window_ms if self.is_bucket else 1
 
-    def part(self, cost: Cost, default: int = 1) -> int:
-        """What a cost counts in this limit."""
+    def cost_for_limit(self, cost: Cost, default: int = 1) -> int:
+        """Returns the cost that applies to this limit, or ``default`` if ``cost`` omits it."""
         if isinstance(cost, dict):
             return cost.get(self.name or "", default)
         return min(cost, 1) if self.is_concurrency else cost
 
     def add(self, count: _Count | None, cost: int, now_ms: int) -> _Count:
-        """Returns `count` at the time `now_ms`, with the cost added."""
+        """Returns ``count`` advanced to ``now_ms``, with the cost added."""
         if count is None:
             count = _Count(0, now_ms, now_ms + self.window_ms)
         if not self.is_bucket:
             return _Count(max(0, count.used + cost), now_ms, count.end_ms)
         refilled = max(0, count.used - (now_ms - count.at_ms) * self.requests)
         used = refilled + cost * self._unit
-        return _Count(used, now_ms, now_ms + _ceil(used, max(1, self.requests)))
+        return _Count(used, now_ms, now_ms + _ceil_div(used, max(1, self.requests)))
 
-    def give_back(self, count: _Count, cost: int, since_ms: int, now_ms: int) -> _Count:
-        """The count without a cost, except for what a bucket has refilled since it was added."""
+    def refund(self, count: _Count, cost: int, since_ms: int, now_ms: int) -> _Count:
+        """Returns ``count`` minus a cost, except for what a bucket refilled after ``since_ms``."""
         refilled = (now_ms - since_ms) * self.requests if self.is_bucket else 0
         surplus = max(0, cost * self._unit - refilled)
         return self.add(count._replace(used=count.used - surplus), 0, now_ms)
 
     def wait_ms(self, count: _Count, cost: int) -> int:
-        """How long it takes until there is room for a cost; 0 if there is."""
+        """Returns how long to wait until the cost fits into the limit, or 0 if it fits now."""
         missing = count.used + (max(cost, 1) - self.capacity) * self._unit
         if missing <= 0:
             return 0
         if self.is_bucket:
-            return _ceil(missing, self.requests) if self.requests else self.window_ms
+            return _ceil_div(missing, self.requests) if self.requests else self.window_ms
         return count.end_ms - count.at_ms
 
     def decision(self, count: _Count, wait_ms: int, epoch_ms: int) -> LimitDecision:
-        """``epoch_ms`` is the Unix time at which the clock of the counts was 0."""
-        remaining = max(0, self.capacity - _ceil(count.used, self._unit))
-        retry_after_s = _ceil(wait_ms, 1000) or None
+        """Builds the decision. ``epoch_ms`` is the Unix time at which the counters' clock was 0."""
+        remaining = max(0, self.capacity - _ceil_div(count.used, self._unit))
+        retry_after_s = _ceil_div(wait_ms, 1000) or None
         reset_ms = epoch_ms + count.end_ms
         return LimitDecision(
             self.name, self.capacity, not wait_ms, remaining, reset_ms, retry_after_s
         )
 
 
-class Take(NamedTuple):
-    """What a check wants of one of its limits."""
+class Claim(NamedTuple):
+    """The cost that a check claims from one of its limits."""
 
     rule: Rule
     identifier: str
     cost: int
 
 
-class Held(NamedTuple):
-    """A take, and where, when and until when it was counted."""
+class CountedClaim(NamedTuple):
+    """A claim that was counted, with its counter's slot, the time, and the end of the window."""
 
-    take: Take
+    claim: Claim
     slot: int
     at_ms: int
     end_ms: int
 
 
 class Counts:
-    """A table of counts for each limit. An identifier's own count has the hash of the identifier as
-    its slot. Shared counts have negative slots. Not for several threads at once.
+    """A table of counters for each limit. An identifier's own counter uses the identifier's hash as
+    its slot. Shared counters have negative slots. Not thread-safe.
     """
 
     def __init__(self) -> None:
@@ -112,48 +113,50 @@ class Counts:
         self._shared = 0
         self._sweep_ms = 0
 
-    def take(
-        self, takes: Sequence[Take], now_ms: int, epoch_ms: int
-    ) -> tuple[list[LimitDecision], list[Held]]:
-        """Counts all, or none. Returns the decision of each, and what was counted."""
+    def try_count(
+        self, claims: Sequence[Claim], now_ms: int, epoch_ms: int
+    ) -> tuple[list[LimitDecision], list[CountedClaim]]:
+        """Counts all claims, or none. Returns the decision for each, and the counted claims."""
         self._sweep(now_ms)
         changed: dict[tuple[Any, int], _Count] = {}
         steps = []
-        for take in takes:
-            rule = take.rule
-            slot, found = self._find(take, now_ms, len(changed))
+        for claim in claims:
+            rule = claim.rule
+            slot, found = self._find(claim, now_ms, len(changed))
             before = rule.add(found, 0, now_ms)
             current = changed.get((rule.key, slot or 0), before)
-            after = rule.add(current, take.cost, now_ms)
-            wait_ms = SWEEP_MS if slot is None else rule.wait_ms(current, take.cost)
-            if take.cost and not wait_ms and slot is not None:
+            after = rule.add(current, claim.cost, now_ms)
+            wait_ms = SWEEP_MS if slot is None else rule.wait_ms(current, claim.cost)
+            if claim.cost and not wait_ms and slot is not None:
                 changed[rule.key, slot] = after
-            steps.append((Held(take, slot or 0, now_ms, after.end_ms), before, after, wait_ms))
+            steps.append(
+                (CountedClaim(claim, slot or 0, now_ms, after.end_ms), before, after, wait_ms)
+            )
         is_allowed = not any(wait_ms for *_, wait_ms in steps)
         if is_allowed:
             for (key, slot), count in changed.items():
                 self._put(key, slot, count)
         decisions = [
-            held.take.rule.decision(after if is_allowed else before, wait_ms, epoch_ms)
-            for held, before, after, wait_ms in steps
+            counted.claim.rule.decision(after if is_allowed else before, wait_ms, epoch_ms)
+            for counted, before, after, wait_ms in steps
         ]
-        return decisions, [held for held, *_ in steps if is_allowed]
+        return decisions, [counted for counted, *_ in steps if is_allowed]
 
-    def settle(self, held: Held, cost: int, now_ms: int) -> None:
-        """Sets what a take has really cost."""
-        rule, more = held.take.rule, cost - held.take.cost
+    def settle(self, counted: CountedClaim, cost: int, now_ms: int) -> None:
+        """Corrects a counted claim to its real cost."""
+        rule, more = counted.claim.rule, cost - counted.claim.cost
         if more > 0:
-            slot, count = self._find(held.take, now_ms, 0)
+            slot, count = self._find(counted.claim, now_ms, 0)
             if slot is not None:
                 self._put(rule.key, slot, rule.add(count, more, now_ms))
             return
-        count = self._tables.get(rule.key, {}).get(held.slot)
-        # A later window has not counted it.
-        if count is not None and (rule.is_bucket or count.end_ms == held.end_ms):
-            self._put(rule.key, held.slot, rule.give_back(count, -more, held.at_ms, now_ms))
+        count = self._tables.get(rule.key, {}).get(counted.slot)
+        # Do not refund to a later window, which never counted the claim.
+        if count is not None and (rule.is_bucket or count.end_ms == counted.end_ms):
+            self._put(rule.key, counted.slot, rule.refund(count, -more, counted.at_ms, now_ms))
 
     def reset(self, type: str | None, identifier: str) -> None:
-        """Deletes the identifier's own counts."""
+        """Deletes the identifier's own counters."""
         slot = self._hash(identifier)
         for key, table in self._tables.items():
             if key[0] == type and table.pop(slot, None):
@@ -163,16 +166,16 @@ class Counts:
         digest = hashlib.blake2b(identifier.encode(), digest_size=7, key=self._seed).digest()
         return int.from_bytes(digest)
 
-    def _find(self, take: Take, now_ms: int, promised: int) -> tuple[int | None, _Count | None]:
-        """Where to count, if there is room beside ``promised`` new counts; and the count so far."""
-        table = self._tables.get(take.rule.key, {})
-        own = self._hash(take.identifier)
+    def _find(self, claim: Claim, now_ms: int, pending: int) -> tuple[int | None, _Count | None]:
+        """Returns the slot (None if full, given ``pending`` new counters) and its current count."""
+        table = self._tables.get(claim.rule.key, {})
+        own = self._hash(claim.identifier)
         shared = -1 - own % SHARED_PER_LIMIT
         counts = (table.get(own), table.get(shared))
         count = next((one for one in counts if one and one.end_ms > now_ms), None)
-        if own in table or self._own + promised < OWN_MAX:
+        if own in table or self._own + pending < OWN_MAX:
             return own, count
-        return shared if shared in table or self._shared + promised < SHARED_MAX else None, count
+        return shared if shared in table or self._shared + pending < SHARED_MAX else None, count
 
     def _put(self, key: tuple[Any, ...], slot: int, count: _Count) -> None:
         table = self._tables.setdefault(key, {})
@@ -193,5 +196,5 @@ class Counts:
                     self._put(key, slot, count)
 
 
-def _ceil(dividend: int, divisor: int) -> int:
+def _ceil_div(dividend: int, divisor: int) -> int:
     return -(-dividend // divisor)

@@ -1,4 +1,4 @@
-"""What decides if the cluster does not. docs/guide/clients.md has the rules. No I/O."""
+"""Decides checks if the cluster does not, as specified in docs/guide/clients.md. Does no I/O."""
 
 from __future__ import annotations
 
@@ -10,50 +10,52 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 from . import _loop
-from ._checks import REQUESTS_MAX, Config, Cost, Valid, has_unknown_name
-from ._counts import Counts, Held, Rule, Take
-from ._quiet_log import QuietLog
+from ._checks import REQUESTS_MAX, Config, Cost, ValidCheck, has_unknown_name
+from ._counts import Claim, CountedClaim, Counts, Rule
 from ._settings import Settings
+from ._throttled_log import ThrottledLog
 from .errors import RequestError
 from .results import Decision, LimitDecision
 
-# Of types, and of identifiers with exceptions. Beyond it the oldest is forgotten.
-REMEMBERED_MAX = 10_000
+# Maximum number of cached policies, and of identifiers with exceptions. The oldest is evicted.
+CACHED_MAX = 10_000
 
 T = TypeVar("T")
 Decided = TypeVar("Decided", Decision, LimitDecision)
 
 
-def clock() -> tuple[int, int]:
-    """Milliseconds of the monotonic clock, and the Unix time at which that was 0."""
+def read_clock() -> tuple[int, int]:
+    """Returns the monotonic time, and the Unix time at which it was 0, both in milliseconds."""
     now_ns = time.monotonic_ns()
     return now_ns // 10**6, (time.time_ns() - now_ns) // 10**6
 
 
-def hopeless(count: int = 0) -> Decision:
-    """The refusal of a cost that no waiting helps, for ``count`` checks together or for one."""
-    refusal = Decision(False, 0, sum(clock()), counted=False)
-    return replace(refusal, results=(refusal,) * count)
+def permanent_denial(count: int = 0) -> Decision:
+    """Returns the denial of a cost that can never be allowed, with ``count`` per-check results."""
+    denial = Decision(False, 0, sum(read_clock()), counted=False)
+    return replace(denial, results=(denial,) * count)
 
 
 class Fallback:
-    """The fallback of one client. Threads may share it."""
+    """The fallback of one client. Thread-safe."""
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         self._policies: dict[str | None, Config] = {}
         self._exceptions: dict[tuple[str | None, str], list[Mapping[str, Any]]] = {}
-        self._begin_anew()
-        _loop.begin_anew_after_fork(self)
+        self._reset_state()
+        _loop.reset_after_fork(self)
 
-    def _begin_anew(self) -> None:
-        """Has no counts, and a lock that nobody holds."""
+    def _reset_state(self) -> None:
+        """Resets to empty counters and an unlocked lock."""
         self._lock = threading.Lock()
         self._counts = Counts()
-        self._log = QuietLog(logging.getLogger("tallykeep"), "checks without a decision")
+        self._log = ThrottledLog(logging.getLogger("tallykeep"), "checks without a decision")
 
-    def learn(self, checks: Sequence[Valid], policies: Sequence[Mapping[str, Any]]) -> None:
-        """Remembers the ``policies`` of the answer to these checks."""
+    def cache_policies(
+        self, checks: Sequence[ValidCheck], policies: Sequence[Mapping[str, Any]]
+    ) -> None:
+        """Caches the policies and exceptions that the cluster applied to these checks."""
         with self._lock:
             for check in checks if self._exceptions else ():
                 if check.config is None:
@@ -61,74 +63,79 @@ class Fallback:
             listed: dict[tuple[str | None, str], list[Mapping[str, Any]]] = {}
             for one in policies:
                 if one.get("identifier") is None:
-                    _remember(self._policies, one["type"], one["limits"])
+                    _put_bounded(self._policies, one["type"], one["limits"])
                 else:
                     listed.setdefault((one["type"], one["identifier"]), []).append(one)
             for key, exceptions in listed.items():
-                _remember(self._exceptions, key, exceptions)
+                _put_bounded(self._exceptions, key, exceptions)
 
     def decide(
-        self, checks: Sequence[Valid], ttl_ms: int | None, reason: Exception
-    ) -> tuple[Decision, list[Held] | None]:
-        """Decides checks together; ``results`` has the decision of each. With ``ttl_ms``, what is
-        allowed comes with what to :meth:`settle`.
+        self, checks: Sequence[ValidCheck], ttl_ms: int | None, reason: Exception
+    ) -> tuple[Decision, list[CountedClaim] | None]:
+        """Decides checks atomically. ``results`` contains the decision for each. If ``ttl_ms`` is
+        set and the checks are allowed, also returns the claims to pass to :meth:`settle`.
 
         Raises:
-            RequestError: a limit of concurrency needs a reservation.
+            RequestError: a concurrency limit was checked without a reservation.
         """
         self._log.add(f"{reason} (the fallback is {self._settings.fallback!r})")
         with self._lock:
-            now_ms, epoch_ms = clock()
-            takes = [self._takes(check, ttl_ms, now_ms + epoch_ms) for check in checks]
-            flat = [take for each in takes for take in each or ()]
-            is_too_costly = any(take.cost > take.rule.capacity > 0 for take in flat)
-            if is_too_costly or any(self._is_misnamed(one, now_ms + epoch_ms) for one in checks):
-                return hopeless(len(checks)), None
-            if ttl_ms is None and any(take.rule.is_concurrency and take.cost for take in flat):
-                message = "a limit of concurrency needs a reservation"
+            now_ms, epoch_ms = read_clock()
+            claims = [self._build_claims(check, ttl_ms, now_ms + epoch_ms) for check in checks]
+            flat = [claim for each in claims for claim in each or ()]
+            is_too_costly = any(claim.cost > claim.rule.capacity > 0 for claim in flat)
+            if is_too_costly or any(
+                self._names_unknown_limit(one, now_ms + epoch_ms) for one in checks
+            ):
+                return permanent_denial(len(checks)), None
+            if ttl_ms is None and any(claim.rule.is_concurrency and claim.cost for claim in flat):
+                message = "a concurrency limit needs a reservation"
                 raise RequestError(message, status=400, code="only_reserved")
-            if self._settings.fallback == "local" and None not in takes:
-                limits, held = self._counts.take(flat, now_ms, epoch_ms)
+            if self._settings.fallback == "local" and None not in claims:
+                limits, claimed = self._counts.try_count(flat, now_ms, epoch_ms)
                 rest = iter(limits)
-                decided = [[next(rest) for _ in each or ()] for each in takes]
-                results = [_of_limits(each, now_ms + epoch_ms) for each in decided]
+                decided = [[next(rest) for _ in each or ()] for each in claims]
+                results = [_combine_limits(each, now_ms + epoch_ms) for each in decided]
             elif self._settings.fallback == "allow":
-                results, held = [_of_limits([], now_ms + epoch_ms)] * len(checks), []
+                results, claimed = [_combine_limits([], now_ms + epoch_ms)] * len(checks), []
             else:
-                refusal = Decision(False, 0, now_ms + epoch_ms + 1000, 1, counted=False)
-                results, held = [refusal] * len(checks), []
+                denial = Decision(False, 0, now_ms + epoch_ms + 1000, 1, counted=False)
+                results, claimed = [denial] * len(checks), []
             decision = replace(_strictest(results), limits=(), results=tuple(results))
-            return decision, held if ttl_ms is not None and decision.allowed else None
+            return decision, claimed if ttl_ms is not None and decision.allowed else None
 
-    def settle(self, unsettled: list[Held], cost: Cost | None) -> None:
-        """Sets what a reservation of the process has cost, once. None is what was reserved."""
+    def settle(self, unsettled: list[CountedClaim], cost: Cost | None) -> None:
+        """Records the real cost of a local reservation, once. None keeps the reserved cost."""
         with self._lock:
             while unsettled:
-                held = unsettled.pop()
-                rule, reserved = held.take.rule, held.take.cost
-                used = reserved if cost is None else rule.part(cost, reserved)
-                self._counts.settle(held, 0 if rule.is_concurrency else used, clock()[0])
+                entry = unsettled.pop()
+                rule, reserved = entry.claim.rule, entry.claim.cost
+                used = reserved if cost is None else rule.cost_for_limit(cost, reserved)
+                self._counts.settle(entry, 0 if rule.is_concurrency else used, read_clock()[0])
 
     def reset(self, type: str | None, identifier: str) -> None:
-        """Deletes the counts of an identifier."""
+        """Deletes the counters of an identifier."""
         with self._lock:
             self._counts.reset(type, identifier)
 
-    def _takes(self, check: Valid, ttl_ms: int | None, wall_ms: int) -> list[Take] | None:
-        """None if the limits are not known."""
-        config = check.config or self._policy(check, wall_ms)
+    def _build_claims(
+        self, check: ValidCheck, ttl_ms: int | None, wall_ms: int
+    ) -> list[Claim] | None:
+        """Returns a check's claim for each of its limits, or None if the limits are unknown."""
+        config = check.config or self._find_limits(check, wall_ms)
         if config is None or check.cost is None:
             return None
         rules = [Rule(check.type, limit, ttl_ms or 0) for limit in config]
-        return [Take(rule, check.identifier, rule.part(check.cost)) for rule in rules]
+        return [Claim(rule, check.identifier, rule.cost_for_limit(check.cost)) for rule in rules]
 
-    def _is_misnamed(self, check: Valid, wall_ms: int) -> bool:
-        """An exception may lack a name of its policy. A shadow policy does not tell its names."""
-        limits = check.config is None and self._policy(check, wall_ms)
+    def _names_unknown_limit(self, check: ValidCheck, wall_ms: int) -> bool:
+        """Returns true if the cost names a limit that neither the exception nor the policy has."""
+        # The limit names of a shadow policy are unknown, so they are not compared.
+        limits = check.config is None and self._find_limits(check, wall_ms)
         policy = self._policies.get(check.type, ())
         return has_unknown_name(check.cost, [*limits, *policy]) if limits else False
 
-    def _policy(self, check: Valid, wall_ms: int) -> Config | None:
+    def _find_limits(self, check: ValidCheck, wall_ms: int) -> Config | None:
         for exception in self._exceptions.get((check.type, check.identifier), ()):
             if wall_ms < (exception.get("expiresTime") or wall_ms + 1):
                 limits: Config = exception["limits"]
@@ -136,13 +143,13 @@ class Fallback:
         return self._policies.get(check.type, self._settings.fallback_limits)
 
 
-def _remember(known: dict[T, Any], key: T, value: object) -> None:
-    known[key] = value
-    if len(known) > REMEMBERED_MAX:
-        del known[next(iter(known))]
+def _put_bounded(cache: dict[T, Any], key: T, value: object) -> None:
+    cache[key] = value
+    if len(cache) > CACHED_MAX:
+        del cache[next(iter(cache))]
 
 
-def _of_limits(limits: list[LimitDecision], wall_ms: int) -> Decision:
+def _combine_limits(limits: list[LimitDecision], wall_ms: int) -> Decision:
     if not limits:
         return Decision(True, REQUESTS_MAX, wall_ms, counted=False)
     one, each = _strictest(limits), tuple(limits) if len(limits) > 1 else ()
@@ -152,5 +159,5 @@ def _of_limits(limits: list[LimitDecision], wall_ms: int) -> Decision:
 
 
 def _strictest(decisions: list[Decided]) -> Decided:
-    """That with the longest wait, or else with the fewest requests left."""
+    """Returns the decision with the longest wait, or else with the fewest remaining requests."""
     return min(decisions, key=lambda one: (-(one.retry_after_s or 0), one.remaining))

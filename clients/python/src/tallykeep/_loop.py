@@ -1,8 +1,8 @@
-"""The event loop on which the calls of code that blocks are made, in a thread of its own.
+"""The background event loop that runs the calls of the blocking clients.
 
-There is one for all clients of a process. The thread starts with the first call. For the moment of
-a fork it stands still between two steps, where it holds no lock. One of OpenSSL, for instance,
-would stay locked in the child for ever. The child has a loop and a thread of its own.
+All clients of a process share one loop, whose thread starts with the first call. During a fork, the
+thread pauses between two callbacks, where it holds no lock. Otherwise a lock, such as one of
+OpenSSL's, would stay locked in the child forever. The child gets its own loop and thread.
 """
 
 from __future__ import annotations
@@ -19,31 +19,31 @@ from weakref import WeakSet
 
 T = TypeVar("T")
 
-# Held by the one thread that does its own I/O, beside the loop. A fork waits for it too.
-own_io = threading.Lock()
+# Held by the one thread that may do I/O directly, outside the loop. A fork waits for this lock too.
+direct_io = threading.Lock()
 _lock = threading.RLock()
 _loop: asyncio.AbstractEventLoop | None = None
 _thread: threading.Thread | None = None
-# Of each thread that forks, the events by which the thread of the loop goes on.
+# For each forking thread, the events that resume the loop's thread.
 _forks = threading.local()
-# How long a fork waits for the thread to stand still.
-STILL_S = 1.0
-# The parent's loops, in a child. Calls may have been under way on them, which would shut down their
-# connections for the parent too if they were collected.
-_of_parents: list[asyncio.AbstractEventLoop | None] = []
-# Objects with state that a child must not inherit, such as a lock. `_begin_anew` replaces it.
-_renewables: WeakSet[Any] = WeakSet()
-begin_anew_after_fork = _renewables.add
+# Maximum time that a fork waits for the loop's thread to pause.
+PAUSE_TIMEOUT_S = 1.0
+# In a child, the loops inherited from its ancestors. They must not be garbage-collected, because
+# calls in progress on them would then shut down connections that the parent still uses.
+_inherited_loops: list[asyncio.AbstractEventLoop | None] = []
+# Objects with state that a child must not inherit, such as a lock. `_reset_state` replaces it.
+_resettables: WeakSet[Any] = WeakSet()
+reset_after_fork = _resettables.add
 
 
 class _Loop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
-        # Not epoll: the kernel would let a child change what its parent waits for.
+        # Avoid epoll, whose interest list a child would share with its parent.
         selector = getattr(selectors, "PollSelector", selectors.SelectSelector)
         super().__init__(selector())
 
     async def getaddrinfo(self, *args: Any, **kwargs: Any) -> Any:
-        """Resolves a name, also while the interpreter ends and lets no thread do it."""
+        """Resolves a host name, even during interpreter shutdown, when no thread can start."""
         try:
             return await super().getaddrinfo(*args, **kwargs)
         except RuntimeError:
@@ -51,10 +51,10 @@ class _Loop(asyncio.SelectorEventLoop):
 
 
 def start() -> asyncio.AbstractEventLoop:
-    """The loop, which runs.
+    """Returns the background loop, and starts it if needed.
 
     Raises:
-        RuntimeError: the interpreter ends, and lets no thread begin.
+        RuntimeError: the interpreter is shutting down, so no thread can start.
     """
     global _loop, _thread
     with _lock:
@@ -67,53 +67,53 @@ def start() -> asyncio.AbstractEventLoop:
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
-    """Runs a coroutine on the loop, and waits for it.
+    """Runs a coroutine on the loop, and waits for its result.
 
     Raises:
-        RuntimeError: that would wait for ever.
+        RuntimeError: the call would deadlock.
     """
     if sys.is_finalizing() or threading.current_thread() is _thread:
         coroutine.close()
         raise RuntimeError(
-            "tallykeep cannot be called while the interpreter ends or by a handler of its own logs"
+            "tallykeep cannot be called during interpreter shutdown or by its own log handlers"
         )
     future = asyncio.run_coroutine_threadsafe(coroutine, start())
     try:
         return future.result()
     finally:
-        # Does nothing unless a signal, like that of Ctrl-C, ended the wait.
+        # This has no effect unless a signal, such as Ctrl-C, interrupted the wait.
         future.cancel()
 
 
 def _before_fork() -> None:
-    go_on = threading.Event()
-    vars(_forks).setdefault("go_on", []).append(go_on)
+    resume = threading.Event()
+    vars(_forks).setdefault("resume", []).append(resume)
     with _lock:
         loop = _loop
     if loop is None or threading.current_thread() is _thread:
         return
-    is_still = threading.Event()
+    is_paused = threading.Event()
 
-    def stand_still() -> None:
-        with own_io:
-            is_still.set()
-            go_on.wait()
+    def pause() -> None:
+        with direct_io:
+            is_paused.set()
+            resume.wait()
 
-    loop.call_soon_threadsafe(stand_still)
-    is_still.wait(STILL_S)
+    loop.call_soon_threadsafe(pause)
+    is_paused.wait(PAUSE_TIMEOUT_S)
 
 
 def _after_fork_in_parent() -> None:
-    _forks.go_on.pop().set()
+    _forks.resume.pop().set()
 
 
 def _after_fork_in_child() -> None:
-    global own_io, _lock, _loop, _thread, _forks
-    own_io, _lock, _forks = threading.Lock(), threading.RLock(), threading.local()
-    _of_parents.append(_loop)
+    global direct_io, _lock, _loop, _thread, _forks
+    direct_io, _lock, _forks = threading.Lock(), threading.RLock(), threading.local()
+    _inherited_loops.append(_loop)
     _loop, _thread = None, None
-    for renewable in _renewables:
-        renewable._begin_anew()
+    for resettable in _resettables:
+        resettable._reset_state()
 
 
 if hasattr(os, "register_at_fork"):

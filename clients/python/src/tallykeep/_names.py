@@ -1,4 +1,4 @@
-"""Text that others chose, in the form in which the cluster keeps it."""
+"""Normalizes untrusted text to the form in which the cluster stores it."""
 
 from __future__ import annotations
 
@@ -7,47 +7,46 @@ import inspect
 import re
 
 NAME_BYTES_MAX = 512
-# Bytes that are kept of a text that is too long, in front of its digest.
+# Maximum length of the prefix that is kept when a text is truncated.
 HEAD_BYTES = 256
-# Of lists in an identifier.
+# Maximum nesting depth of lists in an identifier.
 _DEPTH_MAX = 16
-_UNFIT = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
-_HALVES = re.compile("[\ud800-\udfff]")
+_UNPRINTABLE = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
+_SURROGATES = re.compile("[\ud800-\udfff]")
 
 
-def name(text: str) -> str:
-    r"""A name as the cluster keeps it: the identifier of a limiter, or an entry's ``type``,
-    ``action``, ``userId`` and ``ip``.
+def normalize_name(text: str) -> str:
+    r"""Normalizes an identifier, or an entry's ``type``, ``action``, ``userId`` or ``ip``.
 
-    Control characters and halves of surrogate pairs are written as ``\u000a``, and then ``\`` as
-    ``\\``. What has more than 512 bytes is cut, and has its digest at the end. All clients and the
-    server do the same, so that they mean the same limiter. A name of this form stays as it is.
+    Control characters and unpaired surrogates are escaped as ``\u000a``, in which case ``\``
+    becomes ``\\``. A name over 512 bytes is truncated, and ends with its digest. All clients and
+    the server apply this rule, so they agree on the limiter. A normalized name is unchanged.
     """
-    if _UNFIT.search(text):
-        text = _UNFIT.sub(_escape, text.replace("\\", "\\\\"))
+    if _UNPRINTABLE.search(text):
+        text = _UNPRINTABLE.sub(_escape, text.replace("\\", "\\\\"))
     data = text.encode()
-    return text if len(data) <= NAME_BYTES_MAX else cut(data)
+    return text if len(data) <= NAME_BYTES_MAX else truncate_with_digest(data)
 
 
-def identifier_of(value: object) -> str:
-    """The name under which an identifier is counted. Outsiders may choose it: whatever they choose
-    is counted, or it would be a way past the limit.
+def normalize_identifier(value: object) -> str:
+    """Returns the name under which an identifier is counted. Any untrusted input is counted,
+    because an error would be a way to bypass the limit.
 
     Raises:
-        TypeError: it is a mistake of the program, which would count the wrong user.
+        TypeError: the value indicates a programming error that would count the wrong user.
     """
-    return name(value if isinstance(value, str) else _text(value, 0)) or "-"
+    return normalize_name(value if isinstance(value, str) else _to_js_string(value, 0)) or "-"
 
 
-def refuse_pending(argument: str, value: object) -> None:
-    """Raises a TypeError for a value that the program has forgotten to await or to call."""
+def reject_unresolved(argument: str, value: object) -> None:
+    """Raises a TypeError for a value that the caller forgot to await or to call."""
     if inspect.isawaitable(value) or callable(value):
         raise TypeError(f"{argument} must be a value, not {value.__class__.__name__}")
 
 
-def _text(value: object, depth: int) -> str:
-    """JSON's values are written as JavaScript does it, so that all clients share their counts."""
-    refuse_pending("identifier", value)
+def _to_js_string(value: object, depth: int) -> str:
+    """Converts JSON values to strings as JavaScript does, so that all clients share counters."""
+    reject_unresolved("identifier", value)
     match value:
         case None:
             return ""
@@ -60,29 +59,27 @@ def _text(value: object, depth: int) -> str:
         case bytes() | bytearray():
             return value.decode(errors="surrogateescape")
         case list() | tuple() if depth < _DEPTH_MAX:
-            return ",".join(_text(one, depth + 1) for one in value)
+            return ",".join(_to_js_string(one, depth + 1) for one in value)
         case list() | tuple() | dict():
             return "[object Object]"
     if not isinstance(value, int | float) and type(value).__str__ is object.__str__:
-        # Its text may have its address in memory, which is another one for each request.
-        raise TypeError(f"identifier must have a text of its own, unlike {type(value).__name__}")
+        # The default string may contain a memory address, which differs for each request.
+        raise TypeError(f"identifier must define __str__, unlike {type(value).__name__}")
     return str(value)
 
 
-def cut(data: bytes) -> str:
-    """The beginning of a text in UTF-8, and the digest of all of it."""
+def truncate_with_digest(data: bytes) -> str:
+    """Returns a prefix of UTF-8 text, followed by the digest of the whole text."""
     head = data[:HEAD_BYTES].decode(errors="ignore")
     return f"{head}...sha256:{hashlib.sha256(data).hexdigest()}"
 
 
-def utf8(text: str) -> bytes:
-    r"""UTF-8, in which a half of a surrogate pair is written as ``\ud83d``: it has no UTF-8. In
-    JSON that is its escape.
-    """
+def to_utf8(text: str) -> bytes:
+    r"""Encodes text as UTF-8. Unpaired surrogates become JSON escapes, such as ``\ud83d``."""
     try:
         return text.encode()
     except UnicodeEncodeError:
-        return _HALVES.sub(_escape, text).encode()
+        return _SURROGATES.sub(_escape, text).encode()
 
 
 def _escape(character: re.Match[str]) -> str:

@@ -1,5 +1,5 @@
-"""Limits by address. A client with IPv6 has a whole network, and can use a new address for each
-request.
+"""Identifiers for limits by IP address. An IPv6 client owns a whole network, and can use a new
+address for each request.
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ _WITH_PORT = re.compile(r"\[(.*)\](?::\d+)?|([\d.]+):\d+")
 
 
 def network_of(address: str | None) -> str:
-    """The identifier by which to limit a client's address: an IPv4 address itself, also if it is
-    written as IPv6 (``::ffff:1.2.3.4``), and the /64 network of an IPv6 address, such as
-    ``2001:db8:0:0::/64``. A port is left out. Everything that is no address is ``unknown``, and
-    shares one count.
+    """Returns the identifier by which to limit a client's IP address. For IPv4, including mapped
+    addresses such as ``::ffff:1.2.3.4``, this is the address itself. For IPv6, it is the /64
+    network, such as ``2001:db8:0:0::/64``. A port is ignored. All invalid addresses map to
+    ``unknown``, and share one counter.
     """
     with_port = _WITH_PORT.fullmatch(address or "")
     try:

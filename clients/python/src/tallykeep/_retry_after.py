@@ -8,9 +8,9 @@ from email.utils import parsedate_to_datetime
 
 
 def retry_after_s(value: str, wall_s: float) -> float | None:
-    """The seconds of a ``Retry-After``, which has seconds or a date. None if it is neither.
+    """Parses a ``Retry-After`` header to a delay in seconds, or None if it is malformed.
 
-    ``wall_s`` is now, in seconds since the Unix epoch.
+    The header contains seconds or a date. ``wall_s`` is the current Unix time.
     """
     text = value.strip()
     if re.fullmatch("[0-9]{1,9}", text):

@@ -1,4 +1,4 @@
-"""What a client is made with, and its bounds."""
+"""A client's settings, and their validation."""
 
 import re
 import ssl
@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from typing import NamedTuple
 from urllib.parse import quote, urlsplit
 
-from ._checks import Config, own_name, wrong_type
+from ._checks import Config, type_error, validate_name
 
 TIMEOUT_S_MAX = 600.0
 
 
 class Settings(NamedTuple):
-    """The arguments of a client, after they were validated."""
+    """The validated arguments of a client."""
 
     endpoints: tuple[str, ...]
     token: str | None
@@ -24,51 +24,51 @@ class Settings(NamedTuple):
     ssl_context: ssl.SSLContext | None
 
 
-def endpoints(urls: Sequence[str]) -> tuple[str, ...]:
-    """Without a slash at the end."""
+def parse_endpoints(urls: Sequence[str]) -> tuple[str, ...]:
+    """Validates the endpoints, and returns them without trailing slashes."""
     if isinstance(urls, str) or not isinstance(urls, Sequence):
         raise TypeError("endpoints must be a list of URLs")
     if not urls:
         raise ValueError("endpoints must have at least one URL")
-    clean = tuple(_endpoint(text) for text in urls)
+    clean = tuple(_parse_endpoint(text) for text in urls)
     if len(set(clean)) < len(clean):
         raise ValueError("endpoints must not have the same URL twice")
     return clean
 
 
-def token(text: str | None) -> str | None:
+def validate_token(text: str | None) -> str | None:
     if not isinstance(text, str | None):
-        raise wrong_type("token", "a string", text)
+        raise type_error("token", "a string", text)
     if text is not None and not re.fullmatch("[\x21-\x7e]+", text):
-        raise ValueError("token must have visible ASCII characters alone, and at least one")
+        raise ValueError("token must be a non-empty string of visible ASCII characters")
     return text
 
 
-def binding(argument: str, name: str | None) -> str | None:
-    """Percent-encoded."""
-    return None if name is None else quote(own_name(argument, name), safe="")
+def encode_binding(argument: str, name: str | None) -> str | None:
+    """Validates the name of a binding, and percent-encodes it."""
+    return None if name is None else quote(validate_name(argument, name), safe="")
 
 
-def timeout_s(value: float) -> float:
+def validate_timeout(value: float) -> float:
     if isinstance(value, bool) or not isinstance(value, int | float):
-        raise wrong_type("timeout_s", "a number of seconds", value)
-    # NaN is in no range.
+        raise type_error("timeout_s", "a number of seconds", value)
+    # NaN fails this comparison too.
     if not 0.001 <= value <= TIMEOUT_S_MAX:
         raise ValueError(f"timeout_s must be a number of seconds from 0.001 to {TIMEOUT_S_MAX:g}")
     return float(value)
 
 
-def _endpoint(text: str) -> str:
+def _parse_endpoint(text: str) -> str:
     if not isinstance(text, str):
         raise TypeError(f"endpoints must have strings, not {text.__class__.__name__}")
     try:
         url = urlsplit(text)
-        # Reading the port checks it.
+        # Reading the port validates it.
         is_url = url.scheme in ("http", "https") and bool(url.hostname) and url.port != 0
     except ValueError:
         is_url = False
     if not is_url or not re.fullmatch("[\x21-\x7e]+", text):
         raise ValueError(f"endpoints must have URLs like http://127.0.0.1:7001, not {text!r}")
     if "@" in url.netloc or "?" in text or "#" in text:
-        raise ValueError("endpoints must have no user, query or fragment; token is for a secret")
+        raise ValueError("endpoints must not contain a user, query or fragment; use token")
     return f"{url.scheme}://{url.netloc.lower()}{url.path.rstrip('/')}"

@@ -1,27 +1,27 @@
-"""A few lines about an outage, however many calls it affects."""
+"""Rate-limited logging, which summarizes an outage in a few lines."""
 
 from __future__ import annotations
 
 import logging
 import time
 
-# Between two lines.
+# Minimum interval between two log lines.
 QUIET_S = 10.0
 
 
-class QuietLog:
-    """Logs the first failure at once, and then every ten seconds how many there were."""
+class ThrottledLog:
+    """Logs the first failure immediately, and then the number of failures every ten seconds."""
 
-    def __init__(self, logger: logging.Logger, what: str) -> None:
-        """``what`` is counted, such as "entries that were not sent"."""
+    def __init__(self, logger: logging.Logger, label: str) -> None:
+        """``label`` describes what is counted, such as "entries that were not sent"."""
         self._logger = logger
-        self._what = what
+        self._label = label
         self._next_s = 0.0
         self._count = 0
 
     def add(self, reason: str, count: int = 1) -> None:
-        """There were ``count`` more."""
+        """Records ``count`` failures, and logs a line if one is due."""
         self._count += count
         if (now_s := time.monotonic()) >= self._next_s:
             count, self._count, self._next_s = self._count, 0, now_s + QUIET_S
-            self._logger.error("%s: %d: %s", self._what, count, reason)
+            self._logger.error("%s: %d: %s", self._label, count, reason)

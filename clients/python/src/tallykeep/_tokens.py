@@ -1,4 +1,4 @@
-"""How many tokens a call of a language model can use, and has used, whatever the API's dialect."""
+"""Computes the maximum and the actual token usage of a language model call, for any provider."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from typing import Any
 import litellm
 
 Call = Mapping[str, Any]
-"""The arguments of a call, such as ``litellm.acompletion``. ``call_type`` is its name. For what
-the proxy passes through, they are the request's body and its ``route``.
+"""The arguments of a call, such as ``litellm.acompletion``. ``call_type`` is the function's name.
+For a pass-through request of the proxy, they are the request's body and its ``route``.
 """
 
-# Where Google's API has its settings.
+# The fields in which Google's API accepts generation settings.
 _SETTINGS = ("config", "generationConfig", "generation_config")
-# Calls that have an answer of text, and the arguments by which each bounds it. A provider may
-# ignore the bound of another call.
+# Call types that generate text, and the arguments that limit the output of each. A provider may
+# ignore an argument that belongs to another call type.
 _CHAT = ("max_tokens", "max_completion_tokens")
 _RESPONSES = ("max_output_tokens",)
 _GOOGLE = tuple(
@@ -37,9 +37,10 @@ _BOUNDS = {
 }
 # Call types for which LiteLLM forwards the request body to the provider unchanged.
 PASS_THROUGH = ("pass_through_endpoint", "allm_passthrough_route")
-# Calls that cost tokens with some models, and seconds, characters, pages or images with others.
+# Call types that are billed in tokens by some models, and in seconds, characters, pages or images
+# by others.
 _MEDIA = ("aimage_generation", "aimage_edit", "aspeech", "atranscription", "arerank", "aocr")
-# Calls whose prompts are not in their arguments: they are in a file, or come later.
+# Call types whose prompts are not in their arguments, but in a file or in later messages.
 _UNBOUNDED = (
     "acreate_batch",
     "_arealtime",
@@ -47,10 +48,10 @@ _UNBOUNDED = (
     "acreate_realtime_client_secret",
     "arealtime_calls",
 )
-_NO_BOUND = "a budget of tokens allows no batches and no realtime sessions"
+_NO_BOUND = "a token budget does not allow batches or realtime sessions"
 
-# The same kinds among the routes that are passed through. With a `?` or a `;` in it, a route could
-# be another one to the provider.
+# The same categories, for pass-through routes. A route that contains `?` or `;` never matches,
+# because the provider could interpret it as a different route.
 _FREE_ROUTE = re.compile(r"[\w/.:@-]*(count.?tokens|input_tokens|tokenize|moderations)", re.I)
 _MEDIA_ROUTE = re.compile(r"[\w/.:@-]*/(images|audio)/\w+")
 _EMBEDDING_ROUTE = re.compile(r"[\w/.:@-]*(embed|embeddings|embedContents?)", re.I)
@@ -62,9 +63,9 @@ _ROUTE_BOUNDS = {
 }
 _SESSION_ROUTE = re.compile(r"/realtime|/live$|BidiGenerate")
 
-_QUESTIONS = ("messages", "prompt", "input", "contents")
+_INPUTS = ("messages", "prompt", "input", "contents")
 _PROMPTS = (
-    *_QUESTIONS,
+    *_INPUTS,
     *("system", "instructions", "systemInstruction", "system_instruction", "suffix", "prediction"),
     *("tools", "functions", "response_format", "text", "query", "documents"),
     *("content", "requests", "texts", "config"),
@@ -76,35 +77,35 @@ _CHOICES = (
 
 _FILE_FIELDS = ("url", "image_url", "data", "file_data", "bytes")
 _FILE = re.compile(r"(data:[^,]{0,200},)?[A-Za-z0-9+/=_-]{200,}")
-# About what a large image costs. As text, it would be hundreds of thousands.
+# The approximate cost of a large image. Counted as text, it would be hundreds of thousands.
 _FILE_TOKENS = 1_600
 
 
 def most_tokens(call: Call) -> int | None:
-    """The most tokens that a call can use: those of its prompt and of the longest answers. ``None``
-    if it is not a call that costs tokens.
+    """Returns the maximum number of tokens that a call can use, for its prompt and its longest
+    possible outputs. Returns ``None`` if the call costs no tokens.
 
     Raises:
-        litellm.BadRequestError: there is no bound.
+        litellm.BadRequestError: the call's usage has no upper bound.
     """
     call_type = call.get("call_type", "acompletion")
     if call_type in _UNBOUNDED:
         raise bad_request(call, _NO_BOUND)
-    if _mapping(call.get("extra_body")).get("stream") and not call.get("stream"):
-        # LiteLLM would fail on an answer that the provider bills.
+    if _as_mapping(call.get("extra_body")).get("stream") and not call.get("stream"):
+        # LiteLLM would fail to parse a response that the provider still bills.
         raise bad_request(call, "stream cannot be in extra_body")
     if call_type in _BOUNDS:
-        return _prompt_tokens(call) + _answer_tokens(call, _BOUNDS[call_type])
+        return _prompt_tokens(call) + _output_tokens(call, _BOUNDS[call_type])
     if call_type in PASS_THROUGH:
-        return _passed_tokens(call)
+        return _pass_through_tokens(call)
     if call_type == "aembedding":
         return _prompt_tokens(call)
     return _media_tokens(call) if call_type in _MEDIA else None
 
 
 def used_tokens(response: Any) -> int | None:
-    """The tokens that a response reports, or ``None`` if it reports none."""
-    # The last event of a stream has the response in it. So has what is passed through, as text.
+    """Returns the token usage that a response reports, or ``None`` if it reports none."""
+    # The last event of a stream wraps the response. A pass-through result wraps it as text.
     response = _field(response, "response") or response
     if isinstance(response, str):
         with suppress(ValueError):
@@ -114,38 +115,43 @@ def used_tokens(response: Any) -> int | None:
         or _field(response, "usageMetadata")
         or _field(_field(response, "meta"), "billed_units")
     )
-    # Anthropic has no total, and counts cached tokens apart.
+    # Anthropic reports no total, and counts cached tokens separately.
     parts = ("input", "cache_creation_input", "cache_read_input", "output")
     total = _field(usage, "total_tokens") or _field(usage, "totalTokenCount")
     return int(total or sum(_field(usage, f"{part}_tokens") or 0 for part in parts)) or None
 
 
 def hides_usage(call: Call) -> bool:
-    """Whether a call keeps the provider's count from LiteLLM, which then guesses it. Streams of
-    completions in OpenAI's dialect have it only if they are asked for it.
+    """Returns true if a call hides the provider's usage from LiteLLM, which then estimates it.
+    OpenAI-style completion streams include the usage only on request.
     """
-    if {"stream", "stream_options"} & {*_mapping(call.get("extra_body")), *_dropped(call)}:
+    if {"stream", "stream_options"} & {
+        *_as_mapping(call.get("extra_body")),
+        *_dropped_params(call),
+    }:
         return True
     is_asked = any(
-        _field(one, "include_usage") is True for one in _values(call, ("stream_options",))
+        _field(one, "include_usage") is True for one in _find_values(call, ("stream_options",))
     )
-    if is_asked or not any(_values(call, ("stream",))):
+    if is_asked or not any(_find_values(call, ("stream",))):
         return False
     if call["call_type"] in PASS_THROUGH:
-        return bool(_values(call, ("messages", "prompt"))) and "claude" not in _model(call)
+        return bool(_find_values(call, ("messages", "prompt"))) and "claude" not in _model_name(
+            call
+        )
     if call["call_type"] not in ("acompletion", "atext_completion"):
         return False
-    known = litellm.get_supported_openai_params(_model(call), call.get("custom_llm_provider"))
+    known = litellm.get_supported_openai_params(_model_name(call), call.get("custom_llm_provider"))
     return "stream_options" in (known or ())
 
 
 def bad_request(call: Call, message: str) -> Exception:
-    """The error that LiteLLM's proxy makes a 400 of."""
-    error: Exception = litellm.BadRequestError(message, model=_model(call), llm_provider="")
+    """Creates the error that LiteLLM's proxy returns as a 400."""
+    error: Exception = litellm.BadRequestError(message, model=_model_name(call), llm_provider="")
     return error
 
 
-def _passed_tokens(call: Call) -> int | None:
+def _pass_through_tokens(call: Call) -> int | None:
     route = str(call.get("route") or call.get("endpoint"))
     if in_route := re.search(r"/models/([^/:]+):", route):
         call = {**call, "model": in_route[1]}
@@ -155,106 +161,106 @@ def _passed_tokens(call: Call) -> int | None:
         return _media_tokens(call)
     if _EMBEDDING_ROUTE.fullmatch(route):
         return _prompt_tokens(call)
-    if _SESSION_ROUTE.search(route) or _values(call, ("input_file_id", "requests", "batch")):
+    if _SESSION_ROUTE.search(route) or _find_values(call, ("input_file_id", "requests", "batch")):
         raise bad_request(call, _NO_BOUND)
-    if not _values(call, _QUESTIONS):
+    if not _find_values(call, _INPUTS):
         return None
     bounds = next((of for part, of in _ROUTE_BOUNDS.items() if part in route), _CHAT)
-    return _prompt_tokens(call) + _answer_tokens(call, bounds)
+    return _prompt_tokens(call) + _output_tokens(call, bounds)
 
 
 def _media_tokens(call: Call) -> int | None:
     prices = [name for name, price in _model_info(call).items() if price]
     if not any(re.search("cost_per.*_token$", name) for name in prices):
         return None
-    return max(1, _prompt_tokens(call) + (_longest_answer(call) or 0) * _choices(call))
+    return max(1, _prompt_tokens(call) + (_max_output_tokens(call) or 0) * _count_choices(call))
 
 
 def _prompt_tokens(call: Call) -> int:
-    pieces = list(_pieces(_values(call, _PROMPTS)))
+    pieces = list(_prompt_pieces(_find_values(call, _PROMPTS)))
     text = "\n".join(piece for piece in pieces if isinstance(piece, str))
     others = sum(piece for piece in pieces if isinstance(piece, int))
-    return int(litellm.token_counter(_model(call), text=text)) + others
+    return int(litellm.token_counter(_model_name(call), text=text)) + others
 
 
-def _pieces(value: Any, field: Any = None) -> Iterator[str | int]:
-    """The texts in a prompt, and the number of tokens of everything else."""
+def _prompt_pieces(value: Any, field: Any = None) -> Iterator[str | int]:
+    """Yields the strings in a prompt, and a token count for each other value."""
     if isinstance(value, str):
         yield _FILE_TOKENS if field in _FILE_FIELDS and _FILE.fullmatch(value) else value
     elif isinstance(value, Mapping):
-        for name, member in value.items():
+        for name, item in value.items():
             yield str(name)
-            yield from _pieces(member, name)
+            yield from _prompt_pieces(item, name)
     elif isinstance(value, list | tuple):
-        for member in value:
-            yield from _pieces(member)
-    elif hasattr(value, "model_fields_set"):  # A message of an earlier answer.
-        yield from _pieces(dict(value))
+        for item in value:
+            yield from _prompt_pieces(item)
+    elif hasattr(value, "model_fields_set"):  # A message from an earlier response.
+        yield from _prompt_pieces(dict(value))
     else:  # Such as a number, in a prompt that is an array of tokens.
         yield 1
 
 
-def _answer_tokens(call: Call, bounds: tuple[str, ...]) -> int:
-    asked = [_count(value) for value in _values(call, bounds)]
-    # In `extra_body`, a null replaces the argument. To some servers, 0 and -1 mean "no bound".
-    extra = _mapping(call.get("extra_body"))
-    is_lifted = any(extra.get(name, 1) is None or name in _dropped(call) for name in bounds)
-    longest = max(asked) if asked and min(asked) > 0 and not is_lifted else _longest_answer(call)
+def _output_tokens(call: Call, bounds: tuple[str, ...]) -> int:
+    asked = [_parse_count(value) for value in _find_values(call, bounds)]
+    # In `extra_body`, a null overrides the argument. Some servers treat 0 and -1 as unlimited.
+    extra = _as_mapping(call.get("extra_body"))
+    is_lifted = any(extra.get(name, 1) is None or name in _dropped_params(call) for name in bounds)
+    longest = max(asked) if asked and min(asked) > 0 and not is_lifted else _max_output_tokens(call)
     if longest is None:
         name = bounds[0] if bounds else "max_output_tokens in the model's model_info"
         raise bad_request(call, f"the model's longest answer is not known: set {name}")
-    # Each of a list of prompts gets its own answers.
-    lists = [value for value in _values(call, ("prompt",)) if isinstance(value, list)]
+    # Each prompt in a list gets its own outputs.
+    lists = [value for value in _find_values(call, ("prompt",)) if isinstance(value, list)]
     prompts = [sum(not isinstance(one, int) for one in value) for value in lists]
-    return longest * _choices(call) * max([1, *prompts])
+    return longest * _count_choices(call) * max([1, *prompts])
 
 
-def _choices(call: Call) -> int:
-    return max([1, *map(_count, _values(call, _CHOICES))])
+def _count_choices(call: Call) -> int:
+    return max([1, *map(_parse_count, _find_values(call, _CHOICES))])
 
 
-def _longest_answer(call: Call) -> int | None:
-    return _count(_model_info(call).get("max_output_tokens")) or None
+def _max_output_tokens(call: Call) -> int | None:
+    return _parse_count(_model_info(call).get("max_output_tokens")) or None
 
 
 def _model_info(call: Call) -> Mapping[str, Any]:
-    """What LiteLLM's list of models says, or else the model's entry in the router."""
-    model = _model(call)
+    """Returns the model's properties from LiteLLM's model list, or else from the router's entry."""
+    model = _model_name(call)
     listed = litellm.model_cost.get(model) or litellm.model_cost.get(model.partition("/")[2])
-    configured = _mapping(call.get("model_info")).items()
+    configured = _as_mapping(call.get("model_info")).items()
     return {**{name: value for name, value in configured if value}, **(listed or {})}
 
 
-def _model(call: Call) -> str:
+def _model_name(call: Call) -> str:
     return str(call.get("model") or "")
 
 
-def _values(call: Call, paths: tuple[str, ...]) -> list[Any]:
-    """The values at paths such as ``config.tools``, in all places from which they are sent."""
+def _find_values(call: Call, paths: tuple[str, ...]) -> list[Any]:
+    """Returns the values at paths such as ``config.tools``, from every body that is sent."""
     if call.get("call_type") == "pass_through_endpoint":
         bodies = [call]
     elif call.get("call_type") == "allm_passthrough_route":
-        bodies = [_mapping(call.get("data")), _mapping(call.get("json"))]
+        bodies = [_as_mapping(call.get("data")), _as_mapping(call.get("json"))]
     else:
-        bodies = [call, _mapping(call.get("extra_body"))]
+        bodies = [call, _as_mapping(call.get("extra_body"))]
     values = (reduce(_field, path.split("."), body) for body in bodies for path in paths)
     return [value for value in values if value is not None]
 
 
-def _dropped(call: Call) -> list[str]:
+def _dropped_params(call: Call) -> list[str]:
     names = call.get("additional_drop_params")
     return [str(name) for name in names] if isinstance(names, list) else []
 
 
-def _count(value: Any) -> int:
-    """What a lenient server makes of a number, such as ``"500"``; 0 if it is none."""
+def _parse_count(value: Any) -> int:
+    """Parses a number as a lenient server would, such as ``"500"``. Returns 0 if it is invalid."""
     try:
         return max(0, int(float(value)))
     except (TypeError, ValueError, OverflowError):
         return 0
 
 
-def _mapping(value: Any) -> Mapping[str, Any]:
+def _as_mapping(value: Any) -> Mapping[str, Any]:
     return value if isinstance(value, Mapping) else {}
 
 

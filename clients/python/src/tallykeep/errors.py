@@ -1,24 +1,24 @@
-"""What a call raises.
+"""The exceptions that calls raise.
 
-An :class:`OutageError` says that the cluster gave no result. Checks and reservations do not raise
-it: the client's ``fallback`` decides them. Everything else is a mistake of the program or of its
-configuration, and is there until somebody mends it.
+An :class:`OutageError` means that the cluster returned no result. Checks and reservations do not
+raise it, because the client's ``fallback`` decides them. All other exceptions indicate a
+programming or configuration error, and persist until it is fixed.
 
-An argument of the wrong type is a ``TypeError``, one that is out of bounds a ``ValueError``. Both
-name it, and nothing was sent.
+An argument of the wrong type raises a ``TypeError``, and one that is out of range a ``ValueError``.
+Both name the argument, and are raised before anything is sent.
 """
 
 from __future__ import annotations
 
 
 class TallykeepError(Exception):
-    """A call that has no result.
+    """The base class of the errors of a failed call.
 
     Attributes:
-        status: the status of the last answer, 400 to 599; None if there was none.
-        code: the stable word of the last answer's problem (RFC 9457), like ``no_leader``.
-        retryable: whether the same call may work later. It may also have been carried out by now:
-            give both calls the same ``idempotency_key``, and it counts once.
+        status: the HTTP status of the last response, 400 to 599; None if there was none.
+        code: the stable error code of the last response (RFC 9457), such as ``no_leader``.
+        retryable: whether a retry may succeed. The call may already have been applied, so pass the
+            same ``idempotency_key`` to both calls to count it once.
     """
 
     def __init__(
@@ -36,28 +36,26 @@ class TallykeepError(Exception):
 
 
 class OutageError(TallykeepError):
-    """The cluster gave no result: a :class:`NoAnswerError` or a :class:`ServerError`."""
+    """The cluster returned no result: a :class:`NoAnswerError` or a :class:`ServerError`."""
 
 
 class NoAnswerError(OutageError):
-    """No node could be reached, none answered in time, an export was cut off, or too many calls of
-    this program wait (``too_many_calls``). Has no status.
+    """No node was reachable, none responded in time, an export was interrupted, or too many calls
+    are queued in this process (``too_many_calls``). Its ``status`` is None.
     """
 
 
 class ServerError(OutageError):
-    """The last answer was a 5xx, like 503 ``no_leader`` or 507 ``object_full``, a 429 like
+    """The last response was a 5xx, such as 503 ``no_leader`` or 507 ``object_full``, a 429 such as
     ``token_rate_limited``, or a proxy's 408.
     """
 
 
 class RequestError(TallykeepError):
-    """The cluster refused the request with a 4xx, and the message says why: an unknown policy, a
-    wrong token.
-    """
+    """The cluster rejected the request with a 4xx, such as for an unknown policy or a bad token."""
 
 
 class ProtocolError(TallykeepError):
-    """What answers is not tallykeep: another server is at the endpoint or in between, there is a
-    wrong path in the endpoint, or the certificate is not trusted.
+    """The server at the endpoint is not tallykeep: another server responded, the endpoint's path is
+    wrong, or the certificate is not trusted.
     """

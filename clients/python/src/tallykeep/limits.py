@@ -1,11 +1,12 @@
-"""A storage for the package `limits <https://limits.readthedocs.io>`_, and so for what is built on
-it, such as Flask-Limiter and slowapi. They then count in a tallykeep cluster.
+"""A storage for the package `limits <https://limits.readthedocs.io>`_, and for libraries built on
+it, such as Flask-Limiter and slowapi. It keeps their counters in a tallykeep cluster.
 
-To import this module registers the schemes ``tallykeep`` and ``async+tallykeep``, and
+Importing this module registers the schemes ``tallykeep`` and ``async+tallykeep``, and
 ``tallykeep+https`` and ``async+tallykeep+https`` for nodes with TLS.
 
-A fixed window of the library is one of the cluster: it starts with its first request. The other
-strategies need times and counts that the API does not return. The library refuses them here.
+The library's fixed window maps to the cluster's, which starts with its first request. The other
+strategies need times and counts that the API does not return. The library rejects them for this
+storage.
 """
 
 from __future__ import annotations
@@ -22,105 +23,107 @@ from ._client import Client
 from .errors import TallykeepError
 from .results import Decision
 
-# The type of all checks of these storages.
+# The limiter type of all checks that these storages make.
 _TYPE = "limits"
 
 
 class Storage(limits.storage.Storage):
-    """Counts in a cluster, for code that blocks: ``tallykeep://10.0.0.1:7001,10.0.0.2:7001``."""
+    """A blocking storage in a cluster, for URIs like
+    ``tallykeep://10.0.0.1:7001,10.0.0.2:7001``.
+    """
 
     STORAGE_SCHEME = ["tallykeep", "tallykeep+https"]  # noqa: RUF012
 
     def __init__(self, uri: str, wrap_exceptions: bool = False, **options: Any) -> None:
         """Does no I/O. ``options`` are arguments of :class:`tallykeep.Client`."""
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
-        self.client = Client(_endpoints(uri), **options)
+        self.client = Client(_parse_endpoints(uri), **options)
 
     @property
     def base_exceptions(self) -> type[Exception]:
-        """What the methods raise. In an outage, the client's ``fallback`` counts instead."""
+        """The exception that the methods raise. Outages are handled by the ``fallback``."""
         return TallykeepError
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        """Adds to the count of a window, and gives it."""
-        return _count(self.client.check(**_request(key, expiry, amount)))
+        """Adds ``amount`` to the key's current window, and returns the new count."""
+        return _used_requests(self.client.check(**_check_args(key, expiry, amount)))
 
     def get(self, key: str) -> int:
-        """The count of a window."""
-        return _count(self.client.check(**_look(key)))
+        """Returns the count of the key's current window."""
+        return _used_requests(self.client.check(**_peek_args(key)))
 
     def get_expiry(self, key: str) -> float:
-        """When a window ends, in seconds since the Unix epoch."""
-        return _end_s(self.client.check(**_look(key)))
+        """Returns the end of the key's current window, in seconds since the Unix epoch."""
+        return _window_end_s(self.client.check(**_peek_args(key)))
 
     def check(self) -> bool:
-        """Whether the cluster decides."""
+        """Returns true if the cluster is available to decide checks."""
         try:
-            return self.client.check(**_request("check", 1, 0)).counted
+            return self.client.check(**_check_args("check", 1, 0)).counted
         except TallykeepError:
             return False
 
     def reset(self) -> int | None:
-        """Not supported, as by other storages: a token for checks cannot list limiters."""
+        """Not supported, because a token that may only check cannot list limiters."""
         raise NotImplementedError
 
     def clear(self, key: str) -> None:
-        """Forgets a window."""
+        """Resets the key's counter."""
         self.client.reset(key, _TYPE)
 
 
 class AsyncStorage(limits.aio.storage.Storage):
-    """The same as :class:`Storage`, for asyncio."""
+    """The asyncio version of :class:`Storage`."""
 
     STORAGE_SCHEME = ["async+tallykeep", "async+tallykeep+https"]  # noqa: RUF012
 
     def __init__(self, uri: str, wrap_exceptions: bool = False, **options: Any) -> None:
-        """See :class:`Storage`."""
+        """Does no I/O. ``options`` are arguments of :class:`tallykeep.AsyncClient`."""
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
-        self.client = AsyncClient(_endpoints(uri), **options)
+        self.client = AsyncClient(_parse_endpoints(uri), **options)
 
     @property
     def base_exceptions(self) -> type[Exception]:
-        """See :class:`Storage`."""
+        """The exception that the methods raise. Outages are handled by the ``fallback``."""
         return TallykeepError
 
     async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        """See :class:`Storage`."""
-        return _count(await self.client.check(**_request(key, expiry, amount)))
+        """Adds ``amount`` to the key's current window, and returns the new count."""
+        return _used_requests(await self.client.check(**_check_args(key, expiry, amount)))
 
     async def get(self, key: str) -> int:
-        """See :class:`Storage`."""
-        return _count(await self.client.check(**_look(key)))
+        """Returns the count of the key's current window."""
+        return _used_requests(await self.client.check(**_peek_args(key)))
 
     async def get_expiry(self, key: str) -> float:
-        """See :class:`Storage`."""
-        return _end_s(await self.client.check(**_look(key)))
+        """Returns the end of the key's current window, in seconds since the Unix epoch."""
+        return _window_end_s(await self.client.check(**_peek_args(key)))
 
     async def check(self) -> bool:
-        """See :class:`Storage`."""
+        """Returns true if the cluster is available to decide checks."""
         try:
-            return (await self.client.check(**_request("check", 1, 0))).counted
+            return (await self.client.check(**_check_args("check", 1, 0))).counted
         except TallykeepError:
             return False
 
     async def reset(self) -> int | None:
-        """See :class:`Storage`."""
+        """Not supported, because a token that may only check cannot list limiters."""
         raise NotImplementedError
 
     async def clear(self, key: str) -> None:
-        """See :class:`Storage`."""
+        """Resets the key's counter."""
         await self.client.reset(key, _TYPE)
 
 
-def _endpoints(uri: str) -> list[str]:
+def _parse_endpoints(uri: str) -> list[str]:
     scheme, _, hosts = uri.partition("://")
     prefix = "https://" if scheme.endswith("+https") else "http://"
     return [prefix + host for host in hosts.split(",")]
 
 
-def _request(key: str, expiry_s: int, cost: int) -> dict[str, Any]:
-    """Arguments of a check. The library compares the count with the limit itself, and tells it to
-    no storage. So the cluster counts with a limit that nobody reaches.
+def _check_args(key: str, expiry_s: int, cost: int) -> dict[str, Any]:
+    """Returns the arguments of a check. The library compares the count with the limit itself, and
+    does not pass the limit to a storage, so the cluster counts against an unreachable limit.
     """
     window_ms = expiry_s * 1000
     return {
@@ -132,18 +135,18 @@ def _request(key: str, expiry_s: int, cost: int) -> dict[str, Any]:
     }
 
 
-def _look(key: str) -> dict[str, Any]:
-    """Arguments of a check that counts nothing. The library does not say how long the window is,
-    but each key of a ``RateLimitItem`` ends with it: ``…/5/1/minute``.
+def _peek_args(key: str) -> dict[str, Any]:
+    """Returns the arguments of a check that counts nothing. The library does not pass the window's
+    length, but each key of a ``RateLimitItem`` ends with it: ``…/5/1/minute``.
     """
     window = "".join(key.split("/")[-2:])
-    return _request(key, limits.parse(f"1/{window}").get_expiry(), 0)
+    return _check_args(key, limits.parse(f"1/{window}").get_expiry(), 0)
 
 
-def _count(decision: Decision) -> int:
+def _used_requests(decision: Decision) -> int:
     return REQUESTS_MAX - decision.remaining
 
 
-def _end_s(decision: Decision) -> float:
-    # Where nothing is counted, the library wants the present.
-    return decision.reset_time_ms / 1000 if _count(decision) else time.time()
+def _window_end_s(decision: Decision) -> float:
+    # If nothing is counted, the library expects the current time.
+    return decision.reset_time_ms / 1000 if _used_requests(decision) else time.time()

@@ -1,4 +1,4 @@
-"""Budgets of tokens for language models that are called with `LiteLLM <https://docs.litellm.ai>`_."""
+"""Token budgets for language models that are called with `LiteLLM <https://docs.litellm.ai>`_."""
 
 from __future__ import annotations
 
@@ -22,32 +22,32 @@ from .results import Limit
 __all__ = ["Call", "TokenBudget", "most_tokens", "payer"]
 
 Details = dict[str, Any]
-"""What LiteLLM keeps for all attempts of a request, and passes to the hooks of its log."""
+"""The state that LiteLLM keeps across all attempts of a request, and passes to logging hooks."""
 
 _logger = logging.getLogger("tallykeep")
 
 # How long after the end of a request the proxy may still report its usage.
 _REPORT_S = 3
-# Statuses of calls that somebody has given up on, while the model may have gone on.
-_GIVEN_UP = (408, 499, 504)
-# Calls at whose end LiteLLM runs only the hooks of its log, as for streams.
+# Statuses of calls that were abandoned, although the model may have continued.
+_ABANDONED_STATUSES = (408, 499, 504)
+# Call types for which LiteLLM runs only the logging hooks at the end, as for streams.
 _ONLY_LOGGED = (*PASS_THROUGH, "acreate_interaction")
-# Errors with which a provider says that it does nothing.
-_REFUSALS = ("RateLimitError", "InternalServerError", "ServiceUnavailableError")
+# Errors that mean that the provider rejected the call without processing it.
+_REJECTIONS = ("RateLimitError", "InternalServerError", "ServiceUnavailableError")
 
 # The details of the latest request of this task, or of the task that started it.
 _latest: ContextVar[Details | None] = ContextVar("latest", default=None)
 
 
 def payer(call: Call) -> str:
-    """Who pays for a call: the key that LiteLLM's proxy was asked with or, if there is no proxy,
-    the argument ``user``.
+    """Returns who pays for a call: the hash of the API key that was sent to LiteLLM's proxy or,
+    without a proxy, the ``user`` argument.
 
     Raises:
-        litellm.BadRequestError: there is neither.
+        litellm.BadRequestError: the call has neither.
     """
     # The proxy removes this name from the metadata that its callers send.
-    identifier = _metadata(call, "user_api_key_hash") or call.get("user")
+    identifier = _metadata_value(call, "user_api_key_hash") or call.get("user")
     if identifier is None:
         raise bad_request(call, "a call with a budget needs the argument user")
     return str(identifier)
@@ -55,7 +55,7 @@ def payer(call: Call) -> str:
 
 @dataclass(eq=False)
 class _Attempt:
-    """One call of a model that is reserved and not yet settled."""
+    """One call of a model, with a reservation that is not yet settled."""
 
     reservation: AsyncReservation
     tokens: int
@@ -64,36 +64,36 @@ class _Attempt:
 
 
 @dataclass
-class _Request:
-    """What a budget knows of a request. LiteLLM copies and prints it."""
+class _RequestState:
+    """A budget's state for one request. LiteLLM copies and prints this object."""
 
     attempts: list[_Attempt] = field(default_factory=list)
-    # Those that have begun an attempt. Attempts that run at the same time have different ones.
+    # The ids of the tasks that have started an attempt. Concurrent attempts have different tasks.
     tasks: list[int] = field(default_factory=list)
     hides_usage: bool = False
 
-    def running(self) -> _Attempt | None:
-        """The innermost attempt that the current task is in."""
-        return next((one for one in reversed(self.attempts) if one.task == _task()), None)
+    def current_attempt(self) -> _Attempt | None:
+        """Returns the innermost attempt of the current task, if any."""
+        return next((one for one in reversed(self.attempts) if one.task == _task_id()), None)
 
     def is_translating(self) -> bool:
-        """Whether LiteLLM is calling itself, to put the running attempt into another API."""
-        attempt = self.running()
+        """Returns true if LiteLLM is calling itself to translate the attempt to another API."""
+        attempt = self.current_attempt()
         return attempt is not None and not attempt.is_sent
 
 
 class TokenBudget(CustomLogger):
-    """Before a call, reserves the most tokens that it can use. After it, commits those that it has
-    used. Put it into ``litellm.callbacks``.
+    """Reserves the maximum number of tokens before a call, and commits the actual number after it.
+    Add an instance to ``litellm.callbacks``.
 
-    A request can make several attempts: retries, fallbacks, or several models at once. Each may
-    cost something, so each has its own reservation. Whichever hook first learns of its end settles
-    it. If none does, the end of the proxy's request does, or else ``ttl_ms``.
+    A request can make several attempts: retries, fallbacks, or several models at once. Each may use
+    tokens, so each has its own reservation. The first hook that sees an attempt end settles it.
+    Otherwise it is settled when the proxy's request ends, or else after ``ttl_ms``.
     """
 
-    # Or a caller of the proxy could switch off the hooks at the end of a stream, with "no-log".
+    # Otherwise a caller of the proxy could disable the hooks at the end of a stream with "no-log".
     runs_on_no_log_requests = True
-    # Also of a stream that fails and has a fallback.
+    # Also run the failure hook for a stream that fails and has a fallback.
     logs_every_failed_attempt = True
 
     def __init__(
@@ -106,20 +106,19 @@ class TokenBudget(CustomLogger):
         tokens: Callable[[Call], int | None] = most_tokens,
         ttl_ms: int = 600_000,
     ) -> None:
-        """Does no I/O.
+        """Creates a budget. Does no I/O.
 
         Args:
-            client: reserves and commits. In an outage, its ``fallback`` decides.
-            type: this and ``limits`` as of :meth:`tallykeep.AsyncClient.reserve`. All limits count
-                tokens, except those of ``"concurrency"``.
-            limits: see ``type``.
-            identifier: says who pays for a call.
-            tokens: says how many tokens a call can use at most, or ``None`` to let it pass.
-            ttl_ms: how long a call can take: 1 to 86,400,000 (a day). After that, or if the program
-                dies, what is reserved stays counted.
+            client: reserves and commits. During an outage, its ``fallback`` decides.
+            type: see :meth:`tallykeep.AsyncClient.reserve`.
+            limits: as for ``reserve``. All limits count tokens, except ``"concurrency"`` limits.
+            identifier: returns who pays for a call.
+            tokens: returns a call's maximum number of tokens, or ``None`` to not count the call.
+            ttl_ms: maximum duration of a call: 1 to 86,400,000 (a day). After that, or if the
+                program crashes, the reserved tokens stay counted.
         """
         super().__init__()
-        # LiteLLM takes two objects for the same one if no public attribute tells them apart.
+        # LiteLLM treats two callbacks as duplicates unless a public attribute distinguishes them.
         self.id = uuid.uuid4().hex
         self._key = f"tallykeep_{self.id}"
         self._client = client
@@ -128,20 +127,20 @@ class TokenBudget(CustomLogger):
         self._identifier = identifier
         self._tokens = tokens
         self._ttl_ms = ttl_ms
-        # The event loop holds its tasks only weakly.
+        # The event loop keeps only weak references to its tasks.
         self._closing: set[asyncio.Task[None]] = set()
 
     async def async_pre_call_hook(
         self, user_api_key_dict: Any, cache: Any, data: Call, call_type: str
     ) -> None:
-        """The proxy has a request. Reserves if it passes it through, which has no other hook."""
-        details, task = _details(data), asyncio.current_task()
+        """Starts tracking a proxy request. Reserves for pass-through, which has no later hook."""
+        details, task = _call_details(data), asyncio.current_task()
         _latest.set(details)
-        request = self._request(details)
+        request = self._request_state(details)
         if task is not None:
-            task.add_done_callback(lambda _: self._close(request))
+            task.add_done_callback(lambda _: self._settle_remaining(request))
         if call_type == "pass_through_endpoint":
-            # The whole body is the caller's, also what looks like LiteLLM's own arguments.
+            # The caller controls the whole body, including what looks like LiteLLM's arguments.
             key = {"user_api_key_hash": user_api_key_dict.api_key}
             own: dict[str, Any] = {"metadata": key, "litellm_metadata": key, "model_info": None}
             own |= {"route": user_api_key_dict.request_route, "call_type": call_type}
@@ -150,43 +149,43 @@ class TokenBudget(CustomLogger):
             await self._reserve(request, call)
 
     async def async_pre_call_deployment_hook(self, kwargs: Call, call_type: Any) -> None:
-        """An attempt begins. Reserves.
+        """Reserves tokens at the start of an attempt.
 
         Raises:
-            litellm.BudgetExceededError: fewer tokens are left. LiteLLM's router does not take it
-                for a failure of the model.
-            litellm.BadRequestError: as of :func:`most_tokens` and :func:`payer`.
-            TallykeepError: as of :meth:`tallykeep.AsyncClient.reserve`.
+            litellm.BudgetExceededError: too few tokens are left. LiteLLM's router does not treat
+                this as a failure of the model.
+            litellm.BadRequestError: see :func:`most_tokens` and :func:`payer`.
+            TallykeepError: see :meth:`tallykeep.AsyncClient.reserve`.
         """
         log, before = kwargs["litellm_logging_obj"], _latest.get() or {}
         details = log.model_call_details
-        # Only for a call of Google's API does the translation get details of its own.
+        # A translated call gets its own details only if the original call uses Google's API.
         is_google = "generate_content" in str(before.get("call_type"))
-        if is_google and self._request(before).is_translating():
-            details[self._key] = self._request(before)
-        request = self._request(details)
+        if is_google and self._request_state(before).is_translating():
+            details[self._key] = self._request_state(before)
+        request = self._request_state(details)
         call = {**kwargs, "call_type": call_type.value if call_type else log.call_type}
-        # Only callers of the proxy have a reason to make LiteLLM guess.
-        if _metadata(call, "user_api_key_hash") and hides_usage(call):
+        # Only callers of the proxy have a motive to hide their usage.
+        if _metadata_value(call, "user_api_key_hash") and hides_usage(call):
             request.hides_usage = True
         if request.is_translating():
             return
-        if _follows_refused_stream(kwargs, details):
-            await self._settle(request, request.running(), 0)
+        if _follows_rejected_stream(kwargs, details):
+            await self._settle(request, request.current_attempt(), 0)
         _latest.set(details)
         await self._reserve(request, call)
 
     def log_pre_api_call(self, model: str, messages: Any, kwargs: Details) -> None:
-        """The request goes to the provider."""
-        for attempt in self._request(kwargs).attempts:
+        """Marks the request's attempts as sent to the provider."""
+        for attempt in self._request_state(kwargs).attempts:
             attempt.is_sent = True
 
     async def async_post_call_success_deployment_hook(
         self, request_data: Call, response: Any, call_type: Any
     ) -> None:
-        """An attempt has its whole answer. Commits."""
-        request = self._request(_details(request_data))
-        await self._settle(request, request.running(), used_tokens(response))
+        """Commits the used tokens when an attempt has received its complete response."""
+        request = self._request_state(_call_details(request_data))
+        await self._settle(request, request.current_attempt(), used_tokens(response))
 
     async def async_post_call_failure_deployment_hook(
         self,
@@ -195,16 +194,16 @@ class TokenBudget(CustomLogger):
         call_type: Any,
         fallback_depth: int | None = None,
     ) -> None:
-        """An attempt has failed. Gives the tokens back, unless the model may have used them."""
-        request = self._request(_details(request_data))
-        if attempt := request.running():
-            await self._settle(request, attempt, _used_by_failure(attempt, exception))
+        """Refunds the tokens of a failed attempt, unless the model may have used them."""
+        request = self._request_state(_call_details(request_data))
+        if attempt := request.current_attempt():
+            await self._settle(request, attempt, _usage_after_failure(attempt, exception))
 
     async def async_log_success_event(
         self, kwargs: Details, response_obj: Any, start_time: Any, end_time: Any
     ) -> None:
-        """A request has its answer. Commits if LiteLLM runs no hook at the attempt's end."""
-        request = self._request(kwargs)
+        """Commits a successful request if LiteLLM runs no hook at the end of its attempt."""
+        request = self._request_state(kwargs)
         last = request.attempts[-1] if request.attempts else None
         if kwargs.get("cache_hit"):
             await self._settle(request, last, 0)
@@ -215,8 +214,8 @@ class TokenBudget(CustomLogger):
     async def async_log_failure_event(
         self, kwargs: Details, response_obj: Any, start_time: Any, end_time: Any
     ) -> None:
-        """A stream has broken, or something has refused the call, such as another budget."""
-        await self._fail(kwargs, kwargs.get("exception"))
+        """Settles an attempt whose stream broke, or that another callback rejected."""
+        await self._settle_failure(kwargs, kwargs.get("exception"))
 
     async def async_post_call_failure_hook(
         self,
@@ -225,16 +224,18 @@ class TokenBudget(CustomLogger):
         user_api_key_dict: Any,
         traceback_str: str | None = None,
     ) -> None:
-        """A request of the proxy has failed, such as one that it has passed through."""
-        await self._fail(_latest.get() or {}, original_exception)
+        """Settles a failed request of the proxy, such as a pass-through request."""
+        await self._settle_failure(_latest.get() or {}, original_exception)
 
-    def _request(self, details: Details | None) -> _Request:
-        # It lives as long as the details, under a name that no caller can guess. The id of a call
-        # would not do: callers of the proxy can choose it.
-        return _Request() if details is None else details.setdefault(self._key, _Request())
+    def _request_state(self, details: Details | None) -> _RequestState:
+        # The state lives as long as the details, under a key that no caller can guess. The call id
+        # would be unsafe as a key, because callers of the proxy can choose it.
+        return (
+            _RequestState() if details is None else details.setdefault(self._key, _RequestState())
+        )
 
-    async def _reserve(self, request: _Request, call: Call) -> None:
-        request.tasks.append(_task())
+    async def _reserve(self, request: _RequestState, call: Call) -> None:
+        request.tasks.append(_task_id())
         tokens = self._tokens(call)
         if tokens is None:
             return
@@ -252,21 +253,23 @@ class TokenBudget(CustomLogger):
         if reservation is None:
             message = f"the call can use {tokens} tokens: try again in {decision.retry_after_s} s"
             raise litellm.BudgetExceededError(tokens, decision.remaining, message)
-        request.attempts.append(_Attempt(reservation, tokens, _task()))
+        request.attempts.append(_Attempt(reservation, tokens, _task_id()))
 
-    async def _fail(self, details: Details, error: object) -> None:
-        request = self._request(details)
-        attempt = request.running()
-        # Of several models at once, one that fails must not give back the tokens of another.
+    async def _settle_failure(self, details: Details, error: object) -> None:
+        request = self._request_state(details)
+        attempt = request.current_attempt()
+        # If several models run at once, one that fails must not refund the tokens of another.
         if attempt is None and request.attempts and len(set(request.tasks)) == 1:
             attempt = request.attempts[0]
         if attempt is not None:
             has_begun = details.get("completion_start_time")
-            used = None if has_begun else _used_by_failure(attempt, error)
+            used = None if has_begun else _usage_after_failure(attempt, error)
             await self._settle(request, attempt, used)
 
-    async def _settle(self, request: _Request, attempt: _Attempt | None, used: int | None) -> None:
-        """Commits an attempt. If ``used`` is not known, the tokens stay counted as reserved."""
+    async def _settle(
+        self, request: _RequestState, attempt: _Attempt | None, used: int | None
+    ) -> None:
+        """Commits an attempt. If ``used`` is None, the reserved tokens stay counted."""
         if attempt is None:
             return
         request.attempts.remove(attempt)
@@ -277,8 +280,8 @@ class TokenBudget(CustomLogger):
         except TallykeepError as error:
             _logger.warning("%d tokens stay counted as reserved: %s", attempt.tokens, error)
 
-    def _close(self, request: _Request) -> None:
-        """Settles what no hook has by the end of the proxy's request."""
+    def _settle_remaining(self, request: _RequestState) -> None:
+        """Settles the attempts that no hook has settled by the end of the proxy's request."""
 
         async def close() -> None:
             await asyncio.sleep(_REPORT_S)
@@ -291,36 +294,36 @@ class TokenBudget(CustomLogger):
             task.add_done_callback(self._closing.discard)
 
 
-def _task() -> int:
+def _task_id() -> int:
     return id(asyncio.current_task())
 
 
-def _details(call: Call) -> Details | None:
+def _call_details(call: Call) -> Details | None:
     return getattr(call.get("litellm_logging_obj"), "model_call_details", None)
 
 
-def _used_by_failure(attempt: _Attempt, error: object) -> int | None:
+def _usage_after_failure(attempt: _Attempt, error: object) -> int | None:
     status = getattr(error, "status_code", None)
     is_lost = status is None or isinstance(error, litellm.APIConnectionError)
-    return None if status in _GIVEN_UP or (is_lost and attempt.is_sent) else 0
+    return None if status in _ABANDONED_STATUSES or (is_lost and attempt.is_sent) else 0
 
 
 def _is_abandoned(details: Details) -> bool:
-    """Whether the caller has left a stream. The usage is then a guess from what was sent to it."""
-    return bool(_metadata(details.get("litellm_params") or {}, "client_disconnected"))
+    """Returns true if the caller disconnected from a stream. The usage is then only an estimate."""
+    return bool(_metadata_value(details.get("litellm_params") or {}, "client_disconnected"))
 
 
-def _follows_refused_stream(call: Call, details: Details) -> bool:
-    """Whether the attempt before was a stream that the provider refused. The router opens some
-    streams itself, such as Gemini's, and runs no hook if that fails.
+def _follows_rejected_stream(call: Call, details: Details) -> bool:
+    """Returns true if the previous attempt was a stream that the provider rejected. The router
+    opens some streams itself, such as Gemini's, and runs no hook if that fails.
     """
-    previous = _metadata(call, "previous_models")
+    previous = _metadata_value(call, "previous_models")
     before = previous[-1] if isinstance(previous, list | tuple) else None
-    is_refused = isinstance(before, Mapping) and before.get("exception_type") in _REFUSALS
-    return is_refused and bool(details.get("stream")) and not details.get("completion_start_time")
+    is_rejected = isinstance(before, Mapping) and before.get("exception_type") in _REJECTIONS
+    return is_rejected and bool(details.get("stream")) and not details.get("completion_start_time")
 
 
-def _metadata(call: Call, name: str) -> Any:
-    # Which of the two the proxy and the router write to depends on the route.
+def _metadata_value(call: Call, name: str) -> Any:
+    # The route determines which of these two fields the proxy and the router write to.
     places = (call.get("litellm_metadata"), call.get("metadata"))
     return next((one[name] for one in places if isinstance(one, Mapping) and one.get(name)), None)

@@ -1,4 +1,4 @@
-"""What calls take and give."""
+"""The argument and result types of the clients."""
 
 from __future__ import annotations
 
@@ -14,33 +14,31 @@ Fallback = Literal["local", "allow", "refuse"]
 
 @dataclass(frozen=True)
 class Limit:
-    """How many requests are admitted in ``window_ms``, in a ``period``, or with the ``algorithm``
-    ``"concurrency"`` at the same time.
+    """A rate limit: the number of requests allowed per ``window_ms``, per ``period``, or at the
+    same time if the ``algorithm`` is ``"concurrency"``.
     """
 
     requests: int
-    """Requests that are admitted: 0 to 2^53-1; 0 admits none."""
+    """Number of requests allowed: 0 to 2^53-1. With 0, all requests are denied."""
     window_ms: int | None = None
-    """1 to 34,560,000,000 (400 days)."""
+    """Length of the window: 1 to 34,560,000,000 (400 days)."""
     algorithm: Algorithm = "fixed-window"
-    """How requests are counted. Only reservations can have a limit of ``"concurrency"``."""
+    """How requests are counted. Only reservations can use ``"concurrency"``."""
     burst: int | None = None
-    """Requests that a token bucket admits at once: 1 to 2^53-1, and by default ``requests``."""
+    """Maximum requests that a token bucket allows at once: 1 to 2^53-1, default ``requests``."""
     name: str | None = None
-    """Each name has its own count. 1 to 64 bytes."""
+    """The limit's name: 1 to 64 bytes. Limits with different names are counted separately."""
     period: Period | None = None
-    """Instead of ``window_ms``: a day, a week or a month of the calendar, in a fixed window."""
+    """A calendar day, week or month as a fixed window, instead of ``window_ms``."""
     time_zone: str | None = None
-    """Of the ``period``, such as ``"Europe/Berlin"``; by default UTC."""
+    """The time zone of the ``period``, such as ``"Europe/Berlin"``. The default is UTC."""
     anchor_day: int | None = None
     """The ``period``'s first day: 1 to 31 of a month, or 1 (Monday) to 7 of a week; default 1."""
 
 
 @dataclass(frozen=True)
 class Check:
-    """One of several checks that are counted together. The fields are the arguments of
-    :meth:`AsyncClient.check`.
-    """
+    """A check in an atomic batch. The fields are the arguments of :meth:`AsyncClient.check`."""
 
     identifier: object
     type: str | None = None
@@ -52,12 +50,12 @@ class Check:
 
 @dataclass(frozen=True)
 class LimitDecision:
-    """What one of several limits decided. See :class:`Decision`."""
+    """The decision for one limit of a check that has several. See :class:`Decision`."""
 
     name: str | None
-    """The limit's name; None for a limit without one."""
+    """The limit's name, or None if it has no name."""
     limit: int
-    """The most requests that are admitted at once."""
+    """Maximum number of requests allowed at once."""
     allowed: bool
     remaining: int
     reset_time_ms: int
@@ -66,67 +64,65 @@ class LimitDecision:
 
 @dataclass(frozen=True)
 class Decision:
-    """Whether a request, or several together, are admitted."""
+    """The decision for a check, or for an atomic batch of checks."""
 
     allowed: bool
     remaining: int
-    """How many more requests are admitted now."""
+    """Number of additional requests that would be allowed now."""
     reset_time_ms: int
-    """When all requests are available again, in milliseconds since the Unix epoch."""
+    """When the full limit is available again, in milliseconds since the Unix epoch."""
     retry_after_s: int | None = None
     """Whole seconds to wait before the next attempt, at least 1. None if the request is allowed, or
-    if it is refused for a cost that no waiting would admit.
+    if it is denied for a cost that can never be allowed.
     """
     limits: tuple[LimitDecision, ...] = ()
-    """What each limit decided, if the check has several. The other fields are then those of the
-    limit with the longest wait, or if the request is allowed, with the fewest requests left.
+    """The decision for each limit, if the check has several. The other fields then describe the
+    limit with the longest wait or, if the request is allowed, with the fewest remaining requests.
     """
     would_refuse: bool = False
-    """Whether the request is over its limits, and is only allowed because their policy is a shadow
-    policy, which refuses nobody.
-    """
+    """Whether the request is over its limit, and was allowed only because of a shadow policy."""
     results: tuple[Decision, ...] = ()
-    """What each check decided, if several were counted together. If one of them is refused, none is
-    counted. The other fields are then those of the check with the longest wait, or if all are
-    allowed, with the fewest requests left.
+    """The decision for each check of an atomic batch. If any is denied, none is counted. The other
+    fields then describe the check with the longest wait or, if all are allowed, with the fewest
+    remaining requests.
     """
     counted: bool = True
-    """False if the client's ``fallback`` decided, or if no limit could ever admit the cost."""
+    """False if the client's ``fallback`` decided, or if no limit could ever allow the cost."""
 
 
 @dataclass(frozen=True)
 class Entry:
     """An entry of the audit log.
 
-    Numbers in ``details``, ``client_time``, ``client_id`` and ``members`` are as ``json.loads``
-    reads them: integers exact, others as ``float``. (An integer of more than 4,300 digits is a
-    ``decimal.Decimal``.) An export has them as they were written.
+    Numbers in ``details``, ``client_time``, ``client_id`` and ``members`` are parsed by
+    ``json.loads``: integers are exact, and other numbers are ``float``. An integer of more than
+    4,300 digits is a ``decimal.Decimal``. An export preserves the original notation.
     """
 
     id: str
     """A UUIDv7, which sorts in the order of the log."""
     timestamp_ms: int
-    """The cluster's time, in milliseconds since the Unix epoch."""
+    """When the entry was logged, on the cluster's clock, in milliseconds since the Unix epoch."""
     type: str
     action: str
     details: Mapping[str, Any] = field(default_factory=dict)
     user_id: str | None = None
     ip: str | None = None
     client_time: Any = None
-    """What the client gave as ``timestamp``: never the log's own."""
+    """The ``timestamp`` field that the client submitted, which never replaces the log's own."""
     client_id: Any = None
-    """What the client gave as ``id``: never the log's own."""
+    """The ``id`` field that the client submitted, which never replaces the log's own."""
     members: Mapping[str, Any] = field(default_factory=dict)
-    """Further members, in the client's order."""
+    """The additional top-level fields, in the order in which the client sent them."""
 
 
 class Filters(TypedDict, total=False):
-    """Which entries a query or an export has. Texts are equal to the whole of the entry's.
-    A list has 1 to 100 values, of which an entry must have one.
+    """Selects the entries of a query or an export. Strings must match exactly. A list contains 1 to
+    100 alternatives, of which an entry must match one.
     """
 
     start_time_ms: int | None
-    """The first time, in milliseconds since the Unix epoch. Both times are inclusive."""
+    """Start of the time range, in milliseconds since the Unix epoch. Both ends are inclusive."""
     end_time_ms: int | None
     type: str | list[str] | None
     action: str | list[str] | None
@@ -134,17 +130,17 @@ class Filters(TypedDict, total=False):
     ip: str | list[str] | None
     tenant: str | list[str] | None
     details: Mapping[str, str | float | bool | Sequence[str | float | bool]] | None
-    """Values by their paths in ``details``, such as ``{"order.id": 17}``."""
+    """Required values, keyed by their path in ``details``, such as ``{"order.id": 17}``."""
     order: Literal["desc", "asc"] | None
-    """By default ``"desc"``, newest first."""
+    """The sort order. The default, ``"desc"``, returns the newest entries first."""
 
 
 @dataclass(frozen=True)
 class Page:
-    """A part of the answer to a query."""
+    """One page of query results."""
 
     entries: tuple[Entry, ...]
     cursor: str | None = None
-    """What the next query goes on with; None at the end. An empty page may have one."""
+    """The cursor for the next page, or None on the last page. An empty page can still have one."""
     archived_until_ms: int | None = None
-    """Entries up to this time may be only in the archive. None unless the query goes that far."""
+    """Entries up to this time may exist only in the archive. None unless the query reaches it."""
