@@ -325,7 +325,7 @@ def test_further_routes_count_what_they_have_used(caller: Caller, path: str, bod
 def test_a_websocket_is_refused(caller: Caller, path: str) -> None:
     with caller.connect(f"{path}?model=gpt") as socket, pytest.raises(ConnectionClosed):
         socket.send(json.dumps({"type": "response.create", "model": "gpt", "input": "hi"}))
-        assert "no realtime sessions" in str(socket.recv(60))
+        assert "or realtime sessions" in str(socket.recv(60))
         socket.recv(60)
 
 

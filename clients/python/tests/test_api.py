@@ -48,7 +48,7 @@ def checked(*arguments: Any) -> Any:
 
 def decision(answer: Response) -> Decision:
     """What the answer to a whole request decides."""
-    return _api.parse_joint_decision(answer, is_reserved=False)[0]
+    return _api.parse_single(answer, is_reserved=False)[0]
 
 
 def test_a_check_names_its_limiter_and_its_limit() -> None:
@@ -298,7 +298,7 @@ def test_a_reservation_is_of_one_check_or_of_several() -> None:
     assert json.loads(several.body) == {"checks": checks, **holding}
     allowed = {"allowed": True, "remaining": 1, "resetTime": 7}
     held = {**allowed, "reservation": "r-1", "state": "held", "expiresTime": 9}
-    read = partial(_api.parse_joint_decision, is_reserved=True)
+    read = partial(_api.parse_single, is_reserved=True)
     assert read(answer(held)) == (Decision(True, 1, 7), "r-1", None)
     denied = {"allowed": False, "remaining": 0, "resetTime": 7, "retryAfter": 1}
     assert read(answer(denied, 429)) == (Decision(False, 0, 7, 1), None, None)
@@ -316,7 +316,7 @@ def test_a_reservation_is_settled_by_its_id() -> None:
     ):
         request = operation.request
         assert request.path == f"/reservations/r%2F1/{action}"
-        assert (json.loads(request.body), request.is_settlement) == (body, True)
+        assert (json.loads(request.body), request.settles) == (body, True)
         operation.read(answer({"reservation": "r/1", "state": state}))
         with pytest.raises(ProtocolError, match="has no state"):
             operation.read(answer({}))
@@ -522,9 +522,9 @@ make_client: Any = Client
         (lambda: make_client(["http://"]), ValueError, "endpoints must have URLs like"),
         (lambda: make_client(["http://a:x"]), ValueError, "endpoints must have URLs like"),
         (lambda: make_client(["http://a b"]), ValueError, "endpoints must have URLs like"),
-        (lambda: make_client(["http://u:p@a"]), ValueError, "no user, query or fragment"),
-        (lambda: make_client(["http://a/?q"]), ValueError, "no user, query or fragment"),
-        (lambda: make_client(["http://a/#f"]), ValueError, "no user, query or fragment"),
+        (lambda: make_client(["http://u:p@a"]), ValueError, "a user, query or fragment"),
+        (lambda: make_client(["http://a/?q"]), ValueError, "a user, query or fragment"),
+        (lambda: make_client(["http://a/#f"]), ValueError, "a user, query or fragment"),
         (lambda: make_client([GOOD], token=""), ValueError, "token must be"),
         (lambda: make_client([GOOD], token="a\r\nb"), ValueError, "token must be"),
         (lambda: make_client([GOOD], token=7), TypeError, "token must be a string, not int"),

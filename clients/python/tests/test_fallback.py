@@ -57,7 +57,7 @@ FAULTS: dict[str, Fault] = {
 def clock(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The time of the fallback in milliseconds, for the test to set."""
     now_ms = [0]
-    monkeypatch.setattr(_fallback, "clock", lambda: (now_ms[0], 0))
+    monkeypatch.setattr(_fallback, "read_clock", lambda: (now_ms[0], 0))
     return now_ms
 
 

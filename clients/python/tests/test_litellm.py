@@ -221,5 +221,5 @@ def test_calls_that_cost_no_tokens_and_calls_without_a_bound() -> None:
     assert most_tokens({"call_type": "pass_through_endpoint", "name": "a file"}) is None
     with pytest.raises(litellm.BadRequestError, match="set max_tokens"):
         most_tokens({"model": "hosted_vllm/own", "messages": MESSAGES})
-    with pytest.raises(litellm.BadRequestError, match="no batches"):
+    with pytest.raises(litellm.BadRequestError, match="not allow batches"):
         most_tokens({"call_type": "acreate_batch"})

@@ -126,7 +126,7 @@ def test_costs(connect: Connect, cluster: Cluster, decider: str) -> None:
 def test_fallback(connect: Connect, monkeypatch: pytest.MonkeyPatch, case: Any) -> None:
     client = connect([dead_endpoint()])
     for step in case["steps"]:
-        monkeypatch.setattr(_fallback, "clock", lambda step=step: (step["time_ms"] + 77, -77))
+        monkeypatch.setattr(_fallback, "read_clock", lambda step=step: (step["time_ms"] + 77, -77))
         limits = [limit_of(one) for one in step.get("limits", case["limits"])]
         got = client.check(step["identifier"], "t", limits=limits, cost=step["cost"])
         assert (got.allowed, got.counted) == (step["allowed"], False), step

@@ -21,7 +21,7 @@ from ._checks import (
     validate_int,
     validate_name,
 )
-from ._entry import to_json, to_json_lossy
+from ._entry import lossy_json, to_json
 from ._http import Connection, Response
 from ._names import normalize_identifier, normalize_name
 from .errors import ProtocolError, RequestError, ServerError, TallykeepError
@@ -52,10 +52,10 @@ class Request:
     key: str | None = None
     """The ``Idempotency-Key``, an RFC 9651 string. If it is None, the first attempt sets it."""
     method: str = "POST"
-    uses_log_binding: bool = False
+    is_audit: bool = False
     is_read: bool = False
     """Whether the request is read-only, and so needs no idempotency key."""
-    is_settlement: bool = False
+    settles: bool = False
     """Whether to retry until the deadline, even if all nodes refuse the connection."""
     failed: tuple[int, Response | TallykeepError] | None = None
     """The node index and the outcome of a failed first attempt made by the caller's thread."""
@@ -88,14 +88,14 @@ def parse_decisions(
 
 
 def check_all(checks: Sequence[ValidCheck], key: str | None) -> Request:
-    """Builds an atomic ``POST /check/batch``. See :func:`parse_joint_decision`."""
+    """Builds an atomic ``POST /check/batch``. See :func:`parse_single`."""
     return Request("/check/batch", b'{%s,"atomic":true}' % _encode_checks(checks), _encode_key(key))
 
 
 def reserve(
     checks: ValidCheck | list[ValidCheck], ttl_ms: int, on_expiry: OnExpiry, key: str | None
 ) -> Request:
-    """Builds a ``POST /reserve`` for one or more checks. See :func:`parse_joint_decision`."""
+    """Builds a ``POST /reserve`` for one or more checks. See :func:`parse_single`."""
     body = b'{%s,"ttlMs":%d,"onExpiry":"%s"}' % (
         _encode_checks(checks) if isinstance(checks, list) else checks.json[1:-1],
         validate_int("ttl_ms", ttl_ms, 1, TTL_MS_MAX),
@@ -104,9 +104,7 @@ def reserve(
     return Request("/reserve", body, _encode_key(key))
 
 
-def parse_joint_decision(
-    response: Response, *, is_reserved: bool
-) -> tuple[Decision, str | None, Policies]:
+def parse_single(response: Response, *, is_reserved: bool) -> tuple[Decision, str | None, Policies]:
     """Returns a request's overall decision, its reservation id, and the policies that applied."""
     fields = _parse_object(response)
     if response.status not in (200, 429) or "code" in fields:
@@ -124,7 +122,7 @@ def charge(check: ValidCheck, key: str | None) -> Operation[Decision]:
     if check.cost is None:
         raise ValueError(_INVALID_COST)
     request = Request("/charge", check.json, _encode_key(key))
-    return Operation(request, lambda response: parse_joint_decision(response, is_reserved=False)[0])
+    return Operation(request, lambda response: parse_single(response, is_reserved=False)[0])
 
 
 def commit(id: str, cost: object) -> tuple[Operation[str], Cost | None]:
@@ -147,7 +145,7 @@ def extend(id: str, ttl_ms: int) -> Operation[str]:
 
 def _reservation_call(id: str, action: str, body: Mapping[str, Any]) -> Operation[str]:
     path = f"/reservations/{quote(validate_name('id', id), safe='')}/{action}"
-    return Operation(Request(path, to_json(body), is_settlement=True), _field_parser("state", str))
+    return Operation(Request(path, to_json(body), settles=True), _read_field("state", str))
 
 
 def refund(
@@ -161,15 +159,14 @@ def refund(
         }
     else:
         body["amount"] = validate_int("amount", amount, 0, REQUESTS_MAX)
-    return Operation(
-        Request("/refund", to_json(body), _encode_key(key)), _field_parser("refunded", int)
-    )
+    request = Request("/refund", to_json(body), _encode_key(key))
+    return Operation(request, _read_field("refunded", int))
 
 
 def reset(identifier: object, type: str | None, key: str | None) -> Operation[bool]:
     """Builds a ``POST /reset``."""
     body = to_json(_limiter_fields(identifier, type))
-    return Operation(Request("/reset", body, _encode_key(key)), _field_parser("success", bool))
+    return Operation(Request("/reset", body, _encode_key(key)), _read_field("success", bool))
 
 
 def log_batch(bodies: Sequence[bytes], key: str | None) -> Operation[list[str | TallykeepError]]:
@@ -184,7 +181,7 @@ def log_batch(bodies: Sequence[bytes], key: str | None) -> Operation[list[str | 
         ]
 
     body = b'{"entries":[%s]}' % b",".join(bodies)
-    return Operation(Request("/log/batch", body, _encode_key(key), uses_log_binding=True), read)
+    return Operation(Request("/log/batch", body, _encode_key(key), is_audit=True), read)
 
 
 def query(filters: Filters, limit: int | None, cursor: str | None) -> Operation[Page]:
@@ -194,9 +191,7 @@ def query(filters: Filters, limit: int | None, cursor: str | None) -> Operation[
         # Nodes of version 0.1.0 take a list as one text, and would find nothing.
         if isinstance(value, (list, tuple)) and len(value) == 1:
             body[key] = value[0]
-    return Operation(
-        Request("/query", to_json_lossy(body), uses_log_binding=True, is_read=True), _parse_page
-    )
+    return Operation(Request("/query", lossy_json(body), is_audit=True, is_read=True), _parse_page)
 
 
 def export(filters: Filters, format: Format, csv_escape: bool) -> Operation[Connection]:
@@ -206,7 +201,7 @@ def export(filters: Filters, format: Format, csv_escape: bool) -> Operation[Conn
     pairs: list[tuple[str, object]] = []
     for key, value in parameters.items():
         if key == "details":
-            pairs.append((key, to_json_lossy(value)))
+            pairs.append((key, lossy_json(value)))
             continue
         values = value if isinstance(value, (list, tuple)) else [value]
         if not values or None in values:
@@ -221,7 +216,7 @@ def export(filters: Filters, format: Format, csv_escape: bool) -> Operation[Conn
             raise parse_error(response)
         return response.stream
 
-    return Operation(Request(path, method="GET", uses_log_binding=True, is_read=True), read)
+    return Operation(Request(path, method="GET", is_audit=True, is_read=True), read)
 
 
 def parse_error(response: Response) -> TallykeepError:
@@ -262,7 +257,7 @@ def _drop_none(fields: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in fields.items() if value is not None}
 
 
-def _field_parser(name: str, field_type: type[Result]) -> Callable[[Response], Result]:
+def _read_field(name: str, field_type: type[Result]) -> Callable[[Response], Result]:
     """Returns a parser that extracts the field ``name`` from a 200 response."""
 
     def read(response: Response) -> Result:

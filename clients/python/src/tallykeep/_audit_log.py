@@ -115,9 +115,7 @@ class AuditLog:
             return "too many audit entries are queued"
         if not self._is_working:
             # Not a daemon thread, so that the interpreter waits for the entries before it exits.
-            thread = threading.Thread(
-                target=self._send_queued, name="tallykeep-audit", daemon=False
-            )
+            thread = threading.Thread(target=self._drain, name="tallykeep-audit", daemon=False)
             try:
                 # Start the loop here, because the thread could not during interpreter shutdown.
                 _loop.start()
@@ -129,7 +127,7 @@ class AuditLog:
         self._queue_bytes += len(pending.json)
         return None
 
-    def _send_queued(self) -> None:
+    def _drain(self) -> None:
         # Send one batch at a time, to preserve the order.
         while batch := self._next_batch():
             try:

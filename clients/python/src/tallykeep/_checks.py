@@ -49,9 +49,8 @@ def validate_check(
     cost: object,
 ) -> ValidCheck:
     """Validates the arguments of :meth:`AsyncClient.check`."""
-    config, fields = _encode_limits(
-        type, requests, window_ms, None if limits is None else _to_tuple(limits)
-    )
+    frozen = None if limits is None else _to_tuple(limits)
+    config, fields = _encode_limits(type, requests, window_ms, frozen)
     identifier, cost = normalize_identifier(identifier), round_cost(cost)
     if config is not None and has_unknown_name(cost, config):
         cost = None
@@ -106,11 +105,8 @@ def has_unknown_name(cost: Cost | None, config: Config) -> bool:
 
 
 def _is_limit_name(key: object) -> bool:
-    return (
-        isinstance(key, str)
-        and 1 <= len(to_utf8(key)) <= LIMIT_NAME_BYTES_MAX
-        and normalize_name(key) == key
-    )
+    is_name = isinstance(key, str) and normalize_name(key) == key
+    return is_name and 1 <= len(to_utf8(str(key))) <= LIMIT_NAME_BYTES_MAX
 
 
 def _round_up(cost: Any) -> int | None:

@@ -129,9 +129,8 @@ class Counts:
             wait_ms = SWEEP_MS if slot is None else rule.wait_ms(current, claim.cost)
             if claim.cost and not wait_ms and slot is not None:
                 changed[rule.key, slot] = after
-            steps.append(
-                (CountedClaim(claim, slot or 0, now_ms, after.end_ms), before, after, wait_ms)
-            )
+            counted = CountedClaim(claim, slot or 0, now_ms, after.end_ms)
+            steps.append((counted, before, after, wait_ms))
         is_allowed = not any(wait_ms for *_, wait_ms in steps)
         if is_allowed:
             for (key, slot), count in changed.items():

@@ -48,11 +48,11 @@ def serialize_entry(
     given = {"userId": user_id, "ip": ip, "details": details}
     present = {key: value for key, value in given.items() if value is not None}
     whole = {"type": type, "action": action, **present, **extra}
-    data = to_json_lossy(whole)
+    data = lossy_json(whole)
     return data if len(data) <= ENTRY_BYTES_MAX else _truncate_entry(whole, len(data))
 
 
-def to_json_lossy(value: object) -> bytes:
+def lossy_json(value: object) -> bytes:
     """Serializes any value to UTF-8 JSON. Values that JSON cannot represent become strings."""
     try:
         return to_json(value)
@@ -114,7 +114,7 @@ def _truncate_entry(whole: dict[str, Any], size_bytes: int) -> bytes:
         whole["details"] = dict(whole["details"])
         parents.append(("/details", whole["details"]))
     values = [
-        (len(to_json_lossy(value)), f"{path}/{_pointer_token(key)}", parent, key)
+        (len(lossy_json(value)), f"{path}/{_pointer_token(key)}", parent, key)
         for path, parent in parents
         for key, value in parent.items()
         if parent is not whole or key != "details"
@@ -123,10 +123,8 @@ def _truncate_entry(whole: dict[str, Any], size_bytes: int) -> bytes:
     for value_bytes, path, parent, key in sorted(values, key=lambda one: one[0], reverse=True):
         if size_bytes <= ENTRY_BYTES_MAX:
             break
-        short, record = _truncate_value(
-            parent[key], path, is_name=parent is whole and key in _NAMES
-        )
-        saved_bytes = value_bytes - len(to_json_lossy(short)) - len(to_json_lossy(record)) - 1
+        short, record = _truncate(parent[key], path, is_name=parent is whole and key in _NAMES)
+        saved_bytes = value_bytes - len(lossy_json(short)) - len(lossy_json(record)) - 1
         if saved_bytes <= 0:
             break
         parent[key] = short
@@ -134,15 +132,15 @@ def _truncate_entry(whole: dict[str, Any], size_bytes: int) -> bytes:
         size_bytes -= saved_bytes
     if size_bytes > ENTRY_BYTES_MAX - len(b',"altered":[]') and "details" in whole:
         # `details` has too many fields, or its keys are too long.
-        short, record = _truncate_value(whole["details"], "/details", is_name=False)
+        short, record = _truncate(whole["details"], "/details", is_name=False)
         whole["details"] = {"value": short}
         altered = [one for one in altered if not one["path"].startswith("/details/")] + [record]
-    return to_json_lossy({**whole, "altered": altered})
+    return lossy_json({**whole, "altered": altered})
 
 
-def _truncate_value(value: Any, path: str, *, is_name: bool) -> tuple[str, dict[str, Any]]:
+def _truncate(value: Any, path: str, *, is_name: bool) -> tuple[str, dict[str, Any]]:
     """Returns a truncated string to replace a value, and the matching item of ``altered``."""
-    data = to_utf8(value) if isinstance(value, str) else to_json_lossy(value)
+    data = to_utf8(value) if isinstance(value, str) else lossy_json(value)
     short = (
         normalize_name(value) if is_name and isinstance(value, str) else truncate_with_digest(data)
     )

@@ -84,9 +84,7 @@ class Fallback:
             claims = [self._build_claims(check, ttl_ms, now_ms + epoch_ms) for check in checks]
             flat = [claim for each in claims for claim in each or ()]
             is_too_costly = any(claim.cost > claim.rule.capacity > 0 for claim in flat)
-            if is_too_costly or any(
-                self._names_unknown_limit(one, now_ms + epoch_ms) for one in checks
-            ):
+            if is_too_costly or any(self._has_bad_name(one, now_ms + epoch_ms) for one in checks):
                 return permanent_denial(len(checks)), None
             if ttl_ms is None and any(claim.rule.is_concurrency and claim.cost for claim in flat):
                 message = "a concurrency limit needs a reservation"
@@ -128,7 +126,7 @@ class Fallback:
         rules = [Rule(check.type, limit, ttl_ms or 0) for limit in config]
         return [Claim(rule, check.identifier, rule.cost_for_limit(check.cost)) for rule in rules]
 
-    def _names_unknown_limit(self, check: ValidCheck, wall_ms: int) -> bool:
+    def _has_bad_name(self, check: ValidCheck, wall_ms: int) -> bool:
         """Returns true if the cost names a limit that neither the exception nor the policy has."""
         # The limit names of a shadow policy are unknown, so they are not compared.
         limits = check.config is None and self._find_limits(check, wall_ms)

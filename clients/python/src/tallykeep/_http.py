@@ -77,9 +77,7 @@ class Pool:
         the response or error, unless the connection is aborted first. A GET's 200 is streamed.
         """
         connection = self._take_idle() or Connection(self)
-        connection.send(
-            self._request_head(method, path) + tail, report, is_streamed=method == "GET"
-        )
+        connection.send(self._build_head(method, path) + tail, report, is_streamed=method == "GET")
         return connection
 
     def post(self, address: str, path: str, tail: bytes, end_s: float) -> Response | TallykeepError:
@@ -95,7 +93,7 @@ class Pool:
                 host = self.url.hostname
                 own = self.tls.wrap_socket(plain, server_hostname=host) if self.tls else plain
                 connection.transport = SimpleNamespace(write=own.sendall, abort=own.close, own=own)
-            own, data = connection.transport.own, self._request_head("POST", path) + tail
+            own, data = connection.transport.own, self._build_head("POST", path) + tail
             connection.send(data, lambda _, outcome: outcomes.append(outcome), is_streamed=False)
             while not outcomes:
                 own.settimeout(end_s - time.monotonic())  # Raises ValueError after the deadline.
@@ -109,7 +107,7 @@ class Pool:
                 connection.abort()
         return outcomes[0]
 
-    def _request_head(self, method: str, path: str) -> bytes:
+    def _build_head(self, method: str, path: str) -> bytes:
         return f"{method} {self.url.path}{path} HTTP/1.1\r\nHost: {self.url.netloc}\r\n".encode()
 
     def _take_idle(self) -> Connection | None:
@@ -218,9 +216,7 @@ class Connection(asyncio.Protocol):
         self._status = self._parser.get_status_code()
         self._is_streamed &= self._status == 200
         if self._is_streamed:
-            self._report_outcome(
-                Response(self._pool.endpoint, self._status, self._headers, b"", self)
-            )
+            self._finish(Response(self._pool.endpoint, self._status, self._headers, b"", self))
 
     def on_body(self, part: bytes) -> None:
         self._body += part
@@ -239,26 +235,24 @@ class Connection(asyncio.Protocol):
         self._is_complete = True
         if not self._is_streamed:
             body, self._body = bytes(self._body), bytearray()
-            self._report_outcome(Response(self._pool.endpoint, self._status, self._headers, body))
+            self._finish(Response(self._pool.endpoint, self._status, self._headers, body))
         if keep_alive and self.transport is not None:
             self._pool.idle[self] = time.monotonic()
         else:
             self.abort()
 
-    def _fail(self, error_type: type[TallykeepError], cause: Exception) -> None:
+    def _fail(self, kind: type[TallykeepError], cause: Exception) -> None:
         endpoint, reason = self._pool.endpoint, str(cause) or type(cause).__name__
         error: TallykeepError
-        if error_type is ProtocolError:
-            error = error_type(f"the server at {endpoint} is not tallykeep: {reason}")
+        if kind is ProtocolError:
+            error = kind(f"the server at {endpoint} is not tallykeep: {reason}")
         else:
-            error = error_type(
-                f"tallykeep at {endpoint} cannot be reached: {reason}", retryable=True
-            )
+            error = kind(f"tallykeep at {endpoint} cannot be reached: {reason}", retryable=True)
         error.__cause__ = cause
-        self._report_outcome(error)
+        self._finish(error)
         self.abort()
 
-    def _report_outcome(self, outcome: Response | TallykeepError) -> None:
+    def _finish(self, outcome: Response | TallykeepError) -> None:
         report, self._report = self._report, None
         if report is not None:
             report(self, outcome)

@@ -38,7 +38,7 @@ class _Node:
 
 
 @dataclass(slots=True)
-class _Candidate:
+class _Target:
     """The state of one node within one call."""
 
     node: _Node
@@ -101,16 +101,12 @@ class Nodes:
             raise NoAnswerError(message, code="too_many_calls", retryable=True)
         path, tail = self._build_path(request), self._build_tail(request)
         hedge_s = HEDGE_READ_S if request.is_read else HEDGE_S
-        candidates = self._order_nodes()
-        in_flight: dict[Connection, _Candidate] = {}
-        ended: list[tuple[_Candidate, Response | TallykeepError, list[_Candidate]]] = []
+        targets = self._order_nodes()
+        in_flight: dict[Connection, _Target] = {}
+        ended: list[tuple[_Target, Response | TallykeepError, list[_Target]]] = []
         if request.failed is not None:
             index, outcome = request.failed
-            ended += [
-                (candidate, outcome, [])
-                for candidate in candidates
-                if candidate.node.index == index
-            ]
+            ended += [(target, outcome, []) for target in targets if target.node.index == index]
         loop = asyncio.get_running_loop()
         wait = loop.create_future()
         next_s = 0.0
@@ -125,33 +121,25 @@ class Nodes:
             while not self._is_closed:
                 # Handle responses first: they count even if the program stalled past the deadline.
                 while ended:
-                    candidate, outcome, overtaken = ended.pop(0)
+                    target, outcome, overtaken = ended.pop(0)
                     error = _retryable_error(outcome) if isinstance(outcome, Response) else outcome
                     if error is None:
                         assert isinstance(outcome, Response)
-                        self._record_success(candidate.node, outcome, overtaken)
+                        self._record_success(target.node, outcome, overtaken)
                         return outcome
-                    _record_failure(candidate, outcome, error)
+                    _record_failure(target, outcome, error)
                     last = error if isinstance(error, OutageError) else last
                     next_s = 0.0
                 now_s = time.monotonic()
-                candidate = min(candidates, key=lambda one: one.not_before_s)
-                start_s = max(candidate.not_before_s, next_s, now_s)
-                is_over = start_s >= deadline_s or (
-                    not request.is_settlement and _all_absent(candidates)
-                )
+                target = min(targets, key=lambda one: one.not_before_s)
+                start_s = max(target.not_before_s, next_s, now_s)
+                is_over = start_s >= deadline_s or (not request.settles and _all_absent(targets))
                 if now_s >= deadline_s or (is_over and not in_flight):
                     late = f"no tallykeep node responded within {self._settings.timeout_s:g} s"
-                    raise (
-                        _configuration_error(candidates)
-                        or last
-                        or NoAnswerError(late, retryable=True)
-                    )
+                    raise (_config_error(targets) or last or NoAnswerError(late, retryable=True))
                 if start_s <= now_s:
-                    in_flight[candidate.node.pool.send(request.method, path, tail, report)] = (
-                        candidate
-                    )
-                    candidate.not_before_s, candidate.error = math.inf, None
+                    in_flight[target.node.pool.send(request.method, path, tail, report)] = target
+                    target.not_before_s, target.error = math.inf, None
                     start_s = next_s = now_s + hedge_s
                 wait = loop.create_future()
                 timer = loop.call_later(min(start_s, deadline_s) - now_s, _wake, wait)
@@ -169,25 +157,21 @@ class Nodes:
                 if isinstance(outcome, Response) and outcome.stream is not None:
                     outcome.stream.abort()
 
-    def _order_nodes(self) -> list[_Candidate]:
+    def _order_nodes(self) -> list[_Target]:
         """Returns all nodes, in the order in which a new call tries them."""
         now_s = time.monotonic()
         nodes = self._nodes[self._first :] + self._nodes[: self._first]
         nodes.sort(key=lambda node: node.avoided_until_s > now_s)
-        return [_Candidate(node) for node in nodes]
+        return [_Target(node) for node in nodes]
 
-    def _record_success(self, node: _Node, response: Response, overtaken: list[_Candidate]) -> None:
+    def _record_success(self, node: _Node, response: Response, overtaken: list[_Target]) -> None:
         is_leader = b"tallykeep-leader" in response.headers
         self._first = node.index if is_leader else (node.index + 1) % len(self._nodes)
-        for candidate in overtaken:
-            candidate.node.avoided_until_s = time.monotonic() + AVOID_S
+        for target in overtaken:
+            target.node.avoided_until_s = time.monotonic() + AVOID_S
 
     def _build_path(self, request: Request) -> str:
-        binding = (
-            self._settings.log_binding
-            if request.uses_log_binding
-            else self._settings.limiter_binding
-        )
+        binding = self._settings.log_binding if request.is_audit else self._settings.limiter_binding
         if binding is None:
             return request.path
         return f"{request.path}{'&' if '?' in request.path else '?'}binding={binding}"
@@ -233,29 +217,25 @@ def _is_truncated(response: Response) -> bool:
 
 
 def _record_failure(
-    candidate: _Candidate, outcome: Response | TallykeepError, error: TallykeepError
+    target: _Target, outcome: Response | TallykeepError, error: TallykeepError
 ) -> None:
     now_s = time.monotonic()
-    candidate.error = error
-    candidate.node.avoided_until_s = now_s + AVOID_S
+    target.error = error
+    target.node.avoided_until_s = now_s + AVOID_S
     # Half of the backoff is random, so that many clients do not retry at once.
-    backoff_s = candidate.backoff_s * random.uniform(0.5, 1)
+    backoff_s = target.backoff_s * random.uniform(0.5, 1)
     if isinstance(outcome, Response):
         header = outcome.headers.get(b"retry-after", b"").decode("latin-1")
         backoff_s = max(backoff_s, retry_after_s(header, time.time()) or 0)
-    candidate.not_before_s = math.inf if isinstance(error, ProtocolError) else now_s + backoff_s
-    candidate.backoff_s = min(candidate.backoff_s * 2, BACKOFF_S_MAX)
+    target.not_before_s = math.inf if isinstance(error, ProtocolError) else now_s + backoff_s
+    target.backoff_s = min(target.backoff_s * 2, BACKOFF_S_MAX)
 
 
-def _all_absent(candidates: list[_Candidate]) -> bool:
-    return all(
-        isinstance(candidate.error, UnreachableError | ProtocolError) for candidate in candidates
-    )
+def _all_absent(targets: list[_Target]) -> bool:
+    return all(isinstance(target.error, UnreachableError | ProtocolError) for target in targets)
 
 
-def _configuration_error(candidates: list[_Candidate]) -> TallykeepError | None:
+def _config_error(targets: list[_Target]) -> TallykeepError | None:
     """Returns a ProtocolError only if no endpoint can be a live node, so overload never raises."""
-    mistakes = [
-        candidate.error for candidate in candidates if isinstance(candidate.error, ProtocolError)
-    ]
-    return mistakes[0] if mistakes and _all_absent(candidates) else None
+    errors = [target.error for target in targets if isinstance(target.error, ProtocolError)]
+    return errors[0] if errors and _all_absent(targets) else None

@@ -40,7 +40,7 @@ class _LoopState:
     checks: Batches[ValidCheck, Decision]
     entries: Batches[bytes, str]
     slots: dict[bool, asyncio.Semaphore]
-    """Concurrency limits, keyed by ``Request.is_settlement``. While all nodes are down, settlements
+    """Concurrency limits, keyed by ``Request.settles``. While all nodes are down, settlements
     keep their slot until their deadline, and other requests must still fail immediately.
     """
     probe: asyncio.Task[None] | None = None
@@ -104,7 +104,7 @@ class Session:
             finally:
                 direct_io.release()
         if response is not None:
-            return self._to_decision(check, self._read_decisions([check], response)[0])
+            return self._to_decision(check, self._read_batch([check], response)[0])
         if request.failed is not None:
             return _loop.run(self._check_unbatched(check, request, deadline_s))
         return _loop.run(self.check(check, key))
@@ -121,10 +121,8 @@ class Session:
         if outage := await self._current_outage(state, checks[0]):
             return self.fallback.decide(checks, ttl_ms, outage)
         try:
-            response = await self._send_tracking_outage(request)
-            decision, id, policies = _api.parse_joint_decision(
-                response, is_reserved=ttl_ms is not None
-            )
+            response = await self._try_cluster(request)
+            decision, id, policies = _api.parse_single(response, is_reserved=ttl_ms is not None)
         except TallykeepError as error:
             return self._decide_after_error(error, checks, ttl_ms)
         if policies is not None:
@@ -157,10 +155,7 @@ class Session:
                 Nodes(self._settings),
                 Batches(self._send_checks, self.timeout_s, loop),
                 Batches(self._send_entries, self.timeout_s, loop),
-                {
-                    is_settlement: asyncio.Semaphore(IN_FLIGHT_MAX)
-                    for is_settlement in (False, True)
-                },
+                {settles: asyncio.Semaphore(IN_FLIGHT_MAX) for settles in (False, True)},
             )
             self._states.setdefault(loop, state)
         state = self._states[loop]
@@ -176,12 +171,10 @@ class Session:
             return await state.nodes.send(request, deadline_s)
         deadline_s = time.monotonic() + self.timeout_s
         # The wait needs no timer, because the requests in flight have earlier deadlines.
-        async with state.slots[request.is_settlement]:
+        async with state.slots[request.settles]:
             return await state.nodes.send(request, deadline_s)
 
-    async def _send_tracking_outage(
-        self, request: Request, deadline_s: float | None = None
-    ) -> Response:
+    async def _try_cluster(self, request: Request, deadline_s: float | None = None) -> Response:
         try:
             response = await self._send(request, deadline_s)
         except OutageError as error:
@@ -196,26 +189,25 @@ class Session:
         self, check: ValidCheck, request: Request, deadline_s: float | None
     ) -> Decision:
         try:
-            response = await self._send_tracking_outage(request, deadline_s)
+            response = await self._try_cluster(request, deadline_s)
         except OutageError as error:
             return self._to_decision(check, error)
-        return self._to_decision(check, self._read_decisions([check], response)[0])
+        return self._to_decision(check, self._read_batch([check], response)[0])
 
     async def _send_checks(
         self, checks: list[ValidCheck], deadline_s: float
     ) -> list[Decision | TallykeepError]:
-        response = await self._send_tracking_outage(_api.check_batch(checks, None), deadline_s)
-        return self._read_decisions(checks, response)
+        response = await self._try_cluster(_api.check_batch(checks, None), deadline_s)
+        return self._read_batch(checks, response)
 
-    def _read_decisions(
+    def _read_batch(
         self, checks: list[ValidCheck], response: Response
     ) -> list[Decision | TallykeepError]:
         results, policies = _api.parse_decisions(response, len(checks))
         if policies is not None:
             pairs = zip(checks, results, strict=True)
-            self.fallback.cache_policies(
-                [one for one, its in pairs if type(its) is Decision], policies
-            )
+            decided = [check for check, result in pairs if type(result) is Decision]
+            self.fallback.cache_policies(decided, policies)
         return results
 
     def _to_decision(self, check: ValidCheck, outcome: Decision | Exception) -> Decision:

@@ -125,20 +125,15 @@ def hides_usage(call: Call) -> bool:
     """Returns true if a call hides the provider's usage from LiteLLM, which then estimates it.
     OpenAI-style completion streams include the usage only on request.
     """
-    if {"stream", "stream_options"} & {
-        *_as_mapping(call.get("extra_body")),
-        *_dropped_params(call),
-    }:
+    if {"stream", "stream_options"} & {*_as_mapping(call.get("extra_body")), *_get_dropped(call)}:
         return True
     is_asked = any(
-        _field(one, "include_usage") is True for one in _find_values(call, ("stream_options",))
+        _field(one, "include_usage") is True for one in _get_values(call, ("stream_options",))
     )
-    if is_asked or not any(_find_values(call, ("stream",))):
+    if is_asked or not any(_get_values(call, ("stream",))):
         return False
     if call["call_type"] in PASS_THROUGH:
-        return bool(_find_values(call, ("messages", "prompt"))) and "claude" not in _model_name(
-            call
-        )
+        return bool(_get_values(call, ("messages", "prompt"))) and "claude" not in _model_name(call)
     if call["call_type"] not in ("acompletion", "atext_completion"):
         return False
     known = litellm.get_supported_openai_params(_model_name(call), call.get("custom_llm_provider"))
@@ -161,9 +156,9 @@ def _pass_through_tokens(call: Call) -> int | None:
         return _media_tokens(call)
     if _EMBEDDING_ROUTE.fullmatch(route):
         return _prompt_tokens(call)
-    if _SESSION_ROUTE.search(route) or _find_values(call, ("input_file_id", "requests", "batch")):
+    if _SESSION_ROUTE.search(route) or _get_values(call, ("input_file_id", "requests", "batch")):
         raise bad_request(call, _NO_BOUND)
-    if not _find_values(call, _INPUTS):
+    if not _get_values(call, _INPUTS):
         return None
     bounds = next((of for part, of in _ROUTE_BOUNDS.items() if part in route), _CHAT)
     return _prompt_tokens(call) + _output_tokens(call, bounds)
@@ -177,7 +172,7 @@ def _media_tokens(call: Call) -> int | None:
 
 
 def _prompt_tokens(call: Call) -> int:
-    pieces = list(_prompt_pieces(_find_values(call, _PROMPTS)))
+    pieces = list(_prompt_pieces(_get_values(call, _PROMPTS)))
     text = "\n".join(piece for piece in pieces if isinstance(piece, str))
     others = sum(piece for piece in pieces if isinstance(piece, int))
     return int(litellm.token_counter(_model_name(call), text=text)) + others
@@ -201,22 +196,22 @@ def _prompt_pieces(value: Any, field: Any = None) -> Iterator[str | int]:
 
 
 def _output_tokens(call: Call, bounds: tuple[str, ...]) -> int:
-    asked = [_parse_count(value) for value in _find_values(call, bounds)]
+    asked = [_parse_count(value) for value in _get_values(call, bounds)]
     # In `extra_body`, a null overrides the argument. Some servers treat 0 and -1 as unlimited.
     extra = _as_mapping(call.get("extra_body"))
-    is_lifted = any(extra.get(name, 1) is None or name in _dropped_params(call) for name in bounds)
+    is_lifted = any(extra.get(name, 1) is None or name in _get_dropped(call) for name in bounds)
     longest = max(asked) if asked and min(asked) > 0 and not is_lifted else _max_output_tokens(call)
     if longest is None:
         name = bounds[0] if bounds else "max_output_tokens in the model's model_info"
         raise bad_request(call, f"the model's longest answer is not known: set {name}")
     # Each prompt in a list gets its own outputs.
-    lists = [value for value in _find_values(call, ("prompt",)) if isinstance(value, list)]
+    lists = [value for value in _get_values(call, ("prompt",)) if isinstance(value, list)]
     prompts = [sum(not isinstance(one, int) for one in value) for value in lists]
     return longest * _count_choices(call) * max([1, *prompts])
 
 
 def _count_choices(call: Call) -> int:
-    return max([1, *map(_parse_count, _find_values(call, _CHOICES))])
+    return max([1, *map(_parse_count, _get_values(call, _CHOICES))])
 
 
 def _max_output_tokens(call: Call) -> int | None:
@@ -235,7 +230,7 @@ def _model_name(call: Call) -> str:
     return str(call.get("model") or "")
 
 
-def _find_values(call: Call, paths: tuple[str, ...]) -> list[Any]:
+def _get_values(call: Call, paths: tuple[str, ...]) -> list[Any]:
     """Returns the values at paths such as ``config.tools``, from every body that is sent."""
     if call.get("call_type") == "pass_through_endpoint":
         bodies = [call]
@@ -247,7 +242,7 @@ def _find_values(call: Call, paths: tuple[str, ...]) -> list[Any]:
     return [value for value in values if value is not None]
 
 
-def _dropped_params(call: Call) -> list[str]:
+def _get_dropped(call: Call) -> list[str]:
     names = call.get("additional_drop_params")
     return [str(name) for name in names] if isinstance(names, list) else []
 

@@ -5,8 +5,7 @@ Importing this module registers the schemes ``tallykeep`` and ``async+tallykeep`
 ``tallykeep+https`` and ``async+tallykeep+https`` for nodes with TLS.
 
 The library's fixed window maps to the cluster's, which starts with its first request. The other
-strategies need times and counts that the API does not return. The library rejects them for this
-storage.
+strategies need times and counts that the API does not return. The library rejects them here.
 """
 
 from __future__ import annotations
