@@ -76,16 +76,7 @@ export interface Settings {
   readonly fetch: typeof fetch | undefined;
 }
 
-const OPTION_NAMES = [
-  "endpoints",
-  "token",
-  "timeoutMs",
-  "fallback",
-  "fallbackLimit",
-  "scriptName",
-  "bindings",
-  "fetch",
-];
+const KEYS = ["endpoints", "token", "timeoutMs", "fallback", "fallbackLimit", "scriptName", "bindings", "fetch"];
 const CLASSES = ["RateLimiter", "AuditLogger"];
 export const DEFAULT_TIMEOUT_MS = 5_000;
 const TIMEOUT_MS_MAX = 600_000;
@@ -98,7 +89,7 @@ export function parseOptions(options: AnyOptions): Settings {
   if (typeof options !== "object" || options === null || Array.isArray(options)) {
     throw new TypeError('durableObjects takes an object: { endpoints: ["http://10.0.0.1:7001"] }');
   }
-  rejectUnknownOptions(options, OPTION_NAMES);
+  rejectUnknownOptions(options, KEYS);
   const { token, timeoutMs = DEFAULT_TIMEOUT_MS, fallback = "local", fallbackLimit } = options;
   validateInteger("timeoutMs", timeoutMs, 1, TIMEOUT_MS_MAX);
   validateChoice("fallback", fallback, ["local", "allow", "refuse"]);

@@ -50,7 +50,7 @@ test("options out of bounds are TypeErrors that name them", () => {
     [{ ...GOOD, token: "" }, /token must be a string of visible ASCII/],
     [{ ...GOOD, token: "a\nb" }, /token must be a string of visible ASCII/],
     [{ ...GOOD, fetch: 7 }, /fetch must be a function/],
-    [{ ...GOOD, scriptName: "" }, /scriptName must be a string/],
+    [{ ...GOOD, scriptName: "" }, /scriptName must be a non-empty/],
     [{ ...GOOD, bindings: {} }, /bindings must be an object of at least one/],
     [{ ...GOOD, bindings: { A: { className: "Counter" } } }, /className of A must be RateLimiter or AuditLogger/],
     [{ ...GOOD, bindings: { A: { className: "RateLimiter", scriptName: 7 } } }, /scriptName must be/],

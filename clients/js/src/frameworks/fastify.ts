@@ -47,11 +47,8 @@ class Store implements FastifyStore {
   }
 
   decr(key: string, callback: Callback, timeWindow: number): void {
-    const refunded = this.#hits.refund(key);
-    reportHits(
-      callback,
-      refunded.then(() => this.#hits.peek(key, timeWindow)),
-    );
+    const hits = this.#hits.refund(key).then(() => this.#hits.peek(key, timeWindow));
+    reportHits(callback, hits);
   }
 
   /** Creates the store for a route with its own settings, for a group of routes, or for all `createRateLimit` calls. */

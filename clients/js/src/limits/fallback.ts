@@ -38,7 +38,7 @@ export class Fallback {
   readonly #settings: Settings | undefined;
   /** The cached policies, keyed by type. */
   readonly #policies = new Map<string, Policy>();
-  /** The cached exceptions, keyed by {@link exceptionKey}. The first unexpired exception applies. */
+  /** The cached exceptions, keyed by {@link toKey}. The first unexpired exception applies. */
   readonly #exceptions = new Map<string, Policy[]>();
 
   /** @param settings Undefined for a namespace that this package did not create. The defaults apply then. */
@@ -53,13 +53,13 @@ export class Fallback {
     if (this.#exceptions.size > 0) {
       checks.forEach((check, index) => {
         const isDecided = "allowed" in Object(batchItem(reply, index).body);
-        if (check.config === undefined && isDecided) this.#exceptions.delete(exceptionKey(check));
+        if (check.config === undefined && isDecided) this.#exceptions.delete(toKey(check));
       });
     }
     const listed = new Map<string, Policy[]>();
     for (const policy of policies) {
       if (typeof policy.identifier !== "string") putBounded(this.#policies, policy.type, policy);
-      else listed.set(exceptionKey(policy), [...(listed.get(exceptionKey(policy)) ?? []), policy]);
+      else listed.set(toKey(policy), [...(listed.get(toKey(policy)) ?? []), policy]);
     }
     for (const [key, exceptions] of listed) putBounded(this.#exceptions, key, exceptions);
   }
@@ -102,9 +102,7 @@ export class Fallback {
   /** Returns the limits that apply to a check, or undefined if they are unknown. */
   #findLimits(check: Check, nowMs: number): Limit[] | undefined {
     if (check.config !== undefined) return [check.config].flat();
-    const exception = this.#exceptions
-      .get(exceptionKey(check))
-      ?.find(({ expiresTime }) => nowMs < (expiresTime ?? Infinity));
+    const exception = this.#exceptions.get(toKey(check))?.find(({ expiresTime }) => nowMs < (expiresTime ?? Infinity));
     const policy = exception ?? this.#policies.get(check.type);
     const limits = policy?.limits.map(withoutNulls) ?? this.#settings?.fallbackLimit;
     return limits && [limits].flat();
@@ -116,7 +114,7 @@ function putBounded<Value>(cache: Map<string, Value>, key: string, value: Value)
   if (cache.size > CACHED_MAX) cache.delete(cache.keys().next().value!);
 }
 
-function exceptionKey({ type, identifier }: Pick<Policy, "type" | "identifier">): string {
+function toKey({ type, identifier }: Pick<Policy, "type" | "identifier">): string {
   return `${type}\0${identifier}`;
 }
 

@@ -95,17 +95,14 @@ export class Limiter {
    * Decides an atomic batch of checks, or a reservation. The promise is rejected only for programming or configuration
    * errors.
    */
-  async checkAtomically(
-    path: "/check/batch" | "/reserve",
-    body: AtomicBody,
-  ): Promise<Decision & { id?: string | undefined }> {
+  async checkAll(path: "/check/batch" | "/reserve", body: AtomicBody): Promise<Decision & { id?: string | undefined }> {
     const { cluster, query } = this.route;
     const checks = "checks" in body ? body.checks : [body];
     const options = { listsResults: "checks" in body, ttlMs: body.ttlMs };
     if (checks.some(({ cost }) => cost === null)) return { result: uncountedDenial() };
     if (this.#shouldBypassCluster(checks[0]!)) return this.fallback.decide(checks, this.#outage?.error, options);
     try {
-      const reply = await this.#trackOutage(cluster.send(cluster.post(path + query, JSON.stringify(body))));
+      const reply = await this.#observe(cluster.send(cluster.post(path + query, JSON.stringify(body))));
       const result = parseResult("check", reply);
       this.fallback.cachePolicies(checks, reply);
       return { result, id: (reply.body as { reservation?: string }).reservation };
@@ -147,9 +144,7 @@ export class Limiter {
 
   #postChecks(checks: string, deadlineMs: number): Promise<Reply> {
     const { cluster, query } = this.route;
-    return this.#trackOutage(
-      cluster.sendNow(cluster.post(`/check/batch${query}`, `{"checks":[${checks}]}`), deadlineMs),
-    );
+    return this.#observe(cluster.sendNow(cluster.post(`/check/batch${query}`, `{"checks":[${checks}]}`), deadlineMs));
   }
 
   #settle(pending: PendingCheck, reply: Reply): void {
@@ -167,7 +162,7 @@ export class Limiter {
   }
 
   /** Awaits a response, and records whether the request starts or ends an outage. */
-  async #trackOutage(response: Promise<{ status: number; text: string }>): Promise<Reply> {
+  async #observe(response: Promise<{ status: number; text: string }>): Promise<Reply> {
     try {
       const reply = parseReply(await response);
       this.#outage = undefined;

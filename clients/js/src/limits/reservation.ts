@@ -60,7 +60,7 @@ export async function checkRateLimits(
   checks: readonly RateLimitCheck[],
 ): Promise<RateLimitResult> {
   const all = validateChecks(checks);
-  return (await getLimiter(env).checkAtomically("/check/batch", { checks: all, atomic: true })).result;
+  return (await getLimiter(env).checkAll("/check/batch", { checks: all, atomic: true })).result;
 }
 
 /**
@@ -84,11 +84,7 @@ export async function reserveRateLimit(
   if (ttlMs !== undefined) validateInteger("ttlMs", ttlMs, 1, TTL_MS_MAX);
   if (onExpiry !== undefined) validateChoice("onExpiry", onExpiry, ["release", "charge"]);
   const checks = Array.isArray(check) ? { checks: validateChecks(check) } : validateCheck(check as RateLimitCheck);
-  const {
-    result,
-    id = LOCAL_ID,
-    settle,
-  } = await getLimiter(env).checkAtomically("/reserve", { ...checks, ttlMs, onExpiry });
+  const { result, id = LOCAL_ID, settle } = await getLimiter(env).checkAll("/reserve", { ...checks, ttlMs, onExpiry });
   if (!result.allowed) return result;
   const reservation = new Reservation(env, id);
   if (settle !== undefined) unsettled.set(reservation, settle);

@@ -19,7 +19,7 @@ const FAST_PATHS = /\/(check|charge|refund|reset|log|reserve|commit|release|exte
 /**
  * Paths that are retried even if all nodes refuse the connection, because losing them leaves the real cost uncounted.
  */
-const SETTLEMENT_PATHS = /\/(commit|release)(\?|$)/;
+const SETTLE_PATHS = /\/(commit|release)(\?|$)/;
 /** How long a node is tried last after it failed, or after a hedged attempt finished before its own. */
 const AVOID_MS = 5_000;
 /**
@@ -90,8 +90,7 @@ export class Call {
     const { deadlineMs } = this.#options;
     const nowMs = performance.now();
     const isExhausted = this.#candidates.every(({ attempt, notBeforeMs }) => !attempt && notBeforeMs >= deadlineMs);
-    const areAllAbsent =
-      this.#candidates.every(({ isAbsent }) => isAbsent) && !SETTLEMENT_PATHS.test(this.#request.path);
+    const areAllAbsent = this.#candidates.every((one) => one.isAbsent) && !SETTLE_PATHS.test(this.#request.path);
     if (nowMs >= deadlineMs || isExhausted || areAllAbsent) return this.#giveUp(nowMs);
     if (this.#nextAttemptAtMs() <= nowMs) this.#startAttempt(this.#nextCandidate()!, nowMs);
     this.#cancelTimer?.();
@@ -203,9 +202,8 @@ export class Call {
  */
 function isTruncated({ method }: WireRequest, response: WireResponse): boolean {
   if (method !== "POST" || response.status !== 200 || response.header("content-length") !== null) return false;
-  return (
-    /^application\/json\b/i.test(response.header("content-type") ?? "") && parseReply(response).body === response.text
-  );
+  const isJson = /^application\/json\b/i.test(response.header("content-type") ?? "");
+  return isJson && parseReply(response).body === response.text;
 }
 
 /** Returns the error for a response that reports a failure of the node or the cluster, and otherwise undefined. */

@@ -33,12 +33,8 @@ async function exchange(
   if (method === "GET" && status === 200) {
     signal?.addEventListener("abort", () => controller.abort(signal.reason), { once: true });
     // The pipe locks the stream. Otherwise Node.js would cancel it when `fetched` is garbage-collected.
-    return {
-      status,
-      header,
-      text: "",
-      response: copyResponse(fetched, fetched.body.pipeThrough(new TransformStream())),
-    };
+    const stream = fetched.body.pipeThrough(new TransformStream());
+    return { status, header, text: "", response: copyResponse(fetched, stream) };
   }
   // A response that is interrupted here counts as a failed attempt, which is retried transparently.
   const bytes = await readBounded(fetched.body, RESPONSE_BYTES_MAX);

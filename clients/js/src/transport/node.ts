@@ -66,8 +66,7 @@ export function connect(endpoint: string): Transport {
     const end = () => {
       awaited.delete(result);
       // A socket that is still connecting keeps the process alive, even after `unref`.
-      if (awaited.size === 0)
-        for (const socket of connecting) socket.destroy(new Error("no call needs this connection"));
+      if (awaited.size === 0) for (const socket of connecting) socket.destroy(new Error("no longer needed"));
     };
     awaited.add(result);
     result.then(end, end);

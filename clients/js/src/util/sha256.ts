@@ -47,16 +47,8 @@ export function sha256(message: Uint8Array): Uint8Array<ArrayBuffer> {
 export function hmacSha256(key: Uint8Array, message: Uint8Array): Uint8Array<ArrayBuffer> {
   const block = new Uint8Array(BLOCK_BYTES);
   block.set(key.length > BLOCK_BYTES ? sha256(key) : key);
-  const inner = concat(
-    block.map((byte) => byte ^ 0x36),
-    message,
-  );
-  return sha256(
-    concat(
-      block.map((byte) => byte ^ 0x5c),
-      sha256(inner),
-    ),
-  );
+  const padKey = (pad: number) => block.map((byte) => byte ^ pad);
+  return sha256(concat(padKey(0x5c), sha256(concat(padKey(0x36), message))));
 }
 
 /**
