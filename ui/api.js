@@ -1,22 +1,24 @@
-/** Requests to this node. Paths are relative, so that the page works behind a proxy's path prefix. */
+/**
+ * Sends requests to the node that serves the page. Paths are relative, so that they work behind a proxy's path prefix.
+ */
 
 import { parseExact } from "./exact.js";
 import * as token from "./token.js";
 
 const TIMEOUT_MS = 15_000;
-/** How many pages of a list are read without a click. */
+/** Maximum number of pages of a list that are fetched without a click. */
 const PAGES_MAX = 50;
-/** The bindings that the root's routes use, if there are any of these names. */
-const AT_ROOT = ["RATE_LIMITER", "AUDIT_LOGGER"];
+/** The names of the default bindings, which routes such as `/check` use. */
+const DEFAULT_BINDINGS = ["RATE_LIMITER", "AUDIT_LOGGER"];
 
-/** An error that a node reports (RFC 9457). Its status is 0 if the node does not answer. */
+/** An error that a node reports (RFC 9457). Its status is 0 if the node does not respond. */
 export class Problem extends Error {
   constructor({ status, code, title, detail }) {
     super(detail ?? title);
     Object.assign(this, { status, code, title, detail });
   }
 
-  static async of(response) {
+  static async fromResponse(response) {
     const { status, statusText } = response;
     const body = await response.json().catch(() => ({}));
     return new Problem({ status, code: body.code, title: body.title ?? statusText, detail: body.detail });
@@ -38,24 +40,24 @@ async function send(path, { method = "GET", body, revision, key, signal, timeout
   } catch (error) {
     if (signal?.aborted) throw error;
     const detail =
-      error.name === "TimeoutError" ? "The node did not answer in time." : "The node could not be reached.";
-    throw new Problem({ status: 0, code: "unreachable", title: "No answer", detail });
+      error.name === "TimeoutError" ? "The node did not respond in time." : "The node could not be reached.";
+    throw new Problem({ status: 0, code: "unreachable", title: "No response", detail });
   }
 }
 
 /**
  * Sends a request to the node, and asks the user for a token if one is needed. Returns the response.
- * @throws {Problem} for any status but 2xx, and if there is no answer
+ * @throws {Problem} if the status is not 2xx, or if no response arrives
  */
 export async function request(path, options) {
   for (;;) {
     const used = token.current();
     const response = await send(path, options, used);
     if (response.ok) return response;
-    const problem = await Problem.of(response);
+    const problem = await Problem.fromResponse(response);
     if (response.status !== 401) throw problem;
     // The user may have entered a token for another request meanwhile.
-    if (token.current() === used && !(await token.ask(problem))) throw problem;
+    if (token.current() === used && !(await token.prompt(problem))) throw problem;
   }
 }
 
@@ -63,7 +65,7 @@ export async function getJson(path, options) {
   return (await request(path, options)).json();
 }
 
-/** Like `getJson`, for audit entries: their numbers stay as they were written. */
+/** Fetches JSON and preserves the notation of its numbers, as audit entries require. */
 export async function getExactJson(path, options) {
   return parseExact(await (await request(path, options)).text());
 }
@@ -73,18 +75,22 @@ export async function postJson(path, body, options) {
 }
 
 /**
- * The next page of a list, where `rows` is the name of its rows. `read(cursor)` gets a page. A node looks at a limited
- * number of rows for each, so an empty page is the end only if it has no cursor.
+ * Returns the next non-empty page of a list. `rows` is the name of the field that contains the rows, and `read(cursor)`
+ * fetches one page. A node scans a limited number of rows per page, so an empty page ends the list only if it has no
+ * cursor.
  */
 export async function nextPage(rows, cursor, read) {
   const page = await read(cursor);
   return page.cursor && page[rows].length === 0 ? nextPage(rows, page.cursor, read) : page;
 }
 
-/** Like `nextPage`, but joins pages until they have `least` rows. It may stop earlier, with a cursor. */
-export async function readPages(rows, cursor, read, least = 100) {
+/**
+ * Concatenates pages from `read(cursor)` until they contain `rowsMin` rows. May stop earlier, and
+ * then returns a cursor.
+ */
+export async function readPages(rows, cursor, read, rowsMin = 100) {
   const all = [];
-  for (let pages = 0; pages < PAGES_MAX && all.length < least; pages += 1) {
+  for (let pages = 0; pages < PAGES_MAX && all.length < rowsMin; pages += 1) {
     const page = await read(cursor);
     all.push(...page[rows]);
     cursor = page.cursor;
@@ -93,21 +99,21 @@ export async function readPages(rows, cursor, read, least = 100) {
   return { [rows]: all, cursor };
 }
 
-/** The names of the bindings of a class. The one that the root's routes use is first. */
-export async function bindingNames(class_, signal) {
+/** Returns the names of the bindings of a class, with the default binding first. */
+export async function listBindings(className, signal) {
   const { bindings } = await getJson("admin/bindings", { signal });
-  const names = bindings.filter((one) => one.class === class_).map(({ name }) => name);
-  return names.sort((one, other) => AT_ROOT.includes(other) - AT_ROOT.includes(one));
+  const names = bindings.filter((one) => one.class === className).map(({ name }) => name);
+  return names.sort((one, other) => DEFAULT_BINDINGS.includes(other) - DEFAULT_BINDINGS.includes(one));
 }
 
-/** Names as a part of a path. Browsers drop the names `.` and `..`, even if they are percent-encoded. */
-export function pathOfNames(...names) {
+/** Encodes names as path segments. Throws for `.` and `..`, which browsers drop even if they are percent-encoded. */
+export function encodePath(...names) {
   if (names.some((name) => name === "." || name === ".."))
-    throw new Error("the names . and .. cannot be a part of an address");
+    throw new Error("the names . and .. cannot be part of a URL");
   return names.map(encodeURIComponent).join("/");
 }
 
-/** `path?name=value`, with the parameters that have a value. */
+/** Appends the parameters that have a value to `path`, as a query string. */
 export function withQuery(path, parameters) {
   const query = new URLSearchParams();
   for (const [name, value] of Object.entries(parameters)) {

@@ -1,10 +1,10 @@
-/** The page: its views, the navigation between them, and the parts that are always visible. */
+/** The entry point of the page: its views, the navigation between them, and the parts that are always visible. */
 
 import { announce, fill, h } from "./dom.js";
 import { refreshTimes, timeOfDay } from "./format.js";
 import { problemBox } from "./problem.js";
 import * as recorder from "./recorder.js";
-import { link, parse } from "./router.js";
+import { link, parseHash } from "./router.js";
 import * as token from "./token.js";
 import * as audit from "./views/audit.js";
 import * as cluster from "./views/cluster.js";
@@ -24,11 +24,11 @@ const FIRST = "cluster";
 const main = document.getElementById("main");
 let shown = { view: undefined, mounted: undefined };
 
-function show() {
-  const place = parse(location.hash);
-  const name = Object.hasOwn(VIEWS, place.view) ? place.view : FIRST;
+function showView() {
+  const route = parseHash(location.hash);
+  const name = Object.hasOwn(VIEWS, route.view) ? route.view : FIRST;
   const isSame = name === shown.view;
-  if (isSame && shown.mounted.update) return shown.mounted.update(place);
+  if (isSame && shown.mounted.update) return shown.mounted.update(route);
   shown.mounted?.unmount();
   const { title, mount } = VIEWS[name];
   document.title = `${title} · tallykeep`;
@@ -40,27 +40,27 @@ function show() {
   const body = h("div", { class: `view view-${name}` });
   main.replaceChildren(heading, body);
   const isFirst = shown.view === undefined;
-  shown = { view: name, mounted: mount(body, place) };
-  // Users of a keyboard or a screen reader continue at the new view.
+  shown = { view: name, mounted: mount(body, route) };
+  // Move the focus, so that keyboard and screen reader users continue at the new view.
   if (!isFirst) heading.focus({ preventScroll: true });
   window.scrollTo(0, 0);
 }
 
-function bar(changes) {
+function updateHeader(changes) {
   const { report, error } = watch.watched;
-  if (report || error) fill(document.getElementById("whereabouts"), whereabouts(report, error));
+  if (report || error) fill(document.getElementById("whereabouts"), nodeSummary(report, error));
   const trouble = document.getElementById("trouble");
   if (!error) fill(trouble);
-  else fill(trouble, problemBox(error, undefined, report && otherNodes(report)));
+  else fill(trouble, problemBox(error, undefined, report && otherNodeLinks(report)));
   if (changes.length > 0) announce(changes.map(({ text }) => text).join(". "));
 }
 
-/** Which node this is, its role, and which node leads. */
-function whereabouts(report, error) {
+/** Renders the id and role of this node, and the current leader. */
+function nodeSummary(report, error) {
   const node = report && `Node ${report.id}`;
   if (error) {
-    const isRefused = error.status === 401 || error.status === 403;
-    return [node, h("span", { class: "pill", "data-role": "unreachable" }, isRefused ? "refused" : "no answer")];
+    const isRejected = error.status === 401 || error.status === 403;
+    return [node, h("span", { class: "pill", "data-role": "unreachable" }, isRejected ? "rejected" : "no response")];
   }
   const role = report.nodes.find(({ id }) => id === report.id)?.role ?? "removed";
   const leads = report.leader === null ? "no leader" : `node ${report.leader} leads`;
@@ -71,22 +71,17 @@ function whereabouts(report, error) {
   ];
 }
 
-function otherNodes(report) {
+function otherNodeLinks(report) {
   const others = report.nodes.filter((node) => node.id !== report.id);
-  return h(
-    "p",
-    {},
-    "The same page on ",
-    others.flatMap((node, place) => [place ? ", " : "", h("a", { href: watch.pageOn(node) }, `node ${node.id}`)]),
-    `. Last answer at ${timeOfDay(watch.watched.atMs)}.`,
-  );
+  const lastResponse = `. Last response at ${timeOfDay(watch.watched.atMs)}.`;
+  return h("p", {}, "The same page on ", watch.nodeLinks(others), lastResponse);
 }
 
-/** The button cycles through the system's theme, light and dark. */
-function themes() {
+/** Sets up the button that cycles through the system, light and dark themes. */
+function initThemeButton() {
   const button = document.getElementById("theme");
   const root = document.documentElement;
-  const tell = () => {
+  const update = () => {
     button.textContent = `Theme: ${root.dataset.theme ?? "system"}`;
     document.dispatchEvent(new CustomEvent("theme"));
   };
@@ -97,31 +92,31 @@ function themes() {
     else delete root.dataset.theme;
     if (chosen) localStorage.setItem("tallykeep-theme", chosen);
     else localStorage.removeItem("tallykeep-theme");
-    tell();
+    update();
   });
-  matchMedia("(prefers-color-scheme: dark)").addEventListener("change", tell);
-  tell();
+  matchMedia("(prefers-color-scheme: dark)").addEventListener("change", update);
+  update();
 }
 
-function begin() {
+function start() {
   const links = Object.keys(VIEWS).map((name) =>
     h("li", {}, h("a", { href: link([name]), "data-view": name }, VIEWS[name].title)),
   );
   fill(document.getElementById("views"), links);
-  fill(document.getElementById("foot"), "Your browser asks this node alone. Every node has this page at /ui.");
+  fill(document.getElementById("foot"), "This page queries only this node. Every node serves it at /ui.");
   document.getElementById("token").addEventListener("click", () => token.open());
-  // The hash selects the view, so the link cannot use it.
+  // The URL hash selects the view, so the skip link cannot be a plain anchor.
   document.querySelector(".skip").addEventListener("click", (event) => {
     event.preventDefault();
     main.focus();
   });
-  themes();
-  window.addEventListener("hashchange", show);
-  show();
-  watch.listen(bar);
-  watch.begin();
-  recorder.begin();
+  initThemeButton();
+  window.addEventListener("hashchange", showView);
+  showView();
+  watch.listen(updateHeader);
+  watch.start();
+  recorder.start();
   setInterval(refreshTimes, 1_000);
 }
 
-begin();
+start();

@@ -1,23 +1,24 @@
-/** Changes that the user confirms. */
+/** The confirmation dialog for changes. */
 
 import { h } from "./dom.js";
 import { problemBox } from "./problem.js";
 
 /**
- * Asks in a dialog, and then calls `carryOut`. `said` shows the text that it returns, or why it failed, and `done` is
- * called after both.
+ * Asks for confirmation in a dialog, and then calls `apply`. The element `status` shows the text that `apply` returns,
+ * or its error. `done` is called in both cases.
  */
-export function ask(title, verb, said, done, { says, fields, carryOut, isDanger = false }) {
+export function confirmChange(title, verb, status, done, { intro, fields, apply, isDanger = false }) {
   const submit = async (event) => {
     event.preventDefault();
     dialog.close();
     try {
-      said.textContent = await carryOut();
+      status.textContent = await apply();
     } catch (error) {
-      // Without an answer, nobody knows whether it was carried out.
+      // Without a response, it is unknown whether the change was applied.
       if (error.status === 0) error.code = "unknown_outcome";
-      // What was typed is still in the dialog. But nobody should overwrite a change that they have not seen.
-      said.replaceChildren(problemBox(error, error.status !== 412 && open));
+      // A retry reopens the dialog with its input, except after a 412: users must not overwrite a change that they have
+      // not seen.
+      status.replaceChildren(problemBox(error, error.status !== 412 && open));
     }
     done();
   };
@@ -25,7 +26,7 @@ export function ask(title, verb, said, done, { says, fields, carryOut, isDanger 
     "dialog",
     { "aria-labelledby": "change-title", onclose: () => dialog.remove() },
     h("h2", { id: "change-title" }, title),
-    says,
+    intro,
     h(
       "form",
       { onsubmit: submit },

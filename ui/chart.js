@@ -1,10 +1,10 @@
-/** Charts of lines or bars over time, drawn by uPlot. Their newest values are shown above them as text. */
+/** Line and bar charts over time, drawn by uPlot. The legend above a chart shows its newest values as text. */
 
 import { h } from "./dom.js";
 import { timeOfDay } from "./format.js";
 
 const HEIGHT_PX = 190;
-/** The least length of the time axis. Until the whole range is recorded, it begins with the recording. */
+/** Minimum length of the time axis. Until the whole range is recorded, the axis starts where the recording starts. */
 const RANGE_MIN_S = 60;
 const TIME_STEPS_S = [10, 30, 60, 120, 300, 600, 900];
 const BINARY_STEPS = Array.from({ length: 50 }, (_, power) => 2 ** power);
@@ -15,12 +15,12 @@ export class Chart {
   #title;
   #lines;
   #format;
-  #least;
+  #minTop;
   #isBinary;
   #barLabel;
   #labels = [];
   #label = h("li", { class: "muted" });
-  #drawn;
+  #plot;
   #stage = h("div", { class: "stage" });
   #legend;
   #data;
@@ -29,24 +29,25 @@ export class Chart {
   #redraw = () => this.#draw();
 
   /**
-   * Each line is `{ label, value(point) }`. `format` formats a value, and `note` describes the chart. The value axis
-   * reaches at least to `least`. Its steps are powers of two if `isBinary`, for bytes.
+   * Creates a chart. Each line is `{ label, value(point) }`. `format` formats a value, and `note` describes the chart.
+   * The value axis extends at least to `minTop`. If `isBinary` is set, as for bytes, its steps are powers of two.
    *
-   * With `barLabel(point)`, the points stand side by side under these labels, and the first line is drawn as bars.
+   * If `barLabel(point)` is given, the points are evenly spaced under these labels, and the first line is drawn as
+   * bars.
    */
-  constructor({ title, note, format, lines, least = 1, isBinary = false, barLabel }) {
+  constructor({ title, note, format, lines, minTop = 1, isBinary = false, barLabel }) {
     this.#title = title;
     this.#lines = lines;
     this.#format = format;
-    this.#least = least;
+    this.#minTop = minTop;
     this.#isBinary = isBinary;
     this.#barLabel = barLabel;
-    this.#legend = lines.map(({ label }, place) => {
+    this.#legend = lines.map(({ label }, index) => {
       const value = h("span", { class: "figure" });
       const item = h(
         "li",
         {},
-        h("span", { class: `swatch line-${place + 1}`, "aria-hidden": true }),
+        h("span", { class: `swatch line-${index + 1}`, "aria-hidden": true }),
         label,
         " ",
         value,
@@ -69,34 +70,34 @@ export class Chart {
     document.addEventListener("theme", this.#redraw);
   }
 
-  /** Draws the points of a recording, and shows its last `rangeS` seconds. Bars are all shown. */
+  /** Draws the points of the last `rangeS` seconds. A bar chart draws all points. */
   update(points, rangeS) {
     this.#rangeS = rangeS;
     if (this.#barLabel) this.#labels = points.map(this.#barLabel);
-    const times = points.map(({ atMs }, place) => (this.#barLabel ? place : atMs / 1000));
+    const times = points.map(({ atMs }, index) => (this.#barLabel ? index : atMs / 1000));
     const columns = this.#lines.map(({ value }) => points.map((point) => value(point) ?? null));
     this.#data = [times, ...columns];
-    if (this.#drawn) this.#drawn.setData(this.#data);
+    if (this.#plot) this.#plot.setData(this.#data);
     else this.#draw();
-    this.#tell(points.length - 1);
+    this.#showValues(points.length - 1);
   }
 
-  end() {
+  destroy() {
     this.#observer.disconnect();
     document.removeEventListener("theme", this.#redraw);
-    this.#drawn?.destroy();
+    this.#plot?.destroy();
   }
 
-  #tell(place) {
-    this.#label.textContent = this.#labels[place];
+  #showValues(index) {
+    this.#label.textContent = this.#labels[index];
     this.#legend.forEach(({ value }, line) => {
-      const text = this.#format(this.#data?.[line + 1]?.[place] ?? undefined);
+      const text = this.#format(this.#data?.[line + 1]?.[index] ?? undefined);
       if (value.textContent !== text) value.textContent = text;
     });
   }
 
-  /** The first and the last second of the time axis. */
-  #range() {
+  /** Returns the start and the end of the time axis, in Unix seconds. */
+  #timeRange() {
     const now = Date.now() / 1000;
     const first = this.#data[0][0] ?? now;
     return [Math.max(now - this.#rangeS, Math.min(first, now - RANGE_MIN_S)), now];
@@ -104,11 +105,11 @@ export class Chart {
 
   #resize() {
     const width = this.#stage.clientWidth;
-    if (this.#drawn && width) this.#drawn.setSize({ width, height: HEIGHT_PX });
+    if (this.#plot && width) this.#plot.setSize({ width, height: HEIGHT_PX });
     else if (this.#data) this.#draw();
   }
 
-  #asBars({ scales, axes: [places, values], series: [, bars, ...lines] }) {
+  #configureBars({ scales, axes: [places, values], series: [, bars, ...lines] }) {
     const { paths } = window.uPlot;
     scales.x = { time: false, range: () => [-0.5, this.#labels.length - 0.5] };
     Object.assign(places, {
@@ -116,8 +117,8 @@ export class Chart {
       space: 90,
       incrs: BAR_STEPS,
       grid: { show: false },
-      // In two lines, so that the first and the last label fit on a phone.
-      values: (_plot, shown) => shown.map((place) => this.#labels[place]?.replace(/(?<=[a-z]),? /, "\n")),
+      // Break labels into two lines, so that the first and the last label fit on a phone.
+      values: (_plot, shown) => shown.map((index) => this.#labels[index]?.replace(/(?<=[a-z]),? /, "\n")),
     });
     // Bars are counts, so their axis has no fractions.
     values.incrs = Array.from({ length: 16 }, (_, power) => [1, 2, 5].map((step) => step * 10 ** power)).flat();
@@ -128,7 +129,7 @@ export class Chart {
   #draw() {
     const width = this.#stage.clientWidth;
     if (!width || !this.#data) return;
-    this.#drawn?.destroy();
+    this.#plot?.destroy();
     const style = getComputedStyle(document.documentElement);
     const colour = (name) => style.getPropertyValue(name).trim();
     const axis = {
@@ -144,8 +145,8 @@ export class Chart {
       legend: { show: false },
       cursor: { y: false, drag: { x: false, y: false }, points: { size: 6 } },
       scales: {
-        x: { range: () => this.#range() },
-        y: { range: (_plot, _least, most) => [0, Math.max(most * 1.1, this.#least)] },
+        x: { range: () => this.#timeRange() },
+        y: { range: (_plot, _least, most) => [0, Math.max(most * 1.1, this.#minTop)] },
       },
       axes: [
         {
@@ -164,21 +165,21 @@ export class Chart {
       ],
       series: [
         {},
-        ...this.#lines.map(({ label }, place) => ({
+        ...this.#lines.map(({ label }, index) => ({
           label,
-          stroke: colour(`--line-${place + 1}`),
+          stroke: colour(`--line-${index + 1}`),
           width: 2,
-          dash: [undefined, [6, 3], [2, 3], [8, 3, 2, 3]][place],
+          dash: [undefined, [6, 3], [2, 3], [8, 3, 2, 3]][index],
           points: { show: false },
         })),
       ],
       hooks: {
-        setCursor: [(plot) => this.#tell(plot.cursor.idx ?? this.#data[0].length - 1)],
+        setCursor: [(plot) => this.#showValues(plot.cursor.idx ?? this.#data[0].length - 1)],
       },
     };
-    if (this.#barLabel) this.#asBars(options);
-    this.#drawn = new window.uPlot(options, this.#data, this.#stage);
-    this.#drawn.root.setAttribute("role", "img");
-    this.#drawn.root.setAttribute("aria-label", `${this.#title}, drawn over time; the newest values are beside it`);
+    if (this.#barLabel) this.#configureBars(options);
+    this.#plot = new window.uPlot(options, this.#data, this.#stage);
+    this.#plot.root.setAttribute("role", "img");
+    this.#plot.root.setAttribute("aria-label", `${this.#title}, drawn over time; the newest values are beside it`);
   }
 }

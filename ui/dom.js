@@ -1,11 +1,13 @@
 /**
- * Creates all elements of the page. Texts become text nodes, never markup. A link leads into this page or to another
- * node, never to a `javascript:`.
+ * Creates all elements of the page. Strings become text nodes, never markup. A link must point into this page or to an
+ * HTTP URL, never to `javascript:`.
  */
 
 const LINK = /^(#|https?:\/\/)/;
 
-/** An element: `h("td", { class: "number" }, "12", node)`. Attributes that are undefined or false are left out. */
+/**
+ * Creates an element: `h("td", { class: "number" }, "12", node)`. Omits attributes that are undefined, null or false.
+ */
 export function h(tag, attributes = {}, ...children) {
   const element = document.createElement(tag);
   for (const [name, value] of Object.entries(attributes)) {
@@ -13,61 +15,61 @@ export function h(tag, attributes = {}, ...children) {
     if (name.startsWith("on")) {
       element.addEventListener(name.slice(2), value);
     } else {
-      if (name === "href" && !LINK.test(value)) throw new Error("a link to somewhere else");
+      if (name === "href" && !LINK.test(value)) throw new Error("the target of the link is not allowed");
       element.setAttribute(name, value === true ? "" : value);
     }
   }
-  element.append(...present(children));
+  element.append(...compactChildren(children));
   return element;
 }
 
-/** Removes missing children, which `condition && child` may produce. */
-function present(children) {
+/** Flattens children, and removes the empty values that `condition && child` produces. */
+function compactChildren(children) {
   return children.flat().filter((child) => child !== undefined && child !== null && child !== false);
 }
 
-const nodesOf = (children) =>
-  present(children).map((child) => (child instanceof Node ? child : document.createTextNode(child)));
+const toNodes = (children) =>
+  compactChildren(children).map((child) => (child instanceof Node ? child : document.createTextNode(child)));
 
-/** Replaces the children of `element` unless they are equal, so that focus and selection stay. */
+/** Replaces the children of `element` unless they are unchanged, which preserves the focus and the selection. */
 export function fill(element, ...children) {
-  const nodes = nodesOf(children);
+  const nodes = toNodes(children);
   const old = element.childNodes;
-  const same = old.length === nodes.length && nodes.every((node, place) => node.isEqualNode(old[place]));
+  const same = old.length === nodes.length && nodes.every((node, index) => node.isEqualNode(old[index]));
   if (!same) element.replaceChildren(...nodes);
 }
 
 /**
- * Like `fill`, for parts that are redrawn often. It updates the existing elements in place, so that one with the focus
- * keeps it while the figures around it change. Elements keep their first listeners.
+ * Updates the children of `element` in place, for parts that are redrawn often. A focused element keeps the focus while
+ * the values around it change. Existing elements keep their original listeners.
  */
-export function refresh(element, ...children) {
-  const nodes = nodesOf(children);
-  nodes.forEach((node, place) => {
-    const old = element.childNodes[place];
+export function patch(element, ...children) {
+  const nodes = toNodes(children);
+  nodes.forEach((node, index) => {
+    const old = element.childNodes[index];
     if (!old) element.append(node);
     else if (old.nodeName !== node.nodeName) old.replaceWith(node);
     else if (old.nodeType === Node.TEXT_NODE) old.data = node.data;
-    else if (!old.isEqualNode(node)) become(old, node);
+    else if (!old.isEqualNode(node)) patchElement(old, node);
   });
   while (element.childNodes.length > nodes.length) element.lastChild.remove();
 }
 
-function become(old, node) {
+function patchElement(old, node) {
   for (const name of old.getAttributeNames()) {
     if (!node.hasAttribute(name)) old.removeAttribute(name);
   }
   for (const name of node.getAttributeNames()) old.setAttribute(name, node.getAttribute(name));
-  refresh(old, ...node.childNodes);
+  patch(old, ...node.childNodes);
 }
 
-/** Names and values, as a `dl`: each pair is `[name, value]`. */
-export function facts(pairs, attributes = {}) {
+/** Renders `[name, value]` pairs as a description list. */
+export function factList(pairs, attributes = {}) {
   const each = pairs.map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value)));
   return h("dl", { class: "facts", ...attributes }, each);
 }
 
-/** A figure under its name. */
+/** Renders a tile that shows one value below its name, with an optional note. */
 export function tile(name, value, note, state) {
   return h(
     "div",
@@ -77,12 +79,22 @@ export function tile(name, value, note, state) {
   );
 }
 
-/** A field of a form, with its label. */
+/** Renders a form control with its label. */
 export function field(label, control) {
   return h("label", { class: "field" }, h("span", {}, label), control);
 }
 
-/** A list to choose from: each option is `[value, text]`. */
+/** Renders a button that does not submit a form. `kind` is its CSS class. */
+export function button(text, onclick, kind) {
+  return h("button", { type: "button", class: kind, onclick }, text);
+}
+
+/** Renders a text input without autocompletion or spell checking. */
+export function textInput(name, value, attributes) {
+  return h("input", { name, value, maxlength: 512, autocomplete: "off", spellcheck: "false", ...attributes });
+}
+
+/** Renders a drop-down list. Each option is `[value, text]`. */
 export function select(attributes, options, chosen) {
   const each = options.map(([value, text]) => h("option", { value, selected: value === chosen }, text));
   return h("select", attributes, each);

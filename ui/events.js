@@ -1,6 +1,6 @@
 /** Reads server-sent events (WHATWG HTML, section 9.2) from a response, because `EventSource` cannot send a token. */
 
-/** Yields each event of a body as `{ type, data }` until the body ends. Skips comments. */
+/** Yields each event in the body as `{ type, data }` until the body ends. Skips comments. */
 export async function* readEvents(body) {
   const reader = body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";

@@ -1,11 +1,14 @@
-/** Limits as the command line writes them: `[NAME=]REQUESTS/WINDOW[,ALGORITHM][,OPTION…]`, separated by spaces. */
+/**
+ * Parses and formats limits in the command line's syntax: `[NAME=]REQUESTS/WINDOW[,ALGORITHM][,OPTION…]`, separated by
+ * spaces.
+ */
 
 const ALGORITHMS = ["fixed-window", "sliding-window", "token-bucket", "concurrency"];
 const PERIODS = ["day", "week", "month"];
 const OPTIONS = ["burst=N", "timezone=ZONE", "anchor=DAY", "metered", "alert=N%", ...ALGORITHMS];
-/** The units that windows are shown in, with their lengths in ms. */
+/** The units in which windows are formatted, with their lengths in milliseconds. */
 const UNITS = { day: 86_400_000, h: 3_600_000, m: 60_000, s: 1_000, ms: 1 };
-/** All units that are understood. The command line shows long windows in months and years of average length. */
+/** All units that the parser accepts. The command line prints long windows in months and years of average length. */
 const KNOWN_UNITS = {
   ...UNITS,
   d: 86_400_000,
@@ -16,7 +19,7 @@ const KNOWN_UNITS = {
   year: 31_557_600_000,
 };
 
-/** The limits in a text. The node checks whether their parts belong together. */
+/** Parses a list of limits. The node validates whether the options of each limit are compatible. */
 export function parseLimits(text) {
   return text.trim().split(/\s+/).map(parseLimit);
 }
@@ -25,7 +28,7 @@ export function formatLimits(limits) {
   return limits.map(formatLimit).join(" ") || "unlimited";
 }
 
-/** A policy or an exception. */
+/** Formats a policy or an exception. */
 export function formatRule({ limits = [], blocked, shadow }) {
   return (blocked ? "blocked" : formatLimits(limits)) + (shadow ? " (shadow)" : "");
 }
@@ -38,7 +41,7 @@ function parseLimit(text) {
   }
   const limit = { name, requests: Number(requests) };
   if (PERIODS.includes(window)) limit.period = window;
-  else if (window) limit.windowMs = parseSpan(window);
+  else if (window) limit.windowMs = parseWindow(window);
   const alerts = [];
   for (const option of options) {
     const [key, value] = option.split("=");
@@ -55,7 +58,7 @@ function parseLimit(text) {
 
 function formatLimit(limit) {
   const { name, requests, windowMs, period, timeZone, algorithm, burst, anchorDay, metered, alertPercents } = limit;
-  const window = period ?? (windowMs && formatSpan(windowMs));
+  const window = period ?? (windowMs && formatWindow(windowMs));
   const parts = [
     `${name === null ? "" : `${name}=`}${requests}${window ? `/${window}` : ""}`,
     algorithm !== ALGORITHMS[0] && algorithm,
@@ -68,8 +71,8 @@ function formatLimit(limit) {
   return parts.filter(Boolean).join(",");
 }
 
-/** The length of `1h30m` in ms. */
-function parseSpan(text) {
+/** Parses a duration such as `1h30m` to milliseconds. */
+function parseWindow(text) {
   const parts = /^(\d+[a-z]+)+$/.test(text) ? [...text.matchAll(/(\d+)([a-z]+)/g)] : [];
   const ms = parts.reduce((sum, [, number, unit]) => sum + number * KNOWN_UNITS[unit], 0);
   if (!(ms > 0))
@@ -77,7 +80,7 @@ function parseSpan(text) {
   return ms;
 }
 
-function formatSpan(ms) {
+function formatWindow(ms) {
   let text = "";
   for (const [unit, length] of Object.entries(UNITS)) {
     const number = Math.floor(ms / length);

@@ -1,4 +1,4 @@
-/** A table of a list that the node answers in pages. */
+/** A table for a list that the node returns in pages. */
 
 import { readPages } from "./api.js";
 import { fill, h } from "./dom.js";
@@ -6,13 +6,13 @@ import { emptyBox, loadingBox, problemBox } from "./problem.js";
 import { Table } from "./table.js";
 
 /**
- * Returns an element with the first rows, and a button for more. `read(cursor)` gets `{ rows, cursor }`, `order`
- * compares two rows, and `none` says that there are none. The other options are those of `Table`.
+ * Returns an element with the first rows, and a button that loads more. `read(cursor)` fetches `{ rows, cursor }`,
+ * `order` compares two rows, and `none` is the text for an empty list. The other options are passed to `Table`.
  */
 export function pagedList({ read, order, none, signal, ...options }) {
   const table = new Table(options);
   const results = h("div", {}, loadingBox());
-  const more = h("button", { type: "button", onclick: load }, "Look further");
+  const more = h("button", { type: "button", onclick: load }, "Load more");
   const rest = h(
     "div",
     { class: "actions", hidden: true },

@@ -4,11 +4,11 @@ const SAMPLE = /^([a-zA-Z_:][\w:]*)(\{.*\})? (\S+)/;
 const LABEL = /(\w+)="((?:[^"\\]|\\.)*)"/g;
 const ESCAPES = { "\\n": "\n", "\\\\": "\\", '\\"': '"' };
 
-/** All samples of a node at one moment. */
+/** All metric samples of a node at one point in time. */
 export class Snapshot {
   #samples = new Map();
 
-  /** `text` is the answer of `/metrics`, and `atMs` its time. */
+  /** Parses `text`, the response of `/metrics` at the time `atMs`. */
   constructor(text, atMs) {
     this.atMs = atMs;
     for (const line of text.split("\n")) {
@@ -16,48 +16,51 @@ export class Snapshot {
       if (!found) continue;
       const [, name, labels = "", value] = found;
       if (!this.#samples.has(name)) this.#samples.set(name, new Map());
-      this.#samples.get(name).set(labels, { labels: parseLabels(labels), value: number(value) });
+      this.#samples.get(name).set(labels, { labels: parseLabels(labels), value: parseValue(value) });
     }
   }
 
-  /** The samples of `name` whose labels satisfy `where`: each `{ labels, value }`. */
-  all(name, where = () => true) {
+  /** Returns the samples of the metric `name` whose labels satisfy `where`, each as `{ labels, value }`. */
+  findSamples(name, where = () => true) {
     return [...(this.#samples.get(name)?.values() ?? [])].filter(({ labels }) => where(labels));
   }
 
-  /** The sum of these samples; undefined if there are none. */
+  /** Returns the sum of the matching samples, or undefined if there are none. */
   sum(name, where) {
-    const samples = this.all(name, where);
+    const samples = this.findSamples(name, where);
     return samples.length ? samples.reduce((sum, { value }) => sum + value, 0) : undefined;
   }
 
-  /** How much a counter has grown since `before`, over all its series. One that fell was reset with its node. */
+  /**
+   * Returns the increase of a counter since `before`, over all matching series. A decrease means that the node
+   * restarted.
+   */
   increase(before, name, where) {
     return this.#increases(before, name, where).reduce((sum, { grown }) => sum + grown, 0);
   }
 
-  /** `increase`, per second. */
+  /** Returns the increase of a counter per second since the snapshot `before`. */
   rate(before, name, where) {
     return (this.increase(before, name, where) * 1000) / (this.atMs - before.atMs);
   }
 
   /**
-   * The quantile `q` of what a histogram observed since `before`; undefined if nothing. It is interpolated within a
-   * bucket, as Prometheus does. Above the last bound, it is that bound.
+   * Returns the quantile `q` of a histogram's observations since `before`, or undefined if there are none. Interpolates
+   * within a bucket, as Prometheus does. A quantile above the last bound is reported as that bound.
    */
   quantile(before, name, q, where) {
     const grown = new Map();
     for (const { labels, grown: more } of this.#increases(before, `${name}_bucket`, where)) {
-      const bound = number(labels.le);
+      const bound = parseValue(labels.le);
       grown.set(bound, (grown.get(bound) ?? 0) + more);
     }
     const buckets = [...grown].sort(([a], [b]) => a - b);
     const total = buckets.at(-1)?.[1];
     if (!total) return undefined;
     const rank = q * total;
-    const place = buckets.findIndex(([, below]) => below >= rank);
-    const [bound, below] = buckets[place];
-    const [lower, before_] = place > 0 ? buckets[place - 1] : [0, 0];
+    const index = buckets.findIndex(([, below]) => below >= rank);
+    const [bound, below] = buckets[index];
+    const [lower, before_] = index > 0 ? buckets[index - 1] : [0, 0];
     if (bound === Infinity) return lower;
     return lower + ((bound - lower) * (rank - before_)) / (below - before_ || 1);
   }
@@ -80,7 +83,7 @@ function parseLabels(text) {
   return labels;
 }
 
-function number(text) {
+function parseValue(text) {
   if (text === "+Inf") return Infinity;
   if (text === "-Inf") return -Infinity;
   return Number(text);

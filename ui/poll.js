@@ -1,33 +1,33 @@
 /** Polls while the page is visible. */
 
 /**
- * Calls `look(signal)` at once, and then every `intervalMs` after it has ended, while the page is visible. `look`
- * handles its own errors. Returns `stop()`, which ends the polling, and `again()`, which polls at once.
+ * Calls `task(signal)` immediately, and again `intervalMs` after each call ends, while the page is visible. `task`
+ * handles its own errors. Returns `stop()`, which ends the polling, and `again()`, which polls immediately.
  */
-export function poll(intervalMs, look) {
+export function poll(intervalMs, task) {
   const ended = new AbortController();
   let timer;
-  let isLooking = false;
+  let isRunning = false;
 
-  async function round() {
+  async function runOnce() {
     clearTimeout(timer);
-    if (ended.signal.aborted || isLooking || document.hidden) return;
-    isLooking = true;
+    if (ended.signal.aborted || isRunning || document.hidden) return;
+    isRunning = true;
     try {
-      await look(ended.signal);
+      await task(ended.signal);
     } catch (error) {
       if (!ended.signal.aborted) console.error(error);
     } finally {
-      isLooking = false;
+      isRunning = false;
     }
-    if (!ended.signal.aborted) timer = setTimeout(round, intervalMs);
+    if (!ended.signal.aborted) timer = setTimeout(runOnce, intervalMs);
   }
 
-  document.addEventListener("visibilitychange", round, { signal: ended.signal });
-  document.addEventListener("token", round, { signal: ended.signal });
-  round();
+  document.addEventListener("visibilitychange", runOnce, { signal: ended.signal });
+  document.addEventListener("token", runOnce, { signal: ended.signal });
+  runOnce();
   return {
-    again: round,
+    again: runOnce,
     stop() {
       ended.abort();
       clearTimeout(timer);

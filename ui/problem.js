@@ -1,31 +1,34 @@
-/** Shows errors, and what to do about them. */
+/** Renders errors with advice, and placeholders for empty or loading content. */
 
-import { h } from "./dom.js";
-import { sentence, visible } from "./format.js";
+import { button, h } from "./dom.js";
+import { toSentence, escapeText } from "./format.js";
 import * as token from "./token.js";
 
 const ADVICE = {
-  unreachable: "It may be stopping, or the network between you and it is down. The page tries again by itself.",
+  unreachable: "The node may be shutting down, or the network may be down. The page retries automatically.",
   no_leader:
-    "Without a leader that reaches a majority of the nodes, nothing can be read or written. The cluster view shows which nodes do not answer.",
+    "Without a leader that reaches a majority of the nodes, nothing can be read or written. The cluster view shows which nodes are unreachable.",
   overloaded: "The node is overloaded. Try again in a moment, or use another node.",
-  insufficient_storage: "Too many nodes are low on disk space. Free space on them; writes then resume by themselves.",
-  revision_changed: "Somebody else has changed or created it. The page shows it as it is now.",
+  insufficient_storage: "Too many nodes are low on disk space. Free space on them; writes then resume automatically.",
+  revision_changed: "Another user has changed or created it. The page now shows the current version.",
   unknown_outcome: "It may or may not have been applied. Check before you do it again.",
 };
 
-function advice({ status, code }) {
+function adviceFor({ status, code }) {
   if (ADVICE[code]) return ADVICE[code];
-  if (status === 401) return "Give a token that this node knows.";
-  if (status === 403) return "Your token does not reach that far. An administrator can make one that does.";
-  if (status === 503) return "Try again in a moment, or at another node.";
+  if (status === 401) return "Enter a token that this node accepts.";
+  if (status === 403) return "Your token does not permit this. An administrator can create one that does.";
+  if (status === 503) return "Try again in a moment, or use another node.";
   if (status >= 500) return "The node's log has details.";
   return undefined;
 }
 
-/** A box with an error, advice, and `more`. `again` is called when the user wants to retry. */
-export function problemBox(error, again, more) {
+/**
+ * Renders an error with advice, followed by the element `extra`. If `onRetry` is given, adds a button that calls it.
+ */
+export function problemBox(error, onRetry, extra) {
   const wantsToken = error.status === 401 || error.status === 403;
+  const tokenLabel = error.status === 401 ? "Enter a token" : "Enter another token";
   return h(
     "div",
     { class: "problem", role: "alert" },
@@ -35,29 +38,24 @@ export function problemBox(error, again, more) {
       h("strong", {}, error.title ?? "Something went wrong in this page"),
       error.status ? ` (${error.status})` : "",
     ),
-    h("p", {}, h("bdi", {}, sentence(visible(error.detail ?? error.message ?? "")))),
-    advice(error) && h("p", {}, advice(error)),
-    more,
+    h("p", {}, h("bdi", {}, toSentence(escapeText(error.detail ?? error.message ?? "")))),
+    adviceFor(error) && h("p", {}, adviceFor(error)),
+    extra,
     h(
       "div",
       { class: "actions" },
-      wantsToken &&
-        h(
-          "button",
-          { type: "button", class: "main", onclick: () => token.open(error) },
-          error.status === 401 ? "Give a token" : "Give another token",
-        ),
-      again && h("button", { type: "button", onclick: again }, "Try again"),
+      wantsToken && button(tokenLabel, () => token.open(error), "main"),
+      onRetry && button("Try again", onRetry),
     ),
   );
 }
 
-/** A placeholder for missing content. */
+/** Renders a placeholder for missing content. */
 export function emptyBox(text, ...more) {
   return h("div", { class: "empty" }, h("p", {}, text), ...more);
 }
 
-/** A placeholder for content that is loading, of the same size. */
+/** Renders a placeholder for content that is loading. */
 export function loadingBox() {
   return h("div", { class: "loading", role: "status" }, "Loading…");
 }

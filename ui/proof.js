@@ -6,21 +6,24 @@ import { parseExact } from "./exact.js";
 const utf8 = (text) => new TextEncoder().encode(text);
 const fromBase64 = (text) => Uint8Array.from(atob(text), (one) => one.charCodeAt(0));
 const toBase64 = (bytes) => btoa(String.fromCharCode(...bytes));
-const joined = async (...parts) => new Uint8Array(await new Blob(parts).arrayBuffer());
-const sha256 = async (...parts) => new Uint8Array(await crypto.subtle.digest("SHA-256", await joined(...parts)));
+const concatBytes = async (...parts) => new Uint8Array(await new Blob(parts).arrayBuffer());
+const sha256 = async (...parts) => new Uint8Array(await crypto.subtle.digest("SHA-256", await concatBytes(...parts)));
 
-const unproven = (message) => Object.assign(new Error(message), { title: "Not proven" });
+const proofError = (message) => Object.assign(new Error(message), { title: "Not proven" });
 
 /**
- * Verifies that the log has this entry. Returns the log's name, size and root, the entry's place in it, the nodes that
- * have signed it, whether the entry is redacted, and when it was imported.
- * @throws {Error} if something is not proven, or if the browser cannot verify it
+ * Verifies that the log contains this entry. Returns the log's name, size and root, the entry's position, the nodes
+ * that signed the checkpoint, whether the entry is redacted, and when it was imported.
+ * @throws {Error} if the proof is invalid, or if the browser cannot verify it
  */
-export async function prove(entry) {
+export async function verifyEntry(entry) {
   if (!globalThis.crypto?.subtle)
-    throw unproven("Browsers can verify this only over HTTPS, or on the node's own machine.");
+    throw proofError("Browsers can verify this only over HTTPS, or on the node's own machine.");
   const { id, timestamp } = entry;
-  const [proof, policy] = await Promise.all([text(withQuery("proof", { id, timestamp })), text("ledger/tlog/policy")]);
+  const [proof, policy] = await Promise.all([
+    getText(withQuery("proof", { id, timestamp })),
+    getText("ledger/tlog/policy"),
+  ]);
   const [head, checkpoint, signatures] = proof.split("\n\n");
   const [, extra, index, ...hashes] = head.split("\n").map((line) => line.replace(/^(extra|index) /, ""));
   const [origin, size, root] = checkpoint.split("\n");
@@ -29,26 +32,26 @@ export async function prove(entry) {
   const [written, after] = new TextDecoder().decode(payload.slice(16)).split("\n");
   const importedMs = /^imported (\d+)$/.exec(after ?? "")?.[1];
   const logged = parseExact(written);
-  if (JSON.stringify(logged) !== JSON.stringify(entry)) throw unproven("The log has another text for this entry.");
   const isRedacted = payload.slice(0, 16).every((byte) => byte === 0);
-  if (isRedacted && written !== redacted(entry)) throw unproven("The log has another text for this entry.");
+  const differs = JSON.stringify(logged) !== JSON.stringify(entry) || (isRedacted && written !== redactedJson(entry));
+  if (differs) throw proofError("The log contains a different text for this entry.");
   const hash = isRedacted
     ? entry.details.payload
     : toBase64(await sha256(utf8("audit-payload/v1\n"), payload.slice(0, 16), utf8(written)));
   const imported = importedMs ? `imported ${importedMs}\n` : "";
   const leaf = await sha256(Uint8Array.of(0), utf8(`audit-leaf/v1\n${id}\n${timestamp}\n${hash}\n${imported}`));
-  if (toBase64(await rootOf(leaf, Number(index), Number(size), hashes.map(fromBase64))) !== root) {
-    throw unproven("The log does not have this entry.");
+  if (toBase64(await computeRoot(leaf, Number(index), Number(size), hashes.map(fromBase64))) !== root) {
+    throw proofError("The log does not contain this entry.");
   }
 
   const keys = policy.split("\n").filter((line) => /^witness node\d+ /.test(line));
   const signers = (
-    await Promise.all(keys.map((line) => signer(line.split(" ")[2], `${checkpoint}\n`, signatures)))
+    await Promise.all(keys.map((line) => verifyCosignature(line.split(" ")[2], `${checkpoint}\n`, signatures)))
   ).filter(Boolean);
-  if (signers.length <= keys.length / 2) throw unproven("Too few nodes have signed the log.");
+  if (signers.length <= keys.length / 2) throw proofError("Too few nodes have signed the log.");
   return {
     origin,
-    place: Number(index) + 1,
+    position: Number(index) + 1,
     size: Number(size),
     root,
     signers,
@@ -57,18 +60,18 @@ export async function prove(entry) {
   };
 }
 
-/** The text of a redacted entry. Nothing in it is hashed, so any other text may be forged. */
-function redacted({ id, timestamp, details }) {
+/** Returns the exact JSON of a redacted entry. That JSON is not hashed, so any other text could be a forgery. */
+function redactedJson({ id, timestamp, details }) {
   const { ledger, payload } = details ?? {};
   return JSON.stringify({ id, timestamp, type: "redacted", action: "redacted", details: { ledger, payload } });
 }
 
-async function text(path) {
+async function getText(path) {
   return (await request(path)).text();
 }
 
-/** The root of the tree in which the leaf has this place: RFC 9162, section 2.1.3.2. */
-async function rootOf(leaf, index, size, hashes) {
+/** Computes the Merkle root from a leaf and its inclusion proof (RFC 9162, section 2.1.3.2). */
+async function computeRoot(leaf, index, size, hashes) {
   let [hash, place, last] = [leaf, index, size - 1];
   for (const other of hashes) {
     if (place % 2 === 1 || place === last) {
@@ -79,12 +82,15 @@ async function rootOf(leaf, index, size, hashes) {
     }
     [place, last] = [Math.floor(place / 2), Math.floor(last / 2)];
   }
-  if (last !== 0) throw unproven("The proof is incomplete.");
+  if (last !== 0) throw proofError("The proof is incomplete.");
   return hash;
 }
 
-/** The name of a key's owner and when he has signed, if he has. */
-async function signer(key, checkpoint, signatures) {
+/**
+ * Verifies the cosignature of `key`. Returns the signer's name and the time of signing, or undefined if it is missing
+ * or invalid.
+ */
+async function verifyCosignature(key, checkpoint, signatures) {
   const [name, , encoded] = key.split(/\+(.*?)\+(.*)/s);
   const line = signatures.split("\n").find((one) => one.startsWith(`\u2014 ${name} `));
   if (!line) return undefined;

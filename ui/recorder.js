@@ -5,33 +5,40 @@ import { Snapshot } from "./metrics.js";
 import { poll } from "./poll.js";
 
 const INTERVAL_MS = 2_000;
-/** Rates and quantiles are over this time, or over less if the page was opened later. */
+/** The window over which rates and quantiles are computed. It is shorter just after the page was opened. */
 const WINDOW_MS = 10_000;
-/** An hour of points. */
+/** Maximum number of recorded points, which is an hour's worth. */
 const POINTS_MAX = 1_800;
 
-/** The requests of clients, which have a binding. Those of operators, probes and this page have none. */
+/**
+ * The key for all client requests together. Requests from operators, probes and this page have no binding, and are
+ * excluded.
+ */
 export const ALL = "all";
-const ofClients = ({ binding }) => binding !== "";
+const isFromClient = ({ binding }) => binding !== "";
 
-/** `points` are drawn. Figures use the snapshots `latest` and `before`. `error` is that of the last poll. */
+/**
+ * The recording: `points` for charts, the snapshots `latest` and `before` for tiles, and the `error` of the last poll.
+ */
 export const recorded = { points: [], latest: undefined, before: undefined, error: undefined };
 
 let window_ = [];
 const listeners = new Set();
 
-/** Calls `listener` after each poll, and at once if there was one. Returns a function that removes it. */
+/**
+ * Calls `listener` after each poll, and immediately if a poll has finished. Returns a function that unsubscribes it.
+ */
 export function listen(listener) {
   listeners.add(listener);
   if (recorded.latest || recorded.error) listener();
   return () => listeners.delete(listener);
 }
 
-export function begin() {
+export function start() {
   poll(INTERVAL_MS, async (signal) => {
     try {
       const text = await (await request("metrics", { signal })).text();
-      take(new Snapshot(text, Date.now()));
+      record(new Snapshot(text, Date.now()));
       recorded.error = undefined;
     } catch (error) {
       if (signal.aborted) return;
@@ -41,9 +48,9 @@ export function begin() {
   });
 }
 
-function take(snapshot) {
+function record(snapshot) {
   const last = window_.at(-1);
-  // After a pause, such as a hidden tab, the line has a gap.
+  // After a pause, such as while the tab was hidden, leave a gap in the line.
   if (last && snapshot.atMs - last.atMs > 3 * WINDOW_MS) {
     window_ = [];
     recorded.points.push({ atMs: last.atMs + INTERVAL_MS });
@@ -53,16 +60,16 @@ function take(snapshot) {
   recorded.before = window_[0];
   window_.push(snapshot);
   if (!recorded.before) return;
-  recorded.points.push(point(recorded.before, snapshot));
+  recorded.points.push(computePoint(recorded.before, snapshot));
   if (recorded.points.length > POINTS_MAX) recorded.points.shift();
 }
 
-function point(before, now) {
-  const endpoints = new Map([[ALL, traffic(before, now, ofClients)]]);
-  for (const { labels } of now.all("tallykeep_http_request_seconds_count", ofClients)) {
+function computePoint(before, now) {
+  const endpoints = new Map([[ALL, computeTraffic(before, now, isFromClient)]]);
+  for (const { labels } of now.findSamples("tallykeep_http_request_seconds_count", isFromClient)) {
     const { binding, endpoint } = labels;
     const where = (other) => other.binding === binding && other.endpoint === endpoint;
-    endpoints.set(`${binding} ${endpoint}`, traffic(before, now, where));
+    endpoints.set(`${binding} ${endpoint}`, computeTraffic(before, now, where));
   }
   const p99 = (name) => now.quantile(before, name, 0.99);
   return {
@@ -83,15 +90,15 @@ function point(before, now) {
   };
 }
 
-/** Requests per second, by their outcome, and the quantiles of their latency in seconds. */
-export function traffic(before, now, where) {
-  const answered = (is) =>
+/** Computes the request rates by outcome, and the latency quantiles in seconds, between two snapshots. */
+export function computeTraffic(before, now, where) {
+  const statusRate = (is) =>
     now.rate(before, "tallykeep_http_requests_total", (labels) => where(labels) && is(labels.status));
   const quantile = (q) => now.quantile(before, "tallykeep_http_request_seconds", q, where);
   return {
-    requests: answered(() => true),
-    refused: answered((status) => status === "429"),
-    errors: answered((status) => status >= "400" && status !== "429"),
+    requests: statusRate(() => true),
+    denied: statusRate((status) => status === "429"),
+    errors: statusRate((status) => status >= "400" && status !== "429"),
     p50: quantile(0.5),
     p90: quantile(0.9),
     p99: quantile(0.99),

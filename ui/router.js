@@ -1,29 +1,29 @@
-/** Addresses within the page: `#/objects/RATE_LIMITER?prefix=wix`. */
+/** Routes within the page, such as `#/objects/RATE_LIMITER?prefix=wix`. */
 
-/** `{ view, rest, query }` of a hash: the view's name, the rest of the path, and the parameters. */
-export function parse(hash) {
+/** Parses a URL hash to `{ view, rest, query }`: the view's name, the remaining path segments, and the parameters. */
+export function parseHash(hash) {
   const [path, query = ""] = hash.replace(/^#\/?/, "").split(/\?(.*)/s);
-  const [view, ...rest] = path.split("/").map(decode);
+  const [view, ...rest] = path.split("/").map(decodeSegment);
   return { view, rest, query: Object.fromEntries(new URLSearchParams(query)) };
 }
 
-/** The hash of a place; parameters without a value are left out. */
+/** Builds the URL hash for a route. Omits parameters that have no value. */
 export function link(parts, query = {}) {
   const kept = Object.entries(query).filter(([, value]) => value !== undefined && value !== "");
   const search = new URLSearchParams(kept).toString();
   return `#/${parts.map(encodeURIComponent).join("/")}${search ? `?${search}` : ""}`;
 }
 
-/** Opens a hash. If it is the current one, the browser does nothing, so `again` is called. */
-export function go(hash, again) {
-  if (hash === location.hash) again?.();
+/** Navigates to a hash. If it is the current hash, the browser would do nothing, so `reload` is called instead. */
+export function navigate(hash, reload) {
+  if (hash === location.hash) reload?.();
   else location.hash = hash;
 }
 
-function decode(part) {
+function decodeSegment(part) {
   try {
     return decodeURIComponent(part);
   } catch {
-    return part; // Typed by hand.
+    return part; // The user typed an invalid escape.
   }
 }

@@ -1,10 +1,10 @@
-/** Tables whose rows change while they are shown. */
+/** Tables whose rows are updated in place. */
 
 import { fill, h } from "./dom.js";
 
 /**
- * Rows keep their elements, by their keys, and unchanged cells are not touched, so that the focus stays. On a phone a
- * row becomes a block, and `data-title` labels each cell. The roles keep it a table for screen readers.
+ * A table that reuses row elements by key and leaves unchanged cells alone, which preserves the focus. On a phone, a
+ * row becomes a block, and `data-title` labels each cell. Explicit roles keep it a table for screen readers.
  */
 export class Table {
   #columns;
@@ -13,8 +13,9 @@ export class Table {
   #rows = new Map();
 
   /**
-   * Each column is `{ title, cell(row), kind }`. `key(row)` is a text, and `caption` describes the rows. Of the kind
-   * `lines`, each row is a line. Of the kind `compact`, a row has two lines on a phone: its first cell, and the others.
+   * Creates an empty table. Each column is `{ title, cell(row), kind }`. `key(row)` returns a unique string, and
+   * `caption` describes the rows. If `kind` is `lines`, each row takes one line. If it is `compact`, a row takes two
+   * lines on a phone: one for the first cell, and one for the others.
    */
   constructor({ caption, columns, key, kind }) {
     this.#columns = columns;
@@ -36,19 +37,19 @@ export class Table {
     const seen = new Map();
     for (const row of rows) {
       const key = this.#key(row);
-      const element = this.#rows.get(key) ?? this.#blank();
-      this.#columns.forEach((column, place) => fill(element.children[place], column.cell(row)));
+      const element = this.#rows.get(key) ?? this.#createRow();
+      this.#columns.forEach((column, index) => fill(element.children[index], column.cell(row)));
       seen.set(key, element);
     }
     this.#rows = seen;
     const wanted = [...seen.values()];
-    wanted.forEach((element, place) => {
-      if (this.#body.children[place] !== element) this.#body.insertBefore(element, this.#body.children[place] ?? null);
+    wanted.forEach((element, index) => {
+      if (this.#body.children[index] !== element) this.#body.insertBefore(element, this.#body.children[index] ?? null);
     });
     while (this.#body.children.length > wanted.length) this.#body.lastChild.remove();
   }
 
-  #blank() {
+  #createRow() {
     const cells = this.#columns.map(({ title, kind }) => h("td", { role: "cell", class: kind, "data-title": title }));
     return h("tr", { role: "row" }, cells);
   }

@@ -1,17 +1,17 @@
 /**
- * The token that this tab sends. Only `sessionStorage` keeps it, until the tab is closed. It is not a cookie, so no
- * other site can make the browser send it.
+ * The API token that this tab sends. It is stored only in `sessionStorage`, until the tab is closed. It is not a
+ * cookie, so other sites cannot make the browser send it.
  */
 
 import { h } from "./dom.js";
-import { sentence, visible } from "./format.js";
+import { toSentence, escapeText } from "./format.js";
 
 const KEY = "tallykeep-token";
 
 let dialog;
-/** Callbacks that wait for the user's answer. */
+/** The callbacks that are waiting for the dialog to close. */
 let waiting = [];
-/** The token that the user refused to replace. */
+/** The token that the user declined to replace. */
 let declined;
 
 export function current() {
@@ -25,24 +25,24 @@ function store(token) {
   document.dispatchEvent(new CustomEvent("token"));
 }
 
-/** Asks the user for a token, unless they have refused. Returns whether there is another one now. */
-export async function ask(problem) {
+/** Asks the user for a token, unless they already declined. Returns true if the token has changed. */
+export async function prompt(problem) {
   const before = current() ?? "";
   if (declined === before) return false;
   open(problem);
-  const answered = await new Promise((resolve) => waiting.push(resolve));
-  if (!answered) declined = before;
-  return answered;
+  const isChanged = await new Promise((resolve) => waiting.push(resolve));
+  if (!isChanged) declined = before;
+  return isChanged;
 }
 
-function reason(problem) {
+function explainPrompt(problem) {
   if (!problem) return "This page sends your token with its requests to the node.";
-  if (problem.status !== 401) return sentence(problem.detail ?? problem.title);
-  if (current()) return "The node refuses this page's token: it is mistyped, revoked or expired.";
+  if (problem.status !== 401) return toSentence(problem.detail ?? problem.title);
+  if (current()) return "The node rejected this page's token: it is mistyped, revoked or expired.";
   return "This node requires an API token.";
 }
 
-/** Shows the dialog. `problem` is the reason. */
+/** Opens the token dialog. `problem`, if given, is the error that requires a token. */
 export function open(problem) {
   if (dialog) return;
   const input = h("input", {
@@ -52,21 +52,21 @@ export function open(problem) {
     spellcheck: "false",
     required: true,
   });
-  const why = reason(problem);
-  const close = (answered) => {
+  const why = explainPrompt(problem);
+  const close = (isChanged) => {
     dialog.close();
     dialog.remove();
     dialog = undefined;
-    const told = waiting;
+    const callbacks = waiting;
     waiting = [];
-    for (const resolve of told) resolve(answered);
+    for (const resolve of callbacks) resolve(isChanged);
   };
   const save = (event) => {
     event.preventDefault();
     store(input.value.trim());
     close(true);
   };
-  const forget = () => {
+  const remove = () => {
     store(undefined);
     close(true);
   };
@@ -83,14 +83,14 @@ export function open(problem) {
       "form",
       { onsubmit: save },
       h("h2", { id: "token-title" }, "Token"),
-      h("p", {}, visible(why)),
+      h("p", {}, escapeText(why)),
       h("label", { class: "field" }, h("span", {}, "API token"), input),
       h(
         "p",
         { class: "muted" },
-        "Kept by this tab alone, until it is closed. To look on, the scope ",
+        "Stored only in this tab, until it is closed. For viewing, the scope ",
         h("code", {}, "read"),
-        " is enough; an administrator makes one with ",
+        " is enough; an administrator creates a token with ",
         h("code", {}, "tallykeep tokens create"),
         ".",
       ),
@@ -98,7 +98,7 @@ export function open(problem) {
         "div",
         { class: "actions" },
         h("button", { type: "submit", class: "main" }, "Use this token"),
-        current() && h("button", { type: "button", onclick: forget }, "Forget the token"),
+        current() && h("button", { type: "button", onclick: remove }, "Remove the token"),
         h("button", { type: "button", onclick: () => close(false) }, "Cancel"),
       ),
     ),

@@ -1,4 +1,4 @@
-/** The cluster as this node sees it, and what has changed since the page was opened. */
+/** Polls this node's view of the cluster, and records what has changed since the page was opened. */
 
 import { getJson } from "./api.js";
 import { h } from "./dom.js";
@@ -7,19 +7,22 @@ import { poll } from "./poll.js";
 const INTERVAL_MS = 1_000;
 const CHANGES_MAX = 50;
 
-/** `{ report, atMs, error, changes }`: each change is `{ atMs, text, state }`, newest first. */
+/** The last report, its time, the last poll's error, and the changes as `{ atMs, text, state }`, newest first. */
 export const watched = { report: undefined, atMs: undefined, error: undefined, changes: [] };
 
 const listeners = new Set();
 
-/** Calls `listener(newChanges)` after each poll, and at once if there was one. Returns a function that removes it. */
+/**
+ * Calls `listener(newChanges)` after each poll, and immediately if a poll has finished. Returns a function that
+ * unsubscribes it.
+ */
 export function listen(listener) {
   listeners.add(listener);
   if (watched.report || watched.error) listener([]);
   return () => listeners.delete(listener);
 }
 
-export function begin() {
+export function start() {
   poll(INTERVAL_MS, async (signal) => {
     const before = watched.report;
     const wasLost = watched.error !== undefined;
@@ -29,14 +32,14 @@ export function begin() {
       watched.atMs = Date.now();
       watched.error = undefined;
       if (wasLost)
-        changes.push({ text: `Node ${watched.report.id}, which serves this page, answers again`, state: "ok" });
-      if (before) changes.push(...differences(before, watched.report));
+        changes.push({ text: `Node ${watched.report.id}, which serves this page, is reachable again`, state: "ok" });
+      if (before) changes.push(...diffReports(before, watched.report));
     } catch (error) {
       if (signal.aborted) return;
       watched.error = error;
       if (!wasLost)
         changes.push({
-          text: refusedOr(error, "The node that serves this page does not answer as it should"),
+          text: describeError(error, "The node that serves this page is not responding correctly"),
           state: "bad",
         });
     }
@@ -46,12 +49,12 @@ export function begin() {
   });
 }
 
-function refusedOr({ status }, text) {
-  return status === 401 || status === 403 ? "The node that serves this page refuses the token" : text;
+function describeError({ status }, text) {
+  return status === 401 || status === 403 ? "The node that serves this page rejected the token" : text;
 }
 
-/** What changed between two reports. */
-function differences(before, now) {
+/** Lists the changes between two cluster reports. */
+function diffReports(before, now) {
   const changes = [];
   if (now.leader !== before.leader) {
     const text = now.leader === null ? "No leader is known" : `Node ${now.leader} leads now, in term ${now.term}`;
@@ -67,25 +70,29 @@ function differences(before, now) {
       changes.push({ text: `Node ${node.id} was added`, state: "ok" });
       continue;
     }
-    const answered = was.role !== "unreachable";
-    const answers = node.role !== "unreachable";
-    if (answered && !answers) changes.push({ text: `Node ${node.id} does not answer any more`, state: "bad" });
-    if (!answered && answers) changes.push({ text: `Node ${node.id} answers again`, state: "ok" });
+    const wasUp = was.role !== "unreachable";
+    const isUp = node.role !== "unreachable";
+    if (wasUp && !isUp) changes.push({ text: `Node ${node.id} is unreachable`, state: "bad" });
+    if (!wasUp && isUp) changes.push({ text: `Node ${node.id} is reachable again`, state: "ok" });
   }
   for (const id of old.keys()) changes.push({ text: `Node ${id} was removed`, state: "warn" });
   return changes;
 }
 
-/** The other nodes' pages, as text and links. */
-export function otherPages() {
+/** Renders links to this page on the other reachable nodes. */
+export function otherPageLinks() {
   const { report } = watched;
   const others = report?.nodes.filter((node) => node.id !== report.id && node.role !== "unreachable") ?? [];
   if (others.length === 0) return [];
-  const links = others.flatMap((node, place) => [place ? ", " : "", h("a", { href: pageOn(node) }, `node ${node.id}`)]);
-  return ["Each node counts its own: ", ...links, "."];
+  return ["Each node has its own metrics: ", ...nodeLinks(others), "."];
 }
 
-/** This page on another node, at its address for clients. */
-export function pageOn(node) {
+/** Renders comma-separated links to this page on the given nodes. */
+export function nodeLinks(nodes) {
+  return nodes.flatMap((node, index) => [index ? ", " : "", h("a", { href: pageUrl(node) }, `node ${node.id}`)]);
+}
+
+/** Returns the URL of this page on another node, at that node's client address. */
+export function pageUrl(node) {
   return `${location.protocol}//${node.http}/ui${location.hash}`;
 }

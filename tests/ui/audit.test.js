@@ -56,7 +56,7 @@ test("entries are found by type, user, ip and time, and the address says what wa
   assert.match(await rows(page).textContent(), /wix_request.*api_call.*user-3.*203\.0\.113\.7.*"sent":7/s);
   await field("IP").fill("203.0.113.99");
   await search();
-  await page.locator(".empty", { hasText: "No entry is like that" }).waitFor();
+  await page.locator(".empty", { hasText: "No matching entries" }).waitFor();
   await page.goto(`${endpoint}/ui#/audit?range=custom&from=2020-01-01T00:00:30&to=2020-01-02T00:00:30`);
   await waitFor(
     "the form is that of the address",
@@ -130,7 +130,7 @@ test("an entry is proven in the browser, and an altered one is not", async () =>
   });
   await page.getByRole("button", { name: "Search" }).click();
   await page.getByText('"amount":900').waitFor();
-  await (await verify()).getByText("another text").waitFor();
+  await (await verify()).getByText("a different text").waitFor();
   await page.context().close();
 });
 
@@ -173,7 +173,7 @@ test("a redacted entry is proven too", async () => {
   await page.getByRole("button", { name: "Search" }).click();
   await page.getByText('"amount":900').waitFor();
   await verify();
-  await dialog.getByText("another text").waitFor();
+  await dialog.getByText("a different text").waitFor();
   await page.context().close();
 });
 

@@ -18,17 +18,17 @@ before(async () => {
 
 test("the page shows what the node tells of its cluster", async () => {
   const page = await openPage(browser, cluster.endpoint(2));
-  await page.locator(".health[data-state=ok]", { hasText: "Node 2 knows of no problem" }).waitFor();
+  await page.locator(".health[data-state=ok]", { hasText: "Node 2 reports no problems" }).waitFor();
   assert.equal(await page.title(), "Cluster · tallykeep");
   const leader = await cluster.leader();
   const report = await (await fetch(`${cluster.endpoint(2)}/admin/cluster`)).json();
   const shown = page.locator(`.node[data-node="${leader}"]`);
   await page.locator(".tile", { hasText: `Node ${leader}` }).waitFor();
   assert.equal(await page.locator(".node[data-role=leader]").count(), 1);
-  assert.match(await shown.textContent(), /leader.*ready.*not at all.*(enough space|fills up)/s);
+  assert.match(await shown.textContent(), /leader.*ready.*Lagnone.*(enough space|filling up)/s);
   assert.match(await page.locator(".tiles").textContent(), new RegExp(`Term${report.term}`));
   assert.match(await page.locator('.node[data-node="2"]').textContent(), /serves this page/);
-  assert.match(await page.locator("section", { hasText: "Certificates" }).textContent(), /does not speak TLS/);
+  assert.match(await page.locator("section", { hasText: "Certificates" }).textContent(), /does not use TLS/);
   // The other nodes' pages are links away, and keep the view.
   const link = page.locator('.node[data-node="3"] a');
   assert.equal(await link.getAttribute("href"), `${cluster.endpoint(3)}/ui`);
@@ -47,7 +47,7 @@ test("a leader is killed, and the page tells who leads now, and when it is back"
   await cluster.signal(killed, "SIGKILL");
   await page.locator(`.node[data-node="${killed}"][data-role=unreachable]`).waitFor();
   await page.locator(`.node[data-role=leader]:not([data-node="${killed}"])`).waitFor();
-  await page.locator(".changes", { hasText: new RegExp(`Node ${killed} does not answer any more`) }).waitFor();
+  await page.locator(".changes", { hasText: new RegExp(`Node ${killed} is unreachable`) }).waitFor();
   const told = page.locator(".changes li", { hasText: /leads now, in term \d+/ });
   await told.waitFor();
   const leader = await cluster.leader();
@@ -59,7 +59,7 @@ test("a leader is killed, and the page tells who leads now, and when it is back"
   cluster.start(killed);
   await cluster.waitReady(killed);
   await page.locator(".health[data-state=ok]").waitFor();
-  await page.locator(".changes", { hasText: `Node ${killed} answers again` }).waitFor();
+  await page.locator(".changes", { hasText: `Node ${killed} is reachable again` }).waitFor();
   assert.deepEqual(page.faults, []);
   await page.context().close();
 });
@@ -70,7 +70,7 @@ test("changes are said to those who do not see the page", async () => {
   const other = (await cluster.leader()) === 3 ? 2 : 3;
   await cluster.signal(other, "SIGKILL");
   await waitFor("it is said", async () =>
-    (await page.locator("#live").textContent()).includes(`Node ${other} does not answer any more`),
+    (await page.locator("#live").textContent()).includes(`Node ${other} is unreachable`),
   );
   cluster.start(other);
   await cluster.waitReady(other);

@@ -85,9 +85,9 @@ test("one search shows an identifier's limits, why it is refused, and its past p
   await page.getByRole("textbox", { name: "Identifier" }).fill("acme");
   await page.keyboard.press("Enter");
   const [api, jobs] = [0, 1].map((place) => page.locator(".card").nth(place));
-  assert.equal(await api.locator(".health").textContent(), `Refused: nothing is left of ${PLAN_TEXT}.`);
+  assert.equal(await api.locator(".health").textContent(), `Denied: nothing is left of ${PLAN_TEXT}.`);
   await hasRows(api.getByRole("table", { name: "Used now" }), [[PLAN_TEXT, "100 of 100", "100%"]]);
-  assert.match(await jobs.locator(".health").textContent(), /^Admitted/);
+  assert.match(await jobs.locator(".health").textContent(), /^Allowed/);
   await jobs.getByRole("img", { name: "runs, by period" }).waitFor();
   await jobs.getByText("as a table").click();
   const periods = JOBS.toReversed().map((total) => ["closed", total, 0, 0, 0, total, 10]);
@@ -99,7 +99,7 @@ test("one search shows an identifier's limits, why it is refused, and its past p
 test("a count under a check's own limit is found by its type", async () => {
   await send(endpoint, "/check", { type: "own", identifier: "a/b", config: { requests: 1, windowMs: 3_600_000 } });
   const page = await openPage(browser, endpoint, "#/identifier?identifier=a%2Fb&type=own");
-  assert.equal(await page.locator(".health").textContent(), "Refused if a check sends the limit 1/1h.");
+  assert.equal(await page.locator(".health").textContent(), "Denied if a check sends the limit 1/1h.");
   assert.deepEqual(page.faults, []);
   await page.context().close();
 });
@@ -171,11 +171,11 @@ test("the histogram counts all entries that match, also of one tenant", async ()
   const entry = (_, place) => ({ type: "login", action: "ok", tenant: place % 4 ? "acme" : "globex", details: {} });
   assert.equal((await send(endpoint, "/log/batch", { entries: Array.from({ length: 80 }, entry) })).status, 200);
   const page = await openPage(browser, endpoint, "#/audit?range=all");
-  await page.getByText("80 in all.").waitFor();
+  await page.getByText("80 in total.").waitFor();
   await page.getByLabel("Tenant").fill("globex");
   await page.getByRole("combobox", { name: "Time" }).selectOption("3600000");
   await page.getByRole("button", { name: "Search" }).click();
-  await page.getByText("20 in all. A bar is 1 min.").waitFor();
+  await page.getByText("20 in total. Each bar is 1 min.").waitFor();
   await page.getByRole("img", { name: "Entries over time" }).waitFor();
   await hasRows(page, Array(20).fill(["login"]), 1);
   await inspect(page, "histogram");

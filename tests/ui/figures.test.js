@@ -37,7 +37,7 @@ test("traffic: requests, refusals and latencies come from the node's metrics", a
   const tile = (name) => page.locator(".tile", { hasText: name }).locator(".figure");
   const number = async (name) => Number.parseFloat((await tile(name).first().textContent()).replaceAll(",", ""));
   await waitFor("requests are drawn", async () => (await number("Requests")) > 1);
-  await waitFor("refusals are too", async () => (await number("Refused")) > 1);
+  await waitFor("refusals are too", async () => (await number("Denied")) > 1);
   await waitFor("a median is known", async () => /^[\d.]+ (µs|ms|s)$/.test(await tile("Median").textContent()));
   const row = page.locator("tbody tr", { hasText: "/check" });
   await row.first().waitFor();
@@ -45,7 +45,7 @@ test("traffic: requests, refusals and latencies come from the node's metrics", a
   // The page's own questions are none of the clients'.
   assert.equal(await page.locator("tbody tr", { hasText: "/metrics" }).count(), 0);
   assert.equal(await page.locator(".chart canvas").count(), 3);
-  assert.match(await page.locator(".view").textContent(), /clients of node 1.*node 2, node 3/s);
+  assert.match(await page.locator(".view").textContent(), /requests to node 1.*node 2, node 3/s);
 
   await page.getByLabel("Endpoint").selectOption({ label: "/log, AUDIT_LOGGER" });
   await waitFor("nobody logs now", async () => (await tile("Requests").first().textContent()) === "0/s");
@@ -99,7 +99,7 @@ test("metrics are read as Prometheus reads them", async () => {
     return {
       rate: now.rate(before, "c_total"),
       anew: anew.increase(now, "c_total"),
-      labels: now.all("c_total")[0].labels,
+      labels: now.findSamples("c_total")[0].labels,
       gauge: now.sum("gauge"),
       none: now.sum("nothing") ?? "none",
       median: now.quantile(before, "h", 0.5),
@@ -123,13 +123,13 @@ test("metrics are read as Prometheus reads them", async () => {
 
 test("objects are found by binding and name, looked into, and a limiter is given back to and reset", async () => {
   const page = await openPage(browser, endpoint, "#/objects");
-  await page.getByLabel("Name begins with").fill("gamma:user-1");
+  await page.getByLabel("Name starts with").fill("gamma:user-1");
   await page.getByRole("button", { name: "Show" }).click();
   const names = page.locator("tbody a");
   // Of the twelve that were checked: user-1, user-10, user-11.
   await waitFor("they are found", async () => (await names.count()) === 3);
   await picture(page, "objects");
-  await page.getByLabel("Name begins with").fill("wix:user-7");
+  await page.getByLabel("Name starts with").fill("wix:user-7");
   await page.getByRole("button", { name: "Show" }).click();
   await waitFor("it is alone", async () => (await names.count()) === 1);
   await names.first().click();
@@ -137,19 +137,19 @@ test("objects are found by binding and name, looked into, and a limiter is given
   await page.getByRole("button", { name: "Live state" }).click();
   await page.locator(".live", { hasText: /Counted5/ }).waitFor();
   await picture(page, "object-limiter");
-  await page.getByRole("button", { name: "Give back…" }).click();
+  await page.getByRole("button", { name: "Refund…" }).click();
   await page.getByLabel("Requests").fill("0");
-  await page.locator("dialog").getByRole("button", { name: "Give back" }).click();
+  await page.locator("dialog").getByRole("button", { name: "Refund" }).click();
   // The browser says what is wrong with it, and nothing is sent.
   await page.locator("dialog :invalid").first().waitFor();
   await page.getByLabel("Requests").fill("2");
   await picture(page, "object-credit");
-  await page.locator("dialog").getByRole("button", { name: "Give back" }).click();
-  await page.getByText("2 given back.").waitFor();
+  await page.locator("dialog").getByRole("button", { name: "Refund" }).click();
+  await page.getByText("2 refunded.").waitFor();
   await page.locator(".live", { hasText: /Counted3/ }).waitFor();
   await page.getByRole("button", { name: "Reset…" }).click();
   await page.locator("dialog").getByRole("button", { name: "Reset" }).click();
-  await page.getByText("Reset: the next check begins a new window.").waitFor();
+  await page.getByText("Reset: the next check starts a new window.").waitFor();
   const again = await send(endpoint, "/check", {
     identifier: "user-7",
     type: "wix",
@@ -170,16 +170,16 @@ test("who gives back again because the answer was lost gives back once", async (
     await route.abort();
   };
   await page.route("**/refund", lose, { times: 1 });
-  await page.getByRole("button", { name: "Give back…" }).click();
+  await page.getByRole("button", { name: "Refund…" }).click();
   await page.getByLabel("Requests").fill("2");
-  const give = page.locator("dialog").getByRole("button", { name: "Give back" });
+  const give = page.locator("dialog").getByRole("button", { name: "Refund" });
   await give.click();
   await page
     .locator(".problem", { hasText: "Check before you do it again" })
     .getByRole("button", { name: "Try again" })
     .click();
   await give.click();
-  await page.getByText("2 given back.").waitFor();
+  await page.getByText("2 refunded.").waitFor();
   assert.equal((await check()).body.remaining, 50 - 4);
   assert.deepEqual(page.faults, []);
   await page.context().close();

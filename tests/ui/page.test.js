@@ -29,7 +29,7 @@ const TITLES = [
   "Top limiters",
   "Policies",
   "Identifier",
-  "Near a quota",
+  "Near a limit",
 ];
 
 const context = ending();

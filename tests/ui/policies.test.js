@@ -126,7 +126,7 @@ test("a policy is created, changed and deleted, and nobody overwrites what they 
   assert.equal((await check("user-1")).body.wouldRefuse, true);
   await press(other, "Change…");
   await press(dialog(other), "Change");
-  await other.getByText(/Somebody else has changed/).waitFor();
+  await other.getByText(/Another user has changed/).waitFor();
   await shown(other, "api", "RATE_LIMITER", limitsText, "yes", "0", "2");
   await picture(other, "policy-changed");
   await press(other, "Delete…");
@@ -145,7 +145,7 @@ test("what applies to an identifier is explained, and an exception from it is se
   await press(page, "Search");
   await page.getByRole("link", { name: "api" }).click();
   const rule = page.locator(".card");
-  await rule.filter({ hasText: /Admitted.*The policy of the type applies: 1\/1h/s }).waitFor();
+  await rule.filter({ hasText: /Allowed.*The policy of the type applies: 1\/1h/s }).waitFor();
   await waitFor("the second check is refused", async () => (await check("user/2")).status === 429);
 
   const except = async (kind, fill) => {
@@ -171,7 +171,7 @@ test("what applies to an identifier is explained, and an exception from it is se
     assert.deepEqual(await barriers(page), []);
     await picture(page, "policy-exception");
   });
-  await rule.filter({ hasText: /Refused: it is blocked. The block ends in \d+ days/ }).waitFor();
+  await rule.filter({ hasText: /Denied: it is blocked. The block ends in \d+ days/ }).waitFor();
   assert.equal((await check("user/2")).status, 429);
   assert.deepEqual(await barriers(page), []);
   await picture(page, "identifier-blocked");
@@ -204,7 +204,7 @@ test("an exception that somebody else has changed is not overwritten, and is exp
   await put({ unlimited: true }, "user-5");
   await press(rule, "Set an exception…");
   await press(dialog(page), "Set");
-  await page.getByText(/Somebody else has changed/).waitFor();
+  await page.getByText(/Another user has changed/).waitFor();
   await rule.filter({ hasText: "it has no limit" }).waitFor();
 
   await put({ limits: { requests: 7, windowMs: 3_600_000 } }, "user-5");

@@ -121,7 +121,7 @@ test("a pause keeps what is read where it is, and no more rows are kept than a p
   await page.getByRole("button", { name: "Pause" }).click();
   await check("gamma", "bound-second");
   await check("gamma", "bound-third");
-  await page.locator(".toolbar", { hasText: "Paused · 3 requests · 2 came meanwhile" }).waitFor();
+  await page.locator(".toolbar", { hasText: "Paused · 3 requests · 2 arrived meanwhile" }).waitFor();
   assert.equal(await rows(page).count(), 1);
   await picture(page, "tail-paused-dark");
   await page.getByRole("button", { name: "Paused" }).click();
@@ -162,7 +162,7 @@ test("what was left out is said, and a stream that breaks off is taken up again"
   assert.match(await rows(page).textContent(), /900 µs.*wix:é/);
   // The stream has ended, and the next one is the node's own.
   await live(page);
-  await page.locator(".problem", { hasText: "1,234 requests were left out" }).waitFor();
+  await page.locator(".problem", { hasText: "1,234 requests were dropped" }).waitFor();
   await picture(page, "tail-dropped");
   await check("gamma", "after-all");
   await shown(page, 2);

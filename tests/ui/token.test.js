@@ -87,7 +87,7 @@ test("who has no token is asked for one, once, and a wrong one is refused", asyn
   const asked = requests.length;
   await waitFor("the page goes on asking the node", async () => requests.length > asked + 1);
   assert.equal(await dialog.count(), 0);
-  await page.locator("#trouble").getByRole("button", { name: "Give a token" }).first().click();
+  await page.locator("#trouble").getByRole("button", { name: "Enter a token" }).first().click();
   await give(page, operator);
   await page.locator(".health[data-state=ok]").waitFor();
   await waitFor("the trouble is over", async () => (await page.locator("#trouble").textContent()) === "");
@@ -129,7 +129,7 @@ test("a token is sent as a header, and is in no address, cookie or lasting stora
   assert.deepEqual(await page.context().cookies(), []);
   // The header's button forgets it, and the page asks anew.
   await page.getByRole("banner").getByRole("button", { name: "Token" }).click();
-  await page.getByRole("dialog", { name: "Token" }).getByRole("button", { name: "Forget the token" }).click();
+  await page.getByRole("dialog", { name: "Token" }).getByRole("button", { name: "Remove the token" }).click();
   await page.getByRole("dialog", { name: "Token" }).filter({ hasText: "requires an API token" }).waitFor();
   assert.equal(await page.evaluate(() => sessionStorage.length), 0);
   assert.deepEqual(page.faults, []);
@@ -147,7 +147,7 @@ test("what a token does not reach is said, and another one can be given", async 
   assert.equal(await page.getByRole("dialog").count(), 0);
   assert.deepEqual(await barriers(page), []);
   await picture(page, "token-of-too-few-scopes");
-  await trouble.getByRole("button", { name: "Give another token" }).click();
+  await trouble.getByRole("button", { name: "Enter another token" }).click();
   await give(page, reads);
   await waitFor("the trouble is over", async () => (await trouble.textContent()) === "");
   await page.locator(".health[data-state=ok]").waitFor();

@@ -1,37 +1,30 @@
-/** A complete audit entry. */
+/** The dialog that shows a complete audit entry. */
 
-import { facts, fill, h } from "../dom.js";
-import { NONE, foreign, time, visible, absolute } from "../format.js";
+import { factList, fill, h } from "../dom.js";
+import { NONE, safeText, timeTag, escapeText, utcTime } from "../format.js";
 import { problemBox } from "../problem.js";
-import { prove } from "../proof.js";
+import { verifyEntry } from "../proof.js";
 import { link } from "../router.js";
+import { FIELDS } from "./audit-filter.js";
 
-const KNOWN = ["id", "timestamp", "type", "action", "userId", "ip", "tenant", "details"];
-/** The fields that a search can filter by. */
-const FIELDS = [
-  ["type", "Type"],
-  ["action", "Action"],
-  ["userId", "User"],
-  ["ip", "IP"],
-  ["tenant", "Tenant"],
-];
+const STANDARD_FIELDS = ["id", "timestamp", "type", "action", "userId", "ip", "tenant", "details"];
 
 /** Shows an entry in a dialog. */
 export function showEntry(entry) {
-  const more = Object.fromEntries(Object.entries(entry).filter(([name]) => !KNOWN.includes(name)));
-  const said = h("span", { role: "status", class: "muted" });
+  const more = Object.fromEntries(Object.entries(entry).filter(([name]) => !STANDARD_FIELDS.includes(name)));
+  const status = h("span", { role: "status", class: "muted" });
   const copy = async () => {
     try {
       await navigator.clipboard.writeText(JSON.stringify(entry));
-      said.textContent = "Copied.";
+      status.textContent = "Copied.";
     } catch {
-      said.textContent = "The browser does not let the page copy: select the text instead.";
+      status.textContent = "The browser denied clipboard access. Select the text instead.";
     }
   };
   const proof = h("div", { role: "status" });
   const verify = async () => {
     try {
-      fill(proof, proven(await prove(entry)));
+      fill(proof, renderProof(await verifyEntry(entry)));
     } catch (error) {
       fill(proof, problemBox(error));
     }
@@ -40,14 +33,14 @@ export function showEntry(entry) {
     "dialog",
     { class: "wide", "aria-labelledby": "entry-title", onclose: () => dialog.remove() },
     h("h2", { id: "entry-title" }, "Audit entry"),
-    facts([
-      ["Time", h("span", {}, absolute(entry.timestamp), " (", time(entry.timestamp), ")")],
-      ["Id", h("code", {}, visible(entry.id))],
-      ...FIELDS.map(([name, label]) => [label, value(name, entry[name], () => dialog.close())]),
+    factList([
+      ["Time", h("span", {}, utcTime(entry.timestamp), " (", timeTag(entry.timestamp), ")")],
+      ["Id", h("code", {}, escapeText(entry.id))],
+      ...FIELDS.map(([name, label]) => [label, fieldValue(name, entry[name], () => dialog.close())]),
     ]),
     h("h3", {}, "Details"),
-    json(entry.details, "Details"),
-    Object.keys(more).length > 0 && [h("h3", {}, "Further members"), json(more, "Further members")],
+    jsonBlock(entry.details, "Details"),
+    Object.keys(more).length > 0 && [h("h3", {}, "Other fields"), jsonBlock(more, "Other fields")],
     proof,
     h(
       "div",
@@ -55,22 +48,22 @@ export function showEntry(entry) {
       h("button", { type: "button", class: "main", onclick: () => dialog.close() }, "Close"),
       h("button", { type: "button", onclick: copy }, "Copy as JSON"),
       h("button", { type: "button", onclick: verify }, "Verify"),
-      said,
+      status,
     ),
   );
   document.body.append(dialog);
   dialog.showModal();
 }
 
-/** What a proof has shown. */
-function proven({ origin, place, size, root, signers, isRedacted, importedMs }) {
-  const signed = signers.map(({ name, atMs }) => h("div", {}, `${name}, ${absolute(atMs)}`));
+/** Renders the result of a successful verification. */
+function renderProof({ origin, position, size, root, signers, isRedacted, importedMs }) {
+  const signed = signers.map(({ name, atMs }) => h("div", {}, `${name}, ${utcTime(atMs)}`));
   return [
     h("h3", {}, "Proven"),
-    facts([
+    factList([
       ["Log", h("code", {}, origin)],
-      ["Entry", `${place} of ${size}`],
-      ...(importedMs ? [["Imported", `${absolute(importedMs)}. The entry's own time is not proven.`]] : []),
+      ["Entry", `${position} of ${size}`],
+      ...(importedMs ? [["Imported", `${utcTime(importedMs)}. The entry's own time is not proven.`]] : []),
       ...(isRedacted
         ? [["Redacted", "Only the id and the time are proven here. tallykeep verify checks the redaction."]]
         : []),
@@ -80,25 +73,25 @@ function proven({ origin, place, size, root, signers, isRedacted, importedMs }) 
   ];
 }
 
-/** A value, with a link to all entries that have it. */
-function value(name, text, leave) {
+/** Renders the value of a field, with a link to all entries that have the same value. */
+function fieldValue(name, text, onNavigate) {
   if (text === undefined || text === null) return NONE;
   return h(
     "span",
     {},
-    foreign(text, 512),
+    safeText(text, 512),
     " ",
     h(
       "a",
-      { href: link(["audit"], { [name]: text, range: "all" }), onclick: leave },
+      { href: link(["audit"], { [name]: text, range: "all" }), onclick: onNavigate },
       "find all",
       h("span", { class: "unseen" }, ` entries with this ${name}`),
     ),
   );
 }
 
-/** Indented JSON. `label` names it for screen readers. */
-export function json(content, label) {
-  const text = visible(JSON.stringify(content, null, 2) ?? NONE, true);
+/** Renders indented JSON. `label` names it for screen readers. */
+export function jsonBlock(content, label) {
+  const text = escapeText(JSON.stringify(content, null, 2) ?? NONE, true);
   return h("pre", { tabindex: "0", dir: "ltr", "aria-label": label, role: "region" }, text);
 }

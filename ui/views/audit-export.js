@@ -1,14 +1,17 @@
-/** Exports the found entries to a file. */
+/** Exports the matching audit entries to a file. */
 
 import { request, withQuery } from "../api.js";
 import { fill, h } from "../dom.js";
-import { bytes } from "../format.js";
+import { formatBytes } from "../format.js";
 import { problemBox } from "../problem.js";
 
-/** A button that saves what `query()` finds as CSV. It uses `fetch`, because a link cannot send the token. */
+/**
+ * Creates a button that saves the entries matching `query()` as CSV. It uses `fetch`, because a link cannot send the
+ * token.
+ */
 export function exportButton(query) {
   let running;
-  const said = h("div", { class: "said", role: "status" });
+  const status = h("div", { class: "status", role: "status" });
   const button = h("button", { type: "button", onclick: () => (running ? running.abort() : save()) }, "Export CSV");
 
   async function save() {
@@ -24,32 +27,25 @@ export function exportButton(query) {
         if (done) break;
         pieces.push(value);
         length += value.length;
-        fill(said, `${bytes(length)} so far…`);
+        fill(status, `${formatBytes(length)} so far…`);
       }
       download(
         new Blob(pieces, { type: "text/csv" }),
         `audit-${new Date().toISOString().slice(0, 19).replaceAll(":", "")}.csv`,
       );
-      fill(said, `Exported ${bytes(length)}.`);
+      fill(status, `Exported ${formatBytes(length)}.`);
     } catch (error) {
-      if (running.signal.aborted) fill(said, "The export was cancelled; nothing was saved.");
-      // An answer that breaks off has no problem document.
-      else
-        fill(
-          said,
-          problemBox(
-            error.status === undefined
-              ? { title: "The export broke off", detail: "Nothing was saved. Try again." }
-              : error,
-          ),
-        );
+      // An interrupted response has no problem details.
+      const interrupted = { title: "Export interrupted", detail: "Nothing was saved. Try again." };
+      if (running.signal.aborted) fill(status, "The export was cancelled; nothing was saved.");
+      else fill(status, problemBox(error.status === undefined ? interrupted : error));
     } finally {
       running = undefined;
       fill(button, "Export CSV");
     }
   }
 
-  return { button, said };
+  return { button, status };
 }
 
 function download(blob, name) {
@@ -58,6 +54,6 @@ function download(blob, name) {
   anchor.href = url;
   anchor.download = name;
   anchor.click();
-  // The browser has begun to save by then.
+  // The browser has started the download by then.
   setTimeout(() => URL.revokeObjectURL(url), 60_000);
 }

@@ -1,8 +1,8 @@
-/** The filter of audit entries: its form, and its values in the address and in a query. */
+/** The filter for audit entries: its form, and the conversion of its URL parameters to a query. */
 
-import { field, h, select } from "../dom.js";
+import { field, h, select, textInput } from "../dom.js";
 
-export const RANGES = [
+const RANGES = [
   ["900000", "last 15 minutes"],
   ["3600000", "last hour"],
   ["86400000", "last day"],
@@ -11,7 +11,8 @@ export const RANGES = [
   ["custom", "from … to …"],
 ];
 const RANGE_DEFAULT = "86400000";
-const TEXTS = [
+/** The fields that a search can filter by, with their labels. */
+export const FIELDS = [
   ["type", "Type"],
   ["action", "Action"],
   ["userId", "User"],
@@ -19,13 +20,13 @@ const TEXTS = [
   ["tenant", "Tenant"],
 ];
 
-/** The last ms of the second that the form shows, or of the day, if the address has only a date. */
+/** Returns the last millisecond of the given second, or of the given day if the text is only a date. */
 const lastMs = (text) => Date.parse(text) + (text.includes("T") ? 999 : 86_399_999);
 
-/** Converts the parameters of an address to members of `/query` and parameters of `/export`. */
+/** Converts the page's URL parameters to the fields of `/query` and the parameters of `/export`. */
 export function toQuery(parameters) {
   const query = {};
-  for (const [name] of TEXTS) {
+  for (const [name] of FIELDS) {
     if (parameters[name]) query[name] = parameters[name];
   }
   const range = parameters.range ?? RANGE_DEFAULT;
@@ -38,27 +39,22 @@ export function toQuery(parameters) {
   return query;
 }
 
-/** The form. It calls `search(parameters)` with its values. */
+/** Renders the filter form, which calls `search(parameters)` with its values. */
 export function filterForm(parameters, search) {
   const range = parameters.range ?? RANGE_DEFAULT;
-  const texts = TEXTS.map(([name, label]) =>
-    field(
-      label,
-      h("input", { name, value: parameters[name] ?? "", maxlength: 512, autocomplete: "off", spellcheck: "false" }),
-    ),
-  );
-  const moment = (name, label) => {
+  const texts = FIELDS.map(([name, label]) => field(label, textInput(name, parameters[name])));
+  const timeField = (name, label) => {
     const shown = field(label, h("input", { name, type: "datetime-local", step: "1", value: parameters[name] ?? "" }));
     shown.hidden = range !== "custom";
     return shown;
   };
-  const custom = [moment("from", "From"), moment("to", "To")];
+  const custom = [timeField("from", "From"), timeField("to", "To")];
   const choose = (event) => custom.forEach((shown) => (shown.hidden = event.target.value !== "custom"));
   const submit = (event) => {
     event.preventDefault();
     const values = Object.fromEntries(new FormData(event.target));
     if (values.range !== "custom") values.from = values.to = "";
-    // The default range is left out of the address. "all", which is empty, must not be.
+    // The default range is omitted from the URL. The range "all" has an empty value, so it must be spelled out.
     values.range = values.range === RANGE_DEFAULT ? "" : values.range || "all";
     search(values);
   };

@@ -1,19 +1,19 @@
-/** How many of the found entries were logged when. */
+/** A histogram of the matching audit entries over time. */
 
 import { nextPage, postJson, readPages } from "../api.js";
 import { Chart } from "../chart.js";
 import { fill } from "../dom.js";
-import { count, dateLabel, span } from "../format.js";
+import { formatCount, dateLabel, formatDuration } from "../format.js";
 import { problemBox } from "../problem.js";
 
 const BARS_MAX = 100;
 const DAY_MS = 86_400_000;
 const INTERVALS_MS = [1, 10, 60, 300, 900, 3_600, 10_800, 21_600].map((seconds) => seconds * 1000);
 
-/** Fills `element` with the histogram of what `filter` finds, if that is anything. `signal` ends it. */
+/** Fills `element` with a histogram of the entries that match `filter`, if there are any. `signal` cancels it. */
 export async function showHistogram(element, filter, signal) {
   fill(element);
-  const post = (path, members) => (cursor) => postJson(path, { ...filter, ...members, cursor }, { signal });
+  const post = (path, fields) => (cursor) => postJson(path, { ...filter, ...fields, cursor }, { signal });
   const oldest = () => nextPage("entries", undefined, post("query", { order: "asc", limit: 1 }));
   try {
     const startTime = filter.startTime ?? (await oldest()).entries[0]?.timestamp;
@@ -26,21 +26,21 @@ export async function showHistogram(element, filter, signal) {
 
     const bars = new Map();
     for (let ms = startTime - (startTime % intervalMs); ms <= endTime; ms += intervalMs) bars.set(ms, 0);
-    // An interval can be in several pages.
+    // An interval can span several pages.
     for (const one of counts) bars.set(one.time, (bars.get(one.time) ?? 0) + one.count);
-    const total = count(counts.reduce((sum, one) => sum + one.count, 0));
+    const total = formatCount(counts.reduce((sum, one) => sum + one.count, 0));
     const chart = new Chart({
       title: "Entries over time",
       note: cursor
-        ? `Incomplete: counting has stopped at ${total}. Choose a shorter time.`
-        : `${total} in all. A bar is ${span(intervalMs)}.`,
-      format: count,
+        ? `Incomplete: counting has stopped at ${total}. Choose a shorter range.`
+        : `${total} in total. Each bar is ${formatDuration(intervalMs)}.`,
+      format: formatCount,
       lines: [{ label: "entries", value: ([, entries]) => entries }],
       barLabel: ([ms]) => dateLabel(ms, intervalMs),
     });
     fill(element, chart.element);
     chart.update([...bars].sort(([one], [other]) => one - other));
-    signal.addEventListener("abort", () => chart.end());
+    signal.addEventListener("abort", () => chart.destroy());
   } catch (error) {
     if (!signal.aborted) fill(element, problemBox(error));
   }

@@ -1,4 +1,4 @@
-/** The audit log: search, follow, one entry, export. */
+/** The audit log view: searching, following, inspecting and exporting entries. */
 
 import { getExactJson, nextPage } from "../api.js";
 import { announce, fill, h } from "../dom.js";
@@ -6,30 +6,30 @@ import { exportButton } from "./audit-export.js";
 import { filterForm, toQuery } from "./audit-filter.js";
 import { showHistogram } from "./audit-histogram.js";
 import { showEntry } from "./audit-entry.js";
-import { absolute, foreign, time } from "../format.js";
+import { utcTime, safeText, timeTag } from "../format.js";
 import { poll } from "../poll.js";
 import { emptyBox, loadingBox, problemBox } from "../problem.js";
-import { go, link } from "../router.js";
+import { navigate, link } from "../router.js";
 import { Table } from "../table.js";
 
 export const title = "Audit log";
 
 const PAGE_ENTRIES = 50;
-/** How many of the newest entries the page keeps while it follows the log. */
+/** Maximum number of entries that the page keeps while it follows the log. */
 const FOLLOWED_MAX = 500;
 const FOLLOW_MS = 2_000;
-/** How much of an entry's details its row shows. */
+/** Maximum length of the preview of an entry's details. */
 const PREVIEW_CHARACTERS = 120;
 
 export function mount(container, { query: first }) {
   let parameters = first;
   let entries = [];
   let cursor;
-  /** Whether entries are missing between the list and `cursor`: more came while following than the page keeps. */
-  let isCut = false;
-  let asked;
+  /** Whether entries are missing between the list and `cursor`, because more arrived than the page keeps. */
+  let hasGap = false;
+  let activeQuery;
   let following;
-  // One search at a time: an answer that comes after the next search began is dropped.
+  // Only one search runs at a time: a response that arrives after the next search has started is dropped.
   let search = new AbortController();
 
   const table = new Table({
@@ -42,18 +42,18 @@ export function mount(container, { query: first }) {
         cell: (entry) =>
           h(
             "button",
-            { type: "button", class: "link", title: absolute(entry.timestamp), "data-id": entry.id },
-            time(entry.timestamp),
+            { type: "button", class: "link", title: utcTime(entry.timestamp), "data-id": entry.id },
+            timeTag(entry.timestamp),
           ),
       },
-      { title: "Type", cell: (entry) => foreign(entry.type, 60) },
-      { title: "Action", cell: (entry) => foreign(entry.action, 60) },
-      { title: "User", cell: (entry) => foreign(entry.userId, 60) },
-      { title: "IP", kind: "code", cell: (entry) => foreign(entry.ip, 60) },
+      { title: "Type", cell: (entry) => safeText(entry.type, 60) },
+      { title: "Action", cell: (entry) => safeText(entry.action, 60) },
+      { title: "User", cell: (entry) => safeText(entry.userId, 60) },
+      { title: "IP", kind: "code", cell: (entry) => safeText(entry.ip, 60) },
       {
         title: "Details",
         kind: "preview",
-        cell: (entry) => foreign(JSON.stringify(entry.details), PREVIEW_CHARACTERS),
+        cell: (entry) => safeText(JSON.stringify(entry.details), PREVIEW_CHARACTERS),
       },
     ],
   });
@@ -68,10 +68,10 @@ export function mount(container, { query: first }) {
   const exporting = exportButton(() => toQuery(parameters));
   const follow = h(
     "button",
-    { type: "button", "aria-pressed": "false", onclick: () => (following ? unfollow() : begin()) },
+    { type: "button", "aria-pressed": "false", onclick: () => (following ? stopFollowing() : startFollowing()) },
     "Follow",
   );
-  const said = h("p", { class: "muted", role: "status" });
+  const status = h("p", { class: "muted", role: "status" });
   const results = h("div", {});
   const more = h("button", { type: "button", onclick: () => load(true) }, "Older entries");
   const form = h("div", {});
@@ -80,35 +80,35 @@ export function mount(container, { query: first }) {
     container,
     form,
     histogram,
-    h("div", { class: "toolbar" }, follow, exporting.button, said),
-    exporting.said,
+    h("div", { class: "toolbar" }, follow, exporting.button, status),
+    exporting.status,
     results,
     h("div", { class: "actions" }, more),
   );
   more.hidden = true;
 
-  const page = (members, signal) => getExactJson("query", { method: "POST", body: members, signal });
+  const fetchPage = (fields, signal) => getExactJson("query", { method: "POST", body: fields, signal });
 
   async function load(isMore = false) {
     if (!isMore) {
       search.abort();
       search = new AbortController();
-      asked = toQuery(parameters);
+      activeQuery = toQuery(parameters);
       entries = [];
-      isCut = false;
+      hasGap = false;
       more.hidden = true;
       fill(results, loadingBox());
-      showHistogram(histogram, asked, search.signal);
+      showHistogram(histogram, activeQuery, search.signal);
     }
     const { signal } = search;
     more.disabled = true;
     try {
       const found = await nextPage("entries", isMore ? cursor : undefined, (cursor) =>
-        page({ ...asked, limit: PAGE_ENTRIES, cursor }, signal),
+        fetchPage({ ...activeQuery, limit: PAGE_ENTRIES, cursor }, signal),
       );
       entries = isMore ? [...entries, ...found.entries] : found.entries;
       cursor = found.cursor;
-      show();
+      render();
     } catch (error) {
       if (!signal.aborted)
         fill(
@@ -120,81 +120,81 @@ export function mount(container, { query: first }) {
     }
   }
 
-  function show() {
+  function render() {
     more.hidden = !cursor || entries.length === 0 || following !== undefined;
     if (entries.length === 0) {
-      fill(said, "");
+      fill(status, "");
       return fill(
         results,
         emptyBox(
           following
             ? "Nothing yet. Entries appear here as they are logged."
-            : "No entry is like that. A longer time or fewer words may find some.",
+            : "No matching entries. Try a longer time range or fewer filters.",
         ),
       );
     }
     table.update(entries);
     fill(results, table.element);
     fill(
-      said,
+      status,
       `${entries.length}${cursor && !following ? " newest" : ""} ${entries.length === 1 ? "entry" : "entries"}`,
     );
   }
 
-  function begin() {
+  function startFollowing() {
     follow.setAttribute("aria-pressed", "true");
     fill(follow, "Following");
-    // It would be out of date, and counting again for each new entry costs too much.
+    // The histogram would become stale, and recounting for each new entry is too expensive.
     histogram.hidden = true;
     const { endTime: _end, ...members } = toQuery(parameters);
     following = poll(FOLLOW_MS, async (pollSignal) => {
       const signal = AbortSignal.any([pollSignal, search.signal]);
       const startTime = entries[0]?.timestamp ?? members.startTime;
       try {
-        const found = await page({ ...members, startTime, limit: FOLLOWED_MAX }, signal);
+        const found = await fetchPage({ ...members, startTime, limit: FOLLOWED_MAX }, signal);
         const seen = new Set(entries.map(({ id }) => id));
         const fresh = found.entries.filter(({ id }) => !seen.has(id));
         if (fresh.length > 0) announce(`${fresh.length} new ${fresh.length === 1 ? "entry" : "entries"}`);
         const all = [...fresh, ...entries];
-        isCut ||= found.cursor !== undefined || all.length > FOLLOWED_MAX;
+        hasGap ||= found.cursor !== undefined || all.length > FOLLOWED_MAX;
         entries = all.slice(0, FOLLOWED_MAX);
-        show();
-        fill(exporting.said);
+        render();
+        fill(exporting.status);
       } catch (error) {
-        // The found entries stay on the page.
-        if (!signal.aborted) fill(exporting.said, problemBox(error));
+        // Keep the entries that are already shown.
+        if (!signal.aborted) fill(exporting.status, problemBox(error));
       }
     });
-    show();
+    render();
   }
 
-  function unfollow() {
+  function stopFollowing() {
     following.stop();
     following = undefined;
     follow.setAttribute("aria-pressed", "false");
     fill(follow, "Follow");
     histogram.hidden = false;
-    if (isCut) return load();
-    show();
-    showHistogram(histogram, asked, search.signal);
+    if (hasGap) return load();
+    render();
+    showHistogram(histogram, activeQuery, search.signal);
   }
 
-  function start() {
-    const next = (values) => go(link(["audit"], values), load);
-    // The focus stays in the form, for users of a keyboard.
-    const place = [...(form.firstChild?.elements ?? [])].indexOf(document.activeElement);
-    const made = filterForm(parameters, next);
-    form.replaceChildren(made);
-    if (place >= 0) made.elements[place].focus();
+  function showSearch() {
+    const next = (values) => navigate(link(["audit"], values), load);
+    // Keep the focus in the form, for keyboard users.
+    const index = [...(form.firstChild?.elements ?? [])].indexOf(document.activeElement);
+    const newForm = filterForm(parameters, next);
+    form.replaceChildren(newForm);
+    if (index >= 0) newForm.elements[index].focus();
     load();
   }
 
-  start();
+  showSearch();
   return {
     update({ query }) {
-      if (following) unfollow();
+      if (following) stopFollowing();
       parameters = query;
-      start();
+      showSearch();
     },
     unmount() {
       following?.stop();

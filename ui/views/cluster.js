@@ -1,10 +1,10 @@
-/** The cluster: its leader, its nodes, and how far each of them is. */
+/** The cluster view: the health findings, the leader, and the replication progress of each node. */
 
-import { facts, fill, h, refresh, tile } from "../dom.js";
-import { NONE, count, time, timeOfDay } from "../format.js";
+import { factList, fill, h, patch, tile } from "../dom.js";
+import { NONE, formatCount, timeTag, timeOfDay } from "../format.js";
 import { emptyBox, loadingBox } from "../problem.js";
 import { Table } from "../table.js";
-import { listen, pageOn, watched } from "../watch.js";
+import { listen, pageUrl, watched } from "../watch.js";
 
 export const title = "Cluster";
 
@@ -20,9 +20,9 @@ export function mount(container) {
     caption: "Certificates in use on this node",
     key: (row) => row.for,
     columns: [
-      { title: "Shown to", cell: (row) => row.for },
-      { title: "Ends", cell: (row) => time(row.notAfter) },
-      { title: "CA ends", cell: (row) => (row.caNotAfter === null ? NONE : time(row.caNotAfter)) },
+      { title: "Presented to", cell: (row) => row.for },
+      { title: "Expires", cell: (row) => timeTag(row.notAfter) },
+      { title: "CA expires", cell: (row) => (row.caNotAfter === null ? NONE : timeTag(row.caNotAfter)) },
       { title: "Serial number", kind: "code", cell: (row) => h("bdi", {}, row.serial) },
     ],
   });
@@ -40,18 +40,18 @@ export function mount(container) {
   const stop = listen(() => {
     const { report, error } = watched;
     known.hidden = !report;
-    if (!report) return fill(banner, emptyBox("Nothing is known of the cluster yet."));
-    const stale = error && health("warn", "Not up to date", `This is how it was at ${timeOfDay(watched.atMs)}.`);
-    refresh(banner, stale ?? findings(report));
+    if (!report) return fill(banner, emptyBox("No cluster status has been received yet."));
+    const stale = error && healthBanner("warn", "Not up to date", `Last updated at ${timeOfDay(watched.atMs)}.`);
+    patch(banner, stale ?? renderFindings(report));
     container.classList.toggle("stale", error !== undefined);
-    refresh(tiles, summary(report));
-    refresh(
+    patch(tiles, summaryTiles(report));
+    patch(
       nodes,
-      report.nodes.map((node) => card(node, report)),
+      report.nodes.map((node) => nodeCard(node, report)),
     );
-    refresh(changes, changeList());
+    patch(changes, changeList());
     if (report.certificates.length === 0) {
-      fill(certificates, emptyBox("This node does not speak TLS. That is for machines that nobody else reaches."));
+      fill(certificates, emptyBox("This node does not use TLS, which is safe only on a trusted network."));
     } else {
       listed.update(report.certificates);
       fill(certificates, listed.element);
@@ -60,29 +60,29 @@ export function mount(container) {
   return { unmount: stop };
 }
 
-function health(state, name, text) {
+function healthBanner(state, name, text) {
   return h("div", { class: "health", "data-state": state }, h("strong", {}, name), " ", text);
 }
 
-/** The findings of the node that serves the page, which lists problems first. */
-function findings(report) {
+/** Renders the health findings of the node that serves the page. That node lists problems first. */
+function renderFindings(report) {
   const isHealthy = report.findings.every(({ severity }) => severity === "warning");
   const each = report.findings.map(({ severity, node, message, advice }) =>
-    health(STATES[severity], node === null ? "Cluster" : `Node ${node}`, `${message}: ${advice}`),
+    healthBanner(STATES[severity], node === null ? "Cluster" : `Node ${node}`, `${message}: ${advice}`),
   );
-  const text = `Node ${report.id} knows of no problem. The command "tallykeep status" asks all nodes.`;
-  return [isHealthy && health("ok", "Healthy", text), ...each];
+  const text = `Node ${report.id} reports no problems. The command "tallykeep status" queries all nodes.`;
+  return [isHealthy && healthBanner("ok", "Healthy", text), ...each];
 }
 
-function summary(report) {
-  const answering = report.nodes.filter((node) => node.role !== "unreachable").length;
+function summaryTiles(report) {
+  const reachable = report.nodes.filter((node) => node.role !== "unreachable").length;
   return [
-    report.leader === null ? tile("Leader", "nobody", undefined, "bad") : tile("Leader", `Node ${report.leader}`),
-    tile("Term", count(report.term), "grows with each election"),
-    tile("Nodes that answer", `${answering} of ${report.nodes.length}`),
+    report.leader === null ? tile("Leader", "none", undefined, "bad") : tile("Leader", `Node ${report.leader}`),
+    tile("Term", formatCount(report.term), "grows with each election"),
+    tile("Reachable nodes", `${reachable} of ${report.nodes.length}`),
     tile(
       "Applied here",
-      count(report.stateHash.applied),
+      formatCount(report.stateHash.applied),
       h(
         "span",
         { class: "code", title: `hash of the state: ${report.stateHash.hash}` },
@@ -93,14 +93,14 @@ function summary(report) {
   ];
 }
 
-function card(node, report) {
+function nodeCard(node, report) {
   const isOwn = node.id === report.id;
   const isLost = node.role === "unreachable";
   const newest = Math.max(...report.nodes.map(({ lastLog }) => lastLog ?? 0));
   const lag = node.lastLog === null ? undefined : newest - node.lastLog;
-  const disk = { ample: "enough space", filling: "fills up", low: "low", full: "nearly full" }[node.disk] ?? NONE;
+  const disk = { ample: "enough space", filling: "filling up", low: "low", full: "nearly full" }[node.disk] ?? NONE;
   const state = isLost ? "bad" : node.ready ? "ok" : "warn";
-  const healthy = isLost ? "does not answer" : node.ready ? "ready" : "not ready";
+  const healthy = isLost ? "unreachable" : node.ready ? "ready" : "not ready";
   return h(
     "li",
     { class: "node", "data-state": state, "data-role": node.role, "data-node": node.id },
@@ -113,13 +113,13 @@ function card(node, report) {
       isOwn && " ",
       isOwn && h("span", { class: "pill" }, "serves this page"),
     ),
-    facts([
+    factList([
       ["Health", h("span", { class: "state", "data-state": state }, healthy)],
-      ["Behind", lag === undefined ? NONE : lag === 0 ? "not at all" : lag === 1 ? "1 entry" : `${count(lag)} entries`],
-      ["Log / applied", isLost ? NONE : `${count(node.lastLog)} / ${count(node.applied)}`],
+      ["Lag", lag === undefined ? NONE : lag === 0 ? "none" : lag === 1 ? "1 entry" : `${formatCount(lag)} entries`],
+      ["Log / applied", isLost ? NONE : `${formatCount(node.lastLog)} / ${formatCount(node.applied)}`],
       ["Disk", disk],
-      ["Vote", node.voter ? "yes" : "no"],
-      ["Clients", isOwn ? h("bdi", {}, node.http) : h("a", { href: pageOn(node) }, node.http)],
+      ["Voter", node.voter ? "yes" : "no"],
+      ["Clients", isOwn ? h("bdi", {}, node.http) : h("a", { href: pageUrl(node) }, node.http)],
       ["Peers", h("bdi", {}, node.peer)],
     ]),
   );
@@ -128,7 +128,7 @@ function card(node, report) {
 function changeList() {
   if (watched.changes.length === 0) return emptyBox("Nothing has changed.");
   const each = watched.changes.map(({ atMs, text, state }) =>
-    h("li", {}, time(atMs), h("span", { class: "state", "data-state": state }, text)),
+    h("li", {}, timeTag(atMs), h("span", { class: "state", "data-state": state }, text)),
   );
   return h("ol", { class: "changes" }, each);
 }

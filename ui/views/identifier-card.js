@@ -1,79 +1,96 @@
-/** One identifier under one type: whether it is refused, its counts, and its periods. */
+/** The card for one identifier under one type: whether it is denied, its counts, and its usage periods. */
 
 import { Chart } from "../chart.js";
-import { h } from "../dom.js";
-import { NONE, absolute, count, dateLabel, foreign, sentence, share, time, visible } from "../format.js";
+import { button, h } from "../dom.js";
+import {
+  NONE,
+  utcTime,
+  formatCount,
+  dateLabel,
+  safeText,
+  toSentence,
+  usageBar,
+  timeTag,
+  escapeText,
+} from "../format.js";
 import { link } from "../router.js";
 import { Table } from "../table.js";
-import { askRefund, askReset } from "./limiter-change.js";
-import { askException, askNoException } from "./policy-change.js";
+import { confirmRefund, confirmReset } from "./limiter-change.js";
+import { editException, removeException } from "./policy-change.js";
 
-/** The most requests of a limit. The node states them only for a policy's; the text of any limit begins with them. */
-const mostOf = ({ limit, rule }) => limit ?? Number(/^(?:[^=/,]+=)?(\d+)/.exec(rule)[1]);
+/**
+ * Returns a limit's maximum number of requests. The node reports it only for policies, so it is otherwise parsed from
+ * `rule`.
+ */
+const maxRequests = ({ limit, rule }) => limit ?? Number(/^(?:[^=/,]+=)?(\d+)/.exec(rule)[1]);
 
-export function isRefused({ rule, limiter }) {
+export function isDenied({ rule, limiter }) {
   return Boolean(rule.blocked) || limiter.limits.some(({ remaining }) => remaining === 0);
 }
 
-/** `said` shows the result of a change, and `done` is called after it. `signal` ends the charts. */
-export function card({ rule, limiter, periods }, said, done, signal) {
+/**
+ * Renders the card. `status` shows the result of a change, `done` is called after a change, and `signal` destroys the
+ * charts.
+ */
+export function identifierCard({ rule, limiter, periods }, status, done, signal) {
   const { binding, type, identifier, source } = rule;
-  const button = (text, onclick, kind) => h("button", { type: "button", class: kind, onclick }, text);
   const isCounted = limiter.limits.some((limit) => limit.count > 0);
   const names = [...new Set(periods.map(({ limit }) => limit))];
   const periodsOf = (name) => periods.filter(({ limit }) => limit === name);
-  const [state, text] = verdict(rule, limiter);
+  const [state, text] = describeNextCheck(rule, limiter);
+  const title = safeText(type, 512);
   return h(
     "section",
     { class: "card", "data-revision": rule.revision },
     h(
       "h2",
       {},
-      source === "none" ? foreign(type, 512) : h("a", { href: link(["policies", binding, type]) }, foreign(type, 512)),
+      source === "none" ? title : h("a", { href: link(["policies", binding, type]) }, title),
       " ",
       h("code", { class: "muted" }, binding),
     ),
     h("p", { class: "health", "data-state": state }, text),
-    h("p", { class: "muted" }, h("bdi", {}, sentence(visible(rule.explanation)))),
+    h("p", { class: "muted" }, h("bdi", {}, toSentence(escapeText(rule.explanation)))),
     limiter.limits.length > 0 && countsTable(limiter.limits),
     h(
       "div",
       { class: "actions" },
       source !== "none" &&
         button(source === "exception" ? "Change the exception…" : "Set an exception…", () =>
-          askException(rule, said, done),
+          editException(rule, status, done),
         ),
-      source === "exception" && button("Remove the exception…", () => askNoException(rule, said, done), "danger"),
-      isCounted && button("Give back…", () => askRefund(limiter, identifier, said, done)),
-      isCounted && button("Reset…", () => askReset(limiter, identifier, said, done), "danger"),
+      source === "exception" && button("Remove the exception…", () => removeException(rule, status, done), "danger"),
+      isCounted && button("Refund…", () => confirmRefund(limiter, identifier, status, done)),
+      isCounted && button("Reset…", () => confirmReset(limiter, identifier, status, done), "danger"),
     ),
     names.flatMap((name) => [periodsChart(name, periodsOf(name), rule, signal), periodsTable(name, periodsOf(name))]),
   );
 }
 
-/** `[state, text]`: what the next check gets, and why. */
-function verdict(rule, { limits }) {
+/** Returns `[state, text]`, which describes how the next check would be decided, and why. */
+function describeNextCheck(rule, { limits }) {
   const strong = (text) => h("strong", {}, text);
-  const named = (some) => h("code", {}, foreign(some.map((limit) => limit.rule).join(" "), 4096));
-  const [state, refused] = rule.shadow ? ["warn", "Admitted, but the shadow policy would refuse"] : ["bad", "Refused"];
-  if (rule.blocked) return [state, [strong(refused), ": it is blocked. The block ends ", time(rule.until), "."]];
+  const named = (some) => h("code", {}, safeText(some.map((limit) => limit.rule).join(" "), 4096));
+  const [state, denied] = rule.shadow ? ["warn", "Allowed, but the shadow policy would deny"] : ["bad", "Denied"];
+  if (rule.blocked) return [state, [strong(denied), ": it is blocked. The block ends ", timeTag(rule.until), "."]];
   const full = limits.filter(({ remaining }) => remaining === 0);
-  if (full.length > 0) return [state, [strong(refused), ": nothing is left of ", named(full), "."]];
-  const others = limits.filter((limit) => limit.limit === null && limit.count >= mostOf(limit));
-  if (others.length > 0) return ["warn", [strong("Refused"), " if a check sends the limit ", named(others), "."]];
-  return ["ok", [strong("Admitted"), rule.unlimited ? ": it has no limit." : ": no limit is used up."]];
+  if (full.length > 0) return [state, [strong(denied), ": nothing is left of ", named(full), "."]];
+  const others = limits.filter((limit) => limit.limit === null && limit.count >= maxRequests(limit));
+  if (others.length > 0) return ["warn", [strong("Denied"), " if a check sends the limit ", named(others), "."]];
+  return ["ok", [strong("Allowed"), rule.unlimited ? ": it has no limit." : ": no limit is used up."]];
 }
 
 function countsTable(limits) {
+  const used = (limit) => `${formatCount(limit.count)} of ${formatCount(maxRequests(limit))}`;
   const other = ({ limit }) => limit === null && h("span", { class: "muted" }, " (of a check, or no longer in force)");
   const table = new Table({
     caption: "Used now",
     key: (limit) => limits.indexOf(limit),
     columns: [
-      { title: "Limit", cell: (limit) => h("span", {}, h("code", {}, foreign(limit.rule, 512)), other(limit)) },
-      { title: "Used", kind: "number", cell: (limit) => `${count(limit.count)} of ${count(mostOf(limit))}` },
-      { title: "Share", cell: (limit) => share(limit.count, mostOf(limit)) },
-      { title: "Resets", kind: "brief", cell: ({ resetTime }) => (resetTime === null ? NONE : time(resetTime)) },
+      { title: "Limit", cell: (limit) => h("span", {}, h("code", {}, safeText(limit.rule, 512)), other(limit)) },
+      { title: "Used", kind: "number", cell: used },
+      { title: "Share", cell: (limit) => usageBar(limit.count, maxRequests(limit)) },
+      { title: "Resets", kind: "brief", cell: ({ resetTime }) => (resetTime === null ? NONE : timeTag(resetTime)) },
     ],
   });
   table.update(limits);
@@ -84,23 +101,27 @@ function periodsChart(name, periods, rule, signal) {
   if (periods.every(({ status }) => status === "open")) return undefined;
   const timeZone = rule.limits?.find((limit) => limit.name === name)?.timeZone ?? undefined;
   const chart = new Chart({
-    title: `${visible(name)}, by period`,
+    title: `${escapeText(name)}, by period`,
     note: "Periods without usage are left out.",
-    format: count,
+    format: formatCount,
     lines: [
       { label: "total", value: ({ total }) => total },
-      { label: "quota", value: ({ quota }) => quota },
+      { label: "limit", value: ({ quota }) => quota },
     ],
     barLabel: ({ startTime, endTime }) => dateLabel(startTime, endTime - startTime, timeZone),
   });
   chart.update(periods.toSorted((one, other) => one.startTime - other.startTime));
-  signal.addEventListener("abort", () => chart.end());
+  signal.addEventListener("abort", () => chart.destroy());
   return chart.element;
 }
 
 function periodsTable(name, periods) {
-  const moment = (ms) => absolute(ms).replace(/\.\d+/, "");
-  const numbers = ["Granted", "Refunded", "Reset", "Late", "Total", "Quota"];
+  const moment = (ms) => utcTime(ms).replace(/\.\d+/, "");
+  const numberColumn = (title, key = title.toLowerCase()) => ({
+    title,
+    kind: "number",
+    cell: (row) => formatCount(row[key]),
+  });
   const table = new Table({
     caption: "Total = granted − refunded − reset + late",
     key: (period) => periods.indexOf(period),
@@ -108,9 +129,10 @@ function periodsTable(name, periods) {
       { title: "From", cell: ({ startTime }) => moment(startTime) },
       { title: "To", cell: ({ endTime }) => moment(endTime) },
       { title: "Status", cell: ({ status }) => status },
-      ...numbers.map((title) => ({ title, kind: "number", cell: (period) => count(period[title.toLowerCase()]) })),
+      ...["Granted", "Refunded", "Reset", "Late", "Total"].map((title) => numberColumn(title)),
+      numberColumn("Limit", "quota"),
     ],
   });
   table.update(periods);
-  return h("details", {}, h("summary", {}, "The periods of ", foreign(name), " as a table"), table.element);
+  return h("details", {}, h("summary", {}, "The periods of ", safeText(name), " as a table"), table.element);
 }

@@ -1,44 +1,42 @@
-/** One identifier under all policies: its limits, what it has used, and why it is refused. */
+/** The identifier view: an identifier's limits and usage under all policies, and why it is denied. */
 
-import { bindingNames, getJson, pathOfNames, readPages, withQuery } from "../api.js";
-import { field, fill, h } from "../dom.js";
-import { foreign } from "../format.js";
+import { listBindings, getJson, encodePath, readPages, withQuery } from "../api.js";
+import { field, fill, h, textInput } from "../dom.js";
+import { safeText } from "../format.js";
 import { formatRule } from "../limits.js";
 import { emptyBox, loadingBox, problemBox } from "../problem.js";
-import { go, link } from "../router.js";
+import { navigate, link } from "../router.js";
 import { Table } from "../table.js";
-import { card, isRefused } from "./identifier-card.js";
-import { pathOf } from "./policy-change.js";
+import { identifierCard, isDenied } from "./identifier-card.js";
+import { policyPath } from "./policy-change.js";
 import { exceptionHistory } from "./policy-history.js";
 
 export const title = "Identifier";
 
-/** How many types are looked up at once. There can be a thousand policies. */
-const AT_ONCE = 4;
+/** Number of types that are looked up concurrently. There can be a thousand policies. */
+const CONCURRENCY = 4;
 
-const keyOf = ({ binding, type }) => JSON.stringify([binding, type]);
+const policyKey = ({ binding, type }) => JSON.stringify([binding, type]);
 
 export function mount(container, { query: { identifier, type } }) {
   let search = new AbortController();
-  const said = h("div", { role: "status" });
+  const status = h("div", { role: "status" });
   const results = h("div", { class: "stack" });
-  const input = (name, value, required) =>
-    h("input", { name, value, required, maxlength: 512, autocomplete: "off", spellcheck: "false" });
   const submit = (event) => {
     event.preventDefault();
-    go(link(["identifier"], Object.fromEntries(new FormData(event.target))), load);
+    navigate(link(["identifier"], Object.fromEntries(new FormData(event.target))), load);
   };
   const form = h(
     "form",
     { class: "toolbar", role: "search", "aria-label": "Limits and usage", onsubmit: submit },
-    field("Identifier", input("identifier", identifier, true)),
-    field("Type (optional)", input("type", type)),
+    field("Identifier", textInput("identifier", identifier, { required: true })),
+    field("Type (optional)", textInput("type", type)),
     h("button", { type: "submit", class: "main" }, "Search"),
   );
-  fill(container, form, said, results);
+  fill(container, form, status, results);
 
-  function changed() {
-    said.scrollIntoView({ block: "nearest" });
+  function onChanged() {
+    status.scrollIntoView({ block: "nearest" });
     load();
   }
 
@@ -47,19 +45,19 @@ export function mount(container, { query: { identifier, type } }) {
     search = new AbortController();
     const { signal } = search;
     try {
-      const { found, isCut } = await lookUp(identifier, type, signal);
-      // With a type, its policy is shown even if it is unused, so that an exception can be set.
+      const { found, isTruncated } = await lookUpIdentifier(identifier, type, signal);
+      // If the user entered a type, show its policy even if it is unused, so that an exception can be set.
       const isShown = ({ rule, limiter, periods }) =>
         rule.source === "exception" ||
         (type && rule.source === "policy") ||
         limiter.limits.some(({ count, remaining }) => count > 0 || remaining === 0) ||
         periods.length > 0;
-      const shown = found.filter(isShown).sort((one, other) => isRefused(other) - isRefused(one));
+      const shown = found.filter(isShown).sort((one, other) => isDenied(other) - isDenied(one));
       const unused = found.filter((one) => !isShown(one) && one.rule.source === "policy");
       const none = "Nothing is counted. For checks that send their own limits, enter their type.";
       results.replaceChildren(
-        ...(shown.length ? shown.map((one) => card(one, said, changed, signal)) : [emptyBox(none)]),
-        ...(isCut ? [emptyBox("Older periods are not shown. The command tallykeep usage lists all.")] : []),
+        ...(shown.length ? shown.map((one) => identifierCard(one, status, onChanged, signal)) : [emptyBox(none)]),
+        ...(isTruncated ? [emptyBox("Older periods are not shown. The command tallykeep usage lists all.")] : []),
         ...(unused.length ? [unusedTable(unused.map(({ rule }) => rule))] : []),
         exceptionHistory(identifier, signal),
       );
@@ -78,42 +76,42 @@ export function mount(container, { query: { identifier, type } }) {
 }
 
 /**
- * `found` has `{ rule, limiter, periods }` for `type`, or else for each type that has a policy or periods.
- * `isCut` says that older periods were not read.
+ * Looks up an identifier. `found` contains `{ rule, limiter, periods }` for `type` or, without one, for each type that
+ * has a policy or usage periods. `isTruncated` is true if older periods were not fetched.
  */
-async function lookUp(identifier, type, signal) {
+async function lookUpIdentifier(identifier, type, signal) {
   const get = (path, parameters = {}) => getJson(withQuery(path, parameters), { signal });
   const usage = (binding) =>
     readPages("periods", undefined, (cursor) => get("usage", { binding, type, identifier, cursor }), Infinity);
-  const [{ policies }, bindings] = await Promise.all([get("admin/policies"), bindingNames("RateLimiter", signal)]);
+  const [{ policies }, bindings] = await Promise.all([get("admin/policies"), listBindings("RateLimiter", signal)]);
   const used = await Promise.all(bindings.map(usage));
-  const periods = bindings.flatMap((binding, place) => used[place].periods.map((one) => ({ ...one, binding })));
-  const places = type ? bindings.map((binding) => ({ binding, type })) : [...policies, ...periods];
-  // A policy can be of a binding that the configuration no longer has.
-  const waiting = [...new Set(places.filter(({ binding }) => binding !== null).map(keyOf))];
+  const periods = bindings.flatMap((binding, index) => used[index].periods.map((one) => ({ ...one, binding })));
+  const types = type ? bindings.map((binding) => ({ binding, type })) : [...policies, ...periods];
+  // A policy can belong to a binding that is no longer configured.
+  const waiting = [...new Set(types.filter(({ binding }) => binding !== null).map(policyKey))];
 
-  async function look(key) {
+  async function lookUpType(key) {
     const [binding, type] = JSON.parse(key);
     const [rule, limiter] = await Promise.all([
-      get(pathOf({ binding, type, identifier })),
-      get(`admin/limiters/${pathOfNames(binding, "name", `${type}:${identifier}`)}`, { identifier, type }),
+      get(policyPath({ binding, type, identifier })),
+      get(`admin/limiters/${encodePath(binding, "name", `${type}:${identifier}`)}`, { identifier, type }),
     ]);
-    return { rule, limiter, periods: periods.filter((one) => keyOf(one) === key) };
+    return { rule, limiter, periods: periods.filter((one) => policyKey(one) === key) };
   }
   const found = [];
-  while (waiting.length > 0) found.push(...(await Promise.all(waiting.splice(0, AT_ONCE).map(look))));
-  return { found, isCut: used.some(({ cursor }) => cursor) };
+  while (waiting.length > 0) found.push(...(await Promise.all(waiting.splice(0, CONCURRENCY).map(lookUpType))));
+  return { found, isTruncated: used.some(({ cursor }) => cursor) };
 }
 
 function unusedTable(rules) {
   const page = ({ identifier, type }) => link(["identifier"], { identifier, type });
   const table = new Table({
     caption: "Policies under which nothing is counted",
-    key: keyOf,
+    key: policyKey,
     columns: [
-      { title: "Type", cell: (rule) => h("a", { href: page(rule) }, foreign(rule.type, 512)) },
+      { title: "Type", cell: (rule) => h("a", { href: page(rule) }, safeText(rule.type, 512)) },
       { title: "Binding", kind: "code", cell: (rule) => rule.binding },
-      { title: "Limits", kind: "code", cell: (rule) => foreign(formatRule(rule), 4096) },
+      { title: "Limits", kind: "code", cell: (rule) => safeText(formatRule(rule), 4096) },
     ],
   });
   table.update(rules);

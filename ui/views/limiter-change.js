@@ -1,17 +1,17 @@
-/** Changes of a limiter: give back a part of its count, or reset it. */
+/** The dialogs that refund or reset a limiter's count. */
 
-import { pathOfNames, postJson } from "../api.js";
-import { ask } from "../change.js";
+import { encodePath, postJson } from "../api.js";
+import { confirmChange } from "../change.js";
 import { field, h } from "../dom.js";
-import { count, foreign } from "../format.js";
+import { formatCount, safeText } from "../format.js";
 
-/** The part of a path that names an object. */
-export function pathOf({ binding, by, name }) {
-  return pathOfNames(binding, by, name);
+/** Returns the path segments that identify an object. */
+export function objectPath({ binding, by, name }) {
+  return encodePath(binding, by, name);
 }
 
-/** Gives back a part of the count, which the user chooses. */
-export function askRefund(object, identifier, said, done) {
+/** Asks the user for an amount, and refunds it. */
+export function confirmRefund(object, identifier, status, done) {
   const amount = h("input", {
     type: "number",
     name: "amount",
@@ -21,40 +21,40 @@ export function askRefund(object, identifier, said, done) {
     value: 1,
     required: true,
   });
-  // So that who tries again after a lost answer gives back only once. `randomUUID` is missing without HTTPS.
+  // The idempotency key makes a retry after a lost response safe. `randomUUID` is unavailable without HTTPS.
   const key = crypto.getRandomValues(new Uint32Array(4)).join("-");
-  ask("Give back to this limiter?", "Give back", said, done, {
-    says: h(
+  confirmChange("Refund to this limiter?", "Refund", status, done, {
+    intro: h(
       "p",
       {},
-      "The next check of ",
-      h("strong", {}, foreign(identifier)),
-      " finds so much less counted, on all nodes. Its window stays as it is.",
+      "The count of ",
+      h("strong", {}, safeText(identifier)),
+      " is reduced by this amount on all nodes. Its window does not change.",
     ),
     fields: field("Requests", amount),
-    async carryOut() {
-      const path = `do/${pathOf({ binding: object.binding, by: "id", name: object.id })}/refund`;
+    async apply() {
+      const path = `do/${objectPath({ binding: object.binding, by: "id", name: object.id })}/refund`;
       const body = { identifier, amount: amount.valueAsNumber };
       const { refunded } = await postJson(path, body, { key: `${key}-${body.amount}` });
-      return refunded === 0 ? "Nothing was counted any more." : `${count(refunded)} given back.`;
+      return refunded === 0 ? "Nothing was left to refund." : `${formatCount(refunded)} refunded.`;
     },
   });
 }
 
-/** Resets the count after the user has confirmed it. */
-export function askReset(object, identifier, said, done) {
-  ask("Reset this limiter?", "Reset", said, done, {
+/** Asks the user for confirmation, and resets the count. */
+export function confirmReset(object, identifier, status, done) {
+  confirmChange("Reset this limiter?", "Reset", status, done, {
     isDanger: true,
-    says: h(
+    intro: h(
       "p",
       {},
-      "What is counted for ",
-      h("strong", {}, foreign(identifier)),
-      " is forgotten, on all nodes, and the next check begins a new window. It cannot be undone.",
+      "The count of ",
+      h("strong", {}, safeText(identifier)),
+      " is reset on all nodes, and the next check starts a new window. This cannot be undone.",
     ),
-    async carryOut() {
-      await postJson(`do/${pathOf({ binding: object.binding, by: "id", name: object.id })}/reset`, { identifier });
-      return "Reset: the next check begins a new window.";
+    async apply() {
+      await postJson(`do/${objectPath({ binding: object.binding, by: "id", name: object.id })}/reset`, { identifier });
+      return "Reset: the next check starts a new window.";
     },
   });
 }

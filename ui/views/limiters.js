@@ -1,21 +1,23 @@
-/** The limiters with the most refusals on this node. */
+/** The limiters with the most denied checks on this node. */
 
 import { getJson } from "../api.js";
 import { fill, h } from "../dom.js";
-import { count, foreign, span } from "../format.js";
+import { formatCount, safeText, formatDuration } from "../format.js";
 import { poll } from "../poll.js";
 import { emptyBox, loadingBox, problemBox } from "../problem.js";
 import { link } from "../router.js";
 import { Table } from "../table.js";
-import { otherPages } from "../watch.js";
+import { otherPageLinks } from "../watch.js";
 
 export const title = "Top limiters";
 
 const INTERVAL_MS = 2_000;
 const LIMITERS = 20;
 
-/** The page of a limiter's identifier. The type is in the limiter's name, `type:identifier`. */
-function pageOf({ name, identifier }) {
+/**
+ * Returns the link to the page of a limiter's identifier. The type comes from the limiter's name, `type:identifier`.
+ */
+function identifierLink({ name, identifier }) {
   const type = name?.endsWith(`:${identifier}`) ? name.slice(0, -identifier.length - 1) : undefined;
   return link(["identifier"], { identifier, type });
 }
@@ -23,19 +25,19 @@ function pageOf({ name, identifier }) {
 export function mount(container) {
   let most = 1;
   const table = new Table({
-    caption: "Limiters by refusals",
+    caption: "Limiters by denials",
     key: (row) => JSON.stringify([row.binding, row.id, row.identifier]),
     columns: [
       {
         title: "Limiter",
-        cell: (row) => h("a", { href: link(["objects", row.binding, "id", row.id]) }, foreign(row.name ?? row.id)),
+        cell: (row) => h("a", { href: link(["objects", row.binding, "id", row.id]) }, safeText(row.name ?? row.id)),
       },
-      { title: "Identifier", cell: (row) => h("a", { href: pageOf(row) }, foreign(row.identifier)) },
+      { title: "Identifier", cell: (row) => h("a", { href: identifierLink(row) }, safeText(row.identifier)) },
       { title: "Binding", kind: "code", cell: (row) => row.binding },
-      { title: "Refused", kind: "number", cell: (row) => count(row.refused) },
+      { title: "Denied", kind: "number", cell: (row) => formatCount(row.refused) },
       {
         title: "Share",
-        cell: (row) => h("meter", { min: 0, max: most, value: row.refused, "aria-label": `${row.refused} refusals` }),
+        cell: (row) => h("meter", { min: 0, max: most, value: row.refused, "aria-label": `${row.refused} denials` }),
       },
     ],
   });
@@ -50,10 +52,10 @@ export function mount(container) {
       table.update(limiters);
       fill(
         scope,
-        `About how many checks this node has refused in the last ${span(Date.now() - sinceTime)}. `,
-        ...otherPages(),
+        `Approximate number of checks that this node denied in the last ${formatDuration(Date.now() - sinceTime)}. `,
+        ...otherPageLinks(),
       );
-      fill(results, limiters.length ? table.element : emptyBox("This node has refused nobody."));
+      fill(results, limiters.length ? table.element : emptyBox("This node has denied no checks."));
     } catch (error) {
       if (signal.aborted) return;
       fill(results, problemBox(error));

@@ -1,47 +1,47 @@
-/** One object: its storage and, for a limiter, its current state. */
+/** The view of one object: its storage and, for a limiter, its live state. */
 
 import { getExactJson, getJson, withQuery } from "../api.js";
-import { facts, fill, h } from "../dom.js";
-import { NONE, bytes, count, foreign, span, time, visible } from "../format.js";
+import { factList, fill, h } from "../dom.js";
+import { NONE, formatBytes, formatCount, safeText, formatDuration, timeTag, escapeText } from "../format.js";
 import { poll } from "../poll.js";
 import { emptyBox, loadingBox, problemBox } from "../problem.js";
 import { link } from "../router.js";
-import { json } from "./audit-entry.js";
-import { askRefund, askReset, pathOf } from "./limiter-change.js";
+import { jsonBlock } from "./audit-entry.js";
+import { confirmRefund, confirmReset, objectPath } from "./limiter-change.js";
 
 const PAGE_KEYS = 100;
 const LIVE_MS = 1_000;
-/** The prefix of an identifier in a limiter's keys. */
+/** The prefix that precedes the identifier in a limiter's storage keys. */
 const LIMITER_KEY = "ratelimit:";
 
-export function mountObject(container, place) {
+export function mountObject(container, target) {
   const ended = new AbortController();
   const { signal } = ended;
   const live = [];
   const back = h(
     "p",
     {},
-    h("a", { href: link(["objects", place.binding]) }, "← all objects of ", h("bdi", {}, visible(place.binding))),
+    h("a", { href: link(["objects", target.binding]) }, "← all objects of ", h("bdi", {}, escapeText(target.binding))),
   );
   const body = h("div", { class: "stack" }, loadingBox());
   fill(container, back, body);
 
-  const page = (cursor) =>
-    getExactJson(withQuery(`admin/objects/${pathOf(place)}`, { limit: PAGE_KEYS, cursor }), { signal });
+  const fetchPage = (cursor) =>
+    getExactJson(withQuery(`admin/objects/${objectPath(target)}`, { limit: PAGE_KEYS, cursor }), { signal });
 
   async function load() {
     try {
-      show(await page());
+      render(await fetchPage());
     } catch (error) {
       if (signal.aborted) return;
       if (error.status === 404)
-        fill(body, emptyBox("This object holds nothing. A limiter is gone when its windows are over."), again());
+        fill(body, emptyBox("This object is empty. A limiter is removed when its windows end."), reloadButton());
       else fill(body, problemBox(error, load));
     }
   }
-  const again = () => h("div", { class: "actions" }, h("button", { type: "button", onclick: load }, "Look again"));
+  const reloadButton = () => h("div", { class: "actions" }, h("button", { type: "button", onclick: load }, "Reload"));
 
-  function show(object) {
+  function render(object) {
     const isLimiter = object.class === "RateLimiter";
     const storage = h("ul", { class: "storage" });
     const more = h("button", { type: "button" }, "More keys");
@@ -52,7 +52,7 @@ export function mountObject(container, place) {
     more.onclick = async () => {
       more.disabled = true;
       try {
-        const next = await page(cursor);
+        const next = await fetchPage(cursor);
         add(next.storage);
         cursor = next.cursor;
         more.hidden = !cursor;
@@ -65,13 +65,13 @@ export function mountObject(container, place) {
     add(object.storage);
     fill(
       body,
-      facts(
+      factList(
         [
-          ["Name", object.name === null ? NONE : foreign(object.name, 1024)],
+          ["Name", object.name === null ? NONE : safeText(object.name, 1024)],
           ["Id", h("code", {}, object.id)],
           ["Class", object.class],
-          ["Size", object.bytesMax ? `${bytes(object.bytes)} of ${bytes(object.bytesMax)}` : bytes(object.bytes)],
-          ["Alarm", object.alarmTime === null ? NONE : time(object.alarmTime)],
+          ["Size", formatBytes(object.bytes) + (object.bytesMax ? ` of ${formatBytes(object.bytesMax)}` : "")],
+          ["Alarm", object.alarmTime === null ? NONE : timeTag(object.alarmTime)],
         ],
         { class: "facts card" },
       ),
@@ -81,7 +81,7 @@ export function mountObject(container, place) {
         h("h2", { id: "storage" }, "Storage"),
         object.storage.length ? storage : emptyBox("No keys."),
       ),
-      h("div", { class: "actions" }, more, h("button", { type: "button", onclick: load }, "Look again")),
+      h("div", { class: "actions" }, more, h("button", { type: "button", onclick: load }, "Reload")),
     );
   }
 
@@ -97,21 +97,21 @@ export function mountObject(container, place) {
         fill(state);
       } else {
         fill(state, loadingBox());
-        polling = liveState(object, identifier, state);
+        polling = pollLimiter(object, identifier, state);
         live.push(polling);
       }
       button.setAttribute("aria-expanded", String(polling !== undefined));
     };
-    const said = h("span", { role: "status" });
-    const change = (ask) => () => ask(object, identifier, said, () => polling?.again());
-    const refund = h("button", { type: "button", onclick: change(askRefund) }, "Give back…");
-    const reset = h("button", { type: "button", class: "danger", onclick: change(askReset) }, "Reset…");
+    const status = h("span", { role: "status" });
+    const change = (confirm) => () => confirm(object, identifier, status, () => polling?.again());
+    const refund = h("button", { type: "button", onclick: change(confirmRefund) }, "Refund…");
+    const reset = h("button", { type: "button", class: "danger", onclick: change(confirmReset) }, "Reset…");
     return h(
       "li",
       {},
-      h("h3", {}, foreign(identifier, 512)),
-      json(value, `Value of ${visible(key)}`),
-      h("div", { class: "actions" }, button, refund, reset, said),
+      h("h3", {}, safeText(identifier, 512)),
+      jsonBlock(value, `Value of ${escapeText(key)}`),
+      h("div", { class: "actions" }, button, refund, reset, status),
       state,
     );
   }
@@ -129,14 +129,14 @@ function entryItem({ key, value }) {
   return h(
     "li",
     {},
-    h("details", {}, h("summary", {}, h("code", {}, visible(key))), json(value, `Value of ${visible(key)}`)),
+    h("details", {}, h("summary", {}, h("code", {}, escapeText(key))), jsonBlock(value, `Value of ${escapeText(key)}`)),
   );
 }
 
 /** Polls and shows the state of a limiter, without counting anything. */
-function liveState(object, identifier, element) {
+function pollLimiter(object, identifier, element) {
   return poll(LIVE_MS, async (signal) => {
-    const path = withQuery(`admin/limiters/${pathOf({ binding: object.binding, by: "id", name: object.id })}`, {
+    const path = withQuery(`admin/limiters/${objectPath({ binding: object.binding, by: "id", name: object.id })}`, {
       identifier,
     });
     try {
@@ -158,12 +158,12 @@ function limitState({ name, algorithm, count: counted, limit, remaining, resetTi
     {},
     limit !== null &&
       h("meter", { min: 0, max: limit, value: Math.min(counted, limit), "aria-label": `${counted} of ${limit}` }),
-    facts([
-      ...(name === null ? [] : [["Name", foreign(name, 512)]]),
-      ["Counted", count(counted)],
-      ["Limit", limit === null ? "said by each check" : `${count(limit)}, by the policy`],
-      ["Remaining", remaining === null ? NONE : count(remaining)],
-      [algorithm === "fixed-window" ? "Window ends" : "All available", left > 0 ? `in ${span(left)}` : "now"],
+    factList([
+      ...(name === null ? [] : [["Name", safeText(name, 512)]]),
+      ["Counted", formatCount(counted)],
+      ["Limit", limit === null ? "set by each check" : `${formatCount(limit)}, by the policy`],
+      ["Remaining", remaining === null ? NONE : formatCount(remaining)],
+      [algorithm === "fixed-window" ? "Window ends" : "All available", left > 0 ? `in ${formatDuration(left)}` : "now"],
     ]),
   );
 }

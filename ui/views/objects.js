@@ -1,10 +1,10 @@
-/** Objects by binding and name, and the details of one. */
+/** The objects view: lists objects by binding and name, or shows the details of one object. */
 
 import { getJson, nextPage, withQuery } from "../api.js";
 import { field, fill, h, select } from "../dom.js";
-import { NONE, bytes, count, foreign, time } from "../format.js";
+import { NONE, formatBytes, formatCount, safeText, timeTag } from "../format.js";
 import { emptyBox, loadingBox, problemBox } from "../problem.js";
-import { go, link } from "../router.js";
+import { navigate, link } from "../router.js";
 import { Table } from "../table.js";
 import { mountObject } from "./object.js";
 
@@ -17,39 +17,39 @@ export function mount(container, { rest, query }) {
   if (name !== undefined) return mountObject(container, { binding, by, name });
   const ended = new AbortController();
   fill(container, loadingBox());
-  list(container, binding, query, ended.signal);
+  showList(container, binding, query, ended.signal);
   return { unmount: () => ended.abort() };
 }
 
-async function list(container, wanted, { prefix = "" }, signal) {
+async function showList(container, bindingName, { prefix = "" }, signal) {
   let bindings;
   try {
     ({ bindings } = await getJson("admin/bindings", { signal }));
   } catch (error) {
     if (signal.aborted) return;
-    const again = () => list(container, wanted, { prefix }, signal);
+    const again = () => showList(container, bindingName, { prefix }, signal);
     return fill(container, problemBox(error, again));
   }
-  const binding = bindings.find((one) => one.name === wanted) ?? bindings[0];
+  const binding = bindings.find((one) => one.name === bindingName) ?? bindings[0];
   if (!binding) return fill(container, emptyBox("This node's configuration has no bindings."));
 
   const chooser = select(
-    { name: "binding", onchange: (event) => go(link(["objects", event.target.value])) },
+    { name: "binding", onchange: (event) => navigate(link(["objects", event.target.value])) },
     bindings.map(({ name, class: class_, objects }) => [
       name,
-      `${name} (${class_}${objects === null ? "" : `, ${count(objects)}`})`,
+      `${name} (${class_}${objects === null ? "" : `, ${formatCount(objects)}`})`,
     ]),
     binding.name,
   );
   const search = (event) => {
     event.preventDefault();
-    go(link(["objects", binding.name], { prefix: new FormData(event.target).get("prefix") }));
+    navigate(link(["objects", binding.name], { prefix: new FormData(event.target).get("prefix") }));
   };
   const form = h(
     "form",
     { class: "toolbar", role: "search", "aria-label": "Objects", onsubmit: search },
     field("Binding", chooser),
-    field("Name begins with", h("input", { name: "prefix", value: prefix, autocomplete: "off", spellcheck: "false" })),
+    field("Name starts with", h("input", { name: "prefix", value: prefix, autocomplete: "off", spellcheck: "false" })),
     h("button", { type: "submit", class: "main" }, "Show"),
   );
   const table = new Table({
@@ -63,12 +63,12 @@ async function list(container, wanted, { prefix = "" }, signal) {
           h(
             "a",
             { href: link(["objects", row.binding, "id", row.id]) },
-            row.name === null ? h("code", {}, row.id) : foreign(row.name),
+            row.name === null ? h("code", {}, row.id) : safeText(row.name),
           ),
       },
-      { title: "Keys", kind: "number", cell: (row) => count(row.keys) },
-      { title: "Size", kind: "number", cell: (row) => bytes(row.bytes) },
-      { title: "Alarm", cell: (row) => (row.alarmTime === null ? NONE : time(row.alarmTime)) },
+      { title: "Keys", kind: "number", cell: (row) => formatCount(row.keys) },
+      { title: "Size", kind: "number", cell: (row) => formatBytes(row.bytes) },
+      { title: "Alarm", cell: (row) => (row.alarmTime === null ? NONE : timeTag(row.alarmTime)) },
     ],
   });
   const results = h("div", {}, loadingBox());
@@ -88,7 +88,7 @@ async function list(container, wanted, { prefix = "" }, signal) {
       cursor = page.cursor;
       more.hidden = !cursor;
       table.update(objects);
-      const none = prefix ? "No object's name begins so." : "No object of this binding holds anything yet.";
+      const none = prefix ? "No object has a name with this prefix." : "This binding has no objects yet.";
       fill(results, objects.length ? table.element : emptyBox(none));
     } catch (error) {
       if (!signal.aborted) fill(results, problemBox(error, load));

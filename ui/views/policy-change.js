@@ -1,52 +1,47 @@
-/** Changes of policies, and of exceptions from them. */
+/** The dialogs that change policies and exceptions. */
 
-import { pathOfNames, request, withQuery } from "../api.js";
-import { ask } from "../change.js";
-import { field, h, select } from "../dom.js";
-import { count, foreign } from "../format.js";
+import { encodePath, request, withQuery } from "../api.js";
+import { confirmChange } from "../change.js";
+import { field, h, select, textInput } from "../dom.js";
+import { formatCount, safeText } from "../format.js";
 import { formatLimits, parseLimits } from "../limits.js";
 
 const LIMITS = "Limits, such as 100/60s calls=1000/month,anchor=31,metered,alert=80%";
 const SHADOW = [
-  ["no", "no: refuse what is beyond the limits"],
-  ["yes", "yes: refuse nobody, only report it"],
+  ["no", "no: deny checks over the limits"],
+  ["yes", "yes: allow all checks, and only report them"],
 ];
 const EXCEPTIONS = [
   ["limits", "other limits"],
   ["unlimited", "no limit"],
-  ["blocked", "blocked: every check is refused"],
+  ["blocked", "blocked: every check is denied"],
 ];
 
-/** The path of a policy, or of an identifier of its type. */
-export function pathOf({ binding, type, identifier }) {
+/** Returns the API path of a policy or, if `identifier` is set, of that identifier's exception. */
+export function policyPath({ binding, type, identifier }) {
   const names = identifier === undefined ? [type] : [type, "identifiers", identifier];
-  return withQuery(`admin/policies/${pathOfNames(...names)}`, { binding });
+  return withQuery(`admin/policies/${encodePath(...names)}`, { binding });
 }
 
-/** Changes a policy. One without a type is new: the user chooses the type, and one of the `bindings`. */
-export function askPolicy(policy, bindings, said, done) {
+/**
+ * Opens the dialog that edits a policy. If `policy` has no type, the user creates one, and chooses among `bindings`.
+ */
+export function editPolicy(policy, bindings, status, done) {
   const isNew = policy.type === undefined;
   const binding = select(
     { name: "binding" },
     bindings.map((name) => [name, name]),
     policy.binding,
   );
-  const type = h("input", {
-    name: "type",
-    value: policy.type,
-    required: true,
-    maxlength: 512,
-    autocomplete: "off",
-    spellcheck: "false",
-  });
+  const type = textInput("type", policy.type, { required: true });
   const limits = limitsInput(policy.limits);
   const shadow = select({ name: "shadow" }, SHADOW, policy.shadow ? "yes" : "no");
-  ask(isNew ? "Create a policy?" : "Change this policy?", isNew ? "Create" : "Change", said, done, {
-    says: h(
+  confirmChange(isNew ? "Create a policy?" : "Change this policy?", isNew ? "Create" : "Change", status, done, {
+    intro: h(
       "p",
       {},
       "It applies at once, on all nodes, to checks of ",
-      isNew ? "its type" : h("strong", {}, foreign(policy.type)),
+      isNew ? "its type" : h("strong", {}, safeText(policy.type)),
       " that have no limits of their own.",
     ),
     fields: [
@@ -55,9 +50,9 @@ export function askPolicy(policy, bindings, said, done) {
       field(LIMITS, limits),
       field("Shadow", shadow),
     ],
-    async carryOut() {
+    async apply() {
       const body = { limits: parseLimits(limits.value), shadow: shadow.value === "yes" };
-      await request(pathOf({ binding: binding.value, type: type.value }), {
+      await request(policyPath({ binding: binding.value, type: type.value }), {
         method: "PUT",
         body,
         revision: policy.revision,
@@ -67,25 +62,25 @@ export function askPolicy(policy, bindings, said, done) {
   });
 }
 
-export function askDelete(policy, said, done) {
-  ask("Delete this policy?", "Delete", said, done, {
+export function deletePolicy(policy, status, done) {
+  confirmChange("Delete this policy?", "Delete", status, done, {
     isDanger: true,
-    says: h(
+    intro: h(
       "p",
       {},
       "Checks of the type ",
-      h("strong", {}, foreign(policy.type)),
-      ` will need limits of their own. Exceptions that are deleted too: ${count(policy.exceptions)}.`,
+      h("strong", {}, safeText(policy.type)),
+      ` will need limits of their own. Exceptions that are deleted too: ${formatCount(policy.exceptions)}.`,
     ),
-    async carryOut() {
-      await request(pathOf(policy), { method: "DELETE", revision: policy.revision });
+    async apply() {
+      await request(policyPath(policy), { method: "DELETE", revision: policy.revision });
       return "The policy is deleted.";
     },
   });
 }
 
-/** Sets what applies to one identifier. `rule` is what applies now. */
-export function askException(rule, said, done) {
+/** Opens the dialog that sets an exception for one identifier. `rule` is the policy or exception that applies now. */
+export function editException(rule, status, done) {
   const kind = select(
     { name: "kind", onchange: choose },
     EXCEPTIONS,
@@ -97,64 +92,64 @@ export function askException(rule, said, done) {
     name: "until",
     type: "datetime-local",
     step: 1,
-    min: localTime(Date.now()),
-    value: rule.until && localTime(rule.until),
+    min: toLocalInput(Date.now()),
+    value: rule.until && toLocalInput(rule.until),
   });
   function choose() {
     limitsField.hidden = limits.disabled = kind.value !== "limits";
     until.required = kind.value === "blocked";
   }
   choose();
-  ask("Set an exception?", "Set", said, done, {
-    says: h(
+  confirmChange("Set an exception?", "Set", status, done, {
+    intro: h(
       "p",
       {},
       "It applies to ",
-      h("strong", {}, foreign(rule.identifier)),
-      " instead of the policy, until a time or for good. A block needs a time.",
+      h("strong", {}, safeText(rule.identifier)),
+      " instead of the policy, until a given time or permanently. A block needs an end time.",
     ),
     fields: [field("Exception", kind), limitsField, field("Until", until)],
-    async carryOut() {
+    async apply() {
       const what = kind.value === "limits" ? { limits: parseLimits(limits.value) } : { [kind.value]: true };
       const body = { ...what, until: until.value ? Date.parse(until.value) : undefined };
-      await request(pathOf(rule), { method: "PUT", body, revision: rule.revision });
+      await request(policyPath(rule), { method: "PUT", body, revision: rule.revision });
       return "The exception is stored.";
     },
   });
 }
 
-export function askNoException(rule, said, done) {
-  ask("Remove this exception?", "Remove", said, done, {
+export function removeException(rule, status, done) {
+  confirmChange("Remove this exception?", "Remove", status, done, {
     isDanger: true,
-    says: h(
+    intro: h(
       "p",
       {},
-      "An exception that lies beneath it, or else the policy, will apply to ",
-      h("strong", {}, foreign(rule.identifier)),
+      "The exception that it overrides, or else the policy, will apply to ",
+      h("strong", {}, safeText(rule.identifier)),
       " again.",
     ),
-    async carryOut() {
-      await request(pathOf(rule), { method: "DELETE", revision: rule.revision });
+    async apply() {
+      await request(policyPath(rule), { method: "DELETE", revision: rule.revision });
       return "The exception is removed.";
     },
   });
 }
 
-/** A time as a field has it, in the reader's time zone. */
-function localTime(ms) {
+/** Formats a timestamp for a `datetime-local` input, in the user's time zone. */
+function toLocalInput(ms) {
   return new Date(ms - new Date(ms).getTimezoneOffset() * 60_000).toISOString().slice(0, 19);
 }
 
-/** Where limits are typed. The browser shows what is wrong with them. */
+/** Renders the input for limits. The browser shows syntax errors as validation messages. */
 function limitsInput(limits = []) {
   const check = () => {
-    let wrong = "";
+    let message = "";
     try {
       parseLimits(input.value);
     } catch (error) {
-      wrong = error.message;
+      message = error.message;
     }
-    input.setCustomValidity(wrong);
+    input.setCustomValidity(message);
   };
   const input = h(
     "textarea",

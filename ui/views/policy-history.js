@@ -1,12 +1,12 @@
-/** Who has changed policies and exceptions, as the admin audit log has it. */
+/** The change history of policies and exceptions, read from the admin audit log. */
 
-import { bindingNames, pathOfNames, postJson } from "../api.js";
+import { listBindings, encodePath, postJson } from "../api.js";
 import { h } from "../dom.js";
-import { absolute, foreign, time } from "../format.js";
+import { utcTime, safeText, timeTag } from "../format.js";
 import { formatRule } from "../limits.js";
 import { pagedList } from "../list.js";
 
-/** The changes of a policy, also by imports of Envoy's domains. */
+/** Renders the changes to a policy, including those made by imports of Envoy domains. */
 export function policyHistory({ binding, type }, signal) {
   const imported = (entry) => {
     const { target, what } = entry.details;
@@ -15,29 +15,29 @@ export function policyHistory({ binding, type }, signal) {
     const own = changes.filter((change) => change.type === type);
     return own.map(({ before, after }) => ({ entry, before: before ?? "none", after: after ?? "none" }));
   };
-  return history(signal, {
-    searches: [changesOf({ kind: "policy", binding, type }), { filter: { action: "policies.post" }, rows: imported }],
+  return historyTable(signal, {
+    searches: [findChanges({ kind: "policy", binding, type }), { filter: { action: "policies.post" }, rows: imported }],
     caption: "History",
     none: "The admin audit log has no change of this policy. It keeps changes as long as other entries.",
   });
 }
 
-/** The changes of an identifier's exceptions, from all policies. */
+/** Renders the changes to an identifier's exceptions, across all policies. */
 export function exceptionHistory(identifier, signal) {
-  return history(signal, {
-    searches: [changesOf({ identifier })],
+  return historyTable(signal, {
+    searches: [findChanges({ identifier })],
     caption: "History of its exceptions",
     none: "The admin audit log has no change of an exception for this identifier.",
-    columns: [{ title: "Type", cell: ({ entry }) => foreign(entry.details.what.changed.type) }],
+    columns: [{ title: "Type", cell: ({ entry }) => safeText(entry.details.what.changed.type) }],
   });
 }
 
-/** A search for the entries that have these members in `what.changed`. */
-function changesOf(changed) {
+/** Builds a search for the entries whose `what.changed` contains the fields of `changed`. */
+function findChanges(changed) {
   const details = Object.fromEntries(Object.entries(changed).map(([name, value]) => [`what.changed.${name}`, value]));
   const text = (rule) => {
     if (rule === null) return "none";
-    return formatRule(rule) + (rule.until ? ` until ${absolute(rule.until).replace(/\.\d+/, "")}` : "");
+    return formatRule(rule) + (rule.until ? ` until ${utcTime(rule.until).replace(/\.\d+/, "")}` : "");
   };
   const rows = (entry) => {
     const { what } = entry.details;
@@ -47,18 +47,18 @@ function changesOf(changed) {
   return { filter: { action: ["policies.put", "policies.delete"], details }, rows };
 }
 
-function history(signal, { searches, columns = [], ...options }) {
-  /** Reads a page of each search. One that is at its end has the cursor `null`. */
+function historyTable(signal, { searches, columns = [], ...options }) {
+  /** Fetches one page of each search. A finished search has the cursor `null`. */
   async function read(cursors = []) {
-    const [binding] = await bindingNames("AuditLogger", signal);
+    const [binding] = await listBindings("AuditLogger", signal);
     if (binding === undefined) return { rows: [] };
-    const path = `do/${pathOfNames(binding)}/name/tallykeep.system/query`;
+    const path = `do/${encodePath(binding)}/name/tallykeep.system/query`;
     const pages = await Promise.all(
-      searches.map(({ filter }, place) =>
-        cursors[place] === null ? { entries: [] } : postJson(path, { ...filter, cursor: cursors[place] }, { signal }),
+      searches.map(({ filter }, index) =>
+        cursors[index] === null ? { entries: [] } : postJson(path, { ...filter, cursor: cursors[index] }, { signal }),
       ),
     );
-    const rows = pages.flatMap(({ entries }, place) => entries.flatMap(searches[place].rows));
+    const rows = pages.flatMap(({ entries }, index) => entries.flatMap(searches[index].rows));
     const next = pages.map(({ cursor }) => cursor ?? null);
     return { rows: rows.filter(({ before, after }) => before !== after), cursor: next.some(Boolean) && next };
   }
@@ -70,11 +70,11 @@ function history(signal, { searches, columns = [], ...options }) {
     order: (one, other) => (one.entry.id < other.entry.id ? 1 : -1),
     key: ({ entry }) => entry.id,
     columns: [
-      { title: "When", kind: "brief", cell: ({ entry }) => time(entry.timestamp) },
-      { title: "Who", kind: "brief", cell: ({ entry }) => foreign(who(entry)) },
+      { title: "When", kind: "brief", cell: ({ entry }) => timeTag(entry.timestamp) },
+      { title: "Who", kind: "brief", cell: ({ entry }) => safeText(who(entry)) },
       ...columns,
-      { title: "From", cell: ({ before }) => h("code", {}, foreign(before, 4096)) },
-      { title: "To", cell: ({ after }) => h("code", {}, foreign(after, 4096)) },
+      { title: "From", cell: ({ before }) => h("code", {}, safeText(before, 4096)) },
+      { title: "To", cell: ({ after }) => h("code", {}, safeText(after, 4096)) },
     ],
   });
 }

@@ -1,13 +1,13 @@
-/** One policy: its limits, who has changed it, and its exceptions. */
+/** The view of one policy: its limits, its change history, and its exceptions. */
 
 import { getJson, withQuery } from "../api.js";
-import { facts, fill, h } from "../dom.js";
-import { NONE, foreign, time } from "../format.js";
+import { factList, fill, h } from "../dom.js";
+import { NONE, safeText, timeTag } from "../format.js";
 import { formatRule } from "../limits.js";
 import { pagedList } from "../list.js";
 import { emptyBox, loadingBox, problemBox } from "../problem.js";
 import { link } from "../router.js";
-import { pathOf } from "./policy-change.js";
+import { policyPath } from "./policy-change.js";
 import { policyHistory } from "./policy-history.js";
 
 const PAGE_EXCEPTIONS = 100;
@@ -22,15 +22,15 @@ export function mountPolicy(container, { binding, type }) {
 
   async function load() {
     try {
-      const policy = await getJson(pathOf({ binding, type }), { signal });
+      const policy = await getJson(policyPath({ binding, type }), { signal });
       const pairs = [
-        ["Type", foreign(type, 512)],
+        ["Type", safeText(type, 512)],
         ["Binding", h("code", {}, binding)],
-        ["Limits", h("code", {}, foreign(formatRule(policy), 4096))],
-        ["Updated", time(policy.updatedTime)],
+        ["Limits", h("code", {}, safeText(formatRule(policy), 4096))],
+        ["Updated", timeTag(policy.updatedTime)],
       ];
-      fill(summary, facts(pairs, { class: "facts card" }));
-      fill(excepted, exceptions());
+      fill(summary, factList(pairs, { class: "facts card" }));
+      fill(excepted, exceptionList());
     } catch (error) {
       if (signal.aborted) return;
       // A deleted policy still has its history.
@@ -38,7 +38,7 @@ export function mountPolicy(container, { binding, type }) {
     }
   }
 
-  function exceptions() {
+  function exceptionList() {
     const page = (identifier) => link(["identifier"], { identifier, type });
     return pagedList({
       signal,
@@ -47,13 +47,13 @@ export function mountPolicy(container, { binding, type }) {
         const found = await getJson(withQuery(path, { binding, limit: PAGE_EXCEPTIONS, cursor }), { signal });
         return { rows: found.exceptions, cursor: found.cursor };
       },
-      none: "No exception applies now. The list of policies also counts those that are over.",
+      none: "No exception applies now. The list of policies also counts expired exceptions.",
       caption: "Exceptions that apply now",
       key: ({ identifier, revision }) => JSON.stringify([identifier, revision]),
       columns: [
-        { title: "Identifier", cell: (row) => h("a", { href: page(row.identifier) }, foreign(row.identifier)) },
-        { title: "Applies", cell: (row) => h("code", {}, foreign(formatRule(row), 4096)) },
-        { title: "Ends", cell: (row) => (row.until ? time(row.until) : NONE) },
+        { title: "Identifier", cell: (row) => h("a", { href: page(row.identifier) }, safeText(row.identifier)) },
+        { title: "Applies", cell: (row) => h("code", {}, safeText(formatRule(row), 4096)) },
+        { title: "Ends", cell: (row) => (row.until ? timeTag(row.until) : NONE) },
       ],
     });
   }

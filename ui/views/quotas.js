@@ -1,13 +1,13 @@
-/** Who has used most of a metered limit in the current period. */
+/** The identifiers that have used most of a metered limit in the current period. */
 
-import { bindingNames, getJson, withQuery } from "../api.js";
+import { listBindings, getJson, withQuery } from "../api.js";
 import { field, fill, h, select } from "../dom.js";
-import { count, foreign, share, time } from "../format.js";
+import { formatCount, safeText, usageBar, timeTag } from "../format.js";
 import { pagedList } from "../list.js";
 import { loadingBox, problemBox } from "../problem.js";
-import { go, link } from "../router.js";
+import { navigate, link } from "../router.js";
 
-export const title = "Near a quota";
+export const title = "Near a limit";
 
 const PERCENTS = ["50", "80", "90", "100"];
 
@@ -18,18 +18,18 @@ export function mount(container, { query }) {
 
   async function load() {
     try {
-      const bindings = await bindingNames("RateLimiter", signal);
+      const bindings = await listBindings("RateLimiter", signal);
       const { binding = bindings[0] } = query;
-      fill(container, form(bindings, binding), list(binding));
+      fill(container, filterForm(bindings, binding), usageList(binding));
     } catch (error) {
       if (!signal.aborted) fill(container, problemBox(error, load));
     }
   }
 
-  function form(bindings, binding) {
+  function filterForm(bindings, binding) {
     const submit = (event) => {
       event.preventDefault();
-      go(link(["quotas"], Object.fromEntries(new FormData(event.target))), load);
+      navigate(link(["quotas"], Object.fromEntries(new FormData(event.target))), load);
     };
     const names = bindings.map((name) => [name, name]);
     const percents = PERCENTS.map((one) => [one, `${one}% or more`]);
@@ -42,8 +42,8 @@ export function mount(container, { query }) {
     );
   }
 
-  function list(binding) {
-    const part = ({ total, quota }) => total / Math.max(quota, 1);
+  function usageList(binding) {
+    const usedShare = ({ total, quota }) => total / Math.max(quota, 1);
     const page = ({ identifier, type }) => link(["identifier"], { identifier, type });
     return pagedList({
       signal,
@@ -52,17 +52,17 @@ export function mount(container, { query }) {
         const found = await getJson(path, { signal });
         return { rows: found.periods, cursor: found.cursor };
       },
-      order: (one, other) => part(other) - part(one),
-      none: `Nobody has used ${percent}% of a metered limit in the current period.`,
-      caption: "Metered limits in the current period, the fullest first",
+      order: (one, other) => usedShare(other) - usedShare(one),
+      none: `No identifier has used ${percent}% of a metered limit in the current period.`,
+      caption: "Metered limits in the current period, highest usage first",
       key: (row) => JSON.stringify([row.type, row.identifier, row.limit, row.startTime, row.endTime]),
       columns: [
-        { title: "Identifier", cell: (row) => h("a", { href: page(row) }, foreign(row.identifier)) },
-        { title: "Type", cell: (row) => foreign(row.type) },
-        { title: "Limit", cell: (row) => foreign(row.limit) },
-        { title: "Used", kind: "number", cell: (row) => `${count(row.total)} of ${count(row.quota)}` },
-        { title: "Share", cell: (row) => share(row.total, row.quota) },
-        { title: "Period ends", cell: (row) => time(row.endTime) },
+        { title: "Identifier", cell: (row) => h("a", { href: page(row) }, safeText(row.identifier)) },
+        { title: "Type", cell: (row) => safeText(row.type) },
+        { title: "Limit", cell: (row) => safeText(row.limit) },
+        { title: "Used", kind: "number", cell: (row) => `${formatCount(row.total)} of ${formatCount(row.quota)}` },
+        { title: "Share", cell: (row) => usageBar(row.total, row.quota) },
+        { title: "Period ends", cell: (row) => timeTag(row.endTime) },
       ],
     });
   }

@@ -1,8 +1,8 @@
-/** Disk, memory and alarms of this node. */
+/** The storage view: disk usage, memory usage and alarms of this node. */
 
 import { Chart } from "../chart.js";
-import { facts, fill, h, refresh, tile } from "../dom.js";
-import { bytes, count, measure, perSecond, time, took } from "../format.js";
+import { factList, fill, h, patch, tile } from "../dom.js";
+import { formatBytes, formatCount, formatMeasure, formatRate, timeTag, formatLatency } from "../format.js";
 import { problemBox } from "../problem.js";
 import { listen, recorded } from "../recorder.js";
 import { Table } from "../table.js";
@@ -17,7 +17,7 @@ export function mount(container) {
     new Chart({
       title: "Alarms",
       note: "windows that ended, entries removed, per second",
-      format: perSecond,
+      format: formatRate,
       lines: [
         { label: "windows", value: ({ windows }) => windows },
         { label: "entries", value: ({ removed }) => removed },
@@ -26,8 +26,8 @@ export function mount(container) {
     new Chart({
       title: "Memory",
       note: "of the process, and what RocksDB keeps in it",
-      format: bytes,
-      least: 1024 ** 2,
+      format: formatBytes,
+      minTop: 1024 ** 2,
       isBinary: true,
       lines: [
         { label: "resident", value: ({ resident }) => resident },
@@ -38,8 +38,8 @@ export function mount(container) {
     new Chart({
       title: "State on disk",
       note: "files of all tables",
-      format: bytes,
-      least: 1024 ** 2,
+      format: formatBytes,
+      minTop: 1024 ** 2,
       isBinary: true,
       lines: [{ label: "state", value: ({ state }) => state }],
     }),
@@ -50,8 +50,8 @@ export function mount(container) {
     kind: "compact",
     columns: [
       { title: "Table", kind: "code", cell: (row) => row.table },
-      { title: "Rows", kind: "number", cell: (row) => count(row.rows) },
-      { title: "On disk", kind: "number", cell: (row) => bytes(row.bytes) },
+      { title: "Rows", kind: "number", cell: (row) => formatCount(row.rows) },
+      { title: "On disk", kind: "number", cell: (row) => formatBytes(row.bytes) },
     ],
   });
   const databases = new Table({
@@ -59,19 +59,19 @@ export function mount(container) {
     key: (row) => row.db,
     columns: [
       { title: "Database", kind: "code", cell: (row) => row.db },
-      { title: "Memtables", kind: "number", cell: (row) => bytes(row.memtable) },
-      { title: "To compact", kind: "number", cell: (row) => bytes(row.pending) },
-      { title: "Compactions", kind: "number", cell: (row) => count(row.compactions) },
-      { title: "Flushes", kind: "number", cell: (row) => count(row.flushes) },
+      { title: "Memtables", kind: "number", cell: (row) => formatBytes(row.memtable) },
+      { title: "To compact", kind: "number", cell: (row) => formatBytes(row.pending) },
+      { title: "Compactions", kind: "number", cell: (row) => formatCount(row.compactions) },
+      { title: "Flushes", kind: "number", cell: (row) => formatCount(row.flushes) },
       {
         title: "Writes",
         cell: (row) =>
-          h("span", { class: "state", "data-state": row.stopped ? "bad" : "ok" }, row.stopped ? "stopped" : "taken"),
+          h("span", { class: "state", "data-state": row.stopped ? "bad" : "ok" }, row.stopped ? "stopped" : "accepted"),
       },
     ],
   });
   const trouble = h("div", {});
-  const scope = h("p", { class: "muted" }, "What this node keeps.");
+  const scope = h("p", { class: "muted" }, "The storage of this node.");
   const tiles = h("dl", { class: "tiles" });
   const alarms = h("div", {});
   const log = h("div", {});
@@ -98,15 +98,15 @@ export function mount(container) {
   const stop = listen(() => {
     const { points, latest, before, error } = recorded;
     fill(trouble, error && problemBox(error));
-    if (watched.report) fill(scope, `What node ${watched.report.id} keeps, and what its alarms do.`);
+    if (watched.report) fill(scope, `The storage and alarms of node ${watched.report.id}.`);
     if (!latest) return;
-    refresh(tiles, figures(latest));
+    patch(tiles, summaryTiles(latest));
     for (const chart of charts) chart.update(points, RANGE_S);
     fill(alarms, alarmFacts(latest, before ?? latest));
     fill(log, logFacts(latest));
-    tables.update(rowsOf(latest, "table", { rows: "tallykeep_state_rows", bytes: "tallykeep_state_bytes" }));
+    tables.update(rowsByLabel(latest, "table", { rows: "tallykeep_state_rows", bytes: "tallykeep_state_bytes" }));
     databases.update(
-      rowsOf(latest, "db", {
+      rowsByLabel(latest, "db", {
         memtable: "tallykeep_rocksdb_memtable_bytes",
         pending: "tallykeep_rocksdb_pending_compaction_bytes",
         compactions: "tallykeep_rocksdb_running_compactions",
@@ -118,40 +118,40 @@ export function mount(container) {
   return {
     unmount() {
       stop();
-      for (const chart of charts) chart.end();
+      for (const chart of charts) chart.destroy();
     },
   };
 }
 
-function figures(now) {
+function summaryTiles(now) {
   const free = now.sum("tallykeep_disk_free_bytes");
   const reserve = now.sum("tallykeep_disk_reserve_bytes");
   const overdue = now.sum("tallykeep_alarm_overdue_seconds");
   return [
-    tile("Disk, free", bytes(free), `${bytes(reserve)} in reserve`),
-    tile("State on disk", bytes(now.sum("tallykeep_state_bytes"))),
-    tile("Memory", bytes(now.sum("process_resident_memory_bytes"))),
-    tile("Open files", count(now.sum("process_open_fds")), `of ${count(now.sum("process_max_fds"))}`),
-    tile("Alarm overdue", took(overdue), "up to 0.5 s is usual"),
+    tile("Disk, free", formatBytes(free), `${formatBytes(reserve)} in reserve`),
+    tile("State on disk", formatBytes(now.sum("tallykeep_state_bytes"))),
+    tile("Memory", formatBytes(now.sum("process_resident_memory_bytes"))),
+    tile("Open files", formatCount(now.sum("process_open_fds")), `of ${formatCount(now.sum("process_max_fds"))}`),
+    tile("Alarm overdue", formatLatency(overdue), "up to 0.5 s is usual"),
   ];
 }
 
 function alarmFacts(now, before) {
-  const total = (name) => count(now.sum(name));
-  return facts([
+  const total = (name) => formatCount(now.sum(name));
+  return factList([
     ["Ticks", total("tallykeep_alarm_ticks_total")],
     ["Limiter windows ended", total("tallykeep_alarm_windows_total")],
     ["Audit entries removed", total("tallykeep_alarm_entries_total")],
     ["Audit shards removed whole", total("tallykeep_alarm_shards_total")],
-    ["Lateness, p99 (on the leader)", took(now.quantile(before, "tallykeep_alarm_lateness_seconds", 0.99))],
+    ["Lateness, p99 (on the leader)", formatLatency(now.quantile(before, "tallykeep_alarm_lateness_seconds", 0.99))],
   ]);
 }
 
 function logFacts(now) {
-  const value = (name) => count(now.sum(name));
+  const value = (name) => formatCount(now.sum(name));
   const started = now.sum("process_start_time_seconds");
-  const [build] = now.all("tallykeep_build_info");
-  return facts(
+  const [build] = now.findSamples("tallykeep_build_info");
+  return factList(
     [
       ["Last entry", value("tallykeep_raft_last_log_index")],
       ["Applied", value("tallykeep_raft_applied_index")],
@@ -160,20 +160,20 @@ function logFacts(now) {
       [
         "Snapshots built, installed",
         ["built", "installed"]
-          .map((what) => measure(now.sum("tallykeep_snapshots_total", (labels) => labels.what === what) ?? 0))
+          .map((what) => formatMeasure(now.sum("tallykeep_snapshots_total", (labels) => labels.what === what) ?? 0))
           .join(", "),
       ],
-      ["Node started", started ? time(started * 1000) : undefined],
+      ["Node started", started ? timeTag(started * 1000) : undefined],
       ["Version", build?.labels.version],
     ].filter(([, text]) => text !== undefined),
   );
 }
 
-/** A row for each value of `label`, with a column for each metric. */
-function rowsOf(now, label, metrics) {
+/** Returns one row for each value of `label`, with one column for each metric. */
+function rowsByLabel(now, label, metrics) {
   const rows = new Map();
   for (const [column, name] of Object.entries(metrics)) {
-    for (const { labels, value } of now.all(name)) {
+    for (const { labels, value } of now.findSamples(name)) {
       const row = rows.get(labels[label]) ?? { [label]: labels[label] };
       row[column] = value;
       rows.set(labels[label], row);

@@ -1,22 +1,25 @@
-/** The filter of a tail: its form, and its values in the address and at the node. */
+/** The filter of the live request view: its form, and the conversion of its URL parameters. */
 
-import { field, h } from "../dom.js";
+import { field, h, textInput } from "../dom.js";
 
-/** Selects all requests, including those without a binding, which operators, probes and this page send. */
+/**
+ * The binding value that selects all requests, including those from operators, probes and this page, which have no
+ * binding.
+ */
 const EVERYTHING = "*";
 
-/** Converts the parameters of an address to those of `/admin/tail`. */
+/** Converts the page's URL parameters to the parameters of `/admin/tail`. */
 export function toParameters({ binding, name, status }) {
   return { binding: binding === EVERYTHING ? undefined : binding, name, status: status?.replace(/\s/g, "") };
 }
 
-/** Whether a request matches the filter. */
-export function isWanted(request, { binding }) {
+/** Returns true unless the request has no binding and the filter selects only client requests. */
+export function matchesFilter(request, { binding }) {
   return binding === EVERYTHING || request.binding !== null;
 }
 
-/** Fills the list of bindings, and keeps the selected one. */
-export function offer(chooser, bindings, chosen = chooser.value) {
+/** Replaces the options of the binding list, and keeps the selection. */
+export function setBindings(chooser, bindings, chosen = chooser.value) {
   const isListed = ["", EVERYTHING, ...bindings].includes(chosen);
   const options = [
     ["", "all requests of clients"],
@@ -27,19 +30,11 @@ export function offer(chooser, bindings, chosen = chooser.value) {
   chooser.value = chosen;
 }
 
-/** The form. It calls `follow(parameters)` with its values. */
+/** Renders the filter form, which calls `follow(parameters)` with its values. */
 export function filterForm(parameters, bindings, follow) {
   const chooser = h("select", { name: "binding" });
-  offer(chooser, bindings, parameters.binding ?? "");
-  const text = (name, placeholder) =>
-    h("input", {
-      name,
-      placeholder,
-      value: parameters[name] ?? "",
-      maxlength: 1024,
-      autocomplete: "off",
-      spellcheck: "false",
-    });
+  setBindings(chooser, bindings, parameters.binding ?? "");
+  const text = (name, placeholder) => textInput(name, parameters[name], { placeholder, maxlength: 1024 });
   const submit = (event) => {
     event.preventDefault();
     follow(Object.fromEntries(new FormData(event.target)));

@@ -1,12 +1,12 @@
-/** Requests, refusals and latencies, as this node counts them. */
+/** The traffic view: request rates, denials and latencies, as measured by this node. */
 
 import { Chart } from "../chart.js";
-import { field, fill, h, refresh, select, tile } from "../dom.js";
-import { count, perSecond, took } from "../format.js";
-import { loadingBox, problemBox } from "../problem.js";
-import { ALL, listen, recorded, traffic } from "../recorder.js";
+import { field, fill, h, patch, select, tile } from "../dom.js";
+import { formatCount, formatRate, formatLatency } from "../format.js";
+import { emptyBox, loadingBox, problemBox } from "../problem.js";
+import { ALL, listen, recorded, computeTraffic } from "../recorder.js";
 import { Table } from "../table.js";
-import { otherPages, watched } from "../watch.js";
+import { otherPageLinks, watched } from "../watch.js";
 
 export const title = "Traffic";
 
@@ -19,34 +19,34 @@ const RANGES = [
 export function mount(container) {
   let endpoint = ALL;
   let rangeS = 300;
-  const of = (name) => (point) => point.endpoints?.get(endpoint)?.[name];
+  const seriesOf = (name) => (point) => point.endpoints?.get(endpoint)?.[name];
   const charts = [
     new Chart({
       title: "Requests",
-      note: "refused: 429; errors: all other 4xx and 5xx",
-      format: perSecond,
+      note: "denied: 429; errors: all other 4xx and 5xx",
+      format: formatRate,
       lines: [
-        { label: "all", value: of("requests") },
-        { label: "refused", value: of("refused") },
-        { label: "errors", value: of("errors") },
+        { label: "all", value: seriesOf("requests") },
+        { label: "denied", value: seriesOf("denied") },
+        { label: "errors", value: seriesOf("errors") },
       ],
     }),
     new Chart({
       title: "Latency",
-      note: "from a request's head to the head of its answer",
-      format: took,
-      least: 0.001,
+      note: "from the request headers to the response headers",
+      format: formatLatency,
+      minTop: 0.001,
       lines: [
-        { label: "p50", value: of("p50") },
-        { label: "p90", value: of("p90") },
-        { label: "p99", value: of("p99") },
+        { label: "p50", value: seriesOf("p50") },
+        { label: "p90", value: seriesOf("p90") },
+        { label: "p99", value: seriesOf("p99") },
       ],
     }),
     new Chart({
       title: "Where a change spends its time",
       note: "99th percentiles; a batch is timed on the leader alone",
-      format: took,
-      least: 0.001,
+      format: formatLatency,
+      minTop: 0.001,
       lines: [
         { label: "queue", value: ({ queue }) => queue },
         { label: "sync of the log", value: ({ sync }) => sync },
@@ -56,17 +56,17 @@ export function mount(container) {
     }),
   ];
   const table = new Table({
-    caption: "Endpoints that were asked since the node started",
+    caption: "Endpoints requested since the node started",
     key: (row) => `${row.binding} ${row.endpoint}`,
     columns: [
       { title: "Endpoint", kind: "code", cell: (row) => row.endpoint },
       { title: "Binding", kind: "code", cell: (row) => row.binding },
-      { title: "Requests", kind: "number", cell: (row) => perSecond(row.requests) },
-      { title: "Refused", kind: "number", cell: (row) => perSecond(row.refused) },
-      { title: "Errors", kind: "number", cell: (row) => perSecond(row.errors) },
-      { title: "p50", kind: "number", cell: (row) => took(row.p50) },
-      { title: "p99", kind: "number", cell: (row) => took(row.p99) },
-      { title: "In all", kind: "number", cell: (row) => count(row.total) },
+      { title: "Requests", kind: "number", cell: (row) => formatRate(row.requests) },
+      { title: "Denied", kind: "number", cell: (row) => formatRate(row.denied) },
+      { title: "Errors", kind: "number", cell: (row) => formatRate(row.errors) },
+      { title: "p50", kind: "number", cell: (row) => formatLatency(row.p50) },
+      { title: "p99", kind: "number", cell: (row) => formatLatency(row.p99) },
+      { title: "Total", kind: "number", cell: (row) => formatCount(row.total) },
     ],
   });
   const chooser = select(
@@ -112,10 +112,10 @@ export function mount(container) {
   function draw() {
     const { points, latest, before, error } = recorded;
     fill(trouble, error && problemBox(error));
-    refresh(scope, scopeText());
+    patch(scope, scopeText());
     if (!latest) return;
     const now = points.at(-1)?.endpoints?.get(endpoint);
-    refresh(tiles, figures(latest, now));
+    patch(tiles, summaryTiles(latest, now));
     for (const chart of charts) chart.update(points, rangeS);
     const rows = before ? endpointRows(before, latest) : [];
     const options = rows.map(({ binding, endpoint: path }) => [`${binding} ${path}`, `${path}, ${binding}`]);
@@ -127,48 +127,43 @@ export function mount(container) {
     );
     chooser.value = endpoint;
     table.update(rows);
-    fill(
-      below,
-      rows.length
-        ? table.element
-        : h("div", { class: "empty" }, h("p", {}, "No client has asked this node for anything yet.")),
-    );
+    fill(below, rows.length ? table.element : emptyBox("This node has received no client requests yet."));
   }
 
   const stop = listen(draw);
   return {
     unmount() {
       stop();
-      for (const chart of charts) chart.end();
+      for (const chart of charts) chart.destroy();
     },
   };
 }
 
-/** Which node the figures are from, with links to the other nodes. */
+/** Describes which node the metrics come from, with links to the other nodes. */
 function scopeText() {
   const { report } = watched;
-  if (!report) return ["What the clients of this node ask for."];
-  return [`What the clients of node ${report.id} ask for, over ten seconds. `, ...otherPages()];
+  if (!report) return ["Client requests to this node."];
+  return [`Client requests to node ${report.id}, averaged over ten seconds. `, ...otherPageLinks()];
 }
 
-function figures(latest, now = {}) {
+function summaryTiles(latest, now = {}) {
   const failing = now.errors > 0;
   return [
-    tile("Requests", perSecond(now.requests)),
-    tile("Refused", perSecond(now.refused), "429"),
-    tile("Errors", perSecond(now.errors), "other 4xx, 5xx", failing ? "warn" : undefined),
-    tile("Median", took(now.p50)),
-    tile("99th percentile", took(now.p99)),
-    tile("Connections", count(latest.sum("tallykeep_http_connections"))),
+    tile("Requests", formatRate(now.requests)),
+    tile("Denied", formatRate(now.denied), "429"),
+    tile("Errors", formatRate(now.errors), "other 4xx, 5xx", failing ? "warn" : undefined),
+    tile("Median", formatLatency(now.p50)),
+    tile("99th percentile", formatLatency(now.p99)),
+    tile("Connections", formatCount(latest.sum("tallykeep_http_connections"))),
   ];
 }
 
 function endpointRows(before, latest) {
-  const asked = latest.all("tallykeep_http_request_seconds_count", ({ binding }) => binding !== "");
-  return asked
+  const samples = latest.findSamples("tallykeep_http_request_seconds_count", ({ binding }) => binding !== "");
+  return samples
     .filter(({ value }) => value > 0)
     .map(({ labels: { binding, endpoint }, value }) => {
       const where = (other) => other.binding === binding && other.endpoint === endpoint;
-      return { binding, endpoint, total: value, ...traffic(before, latest, where) };
+      return { binding, endpoint, total: value, ...computeTraffic(before, latest, where) };
     });
 }
