@@ -70,10 +70,7 @@ const PAGE_ENTRIES = 1_000;
  */
 export async function queryAudit(env: AuditLoggerEnv, query: AuditQuery = {}): Promise<AuditPage> {
   const { cluster, query: binding } = requireRoute(env);
-  // Nodes of version 0.1.0 take an array as one text, and would find nothing.
-  const body = JSON.stringify(query, (name, value: unknown) =>
-    name !== "" && Array.isArray(value) && value.length === 1 ? ((value[0] as unknown) ?? null) : value,
-  );
+  const body = JSON.stringify(query);
   const reply = parseReply(await cluster.send(cluster.post(`/query${binding}`, body)), parseExactly);
   const { entries, cursor, archivedUntil } = (reply.body ?? {}) as AuditPage;
   if (reply.status !== 200 || !Array.isArray(entries)) throw replyError("query", reply);

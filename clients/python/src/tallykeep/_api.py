@@ -187,10 +187,6 @@ def log_batch(bodies: Sequence[bytes], key: str | None) -> Operation[list[str | 
 def query(filters: Filters, limit: int | None, cursor: str | None) -> Operation[Page]:
     """Builds a ``POST /query``."""
     body = _drop_none({**_filter_fields(filters), "limit": limit, "cursor": cursor})
-    for key, value in body.items():
-        # Nodes of version 0.1.0 take a list as one text, and would find nothing.
-        if isinstance(value, (list, tuple)) and len(value) == 1:
-            body[key] = value[0]
     return Operation(Request("/query", lossy_json(body), is_audit=True, is_read=True), _parse_page)
 
 
